@@ -26,6 +26,7 @@ mod admin;
 mod builder;
 pub mod doctor;
 pub mod health;
+pub mod restores;
 #[cfg(test)]
 mod scene;
 pub mod stop;

@@ -72,7 +72,7 @@ pub enum AdminError {
 /// # use std::time::Duration;
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let (dialer, seeds) = (ringkv_net::Dialer::new(Duration::from_secs(2)), ["db1:7400".parse()?]);
-/// let command = Command::DropKeyspace { name: "sessions".into() };
+/// let command = Command::DropKeyspace { name: "sessions".into(), id: None };
 /// ringkv_net::admin::call(&dialer, &seeds, ringkv_net::unique_id(), command, Duration::from_secs(30)).await?;
 /// # Ok(()) }
 /// ```

@@ -102,7 +102,7 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// [`ErrorKind::InvalidInput`] if the keyspace does not exist, and the other errors of [`Client::create_keyspace`].
     pub fn drop_keyspace(&self, name: &str) -> Task<'static, (), Plain, M> {
-        self.admin_task(Command::DropKeyspace { name: redact(name.into()) })
+        self.admin_task(Command::DropKeyspace { name: redact(name.into()), id: None })
     }
 
     fn admin_task(&self, command: Command) -> Task<'static, (), Plain, M> {

@@ -158,7 +158,7 @@ pub fn required_grant(command: &Command) -> Grant {
         | Command::SetQuorums { name, .. }
         | Command::WatchKeyspace { name, .. }
         | Command::AlterKeyspace { name, whole_pool: false, .. }
-        | Command::DropKeyspace { name } => Grant::keyspace(Right::Admin, name),
+        | Command::DropKeyspace { name, .. } => Grant::keyspace(Right::Admin, name),
         Command::AlterKeyspace { whole_pool: true, .. }
         | Command::Init(_)
         | Command::Drain(_)
@@ -167,6 +167,7 @@ pub fn required_grant(command: &Command) -> Grant {
         | Command::Remove(_)
         | Command::ForceRemove(_)
         | Command::RaiseVersions { .. }
+        | Command::RecordRestore(_)
         | Command::Split(_)
         | Command::Configure(_)
         | Command::Compact

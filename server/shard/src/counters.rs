@@ -131,6 +131,8 @@ counters! {
     replicas_surveyed,
     /// Appends that a follower dropped, because its WAL, memtables, disk or apply queue had no room.
     appends_dropped,
+    /// Authorized requests of any kind.
+    requests,
     /// Messages that violate the protocol.
     bad_frames,
     /// Chunks of input that were ignored because the store had already closed their connection.

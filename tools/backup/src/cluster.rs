@@ -4,7 +4,7 @@ mod eventual;
 mod pins;
 mod source;
 
-pub use pins::pin_for_export;
+pub use pins::{pin_for_export, require_snapshot};
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,21 +13,23 @@ use anyhow::Context;
 use ringkv::Client;
 use ringkv::internal::{ClientExt, SnapshotExt};
 use ringkv::snapshot::Snapshot;
+use ringkv_admin::restores::{PROGRESS, restored_keyspace};
 use ringkv_admin::{Admin, AdminError, ClusterClock, ClusterMap};
 use ringkv_process::errln;
-use ringkv_wire::access::{Right, TokenInfo};
+use ringkv_wire::access::{Grant, Right, TokenInfo};
 use ringkv_wire::msg::admin::{Command, SettingsChange};
 use ringkv_wire::ring::topology::{DEFAULT_POOL, KeyspaceInfo};
 
 use crate::create::{self, Part, Plan, Unavailable, Written};
 use crate::manifest::{BackupId, FORMAT, Level, Manifest, Settings, Unit};
-use crate::repository::{Damaged, Repository};
-use crate::restore::{PROGRESS, restored_keyspace};
+use crate::repository::{Repository, unless_damaged};
 use crate::{Jobs, Work, refused};
 use source::ClusterSource;
 
 /// [`Cluster::resumable_backup`] passes over an older backup, so that a daily job does not finish yesterday's, ms.
 const RESUME_AGE_MS_MAX: u64 = 12 * 3_600_000;
+/// A backup warns if the cluster's time is this much before that of an earlier backup, ms.
+const CLOCK_LAG_MS_MAX: u64 = 60_000;
 
 /// Whether a backup reads from a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +54,13 @@ pub struct Cluster {
 impl Cluster {
     /// Fetches the cluster's time and its newest map. The clients of `builder` must reach the cluster of `admin`.
     pub async fn new(mut admin: Admin, builder: ringkv::Builder) -> anyhow::Result<Cluster> {
-        Ok(Cluster { clock: admin.synchronize().await?, admin, builder, wait: Duration::from_secs(120) })
+        let clock = admin.synchronize().await.map_err(|error| match error {
+            AdminError::Denied(_) => {
+                AdminError::Denied("a backup needs the grant read on the whole cluster, and a restore admin".into())
+            }
+            other => other,
+        })?;
+        Ok(Cluster { clock, admin, builder, wait: Duration::from_secs(120) })
     }
 
     pub(crate) async fn client(&self, keyspace: &str) -> anyhow::Result<Client> {
@@ -75,15 +83,20 @@ impl Cluster {
     /// Makes this cluster the owner of a location, and returns the ID of the previous owner.
     ///
     /// # Errors
-    /// Unless `is_forced`, refuses a cluster that was neither restored nor recovered. Its backups would displace those
-    /// that hold the data.
+    /// Without `is_forced`, refuses a cluster unless the location has a backup of it or of its predecessor. Its
+    /// backups would displace those that hold the data.
     pub async fn adopt(&self, repository: &Repository, is_forced: bool) -> anyhow::Result<Option<String>> {
         self.check_not_restoring()?;
         let (map, previous) = (&self.admin.map, repository.owner().await?);
-        if map.first_index == 0 && !is_forced && previous.as_ref().is_some_and(|id| *id != map.cluster.to_string()) {
+        let mut is_allowed = is_forced || previous.as_ref().is_none_or(|owner| *owner == map.cluster.to_string());
+        for cluster in map.predecessor.into_iter().chain([map.cluster]).map(|id| id.to_string()) {
+            is_allowed =
+                is_allowed || previous.as_ref() == Some(&cluster) || repository.has_backup_of(&cluster).await?;
+        }
+        if !is_allowed {
             return Err(refused(
-                "this cluster was neither restored nor recovered, and its prunes would delete the other cluster's \
-                 backups; restore one of them first, or pass --force",
+                "this cluster does not continue the location's cluster, and its prunes would delete that cluster's \
+                 backups; first restore one of them in full (without --keyspace), or pass --force",
             ));
         }
         repository.set_owner(&map.cluster.to_string()).await.map(|()| previous)
@@ -102,10 +115,7 @@ impl Cluster {
                 && draft.cluster == self.admin.map.cluster.to_string()
                 && draft.started_ms.abs_diff(self.clock.now_ms()) < RESUME_AGE_MS_MAX
         };
-        match repository.get_json(&id.pending_file()).await {
-            Err(error) if error.is::<Damaged>() => Ok(None),
-            plan => Ok(plan?.filter(fits).map(|_| id)),
-        }
+        Ok(unless_damaged(repository.get_json(&id.pending_file()).await)?.filter(fits).map(|_| id))
     }
 
     /// Takes the snapshot of a new backup, and stores its plan. Unless `is_full`, it builds on the newest backup. The
@@ -120,12 +130,17 @@ impl Cluster {
         is_full: bool,
     ) -> anyhow::Result<BackupId> {
         self.check_not_restoring()?;
-        if self.own_token().is_some_and(|token| !token.allows(Right::Read, None)) {
-            return Err(AdminError::Denied("a backup needs the grant read on the whole cluster".into()).into());
-        }
+        self.require(Right::Read, None)?;
         let mut draft = describe(&self.admin.map, self.clock.now_ms());
         repository.claim(&draft.cluster).await?;
-        let id = repository.catalog().await?.next_id(draft.started_ms);
+        let id = repository.next_id(draft.started_ms).await?;
+        if id.started_ms - draft.started_ms > CLOCK_LAG_MS_MAX {
+            errln!(
+                "kvctl: the cluster's time is {} s before that of an earlier backup. If the nodes' clocks are behind, \
+                 this backup's keys expire too early; correct the clocks, and run a new backup",
+                (id.started_ms - draft.started_ms) / 1000
+            );
+        }
         if self.own_token().is_some_and(|token| token.allows(Right::Admin, None)) {
             draft.tokens =
                 self.admin.tokens().await.inspect_err(|it| errln!("kvctl: the backup has no tokens: {it}")).ok();
@@ -134,6 +149,9 @@ impl Cluster {
             Some(client) => pins::take_snapshot(&client, &draft.keyspaces, usage, self.wait / 2).await?,
             None => (None, Some("no snapshot was requested".to_owned())),
         };
+        if let Some(cause) = cause.as_ref().filter(|_| usage != SnapshotUse::Never) {
+            errln!("kvctl: the backup falls back to a lower level: {cause}");
+        }
         let handle = snapshot.as_ref().map(|snapshot| snapshot.handle().to_string());
         draft.units = units(&self.admin.map, &draft.keyspaces, snapshot.as_ref(), cause);
         let plan = Plan { draft, snapshot: handle, requires_snapshot: usage == SnapshotUse::Required };
@@ -147,7 +165,7 @@ impl Cluster {
     }
 
     /// Writes the remaining units of `part` of the backup `id`. The process that finds all units finished writes the
-    /// manifest, and records a backup that is not degraded in the cluster.
+    /// manifest, and records the backup in the cluster, unless it is degraded or was resumed after 12 hours.
     ///
     /// # Errors
     /// After an error, another call resumes the backup. A backup that has lost its required snapshot is given up.
@@ -169,6 +187,7 @@ impl Cluster {
             if plan.draft.cluster != cluster {
                 return Err(refused(format!("backup {id} is of another cluster; run a new backup")));
             }
+            let is_recent = self.clock.now_ms().saturating_sub(plan.draft.started_ms) < RESUME_AGE_MS_MAX;
             let (source, is_required) = (Arc::new(ClusterSource::new(self, &plan).await?), plan.requires_snapshot);
             let written = match create::write(repository, (id, plan), source.clone(), (part, jobs)).await {
                 Err(error) if is_required && error.is::<Unavailable>() => {
@@ -180,7 +199,7 @@ impl Cluster {
             };
             source.close(written.as_ref().is_ok_and(|written| written.manifest.is_some())).await;
             let written = written.with_context(|| format!("`--backup {id}` resumes it"))?;
-            if written.manifest.as_ref().is_some_and(|manifest| !manifest.is_degraded()) {
+            if is_recent && written.manifest.as_ref().is_some_and(|manifest| !manifest.is_degraded()) {
                 match self.admin.apply(Command::RecordBackup).await {
                     Ok(_) | Err(AdminError::Refused(_)) => {}
                     Err(error) => {
@@ -192,6 +211,18 @@ impl Cluster {
         })
     }
 
+    /// Fails unless the credential has `right` on `keyspace`, or with `None` on the whole cluster.
+    pub(crate) fn require(&self, right: Right, keyspace: Option<&str>) -> Result<(), AdminError> {
+        if self.own_token().is_none_or(|token| token.allows(right, keyspace)) {
+            return Ok(());
+        }
+        let scope = keyspace.map_or(String::new(), |name| format!(", or on the keyspace {name}"));
+        Err(AdminError::Denied(format!(
+            "the token needs the grant {} on the whole cluster{scope}",
+            Grant::cluster(right)
+        )))
+    }
+
     /// Returns the token of the credential, in a secured cluster.
     fn own_token(&self) -> Option<&TokenInfo> {
         self.admin.map.security.as_ref()?.tokens.first()
@@ -201,9 +232,6 @@ impl Cluster {
 /// Returns the manifest of `map`, without units and tokens.
 fn describe(map: &ClusterMap, started_ms: u64) -> Manifest {
     let replicas = |pool| map.pool(pool).map_or(1, |pool| pool.replicas);
-    for name in map.keyspaces.iter().filter_map(|info| restored_keyspace(&info.name)) {
-        errln!("kvctl: the restore of keyspace {name} is unfinished, so the backup has only its present keys");
-    }
     let settings = |info: &KeyspaceInfo| Settings {
         id: info.id.0,
         pool: info.pool,
@@ -226,6 +254,7 @@ fn describe(map: &ClusterMap, started_ms: u64) -> Manifest {
         },
         default_replicas: replicas(DEFAULT_POOL),
         keyspaces: map.keyspaces.iter().filter(|info| restored_keyspace(&info.name).is_none()).map(settings).collect(),
+        half_restored: map.keyspaces.iter().filter_map(|it| restored_keyspace(&it.name)).map(String::from).collect(),
         ..Manifest::default()
     }
 }

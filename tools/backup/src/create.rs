@@ -11,14 +11,15 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use anyhow::{bail, ensure};
+use indicatif::ProgressBar;
 use ringkv_admin::text::count;
 use ringkv_process::errln;
 use serde::{Deserialize, Serialize};
 
-use crate::layer::DATA;
+use crate::layer::{DATA, verify_slice};
 use crate::manifest::{BackupId, FORMAT, Layer, Manifest, Unit};
 use crate::prune::is_abandoned;
-use crate::repository::{Damaged, Repository};
+use crate::repository::{Damaged, Repository, unless_damaged};
 use crate::{Jobs, refused};
 use unit::UnitWriter;
 
@@ -100,7 +101,7 @@ pub(crate) async fn read_plan(repository: &Repository, id: BackupId) -> anyhow::
     repository.get_json(&id.pending_file()).await?.ok_or_else(missing)
 }
 
-/// Writes the units of `part` that have no file yet, and then the manifest if no unit is left.
+/// Writes the units of `part` that are missing or damaged, and then the manifest if no unit is left.
 pub(crate) async fn write(
     repository: &Repository,
     (id, plan): (BackupId, Plan),
@@ -115,7 +116,7 @@ pub(crate) async fn write(
         let (writer, repository, bar) = (writer.clone(), repository.clone(), jobs.bar.clone());
         async move {
             let name = unit_file(id, &planned);
-            let is_new = finished_unit(repository.clone(), name.clone()).await?.is_none();
+            let is_new = !is_intact(&repository, &name).await?;
             if is_new {
                 match writer.write(&planned, &name).await {
                     // The other units go on, so that a resumed backup has only this one left.
@@ -149,7 +150,22 @@ fn unit_file(id: BackupId, unit: &Unit) -> String {
 
 /// Reads the file of a finished unit. A unit whose file is damaged counts as unfinished.
 async fn finished_unit(repository: Repository, name: String) -> anyhow::Result<Option<Unit>> {
-    repository.get_json(&name).await.or_else(|error| if error.is::<Damaged>() { Ok(None) } else { Err(error) })
+    unless_damaged(repository.get_json(&name).await)
+}
+
+/// Returns whether an earlier process has finished the unit with the file `name`, and its data is still intact.
+async fn is_intact(repository: &Repository, name: &str) -> anyhow::Result<bool> {
+    let Some(unit) = finished_unit(repository.clone(), name.to_owned()).await? else { return Ok(false) };
+    for slice in &unit.slices {
+        match verify_slice(repository, slice, &ProgressBar::hidden()).await {
+            Err(damage) if damage.is::<Damaged>() => {
+                errln!("kvctl: {damage}; reading shard {} again", unit.shard);
+                return repository.delete(name).await.map(|()| false);
+            }
+            verified => verified?,
+        }
+    }
+    Ok(true)
 }
 
 fn assemble(id: BackupId, draft: &Manifest, mut units: Vec<Unit>) -> Manifest {

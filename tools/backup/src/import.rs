@@ -71,7 +71,7 @@ async fn write_line(writer: &Writer, Put { key, mut value, ttl }: Put) -> Result
     if let Writer::Counter(_) = writer {
         value = Bytes::copy_from_slice(&i128::from(number(&value).unwrap_or(0)).to_le_bytes());
     }
-    writer.put_once(key, value, ttl).await
+    writer.put_once(key, value, ttl, None).await
 }
 
 /// The state of an import.

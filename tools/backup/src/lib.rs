@@ -42,10 +42,9 @@ pub struct Jobs {
 
 impl Jobs {
     fn start_phase(&self, verb: &'static str, length: u64, noun: &'static str) {
+        // Unlike the setters, these two calls draw no frame with only a part of the labels.
+        self.bar.clone().with_prefix(verb).with_message(noun).set_length(length);
         self.bar.reset();
-        self.bar.set_length(length);
-        self.bar.set_prefix(verb);
-        self.bar.set_message(noun);
     }
 
     /// Runs `jobs`, and returns their results in any order. The first error cancels the other jobs.

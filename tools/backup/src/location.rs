@@ -49,8 +49,7 @@ pub fn open(location: &str, may_create: bool) -> anyhow::Result<Repository> {
             "this kvctl was built without the feature `s3`; use a directory, or install the complete program with \
              `cargo install --locked --path tools/kvctl`"
         ),
-        Some(_) => bail!("the location is no directory and no S3 URL; give a path or s3://BUCKET/PREFIX"),
-        None => {
+        None if !location.to_ascii_lowercase().starts_with("s3:") => {
             if may_create {
                 let created = directory::create(location.as_ref());
                 created.with_context(|| format!("cannot create the directory {location}"))?;
@@ -58,6 +57,7 @@ pub fn open(location: &str, may_create: bool) -> anyhow::Result<Repository> {
             std::fs::read_dir(location).with_context(|| format!("cannot open the directory {location}"))?;
             Arc::new(directory::Directory(location.into()))
         }
+        _ => bail!("the location is neither a directory nor an S3 URL; give a path or s3://BUCKET/PREFIX"),
     };
     Ok(Repository::new(store))
 }

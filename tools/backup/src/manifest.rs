@@ -40,6 +40,9 @@ pub struct Manifest {
     pub written_bytes: u64,
     /// All keyspaces of the cluster.
     pub keyspaces: Vec<Settings>,
+    /// The names of the keyspaces that lack keys, because their restore was unfinished.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub half_restored: Vec<String>,
     /// The units. Those with a slice of a keyspace cover the ring exactly once.
     pub units: Vec<Unit>,
 }
@@ -189,9 +192,11 @@ impl Manifest {
         lowest.map_or((Level::Snapshot, None), |unit| (unit.level, unit.cause.as_deref()))
     }
 
-    /// Returns whether the backup may lack writes that were acknowledged before it began.
+    /// Returns whether the backup may lack writes that were acknowledged before it began, or keys of an earlier backup.
     pub fn is_degraded(&self) -> bool {
-        self.level().0 == Level::Stale || self.slices().any(|slice| !slice.gaps.is_empty())
+        self.level().0 == Level::Stale
+            || !self.half_restored.is_empty()
+            || self.slices().any(|slice| !slice.gaps.is_empty())
     }
 
     /// Removes the other keyspaces with their slices.

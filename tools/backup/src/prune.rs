@@ -52,10 +52,10 @@ pub(crate) fn is_abandoned(pending: BackupId, complete: BackupId) -> bool {
 /// not degraded stays, or else the newest intact one.
 ///
 /// # Errors
-/// Fails if no backup is intact, or one that would stay has a damaged manifest.
+/// Fails if no backup is intact, or one that would stay has a damaged manifest or pending file.
 pub async fn plan(repository: &Repository, retention: Retention, jobs: &Jobs) -> anyhow::Result<Plan> {
     // A wrong key must not pass for damage.
-    repository.owner().await?;
+    repository.owner().await?.context("the location has no backups; check its name")?;
     let Catalog { complete, pending } = repository.catalog().await?;
     let (mut kept, mut candidates, mut newest_ms) = (BTreeSet::new(), Vec::new(), None);
     for (rank, &id) in complete.iter().rev().enumerate() {
@@ -74,9 +74,14 @@ pub async fn plan(repository: &Repository, retention: Retention, jobs: &Jobs) ->
     let verified = if kept == complete { None } else { Some(last_intact(repository, candidates, jobs).await?) };
     kept.extend(verified);
     // A backup that is taken for abandoned withdraws, so it must never be the one on which another prune relies.
-    let abandoned = pending.into_iter().filter(|&id| verified.or(best).is_some_and(|best| is_abandoned(id, best)));
+    let (abandoned, running): (Vec<_>, _) =
+        pending.into_iter().partition(|&id| verified.or(best).is_some_and(|best| is_abandoned(id, best)));
+    for name in running.into_iter().map(BackupId::pending_file) {
+        let advice = || format!("nothing was pruned; if {name} is damaged, delete it first");
+        repository.get_json::<References>(&name).await.with_context(advice)?;
+    }
     let expired = complete.difference(&kept).copied().collect();
-    Ok(Plan { abandoned: abandoned.collect(), kept: Vec::from_iter(kept), expired, verified })
+    Ok(Plan { abandoned, kept: Vec::from_iter(kept), expired, verified })
 }
 
 async fn last_intact(

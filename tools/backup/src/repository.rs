@@ -38,6 +38,11 @@ pub fn damaged(name: &str, problem: impl fmt::Display) -> anyhow::Error {
     Damaged(format!("{name} {problem}")).into()
 }
 
+/// Treats a damaged file as a missing one.
+pub(crate) fn unless_damaged<T>(read: anyhow::Result<Option<T>>) -> anyhow::Result<Option<T>> {
+    read.or_else(|error| if error.is::<Damaged>() { Ok(None) } else { Err(error) })
+}
+
 pub(crate) fn too_large(name: &str) -> anyhow::Error {
     damaged(name, "is too large for a backup file")
 }
@@ -87,7 +92,7 @@ impl Repository {
         if let Some(key) = &self.key {
             return key.decrypt(name, body).map(Some);
         } else if body.starts_with(encryption::MAGIC) {
-            return Err(damaged(name, "is encrypted; pass its key with --key-file"));
+            return Err(damaged(name, "of the location is encrypted; pass its key with --key-file"));
         }
         let end = body.split_off(body.len().saturating_sub(TRAILER_BYTES));
         if end != trailer(name, &body) {

@@ -13,13 +13,16 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use ringkv::internal::{ClientExt, scan_any_mode};
-use ringkv::{Client, KeyRange};
+use ringkv::{Client, KeyRange, Lock};
+use ringkv_admin::restores::{PROGRESS, check_unreserved};
 use ringkv_admin::text::names;
 use ringkv_admin::wait::repeat;
 use ringkv_process::errln;
 use ringkv_wire::access::{Grant, Right};
 use ringkv_wire::eventual::EventualSetting;
+use ringkv_wire::ids::ClusterId;
 use ringkv_wire::msg::admin::Command;
+use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::{DEFAULT_KEYSPACE, KeyspaceInfo, ShardState};
 
 use crate::cluster::Cluster;
@@ -27,23 +30,17 @@ use crate::layer::verify;
 use crate::manifest::{BackupId, Manifest, Settings};
 use crate::repository::Repository;
 use crate::{Jobs, Work, refused};
-use commands::{create_like, create_plain, create_token, raise_versions};
+use commands::{create_like, create_plain, create_token, drop_keyspace, raise_versions};
 use slice::SliceLoader;
 use writer::Writer;
 
-/// The progress keyspace of a full restore. That of one keyspace's restore adds a dot and the target's name.
-pub(crate) const PROGRESS: &str = "restore-in-progress";
 /// The key in the progress keyspace whose value is the arguments that select the restored data.
 const SOURCE_KEY: &str = "backup";
+const LOCK_KEY: &str = "lock";
 /// A restore that was killed delays the next one by this time.
 const LOCK_TTL: Duration = Duration::from_secs(15);
 /// New shards get this long to settle.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Returns the keyspace whose restore has the progress keyspace `name`.
-pub(crate) fn restored_keyspace(name: &str) -> Option<&str> {
-    name.strip_prefix(PROGRESS)?.strip_prefix('.')
-}
 
 /// The part of a backup that a restore loads.
 #[derive(Clone, Debug)]
@@ -60,6 +57,35 @@ pub enum Scope {
         /// The name in the cluster. A keyspace of that name must be empty, and of the same type and routing.
         target: String,
     },
+}
+
+impl Scope {
+    fn progress_keyspace(&self) -> String {
+        match self {
+            Scope::Cluster { .. } => PROGRESS.to_owned(),
+            Scope::Keyspace { target, .. } => format!("{PROGRESS}.{target}"),
+        }
+    }
+
+    /// Checks the target's name, and the credential's grants.
+    fn check(&self, cluster: &Cluster) -> anyhow::Result<()> {
+        let Scope::Keyspace { target, .. } = self else { return Ok(cluster.require(Right::Admin, None)?) };
+        check_unreserved(target)?;
+        for name in [target, &self.progress_keyspace()] {
+            if Grant::keyspace(Right::Admin, name).validate().is_err() {
+                return Err(refused("the target's name must have 1 to 235 ASCII letters, digits, `_`, `-` and `.`"));
+            }
+            cluster.require(Right::Admin, Some(name))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the backup of an unfinished restore into the same target.
+    async fn unfinished_backup(&self, cluster: &Cluster) -> anyhow::Result<Option<BackupId>> {
+        let Some(progress) = cluster.admin.map.keyspace(&self.progress_keyspace()) else { return Ok(None) };
+        let source = cluster.client(&progress.name).await?.get(SOURCE_KEY).await?;
+        Ok(source.and_then(|source| str::from_utf8(&source).ok()?.split(' ').next()?.parse().ok()))
+    }
 }
 
 /// The data that one run of a restore has left out.
@@ -84,7 +110,8 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// Checks the cluster, and verifies the data of `scope` in the backup `id` or else in the newest. Changes nothing.
+    /// Checks the cluster, and verifies the data of `scope` in the backup `id`. Changes nothing. The default backup
+    /// is that of an unfinished restore, or else the newest.
     ///
     /// # Errors
     /// [`Damaged`](crate::repository::Damaged) for a damaged backup or a wrong key, and
@@ -95,7 +122,9 @@ impl Restore {
         (id, scope): (Option<BackupId>, Scope),
         jobs: Jobs,
     ) -> anyhow::Result<Restore> {
-        let (id, mut manifest) = repository.find(id).await?;
+        scope.check(&cluster)?;
+        let chosen = id.or(scope.unfinished_backup(&cluster).await?);
+        let (id, mut manifest) = repository.find(chosen).await?;
         match &scope {
             Scope::Keyspace { name, target } => {
                 let all = names(manifest.keyspaces.iter().map(|keyspace| &keyspace.name));
@@ -103,14 +132,7 @@ impl Restore {
                 let missing =
                     format!("backup {id} has no keyspace {name:?}, but only: {all}; name an older one with --backup");
                 manifest.keyspaces.first_mut().ok_or_else(|| refused(missing))?.name = target.clone();
-                if [target, &format!("{PROGRESS}.{target}")]
-                    .iter()
-                    .any(|it| Grant::keyspace(Right::Read, *it).validate().is_err())
-                {
-                    return Err(refused(
-                        "the target's name must have 1 to 235 ASCII letters, digits, `_`, `-` and `.`",
-                    ));
-                }
+                manifest.half_restored.retain(|other| other == name);
             }
             Scope::Cluster { has_tokens: true } if manifest.tokens.is_none() => {
                 return Err(refused(format!(
@@ -119,6 +141,12 @@ impl Restore {
             }
             Scope::Cluster { has_tokens: true } => drop(cluster.admin.tokens().await?),
             Scope::Cluster { has_tokens: false } => {}
+        }
+        if let Some(name) = manifest.half_restored.first().filter(|_| chosen.is_none()) {
+            return Err(refused(format!(
+                "the newest backup has only a part of keyspace {name}, whose restore was unfinished; name an older one \
+                 with --backup, or accept the missing keys with `--backup {id}`"
+            )));
         }
         let mut restore = Restore { id, manifest, cluster, repository, scope, jobs };
         // The first check only saves the wait for the verification, which may take hours.
@@ -130,25 +158,39 @@ impl Restore {
 
     /// Returns the name of the progress keyspace, and the value of its [`SOURCE_KEY`].
     fn identity(&self) -> (String, String) {
-        match &self.scope {
-            Scope::Cluster { .. } => (PROGRESS.to_owned(), self.id.to_string()),
-            Scope::Keyspace { name, target } => {
-                (format!("{PROGRESS}.{target}"), format!("{} --keyspace {name}", self.id))
-            }
+        let source = match &self.scope {
+            Scope::Cluster { .. } => self.id.to_string(),
+            Scope::Keyspace { name, .. } => format!("{} --keyspace {name}", self.id),
+        };
+        (self.scope.progress_keyspace(), source)
+    }
+
+    /// Fails unless the progress keyspace is new, or is that of an earlier run of this restore.
+    async fn check_progress(&self, progress: &Client) -> anyhow::Result<()> {
+        let (name, source) = self.identity();
+        let rows = progress.scan(KeyRange::all()).keys_only().limit(2).collect().await?;
+        let target = match &self.scope {
+            Scope::Cluster { .. } => String::new(),
+            Scope::Keyspace { target, .. } => format!(" --as {target}"),
+        };
+        match progress.get(SOURCE_KEY).await? {
+            Some(other) if other.value != source => Err(refused(format!(
+                "the cluster has another unfinished restore; finish it with `--backup {}{target}`, or drop the \
+                 keyspace {name} and those that it has restored",
+                String::from_utf8_lossy(&other)
+            ))),
+            None if rows.iter().any(|row| row.key != LOCK_KEY) => Err(refused(format!(
+                "the keyspace {name} has keys that no restore wrote; move them to another keyspace, and drop it"
+            ))),
+            _ => Ok(()),
         }
     }
 
     async fn check_target(&self) -> anyhow::Result<()> {
-        let (map, (name, source)) = (&self.cluster.admin.map, self.identity());
+        let (map, name) = (&self.cluster.admin.map, self.scope.progress_keyspace());
         let progress = if map.keyspace(&name).is_some() { Some(self.cluster.client(&name).await?) } else { None };
-        if let Some(progress) = &progress
-            && let Some(other) = progress.get(SOURCE_KEY).await?.filter(|other| other.value != source)
-        {
-            return Err(refused(format!(
-                "the cluster has another unfinished restore; finish it with `--backup {}`, or drop the keyspace {name} \
-                 and those that it has restored",
-                String::from_utf8_lossy(&other)
-            )));
+        if let Some(progress) = &progress {
+            self.check_progress(progress).await?;
         }
         let is_new_cluster = progress.is_none() && matches!(self.scope, Scope::Cluster { .. });
         for info in &map.keyspaces {
@@ -199,23 +241,31 @@ impl Restore {
     pub fn run(&mut self) -> Work<'_, Totals> {
         Box::pin(async move {
             let (name, source) = self.identity();
-            if self.cluster.admin.map.keyspace(&name).is_none() {
+            let is_first_run = self.cluster.admin.map.keyspace(&name).is_none();
+            if is_first_run {
                 if let Scope::Cluster { .. } = self.scope {
                     self.replace_shards().await?;
                 }
                 self.apply(create_plain(&name)).await?;
             }
-            let progress = self.cluster.client(&name).await?;
+            let info = self.cluster.admin.map.keyspace(&name).context("another restore has just ended")?.clone();
+            let progress = self.client_of(&info).await?;
             // Two restores at a time would add each counter twice.
-            let lock = progress.lock("lock", LOCK_TTL).await.context("another restore may be running")?;
+            let lock = Arc::new(progress.lock(LOCK_KEY, LOCK_TTL).await.context("another restore may be running")?);
             self.cluster.clock = self.cluster.admin.synchronize().await?;
-            self.check_target().await?;
+            if let Err(error) = self.check_target().await {
+                // An unused progress keyspace would mark the result of a faster restore as unfinished.
+                if is_first_run && progress.scan(KeyRange::all()).count().await? == 1 {
+                    self.apply(drop_keyspace(&info)).await?;
+                }
+                return Err(error);
+            }
             progress.put(SOURCE_KEY, source).await?;
             let totals = tokio::select! {
-                totals = self.restore_all(&progress) => totals?,
+                totals = self.restore_all(&progress, &lock) => totals?,
                 Err(error) = lock.keep_alive() => return Err(error).context("the restore has lost its lock"),
             };
-            self.apply(Command::DropKeyspace { name }).await.map(|()| totals)
+            self.apply(drop_keyspace(&info)).await.map(|()| totals)
         })
     }
 
@@ -226,8 +276,8 @@ impl Restore {
 
     /// Gives the empty cluster new shards, whose versions are above those of the old cluster.
     async fn replace_shards(&mut self) -> anyhow::Result<()> {
-        if self.cluster.admin.map.keyspace(DEFAULT_KEYSPACE).is_some() {
-            self.apply(Command::DropKeyspace { name: DEFAULT_KEYSPACE.into() }).await?;
+        if let Some(empty) = self.cluster.admin.map.keyspace(DEFAULT_KEYSPACE) {
+            self.apply(drop_keyspace(empty)).await?;
         }
         self.apply(raise_versions(&self.manifest, self.cluster.clock.now_ms())).await?;
         // The new shards have the IDs of the old ones, so writes must wait until no old group can accept them.
@@ -241,11 +291,11 @@ impl Restore {
         Ok(())
     }
 
-    async fn restore_all(&mut self, progress: &Client) -> anyhow::Result<Totals> {
+    async fn restore_all(&mut self, progress: &Client, lock: &Arc<Lock>) -> anyhow::Result<Totals> {
         self.jobs.start_phase("restoring", self.manifest.keys(), "keys");
         let mut totals = Totals::default();
         for settings in self.manifest.keyspaces.clone() {
-            let restored = self.restore_keyspace(&settings, progress, &mut totals).await;
+            let restored = self.restore_keyspace(&settings, (progress, lock), &mut totals).await;
             restored.with_context(|| format!("in keyspace {}", settings.name))?;
         }
         let Scope::Cluster { has_tokens } = self.scope else { return Ok(totals) };
@@ -255,6 +305,11 @@ impl Restore {
         self.apply(Command::Configure(self.manifest.settings)).await?;
         if self.manifest.settings.paused == Some(true) {
             errln!("kvctl: replica moves are paused, as in the old cluster; see `kvctl cluster settings`");
+        }
+        if self.cluster.admin.map.has_feature(Feature::BackupTime)
+            && let Ok(source) = u128::from_str_radix(&self.manifest.cluster, 16)
+        {
+            self.apply(Command::RecordRestore(ClusterId(source.to_be_bytes()))).await?;
         }
         // The tokens come last, so that no application connects to a cluster with a part of the data.
         if let Some(tokens) = self.manifest.tokens.clone().filter(|_| has_tokens) {
@@ -269,7 +324,7 @@ impl Restore {
     async fn restore_keyspace(
         &mut self,
         settings: &Settings,
-        progress: &Client,
+        (progress, lock): (&Client, &Arc<Lock>),
         totals: &mut Totals,
     ) -> anyhow::Result<()> {
         let (name, map) = (&settings.name, &self.cluster.admin.map);
@@ -287,6 +342,7 @@ impl Restore {
             writes_max: writer.writes_max().div_ceil(self.jobs.limit.min(slices.len()).max(1)),
             writer,
             progress: progress.clone(),
+            lock: lock.clone(),
             clock: self.cluster.clock,
             bar: self.jobs.bar.clone(),
             expired: totals.expired.into(),

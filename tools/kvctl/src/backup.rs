@@ -36,7 +36,11 @@ pub async fn run(command: BackupCommand, args: &ClusterArgs) -> anyhow::Result<E
         }
         BackupCommand::List(location) => run_list(&location.open(false)?, args).await,
         BackupCommand::Verify(selection) => run_verify(selection, args).await,
-        BackupCommand::Restore(restore) => run_restore(restore, args).await.context("nothing was restored"),
+        BackupCommand::Restore(restore) => run_restore(restore, args).await.map_err(|error| {
+            let advice = "nothing was restored (`kvctl backup list` shows the backups, and --backup selects another)";
+            let is_damaged = error.is::<Damaged>();
+            error.context(if is_damaged { advice } else { "nothing was restored" })
+        }),
         BackupCommand::Prune(prune) => run_prune(prune, args).await,
         BackupCommand::Adopt { location, force } => {
             connect(args).await?.adopt(&location.open(false)?, force).await.map(|previous| {
@@ -119,6 +123,7 @@ async fn run_list(repository: &Repository, args: &ClusterArgs) -> anyhow::Result
             Ok(Some(it)) => {
                 let ([size, added], (level, cause)) = ([it.bytes(), it.written_bytes].map(ByteSize), it.level());
                 causes.extend(cause.map(|cause| format!("\n{id}: {}", escaped(cause.as_bytes()))));
+                causes.extend(it.half_restored.iter().map(|name| format!("\n{id}: keyspace {name} was half restored")));
                 let cells: [&dyn ToString; 5] = [&word(level), &it.keyspaces.len(), &it.keys(), &size, &added];
                 (manifest_json(id, &it), cells.map(ToString::to_string))
             }
@@ -213,6 +218,7 @@ fn manifest_json(id: BackupId, manifest: &Manifest) -> Value {
         "state": if manifest.is_degraded() { "degraded" } else { "complete" },
         "level": manifest.level().0,
         "cause": manifest.level().1,
+        "half_restored": manifest.half_restored,
         "cluster": manifest.cluster,
         "keys": manifest.keys(),
         "bytes": manifest.bytes(),
@@ -222,8 +228,11 @@ fn manifest_json(id: BackupId, manifest: &Manifest) -> Value {
     })
 }
 
-/// Prints the cause of a level below `snapshot`, and the eventual shards that lack owners.
+/// Prints the cause of a level below `snapshot`, the half-restored keyspaces, and the eventual shards that lack owners.
 fn warn(manifest: &Manifest) {
+    for name in &manifest.half_restored {
+        errln!("kvctl: the backup has only a part of keyspace {name}, whose restore was unfinished");
+    }
     if let (level, Some(cause)) = manifest.level() {
         let shards = names(manifest.units.iter().filter(|unit| unit.level == level).map(|unit| unit.shard));
         errln!("kvctl: the level is {} for {shards}: {}", word(level), escaped(cause.as_bytes()));

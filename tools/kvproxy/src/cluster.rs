@@ -5,6 +5,7 @@
 
 mod batch;
 mod block;
+pub mod clock;
 mod cursors;
 mod databases;
 mod eventual;
@@ -27,6 +28,7 @@ use crate::resp::replies::Reply;
 use crate::resp::requests::Command;
 use crate::resp::{Version, write};
 use block::KeyQueues;
+use clock::now_ms;
 use cursors::Cursors;
 use databases::{Database, Databases};
 use failure::Failure;
@@ -36,7 +38,7 @@ use ringkv_wire::limits::VALUE_BYTES_MAX;
 use session::{Dispatch, Session, Transaction, Watch};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::spawn_local;
 
@@ -118,11 +120,6 @@ struct Caller<'a> {
     outbox: &'a Outbox,
     version: Version,
     database: u8,
-}
-
-/// Returns the time since the Unix epoch, in ms.
-pub(crate) fn now_ms() -> i64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64
 }
 
 impl Cluster {

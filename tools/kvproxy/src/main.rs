@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::{Args, Parser, Subcommand};
-use kvproxy::cluster::{Cluster, Coordination, Users};
+use kvproxy::cluster::{Cluster, Coordination, Users, clock};
 use kvproxy::limits::Limits;
 use kvproxy::listener::{self, Backend, Global};
 use kvproxy::metrics::Metrics;
@@ -262,6 +262,7 @@ async fn start_cluster_workers(
         }
         let users = credential.map(|credential| Users::new(builder.clone(), credential, allow_anonymous));
         let client = builder.connect().await.map_err(|error| anyhow!(endpoint.explain(&error)))?;
+        clock::follow(client.clone()).await;
         let timeout = timeout.unwrap_or(Duration::from_secs(10));
         Ok(Backend::Cluster(Cluster::new(client, keyspace, limits.output_bytes, timeout, metrics, coordination, users)))
     };

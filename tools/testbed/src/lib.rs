@@ -39,4 +39,6 @@ pub use programs::fresh_program;
 pub use relay::Relays;
 pub use rustix::process::Signal;
 pub use sockets::{RawConn, forward, http_exchange, http_get};
-pub use testing::{TIMEOUT, block_on, can_run, eventually, in_shell, or_skip, rerun_test, skip, wait_for, wait_until};
+pub use testing::{
+    TIMEOUT, block_on, can_run, eventually, in_shell, libfaketime, or_skip, rerun_test, skip, wait_for, wait_until,
+};

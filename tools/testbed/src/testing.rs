@@ -76,6 +76,16 @@ pub fn skip(reason: impl Display) {
     }
 }
 
+/// Returns the path of the library that shifts a process's clock, or reports the test as skipped.
+pub fn libfaketime() -> Option<String> {
+    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+    if !std::fs::exists(&library).unwrap_or(false) {
+        skip("this test needs libfaketime");
+        return None;
+    }
+    Some(library)
+}
+
 /// Returns the value of `result`. After an error, reports with [`skip`] that the test needs `what`.
 pub fn or_skip<T>(what: &str, result: Result<T, impl Display>) -> Option<T> {
     result.map_err(|cause| skip(format!("needs {what}: {cause}"))).ok()

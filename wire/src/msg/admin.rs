@@ -7,7 +7,7 @@ use crate::access::{Grant, TokenHash, TokenInfo, Trust};
 use crate::codec::{WireError, decode_json, encode_json};
 use crate::entry::check_limit;
 use crate::eventual::EventualSetting;
-use crate::ids::{NodeId, ShardId, StoreId};
+use crate::ids::{ClusterId, KeyspaceId, NodeId, ShardId, StoreId};
 use crate::limits::ADMIN_REQUEST_BYTES_MAX;
 use crate::ring::hash::Routing;
 use crate::ring::topology::NodeProfile;
@@ -115,6 +115,9 @@ pub enum Command {
     DropKeyspace {
         /// The keyspace.
         name: String,
+        /// If set, the command is refused unless the keyspace has this ID.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        id: Option<KeyspaceId>,
     },
     /// Replaces the shards of the default pool by new ones, and starts the logs of all strong shards from now on after
     /// `first_index`. A restore thus avoids the versions of the old cluster. Refused if the cluster has a keyspace.
@@ -124,6 +127,8 @@ pub enum Command {
     },
     /// Records that a complete backup has ended now. Refused within a minute of the recorded time.
     RecordBackup,
+    /// Records that a backup of the given cluster has been restored in full.
+    RecordRestore(ClusterId),
     /// Starts to split a strong shard into two. The reply comes once the map lists the children, and does not wait
     /// for them to serve. The command changes nothing if the shard is splitting or has split.
     Split(ShardId),

@@ -118,7 +118,7 @@ pub enum Refusal {
     #[error("another snapshot has just paused its writes; retry, or take fewer snapshots")]
     HeldRecently = 2,
     /// The shard has its maximum number of pins.
-    #[error("it has too many open snapshots; release one")]
+    #[error("it has too many open snapshots; release one, or wait 30 s if their clients have ended")]
     TooMany = 3,
     /// Pins keep too many flushed memtables.
     #[error("open snapshots use the store's memory for them; release one")]

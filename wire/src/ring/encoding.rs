@@ -28,9 +28,10 @@ const WATCHED: u8 = 0x80;
 const EVENTUAL: u8 = 0x40;
 /// A flag in a node's state byte: the node's leaders are evicted.
 const EVICTED: u8 = 0x80;
-/// Flags of the map: replica moves are paused, and the time of the last backup follows the first index.
+/// Flags of the map: replica moves are paused, and the last backup's time and the predecessor follow the first index.
 const PAUSED: u8 = 1;
 const HAS_BACKUP: u8 = 0x80;
+const HAS_PREDECESSOR: u8 = 0x40;
 /// The highest valid epoch. The limit keeps epoch arithmetic from overflowing.
 const EPOCH_MAX: u64 = 1 << 60;
 /// Maximum number of listed replicas of one shard. A joint configuration of them fits a Raft configuration entry.
@@ -66,12 +67,15 @@ impl ClusterMap {
         out.put_u64(self.settings.replace_after_ms);
         out.put_u64(self.settings.move_bytes_per_s);
         out.put_u64(self.settings.split_bytes);
-        let flags = if self.settings.paused { PAUSED } else { 0 } | self.last_backup_ms.map_or(0, |_| HAS_BACKUP);
+        let flags = if self.settings.paused { PAUSED } else { 0 }
+            | self.last_backup_ms.map_or(0, |_| HAS_BACKUP)
+            | self.predecessor.map_or(0, |_| HAS_PREDECESSOR);
         out.put(&[flags, self.settings.auto_split.into(), self.last_pool]);
         out.put_u32(self.next_node.0);
         out.put_u32(self.next_keyspace.0);
         out.put_u64(self.first_index);
         self.last_backup_ms.into_iter().for_each(|ms| out.put_u64(ms));
+        self.predecessor.into_iter().for_each(|cluster| out.put(&cluster.0));
         put_list(&self.requests, out, |id, out| out.put_u64(*id));
         put_list(&self.nodes, out, put_node);
         put_list(&self.keyspaces, out, put_keyspace);
@@ -94,7 +98,8 @@ impl ClusterMap {
         }
         let (cluster, epoch, replace_after_ms, move_bytes_per_s, split_bytes) =
             (ClusterId(r.layout()?), r.u64()?, r.u64()?, r.u64()?, r.u64()?);
-        let flags = decode_variant(&mut r, "map flags", [0, PAUSED, HAS_BACKUP, PAUSED | HAS_BACKUP], |flags| flags)?;
+        let flags = r.u8()?;
+        ensure(flags & !(PAUSED | HAS_BACKUP | HAS_PREDECESSOR) == 0, "map flags", flags.into())?;
         let paused = flags & PAUSED != 0;
         let auto_split = decode_variant(&mut r, "split flag", [false, true], u8::from)?;
         let map = ClusterMap {
@@ -107,6 +112,7 @@ impl ClusterMap {
             next_keyspace: KeyspaceId(r.u32()?),
             first_index: r.u64()?,
             last_backup_ms: (flags & HAS_BACKUP != 0).then(|| r.u64()).transpose()?,
+            predecessor: (flags & HAS_PREDECESSOR != 0).then(|| r.layout().map(ClusterId)).transpose()?,
             requests: decode_list(&mut r, "requests", 8, Reader::u64)?,
             nodes: decode_list(&mut r, "nodes", NODE_BYTES_MIN, decode_node)?,
             keyspaces: decode_list(&mut r, "keyspaces", KEYSPACE_BYTES_MIN, decode_keyspace)?,

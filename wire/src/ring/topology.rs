@@ -43,6 +43,8 @@ pub struct ClusterMap {
     pub first_index: u64,
     /// The steady time at which the last complete backup ended, Unix ms.
     pub last_backup_ms: Option<u64>,
+    /// The cluster from which this one was recovered, or restored in full.
+    pub predecessor: Option<ClusterId>,
     /// The IDs of the most recent admin requests that changed the map, oldest first. They make a retry harmless.
     pub requests: Vec<u64>,
     /// The nodes, sorted by ID.
@@ -195,6 +197,7 @@ impl ClusterMap {
             last_pool: pools.last().map_or(META_POOL, |pool| pool.id),
             first_index: 0,
             last_backup_ms: None,
+            predecessor: None,
             requests: Vec::new(),
             shards: pools.iter().flat_map(|pool| pool.place(&nodes, 1)).collect(),
             nodes,

@@ -52,7 +52,7 @@ pub struct VersionMismatch {
 /// A behavior that a cluster may use only once all of its nodes support it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
-    /// The time of the last backup, which adds a command and a field in the cluster map.
+    /// The time of the last backup and the cluster's predecessor. Each adds a command and a field in the cluster map.
     BackupTime,
     /// The eviction of a node's leaders, which adds a command and a flag in the cluster map.
     LeaderEviction,

@@ -56,7 +56,7 @@ pub struct Position(pub u32);
 pub struct ClientId(pub [u8; 16]);
 
 /// 128 random bits that identify a cluster. All zeros means unknown.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 
 /// A random value created with a data directory. A repeated join with the same value gets the same node ID, and a WAL

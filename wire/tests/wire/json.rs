@@ -61,7 +61,7 @@ fn commands() -> Vec<(Command, &'static str)> {
             Command::EnsureKeyspace { name: "k".into(), routing: Routing::Whole, eventual: None },
             r#"{"ensure_keyspace":{"name":"k","routing":"whole"}}"#,
         ),
-        (Command::DropKeyspace { name: "k".into() }, r#"{"drop_keyspace":{"name":"k"}}"#),
+        (Command::DropKeyspace { name: "k".into(), id: None }, r#"{"drop_keyspace":{"name":"k"}}"#),
         (
             Command::Configure(SettingsChange { paused: Some(true), ..SettingsChange::default() }),
             r#"{"configure":{"replace_after_ms":null,"move_bytes_per_s":null,"paused":true}}"#,
@@ -91,6 +91,7 @@ fn eventual_commands() -> Vec<(Command, &'static str)> {
             r#"{"set_quorums":{"name":"k","read_quorum":3,"write_quorum":null}}"#,
         ),
         (Command::ForceRemove(NodeId(2)), r#"{"force_remove":2}"#),
+        (Command::RecordRestore(Default::default()), r#"{"record_restore":[0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,0]}"#),
         (Command::RecordBackup, r#""record_backup""#),
         (Command::RaiseVersions { first_index: 7 }, r#"{"raise_versions":{"first_index":7}}"#),
         (Command::AcceptClock { step_ms: -5 }, r#"{"accept_clock":{"step_ms":-5}}"#),
@@ -216,7 +217,7 @@ fn malformed_requests_are_rejected() {
     }
     let long = AdminRequest {
         id: 1,
-        command: Command::DropKeyspace { name: "k".repeat(ADMIN_REQUEST_BYTES_MAX) },
+        command: Command::DropKeyspace { name: "k".repeat(ADMIN_REQUEST_BYTES_MAX), id: None },
         ticket: None,
     };
     assert!(AdminRequest::decode(text(|out| long.encode(out)).as_bytes()).is_err());

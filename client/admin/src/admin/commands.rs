@@ -47,6 +47,7 @@ impl Admin {
     /// # Ok(()) }
     /// ```
     pub async fn create_keyspace(&mut self, name: &str, options: KeyspaceOptions) -> Result<u64, AdminError> {
+        crate::restores::check_unreserved(name)?;
         let KeyspaceOptions { replicas, shards, watch, eventual, .. } = options;
         let (name, routing, watch_ms) = (redact(name.into()), options.routing(), watch.map(millis));
         self.change(Command::CreateKeyspace { name, routing, replicas, shards, watch_ms, eventual }).await
@@ -62,6 +63,7 @@ impl Admin {
         name: &str,
         options: KeyspaceOptions,
     ) -> Result<Option<u64>, AdminError> {
+        crate::restores::check_unreserved(name)?;
         let mode = |it: Option<EventualSetting>| it.map_or("strong".into(), |it| format!("eventual ({})", it.resolve));
         // Looking first lets a token without the right to create a keyspace pass.
         self.try_refresh().await;
@@ -107,7 +109,7 @@ impl Admin {
 
     /// Deletes a keyspace and all its keys for good.
     pub async fn drop_keyspace(&mut self, name: &str) -> Result<u64, AdminError> {
-        self.change(Command::DropKeyspace { name: redact(name.into()) }).await
+        self.change(Command::DropKeyspace { name: redact(name.into()), id: None }).await
     }
 
     /// Starts to move all replicas off `node`. The cluster refuses if fewer nodes would remain than a keyspace has

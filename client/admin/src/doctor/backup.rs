@@ -1,13 +1,17 @@
-//! The check of the last backup's age, by the nodes' clocks.
+//! The checks for unfinished restores, and of the last backup's age, by the nodes' clocks.
 
 use super::finding::{Reporter, Severity};
-use crate::Survey;
 use crate::admin::clock::{median_ms, steady_ms};
+use crate::{Survey, restores};
 
 /// The age from which a daily backup counts as missed. The alert `RingkvBackupOverdue` has the same limit.
 const OVERDUE_HOURS: u64 = 36;
 
 pub fn check(survey: &Survey, mut out: Reporter<'_>) {
+    for target in restores::unfinished(&survey.map) {
+        let remedy = "If `kvctl backup restore` has stopped, run it again with the same arguments.";
+        out.add(Severity::Warning, "A restore is unfinished.", remedy).on(target, "keys are missing");
+    }
     let Some(last_ms) = survey.map.last_backup_ms else {
         let problem = "The cluster has no backup, so a wrong delete cannot be undone.";
         return out.add(Severity::Note, problem, "Schedule `kvctl backup create`.").on("cluster", "none is recorded");

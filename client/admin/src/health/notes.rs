@@ -3,8 +3,8 @@
 use ringkv_wire::ring::topology::{META_POOL, NodeInfo, NodeState, ShardState};
 
 use super::{Replies, answers, undelivered};
-use crate::ClusterMap;
 use crate::text::{count, names};
+use crate::{ClusterMap, restores};
 
 /// Describes small pools, moves, splits, and the nodes that are not simply active and up.
 pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
@@ -25,6 +25,9 @@ pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
     notes.extend((!splitting.is_empty()).then(|| format!("a split of {splitting} is running.")));
     notes.extend(undelivered_note(replies));
     notes.extend(pin_note(replies));
+    notes.extend(restores::unfinished(map).map(|target| {
+        format!("the restore of {target} is unfinished, so keys are missing. `kvctl backup restore` resumes it.")
+    }));
     if map.settings.paused {
         notes.push("moves are paused. `kvctl moves resume` continues them.".to_owned());
     }

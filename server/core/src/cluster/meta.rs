@@ -108,7 +108,7 @@ struct Accepted {
 /// let map = meta::found(ClusterId([7; 16]), &[founder], &InitOptions::default())?;
 /// let mut controller = Controller::new(map.into(), 1, Now::default());
 ///
-/// let command = Command::DropKeyspace { name: "default".into() };
+/// let command = Command::DropKeyspace { name: "default".into(), id: None };
 /// let request = AdminRequest { id: 42, command, ticket: None };
 /// controller.on_request(StoreId::new(1, 0), request.clone(), None);
 /// let AdminReply::Renew(ticket) = controller.poll(Now::default(), &|_| false).replies[0].2 else { panic!() };

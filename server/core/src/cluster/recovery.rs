@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::meta::eventual::{keep_owners, owners};
 use ringkv_wire::codec::WireError;
 use ringkv_wire::ids::{ClusterId, NodeId, ReplicaId, ShardId, StoreId};
+use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::{
     ClusterMap, NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo, ShardState, StoreReset,
 };
@@ -14,6 +15,8 @@ use serde::{Deserialize, Serialize};
 
 /// The number of epochs that a recovery skips. The logs of the survivors may mention maps that no survivor has saved.
 const EPOCH_GAP: u64 = 1 << 20;
+/// The least number of log indexes that a recovery skips if the surveys' clocks are behind the logs.
+const INDEX_GAP: u64 = 1 << 32;
 
 /// What one stopped node holds.
 #[derive(Clone, Debug)]
@@ -140,12 +143,16 @@ pub fn plan(surveys: &[Survey], cluster: ClusterId) -> Result<Plan, PlanError> {
     let replicas = || surveys.iter().flat_map(|survey| &survey.replicas);
     // No group commits a million entries per second, so the time is above the indexes that only lost nodes have seen.
     let known = replicas().map(|replica| replica.last.1.saturating_add(1)).chain([old.first_index + 1]);
-    let first_index = known.chain(surveys.iter().map(|survey| survey.time_us)).max().unwrap_or(0);
+    let (known, time_us) = (known.max().unwrap_or(0), surveys.iter().map(|survey| survey.time_us).max().unwrap_or(0));
+    // A refusal would block the recovery of a cluster whose clocks were once ahead, because log time never goes back.
+    let is_behind = time_us < known || replicas().any(|replica| time_us / 1000 < replica.log_time_ms);
+    let first_index = if is_behind { known.saturating_add(INDEX_GAP).max(time_us) } else { time_us };
     if first_index > FIRST_INDEX_MAX {
         return Err(PlanError::FutureTime);
     }
     let epoch = old.epoch.checked_add(EPOCH_GAP).ok_or(PlanError::EpochExhausted)?;
-    let mut map = ClusterMap { cluster, epoch, first_index, requests: Vec::new(), ..old.clone() };
+    let predecessor = old.has_feature(Feature::BackupTime).then_some(old.cluster);
+    let mut map = ClusterMap { cluster, epoch, first_index, predecessor, requests: Vec::new(), ..old.clone() };
     map.nodes.iter_mut().for_each(|node| update_node(node, &survivors, &corrupt_stores, epoch));
 
     let has_copies = surveys.iter().any(|survey| survey.is_outdated);

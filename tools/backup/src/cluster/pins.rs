@@ -72,5 +72,19 @@ pub async fn pin_for_export(client: &Client, name: &str) -> anyhow::Result<Optio
         }
         taken => taken.map(|snapshot| (snapshot, Level::Snapshot)),
     };
-    pinned.map(Some).context("cannot take a snapshot (`--live` exports without one)")
+    pinned.map(Some).map_err(explain).context("cannot take a snapshot (`--live` exports without one)")
+}
+
+/// Takes a snapshot of the keyspace `name`, to which `client` is bound. It fails for an eventual keyspace.
+pub async fn require_snapshot(client: &Client, name: &str) -> anyhow::Result<Snapshot> {
+    if client.map().await?.keyspace(name).is_some_and(|info| info.eventual.is_some()) {
+        bail!("keyspace {name} is eventual, and eventual keyspaces have no snapshots; read it without one");
+    }
+    client.snapshot().await.map_err(explain)
+}
+
+/// Adds the needed grants to a denial.
+fn explain(error: Error) -> anyhow::Error {
+    let grants = "a snapshot needs the grant read on the whole cluster, or admin on the keyspace";
+    if error.kind() == ErrorKind::AccessDenied { anyhow::Error::new(error).context(grants) } else { error.into() }
 }

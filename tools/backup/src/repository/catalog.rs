@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, anyhow, bail};
+use ringkv_process::errln;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Damaged, Repository, damaged};
+use super::{Damaged, Repository, damaged, unless_damaged};
 use crate::manifest::{BACKUPS, BackupId, FORMAT, Manifest, format_1};
 use crate::refused;
 
@@ -28,12 +29,6 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Returns the ID of a backup that begins at `now_ms`. It sorts last even if an earlier clock was ahead.
-    pub fn next_id(&self, now_ms: u64) -> BackupId {
-        let newest = self.complete.last().max(self.pending.last());
-        BackupId { started_ms: newest.map_or(0, |id| id.started_ms + 1).max(now_ms), random: rand::random() }
-    }
-
     /// Returns the newest backup, if it has no manifest yet.
     pub fn unfinished(&self) -> Option<BackupId> {
         self.pending.last().filter(|&id| Some(id) > self.complete.last()).copied()
@@ -48,11 +43,25 @@ impl Repository {
         Ok(Catalog { complete: ids(".manifest"), pending: ids(".pending") })
     }
 
+    /// Returns the ID of a backup that begins at `now_ms`. It sorts last even if an earlier clock was ahead. Only
+    /// intact files count, because creating a file of any name needs no key.
+    pub(crate) async fn next_id(&self, now_ms: u64) -> anyhow::Result<BackupId> {
+        let (Catalog { complete, pending }, mut started_ms) = (self.catalog().await?, now_ms);
+        for id in complete.union(&pending).filter(|id| id.started_ms >= now_ms) {
+            for name in [id.pending_file(), id.manifest_file()] {
+                if unless_damaged(self.get(&name).await)?.is_some() {
+                    started_ms = id.started_ms + 1;
+                }
+            }
+        }
+        Ok(BackupId { started_ms, random: rand::random() })
+    }
+
     /// Returns the manifest of `id`, or else of the newest backup.
     pub async fn find(&self, id: Option<BackupId>) -> anyhow::Result<(BackupId, Manifest)> {
         let catalog = self.catalog().await?;
-        let id = id.or(catalog.complete.last().copied());
-        let id = id.context("the location has no complete backup; check it with `kvctl backup list`")?;
+        let id = id.or(catalog.complete.last().or(catalog.pending.last()).copied());
+        let id = id.context("the location has no backups; check its name")?;
         match self.manifest(id).await? {
             Some(manifest) => Ok((id, manifest)),
             None if catalog.pending.contains(&id) => {
@@ -91,6 +100,16 @@ impl Repository {
         damage.map_or(Ok(None), Err)
     }
 
+    /// Returns whether the location has a backup of `cluster`.
+    pub(crate) async fn has_backup_of(&self, cluster: &str) -> anyhow::Result<bool> {
+        for id in self.catalog().await?.complete.into_iter().rev() {
+            if unless_damaged(self.manifest(id).await)?.is_some_and(|manifest| manifest.cluster == cluster) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     pub(crate) async fn set_owner(&self, cluster: &str) -> anyhow::Result<()> {
         self.put_json(OWNER, &Owner { cluster: cluster.to_owned() }).await
     }
@@ -99,7 +118,13 @@ impl Repository {
     pub(crate) async fn claim(&self, cluster: &str) -> anyhow::Result<()> {
         match self.owner().await? {
             None => self.set_owner(cluster).await,
-            Some(owner) if owner == cluster => Ok(()),
+            Some(owner) if owner == cluster => match self.get(OWNER).await {
+                Err(damage) if damage.is::<Damaged>() => {
+                    errln!("kvctl: {damage}; writing it again");
+                    self.set_owner(cluster).await
+                }
+                read => read.map(drop),
+            },
             Some(owner) => Err(refused(format!(
                 "the location belongs to cluster {owner}, but this is cluster {cluster}; use another location, or run \
                  `kvctl backup adopt` once this cluster is restored or recovered"

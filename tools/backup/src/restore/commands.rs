@@ -6,7 +6,7 @@ use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::limits::TTL_MS_MAX;
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, NodeState};
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, KeyspaceInfo, NodeState};
 use ringkv_wire::version;
 
 use crate::manifest::{Manifest, Settings};
@@ -33,9 +33,14 @@ pub fn create_token(token: &TokenInfo, present: &[TokenInfo], now_ms: u64) -> Op
     Some(Command::CreateToken { name, hash, grants, ttl_ms: expires_ms.map(|ms| (ms - now_ms).min(TTL_MS_MAX)) })
 }
 
+/// Returns the command that creates a strong keyspace, unless a concurrent restore has just done so.
 pub fn create_plain(name: &str) -> Command {
-    let (name, routing) = (name.to_owned(), Routing::HashTag);
-    Command::CreateKeyspace { name, routing, replicas: None, shards: None, watch_ms: None, eventual: None }
+    Command::EnsureKeyspace { name: name.to_owned(), routing: Routing::HashTag, eventual: None }
+}
+
+/// Returns the command that drops `info`, but no later keyspace of the same name.
+pub fn drop_keyspace(info: &KeyspaceInfo) -> Command {
+    Command::DropKeyspace { name: info.name.clone(), id: Some(info.id) }
 }
 
 /// Returns the command that creates a keyspace with `settings`, as far as the cluster of `map` can offer them.

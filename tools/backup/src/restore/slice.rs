@@ -8,7 +8,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
 use indicatif::ProgressBar;
-use ringkv::Client;
+use ringkv::{Client, Error, ErrorKind, Lock, Outcome};
 use ringkv_admin::ClusterClock;
 use ringkv_process::errln;
 use ringkv_wire::limits::TTL_MS_MAX;
@@ -22,8 +22,11 @@ use crate::repository::Repository;
 
 /// The checkpoint of a finished slice. That of a begun one is `+` and the last key that is known to be written.
 const DONE: &[u8] = b"done";
+const CHECKPOINT_FAILED: &str = "cannot save a checkpoint";
 /// The number of omitted values whose keys are printed.
 const WARNINGS_MAX: u64 = 100;
+/// The attempts of a write. Each ends with the lock's TTL, which is too short for a store that throttles writes.
+const ATTEMPTS_MAX: u32 = 6;
 
 /// The state that the slices of one keyspace share.
 pub struct SliceLoader {
@@ -33,6 +36,7 @@ pub struct SliceLoader {
     pub writes_max: usize,
     /// A client of the keyspace with the checkpoints.
     pub progress: Client,
+    pub lock: Arc<Lock>,
     pub clock: ClusterClock,
     pub bar: ProgressBar,
     pub expired: AtomicU64,
@@ -42,15 +46,22 @@ pub struct SliceLoader {
 impl SliceLoader {
     /// Writes the records of `slice` that come after its `checkpoint`.
     pub async fn load(self: Arc<Self>, slice: Slice, checkpoint: String) -> anyhow::Result<()> {
-        let state = self.progress.get(checkpoint.clone()).await?.map(|found| found.value);
+        let state = self.progress.get(checkpoint.clone()).await?;
+        // The condition keeps a run that has lost the lock from moving the checkpoint back.
+        let save =
+            |state: Vec<u8>, version: Option<u64>| self.progress.put(checkpoint.clone(), state).if_version(version);
+        let mut version = state.as_ref().map(|found| found.version);
         // An earlier run may have written any part of the batch after its checkpoint.
-        let (written, mut may_repeat) = match state {
+        let (written, mut may_repeat) = match state.map(|found| found.value) {
             Some(state) if state == DONE => {
                 self.bar.inc(slice.content.keys);
                 return Ok(());
             }
             Some(state) => (state.slice(state.len().min(1)..), true),
-            None => self.progress.put(checkpoint.clone(), "+").await.map(|_| (Bytes::new(), false))?,
+            None => {
+                version = Some(save(b"+".to_vec(), None).await.context(CHECKPOINT_FAILED)?.version);
+                (Bytes::new(), false)
+            }
         };
         let mut records = Merge::open(&self.repository, &slice.layers).await?;
         let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -65,12 +76,13 @@ impl SliceLoader {
             batch.push(Record { key: Bytes::copy_from_slice(&record.key), value, ..record });
             if batch.len() >= BATCH_KEYS || bytes >= BATCH_BYTES {
                 self.write_batch(batch, may_repeat).await?;
-                self.progress.put(checkpoint.clone(), [b"+", &record.key[..]].concat()).await?;
+                version =
+                    Some(save([b"+", &record.key[..]].concat(), version).await.context(CHECKPOINT_FAILED)?.version);
                 (batch, bytes, may_repeat) = (Vec::new(), 0, false);
             }
         }
         self.write_batch(batch, may_repeat).await?;
-        self.progress.put(checkpoint, DONE.to_vec()).await?;
+        save(DONE.to_vec(), version).await.context(CHECKPOINT_FAILED)?;
         Ok(())
     }
 
@@ -93,13 +105,25 @@ impl SliceLoader {
 
     async fn write(&self, (key, value, expiry_ms): (Bytes, Bytes, u64), may_repeat: bool) -> anyhow::Result<()> {
         let left = || Duration::from_millis(expiry_ms.saturating_sub(self.clock.now_ms()).min(TTL_MS_MAX));
-        let written = match (expiry_ms != 0).then(left) {
-            Some(Duration::ZERO) => {
-                self.expired.fetch_add(1, Relaxed);
-                return Ok(());
+        let may_retry = |error: &Error| {
+            error.kind() == ErrorKind::Timeout
+                && (error.outcome() == Outcome::NotApplied
+                    || !matches!(self.writer, Writer::Counter(_) | Writer::Siblings(_)))
+        };
+        let (lock, mut attempts) = (Some(&*self.lock), 0);
+        let written = loop {
+            let written = match (expiry_ms != 0).then(left) {
+                Some(Duration::ZERO) => {
+                    self.expired.fetch_add(1, Relaxed);
+                    return Ok(());
+                }
+                ttl if may_repeat => Box::pin(self.writer.put_once(key.clone(), value.clone(), ttl, lock)).await,
+                ttl => self.writer.put(key.clone(), value.clone(), ttl, lock).await,
+            };
+            attempts += 1;
+            if attempts == ATTEMPTS_MAX || !written.as_ref().is_err_and(may_retry) {
+                break written;
             }
-            ttl if may_repeat => Box::pin(self.writer.put_once(key.clone(), value, ttl)).await,
-            ttl => self.writer.put(key.clone(), value, ttl).await,
         };
         if let Written::Omitted = written.with_context(|| format!("cannot write the key {}", escaped(&key)))?
             && self.omitted.fetch_add(1, Relaxed) < WARNINGS_MAX

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use ringkv::eventual::{Context, Counter, Lww, Resolve, Set, Siblings};
 use ringkv::internal::{ClientExt, Detail, ErrorExt};
-use ringkv::{Client, Error, Outcome};
+use ringkv::{Client, Error, Lock, Outcome};
 use ringkv_wire::status::Status;
 
 /// A batch of concurrent writes ends with this many keys, or this many bytes.
@@ -14,6 +14,17 @@ pub const BATCH_BYTES: usize = 4 << 20;
 /// The most writes in flight. A coordinator of eventual writes waits only 2 s for its peers, so it gets fewer.
 const STRONG_WRITES_MAX: usize = 2048;
 const EVENTUAL_WRITES_MAX: usize = 256;
+
+/// Limits a request of any type to the rest of the TTL of an optional lock. Returns an error if that has ended.
+macro_rules! within {
+    ($lock:expr, $request:expr) => {
+        match ($request, $lock.map(Lock::remaining)) {
+            (request, None) => request,
+            (_, Some(Duration::ZERO)) => return Err(Detail::LockLost.into()),
+            (request, Some(remaining)) => request.timeout(remaining),
+        }
+    };
+}
 
 /// Writes values to a keyspace of any type, for a restore or an import.
 pub(crate) enum Writer {
@@ -55,7 +66,13 @@ impl Writer {
 
     /// Like [`Writer::put`], but a repetition changes nothing: a sibling is added once, and a counter gets the
     /// difference to its present sum.
-    pub async fn put_once(&self, key: Bytes, mut value: Bytes, ttl: Option<Duration>) -> Result<Written, Error> {
+    pub async fn put_once(
+        &self,
+        key: Bytes,
+        mut value: Bytes,
+        ttl: Option<Duration>,
+        lock: Option<&Lock>,
+    ) -> Result<Written, Error> {
         match self {
             Writer::Siblings(all) if all.get(&key).await?.values.contains(&value) => return Ok(Written::Stored),
             Writer::Counter(counter) if let Ok(sum) = value[..].try_into() => {
@@ -64,23 +81,36 @@ impl Writer {
             }
             _ => {}
         }
-        self.put(key, value, ttl).await
+        self.put(key, value, ttl, lock).await
     }
 
     /// Writes one value. That of a counter is the amount to add, as an `i128`.
-    pub async fn put(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<Written, Error> {
+    ///
+    /// With a `lock`, the write ends with the lock's TTL. The stores enforce that deadline only for eventual writes, so
+    /// a strong write also leaves an existing key unchanged.
+    pub async fn put(
+        &self,
+        key: Bytes,
+        value: Bytes,
+        ttl: Option<Duration>,
+        lock: Option<&Lock>,
+    ) -> Result<Written, Error> {
         let stored = match self {
             Writer::Strong(client) => {
-                let error = client.put(key, value).ttl(ttl).await.err();
+                let put = client.put(key, value).ttl(ttl);
+                let put = if lock.is_some() { put.if_absent() } else { put };
+                let error = within!(lock, put).await.err().filter(|error| !error.is_condition_failed());
                 return error.filter(|error| error.outcome() != Outcome::Applied).map_or(Ok(Written::Stored), Err);
             }
-            Writer::Siblings(siblings) => siblings.put(key.clone(), value.clone(), &Context::none()).await,
-            Writer::Lww(lww) => lww.put(key.clone(), value.clone()).ttl(ttl).await,
-            Writer::Set(set) => set.add(key.clone(), value.clone()).await,
+            Writer::Siblings(siblings) => {
+                within!(lock, siblings.put(key.clone(), value.clone(), &Context::none())).await
+            }
+            Writer::Lww(lww) => within!(lock, lww.put(key.clone(), value.clone()).ttl(ttl)).await,
+            Writer::Set(set) => within!(lock, set.add(key.clone(), value.clone())).await,
             Writer::Counter(counter) => {
                 let sum = value[..].try_into().ok().and_then(|sum| i128::from_le_bytes(sum).try_into().ok());
                 let Some(sum) = sum else { return Ok(Written::Omitted) };
-                counter.add(key.clone(), sum).await
+                within!(lock, counter.add(key.clone(), sum)).await
             }
         };
         match (stored, self) {

@@ -1,6 +1,6 @@
 //! The checks that come before a write or a deletion: keys, owners, intact backups, and the order of backups.
 
-use super::harness::{back_up, id, prune, read};
+use super::harness::{Store, back_up, id, prune, read};
 use super::history;
 use crate::repository::Key;
 
@@ -30,6 +30,8 @@ async fn location_keeps_its_owner_without_the_owner_file() {
     assert!(back_up(&repository, &states[4], 4, false).await.unwrap_err().to_string().contains("backup adopt"));
     store.state().files.insert("backups/owner".into(), "x".into());
     assert!(repository.claim("other").await.is_err());
+    repository.claim(&"c1".repeat(16)).await.unwrap();
+    assert!(repository.get("backups/owner").await.is_ok());
     store.state().files.remove("backups/owner");
     assert!(repository.claim("other").await.is_err());
     back_up(&repository, &states[4], 4, false).await.unwrap();
@@ -53,7 +55,25 @@ async fn prune_leaves_an_intact_backup_or_deletes_nothing() {
 
 #[tokio::test]
 async fn backup_after_one_from_the_future_is_the_newest() {
-    let catalog = history(false).await.1.repository().catalog().await.unwrap();
-    assert!(catalog.next_id(0) > id(3));
-    assert_eq!(catalog.next_id(id(9).started_ms).started_ms, id(9).started_ms);
+    let repository = history(false).await.1.repository();
+    assert!(repository.next_id(0).await.unwrap() > id(3));
+    assert_eq!(repository.next_id(id(9).started_ms).await.unwrap().started_ms, id(9).started_ms);
+}
+
+#[tokio::test]
+async fn forged_file_changes_no_id_and_stops_a_prune_before_any_deletion() {
+    for name in [id(99).pending_file(), id(99).manifest_file()] {
+        let store = history(true).await.1;
+        store.state().files.insert(name, "".into());
+        let (repository, before) = (store.repository(), store.names());
+        assert_eq!(repository.next_id(0).await.unwrap().started_ms, id(3).started_ms + 1);
+        assert!(prune(&repository, 1).await.unwrap_err().to_string().contains("nothing was pruned"));
+        assert_eq!(store.names(), before);
+    }
+}
+
+#[tokio::test]
+async fn mistyped_location_is_an_error() {
+    assert!(crate::location::open("s3:/bucket", false).is_err_and(|error| error.to_string().contains("S3 URL")));
+    assert!(prune(&Store::default().repository(), 1).await.is_err());
 }

@@ -68,3 +68,14 @@ async fn concurrent_and_repeated_parts_complete_one_backup_after_a_split() {
     }
     assert!(ties > 0 && ["0/2", "3/2", "1", "1/0"].iter().all(|text| text.parse::<Part>().is_err()));
 }
+
+#[tokio::test]
+async fn resume_repeats_a_finished_unit_that_has_lost_a_segment() {
+    let (data, store) = (sharded(), Store::default());
+    let repository = store.repository();
+    begin(&repository, &data, 0, false).await.unwrap();
+    assert_eq!(resume(&repository, &data, 0, "1/2".parse().unwrap()).await.unwrap().units, 2);
+    repository.delete(store.names().iter().find(|name| name.ends_with("/00000000")).unwrap()).await.unwrap();
+    assert_eq!(resume(&repository, &data, 0, Part::ALL).await.unwrap().units, 3);
+    assert_eq!(read(&repository, id(0)).await.unwrap(), data.records());
+}

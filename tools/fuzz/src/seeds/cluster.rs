@@ -65,7 +65,7 @@ fn requests() -> [AdminRequest; 9] {
         Command::SetQuorums { name: name(), read_quorum: Some(3), write_quorum: None },
         Command::Plan(vec![Command::ForceRemove(NodeId(3)), Command::Repair]),
         Command::AlterKeyspace { name: name(), replicas: 5, whole_pool: true },
-        Command::DropKeyspace { name: name() },
+        Command::DropKeyspace { name: name(), id: None },
         Command::Configure(settings),
         Command::Plan(vec![Command::Drain(NodeId(1)), Command::Activate(NodeId(2)), Command::Remove(NodeId(3))]),
     ];

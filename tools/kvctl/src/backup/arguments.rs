@@ -8,7 +8,7 @@ use ringkv_backup::create::Part;
 use ringkv_backup::manifest::BackupId;
 
 pub const HELP: &str = "\
-A LOCATION is a directory, or s3://BUCKET/PREFIX. S3 is configured by AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY,
+A LOCATION is a directory, or s3://BUCKET/PREFIX. S3 is configured by AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
 AWS_SESSION_TOKEN and AWS_REGION; another server also needs AWS_ENDPOINT, and AWS_ALLOW_HTTP=true if it has no TLS.
 
 Exit codes:
@@ -51,7 +51,7 @@ pub enum BackupCommand {
     Adopt {
         #[command(flatten)]
         location: Location,
-        /// Accept a cluster that was neither restored nor recovered. Later prunes delete the old cluster's backups.
+        /// Accept a cluster that does not continue the location's cluster. Later prunes delete the old backups.
         #[arg(long)]
         force: bool,
     },
@@ -83,7 +83,7 @@ pub struct Transfer {
 pub struct Selection {
     #[command(flatten)]
     pub transfer: Transfer,
-    /// The backup, as `kvctl backup list` shows it [default: the newest].
+    /// The backup, as `kvctl backup list` shows it [default: the newest, or that of an unfinished restore].
     #[arg(long, value_name = "ID")]
     pub backup: Option<BackupId>,
 }

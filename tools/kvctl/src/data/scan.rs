@@ -10,6 +10,7 @@ use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use ringkv::scan::{Row, Scan, ScanToken};
 use ringkv::{KeyRange, ReadLevel};
+use ringkv_backup::cluster::require_snapshot;
 use ringkv_backup::line::Line;
 use ringkv_process::errln;
 use serde_json::json;
@@ -38,7 +39,8 @@ pub enum ScanCommand {
     /// A strong keyspace is read from a snapshot. If none can be taken, the command says so, and reads each shard at an
     /// instant of its own.
     ///
-    /// Exit code: 0 if the export is complete, 2 if it failed. A file is replaced only by a complete export.
+    /// Exit code: 0 if the export is complete, 2 if it failed, 9 if the token lacks a grant. A file is replaced only by
+    /// a complete export.
     Export(export::ExportArgs),
     /// Set the keys of a file of JSON lines, as `export` writes it. Existing keys are overwritten.
     #[command(after_help = import::HELP)]
@@ -146,7 +148,7 @@ impl RangeArgs {
 
 async fn scan(args: ScanArgs) -> anyhow::Result<ExitCode> {
     let printed = if args.snapshot {
-        let snapshot = args.range.target.connect().await?.snapshot().await?;
+        let snapshot = require_snapshot(&args.range.target.connect().await?, args.range.target.name()?).await?;
         let printed = print_rows(&args, args.range.configure(snapshot.scan(args.range.bounds.range()))).await;
         snapshot.release().await?;
         printed

@@ -110,7 +110,7 @@ fn check_eventual_export(cluster: &Cluster, dir: &Path) {
 
 /// Restores a delta in which only the TTL of a value has changed.
 fn check_eventual_ttls(cluster: &Cluster, dir: &Path) {
-    for put in ["put brief v --ttl 1ms", "put page new --ttl 9h"] {
+    for put in ["put brief v --ttl 1ms", "put page new --ttl 510m"] {
         cluster.ok(&format!("{put} --keyspace lww"));
         cluster.ok(&format!("backup create {}", dir.display()));
     }
@@ -140,7 +140,7 @@ fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
     fill_counters(&old, "likes", KEYS);
     let first = old.json(&format!("backup create {location}"))["id"].as_str().unwrap().to_owned();
     old.ok("put later 1");
-    old.ok(&format!("backup create {location}"));
+    let second = old.json(&format!("backup create {location}"))["id"].as_str().unwrap().to_owned();
     drop(old);
 
     let (mut new, restore) = (Cluster::founded(1, ""), format!("backup restore {location} --backup {first} --jobs 1"));
@@ -173,9 +173,9 @@ fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
         // This saves the wait for the lock's TTL.
         progress.delete("lock").wait().unwrap();
     }
-    new.fails(&format!("backup restore {location}"), 1, &["unfinished restore", &first]);
+    new.fails(&format!("backup restore {location} --backup {second}"), 1, &["unfinished restore", &first]);
     new.fails(&format!("backup create {location}"), 1, &["unfinished restore"]);
-    new.ok(&restore);
+    assert_eq!(new.json(&format!("backup restore {location}"))["id"], first);
     assert_eq!(column(&new.json("keyspace list")["keyspaces"], "name"), ["default", "likes"]);
 
     let version = new.client().put("00000", "value").wait().unwrap().version;
@@ -223,9 +223,12 @@ fn eventual_backup_merges_owners_that_differ_and_follows_moves() {
     cluster.wait("node list", 0, |list| list["nodes"][2].is_object());
     std::thread::scope(|scope| {
         let drain = scope.spawn(|| cluster.ok("node drain 1"));
-        while !drain.is_finished() {
+        loop {
             let backup = cluster.json(&create);
             assert_eq!((&backup["keys"], &backup["written_bytes"]), (&json!(40), &json!(0)));
+            if drain.is_finished() {
+                break;
+            }
         }
     });
     let states = column(&cluster.json(&format!("backup list {}", dir.path().display()))["backups"], "state");
@@ -243,13 +246,14 @@ fn secured_backup_needs_the_right_to_read_and_keeps_tokens_and_the_largest_key_a
     let admin = old.credential.take();
     for token in [&strong, &eventual] {
         old.credential = Some(token.clone());
-        old.fails(&create, 9, &["the backup failed", "grant"]);
+        old.fails(&create, 9, &["the backup failed", "grant read"]);
     }
     old.credential = Some(strong);
-    old.fails("export", 9, &["--live"]);
+    old.fails("export", 9, &["--live", "grant read"]);
     old.ok("export --live --prefix none");
     old.credential = Some(all);
     assert_eq!(old.json(&create)["keys"], 4);
+    old.fails(&format!("{restore} --keyspace likes --as copy"), 9, &["grant admin"]);
 
     let (mut new, restore) = (Cluster::secured(1, |address| address), format!("{restore} --tokens"));
     new.fails(&restore, 1, &["has no tokens"]);

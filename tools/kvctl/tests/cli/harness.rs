@@ -225,13 +225,3 @@ pub fn table_bytes(dir: &Path) -> u64 {
     let tables = files_under(dir).into_iter().filter(|(path, _)| path.extension().is_some_and(|it| it == "sst"));
     tables.map(|(_, metadata)| metadata.len()).sum()
 }
-
-/// Returns the path of the library that shifts a process's clock, or reports the test as skipped.
-pub fn libfaketime() -> Option<String> {
-    let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
-    if !std::fs::exists(&library).unwrap_or(false) {
-        ringkv_testbed::skip("this test needs libfaketime");
-        return None;
-    }
-    Some(library)
-}

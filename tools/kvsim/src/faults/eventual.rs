@@ -61,7 +61,7 @@ impl Fault {
         let shards = if self.rng.ratio(1, 3) { 3 - shards } else { shards };
         if self.admin(create_keyspace(&name, *self.rng.pick(&Resolve::ALL), replicas, shards)).await {
             self.sleep_between_ms(0, *self.rng.pick(&[1_000, 10_000])).await;
-            self.insist(Command::DropKeyspace { name }).await;
+            self.insist(Command::DropKeyspace { name, id: None }).await;
         }
     }
 }

@@ -94,7 +94,7 @@ impl Fault {
         {
             let keyspace = self.cluster().map().keyspace(&name).map(|keyspace| keyspace.id);
             self.use_keyspace(keyspace.expect("a created keyspace must be in the map")).await;
-            self.insist(Command::DropKeyspace { name }).await;
+            self.insist(Command::DropKeyspace { name, id: None }).await;
         }
         self.operator().release(Resource::Keyspace(number));
     }

@@ -171,7 +171,7 @@ fn late_drop_spares_a_new_keyspace_of_the_same_name() {
     for (from_bytes, ms, elects) in [("drop", 3_000, false), ("ticket", 3_000, false), ("ticket", 8_000, true)] {
         let harness = Setup::default().start();
         let create = || harness.admin(create_keyspace("orders", Resolve::Lww, 3, 1));
-        let command = || Command::DropKeyspace { name: "orders".into() };
+        let command = || Command::DropKeyspace { name: "orders".into(), id: None };
         create();
         let (cluster, leader) = (&harness.cluster, harness.leader(ringkv_wire::ids::ShardId::META));
         let (machine, group, n) = (cluster.net.add_machine(), cluster.exec.new_group(), (leader + 1) % 3);

@@ -147,6 +147,7 @@ pub fn map() -> ClusterMap {
         last_pool: 1,
         first_index: 0x0102,
         last_backup_ms: None,
+        predecessor: None,
         requests: vec![0x1122_3344_5566_7788],
         nodes: vec![first, second],
         keyspaces: vec![keyspace(1, "default", Routing::HashTag), keyspace(2, "p", Routing::Prefix(b'/'))],

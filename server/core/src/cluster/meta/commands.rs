@@ -102,9 +102,14 @@ pub(super) fn apply(
         }
         Command::WatchKeyspace { name, retention_ms } => keyspaces::watch(map, name, *retention_ms),
         Command::AlterKeyspace { name, replicas, whole_pool } => keyspaces::alter(map, name, *replicas, *whole_pool),
-        Command::DropKeyspace { name } => keyspaces::drop(map, name),
+        Command::DropKeyspace { name, id } => keyspaces::drop(map, name, *id),
         Command::RaiseVersions { first_index } => keyspaces::raise_versions(map, *first_index, health),
         Command::RecordBackup => record_backup(map, wall_ms),
+        Command::RecordRestore(source) => {
+            require_feature(map, Feature::BackupTime, "recording a restore")?;
+            map.predecessor = Some(*source);
+            Ok(format!("a backup of cluster {source} is restored"))
+        }
         Command::Split(shard) => splits::command(map, *shard, health, reports),
         Command::Configure(change) => {
             map.settings = changed_settings(map.settings, change)?;

@@ -193,6 +193,7 @@ pub(super) fn raise_versions(map: &mut ClusterMap, first_index: u64, health: &He
         place_pool(map, &hosts(map), after_splits(map, pool), health)?;
     }
     map.first_index = map.first_index.max(first_index);
+    map.predecessor = None;
     Ok(format!("the logs of strong shards now begin after index {}", map.first_index))
 }
 
@@ -271,8 +272,11 @@ pub(super) fn watch(map: &mut ClusterMap, name: &str, retention_ms: Option<u64>)
     })
 }
 
-pub(super) fn drop(map: &mut ClusterMap, name: &str) -> Result<String, Refusal> {
+pub(super) fn drop(map: &mut ClusterMap, name: &str, expected: Option<KeyspaceId>) -> Result<String, Refusal> {
     let KeyspaceInfo { id, pool, .. } = find(map, name)?;
+    if expected.is_some_and(|expected| expected != id) {
+        return refuse(format!("another client has replaced the keyspace {name:?}, so it was not dropped"));
+    }
     map.keyspaces.retain(|keyspace| keyspace.id != id);
     // An empty pool would cost heartbeats, and its replica count could prevent a drain.
     if pool != DEFAULT_POOL && map.keyspaces.iter().all(|keyspace| keyspace.pool != pool) {

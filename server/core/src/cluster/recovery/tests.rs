@@ -63,6 +63,7 @@ fn log_with_the_later_term_wins_whatever_the_order_of_the_surveys() {
     assert_eq!(first.map, second.map);
     assert_eq!(outline(&first), [(ShardState::Moving, vec![4], ReplicaRole::Survivor)]);
     assert_eq!((first.map.nodes.len(), first.map.first_index), (2, NOW_US));
+    assert_eq!(first.map.predecessor, Some(first.old.cluster));
 }
 
 #[test]
@@ -79,8 +80,11 @@ fn corrupt_replica_is_kept_and_reported_only_if_no_other_has_data() {
 
 #[test]
 fn indexes_rise_even_if_the_clock_is_behind() {
-    let plan = plan(&[Survey { time_us: 0, ..survey(&map(3), 1, (2, 900)) }]).unwrap();
-    assert_eq!(plan.map.first_index, 901);
+    // The second time is above the last index, but before the last write.
+    for time_us in [0, 1000] {
+        let plan = plan(&[Survey { time_us, ..survey(&map(3), 1, (2, 900)) }]).unwrap();
+        assert_eq!(plan.map.first_index, 901 + super::INDEX_GAP);
+    }
 }
 
 #[test]

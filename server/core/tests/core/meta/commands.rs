@@ -99,7 +99,8 @@ fn refused_commands_name_the_cause_and_change_nothing() {
         (alter("users", 1, false), "also stores default"),
         (alter("users", 5, true), "need 5 active nodes"),
         (alter("nothing", 1, true), "does not exist"),
-        (Command::DropKeyspace { name: "nothing".into() }, "does not exist"),
+        (Command::DropKeyspace { name: "nothing".into(), id: None }, "does not exist"),
+        (Command::DropKeyspace { name: "default".into(), id: Some(ringkv_wire::ids::KeyspaceId(9)) }, "has replaced"),
         (configure(Some(0), None), "1 s to 1 year"),
         (configure(None, Some(1)), "64 KiB/s"),
         (Command::Plan(vec![Command::Drain(NodeId(1))]), "needs 3 nodes"),
@@ -119,7 +120,7 @@ fn retried_request_is_applied_once_even_by_a_new_leader() {
     model.elect_new_leader();
     assert_eq!(model.request(1000, create("users", None, None)), first);
     assert!(matches!(model.request(1001, create("users", None, None)), AdminReply::Refused(_)));
-    model.apply(Command::DropKeyspace { name: "users".into() });
+    model.apply(Command::DropKeyspace { name: "users".into(), id: None });
     assert!(matches!(model.request(1001, create("users", None, None)), AdminReply::Refused(_)), "a delayed copy");
 }
 
@@ -136,7 +137,7 @@ fn keyspaces_share_pools_and_the_last_one_deletes_its_pool() {
     model.assert_at_rest();
     assert_eq!(model.copied, 16);
     for name in ["a", "b"] {
-        model.apply(Command::DropKeyspace { name: name.into() });
+        model.apply(Command::DropKeyspace { name: name.into(), id: None });
     }
     model.apply(create("a", Some(2), None));
     assert_eq!((ids(&model), model.map.pools.len()), (vec![(1, 1), (4, 3)], 3));
@@ -159,7 +160,7 @@ fn raising_versions_replaces_the_shards_only_of_a_cluster_without_keyspaces() {
     let (mut model, raise) = (Model::new(3, 1, 4), |first_index| Command::RaiseVersions { first_index });
     model.run(5);
     assert!(matches!(model.command(raise(900)), AdminReply::Refused(reason) if reason.contains("default")));
-    model.apply(Command::DropKeyspace { name: "default".into() });
+    model.apply(Command::DropKeyspace { name: "default".into(), id: None });
     for invalid in [0, (1 << 52) + 1] {
         assert!(matches!(model.command(raise(invalid)), AdminReply::Refused(_)));
     }

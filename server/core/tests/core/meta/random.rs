@@ -37,7 +37,7 @@ fn act(model: &mut Model, rng: &mut ChaCha8Rng) {
         8 | 9 if !model.corrupt.is_empty() => return,
         8 => create(name, Some(rng.random_range(1..=4)), Some(4)),
         9 => alter(name, rng.random_range(1..=5), true),
-        10 => Command::DropKeyspace { name: name.into() },
+        10 => Command::DropKeyspace { name: name.into(), id: None },
         _ => pause(rng.random_ratio(1, 3)),
     };
     model.command(command);

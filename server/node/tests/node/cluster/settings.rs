@@ -35,7 +35,7 @@ fn keyspace_that_is_dropped_and_created_again_is_empty() {
         assert_keys(&old, "own");
         assert_eq!(old.get("k1").wait().unwrap(), None);
 
-        cluster.admin(Command::DropKeyspace { name: name.into() }).unwrap();
+        cluster.admin(Command::DropKeyspace { name: name.into(), id: None }).unwrap();
         assert_eq!(cluster.map().pools.len(), 2);
         old.get("own1").wait().unwrap_err();
         cluster.admin(create).unwrap();

@@ -385,6 +385,7 @@ impl<H: Host> NetHandler<'_, H> {
                 self.net.conns.append_conns.insert(open.peer, conn);
             }
         } else {
+            self.counters.requests += 1;
             open.in_flight += 1;
             if open.in_flight > self.env.config.limits.in_flight_requests
                 || self.env.host.backlog_bytes(conn) + open.buffered_bytes() > BACKLOG_BUSY_BYTES

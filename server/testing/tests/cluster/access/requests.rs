@@ -210,8 +210,11 @@ fn between_stores(map: &ClusterMap, kind: Kind) -> Vec<(String, Vec<u8>, &'stati
         Kind::Meta => {
             let security = Some(Security::founding(Token::generate([6; 32]).hash()).into());
             let forged = MetaMessage::Map(ClusterMap { epoch: map.epoch + 1000, security, ..map.clone() }.into());
-            let request =
-                AdminRequest { id: 1, command: Command::DropKeyspace { name: "orders".into() }, ticket: None };
+            let request = AdminRequest {
+                id: 1,
+                command: Command::DropKeyspace { name: "orders".into(), id: None },
+                ticket: None,
+            };
             [forged, MetaMessage::Request(request, None)].map(|message| encoded(|out| message.encode(out))).into()
         }
         _ => vec![Vec::new()],
@@ -249,6 +252,7 @@ pub fn commands(map: &ClusterMap) -> Vec<(Command, &'static str)> {
         Command::AlterKeyspace { name: orders(), replicas: 1, whole_pool: true },
         Command::Configure(SettingsChange { paused: Some(true), ..SettingsChange::default() }),
         Command::RaiseVersions { first_index: 1 << 40 },
+        Command::RecordRestore(Default::default()),
         Command::Compact,
         Command::Repair,
         Command::Verify,
@@ -271,7 +275,7 @@ pub fn commands(map: &ClusterMap) -> Vec<(Command, &'static str)> {
         (Command::SetQuorums { name: "carts".into(), read_quorum: Some(1), write_quorum: None }, "admin:carts admin"),
         (Command::WatchKeyspace { name: orders(), retention_ms: Some(60_000) }, "admin:orders admin"),
         (Command::AlterKeyspace { name: orders(), replicas: 1, whole_pool: false }, "admin:orders admin"),
-        (Command::DropKeyspace { name: "default".into() }, "admin:default admin"),
+        (Command::DropKeyspace { name: "default".into(), id: None }, "admin:default admin"),
         (Command::Join(joiner), "join"),
     ];
     of_cluster.into_iter().map(|command| (command, "admin")).chain(others).collect()

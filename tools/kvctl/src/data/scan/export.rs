@@ -11,7 +11,7 @@ use clap::Args;
 use indicatif::ProgressBar;
 use ringkv::ReadLevel;
 use ringkv::scan::Scan;
-use ringkv_backup::cluster::pin_for_export;
+use ringkv_backup::cluster::{pin_for_export, require_snapshot};
 use ringkv_backup::line::Line;
 use ringkv_backup::manifest::Level;
 use ringkv_process::errln;
@@ -26,10 +26,13 @@ pub struct ExportArgs {
     /// The file to write; `-` is standard output.
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// Read the live data without a snapshot, which needs only the right to read the keyspace. So does any --level
-    /// but the default.
+    /// Read the live data without a snapshot, which needs only the right to read the keyspace. Any --level other
+    /// than the default implies --live.
     #[arg(long)]
     live: bool,
+    /// Fail if no snapshot can be taken.
+    #[arg(long, conflicts_with_all = ["live", "level"])]
+    require_snapshot: bool,
     #[command(flatten)]
     pub(super) range: RangeArgs,
 }
@@ -44,6 +47,9 @@ pub async fn run(args: ExportArgs) -> anyhow::Result<ExitCode> {
     let range = &args.range;
     let pinned = match args.live || range.level != ReadLevel::default() {
         true => None,
+        false if args.require_snapshot => {
+            Some((require_snapshot(&range.target.connect().await?, range.target.name()?).await?, Level::Snapshot))
+        }
         false => pin_for_export(&range.target.connect().await?, range.target.name()?).await?,
     };
     let Some((snapshot, level)) = pinned else { return write(&args, range.start_scan().await?, Level::Scan).await };

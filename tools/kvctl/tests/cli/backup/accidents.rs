@@ -2,11 +2,12 @@
 
 use std::fs;
 
-use ringkv_testbed::{files_under, http_get, wait_until};
+use ringkv_testbed::{block_on, files_under, http_get, libfaketime, wait_until};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::location::{Location, parse};
-use super::{check_counters, fill_counters};
-use crate::harness::{Cluster, column, libfaketime};
+use super::{PROGRESS, check_counters, fill_counters, run_one_round_trip};
+use crate::harness::{Cluster, column};
 
 #[test]
 fn keyspace_returns_from_an_encrypted_backup_while_the_cluster_runs() {
@@ -41,6 +42,8 @@ fn keyspace_returns_from_an_encrypted_backup_while_the_cluster_runs() {
     fs::write(&segment, intact).unwrap();
     assert_eq!(cluster.json("keyspace list")["keyspaces"], before["keyspaces"]);
 
+    cluster.fails("scan --snapshot --keyspace likes", 2, &["have no snapshots"]);
+    cluster.fails("export --require-snapshot --keyspace likes", 2, &["have no snapshots"]);
     cluster.ok("keyspace drop likes --yes");
     for selection in ["likes", "default --as empty", "default --as earlier"] {
         cluster.ok(&format!("{restore} {selection}"));
@@ -84,4 +87,91 @@ fn replacement_cluster_and_wrong_clocks_cost_no_backup_and_no_key() {
     location.json(&new, "adopt");
     location.json(&new, "create");
     location.exits(&old, "create", 1);
+    location.json(&old, "adopt");
+
+    let unrelated = Location::under(new.dir());
+    ringkv_testbed::copy_dir(super::FIXTURE.as_ref(), &unrelated.dir);
+    unrelated.exits(&new, "adopt", 1);
+}
+
+#[test]
+fn half_restored_keyspace_is_reported_and_displaces_no_backup() {
+    let cluster = Cluster::founded(1, "--shards 1");
+    let (location, progress) = (Location::under(cluster.dir()), format!("{PROGRESS}.default"));
+    let restore = format!("backup restore {} --keyspace default", location.dir.display());
+    cluster.client().put_many([("a", "old"), ("b", "old")]).wait().unwrap();
+    let good = location.json(&cluster, "create")["id"].as_str().unwrap().to_owned();
+
+    // This is the state of a restore that was killed, and of an application that has written too early.
+    cluster.client().create_keyspace(&progress).wait().unwrap();
+    let checkpoints = cluster.client().keyspace(&progress).wait().unwrap();
+    checkpoints
+        .put_many([("target/1", "default".into()), ("backup", format!("{good} --keyspace default"))])
+        .wait()
+        .unwrap();
+    cluster.ok("del a");
+    cluster.ok("put b new");
+
+    let partial = location.exits(&cluster, "create", 8)["id"].as_str().unwrap().to_owned();
+    assert_eq!(location.json(&cluster, "prune --keep 1")["kept"][0], good);
+    assert!(cluster.run("status").stdout.contains("restore of keyspace default is unfinished"));
+    assert_eq!(cluster.run("doctor --json").json()["checks"]["backup"], "warning");
+    cluster.fails(&format!("{restore} --as copy"), 1, &["only a part of keyspace default"]);
+    cluster.fails(&format!("{restore} --as copy --backup {partial}"), 0, &["only a part of keyspace default"]);
+    cluster.fails(&format!("{restore} --backup {partial}"), 1, &[&format!("{good} --keyspace default --as default")]);
+    cluster.ok(&restore);
+    assert_eq!(["get a", "get b"].map(|line| cluster.ok(line)), ["old", "new"]);
+
+    cluster.fails(&format!("keyspace create {progress}"), 1, &["reserved"]);
+    cluster.fails(&format!("{restore} --as {PROGRESS}"), 1, &["reserved"]);
+    cluster.client().create_keyspace(&format!("{PROGRESS}.other")).wait().unwrap();
+    cluster.ok(&format!("put mine 1 --keyspace {PROGRESS}.other"));
+    cluster.fails(&format!("{restore} --backup {good} --as other"), 1, &["no restore wrote"]);
+}
+
+#[test]
+fn old_backup_is_not_recorded_and_one_from_the_future_causes_a_warning() {
+    let cluster = Cluster::founded(1, "--shards 1");
+    let location = Location::under(cluster.dir());
+    let create = location.begin(&cluster, "");
+    block_on(async {
+        let repository = ringkv_backup::location::open(location.dir.to_str().unwrap(), false).unwrap();
+        let name = format!("backups/{}.pending", create.rsplit(' ').next().unwrap());
+        let mut plan: serde_json::Value =
+            serde_json::from_slice(&repository.get(&name).await.unwrap().unwrap()).unwrap();
+        plan["started_ms"] = 1.into();
+        for name in [&name, "backups/29990101T000000.000Z-00000000.pending"] {
+            repository.put(name, plan.to_string().into()).await.unwrap();
+        }
+    });
+    location.json(&cluster, &create);
+    assert_eq!(cluster.run("doctor --json").json()["checks"]["backup"], "note");
+    cluster.fails(&format!("backup create {}", location.dir.display()), 0, &["expire too early"]);
+}
+
+#[test]
+#[ignore = "waits for the TTL of the restore's lock"]
+fn paused_restore_adds_nothing_after_another_has_taken_over() {
+    const KEYS: i64 = 12_000;
+    let cluster = Cluster::founded(1, "--shards 1");
+    fill_counters(&cluster, "likes", KEYS);
+    let (location, client) = (Location::under(cluster.dir()), cluster.client());
+    location.json(&cluster, "create");
+    let restore = |name| format!("restore --keyspace likes --as {name}");
+    let paused = ["a", "b", "c", "d"].map(|name| {
+        cluster.ok(&format!("keyspace create {name} --mode eventual --resolve counter"));
+        let counters = client.counter(name).wait().unwrap();
+        let running = location.command(&cluster, &restore(name)).spawn().unwrap();
+        wait_until("a counter is restored", || {
+            run_one_round_trip(&running, &cluster);
+            counters.scan(ringkv::KeyRange::all()).count().wait().unwrap() > 0
+        });
+        (name, running)
+    });
+    for (name, running) in paused {
+        location.json(&cluster, &restore(name));
+        kill_process(Pid::from_child(&running), Signal::CONT).unwrap();
+        parse(running.wait_with_output().unwrap(), 3);
+        check_counters(&cluster, name, KEYS);
+    }
 }

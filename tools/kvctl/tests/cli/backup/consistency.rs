@@ -85,12 +85,15 @@ fn backup_and_export_under_load_are_states_that_existed() {
     under_load(&mut bank(1, "--shards 4"), |cluster, steps| {
         let location = Location::under(cluster.dir());
         for (flag, level) in [("--require-snapshot", "snapshot"), ("--no-snapshot", "shard")] {
-            let acknowledged = steps.load(SeqCst);
-            location.json(cluster, &format!("create {flag}"));
-            assert!(steps.load(SeqCst) > acknowledged);
-            assert_eq!(restore_and_check(&location, cluster, acknowledged), level);
+            wait_until("a backup has overlapped a write", || {
+                let acknowledged = steps.load(SeqCst);
+                location.json(cluster, &format!("create {flag}"));
+                let has_overlapped = steps.load(SeqCst) > acknowledged;
+                assert_eq!(restore_and_check(&location, cluster, acknowledged), level);
+                has_overlapped
+            });
         }
-        let (acknowledged, lines) = (steps.load(SeqCst), json_lines(&cluster.ok("export")));
+        let (acknowledged, lines) = (steps.load(SeqCst), json_lines(&cluster.ok("export --require-snapshot")));
         let rows = lines.iter().map(|line| ["key", "value"].map(|field| line[field].as_str().unwrap().to_owned()));
         check(rows, &"snapshot".into(), acknowledged);
     });

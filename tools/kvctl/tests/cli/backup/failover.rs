@@ -16,7 +16,7 @@ use ringkv_testbed::{TIMEOUT, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use super::location::{Location, parse};
+use super::location::Location;
 use super::s3::{ACCESS_KEY, Minio, SECRET_KEY};
 use super::{check_counters, fill_counters};
 use crate::harness::{Cluster, column};
@@ -87,8 +87,12 @@ fn fill(cluster: &Cluster, size: Size) {
 }
 
 /// Pauses a backup after its first segment, splits a shard, drops keyspaces, kills a node, and resumes the backup.
+/// The second of its two parts starts after the faults, so that they affect the backup even if the pause comes late.
 fn back_up_with_faults(cluster: &mut Cluster, location: &Location) -> Value {
-    let (backup, start) = (location.command(cluster, "create --jobs 1").spawn().unwrap(), Instant::now());
+    let create = location.begin(cluster, "");
+    let [mut first, mut second] =
+        [1, 2].map(|part| location.command(cluster, &format!("{create} --jobs 1 --part {part}/2")));
+    let (backup, start) = (first.spawn().unwrap(), Instant::now());
     while !location.dir.join("data").exists() {
         assert!(start.elapsed() < TIMEOUT, "the backup has written nothing");
         std::thread::sleep(Duration::from_millis(1));
@@ -98,10 +102,11 @@ fn back_up_with_faults(cluster: &mut Cluster, location: &Location) -> Value {
         ["shard split s1.3", "keyspace drop gone --yes", "keyspace drop gone-too --yes"].map(|it| cluster.run(it));
     cluster.kill(2);
     kill_process(Pid::from_child(&backup), Signal::CONT).unwrap();
-    let output = backup.wait_with_output().unwrap();
+    let outputs = [second.output().unwrap(), backup.wait_with_output().unwrap()];
     assert!(changes.iter().all(|change| change.code == 0), "{changes:?}");
+    assert!(outputs.iter().all(|output| matches!(output.status.code(), Some(0 | 8))), "{outputs:?}");
     // The exit code shows that the node was killed before the backup ended.
-    parse(output, 8)
+    location.exits(cluster, &create, 8)
 }
 
 fn issue(cluster: &Cluster) -> Issued {

@@ -1,7 +1,9 @@
 //! Backups of many shards, and by several processes.
 
 use ringkv::KeyRange;
-use ringkv_testbed::{http_get, wait_until};
+use ringkv::internal::ClientExt;
+use ringkv_testbed::wait_until;
+use ringkv_wire::ids::StoreId;
 
 use super::location::{Location, parse};
 use crate::harness::Cluster;
@@ -42,21 +44,27 @@ fn killed_part_resumes_on_its_snapshot_across_a_split() {
 
 #[test]
 #[ignore = "founds 1,024 shards"]
-fn backup_of_1024_shards_needs_one_scan_request_for_each() {
+fn backup_of_1024_shards_needs_four_requests_for_each() {
     let mut cluster = Cluster::new(1, 4);
     cluster.start(1);
     cluster.ok("cluster init --nodes 1 --shards 1024");
     cluster.wait("status", 0, |_| true);
     fill(&cluster, 300_000);
-    let backup = Location::under(cluster.dir()).json(&cluster, "create");
-    assert_eq!(backup["keys"], 300_000);
-    // The snapshot adds 3 small queries per shard, which the stores do not count.
-    let scans = || {
-        let metrics = http_get(cluster.address(1), "/metrics").unwrap();
-        let count = metrics.lines().find_map(|line| line.strip_prefix(r#"ringkv_requests_total{op="scan"} "#));
-        count.unwrap().parse::<u64>().unwrap()
+    let client = cluster.client();
+    let of_store = |store, name: &str| {
+        let status = client.store_status(StoreId::new(1, store)).wait().unwrap();
+        serde_json::from_str::<serde_json::Value>(&status).unwrap()["counters"][name].as_u64().unwrap()
     };
-    wait_until("the metrics have the backup's requests", || scans() >= 1024);
-    println!("the backup of level {} needed {} scan requests", backup["level"], scans());
-    assert!(scans() <= 1100);
+    let count = || ["requests", "holds"].map(|name| (0..4).map(|store| of_store(store, name)).sum::<u64>());
+    let (location, mut requests) = (Location::under(cluster.dir()), 0);
+    // On a loaded machine a hold can expire, and the next round repeats the snapshot's requests.
+    wait_until("a backup has taken its snapshot in one round", || {
+        let (before, backup, after) = (count(), location.json(&cluster, "create --full"), count());
+        assert_eq!(backup["keys"], 300_000);
+        requests = after[0] - before[0];
+        backup["level"] == "snapshot" && after[1] - before[1] == 1024
+    });
+    println!("the backup needed {requests} requests");
+    // Each shard gets a probe, a hold, a resume and a scan.
+    assert!((4096..4300).contains(&requests));
 }

@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use ringkv_testbed::wait_until;
+use ringkv_testbed::{libfaketime, wait_until};
 
-use crate::harness::{Cluster, column, libfaketime};
+use crate::harness::{Cluster, column};
 
 /// Returns a cluster that has kept a key with a TTL through jumps and restarts, and whose clocks are a year ahead.
 fn jumped(is_secured: bool) -> Option<Cluster> {

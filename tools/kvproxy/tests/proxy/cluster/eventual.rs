@@ -115,7 +115,7 @@ fn other_commands_write_nothing(client: &mut Client) {
 }
 
 fn database_follows_a_change_of_mode(cluster: &Cluster, client: &mut Client) {
-    let drop_keyspace = || cluster.admin(Command::DropKeyspace { name: "lww.db1".into() });
+    let drop_keyspace = || cluster.admin(Command::DropKeyspace { name: "lww.db1".into(), id: None });
     drop_keyspace();
     wait_until("the proxy has created a strong keyspace", || client.request("SETEX a 900 1") == "+OK");
     // The proxy must not create the keyspace again in between, so the client is silent until its successor exists.

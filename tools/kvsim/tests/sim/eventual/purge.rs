@@ -106,7 +106,7 @@ fn dropped_keyspace_leaves_no_objects_and_no_hints() {
     harness.kill(away);
     fill(scratch, "hinted");
     // Unlike a purge, the drop does not wait for an owner that is away.
-    harness.admin(Command::DropKeyspace { name: "scratch".into() });
+    harness.admin(Command::DropKeyspace { name: "scratch".into(), id: None });
     harness.wait_until("the objects are gone", || [a, b].map(objects) == [KEYS; 2]);
     harness.start(away);
     harness.converge();
@@ -115,7 +115,7 @@ fn dropped_keyspace_leaves_no_objects_and_no_hints() {
     harness.kill(away);
     fill(harness.keyspace, "hinted");
     assert!(harness.hints(holder) > 0);
-    harness.admin(Command::DropKeyspace { name: NAME.into() });
+    harness.admin(Command::DropKeyspace { name: NAME.into(), id: None });
     harness.cluster.start(harness.machine(away));
     harness.settle();
     harness.converge();

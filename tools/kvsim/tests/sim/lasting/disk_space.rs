@@ -80,7 +80,7 @@ fn disks_that_another_program_has_filled_allow_restarts_deletes_and_a_drop() {
     (0..3).for_each(|n| harness.disk(n).set_size(Some(harness.disk(n).used())));
     restart_in_turn(&harness);
     assert!(!harness.put_with_timeout("k0", 10, 1_000) && harness.delete("large0"));
-    harness.admin(Command::DropKeyspace { name: "default".into() });
+    harness.admin(Command::DropKeyspace { name: "default".into(), id: None });
     wait_for_status(&harness, "healthy");
     harness.check_history();
 }
@@ -118,7 +118,7 @@ fn drop_frees_space_after_a_restart_and_flushes_have_used_their_ballast() {
     }
     assert!(harness.disk(0).peek("store-0000.ballast").is_none());
     harness.disk(0).set_size(Some(harness.disk(0).used()));
-    harness.admin(Command::DropKeyspace { name: "default".into() });
+    harness.admin(Command::DropKeyspace { name: "default".into(), id: None });
     assert!(harness.poll(10_000, || harness.disk(0).free_bytes() > Some(DISK_BYTES)), "{}", problems(&harness));
     harness.check_history();
 }

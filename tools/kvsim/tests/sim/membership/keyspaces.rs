@@ -48,9 +48,9 @@ fn dropped_keyspaces_leave_no_keys_and_free_their_space() {
         assert!(matches!(&written, Completion::WriteMany(results) if results.iter().all(Result::is_ok)), "{written:?}");
         harness.sleep(100);
         peak = peak.max(table_bytes(&harness));
-        harness.admin(Command::DropKeyspace { name: name.clone() });
+        harness.admin(Command::DropKeyspace { name: name.clone(), id: None });
     }
-    harness.admin(Command::DropKeyspace { name: "default".into() });
+    harness.admin(Command::DropKeyspace { name: "default".into(), id: None });
     let is_freed = harness.run_until(30_000, || table_bytes(&harness) * 10 < peak);
     assert!(is_freed && peak > baseline, "{} of {peak} bytes remain", table_bytes(&harness));
     harness.settle();
@@ -73,7 +73,7 @@ fn store_takes_purged_tables_only_once_its_map_has_the_drop() {
     harness.sleep(1_000);
     harness.cluster.kill(late, false);
     (0..8).for_each(|_| harness.fill(2_000));
-    harness.admin(Command::DropKeyspace { name: "default".into() });
+    harness.admin(Command::DropKeyspace { name: "default".into(), id: None });
     harness.sleep(10_000);
     harness.cut(harness.cluster.nodes[late].machine, 0..3, true);
     harness.cluster.start(late);

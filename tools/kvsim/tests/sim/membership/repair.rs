@@ -116,7 +116,7 @@ fn shards_with_few_replicas_do_not_block_a_reset_and_keep_the_old_directory() {
         assert!(!harness.poll(20_000, || !has_old_files()));
         harness.disk(0).set_size(None);
         assert_eq!(harness.survey().health.verdict(), Verdict::Failing);
-        harness.admin(Command::DropKeyspace { name: "few".into() });
+        harness.admin(Command::DropKeyspace { name: "few".into(), id: None });
         harness.wait_until("the old directory is deleted", || !has_old_files());
         harness.verify();
     }

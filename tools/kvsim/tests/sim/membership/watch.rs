@@ -146,7 +146,7 @@ fn change_records_reach_rebuilt_replicas_and_go_away_with_their_keyspace() {
         harness.run(digest).expect("the tables are readable").changes
     };
     assert_ne!(digest(), 0);
-    harness.admin(Command::DropKeyspace { name: "default".into() });
+    harness.admin(Command::DropKeyspace { name: "default".into(), id: None });
     harness.settle();
     assert_eq!(digest(), 0);
     harness.cluster.clear();
