@@ -116,7 +116,7 @@
 //! - the memtables' indexes, up to 25% of the memtables' size;
 //! - memtables that snapshots and ranges keep alive;
 //! - a batch or value larger than a third of `memtable_bytes`, until it is flushed;
-//! - journal pages, which are in the kernel's page cache.
+//! - the kernel's page cache, which holds journal pages and, without [`Builder::direct_io`], recently used tables.
 //!
 //! The budgets are limits, and memory is taken only as data arrives: a database with a few keys holds about 1 MiB.
 //!
@@ -169,11 +169,13 @@
 //! Every block, journal record and table section has a checksum that is verified before the bytes are used.
 //!
 //! # Choosing settings
-//! The defaults suit a few gigabytes of data on a machine with little spare memory. Tune in this order:
+//! By default, the database keeps its own budgets small, and reads tables through the kernel's page cache. That cache
+//! grows and shrinks with the free memory of the machine or the container. Tune in this order:
 //!
 //! - **`cache_bytes`**: filters and indexes have priority, at about 2.4 bytes per key, and the block cache gets the
-//!   remainder. With [`Builder::direct_io`], the default, reads have no other cache. Without it they also use the page
-//!   cache.
+//!   remainder. A hit saves a system call, a checksum and the decompression of a block.
+//! - **`direct_io`**: together with a large `cache_bytes`, it avoids caching a block twice, and keeps compactions from
+//!   evicting the files of other programs.
 //! - **`memtable_bytes`**: a larger value lowers write amplification but lengthens journal replay on open. One memtable
 //!   is a third of this value. Values above 256 MiB seldom help.
 //! - **`compression`**: LZ4 is cheap. Use [`Compression::Zstd`] as [`Builder::bottommost_compression`] for rarely read

@@ -52,7 +52,7 @@ impl Default for Builder {
             compression: Compression::Lz4,
             bottommost_compression: Compression::Lz4,
             segment_bytes: None,
-            direct_io: true,
+            direct_io: false,
             cpus: std::thread::available_parallelism().map_or(1, NonZero::get),
         }
     }
@@ -99,9 +99,10 @@ impl Builder {
         self
     }
 
-    /// Sets whether table I/O bypasses the page cache (`O_DIRECT`) if the file system supports it. The default is true.
+    /// Sets whether table I/O bypasses the page cache (`O_DIRECT`) if the file system supports it.
     ///
-    /// With direct I/O, `cache_bytes` is the only cache that reads have.
+    /// The default is false, so the kernel keeps tables in the machine's free memory, and takes that memory back when
+    /// a program needs it. With direct I/O, `cache_bytes` is the only cache that reads have, so raise it as well.
     pub fn direct_io(mut self, direct_io: bool) -> Builder {
         self.direct_io = direct_io;
         self

@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 /// Opens a database with small memtables that fill quickly.
 fn open(dir: &TempDir) -> Db {
-    Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).open(dir.path()).expect("opened")
+    Db::builder().memtable_bytes(1 << 20).cache_bytes(1 << 20).direct_io(true).open(dir.path()).expect("opened")
 }
 
 /// Returns a new database of [`open`], with its directory and its tree `t`.

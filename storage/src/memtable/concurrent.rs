@@ -4,6 +4,10 @@
 //! index points to them. Each record links to the previous record of its key, so a reader can find the version that its
 //! snapshot sees. An *offset* is a word index into the arena, and 0 means "no record".
 //!
+//! Skew-binary jump pointers make that search logarithmic in the key's number of versions (Myers, "An applicative
+//! random-access stack", 1983). A record of *rank* r jumps back by 2^r - 1 versions. Only a record of rank 2 or more
+//! stores its pointer, in its last word, so the first three versions of a key take no extra space.
+//!
 //! A store uses the memtable in `super` instead. That one is single-threaded, overwrites in place and starts small,
 //! because a store can have thousands of memtables.
 
@@ -24,7 +28,8 @@ use ringkv_wire::splitmix::mix;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// Words in a record header: the version; the keyspace and the previous record's offset; the lengths and the kind.
+/// Words in a record header: the version; the keyspace and the previous record's offset; the lengths, the kind and the
+/// rank.
 const HEADER_WORDS: usize = 3;
 /// Size of the optional expiry, which precedes the key.
 const EXPIRY_BYTES: usize = size_of::<u64>();
@@ -132,13 +137,13 @@ fn arena_words(bytes: usize) -> usize {
     bytes.div_ceil(size_of::<u64>()) + 1
 }
 
-/// Returns the size of a record in bytes, including header and padding.
+/// Returns the most bytes that a record takes, including its header, padding and jump pointer.
 pub fn record_bytes(key_bytes: usize, value_bytes: usize, expires: bool) -> usize {
-    record_words(key_bytes + value_bytes + if expires { EXPIRY_BYTES } else { 0 }) * size_of::<u64>()
+    record_words(key_bytes + value_bytes + if expires { EXPIRY_BYTES } else { 0 }, u8::MAX) * size_of::<u64>()
 }
 
-fn record_words(bytes: usize) -> usize {
-    HEADER_WORDS + bytes.div_ceil(size_of::<u64>())
+fn record_words(bytes: usize, rank: u8) -> usize {
+    HEADER_WORDS + bytes.div_ceil(size_of::<u64>()) + usize::from(rank > 1)
 }
 
 /// A view of a record in the arena.
@@ -146,6 +151,7 @@ fn record_words(bytes: usize) -> usize {
 struct StoredRecord<'m> {
     version: u64,
     prev: u32,
+    rank: u8,
     key: TreeKey<'m>,
     record: Record<'m>,
     words: usize,
@@ -313,7 +319,32 @@ impl ConcurrentMemtable {
             if stored.version <= version {
                 return Some((offset, stored.record));
             }
-            offset = Some(stored.prev).filter(|prev| *prev != 0)?;
+            offset = self.step_back(offset, version)?;
+        }
+    }
+
+    /// Returns the next record to visit after the one at `offset`, which is newer than `version`.
+    fn step_back(&self, offset: u32, version: u64) -> Option<u32> {
+        let (_, target) = self.jump(offset);
+        (target != 0).then(|| if self.at(target).version > version { target } else { self.at(offset).prev })
+    }
+
+    /// Returns the rank and the jump target of the record at `offset`. Both are 0 for the first record of a key.
+    #[inline]
+    fn jump(&self, offset: u32) -> (u8, u32) {
+        let StoredRecord { rank, prev, words, .. } = self.at(offset);
+        let stored = || self.arena.words()[offset as usize + words - 1].load(Ordering::Relaxed) as u32;
+        (rank, if rank > 1 { stored() } else { prev })
+    }
+
+    /// Returns the rank and the jump target of a record that replaces `prev`. It spans the two preceding jumps if they
+    /// are equally long.
+    #[inline]
+    fn jump_after(&self, prev: u32) -> (u8, u32) {
+        let (rank, target) = self.jump(prev);
+        match (target != 0).then(|| self.jump(target)) {
+            Some((older_rank, older_target)) if older_rank == rank => (rank + 1, older_target),
+            _ => (1, prev),
         }
     }
 
@@ -324,7 +355,8 @@ impl ConcurrentMemtable {
         let header = &self.arena.words()[offset..offset + HEADER_WORDS];
         let [version, link, sizes_and_kind] = [0, 1, 2].map(|at: usize| header[at].load(Ordering::Relaxed));
         let (value_bytes, key_bytes, kind) =
-            (sizes_and_kind as u32 as usize, (sizes_and_kind >> 32) as u16 as usize, sizes_and_kind >> 48);
+            (sizes_and_kind as u32 as usize, (sizes_and_kind >> 32) as u16 as usize, sizes_and_kind >> 48 & 0xff);
+        let rank = (sizes_and_kind >> 56) as u8;
         let (expiry_words, expiry_ms) = match kind {
             EXPIRING => (1, self.arena.words()[offset + HEADER_WORDS].load(Ordering::Relaxed)),
             _ => (0, NEVER_MS),
@@ -337,9 +369,10 @@ impl ConcurrentMemtable {
         StoredRecord {
             version,
             prev: (link >> 32) as u32,
+            rank,
             key: (KeyspaceId(link as u32), key),
             record: Record { version, value, expiry_ms },
-            words: record_words(expiry_words * EXPIRY_BYTES + bytes.len()),
+            words: record_words(expiry_words * EXPIRY_BYTES + bytes.len(), rank),
         }
     }
 }
@@ -376,15 +409,19 @@ impl MemtableWriter {
             Some(_) => (EXPIRING, 1),
         };
         let (key_bytes, value_bytes) = (key.1.len(), value.map_or(0, <[u8]>::len));
-        let words = record_words(expiry_words * EXPIRY_BYTES + key_bytes + value_bytes);
+        let (rank, jump_target) = before.map_or((0, 0), |prev| memtable.jump_after(prev));
+        let words = record_words(expiry_words * EXPIRY_BYTES + key_bytes + value_bytes, rank);
         let header = &memtable.arena.words()[offset..offset + words];
-        let sizes_and_kind = value_bytes as u64 | (key_bytes as u64) << 32 | kind << 48;
+        let sizes_and_kind = value_bytes as u64 | (key_bytes as u64) << 32 | kind << 48 | u64::from(rank) << 56;
         let link = u64::from(key.0.0) | u64::from(before.unwrap_or(0)) << 32;
         for (word, to) in [version, link, sizes_and_kind].into_iter().zip(header) {
             to.store(word, Ordering::Relaxed);
         }
         if expiry_words > 0 {
             header[HEADER_WORDS].store(expiry_ms, Ordering::Relaxed);
+        }
+        if rank > 1 {
+            header[words - 1].store(jump_target.into(), Ordering::Relaxed);
         }
         // SAFETY: these words are past `used`, so no reader has an offset into them, and this is the only writer.
         let bytes = unsafe { memtable.arena.bytes_mut(offset + HEADER_WORDS + expiry_words, key_bytes + value_bytes) };

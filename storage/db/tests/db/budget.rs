@@ -11,7 +11,13 @@ const CACHE_BYTES: usize = 1 << 20;
 const METADATA_BUDGET_BYTES: u64 = (CACHE_BYTES - CACHE_BYTES / 8) as u64;
 
 fn open(dir: &tempfile::TempDir, cache_bytes: usize) -> Db {
-    Db::builder().memtable_bytes(8 << 20).cache_bytes(cache_bytes).block_bytes(1024).open(dir.path()).unwrap()
+    Db::builder()
+        .memtable_bytes(8 << 20)
+        .cache_bytes(cache_bytes)
+        .block_bytes(1024)
+        .direct_io(true)
+        .open(dir.path())
+        .unwrap()
 }
 
 fn key(n: u64) -> [u8; 8] {

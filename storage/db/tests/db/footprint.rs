@@ -50,3 +50,23 @@ fn short_sessions_leave_a_bounded_number_of_files() {
         assert_eq!(Db::open(dir.path()).unwrap().tree("t").unwrap().range(..).count(), 60);
     }
 }
+
+#[test]
+fn tables_are_read_through_the_page_cache_by_default() {
+    if !is_own_process() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let db = Db::open(dir.path()).unwrap();
+    db.tree("t").unwrap().put(b"key", b"value").unwrap();
+    db.flush().unwrap();
+    assert!(db.tree("t").unwrap().get(b"key").unwrap().is_some());
+    let tables = dir.path().canonicalize().unwrap().join("tables");
+    let flags_of_table = |descriptor: std::fs::DirEntry| {
+        descriptor.path().read_link().ok().filter(|file| file.parent() == Some(&tables))?;
+        let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{}", descriptor.file_name().display())).ok()?;
+        i32::from_str_radix(info.lines().find_map(|line| line.strip_prefix("flags:"))?.trim(), 8).ok()
+    };
+    let flags: Vec<_> = std::fs::read_dir("/proc/self/fd").unwrap().flatten().filter_map(flags_of_table).collect();
+    assert!(!flags.is_empty() && flags.iter().all(|flags| flags & libc::O_DIRECT == 0), "{flags:?}");
+}

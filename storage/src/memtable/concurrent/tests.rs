@@ -94,7 +94,8 @@ fn fills_to_capacity_and_its_memory_is_reusable() {
         written += 1;
         write(&mut writer, written, &written.to_be_bytes(), Some(&[7; 100]), NEVER_MS);
     }
-    assert_eq!(written as usize, (8 << 10) / each);
+    assert_eq!(memtable.bytes(), written as usize * (each - 8), "a key's first record has no jump pointer");
+    assert!((8 << 10) - memtable.bytes() < each);
     drop(writer);
     let memory = Arc::into_inner(memtable).expect("no other reference exists").into_memory();
     assert!(memory.is_sized_for(8 << 10));
@@ -119,4 +120,19 @@ fn small_records_fill_the_index_first() {
         MemtableMemory::size_for(2000, 0).div_ceil(BYTES_PER_SLOT).next_power_of_two() / 8 * MAX_LOAD_EIGHTHS / 2000,
         1
     );
+}
+
+#[test]
+fn old_version_of_an_often_overwritten_key_is_found_in_few_steps() {
+    const WRITES: u64 = 400_000;
+    let (memtable, mut writer) = ConcurrentMemtable::new(MemtableMemory::new(24 << 20), 5);
+    (1..=WRITES).for_each(|version| write(&mut writer, version, b"hot", Some(&version.to_le_bytes()), NEVER_MS));
+    let (_, newest) = memtable.find((KEYSPACE, b"hot"), hash(b"hot")).unwrap();
+    for version in (0..100).chain((100..=WRITES).rev().step_by(97)) {
+        let path = std::iter::successors(Some(newest), |offset| memtable.step_back(*offset, version));
+        let steps = path.take_while(|offset| memtable.at(*offset).version > version).count();
+        assert!(steps <= 3 * WRITES.ilog2() as usize, "{steps} steps to version {version}");
+        let value = memtable.get((KEYSPACE, b"hot"), hash(b"hot"), version).and_then(|record| record.value);
+        assert_eq!(value, (version > 0).then_some(&version.to_le_bytes()[..]));
+    }
 }
