@@ -144,10 +144,16 @@ impl Process {
         self.stat().is_ok_and(|fields| fields.starts_with('T'))
     }
 
-    /// Returns the user and system time of all threads and finished children. Fails if the process is gone.
+    /// Returns the user and system time of all threads, to the nanosecond. Fails if the process is gone.
+    #[expect(unsafe_code, reason = "rustix cannot read the CPU clock of another process")]
     pub fn cpu_seconds(&self) -> anyhow::Result<f64> {
-        let ticks: u64 = self.stat()?.split(' ').skip(11).take(4).filter_map(|field| field.parse::<u64>().ok()).sum();
-        Ok(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
+        let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+        // SAFETY: Each call writes only to the local variable that it is given.
+        let is_read = unsafe {
+            libc::clock_getcpuclockid(self.pid() as i32, &mut clock) == 0 && libc::clock_gettime(clock, &mut time) == 0
+        };
+        anyhow::ensure!(is_read, "cannot read the CPU time of process {}", self.pid());
+        Ok(time.tv_sec as f64 + time.tv_nsec as f64 / 1e9)
     }
 
     /// Returns a size in proc_pid_status(5), such as `VmRSS` or its peak `VmHWM`. Fails if the process is gone.
