@@ -111,6 +111,10 @@ pub struct Args {
     /// Number of worker threads, each with its own clients [default: 1, or one per CPU in --pin].
     #[arg(long, help_heading = "Client")]
     pub threads: Option<usize>,
+    /// Runs all callers as tasks of one tokio runtime with --threads threads and one client, as a typical application
+    /// does. It supports closed loops of single gets and puts on a strong keyspace.
+    #[arg(long, conflicts_with_all = ["target", "clients", "history", "per_second"], help_heading = "Client")]
+    pub shared_client: bool,
     /// CPUs to pin the worker threads to, assigned round-robin.
     #[arg(long, value_delimiter = ',', value_name = "CPU", help_heading = "Client")]
     pub pin: Vec<usize>,
@@ -147,7 +151,7 @@ pub struct Args {
     /// Prints throughput and latency once per second.
     #[arg(long, help_heading = "Output")]
     pub per_second: bool,
-    /// Prints the mean latency per key by stage: client queue, network and store.
+    /// Prints the mean latency per key by stage: client queue, network and store. Also prints the client's CPU time.
     #[arg(long, help_heading = "Output")]
     pub breakdown: bool,
     /// Writes the results and the run's conditions to this file as JSON; `-` is standard output.

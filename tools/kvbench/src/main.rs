@@ -168,9 +168,19 @@ async fn connect(args: &Args) -> anyhow::Result<(String, ringkv::Builder, Client
         .spin(Duration::from_micros(args.spin_us))
         .read_level(args.read_level.unwrap_or_default());
     let builder = args.rack.iter().fold(builder, ringkv::Builder::rack);
-    let explain = |error| anyhow!(endpoint.explain(&error));
     // The keyspace of RINGKV_URL belongs to an application, so only a flag can choose it.
     let chosen = args.keyspace.as_deref().or(args.url.as_ref().and(endpoint.keyspace.as_deref()));
+    open_keyspace(&endpoint, builder, chosen, timeout).await
+}
+
+/// Connects to the `chosen` keyspace, or else to kvbench's own, which is created if it is absent.
+async fn open_keyspace(
+    endpoint: &Endpoint,
+    builder: ringkv::Builder,
+    chosen: Option<&str>,
+    timeout: Duration,
+) -> anyhow::Result<(String, ringkv::Builder, Client)> {
+    let explain = |error| anyhow!(endpoint.explain(&error));
     if chosen.is_none() {
         let client = builder.clone().connect().await.map_err(explain)?;
         let created = client.create_keyspace(OWN_KEYSPACE).if_absent().timeout(timeout.max(CREATE_TIMEOUT)).await;
@@ -190,6 +200,12 @@ async fn run_ringkv(spec: &RunSpec<'_>) -> anyhow::Result<Report> {
     let map = client.map().await.context("fetching the cluster map")?;
     let eventual = quorums::eventual_connector(spec.args, keyspace.clone(), &map, &builder)?;
     let mut report = match (&eventual, &spec.recorder) {
+        (Some(_), _) if spec.args.shared_client => bail!("--shared-client needs a strong keyspace"),
+        (None, _) if spec.args.shared_client => {
+            drop(client);
+            let ThreadConfig { threads, pin, .. } = &spec.thread_config;
+            run_with(Bench::start_shared(&builder, *threads, pin).await.context("connecting")?, spec).await?
+        }
         (Some(connector), _) => {
             drop(client);
             connector.check(&spec.workload)?;
@@ -201,7 +217,7 @@ async fn run_ringkv(spec: &RunSpec<'_>) -> anyhow::Result<Report> {
             run_on(&builder, spec).await?
         }
     };
-    report.conditions.extra.extend(cluster_info(&map, spec.thread_config.clients * usize::from(spec.args.connections)));
+    report.conditions.extra.extend(cluster_info(&map, report.conditions.clients * usize::from(spec.args.connections)));
     match &eventual {
         Some(connector) => report.conditions.extra.extend(quorums::conditions(connector)),
         None => drop(report.conditions.extra.insert("read_level".to_owned(), Value::from(level.to_string()))),
@@ -239,6 +255,10 @@ async fn run_watched(
 
 /// Starts the worker threads, connects them through `connector`, and runs the workload.
 async fn run_on<S: Connector>(connector: &S, spec: &RunSpec<'_>) -> anyhow::Result<Report> {
+    run_with(Bench::start(connector, &spec.thread_config).await.context("connecting")?, spec).await
+}
+
+async fn run_with(bench: Bench, spec: &RunSpec<'_>) -> anyhow::Result<Report> {
     let bar = progress_bar();
     let on_second = spec.args.per_second.then(|| {
         let (bar, to_stderr) = (bar.clone(), output::is_json_on_stdout(spec.args));
@@ -252,7 +272,6 @@ async fn run_on<S: Connector>(connector: &S, spec: &RunSpec<'_>) -> anyhow::Resu
     let probe_dir = Some(spec.args.probe_dir.clone());
     let history = spec.recorder.clone().map(|recorder| recorder as Arc<dyn kvbench::History>);
     let options = RunOptions { probe_dir, progress: Some(bar), on_second, history };
-    let bench = Bench::start(connector, &spec.thread_config).await.context("connecting")?;
     let report = bench.run(&spec.workload, &options).await;
     bench.shutdown();
     Ok(report?)

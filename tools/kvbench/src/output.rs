@@ -55,6 +55,9 @@ pub fn write_results(
     for line in breakdowns.filter(|_| args.breakdown) {
         text.push_str(&format!("{line}\n"));
     }
+    for phase in report.phases.iter().filter(|_| args.breakdown || args.shared_client) {
+        text.extend(phase.client_cpu_us.map(|us| format!("{}, client CPU per key: {us:.2} µs\n", phase.phase)));
+    }
     if let Some((old_name, old)) = old {
         let now = ("now", std::slice::from_ref(report));
         text.push_str(&format!("\n{}", compare::compare((&old_name, &old), now)));

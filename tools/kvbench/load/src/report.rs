@@ -78,6 +78,9 @@ pub struct PhaseReport {
     /// Mean latency per key by stage, if the client reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub breakdown_us: Option<Breakdown>,
+    /// CPU time of this process per key, without the noise meters, in microseconds. A knee search has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_cpu_us: Option<f64>,
     /// Knee search only: the highest sustained rate, in keys/s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub knee_keys_per_s: Option<f64>,

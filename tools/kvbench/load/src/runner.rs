@@ -3,6 +3,7 @@
 //! The unit of work is an *interval*: a warm-up, a measured phase, or one rate of a knee search.
 
 pub(crate) mod knee;
+mod shared_client;
 pub(crate) mod threads;
 pub(crate) mod worker;
 
@@ -61,6 +62,7 @@ impl Runner<'_> {
             };
             warmup_errors = self.run_interval(&warm, rate, "warm-up").await.counters.errors;
         }
+        let cpu_before = crate::process_cpu();
         let monitor = NoiseMonitor::start(self.options.probe_dir.as_deref(), phase.kind.writes());
         self.stalls = monitor.stalls();
         let mut report = match self.workload.load_mode {
@@ -72,6 +74,8 @@ impl Runner<'_> {
             }
         };
         report.noise = monitor.stop();
+        let cpu_us = crate::process_cpu().saturating_sub(cpu_before + report.noise.meter_cpu).as_secs_f64() * 1e6;
+        report.client_cpu_us = (report.keys > 0 && report.rates.is_empty()).then(|| cpu_us / report.keys as f64);
         report.unstalled_us = report.unstalled_us.filter(|_| report.noise.stalled_percent.is_some());
         report.errors.add(&warmup_errors);
         report

@@ -248,6 +248,9 @@ pub enum WorkloadError {
         /// The limit.
         max: u64,
     },
+    /// The callers of a shared client cannot run the workload.
+    #[error("a shared client runs only plain closed loops of single calls: load, verify, get, put, mixed, ycsb-a to c")]
+    SharedClient,
     /// The Zipfian skew is out of range.
     #[error("theta must be a number above 0 and at most 10")]
     Theta,

@@ -9,8 +9,8 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::oneshot;
 
-use crate::runner::Runner;
 use crate::runner::worker::{Worker, WorkerHandle};
+use crate::runner::{Runner, shared_client};
 use crate::target::Connector;
 use crate::{Environment, Report, RunOptions, Workload, WorkloadError};
 
@@ -34,11 +34,13 @@ pub struct Bench {
     workers: Vec<WorkerHandle>,
     clients: usize,
     threads: Vec<JoinHandle<()>>,
+    /// The number of threads that share the only client, after [`Bench::start_shared`].
+    sharing_threads: Option<usize>,
 }
 
 impl Bench {
     pub(crate) fn from_workers(workers: Vec<WorkerHandle>, clients: usize) -> Bench {
-        Bench { workers, clients, threads: Vec::new() }
+        Bench { workers, clients, threads: Vec::new(), sharing_threads: None }
     }
 
     /// Starts the threads and connects their clients.
@@ -57,7 +59,7 @@ impl Bench {
             starting.push((thread, ready_rx));
         }
         let clients = thread_config.clients.max(thread_config.threads);
-        let mut bench = Bench { workers: Vec::new(), clients, threads: Vec::new() };
+        let mut bench = Bench::from_workers(Vec::new(), clients);
         for (thread, ready_rx) in starting {
             bench.workers.push(ready_rx.await.context("a worker thread exited during startup")??);
             bench.threads.push(thread);
@@ -65,16 +67,39 @@ impl Bench {
         Ok(bench)
     }
 
+    /// Starts one tokio runtime with its default settings and `threads` threads, whose tasks share one client. A single
+    /// thread gets the current-thread runtime. Each thread may use all of `cpus`, or any CPU if that list is empty.
+    ///
+    /// # Errors
+    /// As [`Bench::start`].
+    pub async fn start_shared(builder: &ringkv::Builder, threads: usize, cpus: &[usize]) -> anyhow::Result<Bench> {
+        let ((ready_tx, ready_rx), builder, cpus) = (oneshot::channel(), builder.clone(), cpus.to_vec());
+        let main = move || match pin(&cpus).and_then(|()| shared_client::Worker::connect(builder, threads)) {
+            Ok((handle, worker)) => {
+                drop(ready_tx.send(Ok(handle)));
+                worker.serve();
+            }
+            Err(error) => drop(ready_tx.send(Err(error))),
+        };
+        let thread = thread::Builder::new().name("kvbench-shared".into()).spawn(main).context("starting a thread")?;
+        let workers = vec![ready_rx.await.context("a worker thread exited during startup")??];
+        Ok(Bench { workers, clients: 1, threads: vec![thread], sharing_threads: Some(threads) })
+    }
+
     /// Runs the phases of `workload` and returns the report.
     ///
     /// Failed calls are counted in the report and do not fail the run.
     ///
     /// # Errors
-    /// Returns an error if the workload is invalid or has fewer tasks than there are threads.
+    /// Returns an error if the workload is invalid, has fewer tasks than there are threads, or does not suit a
+    /// shared client.
     pub async fn run(&self, workload: &Workload, options: &RunOptions) -> Result<Report, WorkloadError> {
         workload.validate()?;
         if workload.tasks < self.workers.len() {
             return Err(WorkloadError::TooFewTasks { tasks: workload.tasks, threads: self.workers.len() });
+        }
+        if self.sharing_threads.is_some() && (options.history.is_some() || !shared_client::supports(workload)) {
+            return Err(WorkloadError::SharedClient);
         }
         let shared = Arc::new(workload.clone());
         let mut runner =
@@ -83,7 +108,8 @@ impl Bench {
         for phase in &workload.phases {
             phases.push(runner.run_phase(phase).await);
         }
-        let conditions = Environment::detect(self.clients, self.workers.len(), workload, options);
+        let threads = self.sharing_threads.unwrap_or(self.workers.len());
+        let conditions = Environment::detect(self.clients, threads, workload, options);
         Ok(Report { phases, history: None, conditions })
     }
 
@@ -108,7 +134,8 @@ fn worker_main<S: Connector>(
     // which would limit a batch to the calls of 61 callers.
     let mut settings = Builder::new_current_thread();
     let settings = settings.enable_all().event_interval(EVENT_INTERVAL);
-    let runtime = pin(number, thread_config).and_then(|()| Ok(settings.build_local(LocalOptions::default())?));
+    let cpu = thread_config.pin.iter().cycle().nth(number).copied();
+    let runtime = pin(cpu.as_slice()).and_then(|()| Ok(settings.build_local(LocalOptions::default())?));
     let runtime = match runtime {
         Ok(runtime) => runtime,
         // The send fails if startup was already abandoned because another thread failed.
@@ -132,10 +159,11 @@ fn worker_main<S: Connector>(
     runtime.block_on(serve);
 }
 
-fn pin(number: usize, thread_config: &ThreadConfig) -> anyhow::Result<()> {
-    let Some(cpu) = thread_config.pin.iter().cycle().nth(number).copied() else { return Ok(()) };
+/// Confines this thread and the threads that it starts to `cpus`, unless the list is empty.
+fn pin(cpus: &[usize]) -> anyhow::Result<()> {
+    let Some(&cpu) = cpus.iter().max() else { return Ok(()) };
     let mut cpu_set = CpuSet::new();
     anyhow::ensure!(cpu < CpuSet::MAX_CPU, "CPU {cpu} does not exist; check --pin");
-    cpu_set.set(cpu);
+    cpus.iter().for_each(|cpu| cpu_set.set(*cpu));
     sched_setaffinity(None, &cpu_set).with_context(|| format!("pinning a thread to CPU {cpu}"))
 }
