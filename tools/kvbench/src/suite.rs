@@ -1,4 +1,4 @@
-//! `kvbench suite`: starts ringkv and its peers in turn, and runs the standard benchmarks on each.
+//! `kvbench suite`: starts ringkv and its peers, and runs the standard benchmarks on each in turn.
 //!
 //! [`plan`] lists the rows, [`servers`] owns the processes, [`load`] measures one row, and [`tables`] and [`chart`]
 //! present the [`results`]. `docs/project/benchmarking.md` describes the method.
@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use anyhow::{Context, ensure};
 use clap::ValueEnum;
+use futures_util::future::join_all;
 use indicatif::{ProgressBar, ProgressStyle};
 use ringkv_process::errln;
 use tokio::signal::unix::{SignalKind, signal};
@@ -16,6 +17,7 @@ use crate::output;
 
 mod chart;
 mod experiments;
+mod external;
 mod load;
 mod machine;
 mod plan;
@@ -24,12 +26,13 @@ mod results;
 mod servers;
 mod tables;
 
+use external::External;
 use machine::Machine;
-use plan::{Case, Dataset, Group, Stage, System};
-use results::{Measurement, Results, Sample};
+use plan::{Access, Case, Dataset, Group, Stage, System};
+use results::{Results, Sample};
 use servers::{Servers, Setup};
 
-/// Starts ringkv, Valkey, Kvrocks and etcd in turn, and runs the standard benchmarks on each
+/// Starts ringkv, Valkey, Kvrocks and etcd with three durable copies, and runs the standard benchmarks on each
 ///
 /// The servers share one CPU, and the load uses another. The results are Markdown tables on standard output. A peer
 /// that is not on PATH is skipped.
@@ -43,12 +46,23 @@ pub struct SuiteArgs {
     /// Systems to measure, separated by commas [default: all].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "SYSTEM")]
     systems: Vec<System>,
+    /// Measures this running cluster, such as `ringkv://db1,db2`, instead of local nodes. The run overwrites keys in
+    /// the URL's keyspace, or else in `kvbench`. The default groups are then goals, rates, targets and ycsb, and a peer
+    /// runs only if --systems names it.
+    #[arg(long)]
+    url: Option<String>,
+    /// File with the credential for --url [default: $RINGKV_CREDENTIAL_FILE, or else $RINGKV_CREDENTIAL].
+    #[arg(long, value_name = "FILE", requires = "url")]
+    credential_file: Option<PathBuf>,
     /// Uses 1% of the data and short runs. This checks the set-up; its figures are not comparable.
     #[arg(long)]
     quick: bool,
-    /// Measured time of each row, in seconds [default: 2; 0.3 with --quick].
+    /// Measured time of each run, in seconds [default: 1.5; 0.3 with --quick].
     #[arg(long, value_name = "S")]
     seconds: Option<f64>,
+    /// Runs of each row, whose median is reported [default: 3; 1 with --quick].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
+    runs: Option<u8>,
     /// Directory in which the servers get a temporary folder. It must be on the disk that you want to measure.
     #[arg(long, default_value = ".", value_name = "DIR")]
     dir: PathBuf,
@@ -58,6 +72,12 @@ pub struct SuiteArgs {
     /// The other kvnode of the group `cpu` [default: the same program, which shows the noise].
     #[arg(long, value_name = "FILE")]
     baseline_kvnode: Option<PathBuf>,
+    /// Fails the group `costs` if instructions or allocations exceed their budgets in this file by more than 10%.
+    #[arg(long, value_name = "FILE", conflicts_with = "quick")]
+    budgets: Option<PathBuf>,
+    /// Writes the measured costs to the file of --budgets, instead of checking them.
+    #[arg(long, requires = "budgets")]
+    update_budgets: bool,
     /// Writes all measurements to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -68,23 +88,26 @@ pub struct SuiteArgs {
 
 /// Runs the suite and writes its results. Returns whether every row was measured.
 pub async fn run(args: &SuiteArgs) -> anyhow::Result<bool> {
-    let seconds = args.seconds.unwrap_or(if args.quick { 0.3 } else { 2.0 });
+    let seconds = args.seconds.unwrap_or(if args.quick { 0.3 } else { 1.5 });
     ensure!((0.01..=3600.0).contains(&seconds), "--seconds must be from 0.01 to 3600");
-    output::check_paths(&[&args.json, &args.svg])?;
+    output::check_paths(&[&args.json, &args.svg, &args.budgets])?;
+    let (groups, experiments) = choose_groups(args)?;
+    let external = match &args.url {
+        Some(url) => Some(External::connect(url, args.credential_file.as_deref()).await?),
+        None => None,
+    };
     // The handlers come before the first file, so that no signal can leave one behind.
     let listen = |kind| signal(kind).context("cannot install a signal handler");
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let mut hangup = listen(SignalKind::hangup())?;
 
-    let is_experiment = |group: &Group| group.experiment_dataset(args.quick).is_some();
-    let mut groups = or_all(&args.groups);
-    groups.retain(|group| !is_experiment(group) || args.groups.contains(group));
-    let experiments: Vec<_> = groups.iter().copied().filter(is_experiment).collect();
-    ensure!(args.baseline_kvnode.is_none() || groups.contains(&Group::Cpu), "--baseline-kvnode needs --groups cpu");
-    let rows = plan::rows(&groups, args.quick);
-    let machine = Machine::prepare(args, plan::largest_dataset_bytes(&groups, args.quick))?;
-    let mut results = Results::new(&machine, rows, seconds, args.quick);
-    for system in or_all(&args.systems) {
+    let rows = plan::rows(&groups, args.quick).into_iter();
+    let rows = rows.filter(|row| external.is_none() || row.case.fits_any_cluster()).collect();
+    let machine = Machine::prepare(args, plan::largest_dataset_bytes(&groups, args.quick), external)?;
+    let runs = args.runs.unwrap_or(if args.quick { 1 } else { 3 });
+    let mut results = Results::new(&machine, rows, seconds, runs, args.quick);
+    let is_alone = args.url.is_some() && args.systems.is_empty();
+    for system in or_all(if is_alone { &[System::Ringkv] } else { &args.systems }) {
         match machine.version(system).await {
             Ok(version) => results.systems.push((system, version)),
             Err(error) if system == System::Ringkv => return Err(error),
@@ -95,11 +118,11 @@ pub async fn run(args: &SuiteArgs) -> anyhow::Result<bool> {
         }
     }
     let stages = plan::stages(&results.rows, &results.measured_systems());
-    let steps = experiments.len() + stages.iter().map(|stage| 1 + stage.cases.len()).sum::<usize>();
+    let steps = experiments.len() + stages.iter().map(|stage| stage.systems.len() + stage.cases.len()).sum::<usize>();
     ensure!(steps > 0, "no row applies to an installed system; check --groups and --systems");
 
     let (started, bar) = (Instant::now(), progress_bar(steps));
-    let mut suite = Suite { machine: &machine, results: &mut results, bar: &bar };
+    let mut suite = Suite { args, machine: &machine, results: &mut results, bar: &bar };
     let is_complete = tokio::select! {
         () = suite.run(&stages, &experiments) => true,
         _ = interrupt.recv() => false,
@@ -111,6 +134,19 @@ pub async fn run(args: &SuiteArgs) -> anyhow::Result<bool> {
     (results.interrupted, results.elapsed_s) = (!is_complete, started.elapsed().as_secs_f64());
     write_results(args, &results)?;
     Ok(is_complete && results.failures().next().is_none() && results.failed_experiments.is_empty())
+}
+
+/// Returns the groups to run, and the experiments among them.
+fn choose_groups(args: &SuiteArgs) -> anyhow::Result<(Vec<Group>, Vec<Group>)> {
+    let is_experiment = |group: &Group| group.experiment_dataset(args.quick).is_some();
+    let mut groups =
+        or_all(if args.url.is_some() && args.groups.is_empty() { &external::GROUPS } else { &args.groups });
+    groups.retain(|group| !is_experiment(group) || args.groups.contains(group));
+    let experiments: Vec<_> = groups.iter().copied().filter(is_experiment).collect();
+    ensure!(args.baseline_kvnode.is_none() || groups.contains(&Group::Cpu), "--baseline-kvnode needs --groups cpu");
+    ensure!(args.budgets.is_none() || groups.contains(&Group::Costs), "--budgets needs --groups costs");
+    ensure!(args.url.is_none() || experiments.is_empty(), "an experiment starts its own nodes; omit --url");
+    Ok((groups, experiments))
 }
 
 fn or_all<T: ValueEnum + PartialEq>(chosen: &[T]) -> Vec<T> {
@@ -139,6 +175,7 @@ fn progress_bar(steps: usize) -> ProgressBar {
 
 /// A run in progress. Dropping one of its futures kills the servers.
 struct Suite<'a> {
+    args: &'a SuiteArgs,
     machine: &'a Machine,
     results: &'a mut Results,
     bar: &'a ProgressBar,
@@ -147,20 +184,7 @@ struct Suite<'a> {
 impl Suite<'_> {
     async fn run(&mut self, stages: &[Stage], experiments: &[Group]) {
         for stage in stages {
-            self.begin_step(format!("{}: loading {}", stage.system, stage.dataset));
-            let servers = self.start_and_load(Setup::Usual(stage.system), stage.dataset).await;
-            let mut servers = servers.map_err(|error| format!("{error:#}"));
-            for case in &stage.cases {
-                self.begin_step(format!("{}: {}; {}", stage.system, stage.dataset, case.load));
-                let outcome = match &mut servers {
-                    Ok(servers) => self.measure(servers, case).await.map_err(|error| format!("{error:#}")),
-                    Err(cause) => Err(cause.clone()),
-                };
-                if let Err(cause) = &outcome {
-                    self.bar.suspend(|| errln!("kvbench: the row failed: {cause}"));
-                }
-                self.results.measurements.push(Measurement { system: stage.system, case: *case, outcome });
-            }
+            self.run_stage(stage).await;
         }
         for &group in experiments {
             if let Err(error) = self.run_experiment(group).await {
@@ -168,6 +192,44 @@ impl Suite<'_> {
                 self.results.failed_experiments.push((group.title(), format!("{error:#}")));
             }
         }
+    }
+
+    /// Loads all systems, which then take turns in each row, so that a change of the machine's speed affects them all.
+    async fn run_stage(&mut self, stage: &Stage) {
+        let mut started = Vec::new();
+        for &system in &stage.systems {
+            self.begin_step(format!("{system}: loading {}", stage.dataset));
+            started.push(self.prepare(system, stage).await.map_err(|error| format!("{error:#}")));
+        }
+        for (row, case) in stage.cases.iter().enumerate() {
+            self.begin_step(format!("{}; {}", stage.dataset, case.load));
+            let turns = stage.systems.iter().enumerate().filter(|(_, system)| case.applies_to(**system));
+            for (run, (at, &system)) in (0..self.results.runs).flat_map(|run| std::iter::repeat(run).zip(turns.clone()))
+            {
+                if self.results.outcome(system, case).is_some_and(Result::is_err) {
+                    continue;
+                }
+                // The wait fails only for a server that has exited, and the turn of that server reports the cause.
+                join_all(started.iter().flatten().map(|servers| servers.wait_until_idle(load::IDLE_WAIT))).await;
+                let seed = (row as u64) << 8 | u64::from(run);
+                let outcome = match &mut started[at] {
+                    Ok(servers) => self.measure(servers, case, seed).await.map_err(|error| format!("{error:#}")),
+                    Err(cause) => Err(cause.clone()),
+                };
+                if let Err(cause) = &outcome {
+                    self.bar.suspend(|| errln!("kvbench: the row failed on {system}: {cause}"));
+                }
+                self.results.add_run(system, *case, outcome);
+            }
+        }
+    }
+
+    async fn prepare(&self, system: System, stage: &Stage) -> anyhow::Result<Servers> {
+        let servers = self.start_and_load(Setup::Usual(system), stage.dataset).await?;
+        if stage.cases.iter().any(|case| case.load.access == Access::Eventual && case.applies_to(system)) {
+            load::fill_eventual(self.machine, &servers, stage.dataset).await?;
+        }
+        Ok(servers)
     }
 
     /// Advances the progress bar. Without a terminal, prints a line instead.
@@ -188,9 +250,8 @@ impl Suite<'_> {
         Ok(servers)
     }
 
-    async fn measure(&self, servers: &mut Servers, case: &Case) -> anyhow::Result<Sample> {
+    async fn measure(&self, servers: &mut Servers, case: &Case, seed: u64) -> anyhow::Result<Sample> {
         servers.check_running()?;
-        let seed = self.results.measurements.len() as u64;
         let sample = load::measure(self.machine, servers, case, self.results.seconds, seed).await;
         // The exit of a server explains the failed calls, so it is reported first.
         servers.check_running().and(sample)

@@ -6,6 +6,10 @@ use super::Suite;
 use super::plan::{Dataset, Group};
 
 mod alternating;
+mod budgets;
+pub mod callgrind;
+mod costs;
+mod kernel;
 mod transfer;
 
 impl Suite<'_> {
@@ -14,6 +18,7 @@ impl Suite<'_> {
         let Some(dataset) = group.experiment_dataset(self.results.quick) else { return Ok(()) };
         self.begin_step(format!("{}: {dataset}", group.title()));
         match group {
+            Group::Costs => self.count_costs(dataset).await,
             Group::Cpu => self.compare_programs(dataset).await,
             Group::Tls => self.compare_tls(dataset).await,
             Group::Commands => self.compare_commands(dataset).await,

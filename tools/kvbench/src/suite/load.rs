@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use kvbench::{
-    Bench, EventualConnector, Phase, PhaseKind, PhaseReport, RedisConnector, RunOptions, ThreadConfig, Workload,
+    Bench, EventualConnector, LoadMode, Phase, PhaseKind, PhaseReport, RedisConnector, RunOptions, ThreadConfig,
+    Workload,
 };
 use ringkv::Credential;
 use ringkv::eventual::Resolve;
@@ -17,14 +18,14 @@ use super::process::{POLL_INTERVAL, STEP_TIMEOUT};
 use super::results::Sample;
 use super::servers::{Servers, Setup};
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest time for the load of a dataset, in seconds.
 const FILL_SECONDS_MAX: f64 = 300.0;
 /// The size of a batch during a load. etcd accepts requests of up to 1.5 MiB.
 const FILL_BATCH_BYTES: usize = 128 << 10;
 /// The most bytes in flight during a load.
 const FILL_WINDOW_BYTES: usize = 4 << 20;
-/// The longest wait for background work before a row. After a load, the suite also waits 1 s per 32 MiB.
+/// The longest wait for background work before or after a run. After a load, the suite also waits 1 s per 32 MiB.
 pub const IDLE_WAIT: Duration = Duration::from_secs(3);
 /// The length of the warm-up, as a share of the measured time.
 pub const WARMUP_SHARE: f64 = 0.15;
@@ -39,6 +40,8 @@ pub enum Route<'a> {
     Pipeline(&'a str),
     /// The keyspace of [`fill_eventual`], with R = 1.
     Eventual { write_quorum: u8 },
+    /// One ringkv client on a runtime with this number of threads.
+    SharedClient(u8),
 }
 
 /// Writes every key of `dataset`, and waits for the compactions that follow.
@@ -100,24 +103,35 @@ pub async fn measure(
     let Case { dataset, load } = *case;
     let (mut proxy, mut pipeline_address) = (None, None);
     match load.access {
-        Access::CachedBlock => servers.kvctl(machine, "compact").await?,
+        Access::CachedBlock => {
+            servers.kvctl(machine, "compact").await?;
+            servers.wait_until_idle(IDLE_WAIT).await?;
+        }
         Access::Pipeline(threads) if servers.system == System::Ringkv => {
             let (_, port) = proxy.insert(servers.start_proxy(machine, threads).await?);
             pipeline_address = Some(port.address().to_string());
         }
         Access::Pipeline(_) => pipeline_address = servers.addresses.first().cloned(),
-        Access::Plain | Access::Memtable => {}
+        _ => {}
     }
     let (proxy, _port) = proxy.unzip();
-    let route = pipeline_address.as_deref().map_or(Route::Usual, Route::Pipeline);
-    servers.wait_until_idle(IDLE_WAIT).await?;
+    let route = match load.access {
+        Access::Eventual => Route::Eventual { write_quorum: 1 },
+        Access::SharedClient(threads) => Route::SharedClient(threads),
+        _ => pipeline_address.as_deref().map_or(Route::Usual, Route::Pipeline),
+    };
     let bench = connect(machine, servers, route, load.clients).await?;
     run(&bench, &workload(dataset, load, seconds * WARMUP_SHARE, 2 * seed)).await.context("in the warm-up")?;
     let cpu_seconds = || anyhow::Ok((servers.cpu_seconds()?, proxy.as_ref().map(Process::cpu_seconds).transpose()?));
     let before = cpu_seconds()?;
     let report = run(&bench, &workload(dataset, load, seconds, 2 * seed + 1)).await?;
+    if load.kind.writes() {
+        // The cost of a write includes lagging replicas and compactions.
+        servers.wait_until_idle(IDLE_WAIT).await?;
+    }
     let after = cpu_seconds()?;
     bench.shutdown();
+    servers.check_replicas().await?;
     if load.access == Access::Memtable {
         let flushed = servers.metric("ringkv_flush_written_bytes_total").await?;
         ensure!(flushed < dataset.bytes() as f64 / 10.0, "the nodes have flushed their memtables; use fewer --seconds");
@@ -125,7 +139,7 @@ pub async fn measure(
     Ok(Sample::new(&report, after.0 - before.0, after.1.zip(before.1).map(|(after, before)| after - before)))
 }
 
-/// Returns a closed loop of `load` on `dataset` that lasts for `seconds`.
+/// Returns a workload of `load` on `dataset` that lasts for `seconds`.
 pub fn workload(dataset: Dataset, load: Load, seconds: f64, seed: u64) -> Workload {
     Workload {
         keys: dataset.keys,
@@ -133,6 +147,7 @@ pub fn workload(dataset: Dataset, load: Load, seconds: f64, seed: u64) -> Worklo
         batch: load.batch,
         tasks: load.callers,
         seed,
+        load_mode: load.rate.map_or(LoadMode::Closed, |rate| LoadMode::Rate(rate.into())),
         phases: vec![Phase { kind: load.kind, keys: u64::MAX / 2, seconds: Some(seconds) }],
         ..Workload::default()
     }
@@ -143,10 +158,17 @@ pub async fn connect(machine: &Machine, servers: &Servers, route: Route<'_>, cli
     let threads = ThreadConfig { threads: 1, clients, pin: vec![machine.load_cpu] };
     let addresses = servers.addresses.join(",");
     let credential = servers.credential_file.as_ref().map(Credential::from_file).transpose()?;
-    let builder = ringkv::Client::builder().seeds(&servers.addresses).credential(credential);
+    let builder = match &machine.external {
+        Some(external) => external.builder.clone(),
+        None => ringkv::Client::builder().seeds(&servers.addresses).credential(credential),
+    };
     let builder = builder.connect_timeout(CALL_TIMEOUT).call_timeout(CALL_TIMEOUT);
     match (servers.system, route) {
         (System::Ringkv, Route::Usual) => Bench::start(&builder, &threads).await,
+        (_, Route::SharedClient(threads)) => {
+            let cpus: Vec<_> = machine.host.cpus.iter().rev().take(threads.into()).copied().collect();
+            Bench::start_shared(&builder, threads.into(), &cpus).await
+        }
         (_, Route::Eventual { write_quorum }) => {
             let connector = EventualConnector {
                 builder: builder.keyspace(EVENTUAL_KEYSPACE),

@@ -8,11 +8,13 @@ use kvbench::HostInfo;
 use tempfile::TempDir;
 
 use super::SuiteArgs;
+use super::external::External;
 use super::plan::System;
 use super::process::run_to_end;
 
 /// Disk space per byte of a dataset: 3 replicas, each with its tables, the output of a compaction, and its WAL.
-const DISK_BYTES_PER_BYTE: u64 = 9;
+/// The peers together need as much again.
+const DISK_BYTES_PER_BYTE: u64 = 18;
 /// Disk space for empty WALs, and for the writes of the measured rows.
 const DISK_RESERVE_BYTES: u64 = 2 << 30;
 
@@ -24,16 +26,20 @@ pub struct Machine {
     pub load_cpu: usize,
     pub host: HostInfo,
     pub baseline_kvnode: Option<PathBuf>,
+    /// The cluster of `--url`, which replaces the local ringkv nodes.
+    pub external: Option<External>,
     bin_dir: PathBuf,
 }
 
 impl Machine {
     /// Creates a folder in `--dir`. Fails if its file system cannot hold a dataset of `dataset_bytes`.
-    pub fn prepare(args: &SuiteArgs, dataset_bytes: u64) -> anyhow::Result<Machine> {
+    pub fn prepare(args: &SuiteArgs, dataset_bytes: u64, external: Option<External>) -> anyhow::Result<Machine> {
         let unusable = || format!("cannot create a folder in {}; choose another --dir", args.dir.display());
         let parent = args.dir.canonicalize().with_context(unusable)?;
         let space = rustix::fs::statvfs(&parent).with_context(unusable)?;
-        check_space(space.f_bavail.saturating_mul(space.f_frsize), dataset_bytes)?;
+        if external.is_none() || !args.systems.is_empty() {
+            check_space(space.f_bavail.saturating_mul(space.f_frsize), dataset_bytes)?;
+        }
         let dir = tempfile::Builder::new().prefix("kvbench-suite-").tempdir_in(&parent).with_context(unusable)?;
         let bin_dir = match &args.bin_dir {
             Some(bin_dir) => bin_dir.to_owned(),
@@ -42,7 +48,15 @@ impl Machine {
         let host = HostInfo::detect(Some(&parent));
         // Neighboring CPUs are often threads of one core, so the load takes the last one.
         let [server_cpu, load_cpu] = [host.cpus.first(), host.cpus.last()].map(|cpu| *cpu.unwrap_or(&0));
-        Ok(Machine { dir, server_cpu, load_cpu, host, baseline_kvnode: args.baseline_kvnode.clone(), bin_dir })
+        Ok(Machine {
+            dir,
+            server_cpu,
+            load_cpu,
+            host,
+            baseline_kvnode: args.baseline_kvnode.clone(),
+            external,
+            bin_dir,
+        })
     }
 
     /// Returns the path of one of ringkv's programs.
@@ -70,6 +84,9 @@ impl Machine {
 
     /// Returns the version of `system`, or the reason why it cannot be measured.
     pub async fn version(&self, system: System) -> anyhow::Result<String> {
+        if let (System::Ringkv, Some(external)) = (system, &self.external) {
+            return Ok(external.description.clone());
+        }
         let text = run_to_end(&self.server_program(system)?, &["--version"]).await?;
         let mut words = text.split([' ', '=', '\n']);
         let version = words.find(|word| word.starts_with(|c: char| c.is_ascii_digit()) && word.contains('.'));
@@ -96,7 +113,7 @@ mod tests {
     #[test]
     fn disk_space_must_suffice_for_the_largest_dataset() {
         let refusal = check_space(5 << 30, largest_dataset_bytes(&[Group::Keys], false)).unwrap_err();
-        assert!(refusal.to_string().contains("needs 11.7 GiB"), "{refusal}");
+        assert!(refusal.to_string().contains("needs 21.4 GiB"), "{refusal}");
         assert!(check_space(5 << 30, largest_dataset_bytes(&[Group::Keys], true)).is_ok());
     }
 }

@@ -38,6 +38,10 @@ impl fmt::Display for System {
 pub enum Group {
     /// Reads alone, writes alone and mixes, beside the goals
     Goals,
+    /// Latency at fixed rates, up to those of the goals
+    Rates,
+    /// The rows behind the targets for single calls, many clients and mixed loads
+    Targets,
     /// YCSB A to F
     Ycsb,
     /// 100 K to 10 M keys
@@ -52,6 +56,8 @@ pub enum Group {
     Layout,
     /// Pipelined GETs through kvproxy
     Proxy,
+    /// Experiment: instructions, allocations and kernel events per call, and the cost of idle nodes
+    Costs,
     /// Experiment: server CPU per get and put, against --baseline-kvnode
     Cpu,
     /// Experiment: TLS against plaintext
@@ -72,6 +78,9 @@ impl Group {
     pub fn title(self) -> &'static str {
         match self {
             Group::Goals => "Reads and writes",
+            Group::Rates => "Fixed rates",
+            Group::Targets => "Typical applications",
+            Group::Costs => "Counted costs",
             Group::Ycsb => "YCSB",
             Group::Keys => "Number of keys",
             Group::Memory => "Data larger than memory",
@@ -93,6 +102,7 @@ impl Group {
     pub fn experiment_dataset(self, quick: bool) -> Option<Dataset> {
         let dataset = match self {
             Group::Cpu | Group::Tls | Group::Eventual => dataset(100_000, 100),
+            Group::Costs => dataset(1_000, 100),
             Group::Commands => dataset(20_000, 100),
             Group::Pipelines | Group::Repair => BASE,
             Group::Moves => dataset(500_000, 1_000),
@@ -153,9 +163,13 @@ pub enum Access {
     CachedBlock,
     /// Pipelined GETs, which reach ringkv through a kvproxy with this number of threads.
     Pipeline(u8),
+    /// An eventual keyspace of ringkv, with R = 1 and W = 1.
+    Eventual,
+    /// One ringkv client, which the tasks of a tokio runtime with this number of threads share.
+    SharedClient(u8),
 }
 
-/// A closed loop of calls.
+/// The calls of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct Load {
     #[serde(serialize_with = "serialize_kind")]
@@ -165,6 +179,8 @@ pub struct Load {
     pub callers: usize,
     pub clients: usize,
     pub access: Access,
+    /// The offered rate of an open loop, in keys/s. `None` is a closed loop.
+    pub rate: Option<u32>,
 }
 
 fn serialize_kind<S: Serializer>(kind: &PhaseKind, to: S) -> Result<S::Ok, S::Error> {
@@ -182,7 +198,7 @@ fn kind_name(kind: PhaseKind) -> String {
 
 impl fmt::Display for Load {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Load { kind, batch, callers, clients, access } = *self;
+        let Load { kind, batch, callers, clients, access, rate } = *self;
         if let Access::Pipeline(threads) = access {
             return write!(f, "GET at depth {batch}, {clients} connections, {threads}-thread proxy");
         }
@@ -190,13 +206,17 @@ impl fmt::Display for Load {
         if batch > 1 {
             write!(f, ", batches of {batch}")?;
         }
-        match kvbench::thousands((callers / clients) as f64) {
-            each if clients > 1 => write!(f, ", {clients} clients x {each} callers"),
-            each => write!(f, ", {each} caller{}", if callers == 1 { "" } else { "s" }),
-        }?;
+        if let Some(rate) = rate {
+            return write!(f, ", {} keys/s offered", kvbench::thousands(rate.into()));
+        }
+        let each =
+            kvbench::thousands((callers / clients) as f64) + if callers == clients { " caller" } else { " callers" };
+        if clients > 1 { write!(f, ", {clients} clients x {each}") } else { write!(f, ", {each}") }?;
         match access {
             Access::Memtable => f.write_str(", from memtables"),
             Access::CachedBlock => f.write_str(", from cached blocks"),
+            Access::Eventual => f.write_str(", R = W = 1"),
+            Access::SharedClient(threads) => write!(f, ", {threads}-thread runtime"),
             Access::Plain | Access::Pipeline(_) => Ok(()),
         }
     }
@@ -225,6 +245,12 @@ impl Case {
         }
     }
 
+    /// Returns whether the case can run on a cluster that the suite does not control.
+    pub fn fits_any_cluster(&self) -> bool {
+        matches!(self.load.access, Access::Plain | Access::SharedClient(_))
+            && matches!(self.dataset, Dataset { memory_mib: None, shards: None, .. })
+    }
+
     /// Returns the case with 1% of its keys if `quick` is set.
     pub fn scaled(self, quick: bool) -> Case {
         Case { dataset: self.dataset.scaled(quick), ..self }
@@ -236,7 +262,11 @@ const fn dataset(keys: u64, value_bytes: usize) -> Dataset {
 }
 
 const fn load(kind: PhaseKind, callers: usize) -> Load {
-    Load { kind, batch: 1, callers, clients: 1, access: Access::Plain }
+    Load { kind, batch: 1, callers, clients: 1, access: Access::Plain, rate: None }
+}
+
+const fn at_rate(kind: PhaseKind, batch: usize, keys_per_s: u32) -> Load {
+    Load { batch, rate: Some(keys_per_s), ..load(kind, if batch == 1 { 1_024 } else { 128 }) }
 }
 
 const fn ycsb(workload: Ycsb) -> Load {
@@ -249,6 +279,9 @@ const fn pipeline(proxy_threads: u8) -> Load {
 }
 
 const BASE: Dataset = dataset(1_000_000, 100);
+const MEDIUM_VALUES: Dataset = dataset(10_000, 16 * KIB);
+/// A strong and an eventual keyspace of this size fit in the memtables together.
+const BOTH_MODES: Dataset = dataset(50_000, 100);
 const LARGE_VALUES: Dataset = dataset(200, MIB);
 /// These datasets fit in the memtables. The default for three stores is 16 shards too.
 const FEW_SHARDS: Dataset = Dataset { shards: Some(16), ..dataset(200_000, 100) };
@@ -259,6 +292,10 @@ const MIX_10_TO_1: PhaseKind = PhaseKind::Mixed { reads_percent: 91 };
 pub const GET: Load = load(PhaseKind::Get, 512);
 const PUT: Load = load(PhaseKind::Put, 1_024);
 const GET_MANY: Load = Load { batch: 64, callers: 16, ..GET };
+const MIX: Load = load(MIX_10_TO_1, 1_024);
+const MIX_BATCHED: Load = Load { batch: 256, callers: 32, ..MIX };
+const MIX_AT_55_K: Load = at_rate(MIX_10_TO_1, 1, 55_000);
+const GET_MEDIUM: Load = Load { callers: 128, ..GET };
 const GET_LARGE: Load = Load { callers: 8, ..GET };
 pub const MIX_95: Load = load(PhaseKind::Mixed { reads_percent: 95 }, 512);
 const FROM_MEMTABLE: Load = Load { access: Access::Memtable, ..GET_MANY };
@@ -268,12 +305,18 @@ fn cases(group: Group) -> Vec<Case> {
     let on = |dataset, loads: &[Load]| loads.iter().map(|&load| Case { dataset, load }).collect::<Vec<_>>();
     let get_and_put = |dataset, callers| on(dataset, &[Load { callers, ..GET }, Load { callers, ..PUT }]);
     match group {
-        Group::Goals => {
-            let (mix, mix_batched) = (load(MIX_10_TO_1, 1_024), Load { batch: 64, ..load(MIX_10_TO_1, 64) });
-            on(
-                BASE,
-                &[GET, GET_MANY, mix, mix_batched, MIX_95, PUT, Load { callers: 1, ..GET }, Load { callers: 1, ..PUT }],
-            )
+        Group::Goals => on(
+            BASE,
+            &[GET, GET_MANY, MIX, MIX_BATCHED, MIX_95, PUT, Load { callers: 1, ..GET }, Load { callers: 1, ..PUT }],
+        ),
+        Group::Rates => {
+            // These rates are a little above the goals, because a measured rate never quite reaches the offered one.
+            let (gets, puts) = (at_rate(GET.kind, 64, 1_050_000), at_rate(PUT.kind, 1, 105_000));
+            on(BASE, &[at_rate(MIX.kind, 1, 11_000), MIX_AT_55_K, gets, puts, at_rate(MIX.kind, 256, 1_200_000)])
+        }
+        Group::Targets => {
+            let sides = application_ratios().into_iter().flat_map(|ratio| [ratio.case, ratio.baseline.1]);
+            distinct(sides.chain(on(BASE, &[ycsb(Ycsb::E)])))
         }
         Group::Ycsb => on(BASE, &[Ycsb::A, Ycsb::B, Ycsb::C, Ycsb::D, Ycsb::E, Ycsb::F].map(ycsb)),
         Group::Keys => [100_000, 1_000_000, 10_000_000].map(|keys| on(dataset(keys, 100), &[GET, PUT])).concat(),
@@ -284,7 +327,7 @@ fn cases(group: Group) -> Vec<Case> {
         Group::Values => [
             on(BASE, &[GET, PUT]),
             get_and_put(dataset(100_000, KIB), 512),
-            get_and_put(dataset(10_000, 16 * KIB), 128),
+            get_and_put(MEDIUM_VALUES, GET_MEDIUM.callers),
             get_and_put(LARGE_VALUES, GET_LARGE.callers),
         ]
         .concat(),
@@ -317,27 +360,23 @@ pub fn largest_dataset_bytes(groups: &[Group], quick: bool) -> u64 {
     of_rows.chain(of_experiments).map(|dataset| dataset.bytes()).max().unwrap_or_default()
 }
 
-/// The cases that run on one system after one load of a dataset.
+/// The cases that run after one load of a dataset, and the systems that can run any of them.
 pub struct Stage {
-    pub system: System,
     pub dataset: Dataset,
+    pub systems: Vec<System>,
     pub cases: Vec<Case>,
 }
 
-/// Orders the work. Each system loads a dataset once, and the systems take turns per dataset, so that compared rows are
-/// close in time. Reads come first, because writes change the layout of the data.
+/// Orders the work, so that each dataset is loaded once. Reads come first, because writes change the data's layout.
 pub fn stages(rows: &[Row], systems: &[System]) -> Vec<Stage> {
-    let mut stages = Vec::new();
-    for dataset in distinct(rows.iter().map(|row| row.case.dataset)) {
-        for &system in systems {
-            let all = rows.iter().map(|row| row.case);
-            let mut cases = distinct(all.filter(|case| case.dataset == dataset && case.applies_to(system)));
-            cases.sort_by_key(|case| (case.load.kind.writes(), case.load != MIX_95));
-            stages.push(Stage { system, dataset, cases });
-        }
-    }
-    stages.retain(|stage| !stage.cases.is_empty());
-    stages
+    let all = rows.iter().map(|row| row.case).filter(|case| systems.iter().any(|system| case.applies_to(*system)));
+    let stage = |dataset| {
+        let mut cases = distinct(all.clone().filter(|case| case.dataset == dataset));
+        cases.sort_by_key(|case| (case.load.kind.writes(), case.load != MIX_95));
+        let systems = systems.iter().copied().filter(|system| cases.iter().any(|case| case.applies_to(*system)));
+        Stage { dataset, systems: systems.collect(), cases }
+    };
+    distinct(all.clone().map(|case| case.dataset)).into_iter().map(stage).collect()
 }
 
 /// The quantity that a ratio compares.
@@ -347,6 +386,10 @@ pub enum Quantity {
     Cpu,
     /// CPU time per key, of the proxy alone where there is one.
     FrontCpu,
+    /// CPU time per key, of kvbench.
+    ClientCpu,
+    /// The 99th percentile of the read latency.
+    ReadP99,
     /// Keys per second.
     Rate,
 }
@@ -357,34 +400,59 @@ pub struct Ratio {
     pub quantity: Quantity,
     pub case: Case,
     pub baseline: (System, Case),
-    /// An upper bound for CPU time, and a lower bound for a rate.
+    /// An upper bound for a time, and a lower bound for a rate.
     pub target: Option<f64>,
+}
+
+/// Returns the ratio between two loads on ringkv.
+fn own(name: &'static str, quantity: Quantity, dataset: Dataset, loads: [Load; 2], target: f64) -> Ratio {
+    let [case, baseline] = loads.map(|load| Case { dataset, load });
+    Ratio { name, quantity, case, baseline: (System::Ringkv, baseline), target: Some(target) }
+}
+
+fn valkey(name: &'static str, quantity: Quantity, dataset: Dataset, load: Load, target: Option<f64>) -> Ratio {
+    let case = Case { dataset, load };
+    Ratio { name, quantity, case, baseline: (System::Valkey, case), target }
+}
+
+/// Returns the ratios that define the group `targets`.
+fn application_ratios() -> Vec<Ratio> {
+    use Quantity::{ClientCpu, Cpu, Rate, ReadP99};
+    let separate = |load| Load { callers: 128, clients: 128, ..load };
+    let both_modes = |load| [Load { access: Access::Eventual, ..load }, load];
+    let runtimes = [2, 1].map(|threads| Load { access: Access::SharedClient(threads), ..GET });
+    vec![
+        valkey("Gets of 128 clients x 1 caller against Valkey", Cpu, BASE, separate(GET), Some(1.0)),
+        valkey("Puts of 128 clients x 1 caller against Valkey", Cpu, BASE, separate(PUT), Some(1.0)),
+        valkey("Puts of 16 callers against Valkey", Cpu, BASE, Load { callers: 16, ..PUT }, Some(1.7)),
+        valkey("YCSB B against Valkey", Cpu, BASE, ycsb(Ycsb::B), Some(0.33)),
+        own("10:1 mix in single calls against batches of 256", Rate, BASE, [MIX, MIX_BATCHED], 0.7),
+        valkey("Cached 16 KiB get against Valkey", Cpu, MEDIUM_VALUES, GET_MEDIUM, Some(1.3)),
+        valkey("1 MiB put against Valkey", Cpu, LARGE_VALUES, Load { kind: PUT.kind, ..GET_LARGE }, Some(1.3)),
+        own("Gets at R = 1 against strong", Rate, BOTH_MODES, both_modes(GET), 1.0),
+        own("Puts at W = 1 against strong", Rate, BOTH_MODES, both_modes(PUT), 1.0),
+        own("Gets on a runtime with 2 threads against 1", ClientCpu, BASE, runtimes, 1.25),
+        valkey("50 K reads/s with 5 K writes/s against Valkey", ReadP99, BASE, MIX_AT_55_K, Some(2.0)),
+    ]
 }
 
 /// Returns the ratios that the project tracks.
 pub fn ratios() -> Vec<Ratio> {
-    let own = |name, case, baseline, target| Ratio {
-        name,
-        quantity: Quantity::Cpu,
-        case,
-        baseline: (System::Ringkv, baseline),
-        target: Some(target),
-    };
-    let valkey =
-        |name, quantity, case, target| Ratio { name, quantity, case, baseline: (System::Valkey, case), target };
-    let on = |dataset, load| Case { dataset, load };
-    let base = |load| on(BASE, load);
-    vec![
-        own("95/5 mix against gets alone", base(MIX_95), base(GET), 2.0),
-        own("Puts of 128 clients x 8 callers against 1 x 1,024", base(Load { clients: 128, ..PUT }), base(PUT), 2.5),
-        own("Key in a cached block against a memtable", on(FEW_SHARDS, FROM_BLOCK), on(FEW_SHARDS, FROM_MEMTABLE), 2.0),
-        own("Puts at 256 shards against 16", on(MANY_SHARDS, PUT), on(FEW_SHARDS, PUT), 3.5),
-        valkey("Cached 1 MiB get against Valkey", Quantity::Cpu, on(LARGE_VALUES, GET_LARGE), Some(1.5)),
-        valkey("YCSB A against Valkey", Quantity::Rate, base(ycsb(Ycsb::A)), Some(1.5)),
-        valkey("YCSB B against Valkey", Quantity::Rate, base(ycsb(Ycsb::B)), Some(3.0)),
-        valkey("GET in kvproxy alone, 1 thread, against Valkey", Quantity::FrontCpu, base(pipeline(1)), None),
-        valkey("GET in kvproxy alone, 2 threads, against Valkey", Quantity::FrontCpu, base(pipeline(2)), None),
-    ]
+    use Quantity::{Cpu, FrontCpu, Rate};
+    let many_shards = Case { dataset: MANY_SHARDS, load: PUT };
+    let mut ratios = vec![
+        own("95/5 mix against gets alone", Cpu, BASE, [MIX_95, GET], 2.0),
+        own("Puts of 128 clients x 8 callers against 1 x 1,024", Cpu, BASE, [Load { clients: 128, ..PUT }, PUT], 2.5),
+        own("Key in a cached block against a memtable", Cpu, FEW_SHARDS, [FROM_BLOCK, FROM_MEMTABLE], 2.0),
+        Ratio { case: many_shards, ..own("Puts at 256 shards against 16", Cpu, FEW_SHARDS, [PUT; 2], 3.5) },
+        valkey("Cached 1 MiB get against Valkey", Cpu, LARGE_VALUES, GET_LARGE, Some(1.5)),
+        valkey("YCSB A against Valkey", Rate, BASE, ycsb(Ycsb::A), Some(1.5)),
+        valkey("YCSB B against Valkey", Rate, BASE, ycsb(Ycsb::B), Some(3.0)),
+        valkey("GET in kvproxy alone, 1 thread, against Valkey", FrontCpu, BASE, pipeline(1), None),
+        valkey("GET in kvproxy alone, 2 threads, against Valkey", FrontCpu, BASE, pipeline(2), None),
+    ];
+    ratios.extend(application_ratios());
+    ratios
 }
 
 #[cfg(test)]
@@ -396,7 +464,9 @@ mod tests {
         for quick in [false, true] {
             let stages = stages(&rows(Group::value_variants(), quick), System::value_variants());
             for (system, case) in ratios().iter().flat_map(|ratio| [(System::Ringkv, ratio.case), ratio.baseline]) {
-                let planned = stages.iter().filter(|stage| stage.system == system).flat_map(|stage| &stage.cases);
+                assert!(case.applies_to(system));
+                let planned =
+                    stages.iter().filter(|stage| stage.systems.contains(&system)).flat_map(|stage| &stage.cases);
                 assert_eq!(planned.filter(|planned| **planned == case.scaled(quick)).count(), 1, "{system} {case:?}");
             }
         }

@@ -1,6 +1,6 @@
 //! The measurements of a run. `--json` writes them as they are.
 
-use kvbench::report::figures::Figure;
+use kvbench::report::figures::{Figure, median};
 use kvbench::{Latencies, PhaseReport};
 use serde::Serialize;
 
@@ -11,10 +11,12 @@ use super::plan::{Case, Row, System};
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Sample {
     pub keys_per_s: f64,
-    /// Keys per second of CPU time, summed over all server processes. Infinite if the time was below one clock tick.
+    /// Keys per second of CPU time, summed over all server processes. Infinite for the cluster of `--url`.
     pub keys_per_cpu_s: f64,
     /// The same for kvproxy alone, if the calls went through it.
     pub keys_per_proxy_cpu_s: Option<f64>,
+    /// The CPU time of kvbench per key.
+    pub client_cpu_us: Option<f64>,
     /// The share of the calls that were writes, from 0 to 1.
     pub write_share: f64,
     pub p50_us: f64,
@@ -34,23 +36,66 @@ impl Sample {
             keys_per_s: report.keys_per_s,
             keys_per_cpu_s: report.keys as f64 / (server_cpu_s + proxy_cpu_s.unwrap_or_default()),
             keys_per_proxy_cpu_s: proxy_cpu_s.map(|seconds| report.keys as f64 / seconds),
+            client_cpu_us: report.client_cpu_us,
             write_share: writes.count() as f64 / report.calls.max(1) as f64,
             p50_us: report.latency_us.p50,
             p99_us: report.latency_us.p99,
-            read_p99_us: p99(&reads),
+            // Calls that an open loop never sent have no kind, and count as reads unless only writes were sent.
+            read_p99_us: p99(&reads).filter(|_| report.calls > writes.count()),
             write_p99_us: p99(writes),
             stalled_percent: report.noise.stalled_percent,
         }
     }
+
+    /// Returns the median of each figure.
+    pub fn median(runs: &[Sample]) -> Sample {
+        let of = |figure: fn(&Sample) -> f64| median(runs.iter().map(figure));
+        let if_any = |figure: fn(&Sample) -> Option<f64>| {
+            runs.iter().find_map(figure).map(|_| median(runs.iter().filter_map(figure)))
+        };
+        Sample {
+            keys_per_s: of(|run| run.keys_per_s),
+            keys_per_cpu_s: of(|run| run.keys_per_cpu_s),
+            write_share: of(|run| run.write_share),
+            p50_us: of(|run| run.p50_us),
+            p99_us: of(|run| run.p99_us),
+            keys_per_proxy_cpu_s: if_any(|run| run.keys_per_proxy_cpu_s),
+            client_cpu_us: if_any(|run| run.client_cpu_us),
+            read_p99_us: if_any(|run| run.read_p99_us),
+            write_p99_us: if_any(|run| run.write_p99_us),
+            stalled_percent: if_any(|run| run.stalled_percent),
+        }
+    }
 }
 
-/// A sample, or the cause of its failure.
+/// The runs of one case on one system.
 #[derive(Debug, Serialize)]
 pub struct Measurement {
     pub system: System,
     #[serde(flatten)]
     pub case: Case,
+    /// The median of the runs, or the cause of the first failure.
     pub outcome: Result<Sample, String>,
+    pub runs: Vec<Sample>,
+}
+
+/// A count per call, summed over all nodes. It is the median of the runs.
+#[derive(Debug, Default, Serialize)]
+pub struct Cost {
+    pub load: String,
+    pub quantity: &'static str,
+    pub value: f64,
+    /// The count of idle nodes in the time of one call, which was subtracted.
+    pub idle_work: f64,
+    /// Whether the count depends so little on timing that it has a budget.
+    pub has_budget: bool,
+}
+
+impl Cost {
+    /// Returns whether so few calls were made that most of the counted instructions were idle work.
+    pub fn is_imprecise(&self) -> bool {
+        self.has_budget && self.quantity == super::experiments::callgrind::INSTRUCTIONS && self.idle_work > self.value
+    }
 }
 
 /// The conditions and measurements of a run.
@@ -59,8 +104,12 @@ pub struct Results {
     /// The CPU model, the kernel, the file system and the pinning, as sentences.
     pub machine: String,
     pub quick: bool,
-    /// The measured time of each row.
+    /// The measured time of each run.
     pub seconds: f64,
+    /// The number of runs of each row.
+    pub runs: u8,
+    /// Whether ringkv is the cluster of `--url`.
+    pub is_external: bool,
     pub elapsed_s: f64,
     pub interrupted: bool,
     /// The measured systems, with their versions.
@@ -73,16 +122,20 @@ pub struct Results {
     /// The results of the experiments, with every repetition.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub figures: Vec<Figure>,
+    /// The results of the group `costs`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub costs: Vec<Cost>,
     /// The titles of the experiments that failed, with the causes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failed_experiments: Vec<(&'static str, String)>,
 }
 
 impl Results {
-    pub fn new(machine: &Machine, rows: Vec<Row>, seconds: f64, quick: bool) -> Results {
+    pub fn new(machine: &Machine, rows: Vec<Row>, seconds: f64, runs: u8, quick: bool) -> Results {
+        let is_external = machine.external.is_some();
         let Machine { host, server_cpu, load_cpu, .. } = machine;
-        let machine = format!("{host}. Servers on CPU {server_cpu}, load on CPU {load_cpu}.");
-        Results { machine, quick, seconds, rows, ..Results::default() }
+        let machine = format!("{host}. Local servers on CPU {server_cpu}, load on CPU {load_cpu}.");
+        Results { machine, quick, seconds, runs, is_external, rows, ..Results::default() }
     }
 
     pub fn measured_systems(&self) -> Vec<System> {
@@ -96,8 +149,19 @@ impl Results {
 
     /// Returns the outcome of `case` on `system`, or `None` if it did not run.
     pub fn outcome(&self, system: System, case: &Case) -> Option<&Result<Sample, String>> {
-        let found = self.measurements.iter().find(|found| found.system == system && found.case == *case);
-        found.map(|found| &found.outcome)
+        self.measurement(system, case).map(|found| &found.outcome)
+    }
+
+    pub fn measurement(&self, system: System, case: &Case) -> Option<&Measurement> {
+        self.measurements.iter().find(|found| found.system == system && found.case == *case)
+    }
+
+    /// Adds a run of `case` on `system`, or the cause of its failure.
+    pub fn add_run(&mut self, system: System, case: Case, run: Result<Sample, String>) {
+        let earlier = self.measurements.extract_if(.., |found| found.system == system && found.case == case);
+        let mut runs: Vec<_> = earlier.flat_map(|found| found.runs).collect();
+        runs.extend(run.clone());
+        self.measurements.push(Measurement { system, case, outcome: run.map(|_| Sample::median(&runs)), runs });
     }
 
     /// Yields the failed measurements with their causes.

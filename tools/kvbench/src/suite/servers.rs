@@ -5,19 +5,21 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use kvbench::RedisConnector;
 use ringkv_admin::Admin;
 use ringkv_testbed::{Cluster, Port, Process, Signal};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
+use super::experiments::callgrind;
 use super::machine::Machine;
 use super::plan::{Dataset, System};
 use super::process::{STEP_TIMEOUT, run_to_end, wait_for};
 
 /// Servers count as idle when they use less than this share of their CPU during one [`IDLE_WINDOW`].
 const IDLE_CPU_SHARE: f64 = 0.2;
-const IDLE_WINDOW: Duration = Duration::from_millis(250);
+const IDLE_WINDOW: Duration = Duration::from_millis(200);
 
 /// The kind of servers to start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +30,8 @@ pub enum Setup {
     Baseline,
     /// ringkv with TLS.
     Secured,
+    /// This number of ringkv nodes, whose costs are counted.
+    Counted { nodes: u16, under_callgrind: bool },
     /// This number of independent Valkey servers that write nothing to the disk.
     VolatileValkey(usize),
 }
@@ -37,6 +41,8 @@ pub struct Servers {
     pub system: System,
     /// The address at which clients reach each of the initial servers.
     pub addresses: Vec<String>,
+    /// The addresses of the replicas of a Valkey or Kvrocks primary.
+    replicas: Vec<String>,
     /// The file with the credential of a secured cluster.
     pub credential_file: Option<PathBuf>,
     /// The processes other than `kvnode`, and their ports.
@@ -51,20 +57,32 @@ impl Servers {
     pub async fn start(machine: &Machine, setup: Setup, dataset: Dataset) -> anyhow::Result<Servers> {
         let system = match setup {
             Setup::Usual(system) => system,
-            Setup::Baseline | Setup::Secured => System::Ringkv,
+            Setup::Baseline | Setup::Secured | Setup::Counted { .. } => System::Ringkv,
             Setup::VolatileValkey(_) => System::Valkey,
         };
         let baseline = machine.baseline_kvnode.clone().filter(|_| setup == Setup::Baseline);
-        let program = baseline.unwrap_or(machine.server_program(system)?);
+        let nodes = match setup {
+            Setup::Counted { nodes, .. } => nodes,
+            _ if system == System::Ringkv && machine.external.is_none() => 3,
+            _ => 0,
+        };
+        let program = if nodes > 0 { baseline.unwrap_or(machine.server_program(system)?) } else { PathBuf::new() };
         let dir = tempfile::tempdir_in(&machine.dir).context("cannot create a data folder")?;
-        let mut cluster = Cluster::new(program, dir, if system == System::Ringkv { 3 } else { 0 })?;
+        let mut cluster = Cluster::new(program, dir, nodes)?;
         cluster.options.cpu = Some(machine.server_cpu);
         let addresses = cluster.addresses().iter().map(ToString::to_string).collect();
-        let mut servers =
-            Servers { system, addresses, credential_file: None, others: Vec::new(), ports: Vec::new(), cluster };
-        if system == System::Ringkv {
+        let mut servers = Servers {
+            system,
+            addresses,
+            replicas: Vec::new(),
+            credential_file: None,
+            others: Vec::new(),
+            ports: Vec::new(),
+            cluster,
+        };
+        if nodes > 0 {
             servers.found_cluster(machine, setup, dataset).await?;
-        } else {
+        } else if system != System::Ringkv {
             servers.ports = Port::reserve_block(6)?;
             servers.restart_peers(machine, setup, dataset).await?;
         }
@@ -75,8 +93,12 @@ impl Servers {
         // A node that may use one CPU has one store by default.
         self.cluster.clear_flags();
         self.cluster.set_flag("--memory", dataset.memory_mib.map(|mib| format!("{mib}MiB")).unwrap_or_default());
+        if matches!(setup, Setup::Counted { under_callgrind: true, .. }) {
+            callgrind::wrap(&mut self.cluster);
+        }
+        let nodes = self.addresses.len().to_string();
         let shards = dataset.shards.map(|shards| format!("--shards={shards}"));
-        let mut init: Vec<_> = ["cluster", "init", "--nodes", "3"].into_iter().chain(shards.as_deref()).collect();
+        let mut init: Vec<_> = ["cluster", "init", "--nodes", &nodes].into_iter().chain(shards.as_deref()).collect();
         let [tls, credential] = ["tls", "admin"].map(|name| self.cluster.dir().join(name).display().to_string());
         if setup == Setup::Secured {
             let generate = ["tls", "generate", &tls, "--credential-out", &credential];
@@ -96,10 +118,10 @@ impl Servers {
         self.others.clear();
         let ports: Vec<_> = self.ports.iter().map(Port::number).collect();
         let (client_ports, peer_ports) = ports.split_at(match setup {
-            Setup::Usual(System::Etcd) => 3,
             Setup::VolatileValkey(count) => count,
-            _ => 1,
+            _ => 3,
         });
+        let has_primary = matches!(setup, Setup::Usual(System::Valkey | System::Kvrocks));
         self.addresses = client_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         for (number, &port) in client_ports.iter().enumerate() {
             let dir = self.cluster.dir().join(format!("{}-{number}", self.system));
@@ -110,9 +132,33 @@ impl Servers {
                 System::Etcd => configure_etcd(&mut command, &dir, port, number, peer_ports),
                 _ => configure_valkey(&mut command, &dir, port, setup == Setup::Usual(System::Valkey)),
             }
+            if has_primary && number > 0 {
+                command.args(["--slaveof", &format!("127.0.0.1 {}", client_ports[0])]);
+            }
             self.others.push(Process::spawn_with(command, &dir.with_extension("log"), self.cluster.options)?);
+            if has_primary {
+                // A replica that does not reach its primary pauses before it tries again.
+                wait_for_listener(&self.addresses[number].clone(), || self.check_running()).await?;
+            }
         }
-        self.wait_until_listening().await
+        self.wait_until_listening().await?;
+        if has_primary {
+            self.replicas = self.addresses.split_off(1);
+        }
+        wait_for("the replicas follow their primary", STEP_TIMEOUT, async || {
+            self.check_running()?;
+            Ok(self.check_replicas().await.ok())
+        })
+        .await
+    }
+
+    /// Fails if a replica has lost its primary, because the system then keeps fewer copies than the others.
+    pub async fn check_replicas(&self) -> anyhow::Result<()> {
+        for address in &self.replicas {
+            let replica = RedisConnector::new(&format!("redis://{address}"), STEP_TIMEOUT)?;
+            ensure!(replica.is_replicating().await?, "the replica at {address} does not follow its primary");
+        }
+        Ok(())
     }
 
     async fn wait_until_listening(&mut self) -> anyhow::Result<()> {
@@ -181,7 +227,8 @@ impl Servers {
     /// Waits until the servers have finished their background work, or for `limit`.
     pub async fn wait_until_idle(&self, limit: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + limit;
-        while Instant::now() < deadline {
+        // The cluster of `--url` has no local servers.
+        while !self.addresses.is_empty() && Instant::now() < deadline {
             let before = self.cpu_seconds()?;
             sleep(IDLE_WINDOW).await;
             if self.cpu_seconds()? - before < IDLE_CPU_SHARE * IDLE_WINDOW.as_secs_f64() {
@@ -222,11 +269,14 @@ async fn wait_for_listener(address: &str, mut check_running: impl FnMut() -> any
 fn configure_valkey(command: &mut Command, dir: &Path, port: u16, is_durable: bool) {
     command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--dir"]).arg(dir);
     command.args(["--appendonly", if is_durable { "yes" } else { "no" }, "--appendfsync", "always", "--save", ""]);
-    command.args(["--auto-aof-rewrite-percentage", "0"]);
+    command.args(["--auto-aof-rewrite-percentage", "0", "--repl-diskless-sync-delay", "0"]);
+    // By default, the primary disconnects a replica that lags during a load.
+    command.args(["--client-output-buffer-limit", "replica 0 0 0"]);
 }
 
 fn configure_kvrocks(command: &mut Command, dir: &Path, port: u16, dataset: Dataset) {
     command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--log-dir", "stdout", "--dir"]).arg(dir);
+    command.args(["--rocksdb.write_options.sync", "yes"]);
     if let Some(mib) = dataset.memory_mib {
         command.args(["--rocksdb.block_cache_size", &mib.to_string()]);
     }

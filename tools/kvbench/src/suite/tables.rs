@@ -1,9 +1,10 @@
 //! Renders the results as Markdown.
 
-use kvbench::report::format::{ABSENT, count, table, time};
+use kvbench::report::figures::median;
+use kvbench::report::format::{ABSENT, count, distinct, table, time};
 
 use super::plan::{self, Group, Quantity, Ratio, Row, System};
-use super::results::{Results, Sample};
+use super::results::{Cost, Results, Sample};
 
 /// The project's goals: reads per second, their p99 in microseconds, and the same for writes.
 const GOALS: [f64; 4] = [1e6, 1e3, 1e5, 1e4];
@@ -12,9 +13,11 @@ const FAILED: &str = "**failed**";
 /// Returns the conditions, the goals, one table per group, the failures and the ratios.
 pub fn render(results: &Results) -> String {
     let mut sections = vec![conditions(results)];
-    sections.extend(goals(results));
+    sections.extend(goals(results, "Goals", Group::Goals, &[System::Ringkv]));
+    sections.extend(goals(results, "Goals at fixed rates", Group::Rates, &results.measured_systems()));
     sections.extend(results.groups().filter_map(|rows| group(results, rows)));
     sections.extend(kvbench::report::figures::tables(&results.figures));
+    sections.extend(costs(results));
     let failures = results.failures().map(|(failed, cause)| {
         let cause = cause.replace('\n', " ");
         format!("- {}, {}, {}: {cause}\n", failed.system, failed.case.dataset, failed.case.load)
@@ -29,10 +32,10 @@ pub fn render(results: &Results) -> String {
 }
 
 fn conditions(results: &Results) -> String {
-    let Results { machine, seconds, elapsed_s, .. } = results;
+    let Results { machine, seconds, runs, elapsed_s, .. } = results;
     let mut lines = vec![machine.clone()];
     lines.push(format!(
-        "Each figure is one closed-loop run of {seconds} s. The suite took {:.1} min.",
+        "Each figure is the median of {runs} x {seconds} s, and the systems take turns. The suite took {:.1} min.",
         elapsed_s / 60.0
     ));
     lines.push(
@@ -41,6 +44,7 @@ fn conditions(results: &Results) -> String {
     lines.push("Latencies are per call. A peer's cell has keys/s, keys per CPU second, and p99.".into());
     let warnings = [
         (!results.figures.is_empty(), "A cell with a range is the median of alternating runs."),
+        (results.costs.iter().any(Cost::is_imprecise), "**The machine was too busy for precise counts.**"),
         (results.quick, "**Quick mode: these figures only check the set-up.**"),
         (cfg!(debug_assertions), "**kvbench is a debug build.**"),
         (results.interrupted, "**The run was interrupted, so rows are missing.**"),
@@ -49,9 +53,11 @@ fn conditions(results: &Results) -> String {
     lines.push(String::new());
     for (system, version) in &results.systems {
         let setup = match system {
+            System::Ringkv if results.is_external => "the cluster of `--url`, whose CPU time is not measured",
             System::Ringkv => "3 nodes with 3 replicas and default settings; a majority syncs each write",
-            System::Valkey => "1 server with all data in memory; it syncs each write (`appendfsync always`)",
-            System::Kvrocks => "1 server with default settings; it does not sync writes",
+            System::Valkey | System::Kvrocks => {
+                "a primary and 2 replicas; each syncs every write, but the primary does not wait for the replicas"
+            }
             System::Etcd => "3 members with default settings; a majority syncs each write",
         };
         lines.push(format!("- {system} {version}: {setup}."));
@@ -60,8 +66,8 @@ fn conditions(results: &Results) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Returns ringkv's reads and writes beside the goals. A figure that misses its goal is in italics.
-fn goals(results: &Results) -> Option<String> {
+/// Returns the reads and writes of `group` beside the goals. A figure that misses its goal is in italics.
+fn goals(results: &Results, title: &str, group: Group, systems: &[System]) -> Option<String> {
     let formats: [fn(f64) -> String; 4] = [count, time, count, time];
     let cells = |sample: &Sample| {
         let rate = |share: f64| (share > 0.0).then_some(sample.keys_per_s * share);
@@ -76,16 +82,18 @@ fn goals(results: &Results) -> Option<String> {
     };
     let mut lines = Vec::new();
     let mut dataset = None;
-    for Row { case, .. } in results.rows.iter().filter(|row| row.group == Group::Goals && row.case.load.callers > 1) {
-        let Some(outcome) = results.outcome(System::Ringkv, case) else { continue };
-        lines
-            .push([vec![case.load.to_string()], outcome.as_ref().map_or_else(|_| vec![FAILED.into()], cells)].concat());
-        dataset = Some(case.dataset);
+    for Row { case, .. } in results.rows.iter().filter(|row| row.group == group && row.case.load.callers > 1) {
+        for &system in systems {
+            let Some(outcome) = results.outcome(system, case) else { continue };
+            let figures = outcome.as_ref().map_or_else(|_| vec![FAILED.into()], cells);
+            lines.push([vec![format!("{system}: {}", case.load)], figures].concat());
+            dataset = Some(case.dataset);
+        }
     }
     let goals = GOALS.iter().zip(formats).map(|(goal, format)| format!("**{}**", format(*goal)));
     lines.insert(0, std::iter::once("**Goal**".to_owned()).chain(goals).collect());
-    let header = [&format!("ringkv, {}", dataset?), "Reads/s", "Read p99", "Writes/s", "Write p99"].map(String::from);
-    Some(table("Goals", &header, lines.into_iter())? + "\nA figure in italics misses its goal.\n")
+    let header = [&dataset?.to_string(), "Reads/s", "Read p99", "Writes/s", "Write p99"].map(String::from);
+    Some(table(title, &header, lines.into_iter())? + "\nA figure in italics misses its goal.\n")
 }
 
 fn group(results: &Results, rows: &[Row]) -> Option<String> {
@@ -116,25 +124,44 @@ fn group(results: &Results, rows: &[Row]) -> Option<String> {
     table(rows.first()?.group.title(), &header, rows.iter().filter(|_| !systems.is_empty()).map(line))
 }
 
+fn costs(results: &Results) -> Option<String> {
+    let costs = || results.costs.iter();
+    let quantities = distinct(costs().map(|cost| cost.quantity));
+    let line = |load: &String| {
+        let find = |quantity| costs().find(|cost| cost.load == *load && cost.quantity == quantity);
+        let cells = quantities.iter().map(|quantity| find(*quantity).map_or(ABSENT.into(), |cost| count(cost.value)));
+        std::iter::once(load.clone()).chain(cells).collect()
+    };
+    let header: Vec<_> = ["Per call, on all nodes"].iter().chain(&quantities).map(ToString::to_string).collect();
+    table(Group::Costs.title(), &header, distinct(costs().map(|cost| &cost.load)).into_iter().map(line))
+}
+
 fn figures(sample: &Sample) -> [String; 4] {
     [count(sample.keys_per_s), count(sample.keys_per_cpu_s), time(sample.p50_us), time(sample.p99_us)]
 }
 
-/// Returns the cells of `ratio`, or `None` if one of its sides did not run.
+/// Returns the cells of `ratio`, or `None` if one of its sides was not measured. The result is the median of the ratios
+/// between corresponding runs.
 fn ratio_row(results: &Results, ratio: &Ratio) -> Option<Vec<String>> {
-    let own = results.outcome(System::Ringkv, &ratio.case.scaled(results.quick))?;
-    let baseline = results.outcome(ratio.baseline.0, &ratio.baseline.1.scaled(results.quick))?;
+    let own = results.measurement(System::Ringkv, &ratio.case.scaled(results.quick))?;
+    let baseline = results.measurement(ratio.baseline.0, &ratio.baseline.1.scaled(results.quick))?;
+    let (quantity, value): (_, fn(&Sample) -> f64) = match ratio.quantity {
+        Quantity::Rate => ("keys/s", |run| run.keys_per_s),
+        Quantity::ReadP99 => ("read p99", |run| run.read_p99_us.unwrap_or(f64::NAN)),
+        Quantity::ClientCpu => ("client CPU per key", |run| run.client_cpu_us.unwrap_or(f64::NAN)),
+        _ if results.is_external => return None,
+        Quantity::Cpu => ("CPU per key", |run| 1e6 / run.keys_per_cpu_s),
+        Quantity::FrontCpu => ("CPU per key", |run| 1e6 / run.keys_per_proxy_cpu_s.unwrap_or(run.keys_per_cpu_s)),
+    };
     let is_rate = ratio.quantity == Quantity::Rate;
-    let mut cells = vec![ratio.name.to_owned(), if is_rate { "keys/s" } else { "CPU per key" }.to_owned()];
-    let (Ok(own), Ok(baseline)) = (own, baseline) else { return Some([cells, vec![FAILED.to_owned()]].concat()) };
-    let sides = [own, baseline].map(|sample| match ratio.quantity {
-        Quantity::Rate => sample.keys_per_s,
-        Quantity::Cpu => 1e6 / sample.keys_per_cpu_s,
-        Quantity::FrontCpu => 1e6 / sample.keys_per_proxy_cpu_s.unwrap_or(sample.keys_per_cpu_s),
-    });
-    let result = sides[0] / sides[1];
+    let mut cells = vec![ratio.name.to_owned(), quantity.to_owned()];
+    let result = median(own.runs.iter().zip(&baseline.runs).map(|(own, baseline)| value(own) / value(baseline)));
+    let (Ok(own), Ok(baseline)) = (&own.outcome, &baseline.outcome) else {
+        return Some([cells, vec![FAILED.to_owned()]].concat());
+    };
+    let sides = [own, baseline].map(value);
     cells.extend(sides.map(if is_rate { count } else { time }));
-    cells.push(format!("{result:.2}x"));
+    cells.push(if result.is_finite() { format!("{result:.2}x") } else { ABSENT.to_owned() });
     if let Some(target) = ratio.target {
         let (bound, is_met) = if is_rate { ("at least", result >= target) } else { ("at most", result <= target) };
         cells.extend([format!("{bound} {target}x"), if is_met { "yes" } else { "no" }.to_owned()]);
@@ -145,16 +172,18 @@ fn ratio_row(results: &Results, ratio: &Ratio) -> Option<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::suite::results::Measurement;
 
     #[test]
-    fn ratios_compare_cpu_time_or_rates_with_their_targets() {
+    fn ratios_compare_medians_of_cpu_time_or_rates_with_their_targets() {
         let mut results = Results::default();
         for ratio in plan::ratios() {
             let sides = [((System::Ringkv, ratio.case), 2e5), (ratio.baseline, 6e5)];
             for ((system, case), keys_per_cpu_s) in sides {
                 let sample = Sample { keys_per_s: 8e5 - keys_per_cpu_s * 0.8, keys_per_cpu_s, ..Sample::default() };
-                results.measurements.push(Measurement { system, case, outcome: Ok(sample) });
+                let outlier = Sample { keys_per_s: 1.0, keys_per_cpu_s: 1.0, ..Sample::default() };
+                for run in [sample.clone(), sample, outlier] {
+                    results.add_run(system, case, Ok(run));
+                }
             }
         }
         let text = render(&results);

@@ -147,6 +147,15 @@ impl RedisConnector {
         }
         Ok(settings)
     }
+
+    /// Returns whether the server is a replica that currently follows its primary.
+    ///
+    /// # Errors
+    /// Returns an error if the server cannot be reached.
+    pub async fn is_replicating(&self) -> anyhow::Result<bool> {
+        let info: String = cmd("INFO").arg("replication").query_async(&mut self.connect().await?.connection).await?;
+        Ok(info.contains("master_link_status:up"))
+    }
 }
 
 impl Connector for RedisConnector {

@@ -66,6 +66,8 @@ fn eventual_keyspaces_of_every_type_run_the_phases_that_fit() {
         assert!(text.contains("run the phase `load` first"), "{text}");
     }
     only_a_flag_selects_the_keyspace_of_an_application(&cluster);
+    tasks_of_several_threads_share_a_client(&cluster);
+    suite_measures_a_running_cluster(&cluster);
     flags_that_do_not_fit_are_refused(&cluster);
     cluster.0.kill(2);
     let report = cluster.bench("--keyspace lww load --batch 20 -w 2");
@@ -80,9 +82,27 @@ fn only_a_flag_selects_the_keyspace_of_an_application(cluster: &Cluster) {
     assert_eq!(keys("default"), "20\n");
 }
 
+fn tasks_of_several_threads_share_a_client(cluster: &Cluster) {
+    let text = cluster.run("kvbench verify --shared-client --prefix s --keys 7 --timeout-ms 60000", 1);
+    assert!(text.contains("7 reads found no key") && text.contains("verify, client CPU per key"), "{text}");
+    let report = cluster.bench("load ycsb-a verify --shared-client --threads 3 --prefix s");
+    assert_eq!([0, 1, 2].map(|phase| &report["phases"][phase]["keys"]), [20, 40, 20], "{report}");
+    assert_eq!(["clients", "client_threads"].map(|name| &report["conditions"][name]), [1, 3], "{report}");
+}
+
+fn suite_measures_a_running_cluster(cluster: &Cluster) {
+    let suite = format!("kvbench suite --url ringkv://{} --quick --bin-dir absent", cluster.0.node(1).address);
+    let text = cluster.run(&format!("{suite} --groups rates,layout --seconds 0.01"), 0);
+    assert!(text.contains("(nodes: 2, keyspace: kvbench)") && !text.contains("Data layout"), "{text}");
+    assert_eq!(text.matches("| ringkv: ").count(), 5, "{text}");
+    assert!(cluster.run(&format!("{suite} --groups moves"), 2).contains("omit --url"));
+}
+
 fn flags_that_do_not_fit_are_refused(cluster: &Cluster) {
     for (args, expected) in [
         ("-r 1", "keyspace kvbench is strong"),
+        ("--shared-client --batch 2", "closed loops of single calls"),
+        ("--shared-client --keyspace lww", "needs a strong keyspace"),
         ("--strict", "keyspace kvbench is strong"),
         ("--keyspace lww -w 0", "-w must be between 1 and 2"),
         ("--keyspace lww -r 3", "-r must be between 1 and 2"),
