@@ -2,7 +2,8 @@
 
 use crate::key::Bound;
 use crate::{KeyRange, Value};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use ringkv_session::Arena;
 use std::borrow::Cow;
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -100,29 +101,18 @@ impl<K: IntoBytes + Clone, V: Clone> IntoPair for &(K, V) {
 
 /// A result of this size stays in the buffer of its reply. It is at least as large as a receive buffer.
 const SHARED_BYTES_MIN: usize = 64 << 10;
-/// Results up to this size are copied into an arena.
-const SMALL_BYTES_MAX: usize = 512;
-const ARENA_BYTES: usize = 4 << 10;
 
 /// Copies a small result, which would otherwise keep a receive buffer of 64 KiB or more alive.
 ///
-/// The smallest copies of a thread share an arena, and need no allocation. A full arena is reused once it is free.
+/// The smallest copies of a thread share an arena, and need no allocation.
 pub(crate) fn detach(bytes: Bytes) -> Bytes {
     thread_local! {
-        static ARENA: RefCell<BytesMut> = RefCell::default();
+        static ARENA: RefCell<Arena> = RefCell::default();
     }
-    if bytes.len() > SMALL_BYTES_MAX {
+    if bytes.len() > Arena::COPY_BYTES_MAX {
         return if bytes.len() < SHARED_BYTES_MIN { Bytes::copy_from_slice(&bytes) } else { bytes };
     }
-    let copy = ARENA.try_with(|arena| {
-        let mut arena = arena.borrow_mut();
-        if !arena.try_reclaim(bytes.len()) {
-            *arena = BytesMut::with_capacity(ARENA_BYTES);
-        }
-        arena.extend_from_slice(&bytes);
-        arena.split().freeze()
-    });
-    copy.unwrap_or(bytes)
+    ARENA.try_with(|arena| arena.borrow_mut().copy(&bytes)).unwrap_or(bytes)
 }
 
 pub(crate) fn detach_value(found: ringkv_session::Value) -> Value {

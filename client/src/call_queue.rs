@@ -90,6 +90,7 @@ struct CallQueue {
 
 impl CallQueue {
     /// Locks the state. Poisoning is ignored, because a panic leaves the state consistent.
+    #[inline]
     fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -118,6 +119,7 @@ impl CallQueue {
     }
 
     /// Ends the caller's use of a slot, and returns the slot's state. The driver cancels a call that it still has.
+    #[inline]
     fn release(&self, mut inner: MutexGuard<'_, QueueState>, slot: usize) -> SlotState {
         let is_settled = matches!(
             inner.slots[slot],
@@ -175,7 +177,11 @@ impl Events {
     }
 
     fn append(&mut self, more: &mut Events) {
-        self.calls.append(&mut more.calls);
+        if self.calls.is_empty() {
+            mem::swap(&mut self.calls, &mut more.calls);
+        } else {
+            self.calls.append(&mut more.calls);
+        }
         self.connected.append(&mut more.connected);
         self.sockets.append(&mut more.sockets);
     }
@@ -239,6 +245,7 @@ impl QueueState {
         self.senders_dropped || (self.is_closing && !self.slots.iter().any(delays_close))
     }
 
+    #[inline]
     fn allocate_slot(&mut self, waiting: SlotState) -> usize {
         if let Some(slot) = self.free.pop() {
             self.slots[slot] = waiting;
@@ -249,6 +256,7 @@ impl QueueState {
     }
 
     /// Frees a slot and returns its previous state.
+    #[inline]
     fn free_slot(&mut self, slot: usize) -> SlotState {
         let state = mem::replace(&mut self.slots[slot], SlotState::Free);
         self.free.push(slot);
@@ -276,7 +284,12 @@ impl CallSender {
     /// Returns a future that submits `call` to the driver. Dropping the future cancels the call.
     pub(crate) fn submit(&self, call: Call) -> impl Future<Output = Reply> {
         let (mut slot, mut call) = (self.slot(), Some(call));
-        poll_fn(move |cx| slot.poll(call.take(), cx))
+        poll_fn(move |cx| {
+            if let Some(call) = call.take() {
+                return slot.start(call, cx).map(Err);
+            }
+            slot.poll(cx)
+        })
     }
 
     #[inline]
@@ -331,27 +344,32 @@ pub(crate) struct CallSlot<'a> {
 }
 
 impl CallSlot<'_> {
-    /// Submits `call`, which only the first poll passes. Later polls look for the reply.
+    /// Submits `call`. Returns `Ready` only if the queue refuses it.
     #[inline]
-    pub fn poll(&mut self, call: Option<Call>, cx: &mut Context<'_>) -> Poll<Reply> {
-        let reply = std::task::ready!(self.poll_reply(call, cx));
-        self.queue.names.learn(&reply);
-        if let Some(span) = self.span.take() {
-            span.finish(&reply);
+    pub fn start(&mut self, call: Call, cx: &mut Context<'_>) -> Poll<Interrupted> {
+        if !self.queue.process.is_current() {
+            return Poll::Ready(Interrupted { reason: Reason::Forked, maybe_sent: false });
         }
-        Poll::Ready(reply)
+        self.span = CallSpan::open(&call.command, &self.queue.names);
+        match self.queue.submit(call, cx.waker().clone()) {
+            Ok(slot) => {
+                self.slot = Some(slot);
+                Poll::Pending
+            }
+            Err(reason) => Poll::Ready(self.interrupt(Interrupted { reason, maybe_sent: false })),
+        }
     }
 
-    #[inline]
-    fn poll_reply(&mut self, call: Option<Call>, cx: &mut Context<'_>) -> Poll<Reply> {
+    #[cold]
+    fn interrupt(&mut self, interrupted: Interrupted) -> Interrupted {
+        self.span.take().into_iter().for_each(|span| span.finish(&Err(interrupted)));
+        interrupted
+    }
+
+    /// Looks for the reply to the submitted call.
+    pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Reply> {
         if !self.queue.process.is_current() {
-            return Poll::Ready(Err(Interrupted { reason: Reason::Forked, maybe_sent: call.is_none() }));
-        }
-        if let Some(call) = call {
-            self.span = CallSpan::open(&call.command, &self.queue.names);
-            let submitted = self.queue.submit(call, cx.waker().clone());
-            self.slot = Some(submitted.map_err(|reason| Interrupted { reason, maybe_sent: false })?);
-            return Poll::Pending;
+            return Poll::Ready(Err(self.interrupt(Interrupted { reason: Reason::Forked, maybe_sent: true })));
         }
         let ended = Interrupted { reason: Reason::Closed, maybe_sent: true };
         let slot = self.slot.ok_or(ended)?;
@@ -364,11 +382,16 @@ impl CallSlot<'_> {
             return Poll::Pending;
         }
         self.slot = None;
-        Poll::Ready(match self.queue.release(inner, slot) {
+        let reply = match self.queue.release(inner, slot) {
             SlotState::Done(completion) => Ok(completion),
             SlotState::Interrupted(interrupted) => Err(interrupted),
             _ => Err(ended),
-        })
+        };
+        self.queue.names.learn(&reply);
+        if let Some(span) = self.span.take() {
+            span.finish(&reply);
+        }
+        Poll::Ready(reply)
     }
 }
 
@@ -492,6 +515,7 @@ impl CallReceiver {
     }
 
     /// Associates the ID that the session assigned to a call with the call's queue slot.
+    #[inline]
     pub fn register(&mut self, call: CallId, slot_id: SlotId) {
         let at = call.slot();
         if at >= self.waiting.len() {

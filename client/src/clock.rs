@@ -20,6 +20,7 @@ pub(crate) fn now() -> Now {
 pub(crate) const COARSE_STEP_NS: u64 = 10_000_000;
 
 /// Returns a monotonic time that is cheap enough to read for every call.
+#[inline]
 pub(crate) fn coarse_ns() -> u64 {
     cfg_select! {
         unix => read_ns(COARSE),
@@ -32,6 +33,7 @@ pub(crate) fn coarse_ns() -> u64 {
 
 #[cfg(unix)]
 #[expect(unsafe_code, reason = "`Instant` stops during a suspend, and has no coarse variant")]
+#[inline]
 fn read_ns(clock: libc::clockid_t) -> u64 {
     // SAFETY: zeros are a valid `timespec`, and the call writes only to that struct.
     let time = unsafe {

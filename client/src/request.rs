@@ -133,16 +133,16 @@ impl<'a, T, O: sealed::Operation, M: Mode> Request<'a, T, O, M> {
     #[inline]
     fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Result<T>> {
         if let State::Submitted(slot) = &mut self.state {
-            return slot.poll(None, cx).map(self.finish);
+            return slot.poll(cx).map(self.finish);
         }
         match mem::replace(&mut self.state, State::Done) {
             State::New(operation, timeout) => {
                 let mut slot = self.client.mode.calls()?.slot();
                 let mut call = operation.into_call(self.client.keyspace);
                 call.timeout_ms = timeout.map(to_ms);
-                let reply = slot.poll(Some(call), cx);
+                let refusal = slot.start(call, cx);
                 self.state = State::Submitted(slot);
-                reply.map(self.finish)
+                refusal.map(|interrupted| (self.finish)(Err(interrupted)))
             }
             State::Invalid(error) => Poll::Ready(Err(error)),
             _ => Poll::Ready((self.finish)(Err(Interrupted { reason: Reason::Closed, maybe_sent: false }))),

@@ -146,6 +146,7 @@ impl Call {
 
 impl Command {
     /// Returns the number of keys that the command reads or writes.
+    #[inline]
     pub fn key_count(&self) -> usize {
         match self {
             Command::Get { .. } | Command::Put { .. } | Command::Delete { .. } | Command::Eventual(_) => 1,
@@ -206,7 +207,8 @@ pub struct QueryReply {
 /// The result of a call. The variant corresponds to the call's [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Completion {
-    /// Result of [`Command::Get`]: the value, or `None` if the key is absent.
+    /// Result of [`Command::Get`]: the value, or `None` if the key is absent. A small value is in an
+    /// [`Arena`](crate::Arena), and any other in the buffer of its reply.
     Get(Result<Option<Value>, Error>),
     /// Results of [`Command::GetMany`]: one per key, in input order.
     GetMany(MultiGetResults),

@@ -64,6 +64,7 @@ impl SessionConfig {
     }
 
     /// Returns the time that `call` may take, in milliseconds.
+    #[inline]
     pub fn timeout_ms(&self, call: &Call) -> u64 {
         call.timeout_ms.unwrap_or_else(|| {
             let bytes = match &call.command {

@@ -101,6 +101,12 @@ impl Reachability {
         self.primary.iter().chain(&self.extra).copied()
     }
 
+    /// Estimates a connection's load: its request bytes in flight plus the expected size of its read replies.
+    pub fn load_bytes(&self, conn: &Conn) -> usize {
+        let keys = conn.reads.in_flight_keys() + conn.read_batch.keys;
+        conn.bytes.saturating_add(keys.saturating_mul(self.reply_bytes_per_key))
+    }
+
     /// Updates the moving average with a read reply of `bytes` bytes that held `keys` results.
     pub fn record_reply(&mut self, bytes: usize, keys: usize) {
         if let Some(per_key) = bytes.checked_div(keys) {
@@ -223,10 +229,9 @@ impl Conns {
         keys.filter_map(|key| Some((key, self.table.get(&key).filter(|conn| conn.open)?)))
     }
 
-    /// Estimates a connection's load: its request bytes in flight plus the expected size of its read replies.
+    /// See [`Reachability::load_bytes`].
     pub fn load_bytes(&self, store: StoreId, conn: &Conn) -> usize {
-        let per_key = self.stores.get(&store).map_or(0, |reach| reach.reply_bytes_per_key);
-        conn.bytes.saturating_add((conn.reads.in_flight_keys() + conn.read_batch.keys).saturating_mul(per_key))
+        self.stores.get(&store).map_or(conn.bytes, |reach| reach.load_bytes(conn))
     }
 
     /// Iterates over the extra connections with no requests in flight, and the time (ns) until which each is kept.

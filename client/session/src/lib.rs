@@ -28,6 +28,7 @@
 //! A [`Command::Eventual`] goes to any replica of its shard, and has no token. Each attempt of an update is a write of
 //! its own, so the session repeats an increment only after a definite refusal.
 
+mod arena;
 mod call;
 mod coalesce;
 mod config;
@@ -45,6 +46,7 @@ pub mod snapshot;
 mod stats;
 pub mod watch;
 
+pub use arena::Arena;
 pub use call::eventual::{EventualCall, EventualOp, EventualReply, PageRead};
 pub use call::keys::Keys;
 pub use call::multi_get::{Iter, MultiGetResults, ValueRef};

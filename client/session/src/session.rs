@@ -188,6 +188,9 @@ impl Session {
         let level = if level.allows_stale() { level.normalized() } else { level };
         match call.command {
             Command::Get { keyspace, key } => {
+                if let Some(s) = self.shard_of_valid_get(keyspace, &key) {
+                    return self.submit_get(s, keyspace, key, level, times);
+                }
                 self.submit_read(keyspace, key.into(), Completion::Get(Ok(None)), level, times)
             }
             Command::GetMany { keyspace, keys } => {
@@ -255,6 +258,18 @@ impl Session {
 
     fn initial_cause(&self) -> Cause {
         if self.map.current.is_some() { Cause::NotSent } else { Cause::NoMap }
+    }
+
+    /// Like [`Session::submit_read`] for one key of shard `s`, without the bookkeeping for keys that fail one by one.
+    #[inline]
+    fn submit_get(&mut self, s: usize, keyspace: KeyspaceId, key: Bytes, level: ReadLevel, times: CallTimes) -> CallId {
+        let (bytes, payload) = (key.len() + KEY_OVERHEAD_BYTES, Payload::Read(keyspace, key.into(), level));
+        let call = self.calls.open(payload, Completion::Get(Ok(None)), bytes, times, Cause::NotSent);
+        match self.check_capacity(bytes) {
+            Ok(()) => self.enqueue(s, QueuedKey::read(call, 0, level)),
+            Err(error) => self.calls.fail(call, 0, error),
+        }
+        call
     }
 
     fn submit_read(

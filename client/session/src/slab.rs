@@ -16,21 +16,29 @@ impl<T> Slab<T> {
 
     /// Stores a value and returns its ID, which is never 0.
     pub fn insert(&mut self, value: T) -> u64 {
+        self.insert_with(|| value)
+    }
+
+    /// Like [`Slab::insert`], but lets the compiler build a large value in its slot.
+    #[inline]
+    pub fn insert_with(&mut self, value: impl FnOnce() -> T) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push((0, None));
             self.slots.len() as u32 - 1
         });
         let slot = &mut self.slots[index as usize];
         slot.0 = slot.0.wrapping_add(1).max(1);
-        slot.1 = Some(value);
+        slot.1.get_or_insert_with(value);
         u64::from(slot.0) << 32 | u64::from(index)
     }
 
+    #[inline]
     pub fn get(&self, id: u64) -> Option<&T> {
         let (generation, value) = self.slots.get(id as u32 as usize)?;
         value.as_ref().filter(|_| u64::from(*generation) == id >> 32)
     }
 
+    #[inline]
     pub fn get_mut(&mut self, id: u64) -> Option<&mut T> {
         let (generation, value) = self.slots.get_mut(id as u32 as usize)?;
         value.as_mut().filter(|_| u64::from(*generation) == id >> 32)
@@ -42,18 +50,20 @@ impl<T> Slab<T> {
     }
 
     pub fn remove(&mut self, id: u64) -> Option<T> {
-        let value = self.take(id)?;
-        self.release(id);
-        Some(value)
-    }
-
-    /// Removes a value, but keeps its slot reserved until [`Slab::release`].
-    pub fn take(&mut self, id: u64) -> Option<T> {
         self.get(id)?;
-        self.slots.get_mut(id as u32 as usize)?.1.take()
+        self.release(id);
+        self.slots[id as u32 as usize].1.take()
     }
 
-    /// Frees a slot for reuse. Call this exactly once after [`Slab::take`].
+    /// Drops a value in place, but keeps its slot reserved until [`Slab::release`].
+    #[inline]
+    pub fn clear(&mut self, id: u64) {
+        if self.get(id).is_some() {
+            self.slots[id as u32 as usize].1 = None;
+        }
+    }
+
+    /// Frees a slot for reuse. Call this exactly once after [`Slab::clear`].
     pub fn release(&mut self, id: u64) {
         self.free.push(id as u32);
     }
@@ -79,7 +89,8 @@ mod tests {
         assert_eq!(slab.get(a), None);
         assert_eq!(slab.remove(a), None);
         assert_eq!(slab.iter().collect::<Vec<_>>(), [(b, &'b')]);
-        assert_eq!(slab.take(b), Some('b'));
+        slab.clear(b);
+        assert_eq!(slab.get(b), None);
         let c = slab.insert('c');
         assert_ne!(b as u32, c as u32, "a slot must not be reused before its release");
         slab.release(b);

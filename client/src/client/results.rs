@@ -5,7 +5,7 @@ use crate::call_queue::{Interrupted, Reason, Reply};
 use crate::request::Commit;
 use crate::{Error, Outcome, Result, Value, WriteAck};
 use ringkv_session::{
-    Cause, Completion, Error as Detail, EventualReply, Failure, MultiGetResults, Object, QueryReply, ReadSource,
+    Arena, Cause, Completion, Error as Detail, EventualReply, Failure, MultiGetResults, Object, QueryReply, ReadSource,
     SessionStats, Status, StepResult,
 };
 use ringkv_wire::ring::topology::ClusterMap;
@@ -33,6 +33,8 @@ pub(crate) fn completion(reply: Reply) -> Result<Completion> {
 
 pub(crate) fn get(reply: Reply) -> Result<Option<Value>> {
     match reply {
+        // The session has copied such a value already.
+        Ok(Completion::Get(Ok(Some(found)))) if found.value.len() <= Arena::COPY_BYTES_MAX => Ok(Some(found.into())),
         Ok(Completion::Get(result)) => Ok(result?.map(detach_value)),
         other => Err(error(other, false).into()),
     }

@@ -82,7 +82,7 @@ impl Eq for ValueRef<'_> {}
 
 /// Decodes the read result at `offset` in `message`. Returns `None` if that result has no value.
 #[inline]
-pub(crate) fn value_ref_at(message: &Bytes, offset: usize) -> Option<ValueRef<'_>> {
+fn value_ref_at(message: &Bytes, offset: usize) -> Option<ValueRef<'_>> {
     value_at(message, offset).map(|(version, value, ttl)| ValueRef { message, value, version, ttl })
 }
 

@@ -1,8 +1,8 @@
 //! The table of pending calls: their payloads, per-key progress, partial results and deadlines.
 
+use crate::arena::Arena;
 use crate::call::eventual::EventualCall;
 use crate::call::keys::Keys;
-use crate::call::multi_get::{ValueRef, value_ref_at};
 use crate::call::queued_key::QueuedKey;
 use crate::call::{CallId, Commit, Completion, ReadSource, WriteAck};
 use crate::diagnosis::Diagnosis;
@@ -13,8 +13,9 @@ use bytes::Bytes;
 use ringkv_wire::command::{decode_results, step_count};
 use ringkv_wire::entry::Operation;
 use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId, StoreId};
-use ringkv_wire::msg::client::{ReadLevel, WriteResult};
+use ringkv_wire::msg::client::{ReadLevel, WriteResult, value_at};
 use ringkv_wire::status::{Outcome, Status};
+use ringkv_wire::value::Value;
 use smallvec::{SmallVec, smallvec};
 use std::collections::BTreeMap;
 
@@ -110,6 +111,14 @@ struct CallState {
 }
 
 impl CallState {
+    /// Records that a key gets its result. Returns false if it has one already.
+    #[inline]
+    fn end_key(&mut self, at: u32) -> bool {
+        let was_pending = self.progress.get_mut(at as usize).and_then(Option::take).is_some();
+        self.remaining -= usize::from(was_pending);
+        was_pending
+    }
+
     fn is_write(&self) -> bool {
         match &self.payload {
             Payload::Write(_) => true,
@@ -138,7 +147,7 @@ pub(crate) struct PendingWrite<'c> {
 /// Calls with the same deadline, usually because they were submitted before the same poll.
 #[derive(Debug, Default)]
 struct DeadlineGroup {
-    calls: Vec<u64>,
+    calls: SmallVec<[u64; 2]>,
     /// The number of entries in `calls` that are still pending.
     remaining: usize,
 }
@@ -155,6 +164,7 @@ pub(crate) struct CallTable {
     /// The number of keys that failed with an unknown outcome.
     unknown_outcomes: u64,
     done: Vec<(CallId, Completion)>,
+    arena: Arena,
     /// The connection errors, which explain why calls fail.
     pub diagnosis: Diagnosis,
     pub stats: CallStats,
@@ -170,6 +180,7 @@ impl CallTable {
             pending_bytes: 0,
             unknown_outcomes: 0,
             done: Vec::new(),
+            arena: Arena::default(),
             diagnosis: Diagnosis::default(),
             stats: CallStats::default(),
             now_ns: 0,
@@ -179,6 +190,7 @@ impl CallTable {
     /// Adds a call whose keys are all pending. A call without keys completes immediately.
     ///
     /// `results` must have one slot per key. `cause` is reported for keys that fail before their first attempt.
+    #[inline]
     pub fn open(
         &mut self,
         payload: Payload,
@@ -192,9 +204,13 @@ impl CallTable {
             Payload::Write(ops) => ops.len(),
             Payload::Eventual(_) | Payload::Other => 1,
         };
-        let progress = smallvec![Some(KeyProgress::new(cause)); keys];
-        let id = self.table.insert(CallState { times, payload, results, progress, remaining: keys, bytes });
-        let group = self.deadlines.entry(times.deadline_ns).or_default();
+        let first = Some(KeyProgress::new(cause));
+        let progress = if keys == 1 { SmallVec::from_buf([first]) } else { smallvec![first; keys] };
+        let id = self.table.insert_with(|| CallState { times, payload, results, progress, remaining: keys, bytes });
+        let group = match self.deadlines.last_entry() {
+            Some(last) if *last.key() == times.deadline_ns => last.into_mut(),
+            _ => self.deadlines.entry(times.deadline_ns).or_default(),
+        };
         group.calls.push(id);
         group.remaining += 1;
         self.pending_bytes += bytes;
@@ -223,12 +239,14 @@ impl CallTable {
     }
 
     /// Prefetches the call state for `items`. With thousands of pending calls, it is unlikely to be in the CPU caches.
+    #[inline]
     pub fn prefetch<'i>(&self, items: impl IntoIterator<Item = &'i QueuedKey>) {
         // The keys of a multi-key call share their call state, so only the first key triggers a prefetch.
         items.into_iter().filter(|item| item.index == 0).for_each(|item| self.table.prefetch(item.call.0));
     }
 
     /// Returns the progress of a key, or `None` if the key is no longer pending.
+    #[inline]
     pub fn progress(&mut self, call: CallId, at: u32) -> Option<&mut KeyProgress> {
         self.table.get_mut(call.0)?.progress.get_mut(at as usize)?.as_mut()
     }
@@ -243,6 +261,7 @@ impl CallTable {
     }
 
     /// Returns a call to an eventual keyspace, or `None` if it is no longer pending.
+    #[inline]
     pub fn pending_eventual(&mut self, call: CallId) -> Option<(CallTimes, &mut KeyProgress, &EventualCall)> {
         let CallState { times, payload, progress, .. } = self.table.get_mut(call.0)?;
         let Payload::Eventual(request) = payload else { return None };
@@ -250,6 +269,7 @@ impl CallTable {
     }
 
     /// Returns operation number `at` of a pending write call.
+    #[inline]
     pub fn operation(&self, call: CallId, at: u32) -> Option<&Operation> {
         let Payload::Write(ops) = &self.table.get(call.0)?.payload else { return None };
         ops.get(at as usize)
@@ -275,6 +295,7 @@ impl CallTable {
     }
 
     /// Iterates over the keys of a read and their progress. Valid only while none of the keys has a result.
+    #[inline]
     pub fn pending_reads(&mut self, call: CallId) -> impl Iterator<Item = (&[u8], &mut KeyProgress)> {
         let state = self.table.get_mut(call.0);
         let reads = state.and_then(|CallState { payload, progress, .. }| match payload {
@@ -294,19 +315,28 @@ impl CallTable {
         offset: Option<usize>,
         source: &ReadSource,
     ) {
-        let mut exceeds_limit = false;
-        self.complete_key(call, at, |results| match results {
-            Completion::Get(result) => {
-                *result = Ok(offset.and_then(|at| value_ref_at(message, at)).map(ValueRef::to_value))
+        let Some(state) = self.table.get_mut(call.0) else { return };
+        if !state.end_key(at) {
+            return;
+        }
+        match &mut state.results {
+            Completion::Get(Ok(found)) => {
+                *found = offset.and_then(|at| value_at(message, at)).map(|(version, value, ttl)| {
+                    let is_small = value.len() <= Arena::COPY_BYTES_MAX;
+                    let value = if is_small { self.arena.copy(value) } else { message.slice_ref(value) };
+                    Value { value, version, ttl }
+                });
             }
             Completion::GetMany(values) => {
                 values.set_value(at, message, offset, source);
-                exceeds_limit = values.exceeds_limit();
+                if values.exceeds_limit() && state.remaining > 0 {
+                    return self.abort(call, |_| Error::ResultLimit);
+                }
             }
             _ => {}
-        });
-        if exceeds_limit {
-            self.abort(call, |_| Error::ResultLimit);
+        }
+        if state.remaining == 0 {
+            self.finish(call.0);
         }
     }
 
@@ -368,11 +398,10 @@ impl CallTable {
     #[inline]
     fn complete_key(&mut self, call: CallId, at: u32, put: impl FnOnce(&mut Completion)) -> bool {
         let Some(state) = self.table.get_mut(call.0) else { return false };
-        if state.progress.get_mut(at as usize).and_then(Option::take).is_none() {
+        if !state.end_key(at) {
             return false;
         }
         put(&mut state.results);
-        state.remaining -= 1;
         if state.remaining == 0 {
             self.finish(call.0);
         }
@@ -413,8 +442,9 @@ impl CallTable {
 
     /// Removes a call without producing a completion.
     pub fn cancel(&mut self, call: CallId) {
-        if let Some(state) = self.take(call.0) {
+        if let Some(state) = self.table.get(call.0) {
             self.stats.cancelled += u64::from(state.times.kind.is_some());
+            self.remove(call.0);
             self.table.release(call.0);
         }
     }
@@ -427,31 +457,34 @@ impl CallTable {
     /// Moves all completions to `out`. Only now may their slots be reused; see [`CallId::slot`].
     pub fn drain_completions(&mut self, out: &mut Vec<(CallId, Completion)>) {
         self.done.iter().for_each(|(call, _)| self.table.release(call.0));
-        out.append(&mut self.done);
+        if out.is_empty() { std::mem::swap(out, &mut self.done) } else { out.append(&mut self.done) }
     }
 
-    fn take(&mut self, id: u64) -> Option<CallState> {
-        let state = self.table.take(id)?;
-        self.pending_bytes -= state.bytes;
-        if let Some(group) = self.deadlines.get_mut(&state.times.deadline_ns) {
+    /// Drops the state of a call. Its slot stays reserved.
+    #[inline]
+    fn remove(&mut self, id: u64) {
+        let Some(&CallState { times, bytes, .. }) = self.table.get(id) else { return };
+        self.table.clear(id);
+        self.pending_bytes -= bytes;
+        if let Some(group) = self.deadlines.get_mut(&times.deadline_ns) {
             group.remaining -= 1;
             let done = group.calls.len() - group.remaining;
             if group.remaining == 0 {
-                self.deadlines.remove(&state.times.deadline_ns);
+                self.deadlines.remove(&times.deadline_ns);
             } else if done > GROUP_DONE_MAX.max(group.remaining) {
                 // Calls with an unlimited timeout share the deadline `u64::MAX`, so their group could grow forever.
-                group.calls.retain(|&id| self.table.get(id).is_some());
+                group.calls.retain(|id| self.table.get(*id).is_some());
             }
         }
-        Some(state)
     }
 
     fn finish(&mut self, id: u64) {
-        if let Some(state) = self.take(id) {
+        if let Some(state) = self.table.get_mut(id) {
             if let Some(kind) = state.times.kind {
                 self.stats.record(kind, &state.results, self.now_ns.saturating_sub(state.times.start_ns));
             }
-            self.done.push((CallId(id), state.results));
+            self.done.push((CallId(id), std::mem::replace(&mut state.results, Completion::Get(Ok(None)))));
+            self.remove(id);
         }
     }
 }

@@ -119,6 +119,10 @@ impl Session {
     /// Returns `None` if the shard's writes must first finish on their previous connection.
     pub(super) fn pick_from_pool(&mut self, now: Now, s: usize, lane: Lane, primary: ConnKey) -> Option<ConnKey> {
         let (store, write) = (self.shards[s].target_of(lane), lane == Lane::Write);
+        let (reach, conn) = (self.conns.stores.get(&store)?, self.conns.table.get(&primary)?);
+        if reach.extra.is_empty() && !self.is_saturating(conn.requests, reach.load_bytes(conn)) {
+            return Some(primary);
+        }
         if self.is_saturated(store, self.conns.open_to(store)) {
             self.grow_pool(now, store);
         }
@@ -135,6 +139,10 @@ impl Session {
             requests += conn.requests;
             bytes += self.conns.load_bytes(store, conn);
         }
+        self.is_saturating(requests, bytes)
+    }
+
+    fn is_saturating(&self, requests: usize, bytes: usize) -> bool {
         requests >= self.config.window_requests || bytes > self.config.window_bytes / SATURATION_DIVISOR
     }
 
@@ -197,6 +205,9 @@ impl Session {
 
     /// Closes the extra connections that are no longer needed and have no requests in flight.
     pub(super) fn shrink_pool(&mut self, now: Now) {
+        if self.conns.with_extra.is_empty() {
+            return;
+        }
         let idle = self.conns.idle_extra().filter(|&(_, until_ns)| until_ns <= now.boot_ns);
         for (key, _) in idle.collect::<Vec<_>>() {
             self.conns.remove(key);

@@ -496,6 +496,7 @@ impl Session {
         let due_ns = request.deadline_ns;
         let id = self.requests.insert(request);
         self.timeouts.insert((due_ns, id));
+        conn.out.reserve(body.len() + frame::FRAME_HEADER_BYTES * body.len().div_ceil(frame::FRAME_BODY_BYTES_MAX));
         frame::encode(kind, id, body, &mut conn.out);
         if let Some(request) = self.requests.get(id)
             && let Some((coalescer, keys)) = request.kind.coalescer_and_keys(conn)

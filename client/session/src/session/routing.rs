@@ -143,6 +143,18 @@ impl Session {
         let Some(&s) = slot.filter(|&&s| !self.shards[s].is_eventual) else {
             return self.calls.fail(item.call, item.index, not_strong(&mut self.map, keyspace));
         };
+        self.enqueue(s, item);
+    }
+
+    /// Returns the shard of `key`, unless a read of it must fail or wait for the map.
+    #[inline]
+    pub(super) fn shard_of_valid_get(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<usize> {
+        check_key(key).and_then(|()| self.map.check_right(keyspace, Right::Read)).ok()?;
+        self.shard_slots.get(self.finder.find(keyspace, key)?).copied().filter(|&s| !self.shards[s].is_eventual)
+    }
+
+    #[inline]
+    pub(super) fn enqueue(&mut self, s: usize, item: QueuedKey) {
         let shard = &mut self.shards[s];
         if let Some(progress) = self.calls.progress(item.call, item.index) {
             progress.shard = shard.id;

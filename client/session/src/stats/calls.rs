@@ -61,6 +61,7 @@ const KIND_NAMES: [&str; CallKind::Status as usize + 1] = [
 
 impl CallKind {
     /// Returns the kind of `command`, or `None` if the session answers it without a request.
+    #[inline]
     pub fn of(command: &Command) -> Option<CallKind> {
         Some(match command {
             Command::Get { .. } => CallKind::Get,
