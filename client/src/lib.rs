@@ -192,9 +192,9 @@
 //!
 //! # Limits
 //! - Keys are 1 to 65,535 bytes, and values are at most 16 MiB. The client checks both before it sends anything.
-//! - The pending calls of a client and its clones hold at most 256 MiB. Further calls fail with
-//!   [`ErrorKind::Unavailable`]. A single larger call is accepted if no other call is pending.
-//!   Large batches wait for each other instead, so use them for bulk data.
+//! - The pending calls of a client and its clones hold at most 256 MiB in calls of up to 16 KiB, and 1 GiB in larger
+//!   ones. Further calls of that size fail with [`ErrorKind::Unavailable`]. Large batches wait for each other instead.
+//! - Writes above 16 KiB are sent 32 MiB at a time. Smaller calls, such as lock renewals, overtake those that wait.
 //! - One multi-key call holds at most 1 GiB, counting keys, values and 128 bytes per key. The client stops reading the
 //!   iterator of a larger call, sends nothing, and fails with [`ErrorKind::InvalidInput`].
 //! - A retained result below 64 KiB holds only its own bytes, or at most 4 KiB. A larger one shares its reply's buffer.

@@ -24,6 +24,8 @@ use std::time::Duration;
 
 /// Approximate bookkeeping memory per key, in bytes. It counts toward the memory limits of calls.
 pub const KEY_OVERHEAD_BYTES: usize = 128;
+/// A call, a write or a value above this size is *large*. Large ones have their own memory limit and windows.
+pub(crate) const SMALL_BYTES_MAX: usize = 16 << 10;
 /// The most bytes that a driver lets one call hold, counting keys, values and [`KEY_OVERHEAD_BYTES`].
 pub const CALL_BYTES_MAX: usize = 1 << 30;
 

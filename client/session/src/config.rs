@@ -30,9 +30,10 @@ pub struct SessionConfig {
     pub window_requests: usize,
     /// Maximum request bytes in flight per connection. The last request admitted may exceed this limit.
     pub window_bytes: usize,
-    /// Maximum bytes held by pending calls, counting keys, values and 128 bytes of overhead per key.
+    /// Maximum bytes held by pending calls of up to 16 KiB, counting keys, values and 128 bytes of overhead per key.
+    /// Larger calls have their own limit, which is 4 times as high.
     ///
-    /// A call that exceeds the limit fails with [`crate::Error::Overloaded`], unless no other call holds any bytes.
+    /// A call that exceeds its limit fails with [`crate::Error::Overloaded`], unless it is the only one of its class.
     pub pending_bytes_max: usize,
     /// Sustained retries per second, shared by all shards. Following a leader hint does not count as a retry.
     pub retries_per_s: u32,

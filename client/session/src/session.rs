@@ -20,7 +20,7 @@ use crate::call::keys::Keys;
 use crate::call::multi_get::MultiGetResults;
 use crate::call::queued_key::QueuedKey;
 use crate::call::table::{CallTable, CallTimes, Payload};
-use crate::call::{Call, CallId, Command, Completion, KEY_OVERHEAD_BYTES};
+use crate::call::{Call, CallId, Command, Completion, KEY_OVERHEAD_BYTES, SMALL_BYTES_MAX};
 use crate::config::SessionConfig;
 use crate::conns::{CONNECT_FACTOR_MAX, ConnKey, Conns};
 use crate::error::{Cause, ConnectionError, Error};
@@ -44,6 +44,7 @@ use ringkv_wire::splitmix::SplitMix64;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat_with;
 use std::sync::Arc;
+use writes::large::LargeWrites;
 
 /// Minimum interval between purges of the queued keys of cancelled or expired calls.
 const PURGE_INTERVAL_NS: u64 = 100_000_000;
@@ -51,6 +52,8 @@ const PURGE_INTERVAL_NS: u64 = 100_000_000;
 const ATTEMPT_MAX_MS: u64 = 3_600_000;
 /// Upper bound on the configured number of connections per store.
 const CONNECTIONS_MAX: usize = 16;
+/// The memory limit of large calls, as a multiple of that of small calls.
+const LARGE_LIMIT_FACTOR: usize = 4;
 
 /// The output of [`Session::poll`]. The driver carries out the lists in field order and empties them.
 #[derive(Debug, Default)]
@@ -95,6 +98,7 @@ pub struct Session {
     map_calls: Vec<MapCall>,
     queries: Queries,
     eventual: Eventual,
+    large_writes: LargeWrites,
     /// True if the queues may hold keys of cancelled or expired calls.
     needs_purge: bool,
     next_purge_ns: u64,
@@ -135,6 +139,7 @@ impl Session {
             map_calls: Vec::new(),
             queries: Queries::default(),
             eventual: Eventual::default(),
+            large_writes: LargeWrites::default(),
             needs_purge: false,
             doubts_wall_clock: false,
             next_purge_ns: 0,
@@ -164,12 +169,12 @@ impl Session {
     }
 
     pub(crate) fn pending_bytes(&self) -> usize {
-        self.calls.pending_bytes()
+        self.calls.pending_bytes().iter().sum()
     }
 
     pub(crate) fn queued_keys(&self) -> usize {
         let queues = self.shards.iter().map(ShardState::queued_keys);
-        self.unrouted.len() + self.eventual.queued_ops() + queues.sum::<usize>()
+        self.unrouted.len() + self.eventual.queued_ops() + self.large_writes.waiting_count() + queues.sum::<usize>()
     }
 
     pub(crate) fn connections(&self) -> impl Iterator<Item = &crate::conns::Conn> {
@@ -287,10 +292,12 @@ impl Session {
         call
     }
 
-    /// Checks the memory limit after a call of `bytes` bytes was added. A call that is the only one holding memory
+    /// Checks the memory limit after a call of `bytes` bytes was added. A call that is the only one of its size class
     /// always passes, because a retry could never succeed otherwise.
     fn check_capacity(&self, bytes: usize) -> Result<(), Error> {
-        let (held, limit) = (self.calls.pending_bytes(), self.config.pending_bytes_max);
+        let is_large = bytes > SMALL_BYTES_MAX;
+        let held = self.calls.pending_bytes()[usize::from(is_large)];
+        let limit = self.config.pending_bytes_max.saturating_mul(if is_large { LARGE_LIMIT_FACTOR } else { 1 });
         if held <= limit || held == bytes { Ok(()) } else { Err(Error::Overloaded { held, limit }) }
     }
 
@@ -416,6 +423,7 @@ impl Session {
         self.shrink_pool(now);
         self.poll_map_refresh(now);
         self.send_status_calls(now);
+        self.admit_large_writes(now.boot_ns);
         self.send_queued(now);
         self.send_queries(now);
         self.send_eventual(now);
@@ -449,6 +457,7 @@ impl Session {
             attempts,
             self.queries.due_ns(),
             self.eventual.due_ns(),
+            self.large_writes.due_ns.unwrap_or(u64::MAX),
             self.coalesce_deadline_ns,
             self.calls.next_deadline_ns(),
             self.conns.next_deadline_ns(),

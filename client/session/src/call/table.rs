@@ -4,7 +4,7 @@ use crate::arena::Arena;
 use crate::call::eventual::EventualCall;
 use crate::call::keys::Keys;
 use crate::call::queued_key::QueuedKey;
-use crate::call::{CallId, Commit, Completion, ReadSource, WriteAck};
+use crate::call::{CallId, Commit, Completion, ReadSource, SMALL_BYTES_MAX, WriteAck};
 use crate::diagnosis::Diagnosis;
 use crate::error::{Cause, Error, Failure};
 use crate::slab::Slab;
@@ -160,7 +160,8 @@ const GROUP_DONE_MAX: usize = 64;
 pub(crate) struct CallTable {
     table: Slab<CallState>,
     deadlines: BTreeMap<u64, DeadlineGroup>,
-    pending_bytes: usize,
+    /// The memory of the small calls and of the large calls.
+    pending_bytes: [usize; 2],
     /// The number of keys that failed with an unknown outcome.
     unknown_outcomes: u64,
     done: Vec<(CallId, Completion)>,
@@ -177,7 +178,7 @@ impl CallTable {
         CallTable {
             table: Slab::new(),
             deadlines: BTreeMap::new(),
-            pending_bytes: 0,
+            pending_bytes: [0; 2],
             unknown_outcomes: 0,
             done: Vec::new(),
             arena: Arena::default(),
@@ -213,7 +214,7 @@ impl CallTable {
         };
         group.calls.push(id);
         group.remaining += 1;
-        self.pending_bytes += bytes;
+        self.pending_bytes[usize::from(bytes > SMALL_BYTES_MAX)] += bytes;
         if keys == 0 {
             self.finish(id);
         }
@@ -224,7 +225,7 @@ impl CallTable {
         self.unknown_outcomes
     }
 
-    pub fn pending_bytes(&self) -> usize {
+    pub fn pending_bytes(&self) -> [usize; 2] {
         self.pending_bytes
     }
 
@@ -465,7 +466,7 @@ impl CallTable {
     fn remove(&mut self, id: u64) {
         let Some(&CallState { times, bytes, .. }) = self.table.get(id) else { return };
         self.table.clear(id);
-        self.pending_bytes -= bytes;
+        self.pending_bytes[usize::from(bytes > SMALL_BYTES_MAX)] -= bytes;
         if let Some(group) = self.deadlines.get_mut(&times.deadline_ns) {
             group.remaining -= 1;
             let done = group.calls.len() - group.remaining;

@@ -69,6 +69,19 @@ impl Eventual {
 
 impl Session {
     pub(super) fn submit_eventual(&mut self, request: Box<EventualCall>, times: CallTimes) -> CallId {
+        let (results, bytes) = (Completion::Eventual(Err(Error::PLACEHOLDER)), request.bytes());
+        let call = self.calls.open(Payload::Eventual(request), results, bytes, times, self.initial_cause());
+        match self.check_capacity(bytes) {
+            Ok(()) if self.defer_write(times.start_ns, call, 0, bytes) => {}
+            Ok(()) => self.start_eventual(call),
+            Err(error) => self.calls.fail(call, 0, error),
+        }
+        call
+    }
+
+    /// Gives a new call its place in the order of submission, and routes it.
+    pub(super) fn start_eventual(&mut self, call: CallId) {
+        let Some((.., request)) = self.calls.pending_eventual(call) else { return };
         let route = match (&request.op, request.via) {
             (EventualOp::Inspect(store), _) => Route::Store(*store),
             (EventualOp::Scan(read), _) if let Some(store) = read.only => Route::Store(store),
@@ -79,14 +92,8 @@ impl Session {
             (_, None) => Route::Any,
         };
         self.eventual.submitted += 1;
-        let (op, bytes) = (QueuedOp::new(&request, self.eventual.submitted), request.bytes());
-        let results = Completion::Eventual(Err(Error::PLACEHOLDER));
-        let call = self.calls.open(Payload::Eventual(request), results, bytes, times, self.initial_cause());
-        match self.check_capacity(bytes) {
-            Ok(()) => self.route_eventual(QueuedOp { call, ..op }, route),
-            Err(error) => self.calls.fail(call, 0, error),
-        }
-        call
+        let op = QueuedOp::new(call, request, self.eventual.submitted);
+        self.route_eventual(op, route);
     }
 
     /// Checks a new or retried operation against the current map, and queues it at its shard.

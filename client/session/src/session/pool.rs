@@ -13,6 +13,7 @@
 use super::Session;
 use super::discovery::Refresh;
 use super::requests::Request;
+use crate::call::SMALL_BYTES_MAX;
 use crate::call::queued_key::Lane;
 use crate::conns::{Conn, ConnKey, ConnState};
 use crate::diagnosis::Endpoint;
@@ -144,6 +145,15 @@ impl Session {
 
     fn is_saturating(&self, requests: usize, bytes: usize) -> bool {
         requests >= self.config.window_requests || bytes > self.config.window_bytes / SATURATION_DIVISOR
+    }
+
+    /// Updates the expected size of the store's read replies. If a large reply shows that the reads in flight saturate
+    /// the store, the pool grows at once, so that the next write does not wait behind their replies.
+    pub(super) fn record_read_reply(&mut self, now: Now, store: StoreId, bytes: usize, keys: usize) {
+        self.conns.stores.get_mut(&store).into_iter().for_each(|reach| reach.record_reply(bytes, keys));
+        if bytes > SMALL_BYTES_MAX && self.is_saturated(store, self.conns.open_to(store)) {
+            self.grow_pool(now, store);
+        }
     }
 
     /// Extends the lifetime of the store's extra connections and opens the missing ones.

@@ -4,7 +4,7 @@ use super::Session;
 use super::discovery::Refresh;
 use super::requests::{Request, RequestKind};
 use crate::call::queued_key::{Lane, QueuedKey, ShardBatch};
-use crate::call::{CallId, Completion, ReadSource};
+use crate::call::{CallId, Completion, ReadSource, SMALL_BYTES_MAX};
 use crate::conns::ConnKey;
 use crate::error::{Cause, Error};
 use crate::retry::{RetryDecision, backoff_ns, retry_decision};
@@ -62,14 +62,18 @@ impl Session {
                 }
             }
             (RequestKind::Read(_), Kind::ReadReply) => {
-                let (bytes, mut keys) = (message.body.len(), 0);
-                for (header, results) in decode_read_reply(message.body)? {
-                    keys += results.len() - results.retry_count();
+                let (bytes, parts) = (message.body.len(), decode_read_reply(message.body)?);
+                let keys: usize = parts.iter().map(|(_, results)| results.len() - results.retry_count()).sum();
+                let bytes_per_key = bytes.checked_div(keys);
+                for (header, results) in parts {
                     let part = self.take_replied_part(message.id, &header, results.len())?;
+                    if let Some(bytes) = bytes_per_key {
+                        self.shards[part.shard].large_value_bytes = if bytes > SMALL_BYTES_MAX { bytes } else { 0 };
+                    }
                     self.on_read_reply(now, part, &ReplyMeta { header, conn: key, from, sent_ns }, &results);
                 }
-                if let Some(reach) = from.and_then(|store| self.conns.stores.get_mut(&store)) {
-                    reach.record_reply(bytes, keys);
+                if let Some(store) = from {
+                    self.record_read_reply(now, store, bytes, keys);
                 }
             }
             (RequestKind::Read(_) | RequestKind::Write(_), Kind::Refused) => {

@@ -29,6 +29,8 @@ const SHARD_WINDOW: usize = 4;
 /// A shard sends no further write request while this many bytes are in flight. Its leader would answer `Busy`, and the
 /// request would have to be uploaded again.
 const SHARD_WINDOW_BYTES: usize = 4 << 20;
+/// A shard with large values sends no read on a connection that expects this many bytes. Other replies wait for them.
+const LARGE_READS_WINDOW_BYTES: usize = 4 << 20;
 /// Time for which a store's progress report postpones the attempt timeouts. Reports arrive every 500 ms.
 const PROGRESS_NS: u64 = 1_500_000_000;
 /// An empty queue keeps its buffer if it has at most this number of slots.
@@ -86,6 +88,8 @@ pub(crate) struct ShardState {
     pub ranked_replicas: Vec<(Preference, StoreId)>,
     /// The highest applied index in any reply. A bounded read must not return an older state.
     pub seen_index: u64,
+    /// The size per key of the shard's last read reply if that size was large, and otherwise 0.
+    pub large_value_bytes: usize,
     /// The connection assigned to the shard's writes.
     pub writes_conn: Option<ConnKey>,
     pub sequences: Sequences,
@@ -123,6 +127,7 @@ impl ShardState {
             stale: Default::default(),
             ranked_replicas: Vec::new(),
             seen_index: 0,
+            large_value_bytes: 0,
             writes_conn: None,
             sequences: Sequences::new(),
             clock: LogClock::default(),
@@ -326,6 +331,12 @@ impl Session {
         if !joins && (conn.requests >= window || (conn.requests > 0 && conn.bytes >= self.config.window_bytes)) {
             return false;
         }
+        if !write && self.shards[s].large_value_bytes > 0 {
+            let expected_bytes = self.conns.load_bytes(self.shards[s].target_of(lane), conn) - conn.bytes;
+            if expected_bytes >= LARGE_READS_WINDOW_BYTES {
+                return false;
+            }
+        }
         let coalescer = if write { &conn.writes } else { &conn.reads };
         if let Some(until_ns) = coalescer.delay_until_ns(now.boot_ns, queued).filter(|_| !joins) {
             self.coalesce_deadline_ns = self.coalesce_deadline_ns.min(until_ns);
@@ -377,8 +388,9 @@ impl Session {
         let epoch = self.map.epoch();
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
         let (shard, batch) = (&mut self.shards[s], &mut conn.read_batch);
+        let fitting_keys = REQUEST_BYTES_MAX.checked_div(shard.large_value_bytes).unwrap_or(usize::MAX).max(1);
+        let max_keys = fitting_keys.min(limits::OPERATIONS_MAX - batch.keys);
         let (target, queue) = (shard.target_of(lane), &mut shard.key_queue(lane).queue);
-        let max_keys = limits::OPERATIONS_MAX - batch.keys;
         self.calls.prefetch(queue.iter().take(max_keys));
         let mut items: Vec<QueuedKey> = Vec::with_capacity(queue.len().min(max_keys));
         let (mut latest_ns, mut queued_ns, mut attempt, mut level) = (0, 0, 0, None);
@@ -562,6 +574,7 @@ impl Session {
         let calls = &mut self.calls;
         self.unrouted.retain(|item| calls.progress(item.call, item.index).is_some());
         self.eventual.purge(calls);
+        self.large_writes.purge(calls);
         self.map_calls.retain(|waiting| calls.progress(waiting.call, 0).is_some());
         for &s in &self.active_shards {
             let shard = &mut self.shards[s];

@@ -1,5 +1,7 @@
 //! Turns write calls into operations, and checks their limits before anything is sent.
 
+pub(super) mod large;
+
 use super::{Session, check_key};
 use crate::call::queued_key::QueuedKey;
 use crate::call::table::{CallTimes, Payload};
@@ -85,6 +87,7 @@ impl Session {
         for at in 0..count {
             match invalid.next_if(|(index, _)| *index == at).map(|(_, error)| error).or_else(|| capacity.clone().err())
             {
+                None if self.defer_write(times.start_ns, call, at, bytes) => {}
                 None => self.route(QueuedKey::write(call, at)),
                 Some(error) => self.calls.fail(call, at, error),
             }

@@ -7,7 +7,7 @@ use crate::session::Session;
 pub struct QueueDepths {
     /// Pending calls.
     pub calls: usize,
-    /// Bytes held by pending calls. At most `pending_bytes_max`, unless a single call is larger.
+    /// Bytes held by pending calls. `pending_bytes_max` limits them.
     pub bytes: usize,
     /// Keys of pending calls that have no result yet.
     pub waiting_keys: usize,

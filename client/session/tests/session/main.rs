@@ -5,6 +5,7 @@ mod coalesce;
 mod eventual;
 mod identity;
 mod large_cluster;
+mod large_values;
 mod map_changes;
 mod memory;
 mod outcomes;

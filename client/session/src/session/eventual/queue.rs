@@ -69,8 +69,7 @@ pub(super) struct QueuedOp {
 }
 
 impl QueuedOp {
-    /// Describes the operation of `request`. The caller sets `call`.
-    pub fn new(request: &EventualCall, number: u64) -> QueuedOp {
+    pub fn new(call: CallId, request: &EventualCall, number: u64) -> QueuedOp {
         let kind = match request.op {
             EventualOp::Get => OpKind::Get,
             EventualOp::Inspect(_) => OpKind::Inspect,
@@ -82,7 +81,7 @@ impl QueuedOp {
         let (settings, bytes) = (Settings { keyspace, kind, quorum, is_strict }, request.bytes());
         let bit =
             (kind == OpKind::Update).then(|| key_hash(keyspace, &request.key) as u16 % (64 * KEY_SET_WORDS) as u16);
-        QueuedOp { call: CallId(0), number, settings, bytes, bit, subject: Subject::of(request) }
+        QueuedOp { call, number, settings, bytes, bit, subject: Subject::of(request) }
     }
 }
 
@@ -126,6 +125,8 @@ pub(super) struct Queue {
     pub ops: VecDeque<QueuedOp>,
     in_flight: usize,
     in_flight_bytes: usize,
+    /// The size per key of the last reply to gets. A get counts with that size in its batch and in the window.
+    pub reply_bytes_per_key: usize,
     /// The keys of the updates in flight.
     updating: KeySet,
     backoff: [Backoff; 2],
@@ -154,7 +155,7 @@ impl Queue {
     pub fn take_batch(&mut self, mut is_ready: impl FnMut(OpKind) -> bool) -> Vec<QueuedOp> {
         let (mut batch, mut bytes) = (Vec::<QueuedOp>::new(), 0);
         let (mut overtaken_keys, mut overtaken, mut visited) = (None::<KeySet>, 0, 0);
-        while let Some(&op) = self.ops.get(visited).filter(|_| overtaken < OVERTAKEN_MAX) {
+        while let Some(mut op) = self.ops.get(visited).copied().filter(|_| overtaken < OVERTAKEN_MAX) {
             let matches = batch.first().map_or_else(
                 || is_ready(op.settings.kind),
                 |first| first.settings == op.settings && op.settings.kind != OpKind::Scan,
@@ -165,11 +166,15 @@ impl Queue {
                 }
                 self.ops[overtaken] = op;
                 overtaken += 1;
-            } else if batch.is_empty() || (batch.len() < BATCH_OPS_MAX && bytes + op.bytes <= BATCH_BYTES_MAX) {
-                bytes += op.bytes;
-                batch.push(op);
             } else {
-                break;
+                if op.settings.kind == OpKind::Get {
+                    op.bytes = op.bytes.max(self.reply_bytes_per_key);
+                }
+                bytes += op.bytes;
+                if !batch.is_empty() && (batch.len() == BATCH_OPS_MAX || bytes > BATCH_BYTES_MAX) {
+                    break;
+                }
+                batch.push(op);
             }
             visited += 1;
         }

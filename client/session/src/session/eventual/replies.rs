@@ -67,7 +67,7 @@ fn decode(message: Message, batch: &EventualBatch) -> Result<(Reply, Vec<Decoded
 
 impl Session {
     pub(in crate::session) fn on_eventual_reply(&mut self, now: Now, message: Message) -> Result<(), WireError> {
-        let id = message.id;
+        let (id, reply_bytes) = (message.id, message.body.len());
         let Some(Request { kind: RequestKind::Eventual(batch), .. }) = self.requests.get(id) else { return Ok(()) };
         let (reply, results) = decode(message, batch)?;
         let Some(Request { kind: RequestKind::Eventual(batch), conn, store, sent_ns, .. }) = self.finish_request(id)
@@ -82,8 +82,11 @@ impl Session {
             conn.clock = ConnClock { store_ms, received_ns: now.boot_ns };
         }
         self.release_batch(&batch);
-        if results.iter().any(Result::is_ok) {
-            self.on_batch_served(now, &batch, store, &reply);
+        if let served @ 1.. = results.iter().flatten().count() {
+            self.on_batch_served(now, &batch, store, &reply, reply_bytes / served);
+            if batch.settings.kind == OpKind::Get {
+                self.record_read_reply(now, store, reply_bytes, served);
+            }
         }
         let is_partial = results.iter().any(|result| *result != Err(Status::Busy));
         let mut has_failed = false;
@@ -189,10 +192,20 @@ impl Session {
     }
 
     /// Ends the backoff of the batch's queue, and learns which nodes are cut off from the others.
-    fn on_batch_served(&mut self, now: Now, batch: &EventualBatch, store: StoreId, reply: &Reply) {
+    fn on_batch_served(
+        &mut self,
+        now: Now,
+        batch: &EventualBatch,
+        store: StoreId,
+        reply: &Reply,
+        bytes_per_key: usize,
+    ) {
         let ((shard, route), owners) = (&batch.queue, &mut self.eventual.owners);
         if let Some(queue) = self.eventual.queues.get_mut(&batch.queue) {
             queue.backoff(batch.settings.kind).failures = 0;
+            if batch.settings.kind == OpKind::Get {
+                queue.reply_bytes_per_key = bytes_per_key;
+            }
         }
         let majority = || self.map.current.as_ref()?.eventual_pool(*shard).map(|pool| pool.majority());
         match route {

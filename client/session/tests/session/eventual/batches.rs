@@ -48,7 +48,7 @@ fn batches_and_windows_are_bounded() {
     let (mut w, _) = world();
     let value = "v".repeat(400 << 10);
     (0..20).for_each(|i| _ = w.queue(put(&i.to_string(), &value)));
-    assert_eq!(sent_keys(&mut w).iter().map(Vec::len).collect::<Vec<_>>(), [2; 6]);
+    assert_eq!(sent_keys(&mut w).iter().map(Vec::len).collect::<Vec<_>>(), [2, 2, 2, 2, 2, 1], "4 MiB are admitted");
 }
 
 #[test]
@@ -89,4 +89,20 @@ fn cancelled_calls_are_not_sent_and_leave_the_queue() {
     w.advance_ms(11_000);
     assert_eq!(w.result(call).unwrap_err().failure().unwrap().unreachable.len(), 3);
     assert_eq!(w.session.queue_depths().queued_keys, 0);
+}
+
+#[test]
+fn small_update_overtakes_large_updates_except_those_of_its_key() {
+    let ((mut w, _), large) = (world(), "v".repeat(600_000));
+    (0..20).for_each(|n| _ = w.queue(put(&format!("k{n}"), &large)));
+    let (last, _) = (w.queue(put("k19", "small")), w.start(put("other", "small")));
+    let mut sent = Vec::new();
+    while !w.done.contains_key(&last) {
+        let request = w.next_request();
+        sent.extend(keys(&request));
+        w.serve(&request, (2, 2));
+        w.poll();
+    }
+    assert!(sent[..8].contains(&bytes("other")), "{sent:?}");
+    assert_eq!(sent[20..], ["k19", "k19"]);
 }
