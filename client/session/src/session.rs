@@ -52,6 +52,8 @@ const PURGE_INTERVAL_NS: u64 = 100_000_000;
 const ATTEMPT_MAX_MS: u64 = 3_600_000;
 /// Upper bound on the configured number of connections per store.
 const CONNECTIONS_MAX: usize = 16;
+/// A connection keeps an output buffer of up to this size between polls.
+const OUTPUT_RETAINED_BYTES: usize = 16 << 10;
 /// The memory limit of large calls, as a multiple of that of small calls.
 const LARGE_LIMIT_FACTOR: usize = 4;
 
@@ -431,7 +433,12 @@ impl Session {
         self.conns.with_output.sort_unstable();
         for key in self.conns.with_output.drain(..) {
             let Some(conn) = self.conns.table.get_mut(&key) else { continue };
-            self.out.send.push((key, Bytes::from(std::mem::take(&mut conn.out))));
+            // A copy costs less than growing a new buffer frame by frame in each poll.
+            let is_reused = conn.out.capacity() <= OUTPUT_RETAINED_BYTES;
+            let bytes =
+                if is_reused { Bytes::copy_from_slice(&conn.out) } else { std::mem::take(&mut conn.out).into() };
+            conn.out.clear();
+            self.out.send.push((key, bytes));
         }
         out.connect.append(&mut self.out.connect);
         out.send.append(&mut self.out.send);

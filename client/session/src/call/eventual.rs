@@ -85,21 +85,25 @@ impl EventualCall {
     }
 
     /// Returns the update, or `None` for a read.
+    #[inline]
     pub fn update(&self) -> Option<&Update> {
         if let EventualOp::Update(update) = &self.op { Some(update) } else { None }
     }
 
+    #[inline]
     pub(crate) fn value_bytes(&self) -> usize {
         self.update().and_then(Update::value).map_or(0, Bytes::len)
     }
 
     /// Returns the memory that the call holds. Its part of a request is smaller.
+    #[inline]
     pub(crate) fn bytes(&self) -> usize {
         let context = self.update().and_then(Update::context).map_or(0, |context| size_of_val(context.clock().dots()));
         self.key.len() + self.value_bytes() + context + KEY_OVERHEAD_BYTES
     }
 
     /// Checks the arguments against the limits, and against the call's keyspace `info` in `map`.
+    #[inline]
     pub(crate) fn check(&self, map: &ClusterMap, info: &KeyspaceInfo) -> Result<(), Error> {
         let resolve = info.eventual.map(|setting| setting.resolve);
         if resolve.is_none() || self.update().is_some_and(|update| Some(update.resolve()) != resolve) {

@@ -44,11 +44,10 @@ pub(super) struct Subject {
 }
 
 impl Subject {
-    /// Returns `None` for a read or an increment.
-    pub fn of(call: &EventualCall) -> Option<Subject> {
+    /// Returns `None` for a read or an increment. `key` is the hash of the call's key.
+    pub fn of(call: &EventualCall, key: u64) -> Option<Subject> {
         let (update, hash) = (call.update()?, |bytes: &[u8]| key_hash(call.keyspace, bytes));
         let combine = |a: u64, b: u64| hash([a, b].map(u64::to_le_bytes).as_flattened());
-        let key = hash(&call.key);
         let (hash, sibling) = match update {
             Update::Increment(_) => return None,
             Update::Add(element) | Update::Remove(element, _) => (combine(key, hash(element)), None),
@@ -99,12 +98,16 @@ impl Unanswered {
 
     /// Returns the attempt of an update in the request with `salt`.
     pub fn attempt(&self, subject: Subject, salt: u64) -> Attempt {
-        Attempt { id: subject.id(salt), cancels: self.replaced_by(subject).map(|(.., id)| id).collect() }
+        let replaced = || self.replaced_by(subject).map(|(.., id)| id).collect();
+        Attempt { id: subject.id(salt), cancels: if self.entries.is_empty() { Vec::new() } else { replaced() } }
     }
 
     /// Forgets the attempts that an acknowledged update has cancelled, if they had expired when it was sent. Until
     /// then, every update cancels them again, because its coordinator may lack the marker.
     pub fn on_acknowledged(&mut self, subject: Subject, sent_ns: u64) {
+        if self.entries.is_empty() {
+            return;
+        }
         for entry in self.replaced_by(subject).filter(|entry| entry.1 < sent_ns).collect::<Vec<_>>() {
             self.entries.remove(&entry);
         }

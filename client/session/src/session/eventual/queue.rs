@@ -69,6 +69,7 @@ pub(super) struct QueuedOp {
 }
 
 impl QueuedOp {
+    #[inline]
     pub fn new(call: CallId, request: &EventualCall, number: u64) -> QueuedOp {
         let kind = match request.op {
             EventualOp::Get => OpKind::Get,
@@ -79,30 +80,28 @@ impl QueuedOp {
         };
         let (keyspace, quorum, is_strict) = (request.keyspace, request.quorum, request.is_strict && kind.is_write());
         let (settings, bytes) = (Settings { keyspace, kind, quorum, is_strict }, request.bytes());
-        let bit =
-            (kind == OpKind::Update).then(|| key_hash(keyspace, &request.key) as u16 % (64 * KEY_SET_WORDS) as u16);
-        QueuedOp { call, number, settings, bytes, bit, subject: Subject::of(request) }
+        let hash = (kind == OpKind::Update).then(|| key_hash(keyspace, &request.key));
+        let bit = hash.map(|hash| hash as u16 % (64 * KEY_SET_WORDS) as u16);
+        QueuedOp { call, number, settings, bytes, bit, subject: hash.and_then(|hash| Subject::of(request, hash)) }
     }
 }
 
 /// A bitmap of the hashes of keys. A collision only postpones an update to a later batch.
-#[derive(Clone, Debug)]
-struct KeySet([u64; KEY_SET_WORDS]);
-
-impl Default for KeySet {
-    fn default() -> KeySet {
-        KeySet([0; KEY_SET_WORDS])
-    }
-}
+/// It is allocated by the first update.
+#[derive(Clone, Debug, Default)]
+struct KeySet(Option<Box<[u64; KEY_SET_WORDS]>>);
 
 impl KeySet {
+    #[inline]
     fn contains(&self, op: &QueuedOp) -> bool {
-        op.bit.is_some_and(|bit| self.0[usize::from(bit / 64)] & (1 << (bit % 64)) != 0)
+        op.bit.zip(self.0.as_ref()).is_some_and(|(bit, words)| words[usize::from(bit / 64)] & (1 << (bit % 64)) != 0)
     }
 
+    #[inline]
     fn set(&mut self, op: &QueuedOp, is_member: bool) {
         if let Some(bit) = op.bit {
-            let (word, mask) = (&mut self.0[usize::from(bit / 64)], 1 << (bit % 64));
+            let words = self.0.get_or_insert_with(|| Box::new([0; KEY_SET_WORDS]));
+            let (word, mask) = (&mut words[usize::from(bit / 64)], 1 << (bit % 64));
             *word = if is_member { *word | mask } else { *word & !mask };
         }
     }
@@ -133,6 +132,7 @@ pub(super) struct Queue {
 }
 
 impl Queue {
+    #[inline]
     pub fn insert(&mut self, op: QueuedOp) {
         match self.ops.back() {
             Some(last) if last.number > op.number => {
@@ -173,6 +173,9 @@ impl Queue {
                 bytes += op.bytes;
                 if !batch.is_empty() && (batch.len() == BATCH_OPS_MAX || bytes > BATCH_BYTES_MAX) {
                     break;
+                }
+                if batch.is_empty() {
+                    batch.reserve(BATCH_OPS_MAX.min(self.ops.len() - visited));
                 }
                 batch.push(op);
             }

@@ -62,7 +62,11 @@ fn decode(message: Message, batch: &EventualBatch) -> Result<(Reply, Vec<Decoded
         (OpResult::Failed(status), _) if status.outcome() != Outcome::Applied => Ok(Err(status)),
         _ => Err(WireError::InvalidValue { what: "kind of result", got: 0 }),
     };
-    Ok((reply, results.into_iter().map(decode_result).collect::<Result<_, _>>()?))
+    let mut decoded = Vec::with_capacity(results.len());
+    for result in results {
+        decoded.push(decode_result(result)?);
+    }
+    Ok((reply, decoded))
 }
 
 impl Session {

@@ -137,6 +137,11 @@ impl Session {
     ) -> Option<()> {
         let (settings, generation) = (ops.first()?.settings, self.map.current.as_ref()?.shard(id.0)?.generation);
         let (mut keys, mut updates, mut page) = (Vec::new(), Vec::new(), None);
+        if settings.kind.is_write() {
+            updates.reserve(ops.len())
+        } else {
+            keys.reserve(ops.len())
+        }
         let (mut latest_ns, mut queued_ns, mut attempt) = (0, 0, 0);
         ops.retain(|op| {
             let Some((times, progress, call)) = self.calls.pending_eventual(op.call) else { return false };
