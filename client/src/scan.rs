@@ -12,9 +12,9 @@ use crate::key::IntoRange;
 use crate::request::{Async, Mode, Options, Plain, Task};
 use crate::snapshot::Pinned;
 use crate::{Client, KeyRange, ReadLevel, Result};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt, TryStreamExt};
-use ringkv_session::scan::{EventualScan, ScanMerge, ScanSpec, ScanStep};
+use ringkv_session::scan::{EventualScan, Fetch, ScanMerge, ScanSpec, ScanStep};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -102,13 +102,14 @@ impl<M: Mode> Merge<M> {
                 ScanStep::Page(page) => return Ok(Some(page)),
                 ScanStep::Done => return Ok(None),
             };
-            let mut replies = FuturesUnordered::new();
-            for fetch in fetches {
-                let command = pinned.map_or_else(|| fetch.command(), |handle| handle.command(&fetch));
-                replies.push(async move { (client.submit(command, options).await, fetch) });
-            }
+            let calls = client.mode.calls()?;
+            let submit = |fetch| {
+                let command = pinned.map_or_else(|| Fetch::command(fetch), |handle| handle.command(fetch));
+                calls.submit(options.call(command)).map(move |reply| (reply, fetch))
+            };
+            let mut replies: FuturesUnordered<_> = fetches.iter().map(submit).collect();
             while let Some((reply, fetch)) = replies.next().await {
-                merge.on_reply(&fetch, results::query(reply?)?.payload)?;
+                merge.on_reply(fetch, results::query(reply)?.payload)?;
             }
         }
     }

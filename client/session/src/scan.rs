@@ -164,6 +164,16 @@ pub enum ScanStep {
     Done,
 }
 
+/// The position of cursor `at` in a merge that has `taken` rows from it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Head<'k> {
+    rank: Rank<'k>,
+    /// Whether `rank` is the start of the shard's next query, and no row.
+    is_bound: bool,
+    at: usize,
+    taken: usize,
+}
+
 /// The state of one scan.
 #[derive(Debug)]
 pub struct ScanMerge {
@@ -334,23 +344,34 @@ impl ScanMerge {
 
     /// Moves rows to the page, until it is full or a shard must be asked whether it has an earlier key.
     fn merge(&mut self) {
-        let reverse = self.spec.reverse;
-        let head =
-            |cursor: &Cursor, at: usize| Some(Reverse((Rank::of(cursor.head()?, reverse), cursor.rows.is_empty(), at)));
-        let mut heads: BinaryHeap<_> = (0..self.active()).filter_map(|at| head(&self.cursors[at], at)).collect();
-        while !self.is_page_full()
+        if self.is_page_full() || self.cursors[..self.active()].iter().all(|cursor| cursor.rows.is_empty()) {
+            return;
+        }
+        // The heap borrows the keys, so the rows move only after their order is known.
+        let head = |at: usize, taken: usize| {
+            let cursor = &self.cursors[at];
+            let rank = Rank::of(cursor.head_after(taken)?, self.spec.reverse);
+            Some(Reverse(Head { rank, is_bound: taken == cursor.rows.len(), at, taken }))
+        };
+        let mut heads = BinaryHeap::with_capacity(self.active());
+        heads.extend((0..self.active()).filter_map(|at| head(at, 0)));
+        let wanted = self.page_rows() - self.rows.len();
+        let mut order = Vec::with_capacity(wanted.min(SCAN_ROWS_MAX as usize));
+        while order.len() < wanted
+            && self.page_bytes < PAGE_BYTES
             && let Some(mut smallest) = heads.peek_mut()
+            && let Reverse(Head { at, taken, is_bound: false, .. }) = *smallest
         {
-            let Reverse((_, _, at)) = *smallest;
-            let Some(row) = self.cursors[at].pop() else { return };
-            self.page_bytes += row.bytes() + size_of::<Row>();
-            self.rows.push(row);
-            self.last_unit = self.cursors[at].unit;
-            match head(&self.cursors[at], at) {
+            self.page_bytes += self.cursors[at].rows[taken].bytes() + size_of::<Row>();
+            order.push(at);
+            match head(at, taken + 1) {
                 Some(next) => *smallest = next,
                 None => drop(PeekMut::pop(smallest)),
             }
         }
+        self.last_unit = order.last().map_or(self.last_unit, |&at| self.cursors[at].unit);
+        self.rows.reserve(order.len());
+        self.rows.extend(order.into_iter().filter_map(|at| self.cursors[at].pop()));
     }
 
     /// Returns the query for the shard that blocks the merge, and those for other shards that are running low.
@@ -362,9 +383,10 @@ impl ScanMerge {
         };
         let share_bytes = READAHEAD_BYTES / cursors.len();
         let free_bytes = READAHEAD_BYTES.saturating_sub(cursors.iter().map(|cursor| cursor.bytes).sum());
-        let mut waiting: Vec<_> = cursors.iter().filter_map(|cursor| Some((cursor.next.as_ref()?, cursor))).collect();
+        let mut waiting = Vec::with_capacity(cursors.len());
+        waiting.extend(cursors.iter().filter_map(|cursor| Some((cursor.next.as_ref()?, cursor))));
         let ScanSpec { keys_only, reverse, .. } = self.spec;
-        waiting.sort_by_cached_key(|(next, cursor)| (Rank::of(next, reverse), !cursor.rows.is_empty()));
+        waiting.sort_by_key(|&(next, cursor)| (Rank::of(next, reverse), !cursor.rows.is_empty()));
         let fetch = |(position, (next, cursor)): (usize, (&Bytes, &Cursor))| {
             // Only the blocking shard may exceed its share. Its row at the start goes to the page at once.
             let is_blocking = position == 0;
@@ -376,7 +398,9 @@ impl ScanMerge {
             let fetch = Fetch { keyspace: self.keyspace, shard: cursor.shard, request };
             (is_blocking || cursor.has_room(rows, bytes)).then_some(fetch)
         };
-        waiting.into_iter().enumerate().filter_map(fetch).take(FETCHES_MAX).collect()
+        let mut fetches = Vec::with_capacity(waiting.len().min(FETCHES_MAX));
+        fetches.extend(waiting.into_iter().enumerate().filter_map(fetch).take(FETCHES_MAX));
+        fetches
     }
 }
 

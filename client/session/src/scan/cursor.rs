@@ -36,7 +36,12 @@ impl Cursor {
 
     /// Returns the near bound of the shard's remaining keys, or `None` if there are none.
     pub fn head(&self) -> Option<&Bytes> {
-        self.rows.front().map(|row| &row.key).or(self.next.as_ref())
+        self.head_after(0)
+    }
+
+    /// Returns the [head](Cursor::head) that the cursor has once `rows` rows are taken.
+    pub fn head_after(&self, rows: usize) -> Option<&Bytes> {
+        self.rows.get(rows).map(|row| &row.key).or(self.next.as_ref())
     }
 
     pub fn pop(&mut self) -> Option<Row> {
@@ -54,6 +59,7 @@ impl Cursor {
         if !reply.rows.is_empty() && self.replied_in_page.replace(page) == Some(page) {
             self.boost = (2 * self.boost).min(SCAN_ROWS_MAX as usize);
         }
+        self.rows.reserve(reply.rows.len());
         for ScanRow { key, value, version, ttl_ms } in reply.rows {
             let row = Row { key, value, version, ttl: (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms)) };
             self.bytes += row.bytes();
@@ -66,18 +72,18 @@ impl Cursor {
 
 /// The place of a key or a bound in the order of a scan.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Rank {
+pub(super) enum Rank<'k> {
     First,
-    Ascending(Bytes),
-    Descending(Reverse<Bytes>),
+    Ascending(&'k [u8]),
+    Descending(Reverse<&'k [u8]>),
 }
 
-impl Rank {
-    pub fn of(bound: &Bytes, reverse: bool) -> Rank {
+impl Rank<'_> {
+    pub fn of(bound: &[u8], reverse: bool) -> Rank<'_> {
         match reverse {
             _ if bound.is_empty() => Rank::First,
-            true => Rank::Descending(Reverse(bound.clone())),
-            false => Rank::Ascending(bound.clone()),
+            true => Rank::Descending(Reverse(bound)),
+            false => Rank::Ascending(bound),
         }
     }
 }
@@ -108,7 +114,7 @@ pub(super) fn is_valid(reply: &ScanReply, request: &ScanRequest) -> bool {
         request.starts_at(&next.key) && (request.oversized_start || next.row_bytes <= request.bytes)
     });
     keys.clone().is_sorted_by(|a, b| if request.reverse { a > b } else { a < b })
-        && keys.clone().all(|key| request.range.contains(key))
+        && [keys.clone().next(), keys.clone().next_back()].into_iter().flatten().all(|key| request.range.contains(key))
         && !is_stuck
 }
 

@@ -141,7 +141,8 @@ impl Session {
         let attempt = self.calls.progress(call, 0).map_or(0, |progress| progress.begin_attempt(shard.target_of(lane)));
         self.stats.retries += u64::from(attempt > 0);
         let header = shard.header(self.map.epoch(), self.config.remaining_ms(now, pending.deadline_ns), attempt);
-        let mut body = Vec::new();
+        let mut body = std::mem::take(&mut self.scratch);
+        body.clear();
         QueryRequest { header, level: pending.level, min_index: shard.seen_index, query: pending.query.clone() }
             .encode(&mut body);
         self.send_request(
@@ -150,6 +151,7 @@ impl Session {
             Kind::Query,
             &body,
         );
+        self.scratch = body;
     }
 
     /// Handles a query for a shard that does not serve according to the session's map.
