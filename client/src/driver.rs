@@ -245,9 +245,10 @@ impl Driver {
             self.sockets
                 .insert(key, Socket::connect(self.dialer.clone(), address, hello, self.receiver.socket_waker(key)));
         }
-        for (key, bytes) in actions.send.drain(..) {
-            self.send(now, key, bytes);
+        for parts in actions.send.chunk_by_mut(|a, b| a.0 == b.0) {
+            self.send(now, parts[0].0, parts.iter_mut().map(|(_, part)| std::mem::take(part)));
         }
+        actions.send.clear();
         for key in actions.close.drain(..) {
             tracing::debug!(conn = key.0, "closing");
             self.sockets.remove(&key);
@@ -256,8 +257,8 @@ impl Driver {
         self.actions = actions;
     }
 
-    fn send(&mut self, now: Now, key: ConnKey, bytes: Bytes) {
-        if self.sockets.get_mut(&key).is_some_and(|socket| !socket.send(bytes)) {
+    fn send(&mut self, now: Now, key: ConnKey, parts: impl Iterator<Item = Bytes>) {
+        if self.sockets.get_mut(&key).is_some_and(|socket| !socket.send(parts)) {
             let reason = "send backlog limit exceeded: the store or the network is too slow";
             self.on_closed(now, key, ConnectionError::Io(reason.into()));
         }

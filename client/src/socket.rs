@@ -12,12 +12,12 @@ use ringkv_wire::address::Address;
 use ringkv_wire::hello::Hello;
 use socket2::SockRef;
 use std::collections::VecDeque;
-use std::io;
+use std::io::{self, IoSlice};
 use std::net::Shutdown;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
@@ -25,6 +25,8 @@ use tokio::task::JoinHandle;
 /// [`READ_BYTES_MIN`] is free.
 const READ_BYTES: usize = 64 << 10;
 const READ_BYTES_MIN: usize = 8 << 10;
+/// The most buffers in one vectored write.
+const WRITE_PARTS_MAX: usize = 32;
 /// The connection is closed when its unsent bytes exceed this limit, which is 4 times the session's byte window.
 /// Timed-out requests leave the window but stay in the backlog, so they could otherwise delay new requests forever.
 const BACKLOG_MAX_BYTES: usize = 64 << 20;
@@ -76,13 +78,16 @@ impl Socket {
         (self.stream, self.tls) = (Some(stream), tls);
     }
 
-    /// Appends `bytes` to the backlog, and writes at once if the backlog was empty. [`Socket::flush`] writes the rest.
+    /// Appends `parts` to the backlog, and writes at once if the backlog was empty. [`Socket::flush`] writes the rest.
     ///
     /// Returns false if the backlog exceeds [`BACKLOG_MAX_BYTES`].
-    pub fn send(&mut self, bytes: Bytes) -> bool {
-        self.unsent_bytes += bytes.len();
-        self.unsent.push_back(bytes);
-        if self.unsent.len() == 1 && self.records.is_empty() {
+    pub fn send(&mut self, parts: impl IntoIterator<Item = Bytes>) -> bool {
+        let was_empty = self.unsent.is_empty() && self.records.is_empty();
+        for part in parts {
+            self.unsent_bytes += part.len();
+            self.unsent.push_back(part);
+        }
+        if was_empty {
             self.flush();
         }
         self.unsent_bytes <= BACKLOG_MAX_BYTES
@@ -98,18 +103,30 @@ impl Socket {
                 let Ok((plain_bytes, records)) = tls.encrypt(&mut self.unsent) else { return };
                 (self.unsent_bytes, self.records) = (self.unsent_bytes - plain_bytes + records.len(), records);
             }
-            let next = match self.tls {
-                Some(_) => Some(&mut self.records).filter(|records| !records.is_empty()),
-                None => self.unsent.front_mut(),
+            let result = match self.unsent.len() {
+                _ if !self.records.is_empty() => stream.try_write(&self.records),
+                _ if self.tls.is_some() => return,
+                0 => return,
+                1 => stream.try_write(&self.unsent[0]),
+                _ => {
+                    let parts = self.unsent.iter().take(WRITE_PARTS_MAX).map(|part| IoSlice::new(part));
+                    // Unlike `writev`, `sendmsg` can be told not to raise `SIGPIPE`.
+                    let flags = cfg_select! { target_os = "linux" => libc::MSG_NOSIGNAL, _ => 0, };
+                    let send = || SockRef::from(stream).send_vectored_with_flags(&Vec::from_iter(parts), flags);
+                    stream.try_io(Interest::WRITABLE, send)
+                }
             };
-            let Some(bytes) = next else { return };
-            match stream.try_write(bytes) {
-                Ok(written) => {
+            match result {
+                Ok(mut written) => {
                     self.unsent_bytes -= written;
-                    bytes.advance(written);
-                    if bytes.is_empty() && self.tls.is_none() {
-                        self.unsent.pop_front();
+                    if self.tls.is_some() {
+                        self.records.advance(written);
+                        continue;
                     }
+                    while let Some(part) = self.unsent.pop_front_if(|part| part.len() <= written) {
+                        written -= part.len();
+                    }
+                    self.unsent.front_mut().into_iter().for_each(|part| part.advance(written));
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     let writable = stream.poll_write_ready(&mut Context::from_waker(&self.waker));
@@ -190,7 +207,7 @@ mod tests {
     async fn send_backlog_is_bounded() {
         let (mut socket, _peer, _queue) = connected().await;
         let mib = Bytes::from(vec![7; 1 << 20]);
-        let sent = (0..1000).take_while(|_| socket.send(mib.clone())).count();
+        let sent = (0..1000).take_while(|_| socket.send([mib.clone()])).count();
         assert!((64..100).contains(&sent), "{sent} MiB");
     }
 
@@ -199,7 +216,7 @@ mod tests {
         let (mut socket, mut store, (_calls, receiver)) = connected().await;
         let sent: Vec<u8> = (0..32 << 20).map(|at: u32| (at / 999) as u8).collect();
         for part in sent.chunks(1 << 20) {
-            assert!(socket.send(Bytes::copy_from_slice(part)));
+            assert!(socket.send([Bytes::copy_from_slice(part)]));
         }
         let reader = tokio::spawn(async move {
             let mut got = vec![0; 32 << 20];

@@ -15,6 +15,7 @@ use crate::coalesce::Coalescer;
 use crate::conns::{Conn, ConnKey, ConnState, RequestBatch};
 use crate::error::{Cause, Error};
 use crate::sequence::{LogClock, Sequences};
+use bytes::Bytes;
 use ringkv_wire::command::Weight;
 use ringkv_wire::entry::{OPERATION_HEADER_BYTES, Operation, Operations};
 use ringkv_wire::frame::{self, Kind};
@@ -37,6 +38,8 @@ const PROGRESS_NS: u64 = 1_500_000_000;
 const QUEUE_RETAINED_CAPACITY: usize = 256;
 /// Size limit for one shard's keys and values in a request. A single larger key or write is sent on its own.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// Upper bound on the headers before the first operation of a write part.
+const PART_HEADERS_BYTES_MAX: usize = 128;
 /// A write request of this size gets no further part. A store keeps the whole buffer of a large part in its log.
 const WRITE_BATCH_BYTES: usize = 64 << 10;
 
@@ -364,6 +367,9 @@ impl Session {
         ops.extend(items.iter().filter_map(|item| self.calls.operation(item.call, item.index)));
         let (shard, batch) = (&mut self.shards[s], &mut conn.write_batch);
         let start = batch.body.len();
+        // The room for the headers keeps a large value from being moved after it was copied.
+        let op_bytes: usize = ops.iter().map(|op| OPERATION_HEADER_BYTES + op.key.len() + op.value.len()).sum();
+        batch.body.reserve(PART_HEADERS_BYTES_MAX + op_bytes);
         WriteRequest::encode_with(&header, &mut batch.body, |out| {
             Operations::encode_from_iter(self.config.client, first_open_seq, ops.into_iter(), out);
         });
@@ -446,10 +452,14 @@ impl Session {
         if keys > 0 {
             let (request, kind) =
                 if write { (RequestKind::Write(parts), Kind::Write) } else { (RequestKind::Read(parts), Kind::Read) };
-            self.send_request(now, Request::new(key, now, request), kind, &body);
+            let request = Request::new(key, now, request);
+            if body.len() > frame::FRAME_BODY_BYTES_MAX {
+                return self.send_shared(now, request, kind, body.into());
+            }
+            self.send_request(now, request, kind, &body);
         }
-        // Each connection keeps its buffer for reuse, unless a large value has grown it.
-        if let Some(conn) = self.conns.table.get_mut(&key).filter(|_| body.len() <= 2 * REQUEST_BYTES_MAX) {
+        // Each connection keeps its buffer for reuse.
+        if let Some(conn) = self.conns.table.get_mut(&key) {
             body.clear();
             conn.batch(write).body = body;
         }
@@ -493,14 +503,33 @@ impl Session {
     }
 
     /// Encodes a request into its connection's output buffer, records it as in flight, and starts its attempt timeout.
-    pub(super) fn send_request(&mut self, now: Now, mut request: Request, kind: Kind, body: &[u8]) {
-        let Some(conn) = self.conns.table.get_mut(&request.conn) else { return };
+    pub(super) fn send_request(&mut self, now: Now, request: Request, kind: Kind, body: &[u8]) {
+        let key = request.conn;
+        let Some((id, out)) = self.begin_request(now, request, body.len()) else { return };
+        let is_first = out.is_empty();
+        out.reserve(body.len() + frame::FRAME_HEADER_BYTES * body.len().div_ceil(frame::FRAME_BODY_BYTES_MAX));
+        frame::encode(kind, id, body, out);
+        self.conns.with_output.extend(is_first.then_some(key));
+    }
+
+    /// Like [`Session::send_request`], but passes slices of a large `body` to the driver instead of a copy.
+    fn send_shared(&mut self, now: Now, request: Request, kind: Kind, body: Bytes) {
+        let key = request.conn;
+        let Some((id, out)) = self.begin_request(now, request, body.len()) else { return };
+        let mut parts = Vec::from_iter((!out.is_empty()).then(|| std::mem::take(out).into()));
+        frame::encode_shared(kind, id, &mut [body], &mut parts);
+        self.conns.with_output.retain(|&other| other != key);
+        self.out.send.extend(parts.into_iter().map(|part| (key, part)));
+    }
+
+    /// Records a request as in flight. Returns its ID and the output buffer of its connection.
+    fn begin_request(&mut self, now: Now, mut request: Request, body_bytes: usize) -> Option<(u64, &mut Vec<u8>)> {
+        let conn = self.conns.table.get_mut(&request.conn)?;
         request.store = conn.store.unwrap_or_default();
-        self.conns.with_output.extend(conn.out.is_empty().then_some(request.conn));
         if let Some(in_flight) = request.kind.window(conn) {
             *in_flight += 1;
-            request.bytes = body.len();
-            conn.bytes += body.len();
+            request.bytes = body_bytes;
+            conn.bytes += body_bytes;
         }
         // Extend the timeout by the time to transmit all of the connection's bytes in flight at 20 Mbit/s.
         let timeout_ms = self.config.attempt_timeout_ms.max(conn.timeout_ns / 1_000_000) + request.kind.wait_ms();
@@ -508,13 +537,12 @@ impl Session {
         let due_ns = request.deadline_ns;
         let id = self.requests.insert(request);
         self.timeouts.insert((due_ns, id));
-        conn.out.reserve(body.len() + frame::FRAME_HEADER_BYTES * body.len().div_ceil(frame::FRAME_BODY_BYTES_MAX));
-        frame::encode(kind, id, body, &mut conn.out);
         if let Some(request) = self.requests.get(id)
             && let Some((coalescer, keys)) = request.kind.coalescer_and_keys(conn)
         {
             coalescer.on_sent(now.boot_ns, id, keys);
         }
+        Some((id, &mut conn.out))
     }
 
     /// Removes a completed or failed request, and releases its share of the windows.
