@@ -160,7 +160,7 @@ impl Builder {
     ///
     /// The client uses one connection until a store has 64 requests or more than 1 MiB in flight, and returns to one 10
     /// s after the load drops. Extra connections add throughput where the network limits each flow, and let reads
-    /// bypass large writes.
+    /// bypass large writes. The limit applies to each [I/O task](crate#throughput) of the client.
     pub fn connections(self, max: usize) -> Builder {
         Builder { connections: max, ..self }
     }

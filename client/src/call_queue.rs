@@ -9,12 +9,14 @@ pub(crate) mod watchdog;
 
 use crate::client::Admission;
 use crate::clock;
+use crate::driver::readers::Readers;
 use crate::fork::{Process, ProcessLocal};
 use ringkv_net::{Credential, DialError, Stream};
 use ringkv_session::{Call, CallId, Command, Completion, ConnKey, Error, Outcome, SessionConfig};
 use ringkv_wire::hello::Hello;
 use ringkv_wire::prefetch::{prefetch, prefetch_all_lines};
-use span::{CallSpan, KeyspaceNames};
+use span::CallSpan;
+pub(crate) use span::KeyspaceNames;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::mem;
@@ -56,8 +58,7 @@ pub(crate) enum Reason {
 #[derive(Clone, Debug)]
 pub struct CallSender(Arc<SenderGuard>);
 
-#[derive(Debug)]
-struct SenderGuard(Arc<CallQueue>);
+struct SenderGuard(Arc<CallQueue>, Option<ProcessLocal<Readers>>);
 
 impl Drop for SenderGuard {
     fn drop(&mut self) {
@@ -82,7 +83,7 @@ struct CallQueue {
     state: Mutex<QueueState>,
     /// True if `QueueState::abandoned` may be non-empty. The driver checks this without taking the lock.
     any_abandoned: AtomicBool,
-    names: KeyspaceNames,
+    names: Arc<KeyspaceNames>,
     admission: Admission,
     /// The driver's runtime.
     runtime: OnceLock<Handle>,
@@ -146,7 +147,7 @@ impl CallQueue {
     }
 }
 
-impl std::fmt::Debug for CallQueue {
+impl std::fmt::Debug for SenderGuard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("CallQueue").finish_non_exhaustive()
     }
@@ -283,7 +284,7 @@ impl QueueState {
 impl CallSender {
     /// Returns a future that submits `call` to the driver. Dropping the future cancels the call.
     pub(crate) fn submit(&self, call: Call) -> impl Future<Output = Reply> {
-        let (mut slot, mut call) = (self.slot(), Some(call));
+        let (mut slot, mut call) = (self.slot(&call.command), Some(call));
         poll_fn(move |cx| {
             if let Some(call) = call.take() {
                 return slot.start(call, cx).map(Err);
@@ -292,9 +293,22 @@ impl CallSender {
         })
     }
 
+    /// Returns a slot at the driver that should run `command`.
     #[inline]
-    pub(crate) fn slot(&self) -> CallSlot<'_> {
-        CallSlot { queue: &self.0.0, slot: None, span: None }
+    pub(crate) fn slot(&self, command: &Command) -> CallSlot<'_> {
+        let driver = self.readers().and_then(|readers| readers.pick(command)).unwrap_or(self);
+        CallSlot { queue: &driver.0.0, slot: None, span: None }
+    }
+
+    /// Returns `None` on a small runtime, and in a forked child.
+    #[inline]
+    pub(crate) fn readers(&self) -> Option<&Readers> {
+        self.0.1.as_ref()?.get()
+    }
+
+    /// Returns the queues of the main driver and of the read drivers.
+    pub(crate) fn drivers(&self) -> Vec<&CallSender> {
+        [self].into_iter().chain(self.readers().into_iter().flat_map(Readers::started)).collect()
     }
 
     pub(crate) fn set_runtime(&self, runtime: &Handle) {
@@ -312,6 +326,7 @@ impl CallSender {
     pub fn close(&self) {
         if self.0.0.process.is_current() {
             self.0.0.lock().is_closing = true;
+            self.readers().into_iter().for_each(Readers::close);
         }
     }
 
@@ -325,7 +340,7 @@ impl CallSender {
             .ok_or(Error::Forked { outcome: Outcome::NotApplied })
     }
 
-    /// Returns the settings with which the session was created.
+    /// Returns the settings with which the session was created, without its client ID.
     pub fn config(&self) -> &SessionConfig {
         &self.0.0.config
     }
@@ -448,6 +463,8 @@ pub(crate) fn channel(
     config: SessionConfig,
     credential: Option<Credential>,
     watchdog: Option<Watchdog>,
+    names: Arc<KeyspaceNames>,
+    readers: Option<Readers>,
 ) -> (CallSender, CallReceiver) {
     let (process, state, any_abandoned) = (Process::current(), Mutex::default(), AtomicBool::new(false));
     let queue = Arc::new(CallQueue {
@@ -457,12 +474,12 @@ pub(crate) fn channel(
         watchdog,
         state,
         any_abandoned,
-        names: KeyspaceNames::default(),
+        names,
         admission: Admission::default(),
         runtime: OnceLock::new(),
     });
     (
-        CallSender(Arc::new(SenderGuard(queue.clone()))),
+        CallSender(Arc::new(SenderGuard(queue.clone(), readers.map(ProcessLocal::new)))),
         CallReceiver {
             queue,
             waiting: Vec::new(),
@@ -605,7 +622,7 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn channel() -> (CallSender, CallReceiver) {
-        super::channel(config(), None, None)
+        super::channel(config(), None, None, Arc::default(), None)
     }
 
     fn session() -> Session {

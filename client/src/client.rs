@@ -15,6 +15,7 @@ pub(crate) mod value;
 use crate::call_queue::Reply;
 use crate::request::{Async, Mode, Options, Plain, Task};
 use crate::{Builder, Error, ErrorKind, Result};
+use futures_util::future::join_all;
 use ringkv_session::{Command, Error as Detail, KeyspaceId, SessionStats};
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo};
 use std::sync::Arc;
@@ -107,7 +108,13 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// [`ErrorKind::Closed`] if the client is closed.
     pub fn stats(&self) -> Task<'static, SessionStats, Plain, M> {
-        self.task(|client, options, _| async move { results::stats(client.submit(Command::Stats, options).await?) })
+        self.task(|client, options, _| async move {
+            let mut total = SessionStats::default();
+            for reply in client.submit_to_all(Command::Stats, options).await? {
+                total.merge(&results::stats(reply)?);
+            }
+            Ok(total)
+        })
     }
 
     /// Closes this client, its clones and all handles made from them: refuses new operations, waits for the reads and
@@ -128,12 +135,21 @@ impl<M: Mode> Client<M> {
     pub fn close(&self) -> Task<'static, (), Plain, M> {
         self.task(|client, options, _| async move {
             client.mode.calls()?.close();
-            // The driver interrupts the sleep when it exits.
-            match client.sleep(client.time_limit(options)?.left()).await {
-                Err(_) => Ok(()),
-                Ok(()) => Err(Error::new(ErrorKind::Timeout, "calls are still in flight; call `close` again to wait")),
+            // A driver interrupts its sleep when it exits.
+            let options = Options::within(client.time_limit(options)?.left().max(Duration::from_millis(1)));
+            let is_running = |reply| results::map(reply).is_err_and(|error| error.kind() == ErrorKind::Timeout);
+            match client.submit_to_all(Command::Sleep, options).await?.into_iter().any(is_running) {
+                false => Ok(()),
+                true => Err(Error::new(ErrorKind::Timeout, "calls are still in flight; call `close` again to wait")),
             }
         })
+    }
+
+    /// Runs a command that is no read on each driver.
+    async fn submit_to_all(&self, command: Command, options: Options) -> Result<Vec<Reply>> {
+        let drivers = self.mode.calls()?.drivers();
+        let replies = join_all(drivers.into_iter().map(|driver| driver.submit(options.call(command.clone()))));
+        Ok(replies.await)
     }
 
     /// Runs a command that returns the map.

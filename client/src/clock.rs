@@ -31,6 +31,14 @@ pub(crate) fn coarse_ns() -> u64 {
     }
 }
 
+/// Returns the CPU time of the current thread, or the elapsed time on a system without that clock.
+pub(crate) fn thread_cpu_ns() -> u64 {
+    cfg_select! {
+        unix => read_ns(libc::CLOCK_THREAD_CPUTIME_ID),
+        _ => coarse_ns(),
+    }
+}
+
 #[cfg(unix)]
 #[expect(unsafe_code, reason = "`Instant` stops during a suspend, and has no coarse variant")]
 #[inline]

@@ -3,12 +3,15 @@
 //! The driver feeds calls and socket events to the session and carries out the resulting actions. It does the I/O of
 //! all connections itself, and contains no protocol logic.
 
+pub(crate) mod readers;
+
 use crate::call_queue::watchdog::Watchdog;
-use crate::call_queue::{self, CallReceiver, CallSender, ConnectResult, Events, Reason};
+use crate::call_queue::{self, CallReceiver, CallSender, ConnectResult, Events, KeyspaceNames, Reason};
 use crate::clock;
 use crate::socket::Socket;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
+use readers::{Load, Readers};
 use ringkv_net::{Credential, DialError, Dialer, unique_id};
 use ringkv_session::{Actions, ClientId, ConnKey, ConnectionError, Now, Session, SessionConfig};
 use socket2::{Domain, Type};
@@ -16,6 +19,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::net::UdpSocket;
@@ -46,22 +50,51 @@ pub(crate) struct IoSettings {
 /// Creates a session with a new client ID, and spawns its driver on `runtime`. The driver runs until the last
 /// [`CallSender`] is dropped.
 pub(crate) fn spawn(runtime: &Handle, config: SessionConfig, io: IoSettings, watchdog: Option<Watchdog>) -> CallSender {
-    let IoSettings { spin, credential } = io;
-    let client = ClientId((u128::from(unique_id()) << 64 | u128::from(unique_id())).to_le_bytes());
-    let config = SessionConfig { client, ..config };
-    let (calls, receiver) = call_queue::channel(config.clone(), credential.clone(), watchdog);
-    let driver = Driver {
-        session: Session::new(config, clock::now(), unique_id()),
-        receiver,
+    // A driver that spins is always busy.
+    let load = Load::new(runtime.metrics().num_workers()).filter(|_| io.spin.is_zero());
+    let launcher = Launcher { runtime: runtime.clone(), config, io, watchdog, names: Arc::default(), load };
+    let session = launcher.new_session();
+    let readers = launcher.load.clone().map(|load| {
+        let (launcher, group) = (launcher.clone(), session.group());
+        Readers::new(load, move || {
+            let mut session = launcher.new_session();
+            session.join(clock::now(), group.clone());
+            launcher.start(session, None)
+        })
+    });
+    launcher.start(session, readers)
+}
+
+/// The settings and the state that all drivers of a client have in common.
+#[derive(Clone)]
+struct Launcher {
+    runtime: Handle,
+    config: SessionConfig,
+    io: IoSettings,
+    watchdog: Option<Watchdog>,
+    names: Arc<KeyspaceNames>,
+    load: Option<Arc<Load>>,
+}
+
+impl Launcher {
+    fn new_session(&self) -> Session {
+        let client = ClientId((u128::from(unique_id()) << 64 | u128::from(unique_id())).to_le_bytes());
+        Session::new(SessionConfig { client, ..self.config.clone() }, clock::now(), unique_id())
+    }
+
+    fn start(&self, session: Session, readers: Option<Readers>) -> CallSender {
+        let Launcher { runtime, config, io: IoSettings { spin, credential }, watchdog, names, load } = self.clone();
+        let (calls, receiver) = call_queue::channel(config, credential.clone(), watchdog, names, readers);
         // The session enforces the timeout of each connect.
-        dialer: Dialer::new(Duration::MAX).with_credential(credential),
-        sockets: BTreeMap::new(),
-        actions: Actions::default(),
-        spin,
-    };
-    calls.set_runtime(runtime);
-    calls.spawn(driver.run());
-    calls
+        let dialer = Dialer::new(Duration::MAX).with_credential(credential);
+        let driver = Driver { session, receiver, dialer, sockets: BTreeMap::new(), actions: Actions::default(), spin };
+        calls.set_runtime(&runtime);
+        match load {
+            Some(load) => calls.spawn(load.measure(Box::pin(driver.run()))),
+            None => calls.spawn(driver.run()),
+        }
+        calls
+    }
 }
 
 /// Returns whether the current runtime has timers and I/O. Tokio tells that only by panicking.
@@ -146,6 +179,7 @@ impl Driver {
             self.handle_network_events(now, &mut events);
             let overdue =
                 if has_backlog { overdue(events.calls.len(), now.boot_ns.saturating_sub(sliced_ns)) } else { 0 };
+            self.session.follow_group(now);
             self.submit_slice(now, &mut events, overdue);
             sliced_ns = now.boot_ns;
             self.poll_session(now);

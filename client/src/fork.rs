@@ -60,7 +60,8 @@ impl<T> ProcessLocal<T> {
         ProcessLocal { owner: Process::current(), value: ManuallyDrop::new(value) }
     }
 
-    fn get(&self) -> Option<&T> {
+    #[inline]
+    pub fn get(&self) -> Option<&T> {
         self.owner.is_current().then_some(&self.value)
     }
 }

@@ -81,6 +81,9 @@
 //! newest request. That wait is limited to 0.25 ms for reads and 2 ms for writes, plus the granularity of tokio's
 //! timer.
 //!
+//! Share one client among all threads. It does its I/O in one task. On a runtime with 4 or more workers, it moves the
+//! reads to further tasks, with their own connections, while that task would need more than half a core.
+//!
 //! # Retries and errors
 //! The client handles redirects, lost connections, busy stores and elections by retrying until the call's timeout. A
 //! retry never applies a write twice, because each write carries a token that the stores use to detect duplicates.

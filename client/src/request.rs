@@ -137,9 +137,9 @@ impl<'a, T, O: sealed::Operation, M: Mode> Request<'a, T, O, M> {
         }
         match mem::replace(&mut self.state, State::Done) {
             State::New(operation, timeout) => {
-                let mut slot = self.client.mode.calls()?.slot();
                 let mut call = operation.into_call(self.client.keyspace);
                 call.timeout_ms = timeout.map(to_ms);
+                let mut slot = self.client.mode.calls()?.slot(&call.command);
                 let refusal = slot.start(call, cx);
                 self.state = State::Submitted(slot);
                 refusal.map(|interrupted| (self.finish)(Err(interrupted)))

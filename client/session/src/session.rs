@@ -24,6 +24,7 @@ use crate::call::{Call, CallId, Command, Completion, KEY_OVERHEAD_BYTES, SMALL_B
 use crate::config::SessionConfig;
 use crate::conns::{CONNECT_FACTOR_MAX, ConnKey, Conns};
 use crate::error::{Cause, ConnectionError, Error};
+use crate::group::{Member, SessionGroup};
 use crate::retry::RetryBudget;
 use crate::slab::Slab;
 use crate::stats::SessionStats;
@@ -76,6 +77,7 @@ pub struct Session {
     config: SessionConfig,
     calls: CallTable,
     map: MapState,
+    member: Member,
     conns: Conns,
     requests: Slab<Request>,
     /// Attempt timeouts as (deadline in ns, request ID), earliest first.
@@ -126,6 +128,7 @@ impl Session {
         Session {
             calls: CallTable::new(),
             map: MapState::new(now, random),
+            member: Member::default(),
             conns: Conns::new(attempt_timeout_ms * 1_000_000),
             requests: Slab::new(),
             timeouts: BTreeSet::new(),
@@ -152,6 +155,19 @@ impl Session {
             scratch: Vec::new(),
             config,
         }
+    }
+
+    /// Returns the group that further sessions of the same client [join](Session::join).
+    pub fn group(&self) -> Arc<SessionGroup> {
+        self.member.group.clone()
+    }
+
+    /// Adds a new session to `group`. It connects only when a call needs it, and closes all connections that are idle.
+    ///
+    /// The session should get only reads, because the writes of different sessions have no order.
+    pub fn join(&mut self, now: Now, group: Arc<SessionGroup>) {
+        (self.member.group, self.member.has_joined) = (group, true);
+        self.follow_group(now);
     }
 
     /// Returns the cluster map, or `None` until a seed has provided one.
@@ -298,7 +314,7 @@ impl Session {
     /// always passes, because a retry could never succeed otherwise.
     fn check_capacity(&self, bytes: usize) -> Result<(), Error> {
         let is_large = bytes > SMALL_BYTES_MAX;
-        let held = self.calls.pending_bytes()[usize::from(is_large)];
+        let held = self.calls.pending_bytes()[usize::from(is_large)] + self.member.others_bytes(is_large);
         let limit = self.config.pending_bytes_max.saturating_mul(if is_large { LARGE_LIMIT_FACTOR } else { 1 });
         if held <= limit || held == bytes { Ok(()) } else { Err(Error::Overloaded { held, limit }) }
     }
@@ -444,6 +460,7 @@ impl Session {
         out.send.append(&mut self.out.send);
         out.close.append(&mut self.out.close);
         self.calls.drain_completions(&mut out.done);
+        self.member.report(self.calls.pending_bytes());
     }
 
     /// Appends the completed calls to `done` without sending anything.

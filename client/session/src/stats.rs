@@ -65,6 +65,32 @@ pub struct SessionStats {
 }
 
 impl SessionStats {
+    /// Adds the statistics of another session of the same client.
+    #[doc(hidden)]
+    pub fn merge(&mut self, other: &SessionStats) {
+        self.calls.merge(&other.calls);
+        self.queues.calls += other.queues.calls;
+        self.queues.bytes += other.queues.bytes;
+        self.queues.waiting_keys += other.queues.waiting_keys;
+        self.queues.queued_keys += other.queues.queued_keys;
+        self.queues.conns += other.queues.conns;
+        self.queues.requests = self.queues.requests.max(other.queues.requests);
+        self.queues.request_bytes = self.queues.request_bytes.max(other.queues.request_bytes);
+        self.reconnects += other.reconnects;
+        self.redirects += other.redirects;
+        self.retries += other.retries;
+        self.lost += other.lost;
+        self.late_replies += other.late_replies;
+        self.unknown += other.unknown;
+        self.map_refetches += other.map_refetches;
+        self.extra_connects += other.extra_connects;
+        self.new_identities += other.new_identities;
+        self.stages.keys += other.stages.keys;
+        self.stages.queued_ns += other.stages.queued_ns;
+        self.stages.round_trip_ns += other.stages.round_trip_ns;
+        self.stages.store_ns += other.stages.store_ns;
+    }
+
     /// Returns the counters of redirects, retries and similar events, each with its metric name.
     pub fn named(&self) -> [(&'static str, u64); 8] {
         let SessionStats {

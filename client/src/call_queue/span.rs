@@ -10,7 +10,7 @@ use tracing::field::{Empty, display};
 
 /// The newest map that a call has returned, which names the keyspaces of spans. Every handle comes from such a map.
 #[derive(Default)]
-pub(super) struct KeyspaceNames(Mutex<Option<Arc<ClusterMap>>>);
+pub(crate) struct KeyspaceNames(Mutex<Option<Arc<ClusterMap>>>);
 
 impl KeyspaceNames {
     #[inline]

@@ -275,7 +275,7 @@ impl Session {
         }
         let is_new = newer.is_some();
         if let Some(map) = newer {
-            self.install_map(now, map);
+            self.install_map(now, Arc::new(map));
         }
         self.complete_map_calls();
         // A seed that is still connecting may yet bring the newer map.
@@ -288,15 +288,28 @@ impl Session {
         Ok(())
     }
 
+    /// Switches to the map of the session's group, if that is newer. The driver of a session that shares its group must
+    /// call this after it has taken new calls, and before it submits them.
+    #[inline]
+    pub fn follow_group(&mut self, now: Now) {
+        if let Some(map) = self.member.map_after(self.map.epoch()) {
+            if self.map.current.is_none() {
+                self.map.wanted_ns = u64::MAX;
+            }
+            self.install_map(now, map);
+            self.complete_map_calls();
+        }
+    }
+
     /// Switches to a new map, updates connections, shards and queued keys to match, and routes the keys that waited.
-    fn install_map(&mut self, now: Now, map: ClusterMap) {
-        let map = Arc::new(map);
+    fn install_map(&mut self, now: Now, map: Arc<ClusterMap>) {
+        let (map, seen) = self.member.publish(map);
         let previous = self.map.current.clone();
         // A closed connection changes the targets of its shards, so the new map's choice of targets must follow it.
         if let Some(previous) = &previous {
             self.disconnect_moved_stores(now, previous, &map);
         }
-        self.shard_slots = map.shards.iter().map(|shard| self.shard_for(&map, shard)).collect();
+        self.shard_slots = map.shards.iter().map(|shard| self.shard_for(&map, shard, &seen)).collect();
         self.finder = map.shard_locator();
         self.map.announced.take_if(|(epoch, _)| *epoch <= map.epoch);
         let has_drops = previous.is_some_and(|previous| previous.keyspaces.iter().any(|old| map.is_dropped(old.id)));

@@ -225,9 +225,10 @@ impl Session {
         }
     }
 
-    /// Closes idle connections while there are more than [`IDLE_CONNS_MAX`].
+    /// Closes idle connections while there are more than [`IDLE_CONNS_MAX`]. A session that has joined a group keeps
+    /// none.
     pub(super) fn close_idle_conns(&mut self, now: Now) {
-        let surplus = self.conns.table.len().saturating_sub(IDLE_CONNS_MAX);
+        let surplus = self.conns.table.len().saturating_sub(if self.member.has_joined { 0 } else { IDLE_CONNS_MAX });
         if surplus == 0 {
             self.conns.next_sweep_ns = 0;
         } else if now.boot_ns >= self.conns.next_sweep_ns {

@@ -143,7 +143,7 @@ impl Session {
         let header = shard.header(self.map.epoch(), self.config.remaining_ms(now, pending.deadline_ns), attempt);
         let mut body = std::mem::take(&mut self.scratch);
         body.clear();
-        QueryRequest { header, level: pending.level, min_index: shard.seen_index, query: pending.query.clone() }
+        QueryRequest { header, level: pending.level, min_index: shard.seen_index.get(), query: pending.query.clone() }
             .encode(&mut body);
         self.send_request(
             now,

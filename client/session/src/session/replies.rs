@@ -321,7 +321,7 @@ impl Session {
         self.map.observe_epoch(meta.header.epoch, meta.conn);
         let shard = &mut self.shards[s];
         if meta.header.status == Status::Ok {
-            shard.seen_index = shard.seen_index.max(meta.header.index);
+            shard.seen_index.raise(meta.header.index);
         }
         if lane.is_stale() {
             if meta.header.status == Status::Ok {

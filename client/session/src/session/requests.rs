@@ -14,6 +14,7 @@ use crate::call::table::PendingWrite;
 use crate::coalesce::Coalescer;
 use crate::conns::{Conn, ConnKey, ConnState, RequestBatch};
 use crate::error::{Cause, Error};
+use crate::group::SeenIndex;
 use crate::sequence::{LogClock, Sequences};
 use bytes::Bytes;
 use ringkv_wire::command::Weight;
@@ -89,8 +90,8 @@ pub(crate) struct ShardState {
     pub stale: [StaleReads; 2],
     /// The replicas, each with its suitability for stale reads.
     pub ranked_replicas: Vec<(Preference, StoreId)>,
-    /// The highest applied index in any reply. A bounded read must not return an older state.
-    pub seen_index: u64,
+    /// A bounded read must not return an older state than this index.
+    pub seen_index: SeenIndex,
     /// The size per key of the shard's last read reply if that size was large, and otherwise 0.
     pub large_value_bytes: usize,
     /// The connection assigned to the shard's writes.
@@ -129,7 +130,7 @@ impl ShardState {
             writes: KeyQueue::default(),
             stale: Default::default(),
             ranked_replicas: Vec::new(),
-            seen_index: 0,
+            seen_index: SeenIndex::default(),
             large_value_bytes: 0,
             writes_conn: None,
             sequences: Sequences::new(),
@@ -422,7 +423,7 @@ impl Session {
         shard.key_queue(lane).shrink();
         let keys = items.len();
         let header = shard.header(epoch, self.config.remaining_ms(now, latest_ns), attempt);
-        part.end(&header, level.unwrap_or_default(), shard.seen_index);
+        part.end(&header, level.unwrap_or_default(), shard.seen_index.get());
         if keys == 0 {
             return;
         }

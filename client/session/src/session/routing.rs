@@ -8,6 +8,7 @@ use super::{Session, check_key};
 use crate::call::CallId;
 use crate::call::queued_key::{Lane, QueuedKey};
 use crate::error::{Cause, Error};
+use crate::group::SeenIndexes;
 use ringkv_wire::access::Right;
 use ringkv_wire::ids::{KeyspaceId, StoreId};
 use ringkv_wire::msg::client::ReadLevel;
@@ -16,7 +17,7 @@ use ringkv_wire::status::Outcome;
 
 impl Session {
     /// Creates or updates the state of the shard that `info` describes. Returns its index in `shards`.
-    pub(super) fn shard_for(&mut self, map: &ClusterMap, info: &ShardInfo) -> usize {
+    pub(super) fn shard_for(&mut self, map: &ClusterMap, info: &ShardInfo, seen: &SeenIndexes) -> usize {
         let s = *self.shard_of_id.entry(info.id).or_insert_with(|| {
             self.shards.push(ShardState::new(info.id));
             self.shards.len() - 1
@@ -26,6 +27,7 @@ impl Session {
         }
         let (shard, replicas) = (&mut self.shards[s], likely_leaders(map, info));
         (shard.generation, shard.removed) = (info.generation, !info.is_serving());
+        shard.seen_index = seen.get(&info.id).cloned().unwrap_or_default();
         shard.is_eventual = map.eventual_pool(info.id).is_some();
         if replicas != shard.replicas {
             (shard.failures, shard.redirects) = (0, 0);
@@ -48,10 +50,10 @@ impl Session {
         let ids = self.shards[s].id.ancestors(map.shard_bits(self.shards[s].id));
         let ancestors: Vec<usize> = ids.filter_map(|id| self.shard_of_id.get(&id).copied()).collect();
         for &at in ancestors.iter().rev() {
-            let ShardState { ref sequences, clock, seen_index, target, .. } = self.shards[at];
+            let ShardState { ref sequences, clock, target, .. } = self.shards[at];
             let (sequences, shard) = (sequences.clone(), &mut self.shards[s]);
             shard.sequences.continue_after(&sequences);
-            (shard.clock, shard.seen_index, shard.target) = (clock, seen_index, target);
+            (shard.clock, shard.target) = (clock, target);
         }
         self.shards[s].ancestors = ancestors;
     }
@@ -84,7 +86,7 @@ impl Session {
         let live: std::collections::BTreeSet<usize> =
             self.shard_slots.iter().copied().filter(|&s| !self.shards[s].removed).collect();
         for s in (0..self.shards.len()).filter(|s| !live.contains(s)) {
-            (self.shards[s].removed, self.shards[s].seen_index) = (true, 0);
+            self.shards[s].removed = true;
             for lane in Lane::ALL {
                 let queue = std::mem::take(&mut self.shards[s].key_queue(lane).queue);
                 queue.into_iter().for_each(|item| self.requeue(s, [item].into()));

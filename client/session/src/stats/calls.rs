@@ -169,6 +169,11 @@ pub struct LatencyHistogram {
 }
 
 impl LatencyHistogram {
+    fn merge(&mut self, other: &LatencyHistogram) {
+        self.counts.iter_mut().zip(other.counts).for_each(|(sum, count)| *sum += count);
+        self.sum_us = self.sum_us.saturating_add(other.sum_us);
+    }
+
     fn record(&mut self, elapsed_us: u64) {
         let bucket = (u64::BITS - elapsed_us.saturating_sub(1).leading_zeros()) as usize;
         self.counts[bucket.min(BUCKETS - 1)] += 1;
@@ -219,6 +224,16 @@ pub struct CallStats {
 }
 
 impl CallStats {
+    pub(crate) fn merge(&mut self, other: &CallStats) {
+        self.completed.0.iter_mut().zip(other.completed.0).for_each(|(sum, count)| *sum += count);
+        self.errors.applied += other.errors.applied;
+        self.errors.not_applied += other.errors.not_applied;
+        self.errors.unknown += other.errors.unknown;
+        self.cancelled += other.cancelled;
+        self.read_latency.merge(&other.read_latency);
+        self.write_latency.merge(&other.write_latency);
+    }
+
     pub(crate) fn record(&mut self, kind: CallKind, completion: &Completion, elapsed_ns: u64) {
         self.completed.0[kind as usize] += 1;
         match kind.error_of(completion).map(|error| error.outcome()) {

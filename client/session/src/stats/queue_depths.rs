@@ -13,7 +13,7 @@ pub struct QueueDepths {
     pub waiting_keys: usize,
     /// Keys waiting to be sent. Includes the keys of cancelled and expired calls until the next purge.
     pub queued_keys: usize,
-    /// Connections: at most `connections` per store, plus up to 3 to seeds.
+    /// Connections: at most `connections` per store and driver, plus up to 3 to seeds.
     pub conns: usize,
     /// Requests in flight on the busiest connection: at most `window_requests`, plus map and status requests.
     pub requests: usize,

@@ -3,6 +3,7 @@
 mod chaos;
 mod coalesce;
 mod eventual;
+mod group;
 mod identity;
 mod large_cluster;
 mod large_values;
