@@ -165,6 +165,8 @@ pub(crate) struct Events {
     pub connected: Vec<(ConnKey, ConnectResult)>,
     /// Sockets that may be readable or writable. A socket appears at most twice, once per direction.
     pub sockets: Vec<ConnKey>,
+    /// The number of pending calls when [`CallReceiver::recv`] last returned.
+    pub pending_calls: usize,
 }
 
 impl Events {
@@ -502,6 +504,7 @@ impl CallReceiver {
             let mut inner = self.queue.lock();
             if mem::take(&mut inner.silent_ticks) >= WAKE_TICKS || !inner.events.is_empty() {
                 events.append(&mut inner.events);
+                events.pending_calls = inner.slots.len() - inner.free.len();
                 return Poll::Ready(true);
             }
             if inner.is_finished() {

@@ -143,6 +143,7 @@ impl Driver {
             self.receiver.exit_reason = Reason::UnfitRuntime;
             return;
         }
+        let has_other_workers = Handle::current().metrics().num_workers() > 1;
         let (mut events, mut sliced_ns) = (Events::default(), 0);
         let (mut timer, mut timer_ns) = (pin!(tokio::time::sleep(Duration::ZERO)), u64::MAX);
         self.poll_session(clock::now());
@@ -172,8 +173,11 @@ impl Driver {
                 self.session.drain_completions(&mut self.actions.done);
                 self.receiver.complete(&mut self.actions.done);
             }
-            // Let ready tasks submit their calls, so that they join this batch.
-            yield_to_ready_tasks().await;
+            // Let ready tasks submit their calls, so that they join this batch. A yield wakes another worker thread,
+            // which a lone call should not pay for.
+            if events.pending_calls > 1 || !has_other_workers {
+                yield_to_ready_tasks().await;
+            }
             let now = clock::now();
             self.receiver.try_recv(&mut events);
             self.handle_network_events(now, &mut events);
