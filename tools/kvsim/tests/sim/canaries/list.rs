@@ -152,6 +152,7 @@ canaries! {
         || always(|| SyncFlaw(SyncMode::Delayed(SYNC_DELAY_NS)));
     failed_fsync_ignored, "failed fsync ignored", (0, 17), &[NOT_PERSISTED, NO_MAJORITY, LOST_ON_RESTART],
         || always(|| SyncFlaw(SyncMode::IgnoreErrors));
+    #[ignore = "long simulation: .ci/long runs it"]
     directory_never_synced, "directory never synced", (27, 120), &[LOST_ON_RESTART, NEEDLESS_RESET],
         || always(|| SyncFlaw(SyncMode::SkipDirSync));
     commit_without_a_majority, "commit without a majority", (0, 2), &[NO_MAJORITY],
@@ -213,7 +214,8 @@ canaries! {
     #[ignore = "long simulation: .ci/long runs it"]
     transfer_without_its_conditions, "transfer without its conditions", (7, 120), &["Exact sum"],
         || always(|| StripsConditions(|_| true));
-    turn_given_to_a_new_waiter, "turn given to a new waiter", (6, 20), &["Lock order"],
+    #[ignore = "long simulation: .ci/long runs it"]
+    turn_given_to_a_new_waiter, "turn given to a new waiter", (2, 120), &["Lock order"],
         || edit_queries(Edit::Turn(|request, reply| reply.is_turn |= request.place == 0));
     resume_key_moved_on, "resume key moved on", (0, 5), &["which existed throughout"],
         || edit_queries(Edit::Page(queries::move_resume_key));
@@ -236,6 +238,7 @@ canaries! {
     [Model]
     row_dropped_from_a_page, "row dropped from a page", (0, 5), &["lacks the key"],
         || edit_queries(Edit::Page(queries::drop_row));
+    #[ignore = "long simulation: .ci/long runs it"]
     descending_page_started_too_low, "descending page started too low", (0, 120), &["lacks the key"],
         || edit_queries(Edit::Page(queries::drop_highest_row));
     version_of_another_write, "version of another write", (0, 2), WRONG_VERSION,
