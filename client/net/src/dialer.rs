@@ -93,6 +93,7 @@ enum Security {
 #[derive(Clone)]
 pub struct Dialer {
     resolver: Resolver,
+    connect_timeout: Duration,
     timeout: Duration,
     security: Security,
     /// The error of each address whose last dial failed.
@@ -108,7 +109,13 @@ impl fmt::Debug for Dialer {
 impl Dialer {
     /// Creates a dialer. `timeout` limits the connect and the handshake of each IP address, but not the lookup.
     pub fn new(timeout: Duration) -> Dialer {
-        Dialer { resolver: Resolver::system(), timeout, security: Security::None, errors: Arc::default() }
+        let (resolver, errors) = (Resolver::system(), Arc::default());
+        Dialer { resolver, connect_timeout: timeout, timeout, security: Security::None, errors }
+    }
+
+    /// Gives an attempt `timeout` in all once its TCP connect has succeeded, because the other side is then only slow.
+    pub fn with_handshake_timeout(self, timeout: Duration) -> Dialer {
+        Dialer { timeout, ..self }
     }
 
     /// Makes the dialer use TLS and send the token of `credential`. With `None`, it connects in plaintext.
@@ -147,7 +154,7 @@ impl Dialer {
             attempts.extend(candidates.pop().map(|to| tokio::time::timeout(self.timeout, self.handshake(to, hello))));
             let Ok(finished) = tokio::time::timeout(ATTEMPT_DELAY, attempts.next()).await else { continue };
             let Some(finished) = finished else { return outcome };
-            match finished.unwrap_or_else(|_| Err(DialError::Io("the connection timed out".into()))) {
+            match finished.unwrap_or_else(|_| Err(timed_out())) {
                 Ok((stream, reply)) if reply.status == HandshakeStatus::Accepted => return Ok((stream, reply)),
                 // A reply from another candidate tells the caller more than an I/O error does.
                 Err(DialError::Io(_)) if matches!(outcome, Ok(_) | Err(DialError::Protocol(_) | DialError::Tls(_))) => {
@@ -158,7 +165,8 @@ impl Dialer {
     }
 
     async fn handshake(&self, to: SocketAddr, mut hello: Hello) -> Result<(Stream, Hello), DialError> {
-        let socket = TcpStream::connect(to).await?;
+        let socket =
+            tokio::time::timeout(self.connect_timeout, TcpStream::connect(to)).await.map_err(|_| timed_out())??;
         socket.set_nodelay(true)?;
         let mut stream = match &self.security {
             Security::None => socket.into(),
@@ -202,6 +210,10 @@ impl Dialer {
         // Poisoning is harmless: a panic under this lock cannot leave a partial update.
         self.errors.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn timed_out() -> DialError {
+    DialError::Io("the connection timed out".into())
 }
 
 /// Reads exactly one hello. Later bytes stay in the stream.

@@ -55,6 +55,13 @@ impl Stream {
         }
     }
 
+    /// Returns the name of the group of the key exchange, such as `X25519`, or `None` without TLS.
+    #[cfg(feature = "tls")]
+    pub fn key_exchange(&self) -> Option<&'static str> {
+        let Inner::Tls(stream, _) = &self.0 else { return None };
+        stream.get_ref().1.negotiated_key_exchange_group()?.name().as_str()
+    }
+
     /// Waits for input, and copies its start to `buffer` without consuming it. Returns 0 at the end of the stream.
     ///
     /// # Errors

@@ -26,17 +26,21 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use std::{fmt, io};
 use tokio::net::TcpStream;
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsAcceptor, TlsConnector};
 
 /// The DNS name that makes a certificate of the cluster's CA the certificate of a node. It is never resolved.
 pub const NODE_NAME: &str = "node.ringkv.internal";
+/// The application protocol (ALPN, RFC 7301) that a node offers when it dials. No server selects it.
+const NODE_PROTOCOL: &[u8] = b"ringkv-node";
 
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds with only a C compiler")]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     use backend::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
     // AES-128 comes first, because it is the fastest suite on server CPUs.
     let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];
-    Arc::new(CryptoProvider { cipher_suites, ..backend::default_provider() })
+    // A client sends a key share for the first group. P-384 takes several times as long as the others.
+    let kx_groups = vec![backend::kx_group::X25519, backend::kx_group::SECP256R1, backend::kx_group::SECP384R1];
+    Arc::new(CryptoProvider { cipher_suites, kx_groups, ..backend::default_provider() })
 });
 
 /// Returns the cryptography of all ringkv connections. It is independent of the process's default provider.
@@ -108,13 +112,36 @@ impl fmt::Debug for Identity {
     }
 }
 
+/// An accepted connection whose TLS `ClientHello` has arrived. It has cost no public-key operation yet.
+pub struct Offer(StartHandshake<TcpStream>);
+
+impl Offer {
+    /// Reads the `ClientHello` from `socket`.
+    ///
+    /// # Errors
+    /// Fails if the connection ends, or sends anything else.
+    pub async fn read(socket: TcpStream) -> io::Result<Offer> {
+        LazyConfigAcceptor::new(Default::default(), socket).await.map(Offer)
+    }
+
+    /// Returns whether the other side claims to be a node. Only the handshake can prove that.
+    pub fn claims_node(&self) -> bool {
+        self.0.client_hello().alpn().into_iter().flatten().any(|protocol| protocol == NODE_PROTOCOL)
+    }
+
+    /// Returns the socket, for its state.
+    pub fn socket(&self) -> &TcpStream {
+        &self.0.io
+    }
+}
+
 impl Identity {
     /// Runs the server's side of the handshake. Returns the stream, and whether the other side is a node.
     ///
     /// # Errors
     /// Fails if the handshake does. A client without a node's certificate is no error.
-    pub async fn accept(&self, socket: TcpStream) -> io::Result<(Stream, bool)> {
-        let stream = TlsAcceptor::from(server_config(self.key.clone(), true)?).accept(socket).await?;
+    pub async fn accept(&self, offer: Offer) -> io::Result<(Stream, bool)> {
+        let stream = offer.0.into_stream(server_config(self.key.clone(), true)?).await?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let is_node = verify_peer(chain, &self.pins, UnixTime::now()).is_ok();
         Ok((Stream::tls(stream.into(), is_node.then(|| self.is_retired.clone())), is_node))
@@ -154,11 +181,12 @@ async fn connect(
     let builder = ClientConfig::builder_with_provider(PROVIDER.clone()).with_protocol_versions(&[&TLS13]);
     let verifier = Arc::new(Verifier(pins.to_vec()));
     let builder = builder.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(verifier);
+    let protocols = Vec::from_iter(key.as_ref().map(|_| NODE_PROTOCOL.to_vec()));
     let mut config = match key {
         Some(key) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key))),
         None => builder.with_no_client_auth(),
     };
-    config.resumption = Resumption::disabled();
+    (config.resumption, config.alpn_protocols) = (Resumption::disabled(), protocols);
     let name = node_name().map_err(io::Error::other)?;
     Ok(TlsConnector::from(Arc::new(config)).connect(name, socket).await?.into())
 }

@@ -6,7 +6,7 @@
 
 use crate::cluster::SharedMap;
 use crate::config::{Config, ConfigError, TlsSettings};
-use crate::host::listener::HELLO_TIMEOUT;
+use crate::host::listener::{HELLO_TIMEOUT, TLS_TIMEOUT, Workers};
 use crate::systemd::Systemd;
 use ringkv_net::Dialer;
 use ringkv_net::tls::Identity;
@@ -35,6 +35,7 @@ struct Shared {
     state: Mutex<State>,
     identity: watch::Sender<Identity>,
     failures: Failures,
+    workers: Workers,
 }
 
 /// The origin of the node's certificate.
@@ -105,7 +106,8 @@ impl Tls {
             let loaded = bundle.load(now_s)?;
             let identity = watch::Sender::new(loaded.identity.clone());
             let state = Mutex::new(State { trust, bundle, loaded, obtained: [now_s; 2] });
-            Ok(Tls(Arc::new(Shared { source, state, identity, failures: Failures::default() })))
+            let (failures, workers) = Default::default();
+            Ok(Tls(Arc::new(Shared { source, state, identity, failures, workers })))
         };
         config.tls.as_ref().map(|settings| create(settings, now_s())).transpose().map_err(|Error(e)| ConfigError(e))
     }
@@ -139,6 +141,16 @@ impl Tls {
             Some(tls) => plain.with_identity(tls.identity()),
             None => plain,
         }
+    }
+
+    /// Like [`Tls::dialer`], for the links of stores. They have no other node to turn to, so they wait for a slow one.
+    pub fn link_dialer(tls: Option<&Tls>) -> Dialer {
+        Tls::dialer(tls).with_handshake_timeout(tls.map_or(HELLO_TIMEOUT, |_| TLS_TIMEOUT))
+    }
+
+    /// Returns the threads that run the handshakes.
+    pub fn workers(&self) -> &Workers {
+        &self.0.workers
     }
 
     /// Returns a receiver of the node's current certificate and CAs.

@@ -164,7 +164,7 @@ impl Trust {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         let mut chain = params.signed_by(&key, &issuer)?.pem();
         // OpenSSL takes the first certificate with the issuer's name, so the cross-certificates precede the roots.
         chain.extend(self.former.iter().map(|former| former.cross_certificate.as_str()));
@@ -191,13 +191,18 @@ impl Authority {
         let mut params = params(&format!("ringkv CA {:08x}", rand::random::<u32>()), now_s, CA_LIFETIME_S);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         Ok((Authority { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() }, params, key))
     }
 
     fn issuer(&self) -> Result<Issuer<'static, KeyPair>, Error> {
         Ok(Issuer::from_ca_cert_der(&parse_all(&self.certificate, "the CA")?[0], KeyPair::from_pem(&self.key)?)?)
     }
+}
+
+/// Generates an ECDSA P-256 key. Handshakes take several times as long with the default of rcgen, P-384.
+fn generate_key() -> Result<KeyPair, Error> {
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
 }
 
 fn params(common_name: &str, now_s: u64, lifetime_s: u64) -> CertificateParams {
@@ -271,6 +276,19 @@ mod tests {
         ] {
             let error = Bundle { server: ServerFiles { chain, key }, ..good.clone() }.load(NOW_S).unwrap_err().0;
             assert!(error.contains(cause) && !error.contains(&good.server.key[30..60]), "{error}");
+        }
+    }
+
+    #[test]
+    fn new_keys_are_p256_even_under_a_p384_authority() {
+        let (_, params, _) = Authority::generate(NOW_S).unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+        let authority = Authority { certificate: params.self_signed(&key).unwrap().pem(), key: key.serialize_pem() };
+        let old = Trust { current: Generation::new(Some(authority)), ..Trust::without_authority() };
+        let new = old.rotate(NOW_S).unwrap();
+        assert!([&old, &new].iter().all(|trust| accepts_at(&[old.pin().unwrap()], &node(trust), NOW_S)));
+        for pem in [old.issue(&[], NOW_S, DAY_S).unwrap().server.key, new.current.authority.unwrap().key] {
+            assert_eq!(KeyPair::from_pem(&pem).unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
         }
     }
 }

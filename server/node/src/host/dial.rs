@@ -1,4 +1,4 @@
-//! Outbound connections of a core. The main thread resolves, connects and shakes hands, and the core gets the socket.
+//! Outbound connections of a core. Another thread resolves, connects and shakes hands, and the core gets the socket.
 
 use crate::host::core_thread::{CoreMessage, Mailbox};
 use crate::host::handover::Handover;
@@ -45,10 +45,14 @@ impl CoreDialer {
 
     /// Connects to `to` and exchanges hellos. The dialer logs the cause of a failure.
     pub(super) async fn dial(&self, to: Address, hello: Hello) -> Outcome {
-        let (waiter, outcome) = oneshot::channel();
+        let (mut waiter, outcome) = oneshot::channel();
         let (dialer, mailbox) = (self.dialer.clone(), self.mailbox.clone());
         self.runtime.spawn(async move {
-            let dialed = dialer.dial(&to, hello).await.ok();
+            let dialed = tokio::select! {
+                dialed = dialer.dial(&to, hello) => dialed.ok(),
+                // A dial that the store has abandoned must not cost either side a signature.
+                () = waiter.closed() => return,
+            };
             let outcome = dialed.and_then(|(stream, reply)| {
                 // The dialer completes a TLS handshake only with a node.
                 let transport =

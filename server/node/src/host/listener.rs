@@ -1,14 +1,20 @@
 //! A tokio accept loop that reads each connection's hello with a timeout and limits pending handshakes.
 //!
 //! It serves the node's only port, and must run on a `LocalSet`. It recognizes an HTTP request by its first bytes.
-//! On a secured node it also runs the TLS handshake, which counts toward the same timeout and limit.
+//! On a secured node it also runs the TLS handshake, which counts toward the same limit.
 
 mod pacer;
+#[cfg(test)]
+mod tests;
+mod workers;
+
+pub use workers::Workers;
 
 use crate::host::{LINGER_PERMITS, LINGER_TIMEOUT};
 use crate::tls::Tls;
+use futures_util::FutureExt;
 use pacer::Pacer;
-use ringkv_net::tls::REQUIRED_ALERT;
+use ringkv_net::tls::{Offer, REQUIRED_ALERT};
 use ringkv_net::{DialError, Stream, read_hello};
 use ringkv_shard::host::Transport;
 use ringkv_wire::codec::WireError;
@@ -39,6 +45,9 @@ const TLS_HELLO_GRACE: Duration = Duration::from_millis(100);
 const TLS_START: u8 = 0x16;
 /// How long a new connection may take to send its hello.
 pub const HELLO_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
+/// The same once its TLS `ClientHello` has arrived. The two sides then wait for their CPUs, and a timeout would discard
+/// their work and cause a retry.
+pub const TLS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The starts of the HTTP requests that the listener recognizes. None of them can begin a hello.
 const HTTP_STARTS: [&[u8; 4]; 10] =
@@ -121,7 +130,11 @@ pub async fn accept_loop(
         let (pending, on_hello, serve_http) = (pending.clone(), on_hello.clone(), serve_http.clone());
         let (tls, pacer) = (tls.clone(), pacer.clone());
         let task = tokio::task::spawn_local(async move {
-            match await_hello(stream, from.ip(), tls.as_ref(), &pacer).await {
+            let opened = match tls.as_ref().and_then(|tls| tls.workers().pick()) {
+                Some(worker) => worker.await_hello(stream, from.ip(), tls.clone()).await,
+                None => await_hello(stream, from.ip(), tls.as_ref(), &pacer).await,
+            };
+            match opened {
                 Ok((stream, transport, Some(hello))) => on_hello(stream, transport, hello),
                 // The box keeps the task of every other connection small.
                 Ok((stream, transport, None)) => Box::pin(serve_http(stream, transport)).await,
@@ -168,9 +181,9 @@ async fn await_hello(
     tls: Option<&Tls>,
     pacer: &Pacer,
 ) -> io::Result<(Stream, Transport, Option<Hello>)> {
-    let deadline = Instant::now() + HELLO_TIMEOUT;
+    let mut deadline = Instant::now() + HELLO_TIMEOUT;
     let (mut stream, transport) = match tls {
-        Some(tls) => timeout_at(deadline, Box::pin(accept_tls(socket, from, tls, pacer))).await??,
+        Some(tls) => Box::pin(accept_tls(socket, from, tls, pacer, &mut deadline)).await?,
         None => (socket.into(), Transport::Unsecured),
     };
     let read = async {
@@ -212,21 +225,22 @@ async fn await_hello(
     }
 }
 
-/// Runs the TLS handshake if the connection begins with one. Otherwise returns the connection with its input unread.
-async fn accept_tls(socket: TcpStream, from: IpAddr, tls: &Tls, pacer: &Pacer) -> io::Result<(Stream, Transport)> {
+/// Runs the TLS handshake if the connection begins with one, and extends `deadline` for it. Otherwise returns the
+/// connection with its input unread.
+async fn accept_tls(
+    socket: TcpStream,
+    from: IpAddr,
+    tls: &Tls,
+    pacer: &Pacer,
+    deadline: &mut Instant,
+) -> io::Result<(Stream, Transport)> {
     let mut start = [0];
-    match socket.peek(&mut start).await? {
+    match timeout_at(*deadline, socket.peek(&mut start)).await?? {
         0 => return Err(io::ErrorKind::UnexpectedEof.into()),
         _ if start != [TLS_START] => return Ok((socket.into(), Transport::Unsecured)),
         _ => socket.set_nodelay(true)?,
     }
-    pacer.turn().await;
-    // A client that has given up meanwhile must not cost a signature.
-    if socket.ready(Interest::READABLE).await?.is_read_closed() {
-        return Err(io::ErrorKind::UnexpectedEof.into());
-    }
-    let identity = tls.identity().borrow().clone();
-    let (stream, is_node) = identity.accept(socket).await.inspect_err(|e| {
+    let report = |e: &io::Error| {
         tls.failures().handshakes.fetch_add(1, Relaxed);
         // A client that gives up is no news, but a TLS error means that one side is misconfigured.
         if e.kind() == io::ErrorKind::InvalidData {
@@ -234,7 +248,16 @@ async fn accept_tls(socket: TcpStream, from: IpAddr, tls: &Tls, pacer: &Pacer) -
                 "the TLS handshake with {from} failed: {e}; check that it uses TLS 1.3 and this cluster's CA"
             );
         }
-    })?;
+    };
+    let offer = timeout_at(*deadline, Offer::read(socket)).await?.inspect_err(report)?;
+    *deadline = Instant::now() + TLS_TIMEOUT;
+    timeout_at(*deadline, pacer.turn(offer.claims_node())).await?;
+    // A client that has given up meanwhile must not cost a signature.
+    if offer.socket().ready(Interest::READABLE).now_or_never().transpose()?.is_some_and(|it| it.is_read_closed()) {
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
+    let identity = tls.identity().borrow().clone();
+    let (stream, is_node) = timeout_at(*deadline, identity.accept(offer)).await?.inspect_err(report)?;
     Ok((stream, if is_node { Transport::Node } else { Transport::Anonymous }))
 }
 

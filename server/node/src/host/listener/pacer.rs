@@ -3,25 +3,33 @@
 //! Without it, an overloaded thread would advance all handshakes in turn, until all of them are too late for their
 //! clients, whose retries keep up the overload. The newest client has the most time left, and stops retrying once it is
 //! connected. A handshake holds nothing after its start, so a stalled one does not delay the others.
+//!
+//! Nodes and clients take turns. Clients retry more often, so they would always be newer, although no shard can serve
+//! them until the nodes are connected.
 
-use std::cell::RefCell;
 use std::convert::Infallible;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
 
-/// The handshakes that wait for their start. The listener's limit bounds their number.
+/// The handshakes that wait for their start on one thread. The listener's limit bounds their number.
 #[derive(Default)]
 pub struct Pacer {
-    waiting: RefCell<Vec<oneshot::Sender<()>>>,
+    /// Those of clients, and those of nodes.
+    waiting: [Mutex<Vec<oneshot::Sender<()>>>; 2],
     arrival: Notify,
 }
 
 impl Pacer {
+    fn waiting(&self, is_node: bool) -> MutexGuard<'_, Vec<oneshot::Sender<()>>> {
+        self.waiting[usize::from(is_node)].lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Waits until the caller may start its handshake. Cancel-safe.
-    pub async fn turn(&self) {
+    pub async fn turn(&self, is_node: bool) {
         let (start, started) = oneshot::channel();
-        self.waiting.borrow_mut().retain(|start| !start.is_closed());
-        self.waiting.borrow_mut().push(start);
+        self.waiting(is_node).retain(|start| !start.is_closed());
+        self.waiting(is_node).push(start);
         self.arrival.notify_one();
         // The sender is dropped only together with the pacer.
         let _ = started.await;
@@ -30,8 +38,10 @@ impl Pacer {
     /// Starts the waiting handshakes. Between two of them, the runtime serves all that is ready, such as gossip and the
     /// later steps of earlier handshakes.
     pub async fn run(&self) -> Infallible {
+        let mut prefers_node = false;
         loop {
-            let newest = self.waiting.borrow_mut().pop();
+            prefers_node = !prefers_node;
+            let newest = [prefers_node, !prefers_node].into_iter().find_map(|is_node| self.waiting(is_node).pop());
             match newest.map(|start| start.send(())) {
                 Some(Ok(())) => yield_now().await,
                 Some(Err(())) => {}
@@ -46,18 +56,19 @@ mod tests {
     use super::*;
     use futures_util::FutureExt;
     use futures_util::future::join_all;
+    use std::cell::RefCell;
 
     #[tokio::test]
-    async fn newest_handshake_starts_first_and_abandoned_ones_are_forgotten() {
+    async fn newest_node_and_newest_client_take_turns_and_abandoned_handshakes_are_forgotten() {
         let (pacer, order) = (&Pacer::default(), &RefCell::new(Vec::new()));
-        (0..100).for_each(|_| assert!(pacer.turn().now_or_never().is_none()));
-        assert_eq!(pacer.waiting.borrow().len(), 1);
-        let handshakes = (1..=3).map(|number| pacer.turn().map(move |()| order.borrow_mut().push(number)));
+        (0..100).for_each(|_| assert!(pacer.turn(false).now_or_never().is_none()));
+        assert_eq!(pacer.waiting(false).len(), 1);
+        let handshakes = (1..=6).map(|number| pacer.turn(number <= 2).map(move |()| order.borrow_mut().push(number)));
         tokio::select! {
             biased;
             _ = join_all(handshakes) => {}
             never = pacer.run() => match never {},
         }
-        assert_eq!(*order.borrow(), [3, 2, 1]);
+        assert_eq!(*order.borrow(), [2, 6, 1, 5, 4, 3]);
     }
 }

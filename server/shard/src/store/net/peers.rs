@@ -167,6 +167,11 @@ impl PeerLinks {
         &self.peers
     }
 
+    /// Returns whether all three links to `peer` are established.
+    pub(crate) fn are_all_up(&self, peer: StoreId) -> bool {
+        LINKS.into_iter().all(|link| self.is_link_up(peer, link))
+    }
+
     /// Closes an established link, which then connects anew.
     pub(crate) fn reconnect<H: Host>(&mut self, now: Now, host: &H, peer: StoreId, link: Link) {
         if let Some(&PeerLink { state: LinkState::Up { conn }, .. }) = self.by_peer.get(&(peer, link)) {
