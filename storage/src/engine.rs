@@ -21,8 +21,8 @@ use crate::sst::context::{MemoryBudget, ObsoleteFiles, TableContext};
 use crate::sst::reader::{Table, TableRef, table_name, table_number};
 use crate::throttle::yield_budget::JobShares;
 use crate::throttle::{
-    LevelSizes, background_cpu_share, smoothed_pressure, threaded_delay_ns_per_byte, write_delay_ns_per_byte,
-    yield_ratio,
+    Admission, LevelSizes, background_cpu_share, runs_delay_ns_per_byte, runs_pressure, smoothed_pressure,
+    threaded_delay_ns_per_byte, write_delay_ns_per_byte, yield_ratio,
 };
 use crate::tree::single_flight::InflightReads;
 use crate::tree::snapshot::ReceivedTables;
@@ -45,6 +45,9 @@ const CACHE_MIN_DIVISOR: usize = 8;
 /// The block cache is resized in steps of `cache_bytes / CACHE_RESIZE_STEPS`, because each resize loses some of its
 /// access history.
 const CACHE_RESIZE_STEPS: usize = 64;
+/// An engine is dense while its indexes exceed `cache_bytes / DENSE_INDEX_DIVISOR`. The rest of the budget lets the
+/// data grow several times, even if the older tables are never rewritten.
+const DENSE_INDEX_DIVISOR: usize = 3;
 
 /// Configuration of an [`Engine`].
 #[derive(Clone, Debug)]
@@ -59,6 +62,9 @@ pub struct EngineOptions {
     pub memtable_bytes: usize,
     /// Target size of an uncompressed block, from 512 to 32,768 bytes.
     pub block_bytes: usize,
+    /// Replaces `block_bytes` in new tables below level 0, while all indexes together exceed a third of `cache_bytes`.
+    /// Larger blocks have a smaller index, but make each read larger.
+    pub dense_block_bytes: Option<usize>,
     /// Number of overlapping level-0 runs that triggers a compaction. It limits read amplification.
     pub runs_max: usize,
     /// Lower limit of the target size of compaction output tables, in bytes.
@@ -96,6 +102,7 @@ impl Default for EngineOptions {
             caches_blocks: true,
             memtable_bytes: 160 << 20,
             block_bytes: 4096,
+            dense_block_bytes: None,
             runs_max: 8,
             table_bytes: 8 << 20,
             compression: Compression::Lz4,
@@ -228,6 +235,9 @@ pub(crate) struct EngineState<D: Disk> {
     /// Key and value bytes written to memtables since the write delay was last computed.
     pub(crate) new_write_bytes: Cell<u64>,
     smoothed_pressure: Cell<f64>,
+    /// The last argument of [`Engine::set_due_runs`].
+    due_runs: Cell<usize>,
+    admission: RefCell<Admission>,
     /// Memtable usage beyond the budget, as a fraction of the budget, when the write delay was last computed.
     memtable_fill: Cell<f64>,
     pub(crate) flushes: Cell<u64>,
@@ -290,6 +300,8 @@ impl<D: Disk> Engine<D> {
             level_sizes: Cell::default(),
             new_write_bytes: Cell::default(),
             smoothed_pressure: Cell::default(),
+            due_runs: Cell::default(),
+            admission: RefCell::default(),
             memtable_fill: Cell::default(),
             flushes: Cell::new(0),
             flushed_bytes: Cell::new(0),
@@ -348,20 +360,28 @@ impl<D: Disk> Engine<D> {
     /// The delay is near zero in normal operation and grows with compaction debt and memtable usage. Pass it to a
     /// [`WriteLimiter`](crate::throttle::WriteLimiter). Call this once per event-loop iteration while writing: each
     /// call updates a moving average of the compaction pressure, weighted by the bytes written since the previous call.
-    /// `memtable_bytes` is the flush threshold of all memtables together.
-    pub fn write_delay_ns_per_byte(&self, memtable_bytes: usize) -> f64 {
+    /// `memtable_bytes` is the flush threshold of all memtables together, and `now_ns` any monotonic time.
+    pub fn write_delay_ns_per_byte(&self, now_ns: u64, memtable_bytes: usize) -> f64 {
         let state = &self.0;
-        let smoothed = smoothed_pressure(
-            state.smoothed_pressure.get(),
-            state.pressure(),
-            state.new_write_bytes.take(),
-            memtable_bytes,
-        );
+        let (written_bytes, runs) = (state.new_write_bytes.take(), state.due_runs.get());
+        state.admission.borrow_mut().update(now_ns, written_bytes, runs);
+        let smoothed =
+            smoothed_pressure(state.smoothed_pressure.get(), state.pressure(), written_bytes, memtable_bytes);
         state.smoothed_pressure.set(smoothed);
         let fill = self.memtable_bytes() as f64 / memtable_bytes.max(1) as f64 - 1.0;
         state.memtable_fill.set(fill);
         state.update_job_shares();
-        write_delay_ns_per_byte(smoothed, fill)
+        write_delay_ns_per_byte(smoothed, fill) + runs_delay_ns_per_byte(runs)
+    }
+
+    /// Gives the throttle the highest [`Tree::due_runs`] among the trees that the owner is able to compact.
+    pub fn set_due_runs(&self, runs: usize) {
+        self.0.due_runs.set(runs);
+    }
+
+    /// Returns whether [`Admission`] lets new writes in, as of the last [`Engine::write_delay_ns_per_byte`].
+    pub fn admits_writes(&self) -> bool {
+        !self.0.admission.borrow().is_full()
     }
 
     /// Returns the share of the thread's time that each flush or compaction needs, above 0 and at most 1.
@@ -370,7 +390,7 @@ impl<D: Disk> Engine<D> {
     /// [`Engine::write_delay_ns_per_byte`]. `lateness` is the urgency of flushes that the caller needs for its own
     /// reasons, such as freeing WAL space: 0 if they are on schedule, 1 if the caller is waiting for them.
     pub fn background_cpu_share(&self, lateness: f64) -> f64 {
-        background_cpu_share(self.0.pressure(), self.0.memtable_fill.get(), lateness)
+        background_cpu_share(self.0.job_pressure(), self.0.memtable_fill.get(), lateness)
     }
 
     /// Variant of [`Engine::write_delay_ns_per_byte`] for the embedded database, which has its own memtables and writer
@@ -483,7 +503,14 @@ impl<D: Disk> EngineState<D> {
         let (dir, ids) = (self.tables_dir.clone(), self.ids.clone());
         let context =
             FactoryContext { dir, ids, options: self.options.clone(), obsolete: self.context.obsolete.clone() };
-        TableFactory { disk: self.disk.clone(), shares: self.shares.clone(), context }
+        let dense_block_bytes = self.options.dense_block_bytes.filter(|_| self.is_dense());
+        TableFactory { disk: self.disk.clone(), shares: self.shares.clone(), context, dense_block_bytes }
+    }
+
+    fn is_dense(&self) -> bool {
+        let index_bytes =
+            |tree: &Rc<TreeState<D>>| tree.version().tables().map(|it| it.pinnable_bytes().0).sum::<usize>();
+        self.trees.borrow().values().map(index_bytes).sum::<usize>() > self.options.cache_bytes / DENSE_INDEX_DIVISOR
     }
 
     /// Opens a table file. A corrupt filter or index is an error.
@@ -545,9 +572,14 @@ impl<D: Disk> EngineState<D> {
         self.level_sizes.get().pressure(self.options.table_bytes * self.options.runs_max as u64)
     }
 
+    /// Returns the pressure that sets the CPU time of compactions.
+    fn job_pressure(&self) -> f64 {
+        self.pressure().max(runs_pressure(self.due_runs.get()))
+    }
+
     /// Recomputes the yield ratio between flushes and compactions.
     fn update_job_shares(&self) {
-        let (flush_yields, compaction_yields) = yield_ratio(self.pressure(), self.memtable_fill.get());
+        let (flush_yields, compaction_yields) = yield_ratio(self.job_pressure(), self.memtable_fill.get());
         self.shares.set(flush_yields, compaction_yields);
     }
 

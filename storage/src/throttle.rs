@@ -1,18 +1,21 @@
 //! The throttle: the policy that divides a thread's time between writes, flushes and compactions.
 //!
-//! It corresponds to RocksDB's write controller, but it slows writes gradually and never stops them. It has three
+//! It corresponds to RocksDB's write controller, but it slows writes gradually and never stops them. It has four
 //! inputs:
 //!
 //! - **Compaction pressure** ([`LevelSizes::pressure`]): 0 without compaction debt, 1 at a space amplification of 2.
+//! - **Level-0 runs**: the most that one due compaction would merge. Pressure is relative to the size of the store, so
+//!   it alone would let the runs of a large store grow without a bound.
 //! - **Memtable fill**: memtable usage beyond the budget, as a fraction of the budget. It is negative below the budget.
 //! - **WAL lateness**: 0 while flushes free WAL space on schedule, 1 when the WAL is waiting for them.
 //!
-//! It has two outputs:
+//! It has three outputs:
 //!
-//! - **Background CPU share** ([`background_cpu_share`]), from all three inputs. [`yield_ratio`] divides the background
+//! - **Background CPU share** ([`background_cpu_share`]), from all inputs. [`yield_ratio`] divides the background
 //!   time between flush and compaction.
-//! - **Write delay** ([`write_delay_ns_per_byte`]), from pressure and fill. A [`WriteLimiter`] turns it into the time
-//!   at which each write may be acknowledged.
+//! - **Write delay** ([`write_delay_ns_per_byte`]), from pressure and fill, plus [`runs_delay_ns_per_byte`]. A
+//!   [`WriteLimiter`] turns it into the time at which each write may be acknowledged.
+//! - **[`Admission`]**, from the runs. It limits the writers that a delayed reply does not slow down.
 //!
 //! The CPU share rises first: background jobs get the whole thread before the write delay becomes significant.
 //!
@@ -44,6 +47,14 @@ const FILL_URGENT: f64 = 0.2;
 const PRESSURE_BALANCED: f64 = 0.4;
 /// Memtable fill at which flushing adds `BACKGROUND_NS_PER_BYTE` to the write delay.
 const FILL_BALANCED: f64 = 0.7;
+
+/// The level-0 runs from which compaction gains priority, and from which it may use the whole thread.
+const RUNS_DUE: usize = 8;
+const RUNS_URGENT: usize = 14;
+/// Level-0 runs that add `BACKGROUND_NS_PER_BYTE` to the write delay.
+const RUNS_BALANCED: f64 = 16.0;
+/// Upper limit of the delay for runs. A tree may arrive with any number of them, and its store must still take writes.
+const RUNS_NS_PER_BYTE_MAX: f64 = 16_000.0;
 
 /// Pressure that adds one unit of threaded delay. A lower value trades write throughput for space.
 const THREADED_PRESSURE: f64 = 0.75;
@@ -140,6 +151,58 @@ pub fn write_delay_ns_per_byte(pressure: f64, fill: f64) -> f64 {
     let compactions = if lag < 1.0 { lag.powi(6) } else { lag.powi(2) };
     let flushes = (fill.max(0.0) / FILL_BALANCED).powi(6);
     BACKGROUND_NS_PER_BYTE * (compactions + flushes)
+}
+
+/// Returns the pressure with which `runs` level-0 runs count in [`background_cpu_share`] and [`yield_ratio`].
+pub fn runs_pressure(runs: usize) -> f64 {
+    PRESSURE_URGENT * runs.saturating_sub(RUNS_DUE) as f64 / (RUNS_URGENT - RUNS_DUE) as f64
+}
+
+/// Returns the write delay for `runs` level-0 runs, in nanoseconds per byte.
+///
+/// The curve is steep, because the compaction time per written byte differs a hundredfold between a small tree on a
+/// fast disk and a large tree on a slow one.
+pub fn runs_delay_ns_per_byte(runs: usize) -> f64 {
+    (BACKGROUND_NS_PER_BYTE * (runs as f64 / RUNS_BALANCED).powi(12)).min(RUNS_NS_PER_BYTE_MAX)
+}
+
+/// Admission control by level-0 runs: a leaky bucket for all bytes that a store applies.
+///
+/// A reply is delayed by at most 100 ms, which does not slow clients with many megabytes in flight, and a follower has
+/// no reply to delay. The store therefore refuses new writes while this bucket is full.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Admission {
+    level_bytes: f64,
+    updated_ns: u64,
+    is_full: bool,
+}
+
+impl Admission {
+    /// The bucket holds the bytes of this much time, in nanoseconds.
+    const CAPACITY_NS: f64 = 200e6;
+
+    /// Returns the time in which one byte leaves the bucket, in nanoseconds. It is a quarter of the write delay, so
+    /// that the delay acts first on a store that leads a third of its shards.
+    pub fn ns_per_byte(runs: usize) -> f64 {
+        runs_delay_ns_per_byte(runs) / 4.0
+    }
+
+    /// Adds the `bytes` that were written since the previous call, and drains the bucket at the rate for `runs`.
+    pub fn update(&mut self, now_ns: u64, bytes: u64, runs: usize) {
+        let elapsed_ns = now_ns.saturating_sub(std::mem::replace(&mut self.updated_ns, now_ns));
+        if runs <= RUNS_URGENT {
+            (self.level_bytes, self.is_full) = (0.0, false);
+            return;
+        }
+        let ns_per_byte = Admission::ns_per_byte(runs);
+        self.level_bytes = (self.level_bytes + bytes as f64 - elapsed_ns as f64 / ns_per_byte).max(0.0);
+        self.is_full = self.level_bytes * ns_per_byte > Admission::CAPACITY_NS;
+    }
+
+    /// Returns whether the store must refuse new writes.
+    pub fn is_full(&self) -> bool {
+        self.is_full
+    }
 }
 
 /// Token-bucket rate limiter that charges each write a time proportional to its size.
@@ -281,5 +344,20 @@ mod tests {
         assert!(threaded_delay_ns_per_byte(0.0, 0.0, 60) > 2_000.0, "the delay bounds the number of runs");
         let second_ns = |fill: f64| (2.0 - fill) * 20e6 * threaded_delay_ns_per_byte(0.0, fill, 0) > 1e9;
         assert!(second_ns(1.99) && !second_ns(1.8), "the last 1% of a 20 MB memtable outlasts a flush");
+    }
+
+    #[test]
+    fn admission_slows_a_greedy_writer_and_never_stops_it() {
+        // The writer offers 1 MiB per millisecond, for 10 s.
+        let admitted_mib = |runs| {
+            let mut admission = Admission::default();
+            let is_admitted = |ms: &u64| {
+                let is_open = !admission.is_full();
+                admission.update(ms * 1_000_000, u64::from(is_open) * MIB, runs);
+                is_open
+            };
+            (0..10_000).filter(is_admitted).count()
+        };
+        assert_eq!([0, RUNS_URGENT, 20, 1_000].map(admitted_mib), [10_000, 10_000, 191, 3]);
     }
 }

@@ -47,8 +47,8 @@ pub use scrub::ScrubCursor;
 pub use snapshot::{SnapshotReceiver, TableSet};
 pub use view::TreeView;
 
-use crate::compaction::picker::Hold;
 use crate::compaction::picker::dead_data::dead_bytes;
+use crate::compaction::picker::{Backlog, Hold, backlog};
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
@@ -188,7 +188,7 @@ pub(crate) struct TreeState<D: Disk> {
     /// Selects the keys of inherited tables that belong to the tree.
     inherited_filter: RefCell<Option<KeyFilter>>,
     /// Table sizes of the current version.
-    level_sizes: Cell<LevelSizes>,
+    backlog: Cell<Backlog>,
     /// Current log time. Reads do not see values whose expiry is at or before it.
     log_time_ms: Cell<u64>,
     /// Whether to use the pipelined multi-get: the last batch found all its keys in the active memtable, with no frozen
@@ -216,9 +216,9 @@ impl<D: Disk> TreeState<D> {
     }
 
     fn from_version(engine: &EngineState<D>, shard: ShardId, version: Version<D>) -> Rc<TreeState<D>> {
-        let sizes = version.level_sizes(&engine.compaction_options());
-        engine.update_level_sizes(LevelSizes::default(), sizes);
-        Rc::new(TreeState { level_sizes: Cell::new(sizes), ..TreeState::uncounted(engine, shard, Rc::new(version)) })
+        let backlog = backlog(&version.table_metas(), &engine.compaction_options());
+        engine.update_level_sizes(LevelSizes::default(), backlog.sizes);
+        Rc::new(TreeState { backlog: Cell::new(backlog), ..TreeState::uncounted(engine, shard, Rc::new(version)) })
     }
 
     /// Returns a state whose tables the engine's accounts do not include.
@@ -242,7 +242,7 @@ impl<D: Disk> TreeState<D> {
             is_retired: Cell::default(),
             key_filter: RefCell::default(),
             inherited_filter: RefCell::default(),
-            level_sizes: Cell::default(),
+            backlog: Cell::default(),
             flush_lock: AsyncMutex::default(),
             compaction_lock: AsyncMutex::default(),
         }
@@ -265,7 +265,7 @@ impl<D: Disk> TreeState<D> {
         self.frozen.borrow().iter().for_each(|frozen| engine.kept_memtables.add_if_shared(&frozen.memtable));
         let frozen: usize = self.frozen.borrow().iter().map(|frozen| frozen.memtable.bytes()).sum();
         engine.count_memtable(-((self.active.borrow().bytes() + frozen) as isize));
-        engine.update_level_sizes(self.level_sizes.take(), LevelSizes::default());
+        engine.update_level_sizes(self.backlog.take().sizes, LevelSizes::default());
         self.version().mark_obsolete(engine, |_| true);
     }
 
@@ -609,12 +609,17 @@ impl<D: Disk> Tree<D> {
 
     /// Returns the total size of the durable tables, in bytes.
     pub fn table_bytes(&self) -> u64 {
-        self.state.level_sizes.get().total
+        self.state.backlog.get().sizes.total
     }
 
     /// Returns the number of sorted runs, which is the most tables that a point lookup may search.
     pub fn run_count(&self) -> usize {
         self.state.version.borrow().runs.len()
+    }
+
+    /// Returns the most level-0 runs that one due compaction would merge, or 0 if none is due.
+    pub fn due_runs(&self) -> usize {
+        self.state.backlog.get().runs
     }
 
     /// Returns the first known corruption in the tree's tables.
@@ -667,11 +672,11 @@ impl<D: Disk> Tree<D> {
     fn update_compaction_inputs(&self) {
         let version = self.state.version();
         let options = version.with_log_time(&self.compaction_options());
-        let (before, now) = (self.state.level_sizes.get(), version.level_sizes(&options));
-        self.state.dead_data.dead_bytes.set(dead_bytes(&version.table_metas(), &options));
+        let metas = version.table_metas();
+        self.state.dead_data.dead_bytes.set(dead_bytes(&metas, &options));
         self.state.compaction_due.set(None);
-        self.state.level_sizes.set(now);
-        self.engine.update_level_sizes(before, now);
+        let now = backlog(&metas, &options);
+        self.engine.update_level_sizes(self.state.backlog.replace(now).sizes, now.sizes);
     }
 
     /// Returns the shard that this tree belongs to.

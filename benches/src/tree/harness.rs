@@ -145,7 +145,9 @@ impl Harness {
 
     /// Runs the background jobs for the write delay that the engine requests. A store delays its replies instead.
     fn throttle(&self) {
-        let (ns_per_byte, now) = (self.engine.write_delay_ns_per_byte(self.memtable_bytes), self.started.elapsed());
+        let now = self.started.elapsed();
+        self.engine.set_due_runs(self.tree.due_runs());
+        let ns_per_byte = self.engine.write_delay_ns_per_byte(now.as_nanos() as u64, self.memtable_bytes);
         let mut limiter = self.limiter.get();
         let due_ns = limiter.due_ns(now.as_nanos() as u64, self.unthrottled_bytes.take(), ns_per_byte);
         self.limiter.set(limiter);

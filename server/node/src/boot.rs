@@ -72,18 +72,22 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let is_new = !DataDir::exists(&config.data_dir);
     let early_listener = is_new.then(|| listen(config.listen, BIND_TIMEOUT)).transpose()?;
     let (mut dir, store_limits, memory) = open_within_budget(&config, usable_cpus, runtime.handle(), is_embedded)?;
-    let limits = plan::limits(open_files, dir.identity().stores).within(store_limits.buffer_bytes);
+    let stores = config.stores.unwrap_or(dir.identity().stores);
+    let limits = plan::limits(open_files, stores).within(store_limits.buffer_bytes);
     let probes = Probes::run(ringkv_storage::disk::files::supports_direct_io(dir.path()));
-    let cores = plan::cores(&config, dir.identity().stores, &allowed, usable_cpus)?;
+    let cores = plan::cores(&config, stores, &allowed, usable_cpus)?;
     // A node that cannot start its cores must fail before a cluster counts on it.
     plan::host(config.io_backend, &probes, plan::memlock_per_core(&config, &probes, &[], cores.len()))?;
     let listener = early_listener.map_or_else(|| listen(config.listen, BIND_TIMEOUT), Ok)?;
+    // This step cannot be undone, so it follows the checks of the settings.
+    dir.grow(stores)?;
+    tls.iter().try_for_each(|tls| tls.workers().start(stores))?;
 
     let monitor = Monitor::new(&config.name, &dir, memory.clone(), tls.clone());
     let handshakes_max = limits.handshakes_max;
     let port = cluster::Port { listener: &listener, handshakes_max, monitor: &monitor, tls: tls.as_ref() };
     let Some(map) = enter_cluster(&mut owner, &config, &runtime, &mut dir, port)? else { return Ok(()) };
-    if dir.identity().initialized {
+    if dir.identity().initialized_stores > 0 {
         runtime.block_on(cluster::refuse_copy(&config, &map, port))?;
     }
     let (first_map, membership) = (map.get(), map.membership());
@@ -100,10 +104,10 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let (exit_tx, exit_rx) = unbounded_channel();
     let launcher = CoreLauncher {
         factory: NodeStoreFactory {
-            profile: config.profile(dir.identity().incarnation, dir.identity().stores),
+            profile: config.profile(dir.identity().incarnation, stores),
             local_address: config.local_address(),
             map: first_map,
-            initialized: dir.identity().initialized,
+            initialized_stores: dir.identity().initialized_stores,
             limits: store_limits,
             opened_tx,
             context: StoreContext { gossip: gossip.clone(), map: map.clone(), memory, facts },
@@ -113,7 +117,8 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
         spin: config.spin,
         memlock_bytes: usize::try_from(memlock_bytes).unwrap_or(usize::MAX),
         limits,
-        dialer: Tls::dialer(tls.as_ref()),
+        tls: tls.as_ref(),
+        dialer: Tls::link_dialer(tls.as_ref()),
         runtime: runtime.handle().clone(),
         exit_tx,
     };
@@ -173,7 +178,7 @@ fn open_within_budget(
     // Check before a new directory records the store count. An existing one has at least one store.
     budget.store_limits(config.stores.unwrap_or(1), &config.store)?;
     let dir = DataDir::open(&config.data_dir, config.stores, new_stores)?;
-    let stores = dir.identity().stores;
+    let stores = config.stores.unwrap_or(dir.identity().stores);
     let limits = budget.store_limits(stores, &config.store)?;
     tracing::info!(
         "the memory budget is {budget}; each store has up to {} MiB for memtables and {} MiB for its cache",
@@ -194,6 +199,7 @@ struct CoreLauncher<'a> {
     spin: Duration,
     memlock_bytes: usize,
     limits: ConnLimits,
+    tls: Option<&'a Tls>,
     dialer: Dialer,
     runtime: Handle,
     exit_tx: UnboundedSender<StoreExit>,
@@ -223,13 +229,15 @@ impl CoreLauncher<'_> {
 
     fn start_on(&self, kind: HostKind, number: usize, core: &CorePlan) -> io::Result<Core> {
         let (mailbox, messages) = Mailbox::channel();
+        let worker = self.tls.and_then(|tls| tls.workers().pick());
+        let runtime = worker.map_or(&self.runtime, |worker| &worker.runtime).clone();
         let core = CoreConfig {
             number,
             cpu: core.cpu,
             spin: self.spin,
             data_dir: self.data_dir.to_owned(),
             stores: core.stores.clone(),
-            dialer: CoreDialer::new(self.dialer.clone(), self.runtime.clone(), mailbox.clone()),
+            dialer: CoreDialer::new(self.dialer.clone(), runtime, mailbox.clone()),
             mailbox: mailbox.clone(),
             messages,
             limits: self.limits,

@@ -33,12 +33,12 @@ pub enum DirError {
         /// The content of the lock file (`pid N`), or `unknown`.
         holder: String,
     },
-    /// The directory was created with another store count.
+    /// The directory has more stores than the configuration.
     #[error(
-        "{dir} has {recorded} stores, not {configured}; restore --stores {recorded}, or drain and remove the node and \
-         join again with an empty directory"
+        "{dir} has {recorded} stores, not {configured}, and stores can only be added; restore --stores {recorded} \
+         (--cores may be lower), or drain and remove the node and join again with an empty directory"
     )]
-    StoresChanged {
+    FewerStores {
         /// The data directory.
         dir: PathBuf,
         /// The store count in the identity file.
@@ -118,11 +118,12 @@ impl DataDir {
 
     /// Opens and locks the directory at `path`. Creates the directory and its identity file if they do not exist.
     ///
-    /// `stores` is the configured store count. If it is `None`, a new directory gets `default_stores`.
+    /// `stores` is the configured store count. If it is `None`, a new directory gets `default_stores`. An existing
+    /// one keeps its count until [`DataDir::grow`].
     ///
     /// # Errors
     /// Fails if the directory is locked, inaccessible or in use for something else, or if its identity is corrupt, of
-    /// another version or has another store count.
+    /// another version or has more stores.
     pub fn open(path: &Path, stores: Option<u16>, default_stores: u16) -> Result<DataDir, DirError> {
         let fail = |what, path: &Path| {
             let path = path.to_owned();
@@ -145,15 +146,15 @@ impl DataDir {
                     stores: stores.unwrap_or(default_stores),
                     seeded: false,
                     membership: None,
-                    initialized: false,
+                    initialized_stores: 0,
                     boots: 0,
                 };
                 write_identity(&path, &identity)?;
                 identity
             }
         };
-        if let Some(configured) = stores.filter(|&stores| stores != identity.stores) {
-            return Err(DirError::StoresChanged { dir: path, recorded: identity.stores, configured });
+        if let Some(configured) = stores.filter(|&stores| stores < identity.stores) {
+            return Err(DirError::FewerStores { dir: path, recorded: identity.stores, configured });
         }
         private::restrict_dir(&path, is_own_entry);
         let watch = Watch { dir: path.clone(), lock, incarnation: Rc::new(Cell::new(identity.incarnation)) };
@@ -207,12 +208,27 @@ impl DataDir {
         Ok(membership)
     }
 
+    /// Durably raises the store count to `stores`, if it is lower. The added stores create their files when they open.
+    ///
+    /// # Errors
+    /// Fails if the identity file cannot be written.
+    pub fn grow(&mut self, stores: u16) -> Result<(), DirError> {
+        let before = self.identity.stores;
+        if stores > before {
+            self.update(Identity { stores, ..self.identity })?;
+            tracing::info!(
+                "the node grows from {before} to {stores} stores; the new ones open once the map lists them"
+            );
+        }
+        Ok(())
+    }
+
     /// Durably records that every store has created its files. Later boots treat missing files as corruption.
     ///
     /// # Errors
     /// Fails if the identity file cannot be written.
     pub fn mark_initialized(&mut self) -> Result<(), DirError> {
-        self.update(Identity { initialized: true, ..self.identity })
+        self.update(Identity { initialized_stores: self.identity.stores, ..self.identity })
     }
 
     /// Durably increments the boot count and returns it. The first start has the count 1.

@@ -1,9 +1,9 @@
 //! The main thread of a running node: it accepts and opens connections, handles signals and coordinates shutdown.
 //!
 //! The supervisor reads the hello of each connection to the node's port and hands the socket to a store's core. Its
-//! runtime also runs the stores' dials. SIGTERM or SIGINT starts a graceful shutdown. A second signal, or a timeout of
-//! 10 s, ends the wait for the stores. A node also shuts down if it is excluded from its cluster, or if its data
-//! directory is taken away.
+//! runtime also runs the stores' dials, unless the node has [handshake threads](crate::host::listener::Workers).
+//! SIGTERM or SIGINT starts a graceful shutdown. A second signal, or a timeout of 10 s, ends the wait for the stores. A
+//! node also shuts down if it is excluded from its cluster, or if its data directory is taken away.
 
 use crate::boot::plan::CorePlan;
 use crate::cluster::{Port, SharedMap};
@@ -20,7 +20,7 @@ use ringkv_net::Stream;
 use ringkv_process::signals::ShutdownSignals;
 use ringkv_shard::host::Transport;
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
-use ringkv_wire::ids::ClusterId;
+use ringkv_wire::ids::{ClusterId, StoreId};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -108,6 +108,7 @@ struct Dispatcher {
     opening: RefCell<BTreeSet<u16>>,
     /// Knows the stores that have failed, and are trying to open again.
     gossip: GossipHandle,
+    map: SharedMap,
     next: Cell<usize>,
     cluster: ClusterId,
     /// The length of a core's mailbox from which clients are rejected.
@@ -115,6 +116,12 @@ struct Dispatcher {
 }
 
 impl Dispatcher {
+    /// Returns whether `store` serves or is about to. An added store waits for the meta group, which may take any time.
+    fn is_working(&self, store: u16) -> bool {
+        let id = StoreId { node: self.map.membership().node, store };
+        !self.gossip.has_store_failed(store) && self.map.get().address(id).is_some()
+    }
+
     /// Selects the store for a connection, round-robin for `ANY_STORE`. Returns `None` if no store is running.
     ///
     /// A hello for an unknown or exited store goes to another store, which replies with the proper rejection.
@@ -125,7 +132,7 @@ impl Dispatcher {
         }
         let next = self.next.get();
         self.next.set(next.wrapping_add(1));
-        let working = || running.iter().filter(|&&store| !self.gossip.has_store_failed(store));
+        let working = || running.iter().filter(|&&store| self.is_working(store));
         working().nth(next % working().count().max(1)).or(running.first()).copied()
     }
 
@@ -167,8 +174,7 @@ impl Dispatcher {
 async fn report_start(dispatcher: Rc<Dispatcher>, systemd: Systemd) {
     systemd.recovering();
     let mut next_extension = Instant::now() + EXTEND_INTERVAL;
-    let is_awaited =
-        |store: &u16| dispatcher.running.borrow().contains(store) && !dispatcher.gossip.has_store_failed(*store);
+    let is_awaited = |store: &u16| dispatcher.running.borrow().contains(store) && dispatcher.is_working(*store);
     while dispatcher.opening.borrow().iter().any(is_awaited) {
         if Instant::now() >= next_extension {
             systemd.recovering();
@@ -216,6 +222,7 @@ impl Supervisor {
             running,
             opening,
             gossip: self.gossip.clone(),
+            map: self.map.clone(),
             next: Cell::new(0),
             cluster,
             client_handovers_max,

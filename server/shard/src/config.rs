@@ -62,7 +62,8 @@ pub struct StoreLimits {
     pub disk_reserve_bytes: Option<u64>,
     /// Budget for the session table of each shard. Default: 8 MiB.
     pub session_bytes: usize,
-    /// Rate at which the scrubber reads and verifies tables; 0 disables it. Default: 4 MiB/s.
+    /// Rate at which the scrubbers of all stores of the node together read and verify tables; 0 disables them. A store
+    /// reads faster if a pass would take over 7 days. Default: 4 MiB/s.
     pub scrub_bytes_per_s: u64,
     /// Maximum number of unanswered requests per connection. Further requests are rejected as busy. Default: 4,096.
     pub in_flight_requests: usize,

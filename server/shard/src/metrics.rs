@@ -132,6 +132,8 @@ gauges! {
     table_bytes: saturating_add,
     /// Compaction debt.
     debt_bytes: saturating_add,
+    /// The most sorted runs in one tree.
+    sorted_runs: max,
     /// The WAL that a store may keep at present, which grows while a voter is away.
     wal_retention_bytes: saturating_add,
     /// 1 from the start until the replicas have caught up, and all possible rebuilds have ended.

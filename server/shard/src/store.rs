@@ -108,6 +108,7 @@ struct Store<H: Host> {
 /// deleted, renamed or replaced while it runs. [`StoreError::Version`] if the node does not support the cluster's
 /// protocol version. Another [`StoreError`] if the files are corrupt or of another release.
 pub async fn run<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) -> Result<(), StoreError> {
+    let Some(config) = open::await_listing(&host, config, &handle).await else { return Ok(()) };
     let kept = (Rc::new(Failures::default()), Rc::default());
     while let Some(store) = open::open(&host, &config, &handle, &kept).await? {
         match serve(&host, store, &handle).await {

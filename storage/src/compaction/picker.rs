@@ -19,6 +19,7 @@ use crate::compaction::activity::Load;
 use crate::key::TreeKey;
 use crate::limits::LAST_LEVEL;
 use crate::sst::properties::ExpiryStats;
+use crate::throttle::LevelSizes;
 use ringkv_wire::splitmix::mix;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -44,12 +45,20 @@ const TINY_LEVEL0_RATIO: u64 = 64;
 const TABLES_PER_TREE: u64 = 16;
 /// Upper limit of the target table size, in bytes.
 const TARGET_TABLE_BYTES_MAX: u64 = 256 << 20;
+/// Target number of tables in an intermediate level, and the upper limit of their target size in bytes. One such table
+/// is merged with 10 times its size, and level 0 of its tree waits meanwhile.
+const TABLES_PER_LEVEL: u64 = 8;
+const INTERMEDIATE_TABLE_BYTES_MAX: u64 = 64 << 20;
 /// Range of the number of last-level tables above which small adjacent tables are joined. Within the range, the limit
 /// grows by 2 for each [`CompactionOptions::table_bytes`] of data.
 ///
 /// Each table costs a file and memory. Sequential writes add one table per flush, and no other compaction would ever
 /// touch these tables.
 const LAST_LEVEL_TABLES_MAX: RangeInclusive<u64> = 8..=4 * TABLES_PER_TREE;
+/// A flush splits its output at a boundary only if the current table has at least `table_bytes / MIN_TABLE_DIVISOR`.
+const MIN_TABLE_DIVISOR: u64 = 32;
+/// While a flush has fewer split boundaries than this, it adds those of the next level.
+const BOUNDARIES_MIN: usize = 8;
 
 /// The properties of a table that the picker uses.
 #[derive(Clone, Copy, Debug)]
@@ -176,10 +185,15 @@ pub fn pick_compaction(tables: &[TableMeta<'_>], options: &CompactionOptions) ->
         return hold.pick(tables, options);
     }
     let base = base_level(tables, options);
+    let levels: Vec<_> = (base..LAST_LEVEL).map(|level| pick_level(tables, level, options)).collect();
+    // An oversized base level drains first. Otherwise it would keep growing, and each merge into it would take longer.
+    let base_score = levels.first().and_then(Option::as_ref).map_or(100, |(score, _)| *score).max(100);
     let groups = overlap_groups(tables, base).into_iter().filter_map(|group| {
-        pick_level0(tables, &group, base, options).or_else(|| dead_data::pick_group(tables, &group, base, options))
+        let due = pick_level0(tables, &group, base, options);
+        due.map(|(score, compaction)| (score.saturating_mul(100) / base_score, compaction))
+            .or_else(|| dead_data::pick_group(tables, &group, base, options))
     });
-    let levels = (base..LAST_LEVEL).filter_map(|level| pick_level(tables, level, options));
+    let levels = levels.into_iter().flatten();
     let rewrites = tables
         .iter()
         .filter_map(|table| pick_rewrite(table, options).or_else(|| dead_data::pick_table(tables, table, options)));
@@ -243,20 +257,56 @@ fn pick_rewrite(table: &TableMeta<'_>, options: &CompactionOptions) -> Option<(u
     score.filter(|_| table.readable).map(|score| (score, compaction()))
 }
 
-/// Returns the estimated compaction debt in bytes: the inputs of all overlap groups that are due, plus the amount by
-/// which each level exceeds its target size. Work that a hold postpones does not count, because slower writes
-/// would not help.
-pub fn debt_bytes(tables: &[TableMeta<'_>], options: &CompactionOptions) -> u64 {
+/// The compaction work that is due in one tree.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Backlog {
+    /// The table sizes. The debt is the input of all overlap groups that are due, plus the amount by which each level
+    /// exceeds its target size.
+    pub sizes: LevelSizes,
+    /// The most level-0 runs that one due compaction would merge.
+    pub runs: usize,
+}
+
+/// Returns the inputs of the throttle. Work that a hold or a corrupt table prevents does not count, because slower
+/// writes would not help.
+pub fn backlog(tables: &[TableMeta<'_>], options: &CompactionOptions) -> Backlog {
+    let upper = || tables.iter().filter(|t| t.level < LAST_LEVEL);
+    let mut sizes = LevelSizes {
+        total: tables.iter().map(|t| t.bytes).sum(),
+        upper: upper().map(|t| t.bytes).sum(),
+        reclaimable: upper().map(|t| t.reclaimable_bytes).sum(),
+        debt: 0,
+    };
     if let Some(hold) = options.hold.filter(|hold| hold.applies(tables, options)) {
-        return hold.pick(tables, options).map_or(0, |compaction| compaction.input_bytes);
+        sizes.debt = hold.pick(tables, options).map_or(0, |compaction| compaction.input_bytes);
+        return Backlog { sizes, runs: 0 };
     }
-    let base = base_level(tables, options);
-    let groups =
-        overlap_groups(tables, base).into_iter().filter_map(|group| pick_level0(tables, &group, base, options));
-    groups.map(|(_, compaction)| compaction.input_bytes).sum::<u64>()
-        + (base..LAST_LEVEL)
-            .map(|level| level_bytes(tables, level).saturating_sub(level_target_bytes(level, tables)))
-            .sum::<u64>()
+    let (base, mut runs) = (base_level(tables, options), 0);
+    for group in overlap_groups(tables, base) {
+        let Some((_, compaction)) = pick_level0(tables, &group, base, options) else { continue };
+        let merged = group.iter().filter(|t| t.level == 0 && compaction.inputs.contains(&t.number));
+        runs = runs.max(merged.map(|t| t.run).collect::<BTreeSet<_>>().len());
+        sizes.debt += compaction.input_bytes;
+    }
+    let excess_bytes = |level| level_bytes(tables, level).saturating_sub(level_target_bytes(level, tables));
+    sizes.debt += (base..LAST_LEVEL).map(excess_bytes).sum::<u64>();
+    Backlog { sizes, runs }
+}
+
+/// Returns the keys at which a level-0 run is split, in ascending order, and the minimum size of its tables in bytes.
+/// The keys are the first keys of the tables that the run will be compacted with.
+pub fn level0_split<'v>(tables: &[TableMeta<'v>], options: &CompactionOptions) -> (Vec<TreeKey<'v>>, u64) {
+    // A new base level has few tables, so add boundaries from deeper levels. An unsplit flush would overlap all of the
+    // next level.
+    let mut boundaries = Vec::new();
+    for level in base_level(tables, options)..=LAST_LEVEL {
+        if boundaries.len() < BOUNDARIES_MIN {
+            boundaries.extend(tables.iter().filter(|t| t.level == level).map(|t| t.smallest));
+        }
+    }
+    boundaries.sort();
+    boundaries.dedup();
+    (boundaries, options.table_bytes / MIN_TABLE_DIVISOR)
 }
 
 fn level_bytes(tables: &[TableMeta<'_>], level: u8) -> u64 {
@@ -314,8 +364,9 @@ fn pick_level0(
         return Some((score, merge_level0(&above)));
     }
     let all = [above, below].concat();
-    let older = |t: &&TableMeta<'_>| t.level > base && all.iter().any(|input| overlap(input, t));
-    let bottommost = !tables.iter().any(|t| older(&t));
+    // The tables of a group cover its key range without a gap.
+    let (smallest, largest) = (all.iter().map(|t| t.smallest).min()?, all.iter().map(|t| t.largest).max()?);
+    let bottommost = !tables.iter().any(|t| t.level > base && t.smallest <= largest && smallest <= t.largest);
     // A table whose tombstones can be dropped is rewritten, because a move would keep them.
     let trivial_move = all.len() == 1 && (all[0].tombstones == 0 || !bottommost);
     let compaction = Compaction {
@@ -324,7 +375,7 @@ fn pick_level0(
         run: 0,
         bottommost,
         trivial_move,
-        table_bytes: output_table_bytes(tables, bytes_above.max(bytes_below), options),
+        table_bytes: output_table_bytes(tables, base, bytes_above.max(bytes_below), options),
         input_bytes: bytes_above + bytes_below,
     };
     Some((score.max(1), compaction))
@@ -404,15 +455,19 @@ fn push_down(tables: &[TableMeta<'_>], table: &TableMeta<'_>, options: &Compacti
         run: 0,
         bottommost,
         trivial_move: below.is_empty() && (table.tombstones == 0 || !bottommost),
-        table_bytes: output_table_bytes(tables, input_bytes, options),
+        table_bytes: output_table_bytes(tables, level, input_bytes, options),
         input_bytes,
     })
 }
 
-/// Returns the size at which to split about `bytes` of output into equal tables. A margin of 25% avoids a tiny last
-/// table.
-fn output_table_bytes(tables: &[TableMeta<'_>], bytes: u64, options: &CompactionOptions) -> u64 {
-    let target = target_table_bytes(level_bytes(tables, LAST_LEVEL).max(bytes), options);
+/// Returns the size at which to split about `bytes` of output in `level` into equal tables. A margin of 25% avoids a
+/// tiny last table.
+fn output_table_bytes(tables: &[TableMeta<'_>], level: u8, bytes: u64, options: &CompactionOptions) -> u64 {
+    let mut target = target_table_bytes(level_bytes(tables, LAST_LEVEL).max(bytes), options);
+    if level < LAST_LEVEL {
+        let part = level_target_bytes(level, tables) / TABLES_PER_LEVEL;
+        target = target.min(part.min(INTERMEDIATE_TABLE_BYTES_MAX).max(options.table_bytes));
+    }
     let parts = (bytes + target / 2) / target;
     bytes / parts.max(1) * 5 / 4
 }

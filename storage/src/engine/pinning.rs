@@ -271,6 +271,29 @@ mod tests {
         assert_eq!(engine.stats().mapped_bytes, 0);
     }
 
+    #[test]
+    fn only_a_dense_engine_writes_large_blocks_and_so_keeps_its_indexes_pinned() {
+        let indexes = |cache_bytes, dense_block_bytes| {
+            let options =
+                EngineOptions { cache_bytes, block_bytes: 512, dense_block_bytes, ..EngineOptions::default() };
+            let engine = block_on(Engine::open(FaultDisk::new(1), "e", options)).unwrap();
+            let tree = engine.tree(ShardId(1));
+            for first in (0..8_000).step_by(1_000) {
+                write_keys(&tree, first..first + 1_000, first + 1);
+                flush(&tree, first + 1_000);
+                block_on(tree.compact_fully()).unwrap();
+            }
+            let tables = Vec::from_iter(engine.0.shard_tables().iter().map(|table| table.candidate));
+            (tables.iter().map(|it| it.index_bytes).sum::<usize>(), tables.iter().all(|it| it.pinning >= Index))
+        };
+        let (bytes, _) = indexes(8 << 20, None);
+        assert_eq!(indexes(8 << 20, Some(2048)), (bytes, true));
+        assert_eq!(
+            [None, Some(2048)].map(|dense_block_bytes| indexes(bytes * 3 / 4, dense_block_bytes).1),
+            [false, true]
+        );
+    }
+
     fn candidate(is_last_level: bool, pinning: Pinning) -> PinCandidate {
         PinCandidate { is_last_level, is_multi_keyspace: false, pinning, index_bytes: 10, filter_bytes: 12 }
     }

@@ -68,12 +68,14 @@ pub struct TableFactory<D> {
     pub(crate) shares: Rc<JobShares>,
     /// The state shared with the factories of other threads.
     pub context: FactoryContext,
+    /// The block size below level 0, if the engine was dense when it created this factory.
+    pub(crate) dense_block_bytes: Option<usize>,
 }
 
 impl<D: Disk> TableFactory<D> {
     /// Creates the factory of another thread than the engine's. `disk` must have the same root as the engine's disk.
     pub fn new(disk: D, context: FactoryContext) -> TableFactory<D> {
-        TableFactory { disk, shares: Rc::default(), context }
+        TableFactory { disk, shares: Rc::default(), context, dense_block_bytes: None }
     }
 
     /// Creates a table file of `shard`, with the compression configured for `level`.
@@ -85,7 +87,8 @@ impl<D: Disk> TableFactory<D> {
     ) -> Result<TableWriter<D>, StorageError> {
         let FactoryContext { dir, ids, options, obsolete } = &self.context;
         let (number, id) = (ids.next_file_number(), ids.next_table_id(shard));
-        let builder = TableBuilder::new(id, options.block_bytes, options.compression_of(level));
+        let block_bytes = self.dense_block_bytes.filter(|_| level > 0).unwrap_or(options.block_bytes);
+        let builder = TableBuilder::new(id, block_bytes, options.compression_of(level));
         let (path, extras) =
             (join(dir, &table_name(number)), (obsolete.clone(), YieldBudget::for_job(&self.shares, kind)));
         TableWriter::create(self.disk.clone(), path, number, id, builder, extras).await

@@ -140,7 +140,7 @@ impl<D: Disk> Tree<D> {
     ///
     /// It is if the upper levels, plus the bytes that their tombstones free, exceed 1/16 of the last level.
     pub fn needs_full_compaction(&self) -> bool {
-        let LevelSizes { total, upper, reclaimable, .. } = self.state.level_sizes.get();
+        let LevelSizes { total, upper, reclaimable, .. } = self.state.backlog.get().sizes;
         (upper + reclaimable) as f64 > (total - upper) as f64 * FULL_COMPACTION_RATIO && self.can_compact_fully()
     }
 

@@ -1,10 +1,9 @@
 //! Memtable flush: writes the frozen memtables as a new level-0 run.
 
-use crate::compaction::picker::{TableMeta, base_level};
+use crate::compaction::picker::level0_split;
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::key::{Direction, KeyRange, encode_key};
-use crate::limits::LAST_LEVEL;
 use crate::manifest::FlushPoint;
 use crate::memtable::Memtable;
 use crate::throttle::yield_budget::JobKind;
@@ -15,11 +14,6 @@ use crate::util::async_mutex::AsyncMutexGuard;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use std::rc::Rc;
-
-/// A flush splits its output at a boundary only if the current table has at least `table_bytes / MIN_TABLE_DIVISOR`.
-const MIN_TABLE_DIVISOR: u64 = 32;
-/// While a flush has fewer split boundaries than this, it adds those of the next level.
-const BOUNDARIES_MIN: usize = 8;
 
 impl<D: Disk> Tree<D> {
     /// Freezes the memtable immediately, and returns a future that writes it as a level-0 run with the flush point
@@ -138,28 +132,16 @@ impl<D: Disk> Tree<D> {
         }
     }
 
-    /// Returns the keys at which a level-0 run is split, and the minimum size of its tables in bytes. The keys are the
-    /// first keys of the tables that the run will be compacted with.
+    /// Returns the result of [`level0_split`] for this tree, with encoded keys.
     pub(super) fn level0_split(&self) -> (Vec<Vec<u8>>, u64) {
         let version = self.state.version();
-        let metas = version.table_metas();
-        let base = base_level(&metas, &self.engine.compaction_options());
-        let encoded = |meta: &TableMeta<'_>| {
+        let (boundaries, min_table_bytes) = level0_split(&version.table_metas(), &self.engine.compaction_options());
+        let encoded = |key| {
             let mut encoded = Vec::new();
-            encode_key(meta.smallest, &mut encoded);
+            encode_key(key, &mut encoded);
             encoded
         };
-        // A new base level has few tables, so add boundaries from deeper levels. An unsplit flush would overlap all of
-        // the next level.
-        let mut boundaries = Vec::new();
-        for level in base..=LAST_LEVEL {
-            if boundaries.len() < BOUNDARIES_MIN {
-                boundaries.extend(metas.iter().filter(|meta| meta.level == level).map(encoded));
-            }
-        }
-        boundaries.sort();
-        boundaries.dedup();
-        (boundaries, self.engine.options.table_bytes / MIN_TABLE_DIVISOR)
+        (boundaries.into_iter().map(encoded).collect(), min_table_bytes)
     }
 
     fn flush_output_options(&self, run: u64, log_time_ms: u64) -> OutputOptions {

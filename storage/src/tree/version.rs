@@ -4,7 +4,7 @@
 //! reader keeps the version that it started with, which also keeps the table files alive.
 
 use crate::cache::{BlockSource, CacheReader, SlotRef};
-use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta, debt_bytes, pick_compaction};
+use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta, pick_compaction};
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
@@ -13,7 +13,6 @@ use crate::limits::LAST_LEVEL;
 use crate::manifest::{FlushPoint, TableEntry, TreeRecord};
 use crate::sst::index::Seek;
 use crate::sst::reader::{GetResult, Table, find_in};
-use crate::throttle::LevelSizes;
 use crate::tree::run::{LiveTable, Run};
 use crate::tree::{Lookup, LookupKey};
 use std::collections::BTreeMap;
@@ -198,17 +197,6 @@ impl<D: Disk> Version<D> {
         };
         let (bytes, entries) = self.tables().map(of).fold((0, 0), |all, of| (all.0 + of.0, all.1 + of.1));
         bytes.checked_div(entries).unwrap_or(0)
-    }
-
-    /// Returns the table sizes and the compaction debt.
-    pub(crate) fn level_sizes(&self, options: &CompactionOptions) -> LevelSizes {
-        let bytes = |last: bool| {
-            let these = self.live_tables().filter(|live| !last || live.entry.level == LAST_LEVEL);
-            these.map(|live| live.entry.file.bytes).sum::<u64>()
-        };
-        let (total, last, metas) = (bytes(false), bytes(true), self.table_metas());
-        let reclaimable = metas.iter().filter(|meta| meta.level != LAST_LEVEL).map(|meta| meta.reclaimable_bytes).sum();
-        LevelSizes { total, upper: total - last, reclaimable, debt: debt_bytes(&metas, options) }
     }
 
     /// Returns the log time of the flush point, in milliseconds. Compaction may drop values that have expired by then.

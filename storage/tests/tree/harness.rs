@@ -33,6 +33,7 @@ pub fn options(seed: u64) -> EngineOptions {
         caches_blocks: true,
         memtable_bytes: 4 << 20,
         block_bytes: 512,
+        dense_block_bytes: None,
         runs_max: 3,
         table_bytes: 8 << 10,
         compression: Compression::Lz4,

@@ -256,8 +256,10 @@ fn sessions(seal: Option<Seal>) -> Vec<u8> {
 pub fn identities() -> Vec<Vec<u8>> {
     let member = Membership { cluster: ClusterId([0x5a; 16]), node: NodeId(3) };
     let identity = |membership: Option<Membership>| {
-        let (incarnation, initialized) = (Incarnation(0x1122_3344_5566_7788), membership.is_some());
-        Identity { incarnation, stores: 2, seeded: true, membership, initialized, boots: 3 }.encode().into_bytes()
+        let (incarnation, initialized_stores) = (Incarnation(0x1122_3344_5566_7788), membership.map_or(0, |_| 2));
+        Identity { incarnation, stores: 2, seeded: true, membership, initialized_stores, boots: 3 }
+            .encode()
+            .into_bytes()
     };
     [None, Some(member)].map(identity).into()
 }

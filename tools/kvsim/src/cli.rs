@@ -18,6 +18,12 @@ pub struct SimArgs {
     /// Number of nodes [default: chosen by the seed].
     #[arg(long)]
     nodes: Option<usize>,
+    /// Number of stores with which each node starts [default: chosen by the seed].
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=64))]
+    stores: Option<u8>,
+    /// Restart nodes with more stores at random times, up to 3 more per node.
+    #[arg(long)]
+    add_stores: bool,
     /// Number of shards, rounded up to a power of two [default: chosen by the seed].
     #[arg(long)]
     shards: Option<usize>,
@@ -74,6 +80,8 @@ impl SimArgs {
         let minutes = self.minutes.map(|minutes| minutes * 60);
         Options {
             nodes: self.nodes,
+            stores: self.stores.map(usize::from),
+            add_stores: self.add_stores,
             shards: self.shards,
             seconds: self.virtual_seconds.or(minutes),
             ops_per_s: self.ops,

@@ -173,7 +173,7 @@ impl Fault {
         use FaultKind::*;
         match self.kind {
             KillProcess | PowerLoss | Blackout | KillAll | KillAtStep | CrashInRecovery | Shutdown | Pause
-            | ClientKill | CrashInMove => self.inject_node_fault().await,
+            | ClientKill | CrashInMove | AddStores => self.inject_node_fault().await,
             ClockJump | ClockDrift | ClockRate | MonotonicJump | WallClocks => self.inject_clock_fault().await,
             Isolate | Partition | PartitionPair | PartitionOneWay | Flap | PartitionClient | Reset | HalfOpen
             | OldMessages | LateRequests | BadLink | CorruptLink | BlockUdp | BlockTcp => self.inject_net_fault().await,

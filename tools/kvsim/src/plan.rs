@@ -23,6 +23,10 @@ pub const WAN_DELAY_NS: (u64, u64) = (24 * MS, 26 * MS);
 pub struct Options {
     /// Number of nodes.
     pub nodes: Option<usize>,
+    /// Number of stores with which each node starts.
+    pub stores: Option<usize>,
+    /// Lets nodes restart with more stores.
+    pub add_stores: bool,
     /// Number of shards, rounded up to a power of two.
     pub shards: Option<usize>,
     /// Duration of the workload and faults in virtual seconds, 120 by default, or 30 with `eventual`. The final checks
@@ -83,7 +87,7 @@ pub struct Plan {
     pub nodes: usize,
     /// Number of further machines, which can join the cluster.
     pub spares: usize,
-    /// Number of stores per node.
+    /// Number of stores with which each node starts.
     pub stores: usize,
     /// Base-2 logarithm of the number of shards.
     pub shard_bits: u8,
@@ -159,7 +163,7 @@ impl Plan {
             seed,
             nodes,
             spares: 0,
-            stores: *rng.pick(&[1, 1, 2]),
+            stores: options.stores.unwrap_or(*rng.pick(&[1, 1, 2])).max(1),
             shard_bits,
             replicas,
             load_ns: options.seconds.unwrap_or(120) * 1_000 * MS,
@@ -195,6 +199,9 @@ impl Plan {
         }
         if options.splits {
             plan.choose_splits(options);
+        }
+        if options.add_stores {
+            plan.faults.extend(vec![FaultKind::AddStores; 1 + plan.faults.len() / 6]);
         }
         if options.slow_links && SimRng::new(seed, Stream::Plan, 5).ratio(1, 2) {
             plan.lan.delay_ns = WAN_DELAY_NS;
@@ -263,7 +270,9 @@ fn choose_faults(options: &Options, rng: &SimRng) -> Vec<FaultKind> {
         .iter()
         .copied()
         .filter(|kind| !FaultKind::ADDRESS.contains(kind) && !kind.is_membership() && *kind != FaultKind::SlowReads)
-        .filter(|kind| !FaultKind::SPLITS.contains(kind) && *kind != FaultKind::LateRequests)
+        .filter(|kind| {
+            !FaultKind::SPLITS.contains(kind) && ![FaultKind::LateRequests, FaultKind::AddStores].contains(kind)
+        })
         .filter(|kind| options.beyond_fault_model || !kind.is_beyond_fault_model());
     let mut selected: Vec<_> = allowed.filter(|_| rng.ratio(share, 10)).collect();
     selected.extend(selected.contains(&FaultKind::OldMessages).then_some(FaultKind::LateRequests));
@@ -316,7 +325,7 @@ mod tests {
     fn seeds_cover_every_fault_and_many_cluster_shapes() {
         let plans: Vec<Plan> = (0..200).map(|seed| Plan::new(seed, &Options::default())).collect();
         let kinds = FaultKind::value_variants().iter().filter(|kind| !FaultKind::SPLITS.contains(kind));
-        for kind in kinds.filter(|kind| !kind.is_beyond_fault_model()) {
+        for kind in kinds.filter(|kind| !kind.is_beyond_fault_model() && **kind != FaultKind::AddStores) {
             let accompanies = |p: &Plan| {
                 (p.address_faults && FaultKind::ADDRESS.contains(kind))
                     || (p.slow_reads && *kind == FaultKind::SlowReads)

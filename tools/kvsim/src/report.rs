@@ -27,12 +27,16 @@ pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
         }
     };
     number("nodes", options.nodes.map(|n| n as u64));
+    number("stores", options.stores.map(|n| n as u64));
     number("shards", options.shards.map(|n| n as u64));
     number("virtual-seconds", options.seconds);
     number("clients", options.clients.map(|n| n as u64));
     number("ops", options.ops_per_s);
     if options.eventual {
         line.push_str(" --eventual");
+    }
+    if options.add_stores {
+        line.push_str(" --add-stores");
     }
     if options.splits {
         line.push_str(" --splits");

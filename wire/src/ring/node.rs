@@ -23,7 +23,7 @@ pub struct NodeInfo {
     pub address: Address,
     /// The address at which clients reach this node, if it differs from `address`.
     pub client_address: Option<Address>,
-    /// Relative share of the replicas. The standard weight is 100.
+    /// Relative share of the replicas for each store. The standard weight is 100.
     pub weight: u16,
     /// The rack name, or empty for none. The replicas of a shard go to distinct racks where possible.
     pub rack: String,
@@ -132,6 +132,11 @@ impl NodeInfo {
     pub fn profile(&self) -> NodeProfile {
         let NodeInfo { name, incarnation, address, client_address, weight, rack, stores, versions, .. } = self.clone();
         NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions }
+    }
+
+    /// Returns the node's relative share of the replicas: the weight of all its stores.
+    pub fn total_weight(&self) -> u32 {
+        u32::from(self.weight) * u32::from(self.stores)
     }
 
     /// Returns the node's ID and name for a message, as in `n4 (db4)`, or only one of them if they are equal.

@@ -3,7 +3,7 @@
 //! 1. Consistent hashing (Karger et al. 1997) with virtual nodes (Dynamo §4.2) proposes the nodes of each shard.
 //! 2. Replicas move until every node holds exactly its quota (Mirrokni et al. 2018, with a load factor of 1). Each move
 //!    follows a shortest augmenting path, so few replicas leave their proposed node.
-//! 3. Each replica is assigned to one store of its node.
+//! 3. Each replica is assigned to one store of its node, where possible with the same number on all nodes of the shard.
 //! 4. The preferred leaders are spread evenly over the stores.
 
 use crate::ids::{NodeId, Position, StoreId};
@@ -77,7 +77,7 @@ pub fn range_start(range: u32, shard_bits: u8) -> Position {
 /// Returns the replicas of each shard of `pool`, by range index. The first replica of a shard is its preferred leader.
 ///
 /// Each shard gets `pool.replicas` distinct nodes, or all usable nodes if there are fewer. The nodes are in distinct
-/// racks if there are enough racks. Replica counts are proportional to node weight, to within 1, as far as those
+/// racks if there are enough racks. Replica counts are proportional to total weight, to within 1, as far as those
 /// constraints allow. The stores of a node differ by at most 1 replica, and leaders are balanced to within 1.
 ///
 /// # Panics
@@ -97,7 +97,7 @@ pub fn shard_table(nodes: &[NodeInfo], pool: &PoolInfo) -> Vec<Vec<StoreId>> {
         .collect();
     let quota = quotas(nodes, &racks, shards, replicas);
     balance_to_quotas(&mut chosen, &ring, &racks, &quota, pool.shard_bits);
-    let mut table = assign_stores(&chosen, nodes);
+    let mut table = assign_stores(&chosen, nodes, pool.id);
     balance_leaders(&mut table);
     table
 }
@@ -173,14 +173,27 @@ fn initial_replicas(ring: &Ring, racks: &Racks, from: Position, replicas: usize)
     chosen
 }
 
+/// Returns the Sainte-Laguë quotient `(2 * replicas + 1) / total_weight`, with 38 fractional bits. The node with the
+/// lowest value deserves the next replica.
+pub fn fullness(replicas: usize, total_weight: u32) -> u64 {
+    (2 * replicas as u64 + 1).saturating_mul(1 << 38) / u64::from(total_weight.max(1))
+}
+
+/// Returns whether a store with `count` replicas may take another one, so that the stores of its node differ by at most
+/// 1 once they have `total` replicas. `counts` yields the replicas of each of those stores.
+pub fn is_below_share(count: usize, counts: impl ExactSizeIterator<Item = usize>, total: usize) -> bool {
+    // Every store takes `each` replicas, and `extra` stores take one more.
+    let (each, extra) = (total / counts.len().max(1), total % counts.len().max(1));
+    count < each || (count == each && counts.filter(|&other| other > each).count() < extra)
+}
+
 /// Apportions the replicas to the nodes by weight, with the Sainte-Laguë method. A node gets at most one replica per
 /// shard, and a rack at most `max_per_rack` per shard.
 fn quotas(nodes: &[NodeInfo], racks: &Racks, shards: usize, replicas: usize) -> Vec<usize> {
     let mut quota = vec![0usize; nodes.len()];
     let mut in_rack = vec![0usize; racks.count];
-    // The smallest (2 * quota + 1) / weight comes first, and ties go to the lower index. Weights have 16 bits, so 32
-    // fractional bits keep the order exact.
-    let claim = |n: usize, quota: usize| Reverse((((2 * quota as u64 + 1) << 32) / u64::from(nodes[n].weight), n));
+    // The smallest (2 * quota + 1) / weight comes first, and ties go to the lower index.
+    let claim = |n: usize, quota: usize| Reverse((fullness(quota, nodes[n].total_weight()), n));
     let mut claims: BinaryHeap<_> = (0..nodes.len()).filter(|&n| is_usable(&nodes[n])).map(|n| claim(n, 0)).collect();
     let mut unassigned = shards * replicas;
     while unassigned > 0 {
@@ -273,26 +286,29 @@ fn shortest_path(
     None
 }
 
-/// Assigns each replica to a store of its node: the store selected by a hash, or the next one with capacity.
-fn assign_stores(chosen: &[Vec<usize>], nodes: &[NodeInfo]) -> Vec<Vec<StoreId>> {
+/// Assigns each replica to a store of its node. A shard prefers the same store number on all its nodes, so that a store
+/// has few peers and its messages form large batches.
+fn assign_stores(chosen: &[Vec<usize>], nodes: &[NodeInfo], pool: u8) -> Vec<Vec<StoreId>> {
     let mut load = vec![0usize; nodes.len()];
     chosen.iter().flatten().for_each(|&node| load[node] += 1);
     let mut taken: Vec<Vec<usize>> = nodes.iter().map(|n| vec![0; usize::from(n.stores)]).collect();
-    let mut assign_one = |range: usize, node: usize| {
-        let stores = taken[node].len();
-        // Every store takes `each` replicas, and `extra` stores take one more.
-        let (each, extra) = (load[node] / stores, load[node] % stores);
-        let above = taken[node].iter().filter(|&&t| t > each).count();
-        let first = key_hash(crate::ids::KeyspaceId(nodes[node].id.0), &(range as u64).to_le_bytes()) as usize % stores;
-        let has_capacity = |s: &usize| taken[node][*s] < each || (taken[node][*s] == each && above < extra);
-        let Some(store) = (first..stores).chain(0..first).find(has_capacity) else {
-            unreachable!("the stores have capacity for their node's replicas")
-        };
-        taken[node][store] += 1;
-        StoreId { node: nodes[node].id, store: store as u16 }
-    };
-    let of_shard = |(range, shard): (usize, &Vec<usize>)| shard.iter().map(|&node| assign_one(range, node)).collect();
-    chosen.iter().enumerate().map(of_shard).collect()
+    let mut table: Vec<Vec<Option<StoreId>>> = chosen.iter().map(|shard| vec![None; shard.len()]).collect();
+    // The first pass tries only the preferred store, so that a displaced replica does not displace further ones.
+    for tries in [1, usize::MAX] {
+        for (range, (shard, stores)) in chosen.iter().zip(&mut table).enumerate() {
+            for (&node, assigned) in shard.iter().zip(stores).filter(|(_, assigned)| assigned.is_none()) {
+                let counts = &mut taken[node];
+                // The offset spreads pools that have few shards.
+                let first = (range + usize::from(pool)) % counts.len();
+                let has_room = |&store: &usize| is_below_share(counts[store], counts.iter().copied(), load[node]);
+                if let Some(store) = (first..counts.len()).chain(0..first).take(tries).find(has_room) {
+                    counts[store] += 1;
+                    *assigned = Some(StoreId { node: nodes[node].id, store: store as u16 });
+                }
+            }
+        }
+    }
+    table.into_iter().map(|stores| stores.into_iter().flatten().collect()).collect()
 }
 
 /// Moves a preferred leader to the front of each shard, so that every store leads `1 / replicas` of the shards that it

@@ -11,6 +11,7 @@ use crate::limits::VERSION;
 use crate::protocol::Feature;
 use crate::ring::hash::{Routing, key_hash, position};
 use crate::ring::placement;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -64,7 +65,8 @@ pub struct ClusterMap {
 pub struct ClusterSettings {
     /// The time for which a node must be down before its replicas are rebuilt elsewhere, ms. Default: 10 minutes.
     pub replace_after_ms: u64,
-    /// The rate at which one node receives the data of new replicas; 0 means no limit. Default: 64 MiB/s.
+    /// The rate at which one node receives the data of new replicas; 0 means no limit. A new cluster has
+    /// [`ClusterSettings::MOVE_RATE_AUTO`].
     pub move_bytes_per_s: u64,
     /// Whether the operator has paused replica moves.
     pub paused: bool,
@@ -72,6 +74,23 @@ pub struct ClusterSettings {
     pub auto_split: bool,
     /// The size above which a shard splits automatically, bytes. Default: 64 GiB.
     pub split_bytes: u64,
+}
+
+impl ClusterSettings {
+    /// The move rate that follows a node's size: 8 MiB/s per store, and at least 64 MiB/s. A release that does not know
+    /// this value takes it as 64 MiB/s.
+    pub const MOVE_RATE_AUTO: u64 = (64 << 20) + 1;
+
+    /// Returns the move rate of each of `receivers` stores on a node with `stores`, or `None` if there is no limit.
+    pub fn move_share(&self, stores: u16, receivers: usize) -> Option<u64> {
+        let share = |node_rate: u64| node_rate.div_ceil(receivers.max(1) as u64);
+        match self.move_bytes_per_s {
+            0 => None,
+            // One core must not get more work on a large node than on a small one.
+            ClusterSettings::MOVE_RATE_AUTO => Some(share(u64::from(stores.max(8)) * (8 << 20)).min(64 << 20)),
+            rate => Some(share(rate)),
+        }
+    }
 }
 
 impl Default for ClusterSettings {
@@ -338,6 +357,13 @@ impl ClusterMap {
     /// Returns the number of replicas that the map lists on `node`, including that of the meta group.
     pub fn replica_count(&self, node: NodeId) -> usize {
         self.shards.iter().flat_map(ShardInfo::stores).filter(|store| store.node == node).count()
+    }
+
+    /// Returns the number of stores of `node` that have a joining replica. They share the node's move rate.
+    pub fn receiving_stores(&self, node: NodeId) -> usize {
+        let moving = self.shards.iter().filter(|shard| shard.state == ShardState::Moving);
+        let joining = moving.flat_map(|shard| &shard.replicas).filter(|replica| replica.role == ReplicaRole::Joining);
+        joining.map(|replica| replica.store).filter(|store| store.node == node).collect::<BTreeSet<_>>().len()
     }
 
     /// Returns the number of shards of `pool`. A shard that is splitting counts as its two children.

@@ -179,7 +179,7 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
     (
         Cause::FlushStalled,
         "flush stalled",
-        "A store accepts no writes, because its memtables are full and its flushes do not free them.",
+        "A store accepts no writes, because its flushes or its compactions are too far behind.",
         "Check the node's disk and its log. Its leaders move to other nodes if those work better.",
     ),
     (

@@ -276,3 +276,17 @@ fn shard_locator_agrees_with_the_map_in_every_pool() {
         assert_eq!(locator.find(KeyspaceId(3), key.as_bytes()), None);
     }
 }
+
+#[test]
+fn new_pool_gives_each_store_the_same_share_whatever_the_size_of_its_node() {
+    let members = Vec::from_iter((1..=13).map(|id| member(id, if id == 1 { 8 } else { 2 })));
+    assert_eq!(Vec::from_iter(loads(&map_of(&members, 3, 8)).into_values()), [(24, 8); 32]);
+}
+
+#[test]
+fn automatic_move_rate_follows_the_stores() {
+    use ringkv_wire::ring::topology::ClusterSettings;
+    let settings = ClusterSettings { move_bytes_per_s: ClusterSettings::MOVE_RATE_AUTO, ..ClusterSettings::default() };
+    let mib = |(stores, receivers)| settings.move_share(stores, receivers).unwrap() >> 20;
+    assert_eq!([(1, 1), (2, 2), (64, 1), (64, 16), (64, 64)].map(mib), [64, 32, 64, 32, 8]);
+}

@@ -17,6 +17,8 @@ use crate::{ClusterMap, NodeId, ShardId, Survey};
 
 /// A smaller excess of bytes is no imbalance, because the stores flush and compact at different times.
 const EXCESS_BYTES_MIN: u64 = 256 << 20;
+/// The throttle keeps a tree below this number of sorted runs, as long as the tree can be compacted.
+const SORTED_RUNS_MAX: u64 = 32;
 
 /// Runs the checks of balance. `plan` is `None` if the meta leader did not answer.
 pub fn check(survey: &Survey, plan: Option<&PlanReport>, subjects: &[Subject], findings: &mut Findings) {
@@ -34,8 +36,21 @@ pub fn check(survey: &Survey, plan: Option<&PlanReport>, subjects: &[Subject], f
             bytes(survey, findings.of(Check::Bytes));
         }
     }
+    sorted_runs(survey, findings.of(Check::Compaction));
     racks(&survey.map, findings.of(Check::Racks));
     machines(&survey.map, subjects, findings.of(Check::Racks));
+}
+
+/// Warns of stores whose compactions are far behind. Without debt, the runs overlap too little to matter.
+fn sorted_runs(survey: &Survey, mut out: Reporter<'_>) {
+    for status in survey.replies.values().flatten() {
+        let [runs, debt_bytes] = ["runs_max", "debt_bytes"].map(|name| status.engine.get(name).copied().unwrap_or(0));
+        if runs > SORTED_RUNS_MAX && debt_bytes > 0 {
+            let remedy = "Check the node's log, its free space and the speed of its disk, or lower the write rate.";
+            out.add(Warning, "Compaction is far behind, so reads and writes are slow.", remedy)
+                .on(status.store, format!("{runs} sorted runs, and a debt of {}", ByteSize(debt_bytes)));
+        }
+    }
 }
 
 /// Warns if the other nodes could not take the replicas of a node that dies. A rebuild leaves twice the reserve free.
@@ -71,8 +86,12 @@ fn replicas(map: &ClusterMap, plan: &PlanReport, mut out: Reporter<'_>) {
             true => out.add(Warning, "Replicas need to move, but moves are paused.", "Run `kvctl moves resume`."),
             false => out.add(Note, "Replicas are moving to their places.", "Wait for `kvctl moves --wait`."),
         };
-        let (now, verb) = (count(map.replica_count(node), "replica"), if change < 0 { "lose" } else { "gain" });
-        finding.on(node, format!("has {now} in the map, and is to {verb} {}", change.unsigned_abs()));
+        let task = match change {
+            ..0 => format!("lose {}", change.unsigned_abs()),
+            0 => "keep that number".to_owned(),
+            _ => format!("gain {change}"),
+        };
+        finding.on(node, format!("has {} in the map, and is to {task}", count(map.replica_count(node), "replica")));
     }
     for obstacle in &plan.obstacles {
         out.add(
@@ -174,7 +193,7 @@ fn fragile_shards<'a>(map: &ClusterMap, domain: impl Fn(NodeId) -> Option<&'a st
 fn racks(map: &ClusterMap, mut out: Reporter<'_>) {
     let active = || map.nodes.iter().filter(|node| node.state == NodeState::Active);
     let mut weights: BTreeMap<&str, u64> = BTreeMap::new();
-    active().for_each(|node| *weights.entry(&node.rack).or_default() += u64::from(node.weight));
+    active().for_each(|node| *weights.entry(&node.rack).or_default() += u64::from(node.total_weight()));
     // A cluster in one rack, or without rack names, makes no claim to survive the loss of a rack.
     if weights.len() < 2 {
         return;

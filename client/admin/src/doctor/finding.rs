@@ -31,6 +31,7 @@ pub enum Check {
     Replicas,
     Leaders,
     Bytes,
+    Compaction,
     Racks,
     Backup,
 }

@@ -255,3 +255,13 @@ fn age_of_the_backup_follows_the_steady_clocks() {
         assert_eq!(findings.worst(), expected, "{hours:?}");
     }
 }
+
+#[test]
+fn many_sorted_runs_with_debt_are_reported() {
+    let findings = |(runs, debt_bytes)| {
+        let mut scene = Scene::new(3, 3, 0);
+        scene.store(0).engine.extend([("runs_max".to_owned(), runs), ("debt_bytes".to_owned(), debt_bytes)]);
+        kinds(&examine(&scene, &at_rest(), own_machine).findings)
+    };
+    assert_eq!([(32, GIB), (33, 0), (33, GIB)].map(findings), [vec![], vec![], vec![(Check::Compaction, Warning)]]);
+}

@@ -8,6 +8,7 @@ mod balance;
 mod cluster;
 mod moves;
 mod nodes;
+mod stores;
 mod target;
 
 pub use cluster::{Cluster, Moving, Node, NodeState, Pool, Replica, Shard};
@@ -35,7 +36,7 @@ pub enum Reason {
     Drain,
     /// Too many replicas of the shard share a rack or a node.
     Rack,
-    /// The move evens out the weighted replica counts of the nodes.
+    /// The move evens out the weighted replica counts of the nodes, or the stores of one node.
     Balance,
 }
 
@@ -117,7 +118,7 @@ pub struct Plan {
 /// Returns the moves that repair and balance `cluster`. The planner assumes that the moves in progress will finish.
 ///
 /// The result does not depend on the order of the nodes, pools or shards, provided that their IDs are unique. No move
-/// puts a second replica of a shard on a node, or leaves a shard without a live [quorum](Pool::quorum). Once all moves
+/// ends with two replicas of a shard on a node, or leaves a shard without a live [quorum](Pool::quorum). Once all moves
 /// are applied, the next plan has none. Every input is accepted: a replica on an unknown node or store counts as lost.
 ///
 /// ```

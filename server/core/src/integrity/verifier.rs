@@ -14,7 +14,8 @@ const SECOND_NS: u64 = 1_000_000_000;
 const PASS_INTERVAL_NS: u64 = 600 * SECOND_NS;
 /// The delay of a pass after a replica has restarted or was replaced.
 const CHANGE_DELAY_NS: u64 = 10 * SECOND_NS;
-/// The pause after a background step, per unit of time that all replicas spend on it. This leaves 1.3% of a core.
+/// The pause after a background step, per unit of time that all replicas spend on it and per store of the node. All
+/// stores of a node together then use 1.3% of one core.
 const PAUSE_FACTOR: u64 = 75;
 /// The time for which a step waits for the other replicas, besides 4 times the own duration.
 const DIGEST_WAIT_NS: u64 = 3 * SECOND_NS;
@@ -199,7 +200,7 @@ impl Verifier {
 
     /// Ends the current step if each voter that `is_reachable` has answered, or the wait is over. Returns the shard of
     /// an eventual replica that has differed from its Merkle tree twice.
-    pub fn poll(&mut self, now_ns: u64, is_reachable: impl Fn(StoreId) -> bool) -> Option<ShardId> {
+    pub fn poll(&mut self, now_ns: u64, node_stores: u16, is_reachable: impl Fn(StoreId) -> bool) -> Option<ShardId> {
         let Step { shard, voters, hashed, .. } = self.step.take_if(|step| {
             let Some(((own, deadline_ns), passes)) = step.hashed.as_ref().zip(self.shards.get(&step.shard)) else {
                 return step.hashed.is_some();
@@ -208,7 +209,8 @@ impl Verifier {
             now_ns >= *deadline_ns || step.voters.iter().all(|it| hashes.contains_key(it) || !is_reachable(*it))
         })?;
         let ((own, _), passes) = hashed.zip(self.shards.get_mut(&shard))?;
-        let pause_ns = (PAUSE_FACTOR * voters.len() as u64 * own.elapsed_ns).clamp(SECOND_NS, PASS_INTERVAL_NS);
+        let factor = PAUSE_FACTOR * voters.len() as u64 * u64::from(node_stores);
+        let pause_ns = factor.saturating_mul(own.elapsed_ns).clamp(SECOND_NS, PASS_INTERVAL_NS);
         self.next_step_ns = now_ns + pause_ns;
         let hashes = passes.hashes(&own.digest, &voters);
         let is_unanimous = hashes.values().all(|hash| *hash == own.digest.hash);
@@ -260,7 +262,7 @@ mod tests {
             verifier
                 .on_hashed(now_ns, Hashed { digest: digest(hashes[0]), expected: None, keys: 1, next, elapsed_ns: 0 });
             stores.iter().zip(hashes).for_each(|(&from, hash)| _ = verifier.on_digest(from, digest(hash), &voters));
-            verifier.poll(now_ns, |_| true);
+            verifier.poll(now_ns, 1, |_| true);
             verifier.mismatches().count()
         };
         let (equal, different) = ([1; 3], [1, 2, 3]);

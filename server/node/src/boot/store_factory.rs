@@ -29,8 +29,8 @@ pub struct NodeStoreFactory {
     pub local_address: Address,
     /// The map with which the node starts. It lists the node.
     pub map: Arc<ClusterMap>,
-    /// Whether every store has created its files. If so, a missing file is corruption and not a first boot.
-    pub initialized: bool,
+    /// The stores below this number have created their files, so a missing file is corruption and not a first boot.
+    pub initialized_stores: u16,
     /// Memory and file sizes of each store.
     pub limits: StoreLimits,
     /// Receives the number of each store when it has opened.
@@ -116,7 +116,7 @@ impl StoreFactory for NodeStoreFactory {
             local_address: self.local_address.clone(),
             map: self.map.clone(),
             dir: store_dir(store, 0),
-            initialized: self.initialized,
+            initialized: store < self.initialized_stores,
             limits: self.limits,
         };
         let (opened, gossip, context) = (self.opened_tx.clone(), self.context.gossip.clone(), self.context.clone());

@@ -31,12 +31,12 @@ pub fn start_upkeep(runtime: &Handle, config: &Config, data_dir: &Path, map: &Sh
     }
 }
 
-/// Saves each map that changes the set of nodes or their addresses, from which a store without files finds its peers.
+/// Saves each map that changes the nodes, their addresses or their stores, by which a new store finds its peers.
 /// The node also needs the current protocol version and security state before its stores open.
 async fn save_maps(dir: PathBuf, mut saved: Arc<ClusterMap>, mut maps: watch::Receiver<Arc<ClusterMap>>) {
     while maps.changed().await.is_ok() {
         let map = maps.borrow_and_update().clone();
-        let [new, old] = [&map, &saved].map(|map| map.nodes.iter().map(|node| (node.id, &node.address)));
+        let [new, old] = [&map, &saved].map(|map| map.nodes.iter().map(|node| (node.id, &node.address, node.stores)));
         if new.eq(old) && (map.version, &map.security) == (saved.version, &saved.security) {
             continue;
         }

@@ -41,13 +41,14 @@ pub struct Flags {
     /// Rack or zone of this node. A shard's replicas go to distinct racks where possible [default: none]
     #[arg(long, value_name = "NAME")]
     pub rack: Option<String>,
-    /// Relative share of the replicas that this node hosts [default: 100]
+    /// Relative share of the replicas that each store of this node hosts [default: 100]
     #[arg(long, value_name = "N")]
     pub weight: Option<u16>,
     /// Memory budget of the node, such as 512MiB or 4GiB [default: 70% of the cgroup's limit, else 50% of the RAM]
     #[arg(long, value_name = "SIZE")]
     pub memory: Option<String>,
-    /// Number of stores, fixed at the first boot [default: one per core, and at most one per 256 MiB of --memory]
+    /// Number of stores. A restart can raise it, but never lower it [default: as before; at first one per core, and at
+    /// most one per 256 MiB of --memory]
     #[arg(long, value_name = "N")]
     pub stores: Option<u16>,
     /// Number of core threads, or a list of CPUs for them (0,2 or 4-7) [default: one per CPU, within the quota]

@@ -18,7 +18,7 @@ fn identity_survives_restart() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("deep/data");
     let mut first = open(&path).unwrap();
-    assert!(matches!(first.identity(), Identity { stores: 2, membership: None, initialized: false, .. }));
+    assert!(matches!(first.identity(), Identity { stores: 2, membership: None, initialized_stores: 0, .. }));
     first.mark_seeded("db1 db1:7400").unwrap();
     let membership = first.record_membership(&map_with(&first)).unwrap();
     assert_eq!(membership, Membership { cluster: ClusterId([3; 16]), node: NodeId(7) });
@@ -69,10 +69,20 @@ fn second_open_fails_while_locked() {
 }
 
 #[test]
-fn changed_store_count_is_rejected() {
+fn store_count_only_grows_and_old_stores_stay_initialized() {
     let dir = tempfile::tempdir().unwrap();
-    drop(open(dir.path()).unwrap());
-    assert!(matches!(DataDir::open(dir.path(), Some(3), 2), Err(DirError::StoresChanged { recorded: 2, .. })));
+    let mut first = open(dir.path()).unwrap();
+    first.record_membership(&map_with(&first)).unwrap();
+    first.mark_initialized().unwrap();
+    drop(first);
+    let counts = || read_identity(dir.path()).unwrap().map(|it| (it.stores, it.initialized_stores));
+    for stores in [3, 5] {
+        DataDir::open(dir.path(), Some(stores), 2).unwrap().grow(stores).unwrap();
+        assert_eq!(counts(), Some((stores, 2)));
+    }
+    assert!(matches!(DataDir::open(dir.path(), Some(4), 2), Err(DirError::FewerStores { recorded: 5, .. })));
+    open(dir.path()).unwrap().mark_initialized().unwrap();
+    assert_eq!(counts(), Some((5, 5)));
 }
 
 #[test]

@@ -153,6 +153,7 @@ fn storage(page: &mut Page<'_>, node: &Snapshot) -> Result {
         "Estimated bytes that compactions must read until none is due.",
         gauges.debt_bytes,
     )?;
+    page.value("ringkv_sorted_runs", "The most sorted runs in one tree. A lookup checks each.", gauges.sorted_runs)?;
     page.value("ringkv_compactions_total", "Completed compactions.", node.counter("compactions"))?;
     page.value(
         "ringkv_compaction_written_bytes_total",

@@ -124,7 +124,7 @@ fn founder_that_crashed_before_it_recorded_its_id_keeps_its_cluster() {
             std::fs::remove_dir_all(&entry).or_else(|_| std::fs::remove_file(&entry)).unwrap();
         }
     }
-    write_identity(&dir, &Identity { membership: None, initialized: false, boots: 0, ..identity }).unwrap();
+    write_identity(&dir, &Identity { membership: None, initialized_stores: 0, boots: 0, ..identity }).unwrap();
     Node::start(&env, &[]).terminate();
     assert_eq!(read_identity(&dir).unwrap(), Some(identity));
 }
@@ -138,10 +138,21 @@ fn two_processes_do_not_share_a_directory() {
 }
 
 #[test]
-fn other_store_count_or_format_version_is_rejected() {
+fn fewer_stores_or_another_format_version_are_rejected() {
     let env = NodeEnv::new(1);
     Node::start(&env, &[]).terminate();
-    Node::spawn(&env, &["--stores", "2"]).assert_exits(3, "has 1 stores, not 2; restore --stores 1");
+    let node = Node::start(&env, &["--stores", "2"]);
+    ringkv_testbed::wait_until("the added store opens", || env.data_dir().join("store-0001/log").exists());
+    node.terminate();
+    let files = || {
+        let files =
+            ringkv_testbed::files_under(&env.data_dir()).into_iter().filter(|(path, _)| !path.ends_with("LOCK"));
+        Vec::from_iter(files.map(|(path, metadata)| (path, metadata.len(), metadata.modified().unwrap())))
+    };
+    let before = files();
+    Node::spawn(&env, &["--stores", "1"]).assert_exits(3, "stores can only be added; restore --stores 2");
+    Node::spawn(&env, &["--stores", "9", "--memory", "256MiB"]).assert_exits(2, "raise --memory");
+    assert_eq!(files(), before);
     let identity = env.data_dir().join("identity");
     let text = std::fs::read_to_string(&identity).unwrap();
     for (version, remedy) in [("version = 2", "an empty directory or an older kvnode"), ("version = 6", "a newer")] {

@@ -19,8 +19,8 @@ pub struct Identity {
     pub seeded: bool,
     /// The cluster and the node ID, once the node has founded or joined a cluster.
     pub membership: Option<Membership>,
-    /// Whether every store has created its files.
-    pub initialized: bool,
+    /// The stores with a number below this one have created their files.
+    pub initialized_stores: u16,
     /// The number of times that the node has started as a member. Gossip orders the node's records by it.
     pub boots: u32,
 }
@@ -68,6 +68,8 @@ struct IdentityFile {
     cluster: Option<String>,
     node: Option<u32>,
     initialized: bool,
+    /// The highest stores, which `initialized` does not cover yet.
+    added_stores: Option<u16>,
     boots: u32,
 }
 
@@ -102,7 +104,13 @@ impl Identity {
         if !(1..=STORES_MAX).contains(&stores) {
             return Err(corrupt(format!("stores must be 1 to {STORES_MAX}")));
         }
-        Ok(Identity { incarnation, stores, seeded, membership, initialized, boots })
+        let initialized_stores = match text.added_stores {
+            None if initialized => stores,
+            None => 0,
+            Some(added) if initialized && (1..stores).contains(&added) => stores - added,
+            Some(_) => return Err(corrupt("added_stores needs `initialized`, and must be less than stores".into())),
+        };
+        Ok(Identity { incarnation, stores, seeded, membership, initialized_stores, boots })
     }
 
     /// Returns the text of the identity file.
@@ -114,7 +122,10 @@ impl Identity {
             seeded: self.seeded,
             cluster: self.membership.map(|membership| membership.cluster.to_string()),
             node: self.membership.map(|membership| membership.node.0),
-            initialized: self.initialized,
+            initialized: self.initialized_stores > 0,
+            added_stores: (1..self.stores)
+                .contains(&self.initialized_stores)
+                .then(|| self.stores - self.initialized_stores),
             boots: self.boots,
         };
         toml::to_string(&text).expect("TOML can represent strings, booleans and these integers")

@@ -97,7 +97,7 @@ impl<H: Host> HealthHandler<'_, H> {
             self.wal.space.table_bytes = self.shards.trees().map(|state| state.tree.table_bytes()).sum();
             self.wal.measure_space(self.env, now);
         }
-        if !self.env.is_memory_full() || self.counters.flushes > self.health.flushed.1 {
+        if !self.env.is_write_stalled() || self.counters.flushes > self.health.flushed.1 {
             self.health.flushed = (now.boot_ns, self.counters.flushes);
         }
         let local = Local {
@@ -168,6 +168,8 @@ impl<H: Host> HealthHandler<'_, H> {
             body.clear();
             StoreHeartbeat { position, ..heartbeat }.encode(&mut body);
             links.send_heartbeat(peer, Link::Control, &body);
+            // A link that is still connecting explains the stall. Closing the others would only add handshakes.
+            let probe = probe.filter(|probe| *probe != Probe::Reconnect || links.are_all_up(peer));
             for link in [Link::Append, Link::Bulk] {
                 match probe {
                     None => {}

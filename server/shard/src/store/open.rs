@@ -29,7 +29,7 @@ use ringkv_storage::disk::{Disk, remove_dir_all};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::wal::{Record, Wal, WalOptions};
-use ringkv_wire::ids::{ReplicaId, ShardId};
+use ringkv_wire::ids::{ReplicaId, ShardId, StoreId};
 use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::cell::RefCell;
@@ -37,8 +37,30 @@ use std::rc::Rc;
 
 /// Size of a WAL segment in the scratch directory. That WAL stays empty.
 const SCRATCH_SEGMENT_BYTES: u64 = 128 << 10;
+/// The block size of a store whose indexes take much of its memory.
+const DENSE_BLOCK_BYTES: usize = 16 << 10;
 /// Interval at which a store that cannot open looks for a shutdown request, ns.
 const STOP_POLL_NS: u64 = 100_000_000;
+
+/// Returns `config` with a map that lists the store, or `None` if a shutdown is requested first.
+///
+/// A store that was added at a restart is listed once its siblings have reported the new count to the meta leader.
+pub(super) async fn await_listing<H: Host>(
+    host: &H,
+    mut config: StoreConfig,
+    handle: &StoreHandle,
+) -> Option<StoreConfig> {
+    while config.map.node(config.id.node).is_some_and(|node| node.stores <= config.id.store)
+        && let Some(context) = handle.context()
+    {
+        close_connections_until(host, handle, host.now().boot_ns + STOP_POLL_NS).await;
+        if handle.is_stopping() {
+            return None;
+        }
+        config.map = context.newest_map().unwrap_or(config.map);
+    }
+    Some(config)
+}
 
 /// Opens the store, and tries again after each I/O error. Returns `None` if a shutdown is requested first.
 pub(super) async fn open<H: Host>(
@@ -127,7 +149,7 @@ async fn try_open<H: Host>(
     let storage_error = |source: StorageError| StoreError::Storage { store: id, source };
     let (mut files, stored) = MapFiles::load(&disk, &config.dir, config.wal_identity()).await.map_err(storage_error)?;
     let directory = if config.initialized { DirectoryState::Unknown(host.random()) } else { DirectoryState::Unused };
-    let mut stored = stored.unwrap_or(StoredMap { map: config.map.clone(), directory });
+    let mut stored = without_early_map(stored, id).unwrap_or(StoredMap { map: config.map.clone(), directory });
     check_map(&config, &stored.map)?;
     let (contents, reset_token) = match recover_twice(&host, &config, &stored, is_patient).await {
         Ok(contents) => {
@@ -219,6 +241,11 @@ impl<H: Host> Store<H> {
             integrity,
         }
     }
+}
+
+/// Ignores the map that an offline recovery has given to an added store before any map listed that store.
+fn without_early_map(stored: Option<StoredMap>, id: StoreId) -> Option<StoredMap> {
+    stored.filter(|it| it.directory != DirectoryState::Unused || it.map.address(id).is_some())
 }
 
 fn check_map(config: &StoreConfig, map: &ClusterMap) -> Result<(), StoreError> {
@@ -338,6 +365,7 @@ fn engine_options(config: &StoreConfig, seed: u64) -> EngineOptions {
         memtable_bytes,
         table_bytes,
         bottommost_compression,
+        dense_block_bytes: Some(DENSE_BLOCK_BYTES),
         seed,
         version_bits,
         ..EngineOptions::default()

@@ -1,7 +1,7 @@
 //! The throttle that balances flushes, compactions and scrubbing against client requests.
 //!
-//! The jobs share a core with the event loop. The throttle has three inputs: compaction pressure, memtable fill, and
-//! the flush lag behind the WAL. It has two outputs:
+//! The jobs share a core with the event loop. The throttle has four inputs: compaction pressure, level-0 runs,
+//! memtable fill, and the flush lag behind the WAL. Besides the engine's admission control, it has two outputs:
 //!
 //! - `write` delays write replies, so that clients write no faster than the jobs can process the data.
 //! - `cpu` limits each job's CPU share, so that requests stay fast while there is little background debt.

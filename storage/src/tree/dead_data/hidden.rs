@@ -66,6 +66,7 @@ impl<D: Disk> Tree<D> {
         let mut iter: RunIter<D> = RunIter::new(run, Arc::new(KeyRange::all()), Direction::Forward);
         let mut yielder = YieldBudget::for_job(&self.engine.shares, JobKind::Compaction);
         let cache = CachedFetcher { cache: &self.engine.cache, fetcher: &self.engine.reads_in_flight };
+        let block_bytes = self.engine.options.dense_block_bytes.unwrap_or(self.engine.options.block_bytes);
         let (mut hidden_bytes, mut hidden_entries, mut matches) = (0, 0, vec![0_u64; older.len()]);
         while iter.next().await? {
             let Some((keyspace, key)) = iter.key() else { break };
@@ -78,7 +79,7 @@ impl<D: Disk> Tree<D> {
                 let block = table.index().and_then(|index| index.handle(index.find(key.tree_key())?));
                 let has_filter = table.filter().is_some();
                 hidden_entries += u64::from(has_filter);
-                let is_large = |bytes: u32| has_filter && bytes as usize > 2 * self.engine.options.block_bytes;
+                let is_large = |bytes: u32| has_filter && bytes as usize > 2 * block_bytes;
                 if let Some(block) = block.filter(|block| is_large(block.bytes)) {
                     hidden_bytes += u64::from(block.bytes);
                     break;

@@ -12,6 +12,7 @@ use ringkv_admin::wait::repeat;
 use ringkv_net::Dialer;
 use ringkv_net::admin::AdminError;
 use ringkv_wire::msg::admin::{Command, InitOptions, SettingsChange};
+use ringkv_wire::ring::topology::ClusterSettings;
 use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, ShardState};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -79,7 +80,7 @@ pub struct SettingsArgs {
     #[arg(long, value_name = "DURATION", value_parser = parse_millis)]
     replace_after: Option<u64>,
     /// Bytes per second that one node receives for new replicas: at least 64KiB, e.g. 200MB, or `unlimited`. A new
-    /// cluster has 64MiB.
+    /// cluster has `auto`: 8MiB per store of the node, and at least 64MiB.
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     move_rate: Option<u64>,
     /// Whether the cluster splits large shards, and pools that have too few shards for its stores. A new cluster has
@@ -120,9 +121,10 @@ pub fn parse_millis(text: &str) -> Result<u64, String> {
 fn parse_rate(text: &str) -> Result<u64, String> {
     match text.strip_suffix("/s").unwrap_or(text).parse() {
         _ if text == "unlimited" => Ok(0),
+        _ if text == "auto" => Ok(ClusterSettings::MOVE_RATE_AUTO),
         Ok(ByteSize(0)) => Err("a rate must not be 0; use `unlimited`, or `kvctl moves pause`".to_owned()),
         Ok(ByteSize(bytes)) => Ok(bytes),
-        Err(_) => Err("expected a size such as 64MiB, or `unlimited`".to_owned()),
+        Err(_) => Err("expected a size such as 64MiB, `auto` or `unlimited`".to_owned()),
     }
 }
 
@@ -295,7 +297,11 @@ async fn show_or_change(args: &ClusterArgs, change: SettingsChange) -> anyhow::R
          split-size     {}",
         admin.map.cluster,
         humantime::format_duration(Duration::from_millis(replace_after_ms)),
-        if rate == 0 { "unlimited".to_owned() } else { format!("{}/s", ByteSize(rate)) },
+        match rate {
+            0 => "unlimited".to_owned(),
+            ClusterSettings::MOVE_RATE_AUTO => "auto".to_owned(),
+            _ => format!("{}/s", ByteSize(rate)),
+        },
         if old.paused { "paused" } else { "not paused" },
         if auto_split { "on" } else { "off" },
         ByteSize(split_bytes),
@@ -320,6 +326,7 @@ mod tests {
     #[test]
     fn rates_and_durations_are_parsed() {
         assert_eq!(["64MiB", "2MB/s", "unlimited"].map(parse_rate), [Ok(64 << 20), Ok(2_000_000), Ok(0)]);
+        assert_eq!(parse_rate("auto"), Ok(ClusterSettings::MOVE_RATE_AUTO));
         assert!(["0", "0.1B", "-1MiB", "fast", ""].iter().all(|text| parse_rate(text).is_err()));
         assert_eq!(["10m", "1s 500ms"].map(parse_millis), [Ok(600_000), Ok(1_500)]);
         assert!(["10", "-1s", "500000000000y"].iter().all(|text| parse_millis(text).is_err()));

@@ -66,7 +66,7 @@ impl StoreDir {
     pub fn within(data: &Path, identity: &Identity, id: StoreId, reset_epoch: u64) -> StoreDir {
         let path = data.join(store_dir(id.store, reset_epoch));
         let wal_identity = store_identity(id, identity.incarnation);
-        StoreDir { path, id, wal_identity, initialized: identity.initialized, _lock: None }
+        StoreDir { path, id, wal_identity, initialized: id.store < identity.initialized_stores, _lock: None }
     }
 
     /// Locks the data directory and determines the store's identity. Flags override the `identity` file.
@@ -103,7 +103,7 @@ impl StoreDir {
             path,
             id,
             wal_identity,
-            initialized: identity.is_some_and(|identity| identity.initialized),
+            initialized: identity.is_some_and(|identity| store < identity.initialized_stores),
             _lock: lock,
         })
     }

@@ -70,6 +70,9 @@ fn check_node(node: &Node, map: &ClusterMap, store: StoreId) -> Option<String> {
     if map.address(store) != Some(&node.address()) {
         return Some(format!("the map lacks the address {} of {store}", node.address()));
     }
+    if map.node(store.node).is_some_and(|info| info.stores < node.store_count()) {
+        return Some(format!("the map lacks the added stores of {}", store.node));
+    }
     let (prefix, dir) = (store_dir(store.store, 0), store_dir(store.store, map.reset_epoch(store)));
     let paths = node.disk().paths();
     let is_expected = |path: &str| {

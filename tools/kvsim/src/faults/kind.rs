@@ -127,6 +127,8 @@ pub enum FaultKind {
     CrashInSplit,
     /// Requests of clients and of the operator reach a node up to 2 minutes late. It accompanies `old-messages`.
     LateRequests,
+    /// A node restarts with one more store. Only runs with `--add-stores` select this kind.
+    AddStores,
 }
 
 impl FaultKind {

@@ -29,6 +29,14 @@ impl Fault {
                 self.sleep_between_ms(20, *self.rng.pick(&[200, 1_000, 5_000])).await;
                 cluster.pause(n, false);
             }
+            FaultKind::AddStores => {
+                let node = &self.nodes()[n];
+                // A silent fault that is still pending could hit a store that the checker takes for intact.
+                let may_grow = usize::from(node.store_count()) < cluster.plan.stores + 3 && !node.is_corrupt();
+                cluster.add_stores(n, may_grow.into());
+                self.sleep_between_ms(20, 3_000).await;
+                cluster.start(n);
+            }
             FaultKind::CrashInMove => self.crash_in_move().await,
             _ => self.client_kill().await,
         }

@@ -36,7 +36,7 @@ impl Fault {
                 self.restart(n);
             }
             FaultKind::DeleteStore => {
-                let store = self.rng.below(self.cluster().plan.stores as u64) as u16;
+                let store = self.rng.below(self.nodes()[n].store_count().into()) as u16;
                 self.cluster().delete_store(n, store, self.rng.ratio(1, 2));
                 self.cluster().start(n);
             }

@@ -207,8 +207,8 @@ impl Scene {
     async fn remove_kept_files(&self) -> Result<Health, String> {
         let cluster = &self.cluster;
         let health = settle(cluster, |health| health.problems.keys().all(|cause| *cause == Cause::LostWrites)).await?;
-        for (node, store) in cluster.nodes.iter().flat_map(|node| (0..cluster.plan.stores).map(move |it| (node, it))) {
-            let folder = store_dir(store as u16, 0) + DIVERGED_SUFFIX;
+        for (node, store) in cluster.nodes.iter().flat_map(|node| (0..node.store_count()).map(move |it| (node, it))) {
+            let folder = store_dir(store, 0) + DIVERGED_SUFFIX;
             remove_dir_all(&node.disk(), &folder).await.map_err(|error| error.to_string())?;
         }
         Ok(health)

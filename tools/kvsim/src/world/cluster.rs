@@ -26,6 +26,7 @@ use ringkv_shard::config::StoreLimits;
 use ringkv_shard::config::{StoreConfig, StoreError};
 use ringkv_shard::digest::DigestFuture;
 use ringkv_shard::handle::{ObjectsFuture, StoreHandle, StoreView};
+use ringkv_shard::metrics::StoreMetrics;
 use ringkv_storage::disk::fault::{Fault, FaultDisk};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, ShardId, StoreId};
@@ -293,6 +294,12 @@ impl Cluster {
         self.nodes[n].profile.borrow_mut().versions.1 = version;
     }
 
+    /// Kills node `n`, and gives it `count` more stores from its next start.
+    pub fn add_stores(&self, n: usize, count: u16) {
+        self.kill(n, false);
+        self.nodes[n].profile.borrow_mut().stores += count;
+    }
+
     /// Pauses (SIGSTOP) or resumes (SIGCONT) node `n`'s process.
     pub fn pause(&self, n: usize, paused: bool) {
         if let Some(group) = self.nodes[n].process.get() {
@@ -345,6 +352,11 @@ impl Cluster {
     pub fn is_ready(&self, n: usize) -> bool {
         let stores = self.nodes[n].stores.borrow();
         !stores.is_empty() && stores.iter().all(|it| it.handle.metrics().is_some_and(|it| it.gauges.rebuilding == 0))
+    }
+
+    /// Measures each open store of node `n`.
+    pub fn metrics(&self, n: usize) -> Vec<StoreMetrics> {
+        self.nodes[n].stores.borrow().iter().filter_map(|running| running.handle.metrics()).collect()
     }
 
     /// Kills all nodes and drops all tasks and connections, which breaks the `Rc` cycles between them.

@@ -43,9 +43,10 @@ pub fn env_number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// The shape of a cluster. Each node has one store, and each strong shard has up to three replicas.
+/// The shape of a cluster. Each strong shard has up to three replicas.
 pub struct Setup {
     pub nodes: usize,
+    pub stores: usize,
     pub shards: usize,
     /// Without a meta group, the first map never changes, and a store's files hold only what the script writes.
     pub has_meta_group: bool,
@@ -63,6 +64,7 @@ impl Default for Setup {
     fn default() -> Setup {
         Setup {
             nodes: 3,
+            stores: 1,
             shards: 1,
             has_meta_group: true,
             replace_after_ms: 3_600_000,
@@ -122,7 +124,7 @@ impl Setup {
         let stalls_per_10k = if self.has_meta_group { 0 } else { LinkQuality::LAN.stalls_per_10k };
         Plan {
             spares: self.has_meta_group.into(),
-            stores: 1,
+            stores: self.stores,
             replicas: self.nodes.min(3) as u8,
             replace_after_ms: self.replace_after_ms,
             protocol_version: self.protocol_version,

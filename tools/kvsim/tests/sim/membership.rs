@@ -7,6 +7,7 @@ mod locks;
 mod moves;
 mod read_levels;
 mod repair;
+mod resize;
 mod slow_links;
 mod splits;
 mod transfer;

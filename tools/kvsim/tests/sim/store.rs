@@ -2,6 +2,7 @@
 
 mod addresses;
 mod cloned_clients;
+mod compaction;
 mod corrupt_commands;
 mod corruption;
 mod expiry;

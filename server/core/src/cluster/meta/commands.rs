@@ -54,7 +54,8 @@ pub fn found(cluster: ClusterId, nodes: &[NodeProfile], options: &InitOptions) -
     let (id, name) = (KeyspaceId(1), DEFAULT_KEYSPACE.into());
     let keyspace =
         KeyspaceInfo { id, name, pool: DEFAULT_POOL, routing: Routing::HashTag, watch: None, eventual: None };
-    let settings = changed_settings(ClusterSettings::default(), &options.settings)?;
+    let defaults = ClusterSettings { move_bytes_per_s: ClusterSettings::MOVE_RATE_AUTO, ..ClusterSettings::default() };
+    let settings = changed_settings(defaults, &options.settings)?;
     let security = options.admin_token.map(|hash| Security::founding(hash).into());
     let map =
         ClusterMap { settings, security, ..ClusterMap::from_members(cluster, &nodes, &[keyspace], &[meta, pool]) };

@@ -55,6 +55,8 @@ struct NodeRecord {
     up_since_ns: u64,
     /// The time until which the node is taken to run at the address in the map.
     listed_until_ns: u64,
+    /// The number of its stores in the map.
+    stores: u16,
     /// The highest epoch that the node has reported.
     epoch: u64,
     /// The node's profile, if its last report said that the map's is outdated.
@@ -122,6 +124,10 @@ impl Reports {
             // No peer refuses the copy of a node without replicas, so the original gets time to report first.
             let listed_until_ns = if hosts.contains(&node.id) { 0 } else { now.boot_ns + self.timeout_ns };
             let record = self.nodes.entry(node.id).or_insert(NodeRecord { listed_until_ns, ..expected });
+            // Added stores open only now, and must not count as failed for the time before.
+            if std::mem::replace(&mut record.stores, node.stores) < node.stores {
+                record.up_since_ns = now.boot_ns;
+            }
             let is_retired = node.state != NodeState::Active && !hosts.contains(&node.id);
             record.retired_epoch = is_retired.then(|| record.retired_epoch.unwrap_or(map.epoch));
         }

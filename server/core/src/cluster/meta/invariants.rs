@@ -15,6 +15,8 @@ pub(super) fn check_next_map(old: &ClusterMap, next: &ClusterMap, reports: &Repo
     }
     assert!(next.version >= old.version, "the protocol version must not decrease");
     check_ids(old, next);
+    let keeps_stores = old.nodes.iter().all(|node| next.node(node.id).is_none_or(|new| new.stores >= node.stores));
+    assert!(keeps_stores, "a node must not lose stores");
     for shard in old.shards.iter().filter(|shard| old.eventual_pool(shard.id).is_none()) {
         check_unlisted_replicas(shard, next, reports);
     }

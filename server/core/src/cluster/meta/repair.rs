@@ -6,7 +6,7 @@ use super::replicas::{has_failed, has_majority, replicas_on};
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::limits::VERSION;
 use ringkv_wire::ring::topology::{
-    ClusterMap, NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo, ShardState, StoreReset,
+    ClusterMap, NodeInfo, NodeProfile, NodeState, ReplicaInfo, ReplicaRole, ShardInfo, ShardState, StoreReset,
 };
 
 /// Updates the state and the profile of each node in `map`, whose epoch is the one being built.
@@ -22,14 +22,18 @@ pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Hea
             node.state = NodeState::Active;
             events.push(format!("node {id} ({name}) has returned"));
         }
-        let Some(profile) = reports.profile(id).filter(|&profile| *profile != node.profile()) else { continue };
-        if (profile.incarnation, profile.stores) == (node.incarnation, node.stores) && profile.validate().is_ok() {
+        // The stores never become fewer. A lower count comes from an earlier process, or from an older directory.
+        let profile = reports.profile(id).map(|it| NodeProfile { stores: it.stores.max(node.stores), ..it.clone() });
+        let Some(profile) = profile.filter(|profile| *profile != node.profile()) else { continue };
+        if profile.incarnation == node.incarnation && profile.validate().is_ok() {
+            events
+                .extend((profile.stores > node.stores).then(|| format!("node {id} now has {} stores", profile.stores)));
             let resets = std::mem::take(&mut node.resets);
             *node = NodeInfo {
                 state: node.state,
                 leaders_evicted: node.leaders_evicted,
                 resets,
-                ..NodeInfo::from_profile(id, profile.clone())
+                ..NodeInfo::from_profile(id, profile)
             };
             events.push(format!("node {id} ({}) has new settings; its address is {}", node.name, node.address));
         }

@@ -22,7 +22,7 @@ pub struct Node {
     pub id: NodeId,
     /// The rack name. A node with an empty name forms a rack of its own.
     pub rack: String,
-    /// Relative share of the replicas. The standard weight is 100, and 0 drains the node.
+    /// Relative share of the replicas for each store. The standard weight is 100, and 0 drains the node.
     pub weight: u16,
     /// The number of stores, which are numbered from 0.
     pub stores: u16,
@@ -130,6 +130,10 @@ impl Node {
             down: false,
             full_pools: BTreeSet::new(),
         }
+    }
+
+    pub(super) fn total_weight(&self) -> u32 {
+        u32::from(self.weight) * u32::from(self.stores)
     }
 
     pub(super) fn is_up(&self) -> bool {

@@ -1,5 +1,6 @@
-//! Lists the moves that lead from a pool's replicas to its target, and chooses the store of each new replica.
+//! Lists the moves that lead from a pool's replicas to its target.
 
+use super::stores::{Placed, Stores};
 use super::target::{Members, ShardTarget, Target};
 use super::{Move, Obstacle, Reason, Replica};
 use ringkv_wire::ids::StoreId;
@@ -20,9 +21,9 @@ pub fn list(
     store_totals: &mut BTreeMap<StoreId, usize>,
     obstacles: &mut Vec<Obstacle>,
 ) -> Vec<(Rank, Move)> {
-    let mut stores = Stores { target, totals: store_totals, added: BTreeMap::new() };
+    let mut stores = Stores::new(target, store_totals);
     let (mut moves, mut no_quorum, mut no_spare) = (Vec::new(), Vec::new(), Vec::new());
-    let mut no_space = Vec::new();
+    let (mut no_space, mut placed) = (Vec::new(), Vec::new());
     for entry in &target.shards {
         let shard = entry.input.id;
         let live_replicas = entry.replicas.iter().filter(|replica| target.nodes.is_live(replica)).count();
@@ -48,35 +49,17 @@ pub fn list(
                 |node: usize| target.nodes.open[node] && !target.has_space(node) && !entry.members.contains(&node);
             if (0..target.nodes.list.len()).any(is_full) { no_space.push(shard) } else { no_spare.push(shard) }
         }
+        if has_quorum && diff.leaving.is_empty() && diff.staying.iter().all(|replica| target.nodes.is_live(replica)) {
+            let rank = Rank { reason: Reason::Balance, ..rank };
+            placed.push(Placed { shard: entry.input, rank, replicas: diff.staying });
+        }
     }
+    moves.extend(stores.balance(&mut placed));
     let pool = target.pool.id;
     obstacles.extend((!no_quorum.is_empty()).then_some(Obstacle::NoQuorum { pool, shards: no_quorum }));
     obstacles.extend((!no_spare.is_empty()).then_some(Obstacle::NoSpareNode { pool, shards: no_spare }));
     obstacles.extend((!no_space.is_empty()).then_some(Obstacle::NoSpace { pool, shards: no_space }));
     moves
-}
-
-/// The replica counts of the stores.
-struct Stores<'a> {
-    target: &'a Target<'a>,
-    totals: &'a mut BTreeMap<StoreId, usize>,
-    /// The new replicas of this pool.
-    added: BTreeMap<StoreId, usize>,
-}
-
-impl Stores<'_> {
-    /// Assigns a new replica to the store of `node` that has the fewest replicas of this pool, then of all pools.
-    fn assign(&mut self, node: usize) -> Option<StoreId> {
-        let info = self.target.nodes.list[node];
-        debug_assert!(self.target.nodes.open[node], "only an eligible node that is up may receive a replica");
-        let store = info.working_stores().map(|store| StoreId { node: info.id, store }).min_by_key(|id| {
-            let in_pool = self.target.store_load(node, id.store) + self.added.get(id).unwrap_or(&0);
-            (in_pool, *self.totals.get(id).unwrap_or(&0))
-        })?;
-        *self.added.entry(store).or_default() += 1;
-        *self.totals.entry(store).or_default() += 1;
-        Some(store)
-    }
 }
 
 /// The remaining difference between a shard's replicas and its target.
@@ -177,7 +160,7 @@ impl<'a> Diff<'a> {
             *total = total.saturating_sub(1);
         }
         self.joining.retain(|node| Some(*node) != step.to);
-        let to = step.to.and_then(|node| stores.assign(node));
+        let to = step.to.and_then(|node| stores.assign(node, &self.staying));
         self.staying.extend(to.map(|store| Replica { store, lost: false }));
         debug_assert!(
             step.to.is_none_or(|node| self.on_node(node) == 1),

@@ -5,21 +5,15 @@
 
 use super::nodes::Nodes;
 use super::{Pool, Replica, Shard};
-use ringkv_wire::ring::placement::Racks;
+use ringkv_wire::ring::placement::{Racks, fullness};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The indexes of the nodes that host one shard.
 pub type Members = SmallVec<[usize; 5]>;
 
-/// How full a node is: `(2 * replicas + 1) / weight`, the Sainte-Laguë quotient, which initial placement also uses.
-///
-/// The value has 32 fractional bits. Weights have 16 bits, so rounding never changes the order of two quotients.
+/// The [`fullness`] of a node, which initial placement also uses.
 pub type Level = u64;
-
-fn level(replicas: usize, weight: u16) -> Level {
-    (2 * replicas as u64 + 1).saturating_mul(1 << 32) / u64::from(weight.max(1))
-}
 
 pub struct ShardTarget<'a> {
     pub input: &'a Shard,
@@ -48,7 +42,7 @@ pub struct Target<'a> {
     /// The shards of each node, by store. New replicas are under `None`, because their stores are chosen last.
     pub held: Vec<BTreeMap<Option<u16>, BTreeSet<usize>>>,
     /// The number of shards of each node.
-    load: Vec<usize>,
+    pub load: Vec<usize>,
     /// The open nodes, the emptiest first.
     pub by_level: BTreeSet<(Level, usize)>,
 }
@@ -88,12 +82,12 @@ impl<'a> Target<'a> {
 
     /// Returns the level of `node`. The node with the lowest level deserves the next replica.
     pub fn level(&self, node: usize) -> Level {
-        level(self.load[node], self.nodes.list[node].weight)
+        fullness(self.load[node], self.nodes.list[node].total_weight())
     }
 
     /// Returns the level of `node` without one of its replicas. A move to any lower level improves the balance.
     pub fn level_after_removal(&self, node: usize) -> Option<Level> {
-        Some(level(self.load[node].checked_sub(1)?, self.nodes.list[node].weight))
+        Some(fullness(self.load[node].checked_sub(1)?, self.nodes.list[node].total_weight()))
     }
 
     /// Returns the number of shards that stay on a store.
@@ -157,7 +151,8 @@ impl<'a> Target<'a> {
             let urgency = |&node: &usize| {
                 let info = self.nodes.list[node];
                 let on_store = entry.store_on(node).map_or(0, |store| self.store_load(node, store));
-                (crowded(node), info.down, level(on_store * usize::from(info.stores), info.weight), self.level(node))
+                let store_level = fullness(on_store * usize::from(info.stores), info.total_weight());
+                (crowded(node), info.down, store_level, self.level(node))
             };
             let candidates = entry.members.iter().copied().filter(|&node| surplus || crowded(node));
             let Some(node) = candidates.max_by_key(urgency) else { return };

@@ -347,10 +347,11 @@ impl<T> Replica<T> {
     /// Returns the time that `bytes` take at this pull's share of the node's rate for moves.
     fn pause_ns(&self, cx: &Step<'_, T>, bytes: u64) -> u64 {
         let stores = cx.map.node(self.me.store.node).map_or(1, |node| node.stores);
-        let shares = u128::from(stores) * cx.transfers.max(1) as u128;
-        let pause_ns =
-            (u128::from(bytes) * shares * 1_000_000_000).checked_div(cx.map.settings.move_bytes_per_s.into());
-        pause_ns.unwrap_or(0).min(600_000_000_000) as u64
+        // The map shows only the copies. After an outage, all stores of a node repair at the same time.
+        let is_copy = self.membership.role == Some(ReplicaRole::Joining);
+        let receivers = if is_copy { cx.map.receiving_stores(self.me.store.node) } else { stores.into() };
+        let Some(rate) = cx.map.settings.move_share(stores, receivers) else { return 0 };
+        (u128::from(bytes) * cx.transfers.max(1) as u128 * 1_000_000_000 / u128::from(rate)).min(600_000_000_000) as u64
     }
 
     fn complete_pull(&mut self, cx: &mut Step<'_, T>, pull: Pull) {

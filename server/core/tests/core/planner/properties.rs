@@ -12,10 +12,11 @@ fn rack_and_weight() -> impl Strategy<Value = (&'static str, u16)> {
     (select(&["", "a", "a", "b", "b", "c", "d"][..]), select(&[100, 100, 100, 50, 200, 7][..]))
 }
 
-/// A cluster in its initial placement, after up to 3 simultaneous changes. With `outages`, nodes may also be down.
+/// A cluster in its initial placement, after up to 3 simultaneous changes. With `outages`, nodes may also be down,
+/// or have restarted with more stores.
 fn changed_cluster(outages: bool) -> impl Strategy<Value = Cluster> {
     let initial = (vec(rack_and_weight(), 1..10), 1..4usize, 0..7u8, 1..6u8, any::<bool>());
-    let changes = vec((0..7 + u8::from(outages), any::<Index>(), rack_and_weight(), 1..6u8), 1..4);
+    let changes = vec((0..7 + 2 * u8::from(outages), any::<Index>(), rack_and_weight(), 1..6u8), 1..4);
     (initial, changes).prop_map(|((nodes, stores, shard_bits, replicas, eventual), changes)| {
         let mut cluster = cluster_of(&nodes, stores, shard_bits, replicas);
         cluster.pools[0].eventual = eventual;
@@ -29,6 +30,7 @@ fn changed_cluster(outages: bool) -> impl Strategy<Value = Cluster> {
                 4 => node.rack = rack.into(),
                 5 => _ = node.failed_stores.insert(0),
                 6 => cluster.pools[0].replicas = replicas,
+                7 => node.stores += u16::from(replicas),
                 _ => node.down = true,
             }
         }
@@ -138,9 +140,10 @@ proptest! {
         (0..joins).for_each(|_| _ = join(&mut cluster, "", 100));
         let (before, share) = (node_counts(&cluster), (3usize << shard_bits) / (nodes + joins));
         let excess: usize = before.iter().map(|count| count.saturating_sub(share + 1)).sum();
-        prop_assert_eq!(settle_in_batches(&mut cluster).len(), excess.max(share * joins));
+        let changes_node = |step: &&Move| step.from.map(|store| store.node) != step.to.map(|store| store.node);
+        prop_assert_eq!(settle_in_batches(&mut cluster).iter().filter(changes_node).count(), excess.max(share * joins));
         prop_assert!(spread(&node_counts(&cluster)) <= 1);
-        prop_assert!((1..=nodes + joins).all(|node| spread(&store_counts(&cluster, node as u32)) <= 2));
+        prop_assert!((1..=nodes + joins).all(|node| spread(&store_counts(&cluster, node as u32)) <= 1));
     }
 
     #[test]

@@ -15,6 +15,13 @@ fn node_of(store: Option<StoreId>) -> u32 {
     store.map_or(0, |store| store.node.0)
 }
 
+/// Returns the moves between nodes, and asserts that at most 5% of all moves only even out the stores of a node.
+fn between_nodes(moves: Vec<Move>) -> Vec<Move> {
+    let (within, between): (Vec<_>, Vec<_>) = moves.iter().partition(|step| node_of(step.from) == node_of(step.to));
+    assert!(all_are(&within, Reason::Balance) && 20 * within.len() <= moves.len(), "{} moves", within.len());
+    between
+}
+
 #[test]
 fn fourth_node_receives_a_quarter_of_the_replicas() {
     let mut cluster = equal(3, 4, 6);
@@ -50,7 +57,8 @@ fn doubling_to_1000_nodes_in_unequal_racks_fills_only_the_new_nodes() {
     let rack = |node: usize| ["a", "a", "a", "b", "b", "c"][node % 6];
     let mut cluster = cluster_of(&(0..500).map(|node| (rack(node), 100)).collect::<Vec<_>>(), 4, 14, 3);
     (500..1000).for_each(|node| _ = join(&mut cluster, rack(node), 100));
-    assert!(settle(&mut cluster).moves.iter().all(|step| node_of(step.from) <= 500 && node_of(step.to) > 500));
+    let moves = between_nodes(settle(&mut cluster).moves);
+    assert!(moves.iter().all(|step| node_of(step.from) <= 500 && node_of(step.to) > 500));
     let counts = node_counts(&cluster);
     for name in ["a", "b", "c"] {
         let in_rack: Vec<usize> = (0..1000).filter(|&node| rack(node) == name).map(|node| counts[node]).collect();
@@ -274,8 +282,9 @@ fn large_cluster_raises_its_replica_count() {
 }
 
 #[test]
-fn large_cluster_lowers_its_replica_count_without_copies() {
-    assert!(settle_large(3, |cluster| cluster.pools[0].replicas = 1).iter().all(|step| step.to.is_none()));
+fn large_cluster_lowers_its_replica_count_without_copies_between_nodes() {
+    let moves = between_nodes(settle_large(3, |cluster| cluster.pools[0].replicas = 1));
+    assert!(moves.iter().all(|step| step.to.is_none()));
 }
 
 #[test]
@@ -305,4 +314,68 @@ fn eventual_shard_needs_one_live_replica_instead_of_a_majority() {
         assert!(plan.moves.len() == moves && all_are(&plan.moves, Reason::Lost), "{plan:?}");
         assert_eq!(matches!(plan.obstacles[..], [Obstacle::NoQuorum { .. }]), moves == 0);
     }
+}
+
+/// Returns the most stores with which one store shares shards.
+fn peers_max(cluster: &Cluster) -> usize {
+    let mut peers = std::collections::BTreeMap::<StoreId, BTreeSet<StoreId>>::new();
+    for shard in &cluster.pools[0].shards {
+        let stores = || shard.replicas.iter().map(|replica| replica.store);
+        stores().for_each(|store| peers.entry(store).or_default().extend(stores()));
+    }
+    peers.values().map(|stores| stores.len() - 1).max().unwrap_or(0)
+}
+
+#[test]
+fn stores_of_three_equal_nodes_have_two_peers() {
+    for stores in [3, 16] {
+        assert_eq!(peers_max(&equal(3, stores, 7)), 2, "founded together");
+        for joins in [&[2][..], &[1, 1]] {
+            let mut cluster = equal(1, stores, 7);
+            for &nodes in joins {
+                (0..nodes).for_each(|_| _ = join(&mut cluster, "", 100));
+                settle_in_batches(&mut cluster);
+            }
+            assert_eq!((node_counts(&cluster), peers_max(&cluster)), (vec![128; 3], 2), "grown by {joins:?}");
+        }
+    }
+}
+
+#[test]
+fn added_stores_are_filled_although_every_node_has_every_shard() {
+    for (before, after) in [(1, 4), (2, 16), (4, 6)] {
+        for is_rolling in [true, false] {
+            let (mut cluster, mut moves) = (equal(3, before, 6), Vec::new());
+            for node in 0..3 {
+                cluster.nodes[node].stores = after;
+                moves.extend(if is_rolling || node == 2 { settle_in_batches(&mut cluster) } else { Vec::new() });
+            }
+            let counts = [1, 2, 3].map(|node| store_counts(&cluster, node));
+            assert!(counts.iter().all(|counts| spread(counts) <= 1), "{counts:?}");
+            let on_added_stores: usize = counts.iter().flat_map(|counts| &counts[before..]).sum();
+            assert_eq!((moves.len(), peers_max(&cluster)), (on_added_stores, 2), "{before} to {after}, {is_rolling}");
+        }
+    }
+}
+
+#[test]
+fn moves_within_a_node_wait_for_all_nodes_and_for_disk_space() {
+    let moves = |change: fn(&mut Cluster)| {
+        let mut cluster = equal(3, 1, 3);
+        cluster.nodes[0].stores = 2;
+        change(&mut cluster);
+        checked_plan(&cluster).moves.len()
+    };
+    assert_eq!(
+        [moves(|_| {}), moves(|c| c.nodes[1].down = true), moves(|c| _ = c.nodes[0].full_pools.insert(1))],
+        [4, 0, 0]
+    );
+}
+
+#[test]
+fn share_of_a_node_follows_its_stores() {
+    let mut cluster = equal(13, 2, 8);
+    cluster.nodes[0].stores = 8;
+    settle_in_batches(&mut cluster);
+    assert_eq!(Vec::from_iter((1..=13).flat_map(|node| store_counts(&cluster, node))), [24; 32]);
 }

@@ -45,12 +45,13 @@ fn keyspace_that_is_dropped_and_created_again_is_empty() {
 }
 
 #[test]
-fn restart_changes_the_address_name_rack_and_weight() {
+fn restart_changes_the_address_name_rack_weight_and_stores() {
     let mut cluster = filled(ClusterSpec::default());
     cluster.kill(3);
     cluster.node_mut(3).address = cluster.address(9);
-    cluster.boot_with(3, &["--name", "renamed", "--rack", "b", "--weight", "200"]);
+    cluster.boot_with(3, &["--name", "renamed", "--rack", "b", "--weight", "200", "--stores", "2"]);
     let node = cluster.wait_for_map(|map| map.nodes[2].name == "renamed").nodes.remove(2);
     assert_eq!((node.id.0, node.address, node.rack, node.weight), (3, cluster.address(9).into(), "b".into(), 200));
+    cluster.settle(|map| map.shards_on(ringkv_wire::ids::StoreId::new(3, 1)).count() == 1);
     assert_serves_without(&mut cluster, 1);
 }

@@ -44,10 +44,17 @@ impl<H: Host> BackgroundHandler<'_, H> {
     pub(crate) fn start_compaction(&mut self, now: Now) {
         let busy: Vec<_> = self.shards.trees().filter_map(|state| state.maintenance.compacting).collect();
         if self.wal.is_disk_full() || (self.wal.lacks_space(self.env) && self.pick_purge(now).is_some()) {
+            self.env.engine.set_due_runs(0);
             return if busy.is_empty() {
                 self.start_optional_compaction(now)
             };
         }
+        // Slower writes do not help a tree that cannot be compacted.
+        let is_able = |state: &&TreeState<_>| {
+            state.maintenance.is_compacting() || (self.may_compact(now, state) && self.has_space_for(state, 0))
+        };
+        let behind = self.shards.trees().filter(|state| state.tree.due_runs() > 0).filter(is_able);
+        self.env.engine.set_due_runs(behind.map(|state| state.tree.due_runs()).max().unwrap_or(0));
         let free =
             self.shards.trees().filter(|state| !state.maintenance.is_compacting() && self.may_compact(now, state));
         let free = free.filter(|state| self.has_space_for(state, busy.len()));

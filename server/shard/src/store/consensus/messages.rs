@@ -32,7 +32,7 @@ impl<H: Host> ReplicationHandler<'_, H> {
         let limits = &self.env.config.limits;
         let mut writes = entries.iter().filter(|entry| entry.kind == EntryKind::Operations);
         let is_internal = writes.clone().next().is_none();
-        if (self.env.is_memory_full() && !is_internal)
+        if (self.env.is_write_stalled() && !is_internal)
             || self.wal.is_backlogged(limits)
             || replica.apply_queue.is_full()
         {

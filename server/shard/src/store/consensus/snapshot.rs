@@ -170,8 +170,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
 
     /// Returns this store's share of the node's rate limit, or `None` if there is no limit.
     fn move_bytes_per_s(&self) -> Option<u64> {
-        let (rate, stores) = (self.env.map.settings.move_bytes_per_s, self.env.config.profile.stores);
-        (rate > 0).then(|| rate.div_ceil(stores.max(1).into()))
+        let (map, config) = (&self.env.map, &self.env.config);
+        map.settings.move_share(config.profile.stores, map.receiving_stores(config.id.node))
     }
 
     /// Sends `body` from the replica `key` to `to`. Does nothing if the store no longer has that replica.

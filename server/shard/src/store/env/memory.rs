@@ -47,11 +47,11 @@ impl<H: Host> Env<H> {
         limits.memtable_bytes + if self.memory.advice.is_short { 0 } else { limits.memtable_bytes_max() }
     }
 
-    /// Returns whether the memtables exceed their hard limit. The store then accepts no entries until flushes catch up.
-    /// While the node is short of memory, the hard limit is the budget.
-    pub(crate) fn is_memory_full(&self) -> bool {
+    /// Returns whether the store accepts no entries until its jobs catch up: the memtables exceed their hard limit, or
+    /// level 0 has too many runs for the write rate. While the node is short of memory, the hard limit is the budget.
+    pub(crate) fn is_write_stalled(&self) -> bool {
         let limits = &self.config.limits;
-        self.engine.memtable_bytes()
-            > if self.memory.advice.is_short { limits.memtable_bytes } else { limits.memtable_bytes_max() }
+        let limit = if self.memory.advice.is_short { limits.memtable_bytes } else { limits.memtable_bytes_max() };
+        self.engine.memtable_bytes() > limit || !self.engine.admits_writes()
     }
 }

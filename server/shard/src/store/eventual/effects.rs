@@ -46,7 +46,7 @@ impl<H: Host> EventualHandler<'_, H> {
         shard: ShardId,
         step: impl FnOnce(&mut Machine, &mut Step<'_, Token>) -> R,
     ) -> Option<R> {
-        let has_room = !self.wal.is_low_on_space() && !self.env.is_memory_full();
+        let has_room = !self.wal.is_low_on_space() && !self.env.is_write_stalled();
         let eventual = &mut self.eventual;
         let replicas = self.shards.eventual.len();
         let state = self.shards.eventual.get_mut(&shard).filter(|_| !eventual.is_stopped)?;

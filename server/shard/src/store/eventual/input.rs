@@ -144,7 +144,8 @@ impl<H: Host> EventualHandler<'_, H> {
         let is_full = self.eventual.queues.bytes > self.env.buffer_bytes() / if is_client { 8 } else { 2 };
         if self.eventual.is_stopped {
             self.refuse_job(job, Status::StoreFailed);
-        } else if (is_full && lane != Lane::Control) || (is_client && lane == Lane::Write && self.env.is_memory_full())
+        } else if (is_full && lane != Lane::Control)
+            || (is_client && lane == Lane::Write && self.env.is_write_stalled())
         {
             self.refuse_job(job, Status::Busy);
         } else {
@@ -186,7 +187,7 @@ impl<H: Host> EventualHandler<'_, H> {
             let queue = lane as usize;
             // Only the end of a load makes room for the next one, and it wakes the queues.
             while self.eventual.queues.loads[queue] < LOADS_MAX && !self.eventual.queues.jobs[queue].is_empty() {
-                let is_overloaded = self.env.is_memory_full() || self.wal.is_backlogged(&self.env.config.limits);
+                let is_overloaded = self.env.is_write_stalled() || self.wal.is_backlogged(&self.env.config.limits);
                 let queues = &mut self.eventual.queues;
                 if lane == Lane::Write && self.wal.writes.has_held() && now.boot_ns < self.wal.writes.next_release_ns()
                 {

@@ -102,7 +102,8 @@ impl<H: Host> IntegrityHandler<'_, H> {
         verifier.abandon_unless(now.boot_ns, |shard, index| {
             is_hashing(shard) || leader(shard).is_some_and(|replica| replica.applied() < index)
         });
-        if let Some(damaged) = verifier.poll(now.boot_ns, |store| self.net.links.is_up(store)) {
+        let node_stores = self.env.config.profile.stores;
+        if let Some(damaged) = verifier.poll(now.boot_ns, node_stores, |store| self.net.links.is_up(store)) {
             return self.eventual().give_up_eventual(now, damaged);
         }
         let has_resources =

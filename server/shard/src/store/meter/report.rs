@@ -75,6 +75,7 @@ impl<H: Host> Store<H> {
             rebuilding: (!self.health.is_ready).into(),
             table_bytes: engine.table_bytes,
             debt_bytes: engine.debt_bytes,
+            sorted_runs: engine.runs_max as u64,
             disk_full: self.wal.lacks_space(&self.env).into(),
             memtable_bytes: (engine.memtable_bytes + engine.spare_bytes) as u64,
             pins: pins.count,

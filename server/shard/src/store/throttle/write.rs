@@ -44,7 +44,8 @@ impl WriteThrottle {
 
     /// Samples the write delay from the engine. Called once at the start of each iteration.
     pub(crate) fn update_delay(&mut self, env: &Env<impl Host>) {
-        self.ns_per_byte = env.engine.write_delay_ns_per_byte(env.config.limits.memtable_bytes);
+        let now_ns = env.timing.iteration_start().boot_ns;
+        self.ns_per_byte = env.engine.write_delay_ns_per_byte(now_ns, env.config.limits.memtable_bytes);
     }
 
     pub(crate) fn delay(&mut self, reply: DelayedReply) {

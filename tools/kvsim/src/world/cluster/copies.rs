@@ -24,6 +24,7 @@ pub struct Image {
     disk: FaultDisk,
     data_dir: DataDir,
     incarnation: Incarnation,
+    stores: u16,
 }
 
 impl Cluster {
@@ -45,7 +46,7 @@ impl Cluster {
     pub fn image(&self, n: usize) -> Image {
         let (node, seed) = (&self.nodes[n], self.incarnations.next_u64());
         let (data_dir, incarnation) = (node.data_dir.borrow().clone(), node.profile.borrow().incarnation);
-        Image { disk: node.disk().fork(seed).crash_power(), data_dir, incarnation }
+        Image { disk: node.disk().fork(seed).crash_power(), data_dir, incarnation, stores: node.store_count() }
     }
 
     /// Kills node `n`, and replaces its disk by `image`.
@@ -57,6 +58,7 @@ impl Cluster {
         node.disk.replace(image.disk);
         node.data_dir.replace(image.data_dir);
         node.profile.borrow_mut().incarnation = image.incarnation;
+        node.profile.borrow_mut().stores = image.stores;
         node.enabled.set(true);
     }
 
@@ -90,7 +92,7 @@ impl Cluster {
             let (node, map) = self.nodes[n].data_dir.borrow().membership.clone().ok_or("a survivor has no ID")?;
             let (time_us, map, corrupt_stores, replicas) = (self.exec.now_ns() / 1_000, (*map).clone(), vec![], vec![]);
             let mut survey = Survey { node, time_us, map, corrupt_stores, is_outdated: is_fork, replicas };
-            for store in (0..self.plan.stores as u16).map(|store| StoreId { node, store }) {
+            for store in (0..self.nodes[n].store_count()).map(|store| StoreId { node, store }) {
                 let disk = FlawedDisk::correct(self.nodes[n].disk());
                 let identity = store_identity(store, self.nodes[n].profile.borrow().incarnation);
                 let loaded =

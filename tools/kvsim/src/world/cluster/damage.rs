@@ -109,7 +109,7 @@ impl Cluster {
     pub fn mark_unreliable(&self, n: usize, manifest: bool) {
         let node = &self.nodes[n];
         let mut damage = node.damage.borrow_mut();
-        for store in 0..self.plan.stores as u16 {
+        for store in 0..node.store_count() {
             damage.stores.insert(store, u64::MAX);
             let Some(node) = node.id() else { continue };
             if manifest {

@@ -116,6 +116,11 @@ impl Node {
         self.process.get().is_some()
     }
 
+    /// Returns the number of stores with which the node starts.
+    pub fn store_count(&self) -> u16 {
+        self.profile.borrow().stores
+    }
+
     /// Returns whether all of the node's stores have opened at least once.
     pub fn is_initialized(&self) -> bool {
         self.data_dir.borrow().initialized.len() == usize::from(self.profile.borrow().stores)

@@ -235,3 +235,24 @@ fn offers_to_a_failed_node_give_their_slots_to_another_voter() {
     harness.cluster.start(0);
     harness.verify();
 }
+
+#[test]
+fn receiving_stores_share_the_whole_rate_of_their_node() {
+    const RATE: u64 = 256 * KIB;
+    for shards in [1, 8] {
+        let limits = StoreLimits { memtable_bytes: 32 << 10, ..limits(0) };
+        let harness = Setup { nodes: 2, stores: 8, shards, limits, ..Setup::default() }.start();
+        (0..256).for_each(|n| harness.put_large(n));
+        harness.configure(RATE, true);
+        let node = harness.join();
+        harness.admin(Command::AlterKeyspace { name: "default".into(), replicas: 3, whole_pool: false });
+        harness.configure(RATE, false);
+        harness.wait_until("the moves run", || harness.cluster.map().receiving_stores(node) >= shards);
+        harness.sleep(1_000);
+        let before = harness.received();
+        harness.sleep(4_000);
+        let percent = (harness.received() - before) * 100 / (4 * RATE);
+        assert!((80..=110).contains(&percent), "{shards} moves reach {percent}% of the rate");
+        harness.cluster.clear();
+    }
+}

@@ -114,7 +114,7 @@ impl<H: Host> RaftHandler<'_, H> {
         let ShardState { tree, replica, .. } = &mut self.shards[slot];
         let Expiries { term, until_ms, last_keyspace, awaited_index, .. } = replica.expiries;
         let leads = replica.is_leader() && replica.term() == term && !replica.has_handed_over();
-        let is_full = self.wal.is_low_on_space() || replica.group.view.lacks_space || self.env.is_memory_full();
+        let is_full = self.wal.is_low_on_space() || replica.group.view.lacks_space || self.env.is_write_stalled();
         if !leads || is_full || replica.is_rebuilding() || replica.applied < awaited_index {
             return;
         }

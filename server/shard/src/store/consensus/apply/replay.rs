@@ -33,7 +33,7 @@ impl<H: Host> ApplyHandler<'_, H> {
         }
         replica.repair.task_running = true;
         let (key, is_corrupt) = (state.key(), state.replica.repair.is_corrupt());
-        if self.env.is_memory_full() && !is_corrupt {
+        if self.env.is_write_stalled() && !is_corrupt {
             // `repair_tick` resumes the replay after a flush has freed memory.
             self.shards[slot].replica.repair.task_running = false;
             return;

@@ -135,7 +135,7 @@ impl<H: Host> WriteHandler<'_, H> {
     /// session table.
     fn is_overloaded(&self, slot: Slot) -> bool {
         let replica = &self.shards[slot].replica;
-        self.env.is_memory_full()
+        self.env.is_write_stalled()
             || replica.apply_queue.is_full()
             || self.wal.is_backlogged(&self.env.config.limits)
             || replica.sessions.bytes() + replica.proposals.operations * OUTCOME_BYTES
