@@ -8,6 +8,7 @@ use clap::{Parser, ValueEnum};
 use kvbench::{Distribution, LoadMode, Phase, PhaseKind, RateRamp, ThreadConfig, Workload, Ycsb};
 
 use crate::audit_command::AuditCommand;
+use crate::soak::SoakArgs;
 use crate::suite::SuiteArgs;
 
 /// Benchmarks ringkv, Redis or etcd with read, write and mixed workloads, in a closed loop or at a fixed rate.
@@ -189,12 +190,14 @@ pub struct Args {
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     Suite(SuiteArgs),
+    Soak(SoakArgs),
     #[command(flatten)]
     Audit(AuditCommand),
 }
 
 const EXAMPLES: &str = "Examples:
   kvbench suite --svg suite.svg                       start servers, and run the standard benchmarks on them
+  kvbench soak --svg soak.svg                         start a cluster, and overwrite 4 GiB in it for 30 minutes
   kvbench                                             load 100,000 keys into a local node, then read them for 10 s
   kvbench --seeds 10.0.0.1:7400 load get --batch 64   use another cluster, and batches of 64 keys
   kvbench ycsb-a --rate 50k --per-second              run YCSB A at 50,000 keys/s

@@ -24,6 +24,7 @@ mod args;
 mod audit_command;
 mod output;
 mod quorums;
+mod soak;
 mod suite;
 
 use args::{Args, Command};
@@ -56,11 +57,12 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the benchmark, the suite or a step of an audit. Returns whether it has passed.
+/// Runs the benchmark, the suite, a soak run or a step of an audit. Returns whether it has passed.
 fn run_command(args: &Args) -> anyhow::Result<bool> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     match &args.command {
         Some(Command::Suite(args)) => return runtime.block_on(suite::run(args)),
+        Some(Command::Soak(args)) => return runtime.block_on(soak::run(args)),
         Some(Command::Audit(command)) => return runtime.block_on(audit_command::run(command)),
         None => {}
     }

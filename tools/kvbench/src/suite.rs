@@ -30,6 +30,7 @@ use external::External;
 use machine::Machine;
 use plan::{Access, Case, Dataset, Group, Stage, System};
 use results::{Results, Sample};
+pub use servers::wait_for_listener;
 use servers::{Servers, Setup};
 
 /// Starts ringkv, Valkey, Kvrocks and etcd with three durable copies, and runs the standard benchmarks on each

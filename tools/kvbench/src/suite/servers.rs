@@ -256,7 +256,11 @@ impl Servers {
     }
 }
 
-async fn wait_for_listener(address: &str, mut check_running: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
+/// Waits until a server listens on `address`, or until `check_running` fails.
+pub async fn wait_for_listener(
+    address: &str,
+    mut check_running: impl FnMut() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     wait_for(&format!("a server listens on {address}"), STEP_TIMEOUT, async || {
         check_running()?;
         Ok(TcpStream::connect(address).await.ok().map(drop))
