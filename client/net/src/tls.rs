@@ -38,8 +38,8 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     use backend::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
     // AES-128 comes first, because it is the fastest suite on server CPUs.
     let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256];
-    // A client sends a key share for the first group. P-384 takes several times as long as the others.
-    let kx_groups = vec![backend::kx_group::X25519, backend::kx_group::SECP256R1, backend::kx_group::SECP384R1];
+    // P-384 takes several times as long, and a rustls server chooses it whenever both sides have it, in any order.
+    let kx_groups = vec![backend::kx_group::X25519, backend::kx_group::SECP256R1];
     Arc::new(CryptoProvider { cipher_suites, kx_groups, ..backend::default_provider() })
 });
 
