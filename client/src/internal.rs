@@ -20,6 +20,7 @@ use ringkv_net::admin::AdminError;
 use ringkv_session::{Command, EventualCall, EventualOp, Failure, MultiGetResults, Object, Status, StoreId};
 use ringkv_wire::command;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
+use ringkv_wire::msg::client::StatusRequest;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,6 +104,19 @@ pub async fn read_replica_page(
     results::eventual(client.submit(Command::Eventual(Box::new(call)), Options::within(timeout)).await?, false)
 }
 
+/// Reads the steady clock of `store`, in ms since the Unix epoch. Every token may do so.
+pub async fn store_clock_ms(client: &Client, store: StoreId, timeout: Duration) -> Option<i64> {
+    let command = Command::Status { store, request: StatusRequest::Clock };
+    results::status(client.submit(command, Options::within(timeout)).await.ok()?).ok()?.parse().ok()
+}
+
+/// Ends a write when `lock` may expire, as far as is known now. The stores refuse the write if it arrives later.
+pub fn while_held<'a, T, O>(request: Request<'a, T, O>, lock: &crate::Lock) -> Request<'a, T, O> {
+    // The clock is read first, so that a pause of the process can only shorten the time.
+    let now_ns = crate::clock::now().boot_ns;
+    request.expire_at(now_ns.saturating_add(lock.remaining().as_nanos() as u64))
+}
+
 /// One replica's object for a key. See [`ClientExt::inspect`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaObject {
@@ -174,7 +188,7 @@ impl<M: Mode> ClientExt<M> for Client<M> {
     }
 
     fn store_status(&self, store: StoreId) -> Task<'static, String, Plain, M> {
-        let command = Command::Status { store };
+        let command = Command::Status { store, request: StatusRequest::Report };
         self.task(|client, options, _| async move { results::status(client.submit(command, options).await?) })
     }
 

@@ -86,15 +86,31 @@ pub struct Request<'a, T, O, M = Async> {
 }
 
 enum State<'a, O> {
-    New(O, Option<Duration>),
+    New(O, Limit),
     Invalid(Error),
     Submitted(CallSlot<'a>),
     Done,
 }
 
+/// The end of a request.
+enum Limit {
+    Timeout(Option<Duration>),
+    /// See [`ringkv_session::Call::expiry_ns`].
+    ExpiryNs(u64),
+}
+
+impl<T, O, M> Request<'_, T, O, M> {
+    pub(crate) fn expire_at(mut self, boot_ns: u64) -> Self {
+        if let State::New(_, limit) = &mut self.state {
+            *limit = Limit::ExpiryNs(boot_ns);
+        }
+        self
+    }
+}
+
 impl<'a, T, O: sealed::Operation, M: Mode> Request<'a, T, O, M> {
     pub(crate) fn new(client: &'a Client<M>, operation: O, finish: fn(Reply) -> Result<T>) -> Self {
-        Request { client, state: State::New(operation, None), finish }
+        Request { client, state: State::New(operation, Limit::Timeout(None)), finish }
     }
 
     /// Sets the timeout, including retries. The default is [`Builder::call_timeout`](crate::Builder::call_timeout).
@@ -104,7 +120,7 @@ impl<'a, T, O: sealed::Operation, M: Mode> Request<'a, T, O, M> {
 
     pub(crate) fn timeout_or_default(mut self, timeout: Option<Duration>) -> Self {
         if let State::New(_, slot) = &mut self.state {
-            *slot = timeout;
+            *slot = Limit::Timeout(timeout);
         }
         self
     }
@@ -136,9 +152,12 @@ impl<'a, T, O: sealed::Operation, M: Mode> Request<'a, T, O, M> {
             return slot.poll(cx).map(self.finish);
         }
         match mem::replace(&mut self.state, State::Done) {
-            State::New(operation, timeout) => {
+            State::New(operation, limit) => {
                 let mut call = operation.into_call(self.client.keyspace);
-                call.timeout_ms = timeout.map(to_ms);
+                match limit {
+                    Limit::Timeout(timeout) => call.timeout_ms = timeout.map(to_ms),
+                    Limit::ExpiryNs(boot_ns) => call.expiry_ns = std::num::NonZeroU64::new(boot_ns),
+                }
                 let mut slot = self.client.mode.calls()?.slot(&call.command);
                 let refusal = slot.start(call, cx);
                 self.state = State::Submitted(slot);

@@ -56,6 +56,9 @@ pub struct Call {
     /// TTL in milliseconds for each put that sets none itself. It also applies to an increment or an append whose key
     /// has no TTL yet.
     pub ttl_ms: Option<u64>,
+    /// The boot time, in ns, at which the call ends at the latest. Unlike a timeout, it also binds the stores: they
+    /// refuse a write that arrives later. Eventual writes that share a request get the latest deadline among them.
+    pub expiry_ns: Option<std::num::NonZeroU64>,
 }
 
 /// An operation that a session can perform.
@@ -127,6 +130,8 @@ pub enum Command {
     Status {
         /// The store to query.
         store: StoreId,
+        /// The part of the report.
+        request: ringkv_wire::msg::client::StatusRequest,
     },
 }
 
@@ -142,7 +147,7 @@ pub struct StoreQuery {
 impl Call {
     /// Creates a call with the session's default timeout and read level.
     pub fn new(command: Command) -> Call {
-        Call { command, timeout_ms: None, level: None, max_result_bytes: None, ttl_ms: None }
+        Call { command, timeout_ms: None, level: None, max_result_bytes: None, ttl_ms: None, expiry_ns: None }
     }
 }
 

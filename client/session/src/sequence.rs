@@ -1,5 +1,6 @@
 //! The client side of exactly-once writes: sequence numbers and expiry times (`wire/PROTOCOL.md` §8).
 
+use crate::call::table::CallTimes;
 use ringkv_wire::ids::Now;
 use ringkv_wire::limits;
 use std::collections::VecDeque;
@@ -112,6 +113,16 @@ impl LogClock {
             None => now.wall_ms,
         };
         log_time_ms.saturating_add(limits::EXPIRY_DEFAULT_MS)
+    }
+
+    /// Returns the deadline of a call that expires, in log time. The sample's time in transit only shortens it. Without
+    /// a sample, the result is 0, which fetches the log time.
+    pub fn latest_expiry_ms(&self, times: &CallTimes) -> u64 {
+        match self.last_sample {
+            _ if !times.expires => u64::MAX,
+            Some((sample_ms, at_ns)) => sample_ms.saturating_add(times.deadline_ns.saturating_sub(at_ns) / 1_000_000),
+            None => 0,
+        }
     }
 }
 

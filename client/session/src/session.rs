@@ -98,7 +98,7 @@ pub struct Session {
     /// Keys waiting for the first cluster map.
     unrouted: Vec<QueuedKey>,
     /// Status calls that are waiting to be sent.
-    status_calls: Vec<(StoreId, CallId)>,
+    status_calls: Vec<(StoreId, CallId, ringkv_wire::msg::client::StatusRequest)>,
     map_calls: Vec<MapCall>,
     queries: Queries,
     eventual: Eventual,
@@ -206,7 +206,9 @@ impl Session {
     pub fn submit(&mut self, now: Now, call: Call) -> CallId {
         let timeout_ms = self.config.timeout_ms(&call);
         let deadline_ns = now.boot_ns.saturating_add(timeout_ms.saturating_mul(1_000_000));
-        let times = CallTimes { start_ns: now.boot_ns, deadline_ns, kind: CallKind::of(&call.command) };
+        let (deadline_ns, expires) =
+            call.expiry_ns.map_or((deadline_ns, false), |ns| (deadline_ns.min(ns.get()), true));
+        let times = CallTimes { start_ns: now.boot_ns, deadline_ns, expires, kind: CallKind::of(&call.command) };
         let level = call.level.unwrap_or(self.config.read_level);
         let level = if level.allows_stale() { level.normalized() } else { level };
         match call.command {
@@ -255,16 +257,11 @@ impl Session {
                 self.calls.complete(id, Completion::Stats(Ok(stats)));
                 id
             }
-            Command::Status { store } => {
-                let id = self.calls.open(
-                    Payload::Other,
-                    Completion::Status(Err(Error::PLACEHOLDER)),
-                    0,
-                    times,
-                    self.initial_cause(),
-                );
+            Command::Status { store, request } => {
+                let pending = Completion::Status(Err(Error::PLACEHOLDER));
+                let id = self.calls.open(Payload::Other, pending, 0, times, self.initial_cause());
                 self.calls.progress(id, 0).into_iter().for_each(|progress| progress.set_store(store));
-                self.status_calls.push((store, id));
+                self.status_calls.push((store, id, request));
                 id
             }
         }
@@ -474,7 +471,7 @@ impl Session {
     pub fn next_deadline_ns(&self) -> u64 {
         let attempts = self.timeouts.first().map_or(u64::MAX, |t| t.0);
         let queued = self.active_shards.iter().filter_map(|&s| self.shards.get(s)).map(|s| s.due_ns()).min();
-        let reaches = self.status_calls.iter().filter_map(|(store, _)| self.conns.stores.get(store));
+        let reaches = self.status_calls.iter().filter_map(|(store, ..)| self.conns.stores.get(store));
         let status_retry_ns = reaches.filter(|r| r.primary.is_none()).map(|r| r.retry_ns).min();
         let status_retry_ns = status_retry_ns.map(|at_ns| at_ns.max(self.conns.dial_from_ns));
         [

@@ -578,3 +578,19 @@ pub fn decode_read_reply(reply: Bytes) -> Result<Vec<(StatusHeader, ReadResults)
         }
     }
 }
+
+/// The part of a store's status that a status request asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StatusRequest {
+    /// The whole report, which needs the grant `monitor`.
+    Report,
+    /// The store's steady clock, in ms since the Unix epoch. Every client may read it.
+    Clock,
+}
+
+impl StatusRequest {
+    /// Returns the body of the request.
+    pub fn body(self) -> &'static [u8] {
+        if self == StatusRequest::Clock { &[1] } else { &[] }
+    }
+}

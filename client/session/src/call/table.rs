@@ -80,6 +80,8 @@ impl KeyProgress {
 pub(crate) struct CallTimes {
     pub start_ns: u64,
     pub deadline_ns: u64,
+    /// True if the stores must refuse the call's writes after the deadline.
+    pub expires: bool,
     /// The kind under which the statistics count the call, if they do.
     pub kind: Option<CallKind>,
 }
@@ -498,7 +500,7 @@ mod tests {
     fn deadline_group_drops_completed_calls() {
         let mut calls = CallTable::new();
         let open = |calls: &mut CallTable| {
-            let times = CallTimes { start_ns: 0, deadline_ns: u64::MAX, kind: None };
+            let times = CallTimes { start_ns: 0, deadline_ns: u64::MAX, expires: false, kind: None };
             calls.open(Payload::Other, Completion::Get(Ok(None)), 1, times, Cause::NotSent)
         };
         let slow = open(&mut calls);

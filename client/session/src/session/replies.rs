@@ -100,7 +100,7 @@ impl Session {
                 }
                 return result;
             }
-            (RequestKind::Status(_, call), Kind::StatusReply | Kind::Refused) => {
+            (RequestKind::Status(_, call, _), Kind::StatusReply | Kind::Refused) => {
                 return self.on_status_reply(message.id, *call, message.body);
             }
             _ => return Err(unexpected),
@@ -203,7 +203,8 @@ impl Session {
             return None;
         }
         if let (RetryDecision::NewExpiry, Some(write)) = (decision, self.calls.pending_write(item.call, item.index)) {
-            write.op.expiry_ms = self.shards[s].clock.expiry_ms(now);
+            let clock = &self.shards[s].clock;
+            write.op.expiry_ms = clock.expiry_ms(now).min(clock.latest_expiry_ms(&write.times));
         }
         let decision = if decision == RetryDecision::NewExpiry && item.attempts >= EXPIRIES_MAX {
             RetryDecision::Backoff
@@ -411,9 +412,9 @@ impl Session {
             RequestKind::Eventual(batch) => {
                 self.fail_eventual_batch(now, &batch, (request.sent_ns, request.store), cause)
             }
-            RequestKind::Status(store, call) => {
+            RequestKind::Status(store, call, part) => {
                 self.record_attempt(call, 0, cause, false);
-                self.status_calls.push((store, call));
+                self.status_calls.push((store, call, part));
                 return;
             }
             RequestKind::Query(s, pending) => {

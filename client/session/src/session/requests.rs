@@ -22,7 +22,7 @@ use ringkv_wire::entry::{OPERATION_HEADER_BYTES, Operation, Operations};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
 use ringkv_wire::limits;
-use ringkv_wire::msg::client::{ReadPartWriter, RequestHeader, WriteRequest};
+use ringkv_wire::msg::client::{ReadPartWriter, RequestHeader, StatusRequest, WriteRequest};
 use ringkv_wire::prefetch::prefetch;
 use std::collections::VecDeque;
 
@@ -224,7 +224,7 @@ pub(crate) enum RequestKind {
     /// A map request that only checks whether the connection works.
     Probe,
     Map,
-    Status(StoreId, CallId),
+    Status(StoreId, CallId, StatusRequest),
 }
 
 impl RequestKind {
@@ -495,7 +495,7 @@ impl Session {
             self.stats.retries += u64::from(item.attempts > 0);
             if item.seq == 0 {
                 item.seq = shard.sequences.allocate();
-                (op.seq, op.expiry_ms) = (item.seq, expiry_ms);
+                (op.seq, op.expiry_ms) = (item.seq, expiry_ms.min(shard.clock.latest_expiry_ms(&times)));
             }
             items.push(item);
         }
@@ -625,7 +625,7 @@ impl Session {
         if self.map.current.is_none() {
             return;
         }
-        for (store, call) in std::mem::take(&mut self.status_calls) {
+        for (store, call, part) in std::mem::take(&mut self.status_calls) {
             if self.calls.progress(call, 0).is_none() {
                 continue;
             }
@@ -635,13 +635,14 @@ impl Session {
                 continue;
             }
             let ConnState::Open(key) = self.ensure_connected(now, store) else {
-                self.status_calls.push((store, call));
+                self.status_calls.push((store, call, part));
                 continue;
             };
             if let Some(progress) = self.calls.progress(call, 0) {
                 progress.begin_attempt(store);
             }
-            self.send_request(now, Request::new(key, now, RequestKind::Status(store, call)), Kind::Status, &[]);
+            let request = Request::new(key, now, RequestKind::Status(store, call, part));
+            self.send_request(now, request, Kind::Status, part.body());
         }
     }
 }

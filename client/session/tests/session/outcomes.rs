@@ -245,3 +245,26 @@ fn close_fails_all_pending_calls() {
     assert_eq!(w.write_result(queued), Err(Error::Closed { outcome: Outcome::NotApplied }));
     assert_eq!(w.get_result(read), Err(Error::Closed { outcome: Outcome::NotApplied }));
 }
+
+#[test]
+fn write_with_an_expiry_carries_it_in_log_time_and_is_not_sent_after_it() {
+    let mut w = World::ready();
+    let expiry_ns = std::num::NonZeroU64::new(w.now.boot_ns + 3_000_000_000);
+    let put = || Command::Put { keyspace: KEYSPACE, key: bytes("key"), value: bytes("1") };
+    let call = || ringkv_session::Call { expiry_ns, ..ringkv_session::Call::new(put()) };
+    w.session.submit(w.now, call());
+    let request = w.poll_request();
+    assert_eq!(request.write().1.ops[0].expiry_ms, 0, "the client's wall clock must not decide");
+    w.now.wall_ms -= 20_000;
+    w.reply_write(&request, &[Status::ExpiryWindow]);
+    let request = w.poll_request();
+    assert_eq!(request.write().1.ops[0].expiry_ms, w.now.wall_ms + 3_000);
+    w.reply_write(&request, &[Status::Ok]);
+    w.poll();
+    // The process pauses between reading its lock's TTL and submitting the write.
+    w.now.boot_ns += 4_000_000_000;
+    let late = w.session.submit(w.now, call());
+    w.poll();
+    assert!(w.take_request(Kind::Write).is_none());
+    assert_eq!(w.write_result(late).expect_err("the call has expired").outcome(), Outcome::NotApplied);
+}

@@ -3,6 +3,7 @@
 use crate::world::*;
 use ringkv_session::{Actions, Command, Completion, ConnectionError, HandshakeStatus, Status, StoreId};
 use ringkv_wire::hello::Hello;
+use ringkv_wire::msg::client::StatusRequest;
 
 /// Submits `command`, answers every dial with `answer` until the call fails, and returns the message.
 fn message(mut w: World, command: Command, answer: &ConnectionError) -> String {
@@ -42,7 +43,7 @@ fn connection_errors_are_reported_with_their_address() {
             (World::new(|_| {}), Command::Map),
             (World::ready(), Command::RefreshMap { min_epoch: 0 }),
             (World::ready(), Command::Put { keyspace: KEYSPACE, key: bytes("key"), value: bytes("1") }),
-            (World::ready(), Command::Status { store: StoreId::new(2, 1) }),
+            (World::ready(), Command::Status { store: StoreId::new(2, 1), request: StatusRequest::Report }),
         ] {
             let text = message(world, command, &answer);
             assert!(text.contains(&format!("db2:7000: {reason}")), "{text}");

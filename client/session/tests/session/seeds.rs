@@ -4,6 +4,7 @@ use crate::world::*;
 use ringkv_session::{Cause, Command, Completion, Error, Status, StoreId};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::msg::client::ReadResult;
+use ringkv_wire::msg::client::StatusRequest;
 use ringkv_wire::msg::node;
 
 #[test]
@@ -77,8 +78,8 @@ fn moved_status_or_newer_epoch_refreshes_the_map() {
 #[test]
 fn status_call_returns_store_status() {
     let mut w = World::ready();
-    let call = w.submit(Command::Status { store: StoreId::new(2, 1) });
-    let unknown_store = w.submit(Command::Status { store: StoreId::new(9, 0) });
+    let call = w.submit(Command::Status { store: StoreId::new(2, 1), request: StatusRequest::Report });
+    let unknown_store = w.submit(Command::Status { store: StoreId::new(9, 0), request: StatusRequest::Report });
     let request = w.poll_request();
     assert_eq!((request.store, request.kind), (StoreId::new(2, 1), Kind::Status));
     let mut body = Vec::new();
@@ -131,7 +132,7 @@ fn new_client_address_replaces_only_that_nodes_connections() {
     let mut w = World::ready();
     let stores = [StoreId::new(2, 1), StoreId::new(3, 1)];
     for store in stores {
-        w.submit(Command::Status { store });
+        w.submit(Command::Status { store, request: StatusRequest::Report });
     }
     w.get("key");
     w.poll();
@@ -152,7 +153,7 @@ fn new_client_address_replaces_only_that_nodes_connections() {
 fn no_request_is_sent_to_another_node_at_a_reused_address() {
     let mut w = World::ready();
     w.aliases.insert(address("db2:7000"), address("db3:7000"));
-    w.submit(Command::Status { store: StoreId::new(2, 1) });
+    w.submit(Command::Status { store: StoreId::new(2, 1), request: StatusRequest::Report });
     w.poll();
     w.advance_ms(1_000);
     assert!(w.requests.is_empty(), "{:?}", w.requests);

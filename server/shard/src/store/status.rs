@@ -12,6 +12,7 @@ use ringkv_core::raft::{PeerStatus, ProgressState};
 use ringkv_wire::access::Right;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{MemberId, ShardId};
+use ringkv_wire::msg::client::StatusRequest;
 use ringkv_wire::status::Status;
 use ringkv_wire::store_status::{FollowerStatus, ShardStatus, StoreStatus, named_counters};
 
@@ -81,9 +82,22 @@ impl<H: Host> Store<H> {
         all
     }
 
-    pub(super) fn on_status_request(&mut self, reply_to: ReplyTo) {
-        let now_ns = self.env.host.boot_ns();
+    pub(super) fn on_status_request(&mut self, reply_to: ReplyTo, request: &[u8]) {
         let shows_keys = self.net.conns.principal(reply_to.conn).is_some_and(|sender| sender.has(Right::Read));
+        let json = match request == StatusRequest::Clock.body() {
+            true => self.env.now().wall_ms.to_string(),
+            false => serde_json::to_string(&self.status_report(shows_keys)).unwrap_or_default(),
+        };
+        let mut body = Vec::new();
+        self.replies().status_header(None, Status::Ok).encode(0, &mut body);
+        body.extend_from_slice(json.as_bytes());
+        if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
+            frame::encode(Kind::StatusReply, reply_to.id, &body, out);
+        }
+    }
+
+    fn status_report(&mut self, shows_keys: bool) -> StoreStatus {
+        let now_ns = self.env.host.boot_ns();
         let stores = |members: &[MemberId]| members.iter().map(|member| member.store).collect();
         let follower = |peer: PeerStatus| FollowerStatus {
             store: peer.member.store,
@@ -115,7 +129,7 @@ impl<H: Host> Store<H> {
             }
         });
         let (engine, eventual) = (self.env.engine.stats(), self.shards.eventual_status(self.env.host.now()));
-        let json = StoreStatus {
+        StoreStatus {
             store: self.env.config.id,
             node: self.env.config.id.node,
             epoch: self.env.map.epoch,
@@ -138,12 +152,6 @@ impl<H: Host> Store<H> {
             host: self.env.context.as_ref().and_then(|context| context.host_status()),
             shards: shards.collect(),
             ..self.measured_status(now_ns, eventual, shows_keys)
-        };
-        let mut body = Vec::new();
-        self.replies().status_header(None, Status::Ok).encode(0, &mut body);
-        body.extend_from_slice(serde_json::to_string(&json).unwrap_or_default().as_bytes());
-        if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
-            frame::encode(Kind::StatusReply, reply_to.id, &body, out);
         }
     }
 }

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ringkv::eventual::{Context, Counter, Lww, Resolve, Set, Siblings};
-use ringkv::internal::{ClientExt, Detail, ErrorExt};
+use ringkv::internal::{ClientExt, Detail, ErrorExt, while_held};
+use ringkv::request::Request;
 use ringkv::{Client, Error, Lock, Outcome};
 use ringkv_wire::status::Status;
 
@@ -15,15 +16,13 @@ pub const BATCH_BYTES: usize = 4 << 20;
 const STRONG_WRITES_MAX: usize = 2048;
 const EVENTUAL_WRITES_MAX: usize = 256;
 
-/// Limits a request of any type to the rest of the TTL of an optional lock. Returns an error if that has ended.
-macro_rules! within {
-    ($lock:expr, $request:expr) => {
-        match ($request, $lock.map(Lock::remaining)) {
-            (request, None) => request,
-            (_, Some(Duration::ZERO)) => return Err(Detail::LockLost.into()),
-            (request, Some(remaining)) => request.timeout(remaining),
-        }
-    };
+/// Limits a write to the rest of the TTL of an optional lock. Returns an error if that has ended.
+fn within<'a, T, O>(lock: Option<&Lock>, write: Request<'a, T, O>) -> Result<Request<'a, T, O>, Error> {
+    match lock {
+        None => Ok(write),
+        Some(lock) if lock.remaining().is_zero() => Err(Detail::LockLost.into()),
+        Some(lock) => Ok(while_held(write, lock)),
+    }
 }
 
 /// Writes values to a keyspace of any type, for a restore or an import.
@@ -86,8 +85,8 @@ impl Writer {
 
     /// Writes one value. That of a counter is the amount to add, as an `i128`.
     ///
-    /// With a `lock`, the write ends with the lock's TTL. The stores enforce that deadline only for eventual writes, so
-    /// a strong write also leaves an existing key unchanged.
+    /// With a `lock`, the write ends with the lock's TTL, and the stores refuse it afterwards. A strong write then also
+    /// leaves an existing key unchanged.
     pub async fn put(
         &self,
         key: Bytes,
@@ -99,18 +98,18 @@ impl Writer {
             Writer::Strong(client) => {
                 let put = client.put(key, value).ttl(ttl);
                 let put = if lock.is_some() { put.if_absent() } else { put };
-                let error = within!(lock, put).await.err().filter(|error| !error.is_condition_failed());
+                let error = within(lock, put)?.await.err().filter(|error| !error.is_condition_failed());
                 return error.filter(|error| error.outcome() != Outcome::Applied).map_or(Ok(Written::Stored), Err);
             }
             Writer::Siblings(siblings) => {
-                within!(lock, siblings.put(key.clone(), value.clone(), &Context::none())).await
+                within(lock, siblings.put(key.clone(), value.clone(), &Context::none()))?.await
             }
-            Writer::Lww(lww) => within!(lock, lww.put(key.clone(), value.clone()).ttl(ttl)).await,
-            Writer::Set(set) => within!(lock, set.add(key.clone(), value.clone())).await,
+            Writer::Lww(lww) => within(lock, lww.put(key.clone(), value.clone()).ttl(ttl))?.await,
+            Writer::Set(set) => within(lock, set.add(key.clone(), value.clone()))?.await,
             Writer::Counter(counter) => {
                 let sum = value[..].try_into().ok().and_then(|sum| i128::from_le_bytes(sum).try_into().ok());
                 let Some(sum) = sum else { return Ok(Written::Omitted) };
-                within!(lock, counter.add(key.clone(), sum)).await
+                within(lock, counter.add(key.clone(), sum))?.await
             }
         };
         match (stored, self) {

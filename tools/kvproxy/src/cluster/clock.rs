@@ -2,11 +2,9 @@
 
 use futures_util::future::join_all;
 use ringkv::Client;
-use ringkv::internal::ClientExt;
-use ringkv_wire::access::Right;
+use ringkv::internal::{ClientExt, store_clock_ms};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::ring::topology::NodeState;
-use ringkv_wire::store_status::StoreStatus;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
@@ -33,10 +31,6 @@ pub async fn follow(client: Client) {
     if IS_FOLLOWING.swap(true, Relaxed) {
         return;
     }
-    let Ok(map) = client.map().await else { return };
-    if map.security.iter().flat_map(|it| &it.tokens).any(|token| !token.allows(Right::Monitor, None)) {
-        return tracing::info!("absolute expiries use this machine's clock, because the token lacks the grant monitor");
-    }
     synchronize(&client).await;
     tokio::task::spawn_local(async move {
         loop {
@@ -61,7 +55,6 @@ async fn synchronize(client: &Client) {
 /// Returns the smallest offset that fits the store's reply, so that latency does not shift a correct clock.
 async fn offset_ms(client: &Client, store: StoreId) -> Option<i64> {
     let sent_ms = system_ms();
-    let status: StoreStatus = serde_json::from_str(&client.store_status(store).timeout(TIMEOUT).await.ok()?).ok()?;
-    let steady_ms = i64::try_from(status.host?.clock.wall_ms.saturating_sub_signed(status.clock_step_ms)).ok()?;
+    let steady_ms = store_clock_ms(client, store, TIMEOUT).await?;
     Some(steady_ms - steady_ms.max(sent_ms).min(system_ms()))
 }

@@ -114,7 +114,7 @@ impl<H: Host> Store<H> {
             Kind::Eventual => self.eventual().on_eventual_request(now, reply_to, body),
             Kind::Map => self.replies().on_map_request(reply_to, body),
             Kind::Admin => self.run_admin_request(now, reply_to, &body),
-            Kind::Status => self.on_status_request(reply_to),
+            Kind::Status => self.on_status_request(reply_to, &body),
             Kind::Progress => self.events.push(Event::LargeInput(reply_to.id)),
             Kind::Heartbeat => match self.health().on_heartbeat(now, peer, link, body) {
                 Ok(true) => {}

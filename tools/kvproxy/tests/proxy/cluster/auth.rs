@@ -90,3 +90,24 @@ fn large_command_before_auth_closes_the_connection() {
     client.send(&[b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$10000000\r\n", &[b'x'; 70_000][..]].concat());
     proxy.process.wait_for_log("a large command without authentication");
 }
+
+#[test]
+fn absolute_expiries_follow_the_clocks_of_the_nodes_with_any_token() {
+    let Some(library) = ringkv_testbed::libfaketime() else { return };
+    let cluster = TestCluster::start_secured(1).unwrap();
+    let credential = create_token(&cluster, "proxy", "write");
+    for offset in ["+2h", "-20m"] {
+        let variables = [
+            ("LD_PRELOAD", &*library),
+            ("FAKETIME", offset),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+            ("RINGKV_CREDENTIAL", &credential),
+        ];
+        let proxy = Proxy::start_with_env(&["--seeds", &cluster.seeds()[0], "--allow-anonymous"], &variables);
+        let (mut client, expiry) = (proxy.connect(), std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 3600);
+        wait_until("the proxy has the cluster's time", || {
+            assert_eq!(client.request(&format!("SET key 1 EXAT {expiry}")), "+OK");
+            (3000..3700).contains(&client.request("TTL key")[1..].parse::<i64>().unwrap())
+        });
+    }
+}

@@ -158,22 +158,3 @@ fn proxy_follows_a_keyspace_that_is_dropped_and_created_again() {
     );
     assert_eq!(old.keyspace("default").wait().unwrap().get("b").wait().unwrap().as_deref(), Some(&b"3"[..]));
 }
-
-#[test]
-fn absolute_expiries_follow_the_clocks_of_the_nodes() {
-    let Some(library) = ringkv_testbed::libfaketime() else { return };
-    let cluster = Cluster::shared();
-    drop(cluster.proxy_for_new_keyspace("clock", &[]));
-    for offset in ["+2h", "-2h"] {
-        let variables = [("LD_PRELOAD", &*library), ("FAKETIME", offset), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")];
-        let proxy = crate::harness::Proxy::start_with_env(
-            &["--seeds", &cluster.seeds.join(","), "--keyspace", "clock"],
-            &variables,
-        );
-        let (mut client, expiry) = (proxy.connect(), std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 3600);
-        ringkv_testbed::wait_until("the proxy has the cluster's time", || {
-            assert_eq!(client.request(&format!("SET key 1 EXAT {expiry}")), "+OK");
-            (3000..3700).contains(&client.request("TTL key")[1..].parse::<i64>().unwrap())
-        });
-    }
-}
