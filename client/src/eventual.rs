@@ -160,8 +160,9 @@ fn stored(reply: Reply) -> Result<Stored> {
 
 /// Returns the last writer's value and its TTL, unless the key is absent, deleted or expired.
 fn last_write(reply: Reply) -> Result<Option<(Bytes, Option<Duration>)>> {
-    let EventualReply { object, now_ms, .. } = *results::eventual(reply, false)?;
-    Ok(object.filter(|it| it.is_live(now_ms)).and_then(|it| Some((it.winner()?.value.clone()?, it.ttl(now_ms)))))
+    let reply = results::eventual(reply, false)?;
+    let object = reply.object.as_ref().filter(|it| it.is_live(reply.now_ms));
+    Ok(object.and_then(|it| Some((it.winner()?.value.clone()?, it.ttl(reply.now_ms)))))
 }
 
 impl<M: Mode> Client<M> {

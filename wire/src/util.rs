@@ -2,5 +2,6 @@
 
 pub mod codec;
 pub mod crc;
+pub mod packer;
 pub mod prefetch;
 pub mod splitmix;

@@ -89,7 +89,7 @@ fn objects() -> Objects {
             attempt: 0,
             expiry_ms: u64::from(resolve == Resolve::Lww).try_into().ok(),
         };
-        (key(), Object { resolve, clock: clock(), items: DOTS.map(item).into(), markers: Vec::new() })
+        (key(), Object { resolve, clock: clock(), items: DOTS.into_iter().map(item).collect(), markers: Vec::new() })
     };
     Resolve::ALL.map(object).into()
 }
@@ -99,7 +99,7 @@ pub fn object_seeds() -> Vec<Vec<u8>> {
     let deleted = Object {
         resolve: Resolve::Lww,
         clock: clock(),
-        items: vec![marker],
+        items: vec![marker].into(),
         markers: vec![Marker { attempt: 6, dot: DOTS[0] }],
     };
     objects().into_iter().map(|(_, object)| object).chain([deleted]).map(|object| object.to_bytes().into()).collect()

@@ -2,6 +2,7 @@
 
 use super::varint;
 use crate::codec::{Put, Reader, WireError};
+use smallvec::SmallVec;
 use std::fmt;
 
 /// The author of writes: 64 random bits that a replica draws when it is created. A restart keeps them.
@@ -26,12 +27,20 @@ pub struct Dot {
 /// let clock: VersionVector = [dot(1, 5), dot(2, 3)].into_iter().collect();
 /// assert!(clock.covers(dot(1, 4)) && !clock.covers(dot(2, 4)) && !clock.covers(dot(3, 1)));
 /// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct VersionVector(Vec<Dot>);
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct VersionVector(SmallVec<[Dot; 2]>);
+
+impl Clone for VersionVector {
+    #[inline]
+    fn clone(&self) -> VersionVector {
+        // The derived method would copy the dots one by one.
+        VersionVector(SmallVec::from_slice(&self.0))
+    }
+}
 
 impl VersionVector {
     /// The vector that covers nothing.
-    pub const EMPTY: VersionVector = VersionVector(Vec::new());
+    pub const EMPTY: VersionVector = VersionVector(SmallVec::new_const());
 
     /// Returns the highest dot of each actor, sorted by actor.
     pub fn dots(&self) -> &[Dot] {
@@ -91,7 +100,10 @@ impl VersionVector {
     /// # Errors
     /// Fails on truncated input, a counter of 0, or actors that are not in ascending order.
     pub fn decode(r: &mut Reader) -> Result<VersionVector, WireError> {
-        let dots = varint::get_list(r, ("actors", usize::MAX), Dot::decode)?;
+        let mut dots = SmallVec::<[Dot; 2]>::new();
+        for _ in 0..varint::get_count(r, ("actors", usize::MAX))? {
+            dots.push(Dot::decode(r)?);
+        }
         if !dots.is_sorted_by(|a, b| a.actor < b.actor) || dots.iter().any(|dot| dot.counter == 0) {
             return Err(WireError::InvalidValue { what: "version vector of length", got: dots.len() as u64 });
         }
@@ -113,6 +125,7 @@ impl Dot {
         varint::put(self.counter, out);
     }
 
+    #[inline]
     pub(super) fn decode(r: &mut Reader) -> Result<Dot, WireError> {
         Ok(Dot { actor: Actor(r.u64()?), counter: varint::get(r)? })
     }

@@ -6,8 +6,10 @@ use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
 use crate::ids::{KeyspaceId, Position};
 use crate::limits::{EVENTUAL_KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::packer::Packer;
 use crate::ring::hash::{key_hash, position};
 use bytes::Bytes;
+use smallvec::SmallVec;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
@@ -24,12 +26,13 @@ pub struct ObjectKey(Bytes);
 impl ObjectKey {
     /// Hashes the whole of `key`, which has 1 to [`EVENTUAL_KEY_BYTES_MAX`] bytes.
     pub fn new(keyspace: KeyspaceId, key: &[u8]) -> ObjectKey {
-        let position = position(key_hash(keyspace, key));
-        let mut bytes = Vec::with_capacity(size_of_val(&position) + size_of_val(&keyspace) + key.len());
-        bytes.extend_from_slice(&position.0.to_be_bytes());
-        bytes.extend_from_slice(&keyspace.0.to_be_bytes());
-        bytes.extend_from_slice(key);
-        ObjectKey(bytes.into_boxed_slice().into())
+        ObjectKey::new_in(keyspace, key, &mut Packer::new(1))
+    }
+
+    /// Like [`ObjectKey::new`], in an allocation that the keys of one request share.
+    pub fn new_in(keyspace: KeyspaceId, key: &[u8], packer: &mut Packer) -> ObjectKey {
+        let prefix = u64::from(position(key_hash(keyspace, key)).0) << 32 | u64::from(keyspace.0);
+        ObjectKey(packer.concat([&prefix.to_be_bytes(), key]))
     }
 
     /// Wraps the result of [`ObjectKey::as_bytes`].
@@ -48,16 +51,19 @@ impl ObjectKey {
         &self.0
     }
 
+    #[inline]
     fn word(&self, at: usize) -> u32 {
         u32::from_be_bytes([self.0[at], self.0[at + 1], self.0[at + 2], self.0[at + 3]])
     }
 
     /// Returns the position on the hash ring.
+    #[inline]
     pub fn position(&self) -> Position {
         Position(self.word(0))
     }
 
     /// Returns the keyspace.
+    #[inline]
     pub fn keyspace(&self) -> KeyspaceId {
         KeyspaceId(self.word(4))
     }
@@ -105,8 +111,8 @@ pub struct Object {
     pub resolve: Resolve,
     /// Covers every write that the object reflects, including deletes and the dots of all items.
     pub clock: VersionVector,
-    /// The items, sorted by dot.
-    pub items: Vec<Item>,
+    /// The items, sorted by dot. Most objects have one, which then needs no allocation.
+    pub items: SmallVec<[Item; 1]>,
     /// The recent cancellations, in ascending order.
     pub markers: Vec<Marker>,
 }
@@ -114,7 +120,7 @@ pub struct Object {
 impl Object {
     /// Returns the state of a key that was never written.
     pub fn new(resolve: Resolve) -> Object {
-        Object { resolve, clock: VersionVector::EMPTY, items: Vec::new(), markers: Vec::new() }
+        Object { resolve, clock: VersionVector::EMPTY, items: SmallVec::new(), markers: Vec::new() }
     }
 
     /// Returns the siblings or the elements of a set: the distinct values, in ascending order.
@@ -126,21 +132,25 @@ impl Object {
     }
 
     /// Returns the last writer's item: the one with the highest timestamp, and among those with the highest dot.
+    #[inline]
     pub fn winner(&self) -> Option<&Item> {
         self.items.iter().max_by_key(|item| (item.timestamp, item.dot))
     }
 
     /// Returns the expiry of the last writer's item, in Unix ms.
+    #[inline]
     pub fn expiry_ms(&self) -> Option<u64> {
         self.winner()?.expiry_ms.map(NonZeroU64::get)
     }
 
     /// Returns whether the key has a value at the steady time `now_ms`. An expired winner still hides the other items.
+    #[inline]
     pub fn is_live(&self, now_ms: u64) -> bool {
         !self.is_tombstone() && self.expiry_ms().is_none_or(|expiry_ms| now_ms < expiry_ms)
     }
 
     /// Returns the TTL that is left at the steady time `now_ms`, or `None` if the key does not expire.
+    #[inline]
     pub fn ttl(&self, now_ms: u64) -> Option<Duration> {
         self.expiry_ms().map(|expiry_ms| Duration::from_millis(expiry_ms.saturating_sub(now_ms)))
     }
@@ -151,11 +161,13 @@ impl Object {
     }
 
     /// Returns whether the key has no value, so that the object only records its deletion.
+    #[inline]
     pub fn is_tombstone(&self) -> bool {
         self.winner().is_none_or(|item| item.value.is_none())
     }
 
     /// Returns whether a marker cancels `attempt`.
+    #[inline]
     pub fn cancels(&self, attempt: u64) -> bool {
         self.markers.binary_search_by_key(&attempt, |marker| marker.attempt).is_ok()
     }
@@ -204,6 +216,16 @@ impl Object {
         out.into()
     }
 
+    /// Like [`Object::to_bytes`], in an allocation that several small objects share.
+    pub fn to_bytes_in(&self, packer: &mut Packer) -> Bytes {
+        match &self.items[..] {
+            [item] if item.value.as_ref().is_none_or(|value| value.len() < Packer::SHARED_BYTES_MAX) => {
+                packer.encode(|out| self.encode(out))
+            }
+            _ => self.to_bytes(),
+        }
+    }
+
     /// Decodes an object that takes up all of `bytes`. The values share the memory of `bytes`.
     ///
     /// # Errors
@@ -212,9 +234,12 @@ impl Object {
         check_limit("object bytes", bytes.len(), VALUE_BYTES_MAX)?;
         let flags = bytes.first().copied().filter(|&byte| byte >= WITH_EXPIRIES).unwrap_or(0);
         let mut r = Reader::new(bytes);
-        r.take((flags != 0).into())?;
+        r.skip((flags != 0).into())?;
         let (resolve, clock) = (Resolve::decode(&mut r)?, VersionVector::decode(&mut r)?);
-        let mut items = varint::get_list(&mut r, ("items", usize::MAX), |r| Item::decode(r, resolve, &clock))?;
+        let mut items = SmallVec::<[Item; 1]>::new();
+        for _ in 0..varint::get_count(&mut r, ("items", usize::MAX))? {
+            items.push(Item::decode(&mut r, resolve, &clock)?);
+        }
         for item in items.iter_mut().filter(|_| flags & WITH_EXPIRIES != 0) {
             item.expiry_ms = NonZeroU64::new(varint::get(&mut r)?);
             if let Some(expiry_ms) = item.expiry_ms.filter(|_| resolve != Resolve::Lww || item.value.is_none()) {

@@ -227,7 +227,7 @@ impl Message {
 
 /// Appends a list of objects to `out`. A stored hint has the same encoding.
 pub fn put_objects(objects: &[(ObjectKey, Object)], out: &mut Vec<u8>) {
-    let mut encoded = Vec::new();
+    let mut encoded = Vec::with_capacity(256);
     varint::put_list(objects, out, |(key, object), out| {
         encoded.clear();
         object.encode(&mut encoded);

@@ -97,9 +97,11 @@ impl Attempts {
 
     fn decode(r: &mut Reader, count: usize) -> Result<Attempts, WireError> {
         let (sent_ms, expiry_ms) = (varint::get(r)?, varint::get(r)?);
-        let attempt =
-            |_| Ok(Attempt { id: r.u64()?, cancels: varint::get_list(r, ("cancels", CANCELS_MAX), Reader::u64)? });
-        Ok(Attempts { sent_ms, expiry_ms, each: (0..count).map(attempt).collect::<Result<_, WireError>>()? })
+        let mut each = Vec::with_capacity(count);
+        for _ in 0..count {
+            each.push(Attempt { id: r.u64()?, cancels: varint::get_list(r, ("cancels", CANCELS_MAX), Reader::u64)? });
+        }
+        Ok(Attempts { sent_ms, expiry_ms, each })
     }
 }
 
@@ -203,6 +205,23 @@ impl Update {
 impl Request {
     /// Appends the request to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
+        match &self.operations {
+            Operations::Get(keys) | Operations::Inspect(keys) => {
+                self.encode_with(keys.iter().map(|key| (&key[..], None)), out)
+            }
+            Operations::Update(updates) => {
+                self.encode_with(updates.iter().map(|(key, update)| (&key[..], Some(update))), out)
+            }
+            Operations::Scan(_) => self.encode_with(std::iter::empty(), out),
+        }
+    }
+
+    /// Like [`Request::encode`], with borrowed keys and updates in place of the request's own list of them.
+    pub fn encode_with<'a>(
+        &self,
+        operations: impl ExactSizeIterator<Item = (&'a [u8], Option<&'a Update>)>,
+        out: &mut Vec<u8>,
+    ) {
         self.header.encode(out);
         out.put_u32(self.keyspace.0);
         let kind = match self.operations {
@@ -215,15 +234,13 @@ impl Request {
         // A quorum of 0 must reach the coordinator as an error, and not as the default.
         out.put(&[kind, self.quorum.map_or(0, |quorum| if quorum == 0 { u8::MAX } else { quorum })]);
         out.put_u8(self.is_strict.into());
-        match &self.operations {
-            Operations::Get(keys) | Operations::Inspect(keys) => {
-                varint::put_list(keys, out, |key, out| varint::put_bytes(key, out));
-            }
-            Operations::Update(updates) => varint::put_list(updates, out, |(key, update), out| {
-                varint::put_bytes(key, out);
-                update.encode(out);
-            }),
-            Operations::Scan(page) => page.encode(out),
+        if let Operations::Scan(page) = &self.operations {
+            return page.encode(out);
+        }
+        varint::put(operations.len() as u64, out);
+        for (key, update) in operations {
+            varint::put_bytes(key, out);
+            update.into_iter().for_each(|update| update.encode(out));
         }
         self.attempts.iter().filter(|_| kind == 5).for_each(|attempts| attempts.encode(out));
     }
@@ -299,16 +316,16 @@ impl Reply {
         let (header, count) = StatusHeader::decode(&mut r)?;
         check_limit("results", count, OPERATIONS_MAX)?;
         let (copies, quorum, now_ms) = (r.u8()?, r.u8()?, r.u64()?);
-        let result = |_| {
-            Ok(match r.u8()? {
+        let mut results = Vec::with_capacity(count);
+        for _ in 0..count {
+            results.push(match r.u8()? {
                 1 => OpResult::Absent,
                 2 => OpResult::Found(varint::get_bytes(&mut r)?),
                 3 => OpResult::Written(Dot::decode(&mut r)?),
                 4 => OpResult::Failed(Status::from_u8(r.u8()?).unwrap_or(Status::Unknown)),
                 got => return Err(WireError::InvalidValue { what: "result", got: got.into() }),
-            })
-        };
-        let results = (0..count).map(result).collect::<Result<_, _>>()?;
+            });
+        }
         r.finish()?;
         Ok(Reply { header, copies, quorum, now_ms, results })
     }

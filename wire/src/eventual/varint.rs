@@ -42,17 +42,21 @@ pub(super) fn put_list<T>(items: &[T], out: &mut Vec<u8>, mut put_item: impl FnM
     items.iter().for_each(|item| put_item(item, out));
 }
 
-/// Reads a list of at most `max` items, each of which takes at least one byte.
+/// Reads the length of a list of at most `max` items, each of which takes at least one byte.
+#[inline]
+pub(super) fn get_count(r: &mut Reader, (what, max): (&'static str, usize)) -> Result<usize, WireError> {
+    let (count, limit) = (get(r)?, max.min(r.remaining()) as u64);
+    if count > limit { Err(WireError::LimitExceeded { what, got: count, limit }) } else { Ok(count as usize) }
+}
+
+/// Reads a list, with the `limit` of [`get_count`].
 pub(super) fn get_list<T>(
     r: &mut Reader,
-    (what, max): (&'static str, usize),
+    limit: (&'static str, usize),
     mut get_item: impl FnMut(&mut Reader) -> Result<T, WireError>,
 ) -> Result<Vec<T>, WireError> {
-    let (count, limit) = (get(r)?, max.min(r.remaining()) as u64);
-    if count > limit {
-        return Err(WireError::LimitExceeded { what, got: count, limit });
-    }
-    let mut items = Vec::with_capacity(count.min(1024) as usize);
+    let count = get_count(r, limit)?;
+    let mut items = Vec::with_capacity(count.min(1024));
     for _ in 0..count {
         items.push(get_item(r)?);
     }

@@ -271,6 +271,10 @@ impl CallTable {
         Some((*times, progress.first_mut()?.as_mut()?, request))
     }
 
+    pub fn eventual(&self, call: CallId) -> Option<&EventualCall> {
+        if let Payload::Eventual(request) = &self.table.get(call.0)?.payload { Some(request) } else { None }
+    }
+
     /// Returns operation number `at` of a pending write call.
     #[inline]
     pub fn operation(&self, call: CallId, at: u32) -> Option<&Operation> {

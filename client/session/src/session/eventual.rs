@@ -31,7 +31,7 @@ use std::collections::BTreeMap;
 /// The state of the calls to eventual keyspaces.
 #[derive(Debug, Default)]
 pub(super) struct Eventual {
-    /// The queues that have operations waiting or in flight.
+    /// The queues that have operations waiting or in flight, or had some in the last polls.
     queues: BTreeMap<(ShardId, Route), Queue>,
     /// The operations that wait for the first cluster map.
     unrouted: Vec<(QueuedOp, Route)>,

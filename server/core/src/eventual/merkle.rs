@@ -82,6 +82,15 @@ impl MerkleTree {
         self.inner[usize::from(leaf) / MERKLE_FANOUT] ^= hash;
     }
 
+    /// Starts to load the hashes that a change to `key` updates.
+    pub fn prefetch(&self, key: &[u8]) {
+        if let Some(leaf) = self.leaf_of(key).map(usize::from) {
+            [self.leaves.get(leaf), self.inner.get(leaf / MERKLE_FANOUT)]
+                .into_iter()
+                .for_each(ringkv_wire::prefetch::prefetch);
+        }
+    }
+
     pub fn leaf(&self, leaf: u16) -> u64 {
         self.leaves[usize::from(leaf)]
     }

@@ -41,7 +41,8 @@ pub fn merge(local: Option<&Object>, incoming: &Object, seen: &VersionVector) ->
     if ours.resolve != incoming.resolve {
         return (local.cloned(), 0);
     }
-    let (mut items, mut dropped) = (Vec::with_capacity(ours.items.len().max(incoming.items.len())), 0);
+    let (mut items, mut dropped) =
+        (smallvec::SmallVec::<[Item; 1]>::with_capacity(ours.items.len().max(incoming.items.len())), 0);
     for item in &ours.items {
         match incoming.items.binary_search_by_key(&item.dot, |theirs| theirs.dot) {
             // The items differ only if a replica was restored from an older copy. The replicas must still converge.
@@ -71,6 +72,9 @@ pub fn merge(local: Option<&Object>, incoming: &Object, seen: &VersionVector) ->
 /// Adds `markers`, and drops the items that the object then cancels.
 fn add_markers(object: &mut Object, markers: impl Iterator<Item = Marker>) {
     object.markers.extend(markers);
+    if object.markers.is_empty() {
+        return;
+    }
     object.markers.sort_unstable();
     object.markers.dedup();
     let mut items = std::mem::take(&mut object.items);

@@ -43,6 +43,7 @@ use ringkv_wire::eventual::request::{Operations, Request};
 use ringkv_wire::eventual::status::ReplicaStatus;
 use ringkv_wire::ids::{MemberId, Now, Position, ShardId, StoreId};
 use ringkv_wire::limits::{MERKLE_LEAVES, QUORUM_WAIT_MS};
+use ringkv_wire::packer::Packer;
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -67,10 +68,13 @@ impl<T> ClientRequest<T> {
     /// Hashes the keys of a request that has arrived at `now`, on a connection that opened at the boot time
     /// `opened_ns`.
     pub fn new(token: T, request: Request, now: Now, opened_ns: u64) -> ClientRequest<T> {
-        let key = |key: &Bytes| ObjectKey::new(request.keyspace, key);
+        let key_of = |count| {
+            let mut packer = Packer::new(count);
+            move |key: &Bytes| ObjectKey::new_in(request.keyspace, key, &mut packer)
+        };
         let keys = match &request.operations {
-            Operations::Get(keys) | Operations::Inspect(keys) => keys.iter().map(key).collect(),
-            Operations::Update(updates) => updates.iter().map(|(name, _)| key(name)).collect(),
+            Operations::Get(keys) | Operations::Inspect(keys) => keys.iter().map(key_of(keys.len())).collect(),
+            Operations::Update(updates) => updates.iter().map(|(name, _)| name).map(key_of(updates.len())).collect(),
             Operations::Scan(_) => Vec::new(),
         };
         let wait_ms = QUORUM_WAIT_MS.min(u64::from(request.header.deadline_ms) / 2);

@@ -117,6 +117,8 @@ pub(super) struct Eventual {
     /// The shards that have an open log entry.
     dirty: BTreeSet<ShardId>,
     queues: Queues,
+    /// An empty buffer for encoding messages.
+    scratch: Vec<u8>,
     /// The size of the client requests inside the replicas, with the objects that they have read.
     request_bytes: usize,
     /// The number of updates that clients have sent and that have no reply yet.
@@ -137,6 +139,7 @@ impl Eventual {
             effects: Effects { coordinated: has_observer.then(Vec::new), ..Effects::default() },
             dirty: BTreeSet::new(),
             queues: Queues::default(),
+            scratch: Vec::new(),
             request_bytes: 0,
             open_writes: 0,
             keys_read: 0,

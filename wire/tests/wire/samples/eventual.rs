@@ -62,7 +62,7 @@ fn item(dot: Dot, timestamp: u64, value: Option<&[u8]>) -> Item {
 
 pub fn siblings() -> Object {
     let items = vec![item(dot(0xa, 298), 0, Some(b"eggs")), item(dot(0xb, 5), 0, Some(b"milk"))];
-    Object { resolve: Resolve::Siblings, clock: clock(), items, markers: Vec::new() }
+    Object { resolve: Resolve::Siblings, clock: clock(), items: items.into(), markers: Vec::new() }
 }
 
 pub fn request(operations: Operations) -> Request {
@@ -113,18 +113,22 @@ fn objects() -> impl Iterator<Item = Sample> {
         (
             "expiry",
             "c0 02 CLOCK 01 01 00 0000000000000000 02 78 ac02 0700000000000000 00",
-            object(Resolve::Lww, vec![expiring]),
+            object(Resolve::Lww, vec![expiring].into()),
         ),
         (
             "marker",
             "80 03 CLOCK 01 01 00 02 78 0700000000000000 01 0600000000000000 0b00000000000000 05",
-            Object { markers, ..object(Resolve::Set, vec![retry]) },
+            Object { markers, ..object(Resolve::Set, vec![retry].into()) },
         ),
         ("siblings", "SIBLINGS", siblings()),
-        ("tombstone", "01 CLOCK 00", object(Resolve::Siblings, Vec::new())),
-        ("lww", "02 CLOCK 02 00 00 0201000000000000 00 01 00 0101000000000000 01", object(Resolve::Lww, assignments)),
-        ("set", "03 CLOCK 01 01 01 02 78", object(Resolve::Set, vec![item(dot(0xb, 4), 0, Some(b"x"))])),
-        ("counter", "04 CLOCK 01 00 00 09 feffffffffffffff", object(Resolve::Counter, vec![total])),
+        ("tombstone", "01 CLOCK 00", object(Resolve::Siblings, Vec::new().into())),
+        (
+            "lww",
+            "02 CLOCK 02 00 00 0201000000000000 00 01 00 0101000000000000 01",
+            object(Resolve::Lww, assignments.into()),
+        ),
+        ("set", "03 CLOCK 01 01 01 02 78", object(Resolve::Set, vec![item(dot(0xb, 4), 0, Some(b"x"))].into())),
+        ("counter", "04 CLOCK 01 00 00 09 feffffffffffffff", object(Resolve::Counter, vec![total].into())),
     ];
     let round_trip: RoundTrip = |b| Ok(Object::decode(b)?.to_bytes().into());
     objects.into_iter().map(move |(name, text, object)| sample(name, text, object.to_bytes().into(), round_trip))

@@ -24,6 +24,8 @@ const KEY_SET_WORDS: usize = 128;
 const WINDOW_REQUESTS: usize = 16;
 /// A queue sends no further request while this many bytes are in flight.
 const WINDOW_BYTES: usize = 4 << 20;
+/// Number of polls after which a queue without operations is removed.
+const UNUSED_POLLS_MAX: u8 = 8;
 
 /// The kinds of operations. Each has its own requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,6 +131,7 @@ pub(super) struct Queue {
     /// The keys of the updates in flight.
     updating: KeySet,
     backoff: [Backoff; 2],
+    unused_polls: u8,
 }
 
 impl Queue {
@@ -203,8 +206,13 @@ impl Queue {
         }
     }
 
-    /// Returns whether no operation is waiting or in flight.
-    pub fn is_unused(&self) -> bool {
-        self.ops.is_empty() && self.in_flight == 0
+    /// Returns whether to keep the queue. An unused one stays for a few polls, so that a steady load reuses its buffers.
+    pub fn end_poll(&mut self) -> bool {
+        if !self.ops.is_empty() || self.in_flight > 0 {
+            self.unused_polls = 0;
+            return true;
+        }
+        (self.backoff, self.unused_polls) = (Default::default(), self.unused_polls + 1);
+        self.unused_polls < UNUSED_POLLS_MAX && self.ops.capacity() <= BATCH_OPS_MAX
     }
 }

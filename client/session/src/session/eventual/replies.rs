@@ -17,7 +17,6 @@ use crate::session::replies::ReplyMeta;
 use crate::session::requests::{Request, RequestKind};
 use ringkv_wire::codec::{Reader, WireError};
 use ringkv_wire::eventual::Resolve;
-use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::context::Context;
 use ringkv_wire::eventual::object::Object;
 use ringkv_wire::eventual::page::ObjectPage;
@@ -31,13 +30,11 @@ use ringkv_wire::status::{Outcome, Status};
 /// those should not move the shard's writes to another coordinator.
 const BUSY_SCANS_MAX: u32 = 6;
 
-/// The object of a read, the dot of an update, or the page of a scan.
-type Served = (Option<Object>, Option<Dot>, Option<Box<ObjectPage>>);
-/// The result of one operation, or else the reason for its refusal.
-type Decoded = Result<Served, Status>;
+/// The result of one operation, or else the reason for its refusal. The reply lacks its attempts and its context.
+type Decoded = Result<Box<EventualReply>, Status>;
 
 /// Decodes the reply to `batch`. Returns it without its results, and one result per operation.
-fn decode(message: Message, batch: &EventualBatch) -> Result<(Reply, Vec<Decoded>), WireError> {
+fn decode(message: Message, batch: &EventualBatch, store: StoreId) -> Result<(Reply, Vec<Decoded>), WireError> {
     let mut reply = match message.kind {
         Kind::EventualReply => Reply::decode(message.body)?,
         _ => {
@@ -52,19 +49,25 @@ fn decode(message: Message, batch: &EventualBatch) -> Result<(Reply, Vec<Decoded
     if results.len() != batch.ops.len() {
         return Err(WireError::InvalidValue { what: "result count", got: results.len() as u64 });
     }
-    let decode_result = |result| match (result, batch.is_write()) {
-        (OpResult::Absent, false) => Ok(Ok((None, None, None))),
-        (OpResult::Found(bytes), _) if batch.settings.kind == OpKind::Scan => {
-            Ok(Ok((None, None, Some(Box::new(ObjectPage::decode(bytes)?)))))
-        }
-        (OpResult::Found(bytes), false) => Ok(Ok((Some(Object::decode(bytes)?), None, None))),
-        (OpResult::Written(dot), true) => Ok(Ok((None, Some(dot), None))),
-        (OpResult::Failed(status), _) if status.outcome() != Outcome::Applied => Ok(Err(status)),
-        _ => Err(WireError::InvalidValue { what: "kind of result", got: 0 }),
-    };
-    let mut decoded = Vec::with_capacity(results.len());
+    let (&Reply { copies, quorum, now_ms, .. }, mut decoded) = (&reply, Vec::with_capacity(results.len()));
     for result in results {
-        decoded.push(decode_result(result)?);
+        let (object, dot, page, context) = (None, None, None, Context::none());
+        let mut served =
+            Box::new(EventualReply { store, attempts: 0, copies, quorum, object, context, dot, page, now_ms });
+        match (result, batch.is_write()) {
+            (OpResult::Absent, false) => {}
+            (OpResult::Found(bytes), _) if batch.settings.kind == OpKind::Scan => {
+                served.page = Some(Box::new(ObjectPage::decode(bytes)?))
+            }
+            (OpResult::Found(bytes), false) => served.object = Some(Object::decode(bytes)?),
+            (OpResult::Written(dot), true) => served.dot = Some(dot),
+            (OpResult::Failed(status), _) if status.outcome() != Outcome::Applied => {
+                decoded.push(Err(status));
+                continue;
+            }
+            _ => return Err(WireError::InvalidValue { what: "kind of result", got: 0 }),
+        }
+        decoded.push(Ok(served));
     }
     Ok((reply, decoded))
 }
@@ -72,8 +75,10 @@ fn decode(message: Message, batch: &EventualBatch) -> Result<(Reply, Vec<Decoded
 impl Session {
     pub(in crate::session) fn on_eventual_reply(&mut self, now: Now, message: Message) -> Result<(), WireError> {
         let (id, reply_bytes) = (message.id, message.body.len());
-        let Some(Request { kind: RequestKind::Eventual(batch), .. }) = self.requests.get(id) else { return Ok(()) };
-        let (reply, results) = decode(message, batch)?;
+        let Some(Request { kind: RequestKind::Eventual(batch), store, .. }) = self.requests.get(id) else {
+            return Ok(());
+        };
+        let (reply, results) = decode(message, batch, *store)?;
         let Some(Request { kind: RequestKind::Eventual(batch), conn, store, sent_ns, .. }) = self.finish_request(id)
         else {
             return Ok(());
@@ -101,7 +106,7 @@ impl Session {
                 _ => {}
             }
             match result {
-                Ok(result) => self.complete_eventual(op, store, &reply, result),
+                Ok(result) => self.complete_eventual(op, result),
                 // The reply was full. The request made progress, so the rest goes to the same owner at once.
                 Err(Status::Busy) if is_partial => {
                     self.record_attempt(op.call, 0, Cause::NotSent, false);
@@ -147,25 +152,15 @@ impl Session {
         }
     }
 
-    fn complete_eventual(
-        &mut self,
-        op: QueuedOp,
-        store: StoreId,
-        &Reply { copies, quorum, now_ms, .. }: &Reply,
-        (object, dot, page): Served,
-    ) {
+    fn complete_eventual(&mut self, op: QueuedOp, mut reply: Box<EventualReply>) {
         let (Some(map), Some((_, progress, call))) = (&self.map.current, self.calls.pending_eventual(op.call)) else {
             return;
         };
-        let context = match &object {
-            Some(Object { resolve: Resolve::Siblings | Resolve::Set, clock, .. }) => {
-                Context::new(map.cluster, call.keyspace, &call.key, clock.clone())
-            }
-            _ => Context::none(),
-        };
-        let reply =
-            EventualReply { store, attempts: progress.attempts, copies, quorum, object, context, dot, page, now_ms };
-        self.calls.complete(op.call, Completion::Eventual(Ok(Box::new(reply))));
+        if let Some(Object { resolve: Resolve::Siblings | Resolve::Set, clock, .. }) = &reply.object {
+            reply.context = Context::new(map.cluster, call.keyspace, &call.key, clock.clone());
+        }
+        reply.attempts = progress.attempts;
+        self.calls.complete(op.call, Completion::Eventual(Ok(reply)));
     }
 
     /// Queues an operation again after its attempt at `store` has ended with `cause`, or else fails it. Returns whether

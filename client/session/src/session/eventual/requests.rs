@@ -69,7 +69,7 @@ impl Session {
                 break;
             }
         }
-        queues.retain(|_, queue| !queue.is_unused());
+        queues.retain(|_, queue| queue.end_poll());
         self.eventual.queues = queues;
     }
 
@@ -136,23 +136,15 @@ impl Session {
         (store, key): (StoreId, ConnKey),
     ) -> Option<()> {
         let (settings, generation) = (ops.first()?.settings, self.map.current.as_ref()?.shard(id.0)?.generation);
-        let (mut keys, mut updates, mut page) = (Vec::new(), Vec::new(), None);
-        if settings.kind.is_write() {
-            updates.reserve(ops.len())
-        } else {
-            keys.reserve(ops.len())
-        }
-        let (mut latest_ns, mut queued_ns, mut attempt) = (0, 0, 0);
+        let (mut latest_ns, mut queued_ns, mut attempt, mut page) = (0, 0, 0, None);
         ops.retain(|op| {
             let Some((times, progress, call)) = self.calls.pending_eventual(op.call) else { return false };
             let earlier_attempts = progress.begin_attempt(store);
             self.stats.retries += u64::from(earlier_attempts > 0);
             (latest_ns, attempt) = (latest_ns.max(times.deadline_ns), attempt.max(earlier_attempts));
             queued_ns += now.boot_ns - times.start_ns;
-            match &call.op {
-                EventualOp::Scan(read) => page = Some(Box::new(read.request.clone())),
-                EventualOp::Update(update) => updates.push((call.key.clone(), update.clone())),
-                EventualOp::Get | EventualOp::Inspect(_) => keys.push(call.key.clone()),
+            if let EventualOp::Scan(read) = &call.op {
+                page = Some(Box::new(read.request.clone()));
             }
             true
         });
@@ -162,12 +154,12 @@ impl Session {
         let deadline_ms = left_ms.min(2 * attempt_ms).max(1) as u32;
         let header = RequestHeader { shard: id.0, generation, epoch: self.map.epoch(), deadline_ms, attempt };
         let (operations, wait_ms) = match settings.kind {
-            OpKind::Get => (Operations::Get(keys), attempt_ms),
-            OpKind::Inspect => (Operations::Inspect(keys), 0),
+            OpKind::Get => (Operations::Get(Vec::new()), attempt_ms),
+            OpKind::Inspect => (Operations::Inspect(Vec::new()), 0),
             OpKind::Scan => (Operations::Scan(page?), attempt_ms),
-            OpKind::Update => (Operations::Update(updates), attempt_ms),
+            OpKind::Update => (Operations::Update(Vec::new()), attempt_ms),
             // A timeout could only make the outcome unknown.
-            OpKind::Increment => (Operations::Update(updates), left_ms.min(INCREMENT_WAIT_MAX_MS)),
+            OpKind::Increment => (Operations::Update(Vec::new()), left_ms.min(INCREMENT_WAIT_MAX_MS)),
         };
         // A retry gets more time, so that a slow network or store is only slow.
         let conn = self.conns.table.get(&key)?;
@@ -183,7 +175,10 @@ impl Session {
         let Settings { keyspace, quorum, is_strict, .. } = settings;
         let mut body = std::mem::take(&mut self.scratch);
         body.clear();
-        request::Request { header, keyspace, quorum, is_strict, operations, attempts }.encode(&mut body);
+        let borrow =
+            |op: &QueuedOp| self.calls.eventual(op.call).map(|it| (&it.key[..], it.update())).unwrap_or_default();
+        let request = request::Request { header, keyspace, quorum, is_strict, operations, attempts };
+        request.encode_with(ops.iter().map(borrow), &mut body);
         queue.on_sent(&ops);
         let batch = Box::new(EventualBatch { queue: id.clone(), settings, ops, queued_ns, wait_ms, salt, expiry_ns });
         self.send_request(now, Request::new(key, now, RequestKind::Eventual(batch)), Kind::Eventual, &body);

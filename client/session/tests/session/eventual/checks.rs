@@ -76,7 +76,12 @@ fn strong_calls_name_the_right_call_and_send_nothing() {
 fn read_returns_a_context_that_its_key_accepts() {
     let (mut w, [a, ..]) = world();
     let items = vec![Item { dot: DOT, timestamp: 0, value: Some(bytes("milk")), attempt: 0, expiry_ms: None }];
-    let object = Object { resolve: Resolve::Siblings, clock: [DOT].into_iter().collect(), items, markers: Vec::new() };
+    let object = Object {
+        resolve: Resolve::Siblings,
+        clock: [DOT].into_iter().collect(),
+        items: items.into(),
+        markers: Vec::new(),
+    };
     let call = w.start(EventualCall { keyspace: SIBLINGS, ..get("cart") });
     let request = w.request_at(a);
     w.answer(&request, (2, 2), vec![OpResult::Found(object.to_bytes())]);

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use ringkv_wire::eventual::log::{Change, Phase};
 use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::eventual::peer::{Body, Objects};
-use ringkv_wire::ids::MemberId;
+use ringkv_wire::ids::{MemberId, Position};
 use ringkv_wire::limits::VALUE_BYTES_MAX;
+use ringkv_wire::packer::Packer;
 use ringkv_wire::status::Status;
-use std::collections::BTreeMap;
 
 /// Where the objects of a merge come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +35,10 @@ impl Stored {
         Stored { bytes: object.to_bytes(), object }
     }
 
+    pub fn new_in(object: Object, packer: &mut Packer) -> Stored {
+        Stored { bytes: object.to_bytes_in(packer), object }
+    }
+
     pub fn awaits_purge(&self) -> bool {
         self.object.is_tombstone() || !self.object.markers.is_empty()
     }
@@ -45,14 +49,40 @@ impl Stored {
 }
 
 /// The objects that one step has written. They are newer than the step's `locals`, and a key may appear twice.
-#[derive(Default)]
-pub(super) struct Written(pub BTreeMap<ObjectKey, Stored>);
+pub(super) struct Written {
+    pub objects: Objects,
+    /// The position of each key. A search of this short list rules out nearly all keys.
+    positions: smallvec::SmallVec<[u32; 32]>,
+    pub packer: Packer,
+}
 
 impl Written {
+    /// Makes room for `count` objects.
+    pub fn new(count: usize) -> Written {
+        Written { objects: Vec::with_capacity(count), positions: Default::default(), packer: Packer::new(count) }
+    }
+
+    fn find(&self, key: &ObjectKey) -> Option<usize> {
+        let Position(position) = key.position();
+        let is_key = |&at: &usize| self.positions[at] == position && self.objects[at].0 == *key;
+        if self.positions.contains(&position) { (0..self.objects.len()).find(is_key) } else { None }
+    }
+
+    #[inline]
+    pub fn insert(&mut self, key: ObjectKey, object: Object) {
+        if let Some(at) = self.find(&key) {
+            self.objects[at].1 = object;
+        } else {
+            self.positions.push(key.position().0);
+            self.objects.push((key, object));
+        }
+    }
+
     /// Returns the current object of `key`.
+    #[inline]
     pub fn current(&self, key: &ObjectKey, local: Local) -> Result<Option<Stored>, Status> {
-        match (self.0.get(key), local) {
-            (Some(stored), _) => Ok(Some(stored.clone())),
+        match (self.find(key), local) {
+            (Some(at), _) => Ok(Some(Stored::new(self.objects[at].1.clone()))),
             (None, Local::Found(bytes, _)) => Stored::decode(bytes).map(Some),
             (None, Local::Absent) => Ok(None),
             (None, Local::Unreadable) => Err(Status::Unreadable),
@@ -119,12 +149,13 @@ impl<T> Replica<T> {
         locals: Vec<Local>,
         origin: Origin,
     ) -> bool {
-        let (mut written, mut is_complete) = (Written::default(), true);
+        let (mut written, mut is_complete) = (Written::new(locals.len()), true);
         for ((key, mut incoming), local) in objects.drain(..locals.len().min(objects.len())).zip(locals) {
             // A keyspace that the map does not know *yet* is merged, or `seen` could cover what the replica lacks.
             if cx.map.is_dropped(key.keyspace()) || self.merkle.leaf_of(key.as_bytes()).is_none() {
                 continue;
             }
+            self.merkle.prefetch(key.as_bytes());
             incoming.items.iter().for_each(|item| self.check_own_dot(cx, item.dot));
             let (Ok(old), false) = (written.current(&key, local), self.has_untrusted_state()) else {
                 is_complete = false;
@@ -142,7 +173,7 @@ impl<T> Replica<T> {
             let (merged, dropped) = merge(old_object, &incoming, &self.state().seen);
             cx.out.counters.items_dropped_by_seen += dropped;
             let Some(merged) = merged.filter(|merged| Some(merged) != old_object) else { continue };
-            let new = Stored::new(self.without_settled_markers(merged));
+            let new = Stored::new_in(self.without_settled_markers(merged), &mut written.packer);
             // A table cannot hold more. It takes the concurrent full objects of 16 actors to get here.
             if new.bytes.len() > VALUE_BYTES_MAX {
                 is_complete = false;
@@ -151,7 +182,7 @@ impl<T> Replica<T> {
             debug_assert_ne!(self.state().phase, Phase::Stopped, "the owners may have pulled from a stopped replica");
             cx.out.counters.objects_merged += 1;
             self.store(cx, &key, old.as_ref(), Some(&new));
-            written.0.insert(key, new);
+            written.insert(key, new.object);
         }
         is_complete
     }

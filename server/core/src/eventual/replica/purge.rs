@@ -16,6 +16,7 @@ use ringkv_wire::eventual::log::Phase;
 use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::eventual::request::{Attempt, Update};
 use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::packer::Packer;
 use ringkv_wire::ring::topology::NodeState;
 
 /// Pause between two passes, ns.
@@ -252,7 +253,7 @@ impl<T> Replica<T> {
             return None;
         }
         let deletion = (Update::Assign(None), Attempt::default(), tombstone.object.winner()?.timestamp);
-        self.log_write(cx, key, Some(tombstone.clone()), deletion).ok().map(|(_, stored)| stored)
+        self.log_write(cx, key, Some(tombstone.clone()), deletion, &mut Packer::new(1)).ok().map(|(_, stored)| stored)
     }
 
     fn finish_leaf(&mut self, cx: &mut Step<'_, T>, leaf: u16, remains: &Remains) {

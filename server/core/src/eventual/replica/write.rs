@@ -15,6 +15,7 @@ use ringkv_wire::eventual::peer::{Body, HINT_HOLDER, Objects};
 use ringkv_wire::eventual::request::{Attempt, OpResult, Operations, Update};
 use ringkv_wire::ids::{MemberId, NodeId, StoreId};
 use ringkv_wire::limits::VALUE_BYTES_MAX;
+use ringkv_wire::packer::Packer;
 use ringkv_wire::ring::topology::{NodeState, ReplicaRole};
 use ringkv_wire::status::Status;
 
@@ -71,27 +72,31 @@ impl<T> Replica<T> {
             return cx.out.actions.push(Action::Reply(token, Err(Status::Expired)));
         }
         let mut attempts = request.attempts.unwrap_or_default().each.into_iter();
-        let (mut written, mut logged_bytes, mut results) = (Written::default(), 0, Vec::with_capacity(keys.len()));
+        let (mut written, mut logged_bytes, mut results) =
+            (Written::new(keys.len()), 0, Vec::with_capacity(keys.len()));
         let count = keys.len();
         for ((key, (_, update)), local) in keys.into_iter().zip(updates).zip(locals) {
             if logged_bytes >= REQUEST_BYTES {
                 break;
             }
+            self.merkle.prefetch(key.as_bytes());
             let (old, attempt) = (written.current(&key, local), attempts.next().unwrap_or_default());
-            results.push(match old.and_then(|old| self.write(cx, &key, old, (update, attempt, resolve))) {
-                Ok((dot, new)) => {
-                    logged_bytes += key.as_bytes().len() + new.bytes.len();
-                    written.0.insert(key, new);
-                    OpResult::Written(dot)
-                }
-                Err(status) => {
-                    cx.out.counters.objects_full += u64::from(status == Status::ObjectFull);
-                    OpResult::Failed(status)
-                }
-            });
+            results.push(
+                match old.and_then(|old| self.write(cx, &key, old, (update, attempt, resolve), &mut written.packer)) {
+                    Ok((dot, new)) => {
+                        logged_bytes += key.as_bytes().len() + new.bytes.len();
+                        written.insert(key, new.object);
+                        OpResult::Written(dot)
+                    }
+                    Err(status) => {
+                        cx.out.counters.objects_full += u64::from(status == Status::ObjectFull);
+                        OpResult::Failed(status)
+                    }
+                },
+            );
         }
         results.resize(count, OpResult::Failed(Status::Busy));
-        if written.0.is_empty() {
+        if written.objects.is_empty() {
             let answer = Answer { status: Status::Ok, copies: 0, quorum, results };
             return cx.out.actions.push(Action::Reply(token, Ok(answer)));
         }
@@ -99,7 +104,7 @@ impl<T> Replica<T> {
         let write = PendingWrite {
             token,
             results,
-            objects: written.0.into_iter().map(|(key, stored)| (key, stored.object)).collect(),
+            objects: written.objects,
             index: self.journal.last_index(),
             quorum,
             is_strict: request.is_strict,
@@ -119,6 +124,7 @@ impl<T> Replica<T> {
         key: &ObjectKey,
         old: Option<Stored>,
         (update, attempt, resolve): (Update, Attempt, Resolve),
+        packer: &mut Packer,
     ) -> Result<(Dot, Stored), Status> {
         if update.resolve() != resolve {
             return Err(Status::WrongMode);
@@ -130,7 +136,7 @@ impl<T> Replica<T> {
         let newest = old.as_ref().and_then(|old| old.object.winner()).map_or(0, |item| item.timestamp);
         let timestamp =
             newest.max(self.state().timestamp).saturating_add(1).max(cx.now.wall_ms.saturating_mul(1 << 16));
-        let written = self.log_write(cx, key, old, (update, attempt, timestamp))?;
+        let written = self.log_write(cx, key, old, (update, attempt, timestamp), packer)?;
         cx.out.counters.eventual_writes += 1;
         Ok(written)
     }
@@ -142,17 +148,14 @@ impl<T> Replica<T> {
         key: &ObjectKey,
         old: Option<Stored>,
         (update, attempt, timestamp): (Update, Attempt, u64),
+        packer: &mut Packer,
     ) -> Result<(Dot, Stored), Status> {
         debug_assert_eq!(self.check_serving(), Ok(()), "only an established owner may make a write");
         let dot = self.next_dot(cx);
         let empty = Object::new(update.resolve());
         let before = old.as_ref().map_or(&empty, |old| &old.object);
-        let new = Stored::new(self.without_settled_markers(apply(
-            before,
-            (&update, &attempt),
-            (dot, timestamp, cx.now.wall_ms),
-            &self.state().seen,
-        )?));
+        let new = apply(before, (&update, &attempt), (dot, timestamp, cx.now.wall_ms), &self.state().seen)?;
+        let new = Stored::new_in(self.without_settled_markers(new), packer);
         cx.out.counters.attempts_cancelled +=
             new.object.markers.iter().filter(|marker| marker.dot == dot).count() as u64;
         if new.bytes.len() > VALUE_BYTES_MAX {
@@ -190,12 +193,14 @@ impl<T> Replica<T> {
         assert!(write.index <= self.journal.durable_index(), "a dot must be durable before it leaves the store");
         let (now_ns, copies) = (cx.now.boot_ns, write.copies());
         let is_late = copies < write.quorum && now_ns >= durable_ns + HINT_AFTER_NS;
+        // A write that has its quorum needs no further replies.
+        let reply_id = if copies < write.quorum { id } else { 0 };
         for at in 0..write.targets.len() {
             let target = &mut write.targets[at];
             let owner = target.member;
             let needs_hint = !target.has_counted && target.role != ReplicaRole::Joining;
             if (copies < write.quorum || target.due_ns == 0) && target.take_due(cx) {
-                cx.out.actions.push(self.message((owner, id), Body::Replicate(write.objects.clone())));
+                cx.out.actions.push(self.message((owner, reply_id), Body::Replicate(write.objects.clone())));
             }
             if needs_hint && (is_late || !cx.is_live(owner.store)) {
                 self.send_hint(cx, (owner, id), &mut write);

@@ -26,7 +26,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 /// Maximum number of chunks per send.
-const SLICES_MAX: usize = 16;
+const SLICES_MAX: usize = 64;
 
 /// Receiving pauses when the inbox holds this many undelivered bytes.
 const INBOX_BYTES_PAUSE: usize = 256 << 10;

@@ -22,6 +22,8 @@ use ringkv_wire::status::Status;
 
 /// An upper bound on the size of a reply without its objects.
 const REPLY_OVERHEAD_BYTES: usize = 64 << 10;
+/// The capacity that the buffer for outgoing messages keeps.
+const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
 struct PeerView<'a> {
     links: &'a PeerLinks,
@@ -145,16 +147,18 @@ impl<H: Host> EventualHandler<'_, H> {
     }
 
     pub(super) fn send_replication(&mut self, to: StoreId, message: Message) {
-        let mut body = Vec::with_capacity(1024);
+        let mut body = std::mem::take(&mut self.eventual.scratch);
         message.encode(&mut body);
-        if to == self.env.config.id {
-            return self.queue_message(to, message, body.len());
-        }
         let link = if message.body.is_bulk() { Link::Bulk } else { Link::Append };
-        // Only several objects near the limit of a table exceed this. Anti-entropy sends those one by one.
-        if body.len() <= MESSAGE_BYTES_MAX {
+        if to == self.env.config.id {
+            self.queue_message(to, message, body.len());
+        } else if body.len() <= MESSAGE_BYTES_MAX {
+            // Only several objects near the limit of a table exceed this. Anti-entropy sends those one by one.
             self.net.links.send_encoded(to, link, Kind::Replication, &body);
         }
+        body.clear();
+        body.shrink_to(SCRATCH_BYTES_MAX);
+        self.eventual.scratch = body;
     }
 
     pub(super) fn send_eventual_reply(&mut self, shard: ShardId, token: Token, answer: Result<Answer, Status>) {

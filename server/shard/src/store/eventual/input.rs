@@ -20,6 +20,7 @@ use ringkv_wire::eventual::log::OBJECTS;
 use ringkv_wire::eventual::peer::{Body, HINT_HOLDER, Message};
 use ringkv_wire::eventual::request::{Operations, Request};
 use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::packer::Packer;
 use ringkv_wire::status::Status;
 use std::collections::VecDeque;
 
@@ -284,13 +285,14 @@ fn look_up<D: Disk>(tree: &Tree<D>, input: &Input<Token>, loaded: Vec<Local>) ->
         (Vec::with_capacity(LOOKUP_KEYS), loaded.into_iter(), 0, false);
     while bytes < STEP_BYTES && !needs_disk && locals.len() < count && input.key(locals.len()).is_some() {
         let keys = (locals.len()..count.min(locals.len() + LOOKUP_KEYS)).map_while(|position| input.key(position));
+        let mut packer = Packer::new(keys.clone().count());
         tree.multi_get_cached(keys.map(|key| LookupKey::new(OBJECTS, key.as_bytes())), |found| {
             let local = match (found, loaded.next()) {
                 _ if bytes >= STEP_BYTES || needs_disk => return,
                 (Lookup::Found { version, value, buffer: Some(buffer), .. }, _) => {
                     Local::Found(buffer.slice_ref(value), version)
                 }
-                (Lookup::Found { version, value, .. }, _) => Local::Found(Bytes::copy_from_slice(value), version),
+                (Lookup::Found { version, value, .. }, _) => Local::Found(packer.concat([value]), version),
                 (Lookup::Absent, _) => Local::Absent,
                 (Lookup::NeedsIo, Some(loaded)) => loaded,
                 (Lookup::NeedsIo, None) => return needs_disk = true,
