@@ -40,6 +40,12 @@ const CHUNK_SLOTS: usize = 512;
 /// The first chunk moves to a huge page once this many slots are in use. Until then, only the used slots take memory.
 const SPARSE_SLOTS: u32 = 128;
 
+/// A map with this many blocks grows to its full size at once. A later rehash would block the store for about 0.1 ms
+/// per 1,000 blocks.
+const RESERVE_AT_BLOCKS: usize = 1024;
+/// The most blocks that the map reserves room for, which is a cache of 16 GiB.
+const RESERVED_BLOCKS_MAX: u64 = 4 << 20;
+
 /// Maximum number of queued hits. Further hits are not reported to the map.
 const PENDING_HITS_MAX: usize = 1024;
 /// Maximum number of queued hits that one insertion reports to the map.
@@ -425,6 +431,10 @@ impl BlockCache {
         let full = !has_capacity(&map);
         if table.1.is_cached(number) || full && !self.should_admit(map.capacity(), table.1, number) {
             return;
+        }
+        if !full && map.len() == RESERVE_AT_BLOCKS {
+            let blocks = (map.capacity() - map.weight()) / (SLOT_BYTES + BLOCK_OVERHEAD_BYTES) as u64;
+            map.reserve(blocks.min(RESERVED_BLOCKS_MAX) as usize);
         }
         let (key, max) = ((table.0, number as u64), map.capacity() / 8);
         let storage = if !fits_in_slot(block) {

@@ -251,6 +251,8 @@ pub(crate) struct EngineState<D: Disk> {
     pub(crate) received: ReceivedTables<D>,
     pub(crate) ids: IdAllocator,
     next_cache_id: Cell<u64>,
+    /// Each task that puts memtables in key order holds a clone.
+    pub ordering_tasks: Rc<()>,
 }
 
 impl<D: Disk> Engine<D> {
@@ -284,6 +286,7 @@ impl<D: Disk> Engine<D> {
         let ids = IdAllocator::new(highest + 1, id_rng(options.seed, manifest.number(), 2));
         let pool = Rc::new(PagePool::new(options.memtable_bytes));
         let state = Rc::new(EngineState {
+            ordering_tasks: Rc::default(),
             disk,
             tables_dir,
             options,

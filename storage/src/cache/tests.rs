@@ -172,3 +172,14 @@ fn full_cache_admits_only_recently_reread_blocks() {
     (capacity + 100..2 * capacity).for_each(read);
     assert_eq!((before, cached(capacity + 100..2 * capacity)), (0, 0));
 }
+
+#[test]
+fn large_map_is_not_reallocated_while_the_cache_fills() {
+    let (cache, slots) = (BlockCache::new(20 << 20, 3), Arc::new(BlockSlots::new(BLOCKS)));
+    let fill = |numbers: std::ops::Range<usize>| {
+        numbers.for_each(|number| cache.insert((1, &slots), number, &block(number)));
+        cache.map.borrow().memory_used().map
+    };
+    assert_eq!(fill(0..RESERVE_AT_BLOCKS + 1), fill(RESERVE_AT_BLOCKS + 1..BLOCKS));
+    assert_eq!(count(&cache, &slots), BLOCKS);
+}

@@ -23,6 +23,8 @@ use std::sync::Arc;
 
 /// The number of memtable records that are put in order without yielding.
 const ORDER_SLICE_RECORDS: usize = 256;
+/// The smallest share of a slice that one of several concurrent tasks gets.
+const ORDER_SHARE_RECORDS_MIN: usize = 16;
 /// A page ends once the records that it has examined take this many bytes. Expired values can be large.
 const EXAMINED_BYTES_MAX: usize = 8 << 20;
 
@@ -48,10 +50,11 @@ impl<D: Disk> Tree<D> {
 
     /// Puts the memtables' new records in key order, and yields regularly.
     pub async fn order_memtables(&self) {
-        let mut written = 0;
+        let (mut written, tasks) = (0, self.engine.ordering_tasks.clone());
         loop {
             // Each slice also covers the writes since the previous one, so that the task ends under any load.
-            let units = ORDER_SLICE_RECORDS + written;
+            let share = ORDER_SLICE_RECORDS / (std::rc::Rc::strong_count(&tasks) - 1);
+            let units = share.max(ORDER_SHARE_RECORDS_MIN) + written;
             self.with_memtables(|memtables| memtables.iter().fold(units, |left, one| one.extend_order(left)));
             let left = self.unordered_records();
             if left == 0 {

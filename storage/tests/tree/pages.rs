@@ -162,6 +162,18 @@ fn ordering_yields_and_ends_under_heavy_writes() {
 }
 
 #[test]
+fn concurrent_orderings_share_a_slice() {
+    let mut replica = Replica::new(FaultDisk::new(1));
+    (0..2560).for_each(|_| replica.write(KEYSPACE.0, &scattered(replica.index()), Some(b"value")));
+    let mut tasks = [(); 8].map(|()| Box::pin(replica.tree.order_memtables()));
+    let mut rounds = 1;
+    while tasks.iter_mut().all(|task| task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()) {
+        rounds += 1;
+    }
+    assert_eq!(rounds, 9);
+}
+
+#[test]
 fn pages_stop_among_tombstones_and_ask_for_their_removal() {
     let mut replica = Replica::with_options(FaultDisk::new(1), EngineOptions::default());
     (0..4001_u64).for_each(|number| replica.write(KEYSPACE.0, &number.to_be_bytes(), Some(b"value")));
