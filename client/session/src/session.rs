@@ -366,6 +366,7 @@ impl Session {
             }
             return;
         }
+        self.queries.on_connection_change(now);
         self.calls.diagnosis.on_open(&conn.dialed);
         (conn.open, conn.last_received_ns, conn.hello) = (true, now.boot_ns, Some(Box::new(*hello)));
         conn.clock.received_ns = now.boot_ns;
@@ -393,6 +394,7 @@ impl Session {
 
     /// Reports that a connection was lost or could not be established, for an unknown reason.
     pub fn closed(&mut self, now: Now, key: ConnKey) {
+        self.queries.on_connection_change(now);
         self.failed(now, key, ConnectionError::Io("the connection was closed".into()));
     }
 

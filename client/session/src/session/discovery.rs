@@ -324,6 +324,7 @@ impl Session {
             self.route(item);
         }
         self.reroute_eventual();
+        self.queries.release(u64::MAX);
     }
 
     /// Closes the connections to the stores that `map` lists at another address than `previous`, or not at all.

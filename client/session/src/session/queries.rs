@@ -23,6 +23,7 @@ use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::{ReadLevel, StatusHeader};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
 use ringkv_wire::status::Status;
+use std::collections::BTreeMap;
 
 /// Maximum number of queries in flight per connection. With the parts of reads, it stays below a store's limit.
 const CONN_WINDOW: usize = 1024;
@@ -54,20 +55,43 @@ impl PendingQuery {
 /// The queries that are not in flight.
 #[derive(Debug, Default)]
 pub(super) struct Queries {
+    /// The queries that the next poll tries to send.
     waiting: Vec<PendingQuery>,
-    /// The time at which a waiting query needs the next poll.
-    due_ns: Option<u64>,
+    /// The queries that wait for a backoff or for a connection, by the time of their next try. During an outage there
+    /// is one per shard and watch, which is too many to visit in each poll.
+    delayed: BTreeMap<u64, Vec<PendingQuery>>,
 }
 
 impl Queries {
     pub fn due_ns(&self) -> u64 {
-        self.due_ns.unwrap_or(u64::MAX)
+        self.delayed.first_key_value().map_or(u64::MAX, |(&due_ns, _)| due_ns)
     }
 
+    /// With `u64::MAX`, each poll tries the query again.
     fn wait(&mut self, pending: PendingQuery, until_ns: u64) {
-        self.due_ns = Some(self.due_ns().min(until_ns));
-        self.waiting.push(pending);
+        if until_ns == u64::MAX { &mut self.waiting } else { self.delayed.entry(until_ns).or_default() }.push(pending);
     }
+
+    /// All queries without a connection share their next try.
+    fn wait_for_connection(&mut self, pending: PendingQuery, now: Now) {
+        self.wait(pending, next_check_ns(now));
+    }
+
+    /// Lets the next poll try the queries that wait for a connection, because one has opened or failed.
+    pub fn on_connection_change(&mut self, now: Now) {
+        self.waiting.extend(self.delayed.remove(&next_check_ns(now)).into_iter().flatten());
+    }
+
+    /// Lets the next poll try the queries that are delayed until `until_ns` at most.
+    pub fn release(&mut self, until_ns: u64) {
+        while let Some(entry) = self.delayed.first_entry().filter(|entry| *entry.key() <= until_ns) {
+            self.waiting.extend(entry.remove());
+        }
+    }
+}
+
+fn next_check_ns(now: Now) -> u64 {
+    (now.boot_ns + 1).next_multiple_of(RECONNECT_CHECK_NS)
 }
 
 impl Session {
@@ -93,7 +117,7 @@ impl Session {
 
     /// Sends the waiting queries, as far as connections, windows and backoffs allow.
     pub(super) fn send_queries(&mut self, now: Now) {
-        self.queries.due_ns = None;
+        self.queries.release(now.boot_ns);
         for pending in std::mem::take(&mut self.queries.waiting) {
             if self.calls.progress(pending.call, 0).is_some() {
                 self.send_query(now, pending);
@@ -129,7 +153,7 @@ impl Session {
         }
         let primary = if lane.is_stale() { self.pick_replica(now, s, lane) } else { self.pick_connection(now, s) };
         let Some(key) = primary else {
-            return self.queries.wait(pending, now.boot_ns + RECONNECT_CHECK_NS);
+            return self.queries.wait_for_connection(pending, now);
         };
         if self.conns.table.get(&key).is_none_or(|conn| conn.queries >= CONN_WINDOW && pending.wait_ms() == 0) {
             return self.queries.wait(pending, u64::MAX);

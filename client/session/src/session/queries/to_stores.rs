@@ -1,6 +1,6 @@
 //! Queries to given stores. A pin stays on its stores when its shard moves or splits, so the map cannot route to it.
 
-use super::{CONN_WINDOW, PendingQuery, RECONNECT_CHECK_NS, UNREADABLE_ATTEMPTS};
+use super::{CONN_WINDOW, PendingQuery, UNREADABLE_ATTEMPTS};
 use crate::conns::{ConnKey, ConnState};
 use crate::error::Error;
 use crate::retry::{RetryDecision, retry_decision};
@@ -37,7 +37,7 @@ impl Session {
                 _ => stores.rotate_left(1),
             }
         }
-        self.queries.wait(pending, now.boot_ns + RECONNECT_CHECK_NS);
+        self.queries.wait_for_connection(pending, now);
     }
 
     fn send_to_store(&mut self, now: Now, pending: PendingQuery, store: StoreId, key: ConnKey) {
