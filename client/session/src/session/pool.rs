@@ -264,12 +264,36 @@ impl Session {
 
     /// Tells the driver to close a connection, and handles it as lost.
     pub(super) fn close_conn(&mut self, now: Now, key: ConnKey, cause: Cause) {
-        if self.conns.table.contains_key(&key) {
+        if let Some(conn) = self.conns.table.get(&key) {
             if cause == Cause::TimedOut {
+                if let Some(store) = conn.store.filter(|&store| !self.conns.is_failing(store)) {
+                    self.suspect_silent_node(now, store);
+                }
                 self.record_conn_error(key, ConnectionError::TimedOut);
             }
             self.out.close.push(key);
             self.on_conn_lost(now, key, cause);
+        }
+    }
+
+    /// Marks the other stores of a node as failing, if `store` has timed out and the whole node has been silent. Each
+    /// would otherwise cost some call its own timeout. A wrong suspicion costs a connect and a redirect per store.
+    fn suspect_silent_node(&mut self, now: Now, store: StoreId) {
+        let Some(node) = self.map.current.as_ref().and_then(|map| map.node(store.node)) else { return };
+        let since_ns = now.boot_ns.saturating_sub(self.config.attempt_timeout_ms * 1_000_000);
+        if node.store_ids().flat_map(|it| self.conns.open_to(it)).any(|(_, conn)| conn.last_received_ns > since_ns) {
+            return;
+        }
+        // A store with a request in flight answers it, or times out by itself.
+        let busy: BTreeSet<StoreId> = self.requests.iter().map(|(_, request)| request.store).collect();
+        for other in node.store_ids().filter(|other| *other != store && !busy.contains(other)) {
+            let is_open = self.conns.open_to(other).next().is_some();
+            let reach = self.conns.stores.entry(other).or_default();
+            reach.failures = reach.failures.max(1);
+            for key in reach.all().filter(|_| is_open).collect::<Vec<_>>() {
+                self.conns.remove(key);
+                self.out.close.push(key);
+            }
         }
     }
 

@@ -213,3 +213,34 @@ fn connection_limit_of_one_is_respected() {
     let before = saturate(w, "key");
     assert_eq!((get(w, "key").conn, w.session.stats().extra_connects), (before[0].conn, 0));
 }
+
+#[test]
+fn silent_node_costs_one_timeout_however_many_stores_it_has() {
+    use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, PoolInfo};
+    for was_connected in [false, true] {
+        let mut w = World::new(|_| {});
+        let nodes = Vec::from_iter(w.map.nodes.iter().map(|node| NodeInfo::new(node.id, node.address.clone(), 8)));
+        let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 6, eventual: None };
+        w.map = ClusterMap::from_members(w.map.cluster, &nodes, &[keyspace(KEYSPACE, "default".into(), 1)], &[pool]);
+        w.auto_map_replies = true;
+        // Returns the number of gets that took 500 ms or more.
+        let slow_gets = |w: &mut World| {
+            let is_slow = |key: &usize| {
+                let (call, start_ns) = (w.get(&key.to_string()), w.now.boot_ns);
+                while !w.done.contains_key(&call) {
+                    w.poll();
+                    match w.requests.pop_front() {
+                        Some(request) if !w.unresponsive.contains(&request.store) => w.accept(&request),
+                        _ => w.advance_ms(1),
+                    }
+                }
+                w.now.boot_ns - start_ns >= 500_000_000
+            };
+            (0..200).filter(is_slow).count()
+        };
+        w.poll();
+        assert!(!was_connected || slow_gets(&mut w) == 0);
+        w.unresponsive.extend(nodes[1].store_ids());
+        assert_eq!(slow_gets(&mut w), 1, "connected: {was_connected}");
+    }
+}

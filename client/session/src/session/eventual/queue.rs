@@ -206,7 +206,7 @@ impl Queue {
         }
     }
 
-    /// Returns whether to keep the queue. An unused one stays for a few polls, so that a steady load reuses its buffers.
+    /// Returns whether to keep the queue. An unused one stays for a few polls, so that its buffers are reused.
     pub fn end_poll(&mut self) -> bool {
         if !self.ops.is_empty() || self.in_flight > 0 {
             self.unused_polls = 0;
