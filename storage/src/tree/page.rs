@@ -48,7 +48,8 @@ impl<D: Disk> Tree<D> {
         self.unordered_records() > ORDER_SLICE_RECORDS
     }
 
-    /// Puts the memtables' new records in key order, and yields regularly.
+    /// Puts the memtables' new records in key order, and yields regularly. The concurrent calls on one engine share a
+    /// slice, because they all run before the store reads its sockets again.
     pub async fn order_memtables(&self) {
         let (mut written, tasks) = (0, self.engine.ordering_tasks.clone());
         loop {

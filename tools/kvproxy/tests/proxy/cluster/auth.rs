@@ -95,7 +95,7 @@ fn large_command_before_auth_closes_the_connection() {
 fn absolute_expiries_follow_the_clocks_of_the_nodes_with_any_token() {
     let Some(library) = ringkv_testbed::libfaketime() else { return };
     let cluster = TestCluster::start_secured(1).unwrap();
-    let credential = create_token(&cluster, "proxy", "write");
+    let credential = create_token(&cluster, "proxy", "write:default");
     for offset in ["+2h", "-20m"] {
         let variables = [
             ("LD_PRELOAD", &*library),
