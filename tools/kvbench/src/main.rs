@@ -186,7 +186,8 @@ async fn open_keyspace(
     if chosen.is_none() {
         let client = builder.clone().connect().await.map_err(explain)?;
         let created = client.create_keyspace(OWN_KEYSPACE).if_absent().timeout(timeout.max(CREATE_TIMEOUT)).await;
-        created.with_context(|| format!("cannot create the keyspace {OWN_KEYSPACE} (--keyspace selects another)"))?;
+        let remedy = "a token needs `admin` on it; --url can name an existing keyspace instead";
+        created.with_context(|| format!("cannot create the keyspace {OWN_KEYSPACE} ({remedy})"))?;
     }
     let keyspace = chosen.unwrap_or(OWN_KEYSPACE);
     let builder = builder.keyspace(keyspace);

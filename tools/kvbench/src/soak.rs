@@ -43,14 +43,15 @@ const DISK_BYTES_PER_BYTE: u64 = 6;
 /// could not start.
 #[derive(Debug, clap::Args)]
 pub struct SoakArgs {
-    /// Live data of each of the three nodes, in records of 1 KiB. The run needs 6 times as much disk space.
+    /// Live data of each of the three nodes, in records of 1 KiB. The run needs 6 times as much disk space, and
+    /// 1.5 GiB for each of --stores.
     #[arg(long, default_value = "4GiB", value_name = "SIZE")]
     data: ByteSize,
-    /// Memory budget of each node.
+    /// Memory budget of each node. The default allows at most 3 stores.
     #[arg(long, default_value = "256MiB", value_name = "SIZE")]
     memory: ByteSize,
     /// Stores of each node, each on its own thread.
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     stores: u16,
     /// Duration without the filling and the last verification. The run also lasts until the split has ended.
     #[arg(long, default_value_t = 30.0, value_name = "N")]
@@ -79,11 +80,12 @@ pub async fn run(args: &SoakArgs) -> anyhow::Result<bool> {
     let cluster = RefCell::new(start_cluster(args).await?);
     let mut report = Report::new(args);
     let outcome = tokio::select! {
-        outcome = soak(args, &cluster, &mut report) => outcome,
-        signal = signals.next() => Err(anyhow!("interrupted by {signal}")),
+        outcome = soak(args, &cluster, &mut report) => {
+            outcome.inspect_err(|_| errln!("{}", cluster.borrow().log_tails()))
+        }
+        signal = signals.next() => Err(anyhow!("interrupted by {signal} before all keys were verified")),
     };
     if let Err(error) = outcome {
-        errln!("{}", cluster.borrow().log_tails());
         report.failure = Some(format!("{error:#}"));
     }
     drop(cluster);
@@ -101,7 +103,10 @@ async fn start_cluster(args: &SoakArgs) -> anyhow::Result<Cluster> {
     // The default reserve follows the size of the file system, of which the run may have only a small part.
     let reserve_mib = 256 * u64::from(args.stores);
     let needed = ByteSize(args.data.0.saturating_mul(DISK_BYTES_PER_BYTE).saturating_add((6 * reserve_mib) << 20));
-    ensure!(free >= needed, "the run needs {needed} of disk space, but {free} are free; change --dir or --data");
+    ensure!(
+        free >= needed,
+        "the run needs {needed} of disk space, but {free} are free; change --dir, --data or --stores"
+    );
     let kvnode = match &args.bin_dir {
         Some(dir) => dir.join("kvnode"),
         None => std::env::current_exe().context("cannot locate kvbench; pass --bin-dir")?.with_file_name("kvnode"),

@@ -120,7 +120,10 @@ pub async fn run(args: &SuiteArgs) -> anyhow::Result<bool> {
     }
     let stages = plan::stages(&results.rows, &results.measured_systems());
     let steps = experiments.len() + stages.iter().map(|stage| stage.systems.len() + stage.cases.len()).sum::<usize>();
-    ensure!(steps > 0, "no row applies to an installed system; check --groups and --systems");
+    ensure!(
+        steps > 0,
+        "no row applies to an installed system; check --groups and --systems (some groups exclude --url)"
+    );
 
     let (started, bar) = (Instant::now(), progress_bar(steps));
     let mut suite = Suite { args, machine: &machine, results: &mut results, bar: &bar };

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 ///
 /// Exit codes: 0 after a requested shutdown; 1 after a failure at startup or at run time, or if the cluster refuses the
 /// node; 2 if the configuration is invalid; 3 if the node was removed from its cluster or lacks its protocol version,
-/// or if the data directory is inaccessible, locked, corrupt, a copy, of another version, made for another number of
+/// or if the data directory is inaccessible, locked, corrupt, a copy, of another version, made for more
 /// stores, in use for something else, or deleted while the node runs.
 #[derive(Clone, Debug, Default, clap::Parser)]
 #[command(name = "kvnode", version)]

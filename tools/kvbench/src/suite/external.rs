@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use ringkv::internal::{ClientExt, Endpoint};
 
 use super::load::CALL_TIMEOUT;
@@ -24,7 +24,15 @@ impl External {
         let endpoint = Endpoint::choose(Some(url), &[])?;
         let (builder, chosen) = (endpoint.builder(endpoint.credential(credential_file)?), endpoint.keyspace.as_deref());
         let (keyspace, builder, client) = crate::open_keyspace(&endpoint, builder, chosen, CALL_TIMEOUT).await?;
-        let nodes = client.map().await.context("cannot fetch the cluster map")?.nodes.len();
-        Ok(External { builder, description: format!("(nodes: {nodes}, keyspace: {keyspace})") })
+        let map = client.map().await.context("cannot fetch the cluster map")?;
+        let pool = map.keyspace(&keyspace).and_then(|info| map.pool(info.pool)).context("the keyspace was dropped")?;
+        ensure!(
+            pool.eventual.is_none(),
+            "the suite needs a strong keyspace; measure this one with `kvbench --keyspace {keyspace}`"
+        );
+        let (nodes, replicas, tls) =
+            (map.nodes.len(), pool.replicas, if map.security.is_some() { "on" } else { "off" });
+        let description = format!("(members: {nodes}, keyspace: {keyspace}, replicas: {replicas}, TLS: {tls})");
+        Ok(External { builder, description })
     }
 }

@@ -134,7 +134,10 @@ impl Results {
     pub fn new(machine: &Machine, rows: Vec<Row>, seconds: f64, runs: u8, quick: bool) -> Results {
         let is_external = machine.external.is_some();
         let Machine { host, server_cpu, load_cpu, .. } = machine;
-        let machine = format!("{host}. Local servers on CPU {server_cpu}, load on CPU {load_cpu}.");
+        let machine = match is_external {
+            true => format!("The load runs on CPU {load_cpu} of this machine: {host}."),
+            false => format!("{host}. Servers on CPU {server_cpu}, load on CPU {load_cpu}."),
+        };
         Results { machine, quick, seconds, runs, is_external, rows, ..Results::default() }
     }
 

@@ -93,7 +93,10 @@ fn goals(results: &Results, title: &str, group: Group, systems: &[System]) -> Op
     let goals = GOALS.iter().zip(formats).map(|(goal, format)| format!("**{}**", format(*goal)));
     lines.insert(0, std::iter::once("**Goal**".to_owned()).chain(goals).collect());
     let header = [&dataset?.to_string(), "Reads/s", "Read p99", "Writes/s", "Write p99"].map(String::from);
-    Some(table(title, &header, lines.into_iter())? + "\nA figure in italics misses its goal.\n")
+    Some(
+        table(title, &header, lines.into_iter())?
+            + "\nA figure in italics misses its goal, also if no higher rate was offered.\n",
+    )
 }
 
 fn group(results: &Results, rows: &[Row]) -> Option<String> {

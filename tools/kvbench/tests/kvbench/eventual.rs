@@ -93,7 +93,7 @@ fn tasks_of_several_threads_share_a_client(cluster: &Cluster) {
 fn suite_measures_a_running_cluster(cluster: &Cluster) {
     let suite = format!("kvbench suite --url ringkv://{} --quick --bin-dir absent", cluster.0.node(1).address);
     let text = cluster.run(&format!("{suite} --groups rates,layout --seconds 0.01"), 0);
-    assert!(text.contains("(nodes: 2, keyspace: kvbench)") && !text.contains("Data layout"), "{text}");
+    assert!(text.contains("(members: 2, keyspace: kvbench, replicas: ") && !text.contains("Data layout"), "{text}");
     assert_eq!(text.matches("| ringkv: ").count(), 5, "{text}");
     assert!(cluster.run(&format!("{suite} --groups moves"), 2).contains("omit --url"));
 }
