@@ -387,6 +387,11 @@ impl<D: Disk> Engine<D> {
         !self.0.admission.borrow().is_full()
     }
 
+    /// Like [`Engine::admits_writes`], for one write of `bytes`. See [`Admission::admit`].
+    pub fn admit_write(&self, bytes: usize) -> bool {
+        self.0.admission.borrow_mut().admit(bytes)
+    }
+
     /// Returns the share of the thread's time that each flush or compaction needs, above 0 and at most 1.
     ///
     /// The caller that polls the jobs may limit them to this share. Memtable usage is taken from the last call of

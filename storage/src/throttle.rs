@@ -170,9 +170,14 @@ pub fn runs_delay_ns_per_byte(runs: usize) -> f64 {
 ///
 /// A reply is delayed by at most 100 ms, which does not slow clients with many megabytes in flight, and a follower has
 /// no reply to delay. The store therefore refuses new writes while this bucket is full.
+///
+/// One batch of a bulk writer can fill it for seconds. Small writes may use half of the rate meanwhile, so that other
+/// applications and lock renewals go on.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Admission {
     level_bytes: f64,
+    /// A second bucket, for the small writes that were admitted while the first was full.
+    small_bytes: f64,
     updated_ns: u64,
     is_full: bool,
 }
@@ -180,6 +185,9 @@ pub struct Admission {
 impl Admission {
     /// The bucket holds the bytes of this much time, in nanoseconds.
     const CAPACITY_NS: f64 = 200e6;
+    /// The size of a small write at most, and the capacity of their bucket.
+    const SMALL_BYTES_MAX: usize = 4 << 10;
+    const SMALL_CAPACITY_BYTES: f64 = 32e3;
 
     /// Returns the time in which one byte leaves the bucket, in nanoseconds. It is a quarter of the write delay, so
     /// that the delay acts first on a store that leads a third of its shards.
@@ -196,10 +204,22 @@ impl Admission {
         }
         let ns_per_byte = Admission::ns_per_byte(runs);
         self.level_bytes = (self.level_bytes + bytes as f64 - elapsed_ns as f64 / ns_per_byte).max(0.0);
+        self.small_bytes = (self.small_bytes - elapsed_ns as f64 / ns_per_byte / 2.0).max(0.0);
         self.is_full = self.level_bytes * ns_per_byte > Admission::CAPACITY_NS;
     }
 
-    /// Returns whether the store must refuse new writes.
+    /// Returns whether the store may take a write of `bytes`, and counts it if it is an exception for its small size.
+    #[inline]
+    pub fn admit(&mut self, bytes: usize) -> bool {
+        let is_exception =
+            self.is_full && bytes <= Admission::SMALL_BYTES_MAX && self.small_bytes < Admission::SMALL_CAPACITY_BYTES;
+        if is_exception {
+            self.small_bytes += bytes as f64;
+        }
+        !self.is_full || is_exception
+    }
+
+    /// Returns whether the store must refuse all writes but a few small ones.
     pub fn is_full(&self) -> bool {
         self.is_full
     }
@@ -359,5 +379,20 @@ mod tests {
             (0..10_000).filter(is_admitted).count()
         };
         assert_eq!([0, RUNS_URGENT, 20, 1_000].map(admitted_mib), [10_000, 10_000, 191, 3]);
+    }
+
+    #[test]
+    fn small_writes_pass_a_bulk_writer_and_cannot_starve_it() {
+        let admitted = |small_bytes: usize| {
+            let (mut admission, mut counts) = (Admission::default(), [0, 0]);
+            for ms in 0..20_000 {
+                let [large, small] = [1 << 20, small_bytes].map(|bytes| usize::from(admission.admit(bytes)));
+                admission.update(ms * 1_000_000, ((large << 20) + small * small_bytes) as u64, 1_000);
+                counts = [counts[0] + large, counts[1] + small];
+            }
+            counts
+        };
+        assert_eq!(admitted(100), [3, 20_000]);
+        assert!(matches!(admitted(4_000), [3, 600..700]));
     }
 }

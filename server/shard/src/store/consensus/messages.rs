@@ -32,7 +32,7 @@ impl<H: Host> ReplicationHandler<'_, H> {
         let limits = &self.env.config.limits;
         let mut writes = entries.iter().filter(|entry| entry.kind == EntryKind::Operations);
         let is_internal = writes.clone().next().is_none();
-        if (self.env.is_write_stalled() && !is_internal)
+        if (!is_internal && !self.env.admit_write(entries.iter().map(Entry::encoded_bytes).sum()))
             || self.wal.is_backlogged(limits)
             || replica.apply_queue.is_full()
         {

@@ -50,8 +50,17 @@ impl<H: Host> Env<H> {
     /// Returns whether the store accepts no entries until its jobs catch up: the memtables exceed their hard limit, or
     /// level 0 has too many runs for the write rate. While the node is short of memory, the hard limit is the budget.
     pub(crate) fn is_write_stalled(&self) -> bool {
+        self.are_memtables_full() || !self.engine.admits_writes()
+    }
+
+    /// Returns whether the store takes a write of `bytes`. A few small ones pass a stall that level 0 causes.
+    pub(crate) fn admit_write(&self, bytes: usize) -> bool {
+        !self.are_memtables_full() && self.engine.admit_write(bytes)
+    }
+
+    fn are_memtables_full(&self) -> bool {
         let limits = &self.config.limits;
         let limit = if self.memory.advice.is_short { limits.memtable_bytes } else { limits.memtable_bytes_max() };
-        self.engine.memtable_bytes() > limit || !self.engine.admits_writes()
+        self.engine.memtable_bytes() > limit
     }
 }

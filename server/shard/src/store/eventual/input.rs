@@ -146,7 +146,7 @@ impl<H: Host> EventualHandler<'_, H> {
         if self.eventual.is_stopped {
             self.refuse_job(job, Status::StoreFailed);
         } else if (is_full && lane != Lane::Control)
-            || (is_client && lane == Lane::Write && self.env.is_write_stalled())
+            || (is_client && lane == Lane::Write && !self.env.admit_write(job.bytes))
         {
             self.refuse_job(job, Status::Busy);
         } else {
@@ -188,13 +188,16 @@ impl<H: Host> EventualHandler<'_, H> {
             let queue = lane as usize;
             // Only the end of a load makes room for the next one, and it wakes the queues.
             while self.eventual.queues.loads[queue] < LOADS_MAX && !self.eventual.queues.jobs[queue].is_empty() {
-                let is_overloaded = self.env.is_write_stalled() || self.wal.is_backlogged(&self.env.config.limits);
                 let queues = &mut self.eventual.queues;
                 if lane == Lane::Write && self.wal.writes.has_held() && now.boot_ns < self.wal.writes.next_release_ns()
                 {
                     queues.is_held = true;
                     break;
                 }
+                let is_overloaded = lane == Lane::Write
+                    && queues.resume_ns <= now.boot_ns
+                    && (self.wal.is_backlogged(&self.env.config.limits)
+                        || !self.env.admit_write(queues.jobs[queue][0].bytes));
                 let resume_ns = queues.resume_ns.max(if is_overloaded { now.boot_ns + POLL_NS } else { 0 });
                 if lane == Lane::Write && resume_ns > now.boot_ns && !self.wal.is_disk_full() {
                     queues.due_ns = queues.due_ns.min(resume_ns);

@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 
 /// A reply that is due within this time is sent immediately, ns.
 const SLACK_NS: u64 = 200_000;
+const WARNING_INTERVAL_NS: u64 = 600_000_000_000;
 
 pub(crate) struct DelayedReply {
     pub(crate) due_ns: u64,
@@ -28,6 +29,7 @@ pub(crate) struct WriteThrottle {
     limiter: WriteLimiter,
     /// The write delay for this iteration.
     ns_per_byte: f64,
+    next_warning_ns: u64,
 }
 
 impl WriteThrottle {
@@ -46,6 +48,14 @@ impl WriteThrottle {
     pub(crate) fn update_delay(&mut self, env: &Env<impl Host>) {
         let now_ns = env.timing.iteration_start().boot_ns;
         self.ns_per_byte = env.engine.write_delay_ns_per_byte(now_ns, env.config.limits.memtable_bytes);
+        if !env.engine.admits_writes() && now_ns >= self.next_warning_ns {
+            self.next_warning_ns = now_ns + WARNING_INTERVAL_NS;
+            tracing::warn!(
+                "store {} limits writes, because compaction is behind; if this repeats, write less, or add memory, \
+                 faster disks or nodes",
+                env.config.id
+            );
+        }
     }
 
     pub(crate) fn delay(&mut self, reply: DelayedReply) {

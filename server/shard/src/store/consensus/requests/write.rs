@@ -102,7 +102,7 @@ impl<H: Host> WriteHandler<'_, H> {
         let mut weight = Weight::default();
         ops.ops.iter().for_each(|op| _ = weight.add_and_check(op.weight()));
         let lacks_memory = self.has_too_many_proposals() || self.may_copy_too_much(reply_to, weight.value_reads);
-        if is_early || self.is_overloaded(slot) || lacks_memory {
+        if is_early || self.is_overloaded(slot, request.body.len()) || lacks_memory {
             return self.replies().reject_for(Some(slot), reply_to, Status::Busy);
         }
         if !has_passed_preflight && self.needs_preflight(slot, &batch) {
@@ -133,9 +133,9 @@ impl<H: Host> WriteHandler<'_, H> {
 
     /// Returns whether the memtables, the WAL or the apply queue are overloaded, or the pending writes may overflow the
     /// session table.
-    fn is_overloaded(&self, slot: Slot) -> bool {
+    fn is_overloaded(&self, slot: Slot, request_bytes: usize) -> bool {
         let replica = &self.shards[slot].replica;
-        self.env.is_write_stalled()
+        !self.env.admit_write(request_bytes)
             || replica.apply_queue.is_full()
             || self.wal.is_backlogged(&self.env.config.limits)
             || replica.sessions.bytes() + replica.proposals.operations * OUTCOME_BYTES
