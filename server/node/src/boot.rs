@@ -58,6 +58,14 @@ fn main_runtime() -> Result<Runtime, NodeError> {
     runtime.map_err(|source| NodeError::Start { what: "the main thread's runtime", source })
 }
 
+/// Raises the store count of `dir` to `stores`, if the disk and the limit of `open_files` descriptors allow it.
+fn grow(dir: &mut DataDir, stores: u16, limits: &StoreLimits, open_files: u64) -> Result<(), NodeError> {
+    let disk = rustix::fs::statvfs(dir.path()).ok().filter(|disk| disk.f_blocks > 0);
+    let disk = disk.map(|disk| [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)));
+    plan::check_growth(dir.identity().stores, stores, limits, open_files, disk)?;
+    Ok(dir.grow(stores)?)
+}
+
 /// Runs a node that may use `open_files` descriptors, until `owner` stops it. Changes no setting of the process.
 fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) -> Result<(), NodeError> {
     let is_embedded = matches!(owner, Owner::Embedder(_));
@@ -80,7 +88,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     plan::host(config.io_backend, &probes, plan::memlock_per_core(&config, &probes, &[], cores.len()))?;
     let listener = early_listener.map_or_else(|| listen(config.listen, BIND_TIMEOUT), Ok)?;
     // This step cannot be undone, so it follows the checks of the settings.
-    dir.grow(stores)?;
+    grow(&mut dir, stores, &store_limits, open_files)?;
     tls.iter().try_for_each(|tls| tls.workers().start(stores))?;
 
     let monitor = Monitor::new(&config.name, &dir, memory.clone(), tls.clone());
@@ -97,7 +105,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let host = plan::host(config.io_backend, &probes, memlock_bytes)?;
     log_startup_summary(&config, membership, &dir, &probes, &host, &cores);
     let gossip = crate::gossip::start(runtime.handle(), &config, map.clone(), dir.count_boot(), tls.clone());
-    cluster::start_upkeep(runtime.handle(), &config, dir.path(), &map, tls.as_ref());
+    cluster::start_upkeep(runtime.handle(), &config, &dir, &map, tls.as_ref());
     let facts = SharedFacts::start(runtime.handle(), dir.path(), &probes, &host, &cores);
 
     let (opened_tx, opened_rx) = unbounded_channel();

@@ -172,11 +172,14 @@ impl Monitor {
             Some(None) if is_empty && member.is_some_and(Member::should_have_replicas) => Phase::Starting,
             Some(None) => Phase::Running,
         };
+        // An added store that the map does not list yet has nothing to serve.
+        let listed = member.and_then(|member| Some(member.map.get().node(member.map.membership().node)?.stores));
+        let listed = stores.len().min(listed.map_or(usize::MAX, usize::from));
         let snapshot = Arc::new(Snapshot {
             name: shared.name.clone(),
             started: shared.started,
             member: member.map(|member| (member.map.membership().node, member.map.get(), member.gossip.view())),
-            problems: readiness::problems(&phase, &stores, &gauges),
+            problems: readiness::problems(&phase, &stores[..listed], &gauges),
             stores,
             totals: cache.stores.totals().clone(),
             gauges,

@@ -73,6 +73,11 @@ pub struct StoreLimits {
 }
 
 impl StoreLimits {
+    /// Returns the disk space that a store needs to go on writing: two WAL segments and one flush.
+    pub fn working_disk_bytes(&self) -> u64 {
+        2 * self.segment_bytes + self.memtable_bytes as u64
+    }
+
     /// Returns the hard limit on memtable memory, 2.5 times the budget. Above it, writes are rejected. The limit
     /// includes memtables that are being flushed and memory kept for reuse.
     pub fn memtable_bytes_max(&self) -> usize {

@@ -359,11 +359,18 @@ impl ClusterMap {
         self.shards.iter().flat_map(ShardInfo::stores).filter(|store| store.node == node).count()
     }
 
-    /// Returns the number of stores of `node` that have a joining replica. They share the node's move rate.
+    /// Returns the number of stores of `node` that can receive a joining replica at the same time. They share the
+    /// node's move rate. The senders of Raft shards limit that number, whichever of the replicas lead.
     pub fn receiving_stores(&self, node: NodeId) -> usize {
-        let moving = self.shards.iter().filter(|shard| shard.state == ShardState::Moving);
-        let joining = moving.flat_map(|shard| &shard.replicas).filter(|replica| replica.role == ReplicaRole::Joining);
-        joining.map(|replica| replica.store).filter(|store| store.node == node).collect::<BTreeSet<_>>().len()
+        let (mut receivers, mut senders, mut has_eventual) = (BTreeSet::new(), BTreeSet::new(), false);
+        for shard in self.shards.iter().filter(|shard| shard.state == ShardState::Moving) {
+            for new in shard.replicas.iter().filter(|it| it.role == ReplicaRole::Joining && it.store.node == node) {
+                receivers.insert(new.store);
+                senders.extend(shard.replicas.iter().filter(|it| it.role != ReplicaRole::Joining).map(|it| it.store));
+                has_eventual |= self.eventual_pool(shard.id).is_some();
+            }
+        }
+        if has_eventual { receivers.len() } else { receivers.len().min(senders.len() * crate::limits::TRANSFERS_MAX) }
     }
 
     /// Returns the number of shards of `pool`. A shard that is splitting counts as its two children.

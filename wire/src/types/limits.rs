@@ -6,6 +6,9 @@ pub const VERSION: u16 = 11;
 pub const VERSION_MIN: u16 = 10;
 /// The lowest version of a stored cluster map that this build reads. Such a map counts as one of [`VERSION_MIN`].
 pub const MAP_VERSION_MIN: u16 = 8;
+
+/// Number of snapshot transfers that a store runs in each direction.
+pub const TRANSFERS_MAX: usize = 2;
 /// Maximum key length, in bytes. The minimum is 1.
 pub const KEY_BYTES_MAX: usize = 65_535;
 /// Maximum value length, in bytes.

@@ -5,6 +5,8 @@ use crate::config::{Config, ConfigError, Cores, IoBackendChoice, Pin};
 use crate::host::HostKind;
 use crate::host::core_thread::ConnLimits;
 use crate::memory::Budget;
+use ringkv_core::space::default_reserve_bytes;
+use ringkv_shard::config::StoreLimits;
 use ringkv_storage::disk::file_cache;
 use ringkv_wire::limits::STORES_MAX;
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
@@ -17,6 +19,8 @@ const NODE_DESCRIPTORS: u64 = 16;
 const STORE_DESCRIPTORS: u64 = 24;
 /// Minimum number of clients, and of pending handshakes, per store.
 const CONNS_MIN: usize = 4;
+/// The sockets that each store of a growing node needs: the links to and from 2 peers, and a few clients.
+const GROWN_STORE_SOCKETS_MIN: u64 = 20;
 
 /// The plan for one core thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -152,6 +156,34 @@ pub fn limits(open_files: u64, stores: u16) -> ConnLimits {
     let handshakes = (sockets / 8).clamp(CONNS_MIN, limits.handshakes_max);
     let clients_max = (sockets - sockets / 4).saturating_sub(handshakes).clamp(CONNS_MIN, limits.clients_max);
     ConnLimits { handshakes_max: handshakes * usize::from(stores), clients_max, ..limits }
+}
+
+/// Checks that a node can go from `before` to `stores` stores. `disk` has the free and the total bytes, if known.
+pub fn check_growth(
+    before: u16,
+    stores: u16,
+    limits: &StoreLimits,
+    open_files: u64,
+    disk: Option<[u64; 2]>,
+) -> Result<(), ConfigError> {
+    let added @ 1.. = u64::from(stores.saturating_sub(before)) else { return Ok(()) };
+    let refuse =
+        |problem| Err(ConfigError(format!("cannot grow to {stores} stores: {problem}, or restore --stores {before}")));
+    let descriptors = u64::from(stores) * (STORE_DESCRIPTORS + GROWN_STORE_SOCKETS_MIN) + NODE_DESCRIPTORS;
+    if open_files < descriptors + file_cache::capacity(open_files) {
+        return refuse(format!("{open_files} file descriptors are too few; raise `ulimit -n`"));
+    }
+    let Some([free_bytes, total_bytes]) = disk else { return Ok(()) };
+    let default_bytes = default_reserve_bytes(total_bytes, u64::from(stores) * limits.working_disk_bytes());
+    let needed_bytes =
+        limits.disk_reserve_bytes.unwrap_or(default_bytes).saturating_add(added * limits.working_disk_bytes());
+    if free_bytes < needed_bytes {
+        let (needed, free) = (needed_bytes >> 20, free_bytes >> 20);
+        return refuse(format!(
+            "they need {needed} MiB of disk space with the reserve, but {free} are free; add space"
+        ));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -5,12 +5,12 @@
 use crate::cluster::SharedMap;
 use crate::cluster::seeds::{Probe, Seeds, loopback_mistake};
 use crate::config::Config;
-use crate::data_dir::saved_map;
+use crate::data_dir::{DataDir, saved_map};
 use crate::tls::Tls;
 use ringkv_wire::address::Address;
-use ringkv_wire::ids::ClusterId;
+use ringkv_wire::ids::{ClusterId, NodeId};
 use ringkv_wire::ring::topology::ClusterMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -22,12 +22,21 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(30);
 const CATCH_UP_TIME: Duration = Duration::from_secs(2);
 
 /// Starts the tasks on `runtime`. They run until it is dropped, and their failures are only logged.
-pub fn start_upkeep(runtime: &Handle, config: &Config, data_dir: &Path, map: &SharedMap, tls: Option<&Tls>) {
+pub fn start_upkeep(runtime: &Handle, config: &Config, dir: &DataDir, map: &SharedMap, tls: Option<&Tls>) {
     tls.inspect(|tls| tls.start_following(runtime, map));
-    runtime.spawn(save_maps(data_dir.to_owned(), map.get(), map.subscribe()));
+    runtime.spawn(save_maps(dir.path().to_owned(), map.get(), map.subscribe()));
+    runtime.spawn(report_missing_stores(map.membership().node, dir.identity().stores, map.subscribe()));
     if !config.seeds.is_empty() {
         let seeds = Seeds::new(config.seeds.clone(), Tls::dialer(tls));
         runtime.spawn(follow_seeds(seeds, config.advertise.clone(), map.clone()));
+    }
+}
+
+/// Logs the remedy if the map lists more than `stores` stores, as it does for a directory from before a growth.
+async fn report_missing_stores(node: NodeId, stores: u16, mut maps: watch::Receiver<Arc<ClusterMap>>) {
+    let listed = |map: &Arc<ClusterMap>| map.node(node).map_or(0, |node| node.stores);
+    if let Ok(count) = maps.wait_for(|map| listed(map) > stores).await.map(|map| listed(&map)) {
+        tracing::error!("the node runs {stores} stores, but the cluster lists more; restart with --stores {count}");
     }
 }
 

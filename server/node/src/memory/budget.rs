@@ -62,7 +62,7 @@ impl Budget {
     pub fn store_limits(self, stores: u16, settings: &StoreSettings) -> Result<StoreLimits, ConfigError> {
         let needed = STORE_BYTES_MIN * (u64::from(stores) + 1);
         if self.bytes < needed {
-            let fewer = if stores > 1 { ", or start a new node with fewer --stores" } else { "" };
+            let fewer = if stores > 1 { ", or lower --stores unless the directory has that many" } else { "" };
             return Err(ConfigError(format!(
                 "the memory budget of {self} is too small: a node with {stores} store(s) needs {} MiB; raise --memory \
                  or the container's limit{fewer}",

@@ -25,13 +25,12 @@ use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::ids::{MemberId, Now, StoreId};
+use ringkv_wire::limits::TRANSFERS_MAX;
 use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
 use ringkv_wire::ring::topology::ReplicaRole;
 use sender::{Outgoing, Route};
 use std::collections::BTreeMap;
 
-/// Number of transfers that a store runs in each direction.
-const TRANSFERS_MAX: usize = 2;
 /// Time without a message from the other side after which a transfer ends, ns.
 const SILENCE_NS: u64 = 10_000_000_000;
 /// Interval at which timeouts and settings are checked while any transfer has state, ns.

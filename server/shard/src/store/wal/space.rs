@@ -116,7 +116,7 @@ impl<D: Disk> WalState<D> {
 
     fn current_space(&self, env: &Env<impl Host>) -> Option<Space> {
         let (disk, limits, stores) = (env.host.disk(), &env.config.limits, u64::from(env.config.profile.stores.max(1)));
-        let working_bytes = stores * (2 * limits.segment_bytes + limits.memtable_bytes as u64);
+        let working_bytes = stores * limits.working_disk_bytes();
         let default_bytes = || Some(default_reserve_bytes(disk.total_bytes()?, working_bytes));
         let reserve_bytes = limits.disk_reserve_bytes.or_else(default_bytes).unwrap_or(0);
         let retained_bytes = self.storage.stats().segments.saturating_sub(1) * limits.segment_bytes;

@@ -58,3 +58,14 @@ fn store_that_is_added_again_to_an_older_directory_is_reset() {
     harness.wait_until("the store is reset", || cluster.map().reset_epoch(StoreId::new(1, 1)) > 0);
     cluster.clear();
 }
+
+#[test]
+fn stores_that_wait_for_the_same_sender_do_not_dilute_the_move_rate() {
+    let harness = Setup { nodes: 1, shards: 8, ..Setup::default() }.start();
+    harness.cluster.add_stores(0, 7);
+    harness.cluster.start(0);
+    assert!(harness.run_until(TIMEOUT_MS, || harness.store_loads().iter().filter(|&&load| load > 0).count() > 3));
+    assert_eq!(harness.cluster.map().receiving_stores(NodeId(1)), 2);
+    harness.settle();
+    harness.verify();
+}
