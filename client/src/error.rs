@@ -223,9 +223,6 @@ impl fmt::Display for Error {
             Repr::Call(Detail::Deadline(failure)) if failure.cause == Cause::NoMap => {
                 write!(f, "cannot reach the cluster: {failure}")
             }
-            Repr::Call(detail @ Detail::CrossShard(keys)) if keys.iter().flatten().any(u8::is_ascii_control) => {
-                write!(f, r#"{detail}; in a tuple, the tag must be the first part, as in ("{{user1}}", 7)"#)
-            }
             Repr::Call(detail) => detail.fmt(f),
             Repr::Admin(error) => error.fmt(f),
             Repr::Local(_, source) => source.0.fmt(f),

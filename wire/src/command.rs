@@ -177,6 +177,12 @@ impl Command {
         self.conditions.iter().map(|condition| &condition.key).chain(self.steps.iter().map(|step| &step.key))
     }
 
+    /// Like [`Command::keys`], each with whether its condition or step may write it.
+    pub fn accesses(&self) -> impl Iterator<Item = (&Bytes, bool)> {
+        let read = self.conditions.iter().map(|condition| (&condition.key, false));
+        read.chain(self.steps.iter().map(|step| (&step.key, step.action != Action::Get)))
+    }
+
     /// Returns a key whose routing key differs from that of the first key, if there is one.
     pub fn foreign_key(&self, routing: Routing) -> Option<&Bytes> {
         let mut keys = self.keys();
@@ -192,6 +198,11 @@ impl Command {
 
     /// Checks the limits on keys, values, TTLs and the command as a whole.
     pub fn validate(&self) -> Result<(), Invalid> {
+        self.validate_within(limits::OPERATIONS_MAX)
+    }
+
+    /// Like [`Command::validate`], with another limit on the number of conditions and steps.
+    pub(crate) fn validate_within(&self, items_max: usize) -> Result<(), Invalid> {
         if let Some(key) = self.keys().find(|key| !(1..=limits::KEY_BYTES_MAX).contains(&key.len())) {
             return Err(Invalid::KeyBytes(key.len()));
         }
@@ -204,18 +215,15 @@ impl Command {
             }
         }
         let items = self.conditions.len() + self.steps.len();
-        let key_bytes: usize = self.keys().map(Bytes::len).sum();
-        // An increment carries 8 bytes that are not a value.
-        let header_bytes = HEADER_BYTES + items * (ITEM_BYTES + size_of::<i64>());
         let problem = if items == 0 {
             "it has no condition and no step"
-        } else if items > limits::OPERATIONS_MAX {
+        } else if items > items_max {
             "it has more than 1,024 conditions and steps; split it"
         } else if self.value_reads() > limits::VALUE_READS_MAX {
             "it has more than 256 steps that get, append or change a TTL; split it"
         } else if self.conditions.iter().any(|condition| condition.check.data().len() > limits::READ_VALUE_BYTES_MAX) {
             "a condition compares more than 64 KiB; use a condition on the version"
-        } else if header_bytes + key_bytes + self.value_bytes() > limits::COMMAND_BYTES_MAX {
+        } else if self.encoded_bytes_max() > limits::COMMAND_BYTES_MAX {
             "its keys and values exceed 16.5 MiB; split it"
         } else {
             return Ok(());
@@ -223,7 +231,24 @@ impl Command {
         Err(Invalid::Size(problem))
     }
 
-    fn value_reads(&self) -> usize {
+    /// Returns an upper bound on the size of the encoded command with its first key.
+    pub(crate) fn encoded_bytes_max(&self) -> usize {
+        // An increment carries 8 bytes that are not a value.
+        let item_bytes: usize = self.keys().map(|key| ITEM_BYTES + size_of::<i64>() + key.len()).sum();
+        HEADER_BYTES + item_bytes + self.value_bytes()
+    }
+
+    /// Returns whether any step may change a key.
+    pub fn may_write(&self) -> bool {
+        self.steps.iter().any(|step| step.action != Action::Get)
+    }
+
+    /// Returns whether any step may store a value.
+    pub fn adds_data(&self) -> bool {
+        self.steps.iter().any(|step| !matches!(step.action, Action::Get | Action::Delete))
+    }
+
+    pub(crate) fn value_reads(&self) -> usize {
         self.steps.iter().filter(|step| step.action.reads_value()).count()
     }
 
@@ -277,8 +302,13 @@ impl Command {
     /// # Errors
     /// Fails on truncated or trailing bytes, an unknown kind, a field that the kind does not use, or a violated limit.
     pub fn decode(key: &Bytes, value: Bytes) -> Result<Command, WireError> {
+        Command::decode_within(key, value, limits::OPERATIONS_MAX)
+    }
+
+    /// Like [`Command::decode`], with another limit on the number of conditions and steps.
+    pub(crate) fn decode_within(key: &Bytes, value: Bytes, items_max: usize) -> Result<Command, WireError> {
         let [conditions, steps, value_reads] = header_counts(&value);
-        check_limit("conditions and steps", conditions + steps, limits::OPERATIONS_MAX)?;
+        check_limit("conditions and steps", conditions + steps, items_max)?;
         let mut r = Reader::new(value);
         r.skip(HEADER_BYTES - 2)?;
         r.expect_zeros(2)?;
@@ -287,7 +317,8 @@ impl Command {
             steps: (0..steps).map(|_| Item::decode(&mut r, key)?.step()).collect::<Result<_, _>>()?,
         };
         r.finish()?;
-        if command.validate().is_err() || command.keys().next() != Some(key) || command.value_reads() != value_reads {
+        let is_valid = command.validate_within(items_max).is_ok();
+        if !is_valid || command.keys().next() != Some(key) || command.value_reads() != value_reads {
             return Err(WireError::InvalidValue { what: "command", got: (conditions + steps) as u64 });
         }
         Ok(command)

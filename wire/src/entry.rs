@@ -39,6 +39,8 @@ pub enum EntryKind {
     Expire = 10,
     /// Makes each replica pin its state for a read snapshot. The body is a [`PinId`](crate::msg::pin::PinId).
     Cut = 11,
+    /// Steps of two-phase commit; see [`Record`](crate::transaction::log::Record).
+    Transactions = 12,
 }
 
 impl EntryKind {
@@ -55,6 +57,7 @@ impl EntryKind {
             9 => Ok(EntryKind::Verify),
             10 => Ok(EntryKind::Expire),
             11 => Ok(EntryKind::Cut),
+            12 => Ok(EntryKind::Transactions),
             _ => Err(WireError::InvalidValue { what: "entry kind", got: u64::from(v) }),
         }
     }
@@ -179,6 +182,9 @@ pub enum OpKind {
     Delete = 2,
     /// Evaluates the encoded [`Command`] in the value. The key is the command's first key.
     Command = 3,
+    /// Has no effect, and the result `Locked`. The leader puts it in the place of an operation that a transaction's lock
+    /// blocks, so that the other operations of the request go on.
+    Locked = 4,
 }
 
 impl OpKind {
@@ -430,6 +436,7 @@ fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireE
         1 => OpKind::Put,
         2 => OpKind::Delete,
         3 => OpKind::Command,
+        4 => OpKind::Locked,
         got => return Err(WireError::InvalidValue { what: "operation kind", got: u64::from(got) }),
     };
     if header.flags != 0 {
@@ -444,7 +451,7 @@ fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireE
     if key_bytes == 0 {
         return Err(WireError::InvalidValue { what: "key bytes", got: 0 });
     }
-    if kind == OpKind::Delete && value_bytes != 0 {
+    if matches!(kind, OpKind::Delete | OpKind::Locked) && value_bytes != 0 {
         return Err(WireError::InvalidValue { what: "value bytes of a delete", got: value_bytes as u64 });
     }
     Ok(Operation {

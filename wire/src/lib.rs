@@ -11,6 +11,7 @@ pub mod gossip;
 pub mod msg;
 pub mod ring;
 pub mod store_status;
+pub mod transaction;
 mod transport;
 mod types;
 mod util;

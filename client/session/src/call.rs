@@ -18,6 +18,7 @@ use ringkv_wire::msg::client::ReadLevel;
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::msg::query::Query;
 use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::transaction::Transaction;
 use ringkv_wire::value::Value;
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,13 +102,16 @@ pub enum Command {
         /// The key, 1 to 65,535 bytes.
         key: Bytes,
     },
-    /// Checks conditions and runs steps on keys with the same routing key, atomically and at most once.
+    /// Checks conditions and runs steps, atomically and at most once. Keys with different routing keys, or more than
+    /// 1,024 conditions and steps, make it a transaction.
     Atomic {
         /// The keyspace of all keys.
         keyspace: KeyspaceId,
         /// The conditions and steps.
         command: command::Command,
     },
+    /// Like [`Command::Atomic`], on the strong keyspaces of one pool, and with conditions on ranges.
+    Transaction(Box<Transaction>),
     /// Reads, inspects or updates one key of an eventual keyspace. All commands above need a strong keyspace.
     Eventual(Box<EventualCall>),
     /// Sends a scan page or a watch poll to one shard. A watch poll always goes to the leader.
@@ -160,6 +164,7 @@ impl Command {
             Command::GetMany { keys, .. } => keys.len(),
             Command::PutMany { pairs, .. } => pairs.len(),
             Command::Atomic { command, .. } => command.keys().count(),
+            Command::Transaction(transaction) => transaction.keys().count(),
             Command::Sleep
             | Command::Query(_)
             | Command::StoreQuery(_)
@@ -177,6 +182,9 @@ pub struct ReadSource {
     /// The store that served the read.
     #[doc(hidden)]
     pub store: StoreId,
+    /// The applied index of the shard that the result reflects.
+    #[doc(hidden)]
+    pub index: u64,
     /// The result reflects every write that was acknowledged this long before the call began.
     ///
     /// It is zero for a linearizable read, and at most the bound for a bounded read. It is `None` if the replica cannot
@@ -194,7 +202,8 @@ pub struct WriteAck {
 /// The result of an atomic command that did not abort.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Commit {
-    /// The new version of all keys that the command has written.
+    /// The new version of all keys that the command has written. It is 0 for a transaction that writes to a shard other
+    /// than its coordinator, because that shard applies the writes after the reply.
     pub version: u64,
     /// One result per step, in order.
     pub results: Vec<StepResult>,
@@ -223,7 +232,7 @@ pub enum Completion {
     Write(Result<WriteAck, Error>),
     /// Results of [`Command::PutMany`]: one per pair, in input order.
     WriteMany(Vec<Result<WriteAck, Error>>),
-    /// Result of [`Command::Atomic`].
+    /// Result of [`Command::Atomic`] or [`Command::Transaction`].
     Atomic(Result<Commit, Error>),
     /// Result of [`Command::Eventual`]. An update that fewer than W nodes have stored is not an error here.
     Eventual(Result<Box<EventualReply>, Error>),

@@ -72,6 +72,7 @@ impl SessionConfig {
                 Command::Put { value, .. } => value.len(),
                 Command::PutMany { pairs, .. } => pairs.iter().map(|(_, value)| value.len()).sum(),
                 Command::Atomic { command, .. } => command.value_bytes(),
+                Command::Transaction(transaction) => transaction.bytes(),
                 Command::Eventual(call) => call.value_bytes(),
                 Command::Query(query) => return self.call_timeout_ms.saturating_add(query.kind.wait_ms()),
                 _ => 0,

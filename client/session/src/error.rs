@@ -3,7 +3,6 @@
 use crate::call::CALL_BYTES_MAX;
 use crate::scan::ScanError;
 use crate::snapshot::SnapshotFailure;
-use bytes::Bytes;
 use ringkv_wire::access::Grant;
 use ringkv_wire::address::Address;
 use ringkv_wire::command::{Abort, AbortReason, Invalid};
@@ -47,16 +46,20 @@ pub enum Error {
     /// An atomic command is empty or exceeds a limit. Nothing was sent. Holds the explanation.
     #[error("the command is invalid, because {0}")]
     CommandSize(&'static str),
-    /// The keys of an atomic command have different routing keys. Nothing was sent.
-    ///
-    /// The keys may be in one shard today, but only keys with the same routing key are sure to stay together.
+    /// A transaction has keyspaces of different pools. Nothing was sent. Holds the names of two of them.
     #[error(
-        "the keys \"{}\" and \"{}\" cannot be in one command; give them the same hash tag, as in {{user1}}a and \
-         {{user1}}b, or the same prefix if the keyspace routes by prefix",
-        .0[0].escape_ascii(),
-        .0[1].escape_ascii()
+        "the keyspaces {} and {} cannot be in one transaction, because they are in different pools; create them with \
+         the same number of replicas, as `kvctl keyspace list` shows",
+        .0[0],
+        .0[1]
     )]
-    CrossShard(Box<[Bytes; 2]>),
+    CrossPool(Box<[String; 2]>),
+    /// The cluster's active protocol version has no transactions. Nothing was sent.
+    #[error(
+        "keys with different hash tags need a newer protocol version than the cluster uses; finish the upgrade of its \
+         nodes"
+    )]
+    TransactionsInactive,
     /// An atomic command has written nothing, because a condition or a step failed. The outcome is final.
     #[error("the command wrote nothing, because {0}")]
     Aborted(Abort),
@@ -386,7 +389,7 @@ impl Error {
                 Advice::FixRequest
             }
             (Error::KeyspaceDropped { .. } | Error::CallSize | Error::Forked { .. }, _) => Advice::FixRequest,
-            (Error::Ttl { .. } | Error::CommandSize(_) | Error::CrossShard(_) | Error::Aborted(_), _) => {
+            (Error::Ttl { .. } | Error::CommandSize(_) | Error::CrossPool(_) | Error::Aborted(_), _) => {
                 Advice::FixRequest
             }
             (Error::LockLost | Error::SnapshotLost { .. } | Error::SnapshotScope(_), _) => Advice::FixRequest,

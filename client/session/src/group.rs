@@ -1,11 +1,13 @@
 //! The state that the sessions of one client share, so that they behave like one session.
 
-use ringkv_wire::ids::ShardId;
+use ringkv_wire::ids::{Now, ShardId};
+use ringkv_wire::msg::client::ReadLevel;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 /// A session reports its memory in multiples of this size, so a light load writes no shared cache line.
 const REPORT_BYTES: usize = 64 << 10;
@@ -31,21 +33,56 @@ struct View {
 
 pub(crate) type SeenIndexes = BTreeMap<ShardId, SeenIndex>;
 
-/// The highest applied index in any reply of a shard.
+/// The newest state of a shard that the client has seen.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SeenIndex(Arc<AtomicU64>);
+pub(crate) struct SeenIndex(Arc<Seen>);
+
+#[derive(Debug, Default)]
+struct Seen {
+    /// The highest applied index in any reply.
+    index: AtomicU64,
+    /// The time at which the last transaction on the shard's keys has ended, boot ns; 0 if there was none.
+    transaction_ns: AtomicU64,
+}
 
 impl SeenIndex {
     #[inline]
-    pub fn get(&self) -> u64 {
-        self.0.load(Relaxed)
+    fn get(&self) -> u64 {
+        self.0.index.load(Relaxed)
     }
 
     #[inline]
     pub fn raise(&self, index: u64) {
         if index > self.get() {
-            self.0.fetch_max(index, Relaxed);
+            self.0.index.fetch_max(index, Relaxed);
         }
+    }
+
+    pub fn on_transaction(&self, now: Now) {
+        self.0.transaction_ns.fetch_max(now.boot_ns.max(1), Relaxed);
+    }
+
+    /// Returns the level and the minimum index with which a read includes all that the client has seen.
+    ///
+    /// A bound must not reach back to the last transaction. Half of the time since then allows for clock drift. No
+    /// replica has the index `u64::MAX`, so it serves such a read only from a state that is current.
+    #[inline]
+    pub fn constrain(&self, now: Now, level: ReadLevel) -> (ReadLevel, u64) {
+        let ReadLevel::Bounded(bound) = level else { return (level, 0) };
+        match self.0.transaction_ns.load(Relaxed) {
+            0 => (level, self.get()),
+            ended_ns => match now.boot_ns.saturating_sub(ended_ns) / 2_000_000 {
+                0 => (level, u64::MAX),
+                ms => (ReadLevel::Bounded(bound.min(Duration::from_millis(ms))), self.get()),
+            },
+        }
+    }
+
+    fn copy(&self) -> SeenIndex {
+        SeenIndex(Arc::new(Seen {
+            index: self.get().into(),
+            transaction_ns: self.0.transaction_ns.load(Relaxed).into(),
+        }))
     }
 }
 
@@ -79,7 +116,7 @@ impl Member {
         // A new shard goes on from the index of the ancestor that has served until now.
         let inherit = |id: ShardId| {
             let ancestor = id.ancestors(map.shard_bits(id)).find_map(|id| view.seen.get(&id));
-            SeenIndex(Arc::new(ancestor.map_or(0, SeenIndex::get).into()))
+            ancestor.map(SeenIndex::copy).unwrap_or_default()
         };
         let serving = map.shards.iter().filter(|shard| shard.is_serving()).map(|shard| shard.id);
         let seen = serving.map(|id| (id, view.seen.get(&id).cloned().unwrap_or_else(|| inherit(id)))).collect();

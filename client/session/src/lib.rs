@@ -74,4 +74,5 @@ pub use ringkv_wire::ids::{ClientId, KeyspaceId, NodeId, Now, ShardId, StoreId};
 pub use ringkv_wire::msg::client::ReadLevel;
 pub use ringkv_wire::range::KeyRange;
 pub use ringkv_wire::status::{Outcome, Status};
+pub use ringkv_wire::transaction::{RangeCondition, RowDigest, Transaction};
 pub use ringkv_wire::value::Value;

@@ -34,6 +34,7 @@ pub(crate) fn retry_decision(status: Status) -> RetryDecision {
         // Only an eventual shard sends these; see `failover`.
         Status::Underreplicated => RetryDecision::GiveUp,
         Status::NoQuorum | Status::ContextAhead => RetryDecision::Backoff,
+        Status::Locked | Status::ParticipantDown => RetryDecision::Backoff,
         Status::NotLeader | Status::StoreFailed | Status::Starting => RetryDecision::Redirect,
         // A store rejects a whole request for one unknown keyspace, and its map may be outdated. Only the session's own
         // map therefore decides which keys fail.
@@ -47,6 +48,19 @@ pub(crate) fn retry_decision(status: Status) -> RetryDecision {
         Status::Ok | Status::Aborted | Status::ResultEvicted | Status::Malformed | Status::TooLarge => {
             RetryDecision::GiveUp
         }
+    }
+}
+
+/// Decides about a write whose `expiry_ms` is outside the window of a leader at `log_time_ms`.
+pub(crate) fn on_expiry_refused(expiry_ms: u64, log_time_ms: u64, maybe_applied: &mut bool) -> RetryDecision {
+    // No attempt with the expiry 0 is ever applied.
+    *maybe_applied &= expiry_ms > 0;
+    // A write that may have been applied must keep its token. If the token has expired, the outcome stays unknown.
+    // Otherwise the token is ahead of a new leader's log time, which soon catches up.
+    match *maybe_applied {
+        false => RetryDecision::NewExpiry,
+        true if expiry_ms <= log_time_ms => RetryDecision::GiveUp,
+        true => RetryDecision::Backoff,
     }
 }
 

@@ -3,11 +3,13 @@
 //! The submodules implement its parts: `discovery` fetches the cluster map, `pool` manages connections, `routing`
 //! queues keys at their shards, `requests` turns queued keys into requests, and `replies` handles replies and failures.
 //! `stale_reads` chooses replicas for the reads that a follower may serve.
-//! `writes` turns write calls into operations, and `queries` carries scan pages and watch polls.
+//! `writes` turns write calls into operations, and `queries` carries scan pages, watch polls and transactions.
+//! `locked` delays the keys that a transaction has locked.
 //! `eventual` carries the calls to eventual keyspaces.
 
 mod discovery;
 pub(crate) mod eventual;
+mod locked;
 mod pool;
 mod queries;
 mod replies;
@@ -32,6 +34,7 @@ use crate::stats::calls::CallKind;
 use bytes::Bytes;
 use discovery::{MapCall, MapState, Refresh};
 use eventual::Eventual;
+use locked::LockedKeys;
 use queries::Queries;
 use requests::{Request, ShardState};
 use ringkv_wire::address::Address;
@@ -42,6 +45,7 @@ use ringkv_wire::limits;
 use ringkv_wire::msg::client::ReadLevel;
 use ringkv_wire::ring::topology::{ClusterMap, ShardLocator};
 use ringkv_wire::splitmix::SplitMix64;
+use ringkv_wire::transaction::Transaction;
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat_with;
 use std::sync::Arc;
@@ -103,6 +107,7 @@ pub struct Session {
     queries: Queries,
     eventual: Eventual,
     large_writes: LargeWrites,
+    locked: LockedKeys,
     /// True if the queues may hold keys of cancelled or expired calls.
     needs_purge: bool,
     next_purge_ns: u64,
@@ -145,6 +150,7 @@ impl Session {
             queries: Queries::default(),
             eventual: Eventual::default(),
             large_writes: LargeWrites::default(),
+            locked: LockedKeys::default(),
             needs_purge: false,
             doubts_wall_clock: false,
             next_purge_ns: 0,
@@ -192,7 +198,8 @@ impl Session {
 
     pub(crate) fn queued_keys(&self) -> usize {
         let queues = self.shards.iter().map(ShardState::queued_keys);
-        self.unrouted.len() + self.eventual.queued_ops() + self.large_writes.waiting_count() + queues.sum::<usize>()
+        let delayed = self.large_writes.waiting_count() + self.locked.len();
+        self.unrouted.len() + self.eventual.queued_ops() + delayed + queues.sum::<usize>()
     }
 
     pub(crate) fn connections(&self) -> impl Iterator<Item = &crate::conns::Conn> {
@@ -236,9 +243,14 @@ impl Session {
                 self.submit_writes(Completion::Write(Err(Error::PLACEHOLDER)), ops.into_iter(), times)
             }
             Command::Atomic { keyspace, command } => {
+                if command.keys().count() > limits::OPERATIONS_MAX {
+                    let transaction = Transaction { commands: vec![(keyspace, command)], ranges: Vec::new() };
+                    return self.submit_transaction(transaction, call.ttl_ms, times);
+                }
                 let ops = [writes::atomic(keyspace, command, call.ttl_ms)];
                 self.submit_writes(Completion::Atomic(Err(Error::PLACEHOLDER)), ops.into_iter(), times)
             }
+            Command::Transaction(transaction) => self.submit_transaction(*transaction, call.ttl_ms, times),
             Command::Eventual(request) => self.submit_eventual(request, times),
             Command::Query(query) => self.submit_query(query, None, level, times),
             Command::StoreQuery(call) => self.submit_query(call.query, Some(call.stores), ReadLevel::Any, times),
@@ -441,6 +453,7 @@ impl Session {
         self.poll_map_refresh(now);
         self.send_status_calls(now);
         self.admit_large_writes(now.boot_ns);
+        self.release_locked_keys(now);
         self.send_queued(now);
         self.send_queries(now);
         self.send_eventual(now);
@@ -481,6 +494,7 @@ impl Session {
             self.queries.due_ns(),
             self.eventual.due_ns(),
             self.large_writes.due_ns.unwrap_or(u64::MAX),
+            self.locked.due_ns(),
             self.coalesce_deadline_ns,
             self.calls.next_deadline_ns(),
             self.conns.next_deadline_ns(),

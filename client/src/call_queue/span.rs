@@ -100,6 +100,7 @@ fn keyspace_of(command: &Command) -> Option<KeyspaceId> {
         | Command::PutMany { keyspace, .. }
         | Command::Delete { keyspace, .. }
         | Command::Atomic { keyspace, .. } => Some(*keyspace),
+        Command::Transaction(transaction) => Some(transaction.home_keyspace()),
         Command::Eventual(call) => Some(call.keyspace),
         Command::StoreQuery(call) => Some(call.query.keyspace),
         Command::Query(query) => Some(query.keyspace),

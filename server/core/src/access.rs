@@ -17,6 +17,7 @@ use ringkv_wire::msg::client::{ReadRequest, WriteRequest};
 use ringkv_wire::msg::query::{QueryKind, QueryRequest};
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
+use ringkv_wire::transaction;
 use std::fmt;
 
 /// What the transport layer has proved about the remote side of a connection.
@@ -125,6 +126,7 @@ pub fn authorize(map: &ClusterMap, sender: &Principal, role: Role, message: &Mes
         | Kind::Meta
         | Kind::Replication
         | Kind::Heartbeat
+        | Kind::Transaction
         | Kind::Greeting => {
             return if role == Role::Store && sender.token().is_none() { Ok(()) } else { Err(Denial::WrongKind) };
         }
@@ -239,6 +241,10 @@ fn check_query(map: &ClusterMap, token: &TokenInfo, body: &Bytes) -> Result<(), 
     let query = QueryRequest::decode(body.clone()).map_err(malformed)?.query;
     if query.kind == QueryKind::Pin && token.allows(Right::Read, None) {
         return Ok(());
+    }
+    if query.kind == QueryKind::Transaction && !token.allows(Right::Write, None) {
+        let (_, transaction) = transaction::decode_request(query.payload).map_err(malformed)?;
+        return transaction.rights().into_iter().try_for_each(|(id, right)| require_on(map, token, right, [id]));
     }
     require_on(map, token, query.kind.right(), [query.keyspace])
 }

@@ -3,6 +3,7 @@
 //! - [`raft`] implements one replica of a Raft group, including log time, the replicated clock of a shard.
 //! - [`effects`] defines the work that a Raft step asks its caller to perform.
 //! - [`sessions`] deduplicates retried writes.
+//! - [`transaction`] commits transactions across shards, and keeps their locks.
 //! - [`change_log`] records the writes to watched keyspaces.
 //! - [`lock_queue`] orders the waiters of locks.
 //! - [`freshness`] bounds the staleness of a follower's state.
@@ -30,6 +31,7 @@ mod integrity;
 pub mod raft;
 mod replica;
 pub mod space;
+pub mod transaction;
 
 pub use cluster::{gossip, leadership, meta, planner, recovery};
 pub use integrity::{clock, lineage, verifier};

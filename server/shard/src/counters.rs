@@ -41,6 +41,28 @@ counters! {
     commands_aborted,
     /// Retries that were answered with the recorded abort of their command.
     aborts_repeated,
+    /// Transactions that this store has coordinated and committed.
+    transactions_committed,
+    /// Such transactions that wrote nothing, because a condition or a step failed.
+    transactions_failed,
+    /// Attempts that a coordinator started again, after a lock conflict or the expiry of a key.
+    transaction_conflicts,
+    /// Attempts that a coordinator gave up, so that their clients had to retry.
+    transactions_abandoned,
+    /// Raft entries with records of transactions that the store has proposed as a leader.
+    transaction_entries,
+    /// Messages of two-phase commit to other shards.
+    transaction_messages,
+    /// Parts of transactions that this store evaluated, on all its replicas.
+    parts_prepared,
+    /// Times that a plain request waited for the locks of a transaction.
+    transaction_lock_waits,
+    /// Keys and operations that were refused, because a transaction kept them locked.
+    keys_refused_as_locked,
+    /// Requests of read-only transactions to confirm their reads.
+    validations,
+    /// The part of `validations` in which a key may have changed.
+    validations_failed,
     /// Times that applying waited for keys to be read from disk.
     apply_loads,
     /// Keys that were read again, because a flush had made the earlier result unusable.

@@ -47,6 +47,10 @@ pub struct ShardView {
     pub session_bytes: usize,
     /// Size of the Raft log entries held in memory, bytes.
     pub raft_bytes: usize,
+    /// Parts of transactions that are prepared and not resolved.
+    pub prepared_parts: usize,
+    /// Commits of the shard that some participant has not acknowledged.
+    pub commit_records: usize,
     /// Whether the replica's tree is corrupt and awaits repair.
     pub is_corrupt: bool,
 }
@@ -68,6 +72,8 @@ pub struct StoreQueues {
     pub pins: usize,
     /// Shards whose writes are paused for a read snapshot.
     pub holds: usize,
+    /// Running transactions, open commits, parts, and requests that wait for a lock.
+    pub transactions: usize,
     /// Total size of the WAL's segment files, bytes.
     pub wal_bytes: u64,
 }

@@ -48,9 +48,10 @@ pub const ERROR_REASONS: [&str; 7] =
 pub(crate) fn error_reason(status: Status) -> usize {
     match status {
         Status::NotLeader | Status::Moved => 0,
-        Status::Busy => 1,
+        Status::Busy | Status::Locked => 1,
         Status::DiskFull => 2,
         Status::StoreFailed | Status::Unreadable | Status::Starting | Status::NoQuorum | Status::ContextAhead => 3,
+        Status::ParticipantDown => 3,
         Status::Unknown => 4,
         Status::Expired | Status::ExpiryWindow => 5,
         _ => 6,

@@ -78,7 +78,8 @@ pub struct Abort {
     pub at: u16,
     /// The version that the key of that condition or step has, or `None` if the key is absent.
     pub current_version: Option<u64>,
-    /// The version that the command's writes would have had. It orders the abort among the shard's writes.
+    /// The version that the command's writes would have had. It orders the abort among the shard's writes. It is 0
+    /// for a transaction.
     pub version: u64,
 }
 
@@ -94,6 +95,8 @@ pub enum AbortReason {
     Overflow = 3,
     /// A step needs an old value of more than 64 KiB, or an append would exceed 16 MiB.
     ValueTooLarge = 4,
+    /// The rows of a transaction's range have changed. [`Abort::at`] is the position among the ranges.
+    RangeChanged = 5,
 }
 
 impl Abort {
@@ -117,6 +120,7 @@ impl Abort {
             2 => AbortReason::NotANumber,
             3 => AbortReason::Overflow,
             4 => AbortReason::ValueTooLarge,
+            5 => AbortReason::RangeChanged,
             got => return Err(WireError::InvalidValue { what: "abort reason", got: u64::from(got) }),
         };
         let (at, current) = (r.u16()?, r.u64()?);
@@ -136,6 +140,7 @@ impl fmt::Display for Abort {
             (AbortReason::NotANumber, _) => {
                 write!(f, "step {number} increments a value that is not a decimal 64-bit integer")
             }
+            (AbortReason::RangeChanged, _) => write!(f, "the rows of range {number} have changed"),
             (AbortReason::Overflow, _) => write!(f, "the increment in step {number} overflows a 64-bit integer"),
             (AbortReason::ValueTooLarge, _) => write!(
                 f,

@@ -392,6 +392,8 @@ pub enum ReadResult {
     Retry,
     /// The block that contains the key could not be read or failed its checksum.
     Unreadable,
+    /// A transaction has locked the key. The client requests it again after a delay.
+    Locked,
 }
 
 /// Returns the version, the value and the TTL of the result at offset `at` in `reply`, or `None` if that result has no
@@ -421,6 +423,7 @@ pub enum ReadStatus {
     Absent,
     Retry,
     Unreadable,
+    Locked,
 }
 
 /// Appends one result of a read reply to `out`.
@@ -430,6 +433,7 @@ pub fn put_read_result(result: &ReadResult, out: &mut Vec<u8>) {
         ReadResult::Absent => put_item(1, 0, &[], out),
         ReadResult::Retry => put_item(2, 0, &[], out),
         ReadResult::Unreadable => put_item(3, 0, &[], out),
+        ReadResult::Locked => put_item(5, 0, &[], out),
     }
 }
 
@@ -488,7 +492,7 @@ fn decode_result_header(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireEr
         0 | FOUND_WITH_TTL if bytes.len() - RESULT_HEADER_BYTES < value_bytes => {
             return Err(short(RESULT_HEADER_BYTES + value_bytes));
         }
-        1..=3 if (value_bytes, version) != (0, 0) => {
+        1..=3 | 5 if (value_bytes, version) != (0, 0) => {
             return Err(WireError::InvalidValue {
                 what: "value length of a not-found result",
                 got: value_bytes as u64,
@@ -499,6 +503,7 @@ fn decode_result_header(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireEr
         1 => ReadStatus::Absent,
         2 => ReadStatus::Retry,
         3 => ReadStatus::Unreadable,
+        5 => ReadStatus::Locked,
         got => return Err(WireError::InvalidValue { what: "read status", got: u64::from(got) }),
     };
     Ok((status, version, value_bytes))
@@ -554,6 +559,7 @@ impl ReadResults {
             }
             (ReadStatus::Retry, _) => ReadResult::Retry,
             (ReadStatus::Unreadable, _) => ReadResult::Unreadable,
+            (ReadStatus::Locked, _) => ReadResult::Locked,
             (ReadStatus::Absent | ReadStatus::Found, _) => ReadResult::Absent,
         })
     }

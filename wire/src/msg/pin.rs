@@ -129,6 +129,9 @@ pub enum Refusal {
     /// The log has gone on after the cut, or the leader has no pin of it.
     #[error("its leader changed, or another shard took more than {HOLD_MS} ms to pause; check `kvctl status`")]
     Interrupted = 6,
+    /// A transaction that has locked keys of the shard does not end.
+    #[error("a transaction keeps some of its keys locked; run `kvctl doctor` if this lasts")]
+    Locked = 7,
 }
 
 /// The payload of the reply to a `Pin` query.
@@ -185,6 +188,7 @@ impl PinReply {
             4 => PinReply::Refused(Refusal::NoMemory),
             5 => PinReply::Refused(Refusal::NoSpace),
             6 => PinReply::Refused(Refusal::Interrupted),
+            7 => PinReply::Refused(Refusal::Locked),
             got => return Err(WireError::InvalidValue { what: "pin reply", got: got.into() }),
         };
         reader.finish().map(|()| reply)

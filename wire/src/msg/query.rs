@@ -22,6 +22,10 @@ pub enum QueryKind {
     Pin = 4,
     /// One page of a scan of a pin.
     PinnedScan = 5,
+    /// A transaction, which the shard coordinates. It is the only query that writes.
+    Transaction = 6,
+    /// The second read of a read-only transaction.
+    Validate = 7,
 }
 
 impl QueryKind {
@@ -30,17 +34,24 @@ impl QueryKind {
         if self.is_long_poll() { super::watch::POLL_WAIT_MS } else { 0 }
     }
 
-    /// Returns whether such a query waits for a write. Only the leader serves it, whatever its read level.
+    /// Returns whether only the leader serves such a query, whatever its read level.
+    pub fn needs_leader(self) -> bool {
+        self.is_long_poll() || matches!(self, QueryKind::Transaction | QueryKind::Validate)
+    }
+
+    /// Returns whether such a query waits for a write.
     pub fn is_long_poll(self) -> bool {
         matches!(self, QueryKind::Watch | QueryKind::Lock)
     }
 
     /// Returns the right that such a query needs on its keyspace. A waiter for a lock can delay writers.
     ///
-    /// A pin can delay the writers of other keyspaces too. The right to read all keyspaces also allows it.
+    /// A pin can delay the writers of other keyspaces too. The right to read all keyspaces also allows it. A transaction
+    /// needs [further rights](crate::transaction::Transaction::rights).
     pub fn right(self) -> Right {
         match self {
             QueryKind::Scan | QueryKind::PinnedScan | QueryKind::Watch => Right::Read,
+            QueryKind::Transaction | QueryKind::Validate => Right::Read,
             QueryKind::Lock => Right::Write,
             QueryKind::Pin => Right::Admin,
         }
@@ -97,6 +108,8 @@ impl QueryRequest {
             3 => QueryKind::Lock,
             4 => QueryKind::Pin,
             5 => QueryKind::PinnedScan,
+            6 => QueryKind::Transaction,
+            7 => QueryKind::Validate,
             got => return Err(WireError::InvalidValue { what: "query kind", got: u64::from(got) }),
         };
         let keyspace = KeyspaceId(r.u32()?);

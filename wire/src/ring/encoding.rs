@@ -220,11 +220,7 @@ fn put_node(node: &NodeInfo, out: &mut Vec<u8>) {
 }
 
 fn put_keyspace(keyspace: &KeyspaceInfo, out: &mut Vec<u8>) {
-    let (routing, delimiter) = match keyspace.routing {
-        Routing::Whole => (1, 0),
-        Routing::Prefix(delimiter) => (2, delimiter),
-        Routing::HashTag => (3, 0),
-    };
+    let [routing, delimiter] = keyspace.routing.to_wire();
     out.put_u32(keyspace.id.0);
     let flags = keyspace.watch.map_or(0, |_| WATCHED) | keyspace.eventual.map_or(0, |_| EVENTUAL);
     out.put(&[keyspace.pool, routing | flags, delimiter]);
@@ -300,12 +296,7 @@ fn decode_keyspace(r: &mut Reader) -> Result<KeyspaceInfo, WireError> {
     let (id, pool) = (KeyspaceId(r.u32()?), r.u8()?);
     let (routing, delimiter) = (r.u8()?, r.u8()?);
     let (is_watched, is_eventual) = (routing & WATCHED != 0, routing & EVENTUAL != 0);
-    let routing = match (routing & !(WATCHED | EVENTUAL), delimiter) {
-        (1, 0) => Routing::Whole,
-        (2, delimiter) => Routing::Prefix(delimiter),
-        (3, 0) => Routing::HashTag,
-        _ => return Err(WireError::InvalidValue { what: "routing", got: u64::from(routing) }),
-    };
+    let routing = Routing::from_wire([routing & !(WATCHED | EVENTUAL), delimiter])?;
     let name = decode_text(r, "keyspace name")?;
     let watch = is_watched.then(|| WatchSetting::decode(r)).transpose()?;
     Ok(KeyspaceInfo { id, pool, routing, name, watch, eventual: is_eventual.then(|| decode_eventual(r)).transpose()? })

@@ -2,6 +2,7 @@
 //!
 //! Stored data depends on this mapping, so it must never change.
 
+use crate::codec::WireError;
 use crate::ids::{KeyspaceId, Position};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -21,6 +22,30 @@ pub enum Routing {
 }
 
 impl Routing {
+    /// Returns the ring position of `key` in `keyspace`.
+    pub fn position(&self, keyspace: KeyspaceId, key: &[u8]) -> Position {
+        position(key_hash(keyspace, self.routing_key(key)))
+    }
+
+    /// Returns the code and the delimiter.
+    pub(crate) fn to_wire(self) -> [u8; 2] {
+        match self {
+            Routing::Whole => [1, 0],
+            Routing::Prefix(delimiter) => [2, delimiter],
+            Routing::HashTag => [3, 0],
+        }
+    }
+
+    /// Reverses [`Routing::to_wire`].
+    pub(crate) fn from_wire(bytes: [u8; 2]) -> Result<Routing, WireError> {
+        match bytes {
+            [1, 0] => Ok(Routing::Whole),
+            [2, delimiter] => Ok(Routing::Prefix(delimiter)),
+            [3, 0] => Ok(Routing::HashTag),
+            [code, _] => Err(WireError::InvalidValue { what: "routing", got: code.into() }),
+        }
+    }
+
     /// Returns the part of `key` that is hashed.
     #[inline]
     pub fn routing_key<'k>(&self, key: &'k [u8]) -> &'k [u8] {

@@ -304,7 +304,7 @@ impl ClusterMap {
     /// Returns the shard that owns `key`, or `None` for an unknown keyspace.
     pub fn shard_of(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&ShardInfo> {
         let info = self.keyspaces.iter().find(|k| k.id == keyspace)?;
-        self.shard_at(info.pool, position(key_hash(keyspace, info.routing.routing_key(key))))
+        self.shard_at(info.pool, info.routing.position(keyspace, key))
     }
 
     /// Builds an index that is faster than [`ClusterMap::shard_of`] for looking up many keys.

@@ -75,6 +75,8 @@ pub enum Kind {
     Heartbeat = 22,
     /// The first message in each direction of a link between stores.
     Greeting = 23,
+    /// Messages of two-phase commit between shard leaders.
+    Transaction = 24,
 }
 
 impl Kind {
@@ -85,8 +87,8 @@ impl Kind {
 
     /// Returns whether messages of this kind travel over the links between stores.
     pub fn is_between_stores(self) -> bool {
-        use Kind::{Greeting, Heartbeat, Meta, Peer, Progress, Replication, Snapshot};
-        matches!(self, Peer | Snapshot | Progress | Meta | Replication | Heartbeat | Greeting)
+        use Kind::{Greeting, Heartbeat, Meta, Peer, Progress, Replication, Snapshot, Transaction};
+        matches!(self, Peer | Snapshot | Progress | Meta | Replication | Heartbeat | Greeting | Transaction)
     }
 
     fn from_u8(v: u8) -> Result<Kind, WireError> {
@@ -113,6 +115,7 @@ impl Kind {
             21 => Kind::Replication,
             22 => Kind::Heartbeat,
             23 => Kind::Greeting,
+            24 => Kind::Transaction,
             got => return Err(WireError::InvalidValue { what: "message kind", got: u64::from(got) }),
         })
     }

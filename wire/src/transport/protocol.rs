@@ -58,13 +58,15 @@ pub enum Feature {
     LeaderEviction,
     /// Read snapshots, which add two queries and a kind of entry.
     ReadSnapshots,
+    /// Transactions, which add two queries, a kind of entry, and messages between shard leaders.
+    Transactions,
 }
 
 impl Feature {
     /// Returns the active version from which the cluster uses the feature.
     pub const fn version(self) -> u16 {
         match self {
-            Feature::BackupTime | Feature::LeaderEviction | Feature::ReadSnapshots => 11,
+            Feature::BackupTime | Feature::LeaderEviction | Feature::ReadSnapshots | Feature::Transactions => 11,
         }
     }
 }

@@ -29,6 +29,12 @@ pub const COMMAND_BYTES_MAX: usize = 16_896 << 10;
 pub const READ_VALUE_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of steps in one write that copy a stored value. All their values fit into one reply.
 pub const VALUE_READS_MAX: usize = 256;
+/// Maximum number of conditions and steps in one transaction.
+pub const TRANSACTION_ITEMS_MAX: usize = 20_000;
+/// Maximum number of ranges that one transaction reads.
+pub const TRANSACTION_RANGES_MAX: usize = 256;
+/// Maximum number of rows in those ranges together.
+pub const TRANSACTION_ROWS_MAX: usize = 10_000;
 /// Maximum size of a command's output that the session table keeps for a retry, in bytes.
 pub const RECORDED_OUTPUT_BYTES_MAX: usize = 1 << 10;
 /// Maximum TTL, in ms: 100 years of 365.25 days. The minimum is 1.

@@ -62,6 +62,10 @@ pub enum Status {
     Forbidden = 26,
     /// The store does not have the pin that a read names.
     PinLost = 27,
+    /// A transaction has locked a key for longer than the request may wait.
+    Locked = 28,
+    /// Another shard of a transaction has no leader that its coordinator can reach.
+    ParticipantDown = 29,
 }
 
 /// Whether an operation took effect.
@@ -77,7 +81,7 @@ pub enum Outcome {
 
 impl Status {
     /// All status codes, in numeric order.
-    pub const ALL: [Status; 28] = [
+    pub const ALL: [Status; 30] = [
         Status::Ok,
         Status::NotLeader,
         Status::Moved,
@@ -106,6 +110,8 @@ impl Status {
         Status::Overflow,
         Status::Forbidden,
         Status::PinLost,
+        Status::Locked,
+        Status::ParticipantDown,
     ];
 
     /// Returns the status with code `v`, or `None` if this build does not know it. Treat `None` as [`Status::Unknown`].
@@ -136,6 +142,8 @@ impl Status {
                 | Status::Starting
                 | Status::NoQuorum
                 | Status::ContextAhead
+                | Status::Locked
+                | Status::ParticipantDown
         )
     }
 }
@@ -174,6 +182,8 @@ impl fmt::Display for Status {
             Status::ContextAhead => "the replica lacks additions that the context covers; read the key again",
             Status::Overflow => "the counter would overflow a signed 64-bit integer",
             Status::PinLost => "the store no longer keeps the snapshot; take a new one",
+            Status::Locked => "a transaction has locked the key; retry, and run `kvctl doctor` if this lasts",
+            Status::ParticipantDown => "another shard of the transaction is unavailable; check `kvctl status`",
             Status::Forbidden => "the token lacks the right for this request; ask an administrator for another token",
         })
     }

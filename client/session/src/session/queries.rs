@@ -1,4 +1,4 @@
-//! Queries: sends a scan page or a watch poll to its shard, and retries it.
+//! Queries: sends a scan page, a watch poll or a transaction to its shard, and retries it.
 //!
 //! Queries are not batched. They share the shard's presumed leader with its reads and writes, but each query has its
 //! own backoff, and they have their own window on each connection. A watch poll spends its time waiting in the
@@ -6,6 +6,7 @@
 //! A scan page that a follower may serve goes to the same replica as the shard's reads of that level.
 
 mod to_stores;
+mod transactions;
 
 use super::Session;
 use super::discovery::Refresh;
@@ -24,6 +25,7 @@ use ringkv_wire::msg::client::{ReadLevel, StatusHeader};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
+use transactions::{OpenTransactions, PendingTransaction};
 
 /// Maximum number of queries in flight per connection. With the parts of reads, it stays below a store's limit.
 const CONN_WINDOW: usize = 1024;
@@ -43,9 +45,15 @@ pub(crate) struct PendingQuery {
     failures: u32,
     /// Backoff: the query is not sent before this time.
     ready_ns: u64,
+    /// Set for a transaction. Each of its attempts chooses the shard and the payload of `query`.
+    transaction: Option<Box<PendingTransaction>>,
 }
 
 impl PendingQuery {
+    fn new(call: CallId, query: Query, level: ReadLevel, deadline_ns: u64) -> PendingQuery {
+        PendingQuery { call, query, stores: None, level, deadline_ns, failures: 0, ready_ns: 0, transaction: None }
+    }
+
     /// Returns the longest time for which the store holds the query on purpose, ms.
     pub fn wait_ms(&self) -> u64 {
         self.query.kind.wait_ms()
@@ -60,6 +68,7 @@ pub(super) struct Queries {
     /// The queries that wait for a backoff or for a connection, by the time of their next try. During an outage there
     /// is one per shard and watch, which is too many to visit in each poll.
     delayed: BTreeMap<u64, Vec<PendingQuery>>,
+    transactions: OpenTransactions,
 }
 
 impl Queries {
@@ -105,9 +114,8 @@ impl Session {
         let (results, bytes) = (Completion::Query(Err(Error::PLACEHOLDER)), query.payload.len() + KEY_OVERHEAD_BYTES);
         let call = self.calls.open(Payload::Other, results, bytes, times, self.initial_cause());
         self.calls.progress(call, 0).into_iter().for_each(|progress| progress.shard = query.shard);
-        let level = if query.kind.is_long_poll() && level.allows_stale() { ReadLevel::Linearizable } else { level };
-        let pending =
-            PendingQuery { call, query, stores, level, deadline_ns: times.deadline_ns, failures: 0, ready_ns: 0 };
+        let level = if query.kind.needs_leader() && level.allows_stale() { ReadLevel::Linearizable } else { level };
+        let pending = PendingQuery { stores, ..PendingQuery::new(call, query, level, times.deadline_ns) };
         match self.check_capacity(bytes) {
             Ok(()) => self.queries.waiting.push(pending),
             Err(error) => self.calls.fail(call, 0, error),
@@ -125,7 +133,13 @@ impl Session {
         }
     }
 
-    fn send_query(&mut self, now: Now, pending: PendingQuery) {
+    fn send_query(&mut self, now: Now, mut pending: PendingQuery) {
+        if let Some(own) = &pending.transaction {
+            match self.coordinator_of(own) {
+                Ok(shard) => pending.query.shard = shard,
+                Err(error) => return self.calls.fail(pending.call, 0, error),
+            }
+        }
         let Some(map) = self.map.current.as_ref() else { return self.queries.wait(pending, u64::MAX) };
         let (call, Query { shard, keyspace, .. }, ready_ns) = (pending.call, &pending.query, pending.ready_ns);
         // A renewal covers all keyspaces of a pin, so it outlasts the one that it names.
@@ -161,21 +175,30 @@ impl Session {
         if lane.is_stale() {
             self.shards[s].stale_reads(lane).on_sent();
         }
+        let mut query = pending.query.clone();
+        if let Some(own) = &mut pending.transaction {
+            query.payload = self.encode_transaction(now, s, call, own);
+        }
         let shard = &self.shards[s];
-        let attempt = self.calls.progress(call, 0).map_or(0, |progress| progress.begin_attempt(shard.target_of(lane)));
+        let attempt = self.calls.progress(call, 0).map_or(0, |progress| {
+            progress.shard = shard.id;
+            progress.begin_attempt(shard.target_of(lane))
+        });
         self.stats.retries += u64::from(attempt > 0);
         let header = shard.header(self.map.epoch(), self.config.remaining_ms(now, pending.deadline_ns), attempt);
         let mut body = std::mem::take(&mut self.scratch);
         body.clear();
-        QueryRequest { header, level: pending.level, min_index: shard.seen_index.get(), query: pending.query.clone() }
-            .encode(&mut body);
+        let (level, min_index) = shard.seen_index.constrain(now, pending.level);
+        QueryRequest { header, level, min_index, query }.encode(&mut body);
         self.send_request(
             now,
             Request::new(key, now, RequestKind::Query(Some(s), Box::new(pending))),
             Kind::Query,
             &body,
         );
-        self.scratch = body;
+        if body.capacity() <= ringkv_wire::limits::FRAME_BYTES_MAX {
+            self.scratch = body;
+        }
     }
 
     /// Handles a query for a shard that does not serve according to the session's map.
@@ -198,19 +221,27 @@ impl Session {
 
     /// Completes, fails or retries the query of request `id`.
     pub(super) fn on_query_reply(&mut self, now: Now, id: u64, meta: &ReplyMeta, payload: Bytes) {
-        let Some(RequestKind::Query(s, pending)) = self.finish_request(id).map(|request| request.kind) else { return };
+        let Some(RequestKind::Query(s, mut pending)) = self.finish_request(id).map(|request| request.kind) else {
+            return;
+        };
         let (call, header, lane) = (pending.call, meta.header, Lane::of_read(pending.level));
         match s {
             Some(s) => self.apply_reply_header(now, s, lane, meta),
             None => _ = self.map.observe_epoch(header.epoch, meta.conn),
         }
         if header.status == Status::Ok {
+            if let Some(own) = &pending.transaction {
+                return self.complete_transaction(now, call, own, payload);
+            }
             let reply = QueryReply { header, payload, received_ns: now.boot_ns };
             return self.calls.complete(call, Completion::Query(Ok(Box::new(reply))));
         }
-        self.record_attempt(call, 0, Cause::Replied(header.status), false);
+        let decision = match &mut pending.transaction {
+            Some(own) => self.on_transaction_refused(now, own, &header),
+            None => retry_decision(header.status),
+        };
+        self.record_attempt(call, 0, Cause::Replied(header.status), header.status == Status::Unknown);
         let Some(s) = s else { return self.on_store_refusal(now, *pending, header.status) };
-        let decision = retry_decision(header.status);
         let exhausted = header.status == Status::Unreadable && pending.failures + 1 >= UNREADABLE_ATTEMPTS;
         if exhausted || decision == RetryDecision::GiveUp {
             return self.calls.fail_with(call, 0, Error::Rejected);
@@ -241,11 +272,12 @@ impl Session {
         &mut self,
         now: Now,
         s: Option<usize>,
-        pending: PendingQuery,
+        mut pending: PendingQuery,
         (sent_ns, store): (u64, StoreId),
         cause: Cause,
     ) {
-        self.record_attempt(pending.call, 0, cause, false);
+        pending.transaction.iter_mut().for_each(|own| own.maybe_applied = true);
+        self.record_attempt(pending.call, 0, cause, pending.transaction.is_some());
         let Some(s) = s else { return self.try_next_store(now, pending) };
         let (shard, lane) = (&mut self.shards[s], Lane::of_read(pending.level));
         if lane.is_stale() {

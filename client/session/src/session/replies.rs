@@ -7,7 +7,7 @@ use crate::call::queued_key::{Lane, QueuedKey, ShardBatch};
 use crate::call::{CallId, Completion, ReadSource, SMALL_BYTES_MAX};
 use crate::conns::ConnKey;
 use crate::error::{Cause, Error};
-use crate::retry::{RetryDecision, backoff_ns, retry_decision};
+use crate::retry::{RetryDecision, backoff_ns, on_expiry_refused, retry_decision};
 use bytes::Bytes;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::command::Abort;
@@ -180,15 +180,15 @@ impl Session {
                 self.calls.fail_applied(item.call, item.index);
                 return None;
             }
-            // No attempt with the expiry 0 is ever applied.
-            Status::ExpiryWindow if self.has_expired(&item, 0) => {
-                item.maybe_applied = false;
-                RetryDecision::NewExpiry
+            Status::ExpiryWindow => {
+                let expiry_ms = self.calls.operation(item.call, item.index).map_or(0, |op| op.expiry_ms);
+                on_expiry_refused(expiry_ms, log_time_ms, &mut item.maybe_applied)
             }
-            // A write that may have been applied must keep its token. If the token has expired, the outcome stays
-            // unknown. Otherwise the token is ahead of a new leader's log time, which soon catches up.
-            Status::ExpiryWindow if item.maybe_applied && self.has_expired(&item, log_time_ms) => RetryDecision::GiveUp,
-            Status::ExpiryWindow if item.maybe_applied => RetryDecision::Backoff,
+            Status::Locked => {
+                self.record_attempt(item.call, item.index, cause, false);
+                self.locked.push(now, s, item);
+                return None;
+            }
             Status::Unreadable if item.attempts.saturating_add(1) >= UNREADABLE_ATTEMPTS => RetryDecision::GiveUp,
             status => retry_decision(status),
         };
@@ -217,7 +217,7 @@ impl Session {
     /// Replaces the client ID, which a copy of this session also uses. [`Session::requeue`] settles the writes that
     /// have a token of the old ID.
     #[cold]
-    fn take_new_identity(&mut self, now: Now) {
+    pub(super) fn take_new_identity(&mut self, now: Now) {
         // The copy may draw the same random numbers, but hardly at the same nanosecond.
         self.rng.add_entropy(now.boot_ns);
         let bits = u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64());
@@ -225,10 +225,6 @@ impl Session {
         self.stats.new_identities += 1;
         self.shards.iter_mut().for_each(|shard| shard.sequences.retire_all());
         self.requeue_all();
-    }
-
-    fn has_expired(&self, write: &QueuedKey, log_time_ms: u64) -> bool {
-        self.calls.operation(write.call, write.index).is_none_or(|op| op.expiry_ms <= log_time_ms)
     }
 
     /// Removes from request `id` the part for the shard that `header` names. The last part finishes the request.
@@ -261,7 +257,8 @@ impl Session {
         self.calls.prefetch(&items);
         self.record_latency(now, meta, items.len(), queued_ns);
         self.apply_reply_header(now, s, lane, meta);
-        let source = ReadSource { store: meta.from.unwrap_or_default(), staleness: meta.header.basis.staleness() };
+        let (store, index) = (meta.from.unwrap_or_default(), meta.header.index);
+        let source = ReadSource { store, index, staleness: meta.header.basis.staleness() };
         let (mut retries, mut worst) = (Vec::new(), None);
         // A follower also answers `Retry` for a key that may have expired, and only the leader can decide that.
         let needs_leader = lane == Lane::Bounded && matches!(meta.header.basis, ReadBasis::Proof { .. });
@@ -278,6 +275,11 @@ impl Session {
                 Some((ReadStatus::Retry, _)) if has_results => {
                     self.record_attempt(item.call, item.index, Cause::NotSent, false);
                     retries.push(item);
+                    continue;
+                }
+                Some((ReadStatus::Locked, _)) => {
+                    self.record_attempt(item.call, item.index, Cause::Replied(Status::Locked), false);
+                    self.locked.push(now, s, item);
                     continue;
                 }
                 Some((ReadStatus::Retry, _)) => Status::Busy,

@@ -189,6 +189,12 @@ impl ShardState {
         leader_ns.min(self.stale[0].keys.due_ns()).min(self.stale[1].keys.due_ns())
     }
 
+    /// Returns the expiry for a write that is first sent now. The expiry 0 only fetches the log time: a wrong guess whose
+    /// reply is lost would leave the outcome unknown.
+    pub fn first_expiry_ms(&self, now: Now, doubts_wall_clock: bool) -> u64 {
+        if self.clock.is_known() || !doubts_wall_clock { self.clock.expiry_ms(now) } else { 0 }
+    }
+
     /// Builds a request header for this shard.
     pub fn header(&self, epoch: u64, deadline_ms: u32, attempt: u16) -> RequestHeader {
         RequestHeader { shard: self.id, generation: self.generation, epoch, deadline_ms, attempt }
@@ -423,7 +429,8 @@ impl Session {
         shard.key_queue(lane).shrink();
         let keys = items.len();
         let header = shard.header(epoch, self.config.remaining_ms(now, latest_ns), attempt);
-        part.end(&header, level.unwrap_or_default(), shard.seen_index.get());
+        let (level, min_index) = shard.seen_index.constrain(now, level.unwrap_or_default());
+        part.end(&header, level, min_index);
         if keys == 0 {
             return;
         }
@@ -471,9 +478,7 @@ impl Session {
     /// Returns the writes, their latest deadline (ns) and their total queueing time (ns).
     fn batch_writes(&mut self, now: Now, s: usize) -> (Vec<QueuedKey>, u64, u64) {
         let shard = &mut self.shards[s];
-        // The expiry 0 only fetches the log time. A wrong guess whose reply is lost would leave the outcome unknown.
-        let has_estimate = shard.clock.is_known() || !self.doubts_wall_clock;
-        let (target, expiry_ms) = (shard.target, if has_estimate { shard.clock.expiry_ms(now) } else { 0 });
+        let (target, expiry_ms) = (shard.target, shard.first_expiry_ms(now, self.doubts_wall_clock));
         let queue = &mut shard.writes.queue;
         let mut items = Vec::with_capacity(queue.len().min(limits::OPERATIONS_MAX));
         let (mut latest_ns, mut queued_ns, mut bytes, mut weight) = (0, 0, 0, Weight::default());

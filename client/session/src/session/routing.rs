@@ -3,7 +3,7 @@
 use super::discovery::{MapState, Refresh};
 use super::requests::ShardState;
 use super::stale_reads::rank_replicas;
-use super::writes::check_routing;
+use super::writes::as_transaction;
 use super::{Session, check_key};
 use crate::call::CallId;
 use crate::call::queued_key::{Lane, QueuedKey};
@@ -130,8 +130,8 @@ impl Session {
         let found = match item.is_write() {
             true => {
                 let Some(op) = self.calls.operation(item.call, item.index) else { return };
-                if let Err(error) = check_routing(map, op) {
-                    return self.calls.fail(item.call, item.index, error);
+                if let Some(transaction) = as_transaction(map, op) {
+                    return self.queue_transaction(item.call, transaction);
                 }
                 Some((op.keyspace, &op.key[..]))
             }

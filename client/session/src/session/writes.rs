@@ -13,6 +13,7 @@ use ringkv_wire::entry::{OpKind, Operation};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits;
 use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::transaction::Transaction;
 use smallvec::SmallVec;
 
 /// Returns a put or a delete without a token.
@@ -37,6 +38,11 @@ pub(super) fn put(keyspace: KeyspaceId, key: Bytes, value: Bytes, ttl_ms: Option
 
 /// Returns the operation that carries `command`. See [`crate::Call::ttl_ms`] for the effect of `ttl_ms`.
 pub(super) fn atomic(keyspace: KeyspaceId, mut command: Command, ttl_ms: Option<u64>) -> Result<Operation, Error> {
+    set_default_ttl(&mut command, ttl_ms);
+    self::command(keyspace, &command)
+}
+
+pub(super) fn set_default_ttl(command: &mut Command, ttl_ms: Option<u64>) {
     for step in &mut command.steps {
         step.ttl = match (&step.action, step.ttl, ttl_ms) {
             (Action::Put(_), TtlChange::Clear, Some(ms)) => TtlChange::Set(ms),
@@ -44,23 +50,25 @@ pub(super) fn atomic(keyspace: KeyspaceId, mut command: Command, ttl_ms: Option<
             (_, own, _) => own,
         };
     }
+}
+
+pub(super) fn command(keyspace: KeyspaceId, command: &Command) -> Result<Operation, Error> {
     command.validate()?;
     let (key, value) = command.encode();
     Ok(Operation { seq: 0, expiry_ms: 0, keyspace, kind: OpKind::Command, key, value })
 }
 
-/// Checks that all keys of an operation have the same routing key in `map`.
-pub(super) fn check_routing(map: &ClusterMap, op: &Operation) -> Result<(), Error> {
+/// Returns the transaction that must replace an operation, because its keys have different routing keys in `map`. They
+/// may be in one shard today, but a split could separate them.
+pub(super) fn as_transaction(map: &ClusterMap, op: &Operation) -> Option<Transaction> {
     if op.weight().keys == 1 {
-        return Ok(());
+        return None;
     }
     // The caller reports a keyspace that is unknown or eventual.
-    let info = map.keyspaces.iter().find(|info| info.id == op.keyspace && info.eventual.is_none());
-    let (Some(info), Ok(command)) = (info, Command::decode(&op.key, op.value.clone())) else { return Ok(()) };
-    match command.foreign_key(info.routing) {
-        Some(other) => Err(Error::CrossShard(Box::new([op.key.clone(), Bytes::copy_from_slice(other)]))),
-        None => Ok(()),
-    }
+    let info = map.keyspaces.iter().find(|info| info.id == op.keyspace && info.eventual.is_none())?;
+    let command = Command::decode(&op.key, op.value.clone()).ok()?;
+    command.foreign_key(info.routing)?;
+    Some(Transaction { commands: vec![(op.keyspace, command)], ranges: Vec::new() })
 }
 
 impl Session {

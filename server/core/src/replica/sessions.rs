@@ -14,6 +14,7 @@ mod codec;
 mod record;
 
 use crate::change_log::ChangeLogs;
+use crate::transaction::TransactionState;
 use record::{Outcome, Record};
 use ringkv_wire::entry::Operation;
 use ringkv_wire::ids::{ClientId, ShardId};
@@ -64,6 +65,8 @@ pub struct Sessions {
     pub change_logs: ChangeLogs,
     /// The latest split in the shard's history. It is stored with the table for the same reason.
     pub seal: Option<Seal>,
+    /// The shard's prepared parts and commit records, for the same reason. They do not count toward the budget.
+    pub transactions: TransactionState,
 }
 
 /// The `Split` entry at which a shard's state ends. Its children inherit the seal, but it does not name them.
@@ -80,8 +83,8 @@ pub struct Seal {
 impl Sessions {
     /// Creates an empty table. Once it uses `budget_bytes` of memory, [`Sessions::check`] rejects new operations.
     pub fn new(budget_bytes: usize) -> Sessions {
-        let (clients, expiry_buckets, change_logs) = Default::default();
-        Sessions { budget_bytes, bytes: 0, log_time_ms: 0, clients, expiry_buckets, change_logs, seal: None }
+        let (clients, expiry_buckets, change_logs, seal, transactions) = Default::default();
+        Sessions { budget_bytes, bytes: 0, log_time_ms: 0, clients, expiry_buckets, change_logs, seal, transactions }
     }
 
     /// Decides whether the leader should propose an operation. `log_time_ms` is the log time that it would stamp now.

@@ -6,6 +6,7 @@
 //! - `input` steps Raft, `messages` filters the messages of peers, and `effects` carries out Raft's output.
 //! - `requests` proposes client writes, makes reads linearizable, and serves lookups, scans and watches.
 //! - `apply` executes committed entries, and keeps the session table and the change logs of watched keyspaces.
+//! - `transactions` runs two-phase commit between shard leaders, and holds back the requests that meet its locks.
 //! - `recover` builds a replica from its files, with its commit index and its first index.
 //! - `retention` coordinates Raft log compaction with the WAL.
 //! - `snapshot` transfers tables to a peer, and `repair` uses that transfer to replace a tree with `corruption`.
@@ -27,11 +28,13 @@ pub(super) mod requests;
 mod retention;
 pub(super) mod snapshot;
 mod split;
+pub(super) mod transactions;
 
 #[cfg(test)]
 mod tests;
 
 use self::requests::hold::Holds;
+use self::transactions::Transactions;
 use crate::store::net::ReplyTo;
 use ringkv_core::lock_queue::LockQueues;
 use ringkv_wire::command::Weight;
@@ -51,12 +54,21 @@ pub(super) struct Consensus {
     /// The lock waiters of each shard that has some.
     lock_queues: BTreeMap<(ShardId, Generation), LockQueues<ReplyTo>>,
     pub(super) holds: Holds,
+    pub(super) transactions: Transactions,
 }
 
 impl Consensus {
     pub(super) fn new() -> Consensus {
-        let (pending_weight, lock_queues, holds) = Default::default();
-        Consensus { proposed_bytes: 0, pending_weight, last_token: 1, hold_ends_ns: u64::MAX, lock_queues, holds }
+        let (pending_weight, lock_queues, holds, transactions) = Default::default();
+        Consensus {
+            proposed_bytes: 0,
+            pending_weight,
+            last_token: 1,
+            hold_ends_ns: u64::MAX,
+            lock_queues,
+            holds,
+            transactions,
+        }
     }
 
     /// Returns a unique token that matches a proposal or a read with its outcome. It is never 0, which means "none".
@@ -65,13 +77,14 @@ impl Consensus {
         self.last_token
     }
 
-    /// Returns the time of the next timeout of a held read, a lock queue or a hold, boot ns.
+    /// Returns the time of the next timeout of a held read, a lock queue, a hold or a transaction, boot ns.
     pub(super) fn next_deadline_ns(&self) -> u64 {
         self.lock_queues
             .values()
             .map(LockQueues::next_deadline_ns)
             .fold(self.hold_ends_ns, u64::min)
             .min(self.holds.next_deadline_ns())
+            .min(self.transactions.next_deadline_ns())
     }
 
     /// Returns the number of write operations that are proposed and not answered.

@@ -68,11 +68,13 @@ impl<H: Host> Store<H> {
         self.writes().end_due_holds(now);
         self.release_writes(now);
         self.tick(now);
+        self.transactions().run_transactions(now);
         self.reads().submit_reads(now);
         self.eventual().run_eventual(now);
 
         // Carry out their effects, with one WAL batch for all shards.
         self.carry_out_effects(now);
+        self.transactions().run_transactions(now);
         self.housekeeping(now);
 
         while let Some(reply) = self.throttle.write.pop_due(now.boot_ns) {
@@ -89,6 +91,7 @@ impl<H: Host> Store<H> {
             || !self.shards.dirty_slots().is_empty()
             || self.wal.has_finished_batch()
             || self.net.has_deferred_input()
+            || self.consensus.transactions.has_work()
     }
 
     /// Returns the time at which the next iteration must run even if no event arrives, boot ns.

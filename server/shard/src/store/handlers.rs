@@ -88,8 +88,8 @@ handlers! {
         reads env, shards;
         changes net, counters, meter;
     } callers [
-        NetHandler, WriteHandler, ApplyHandler, QueryHandler, ReadHandler, SnapshotHandler, MembershipHandler,
-        ReplicationHandler, EventualHandler, ClusterHandler
+        NetHandler, WriteHandler, ApplyHandler, QueryHandler, ReadHandler, TransactionHandler, SnapshotHandler,
+        MembershipHandler, ReplicationHandler, EventualHandler, ClusterHandler
     ]
 
     /// Opens and closes connections, and decodes their messages.
@@ -109,15 +109,15 @@ handlers! {
         reads env, wal;
         changes shards, consensus, counters;
     } callers [
-        WriteHandler, ApplyHandler, QueryHandler, ReadHandler, SnapshotHandler, MembershipHandler, ReplicationHandler,
-        IntegrityHandler, ClusterHandler, HealthHandler
+        WriteHandler, ApplyHandler, QueryHandler, ReadHandler, TransactionHandler, SnapshotHandler, MembershipHandler,
+        ReplicationHandler, IntegrityHandler, ClusterHandler, HealthHandler
     ]
 
     /// Validates and proposes the writes of clients.
     writes() -> WriteHandler {
         reads env;
         changes shards, wal, net, consensus, counters, meter;
-    } callers [ApplyHandler, MembershipHandler, ReplicationHandler]
+    } callers [ApplyHandler, ReadHandler, TransactionHandler, MembershipHandler, ReplicationHandler]
 
     /// Applies committed entries to the trees, and answers their writes.
     apply() -> ApplyHandler {
@@ -129,13 +129,19 @@ handlers! {
     queries() -> QueryHandler {
         reads env;
         changes shards, pins, wal, net, throttle, consensus, queries, counters, meter;
-    } callers [ReadHandler]
+    } callers [ReadHandler, TransactionHandler]
 
     /// Confirms the reads of clients, and looks up their keys.
     reads() -> ReadHandler {
         reads env;
         changes shards, pins, wal, net, throttle, consensus, queries, disk_reads, counters, meter;
-    } callers [ReplicationHandler]
+    } callers [TransactionHandler, ReplicationHandler]
+
+    /// Runs two-phase commit, and releases the requests that have waited for its locks.
+    transactions() -> TransactionHandler {
+        reads env;
+        changes shards, pins, wal, net, throttle, consensus, queries, disk_reads, counters, meter;
+    } callers []
 
     /// Sends, receives and installs tables, for lagging replicas and for corruption repair.
     snapshots() -> SnapshotHandler {

@@ -33,6 +33,8 @@ impl<H: Host> Store<H> {
                 log_time_ms: status.log_time_ms,
                 session_bytes: status.session_bytes,
                 raft_bytes: status.raft_bytes,
+                prepared_parts: state.replica.transactions().part_count(),
+                commit_records: state.replica.transactions().commit_count(),
                 is_corrupt: status.corruption.is_some(),
             }
         });
@@ -59,6 +61,7 @@ impl<H: Host> Store<H> {
             wal_batches: self.wal.batches_in_flight(),
             snapshots: self.snapshots.len(),
             pins: self.pins.len(),
+            transactions: self.consensus.transactions.len(),
             holds: self.consensus.holds.len(),
             wal_bytes: self.wal.storage.stats().bytes,
         }

@@ -105,6 +105,8 @@ mod tests {
             log_time_ms: 0,
             session_bytes: 0,
             raft_bytes: 0,
+            prepared_parts: 0,
+            commit_records: 0,
             is_corrupt: false,
         };
         let (id, queues) = (StoreId::new(1, 0), StoreQueues::default());

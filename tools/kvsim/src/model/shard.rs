@@ -224,6 +224,7 @@ impl ShardModel {
                 let record = Record { value: op.value.clone(), version, expiry_ms: None };
                 changes.insert(op.key.clone(), (op.kind == OpKind::Put).then_some(record));
             }
+            OpKind::Locked => return Ok(WriteResult::new(Status::Locked, 0)),
             OpKind::Command => {
                 let before = |key: &[u8]| self.get(op.keyspace, key, index).cloned();
                 let interpreter = Interpreter { before: &before, version, now_ms: self.log_time_ms(index) };

@@ -198,7 +198,7 @@ impl StaleReadProbe {
         let found = match results.iter().next() {
             Some(ReadResult::Found(value)) => Some(value),
             Some(ReadResult::Absent) => None,
-            Some(ReadResult::Retry | ReadResult::Unreadable) | None => {
+            Some(ReadResult::Retry | ReadResult::Unreadable | ReadResult::Locked) | None => {
                 return self.history.end(op_index, Outcome::Failed, None);
             }
         };

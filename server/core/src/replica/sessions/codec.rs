@@ -6,14 +6,17 @@
 use super::record::{Outcome, Record};
 use super::{EXPIRY_BUCKET_MS, Seal, Sessions};
 use crate::change_log::ChangeLogs;
+use crate::transaction::TransactionState;
 use bytes::Bytes;
 use ringkv_wire::codec::{Put, Reader, WireError};
 use ringkv_wire::ids::{ClientId, ShardId};
 use ringkv_wire::status::Status;
 
 const VERSION: u32 = 3;
-/// The version of a table with a seal, which follows the version.
-const VERSION_SEALED: u32 = 4;
+/// A table adds this to its version if a seal follows the version.
+const SEALED: u32 = 1;
+/// A table adds this to its version if the state of transactions follows the seal.
+const HAS_TRANSACTIONS: u32 = 2;
 /// Encoded size of a client without outcomes: ID, first open sequence, highest expiry, outcome count.
 const CLIENT_BYTES: usize = 16 + 8 + 8 + 4;
 /// Minimum encoded size of an outcome: sequence, expiry, version, status, checksum, output length.
@@ -28,11 +31,15 @@ impl Sessions {
             "the size must match the records"
         );
         let mut out = Vec::with_capacity(self.clients.len() * CLIENT_BYTES + 16);
-        out.put_u32(if self.seal.is_some() { VERSION_SEALED } else { VERSION });
+        let has_transactions = !self.transactions.is_empty();
+        out.put_u32(VERSION + u32::from(self.seal.is_some()) * SEALED + u32::from(has_transactions) * HAS_TRANSACTIONS);
         if let Some(Seal { shard, index, term }) = self.seal {
             out.put_u32(shard.0);
             out.put_u64(index);
             out.put_u64(term);
+        }
+        if has_transactions {
+            self.transactions.encode(&mut out);
         }
         out.put_u64(self.log_time_ms);
         out.put_u32(self.live_records().count() as u32);
@@ -56,12 +63,15 @@ impl Sessions {
     pub fn decode(bytes: &[u8], budget_bytes: usize) -> Result<Sessions, WireError> {
         let mut r = Reader::new(Bytes::copy_from_slice(bytes));
         let version = r.u32()?;
-        if version != VERSION && version != VERSION_SEALED {
+        let Some(flags) = version.checked_sub(VERSION).filter(|&flags| flags <= SEALED + HAS_TRANSACTIONS) else {
             return Err(WireError::InvalidValue { what: "session table version", got: u64::from(version) });
-        }
+        };
         let mut table = Sessions::new(budget_bytes);
-        if version == VERSION_SEALED {
+        if flags & SEALED != 0 {
             table.seal = Some(Seal { shard: ShardId(r.u32()?), index: r.u64()?, term: r.u64()? });
+        }
+        if flags & HAS_TRANSACTIONS != 0 {
+            table.transactions = TransactionState::decode(&mut r)?;
         }
         table.log_time_ms = r.u64()?;
         for _ in 0..r.count("session table client count", CLIENT_BYTES)? {

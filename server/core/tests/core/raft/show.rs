@@ -23,6 +23,7 @@ pub fn entry(entry: &Entry) -> String {
         EntryKind::AdvanceTime => "advance-time".into(),
         EntryKind::Map => "map".into(),
         EntryKind::Expire => "expire".into(),
+        EntryKind::Transactions => "transactions".into(),
         EntryKind::Cut => "cut".into(),
         EntryKind::Verify => "verify".into(),
         EntryKind::Watch => "watch".into(),

@@ -6,6 +6,7 @@
 //!
 //! - `queue` holds the entries that wait for a disk read, and `load` fetches the keys that commands need.
 //! - `operations` executes the operations of one entry.
+//! - `transactions` executes the records of two-phase commit.
 //! - `expiry` reports the end of TTLs to the change logs.
 //! - `replay` applies entries again after a repair.
 //! - `preflight` keeps a sole replica from committing a command that it could never apply.
@@ -18,12 +19,14 @@ mod preflight;
 mod queue;
 mod replay;
 pub(super) mod session_table;
+mod transactions;
 
 pub(super) use expiry::Expiries;
 pub(crate) use expiry::TimersRead;
+pub(super) use load::CONCURRENT_GETS_MAX;
 pub(crate) use load::LoadResult;
-pub(super) use preflight::Preflight;
 pub(crate) use preflight::PreflightResult;
+pub(super) use preflight::{Preflight, unreadable_keys};
 pub(super) use queue::ApplyQueue;
 
 use self::session_table::corruption_error;
@@ -69,9 +72,19 @@ impl Batch<'_> {
 
     /// Returns whether any operation may store a value.
     pub(super) fn adds_data(&self) -> bool {
-        use ringkv_wire::command::Action::{Delete, Get};
-        self.operations.ops.iter().any(|op| op.kind == OpKind::Put)
-            || self.commands.iter().flat_map(|command| &command.steps).any(|step| !matches!(step.action, Get | Delete))
+        self.operations.ops.iter().any(|op| op.kind == OpKind::Put) || self.commands.iter().any(Command::adds_data)
+    }
+
+    /// Iterates over the keys that the operations read or write. Each comes with the position of its operation, and with
+    /// whether that may write it.
+    pub(super) fn locks(&self) -> impl Iterator<Item = (usize, KeyspaceId, &[u8], bool)> {
+        let mut commands = self.commands.iter();
+        self.operations.ops.iter().enumerate().flat_map(move |(at, op)| {
+            let command = if op.kind == OpKind::Command { commands.next() } else { None };
+            let plain = matches!(op.kind, OpKind::Put | OpKind::Delete).then_some((op.key, true));
+            let keys = command.into_iter().flat_map(Command::accesses).map(|(key, writes)| (&key[..], writes));
+            plain.into_iter().chain(keys).map(move |(key, writes)| (at, op.keyspace, key, writes))
+        })
     }
 
     /// Iterates over the commands, each with its keyspace.
@@ -115,6 +128,7 @@ impl<H: Host> ApplyHandler<'_, H> {
                 self.apply_seal(slot, entry);
             }
             EntryKind::Operations => return self.try_apply_batch(slot, entry, token),
+            EntryKind::Transactions => return self.try_apply_records(slot, entry),
             EntryKind::Map => {
                 let map = ClusterMap::decode(entry.body.clone()).map_err(Blocked::Undecodable)?;
                 self.advance_applied(slot, entry);

@@ -67,6 +67,7 @@ impl<H: Host> ReplicationHandler<'_, H> {
         for token in effects.dropped.drain(..) {
             self.writes().fail_write(slot, token, Status::Unknown);
         }
+        self.raft().resume_transactions(now, slot);
         for read_state in effects.reads.drain(..) {
             self.reads().on_read_state(slot, read_state);
         }

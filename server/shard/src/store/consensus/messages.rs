@@ -12,6 +12,15 @@ use ringkv_core::space::Level;
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::{MemberId, Now, StoreId};
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
+use ringkv_wire::transaction::log::Growth;
+
+/// Returns whether an entry of client writes or of transactions may store a value.
+fn adds_data(entry: &Entry) -> bool {
+    match entry.kind {
+        EntryKind::Transactions => Growth::of_entry(&entry.body) == Growth::Data,
+        _ => Batch::decode(&entry.body).ok().is_none_or(|batch| batch.adds_data()),
+    }
+}
 
 impl<H: Host> ReplicationHandler<'_, H> {
     /// Handles a message that has just arrived from the peer `from`. An append waits for the next group commit.
@@ -30,7 +39,10 @@ impl<H: Host> ReplicationHandler<'_, H> {
     /// Returns whether `replica` has the memory and the disk space for `entries`.
     fn can_append(&self, replica: &RaftReplica, entries: &[Entry]) -> bool {
         let limits = &self.env.config.limits;
-        let mut writes = entries.iter().filter(|entry| entry.kind == EntryKind::Operations);
+        let mut writes = entries.iter().filter(|entry| match entry.kind {
+            EntryKind::Transactions => Growth::of_entry(&entry.body) > Growth::None,
+            kind => kind == EntryKind::Operations,
+        });
         let is_internal = writes.clone().next().is_none();
         if (!is_internal && !self.env.admit_write(entries.iter().map(Entry::encoded_bytes).sum()))
             || self.wal.is_backlogged(limits)
@@ -45,7 +57,7 @@ impl<H: Host> ReplicationHandler<'_, H> {
         // up. Without any reserve, it takes only a small backlog.
         let may_add = replica.group.view.lacks_space && self.wal.space.overdrawn_bytes < limits.segment_bytes / 8;
         self.wal.has_room(limits, entries.iter().map(Entry::encoded_bytes).sum(), is_internal)
-            && (may_add || writes.all(|it| Batch::decode(&it.body).is_ok_and(|it| !it.adds_data())))
+            && (may_add || !writes.any(adds_data))
     }
 
     /// Passes one message to its replica, unless backpressure drops it.

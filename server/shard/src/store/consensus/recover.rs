@@ -129,11 +129,12 @@ impl<'a> ReplicaBuilder<'a> {
             omitted,
             entries,
         };
-        let mut replica = RaftReplica::new(Raft::new(initial, now, random), at, sessions, sessions_error);
+        let positions = self.map.hash_range(self.info.id);
+        let mut replica =
+            RaftReplica::new(Raft::new(initial, now, random), (at, positions.clone()), sessions, sessions_error);
         (replica.recovered_commit, replica.recorded_commit) = (state.committed_index, state.committed_index);
         restrict_to_range(&tree, self.map);
-        let hash_range = self.map.hash_range(self.info.id).into_inner();
-        Ok(ShardState::new((self.info.id, self.info.generation), hash_range, tree, replica))
+        Ok(ShardState::new((self.info.id, self.info.generation), positions.into_inner(), tree, replica))
     }
 }
 

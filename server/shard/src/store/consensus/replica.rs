@@ -20,14 +20,16 @@ use ringkv_core::effects::Effects;
 use ringkv_core::leadership::{Group, GroupView, Monitor};
 use ringkv_core::raft::{PeerStatus, Raft, RaftCounters, Role};
 use ringkv_core::sessions::Sessions;
+use ringkv_core::transaction::{Removals, TransactionState};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::command::Weight;
-use ringkv_wire::ids::{Generation, KeyspaceId, Now, ReplicaId, ShardId, StoreId};
+use ringkv_wire::ids::{Generation, KeyspaceId, Now, Position, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 /// Delay before rechecking a replica that is due for a tick but may not tick now, ns.
 const TICK_RETRY_NS: u64 = 20_000_000;
@@ -64,6 +66,11 @@ pub(crate) struct RaftReplica {
     pub(super) leader_timers: LeaderTimers,
     pub(super) split: SplitState,
     pub(super) expiries: Expiries,
+    /// The positions of the shard. The child of a split drops the transactions of all others.
+    positions: RangeInclusive<Position>,
+    pub(super) removals: Removals,
+    /// The term in which this replica, as the leader, knows all locks of its log.
+    pub(super) locks_term: u64,
     /// The commit index that recovery found in the WAL.
     pub(super) recovered_commit: u64,
     /// The commit index that was last written to the WAL.
@@ -137,10 +144,11 @@ impl RaftReplica {
     /// Creates a replica whose tree is flushed up to `at`. `sessions_error` is set if the session table is corrupt.
     pub(super) fn new(
         raft: Raft,
-        at: &FlushPoint,
-        sessions: Sessions,
+        (at, positions): (&FlushPoint, RangeInclusive<Position>),
+        mut sessions: Sessions,
         sessions_error: Option<StorageError>,
     ) -> RaftReplica {
+        sessions.transactions.restrict(&positions);
         RaftReplica {
             raft,
             group: Group::default(),
@@ -161,6 +169,9 @@ impl RaftReplica {
             leader_timers: LeaderTimers::default(),
             split: SplitState::default(),
             expiries: Expiries::default(),
+            positions,
+            removals: Removals::after(at.index),
+            locks_term: 0,
             recovered_commit: 0,
             recorded_commit: 0,
         }
@@ -212,6 +223,11 @@ impl RaftReplica {
     /// Returns the change logs as of the applied index.
     pub(crate) fn change_logs(&self) -> &ChangeLogs {
         &self.sessions.change_logs
+    }
+
+    /// Returns the prepared parts and the commit records as of the applied index.
+    pub(crate) fn transactions(&self) -> &TransactionState {
+        &self.sessions.transactions
     }
 
     /// Returns the log time that a leader would give a new entry at `now`, ms.
@@ -334,6 +350,8 @@ impl RaftReplica {
     /// Resets the applied state to match a tree whose tables were replaced with tables flushed at `at`.
     pub(super) fn reset_applied(&mut self, at: &FlushPoint, sessions: Sessions) {
         self.sessions = sessions;
+        self.sessions.transactions.restrict(&self.positions);
+        self.removals = Removals::after(at.index);
         self.expiries = Expiries::default();
         (self.applied, self.applied_term, self.log_time_ms) = (at.index, at.term, at.log_time_ms);
         self.applied_config = (at.config_index, at.config.clone());

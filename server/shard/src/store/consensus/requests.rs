@@ -8,4 +8,4 @@ pub(crate) mod lookup;
 pub(crate) mod query;
 pub(super) mod read;
 pub(super) mod stale_read;
-pub(super) mod write;
+pub(crate) mod write;

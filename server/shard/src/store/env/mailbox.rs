@@ -8,6 +8,7 @@ use crate::store::consensus::requests::lookup::DiskRead;
 use crate::store::consensus::requests::query::scan::ScanTaskResult;
 use crate::store::consensus::requests::query::watch::RecordsRead;
 use crate::store::consensus::snapshot::SnapshotTaskResult;
+use crate::store::consensus::transactions::TransactionTaskResult;
 use crate::store::eventual::EventualTaskResult;
 use crate::store::integrity::IntegrityTaskResult;
 use crate::store::shard_state::ReplicaKey;
@@ -37,6 +38,7 @@ pub(crate) enum TaskResult {
     Replica(ReplicaTaskResult),
     Snapshot(SnapshotTaskResult),
     Scan(ScanTaskResult),
+    Transaction(Box<TransactionTaskResult>),
     Eventual(Box<EventualTaskResult>),
     Scrubbed { key: ReplicaKey, next: Option<ScrubCursor>, bytes: u64 },
     Rechecked { key: ReplicaKey, result: Result<(), StorageError> },

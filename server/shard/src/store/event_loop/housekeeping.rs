@@ -69,7 +69,8 @@ impl<H: Host> Store<H> {
 
     fn periodic_tick(&mut self, now: Now) {
         self.shards.set_loop_lag(self.env.timing.decay_lag());
-        self.net().report_progress(now);
+        let has_slow_request = self.consensus.transactions.has_slow_request(now);
+        self.net().report_progress(now, has_slow_request);
         self.note_leader_contact(now);
         self.shards.trees_mut().for_each(|state| state.observe_activity(now));
         self.eventual().check_eventual_damage(now);

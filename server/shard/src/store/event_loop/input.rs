@@ -3,6 +3,7 @@
 use crate::host::{ConnId, Host, NetEvent};
 use crate::store::Store;
 use crate::store::cluster::StoreCommand;
+use crate::store::consensus::requests::write::Passed;
 use crate::store::event::Event;
 use crate::store::net::{Inbound, ReplyTo};
 use crate::store::wal::WriteInput;
@@ -15,6 +16,7 @@ use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::msg::snapshot::SnapshotMessage;
 use ringkv_wire::status::Status;
+use ringkv_wire::transaction;
 
 impl<H: Host> Store<H> {
     /// Processes all peer events, and as many client events as the ingress budget allows. Returns whether the input
@@ -137,6 +139,11 @@ impl<H: Host> Store<H> {
                 }
                 Err(error) => self.net().close_malformed(conn, peer, "meta", error),
             },
+            Kind::Transaction if self.integrity.lineage.is_starting() => {}
+            Kind::Transaction => match transaction::peer::Message::decode_all(body) {
+                Ok(messages) => self.consensus.transactions.receive(peer, messages),
+                Err(error) => self.net().close_malformed(conn, peer, "transaction", error),
+            },
             Kind::Replication => match Message::decode(body) {
                 Ok(message) => self.eventual().on_replication_message(peer, message, bytes),
                 Err(error) => self.net().close_malformed(conn, peer, "replication", error),
@@ -188,7 +195,9 @@ impl<H: Host> Store<H> {
 
     fn run_write(&mut self, now: Now, input: WriteInput) {
         match input {
-            WriteInput::Request(reply_to, request) => self.writes().handle_write(now, reply_to, request, false),
+            WriteInput::Request(reply_to, request) => {
+                self.writes().handle_write(now, reply_to, request, Passed::Nothing)
+            }
             WriteInput::Append(from, message) => self.replication().on_peer_message(now, from, message),
         }
     }

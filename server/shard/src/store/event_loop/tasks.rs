@@ -48,6 +48,7 @@ impl<H: Host> Store<H> {
                 }
                 TaskResult::Snapshot(task) => self.snapshots().on_snapshot_task_result(now, task),
                 TaskResult::Scan(task) => self.queries().on_scan_task_result(now, task),
+                TaskResult::Transaction(task) => self.transactions().on_transaction_task_result(now, *task),
                 TaskResult::Eventual(task) => self.eventual().on_eventual_task_result(now, *task),
                 TaskResult::Scrubbed { key, next, bytes } => {
                     self.raft().check_tree(key);

@@ -21,6 +21,7 @@ use ringkv_wire::eventual::log::{Change, Changes};
 use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
 use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::transaction::log::{Part, Record};
 use serde_json::{Value, json};
 
 /// The interval at which a store retries, and looks whether the operator has removed the files, ns.
@@ -169,6 +170,7 @@ fn describe(map: &ClusterMap, entry: &Entry, text: &mut String) {
             match op.kind {
                 OpKind::Put => add(op.keyspace, ("put", row(&op.key, Some(&op.value), None)), false),
                 OpKind::Delete => add(op.keyspace, ("delete", row(&op.key, None, None)), false),
+                OpKind::Locked => {}
                 OpKind::Command => {
                     let Ok(command) = Command::decode(&op.key, op.value) else { continue };
                     for write in command.steps.iter().filter_map(describe_step) {
@@ -176,6 +178,12 @@ fn describe(map: &ClusterMap, entry: &Entry, text: &mut String) {
                     }
                 }
             }
+        }
+    } else if entry.kind == EntryKind::Transactions {
+        // Another shard may hold the decision, so each write counts as conditional.
+        let records = Record::decode_entry(entry.body.clone()).unwrap_or_default();
+        for (keyspace, command) in records.iter().filter_map(Record::part).flat_map(Part::commands) {
+            command.steps.iter().filter_map(describe_step).for_each(|write| add(keyspace, write, true));
         }
     } else if entry.kind == EntryKind::Objects {
         for change in Changes::decode(entry.body.clone()).into_iter().flat_map(|changes| changes.changes) {

@@ -20,12 +20,12 @@ const ANNOUNCE_INTERVAL_NS: u64 = 200_000_000;
 
 impl<H: Host> NetHandler<'_, H> {
     /// Reports progress to the clients that are uploading a large request, or whose requests may wait for the
-    /// replication of one or for a slow majority.
-    pub(crate) fn report_progress(&mut self, now: Now) {
+    /// replication of one or for a slow majority. With `has_slow_request`, all clients that await a reply get a report.
+    pub(crate) fn report_progress(&mut self, now: Now, has_slow_request: bool) {
         let led = || self.shards.iter().map(|state| &state.replica).filter(|replica| replica.is_leader());
         let uncommitted_bytes: usize = led().map(|replica| replica.uncommitted_bytes()).sum();
         let is_slow = led().any(|it| it.group_view().delays.round_trip_ns + it.group_view().delays.sync_ns > SLOW_NS);
-        self.net.conns.report_progress(now, is_slow || uncommitted_bytes > REPLICATING_BYTES);
+        self.net.conns.report_progress(now, has_slow_request || is_slow || uncommitted_bytes > REPLICATING_BYTES);
     }
 
     /// Tells the peers that this store is receiving messages of `bytes` bytes in total, if that is a lot.

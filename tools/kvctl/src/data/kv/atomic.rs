@@ -73,6 +73,7 @@ pub async fn commit(client: &Client, command: &Command, cluster: &ClusterArgs) -
             AbortReason::NotANumber => "not_a_number",
             AbortReason::Overflow => "overflow",
             AbortReason::ValueTooLarge => "value_too_large",
+            AbortReason::RangeChanged => "range_changed",
         };
         let json = json!({"aborted": reason, "at": at, "key": key, "current_version": current_version});
         print_best_effort(format_args!("{json:#}"));

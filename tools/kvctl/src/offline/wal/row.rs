@@ -180,6 +180,7 @@ fn entry_details(entry: &Entry) -> Value {
         EntryKind::AdvanceTime => json!({ "entry": "tick", "log_time_ms": entry.log_time_ms }),
         EntryKind::Configuration => json!({ "entry": "configuration", "bytes": bytes }),
         EntryKind::Expire => json!({ "entry": "expire", "bytes": bytes }),
+        EntryKind::Transactions => json!({ "entry": "transactions", "bytes": bytes }),
         EntryKind::Watch => json!({ "entry": "watch", "bytes": bytes }),
         EntryKind::Map => match ClusterMap::decode(entry.body.clone()) {
             Ok(map) => json!({ "entry": "map", "bytes": bytes, "epoch": map.epoch }),

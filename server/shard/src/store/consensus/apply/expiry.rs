@@ -40,6 +40,8 @@ pub(in crate::store::consensus) struct Expiries {
     term: u64,
     /// For each keyspace that may have timers, a log time below which all are applied, proposed or being read.
     from_ms: BTreeMap<KeyspaceId, u64>,
+    /// For each keyspace, the first timer that has met a transaction's lock since the last tick.
+    locked_ms: Vec<(KeyspaceId, u64)>,
     /// The log time of the last tick. Later timers wait for the next one, so that they share an entry.
     until_ms: u64,
     /// The keyspace that was read last. Keyspaces take turns.
@@ -106,6 +108,9 @@ impl<H: Host> RaftHandler<'_, H> {
             replica.expiries = Expiries { term: replica.term(), from_ms, ..Expiries::default() };
         }
         replica.expiries.until_ms = replica.log_time_now(now);
+        for (keyspace, expiry_ms) in std::mem::take(&mut replica.expiries.locked_ms) {
+            replica.expiries.add(keyspace, expiry_ms);
+        }
         self.read_next_timers(slot);
     }
 
@@ -131,7 +136,7 @@ impl<H: Host> RaftHandler<'_, H> {
     }
 
     /// Proposes the timers that a task has read. If that fails, the next tick reads them again.
-    pub(crate) fn on_timers_read(&mut self, now: Now, TimersRead { key, term, from_ms, due, next_ms }: TimersRead) {
+    pub(crate) fn on_timers_read(&mut self, now: Now, TimersRead { key, term, from_ms, mut due, next_ms }: TimersRead) {
         let slot = self.shards.slot_of(key).filter(|&slot| self.shards[slot].replica.expiries.term == term);
         let Some(slot) = slot else { return };
         if let Err(error) = &next_ms {
@@ -143,6 +148,10 @@ impl<H: Host> RaftHandler<'_, H> {
             );
             self.check_corruption(slot);
         }
+        let replica = &mut self.shards[slot].replica;
+        let is_locked = |timer: &mut Timer| replica.sessions.transactions.blocks_read(due.keyspace, &timer.key);
+        let locked_ms = due.timers.extract_if(.., is_locked).map(|timer| timer.expiry_ms).min();
+        replica.expiries.locked_ms.extend(locked_ms.map(|expiry_ms| (due.keyspace, expiry_ms)));
         let propose =
             |_: &u64| due.timers.is_empty() || self.propose_internal(now, slot, EntryKind::Expire, due.encode().into());
         let next_ms = next_ms.ok().filter(propose);
@@ -203,8 +212,11 @@ impl<H: Host> ApplyHandler<'_, H> {
         let mut version = 0;
         for (position, timer) in due.timers.iter().enumerate() {
             version = version::new(entry.index, position);
-            // The leader's estimate of log time can fall between the read and the proposal.
-            if timer.expiry_ms > entry.log_time_ms {
+            // The leader's estimate of log time can fall between the read and the proposal. A transaction that has
+            // locked the key may have renewed it in time.
+            if timer.expiry_ms > entry.log_time_ms
+                || replica.sessions.transactions.blocks_read(due.keyspace, &timer.key)
+            {
                 replica.expiries.add(due.keyspace, timer.expiry_ms);
                 replica.expiries.until_ms = entry.log_time_ms;
                 continue;

@@ -15,11 +15,12 @@ use ringkv_core::command::{Stored, reads};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, Tree};
+use ringkv_wire::command::Command;
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeMap;
 
 /// Maximum number of concurrent lookups of one task.
-pub(super) const CONCURRENT_GETS_MAX: usize = 16;
+pub(in crate::store::consensus) const CONCURRENT_GETS_MAX: usize = 16;
 
 /// A key that commands read, with the length up to which they need its value.
 pub(super) struct Wanted {
@@ -28,10 +29,10 @@ pub(super) struct Wanted {
     pub(super) bytes: usize,
 }
 
-/// Lists the keys that the commands of `batch` read, sorted and without duplicates.
-pub(super) fn wanted_keys(batch: &Batch<'_>) -> Vec<Wanted> {
-    let mut wanted = Vec::with_capacity(batch.commands.len());
-    for (keyspace, command) in batch.commands() {
+/// Lists the keys that `commands` read, sorted and without duplicates.
+pub(super) fn wanted_keys<'c>(commands: impl Iterator<Item = (KeyspaceId, &'c Command)>) -> Vec<Wanted> {
+    let mut wanted = Vec::new();
+    for (keyspace, command) in commands {
         wanted.extend(reads(command).map(|(key, bytes)| Wanted { keyspace, key: key.clone(), bytes }));
     }
     sort_and_merge(&mut wanted);
@@ -123,7 +124,7 @@ impl<H: Host> ApplyHandler<'_, H> {
         if batch.commands.is_empty() {
             return Some(Inputs::default());
         }
-        self.gather_keys(slot, wanted_keys(batch))
+        self.gather_keys(slot, wanted_keys(batch.commands()))
     }
 
     /// Like [`Self::gather_inputs`], for `keys` that are sorted and have no duplicates.

@@ -34,11 +34,18 @@ impl<H: Host> ApplyHandler<'_, H> {
         if entry.generation != *generation {
             return (vec![WriteResult::new(Status::Moved, 0); ops.len()], 0);
         }
+        let locks = &replica.sessions.transactions;
+        debug_assert!(
+            batch.locks().all(|(_, keyspace, key, writes)| match writes {
+                true => !locks.blocks_write(keyspace, key),
+                false => !locks.blocks_read(keyspace, key),
+            }),
+            "a write must not conflict with a prepared part"
+        );
         let logs = &replica.sessions.change_logs;
         let is_watched = !logs.is_empty() && ops.iter().any(|op| logs.get(op.keyspace).is_some());
-        let queues = self.consensus.lock_queues.get_mut(&(*shard, *generation));
-        let is_awaited =
-            queues.as_ref().is_some_and(|queues| ops.iter().any(|op| queues.contains(op.keyspace, op.key)));
+        let queues = self.consensus.lock_queues.get(&(*shard, *generation));
+        let is_awaited = queues.is_some_and(|queues| ops.iter().any(|op| queues.contains(op.keyspace, op.key)));
         let mut admission = Admission {
             sessions: &mut replica.sessions,
             requests,
@@ -50,13 +57,16 @@ impl<H: Host> ApplyHandler<'_, H> {
             // The iterator is lazy: `write_batch` drives it, which also fills the results.
             let writes = ops.iter().filter_map(|op| {
                 let version = admission.admit(op)?;
-                let value = (op.kind == OpKind::Put).then_some(op.value);
-                Some(Write { key: LookupKey::new(op.keyspace, op.key), value, version, expiry_ms: NEVER_MS })
+                let (key, value) = (LookupKey::new(op.keyspace, op.key), (op.kind == OpKind::Put).then_some(op.value));
+                if value.is_none() {
+                    replica.removals.record(key.hash, entry.index);
+                }
+                Some(Write { key, value, version, expiry_ms: NEVER_MS })
             });
             tree.write_batch(entry.index, &entry.body, writes);
             return (admission.results, 0);
         }
-        let mut state = EntryState { inputs, writes: Vec::with_capacity(ops.len()) };
+        let mut state = EntryState::new(inputs, ops.len());
         let mut commands = batch.commands.iter();
         for op in ops {
             let command = if op.kind == OpKind::Command { commands.next() } else { None };
@@ -72,17 +82,35 @@ impl<H: Host> ApplyHandler<'_, H> {
             self.counters.commands_aborted += u64::from(result.status == Status::Aborted);
             admission.set_result(op, result);
         }
-        let writes = state.writes.iter().map(OwnedWrite::borrowed);
-        let written_bytes = writes.clone().filter_map(|write| write.value).map(<[u8]>::len).sum();
-        tree.write_batch(entry.index, &entry.body, writes.clone());
-        if is_watched {
-            replica.expiries.set_timers(tree, &admission.sessions.change_logs, writes.clone());
-            record_changes(tree, &mut admission.sessions.change_logs, entry, writes);
+        (admission.results, self.write_to_tree(slot, entry, &state, Some(batch)))
+    }
+
+    /// Carries out the writes of an entry, whose client operations are `batch`. Returns the bytes of their values.
+    pub(super) fn write_to_tree(
+        &mut self,
+        slot: Slot,
+        entry: &Entry,
+        state: &EntryState,
+        batch: Option<&Batch<'_>>,
+    ) -> usize {
+        let ShardState { shard, tree, replica, generation, .. } = &mut self.shards[slot];
+        let (writes, mut written_bytes) = (state.writes.iter().map(OwnedWrite::borrowed), 0);
+        let counted = writes.clone().inspect(|write| {
+            written_bytes += write.value.map_or(0, <[u8]>::len);
+            if write.value.is_none() || write.expiry_ms != NEVER_MS {
+                replica.removals.record(write.key.hash, entry.index);
+            }
+        });
+        tree.write_batch(entry.index, &entry.body, counted);
+        let logs = &mut replica.sessions.change_logs;
+        if !logs.is_empty() && state.writes.iter().any(|write| logs.get(write.keyspace).is_some()) {
+            replica.expiries.set_timers(tree, logs, writes.clone());
+            record_changes(tree, logs, entry, writes);
         }
-        if let Some(queues) = queues {
+        if let Some(queues) = self.consensus.lock_queues.get_mut(&(*shard, *generation)) {
             state.update_lock_queues(queues, batch, entry.log_time_ms, self.env.timing.iteration_start().boot_ns);
         }
-        (admission.results, written_bytes)
+        written_bytes
     }
 }
 
@@ -108,6 +136,10 @@ impl Admission<'_> {
             (self.client, self.requests) = (next.client, later);
             self.sessions.begin_entry(next.client, next.first_open_seq, self.entry.log_time_ms);
         }
+        if op.kind == OpKind::Locked {
+            self.results.push(WriteResult::new(Status::Locked, 0));
+            return None;
+        }
         let version = version::new(self.entry.index, position);
         let (result, executed) = match self.sessions.apply_one(self.client, op, self.entry.log_time_ms, version) {
             ApplyDecision::Execute => (WriteResult::new(Status::Ok, version), Some(version)),
@@ -130,7 +162,7 @@ impl Admission<'_> {
 }
 
 /// The writes of an entry so far, and the keys that its commands read with those writes applied.
-struct EntryState {
+pub(super) struct EntryState {
     inputs: Inputs,
     writes: Vec<OwnedWrite>,
 }
@@ -155,6 +187,14 @@ impl OwnedWrite {
 }
 
 impl EntryState {
+    pub(super) fn new(inputs: Inputs, writes: usize) -> EntryState {
+        EntryState { inputs, writes: Vec::with_capacity(writes) }
+    }
+
+    pub(super) fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&Stored> {
+        self.inputs.get(keyspace, key)
+    }
+
     fn execute(&mut self, keyspace: KeyspaceId, command: &Command, version: u64, log_time_ms: u64) -> WriteResult {
         match evaluate(command, |key| self.inputs.get(keyspace, key), version, log_time_ms) {
             Ok(evaluation) => {
@@ -166,7 +206,13 @@ impl EntryState {
     }
 
     /// Tells `queues` the state of each key that the entry has read or written, and the waiters that have left.
-    fn update_lock_queues<R>(&self, queues: &mut LockQueues<R>, batch: &Batch<'_>, log_time_ms: u64, now_ns: u64) {
+    fn update_lock_queues<R>(
+        &self,
+        queues: &mut LockQueues<R>,
+        batch: Option<&Batch<'_>>,
+        log_time_ms: u64,
+        now_ns: u64,
+    ) {
         let writes = self.writes.iter().map(|write| (write.keyspace, &write.key, &write.stored));
         for (keyspace, key, stored) in self.inputs.iter().chain(writes) {
             let left_ms = stored.as_ref().map_or(0, |stored| stored.expiry_ms.saturating_sub(log_time_ms));
@@ -174,14 +220,14 @@ impl EntryState {
             stored.iter().flat_map(|stored| &stored.value).for_each(|owner| queues.leave(keyspace, key, owner));
         }
         // A waiter gives up by sending the release, whose condition names it.
-        for (keyspace, command) in batch.commands() {
+        for (keyspace, command) in batch.into_iter().flat_map(Batch::commands) {
             if let [Condition { key, check: Check::Value(owner) }] = &command.conditions[..] {
                 queues.leave(keyspace, key, owner);
             }
         }
     }
 
-    fn write(&mut self, keyspace: KeyspaceId, key: Bytes, version: u64, stored: Option<Stored>) {
+    pub(super) fn write(&mut self, keyspace: KeyspaceId, key: Bytes, version: u64, stored: Option<Stored>) {
         self.inputs.update(keyspace, &key, stored.as_ref());
         self.writes.push(OwnedWrite { keyspace, key, version, stored });
     }

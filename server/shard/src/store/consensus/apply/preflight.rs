@@ -5,15 +5,20 @@
 //! check, because they must not overtake earlier ones.
 
 use super::Batch;
-use super::load::{CONCURRENT_GETS_MAX, sort_and_merge, uncached, wanted_keys};
+use super::load::{CONCURRENT_GETS_MAX, Wanted, sort_and_merge, uncached, wanted_keys};
 use crate::host::Host;
+use crate::store::consensus::requests::write::Passed;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::WriteHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::{ReplicaKey, Slot};
 use bytes::Bytes;
+use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{self, StreamExt};
 use ringkv_core::command::reads;
+use ringkv_storage::disk::Disk;
+use ringkv_storage::tree::Tree;
+use ringkv_wire::command::Command;
 use ringkv_wire::entry::OpKind;
 use ringkv_wire::ids::{KeyspaceId, Now};
 use ringkv_wire::limits::OPERATIONS_MAX;
@@ -49,7 +54,7 @@ impl<H: Host> WriteHandler<'_, H> {
     #[inline]
     pub(in crate::store::consensus) fn needs_preflight(&self, slot: Slot, batch: &Batch<'_>) -> bool {
         let state = &self.shards[slot];
-        let reads_disk = || !uncached(&state.tree, wanted_keys(batch)).is_empty();
+        let reads_disk = || !uncached(&state.tree, wanted_keys(batch.commands())).is_empty();
         !state.replica.proposals.preflight.waiting.is_empty()
             || (!batch.commands.is_empty() && !state.replica.has_peers() && reads_disk())
     }
@@ -75,19 +80,16 @@ impl<H: Host> WriteHandler<'_, H> {
         let state = &self.shards[slot];
         let (mut wanted, mut requests) = (Vec::new(), 0);
         for (_, request) in &state.replica.proposals.preflight.waiting {
-            wanted.extend(Batch::decode(&request.body).iter().flat_map(wanted_keys));
+            wanted.extend(Batch::decode(&request.body).iter().flat_map(|batch| wanted_keys(batch.commands())));
             requests += 1;
             if wanted.len().max(requests) >= OPERATIONS_MAX {
                 break;
             }
         }
         sort_and_merge(&mut wanted);
-        let names: Vec<_> = uncached(&state.tree, wanted).iter().map(|key| key.name()).collect();
-        let (key, tree) = (state.key(), state.tree.clone());
+        let (key, unreadable) = (state.key(), try_keys(state.tree.clone(), uncached(&state.tree, wanted)));
         self.env.spawn(async move {
-            let gets = stream::iter(names).map(async |name| tree.get(name.0, &name.1).await.is_err().then_some(name));
-            let unreadable = gets.buffer_unordered(CONCURRENT_GETS_MAX).filter_map(std::future::ready).collect().await;
-            TaskResult::Preflight { key, result: PreflightResult { requests, unreadable } }
+            TaskResult::Preflight { key, result: PreflightResult { requests, unreadable: unreadable.await } }
         });
     }
 
@@ -102,7 +104,7 @@ impl<H: Host> WriteHandler<'_, H> {
             let Some((reply_to, request)) = self.shards[slot].replica.proposals.preflight.pop() else { break };
             match refusal(&request, &result.unreadable) {
                 Some(results) => self.replies().send_write_reply(Some(slot), reply_to, &results),
-                None => self.handle_write(now, reply_to, request, true),
+                None => self.handle_write(now, reply_to, request, Passed::Preflight),
             }
         }
         self.propose_open_entries(now);
@@ -110,6 +112,21 @@ impl<H: Host> WriteHandler<'_, H> {
             self.read_waiting_keys(slot);
         }
     }
+}
+
+/// Reads the `wanted` keys, and returns those that fail.
+async fn try_keys<D: Disk>(tree: Tree<D>, wanted: Vec<Wanted>) -> BTreeSet<(KeyspaceId, Bytes)> {
+    let gets = stream::iter(wanted).map(async |it| tree.get(it.keyspace, &it.key).await.is_err().then(|| it.name()));
+    gets.buffer_unordered(CONCURRENT_GETS_MAX).filter_map(std::future::ready).collect().await
+}
+
+/// Returns a task that finds the unreadable keys of `commands`, or `None` if all their keys are in memory.
+pub(in crate::store::consensus) fn unreadable_keys<'c, D: Disk>(
+    tree: &Tree<D>,
+    commands: impl Iterator<Item = (KeyspaceId, &'c Command)>,
+) -> Option<LocalBoxFuture<'static, BTreeSet<(KeyspaceId, Bytes)>>> {
+    let wanted = uncached(tree, wanted_keys(commands));
+    (!wanted.is_empty()).then(|| try_keys(tree.clone(), wanted).boxed_local())
 }
 
 /// Returns the results that refuse a request, if one of its commands needs an `unreadable` key. The client gives up

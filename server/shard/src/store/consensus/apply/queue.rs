@@ -4,6 +4,7 @@
 
 use super::expiry::current_timers;
 use super::load::{LoadResult, LoadedKeys, sort_and_merge, wanted_keys};
+use super::transactions::prepared_commands;
 use super::{Batch, Blocked};
 use crate::host::Host;
 use crate::store::handlers::ApplyHandler;
@@ -12,6 +13,7 @@ use ringkv_storage::error::StorageError;
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::msg::watch::DueTimers;
 use ringkv_wire::status::Status;
+use ringkv_wire::transaction::log::Record;
 use std::collections::VecDeque;
 
 /// Size of the queued entries above which the replica accepts no new ones.
@@ -92,7 +94,10 @@ impl<H: Host> ApplyHandler<'_, H> {
         let entries = replica.apply_queue.entries.iter().take(LOOKAHEAD_KEYS).map(|(entry, _)| entry);
         for entry in entries {
             let keys = match entry.kind {
-                EntryKind::Operations => Batch::decode(&entry.body).map(|batch| wanted_keys(&batch)),
+                EntryKind::Operations => Batch::decode(&entry.body).map(|batch| wanted_keys(batch.commands())),
+                EntryKind::Transactions => {
+                    Record::decode_entry(entry.body.clone()).map(|records| wanted_keys(prepared_commands(&records)))
+                }
                 EntryKind::Expire => DueTimers::decode(entry.body.clone()).map(|due| current_timers(&due)),
                 _ => continue,
             };

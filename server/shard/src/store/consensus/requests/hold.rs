@@ -3,6 +3,8 @@
 //! A hold only makes a snapshot likely to succeed. Its correctness rests on the check that the log has not grown.
 
 use crate::host::Host;
+use crate::store::consensus::replica::LeaderTimers;
+use crate::store::consensus::requests::write::Passed;
 use crate::store::handlers::WriteHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
@@ -46,10 +48,9 @@ impl Holds {
         self.by_shard.get(&shard).map(|hold| hold.id)
     }
 
-    /// Pauses a shard that has no hold.
-    pub(super) fn start(&mut self, now: Now, shard: ShardId, id: PinId) {
-        self.by_shard
-            .insert(shard, Hold { id, start_ns: now.boot_ns, end_ns: now.boot_ns + HOLD_NS, writes: Vec::new() });
+    /// Pauses a shard that has no hold, and has refused transactions since `start_ns`.
+    pub(super) fn start(&mut self, now: Now, shard: ShardId, id: PinId, start_ns: u64) {
+        self.by_shard.insert(shard, Hold { id, start_ns, end_ns: now.boot_ns + HOLD_NS, writes: Vec::new() });
     }
 
     /// Makes the hold `id` of `shard`, or of [`ALL_SHARDS`], due to end.
@@ -60,6 +61,13 @@ impl Holds {
 
     pub(crate) fn next_deadline_ns(&self) -> u64 {
         self.by_shard.values().map(|hold| hold.end_ns).min().unwrap_or(u64::MAX)
+    }
+}
+
+impl LeaderTimers {
+    /// Delays the next hold, after one that has paused writes or transactions since `start_ns`.
+    pub(in crate::store::consensus) fn space_out_holds(&mut self, now: Now, start_ns: u64) {
+        self.next_hold_ns = now.boot_ns + GAP_FACTOR * now.boot_ns.saturating_sub(start_ns).min(HOLD_NS);
     }
 }
 
@@ -94,12 +102,11 @@ impl<H: Host> WriteHandler<'_, H> {
         for (shard, hold) in Vec::from_iter(due) {
             self.counters.holds_expired += u64::from(hold.end_ns > 0);
             if let Some(slot) = self.shards.slot(shard) {
-                let held_ns = now.boot_ns.saturating_sub(hold.start_ns).min(HOLD_NS);
-                self.shards[slot].replica.leader_timers.next_hold_ns = now.boot_ns + GAP_FACTOR * held_ns;
+                self.shards[slot].replica.leader_timers.space_out_holds(now, hold.start_ns);
             }
             for (reply_to, request) in hold.writes {
                 self.consensus.holds.bytes -= memory_bytes(&request);
-                self.handle_write(now, reply_to, request, true);
+                self.handle_write(now, reply_to, request, Passed::Preflight);
             }
         }
         self.propose_open_entries(now);

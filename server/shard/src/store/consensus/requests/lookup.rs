@@ -6,6 +6,7 @@
 
 use crate::host::Host;
 use crate::metrics::Operation;
+use crate::store::consensus::transactions::Waiting;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::ReadHandler;
 use crate::store::meter::Access;
@@ -13,6 +14,7 @@ use crate::store::net::{Insertions, ReplyTo};
 use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use ringkv_core::transaction::{Claim, Wait};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, Value};
 use ringkv_wire::limits;
@@ -65,6 +67,7 @@ pub(crate) struct PendingRead {
     /// The evidence for the read's freshness. The reply reports this.
     pub(crate) basis: ReadBasis,
     pub(crate) on_expired: OnExpired,
+    pub(crate) on_locked: OnLocked,
     /// The leader's log time when the read began to wait for an expiry, ms; 0 if it has not waited.
     pub(crate) waited_from_ms: u64,
 }
@@ -87,10 +90,23 @@ pub(crate) enum OnExpired {
     Retry,
 }
 
+/// The treatment of a key that a prepared transaction may write.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnLocked {
+    /// Wait for the locked keys.
+    Wait,
+    /// Wait again, and keep further transactions from all keys of the read, so that it cannot starve.
+    WaitForAll,
+    /// Answer the other keys, and let the client retry this one.
+    Report,
+    /// Return the stored value, because the read accepts any age.
+    Ignore,
+}
+
 impl PendingRead {
     pub(crate) fn new(reply_to: ReplyTo, header: &RequestHeader, target: ReadTarget) -> PendingRead {
-        let (basis, on_expired) = (ReadBasis::None, OnExpired::Await);
-        PendingRead { reply_to, target, epoch: header.epoch, basis, on_expired, waited_from_ms: 0 }
+        let (basis, on_expired, on_locked) = (ReadBasis::None, OnExpired::Await, OnLocked::Wait);
+        PendingRead { reply_to, target, epoch: header.epoch, basis, on_expired, on_locked, waited_from_ms: 0 }
     }
 
     /// Returns the latest expiry that keeps a key out of a reply at log time `now_ms`.
@@ -132,7 +148,7 @@ struct Miss {
 
 impl<H: Host> ReadHandler<'_, H> {
     /// Serves `read` from memory or starts a disk read. `store_us` is the time that the request has spent in the store.
-    pub(super) fn serve_read(&mut self, slot: Slot, read: PendingRead, store_us: u32) {
+    pub(in crate::store::consensus) fn serve_read(&mut self, slot: Slot, read: PendingRead, store_us: u32) {
         let mut header = self.replies().status_header(Some(slot), Status::Ok);
         // The read may have waited for the seal. The children may have had newer values when it arrived.
         if self.shards[slot].replica.seal().is_some() {
@@ -148,8 +164,17 @@ impl<H: Host> ReadHandler<'_, H> {
             return self.replies().reject_with(read.reply_to, header);
         }
         let ReadTarget::Keys(keys) = &read.target else { return self.queries().serve_query(slot, read, header) };
+        let locks = self.shards[slot].replica.transactions();
+        let mut locked = Vec::new();
+        if locks.part_count() > 0 && read.on_locked != OnLocked::Ignore {
+            locked.extend(keys.iter().enumerate().filter(|(_, key)| locks.blocks_read(key.0, key.1)).map(|(at, _)| at));
+            if !locked.is_empty() && read.on_locked != OnLocked::Report {
+                return self.await_unlock(slot, &read, keys, &locked);
+            }
+            self.counters.keys_refused_as_locked += locked.len() as u64;
+        }
         self.counters.reads += if read.on_expired == OnExpired::Await { keys.len() as u64 } else { 0 };
-        let reply = match self.reply_from_memory(slot, &header, &read, keys) {
+        let reply = match self.reply_from_memory(slot, &header, &read, (keys, &locked)) {
             CachedRead::Replied => return self.count_read(Some(slot), &read),
             CachedRead::AwaitsExpiry(expiry_ms) => return self.raft().await_expiry(slot, read, expiry_ms),
             CachedRead::Rejected(status) => {
@@ -166,6 +191,18 @@ impl<H: Host> ReadHandler<'_, H> {
         self.read_from_disk(slot, header, read.clone(), keys, (reply, held));
     }
 
+    /// Lets a read wait for the keys at the positions `locked`, or rejects it. A follower leaves it to the leader.
+    #[cold]
+    fn await_unlock(&mut self, slot: Slot, read: &PendingRead, keys: &ReadKeys, locked: &[usize]) {
+        let is_awaited = |at: &usize| read.on_locked == OnLocked::WaitForAll || locked.binary_search(at).is_ok();
+        let awaited = keys.iter().enumerate().filter(|(at, _)| is_awaited(at));
+        let claim = Claim::of_keys(awaited.map(|(_, (keyspace, key))| (keyspace, Bytes::copy_from_slice(key), false)));
+        let waiting = (Waiting::Read(read.clone()), keys.iter().map(|(_, key)| key.len()).sum());
+        if let Err(status) = self.raft().wait_for_transactions(slot, waiting, Wait::Read(claim)) {
+            self.replies().reject_for(Some(slot), read.reply_to, status);
+        }
+    }
+
     /// Measures a read that was answered. `slot` is `None` if the replica has been deleted since.
     #[inline]
     fn count_read(&mut self, slot: Option<Slot>, read: &PendingRead) {
@@ -178,13 +215,13 @@ impl<H: Host> ReadHandler<'_, H> {
     }
 
     /// Encodes the reply directly into the connection's buffer. The buffer is rolled back unless the result is
-    /// `Replied`.
+    /// `Replied`. `locked` lists the positions of the keys that get `Locked`.
     fn reply_from_memory(
         &mut self,
         slot: Slot,
         header: &StatusHeader,
         read: &PendingRead,
-        keys: &ReadKeys,
+        (keys, mut locked): (&ReadKeys, &[usize]),
     ) -> CachedRead {
         let (now_ms, mut expired_ms) = (self.shards.read_time_ms(slot, header), 0);
         let expired_until_ms = read.expired_until_ms(now_ms);
@@ -205,6 +242,10 @@ impl<H: Host> ReadHandler<'_, H> {
         });
         state.tree.multi_get_cached(keys, |found| {
             match found {
+                _ if locked.first() == Some(&looked_up) => {
+                    locked = &locked[1..];
+                    put_read_result(&ReadResult::Locked, out);
+                }
                 Lookup::Found { expiry_ms, .. } if expiry_ms <= expired_until_ms => {
                     expired_ms = expired_ms.max(expiry_ms);
                     put_read_result(&ReadResult::Retry, out);

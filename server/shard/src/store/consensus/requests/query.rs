@@ -3,6 +3,7 @@
 mod lock;
 mod pin;
 pub(crate) mod scan;
+mod validate;
 pub(crate) mod watch;
 
 use crate::host::Host;
@@ -29,7 +30,9 @@ impl<H: Host> QueryHandler<'_, H> {
         match query.kind {
             QueryKind::Scan => self.serve_scan(slot, read, header, query),
             QueryKind::Watch => self.serve_watch(slot, read, header, query),
-            QueryKind::Pin => self.serve_pin_request(slot, read.reply_to, query),
+            QueryKind::Pin => self.serve_confirmed_step(slot, read.reply_to, query),
+            QueryKind::Validate => self.serve_validation(slot, (read.reply_to, read.epoch), header, query),
+            QueryKind::Transaction => unreachable!("a transaction is not confirmed like a read"),
             QueryKind::PinnedScan => self.serve_pinned_scan(read, query),
             QueryKind::Lock => {
                 if let Err(status) = self.queue_waiter(slot, &read, query) {

@@ -5,7 +5,7 @@
 
 use crate::host::Host;
 use crate::metrics::Operation;
-use crate::store::consensus::requests::lookup::{OnExpired, PendingRead, ReadTarget};
+use crate::store::consensus::requests::lookup::{OnExpired, OnLocked, PendingRead, ReadTarget};
 use crate::store::handlers::ReadHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
@@ -46,7 +46,11 @@ impl<H: Host> ReadHandler<'_, H> {
             return self.replies().reject(reply_to, Status::Malformed);
         };
         let store_us = reply_to.elapsed_us(self.env.host.boot_ns());
-        let level = if query.kind.is_long_poll() && level.allows_stale() { ReadLevel::Linearizable } else { level };
+        if query.kind == QueryKind::Transaction {
+            let reply_to = ReplyTo { op: Operation::Command, ..reply_to };
+            return self.writes().on_transaction_request(now, reply_to, &header, query.payload);
+        }
+        let level = if query.kind.needs_leader() && level.allows_stale() { ReadLevel::Linearizable } else { level };
         let op = if matches!(query.kind, QueryKind::Scan | QueryKind::PinnedScan) {
             Operation::Scan
         } else {
@@ -69,11 +73,14 @@ impl<H: Host> ReadHandler<'_, H> {
     fn confirm_read(
         &mut self,
         now: Now,
-        read: PendingRead,
+        mut read: PendingRead,
         header: &RequestHeader,
         (level, min_index): (ReadLevel, u64),
         store_us: u32,
     ) {
+        if level == ReadLevel::Any {
+            read.on_locked = OnLocked::Ignore;
+        }
         if level.allows_stale()
             && let Some(slot) = self.stale_read_slot(now, header, level)
         {

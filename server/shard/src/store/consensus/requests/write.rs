@@ -25,6 +25,14 @@ const OUTCOME_BYTES: usize = 64;
 /// Maximum size of an entry that several requests share, bytes. A larger request is an entry by itself.
 const SHARED_ENTRY_BYTES_MAX: usize = 64 << 10;
 
+/// The last wait that a write request has behind it. The request skips that check and the earlier ones.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Passed {
+    Nothing,
+    Preflight,
+    Locks,
+}
+
 /// The accepted requests that will become a shard's next entry. It is empty between iterations.
 #[derive(Default)]
 pub(in crate::store::consensus) struct OpenEntry {
@@ -55,14 +63,7 @@ impl<H: Host> WriteHandler<'_, H> {
     }
 
     /// Answers a request, or adds it to its shard's open entry. The caller then calls [`Self::propose_open_entries`].
-    /// `has_passed_preflight` is true if the request arrives here for the second time.
-    pub(crate) fn handle_write(
-        &mut self,
-        now: Now,
-        reply_to: ReplyTo,
-        request: WriteRequest,
-        has_passed_preflight: bool,
-    ) {
+    pub(crate) fn handle_write(&mut self, now: Now, reply_to: ReplyTo, request: WriteRequest, passed: Passed) {
         // The checks go from the permanent causes of a rejection to the temporary ones, so that a client does not retry
         // a request that can never succeed.
         let header = request.header;
@@ -90,9 +91,7 @@ impl<H: Host> WriteHandler<'_, H> {
             results.iter().for_each(|result| self.count_unexecuted(result));
             return self.replies().send_write_reply(Some(slot), reply_to, &results);
         }
-        let lacks_space = self.wal.is_low_on_space() || self.shards[slot].replica.group.view.lacks_space;
-        if lacks_space && (batch.adds_data() || !self.wal.has_room(&self.env.config.limits, request.body.len(), false))
-        {
+        if self.lacks_space_for(slot, request.body.len(), || batch.adds_data()) {
             return self.replies().reject_for(Some(slot), reply_to, Status::DiskFull);
         }
         // Commands and change records depend on log time, which a new leader knows only after its first round trip.
@@ -105,13 +104,27 @@ impl<H: Host> WriteHandler<'_, H> {
         if is_early || self.is_overloaded(slot, request.body.len()) || lacks_memory {
             return self.replies().reject_for(Some(slot), reply_to, Status::Busy);
         }
-        if !has_passed_preflight && self.needs_preflight(slot, &batch) {
+        if passed == Passed::Nothing && self.needs_preflight(slot, &batch) {
             return self.start_preflight(slot, reply_to, request);
         }
         if self.consensus.holds.id_of(header.shard).is_some() {
             return self.hold_write(slot, reply_to, request);
         }
-        self.add_to_open_entry(now, slot, reply_to, request.body.clone(), (weight, ops.ops.len()));
+        if passed == Passed::Locks || !self.defer_to_locks(now, slot, (reply_to, &request), &batch) {
+            self.add_to_open_entry(now, slot, reply_to, request.body.clone(), (weight, ops.ops.len()));
+        }
+    }
+
+    /// Returns whether the disks of the shard refuse a write of `bytes`. Deletes go on while the WAL has room.
+    #[inline]
+    pub(in crate::store::consensus) fn lacks_space_for(
+        &self,
+        slot: Slot,
+        bytes: usize,
+        adds_data: impl FnOnce() -> bool,
+    ) -> bool {
+        (self.wal.is_low_on_space() || self.shards[slot].replica.group.view.lacks_space)
+            && (adds_data() || !self.wal.has_room(&self.env.config.limits, bytes, false))
     }
 
     /// Returns whether a request with this number of `value_reads` must wait. Such a step is a few bytes long, but may
@@ -133,7 +146,7 @@ impl<H: Host> WriteHandler<'_, H> {
 
     /// Returns whether the memtables, the WAL or the apply queue are overloaded, or the pending writes may overflow the
     /// session table.
-    fn is_overloaded(&self, slot: Slot, request_bytes: usize) -> bool {
+    pub(in crate::store::consensus) fn is_overloaded(&self, slot: Slot, request_bytes: usize) -> bool {
         let replica = &self.shards[slot].replica;
         !self.env.admit_write(request_bytes)
             || replica.apply_queue.is_full()
@@ -212,7 +225,7 @@ impl<H: Host> WriteHandler<'_, H> {
         }
     }
 
-    fn propose_open_entry(&mut self, now: Now, slot: Slot) {
+    pub(in crate::store::consensus) fn propose_open_entry(&mut self, now: Now, slot: Slot) {
         let replica = &mut self.shards[slot].replica;
         if replica.proposals.open_entry.bodies.is_empty() {
             return;
@@ -245,7 +258,7 @@ impl<H: Host> WriteHandler<'_, H> {
 
     /// Returns whether too many bytes wait for a quorum. Only leaders count: a leader without a quorum steps down, so
     /// its entries do not block the other shards for long.
-    fn has_too_many_proposals(&mut self) -> bool {
+    pub(in crate::store::consensus) fn has_too_many_proposals(&mut self) -> bool {
         if self.consensus.proposed_bytes > self.env.buffer_bytes() {
             let leaders = self.shards.iter().filter(|state| state.replica.is_leader());
             self.consensus.proposed_bytes = leaders.map(|state| state.replica.uncommitted_bytes()).sum();

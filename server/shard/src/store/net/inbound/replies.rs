@@ -14,6 +14,7 @@ use ringkv_wire::hello::Role;
 use ringkv_wire::msg::admin::AdminReply;
 use ringkv_wire::msg::client::{STATUS_HEADER_BYTES, StatusHeader, WriteResult, encode_write_reply};
 use ringkv_wire::status::Status;
+use ringkv_wire::transaction::encode_outcome;
 
 impl<H: Host> ReplyHandler<'_, H> {
     /// Replies to one part of a write, with one result per operation. The reply never waits for the other parts.
@@ -89,11 +90,23 @@ impl<H: Host> ReplyHandler<'_, H> {
     }
 
     /// Replies to a query, or rejects it as busy if there is no memory for the reply.
-    pub(crate) fn send_query_reply(&mut self, reply_to: ReplyTo, mut header: StatusHeader, payload: &[u8]) {
+    pub(crate) fn send_query_reply(&mut self, reply_to: ReplyTo, header: StatusHeader, payload: &[u8]) {
         let bytes = STATUS_HEADER_BYTES + payload.len();
         if self.net.conns.is_backlogged(&self.env.host, reply_to.conn) || bytes > self.net.conns.max_reply_bytes() {
             return self.reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
         }
+        self.send_payload(reply_to, header, payload);
+    }
+
+    /// Replies to a transaction. Like the reply to a write, it is sent even if the store is short of memory.
+    pub(crate) fn send_outcome(&mut self, slot: Option<Slot>, reply_to: ReplyTo, outcome: &WriteResult) {
+        let mut payload = Vec::new();
+        encode_outcome(outcome, &mut payload);
+        self.meter.count_keys(Operation::Command, 1);
+        self.send_payload(reply_to, self.status_header(slot, Status::Ok), &payload);
+    }
+
+    fn send_payload(&mut self, reply_to: ReplyTo, mut header: StatusHeader, payload: &[u8]) {
         self.meter.count_reply(reply_to);
         header.store_us = reply_to.elapsed_us(self.env.host.boot_ns());
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
@@ -101,7 +114,7 @@ impl<H: Host> ReplyHandler<'_, H> {
                 header.encode(0, out);
                 out.extend_from_slice(payload);
             });
-            self.net.conns.count_reply_bytes(bytes);
+            self.net.conns.count_reply_bytes(STATUS_HEADER_BYTES + payload.len());
         }
     }
 

@@ -141,9 +141,7 @@ pub fn keys_need_one_routed_part_even_on_one_shard(client: &Client) {
     {
         let client = client.keyspace(keyspace).wait().unwrap();
         let write = || client.atomic().put(key, "1");
-        for atomic in [write().put(unrelated, "1"), write().if_absent(unrelated), write().get(unrelated)] {
-            assert!(matches!(atomic.wait().detail(), Some(Detail::CrossShard { .. })), "{keyspace}");
-        }
+        assert!(write().if_present(unrelated).wait().is_err(), "{keyspace}");
         assert_eq!((client.get(key).wait(), client.get(unrelated).wait()), (Ok(None), Ok(None)));
         let version = write().put(related, "2").wait().unwrap().version;
         assert_eq!([key, related].map(|key| client.get(key).wait().unwrap().unwrap().version), [version; 2]);

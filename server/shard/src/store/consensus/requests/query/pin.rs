@@ -5,10 +5,12 @@
 
 use crate::host::Host;
 use crate::store::consensus::requests::lookup::PendingRead;
+use crate::store::consensus::transactions::Waiting;
 use crate::store::handlers::QueryHandler;
 use crate::store::net::ReplyTo;
 use crate::store::pins::Pin;
 use crate::store::shard_state::Slot;
+use ringkv_core::transaction::Wait;
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::client::RequestHeader;
@@ -74,17 +76,24 @@ impl<H: Host> QueryHandler<'_, H> {
     }
 
     /// Proposes a `Cut` entry and pauses the log, unless the request is a repetition. `read` waits for the entry.
-    fn start_hold(&mut self, now: Now, slot: Slot, read: PendingRead, id: PinId) {
+    ///
+    /// The request first waits until no transaction holds a lock. Otherwise another shard could have its writes.
+    pub(in crate::store::consensus) fn start_hold(&mut self, now: Now, slot: Slot, read: PendingRead, id: PinId) {
         let shard = self.shards[slot].shard;
         if self.consensus.holds.id_of(shard) != Some(id) && self.pins.find(shard, id).is_none() {
             let probed = self.probe(now, slot);
             if probed != Ok(PinReply::Done) {
                 return self.answer_step(Some(slot), read.reply_to, probed);
             }
+            if self.consensus.transactions.leader(shard).is_some_and(|leader| leader.participant.has_locks()) {
+                let reply_to = read.reply_to;
+                let waits = self.raft().wait_for_transactions(slot, (Waiting::Hold(read, id), 0), Wait::Drain);
+                return waits.unwrap_or_else(|status| self.answer_step(Some(slot), reply_to, Err(status)));
+            }
             if !self.raft().propose_internal(now, slot, EntryKind::Cut, id.encode()) {
                 return self.answer_step(Some(slot), read.reply_to, Err(Status::Busy));
             }
-            self.consensus.holds.start(now, shard, id);
+            self.consensus.holds.start(now, shard, id, read.reply_to.received_ns);
             self.counters.holds += 1;
         }
         let replica = &mut self.shards[slot].replica;
@@ -92,8 +101,20 @@ impl<H: Host> QueryHandler<'_, H> {
         self.shards.mark_dirty(slot);
     }
 
+    /// Answers a confirmed step. A pin first waits for the prepared parts, whose commits may be acknowledged already.
+    pub(super) fn serve_confirmed_step(&mut self, slot: Slot, reply_to: ReplyTo, query: Query) {
+        let replica = &self.shards[slot].replica;
+        let is_take = PinRequest::decode(query.payload.clone()).is_ok_and(|request| request.step == PinStep::Take);
+        if !is_take || replica.transactions().part_count() == 0 {
+            return self.serve_pin_request(slot, reply_to, query);
+        }
+        let wait = Wait::PartsUpTo(replica.applied);
+        let waits = self.raft().wait_for_transactions(slot, (Waiting::Pin(reply_to, query), 0), wait);
+        waits.unwrap_or_else(|status| self.answer_step(Some(slot), reply_to, Err(status)));
+    }
+
     /// Answers a step that need not wait any longer.
-    pub(super) fn serve_pin_request(&mut self, slot: Slot, reply_to: ReplyTo, query: Query) {
+    pub(in crate::store::consensus) fn serve_pin_request(&mut self, slot: Slot, reply_to: ReplyTo, query: Query) {
         let (now, term) = (self.env.timing.iteration_start(), self.shards[slot].replica.term());
         let request = PinRequest::decode(query.payload).map_err(|_| Status::Malformed);
         let reply = request.and_then(|PinRequest { id, step }| match step {
@@ -108,6 +129,7 @@ impl<H: Host> QueryHandler<'_, H> {
 
     /// Checks whether the leader would accept a hold.
     fn probe(&mut self, now: Now, slot: Slot) -> Result<PinReply, Status> {
+        self.raft().check_locks_known(now, slot)?;
         let (shard, replica) = (self.shards[slot].shard, &self.shards[slot].replica);
         if !self.env.map.has_feature(Feature::ReadSnapshots) || !replica.raft.is_log_time_current(now) {
             return Err(Status::Busy);
@@ -116,6 +138,8 @@ impl<H: Host> QueryHandler<'_, H> {
             Some(Refusal::NoSpace)
         } else if self.consensus.holds.id_of(shard).is_some() || now.boot_ns < replica.leader_timers.next_hold_ns {
             Some(Refusal::HeldRecently)
+        } else if self.consensus.transactions.oldest_lock(now.boot_ns, shard).is_some_and(|lock| lock.is_stuck) {
+            Some(Refusal::Locked)
         } else {
             self.pins.make_room(self.env, shard, true, self.counters).err()
         };
@@ -159,7 +183,12 @@ impl<H: Host> QueryHandler<'_, H> {
         })
     }
 
-    fn answer_step(&mut self, slot: Option<Slot>, reply_to: ReplyTo, reply: Result<PinReply, Status>) {
+    pub(in crate::store::consensus) fn answer_step(
+        &mut self,
+        slot: Option<Slot>,
+        reply_to: ReplyTo,
+        reply: Result<PinReply, Status>,
+    ) {
         let header = self.replies().status_header(slot, reply.err().unwrap_or(Status::Ok));
         match reply {
             Ok(reply) => self.replies().send_query_reply(reply_to, header, &reply.encode()),

@@ -7,10 +7,13 @@
 
 use crate::host::Host;
 use crate::metrics::Operation;
-use crate::store::consensus::requests::lookup::{OnExpired, PendingRead};
+use crate::store::consensus::requests::lookup::{OnExpired, OnLocked, PendingRead};
+use crate::store::consensus::transactions::Waiting;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::QueryHandler;
 use crate::store::shard_state::{ReplicaKey, Slot, check_keyspace};
+use bytes::Bytes;
+use ringkv_core::transaction::{Claim, Wait};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Page, PageLimits};
@@ -148,8 +151,14 @@ impl<H: Host> QueryHandler<'_, H> {
             Ok(slot) => slot,
             Err(status) => return self.reject_page(&pending, status),
         };
+        let (state, ScanRequest { range, reverse, .. }) = (&self.shards[slot], &pending.request);
+        // The page ends before the first key that a transaction may write, and waits only if it starts there.
+        let locked = state.replica.transactions().first_blocked_key(pending.keyspace, range, *reverse);
+        let locked = locked.filter(|_| pending.read.on_locked != OnLocked::Ignore);
+        if let Some(key) = locked.as_ref().filter(|key| pending.request.starts_at(key)) {
+            return self.await_unlock(slot, &pending, key.clone());
+        }
         self.queries.scans.running += 1;
-        let state = &self.shards[slot];
         if !is_ordered && state.tree.needs_ordering() {
             let tree = state.tree.clone();
             return self.env.spawn(async move {
@@ -158,14 +167,29 @@ impl<H: Host> QueryHandler<'_, H> {
             });
         }
         pending.header.index = state.replica.applied();
-        let (range, limits) = (&pending.request.range, page_limits(&pending.request));
+        let (mut range, limits) = (pending.request.range.clone(), page_limits(&pending.request));
+        match &locked {
+            Some(key) if limits.reverse => range.start = [key, &[0][..]].concat().into(),
+            Some(key) => range.end = Some(key.clone()),
+            None => {}
+        }
         let page = state.tree.page(pending.keyspace, &range.start, range.end.as_deref(), limits);
         let now_ms = self.shards.read_time_ms(slot, &pending.header);
         // The future has several KiB, which each wrapper of a task would copy.
         self.env.spawn(Box::pin(async move {
-            let encoded = encode(page, now_ms).await;
+            let encoded = encode(page, now_ms, locked).await;
             TaskResult::Scan(ScanTaskResult::Read(pending, encoded))
         }));
+    }
+
+    #[cold]
+    fn await_unlock(&mut self, slot: Slot, pending: &PendingPage, key: Bytes) {
+        let (waiting, claim) = (Waiting::Read(pending.read.clone()), Claim::of_keys([(pending.keyspace, key, false)]));
+        let waits = match pending.read.on_locked {
+            OnLocked::Report => Err(Status::Locked),
+            _ => self.raft().wait_for_transactions(slot, (waiting, pending.bytes), Wait::Read(claim)),
+        };
+        waits.unwrap_or_else(|status| self.reject_page(pending, status));
     }
 
     fn start_pinned_page(&mut self, pending: Box<PendingPage>, at: PinPoint) {
@@ -184,7 +208,7 @@ impl<H: Host> QueryHandler<'_, H> {
         self.env.spawn(async move {
             let (range, limits) = (&pending.request.range, page_limits(&pending.request));
             let page = view.page(pending.keyspace, &range.start, range.end.as_deref(), limits).await;
-            TaskResult::Scan(ScanTaskResult::Read(pending, encode(page, at.log_time_ms).await))
+            TaskResult::Scan(ScanTaskResult::Read(pending, encode(page, at.log_time_ms, None).await))
         });
     }
 
@@ -253,8 +277,9 @@ fn page_limits(request: &ScanRequest) -> PageLimits {
     PageLimits { rows, bytes, records: RECORDS_MAX, keys_only, oversized_start, reverse }
 }
 
-/// Reads a page, and returns the payload of its reply with the TTLs that remain at log time `now_ms`.
-async fn encode<D: Disk>(page: Page<D>, now_ms: u64) -> Result<EncodedPage, StorageError> {
+/// Reads a page, and returns the payload of its reply with the TTLs that remain at log time `now_ms`. The page's
+/// range ends before the key `locked`, if there is one.
+async fn encode<D: Disk>(page: Page<D>, now_ms: u64, locked: Option<Bytes>) -> Result<EncodedPage, StorageError> {
     let mut encoded = EncodedPage { payload: Vec::with_capacity(2048), rows: 0, overdue_at_ms: None };
     let read = page.read(|key, record| {
         let ttl_ms = ttl_left(record.expiry_ms, now_ms).map_or(0, |ttl| ttl.as_millis() as u64);
@@ -266,6 +291,7 @@ async fn encode<D: Disk>(page: Page<D>, now_ms: u64) -> Result<EncodedPage, Stor
         }
     });
     let next = read.await?.map(|end| ScanNext { key: end.next_key.into(), row_bytes: end.next_row_bytes as u32 });
+    let next = next.or(locked.map(|key| ScanNext { key, row_bytes: 0 }));
     ScanNext::encode_end(next.as_ref(), &mut encoded.payload);
     Ok(encoded)
 }

@@ -1,0 +1,216 @@
+//! Sends transactions to the shard that coordinates them, as queries with a retry token.
+//!
+//! A transaction may wait for locks, so it must not share a request, a backoff or a window with plain writes. It has
+//! its own client ID and sequence numbers for the same reason. The numbers are unique across shards, so a token stays
+//! valid when its shard splits.
+
+use super::PendingQuery;
+use crate::call::table::{CallTimes, Payload};
+use crate::call::{CallId, Commit, Completion, KEY_OVERHEAD_BYTES};
+use crate::error::{Cause, Error};
+use crate::retry::{RetryDecision, retry_decision};
+use crate::session::Session;
+use crate::session::routing::not_strong;
+use crate::session::writes;
+use bytes::Bytes;
+use ringkv_wire::codec::Reader;
+use ringkv_wire::command::{Abort, decode_results};
+use ringkv_wire::entry::{OpKind, Operation};
+use ringkv_wire::ids::{ClientId, Now, Position, ShardId};
+use ringkv_wire::msg::client::{ReadLevel, StatusHeader};
+use ringkv_wire::msg::query::{Query, QueryKind};
+use ringkv_wire::protocol::Feature;
+use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::status::{Outcome, Status};
+use ringkv_wire::transaction::{Token, Transaction, decode_outcome};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug)]
+pub(in crate::session) struct PendingTransaction {
+    transaction: Transaction,
+    times: CallTimes,
+    /// The client ID and the sequence number, from the first attempt on.
+    identity: Option<(ClientId, u64)>,
+    expiry_ms: Option<u64>,
+    /// True if an attempt ended without a definite rejection. The token must then stay as it is.
+    pub maybe_applied: bool,
+}
+
+/// The sequence numbers of transactions.
+#[derive(Debug, Default)]
+pub(in crate::session) struct OpenTransactions {
+    last_seq: u64,
+    /// The call, the pool and the position of each number that may still be sent.
+    open: BTreeMap<u64, (CallId, u8, Position)>,
+}
+
+/// Returns the pool and the position of the coordinator.
+fn home_of(map: &ClusterMap, transaction: &Transaction) -> Option<(u8, Position)> {
+    let info = map.keyspaces.iter().find(|info| info.id == transaction.home_keyspace())?;
+    Some((info.pool, transaction.home(info.routing)))
+}
+
+impl Session {
+    /// Opens the call of a transaction. One that fits a plain command is sent as that, if its keys share a routing key.
+    pub(in crate::session) fn submit_transaction(
+        &mut self,
+        mut transaction: Transaction,
+        ttl_ms: Option<u64>,
+        times: CallTimes,
+    ) -> CallId {
+        let results = Completion::Atomic(Err(Error::PLACEHOLDER));
+        transaction.commands.retain(|(_, command)| command.keys().next().is_some());
+        transaction.commands.iter_mut().for_each(|(_, command)| writes::set_default_ttl(command, ttl_ms));
+        // A command needs the right to write, even if it only reads.
+        if let ([(keyspace, command)], []) = (&transaction.commands[..], &transaction.ranges[..])
+            && command.may_write()
+            && let Ok(op) = writes::command(*keyspace, command)
+        {
+            return self.submit_writes(results, [Ok(op)].into_iter(), times);
+        }
+        // The call table needs only to know that the call writes.
+        let (keyspace, key, value) = (transaction.home_keyspace(), Bytes::new(), Bytes::new());
+        let op = Operation { seq: 0, expiry_ms: 0, keyspace, kind: OpKind::Command, key, value };
+        let bytes = transaction.bytes() + transaction.keys().count() * KEY_OVERHEAD_BYTES;
+        let call = self.calls.open(Payload::Write([op].into()), results, bytes, times, self.initial_cause());
+        match self.check_capacity(bytes) {
+            Ok(()) => self.queue_transaction(call, transaction),
+            Err(error) => self.calls.fail(call, 0, error),
+        }
+        call
+    }
+
+    /// Makes a pending write call go on as `transaction`.
+    pub(in crate::session) fn queue_transaction(&mut self, call: CallId, transaction: Transaction) {
+        if let Err(invalid) = transaction.validate() {
+            return self.calls.fail(call, 0, invalid.into());
+        }
+        let Some(times) = self.calls.pending_write(call, 0).map(|write| write.times) else { return };
+        let (keyspace, kind) = (transaction.home_keyspace(), QueryKind::Transaction);
+        let query = Query { shard: ShardId::META, keyspace, kind, payload: Bytes::new() };
+        let own = PendingTransaction { transaction, times, identity: None, expiry_ms: None, maybe_applied: false };
+        let pending = PendingQuery::new(call, query, ReadLevel::Linearizable, times.deadline_ns);
+        self.queries.waiting.push(PendingQuery { transaction: Some(Box::new(own)), ..pending });
+    }
+
+    /// Returns the shard that coordinates a transaction according to the session's map.
+    pub(super) fn coordinator_of(&mut self, own: &PendingTransaction) -> Result<ShardId, Error> {
+        let Some(map) = self.map.current.clone() else { return Ok(ShardId::META) };
+        let mut first = None;
+        for (keyspace, right) in own.transaction.rights() {
+            let Some(info) = map.keyspaces.iter().find(|info| info.id == keyspace && info.eventual.is_none()) else {
+                return Err(match not_strong(&mut self.map, keyspace) {
+                    Error::KeyspaceDropped { keyspace, .. } if own.maybe_applied => {
+                        Error::KeyspaceDropped { keyspace, outcome: Outcome::Unknown }
+                    }
+                    error => error,
+                });
+            };
+            self.map.check_right(keyspace, right)?;
+            let first = *first.get_or_insert(info);
+            if first.pool != info.pool {
+                return Err(Error::CrossPool(Box::new([first.name.clone(), info.name.clone()])));
+            }
+        }
+        if !map.has_feature(Feature::Transactions) && own.identity.is_none() {
+            self.map.refresh(super::Refresh::Urgent);
+            return Err(Error::TransactionsInactive);
+        }
+        let shard = home_of(&map, &own.transaction).and_then(|(pool, position)| map.shard_at(pool, position));
+        Ok(shard.map_or(ShardId::META, |shard| shard.id))
+    }
+
+    /// Returns the payload of the next attempt at shard `s`. The first attempt assigns the token.
+    pub(super) fn encode_transaction(
+        &mut self,
+        now: Now,
+        s: usize,
+        call: CallId,
+        own: &mut PendingTransaction,
+    ) -> Bytes {
+        let Some(map) = &self.map.current else { return Bytes::new() };
+        let (shard, OpenTransactions { last_seq, open }) = (&self.shards[s], &mut self.queries.transactions);
+        let (client, seq) = *own.identity.get_or_insert_with(|| {
+            *last_seq += 1;
+            open.extend(home_of(map, &own.transaction).map(|(pool, position)| (*last_seq, (call, pool, position))));
+            (ClientId(self.config.client.0.map(|byte| !byte)), *last_seq)
+        });
+        let expiry_ms = *own.expiry_ms.get_or_insert_with(|| {
+            shard.first_expiry_ms(now, self.doubts_wall_clock).min(shard.clock.latest_expiry_ms(&own.times))
+        });
+        let (positions, mut ended) = (map.hash_range(shard.id), Vec::new());
+        let first_open = open.iter().find(|&(&seq, &(call, pool, position))| {
+            let has_ended = self.calls.progress(call, 0).is_none();
+            ended.extend(has_ended.then_some(seq));
+            !has_ended && pool == shard.id.pool() && positions.contains(&position)
+        });
+        let first_open_seq = first_open.map_or(seq, |(&first, _)| first.min(seq));
+        ended.iter().for_each(|seq| _ = open.remove(seq));
+        let mut payload = Vec::with_capacity(64 + own.transaction.bytes());
+        Token { client, first_open_seq, seq, expiry_ms, digest: [0; 8] }.encode(&mut payload);
+        own.transaction.encode(&mut payload);
+        payload.into()
+    }
+
+    /// Completes a transaction with the outcome in `payload`.
+    pub(super) fn complete_transaction(&mut self, now: Now, call: CallId, own: &PendingTransaction, payload: Bytes) {
+        own.identity.into_iter().for_each(|(_, seq)| _ = self.queries.transactions.open.remove(&seq));
+        self.note_transaction(now, &own.transaction);
+        match decode_outcome(&mut Reader::new(payload)).map(|outcome| (outcome.status, outcome.version, outcome.output))
+        {
+            Ok((Status::Aborted, _, output)) if let Ok(abort) = Abort::decode(output.clone(), 0) => {
+                self.calls.fail(call, 0, Error::Aborted(abort))
+            }
+            Ok((Status::Ok, version, output))
+                if let Ok(results) = decode_results(output.clone(), own.transaction.step_count()) =>
+            {
+                self.calls.complete(call, Completion::Atomic(Ok(Commit { version, results })))
+            }
+            Ok((Status::Ok | Status::ResultEvicted, ..)) => self.calls.fail_applied(call, 0),
+            _ => {
+                self.record_attempt(call, 0, Cause::Replied(Status::Malformed), true);
+                self.calls.fail_with(call, 0, Error::Rejected);
+            }
+        }
+    }
+
+    /// Makes the bounded reads of the transaction's shards include it. The reply has no index for them.
+    fn note_transaction(&mut self, now: Now, transaction: &Transaction) {
+        let slots =
+            BTreeSet::from_iter(transaction.keys().filter_map(|(keyspace, key)| self.finder.find(keyspace, key)));
+        for &s in slots.into_iter().filter_map(|at| self.shard_slots.get(at)) {
+            self.shards[s].seen_index.on_transaction(now);
+        }
+    }
+
+    /// Decides about a rejected transaction, and takes back the parts of its token that must change.
+    pub(super) fn on_transaction_refused(
+        &mut self,
+        now: Now,
+        own: &mut PendingTransaction,
+        header: &StatusHeader,
+    ) -> RetryDecision {
+        own.maybe_applied |= header.status == Status::Unknown;
+        let decision = match header.status {
+            Status::ExpiryWindow => {
+                crate::retry::on_expiry_refused(own.expiry_ms.unwrap_or(0), header.log_time_ms, &mut own.maybe_applied)
+            }
+            status => retry_decision(status),
+        };
+        match decision {
+            RetryDecision::NewExpiry => own.expiry_ms = None,
+            RetryDecision::NewIdentity => {
+                let Some((client, seq)) = own.identity.take() else { return decision };
+                self.queries.transactions.open.remove(&seq);
+                if client.0 == self.config.client.0.map(|byte| !byte) {
+                    self.take_new_identity(now);
+                }
+                if own.maybe_applied {
+                    return RetryDecision::GiveUp;
+                }
+            }
+            _ => {}
+        }
+        decision
+    }
+}

@@ -1,0 +1,235 @@
+//! One transaction at its coordinator, from the first `Prepare` until the decision.
+//!
+//! The first attempt prepares all shards in parallel, and waits for no lock. After a conflict, the next attempt
+//! prepares them one by one in ring order, and waits. Waits thus never form a cycle.
+
+use super::plan::Plan;
+use crate::transaction::{MS, Output, RESEND_NS};
+use ringkv_wire::command::Abort;
+use ringkv_wire::ids::ShardId;
+use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::status::Status;
+use ringkv_wire::transaction::log::{AttemptId, Writer};
+use ringkv_wire::transaction::peer::{Body, PartResult, Vote};
+use ringkv_wire::value::NEVER_MS;
+use std::collections::BTreeSet;
+
+/// The time without any answer of a shard after which the attempt is given up.
+const SILENCE_NS: u64 = 500 * MS;
+/// Above this number of shards, only those that have had a conflict are prepared one by one. Otherwise the first locks
+/// would be held for too long.
+const ORDERED_SHARDS_MAX: usize = 8;
+/// The time that a byte may take on the way to a participant and to its followers, as at 20 Mbit/s.
+pub(super) const BYTE_NS: u64 = 400;
+
+/// The request whose reply a participant owes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Asked {
+    Probe,
+    Prepare,
+    CheckExpiry,
+}
+
+/// The progress of one share.
+#[derive(Debug, Default)]
+struct Progress {
+    asked: Option<Asked>,
+    heard_ns: u64,
+    resend_ns: u64,
+    /// Whether the shard may hold or await locks for this attempt.
+    is_prepared: bool,
+    result: Option<PartResult>,
+    is_expiry_checked: bool,
+    /// Whether the part waits for its locks. It outlasts the attempt.
+    waits: bool,
+}
+
+/// The reason for which an attempt cannot go on as it is.
+#[derive(Debug)]
+pub(super) enum End {
+    /// The attempt must be repeated under a new ID.
+    Restart,
+    /// The client must retry, or give up with this status.
+    Abandon(Status),
+    /// The outcome is known, and must be recorded.
+    Decide(WriteResult),
+}
+
+#[derive(Debug)]
+pub(super) struct Attempt {
+    pub id: AttemptId,
+    /// The epoch of the map that the plan follows.
+    pub epoch: u64,
+    plan: Plan,
+    progress: Vec<Progress>,
+    has_conflict: bool,
+}
+
+impl Attempt {
+    /// Creates an attempt that first probes the shards that were `silent`, so that it takes no lock in vain.
+    pub fn new(id: AttemptId, epoch: u64, plan: Plan, silent: &BTreeSet<ShardId>) -> Attempt {
+        let asked = plan.shares.iter().map(|share| silent.contains(&share.shard).then_some(Asked::Probe));
+        let progress = asked.map(|asked| Progress { asked, ..Progress::default() }).collect();
+        Attempt { id, epoch, plan, progress, has_conflict: false }
+    }
+
+    pub fn shards(&self) -> impl ExactSizeIterator<Item = ShardId> {
+        self.plan.shares.iter().map(|share| share.shard)
+    }
+
+    /// Sends the first messages.
+    pub fn start<R>(&mut self, now_ns: u64, out: &mut Output<R>) {
+        for at in 0..self.progress.len() {
+            self.progress[at].asked.into_iter().for_each(|asked| self.ask(now_ns, at, asked, out));
+        }
+        let end = self.advance(now_ns, out);
+        debug_assert!(end.is_none(), "an attempt needs at least one vote");
+    }
+
+    /// Aborts this attempt, and starts the one with `id`.
+    pub fn restart<R>(&mut self, now_ns: u64, id: AttemptId, out: &mut Output<R>) {
+        self.resolve(&[], out);
+        self.progress.iter_mut().for_each(|it| *it = Progress { waits: it.waits, ..Progress::default() });
+        (self.id, self.has_conflict) = (id, false);
+        self.start(now_ns, out);
+    }
+
+    /// Tells each prepared shard that is not among the `writers` to discard its part.
+    pub fn resolve<R>(&mut self, writers: &[Writer], out: &mut Output<R>) {
+        let writers = BTreeSet::from_iter(writers.iter().map(|writer| writer.shard));
+        for (share, progress) in self.plan.shares.iter().zip(&mut self.progress) {
+            if std::mem::take(&mut progress.is_prepared) && !writers.contains(&share.shard) {
+                out.send(share.shard, self.id, Body::Resolve { commit_index: 0 });
+            }
+        }
+    }
+
+    /// Returns the shards whose parts may write. All shards must have voted.
+    pub fn writers(&self) -> Vec<Writer> {
+        let writing = self.plan.shares.iter().zip(&self.progress).filter(|(share, _)| share.part.may_write());
+        writing
+            .filter_map(|(share, it)| Some(Writer { shard: share.shard, index: it.result.as_ref()?.index }))
+            .collect()
+    }
+
+    fn ask<R>(&mut self, now_ns: u64, at: usize, asked: Asked, out: &mut Output<R>) {
+        let progress = &mut self.progress[at];
+        (progress.asked, progress.heard_ns) = (Some(asked), now_ns);
+        progress.is_prepared |= asked == Asked::Prepare;
+        self.send(now_ns, at, out);
+    }
+
+    fn send<R>(&mut self, now_ns: u64, at: usize, out: &mut Output<R>) {
+        let (share, progress) = (&self.plan.shares[at], &mut self.progress[at]);
+        let body = match (progress.asked, &progress.result) {
+            (Some(Asked::Prepare), _) => {
+                Body::Prepare { epoch: self.epoch, waits: progress.waits, part: share.part.clone() }
+            }
+            (Some(Asked::CheckExpiry), Some(result)) => Body::CheckExpiry { expiry_ms: result.expiry_ms },
+            _ => Body::Probe,
+        };
+        progress.resend_ns = now_ns + RESEND_NS + share.part.bytes() as u64 * BYTE_NS;
+        out.send(share.shard, self.id, body);
+    }
+
+    /// Handles a message of the participant `from`.
+    pub fn on_reply<R>(&mut self, now_ns: u64, from: ShardId, body: Body, out: &mut Output<R>) -> Option<End> {
+        let at = self.shards().position(|shard| shard == from)?;
+        let is_small = self.progress.len() <= ORDERED_SHARDS_MAX;
+        let progress = &mut self.progress[at];
+        if let Body::Redirect { .. } = body {
+            progress.resend_ns = now_ns;
+            return None;
+        }
+        progress.heard_ns = now_ns;
+        match (progress.asked?, body) {
+            (Asked::Probe, _) => {}
+            (Asked::Prepare, Body::Vote(Vote::Evaluated(result))) => {
+                // A condition that fails under its lock fails the transaction at that instant, whatever the others say.
+                if let Some(abort) = self.plan.shares[at].failed_condition(&result) {
+                    return Some(aborted(abort));
+                }
+                progress.result = Some(result);
+            }
+            (Asked::Prepare, Body::Vote(Vote::Conflict)) if is_small => {
+                self.progress.iter_mut().for_each(|it| it.waits = true);
+                return Some(End::Restart);
+            }
+            // The other votes show further shards for which the next attempt should wait.
+            (Asked::Prepare, Body::Vote(Vote::Conflict)) => (progress.waits, self.has_conflict) = (true, true),
+            (Asked::Prepare, Body::Vote(Vote::Refused(status))) => return Some(End::Abandon(status)),
+            (Asked::CheckExpiry, Body::ExpiryChecked { has_expired: true }) => return Some(End::Restart),
+            (Asked::CheckExpiry, Body::ExpiryChecked { has_expired: false }) => progress.is_expiry_checked = true,
+            _ => return None,
+        }
+        progress.asked = None;
+        self.advance(now_ns, out)
+    }
+
+    /// Begins the next round of requests, once the previous one is answered.
+    fn advance<R>(&mut self, now_ns: u64, out: &mut Output<R>) -> Option<End> {
+        if self.progress.iter().any(|it| it.asked.is_some()) {
+            return None;
+        }
+        if self.has_conflict {
+            return Some(End::Restart);
+        }
+        if let Some(at) = self.progress.iter().position(|it| it.waits && it.result.is_none()) {
+            self.ask(now_ns, at, Asked::Prepare, out);
+            return None;
+        }
+        // No lock stops an expiry, so the keys that were read must outlast the last vote. A lone part without ranges has
+        // read all its keys in one entry, and takes effect there.
+        let is_instant = matches!(&self.plan.shares[..], [only] if only.part.ranges.is_empty());
+        let may_expire = |it: &Progress| {
+            !is_instant
+                && !it.is_expiry_checked
+                && it.result.as_ref().is_some_and(|result| result.expiry_ms != NEVER_MS)
+        };
+        if self.ask_all(now_ns, Asked::Prepare, |it| it.result.is_none(), out)
+            || self.ask_all(now_ns, Asked::CheckExpiry, may_expire, out)
+        {
+            return None;
+        }
+        Some(match self.plan.join(self.progress.iter().filter_map(|it| it.result.as_ref())) {
+            Some(Ok(output)) => End::Decide(WriteResult { status: Status::Ok, version: 0, output }),
+            Some(Err(abort)) => aborted(abort),
+            None => End::Abandon(Status::Malformed),
+        })
+    }
+
+    /// Asks each share for which `is_due` is true. Returns whether there is one.
+    fn ask_all<R>(
+        &mut self,
+        now_ns: u64,
+        asked: Asked,
+        is_due: impl Fn(&Progress) -> bool,
+        out: &mut Output<R>,
+    ) -> bool {
+        let due = Vec::from_iter((0..self.progress.len()).filter(|&at| is_due(&self.progress[at])));
+        due.iter().for_each(|&at| self.ask(now_ns, at, asked, out));
+        !due.is_empty()
+    }
+
+    /// Repeats the unanswered requests, and adds the shards that do not answer to `silent`.
+    pub fn tick<R>(&mut self, now_ns: u64, silent: &mut BTreeSet<ShardId>, out: &mut Output<R>) -> Option<End> {
+        let mut end = None;
+        for at in 0..self.progress.len() {
+            let (share, progress) = (&self.plan.shares[at], &self.progress[at]);
+            if progress.asked.is_none() || now_ns < progress.resend_ns {
+                continue;
+            }
+            if now_ns < progress.heard_ns + SILENCE_NS + 2 * share.part.bytes() as u64 * BYTE_NS {
+                self.send(now_ns, at, out);
+            } else {
+                silent.insert(share.shard);
+                end = Some(End::Abandon(Status::ParticipantDown));
+            }
+        }
+        end
+    }
+}
+
+fn aborted(abort: Abort) -> End {
+    End::Decide(WriteResult { status: Status::Aborted, version: 0, output: abort.encode() })
+}

@@ -1,0 +1,128 @@
+//! Divides a transaction into one part per shard, and joins the results of the parts.
+
+use bytes::Bytes;
+use ringkv_wire::command::{Abort, AbortReason, Command, StepResult, decode_results, encode_results};
+use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
+use ringkv_wire::ring::hash::Routing;
+use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::transaction::log::{Part, PartCommand};
+use ringkv_wire::transaction::peer::PartResult;
+use ringkv_wire::transaction::{RowDigest, Transaction};
+use std::collections::BTreeMap;
+
+/// The positions that the conditions and the steps of one command have in the transaction.
+#[derive(Debug, Default)]
+struct Numbers {
+    conditions: Vec<u16>,
+    steps: Vec<u16>,
+}
+
+/// One shard's part, with the positions of its items in the transaction.
+#[derive(Debug)]
+pub(super) struct Share {
+    pub shard: ShardId,
+    pub part: Part,
+    numbers: Vec<Numbers>,
+    range_numbers: Vec<usize>,
+}
+
+/// The parts of a transaction.
+#[derive(Debug)]
+pub(super) struct Plan {
+    /// In ring order.
+    pub shares: Vec<Share>,
+    steps: usize,
+    /// The rows that each range must have.
+    ranges: Vec<RowDigest>,
+}
+
+#[derive(Default)]
+struct Builder {
+    commands: BTreeMap<KeyspaceId, (Routing, Command, Numbers)>,
+    range_numbers: Vec<usize>,
+}
+
+impl Plan {
+    /// Divides a valid transaction among the serving shards of `pool`. Returns `None` if `map` lacks a keyspace.
+    pub fn new(map: &ClusterMap, (pool, home): (u8, Position), transaction: Transaction) -> Option<Plan> {
+        let routing_of = |keyspace| map.keyspaces_in(pool).find(|info| info.id == keyspace).map(|info| info.routing);
+        let owner = |position| map.shard_at(pool, position).map(|info| (info.start, info.id));
+        let mut builders: BTreeMap<(Position, ShardId), Builder> = BTreeMap::new();
+        let (mut conditions, mut steps) = (0, 0);
+        for (keyspace, command) in transaction.commands {
+            let routing = routing_of(keyspace)?;
+            let new = || (routing, Command::default(), Numbers::default());
+            for condition in command.conditions {
+                let builder = builders.entry(owner(routing.position(keyspace, &condition.key))?).or_default();
+                let (_, command, numbers) = builder.commands.entry(keyspace).or_insert_with(new);
+                command.conditions.push(condition);
+                numbers.conditions.push(conditions);
+                conditions += 1;
+            }
+            for step in command.steps {
+                let builder = builders.entry(owner(routing.position(keyspace, &step.key))?).or_default();
+                let (_, command, numbers) = builder.commands.entry(keyspace).or_insert_with(new);
+                command.steps.push(step);
+                numbers.steps.push(steps);
+                steps += 1;
+            }
+        }
+        for (number, range) in transaction.ranges.iter().enumerate() {
+            let owners = match range.position(routing_of(range.keyspace)?) {
+                Some(position) => vec![owner(position)?],
+                None => map.serving_shards().filter(|it| it.id.pool() == pool).map(|it| (it.start, it.id)).collect(),
+            };
+            owners.into_iter().for_each(|owner| builders.entry(owner).or_default().range_numbers.push(number));
+        }
+        let shares = builders.into_iter().map(|((_, shard), Builder { commands, range_numbers })| {
+            let split = |(keyspace, (routing, command, numbers))| (PartCommand { keyspace, routing, command }, numbers);
+            let (commands, numbers) = commands.into_iter().map(split).unzip();
+            let ranges = range_numbers.iter().map(|&number| transaction.ranges[number].clone()).collect();
+            Share { shard, part: Part { home, commands, ranges }, numbers, range_numbers }
+        });
+        let ranges = transaction.ranges.iter().map(|range| range.rows).collect();
+        Some(Plan { shares: shares.collect(), steps: steps.into(), ranges })
+    }
+
+    /// Joins one result per share, none of which has a failed condition. Returns the encoded step results, or else the
+    /// first changed range or failed step. Returns `None` if a result does not fit its part.
+    pub fn join<'r>(&self, results: impl Iterator<Item = &'r PartResult>) -> Option<Result<Bytes, Abort>> {
+        let (mut steps, mut rows) = (vec![StepResult::Done; self.steps], vec![RowDigest::default(); self.ranges.len()]);
+        let mut failures = Vec::new();
+        for (share, result) in self.shares.iter().zip(results) {
+            if result.commands.len() != share.numbers.len() || result.ranges.len() != share.range_numbers.len() {
+                return None;
+            }
+            share.range_numbers.iter().zip(&result.ranges).for_each(|(&number, found)| rows[number].merge(*found));
+            for (numbers, outcome) in share.numbers.iter().zip(&result.commands) {
+                match outcome {
+                    Ok(output) => {
+                        let own = decode_results(output.clone(), numbers.steps.len()).ok()?;
+                        numbers.steps.iter().zip(own).for_each(|(&number, step)| steps[usize::from(number)] = step);
+                    }
+                    Err(abort) => failures.push(Abort { at: *numbers.steps.get(usize::from(abort.at))?, ..*abort }),
+                }
+            }
+        }
+        let changed = rows.iter().zip(&self.ranges).position(|(found, expected)| found != expected);
+        let changed = changed.map(|at| Abort {
+            reason: AbortReason::RangeChanged,
+            at: at as u16,
+            current_version: None,
+            version: 0,
+        });
+        let failure = changed.or(failures.into_iter().min_by_key(|abort| abort.at));
+        Some(failure.map_or_else(|| Ok(encode_results(&steps)), Err))
+    }
+}
+
+impl Share {
+    /// Returns the first failed condition of `result`, with its position in the transaction.
+    pub fn failed_condition(&self, result: &PartResult) -> Option<Abort> {
+        let failures = self.numbers.iter().zip(&result.commands).filter_map(|(numbers, outcome)| {
+            let abort = outcome.as_ref().err().filter(|abort| abort.reason == AbortReason::ConditionFailed)?;
+            Some(Abort { at: *numbers.conditions.get(usize::from(abort.at))?, ..*abort })
+        });
+        failures.min_by_key(|abort| abort.at)
+    }
+}

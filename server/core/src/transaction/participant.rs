@@ -1,0 +1,496 @@
+//! A leader's locks: the parts that hold them, and the requests that wait for them.
+//!
+//! Only the leader checks locks, before it proposes. A part holds its locks from the moment at which its `Prepare`
+//! record is queued, until the record that ends it is in the log. Reads wait until that record is applied. Only the
+//! coordinating shard ends a part; a participant never unlocks on a timeout of its own.
+
+use super::locks::{Claim, LockTable};
+use super::state::TransactionState;
+use super::{MS, Output, RESEND_NS};
+use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
+use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::status::Status;
+use ringkv_wire::transaction::log::{AttemptId, Part, RecordKind};
+use ringkv_wire::transaction::peer::{Body, PartResult, Vote};
+use ringkv_wire::transaction::{RangeCondition, RowDigest};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The age from which the participant asks for the outcome of a part.
+const INQUIRY_NS: u64 = 200 * MS;
+/// The longest wait of a plain request.
+const WAIT_NS: u64 = 250 * MS;
+/// A part is stuck once its coordinator has been silent for this time, or once it has this age.
+const STUCK_NS: (u64, u64) = (1_000 * MS, 5_000 * MS);
+/// A waiting part is dropped if its coordinator does not repeat it for this time.
+const UNREPEATED_NS: u64 = 10_000 * MS;
+/// Approximate memory of a part or a waiter, without its keys and values.
+const OVERHEAD_BYTES: usize = 1024;
+
+/// The event that a plain request waits for.
+#[derive(Debug)]
+pub enum Wait {
+    /// No part holds a conflicting lock, and no earlier write waits for one of the keys.
+    Write(Claim),
+    /// No applied part may write one of the keys. No further part gets such a lock meanwhile.
+    Read(Claim),
+    /// The parts that were prepared up to this index have ended.
+    PartsUpTo(u64),
+    /// No part holds a lock. The participant refuses all further parts meanwhile.
+    Drain,
+}
+
+/// The part that has held its locks for the longest time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OldestLock {
+    /// The time for which this leader has known the part, ns.
+    pub age_ns: u64,
+    /// The ring position of its coordinator.
+    pub home: Position,
+    /// Whether requests that meet its locks are refused without a wait.
+    pub is_stuck: bool,
+}
+
+#[derive(Debug)]
+enum Stage {
+    /// The `Prepare` record is not applied yet.
+    Preparing,
+    /// The caller reads the part's ranges.
+    Scanning(PartResult),
+    /// The vote is sent, unless it is listed as delayed.
+    Voted(Vote),
+}
+
+#[derive(Debug)]
+struct Holder {
+    claim: Claim,
+    home: Position,
+    stage: Stage,
+    bytes: usize,
+    since_ns: u64,
+    /// The time of the last sign that the coordinating shard has a leader.
+    heard_ns: u64,
+    inquiry_ns: u64,
+    /// The earliest time of the vote, which the write throttle sets.
+    vote_ns: u64,
+}
+
+impl Holder {
+    fn new(now_ns: u64, claim: Claim, home: Position, stage: Stage, bytes: usize) -> Holder {
+        let inquiry_ns = now_ns + INQUIRY_NS;
+        Holder { claim, home, stage, bytes, since_ns: now_ns, heard_ns: now_ns, inquiry_ns, vote_ns: 0 }
+    }
+
+    fn is_stuck(&self, now_ns: u64) -> bool {
+        now_ns >= (self.heard_ns + STUCK_NS.0).min(self.since_ns + STUCK_NS.1)
+    }
+}
+
+#[derive(Debug)]
+struct WaitingPart {
+    id: AttemptId,
+    part: Part,
+    claim: Claim,
+    heard_ns: u64,
+}
+
+#[derive(Debug)]
+struct WaitingRequest<W> {
+    request: W,
+    wait: Wait,
+    bytes: usize,
+    until_ns: u64,
+}
+
+/// The owner of a claim that waits. Tickets rise in the order of arrival.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Waiter {
+    Part(u64),
+    Write(u64),
+    Read(u64),
+}
+
+/// The lock table of a shard's leader. `W` is a plain request.
+#[derive(Debug)]
+pub struct Participant<W> {
+    holders: BTreeMap<AttemptId, Holder>,
+    /// The locks of the holders whose end is not in the log yet.
+    held: LockTable<AttemptId>,
+    /// The attempts whose `Resolve` record is not applied yet, each with the shard that awaits an acknowledgment.
+    resolving: BTreeMap<AttemptId, Option<ShardId>>,
+    /// The attempts whose `CheckExpiry` record is not applied yet.
+    checking: BTreeSet<AttemptId>,
+    delayed_votes: BTreeSet<(u64, AttemptId)>,
+    parts: BTreeMap<u64, WaitingPart>,
+    tickets: BTreeMap<AttemptId, u64>,
+    requests: BTreeMap<u64, WaitingRequest<W>>,
+    awaited: LockTable<Waiter>,
+    last_ticket: u64,
+    drains: usize,
+    /// Whether a waiter may be able to go on.
+    has_changed: bool,
+    bytes: usize,
+}
+
+fn part_bytes(part: &Part, claim: &Claim) -> usize {
+    OVERHEAD_BYTES
+        + part.bytes()
+        + claim.bytes()
+        + part.weight().value_reads * ringkv_wire::limits::READ_VALUE_BYTES_MAX
+}
+
+impl<W> Participant<W> {
+    pub(super) fn new(now_ns: u64, state: &TransactionState) -> Participant<W> {
+        let (holders, resolving, checking, delayed_votes, parts, tickets, requests, awaited) = Default::default();
+        let mut participant = Participant {
+            holders,
+            held: state.locks.clone(),
+            resolving,
+            checking,
+            delayed_votes,
+            parts,
+            tickets,
+            requests,
+            awaited,
+            last_ticket: 0,
+            drains: 0,
+            has_changed: false,
+            bytes: 0,
+        };
+        for (&id, part) in &state.parts {
+            // The vote has gone with the previous leader. A coordinator that lacks it gives up the attempt.
+            let (stage, bytes) = (Stage::Voted(Vote::Refused(Status::Busy)), OVERHEAD_BYTES + part.claim.bytes());
+            let holder = Holder::new(now_ns, part.claim.clone(), part.home, stage, bytes);
+            participant.bytes += bytes;
+            participant.holders.insert(id, Holder { inquiry_ns: now_ns, ..holder });
+        }
+        participant
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.len() == 0 && self.resolving.is_empty() && self.checking.is_empty()
+    }
+
+    /// Returns the number of parts and plain requests that hold or await locks.
+    #[expect(clippy::len_without_is_empty, reason = "no caller needs `is_empty`")]
+    pub fn len(&self) -> usize {
+        self.holders.len() + self.parts.len() + self.requests.len()
+    }
+
+    /// Returns the approximate memory of those parts and requests, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns whether any part holds a lock whose end is not in the log.
+    pub fn has_locks(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Returns whether a request waits with [`Wait::Drain`].
+    pub fn is_draining(&self) -> bool {
+        self.drains > 0
+    }
+
+    /// Returns the oldest part, or a stuck one.
+    pub fn oldest_lock(&self, now_ns: u64) -> Option<OldestLock> {
+        let locks = self.holders.values().map(|holder| OldestLock {
+            age_ns: now_ns.saturating_sub(holder.since_ns),
+            home: holder.home,
+            is_stuck: holder.is_stuck(now_ns),
+        });
+        locks.max_by_key(|lock| (lock.is_stuck, lock.age_ns))
+    }
+
+    /// Returns whether a part holds a lock that conflicts with one on `key`.
+    pub fn is_locked(&self, keyspace: KeyspaceId, key: &[u8], is_exclusive: bool) -> bool {
+        self.held.conflicts_on(keyspace, key, is_exclusive).next().is_some()
+    }
+
+    /// Returns whether a plain write must wait, because of a lock on `key` or an earlier write that waits for it.
+    pub fn blocks_write(&self, keyspace: KeyspaceId, key: &[u8], is_exclusive: bool) -> bool {
+        self.is_locked(keyspace, key, is_exclusive)
+            || self.awaited.conflicts_on(keyspace, key, is_exclusive).any(|it| matches!(it, Waiter::Write(_)))
+    }
+
+    fn meets_stuck_lock(&self, now_ns: u64, claim: &Claim) -> bool {
+        self.held.conflicts(claim).any(|id| self.holders.get(&id).is_some_and(|holder| holder.is_stuck(now_ns)))
+    }
+
+    /// Queues a plain request of `bytes` that arrived at `received_ns`. [`Participant::pop_request`] returns it.
+    pub fn wait(&mut self, received_ns: u64, request: W, wait: Wait, bytes: usize) {
+        self.last_ticket += 1;
+        let mut bytes = OVERHEAD_BYTES + bytes;
+        self.drains += usize::from(matches!(wait, Wait::Drain));
+        if let Some((waiter, claim)) = wait.claim(self.last_ticket) {
+            self.awaited.insert(waiter, claim);
+            bytes += claim.bytes();
+        }
+        (self.bytes, self.has_changed) = (self.bytes + bytes, true);
+        self.requests
+            .insert(self.last_ticket, WaitingRequest { request, wait, bytes, until_ns: received_ns + WAIT_NS });
+    }
+
+    /// Removes the first request after `ticket` that need not wait any longer, and advances `ticket` to it. The flag is
+    /// false if the request has timed out or has met a stuck lock.
+    ///
+    /// The caller starts with the ticket 0, and handles each request at once. It then calls [`Participant::grant`].
+    pub fn pop_request(&mut self, now_ns: u64, state: &TransactionState, ticket: &mut u64) -> Option<(W, bool)> {
+        if !self.has_changed {
+            return None;
+        }
+        let (found, is_ready) = self.requests.range(*ticket + 1..).find_map(|(&own, waiting)| {
+            let is_ready = match &waiting.wait {
+                Wait::Write(claim) => {
+                    self.held.conflicts(claim).next().is_none()
+                        && !self.awaited.conflicts(claim).any(|it| matches!(it, Waiter::Write(other) if other < own))
+                }
+                Wait::Read(claim) => state.locks.conflicts(claim).next().is_none(),
+                Wait::PartsUpTo(index) => state.parts.values().all(|part| part.index > *index),
+                Wait::Drain => self.held.is_empty(),
+            };
+            let is_stuck = || waiting.wait.claim(own).is_some_and(|(_, claim)| self.meets_stuck_lock(now_ns, claim));
+            (is_ready || now_ns >= waiting.until_ns || is_stuck()).then_some((own, is_ready))
+        })?;
+        let WaitingRequest { request, wait, bytes, .. } = self.requests.remove(&found)?;
+        wait.claim(found).into_iter().for_each(|(waiter, claim)| self.awaited.remove(waiter, claim));
+        self.drains -= usize::from(matches!(wait, Wait::Drain));
+        (self.bytes, *ticket) = (self.bytes - bytes, found);
+        Some((request, is_ready))
+    }
+
+    /// Answers the repetition of a `Prepare`. Returns false if the participant does not know the attempt.
+    pub fn on_repeated_prepare<R>(&mut self, now_ns: u64, id: AttemptId, out: &mut Output<R>) -> bool {
+        let reply = if let Some(holder) = self.holders.get_mut(&id) {
+            holder.heard_ns = now_ns;
+            match &holder.stage {
+                Stage::Voted(vote) if now_ns >= holder.vote_ns => Body::Vote(vote.clone()),
+                _ => Body::Pending,
+            }
+        } else if let Some(waiting) = self.tickets.get(&id).and_then(|ticket| self.parts.get_mut(ticket)) {
+            waiting.heard_ns = now_ns;
+            Body::Pending
+        } else {
+            // The attempt is decided, so this is a delayed copy.
+            return self.resolving.contains_key(&id);
+        };
+        out.send(id.shard, id, reply);
+        true
+    }
+
+    /// Takes a new part. With `waits`, it waits for conflicting locks, and otherwise gets the vote `Conflict`.
+    ///
+    /// `early_failure` returns a result if a condition of the part is known to fail, so that it needs no lock or entry.
+    pub fn on_prepare<R>(
+        &mut self,
+        now_ns: u64,
+        (id, part, waits): (AttemptId, Part, bool),
+        early_failure: impl Fn(&Part) -> Option<PartResult>,
+        out: &mut Output<R>,
+    ) {
+        self.last_ticket += 1;
+        let (ticket, claim) = (self.last_ticket, Claim::of_part(&part));
+        if self.is_draining() {
+            out.send(id.shard, id, Body::Vote(Vote::Refused(Status::Busy)));
+        } else if !self.blocks_part(ticket, &claim) {
+            self.lock(now_ns, WaitingPart { id, part, claim, heard_ns: now_ns }, &early_failure, out);
+        } else if self.meets_stuck_lock(now_ns, &claim) {
+            out.send(id.shard, id, Body::Vote(Vote::Refused(Status::Locked)));
+        } else if waits {
+            self.bytes += part_bytes(&part, &claim);
+            self.awaited.insert(Waiter::Part(ticket), &claim);
+            self.tickets.insert(id, ticket);
+            self.parts.insert(ticket, WaitingPart { id, part, claim, heard_ns: now_ns });
+        } else {
+            out.send(id.shard, id, Body::Vote(Vote::Conflict));
+        }
+    }
+
+    /// A part passes no earlier waiter and no read. It need not wait for a holder whose `Resolve` is queued, because its
+    /// own record follows that one.
+    fn blocks_part(&self, ticket: u64, claim: &Claim) -> bool {
+        self.held.conflicts(claim).any(|id| !self.resolving.contains_key(&id))
+            || self.awaited.conflicts(claim).any(|waiter| match waiter {
+                Waiter::Part(other) | Waiter::Write(other) => other < ticket,
+                Waiter::Read(_) => true,
+            })
+    }
+
+    fn lock<R>(
+        &mut self,
+        now_ns: u64,
+        WaitingPart { id, part, claim, .. }: WaitingPart,
+        early_failure: &impl Fn(&Part) -> Option<PartResult>,
+        out: &mut Output<R>,
+    ) {
+        if let Some(result) = early_failure(&part) {
+            return out.send(id.shard, id, Body::Vote(Vote::Evaluated(result)));
+        }
+        let bytes = part_bytes(&part, &claim);
+        self.bytes += bytes;
+        self.held.insert(id, &claim);
+        self.holders.insert(id, Holder::new(now_ns, claim, part.home, Stage::Preparing, bytes));
+        out.append(id, RecordKind::Prepare(part));
+    }
+
+    /// Gives the waiting parts the locks that have become free, in the order of their arrival.
+    pub fn grant<R>(&mut self, now_ns: u64, early_failure: impl Fn(&Part) -> Option<PartResult>, out: &mut Output<R>) {
+        if !std::mem::take(&mut self.has_changed) {
+            return;
+        }
+        let mut next = 0;
+        while let Some((&ticket, waiting)) = self.parts.range(next..).next() {
+            next = ticket + 1;
+            // A part that waited during a drain could block its other shards, which the same snapshot drains.
+            let is_refused = self.is_draining() || now_ns >= waiting.heard_ns + UNREPEATED_NS;
+            if (is_refused || !self.blocks_part(ticket, &waiting.claim))
+                && let Some(waiting) = self.remove_waiting(waiting.id)
+            {
+                match is_refused {
+                    true => out.send(waiting.id.shard, waiting.id, Body::Vote(Vote::Refused(Status::Busy))),
+                    false => self.lock(now_ns, waiting, &early_failure, out),
+                }
+            }
+        }
+    }
+
+    fn remove_waiting(&mut self, id: AttemptId) -> Option<WaitingPart> {
+        let ticket = self.tickets.remove(&id)?;
+        let waiting = self.parts.remove(&ticket)?;
+        self.awaited.remove(Waiter::Part(ticket), &waiting.claim);
+        self.bytes -= part_bytes(&waiting.part, &waiting.claim);
+        Some(waiting)
+    }
+
+    /// Reports the applied `Prepare` of a part with `ranges`. Its vote leaves no earlier than `vote_ns`.
+    pub fn on_prepared<R>(
+        &mut self,
+        (now_ns, vote_ns): (u64, u64),
+        id: AttemptId,
+        result: Result<PartResult, Status>,
+        ranges: &[RangeCondition],
+        out: &mut Output<R>,
+    ) {
+        let Some(holder) = self.holders.get_mut(&id) else { return };
+        holder.vote_ns = vote_ns;
+        match result {
+            Ok(result) if !ranges.is_empty() => {
+                out.scans.push((id, result.index, ranges.to_vec()));
+                holder.stage = Stage::Scanning(result);
+            }
+            result => self.vote(now_ns, id, result, out),
+        }
+    }
+
+    /// Reports the rows of each range of the part at `index`, with the earliest expiry among them.
+    pub fn on_scanned<R>(
+        &mut self,
+        now_ns: u64,
+        (id, index): (AttemptId, u64),
+        scanned: Result<(Vec<RowDigest>, u64), Status>,
+        out: &mut Output<R>,
+    ) {
+        if let Some(Holder { stage: Stage::Scanning(result), .. }) = self.holders.get(&id)
+            && result.index == index
+        {
+            let result = result.clone();
+            let joined =
+                scanned.map(|(ranges, ms)| PartResult { ranges, expiry_ms: result.expiry_ms.min(ms), ..result });
+            self.vote(now_ns, id, joined, out);
+        }
+    }
+
+    fn vote<R>(&mut self, now_ns: u64, id: AttemptId, result: Result<PartResult, Status>, out: &mut Output<R>) {
+        let Some(holder) = self.holders.get_mut(&id) else { return };
+        let vote = result.map_or_else(Vote::Refused, Vote::Evaluated);
+        if holder.vote_ns > now_ns {
+            self.delayed_votes.insert((holder.vote_ns, id));
+        } else {
+            out.send(id.shard, id, Body::Vote(vote.clone()));
+        }
+        holder.stage = Stage::Voted(vote);
+    }
+
+    pub(super) fn next_vote_ns(&self) -> u64 {
+        self.delayed_votes.first().map_or(u64::MAX, |(due_ns, _)| *due_ns)
+    }
+
+    pub(super) fn on_check_expiry<R>(&mut self, id: AttemptId, expiry_ms: u64, out: &mut Output<R>) {
+        if !self.holders.contains_key(&id) {
+            return;
+        }
+        match self.checking.insert(id) {
+            true => out.append(id, RecordKind::CheckExpiry { expiry_ms }),
+            false => out.send(id.shard, id, Body::Pending),
+        }
+    }
+
+    /// Reports an applied `CheckExpiry` record, and whether the log time of its entry has reached the expiry.
+    pub fn on_expiry_checked<R>(&mut self, id: AttemptId, has_expired: bool, out: &mut Output<R>) {
+        self.checking.remove(&id);
+        out.send(id.shard, id, Body::ExpiryChecked { has_expired });
+    }
+
+    /// A leader that lacks the part may be outdated, so it too commits a record before it acknowledges a commit.
+    pub(super) fn on_resolve<R>(&mut self, from: ShardId, id: AttemptId, commit_index: u64, out: &mut Output<R>) {
+        self.has_changed |= self.remove_waiting(id).is_some();
+        if (commit_index > 0 || self.holders.contains_key(&id)) && !self.resolving.contains_key(&id) {
+            self.resolving.insert(id, (commit_index > 0).then_some(from));
+            self.has_changed = true;
+            out.append(id, RecordKind::Resolve { commit_index });
+        }
+    }
+
+    /// Releases the locks of `id` for plain writes, because the record that ends its part is in the log.
+    pub(super) fn unlock(&mut self, id: AttemptId) {
+        if let Some(holder) = self.holders.get(&id) {
+            self.held.remove(id, &holder.claim);
+            self.has_changed = true;
+        }
+    }
+
+    /// Reports an applied `Resolve` record.
+    pub fn on_resolved<R>(&mut self, id: AttemptId, out: &mut Output<R>) {
+        self.on_ended(id);
+        self.resolving.remove(&id).flatten().into_iter().for_each(|home| out.send(home, id, Body::Resolved));
+    }
+
+    /// Reports an applied `Decide` record, which ends the coordinator's own part.
+    pub fn on_ended(&mut self, id: AttemptId) {
+        if let Some(holder) = self.holders.remove(&id) {
+            (self.bytes, self.has_changed) = (self.bytes - holder.bytes, true);
+        }
+    }
+
+    pub(super) fn on_pending(&mut self, now_ns: u64, id: AttemptId) {
+        self.holders.entry(id).and_modify(|holder| holder.heard_ns = now_ns);
+    }
+
+    pub(super) fn tick<R>(&mut self, now_ns: u64, map: &ClusterMap, out: &mut Output<R>) {
+        self.has_changed = true;
+        while self.next_vote_ns() <= now_ns
+            && let Some((_, id)) = self.delayed_votes.pop_first()
+        {
+            if let Some(Holder { stage: Stage::Voted(vote), .. }) = self.holders.get(&id) {
+                out.send(id.shard, id, Body::Vote(vote.clone()));
+            }
+        }
+        for (&id, holder) in self.holders.iter_mut().filter(|(_, holder)| now_ns >= holder.inquiry_ns) {
+            holder.inquiry_ns = now_ns + RESEND_NS;
+            map.shard_at(id.shard.pool(), holder.home).into_iter().for_each(|it| out.send(it.id, id, Body::Inquire));
+        }
+    }
+
+    pub(super) fn step_down(&mut self) -> Vec<W> {
+        std::mem::take(&mut self.requests).into_values().map(|waiting| waiting.request).collect()
+    }
+}
+
+impl Wait {
+    fn claim(&self, ticket: u64) -> Option<(Waiter, &Claim)> {
+        match self {
+            Wait::Write(claim) => Some((Waiter::Write(ticket), claim)),
+            Wait::Read(claim) => Some((Waiter::Read(ticket), claim)),
+            Wait::PartsUpTo(_) | Wait::Drain => None,
+        }
+    }
+}

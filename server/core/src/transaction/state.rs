@@ -1,0 +1,252 @@
+//! The replicated state of a shard's transactions (`storage/FORMAT.md` §5). It is stored with the session table.
+
+use super::locks::{Claim, LockTable};
+use crate::command::{Stored, evaluate, reads};
+use bytes::Bytes;
+use ringkv_wire::codec::{Put, Reader, WireError};
+use ringkv_wire::command::encode_results;
+use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
+use ringkv_wire::limits::{KEY_BYTES_MAX, TRANSACTION_ITEMS_MAX, TRANSACTION_RANGES_MAX};
+use ringkv_wire::range::KeyRange;
+use ringkv_wire::transaction::log::{AttemptId, Decision, Part, Writer};
+use ringkv_wire::transaction::peer::PartResult;
+use ringkv_wire::transaction::{decode_bytes, decode_list, encode_bytes, encode_list};
+use ringkv_wire::value::NEVER_MS;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+/// The write of a prepared part to one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PreparedWrite {
+    /// Removes the key.
+    Delete,
+    /// Sets the key.
+    Put {
+        /// The value.
+        value: Bytes,
+        /// The log time at which the key expires, in ms, or [`NEVER_MS`].
+        expiry_ms: u64,
+    },
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct PreparedPart {
+    pub home: Position,
+    /// The index of the entry that has prepared the part.
+    pub index: u64,
+    pub claim: Claim,
+    /// For each key of the claim, its ring position and its write.
+    keys: Vec<(Position, Option<PreparedWrite>)>,
+}
+
+/// The proof that an attempt has committed. It stays until all `writers` have resolved their parts.
+#[derive(Clone, Debug)]
+pub(super) struct CommitRecord {
+    home: Position,
+    pub writers: Vec<Writer>,
+}
+
+/// The prepared parts and the commit records of one shard. They depend only on the applied entries.
+#[derive(Clone, Debug, Default)]
+pub struct TransactionState {
+    pub(super) parts: BTreeMap<AttemptId, PreparedPart>,
+    pub(super) commits: BTreeMap<AttemptId, CommitRecord>,
+    pub(super) locks: LockTable<AttemptId>,
+}
+
+impl TransactionState {
+    /// Returns whether the shard has no prepared part and no commit record.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.parts.is_empty() && self.commits.is_empty()
+    }
+
+    /// Returns the number of prepared parts.
+    #[inline]
+    pub fn part_count(&self) -> usize {
+        self.parts.len()
+    }
+
+    /// Returns the number of commit records.
+    pub fn commit_count(&self) -> usize {
+        self.commits.len()
+    }
+
+    /// Returns whether a prepared part may write `key`, so that its stored value may be outdated.
+    #[inline]
+    pub fn blocks_read(&self, keyspace: KeyspaceId, key: &[u8]) -> bool {
+        !self.parts.is_empty() && self.locks.conflicts_on(keyspace, key, false).next().is_some()
+    }
+
+    /// Returns whether a prepared part has any lock on `key`.
+    pub fn blocks_write(&self, keyspace: KeyspaceId, key: &[u8]) -> bool {
+        self.locks.conflicts_on(keyspace, key, true).next().is_some()
+    }
+
+    /// Returns the first key in `range` that [blocks a read](Self::blocks_read), or with `reverse` the last one.
+    pub fn first_blocked_key(&self, keyspace: KeyspaceId, range: &KeyRange, reverse: bool) -> Option<Bytes> {
+        let mut keys = self.locks.exclusive_in(keyspace, range).map(|(key, _)| key.clone());
+        if reverse { keys.next_back() } else { keys.next() }
+    }
+
+    /// Evaluates and stores a part in the entry at `index`, whose log time is `log_time_ms`. `stored` returns the state
+    /// of each key that the commands read. The result has no ranges.
+    ///
+    /// The part is stored even if a command fails. Replicas purge a dropped keyspace at different times, so the command
+    /// may succeed on the leader, and this replica then needs the writes to the other keyspaces.
+    pub fn prepare<'s>(
+        &mut self,
+        id: AttemptId,
+        part: &Part,
+        (index, log_time_ms): (u64, u64),
+        stored: impl Fn(KeyspaceId, &Bytes) -> Option<&'s Stored>,
+    ) -> PartResult {
+        let claim = Claim::of_part(part);
+        debug_assert!(self.locks.conflicts(&claim).next().is_none(), "a part must not conflict with a prepared one");
+        let mut result = PartResult { index, expiry_ms: NEVER_MS, commands: Vec::new(), ranges: Vec::new() };
+        let mut keys = Vec::with_capacity(claim.keys.len());
+        // The commands and the claim are both sorted by keyspace.
+        for (it, locked) in part.commands.iter().zip(claim.keys.chunk_by(|a, b| a.0 == b.0)) {
+            let expiries = reads(&it.command).filter_map(|(key, _)| Some(stored(it.keyspace, key)?.expiry_ms));
+            result.expiry_ms = expiries.filter(|&ms| ms > log_time_ms).fold(result.expiry_ms, u64::min);
+            let evaluation = evaluate(&it.command, |key| stored(it.keyspace, key), 0, log_time_ms);
+            result.commands.push(evaluation.as_ref().map(|it| encode_results(&it.results)).map_err(|abort| *abort));
+            let mut writes = evaluation.map(|it| it.writes).unwrap_or_default();
+            keys.extend(locked.iter().map(|(keyspace, key, _)| {
+                let put =
+                    |it: Stored| PreparedWrite::Put { value: it.value.unwrap_or_default(), expiry_ms: it.expiry_ms };
+                let write = writes.remove(key).map(|new| new.map_or(PreparedWrite::Delete, put));
+                (it.routing.position(*keyspace, key), write)
+            }));
+        }
+        self.insert(id, PreparedPart { home: part.home, index, claim, keys });
+        result
+    }
+
+    fn insert(&mut self, id: AttemptId, part: PreparedPart) {
+        self.remove(id);
+        self.locks.insert(id, &part.claim);
+        self.parts.insert(id, part);
+    }
+
+    fn remove(&mut self, id: AttemptId) -> Option<PreparedPart> {
+        self.parts.remove(&id).inspect(|part| self.locks.remove(id, &part.claim))
+    }
+
+    /// Ends the part of `id`. Returns its writes, in key order, if the entry at `commit_index` has prepared it. A part
+    /// with another index comes from a delayed copy of the request, and must not apply the writes a second time.
+    pub fn resolve(&mut self, id: AttemptId, commit_index: u64) -> Vec<(KeyspaceId, Bytes, PreparedWrite)> {
+        let Some(part) = self.remove(id).filter(|part| part.index == commit_index) else { return Vec::new() };
+        let keys = part.claim.keys.into_iter().zip(part.keys);
+        keys.filter_map(|((keyspace, key, _), (_, write))| Some((keyspace, key, write?))).collect()
+    }
+
+    /// Commits an attempt that `shard` coordinates. Returns the writes of that shard's own part.
+    pub fn commit(
+        &mut self,
+        shard: ShardId,
+        id: AttemptId,
+        decision: &Decision,
+    ) -> Vec<(KeyspaceId, Bytes, PreparedWrite)> {
+        let (own, writers): (Vec<Writer>, Vec<Writer>) = decision.writers.iter().partition(|it| it.shard == shard);
+        if !writers.is_empty() {
+            self.commits.insert(id, CommitRecord { home: decision.home, writers });
+        }
+        let commit_index = own.first().map_or(0, |writer| writer.index);
+        debug_assert!(
+            own.is_empty() || self.parts.get(&id).is_some_and(|part| part.index == commit_index),
+            "a part must stay prepared until its attempt is decided"
+        );
+        self.resolve(id, commit_index)
+    }
+
+    /// Drops the commit record of `id`.
+    pub fn forget(&mut self, id: AttemptId) {
+        self.commits.remove(&id);
+    }
+
+    /// Keeps only the keys and commit records at `positions`, and all ranges. The child of a split inherits the whole
+    /// state of its parent.
+    pub fn restrict(&mut self, positions: &RangeInclusive<Position>) {
+        self.commits.retain(|_, record| positions.contains(&record.home));
+        self.locks = LockTable::default();
+        for (id, mut part) in std::mem::take(&mut self.parts) {
+            let keys = part.claim.keys.into_iter().zip(part.keys);
+            (part.claim.keys, part.keys) = keys.filter(|(_, (position, _))| positions.contains(position)).unzip();
+            if !part.claim.is_empty() {
+                self.insert(id, part);
+            }
+        }
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        encode_list(&Vec::from_iter(&self.parts), out, |(id, part), out| {
+            id.encode(out);
+            part.encode(out);
+        });
+        encode_list(&Vec::from_iter(&self.commits), out, |(id, record), out| {
+            id.encode(out);
+            out.put_u32(record.home.0);
+            Writer::encode_all(&record.writers, out);
+        });
+    }
+
+    pub(crate) fn decode(r: &mut Reader) -> Result<TransactionState, WireError> {
+        let parts = decode_list(r, usize::MAX, |r| Ok((AttemptId::decode(r)?, PreparedPart::decode(r)?)))?;
+        let commits = decode_list(r, usize::MAX, |r| {
+            Ok((AttemptId::decode(r)?, CommitRecord { home: Position(r.u32()?), writers: Writer::decode_all(r)? }))
+        })?;
+        let is_sorted = parts.is_sorted_by(|a, b| a.0 < b.0) && commits.is_sorted_by(|a, b| a.0 < b.0);
+        if !is_sorted || (parts.is_empty() && commits.is_empty()) {
+            return Err(WireError::InvalidValue { what: "list of transactions", got: parts.len() as u64 });
+        }
+        let mut state = TransactionState { commits: commits.into_iter().collect(), ..TransactionState::default() };
+        parts.into_iter().for_each(|(id, part)| state.insert(id, part));
+        Ok(state)
+    }
+}
+
+impl PreparedPart {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u32(self.home.0);
+        out.put_u64(self.index);
+        let keys = Vec::from_iter(self.claim.keys.iter().zip(&self.keys));
+        encode_list(&keys, out, |((keyspace, key, is_exclusive), (position, write)), out| {
+            out.put_u32(keyspace.0);
+            encode_bytes(key, out);
+            out.put_u32(position.0);
+            match write {
+                None => out.put_u8(u8::from(*is_exclusive)),
+                Some(PreparedWrite::Delete) => out.put_u8(2),
+                Some(PreparedWrite::Put { value, expiry_ms }) => {
+                    out.put_u8(3);
+                    out.put_u64(*expiry_ms);
+                    encode_bytes(value, out);
+                }
+            }
+        });
+        encode_list(&self.claim.ranges, out, |(keyspace, range), out| {
+            out.put_u32(keyspace.0);
+            range.encode(out);
+        });
+    }
+
+    fn decode(r: &mut Reader) -> Result<PreparedPart, WireError> {
+        let (home, index) = (Position(r.u32()?), r.u64()?);
+        let keys = decode_list(r, TRANSACTION_ITEMS_MAX, |r| {
+            let (keyspace, key, position, code) = (KeyspaceId(r.u32()?), decode_bytes(r)?, Position(r.u32()?), r.u8()?);
+            if code > 3 || !(1..=KEY_BYTES_MAX).contains(&key.len()) {
+                return Err(WireError::InvalidValue { what: "locked key", got: code.into() });
+            }
+            let write = match code {
+                2 => Some(PreparedWrite::Delete),
+                3 => Some(PreparedWrite::Put { expiry_ms: r.u64()?, value: decode_bytes(r)? }),
+                _ => None,
+            };
+            Ok(((keyspace, key, code > 0), (position, write)))
+        })?;
+        let ranges = decode_list(r, TRANSACTION_RANGES_MAX, |r| Ok((KeyspaceId(r.u32()?), KeyRange::decode(r)?)))?;
+        let (locked, keys) = keys.into_iter().unzip();
+        Ok(PreparedPart { home, index, claim: Claim { keys: locked, ranges }, keys })
+    }
+}

@@ -1,0 +1,132 @@
+//! Applies the records of a `Transactions` entry, and reports them to the leader that has proposed them.
+
+use super::Blocked;
+use super::load::wanted_keys;
+use super::operations::EntryState;
+use crate::host::Host;
+use crate::store::handlers::ApplyHandler;
+use crate::store::shard_state::Slot;
+use bytes::Bytes;
+use ringkv_core::command::Stored;
+use ringkv_core::sessions::ApplyDecision;
+use ringkv_core::transaction::PreparedWrite;
+use ringkv_wire::command::Command;
+use ringkv_wire::entry::Entry;
+use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::status::Status;
+use ringkv_wire::transaction::log::{AttemptId, Decision, Part, Record, RecordKind};
+use ringkv_wire::version;
+
+/// Iterates over the commands that `records` evaluate, each with its keyspace.
+pub(super) fn prepared_commands(records: &[Record]) -> impl Iterator<Item = (KeyspaceId, &Command)> {
+    records.iter().filter_map(Record::part).flat_map(Part::commands)
+}
+
+impl<H: Host> ApplyHandler<'_, H> {
+    pub(super) fn try_apply_records(&mut self, slot: Slot, entry: &Entry) -> Result<(), Blocked> {
+        let records = Record::decode_entry(entry.body.clone()).map_err(Blocked::Undecodable)?;
+        let inputs = self.gather_keys(slot, wanted_keys(prepared_commands(&records))).ok_or(Blocked::NeedsIo)?;
+        self.advance_applied(slot, entry);
+        let (mut state, mut results) = (EntryState::new(inputs, records.len()), Vec::with_capacity(records.len()));
+        for (position, record) in records.iter().enumerate() {
+            let version = version::new(entry.index, position);
+            results.push(self.apply_record(slot, entry, (record, version), &mut state));
+        }
+        self.write_to_tree(slot, entry, &state, None);
+        self.report_applied(slot, entry, &results);
+        Ok(())
+    }
+
+    /// Applies one record. Returns the result that the client of a `Decide` gets, and otherwise a success.
+    fn apply_record(
+        &mut self,
+        slot: Slot,
+        entry: &Entry,
+        (&Record { id, ref kind }, version): (&Record, u64),
+        state: &mut EntryState,
+    ) -> WriteResult {
+        let key = self.shards[slot].key();
+        let applied = &mut self.shards[slot].replica.sessions.transactions;
+        match kind {
+            RecordKind::Prepare(part) => self.apply_prepare(slot, entry, (id, part), state),
+            RecordKind::Decide(decision) => return self.apply_decision(slot, entry, (id, decision, version), state),
+            RecordKind::CheckExpiry { expiry_ms } => {
+                if let Some(leader) = self.consensus.transactions.leader_mut(key, entry.term) {
+                    leader.participant.on_expiry_checked(id, *expiry_ms <= entry.log_time_ms, &mut leader.out);
+                }
+            }
+            RecordKind::Resolve { commit_index } => {
+                write_all(state, version, applied.resolve(id, *commit_index));
+                if let Some(leader) = self.consensus.transactions.leader_mut(key, entry.term) {
+                    leader.participant.on_resolved(id, &mut leader.out);
+                }
+            }
+            RecordKind::Forget => {
+                applied.forget(id);
+                if let Some(leader) = self.consensus.transactions.leader_mut(key, entry.term) {
+                    leader.coordinator.on_forgotten();
+                }
+            }
+        }
+        WriteResult::new(Status::Ok, version)
+    }
+
+    fn apply_prepare(&mut self, slot: Slot, entry: &Entry, (id, part): (AttemptId, &Part), state: &EntryState) {
+        let (key, now_ns) = (self.shards[slot].key(), self.env.timing.iteration_start().boot_ns);
+        let applied = &mut self.shards[slot].replica.sessions.transactions;
+        let result =
+            applied.prepare(id, part, (entry.index, entry.log_time_ms), |keyspace, key| state.get(keyspace, key));
+        self.counters.parts_prepared += 1;
+        let Some(leader) = self.consensus.transactions.leader_mut(key, entry.term) else { return };
+        // Each replica purges a dropped keyspace in its own time, so the part may have seen only some of the data.
+        let is_dropped = part.keyspaces().any(|keyspace| self.env.map.is_dropped(keyspace));
+        let result = if is_dropped { Err(Status::UnknownKeyspace) } else { Ok(result) };
+        let vote_ns = part.may_write().then(|| self.throttle.write.charge(now_ns, part.bytes())).flatten();
+        self.counters.writes_throttled += u64::from(vote_ns.is_some());
+        leader.participant.on_prepared((now_ns, vote_ns.unwrap_or(0)), id, result, &part.ranges, &mut leader.out);
+    }
+
+    /// Passes the token through the session table. Unless that admits it, the attempt aborts.
+    fn apply_decision(
+        &mut self,
+        slot: Slot,
+        entry: &Entry,
+        (id, decision, version): (AttemptId, &Decision, u64),
+        state: &mut EntryState,
+    ) -> WriteResult {
+        let (key, token) = (self.shards[slot].key(), &decision.token);
+        let sessions = &mut self.shards[slot].replica.sessions;
+        let is_local =
+            decision.outcome.status != Status::Aborted && decision.writers.iter().all(|it| it.shard == key.shard);
+        let outcome = WriteResult { version: if is_local { version } else { 0 }, ..decision.outcome.clone() };
+        sessions.begin_entry(token.client, token.first_open_seq, entry.log_time_ms);
+        let verdict = sessions.apply_one(token.client, &token.operation(), entry.log_time_ms, outcome.version);
+        let result = match &verdict {
+            ApplyDecision::Execute => {
+                sessions.set_result(token.client, token.seq, &outcome);
+                write_all(state, version, sessions.transactions.commit(key.shard, id, decision));
+                outcome
+            }
+            ApplyDecision::Duplicate(recorded) => recorded.clone(),
+            ApplyDecision::Reject(status) => WriteResult::new(*status, 0),
+        };
+        sessions.transactions.resolve(id, 0);
+        if let Some(leader) = self.consensus.transactions.leader_mut(key, entry.term) {
+            let now_ns = self.env.timing.iteration_start().boot_ns;
+            leader.participant.on_ended(id);
+            leader.coordinator.on_decided(now_ns, (id, decision), (verdict, result.version), &mut leader.out);
+        }
+        result
+    }
+}
+
+fn write_all(state: &mut EntryState, version: u64, writes: Vec<(KeyspaceId, Bytes, PreparedWrite)>) {
+    for (keyspace, key, write) in writes {
+        let stored = match write {
+            PreparedWrite::Put { value, expiry_ms } => Some(Stored::new(version, expiry_ms, value)),
+            PreparedWrite::Delete => None,
+        };
+        state.write(keyspace, key, version, stored);
+    }
+}

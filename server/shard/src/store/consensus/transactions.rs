@@ -1,0 +1,381 @@
+//! Runs the transactions of the shards that the store leads. See `docs/design/transactions.md`.
+//!
+//! The protocol is in [`ringkv_core::transaction`]. This module carries its messages, proposes its records, and ends
+//! its state with the leadership. `requests` admits the transactions of clients, `parts` admits the parts that
+//! coordinators send, and `waits` holds back the plain requests that meet a lock.
+
+mod parts;
+mod requests;
+mod waits;
+
+pub(super) use parts::TaskKind;
+pub(crate) use parts::TransactionTaskResult;
+pub(super) use waits::Waiting;
+
+use crate::host::Host;
+use crate::store::handlers::{RaftHandler, TransactionHandler};
+use crate::store::net::ReplyTo;
+use crate::store::shard_state::{ReplicaKey, Slot};
+use ringkv_core::transaction::{Counts, OldestLock, Routes};
+use ringkv_wire::entry::EntryKind;
+use ringkv_wire::frame::Kind;
+use ringkv_wire::hello::Link;
+use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::status::Status;
+use ringkv_wire::transaction::log::Record;
+use ringkv_wire::transaction::peer::{Body, Message};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// A message of at least this size travels alone over the bulk link. Smaller ones share frames up to this size.
+const FRAME_BYTES: usize = 64 << 10;
+/// The delay after Raft has refused an entry, ns.
+const PROPOSAL_RETRY_NS: u64 = 10_000_000;
+/// The age from which a client learns that its transaction still runs, ns.
+const SLOW_NS: u64 = 200_000_000;
+
+pub(super) type Leader = ringkv_core::transaction::Leader<ReplyTo, Waiting>;
+
+struct ShardLeader {
+    key: ReplicaKey,
+    term: u64,
+    core: Leader,
+    /// The indexes of the last two entries. Further records wait for the older one, and then share an entry.
+    proposed: [u64; 2],
+    next_proposal_ns: u64,
+}
+
+/// The transactions of a store.
+#[derive(Default)]
+pub(crate) struct Transactions {
+    /// A leader without an item here has no locks, once [`RaftHandler::check_locks_known`] has succeeded in its term.
+    leaders: BTreeMap<ShardId, ShardLeader>,
+    /// The leaders of earlier terms, whose clients have no reply yet.
+    ended: Vec<ShardLeader>,
+    /// The shards whose leaders may have work.
+    touched: BTreeSet<ShardId>,
+    /// The messages of this iteration, each with its sender.
+    inbox: VecDeque<(StoreId, Message)>,
+    /// The encoded messages of this iteration, by receiver.
+    outbox: BTreeMap<StoreId, Vec<u8>>,
+    routes: Routes,
+    /// A lower bound on the deadlines of all leaders, boot ns.
+    due_ns: u64,
+    /// The memory of the tasks that read keys and ranges.
+    pub(super) task_bytes: usize,
+}
+
+impl Transactions {
+    /// Returns whether [`TransactionHandler::run_transactions`] has input.
+    #[inline]
+    pub(crate) fn has_work(&self) -> bool {
+        !self.touched.is_empty() || !self.inbox.is_empty() || !self.ended.is_empty()
+    }
+
+    /// Returns the time of the next timeout, boot ns.
+    pub(super) fn next_deadline_ns(&self) -> u64 {
+        if self.leaders.is_empty() { u64::MAX } else { self.due_ns }
+    }
+
+    /// Queues the messages of a frame from `peer`.
+    pub(crate) fn receive(&mut self, peer: StoreId, messages: Vec<Message>) {
+        self.inbox.extend(messages.into_iter().map(|message| (peer, message)));
+    }
+
+    #[inline]
+    pub(super) fn leader(&self, shard: ShardId) -> Option<&Leader> {
+        self.leaders.get(&shard).map(|leader| &leader.core)
+    }
+
+    /// Returns the leader that the replica `key` has in `term`, and schedules the handling of its output.
+    pub(super) fn leader_mut(&mut self, key: ReplicaKey, term: u64) -> Option<&mut Leader> {
+        let leader = self.leaders.get_mut(&key.shard).filter(|leader| (leader.key, leader.term) == (key, term))?;
+        self.touched.insert(key.shard);
+        Some(&mut leader.core)
+    }
+
+    /// Returns the number of running transactions, open commits, parts and requests that wait for a lock.
+    pub(crate) fn len(&self) -> usize {
+        self.leaders.values().map(|leader| leader.core.coordinator.len() + leader.core.participant.len()).sum()
+    }
+
+    /// Returns the approximate memory of the coordinators and of the participants, in bytes.
+    fn bytes(&self) -> (usize, usize) {
+        let each = self.leaders.values().map(|it| (it.core.coordinator.bytes(), it.core.participant.bytes()));
+        each.fold((0, self.task_bytes), |sum, each| (sum.0 + each.0, sum.1 + each.1))
+    }
+
+    /// Returns the oldest lock of `shard`, if this store leads it.
+    pub(crate) fn oldest_lock(&self, now_ns: u64, shard: ShardId) -> Option<OldestLock> {
+        self.leader(shard)?.participant.oldest_lock(now_ns)
+    }
+
+    /// Returns whether a transaction may outlast its client's attempt timeout.
+    pub(crate) fn has_slow_request(&self, now: Now) -> bool {
+        let starts = self.leaders.values().filter_map(|leader| leader.core.coordinator.oldest_start_ns());
+        starts.min().is_some_and(|start_ns| now.boot_ns >= start_ns + SLOW_NS)
+    }
+}
+
+impl<H: Host> RaftHandler<'_, H> {
+    /// Checks that the leader in `slot` knows all locks of its log. The replica must be able to serve.
+    ///
+    /// # Errors
+    /// `Busy` while the log has an unapplied entry of an earlier leader that may take or release locks.
+    #[inline]
+    pub(super) fn check_locks_known(&mut self, now: Now, slot: Slot) -> Result<(), Status> {
+        let replica = &self.shards[slot].replica;
+        if replica.locks_term == replica.term() { Ok(()) } else { self.take_over_locks(now, slot) }
+    }
+
+    #[cold]
+    fn take_over_locks(&mut self, now: Now, slot: Slot) -> Result<(), Status> {
+        let (shard, replica) = (self.shards[slot].shard, &mut self.shards[slot].replica);
+        let mut unapplied = (replica.applied + 1..=replica.raft.last_index()).map(|index| replica.raft.entry(index));
+        if unapplied.any(|entry| entry.is_none_or(|entry| entry.kind == EntryKind::Transactions)) {
+            return Err(Status::Busy);
+        }
+        replica.locks_term = replica.term();
+        let transactions = &mut self.consensus.transactions;
+        transactions.ended.extend(transactions.leaders.remove(&shard));
+        if !replica.sessions.transactions.is_empty() {
+            self.transaction_leader(now, slot)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::check_locks_known`], and returns the leader's state, which it creates if necessary.
+    pub(super) fn transaction_leader(&mut self, now: Now, slot: Slot) -> Result<&mut Leader, Status> {
+        self.check_locks_known(now, slot)?;
+        let (key, replica) = (self.shards[slot].key(), &self.shards[slot].replica);
+        let Transactions { leaders, touched, .. } = &mut self.consensus.transactions;
+        touched.insert(key.shard);
+        let leader = leaders.entry(key.shard).or_insert_with(|| {
+            let core = Leader::new(now.boot_ns, key.shard, replica.term(), &replica.sessions.transactions);
+            ShardLeader { key, term: replica.term(), core, proposed: [0; 2], next_proposal_ns: 0 }
+        });
+        Ok(&mut leader.core)
+    }
+
+    /// Lets a new leader go on with the parts and commit records of its shard, even if no request arrives.
+    #[inline]
+    pub(super) fn resume_transactions(&mut self, now: Now, slot: Slot) {
+        let state = &self.shards[slot];
+        if !state.replica.sessions.transactions.is_empty()
+            && self.shards.leader_slot(self.env, state.shard, state.generation).is_ok()
+        {
+            _ = self.check_locks_known(now, slot);
+        }
+    }
+}
+
+impl<H: Host> TransactionHandler<'_, H> {
+    /// Handles the messages, the applied records and the timeouts of transactions.
+    #[inline]
+    pub(crate) fn run_transactions(&mut self, now: Now) {
+        let transactions = &self.consensus.transactions;
+        if transactions.has_work() || now.boot_ns >= transactions.next_deadline_ns() {
+            self.run_leaders(now);
+        }
+    }
+
+    fn run_leaders(&mut self, now: Now) {
+        let Transactions { leaders, touched, due_ns, .. } = &mut self.consensus.transactions;
+        if now.boot_ns >= *due_ns {
+            *due_ns = u64::MAX;
+            touched.extend(leaders.keys());
+        }
+        while self.consensus.transactions.has_work() {
+            // All messages come first, so that their records share entries.
+            if let Some(leader) = self.consensus.transactions.ended.pop() {
+                self.end_leader(now, leader);
+            } else if let Some((peer, message)) = self.consensus.transactions.inbox.pop_front() {
+                self.on_message(now, peer, message);
+            } else if let Some(shard) = self.consensus.transactions.touched.pop_first() {
+                self.advance(now, shard);
+            }
+        }
+        for (peer, body) in std::mem::take(&mut self.consensus.transactions.outbox) {
+            self.net.links.send_encoded(peer, Link::Append, Kind::Transaction, &body);
+        }
+    }
+
+    /// Returns the slot of `shard` if this store leads it and can serve it.
+    fn serving_slot(&self, shard: ShardId) -> Option<Slot> {
+        self.shards.leader_slot(self.env, shard, self.shards[self.shards.slot(shard)?].generation).ok()
+    }
+
+    fn on_message(&mut self, now: Now, peer: StoreId, message: Message) {
+        let routes = &mut self.consensus.transactions.routes;
+        match message.body {
+            Body::Redirect { leader } => routes.on_redirect(message.from, peer, leader),
+            // A leader that steps down still aborts its attempts.
+            Body::Resolve { commit_index: 0 } => {}
+            _ => routes.on_heard(message.from, peer),
+        }
+        let serving = self.serving_slot(message.to);
+        let Some(slot) = serving.filter(|&slot| self.raft().check_locks_known(now, slot).is_ok()) else {
+            if message.body.awaits_reply() {
+                let leader = self.shards.slot(message.to).and_then(|slot| self.shards[slot].replica.leader_hint());
+                self.send_to(peer, message.reply(Body::Redirect { leader }));
+            }
+            return;
+        };
+        if let Body::Prepare { .. } = message.body {
+            return self.on_prepare(now, slot, message, false);
+        }
+        _ = self.raft().transaction_leader(now, slot);
+        let replica = &self.shards[slot].replica;
+        if let Some(leader) = self.consensus.transactions.leaders.get_mut(&message.to) {
+            let applied = (&replica.sessions.transactions, replica.applied_term == replica.term());
+            leader.core.on_message(now.boot_ns, &self.env.map, applied, message);
+        }
+    }
+
+    /// Takes the next steps of the leader of `shard`.
+    fn advance(&mut self, now: Now, shard: ShardId) {
+        let slot = self.serving_slot(shard);
+        let Transactions { leaders, ended, .. } = &mut self.consensus.transactions;
+        let Some(leader) = leaders.get_mut(&shard) else { return };
+        let leads =
+            |&slot: &Slot| (self.shards[slot].key(), self.shards[slot].replica.term()) == (leader.key, leader.term);
+        let Some(slot) = slot.filter(leads) else {
+            if let Some(slot) = self.shards.slot(shard) {
+                self.shards[slot].replica.locks_term = 0;
+            }
+            return ended.extend(leaders.remove(&shard));
+        };
+        leader.core.tick(now.boot_ns, &self.env.map);
+        self.carry_out(now, shard);
+        // The participant must learn of the end of its own shard's attempt before it gives that attempt a lock.
+        if !self.consensus.transactions.inbox.is_empty() {
+            self.consensus.transactions.touched.insert(shard);
+            return;
+        }
+        loop {
+            self.release_waiters(now, slot);
+            self.grant_locks(now, slot);
+            if !self.propose_records(now, slot) {
+                break;
+            }
+        }
+        self.carry_out(now, shard);
+        let Transactions { leaders, due_ns, .. } = &mut self.consensus.transactions;
+        match leaders.get(&shard) {
+            Some(leader) if leader.core.has_ended(now.boot_ns) => _ = leaders.remove(&shard),
+            leader => *due_ns = leader.map_or(*due_ns, |leader| leader.core.next_deadline_ns().min(*due_ns)),
+        }
+    }
+
+    /// Proposes one entry of queued records. Returns whether it did.
+    fn propose_records(&mut self, now: Now, slot: Slot) -> bool {
+        let (shard, applied) = (self.shards[slot].shard, self.shards[slot].replica.applied);
+        let Some(leader) = self.consensus.transactions.leaders.get_mut(&shard) else { return false };
+        let may_propose = applied >= leader.proposed[0] && now.boot_ns >= leader.next_proposal_ns;
+        let records = if may_propose { leader.core.next_entry() } else { &[] };
+        if records.is_empty() {
+            return false;
+        }
+        let (count, body) = (records.len(), Record::encode_entry(records));
+        let bytes = body.len();
+        // A write that was checked before a part took its locks must precede that part in the log.
+        self.writes().propose_open_entry(now, slot);
+        let is_proposed = self.raft().propose_internal(now, slot, EntryKind::Transactions, body);
+        let Some(leader) = self.consensus.transactions.leaders.get_mut(&shard) else { return false };
+        if is_proposed {
+            leader.core.on_proposed(count);
+            leader.proposed = [leader.proposed[1], self.shards[slot].replica.raft.last_index()];
+            self.consensus.proposed_bytes += bytes;
+            self.wal.add_unsubmitted(bytes);
+            self.counters.transaction_entries += 1;
+        } else {
+            leader.next_proposal_ns = now.boot_ns + PROPOSAL_RETRY_NS;
+        }
+        is_proposed
+    }
+
+    /// Carries out the output of the leader of `shard`.
+    fn carry_out(&mut self, now: Now, shard: ShardId) {
+        if let Some(leader) = self.consensus.transactions.leaders.get_mut(&shard) {
+            let output = PendingOutput::from(&mut leader.core);
+            for (id, index, ranges) in std::mem::take(&mut leader.core.out.scans) {
+                self.start_scan(now, shard, (id, index), ranges);
+            }
+            self.send_output(now, shard, output);
+        }
+    }
+
+    fn end_leader(&mut self, now: Now, mut leader: ShardLeader) {
+        let slot = self.shards.slot(leader.key.shard);
+        for waiting in leader.core.step_down() {
+            self.replies().reject_for(slot, waiting.reply_to(), Status::NotLeader);
+        }
+        self.send_output(now, leader.key.shard, PendingOutput::from(&mut leader.core));
+    }
+
+    fn send_output(&mut self, now: Now, shard: ShardId, output: PendingOutput) {
+        let PendingOutput { messages, replies, counts } = output;
+        self.counters.transactions_committed += counts.committed;
+        self.counters.transactions_failed += counts.failed;
+        self.counters.transaction_conflicts += counts.conflicts;
+        self.counters.transactions_abandoned += counts.abandoned;
+        messages.into_iter().for_each(|message| self.send(now, message));
+        let slot = self.shards.slot(shard);
+        for (reply_to, reply) in replies {
+            match reply {
+                Ok(outcome) => self.replies().send_outcome(slot, reply_to, &outcome),
+                Err(status) => self.replies().reject_for(slot, reply_to, status),
+            }
+        }
+    }
+
+    /// Sends `message` to the presumed leader of its shard.
+    fn send(&mut self, now: Now, message: Message) {
+        let (me, links) = (self.env.config.id, &self.net.links);
+        let hint = self.shards.slot(message.to).and_then(|slot| self.shards[slot].replica.leader_hint());
+        let is_usable = |store| store == me || links.is_usable(store, Link::Append);
+        let (routes, target) = (&mut self.consensus.transactions.routes, (message.to, message.body.awaits_reply()));
+        let peer =
+            hint.filter(|&it| it == me).or_else(|| routes.pick(now.boot_ns, &self.env.map, target, hint, is_usable));
+        self.counters.transaction_messages += u64::from(message.from != message.to);
+        if let Some(peer) = peer {
+            self.send_to(peer, message);
+        }
+    }
+
+    fn send_to(&mut self, peer: StoreId, message: Message) {
+        let Transactions { inbox, outbox, .. } = &mut self.consensus.transactions;
+        if peer == self.env.config.id {
+            return inbox.push_back((peer, message));
+        }
+        let body = outbox.entry(peer).or_default();
+        let start = body.len();
+        message.encode(body);
+        if body.len() - start >= FRAME_BYTES {
+            self.net.links.send_encoded(peer, Link::Bulk, Kind::Transaction, &body[start..]);
+            body.truncate(start);
+        }
+        if body.len() >= FRAME_BYTES {
+            self.net.links.send_encoded(peer, Link::Append, Kind::Transaction, body);
+            body.clear();
+        }
+        if body.is_empty() {
+            outbox.remove(&peer);
+        }
+    }
+}
+
+/// The output of a leader that needs no leadership.
+struct PendingOutput {
+    messages: Vec<Message>,
+    replies: Vec<(ReplyTo, Result<WriteResult, Status>)>,
+    counts: Counts,
+}
+
+impl From<&mut Leader> for PendingOutput {
+    fn from(leader: &mut Leader) -> PendingOutput {
+        let out = &mut leader.out;
+        let (messages, replies) = (std::mem::take(&mut out.messages), std::mem::take(&mut out.replies));
+        PendingOutput { messages, replies, counts: std::mem::take(&mut out.counts) }
+    }
+}

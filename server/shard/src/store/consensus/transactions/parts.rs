@@ -1,0 +1,229 @@
+//! Admits the parts that coordinators send, and reads the keys and ranges that a part needs from the leader alone.
+
+use crate::host::Host;
+use crate::store::consensus::apply::unreadable_keys;
+use crate::store::env::mailbox::TaskResult;
+use crate::store::handlers::TransactionHandler;
+use crate::store::net::ReplyTo;
+use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
+use bytes::Bytes;
+use ringkv_storage::disk::Disk;
+use ringkv_storage::error::StorageError;
+use ringkv_storage::tree::{Lookup, LookupKey, PageLimits, Tree};
+use ringkv_wire::command::{Abort, AbortReason, Check};
+use ringkv_wire::ids::{Now, ShardId};
+use ringkv_wire::msg::client::StatusHeader;
+use ringkv_wire::status::Status;
+use ringkv_wire::transaction::log::{AttemptId, Part};
+use ringkv_wire::transaction::peer::{Body, Message, PartResult, Vote};
+use ringkv_wire::transaction::{RangeCondition, RowDigest};
+use ringkv_wire::value::NEVER_MS;
+
+/// The memory that a task counts besides its keys.
+const TASK_BYTES: usize = 16 << 10;
+/// The time after which the ranges of a part are no longer read, because its coordinator has given up, ns.
+const SCAN_NS_MAX: u64 = 5_000_000_000;
+const PAGE: PageLimits =
+    PageLimits { rows: 1024, bytes: 1 << 20, records: 8192, keys_only: true, oversized_start: true, reverse: false };
+
+/// The result of a task of a transaction.
+pub(crate) struct TransactionTaskResult {
+    key: ReplicaKey,
+    term: u64,
+    /// The task's share of `Transactions::task_bytes`.
+    bytes: usize,
+    kind: TaskKind,
+}
+
+pub(in crate::store::consensus) enum TaskKind {
+    /// A sole replica has tried to read the keys of the `Prepare`.
+    Preflight { prepare: Message, is_readable: bool },
+    /// The rows of each range of a part and their earliest expiry, or `None` after a timeout.
+    Scan {
+        part: (AttemptId, u64),
+        ranges: Vec<RangeCondition>,
+        rows: Result<Option<(Vec<RowDigest>, u64)>, StorageError>,
+    },
+    /// Whether the keys of a `Validate` query that were not in memory are unchanged.
+    Validation { reply_to: ReplyTo, header: StatusHeader, is_unchanged: Result<bool, StorageError> },
+}
+
+impl super::Transactions {
+    /// Counts a task of the replica `state` that holds `bytes` of keys, and wraps it for the mailbox.
+    pub(in crate::store::consensus) fn task<D: Disk, T: Future<Output = TaskKind>>(
+        &mut self,
+        state: &ShardState<D>,
+        bytes: usize,
+        task: T,
+    ) -> impl Future<Output = TaskResult> + use<D, T> {
+        let (key, term, bytes) = (state.key(), state.replica.term(), TASK_BYTES + bytes);
+        self.task_bytes += bytes;
+        Box::pin(async move {
+            TaskResult::Transaction(Box::new(TransactionTaskResult { key, term, bytes, kind: task.await }))
+        })
+    }
+}
+
+impl<H: Host> TransactionHandler<'_, H> {
+    /// Handles a `Prepare` for a leader that knows its locks.
+    pub(super) fn on_prepare(&mut self, now: Now, slot: Slot, prepare: Message, has_passed_preflight: bool) {
+        let Body::Prepare { epoch, part, .. } = &prepare.body else { return };
+        let mut raft = self.raft();
+        let Ok(leader) = raft.transaction_leader(now, slot) else { return };
+        if leader.participant.on_repeated_prepare(now.boot_ns, prepare.id, &mut leader.out) {
+            return;
+        }
+        if let Err(status) = self.admit_part(now, slot, *epoch, part) {
+            return self.send(now, prepare.reply(Body::Vote(Vote::Refused(status))));
+        }
+        let (state, transactions) = (&self.shards[slot], &mut self.consensus.transactions);
+        // Like the preflight of commands, this keeps a sole replica from committing an entry that it could never apply.
+        if !has_passed_preflight
+            && !state.replica.has_peers()
+            && let Some(unreadable) = unreadable_keys(&state.tree, part.commands())
+        {
+            let bytes = part.bytes();
+            let task = async move { TaskKind::Preflight { prepare, is_readable: unreadable.await.is_empty() } };
+            return self.env.spawn(transactions.task(state, bytes, task));
+        }
+        if let (Some(leader), Body::Prepare { waits, part, .. }) =
+            (transactions.leaders.get_mut(&state.shard), prepare.body)
+        {
+            let core = &mut leader.core;
+            let early_failure = |part: &Part| early_failure(now, state, part);
+            core.participant.on_prepare(now.boot_ns, (prepare.id, part, waits), early_failure, &mut core.out);
+        }
+    }
+
+    fn admit_part(&mut self, now: Now, slot: Slot, epoch: u64, part: &Part) -> Result<(), Status> {
+        let state = &self.shards[slot];
+        part.keyspaces().try_for_each(|keyspace| state.check_keyspace(&self.env.map, epoch, keyspace).map(drop))?;
+        let is_busy = !state.replica.raft.is_log_time_current(now)
+            || self.consensus.holds.id_of(state.shard).is_some()
+            || self.consensus.transactions.bytes().1 > self.env.buffer_bytes() / 2;
+        if self.writes().lacks_space_for(slot, part.bytes(), || part.adds_data()) {
+            Err(Status::DiskFull)
+        } else if is_busy || self.writes().is_overloaded(slot, part.bytes()) || self.writes().has_too_many_proposals() {
+            Err(Status::Busy)
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(super) fn grant_locks(&mut self, now: Now, slot: Slot) {
+        let state = &self.shards[slot];
+        if let Some(leader) = self.consensus.transactions.leaders.get_mut(&state.shard) {
+            leader.core.participant.grant(now.boot_ns, |part| early_failure(now, state, part), &mut leader.core.out);
+        }
+    }
+
+    /// Spawns a task that reads the `ranges` of an applied part. Its locks keep all pages in one state.
+    pub(super) fn start_scan(&mut self, now: Now, shard: ShardId, part: (AttemptId, u64), ranges: Vec<RangeCondition>) {
+        let Some(state) = self.shards.slot(shard).map(|slot| &self.shards[slot]) else { return };
+        let (tree, host) = (state.tree.clone(), self.env.host.clone());
+        let task = async move {
+            let rows = digest_ranges(&tree, &ranges, || host.boot_ns() > now.boot_ns + SCAN_NS_MAX).await;
+            TaskKind::Scan { part, ranges, rows }
+        };
+        self.env.spawn(self.consensus.transactions.task(state, 0, task));
+    }
+
+    pub(crate) fn on_transaction_task_result(&mut self, now: Now, result: TransactionTaskResult) {
+        let TransactionTaskResult { key, term, bytes, kind } = result;
+        self.consensus.transactions.task_bytes -= bytes;
+        match kind {
+            TaskKind::Preflight { prepare, is_readable: false } => {
+                self.raft().check_tree(key);
+                self.consensus.transactions.touched.insert(key.shard);
+                self.send(now, prepare.reply(Body::Vote(Vote::Refused(Status::Unreadable))));
+            }
+            TaskKind::Preflight { prepare, is_readable: true } => {
+                self.serving_slot(key.shard)
+                    .into_iter()
+                    .for_each(|slot| self.on_prepare(now, slot, prepare.clone(), true));
+            }
+            TaskKind::Scan { part, ranges, rows } => {
+                let rows = rows.map_err(|error| self.read_failure(key, &error)).and_then(|it| it.ok_or(Status::Busy));
+                // A purge may have removed some of the rows.
+                let is_dropped = ranges.iter().any(|range| self.env.map.is_dropped(range.keyspace));
+                let rows = if is_dropped { Err(Status::UnknownKeyspace) } else { rows };
+                if let Some(leader) = self.consensus.transactions.leader_mut(key, term) {
+                    leader.participant.on_scanned(now.boot_ns, part, rows, &mut leader.out);
+                }
+            }
+            TaskKind::Validation { reply_to, header, is_unchanged } => {
+                let is_unchanged = is_unchanged.map_err(|error| self.read_failure(key, &error));
+                self.queries().answer_validation(reply_to, header, is_unchanged);
+            }
+        }
+    }
+
+    /// Reports a failed read of the tree, and returns the status for the client.
+    fn read_failure(&mut self, key: ReplicaKey, error: &StorageError) -> Status {
+        self.counters.unreadable += 1;
+        self.raft().check_tree(key);
+        // The client retries at the next leader or after the repair. `check_tree` logs the error once.
+        if error.is_corruption() && self.shards.slot_of(key).is_none_or(|slot| self.shards[slot].replica.has_peers()) {
+            return Status::Busy;
+        }
+        let (id, shard) = (self.env.config.id, key.shard);
+        tracing::error!(
+            "store {id} cannot read shard {shard} for a transaction: {error}; check the disk and `kvctl status`"
+        );
+        Status::Unreadable
+    }
+}
+
+/// Returns the failure of a part that requires an outdated version of a key in memory. Versions only rise, so the part
+/// cannot succeed, and need not take a turn at a hot key.
+fn early_failure<D: Disk>(now: Now, state: &ShardState<D>, part: &Part) -> Option<PartResult> {
+    // The failure names the current version, which needs the same proof as a get.
+    let replica = &state.replica;
+    if !replica.has_lease(now) || replica.applied < replica.raft.commit() {
+        return None;
+    }
+    let (number, abort) = part.commands().enumerate().find_map(|(number, (keyspace, command))| {
+        command.conditions.iter().enumerate().find_map(|(at, condition)| {
+            let Check::Version(expected) = condition.check else { return None };
+            let mut current = None;
+            state.tree.multi_get_cached([LookupKey::new(keyspace, &condition.key)], |found| {
+                if let Lookup::Found { version, expiry_ms, .. } = found {
+                    current = (version > expected && expiry_ms > replica.log_time_now(now)).then_some(version);
+                }
+            });
+            current.filter(|_| !replica.sessions.transactions.blocks_read(keyspace, &condition.key))?;
+            Some((
+                number,
+                Abort { reason: AbortReason::ConditionFailed, at: at as u16, current_version: current, version: 0 },
+            ))
+        })
+    })?;
+    let commands = std::iter::repeat_n(Ok(Bytes::new()), number).chain([Err(abort)]).collect();
+    Some(PartResult { index: 0, expiry_ms: NEVER_MS, commands, ranges: Vec::new() })
+}
+
+/// Returns the rows of each range and their earliest expiry, or `None` once `is_late` is true.
+async fn digest_ranges<D: Disk>(
+    tree: &Tree<D>,
+    ranges: &[RangeCondition],
+    is_late: impl Fn() -> bool,
+) -> Result<Option<(Vec<RowDigest>, u64)>, StorageError> {
+    let (mut digests, mut expiry_ms) = (Vec::with_capacity(ranges.len()), NEVER_MS);
+    for RangeCondition { keyspace, range, rows: expected } in ranges {
+        let (mut rows, mut next) = (RowDigest::default(), Some(range.start.to_vec()));
+        while let Some(start) = next.filter(|_| rows.count <= expected.count) {
+            if is_late() {
+                return Ok(None);
+            }
+            tree.order_memtables().await;
+            let page = tree.page(*keyspace, &start, range.end.as_deref(), PAGE);
+            let read = page.read(|key, record| {
+                rows.add(key, record.version);
+                expiry_ms = expiry_ms.min(record.expiry_ms);
+            });
+            next = read.await?.map(|end| end.next_key);
+        }
+        digests.push(rows);
+    }
+    Ok(Some((digests, expiry_ms)))
+}
