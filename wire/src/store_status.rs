@@ -2,7 +2,7 @@
 //!
 //! A reader accepts fields that it does not know, so a later release may add some. It rejects a text that lacks a
 //! field, even one that may be null, because a default such as "not failed" or "not stopping" would mislead a safety
-//! check. The only exception is [`ShardStatus::corruption`], which a store omits unless it is set.
+//! check. The only exceptions are the fields of [`ShardStatus`] that a store omits unless they are set.
 
 mod cause;
 pub mod host;
@@ -170,6 +170,27 @@ pub struct ShardStatus {
     pub table_bytes: u64,
     /// The leader's view of its followers. Empty unless the replica leads.
     pub followers: Vec<FollowerStatus>,
+    /// The number of transactions whose part in this shard is prepared, and awaits its outcome.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub prepared_parts: usize,
+    /// The number of transactions that this shard has committed, and that a participant has yet to acknowledge.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub commit_records: usize,
+    /// The oldest lock of a transaction, or the oldest stuck one if there is any. `None` unless the replica leads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub oldest_lock: Option<LockStatus>,
+}
+
+/// The locks that one transaction holds in a shard while it commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockStatus {
+    /// The time for which the shard's current leader has known the locks.
+    pub age_ms: u64,
+    /// The shard that decides the transaction's outcome, if the store's cluster map lists it.
+    #[serde(with = "text::nullable")]
+    pub coordinator: Option<ShardId>,
+    /// Whether the outcome is overdue, so that the leader refuses requests for the locked keys without a wait.
+    pub is_stuck: bool,
 }
 
 /// A leader's view of one follower.
@@ -241,6 +262,10 @@ impl StoreStatus {
 /// Collects named numbers into [`Counters`].
 pub fn named_counters<'a>(named: impl IntoIterator<Item = (&'a str, u64)>) -> Counters {
     named.into_iter().map(|(name, count)| (name.to_owned(), count)).collect()
+}
+
+fn is_zero(count: &usize) -> bool {
+    *count == 0
 }
 
 /// Reads a field that may be null, but must be present. By itself, serde reads a missing `Option` as `None`.

@@ -177,6 +177,10 @@ gauges! {
     apply_lag_entries: max,
     /// Estimated live keys of the leaders.
     leader_keys: saturating_add,
+    /// The age of the oldest lock that a transaction holds at one of the leaders.
+    oldest_lock_age_ms: max,
+    /// Leaders that refuse requests for some keys, because the outcome of the transaction that locks them is overdue.
+    stuck_lock_shards: saturating_add,
     /// Snapshots being sent or received.
     snapshots: saturating_add,
     /// Replicas of either kind with known corruption.

@@ -45,6 +45,7 @@ pub enum Cause {
     NoLeader,
     CommitStalled,
     SplitStuck,
+    LockStuck,
     NoReadQuorum,
     NoServingReplica,
     NoIntactReplica,
@@ -349,6 +350,14 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         "A split has started, but a new shard has no leader yet, so its keys cannot be read or written.",
         "A majority of the old shard's replicas must be running and connected, and able to flush. Check their disks \
          and logs. The split then finishes by itself; it cannot be cancelled.",
+    ),
+    (
+        Cause::LockStuck,
+        "lock stuck",
+        "A transaction keeps some keys locked, because the shard that coordinates it does not deliver the outcome. \
+         Requests for those keys fail, and the other keys work.",
+        "Bring back a majority of the coordinating shard, and check its disks and the network between the two \
+         leaders. The lock then ends by itself. If that shard is lost for good, see `kvctl recover --help`.",
     ),
     (
         Cause::NoReadQuorum,

@@ -14,7 +14,7 @@ use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{MemberId, ShardId};
 use ringkv_wire::msg::client::StatusRequest;
 use ringkv_wire::status::Status;
-use ringkv_wire::store_status::{FollowerStatus, ShardStatus, StoreStatus, named_counters};
+use ringkv_wire::store_status::{FollowerStatus, LockStatus, ShardStatus, StoreStatus, named_counters};
 
 impl<H: Host> Store<H> {
     pub(super) fn view(&self) -> StoreView {
@@ -99,6 +99,12 @@ impl<H: Host> Store<H> {
         }
     }
 
+    fn lock_status(&self, now_ns: u64, shard: ShardId) -> Option<LockStatus> {
+        let lock = self.consensus.transactions.oldest_lock(now_ns, shard)?;
+        let coordinator = self.env.map.shard_at(shard.pool(), lock.home).map(|info| info.id);
+        Some(LockStatus { age_ms: lock.age_ns / 1_000_000, coordinator, is_stuck: lock.is_stuck })
+    }
+
     fn status_report(&mut self, shows_keys: bool) -> StoreStatus {
         let now_ns = self.env.host.boot_ns();
         let stores = |members: &[MemberId]| members.iter().map(|member| member.store).collect();
@@ -129,6 +135,9 @@ impl<H: Host> Store<H> {
                 awaits_first_commit: state.replica.awaits_first_commit(),
                 rebuilding: state.replica.is_rebuilding(),
                 followers: state.replica.followers().into_iter().map(follower).collect(),
+                prepared_parts: state.replica.transactions().part_count(),
+                commit_records: state.replica.transactions().commit_count(),
+                oldest_lock: self.lock_status(now_ns, state.shard).filter(|_| state.replica.is_leader()),
             }
         });
         let (engine, eventual) = (self.env.engine.stats(), self.shards.eventual_status(self.env.host.now()));

@@ -105,6 +105,7 @@ impl<H: Host> Store<H> {
         });
         let is_voter = self.is_voter(state);
         let had_leader = self.meter.leader_seen_ns.is_some_and(|seen_ns| now_ns < seen_ns + SILENCE_NS);
+        let lock = self.consensus.transactions.oldest_lock(now_ns, state.shard).filter(|_| is_leader);
         Gauges {
             raft_replicas: 1,
             voters: is_voter.into(),
@@ -119,6 +120,8 @@ impl<H: Host> Store<H> {
                 .fold(0, u64::max),
             apply_lag_entries: status.commit.saturating_sub(status.applied),
             leader_keys: if is_leader { Self::live_keys(state, now_ns) } else { 0 },
+            oldest_lock_age_ms: lock.map_or(0, |lock| lock.age_ns / 1_000_000),
+            stuck_lock_shards: lock.is_some_and(|lock| lock.is_stuck).into(),
             corrupt_replicas: status.corruption.is_some().into(),
             raft_bytes: status.raft_bytes as u64,
             session_bytes: status.session_bytes as u64,
