@@ -25,6 +25,7 @@ mod resp;
 mod sections;
 mod seeds;
 mod storage;
+mod transaction;
 mod wire;
 
 pub use seeds::mutation::mutations;
@@ -44,7 +45,7 @@ pub struct Target {
 }
 
 /// All targets.
-pub const TARGETS: [Target; 30] = [
+pub const TARGETS: [Target; 31] = [
     Target { name: "frame", run: wire::frame, seeds: seeds::frames },
     Target { name: "hello", run: wire::hello, seeds: seeds::hellos },
     Target { name: "request", run: wire::request, seeds: seeds::requests },
@@ -63,6 +64,7 @@ pub const TARGETS: [Target; 30] = [
     Target { name: "replication", run: eventual::replication, seeds: eventual::replication_seeds },
     Target { name: "changes", run: eventual::changes, seeds: eventual::changes_seeds },
     Target { name: "operations", run: wire::operations, seeds: seeds::entries },
+    Target { name: "transaction", run: transaction::transaction, seeds: transaction::seeds },
     Target { name: "sessions", run: wire::sessions, seeds: seeds::session_tables },
     Target { name: "identity", run: wire::identity, seeds: seeds::identities },
     Target { name: "history", run: wire::history, seeds: || vec![seeds::HISTORY.into()] },

@@ -60,7 +60,7 @@ pub fn entries() -> Vec<Vec<u8>> {
 }
 
 pub fn session_tables() -> Vec<Vec<u8>> {
-    vec![sessions(None), sessions(Some(Seal { shard: SHARD, index: 13, term: 3 }))]
+    vec![sessions(None), sessions(Some(Seal { shard: SHARD, index: 13, term: 3 })), crate::transaction::session_table()]
 }
 
 pub const HISTORY: &str = r#"{"client":3,"key":"k","op":"put","value":"3.42","call":1200,"return":1900,"outcome":"ok","version":12,"shard":1}
