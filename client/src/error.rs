@@ -70,7 +70,7 @@ pub enum ErrorKind {
     Timeout,
     /// The cluster cannot serve the call now, or the client's pending calls exceed its memory limit.
     Unavailable,
-    /// Others held the lock, or kept changing the key, until the timeout.
+    /// Others held the lock, or kept changing the keys, until the timeout.
     Contended,
     /// The lock has expired, or its key was changed. Another owner may hold it now.
     LockLost,
@@ -82,7 +82,7 @@ pub enum ErrorKind {
     Incomplete,
     /// The client was closed, its runtime has shut down, or it belongs to the parent of this process.
     Closed,
-    /// The closure of an update has failed. [`Error::downcast_ref`] returns its error.
+    /// The closure of an update or a transaction has failed. [`Error::downcast_ref`] returns its error.
     Application,
 }
 
@@ -104,7 +104,7 @@ pub enum Advice {
     FixRequest,
 }
 
-/// The first condition of a call that did not hold.
+/// A condition of a call that did not hold. If the keys of the call share a hash tag, it is the first such condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FailedCondition {
@@ -189,7 +189,7 @@ impl Error {
         if let Repr::Partial { done, .. } = *self.0 { done } else { 0 }
     }
 
-    /// Returns the error with which the closure of an update has failed, if it has the type `E`.
+    /// Returns the error with which the closure of an update or a transaction has failed, if it has the type `E`.
     pub fn downcast_ref<E: std::error::Error + 'static>(&self) -> Option<&E> {
         if let Repr::Local(_, source) = self.root() { source.0.downcast_ref() } else { None }
     }
@@ -198,7 +198,9 @@ impl Error {
 fn kind_of(detail: &Detail) -> ErrorKind {
     match detail {
         _ if detail.is_access_denied() => ErrorKind::AccessDenied,
-        Detail::Aborted(abort) if abort.reason == AbortReason::ConditionFailed => ErrorKind::ConditionFailed,
+        Detail::Aborted(abort) if matches!(abort.reason, AbortReason::ConditionFailed | AbortReason::RangeChanged) => {
+            ErrorKind::ConditionFailed
+        }
         Detail::Aborted(_) | Detail::CounterRange { .. } => ErrorKind::InvalidData,
         Detail::Rejected(_) if matches!(detail.status(), Some(Status::ObjectFull | Status::Overflow)) => {
             ErrorKind::InvalidData

@@ -17,11 +17,13 @@ use crate::snapshot::Snapshot;
 use crate::{BatchError, Client, Error, IntoBytes, KeyRange, ReadLevel, Result};
 use futures_util::future::join_all;
 use ringkv_net::admin::AdminError;
+use ringkv_session::transaction::{Run, Verdict};
 use ringkv_session::{Command, EventualCall, EventualOp, Failure, MultiGetResults, Object, Status, StoreId};
 use ringkv_wire::command;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::msg::client::StatusRequest;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
+use ringkv_wire::transaction::Transaction;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -85,6 +87,28 @@ pub fn get_in_place(
         Options { level, ..Options::default() },
         max_bytes,
     )
+}
+
+/// Returns whether the reads of `run` held at one instant. See [`Run::validation`] for `conflicts`.
+///
+/// # Errors
+/// The errors of [`Client::get`].
+pub async fn validate_reads(client: &Client, run: &Run, conflicts: u32) -> Result<bool> {
+    let ending = run.validation(conflicts);
+    let replies = join_all(ending.calls().into_iter().map(|call| client.mode.0.submit(call))).await;
+    Ok(ending.judge(replies.into_iter().map(results::completion).collect::<Result<_>>()?)? != Verdict::Conflict)
+}
+
+/// Runs `commands` as one transaction, and returns the results of their steps. Gets need only the right to read.
+///
+/// # Errors
+/// The errors of [`Client::atomic`].
+pub async fn commit_commands(
+    client: &Client,
+    commands: Vec<(KeyspaceId, command::Command)>,
+) -> Result<Vec<command::StepResult>> {
+    let command = Command::Transaction(Box::new(Transaction { commands, ranges: Vec::new() }));
+    Ok(results::atomic(client.submit(command, Options::default()).await?)?.results)
 }
 
 /// Starts a scan of the client's keyspace, whatever its mode and its data type are.
@@ -193,7 +217,7 @@ impl<M: Mode> ClientExt<M> for Client<M> {
     }
 
     fn command(&self, command: command::Command) -> Request<'_, Commit, Atomic, M> {
-        Request::new(self, Atomic(command), results::atomic)
+        Request::new(self, Atomic::new(command), results::atomic)
     }
 
     fn inspect(&self, keyspace: &str, key: impl IntoBytes) -> Task<'static, Vec<ReplicaObject>, Plain, M> {

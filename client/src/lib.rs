@@ -59,7 +59,7 @@
 //! In a tuple, the tag must be the first part, as in `("{user:42}", "order", 7)`.
 //!
 //! # Conditions and atomic commands
-//! [`Client::atomic`] checks conditions and changes several keys with one hash tag, all or nothing. A condition that
+//! [`Client::atomic`] checks conditions and changes any keys of one pool, all or nothing. A condition that
 //! does not hold is an error of the kind [`ErrorKind::ConditionFailed`], as on a single put or delete.
 //!
 //! ```
@@ -72,6 +72,10 @@
 //! }
 //! # Ok(()) });
 //! ```
+//!
+//! # Transactions
+//! [`Client::transact`] runs a closure that reads, scans and writes any keys of one pool. It is strictly serializable,
+//! and runs again after a conflict.
 //!
 //! # Throughput
 //! **For high throughput, make calls concurrently, or use [`Client::get_many`] and [`Client::put_many`].** The client
@@ -203,7 +207,7 @@
 //! - A retained result below 64 KiB holds only its own bytes, or at most 4 KiB. A larger one shares its reply's buffer.
 //! - In an eventual keyspace, keys are 1 to 65,527 bytes, and a key holds at most 1 MiB and 64 siblings.
 //! - A TTL is 1 ms to 100 years. [`Client::atomic`] states the limits of a command.
-//! - The cluster does not yet support transactions across hash tags.
+//! - [`transaction::Transaction`] states the limits of a transaction.
 
 #[cfg(feature = "blocking")]
 pub mod blocking;
@@ -224,6 +228,7 @@ pub mod request;
 pub mod scan;
 pub mod snapshot;
 mod socket;
+pub mod transaction;
 pub mod watch;
 
 /// The results of [`Client::stats`].

@@ -220,7 +220,7 @@ impl<M: Mode> Lock<M> {
         let is_queued = !std::mem::take(self.is_over.get_mut());
         *self.renewed_ns.get_mut() = clock::now().boot_ns;
         match self.client.command(self.recipe.acquire()).timeout_or_default(options.timeout).run().await {
-            Ok(commit) => self.token = commit.version,
+            Ok(commit) => self.token = commit.version.ok_or_else(results::missing_result)?,
             Err(error) => {
                 *self.is_over.get_mut() = !is_queued && error.outcome() == Outcome::NotApplied;
                 return if error.is_condition_failed() { Ok(false) } else { Err(error) };

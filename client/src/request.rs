@@ -14,7 +14,7 @@ pub use ringkv_session::ReadSource;
 pub(crate) use single::guarded;
 pub use single::{Delete, Get, Put};
 pub(crate) use task::Options;
-pub use task::{Batch, Create, DeleteRange, Plain, Read, Subscribe, Task, Write};
+pub use task::{Batch, Create, DeleteRange, Plain, Read, Rows, Subscribe, Task, Write};
 
 use crate::call_queue::{CallSender, CallSlot, Interrupted, Reason, Reply};
 use crate::{Client, Error, Result};

@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::stats::SessionStats;
 use bytes::Bytes;
 use ringkv_wire::command::{self, StepResult};
-use ringkv_wire::ids::{KeyspaceId, StoreId};
+use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
 use ringkv_wire::msg::client::ReadLevel;
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::msg::query::Query;
@@ -182,6 +182,9 @@ pub struct ReadSource {
     /// The store that served the read.
     #[doc(hidden)]
     pub store: StoreId,
+    /// The shard that served the read.
+    #[doc(hidden)]
+    pub shard: ShardId,
     /// The applied index of the shard that the result reflects.
     #[doc(hidden)]
     pub index: u64,

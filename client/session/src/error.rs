@@ -48,8 +48,8 @@ pub enum Error {
     CommandSize(&'static str),
     /// A transaction has keyspaces of different pools. Nothing was sent. Holds the names of two of them.
     #[error(
-        "the keyspaces {} and {} cannot be in one transaction, because they are in different pools; create them with \
-         the same number of replicas, as `kvctl keyspace list` shows",
+        "the keyspaces {} and {} cannot be in one transaction, because they are in different pools; create one anew \
+         with the replica and shard counts of the other, and compare their pools in `kvctl keyspace list`",
         .0[0],
         .0[1]
     )]

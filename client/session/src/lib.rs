@@ -45,6 +45,7 @@ mod session;
 mod slab;
 pub mod snapshot;
 mod stats;
+pub mod transaction;
 pub mod watch;
 
 pub use arena::Arena;

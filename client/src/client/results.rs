@@ -64,7 +64,7 @@ pub(crate) fn atomic(reply: Reply) -> Result<Commit> {
                     found.value = detach(std::mem::take(&mut found.value));
                 }
             }
-            Ok(Commit { version: commit.version, results: commit.results })
+            Ok(Commit { version: (commit.version > 0).then_some(commit.version), results: commit.results })
         }
         other => Err(error(other, true).into()),
     }

@@ -124,7 +124,7 @@ impl<T: Serialize + DeserializeOwned + Send + 'static, M: Mode> Typed<T, M> {
         }
     }
 
-    fn decode_found(found: Option<Value>) -> Result<Option<T>> {
+    pub(crate) fn decode_found(found: Option<Value>) -> Result<Option<T>> {
         found.as_deref().map(Self::decode).transpose()
     }
 }

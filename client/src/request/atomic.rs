@@ -6,26 +6,44 @@ use super::{Mode, Request};
 use crate::ErrorKind;
 use crate::client::results;
 use crate::{Client, Error, IntoBytes, Lock, Value};
-use ringkv_session::{Call, KeyspaceId};
+use ringkv_session::{Call, KeyspaceId, Transaction};
 use ringkv_wire::command::{Action, Check, Command, Condition, Step, StepResult, TtlChange};
 use ringkv_wire::value::ttl_to_ms;
 use std::time::Duration;
 
 /// The operation of [`Client::atomic`].
 #[derive(Debug)]
-pub struct Atomic(pub(crate) Command);
+pub struct Atomic {
+    /// The conditions and steps before the last change of the keyspace.
+    earlier: Vec<(KeyspaceId, Command)>,
+    /// The keyspace of `command`, if it is not the client's.
+    keyspace: Option<KeyspaceId>,
+    command: Command,
+}
+
+impl Atomic {
+    pub(crate) fn new(command: Command) -> Atomic {
+        Atomic { earlier: Vec::new(), keyspace: None, command }
+    }
+}
 
 impl Operation for Atomic {
     fn into_call(self, keyspace: KeyspaceId) -> Call {
-        Call::new(ringkv_session::Command::Atomic { keyspace, command: self.0 })
+        let (mut commands, keyspace, command) = (self.earlier, self.keyspace.unwrap_or(keyspace), self.command);
+        if commands.is_empty() {
+            return Call::new(ringkv_session::Command::Atomic { keyspace, command });
+        }
+        commands.push((keyspace, command));
+        Call::new(ringkv_session::Command::Transaction(Box::new(Transaction { commands, ranges: Vec::new() })))
     }
 }
 
 /// The result of an atomic command that did not abort.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Commit {
-    /// The new version of all keys that the command has written.
-    pub version: u64,
+    /// The new version of all keys that the command has written. It is always known if they share a hash tag or a
+    /// routed prefix and number at most 1,024. Otherwise their shards may assign versions after the reply.
+    pub version: Option<u64>,
     /// One result per step, in order.
     #[doc(hidden)]
     pub results: Vec<StepResult>,
@@ -55,10 +73,13 @@ impl<M: Mode> Client<M> {
     /// version of the written keys, and the results of the steps.
     ///
     /// All conditions are checked first, wherever they appear in the chain. The steps then run in order, and each sees
-    /// the earlier ones. A command has at most 1,024 conditions and steps, of which at most 256 get, append or change a
-    /// TTL.
+    /// the earlier ones. A command has at most 20,000 conditions and steps, of which at most 256 get, append or change
+    /// a TTL, and 16.5 MiB.
     ///
-    /// The command is linearizable. It is applied at most once, even if the client retries it internally (Raft
+    /// The keys may be any in the strong [keyspaces](Request::keyspace) of one pool. Up to 1,024 conditions and steps
+    /// with one hash tag cost as much as a put. Any other command is a transaction, which takes two commits in a row.
+    ///
+    /// The command is strictly serializable. It is applied at most once, even if the client retries it internally (Raft
     /// dissertation §6.3).
     ///
     /// ```
@@ -73,16 +94,28 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// - [`ErrorKind::ConditionFailed`] if a condition does not hold, and [`ErrorKind::InvalidData`] if a step fails.
     ///   Nothing was written.
-    /// - [`ErrorKind::InvalidInput`] if the command is empty or too large, or if its keys differ in their hash tag or
-    ///   routed prefix.
+    /// - [`ErrorKind::InvalidInput`] if the command is empty or too large, or if its keyspaces are not all strong
+    ///   and in one pool.
+    /// - [`ErrorKind::Unavailable`] for a transaction while an upgrade to a version with transactions is unfinished.
     /// - [`ErrorKind::Incomplete`] if the command was applied, its reply was lost, and its results exceed 1 KiB.
     /// - The errors of [`Client::put`].
     pub fn atomic(&self) -> Request<'_, Commit, Atomic, M> {
-        Request::new(self, Atomic(Command::default()), results::atomic)
+        Request::new(self, Atomic::new(Command::default()), results::atomic)
     }
 }
 
 impl<M: Mode> Request<'_, Commit, Atomic, M> {
+    /// Makes the following conditions and steps refer to the keyspace of `other`, a client of the same cluster.
+    pub fn keyspace(self, other: &Client<M>) -> Self {
+        let own = self.client.keyspace;
+        self.edit(|atomic| {
+            let (previous, command) = (atomic.keyspace.replace(other.keyspace), std::mem::take(&mut atomic.command));
+            if command.keys().next().is_some() {
+                atomic.earlier.push((previous.unwrap_or(own), command));
+            }
+        })
+    }
+
     /// Requires that `key` exists and has this `version`.
     pub fn if_version(self, key: impl IntoBytes, version: u64) -> Self {
         self.check(key, Check::Version(version))
@@ -103,9 +136,19 @@ impl<M: Mode> Request<'_, Commit, Atomic, M> {
         self.check(key, Check::Present)
     }
 
-    /// Requires that `lock` is still held. Its key needs the same hash tag as the others. [`Lock`] has an example.
+    /// Requires that `lock` is still held. [`Lock`] has an example.
     pub fn if_held(self, lock: &Lock<M>) -> Self {
-        self.edit(|atomic| atomic.0.conditions.push(lock.recipe.condition()))
+        let own = self.client.keyspace;
+        self.edit(|atomic| {
+            let (current, condition) = (atomic.keyspace.unwrap_or(own), lock.recipe.condition());
+            if current == lock.client.keyspace {
+                return atomic.command.conditions.push(condition);
+            }
+            // The earlier conditions keep their positions, and a following `ttl` still finds its step.
+            let conditions = std::mem::take(&mut atomic.command.conditions);
+            atomic.earlier.push((current, Command { conditions, steps: Vec::new() }));
+            atomic.earlier.push((lock.client.keyspace, Command { conditions: vec![condition], steps: Vec::new() }));
+        })
     }
 
     /// Reads `key`, whose value must be at most 64 KiB long. [`Commit::value`] returns it.
@@ -122,7 +165,7 @@ impl<M: Mode> Request<'_, Commit, Atomic, M> {
     /// increment or an append sets it only if the key has no TTL yet. After any other step, the command is invalid.
     pub fn ttl(self, ttl: Duration) -> Self {
         let (ms, mut is_valid) = (ttl_to_ms(ttl), true);
-        let edited = self.edit(|atomic| match atomic.0.steps.last_mut() {
+        let edited = self.edit(|atomic| match atomic.command.steps.last_mut() {
             Some(Step { action: Action::Put(_), ttl, .. }) => *ttl = TtlChange::Set(ms),
             Some(Step { action: Action::Increment(_) | Action::Append(_), ttl, .. }) => *ttl = TtlChange::SetIfNone(ms),
             _ => is_valid = false,
@@ -164,10 +207,10 @@ impl<M: Mode> Request<'_, Commit, Atomic, M> {
     }
 
     fn check(self, key: impl IntoBytes, check: Check) -> Self {
-        self.edit(|atomic| atomic.0.conditions.push(Condition { key: key.into_bytes(), check }))
+        self.edit(|atomic| atomic.command.conditions.push(Condition { key: key.into_bytes(), check }))
     }
 
     pub(crate) fn act(self, key: impl IntoBytes, action: Action, ttl: TtlChange) -> Self {
-        self.edit(|atomic| atomic.0.steps.push(Step { key: key.into_bytes(), action, ttl }))
+        self.edit(|atomic| atomic.command.steps.push(Step { key: key.into_bytes(), action, ttl }))
     }
 }

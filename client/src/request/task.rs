@@ -46,6 +46,13 @@ pub struct Create {
     pub(crate) may_exist: bool,
 }
 
+/// The options of a [scan in a transaction](crate::transaction::Transaction::scan).
+#[derive(Debug, Default)]
+pub struct Rows {
+    pub(crate) limit: Option<u64>,
+    pub(crate) reverse: bool,
+}
+
 /// The options of [`Client::watch`].
 #[derive(Debug, Default)]
 pub struct Subscribe(pub(crate) Option<Cursor>);
@@ -148,6 +155,18 @@ impl<T, M: Mode> Task<'_, T, Create, M> {
     /// then make the call when they start.
     pub fn if_absent(self) -> Self {
         self.edit(|create| create.may_exist = true)
+    }
+}
+
+impl<T, M: Mode> Task<'_, T, Rows, M> {
+    /// Ends the scan after `rows` rows.
+    pub fn limit(self, rows: u64) -> Self {
+        self.edit(|scan| scan.limit = Some(rows))
+    }
+
+    /// Reads the keys in descending order, from the end of the range.
+    pub fn reverse(self) -> Self {
+        self.edit(|scan| scan.reverse = true)
     }
 }
 

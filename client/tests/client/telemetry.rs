@@ -85,7 +85,7 @@ async fn each_call_has_a_span_under_its_caller_without_keys_or_values() {
     let calls = async {
         client.put("secret", "secret").await.expect("put");
         other.get_many(["secret1", "secret2"]).await.expect("get");
-        client.atomic().delete("secret1").delete("secret2").await.expect_err("the keys have no common tag");
+        client.atomic().delete("secret1").delete("").await.expect_err("a key is empty");
         fake.set_behavior(|_| Behavior::Ignore);
         assert!(futures_util::poll!(Box::pin(client.get("secret"))).is_pending());
     };

@@ -240,7 +240,7 @@ mod tests {
         put_found(9, b"", None, &mut other);
         let (one, other) = (Bytes::from(one), Bytes::from(other));
         let mut results = MultiGetResults::new(4);
-        let source = ReadSource { store: Default::default(), index: 0, staleness: None };
+        let source = ReadSource { store: Default::default(), shard: Default::default(), index: 0, staleness: None };
         results.set_value(0, &other, None, &source);
         results.set_value(2, &one, Some(0), &source);
         results.set_error(3, Error::KeySize { bytes: 0 });

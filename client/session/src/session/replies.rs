@@ -258,7 +258,7 @@ impl Session {
         self.record_latency(now, meta, items.len(), queued_ns);
         self.apply_reply_header(now, s, lane, meta);
         let (store, index) = (meta.from.unwrap_or_default(), meta.header.index);
-        let source = ReadSource { store, index, staleness: meta.header.basis.staleness() };
+        let source = ReadSource { store, shard: self.shards[s].id, index, staleness: meta.header.basis.staleness() };
         let (mut retries, mut worst) = (Vec::new(), None);
         // A follower also answers `Retry` for a key that may have expired, and only the leader can decide that.
         let needs_leader = lane == Lane::Bounded && matches!(meta.header.basis, ReadBasis::Proof { .. });

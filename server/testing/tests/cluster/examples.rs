@@ -2,6 +2,8 @@
 
 #![expect(dead_code, reason = "each example has a `main`")]
 
+#[path = "../../../../client/examples/bank.rs"]
+mod bank;
 #[path = "../../../../client/examples/batch.rs"]
 mod batch;
 #[path = "../../../../client/examples/blocking.rs"]
@@ -24,6 +26,8 @@ mod service_discovery;
 mod session_cache;
 #[path = "../../../../client/examples/transfer.rs"]
 mod transfer;
+#[path = "../../../../client/examples/unique_index.rs"]
+mod unique_index;
 
 #[tokio::test]
 async fn examples_run_on_three_nodes() {
@@ -36,6 +40,8 @@ async fn examples_run_on_three_nodes() {
     rate_limiter::run(client).await.unwrap();
     session_cache::run(client).await.unwrap();
     transfer::run(client).await.unwrap();
+    bank::run(client).await.unwrap();
+    unique_index::run(client).await.unwrap();
     config_watcher::run(client).await.unwrap();
     service_discovery::run(client).await.unwrap();
     cart::run(client).await.unwrap();

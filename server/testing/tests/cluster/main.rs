@@ -4,6 +4,7 @@ mod access;
 mod admin;
 mod examples;
 mod process;
+mod transactions;
 
 use ringkv::blocking::Client;
 use ringkv_testbed::TIMEOUT;

@@ -113,7 +113,7 @@ pub enum KeyCommand {
     Persist(KeyArgs),
     /// Print the time until a key expires. Exits with 1 if the key is absent.
     Ttl(KeyArgs),
-    /// Check conditions and change several keys with one hash tag, all or nothing.
+    /// Check conditions and change any keys, all or nothing.
     #[command(after_help = atomic::SYNTAX)]
     Atomic(atomic::AtomicArgs),
     /// Run a program while holding a lock.
@@ -306,7 +306,10 @@ async fn put(args: PutArgs) -> anyhow::Result<ExitCode> {
     } else {
         let ttl = args.ttl.map_or(TtlChange::Clear, |ttl| TtlChange::Set(ttl_to_ms(ttl)));
         let steps = vec![Step { key: key.into(), action: Action::Put(value), ttl }];
-        atomic::commit(&client, &Command { conditions, steps }, &target.cluster).await?.version
+        atomic::commit(&client, &Command { conditions, steps }, &target.cluster)
+            .await?
+            .version
+            .context("the reply has no version")?
     };
     print_result(&target.cluster, json!({ "version": version }), format!("written, version {version}"));
     Ok(ExitCode::SUCCESS)

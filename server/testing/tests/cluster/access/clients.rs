@@ -36,6 +36,11 @@ fn new_token_works_at_once_on_every_node_and_only_within_its_grants() {
     assert!(matches!(orders.drop_keyspace("orders").wait().admin(), Some(AdminError::Denied(_))));
     assert!(orders.store_status(StoreId::new(1, 0)).wait().unwrap_err().kind() == ringkv::ErrorKind::AccessDenied);
 
+    let both = orders.atomic().put("part", "v").keyspace(&default).put("part", "v");
+    assert_eq!((both.wait().err(), orders.get("part").wait()), (forbidden(Right::Write, "default"), Ok(None)));
+    let reader = secured.client(secured.create_token("reader", "read:orders", None), "orders").unwrap();
+    assert_eq!(reader.transact(|tx| Ok(tx.scan("part").wait()?)).wait(), Ok(Vec::new()));
+
     // Calls that share a client, and thus its requests, do not share a refusal.
     secured.runtime.block_on(async {
         let builder = secured.cluster.builder().credential(Some(secured.credential(token))).call_timeout(TIMEOUT);

@@ -22,6 +22,8 @@ use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
 use ringkv_wire::msg::watch::PollRequest;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo};
+use ringkv_wire::transaction::validation::Observation;
+use ringkv_wire::transaction::{self, validation};
 
 /// The grant of each token of the matrix.
 pub const GRANTS: &str = "monitor read write admin join read:orders write:orders admin:orders read:carts write:carts \
@@ -64,7 +66,7 @@ pub fn all(map: &ClusterMap) -> Vec<Sample> {
         let bodies: Vec<(String, Vec<u8>, &'static str)> = match kind {
             Kind::Read => reads(map),
             Kind::Write => writes(map),
-            Kind::Query => queries(map),
+            Kind::Query => [queries(map), transactions(map)].concat(),
             Kind::Eventual => eventual(map),
             Kind::Admin => commands(map).into_iter().map(admin_request).collect(),
             Kind::Map => vec![("map".into(), 0u64.to_le_bytes().into(), GRANTS)],
@@ -75,6 +77,7 @@ pub fn all(map: &ClusterMap) -> Vec<Sample> {
             | Kind::Replication
             | Kind::Heartbeat
             | Kind::Greeting
+            | Kind::Transaction
             | Kind::Progress => between_stores(map, kind),
             Kind::WriteReply
             | Kind::ReadReply
@@ -147,6 +150,8 @@ fn queries(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
             QueryKind::Scan => request.encode(),
             QueryKind::Pin => PinRequest { id: at.id, step: PinStep::Probe }.encode(),
             QueryKind::PinnedScan => PinnedScan { at, request }.encode(),
+            QueryKind::Validate => validation::encode_request(&[(KEY.into(), Observation::Version(1))]),
+            QueryKind::Transaction => transaction(map, &[("orders", Action::Get)]),
             QueryKind::Lock => {
                 TurnRequest { place: 0, wait_ms: 0, kind: TurnKind::Lock, owner: [0; 32], key: KEY.into() }
                     .encode()
@@ -169,7 +174,37 @@ fn queries(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
             },
         )
     };
-    [QueryKind::Scan, QueryKind::Watch, QueryKind::Lock, QueryKind::Pin, QueryKind::PinnedScan].map(sample).into()
+    use QueryKind::{Lock, Pin, PinnedScan as Pinned, Scan, Transaction, Validate, Watch};
+    [Scan, Watch, Lock, Pin, Pinned, Validate, Transaction].map(sample).into()
+}
+
+/// Returns the payload of a transaction with one step per part.
+fn transaction(map: &ClusterMap, parts: &[(&str, Action)]) -> Bytes {
+    let command = |(keyspace, action): &(&str, Action)| {
+        let steps = vec![Step { key: KEY.into(), action: action.clone(), ttl: TtlChange::Keep }];
+        (id(map, keyspace), command::Command { conditions: Vec::new(), steps })
+    };
+    let (client, expiry_ms) = (ClientId(rand::random()), (ringkv_pki::now_s() + 110) * 1000);
+    let mut out = Vec::new();
+    transaction::Token { client, first_open_seq: 1, seq: 1, expiry_ms, digest: [0; 8] }.encode(&mut out);
+    transaction::Transaction { commands: parts.iter().map(command).collect(), ranges: Vec::new() }.encode(&mut out);
+    out.into()
+}
+
+/// Returns transactions that write. [`queries`] has one that only reads.
+fn transactions(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
+    let sample = |name: &str, parts: &[(&str, Action)], allowed| {
+        let (header, kind, payload) = (header(map, "orders"), QueryKind::Transaction, transaction(map, parts));
+        let query = Query { shard: header.shard, keyspace: id(map, "orders"), kind, payload };
+        let request = QueryRequest { header, level: ReadLevel::Linearizable, min_index: 0, query };
+        (name.to_owned(), encoded(|out| request.encode(out)), allowed)
+    };
+    let put = || Action::Put("changed!".into());
+    vec![
+        sample("transaction that writes", &[("orders", put())], WRITE_ORDERS),
+        sample("transaction with a foreign write", &[("orders", Action::Get), ("default", put())], "write admin"),
+        sample("transaction with a foreign read", &[("orders", put()), ("default", Action::Get)], "write admin"),
+    ]
 }
 
 fn eventual(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {

@@ -25,6 +25,8 @@ Steps, which run in order:
   delete KEY        increment KEY AMOUNT   append KEY VALUE
   persist KEY       expire KEY TTL         expire-if-none KEY TTL
 
+The keys may be in any shards. Keys with one hash tag are faster, and always report their new version.
+
 Example:
   kvctl atomic if-value '{ada}:checking' 100 increment '{ada}:checking' -30 increment '{ada}:savings' 30
 
@@ -48,7 +50,8 @@ pub struct AtomicArgs {
 pub async fn run(args: AtomicArgs) -> anyhow::Result<ExitCode> {
     let command = parse(&args.words)?;
     let commit = commit(&args.target.connect_strong("atomic").await?, &command, &args.target.cluster).await?;
-    let (mut text, mut results) = (format!("applied, version {}", commit.version), Vec::new());
+    let mut text = commit.version.map_or("applied".to_owned(), |version| format!("applied, version {version}"));
+    let mut results = Vec::new();
     for (step, result) in command.steps.iter().zip(&commit.results) {
         let (shown, json) = describe_result(result);
         text += &format!("\n{} {}: {shown}", verb(step), key_text(&step.key));

@@ -85,7 +85,7 @@ pub async fn run(args: DeleteArgs) -> anyhow::Result<ExitCode> {
                 print_count(cluster, 0, true);
                 return Ok(report_absent(key));
             }
-            let version = commit.version;
+            let version = commit.version.unwrap_or_default();
             let json = json!({"deleted": 1, "complete": true, "version": version});
             print_result(cluster, json, format!("deleted, version {version}"));
             Ok(ExitCode::SUCCESS)

@@ -34,7 +34,7 @@ fn commands_ttls_and_locks_work_on_three_nodes() {
     let client = cluster.client();
     commands::conditions_compare_versions(&client);
     commands::bad_input_gets_a_typed_error_and_writes_nothing(&client);
-    commands::keys_need_one_routed_part_even_on_one_shard(&client);
+    commands::commands_take_any_keys_and_related_ones_share_a_version(&client);
     commands::ttl_and_append_work_for_values_of_any_size(&client);
     locks::blocking_lock_is_renewed_released_and_lost(&client);
     eventual::handles_offer_the_calls_of_their_type(&client);

@@ -117,7 +117,7 @@ fn check_commands_and_large_writes(client: &ringkv::blocking::Client) {
     assert_eq!(watch.next_batch().timeout(Duration::ZERO).wait().unwrap().events, []);
     // The command needs several replies.
     let command = (0..40).fold(client.atomic(), |command, n| command.put(format!("{{t}}{n}"), vec![n; 30_000]));
-    let version = command.increment("{t}count", 7).expire("{t}count", TIMEOUT).wait().unwrap().version;
+    let version = command.increment("{t}count", 7).expire("{t}count", TIMEOUT).wait().unwrap().version.unwrap();
     client.atomic().if_absent("{t}0").delete("{t}0").wait().unwrap_err();
     let events = watch.next_batch().wait().unwrap().events;
     assert!(events.len() == 41 && events.iter().all(|event| event.version == version));

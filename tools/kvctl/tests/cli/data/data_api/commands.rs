@@ -25,7 +25,8 @@ pub async fn concurrent_increments_are_exact_and_share_entries(client: &ringkv::
     let commits = join_all((0..CALLERS).map(caller)).await.concat();
     let sums: BTreeSet<i64> = commits.iter().map(|commit| commit.number(0).unwrap()).collect();
     assert!(sums.into_iter().eq(1..=(CALLERS * ROUNDS) as i64));
-    let entries: BTreeSet<u64> = commits.iter().map(|commit| ringkv_wire::version::index_of(commit.version)).collect();
+    let entries: BTreeSet<u64> =
+        commits.iter().map(|commit| ringkv_wire::version::index_of(commit.version.unwrap())).collect();
     assert!(commits.len() >= 8 * entries.len(), "{} commands took {} entries", commits.len(), entries.len());
 }
 
@@ -122,7 +123,7 @@ pub fn bad_input_gets_a_typed_error_and_writes_nothing(client: &Client) {
     }
     let oversized = [
         client.atomic(),
-        (0..1024).fold(write(), |atomic, _| atomic.increment(new, 1)),
+        (0..20_000).fold(write(), |atomic, _| atomic.increment(new, 1)),
         (0..257).fold(write(), |atomic, _| atomic.get(text)),
         write().put(new, vec![0; 9 << 20]).put(text, vec![0; 9 << 20]),
         write().if_value(text, vec![0; 65 << 10]),
@@ -135,16 +136,18 @@ pub fn bad_input_gets_a_typed_error_and_writes_nothing(client: &Client) {
     assert_eq!(state(), before);
 }
 
-pub fn keys_need_one_routed_part_even_on_one_shard(client: &Client) {
+pub fn commands_take_any_keys_and_related_ones_share_a_version(client: &Client) {
     for (keyspace, key, related, unrelated) in
         [("tag", "{a}/1", "2{a}", "{b}/1"), ("prefix", "a/{1}", "a/2", "b/{1}"), ("whole", "{a}/1", "{a}/1", "{a}/2")]
     {
         let client = client.keyspace(keyspace).wait().unwrap();
         let write = || client.atomic().put(key, "1");
-        assert!(write().if_present(unrelated).wait().is_err(), "{keyspace}");
+        assert!(write().if_present(unrelated).wait().unwrap_err().is_condition_failed(), "{keyspace}");
         assert_eq!((client.get(key).wait(), client.get(unrelated).wait()), (Ok(None), Ok(None)));
-        let version = write().put(related, "2").wait().unwrap().version;
+        let version = write().put(related, "2").wait().unwrap().version.unwrap();
         assert_eq!([key, related].map(|key| client.get(key).wait().unwrap().unwrap().version), [version; 2]);
+        write().put(unrelated, "1").wait().unwrap();
+        assert_eq!([key, unrelated].map(|key| client.get(key).wait().unwrap().unwrap().value), ["1"; 2]);
     }
 }
 
