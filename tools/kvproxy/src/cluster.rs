@@ -34,7 +34,7 @@ use databases::{Database, Databases};
 use failure::Failure;
 use reader::{Reader, Reads};
 use ringkv::Client;
-use ringkv_wire::limits::VALUE_BYTES_MAX;
+use ringkv_wire::limits::{COMMAND_BYTES_MAX, TRANSACTION_ITEMS_MAX, VALUE_BYTES_MAX};
 use session::{Dispatch, Session, Transaction, Watch};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
@@ -45,14 +45,33 @@ use tokio::task::spawn_local;
 /// Maximum size of the large writes that all clients together have in flight. Further ones wait, where the ringkv
 /// client would fail them as overloaded.
 const WRITE_BYTES_MAX: usize = 64 << 20;
+/// An upper bound on the bytes that a transaction on several keys needs per key, besides the key and its value.
+const KEY_FRAMING_BYTES: usize = 64;
+
+/// The guarantee of `MGET`, `MSET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK` outside `MULTI`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum MultiKey {
+    /// Each command is atomic, if it fits into a transaction.
+    Atomic,
+    /// Each key is read or written by itself. This is cheaper, but a reader may see half of a write.
+    PerKey,
+}
+
+/// The settings of a [`Cluster`].
+#[derive(Clone, Copy, Debug)]
+pub struct Settings {
+    /// A reply whose values exceed both this size and the largest value, 16 MiB, is replaced by an error.
+    pub max_reply_bytes: usize,
+    /// Limit on the time for which a command is repeated after conflicts.
+    pub timeout: Duration,
+    /// The guarantee of the commands on several keys.
+    pub multi_key: MultiKey,
+}
 
 /// One worker's backend for a ringkv cluster.
 pub struct Cluster {
     databases: Databases,
-    /// Limit on the total size of the values in one reply.
-    max_reply_bytes: usize,
-    /// Limit on the time for which a command is repeated after conflicts.
-    timeout: Duration,
+    settings: Settings,
     coordination: Arc<Coordination>,
     metrics: Metrics,
     /// Set if the cluster is secured, and this is the backend with the proxy's own token.
@@ -67,6 +86,16 @@ pub struct Coordination {
     sweeps: [Semaphore; 2],
     queues: KeyQueues,
     cursors: Mutex<Cursors>,
+}
+
+impl MultiKey {
+    /// Returns whether `op` has several keys, and they must be read or written together.
+    fn covers(self, op: &Op) -> bool {
+        let bytes = || op.keys().map(|key| key.len() + KEY_FRAMING_BYTES).chain(op.values().map(|value| value.len()));
+        self == MultiKey::Atomic
+            && (2..=TRANSACTION_ITEMS_MAX).contains(&op.keys().count())
+            && bytes().sum::<usize>() <= COMMAND_BYTES_MAX
+    }
 }
 
 impl Coordination {
@@ -124,24 +153,19 @@ struct Caller<'a> {
 
 impl Cluster {
     /// Creates a backend that uses `client`, with the keyspace named `keyspace` as database 0.
-    ///
-    /// A reply whose values exceed both `max_reply_bytes` and the largest value, 16 MiB, is replaced by an error. A
-    /// command that conflicts with other writers is repeated for at most `timeout`.
     pub fn new(
         client: Client,
         keyspace: String,
-        max_reply_bytes: usize,
-        timeout: Duration,
+        settings: Settings,
         metrics: Metrics,
         coordination: Arc<Coordination>,
         users: Option<Users>,
     ) -> Rc<Cluster> {
         // A longer time could overflow a deadline.
-        let timeout = timeout.min(Duration::from_secs(86_400));
+        let timeout = settings.timeout.min(Duration::from_secs(86_400));
         Rc::new(Cluster {
             databases: Databases::new(client, keyspace, timeout),
-            max_reply_bytes: max_reply_bytes.max(VALUE_BYTES_MAX),
-            timeout,
+            settings: Settings { max_reply_bytes: settings.max_reply_bytes.max(VALUE_BYTES_MAX), timeout, ..settings },
             coordination,
             metrics,
             users,
@@ -210,12 +234,13 @@ impl Caller<'_> {
         let database = match self.cluster.databases.open_for(self.database, fits).await {
             Ok(database) => database,
             Err(failure) => {
-                let count = batch::next(jobs, is_memory_short, |_| true).1;
+                let count = batch::next(jobs, is_memory_short, MultiKey::PerKey, |_| true).1;
                 jobs[..count].iter().for_each(|queued| self.reply(queued.slot, Err(&failure)));
                 return count;
             }
         };
-        let (batch, count) = batch::next(jobs, is_memory_short, |job| database.check(job).is_ok());
+        let multi_key = self.multi_key(&database, jobs).await;
+        let (batch, count) = batch::next(jobs, is_memory_short, multi_key, |job| database.check(job).is_ok());
         if count == 0 {
             return self.refuse(jobs, &database);
         }
@@ -227,8 +252,8 @@ impl Caller<'_> {
             && writes.had_no_effect()
         {
             successor = found;
-            let (batch, fitting) = batch::next(jobs, is_memory_short, |job| successor.check(job).is_ok());
-            if fitting < count {
+            let (batch, fitting) = batch::next(jobs, is_memory_short, multi_key, |job| successor.check(job).is_ok());
+            if fitting < count || multi_key != self.multi_key(&successor, jobs).await {
                 // The successor is eventual. The caller forms the batch again, now for that keyspace.
                 return 0;
             }
@@ -238,11 +263,11 @@ impl Caller<'_> {
         for Queued { job, slot, .. } in jobs {
             let result = match job {
                 Job::Op(Op::Read(_, View::Value)) if reader.try_complete_get(*slot) => continue,
-                Job::Op(op @ (Op::Set(_) | Op::Remove(_))) => writes.write_reply(op, &mut out),
+                Job::Op(op @ (Op::Set(_) | Op::Remove(_))) if !multi_key.covers(op) => writes.write_reply(op, &mut out),
                 Job::Op(op @ (Op::Read(..) | Op::Mget(_) | Op::Exists(_))) => match self.outbox.is_closed() {
                     // A client that has left needs no further values, but its writes still run.
                     true => continue,
-                    false => reader.write_reply(op, *slot, self.version, self.cluster.max_reply_bytes, &mut out).await,
+                    false => reader.write_reply(op, self, *slot, &mut out).await,
                 },
                 _ => writes.write_block_reply(self, matches!(job, Job::Exec(_)), *slot, &mut out).await,
             };
@@ -254,6 +279,13 @@ impl Caller<'_> {
             out.shrink_to(SMALL_BYTES);
         }
         count
+    }
+
+    /// Returns the guarantee that `database` gives to those of `jobs` that have several keys.
+    async fn multi_key(self, database: &Database, jobs: &[Queued]) -> MultiKey {
+        let wanted = self.cluster.settings.multi_key;
+        let matters = || jobs.iter().any(|next| matches!(&next.job, Job::Op(op) if wanted.covers(op)));
+        if database.has_transactions(matters).await { wanted } else { MultiKey::PerKey }
     }
 
     /// Answers the leading `jobs` that the keyspace of `database` cannot run, and returns their number.
@@ -270,13 +302,14 @@ impl Caller<'_> {
 
     /// Records the versions of the `watches` that have none yet.
     async fn watch(self, database: &Database, watches: &[Rc<Watch>], slot: ReplySlot) -> Result<(), Failure> {
-        if watches.iter().any(|watch| watch.database != self.database) {
-            return Err(Failure::CROSS_SLOT);
-        }
-        database.check_one_slot(watches.iter().map(|watch| &watch.key))?;
+        let is_new = |watch: &&Rc<Watch>| !watch.was_tried.get() && watch.seen.get().is_none();
         let new: Vec<&Rc<Watch>> =
-            watches.iter().filter(|watch| !watch.was_tried.get() && watch.seen.get().is_none()).collect();
-        let reads = Reads { keys: new.iter().map(|watch| &watch.key).collect(), uses: (0..new.len()).collect() };
+            watches.iter().filter(is_new).filter(|watch| watch.database == self.database).collect();
+        let reads = Reads {
+            keys: new.iter().map(|watch| &watch.key).collect(),
+            uses: (0..new.len()).collect(),
+            ..Reads::default()
+        };
         let mut reader = Reader::new(database, self.outbox, reads);
         for watch in new {
             let found = reader.next(slot, 0).await.map_err(Clone::clone)?;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use clap::{Args, Parser, Subcommand};
-use kvproxy::cluster::{Cluster, Coordination, Users, clock};
+use kvproxy::cluster::{Cluster, Coordination, MultiKey, Settings, Users, clock};
 use kvproxy::limits::Limits;
 use kvproxy::listener::{self, Backend, Global};
 use kvproxy::metrics::Metrics;
@@ -77,6 +77,9 @@ struct ServeArgs {
     /// Timeout for one call to the cluster, in milliseconds [default: 10000, plus 420 per MiB written].
     #[arg(long, value_name = "MS", conflicts_with = "redis")]
     timeout_ms: Option<u64>,
+    /// The guarantee of MGET, MSET, EXISTS, TOUCH, DEL and UNLINK outside MULTI.
+    #[arg(long, value_enum, default_value_t = MultiKey::Atomic, value_name = "MODE", conflicts_with = "redis")]
+    multi_key: MultiKey,
     /// Number of threads that serve clients. Each has its own connections to the cluster, so more threads send smaller
     /// batches [default: 2 with at least 4 CPUs, and otherwise 1].
     #[arg(long, value_name = "N", conflicts_with = "redis", value_parser = clap::value_parser!(u16).range(1..=64))]
@@ -255,6 +258,11 @@ async fn start_cluster_workers(
     let keyspace = args.keyspace.as_deref().or(endpoint.keyspace.as_deref()).unwrap_or("default").to_owned();
     let timeout = args.timeout_ms.map(Duration::from_millis).or(endpoint.call_timeout);
     let (metrics, coordination, allow_anonymous) = (metrics.clone(), Coordination::new(), args.allow_anonymous);
+    let settings = Settings {
+        max_reply_bytes: limits.output_bytes,
+        timeout: timeout.unwrap_or(Duration::from_secs(10)),
+        multi_key: args.multi_key,
+    };
     let connect = async move || {
         let mut builder = endpoint.builder(credential.clone()).keyspace(&keyspace);
         if let Some(timeout) = timeout {
@@ -263,8 +271,7 @@ async fn start_cluster_workers(
         let users = credential.map(|credential| Users::new(builder.clone(), credential, allow_anonymous));
         let client = builder.connect().await.map_err(|error| anyhow!(endpoint.explain(&error)))?;
         clock::follow(client.clone()).await;
-        let timeout = timeout.unwrap_or(Duration::from_secs(10));
-        Ok(Backend::Cluster(Cluster::new(client, keyspace, limits.output_bytes, timeout, metrics, coordination, users)))
+        Ok(Backend::Cluster(Cluster::new(client, keyspace, settings, metrics, coordination, users)))
     };
     let has_spare_cpus = std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() >= 4);
     let mut workers = vec![Worker::local(connect.clone()().await?, global.clone())];
@@ -307,6 +314,7 @@ mod tests {
             assert!(parsed(bad).is_err(), "{bad}");
         }
         assert!(parsed("--threads 0").is_err() && parsed("--redis a:1 --threads 2").is_err());
+        assert!(parsed("--multi-key per-key").is_ok() && parsed("--redis a:1 --multi-key atomic").is_err());
         for good in
             ["", "--redis a:1,b:2*50,c:3", "--seeds a:1,b:1 --listen 127.0.0.1:0", "ring --redis a:1 --join b:1 --json"]
         {

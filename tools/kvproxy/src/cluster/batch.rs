@@ -6,12 +6,14 @@
 //! Consecutive sets of one key do not conflict. They are coalesced into one write of the last value, because no command
 //! of this client could read the intermediate values. Consecutive updates of one key, such as `INCR` and `EXPIRE`, join
 //! one [`Block`], so that they share a round trip.
+//!
+//! An atomic `MSET` or `DEL` is a block of its own. An atomic `MGET` or `EXISTS` is a read that the reader validates.
 
 use super::block::{Block, Progress};
 use super::databases::Database;
 use super::failure::{Failure, error_text};
 use super::reader::{Charge, Reader, Reads, wait_for_room};
-use super::{Caller, Job, Queued, eventual};
+use super::{Caller, Job, MultiKey, Queued, eventual};
 use crate::commands::{Op, Update};
 use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
 use crate::outbox::ReplySlot;
@@ -65,7 +67,12 @@ pub struct Batch<'a> {
 ///
 /// The batch ends before a job that the keyspace does not `offer`. Otherwise the length is at least 1 if the first job
 /// is a command on keys or a transaction. If `is_memory_short`, the batch has at most one block that returns values.
-pub fn next(jobs: &[Queued], is_memory_short: bool, offer: impl Fn(&Job) -> bool) -> (Batch<'_>, usize) {
+pub fn next(
+    jobs: &[Queued],
+    is_memory_short: bool,
+    multi_key: MultiKey,
+    offer: impl Fn(&Job) -> bool,
+) -> (Batch<'_>, usize) {
     let is_read = |next: &Queued| matches!(next.job, Job::Op(Op::Read(..) | Op::Mget(_) | Op::Exists(_)));
     let mut batch = Batch { is_read_only: jobs.iter().all(is_read), ..Batch::default() };
     batch.accesses.reserve(jobs.len().min(KEYS_PER_CALL_MAX) * usize::from(batch.is_read_only));
@@ -73,7 +80,7 @@ pub fn next(jobs: &[Queued], is_memory_short: bool, offer: impl Fn(&Job) -> bool
     let count = jobs
         .iter()
         .take_while(|next| {
-            next.database == jobs[0].database && offer(&next.job) && batch.try_add(&next.job, values_max)
+            next.database == jobs[0].database && offer(&next.job) && batch.try_add(&next.job, multi_key, values_max)
         })
         .count();
     (batch, count)
@@ -87,20 +94,24 @@ fn can_join(op: &Op) -> bool {
 
 impl<'a> Batch<'a> {
     /// Adds `job` unless it conflicts with the batch. `values_max` limits the values that the blocks return.
-    fn try_add(&mut self, job: &'a Job, values_max: usize) -> bool {
+    fn try_add(&mut self, job: &'a Job, multi_key: MultiKey, values_max: usize) -> bool {
         let unused_or =
             |key: &Bytes, access: Access| self.accesses.get(&key[..]).is_none_or(|(used, _)| *used == access);
         match job {
             Job::Op(op @ (Op::Read(..) | Op::Mget(_) | Op::Exists(_))) => {
                 let fits = self.is_read_only || op.read_keys().iter().all(|key| unused_or(key, Access::Read));
+                if fits && multi_key.covers(op) {
+                    let first = self.reads.uses.len();
+                    self.reads.atomic.push_back(first..first + op.read_keys().len());
+                }
                 fits.then(|| op.read_keys().iter().for_each(|key| self.read(key))).is_some()
             }
-            Job::Op(Op::Set(pairs)) => {
+            Job::Op(op @ Op::Set(pairs)) if !multi_key.covers(op) => {
                 let fits = pairs.iter().all(|(key, _)| unused_or(key, Access::Set));
                 fits.then(|| pairs.iter().for_each(|(key, value)| self.set(key, value))).is_some()
             }
             // Removes of one key cannot be coalesced: the second must report that the key is absent.
-            Job::Op(Op::Remove(keys)) => {
+            Job::Op(op @ Op::Remove(keys)) if !multi_key.covers(op) => {
                 let fits = keys.iter().all(|key| !self.accesses.contains_key(&key[..]));
                 fits.then(|| keys.iter().for_each(|key| self.remove(key))).is_some()
             }

@@ -1,4 +1,4 @@
-//! Runs a sequence of Redis commands atomically, as one ringkv command.
+//! Runs a sequence of Redis commands atomically, as one ringkv command on any keys.
 //!
 //! The first choice is a [`plan`], which needs no read and so never conflicts with other writers. The fallback reads
 //! the keys, interprets the commands, and commits on the condition that no key has changed. It repeats that after a
@@ -15,10 +15,11 @@ use crate::commands::{Op, Update};
 use crate::limits::SMALL_BYTES;
 use crate::outbox::ReplySlot;
 use bytes::Bytes;
-use ringkv::internal::{ClientExt, Detail, ErrorExt, get_in_place};
+use ringkv::internal::{ClientExt, Detail, ErrorExt, commit_commands, get_in_place};
 use ringkv::{Error, Outcome};
 use ringkv_wire::command::{Check, Command, Condition, StepResult};
-use ringkv_wire::limits::{OPERATIONS_MAX, VALUE_BYTES_MAX};
+use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::limits::{TRANSACTION_ITEMS_MAX, VALUE_BYTES_MAX};
 use ringkv_wire::value::Value;
 use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
@@ -29,13 +30,15 @@ use tokio::time::{Instant, timeout_at};
 
 /// Number of plans that may guess wrongly before the fallback takes over.
 const GUESSES_MAX: usize = 3;
-/// Maximum delay before the fallback's next attempt.
+/// Maximum delay before the next attempt after a conflict.
 const BACKOFF_MAX: Duration = Duration::from_millis(32);
-const CONTENDED: &str = "NOTAPPLIED other clients changed the keys during every attempt until the timeout; retry later";
-const TOO_MANY_KEYS: &str = "ERR the command or transaction names and watches more than 1,024 keys; split it";
+const TOO_MANY_KEYS: &str = "ERR the command or transaction names and watches more than 20,000 keys; split it";
 
 /// The encoded reply to each command, or `None` if a watched key has changed.
 pub type Replies = Option<Vec<Vec<u8>>>;
+
+/// The condition that a watched key is unchanged, with its keyspace.
+type Watched = (KeyspaceId, Condition);
 
 /// Commands that take effect together.
 #[derive(Debug)]
@@ -69,24 +72,21 @@ impl Block<'_> {
     }
 
     /// Returns the conditions for the watched keys, or `None` if a `WATCH` has failed or its keyspace is gone.
-    fn watch_conditions(&self, caller: Caller<'_>, database: &Database) -> Result<Option<Vec<Condition>>, Failure> {
-        if self.watches.iter().any(|watch| watch.database != caller.database) {
-            return Err(Failure::CROSS_SLOT);
-        }
-        database.check_one_slot(self.watches.iter().map(|watch| &watch.key).chain(self.keys()))?;
+    fn watch_conditions(&self, caller: Caller<'_>, database: &Database) -> Option<Vec<Watched>> {
         let condition = |watch: &Rc<Watch>| {
-            let (_, version) = watch.seen.get().filter(|(keyspace, _)| *keyspace == database.id)?;
-            Some(unchanged(&watch.key, version))
+            let (keyspace, version) = watch.seen.get()?;
+            let is_current = watch.database != caller.database || keyspace == database.id;
+            is_current.then(|| (keyspace, unchanged(&watch.key, version)))
         };
-        Ok(self.watches.iter().map(condition).collect())
+        self.watches.iter().map(condition).collect()
     }
 
     /// Runs the block without reading first, if the steps of a ringkv command can express it.
     ///
     /// # Errors
-    /// If the keys have different hash tags, or the call fails.
+    /// If the call fails.
     pub async fn run_planned(&self, caller: Caller<'_>, database: &Database) -> Result<Progress, Failure> {
-        let Some(watched) = self.watch_conditions(caller, database)? else { return Ok(Progress::Done(None)) };
+        let Some(watched) = self.watch_conditions(caller, database) else { return Ok(Progress::Done(None)) };
         let (mut hints, mut proven) = (Existence::new(), None);
         for _ in 0..GUESSES_MAX {
             let Some(Plan { conditions, steps, answers }) = plan(&self.ops, &hints, now_ms()) else { break };
@@ -94,26 +94,26 @@ impl Block<'_> {
                 let context = caller.context();
                 Ok(Progress::Done(Some(answers.iter().map(|answer| answer.reply(results, context)).collect())))
             };
-            let command = Command { conditions: [&watched[..], &conditions].concat(), steps };
             // A refused `SET NX` has nothing left to do: the failed attempt has shown that the key exists.
-            if command.steps.is_empty() && command.conditions.iter().all(|needed| Some(needed) == proven.as_ref()) {
+            if steps.is_empty() && watched.is_empty() && conditions.iter().all(|needed| Some(needed) == proven.as_ref())
+            {
                 return done(&[]);
             }
-            if command.validate().is_err() {
-                break;
-            }
-            match commit(caller, database, command).await {
+            match commit(caller, database, &watched, Command { conditions: conditions.clone(), steps }).await {
                 Ok(results) => return done(&results),
+                Err(error) if has_watch_failed(&error, database, &watched) => return Ok(Progress::Done(None)),
                 Err(error) if let Some(failed) = error.failed_condition() => {
                     let guess = failed.index.checked_sub(watched.len()).and_then(|at| conditions.get(at));
-                    let Some(Condition { key, check }) = guess else { return Ok(Progress::Done(None)) };
+                    let Some(Condition { key, check }) = guess else { break };
                     let exists = *check == Check::Absent;
                     hints.insert(key.clone(), exists);
                     let check = if exists { Check::Present } else { Check::Absent };
-                    proven = Some(Condition { key: key.clone(), check }).filter(|_| watched.is_empty());
+                    proven = Some(Condition { key: key.clone(), check });
                 }
                 // A value is too large for a step, or one command fails and the others must still run.
                 Err(error) if let Some(Detail::Aborted(_)) = error.detail() => break,
+                // The fallback writes each key once and has no gets, so it may fit where the plan does not.
+                Err(error) if let Some(Detail::CommandSize(_) | Detail::TransactionsInactive) = error.detail() => break,
                 Err(error) if error.outcome() == Outcome::Applied && !answers.iter().any(|a| a.needs_results()) => {
                     return done(&[]);
                 }
@@ -133,19 +133,18 @@ impl Block<'_> {
         database: &Database,
         slot: ReplySlot,
     ) -> Result<Replies, Failure> {
-        let Some(watched) = self.watch_conditions(caller, database)? else { return Ok(None) };
+        let Some(watched) = self.watch_conditions(caller, database) else { return Ok(None) };
         let keys: Vec<&Bytes> = self.keys().collect::<BTreeSet<_>>().into_iter().collect();
-        if keys.len() + watched.len() > OPERATIONS_MAX {
+        if keys.len() + watched.len() > TRANSACTION_ITEMS_MAX {
             return Err(TOO_MANY_KEYS.into());
         }
         let mut is_small = true;
         loop {
             // The wait depends on this client, so it must not hold a turn that others need.
             wait_for_room(caller.outbox, slot, is_small).await;
-            let deadline = Instant::now() + caller.cluster.timeout;
+            let mut backoff = Backoff::start(caller);
             let queue = caller.cluster.coordination.queues.join(caller.database, keys.first().copied());
-            let _turn = timeout_at(deadline, queue.turn.lock()).await.map_err(|_| CONTENDED)?;
-            let mut backoff = Duration::from_millis(1);
+            let _turn = timeout_at(backoff.deadline, queue.turn.lock()).await.map_err(|_| Failure::CONTENDED)?;
             loop {
                 let values = read(caller, database, &keys).await?;
                 let bytes = values.iter().flatten().map(|value| value.len()).sum::<usize>() + self.padding_bytes();
@@ -159,11 +158,7 @@ impl Block<'_> {
                 if let Some(replies) = self.attempt(caller, database, workspace, &watched).await? {
                     return Ok(replies);
                 }
-                if Instant::now() >= deadline {
-                    return Err(CONTENDED.into());
-                }
-                tokio::time::sleep(backoff.mul_f64(rand::random())).await;
-                backoff = BACKOFF_MAX.min(backoff * 2);
+                backoff.wait().await?;
             }
         }
     }
@@ -184,20 +179,19 @@ impl Block<'_> {
         caller: Caller<'_>,
         database: &Database,
         mut workspace: Workspace,
-        watched: &[Condition],
+        watched: &[Watched],
     ) -> Result<Option<Replies>, Failure> {
-        let replies = workspace.run(&self.ops, caller.cluster.max_reply_bytes)?;
+        let replies = workspace.run(&self.ops, caller.cluster.settings.max_reply_bytes)?;
         let (conditions, steps) = workspace.into_command();
         // The read of a single key is atomic by itself.
         if steps.is_empty() && watched.is_empty() && conditions.len() <= 1 {
             return Ok(Some(Some(replies)));
         }
-        let command = Command { conditions: [watched, &conditions].concat(), steps };
+        let command = Command { conditions, steps };
         let _charge = Charge::new(caller.outbox, command.value_bytes() + replies.iter().map(Vec::len).sum::<usize>());
-        match commit(caller, database, command).await {
-            Err(error) if let Some(&Detail::Aborted(abort)) = error.detail() => {
-                Ok((usize::from(abort.at) < watched.len()).then_some(None))
-            }
+        match commit(caller, database, watched, command).await {
+            Err(error) if has_watch_failed(&error, database, watched) => Ok(Some(None)),
+            Err(error) if let Some(Detail::Aborted(_)) = error.detail() => Ok(None),
             Err(error) if error.outcome() != Outcome::Applied => Err(error.into()),
             _ => Ok(Some(Some(replies))),
         }
@@ -205,7 +199,7 @@ impl Block<'_> {
 }
 
 async fn read(caller: Caller<'_>, database: &Database, keys: &[&Bytes]) -> Result<Vec<Option<Value>>, Failure> {
-    let max_bytes = caller.cluster.max_reply_bytes.try_into().unwrap_or(u32::MAX);
+    let max_bytes = caller.cluster.settings.max_reply_bytes.try_into().unwrap_or(u32::MAX);
     let values: Result<_, _> = get_in_place(&database.client, keys, None, Some(max_bytes)).await.into_iter().collect();
     values.map_err(|error| match error {
         Detail::ResultLimit => "ERR the values of the transaction's keys exceed --output-buffer-mib; split it".into(),
@@ -213,9 +207,56 @@ async fn read(caller: Caller<'_>, database: &Database, keys: &[&Bytes]) -> Resul
     })
 }
 
-async fn commit(caller: Caller<'_>, database: &Database, command: Command) -> Result<Vec<StepResult>, Error> {
+/// Runs `command` unless a watched key has changed. The `watched` keys are the first conditions.
+async fn commit(
+    caller: Caller<'_>,
+    database: &Database,
+    watched: &[Watched],
+    mut command: Command,
+) -> Result<Vec<StepResult>, Error> {
     let _permit = caller.cluster.admit_write(command.value_bytes()).await;
-    Ok(database.client.command(command).await?.results)
+    if watched.iter().all(|(keyspace, _)| *keyspace == database.id) {
+        command.conditions.splice(..0, watched.iter().map(|(_, condition)| condition.clone()));
+        return Ok(database.client.command(command).await?.results);
+    }
+    let alone = |(keyspace, condition)| (keyspace, Command { conditions: vec![condition], steps: Vec::new() });
+    let commands = watched.iter().cloned().map(alone).chain([(database.id, command)]).collect();
+    Box::pin(commit_commands(&database.client, commands)).await
+}
+
+/// Returns whether a commit has failed because one of the `watched` keys has changed, or was dropped with another
+/// database.
+fn has_watch_failed(error: &Error, database: &Database, watched: &[Watched]) -> bool {
+    match error.detail() {
+        Some(Detail::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied }) => *keyspace != database.id,
+        _ => error.failed_condition().is_some_and(|failed| failed.index < watched.len()),
+    }
+}
+
+/// The random delays between the attempts of a command that meets conflicts.
+pub struct Backoff {
+    deadline: Instant,
+    delay_max: Duration,
+}
+
+impl Backoff {
+    /// Starts the timeout of the attempts.
+    pub fn start(caller: Caller<'_>) -> Backoff {
+        Backoff { deadline: Instant::now() + caller.cluster.settings.timeout, delay_max: Duration::from_millis(1) }
+    }
+
+    /// Waits until the next attempt is due.
+    ///
+    /// # Errors
+    /// If the timeout has passed.
+    pub async fn wait(&mut self) -> Result<(), Failure> {
+        if Instant::now() >= self.deadline {
+            return Err(Failure::CONTENDED);
+        }
+        tokio::time::sleep(self.delay_max.mul_f64(rand::random())).await;
+        self.delay_max = BACKOFF_MAX.min(self.delay_max * 2);
+        Ok(())
+    }
 }
 
 /// Lets the proxy's clients take turns with the fallback on one key. Of concurrent attempts, only one could succeed.

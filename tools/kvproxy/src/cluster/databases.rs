@@ -2,14 +2,13 @@
 
 use super::failure::Failure;
 use super::{Job, eventual};
-use bytes::Bytes;
 use ringkv::eventual::{Lww, Resolve};
 use ringkv::internal::{ClientExt, Detail, ErrorExt};
 use ringkv::{Client, Error, ErrorKind};
 use ringkv_net::admin::AdminError;
 use ringkv_wire::ids::KeyspaceId;
-use ringkv_wire::ring::hash::Routing;
-use std::cell::RefCell;
+use ringkv_wire::protocol::Feature;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -29,7 +28,7 @@ pub struct Database {
     name: String,
     /// The keyspace's type, if it is eventual.
     resolve: Option<Resolve>,
-    routing: Routing,
+    has_transactions: Cell<bool>,
 }
 
 impl Database {
@@ -45,14 +44,15 @@ impl Database {
         self.resolve.map_or(Ok(self), |resolve| Err(eventual::refusal(&self.name, resolve)))
     }
 
-    /// Checks that one ringkv command can have all of `keys`.
+    /// Returns whether the keyspace is strong, and the cluster's active version has transactions.
     ///
-    /// # Errors
-    /// Redis' `CROSSSLOT` error, if the keys differ in the part that is hashed.
-    pub fn check_one_slot<'k>(&self, keys: impl Iterator<Item = &'k Bytes>) -> Result<(), Failure> {
-        let mut parts = keys.map(|key| self.routing.routing_key(key));
-        let first = parts.next();
-        if parts.all(|part| Some(part) == first) { Ok(()) } else { Err(Failure::CROSS_SLOT) }
+    /// The active version never falls. Until it has them, the cached map is checked again if the answer `matters`.
+    pub async fn has_transactions(&self, matters: impl FnOnce() -> bool) -> bool {
+        if !self.has_transactions.get() && self.resolve.is_none() && matters() {
+            let map = Box::pin(self.client.map().into_future()).await;
+            self.has_transactions.set(map.is_ok_and(|map| map.has_feature(Feature::Transactions)));
+        }
+        self.has_transactions.get()
     }
 }
 
@@ -133,7 +133,8 @@ impl Databases {
         let info = map.keyspace(&name).ok_or_else(|| Error::from(Detail::NoKeyspace(name.clone())))?;
         let resolve = info.eventual.map(|setting| setting.resolve);
         let lww = if resolve == Some(Resolve::Lww) { Some(client.lww(&name).await?) } else { None };
-        let database = Rc::new(Database { client, id: info.id, lww, name, resolve, routing: info.routing });
+        let has_transactions = Cell::new(resolve.is_none() && map.has_feature(Feature::Transactions));
+        let database = Rc::new(Database { client, id: info.id, lww, name, resolve, has_transactions });
         self.opened.borrow_mut()[usize::from(number)] = Some(database.clone());
         Ok(database)
     }

@@ -29,9 +29,10 @@ impl From<&'static str> for Failure {
 const DROPPED: &str = "ERR the proxy's keyspace was dropped; create it again with `kvctl keyspace create`";
 
 impl Failure {
-    /// The keys of an atomic command differ in their hash tag or their database.
-    pub const CROSS_SLOT: Failure =
-        Failure::Text(Cow::Borrowed("CROSSSLOT Keys in request don't hash to the same slot"));
+    /// A command has met a conflict in each of its attempts.
+    pub const CONTENDED: Failure = Failure::Text(Cow::Borrowed(
+        "NOTAPPLIED other clients changed the keys during every attempt until the timeout; retry later",
+    ));
     /// The keyspace of database 0 does not exist.
     pub const DROPPED: Failure = Failure::Text(Cow::Borrowed(DROPPED));
 
@@ -71,5 +72,31 @@ pub fn error_text(error: &Error) -> String {
         (_, Outcome::NotApplied) => format!("NOTAPPLIED {error}"),
         (_, Outcome::Applied) => format!("UNKNOWN the command was applied, but its reply is lost: {error}"),
         (_, Outcome::Unknown) => format!("UNKNOWN {error}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringkv_session::{Cause, Status};
+
+    #[test]
+    fn errors_of_transactions_tell_whether_they_were_applied() {
+        let failure = |outcome, status| Box::new(ringkv_session::Failure::new(outcome, Cause::Replied(status)));
+        for (detail, start) in [
+            (Detail::Deadline(failure(Outcome::NotApplied, Status::Locked)), "NOTAPPLIED "),
+            (Detail::Deadline(failure(Outcome::NotApplied, Status::ParticipantDown)), "NOTAPPLIED "),
+            (Detail::Deadline(failure(Outcome::Unknown, Status::ParticipantDown)), "UNKNOWN "),
+            (
+                Detail::ResultEvicted(failure(Outcome::Applied, Status::ResultEvicted)),
+                "UNKNOWN the command was applied",
+            ),
+            (Detail::TransactionsInactive, "NOTAPPLIED "),
+            (Detail::CrossPool(Box::default()), "ERR "),
+            (Detail::CommandSize("it is too large"), "ERR "),
+        ] {
+            let text = error_text(&detail.into());
+            assert!(text.starts_with(start), "{text}");
+        }
     }
 }

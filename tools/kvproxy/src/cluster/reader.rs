@@ -1,19 +1,24 @@
 //! Reads the values of a batch one window at a time, at the pace at which the client takes the replies.
 
+mod atomic;
+
 use super::batch::KEYS_PER_CALL_MAX;
 use super::databases::Database;
 use super::failure::error_text;
-use super::{eventual, now_ms};
+use super::{Caller, eventual, now_ms};
 use crate::budget::{Pressure, poll_delay};
 use crate::commands::view::View;
 use crate::commands::{Context, Op, REPLY_TOO_LARGE};
 use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
 use crate::outbox::{Outbox, ReplySlot};
-use crate::resp::{Version, write};
+use crate::resp::write;
+use atomic::{Observed, Validation};
 use bytes::Bytes;
 use ringkv::Error;
 use ringkv::internal::{Detail, ErrorExt, get_in_place};
 use ringkv_wire::value::Value;
+use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
 /// Size at which one call ends early, because its values are much larger than their estimate.
@@ -26,6 +31,8 @@ pub struct Reads<'a> {
     pub keys: Vec<&'a Bytes>,
     /// For each occurrence of a key in the commands, in order: its index in `keys`.
     pub uses: Vec<usize>,
+    /// The part of `uses` of each atomic command that has no reply yet, in order.
+    pub atomic: VecDeque<Range<usize>>,
 }
 
 /// Counts values that the backend holds against a client's memory, until it is dropped.
@@ -81,13 +88,15 @@ pub struct Reader<'a> {
     /// The time at which `results` arrived, in ms since the Unix epoch.
     fetched_ms: i64,
     charge: Charge<'a>,
+    validation: Validation,
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader whose values count against the limits of `outbox`.
     pub fn new(database: &'a Database, outbox: &'a Outbox, reads: Reads<'a>) -> Reader<'a> {
         let (results, charge) = (vec![None; reads.keys.len()], Charge::new(outbox, 0));
-        Reader { database, outbox, reads, next: 0, results, window: Vec::new(), credit_bytes: 0, fetched_ms: 0, charge }
+        let (window, validation) = (Vec::new(), Validation::new(&reads));
+        Reader { database, outbox, reads, next: 0, results, window, credit_bytes: 0, fetched_ms: 0, charge, validation }
     }
 
     /// Returns whether a key of the last call failed because the keyspace was dropped.
@@ -129,12 +138,18 @@ impl<'a> Reader<'a> {
         Ok(value)
     }
 
+    fn drop_window(&mut self) {
+        self.window.drain(..).for_each(|at| self.results[at] = None);
+        self.validation.confirmed_end = 0;
+    }
+
     /// Drops the values at hand, waits until there is memory for the next window, and makes one call.
     async fn fetch(&mut self, slot: ReplySlot, reply_bytes: usize) {
-        self.window.drain(..).for_each(|at| self.results[at] = None);
+        self.drop_window();
         self.charge.set(reply_bytes);
         let sizes = self.outbox.value_sizes.get();
-        self.window.extend(self.reads.uses.iter().skip(self.next).take(sizes.window_values().min(KEYS_PER_CALL_MAX)));
+        let uses_max = sizes.window_values().min(KEYS_PER_CALL_MAX).min(self.contended_uses().unwrap_or(usize::MAX));
+        self.window.extend(self.reads.uses.iter().skip(self.next).take(uses_max));
         let uses = self.window.len();
         self.window.sort_unstable();
         self.window.dedup();
@@ -160,27 +175,47 @@ impl<'a> Reader<'a> {
         self.fetched_ms = now_ms();
     }
 
-    async fn get_window(&self) -> Vec<Result<Option<Value>, Error>> {
+    async fn get_window(&mut self) -> Vec<Result<Option<Value>, Error>> {
         let keys = self.window.iter().map(|at| self.reads.keys[*at]);
         if let Some(lww) = &self.database.lww {
             return Box::pin(eventual::get_many(lww, &keys.collect::<Vec<_>>(), CALL_BYTES_MAX as usize)).await;
         }
         let found = get_in_place(&self.database.client, keys, None, Some(CALL_BYTES_MAX)).await;
+        self.validation.record_sources(&self.window, &found);
         found.into_iter().map(|found| Ok(found?)).collect()
     }
 
     /// Writes the reply to `op`, the batch's next read command, into the empty buffer `out`.
     ///
     /// # Errors
-    /// The text of the error reply, if a key cannot be read or the values exceed `max_bytes`.
+    /// The text of the error reply, if a key cannot be read, the values are too large, or every attempt of an atomic
+    /// command meets a conflict.
     pub async fn write_reply(
         &mut self,
         op: &Op,
+        caller: Caller<'_>,
         slot: ReplySlot,
-        version: Version,
-        max_bytes: usize,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
+        let Some(uses) = self.reads.atomic.front().filter(|uses| uses.start == self.next).cloned() else {
+            return self.write_values(op, caller, slot, None, out).await;
+        };
+        let written = Box::pin(self.write_validated(op, caller, slot, uses.clone(), out)).await;
+        self.next = uses.end;
+        self.reads.atomic.pop_front();
+        written
+    }
+
+    /// Like [`Reader::write_reply`], but each key may be of another moment. Adds the reads to `observed`.
+    async fn write_values(
+        &mut self,
+        op: &Op,
+        caller: Caller<'_>,
+        slot: ReplySlot,
+        mut observed: Option<&mut Vec<Observed>>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), String> {
+        let (version, max_bytes) = (caller.version, caller.cluster.settings.max_reply_bytes);
         let end = self.next + op.read_keys().len();
         let (mut found, mut bytes) = (0, 0);
         if let Op::Mget(keys) = op {
@@ -188,6 +223,7 @@ impl<'a> Reader<'a> {
         }
         while self.next < end {
             self.fill(slot, out.len()).await;
+            observed.iter_mut().for_each(|observed| observed.extend(self.observed_at(self.next)));
             let (context, value) = (Context { version, now_ms: self.fetched_ms }, self.take());
             found += i64::from(matches!(value, Ok(Some(_))));
             bytes += value.ok().flatten().map_or(0, |value| value.len());

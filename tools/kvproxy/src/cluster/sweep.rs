@@ -36,7 +36,7 @@ pub async fn run(sweep: &Sweep, caller: Caller<'_>, slot: ReplySlot) -> Result<V
     let (databases, mut out) = (&caller.cluster.databases, Vec::new());
     wait_for_room(caller.outbox, slot, true).await;
     let permits = &caller.cluster.coordination.sweeps[usize::from(matches!(sweep, Sweep::Scan { .. }))];
-    let _permit = tokio::time::timeout(caller.cluster.timeout, permits.acquire()).await.map_err(|_| BUSY)?;
+    let _permit = tokio::time::timeout(caller.cluster.settings.timeout, permits.acquire()).await.map_err(|_| BUSY)?;
     match sweep {
         Sweep::Scan { cursor, pattern, count, wants_other_type } => {
             let mut range = KeyRange::prefix(pattern.prefix());
@@ -133,7 +133,7 @@ async fn list(
                 tokio::task::yield_now().await;
             }
         }
-        if keys.encoded.len() > caller.cluster.max_reply_bytes {
+        if keys.encoded.len() > caller.cluster.settings.max_reply_bytes {
             return Err("ERR the keys exceed the proxy's reply size limit; use SCAN".into());
         }
         charge.set(keys.encoded.len());

@@ -7,4 +7,5 @@ mod commands;
 mod differential;
 mod eventual;
 mod killed;
+mod multi_key;
 mod threads;

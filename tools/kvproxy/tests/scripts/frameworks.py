@@ -12,14 +12,14 @@ import flask
 import flask_session
 import redis
 from django.conf import settings
-from django.core.cache import cache, caches
+from django.core.cache import cache
 
 database0, database1 = (redis.Redis(host="127.0.0.1", port=port, db=db) for db in (0, 1))
 
 
 def check_django():
     backend = {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": f"redis://127.0.0.1:{port}/1"}
-    settings.configure(CACHES={"default": backend, "tagged": {**backend, "KEY_PREFIX": "{site}"}})
+    settings.configure(CACHES={"default": backend})
     cache.set("user", {"name": "Ada"}, 1000)
     assert cache.get("user") == {"name": "Ada"}
     assert 0 < database1.ttl(":1:user") <= 1000 and not database0.exists(":1:user")
@@ -30,9 +30,8 @@ def check_django():
     assert not cache.touch("none")
     assert cache.get_many(["hits", "none"]) == {"hits": 5}
     assert cache.delete("hits") and not cache.delete("hits")
-    # `set_many` is a transaction, so its keys need a common hash tag.
-    caches["tagged"].set_many({"a": 1, "b": 2})
-    assert caches["tagged"].get_many(["a", "b"]) == {"a": 1, "b": 2}
+    cache.set_many({"a": 1, "b": 2})
+    assert cache.get_many(["a", "b"]) == {"a": 1, "b": 2}
     database0.set("kept", 1)
     cache.clear()
     assert cache.get("user") is None and database1.dbsize() == 0 and database0.exists("kept")

@@ -25,7 +25,7 @@ fn batch_sizes(ops: &[Op]) -> Vec<usize> {
     let (jobs, mut sizes) = (jobs(ops), Vec::new());
     let mut ops = &jobs[..];
     while !ops.is_empty() {
-        let (_, count) = next(ops, false, |_| true);
+        let (_, count) = next(ops, false, MultiKey::Atomic, |_| true);
         sizes.push(count);
         ops = &ops[count..];
     }
@@ -38,7 +38,7 @@ fn commands_on_different_keys_share_a_batch() {
         (0..64).map(|n| if n % 2 == 0 { get(&n.to_string()) } else { set(&n.to_string(), "x") }).collect();
     assert_eq!(batch_sizes(&ops), [64]);
     let jobs = jobs(&ops);
-    let (batch, _) = next(&jobs, false, |_| true);
+    let (batch, _) = next(&jobs, false, MultiKey::PerKey, |_| true);
     assert_eq!((batch.reads.keys.len(), batch.sets.len()), (32, 32));
 }
 
@@ -68,7 +68,7 @@ fn updates_of_one_key_share_a_round_trip_unless_they_return_values() {
 fn repeated_sets_and_gets_of_a_key_are_coalesced() {
     let ops = [set("a", "1"), Op::Set(vec![(b("b"), b("1")), (b("b"), b("2"))]), set("a", "3"), get("c"), get("c")];
     let jobs = jobs(&ops);
-    let (batch, count) = next(&jobs, false, |_| true);
+    let (batch, count) = next(&jobs, false, MultiKey::PerKey, |_| true);
     assert_eq!(count, 5);
     assert_eq!(batch.sets, [(b("a"), b("3")), (b("b"), b("2"))]);
     assert_eq!((batch.reads.keys, batch.reads.uses), (vec![&b("c")], vec![0, 0]));
@@ -77,7 +77,7 @@ fn repeated_sets_and_gets_of_a_key_are_coalesced() {
 #[test]
 fn read_only_pipeline_fetches_each_key_once() {
     let jobs = jobs(&[get("a"), get("a"), Op::Mget(vec![b("b"), b("a")])]);
-    let (batch, count) = next(&jobs, false, |_| true);
+    let (batch, count) = next(&jobs, false, MultiKey::PerKey, |_| true);
     assert_eq!((count, batch.reads.uses), (3, vec![0, 0, 1, 0]));
 }
 
@@ -96,7 +96,7 @@ fn write_errors_report_the_outcome() {
     let ops = [set("a", "1"), set("b", "1"), Op::Set(vec![(b("a"), b("1")), (b("b"), b("1"))])];
     let replies = |results: [Result<(), Error>; 2]| {
         let jobs = jobs(&ops);
-        let accesses = next(&jobs, false, |_| true).0.accesses;
+        let accesses = next(&jobs, false, MultiKey::PerKey, |_| true).0.accesses;
         let done = WriteResults { accesses, written: results.into(), ..Default::default() };
         ops.each_ref().map(|op| reply_text(&done, op).split(' ').next().unwrap().trim().to_owned())
     };
@@ -127,11 +127,39 @@ fn write_errors_report_the_outcome() {
 fn removed_keys_are_counted_once() {
     let op = Op::Remove(vec![b("a"), b("b"), b("a"), b("c")]);
     let jobs = jobs(std::slice::from_ref(&op));
-    assert_eq!(next(&jobs, false, |_| true).0.removes, [b("a"), b("b"), b("c")]);
-    let done =
-        |removed| WriteResults { accesses: next(&jobs, false, |_| true).0.accesses, removed, ..Default::default() };
+    assert_eq!(next(&jobs, false, MultiKey::PerKey, |_| true).0.removes, [b("a"), b("b"), b("c")]);
+    let done = |removed| WriteResults {
+        accesses: next(&jobs, false, MultiKey::PerKey, |_| true).0.accesses,
+        removed,
+        ..Default::default()
+    };
     assert_eq!(reply_text(&done(vec![Ok(true), Ok(false), Ok(true)]), &op), ":2\r\n");
     assert!(
         reply_text(&done(vec![Ok(true), closed(Outcome::NotApplied), Ok(true)]), &op).starts_with("-UNKNOWN 2 of 3")
     );
+}
+
+#[test]
+fn commands_on_several_keys_are_atomic_within_the_limits() {
+    let mset = |keys: usize, bytes| Op::Set(vec![(b("k"), Bytes::from(vec![0; bytes])); keys]);
+    let del = |keys| Op::Remove(vec![b("k"); keys]);
+    let largest = (ringkv_wire::limits::COMMAND_BYTES_MAX / 2) - 65;
+    for (op, blocks) in [
+        (mset(1, 1), 0),
+        (mset(2, largest), 1),
+        (mset(2, largest + 1), 0),
+        (del(1), 0),
+        (del(20_000), 1),
+        (del(20_001), 0),
+    ] {
+        let jobs = jobs(std::slice::from_ref(&op));
+        assert_eq!(next(&jobs, false, MultiKey::Atomic, |_| true).0.blocks.len(), blocks);
+        assert!(next(&jobs, false, MultiKey::PerKey, |_| true).0.blocks.is_empty());
+        let steps = crate::commands::plan::plan(&[&op], &HashMap::new(), 0).unwrap().steps;
+        let commands = vec![(Default::default(), ringkv_wire::command::Command { conditions: Vec::new(), steps })];
+        let transaction = ringkv_wire::transaction::Transaction { commands, ranges: Vec::new() };
+        assert!(blocks == 0 || transaction.validate().is_ok());
+    }
+    let jobs = jobs(&[get("a"), Op::Mget(vec![b("b"), b("a")]), Op::Mget(vec![b("c")]), Op::Exists(vec![b("a"); 2])]);
+    assert_eq!(next(&jobs, false, MultiKey::Atomic, |_| true).0.reads.atomic, [1..3, 4..6]);
 }

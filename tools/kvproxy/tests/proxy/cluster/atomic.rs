@@ -24,12 +24,6 @@ fn transactions_cursors_and_databases_keep_their_promises() {
 }
 
 fn check_refusals(client: &mut Client) {
-    let cross_slot = "-CROSSSLOT Keys in request don't hash to the same slot\r\n";
-    client.assert_reply("MSETNX a 1 b 2\r\nRENAME a b", &cross_slot.repeat(2));
-    client.assert_reply("MULTI\r\nSET a 1\r\nSET b 1\r\nEXEC", &format!("+OK\r\n+QUEUED\r\n+QUEUED\r\n{cross_slot}"));
-    client.assert_reply("WATCH b\r\nMULTI\r\nSET a 1\r\nEXEC", &format!("+OK\r\n+OK\r\n+QUEUED\r\n{cross_slot}"));
-    client
-        .assert_reply("WATCH a b\r\nMULTI\r\nSET a 1\r\nEXEC", &format!("{cross_slot}+OK\r\n+QUEUED\r\n{cross_slot}"));
     for (line, error) in [
         ("HSET a f 1", "-ERR HSET is not supported by a ringkv cluster"),
         ("eval x 0", "-ERR EVAL is not supported by a ringkv cluster: it runs no Lua"),
@@ -50,12 +44,10 @@ fn check_refusals(client: &mut Client) {
 }
 
 fn check_large_transactions(client: &mut Client) {
-    // More steps than a ringkv command has, but on one key.
-    let sums: String = (1..=1500).map(|sum| format!(":{sum}\r\n")).collect();
-    let replies = format!("+OK\r\n{}*1500\r\n{sums}", "+QUEUED\r\n".repeat(1500));
-    client.assert_reply(&format!("MULTI\r\n{}EXEC", "INCR n\r\n".repeat(1500)), &replies);
-    let pairs: String = (0..600).map(|key| format!(" {{big}}{key} x")).collect();
-    assert!(client.request(&format!("MSETNX{pairs}")).starts_with("-ERR "));
+    // More steps than a transaction has, but on one key.
+    let sums: String = (1..=20_001).map(|sum| format!(":{sum}\r\n")).collect();
+    let replies = format!("+OK\r\n{}*20001\r\n{sums}", "+QUEUED\r\n".repeat(20_001));
+    client.assert_reply(&format!("MULTI\r\n{}EXEC", "INCR n\r\n".repeat(20_001)), &replies);
     client.assert_reply("MULTI", "+OK\r\n");
     let set = command(&["SET", "{big}0", &"x".repeat(11 << 20)]);
     (0..3).for_each(|_| client.send(set.as_bytes()));

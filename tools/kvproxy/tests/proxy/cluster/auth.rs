@@ -1,10 +1,14 @@
 //! `AUTH` in front of a secured cluster.
 
+use super::multi_key::sees_part_of_a_write;
 use crate::harness::Proxy;
+use redis::Commands;
+use ringkv::internal::ClientExt;
 use ringkv_net::{Dialer, admin};
 use ringkv_testbed::{TIMEOUT, block_on, wait_until};
 use ringkv_testing::TestCluster;
 use ringkv_wire::access::Token;
+use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::admin::Command;
 
 fn command(cluster: &TestCluster, command: Command) {
@@ -80,6 +84,27 @@ fn anonymous_clients_get_the_rights_of_the_proxy_only_on_request() {
     let as_writer = &*format!("AUTH {}", create_token(&cluster, "writer", "write"));
     let commands = ["SET k 0", as_writer, "SET k 1", "RESET", "SET k 2", "GET k", "AUTH hunter2", "GET k"];
     assert_eq!(pipeline(&proxy, &commands), "-NOPERM +OK +OK +RESET -NOPERM $1 1 -WRONGPASS -NOAUTH");
+}
+
+#[test]
+fn read_only_token_reads_several_keys_atomically() {
+    let cluster = TestCluster::start_secured(1).unwrap();
+    let [writer, reader] = [("writer", "write"), ("reader", "read")].map(|it| create_token(&cluster, it.0, it.1));
+    let proxy = proxy(&cluster, &reader, &["--timeout-ms", "60000"]);
+    let connect = |credential: &str| {
+        let mut connection = proxy.connect_library();
+        redis::cmd("AUTH").arg(credential).exec(&mut connection).unwrap();
+        connection
+    };
+    let keys = Vec::from_iter((0..8).map(|at| format!("k{at}")));
+    let counter = |name: &str| {
+        let report = cluster.blocking_client().unwrap().store_status(StoreId::new(1, 0)).wait().unwrap();
+        serde_json::from_str::<serde_json::Value>(&report).unwrap()["counters"][name].as_u64().unwrap()
+    };
+    assert_eq!(connect(&reader).exists::<_, usize>(&keys).unwrap(), 0);
+    assert_eq!((counter("validations") > 0, counter("transaction_entries")), (true, 0));
+    assert!(!sees_part_of_a_write([&|| connect(&writer), &|| connect(&reader)], &keys, 0));
+    assert!(counter("validations_failed") > 0);
 }
 
 #[test]

@@ -14,6 +14,8 @@ use std::net::TcpStream;
 const TABLE: &str = include_str!("edge_cases.txt");
 /// Times in replies may differ by this many seconds. The TTLs in the commands differ by at least 1,000 s.
 const TOLERANCE_S: i64 = 400;
+/// The keys of the random commands. Only two of them share a hash tag.
+const KEYS: [&str; 3] = ["{r}0", "{r}1", "s"];
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Reply {
@@ -104,7 +106,7 @@ fn random_command(random: &mut StdRng, serial: &mut u64) -> String {
     *serial += 1;
     let seconds = 1000 * (1 + *serial * 7919 % 100_003);
     let words = templates.choose(random).unwrap().split_whitespace().map(|word| match word {
-        "K" => format!("{{r}}{}", random.random_range(0..3)),
+        "K" => KEYS.choose(random).unwrap().to_string(),
         "V" => ["0", "7", "-12", "1.5", "x", "\"\"", "9223372036854775807"].choose(random).unwrap().to_string(),
         "N" => ["0", "1", "-1", "3", "-5", "9223372036854775807"].choose(random).unwrap().to_string(),
         "T" => seconds.to_string(),
@@ -126,7 +128,7 @@ fn check_random_commands(pair: &mut Pair, random: &mut StdRng, serial: &mut u64,
             commands.extend(block);
             commands.extend(is_transaction.then(|| "EXEC".to_owned()));
         }
-        commands.extend((0..3).flat_map(|key| [format!("GET {{r}}{key}"), format!("TTL {{r}}{key}")]));
+        commands.extend(KEYS.iter().flat_map(|key| [format!("GET {key}"), format!("TTL {key}")]));
         pair.check(&commands);
     }
 }

@@ -1,0 +1,139 @@
+//! Makes `MGET` and `EXISTS` atomic by optimistic concurrency control.
+//!
+//! The reader writes the reply as usual, and then has the shards confirm that no key has changed since it was read.
+//! That needs no lock and no log entry. One validation also covers the later commands whose values are at hand.
+
+use super::{Reader, Reads};
+use crate::cluster::Caller;
+use crate::cluster::batch::KEYS_PER_CALL_MAX;
+use crate::cluster::block::Backoff;
+use crate::cluster::databases::Database;
+use crate::cluster::failure::error_text;
+use crate::commands::Op;
+use crate::commands::plan::{Existence, Plan, plan};
+use crate::outbox::ReplySlot;
+use ringkv::Outcome;
+use ringkv::internal::{Detail, ErrorExt, commit_commands, validate_reads};
+use ringkv_session::transaction::{Read, Run};
+use ringkv_session::{MultiGetResults, ReadLevel, ReadSource};
+use ringkv_wire::command::Command;
+use ringkv_wire::limits::{READ_VALUE_BYTES_MAX, VALUE_READS_MAX};
+use std::ops::Range;
+
+/// One read of a key.
+pub(super) struct Observed {
+    /// The key's index in [`Reads::keys`].
+    at: usize,
+    read: Read,
+    value_bytes: usize,
+}
+
+/// The part of a reader's state that only atomic commands need.
+pub(super) struct Validation {
+    /// The source of each key's last read, indexed like [`Reads::keys`]. It is empty without atomic commands.
+    sources: Vec<Option<ReadSource>>,
+    /// The atomic commands that end at or before this index in [`Reads::uses`] are confirmed for the values at hand.
+    pub confirmed_end: usize,
+    /// Whether a validation has failed. Each atomic command then goes alone, because more keys mean more conflicts.
+    is_contended: bool,
+}
+
+impl Validation {
+    pub fn new(reads: &Reads<'_>) -> Validation {
+        let keys = if reads.atomic.is_empty() { 0 } else { reads.keys.len() };
+        Validation { sources: vec![None; keys], confirmed_end: 0, is_contended: false }
+    }
+
+    /// Records that the keys with the indexes `window` were read as `found`.
+    pub fn record_sources(&mut self, window: &[usize], found: &MultiGetResults) {
+        if !self.sources.is_empty() {
+            window.iter().enumerate().for_each(|(offset, at)| self.sources[*at] = found.source(offset));
+        }
+    }
+}
+
+impl Reader<'_> {
+    /// Returns the read for the index `position` in [`Reads::uses`], if its value is at hand.
+    pub(super) fn observed_at(&self, position: usize) -> Option<Observed> {
+        let at = *self.reads.uses.get(position)?;
+        let found = self.results.get(at)?.as_ref()?.as_ref().ok()?.as_ref();
+        let (version, has_ttl) = (found.map(|value| value.version), found.is_some_and(|value| value.ttl.is_some()));
+        let read = Read { version, has_ttl, source: (*self.validation.sources.get(at)?)? };
+        Some(Observed { at, read, value_bytes: found.map_or(0, |value| value.len()) })
+    }
+
+    /// Returns the number of values that the current command still needs, if it must fetch no others with them.
+    pub(super) fn contended_uses(&self) -> Option<usize> {
+        let uses =
+            self.reads.atomic.front().filter(|uses| self.validation.is_contended && uses.contains(&self.next))?;
+        Some(uses.end - self.next)
+    }
+
+    /// Like [`Reader::write_reply`], for the atomic command that has these `uses`.
+    pub(super) async fn write_validated(
+        &mut self,
+        op: &Op,
+        caller: Caller<'_>,
+        slot: ReplySlot,
+        uses: Range<usize>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), String> {
+        // The timeout starts at the first conflict, because the first attempt may wait for a slow client.
+        let (mut backoff, mut conflicts) = (None, 0);
+        loop {
+            let mut observed = Vec::with_capacity(uses.len());
+            self.write_values(op, caller, slot, Some(&mut observed), out).await?;
+            let fits_transaction =
+                uses.len() <= VALUE_READS_MAX && observed.iter().all(|read| read.value_bytes <= READ_VALUE_BYTES_MAX);
+            if uses.end <= self.validation.confirmed_end || self.validate(observed, uses.end, conflicts).await? {
+                return Ok(());
+            }
+            // Later commands must not return older values than this one will.
+            self.drop_window();
+            (self.next, self.validation.is_contended) = (uses.start, true);
+            out.clear();
+            conflicts += 1;
+            let Some(backoff) = &mut backoff else {
+                backoff = Some(Backoff::start(caller));
+                continue;
+            };
+            if fits_transaction && let Some(reply) = self.read_with_locks(op, caller).await? {
+                *out = reply;
+                return Ok(());
+            }
+            backoff.wait().await.map_err(|failure| failure.text())?;
+        }
+    }
+
+    /// Returns whether the keys had the `observed` values at one instant. Their command's uses end at `end`,
+    /// and `conflicts` of its validations have failed.
+    async fn validate(&mut self, mut observed: Vec<Observed>, mut end: usize, conflicts: u32) -> Result<bool, String> {
+        let uses_max = if self.validation.is_contended { 0 } else { KEYS_PER_CALL_MAX };
+        for later in self.reads.atomic.iter().skip(1) {
+            if observed.len() + later.len() > uses_max {
+                break;
+            }
+            let reads = later.clone().map(|position| self.observed_at(position));
+            let Some(reads) = reads.collect::<Option<Vec<_>>>() else { break };
+            observed.extend(reads);
+            end = later.end;
+        }
+        let (mut run, Database { client, id, .. }) = (Run::new(ReadLevel::Linearizable), self.database);
+        let holds = observed.iter().all(|it| run.observe(*id, self.reads.keys[it.at].clone(), it.read))
+            && validate_reads(client, &run, conflicts).await.map_err(|error| error_text(&error))?;
+        self.validation.confirmed_end = if holds { end } else { 0 };
+        Ok(holds)
+    }
+
+    /// Returns the reply to `op` from a transaction of gets, which waits for writers and so meets no conflict. Returns
+    /// `None` if a value has become too large for it, or its result is lost.
+    async fn read_with_locks(&self, op: &Op, caller: Caller<'_>) -> Result<Option<Vec<u8>>, String> {
+        let Some(Plan { conditions, steps, answers }) = plan(&[op], &Existence::new(), 0) else { return Ok(None) };
+        match commit_commands(&self.database.client, vec![(self.database.id, Command { conditions, steps })]).await {
+            Ok(results) => Ok(answers.first().map(|answer| answer.reply(&results, caller.context()))),
+            Err(error) if let Some(Detail::Aborted(_) | Detail::ResultEvicted(_)) = error.detail() => Ok(None),
+            Err(error) if error.outcome() == Outcome::NotApplied => Err(error_text(&error)),
+            Err(error) => Err(format!("NOTAPPLIED the transaction that only reads the keys has failed: {error}")),
+        }
+    }
+}
