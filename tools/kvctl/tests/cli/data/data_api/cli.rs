@@ -38,7 +38,8 @@ pub fn atomic_applies_all_steps_or_none(cluster: &Cluster) {
     assert_eq!(column(&applied["results"], "result"), [json!(true), json!(70), json!(true), json!(false), json!(null)]);
     cluster.fails("atomic if-present {c}a if-present {c}b delete {c}a", 4, &["if-present {c}b"]);
     cluster.fails("atomic delete {c}a put {c}b x increment {c}b 1", 1, &["increment {c}b"]);
-    cluster.fails("atomic delete {c}a delete {d}a", 2, &["{d}a"]);
+    cluster.fails("atomic if-present {d}a delete {c}a", 4, &["if-present {d}a"]);
+    assert!(cluster.ok("atomic if-present {c}a increment {d}a 2").ends_with("increment {d}a: 2\n"));
     assert!(cluster.ok("atomic get {c}a get {c}b").ends_with("get {c}a: \"70\"\nget {c}b: not found\n"));
 }
 
