@@ -89,6 +89,17 @@ tests:
         eval_time: 7m
         exp_samples: [{labels: '{job="bad"}', value: 1}]
 
+  - name: RingkvTransactionLockStuck
+    interval: 1m
+    input_series:
+      - {series: 'ringkv_transaction_oldest_lock_age_seconds{job="ringkv", instance="bad"}', values: '0+60x60'}
+      - {series: 'ringkv_transaction_oldest_lock_age_seconds{job="ringkv", instance="busy"}', values: '0.2x60'}
+      - {series: 'ringkv_transaction_oldest_lock_age_seconds{job="ringkv", instance="brief"}', values: '0 0 0 15 0x56'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="RingkvTransactionLockStuck", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{instance="bad"}', value: 1}]
+
   - name: RingkvStoreFailed
     interval: 1m
     input_series:

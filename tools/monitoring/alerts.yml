@@ -78,6 +78,15 @@ groups:
             {{ $value }} shards of {{ $labels.job }} lack a working replica.
           remedy: Run `kvctl status`, which names the stores. Stop no other node until the alert ends.
 
+      - alert: RingkvTransactionLockStuck
+        expr: ringkv_transaction_oldest_lock_age_seconds > 10
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: A transaction has kept keys on {{ $labels.instance }} locked for {{ $value | humanizeDuration }}.
+          remedy: >-
+            Run `kvctl status`, which names the shard that coordinates the transaction, and bring back its majority.
+
   - name: ringkv-storage
     rules:
       - alert: RingkvStoreFailed

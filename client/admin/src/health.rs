@@ -9,6 +9,7 @@
 
 mod conditions;
 pub(crate) mod eventual;
+mod locks;
 mod notes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -208,6 +209,7 @@ pub(crate) fn assess(map: &ClusterMap, replies: &Replies) -> Health {
             shard.state = ShardState::Unavailable;
         }
     }
+    locks::add(replies, &mut health);
     health
 }
 

@@ -2,11 +2,11 @@
 
 use ringkv_wire::ring::topology::{META_POOL, NodeInfo, NodeState, ShardState};
 
-use super::{Replies, answers, undelivered};
+use super::{Replies, answers, locks, undelivered};
 use crate::text::{count, names};
 use crate::{ClusterMap, restores};
 
-/// Describes small pools, moves, splits, and the nodes that are not simply active and up.
+/// Describes small pools, moves, splits, old locks, and the nodes that are not simply active and up.
 pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
     let mut notes = Vec::new();
     // Too few nodes are no fault, because a single node would never be healthy.
@@ -25,6 +25,7 @@ pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
     notes.extend((!splitting.is_empty()).then(|| format!("a split of {splitting} is running.")));
     notes.extend(undelivered_note(replies));
     notes.extend(pin_note(replies));
+    notes.extend(locks::note(replies));
     notes.extend(restores::unfinished(map).map(|target| {
         format!("the restore of {target} is unfinished, so keys are missing. `kvctl backup restore` resumes it.")
     }));

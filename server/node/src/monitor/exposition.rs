@@ -36,7 +36,20 @@ struct Metrics(Arc<Snapshot>);
 impl Collector for Metrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result {
         let mut page = Page(encoder);
-        let parts = [identity, requests, storage, memory, raft, moves, splits, membership, eventual, tls, process];
+        let parts = [
+            identity,
+            requests,
+            transactions,
+            storage,
+            memory,
+            raft,
+            moves,
+            splits,
+            membership,
+            eventual,
+            tls,
+            process,
+        ];
         parts.iter().try_for_each(|part| part(&mut page, &self.0))
     }
 }
@@ -136,6 +149,46 @@ fn requests(page: &mut Page<'_>, node: &Snapshot) -> Result {
         "ringkv_event_loop_lag_seconds",
         "The largest recent delay of any store's event loop, at most 0.3 s.",
         gauges.loop_lag_ns as f64 / 1e9,
+    )
+}
+
+/// Writes the transactions across shards, and their locks.
+fn transactions(page: &mut Page<'_>, node: &Snapshot) -> Result {
+    page.family(
+        "ringkv_transactions_total",
+        "Transactions that the node has coordinated. In a failed one, a condition or a step has failed.",
+        "result",
+        [("committed", node.counter("transactions_committed")), ("failed", node.counter("transactions_failed"))],
+    )?;
+    page.value(
+        "ringkv_transaction_conflicts_total",
+        "Attempts that a coordinator started again, after a lock conflict or the expiry of a key.",
+        node.counter("transaction_conflicts"),
+    )?;
+    page.value(
+        "ringkv_transaction_attempts_abandoned_total",
+        "Attempts that a coordinator gave up, so that their clients had to retry.",
+        node.counter("transactions_abandoned"),
+    )?;
+    page.value(
+        "ringkv_transaction_lock_waits_total",
+        "Times that a plain request waited for the locks of a transaction.",
+        node.counter("transaction_lock_waits"),
+    )?;
+    page.value(
+        "ringkv_transaction_lock_refusals_total",
+        "Keys and operations that were refused, because a transaction kept them locked.",
+        node.counter("keys_refused_as_locked"),
+    )?;
+    page.value(
+        "ringkv_transaction_oldest_lock_age_seconds",
+        "The age of the oldest lock of a transaction, in the shards that the node leads.",
+        node.gauges.oldest_lock_age_ms as f64 / 1e3,
+    )?;
+    page.value(
+        "ringkv_transaction_stuck_shards",
+        "Shards that the node leads with a lock whose outcome is overdue.",
+        node.gauges.stuck_lock_shards,
     )
 }
 
