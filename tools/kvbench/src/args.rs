@@ -45,15 +45,15 @@ pub struct Args {
     /// Number of distinct keys. Each key has 16 bytes.
     #[arg(long, default_value_t = 100_000, help_heading = "Workload")]
     pub keys: u64,
-    /// Key prefix, at most 8 bytes [default: `k`; `n` for counters; `l` for locks; random with --history, whose keys
-    /// must not exist yet].
+    /// Key prefix, at most 8 bytes [default: `k`; `n` for counters; `l` for locks; `a` for accounts; random for lists
+    /// and with --history, whose keys must not exist yet].
     #[arg(long, help_heading = "Workload")]
     pub prefix: Option<String>,
     /// Size of each value, in bytes.
     #[arg(long, default_value_t = 100, help_heading = "Workload")]
     pub value_bytes: usize,
     /// Keys per call: 1 uses get and put, more uses get_many and put_many. The phases delete, cas, increment, lock,
-    /// ycsb-e and ycsb-f always use 1.
+    /// transfer, list-append, ycsb-e and ycsb-f ignore it.
     #[arg(long, default_value_t = 1, help_heading = "Workload")]
     pub batch: usize,
     /// Key distribution [default: latest for YCSB D, zipfian for the other YCSB phases, otherwise uniform].
@@ -74,6 +74,10 @@ pub struct Args {
     /// For the mixed phase: percentage of write calls that delete a key.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100), help_heading = "Workload")]
     pub deletes_percent: u8,
+    /// For the transfer phase: percentage of calls that read all accounts and check their total. It needs at most 128
+    /// keys.
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100), help_heading = "Workload")]
+    pub totals_percent: u8,
     /// Seed for the random choice of keys and operations.
     #[arg(long, default_value_t = 1, help_heading = "Workload")]
     pub seed: u64,
@@ -114,7 +118,7 @@ pub struct Args {
     pub threads: Option<usize>,
     /// Runs all callers as tasks of one tokio runtime with --threads threads and one client, as a typical application
     /// does. It supports closed loops of single gets and puts on a strong keyspace.
-    #[arg(long, conflicts_with_all = ["target", "clients", "history", "per_second"], help_heading = "Client")]
+    #[arg(long, conflicts_with_all = ["target", "clients", "history", "per_second", "breakdown"], help_heading = "Client")]
     pub shared_client: bool,
     /// CPUs to pin the worker threads to, assigned round-robin.
     #[arg(long, value_delimiter = ',', value_name = "CPU", help_heading = "Client")]
@@ -227,6 +231,11 @@ pub enum PhaseName {
     Lock,
     /// Reads --batch consecutive keys per call
     Scan,
+    /// Moves an amount between two random accounts in one transaction, and checks the total at the end; combines only
+    /// with load
+    Transfer,
+    /// Appends to and reads a few lists per transaction, for --history; combines only with verify
+    ListAppend,
     /// 50% reads, 50% updates
     YcsbA,
     /// 95% reads, 5% updates
@@ -300,15 +309,16 @@ impl Args {
         if !(0.0..1e6).contains(&warmup) {
             bail!("warmup must be a number of seconds below 1,000,000");
         }
-        if self.watch && self.phases.contains(&PhaseName::Lock) {
-            bail!("--watch cannot check the lock phase, whose history does not have the owner IDs");
-        }
+        self.check_history()?;
+        let has_accounts = self.phases.contains(&PhaseName::Transfer);
+        let total = has_accounts.then_some(Phase { kind: PhaseKind::Total, keys: 1, seconds: None });
         let prefix = match (&self.prefix, &self.history) {
             (Some(prefix), _) => prefix.clone(),
             (None, None) if self.phases.contains(&PhaseName::Increment) => "n".to_owned(),
             (None, None) if self.phases.contains(&PhaseName::Lock) => "l".to_owned(),
-            (None, None) => "k".to_owned(),
-            (None, Some(_)) => format!("{:07x}-", rand::random::<u32>() >> 4),
+            (None, None) if has_accounts => "a".to_owned(),
+            (None, None) if !self.phases.contains(&PhaseName::ListAppend) => "k".to_owned(),
+            (None, _) => format!("{:07x}-", rand::random::<u32>() >> 4),
         };
         let load_mode = match (self.find_knee, self.rate) {
             (true, from) => {
@@ -330,10 +340,24 @@ impl Args {
             stop_file: self.stop_file.clone(),
             warmup: Duration::from_secs_f64(warmup),
             load_mode,
-            phases: self.phases.iter().map(|name| self.phase(*name, seconds)).collect(),
+            phases: self.phases.iter().map(|name| self.phase(*name, seconds)).chain(total).collect(),
         };
         workload.validate()?;
         Ok(workload)
+    }
+
+    /// Checks that the history and the watcher, if there are any, can cover all phases.
+    fn check_history(&self) -> anyhow::Result<()> {
+        if self.watch && self.phases.contains(&PhaseName::Lock) {
+            bail!("--watch cannot check the lock phase, whose history does not have the owner IDs");
+        }
+        if self.watch && self.phases.contains(&PhaseName::ListAppend) {
+            bail!("--watch cannot check the list-append phase, whose history has no versions");
+        }
+        if self.history.is_some() && self.phases.contains(&PhaseName::Transfer) {
+            bail!("the transfer phase checks its own total, and records no history; omit --history");
+        }
+        Ok(())
     }
 
     fn phase(&self, name: PhaseName, seconds: Option<f64>) -> Phase {
@@ -347,6 +371,8 @@ impl Args {
             PhaseName::Increment => PhaseKind::Increment,
             PhaseName::Lock => PhaseKind::Lock,
             PhaseName::Scan => PhaseKind::Scan,
+            PhaseName::Transfer => PhaseKind::Transfer { totals_percent: self.totals_percent },
+            PhaseName::ListAppend => PhaseKind::ListAppend,
             PhaseName::YcsbA => PhaseKind::Ycsb(Ycsb::A),
             PhaseName::YcsbB => PhaseKind::Ycsb(Ycsb::B),
             PhaseName::YcsbC => PhaseKind::Ycsb(Ycsb::C),

@@ -6,19 +6,22 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvload::{CallSpan, CasResult, Expected, Failure, HeldLock, History, HistorySummary, ReadResult};
-use lincheck::{Expect, Kind, Op, Outcome};
+use kvload::{
+    CallSpan, CasResult, Expected, Failure, HeldLock, History, HistorySummary, ListStep, ReadResult, TransactionResult,
+};
+use lincheck::{Expect, Kind, Op, Outcome, Step, Transaction};
 
 /// Collects the operations of all worker threads into one history.
 #[derive(Debug)]
 pub struct Recorder {
     started: Instant,
     ops: Mutex<Vec<Op>>,
+    transactions: Mutex<Vec<Transaction>>,
 }
 
 impl Default for Recorder {
     fn default() -> Self {
-        Recorder { started: Instant::now(), ops: Mutex::default() }
+        Recorder { started: Instant::now(), ops: Mutex::default(), transactions: Mutex::default() }
     }
 }
 
@@ -31,6 +34,10 @@ pub fn tag_of(value: &[u8]) -> String {
 impl Recorder {
     fn ops(&self) -> MutexGuard<'_, Vec<Op>> {
         self.ops.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn transactions(&self) -> MutexGuard<'_, Vec<Transaction>> {
+        self.transactions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets each operation's shard to the result of `shard_of` for its key.
@@ -49,9 +56,11 @@ impl Recorder {
         highest
     }
 
-    /// Summarizes the operations recorded so far.
+    /// Summarizes the operations recorded so far. A transaction counts as one operation.
     pub fn summary(&self) -> HistorySummary {
-        summarize(&self.ops())
+        let as_op = |&Transaction { ret, outcome, .. }: &Transaction| Op { ret, outcome, ..Op::default() };
+        let transactions: Vec<Op> = self.transactions().iter().map(as_op).collect();
+        summarize(self.ops().iter().chain(&transactions))
     }
 
     /// Removes all operations and returns them, sorted by start time.
@@ -61,9 +70,10 @@ impl Recorder {
         ops
     }
 
-    /// Removes all operations and writes them as JSON lines.
-    pub fn write(&self, to: impl io::Write) -> io::Result<()> {
-        lincheck::write(&self.take_ops(), to)
+    /// Removes all operations and transactions, and writes them as JSON lines.
+    pub fn write(&self, mut to: impl io::Write) -> io::Result<()> {
+        lincheck::write(&self.take_ops(), &mut to)?;
+        lincheck::write_transactions(&std::mem::take(&mut *self.transactions()), to)
     }
 
     /// Records that the watcher received the event of a write, or of a delete if there is no `value`.
@@ -134,6 +144,26 @@ impl History for Recorder {
         self.ops().push(with_outcome(op, &reply.map(|(_, version)| version)));
     }
 
+    fn record_transaction(&self, steps: &[ListStep], span: CallSpan, reply: &TransactionResult) {
+        // An element that is no number counts as 0, which no caller appends.
+        let parse = |list: &Bytes| {
+            String::from_utf8_lossy(list).split_whitespace().map(|element| element.parse().unwrap_or(0)).collect()
+        };
+        let step = |(at, step): (usize, &ListStep)| {
+            let key = String::from_utf8_lossy(&step.key).into_owned();
+            match step.element {
+                Some(value) => Some(Step::Append { key, value }),
+                None => {
+                    Some(Step::Read { key, list: reply.as_ref().ok()?.get(at)?.as_ref().map_or_else(Vec::new, parse) })
+                }
+            }
+        };
+        let steps = steps.iter().enumerate().filter_map(step).collect();
+        let reply = reply.as_ref().map(|_| 0).map_err(|failure| *failure);
+        let Op { client, call, ret, outcome, .. } = with_outcome(self.op(b"", Kind::Put, span), &reply);
+        self.transactions().push(Transaction { client, steps, call, ret, outcome });
+    }
+
     /// Records the acquire, the write, the release and the possible expiry of a lock as compare-and-sets of its key.
     ///
     /// The protected key is in the lock's shard, so its write can stand for a rewrite of the owner. `lincheck` then
@@ -167,8 +197,8 @@ fn with_outcome(mut op: Op, reply: &Result<u64, Failure>) -> Op {
     op
 }
 
-fn summarize(ops: &[Op]) -> HistorySummary {
-    let (events, ops): (Vec<&Op>, Vec<&Op>) = ops.iter().partition(|op| op.kind == Kind::Event);
+fn summarize<'a>(ops: impl Iterator<Item = &'a Op>) -> HistorySummary {
+    let (events, ops): (Vec<&Op>, Vec<&Op>) = ops.partition(|op| op.kind == Kind::Event);
     let count = |outcome| ops.iter().filter(|op| op.outcome == outcome).count() as u64;
     let mut shards: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     let mut all = Vec::new();

@@ -96,6 +96,12 @@ fn measure(args: &Args, runtime: &tokio::runtime::Runtime) -> anyhow::Result<u64
     if absent > 0 {
         errln!("kvbench: {absent} reads found no key; run the phase `load` first, with the same --keys and --keyspace");
     }
+    if spec.workload.phases.iter().any(|phase| phase.kind.uses_accounts()) {
+        let wrong: u64 = report.phases.iter().map(|phase| phase.errors.wrong).sum();
+        if wrong > 0 {
+            errln!("kvbench: {wrong} reads of all accounts found a total other than 0");
+        }
+    }
     Ok(report.errors())
 }
 
@@ -111,6 +117,7 @@ async fn run(spec: &RunSpec<'_>) -> anyhow::Result<Report> {
     let Some(target) = spec.args.target.as_deref() else { return run_ringkv(spec).await };
     let (mut report, server_info) = match target {
         "null" => {
+            check_phases::<NullConnector>(&spec.workload)?;
             let connector = NullConnector(spec.workload.prefix.clone(), spec.workload.value_bytes);
             (run_on(&connector, spec).await?, BTreeMap::new())
         }

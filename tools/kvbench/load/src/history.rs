@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use crate::target::{CasResult, Expected, Failure, HeldLock, ReadResult};
+use crate::target::{CasResult, Expected, Failure, HeldLock, ListStep, ReadResult, TransactionResult};
 
 /// Receives the completed calls of all workers.
 pub trait History: Send + Sync {
@@ -20,6 +20,8 @@ pub trait History: Send + Sync {
     fn record_increment(&self, key: &[u8], span: CallSpan, reply: &Result<(i64, u64), Failure>);
     /// Records what the holder of a lock did. `owner` is unique to this acquisition.
     fn record_lock(&self, key: &[u8], owner: &str, ttl: Duration, span: CallSpan, lock: &HeldLock);
+    /// Records a transaction on lists. A plain get or append of a list is a transaction with one step.
+    fn record_transaction(&self, steps: &[ListStep], span: CallSpan, reply: &TransactionResult);
 }
 
 /// The client that made a call, and the call's start and end times.

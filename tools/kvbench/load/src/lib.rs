@@ -30,13 +30,13 @@ pub use report::environment::{Environment, HostInfo};
 pub use report::{PhaseReport, RateStep, Report, SecondReport, TAIL_CALLS_MIN, full_seconds, micros, thousands};
 pub use runner::threads::{Bench, ThreadConfig};
 pub use target::{
-    CasResult, Connector, Expected, Failure, HeldLock, ReadResult, Rows, Target, VersionedValue, last_error,
-    record_error, unsupported,
+    CasResult, Connector, Expected, Failure, HeldLock, ListStep, ReadResult, Rows, Target, TransactionResult,
+    VersionedValue, last_error, record_error, unsupported,
 };
 pub use workload::distribution::{Distribution, InsertStride, KeyChooser};
 pub use workload::keys::{KEY_BYTES, Key, KeyFormatter};
 pub use workload::values::Values;
-pub use workload::{LoadMode, Phase, PhaseKind, RateRamp, Workload, WorkloadError, Ycsb};
+pub use workload::{ACCOUNTS_PER_READ, LoadMode, Phase, PhaseKind, RateRamp, Workload, WorkloadError, Ycsb};
 
 use std::fmt;
 use std::path::PathBuf;

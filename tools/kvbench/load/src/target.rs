@@ -80,6 +80,18 @@ pub struct HeldLock {
     pub release: CasResult,
 }
 
+/// One step of a transaction on lists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ListStep {
+    /// The list's key.
+    pub key: Key,
+    /// The element to append, as a decimal number and a space. `None` reads the list.
+    pub element: Option<u64>,
+}
+
+/// For each step or key of a transaction, the value that it has read. It is `None` for an absent key and for a write.
+pub type TransactionResult = Result<Vec<Option<Bytes>>, Failure>;
+
 /// The outcome of a failed call. A failed read is always `NotApplied`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
@@ -134,6 +146,27 @@ pub trait Target: Clone + 'static {
     /// the lock is held. By default, the call fails.
     fn write_under_lock(&self, _key: Key, _ttl: Duration) -> impl Future<Output = Result<Option<HeldLock>, Failure>> {
         unsupported("locks")
+    }
+    /// Moves `amount` between two decimal numbers in one transaction. An absent key counts as 0. Returns the number of
+    /// conflicts after which the client has started again. By default, the call fails.
+    fn transfer(&self, _from: Key, _to: Key, _amount: i64) -> impl Future<Output = Result<u64, Failure>> {
+        unsupported("transactions")
+    }
+    /// Reads up to [`ACCOUNTS_PER_READ`](crate::ACCOUNTS_PER_READ) keys in one transaction. The default is for a
+    /// target whose [`Target::get_many`] is one.
+    fn get_atomically(&self, keys: Vec<Key>) -> impl Future<Output = TransactionResult> {
+        async move {
+            let mut values = Vec::new();
+            let keep = |_, read: ReadResult<'_>| {
+                values.push(read.map(|found| found.map(|found| Bytes::copy_from_slice(found.bytes))));
+            };
+            self.get_many(keys.into_iter(), keep).await;
+            values.into_iter().collect()
+        }
+    }
+    /// Runs `steps` in order, as one transaction. By default, the call fails.
+    fn use_lists(&self, _steps: &[ListStep]) -> impl Future<Output = TransactionResult> {
+        unsupported("transactions on lists")
     }
 }
 

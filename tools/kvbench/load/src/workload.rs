@@ -119,6 +119,18 @@ pub enum PhaseKind {
     Lock,
     /// Reads one batch of consecutive keys per call, from a random key on.
     Scan,
+    /// Moves an amount between two random accounts in one transaction. An account is a decimal number that may be
+    /// negative, and an absent one counts as 0. In a workload with accounts, a load phase sets each to 0.
+    Transfer {
+        /// Percentage of calls that instead check the total, as [`PhaseKind::Total`] does.
+        totals_percent: u8,
+    },
+    /// Reads all accounts per call, and checks that their sum is 0. More than [`ACCOUNTS_PER_READ`] accounts take
+    /// several transactions, so no transfer may run meanwhile.
+    Total,
+    /// Appends to and reads up to 4 lists in one transaction, or one list in a plain call (Kingsbury and Alvaro,
+    /// "Elle", 2020). The calls choose among a few neighboring keys, and move on so that the lists stay short.
+    ListAppend,
     /// One of YCSB's core workloads (Cooper et al. 2010).
     Ycsb(Ycsb),
     /// Reads every key once, in order.
@@ -156,6 +168,9 @@ pub(crate) enum WorkloadOp {
     Increment,
     Lock,
     Scan,
+    Transfer,
+    Total,
+    ListAppend,
 }
 
 impl PhaseKind {
@@ -171,6 +186,9 @@ impl PhaseKind {
             PhaseKind::Increment => "increment",
             PhaseKind::Lock => "lock",
             PhaseKind::Scan => "scan",
+            PhaseKind::Transfer { .. } => "transfer",
+            PhaseKind::Total => "total",
+            PhaseKind::ListAppend => "list-append",
             PhaseKind::Ycsb(Ycsb::A) => "ycsb-a",
             PhaseKind::Ycsb(Ycsb::B) => "ycsb-b",
             PhaseKind::Ycsb(Ycsb::C) => "ycsb-c",
@@ -183,19 +201,30 @@ impl PhaseKind {
 
     /// Returns whether the phase visits each key once, in order.
     pub fn is_sequential(self) -> bool {
-        matches!(self, PhaseKind::Load | PhaseKind::Verify)
+        matches!(self, PhaseKind::Load | PhaseKind::Verify | PhaseKind::Total)
+    }
+
+    /// Returns whether the phase needs transactions over several keys.
+    pub fn uses_transactions(self) -> bool {
+        self.uses_accounts() || self == PhaseKind::ListAppend
+    }
+
+    /// Returns whether the phase's keys are accounts.
+    pub fn uses_accounts(self) -> bool {
+        matches!(self, PhaseKind::Transfer { .. } | PhaseKind::Total)
     }
 
     /// Returns whether the phase's calls take [`Workload::batch`] keys, instead of one.
     pub(crate) fn uses_batches(self) -> bool {
         use PhaseKind::{Cas, Delete, Increment, Lock};
         !matches!(self, Delete | Cas | Increment | Lock | PhaseKind::Ycsb(Ycsb::E | Ycsb::F))
+            && !self.uses_transactions()
     }
 
     /// Returns whether the phase can write.
     pub fn writes(self) -> bool {
         // The highest draw selects a write if any draw does.
-        !matches!(self.pick_op(0, || 99), WorkloadOp::Get | WorkloadOp::Scan)
+        !matches!(self.pick_op(0, || 99), WorkloadOp::Get | WorkloadOp::Scan | WorkloadOp::Total)
     }
 
     /// Returns the phase's default key distribution.
@@ -217,6 +246,9 @@ impl PhaseKind {
             PhaseKind::Increment => return WorkloadOp::Increment,
             PhaseKind::Lock => return WorkloadOp::Lock,
             PhaseKind::Scan => return WorkloadOp::Scan,
+            PhaseKind::Transfer { totals_percent } if percent() >= totals_percent => return WorkloadOp::Transfer,
+            PhaseKind::Transfer { .. } | PhaseKind::Total => return WorkloadOp::Total,
+            PhaseKind::ListAppend => return WorkloadOp::ListAppend,
             PhaseKind::Ycsb(Ycsb::E) => return if percent() < 95 { WorkloadOp::Scan } else { WorkloadOp::Insert },
             PhaseKind::Mixed { reads_percent } => reads_percent,
             PhaseKind::Ycsb(Ycsb::A | Ycsb::F) => 50,
@@ -261,7 +293,10 @@ pub enum WorkloadError {
     #[error("rates must be at least 1 and finite, and the p99 limit must be above 0")]
     Rate,
     /// The phases would use the same keys for different kinds of values.
-    #[error("`increment` combines only with `get` and `verify`, and `lock` with no other phase; use separate runs")]
+    #[error(
+        "`increment` combines only with `get` and `verify`, `list-append` only with `verify`, `transfer` only with \
+         `load`, and `lock` with no other phase; use separate runs"
+    )]
     Phases,
     /// There are fewer callers than worker threads.
     #[error("{tasks} tasks for {threads} threads: each thread needs at least one task")]
@@ -273,6 +308,8 @@ pub enum WorkloadError {
     },
 }
 
+/// The most accounts that one transaction reads. It is etcd's default limit.
+pub const ACCOUNTS_PER_READ: u64 = 128;
 /// Maximum keys per call.
 const BATCH_MAX: u64 = 65_536;
 /// Maximum number of callers.
@@ -300,6 +337,28 @@ impl Workload {
         self.phases.iter().any(|phase| phase.kind == kind)
     }
 
+    /// Returns whether the keys are accounts.
+    pub(crate) fn has_accounts(&self) -> bool {
+        self.phases.iter().any(|phase| phase.kind.uses_accounts())
+    }
+
+    /// Checks that all phases expect the same kind of value, and that a total during transfers takes one read.
+    fn validate_phases(&self) -> Result<(), WorkloadError> {
+        use PhaseKind::{Get, Increment, ListAppend, Load, Lock, Transfer, Verify};
+        let kinds = || self.phases.iter().map(|phase| phase.kind);
+        let groups: [&[PhaseKind]; 3] = [&[Increment, Get, Verify], &[ListAppend, Verify], &[Lock]];
+        let is_mixed = |group: &&[PhaseKind]| self.has_phase(group[0]) && !kinds().all(|kind| group.contains(&kind));
+        let has_only_accounts = kinds().all(|kind| kind.uses_accounts() || kind == Load);
+        if groups.iter().any(is_mixed) || (self.has_accounts() && !has_only_accounts) {
+            return Err(WorkloadError::Phases);
+        }
+        if self.keys > ACCOUNTS_PER_READ && kinds().any(|kind| matches!(kind, Transfer { totals_percent: 1.. })) {
+            let name = "keys, with totals-percent,";
+            return Err(WorkloadError::TooLarge { name, got: self.keys, max: ACCOUNTS_PER_READ });
+        }
+        Ok(())
+    }
+
     /// Checks the parameters against their limits.
     ///
     /// # Errors
@@ -324,11 +383,7 @@ impl Workload {
                 return Err(WorkloadError::TooLarge { name, got, max });
             }
         }
-        let has_only = |kinds: &[PhaseKind]| self.phases.iter().all(|phase| kinds.contains(&phase.kind));
-        let counters = [PhaseKind::Increment, PhaseKind::Get, PhaseKind::Verify];
-        if [&counters[..], &[PhaseKind::Lock]].iter().any(|kinds| self.has_phase(kinds[0]) && !has_only(kinds)) {
-            return Err(WorkloadError::Phases);
-        }
+        self.validate_phases()?;
         let share = |share: f64| share > 0.0 && share < 1.0;
         match self.distribution {
             Some(Distribution::Zipfian { theta } | Distribution::Latest { theta })

@@ -22,6 +22,7 @@ impl Suite<'_> {
             Group::Cpu => self.compare_programs(dataset).await,
             Group::Tls => self.compare_tls(dataset).await,
             Group::Commands => self.compare_commands(dataset).await,
+            Group::Transactions => self.compare_transfers(dataset).await,
             Group::Eventual => self.compare_modes(dataset).await,
             Group::Pipelines => self.compare_proxies(dataset).await,
             Group::Moves => self.move_replicas(dataset).await,

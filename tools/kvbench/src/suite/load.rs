@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use kvbench::{
-    Bench, EventualConnector, LoadMode, Phase, PhaseKind, PhaseReport, RedisConnector, RunOptions, ThreadConfig,
-    Workload,
+    Bench, Errors, EventualConnector, LoadMode, Phase, PhaseKind, PhaseReport, RedisConnector, RunOptions,
+    ThreadConfig, Workload,
 };
 use ringkv::Credential;
 use ringkv::eventual::Resolve;
@@ -30,6 +30,7 @@ pub const IDLE_WAIT: Duration = Duration::from_secs(3);
 /// The length of the warm-up, as a share of the measured time.
 pub const WARMUP_SHARE: f64 = 0.15;
 const EVENTUAL_KEYSPACE: &str = "eventual";
+const ACCOUNT_PREFIX: &str = "a";
 
 /// The way in which a load reaches its keys.
 #[derive(Clone, Copy)]
@@ -47,6 +48,34 @@ pub enum Route<'a> {
 /// Writes every key of `dataset`, and waits for the compactions that follow.
 pub async fn fill(machine: &Machine, servers: &mut Servers, dataset: Dataset) -> anyhow::Result<()> {
     write_all(machine, servers, Route::Usual, dataset).await?;
+    settle_after_load(machine, servers, dataset).await
+}
+
+/// Sets as many accounts to 0 as `dataset` has keys.
+pub async fn open_accounts(machine: &Machine, servers: &mut Servers, dataset: Dataset) -> anyhow::Result<()> {
+    wait_until_serving(machine, servers, Route::Usual, dataset.value_bytes).await?;
+    check_total(machine, servers, dataset, &[Phase { kind: PhaseKind::Load, keys: dataset.keys, seconds: None }])
+        .await?;
+    settle_after_load(machine, servers, dataset).await
+}
+
+/// Runs the phases `before` on the accounts, and fails unless their total is then 0.
+pub async fn check_total(
+    machine: &Machine,
+    servers: &Servers,
+    dataset: Dataset,
+    before: &[Phase],
+) -> anyhow::Result<()> {
+    let phases = [before, &[Phase { kind: PhaseKind::Total, keys: 1, seconds: None }]].concat();
+    let prefix = ACCOUNT_PREFIX.to_owned();
+    let workload = Workload { keys: dataset.keys, prefix, batch: 128, phases, ..Workload::default() };
+    let bench = connect(machine, servers, Route::Usual, 1).await?;
+    run(&bench, &workload).await.context("in the check of the accounts' total")?;
+    bench.shutdown();
+    Ok(())
+}
+
+async fn settle_after_load(machine: &Machine, servers: &mut Servers, dataset: Dataset) -> anyhow::Result<()> {
     // After a bulk load, etcd 3.4 reads several times more slowly until it restarts.
     if servers.system == System::Etcd {
         servers.restart_peers(machine, Setup::Usual(System::Etcd), dataset).await?;
@@ -143,6 +172,7 @@ pub async fn measure(
 pub fn workload(dataset: Dataset, load: Load, seconds: f64, seed: u64) -> Workload {
     Workload {
         keys: dataset.keys,
+        prefix: if load.kind.uses_accounts() { ACCOUNT_PREFIX.to_owned() } else { Workload::default().prefix },
         value_bytes: dataset.value_bytes,
         batch: load.batch,
         tasks: load.callers,
@@ -191,12 +221,12 @@ pub async fn connect(machine: &Machine, servers: &Servers, route: Route<'_>, cli
     }
 }
 
-/// Runs the only phase of `workload`. Fails if any call fails or returns a wrong result.
+/// Runs `workload`, and returns the report of its last phase. Fails if any call fails or returns a wrong result.
 pub async fn run(bench: &Bench, workload: &Workload) -> anyhow::Result<PhaseReport> {
-    let report = bench.run(workload, &RunOptions::default()).await?.phases.pop().unwrap_or_default();
-    let errors = report.errors;
+    let (mut phases, mut errors) = (bench.run(workload, &RunOptions::default()).await?.phases, Errors::default());
+    phases.iter().for_each(|phase| errors.add(&phase.errors));
     ensure!(errors.absent + errors.wrong == 0, "{} keys were absent, and {} were wrong", errors.absent, errors.wrong);
     let cause = || kvbench::last_error().unwrap_or_else(|| "unknown".to_owned());
     ensure!(errors.total() == 0, "calls on {} keys failed; the last error was: {}", errors.total(), cause());
-    Ok(report)
+    Ok(phases.pop().unwrap_or_default())
 }

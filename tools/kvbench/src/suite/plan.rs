@@ -64,6 +64,8 @@ pub enum Group {
     Tls,
     /// Experiment: compare-and-set against put, and gets beside scans
     Commands,
+    /// Experiment: transfers between 100 K accounts, against etcd
+    Transactions,
     /// Experiment: an eventual keyspace against a strong one
     Eventual,
     /// Experiment: both modes of kvproxy against direct access to Valkey
@@ -91,6 +93,7 @@ impl Group {
             Group::Cpu => "Two builds",
             Group::Tls => "TLS",
             Group::Commands => "Commands and scans",
+            Group::Transactions => "Transactions",
             Group::Eventual => "Eventual keyspaces",
             Group::Pipelines => "Redis pipelines",
             Group::Moves => "Replica moves",
@@ -104,6 +107,7 @@ impl Group {
             Group::Cpu | Group::Tls | Group::Eventual => dataset(100_000, 100),
             Group::Costs => dataset(1_000, 100),
             Group::Commands => dataset(20_000, 100),
+            Group::Transactions => dataset(100_000, 1),
             Group::Pipelines | Group::Repair => BASE,
             Group::Moves => dataset(500_000, 1_000),
             _ => return None,

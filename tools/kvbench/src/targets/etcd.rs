@@ -119,6 +119,28 @@ impl Target for Etcd {
         let got = self.client.clone().get(start, Some(options)).await.map_err(|error| read_failed(&error))?;
         Ok(got.kvs().iter().map(|pair| (Bytes::copy_from_slice(pair.key()), to_value(pair))).collect())
     }
+
+    /// etcd has no increment, so a transfer is a read of both accounts and a write that depends on their revisions.
+    async fn transfer(&self, from: Key, to: Key, amount: i64) -> Result<u64, Failure> {
+        let mut conflicts = 0;
+        loop {
+            let gets = Txn::new().and_then([TxnOp::get(from, None), TxnOp::get(to, None)]);
+            let read = self.client.clone().txn(gets).await.map_err(|error| read_failed(&error))?;
+            let (mut unchanged, mut puts) = (Vec::new(), Vec::new());
+            for (reply, (key, change)) in read.op_responses().into_iter().zip([(from, -amount), (to, amount)]) {
+                let TxnOpResponse::Get(got) = reply else { return Err(Failure::NotApplied) };
+                let pair = got.kvs().first();
+                let balance = pair.and_then(|pair| str::from_utf8(pair.value()).ok()?.parse::<i64>().ok()).unwrap_or(0);
+                unchanged.push(Compare::mod_revision(key, CompareOp::Equal, pair.map_or(0, KeyValue::mod_revision)));
+                puts.push(TxnOp::put(key, balance.saturating_add(change).to_string(), None));
+            }
+            let write = Txn::new().when(unchanged).and_then(puts);
+            if self.client.clone().txn(write).await.map_err(|error| write_failed(&error))?.succeeded() {
+                return Ok(conflicts);
+            }
+            conflicts += 1;
+        }
+    }
 }
 
 /// Connects to etcd.
@@ -160,6 +182,7 @@ impl Connector for EtcdConnector {
         match kind {
             PhaseKind::Increment => Some("etcd has no increment"),
             PhaseKind::Lock => Some("kvbench does not use etcd's locks"),
+            PhaseKind::ListAppend => Some("etcd has no append"),
             _ => None,
         }
     }

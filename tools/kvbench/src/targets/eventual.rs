@@ -48,6 +48,7 @@ impl EventualConnector {
             let reason = match phase.kind {
                 PhaseKind::Cas | PhaseKind::Lock => "an eventual keyspace has no conditional writes",
                 PhaseKind::Scan | PhaseKind::Ycsb(Ycsb::E) => "an eventual keyspace has no scans",
+                kind if kind.uses_transactions() => "an eventual keyspace has no transactions",
                 PhaseKind::Increment if !is_counter => "it was not created with `--resolve counter`",
                 _ => continue,
             };

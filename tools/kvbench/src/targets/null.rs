@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvload::{
-    CasResult, Connector, Expected, Failure, HeldLock, Key, KeyFormatter, ReadResult, Rows, Target, Values,
+    CasResult, Connector, Expected, Failure, HeldLock, Key, KeyFormatter, PhaseKind, ReadResult, Rows, Target, Values,
     VersionedValue,
 };
 use tokio::task::yield_now;
@@ -98,6 +98,10 @@ pub struct NullConnector(pub String, pub usize);
 
 impl Connector for NullConnector {
     type Target = NullTarget;
+
+    fn refusal(kind: PhaseKind) -> Option<&'static str> {
+        kind.uses_transactions().then_some("it keeps no balances or lists")
+    }
 
     async fn connect(&self) -> anyhow::Result<NullTarget> {
         Ok(NullTarget::new(&self.0, self.1))

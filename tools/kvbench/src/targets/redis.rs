@@ -166,6 +166,7 @@ impl Connector for RedisConnector {
             PhaseKind::Scan | PhaseKind::Ycsb(Ycsb::E) => Some("Redis cannot scan in key order"),
             PhaseKind::Cas | PhaseKind::Ycsb(Ycsb::F) => Some("Redis has no versions for a compare-and-set"),
             PhaseKind::Lock => Some("Redis has no fencing tokens"),
+            _ if kind.uses_transactions() => Some("kvbench does not use the transactions of Redis"),
             _ => None,
         }
     }

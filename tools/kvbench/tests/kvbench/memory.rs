@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kvbench::{
-    Bench, CasResult, Connector, Distribution, Expected, Failure, Key, Phase, PhaseKind, ReadResult, Recorder, Report,
-    Rows, RunOptions, Target, ThreadConfig, VersionedValue, Workload, Ycsb,
+    Bench, CasResult, Connector, Distribution, Expected, Failure, Key, ListStep, Phase, PhaseKind, ReadResult,
+    Recorder, Report, Rows, RunOptions, Target, ThreadConfig, TransactionResult, VersionedValue, Workload, Ycsb,
 };
 
 /// An in-memory target. Every `fail_every`th write is applied but reports an unknown outcome.
@@ -18,6 +18,8 @@ struct MemoryTarget {
     fail_every: Option<u64>,
     wrong_values: bool,
     skips_rows: bool,
+    /// Whether a transaction leaves out its last write.
+    tears_transactions: bool,
 }
 
 impl MemoryTarget {
@@ -100,6 +102,30 @@ impl Target for MemoryTarget {
             Some(sum.to_string().into())
         });
         Ok((sum, reply?.unwrap()))
+    }
+
+    async fn transfer(&self, from: Key, to: Key, amount: i64) -> Result<u64, Failure> {
+        for (key, change) in [(from, -amount), (to, amount)].into_iter().take(2 - usize::from(self.tears_transactions))
+        {
+            self.update(key, |found| {
+                let balance = found.map_or(0, |found| str::from_utf8(&found.bytes).unwrap().parse::<i64>().unwrap());
+                Some((balance + change).to_string().into())
+            })?
+            .unwrap();
+        }
+        Ok(0)
+    }
+
+    async fn use_lists(&self, steps: &[ListStep]) -> TransactionResult {
+        let run = |(at, step): (usize, &ListStep)| {
+            let list = self.map.lock().unwrap().get(&step.key).map(|found| found.bytes.clone());
+            let Some(element) = step.element else { return list };
+            let longer = [&list.unwrap_or_default()[..], format!("{element} ").as_bytes()].concat();
+            let is_torn = self.tears_transactions && at > 0 && at + 1 == steps.len();
+            self.update(step.key, |_| (!is_torn).then(|| longer.into())).ok();
+            None
+        };
+        Ok(steps.iter().enumerate().map(run).collect())
     }
 
     async fn scan(&self, start: Key, end: Key, limit: u64) -> Result<Rows, Failure> {
@@ -283,6 +309,33 @@ async fn scans_count_their_rows_and_notice_a_gap() {
     let faulty = MemoryTarget { skips_rows: true, ..memory };
     let report = run(&faulty, &workload_of(500, false, &[PhaseKind::Scan]), &options).await;
     assert_eq!(report.phases[0].errors.absent, 100);
+}
+
+#[tokio::test]
+async fn total_of_the_accounts_reveals_torn_transfers() {
+    for (keys, totals_percent, tears_transactions) in [(300, 0, false), (16, 20, false), (300, 0, true)] {
+        let memory = MemoryTarget { tears_transactions, ..MemoryTarget::default() };
+        let mut workload = workload_of(keys, true, &[PhaseKind::Transfer { totals_percent }]);
+        workload.phases.push(Phase { kind: PhaseKind::Total, keys: 1, seconds: None });
+        let report = run(&memory, &workload, &RunOptions::default()).await;
+        let wrong = u64::from(tears_transactions);
+        assert_eq!((report.phases[1].calls, report.phases[2].errors.wrong, report.errors()), (1_000, wrong, wrong));
+        assert!(memory.map.lock().unwrap().values().any(|found| found.bytes != "0"));
+    }
+}
+
+#[tokio::test]
+async fn history_of_lists_reveals_torn_transactions() {
+    for tears_transactions in [false, true] {
+        let memory = MemoryTarget { tears_transactions, ..MemoryTarget::default() };
+        let (recorder, mut lines) = (Arc::<Recorder>::default(), Vec::new());
+        let workload = workload_of(100, false, &[PhaseKind::ListAppend, PhaseKind::Verify]);
+        assert_eq!(run(&memory, &workload, &recording(&recorder)).await.errors(), 0);
+        recorder.write(&mut lines).unwrap();
+        let transactions = lincheck::read_all(lines.as_slice()).unwrap().transactions;
+        assert_eq!((transactions.len(), lincheck::check_lists(&transactions).is_ok()), (2_000, !tears_transactions));
+        assert!(memory.map.lock().unwrap().len() > 60, "the window must move on");
+    }
 }
 
 #[tokio::test]

@@ -21,7 +21,8 @@ pub struct Counters {
     pub calls: u64,
     /// Number of keys in the completed calls.
     pub keys: u64,
-    /// Number of compare-and-sets whose condition did not hold, and of attempts to acquire a held lock.
+    /// Number of compare-and-sets whose condition did not hold, of attempts to acquire a held lock, and of
+    /// transfers that the client had to run again.
     pub conflicts: u64,
     /// Number of rows that scans returned.
     pub scanned_rows: u64,
@@ -112,7 +113,8 @@ pub struct Errors {
     pub unknown: u64,
     /// Reads that did not find a key that should exist.
     pub absent: u64,
-    /// Reads that returned a value that does not belong to the key, and rows that a scan returned out of order.
+    /// Reads that returned a value that does not belong to the key, rows that a scan returned out of order, and wrong
+    /// totals of accounts.
     pub wrong: u64,
     /// Keys that were missing from a batch's reply.
     pub unanswered: u64,

@@ -9,7 +9,10 @@ use ringkv::stats::SessionStats;
 use ringkv::{Client, Error, ErrorKind, KeyRange, Outcome, WriteAck};
 use ringkv_wire::command::StepResult;
 
-use super::{CasResult, Connector, Expected, Failure, HeldLock, ReadResult, Rows, Target, VersionedValue};
+use super::{
+    CasResult, Connector, Expected, Failure, HeldLock, ListStep, ReadResult, Rows, Target, TransactionResult,
+    VersionedValue,
+};
 use crate::workload::keys::Key;
 
 impl From<&Error> for Failure {
@@ -83,7 +86,11 @@ impl Target for Client {
             Expected::Version(version) => Some(*version),
             Expected::Value(old) => {
                 return cas_result(
-                    self.atomic().if_value(key, old.clone()).put(key, value).await.map(|commit| commit.version),
+                    self.atomic()
+                        .if_value(key, old.clone())
+                        .put(key, value)
+                        .await
+                        .map(|commit| commit.version.unwrap_or(0)),
                 );
             }
         };
@@ -94,7 +101,7 @@ impl Target for Client {
         // `Client::increment` sends the same command, but does not return the version.
         let commit = self.atomic().increment(key, 1).await.map_err(|error| Failure::from(&error))?;
         match commit.results[..] {
-            [StepResult::Number(sum)] => Ok((sum, commit.version)),
+            [StepResult::Number(sum)] => Ok((sum, commit.version.unwrap_or(0))),
             _ => Err(Failure::Applied),
         }
     }
@@ -119,13 +126,33 @@ impl Target for Client {
         // The hash tag gives the protected key the routed part of the lock's key.
         let protected = [b"{", &key[..], b"}"].concat();
         let write = self.atomic().if_held(&lock).put(protected, token.to_string());
-        let (write, written) = (cas_result(write.await.map(|commit| commit.version)), Instant::now());
+        let (write, written) = (cas_result(write.await.map(|commit| commit.version.unwrap_or(0))), Instant::now());
         let release = match lock.release().await {
             Ok(()) => Ok(Ok(0)),
             Err(error) if error.kind() == ErrorKind::LockLost => Ok(Err(None)),
             Err(error) => Err(Failure::from(&error)),
         };
         Ok(Some(HeldLock { token, acquired, write, written, release }))
+    }
+
+    async fn transfer(&self, from: Key, to: Key, amount: i64) -> Result<u64, Failure> {
+        // The coordinator repeats the transfer after a conflict, so the client sees none.
+        let commit = self.atomic().increment(from, -amount).increment(to, amount).await;
+        commit.map(|_| 0).map_err(|error| Failure::from(&error))
+    }
+
+    async fn get_atomically(&self, keys: Vec<Key>) -> TransactionResult {
+        let reads: Vec<_> = keys.into_iter().map(|key| ListStep { key, element: None }).collect();
+        self.use_lists(&reads).await
+    }
+
+    async fn use_lists(&self, steps: &[ListStep]) -> TransactionResult {
+        let command = steps.iter().fold(self.atomic(), |command, step| match step.element {
+            Some(element) => command.append(step.key, format!("{element} ")),
+            None => command.get(step.key),
+        });
+        let commit = command.await.map_err(|error| Failure::from(&error))?;
+        Ok((0..steps.len()).map(|step| commit.value(step).map(|found| found.value)).collect())
     }
 }
 

@@ -15,6 +15,8 @@ const QUICK_ROUNDS: u64 = 2;
 const GET_AND_PUT: [Load; 2] = [GET, Load { kind: PhaseKind::Put, ..GET }];
 /// The share of the plaintext rate that TLS should keep.
 const TLS_RATE_GOAL: Goal = Goal::AtLeast(0.7);
+/// The multiple of etcd's rate that transfers should reach.
+const TRANSFER_RATE_GOAL: Goal = Goal::AtLeast(10.0);
 const SCAN_PAGE_ROWS: usize = 100;
 const SCAN_PAGES_PER_S: f64 = 100.0;
 
@@ -70,6 +72,24 @@ impl Suite<'_> {
         Ok(())
     }
 
+    /// Without etcd, only ringkv is measured.
+    pub(super) async fn compare_transfers(&mut self, dataset: Dataset) -> anyhow::Result<()> {
+        let mut started = vec![("ringkv", Servers::start(self.machine, Setup::Usual(System::Ringkv), dataset).await?)];
+        if self.results.measured_systems().contains(&System::Etcd) {
+            started.push(("etcd", Servers::start(self.machine, Setup::Usual(System::Etcd), dataset).await?));
+        }
+        for (_, servers) in &mut started {
+            load::open_accounts(self.machine, servers, dataset).await?;
+        }
+        let load = Load { kind: PhaseKind::Transfer { totals_percent: 0 }, callers: 256, ..GET };
+        let variants: Vec<_> = started.iter().map(|(name, servers)| Variant::new(name, servers, load)).collect();
+        self.alternate(Group::Transactions, dataset, &variants).await?;
+        for (_, servers) in &started {
+            load::check_total(self.machine, servers, dataset, &[]).await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn compare_modes(&mut self, dataset: Dataset) -> anyhow::Result<()> {
         let servers = self.start_and_load(Setup::Usual(System::Ringkv), dataset).await?;
         load::fill_eventual(self.machine, &servers, dataset).await?;
@@ -118,7 +138,11 @@ impl Suite<'_> {
         for round in 0..if self.results.quick { QUICK_ROUNDS } else { ROUNDS } {
             for variant in variants.iter().cycle().skip(round as usize).take(variants.len()) {
                 for (row, value, unit) in self.take_turn(variant, dataset, round).await? {
-                    let goal = (group == Group::Tls && row == "Rate").then_some(TLS_RATE_GOAL);
+                    let goal = match (group, row) {
+                        (Group::Tls, "Rate") => Some(TLS_RATE_GOAL),
+                        (Group::Transactions, "Rate") if variants.len() > 1 => Some(TRANSFER_RATE_GOAL),
+                        _ => None,
+                    };
                     self.results.figures.push(Figure { goal, ..Figure::new(&table, row, variant.name, value, unit) });
                 }
             }

@@ -18,6 +18,7 @@ use crate::workload::{PhaseKind, WorkloadOp};
 
 mod atomic;
 mod scan;
+mod transaction;
 
 /// Identifies a caller and its client.
 #[derive(Debug, Clone, Copy)]
@@ -60,6 +61,9 @@ pub async fn run<T: Target>(state: Rc<PhaseState>, target: T, id: CallerId) {
             WorkloadOp::Cas => Box::pin(caller.replace_last_seen(first, now)).await,
             WorkloadOp::Increment => Box::pin(caller.increment(first, now)).await,
             WorkloadOp::Lock => Box::pin(caller.lock(first, now)).await,
+            WorkloadOp::Transfer => Box::pin(caller.transfer(first)).await,
+            WorkloadOp::Total => Box::pin(caller.check_total()).await,
+            WorkloadOp::ListAppend => Box::pin(caller.use_lists(now)).await,
             WorkloadOp::Scan => {
                 // YCSB E draws the length of each scan uniformly from 1 to 100.
                 let drawn = || 1 + u64::from(state.chooser.borrow_mut().percent());
@@ -73,7 +77,7 @@ pub async fn run<T: Target>(state: Rc<PhaseState>, target: T, id: CallerId) {
         }
         let keys = if op == WorkloadOp::Scan { slot.count } else { caller.key_numbers.len() as u64 };
         state.on_completed(keys, scheduled, completed);
-        if !matches!(op, WorkloadOp::Get | WorkloadOp::Scan) {
+        if !matches!(op, WorkloadOp::Get | WorkloadOp::Scan | WorkloadOp::Total) {
             state.counters.borrow_mut().write_latencies.record(completed.saturating_duration_since(scheduled));
         }
         now = completed;
@@ -219,6 +223,9 @@ impl<T: Target> Caller<T> {
 
     /// Checks that a read returned a value that belongs to its key, and records the read in the history.
     fn check_read(&self, number: u64, span: CallSpan, reply: &ReadResult<'_>) {
+        if self.state.has_lists {
+            return self.record_list_read(number, span, reply);
+        }
         match reply {
             Ok(Some(value)) => {
                 let belongs = match self.state.has_counters || self.target.holds_counters() {

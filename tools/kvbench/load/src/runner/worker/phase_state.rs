@@ -32,6 +32,8 @@ pub struct PhaseState {
     pub allow_absent: bool,
     /// Whether the values are counters.
     pub has_counters: bool,
+    /// Whether the values are lists.
+    pub has_lists: bool,
     /// For the `cas` phase: the version of each key that this worker saw last, or `None` if the key was absent.
     pub versions: RefCell<HashMap<u64, Option<u64>>>,
     /// Unique per interval.
@@ -72,12 +74,16 @@ impl PhaseState {
             schedule,
             chooser: RefCell::new(keys),
             formatter: KeyFormatter::new(&workload.prefix),
-            values: Values::new(workload.value_bytes),
+            values: match workload.has_accounts() {
+                true => Values::with_buffer(1, 1, |_, _| b'0'),
+                false => Values::new(workload.value_bytes),
+            },
             counters: RefCell::default(),
             history: command.history,
             stalls: command.stalls,
             allow_absent: workload.has_deletes(),
             has_counters: workload.has_phase(PhaseKind::Increment),
+            has_lists: workload.has_phase(PhaseKind::ListAppend),
             versions: RefCell::default(),
             interval_id: command.interval_id,
             start_delay: RefCell::default(),
@@ -91,6 +97,11 @@ impl PhaseState {
     /// Chooses the operation of the next call.
     pub fn next_op(&self) -> WorkloadOp {
         self.kind.pick_op(self.workload.deletes_percent, || self.chooser.borrow_mut().percent())
+    }
+
+    /// Returns the number of keys that this worker has completed in the interval.
+    pub fn keys_completed(&self) -> u64 {
+        self.keys_completed.get()
     }
 
     /// Ends the schedule if the workload's stop file exists.
@@ -155,5 +166,6 @@ fn stream(kind: PhaseKind) -> u64 {
         PhaseKind::Ycsb(_) => 5,
         PhaseKind::Cas | PhaseKind::Increment | PhaseKind::Lock => 6,
         PhaseKind::Scan => 7,
+        PhaseKind::Transfer { .. } | PhaseKind::Total | PhaseKind::ListAppend => 8,
     }
 }
