@@ -18,6 +18,7 @@ run_canary() {
     canary_placement
     lww_load load || record "finding: cannot write the lww keys"
     canary_histories
+    [ -z "$transactions" ] || canary_transactions
     canary_eventual
     canary_lost_writes
     cluster_down
@@ -26,11 +27,14 @@ run_canary() {
     return "$canary_failed"
 }
 
-# accepts_placement FILTER: edits the status of the settled cluster, and succeeds if the check finds no problem.
-accepts_placement() {
-    jq "$1" "$dir/status.json" >"$dir/edited.json" || return 2
-    [ -z "$(placement_problems "$dir/edited.json")" ]
+# accepts_edited CHECK FILE FILTER: edits FILE with the jq FILTER, and succeeds if CHECK prints no problem for it.
+accepts_edited() {
+    jq "$3" "$2" >"$dir/edited.json" || return 2
+    [ -z "$("$1" "$dir/edited.json")" ]
 }
+
+# accepts_placement FILTER: edits the status of the settled cluster, and succeeds if the check finds no problem.
+accepts_placement() { accepts_edited placement_problems "$dir/status.json" "$1"; }
 
 canary_placement() {
     must_reject "a shard with two voters" accepts_placement '.stores[].shards[].voters |= .[1:]'
@@ -65,10 +69,7 @@ must_reject_mutations() {
 }
 
 # accepts_convergence FILTER: like `accepts_placement`, for the eventual shards.
-accepts_convergence() {
-    jq "$1" "$dir/status.json" >"$dir/edited.json" || return 2
-    [ -z "$(divergence "$dir/edited.json")" ]
-}
+accepts_convergence() { accepts_edited divergence "$dir/status.json" "$1"; }
 
 # must_find FINDING FILTER: the audit must report FINDING for its history, once the jq FILTER has edited each call.
 must_find() {
@@ -89,6 +90,17 @@ canary_eventual() {
     must_find "unwritten element" 'select(.op != "add")'
     must_find "counter out of range" 'select(.op == "increment") | .amount += 10'
     must_find "counter out of range" 'select(.op == "increment") | .amount = 0'
+}
+
+# Checks the bank and the locks after `canary_histories`, and then falsifies the bank's report and the status.
+canary_transactions() {
+    local field
+    check_transactions
+    must_reject_mutations lists StaleList
+    must_reject "a wrong total" accepts_edited bank_problems "$dir/bank.json" '.phases[0].errors.wrong = 1'
+    for field in oldest_lock prepared_parts commit_records; do
+        must_reject "$field after the load" accepts_edited leftovers "$dir/status.json" ".stores[].shards[].$field = 1"
+    done
 }
 
 # Copies all disks under load, writes more, and restores the copies. That loses acknowledged writes of every load.

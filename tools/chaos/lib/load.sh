@@ -10,7 +10,7 @@
 # The `cold`, `cas` and `counter` loads each have a watcher, whose events are part of the history. They use a keyspace
 # of their own, so that the change logs do not keep the large values of the other loads.
 
-recorded_loads=(hot cold cas counter lock)
+recorded_loads=(hot cold cas counter lock ${transactions:+lists})
 
 # bench NAME ARGUMENT..: runs kvbench in the client's namespace, on the keys of one load.
 bench() {
@@ -47,7 +47,7 @@ lock_load() { recorded_load lock lock --keys 2 --clients 2 --tasks 4 --think-tim
 start_loads() {
     local name
     load_pids=()
-    for name in "${recorded_loads[@]}" audit; do "${name}_load" & load_pids+=($!); done
+    for name in "${recorded_loads[@]}" audit ${transactions:+bank}; do "${name}_load" & load_pids+=($!); done
 }
 stop_loads() { : >"$dir/stop"; wait "${load_pids[@]}"; rm "$dir/stop"; }
 
@@ -67,8 +67,8 @@ check_history() {
     [ "$failed_reads" = 0 ] || record "finding: $failed_reads reads of $1 keys failed after all faults had healed"
     [ "$(jq '[.phases[].errors.wrong] | add' "$report")" = 0 ] || record "finding: a read returned another key's value"
     [ "$(jq '[.phases[].errors.lost_callers] | add' "$report")" = 0 ] || record "finding: the client panicked"
-    [ "$(jq -n '[inputs | select(.op != "get" and .op != "event" and .outcome == "ok")] | length' \
-        "$dir/$1.jsonl")" -ge "$writes_min" ] ||
+    [ "$(jq -n '[inputs | select(.outcome == "ok" and any((.steps // [.])[].op; IN("get", "event", "read") | not))]
+        | length' "$dir/$1.jsonl")" -ge "$writes_min" ] ||
         record "finding: fewer than $writes_min writes of $1 keys were acknowledged"
     # lincheck knows of a watcher only through its events.
     jq -e '.conditions.watch_resumptions == null or .history.events > 0' "$report" >/dev/null ||

@@ -45,6 +45,7 @@ run_under_load() {
     base_load verify || record "finding: base keys are lost or unreadable: $(tail -n 1 "$dir/base.log")"
     [ -n "$is_stuck" ] || await 15 "the replicas to converge" has_converged
     [ -n "$is_stuck" ] || check_eventual
+    [ -z "$transactions" ] || check_transactions
     check_processes
     check_histories
 }
@@ -80,11 +81,11 @@ run_round() {
     keep_or_remove_files
 }
 
-# Prints a JSON object with the counts of each recorded load other than `hot`.
+# Prints a JSON object with the counts of each load other than `hot`.
 load_counts() {
     local name
     {
-        for name in "${recorded_loads[@]:1}"; do
+        for name in "${recorded_loads[@]:1}" ${transactions:+bank}; do
             [ ! -s "$dir/$name.json" ] || jq --arg name "$name" '{($name): {calls: .phases[0].calls,
                 conflicts: (.phases[0].conflicts // 0), unknown: .phases[0].errors.unknown, events: .history.events,
                 resumptions: (.conditions.watch_resumptions // 0)}}' "$dir/$name.json"
