@@ -1,10 +1,10 @@
-//! The five guided scenarios. Each starts and ends with a healthy cluster.
+//! The six guided scenarios. Each starts and ends with a healthy cluster.
 
 use anyhow::Context;
 use ringkv_wire::ids::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::cart;
+use super::{bank, cart};
 use crate::demo::cluster::{Action, NODES_MAX};
 use crate::demo::console::Request;
 use crate::demo::runner::Runner;
@@ -16,15 +16,17 @@ pub enum Id {
     MinorityLeader,
     StaleRead,
     Cart,
+    Bank,
     Join,
 }
 
 /// The scenarios, each with its title and its summary, in the order of [`Id`].
-pub const CATALOG: [(Id, &str, &str); 5] = [
+pub const CATALOG: [(Id, &str, &str); 6] = [
     (Id::LeaderDies, "The leader dies", "Kill the leader of a key. The others elect a new one, and keep the value."),
     (Id::MinorityLeader, "A minority leader cannot serve", "Cut a leader off. It neither commits nor serves reads."),
     (Id::StaleRead, "A stale read", "A follower that is cut off returns an old value, but only at level any."),
     (Id::Cart, "The cart conflict", "Both sides of a partition write to one cart, and both writes survive."),
+    (Id::Bank, "Transfers survive kills", "Nodes die under transfers between shards. The total stays the same."),
     (Id::Join, "A node joins", "A new node receives its share of the replicas, while the load goes on."),
 ];
 
@@ -40,6 +42,7 @@ pub async fn run(id: Id, run: &Runner<'_>) -> anyhow::Result<()> {
         Id::MinorityLeader => minority_leader(run).await?,
         Id::StaleRead => stale_read(run).await?,
         Id::Cart => cart::conflict(run).await?,
+        Id::Bank => bank::transfers(run).await?,
         Id::Join => join(run).await?,
     };
     run.settle().await?;

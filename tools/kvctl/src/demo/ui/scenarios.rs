@@ -102,7 +102,11 @@ impl Scenarios {
             runs += 1;
             let title = CATALOG[id as usize].1;
             demo.dashboard.add_event(EventKind::Scenario, Severity::Info, format!("Scenario started: {title}."), None);
-            let key = format!("scenario/{}-{runs}", if id == Id::Cart { "cart" } else { "order" });
+            let key = match id {
+                Id::Cart => format!("scenario/cart-{runs}"),
+                Id::Bank => format!("bank-{runs}"),
+                _ => format!("scenario/order-{runs}"),
+            };
             let runner = Runner { demo, out: &steps, key };
             let result = tokio::select! {
                 biased;

@@ -160,6 +160,25 @@ fn links_are_cut_and_restored(page: &Page) {
 }
 
 #[test]
+#[ignore = "kills and restarts two nodes, which takes about 10 s"]
+fn bank_scenario_shows_the_same_total_after_each_kill() {
+    let page = Page::start();
+    assert_eq!(page.post("scenario", &json!({"id": "bank"}))["ok"], true);
+    let steps = page.wait_for_scenario();
+    let count = |field, part| column(&steps, field).iter().filter(|text| text.to_string().contains(part)).count();
+    assert_eq!((count("command", "kill -9 "), count("text", " = 6000.")), (2, 3), "{steps:#}");
+
+    // The canary changes one account alone.
+    assert_eq!(page.post("scenario", &json!({"id": "bank"}))["ok"], true);
+    page.post("scenario", &json!({"control": "pause"}));
+    page.wait(|demo| demo["scenario"]["pace"]["is_waiting"] == true);
+    wait_for(|| page.kvctl("put bank-2/0 0"), |&is_written| is_written);
+    page.post("scenario", &json!({"control": "step"}));
+    let scenario = page.wait(|demo| demo["scenario"]["state"] == "failed")["scenario"].take();
+    assert!(scenario["steps"].to_string().contains(" = 5000, and not 6000"), "{scenario:#}");
+}
+
+#[test]
 #[ignore = "runs all scenarios, which takes up to a minute"]
 fn scenarios_and_membership_changes_lose_nothing() {
     let mut page = Page::start();
