@@ -118,7 +118,8 @@ pub struct Args {
     pub threads: Option<usize>,
     /// Runs all callers as tasks of one tokio runtime with --threads threads and one client, as a typical application
     /// does. It supports closed loops of single gets and puts on a strong keyspace.
-    #[arg(long, conflicts_with_all = ["target", "clients", "history", "per_second", "breakdown"], help_heading = "Client")]
+    #[arg(long, conflicts_with_all = ["target", "clients", "history", "per_second", "breakdown"])]
+    #[arg(help_heading = "Client")]
     pub shared_client: bool,
     /// CPUs to pin the worker threads to, assigned round-robin.
     #[arg(long, value_delimiter = ',', value_name = "CPU", help_heading = "Client")]
