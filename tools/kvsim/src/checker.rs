@@ -28,6 +28,7 @@ use crate::world::executor::Executor;
 use bytes::Bytes;
 pub use calls::replies::PendingCall;
 use calls::replies::Replies;
+use calls::transactions::Transactions;
 pub use calls::{lost_writes, scans, snapshots, watches};
 use eventual::Eventual;
 use maps::MapHistory;
@@ -47,6 +48,7 @@ use ringkv_shard::handle::StoreView;
 use ringkv_shard::observer::StoreObserver;
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::eventual::log::ReplicaState;
+use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{MemberId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::msg::config::Configuration;
@@ -88,6 +90,7 @@ pub struct Checker {
     state: RefCell<State>,
     model: RefCell<Model>,
     replies: RefCell<Replies>,
+    transactions: RefCell<Transactions>,
     eventual: RefCell<Eventual>,
     on_elected: RefCell<Option<ElectionCallback>>,
     config_watchers: RefCell<Vec<ConfigWatcher>>,
@@ -107,7 +110,7 @@ impl Checker {
     /// Creates a checker that records every change of role or term in `events`. `map` is the first map of the
     /// cluster. Violations that contain one of the `ignored` strings are discarded.
     pub fn new(exec: Executor, events: Rc<Events>, map: &ClusterMap, ignored: &'static [&'static str]) -> Checker {
-        let (state, model, replies, on_elected, config_watchers, split_watchers) = Default::default();
+        let (state, model, replies, transactions, on_elected, config_watchers, split_watchers) = Default::default();
         let eventual = RefCell::new(Eventual::new(Arc::new(map.clone())));
         let checker = Checker {
             exec,
@@ -115,6 +118,7 @@ impl Checker {
             state,
             model,
             replies,
+            transactions,
             eventual,
             on_elected,
             config_watchers,
@@ -284,6 +288,7 @@ impl Checker {
     pub fn on_send(&self, from: StoreId, to: Option<StoreId>, frames: &Bytes) {
         self.on_eventual_send(from, frames);
         let Some(to) = to else { return };
+        persist_before_send::for_each_frame(frames, Kind::Transaction, |body| self.note_inquiries(body));
         let promises = persist_before_send::votes_and_acks(frames);
         if promises.is_empty() {
             return;
@@ -326,6 +331,7 @@ impl Checker {
         let mut violations = self.state.borrow_mut().check_store(run, view);
         violations.extend(bounds::check_store_bounds(view, limits));
         self.report_violations(violations);
+        self.check_open_transactions(view);
     }
 }
 
@@ -405,6 +411,15 @@ impl StoreObserver for CheckerHook {
 
     fn on_apply(&self, entry: &Entry, results: &[WriteResult]) {
         self.checker.exec.add_to_trace(entry.index << 32 | u64::from(entry.body_crc));
+        let reached = self.checker.state.borrow().applied_index.get(&(self.run.0, entry.shard)).copied();
+        // Only a snapshot lets a replica skip entries of its own shard.
+        let model = self.checker.model();
+        if reached.is_some_and(|reached| reached.max(model.inherited_index(entry.shard)) + 1 < entry.index)
+            && model.shard(entry.shard).open_transactions(entry.index - 1).0 > 0
+        {
+            self.checker.count("parts_across_transfers");
+        }
+        drop(model);
         let found = self.checker.state.borrow_mut().on_apply(self.run.0, entry, results);
         self.checker.report_violations(found);
         if entry.kind == EntryKind::Map {

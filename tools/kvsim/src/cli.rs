@@ -53,6 +53,9 @@ pub struct SimArgs {
     /// shard must serve meanwhile, and the status must be true.
     #[arg(long, conflicts_with = "beyond_fault_model")]
     lasting_faults: bool,
+    /// Omit the transactions from the workload.
+    #[arg(long)]
+    no_transactions: bool,
     /// Never change the set of nodes, the replica counts or the keyspaces.
     #[arg(long)]
     fixed_membership: bool,
@@ -89,6 +92,7 @@ impl SimArgs {
             beyond_fault_model: self.beyond_fault_model,
             fixed_membership: self.fixed_membership,
             eventual: self.eventual,
+            transactions: !self.no_transactions,
             splits: self.splits,
             lasting_faults: self.lasting_faults,
             tiny_limits: self.tiny_limits,

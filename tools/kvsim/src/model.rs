@@ -21,8 +21,12 @@ mod tests;
 
 pub use hash_range::{HashRange, Location};
 pub use keyspace::{Record, Write};
+pub use shard::transactions::PreparedPart;
+pub(crate) use shard::transactions::{Event, token_fingerprint};
 pub use shard::{Execution, ShardModel, fingerprint};
 
+use ringkv_wire::codec::WireError;
+use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::BTreeMap;
@@ -38,6 +42,8 @@ pub struct Model {
     splits: BTreeMap<ShardId, (HashRange, u64)>,
     /// The parent of each shard that a split has created.
     parents: BTreeMap<ShardId, ShardId>,
+    /// The number of entries in all shards.
+    sequence: u64,
     empty: ShardModel,
 }
 
@@ -49,6 +55,28 @@ impl Model {
 
     pub(crate) fn shard_mut(&mut self, shard: ShardId) -> &mut ShardModel {
         self.shards.entry(shard).or_default()
+    }
+
+    /// Returns the [sequence number](ShardModel::index_by_sequence) of the newest entry.
+    pub fn sequence(&self) -> u64 {
+        self.sequence
+    }
+
+    /// Interprets the next entry of its shard. See [`ShardModel::append`].
+    pub(crate) fn append(&mut self, entry: &Entry, now_ns: u64) -> Result<(), WireError> {
+        self.sequence += 1;
+        let sequence = self.sequence;
+        self.shard_mut(entry.shard).append(entry, now_ns, sequence)
+    }
+
+    /// Iterates over the shards that have not split.
+    pub fn current_shards(&self) -> impl Iterator<Item = &ShardModel> {
+        self.shards.iter().filter(|(id, _)| !self.splits.contains_key(id)).map(|(_, shard)| shard)
+    }
+
+    /// Returns the last index that `shard` has from its parent, or 0 if it has none.
+    pub fn inherited_index(&self, shard: ShardId) -> u64 {
+        self.parents.get(&shard).and_then(|&parent| self.split_index(parent)).unwrap_or(0)
     }
 
     /// Returns the index at which `shard` has split. Its model ends there.
@@ -92,7 +120,8 @@ impl Model {
         self.splits.insert(id, (parent, self.shard(id).last_index()));
         for child in parent.children() {
             let mut model = self.shard(id).clone();
-            model.retain_keys(|keyspace, key| locate(keyspace, key).is_some_and(|location| child.contains(location)));
+            let has_key = |keyspace, key: &[u8]| locate(keyspace, key).is_some_and(|location| child.contains(location));
+            model.retain(has_key, |home| child.has_position(home));
             self.shards.insert(child.shard(), model);
             self.parents.insert(child.shard(), id);
         }

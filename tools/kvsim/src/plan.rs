@@ -51,6 +51,8 @@ pub struct Options {
     pub registers_only: bool,
     /// Omits the read snapshots. The run of a seed then does not change with their workload or their protocol.
     pub no_snapshots: bool,
+    /// Adds transactions to the workload. `kvsim` sets this unless it gets `--no-transactions`.
+    pub transactions: bool,
     /// Adds an eventual keyspace of each type, and reduces the strong workload to a few plain calls.
     pub eventual: bool,
     /// Lets the operator split shards, about one in 4 s, and aims crashes at the stages of the splits.

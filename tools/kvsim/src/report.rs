@@ -41,6 +41,9 @@ pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
     if options.splits {
         line.push_str(" --splits");
     }
+    if !options.transactions {
+        line.push_str(" --no-transactions");
+    }
     if options.no_faults {
         line.push_str(" --no-faults");
     }
@@ -216,7 +219,7 @@ mod tests {
 
     #[test]
     fn command_line_lists_only_non_default_options() {
-        assert_eq!(command_line("run", 7, &Options::default()), "run --seed 7");
+        assert_eq!(command_line("run", 7, &Options { transactions: true, ..Options::default() }), "run --seed 7");
         let options = Options {
             nodes: Some(3),
             seconds: Some(10),
@@ -225,8 +228,8 @@ mod tests {
             skip_faults: "1,4-".parse().unwrap_or_default(),
             ..Options::default()
         };
-        let line =
-            "run --seed 7 --nodes 3 --virtual-seconds 10 --clients 1 --faults kill-process,reset --skip-faults 1,4-";
+        let line = "run --seed 7 --nodes 3 --virtual-seconds 10 --clients 1 --no-transactions \
+             --faults kill-process,reset --skip-faults 1,4-";
         assert_eq!(command_line("run", 7, &options), line);
     }
 

@@ -54,6 +54,8 @@ pub struct Outcome {
     pub is_eventual: bool,
     /// Whether the run had split faults.
     pub has_splits: bool,
+    /// Whether the workload had transactions.
+    pub has_transactions: bool,
     /// Number of workload clients.
     pub clients: usize,
     /// Counters of the stores, WALs, clients and disks, summed across restarts.
@@ -110,6 +112,7 @@ pub fn run_with(seed: u64, options: &Options, runner: StoreRunner) -> Outcome {
                 load_ns: cluster.plan.load_ns,
                 is_eventual: cluster.plan.eventual.is_some(),
                 has_splits: !cluster.plan.split_faults.is_empty(),
+                has_transactions: cluster.plan.workload.has_transactions,
                 clients: cluster.plan.workload.clients,
                 ..Outcome::default()
             }
@@ -231,7 +234,8 @@ impl Simulation {
         let mut violations = cluster.checker.take_violations();
         if !self.is_stopped() {
             violations.extend(lost_writes(&history));
-            violations.extend(lincheck::check(&history).findings.iter().map(|finding| finding.to_string()));
+            let reports = [lincheck::check(&history), lincheck::check_lists(&self.history.take_lists())];
+            violations.extend(reports.iter().flat_map(|report| &report.findings).map(|finding| finding.to_string()));
         }
         let events =
             if violations.is_empty() { Vec::new() } else { report::recent_events(cluster, &history, &violations) };
@@ -245,6 +249,7 @@ impl Simulation {
             load_operations,
             is_eventual: plan.eventual.is_some(),
             has_splits: !plan.split_faults.is_empty(),
+            has_transactions: plan.workload.has_transactions,
             clients: plan.workload.clients,
             counters: BTreeMap::new(),
             events,

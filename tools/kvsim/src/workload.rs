@@ -3,7 +3,7 @@
 //! Calls start at a target rate, whether or not earlier calls have completed. Most are plain puts, deletes and gets of
 //! the *registers* `k0`, `k1` and so on, which the [`History`] records for `lincheck`. The others are the turns of the
 //! [`mix`], which use commands, TTLs and locks on other keys, and scan them all. The subscribers of [`watch`] run
-//! beside them, and so do the turns of the [`eventual`] workload.
+//! beside them, and so do the transactions and the turns of the [`eventual`] workload.
 
 pub mod client;
 mod commands;
@@ -17,6 +17,7 @@ mod scan;
 pub mod snapshot;
 pub mod stale_read_probe;
 mod stale_reads;
+pub(crate) mod transactions;
 mod ttl;
 pub mod watch;
 
@@ -68,6 +69,8 @@ pub struct Workload {
     pub timeouts_ms: Vec<[u64; 4]>,
     /// Whether the clients take read [`snapshot`]s.
     pub has_snapshots: bool,
+    /// Whether the clients also run transactions.
+    pub has_transactions: bool,
     /// The watches.
     pub watch: WatchPlan,
 }
@@ -90,6 +93,7 @@ impl Workload {
             no_lease: false,
             mix_percent: if is_plain { 0 } else { MIX_PERCENT },
             has_snapshots: !is_plain && !options.no_snapshots,
+            has_transactions: !is_plain && options.transactions,
             large_values: options.slow_links,
             timeouts_ms: (0..4).map(|_| *rng.pick(&kinds)).collect(),
             // Only the meta group can set a retention.

@@ -1,6 +1,7 @@
 //! The violations that the checker reports, and their text.
 
 use crate::history::{Expect, Kind, Op, Outcome};
+use crate::lists::{Anomaly, Transaction};
 use std::fmt;
 
 /// A violation in a history, or a key that could not be decided.
@@ -46,6 +47,13 @@ pub enum Finding {
         fault: EventFault,
         /// The operations and events that show it.
         ops: Vec<Op>,
+    },
+    /// Transactions on lists are not strictly serializable.
+    Transactions {
+        /// The kind of violation.
+        anomaly: Anomaly,
+        /// The transactions that show it. Those of a cycle are in its order.
+        transactions: Vec<Transaction>,
     },
     /// The search reached its step limit for this key.
     Undecided {
@@ -112,6 +120,13 @@ impl fmt::Display for Finding {
                 let (key, version) = (&ops[0].key, ops[0].version.unwrap_or(0));
                 writeln!(f, "key {key}: version {version} is reported with two different values")?;
                 write_ops(f, ops.iter())
+            }
+            Finding::Transactions { anomaly, transactions } => {
+                writeln!(f, "{anomaly}")?;
+                transactions.iter().enumerate().try_for_each(|(at, transaction)| match anomaly {
+                    Anomaly::Cycle(edges) if at < edges.len() => writeln!(f, "  {transaction}\n    {}", edges[at]),
+                    _ => writeln!(f, "  {transaction}"),
+                })
             }
             Finding::Undecided { key, operations } => {
                 writeln!(f, "key {key}: undecided: the search of its {operations} operations reached the step limit")

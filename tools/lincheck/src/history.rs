@@ -1,5 +1,6 @@
 //! The history format: one JSON object per line.
 
+use crate::lists::Transaction;
 use serde::{Deserialize, Serialize};
 use std::io::{self, BufRead, Write};
 
@@ -84,6 +85,15 @@ pub struct Op {
     pub shard: Option<u64>,
 }
 
+/// All lines of a history.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct History {
+    /// The operations on single keys.
+    pub ops: Vec<Op>,
+    /// The transactions on lists.
+    pub transactions: Vec<Transaction>,
+}
+
 /// An error from reading a history.
 #[derive(Debug, thiserror::Error)]
 pub enum HistoryError {
@@ -114,11 +124,7 @@ impl Op {
             (Kind::Event, outcome) if outcome != Outcome::Ok || self.version().is_none() => {
                 Some("an event must have the outcome `ok` and a version")
             }
-            (_, Outcome::Ok | Outcome::Mismatch) if self.ret.is_none() => {
-                Some("the outcomes `ok` and `mismatch` require a return time")
-            }
-            _ if self.ret.is_some_and(|ret| ret < self.call) => Some("the return time is before the call time"),
-            _ => None,
+            _ => time_error(self.outcome, self.call, self.ret),
         }
     }
 
@@ -148,34 +154,70 @@ impl Op {
     }
 }
 
+fn time_error(outcome: Outcome, call: u64, ret: Option<u64>) -> Option<&'static str> {
+    match (outcome, ret) {
+        (Outcome::Ok | Outcome::Mismatch, None) => Some("the outcomes `ok` and `mismatch` require a return time"),
+        (_, Some(ret)) if ret < call => Some("the return time is before the call time"),
+        _ => None,
+    }
+}
+
+/// Like [`read_all`], but returns only the operations on single keys.
+///
+/// # Errors
+/// As for [`read_all`].
+pub fn read(reader: impl BufRead) -> Result<Vec<Op>, HistoryError> {
+    read_all(reader).map(|history| history.ops)
+}
+
 /// Reads a history in JSON Lines format. Blank lines are skipped.
 ///
 /// # Errors
 /// [`HistoryError::Io`] if reading fails, and [`HistoryError::Line`] for the first invalid line.
-pub fn read(reader: impl BufRead) -> Result<Vec<Op>, HistoryError> {
-    let mut ops = Vec::new();
+pub fn read_all(reader: impl BufRead) -> Result<History, HistoryError> {
+    let mut history = History::default();
     for (number, line) in reader.lines().enumerate() {
         let (line, number) = (line?, number + 1);
         if line.trim().is_empty() {
             continue;
         }
         let line_error = |cause: String| HistoryError::Line { line: number, cause };
-        let op: Op = serde_json::from_str(&line).map_err(|e| line_error(e.to_string()))?;
-        if let Some(fault) = op.validation_error() {
+        let has_steps = || serde_json::from_str::<serde_json::Value>(&line).is_ok_and(|it| it.get("steps").is_some());
+        let fault = match serde_json::from_str::<Op>(&line) {
+            Ok(op) => history.ops.push_mut(op).validation_error(),
+            Err(_) if has_steps() => {
+                let it: Transaction = serde_json::from_str(&line).map_err(|e| line_error(e.to_string()))?;
+                let it = history.transactions.push_mut(it);
+                time_error(it.outcome, it.call, it.ret)
+            }
+            Err(error) => return Err(line_error(error.to_string())),
+        };
+        if let Some(fault) = fault {
             return Err(line_error(fault.to_owned()));
         }
-        ops.push(op);
     }
-    Ok(ops)
+    Ok(history)
 }
 
 /// Writes a history in JSON Lines format and flushes `writer`.
 ///
 /// # Errors
 /// Any error from `writer`.
-pub fn write(ops: &[Op], mut writer: impl Write) -> io::Result<()> {
-    for op in ops {
-        serde_json::to_writer(&mut writer, op)?;
+pub fn write(ops: &[Op], writer: impl Write) -> io::Result<()> {
+    write_lines(ops, writer)
+}
+
+/// Like [`write()`], for transactions. One file may have both.
+///
+/// # Errors
+/// Any error from `writer`.
+pub fn write_transactions(transactions: &[Transaction], writer: impl Write) -> io::Result<()> {
+    write_lines(transactions, writer)
+}
+
+fn write_lines(lines: &[impl Serialize], mut writer: impl Write) -> io::Result<()> {
+    for line in lines {
+        serde_json::to_writer(&mut writer, line)?;
         writer.write_all(b"\n")?;
     }
     writer.flush()

@@ -54,17 +54,32 @@
 //! Events of one watcher with equal times count in the order of their lines. A watcher must cover all keys and all
 //! writes of the history. It must receive each acknowledged write exactly once, in the order of the versions within a
 //! shard. Any other event needs a write of its own with an unknown outcome.
+//!
+//! # Transactions
+//! A line with `steps` is a [`Transaction`] on lists, which [`check_lists`] checks for strict serializability. Its keys
+//! are independent of those of the other lines. `client`, `call`, `return` and `outcome` are as above.
+//!
+//! ```text
+//! {"client":1,"steps":[{"op":"append","key":"a","value":7},{"op":"read","key":"b","list":[3,5]}],
+//!  "call":10,"return":20,"outcome":"ok"}
+//! ```
+//!
+//! The example is one line. Each list is initially empty, and no two appends to it may have the same value. Each run of
+//! a closure is a transaction of its own, and has `failed` after a conflict. A plain get or append is a transaction with
+//! one step. The reads of a snapshot are one transaction, with the times of the call that took it.
 
 mod check;
 mod events;
 mod explain;
 mod finding;
 mod history;
+mod lists;
 mod mutate;
 mod search;
 mod versions;
 
 pub use check::{Report, check, check_with};
 pub use finding::{EventFault, Finding};
-pub use history::{Expect, HistoryError, Kind, Op, Outcome, read, write};
-pub use mutate::Mutation;
+pub use history::{Expect, History, HistoryError, Kind, Op, Outcome, read, read_all, write, write_transactions};
+pub use lists::{Anomaly, Dependency, Step, Transaction, check_lists};
+pub use mutate::{Mutation, with_stale_list};

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use clap::Parser;
-use lincheck::{Mutation, Op, Report};
+use lincheck::{History, Mutation, Report};
 use std::fs::File;
 use std::io::{self, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 /// Check that key-value histories are linearizable, that each write was applied exactly once, and that
-/// watchers received exactly the applied writes.
+/// watchers received exactly the applied writes. Transactions on lists must be strictly serializable.
 ///
 /// Exit code: 1 if any history has a violation; otherwise 2 if one is unreadable or undecided; otherwise 0.
 #[derive(Parser)]
@@ -50,12 +50,12 @@ fn main() -> ExitCode {
     ExitCode::from(worst)
 }
 
-fn read(file: &Path) -> anyhow::Result<Vec<Op>> {
+fn read(file: &Path) -> anyhow::Result<History> {
     let name = file.display();
     let read = if file == Path::new("-") {
-        lincheck::read(io::stdin().lock())
+        lincheck::read_all(io::stdin().lock())
     } else {
-        lincheck::read(BufReader::new(File::open(file).with_context(|| format!("{name}"))?))
+        lincheck::read_all(BufReader::new(File::open(file).with_context(|| format!("{name}"))?))
     };
     read.with_context(|| format!("{name}"))
 }
@@ -64,10 +64,12 @@ fn read(file: &Path) -> anyhow::Result<Vec<Op>> {
 fn check_canaries(file: &Path) -> anyhow::Result<u8> {
     let (name, history) = (file.display(), read(file)?);
     let mut worst = None;
-    for mutation in Mutation::ALL {
-        let Some(mutated) = mutation.apply(&history) else { continue };
-        let (code, verdict) = if lincheck::check(&mutated).has_violation() { (0, "rejected") } else { (1, "ACCEPTED") };
-        print(format_args!("{name}: canary {mutation:?}: {verdict}"));
+    let of_ops = |mutation: Mutation| Some((format!("{mutation:?}"), lincheck::check(&mutation.apply(&history.ops)?)));
+    let of_lists = lincheck::with_stale_list(&history.transactions).map(|mutated| lincheck::check_lists(&mutated));
+    let of_lists = of_lists.map(|report| ("StaleList".to_owned(), report));
+    for (mutation, report) in Mutation::ALL.into_iter().filter_map(of_ops).chain(of_lists) {
+        let (code, verdict) = if report.has_violation() { (0, "rejected") } else { (1, "ACCEPTED") };
+        print(format_args!("{name}: canary {mutation}: {verdict}"));
         worst = worst.max(Some(code));
     }
     worst.with_context(|| format!("{name}: no operation is suitable for a canary; record a longer history"))
@@ -76,7 +78,9 @@ fn check_canaries(file: &Path) -> anyhow::Result<u8> {
 fn check_file(file: &Path, show: usize, json: bool) -> anyhow::Result<u8> {
     let history = read(file)?;
     let started = Instant::now();
-    let report = lincheck::check(&history);
+    let (mut report, lists) = (lincheck::check(&history.ops), lincheck::check_lists(&history.transactions));
+    (report.operations, report.keys) = (report.operations + lists.operations, report.keys + lists.keys);
+    report.findings.extend(lists.findings);
     let (code, verdict) = match (report.is_ok(), report.has_violation()) {
         (true, _) => (0, "ok"),
         (false, true) => (1, "wrong"),

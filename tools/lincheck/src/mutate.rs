@@ -3,6 +3,7 @@
 //! A checker that accepts a mutated history has a bug.
 
 use crate::history::{Expect, Kind, Op, Outcome};
+use crate::lists::{Step, Transaction};
 use std::collections::BTreeMap;
 
 /// A way to falsify a history.
@@ -163,4 +164,26 @@ impl Mutation {
             _ => None,
         }
     }
+}
+
+/// Returns a copy of a valid `history` in which one read lacks an append that had returned before its call, or `None` if
+/// no read is suitable. [`check_lists`](crate::check_lists) must reject the copy.
+pub fn with_stale_list(history: &[Transaction]) -> Option<Vec<Transaction>> {
+    let mut copy = history.to_vec();
+    let mut returns = std::collections::HashMap::new();
+    for it in history.iter().filter(|it| it.outcome == Outcome::Ok) {
+        for step in &it.steps {
+            if let Step::Append { key, value } = step {
+                returns.extend(it.ret.map(|ret| ((key.as_str(), *value), ret)));
+            }
+        }
+    }
+    copy.iter_mut().rev().filter(|it| it.outcome == Outcome::Ok).find_map(|Transaction { steps, call, .. }| {
+        steps.iter_mut().find_map(|step| {
+            let Step::Read { key, list } = step else { return None };
+            let has_returned = *returns.get(&(key.as_str(), *list.last()?))? < *call;
+            list.pop_if(|_| has_returned)
+        })
+    })?;
+    Some(copy)
 }

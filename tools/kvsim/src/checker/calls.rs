@@ -5,4 +5,5 @@ mod replica_state;
 pub(super) mod replies;
 pub mod scans;
 pub mod snapshots;
+pub(super) mod transactions;
 pub mod watches;

@@ -34,8 +34,12 @@ impl Fault {
                 } else {
                     node.disk().set_capacity(limit)
                 }
+                let (checker, sequence) = (&self.cluster().checker, self.cluster().checker.model().sequence());
                 self.sleep_between_ms(500, 10_000).await;
                 node.disk().set_size(None);
+                if free == 0 && node.id().is_some_and(|id| checker.had_parts_since(id, sequence)) {
+                    checker.count("parts_across_full_disks");
+                }
             }
             // An error that passes may hit all replicas at once.
             _ if self.rng.ratio(1, 8) => self.inject_errors(self.enabled_nodes()).await,

@@ -1,6 +1,6 @@
 //! The hash ranges of shards, and their halves after a split. The model derives them without the map's routing code.
 
-use ringkv_wire::ids::{KeyspaceId, ShardId};
+use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
 use ringkv_wire::ring::hash::{key_hash, position};
 use ringkv_wire::ring::topology::ClusterMap;
 
@@ -67,6 +67,11 @@ impl HashRange {
     /// Returns the initial range that contains this one.
     pub fn root(self) -> HashRange {
         self.parent().map_or(self, HashRange::root)
+    }
+
+    /// Returns whether a position of the same pool belongs to this range.
+    pub fn has_position(self, position: Position) -> bool {
+        self.contains(Location { initial: self.root(), number: 1 << 32 | u64::from(position.0) })
     }
 
     /// Returns whether the key at `location` belongs to this range.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The new state of each key that a command writes. `None` is a deletion.
-pub(super) type Changes = BTreeMap<Bytes, Option<Record>>;
+pub(crate) type Changes = BTreeMap<Bytes, Option<Record>>;
 
 /// Runs one command, as the operation with `version` in an entry with the log time `now_ms`.
 pub(super) struct Interpreter<'m> {

@@ -1,5 +1,7 @@
 //! The model of one shard: its contents at every index, the result of every operation, and their real times.
 
+pub(super) mod transactions;
+
 use super::deduplication::ClientHistory;
 use super::interpreter::{Changes, Interpreter};
 use super::keyspace::{KeyspaceHistory, Record, Write};
@@ -7,14 +9,16 @@ use bytes::Bytes;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::command::{Command, encode_results};
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operation, Operations};
-use ringkv_wire::ids::{ClientId, KeyspaceId};
+use ringkv_wire::ids::{ClientId, KeyspaceId, Position};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::msg::watch::{DueTimers, Timer, WatchedKeyspaces};
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::status::Status;
+use ringkv_wire::transaction::log;
 use ringkv_wire::version;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use transactions::{Transactions, accesses};
 
 /// An operation that was executed, as opposed to rejected or deduplicated. It may have aborted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +40,10 @@ struct AppliedEntry {
     log_time_ms: u64,
     /// The virtual time at which the first replica applied the entry.
     applied_ns: u64,
+    sequence: u64,
     results: Vec<WriteResult>,
+    /// The numbers of prepared parts and of commit records after the entry.
+    open_transactions: (usize, usize),
 }
 
 /// The model of one shard. Index 0 is the empty shard, and the methods accept any index up to the last one.
@@ -52,6 +59,7 @@ pub struct ShardModel {
     executions: BTreeMap<u64, Execution>,
     /// The watch settings, by the index of the entry that has set them.
     watched: BTreeMap<u64, WatchedKeyspaces>,
+    transactions: Transactions,
 }
 
 impl ShardModel {
@@ -148,24 +156,39 @@ impl ShardModel {
         self.superseded_ns.partition_point(|&superseded_ns| superseded_ns <= at_ns) as u64
     }
 
+    /// Returns the last index up to the entry with the number `sequence`. The model numbers the entries of all shards
+    /// in the order in which they are first applied.
+    pub fn index_by_sequence(&self, sequence: u64) -> u64 {
+        self.entries.partition_point(|entry| entry.sequence <= sequence) as u64
+    }
+
     /// Records that no linearizable read that starts after `now_ns` may see an index below `index`.
     pub(super) fn publish(&mut self, index: u64, now_ns: u64) {
         self.superseded_ns.resize(self.superseded_ns.len().max(index as usize), now_ns);
     }
 
-    /// Forgets the keys that `keep` rejects.
-    pub(super) fn retain_keys(&mut self, keep: impl Fn(KeyspaceId, &[u8]) -> bool) {
-        self.keyspaces.iter_mut().for_each(|(&keyspace, history)| history.retain_keys(|key| keep(keyspace, key)));
+    /// Keeps only the keys and the commit records of one child of a split.
+    pub(super) fn retain(&mut self, has_key: impl Fn(KeyspaceId, &[u8]) -> bool, has_home: impl Fn(Position) -> bool) {
+        self.keyspaces.iter_mut().for_each(|(&keyspace, history)| history.retain_keys(|key| has_key(keyspace, key)));
+        self.transactions.retain(has_key, has_home);
     }
 
     /// Interprets the entry that follows the last one. The first replica has applied it at `now_ns`.
     ///
     /// # Errors
     /// Fails if the entry's body is invalid.
-    pub(crate) fn append(&mut self, entry: &Entry, now_ns: u64) -> Result<(), WireError> {
+    pub(super) fn append(&mut self, entry: &Entry, now_ns: u64, sequence: u64) -> Result<(), WireError> {
         assert_eq!(entry.index, self.last_index() + 1, "the model must get the entries in order");
         let Entry { term, log_time_ms, .. } = *entry;
-        self.entries.push(AppliedEntry { term, log_time_ms, applied_ns: now_ns, results: Vec::new() });
+        let (applied_ns, results, open_transactions) = (now_ns, Vec::new(), self.count_transactions());
+        self.entries.push(AppliedEntry { term, log_time_ms, applied_ns, sequence, results, open_transactions });
+        if entry.kind == EntryKind::Transactions {
+            for (position, record) in log::Record::decode_entry(entry.body.clone())?.into_iter().enumerate() {
+                let result = self.append_record(entry.shard, record, version::new(entry.index, position));
+                self.entries[entry.index as usize - 1].results.push(result);
+            }
+            self.entries[entry.index as usize - 1].open_transactions = self.count_transactions();
+        }
         if entry.kind == EntryKind::Watch {
             let watched = WatchedKeyspaces::decode_entry(entry.body.clone())?;
             if self.watched.values().all(|earlier| earlier.epoch < watched.epoch) {
@@ -183,9 +206,10 @@ impl ShardModel {
         }
         if entry.kind == EntryKind::Expire {
             let DueTimers { keyspace, timers } = DueTimers::decode(entry.body.clone())?;
-            let history = self.keyspaces.entry(keyspace).or_default();
             for (position, Timer { expiry_ms, key }) in timers.into_iter().enumerate() {
-                if expiry_ms <= log_time_ms && history.unreported.get(&key) == Some(&expiry_ms) {
+                let is_due = expiry_ms <= log_time_ms && self.write_lock(keyspace, &key, entry.index).is_none();
+                let history = self.keyspaces.entry(keyspace).or_default();
+                if is_due && history.unreported.get(&key) == Some(&expiry_ms) {
                     let version = version::new(entry.index, position);
                     history.push(Write { key, version, record: None, is_expiry: true }, true);
                 }
@@ -197,12 +221,17 @@ impl ShardModel {
         Operations::decode_all(&entry.body)?.into_iter().try_for_each(|request| self.append_request(entry, request))
     }
 
+    fn count_transactions(&self) -> (usize, usize) {
+        (self.transactions.parts.len(), self.transactions.commits.len())
+    }
+
     fn append_request(&mut self, entry: &Entry, request: Operations) -> Result<(), WireError> {
         let Operations { client, first_open_seq, ops } = request;
         let mut history = self.clients.remove(&client).unwrap_or_default();
         history.begin_entry(first_open_seq, entry.log_time_ms);
         for (position, op) in (self.entries[entry.index as usize - 1].results.len()..).zip(ops) {
             let result = match history.answer(&op, entry.log_time_ms) {
+                _ if op.kind == OpKind::Locked => WriteResult::new(Status::Locked, 0),
                 Some(result) => result,
                 None => {
                     let result = self.execute(&op, version::new(entry.index, position))?;
@@ -219,28 +248,28 @@ impl ShardModel {
     fn execute(&mut self, op: &Operation, version: u64) -> Result<WriteResult, WireError> {
         let (index, mut result) = (self.last_index(), WriteResult::new(Status::Ok, version));
         let mut changes = Changes::new();
-        match op.kind {
-            OpKind::Put | OpKind::Delete => {
-                let record = Record { value: op.value.clone(), version, expiry_ms: None };
-                changes.insert(op.key.clone(), (op.kind == OpKind::Put).then_some(record));
+        if op.kind == OpKind::Command {
+            let command = Command::decode(&op.key, op.value.clone())?;
+            accesses(op.keyspace, &command).for_each(|(name, writes)| self.transactions.access(&name, writes));
+            let before = |key: &[u8]| self.get(op.keyspace, key, index).cloned();
+            let interpreter = Interpreter { before: &before, version, now_ms: self.log_time_ms(index) };
+            match interpreter.run(&command) {
+                Ok((results, written)) => (result.output, changes) = (encode_results(&results), written),
+                Err(abort) => (result.status, result.output) = (Status::Aborted, abort.encode()),
             }
-            OpKind::Locked => return Ok(WriteResult::new(Status::Locked, 0)),
-            OpKind::Command => {
-                let before = |key: &[u8]| self.get(op.keyspace, key, index).cloned();
-                let interpreter = Interpreter { before: &before, version, now_ms: self.log_time_ms(index) };
-                match interpreter.run(&Command::decode(&op.key, op.value.clone())?) {
-                    Ok((results, written)) => (result.output, changes) = (encode_results(&results), written),
-                    Err(abort) => (result.status, result.output) = (Status::Aborted, abort.encode()),
-                }
-            }
+        } else {
+            self.transactions.access(&(op.keyspace, op.key.clone()), true);
+            let record = Record { value: op.value.clone(), version, expiry_ms: None };
+            changes.insert(op.key.clone(), (op.kind == OpKind::Put).then_some(record));
         }
-        let is_watched = self.retention_ms(op.keyspace, index).is_some();
-        for (key, record) in changes {
-            let write = Write { key, version, record, is_expiry: false };
-            self.keyspaces.entry(op.keyspace).or_default().push(write, is_watched);
-        }
+        changes.into_iter().for_each(|(key, record)| self.write(op.keyspace, key, version, record));
         let fingerprint = fingerprint(op.keyspace, op.kind, &op.key, &op.value);
         self.executions.insert(version, Execution { fingerprint, result: result.clone() });
         Ok(result)
+    }
+
+    fn write(&mut self, keyspace: KeyspaceId, key: Bytes, version: u64, record: Option<Record>) {
+        let is_watched = self.retention_ms(keyspace, self.last_index()).is_some();
+        self.keyspaces.entry(keyspace).or_default().push(Write { key, version, record, is_expiry: false }, is_watched);
     }
 }

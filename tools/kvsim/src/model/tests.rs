@@ -24,7 +24,7 @@ fn append(shard: &mut ShardModel, log_time_ms: u64, ops: Vec<Operation>) -> Vec<
     Operations { client: ClientId([1; 16]), first_open_seq: 1, ops }.encode(&mut body);
     let (generation, kind, body) = (Generation(1), EntryKind::Operations, Bytes::from(body));
     let entry = Entry { shard: ShardId(1), generation, term: 1, index, log_time_ms, kind, body, body_crc: 0 };
-    assert_eq!(shard.append(&entry, index * 1_000), Ok(()));
+    assert_eq!(shard.append(&entry, index * 1_000, index), Ok(()));
     shard.results(index).iter().map(|result| result.status).collect()
 }
 

@@ -160,9 +160,41 @@ const SPLIT_PROBES: &[Probe] = &[
     ("crash after the parent was unlisted", "crashes_after_unlisting", 55),
 ];
 
-fn counter_probes(is_eventual: bool, has_splits: bool) -> impl Iterator<Item = Probe> {
-    let probes = if is_eventual { EVENTUAL_PROBES } else { PROBES };
-    probes.iter().chain(SPLIT_PROBES.iter().filter(move |_| has_splits)).copied()
+/// The additional probes of a run with transactions.
+const TRANSACTION_PROBES: &[Probe] = &[
+    ("transaction committed", "transactions_committed", 90),
+    ("transaction failed", "transactions_failed", 90),
+    ("transaction on two keyspaces", "transactions_across_keyspaces", 5),
+    ("attempt restarted", "transaction_conflicts", 90),
+    ("attempt abandoned", "transactions_abandoned", 50),
+    ("closure in conflict", "closures_in_conflict", 90),
+    ("validation failed", "validations_failed", 80),
+    ("request waited for a lock", "transaction_lock_waits", 90),
+    ("key refused as locked", "keys_refused_as_locked", 30),
+    ("inquiry ended in a commit", "inquiries_committed", 10),
+    ("inquiry ended in an abort", "inquiries_aborted", 20),
+    ("expiry check passed", "expiry_checks_passed", 80),
+    ("expiry check failed", "expiry_checks_failed", 20),
+    ("decision repeated", "decisions_repeated", 0),
+    ("snapshot of transactions audited", "snapshots_audited", 70),
+    ("part prepared at an election", "parts_across_elections", 30),
+    ("part prepared at a snapshot transfer", "parts_across_transfers", 5),
+    ("part prepared at a repair", "parts_across_repairs", 0),
+    ("part prepared at a keyspace drop", "parts_across_drops", 0),
+    ("part prepared on a full disk", "parts_across_full_disks", 5),
+];
+
+/// The additional probe of a run with both.
+const SPLIT_TRANSACTION_PROBES: &[Probe] = &[("part prepared at a split", "parts_across_splits", 10)];
+
+fn counter_probes(is_eventual: bool, has_splits: bool, has_transactions: bool) -> impl Iterator<Item = Probe> {
+    let lists = [
+        (if is_eventual { EVENTUAL_PROBES } else { PROBES }, true),
+        (SPLIT_PROBES, has_splits),
+        (TRANSACTION_PROBES, has_transactions),
+        (SPLIT_TRANSACTION_PROBES, has_splits && has_transactions),
+    ];
+    lists.into_iter().filter(|(_, applies)| *applies).flat_map(|(probes, _)| probes).copied()
 }
 
 fn probed_faults(has_splits: bool) -> impl Iterator<Item = FaultKind> {
@@ -172,7 +204,7 @@ fn probed_faults(has_splits: bool) -> impl Iterator<Item = FaultKind> {
 
 /// Returns each probe of runs with `options`, and the percentage of the seeds that can be expected to hit it.
 fn expected_percentages(options: &Options) -> Vec<(String, u8)> {
-    let counters = counter_probes(options.eventual, options.splits)
+    let counters = counter_probes(options.eventual, options.splits, Plan::new(0, options).workload.has_transactions)
         .filter(|(_, counter, _)| !options.beyond_fault_model || !CLOCK_COUNTERS.contains(counter))
         .map(|(probe, _, percent)| (probe.to_owned(), percent));
     let faults = probed_faults(options.splits).map(|kind| {
@@ -185,7 +217,7 @@ fn expected_percentages(options: &Options) -> Vec<(String, u8)> {
 
 /// Returns the number of hits of every probe in one run, including one probe per fault kind.
 pub fn probe_hits(outcome: &Outcome) -> BTreeMap<String, u64> {
-    let probes = counter_probes(outcome.is_eventual, outcome.has_splits);
+    let probes = counter_probes(outcome.is_eventual, outcome.has_splits, outcome.has_transactions);
     let mut all: BTreeMap<_, _> = probes.map(|(probe, name, _)| (probe.to_owned(), outcome.counter(name))).collect();
     all.extend(probed_faults(outcome.has_splits).map(|kind| (fault_probe(kind), 0)));
     for fault in &outcome.faults {
@@ -315,7 +347,8 @@ mod tests {
     #[test]
     fn every_probe_names_a_counter() {
         for is_eventual in [false, true] {
-            assert!(probe_hits(&Outcome { is_eventual, has_splits: true, ..Outcome::default() }).contains_key("flush"));
+            let outcome = Outcome { is_eventual, has_splits: true, has_transactions: true, ..Outcome::default() };
+            assert!(probe_hits(&outcome).contains_key("flush"));
         }
     }
 

@@ -5,7 +5,7 @@ use crate::checker::settled::find_unsettled;
 use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
 use crate::workload::mix::Turn;
 use crate::workload::stale_read_probe::key_per_shard;
-use crate::workload::{Caller, counters};
+use crate::workload::{Caller, counters, transactions};
 use crate::world::rng::{SimRng, Stream};
 use ringkv_session::ReadLevel;
 use std::cell::Cell;
@@ -26,6 +26,8 @@ const SETTLE_POLL_NS: u64 = 500 * MS;
 const CATCH_UP_TIMEOUT_NS: u64 = 20_000 * MS;
 /// Time within which the last read snapshots must have ended, and their leases too.
 const PINS_TIMEOUT_NS: u64 = 30_000 * MS;
+/// Time within which the last transactions must have ended.
+const TRANSACTIONS_TIMEOUT_NS: u64 = 10_000 * MS;
 /// Time that the replicas then have to converge to the same state.
 const CONVERGE_TIMEOUT_NS: u64 = 10_000 * MS;
 /// Interval between checks for convergence.
@@ -49,6 +51,7 @@ impl Simulation {
             && (cluster.map().epoch == epoch || self.check_availability())
             && self.check_watches()
             && self.check_pins()
+            && self.check_transactions_end()
             && self.check_eventual()
             && self.check_convergence()
             && (!cluster.plan.has_accident || self.check_accident());
@@ -110,7 +113,11 @@ impl Simulation {
             if cluster.plan.workload.mix_percent > 0 {
                 let rng = SimRng::new(cluster.plan.seed, Stream::Client, caller.number << 8 | 1);
                 let workload = Rc::new(cluster.plan.workload.clone());
-                counters::audit(&Turn { caller, rng, workload, timeout_ms: PROBE_TIMEOUT_MS }).await;
+                let turn = Turn { caller, rng, workload, timeout_ms: PROBE_TIMEOUT_MS };
+                counters::audit(&turn).await;
+                if turn.workload.has_transactions {
+                    transactions::audit(&Turn { timeout_ms: LIVENESS_TIMEOUT_MS, ..turn }).await;
+                }
             }
             done.set(true);
         });
@@ -166,6 +173,12 @@ impl Simulation {
             Some(format!("{} still has {} pins and {} holds", view.id, view.queues.pins, view.queues.holds))
         };
         self.expect_by(self.cluster.exec.now_ns() + PINS_TIMEOUT_NS, SETTLE_POLL_NS, find_problem)
+    }
+
+    /// Checks that no store keeps a transaction, a part, a commit record or a request that waits for a lock.
+    fn check_transactions_end(&self) -> bool {
+        let find_problem = || self.cluster.find_open_transactions();
+        self.expect_by(self.cluster.exec.now_ns() + TRANSACTIONS_TIMEOUT_NS, SETTLE_POLL_NS, find_problem)
     }
 
     /// Checks that all replicas reach the same applied index, that the idle WALs shrink to their bound, and that the

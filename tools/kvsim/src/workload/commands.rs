@@ -117,10 +117,29 @@ pub(super) async fn on_cold_keys(turn: &Turn) {
     drop(turn.atomic(Group::random(turn, true).command()).await);
 }
 
+/// Runs random commands on 2 or 3 groups as one transaction.
+pub(super) async fn across_groups(turn: &Turn) {
+    let mut all = Command::default();
+    for _ in 0..turn.rng.between(2, 3) {
+        let Command { conditions, steps } = Group::random(turn, turn.rng.ratio(1, 4)).command();
+        all.conditions.extend(conditions);
+        all.steps.extend(steps);
+    }
+    drop(turn.atomic(all).await);
+}
+
 /// Gets, puts or deletes a key that the commands also use.
 pub(super) async fn plain_call(turn: &Turn) {
-    let group = Group::random(turn, turn.rng.ratio(1, 2));
-    let (keyspace, key) = (KEYSPACE, group.key());
+    call_on(Group::random(turn, turn.rng.ratio(1, 2))).await;
+}
+
+/// Like [`plain_call`], on a key that transactions often lock.
+pub(super) async fn plain_call_on_hot_keys(turn: &Turn) {
+    call_on(Group::random(turn, false)).await;
+}
+
+async fn call_on(group: Group<'_>) {
+    let (turn, keyspace, key) = (group.turn, KEYSPACE, group.key());
     let (command, ttl_ms) = match turn.rng.below(10) {
         0..=3 => (SessionCommand::Get { keyspace, key }, None),
         4..=7 => (SessionCommand::Put { keyspace, key, value: group.value() }, None),

@@ -45,7 +45,7 @@ impl History {
 
     /// Returns the virtual time in nanoseconds, adjusted to increase strictly, so that events at one instant keep their
     /// order.
-    fn timestamp(&self) -> u64 {
+    pub(super) fn timestamp(&self) -> u64 {
         self.last_timestamp.set(self.exec.now_ns().max(self.last_timestamp.get() + 1));
         self.last_timestamp.get()
     }
@@ -154,6 +154,11 @@ impl History {
             *all.entry(name).or_default() += n;
         }
         all
+    }
+
+    /// Removes and returns the transactions on lists.
+    pub fn take_lists(&self) -> Vec<lincheck::Transaction> {
+        std::mem::take(&mut self.ledgers.lists.borrow_mut().history)
     }
 
     /// Removes and returns the operations recorded so far.

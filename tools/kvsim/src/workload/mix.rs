@@ -3,7 +3,7 @@
 //! Their calls do not enter the history for `lincheck`. The checker compares every result with the model, and some
 //! workloads also check an invariant of their own. To add a workload, write its function and add a row to `MIX`.
 
-use super::{Caller, Workload, commands, counters, lock, scan, stale_reads, ttl, watch};
+use super::{Caller, Workload, commands, counters, lock, scan, stale_reads, transactions, ttl, watch};
 use crate::checker::Checker;
 use crate::model::{Location, Record};
 use crate::world::cluster::KEYSPACE;
@@ -54,6 +54,7 @@ pub struct Ledgers {
     pub(super) sums: RefCell<counters::Sums>,
     pub(super) tokens: RefCell<lock::Tokens>,
     pub(super) waiters: RefCell<lock::Waiters>,
+    pub(super) lists: RefCell<transactions::lists::Lists>,
 }
 
 /// One turn of one client. A client plays many turns at the same time.
@@ -85,11 +86,14 @@ impl Turn {
         self.caller.history.checker()
     }
 
-    /// Returns a call with the turn's timeout, and with a read level that is linearizable in this run.
+    /// Returns a random read level that is linearizable in this run.
+    pub fn linearizable_level(&self) -> ReadLevel {
+        if !self.workload.no_lease && self.rng.ratio(3, 4) { ReadLevel::Linearizable } else { ReadLevel::ReadIndex }
+    }
+
+    /// Returns a call with the turn's timeout, and with such a read level.
     pub fn new_call(&self, command: Command) -> Call {
-        let use_lease = !self.workload.no_lease && self.rng.ratio(3, 4);
-        let level = if use_lease { ReadLevel::Linearizable } else { ReadLevel::ReadIndex };
-        Call { timeout_ms: Some(self.timeout_ms), level: Some(level), ..Call::new(command) }
+        Call { timeout_ms: Some(self.timeout_ms), level: Some(self.linearizable_level()), ..Call::new(command) }
     }
 
     /// Makes a call that counts as one operation of the run.

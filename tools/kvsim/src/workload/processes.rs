@@ -94,6 +94,10 @@ impl Clients {
             let reader = SnapshotReader::new(caller.clone(), rng.fork());
             self.cluster.exec.spawn(group, reader.run(self.workload.clone(), plan.load_ns));
         }
+        if self.workload.has_transactions {
+            let rng = SimRng::new(plan.seed, Stream::Transactions, caller.number);
+            self.cluster.exec.spawn(group, caller.clone().run_transactions(rng, self.workload.clone(), plan.load_ns));
+        }
         if let Some(eventual) = plan.eventual.clone() {
             let rng = SimRng::new(plan.seed, Stream::Eventual, caller.number);
             self.cluster.exec.spawn(group, caller.clone().run_eventual(self.cluster.clone(), eventual, rng));

@@ -9,7 +9,7 @@ use crate::world::cluster::KEYSPACE;
 use crate::world::rng::SimRng;
 use futures_util::future::join_all;
 use ringkv_session::scan::{Fetch, Page, ScanMerge, ScanSpec, ScanStep};
-use ringkv_session::{Call, Completion, ReadLevel};
+use ringkv_session::{Call, Completion, Error, QueryReply, ReadLevel};
 use ringkv_wire::range::KeyRange;
 use std::time::Duration;
 
@@ -74,6 +74,16 @@ pub(super) fn random_range(rng: &SimRng, registers: u64) -> KeyRange {
     }
 }
 
+/// Reads and checks one page of one shard.
+pub(super) async fn fetch_page(turn: &Turn, fetch: &Fetch, level: ReadLevel) -> Result<Box<QueryReply>, Error> {
+    let oldest = turn.checker().freshness(fetch.shard, level);
+    let call = Call { level: Some(level), ..turn.new_call(fetch.command()) };
+    let Completion::Query(result) = turn.submit(call).await else {
+        unreachable!("a query must complete with its own result")
+    };
+    result.inspect(|reply| turn.checker().check_page(fetch, oldest, reply))
+}
+
 impl Scan<'_> {
     /// Runs the scan. Returns whether it has reached the end of its range, or the problem that a check has found.
     async fn run(&mut self) -> Result<bool, String> {
@@ -115,17 +125,9 @@ impl Scan<'_> {
     async fn fetch_all(&self, merge: &mut ScanMerge, mut fetches: Vec<Fetch>) -> Result<bool, String> {
         let (turn, level) = (self.turn, self.level);
         fetches.iter_mut().for_each(|fetch| fetch.request.bytes = fetch.request.bytes.min(self.bytes_max));
-        let query = async |fetch: &Fetch| {
-            let oldest = turn.checker().freshness(fetch.shard, level);
-            let call = Call { level: Some(level), ..turn.new_call(fetch.command()) };
-            let Completion::Query(result) = turn.submit(call).await else {
-                unreachable!("a query must complete with its own result")
-            };
-            result.inspect(|reply| turn.checker().check_page(fetch, oldest, reply)).ok()
-        };
-        let replies = join_all(fetches.iter().map(&query)).await;
-        let is_answered = replies.iter().all(Option::is_some);
-        for (fetch, reply) in fetches.iter().zip(replies).filter_map(|(fetch, reply)| Some((fetch, reply?))) {
+        let replies = join_all(fetches.iter().map(|fetch| fetch_page(turn, fetch, level))).await;
+        let is_answered = replies.iter().all(Result::is_ok);
+        for (fetch, reply) in fetches.iter().zip(replies).filter_map(|(fetch, reply)| Some((fetch, reply.ok()?))) {
             merge.on_reply(fetch, reply.payload).map_err(|error| format!("refused a page: {error}"))?;
         }
         Ok(is_answered)

@@ -1,7 +1,7 @@
 //! Read snapshots at all levels, which drive the client's [`Coordinator`]. The checker sees each pin and each row.
 
 use super::scan::random_range;
-use super::{Caller, Workload};
+use super::{Caller, Workload, transactions};
 use crate::checker::snapshots::{check_pins, check_rows};
 use crate::model::VIOLATION;
 use crate::world::cluster::KEYSPACE;
@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use ringkv_session::scan::{Row, ScanMerge, ScanSpec, ScanStep};
 use ringkv_session::snapshot::{Coordinator, PinLevel, PinSpec, SnapshotHandle};
 use ringkv_session::{Call, Command, Completion, Error};
+use ringkv_wire::range::KeyRange;
 use ringkv_wire::ring::topology::DEFAULT_POOL;
 use std::ops::ControlFlow;
 use std::rc::Rc;
@@ -45,11 +46,18 @@ impl SnapshotReader {
             // Uneven delays let writes fall between the cuts, and the long ones let holds expire.
             let delay_ms = *rng.pick(&[0, 0, 0, 5, 30, 30, 30, 700]);
             let delay = async |_: &Call| exec.sleep(rng.below(2) * delay_ms * MS).await;
+            let is_audited = workload.has_transactions && level == PinLevel::Snapshot;
+            let call = is_audited.then(|| self.caller.history.timestamp());
             let taken = self.take(level, delay).await;
             if level == PinLevel::Snapshot {
                 checker.count(if taken.is_ok() { "read_snapshots" } else { "read_snapshots_failed" });
             }
             let Ok(handle) = taken else { continue };
+            if let Some(taken) = call.map(|call| call..self.caller.history.timestamp())
+                && let Ok(rows) = self.scan(&handle, ScanSpec::new(KeyRange::prefix(transactions::PREFIX))).await
+            {
+                transactions::audit_snapshot(&self.caller, taken, &rows);
+            }
             while exec.now_ns() < until_ns {
                 self.run_all(handle.renewals()).await;
                 exec.sleep(*rng.pick(&[0, 300, 3_000, 3_000]) * MS).await;

@@ -212,6 +212,18 @@ impl Cluster {
         self.nodes.iter().for_each(|node| node.clear_repaired_damage(&self.map(), &views));
     }
 
+    /// Returns a violation for the first store with a transaction, a part, a commit record or a waiter for a lock.
+    pub fn find_open_transactions(&self) -> Option<String> {
+        self.views().into_iter().find_map(|view| {
+            let parts: usize = view.shards.iter().map(|shard| shard.prepared_parts).sum();
+            let records: usize = view.shards.iter().map(|shard| shard.commit_records).sum();
+            let (id, queued) = (view.id, view.queues.transactions);
+            (parts + records + queued > 0).then(|| {
+                format!("Transaction: {id} still has {parts} parts, {records} commit records and {queued} queued items")
+            })
+        })
+    }
+
     /// Returns a violation for the first WAL that uses more disk space than an idle WAL may.
     pub fn oversized_wal(&self) -> Option<String> {
         // A segment grows to hold a large entry. A batch of commands with 64 KiB values outgrows a tiny segment too.

@@ -39,6 +39,8 @@ pub enum Stream {
     Eventual = 1 << 46,
     /// The split that may accompany a fault, with one stream per fault ID.
     Split = 1 << 47,
+    /// The transactions, with one stream per client.
+    Transactions = 1 << 48,
 }
 
 /// One deterministic random number stream.

@@ -72,6 +72,19 @@ fn splits_survive_faults() {
     assert_eq!(run(1, &options).trace, outcomes[1].trace, "two runs differ");
 }
 
+#[test]
+fn transactions_survive_faults_and_splits() {
+    let options = Options { transactions: true, splits: true, seconds: Some(12), ..Options::default() };
+    let outcomes = [0, 1, 2, 3].map(|seed| run(seed, &options));
+    for (seed, outcome) in outcomes.iter().enumerate() {
+        assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
+    }
+    for name in ["transactions_committed", "transaction_conflicts", "transaction_lock_waits", "validations"] {
+        assert!(outcomes.iter().any(|outcome| outcome.counter(name) > 0), "no {name}");
+    }
+    assert_eq!(run(1, &options).trace, outcomes[1].trace, "two runs differ");
+}
+
 /// Returns whether the seed injects a fault at least every 2 s.
 fn has_frequent_faults(seed: &u64) -> bool {
     Plan::new(*seed, &Options::default()).fault_gap_ns.1 <= 2_000_000_000

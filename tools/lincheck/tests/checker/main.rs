@@ -4,4 +4,5 @@
 
 mod command;
 mod histories;
+mod lists;
 mod random;

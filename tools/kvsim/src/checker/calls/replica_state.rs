@@ -30,15 +30,17 @@ impl Checker {
         if model.split_index(entry.shard).is_some_and(|split_index| split_index < index) {
             return;
         }
-        let shard = model.shard_mut(entry.shard);
-        if index > shard.last_index() + 1 {
+        let last_index = model.shard(entry.shard).last_index();
+        if index > last_index + 1 {
             return report(format!(", but no replica has applied index {}", index - 1));
         }
-        if index > shard.last_index() {
-            if let Err(error) = shard.append(entry, now_ns) {
+        let mut events = None;
+        if index > last_index {
+            if let Err(error) = model.append(entry, now_ns) {
                 report(format!(", which is invalid: {error}"));
             }
-            for execution in shard.executions(index) {
+            events = Some(model.shard_mut(entry.shard).take_events());
+            for execution in model.shard(entry.shard).executions(index) {
                 if !self.replies.borrow_mut().settle(execution.fingerprint) {
                     report(format!(
                         ", where version {} repeats a call or runs a refused one",
@@ -60,6 +62,8 @@ impl Checker {
             let [got, expected] = [results, expected].map(|all| all.get(at).map_or("nothing".to_owned(), describe));
             report(format!(" with another result: operation {at} has {got:.300}, but the model has {expected:.300}"));
         }
+        drop(model);
+        events.into_iter().for_each(|events| self.follow_transactions(entry, events));
     }
 
     /// Compares a replica's digest with the model. `map` is the store's map at the start of the digest.

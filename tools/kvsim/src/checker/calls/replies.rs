@@ -4,19 +4,23 @@
 //! same result, after the call started. A read must equal the model at an index that was current during the call.
 //! Together these rules imply linearizability, and they need no search because the log gives the order.
 //!
-//! For a stale read, the index may have been current earlier: by its bound, and by the staleness that it reports.
+//! For a stale read, the index may have been current earlier: by its bound, and by the staleness that it reports. Only a
+//! read that claims no freshness may see a key that a prepared transaction may write.
 
+use super::transactions::PendingTransaction;
 use crate::checker::Checker;
 use crate::checker::eventual::PendingEventual;
 use crate::model::{Location, ShardModel, VIOLATION, fingerprint};
 use crate::world::clock::true_wall_ms;
 use bytes::Bytes;
-use ringkv_session::{Call, Command, Completion, Error, Outcome, ReadLevel, Value};
+use ringkv_session::{Call, Command, Commit, Completion, Error, Outcome, ReadLevel, Value};
 use ringkv_wire::command::{self, Action, Step, TtlChange, encode_results};
 use ringkv_wire::entry::OpKind;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
+use ringkv_wire::transaction::Transaction;
 use ringkv_wire::value::ttl_to_ms;
 use ringkv_wire::version::index_of;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +44,11 @@ pub(in crate::checker) struct Replies {
 }
 
 impl Replies {
+    /// Counts the start of a write.
+    pub(super) fn expect(&mut self, fingerprint: u64) {
+        *self.unexecuted.entry(fingerprint).or_default() += 1;
+    }
+
     /// Counts an execution or a refusal of a write. Returns false if there are now more of these than calls.
     pub(in crate::checker) fn settle(&mut self, fingerprint: u64) -> bool {
         self.unexecuted.get_mut(&fingerprint).is_none_or(|count| {
@@ -54,6 +63,7 @@ pub struct PendingCall {
     /// One element per result of a strong call. The element is `None` if the keyspace does not exist.
     keys: Vec<Option<PendingKey>>,
     eventual: Option<PendingEventual>,
+    transaction: Option<PendingTransaction>,
 }
 
 /// One read or write of a call.
@@ -78,17 +88,62 @@ struct PendingKey {
 /// The kind, key and value of an operation. A read has no kind.
 type Request = (Option<OpKind>, Bytes, Bytes);
 
+/// Returns `command` with the default TTL of `call`.
+fn with_ttl(call: &Call, mut command: command::Command) -> command::Command {
+    for step in &mut command.steps {
+        step.ttl = match (call.ttl_ms, &step.action, step.ttl) {
+            (Some(ms), Action::Put(_), TtlChange::Clear) => TtlChange::Set(ms),
+            (Some(ms), Action::Increment(_) | Action::Append(_), TtlChange::Keep) => TtlChange::SetIfNone(ms),
+            (_, _, ttl) => ttl,
+        };
+    }
+    command
+}
+
+fn nonempty_commands(transaction: &Transaction) -> impl Iterator<Item = &(KeyspaceId, command::Command)> {
+    transaction.commands.iter().filter(|(_, command)| command.keys().next().is_some())
+}
+
+/// Returns the transaction that the session must send for `call`, unless a plain command can do its work.
+fn as_transaction(map: &ClusterMap, call: &Call) -> Option<Transaction> {
+    let is_plain = |keyspace: KeyspaceId, command: &command::Command| {
+        let mut locations = command.keys().map(|key| Location::of(map, keyspace, key));
+        let first = locations.next();
+        command.validate().is_ok() && locations.all(|location| Some(location) == first)
+    };
+    let (commands, ranges) = match &call.command {
+        Command::Atomic { keyspace, command } if !is_plain(*keyspace, command) => {
+            (vec![(*keyspace, command.clone())], Vec::new())
+        }
+        Command::Transaction(it) => match (Vec::from_iter(nonempty_commands(it).cloned()), it.ranges.clone()) {
+            (commands, ranges)
+                if ranges.is_empty() && matches!(&commands[..], [(id, it)] if it.may_write() && is_plain(*id, it)) =>
+            {
+                return None;
+            }
+            both => both,
+        },
+        _ => return None,
+    };
+    let commands = commands.into_iter().map(|(keyspace, command)| (keyspace, with_ttl(call, command))).collect();
+    Some(Transaction { commands, ranges })
+}
+
+/// Returns the result of a command or a transaction as its shard has reported it.
+fn reported(result: &Result<Commit, Error>) -> Result<WriteResult, &Error> {
+    match result {
+        Ok(ok) => Ok(WriteResult { status: Status::Ok, version: ok.version, output: encode_results(&ok.results) }),
+        Err(Error::Aborted(it)) => {
+            Ok(WriteResult { status: Status::Aborted, version: it.version, output: it.encode() })
+        }
+        Err(error) => Err(error),
+    }
+}
+
 /// Returns the operations that the session must send for `call`, in the order of its results.
 fn requests(call: &Call) -> Option<(KeyspaceId, Vec<Request>)> {
-    let atomic = |mut command: command::Command| {
-        for step in &mut command.steps {
-            step.ttl = match (call.ttl_ms, &step.action, step.ttl) {
-                (Some(ms), Action::Put(_), TtlChange::Clear) => TtlChange::Set(ms),
-                (Some(ms), Action::Increment(_) | Action::Append(_), TtlChange::Keep) => TtlChange::SetIfNone(ms),
-                (_, _, ttl) => ttl,
-            };
-        }
-        let (key, value) = command.encode();
+    let atomic = |command: command::Command| {
+        let (key, value) = with_ttl(call, command).encode();
         (Some(OpKind::Command), key, value)
     };
     let put = |key: &Bytes, value: &Bytes| {
@@ -106,6 +161,7 @@ fn requests(call: &Call) -> Option<(KeyspaceId, Vec<Request>)> {
         Command::PutMany { keyspace, pairs } => (*keyspace, pairs.iter().map(|(key, value)| put(key, value)).collect()),
         Command::Delete { keyspace, key } => (*keyspace, vec![(Some(OpKind::Delete), key.clone(), Bytes::new())]),
         Command::Atomic { keyspace, command } => (*keyspace, vec![atomic(command.clone())]),
+        Command::Transaction(it) => nonempty_commands(it).next().map(|(id, it)| (*id, vec![atomic(it.clone())]))?,
         _ => return None,
     })
 }
@@ -113,10 +169,14 @@ fn requests(call: &Call) -> Option<(KeyspaceId, Vec<Request>)> {
 impl Checker {
     /// Records the start of a call. Pass the result to [`Checker::end_call`], unless the call is abandoned.
     pub fn begin_call(&self, call: &Call) -> PendingCall {
+        let map = self.newest_map();
+        if let Some(transaction) = as_transaction(&map, call) {
+            return PendingCall { keys: Vec::new(), eventual: None, transaction: self.begin_transaction(transaction) };
+        }
         let Some((keyspace, requests)) = requests(call) else {
-            return PendingCall { keys: Vec::new(), eventual: self.begin_eventual_call(call) };
+            return PendingCall { keys: Vec::new(), eventual: self.begin_eventual_call(call), transaction: None };
         };
-        let (map, model, now_ns) = (self.newest_map(), self.model(), self.exec.now_ns());
+        let (model, now_ns) = (self.model(), self.exec.now_ns());
         let is_linearizable = matches!(call.level, None | Some(ReadLevel::Linearizable | ReadLevel::ReadIndex));
         let bound = match call.level {
             Some(ReadLevel::Any) => None,
@@ -130,7 +190,7 @@ impl Checker {
             let fingerprint = kind.map_or(0, |kind| fingerprint(keyspace, kind, &key, &value));
             let oldest_index = match kind {
                 Some(_) => {
-                    *self.replies.borrow_mut().unexecuted.entry(fingerprint).or_default() += 1;
+                    self.replies.borrow_mut().expect(fingerprint);
                     model.shard(shard).last_index() + 1
                 }
                 None => since_ns.map_or(0, |since_ns| model.shard(shard).index_at(since_ns)),
@@ -150,37 +210,31 @@ impl Checker {
                 is_command,
             })
         };
-        PendingCall { keys: requests.into_iter().map(begin).collect(), eventual: None }
+        PendingCall { keys: requests.into_iter().map(begin).collect(), eventual: None, transaction: None }
     }
 
     /// Checks the results of a call.
     pub fn end_call(&self, call: PendingCall, completion: &Completion) {
         let ack = |version| WriteResult::new(Status::Ok, version);
         call.eventual.iter().for_each(|call| self.end_eventual_call(call, completion));
+        if let (Some(transaction), Completion::Atomic(result)) = (&call.transaction, completion) {
+            self.end_transaction(transaction, reported(result));
+        }
         for (at, pending) in call.keys.iter().enumerate() {
             let Some(pending) = pending else { continue };
             let checked = match completion {
                 Completion::Get(Ok(found)) => self.check_read(pending, found.as_ref(), pending.bound),
                 Completion::GetMany(results) => match results.get(at) {
                     Some(Ok(found)) => {
-                        let staleness = results.source(at).and_then(|source| source.staleness);
-                        self.check_read(pending, found.map(|found| found.to_value()).as_ref(), staleness)
+                        let (source, found) = (results.source(at), found.map(|found| found.to_value()));
+                        let checked = self.check_read(pending, found.as_ref(), source.and_then(|it| it.staleness));
+                        checked.and_then(|()| source.map_or(Ok(()), |it| self.check_index(pending, found, it.index)))
                     }
                     _ => Ok(()),
                 },
                 Completion::Write(result) => self.check_write(pending, result.as_ref().map(|ok| ack(ok.version))),
                 Completion::WriteMany(all) => self.check_write(pending, all[at].as_ref().map(|ok| ack(ok.version))),
-                Completion::Atomic(Err(Error::Aborted(abort))) => {
-                    let result =
-                        WriteResult { status: Status::Aborted, version: abort.version, output: abort.encode() };
-                    self.check_write(pending, Ok(result))
-                }
-                Completion::Atomic(result) => {
-                    let result = result.as_ref();
-                    let result =
-                        result.map(|ok| WriteResult { output: encode_results(&ok.results), ..ack(ok.version) });
-                    self.check_write(pending, result)
-                }
+                Completion::Atomic(result) => self.check_write(pending, reported(result)),
                 _ => Ok(()),
             };
             if let Err(problem) = checked {
@@ -229,6 +283,16 @@ impl Checker {
         Ok(())
     }
 
+    /// Checks that a read has returned the state at the index that it reports. Read-only transactions rely on that.
+    fn check_index(&self, pending: &PendingKey, found: Option<Value>, index: u64) -> Result<(), String> {
+        let model = self.model();
+        let shard = model.shard(model.owner(pending.location).shard());
+        if pending.is_linearizable && !is_read_at(shard, pending, found.as_ref(), index) {
+            return Err(format!("read version {:?}, but reported index {index}", found.map(|found| found.version)));
+        }
+        Ok(())
+    }
+
     fn check_read(
         &self,
         pending: &PendingKey,
@@ -244,7 +308,9 @@ impl Checker {
         let claimed = staleness.map_or(0, |staleness| shard.index_at(earlier_ns(pending.started_ns, staleness)));
         let oldest = if pending.is_linearizable { pending.oldest_index } else { pending.oldest_index.max(claimed) };
         let mut indexes = oldest..=shard.last_index();
-        let explains = |&index: &u64| is_read_at(shard, pending, found, index);
+        let is_locked =
+            |index| staleness.is_some() && shard.write_lock(pending.keyspace, &pending.key, index).is_some();
+        let explains = |&index: &u64| is_read_at(shard, pending, found, index) && !is_locked(index);
         // A linearizable read proves only the oldest index that explains it. For other reads, any index will do.
         let index = if pending.is_linearizable { indexes.find(explains) } else { indexes.rfind(explains) };
         let summary = || found.map(|found| (found.version, found.value.len(), found.ttl));
@@ -253,8 +319,8 @@ impl Checker {
             let record = shard.get(pending.keyspace, &pending.key, oldest);
             let expected = record.map(|record| (record.version, record.value.len(), record.expiry_ms));
             return Err(format!(
-                "read (version, bytes, TTL) {:?}, which the key had at no index from {oldest} to {newest}; at the \
-                 first, it had (version, bytes, expiry) {expected:?} at log time {}",
+                "read (version, bytes, TTL) {:?}, which the key had at no index from {oldest} to {newest} without a \
+                 lock; at the first, it had (version, bytes, expiry) {expected:?} at log time {}",
                 summary(),
                 shard.log_time_ms(oldest)
             ));

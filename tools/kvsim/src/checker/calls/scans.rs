@@ -28,13 +28,15 @@ pub struct Freshness {
     /// The lowest log time by which TTLs may be judged, in ms, if the clocks are right.
     time_ms: u64,
     is_linearizable: bool,
+    /// Whether the read may cover a key that a prepared transaction may write.
+    ignores_locks: bool,
 }
 
 impl Checker {
     /// Returns the oldest state of `shard` that may answer a read that starts now.
     pub fn freshness(&self, shard: ShardId, level: ReadLevel) -> Freshness {
         let bound = match level {
-            ReadLevel::Any => return Freshness { index: 0, time_ms: 0, is_linearizable: false },
+            ReadLevel::Any => return Freshness { index: 0, time_ms: 0, is_linearizable: false, ignores_locks: true },
             ReadLevel::Bounded(bound) => bound,
             _ => Duration::ZERO,
         };
@@ -45,7 +47,7 @@ impl Checker {
         let history = ancestors.map(|range| model.shard(range.shard())).find(|history| history.last_index() > 0);
         let index = history.map_or(0, |history| history.index_at(since_ns));
         let time_ms = true_wall_ms(since_ns) - LOG_TIME_LAG_MS;
-        Freshness { index, time_ms, is_linearizable: !level.allows_stale() }
+        Freshness { index, time_ms, is_linearizable: !level.allows_stale(), ignores_locks: false }
     }
 
     /// Checks the page that answers `fetch`. `oldest` is the [freshness](Checker::freshness) at the start of the query.
@@ -80,6 +82,10 @@ fn compare_page(shard: &ShardModel, fetch: &Fetch, oldest: Freshness, reply: &Qu
         return Err(format!("exceeds its limits with {} rows", page.rows.len()));
     }
     let covered = |key: &Bytes| page.next.as_ref().is_none_or(|next| precedes(key, &next.key, request.reverse));
+    let mut locks = shard.write_locks(index).filter(|lock| !oldest.ignores_locks && lock.0 == fetch.keyspace);
+    if let Some((_, key, _)) = locks.find(|(_, key, _)| request.range.contains(key) && covered(key)) {
+        return Err(format!("covers {key:?}, which a prepared transaction may write"));
+    }
     let mut rows = page.rows.iter().peekable();
     let mut records: Vec<_> =
         shard.range(fetch.keyspace, &request.range, index).filter(|(key, _)| covered(key)).collect();

@@ -28,6 +28,12 @@ pub fn check_pins(model: &Model, handle: &SnapshotHandle, level: PinLevel, start
         if end_ns < instant_ns {
             return Err(format!("is of no single instant: {pinned:?} ended at {end_ns} ns, before {instant_ns} ns"));
         }
+        // A part that was prepared before that instant may belong to an acknowledged transaction.
+        let last_resolved = if level == PinLevel::Snapshot { u64::MAX } else { history.index_at(instant_ns) };
+        let mut locks = history.write_locks(pinned.index).filter(|_| level != PinLevel::Stale);
+        if let Some((_, key, _)) = locks.find(|&(.., since)| since <= last_resolved) {
+            return Err(format!("may lack a transaction: {key:?} is locked at {pinned:?}"));
+        }
     }
     Ok(())
 }

@@ -32,16 +32,22 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<usize> {
 /// Decodes the vote requests, vote replies and append replies in a sequence of complete frames. Other messages are
 /// skipped without decoding.
 pub fn votes_and_acks(bytes: &Bytes) -> Vec<PeerMessage> {
-    let (mut found, mut at) = (Vec::new(), 0);
+    let mut found = Vec::new();
+    for_each_frame(bytes, Kind::Peer, |frame| collect_from_frame(&frame, &mut found));
+    found
+}
+
+/// Calls `visit` with the body of each frame of the kind `wanted` in a sequence of complete frames.
+pub fn for_each_frame(bytes: &Bytes, wanted: Kind, mut visit: impl FnMut(Bytes)) {
+    let mut at = 0;
     while let (Some(&kind), Some(body_bytes)) = (bytes.get(at + KIND_OFFSET), u32_at(bytes, at + BODY_LEN_OFFSET)) {
         let body = at + FRAME_HEADER_BYTES;
         let end = (body + body_bytes).min(bytes.len());
-        if kind == Kind::Peer as u8 {
-            collect_from_frame(&bytes.slice(body.min(end)..end), &mut found);
+        if kind == wanted as u8 {
+            visit(bytes.slice(body.min(end)..end));
         }
         at = body + body_bytes;
     }
-    found
 }
 
 fn collect_from_frame(frame: &Bytes, found: &mut Vec<PeerMessage>) {

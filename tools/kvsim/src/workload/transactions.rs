@@ -1,0 +1,186 @@
+//! Transactions across shards and keyspaces, beside plain calls on the same keys.
+//!
+//! The checker evaluates each transaction again in the model. `lists` and `invariants` also have checks of their own,
+//! which need no model. The workload has its own random numbers, and a run without it has no transaction.
+
+mod invariants;
+pub(super) mod lists;
+
+use super::mix::{Turn, step};
+use super::{Caller, Workload, commands, scan};
+use crate::world::cluster::KEYSPACE;
+use crate::world::net::EventSink;
+use crate::world::rng::SimRng;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use ringkv_session::scan::{Row, ScanMerge, ScanStep};
+use ringkv_session::transaction::{Run, Verdict};
+use ringkv_session::{Call, Command, Completion, Error, Value};
+use ringkv_wire::command::{self, Action, Check, Condition, Step, TtlChange};
+use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::range::KeyRange;
+use std::ops::Range;
+use std::rc::Rc;
+
+/// The start of this workload's own keys. They lie among the registers, so that scans and watches meet them.
+pub(super) const PREFIX: &str = "k1/";
+/// The mean time between two bursts of all clients together. A burst has 1 to 4 turns on the same keys.
+const BURST_GAP_NS: u64 = 700_000_000;
+/// The most runs of one closure. From the third on, a closure that only reads validates under locks.
+const RUNS_MAX: u32 = 4;
+
+impl Caller {
+    /// Starts bursts of turns until the virtual time `until_ns`.
+    pub(super) async fn run_transactions(self, rng: SimRng, workload: Rc<Workload>, until_ns: u64) {
+        let (exec, group) = (self.client.host().exec(), self.client.host().group());
+        let timeouts_ms = workload.timeouts_ms[self.number as usize % workload.timeouts_ms.len()];
+        loop {
+            exec.sleep(rng.below(2 * BURST_GAP_NS * workload.clients as u64)).await;
+            if exec.now_ns() >= until_ns {
+                return;
+            }
+            let family = rng.below(10);
+            for _ in 0..rng.between(1, 4) {
+                let timeout_ms = *rng.pick(&timeouts_ms);
+                let turn = Turn { caller: self.clone(), rng: rng.fork(), workload: workload.clone(), timeout_ms };
+                exec.spawn(group, async move {
+                    pause(&turn).await;
+                    play(&turn, family).await;
+                });
+            }
+        }
+    }
+}
+
+async fn play(turn: &Turn, family: u64) {
+    match (family, turn.rng.below(8)) {
+        (0..=3, _) => lists::play(turn).await,
+        (4, _) => invariants::play_bank(turn).await,
+        (5 | 6, _) => invariants::play_index(turn).await,
+        (_, 0) => commands::plain_call_on_hot_keys(turn).await,
+        (_, 1) => commands::on_hot_keys(turn).await,
+        (_, 2) => write_under_lease(turn).await,
+        (_, 3) => summarize_range(turn).await,
+        _ => commands::across_groups(turn).await,
+    }
+}
+
+/// Reads the final state, which must be readable.
+pub(crate) async fn audit(turn: &Turn) {
+    for result in [lists::audit(turn).await, invariants::audit_bank(turn).await, invariants::audit_index(turn).await] {
+        if let Err(error) = result {
+            turn.report_violation(format!("Transaction: a final read failed after all faults ended: {error}"));
+        }
+    }
+}
+
+/// Checks the `rows` with [`PREFIX`] of a snapshot that was taken between the timestamps `taken`.
+pub(super) fn audit_snapshot(caller: &Caller, taken: Range<u64>, rows: &[Row]) {
+    caller.history.checker().count("snapshots_audited");
+    lists::record_snapshot(caller, taken, rows);
+    invariants::check_bank(caller, rows);
+    invariants::check_index(caller, rows);
+}
+
+/// Sleeps for about the time of a commit, or not at all, so that concurrent turns meet at each step.
+async fn pause(turn: &Turn) {
+    let max_us = *turn.rng.pick(&[1, 1, 2_000, 10_000, 50_000]);
+    turn.caller.client.host().exec().sleep(turn.rng.below(max_us) * 1_000).await;
+}
+
+/// Writes a key under a condition on another one, whose TTL ends at about the time of the commit.
+async fn write_under_lease(turn: &Turn) {
+    let [lease, guarded] = ["lease", "guarded"].map(|name| Bytes::from(format!("{PREFIX}{name}{}", turn.rng.below(3))));
+    let ttl_ms = turn.rng.between(1, *turn.rng.pick(&[15, 60, 600]));
+    let put = Command::Put { keyspace: KEYSPACE, key: lease.clone(), value: turn.unique_value(16) };
+    turn.submit(Call { ttl_ms: Some(ttl_ms), ..turn.new_call(put) }).await;
+    let mut steps = vec![step(&guarded, Action::Put(turn.unique_value(16)))];
+    steps.extend(turn.rng.ratio(1, 2).then(|| Step { ttl: TtlChange::Set(ttl_ms), ..step(&lease, Action::Touch) }));
+    let conditions = vec![Condition { key: lease, check: Check::Present }];
+    drop(turn.atomic(command::Command { conditions, steps }).await);
+}
+
+/// Stores the number of rows in a range that other workloads change, and in which keys expire.
+async fn summarize_range(turn: &Turn) {
+    let (rng, key) = (&turn.rng, Bytes::from(format!("{PREFIX}summary")));
+    let range = KeyRange::prefix(rng.pick(&["{hot1}", "{hot2}", "ttl1", "k1/lease", "{cold1"]));
+    let (limit, reverse) = (*rng.pick(&[1, 2, 20]), rng.ratio(1, 2));
+    let body = async |closure: &mut Closure| {
+        let rows = closure.scan(range.clone(), limit, reverse).await?;
+        closure.write(&key, Action::Put(rows.len().to_string().into()));
+        Ok(())
+    };
+    drop(transact(turn, body).await);
+}
+
+/// One run of a closure. It drives the client's [`Run`] as the client library does.
+struct Closure<'t> {
+    turn: &'t Turn,
+    run: Run,
+}
+
+impl Closure<'_> {
+    fn new(turn: &Turn) -> Closure<'_> {
+        Closure { turn, run: Run::new(turn.linearizable_level()) }
+    }
+
+    async fn submit(&self, call: Call) -> Completion {
+        self.turn.submit(Call { timeout_ms: Some(self.turn.timeout_ms), ..call }).await
+    }
+
+    /// Reads `keys` in one call, so that later gets of them need none.
+    async fn fetch(&mut self, keyspace: KeyspaceId, keys: &[Bytes]) -> Result<(), Error> {
+        let Some(fetch) = self.run.fetch(keyspace, keys)? else { return Ok(()) };
+        let completion = self.submit(fetch.call()).await;
+        pause(self.turn).await;
+        self.run.on_fetched(fetch, completion)
+    }
+
+    async fn get(&mut self, keyspace: KeyspaceId, key: &Bytes) -> Result<Option<Value>, Error> {
+        self.fetch(keyspace, std::slice::from_ref(key)).await?;
+        self.run.get(keyspace, key)
+    }
+
+    async fn scan(&mut self, range: KeyRange, limit: u64, reverse: bool) -> Result<Vec<Row>, Error> {
+        let (spec, level) = (self.run.scan_spec(KEYSPACE, range, limit, reverse), self.run.level());
+        let mut merge = ScanMerge::new(&self.turn.checker().newest_map(), KEYSPACE, spec.clone())?;
+        let mut rows = Vec::new();
+        loop {
+            match merge.step() {
+                ScanStep::Done => return self.run.on_scanned(KEYSPACE, &spec, limit, rows),
+                ScanStep::Page(page) => rows.extend(page.rows),
+                ScanStep::Fetch(fetches) => {
+                    let replies = join_all(fetches.iter().map(|fetch| scan::fetch_page(self.turn, fetch, level))).await;
+                    fetches.iter().zip(replies).try_for_each(|(fetch, reply)| merge.on_reply(fetch, reply?.payload))?;
+                    pause(self.turn).await;
+                }
+            }
+        }
+    }
+
+    fn write(&mut self, key: &Bytes, action: Action) {
+        self.run.write(KEYSPACE, step(key, action));
+    }
+
+    /// Commits or validates the run, which follows this number of `conflicts`.
+    async fn end(self, conflicts: u32) -> Result<Verdict, Error> {
+        let ending = self.run.commit(conflicts)?;
+        let verdict = ending.judge(join_all(ending.calls().into_iter().map(|call| self.submit(call))).await);
+        if verdict == Ok(Verdict::Conflict) {
+            self.turn.checker().count("closures_in_conflict");
+        }
+        verdict
+    }
+}
+
+/// Runs `body` until it commits, and returns its result. Returns `None` if each run has had a conflict.
+async fn transact<T>(turn: &Turn, body: impl AsyncFn(&mut Closure) -> Result<T, Error>) -> Result<Option<T>, Error> {
+    for conflicts in 0..RUNS_MAX {
+        let mut closure = Closure::new(turn);
+        let result = body(&mut closure).await?;
+        if closure.end(conflicts).await? != Verdict::Conflict {
+            return Ok(Some(result));
+        }
+    }
+    Ok(None)
+}
