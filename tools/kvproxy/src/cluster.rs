@@ -91,11 +91,15 @@ pub struct Coordination {
 impl MultiKey {
     /// Returns whether `op` has several keys, and they must be read or written together.
     fn covers(self, op: &Op) -> bool {
-        let bytes = || op.keys().map(|key| key.len() + KEY_FRAMING_BYTES).chain(op.values().map(|value| value.len()));
         self == MultiKey::Atomic
             && (2..=TRANSACTION_ITEMS_MAX).contains(&op.keys().count())
-            && bytes().sum::<usize>() <= COMMAND_BYTES_MAX
+            && transaction_bytes(op) <= COMMAND_BYTES_MAX
     }
+}
+
+/// Returns an upper bound on the size that `op`, which has several keys, takes in a transaction.
+fn transaction_bytes(op: &Op) -> usize {
+    op.keys().map(|key| key.len() + KEY_FRAMING_BYTES).chain(op.values().map(|value| value.len())).sum()
 }
 
 impl Coordination {

@@ -7,13 +7,14 @@
 //! of this client could read the intermediate values. Consecutive updates of one key, such as `INCR` and `EXPIRE`, join
 //! one [`Block`], so that they share a round trip.
 //!
-//! An atomic `MSET` or `DEL` is a block of its own. An atomic `MGET` or `EXISTS` is a read that the reader validates.
+//! An atomic `MSET` or `DEL` is a block too. Small `MSET`s share one, so that they do not compete for locks. An atomic
+//! `MGET` or `EXISTS` is a read that the reader validates.
 
 use super::block::{Block, Progress};
 use super::databases::Database;
 use super::failure::{Failure, error_text};
 use super::reader::{Charge, Reader, Reads, wait_for_room};
-use super::{Caller, Job, MultiKey, Queued, eventual};
+use super::{Caller, Job, MultiKey, Queued, eventual, transaction_bytes};
 use crate::commands::{Op, Update};
 use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
 use crate::outbox::ReplySlot;
@@ -61,6 +62,8 @@ pub struct Batch<'a> {
     places: Vec<(usize, usize)>,
     /// The number of values that the blocks return.
     block_values: usize,
+    /// The index and the size in bytes of the last block of `MSET`s.
+    last_msets: Option<(usize, usize)>,
 }
 
 /// Returns the batch for the longest conflict-free prefix of `jobs`, and the length of that prefix.
@@ -110,6 +113,7 @@ impl<'a> Batch<'a> {
                 let fits = pairs.iter().all(|(key, _)| unused_or(key, Access::Set));
                 fits.then(|| pairs.iter().for_each(|(key, value)| self.set(key, value))).is_some()
             }
+            Job::Op(op @ Op::Set(_)) => self.try_add_mset(op),
             // Removes of one key cannot be coalesced: the second must report that the key is absent.
             Job::Op(op @ Op::Remove(keys)) if !multi_key.covers(op) => {
                 let fits = keys.iter().all(|key| !self.accesses.contains_key(&key[..]));
@@ -131,6 +135,24 @@ impl<'a> Batch<'a> {
             }
             Job::Watch(_) | Job::Select | Job::Sweep(_) => false,
         }
+    }
+
+    /// Adds an atomic `MSET` to the last block of `MSET`s if it fits there, and otherwise as a new block.
+    fn try_add_mset(&mut self, op: &'a Op) -> bool {
+        let bytes = transaction_bytes(op);
+        let open = self.last_msets.filter(|(_, used_bytes)| used_bytes + bytes <= SMALL_BYTES);
+        let (at, used_bytes) = open.unwrap_or((self.blocks.len(), 0));
+        if op.keys().any(|key| self.accesses.get(&key[..]).is_some_and(|used| *used != (Access::Exclusive, at))) {
+            return false;
+        }
+        if open.is_none() {
+            self.blocks.push(Block { ops: Vec::new(), watches: &[] });
+        }
+        self.accesses.extend(op.keys().map(|key| (&key[..], (Access::Exclusive, at))));
+        self.places.push((at, self.blocks[at].ops.len()));
+        self.blocks[at].ops.push(op);
+        self.last_msets = Some((at, used_bytes + bytes));
+        true
     }
 
     fn try_add_block(&mut self, block: Block<'a>, access: Access, values_max: usize) -> bool {

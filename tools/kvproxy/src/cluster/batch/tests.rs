@@ -163,3 +163,10 @@ fn commands_on_several_keys_are_atomic_within_the_limits() {
     let jobs = jobs(&[get("a"), Op::Mget(vec![b("b"), b("a")]), Op::Mget(vec![b("c")]), Op::Exists(vec![b("a"); 2])]);
     assert_eq!(next(&jobs, false, MultiKey::Atomic, |_| true).0.reads.atomic, [1..3, 4..6]);
 }
+
+#[test]
+fn small_atomic_msets_share_a_block() {
+    let mset = |key: &str, value: &str| Op::Set(vec![(b("a"), b(value)), (b(key), b(value))]);
+    let (small, large) = (mset("b", "1"), mset("b", &"x".repeat(SMALL_BYTES)));
+    assert_eq!(batch_sizes(&[small.clone(), get("c"), small.clone(), mset("c", "2"), large, small]), [3, 1, 1, 1]);
+}

@@ -13,7 +13,7 @@ fn basic_commands_match_redis() {
     client.assert_reply("SET a 1", "+OK\r\n");
     client.assert_reply("GET a", "$1\r\n1\r\n");
     client.assert_reply("GET none", "$-1\r\n");
-    client.assert_reply("MSET b 22 c 333", "+OK\r\n");
+    client.assert_reply("MSET b 0 c 333\r\nMSET a 1 b 22", "+OK\r\n+OK\r\n");
     client.assert_reply("MGET c none b a c", "*5\r\n$3\r\n333\r\n$-1\r\n$2\r\n22\r\n$1\r\n1\r\n$3\r\n333\r\n");
     client.assert_reply("STRLEN c", ":3\r\n");
     client.assert_reply("EXISTS a b none a", ":3\r\n");
