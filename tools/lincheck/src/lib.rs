@@ -65,8 +65,8 @@
 //! ```
 //!
 //! The example is one line. Each list is initially empty, and no two appends to it may have the same value. Each run of
-//! a closure is a transaction of its own, and has `failed` after a conflict. A plain get or append is a transaction with
-//! one step. The reads of a snapshot are one transaction, with the times of the call that took it.
+//! a closure is a transaction of its own, and has `failed` after a conflict. A plain get or append is a transaction
+//! with one step. The reads of a snapshot are one transaction, with the times of the call that took it.
 
 mod check;
 mod events;

@@ -166,8 +166,8 @@ impl Mutation {
     }
 }
 
-/// Returns a copy of a valid `history` in which one read lacks an append that had returned before its call, or `None` if
-/// no read is suitable. [`check_lists`](crate::check_lists) must reject the copy.
+/// Returns a copy of a valid `history` in which one read lacks an append that had returned before its call, or `None`
+/// if no read is suitable. [`check_lists`](crate::check_lists) must reject the copy.
 pub fn with_stale_list(history: &[Transaction]) -> Option<Vec<Transaction>> {
     let mut copy = history.to_vec();
     let mut returns = std::collections::HashMap::new();

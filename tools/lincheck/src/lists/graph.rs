@@ -71,8 +71,8 @@ impl<'h> Graph<'h> {
         Some(cycles.min_by_key(Vec::len)?.into_iter().map(|(at, (kind, key))| (at, kind(key.to_owned()))).unzip())
     }
 
-    /// Returns the nodes of a cycle, against the direction of its edges. Kahn's algorithm removes each node that follows
-    /// no cycle, so each other node has a predecessor that remains.
+    /// Returns the nodes of a cycle, against the direction of its edges. Kahn's algorithm removes each node that
+    /// follows no cycle, so each other node has a predecessor that remains.
     fn any_cycle(&self) -> Option<Vec<usize>> {
         let mut incoming = vec![0_usize; self.edges.len()];
         self.edges.iter().flatten().for_each(|&(to, _)| incoming[to] += 1);
@@ -94,7 +94,7 @@ impl<'h> Graph<'h> {
         Some(path.split_off(path.iter().position(|&other| other == node)?))
     }
 
-    /// Returns the cycle through `start` with the fewest transactions. An auxiliary node adds nothing to a path's length.
+    /// Returns the cycle through `start` with the fewest transactions. Auxiliary nodes do not count.
     fn shortest_cycle_through(&self, start: usize) -> Option<Vec<(usize, Label<'h>)>> {
         let (mut reached_by, mut queue) = (vec![None; self.edges.len()], VecDeque::from([start]));
         while reached_by[start].is_none() {

@@ -4,8 +4,8 @@
 //! same result, after the call started. A read must equal the model at an index that was current during the call.
 //! Together these rules imply linearizability, and they need no search because the log gives the order.
 //!
-//! For a stale read, the index may have been current earlier: by its bound, and by the staleness that it reports. Only a
-//! read that claims no freshness may see a key that a prepared transaction may write.
+//! For a stale read, the index may have been current earlier: by its bound, and by the staleness that it reports. Only
+//! a read that claims no freshness may see a key that a prepared transaction may write.
 
 use super::transactions::PendingTransaction;
 use crate::checker::Checker;
