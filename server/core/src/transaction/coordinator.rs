@@ -112,6 +112,11 @@ impl<R> Coordinator<R> {
         self.running.values().map(|running| running.started_ns).min()
     }
 
+    /// Returns whether this leader runs the attempt `id`, and has not queued its decision.
+    pub fn is_undecided(&self, id: AttemptId) -> bool {
+        self.running.get(&id).is_some_and(|running| running.outcome.is_none())
+    }
+
     /// Lets a retry take over the running transaction with the same token. Returns `reply_to` if there is none.
     pub fn join(&mut self, token: &Token, reply_to: R, out: &mut Output<R>) -> Option<R> {
         let id = self.by_token.get(&(token.client, token.seq));

@@ -29,7 +29,8 @@ const OVERHEAD_BYTES: usize = 1024;
 /// The event that a plain request waits for.
 #[derive(Debug)]
 pub enum Wait {
-    /// No part holds a conflicting lock, and no earlier write waits for one of the keys.
+    /// No part holds a conflicting lock, and no earlier write waits for one of the keys. No further part gets such a
+    /// lock meanwhile.
     Write(Claim),
     /// No applied part may write one of the keys. No further part gets such a lock meanwhile.
     Read(Claim),
@@ -305,13 +306,13 @@ impl<W> Participant<W> {
         }
     }
 
-    /// A part passes no earlier waiter and no read. It need not wait for a holder whose `Resolve` is queued, because its
-    /// own record follows that one.
+    /// A part passes no earlier part and no plain request, which could time out behind a long queue of parts. It need
+    /// not wait for a holder whose `Resolve` is queued, because its own record follows that one.
     fn blocks_part(&self, ticket: u64, claim: &Claim) -> bool {
         self.held.conflicts(claim).any(|id| !self.resolving.contains_key(&id))
             || self.awaited.conflicts(claim).any(|waiter| match waiter {
-                Waiter::Part(other) | Waiter::Write(other) => other < ticket,
-                Waiter::Read(_) => true,
+                Waiter::Part(other) => other < ticket,
+                Waiter::Write(_) | Waiter::Read(_) => true,
             })
     }
 

@@ -216,6 +216,10 @@ impl Attempt {
         let mut end = None;
         for at in 0..self.progress.len() {
             let (share, progress) = (&self.plan.shares[at], &self.progress[at]);
+            // Otherwise each attempt in the queue of a healthy key would lock it for a whole timeout.
+            if progress.result.is_none() && progress.asked != Some(Asked::Probe) && silent.contains(&share.shard) {
+                end = Some(End::Abandon(Status::ParticipantDown));
+            }
             if progress.asked.is_none() || now_ns < progress.resend_ns {
                 continue;
             }

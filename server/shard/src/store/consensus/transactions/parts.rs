@@ -70,6 +70,10 @@ impl<H: Host> TransactionHandler<'_, H> {
         let Body::Prepare { epoch, part, .. } = &prepare.body else { return };
         let mut raft = self.raft();
         let Ok(leader) = raft.transaction_leader(now, slot) else { return };
+        // The shard's own part must precede its decision in the log, but a preflight may end after that is queued.
+        if prepare.id.shard == prepare.to && !leader.coordinator.is_undecided(prepare.id) {
+            return;
+        }
         if leader.participant.on_repeated_prepare(now.boot_ns, prepare.id, &mut leader.out) {
             return;
         }
