@@ -19,6 +19,7 @@ use ringkv_wire::msg::heartbeat::StoreHeartbeat;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::msg::snapshot::SnapshotMessage;
+use ringkv_wire::transaction;
 use std::rc::Rc;
 
 /// The environment of a store that is about to start.
@@ -51,6 +52,10 @@ pub trait Flaw {
     fn on_heartbeat(&self, _heartbeat: &mut StoreHeartbeat) {}
     /// Edits a message between eventual replicas before the store receives it. Returns whether to deliver it.
     fn on_replication(&self, _from: StoreId, _message: &mut peer::Message) -> bool {
+        true
+    }
+    /// Edits a message of two-phase commit from another store before it is received. Returns whether to deliver it.
+    fn on_transaction(&self, _from: StoreId, _message: &mut transaction::peer::Message) -> bool {
         true
     }
     /// Returns whether the store is to receive no messages of this kind.

@@ -1,8 +1,8 @@
 //! Canary tests, which validate the checkers. Stores with planted bugs must be caught, and correct stores must pass.
 //!
 //! The `toy` module has minimal stores with their own bugs. The canaries in `list` run the production store on a host
-//! and disk that edit its inputs and outputs, so production code needs no test switches. Those in `eventual` do
-//! the same, but follow a short script instead of a seed.
+//! and disk that edit its inputs and outputs, so production code needs no test switches. Those in `eventual` and
+//! `transactions` do the same, but follow a short script instead of a seed.
 //!
 //! Canaries that need long simulations are ignored by default. Two more ignored tests help to maintain the list.
 //! `scan_all` measures each canary's detection rate on two-minute runs from seed 0, stopping after 10 detections or 300
@@ -25,4 +25,5 @@ mod scan;
 mod stress;
 pub mod table_editor;
 mod toy;
+mod transactions;
 mod wal_editor;

@@ -196,12 +196,22 @@ impl Harness {
 
     /// Runs the simulation until `future` completes, and returns its output.
     pub fn run<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> T {
+        self.wait_for(self.spawn(future))
+    }
+
+    /// Starts `future` beside the script, and returns the cell that gets its output.
+    pub fn spawn<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> Rc<RefCell<Option<T>>> {
         let result = Rc::new(RefCell::new(None));
         let done = result.clone();
         self.cluster.exec.spawn(self.caller.client.host().group(), async move {
             let value = future.await;
             *done.borrow_mut() = Some(value);
         });
+        result
+    }
+
+    /// Runs the simulation until a future from [`Harness::spawn`] completes, and returns its output.
+    pub fn wait_for<T>(&self, result: Rc<RefCell<Option<T>>>) -> T {
         assert!(self.run_until(TIMEOUT_MS, || result.borrow().is_some()), "the call must end");
         result.take().expect("the future has completed")
     }

@@ -14,3 +14,4 @@ mod regressions;
 mod seeds;
 mod shrink;
 mod store;
+mod transactions;

@@ -12,4 +12,4 @@ mod slow_links;
 mod splits;
 mod transfer;
 mod upgrades;
-mod watch;
+pub mod watch;

@@ -18,6 +18,7 @@ use ringkv_wire::msg::heartbeat::StoreHeartbeat;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::msg::snapshot::SnapshotMessage;
+use ringkv_wire::transaction;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -122,6 +123,16 @@ impl Inner {
                 let mut messages = decode_peer_messages(&message.body);
                 self.flaw.on_receive(from, &mut messages);
                 return encode_peer_frame(&messages, out);
+            }
+            (Kind::Transaction, Some(from)) => {
+                let mut all = transaction::peer::Message::decode_all(message.body).expect("messages must be valid");
+                all.retain_mut(|it| self.flaw.on_transaction(from, it));
+                if all.is_empty() {
+                    return;
+                }
+                let mut body = Vec::new();
+                all.iter().for_each(|it| it.encode(&mut body));
+                message.body = Bytes::from(body);
             }
             (Kind::Heartbeat, Some(_)) if let Ok(mut heartbeat) = StoreHeartbeat::decode(message.body.clone()) => {
                 self.flaw.on_heartbeat(&mut heartbeat);

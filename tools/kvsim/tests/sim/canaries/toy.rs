@@ -186,6 +186,8 @@ fn view(config: &StoreConfig, flaw: Flaw, term: u64) -> StoreView {
         log_time_ms: 0,
         session_bytes: 0,
         raft_bytes: 0,
+        prepared_parts: 0,
+        commit_records: 0,
         is_corrupt: false,
     });
     StoreView {

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 const KEYSPACE: KeyspaceId = KeyspaceId(1);
 /// The key that the tests watch. [`Harness::write_all`] writes other keys.
-const KEY: &str = "watched";
+pub const KEY: &str = "watched";
 
-fn set_retention(harness: &Harness, retention_ms: Option<u64>) {
+pub fn set_retention(harness: &Harness, retention_ms: Option<u64>) {
     harness.admin(Command::WatchKeyspace { name: "default".into(), retention_ms });
 }
 
@@ -41,7 +41,7 @@ async fn next_batch(client: &Client, watcher: &mut Watcher) -> Result<Batch, Err
     }
 }
 
-fn start(harness: &Harness) -> Cursor {
+pub fn start(harness: &Harness) -> Cursor {
     let client = harness.caller.client.clone();
     let mut watcher = Watcher::new(&harness.cluster.map(), KEYSPACE, KeyRange::key(KEY)).expect("a valid range");
     harness.run(async move {
@@ -199,7 +199,7 @@ fn put_with_ttl(harness: &Harness, keys: impl IntoIterator<Item: Into<Bytes>>, t
 }
 
 /// Returns the next events after `cursor`, and moves it on.
-fn next_events(harness: &Harness, cursor: &mut Cursor) -> Vec<Event> {
+pub fn next_events(harness: &Harness, cursor: &mut Cursor) -> Vec<Event> {
     let batch = harness.run(resume(harness, cursor)).expect("the watch must go on");
     *cursor = batch.cursor;
     batch.events

@@ -78,7 +78,7 @@ impl Flaw for EditsQueries {
 }
 
 /// Edits `message` if it is a query of `kind`.
-fn edit_query(message: &mut Message, kind: QueryKind, edit: impl FnOnce(&mut Query)) {
+pub fn edit_query(message: &mut Message, kind: QueryKind, edit: impl FnOnce(&mut Query)) {
     if message.kind == Kind::Query
         && let Ok(mut request) = QueryRequest::decode(message.body.clone())
         && request.query.kind == kind

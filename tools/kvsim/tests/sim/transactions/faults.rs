@@ -1,0 +1,226 @@
+//! Transactions beside lost leaders and quorums, dropped keyspaces, full disks, corruption and watches.
+
+use super::{HOME, OTHER, Script, commit, increments, step, transaction, two_groups};
+use crate::harness::{KEYS, MS, Setup};
+use crate::membership::watch;
+use futures_util::future::join_all;
+use kvsim::world::cluster::KEYSPACE;
+use kvsim::world::net::EventSink;
+use ringkv_session::ReadLevel;
+use ringkv_session::{Action, Cause, Check, Command, Completion, Condition, Error, Outcome, Status, Step, TtlChange};
+use ringkv_shard::config::StoreLimits;
+use ringkv_wire::ids::ShardId;
+use ringkv_wire::msg::admin::Command as AdminCommand;
+use ringkv_wire::ring::hash::Routing;
+
+fn is_refused(error: &Error, status: Status) -> bool {
+    error.failure().is_some_and(|it| it.cause == Cause::Replied(status) || it.refusal == Some(status))
+}
+
+/// Kills the leader and a follower of `shard`, and returns their machines.
+fn kill_quorum(script: &Script, shard: ShardId) -> [usize; 2] {
+    let leader = script.leader(shard);
+    let follower = (0..6).find(|&n| n != leader && script.shard_view(n, shard).is_some()).expect("a follower runs");
+    [leader, follower].into_iter().for_each(|n| script.cluster.kill(n, true));
+    [leader, follower]
+}
+
+#[test]
+fn locks_of_a_killed_coordinator_end_within_1_s_of_the_election() {
+    let script = Script::new(two_groups());
+    let task = script.prepare(increments([&script.a, &script.b]));
+    script.sleep(50);
+    // The retry of the client would lock the keys again.
+    let machine = script.caller.client.host().machine();
+    script.cut(machine, 0..6, true);
+    script.replace_leader(HOME);
+    let elected_ms = script.now_ms();
+    assert_eq!(script.parts(HOME) + script.parts(OTHER), 2);
+    assert!(script.run_until(1_000, || script.parts(HOME) + script.parts(OTHER) == 0));
+    println!("the locks have ended {} ms after the election", script.now_ms() - elected_ms);
+    script.heal();
+    script.cut(machine, 0..6, false);
+    script.wait_for(task).expect("the retry must commit");
+    script.assert_values([&script.a, &script.b], "1");
+    script.finish();
+}
+
+#[test]
+fn coordinator_without_a_quorum_blocks_only_its_locked_keys() {
+    let script = Script::new(two_groups());
+    let task = script.prepare(increments([&script.a, &script.b]));
+    let killed = kill_quorum(&script, HOME);
+    script.heal();
+    let keys = [script.b.clone(), script.key(OTHER, "free")];
+    // The first round waits for the lock. The second finds it stuck.
+    for timeout_ms in [600, 100] {
+        let (client, keys) = (script.caller.client.clone(), keys.clone());
+        let pairs = keys.iter().map(|key| (key.clone().into(), "0".into())).collect();
+        let get = Command::GetMany { keyspace: KEYSPACE, keys: keys.iter().collect() };
+        let calls = [get, Command::PutMany { keyspace: KEYSPACE, pairs }];
+        let done = script.run(async move { join_all(calls.map(|call| client.call(call, timeout_ms, None))).await });
+        let [Completion::GetMany(read), Completion::WriteMany(written)] = &done[..] else { panic!("{done:?}") };
+        assert!(read.get(1).unwrap().is_ok() && written[1].is_ok(), "{done:?}");
+        let errors = [read.get(0).unwrap().err(), written[0].as_ref().err()];
+        assert!(errors.iter().all(|error| error.is_some_and(|it| is_refused(it, Status::Locked))), "{done:?}");
+        script.sleep(1_000);
+    }
+    script.commit(increments([&keys[1], &script.key(OTHER, "also free")])).expect("unlocked keys must commit");
+    killed.into_iter().for_each(|n| script.cluster.start(n));
+    script.wait_for(task).expect("the retry must commit");
+    script.assert_values([&script.a, &script.b], "1");
+    script.finish();
+}
+
+#[test]
+fn retries_for_a_participant_without_a_quorum_lock_no_healthy_key() {
+    let script = Script::new(two_groups());
+    let killed = kill_quorum(&script, OTHER);
+    let (client, own) = (script.caller.client.clone(), increments([&script.a, &script.b]));
+    let task = script.spawn(async move { join_all((0..8).map(|_| commit(&client, own.clone(), 6_000))).await });
+    let exec = script.cluster.exec.clone();
+    let longest_ms = script.call_plainly(&[&script.a], &script.spawn(async move { exec.sleep(2_500 * MS).await }));
+    println!("plain calls have waited for up to {longest_ms} ms");
+    assert!(longest_ms < 1_000, "only the first attempt may keep the key locked until its timeout");
+    let counts = || ["parts_prepared", "transaction_lock_waits"].map(|name| script.counter(name));
+    let before = counts();
+    script.call_plainly(&[&script.a], &task);
+    assert!(before[0] > 0 && counts() == before);
+    let results = script.wait_for(task);
+    assert!(
+        results.iter().all(|it| it.as_ref().is_err_and(|it| is_refused(it, Status::ParticipantDown))),
+        "{results:?}"
+    );
+    script.sleep(2_500);
+    killed.into_iter().for_each(|n| script.cluster.start(n));
+    script.commit(increments([&script.a, &script.b])).expect("the transaction must commit");
+    script.assert_values([&script.a, &script.b], "1");
+    script.finish();
+}
+
+#[test]
+fn dropped_keyspace_loses_no_committed_write_of_another() {
+    let script = Script::new(two_groups());
+    let (name, routing) = (String::from("scratch"), Routing::Whole);
+    let (replicas, shards, watch_ms, eventual) = (None, None, None, None);
+    script.admin(AdminCommand::CreateKeyspace { name: name.clone(), routing, replicas, shards, watch_ms, eventual });
+    let (map, mut both) = (script.cluster.map(), increments([&script.a, &script.b]));
+    script.call(Command::RefreshMap { min_epoch: map.epoch });
+    let scratch = increments((0..16).map(|n| n.to_string())).commands.remove(0).1;
+    both.commands.push((map.keyspace(&name).expect("the keyspace must exist").id, scratch));
+    script.commit_unresolved(both.clone());
+    script.admin(AdminCommand::DropKeyspace { name, id: None });
+    script.sleep(3_000);
+    script.replace_leader(OTHER);
+    assert_eq!(script.parts(OTHER), 1);
+    script.heal();
+    assert!(matches!(script.commit(both), Err(Error::KeyspaceDropped { .. })));
+    script.assert_values([&script.a, &script.b], "1");
+    script.finish();
+}
+
+#[test]
+fn full_disks_complete_a_commit_and_allow_deletes_across_shards() {
+    let limits = StoreLimits { segment_bytes: 4 << 20, memtable_bytes: 256 << 10, ..two_groups().limits };
+    let script = Script::new(Setup { limits, ..two_groups() });
+    (0..6).for_each(|n| script.disk(n).set_size(Some(100 << 20)));
+    script.sleep(10_000);
+    script.commit_unresolved(increments([&script.a, &script.b]));
+    (0..6).for_each(|n| script.disk(n).set_size(Some(script.disk(n).used())));
+    script.sleep(3_000);
+    script.heal();
+    script.drain();
+    let (client, own) = (script.caller.client.clone(), increments([&script.a, &script.b]));
+    let error = script.run(async move { commit(&client, own, 1_000).await }).expect_err("the disks are full");
+    assert!(is_refused(&error, Status::DiskFull), "{error:?}");
+    script.assert_values([&script.a, &script.b], "1");
+    script.commit(transaction([&script.a, &script.b].map(|key| step(key, Action::Delete)))).expect("deletes go on");
+    script.finish();
+}
+
+fn sole_replicas_with_tables() -> Script {
+    let script = Script::new(Setup { nodes: 1, shards: 2, ..Setup::static_map() });
+    script.fill_tables(3);
+    script.sleep(1_000);
+    script
+}
+
+#[test]
+fn corrupt_block_of_a_sole_replica_refuses_only_its_transactions() {
+    let script = sole_replicas_with_tables();
+    script.tables(0).iter().for_each(|path| script.corrupt_blocks(0, path));
+    script.write(&script.a, "0", None);
+    let read_and_count = |n| transaction([step(&script.a, Action::Increment(1)), step(&format!("k{n}"), Action::Get)]);
+    let errors = Vec::from_iter((0..KEYS).filter_map(|n| script.commit(read_and_count(n)).err()));
+    assert!(!errors.is_empty());
+    assert!(
+        errors.iter().all(|it| it.outcome() == Outcome::NotApplied && is_refused(it, Status::Unreadable)),
+        "{errors:?}"
+    );
+    script.assert_values([&script.a], &(KEYS - errors.len() as u64).to_string());
+    script.drain();
+    script.cluster.clear();
+}
+
+/// A sole replica reads the keys of its own part before it locks them. Meanwhile the other part fails, and the reads of
+/// some rounds end between the proposal and the application of that decision.
+#[test]
+fn part_that_was_still_read_at_its_decision_leaves_no_lock() {
+    let script = sole_replicas_with_tables();
+    let latency = &script.cluster.nodes[0].latency;
+    let present = |key: String| Condition { key: key.into(), check: Check::Present };
+    for n in 0..KEYS {
+        latency.set_slow_reads(100, (n + 1) * MS / 15);
+        let mut failing = transaction([step(&format!("k{n}"), Action::Put("never".into()))]);
+        failing.commands[0].1.conditions = [format!("k{n}"), script.a.clone(), script.b.clone()].map(present).into();
+        assert!(matches!(script.commit(failing), Err(Error::Aborted(_))));
+        script.drain();
+    }
+    assert!(latency.reads() > KEYS / 2);
+    script.finish();
+}
+
+#[test]
+fn watcher_sees_no_expiry_of_a_key_whose_renewal_was_prepared_in_time() {
+    let script = Script::new(two_groups());
+    watch::set_retention(&script, Some(60_000));
+    let mut cursor = watch::start(&script);
+    script.write(watch::KEY, "lease", Some(500));
+    let position = Routing::Whole.position(KEYSPACE, watch::KEY.as_bytes());
+    let is_home = script.cluster.map().hash_range(HOME).contains(&position);
+    let (first, shard) = if is_home { (&script.b, HOME) } else { (&script.a, OTHER) };
+    let renewal = Step { ttl: TtlChange::Set(60_000), ..step(watch::KEY, Action::Touch) };
+    script.lose(|message| matches!(message.body, super::Body::Resolve { .. }));
+    script.commit(transaction([step(first, Action::Increment(1)), renewal])).expect("the renewal must commit");
+    script.sleep(2_000);
+    script.write(&script.key(shard, "clock"), "advances the log time", None);
+    assert_eq!(script.parts(shard), 1);
+    script.heal();
+    script.sleep(2_000);
+    let events = watch::next_events(&script, &mut cursor);
+    assert!(events.len() == 2 && events.iter().all(|event| event.value.is_some()), "{events:?}");
+    assert_eq!(script.counter("expiries_recorded"), 0);
+    script.finish();
+}
+
+#[test]
+fn read_that_ignores_a_lock_reports_no_staleness() {
+    let script = Script::new(two_groups());
+    let free = script.key(OTHER, "free");
+    script.write(&script.b, "1", None);
+    script.sleep(500);
+    script.commit_unresolved(increments([&script.a, &script.b]));
+    script.sleep(100);
+    let staleness = |key: &str| {
+        let command = Command::GetMany { keyspace: KEYSPACE, keys: bytes::Bytes::from(key.to_owned()).into() };
+        let client = script.caller.client.clone();
+        let read = script.run(async move { client.call(command, 1_000, Some(ReadLevel::Any)).await });
+        let Completion::GetMany(results) = read else { panic!("{read:?}") };
+        results.source(0).expect("the read must succeed").staleness
+    };
+    assert!((0..20).all(|_| staleness(&script.b).is_none()), "the value lacks an acknowledged write");
+    assert!((0..20).any(|_| staleness(&free).is_some()));
+    assert_eq!(script.parts(OTHER), 1);
+    script.heal();
+    script.finish();
+}
