@@ -58,12 +58,11 @@ fn main_runtime() -> Result<Runtime, NodeError> {
     runtime.map_err(|source| NodeError::Start { what: "the main thread's runtime", source })
 }
 
-/// Raises the store count of `dir` to `stores`, if the disk and the limit of `open_files` descriptors allow it.
-fn grow(dir: &mut DataDir, stores: u16, limits: &StoreLimits, open_files: u64) -> Result<(), NodeError> {
+/// Checks that the disk and the limit of `open_files` descriptors allow `dir` to grow to `stores` stores.
+fn check_growth(dir: &DataDir, stores: u16, limits: &StoreLimits, open_files: u64) -> Result<(), NodeError> {
     let disk = rustix::fs::statvfs(dir.path()).ok().filter(|disk| disk.f_blocks > 0);
     let disk = disk.map(|disk| [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)));
-    plan::check_growth(dir.identity().stores, stores, limits, open_files, disk)?;
-    Ok(dir.grow(stores)?)
+    Ok(plan::check_growth(dir.identity().stores, stores, limits, open_files, disk)?)
 }
 
 /// Runs a node that may use `open_files` descriptors, until `owner` stops it. Changes no setting of the process.
@@ -87,11 +86,10 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     // A node that cannot start its cores must fail before a cluster counts on it.
     plan::host(config.io_backend, &probes, plan::memlock_per_core(&config, &probes, &[], cores.len()))?;
     let listener = early_listener.map_or_else(|| listen(config.listen, BIND_TIMEOUT), Ok)?;
-    // This step cannot be undone, so it follows the checks of the settings.
-    grow(&mut dir, stores, &store_limits, open_files)?;
+    check_growth(&dir, stores, &store_limits, open_files)?;
     tls.iter().try_for_each(|tls| tls.workers().start(stores))?;
 
-    let monitor = Monitor::new(&config.name, &dir, memory.clone(), tls.clone());
+    let monitor = Monitor::new(&config.name, &dir, stores, memory.clone(), tls.clone());
     let handshakes_max = limits.handshakes_max;
     let port = cluster::Port { listener: &listener, handshakes_max, monitor: &monitor, tls: tls.as_ref() };
     let Some(map) = enter_cluster(&mut owner, &config, &runtime, &mut dir, port)? else { return Ok(()) };
@@ -103,6 +101,8 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let others: Vec<_> = first_map.nodes.iter().filter(|node| node.id != membership.node).collect();
     let memlock_bytes = plan::memlock_per_core(&config, &probes, &others, cores.len());
     let host = plan::host(config.io_backend, &probes, memlock_bytes)?;
+    // This step cannot be undone, so it follows every check that can refuse the start.
+    dir.grow(stores)?;
     log_startup_summary(&config, membership, &dir, &probes, &host, &cores);
     let gossip = crate::gossip::start(runtime.handle(), &config, map.clone(), dir.count_boot(), tls.clone());
     cluster::start_upkeep(runtime.handle(), &config, &dir, &map, tls.as_ref());

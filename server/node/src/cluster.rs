@@ -72,6 +72,10 @@ impl Port<'_> {
 /// Fails if the cluster refuses or has removed the node, or if the data directory cannot be read or written.
 pub async fn enter(config: &Config, dir: &mut DataDir, port: Port<'_>) -> Result<SharedMap, NodeError> {
     saved_map::check_version(dir.path()).map_err(Exclusion::Version)?;
+    // A node that is not a member yet enters with all its stores.
+    if let (None, Some(stores)) = (dir.identity().membership, config.stores) {
+        dir.grow(stores)?;
+    }
     let (membership, map) = match (dir.identity().membership, saved_map::load(dir.path(), dir.identity())) {
         (Some(membership), Some(map)) => (membership, map),
         (Some(membership), None) => (membership, recover_map(config, dir, membership, port).await?),

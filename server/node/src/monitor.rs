@@ -106,8 +106,7 @@ struct Snapshot {
 
 impl Monitor {
     /// Creates the monitor of the node `name`. It reports that the node waits to join, until [`Monitor::attach`].
-    pub fn new(name: &str, dir: &DataDir, memory: Arc<NodeMemory>, tls: Option<Tls>) -> Monitor {
-        let stores = dir.identity().stores;
+    pub fn new(name: &str, dir: &DataDir, stores: u16, memory: Arc<NodeMemory>, tls: Option<Tls>) -> Monitor {
         Monitor(Arc::new(Shared {
             name: name.to_owned(),
             data_dir: dir.path().to_owned(),
