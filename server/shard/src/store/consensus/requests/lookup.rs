@@ -154,8 +154,15 @@ impl<H: Host> ReadHandler<'_, H> {
         if self.shards[slot].replica.seal().is_some() {
             return self.replies().reject_with(read.reply_to, StatusHeader { status: Status::Moved, ..header });
         }
-        header.basis = read.basis;
-        if let ReadBasis::Proof { .. } = read.basis {
+        // A read that ignores a lock may miss an acknowledged transaction, so it can claim no freshness.
+        let locks = self.shards[slot].replica.transactions();
+        let meets_lock = || match &read.target {
+            ReadTarget::Keys(keys) => keys.iter().any(|key| locks.blocks_read(key.0, key.1)),
+            _ => true,
+        };
+        let skips_lock = read.on_locked == OnLocked::Ignore && locks.part_count() > 0 && meets_lock();
+        header.basis = if skips_lock { ReadBasis::None } else { read.basis };
+        if let ReadBasis::Proof { .. } = header.basis {
             header.log_time_ms = self.shards[slot].replica.estimate_log_time_ms(self.env.timing.iteration_start());
         }
         header.store_us = store_us;
