@@ -178,8 +178,8 @@ impl Attempt {
             self.ask(now_ns, at, Asked::Prepare, out);
             return None;
         }
-        // No lock stops an expiry, so the keys that were read must outlast the last vote. A lone part without ranges has
-        // read all its keys in one entry, and takes effect there.
+        // No lock stops an expiry, so the keys that were read must outlast the last vote. A lone part without ranges
+        // has read all its keys in one entry, and takes effect there.
         let is_instant = matches!(&self.plan.shares[..], [only] if only.part.ranges.is_empty());
         let may_expire = |it: &Progress| {
             !is_instant
