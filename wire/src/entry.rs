@@ -182,8 +182,8 @@ pub enum OpKind {
     Delete = 2,
     /// Evaluates the encoded [`Command`] in the value. The key is the command's first key.
     Command = 3,
-    /// Has no effect, and the result `Locked`. The leader puts it in the place of an operation that a transaction's lock
-    /// blocks, so that the other operations of the request go on.
+    /// Has no effect, and the result `Locked`. The leader puts it in the place of an operation that a transaction's
+    /// lock blocks, so that the other operations of the request go on.
     Locked = 4,
 }
 

@@ -46,8 +46,8 @@ impl QueryKind {
 
     /// Returns the right that such a query needs on its keyspace. A waiter for a lock can delay writers.
     ///
-    /// A pin can delay the writers of other keyspaces too. The right to read all keyspaces also allows it. A transaction
-    /// needs [further rights](crate::transaction::Transaction::rights).
+    /// A pin can delay the writers of other keyspaces too. The right to read all keyspaces also allows it. A
+    /// transaction needs [further rights](crate::transaction::Transaction::rights).
     pub fn right(self) -> Right {
         match self {
             QueryKind::Scan | QueryKind::PinnedScan | QueryKind::Watch => Right::Read,

@@ -195,12 +195,8 @@ impl Session {
         body.clear();
         let (level, min_index) = shard.seen_index.constrain(now, pending.level);
         QueryRequest { header, level, min_index, query }.encode(&mut body);
-        self.send_request(
-            now,
-            Request::new(key, now, RequestKind::Query(Some(s), Box::new(pending))),
-            Kind::Query,
-            &body,
-        );
+        let request = Request::new(key, now, RequestKind::Query(Some(s), Box::new(pending)));
+        self.send_request(now, request, Kind::Query, &body);
         if body.capacity() <= ringkv_wire::limits::FRAME_BYTES_MAX {
             self.scratch = body;
         }

@@ -189,8 +189,8 @@ impl ShardState {
         leader_ns.min(self.stale[0].keys.due_ns()).min(self.stale[1].keys.due_ns())
     }
 
-    /// Returns the expiry for a write that is first sent now. The expiry 0 only fetches the log time: a wrong guess whose
-    /// reply is lost would leave the outcome unknown.
+    /// Returns the expiry for a write that is first sent now. The expiry 0 only fetches the log time: a wrong guess
+    /// whose reply is lost would leave the outcome unknown.
     pub fn first_expiry_ms(&self, now: Now, doubts_wall_clock: bool) -> u64 {
         if self.clock.is_known() || !doubts_wall_clock { self.clock.expiry_ms(now) } else { 0 }
     }

@@ -75,8 +75,8 @@ impl Batch<'_> {
         self.operations.ops.iter().any(|op| op.kind == OpKind::Put) || self.commands.iter().any(Command::adds_data)
     }
 
-    /// Iterates over the keys that the operations read or write. Each comes with the position of its operation, and with
-    /// whether that may write it.
+    /// Iterates over the keys that the operations read or write. Each comes with the position of its operation, and
+    /// with whether that may write it.
     pub(super) fn locks(&self) -> impl Iterator<Item = (usize, KeyspaceId, &[u8], bool)> {
         let mut commands = self.commands.iter();
         self.operations.ops.iter().enumerate().flat_map(move |(at, op)| {

@@ -222,13 +222,13 @@ impl<H: Host> ReadHandler<'_, H> {
     }
 
     /// Encodes the reply directly into the connection's buffer. The buffer is rolled back unless the result is
-    /// `Replied`. `locked` lists the positions of the keys that get `Locked`.
+    /// `Replied`. `locked` lists the positions of the keys that get `Locked`, in ascending order.
     fn reply_from_memory(
         &mut self,
         slot: Slot,
         header: &StatusHeader,
         read: &PendingRead,
-        (keys, mut locked): (&ReadKeys, &[usize]),
+        (keys, locked): (&ReadKeys, &[usize]),
     ) -> CachedRead {
         let (now_ms, mut expired_ms) = (self.shards.read_time_ms(slot, header), 0);
         let expired_until_ms = read.expired_until_ms(now_ms);
@@ -236,8 +236,7 @@ impl<H: Host> ReadHandler<'_, H> {
         let Some(out) = self.net.conns.read_reply_buffer(read.reply_to.conn, read.reply_to.id) else {
             return CachedRead::Replied;
         };
-        let start = out.len();
-        let (mut rejected, mut shared) = (None, Insertions::default());
+        let (start, mut rejected, mut shared) = (out.len(), None, Insertions::default());
         // `bytes` includes the values that are not copied because the read will be rejected.
         let (mut misses, mut looked_up, mut bytes) = (Vec::new(), 0, STATUS_HEADER_BYTES);
         header.encode(keys.len() as u32, out);
@@ -249,10 +248,7 @@ impl<H: Host> ReadHandler<'_, H> {
         });
         state.tree.multi_get_cached(keys, |found| {
             match found {
-                _ if locked.first() == Some(&looked_up) => {
-                    locked = &locked[1..];
-                    put_read_result(&ReadResult::Locked, out);
-                }
+                _ if locked.binary_search(&looked_up).is_ok() => put_read_result(&ReadResult::Locked, out),
                 Lookup::Found { expiry_ms, .. } if expiry_ms <= expired_until_ms => {
                     expired_ms = expired_ms.max(expiry_ms);
                     put_read_result(&ReadResult::Retry, out);
@@ -272,10 +268,9 @@ impl<H: Host> ReadHandler<'_, H> {
             }
             looked_up += 1;
         });
-        let awaits_expiry = expired_ms > 0 && read.on_expired == OnExpired::Await;
         let outcome = match rejected {
             Some(status) => CachedRead::Rejected(status),
-            None if awaits_expiry => CachedRead::AwaitsExpiry(expired_ms),
+            None if expired_ms > 0 && read.on_expired == OnExpired::Await => CachedRead::AwaitsExpiry(expired_ms),
             None if bytes > max_bytes => CachedRead::Rejected(Status::Busy),
             None if misses.is_empty() => {
                 let encoded_bytes = out.len() + shared.bytes - start;
