@@ -71,7 +71,7 @@ impl Port<'_> {
 /// # Errors
 /// Fails if the cluster refuses or has removed the node, or if the data directory cannot be read or written.
 pub async fn enter(config: &Config, dir: &mut DataDir, port: Port<'_>) -> Result<SharedMap, NodeError> {
-    saved_map::check_version(dir.path()).map_err(Exclusion::Version)?;
+    saved_map::check_version(dir.path(), (VERSION_MIN, config.max_protocol_version)).map_err(Exclusion::Version)?;
     // A node that is not a member yet enters with all its stores.
     if let (None, Some(stores)) = (dir.identity().membership, config.stores) {
         dir.grow(stores)?;

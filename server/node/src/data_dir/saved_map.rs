@@ -10,7 +10,7 @@ use ringkv_storage::disk::private::replace_file;
 use ringkv_storage::wal::store_identity;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::limits::MAP_VERSION_MIN;
-use ringkv_wire::protocol::{SUPPORTED, VersionMismatch, check_member};
+use ringkv_wire::protocol::{SUPPORTED, VersionMismatch, Versions, check_member};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::io;
 use std::path::Path;
@@ -42,13 +42,13 @@ pub fn load(dir: &Path, identity: &Identity) -> Option<ClusterMap> {
     None
 }
 
-/// Checks that this build supports the protocol version of the map in `dir`, if that is intact. The node must not take
-/// the map of a later release for a corrupt one.
+/// Checks that the node's `versions` include the protocol version of the map in `dir`, if that is intact. The node must
+/// not take the map of a later release for a corrupt one.
 ///
 /// # Errors
 /// [`VersionMismatch`] after a downgrade that came too late, or an upgrade that skips a release.
-pub fn check_version(dir: &Path) -> Result<(), VersionMismatch> {
-    version(dir).filter(|_| !is_of_release_0_1(dir)).map_or(Ok(()), |version| check_member(SUPPORTED, version))
+pub fn check_version(dir: &Path, versions: Versions) -> Result<(), VersionMismatch> {
+    version(dir).filter(|_| !is_of_release_0_1(dir)).map_or(Ok(()), |version| check_member(versions, version))
 }
 
 /// Returns whether release 0.1 has written the map in `dir`. It is read as a map of the lowest supported version.

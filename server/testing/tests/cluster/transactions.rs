@@ -1,5 +1,7 @@
 //! Transactions through the public client.
 
+#![expect(clippy::unwrap_used, reason = "test code: a panic fails the test")]
+
 use futures_util::future::join_all;
 use ringkv::eventual::Resolve;
 use ringkv::internal::{ClientExt, Detail, ErrorExt};

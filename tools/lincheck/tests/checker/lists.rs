@@ -38,7 +38,11 @@ fn serializable_histories_pass() {
     assert_eq!(anomalies(&concurrent(&["a= a+1 a=1 a+2 b+1", "a=12 b=1 b+2", "a+3", "a= b="])), []);
     let unknown = transaction(0, 1, Outcome::Unknown, "a+1 b+1 c=9");
     let reads = |first, second| [transaction(5, 6, Outcome::Ok, first), transaction(7, 8, Outcome::Ok, second)];
-    assert_eq!(anomalies(&[&[unknown.clone()], &reads("a=", "b=1")[..]].concat()), [], "it may commit late");
+    assert_eq!(
+        anomalies(&[std::slice::from_ref(&unknown), &reads("a=", "b=1")[..]].concat()),
+        [],
+        "it may commit late"
+    );
     assert_eq!(anomalies(&[&[unknown], &reads("a=", "b=")[..]].concat()), [], "it may never commit");
     assert_eq!(anomalies(&[transaction(0, 5, Outcome::Ok, "a+1"), transaction(5, 6, Outcome::Ok, "a=")]), []);
 }

@@ -170,8 +170,8 @@ fn renames_keep_each_value_once_and_msetnx_has_one_winner() {
         (0..15).map(set).collect::<Vec<bool>>()
     });
     let mut reader = proxy.connect_library();
-    for round in 0..15 {
-        let winners = Vec::from_iter((0..3).filter(|&at| wins[at][round]));
+    let winners = (0..15).map(|round| Vec::from_iter((0..3).filter(|&at| wins[at][round])));
+    for (round, winners) in winners.enumerate() {
         let [at] = winners[..] else { panic!("round {round} has the winners {winners:?}") };
         let found: Vec<Option<usize>> = reader.mget(&[0, 1, 2].map(|next| key(round, at + next))).unwrap();
         assert_eq!(found, [Some(at), Some(at), None]);
