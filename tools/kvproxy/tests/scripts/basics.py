@@ -39,10 +39,7 @@ assert replies[500:] == [str(n).encode() for n in range(500)]
 assert client.delete("py:a", "py:b", "py:none") == 2
 assert client.unlink("py:c") == 1
 assert client.pipeline().set("py:n", 1, ex=1000).incr("py:n").execute() == [True, 2]
-try:
-    client.pipeline().set("py:t", "1").set("py:u", "1").execute()
-    sys.exit("the transaction should have been rejected")
-except redis.ResponseError as error:
-    assert "same slot" in str(error), error
-assert client.get("py:t") is None
+assert client.pipeline().set("py:t", "1").set("py:u", "2").execute() == [True, True]
+assert client.mget("py:t", "py:u") == [b"1", b"2"]
+assert client.delete("py:t", "py:u") == 2
 print("ok")
