@@ -184,7 +184,12 @@ impl Fault {
                 self.inject_disk_fault().await
             }
             CorruptWal | CorruptTable | CorruptManifest | LostWrite | MisdirectedWrite | MisdirectedRead
-            | CorruptStore | CorruptMap | DeleteStore => self.inject_silent_fault(),
+            | CorruptStore | CorruptMap | DeleteStore => {
+                self.inject_silent_fault();
+                if self.kind == CorruptTable && self.aims_at_parts(1) {
+                    self.aim_at_repair().await;
+                }
+            }
             CrashInSplit => self.crash_in_split().await,
             Split | Join | Drain | Destroy | Wipe | LongOutage | AlterReplicas | PauseMoves | Keyspace => {
                 self.start_procedure()

@@ -2,6 +2,7 @@
 
 use super::{Fault, MS};
 use crate::plan::FaultKind;
+use crate::world::cluster::KEYSPACE;
 use ringkv_storage::disk::fault::{Fault as DiskFault, FaultDisk, Injection};
 
 impl Fault {
@@ -28,6 +29,9 @@ impl Fault {
                 // A store must survive a full disk without a restart. The free space may be smaller than a WAL segment
                 // or a table.
                 let free = *self.rng.pick(&[0, 4 << 10, 300 << 10, 3 << 20]);
+                if free == 0 && self.aims_at_parts(1) {
+                    self.start_transactions(KEYSPACE, None).await;
+                }
                 let limit = Some(node.disk().used() + free);
                 if self.rng.ratio(1, 2) {
                     node.disk().set_size(limit)

@@ -4,6 +4,7 @@
 //! cluster with fewer nodes than a pool has replicas.
 
 mod split;
+mod transactions;
 
 use super::{Fault, FaultInjector, MS};
 use crate::plan::FaultKind;

@@ -93,7 +93,11 @@ impl Fault {
             .await
         {
             let keyspace = self.cluster().map().keyspace(&name).map(|keyspace| keyspace.id);
-            self.use_keyspace(keyspace.expect("a created keyspace must be in the map")).await;
+            let keyspace = keyspace.expect("a created keyspace must be in the map");
+            self.use_keyspace(keyspace).await;
+            if self.aims_at_parts(1) {
+                self.start_transactions(keyspace, None).await;
+            }
             self.insist(Command::DropKeyspace { name, id: None }).await;
         }
         self.operator().release(Resource::Keyspace(number));

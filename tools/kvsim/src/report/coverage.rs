@@ -175,13 +175,14 @@ const TRANSACTION_PROBES: &[Probe] = &[
     ("inquiry ended in an abort", "inquiries_aborted", 20),
     ("expiry check passed", "expiry_checks_passed", 80),
     ("expiry check failed", "expiry_checks_failed", 20),
-    ("decision repeated", "decisions_repeated", 0),
+    ("decision repeated", "decisions_repeated", 2),
     ("snapshot of transactions audited", "snapshots_audited", 70),
     ("part prepared at an election", "parts_across_elections", 30),
     ("part prepared at a snapshot transfer", "parts_across_transfers", 5),
-    ("part prepared at a repair", "parts_across_repairs", 0),
-    ("part prepared at a keyspace drop", "parts_across_drops", 0),
+    ("part prepared at a repair", "parts_across_repairs", 1),
+    ("part prepared at a keyspace drop", "parts_across_drops", 1),
     ("part prepared on a full disk", "parts_across_full_disks", 5),
+    ("part prepared at an accident", "parts_across_accidents", 5),
 ];
 
 /// The additional probe of a run with both.

@@ -4,10 +4,12 @@
 //! This phase judges the cluster from outside instead, by its status, its replicas' digests and a [`Ledger`].
 
 mod ledger;
+mod transactions;
 
 pub use ledger::Ledger;
 
 use self::ledger::Write;
+use self::transactions::Pair;
 use super::{MS, Simulation};
 use crate::world::admin::AdminClient;
 use crate::world::cluster::Cluster;
@@ -178,6 +180,8 @@ impl Scene {
         // Even a client that has the seeds of the copies must stay with the originals.
         let ledger = Ledger::new(&cluster, [cluster.seeds(), staging.seeds()].concat());
         ledger.write_all().await?;
+        // An acknowledged transaction needs further entries. No accident may cost those of the first round.
+        ledger.pairs.check(&cluster, |_| false).await?;
         Ok(Scene { cluster, staging, rng, members, ledger })
     }
 
@@ -216,6 +220,7 @@ impl Scene {
 
     async fn expect_no_loss(&self, cluster: &Rc<Cluster>) -> Result<usize, String> {
         settle(cluster, is_healthy).await?;
+        self.ledger.pairs.check(cluster, |_| false).await?;
         self.ledger.lost_in(cluster).await?.first().map_or(Ok(0), |write| Err(format!("{write:?} is lost")))
     }
 
@@ -226,6 +231,7 @@ impl Scene {
         let copied = &self.members[..if self.rng.ratio(1, 2) { self.members.len() } else { fewest }];
         let set_cut = |is_cut| cluster.set_cut_from(staging.nodes.iter().map(|node| node.machine), is_cut);
         set_cut(is_partitioned);
+        self.ledger.prepare_parts().await;
         copied.iter().for_each(|&n| staging.restore(n, cluster.image(n)));
         let gap_ms = *self.rng.pick(&[0, 300, 4_000]);
         for &n in copied {
@@ -266,12 +272,14 @@ impl Scene {
             self.create("cache", Some(1), Some(4)).await?;
             settle(&self.cluster, is_healthy).await?;
         }
+        self.ledger.prepare_parts().await;
         let image = self.cluster.image(n);
         if self.rng.ratio(1, 2) {
             self.create("later", Some(3), Some(2)).await?;
         }
         self.ledger.write_all().await?;
         self.pause(1_000, 2_000).await;
+        self.ledger.prepare_parts().await;
         // Only the saved positions can show the rollback then, because each shard gets a new leader.
         self.kill(if self.rng.ratio(1, 2) { &self.members } else { &self.members[..1] });
         self.cluster.restore(n, image);
@@ -286,12 +294,14 @@ impl Scene {
     async fn unwitnessed_rollback(&self) -> Result<usize, String> {
         let (cluster, (pair, witnesses)) = (&self.cluster, self.members.split_at(2));
         self.kill(&pair[1..]);
+        self.ledger.prepare_parts().await;
         let (image, first_round) = (cluster.image(pair[0]), self.ledger.rounds());
         if self.rng.ratio(1, 2) {
             self.create("undone", None, None).await?;
         }
         self.ledger.write_all().await?;
         self.pause(1_000, 1_500).await;
+        self.ledger.prepare_parts().await;
         self.kill(&self.members);
         cluster.restore(pair[0], image);
         self.start_each(if self.rng.ratio(1, 4) { &pair[..1] } else { pair }).await;
@@ -310,15 +320,19 @@ impl Scene {
         if let Some(write) = lost.iter().find(|write| !is_unavoidable(write) || !is_reported(write.shard)) {
             return Err(format!("{write:?} is lost; the status is {:?}", health.summary()));
         }
-        settle(cluster, is_healthy).await.map(|_| lost.len())
+        settle(cluster, is_healthy).await?;
+        let may_lose = |pair: &Pair| pair.round >= first_round && pair.shards.iter().any(|&shard| is_reported(shard));
+        self.ledger.pairs.check(cluster, may_lose).await.map(|()| lost.len())
     }
 
     async fn recovery(&self) -> Result<usize, String> {
         let survivors = &self.members[..self.rng.between(1, self.members.len().div_ceil(2) as u64) as usize];
         let first_round = self.ledger.rounds();
         self.pause(1_000, 2_000).await;
+        self.ledger.prepare_parts().await;
         self.kill(&survivors[..1]);
         self.ledger.write_some(self.rng.between(1, 3_000)).await;
+        self.ledger.prepare_parts().await;
         self.kill(&self.members);
         let plan = self.cluster.recover(survivors, false).await?;
         self.start_each(survivors).await;
@@ -333,12 +347,21 @@ impl Scene {
             _ => write.round < first_round,
         });
         unreported.map_or(Ok(()), |write| Err(format!("{write:?} is lost, although the plan is {:?}", plan.fates)))?;
+        let may_lose = |pair: &Pair| {
+            pair.shards.iter().any(|shard| match plan.fates.get(shard) {
+                Some(Fate::Lost) => true,
+                Some(Fate::Intact) => false,
+                _ => pair.round >= first_round,
+            })
+        };
+        self.ledger.pairs.check(&self.cluster, may_lose).await?;
         Ledger::new(&self.cluster, self.cluster.seeds()).write_all().await.map(|()| lost.len())
     }
 
     async fn fork(&self) -> Result<usize, String> {
         let first_round = self.ledger.rounds();
         for &n in &self.members {
+            self.ledger.prepare_parts().await;
             self.staging.restore(n, self.cluster.image(n));
             self.ledger.write_all().await?;
         }
@@ -351,6 +374,7 @@ impl Scene {
         if let Some(write) = self.ledger.lost_in(&self.staging).await?.iter().find(|write| write.round < first_round) {
             return Err(format!("the copies lack {write:?}"));
         }
+        self.ledger.pairs.check(&self.staging, |pair| pair.round >= first_round).await?;
         self.expect_no_loss(&self.cluster).await
     }
 }

@@ -2,15 +2,17 @@
 //!
 //! Every shard must serve within 30 s, and elections must then stop. The status, as `kvctl` computes it, must never be
 //! healthy during an outage, must name each faulty node, and must become healthy once the faults end.
+//! Transactions run meanwhile. Unless all nodes are slow, each shard must coordinate them, and take part in them.
 
 use super::{MS, Simulation};
 use crate::faults::lasting::LastingFault;
-use crate::workload::Caller;
 use crate::workload::client::{LONG_ATTEMPT_TIMEOUT_MS, value};
 use crate::workload::eventual::EventualKey;
+use crate::workload::mix::Turn;
 use crate::workload::stale_read_probe::key_per_shard;
+use crate::workload::{Caller, Workload, transactions};
 use crate::world::admin::AdminClient;
-use crate::world::cluster::Cluster;
+use crate::world::cluster::{Cluster, KEYSPACE};
 use crate::world::net::LinkQuality;
 use crate::world::rng::{SimRng, Stream};
 use ringkv_admin::Survey;
@@ -50,6 +52,8 @@ struct Phase {
     start_ns: u64,
     /// The time at which each shard last served.
     served_ns: RefCell<BTreeMap<ShardId, u64>>,
+    /// The time at which each shard last committed a transaction with the next shard.
+    committed_ns: RefCell<BTreeMap<ShardId, u64>>,
 }
 
 impl Simulation {
@@ -59,8 +63,9 @@ impl Simulation {
         let rng = SimRng::new(cluster.plan.seed, Stream::Plan, 8);
         let (machine, is_uniform, start_ns) = (cluster.net.add_machine(), rng.ratio(1, 5), exec.now_ns());
         let admin = AdminClient::new(cluster.tool_host(machine, self.harness_group), cluster.seeds());
-        let (faults, served_ns) = (choose_faults(cluster, &rng, is_uniform), RefCell::default());
-        let phase = Rc::new(Phase { cluster: cluster.clone(), admin, faults, is_uniform, start_ns, served_ns });
+        let (faults, (served_ns, committed_ns)) = (choose_faults(cluster, &rng, is_uniform), Default::default());
+        let phase =
+            Rc::new(Phase { cluster: cluster.clone(), admin, faults, is_uniform, start_ns, served_ns, committed_ns });
         tracing::info!(target: "kvsim", "lasting faults by machine: {:?}", phase.faults);
         // A random stall between the remaining nodes is a fault of the majority, and rightly causes an election.
         cluster.net.set_default_quality(LinkQuality { stalls_per_10k: 0, ..cluster.plan.lan });
@@ -88,6 +93,9 @@ impl Simulation {
             };
             exec.spawn(self.harness_group, phase.clone().probe(shard, serves));
         }
+        if cluster.plan.workload.has_transactions {
+            self.start_transactions(&phase, &caller, &rng);
+        }
         let finished = Rc::new(Cell::new(false));
         let done = finished.clone();
         exec.spawn(self.harness_group, async move {
@@ -97,6 +105,30 @@ impl Simulation {
             done.set(true);
         });
         self.expect_by(end_ns + 2 * HEAL_NS, 0, || (!finished.get()).then(|| "the surveys timed out".to_owned()))
+    }
+
+    /// Starts the workload of transactions, and a probe for each shard.
+    fn start_transactions(&self, phase: &Rc<Phase>, caller: &Caller, rng: &SimRng) {
+        let (exec, map, end_ns) = (&self.cluster.exec, self.cluster.map(), phase.start_ns + ADAPT_NS + STEADY_NS);
+        let workload = Rc::new(Workload { clients: 1, ..self.cluster.plan.workload.clone() });
+        let client = self.clients.new_caller(self.cluster.net.add_machine(), None);
+        exec.spawn(self.harness_group, client.run_transactions(rng.fork(), workload.clone(), end_ns));
+        let others = key_per_shard(&map, "participant").into_values().collect::<Vec<_>>().into_iter().cycle().skip(1);
+        for ((shard, own), other) in key_per_shard(&map, "coordinator").into_iter().zip(others) {
+            let (phase, caller, workload) = (phase.clone(), caller.clone(), workload.clone());
+            let turn = Turn { caller, rng: rng.fork(), workload, timeout_ms: PROBE_TIMEOUT_MS };
+            phase.committed_ns.borrow_mut().insert(shard, phase.start_ns);
+            exec.spawn(self.harness_group, async move {
+                let (exec, keys) = (&phase.cluster.exec, [(KEYSPACE, own), (KEYSPACE, other)]);
+                while exec.now_ns() < end_ns {
+                    if transactions::put_all(&turn, &keys).await {
+                        phase.committed_ns.borrow_mut().insert(shard, exec.now_ns());
+                        turn.checker().count("commits_during_lasting_faults");
+                    }
+                    exec.sleep(4 * PROBE_INTERVAL_NS).await;
+                }
+            });
+        }
     }
 }
 
@@ -194,8 +226,12 @@ impl Phase {
         while exec.now_ns() < until_ns {
             let (asked_ns, health) = (exec.now_ns(), self.health().await);
             named.extend(health.problems.values().flat_map(|problem| &problem.stores).map(|store| store.node));
-            let outage =
-                self.served_ns.borrow().iter().find(|(_, at_ns)| *at_ns + OUTAGE_NS < asked_ns).map(|it| *it.0);
+            let [outage, without_commits] = [&self.served_ns, &self.committed_ns]
+                .map(|times| times.borrow().iter().find(|(_, at_ns)| *at_ns + OUTAGE_NS < asked_ns).map(|it| *it.0));
+            let must_commit = !self.is_uniform && outage.is_none() && asked_ns >= self.start_ns + ADAPT_NS;
+            if let Some(shard) = without_commits.filter(|_| must_commit) {
+                return Err(format!("Transaction: {shard} commits none although all majorities work"));
+            }
             match (outage, health.summary()) {
                 (Some(shard), None) => return Err(format!("the status is healthy during an outage of {shard}")),
                 (Some(shard), Some(problems)) if asked_ns >= self.start_ns + ADAPT_NS => {

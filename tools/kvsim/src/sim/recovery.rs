@@ -43,12 +43,13 @@ impl Simulation {
     pub(super) fn check_recovery(&self) {
         let (cluster, exec) = (&self.cluster, &self.cluster.exec);
         let (settle_by_ns, epoch) = (exec.now_ns() + SETTLE_TIMEOUT_NS, cluster.map().epoch);
+        let has_later_transactions = cluster.plan.lasting_faults && cluster.plan.workload.has_transactions;
         let _passed = self.check_availability()
             && (cluster.plan.static_map || self.check_settling(settle_by_ns))
             && (!cluster.plan.lasting_faults
                 || (self.check_lasting_faults() && self.check_settling(exec.now_ns() + SETTLE_TIMEOUT_NS)))
-            // The moves since the first reads must not have lost a write either.
-            && (cluster.map().epoch == epoch || self.check_availability())
+            // The moves and the transactions since the first reads must not have lost a write either.
+            && ((cluster.map().epoch == epoch && !has_later_transactions) || self.check_availability())
             && self.check_watches()
             && self.check_pins()
             && self.check_transactions_end()

@@ -19,6 +19,7 @@ use ringkv_session::{Call, Command, Completion, Error, Value};
 use ringkv_wire::command::{self, Action, Check, Condition, Step, TtlChange};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::range::KeyRange;
+use ringkv_wire::transaction::Transaction;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -31,7 +32,7 @@ const RUNS_MAX: u32 = 4;
 
 impl Caller {
     /// Starts bursts of turns until the virtual time `until_ns`.
-    pub(super) async fn run_transactions(self, rng: SimRng, workload: Rc<Workload>, until_ns: u64) {
+    pub(crate) async fn run_transactions(self, rng: SimRng, workload: Rc<Workload>, until_ns: u64) {
         let (exec, group) = (self.client.host().exec(), self.client.host().group());
         let timeouts_ms = workload.timeouts_ms[self.number as usize % workload.timeouts_ms.len()];
         loop {
@@ -63,6 +64,16 @@ async fn play(turn: &Turn, family: u64) {
         (_, 3) => summarize_range(turn).await,
         _ => commands::across_groups(turn).await,
     }
+}
+
+/// Puts a unique value under each of `keys` in one transaction. Returns whether it was acknowledged.
+pub(crate) async fn put_all(turn: &Turn, keys: &[(KeyspaceId, String)]) -> bool {
+    let put = |(keyspace, key): &(KeyspaceId, String)| {
+        let steps = vec![step(&key.clone().into(), Action::Put(turn.unique_value(16)))];
+        (*keyspace, command::Command { conditions: Vec::new(), steps })
+    };
+    let transaction = Transaction { commands: keys.iter().map(put).collect(), ranges: Vec::new() };
+    matches!(turn.submit(turn.new_call(Command::Transaction(Box::new(transaction)))).await, Completion::Atomic(Ok(_)))
 }
 
 /// Reads the final state, which must be readable.

@@ -3,6 +3,7 @@
 use super::{Fault, MS};
 use crate::checker::SplitStage;
 use crate::plan::FaultKind;
+use crate::world::cluster::KEYSPACE;
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::topology::{META_POOL, ShardState};
@@ -22,7 +23,11 @@ impl Fault {
         let strong = map.shards.iter().filter(|it| it.id.pool() != META_POOL && map.eventual_pool(it.id).is_none());
         let shards: Vec<ShardId> = strong.filter(|it| it.state != ShardState::Splitting).map(|it| it.id).collect();
         if shards.len() < SHARDS_MAX && !self.cluster().plan.static_map {
-            let is_done = self.admin(Command::Split(*self.rng.pick(&shards))).await;
+            let shard = *self.rng.pick(&shards);
+            if self.aims_at_parts(5) {
+                self.start_transactions(KEYSPACE, Some(shard)).await;
+            }
+            let is_done = self.admin(Command::Split(shard)).await;
             self.cluster().checker.count(if is_done { "splits_accepted" } else { "splits_refused" });
         }
     }

@@ -1,9 +1,12 @@
 //! The acknowledged writes of the last phase. Each has a key of its own, which is also its value.
 
+use super::MS;
+use super::transactions::Pairs;
 use crate::workload::client::{Client, LONG_ATTEMPT_TIMEOUT_MS};
 use crate::world::cluster::{Cluster, KEYSPACE};
+use crate::world::net::EventSink;
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use ringkv_session::{Address, Command, Completion, EventualCall, EventualOp};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::request::Update;
@@ -13,8 +16,10 @@ use std::rc::Rc;
 
 /// The writes per keyspace and round.
 const ROUND_KEYS: usize = 8;
+/// The transactions per round, and before each step of an accident.
+const ROUND_PAIRS: usize = 4;
 /// The time within which a shard with a majority must serve a call.
-const CALL_MS: u64 = 15_000;
+pub(super) const CALL_MS: u64 = 15_000;
 
 /// One write.
 #[derive(Clone, Debug)]
@@ -33,9 +38,10 @@ pub struct Ledger {
     client: Client,
     rounds: Cell<usize>,
     acknowledged: RefCell<Vec<Write>>,
+    pub(super) pairs: Rc<Pairs>,
 }
 
-fn client(cluster: &Cluster, seeds: Vec<Address>) -> Client {
+pub(super) fn client(cluster: &Cluster, seeds: Vec<Address>) -> Client {
     let host = cluster.tool_host(cluster.net.add_machine(), cluster.exec.new_group());
     Client::new(host, seeds, Some(LONG_ATTEMPT_TIMEOUT_MS))
 }
@@ -49,8 +55,8 @@ impl Write {
 impl Ledger {
     /// Starts a client of `cluster` with `seeds`.
     pub fn new(cluster: &Rc<Cluster>, seeds: Vec<Address>) -> Ledger {
-        let (rounds, acknowledged) = Default::default();
-        Ledger { cluster: cluster.clone(), client: client(cluster, seeds), rounds, acknowledged }
+        let (rounds, acknowledged, pairs) = Default::default();
+        Ledger { cluster: cluster.clone(), client: client(cluster, seeds), rounds, acknowledged, pairs }
     }
 
     /// Returns the number of rounds so far.
@@ -91,7 +97,37 @@ impl Ledger {
             }
             None
         };
-        join_all(keys.map(put)).await.into_iter().flatten().collect()
+        let pairs =
+            (0..self.pairs_per_round()).map(|_| self.pairs.write(&self.cluster, &self.client, round, timeout_ms));
+        let (puts, pairs) = join(join_all(keys.map(put)), join_all(pairs)).await;
+        puts.into_iter().chain(pairs).flatten().collect()
+    }
+
+    fn pairs_per_round(&self) -> usize {
+        if self.cluster.plan.workload.has_transactions { ROUND_PAIRS } else { 0 }
+    }
+
+    /// Starts transactions of the next round, and returns once a replica has a prepared part, or after 200 ms. The
+    /// caller's next step then interrupts them.
+    pub(super) async fn prepare_parts(&self) {
+        if self.pairs_per_round() == 0 {
+            return;
+        }
+        let (exec, round) = (&self.cluster.exec, self.rounds());
+        for n in 0..ROUND_PAIRS {
+            let (cluster, client, pairs) = (self.cluster.clone(), self.client.clone(), self.pairs.clone());
+            exec.spawn(client.host().group(), async move {
+                pairs.write(&cluster, &client, round, CALL_MS).await;
+            });
+            // The transactions are then at different steps.
+            exec.sleep(n as u64 * MS).await;
+        }
+        for _ in 0..200 {
+            if self.cluster.views().iter().flat_map(|view| &view.shards).any(|shard| shard.prepared_parts > 0) {
+                return self.cluster.checker.count("parts_across_accidents");
+            }
+            exec.sleep(MS).await;
+        }
     }
 
     /// Returns the acknowledged writes that a new client does not find in `cluster`.

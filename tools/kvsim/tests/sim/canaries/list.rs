@@ -11,6 +11,7 @@ use crate::canaries::raft::elections::{
 use crate::canaries::raft::membership::{self, AltersMaps, NeverSettles, OffersOldConfig, SettlesEarly};
 use crate::canaries::raft::stale_reads::ForgesReadIndex;
 use crate::canaries::raft::time::{ClientsFirst, EndlessLease, LateReplies, LeaseStart, SlowClock};
+use crate::canaries::transactions::DiscardsCommittedParts;
 use kvsim::plan::Options;
 use kvsim::world::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext, SyncMode, always};
 use std::rc::Rc;
@@ -24,8 +25,10 @@ pub enum Scope {
     Workloads,
     /// The same workloads, and all checkers.
     Model,
-    /// All workloads and all checkers.
+    /// All workloads except transactions, and all checkers.
     Snapshots,
+    /// All workloads. Of the checks of transactions, only that of the lists' history reports.
+    Lists,
 }
 
 /// A store with a deliberately planted bug.
@@ -45,8 +48,9 @@ pub struct Canary {
 impl Canary {
     /// Returns the options of a run of `seconds` virtual seconds, in which all checkers report.
     pub fn options(&self, seconds: u64) -> Options {
-        let (registers_only, no_snapshots) = (self.scope == Scope::Registers, self.scope != Scope::Snapshots);
-        Options { seconds: Some(seconds), registers_only, no_snapshots, ..Options::default() }
+        let (registers_only, transactions) = (self.scope == Scope::Registers, self.scope == Scope::Lists);
+        let no_snapshots = !matches!(self.scope, Scope::Snapshots | Scope::Lists);
+        Options { seconds: Some(seconds), registers_only, no_snapshots, transactions, ..Options::default() }
     }
 }
 
@@ -264,4 +268,8 @@ canaries! {
         || always(|| IgnoresExpiredHolds);
     snapshot_reads_live_data, "snapshot reads live data", (0, 15), &["has the row"],
         || always(|| queries::ReadsLiveData);
+
+    [Lists]
+    committed_part_discarded, "committed part discarded", (2, 10), &["the acknowledged append of"],
+        || always(|| DiscardsCommittedParts);
 }

@@ -17,8 +17,11 @@ const SECONDS: u64 = 120;
 pub fn run_canary(canary: &Canary, seed: u64, seconds: u64) -> Outcome {
     crate::harness::start_log();
     // The model would often end the run before the checker under test has seen the bug.
-    let ignored_violations: &[&str] =
-        if matches!(canary.scope, Scope::Model | Scope::Snapshots) { &[] } else { &[VIOLATION] };
+    let ignored_violations: &[&str] = match canary.scope {
+        Scope::Model | Scope::Snapshots => &[],
+        Scope::Registers | Scope::Workloads => &[VIOLATION],
+        Scope::Lists => &[VIOLATION, "Transaction:", "Bank:", "Index:"],
+    };
     let options = Options { ignored_violations, ..canary.options(seconds) };
     run_with(seed, &options, flawed_runner((canary.factory)()))
 }

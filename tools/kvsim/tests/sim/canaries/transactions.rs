@@ -1,4 +1,4 @@
-//! Flaws in two-phase commit. Each runs the script of one interleaving, and all stores of a script share one flaw.
+//! Flaws in two-phase commit. Each test runs the script of one interleaving, and all stores of a script share one flaw.
 
 use crate::canaries::api::queries::edit_query;
 use crate::transactions::{OTHER, interleavings as script};
@@ -72,6 +72,18 @@ impl Flaw for ForgetsLocks {
             let is_written = parts.iter().flat_map(|(_, results)| results).any(|result| result.status == Status::Ok);
             self.has_written.set(self.has_written.get() || is_written);
         }
+    }
+}
+
+/// Discards each part that another store coordinates, and acknowledges its commit all the same.
+pub struct DiscardsCommittedParts;
+
+impl Flaw for DiscardsCommittedParts {
+    fn on_transaction(&self, _: StoreId, message: &mut Message) -> bool {
+        if matches!(message.body, Body::Resolve { .. }) {
+            message.body = ABORT;
+        }
+        true
     }
 }
 
