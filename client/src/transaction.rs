@@ -27,8 +27,9 @@ impl Client {
     ///
     /// The writes of `work` stay in the client, and commit together if all that it has read is unchanged. Otherwise the
     /// client backs off and calls `work` again, so `work` should have no side effects. If it fails, panics or is
-    /// cancelled, nothing is written. Reads are linearizable, whatever the client's default level is. A transaction
-    /// that only gets keys needs no log entry, unless it has had 2 conflicts.
+    /// cancelled, nothing is written. A call that is dropped after `work` has returned may still commit. Reads are
+    /// linearizable, whatever the client's default level is. A transaction that only gets keys needs no log entry,
+    /// unless it has had 2 conflicts.
     ///
     /// One run may see values of different moments. Its result or its error is returned only if they prove to be those
     /// of one instant, so `work` should report a broken invariant as an error and not as a panic.

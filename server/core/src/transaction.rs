@@ -13,13 +13,15 @@ mod participant;
 mod removals;
 mod routes;
 mod state;
+mod usage;
 
 pub use coordinator::{Coordinator, Request};
 pub use locks::Claim;
-pub use participant::{OldestLock, Participant, Wait};
+pub use participant::{OldestLock, Participant, Wait, part_bytes};
 pub use removals::Removals;
-pub use routes::Routes;
+pub use routes::{Route, Routes};
 pub use state::{PreparedWrite, TransactionState};
+pub use usage::Usage;
 
 use ringkv_wire::command::Weight;
 use ringkv_wire::ids::ShardId;
@@ -37,7 +39,7 @@ const MS: u64 = 1_000_000;
 const TICK_NS: u64 = 20 * MS;
 /// The time after which an unanswered message is sent again.
 const RESEND_NS: u64 = 100 * MS;
-/// The time for which a leader without work keeps its state, and with it the list of silent shards.
+/// The time for which a leader without work keeps its state.
 const IDLE_NS: u64 = 10_000 * MS;
 /// Maximum size of the parts that share an entry. A larger part is the only one of its entry.
 const SHARED_ENTRY_BYTES_MAX: usize = 64 << 10;
@@ -128,7 +130,7 @@ impl<R, W> Leader<R, W> {
             Body::Resolve { commit_index } => self.participant.on_resolve(from, id, commit_index, out),
             // An entry of an earlier term may still commit until one of this term has.
             Body::Inquire if is_current => self.coordinator.on_inquiry(map, state, from, id, out),
-            Body::Inquire | Body::Prepare { .. } => {}
+            Body::Inquire | Body::Prepare { .. } | Body::Relay { .. } | Body::Relayed { .. } => {}
             body => {
                 if body == Body::Pending {
                     self.participant.on_pending(now_ns, id);

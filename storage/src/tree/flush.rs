@@ -20,8 +20,8 @@ impl<D: Disk> Tree<D> {
     /// `at`.
     ///
     /// `extra_records` are `(keyspace, key, value)` records for the same run. They get the first version of `at.index`.
-    /// The future completes when the tables and the manifest edit are durable. Until then, reads use the frozen
-    /// memtable.
+    /// An empty value deletes its key. The future completes when the tables and the manifest edit are durable. Until
+    /// then, reads use the frozen memtable.
     ///
     /// Flushes of one tree take effect in call order. A flush does nothing if `at.index` is below the flushed index, or
     /// equals it with no memtable to write.
@@ -67,7 +67,8 @@ impl<D: Disk> Tree<D> {
         assert!(self.index_of(highest) <= at.index, "the flush point must cover every write in the flushed memtables");
         let mut extra = Memtable::default();
         for (keyspace, key, value) in extra_records {
-            extra.write(at.index << self.engine.options.version_bits, (keyspace, &key), Some(value));
+            let value = (!value.is_empty()).then_some(value);
+            extra.write(at.index << self.engine.options.version_bits, (keyspace, &key), value);
         }
         memtables.insert(0, Rc::new(extra));
         let records = MergeIter::new(&memtables, &[], KeyRange::all(), Direction::Forward);

@@ -90,6 +90,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             commands: results,
             ranges: vec![ranges[0].rows],
         })),
+        Body::Granted,
         Body::Vote(Vote::Conflict),
         Body::Vote(Vote::Refused(Status::DiskFull)),
         Body::CheckExpiry { expiry_ms: 9 },
@@ -98,6 +99,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Body::Resolved,
         Body::Inquire,
         Body::Pending,
+        Body::Relay { to: StoreId::new(2, 1), body: Box::new(Body::Inquire) },
+        Body::Relayed { from: StoreId::new(3, 0), body: Box::new(Body::Pending) },
         Body::Redirect { leader: Some(StoreId::new(2, 1)) },
     ];
     let kinds = [

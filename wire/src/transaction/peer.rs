@@ -36,6 +36,8 @@ pub enum Body {
         /// The part.
         part: Part,
     },
+    /// A part that may wait has its locks. Its `Vote` follows once its record is applied.
+    Granted,
     /// A participant's answer to `Prepare`.
     Vote(Vote),
     /// Asks a participant whether its log time is still below `expiry_ms`.
@@ -63,6 +65,20 @@ pub enum Body {
     Redirect {
         /// The leader, if the store knows it.
         leader: Option<StoreId>,
+    },
+    /// Asks a store to forward a message to a leader that the sender has no link to.
+    Relay {
+        /// The presumed leader.
+        to: StoreId,
+        /// The message, which is no `Relay` or `Relayed`.
+        body: Box<Body>,
+    },
+    /// A forwarded message.
+    Relayed {
+        /// The store that has sent the `Relay`.
+        from: StoreId,
+        /// The message, which is no `Relay` or `Relayed`.
+        body: Box<Body>,
     },
 }
 
@@ -96,25 +112,14 @@ impl Body {
         match self {
             Body::Probe | Body::Prepare { .. } | Body::CheckExpiry { .. } | Body::Inquire => true,
             Body::Resolve { commit_index } => *commit_index > 0,
-            Body::Vote(_) | Body::ExpiryChecked { .. } | Body::Resolved | Body::Pending | Body::Redirect { .. } => {
-                false
-            }
+            Body::Granted | Body::Vote(_) | Body::ExpiryChecked { .. } => false,
+            Body::Resolved | Body::Pending | Body::Redirect { .. } => false,
+            Body::Relay { body, .. } | Body::Relayed { body, .. } => body.awaits_reply(),
         }
     }
-}
 
-impl Message {
-    /// Returns the reply to this message.
-    pub fn reply(&self, body: Body) -> Message {
-        Message { from: self.to, to: self.from, id: self.id, body }
-    }
-
-    /// Appends the message to `out`. The body of a frame is a concatenation of messages.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u32(self.from.0);
-        out.put_u32(self.to.0);
-        self.id.encode(out);
-        match &self.body {
+    fn encode(&self, out: &mut Vec<u8>) {
+        match self {
             Body::Probe => out.put_u8(1),
             Body::Prepare { epoch, waits, part } => {
                 out.put(&[2, u8::from(*waits)]);
@@ -141,12 +146,30 @@ impl Message {
             Body::Pending => out.put_u8(11),
             Body::Redirect { leader } => {
                 out.put(&[12, u8::from(leader.is_some())]);
-                if let Some(leader) = leader {
-                    out.put_u32(leader.node.0);
-                    out.put_u16(leader.store);
-                }
+                leader.iter().for_each(|leader| encode_store(*leader, out));
+            }
+            Body::Granted => out.put_u8(13),
+            Body::Relay { to: store, body } | Body::Relayed { from: store, body } => {
+                out.put_u8(if matches!(self, Body::Relay { .. }) { 14 } else { 15 });
+                encode_store(*store, out);
+                body.encode(out);
             }
         }
+    }
+}
+
+impl Message {
+    /// Returns the reply to this message.
+    pub fn reply(&self, body: Body) -> Message {
+        Message { from: self.to, to: self.from, id: self.id, body }
+    }
+
+    /// Appends the message to `out`. The body of a frame is a concatenation of messages.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u32(self.from.0);
+        out.put_u32(self.to.0);
+        self.id.encode(out);
+        self.body.encode(out);
     }
 
     /// Decodes the messages of a frame.
@@ -157,13 +180,22 @@ impl Message {
         let (mut r, mut all) = (Reader::new(body), Vec::new());
         while all.is_empty() || r.remaining() > 0 {
             let (from, to, id) = (ShardId(r.u32()?), ShardId(r.u32()?), AttemptId::decode(&mut r)?);
-            all.push(Message { from, to, id, body: decode_body(&mut r)? });
+            all.push(Message { from, to, id, body: decode_body(&mut r, false)? });
         }
         Ok(all)
     }
 }
 
-fn decode_body(r: &mut Reader) -> Result<Body, WireError> {
+fn encode_store(store: StoreId, out: &mut Vec<u8>) {
+    out.put_u32(store.node.0);
+    out.put_u16(store.store);
+}
+
+fn decode_store(r: &mut Reader) -> Result<StoreId, WireError> {
+    Ok(StoreId::new(r.u32()?, r.u16()?))
+}
+
+fn decode_body(r: &mut Reader, is_inner: bool) -> Result<Body, WireError> {
     Ok(match r.u8()? {
         1 => Body::Probe,
         2 => Body::Prepare { waits: decode_flag(r)?, epoch: r.u64()?, part: Part::decode(r)? },
@@ -180,7 +212,10 @@ fn decode_body(r: &mut Reader) -> Result<Body, WireError> {
         9 => Body::Resolved,
         10 => Body::Inquire,
         11 => Body::Pending,
-        12 => Body::Redirect { leader: if decode_flag(r)? { Some(StoreId::new(r.u32()?, r.u16()?)) } else { None } },
+        12 => Body::Redirect { leader: if decode_flag(r)? { Some(decode_store(r)?) } else { None } },
+        13 => Body::Granted,
+        14 if !is_inner => Body::Relay { to: decode_store(r)?, body: Box::new(decode_body(r, true)?) },
+        15 if !is_inner => Body::Relayed { from: decode_store(r)?, body: Box::new(decode_body(r, true)?) },
         got => return Err(WireError::InvalidValue { what: "transaction message", got: got.into() }),
     })
 }

@@ -21,6 +21,7 @@ use ringkv_wire::ids::{ClientId, ShardId};
 use ringkv_wire::limits::{EXPIRY_WINDOW_MS, RECORDED_OUTPUT_BYTES_MAX};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
+use std::cell::Cell;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,6 +68,8 @@ pub struct Sessions {
     pub seal: Option<Seal>,
     /// The shard's prepared parts and commit records, for the same reason. They do not count toward the budget.
     pub transactions: TransactionState,
+    /// The largest size that an encoding has had since the table was decoded, including the decoded one.
+    encoded_bytes_max: Cell<usize>,
 }
 
 /// The `Split` entry at which a shard's state ends. Its children inherit the seal, but it does not name them.
@@ -83,8 +86,18 @@ pub struct Seal {
 impl Sessions {
     /// Creates an empty table. Once it uses `budget_bytes` of memory, [`Sessions::check`] rejects new operations.
     pub fn new(budget_bytes: usize) -> Sessions {
-        let (clients, expiry_buckets, change_logs, seal, transactions) = Default::default();
-        Sessions { budget_bytes, bytes: 0, log_time_ms: 0, clients, expiry_buckets, change_logs, seal, transactions }
+        let (clients, expiry_buckets, change_logs, seal, transactions, encoded_bytes_max) = Default::default();
+        Sessions {
+            budget_bytes,
+            bytes: 0,
+            log_time_ms: 0,
+            clients,
+            expiry_buckets,
+            change_logs,
+            seal,
+            transactions,
+            encoded_bytes_max,
+        }
     }
 
     /// Decides whether the leader should propose an operation. `log_time_ms` is the log time that it would stamp now.

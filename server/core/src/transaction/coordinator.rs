@@ -8,7 +8,7 @@ mod attempt;
 mod plan;
 
 use super::state::TransactionState;
-use super::{MS, Output, RESEND_NS};
+use super::{MS, Output, RESEND_NS, Usage};
 use crate::sessions::ApplyDecision;
 use attempt::{Attempt, BYTE_NS, End};
 use plan::Plan;
@@ -20,10 +20,14 @@ use ringkv_wire::status::Status;
 use ringkv_wire::transaction::log::{AttemptId, Decision, RecordKind, Writer};
 use ringkv_wire::transaction::peer::Body;
 use ringkv_wire::transaction::{Token, Transaction};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-/// The time for all attempts of one request, unless it is large.
+/// The time for all attempts of one request, unless it is large. It starts again at each grant of locks.
 const REQUEST_NS: u64 = 2_000 * MS;
+/// The age of a request beyond which grants do not extend its time.
+const EXTENDED_REQUEST_NS: u64 = 8_000 * MS;
+/// The time for which a silent shard is probed after the last transaction that has needed it.
+const PROBING_NS: u64 = 10_000 * MS;
 /// Approximate memory of each part of an attempt, without its keys and values.
 const SHARE_BYTES: usize = 1024;
 
@@ -69,11 +73,12 @@ pub struct Coordinator<R> {
     commits: BTreeMap<AttemptId, Commit>,
     /// The number of `Forget` records that are not applied yet.
     forgetting: usize,
-    /// The shards whose last request has timed out.
-    silent: BTreeSet<ShardId>,
+    /// The shards whose last request has timed out, each with the time at which a transaction last needed it.
+    silent: BTreeMap<ShardId, u64>,
+    next_probe_ns: u64,
     /// The highest number of any attempt.
     last_number: u64,
-    bytes: usize,
+    usage: Usage,
 }
 
 impl<R> Coordinator<R> {
@@ -87,13 +92,14 @@ impl<R> Coordinator<R> {
             commits: commits.collect(),
             forgetting: 0,
             silent,
+            next_probe_ns: 0,
             last_number: 0,
-            bytes: 0,
+            usage: Usage::default(),
         }
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.len() == 0 && self.forgetting == 0
+        self.len() == 0 && self.forgetting == 0 && self.silent.is_empty()
     }
 
     /// Returns the number of running transactions and of open commits.
@@ -102,9 +108,9 @@ impl<R> Coordinator<R> {
         self.running.len() + self.commits.len()
     }
 
-    /// Returns the approximate memory of those, in bytes.
-    pub fn bytes(&self) -> usize {
-        self.bytes + self.commits.len() * SHARE_BYTES
+    /// Returns the approximate memory of those.
+    pub fn usage(&self) -> Usage {
+        self.usage.with_shared(self.commits.len() * SHARE_BYTES)
     }
 
     /// Returns the time at which the oldest running transaction arrived, boot ns.
@@ -129,17 +135,32 @@ impl<R> Coordinator<R> {
         None
     }
 
-    /// Starts a transaction whose token [`Coordinator::join`] does not know.
-    pub fn begin(&mut self, now_ns: u64, map: &ClusterMap, request: Request<R>, out: &mut Output<R>) {
+    /// Starts a transaction whose token [`Coordinator::join`] does not know. It is refused if one of its shards is
+    /// silent, so that it locks nothing in vain, or if the `usage` of the store's coordinators exceeds `budget_bytes`.
+    pub fn begin(
+        &mut self,
+        now_ns: u64,
+        map: &ClusterMap,
+        request: Request<R>,
+        (usage, budget_bytes): (Usage, usize),
+        out: &mut Output<R>,
+    ) {
         let Request { reply_to, token, home, transaction } = request;
         let (sent_bytes, value_reads) = (transaction.bytes(), transaction.value_reads());
         let Some(plan) = Plan::new(map, (out.shard.pool(), home), transaction) else {
             return out.replies.push((reply_to, Err(Status::Moved)));
         };
         let bytes = 4 * sent_bytes + value_reads * READ_VALUE_BYTES_MAX + plan.shares.len() * SHARE_BYTES;
+        if let Some(share) = plan.shares.iter().find(|share| self.silent.contains_key(&share.shard)) {
+            self.silent.insert(share.shard, now_ns);
+            out.counts.abandoned += 1;
+            return out.replies.push((reply_to, Err(Status::ParticipantDown)));
+        } else if !usage.admits(bytes, budget_bytes) {
+            return out.replies.push((reply_to, Err(Status::Busy)));
+        }
         let (cluster, number) = (AttemptId::short_cluster_id(map.cluster), self.next_number(now_ns));
         let id = AttemptId { number, shard: out.shard, term: self.term, cluster };
-        let mut attempt = Attempt::new(id, map.epoch, plan, &self.silent);
+        let mut attempt = Attempt::new(id, map.epoch, plan);
         attempt.start(now_ns, out);
         let until_ns = now_ns + REQUEST_NS + 4 * sent_bytes as u64 * BYTE_NS;
         self.insert(Running { reply_to, token, home, attempt, bytes, started_ns: now_ns, until_ns, outcome: None });
@@ -152,14 +173,14 @@ impl<R> Coordinator<R> {
     }
 
     fn insert(&mut self, running: Running<R>) {
-        self.bytes += running.bytes;
+        self.usage.add(running.bytes);
         self.by_token.insert((running.token.client, running.token.seq), running.attempt.id);
         self.running.insert(running.attempt.id, running);
     }
 
     fn remove(&mut self, id: AttemptId) -> Option<Running<R>> {
         let running = self.running.remove(&id)?;
-        self.bytes -= running.bytes;
+        self.usage.remove(running.bytes);
         self.by_token.remove(&(running.token.client, running.token.seq));
         Some(running)
     }
@@ -172,10 +193,15 @@ impl<R> Coordinator<R> {
         if let Some(commit) = self.commits.get_mut(&id) {
             commit.writers.retain(|writer| writer.shard != from || body != Body::Resolved);
             commit.resend_ns = if is_redirect { now_ns } else { commit.resend_ns };
-        } else if let Some(running) = self.running.get_mut(&id).filter(|running| running.outcome.is_none())
-            && let Some(end) = running.attempt.on_reply(now_ns, from, body, out)
-        {
-            self.end(now_ns, id, end, out);
+        } else if let Some(running) = self.running.get_mut(&id).filter(|running| running.outcome.is_none()) {
+            // Under overload, the locks would otherwise go to the requests that are about to be given up.
+            if body == Body::Granted {
+                let extended_ns = (now_ns + REQUEST_NS).min(running.started_ns + EXTENDED_REQUEST_NS);
+                running.until_ns = running.until_ns.max(extended_ns);
+            }
+            if let Some(end) = running.attempt.on_reply(now_ns, from, body, out) {
+                self.end(now_ns, id, end, out);
+            }
         }
     }
 
@@ -277,6 +303,13 @@ impl<R> Coordinator<R> {
             ended.extend(end.map(|end| (id, end)));
         }
         ended.into_iter().for_each(|(id, end)| self.end(now_ns, id, end, out));
+        if now_ns >= self.next_probe_ns {
+            self.next_probe_ns = now_ns + RESEND_NS;
+            self.silent.retain(|&shard, needed_ns| now_ns < *needed_ns + PROBING_NS && !map.has_split(shard));
+            let cluster = AttemptId::short_cluster_id(map.cluster);
+            let id = AttemptId { number: 0, shard: out.shard, term: self.term, cluster };
+            self.silent.keys().for_each(|&shard| out.send(shard, id, Body::Probe));
+        }
         for (id, _) in self.commits.extract_if(.., |_, commit| commit.writers.is_empty()) {
             self.forgetting += 1;
             out.append(id, RecordKind::Forget);

@@ -6,8 +6,10 @@
 
 use super::locks::{Claim, LockTable};
 use super::state::TransactionState;
-use super::{MS, Output, RESEND_NS};
+use super::{MS, Output, RESEND_NS, Usage};
+use ringkv_wire::command::Weight;
 use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
+use ringkv_wire::limits::READ_VALUE_BYTES_MAX;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction::log::{AttemptId, Part, RecordKind};
@@ -25,6 +27,8 @@ const STUCK_NS: (u64, u64) = (1_000 * MS, 5_000 * MS);
 const UNREPEATED_NS: u64 = 10_000 * MS;
 /// Approximate memory of a part or a waiter, without its keys and values.
 const OVERHEAD_BYTES: usize = 1024;
+/// Approximate memory of the lock on one key or range.
+const LOCK_BYTES: usize = 256;
 
 /// The event that a plain request waits for.
 #[derive(Debug)]
@@ -129,14 +133,13 @@ pub struct Participant<W> {
     drains: usize,
     /// Whether a waiter may be able to go on.
     has_changed: bool,
-    bytes: usize,
+    usage: Usage,
 }
 
-fn part_bytes(part: &Part, claim: &Claim) -> usize {
-    OVERHEAD_BYTES
-        + part.bytes()
-        + claim.bytes()
-        + part.weight().value_reads * ringkv_wire::limits::READ_VALUE_BYTES_MAX
+/// Returns the most memory that `part` may take until it is evaluated, in bytes.
+pub fn part_bytes(part: &Part) -> usize {
+    let Weight { keys, value_reads } = part.weight();
+    OVERHEAD_BYTES + part.bytes() + (keys + part.ranges.len()) * LOCK_BYTES + value_reads * READ_VALUE_BYTES_MAX
 }
 
 impl<W> Participant<W> {
@@ -155,13 +158,13 @@ impl<W> Participant<W> {
             last_ticket: 0,
             drains: 0,
             has_changed: false,
-            bytes: 0,
+            usage: Usage::default(),
         };
         for (&id, part) in &state.parts {
             // The vote has gone with the previous leader. A coordinator that lacks it gives up the attempt.
-            let (stage, bytes) = (Stage::Voted(Vote::Refused(Status::Busy)), OVERHEAD_BYTES + part.claim.bytes());
+            let (stage, bytes) = (Stage::Voted(Vote::Refused(Status::Busy)), OVERHEAD_BYTES + state.bytes_of(id));
             let holder = Holder::new(now_ns, part.claim.clone(), part.home, stage, bytes);
-            participant.bytes += bytes;
+            participant.usage.add(bytes);
             participant.holders.insert(id, Holder { inquiry_ns: now_ns, ..holder });
         }
         participant
@@ -177,9 +180,9 @@ impl<W> Participant<W> {
         self.holders.len() + self.parts.len() + self.requests.len()
     }
 
-    /// Returns the approximate memory of those parts and requests, in bytes.
-    pub fn bytes(&self) -> usize {
-        self.bytes
+    /// Returns the approximate memory of those parts and requests.
+    pub fn usage(&self) -> Usage {
+        self.usage
     }
 
     /// Returns whether any part holds a lock whose end is not in the log.
@@ -226,7 +229,8 @@ impl<W> Participant<W> {
             self.awaited.insert(waiter, claim);
             bytes += claim.bytes();
         }
-        (self.bytes, self.has_changed) = (self.bytes + bytes, true);
+        self.usage.add(bytes);
+        self.has_changed = true;
         self.requests
             .insert(self.last_ticket, WaitingRequest { request, wait, bytes, until_ns: received_ns + WAIT_NS });
     }
@@ -255,7 +259,8 @@ impl<W> Participant<W> {
         let WaitingRequest { request, wait, bytes, .. } = self.requests.remove(&found)?;
         wait.claim(found).into_iter().for_each(|(waiter, claim)| self.awaited.remove(waiter, claim));
         self.drains -= usize::from(matches!(wait, Wait::Drain));
-        (self.bytes, *ticket) = (self.bytes - bytes, found);
+        self.usage.remove(bytes);
+        *ticket = found;
         Some((request, is_ready))
     }
 
@@ -293,11 +298,13 @@ impl<W> Participant<W> {
         if self.is_draining() {
             out.send(id.shard, id, Body::Vote(Vote::Refused(Status::Busy)));
         } else if !self.blocks_part(ticket, &claim) {
-            self.lock(now_ns, WaitingPart { id, part, claim, heard_ns: now_ns }, &early_failure, out);
+            if self.lock(now_ns, WaitingPart { id, part, claim, heard_ns: now_ns }, &early_failure, out) && waits {
+                out.send(id.shard, id, Body::Granted);
+            }
         } else if self.meets_stuck_lock(now_ns, &claim) {
             out.send(id.shard, id, Body::Vote(Vote::Refused(Status::Locked)));
         } else if waits {
-            self.bytes += part_bytes(&part, &claim);
+            self.usage.add(part_bytes(&part));
             self.awaited.insert(Waiter::Part(ticket), &claim);
             self.tickets.insert(id, ticket);
             self.parts.insert(ticket, WaitingPart { id, part, claim, heard_ns: now_ns });
@@ -316,21 +323,24 @@ impl<W> Participant<W> {
             })
     }
 
+    /// Returns false if the part has failed without a lock.
     fn lock<R>(
         &mut self,
         now_ns: u64,
         WaitingPart { id, part, claim, .. }: WaitingPart,
         early_failure: &impl Fn(&Part) -> Option<PartResult>,
         out: &mut Output<R>,
-    ) {
+    ) -> bool {
         if let Some(result) = early_failure(&part) {
-            return out.send(id.shard, id, Body::Vote(Vote::Evaluated(result)));
+            out.send(id.shard, id, Body::Vote(Vote::Evaluated(result)));
+            return false;
         }
-        let bytes = part_bytes(&part, &claim);
-        self.bytes += bytes;
+        let bytes = part_bytes(&part);
+        self.usage.add(bytes);
         self.held.insert(id, &claim);
         self.holders.insert(id, Holder::new(now_ns, claim, part.home, Stage::Preparing, bytes));
         out.append(id, RecordKind::Prepare(part));
+        true
     }
 
     /// Gives the waiting parts the locks that have become free, in the order of their arrival.
@@ -346,9 +356,11 @@ impl<W> Participant<W> {
             if (is_refused || !self.blocks_part(ticket, &waiting.claim))
                 && let Some(waiting) = self.remove_waiting(waiting.id)
             {
-                match is_refused {
-                    true => out.send(waiting.id.shard, waiting.id, Body::Vote(Vote::Refused(Status::Busy))),
-                    false => self.lock(now_ns, waiting, &early_failure, out),
+                let id = waiting.id;
+                if is_refused {
+                    out.send(id.shard, id, Body::Vote(Vote::Refused(Status::Busy)));
+                } else if self.lock(now_ns, waiting, &early_failure, out) {
+                    out.send(id.shard, id, Body::Granted);
                 }
             }
         }
@@ -358,20 +370,25 @@ impl<W> Participant<W> {
         let ticket = self.tickets.remove(&id)?;
         let waiting = self.parts.remove(&ticket)?;
         self.awaited.remove(Waiter::Part(ticket), &waiting.claim);
-        self.bytes -= part_bytes(&waiting.part, &waiting.claim);
+        self.usage.remove(part_bytes(&waiting.part));
         Some(waiting)
     }
 
-    /// Reports the applied `Prepare` of a part with `ranges`. Its vote leaves no earlier than `vote_ns`.
+    /// Reports the applied `Prepare` of a part with `ranges`, which now takes `stored_bytes` in the shard's state. Its
+    /// vote leaves no earlier than `vote_ns`.
     pub fn on_prepared<R>(
         &mut self,
         (now_ns, vote_ns): (u64, u64),
-        id: AttemptId,
+        (id, stored_bytes): (AttemptId, usize),
         result: Result<PartResult, Status>,
         ranges: &[RangeCondition],
         out: &mut Output<R>,
     ) {
         let Some(holder) = self.holders.get_mut(&id) else { return };
+        let outputs = result.iter().flat_map(|result| result.commands.iter().flatten());
+        self.usage.remove(holder.bytes);
+        holder.bytes = OVERHEAD_BYTES + stored_bytes + outputs.map(|output| output.len()).sum::<usize>();
+        self.usage.add(holder.bytes);
         holder.vote_ns = vote_ns;
         match result {
             Ok(result) if !ranges.is_empty() => {
@@ -458,7 +475,8 @@ impl<W> Participant<W> {
     /// Reports an applied `Decide` record, which ends the coordinator's own part.
     pub fn on_ended(&mut self, id: AttemptId) {
         if let Some(holder) = self.holders.remove(&id) {
-            (self.bytes, self.has_changed) = (self.bytes - holder.bytes, true);
+            self.usage.remove(holder.bytes);
+            self.has_changed = true;
         }
     }
 

@@ -8,21 +8,35 @@ use std::collections::BTreeMap;
 /// The time without any answer after which the next replica is tried.
 const SILENCE_NS: u64 = 150 * MS;
 
+/// The way to a shard's leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Route {
+    /// The presumed leader.
+    pub store: StoreId,
+    /// The store that forwards the message, because the link to the leader does not work.
+    pub relay: Option<StoreId>,
+}
+
 #[derive(Clone, Copy, Debug)]
-struct Route {
-    store: StoreId,
-    /// The time of the oldest message to `store` that has no answer.
+struct Guess {
+    /// Its relay is a store that has had a link to the leader. It is used only while the direct link fails.
+    route: Route,
+    /// The time of the oldest message on the route that has no answer.
     asked_ns: Option<u64>,
 }
 
 /// The presumed leaders. A wrong guess costs only time.
+///
+/// Raft keeps a leader that reaches a majority of its own group, so two leaders may lack a link for as long as a
+/// partial partition lasts. Another replica then forwards their messages.
 #[derive(Debug, Default)]
 pub struct Routes {
-    by_shard: BTreeMap<ShardId, Route>,
+    by_shard: BTreeMap<ShardId, Guess>,
 }
 
 impl Routes {
-    /// Returns the store for a message to `shard`, or `None` if the map does not list it and it has sent nothing.
+    /// Returns the route for a message from `me` to `shard`, or `None` if the map does not list the shard and it has
+    /// sent nothing.
     ///
     /// `hint` is the leader that this store's own replica follows. `is_usable` tells whether a store's link works.
     pub fn pick(
@@ -30,38 +44,43 @@ impl Routes {
         now_ns: u64,
         map: &ClusterMap,
         (shard, awaits_reply): (ShardId, bool),
-        hint: Option<StoreId>,
+        (me, hint): (StoreId, Option<StoreId>),
         is_usable: impl Fn(StoreId) -> bool,
-    ) -> Option<StoreId> {
+    ) -> Option<Route> {
         let known = self.by_shard.get(&shard).copied();
-        let works = |route: &Route| is_usable(route.store) && route.asked_ns.is_none_or(|ns| now_ns < ns + SILENCE_NS);
-        let mut route = known.filter(works).or_else(|| {
-            let failed = known.map(|route| route.store);
-            let stores = map.shard(shard).into_iter().flat_map(|info| info.stores());
+        let stores = map.shard(shard).into_iter().flat_map(|info| info.stores());
+        let mut guess = known.filter(|it| it.asked_ns.is_none_or(|ns| now_ns < ns + SILENCE_NS)).or_else(|| {
+            let failed = known.map(|it| it.route.store);
             let later = stores.clone().skip_while(|&store| Some(store) != failed).skip(1);
-            let mut candidates = hint.filter(|&store| Some(store) != failed).into_iter().chain(later).chain(stores);
-            candidates.find(|&store| is_usable(store)).or(failed).map(|store| Route { store, asked_ns: None })
+            let mut candidates = hint.filter(|&it| Some(it) != failed).into_iter().chain(later).chain(stores.clone());
+            let store = candidates.find(|&store| store == me || is_usable(store)).or(failed)?;
+            Some(Guess { route: Route { store, relay: None }, asked_ns: None })
         })?;
-        route.asked_ns = route.asked_ns.or(awaits_reply.then_some(now_ns));
-        self.by_shard.insert(shard, route);
+        guess.asked_ns = guess.asked_ns.or(awaits_reply.then_some(now_ns));
+        self.by_shard.insert(shard, guess);
         if self.by_shard.len() > 2 * map.shards.len() {
             self.by_shard.retain(|&shard, _| map.shard(shard).is_some());
         }
-        Some(route.store)
+        let Route { store, relay } = guess.route;
+        if store == me || is_usable(store) {
+            return Some(Route { store, relay: None });
+        }
+        Some(Route { store, relay: relay.into_iter().chain(stores).find(|&it| it != me && is_usable(it)) })
     }
 
-    /// Records that `store` has sent a message as the leader of `shard`.
-    pub fn on_heard(&mut self, shard: ShardId, store: StoreId) {
-        self.by_shard.insert(shard, Route { store, asked_ns: None });
+    /// Records that the leader of `shard` has sent a message on `route`.
+    pub fn on_heard(&mut self, shard: ShardId, route: Route) {
+        let relay = route.relay.or_else(|| self.by_shard.get(&shard)?.route.relay);
+        self.by_shard.insert(shard, Guess { route: Route { relay, ..route }, asked_ns: None });
     }
 
     /// Records that `store` does not lead `shard`, and the `leader` that it has named.
     pub fn on_redirect(&mut self, shard: ShardId, store: StoreId, leader: Option<StoreId>) {
-        if let Some(route) = self.by_shard.get_mut(&shard).filter(|route| route.store == store) {
-            *route = match leader.filter(|&leader| leader != store) {
-                Some(store) => Route { store, asked_ns: None },
-                None => Route { store, asked_ns: Some(0) },
-            };
+        let Some(guess) = self.by_shard.get_mut(&shard) else { return };
+        match leader.filter(|&leader| leader != store) {
+            Some(leader) => *guess = Guess { route: Route { store: leader, relay: Some(store) }, asked_ns: None },
+            None if guess.route.store == store => guess.asked_ns = Some(0),
+            None => {}
         }
     }
 }

@@ -67,6 +67,16 @@ impl TransactionState {
         self.parts.len()
     }
 
+    /// Returns the approximate memory of the locks and the writes of the part `id`, in bytes.
+    pub fn bytes_of(&self, id: AttemptId) -> usize {
+        let Some(part) = self.parts.get(&id) else { return 0 };
+        let values = part.keys.iter().map(|(_, write)| match write {
+            Some(PreparedWrite::Put { value, .. }) => value.len(),
+            _ => 0,
+        });
+        part.claim.bytes() + values.sum::<usize>()
+    }
+
     /// Returns the number of commit records.
     pub fn commit_count(&self) -> usize {
         self.commits.len()

@@ -137,10 +137,13 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Adds an atomic `MSET` to the last block of `MSET`s if it fits there, and otherwise as a new block.
+    /// Adds an atomic `MSET` to the last block of `MSET`s if that has the same keys and room, and otherwise as a new
+    /// block. A block fails as a whole, so an unavailable key of one `MSET` would fail another with other keys.
     fn try_add_mset(&mut self, op: &'a Op) -> bool {
         let bytes = transaction_bytes(op);
-        let open = self.last_msets.filter(|(_, used_bytes)| used_bytes + bytes <= SMALL_BYTES);
+        let open = self.last_msets.filter(|&(at, used_bytes)| {
+            used_bytes + bytes <= SMALL_BYTES && self.blocks[at].ops[0].keys().eq(op.keys())
+        });
         let (at, used_bytes) = open.unwrap_or((self.blocks.len(), 0));
         if op.keys().any(|key| self.accesses.get(&key[..]).is_some_and(|used| *used != (Access::Exclusive, at))) {
             return false;

@@ -52,7 +52,13 @@ impl Sessions {
             outcomes().for_each(|outcome| outcome.encode(&mut out));
         }
         self.change_logs.encode(&mut out);
+        self.encoded_bytes_max.set(self.encoded_bytes_max().max(out.len()));
         out
+    }
+
+    /// Returns the size of the largest encoding that the table has had, in bytes. The caller may still store that much.
+    pub fn encoded_bytes_max(&self) -> usize {
+        self.encoded_bytes_max.get()
     }
 
     /// Deserializes a table and gives it a memory budget of `budget_bytes`.
@@ -67,6 +73,7 @@ impl Sessions {
             return Err(WireError::InvalidValue { what: "session table version", got: u64::from(version) });
         };
         let mut table = Sessions::new(budget_bytes);
+        table.encoded_bytes_max.set(bytes.len());
         if flags & SEALED != 0 {
             table.seal = Some(Seal { shard: ShardId(r.u32()?), index: r.u64()?, term: r.u64()? });
         }

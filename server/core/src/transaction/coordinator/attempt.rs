@@ -1,7 +1,8 @@
 //! One transaction at its coordinator, from the first `Prepare` until the decision.
 //!
 //! The first attempt prepares all shards in parallel, and waits for no lock. After a conflict, the next attempt
-//! prepares them one by one in ring order, and waits. Waits thus never form a cycle.
+//! locks them one by one in ring order, and waits. Waits thus never form a cycle. It goes on to the next shard as soon
+//! as one has granted its locks, so the `Prepare` records of all shards still commit side by side.
 
 use super::plan::Plan;
 use crate::transaction::{MS, Output, RESEND_NS};
@@ -12,20 +13,19 @@ use ringkv_wire::status::Status;
 use ringkv_wire::transaction::log::{AttemptId, Writer};
 use ringkv_wire::transaction::peer::{Body, PartResult, Vote};
 use ringkv_wire::value::NEVER_MS;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The time without any answer of a shard after which the attempt is given up.
 const SILENCE_NS: u64 = 500 * MS;
-/// Above this number of shards, only those that have had a conflict are prepared one by one. Otherwise the first locks
-/// would be held for too long.
-const ORDERED_SHARDS_MAX: usize = 8;
+/// Above this number of shards, only those that have had a conflict are locked one by one. Otherwise the first locks
+/// would be held for too many round trips.
+const ORDERED_SHARDS_MAX: usize = 32;
 /// The time that a byte may take on the way to a participant and to its followers, as at 20 Mbit/s.
 pub(super) const BYTE_NS: u64 = 400;
 
 /// The request whose reply a participant owes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Asked {
-    Probe,
     Prepare,
     CheckExpiry,
 }
@@ -38,6 +38,8 @@ struct Progress {
     resend_ns: u64,
     /// Whether the shard may hold or await locks for this attempt.
     is_prepared: bool,
+    /// Whether the shard has granted the locks, and still owes its vote.
+    is_granted: bool,
     result: Option<PartResult>,
     is_expiry_checked: bool,
     /// Whether the part waits for its locks. It outlasts the attempt.
@@ -66,10 +68,8 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    /// Creates an attempt that first probes the shards that were `silent`, so that it takes no lock in vain.
-    pub fn new(id: AttemptId, epoch: u64, plan: Plan, silent: &BTreeSet<ShardId>) -> Attempt {
-        let asked = plan.shares.iter().map(|share| silent.contains(&share.shard).then_some(Asked::Probe));
-        let progress = asked.map(|asked| Progress { asked, ..Progress::default() }).collect();
+    pub fn new(id: AttemptId, epoch: u64, plan: Plan) -> Attempt {
+        let progress = plan.shares.iter().map(|_| Progress::default()).collect();
         Attempt { id, epoch, plan, progress, has_conflict: false }
     }
 
@@ -79,9 +79,6 @@ impl Attempt {
 
     /// Sends the first messages.
     pub fn start<R>(&mut self, now_ns: u64, out: &mut Output<R>) {
-        for at in 0..self.progress.len() {
-            self.progress[at].asked.into_iter().for_each(|asked| self.ask(now_ns, at, asked, out));
-        }
         let end = self.advance(now_ns, out);
         debug_assert!(end.is_none(), "an attempt needs at least one vote");
     }
@@ -123,10 +120,12 @@ impl Attempt {
         let (share, progress) = (&self.plan.shares[at], &mut self.progress[at]);
         let body = match (progress.asked, &progress.result) {
             (Some(Asked::Prepare), _) => {
-                Body::Prepare { epoch: self.epoch, waits: progress.waits, part: share.part.clone() }
+                // A new leader may lack a granted part. A wait there could form a cycle with the later shards.
+                let waits = progress.waits && !progress.is_granted;
+                Body::Prepare { epoch: self.epoch, waits, part: share.part.clone() }
             }
             (Some(Asked::CheckExpiry), Some(result)) => Body::CheckExpiry { expiry_ms: result.expiry_ms },
-            _ => Body::Probe,
+            _ => return,
         };
         progress.resend_ns = now_ns + RESEND_NS + share.part.bytes() as u64 * BYTE_NS;
         out.send(share.shard, self.id, body);
@@ -143,7 +142,10 @@ impl Attempt {
         }
         progress.heard_ns = now_ns;
         match (progress.asked?, body) {
-            (Asked::Probe, _) => {}
+            (Asked::Prepare, Body::Granted) => {
+                progress.is_granted = true;
+                return self.advance(now_ns, out);
+            }
             (Asked::Prepare, Body::Vote(Vote::Evaluated(result))) => {
                 // A condition that fails under its lock fails the transaction at that instant, whatever the others say.
                 if let Some(abort) = self.plan.shares[at].failed_condition(&result) {
@@ -162,19 +164,19 @@ impl Attempt {
             (Asked::CheckExpiry, Body::ExpiryChecked { has_expired: false }) => progress.is_expiry_checked = true,
             _ => return None,
         }
-        progress.asked = None;
+        (progress.asked, progress.is_granted) = (None, false);
         self.advance(now_ns, out)
     }
 
-    /// Begins the next round of requests, once the previous one is answered.
+    /// Begins the next round of requests, once the previous one is answered or has its locks.
     fn advance<R>(&mut self, now_ns: u64, out: &mut Output<R>) -> Option<End> {
-        if self.progress.iter().any(|it| it.asked.is_some()) {
+        if self.progress.iter().any(|it| it.asked.is_some() && !it.is_granted) {
             return None;
         }
         if self.has_conflict {
             return Some(End::Restart);
         }
-        if let Some(at) = self.progress.iter().position(|it| it.waits && it.result.is_none()) {
+        if let Some(at) = self.progress.iter().position(|it| it.waits && !it.is_prepared) {
             self.ask(now_ns, at, Asked::Prepare, out);
             return None;
         }
@@ -186,7 +188,8 @@ impl Attempt {
                 && !it.is_expiry_checked
                 && it.result.as_ref().is_some_and(|result| result.expiry_ms != NEVER_MS)
         };
-        if self.ask_all(now_ns, Asked::Prepare, |it| it.result.is_none(), out)
+        if self.ask_all(now_ns, Asked::Prepare, |it| !it.is_prepared, out)
+            || self.progress.iter().any(|it| it.is_granted)
             || self.ask_all(now_ns, Asked::CheckExpiry, may_expire, out)
         {
             return None;
@@ -212,12 +215,12 @@ impl Attempt {
     }
 
     /// Repeats the unanswered requests, and adds the shards that do not answer to `silent`.
-    pub fn tick<R>(&mut self, now_ns: u64, silent: &mut BTreeSet<ShardId>, out: &mut Output<R>) -> Option<End> {
+    pub fn tick<R>(&mut self, now_ns: u64, silent: &mut BTreeMap<ShardId, u64>, out: &mut Output<R>) -> Option<End> {
         let mut end = None;
         for at in 0..self.progress.len() {
             let (share, progress) = (&self.plan.shares[at], &self.progress[at]);
             // Otherwise each attempt in the queue of a healthy key would lock it for a whole timeout.
-            if progress.result.is_none() && progress.asked != Some(Asked::Probe) && silent.contains(&share.shard) {
+            if progress.result.is_none() && silent.contains_key(&share.shard) {
                 end = Some(End::Abandon(Status::ParticipantDown));
             }
             if progress.asked.is_none() || now_ns < progress.resend_ns {
@@ -226,7 +229,7 @@ impl Attempt {
             if now_ns < progress.heard_ns + SILENCE_NS + 2 * share.part.bytes() as u64 * BYTE_NS {
                 self.send(now_ns, at, out);
             } else {
-                silent.insert(share.shard);
+                silent.insert(share.shard, now_ns);
                 end = Some(End::Abandon(Status::ParticipantDown));
             }
         }

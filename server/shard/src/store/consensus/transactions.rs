@@ -16,7 +16,7 @@ use crate::host::Host;
 use crate::store::handlers::{RaftHandler, TransactionHandler};
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::{ReplicaKey, Slot};
-use ringkv_core::transaction::{Counts, OldestLock, Routes};
+use ringkv_core::transaction::{Counts, OldestLock, Route, Routes, Usage};
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::Link;
@@ -99,10 +99,12 @@ impl Transactions {
         self.leaders.values().map(|leader| leader.core.coordinator.len() + leader.core.participant.len()).sum()
     }
 
-    /// Returns the approximate memory of the coordinators and of the participants, in bytes.
-    fn bytes(&self) -> (usize, usize) {
-        let each = self.leaders.values().map(|it| (it.core.coordinator.bytes(), it.core.participant.bytes()));
-        each.fold((0, self.task_bytes), |sum, each| (sum.0 + each.0, sum.1 + each.1))
+    fn coordinator_usage(&self) -> Usage {
+        self.leaders.values().map(|leader| leader.core.coordinator.usage()).sum()
+    }
+
+    fn participant_usage(&self) -> Usage {
+        self.leaders.values().map(|leader| leader.core.participant.usage()).sum::<Usage>().with_shared(self.task_bytes)
     }
 
     /// Returns the oldest lock of `shard`, if this store leads it.
@@ -206,18 +208,28 @@ impl<H: Host> TransactionHandler<'_, H> {
     }
 
     fn on_message(&mut self, now: Now, peer: StoreId, message: Message) {
-        let routes = &mut self.consensus.transactions.routes;
+        let (back, body) = match message.body {
+            Body::Relay { to, body }
+                if self.serving_slot(message.to).is_none() && self.net.links.is_usable(to, Link::Append) =>
+            {
+                return self.send_to(to, Message { body: Body::Relayed { from: peer, body }, ..message });
+            }
+            Body::Relay { body, .. } => (Route { store: peer, relay: None }, *body),
+            Body::Relayed { from, body } => (Route { store: from, relay: Some(peer) }, *body),
+            body => (Route { store: peer, relay: None }, body),
+        };
+        let (message, routes) = (Message { body, ..message }, &mut self.consensus.transactions.routes);
         match message.body {
-            Body::Redirect { leader } => routes.on_redirect(message.from, peer, leader),
+            Body::Redirect { leader } => routes.on_redirect(message.from, back.store, leader),
             // A leader that steps down still aborts its attempts.
             Body::Resolve { commit_index: 0 } => {}
-            _ => routes.on_heard(message.from, peer),
+            _ => routes.on_heard(message.from, back),
         }
         let serving = self.serving_slot(message.to);
         let Some(slot) = serving.filter(|&slot| self.raft().check_locks_known(now, slot).is_ok()) else {
             if message.body.awaits_reply() {
                 let leader = self.shards.slot(message.to).and_then(|slot| self.shards[slot].replica.leader_hint());
-                self.send_to(peer, message.reply(Body::Redirect { leader }));
+                self.send_on(back, message.reply(Body::Redirect { leader }));
             }
             return;
         };
@@ -333,13 +345,22 @@ impl<H: Host> TransactionHandler<'_, H> {
     fn send(&mut self, now: Now, message: Message) {
         let (me, links) = (self.env.config.id, &self.net.links);
         let hint = self.shards.slot(message.to).and_then(|slot| self.shards[slot].replica.leader_hint());
-        let is_usable = |store| store == me || links.is_usable(store, Link::Append);
+        let is_usable = |store| links.is_usable(store, Link::Append);
         let (routes, target) = (&mut self.consensus.transactions.routes, (message.to, message.body.awaits_reply()));
-        let peer =
-            hint.filter(|&it| it == me).or_else(|| routes.pick(now.boot_ns, &self.env.map, target, hint, is_usable));
+        let own = (hint == Some(me)).then_some(Route { store: me, relay: None });
+        let route = own.or_else(|| routes.pick(now.boot_ns, &self.env.map, target, (me, hint), is_usable));
         self.counters.transaction_messages += u64::from(message.from != message.to);
-        if let Some(peer) = peer {
-            self.send_to(peer, message);
+        if let Some(route) = route {
+            self.send_on(route, message);
+        }
+    }
+
+    fn send_on(&mut self, Route { store: to, relay }: Route, message: Message) {
+        match relay {
+            Some(relay) => {
+                self.send_to(relay, Message { body: Body::Relay { to, body: Box::new(message.body) }, ..message })
+            }
+            None => self.send_to(to, message),
         }
     }
 

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use kvsim::workload::snapshot::SnapshotReader;
 use kvsim::workload::stale_read_probe::key_per_shard;
 use kvsim::world::cluster::KEYSPACE;
+use kvsim::world::net::LinkQuality;
 use kvsim::world::rng::{SimRng, Stream};
 use ringkv_session::scan::ScanSpec;
 use ringkv_session::snapshot::PinLevel;
@@ -135,6 +136,37 @@ fn contended_keys_need_two_attempts_and_starve_no_plain_call() {
     assert_eq!((retries, script.counter("transactions_abandoned")), (0, 0));
     assert!((1..=commits).contains(&conflicts) && 100 * rate >= 40 * alone);
     assert_eq!(script.counter("keys_refused_as_locked"), 0);
+    script.finish();
+}
+
+/// Each transaction conflicts with about 15 others, and waits for most of its shards in turn.
+#[test]
+fn contention_on_many_shards_fails_no_transaction() {
+    let script = Script::new(roomy(3, 16));
+    script.cluster.nodes.iter().for_each(|node| node.latency.set_slow((5 * MS, 5 * MS)));
+    let rate = |callers| {
+        let (rng, start_ms) = (SimRng::new(1, Stream::Client, 0), script.now_ms());
+        let key = move |tenth: u64| format!("m{}", 100 * tenth + rng.below(100));
+        let next = move |_| increments(&Vec::from_iter((0..10).map(&key)));
+        script.wait_for(script.start_load(callers, 2_000, next)) * 1_000 / (script.now_ms() - start_ms)
+    };
+    let (alone, contended) = (rate(1), rate(160));
+    let [conflicts, abandoned] = ["transaction_conflicts", "transactions_abandoned"].map(|name| script.counter(name));
+    println!("{alone}/s alone, {contended}/s by 160, {conflicts} conflicts, {abandoned} abandoned");
+    assert!(conflicts >= 160 && 50 * abandoned <= conflicts && contended >= 4 * alone);
+    script.finish();
+}
+
+/// The round trips to the shards add up to more than the time for one request.
+#[test]
+fn conflicting_transactions_commit_over_distant_links() {
+    let script = Script::new(roomy(3, 8));
+    let keys = Vec::from_iter(key_per_shard(&script.cluster.map(), "far").into_values());
+    script.commit(increments(&keys)).expect("the transaction must commit");
+    script.cluster.net.set_default_quality(LinkQuality { delay_ns: (100 * MS, 100 * MS), ..LinkQuality::LAN });
+    let orders = [increments(&keys), increments(keys.iter().rev())];
+    let commits = script.wait_for(script.start_load(2, 10_000, move |caller| orders[caller as usize].clone()));
+    assert!(commits >= 4 && script.counter("transaction_conflicts") > 0, "{commits} commits");
     script.finish();
 }
 

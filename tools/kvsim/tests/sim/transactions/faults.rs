@@ -5,7 +5,8 @@ use crate::harness::{KEYS, MS, Setup};
 use crate::membership::watch;
 use futures_util::future::join_all;
 use kvsim::world::cluster::KEYSPACE;
-use kvsim::world::net::EventSink;
+use kvsim::world::net::{EventSink, LinkQuality};
+use kvsim::world::rng::{SimRng, Stream};
 use ringkv_session::ReadLevel;
 use ringkv_session::{Action, Cause, Check, Command, Completion, Condition, Error, Outcome, Status, Step, TtlChange};
 use ringkv_shard::config::StoreLimits;
@@ -72,6 +73,69 @@ fn coordinator_without_a_quorum_blocks_only_its_locked_keys() {
     script.finish();
 }
 
+/// Each shard keeps its leader and its quorum.
+#[test]
+fn cut_link_between_the_leaders_stops_no_transaction() {
+    for both_ways in [true, false] {
+        let script = Script::new(two_groups());
+        let task = script.prepare(increments([&script.a, &script.b]));
+        let leaders = [HOME, OTHER].map(|shard| script.leader(shard));
+        let [home, other] = leaders.map(|n| script.cluster.nodes[n].machine);
+        script.cluster.net.set_cut(other, home, true);
+        script.cluster.net.set_cut(home, other, both_ways);
+        script.heal();
+        script.wait_for(task).expect("the prepared transaction must end");
+        script.commit(increments([&script.b, &script.a])).expect("a new transaction must commit");
+        script.assert_values([&script.a, &script.b], "2");
+        assert_eq!([HOME, OTHER].map(|shard| script.leader(shard)), leaders);
+        script.finish();
+    }
+}
+
+#[test]
+fn large_stuck_part_stops_no_other_transaction() {
+    let gets = |script: &Script, prefix: &str, count: usize| {
+        Vec::from_iter((0..count).map(|n| step(&script.key(OTHER, &format!("{prefix}{n}-")), Action::Get)))
+    };
+    // A get may return 64 KiB, but these return nothing. The value does take the memory.
+    for (stuck_gets, value_bytes, free_gets) in [(100, 0, 10), (0, 3 << 20, 1)] {
+        let limits = StoreLimits { buffer_bytes: 4 << 20, ..StoreLimits::default() };
+        let script = Script::new(Setup { limits, ..two_groups() });
+        let puts = [step(&script.a, Action::Delete), step(&script.b, Action::Put(vec![1; value_bytes].into()))];
+        let task = script.prepare(transaction(puts.into_iter().chain(gets(&script, "stuck", stuck_gets))));
+        let killed = kill_quorum(&script, HOME);
+        script.heal();
+        let free = ["free", "also free"].map(|prefix| step(&script.key(OTHER, prefix), Action::Increment(1)));
+        let own = transaction(free.into_iter().chain(gets(&script, "read", free_gets)));
+        script.commit(own).expect("unlocked keys must commit");
+        assert_eq!(script.parts(OTHER), 1);
+        killed.into_iter().for_each(|n| script.cluster.start(n));
+        _ = script.wait_for(task);
+        script.finish();
+    }
+}
+
+#[test]
+fn values_of_an_ended_part_do_not_stay_on_disk() {
+    let script = Script::new(Setup { limits: StoreLimits::default(), ..two_groups() });
+    let rng = SimRng::new(1, Stream::Client, 0);
+    let value = Vec::from_iter((0..5 << 17).flat_map(|_| rng.below(u64::MAX).to_le_bytes()));
+    let leader = script.leader(OTHER);
+    let compacted_bytes = || {
+        let admin = script.admin_of(leader);
+        assert_eq!(script.run(async move { admin.call(AdminCommand::Compact).await }), Ok(()));
+        script.sleep(3_000);
+        script.tables(leader).iter().filter_map(|path| script.disk(leader).peek(path)).map(|it| it.len()).sum::<usize>()
+    };
+    script
+        .commit_unresolved(transaction([step(&script.a, Action::Delete), step(&script.b, Action::Put(value.into()))]));
+    assert!(compacted_bytes() > 5 << 20);
+    script.heal();
+    assert!(script.delete(&script.b));
+    assert!(compacted_bytes() < 64 << 10);
+    script.finish();
+}
+
 #[test]
 fn retries_for_a_participant_without_a_quorum_lock_no_healthy_key() {
     let script = Script::new(two_groups());
@@ -91,6 +155,7 @@ fn retries_for_a_participant_without_a_quorum_lock_no_healthy_key() {
         results.iter().all(|it| it.as_ref().is_err_and(|it| is_refused(it, Status::ParticipantDown))),
         "{results:?}"
     );
+    assert!(results.iter().all(|it| it.as_ref().is_err_and(|it| it.outcome() == Outcome::NotApplied)), "{results:?}");
     script.sleep(2_500);
     killed.into_iter().for_each(|n| script.cluster.start(n));
     script.commit(increments([&script.a, &script.b])).expect("the transaction must commit");
@@ -180,22 +245,45 @@ fn part_that_was_still_read_at_its_decision_leaves_no_lock() {
     script.finish();
 }
 
-#[test]
-fn watcher_sees_no_expiry_of_a_key_whose_renewal_was_prepared_in_time() {
-    let script = Script::new(two_groups());
-    watch::set_retention(&script, Some(60_000));
-    let mut cursor = watch::start(&script);
-    script.write(watch::KEY, "lease", Some(500));
+/// Commits a new TTL for the watched key, and delays the `Resolve` of its shard for 2 s.
+fn resolve_a_renewal_late(script: &Script, ttl_ms: u64) {
     let position = Routing::Whole.position(KEYSPACE, watch::KEY.as_bytes());
     let is_home = script.cluster.map().hash_range(HOME).contains(&position);
     let (first, shard) = if is_home { (&script.b, HOME) } else { (&script.a, OTHER) };
-    let renewal = Step { ttl: TtlChange::Set(60_000), ..step(watch::KEY, Action::Touch) };
+    let renewal = Step { ttl: TtlChange::Set(ttl_ms), ..step(watch::KEY, Action::Touch) };
     script.lose(|message| matches!(message.body, super::Body::Resolve { .. }));
     script.commit(transaction([step(first, Action::Increment(1)), renewal])).expect("the renewal must commit");
     script.sleep(2_000);
     script.write(&script.key(shard, "clock"), "advances the log time", None);
     assert_eq!(script.parts(shard), 1);
     script.heal();
+}
+
+#[test]
+fn write_that_is_resolved_after_its_expiry_has_no_ttl_left() {
+    let script = Script::new(two_groups());
+    watch::set_retention(&script, Some(60_000));
+    script.write(watch::KEY, "lease", None);
+    let mut cursor = watch::start(&script);
+    // On a fast network, the leader often answers the waiting poll in the same ms in which it has logged the `Resolve`.
+    script.cluster.net.set_default_quality(LinkQuality { delay_ns: (1_000, 1_000), ..LinkQuality::LAN });
+    for _ in 0..10 {
+        resolve_a_renewal_late(&script, 500);
+        assert_eq!(watch::next_events(&script, &mut cursor)[0].ttl, Some(std::time::Duration::ZERO));
+        assert!(watch::next_events(&script, &mut cursor)[0].is_expiry);
+        script.write(watch::KEY, "lease", None);
+        watch::next_events(&script, &mut cursor);
+    }
+    script.finish();
+}
+
+#[test]
+fn watcher_sees_no_expiry_of_a_key_whose_renewal_was_prepared_in_time() {
+    let script = Script::new(two_groups());
+    watch::set_retention(&script, Some(60_000));
+    let mut cursor = watch::start(&script);
+    script.write(watch::KEY, "lease", Some(500));
+    resolve_a_renewal_late(&script, 60_000);
     script.sleep(2_000);
     let events = watch::next_events(&script, &mut cursor);
     assert!(events.len() == 2 && events.iter().all(|event| event.value.is_some()), "{events:?}");

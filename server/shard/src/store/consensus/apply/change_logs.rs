@@ -41,7 +41,8 @@ pub(in crate::store::consensus) fn record_changes<'w, D: Disk>(
     let (mut recorder, mut last_version) = (Recorder::new(logs, &entry.body, entry.log_time_ms), 0);
     for Write { key, value, version, expiry_ms } in writes {
         last_version = version;
-        let ttl_ms = (expiry_ms != NEVER_MS).then(|| expiry_ms.saturating_sub(entry.log_time_ms).max(1));
+        // The TTL of a transaction's write may end before the entry that resolves it.
+        let ttl_ms = (expiry_ms != NEVER_MS).then(|| expiry_ms.saturating_sub(entry.log_time_ms));
         recorder.push(key.keyspace, key.key, value, version, ttl_ms);
     }
     write_records(tree, recorder, last_version);

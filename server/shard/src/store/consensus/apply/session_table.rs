@@ -26,9 +26,9 @@ pub(in crate::store::consensus) fn session_records(
     is_sole_replica: bool,
 ) -> Vec<(KeyspaceId, Bytes, Bytes)> {
     let bytes = Bytes::from(sessions.encode());
-    let mut records = chunk_records(SESSIONS_KEY, &bytes);
+    let mut records = chunk_records(SESSIONS_KEY, &bytes, sessions.encoded_bytes_max());
     if is_sole_replica {
-        records.extend(chunk_records(SESSIONS_COPY_KEY, &bytes));
+        records.extend(chunk_records(SESSIONS_COPY_KEY, &bytes, sessions.encoded_bytes_max()));
         records.push((
             INTERNAL_KEYSPACE,
             Bytes::from_static(SESSIONS_PADDING.0),
@@ -46,12 +46,13 @@ impl RaftReplica {
     }
 }
 
-fn chunk_records(name: &'static str, bytes: &Bytes) -> Vec<(KeyspaceId, Bytes, Bytes)> {
+/// Also deletes the further chunks of an earlier table of `bytes_max`, which may hold the values of prepared parts.
+fn chunk_records(name: &'static str, bytes: &Bytes, bytes_max: usize) -> Vec<(KeyspaceId, Bytes, Bytes)> {
     let chunks = bytes.len().div_ceil(SESSIONS_CHUNK_BYTES);
     let count = Bytes::copy_from_slice(&(chunks as u32).to_le_bytes());
     let mut records = vec![(INTERNAL_KEYSPACE, Bytes::from(name), count)];
-    for chunk in 0..chunks {
-        let (from, to) = (chunk * SESSIONS_CHUNK_BYTES, bytes.len().min((chunk + 1) * SESSIONS_CHUNK_BYTES));
+    for chunk in 0..bytes_max.div_ceil(SESSIONS_CHUNK_BYTES) {
+        let [from, to] = [chunk, chunk + 1].map(|chunk| bytes.len().min(chunk * SESSIONS_CHUNK_BYTES));
         records.push((INTERNAL_KEYSPACE, sessions_chunk_key(name, chunk as u32), bytes.slice(from..to)));
     }
     records

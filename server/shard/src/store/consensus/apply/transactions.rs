@@ -84,7 +84,8 @@ impl<H: Host> ApplyHandler<'_, H> {
         let result = if is_dropped { Err(Status::UnknownKeyspace) } else { Ok(result) };
         let vote_ns = part.may_write().then(|| self.throttle.write.charge(now_ns, part.bytes())).flatten();
         self.counters.writes_throttled += u64::from(vote_ns.is_some());
-        leader.participant.on_prepared((now_ns, vote_ns.unwrap_or(0)), id, result, &part.ranges, &mut leader.out);
+        let stored = (id, applied.bytes_of(id));
+        leader.participant.on_prepared((now_ns, vote_ns.unwrap_or(0)), stored, result, &part.ranges, &mut leader.out);
     }
 
     /// Passes the token through the session table. Unless that admits it, the attempt aborts.

@@ -102,9 +102,10 @@ impl<H: Host> TransactionHandler<'_, H> {
     fn admit_part(&mut self, now: Now, slot: Slot, epoch: u64, part: &Part) -> Result<(), Status> {
         let state = &self.shards[slot];
         part.keyspaces().try_for_each(|keyspace| state.check_keyspace(&self.env.map, epoch, keyspace).map(drop))?;
+        let memory_bytes = ringkv_core::transaction::part_bytes(part);
         let is_busy = !state.replica.raft.is_log_time_current(now)
             || self.consensus.holds.id_of(state.shard).is_some()
-            || self.consensus.transactions.bytes().1 > self.env.buffer_bytes() / 2;
+            || !self.consensus.transactions.participant_usage().admits(memory_bytes, self.env.buffer_bytes() / 4);
         if self.writes().lacks_space_for(slot, part.bytes(), || part.adds_data()) {
             Err(Status::DiskFull)
         } else if is_busy || self.writes().is_overloaded(slot, part.bytes()) || self.writes().has_too_many_proposals() {

@@ -57,8 +57,8 @@ impl<H: Host> WriteHandler<'_, H> {
         let is_busy = !self.env.map.has_feature(Feature::Transactions)
             || !replica.raft.is_log_time_current(now)
             || self.consensus.holds.id_of(header.shard).is_some()
-            || self.consensus.transactions.bytes().0 > self.env.buffer_bytes() / 2
             || self.net.conns.is_backlogged(&self.env.host, reply_to.conn);
+        let memory = (self.consensus.transactions.coordinator_usage(), self.env.buffer_bytes() / 4);
         let (map, mut raft) = (self.env.map.clone(), self.raft());
         let leader = raft.transaction_leader(now, slot)?;
         match leader.coordinator.join(&token, reply_to, &mut leader.out) {
@@ -66,7 +66,7 @@ impl<H: Host> WriteHandler<'_, H> {
             Some(_) if is_busy || leader.participant.is_draining() => return Err(Status::Busy),
             Some(reply_to) => {
                 let request = Request { reply_to, token, home, transaction };
-                leader.coordinator.begin(now.boot_ns, &map, request, &mut leader.out);
+                leader.coordinator.begin(now.boot_ns, &map, request, memory, &mut leader.out);
             }
         }
         Ok(())
