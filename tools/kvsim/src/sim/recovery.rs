@@ -30,6 +30,8 @@ const PINS_TIMEOUT_NS: u64 = 30_000 * MS;
 const TRANSACTIONS_TIMEOUT_NS: u64 = 10_000 * MS;
 /// Time that the replicas then have to converge to the same state.
 const CONVERGE_TIMEOUT_NS: u64 = 10_000 * MS;
+/// Time after which a store without load has found its WAL idle. Until then, it keeps further spare segments.
+const WAL_IDLE_NS: u64 = 2 * ringkv_storage::compaction::activity::IDLE_MS * MS;
 /// Interval between checks for convergence.
 const CONVERGE_POLL_NS: u64 = 10 * MS;
 /// Interval between digest attempts on a replica whose tree is being repaired.
@@ -182,18 +184,17 @@ impl Simulation {
         self.expect_by(self.cluster.exec.now_ns() + TRANSACTIONS_TIMEOUT_NS, SETTLE_POLL_NS, find_problem)
     }
 
-    /// Checks that all replicas reach the same applied index, that the idle WALs shrink to their bound, and that the
-    /// replicas' digests are equal.
+    /// Checks that all replicas reach the same applied index, that their digests are equal, and that the idle WALs
+    /// shrink to their bound.
     fn check_convergence(&self) -> bool {
         let deadline_ns = self.cluster.exec.now_ns() + CONVERGE_TIMEOUT_NS;
         let diverged = || self.divergence().map(|message| format!("replicas did not converge: {message}"));
-        if !self.expect_by(deadline_ns, CONVERGE_POLL_NS, diverged)
-            || !self.expect_by(deadline_ns, CONVERGE_POLL_NS, || self.cluster.oversized_wal())
-        {
+        if !self.expect_by(deadline_ns, CONVERGE_POLL_NS, diverged) {
             return false;
         }
         let remaining = self.start_digests(Some(deadline_ns - REPAIR_POLL_NS));
         self.expect_by(deadline_ns, 0, || (remaining.get() > 0).then(|| "the final digests timed out".to_owned()))
+            && self.expect_by(deadline_ns + WAL_IDLE_NS, CONVERGE_POLL_NS, || self.cluster.oversized_wal())
     }
 
     /// Starts a digest of every replica, and returns a counter of the digests still running.
