@@ -171,7 +171,11 @@ fn bank_scenario_shows_the_same_total_after_each_kill() {
     // The canary changes one account alone.
     assert_eq!(page.post("scenario", &json!({"id": "bank"}))["ok"], true);
     page.post("scenario", &json!({"control": "pause"}));
-    page.wait(|demo| demo["scenario"]["pace"]["is_waiting"] == true);
+    let is_open = |demo: &Value| demo["scenario"]["steps"].to_string().contains("A bank opens");
+    if !is_open(&page.wait(|demo| demo["scenario"]["pace"]["is_waiting"] == true)) {
+        page.post("scenario", &json!({"control": "step"}));
+        page.wait(|demo| is_open(demo) && demo["scenario"]["pace"]["is_waiting"] == true);
+    }
     wait_for(|| page.kvctl("put bank-2/0 0"), |&is_written| is_written);
     page.post("scenario", &json!({"control": "step"}));
     let scenario = page.wait(|demo| demo["scenario"]["state"] == "failed")["scenario"].take();

@@ -147,7 +147,7 @@ fn contention_on_many_shards_fails_no_transaction() {
     let rate = |callers| {
         let (rng, start_ms) = (SimRng::new(1, Stream::Client, 0), script.now_ms());
         let key = move |tenth: u64| format!("m{}", 100 * tenth + rng.below(100));
-        let next = move |_| increments(&Vec::from_iter((0..10).map(&key)));
+        let next = move |_| increments((0..10).map(&key));
         script.wait_for(script.start_load(callers, 2_000, next)) * 1_000 / (script.now_ms() - start_ms)
     };
     let (alone, contended) = (rate(1), rate(160));
