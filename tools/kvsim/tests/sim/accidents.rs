@@ -85,6 +85,15 @@ fn cluster_of_copies_does_not_pass_its_map_to_the_node_that_it_lacks() {
     }
 }
 
+/// Stores that share no shard have seen no history of each other, but they exchange the messages of transactions.
+#[test]
+fn cluster_of_copies_takes_no_part_in_a_transaction() {
+    for (stores, shards, variant) in [(4, 8, 2), (4, 8, 3), (3, 4, 4)] {
+        let setup = Setup { nodes: 4, stores, shards, has_transactions: true, ..Setup::default() };
+        assert_eq!(run(setup, Accident::PartitionedCopies, variant), Ok(0));
+    }
+}
+
 #[test]
 fn copies_that_have_evacuated_the_missing_node_do_not_pass_their_map_to_it() {
     for killed in 1..4 {

@@ -50,6 +50,8 @@ pub struct Setup {
     pub shards: usize,
     /// Without a meta group, the first map never changes, and a store's files hold only what the script writes.
     pub has_meta_group: bool,
+    /// Whether accidents also run transactions.
+    pub has_transactions: bool,
     pub replace_after_ms: u64,
     pub protocol_version: u16,
     /// The type and the replica count of the eventual keyspace, if the cluster has one. It has one shard.
@@ -67,6 +69,7 @@ impl Default for Setup {
             stores: 1,
             shards: 1,
             has_meta_group: true,
+            has_transactions: false,
             replace_after_ms: 3_600_000,
             protocol_version: VERSION,
             resolve: None,
@@ -116,6 +119,7 @@ impl Setup {
             nodes: Some(self.nodes),
             shards: Some(self.shards),
             no_faults: true,
+            transactions: self.has_transactions,
             static_map: !self.has_meta_group,
             ignored_violations: self.ignored_violations,
             ..Options::default()

@@ -140,6 +140,8 @@ impl<H: Host> Store<H> {
                 Err(error) => self.net().close_malformed(conn, peer, "meta", error),
             },
             Kind::Transaction if self.integrity.lineage.is_starting() => {}
+            // The vote of a copy of the cluster would commit a part that the original shard lacks.
+            Kind::Transaction if self.integrity.lineage.is_unverified(&self.env.map, peer) => {}
             Kind::Transaction => match transaction::peer::Message::decode_all(body) {
                 Ok(messages) => self.consensus.transactions.receive(peer, messages),
                 Err(error) => self.net().close_malformed(conn, peer, "transaction", error),
