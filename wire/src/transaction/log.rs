@@ -26,10 +26,9 @@ pub struct AttemptId {
 }
 
 impl AttemptId {
-    /// Returns the XOR of the two halves of `cluster`.
+    /// Returns the first 8 bytes of `cluster`.
     pub fn short_cluster_id(cluster: ClusterId) -> u64 {
-        let bits = u128::from_le_bytes(cluster.0);
-        bits as u64 ^ (bits >> 64) as u64
+        u128::from_le_bytes(cluster.0) as u64
     }
 
     /// Appends the ID to `out`.

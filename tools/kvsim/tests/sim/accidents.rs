@@ -11,10 +11,11 @@ use ringkv_core::raft::Role;
 use ringkv_shard::config::StoreLimits;
 use ringkv_storage::sst::block::compression::Compression;
 use ringkv_wire::eventual::{EventualSetting, Resolve};
-use ringkv_wire::ids::NodeId;
+use ringkv_wire::ids::{ClusterId, NodeId};
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::msg::heartbeat::StoreHeartbeat;
 use ringkv_wire::ring::hash::Routing;
+use ringkv_wire::transaction::log::AttemptId;
 use std::rc::Rc;
 
 fn setup(nodes: usize) -> Setup {
@@ -61,6 +62,13 @@ fn writes_lost_to_an_older_copy_are_reported_and_the_replicas_converge() {
 #[test]
 fn recovery_loses_only_what_its_plan_admits() {
     assert!(losses(Accident::Recovery) > 0);
+}
+
+/// A shard that has lost all replicas starts again in term 1, so only the cluster ID shows that an attempt is past.
+#[test]
+fn attempts_of_a_recovered_cluster_differ_from_those_of_the_original() {
+    let [original, recovered] = [7, 8].map(|byte| AttemptId::short_cluster_id(ClusterId([byte; 16])));
+    assert_ne!(original, recovered);
 }
 
 #[test]
