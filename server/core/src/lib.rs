@@ -17,6 +17,7 @@
 //! - [`recovery`] computes the map with which the survivors of a lost majority continue.
 //! - [`eventual`] replicates eventual keyspaces without a leader.
 //! - [`access`] decides who may connect and what they may send.
+//! - [`share`] keeps one tenant from filling the resources that all use.
 //! - [`gossip`] detects failed nodes and spreads node addresses.
 //!
 //! This crate performs no I/O and reads no clock or global RNG. Time and random bits are arguments, so the simulator
@@ -30,6 +31,7 @@ pub mod eventual;
 mod integrity;
 pub mod raft;
 mod replica;
+pub mod share;
 pub mod space;
 pub mod transaction;
 

@@ -166,6 +166,10 @@ impl Host for NodeHost {
         with_backend!(self, |backend| backend.table.get(id).map_or(0, |conn| conn.backlog_bytes()))
     }
 
+    fn pause_input(&self, id: ConnId, is_paused: bool) {
+        with_backend!(self, |backend| backend.table.get(id).into_iter().for_each(|conn| conn.pause_input(is_paused)));
+    }
+
     fn remote_ip(&self, id: ConnId) -> Option<IpAddr> {
         with_backend!(self, |backend| backend.table.remote_ip(id))
     }

@@ -11,11 +11,13 @@ use crate::data_dir::DataDir;
 use crate::error::NodeError;
 use crate::gossip::GossipHandle;
 use crate::host::core_thread::{ConnLimits, CoreMessage, Mailbox, StoreExit};
-use crate::host::handover::{Handover, rejection_bytes};
+use crate::host::handover::{Handover, granted_role, rejection_bytes};
 use crate::host::listener;
 use crate::monitor::Monitor;
 use crate::systemd::{EXTEND_INTERVAL, Systemd};
 use crate::tls::Tls;
+use ringkv_core::access::authenticate;
+use ringkv_core::share::Tenant;
 use ringkv_net::Stream;
 use ringkv_process::signals::ShutdownSignals;
 use ringkv_shard::host::Transport;
@@ -143,10 +145,11 @@ impl Dispatcher {
             // Recovery may take long. A new node that took the silence for a missing seed might found a second cluster.
             return self.reject(stream, HandshakeStatus::Starting);
         }
-        let is_impostor = hello.role == Role::Store && transport == Transport::Anonymous;
+        let sender = authenticate(&self.map.get(), transport, &hello, crate::sys::clock::now().wall_ms);
+        let tenant = sender.map_or(Tenant::UNKNOWN, |sender| Tenant::of(&sender));
         // Clients get only a part of the queue, so that they cannot keep peers and administration out.
-        let queued_max =
-            if hello.role == Role::Client || is_impostor { self.client_handovers_max } else { HANDOVERS_MAX };
+        let is_client = granted_role(hello.role, tenant) == Role::Client;
+        let queued_max = if is_client { self.client_handovers_max } else { HANDOVERS_MAX };
         if mailbox.queued() >= queued_max {
             tracing::warn!(
                 "rejected a connection, because store {store} does not take new ones fast enough; if this lasts, \
@@ -154,7 +157,7 @@ impl Dispatcher {
             );
             return self.reject(stream, HandshakeStatus::Busy);
         }
-        match Handover::new(stream, transport) {
+        match Handover::new(stream, transport).map(|handover| Handover { tenant, ..handover }) {
             Ok(connection) => mailbox.post(CoreMessage::Adopt { store, connection, hello }),
             Err(e) => {
                 tracing::warn!("closed a new connection that cannot be handed to its store: {e}; check the free memory")

@@ -84,6 +84,8 @@ pub trait Host: Clone + 'static {
     }
     /// Returns the number of queued bytes that the kernel has not accepted yet.
     fn backlog_bytes(&self, conn: ConnId) -> usize;
+    /// Stops or resumes the input of a client. A few events may still follow. The default does nothing.
+    fn pause_input(&self, _conn: ConnId, _is_paused: bool) {}
     /// Returns the IP address of an inbound connection's remote side, for the log. The default is `None`.
     fn remote_ip(&self, _conn: ConnId) -> Option<std::net::IpAddr> {
         None

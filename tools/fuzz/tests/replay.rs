@@ -1,6 +1,9 @@
 //! Runs every fuzz target on the stable toolchain, with its seeds, mutations of them, inputs generated from its
 //! dictionary, and its corpus.
 
+#[path = "replay/allocation.rs"]
+mod allocation;
+
 use ringkv_fuzz::corpus::Corpus;
 use ringkv_fuzz::{ACCEPTED_MIN, TARGETS, Target};
 use ringkv_wire::splitmix::SplitMix64;

@@ -9,8 +9,10 @@ mod close;
 pub use close::CloseReason;
 
 use crate::budget::{Pressure, poll_delay};
-use crate::limits::{DEADLOCK_TIMEOUT, EVICTION_TIMEOUT, READ_BYTES, SMALL_BYTES};
+use crate::limits::{DEADLOCK_TIMEOUT, EVICTION_TIMEOUT, READ_BYTES, SMALL_BYTES, STALL_TIMEOUT};
+use crate::listener::seats::Seat;
 use crate::listener::{Backend, Shared};
+use crate::local::info;
 use crate::local::state::{Closing, ConnState};
 use crate::outbox::Outbox;
 use crate::resp::requests::RequestDecoder;
@@ -18,12 +20,12 @@ use crate::resp::{Version, write};
 use crate::ring::link::zero_if_would_block;
 use ringkv_net::Stream;
 use ringkv_net::tls::Session;
-use rustix::net::SendFlags;
+use rustix::net::{SendFlags, sockopt};
 use std::io;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -77,9 +79,16 @@ struct Conn {
 /// Serves one client until its connection closes, and returns the reason.
 ///
 /// When `drain` changes, the task stops reading, replies to the commands already read, and closes the connection.
-pub async fn serve(stream: Stream, id: u64, shared: Rc<Shared>, drain: watch::Receiver<bool>) -> CloseReason {
+pub async fn serve(
+    stream: Stream,
+    id: u64,
+    shared: Rc<Shared>,
+    drain: watch::Receiver<bool>,
+    seat: Option<&Seat>,
+) -> CloseReason {
     let (stream, tls) = stream.into_parts();
-    if let Err(error) = stream.set_nodelay(true) {
+    let keepalive = sockopt::set_socket_keepalive(&stream, true).and(sockopt::set_tcp_keepidle(&stream, STALL_TIMEOUT));
+    if let Err(error) = stream.set_nodelay(true).and(keepalive.map_err(io::Error::from)) {
         return error.into();
     }
     let outbox = Outbox::new(id, shared.limits.output_bytes, shared.budget.clone(), shared.metrics.clone());
@@ -102,7 +111,7 @@ pub async fn serve(stream: Stream, id: u64, shared: Rc<Shared>, drain: watch::Re
         last_write: now,
         shared: shared.clone(),
     };
-    let Err(reason) = conn.run(drain).await;
+    let Err(reason) = unless_displaced(seat, pin!(conn.run(drain, seat))).await;
     outbox.close();
     (conn.requests, conn.state) = Default::default();
     shared.budget.update(conn.charged_bytes, 0);
@@ -113,16 +122,35 @@ pub async fn serve(stream: Stream, id: u64, shared: Rc<Shared>, drain: watch::Re
     reason
 }
 
+/// Runs `work`, unless the connection in `seat` must first make room for another.
+pub async fn unless_displaced<T>(
+    seat: Option<&Seat>,
+    work: impl Future<Output = Result<T, CloseReason>>,
+) -> Result<T, CloseReason> {
+    let Some(seat) = seat else { return work.await };
+    tokio::select! {
+        biased;
+        () = seat.displaced() => Err(CloseReason::Displaced),
+        result = work => result,
+    }
+}
+
 impl Conn {
-    async fn run(&mut self, mut drain: watch::Receiver<bool>) -> Result<std::convert::Infallible, CloseReason> {
-        let mut timer = pin!(tokio::time::sleep(self.shared.limits.idle_timeout));
+    async fn run(
+        &mut self,
+        mut drain: watch::Receiver<bool>,
+        seat: Option<&Seat>,
+    ) -> Result<std::convert::Infallible, CloseReason> {
+        let mut timer = pin!(tokio::time::sleep(self.idle_timeout()));
         // Commands that arrived together with the end of a TLS handshake are no longer in the socket.
         self.take_input(&[])?;
         loop {
+            self.end_outage()?;
             self.dispatch_commands();
             if let (true, Backend::Cluster(own)) = (self.state.auth.has_login(), &self.shared.backend) {
+                let from = self.stream.peer_addr()?.ip();
                 // Boxing keeps the task of every connection small.
-                self.outbox.push_reply(&Box::pin(self.state.finish_login(own)).await);
+                self.outbox.push_reply(&Box::pin(self.state.finish_login(own, from, seat)).await);
             }
             if self.state.auth.is_locked() && self.has_large_partial_command() {
                 return Err(CloseReason::Unauthenticated);
@@ -155,12 +183,37 @@ impl Conn {
                     }
                 }
                 ready = self.stream.writable(), if wants_write => ready?,
+                // Nothing else would notice a reset while the commands wait, and they would go on.
+                _ = self.stream.ready(Interest::ERROR), if input != Input::Open => {
+                    return Err(self.stream.take_error()?.unwrap_or(io::ErrorKind::ConnectionReset.into()).into());
+                }
                 () = self.outbox.wake.notified() => {}
                 () = &mut timer => timer.set(tokio::time::sleep(self.check_timeouts(input)?)),
                 // The sender outlives the accept loop and the drain, so this fires only on shutdown.
                 _ = drain.changed(), if self.closing.is_none() => self.closing = Some(CloseReason::Done),
             }
         }
+    }
+
+    /// Gives further commands a new deadline, once all that the client has sent are answered.
+    fn end_outage(&mut self) -> io::Result<()> {
+        let is_answered = !self.has_input && self.outbox.pending() == 0;
+        if is_answered && self.state.session.outage.is_recorded() && (self.closing.is_some() || self.receive()? == 0) {
+            self.state.session.outage.clear();
+        }
+        Ok(())
+    }
+
+    fn idle_timeout(&self) -> Duration {
+        self.shared.limits.idle_timeout.unwrap_or(STALL_TIMEOUT)
+    }
+
+    /// Returns whether the client is between commands, and may stay so for any time.
+    fn may_idle(&self) -> bool {
+        self.shared.limits.idle_timeout.is_none()
+            && !self.state.auth.is_locked()
+            && self.requests.waiting_bytes() == 0
+            && self.write_buf.is_empty()
     }
 
     fn input(&self) -> Input {
@@ -201,7 +254,7 @@ impl Conn {
             self.record_written(zero_if_would_block(written)?);
         }
         // A client that is waiting for the backend or for memory is not inactive.
-        if input == Input::AwaitsMemory || (self.outbox.pending() > 0 && !wants_write) {
+        if input == Input::AwaitsMemory || (self.outbox.pending() > 0 && !wants_write) || self.may_idle() {
             self.last_command = Instant::now();
         }
         let stalled_for = match () {
@@ -211,7 +264,7 @@ impl Conn {
         };
         let holds_memory = self.outbox.reply_bytes() + self.charged_bytes > SMALL_BYTES;
         let idle_for = self.last_command.max(self.last_write).elapsed();
-        match self.shared.limits.idle_timeout.saturating_sub(idle_for) {
+        match self.idle_timeout().saturating_sub(idle_for) {
             _ if stalled_for >= EVICTION_TIMEOUT && holds_memory && self.outbox.pressure() >= Pressure::Critical => {
                 Err(CloseReason::Memory)
             }
@@ -261,10 +314,14 @@ impl Conn {
         let input = decrypted.as_deref().unwrap_or(received);
         if !input.is_empty() {
             self.shared.metrics.bytes_in.inc_by(input.len() as u64);
+            let begins_command = self.may_idle();
             self.requests.push(input);
             (self.has_input, self.trickled_bytes) = (true, self.trickled_bytes + input.len());
             if self.trickled_bytes >= SMALL_BYTES || self.requests.waiting_bytes() <= SMALL_BYTES {
                 (self.trickled_bytes, self.last_read) = (0, Instant::now());
+            }
+            if begins_command {
+                self.last_command = self.last_read;
             }
         }
         Ok(())
@@ -293,7 +350,7 @@ impl Conn {
             && !state.auth.has_changed
         {
             let next = self.requests.next(|command| {
-                let reply = state.handle_local(command, || shared.info(), || outbox.pressure() < Pressure::Full);
+                let reply = state.handle_local(command, || info::text(shared), || outbox.pressure() < Pressure::Full);
                 outbox.muted.set(state.next_reply_is_muted());
                 match reply {
                     Some(_) if state.auth.has_login() => {}

@@ -1,12 +1,15 @@
 //! The accept loop, graceful shutdown, and the state that all client connections share.
 
+pub mod seats;
+
+use self::seats::{LOGINS_RESERVED, Seats};
 use crate::budget::MemoryBudget;
 use crate::cluster::session::Session;
 use crate::cluster::{Cluster, Pipeline};
 use crate::conn;
 use crate::limits::{Limits, READ_BYTES};
-use crate::local::REDIS_VERSION;
 use crate::local::auth::Auth;
+use crate::local::info::Identity;
 use crate::metrics::Metrics;
 use crate::outbox::Outbox;
 use crate::resp::Version;
@@ -15,11 +18,10 @@ use crate::ring::Router;
 use crate::tls::Acceptor;
 use crate::workers::Worker;
 use std::cell::RefCell;
-use std::fmt::Write;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
@@ -90,20 +92,23 @@ pub struct Global {
     limits: Limits,
     metrics: Metrics,
     budget: Arc<MemoryBudget>,
-    started: Instant,
+    identity: Arc<Identity>,
     /// Secures the connections of clients, if the listener uses TLS.
     pub(crate) tls: Option<Acceptor>,
+    /// Replaces the plain connection limit if clients must log in.
+    pub(crate) seats: Option<Arc<Seats>>,
 }
 
 impl Global {
     /// Creates the state, with a memory budget of `limits.total_bytes`.
-    pub fn new(limits: Limits, metrics: Metrics, tls: Option<Acceptor>) -> Arc<Global> {
+    pub fn new(limits: Limits, metrics: Metrics, tls: Option<Acceptor>, requires_login: bool) -> Arc<Global> {
         Arc::new(Global {
             limits,
             metrics,
             budget: MemoryBudget::new(limits.total_bytes),
-            started: Instant::now(),
+            identity: Arc::default(),
             tls,
+            seats: requires_login.then(|| Seats::new(limits.max_connections)),
         })
     }
 
@@ -130,52 +135,16 @@ pub struct Shared {
     pub budget: Arc<MemoryBudget>,
     /// Read buffer for the worker's client sockets, so that an idle connection needs none of its own.
     pub scratch: RefCell<Vec<u8>>,
-    started: Instant,
+    /// The facts of the process that `INFO` reports.
+    pub identity: Arc<Identity>,
 }
 
 impl Shared {
     /// Creates the state of a worker that uses `backend`.
     pub fn new(backend: Backend, global: Arc<Global>) -> Rc<Shared> {
         let (metrics, budget) = (Rc::new(global.metrics.clone()), global.budget.clone());
-        let (limits, started, scratch) = (global.limits, global.started, RefCell::new(vec![0; READ_BYTES]));
-        Rc::new(Shared { backend, limits, metrics, budget, scratch, started })
-    }
-
-    /// Returns all sections of the `INFO` reply.
-    pub fn info(&self) -> String {
-        let mode = match &self.backend {
-            Backend::Ring(_) => "ring",
-            Backend::Cluster(_) => "cluster",
-        };
-        let (version, uptime_s, process) =
-            (env!("CARGO_PKG_VERSION"), self.started.elapsed().as_secs(), std::process::id());
-        let metrics = &self.metrics;
-        let lines = [
-            format!("# Server\nredis_version:{REDIS_VERSION}\nredis_mode:standalone\nkvproxy_version:{version}"),
-            format!("mode:{mode}\nuptime_in_seconds:{uptime_s}\nprocess_id:{process}"),
-            format!("thread_id:{}", rustix::thread::gettid().as_raw_nonzero()),
-            format!(
-                "# Clients\nconnected_clients:{}\nmaxclients:{}",
-                metrics.clients.get(),
-                self.limits.max_connections
-            ),
-            format!("# Memory\nbuffered_bytes:{}", self.budget.used_bytes()),
-            "# Persistence\nloading:0".into(),
-            format!("# Stats\ntotal_connections_received:{}", metrics.connections.get()),
-            format!("rejected_connections:{}", metrics.rejected.get()),
-            format!("total_commands_processed:{}", metrics.commands.get()),
-            format!("log_lines_dropped:{}", ringkv_process::log::dropped_lines()),
-            "# Replication\nrole:master\nconnected_slaves:0\n# Cluster\ncluster_enabled:0\n# Keyspace\n".into(),
-        ];
-        let mut text = lines.join("\n").replace('\n', "\r\n");
-        if let Backend::Ring(router) = &self.backend {
-            text.push_str("# Servers\r\n");
-            for (name, up) in router.server_states() {
-                // Writing to a `String` cannot fail.
-                let _ = write!(text, "{name}={}\r\n", if up { "up" } else { "down" });
-            }
-        }
-        text
+        let (limits, identity, scratch) = (global.limits, global.identity.clone(), RefCell::new(vec![0; READ_BYTES]));
+        Rc::new(Shared { backend, limits, metrics, budget, scratch, identity })
     }
 }
 
@@ -183,6 +152,7 @@ impl Shared {
 ///
 /// Shutdown closes the listener and waits up to [`Limits::drain_timeout`] for clients to receive their replies.
 pub async fn serve(listener: TcpListener, global: &Global, workers: &[Worker], stop: impl Future<Output = ()>) {
+    global.identity.port.get_or_init(|| listener.local_addr().map_or(0, |address| address.port()));
     let drain = watch::Sender::new(false);
     let mut stop = std::pin::pin!(stop);
     for id in 1.. {
@@ -212,8 +182,14 @@ pub async fn serve(listener: TcpListener, global: &Global, workers: &[Worker], s
 /// Returns the next client that the connection limit admits, with a socket that any worker's runtime can take.
 async fn accept(listener: &TcpListener, global: &Global) -> (std::net::TcpStream, SocketAddr) {
     loop {
+        // A displaced connection keeps its descriptor until its worker runs.
+        while global.clients() >= global.limits.max_connections.saturating_add(2 * LOGINS_RESERVED) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
         match listener.accept().await {
-            Ok((stream, from)) if global.clients() >= global.limits.max_connections => reject(&stream, from, global),
+            Ok((stream, from)) if global.seats.is_none() && global.clients() >= global.limits.max_connections => {
+                reject(&stream, from, global)
+            }
             Ok((stream, from)) => match stream.into_std() {
                 Ok(stream) => return (stream, from),
                 Err(error) => tracing::debug!(%error, "cannot pass a client to a worker"),

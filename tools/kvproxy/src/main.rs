@@ -1,4 +1,4 @@
-//! The `kvproxy` binary: parses the command line, then runs the proxy or prints a ring report.
+//! The `kvproxy` binary: parses the command line, then runs the proxy or one of its subcommands.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -42,6 +42,40 @@ struct Cli {
 enum Command {
     /// Print each server's share of the ring, and the keys that a join or leave would move compared with `hash % N`.
     Ring(RingArgs),
+    /// Copy the strings of a running Redis server, with their TTLs, into a cluster, and list the keys of other types.
+    ///
+    /// Existing keys are overwritten. The exit code is 1 if a key was not copied.
+    Import(ImportArgs),
+}
+
+#[derive(Debug, Args)]
+struct ClusterArgs {
+    /// Addresses of one or more nodes of a ringkv cluster, separated by commas
+    /// [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
+    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
+    seeds: Vec<String>,
+    /// The cluster as a URL, such as `ringkv://db1,db2/shop` [default: $RINGKV_URL, which overrides $RINGKV_SEEDS].
+    #[arg(long, conflicts_with = "seeds")]
+    url: Option<String>,
+    /// File with the credential for a secured cluster [default: $RINGKV_CREDENTIAL_FILE, or else the credential in
+    /// $RINGKV_CREDENTIAL].
+    #[arg(long, value_name = "FILE")]
+    credential_file: Option<PathBuf>,
+    /// Keyspace of database 0. Database N is the keyspace `dbN` if this is `default`, and otherwise `KEYSPACE.dbN`
+    /// [default: that of the URL, or else `default`].
+    #[arg(long)]
+    keyspace: Option<String>,
+}
+
+#[derive(Debug, Args)]
+struct ImportArgs {
+    /// The Redis server, which may also be a URL: `redis://USER:PASSWORD@HOST:PORT`.
+    #[arg(long, value_name = "HOST:PORT")]
+    redis: String,
+    #[command(flatten)]
+    credentials: CredentialArgs,
+    #[command(flatten)]
+    cluster: ClusterArgs,
 }
 
 #[derive(Debug, Args)]
@@ -49,37 +83,27 @@ struct ServeArgs {
     /// Redis servers, separated by commas. The default weight is 100; a weight of 200 gets twice as many keys.
     /// A server may also be a URL: `redis://USER:PASSWORD@HOST:PORT`.
     // The servers are parsed later, because clap would print an invalid value with its password.
-    #[arg(long, value_name = "HOST:PORT[*WEIGHT]", conflicts_with = "seeds")]
+    #[arg(long, value_name = "HOST:PORT[*WEIGHT]", conflicts_with_all = ["seeds", "url", "credential_file", "keyspace"])]
     redis: Vec<String>,
     #[command(flatten)]
     credentials: CredentialArgs,
     /// What happens to the keys of a Redis server that is down.
     #[arg(long, value_enum, default_value_t = OnServerDown::Reroute, value_name = "ACTION", requires = "redis")]
     on_server_down: OnServerDown,
-    /// Addresses of one or more nodes of a ringkv cluster, separated by commas
-    /// [default: $RINGKV_SEEDS, or else 127.0.0.1:7400].
-    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
-    seeds: Vec<String>,
-    /// The cluster as a URL, such as `ringkv://db1,db2/shop` [default: $RINGKV_URL, which overrides $RINGKV_SEEDS].
-    #[arg(long, conflicts_with_all = ["seeds", "redis"])]
-    url: Option<String>,
-    /// File with the credential for a secured cluster [default: $RINGKV_CREDENTIAL_FILE, or else the credential in
-    /// $RINGKV_CREDENTIAL].
-    #[arg(long, value_name = "FILE", conflicts_with = "redis")]
-    credential_file: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: ClusterArgs,
     /// In front of a secured cluster, give the rights of the proxy's own credential to clients that send no AUTH.
     #[arg(long, conflicts_with = "redis")]
     allow_anonymous: bool,
-    /// Keyspace of database 0. Database N is the keyspace `dbN` if this is `default`, and otherwise `KEYSPACE.dbN`
-    /// [default: that of the URL, or else `default`].
-    #[arg(long, conflicts_with = "redis")]
-    keyspace: Option<String>,
     /// Timeout for one call to the cluster, in milliseconds [default: 10000, plus 420 per MiB written].
     #[arg(long, value_name = "MS", conflicts_with = "redis")]
     timeout_ms: Option<u64>,
     /// The guarantee of MGET, MSET, EXISTS, TOUCH, DEL and UNLINK outside MULTI.
     #[arg(long, value_enum, default_value_t = MultiKey::Atomic, value_name = "MODE", conflicts_with = "redis")]
     multi_key: MultiKey,
+    /// Refuse EVAL, EVALSHA and SCRIPT.
+    #[arg(long, conflicts_with = "redis")]
+    no_scripts: bool,
     /// Number of threads that serve clients. Each has its own connections to the cluster, so more threads send smaller
     /// batches [default: 2 with at least 4 CPUs, and otherwise 1].
     #[arg(long, value_name = "N", conflicts_with = "redis", value_parser = clap::value_parser!(u16).range(1..=64))]
@@ -99,9 +123,10 @@ struct ServeArgs {
     /// Maximum number of concurrent client connections.
     #[arg(long, default_value_t = 10_000, value_name = "N")]
     max_connections: usize,
-    /// Disconnect a client that neither sends a complete command nor reads a reply for this many seconds.
-    #[arg(long, default_value_t = 300, value_name = "S", value_parser = clap::value_parser!(u64).range(1..))]
-    idle_timeout_s: u64,
+    /// Disconnect a client that neither sends a complete command nor reads a reply for this many seconds. With 0, a
+    /// client that has logged in may stay silent between commands for any time.
+    #[arg(long, default_value_t = 0, value_name = "S")]
+    idle_timeout_s: u32,
     /// Size of one client's unread replies at which its next commands wait, in MiB.
     #[arg(long, default_value_t = 64, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
     output_buffer_mib: u32,
@@ -141,9 +166,13 @@ fn default_total_buffer_mib() -> u32 {
 
 fn main() -> ExitCode {
     let cli: Cli = ringkv_process::arguments::parse();
-    if let Some(Command::Ring(args)) = cli.command {
-        let printed = print_ring(args).inspect_err(|error| errln!("kvproxy: {error:#}"));
-        return ExitCode::from(if printed.is_ok() { 0 } else { 2 });
+    if let Some(command) = cli.command {
+        let is_complete = match command {
+            Command::Ring(args) => print_ring(args).map(|()| true),
+            Command::Import(args) => import(args),
+        };
+        let is_complete = is_complete.inspect_err(|error| errln!("kvproxy: {error:#}"));
+        return ExitCode::from(is_complete.map_or(2, |is_complete| u8::from(!is_complete)));
     }
     signals::ignore_nonfatal();
     let _flush_on_exit = log::start(cli.serve.log, log::Settings::default(), log::Level::Info);
@@ -163,21 +192,42 @@ fn print_ring(args: RingArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Runs the import, and returns whether it has copied all keys.
+fn import(args: ImportArgs) -> anyhow::Result<bool> {
+    let servers = args.credentials.apply(vec![args.redis.parse()?])?;
+    let Target { endpoint, credential, keyspace } = Target::choose(&args.cluster)?;
+    let runtime = new_runtime()?;
+    let report = runtime.block_on(async {
+        let connected = endpoint.builder(credential).keyspace(&keyspace).connect().await;
+        let client = connected.map_err(|error| anyhow!(endpoint.explain(&error)))?;
+        kvproxy::import::run(&servers[0], client, keyspace, print_line).await
+    });
+    runtime.shutdown_background();
+    report.inspect(|report| print_line(report)).map(|report| report.is_complete())
+}
+
+fn new_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the async runtime")
+}
+
 /// The cluster behind the proxy.
 struct Target {
     endpoint: Endpoint,
     credential: Option<ringkv::Credential>,
+    /// The keyspace of database 0.
+    keyspace: String,
 }
 
 impl Target {
-    fn choose(args: &ServeArgs) -> ringkv::Result<Target> {
+    fn choose(args: &ClusterArgs) -> ringkv::Result<Target> {
         let endpoint = Endpoint::choose(args.url.as_deref(), &args.seeds)?;
-        Ok(Target { credential: endpoint.credential(args.credential_file.as_deref())?, endpoint })
+        let keyspace = args.keyspace.as_deref().or(endpoint.keyspace.as_deref()).unwrap_or("default").to_owned();
+        Ok(Target { credential: endpoint.credential(args.credential_file.as_deref())?, endpoint, keyspace })
     }
 }
 
 fn serve(args: ServeArgs) -> anyhow::Result<()> {
-    let cluster = args.redis.is_empty().then(|| Target::choose(&args)).transpose()?;
+    let cluster = args.redis.is_empty().then(|| Target::choose(&args.cluster)).transpose()?;
     // Only the tokens of a secured cluster can authenticate clients.
     let has_tokens = cluster.as_ref().is_some_and(|cluster| cluster.credential.is_some());
     let unprotected = Some(args.listen).filter(|_| args.tls_dir.is_none() || !has_tokens || args.allow_anonymous);
@@ -190,8 +240,7 @@ fn serve(args: ServeArgs) -> anyhow::Result<()> {
         );
     }
     let args = ServeArgs { max_connections: fit_file_limit(args.max_connections, args.threads.unwrap_or(1)), ..args };
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the async runtime")?;
+    let runtime = new_runtime()?;
     let result = LocalSet::new().block_on(&runtime, run_until_signal(args, cluster));
     // A name lookup that is still running must not delay the exit.
     runtime.shutdown_background();
@@ -220,13 +269,15 @@ async fn run(args: ServeArgs, cluster: Option<Target>, stop: impl Future<Output 
     let mib = |mib: u32| mib as usize * (1 << 20);
     let limits = Limits {
         max_connections: args.max_connections,
-        idle_timeout: Duration::from_secs(args.idle_timeout_s),
+        idle_timeout: (args.idle_timeout_s > 0).then(|| Duration::from_secs(args.idle_timeout_s.into())),
         output_bytes: mib(args.output_buffer_mib),
         total_bytes: mib(args.total_buffer_mib),
         drain_timeout: Duration::from_secs(args.drain_timeout_s),
     };
     let (metrics, registry) = Metrics::new();
-    let global = Global::new(limits, metrics.clone(), args.tls_dir.clone().map(Acceptor::new).transpose()?);
+    let requires_login = cluster.as_ref().is_some_and(|cluster| cluster.credential.is_some()) && !args.allow_anonymous;
+    let tls = args.tls_dir.clone().map(Acceptor::new).transpose()?;
+    let global = Global::new(limits, metrics.clone(), tls, requires_login);
     // Ring mode has one thread, so that all clients agree on which servers are up and therefore on where a key lives.
     let workers = if let Some(cluster) = cluster {
         start_cluster_workers(&args, cluster, limits, &metrics, &global).await?
@@ -250,18 +301,18 @@ async fn run(args: ServeArgs, cluster: Option<Target>, stop: impl Future<Output 
 /// Starts the workers of cluster mode, each with its own client.
 async fn start_cluster_workers(
     args: &ServeArgs,
-    Target { endpoint, credential }: Target,
+    Target { endpoint, credential, keyspace }: Target,
     limits: Limits,
     metrics: &Metrics,
     global: &Arc<Global>,
 ) -> anyhow::Result<Vec<Worker>> {
-    let keyspace = args.keyspace.as_deref().or(endpoint.keyspace.as_deref()).unwrap_or("default").to_owned();
     let timeout = args.timeout_ms.map(Duration::from_millis).or(endpoint.call_timeout);
     let (metrics, coordination, allow_anonymous) = (metrics.clone(), Coordination::new(), args.allow_anonymous);
     let settings = Settings {
         max_reply_bytes: limits.output_bytes,
         timeout: timeout.unwrap_or(Duration::from_secs(10)),
         multi_key: args.multi_key,
+        allows_scripts: !args.no_scripts,
     };
     let connect = async move || {
         let mut builder = endpoint.builder(credential.clone()).keyspace(&keyspace);
@@ -310,7 +361,7 @@ mod tests {
     fn arguments_are_checked() {
         Cli::command().debug_assert();
         let parsed = |line: &str| Cli::try_parse_from(std::iter::once("kvproxy").chain(line.split_whitespace()));
-        for bad in ["--on-server-down fail", "--redis a:1 --seeds b:1", "ring", "--redis a:1 --idle-timeout-s 0"] {
+        for bad in ["--on-server-down fail", "--redis a:1 --seeds b:1", "ring", "--redis a:1 --no-scripts", "import"] {
             assert!(parsed(bad).is_err(), "{bad}");
         }
         assert!(parsed("--threads 0").is_err() && parsed("--redis a:1 --threads 2").is_err());

@@ -4,6 +4,7 @@
 //! therefore never crosses threads. The first worker runs on the listener's thread.
 
 use crate::conn::{self, CloseReason};
+use crate::listener::seats::Seat;
 use crate::listener::{Backend, Global, Shared};
 use anyhow::Context;
 use std::net::{SocketAddr, TcpStream};
@@ -25,6 +26,7 @@ pub struct Worker {
 struct Client {
     id: u64,
     from: SocketAddr,
+    seat: Option<Arc<Seat>>,
     /// Changes at the shutdown. The listener then waits until all receivers are dropped.
     drain: watch::Receiver<bool>,
     worker_clients: Arc<AtomicUsize>,
@@ -82,7 +84,9 @@ impl Worker {
     pub fn assign(&self, stream: TcpStream, from: SocketAddr, id: u64, drain: watch::Receiver<bool>) {
         self.clients.fetch_add(1, Relaxed);
         self.global.count_clients(1);
-        let client = Client { id, from, drain, worker_clients: self.clients.clone(), global: self.global.clone() };
+        let seat = self.global.seats.as_ref().map(|seats| seats.take(from.ip()));
+        let client =
+            Client { id, from, seat, drain, worker_clients: self.clients.clone(), global: self.global.clone() };
         // The worker outlives its handle, so the send cannot fail.
         drop(self.queue.send((stream, client)));
     }
@@ -98,11 +102,14 @@ async fn serve_client(stream: TcpStream, client: Client, shared: Rc<Shared>) {
     let (id, from) = (client.id, client.from);
     let opened = match (tokio::net::TcpStream::from_std(stream), &client.global.tls) {
         // The box keeps the task of a connection without TLS small.
-        (Ok(socket), Some(tls)) => Box::pin(tls.accept(socket)).await.map_err(CloseReason::Handshake),
+        (Ok(socket), Some(tls)) => {
+            let handshake = async { tls.accept(socket).await.map_err(CloseReason::Handshake) };
+            Box::pin(conn::unless_displaced(client.seat.as_deref(), handshake)).await
+        }
         (socket, _) => socket.map(Into::into).map_err(CloseReason::Socket),
     };
     let reason = match opened {
-        Ok(stream) => conn::serve(stream, id, shared.clone(), client.drain.clone()).await,
+        Ok(stream) => conn::serve(stream, id, shared.clone(), client.drain.clone(), client.seat.as_deref()).await,
         Err(reason) => reason,
     };
     match reason {

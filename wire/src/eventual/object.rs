@@ -5,7 +5,7 @@ use super::{Resolve, varint};
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
 use crate::ids::{KeyspaceId, Position};
-use crate::limits::{EVENTUAL_KEY_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::limits::{EVENTUAL_KEY_BYTES_MAX, OBJECT_ITEMS_MAX, VALUE_BYTES_MAX};
 use crate::packer::Packer;
 use crate::ring::hash::{key_hash, position};
 use bytes::Bytes;
@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// Size of the position and the keyspace at the start of an [`ObjectKey`], bytes.
 const PREFIX_BYTES: usize = 8;
+/// The smallest encoded item: the position of its actor, its age and its length, bytes.
+const ITEM_BYTES_MIN: usize = 3;
 /// The flags in the optional byte before an object: it has attempt IDs and markers, or it has expiries.
 const WITH_ATTEMPTS: u8 = 0x80;
 const WITH_EXPIRIES: u8 = 0x40;
@@ -229,15 +231,26 @@ impl Object {
     /// Decodes an object that takes up all of `bytes`. The values share the memory of `bytes`.
     ///
     /// # Errors
-    /// Fails on truncated input, more than 16 MiB, unsorted or uncovered items, or a value that does not fit the type.
+    /// Fails on truncated input, more than 16 MiB or [`OBJECT_ITEMS_MAX`] items, unsorted or uncovered items, or a
+    /// value that does not fit the type.
     pub fn decode(bytes: Bytes) -> Result<Object, WireError> {
+        let mut items_left = OBJECT_ITEMS_MAX;
+        Object::decode_within(bytes, &mut items_left)
+    }
+
+    /// Decodes one object of a message, and subtracts its items from `items_left`. An item of 3 bytes takes 72 in
+    /// memory, so the size of the message alone is too weak a bound.
+    pub(super) fn decode_within(bytes: Bytes, items_left: &mut usize) -> Result<Object, WireError> {
         check_limit("object bytes", bytes.len(), VALUE_BYTES_MAX)?;
         let flags = bytes.first().copied().filter(|&byte| byte >= WITH_EXPIRIES).unwrap_or(0);
         let mut r = Reader::new(bytes);
         r.skip((flags != 0).into())?;
         let (resolve, clock) = (Resolve::decode(&mut r)?, VersionVector::decode(&mut r)?);
-        let mut items = SmallVec::<[Item; 1]>::new();
-        for _ in 0..varint::get_count(&mut r, ("items", usize::MAX))? {
+        let limit = (r.remaining() / ITEM_BYTES_MIN).min(*items_left);
+        let count = varint::get_count(&mut r, ("items", limit))?;
+        *items_left -= count;
+        let mut items = SmallVec::<[Item; 1]>::with_capacity(count);
+        for _ in 0..count {
             items.push(Item::decode(&mut r, resolve, &clock)?);
         }
         for item in items.iter_mut().filter(|_| flags & WITH_EXPIRIES != 0) {

@@ -7,7 +7,7 @@ use super::object::{Object, ObjectKey};
 use super::{decode_flag, varint};
 use crate::codec::{Put, Reader, WireError};
 use crate::ids::{MemberId, ReplicaId, ShardId, StoreId};
-use crate::limits::{MERKLE_FANOUT, MERKLE_LEAVES, OPERATIONS_MAX, PAGE_OBJECTS_MAX};
+use crate::limits::{MERKLE_FANOUT, MERKLE_LEAVES, OBJECT_ITEMS_MAX, OPERATIONS_MAX, PAGE_OBJECTS_MAX};
 use bytes::Bytes;
 
 /// The replica ID that stands for a store's hints.
@@ -160,7 +160,10 @@ impl Body {
     }
 
     fn decode(r: &mut Reader) -> Result<Body, WireError> {
-        let difference = |r: &mut Reader| Ok((r.u16()?, non_empty(r)?.map(Object::decode).transpose()?));
+        let mut items_left = OBJECT_ITEMS_MAX;
+        let difference = |r: &mut Reader| {
+            Ok((r.u16()?, non_empty(r)?.map(|bytes| Object::decode_within(bytes, &mut items_left)).transpose()?))
+        };
         Ok(match r.u8()? {
             1 => Body::Replicate(get_objects(r)?),
             2 => Body::Hint {
@@ -239,9 +242,11 @@ pub fn put_objects(objects: &[(ObjectKey, Object)], out: &mut Vec<u8>) {
 /// Decodes the result of [`put_objects`].
 ///
 /// # Errors
-/// Fails on an invalid key or object, or more than [`PAGE_OBJECTS_MAX`] objects.
+/// Fails on an invalid key or object, or more than [`PAGE_OBJECTS_MAX`] objects or [`OBJECT_ITEMS_MAX`] items.
 pub fn get_objects(r: &mut Reader) -> Result<Objects, WireError> {
-    varint::get_list(r, ("objects", PAGE_OBJECTS_MAX), |r| Ok((get_key(r)?, Object::decode(varint::get_bytes(r)?)?)))
+    let mut items_left = OBJECT_ITEMS_MAX;
+    let object = |r: &mut Reader| Ok((get_key(r)?, Object::decode_within(varint::get_bytes(r)?, &mut items_left)?));
+    varint::get_list(r, ("objects", PAGE_OBJECTS_MAX), object)
 }
 
 fn get_key(r: &mut Reader) -> Result<ObjectKey, WireError> {

@@ -26,6 +26,8 @@ const IDLE_BUFFER_BYTES_MAX: usize = 4 << 10;
 
 /// The first chunk of a message allocates up to this much, so that the buffer of a value of 1 MiB never moves.
 const PREALLOCATED_BYTES_MAX: usize = 2 << 20;
+/// The most bytes that a partial message allocates for each byte that has arrived.
+const PREALLOCATION_FACTOR: usize = 256;
 
 /// The type of a message (PROTOCOL.md §6).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -284,7 +286,8 @@ impl PartialMessage {
     fn append(&mut self, chunk: &[u8]) {
         let (len, wanted) = (self.bytes.len(), self.bytes.len() + chunk.len());
         if wanted > self.bytes.capacity() {
-            self.bytes.reserve_exact((2 * wanted).max(PREALLOCATED_BYTES_MAX).min(self.total_bytes) - len);
+            let ahead = PREALLOCATED_BYTES_MAX.min(PREALLOCATION_FACTOR * wanted);
+            self.bytes.reserve_exact((2 * wanted).max(ahead).min(self.total_bytes) - len);
         }
         self.bytes.extend_from_slice(chunk);
     }
@@ -301,8 +304,8 @@ struct OpenChunk {
 /// Incremental decoder that turns the received bytes of one connection into messages.
 ///
 /// Once drained with [`Decoder::next`], it holds at most one incomplete frame and `budget` bytes of partial messages.
-/// The first chunk of a message charges the full message length to the budget, but memory beyond 2 MiB is allocated
-/// only as bytes arrive.
+/// The first chunk of a message charges the full message length to the budget, but memory is allocated only as bytes
+/// arrive.
 pub struct Decoder {
     /// Copied input that precedes `latest`: the start of an incomplete frame, or earlier input that was not consumed.
     buffered: BytesMut,

@@ -72,6 +72,9 @@ pub const MERKLE_FANOUT: usize = 64;
 pub const MERKLE_LEAVES: usize = 4096;
 /// Maximum number of objects in one message between eventual replicas.
 pub const PAGE_OBJECTS_MAX: usize = 4096;
+/// Maximum number of items in one eventual object, and in all objects of one message: 16 times as many as the writes
+/// of one replica can put into an object.
+pub const OBJECT_ITEMS_MAX: usize = 1 << 20;
 /// Maximum number of tokens in a cluster.
 pub const TOKENS_MAX: usize = 1024;
 /// Maximum number of grants of one token.

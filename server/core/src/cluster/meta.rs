@@ -3,8 +3,9 @@
 //! The inputs are admin requests, the stores' reports and gossip's verdicts. The controller keeps nothing that a new
 //! leader cannot collect again. `docs/design/cluster.md` explains the rules.
 //!
-//! - `commands` applies an admin command to a map, and `keyspaces` has the commands for keyspaces and pools.
-//! - `tokens` has the commands for the tokens and the trust state of a secured cluster.
+//! - `commands` applies an admin command to a map, and `keyspaces` has the commands for keyspaces and pools,
+//!   their size limits, and the pacing of their administrators.
+//! - `tokens` has the commands for the tokens of a secured cluster, and `tokens::eviction` those that replace secrets.
 //! - `tickets` refuses the late attempts of commands.
 //! - `health` judges nodes and stores by their reports.
 //! - `repair` marks nodes as dead, raises the protocol version and resets corrupt stores.
@@ -32,7 +33,10 @@ pub use commands::found;
 pub use health::report_interval_ns;
 pub use refusal::Refusal;
 
+use crate::share::{FairQueue, Tenant};
 use health::{Health, Reports};
+use keyspaces::limits::Sizes;
+use keyspaces::pacing::Pacing;
 use ringkv_wire::access::TokenHash;
 use ringkv_wire::ids::{NodeId, Now, ShardId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
@@ -45,7 +49,7 @@ use tickets::Tickets;
 
 /// Number of request IDs that the map remembers, and of refusals that the controller remembers.
 const REQUESTS_KEPT: usize = 64;
-/// Maximum number of requests that are queued or await their reply. Further requests are dropped; their senders retry.
+/// The limit on queued requests, which the tenants share. Further requests are dropped; their senders retry.
 const REQUESTS_MAX: usize = 1024;
 /// Maximum number of commands that a plan assumes.
 const ASSUMED_MAX: usize = 256;
@@ -83,6 +87,7 @@ struct Queued {
     from: StoreId,
     request: AdminRequest,
     token: Option<TokenHash>,
+    tenant: Tenant,
     /// The first poll after its arrival, boot ns. The wait for an epoch of a large map must not expire its ticket.
     arrived_ns: u64,
 }
@@ -128,13 +133,15 @@ pub struct Controller {
     /// Earliest time of the next poll, boot ns.
     next_poll_ns: u64,
     reports: Reports,
+    keyspace_sizes: Sizes,
+    pacing: Pacing,
     /// The health with which the planner last found nothing to do for `map`. Planning is too slow to repeat each poll.
     planned: Option<Health>,
     /// Whether splits are in progress. Further automatic ones then come before moves, which they could make needless.
     is_splitting: bool,
     /// The shards for whose new replicas the last plan found no disk space.
     unplaced: Vec<ShardId>,
-    queue: VecDeque<Queued>,
+    queue: FairQueue<Queued>,
     accepted: Vec<Accepted>,
     tickets: Tickets,
     /// The latest refusals. A delayed copy of a refused request must not be applied once the cause has gone.
@@ -146,6 +153,8 @@ impl Controller {
     pub fn new(map: Arc<ClusterMap>, term: u64, now: Now) -> Controller {
         Controller {
             reports: Reports::new(&map, now),
+            keyspace_sizes: Sizes::default(),
+            pacing: Pacing::default(),
             map,
             proposing: false,
             next_epoch_ns: 0,
@@ -153,7 +162,7 @@ impl Controller {
             planned: None,
             is_splitting: false,
             unplaced: Vec::new(),
-            queue: VecDeque::new(),
+            queue: FairQueue::default(),
             accepted: Vec::new(),
             tickets: Tickets::new(term),
             refused: VecDeque::new(),
@@ -161,7 +170,10 @@ impl Controller {
     }
 
     /// Records a store's report. A report of a store that the map does not list is ignored.
-    pub fn on_report(&mut self, now: Now, from: StoreId, report: StoreReport) {
+    pub fn on_report(&mut self, now: Now, from: StoreId, mut report: StoreReport) {
+        if self.map.address(from).is_some() {
+            self.keyspace_sizes.record(&self.map, std::mem::take(&mut report.keyspace_sizes));
+        }
         self.reports.record(&self.map, now, from, report);
     }
 
@@ -169,10 +181,12 @@ impl Controller {
     ///
     /// `token` is that of the client. `None` means that the sender has all rights.
     pub fn on_request(&mut self, from: StoreId, request: AdminRequest, token: Option<TokenHash>) {
-        let is_queued = self.queue.iter().any(|queued| (queued.from, &queued.request) == (from, &request));
+        let is_queued = self.queue.iter_mut().any(|queued| (queued.from, &queued.request) == (from, &request));
         let is_accepted = self.accepted.iter().any(|accepted| (accepted.from, accepted.id) == (from, request.id));
-        if !is_queued && !is_accepted && self.queue.len() + self.accepted.len() < REQUESTS_MAX {
-            self.queue.push_back(Queued { from, request, token, arrived_ns: u64::MAX });
+        let listed = |hash| self.map.security.as_ref()?.token(&hash).map(Tenant::of_token);
+        let tenant = token.map_or(Tenant::CLUSTER, |hash| listed(hash).unwrap_or(Tenant::UNKNOWN));
+        if !is_queued && !is_accepted && self.queue.costs().admits_command(tenant, REQUESTS_MAX) {
+            self.queue.push(tenant, 1, Queued { from, request, token, tenant, arrived_ns: u64::MAX });
         }
     }
 
@@ -240,6 +254,7 @@ impl Controller {
         let has_command = self.apply_next_request(now, &health, &mut next, out);
         self.reports.settle(&mut next);
         splits::finish(&mut next, &mut out.moves);
+        self.keyspace_sizes.decide(&mut next, now, has_command, &mut out.events);
         repair::raise_version(&mut next, &self.reports, &health, &mut out.events);
         repair::update_nodes(&mut next, &self.reports, &health, &mut out.events);
         repair::reset_stores(&mut next, &mut self.reports, &health, now, &mut out.events);
@@ -272,14 +287,24 @@ impl Controller {
         out.propose = self.proposing.then_some(next);
     }
 
+    /// Takes the request of an administrator if there is one. The other tenants take turns.
+    fn next_request(&mut self, now: Now) -> Option<Queued> {
+        let holder = self.tickets.holder(now.boot_ns);
+        let of_administrator = self.queue.pop_among(Tenant::is_administrator);
+        of_administrator.or_else(|| self.queue.pop_among(|tenant| holder.is_none_or(|holder| holder == tenant)))
+    }
+
     /// Handles queued requests up to the first one that changes `next`, and returns whether there was one. A later
     /// request could otherwise be refused because of a change that never commits.
     fn apply_next_request(&mut self, now: Now, health: &Health, next: &mut ClusterMap, out: &mut Output) -> bool {
-        while let Some(Queued { from, request, token, arrived_ns }) = self.queue.pop_front() {
+        while let Some(Queued { from, request, token, tenant, arrived_ns }) = self.next_request(now) {
             let AdminRequest { id, command, ticket } = request;
             let accept = |epoch| Accepted { from, id, epoch, accepted_ns: now.boot_ns };
             let sender = token.map(|hash| tokens::check_sender(&self.map, &hash, &command, now.wall_ms)).transpose();
-            if self.map.requests.contains(&id) {
+            if self.map.is_expelled(from.node) {
+                // The request has waited in the queue since before the eviction.
+                continue;
+            } else if self.map.requests.contains(&id) {
                 self.accepted.push(accept(self.map.epoch));
             } else if let Some((_, reason)) = self.refused.iter().find(|(refused, _)| *refused == id) {
                 out.replies.push((from, id, AdminReply::Refused(reason.clone())));
@@ -289,10 +314,13 @@ impl Controller {
                 out.replies.push((from, id, reply));
                 // Planning is slow, and the caller must also send heartbeats.
                 return false;
+            } else if let Err(refusal) = self.pacing.admit(&self.map, now, token, (&command, ticket.is_some())) {
+                out.replies.push((from, id, refusal.into()));
             } else if command.needs_ticket() && !ticket.is_some_and(|ticket| self.tickets.redeem(ticket, arrived_ns)) {
                 out.replies.push((from, id, AdminReply::Renew(self.tickets.issue(now.boot_ns))));
+                self.tickets.hold_for(tenant, now.boot_ns);
             } else {
-                match commands::apply(next, &command, health, &self.reports, now.wall_ms) {
+                match commands::apply(next, (&command, token), health, &self.reports, now.wall_ms) {
                     Ok(event) => {
                         next.requests.push(id);
                         next.requests.drain(..next.requests.len().saturating_sub(REQUESTS_KEPT));
@@ -317,7 +345,6 @@ impl Controller {
         match command {
             Command::Plan(assumed) => Some(self.plan(now, health, assumed)),
             Command::ListTokens => Some(tokens::list(&self.map)),
-            Command::ReadTrust => Some(tokens::read_trust(&self.map)),
             _ => None,
         }
     }
@@ -342,7 +369,7 @@ impl Controller {
         }
         // A plan needs only the right to monitor, so its refusals must reveal nothing about the tokens.
         let mut map = ClusterMap { security: None, ..ClusterMap::clone(&self.map) };
-        let apply = |command| commands::apply(&mut map, command, health, &self.reports, now.wall_ms).map(drop);
+        let apply = |command| commands::apply(&mut map, (command, None), health, &self.reports, now.wall_ms).map(drop);
         match assumed.iter().try_for_each(apply) {
             Ok(()) => AdminReply::Plan(moves::report(&mut map, health, &self.reports)),
             Err(refusal) => refusal.into(),

@@ -5,6 +5,7 @@
 //!
 //! The clients whose updates of a key conflict have a separate queue, which ignores the state of the key.
 
+use crate::share::Shares;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::lock::{OwnerId, TurnKind, TurnReply, TurnRequest};
 use ringkv_wire::ring::hash::key_hash;
@@ -28,7 +29,7 @@ pub struct LockQueues<R> {
     timers: BTreeSet<(u64, LockId)>,
     replies: Vec<(R, TurnReply)>,
     last_place: u64,
-    waiters: usize,
+    waiters: Shares<KeyspaceId>,
 }
 
 #[derive(Debug)]
@@ -56,14 +57,15 @@ impl<R> Waiter<R> {
 
 impl<R> Default for LockQueues<R> {
     fn default() -> Self {
-        LockQueues { queues: BTreeMap::new(), timers: BTreeSet::new(), replies: Vec::new(), last_place: 0, waiters: 0 }
+        let (queues, timers, replies, last_place, waiters) = Default::default();
+        LockQueues { queues, timers, replies, last_place, waiters }
     }
 }
 
 impl<R> LockQueues<R> {
-    /// Returns the number of waiters in all queues.
-    pub fn waiters(&self) -> usize {
-        self.waiters
+    /// Returns the number of waiters in each keyspace.
+    pub fn waiters(&self) -> &Shares<KeyspaceId> {
+        &self.waiters
     }
 
     /// Returns whether the lock at `key` has waiters.
@@ -109,7 +111,7 @@ impl<R> LockQueues<R> {
         let place = if request.place == 0 { self.last_place } else { request.place };
         let at = queue.waiters.partition_point(|waiter| waiter.place <= place);
         queue.waiters.insert(at, Waiter { place, owner: request.owner, request: Some(reply_to), until_ns });
-        self.waiters += 1;
+        self.waiters.add(keyspace, 1);
         true
     }
 
@@ -132,7 +134,7 @@ impl<R> LockQueues<R> {
             && let Some(at) = queue.waiters.iter().position(|waiter| waiter.owner == owner)
         {
             self.replies.extend(queue.waiters.remove(at).reply(false));
-            self.waiters -= 1;
+            self.waiters.remove(id.0, 1);
             queue.schedule(id, 0, &mut self.timers);
         }
     }
@@ -143,7 +145,8 @@ impl<R> LockQueues<R> {
             && let Some((_, id)) = self.timers.pop_first()
             && let Some(queue) = self.queues.get_mut(&id)
         {
-            self.waiters -= queue.waiters.extract_if(.., |it| it.request.is_none() && it.until_ns <= now_ns).count();
+            let silent = queue.waiters.extract_if(.., |it| it.request.is_none() && it.until_ns <= now_ns).count();
+            self.waiters.remove(id.0, silent);
             let expiry_ns = Some(queue.held_until_ns).filter(|&until_ns| until_ns > now_ns);
             for (at, waiter) in queue.waiters.iter_mut().enumerate().filter(|(_, it)| it.request.is_some()) {
                 let is_turn = at == 0 && expiry_ns.is_none();
@@ -198,6 +201,6 @@ mod tests {
         assert_eq!(replies.len(), WAITERS_MAX + 1);
         assert!(replies.iter().all(|(number, reply)| reply.is_turn == (*number == 0)));
         assert_eq!(queues.take_replies(1_000_000 + GRACE_NS), []);
-        assert_eq!((queues.waiters(), queues.next_deadline_ns()), (0, u64::MAX));
+        assert_eq!((queues.waiters().total(), queues.next_deadline_ns()), (0, u64::MAX));
     }
 }

@@ -9,11 +9,14 @@
 //!
 //! The table depends only on the applied entries and their log times, so it is identical on every replica. Expired data
 //! becomes invisible immediately; its memory is freed slightly later, one time bucket at a time.
+//!
+//! Only a leader knows the tenant of a client. It uses that to decide what it proposes, and never encodes it.
 
 mod codec;
 mod record;
 
 use crate::change_log::ChangeLogs;
+use crate::share::{Shares, Tenant};
 use crate::transaction::TransactionState;
 use record::{Outcome, Record};
 use ringkv_wire::entry::Operation;
@@ -32,8 +35,7 @@ pub enum ProposeDecision {
     Propose,
     /// The operation was already applied. Reply with this recorded result.
     Duplicate(WriteResult),
-    /// Reject the operation with a status of [`ApplyDecision::Reject`], or with `Busy` if the table has reached its
-    /// memory budget.
+    /// Reject the operation with a status of [`ApplyDecision::Reject`].
     Reject(Status),
 }
 
@@ -56,6 +58,8 @@ const EXPIRY_BUCKET_MS: u64 = 4_096;
 pub struct Sessions {
     budget_bytes: usize,
     bytes: usize,
+    /// The part of `bytes` whose tenants this replica has learned as the leader.
+    charged: Shares,
     /// The highest log time seen, in ms.
     log_time_ms: u64,
     clients: BTreeMap<ClientId, Record>,
@@ -84,12 +88,13 @@ pub struct Seal {
 }
 
 impl Sessions {
-    /// Creates an empty table. Once it uses `budget_bytes` of memory, [`Sessions::check`] rejects new operations.
+    /// Creates an empty table. `budget_bytes` is the limit for [`Sessions::has_room`].
     pub fn new(budget_bytes: usize) -> Sessions {
         let (clients, expiry_buckets, change_logs, seal, transactions, encoded_bytes_max) = Default::default();
         Sessions {
             budget_bytes,
             bytes: 0,
+            charged: Shares::default(),
             log_time_ms: 0,
             clients,
             expiry_buckets,
@@ -115,8 +120,27 @@ impl Sessions {
         match decide(self.clients.get(&client), first_open_seq, op, now) {
             ApplyDecision::Duplicate(result) => ProposeDecision::Duplicate(result),
             ApplyDecision::Reject(status) => ProposeDecision::Reject(status),
-            ApplyDecision::Execute if self.bytes >= self.budget_bytes => ProposeDecision::Reject(Status::Busy),
             ApplyDecision::Execute => ProposeDecision::Propose,
+        }
+    }
+
+    /// Returns whether the leader may propose new operations of `tenant`, by the rule of [`Shares::admits`]. `pending`
+    /// has the bytes that the proposed entries will add.
+    #[inline]
+    pub fn has_room(&self, tenant: Tenant, pending: &Shares) -> bool {
+        let total = self.bytes + pending.total();
+        let all = || Shares::from_iter(self.charged.iter().chain(pending.iter()));
+        total < self.budget_bytes || all().admits_within(total, tenant, self.budget_bytes)
+    }
+
+    /// Charges the whole record of `client` to `tenant`. The leader calls this after it has applied a request.
+    #[inline]
+    pub fn charge(&mut self, client: ClientId, tenant: Tenant) {
+        // The cluster holds all that is not charged, so an unsecured cluster needs no lookup.
+        if tenant != Tenant::CLUSTER
+            && let Some(record) = self.clients.get_mut(&client)
+        {
+            record.charge(tenant, &mut self.charged);
         }
     }
 
@@ -214,12 +238,16 @@ impl Sessions {
             return self.remove(client);
         }
         self.bytes -= record.drop_expired(self.log_time_ms);
+        if let Some((tenant, _)) = record.charged {
+            record.charge(tenant, &mut self.charged);
+        }
     }
 
     fn remove(&mut self, client: ClientId) {
         if let Some(record) = self.clients.remove(&client) {
             assert!(record.highest_expiry_ms <= self.log_time_ms, "a record must stay while its client may retry");
             self.bytes -= record.bytes();
+            record.charged.into_iter().for_each(|(tenant, bytes)| self.charged.remove(tenant, bytes));
         }
     }
 

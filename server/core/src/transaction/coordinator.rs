@@ -12,7 +12,7 @@ use super::{MS, Output, RESEND_NS, Usage};
 use crate::sessions::ApplyDecision;
 use attempt::{Attempt, BYTE_NS, End};
 use plan::Plan;
-use ringkv_wire::ids::{ClientId, Position, ShardId};
+use ringkv_wire::ids::{ClientId, KeyspaceId, Position, ShardId};
 use ringkv_wire::limits::{READ_VALUE_BYTES_MAX, RECORDED_OUTPUT_BYTES_MAX};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -50,7 +50,8 @@ struct Running<R> {
     token: Token,
     home: Position,
     attempt: Attempt,
-    bytes: usize,
+    /// The keyspace and the bytes with which the transaction counts toward [`Usage`].
+    charge: (KeyspaceId, usize),
     started_ns: u64,
     until_ns: u64,
     /// The whole outcome, once the `Decide` record is queued.
@@ -110,7 +111,7 @@ impl<R> Coordinator<R> {
 
     /// Returns the approximate memory of those.
     pub fn usage(&self) -> Usage {
-        self.usage.with_shared(self.commits.len() * SHARE_BYTES)
+        self.usage.clone().with_shared(self.commits.len() * SHARE_BYTES)
     }
 
     /// Returns the time at which the oldest running transaction arrived, boot ns.
@@ -121,6 +122,11 @@ impl<R> Coordinator<R> {
     /// Returns whether this leader runs the attempt `id`, and has not queued its decision.
     pub fn is_undecided(&self, id: AttemptId) -> bool {
         self.running.get(&id).is_some_and(|running| running.outcome.is_none())
+    }
+
+    /// Returns the handle of the request for which this leader runs the attempt `id`.
+    pub fn reply_to(&self, id: AttemptId) -> Option<&R> {
+        self.running.get(&id).map(|running| &running.reply_to)
     }
 
     /// Lets a retry take over the running transaction with the same token. Returns `reply_to` if there is none.
@@ -147,6 +153,7 @@ impl<R> Coordinator<R> {
     ) {
         let Request { reply_to, token, home, transaction } = request;
         let (sent_bytes, value_reads) = (transaction.bytes(), transaction.value_reads());
+        let keyspace = transaction.rights().into_keys().next().unwrap_or_default();
         let Some(plan) = Plan::new(map, (out.shard.pool(), home), transaction) else {
             return out.replies.push((reply_to, Err(Status::Moved)));
         };
@@ -155,7 +162,7 @@ impl<R> Coordinator<R> {
             self.silent.insert(share.shard, now_ns);
             out.counts.abandoned += 1;
             return out.replies.push((reply_to, Err(Status::ParticipantDown)));
-        } else if !usage.admits(bytes, budget_bytes) {
+        } else if !usage.admits(keyspace, bytes, budget_bytes) {
             return out.replies.push((reply_to, Err(Status::Busy)));
         }
         let (cluster, number) = (AttemptId::short_cluster_id(map.cluster), self.next_number(now_ns));
@@ -163,7 +170,8 @@ impl<R> Coordinator<R> {
         let mut attempt = Attempt::new(id, map.epoch, plan);
         attempt.start(now_ns, out);
         let until_ns = now_ns + REQUEST_NS + 4 * sent_bytes as u64 * BYTE_NS;
-        self.insert(Running { reply_to, token, home, attempt, bytes, started_ns: now_ns, until_ns, outcome: None });
+        let charge = (keyspace, bytes);
+        self.insert(Running { reply_to, token, home, attempt, charge, started_ns: now_ns, until_ns, outcome: None });
     }
 
     /// The numbers follow the boot clock, because the caller may drop an idle leader and create another in one term.
@@ -173,14 +181,14 @@ impl<R> Coordinator<R> {
     }
 
     fn insert(&mut self, running: Running<R>) {
-        self.usage.add(running.bytes);
+        self.usage.add(running.charge.0, running.charge.1);
         self.by_token.insert((running.token.client, running.token.seq), running.attempt.id);
         self.running.insert(running.attempt.id, running);
     }
 
     fn remove(&mut self, id: AttemptId) -> Option<Running<R>> {
         let running = self.running.remove(&id)?;
-        self.usage.remove(running.bytes);
+        self.usage.remove(running.charge.0, running.charge.1);
         self.by_token.remove(&(running.token.client, running.token.seq));
         Some(running)
     }

@@ -37,6 +37,12 @@ impl Claim {
         self.keys.is_empty() && self.ranges.is_empty()
     }
 
+    /// Returns the keyspace to which the claim's memory is charged: its lowest one.
+    pub(super) fn keyspace(&self) -> KeyspaceId {
+        let of_keys = self.keys.first().map(|key| key.0);
+        self.ranges.iter().map(|range| range.0).chain(of_keys).min().unwrap_or_default()
+    }
+
     /// Returns the approximate memory of the claim and of its entries in a [`LockTable`].
     pub(super) fn bytes(&self) -> usize {
         self.keys.iter().map(|(_, key, _)| key.len() + 192).sum::<usize>() + self.ranges.len() * 192

@@ -164,7 +164,7 @@ impl<W> Participant<W> {
             // The vote has gone with the previous leader. A coordinator that lacks it gives up the attempt.
             let (stage, bytes) = (Stage::Voted(Vote::Refused(Status::Busy)), OVERHEAD_BYTES + state.bytes_of(id));
             let holder = Holder::new(now_ns, part.claim.clone(), part.home, stage, bytes);
-            participant.usage.add(bytes);
+            participant.usage.add(holder.claim.keyspace(), bytes);
             participant.holders.insert(id, Holder { inquiry_ns: now_ns, ..holder });
         }
         participant
@@ -182,7 +182,7 @@ impl<W> Participant<W> {
 
     /// Returns the approximate memory of those parts and requests.
     pub fn usage(&self) -> Usage {
-        self.usage
+        self.usage.clone()
     }
 
     /// Returns whether any part holds a lock whose end is not in the log.
@@ -229,7 +229,7 @@ impl<W> Participant<W> {
             self.awaited.insert(waiter, claim);
             bytes += claim.bytes();
         }
-        self.usage.add(bytes);
+        self.usage.add(wait.keyspace(), bytes);
         self.has_changed = true;
         self.requests
             .insert(self.last_ticket, WaitingRequest { request, wait, bytes, until_ns: received_ns + WAIT_NS });
@@ -259,7 +259,7 @@ impl<W> Participant<W> {
         let WaitingRequest { request, wait, bytes, .. } = self.requests.remove(&found)?;
         wait.claim(found).into_iter().for_each(|(waiter, claim)| self.awaited.remove(waiter, claim));
         self.drains -= usize::from(matches!(wait, Wait::Drain));
-        self.usage.remove(bytes);
+        self.usage.remove(wait.keyspace(), bytes);
         *ticket = found;
         Some((request, is_ready))
     }
@@ -304,7 +304,7 @@ impl<W> Participant<W> {
         } else if self.meets_stuck_lock(now_ns, &claim) {
             out.send(id.shard, id, Body::Vote(Vote::Refused(Status::Locked)));
         } else if waits {
-            self.usage.add(part_bytes(&part));
+            self.usage.add(claim.keyspace(), part_bytes(&part));
             self.awaited.insert(Waiter::Part(ticket), &claim);
             self.tickets.insert(id, ticket);
             self.parts.insert(ticket, WaitingPart { id, part, claim, heard_ns: now_ns });
@@ -336,7 +336,7 @@ impl<W> Participant<W> {
             return false;
         }
         let bytes = part_bytes(&part);
-        self.usage.add(bytes);
+        self.usage.add(claim.keyspace(), bytes);
         self.held.insert(id, &claim);
         self.holders.insert(id, Holder::new(now_ns, claim, part.home, Stage::Preparing, bytes));
         out.append(id, RecordKind::Prepare(part));
@@ -370,7 +370,7 @@ impl<W> Participant<W> {
         let ticket = self.tickets.remove(&id)?;
         let waiting = self.parts.remove(&ticket)?;
         self.awaited.remove(Waiter::Part(ticket), &waiting.claim);
-        self.usage.remove(part_bytes(&waiting.part));
+        self.usage.remove(waiting.claim.keyspace(), part_bytes(&waiting.part));
         Some(waiting)
     }
 
@@ -386,9 +386,9 @@ impl<W> Participant<W> {
     ) {
         let Some(holder) = self.holders.get_mut(&id) else { return };
         let outputs = result.iter().flat_map(|result| result.commands.iter().flatten());
-        self.usage.remove(holder.bytes);
+        self.usage.remove(holder.claim.keyspace(), holder.bytes);
         holder.bytes = OVERHEAD_BYTES + stored_bytes + outputs.map(|output| output.len()).sum::<usize>();
-        self.usage.add(holder.bytes);
+        self.usage.add(holder.claim.keyspace(), holder.bytes);
         holder.vote_ns = vote_ns;
         match result {
             Ok(result) if !ranges.is_empty() => {
@@ -475,7 +475,7 @@ impl<W> Participant<W> {
     /// Reports an applied `Decide` record, which ends the coordinator's own part.
     pub fn on_ended(&mut self, id: AttemptId) {
         if let Some(holder) = self.holders.remove(&id) {
-            self.usage.remove(holder.bytes);
+            self.usage.remove(holder.claim.keyspace(), holder.bytes);
             self.has_changed = true;
         }
     }
@@ -505,6 +505,11 @@ impl<W> Participant<W> {
 }
 
 impl Wait {
+    /// Returns the keyspace to which the memory of the waiting request is charged.
+    pub fn keyspace(&self) -> KeyspaceId {
+        self.claim(0).map_or_else(KeyspaceId::default, |(_, claim)| claim.keyspace())
+    }
+
     fn claim(&self, ticket: u64) -> Option<(Waiter, &Claim)> {
         match self {
             Wait::Write(claim) => Some((Waiter::Write(ticket), claim)),

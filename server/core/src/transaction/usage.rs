@@ -1,44 +1,55 @@
 //! The memory of the transactions or the parts of a store, in two budgets.
 
+use crate::share::Shares;
+use ringkv_wire::ids::KeyspaceId;
+
 /// The size above which an item counts toward the budget for large ones. A step that reads a value counts as 64 KiB.
 const SMALL_BYTES_MAX: usize = 256 << 10;
 
 /// Approximate memory in bytes. Small items have their own budget, because a single large one may fill the other for as
 /// long as its coordinator is unavailable.
-#[derive(Clone, Copy, Debug, Default)]
+///
+/// An item is charged to its lowest keyspace, because a participant does not learn the client's token.
+#[derive(Clone, Debug, Default)]
 pub struct Usage {
-    small: usize,
-    large: usize,
+    small: Shares<KeyspaceId>,
+    large: Shares<KeyspaceId>,
 }
 
 impl Usage {
-    fn of(&mut self, bytes: usize) -> &mut usize {
+    fn of(&mut self, bytes: usize) -> &mut Shares<KeyspaceId> {
         if bytes <= SMALL_BYTES_MAX { &mut self.small } else { &mut self.large }
     }
 
     /// Counts one item of `bytes`.
-    pub fn add(&mut self, bytes: usize) {
-        *self.of(bytes) += bytes;
+    pub fn add(&mut self, keyspace: KeyspaceId, bytes: usize) {
+        self.of(bytes).add(keyspace, bytes);
     }
 
-    /// Removes one item that was added with `bytes`.
-    pub fn remove(&mut self, bytes: usize) {
-        *self.of(bytes) -= bytes;
+    /// Removes one item that was added with the same arguments.
+    pub fn remove(&mut self, keyspace: KeyspaceId, bytes: usize) {
+        self.of(bytes).remove(keyspace, bytes);
     }
 
-    /// Counts `bytes` toward both budgets.
-    pub fn with_shared(self, bytes: usize) -> Usage {
-        Usage { small: self.small + bytes, large: self.large + bytes }
+    /// Counts `bytes` of no particular keyspace toward both budgets.
+    pub fn with_shared(mut self, bytes: usize) -> Usage {
+        self.small.add(KeyspaceId::default(), bytes);
+        self.large.add(KeyspaceId::default(), bytes);
+        self
     }
 
-    /// Returns whether the items of the same class as one of `bytes` take at most `budget_bytes`.
-    pub fn admits(mut self, bytes: usize, budget_bytes: usize) -> bool {
-        *self.of(bytes) <= budget_bytes
+    /// Returns whether the class of an item of `bytes` [admits](Shares::admits) one of `keyspace`.
+    pub fn admits(mut self, keyspace: KeyspaceId, bytes: usize, budget_bytes: usize) -> bool {
+        self.of(bytes).admits(keyspace, budget_bytes)
     }
 }
 
 impl std::iter::Sum for Usage {
     fn sum<I: Iterator<Item = Usage>>(all: I) -> Usage {
-        all.fold(Usage::default(), |sum, it| Usage { small: sum.small + it.small, large: sum.large + it.large })
+        all.fold(Usage::default(), |mut sum, it| {
+            it.small.iter().for_each(|(keyspace, bytes)| sum.small.add(keyspace, bytes));
+            it.large.iter().for_each(|(keyspace, bytes)| sum.large.add(keyspace, bytes));
+            sum
+        })
     }
 }

@@ -2,9 +2,11 @@
 
 mod commands;
 mod eventual;
+mod fairness;
 mod model;
 mod random;
 mod repair;
 mod sizes;
 mod splits;
+mod tenants;
 mod tokens;

@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use ringkv_core::sessions::{ApplyDecision, ProposeDecision, Sessions};
+use ringkv_core::share::{Shares, Tenant};
 use ringkv_wire::entry::{OpKind, Operation};
 use ringkv_wire::ids::{ClientId, KeyspaceId};
 use ringkv_wire::msg::client::WriteResult;
@@ -174,14 +175,22 @@ fn full_table_rejects_new_operations_but_serves_duplicates() {
             "apply must ignore the memory budget"
         );
     }
-    assert_eq!(t.check(ALICE, 1, &op(index + 1, 50_000), 1_000), ProposeDecision::Reject(Status::Busy));
+    assert!(!t.has_room(Tenant::CLUSTER, &Shares::default()));
     assert_eq!(t.check(ALICE, 1, &op(1, 50_000), 1_000), ProposeDecision::Duplicate(ok(1)));
     put(&mut t, ALICE, index + 1, index + 1, 50_000, 1_000, index + 1);
-    assert_eq!(
-        t.check(ALICE, 1, &op(index + 2, 50_000), 1_000),
-        ProposeDecision::Propose,
-        "raising the first open sequence frees memory"
-    );
+    assert!(t.has_room(Tenant::CLUSTER, &Shares::default()), "raising the first open sequence frees memory");
+}
+
+#[test]
+fn charges_end_with_their_results_and_are_not_encoded() {
+    let (mut t, tenant, none) = (Sessions::new(2_000), Tenant::UNKNOWN, Shares::default());
+    (1..=40).for_each(|seq| drop(put(&mut t, ALICE, 1, seq, 50_000, 1_000, seq)));
+    let uncharged = t.encode();
+    t.charge(ALICE, tenant);
+    assert!(!t.has_room(tenant, &none) && t.has_room(Tenant::CLUSTER, &none) && t.encode() == uncharged);
+    (1..=40).for_each(|seq| drop(put(&mut t, BOB, 1, seq, 90_000, 60_000, 40 + seq)));
+    assert!(t.has_room(tenant, &none) && !t.has_room(Tenant::CLUSTER, &none));
+    assert!(!t.has_room(tenant, &Shares::from_iter([(tenant, 250)])), "proposed operations count");
 }
 
 #[test]

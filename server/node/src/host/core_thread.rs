@@ -48,8 +48,8 @@ pub struct CoreConfig {
 pub struct ConnLimits {
     /// Maximum number of the whole node's connections without a hello, including HTTP. At the limit, the oldest closes.
     pub handshakes_max: usize,
-    /// Maximum number of client connections. Further handshakes are rejected as `Busy`. Admin connections count toward
-    /// this limit, but may exceed it by [`ADMIN_CONNS_RESERVED`].
+    /// Maximum number of client connections. A further one displaces one of a tenant that has more, or is rejected as
+    /// `Busy`. The admin connections of administrators count too, but may exceed the limit by [`ADMIN_CONNS_RESERVED`].
     pub clients_max: usize,
     /// A connection is closed when its unsent bytes exceed this.
     pub backlog_bytes_max: usize,
@@ -61,7 +61,7 @@ pub struct ConnLimits {
 
 /// Maximum number of peer connections per store: two in each direction per peer, plus some that are closing.
 const PEER_CONNS_MAX: usize = 8192;
-/// Connections per store that clients cannot take, so that `kvctl` and joining nodes get in. Each carries one request.
+/// Connections per store that clients cannot take, so that `kvctl` and other nodes get in. Each carries one request.
 pub const ADMIN_CONNS_RESERVED: usize = 8;
 
 impl ConnLimits {

@@ -88,9 +88,10 @@ impl EpollHost {
         })
     }
 
-    pub fn adopt(self: &Rc<Self>, Handover { socket, tls, transport }: Handover, hello: Hello) -> io::Result<()> {
+    pub fn adopt(self: &Rc<Self>, handover: Handover, hello: Hello) -> io::Result<()> {
+        let Handover { socket, tls, transport, tenant } = handover;
         let stream = tokio::net::TcpStream::from_std(socket)?;
-        match self.table.admit(&stream, transport, hello, Conn::new) {
+        match self.table.admit(&stream, (transport, tenant), hello, Conn::new, Conn::kill) {
             Some(conn) => self.spawn(conn::run(self.clone(), conn, stream, tls)),
             None => self.spawn(dial::reject(stream, tls, hello, HandshakeStatus::Busy)),
         }

@@ -186,12 +186,14 @@ impl GlommioHost {
         host
     }
 
-    pub fn adopt(self: &Rc<Self>, Handover { socket, tls, transport }: Handover, hello: Hello) -> io::Result<()> {
+    pub fn adopt(self: &Rc<Self>, handover: Handover, hello: Hello) -> io::Result<()> {
+        let Handover { socket, tls, transport, tenant } = handover;
         if self.closed.get() {
             return Ok(());
         }
         let socket = socket::adopt(socket)?;
-        match self.table.admit(&socket, transport, hello, |id, is_client| Conn::new(id, is_client, self.clone())) {
+        let new_conn = |id, is_client| Conn::new(id, is_client, self.clone());
+        match self.table.admit(&socket, (transport, tenant), hello, new_conn, Conn::kill) {
             Some(conn) => conn.start(socket, tls),
             None => {
                 self.spawn(dial::reject(self.clone(), socket, tls, hello, HandshakeStatus::Busy));

@@ -1,9 +1,10 @@
 //! A connection on its way from the main thread to a store's core.
 
+use ringkv_core::share::Tenant;
 use ringkv_net::Stream;
 use ringkv_net::tls::Session;
 use ringkv_shard::host::Transport;
-use ringkv_wire::hello::Hello;
+use ringkv_wire::hello::{Hello, Role};
 use std::io::{self, IoSlice};
 use std::net::TcpStream;
 
@@ -16,6 +17,8 @@ pub struct Handover {
     pub tls: Option<Box<Session>>,
     /// What TLS has proved about the remote side.
     pub transport: Transport,
+    /// The tenant toward whose connections this one counts. The store authenticates the hello again.
+    pub tenant: Tenant,
 }
 
 impl Handover {
@@ -25,14 +28,20 @@ impl Handover {
     /// Fails if the socket cannot be removed from the runtime's epoll instance.
     pub fn new(stream: Stream, transport: Transport) -> io::Result<Handover> {
         let (socket, tls) = stream.into_parts();
-        Ok(Handover { socket: socket.into_std()?, tls, transport })
+        Ok(Handover { socket: socket.into_std()?, tls, transport, tenant: Tenant::CLUSTER })
     }
 }
 
 impl From<TcpStream> for Handover {
     fn from(socket: TcpStream) -> Handover {
-        Handover { socket, tls: None, transport: Transport::Unsecured }
+        Handover { socket, tls: None, transport: Transport::Unsecured, tenant: Tenant::CLUSTER }
     }
+}
+
+/// Returns the role whose limits apply to a connection: the `claimed` one only for a node or an administrator. A token
+/// that claims to be a store fails to authenticate, and is neither.
+pub(crate) fn granted_role(claimed: Role, tenant: Tenant) -> Role {
+    if tenant.is_administrator() { claimed } else { Role::Client }
 }
 
 /// Returns the bytes that reject a connection with `reply`. They are empty if its TLS session has failed.

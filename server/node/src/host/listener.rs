@@ -14,6 +14,7 @@ use crate::host::{LINGER_PERMITS, LINGER_TIMEOUT};
 use crate::tls::Tls;
 use futures_util::FutureExt;
 use pacer::Pacer;
+use ringkv_core::share::{Slots, network_of};
 use ringkv_net::tls::{Offer, REQUIRED_ALERT};
 use ringkv_net::{DialError, Stream, read_hello};
 use ringkv_shard::host::Transport;
@@ -22,7 +23,7 @@ use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::ClusterId;
 use ringkv_wire::limits::HELLO_TIMEOUT_MS;
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
@@ -53,24 +54,21 @@ pub const TLS_TIMEOUT: Duration = Duration::from_secs(10);
 const HTTP_STARTS: [&[u8; 4]; 10] =
     [b"GET ", b"HEAD", b"POST", b"PUT ", b"DELE", b"OPTI", b"PATC", b"TRAC", b"CONN", b"PRI "];
 
-/// Connections that have not sent their hello, and HTTP connections, oldest first.
-#[derive(Default)]
-struct PendingHandshakes {
-    next_id: u64,
-    /// The task that reads each hello, and the time of the accept.
-    tasks: BTreeMap<u64, (AbortHandle, Instant)>,
-}
+/// Connections that have not sent their hello, and HTTP connections, by their source. Each has the task that reads its
+/// hello, and the time of the accept.
+type PendingHandshakes = Slots<IpAddr, (AbortHandle, Instant)>;
 
-/// Closes the oldest pending connection, unless its hello arrives within `grace`. Returns false if there is none.
+/// Closes the oldest pending connection of the source that has the most, unless its hello arrives within `grace`.
+/// Returns false if there is none.
 async fn displace_oldest(pending: &RefCell<PendingHandshakes>, grace: Duration) -> bool {
-    let oldest = pending.borrow().tasks.first_key_value().map(|(&id, &(_, accepted))| (id, accepted));
+    let oldest = pending.borrow().next_to_go().map(|(id, &(_, accepted))| (id, accepted));
     let Some((id, accepted)) = oldest else { return false };
     if accepted.elapsed() < grace {
         tokio::time::sleep_until(accepted + grace).await;
     }
     // Let the task read a hello that has arrived. In a burst of accepts, it has not run yet.
     yield_now().await;
-    let silent = pending.borrow_mut().tasks.remove(&id);
+    let silent = pending.borrow_mut().remove(id);
     if let Some((task, _)) = silent {
         task.abort();
         // The socket closes only when the runtime drops the task.
@@ -121,15 +119,13 @@ pub async fn accept_loop(
                 continue;
             }
         };
-        if pending.borrow().tasks.len() >= handshakes_max {
+        if pending.borrow().count() >= handshakes_max {
             displace_oldest(&pending, grace).await;
         }
         let mut list = pending.borrow_mut();
-        let id = list.next_id;
-        list.next_id += 1;
         let (pending, on_hello, serve_http) = (pending.clone(), on_hello.clone(), serve_http.clone());
         let (tls, pacer) = (tls.clone(), pacer.clone());
-        let task = tokio::task::spawn_local(async move {
+        let serve = move |id| async move {
             let opened = match tls.as_ref().and_then(|tls| tls.workers().pick()) {
                 Some(worker) => worker.await_hello(stream, from.ip(), tls.clone()).await,
                 None => await_hello(stream, from.ip(), tls.as_ref(), &pacer).await,
@@ -140,9 +136,9 @@ pub async fn accept_loop(
                 Ok((stream, transport, None)) => Box::pin(serve_http(stream, transport)).await,
                 Err(e) => tracing::debug!(error = %e, "handshake failed"),
             }
-            pending.borrow_mut().tasks.remove(&id);
-        });
-        list.tasks.insert(id, (task.abort_handle(), Instant::now()));
+            pending.borrow_mut().remove(id);
+        };
+        list.insert(network_of(from.ip()), |id| (tokio::task::spawn_local(serve(id)).abort_handle(), Instant::now()));
     }
 }
 
@@ -257,8 +253,7 @@ async fn accept_tls(
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     let identity = tls.identity().borrow().clone();
-    let (stream, is_node) = timeout_at(*deadline, identity.accept(offer)).await?.inspect_err(report)?;
-    Ok((stream, if is_node { Transport::Node } else { Transport::Anonymous }))
+    timeout_at(*deadline, identity.accept(offer)).await?.inspect_err(report)
 }
 
 /// Tells a connection in plaintext that the node requires TLS.

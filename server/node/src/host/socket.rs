@@ -27,10 +27,11 @@ pub fn remote_ip(socket: &impl AsFd) -> Option<std::net::IpAddr> {
     Some(socket2::SockRef::from(socket).peer_addr().ok()?.as_socket()?.ip())
 }
 
-/// Logs that `socket` is rejected because its store has no room for another connection.
-pub fn log_connection_limit(socket: &impl AsFd) {
+/// Logs that the store has no room for `socket`, which is rejected unless it `has_displaced` another connection.
+pub fn log_connection_limit(socket: &impl AsFd, has_displaced: bool) {
     let from = remote_ip(socket).map_or_else(|| "an unknown address".to_owned(), |ip| ip.to_string());
-    tracing::warn!("rejected {from}: a store has too many connections; close unused clients, or raise `ulimit -n`");
+    let action = if has_displaced { "closed a connection of the token that has the most, for" } else { "rejected" };
+    tracing::warn!("{action} {from}: a store has too many connections; close unused clients, or raise `ulimit -n`");
 }
 
 /// Logs that a connection is closed because of its unsent bytes. `remote_ip` is `None` for an outbound connection.

@@ -1,6 +1,8 @@
 //! The connection table of one store, with its limits and the events that wait for the store.
 
 use crate::host::core_thread::ConnLimits;
+use crate::host::handover::granted_role;
+use ringkv_core::share::{Slot, Slots, Tenant};
 use ringkv_shard::host::{ConnId, IdMap, NetEvent, Transport};
 use ringkv_wire::hello::{Hello, Role};
 use std::cell::{Cell, RefCell};
@@ -13,7 +15,8 @@ use std::task::Waker;
 pub(super) struct ConnTable<C> {
     pub limits: ConnLimits,
     conns: RefCell<IdMap<ConnId, Entry<C>>>,
-    clients: Cell<usize>,
+    /// The inbound connections of clients and administrators.
+    clients: RefCell<Slots<Tenant, Rc<C>>>,
     next_id: Cell<u64>,
     events: RefCell<Vec<NetEvent>>,
     event_bytes: Cell<usize>,
@@ -25,8 +28,8 @@ pub(super) struct ConnTable<C> {
 
 struct Entry<C> {
     conn: Rc<C>,
-    /// Whether the client limits apply: true for inbound client and admin connections.
-    is_client: bool,
+    /// The place in `clients`.
+    slot: Option<Slot<Tenant>>,
     /// The remote address of an inbound connection, for the log.
     remote_ip: Option<IpAddr>,
     /// What TLS has proved about the remote side.
@@ -38,7 +41,7 @@ impl<C> ConnTable<C> {
         ConnTable {
             limits,
             conns: RefCell::default(),
-            clients: Cell::new(0),
+            clients: RefCell::default(),
             next_id: Cell::new(1),
             events: RefCell::default(),
             event_bytes: Cell::new(0),
@@ -48,25 +51,31 @@ impl<C> ConnTable<C> {
         }
     }
 
-    /// Adds an inbound connection and emits `Opened`. Returns `None` if a limit is reached.
+    /// Adds an inbound connection and emits `Opened`. Returns `None` if a limit is reached, and no other tenant has
+    /// more connections.
     ///
-    /// `new_conn` gets the ID, and whether the client limits apply.
+    /// `new_conn` gets the ID, and whether the client limits apply. `kill` gets a connection that has to make room.
     pub fn admit(
         &self,
         socket: &impl AsFd,
-        transport: Transport,
+        (transport, tenant): (Transport, Tenant),
         hello: Hello,
         new_conn: impl FnOnce(ConnId, bool) -> C,
+        kill: impl FnOnce(&C),
     ) -> Option<Rc<C>> {
-        if !self.limits.admits(hello.role, self.clients.get(), self.conns.borrow().len()) {
-            super::socket::log_connection_limit(socket);
-            return None;
+        let role = granted_role(hello.role, tenant);
+        let is_client = role != Role::Store;
+        if !self.limits.admits(role, self.clients.borrow().count(), self.conns.borrow().len()) {
+            let may_displace = is_client && tenant != Tenant::UNKNOWN;
+            let displaced = may_displace.then(|| self.clients.borrow_mut().displace_for(tenant)).flatten();
+            super::socket::log_connection_limit(socket, displaced.is_some());
+            kill(&*displaced?);
         }
-        let (id, is_client) = (self.new_id(), hello.role != Role::Store);
+        let id = self.new_id();
         let conn = Rc::new(new_conn(id, is_client));
         let remote_ip = super::socket::remote_ip(socket);
-        self.clients.set(self.clients.get() + usize::from(is_client));
-        self.conns.borrow_mut().insert(id, Entry { conn: conn.clone(), is_client, remote_ip, transport });
+        let slot = is_client.then(|| self.clients.borrow_mut().insert(tenant, |_| conn.clone()));
+        self.conns.borrow_mut().insert(id, Entry { conn: conn.clone(), slot, remote_ip, transport });
         self.push_event(NetEvent::Opened { conn: id, hello, inbound: true });
         Some(conn)
     }
@@ -75,7 +84,7 @@ impl<C> ConnTable<C> {
     pub fn add_outbound(&self, new_conn: impl FnOnce(ConnId) -> C) -> Rc<C> {
         let id = self.new_id();
         let conn = Rc::new(new_conn(id));
-        let entry = Entry { conn: conn.clone(), is_client: false, remote_ip: None, transport: Transport::Anonymous };
+        let entry = Entry { conn: conn.clone(), slot: None, remote_ip: None, transport: Transport::Anonymous };
         self.conns.borrow_mut().insert(id, entry);
         conn
     }
@@ -89,7 +98,7 @@ impl<C> ConnTable<C> {
     /// Removes a connection and emits its final event, `Closed`. Repeated calls do nothing.
     pub fn remove(&self, id: ConnId) {
         let Some(entry) = self.conns.borrow_mut().remove(&id) else { return };
-        self.clients.set(self.clients.get() - usize::from(entry.is_client));
+        entry.slot.and_then(|slot| self.clients.borrow_mut().remove(slot));
         self.push_event(NetEvent::Closed { conn: id });
     }
 

@@ -180,6 +180,20 @@ fn pending_handshakes_do_not_block_new_clients() {
 }
 
 #[test]
+fn pending_handshakes_of_one_address_do_not_displace_that_of_another() {
+    let core = TestCore::start(HostKind::Epoll, 1, ConnLimits { handshakes_max: 4, ..ConnLimits::default() });
+    let mut slow = Client::without_hello(core.addresses[0]);
+    let flood = Vec::from_iter((0..16).map(|_| {
+        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        socket.bind(&std::net::SocketAddr::from(([127, 0, 0, 2], 0)).into()).unwrap();
+        socket.connect(&core.addresses[0].into()).unwrap();
+        TcpStream::from(socket)
+    }));
+    assert_eq!(flood[8].peek(&mut [0]).unwrap(), 0, "the flood must displace its own connections");
+    assert_eq!(slow.0.handshake(hello(Role::Client)).unwrap().status, HandshakeStatus::Accepted);
+}
+
+#[test]
 fn many_connections_are_served() {
     for core in TestCore::on_each_host(1, ConnLimits::default()) {
         let mut clients: Vec<_> = (0..300).map(|_| Client::connect(core.addresses[0])).collect();

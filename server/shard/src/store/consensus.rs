@@ -37,7 +37,7 @@ use self::requests::hold::Holds;
 use self::transactions::Transactions;
 use crate::store::net::ReplyTo;
 use ringkv_core::lock_queue::LockQueues;
-use ringkv_wire::command::Weight;
+use ringkv_core::share::Shares;
 use ringkv_wire::ids::{Generation, ShardId};
 use std::collections::BTreeMap;
 
@@ -45,8 +45,10 @@ use std::collections::BTreeMap;
 pub(super) struct Consensus {
     /// Upper bound on the uncommitted entries of the shards that the store leads. It is recomputed above its limit.
     proposed_bytes: usize,
-    /// Total weight of the writes that the replicas have accepted and not answered.
-    pending_weight: Weight,
+    /// The number of write operations that the replicas have accepted and not answered.
+    pending_operations: usize,
+    /// The bytes that the steps of those operations may copy.
+    pending_copy_bytes: Shares,
     /// The last token issued.
     last_token: u64,
     /// No held read must be refused before this time, boot ns.
@@ -59,10 +61,11 @@ pub(super) struct Consensus {
 
 impl Consensus {
     pub(super) fn new() -> Consensus {
-        let (pending_weight, lock_queues, holds, transactions) = Default::default();
+        let (pending_copy_bytes, lock_queues, holds, transactions) = Default::default();
         Consensus {
             proposed_bytes: 0,
-            pending_weight,
+            pending_operations: 0,
+            pending_copy_bytes,
             last_token: 1,
             hold_ends_ns: u64::MAX,
             lock_queues,
@@ -89,6 +92,6 @@ impl Consensus {
 
     /// Returns the number of write operations that are proposed and not answered.
     pub(super) fn pending_operations(&self) -> usize {
-        self.pending_weight.keys
+        self.pending_operations
     }
 }

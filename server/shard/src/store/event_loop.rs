@@ -218,7 +218,7 @@ impl<H: Host> Store<H> {
         let leads = self.shards.iter().any(|s| s.replica.is_leader() && s.replica.has_peers());
         let busy = self.shards.trees().any(|s| s.maintenance.is_busy())
             || self.shards.iter().any(|s| s.replica.is_busy())
-            || self.disk_reads.tasks > 0
+            || self.disk_reads.tasks.total() > 0
             || self.integrity.lineage.unsaved_change().is_some_and(|(_, is_urgent)| is_urgent)
             || self.eventual.has_requests();
         let idle = self.wal.is_idle() && !leads && !busy && !self.throttle.write.has_delayed_replies();

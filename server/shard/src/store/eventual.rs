@@ -21,6 +21,7 @@ use crate::store::net::ReplyTo;
 use crate::store::shard_state::{INTERNAL_KEYSPACE, ReplicaKey, TreeWriter};
 use bytes::Bytes;
 use ringkv_core::eventual::{Counters, Effects, Hints, Journal, Local, Replica, Rows, ScanPurpose};
+use ringkv_core::share::Shares;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::eventual::log::{CHECKPOINT_KEY, Checkpoint, TERM};
 use ringkv_wire::ids::{KeyspaceId, Now, ReplicaId, ShardId, StoreId};
@@ -120,7 +121,7 @@ pub(super) struct Eventual {
     /// An empty buffer for encoding messages.
     scratch: Vec<u8>,
     /// The size of the client requests inside the replicas, with the objects that they have read.
-    request_bytes: usize,
+    request_bytes: Shares,
     /// The number of updates that clients have sent and that have no reply yet.
     pub(super) open_writes: usize,
     /// The number of keys that clients have asked for since the store was opened.
@@ -140,7 +141,7 @@ impl Eventual {
             dirty: BTreeSet::new(),
             queues: Queues::default(),
             scratch: Vec::new(),
-            request_bytes: 0,
+            request_bytes: Shares::default(),
             open_writes: 0,
             keys_read: 0,
             transfers: 0,
@@ -160,7 +161,7 @@ impl Eventual {
 
     /// Returns whether a client's request is unanswered.
     pub(super) fn has_requests(&self) -> bool {
-        self.request_bytes > 0
+        self.request_bytes.total() > 0
     }
 
     pub(super) fn counters(&self) -> &Counters {

@@ -22,6 +22,7 @@ use self::inbound::Conns;
 use self::ingress::Ingress;
 use crate::host::{ConnId, Host};
 use crate::metrics::Operation;
+use ringkv_core::share::Tenant;
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
@@ -57,7 +58,7 @@ impl Net {
     /// Follows a new map, in which `peers` share a shard with this store. Closes the connections of removed nodes,
     /// whose next handshake then tells them that they were removed.
     pub(super) fn set_map<H: Host>(&mut self, host: &H, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
-        self.conns.close_peers(host, |peer| map.is_removed(peer.node));
+        self.conns.close_peers(host, |peer| map.is_expelled(peer.node));
         self.map_message.clear();
         MetaMessage::Map(map.clone()).encode(&mut self.map_message);
         self.links.set_map(host, map, peers);
@@ -101,6 +102,8 @@ impl Net {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ReplyTo {
     pub(super) conn: ConnId,
+    /// The tenant to which the request is charged, even after its connection has closed.
+    pub(super) tenant: Tenant,
     /// The request's message id, which the reply echoes.
     pub(super) id: u64,
     /// For a part of a read or a write, the shard that the part addresses.

@@ -6,6 +6,7 @@ use crate::counters::StoreCounters;
 use crate::host::Host;
 use crate::store::env::Env;
 use crate::store::shard_state::{ReplicaKey, ShardState};
+use ringkv_core::share::{Shares, Tenant};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::TreeView;
 use ringkv_wire::ids::{Now, ShardId};
@@ -14,7 +15,7 @@ use ringkv_wire::store_status::PinUse;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-/// Maximum number of a shard's pins from `Cut` entries, and also of its other pins.
+/// The limit on a shard's pins from `Cut` entries, and also on its other pins. The tenants share it.
 const PINS_MAX: usize = 8;
 /// A pin that has not been renewed for this long gives way to a new one, ns. A running client renews every 3 s.
 const ABANDONED_NS: u64 = 30_000_000_000;
@@ -29,6 +30,7 @@ pub(super) struct Pin<D: Disk> {
     pub(super) cut_term: Option<u64>,
     /// Whether this replica's log still ended at the cut when the client asked to resume the writes.
     pub(super) was_last: bool,
+    tenant: Tenant,
     /// The start of the lease, boot ns.
     renewed_ns: u64,
     lease_ms: u32,
@@ -36,7 +38,13 @@ pub(super) struct Pin<D: Disk> {
 
 impl<D: Disk> Pin<D> {
     /// Pins the applied state of a replica, with the TTLs as of `log_time_ms`.
-    pub(super) fn new(now: Now, state: &ShardState<D>, id: PinId, log_time_ms: u64, cut_term: Option<u64>) -> Pin<D> {
+    pub(super) fn new(
+        now: Now,
+        state: &ShardState<D>,
+        (id, tenant): (PinId, Tenant),
+        log_time_ms: u64,
+        cut_term: Option<u64>,
+    ) -> Pin<D> {
         Pin {
             view: state.tree.view(log_time_ms),
             replica: state.key(),
@@ -44,6 +52,7 @@ impl<D: Disk> Pin<D> {
             taken: now,
             cut_term,
             was_last: false,
+            tenant,
             renewed_ns: now.boot_ns,
             lease_ms: FIRST_LEASE_MS,
         }
@@ -93,13 +102,14 @@ impl<D: Disk> Pins<D> {
     pub(super) fn make_room(
         &mut self,
         env: &Env<impl Host>,
-        shard: ShardId,
+        (shard, tenant): (ShardId, Tenant),
         is_cut: bool,
         counters: &mut StoreCounters,
     ) -> Result<(), Refusal> {
         let is_abandoned = |pin: &Pin<D>| env.timing.iteration_start().boot_ns >= pin.renewed_ns + ABANDONED_NS;
         let is_alike = |pin: &Pin<D>| pin.replica.shard == shard && pin.cut_term.is_some() == is_cut;
-        let is_full = self.0.range(of_shard(shard)).filter(|(_, pin)| is_alike(pin)).count() >= PINS_MAX;
+        let alike = self.0.range(of_shard(shard)).filter(|(_, pin)| is_alike(pin));
+        let is_full = !Shares::from_iter(alike.map(|(_, pin)| (pin.tenant, 1))).admits(tenant, PINS_MAX);
         if is_full && !self.evict(counters, |pin| is_alike(pin) && is_abandoned(pin)) {
             return Err(Refusal::TooMany);
         }

@@ -13,8 +13,10 @@ use ringkv_wire::access::Right;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{MemberId, ShardId};
 use ringkv_wire::msg::client::StatusRequest;
+use ringkv_wire::ring::size_limits::may_see_usage;
+use ringkv_wire::ring::topology::KeyspaceInfo;
 use ringkv_wire::status::Status;
-use ringkv_wire::store_status::{FollowerStatus, LockStatus, ShardStatus, StoreStatus, named_counters};
+use ringkv_wire::store_status::{FollowerStatus, LockStatus, ShardStatus, StoreStatus, Usage, named_counters};
 
 impl<H: Host> Store<H> {
     pub(super) fn view(&self) -> StoreView {
@@ -57,7 +59,7 @@ impl<H: Host> Store<H> {
         StoreQueues {
             in_flight_requests,
             unsent_bytes,
-            disk_reads: self.disk_reads.tasks,
+            disk_reads: self.disk_reads.tasks.total(),
             wal_batches: self.wal.batches_in_flight(),
             snapshots: self.snapshots.len(),
             pins: self.pins.len(),
@@ -87,9 +89,17 @@ impl<H: Host> Store<H> {
 
     pub(super) fn on_status_request(&mut self, reply_to: ReplyTo, request: &[u8]) {
         let shows_keys = self.net.conns.principal(reply_to.conn).is_some_and(|sender| sender.has(Right::Read));
-        let json = match request == StatusRequest::Clock.body() {
-            true => self.env.now().wall_ms.to_string(),
-            false => serde_json::to_string(&self.status_report(shows_keys)).unwrap_or_default(),
+        let json = if request == StatusRequest::Clock.body() {
+            self.env.now().wall_ms.to_string()
+        } else if request == StatusRequest::Usage.body() {
+            let Some(sender) = self.net.conns.principal(reply_to.conn) else { return };
+            let (map, is_visible) = (&self.env.map, |info: &KeyspaceInfo| may_see_usage(sender.token(), &info.name));
+            self.background.sizes.want_all();
+            let loads = self.meter.keyspace_loads().rates(self.env.host.boot_ns());
+            let loads = loads.filter(|load| map.keyspace_by_id(load.keyspace).is_some_and(is_visible)).collect();
+            serde_json::to_string(&Usage { loads, ..self.shards.usage(map, is_visible) }).unwrap_or_default()
+        } else {
+            serde_json::to_string(&self.status_report(shows_keys)).unwrap_or_default()
         };
         let mut body = Vec::new();
         self.replies().status_header(None, Status::Ok).encode(0, &mut body);

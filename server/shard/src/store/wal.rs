@@ -18,6 +18,7 @@ use self::group_commit::WalBatches;
 use self::space::DiskSpace;
 use self::write_queue::WriteQueue;
 use crate::config::StoreLimits;
+use ringkv_core::share::WriteTurns;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::wal::Wal;
 use ringkv_wire::ids::Now;
@@ -28,6 +29,8 @@ pub(super) struct WalState<D: Disk> {
     pub(super) storage: Wal<D>,
     batches: WalBatches<D>,
     pub(super) writes: WriteQueue,
+    /// The tenants that write first after an overload.
+    pub(super) turns: WriteTurns,
     /// The end of the WAL when the last flush of any shard started, bytes.
     pub(super) flush_position: u64,
     /// Bytes of entries accepted in this iteration and not yet submitted to the WAL.
@@ -51,6 +54,7 @@ impl<D: Disk> WalState<D> {
             storage,
             batches: WalBatches::new(),
             writes: WriteQueue::default(),
+            turns: WriteTurns::default(),
             flush_position: 0,
             unsubmitted_bytes: 0,
             congested_until_ns: 0,

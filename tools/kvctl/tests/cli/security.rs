@@ -1,4 +1,5 @@
 //! Tests of secured clusters.
 
+mod flood;
 pub mod tls;
 pub mod tokens;

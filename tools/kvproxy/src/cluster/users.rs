@@ -5,15 +5,21 @@
 use super::Cluster;
 use ringkv::internal::ClientExt;
 use ringkv::{Builder, Credential, Error};
+use ringkv_core::share::network_of;
 use ringkv_wire::access::{Token, TokenHash};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::net::IpAddr;
+use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 /// Maximum number of tokens that one worker has the cluster check at a time. Each check may open connections.
 const CHECKS_MAX: usize = 64;
+/// The same for the clients of one address. Their further logins wait behind those of other addresses.
+const CHECKS_PER_SOURCE_MAX: usize = 8;
+/// The time that a check waits for the epoch of the cluster's map.
+const EPOCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time limit of a check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which a check also answers later `AUTH` commands. The stores still refuse a revoked token at once.
@@ -31,30 +37,57 @@ pub struct Users {
     /// The backend of each token, and the time of its last check. Only tokens that the cluster has accepted get one.
     backends: RefCell<BTreeMap<TokenHash, (Rc<Cluster>, Instant)>>,
     checks: Semaphore,
+    /// The permits of each address that has a login in progress.
+    sources: RefCell<BTreeMap<IpAddr, Weak<Semaphore>>>,
 }
 
 impl Users {
     /// `builder` has the settings of the proxy's own client, which uses `credential`.
     pub fn new(builder: Builder, credential: Credential, allows_anonymous: bool) -> Users {
         let (builder, checks) = (builder.connect_timeout(CHECK_TIMEOUT), Semaphore::new(CHECKS_MAX));
-        Users { builder, credential, allows_anonymous, backends: RefCell::default(), checks }
+        Users {
+            builder,
+            credential,
+            allows_anonymous,
+            backends: RefCell::default(),
+            checks,
+            sources: RefCell::default(),
+        }
     }
 
-    /// Has the cluster check `token`, and returns a backend like `own` that uses the token.
+    fn permits_of(&self, from: IpAddr) -> Rc<Semaphore> {
+        let mut sources = self.sources.borrow_mut();
+        sources.get(&network_of(from)).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let permits = Rc::new(Semaphore::new(CHECKS_PER_SOURCE_MAX));
+            sources.retain(|_, permits| permits.strong_count() > 0);
+            sources.insert(network_of(from), Rc::downgrade(&permits));
+            permits
+        })
+    }
+
+    /// Has the cluster check `token` of a client at `from`, and returns a backend like `own` that uses the token.
     ///
     /// # Errors
     /// [`ringkv::ErrorKind::AccessDenied`] if the cluster refuses the token, and another error if it does not answer.
-    pub async fn log_in(&self, own: &Cluster, token: Token) -> Result<Rc<Cluster>, Error> {
+    pub async fn log_in(&self, own: &Cluster, token: Token, from: IpAddr) -> Result<Rc<Cluster>, Error> {
         let hash = token.hash();
         let known = || self.backends.borrow().get(&hash).cloned();
         let backend = match known() {
             Some((backend, checked)) if checked.elapsed() < CHECK_REUSE => return Ok(backend),
             Some((backend, _)) => backend.databases.client().refresh_map().await.map(|_| backend)?,
             None => {
-                let _permit = self.checks.acquire().await;
+                // A token that claims a future epoch would be retried until the timeout. With the present epoch, the
+                // first handshake decides. Concurrent logins share one request for the map.
+                let map = tokio::time::timeout(EPOCH_TIMEOUT, own.databases.client().refresh_map().into_future()).await;
+                let token = if let Ok(Ok(map)) = map { token.with_epoch(map.epoch) } else { token };
+                let source = self.permits_of(from);
+                let _permits = (source.acquire().await, self.checks.acquire().await);
+                if let Some((concurrent, _)) = known() {
+                    return Ok(concurrent);
+                }
                 let credential = Some(self.credential.with_token(token.to_bytes()));
                 let client = self.builder.clone().credential(credential).connect().await?;
-                known().map_or_else(|| own.with_client(client), |(concurrent, _)| concurrent)
+                known().map_or_else(|| own.with_client(client, hash), |(concurrent, _)| concurrent)
             }
         };
         let mut backends = self.backends.borrow_mut();

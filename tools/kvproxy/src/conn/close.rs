@@ -18,8 +18,11 @@ pub enum CloseReason {
     /// The client sent a large command before it had authenticated, and would hold memory that others need.
     #[error("it sent a large command without authentication; let it send AUTH first")]
     Unauthenticated,
+    /// The proxy was at its connection limit, and the client's token or address had the most connections.
+    #[error("it had not logged in, or its token had the most connections, at the limit; raise --max-connections")]
+    Displaced,
     /// The client neither sent a complete command nor read a reply within the idle timeout.
-    #[error("it was idle, without sending a complete command or reading a reply, for --idle-timeout-s")]
+    #[error("it was idle, without sending a complete command or reading a reply, for --idle-timeout-s or 300 s")]
     Idle,
     /// The client does not read, and its replies and further commands have both reached their limit.
     #[error(
@@ -48,6 +51,7 @@ impl CloseReason {
             CloseReason::Done => return None,
             CloseReason::Protocol(_) | CloseReason::Http | CloseReason::Handshake(_) => "protocol",
             CloseReason::Unauthenticated => "protocol",
+            CloseReason::Displaced => "displaced",
             CloseReason::Idle => "idle",
             CloseReason::NotReading => "not_reading",
             CloseReason::Memory => "memory",

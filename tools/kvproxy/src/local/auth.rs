@@ -7,12 +7,14 @@ use super::LocalCommand;
 use super::state::ConnState;
 use crate::cluster::Cluster;
 use crate::cluster::failure::error_text;
+use crate::listener::seats::Seat;
 use crate::resp::requests::Command;
 use crate::resp::write;
 use crate::ring::wrong_arguments;
 use ringkv::internal::{Detail, ErrorExt};
 use ringkv_wire::access::Token;
 use std::fmt;
+use std::net::IpAddr;
 use std::rc::Rc;
 
 const NO_AUTH: &str = "NOAUTH Authentication required; send AUTH with a credential from `kvctl token create`";
@@ -103,17 +105,27 @@ impl ConnState {
     }
 
     /// Has the cluster behind `own` check the token of the pending login, and returns the reply to that command.
-    pub async fn finish_login(&mut self, own: &Cluster) -> Vec<u8> {
+    /// The client has the address `from`, and the `seat` if the proxy requires a login.
+    pub async fn finish_login(&mut self, own: &Cluster, from: IpAddr, seat: Option<&Seat>) -> Vec<u8> {
         let mut out = Vec::new();
-        self.log_in(own, &mut out).await.map_or_else(|text| write::error_reply(&text), |()| out)
+        self.log_in(own, from, seat, &mut out).await.map_or_else(|text| write::error_reply(&text), |()| out)
     }
 
-    async fn log_in(&mut self, own: &Cluster, out: &mut Vec<u8>) -> Result<(), String> {
+    async fn log_in(
+        &mut self,
+        own: &Cluster,
+        from: IpAddr,
+        seat: Option<&Seat>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), String> {
         let ((token, hello), users) = self.auth.login.take().zip(own.users.as_ref()).ok_or(NO_AUTH)?;
-        let backend = users.log_in(own, token).await.map_err(|error| match error.detail() {
+        let backend = users.log_in(own, token, from).await.map_err(|error| match error.detail() {
             Some(Detail::Unauthenticated { reason, .. }) => format!("WRONGPASS {reason}"),
             _ => error_text(&error),
         })?;
+        if seat.is_some_and(|seat| !seat.log_in(token.hash())) {
+            return Err("ERR max number of clients reached".into());
+        }
         (self.auth.backend, self.auth.is_locked) = (Some(backend), false);
         match hello {
             Some(args) => self.hello(&args.iter().map(Vec::as_slice).collect::<Vec<_>>(), out),

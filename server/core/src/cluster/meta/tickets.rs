@@ -3,10 +3,13 @@
 //! This is timestamp ordering (Bernstein and Goodman, "Concurrency Control in Distributed Database Systems", 1981, §4).
 //! A command that is sent after another one has ended gets a later ticket, and its result invalidates all earlier ones.
 
+use crate::share::Tenant;
 use ringkv_wire::msg::admin::Ticket;
 
 /// The time after which a ticket is no longer accepted. It allows for three round trips of a slow network.
 const LIFETIME_NS: u64 = 10_000_000_000;
+/// The longest time for which other tenants wait until a new ticket is used.
+const HOLD_NS: u64 = 500_000_000;
 
 /// The tickets of one term of a meta leader. All times are boot times.
 #[derive(Debug)]
@@ -16,11 +19,13 @@ pub(super) struct Tickets {
     issued_ns: u64,
     /// The last ticket whose command was applied or refused.
     used_ns: u64,
+    /// The tenant that is about to use a ticket, and the time until which the others wait for that.
+    held: Option<(Tenant, u64)>,
 }
 
 impl Tickets {
     pub fn new(term: u64) -> Tickets {
-        Tickets { term, issued_ns: 0, used_ns: 0 }
+        Tickets { term, issued_ns: 0, used_ns: 0, held: None }
     }
 
     pub fn issue(&mut self, now_ns: u64) -> Ticket {
@@ -28,11 +33,26 @@ impl Tickets {
         Ticket { term: self.term, issued_ns: self.issued_ns }
     }
 
+    /// Makes the other tenants wait until a ticket is used. A tenant that sends without a pause would otherwise
+    /// invalidate each of their tickets before they can use it. Only an administrator can take over or extend a hold.
+    pub fn hold_for(&mut self, tenant: Tenant, now_ns: u64) {
+        if tenant.is_administrator() || self.holder(now_ns).is_none() {
+            self.held = Some((tenant, now_ns + HOLD_NS));
+        }
+    }
+
+    /// Returns the tenant for which all others but the administrators must wait.
+    pub fn holder(&self, now_ns: u64) -> Option<Tenant> {
+        self.held.filter(|&(_, until_ns)| now_ns < until_ns).map(|(tenant, _)| tenant)
+    }
+
     /// Returns whether `ticket` is current, and then invalidates it and all earlier ones.
     pub fn redeem(&mut self, ticket: Ticket, now_ns: u64) -> bool {
         let is_unused = ticket.term == self.term && (self.used_ns + 1..=self.issued_ns).contains(&ticket.issued_ns);
         let is_current = is_unused && now_ns.saturating_sub(ticket.issued_ns) < LIFETIME_NS;
-        self.used_ns = if is_current { ticket.issued_ns } else { self.used_ns };
+        if is_current {
+            (self.used_ns, self.held) = (ticket.issued_ns, None);
+        }
         is_current
     }
 }

@@ -2,6 +2,7 @@
 
 use super::Replica;
 use crate::eventual::step::{Action, Answer, Rows, Scan, ScanPurpose, Step};
+use crate::share::Shares;
 use bytes::Bytes;
 use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::eventual::page::{ObjectPage, PageRequest};
@@ -45,7 +46,8 @@ impl<T> Replica<T> {
         // The end of a move changes the roles, but keeps the revision.
         let is_settled = cx.map.shard(self.shard).is_some_and(|info| info.state != ShardState::Moving);
         let owners_version = self.membership.revision << 1 | u64::from(is_settled);
-        if self.pages.len() >= PAGES_MAX || owners_version < request.owners_version {
+        let running = Shares::from_iter(self.pages.values().map(|page| (page.keyspace, 1)));
+        if !running.admits(keyspace, PAGES_MAX) || owners_version < request.owners_version {
             return cx.out.actions.push(Action::Reply(token, Err(Status::Busy)));
         }
         let (seen, is_moving) = (self.state().seen.clone(), self.membership.role != Some(ReplicaRole::Staying));

@@ -1,5 +1,6 @@
 //! The session table's record of one client.
 
+use crate::share::{Shares, Tenant};
 use bytes::Bytes;
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
@@ -45,6 +46,8 @@ pub(super) struct Record {
     output_bytes: usize,
     /// The expiry bucket to which the client was last added.
     pub last_bucket: u64,
+    /// The client's tenant and the bytes that are charged to it, if this replica has applied a request as the leader.
+    pub charged: Option<(Tenant, usize)>,
 }
 
 impl Record {
@@ -54,6 +57,12 @@ impl Record {
 
     pub fn bytes(&self) -> usize {
         RECORD_BYTES + self.outcomes.len() * OUTCOME_BYTES + self.output_bytes
+    }
+
+    /// Replaces the record's earlier charge in `shares` by its present size.
+    pub fn charge(&mut self, tenant: Tenant, shares: &mut Shares) {
+        shares.add(tenant, self.bytes());
+        self.charged.replace((tenant, self.bytes())).into_iter().for_each(|(owner, bytes)| shares.remove(owner, bytes));
     }
 
     #[inline]

@@ -42,12 +42,13 @@ pub(in crate::host) struct Conn {
     task: RefCell<Option<Waker>>,
     /// The host's `drain_count` at the last delivery, and the bytes delivered under that count.
     delivered: Cell<(u64, usize)>,
+    is_input_paused: Cell<bool>,
 }
 
 impl Conn {
     pub fn new(id: ConnId, is_client: bool) -> Conn {
         let (state, out, task) = (Cell::new(State::Open), RefCell::default(), RefCell::default());
-        Conn { id, is_client, state, out, task, delivered: Cell::default() }
+        Conn { id, is_client, state, out, task, delivered: Cell::default(), is_input_paused: Cell::new(false) }
     }
 
     /// Lets `push` queue bytes, and returns the backlog. The connection's task sends them when the store yields.
@@ -63,6 +64,12 @@ impl Conn {
 
     pub fn backlog_bytes(&self) -> usize {
         self.out.borrow().bytes()
+    }
+
+    /// Stops or resumes reading on behalf of the store.
+    pub fn pause_input(&self, is_paused: bool) {
+        self.is_input_paused.set(is_paused);
+        self.wake_task();
     }
 
     /// Closes the connection once the backlog is sent, or after `CLOSE_TIMEOUT`.
@@ -157,6 +164,10 @@ async fn read(host: &EpollHost, conn: &Conn, reader: &mut ReadHalf<'_>) {
             host.table.push_event(NetEvent::Received { conn: conn.id, bytes });
         }
         poll_fn(|cx| {
+            // The writer has registered the waker of this task.
+            if conn.is_input_paused.get() {
+                return Poll::Pending;
+            }
             let store_lagging = host.table.event_bytes() >= host.table.limits.received_bytes_pause;
             let backlogged = conn.is_client && conn.backlog_bytes() > host.table.limits.backlog_bytes_pause;
             // Without a quota, the store would take a full socket buffer and reply to all of it at once.

@@ -58,6 +58,8 @@ pub(in crate::host) struct Conn {
     receiving: Cell<Option<OpId>>,
     /// Whether backpressure has paused receiving, until the store or the remote end catches up.
     paused: Cell<bool>,
+    /// Whether the store has asked for no input. The inbox then fills, which pauses receiving.
+    is_input_paused: Cell<bool>,
     /// Whether cancellation of the receive in flight was requested.
     cancelling: Cell<bool>,
     inbox: RefCell<Inbox>,
@@ -102,6 +104,7 @@ impl Conn {
             state: Cell::new(State::Open),
             receiving: Cell::new(None),
             paused: Cell::new(false),
+            is_input_paused: Cell::new(false),
             cancelling: Cell::new(false),
             inbox: RefCell::default(),
             out: RefCell::default(),
@@ -150,6 +153,11 @@ impl Conn {
 
     pub fn backlog_bytes(&self) -> usize {
         self.out.borrow().bytes()
+    }
+
+    /// Stops or resumes the delivery of input. The store's next `wait` delivers what has arrived meanwhile.
+    pub fn pause_input(&self, is_paused: bool) {
+        self.is_input_paused.set(is_paused);
     }
 
     /// Closes the connection once the backlog is sent, or after `CLOSE_TIMEOUT`.
@@ -299,7 +307,7 @@ impl Conn {
             (inbox.drain_count, inbox.delivered_bytes) = (self.host.table.drain_count(), 0);
         }
         let quota = if self.is_client { READ_QUOTA_BYTES } else { usize::MAX };
-        while inbox.delivered_bytes < quota && !self.is_backlogged() {
+        while inbox.delivered_bytes < quota && !self.is_input_paused.get() && !self.is_backlogged() {
             let Some(bytes) = inbox.queue.pop_front() else { return };
             inbox.bytes -= bytes.len();
             inbox.delivered_bytes += bytes.len();

@@ -7,12 +7,15 @@ use crate::host::Host;
 use crate::store::handlers::ClusterHandler;
 use crate::store::net::ReplyTo;
 use ringkv_core::access::Principal;
+use ringkv_core::share::Shares;
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
 use ringkv_wire::msg::meta::MetaMessage;
 
-/// Maximum number of requests that await the meta leader's reply.
-const FORWARDS_MAX: usize = 256;
+/// The limit on the size of the requests that await the meta leader's reply. The tenants share it.
+const FORWARDS_BYTES_MAX: usize = 256 << 10;
+/// The least size with which a request counts, so that at most 256 fit.
+const FORWARD_BYTES_MIN: usize = 1 << 10;
 /// Interval at which an unanswered request is sent again, ns.
 const RESEND_NS: u64 = 500_000_000;
 /// Time after which the client is told that the outcome is unknown, ns.
@@ -32,6 +35,7 @@ struct Forward {
     request: AdminRequest,
     sender: Principal,
     reply_to: ReplyTo,
+    bytes: usize,
     /// Time of the next send, boot ns.
     send_ns: u64,
 }
@@ -65,17 +69,13 @@ fn logged_id(request: &AdminRequest) -> u64 {
 
 /// Returns whether `reply` may go to the sender of `command`. Clients choose the IDs, so two senders may share one.
 fn may_receive(command: &Command, reply: &AdminReply) -> bool {
-    match reply {
-        AdminReply::Trust(_) => *command == Command::ReadTrust,
-        AdminReply::Tokens(_) => *command == Command::ListTokens,
-        _ => true,
-    }
+    !matches!(reply, AdminReply::Tokens(_)) || *command == Command::ListTokens
 }
 
 impl<H: Host> ClusterHandler<'_, H> {
     /// Answers or forwards a request. Returns a command for this store instead, which the caller runs and answers.
     pub(crate) fn on_admin_request(&mut self, reply_to: ReplyTo, body: &[u8]) -> Option<StoreCommand> {
-        let request = match AdminRequest::decode(body) {
+        let mut request = match AdminRequest::decode(body) {
             Ok(request) => request,
             Err(error) => {
                 let reason = format!("cannot decode the request: {error}; use the same ringkv release on both sides");
@@ -84,6 +84,9 @@ impl<H: Host> ClusterHandler<'_, H> {
             }
         };
         let sender = self.net.conns.principal(reply_to.conn)?.clone();
+        if let Command::CreateToken { origin, .. } = &mut request.command {
+            *origin = sender.origin();
+        }
         if matches!(request.command, Command::Compact | Command::Verify) {
             if self.cluster.forwards.repeated_id.replace(request.id) != Some(request.id) {
                 self.audit_request(&sender, reply_to, &request);
@@ -108,12 +111,13 @@ impl<H: Host> ClusterHandler<'_, H> {
             self.replies().send_admin_reply(reply_to, &reply);
             return None;
         }
-        if let Some(reply) = self.answer_locally(&request) {
+        if let Some(reply) = self.answer_locally(reply_to, &request) {
             self.replies().send_admin_reply(reply_to, &reply);
             return None;
         }
         self.audit_request(&sender, reply_to, &request);
-        self.cluster.forwards.waiting.push(Forward { request, sender, reply_to, send_ns: 0 });
+        let bytes = body.len().max(FORWARD_BYTES_MIN);
+        self.cluster.forwards.waiting.push(Forward { request, sender, reply_to, bytes, send_ns: 0 });
         self.cluster.wake();
         None
     }
@@ -124,7 +128,7 @@ impl<H: Host> ClusterHandler<'_, H> {
         }
         let command = match &request.command {
             // The trust state contains private keys.
-            Command::ReplaceTrust(_) => "\"replace_trust\"".to_owned(),
+            Command::ReplaceTrust { .. } => "\"replace_trust\"".to_owned(),
             command => serde_json::to_string(command).unwrap_or_default(),
         };
         let (from, id) = (self.env.remote_name(reply_to.conn), logged_id(request));
@@ -147,9 +151,10 @@ impl<H: Host> ClusterHandler<'_, H> {
     }
 
     /// Answers a request that needs no meta leader. The founders of a cluster join before there is one.
-    fn answer_locally(&self, request: &AdminRequest) -> Option<AdminReply> {
+    fn answer_locally(&self, reply_to: ReplyTo, request: &AdminRequest) -> Option<AdminReply> {
         let (map, me) = (&self.env.map, self.env.config.id);
         let done = AdminReply::Done { epoch: map.epoch };
+        let waiting = Shares::from_iter(self.cluster.forwards.waiting.iter().map(|it| (it.reply_to.tenant, it.bytes)));
         Some(match &request.command {
             Command::Init(_) if map.requests.contains(&request.id) => done,
             Command::Init(_) => AdminReply::Refused(format!(
@@ -160,7 +165,7 @@ impl<H: Host> ClusterHandler<'_, H> {
             _ if self.env.failed.is_some() => {
                 AdminReply::Unavailable(format!("store {me} has failed; ask another node"))
             }
-            _ if self.cluster.forwards.waiting.len() >= FORWARDS_MAX => {
+            _ if !waiting.admits_command(reply_to.tenant, FORWARDS_BYTES_MAX) => {
                 AdminReply::Unavailable(format!("store {me} has too many admin requests; retry later"))
             }
             _ => return None,
@@ -198,8 +203,7 @@ mod tests {
 
     #[test]
     fn secret_replies_go_only_to_the_command_that_may_read_them() {
-        let (trust, tokens) = (AdminReply::Trust(Default::default()), AdminReply::Tokens(Vec::new()));
-        assert!(may_receive(&Command::ReadTrust, &trust) && may_receive(&Command::ListTokens, &tokens));
-        assert!(![trust, tokens].iter().any(|reply| may_receive(&Command::Plan(Vec::new()), reply)));
+        let tokens = AdminReply::Tokens(Vec::new());
+        assert!(may_receive(&Command::ListTokens, &tokens) && !may_receive(&Command::Plan(Vec::new()), &tokens));
     }
 }

@@ -75,6 +75,15 @@ impl Batch<'_> {
         self.operations.ops.iter().any(|op| op.kind == OpKind::Put) || self.commands.iter().any(Command::adds_data)
     }
 
+    /// Iterates over the positions of the operations that may make their keyspace larger.
+    pub(super) fn growing(&self) -> impl Iterator<Item = usize> {
+        let mut commands = self.commands.iter();
+        self.operations.ops.iter().enumerate().filter_map(move |(at, op)| {
+            let command = if op.kind == OpKind::Command { commands.next() } else { None };
+            command.map_or(op.kind == OpKind::Put, Command::grows_keyspace).then_some(at)
+        })
+    }
+
     /// Iterates over the keys that the operations read or write. Each comes with the position of its operation, and
     /// with whether that may write it.
     pub(super) fn locks(&self) -> impl Iterator<Item = (usize, KeyspaceId, &[u8], bool)> {
@@ -192,7 +201,8 @@ impl<H: Host> ApplyHandler<'_, H> {
         }
         self.count_writes(slot, &batch);
         let bytes = written_bytes.max(entry.body.len());
-        for (reply_to, request) in replies.into_iter().zip(&batch.operations.requests) {
+        for (reply_to, request) in replies.iter().map(|it| it.reply_to).zip(&batch.operations.requests) {
+            self.shards[slot].replica.sessions.charge(request.client, reply_to.tenant);
             let own = &results[request.positions.clone()];
             self.send_or_delay_reply(slot, reply_to, own, bytes * own.len() / results.len());
         }
@@ -250,12 +260,14 @@ impl<H: Host> ApplyHandler<'_, H> {
     /// Pins the replica's state, if the store has room. The snapshot of a replayed entry has most likely ended.
     fn apply_cut(&mut self, slot: Slot, entry: &Entry, id: PinId) {
         let state = &self.shards[slot];
+        let tenant = self.consensus.holds.tenant_of(state.shard, id);
         if entry.index > state.replica.recovered_commit
             && !state.replica.is_rebuilding()
             && self.pins.find(state.shard, id).is_none()
-            && self.pins.make_room(self.env, state.shard, true, self.counters).is_ok()
+            && self.pins.make_room(self.env, (state.shard, tenant), true, self.counters).is_ok()
         {
-            let pin = Pin::new(self.env.timing.iteration_start(), state, id, entry.log_time_ms, Some(entry.term));
+            let now = self.env.timing.iteration_start();
+            let pin = Pin::new(now, state, (id, tenant), entry.log_time_ms, Some(entry.term));
             self.pins.insert(pin, self.counters);
         }
     }

@@ -8,7 +8,7 @@ use crate::host::Host;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::ReplicationHandler;
 use crate::store::shard_state::{ReplicaKey, Slot};
-use ringkv_core::effects::{Effects, Fetch, Outgoing, Persist};
+use ringkv_core::effects::{Effects, Fetch, Outgoing, Persist, Rejection};
 use ringkv_core::raft::Input;
 use ringkv_storage::wal::{HardState, Record};
 use ringkv_wire::ids::{MemberId, Now};
@@ -57,7 +57,10 @@ impl<H: Host> ReplicationHandler<'_, H> {
         self.wal.send_after_sync(effects.after_persist.drain(..).map(wrap));
         // Reply to clients. Entries are applied before reads are served, because a read may be waiting for them.
         for (token, rejection) in effects.rejected.drain(..) {
-            for reply_to in self.writes().take_writes(slot, token) {
+            for reply_to in self.writes().take_writes(slot, token).into_iter().map(|request| request.reply_to) {
+                if matches!(rejection, Rejection::Busy) {
+                    self.wal.turns.on_overload(now.boot_ns, reply_to.tenant, Some(shard));
+                }
                 self.replies().reject_from_raft(slot, reply_to, rejection);
             }
         }

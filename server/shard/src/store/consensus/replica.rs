@@ -9,10 +9,9 @@ use crate::store::consensus::apply::session_table::session_records;
 use crate::store::consensus::apply::{ApplyQueue, Expiries, Preflight};
 use crate::store::consensus::requests::lookup::PendingRead;
 use crate::store::consensus::requests::stale_read::StaleReads;
-use crate::store::consensus::requests::write::OpenEntry;
+use crate::store::consensus::requests::write::{AcceptedWrite, OpenEntry};
 use crate::store::consensus::split::SplitState;
 use crate::store::env::Env;
-use crate::store::net::ReplyTo;
 use crate::store::shard_state::{Shards, Slot, TreeWriter};
 use bytes::Bytes;
 use ringkv_core::change_log::ChangeLogs;
@@ -20,11 +19,11 @@ use ringkv_core::effects::Effects;
 use ringkv_core::leadership::{Group, GroupView, Monitor};
 use ringkv_core::raft::{PeerStatus, Raft, RaftCounters, Role};
 use ringkv_core::sessions::Sessions;
+use ringkv_core::share::Shares;
 use ringkv_core::transaction::{Removals, TransactionState};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
-use ringkv_wire::command::Weight;
 use ringkv_wire::ids::{Generation, KeyspaceId, Now, Position, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::status::Status;
@@ -80,11 +79,11 @@ pub(crate) struct RaftReplica {
 /// The writes that a replica has accepted and not answered.
 #[derive(Default)]
 pub(super) struct Proposals {
-    /// Proposals waiting to be applied, by token, each with one reply per request and with its weight.
-    pub(super) pending: BTreeMap<u64, (Vec<ReplyTo>, Weight)>,
+    /// Proposals waiting to be applied, by token, each with its requests.
+    pub(super) pending: BTreeMap<u64, Vec<AcceptedWrite>>,
     pub(super) open_entry: OpenEntry,
-    /// Number of operations in `pending` and `open_entry`. Applying them will grow the session table.
-    pub(super) operations: usize,
+    /// The bytes that the operations in `pending` and `open_entry` will add to the session table.
+    pub(super) session_bytes: Shares,
     pub(super) preflight: Preflight,
 }
 

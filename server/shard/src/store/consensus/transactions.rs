@@ -16,12 +16,14 @@ use crate::host::Host;
 use crate::store::handlers::{RaftHandler, TransactionHandler};
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::{ReplicaKey, Slot};
+use ringkv_core::share::Shares;
 use ringkv_core::transaction::{Counts, OldestLock, Route, Routes, Usage};
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::Link;
-use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::ids::{KeyspaceId, Now, ShardId, StoreId};
 use ringkv_wire::msg::client::WriteResult;
+use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction::log::Record;
 use ringkv_wire::transaction::peer::{Body, Message};
@@ -33,6 +35,9 @@ const FRAME_BYTES: usize = 64 << 10;
 const PROPOSAL_RETRY_NS: u64 = 10_000_000;
 /// The age from which a client learns that its transaction still runs, ns.
 const SLOW_NS: u64 = 200_000_000;
+
+/// The age from which a stuck lock is logged, ns. An election of its coordinator normally ends it earlier.
+const LOGGED_LOCK_NS: u64 = 3_000_000_000;
 
 pub(super) type Leader = ringkv_core::transaction::Leader<ReplyTo, Waiting>;
 
@@ -59,10 +64,12 @@ pub(crate) struct Transactions {
     /// The encoded messages of this iteration, by receiver.
     outbox: BTreeMap<StoreId, Vec<u8>>,
     routes: Routes,
+    /// The shards whose stuck lock has been logged.
+    logged: BTreeSet<ShardId>,
     /// A lower bound on the deadlines of all leaders, boot ns.
     due_ns: u64,
     /// The memory of the tasks that read keys and ranges.
-    pub(super) task_bytes: usize,
+    pub(super) task_bytes: Shares<KeyspaceId>,
 }
 
 impl Transactions {
@@ -104,12 +111,32 @@ impl Transactions {
     }
 
     fn participant_usage(&self) -> Usage {
-        self.leaders.values().map(|leader| leader.core.participant.usage()).sum::<Usage>().with_shared(self.task_bytes)
+        let of_leaders: Usage = self.leaders.values().map(|leader| leader.core.participant.usage()).sum();
+        of_leaders.with_shared(self.task_bytes.total())
     }
 
     /// Returns the oldest lock of `shard`, if this store leads it.
     pub(crate) fn oldest_lock(&self, now_ns: u64, shard: ShardId) -> Option<OldestLock> {
         self.leader(shard)?.participant.oldest_lock(now_ns)
+    }
+
+    /// Logs the shards that have begun, or have ceased, to have a lock that is stuck for long.
+    pub(crate) fn log_stuck_locks(&mut self, now: Now, store: StoreId, map: &ClusterMap) {
+        let mut ended = std::mem::take(&mut self.logged);
+        for (&shard, leader) in &self.leaders {
+            let lock = leader.core.participant.oldest_lock(now.boot_ns);
+            let Some(lock) = lock.filter(|lock| lock.is_stuck && lock.age_ns >= LOGGED_LOCK_NS) else { continue };
+            if let Some(coordinator) = map.shard_at(shard.pool(), lock.home).filter(|_| !ended.remove(&shard)) {
+                tracing::warn!(
+                    "store {store} has held a lock for {} s in shard {shard} for a transaction of shard {}, and refuses \
+                     its keys until that shard decides; see `kvctl status`",
+                    lock.age_ns / 1_000_000_000,
+                    coordinator.id
+                );
+            }
+            self.logged.insert(shard);
+        }
+        ended.iter().for_each(|shard| tracing::info!("store {store} no longer has a stuck lock in shard {shard}"));
     }
 
     /// Returns whether a transaction may outlast its client's attempt timeout.

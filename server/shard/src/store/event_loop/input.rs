@@ -25,10 +25,10 @@ impl<H: Host> Store<H> {
         let mut has_only_reads = !events.is_empty();
         if !self.net.fits_ingress_budget(&self.env, &events) {
             has_only_reads = false;
-            // A peer's handshake is processed before the next event is classified, which may be that peer's data.
+            // A handshake is processed before the next event is classified, which may be that connection's data.
             for event in events.drain(..) {
-                if let Some(of_peer) = self.net.defer_client_event(event) {
-                    self.on_net_event(now, of_peer);
+                if let Some(urgent) = self.net.defer_client_event(&self.env, event) {
+                    self.on_net_event(now, urgent);
                 }
             }
             self.net.take_deferred(&self.env, &mut events);

@@ -164,7 +164,7 @@ impl<H: Host> EventualHandler<'_, H> {
     pub(super) fn send_eventual_reply(&mut self, shard: ShardId, token: Token, answer: Result<Answer, Status>) {
         let Token { reply_to, bytes, writes } = token;
         self.eventual.open_writes -= writes;
-        self.eventual.request_bytes -= bytes;
+        self.eventual.request_bytes.remove(reply_to.tenant, bytes);
         let generation = self.shards.eventual.get(&shard).map(|state| state.generation).unwrap_or_default();
         let age_ns = self.env.timing.iteration_start().boot_ns.saturating_sub(self.net.conns.opened_ns(reply_to.conn));
         let log_time_ms = age_ns / 1_000_000 + 1;
@@ -187,7 +187,7 @@ impl<H: Host> EventualHandler<'_, H> {
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
             let reply = Reply { header, copies, quorum, now_ms: self.env.timing.iteration_start().wall_ms, results };
             frame::encode_with(Kind::EventualReply, reply_to.id, out, |out| reply.encode(out));
-            self.net.conns.count_reply_bytes(read_bytes);
+            self.net.conns.count_reply_bytes(reply_to.tenant, read_bytes);
         }
     }
 }

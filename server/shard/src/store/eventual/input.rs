@@ -14,6 +14,7 @@ use crate::store::shard_state::ReplicaKey;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use ringkv_core::eventual::{ClientRequest, Input, Local};
+use ringkv_core::share::{FairQueue, Shares, Tenant};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{Lookup, LookupKey, Tree};
 use ringkv_wire::eventual::log::OBJECTS;
@@ -22,7 +23,6 @@ use ringkv_wire::eventual::request::{Operations, Request};
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::packer::Packer;
 use ringkv_wire::status::Status;
-use std::collections::VecDeque;
 
 /// Size of the objects after which one step reads no further keys.
 const STEP_BYTES: usize = 1 << 20;
@@ -54,6 +54,10 @@ enum Lane {
 }
 
 impl Job {
+    fn tenant(&self) -> Tenant {
+        if let Input::Client(client) = &self.input { client.token.reply_to.tenant } else { Tenant::CLUSTER }
+    }
+
     fn lane(&self) -> Lane {
         match self.input.key(0) {
             _ if self.input.adds_objects() => Lane::Write,
@@ -64,9 +68,9 @@ impl Job {
 }
 
 pub(super) struct Queues {
-    jobs: [VecDeque<Job>; 3],
+    jobs: [FairQueue<Job>; 3],
     /// The size of the jobs that are queued or are reading.
-    bytes: usize,
+    bytes: Shares,
     /// The number of jobs of each lane that are reading from the disk.
     loads: [usize; 3],
     /// The time until which the write throttle holds back writes, boot ns.
@@ -79,7 +83,8 @@ pub(super) struct Queues {
 
 impl Default for Queues {
     fn default() -> Queues {
-        Queues { jobs: Default::default(), bytes: 0, loads: [0; 3], resume_ns: 0, due_ns: u64::MAX, is_held: false }
+        let (jobs, bytes) = Default::default();
+        Queues { jobs, bytes, loads: [0; 3], resume_ns: 0, due_ns: u64::MAX, is_held: false }
     }
 }
 
@@ -92,7 +97,7 @@ impl<H: Host> EventualHandler<'_, H> {
         let (header, token) = (request.header, Token { reply_to: ReplyTo { op, ..reply_to }, bytes, writes });
         self.eventual.open_writes += writes;
         self.wal.writes.count_writes(writes);
-        self.eventual.request_bytes += bytes;
+        self.eventual.request_bytes.add(reply_to.tenant, bytes);
         let state = self.shards.eventual.get(&header.shard).filter(|state| state.replica.replica().is_some());
         let status = match state.filter(|state| state.generation == header.generation) {
             _ if self.env.failed.is_some() => Status::StoreFailed,
@@ -141,20 +146,35 @@ impl<H: Host> EventualHandler<'_, H> {
     }
 
     fn queue_job(&mut self, job: Job) {
-        let (lane, is_client) = (job.lane(), matches!(job.input, Input::Client(_)));
-        let is_full = self.eventual.queues.bytes > self.env.buffer_bytes() / if is_client { 8 } else { 2 };
+        let (lane, tenant, is_client) = (job.lane(), job.tenant(), matches!(job.input, Input::Client(_)));
+        let is_full =
+            !self.eventual.queues.bytes.admits(tenant, self.env.buffer_bytes() / if is_client { 8 } else { 2 });
         if self.eventual.is_stopped {
             self.refuse_job(job, Status::StoreFailed);
         } else if (is_full && lane != Lane::Control)
-            || (is_client && lane == Lane::Write && !self.env.admit_write(job.bytes))
+            || (is_client && lane == Lane::Write && !self.admit_client_write(&job))
         {
             self.refuse_job(job, Status::Busy);
         } else {
             self.wal.writes.add_bytes(if lane == Lane::Write { job.bytes } else { 0 });
             let queues = &mut self.eventual.queues;
-            (queues.bytes, queues.due_ns) = (queues.bytes + job.bytes, 0);
-            queues.jobs[lane as usize].push_back(job);
+            queues.bytes.add(tenant, job.bytes);
+            queues.jobs[lane as usize].push(tenant, 0, job);
+            queues.due_ns = 0;
         }
+    }
+
+    /// Returns whether the memtables have room for a client's write, and no other tenant has the turn.
+    fn admit_client_write(&mut self, job: &Job) -> bool {
+        let (now_ns, turns) = (self.env.timing.iteration_start().boot_ns, &mut self.wal.turns);
+        if turns.must_yield(now_ns, (job.tenant(), job.key.shard), job.bytes) {
+            return false;
+        }
+        let has_room = self.env.admit_write(job.bytes);
+        if !has_room {
+            turns.on_overload(now_ns, job.tenant(), None);
+        }
+        has_room
     }
 
     fn refuse_job(&mut self, Job { key, input, .. }: Job, status: Status) {
@@ -172,8 +192,9 @@ impl<H: Host> EventualHandler<'_, H> {
 
     /// Refuses all queued jobs.
     pub(super) fn refuse_queued_jobs(&mut self, status: Status) {
-        for job in std::mem::take(&mut self.eventual.queues.jobs).into_iter().flatten() {
-            self.eventual.queues.bytes -= job.bytes;
+        let mut queued = std::mem::take(&mut self.eventual.queues.jobs);
+        while let Some(job) = queued.iter_mut().find_map(FairQueue::pop) {
+            self.eventual.queues.bytes.remove(job.tenant(), job.bytes);
             self.refuse_job(job, status);
         }
     }
@@ -197,13 +218,13 @@ impl<H: Host> EventualHandler<'_, H> {
                 let is_overloaded = lane == Lane::Write
                     && queues.resume_ns <= now.boot_ns
                     && (self.wal.is_backlogged(&self.env.config.limits)
-                        || !self.env.admit_write(queues.jobs[queue][0].bytes));
+                        || !self.env.admit_write(queues.jobs[queue].front().map_or(0, |job| job.bytes)));
                 let resume_ns = queues.resume_ns.max(if is_overloaded { now.boot_ns + POLL_NS } else { 0 });
                 if lane == Lane::Write && resume_ns > now.boot_ns && !self.wal.is_disk_full() {
                     queues.due_ns = queues.due_ns.min(resume_ns);
                     break;
                 }
-                let Some(job) = queues.jobs[queue].pop_front() else { break };
+                let Some(job) = queues.jobs[queue].pop() else { break };
                 self.run_job(now, job, Vec::new());
             }
         }
@@ -215,8 +236,8 @@ impl<H: Host> EventualHandler<'_, H> {
         let is_abandoned =
             matches!(&job.input, Input::Client(client) if !self.net.conns.is_open(client.token.reply_to.conn));
         // A small request can make its replica hold large objects until other nodes have answered.
-        let held_bytes = self.eventual.request_bytes.saturating_sub(self.eventual.queues.bytes);
-        let lacks_memory = matches!(job.input, Input::Client(_)) && held_bytes > self.env.buffer_bytes() / 4;
+        let (tenant, limit) = (job.tenant(), self.eventual.queues.bytes.total() + self.env.buffer_bytes() / 4);
+        let lacks_memory = matches!(job.input, Input::Client(_)) && !self.eventual.request_bytes.admits(tenant, limit);
         let state = self.shards.eventual.get(&job.key.shard).filter(|state| state.key() == job.key);
         let state = match state.filter(|state| !state.replica.is_retiring) {
             _ if self.eventual.is_stopped => Err(Status::StoreFailed),
@@ -237,14 +258,14 @@ impl<H: Host> EventualHandler<'_, H> {
                 });
             }
             Err(status) => {
-                self.eventual.queues.bytes -= job.bytes;
+                self.eventual.queues.bytes.remove(tenant, job.bytes);
                 return self.refuse_job(job, status);
             }
         };
         if let Input::Client(client) = &mut job.input {
             let read_bytes: usize = locals.iter().map(size).sum();
             client.token.bytes += read_bytes;
-            self.eventual.request_bytes += read_bytes;
+            self.eventual.request_bytes.add(tenant, read_bytes);
         }
         let Job { key, input, bytes } = job;
         let rest = self.step_machine(now, key.shard, |machine, cx| match (machine, input) {
@@ -258,10 +279,10 @@ impl<H: Host> EventualHandler<'_, H> {
         let queues = &mut self.eventual.queues;
         match rest.flatten() {
             Some(input) => {
-                queues.jobs[Lane::Write as usize].push_front(Job { key, input, bytes });
+                queues.jobs[Lane::Write as usize].push_front(tenant, 0, Job { key, input, bytes });
                 queues.due_ns = 0;
             }
-            None => queues.bytes -= bytes,
+            None => queues.bytes.remove(tenant, bytes),
         }
     }
 

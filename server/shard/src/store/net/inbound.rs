@@ -15,6 +15,7 @@ use crate::store::net::ReplyTo;
 use crate::store::net::shared_frames::{Insertions, SharedFrames};
 use bytes::Bytes;
 use ringkv_core::access::{Principal, authorize};
+use ringkv_core::share::{Shares, Tenant};
 use ringkv_wire::codec::WireError;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
 use ringkv_wire::hello::{Link, Role};
@@ -40,6 +41,7 @@ const RECEIVING_NS: u64 = 500_000_000;
 struct Conn {
     role: Role,
     principal: Principal,
+    tenant: Tenant,
     /// The negotiated protocol version.
     version: u16,
     /// The remote store. Meaningful only if `role` is `Role::Store`.
@@ -52,7 +54,7 @@ struct Conn {
     /// Time at which bytes last arrived, boot ns.
     received_ns: u64,
     decoder: Decoder,
-    /// This connection's contribution to `Conns::total_partial_bytes` or `Conns::peer_partial_bytes`.
+    /// This connection's contribution to `Conns::client_partial_bytes` or `Conns::peer_partial_bytes`.
     partial_bytes: usize,
     /// The output that precedes `out`.
     shared: SharedFrames,
@@ -78,11 +80,13 @@ pub(crate) struct Conns {
     total_backlog_bytes: usize,
     /// Bytes of read replies buffered in this iteration.
     iteration_reply_bytes: usize,
+    /// The tenants of those two. They are known only above half of the limit.
+    reply_bytes: Shares,
     /// Bytes reserved for the partially received messages of clients, at their full length.
-    total_partial_bytes: usize,
+    client_partial_bytes: Shares,
     /// The same for peers. Raft's flow control bounds it.
     peer_partial_bytes: usize,
-    /// The bound on `total_backlog_bytes`, and twice the bound on `total_partial_bytes`.
+    /// The bound on `total_backlog_bytes`, and twice the bound on `client_partial_bytes`.
     buffer_bytes: usize,
     refusals: buffers::Refusals,
     /// The IDs of the requests that the connection being decoded has lost for lack of memory.
@@ -207,7 +211,10 @@ impl Conns {
             }
         }
         if self.total_backlog_bytes > self.buffer_bytes / 2 {
-            self.total_backlog_bytes = self.open.keys().map(|conn| host.backlog_bytes(*conn)).sum();
+            self.reply_bytes = self.open.iter().map(|(conn, open)| (open.tenant, host.backlog_bytes(*conn))).collect();
+            self.total_backlog_bytes = self.reply_bytes.total();
+        } else if self.reply_bytes.total() > 0 {
+            self.reply_bytes = Shares::default();
         }
     }
 
@@ -271,9 +278,9 @@ impl Conns {
         self.open.entry(conn).and_modify(|open| open.is_accepted = true);
     }
 
-    /// Returns whether the remote side is a store.
-    pub(super) fn is_peer(&self, conn: ConnId) -> bool {
-        self.open.get(&conn).is_some_and(|open| open.role == Role::Store)
+    /// Returns the tenant of `conn` if that is the open connection of a client.
+    pub(super) fn client_tenant(&self, conn: ConnId) -> Option<Tenant> {
+        self.open.get(&conn).filter(|open| open.role != Role::Store).map(|open| open.tenant)
     }
 
     /// Returns the largest number of unanswered requests, and of unsent bytes, on any connection.
@@ -313,7 +320,8 @@ impl<H: Host> NetHandler<'_, H> {
         open.progress.received_bytes += bytes.len() as u64;
         open.decoder.feed_shared(bytes);
         if open.partial_bytes > limits::FRAME_BYTES_MAX {
-            self.announce_large_input(now, self.net.conns.total_partial_bytes + self.net.conns.peer_partial_bytes);
+            let conns = &self.net.conns;
+            self.announce_large_input(now, conns.client_partial_bytes.total() + conns.peer_partial_bytes);
         }
     }
 
@@ -322,12 +330,14 @@ impl<H: Host> NetHandler<'_, H> {
     pub(crate) fn next_message(&mut self, now: Now, conn: ConnId) -> Option<Inbound> {
         loop {
             let conns = &mut self.net.conns;
-            let client_room_bytes = conns.room_for_request();
             let Some(open) = conns.open.get_mut(&conn) else {
                 conns.discarded.clear();
                 return None;
             };
-            let room_bytes = if open.role == Role::Store { usize::MAX } else { client_room_bytes };
+            let room_bytes = match open.role {
+                Role::Store => usize::MAX,
+                _ => buffers::room_for_request(&conns.client_partial_bytes, open.tenant, conns.buffer_bytes),
+            };
             match open.decoder.next_within(room_bytes, |_, id| conns.discarded.push(id)) {
                 Ok(None) if open.partial_bytes == open.decoder.reserved_bytes() && conns.discarded.is_empty() => {
                     return None;
@@ -352,7 +362,8 @@ impl<H: Host> NetHandler<'_, H> {
         }
         self.net.conns.update_partial_bytes(conn);
         for id in std::mem::take(&mut self.net.conns.discarded) {
-            self.refuse_for_memory(ReplyTo { conn, id, part: None, received_ns: now.boot_ns, op: Operation::Other });
+            let (tenant, op) = (self.net.conns.client_tenant(conn).unwrap_or_default(), Operation::Other);
+            self.refuse_for_memory(ReplyTo { conn, tenant, id, part: None, received_ns: now.boot_ns, op });
         }
         None
     }
@@ -369,7 +380,7 @@ impl<H: Host> NetHandler<'_, H> {
             Kind::Write => Operation::Write,
             _ => Operation::Other,
         };
-        let reply_to = ReplyTo { conn, id: message.id, part: None, received_ns: now.boot_ns, op };
+        let reply_to = ReplyTo { conn, tenant: open.tenant, id: message.id, part: None, received_ns: now.boot_ns, op };
         if let Err(denial) = authorize(&self.env.map, &open.principal, open.role, &message) {
             self.deny(reply_to, message.kind, denial);
             return None;

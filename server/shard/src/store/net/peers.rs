@@ -21,7 +21,7 @@ use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::protocol::check_member;
-use ringkv_wire::ring::topology::{ClusterMap, NodeState};
+use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -118,7 +118,7 @@ impl PeerLinks {
 
     /// Opens the links to `peers`, and closes those to the stores that `map` does not list.
     pub(super) fn set_map<H: Host>(&mut self, host: &H, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
-        self.close_where(host, |peer, _| map.address(peer).is_none());
+        self.close_where(host, |peer, _| map.address(peer).is_none() || map.is_expelled(peer.node));
         self.map = map;
         for (&peer, link) in peers.iter().flat_map(|peer| LINKS.map(|link| (peer, link))) {
             self.get_or_open(peer, link);
@@ -126,12 +126,12 @@ impl PeerLinks {
         self.peers = peers;
     }
 
-    /// Returns the link to `peer`, which is opened if necessary. Returns `None` if the map does not list `peer`.
+    /// Returns the link to `peer`, which is opened if necessary. Returns `None` if `peer` is no member.
     fn get_or_open(&mut self, peer: StoreId, link: Link) -> Option<&mut PeerLink> {
         let peer_link = match self.by_peer.entry((peer, link)) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
-                self.map.address(peer)?;
+                self.map.address(peer).filter(|_| !self.map.is_expelled(peer.node))?;
                 self.next_connect_ns = 0;
                 entry.insert(PeerLink::default())
             }
@@ -297,11 +297,6 @@ impl PeerLinks {
         (address.as_ref() == self.map.address(peer)).then_some(peer)
     }
 
-    /// Returns whether `conn` is an outbound link.
-    pub(super) fn is_link(&mut self, conn: ConnId) -> bool {
-        self.find_by_conn(conn).is_some()
-    }
-
     fn find_by_conn(&mut self, conn: ConnId) -> Option<(StoreId, &mut PeerLink)> {
         let uses_conn = |peer_link: &PeerLink| match peer_link.state {
             LinkState::Opening { conn: c } | LinkState::Up { conn: c } => c == conn,
@@ -463,7 +458,7 @@ impl<H: Host> NetHandler<'_, H> {
             return None;
         }
         // A new node is expected at the address of a replaced one, and a founder waits a few seconds for its cluster.
-        let is_expected = self.env.map.node(peer.node).is_some_and(|node| node.state == NodeState::Replaced)
+        let is_expected = self.env.map.node(peer.node).is_some_and(|node| node.state.is_obsolete())
             || (hello.status == HandshakeStatus::NoCluster && failures < 16);
         if !is_expected {
             self.env.log_failed_link(peer, hello);

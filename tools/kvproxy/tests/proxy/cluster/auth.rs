@@ -20,7 +20,10 @@ fn command(cluster: &TestCluster, command: Command) {
 /// Creates a token, and returns its credential.
 fn create_token(cluster: &TestCluster, name: &str, grant: &str) -> String {
     let (token, grants) = (Token::generate(rand::random()), vec![grant.parse().unwrap()]);
-    command(cluster, Command::CreateToken { name: name.into(), hash: token.hash(), grants, ttl_ms: None });
+    command(
+        cluster,
+        Command::CreateToken { name: name.into(), hash: token.hash(), grants, ttl_ms: None, joins: None, origin: None },
+    );
     cluster.credential().unwrap().with_token(token.to_bytes()).expose()
 }
 
@@ -108,6 +111,43 @@ fn read_only_token_reads_several_keys_atomically() {
 }
 
 #[test]
+fn made_up_tokens_do_not_delay_a_valid_login() {
+    let cluster = TestCluster::start_secured(1).unwrap();
+    let valid = create_token(&cluster, "valid", "read");
+    let proxy = proxy(&cluster, &create_token(&cluster, "proxy", "monitor"), &["--threads", "1"]);
+    // A store cannot tell such a token from one that it has not heard of yet.
+    let mut strangers = Vec::from_iter((0..256).map(|_| proxy.connect()));
+    for stranger in &mut strangers {
+        stranger.send(format!("AUTH {}\r\n", Token::generate(rand::random()).with_epoch(1 << 30).expose()).as_bytes());
+    }
+    assert_eq!(pipeline(&proxy, &[&format!("AUTH {valid}"), "GET k"]), "+OK $-1");
+    strangers.iter_mut().for_each(|stranger| stranger.expect("-WRONGPASS"));
+    let report = cluster.blocking_client().unwrap().store_status(StoreId::new(1, 0)).wait().unwrap();
+    let counters = &serde_json::from_str::<serde_json::Value>(&report).unwrap()["counters"];
+    assert_eq!(counters["access_denied"], 256, "each token must be refused by its first handshake");
+}
+
+#[test]
+fn connections_without_a_login_or_of_one_token_keep_no_other_token_out() {
+    let cluster = TestCluster::start_secured(1).unwrap();
+    let [hog, victim] = ["hog", "victim"].map(|name| format!("AUTH {}", create_token(&cluster, name, "read")));
+    let proxy = proxy(&cluster, &create_token(&cluster, "proxy", "monitor"), &["--max-connections", "4"]);
+    let log_in = |auth: &str| {
+        let mut client = proxy.connect();
+        (client.request(auth), client)
+    };
+    let silent = Vec::from_iter((0..100).map(|_| proxy.connect()));
+    let hogs = [(); 5].map(|()| log_in(&hog));
+    let victims = [(); 3].map(|()| log_in(&victim));
+    let replies = Vec::from_iter(hogs.iter().chain(&victims).map(|(reply, _)| &reply[..]));
+    let full = "-ERR max number of clients reached";
+    assert_eq!(replies, ["+OK", "+OK", "+OK", "+OK", full, "+OK", "+OK", full]);
+    for displaced in [&silent[0], &hogs[0].1, &hogs[1].1] {
+        assert_eq!(displaced.0.peek(&mut [0]).unwrap(), 0);
+    }
+}
+
+#[test]
 fn large_command_before_auth_closes_the_connection() {
     let cluster = TestCluster::start_secured(1).unwrap();
     let proxy = proxy(&cluster, &create_token(&cluster, "proxy", "monitor"), &[]);
@@ -135,4 +175,54 @@ fn absolute_expiries_follow_the_clocks_of_the_nodes_with_any_token() {
             (3000..3700).contains(&client.request("TTL key")[1..].parse::<i64>().unwrap())
         });
     }
+}
+
+#[test]
+fn read_only_token_runs_transactions_and_scripts_that_only_read() {
+    let cluster = TestCluster::start_secured(1).unwrap();
+    let [writer, reader] = [("writer", "write"), ("reader", "read")].map(|it| create_token(&cluster, it.0, it.1));
+    let proxy = proxy(&cluster, &reader, &[]);
+    let (as_writer, as_reader) = (&*format!("AUTH {writer}"), &*format!("AUTH {reader}"));
+    assert_eq!(pipeline(&proxy, &[as_writer, "MSET {t}a 1 {t}b 2"]), "+OK +OK");
+    for (commands, expected) in [
+        ("MULTI\r\nGET {t}a\r\nEXEC", "+OK +QUEUED *1 $1 1"),
+        ("MULTI\r\nGET {t}a\r\nTTL {t}b\r\nEXEC", "+OK +QUEUED +QUEUED *2 $1 1 :-1"),
+        (
+            "WATCH {t}a\r\nMULTI\r\nGET {t}a\r\nEXEC\r\nWATCH {t}a\r\nMULTI\r\nEXEC",
+            "+OK +OK +QUEUED *1 $1 1 +OK +OK *0",
+        ),
+        ("EVAL \"return redis.call('mget', unpack(KEYS))\" 2 {t}a {t}b", "*2 $1 1 $1 2"),
+        ("EVAL \"return redis.call('incr', KEYS[1])\" 1 {t}a\r\nGET {t}a", "-NOPERM $1 1"),
+    ] {
+        assert_eq!(pipeline(&proxy, &[as_reader, commands]), format!("+OK {expected}"));
+    }
+}
+
+#[test]
+fn tokens_share_no_scripts_and_no_commits() {
+    let cluster = TestCluster::start_secured(1).unwrap();
+    cluster.create_keyspace("db1").unwrap();
+    let logins = [("writer", "write"), ("reader", "read:default")].map(|it| create_token(&cluster, it.0, it.1));
+    let proxy = proxy(&cluster, &logins[1], &[]);
+    let [as_writer, as_reader] = &logins.map(|credential| format!("AUTH {credential}"));
+    let digest = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
+    let (exists, run) = (&*format!("SCRIPT EXISTS {digest}"), &*format!("EVALSHA {digest} 0"));
+    assert_eq!(pipeline(&proxy, &[as_writer, "EVAL 'return 1' 0", exists]), "+OK :1 *1 :1");
+    assert_eq!(pipeline(&proxy, &[as_reader, exists, run, "SCRIPT FLUSH"]), "+OK *1 :0 -NOSCRIPT +OK");
+    assert_eq!(pipeline(&proxy, &[as_writer, run]), "+OK :1");
+    let increment = "EVAL \"return redis.call('incr', KEYS[1])\" 1 hot";
+    assert!(pipeline(&proxy, &[as_reader, "SELECT 1", increment]).ends_with(" -NOPERM"));
+
+    let mut clients = Vec::from_iter([as_writer, as_reader].repeat(4).into_iter().map(|login| {
+        let mut client = proxy.connect();
+        client.assert_reply(login, "+OK\r\n");
+        client
+    }));
+    for _ in 0..10 {
+        clients.iter_mut().for_each(|client| client.send(format!("{increment}\r\n").as_bytes()));
+        for (client, start) in clients.iter_mut().zip([":", "-NOPERM"].repeat(4)) {
+            assert!(client.read_line().starts_with(start));
+        }
+    }
+    assert_eq!(pipeline(&proxy, &[as_writer, "GET hot", "SELECT 1", "EXISTS hot"]), "+OK $2 40 +OK :0");
 }

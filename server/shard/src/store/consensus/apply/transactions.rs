@@ -115,6 +115,7 @@ impl<H: Host> ApplyHandler<'_, H> {
         sessions.transactions.resolve(id, 0);
         if let Some(leader) = self.consensus.transactions.leader_mut(key, entry.term) {
             let now_ns = self.env.timing.iteration_start().boot_ns;
+            leader.coordinator.reply_to(id).into_iter().for_each(|it| sessions.charge(token.client, it.tenant));
             leader.participant.on_ended(id);
             leader.coordinator.on_decided(now_ns, (id, decision), (verdict, result.version), &mut leader.out);
         }

@@ -9,6 +9,7 @@ use crate::store::handlers::WriteHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
+use ringkv_core::share::Tenant;
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::limits::FRAME_BYTES_MAX;
 use ringkv_wire::msg::client::WriteRequest;
@@ -22,6 +23,7 @@ const GAP_FACTOR: u64 = 9;
 
 struct Hold {
     id: PinId,
+    tenant: Tenant,
     /// Times in boot ns. The end is 0 once the client has asked for it.
     start_ns: u64,
     end_ns: u64,
@@ -48,9 +50,15 @@ impl Holds {
         self.by_shard.get(&shard).map(|hold| hold.id)
     }
 
-    /// Pauses a shard that has no hold, and has refused transactions since `start_ns`.
-    pub(super) fn start(&mut self, now: Now, shard: ShardId, id: PinId, start_ns: u64) {
-        self.by_shard.insert(shard, Hold { id, start_ns, end_ns: now.boot_ns + HOLD_NS, writes: Vec::new() });
+    /// Returns the tenant of the snapshot `id`. Only the leader that holds `shard` for it knows that.
+    pub(crate) fn tenant_of(&self, shard: ShardId, id: PinId) -> Tenant {
+        self.by_shard.get(&shard).filter(|hold| hold.id == id).map_or(Tenant::CLUSTER, |hold| hold.tenant)
+    }
+
+    /// Pauses a shard that has no hold, and has refused transactions since the arrival of `request`.
+    pub(super) fn start(&mut self, now: Now, shard: ShardId, id: PinId, request: ReplyTo) {
+        let (tenant, start_ns) = (request.tenant, request.received_ns);
+        self.by_shard.insert(shard, Hold { id, tenant, start_ns, end_ns: now.boot_ns + HOLD_NS, writes: Vec::new() });
     }
 
     /// Makes the hold `id` of `shard`, or of [`ALL_SHARDS`], due to end.

@@ -14,6 +14,7 @@ use crate::store::net::{Insertions, ReplyTo};
 use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use ringkv_core::share::{Shares, Tenant};
 use ringkv_core::transaction::{Claim, Wait};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, Value};
@@ -25,7 +26,7 @@ use ringkv_wire::msg::client::{
 use ringkv_wire::msg::query::Query;
 use ringkv_wire::status::Status;
 use ringkv_wire::value::{self, ttl_left};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -40,9 +41,9 @@ const REPLY_BYTES_MAX: usize = limits::MESSAGE_BYTES_MAX - (1 << 20);
 /// The tasks that read keys from disk.
 #[derive(Default)]
 pub(crate) struct DiskReads {
-    pub(crate) tasks: usize,
+    pub(crate) tasks: Shares,
     /// Bytes that the tasks hold.
-    bytes: Rc<Cell<usize>>,
+    bytes: Rc<RefCell<Shares>>,
     /// The start of the present measurement in boot ns, and the number of tasks from before it.
     measured: (u64, usize),
 }
@@ -51,7 +52,7 @@ impl DiskReads {
     /// Returns a time for which a task has been running, ns. It takes no work per task beyond a counter.
     pub(crate) fn waiting_ns(&mut self, now_ns: u64) -> u64 {
         if self.measured.1 == 0 {
-            self.measured = (now_ns.max(self.measured.0 + 1), self.tasks);
+            self.measured = (now_ns.max(self.measured.0 + 1), self.tasks.total());
         }
         now_ns.saturating_sub(self.measured.0)
     }
@@ -190,8 +191,9 @@ impl<H: Host> ReadHandler<'_, H> {
             }
             CachedRead::NeedsIo(reply) => reply,
         };
-        let mut held = HeldBytes::new(self.disk_reads.bytes.clone(), self.env.buffer_bytes() / 2);
-        if self.disk_reads.tasks >= DISK_READS_MAX || !held.try_add(reply.bytes) {
+        let (tenant, all) = (read.reply_to.tenant, self.disk_reads.bytes.clone());
+        let mut held = HeldBytes { all, all_max: self.env.buffer_bytes() / 2, tenant, own: 0 };
+        if !self.disk_reads.tasks.admits(tenant, DISK_READS_MAX) || !held.try_add(reply.bytes) {
             header.status = Status::Busy;
             return self.replies().reject_with(read.reply_to, header);
         }
@@ -232,7 +234,8 @@ impl<H: Host> ReadHandler<'_, H> {
     ) -> CachedRead {
         let (now_ms, mut expired_ms) = (self.shards.read_time_ms(slot, header), 0);
         let expired_until_ms = read.expired_until_ms(now_ms);
-        let (state, map, max_bytes) = (&self.shards[slot], &self.env.map, self.net.conns.max_reply_bytes());
+        let (state, map, max_bytes) =
+            (&self.shards[slot], &self.env.map, self.net.conns.max_reply_bytes(read.reply_to.conn));
         let Some(out) = self.net.conns.read_reply_buffer(read.reply_to.conn, read.reply_to.id) else {
             return CachedRead::Replied;
         };
@@ -278,7 +281,7 @@ impl<H: Host> ReadHandler<'_, H> {
                     self.counters.reply_bytes_shared += shared.bytes as u64;
                     self.net.conns.finish_reply_with(read.reply_to.conn, shared);
                 }
-                self.net.conns.count_reply_bytes(encoded_bytes);
+                self.net.conns.count_reply_bytes(read.reply_to.tenant, encoded_bytes);
                 return CachedRead::Replied;
             }
             None => {
@@ -301,7 +304,7 @@ impl<H: Host> ReadHandler<'_, H> {
         keys: &ReadKeys,
         (reply, mut held): (PartialReply, HeldBytes),
     ) {
-        self.disk_reads.tasks += 1;
+        self.disk_reads.tasks.add(read.reply_to.tenant, 1);
         let measured_ns = self.disk_reads.measured.0;
         let tree = self.shards[slot].tree.clone();
         let (id, has_peers) = (self.env.config.id, self.shards[slot].replica.has_peers());
@@ -345,7 +348,7 @@ impl<H: Host> ReadHandler<'_, H> {
     pub(crate) fn on_disk_read(&mut self, done: DiskRead) {
         let DiskRead { key, read, header, results, measured_ns, expired_ms } = done;
         self.disk_reads.measured.1 -= usize::from(measured_ns < self.disk_reads.measured.0);
-        self.disk_reads.tasks -= 1;
+        self.disk_reads.tasks.remove(read.reply_to.tenant, 1);
         self.counters.unreadable += results.unreadable;
         let slot = self.shards.slot_of(key);
         if let Some(slot) = slot.filter(|_| results.unreadable > 0) {
@@ -371,38 +374,37 @@ impl<H: Host> ReadHandler<'_, H> {
         header.store_us = reply_to.elapsed_us(self.env.host.boot_ns());
         let bytes = results.reply.bytes;
         let is_backlogged = self.net.conns.is_backlogged(&self.env.host, reply_to.conn);
-        if is_backlogged || bytes > self.net.conns.max_reply_bytes() || !results.has_progress {
+        if is_backlogged || bytes > self.net.conns.max_reply_bytes(reply_to.conn) || !results.has_progress {
             header.status = Status::Busy;
             return self.replies().reject_with(reply_to, header);
         }
         self.count_read(slot, read);
         if let Some(out) = self.net.conns.read_reply_buffer(reply_to.conn, reply_to.id) {
             results.reply.encode(&header, out);
-            self.net.conns.count_reply_bytes(bytes);
+            self.net.conns.count_reply_bytes(reply_to.tenant, bytes);
         }
     }
 }
 
 /// One task's part of the bytes that all disk read tasks hold. Dropping it releases them.
 struct HeldBytes {
-    all: Rc<Cell<usize>>,
+    all: Rc<RefCell<Shares>>,
     all_max: usize,
+    tenant: Tenant,
     own: usize,
 }
 
 impl HeldBytes {
-    fn new(all: Rc<Cell<usize>>, all_max: usize) -> HeldBytes {
-        HeldBytes { all, all_max, own: 0 }
-    }
-
     fn add(&mut self, bytes: usize) {
         self.own += bytes;
-        self.all.set(self.all.get() + bytes);
+        self.all.borrow_mut().add(self.tenant, bytes);
     }
 
     /// Adds `bytes` unless the other tasks exceed the limit. One task can therefore always proceed.
     fn try_add(&mut self, bytes: usize) -> bool {
-        let has_room = self.all.get() - self.own <= self.all_max;
+        let all = self.all.borrow();
+        let has_room = all.total() - self.own <= self.all_max || all.admits(self.tenant, self.all_max);
+        drop(all);
         self.add(if has_room { bytes } else { 0 });
         has_room
     }
@@ -410,7 +412,7 @@ impl HeldBytes {
 
 impl Drop for HeldBytes {
     fn drop(&mut self) {
-        self.all.set(self.all.get() - self.own);
+        self.all.borrow_mut().remove(self.tenant, self.own);
     }
 }
 
@@ -540,7 +542,7 @@ mod tests {
             let value = vec![position as u8; bytes].into();
             (ReadResult::Found(value::Value { value, version: 1, ttl: None }), true)
         };
-        let held = HeldBytes::new(Rc::default(), 0);
+        let held = HeldBytes { all: Rc::default(), all_max: 0, tenant: Tenant::CLUSTER, own: 0 };
         let answers = ringkv_storage::disk::fault::block_on(DiskReadResults::read(gets, partial, held, result));
         let mut reply = Vec::new();
         answers.reply.encode(&StatusHeader::new(Status::Ok), &mut reply);

@@ -12,9 +12,10 @@ use crate::store::shard_state::Slot;
 use bytes::Bytes;
 use ringkv_core::raft::Input;
 use ringkv_core::sessions::ProposeDecision;
+use ringkv_core::share::{Shares, Tenant};
 use ringkv_storage::tree::LookupKey;
 use ringkv_wire::command::Weight;
-use ringkv_wire::entry::{EntryKind, EntryOperations, EntryRequest};
+use ringkv_wire::entry::{EntryKind, EntryOperations, EntryRequest, OpKind, Operations};
 use ringkv_wire::ids::Now;
 use ringkv_wire::limits::{FRAME_BYTES_MAX, READ_VALUE_BYTES_MAX};
 use ringkv_wire::msg::client::{WriteRequest, WriteResult};
@@ -33,15 +34,22 @@ pub(crate) enum Passed {
     Locks,
 }
 
+/// A request that is part of an entry.
+pub(in crate::store::consensus) struct AcceptedWrite {
+    pub(in crate::store::consensus) reply_to: ReplyTo,
+    operations: usize,
+    /// The bytes that its steps may copy.
+    copy_bytes: usize,
+}
+
 /// The accepted requests that will become a shard's next entry. It is empty between iterations.
 #[derive(Default)]
 pub(in crate::store::consensus) struct OpenEntry {
     bodies: Vec<Bytes>,
-    replies: Vec<ReplyTo>,
+    requests: Vec<AcceptedWrite>,
     bytes: usize,
     /// The share of the entry's limits, in which a command counts its conditions and steps.
     weight: Weight,
-    operations: usize,
 }
 
 impl<H: Host> WriteHandler<'_, H> {
@@ -87,9 +95,17 @@ impl<H: Host> WriteHandler<'_, H> {
         }
         // Check for duplicates before checking the load, so that a retry learns its outcome even from an overloaded
         // store.
-        if let Err(results) = self.check_sessions(now, slot, ops) {
+        if let Err(results) = self.check_sessions(now, slot, reply_to, ops) {
             results.iter().for_each(|result| self.count_unexecuted(result));
             return self.replies().send_write_reply(Some(slot), reply_to, &results);
+        }
+        if !self.env.map.size_limits.full.is_empty()
+            && let Some(rest) = self.without_writes_over_limit(now, slot, &request.body, &batch)
+        {
+            return match rest {
+                Some(body) => self.handle_write(now, reply_to, WriteRequest { header, body }, passed),
+                None => self.replies().reject_for(Some(slot), reply_to, Status::OverLimit),
+            };
         }
         if self.lacks_space_for(slot, request.body.len(), || batch.adds_data()) {
             return self.replies().reject_for(Some(slot), reply_to, Status::DiskFull);
@@ -100,8 +116,9 @@ impl<H: Host> WriteHandler<'_, H> {
         let is_early = needs_time && !replica.raft.is_log_time_current(now);
         let mut weight = Weight::default();
         ops.ops.iter().for_each(|op| _ = weight.add_and_check(op.weight()));
-        let lacks_memory = self.has_too_many_proposals() || self.may_copy_too_much(reply_to, weight.value_reads);
-        if is_early || self.is_overloaded(slot, request.body.len()) || lacks_memory {
+        let has_own_room = replica.sessions.has_room(reply_to.tenant, &replica.proposals.session_bytes)
+            && !self.may_copy_too_much(reply_to, weight.value_reads);
+        if is_early || !has_own_room || !self.admit_tenant(now, slot, reply_to.tenant, request.body.len()) {
             return self.replies().reject_for(Some(slot), reply_to, Status::Busy);
         }
         if passed == Passed::Nothing && self.needs_preflight(slot, &batch) {
@@ -113,6 +130,31 @@ impl<H: Host> WriteHandler<'_, H> {
         if passed == Passed::Locks || !self.defer_to_locks(now, slot, (reply_to, &request), &batch) {
             self.add_to_open_entry(now, slot, reply_to, request.body.clone(), (weight, ops.ops.len()));
         }
+    }
+
+    /// Returns `None` unless an operation adds data to a full keyspace. Otherwise returns the `body` with placeholders
+    /// for those operations, or `Some(None)` if no other remains. A retry of an applied write keeps its result.
+    fn without_writes_over_limit(
+        &self,
+        now: Now,
+        slot: Slot,
+        body: &Bytes,
+        batch: &Batch<'_>,
+    ) -> Option<Option<Bytes>> {
+        let (replica, ops) = (&self.shards[slot].replica, &batch.operations);
+        let (EntryRequest { client, first_open_seq, .. }, log_time_ms) = (&ops.requests[0], replica.log_time_now(now));
+        let is_refused = |&at: &usize| {
+            let check = || replica.sessions.check(*client, *first_open_seq, &ops.ops[at], log_time_ms);
+            self.env.map.is_full(ops.ops[at].keyspace) && !matches!(check(), ProposeDecision::Duplicate(_))
+        };
+        let refused = Vec::from_iter(batch.growing().filter(is_refused));
+        (!refused.is_empty()).then(|| {
+            let mut rest = Operations::decode(body.clone()).ok().filter(|it| it.ops.len() > refused.len())?;
+            refused.iter().for_each(|&at| (rest.ops[at].kind, rest.ops[at].value) = (OpKind::OverLimit, Bytes::new()));
+            let mut body = Vec::new();
+            rest.encode(&mut body);
+            Some(body.into())
+        })
     }
 
     /// Returns whether the disks of the shard refuse a write of `bytes`. Deletes go on while the WAL has room.
@@ -131,7 +173,7 @@ impl<H: Host> WriteHandler<'_, H> {
     /// copy 64 KiB into the reply or into the memtables of all replicas.
     fn may_copy_too_much(&self, reply_to: ReplyTo, value_reads: usize) -> bool {
         value_reads > 0
-            && (self.consensus.pending_weight.value_reads * READ_VALUE_BYTES_MAX > self.env.buffer_bytes()
+            && (!self.consensus.pending_copy_bytes.admits(reply_to.tenant, self.env.buffer_bytes() + 1)
                 || self.net.conns.is_backlogged(&self.env.host, reply_to.conn))
     }
 
@@ -144,34 +186,67 @@ impl<H: Host> WriteHandler<'_, H> {
         })
     }
 
-    /// Returns whether the memtables, the WAL or the apply queue are overloaded, or the pending writes may overflow the
-    /// session table.
-    pub(in crate::store::consensus) fn is_overloaded(&self, slot: Slot, request_bytes: usize) -> bool {
-        let replica = &self.shards[slot].replica;
-        !self.env.admit_write(request_bytes)
-            || replica.apply_queue.is_full()
+    /// Returns whether the memtables, the WAL or the uncommitted entries of the store have no room for a write.
+    pub(in crate::store::consensus) fn is_overloaded(&mut self, request_bytes: usize) -> bool {
+        self.has_too_many_proposals()
+            || !self.env.admit_write(request_bytes)
             || self.wal.is_backlogged(&self.env.config.limits)
-            || replica.sessions.bytes() + replica.proposals.operations * OUTCOME_BYTES
-                > self.env.config.limits.session_bytes
+    }
+
+    /// Returns whether the store and the shard have room for a write of `bytes`, and no other tenant has the turn.
+    #[inline]
+    fn admit_tenant(&mut self, now: Now, slot: Slot, tenant: Tenant, bytes: usize) -> bool {
+        let shard = self.shards[slot].shard;
+        if self.wal.turns.must_yield(now.boot_ns, (tenant, shard), bytes) {
+            return false;
+        }
+        let overloaded = match self.is_overloaded(bytes) {
+            true => None,
+            false if self.shards[slot].replica.apply_queue.is_full() => Some(shard),
+            false => return true,
+        };
+        self.wal.turns.on_overload(now.boot_ns, tenant, overloaded);
+        false
     }
 
     /// Returns `Ok` if any operation is new, or `Err` with all results if the session table can answer the whole
     /// request.
     ///
     /// A request is always proposed as a whole. Applying it decides on each operation separately.
-    fn check_sessions(&self, now: Now, slot: Slot, ops: &EntryOperations<'_>) -> Result<(), Vec<WriteResult>> {
-        let replica = &self.shards[slot].replica;
+    fn check_sessions(
+        &self,
+        now: Now,
+        slot: Slot,
+        reply_to: ReplyTo,
+        ops: &EntryOperations<'_>,
+    ) -> Result<(), Vec<WriteResult>> {
+        let (replica, has_room) = (&self.shards[slot].replica, self.has_session_room(slot, reply_to));
         let log_time_ms = replica.raft.log_time_now(now);
         let mut results = Vec::new();
         let EntryRequest { client, first_open_seq, .. } = ops.requests[0];
         for op in &ops.ops {
             results.push(match replica.sessions.check(client, first_open_seq, op, log_time_ms) {
-                ProposeDecision::Propose => return Ok(()),
+                ProposeDecision::Propose if has_room => return Ok(()),
+                ProposeDecision::Propose => WriteResult::new(Status::Busy, 0),
                 ProposeDecision::Duplicate(result) => result,
                 ProposeDecision::Reject(status) => WriteResult::new(status, 0),
             });
         }
         Err(results)
+    }
+
+    /// Returns whether the session table takes further results for the sender of a request.
+    #[inline]
+    pub(in crate::store::consensus) fn has_session_room(&self, slot: Slot, reply_to: ReplyTo) -> bool {
+        let has_room = self.shards[slot].replica.sessions.has_room(reply_to.tenant, &Shares::default());
+        if !has_room && let Some(sender) = self.net.conns.principal(reply_to.conn) {
+            tracing::warn!(
+                "shard {} refuses the writes of {sender}, which has filled its share of the session table, for up to 2 \
+                 minutes; let the application reuse its clients, or raise --memory",
+                self.shards[slot].shard
+            );
+        }
+        has_room
     }
 
     /// Counts the result of an operation that was answered without being executed.
@@ -204,15 +279,16 @@ impl<H: Host> WriteHandler<'_, H> {
         }
         self.consensus.proposed_bytes += body.len();
         self.wal.add_unsubmitted(body.len());
-        self.consensus.pending_weight.keys += operations;
-        self.consensus.pending_weight.value_reads += weight.value_reads;
+        let copy_bytes = weight.value_reads * READ_VALUE_BYTES_MAX;
+        self.consensus.pending_operations += operations;
+        self.consensus.pending_copy_bytes.add(reply_to.tenant, copy_bytes);
         self.shards.mark_dirty(slot);
         let replica = &mut self.shards[slot].replica;
-        replica.proposals.operations += operations;
+        replica.proposals.session_bytes.add(reply_to.tenant, operations * OUTCOME_BYTES);
         let open = &mut replica.proposals.open_entry;
-        (open.weight, open.operations, open.bytes) = (sum, open.operations + operations, open.bytes + body.len());
+        (open.weight, open.bytes) = (sum, open.bytes + body.len());
         open.bodies.push(body);
-        open.replies.push(reply_to);
+        open.requests.push(AcceptedWrite { reply_to, operations, copy_bytes });
         if open.bytes >= SHARED_ENTRY_BYTES_MAX {
             self.propose_open_entry(now, slot);
         }
@@ -230,8 +306,7 @@ impl<H: Host> WriteHandler<'_, H> {
         if replica.proposals.open_entry.bodies.is_empty() {
             return;
         }
-        let OpenEntry { mut bodies, replies, weight, operations, .. } =
-            std::mem::take(&mut replica.proposals.open_entry);
+        let OpenEntry { mut bodies, requests, .. } = std::mem::take(&mut replica.proposals.open_entry);
         // Copy the bodies. The Raft log and the memtable keep them for long, and must not pin the receive buffers.
         // A message of several frames already has a buffer of its own.
         let body = match &bodies[..] {
@@ -241,24 +316,26 @@ impl<H: Host> WriteHandler<'_, H> {
         bodies.clear();
         replica.proposals.open_entry.bodies = bodies;
         let (token, body_crc) = (self.consensus.new_token(), ringkv_wire::checksum(&body));
-        replica.proposals.pending.insert(token, (replies, Weight { keys: operations, ..weight }));
+        replica.proposals.pending.insert(token, requests);
         self.counters.write_entries += 1;
         self.raft().step(slot, now, Input::Propose { kind: EntryKind::Operations, body, body_crc, token });
     }
 
-    /// Removes a pending proposal, and returns the destination of each of its requests' replies.
-    pub(in crate::store::consensus) fn take_writes(&mut self, slot: Slot, token: u64) -> Vec<ReplyTo> {
-        let replica = &mut self.shards[slot].replica;
-        let (replies, weight) = replica.proposals.pending.remove(&token).unwrap_or_default();
-        replica.proposals.operations -= weight.keys;
-        self.consensus.pending_weight.keys -= weight.keys;
-        self.consensus.pending_weight.value_reads -= weight.value_reads;
-        replies
+    /// Removes a pending proposal, and returns its requests.
+    pub(in crate::store::consensus) fn take_writes(&mut self, slot: Slot, token: u64) -> Vec<AcceptedWrite> {
+        let proposals = &mut self.shards[slot].replica.proposals;
+        let requests = proposals.pending.remove(&token).unwrap_or_default();
+        for &AcceptedWrite { reply_to, operations, copy_bytes } in &requests {
+            proposals.session_bytes.remove(reply_to.tenant, operations * OUTCOME_BYTES);
+            self.consensus.pending_operations -= operations;
+            self.consensus.pending_copy_bytes.remove(reply_to.tenant, copy_bytes);
+        }
+        requests
     }
 
     /// Returns whether too many bytes wait for a quorum. Only leaders count: a leader without a quorum steps down, so
     /// its entries do not block the other shards for long.
-    pub(in crate::store::consensus) fn has_too_many_proposals(&mut self) -> bool {
+    fn has_too_many_proposals(&mut self) -> bool {
         if self.consensus.proposed_bytes > self.env.buffer_bytes() {
             let leaders = self.shards.iter().filter(|state| state.replica.is_leader());
             self.consensus.proposed_bytes = leaders.map(|state| state.replica.uncommitted_bytes()).sum();
@@ -267,7 +344,7 @@ impl<H: Host> WriteHandler<'_, H> {
     }
 
     pub(in crate::store::consensus) fn fail_write(&mut self, slot: Slot, token: u64, status: Status) {
-        for reply_to in self.take_writes(slot, token) {
+        for AcceptedWrite { reply_to, .. } in self.take_writes(slot, token) {
             self.replies().reject_for(Some(slot), reply_to, status);
         }
     }

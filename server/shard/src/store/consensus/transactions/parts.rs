@@ -11,7 +11,7 @@ use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, PageLimits, Tree};
 use ringkv_wire::command::{Abort, AbortReason, Check};
-use ringkv_wire::ids::{Now, ShardId};
+use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction::log::{AttemptId, Part};
@@ -31,7 +31,7 @@ pub(crate) struct TransactionTaskResult {
     key: ReplicaKey,
     term: u64,
     /// The task's share of `Transactions::task_bytes`.
-    bytes: usize,
+    charge: (KeyspaceId, usize),
     kind: TaskKind,
 }
 
@@ -48,18 +48,23 @@ pub(in crate::store::consensus) enum TaskKind {
     Validation { reply_to: ReplyTo, header: StatusHeader, is_unchanged: Result<bool, StorageError> },
 }
 
+/// Returns the keyspace to which the memory of `part` is charged.
+fn lowest_keyspace(part: &Part) -> KeyspaceId {
+    part.keyspaces().min().unwrap_or_default()
+}
+
 impl super::Transactions {
-    /// Counts a task of the replica `state` that holds `bytes` of keys, and wraps it for the mailbox.
+    /// Counts a task of the replica `state` that holds `bytes` of keys in `keyspace`, and wraps it for the mailbox.
     pub(in crate::store::consensus) fn task<D: Disk, T: Future<Output = TaskKind>>(
         &mut self,
         state: &ShardState<D>,
-        bytes: usize,
+        (keyspace, bytes): (KeyspaceId, usize),
         task: T,
     ) -> impl Future<Output = TaskResult> + use<D, T> {
-        let (key, term, bytes) = (state.key(), state.replica.term(), TASK_BYTES + bytes);
-        self.task_bytes += bytes;
+        let (key, term, charge) = (state.key(), state.replica.term(), (keyspace, TASK_BYTES + bytes));
+        self.task_bytes.add(charge.0, charge.1);
         Box::pin(async move {
-            TaskResult::Transaction(Box::new(TransactionTaskResult { key, term, bytes, kind: task.await }))
+            TaskResult::Transaction(Box::new(TransactionTaskResult { key, term, charge, kind: task.await }))
         })
     }
 }
@@ -86,9 +91,9 @@ impl<H: Host> TransactionHandler<'_, H> {
             && !state.replica.has_peers()
             && let Some(unreadable) = unreadable_keys(&state.tree, part.commands())
         {
-            let bytes = part.bytes();
+            let charge = (lowest_keyspace(part), part.bytes());
             let task = async move { TaskKind::Preflight { prepare, is_readable: unreadable.await.is_empty() } };
-            return self.env.spawn(transactions.task(state, bytes, task));
+            return self.env.spawn(transactions.task(state, charge, task));
         }
         if let (Some(leader), Body::Prepare { waits, part, .. }) =
             (transactions.leaders.get_mut(&state.shard), prepare.body)
@@ -102,13 +107,15 @@ impl<H: Host> TransactionHandler<'_, H> {
     fn admit_part(&mut self, now: Now, slot: Slot, epoch: u64, part: &Part) -> Result<(), Status> {
         let state = &self.shards[slot];
         part.keyspaces().try_for_each(|keyspace| state.check_keyspace(&self.env.map, epoch, keyspace).map(drop))?;
-        let memory_bytes = ringkv_core::transaction::part_bytes(part);
+        let (keyspace, memory_bytes) = (lowest_keyspace(part), ringkv_core::transaction::part_bytes(part));
+        let usage = self.consensus.transactions.participant_usage();
         let is_busy = !state.replica.raft.is_log_time_current(now)
             || self.consensus.holds.id_of(state.shard).is_some()
-            || !self.consensus.transactions.participant_usage().admits(memory_bytes, self.env.buffer_bytes() / 4);
+            || state.replica.apply_queue.is_full()
+            || !usage.admits(keyspace, memory_bytes, self.env.buffer_bytes() / 4);
         if self.writes().lacks_space_for(slot, part.bytes(), || part.adds_data()) {
             Err(Status::DiskFull)
-        } else if is_busy || self.writes().is_overloaded(slot, part.bytes()) || self.writes().has_too_many_proposals() {
+        } else if is_busy || self.writes().is_overloaded(part.bytes()) {
             Err(Status::Busy)
         } else {
             Ok(())
@@ -126,16 +133,17 @@ impl<H: Host> TransactionHandler<'_, H> {
     pub(super) fn start_scan(&mut self, now: Now, shard: ShardId, part: (AttemptId, u64), ranges: Vec<RangeCondition>) {
         let Some(state) = self.shards.slot(shard).map(|slot| &self.shards[slot]) else { return };
         let (tree, host) = (state.tree.clone(), self.env.host.clone());
+        let keyspace = ranges.iter().map(|range| range.keyspace).min().unwrap_or_default();
         let task = async move {
             let rows = digest_ranges(&tree, &ranges, || host.boot_ns() > now.boot_ns + SCAN_NS_MAX).await;
             TaskKind::Scan { part, ranges, rows }
         };
-        self.env.spawn(self.consensus.transactions.task(state, 0, task));
+        self.env.spawn(self.consensus.transactions.task(state, (keyspace, 0), task));
     }
 
     pub(crate) fn on_transaction_task_result(&mut self, now: Now, result: TransactionTaskResult) {
-        let TransactionTaskResult { key, term, bytes, kind } = result;
-        self.consensus.transactions.task_bytes -= bytes;
+        let TransactionTaskResult { key, term, charge, kind } = result;
+        self.consensus.transactions.task_bytes.remove(charge.0, charge.1);
         match kind {
             TaskKind::Preflight { prepare, is_readable: false } => {
                 self.raft().check_tree(key);

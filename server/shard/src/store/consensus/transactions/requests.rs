@@ -2,6 +2,7 @@
 
 use crate::host::Host;
 use crate::store::handlers::WriteHandler;
+use crate::store::meter::Access;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
@@ -40,13 +41,15 @@ impl<H: Host> WriteHandler<'_, H> {
     ) -> Result<(), Status> {
         // A small request would keep its whole receive buffer alive.
         let payload = if payload.len() <= FRAME_BYTES_MAX { Bytes::copy_from_slice(&payload) } else { payload };
+        let bytes = payload.len();
         let (token, transaction) = decode_request(payload).map_err(|_| Status::Malformed)?;
         let home = self.check_home(slot, header.epoch, &transaction)?;
         let replica = &self.shards[slot].replica;
         let log_time_ms = replica.log_time_now(now);
         // A retry learns its outcome even from an overloaded store.
         match replica.sessions.check(token.client, token.first_open_seq, &token.operation(), log_time_ms) {
-            ProposeDecision::Propose => {}
+            ProposeDecision::Propose if self.has_session_room(slot, reply_to) => {}
+            ProposeDecision::Propose => return Err(Status::Busy),
             ProposeDecision::Duplicate(outcome) => {
                 self.count_unexecuted(&outcome);
                 self.replies().send_outcome(Some(slot), reply_to, &outcome);
@@ -57,12 +60,20 @@ impl<H: Host> WriteHandler<'_, H> {
         let is_busy = !self.env.map.has_feature(Feature::Transactions)
             || !replica.raft.is_log_time_current(now)
             || self.consensus.holds.id_of(header.shard).is_some()
-            || self.net.conns.is_backlogged(&self.env.host, reply_to.conn);
+            || self.net.conns.is_backlogged(&self.env.host, reply_to.conn)
+            || self.wal.turns.must_yield(now.boot_ns, (reply_to.tenant, header.shard), bytes);
+        let is_over_limit = transaction.growing_keyspaces().any(|keyspace| self.env.map.is_full(keyspace));
+        for (keyspace, command) in transaction.commands.iter().filter(|_| !is_busy && !is_over_limit) {
+            for (_, writes) in command.accesses() {
+                self.meter.count_in_keyspace(*keyspace, if writes { Access::Write } else { Access::Read }, 1);
+            }
+        }
         let memory = (self.consensus.transactions.coordinator_usage(), self.env.buffer_bytes() / 4);
         let (map, mut raft) = (self.env.map.clone(), self.raft());
         let leader = raft.transaction_leader(now, slot)?;
         match leader.coordinator.join(&token, reply_to, &mut leader.out) {
             None => {}
+            Some(_) if is_over_limit => return Err(Status::OverLimit),
             Some(_) if is_busy || leader.participant.is_draining() => return Err(Status::Busy),
             Some(reply_to) => {
                 let request = Request { reply_to, token, home, transaction };

@@ -53,7 +53,8 @@ impl<H: Host> RaftHandler<'_, H> {
     ) -> Result<(), Status> {
         let state = &self.shards[slot];
         self.shards.leader_slot(self.env, state.shard, state.generation).map_err(|(_, status)| status)?;
-        if !self.consensus.transactions.participant_usage().admits(bytes, self.env.buffer_bytes() / 2) {
+        if !self.consensus.transactions.participant_usage().admits(wait.keyspace(), bytes, self.env.buffer_bytes() / 2)
+        {
             return Err(Status::Busy);
         }
         self.counters.transaction_lock_waits += 1;

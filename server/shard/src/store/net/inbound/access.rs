@@ -7,6 +7,7 @@ use crate::store::net::ReplyTo;
 use crate::store::net::shared_frames::SharedFrames;
 use bytes::Bytes;
 use ringkv_core::access::{Denial, Principal, authenticate};
+use ringkv_core::share::Tenant;
 use ringkv_wire::frame::{Decoder, Kind};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{Now, StoreId};
@@ -33,6 +34,7 @@ impl<H: Host> NetHandler<'_, H> {
         };
         let open = Conn {
             role: hello.role,
+            tenant: Tenant::of(&principal),
             principal,
             version,
             peer: hello.from,
@@ -94,7 +96,7 @@ impl<H: Host> NetHandler<'_, H> {
             return Err(HandshakeStatus::WrongStore);
         }
         // A node that the map does not list yet is accepted: it brings the newer map.
-        if hello.role == Role::Store && self.env.map.is_removed(hello.from.node) {
+        if hello.role == Role::Store && map.is_expelled(hello.from.node) {
             return Err(HandshakeStatus::Removed);
         }
         if hello.role == Role::Store && version < map.version {

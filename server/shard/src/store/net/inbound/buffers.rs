@@ -1,12 +1,14 @@
 //! Bounds on the memory of all client connections together: partly received requests and unsent replies.
 //!
 //! A store below a bound accepts a request of any size, so that small requests cannot starve a large one. Above the
-//! bound it answers `Busy`, and closes the connections that hold memory without making progress.
+//! bound it answers `Busy` to the tenants that hold much, and closes the connections that hold memory without making
+//! progress.
 
 use super::{BACKLOG_BUSY_BYTES, Conns};
 use crate::host::{ConnId, Host};
 use crate::store::handlers::NetHandler;
 use crate::store::net::ReplyTo;
+use ringkv_core::share::{Shares, Tenant};
 use ringkv_wire::hello::Role;
 use ringkv_wire::ids::Now;
 use ringkv_wire::limits::{FRAME_BYTES_MAX, MESSAGE_BYTES_MAX};
@@ -45,39 +47,57 @@ pub(super) struct Progress {
     seen: Option<((u64, u64), u64)>,
 }
 
+/// Returns the size of the largest request that `tenant` may start to send, given the `partial_bytes` of all clients.
+/// Requests of one frame have extra room, so that they continue while large ones arrive.
+#[inline]
+pub(super) fn room_for_request(partial_bytes: &Shares, tenant: Tenant, buffer_bytes: usize) -> usize {
+    match partial_bytes.total() {
+        _ if partial_bytes.admits(tenant, buffer_bytes / 2 + 1) => usize::MAX,
+        held if held <= buffer_bytes + MESSAGE_BYTES_MAX => FRAME_BYTES_MAX,
+        _ => SMALL_REQUEST_BYTES,
+    }
+}
+
 impl Conns {
     pub(crate) fn set_buffer_bytes(&mut self, bytes: usize) {
         self.buffer_bytes = bytes;
     }
 
+    #[inline]
+    fn total_reply_bytes(&self) -> usize {
+        self.total_backlog_bytes + self.iteration_reply_bytes
+    }
+
     /// Returns whether the unsent replies exceed their bound.
-    pub(super) fn is_overloaded(&self) -> bool {
-        self.total_backlog_bytes + self.iteration_reply_bytes > self.buffer_bytes
+    #[inline]
+    fn is_overloaded(&self) -> bool {
+        self.total_reply_bytes() > self.buffer_bytes
+    }
+
+    /// Returns whether they do, and leave no room for the tenant of `conn`.
+    #[inline]
+    fn is_overloaded_for(&self, conn: ConnId) -> bool {
+        let has_room = |tenant| self.reply_bytes.admits_within(self.total_reply_bytes(), tenant, self.buffer_bytes);
+        self.is_overloaded() && !self.client_tenant(conn).is_some_and(has_room)
     }
 
     /// Counts a buffered read reply toward the overload limit.
-    pub(crate) fn count_reply_bytes(&mut self, bytes: usize) {
+    #[inline]
+    pub(crate) fn count_reply_bytes(&mut self, tenant: Tenant, bytes: usize) {
         self.iteration_reply_bytes += bytes;
+        if self.total_reply_bytes() > self.buffer_bytes / 2 {
+            self.reply_bytes.add(tenant, bytes);
+        }
     }
 
     /// Returns whether `conn` has too much unsent output to be served another read.
     pub(crate) fn is_backlogged<H: Host>(&self, host: &H, conn: ConnId) -> bool {
-        self.unsent_bytes(host, conn) > if self.is_overloaded() { BACKLOG_OVERLOADED_BYTES } else { BACKLOG_BUSY_BYTES }
+        self.unsent_bytes(host, conn) > self.max_reply_bytes(conn).min(BACKLOG_BUSY_BYTES)
     }
 
-    /// Returns the size of the largest read reply that the current load allows.
-    pub(crate) fn max_reply_bytes(&self) -> usize {
-        if self.is_overloaded() { BACKLOG_OVERLOADED_BYTES } else { usize::MAX }
-    }
-
-    /// Returns the size of the largest request that a client may start to send. Requests of one frame have extra room,
-    /// so that they continue while large ones arrive.
-    pub(super) fn room_for_request(&self) -> usize {
-        match self.total_partial_bytes {
-            held if held <= self.buffer_bytes / 2 => usize::MAX,
-            held if held <= self.buffer_bytes + MESSAGE_BYTES_MAX => FRAME_BYTES_MAX,
-            _ => SMALL_REQUEST_BYTES,
-        }
+    /// Returns the size of the largest read reply that the current load allows on `conn`.
+    pub(crate) fn max_reply_bytes(&self, conn: ConnId) -> usize {
+        if self.is_overloaded_for(conn) { BACKLOG_OVERLOADED_BYTES } else { usize::MAX }
     }
 
     /// Updates the accounting of partial messages for `conn`.
@@ -91,14 +111,16 @@ impl Conns {
         if open.role == Role::Store {
             self.peer_partial_bytes = self.peer_partial_bytes - before + bytes;
         } else {
-            self.total_partial_bytes = self.total_partial_bytes - before + bytes;
+            self.client_partial_bytes.add(open.tenant, bytes);
+            self.client_partial_bytes.remove(open.tenant, before);
             self.refusals.finished += usize::from(before > FRAME_BYTES_MAX);
         }
     }
 
     /// Closes the client connections that have kept others waiting for memory for 5 s. Returns their number.
     pub(crate) fn close_stalled<H: Host>(&mut self, host: &H, now: Now) -> u64 {
-        let (lacks_input_room, lacks_output_room) = (self.room_for_request() != usize::MAX, self.is_overloaded());
+        let lacks_input_room = self.client_partial_bytes.total() > self.buffer_bytes / 2;
+        let lacks_output_room = self.is_overloaded();
         if !lacks_input_room && !lacks_output_room {
             return 0;
         }
@@ -132,7 +154,8 @@ impl<H: Host> NetHandler<'_, H> {
     pub(super) fn refuse_for_memory(&mut self, reply_to: ReplyTo) {
         let conns = &mut self.net.conns;
         conns.add_in_flight(reply_to.conn, 1);
-        if conns.room_for_request() == FRAME_BYTES_MAX && conns.refusals.waiting.len() < REFUSALS_MAX {
+        let room_bytes = room_for_request(&conns.client_partial_bytes, reply_to.tenant, conns.buffer_bytes);
+        if room_bytes == FRAME_BYTES_MAX && conns.refusals.waiting.len() < REFUSALS_MAX {
             conns.refusals.waiting.push_back(reply_to);
         } else {
             self.replies().reject(reply_to, Status::Busy);

@@ -8,7 +8,6 @@ use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
 use ringkv_core::effects::Rejection;
-use ringkv_wire::access::Right;
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::Role;
 use ringkv_wire::msg::admin::AdminReply;
@@ -92,7 +91,8 @@ impl<H: Host> ReplyHandler<'_, H> {
     /// Replies to a query, or rejects it as busy if there is no memory for the reply.
     pub(crate) fn send_query_reply(&mut self, reply_to: ReplyTo, header: StatusHeader, payload: &[u8]) {
         let bytes = STATUS_HEADER_BYTES + payload.len();
-        if self.net.conns.is_backlogged(&self.env.host, reply_to.conn) || bytes > self.net.conns.max_reply_bytes() {
+        let conns = &self.net.conns;
+        if conns.is_backlogged(&self.env.host, reply_to.conn) || bytes > conns.max_reply_bytes(reply_to.conn) {
             return self.reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
         }
         self.send_payload(reply_to, header, payload);
@@ -114,7 +114,7 @@ impl<H: Host> ReplyHandler<'_, H> {
                 header.encode(0, out);
                 out.extend_from_slice(payload);
             });
-            self.net.conns.count_reply_bytes(STATUS_HEADER_BYTES + payload.len());
+            self.net.conns.count_reply_bytes(reply_to.tenant, STATUS_HEADER_BYTES + payload.len());
         }
     }
 
@@ -134,7 +134,7 @@ impl<H: Host> ReplyHandler<'_, H> {
         self.status_header(None, Status::Ok).encode(0, &mut reply);
         let Some(Conn { role, principal, version, .. }) = self.net.conns.open.get(&reply_to.conn) else { return };
         if epoch < self.env.map.epoch {
-            if self.env.map.security.is_some() && principal.has(Right::Join) {
+            if self.env.map.security.is_some() && principal.token().is_none() {
                 reply.extend_from_slice(self.net.map_bytes());
             } else {
                 // Nodes fetch maps in the admin role, and must never adopt one with a lowered version.

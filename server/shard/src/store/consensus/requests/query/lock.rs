@@ -4,7 +4,7 @@ use crate::host::Host;
 use crate::store::consensus::requests::lookup::PendingRead;
 use crate::store::handlers::QueryHandler;
 use crate::store::shard_state::Slot;
-use ringkv_core::lock_queue::LockQueues;
+use ringkv_core::share::Shares;
 use ringkv_storage::tree::LookupKey;
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::lock::TurnRequest;
@@ -20,7 +20,8 @@ impl<H: Host> QueryHandler<'_, H> {
         let (state, request) = (&self.shards[slot], TurnRequest::decode(query.payload).map_err(|_| Status::Malformed)?);
         let key = LookupKey::new(query.keyspace, &request.key);
         state.check_ownership(&self.env.map, read.epoch, key).map_or(Ok(()), Err)?;
-        let has_room = self.consensus.lock_queues.values().map(LockQueues::waiters).sum::<usize>() < WAITERS_MAX;
+        let waiters = Shares::from_iter(self.consensus.lock_queues.values().flat_map(|it| it.waiters().iter()));
+        let has_room = waiters.admits(query.keyspace, WAITERS_MAX);
         let queues = self.consensus.lock_queues.entry((state.shard, state.generation)).or_default();
         let (reply_to, applied) = (read.reply_to, state.replica.applied());
         if !queues.wait(reply_to.received_ns, (query.keyspace, &request), reply_to, applied, has_room) {
@@ -50,7 +51,7 @@ impl<H: Host> QueryHandler<'_, H> {
                     self.replies().reject_for(slot, reply_to, status);
                 }),
             }
-            queues.waiters() > 0
+            queues.waiters().total() > 0
         });
         self.consensus.lock_queues = all;
     }

@@ -10,6 +10,7 @@ use crate::store::handlers::QueryHandler;
 use crate::store::net::ReplyTo;
 use crate::store::pins::Pin;
 use crate::store::shard_state::Slot;
+use ringkv_core::share::Tenant;
 use ringkv_core::transaction::Wait;
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::Now;
@@ -81,7 +82,7 @@ impl<H: Host> QueryHandler<'_, H> {
     pub(in crate::store::consensus) fn start_hold(&mut self, now: Now, slot: Slot, read: PendingRead, id: PinId) {
         let shard = self.shards[slot].shard;
         if self.consensus.holds.id_of(shard) != Some(id) && self.pins.find(shard, id).is_none() {
-            let probed = self.probe(now, slot);
+            let probed = self.probe(now, slot, read.reply_to.tenant);
             if probed != Ok(PinReply::Done) {
                 return self.answer_step(Some(slot), read.reply_to, probed);
             }
@@ -93,7 +94,7 @@ impl<H: Host> QueryHandler<'_, H> {
             if !self.raft().propose_internal(now, slot, EntryKind::Cut, id.encode()) {
                 return self.answer_step(Some(slot), read.reply_to, Err(Status::Busy));
             }
-            self.consensus.holds.start(now, shard, id, read.reply_to.received_ns);
+            self.consensus.holds.start(now, shard, id, read.reply_to);
             self.counters.holds += 1;
         }
         let replica = &mut self.shards[slot].replica;
@@ -118,17 +119,19 @@ impl<H: Host> QueryHandler<'_, H> {
         let (now, term) = (self.env.timing.iteration_start(), self.shards[slot].replica.term());
         let request = PinRequest::decode(query.payload).map_err(|_| Status::Malformed);
         let reply = request.and_then(|PinRequest { id, step }| match step {
-            PinStep::Probe => self.probe(now, slot),
+            PinStep::Probe => self.probe(now, slot, reply_to.tenant),
             PinStep::Hold => Ok(self.describe_pin(slot, id, |pin| pin.cut_term == Some(term))),
             PinStep::Resume => Ok(self.describe_pin(slot, id, |pin| pin.cut_term == Some(term) && pin.was_last)),
-            PinStep::Take | PinStep::TakeStale => self.take_pin(now, slot, id, step == PinStep::TakeStale),
+            PinStep::Take | PinStep::TakeStale => {
+                self.take_pin(now, slot, (id, reply_to.tenant), step == PinStep::TakeStale)
+            }
             PinStep::Renew { .. } => Err(Status::Malformed),
         });
         self.answer_step(Some(slot), reply_to, reply);
     }
 
     /// Checks whether the leader would accept a hold.
-    fn probe(&mut self, now: Now, slot: Slot) -> Result<PinReply, Status> {
+    fn probe(&mut self, now: Now, slot: Slot, tenant: Tenant) -> Result<PinReply, Status> {
         self.raft().check_locks_known(now, slot)?;
         let (shard, replica) = (self.shards[slot].shard, &self.shards[slot].replica);
         if !self.env.map.has_feature(Feature::ReadSnapshots) || !replica.raft.is_log_time_current(now) {
@@ -141,13 +144,19 @@ impl<H: Host> QueryHandler<'_, H> {
         } else if self.consensus.transactions.oldest_lock(now.boot_ns, shard).is_some_and(|lock| lock.is_stuck) {
             Some(Refusal::Locked)
         } else {
-            self.pins.make_room(self.env, shard, true, self.counters).err()
+            self.pins.make_room(self.env, (shard, tenant), true, self.counters).err()
         };
         Ok(refusal.map_or(PinReply::Done, PinReply::Refused))
     }
 
     /// Pins the applied state of this replica alone.
-    fn take_pin(&mut self, now: Now, slot: Slot, id: PinId, is_stale: bool) -> Result<PinReply, Status> {
+    fn take_pin(
+        &mut self,
+        now: Now,
+        slot: Slot,
+        (id, tenant): (PinId, Tenant),
+        is_stale: bool,
+    ) -> Result<PinReply, Status> {
         let (state, replica) = (&self.shards[slot], &self.shards[slot].replica);
         if self.pins.find(state.shard, id).is_none() {
             let awaits_repair = replica.repair.is_corrupt() && replica.has_peers();
@@ -158,7 +167,7 @@ impl<H: Host> QueryHandler<'_, H> {
                 return Err(Status::Busy);
             }
             let log_time_ms = replica.log_time_ms.max(if is_stale { 0 } else { replica.log_time_now(now) });
-            match self.pins.make_room(self.env, state.shard, false, self.counters) {
+            match self.pins.make_room(self.env, (state.shard, tenant), false, self.counters) {
                 Ok(()) => {}
                 // After a flush at its index, the pin keeps only tables.
                 Err(Refusal::NoMemory) => {
@@ -168,7 +177,7 @@ impl<H: Host> QueryHandler<'_, H> {
                 }
                 Err(refusal) => return Ok(PinReply::Refused(refusal)),
             }
-            self.pins.insert(Pin::new(now, &self.shards[slot], id, log_time_ms, None), self.counters);
+            self.pins.insert(Pin::new(now, &self.shards[slot], (id, tenant), log_time_ms, None), self.counters);
         }
         Ok(self.describe_pin(slot, id, |_| true))
     }

@@ -11,8 +11,10 @@ use crate::store::consensus::requests::lookup::{OnExpired, OnLocked, PendingRead
 use crate::store::consensus::transactions::Waiting;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::QueryHandler;
+use crate::store::meter::Access;
 use crate::store::shard_state::{ReplicaKey, Slot, check_keyspace};
 use bytes::Bytes;
+use ringkv_core::share::FairQueue;
 use ringkv_core::transaction::{Claim, Wait};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
@@ -25,7 +27,6 @@ use ringkv_wire::msg::query::Query;
 use ringkv_wire::msg::scan::{SCAN_BYTES_MAX, SCAN_ROWS_MAX, ScanNext, ScanRequest, ScanRow};
 use ringkv_wire::status::Status;
 use ringkv_wire::value::ttl_left;
-use std::collections::VecDeque;
 
 /// Maximum number of pages that a store reads at a time.
 const RUNNING_MAX: usize = 8;
@@ -43,8 +44,7 @@ const RECORDS_MAX: usize = 8192;
 /// The scan pages of a store that are in progress.
 #[derive(Default)]
 pub(crate) struct Scans {
-    waiting: VecDeque<Box<PendingPage>>,
-    waiting_bytes: usize,
+    waiting: FairQueue<Box<PendingPage>>,
     running: usize,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct PendingPage {
     header: StatusHeader,
     keyspace: KeyspaceId,
     request: ScanRequest,
-    /// The page's part of [`Scans::waiting_bytes`].
+    /// The page's cost in [`Scans::waiting`].
     bytes: usize,
     /// The time at which the page entered the queue, boot ns.
     queued_ns: u64,
@@ -109,11 +109,11 @@ impl<H: Host> QueryHandler<'_, H> {
     }
 
     fn queue_page(&mut self, now: Now, pending: PendingPage) {
-        if self.queries.scans.waiting_bytes + pending.bytes > WAITING_BYTES_MAX {
+        let tenant = pending.read.reply_to.tenant;
+        if !self.queries.scans.waiting.costs().admits(tenant, WAITING_BYTES_MAX) {
             return self.reject_page(&pending, Status::Busy);
         }
-        self.queries.scans.waiting_bytes += pending.bytes;
-        self.queries.scans.waiting.push_back(Box::new(pending));
+        self.queries.scans.waiting.push(tenant, pending.bytes, Box::new(pending));
         self.start_waiting_pages(now);
     }
 
@@ -131,9 +131,8 @@ impl<H: Host> QueryHandler<'_, H> {
 
     fn start_waiting_pages(&mut self, now: Now) {
         while self.queries.scans.running < (self.env.buffer_bytes() / RUNNING_BYTES).clamp(1, RUNNING_MAX)
-            && let Some(pending) = self.queries.scans.waiting.pop_front()
+            && let Some(pending) = self.queries.scans.waiting.pop()
         {
-            self.queries.scans.waiting_bytes -= pending.bytes;
             if now.boot_ns.saturating_sub(pending.queued_ns) < WAIT_NS_MAX {
                 self.start_page(pending, false);
             } else {
@@ -233,6 +232,7 @@ impl<H: Host> QueryHandler<'_, H> {
             self.counters.scan_pages += 1;
             self.counters.scan_rows += page.rows;
             self.meter.count_keys(Operation::Scan, page.rows as usize);
+            self.meter.count_in_keyspace(pending.keyspace, Access::Read, page.rows as usize);
             return self.replies().send_query_reply(pending.read.reply_to, pending.header, &page.payload);
         };
         match self.shards.slot_of(pending.replica).filter(|&slot| self.shards[slot].replica.is_leader()) {

@@ -51,7 +51,7 @@ impl<H: Host> QueryHandler<'_, H> {
         if !holds || uncached.is_empty() {
             return self.answer_validation(reply_to, header, Ok(holds));
         }
-        if self.consensus.transactions.task_bytes > self.env.buffer_bytes() / 4 {
+        if !self.consensus.transactions.task_bytes.admits(query.keyspace, self.env.buffer_bytes() / 4) {
             return self.answer_validation(reply_to, header, Err(Status::Busy));
         }
         let gets = Vec::from_iter(uncached.into_iter().map(|(key, it)| (state.tree.get(query.keyspace, key), *it)));
@@ -63,7 +63,7 @@ impl<H: Host> QueryHandler<'_, H> {
             let is_unchanged = gets.buffer_unordered(CONCURRENT_GETS_MAX).try_all(std::future::ready).await;
             TaskKind::Validation { reply_to, header, is_unchanged }
         };
-        self.env.spawn(self.consensus.transactions.task(state, bytes, task));
+        self.env.spawn(self.consensus.transactions.task(state, (query.keyspace, bytes), task));
     }
 
     pub(in crate::store::consensus) fn answer_validation(

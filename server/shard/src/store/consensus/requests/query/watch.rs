@@ -14,6 +14,7 @@ use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
 use ringkv_core::change_log::{ChangeLog, Collector, RecordKey};
+use ringkv_core::share::{FairQueue, Shares};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, Tree};
@@ -23,7 +24,7 @@ use ringkv_wire::msg::query::Query;
 use ringkv_wire::msg::watch::{POLL_WAIT_MS, PollReply, PollRequest};
 use ringkv_wire::status::Status;
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 /// Maximum memory of the polls that a store holds. Further polls are rejected as busy.
 const HELD_BYTES_MAX: usize = 16 << 20;
@@ -43,14 +44,14 @@ const WAITS_PER_RETENTION: u64 = 4;
 /// The polls that a store holds.
 #[derive(Default)]
 pub(crate) struct Watches {
-    ready: VecDeque<Poll>,
+    ready: FairQueue<Poll>,
     delayed: Vec<Poll>,
     /// The time at which the delayed polls run again, boot ns.
     delayed_until_ns: u64,
     parked: BTreeMap<(ShardId, KeyspaceId), Parked>,
     disk_tasks: usize,
     /// The memory of all polls.
-    held_bytes: usize,
+    held_bytes: Shares,
 }
 
 struct Poll {
@@ -96,7 +97,7 @@ impl<H: Host> QueryHandler<'_, H> {
     /// Accepts a confirmed poll. It runs at the end of the iteration.
     pub(super) fn serve_watch(&mut self, slot: Slot, read: PendingRead, header: StatusHeader, query: Query) {
         let (reply_to, bytes) = (read.reply_to, POLL_BYTES + query.payload.len());
-        if self.queries.watches.held_bytes >= HELD_BYTES_MAX {
+        if !self.queries.watches.held_bytes.admits(reply_to.tenant, HELD_BYTES_MAX) {
             return self.replies().reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
         }
         // Copy the payload, so that the poll does not pin the whole receive buffer.
@@ -107,34 +108,27 @@ impl<H: Host> QueryHandler<'_, H> {
         let retention_ms = state.replica.change_logs().get(keyspace).map_or(u64::MAX, |log| log.setting.retention_ms);
         let deadline_ns = reply_to.received_ns + POLL_WAIT_MS.min(retention_ms / WAITS_PER_RETENTION) * 1_000_000;
         let (generation, epoch) = (state.generation, read.epoch);
-        self.queries.watches.ready.push_back(Poll {
-            reply_to,
-            shard,
-            generation,
-            keyspace,
-            epoch,
-            request,
-            deadline_ns,
-            bytes,
-        });
-        self.queries.watches.held_bytes += bytes;
+        let poll = Poll { reply_to, shard, generation, keyspace, epoch, request, deadline_ns, bytes };
+        poll.make_ready(&mut self.queries.watches.ready);
+        self.queries.watches.held_bytes.add(reply_to.tenant, bytes);
         // Polls have their own limit, so that they cannot make the connection's other requests fail as busy.
         self.net.conns.remove_in_flight(reply_to.conn);
     }
 
     /// Runs the polls that can make progress. The event loop calls this after it has applied entries.
     pub(crate) fn run_watch_polls(&mut self, now: Now) {
-        if self.queries.watches.held_bytes == 0 {
+        if self.queries.watches.held_bytes.total() == 0 {
             return;
         }
         self.wake_parked_polls(now);
         if now.boot_ns >= self.queries.watches.delayed_until_ns {
-            self.queries.watches.ready.extend(std::mem::take(&mut self.queries.watches.delayed));
+            let Watches { delayed, ready, .. } = &mut self.queries.watches;
+            std::mem::take(delayed).into_iter().for_each(|poll| poll.make_ready(ready));
             self.queries.watches.delayed_until_ns = now.boot_ns + DELAY_NS;
         }
         let mut cost_bytes = 0;
         while cost_bytes < ITERATION_COST_BYTES
-            && let Some(poll) = self.queries.watches.ready.pop_front()
+            && let Some(poll) = self.queries.watches.ready.pop()
         {
             cost_bytes += POLL_BYTES + self.run_poll(now, poll);
         }
@@ -259,7 +253,7 @@ impl<H: Host> QueryHandler<'_, H> {
         match reply {
             PollReply::Changes(changes) if changes.encoded.is_empty() && poll.may_wait(now) => {
                 poll.request.from = changes.next;
-                self.queries.watches.ready.push_back(poll);
+                poll.make_ready(&mut self.queries.watches.ready);
             }
             reply => self.end_poll(poll, Ok(reply)),
         }
@@ -274,7 +268,7 @@ impl<H: Host> QueryHandler<'_, H> {
     }
 
     fn end_poll(&mut self, poll: Poll, result: Result<PollReply, Status>) {
-        self.queries.watches.held_bytes -= poll.bytes;
+        self.queries.watches.held_bytes.remove(poll.reply_to.tenant, poll.bytes);
         self.net.conns.add_in_flight(poll.reply_to.conn, 1);
         let slot = self.shards.slot(poll.shard);
         let reply = match result {
@@ -291,6 +285,10 @@ impl<H: Host> QueryHandler<'_, H> {
 }
 
 impl Poll {
+    fn make_ready(self, ready: &mut FairQueue<Poll>) {
+        ready.push(self.reply_to.tenant, 0, self);
+    }
+
     fn may_wait(&self, now: Now) -> bool {
         self.request.may_wait && now.boot_ns < self.deadline_ns
     }

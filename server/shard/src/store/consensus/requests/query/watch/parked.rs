@@ -6,6 +6,7 @@ use super::{Poll, get_cached};
 use crate::host::Host;
 use crate::store::handlers::QueryHandler;
 use ringkv_core::change_log::{ChangeLog, changed_keys};
+use ringkv_core::share::FairQueue;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::Tree;
 use ringkv_wire::ids::{Now, ShardId};
@@ -30,12 +31,11 @@ impl Parked {
     }
 
     /// Moves the polls that `should_wake` selects to `ready`.
-    fn wake(&mut self, ready: &mut impl Extend<Poll>, should_wake: impl Fn(&Poll) -> bool) {
-        let woken = self.polls.extract_if(.., |poll| should_wake(poll));
-        ready.extend(woken.map(|mut poll| {
+    fn wake(&mut self, ready: &mut FairQueue<Poll>, should_wake: impl Fn(&Poll) -> bool) {
+        for mut poll in self.polls.extract_if(.., |poll| should_wake(poll)) {
             poll.request.from = self.log.end;
-            poll
-        }));
+            poll.make_ready(ready);
+        }
     }
 }
 
