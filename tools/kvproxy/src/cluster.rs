@@ -10,15 +10,18 @@ mod cursors;
 mod databases;
 mod eventual;
 pub(crate) mod failure;
+mod lua;
 mod reader;
 pub mod session;
 mod sweep;
 mod users;
 
 pub use databases::DATABASES;
+pub(crate) use databases::Databases;
 pub use users::Users;
 
 use crate::budget::Pressure;
+use crate::commands::script::{self, Owner, Scripts};
 use crate::commands::view::View;
 use crate::commands::{Context, Op, Request, Sweep};
 use crate::limits::SMALL_BYTES;
@@ -27,20 +30,25 @@ use crate::outbox::{Outbox, ReplySlot};
 use crate::resp::replies::Reply;
 use crate::resp::requests::Command;
 use crate::resp::{Version, write};
-use block::KeyQueues;
+use batch::{Outage, Rules, WriteResults};
+use block::{Groups, Turns};
+use bytes::Bytes;
 use clock::now_ms;
 use cursors::Cursors;
-use databases::{Database, Databases};
+use databases::Database;
 use failure::Failure;
 use reader::{Reader, Reads};
 use ringkv::Client;
+use ringkv_wire::access::TokenHash;
 use ringkv_wire::limits::{COMMAND_BYTES_MAX, TRANSACTION_ITEMS_MAX, VALUE_BYTES_MAX};
-use session::{Dispatch, Session, Transaction, Watch};
+use session::{ARGUMENT_OVERHEAD_BYTES, Dispatch, Session, Transaction, Watch};
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::spawn_local;
+use tokio::time::Instant;
 
 /// Maximum size of the large writes that all clients together have in flight. Further ones wait, where the ringkv
 /// client would fail them as overloaded.
@@ -66,6 +74,8 @@ pub struct Settings {
     pub timeout: Duration,
     /// The guarantee of the commands on several keys.
     pub multi_key: MultiKey,
+    /// Whether clients may run Lua scripts.
+    pub allows_scripts: bool,
 }
 
 /// One worker's backend for a ringkv cluster.
@@ -74,6 +84,9 @@ pub struct Cluster {
     settings: Settings,
     coordination: Arc<Coordination>,
     metrics: Metrics,
+    /// The token under which the backend's commands run.
+    owner: Owner,
+    short_runs: tokio::sync::Mutex<lua::ShortRuns>,
     /// Set if the cluster is secured, and this is the backend with the proxy's own token.
     pub users: Option<Users>,
 }
@@ -84,7 +97,11 @@ pub struct Coordination {
     write_bytes: Semaphore,
     /// The permits for sweeps of a whole database, and for `SCAN`, which should not wait for those.
     sweeps: [Semaphore; 2],
-    queues: KeyQueues,
+    /// The permits for scripts that run outside the workers.
+    long_runs: Arc<Semaphore>,
+    scripts: script::Cache,
+    groups: Groups,
+    turns: Turns,
     cursors: Mutex<Cursors>,
 }
 
@@ -108,7 +125,10 @@ impl Coordination {
         Arc::new(Coordination {
             write_bytes: Semaphore::new(WRITE_BYTES_MAX),
             sweeps: [sweep::CONCURRENT_MAX; 2].map(Semaphore::new),
-            queues: KeyQueues::default(),
+            long_runs: Arc::new(Semaphore::new(lua::LONG_RUNS_MAX)),
+            scripts: script::Cache::default(),
+            groups: Groups::default(),
+            turns: Turns::default(),
             cursors: Mutex::default(),
         })
     }
@@ -138,19 +158,51 @@ impl From<Request> for Job {
     }
 }
 
+impl Job {
+    /// Returns the keys of a command or a transaction, including the watched ones.
+    fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let (ops, watches): (&[Op], &[Rc<Watch>]) = match self {
+            Job::Op(op) => (std::slice::from_ref(op), &[]),
+            Job::Exec(transaction) => (&transaction.ops, &transaction.watches),
+            _ => (&[], &[]),
+        };
+        ops.iter().flat_map(Op::keys).chain(watches.iter().map(|watch| &watch.key))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Waiting,
+    /// The last batch that has considered the job has taken it.
+    Batched,
+    Answered,
+}
+
 /// A job in a pipeline.
 #[derive(Debug)]
 struct Queued {
     job: Job,
+    /// The name of the command, padded with spaces.
+    name: [u8; 12],
     slot: ReplySlot,
     database: u8,
+    stage: Cell<Stage>,
+}
+
+impl Queued {
+    fn new(job: Job, given_name: &[u8], slot: ReplySlot, database: u8) -> Queued {
+        let (mut name, bytes) = ([b' '; 12], given_name.len().min(12));
+        name[..bytes].copy_from_slice(&given_name[..bytes]);
+        Queued { job, name, slot, database, stage: Cell::new(Stage::Waiting) }
+    }
 }
 
 /// The client for which jobs run, with the database and the protocol version that it had selected for them.
 #[derive(Clone, Copy)]
 struct Caller<'a> {
-    cluster: &'a Cluster,
+    cluster: &'a Rc<Cluster>,
     outbox: &'a Outbox,
+    outage: &'a Outage,
     version: Version,
     database: u8,
 }
@@ -172,19 +224,32 @@ impl Cluster {
             settings: Settings { max_reply_bytes: settings.max_reply_bytes.max(VALUE_BYTES_MAX), timeout, ..settings },
             coordination,
             metrics,
+            owner: None,
+            short_runs: Default::default(),
             users,
         })
     }
 
-    /// Returns a backend with the same settings that uses `client`.
-    fn with_client(&self, client: Client) -> Rc<Cluster> {
-        let (coordination, metrics) = (self.coordination.clone(), self.metrics.clone());
-        Rc::new(Cluster { databases: self.databases.with_client(client), coordination, metrics, users: None, ..*self })
+    /// Returns a backend with the same settings that uses `client`, whose token has the hash `token`.
+    fn with_client(&self, client: Client, token: TokenHash) -> Rc<Cluster> {
+        Rc::new(Cluster {
+            databases: self.databases.with_client(client),
+            settings: self.settings,
+            coordination: self.coordination.clone(),
+            metrics: self.metrics.clone(),
+            owner: Some(token.0),
+            short_runs: Default::default(),
+            users: None,
+        })
+    }
+
+    fn scripts(&self) -> Scripts<'_> {
+        Scripts { cache: self.settings.allows_scripts.then_some(&self.coordination.scripts), owner: self.owner }
     }
 
     /// Creates an empty pipeline whose replies are encoded in `version`.
     pub fn pipeline(self: &Rc<Cluster>, version: Version) -> Pipeline {
-        Pipeline { cluster: self.clone(), jobs: Vec::new(), version, now_ms: now_ms() }
+        Pipeline { cluster: self.clone(), jobs: Vec::new(), outage: None, version, now_ms: now_ms() }
     }
 
     /// Waits until a write of `bytes` may be sent.
@@ -201,88 +266,144 @@ impl Caller<'_> {
         Context { version: self.version, now_ms: now_ms() }
     }
 
-    fn reply(self, slot: ReplySlot, result: Result<&[u8], &Failure>) {
+    fn reply(self, queued: &Queued, result: Result<&[u8], &Failure>) {
+        queued.stage.set(Stage::Answered);
         match result {
-            Ok(reply) => self.outbox.complete(slot, Reply::Complete(reply)),
-            Err(failure) => self.outbox.complete(slot, Reply::Complete(&write::error_reply(&failure.text()))),
+            Ok(reply) => self.outbox.complete(queued.slot, Reply::Complete(reply)),
+            Err(failure) => {
+                let text = failure.text_for(queued.name.trim_ascii_end());
+                self.outbox.complete(queued.slot, Reply::Complete(&write::error_reply(&text)));
+            }
         }
     }
 
-    /// Runs the first of `jobs`, together with those that fit into its batch. Returns the number of jobs that ran.
-    async fn run_next(self, jobs: &[Queued]) -> usize {
-        let (Queued { job, slot, .. }, databases) = (&jobs[0], &self.cluster.databases);
-        let ok = || b"+OK\r\n".to_vec();
+    /// Returns whether a call that was made at `started` has had the time to fail by its timeout.
+    fn is_late(self, started: Instant) -> bool {
+        started.elapsed() >= self.cluster.settings.timeout / 8 * 7
+    }
+
+    /// Runs the first of `jobs`, which has no reply yet, together with those that fit into its batch.
+    async fn run_next(self, jobs: &[Queued]) {
+        let is_batched =
+            |next: &&Queued| next.database == self.database && matches!(next.job, Job::Op(_) | Job::Exec(_));
+        let (jobs, databases) = (&jobs[..jobs.iter().take_while(is_batched).count().max(1)], &self.cluster.databases);
+        let (Queued { job, .. }, started, ok) = (&jobs[0], Instant::now(), || b"+OK\r\n".to_vec());
         // Boxing keeps the future of a pipeline small.
         let result = match job {
-            Job::Op(_) | Job::Exec(_) => return self.run_batch(jobs).await,
+            _ if self.outage.is_total() => Err(Outage::FAILURE),
+            Job::Op(_) | Job::Exec(_) => {
+                let fits = |database: &Database| jobs.iter().all(|next| database.check(&next.job).is_ok());
+                match databases.open_for(self.database, fits).await {
+                    Ok(database) => return self.run_batch(jobs, &database).await,
+                    Err(failure) => Err(failure),
+                }
+            }
             Job::Select => databases.open(self.database).await.map(|_| ok()),
             Job::Watch(watches) => {
-                let watch = async |database: &Database| self.watch(database, watches, *slot).await;
-                let result = Box::pin(databases.with(self.database, watch)).await;
-                watches.iter().for_each(|watch| watch.was_tried.set(true));
-                result.map(|()| ok())
+                let watch = async |database: &Database| self.watch(database, watches).await;
+                Box::pin(databases.with(self.database, watch)).await.map(|()| ok())
             }
-            Job::Sweep(sweep) => Box::pin(sweep::run(sweep, self, *slot)).await,
+            Job::Sweep(sweep) => Box::pin(sweep::run(sweep, self)).await,
         };
-        self.reply(*slot, result.as_deref());
-        1
+        if let Job::Watch(watches) = job {
+            watches.iter().for_each(|watch| watch.was_tried.set(true));
+        }
+        if result.as_ref().is_err_and(Failure::is_transient) && self.is_late(started) {
+            self.outage.record_total();
+        }
+        let unanswered = jobs.iter().filter(|next| next.stage.get() != Stage::Answered);
+        unanswered.for_each(|next| self.reply(next, result.as_deref()));
     }
 
-    /// Runs the first batch of `jobs`, and returns its number of jobs.
+    /// Runs the first batch of `jobs`.
     ///
-    /// If the keyspace was dropped and has a successor, the proxy switches to it. It repeats the batch there only if no
-    /// write can have been applied before the drop.
-    async fn run_batch(self, jobs: &[Queued]) -> usize {
-        let is_memory_short = self.outbox.pressure() > Pressure::Low;
-        let fits = |database: &Database| database.check(&jobs[0].job).is_ok();
-        let database = match self.cluster.databases.open_for(self.database, fits).await {
-            Ok(database) => database,
-            Err(failure) => {
-                let count = batch::next(jobs, is_memory_short, MultiKey::PerKey, |_| true).1;
-                jobs[..count].iter().for_each(|queued| self.reply(queued.slot, Err(&failure)));
-                return count;
-            }
-        };
-        let multi_key = self.multi_key(&database, jobs).await;
-        let (batch, count) = batch::next(jobs, is_memory_short, multi_key, |job| database.check(job).is_ok());
-        if count == 0 {
-            return self.refuse(jobs, &database);
+    /// If the keyspace was dropped and has a successor, the proxy switches to it. The jobs stay without a reply, and so
+    /// run there, only if no write can have been applied before the drop.
+    async fn run_batch(self, jobs: &[Queued], database: &Rc<Database>) {
+        self.refuse(jobs, database);
+        if jobs[0].stage.get() == Stage::Answered {
+            return;
         }
-        let jobs = &jobs[..count];
-        let successor;
-        let (mut reader, mut writes) = batch.run(self, &database, jobs[0].slot).await;
+        let rules = Rules {
+            is_memory_short: self.outbox.pressure() > Pressure::Low,
+            window_values: self.outbox.value_sizes.get().window_values(),
+            may_pass: self.outbox.has_room_out_of_order(),
+            multi_key: self.multi_key(database, jobs).await,
+        };
+        let ((batch, jobs), started) = (batch::next(jobs, rules), Instant::now());
+        let (reader, writes) = batch.run(self, database).await;
         if (reader.found_keyspace_dropped() || writes.found_keyspace_dropped())
-            && let Ok(found) = Box::pin(self.cluster.databases.reopen(self.database)).await
+            && let Ok(successor) = Box::pin(self.cluster.databases.reopen(self.database)).await
+            && successor.id != database.id
             && writes.had_no_effect()
         {
-            successor = found;
-            let (batch, fitting) = batch::next(jobs, is_memory_short, multi_key, |job| successor.check(job).is_ok());
-            if fitting < count || multi_key != self.multi_key(&successor, jobs).await {
-                // The successor is eventual. The caller forms the batch again, now for that keyspace.
-                return 0;
-            }
-            (reader, writes) = Box::pin(batch.run(self, &successor, jobs[0].slot)).await;
+            return;
         }
-        let mut out = Vec::new();
-        for Queued { job, slot, .. } in jobs {
-            let result = match job {
-                Job::Op(Op::Read(_, View::Value)) if reader.try_complete_get(*slot) => continue,
-                Job::Op(op @ (Op::Set(_) | Op::Remove(_))) if !multi_key.covers(op) => writes.write_reply(op, &mut out),
-                Job::Op(op @ (Op::Read(..) | Op::Mget(_) | Op::Exists(_))) => match self.outbox.is_closed() {
-                    // A client that has left needs no further values, but its writes still run.
-                    true => continue,
-                    false => reader.write_reply(op, self, *slot, &mut out).await,
-                },
-                _ => writes.write_block_reply(self, matches!(job, Job::Exec(_)), *slot, &mut out).await,
-            };
-            if let Err(text) = result {
-                out = write::error_reply(&text);
+        let (failed, has_succeeded) = self.answer(jobs, (reader, writes), rules.multi_key, started).await;
+        // Nothing may yield since the last reply: the connection clears the record when it finds all commands answered.
+        match !failed.is_empty() && self.is_late(started) {
+            true if has_succeeded => self.outage.record_keys(database, failed.into_iter().flat_map(Job::keys)),
+            true => self.outage.record_total(),
+            false => {}
+        }
+    }
+
+    /// Writes the replies to the batch among `jobs`. Returns the jobs that have failed for a transient cause, and
+    /// whether any has succeeded.
+    ///
+    /// A job that needs further values has had no effect, and may stay for a later batch: if the outbox has no room for
+    /// a reply that is ahead of others, or if the batch has already taken its timeout.
+    async fn answer<'j>(
+        self,
+        jobs: &'j [Queued],
+        (mut reader, mut writes): (Reader<'_>, WriteResults<'_>),
+        multi_key: MultiKey,
+        started: Instant,
+    ) -> (Vec<&'j Job>, bool) {
+        let (mut out, mut failed, mut has_succeeded) = (Vec::new(), Vec::new(), false);
+        let (mut is_ahead, mut postpones) = (false, false);
+        for (at, queued @ Queued { job, slot, stage, .. }) in jobs.iter().enumerate() {
+            if stage.get() != Stage::Batched {
+                is_ahead |= stage.get() == Stage::Waiting;
+                continue;
             }
-            self.reply(*slot, Ok(&out));
+            // Once a job stays, all later ones do: the reader is a cursor, and the jobs of a block stay together.
+            let mut stays = |needs_call: bool| {
+                postpones |= is_ahead && !self.outbox.has_room_out_of_order();
+                postpones |= needs_call && at > 0 && self.is_late(started);
+                postpones
+            };
+            let result = match job {
+                Job::Op(op @ (Op::Set(_) | Op::Remove(_))) if !multi_key.covers(op) => writes.write_reply(op, &mut out),
+                Job::Op(Op::Read(..) | Op::Mget(_) | Op::Exists(_)) if stays(reader.needs_fetch()) => continue,
+                Job::Op(Op::Read(_, View::Value)) if reader.try_complete_get(*slot) => {
+                    stage.set(Stage::Answered);
+                    has_succeeded = true;
+                    continue;
+                }
+                Job::Op(op @ (Op::Read(..) | Op::Mget(_) | Op::Exists(_))) => {
+                    reader.write_reply(op, self, &mut out).await
+                }
+                _ if writes.next_block_needs_values() && stays(true) => {
+                    writes.skip_block_job();
+                    continue;
+                }
+                _ => writes.write_block_reply(self, matches!(job, Job::Exec(_)), &mut out).await,
+            };
+            match result.map_err(|text| Failure::Text(text.into())) {
+                Ok(()) => {
+                    has_succeeded = true;
+                    self.reply(queued, Ok(&out));
+                }
+                Err(failure) => {
+                    failed.extend(failure.is_transient().then_some(job));
+                    self.reply(queued, Err(&failure));
+                }
+            }
             out.clear();
             out.shrink_to(SMALL_BYTES);
         }
-        count
+        (failed, has_succeeded)
     }
 
     /// Returns the guarantee that `database` gives to those of `jobs` that have several keys.
@@ -292,20 +413,20 @@ impl Caller<'_> {
         if database.has_transactions(matters).await { wanted } else { MultiKey::PerKey }
     }
 
-    /// Answers the leading `jobs` that the keyspace of `database` cannot run, and returns their number.
-    fn refuse(self, jobs: &[Queued], database: &Database) -> usize {
-        let is_batched =
-            |next: &&Queued| next.database == self.database && matches!(next.job, Job::Op(_) | Job::Exec(_));
-        let refused =
-            jobs.iter().take_while(is_batched).map_while(|next| Some((next.slot, database.check(&next.job).err()?)));
-        refused.fold(0, |count, (slot, failure)| {
-            self.reply(slot, Err(&failure));
-            count + 1
-        })
+    /// Answers the `jobs` that the keyspace of `database` cannot run, or whose shards have timed out.
+    fn refuse(self, jobs: &[Queued], database: &Database) {
+        let has_outage = self.outage.is_recorded();
+        for next in jobs.iter().filter(|next| next.stage.get() != Stage::Answered) {
+            if let Err(failure) = database.check(&next.job) {
+                self.reply(next, Err(&failure));
+            } else if has_outage && self.outage.covers(database, next.job.keys()) {
+                self.reply(next, Err(&Outage::FAILURE));
+            }
+        }
     }
 
     /// Records the versions of the `watches` that have none yet.
-    async fn watch(self, database: &Database, watches: &[Rc<Watch>], slot: ReplySlot) -> Result<(), Failure> {
+    async fn watch(self, database: &Database, watches: &[Rc<Watch>]) -> Result<(), Failure> {
         let is_new = |watch: &&Rc<Watch>| !watch.was_tried.get() && watch.seen.get().is_none();
         let new: Vec<&Rc<Watch>> =
             watches.iter().filter(is_new).filter(|watch| watch.database == self.database).collect();
@@ -316,7 +437,7 @@ impl Caller<'_> {
         };
         let mut reader = Reader::new(database, self.outbox, reads);
         for watch in new {
-            let found = reader.next(slot, 0).await.map_err(Clone::clone)?;
+            let found = reader.next(0).await.map_err(Clone::clone)?;
             watch.seen.set(Some((database.id, found.map(|value| value.version))));
         }
         Ok(())
@@ -327,6 +448,8 @@ impl Caller<'_> {
 pub struct Pipeline {
     cluster: Rc<Cluster>,
     jobs: Vec<Queued>,
+    /// The record of the client's session. It is set with the first job.
+    outage: Option<Rc<Outage>>,
     version: Version,
     /// The time at which the commands were read, in ms since the Unix epoch.
     now_ms: i64,
@@ -337,35 +460,43 @@ impl Pipeline {
     ///
     /// A command that is invalid, or that changes only the client's `session`, gets its reply at once instead.
     pub fn push(&mut self, command: &Command<'_>, session: &mut Session, outbox: &Rc<Outbox>) {
-        match session.dispatch(command.args(), self.now_ms, outbox.pressure() < Pressure::Full) {
+        let has_memory = outbox.pressure() < Pressure::Full;
+        match session.dispatch(command.args(), self.cluster.scripts(), self.now_ms, has_memory) {
             Ok(Dispatch::Run(Job::Op(Op::Reply(reply)))) => outbox.push_reply(&reply),
             Ok(Dispatch::Run(job)) => {
                 if let Job::Exec(transaction) = &job {
                     outbox.add_request(transaction.bytes);
+                } else if command.args().len() > batch::KEYS_PER_CALL_MAX {
+                    outbox.add_request(command.args().len() * ARGUMENT_OVERHEAD_BYTES);
                 }
+                self.outage.get_or_insert_with(|| session.outage.clone());
                 // The reader applies the window when it fetches the values, so the slot takes no share of it.
-                self.jobs.push(Queued { job, slot: outbox.reserve(0), database: session.database });
+                self.jobs.push(Queued::new(job, command.name(), outbox.reserve(0), session.database));
             }
             Ok(Dispatch::Status(word)) => outbox.push_reply(format!("+{word}\r\n").as_bytes()),
             Err(text) => outbox.push_reply(&write::error_reply(&text)),
         }
     }
 
-    /// Spawns a local task that executes the queued commands and fills their reply slots in `outbox`.
-    pub fn send(self, outbox: &Rc<Outbox>) {
-        if self.jobs.is_empty() {
-            return;
-        }
+    /// Spawns a local task that executes the queued commands and fills their reply slots in `outbox`. The task ends if
+    /// the outbox closes.
+    pub fn send(mut self, outbox: &Rc<Outbox>) {
+        let Some(outage) = self.outage.take() else { return };
         self.cluster.metrics.pipelines.inc();
-        spawn_local(self.run(outbox.clone()));
+        outbox.abort_on_close(spawn_local(self.run(outbox.clone(), outage)).abort_handle());
     }
 
     /// Runs one batch at a time, so that a command sees the effect of earlier commands on the same key.
-    async fn run(self, outbox: Rc<Outbox>) {
-        let mut jobs = &self.jobs[..];
-        while let Some(Queued { database, .. }) = jobs.first() {
-            let caller = Caller { cluster: &self.cluster, outbox: &outbox, version: self.version, database: *database };
-            jobs = &jobs[caller.run_next(jobs).await..];
+    async fn run(self, outbox: Rc<Outbox>, outage: Rc<Outage>) {
+        let (mut jobs, Pipeline { cluster, version, .. }) = (&self.jobs[..], &self);
+        while let Some((first, rest)) = jobs.split_first() {
+            if first.stage.get() == Stage::Answered {
+                jobs = rest;
+                continue;
+            }
+            let caller =
+                Caller { cluster, outbox: &outbox, outage: &outage, version: *version, database: first.database };
+            caller.run_next(jobs).await;
         }
     }
 }

@@ -10,18 +10,30 @@ pub mod glob;
 pub mod interpret;
 pub mod parse;
 pub mod plan;
+pub mod script;
 pub mod view;
 
 use crate::resp::Version;
+use crate::ring::printable;
 use bytes::Bytes;
 use glob::Pattern;
 use ringkv_wire::command::TtlChange;
+use ringkv_wire::limits::VALUE_BYTES_MAX;
+use std::sync::Arc;
 use view::View;
 
 /// Redis' error text for an argument or a value that must be a 64-bit integer.
 pub const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 /// The error text for a reply whose values are too large.
 pub const REPLY_TOO_LARGE: &str = "ERR values exceed the proxy's reply size limit; request fewer keys at a time";
+/// The error code for something that Redis has and the proxy lacks. Some libraries, such as phpredis, turn `ERR` into
+/// a return value that applications take for a result.
+pub const UNSUPPORTED: &str = "UNSUPPORTED";
+
+/// Returns the error text for the command `name`, which is not supported in the way that `detail` goes on to say.
+pub fn unsupported(name: &[u8], detail: &str) -> String {
+    format!("{UNSUPPORTED} {} is not supported {detail}", printable(name).to_uppercase())
+}
 
 /// The inputs of a command besides its keys.
 #[derive(Clone, Copy, Debug)]
@@ -65,6 +77,8 @@ pub enum Op {
         /// Whether the command replaces a key that has the new name.
         overwrites: bool,
     },
+    /// `EVAL` and its variants, or `SCRIPT LOAD`.
+    Script(Arc<script::Call>),
     /// A command whose encoded reply is already known, such as one with an invalid option.
     Reply(Bytes),
 }
@@ -184,6 +198,7 @@ impl Op {
             Op::Mget(keys) | Op::Exists(keys) | Op::Remove(keys) => (keys, &[]),
             Op::Rename { keys, .. } => (&keys[..], &[]),
             Op::Set(pairs) | Op::SetIfAllAbsent(pairs) => (&[], pairs),
+            Op::Script(call) => (&call.keys, &[]),
             Op::Reply(_) => (&[], &[]),
         };
         keys.iter().chain(pairs.iter().map(|(key, _)| key))
@@ -198,12 +213,35 @@ impl Op {
         }
     }
 
+    /// Returns whether the command cannot write.
+    pub fn is_read(&self) -> bool {
+        matches!(self, Op::Read(..) | Op::Mget(_) | Op::Exists(_) | Op::Reply(_))
+    }
+
+    /// Returns the size of the keys and values among the arguments.
+    pub fn argument_bytes(&self) -> usize {
+        match self {
+            Op::Script(call) => call.argument_bytes(),
+            Op::Reply(reply) => reply.len(),
+            _ => self.keys().chain(self.values()).map(Bytes::len).sum(),
+        }
+    }
+
+    /// Returns the most bytes by which a `SETRANGE` pads its value. A request of 50 bytes can create one of 16 MiB.
+    pub fn padding_bytes(&self) -> usize {
+        match self {
+            Op::Update(_, update) if let Update::SetRange(offset @ ..VALUE_BYTES_MAX, _) = **update => offset,
+            _ => 0,
+        }
+    }
+
     /// Returns the number of stored values that the proxy needs for the reply.
     pub fn values_returned(&self) -> usize {
         match self {
             Op::Update(_, update) => {
                 usize::from(matches!(**update, Update::GetAndExpire(_) | Update::Set { reply: SetReply::OldValue, .. }))
             }
+            Op::Script(_) => 1,
             _ => self.read_keys().len(),
         }
     }

@@ -13,6 +13,7 @@ pub mod budget;
 pub mod cluster;
 pub mod commands;
 pub mod conn;
+pub mod import;
 pub mod limits;
 pub mod listener;
 pub mod local;

@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Maximum size of a command, and of one argument. It leaves space for ringkv's largest value, 16 MiB.
 pub const COMMAND_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of arguments in a command, including its name.
-pub const ARGUMENTS_MAX: usize = 65_536;
+pub const ARGUMENTS_MAX: usize = 1 << 20;
 /// Maximum length of a protocol line, such as an inline command, an error or a length header.
 pub const LINE_BYTES_MAX: usize = 64 << 10;
 /// Maximum nesting depth of arrays in a reply. Redis itself uses only a few levels.
@@ -28,6 +28,9 @@ pub const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
 pub const LINK_WAIT_MAX: Duration = Duration::from_secs(5);
 /// A client whose request and reply buffers are both full is disconnected after this time without reading.
 pub const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Without [`Limits::idle_timeout`], this one applies to a client that has not logged in, has sent part of a command or
+/// has unread replies. It is also the silence after which TCP keepalive checks whether a client's machine is gone.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for the `AUTH` and `HELLO` commands that open a server connection.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of one socket read.
@@ -54,8 +57,8 @@ pub struct Limits {
     /// Maximum number of concurrent client connections.
     pub max_connections: usize,
     /// A client is disconnected after this time without a complete command or a reply read, unless a command is
-    /// pending.
-    pub idle_timeout: Duration,
+    /// pending. With `None`, a client may stay silent between commands for any time.
+    pub idle_timeout: Option<Duration>,
     /// Bytes of unread replies at which a client's next commands wait. As many bytes of commands may wait.
     pub output_bytes: usize,
     /// Budget for the requests and replies that are buffered for all clients together.

@@ -3,11 +3,12 @@
 //! Every command passes through this module first, so that the connection's [`state`] can keep it from the backend.
 
 pub mod auth;
+pub mod info;
 pub mod state;
 
 use crate::cluster::DATABASES;
 use crate::cluster::session::not_in_transaction;
-use crate::commands::{NOT_AN_INTEGER, integer};
+use crate::commands::{NOT_AN_INTEGER, UNSUPPORTED, integer, unsupported};
 use crate::resp::requests::Command;
 use crate::resp::{Version, write};
 use crate::ring::{printable, wrong_arguments};
@@ -20,7 +21,7 @@ pub const REDIS_VERSION: &str = "7.0.0";
 const NAME_BYTES_MAX: usize = 256;
 /// Error reply for a command between a refused `MULTI` and the end of its transaction.
 const IN_REFUSED_TRANSACTION: &str =
-    "ERR command not run, because MULTI was refused; send DISCARD to end the transaction";
+    "UNSUPPORTED command not run, because MULTI was refused; send DISCARD to end the transaction";
 
 impl ConnState {
     /// Executes or refuses `command` and returns its encoded reply. Returns `None` if the backend must run it. The
@@ -106,8 +107,7 @@ impl ConnState {
             }
             LocalCommand::Multi => {
                 self.transaction = Transaction::Refused;
-                Err("ERR MULTI is not supported in front of Redis servers; no command runs until EXEC or DISCARD"
-                    .into())
+                Err(unsupported(b"MULTI", "in front of Redis servers; no command runs until EXEC or DISCARD"))
             }
             LocalCommand::Exec => match std::mem::take(&mut self.transaction) {
                 Transaction::None => Err("ERR EXEC without MULTI".into()),
@@ -118,14 +118,14 @@ impl ConnState {
                 Transaction::Refused => ok(out),
             },
             // `WATCH` affects only `EXEC`, which never runs a command, so the refusal needs no state.
-            LocalCommand::Watch => Err("ERR WATCH is not supported in front of Redis servers".into()),
+            LocalCommand::Watch => Err(unsupported(b"WATCH", "in front of Redis servers")),
             LocalCommand::Unwatch => no_arguments(command).map(|()| self.session.unwatch()).and_then(|()| ok(out)),
             LocalCommand::NoEffect => no_arguments(command).and_then(|()| ok(out)),
             LocalCommand::Auth => Err(self.refuse(Mode::User)),
             LocalCommand::Monitor => Err(self.refuse(Mode::Monitor)),
             // In RESP3, a subscription does not change what other commands do.
             LocalCommand::Subscribe if self.version == Version::Three => {
-                Err(format!("ERR {}", Mode::Subscription.reason()))
+                Err(format!("{UNSUPPORTED} {}", Mode::Subscription.reason()))
             }
             LocalCommand::Subscribe => Err(self.refuse(Mode::Subscription)),
             LocalCommand::Unsubscribe => {
@@ -276,7 +276,9 @@ impl ConnState {
         let is_requested = |name: &str| patterns.iter().any(|w| w == b"*" || w.eq_ignore_ascii_case(name.as_bytes()));
         // The proxy itself persists nothing.
         let settings = [("appendonly", "no"), ("databases", &self.databases().to_string()), ("save", "")];
-        let settings: Vec<_> = settings.iter().filter(|(name, _)| is_requested(name)).collect();
+        let eviction = [("maxmemory", "0"), ("maxmemory-policy", "noeviction")];
+        let settings = settings.iter().chain(eviction.iter().filter(|_| self.is_cluster));
+        let settings: Vec<_> = settings.filter(|(name, _)| is_requested(name)).collect();
         write::map(out, self.version, settings.len());
         for (name, value) in settings {
             write::bulk(out, name.as_bytes());

@@ -1,5 +1,7 @@
 //! The proxy's metrics, exported to Prometheus and in part through `INFO`.
 
+use crate::commands::UNSUPPORTED;
+use crate::ring::key_specs;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
@@ -7,6 +9,9 @@ use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+
+/// The number of names in [`Metrics::refusals`] beyond which further ones that Redis 7.0 lacks count as `other`.
+const REFUSED_NAMES_MAX: u64 = 100;
 
 /// A label set with one name-value pair.
 type Labels = [(&'static str, String); 1];
@@ -26,6 +31,11 @@ pub struct Metrics {
     pub commands: Counter,
     /// Error replies, by `kind`: `notapplied`, `unknown` or `other`.
     pub errors: Family<Labels, Counter>,
+    /// Commands that the proxy does not support or does not know, by `command`.
+    pub refusals: Family<Labels, Counter>,
+    refused_names: Counter,
+    /// Cluster mode: the keys that reads have found, and those that were absent.
+    pub lookups: [Counter; 2],
     /// Bytes received from clients.
     pub bytes_in: Counter,
     /// Bytes sent to clients.
@@ -51,6 +61,7 @@ impl Metrics {
         registry.register("disconnects", "Connections closed abnormally, by reason", metrics.disconnects.clone());
         registry.register("commands", "Commands received from clients", metrics.commands.clone());
         registry.register("errors", "Error replies, by kind", metrics.errors.clone());
+        registry.register("refused_commands", "Commands that the proxy lacks, by name", metrics.refusals.clone());
         registry.register("bytes_in", "Bytes received from clients", metrics.bytes_in.clone());
         registry.register("bytes_out", "Bytes sent to clients", metrics.bytes_out.clone());
         registry.register("buffered_bytes", "Bytes buffered for all clients", metrics.buffered_bytes.clone());
@@ -75,7 +86,48 @@ impl Metrics {
             () => "other",
         };
         self.errors.get_or_create(&[("kind", kind.to_owned())]).inc();
+        self.record_refusal(reply);
     }
+
+    /// Counts the command that the encoded `reply` refuses, if it is such an error. Logs the first of each name.
+    pub fn record_refusal(&self, reply: &[u8]) {
+        let Some(name) = refused_name(reply) else { return };
+        let mut labels = [("command", name)];
+        if self.refusals.get(&labels).is_none() {
+            let name = &mut labels[0].1;
+            if self.refused_names.inc() >= REFUSED_NAMES_MAX && key_specs::spec(name.as_bytes()).is_none() {
+                *name = "other".into();
+            } else if reply.starts_with(b"-ERR") {
+                // Libraries try newer commands when they connect, and do without them.
+                tracing::info!("a client has sent {name}, which Redis 7.0 or the proxy does not know");
+            } else {
+                tracing::warn!("refused {name}, which the proxy does not support; the client may ignore the error");
+            }
+        }
+        self.refusals.get_or_create(&labels).inc();
+    }
+
+    /// Counts the keys of a read. Each item tells whether its key exists.
+    pub fn record_lookups(&self, keys: impl Iterator<Item = bool>) {
+        let mut counts = [0; 2];
+        keys.for_each(|exists| counts[usize::from(!exists)] += 1);
+        self.lookups.iter().zip(counts).filter(|(_, count)| *count > 0).for_each(|(all, count)| _ = all.inc_by(count));
+    }
+}
+
+/// Returns the name of the command that the encoded `reply` refuses. Text that does not look like a name could be a
+/// password that was typed by mistake, and becomes `other`.
+fn refused_name(reply: &[u8]) -> Option<String> {
+    let text = reply.strip_prefix(b"-")?;
+    let text = String::from_utf8_lossy(&text[..text.len().min(120)]);
+    let name = match text.split([' ', '\'', '\r']).filter(|word| !word.is_empty()).collect::<Vec<_>>()[..] {
+        [UNSUPPORTED, name, ..] if name.starts_with(|first: char| first.is_ascii_uppercase()) => name.to_owned(),
+        ["ERR", "unknown", "command", name, ..] => name.to_ascii_uppercase(),
+        ["ERR", "unknown", "subcommand", name, "of", command, ..] => format!("{command}|{name}").to_ascii_uppercase(),
+        _ => return None,
+    };
+    let is_name = name.len() <= 32 && name.bytes().all(|byte| byte.is_ascii_uppercase() || b"._-|".contains(&byte));
+    Some(if is_name { name } else { "other".into() })
 }
 
 /// A counter that reads the log's own count at each scrape.

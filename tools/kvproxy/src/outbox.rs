@@ -17,6 +17,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::Notify;
+use tokio::task::AbortHandle;
 use window::ValueSizes;
 
 /// Minimum share of the window for a reply of unknown size. At most 256 such replies are then in flight, which limits
@@ -72,10 +73,11 @@ pub struct Outbox {
     pub value_sizes: Cell<ValueSizes>,
     /// While this is set, the replies of new slots are discarded.
     pub muted: Cell<bool>,
+    /// The proxy's counters.
+    pub metrics: Rc<Metrics>,
     client: u64,
     max_bytes: usize,
     budget: Arc<MemoryBudget>,
-    metrics: Rc<Metrics>,
 }
 
 #[derive(Debug, Default)]
@@ -105,6 +107,8 @@ struct Inner {
     queued_at: Option<u64>,
     /// See [`Outbox::fence`].
     fenced: bool,
+    /// See [`Outbox::abort_on_close`].
+    task: Option<AbortHandle>,
     /// The connection has closed. Further replies are discarded.
     closed: bool,
 }
@@ -131,19 +135,27 @@ impl Outbox {
     /// Replies that keep to their estimate always have room. So does the oldest one once the client has read all
     /// earlier replies, because the later ones cannot be written before it.
     pub fn has_room(&self, slot: ReplySlot) -> bool {
-        self.has_room_within(slot, 2 * WINDOW_BYTES)
+        let inner = self.inner.borrow();
+        inner.reply_bytes() < self.limits().1 + 2 * WINDOW_BYTES
+            || (slot.seq == inner.first_seq && inner.unwritten_bytes == 0)
     }
 
     /// Like [`Outbox::has_room`], for a reply that has not been requested yet. Under pressure, the client gets no more
-    /// than its limit.
-    pub fn has_room_to_fetch(&self, slot: ReplySlot) -> bool {
-        self.has_room_within(slot, if self.pressure() == Pressure::Low { 2 * WINDOW_BYTES } else { 0 })
+    /// than its limit. The caller bounds the replies that are not due with [`Outbox::has_room_out_of_order`].
+    pub fn has_room_to_fetch(&self) -> bool {
+        let (inner, slack_bytes) =
+            (self.inner.borrow(), if self.pressure() == Pressure::Low { 2 * WINDOW_BYTES } else { 0 });
+        inner.reply_bytes() < self.limits().1 + slack_bytes || inner.unwritten_bytes == 0
     }
 
-    fn has_room_within(&self, slot: ReplySlot, slack_bytes: usize) -> bool {
-        let inner = self.inner.borrow();
-        inner.reply_bytes() < self.limits().1 + slack_bytes
-            || (slot.seq == inner.first_seq && inner.unwritten_bytes == 0)
+    /// Returns whether a backend may produce a reply that must wait for an earlier one.
+    pub fn has_room_out_of_order(&self) -> bool {
+        self.inner.borrow().out_of_order_bytes < self.limits().1.min(WINDOW_BYTES)
+    }
+
+    /// Cancels `task`, which produces the pending replies, if the connection closes before the last of them.
+    pub fn abort_on_close(&self, task: AbortHandle) {
+        self.inner.borrow_mut().task = Some(task);
     }
 
     /// Returns the current limits on the bytes of pending commands, and on the bytes of buffered replies.
@@ -338,6 +350,7 @@ impl Outbox {
         if inner.queued_at.is_some() {
             self.budget.leave_queue(self.client);
         }
+        inner.task.iter().for_each(AbortHandle::abort);
         let Inner { request_bytes, fetched_bytes, charged_bytes, charged_reply_bytes, .. } = *inner;
         *inner = Inner {
             request_bytes,
@@ -383,7 +396,7 @@ impl Inner {
             self.pop_slot(&reply);
         }
         if self.slots.is_empty() {
-            (self.request_bytes, self.fenced) = (0, false);
+            (self.request_bytes, self.fenced, self.task) = (0, false, None);
         }
     }
 

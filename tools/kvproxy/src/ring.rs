@@ -12,7 +12,8 @@ pub mod link;
 pub mod servers;
 pub mod show;
 
-use crate::commands::{NOT_AN_INTEGER, integer};
+use crate::commands::parse::NO_CLUSTER;
+use crate::commands::{NOT_AN_INTEGER, integer, unsupported};
 use crate::metrics::Metrics;
 use crate::outbox::{Outbox, ReplySlot};
 use crate::resp::requests::Command;
@@ -191,8 +192,11 @@ impl Router {
         {
             Some((Routing::Split(split), values)) => self.route_split(split, command, values, version, outbox),
             Some((Routing::Script, _)) => self.broadcast_script(command, version, outbox),
+            Some((Routing::Unsupported(_), _)) if command.name().eq_ignore_ascii_case(b"CLUSTER") => {
+                Err(NO_CLUSTER.into())
+            }
             Some((Routing::Unsupported(reason), _)) => {
-                Err(format!("ERR {} is not supported by this proxy: {reason}", printable(command.name())))
+                Err(unsupported(command.name(), &format!("by this proxy: {reason}")))
             }
             Some((routing, values)) => self.single_owner(routing, command).map(|owner| {
                 owner.send(command.raw, version, outbox, outbox.reserve(values));
@@ -219,7 +223,7 @@ impl Router {
             None => wrong_arguments(command.name()),
             Some(None) => NOT_AN_INTEGER.into(),
             Some(Some(..0)) => "ERR Number of keys can't be negative".into(),
-            Some(Some(0)) => "ERR a script without keys is not supported by this proxy: pass its keys in KEYS".into(),
+            Some(Some(0)) => unsupported(command.name(), "by this proxy without keys: pass them in KEYS"),
             Some(Some(1..)) => "ERR Number of keys can't be greater than number of args".into(),
         })
     }
@@ -233,8 +237,8 @@ impl Router {
             b"LOAD" | b"FLUSH" => Combine::First,
             b"EXISTS" => Combine::All,
             _ => {
-                let name = printable(subcommand);
-                return Err(format!("ERR SCRIPT {name} is not supported by this proxy: send it to a server directly"));
+                let detail = format!("by this proxy with {}: send it to a server directly", printable(subcommand));
+                return Err(unsupported(command.name(), &detail));
             }
         };
         let up: Vec<&Rc<Upstream>> = self.servers.iter().filter(|server| server.health.get().up).collect();

@@ -1,7 +1,8 @@
 //! Splits a pipeline into batches of commands that can run concurrently, and executes a batch.
 //!
-//! A batch ends before the first command that conflicts with an earlier one: both use the same key, and at least one
-//! writes it. Commands on one key therefore take effect in the order sent. Commands on different keys are not ordered.
+//! A command conflicts with an earlier one if both use the same key, and at least one writes it. It then waits for a
+//! later batch, and so do all later commands on its keys. Commands on one key therefore take effect in the order sent.
+//! Commands on different keys are not ordered.
 //!
 //! Consecutive sets of one key do not conflict. They are coalesced into one write of the last value, because no command
 //! of this client could read the intermediate values. Consecutive updates of one key, such as `INCR` and `EXPIRE`, join
@@ -10,14 +11,18 @@
 //! An atomic `MSET` or `DEL` is a block too. Small `MSET`s share one, so that they do not compete for locks. An atomic
 //! `MGET` or `EXISTS` is a read that the reader validates.
 
+mod outage;
+
+pub use outage::Outage;
+
 use super::block::{Block, Progress};
 use super::databases::Database;
 use super::failure::{Failure, error_text};
 use super::reader::{Charge, Reader, Reads, wait_for_room};
-use super::{Caller, Job, MultiKey, Queued, eventual, transaction_bytes};
-use crate::commands::{Op, Update};
+use super::{Caller, Job, MultiKey, Queued, Stage, eventual, transaction_bytes};
+use crate::commands::Op;
+use crate::commands::plan::needs_values;
 use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
-use crate::outbox::ReplySlot;
 use crate::resp::write;
 use bytes::Bytes;
 use foldhash::fast::RandomState;
@@ -26,7 +31,8 @@ use ringkv::internal::{Detail, ErrorExt, per_key};
 use ringkv::{Error, Outcome};
 use ringkv_wire::command::StepResult;
 use ringkv_wire::limits::READ_VALUE_BYTES_MAX;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::rc::Rc;
 
 /// Maximum number of keys in one `get_many` or `put_many` call, and of concurrent deletes.
 pub const KEYS_PER_CALL_MAX: usize = 1024;
@@ -34,6 +40,8 @@ pub const KEYS_PER_CALL_MAX: usize = 1024;
 const JOINED_MAX: usize = 64;
 /// Maximum number of values that the blocks of a batch return. They fit into the window, whatever their size.
 const BLOCK_VALUES_MAX: usize = WINDOW_BYTES / READ_VALUE_BYTES_MAX;
+/// The number of keys of waiting commands at which a batch ends. Each batch visits those keys again.
+const PASSED_KEYS_MAX: usize = 4096;
 
 /// How a batch uses a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,37 +70,64 @@ pub struct Batch<'a> {
     places: Vec<(usize, usize)>,
     /// The number of values that the blocks return.
     block_values: usize,
+    /// The number of further blocks that may read their keys first. The size of those values is unknown.
+    readers_left: usize,
     /// The index and the size in bytes of the last block of `MSET`s.
     last_msets: Option<(usize, usize)>,
 }
 
-/// Returns the batch for the longest conflict-free prefix of `jobs`, and the length of that prefix.
-///
-/// The batch ends before a job that the keyspace does not `offer`. Otherwise the length is at least 1 if the first job
-/// is a command on keys or a transaction. If `is_memory_short`, the batch has at most one block that returns values.
-pub fn next(
-    jobs: &[Queued],
-    is_memory_short: bool,
-    multi_key: MultiKey,
-    offer: impl Fn(&Job) -> bool,
-) -> (Batch<'_>, usize) {
-    let is_read = |next: &Queued| matches!(next.job, Job::Op(Op::Read(..) | Op::Mget(_) | Op::Exists(_)));
-    let mut batch = Batch { is_read_only: jobs.iter().all(is_read), ..Batch::default() };
-    batch.accesses.reserve(jobs.len().min(KEYS_PER_CALL_MAX) * usize::from(batch.is_read_only));
-    let values_max = if is_memory_short { 0 } else { BLOCK_VALUES_MAX };
-    let count = jobs
-        .iter()
-        .take_while(|next| {
-            next.database == jobs[0].database && offer(&next.job) && batch.try_add(&next.job, multi_key, values_max)
-        })
-        .count();
-    (batch, count)
+/// The freedom that [`next`] has.
+#[derive(Clone, Copy)]
+pub struct Rules {
+    /// Whether the batch may have only one block that returns values, and one that reads its keys first.
+    pub is_memory_short: bool,
+    /// The number of values that are expected to fit into the client's window.
+    pub window_values: usize,
+    /// Whether a job may pass an earlier one that must wait. Its reply then waits in the outbox.
+    pub may_pass: bool,
+    /// The guarantee of the commands on several keys.
+    pub multi_key: MultiKey,
 }
 
-/// Returns whether the update `op` may share a block with other updates of its key: neither it nor its reply is large.
+/// Forms a batch from the `jobs` that have no reply, which are commands on keys and transactions of one database.
+///
+/// Returns it with the leading jobs among which its own have the stage [`Stage::Batched`]. It includes the first job.
+pub fn next(jobs: &[Queued], rules: Rules) -> (Batch<'_>, &[Queued]) {
+    let is_read = |next: &Queued| matches!(next.job, Job::Op(Op::Read(..) | Op::Mget(_) | Op::Exists(_)));
+    let values_max = if rules.is_memory_short { 0 } else { BLOCK_VALUES_MAX };
+    let readers_left = rules.window_values.min(values_max).max(1);
+    let mut batch = Batch { is_read_only: jobs.iter().all(is_read), readers_left, ..Batch::default() };
+    batch.accesses.reserve(jobs.len().min(KEYS_PER_CALL_MAX) * usize::from(batch.is_read_only));
+    let (mut waiting, mut passed_keys, mut count) = (HashSet::<&Bytes, RandomState>::default(), 0, 0);
+    for (at, next) in jobs.iter().enumerate().filter(|(_, next)| next.stage.get() != Stage::Answered) {
+        let is_free = waiting.is_empty() || !next.job.keys().any(|key| waiting.contains(key));
+        if is_free && batch.try_add(&next.job, rules.multi_key, values_max) {
+            next.stage.set(Stage::Batched);
+            count = at + 1;
+            continue;
+        }
+        next.stage.set(Stage::Waiting);
+        passed_keys += next.job.keys().count();
+        if !rules.may_pass || passed_keys > PASSED_KEYS_MAX {
+            break;
+        }
+        waiting.extend(next.job.keys());
+    }
+    (batch, &jobs[..count])
+}
+
+/// Returns whether `op` may share a block with other updates of the same keys: neither it nor its reply is large. A
+/// block with a large reply of a script runs alone.
 fn can_join(op: &Op) -> bool {
-    let pads = matches!(op, Op::Update(_, update) if matches!(**update, Update::SetRange(SMALL_BYTES.., _)));
-    !pads && op.values_returned() == 0 && op.values().all(|value| value.len() <= SMALL_BYTES)
+    match op {
+        Op::Update(..) => {
+            op.padding_bytes() < SMALL_BYTES
+                && op.values_returned() == 0
+                && op.values().all(|value| value.len() <= SMALL_BYTES)
+        }
+        Op::Script(call) => call.argument_bytes() <= SMALL_BYTES / JOINED_MAX,
+        _ => false,
+    }
 }
 
 impl<'a> Batch<'a> {
@@ -119,13 +154,9 @@ impl<'a> Batch<'a> {
                 let fits = keys.iter().all(|key| !self.accesses.contains_key(&key[..]));
                 fits.then(|| keys.iter().for_each(|key| self.remove(key))).is_some()
             }
-            Job::Op(op @ Op::Update(key, _)) if can_join(op) => match self.accesses.get(&key[..]) {
+            Job::Op(op) if can_join(op) => match op.keys().next().and_then(|key| self.accesses.get(&key[..])) {
                 None => self.try_add_block(Block { ops: vec![op], watches: &[] }, Access::Update, values_max),
-                Some(&(Access::Update, at)) if self.blocks[at].ops.len() < JOINED_MAX => {
-                    self.places.push((at, self.blocks[at].ops.len()));
-                    self.blocks[at].ops.push(op);
-                    true
-                }
+                Some(&(Access::Update, at)) => self.try_join(at, op),
                 Some(_) => false,
             },
             Job::Op(op) => self.try_add_block(Block { ops: vec![op], watches: &[] }, Access::Exclusive, values_max),
@@ -135,6 +166,19 @@ impl<'a> Batch<'a> {
             }
             Job::Watch(_) | Job::Select | Job::Sweep(_) => false,
         }
+    }
+
+    /// Adds `op` to the block with the index `at`, if that has the same keys and room.
+    fn try_join(&mut self, at: usize, op: &'a Op) -> bool {
+        let block = &mut self.blocks[at];
+        let readers = usize::from(needs_values(op) && !block.reads_first());
+        if block.ops.len() == JOINED_MAX || !block.ops[0].keys().eq(op.keys()) || readers > self.readers_left {
+            return false;
+        }
+        self.readers_left -= readers;
+        self.places.push((at, block.ops.len()));
+        block.ops.push(op);
+        true
     }
 
     /// Adds an atomic `MSET` to the last block of `MSET`s if that has the same keys and room, and otherwise as a new
@@ -163,9 +207,12 @@ impl<'a> Batch<'a> {
         let keys = || block.ops.iter().flat_map(|&op| op.keys()).chain(watches.iter().map(|watch| &watch.key));
         let values: usize = block.ops.iter().map(|op| op.values_returned()).sum();
         let has_too_many_values = values > 0 && self.block_values > 0 && self.block_values + values > values_max;
-        if has_too_many_values || keys().any(|key| self.accesses.contains_key(&key[..])) {
+        let readers = usize::from(block.reads_first());
+        if has_too_many_values || readers > self.readers_left || keys().any(|key| self.accesses.contains_key(&key[..]))
+        {
             return false;
         }
+        self.readers_left -= readers;
         self.accesses.extend(keys().map(|key| (&key[..], (access, self.blocks.len()))));
         self.block_values += values;
         self.places.push((self.blocks.len(), 0));
@@ -200,25 +247,18 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Executes the sets, the removes, the plans of the blocks and the first window of reads concurrently. The reader
-    /// supplies further windows, and the results run the blocks that need values.
-    ///
-    /// `first_slot` is the reply slot of the batch's first command.
-    pub async fn run(
-        self,
-        caller: Caller<'a>,
-        database: &'a Database,
-        first_slot: ReplySlot,
-    ) -> (Reader<'a>, WriteResults<'a>) {
+    /// Executes the sets, the removes, the small blocks and the first window of reads concurrently. The reader
+    /// supplies further windows, and the results run the other blocks.
+    pub async fn run(self, caller: Caller<'a>, database: &'a Rc<Database>) -> (Reader<'a>, WriteResults<'a>) {
         if self.block_values > 0 {
-            Box::pin(wait_for_room(caller.outbox, first_slot, self.block_values == 1)).await;
+            Box::pin(wait_for_room(caller.outbox, self.block_values == 1)).await;
         }
         let mut reader = Reader::new(database, caller.outbox, self.reads);
         let ((), written, removed, progress) = tokio::join!(
-            reader.fill(first_slot, 0),
+            reader.fill(0),
             put(caller, database, self.sets),
-            remove(database, self.removes),
-            join_all(self.blocks.iter().map(|block| block.run_planned(caller, database)))
+            remove(caller, database, self.removes),
+            join_all(self.blocks.iter().map(|block| block.run_small(caller, database)))
         );
         let reply_bytes = progress.iter().flatten().map(Progress::reply_bytes).sum();
         let _charge = (reply_bytes > SMALL_BYTES).then(|| Charge::new(caller.outbox, reply_bytes));
@@ -228,6 +268,7 @@ impl<'a> Batch<'a> {
 }
 
 async fn put(caller: Caller<'_>, database: &Database, mut pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<(), Error>> {
+    caller.cluster.coordination.turns.give_way(database.id, pairs.iter().map(|(key, _)| key)).await;
     let _permit = caller.cluster.admit_write(pairs.iter().map(|(key, value)| key.len() + value.len()).sum()).await;
     let mut written = Vec::with_capacity(pairs.len());
     while !pairs.is_empty() {
@@ -237,13 +278,27 @@ async fn put(caller: Caller<'_>, database: &Database, mut pairs: Vec<(Bytes, Byt
             None => written
                 .extend(per_key(database.client.put_many(pairs).await).into_iter().map(|result| result.map(drop))),
         }
-        pairs = rest;
+        pairs = if fail_after_timeout(&mut written, rest.len()) { Vec::new() } else { rest };
     }
     written
 }
 
+/// If the last call in `results` has timed out, adds an error for each of the `unsent` keys and returns true. Each
+/// further call could take another timeout.
+fn fail_after_timeout<T: Clone>(results: &mut Vec<Result<T, Error>>, unsent: usize) -> bool {
+    let mut last_call = results.iter().rev().take(if unsent > 0 { KEYS_PER_CALL_MAX } else { 0 });
+    let timeout = last_call.find_map(|result| match result.detail()? {
+        Detail::Deadline(failure) => Some(ringkv_session::Failure { outcome: Outcome::NotApplied, ..*failure.clone() }),
+        _ => None,
+    });
+    let Some(failure) = timeout else { return false };
+    results.resize(results.len() + unsent, Err(Detail::Deadline(Box::new(failure)).into()));
+    true
+}
+
 /// Deletes `keys`, and returns for each key whether it existed.
-async fn remove(database: &Database, keys: Vec<Bytes>) -> Vec<Result<bool, Error>> {
+async fn remove(caller: Caller<'_>, database: &Database, keys: Vec<Bytes>) -> Vec<Result<bool, Error>> {
+    caller.cluster.coordination.turns.give_way(database.id, keys.iter()).await;
     let remove_one = async |key: &Bytes| {
         let commit = database.client.atomic().delete(key).await?;
         Ok(commit.results.first() == Some(&StepResult::Changed(true)))
@@ -254,6 +309,10 @@ async fn remove(database: &Database, keys: Vec<Bytes>) -> Vec<Result<bool, Error
             Some(lww) => Box::pin(eventual::remove_many(lww, chunk)).await,
             None => join_all(chunk.iter().map(remove_one)).await,
         });
+        let unsent = keys.len() - removed.len();
+        if fail_after_timeout(&mut removed, unsent) {
+            break;
+        }
     }
     removed
 }
@@ -292,7 +351,17 @@ impl WriteResults<'_> {
         written.chain(self.removed.iter().map(|result| result.as_ref().err()))
     }
 
-    /// Appends the reply to the next job that is in a block. The reply belongs in `slot`.
+    /// Returns whether the next job that is in a block has not run yet.
+    pub fn next_block_needs_values(&self) -> bool {
+        self.places.as_slice().first().is_some_and(|(at, _)| matches!(self.blocks[*at].1, Ok(Progress::NeedsValues)))
+    }
+
+    /// Passes over the next job that is in a block.
+    pub fn skip_block_job(&mut self) {
+        self.places.next();
+    }
+
+    /// Appends the reply to the next job that is in a block.
     ///
     /// Blocks that need values run here, one at a time, because their values can be large.
     ///
@@ -302,19 +371,21 @@ impl WriteResults<'_> {
         &mut self,
         caller: Caller<'_>,
         is_exec: bool,
-        slot: ReplySlot,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
         let Some((block_at, job_at)) = self.places.next() else { return Ok(()) };
         let (block, progress) = &mut self.blocks[block_at];
         if matches!(progress, Ok(Progress::NeedsValues)) {
-            let run = async |database: &Database| block.run_with_values(caller, database, slot).await;
+            let run = async |database: &Database| block.run_with_values(caller, database).await;
             *progress = Box::pin(caller.cluster.databases.with(caller.database, run)).await.map(Progress::Done);
         }
         match progress.as_mut().map_err(|failure| failure.text())? {
             Progress::Done(Some(replies)) if is_exec => {
                 write::array(out, replies.len());
-                replies.drain(..).for_each(|reply| out.extend_from_slice(&reply));
+                for reply in replies.drain(..) {
+                    caller.cluster.metrics.record_refusal(&reply);
+                    out.extend_from_slice(&reply);
+                }
             }
             Progress::Done(Some(replies)) => *out = std::mem::take(&mut replies[job_at]),
             Progress::Done(None) | Progress::NeedsValues => write::null_array(out, caller.version),

@@ -2,18 +2,23 @@
 //!
 //! The first choice is a [`plan`], which needs no read and so never conflicts with other writers. The fallback reads
 //! the keys, interprets the commands, and commits on the condition that no key has changed. It repeats that after a
-//! conflict.
+//! conflict. Small blocks do so together ([`shared`]), and the others alone.
+
+mod shared;
+mod turns;
+
+pub use shared::Groups;
+pub use turns::{Backoff, Turns};
 
 use super::databases::Database;
 use super::failure::Failure;
 use super::reader::{Charge, wait_for_room};
 use super::session::Watch;
-use super::{Caller, now_ms};
+use super::{Caller, Cluster, lua, now_ms};
 use crate::commands::interpret::{Workspace, unchanged};
-use crate::commands::plan::{Existence, Plan, plan};
-use crate::commands::{Op, Update};
+use crate::commands::plan::{Existence, Plan, needs_values, plan};
+use crate::commands::{Op, REPLY_TOO_LARGE};
 use crate::limits::SMALL_BYTES;
-use crate::outbox::ReplySlot;
 use bytes::Bytes;
 use ringkv::internal::{ClientExt, Detail, ErrorExt, commit_commands, get_in_place};
 use ringkv::{Error, Outcome};
@@ -21,18 +26,13 @@ use ringkv_wire::command::{Check, Command, Condition, StepResult};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits::{TRANSACTION_ITEMS_MAX, VALUE_BYTES_MAX};
 use ringkv_wire::value::Value;
-use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout_at};
+use turns::Attempts;
 
 /// Number of plans that may guess wrongly before the fallback takes over.
 const GUESSES_MAX: usize = 3;
-/// Maximum delay before the next attempt after a conflict.
-const BACKOFF_MAX: Duration = Duration::from_millis(32);
 const TOO_MANY_KEYS: &str = "ERR the command or transaction names and watches more than 20,000 keys; split it";
+const VALUES_TOO_LARGE: &str = "ERR the values of the transaction's keys exceed --output-buffer-mib; split it";
 
 /// The encoded reply to each command, or `None` if a watched key has changed.
 pub type Replies = Option<Vec<Vec<u8>>>;
@@ -50,7 +50,7 @@ pub struct Block<'a> {
 }
 
 /// The state of a block that has not failed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub enum Progress {
     /// The block has run.
     Done(Replies),
@@ -71,6 +71,13 @@ impl Block<'_> {
         self.ops.iter().flat_map(|op| op.keys())
     }
 
+    fn distinct_keys(&self) -> Vec<Bytes> {
+        let mut keys = Vec::from_iter(self.keys().cloned());
+        keys.sort_unstable();
+        keys.dedup();
+        keys
+    }
+
     /// Returns the conditions for the watched keys, or `None` if a `WATCH` has failed or its keyspace is gone.
     fn watch_conditions(&self, caller: Caller<'_>, database: &Database) -> Option<Vec<Watched>> {
         let condition = |watch: &Rc<Watch>| {
@@ -81,11 +88,30 @@ impl Block<'_> {
         self.watches.iter().map(condition).collect()
     }
 
-    /// Runs the block without reading first, if the steps of a ringkv command can express it.
+    /// Returns whether [`Block::run_small`] reads the keys. For one key that no command writes, that saves a log entry.
+    pub fn reads_first(&self) -> bool {
+        let has_one_key = || self.keys().next().is_some_and(|first| self.keys().all(|key| key == first));
+        self.watches.is_empty()
+            && (self.ops.iter().any(|op| needs_values(op)) || (self.ops.iter().all(|op| op.is_read()) && has_one_key()))
+    }
+
+    /// Runs the block in one of the ways that need little memory, so that it may run beside others of its client.
     ///
     /// # Errors
-    /// If the call fails.
-    pub async fn run_planned(&self, caller: Caller<'_>, database: &Database) -> Result<Progress, Failure> {
+    /// If a call fails, or every attempt until the timeout meets a conflict.
+    pub async fn run_small(&self, caller: Caller<'_>, database: &Rc<Database>) -> Result<Progress, Failure> {
+        if !self.reads_first() {
+            return self.run_planned(caller, database).await;
+        }
+        let progress = Box::pin(shared::run(self, caller, database)).await?;
+        if let Progress::Done(_) = progress {
+            caller.outbox.record_values(1, progress.reply_bytes());
+        }
+        Ok(progress)
+    }
+
+    /// Runs the block without reading first, if the steps of a ringkv command can express it.
+    async fn run_planned(&self, caller: Caller<'_>, database: &Database) -> Result<Progress, Failure> {
         let Some(watched) = self.watch_conditions(caller, database) else { return Ok(Progress::Done(None)) };
         let (mut hints, mut proven) = (Existence::new(), None);
         for _ in 0..GUESSES_MAX {
@@ -99,7 +125,8 @@ impl Block<'_> {
             {
                 return done(&[]);
             }
-            match commit(caller, database, &watched, Command { conditions: conditions.clone(), steps }).await {
+            caller.cluster.coordination.turns.give_way(database.id, self.keys()).await;
+            match commit(caller.cluster, database, &watched, Command { conditions: conditions.clone(), steps }).await {
                 Ok(results) => return done(&results),
                 Err(error) if has_watch_failed(&error, database, &watched) => return Ok(Progress::Done(None)),
                 Err(error) if let Some(failed) = error.failed_condition() => {
@@ -123,105 +150,140 @@ impl Block<'_> {
         Ok(Progress::NeedsValues)
     }
 
-    /// Runs the block with optimistic concurrency control. Its first reply belongs in `slot`.
+    /// Runs the block alone, with optimistic concurrency control.
     ///
     /// # Errors
     /// If a call fails, the block exceeds a limit, or every attempt until the timeout meets a conflict.
-    pub async fn run_with_values(
-        &self,
-        caller: Caller<'_>,
-        database: &Database,
-        slot: ReplySlot,
-    ) -> Result<Replies, Failure> {
+    pub async fn run_with_values(&self, caller: Caller<'_>, database: &Database) -> Result<Replies, Failure> {
         let Some(watched) = self.watch_conditions(caller, database) else { return Ok(None) };
-        let keys: Vec<&Bytes> = self.keys().collect::<BTreeSet<_>>().into_iter().collect();
+        let (keys, Cluster { coordination, settings, .. }) = (self.distinct_keys(), &**caller.cluster);
         if keys.len() + watched.len() > TRANSACTION_ITEMS_MAX {
             return Err(TOO_MANY_KEYS.into());
         }
         let mut is_small = true;
         loop {
             // The wait depends on this client, so it must not hold a turn that others need.
-            wait_for_room(caller.outbox, slot, is_small).await;
-            let mut backoff = Backoff::start(caller);
-            let queue = caller.cluster.coordination.queues.join(caller.database, keys.first().copied());
-            let _turn = timeout_at(backoff.deadline, queue.turn.lock()).await.map_err(|_| Failure::CONTENDED)?;
+            wait_for_room(caller.outbox, is_small).await;
+            let mut attempts = Attempts::new(&coordination.turns, database.id, &keys, settings.timeout);
             loop {
-                let values = read(caller, database, &keys).await?;
-                let bytes = values.iter().flatten().map(|value| value.len()).sum::<usize>() + self.padding_bytes();
-                is_small = bytes <= SMALL_BYTES;
-                if !is_small && !caller.outbox.may_grow() {
-                    break;
+                match attempts.run(self.attempt(caller, database, &keys, &watched)).await? {
+                    Attempt::Done(replies) => return Ok(replies),
+                    Attempt::Conflict => attempts.conflict().await?,
+                    Attempt::NeedsMemory => break,
                 }
-                let current = keys.iter().copied().cloned().zip(values);
-                let (workspace, _charge) =
-                    (Workspace::new(current, caller.context()), Charge::new(caller.outbox, bytes));
-                if let Some(replies) = self.attempt(caller, database, workspace, &watched).await? {
-                    return Ok(replies);
-                }
-                backoff.wait().await?;
             }
+            is_small = false;
         }
     }
 
-    /// Returns the most bytes by which the block's `SETRANGE` commands can pad values. A request of 50 bytes can create
-    /// a value of 16 MiB.
-    fn padding_bytes(&self) -> usize {
-        let offsets = self.ops.iter().filter_map(|op| match op {
-            Op::Update(_, update) if let Update::SetRange(offset @ ..VALUE_BYTES_MAX, _) = **update => Some(offset),
-            _ => None,
-        });
-        offsets.sum::<usize>().min(2 * VALUE_BYTES_MAX)
-    }
-
-    /// Interprets the block and commits its writes. Returns `None` if a key has changed since it was read.
+    /// Reads `keys`, interprets the block and commits its writes.
     async fn attempt(
         &self,
         caller: Caller<'_>,
         database: &Database,
-        mut workspace: Workspace,
+        keys: &[Bytes],
         watched: &[Watched],
-    ) -> Result<Option<Replies>, Failure> {
-        let replies = workspace.run(&self.ops, caller.cluster.settings.max_reply_bytes)?;
-        let (conditions, steps) = workspace.into_command();
-        // The read of a single key is atomic by itself.
-        if steps.is_empty() && watched.is_empty() && conditions.len() <= 1 {
-            return Ok(Some(Some(replies)));
+    ) -> Result<Attempt, Failure> {
+        let current = read(database, keys, caller.cluster.settings.max_reply_bytes).await?.ok_or(VALUES_TOO_LARGE)?;
+        let mut workspace = Workspace::new(current, caller.context());
+        caller.outbox.record_values(1, workspace.total_bytes());
+        let padding_bytes = self.ops.iter().map(|op| op.padding_bytes()).sum::<usize>().min(2 * VALUE_BYTES_MAX);
+        let bytes = workspace.total_bytes() + padding_bytes;
+        let may_be_large = bytes > SMALL_BYTES || self.ops.iter().any(|op| matches!(op, Op::Script(_)));
+        if may_be_large && !caller.outbox.may_grow() {
+            return Ok(Attempt::NeedsMemory);
         }
-        let command = Command { conditions, steps };
-        let _charge = Charge::new(caller.outbox, command.value_bytes() + replies.iter().map(Vec::len).sum::<usize>());
-        match commit(caller, database, watched, command).await {
-            Err(error) if has_watch_failed(&error, database, watched) => Ok(Some(None)),
-            Err(error) if let Some(Detail::Aborted(_)) = error.detail() => Ok(None),
+        let mut charge = Charge::new(caller.outbox, bytes);
+        let replies = interpret(caller.cluster, &mut workspace, self.ops.iter().copied(), true).await?;
+        if !workspace.needs_commit() && watched.is_empty() {
+            return Ok(Attempt::Done(Some(replies)));
+        }
+        let command = workspace.into_command();
+        charge.set(bytes + command.value_bytes() + replies.iter().map(Vec::len).sum::<usize>());
+        match commit(caller.cluster, database, watched, command).await {
+            Err(error) if has_watch_failed(&error, database, watched) => Ok(Attempt::Done(None)),
+            Err(error) if let Some(Detail::Aborted(_)) = error.detail() => Ok(Attempt::Conflict),
             Err(error) if error.outcome() != Outcome::Applied => Err(error.into()),
-            _ => Ok(Some(Some(replies))),
+            _ => Ok(Attempt::Done(Some(replies))),
         }
     }
 }
 
-async fn read(caller: Caller<'_>, database: &Database, keys: &[&Bytes]) -> Result<Vec<Option<Value>>, Failure> {
-    let max_bytes = caller.cluster.settings.max_reply_bytes.try_into().unwrap_or(u32::MAX);
-    let values: Result<_, _> = get_in_place(&database.client, keys, None, Some(max_bytes)).await.into_iter().collect();
-    values.map_err(|error| match error {
-        Detail::ResultLimit => "ERR the values of the transaction's keys exceed --output-buffer-mib; split it".into(),
-        other => Failure::Call(other.into()),
-    })
+/// The end of one attempt of a block that runs alone.
+enum Attempt {
+    Done(Replies),
+    /// A key has changed since it was read.
+    Conflict,
+    /// The client must wait for the shared budget.
+    NeedsMemory,
+}
+
+/// Runs `ops` on `workspace`, and returns their encoded replies. A command that fails does not stop the others.
+///
+/// Fails if the commands exceed a limit. Unless the block `is_alone`, others wait for it, and the limits are small.
+async fn interpret(
+    cluster: &Cluster,
+    workspace: &mut Workspace,
+    ops: impl Iterator<Item = &Op>,
+    is_alone: bool,
+) -> Result<Vec<Vec<u8>>, Failure> {
+    // A reply also has the headers of its values.
+    let mut bytes_left = if is_alone { cluster.settings.max_reply_bytes + SMALL_BYTES } else { SMALL_BYTES };
+    let mut replies = Vec::new();
+    for op in ops {
+        let reply = match op {
+            Op::Script(call) => match lua::run_short(cluster, call, workspace).await {
+                Some(reply) => reply,
+                None if is_alone => lua::run_long(cluster, call, workspace).await?,
+                None => return Err("ERR the script needs another thread".into()),
+            },
+            _ => workspace.run(op, bytes_left)?,
+        };
+        if op.values_returned() > 0 {
+            bytes_left = bytes_left.checked_sub(reply.len()).ok_or(REPLY_TOO_LARGE)?;
+        }
+        if workspace.added_bytes() > if is_alone { 2 * VALUE_BYTES_MAX } else { SMALL_BYTES } {
+            return Err("ERR the transaction writes more than 32 MiB; split it".into());
+        }
+        replies.push(reply);
+    }
+    Ok(replies)
+}
+
+/// Returns `keys` with their values. Returns `None` if the values before the last one exceed `max_bytes`.
+async fn read(
+    database: &Database,
+    keys: &[Bytes],
+    max_bytes: usize,
+) -> Result<Option<Vec<(Bytes, Option<Value>)>>, Error> {
+    if keys.is_empty() {
+        return Ok(Some(Vec::new()));
+    }
+    let found = get_in_place(&database.client, keys, None, Some(max_bytes.try_into().unwrap_or(u32::MAX))).await;
+    match keys.iter().zip(found).map(|(key, value)| Ok((key.clone(), value?))).collect() {
+        Ok(current) => Ok(Some(current)),
+        Err(Detail::ResultLimit) => Ok(None),
+        Err(other) => Err(other.into()),
+    }
 }
 
 /// Runs `command` unless a watched key has changed. The `watched` keys are the first conditions.
 async fn commit(
-    caller: Caller<'_>,
+    cluster: &Cluster,
     database: &Database,
     watched: &[Watched],
     mut command: Command,
 ) -> Result<Vec<StepResult>, Error> {
-    let _permit = caller.cluster.admit_write(command.value_bytes()).await;
-    if watched.iter().all(|(keyspace, _)| *keyspace == database.id) {
+    let _permit = cluster.admit_write(command.value_bytes()).await;
+    // A plain command always needs the right to write, and a transaction only if it has a write.
+    let only_reads = !command.may_write() && database.has_transactions(|| true).await;
+    if !only_reads && watched.iter().all(|(keyspace, _)| *keyspace == database.id) {
         command.conditions.splice(..0, watched.iter().map(|(_, condition)| condition.clone()));
         return Ok(database.client.command(command).await?.results);
     }
     let alone = |(keyspace, condition)| (keyspace, Command { conditions: vec![condition], steps: Vec::new() });
-    let commands = watched.iter().cloned().map(alone).chain([(database.id, command)]).collect();
-    Box::pin(commit_commands(&database.client, commands)).await
+    let own = Some((database.id, command)).filter(|(_, command)| command.keys().next().is_some());
+    Box::pin(commit_commands(&database.client, watched.iter().cloned().map(alone).chain(own).collect())).await
 }
 
 /// Returns whether a commit has failed because one of the `watched` keys has changed, or was dropped with another
@@ -230,70 +292,5 @@ fn has_watch_failed(error: &Error, database: &Database, watched: &[Watched]) -> 
     match error.detail() {
         Some(Detail::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied }) => *keyspace != database.id,
         _ => error.failed_condition().is_some_and(|failed| failed.index < watched.len()),
-    }
-}
-
-/// The random delays between the attempts of a command that meets conflicts.
-pub struct Backoff {
-    deadline: Instant,
-    delay_max: Duration,
-}
-
-impl Backoff {
-    /// Starts the timeout of the attempts.
-    pub fn start(caller: Caller<'_>) -> Backoff {
-        Backoff { deadline: Instant::now() + caller.cluster.settings.timeout, delay_max: Duration::from_millis(1) }
-    }
-
-    /// Waits until the next attempt is due.
-    ///
-    /// # Errors
-    /// If the timeout has passed.
-    pub async fn wait(&mut self) -> Result<(), Failure> {
-        if Instant::now() >= self.deadline {
-            return Err(Failure::CONTENDED);
-        }
-        tokio::time::sleep(self.delay_max.mul_f64(rand::random())).await;
-        self.delay_max = BACKOFF_MAX.min(self.delay_max * 2);
-        Ok(())
-    }
-}
-
-/// Lets the proxy's clients take turns with the fallback on one key. Of concurrent attempts, only one could succeed.
-#[derive(Debug, Default)]
-pub struct KeyQueues(std::sync::Mutex<HashMap<DatabaseKey, KeyQueue>>);
-
-#[derive(Debug, Default)]
-struct KeyQueue {
-    turn: Arc<Mutex<()>>,
-    places: usize,
-}
-
-/// The number of a database, and a key in it.
-type DatabaseKey = (u8, Bytes);
-
-struct QueuePlace<'a> {
-    queues: &'a KeyQueues,
-    id: (u8, Bytes),
-    turn: Arc<Mutex<()>>,
-}
-
-impl KeyQueues {
-    fn join(&self, database: u8, key: Option<&Bytes>) -> QueuePlace<'_> {
-        let (id, mut queues) = ((database, key.cloned().unwrap_or_default()), crate::lock(&self.0));
-        let queue = queues.entry(id.clone()).or_default();
-        queue.places += 1;
-        QueuePlace { queues: self, id, turn: queue.turn.clone() }
-    }
-}
-
-impl Drop for QueuePlace<'_> {
-    fn drop(&mut self) {
-        let mut queues = crate::lock(&self.queues.0);
-        let Some(queue) = queues.get_mut(&self.id) else { return };
-        queue.places -= 1;
-        if queue.places == 0 {
-            queues.remove(&self.id);
-        }
     }
 }

@@ -8,8 +8,10 @@ use ringkv::{Client, Error, ErrorKind};
 use ringkv_net::admin::AdminError;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::protocol::Feature;
+use ringkv_wire::ring::topology::ClusterMap;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
@@ -25,6 +27,8 @@ pub struct Database {
     pub id: KeyspaceId,
     /// The handle for the keyspace, if it is last-writer-wins.
     pub lww: Option<Lww>,
+    /// The cluster map of the time at which the keyspace was looked up.
+    pub map: Arc<ClusterMap>,
     name: String,
     /// The keyspace's type, if it is eventual.
     resolve: Option<Resolve>,
@@ -134,7 +138,8 @@ impl Databases {
         let resolve = info.eventual.map(|setting| setting.resolve);
         let lww = if resolve == Some(Resolve::Lww) { Some(client.lww(&name).await?) } else { None };
         let has_transactions = Cell::new(resolve.is_none() && map.has_feature(Feature::Transactions));
-        let database = Rc::new(Database { client, id: info.id, lww, name, resolve, has_transactions });
+        let database =
+            Rc::new(Database { client, id: info.id, lww, map: map.clone(), name, resolve, has_transactions });
         self.opened.borrow_mut()[usize::from(number)] = Some(database.clone());
         Ok(database)
     }

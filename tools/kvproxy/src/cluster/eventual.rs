@@ -22,17 +22,16 @@ pub const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the error for a command that the eventual keyspace `name` does not offer.
 pub fn refusal(name: &str, resolve: Resolve) -> Failure {
-    let text = match resolve {
+    Failure::Unsupported(match resolve {
         Resolve::Lww => format!(
-            "ERR keyspace {name} is eventual, and offers only reads of keys, SET without options, MSET and DEL; use a \
-             strong keyspace for conditions, expiry, counters, transactions and scans"
+            "here: keyspace {name} is eventual, and offers only reads of keys, SET without options, MSET and DEL; use \
+             a strong keyspace for conditions, expiry, counters, scripts, transactions and scans"
         ),
         _ => format!(
-            "ERR keyspace {name} is eventual with the type {resolve}, which the proxy does not serve; use kvctl, the \
+            "here: keyspace {name} is eventual with the type {resolve}, which the proxy does not serve; use kvctl, the \
              Rust client, or a keyspace that was created with `--resolve lww`"
         ),
-    };
-    Failure::Text(text.into())
+    })
 }
 
 /// Checks that the eventual keyspace `name` can run all of `job`.

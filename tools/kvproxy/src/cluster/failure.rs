@@ -1,5 +1,6 @@
 //! The errors of cluster mode, and their replies.
 
+use crate::commands::{UNSUPPORTED, unsupported};
 use ringkv::internal::{Detail, ErrorExt};
 use ringkv::{Error, Outcome};
 use ringkv_session::Advice;
@@ -12,6 +13,8 @@ pub enum Failure {
     Call(Error),
     /// The text of the reply, which starts with its error code.
     Text(Cow<'static, str>),
+    /// The keyspace does not offer the command. Holds the detail for [`unsupported`].
+    Unsupported(String),
 }
 
 impl From<Error> for Failure {
@@ -46,7 +49,14 @@ impl Failure {
         match self {
             Failure::Call(error) => error.outcome() == Outcome::NotApplied,
             Failure::Text(text) => !text.starts_with("UNKNOWN"),
+            Failure::Unsupported(_) => true,
         }
+    }
+
+    /// Returns whether the cause is the state of the cluster, and not the command.
+    pub fn is_transient(&self) -> bool {
+        let text = self.text();
+        text.starts_with("NOTAPPLIED ") || text.starts_with("UNKNOWN ")
     }
 
     /// Returns the text of the error reply.
@@ -54,11 +64,17 @@ impl Failure {
         match self {
             Failure::Call(error) => error_text(error),
             Failure::Text(text) => text.to_string(),
+            Failure::Unsupported(detail) => format!("{UNSUPPORTED} the command is not supported {detail}"),
         }
+    }
+
+    /// Like [`Failure::text`], for the command `name`.
+    pub fn text_for(&self, name: &[u8]) -> String {
+        if let Failure::Unsupported(detail) = self { unsupported(name, detail) } else { self.text() }
     }
 }
 
-/// Formats `error` with the Redis error code that gives its outcome: `ERR`, `NOAUTH`, `NOPERM`, `NOTAPPLIED`,
+/// Formats `error` with the Redis error code that gives its outcome: `ERR`, `NOAUTH`, `NOPERM`, `OOM`, `NOTAPPLIED`,
 /// `UNKNOWN` or `UNDERREPLICATED`.
 pub fn error_text(error: &Error) -> String {
     match (error.detail().map_or(Advice::FixRequest, Detail::advice), error.outcome()) {
@@ -68,6 +84,7 @@ pub fn error_text(error: &Error) -> String {
             format!("NOAUTH {error}")
         }
         (Advice::FixRequest, _) if error.kind() == ringkv::ErrorKind::AccessDenied => format!("NOPERM {error}"),
+        (Advice::FixRequest, _) if error.kind() == ringkv::ErrorKind::OverLimit => format!("OOM {error}"),
         (Advice::FixRequest, _) => format!("ERR {error}"),
         (_, Outcome::NotApplied) => format!("NOTAPPLIED {error}"),
         (_, Outcome::Applied) => format!("UNKNOWN the command was applied, but its reply is lost: {error}"),
@@ -91,6 +108,8 @@ mod tests {
                 Detail::ResultEvicted(failure(Outcome::Applied, Status::ResultEvicted)),
                 "UNKNOWN the command was applied",
             ),
+            (Detail::Rejected(failure(Outcome::NotApplied, Status::OverLimit)), "OOM "),
+            (Detail::Rejected(failure(Outcome::Unknown, Status::OverLimit)), "UNKNOWN "),
             (Detail::TransactionsInactive, "NOTAPPLIED "),
             (Detail::CrossPool(Box::default()), "ERR "),
             (Detail::CommandSize("it is too large"), "ERR "),

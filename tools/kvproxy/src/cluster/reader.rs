@@ -63,10 +63,10 @@ impl Drop for Charge<'_> {
     }
 }
 
-/// Waits until the client has room for the reply in `slot`. Unless that `is_small`, it needs the shared budget too.
-pub async fn wait_for_room(outbox: &Outbox, slot: ReplySlot, is_small: bool) {
+/// Waits until the client has room for a reply. Unless that `is_small`, it needs the shared budget too.
+pub async fn wait_for_room(outbox: &Outbox, is_small: bool) {
     let mut waited = Duration::ZERO;
-    while !(outbox.has_room_to_fetch(slot) && (is_small || outbox.may_grow())) {
+    while !(outbox.has_room_to_fetch() && (is_small || outbox.may_grow())) {
         tokio::time::sleep(poll_delay(waited)).await;
         waited += poll_delay(waited);
     }
@@ -104,21 +104,25 @@ impl<'a> Reader<'a> {
         self.results.iter().flatten().any(|result| matches!(result.detail(), Some(Detail::KeyspaceDropped { .. })))
     }
 
+    /// Returns whether there is a next value, and it is not at hand.
+    pub fn needs_fetch(&self) -> bool {
+        let is_missing = |at: &usize| self.credit_bytes == 0 || self.results.get(*at).is_some_and(Option::is_none);
+        self.reads.uses.get(self.next).is_some_and(is_missing)
+    }
+
     /// Fetches the next window of values, unless the next value is at hand or there is none.
     ///
-    /// The value is for the reply in `slot`, of which the caller holds `reply_bytes`.
-    pub async fn fill(&mut self, slot: ReplySlot, reply_bytes: usize) {
-        while let Some(at) = self.reads.uses.get(self.next)
-            && (self.credit_bytes == 0 || self.results.get(*at).is_some_and(Option::is_none))
-        {
+    /// The value is for a reply of which the caller holds `reply_bytes`.
+    pub async fn fill(&mut self, reply_bytes: usize) {
+        while self.needs_fetch() {
             // Boxing keeps the futures of the callers small.
-            Box::pin(self.fetch(slot, reply_bytes)).await;
+            Box::pin(self.fetch(reply_bytes)).await;
         }
     }
 
-    /// Returns the next value. The arguments are those of [`Reader::fill`].
-    pub async fn next(&mut self, slot: ReplySlot, reply_bytes: usize) -> Result<Option<&Value>, &Error> {
-        self.fill(slot, reply_bytes).await;
+    /// Returns the next value. The argument is that of [`Reader::fill`].
+    pub async fn next(&mut self, reply_bytes: usize) -> Result<Option<&Value>, &Error> {
+        self.fill(reply_bytes).await;
         self.take()
     }
 
@@ -144,7 +148,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Drops the values at hand, waits until there is memory for the next window, and makes one call.
-    async fn fetch(&mut self, slot: ReplySlot, reply_bytes: usize) {
+    async fn fetch(&mut self, reply_bytes: usize) {
         self.drop_window();
         self.charge.set(reply_bytes);
         let sizes = self.outbox.value_sizes.get();
@@ -154,7 +158,7 @@ impl<'a> Reader<'a> {
         self.window.sort_unstable();
         self.window.dedup();
         let expected_bytes = self.window.len() * sizes.latest_bytes();
-        wait_for_room(self.outbox, slot, reply_bytes + expected_bytes <= SMALL_BYTES).await;
+        wait_for_room(self.outbox, reply_bytes + expected_bytes <= SMALL_BYTES).await;
         self.charge.set(reply_bytes + expected_bytes);
         let values = self.get_window().await;
         let lengths = values.iter().flatten().flatten().map(|value| value.len());
@@ -162,6 +166,7 @@ impl<'a> Reader<'a> {
         // If the cluster does not answer, open the window: each further call would take another timeout.
         let has_failed = values.iter().all(Result::is_err);
         self.outbox.record_values(if has_failed { KEYS_PER_CALL_MAX } else { uses }, largest);
+        self.outbox.metrics.record_lookups(values.iter().flatten().map(Option::is_some));
         // Values that are unexpectedly large were not admitted by the budget. They are read again once they are.
         if bytes > SMALL_BYTES + 2 * expected_bytes && !self.outbox.may_grow() {
             return;
@@ -190,17 +195,11 @@ impl<'a> Reader<'a> {
     /// # Errors
     /// The text of the error reply, if a key cannot be read, the values are too large, or every attempt of an atomic
     /// command meets a conflict.
-    pub async fn write_reply(
-        &mut self,
-        op: &Op,
-        caller: Caller<'_>,
-        slot: ReplySlot,
-        out: &mut Vec<u8>,
-    ) -> Result<(), String> {
+    pub async fn write_reply(&mut self, op: &Op, caller: Caller<'_>, out: &mut Vec<u8>) -> Result<(), String> {
         let Some(uses) = self.reads.atomic.front().filter(|uses| uses.start == self.next).cloned() else {
-            return self.write_values(op, caller, slot, None, out).await;
+            return self.write_values(op, caller, None, out).await;
         };
-        let written = Box::pin(self.write_validated(op, caller, slot, uses.clone(), out)).await;
+        let written = Box::pin(self.write_validated(op, caller, uses.clone(), out)).await;
         self.next = uses.end;
         self.reads.atomic.pop_front();
         written
@@ -211,7 +210,6 @@ impl<'a> Reader<'a> {
         &mut self,
         op: &Op,
         caller: Caller<'_>,
-        slot: ReplySlot,
         mut observed: Option<&mut Vec<Observed>>,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
@@ -222,7 +220,7 @@ impl<'a> Reader<'a> {
             write::array(out, keys.len());
         }
         while self.next < end {
-            self.fill(slot, out.len()).await;
+            self.fill(out.len()).await;
             observed.iter_mut().for_each(|observed| observed.extend(self.observed_at(self.next)));
             let (context, value) = (Context { version, now_ms: self.fetched_ms }, self.take());
             found += i64::from(matches!(value, Ok(Some(_))));

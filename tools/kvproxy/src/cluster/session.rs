@@ -3,10 +3,12 @@
 //! The session changes when a command is dispatched, which can be long before the cluster has run the earlier ones.
 
 use super::Job;
+use super::batch::Outage;
 use crate::commands::parse::{check_key, parse};
-use crate::commands::{Op, Request};
+use crate::commands::script::{Scripts, is_script_command};
+use crate::commands::{Op, Request, unsupported};
 use crate::limits::COMMAND_BYTES_MAX;
-use crate::ring::{printable, wrong_arguments};
+use crate::ring::wrong_arguments;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use std::cell::Cell;
@@ -15,7 +17,7 @@ use std::rc::Rc;
 /// Maximum number of keys that a connection watches. Each becomes a condition of one ringkv command.
 const WATCHES_MAX: usize = 512;
 /// The memory that an argument of a queued command takes besides its bytes.
-const ARGUMENT_OVERHEAD_BYTES: usize = 64;
+pub const ARGUMENT_OVERHEAD_BYTES: usize = 64;
 
 /// A watched key.
 #[derive(Debug, PartialEq, Eq)]
@@ -66,6 +68,8 @@ pub enum Dispatch {
 pub struct Session {
     /// The selected database.
     pub database: u8,
+    /// The keys for which the commands that the client has sent so far get no further time.
+    pub outage: Rc<Outage>,
     phase: Phase,
     transaction: Transaction,
     /// A `WATCH` was refused, so the next `EXEC` must not run.
@@ -103,7 +107,17 @@ impl Session {
     ///
     /// # Errors
     /// The text of the error reply.
-    pub fn dispatch(&mut self, words: &[&[u8]], now_ms: i64, has_memory: bool) -> Result<Dispatch, String> {
+    pub fn dispatch(
+        &mut self,
+        words: &[&[u8]],
+        scripts: Scripts<'_>,
+        now_ms: i64,
+        has_memory: bool,
+    ) -> Result<Dispatch, String> {
+        let parse = || match words {
+            [name, args @ ..] if is_script_command(name) => scripts.parse(name, args).map(Request::Op),
+            _ => parse(words, now_ms),
+        };
         let is = |name: &str| words.first().is_some_and(|first| first.eq_ignore_ascii_case(name.as_bytes()));
         let args = words.get(1..).unwrap_or_default();
         match (args.len(), self.is_in_transaction()) {
@@ -126,10 +140,13 @@ impl Session {
             _ if is("MULTI") || is("DISCARD") || is("WATCH") => return Err(self.refuse(wrong_arguments(words[0]))),
             // The connection's state has already checked the argument, and has set `database`.
             _ if is("SELECT") => return Ok(Dispatch::Run(Job::Select)),
-            (_, false) => return parse(words, now_ms).map(|request| Dispatch::Run(request.into())),
+            (_, false) => return parse().map(|request| Dispatch::Run(request.into())),
             (_, true) => {
-                let queued = parse(words, now_ms).and_then(|request| match request {
-                    Request::Op(op) => self.queue(op, memory_of(words), has_memory),
+                let queued = parse().and_then(|request| match request {
+                    Request::Op(op) => {
+                        let bytes = memory_of(words) + script_bytes(&op);
+                        self.queue(op, bytes, has_memory)
+                    }
                     Request::Sweep(_) => Err(not_in_transaction(words[0])),
                 });
                 return queued.map(|()| Dispatch::Status("QUEUED")).map_err(|text| self.refuse(text));
@@ -204,11 +221,16 @@ impl Session {
     }
 }
 
+/// Returns the size of the script that `op` keeps in memory, even if the cache evicts it.
+fn script_bytes(op: &Op) -> usize {
+    if let Op::Script(call) = op { call.script.source.len() } else { 0 }
+}
+
 fn memory_of(words: &[&[u8]]) -> usize {
     words.iter().map(|word| word.len() + ARGUMENT_OVERHEAD_BYTES).sum()
 }
 
 /// Returns the error text for the command `name`, which cannot be part of a transaction.
 pub fn not_in_transaction(name: &[u8]) -> String {
-    format!("ERR {} is not supported inside MULTI; send it before or after", printable(name).to_uppercase())
+    unsupported(name, "inside MULTI; send it before or after")
 }

@@ -12,7 +12,6 @@ use crate::commands::Sweep;
 use crate::commands::glob::Pattern;
 use crate::limits::{SMALL_BYTES, WINDOW_BYTES};
 use crate::lock;
-use crate::outbox::ReplySlot;
 use crate::resp::write;
 use futures_util::future::join_all;
 use ringkv::{Client, Error, KeyRange, Outcome};
@@ -28,13 +27,13 @@ const BUSY: &str = "NOTAPPLIED too many other clients are scanning; retry later"
 const UNKNOWN_CURSOR: &str =
     "ERR invalid cursor: it has expired, or belongs to another proxy or database; start again with cursor 0";
 
-/// Runs `sweep` and returns its encoded reply, which belongs in `slot`.
+/// Runs `sweep` and returns its encoded reply.
 ///
 /// # Errors
 /// If a call fails, a cursor is unknown, or the reply to `KEYS` is too large.
-pub async fn run(sweep: &Sweep, caller: Caller<'_>, slot: ReplySlot) -> Result<Vec<u8>, Failure> {
+pub async fn run(sweep: &Sweep, caller: Caller<'_>) -> Result<Vec<u8>, Failure> {
     let (databases, mut out) = (&caller.cluster.databases, Vec::new());
-    wait_for_room(caller.outbox, slot, true).await;
+    wait_for_room(caller.outbox, true).await;
     let permits = &caller.cluster.coordination.sweeps[usize::from(matches!(sweep, Sweep::Scan { .. }))];
     let _permit = tokio::time::timeout(caller.cluster.settings.timeout, permits.acquire()).await.map_err(|_| BUSY)?;
     match sweep {
@@ -67,10 +66,7 @@ pub async fn run(sweep: &Sweep, caller: Caller<'_>, slot: ReplySlot) -> Result<V
             keys.await?.write(&mut out);
         }
         Sweep::Count => {
-            write::integer(
-                &mut out,
-                databases.with(caller.database, async |db| count(caller, &db.client).await).await?,
-            );
+            write::integer(&mut out, databases.with(caller.database, async |db| count(&db.client).await).await?);
         }
         Sweep::Flush => {
             databases.with(caller.database, async |db| flush(std::slice::from_ref(&db.client)).await).await?;
@@ -117,7 +113,7 @@ async fn list(
     };
     let (mut keys, mut examined, mut steps) = (KeyList::default(), 0, 0);
     let mut charge = Charge::new(caller.outbox, 0);
-    while let Some(page) = scan.next_page().await?.filter(|_| !caller.outbox.is_closed()) {
+    while let Some(page) = scan.next_page().await? {
         for row in &page.rows {
             let is_full = || keys.encoded.len() > SMALL_BYTES && caller.outbox.pressure() >= Pressure::Critical;
             if limit.is_some_and(|limit| examined == limit || keys.encoded.len() > WINDOW_BYTES || is_full()) {
@@ -145,9 +141,9 @@ async fn list(
     Ok(keys)
 }
 
-async fn count(caller: Caller<'_>, client: &Client) -> Result<i64, Failure> {
+async fn count(client: &Client) -> Result<i64, Failure> {
     let (mut scan, mut keys) = (client.scan(KeyRange::all()).keys_only().unordered(), 0);
-    while let Some(page) = scan.next_page().await?.filter(|_| !caller.outbox.is_closed()) {
+    while let Some(page) = scan.next_page().await? {
         keys += page.rows.len() as i64;
     }
     Ok(keys)

@@ -5,16 +5,16 @@
 
 use super::view::View;
 use super::{Context, ExpireFlags, Expiry, NOT_AN_INTEGER, Op, REPLY_TOO_LARGE, SetReply, Update, float, integer};
-use crate::resp::write;
+use crate::resp::{Version, write};
 use bytes::Bytes;
-use ringkv_wire::command::{Action, Check, Condition, Step, TtlChange};
+use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
 use ringkv_wire::limits::VALUE_BYTES_MAX;
 use ringkv_wire::value::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The state of one key.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Entry {
     value: Option<Bytes>,
     ttl: Option<Duration>,
@@ -22,6 +22,8 @@ struct Entry {
     version: Option<u64>,
     /// Set once a command has written the key: the effect of all writes on the stored TTL.
     written: Option<TtlChange>,
+    /// The length of the value that [`Workspace::total_bytes`] includes.
+    counted_bytes: usize,
 }
 
 /// A private copy of the keys of some commands.
@@ -29,6 +31,8 @@ struct Entry {
 pub struct Workspace {
     entries: BTreeMap<Bytes, Entry>,
     context: Context,
+    total_bytes: usize,
+    initial_bytes: usize,
 }
 
 /// Returns the condition that `key` still has `version`, where `None` stands for an absent key.
@@ -40,54 +44,95 @@ impl Workspace {
     /// Creates a workspace from the `current` state of all keys that the commands name.
     pub fn new(current: impl IntoIterator<Item = (Bytes, Option<Value>)>, context: Context) -> Workspace {
         let entry = |found: Value| Entry {
+            counted_bytes: found.len(),
             value: Some(found.value),
             ttl: found.ttl,
             version: Some(found.version),
             written: None,
         };
         let entries = current.into_iter().map(|(key, found)| (key, found.map(entry).unwrap_or_default()));
-        Workspace { entries: entries.collect(), context }
+        Workspace::of(entries.collect(), context)
     }
 
-    /// Runs `ops` and returns their encoded replies. As in Redis, a command that fails does not stop the others.
+    fn of(entries: BTreeMap<Bytes, Entry>, context: Context) -> Workspace {
+        let total_bytes = entries.values().map(Entry::len).sum();
+        Workspace { entries, context, total_bytes, initial_bytes: total_bytes }
+    }
+
+    /// Returns a copy of `keys`, whose changes count only after [`Workspace::merge`].
+    pub fn fork(&self, keys: &[Bytes]) -> Workspace {
+        let entries = keys.iter().map(|key| (key.clone(), self.entries.get(key).cloned().unwrap_or_default()));
+        Workspace::of(entries.collect(), self.context)
+    }
+
+    /// Takes over the keys of `fork`.
+    pub fn merge(&mut self, fork: Workspace) {
+        self.total_bytes = self.total_bytes + fork.total_bytes - fork.initial_bytes;
+        self.entries.extend(fork.entries);
+    }
+
+    /// Returns the inputs of the commands.
+    pub fn context(&self) -> Context {
+        self.context
+    }
+
+    /// Sets the protocol version of further replies.
+    pub fn set_version(&mut self, version: Version) {
+        self.context.version = version;
+    }
+
+    /// Returns the length of the value of `key`, or `None` if the workspace does not cover the key.
+    pub fn value_bytes(&self, key: &Bytes) -> Option<usize> {
+        self.entries.get(key).map(Entry::len)
+    }
+
+    /// Returns the size of all values.
+    pub fn total_bytes(&self) -> usize {
+        self.total_bytes
+    }
+
+    /// Returns the size by which the values have grown.
+    pub fn added_bytes(&self) -> usize {
+        self.total_bytes.saturating_sub(self.initial_bytes)
+    }
+
+    /// Runs `op`, which is no script, and returns its encoded reply. As in Redis, that may be an error.
     ///
     /// # Errors
-    /// The text of the error reply, if the replies or the values exceed `max_bytes`.
-    pub fn run(&mut self, ops: &[&Op], max_bytes: usize) -> Result<Vec<Vec<u8>>, &'static str> {
-        let (mut replies, mut value_bytes, mut added_bytes) = (Vec::with_capacity(ops.len()), 0, 0);
-        for op in ops {
-            let returned = op.keys().take(op.values_returned()).filter(|_| may_return_bytes(op));
-            value_bytes += returned.map(|key| self.entry(key).len()).sum::<usize>();
-            if value_bytes > max_bytes {
-                return Err(REPLY_TOO_LARGE);
-            }
-            let (mut out, before) = (Vec::new(), self.bytes_of(op));
-            replies.push(self.run_one(op, &mut out).map_or_else(write::error_reply, |()| out));
-            // A short `SETRANGE` can create a long value.
-            added_bytes += self.bytes_of(op).saturating_sub(before);
-            if added_bytes > 2 * VALUE_BYTES_MAX {
-                return Err("ERR the transaction writes more than 32 MiB; split it");
-            }
+    /// The text of the error reply, if the reply would have more than `max_bytes` of values.
+    pub fn run(&mut self, op: &Op, max_bytes: usize) -> Result<Vec<u8>, &'static str> {
+        let returned = op.keys().take(op.values_returned()).filter(|_| may_return_bytes(op));
+        if returned.map(|key| self.entry(key).len()).sum::<usize>() > max_bytes {
+            return Err(REPLY_TOO_LARGE);
         }
-        Ok(replies)
+        let mut out = Vec::new();
+        let reply = self.run_one(op, &mut out).map_or_else(write::error_reply, |()| out);
+        for key in op.keys().filter(|_| !op.is_read()) {
+            let entry = self.entry(key);
+            let bytes = entry.len();
+            let before = std::mem::replace(&mut entry.counted_bytes, bytes);
+            self.total_bytes = self.total_bytes + bytes - before;
+        }
+        Ok(reply)
     }
 
-    /// Returns the conditions that no key has changed since it was read, and the writes.
-    pub fn into_command(self) -> (Vec<Condition>, Vec<Step>) {
+    /// Returns whether the commands count only after a commit. The read of a single key is atomic by itself.
+    pub fn needs_commit(&self) -> bool {
+        self.entries.len() > 1 || self.entries.values().any(|entry| entry.written.is_some())
+    }
+
+    /// Returns the writes, with the conditions that no key has changed since it was read.
+    pub fn into_command(self) -> Command {
         let conditions = self.entries.iter().map(|(key, entry)| unchanged(key, entry.version)).collect();
         let steps = self.entries.into_iter().filter_map(|(key, entry)| match (entry.written?, entry.value) {
             (ttl, Some(value)) => Some(Step { key, action: Action::Put(value), ttl }),
             (_, None) => Some(Step { key, action: Action::Delete, ttl: TtlChange::Keep }),
         });
-        (conditions, steps.collect())
+        Command { conditions, steps: steps.collect() }
     }
 
     fn entry(&mut self, key: &Bytes) -> &mut Entry {
         self.entries.entry(key.clone()).or_default()
-    }
-
-    fn bytes_of(&mut self, op: &Op) -> usize {
-        if let Op::Update(key, _) = op { self.entry(key).len() } else { 0 }
     }
 
     fn run_one<'o>(&mut self, op: &'o Op, out: &mut Vec<u8>) -> Result<(), &'o str> {
@@ -125,6 +170,7 @@ impl Workspace {
                 }
                 if *overwrites { write::simple(out, "OK") } else { write::integer(out, moves.into()) }
             }
+            Op::Script(_) => return Err("ERR a script cannot run another script"),
             Op::Reply(reply) => out.extend_from_slice(reply),
         }
         Ok(())

@@ -2,7 +2,7 @@
 
 use super::glob::Pattern;
 use super::view::View;
-use super::{ExpireFlags, Expiry, NOT_AN_INTEGER, Op, Request, SetReply, Sweep, Update, integer};
+use super::{ExpireFlags, Expiry, NOT_AN_INTEGER, Op, Request, SetReply, Sweep, Update, integer, unsupported};
 use crate::resp::write;
 use crate::ring::{key_specs, printable, wrong_arguments};
 use bytes::Bytes;
@@ -11,6 +11,8 @@ use ringkv_wire::limits::{KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX};
 use std::cmp::Ordering;
 
 const SYNTAX_ERROR: &str = "ERR syntax error";
+/// The reply of a single Redis server to `CLUSTER`, by which some clients detect one.
+pub const NO_CLUSTER: &str = "ERR This instance has cluster support disabled";
 
 /// The commands that [`parse`] supports.
 pub const SUPPORTED: &str = "APPEND DBSIZE DECR DECRBY DEL EXISTS EXPIRE EXPIREAT EXPIRETIME FLUSHALL FLUSHDB GET
@@ -276,21 +278,16 @@ pub fn check_key(key: &[u8]) -> Result<(), String> {
 /// Returns the error text for a command that no rule of the parser accepts.
 #[cold]
 fn refusal(name: &[u8], args: &[&[u8]]) -> String {
-    let is_in = |names: &str| names.split_whitespace().any(|known| known.as_bytes().eq_ignore_ascii_case(name));
-    let reason = match () {
-        () if is_in(SUPPORTED) => return wrong_arguments(name),
-        () if is_in("EVAL EVALSHA EVAL_RO EVALSHA_RO SCRIPT FCALL FCALL_RO FUNCTION") => {
-            "it runs no Lua scripts; use MULTI and WATCH"
-        }
-        () if key_specs::spec(name).is_some() => {
-            "it has only the basic commands on strings, and no hashes, lists, sets, sorted sets or streams"
-        }
-        () => {
-            let shown: String = args.iter().take(8).map(|arg| format!("'{}' ", printable(arg))).collect();
-            return format!("ERR unknown command '{}', with args beginning with: {shown}", printable(name));
-        }
-    };
-    format!("ERR {} is not supported by a ringkv cluster: {reason}", printable(name).to_uppercase())
+    if SUPPORTED.split_whitespace().any(|known| known.as_bytes().eq_ignore_ascii_case(name)) {
+        wrong_arguments(name)
+    } else if name.eq_ignore_ascii_case(b"CLUSTER") {
+        NO_CLUSTER.into()
+    } else if key_specs::spec(name).is_some() {
+        unsupported(name, "by a ringkv cluster, which has only the commands on strings; use Valkey for the others")
+    } else {
+        let shown: String = args.iter().take(8).map(|arg| format!("'{}' ", printable(arg))).collect();
+        format!("ERR unknown command '{}', with args beginning with: {shown}", printable(name))
+    }
 }
 
 #[cfg(test)]

@@ -65,6 +65,18 @@ pub fn plan(ops: &[&Op], hints: &Existence, now_ms: i64) -> Option<Plan> {
     Some(planner.plan)
 }
 
+/// Returns whether `op` is of a kind that never has a plan.
+pub fn needs_values(op: &Op) -> bool {
+    match op {
+        Op::Update(_, update) => match **update {
+            Update::Expire(_, flags) => flags.order.is_some() || flags.must_have_ttl == Some(true),
+            Update::IncrementFloat(_) | Update::SetRange(..) => true,
+            _ => false,
+        },
+        _ => matches!(op, Op::Rename { .. } | Op::Script(_)),
+    }
+}
+
 impl Planner<'_> {
     fn step(&mut self, key: &Bytes, action: Action, ttl: TtlChange) -> usize {
         if !matches!(action, Action::Get | Action::Touch) {
@@ -133,7 +145,7 @@ impl Planner<'_> {
                 }
                 Answer::Flag(!is_blocked)
             }
-            Op::Rename { .. } => return None,
+            Op::Rename { .. } | Op::Script(_) => return None,
             Op::Reply(reply) => Answer::Encoded(reply.clone()),
         })
     }

@@ -6,6 +6,7 @@
 
 use super::auth::Auth;
 use crate::cluster::session::Session;
+use crate::commands::UNSUPPORTED;
 use crate::resp::Version;
 use bytes::Bytes;
 
@@ -50,6 +51,11 @@ impl Mode {
             Mode::Tracking => "CLIENT TRACKING is not supported by this proxy",
             Mode::NoTouch => "CLIENT NO-TOUCH is not supported by this proxy",
         }
+    }
+
+    /// Returns the error code for the request. A single Redis server can refuse the others too.
+    fn code(self) -> &'static str {
+        if matches!(self, Mode::Database | Mode::User | Mode::Protocol) { "ERR" } else { UNSUPPORTED }
     }
 
     /// Returns the commands that withdraw the request for the mode.
@@ -135,7 +141,7 @@ impl ConnState {
         if !self.refused.contains(&mode) {
             self.refused.push(mode);
         }
-        format!("ERR {}; commands on keys are refused until {}", mode.reason(), mode.remedy())
+        format!("{} {}; commands on keys are refused until {}", mode.code(), mode.reason(), mode.remedy())
     }
 
     /// Records that the client no longer requests `mode`.
@@ -146,6 +152,7 @@ impl ConnState {
     /// Returns the text of the error reply for a command on keys, or `None` if such a command may run.
     pub(super) fn refusal(&self) -> Option<String> {
         let mode = self.refused.first()?;
-        Some(format!("ERR command not run after an earlier error ({}); send {} first", mode.reason(), mode.remedy()))
+        let (reason, remedy) = (mode.reason(), mode.remedy());
+        Some(format!("{UNSUPPORTED} command not run after an earlier error ({reason}); send {remedy} first"))
     }
 }

@@ -35,15 +35,24 @@ pub fn bulk(out: &mut Vec<u8>, text: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
+/// Appends the header of a set with `members` members. RESP2 has no sets, so it uses an array.
+pub fn set(out: &mut Vec<u8>, version: Version, members: usize) {
+    header(out, if version == Version::Three { b'~' } else { b'*' }, members);
+}
+
 /// Appends human-readable text: a verbatim string in RESP3, and a bulk string in RESP2.
 pub fn text(out: &mut Vec<u8>, version: Version, text: &str) {
+    verbatim(out, version, b"txt", text.as_bytes());
+}
+
+/// Like [`text`], with the name of a `format`, which is cut or padded to 3 bytes.
+pub fn verbatim(out: &mut Vec<u8>, version: Version, format: &[u8], text: &[u8]) {
     match version {
-        Version::Two => bulk(out, text.as_bytes()),
+        Version::Two => bulk(out, text),
         Version::Three => {
             header(out, b'=', text.len() + 4);
-            out.extend_from_slice(b"txt:");
-            out.extend_from_slice(text.as_bytes());
-            out.extend_from_slice(b"\r\n");
+            out.extend(format.iter().chain(b"   ").take(3));
+            line(out, b':', text);
         }
     }
 }
@@ -87,7 +96,8 @@ pub fn error_reply(message: &str) -> Vec<u8> {
     out
 }
 
-fn line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
+/// Appends a value of the type `kind` that consists of one line.
+pub fn line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
     out.push(kind);
     out.extend_from_slice(text);
     out.extend_from_slice(b"\r\n");

@@ -8,4 +8,6 @@ mod differential;
 mod eventual;
 mod killed;
 mod multi_key;
+mod pipelines;
+mod scripts;
 mod threads;

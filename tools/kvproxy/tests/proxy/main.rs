@@ -4,6 +4,7 @@
 
 mod cluster;
 mod harness;
+mod import;
 mod limits;
 mod process;
 mod ring;

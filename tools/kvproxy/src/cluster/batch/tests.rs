@@ -1,6 +1,7 @@
 use super::*;
 use crate::budget::MemoryBudget;
 use crate::commands::view::View;
+use crate::commands::{Expiry, Update};
 use crate::outbox::Outbox;
 
 fn b(text: &str) -> Bytes {
@@ -17,19 +18,36 @@ fn get(key: &str) -> Op {
 
 fn jobs(ops: &[Op]) -> Vec<Queued> {
     let outbox = Outbox::new(1, 1, MemoryBudget::new(1), Default::default());
-    ops.iter().map(|op| Queued { job: Job::Op(op.clone()), slot: outbox.reserve(0), database: 0 }).collect()
+    ops.iter().map(|op| Queued::new(Job::Op(op.clone()), b"", outbox.reserve(0), 0)).collect()
+}
+
+/// Returns the first batch of `jobs`, and marks its jobs as answered. The number is theirs.
+fn take(jobs: &[Queued], multi_key: MultiKey) -> (Batch<'_>, usize) {
+    let (batch, leading) = next(jobs, Rules { is_memory_short: false, window_values: 4, may_pass: true, multi_key });
+    let taken = leading.iter().filter(|job| job.stage.get() == Stage::Batched);
+    (batch, taken.inspect(|job| job.stage.set(Stage::Answered)).count())
+}
+
+/// Like [`take`], for the jobs as they were at first.
+fn first(jobs: &[Queued], multi_key: MultiKey) -> (Batch<'_>, usize) {
+    jobs.iter().for_each(|job| job.stage.set(Stage::Waiting));
+    take(jobs, multi_key)
 }
 
 /// Returns the number of commands in each batch of `ops`.
 fn batch_sizes(ops: &[Op]) -> Vec<usize> {
-    let (jobs, mut sizes) = (jobs(ops), Vec::new());
-    let mut ops = &jobs[..];
-    while !ops.is_empty() {
-        let (_, count) = next(ops, false, MultiKey::Atomic, |_| true);
-        sizes.push(count);
-        ops = &ops[count..];
-    }
-    sizes
+    let jobs = jobs(ops);
+    std::iter::repeat_with(|| take(&jobs, MultiKey::Atomic).1).take_while(|count| *count > 0).collect()
+}
+
+#[test]
+fn interleaved_commands_need_as_many_batches_as_those_of_one_key() {
+    let expire = |key: &str| Op::Update(b(key), Box::new(Update::Expire(Expiry::After(9), Default::default())));
+    let keys = (0..500).map(|number| number.to_string());
+    let ops = keys.flat_map(|key| [get(&key), set(&key, "1"), expire(&key), get(&key)]);
+    assert_eq!(batch_sizes(&ops.collect::<Vec<_>>()), [500; 4]);
+    // The write of `b` must not pass the read of `b`, which waits only because of `a`.
+    assert_eq!(batch_sizes(&[set("a", "1"), Op::Mget(vec![b("a"), b("b")]), set("b", "1"), get("c")]), [2, 1, 1]);
 }
 
 #[test]
@@ -38,14 +56,14 @@ fn commands_on_different_keys_share_a_batch() {
         (0..64).map(|n| if n % 2 == 0 { get(&n.to_string()) } else { set(&n.to_string(), "x") }).collect();
     assert_eq!(batch_sizes(&ops), [64]);
     let jobs = jobs(&ops);
-    let (batch, _) = next(&jobs, false, MultiKey::PerKey, |_| true);
+    let (batch, _) = first(&jobs, MultiKey::PerKey);
     assert_eq!((batch.reads.keys.len(), batch.sets.len()), (32, 32));
 }
 
 #[test]
-fn conflicting_command_starts_a_new_batch() {
+fn conflicting_command_waits_for_a_later_batch() {
     let remove = |key: &str| Op::Remove(vec![b(key)]);
-    assert_eq!(batch_sizes(&[set("a", "1"), get("a"), get("b"), set("a", "2")]), [1, 2, 1]);
+    assert_eq!(batch_sizes(&[set("a", "1"), get("a"), get("b"), set("a", "2")]), [2, 1, 1]);
     assert_eq!(
         batch_sizes(&[get("a"), Op::Mget(vec![b("b"), b("a")]), remove("a"), remove("a"), get("a")]),
         [2, 1, 1, 1]
@@ -58,17 +76,24 @@ fn conflicting_command_starts_a_new_batch() {
 fn updates_of_one_key_share_a_round_trip_unless_they_return_values() {
     let increment = Op::Update(b("a"), Box::new(Update::Increment(1)));
     assert_eq!(batch_sizes(&vec![increment.clone(); 100]), [JOINED_MAX, 100 - JOINED_MAX]);
-    let take = |key: &str| Op::Update(b(key), Box::new(Update::GetAndExpire(Ok(crate::commands::Expiry::After(0)))));
+    let take = |key: &str| Op::Update(b(key), Box::new(Update::GetAndExpire(Ok(Expiry::After(0)))));
     assert_eq!(batch_sizes(&[increment.clone(), take("a"), increment, get("a")]), [1; 4]);
     let takes: Vec<Op> = (0..100).map(|key| take(&key.to_string())).collect();
     assert_eq!(batch_sizes(&takes), [BLOCK_VALUES_MAX, 100 - BLOCK_VALUES_MAX]);
 }
 
 #[test]
+fn blocks_that_read_first_keep_to_the_window() {
+    let update = |key: usize, update| Op::Update(b(&key.to_string()), Box::new(update));
+    let ops = (0..10).flat_map(|key| [update(key, Update::Increment(1)), update(key, Update::IncrementFloat(b("1")))]);
+    assert_eq!(batch_sizes(&ops.collect::<Vec<_>>()), [14, 4, 2]);
+}
+
+#[test]
 fn repeated_sets_and_gets_of_a_key_are_coalesced() {
     let ops = [set("a", "1"), Op::Set(vec![(b("b"), b("1")), (b("b"), b("2"))]), set("a", "3"), get("c"), get("c")];
     let jobs = jobs(&ops);
-    let (batch, count) = next(&jobs, false, MultiKey::PerKey, |_| true);
+    let (batch, count) = first(&jobs, MultiKey::PerKey);
     assert_eq!(count, 5);
     assert_eq!(batch.sets, [(b("a"), b("3")), (b("b"), b("2"))]);
     assert_eq!((batch.reads.keys, batch.reads.uses), (vec![&b("c")], vec![0, 0]));
@@ -77,7 +102,7 @@ fn repeated_sets_and_gets_of_a_key_are_coalesced() {
 #[test]
 fn read_only_pipeline_fetches_each_key_once() {
     let jobs = jobs(&[get("a"), get("a"), Op::Mget(vec![b("b"), b("a")])]);
-    let (batch, count) = next(&jobs, false, MultiKey::PerKey, |_| true);
+    let (batch, count) = first(&jobs, MultiKey::PerKey);
     assert_eq!((count, batch.reads.uses), (3, vec![0, 0, 1, 0]));
 }
 
@@ -96,7 +121,7 @@ fn write_errors_report_the_outcome() {
     let ops = [set("a", "1"), set("b", "1"), Op::Set(vec![(b("a"), b("1")), (b("b"), b("1"))])];
     let replies = |results: [Result<(), Error>; 2]| {
         let jobs = jobs(&ops);
-        let accesses = next(&jobs, false, MultiKey::PerKey, |_| true).0.accesses;
+        let accesses = first(&jobs, MultiKey::PerKey).0.accesses;
         let done = WriteResults { accesses, written: results.into(), ..Default::default() };
         ops.each_ref().map(|op| reply_text(&done, op).split(' ').next().unwrap().trim().to_owned())
     };
@@ -127,12 +152,9 @@ fn write_errors_report_the_outcome() {
 fn removed_keys_are_counted_once() {
     let op = Op::Remove(vec![b("a"), b("b"), b("a"), b("c")]);
     let jobs = jobs(std::slice::from_ref(&op));
-    assert_eq!(next(&jobs, false, MultiKey::PerKey, |_| true).0.removes, [b("a"), b("b"), b("c")]);
-    let done = |removed| WriteResults {
-        accesses: next(&jobs, false, MultiKey::PerKey, |_| true).0.accesses,
-        removed,
-        ..Default::default()
-    };
+    assert_eq!(first(&jobs, MultiKey::PerKey).0.removes, [b("a"), b("b"), b("c")]);
+    let done =
+        |removed| WriteResults { accesses: first(&jobs, MultiKey::PerKey).0.accesses, removed, ..Default::default() };
     assert_eq!(reply_text(&done(vec![Ok(true), Ok(false), Ok(true)]), &op), ":2\r\n");
     assert!(
         reply_text(&done(vec![Ok(true), closed(Outcome::NotApplied), Ok(true)]), &op).starts_with("-UNKNOWN 2 of 3")
@@ -153,15 +175,15 @@ fn commands_on_several_keys_are_atomic_within_the_limits() {
         (del(20_001), 0),
     ] {
         let jobs = jobs(std::slice::from_ref(&op));
-        assert_eq!(next(&jobs, false, MultiKey::Atomic, |_| true).0.blocks.len(), blocks);
-        assert!(next(&jobs, false, MultiKey::PerKey, |_| true).0.blocks.is_empty());
+        assert_eq!(first(&jobs, MultiKey::Atomic).0.blocks.len(), blocks);
+        assert!(first(&jobs, MultiKey::PerKey).0.blocks.is_empty());
         let steps = crate::commands::plan::plan(&[&op], &HashMap::new(), 0).unwrap().steps;
         let commands = vec![(Default::default(), ringkv_wire::command::Command { conditions: Vec::new(), steps })];
         let transaction = ringkv_wire::transaction::Transaction { commands, ranges: Vec::new() };
         assert!(blocks == 0 || transaction.validate().is_ok());
     }
     let jobs = jobs(&[get("a"), Op::Mget(vec![b("b"), b("a")]), Op::Mget(vec![b("c")]), Op::Exists(vec![b("a"); 2])]);
-    assert_eq!(next(&jobs, false, MultiKey::Atomic, |_| true).0.reads.atomic, [1..3, 4..6]);
+    assert_eq!(first(&jobs, MultiKey::Atomic).0.reads.atomic, [1..3, 4..6]);
 }
 
 #[test]
@@ -170,5 +192,5 @@ fn only_small_atomic_msets_of_the_same_keys_share_a_block() {
     let (small, large) = (mset("b", "1"), mset("b", &"x".repeat(SMALL_BYTES)));
     assert_eq!(batch_sizes(&[small.clone(), get("c"), small.clone(), mset("c", "2"), large, small]), [3, 1, 1, 1]);
     let jobs = jobs(&[mset("b", "1"), Op::Set(vec![(b("c"), b("1")), (b("d"), b("1"))])]);
-    assert_eq!(next(&jobs, false, MultiKey::Atomic, |_| true).0.blocks.len(), 2);
+    assert_eq!(first(&jobs, MultiKey::Atomic).0.blocks.len(), 2);
 }

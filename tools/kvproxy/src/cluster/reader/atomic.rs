@@ -11,7 +11,6 @@ use crate::cluster::databases::Database;
 use crate::cluster::failure::error_text;
 use crate::commands::Op;
 use crate::commands::plan::{Existence, Plan, plan};
-use crate::outbox::ReplySlot;
 use ringkv::Outcome;
 use ringkv::internal::{Detail, ErrorExt, commit_commands, validate_reads};
 use ringkv_session::transaction::{Read, Run};
@@ -74,7 +73,6 @@ impl Reader<'_> {
         &mut self,
         op: &Op,
         caller: Caller<'_>,
-        slot: ReplySlot,
         uses: Range<usize>,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
@@ -82,7 +80,7 @@ impl Reader<'_> {
         let (mut backoff, mut conflicts) = (None, 0);
         loop {
             let mut observed = Vec::with_capacity(uses.len());
-            self.write_values(op, caller, slot, Some(&mut observed), out).await?;
+            self.write_values(op, caller, Some(&mut observed), out).await?;
             let fits_transaction =
                 uses.len() <= VALUE_READS_MAX && observed.iter().all(|read| read.value_bytes <= READ_VALUE_BYTES_MAX);
             if uses.end <= self.validation.confirmed_end || self.validate(observed, uses.end, conflicts).await? {
@@ -94,7 +92,7 @@ impl Reader<'_> {
             out.clear();
             conflicts += 1;
             let Some(backoff) = &mut backoff else {
-                backoff = Some(Backoff::start(caller));
+                backoff = Some(Backoff::start(caller.cluster.settings.timeout));
                 continue;
             };
             if fits_transaction && let Some(reply) = self.read_with_locks(op, caller).await? {

@@ -25,10 +25,10 @@ fn transactions_cursors_and_databases_keep_their_promises() {
 
 fn check_refusals(client: &mut Client) {
     for (line, error) in [
-        ("HSET a f 1", "-ERR HSET is not supported by a ringkv cluster"),
-        ("eval x 0", "-ERR EVAL is not supported by a ringkv cluster: it runs no Lua"),
-        ("KEYS *", "-ERR KEYS is not supported inside MULTI"),
-        ("SELECT 1", "-ERR SELECT is not supported inside MULTI"),
+        ("HSET a f 1", "-UNSUPPORTED HSET is not supported by a ringkv cluster"),
+        ("fcall x 0", "-UNSUPPORTED FCALL is not supported by a ringkv cluster"),
+        ("KEYS *", "-UNSUPPORTED KEYS is not supported inside MULTI"),
+        ("SELECT 1", "-UNSUPPORTED SELECT is not supported inside MULTI"),
         ("SET '' 1", "-ERR key is 0 bytes"),
     ] {
         client.assert_reply("MULTI\r\nSET a 1", "+OK\r\n+QUEUED\r\n");

@@ -2,7 +2,7 @@
 
 use crate::harness::Proxy;
 use crate::harness::cluster::Cluster;
-use ringkv_testbed::can_run;
+use ringkv_testbed::{can_run, wait_until};
 use std::process::{Command, Output};
 
 fn run(program: &str, args: &[&str]) -> String {
@@ -44,6 +44,60 @@ fn works_with_django_and_flask_session() {
     let proxy = cluster.proxy(&[]);
     check_script("/usr/bin/python3", "frameworks.py", &proxy, &peer("python"));
     assert!(cluster.client().keyspace("db1").wait().is_ok(), "database 1 of the default keyspace is `db1`");
+}
+
+/// The scripts whose concurrent callers check exact counts: their program, name, packages and number of checks. Each
+/// check repeats until the key `stop` exists, and counts its rounds in a key that starts with `rounds:`.
+const COUNTING: [(&str, &str, &str, usize); 2] =
+    [("/usr/bin/python3", "counts.py", "python", 4), ("node", "counts.js", "node_modules", 2)];
+
+fn has_counting_libraries() -> bool {
+    has_python_modules("django_redis, flask_limiter", &peer("python")) && has_node_module("rate-limiter-flexible")
+}
+
+/// Runs the scripts of [`COUNTING`] until `meanwhile` has returned, and for at least one round.
+fn check_counts(proxy: &Proxy, meanwhile: impl FnOnce()) {
+    std::thread::scope(|scope| {
+        for (program, name, packages, _) in COUNTING {
+            scope.spawn(move || check_script(program, name, proxy, &peer(packages)));
+        }
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(meanwhile));
+        proxy.connect().assert_reply("SET stop 1", "+OK\r\n");
+        result.unwrap();
+    });
+}
+
+#[test]
+fn caches_locks_and_limiters_count_exactly() {
+    if has_counting_libraries() {
+        let cluster = Cluster::shared();
+        check_counts(&cluster.proxy_for_new_keyspace("counts", &[]), || ());
+    }
+}
+
+#[test]
+#[ignore = "takes 30 s; .ci/long runs it"]
+fn caches_locks_and_limiters_count_exactly_while_leaders_are_killed() {
+    if !has_counting_libraries() {
+        return;
+    }
+    let cluster = Cluster::start();
+    let proxy = cluster.proxy(&["--timeout-ms", "60000"]);
+    let wait_for_rounds = || {
+        let (mut connection, checks) = (proxy.connect_library(), COUNTING.iter().map(|script| script.3).sum::<usize>());
+        let mut keys = || redis::cmd("KEYS").arg("rounds:*").query::<Vec<String>>(&mut connection).unwrap();
+        keys().iter().for_each(|key| drop(proxy.connect().request(&format!("DEL {key}"))));
+        wait_until("each check has ended a round", || keys().len() == checks);
+    };
+    check_counts(&proxy, || {
+        for node in cluster.nodes.nodes() {
+            wait_for_rounds();
+            cluster.nodes.kill(node).unwrap();
+            wait_for_rounds();
+            cluster.nodes.restart(node).unwrap();
+            cluster.nodes.wait_until_healthy().unwrap();
+        }
+    });
 }
 
 #[test]

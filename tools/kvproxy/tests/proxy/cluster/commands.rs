@@ -87,6 +87,53 @@ fn command_with_an_invalid_argument_changes_nothing() {
     }
 }
 
+#[test]
+fn refusals_have_their_own_code_and_are_logged_and_counted_by_name() {
+    let cluster = Cluster::shared();
+    let proxy = cluster.proxy_for_new_keyspace("refusals", &["--metrics", "127.0.0.1:0", "--no-scripts"]);
+    for (line, error, name) in [
+        ("hset a f 1", "-UNSUPPORTED HSET ", "HSET"),
+        ("EVAL x 0", "-UNSUPPORTED EVAL is not supported by this proxy, which runs with --no-scripts", "EVAL"),
+        ("SCRIPT LOAD x", "-UNSUPPORTED SCRIPT ", "SCRIPT"),
+        ("SUBSCRIBE c", "-UNSUPPORTED SUBSCRIBE ", "SUBSCRIBE"),
+        ("json.get a", "-ERR unknown command", "JSON.GET"),
+        ("CLIENT maint_notifications ON", "-ERR unknown subcommand", "CLIENT|MAINT_NOTIFICATIONS"),
+    ] {
+        (0..2).for_each(|_| proxy.connect().assert_error(line, error));
+        assert_eq!(proxy.metric(&format!("kvproxy_refused_commands_total{{command=\"{name}\"}}")), 2.0, "{name}");
+        proxy.process.wait_for_log(&format!(" {name}, which "));
+    }
+    let invented = (0..500).map(|number: u32| {
+        format!("X{}\r\n", String::from_iter(number.to_string().bytes().map(|digit| char::from(digit + 17))))
+    });
+    proxy.connect().request_and_quit(&(invented.collect::<String>() + "hunter2\r\nLPUSH a 1"));
+    assert!(proxy.metric("kvproxy_refused_commands_total{command=\"other\"}") > 400.0);
+    assert_eq!(proxy.metric("kvproxy_refused_commands_total{command=\"LPUSH\"}"), 1.0);
+    assert!(!proxy.process.log().to_lowercase().contains("hunter2"));
+}
+
+#[test]
+fn info_has_the_fields_that_tools_read() {
+    let cluster = Cluster::shared();
+    let proxy = cluster.proxy_for_new_keyspace("info", &[]);
+    let mut client = proxy.connect();
+    client.assert_reply("GET warm:1\r\nGET a\r\nGET b", "$1\r\nx\r\n$-1\r\n$-1\r\n");
+    let (info, port) = (client.request_and_quit("INFO"), format!("tcp_port:{}\r", proxy.address.port()));
+    for field in ["keyspace_hits:1\r", "keyspace_misses:2\r", "maxmemory_policy:noeviction\r", &port, "run_id:"] {
+        assert!(info.contains(&format!("\n{field}")), "{field} is not in {info}");
+    }
+    assert!(info.contains("\nused_memory:") && !info.contains("\nused_memory:0"), "{info}");
+}
+
+#[test]
+fn command_may_have_100_000_keys() {
+    let cluster = Cluster::shared();
+    let proxy = cluster.proxy_for_new_keyspace("many-keys", &[]);
+    let (mut client, keys) = (proxy.connect(), Vec::from_iter((0..100_000).map(|at| format!("warm:{}", at % 300))));
+    client.send(command(&Vec::from_iter(["DEL"].into_iter().chain(keys.iter().map(String::as_str)))).as_bytes());
+    assert_eq!(client.read_line(), ":200");
+}
+
 fn check_connection_commands(client: &mut Client) {
     client.assert_reply("PING", "+PONG\r\n");
     client.assert_reply("PING hi", "$2\r\nhi\r\n");
@@ -106,8 +153,8 @@ fn check_connection_commands(client: &mut Client) {
     client.assert_reply("COMMAND DOCS", "*0\r\n");
     client.assert_reply("CONFIG GET save none", "*2\r\n$4\r\nsave\r\n$0\r\n\r\n");
     client.assert_reply("CONFIG GET none", "*0\r\n");
-    assert_eq!(client.request("CONFIG GET *"), "*6");
-    (0..12).for_each(|_| drop(client.read_line()));
+    assert_eq!(client.request("CONFIG GET *"), "*10");
+    (0..20).for_each(|_| drop(client.read_line()));
     assert!(client.request("CONFIG SET a b").starts_with("-ERR "));
     assert_eq!(client.request("HELLO 4"), "-NOPROTO unsupported protocol version");
     assert!(client.request("HELLO 3 FAST").starts_with("-ERR HELLO"));

@@ -1,8 +1,8 @@
 //! Differential test: the proxy and a real Redis server get the same commands, and must give the same replies.
 
-use crate::harness::Client;
 use crate::harness::cluster::Cluster;
 use crate::harness::redis::Redis;
+use crate::harness::{Client, Proxy};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -12,6 +12,8 @@ use std::net::TcpStream;
 
 /// Inline commands, separated by semicolons and line ends.
 const TABLE: &str = include_str!("edge_cases.txt");
+/// One script per line. Each runs with the keys `a` and `b` and the arguments `1` and `x`.
+const SCRIPTS: &str = include_str!("differential/scripts.txt");
 /// Times in replies may differ by this many seconds. The TTLs in the commands differ by at least 1,000 s.
 const TOLERANCE_S: i64 = 400;
 /// The keys of the random commands. Only two of them share a hash tag.
@@ -31,9 +33,9 @@ fn read_reply(from: &mut BufReader<TcpStream>) -> Reply {
     let number = std::str::from_utf8(&line[1..]).ok().and_then(|text| text.trim().parse::<i64>().ok());
     match (line[0], number) {
         (b':', Some(number)) => return Reply::Integer(number),
-        (b'*', Some(count @ 0..)) => return Reply::Array((0..count).map(|_| read_reply(from)).collect()),
+        (b'*' | b'~', Some(count @ 0..)) => return Reply::Array((0..count).map(|_| read_reply(from)).collect()),
         (b'%', Some(count)) => return Reply::Array((0..2 * count).map(|_| read_reply(from)).collect()),
-        (b'$', Some(bytes @ 0..)) => drop(from.take(bytes as u64 + 2).read_to_end(&mut line).unwrap()),
+        (b'$' | b'=', Some(bytes @ 0..)) => drop(from.take(bytes as u64 + 2).read_to_end(&mut line).unwrap()),
         _ => {}
     }
     Reply::Other(String::from_utf8_lossy(&line).into_owned())
@@ -55,6 +57,8 @@ fn agree(command: &str, queued: &[&str], replies: [&mut Reply; 2]) -> bool {
             a == b
         }
         ("SCAN", [Reply::Array(a), Reply::Array(b)]) => a[0] == b[0] && agree("KEYS", &[], [&mut a[1], &mut b[1]]),
+        // The proxy does not know the line of an error in a library function that a script returns from.
+        ("EVAL", [Reply::Other(a), Reply::Other(b)]) => a.replace("user_script:?", "user_script:1") == *b,
         ("HELLO", [Reply::Array(a), Reply::Array(b)]) => a.len() == b.len(),
         (_, [a, b]) => a == b,
     }
@@ -117,12 +121,34 @@ fn random_command(random: &mut StdRng, serial: &mut u64) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
+/// Returns the inline command that runs `script` with the words `rest`.
+fn eval(script: &str, rest: &str) -> String {
+    format!("EVAL \"{}\" {rest}", script.as_bytes().escape_ascii())
+}
+
+/// Returns a script of random commands, which it chooses by the replies to earlier ones.
+fn random_script(random: &mut StdRng, serial: &mut u64) -> String {
+    let mut script = "local r = {}".to_owned();
+    for at in 1..random.random_range(2..7) {
+        let command = random_command(random, serial);
+        let words = Vec::from_iter(command.split(' ').map(|word| format!("'{}'", word.trim_matches('"'))));
+        let call = format!("redis.{}({})", ["call", "pcall", "pcall"].choose(random).unwrap(), words.join(", "));
+        // The exact times differ.
+        let has_time = command.contains("TTL ") && !command.starts_with("SET") || command.starts_with("EXPIRETIME");
+        let call = if has_time { format!("math.min({call}, 0)") } else { call };
+        let condition = ["true", "true", "r[#r]", "not r[#r]", "type(r[#r]) ~= 'number'"].choose(random).unwrap();
+        script += &format!("\nr[{at}] = {condition} and {call}");
+    }
+    eval(&format!("{script}\nreturn r"), &format!("3 {}", KEYS.join(" ")))
+}
+
 fn check_random_commands(pair: &mut Pair, random: &mut StdRng, serial: &mut u64, rounds: usize) {
     for _ in 0..rounds {
         let mut commands = Vec::new();
         for _ in 0..4 {
             let count = random.random_range(1..8);
-            let block: Vec<String> = (0..count).map(|_| random_command(random, serial)).collect();
+            let next = |_| (if random.random_bool(0.25) { random_script } else { random_command })(random, serial);
+            let block: Vec<String> = (0..count).map(next).collect();
             let is_transaction = random.random_bool(0.6);
             commands.extend(is_transaction.then(|| "MULTI".to_owned()));
             commands.extend(block);
@@ -155,6 +181,15 @@ fn check_random_patterns(pair: &mut Pair, random: &mut StdRng, rounds: usize) {
     pair.check(&(0..rounds).map(|_| format!("KEYS \"{}\"", text(b"abc***?[[]]^-\\", 6))).collect::<Vec<_>>());
 }
 
+/// Libraries may ignore the code `ERR`, so no command of Redis may get it for being unknown.
+fn check_no_command_is_unknown(redis: &Redis, proxy: &Proxy) {
+    let names = Client::connect(redis.address).request_and_quit("COMMAND LIST");
+    let names = Vec::from_iter(names.lines().filter(|line| !line.starts_with(['*', '$', '+']) && !line.contains('|')));
+    assert!(names.len() > 200);
+    let is_unknown = |name: &&str| proxy.connect().request(name).starts_with("-ERR unknown command");
+    assert_eq!(Vec::from_iter(names.into_iter().filter(is_unknown)), [""; 0]);
+}
+
 /// Set `KVPROXY_DIFFERENTIAL_ROUNDS` for a longer run.
 #[test]
 fn replies_equal_those_of_redis() {
@@ -171,9 +206,13 @@ fn replies_equal_those_of_redis() {
     let (random, serial) = (&mut StdRng::seed_from_u64(rounds as u64), &mut 0);
     for hello in ["HELLO 3", "HELLO 2"] {
         pair.check(&[hello, "WATCH w", "SET w 1", "MULTI", "EXEC"]);
+        let scripts = SCRIPTS.lines().filter(|line| !line.is_empty() && !line.starts_with("--"));
+        let scripts = scripts.map(|line| eval(&line.replace("<LF>", "\n"), "2 a b 1 x"));
+        pair.check(&Vec::from_iter(["MSET a x b 5".to_owned()].into_iter().chain(scripts)));
         check_random_commands(&mut pair, random, serial, rounds);
     }
     check_random_patterns(&mut pair, random, 3 * rounds);
+    check_no_command_is_unknown(&redis, &proxy);
     // Redis has another `long double` on other processors.
     if cfg!(target_arch = "x86_64") {
         check_random_floats(&mut pair, random, rounds);

@@ -58,7 +58,7 @@ fn pipeline_keeps_its_order(client: &mut Client) {
         ("SET a 1", "+OK"),
         ("SET a 22", "+OK"),
         ("GET a", "$2 22"),
-        ("INCR a", "-ERR"),
+        ("INCR a", "-UNSUPPORTED"),
         ("MSET b 3 c 4 b 5", "+OK"),
         ("MGET a b none a", "*4 $2 22 $1 5 $-1 $2 22"),
         ("EXISTS a none a", ":2"),
@@ -94,14 +94,18 @@ fn large_values_are_read_in_several_calls(client: &mut Client) {
 }
 
 fn other_commands_write_nothing(client: &mut Client) {
-    let refusal = "-ERR keyspace lww is eventual, and offers only";
+    let refuses = |client: &mut Client, line: &str, keyspace: &str| {
+        let name = line.split(' ').next().unwrap();
+        client.assert_error(line, &format!("-UNSUPPORTED {name} is not supported here: keyspace {keyspace}"));
+    };
+    let refusal = "lww is eventual, and offers only";
     let lines = "SET new 1 NX,SET kept 2 XX,SET kept 2 EX 9,SET kept 2 KEEPTTL,SET kept 2 GET,SETEX kept 9 2,\
         SETNX new 1,MSETNX new 1,GETDEL kept,INCR kept,APPEND kept 2,EXPIRE kept 0,RENAME kept new,SCAN 0,KEYS *,\
-        DBSIZE,FLUSHDB,FLUSHALL,WATCH kept";
-    lines.split(',').for_each(|line| client.assert_error(line, refusal));
+        DBSIZE,FLUSHDB,FLUSHALL,EVAL return 0,WATCH kept";
+    lines.split(',').for_each(|line| refuses(client, line, refusal));
     client.send(b"UNWATCH\r\nMULTI\r\nSET new 1\r\n");
     client.expect("+OK\r\n+OK\r\n+QUEUED\r\n");
-    client.assert_error("EXEC", refusal);
+    refuses(client, "EXEC", refusal);
     for pair in [["k".repeat(65_528), "v".into()], ["k".into(), "v".repeat((1 << 20) + 1)]] {
         client.send(command(&["MSET", "new", "1", &pair[0], &pair[1]]).as_bytes());
         let reply = client.read_line();
@@ -110,7 +114,7 @@ fn other_commands_write_nothing(client: &mut Client) {
     client.assert_reply("MGET kept new", "*2\r\n$1\r\n1\r\n$-1\r\n");
     client.assert_reply("SELECT 1", "+OK\r\n");
     for line in ["GET a", "SET a 1", "DEL a", "INCR a", "DBSIZE"] {
-        client.assert_error(line, "-ERR keyspace lww.db1 is eventual with the type set");
+        refuses(client, line, "lww.db1 is eventual with the type set");
     }
 }
 

@@ -36,6 +36,11 @@ impl Cluster {
         builder.connect_blocking().unwrap()
     }
 
+    /// Returns the index of the log entry that has last written `key` in `keyspace`.
+    pub fn last_entry(&self, keyspace: &str, key: &str) -> u64 {
+        self.client().keyspace(keyspace).wait().unwrap().get(key).wait().unwrap().unwrap().version >> 10
+    }
+
     /// Like [`Cluster::proxy`], with a new keyspace, which keeps a test apart from the others on a shared cluster.
     pub fn proxy_for_new_keyspace(&self, name: &str, extra_args: &[&str]) -> Proxy {
         self.nodes.create_keyspace(name).unwrap();

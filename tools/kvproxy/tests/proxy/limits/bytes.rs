@@ -83,6 +83,21 @@ fn trickled_bytes_do_not_reset_the_idle_timeout() {
 }
 
 #[test]
+fn by_default_only_a_client_between_commands_may_stay_silent() {
+    let Some(library) = ringkv_testbed::libfaketime() else { return };
+    let variables = [("LD_PRELOAD", &*library), ("FAKETIME", "+0 x500")];
+    let proxy = Proxy::start_with_env(&["--redis", "127.0.0.1:1"], &variables);
+    let mut silent = proxy.connect();
+    silent.assert_reply("PING", "+PONG\r\n");
+    for _ in 0..2 {
+        let mut stalled = proxy.connect();
+        stalled.send(b"*2\r\n$4\r\nECHO\r\n");
+        assert_eq!(stalled.read_to_end(), "", "300 s have passed");
+    }
+    silent.assert_reply("PING", "+PONG\r\n");
+}
+
+#[test]
 fn partial_command_allocates_only_the_bytes_received() {
     let proxy = proxy(&[]);
     proxy.connect().assert_reply("PING", "+PONG\r\n");

@@ -60,7 +60,7 @@ fn keyed_commands_are_forwarded_and_unroutable_ones_rejected() {
         ["KEYS *", "WATCH l", "BLPOP l 0", "PUBLISH c m", "EVAL x 0", "FLUSHALL", "WAIT 1 0", "XREAD STREAMS a 0"]
     {
         let reply = client.request(unsupported);
-        assert!(reply.starts_with("-ERR ") && reply.contains("not supported"), "{unsupported}: {reply}");
+        assert!(reply.starts_with("-UNSUPPORTED "), "{unsupported}: {reply}");
     }
     assert!(client.request("NONSENSE a").starts_with("-ERR unknown command 'NONSENSE'"));
     assert!(client.request("GET").starts_with("-ERR wrong number of arguments"));

@@ -1,0 +1,87 @@
+//! Runs Lua scripts on a [`Workspace`], without stalling the worker.
+//!
+//! A script first runs on the worker's thread, within limits that only short scripts meet. A run has no effect outside
+//! its workspace, so a script that exceeds them starts again on another thread, with the full limits.
+
+mod budget;
+mod json;
+mod library;
+mod pattern;
+mod values;
+mod vm;
+
+use super::Cluster;
+use super::failure::Failure;
+use crate::commands::interpret::Workspace;
+use crate::commands::script::Call;
+use crate::limits::SMALL_BYTES;
+use crate::resp::write;
+use budget::{Limits, Stop};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use vm::Vm;
+
+/// The number of scripts that run on other threads at a time.
+pub const LONG_RUNS_MAX: usize = 2;
+/// Maximum length of a script that is compiled on the worker's thread.
+const SHORT_SOURCE_BYTES_MAX: usize = 16 << 10;
+/// The time that scripts take before the worker serves its sockets again.
+const SLICE: Duration = Duration::from_millis(1);
+const BUSY: &str = "NOTAPPLIED long scripts of other clients have used all threads until the timeout; retry later";
+
+/// The interpreter for the short runs of one token on one worker.
+#[derive(Default)]
+pub struct ShortRuns {
+    vm: Option<Vm>,
+    /// The time that scripts have taken since the last yield.
+    busy: Duration,
+}
+
+/// Runs `call` on the worker's thread, and returns its encoded reply. Returns `None`, and leaves `workspace`
+/// unchanged, if it needs [`run_long`].
+pub async fn run_short(cluster: &Cluster, call: &Call, workspace: &mut Workspace) -> Option<Vec<u8>> {
+    if call.script.source.len() > SHORT_SOURCE_BYTES_MAX || call.argument_bytes() > SMALL_BYTES {
+        return None;
+    }
+    // The yield holds the lock, so that many waiting scripts cannot each take a slice before the sockets get a turn.
+    let mut runs = cluster.short_runs.lock().await;
+    if runs.busy >= SLICE {
+        runs.busy = Duration::ZERO;
+        tokio::task::yield_now().await;
+    }
+    let started = Instant::now();
+    let outcome = Vm::run(&mut runs.vm, call, workspace.fork(&call.keys), Limits::SHORT);
+    runs.busy += started.elapsed();
+    (!matches!(outcome, Err(Stop::Limit(_)))).then(|| finish(cluster, call, outcome, workspace))
+}
+
+/// Runs `call` on another thread, and returns its encoded reply.
+///
+/// # Errors
+/// If no thread becomes free within the timeout.
+pub async fn run_long(cluster: &Cluster, call: &Arc<Call>, workspace: &mut Workspace) -> Result<Vec<u8>, Failure> {
+    let permit = cluster.coordination.long_runs.clone().acquire_owned();
+    let permit = tokio::time::timeout(cluster.settings.timeout, permit).await.map_err(|_| BUSY)?;
+    let (own_call, fork) = (call.clone(), workspace.fork(&call.keys));
+    let outcome = tokio::task::spawn_blocking(move || {
+        // The thread keeps the permit, because it goes on if the client leaves.
+        let _permit = permit;
+        Vm::run(&mut None, &own_call, fork, Limits::LONG)
+    });
+    Ok(finish(cluster, call, outcome.await.map_err(|_| BUSY)?, workspace))
+}
+
+fn finish(cluster: &Cluster, call: &Call, outcome: vm::Outcome, workspace: &mut Workspace) -> Vec<u8> {
+    write::error_reply(&match outcome {
+        Ok((reply, fork)) => {
+            workspace.merge(fork);
+            return reply;
+        }
+        Err(Stop::Limit(limit)) => format!("ERR {}; the script has written nothing", limit.text()),
+        Err(Stop::Refused(text)) => format!("{text}; the script has written nothing"),
+        Err(Stop::Syntax(text)) => {
+            cluster.scripts().forget(&call.script.digest);
+            format!("ERR Error compiling script (new function): {text}")
+        }
+    })
+}

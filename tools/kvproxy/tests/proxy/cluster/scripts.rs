@@ -1,0 +1,86 @@
+//! Tests of Lua scripts where Redis is no reference: limits, isolation and failures.
+
+use crate::harness::cluster::Cluster;
+use crate::harness::{Client, command};
+use ringkv_testbed::wait_until;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+
+fn eval(client: &mut Client, script: &str) -> String {
+    client.send(command(&["EVAL", script, "1", "k"]).as_bytes());
+    client.read_line()
+}
+
+#[test]
+fn script_beyond_a_limit_gets_an_error_and_writes_nothing() {
+    let cluster = Cluster::shared();
+    let proxy = cluster.proxy_for_new_keyspace("hostile", &["--threads", "1", "--metrics", "127.0.0.1:0"]);
+    let mut client = proxy.connect();
+    for (script, error) in [
+        ("while true do end", "-ERR the script exceeds 50 million instructions"),
+        ("local s = 'x' while true do s = s .. s end", "-ERR the script exceeds 64 MiB of memory"),
+        ("return string.find(('a'):rep(50), ('a*'):rep(50) .. 'b')", "-ERR matching a string pattern"),
+        ("return redis.pcall('get', 'other')", "-ERR the script uses the undeclared key 'other'"),
+        ("return redis.pcall('hset', KEYS[1], 'a', 1)", "-UNSUPPORTED HSET "),
+        ("redis.call('select', 1)", "-UNSUPPORTED SELECT "),
+        ("redis.call('flushall')", "-UNSUPPORTED FLUSHALL "),
+    ] {
+        let reply = eval(&mut client, &format!("redis.call('set', KEYS[1], 1) {script}"));
+        assert!(reply.starts_with(error) && reply.ends_with("has written nothing"), "{script}: {reply}");
+        client.assert_reply("EXISTS k other", ":0\r\n");
+    }
+    let in_transaction =
+        "MULTI\r\nINCR k\r\nEVAL \"redis.call('incr', 'k') redis.call('get', 'x')\" 1 k\r\nINCR k\r\nEXEC";
+    let replies = proxy.connect().request_and_quit(in_transaction);
+    assert!(replies.contains("*3\r\n:1\r\n-ERR the script uses") && replies.ends_with(":2\r\n+OK\r\n"), "{replies}");
+    assert!(eval(&mut client, "redis.call('incr', KEYS[1]) error('late')").starts_with("-ERR user_script:1: late"));
+    let long = "for _ = 1, 1000 do redis.call('incr', KEYS[1]) end return redis.call('incr', KEYS[1])";
+    assert_eq!(eval(&mut client, long), ":1004", "the run that was too long for the worker has had no effect");
+
+    // The proxy has one worker, and these loops take many seconds together.
+    let (mut hostile, commands) = (proxy.connect(), proxy.metric("kvproxy_commands_total "));
+    hostile.send(command(&["EVAL", "while true do end", "1", "k"]).repeat(60).as_bytes());
+    wait_until("the proxy has read the loops", || proxy.metric("kvproxy_commands_total ") == commands + 60.0);
+    for count in (1005..1025).step_by(2) {
+        assert_eq!(eval(&mut client, "return redis.call('incr', KEYS[1])"), format!(":{count}"));
+        client.assert_reply("INCR k", &format!(":{}\r\n", count + 1));
+    }
+    hostile.expect_silence();
+}
+
+/// The timeout is shorter than an election, so the clients get errors.
+#[test]
+fn script_is_applied_at_most_once_and_its_error_tells_the_outcome() {
+    let cluster = Cluster::start();
+    let proxy = cluster.proxy(&["--timeout-ms", "250"]);
+    let (is_done, [applied, unknown, not_applied]) = (AtomicBool::new(false), [0; 3].map(AtomicU64::new));
+    let count_up = || {
+        let mut client = proxy.connect();
+        while !is_done.load(SeqCst) {
+            let count = match eval(&mut client, "return redis.call('incr', KEYS[1])") {
+                reply if reply.starts_with(':') => &applied,
+                reply if reply.starts_with("-UNKNOWN ") => &unknown,
+                reply if reply.starts_with("-NOTAPPLIED ") => &not_applied,
+                reply => panic!("{reply}"),
+            };
+            count.fetch_add(1, SeqCst);
+        }
+    };
+    let wait_for_more = |count: &AtomicU64, more: u64| {
+        let goal = count.load(SeqCst) + more;
+        wait_until("more scripts have ended so", || count.load(SeqCst) >= goal);
+    };
+    std::thread::scope(|scope| {
+        let _writers = [(); 8].map(|()| scope.spawn(count_up));
+        wait_for_more(&applied, 100);
+        let leader = cluster.nodes.leader("k").unwrap();
+        let follower = cluster.nodes.nodes().into_iter().find(|node| *node != leader).unwrap();
+        [follower, leader].iter().for_each(|node| cluster.nodes.kill(*node).unwrap());
+        wait_for_more(&not_applied, 16);
+        cluster.nodes.restart(follower).unwrap();
+        wait_for_more(&applied, 100);
+        is_done.store(true, SeqCst);
+    });
+    let total: u64 = ringkv_testbed::eventually(|| redis::cmd("GET").arg("k").query(&mut proxy.connect_library()));
+    let [applied, unknown] = [applied, unknown].map(AtomicU64::into_inner);
+    assert!((applied..=applied + unknown).contains(&total), "{total}: {applied} applied, {unknown} unknown");
+}
