@@ -254,8 +254,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 7 days.
-          remedy: Replace the files in `--tls-dir`, or run `kvctl tls rotate` if the cluster has its own CA.
+          summary: A certificate or token ({{ $labels.certificate }}) of {{ $labels.instance }} expires within 7 days.
+          remedy: Run `kvctl doctor`, which names what expires and how to replace it.
 
       - alert: RingkvBackupOverdue
         expr: min by (job) (ringkv_backup_age_seconds) > 36 * 3600

@@ -5,12 +5,14 @@
 
 pub(crate) mod clock;
 pub(crate) mod commands;
+pub(crate) mod eviction;
+pub(crate) mod usage;
 
 use std::time::Duration;
 
 use ringkv_net::admin;
 use ringkv_net::{Dialer, unique_id};
-use ringkv_wire::access::{Grant, Right, TokenInfo, Trust};
+use ringkv_wire::access::{Grant, Right, TokenInfo};
 use ringkv_wire::address::Address;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, PlanReport};
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
@@ -121,14 +123,6 @@ impl Admin {
         }
     }
 
-    /// Returns the cluster's keys, which only an administrator may read. The errors are those of [`Admin::plan`].
-    pub async fn read_trust(&self) -> Result<Trust, AdminError> {
-        match self.query(Command::ReadTrust).await? {
-            AdminReply::Trust(trust) => Ok(trust),
-            other => Err(unexpected(&other)),
-        }
-    }
-
     /// Fetches the map that a store of `map` has, in one attempt. The error is the cause.
     #[doc(hidden)]
     pub async fn store_map(&self, map: &ClusterMap, store: StoreId) -> Result<ClusterMap, String> {
@@ -197,7 +191,7 @@ impl Admin {
         store: StoreId,
         ask: impl FnOnce(&'m Address) -> F,
     ) -> Result<T, String> {
-        let address = map.client_address(store).ok_or("the map has no such store")?;
+        let address = map.client_address(store).ok_or("the map has no such store, or its node is evicted")?;
         match timeout(self.store_timeout, ask(address)).await {
             Ok(Err(AdminError::NoCluster(_))) => Err(format!("{address}: the node there belongs to no cluster yet")),
             Ok(result) => result.map_err(AdminError::into_cause),

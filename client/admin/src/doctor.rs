@@ -7,6 +7,7 @@ mod backup;
 mod balance;
 mod clocks;
 mod cluster;
+mod expiry;
 mod finding;
 mod machine;
 mod shards;
@@ -24,6 +25,7 @@ use ringkv_wire::ring::topology::NodeInfo;
 use ringkv_wire::store_status::host::Facts;
 use tokio::time::timeout;
 
+use crate::admin::usage::near_limit;
 use crate::health::ShardState;
 use crate::{Admin, AdminError, ClusterMap, NodeId, StoreId, Survey, parse_status};
 use clocks::Offset;
@@ -61,6 +63,7 @@ impl Report {
         balance::check(survey, plan, &subjects, findings);
         shards::check(&survey.map, findings.of(Check::Shards));
         backup::check(survey, findings.of(Check::Backup));
+        check_size_limits(survey, findings);
         subjects.iter().for_each(|subject| machine::check(subject, findings));
         self.subjects.extend(subjects);
     }
@@ -95,7 +98,28 @@ impl Admin {
         bad_seeds.iter().for_each(|(seed, error)| cluster::bad_seed(seed, error, &mut report.findings));
         clocks::check(&offsets, &mut report.findings);
         report.check_cluster(&survey, plan.as_ref());
+        if let Some(security) = &survey.map.security {
+            // Only an administrator may list the tokens. The map has the caller's own.
+            let all = if can_plan && self.require(Right::Admin).is_ok() { self.tokens().await.ok() } else { None };
+            expiry::check(
+                &report.subjects,
+                all.as_ref().unwrap_or(&security.tokens),
+                report.findings.of(Check::Expiry),
+            );
+        }
         Ok(report)
+    }
+}
+
+/// Reports the keyspaces that are at or near their size limit.
+fn check_size_limits(survey: &Survey, findings: &mut Findings) {
+    for (info, size) in near_limit(&survey.map, &survey.replies) {
+        let (severity, problem) = match survey.map.is_full(info.id) {
+            true => (Severity::Warning, "A keyspace has reached its size limit, and refuses writes that add data."),
+            false => (Severity::Note, "A keyspace is near its size limit."),
+        };
+        let remedy = "Delete keys, or raise the limit with `kvctl keyspace alter NAME --size-limit SIZE`.";
+        findings.of(Check::DiskSpace).add(severity, problem, remedy).on(format!("keyspace {}", info.name), size);
     }
 }
 

@@ -226,7 +226,7 @@ pub fn store_problem(map: &ClusterMap, store: StoreId, replies: &Replies) -> Opt
         Some(Ok(status)) => status.disk_full.then_some(Cause::DiskFull),
         _ => Some(match map.node(store.node).map(|node| node.state) {
             Some(NodeState::Dead) => Cause::Dead,
-            Some(NodeState::Replaced) => Cause::Replaced,
+            Some(NodeState::Replaced | NodeState::Evicted) => Cause::Replaced,
             // A store that cannot open answers nothing, but its node announces the failure.
             _ if replies.values().flatten().take(3).any(|status| has_heard_of_failure(status, store)) => Cause::Failed,
             _ => Cause::NoAnswer,

@@ -42,6 +42,8 @@ extern crate self as ringkv_admin;
 pub use admin::Admin;
 pub use admin::clock::{ClockSteps, ClusterClock};
 pub use admin::commands::{KeyspaceOptions, find_node};
+pub use admin::eviction::EvictOptions;
+pub use admin::usage::KeyspaceUsage;
 pub use builder::Builder;
 pub use ringkv_net::Credential;
 pub use ringkv_net::admin::AdminError;

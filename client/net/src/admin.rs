@@ -12,6 +12,7 @@ use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{ClientId, ClusterId, StoreId};
 use ringkv_wire::limits::{ADMIN_REQUEST_BYTES_MAX, MESSAGE_BYTES_MAX};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, CompactionReport, VerificationReport};
+use ringkv_wire::msg::client::StatusRequest;
 use ringkv_wire::msg::node::{decode_map_reply, decode_status_reply, encode_map_request};
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
@@ -271,9 +272,22 @@ impl StatusConnection {
     ///
     /// # Errors
     /// [`AdminError::Unreachable`] if no report has arrived by `deadline`.
-    pub async fn fetch(mut self, deadline: Instant) -> Result<(String, StatusConnection), AdminError> {
+    pub async fn fetch(self, deadline: Instant) -> Result<(String, StatusConnection), AdminError> {
+        self.fetch_part(StatusRequest::Report, deadline).await
+    }
+
+    /// Like [`StatusConnection::fetch`], for any `part` of the status.
+    ///
+    /// # Errors
+    /// Those of [`StatusConnection::fetch`].
+    pub async fn fetch_part(
+        mut self,
+        part: StatusRequest,
+        deadline: Instant,
+    ) -> Result<(String, StatusConnection), AdminError> {
         let failed = |cause: String| AdminError::Unreachable(format!("{}: {cause}", self.to));
-        let reply = exchange(&mut self.socket, Kind::Status, &[], deadline).await.map_err(|e| failed(e.to_string()))?;
+        let reply = exchange(&mut self.socket, Kind::Status, part.body(), deadline).await;
+        let reply = reply.map_err(|e| failed(e.to_string()))?;
         match decode_status_reply(reply.body).map_err(|e| failed(e.to_string()))? {
             (header, json) if header.status == Status::Ok => Ok((json, self)),
             (header, _) if header.status == Status::Forbidden => Err(AdminError::Denied(header.status.to_string())),
@@ -488,7 +502,9 @@ fn check_reply(to: &Address, cluster: ClusterId, reply: &Hello) -> Result<(), Ad
         HandshakeStatus::Accepted if is_same_cluster(cluster, reply.cluster) => Ok(()),
         HandshakeStatus::Accepted | HandshakeStatus::WrongCluster => Err(AdminError::WrongCluster(to.clone())),
         HandshakeStatus::NoCluster => Err(AdminError::NoCluster(to.clone())),
-        status if status.is_denial() => Err(AdminError::Denied(status.to_string())),
+        status if status.is_denial() || status == HandshakeStatus::Removed => {
+            Err(AdminError::Denied(status.to_string()))
+        }
         status => Err(AdminError::Unreachable(format!("{to}: {status}"))),
     }
 }

@@ -68,6 +68,9 @@ impl From<io::Error> for DialError {
                  cluster (a new cluster has its own, and a node that has not joined yet accepts none)"
                     .to_owned()
             }
+            rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
+                "the node at that address is not a member of this cluster; if this lasts, check the address".to_owned()
+            }
             cause => format!("the TLS handshake failed: {cause}; check the certificates and both clocks"),
         })
     }
@@ -178,7 +181,12 @@ impl Dialer {
             #[cfg(feature = "tls")]
             Security::Node(identity) => {
                 let identity = identity.borrow().clone();
-                identity.connect(socket).await?
+                identity.connect(socket).await.map_err(|error| match error.kind() {
+                    io::ErrorKind::Unsupported => {
+                        WireError::UnsupportedVersion { got: ringkv_wire::limits::VERSION_MIN - 1 }.into()
+                    }
+                    _ => DialError::from(error),
+                })?
             }
         };
         stream.send(&hello.encode()).await?;

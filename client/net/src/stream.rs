@@ -33,8 +33,8 @@ impl From<TcpStream> for Stream {
 
 impl Stream {
     #[cfg(feature = "tls")]
-    pub(crate) fn tls(stream: TlsStream<TcpStream>, is_retired: Option<Arc<AtomicBool>>) -> Stream {
-        Stream(Inner::Tls(Box::new(stream), is_retired))
+    pub(crate) fn tls(stream: TlsStream<TcpStream>, is_revoked: Option<Arc<AtomicBool>>) -> Stream {
+        Stream(Inner::Tls(Box::new(stream), is_revoked))
     }
 
     /// Returns the socket, for its addresses and options.
@@ -88,7 +88,7 @@ impl Stream {
         match self.0 {
             Inner::Plain(socket) => (socket, None),
             #[cfg(feature = "tls")]
-            Inner::Tls(stream, is_retired) => {
+            Inner::Tls(stream, is_revoked) => {
                 let (socket, connection) = match *stream {
                     TlsStream::Client(stream) => {
                         let (socket, connection) = stream.into_inner();
@@ -99,7 +99,7 @@ impl Stream {
                         (socket, connection.into())
                     }
                 };
-                (socket, Some(Box::new(Session::new(connection, is_retired))))
+                (socket, Some(Box::new(Session::new(connection, is_revoked))))
             }
         }
     }

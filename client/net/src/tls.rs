@@ -4,34 +4,39 @@
 //! [`Pin`]s, and takes the pinned certificates from that chain as its trust anchors. `docs/design/tls.md` explains the
 //! design.
 
+mod membership;
 mod session;
 
 pub use crate::credential::Pin;
 pub use crate::dialer::REQUIRED_ALERT;
+pub use membership::{Binding, Membership, Verdict};
 pub use session::Session;
 
 use crate::{Credential, Stream};
+use ringkv_wire::access::{TokenHash, Transport};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, ring as backend, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, ServerConfig};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
-use rustls::{ClientConfig, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
+};
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use std::{fmt, io};
 use tokio::net::TcpStream;
-use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsAcceptor, TlsConnector};
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsAcceptor, TlsConnector, TlsStream};
 
 /// The DNS name that makes a certificate of the cluster's CA the certificate of a node. It is never resolved.
 pub const NODE_NAME: &str = "node.ringkv.internal";
-/// The application protocol (ALPN, RFC 7301) that a node offers when it dials. No server selects it.
-const NODE_PROTOCOL: &[u8] = b"ringkv-node";
+/// The application protocol (ALPN, RFC 7301) by which two nodes agree to exchange the proofs of [`Membership`].
+const NODE_PROTOCOL: &[u8] = b"ringkv-member";
 
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds with only a C compiler")]
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
@@ -48,26 +53,51 @@ pub fn provider() -> &'static Arc<CryptoProvider> {
     &PROVIDER
 }
 
-/// Returns the pin of a certificate in DER form.
+fn sha_256(bytes: &[u8]) -> Pin {
+    let mut hash = Pin::default();
+    hash.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, bytes).as_ref());
+    hash
+}
+
+/// Returns the pin of a CA's certificate in DER form: the hash of its key, which stays the same in a renewal.
 pub fn pin(certificate: &[u8]) -> Pin {
-    let mut pin = Pin::default();
-    pin.copy_from_slice(ring::digest::digest(&ring::digest::SHA256, certificate).as_ref());
-    pin
+    let der = CertificateDer::from(certificate);
+    webpki::anchor_from_trusted_cert(&der)
+        .map_or_else(|_| sha_256(certificate), |it| sha_256(&it.subject_public_key_info))
+}
+
+/// Returns whether one of `pins` stands for `certificate`, in the current form or in that of release 0.1.
+pub fn is_pinned(certificate: &[u8], pins: &[Pin]) -> bool {
+    pins.contains(&pin(certificate)) || pins.contains(&sha_256(certificate))
 }
 
 /// Checks that the first certificate of `chain` is a valid server certificate for [`NODE_NAME`] at the time `now`, and
-/// that it descends from a certificate of the chain that has one of `pins`.
+/// that it descends from a certificate of the chain that has one of `pins`. Returns the [`pin`] of that CA.
 ///
 /// # Errors
 /// The reason why the certificate is not that of a node.
-pub fn verify_node(chain: &[CertificateDer<'_>], pins: &[Pin], now: UnixTime) -> Result<(), Error> {
+pub fn verify_node(chain: &[CertificateDer<'_>], pins: &[Pin], now: UnixTime) -> Result<Pin, Error> {
     let (leaf, issuers) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-    let mut anchors = RootCertStore::empty();
-    anchors.add_parsable_certificates(issuers.iter().filter(|issuer| pins.contains(&pin(issuer))).cloned());
-    let leaf = ParsedCertificate::try_from(leaf)?;
-    let algorithms = PROVIDER.signature_verification_algorithms.all;
-    verify_server_cert_signed_by_trust_anchor(&leaf, &anchors, issuers, now, algorithms)?;
-    verify_server_name(&leaf, &node_name()?)
+    let (parsed, algorithms) = (ParsedCertificate::try_from(leaf)?, PROVIDER.signature_verification_algorithms.all);
+    let mut error = Error::InvalidCertificate(CertificateError::UnknownIssuer);
+    // A hostile chain could repeat a pinned certificate, and so multiply the work.
+    for authority in issuers.iter().filter(|issuer| is_pinned(issuer, pins)).take(2 * pins.len()) {
+        let mut anchors = RootCertStore::empty();
+        anchors.add_parsable_certificates([authority.clone()]);
+        match verify_server_cert_signed_by_trust_anchor(&parsed, &anchors, issuers, now, algorithms) {
+            // A wildcard does not count, because its holder was not meant to be a node.
+            Ok(()) if has_node_name(leaf) => return Ok(pin(authority)),
+            Ok(()) => return Err(CertificateError::NotValidForName.into()),
+            Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {}
+            Err(other) => error = other,
+        }
+    }
+    Err(error)
+}
+
+fn has_node_name(leaf: &CertificateDer<'_>) -> bool {
+    webpki::EndEntityCert::try_from(leaf)
+        .is_ok_and(|it| it.valid_dns_names().any(|name| name.eq_ignore_ascii_case(NODE_NAME)))
 }
 
 /// The steady clock of a node in seconds since the Unix epoch, or 0 in other programs.
@@ -85,7 +115,7 @@ pub fn steady_time() -> Option<u64> {
 }
 
 /// Like [`verify_node`], at `now` or at the steady time.
-fn verify_peer(chain: &[CertificateDer<'_>], pins: &[Pin], now: UnixTime) -> Result<(), Error> {
+fn verify_peer(chain: &[CertificateDer<'_>], pins: &[Pin], now: UnixTime) -> Result<Pin, Error> {
     verify_node(chain, pins, now).or_else(|error| {
         verify_node(chain, pins, UnixTime::since_unix_epoch(Duration::from_secs(steady_time().ok_or(error)?)))
     })
@@ -102,8 +132,8 @@ pub struct Identity {
     pub key: Arc<CertifiedKey>,
     /// The pins of the trusted CAs.
     pub pins: Arc<[Pin]>,
-    /// The owner sets this flag when it stops trusting one of `pins`. That ends the [`Session`]s with other nodes.
-    pub is_retired: Arc<AtomicBool>,
+    /// The node's key and the members that it knows. Without them, the holder has only its certificate.
+    pub membership: Option<Arc<dyn Membership>>,
 }
 
 impl fmt::Debug for Identity {
@@ -136,24 +166,58 @@ impl Offer {
 }
 
 impl Identity {
-    /// Runs the server's side of the handshake. Returns the stream, and whether the other side is a node.
+    /// Runs the server's side of the handshake. Returns the stream, and what the other side has proved.
     ///
     /// # Errors
-    /// Fails if the handshake does. A client without a node's certificate is no error.
-    pub async fn accept(&self, offer: Offer) -> io::Result<(Stream, bool)> {
-        let stream = offer.0.into_stream(server_config(self.key.clone(), true)?).await?;
-        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let is_node = verify_peer(chain, &self.pins, UnixTime::now()).is_ok();
-        Ok((Stream::tls(stream.into(), is_node.then(|| self.is_retired.clone())), is_node))
+    /// Fails if the handshake does. A client without a node's certificate or key is no error.
+    pub async fn accept(&self, offer: Offer) -> io::Result<(Stream, Transport)> {
+        let membership = self.membership.as_deref().filter(|_| offer.claims_node());
+        let mut config = server_config(self.key.clone(), true)?;
+        config.alpn_protocols.extend(membership.map(|_| NODE_PROTOCOL.to_vec()));
+        let mut stream = offer.0.into_stream(config.into()).await?.into();
+        let authority = self.authority_of(&stream).ok();
+        let verdict = match membership {
+            Some(membership) => membership::answer(&mut stream, membership, authority.is_some()).await?,
+            None => Verdict::Stranger,
+        };
+        let (transport, is_revoked) = match verdict {
+            Verdict::Member(node, is_revoked) => (Transport::Node(node), Some(is_revoked)),
+            Verdict::Removed => (Transport::Removed, None),
+            Verdict::Stranger | Verdict::Undecided => {
+                (authority.map_or(Transport::Anonymous, |pin| Transport::Certified(TokenHash(pin))), None)
+            }
+        };
+        Ok((Stream::tls(stream, is_revoked), transport))
     }
 
-    /// Runs the client's side of the handshake, and presents the certificate.
+    /// Runs the client's side of the handshake, and presents the certificate and the node's key.
     ///
     /// # Errors
-    /// Fails if the handshake does, or if the other side is not a node of a trusted CA.
+    /// Fails if the handshake does, or if the other side is no member. A holder that knows no members yet accepts a
+    /// node's certificate instead. The kind is [`io::ErrorKind::Unsupported`] for a node of release 0.1.
     pub async fn connect(&self, socket: TcpStream) -> io::Result<Stream> {
-        let stream = connect(socket, &self.pins, Some(self.key.clone())).await?;
-        Ok(Stream::tls(stream, Some(self.is_retired.clone())))
+        let protocols = Vec::from_iter(self.membership.as_ref().map(|_| NODE_PROTOCOL.to_vec()));
+        // A member that has missed a rotation has a certificate of an earlier CA, so only its key can decide.
+        let mut stream = connect(socket, Verifier(None), Some(self.key.clone()), protocols).await?;
+        let certified = self.authority_of(&stream).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e));
+        let verdict = match self.membership.as_deref() {
+            Some(_) if stream.get_ref().1.alpn_protocol().is_none() => {
+                return certified.and(Err(io::ErrorKind::Unsupported.into()));
+            }
+            Some(membership) => membership::ask(&mut stream, membership, certified.is_ok()).await?,
+            None => Verdict::Undecided,
+        };
+        let refusal = Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure);
+        match verdict {
+            Verdict::Member(_, is_revoked) => Ok(Stream::tls(stream, Some(is_revoked))),
+            Verdict::Undecided => certified.map(|_| Stream::tls(stream, None)),
+            Verdict::Stranger | Verdict::Removed => certified.and(Err(io::Error::other(refusal))),
+        }
+    }
+
+    /// Returns the CA by which the other side of `stream` has a node's certificate.
+    fn authority_of(&self, stream: &TlsStream<TcpStream>) -> Result<Pin, Error> {
+        verify_peer(stream.get_ref().1.peer_certificates().unwrap_or_default(), &self.pins, UnixTime::now())
     }
 }
 
@@ -162,7 +226,7 @@ impl Identity {
 /// # Errors
 /// Fails if the handshake does, or if the other side is not a node of the credential's cluster.
 pub async fn connect_as_client(socket: TcpStream, credential: &Credential) -> io::Result<Stream> {
-    Ok(Stream::tls(connect(socket, credential.pins(), None).await?, None))
+    Ok(Stream::tls(connect(socket, Verifier(Some(credential.pins().to_vec())), None, Vec::new()).await?, None))
 }
 
 /// Runs the server's side of a handshake that asks for no client certificate.
@@ -170,18 +234,17 @@ pub async fn connect_as_client(socket: TcpStream, credential: &Credential) -> io
 /// # Errors
 /// Fails if the handshake does.
 pub async fn accept_anonymous(socket: TcpStream, key: Arc<CertifiedKey>) -> io::Result<Stream> {
-    Ok(Stream::tls(TlsAcceptor::from(server_config(key, false)?).accept(socket).await?.into(), None))
+    Ok(Stream::tls(TlsAcceptor::from(Arc::new(server_config(key, false)?)).accept(socket).await?.into(), None))
 }
 
 async fn connect(
     socket: TcpStream,
-    pins: &[Pin],
+    verifier: Verifier,
     key: Option<Arc<CertifiedKey>>,
-) -> io::Result<tokio_rustls::TlsStream<TcpStream>> {
+    protocols: Vec<Vec<u8>>,
+) -> io::Result<TlsStream<TcpStream>> {
     let builder = ClientConfig::builder_with_provider(PROVIDER.clone()).with_protocol_versions(&[&TLS13]);
-    let verifier = Arc::new(Verifier(pins.to_vec()));
-    let builder = builder.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(verifier);
-    let protocols = Vec::from_iter(key.as_ref().map(|_| NODE_PROTOCOL.to_vec()));
+    let builder = builder.map_err(io::Error::other)?.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match key {
         Some(key) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key))),
         None => builder.with_no_client_auth(),
@@ -191,7 +254,7 @@ async fn connect(
     Ok(TlsConnector::from(Arc::new(config)).connect(name, socket).await?.into())
 }
 
-fn server_config(key: Arc<CertifiedKey>, asks_for_certificate: bool) -> io::Result<Arc<ServerConfig>> {
+fn server_config(key: Arc<CertifiedKey>, asks_for_certificate: bool) -> io::Result<ServerConfig> {
     let builder = ServerConfig::builder_with_provider(PROVIDER.clone()).with_protocol_versions(&[&TLS13]);
     let builder = match builder.map_err(io::Error::other)? {
         builder if asks_for_certificate => builder.with_client_cert_verifier(Arc::new(AnyCertificate)),
@@ -200,7 +263,7 @@ fn server_config(key: Arc<CertifiedKey>, asks_for_certificate: bool) -> io::Resu
     let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
     // A resumed session would skip the verification, and so outlive its CA.
     config.send_tls13_tickets = 0;
-    Ok(Arc::new(config))
+    Ok(config)
 }
 
 /// Implements the checks of handshake signatures, which both of rustls's verifier traits have.
@@ -230,9 +293,9 @@ macro_rules! verify_signatures {
     };
 }
 
-/// Accepts a server if [`verify_node`] does.
+/// Accepts a server if [`verify_node`] does. Without pins, the caller judges the certificate after the handshake.
 #[derive(Debug)]
-struct Verifier(Vec<Pin>);
+struct Verifier(Option<Vec<Pin>>);
 
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
@@ -244,7 +307,7 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let chain: Vec<_> = std::iter::once(leaf).chain(issuers).cloned().collect();
-        verify_peer(&chain, &self.0, now).map(|()| ServerCertVerified::assertion())
+        self.0.as_ref().map(|pins| verify_peer(&chain, pins, now)).transpose().map(|_| ServerCertVerified::assertion())
     }
 
     verify_signatures!();

@@ -10,7 +10,7 @@ use ringkv_wire::entry::EntryOperations;
 use ringkv_wire::eventual::request::{Operations, Request};
 use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
-use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::ids::{KeyspaceId, NodeId};
 use ringkv_wire::msg::admin::{AdminRequest, Command};
 use ringkv_wire::msg::client::StatusRequest;
 use ringkv_wire::msg::client::{ReadRequest, WriteRequest};
@@ -20,24 +20,15 @@ use ringkv_wire::status::Status;
 use ringkv_wire::transaction;
 use std::fmt;
 
-/// What the transport layer has proved about the remote side of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Transport {
-    /// The connection has no TLS.
-    Unsecured,
-    /// The connection has TLS, but the remote side has shown no node certificate of the cluster.
-    Anonymous,
-    /// The remote side has shown a node certificate of the cluster.
-    Node,
-}
+pub use ringkv_wire::access::Transport;
 
 /// The authenticated sender of a connection's messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Principal {
     /// Any sender in a cluster that is not secured. It has all rights.
     Anyone,
-    /// A node of the cluster. It has all rights.
-    Node,
+    /// This member of the cluster. It has all rights.
+    Node(NodeId),
     /// The holder of this token.
     Token(Box<TokenInfo>),
 }
@@ -67,12 +58,19 @@ impl Principal {
     /// Returns whether the sender may stay connected at `wall_ms`, given the store's newest `map`.
     pub fn is_valid(&self, map: &ClusterMap, wall_ms: u64) -> bool {
         match (self, &map.security) {
-            (Principal::Node, _) | (Principal::Anyone, None) => true,
+            (Principal::Node(node), _) => !map.is_expelled(*node),
+            (Principal::Anyone, None) => true,
             (Principal::Anyone, Some(_)) | (Principal::Token(_), None) => false,
             (Principal::Token(token), Some(security)) => {
-                !token.has_expired(wall_ms) && security.token(&token.hash) == Some(token)
+                let is_same = |it: &TokenInfo| (&it.grants, it.expires_ms) == (&token.grants, token.expires_ms);
+                !token.has_expired(wall_ms) && security.token(&token.hash).is_some_and(is_same)
             }
         }
+    }
+
+    /// Returns the [`TokenInfo::origin`] of a token that the sender creates.
+    pub fn origin(&self) -> Option<NodeId> {
+        if let Principal::Node(node) = self { Some(*node) } else { self.token()?.origin }
     }
 }
 
@@ -81,7 +79,7 @@ impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Principal::Anyone => f.write_str("a client"),
-            Principal::Node => f.write_str("a node certificate"),
+            Principal::Node(node) => write!(f, "the key of node {node}"),
             Principal::Token(token) => write!(f, "token {}", token.name),
         }
     }
@@ -98,14 +96,22 @@ pub fn authenticate(
     wall_ms: u64,
 ) -> Result<Principal, HandshakeStatus> {
     match (transport, &map.security) {
-        (Transport::Node, _) => Ok(Principal::Node),
+        (Transport::Removed, _) => Err(HandshakeStatus::Removed),
+        (Transport::Node(node), _) if map.is_expelled(node) => Err(HandshakeStatus::Removed),
+        (Transport::Node(node), _) if hello.role != Role::Store || hello.from.node == node => Ok(Principal::Node(node)),
         (Transport::Unsecured, None) => Ok(Principal::Anyone),
         _ if hello.role == Role::Store => Err(HandshakeStatus::NotANode),
         // A node with TLS cannot authenticate a client if its map has no tokens, so it refuses the client.
-        (Transport::Anonymous, None) | (Transport::Unsecured, Some(_)) => Err(HandshakeStatus::NoToken),
-        (Transport::Anonymous, Some(security)) => {
-            let token = hello.token.ok_or(HandshakeStatus::NoToken)?;
-            Ok(Principal::Token(Box::new(security.authenticate(&token, map.epoch, wall_ms)?.clone())))
+        (_, None) | (Transport::Unsecured, Some(_)) => Err(HandshakeStatus::NoToken),
+        (_, Some(security)) => {
+            let token = match (hello.token, transport) {
+                (Some(token), _) => security.authenticate(&token, map.epoch, wall_ms)?,
+                (None, Transport::Certified(authority)) => {
+                    security.token(&authority).ok_or(HandshakeStatus::NoToken)?
+                }
+                (None, _) => return Err(HandshakeStatus::NoToken),
+            };
+            Ok(Principal::Token(Box::new(token.clone())))
         }
     }
 }
@@ -141,6 +147,8 @@ pub fn authorize(map: &ClusterMap, sender: &Principal, role: Role, message: &Mes
         // Every client routes by the map. The store removes the secrets from the client's copy.
         Kind::Map => return Ok(()),
         Kind::Status if message.body == StatusRequest::Clock.body() => return Ok(()),
+        // The store leaves out the keyspaces of other tenants.
+        Kind::Status if message.body == StatusRequest::Usage.body() => return Ok(()),
         Kind::Status => |_, token, _| require(token, Grant::cluster(Right::Monitor)),
         Kind::Admin => check_admin,
         Kind::Read => check_read,
@@ -157,19 +165,23 @@ pub fn required_grant(command: &Command) -> Grant {
         Command::Join(_) => Grant::cluster(Right::Join),
         Command::Plan(_) => Grant::cluster(Right::Monitor),
         Command::RecordBackup => Grant::cluster(Right::Read),
-        Command::CreateKeyspace { name, .. }
+        Command::CreateKeyspace { name, replicas: None, shards: None, .. }
         | Command::EnsureKeyspace { name, .. }
         | Command::SetQuorums { name, .. }
         | Command::WatchKeyspace { name, .. }
-        | Command::AlterKeyspace { name, whole_pool: false, .. }
         | Command::DropKeyspace { name, .. } => Grant::keyspace(Right::Admin, name),
-        Command::AlterKeyspace { whole_pool: true, .. }
+        // The counts of any pool concern all keyspaces. They use up pools and replicas, multiply the disk space, become
+        // the default of later keyspaces, and can prevent a drain or the reset of a store.
+        Command::CreateKeyspace { .. }
+        | Command::AlterKeyspace { .. }
+        | Command::LimitKeyspace { .. }
         | Command::Init(_)
         | Command::Drain(_)
         | Command::Activate(_)
         | Command::EvictLeaders { .. }
         | Command::Remove(_)
         | Command::ForceRemove(_)
+        | Command::Evict { .. }
         | Command::RaiseVersions { .. }
         | Command::RecordRestore(_)
         | Command::Split(_)
@@ -181,8 +193,9 @@ pub fn required_grant(command: &Command) -> Grant {
         | Command::CreateToken { .. }
         | Command::RevokeToken { .. }
         | Command::ListTokens
-        | Command::ReadTrust
-        | Command::ReplaceTrust(_) => Grant::cluster(Right::Admin),
+        | Command::Rotate { .. }
+        | Command::RecordRepin { .. }
+        | Command::ReplaceTrust { .. } => Grant::cluster(Right::Admin),
     }
 }
 
@@ -215,7 +228,10 @@ fn require_on(
 }
 
 fn check_admin(_: &ClusterMap, token: &TokenInfo, body: &Bytes) -> Result<(), Denial> {
-    require(token, required_grant(&AdminRequest::decode(body).map_err(malformed)?.command))
+    match AdminRequest::decode(body).map_err(malformed)?.command {
+        Command::ReplaceTrust { .. } => Err(Denial::WrongKind),
+        command => require(token, required_grant(&command)),
+    }
 }
 
 fn check_read(map: &ClusterMap, token: &TokenInfo, body: &Bytes) -> Result<(), Denial> {

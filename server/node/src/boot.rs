@@ -17,7 +17,7 @@ use crate::boot::probe::Probes;
 use crate::boot::store_factory::{NodeStoreFactory, StoreContext};
 use crate::cluster::{self, SharedMap};
 use crate::config::Config;
-use crate::data_dir::{DataDir, Membership};
+use crate::data_dir::{DataDir, Membership, saved_map};
 use crate::error::NodeError;
 use crate::host::HostKind;
 use crate::host::core_thread::{ConnLimits, CoreConfig, Mailbox, StoreExit};
@@ -62,7 +62,11 @@ fn main_runtime() -> Result<Runtime, NodeError> {
 fn check_growth(dir: &DataDir, stores: u16, limits: &StoreLimits, open_files: u64) -> Result<(), NodeError> {
     let disk = rustix::fs::statvfs(dir.path()).ok().filter(|disk| disk.f_blocks > 0);
     let disk = disk.map(|disk| [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)));
-    Ok(plan::check_growth(dir.identity().stores, stores, limits, open_files, disk)?)
+    let identity = dir.identity();
+    let map = (stores > identity.stores).then(|| saved_map::load(dir.path(), identity)).flatten();
+    let others = map.iter().flat_map(|map| &map.nodes).filter(|node| node.incarnation != identity.incarnation);
+    let others = Vec::from_iter(others.map(|node| node.stores));
+    Ok(plan::check_growth((identity.stores, stores), &others, limits, open_files, disk)?)
 }
 
 /// Runs a node that may use `open_files` descriptors, until `owner` stops it. Changes no setting of the process.
@@ -106,13 +110,13 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     log_startup_summary(&config, membership, &dir, &probes, &host, &cores);
     let gossip = crate::gossip::start(runtime.handle(), &config, map.clone(), dir.count_boot(), tls.clone());
     cluster::start_upkeep(runtime.handle(), &config, &dir, &map, tls.as_ref());
-    let facts = SharedFacts::start(runtime.handle(), dir.path(), &probes, &host, &cores);
+    let facts = SharedFacts::start(runtime.handle(), dir.path(), &probes, &host, &cores, tls.clone());
 
     let (opened_tx, opened_rx) = unbounded_channel();
     let (exit_tx, exit_rx) = unbounded_channel();
     let launcher = CoreLauncher {
         factory: NodeStoreFactory {
-            profile: config.profile(dir.identity().incarnation, stores),
+            profile: config.profile(dir.identity().incarnation, stores, tls.as_ref().map(|tls| tls.member().key())),
             local_address: config.local_address(),
             map: first_map,
             initialized_stores: dir.identity().initialized_stores,

@@ -16,7 +16,7 @@ pub use copies::refuse_copy;
 pub use shared_map::SharedMap;
 pub use upkeep::start_upkeep;
 
-use crate::config::{Config, ConfigError};
+use crate::config::{Config, ConfigError, TlsSettings};
 use crate::data_dir::{DataDir, DirError, Identity, Membership, saved_map};
 use crate::error::{Exclusion, NodeError};
 use crate::host::listener::{accept_loop, reject};
@@ -26,6 +26,7 @@ use futures_util::future::try_join_all;
 use lobby::Lobby;
 use ringkv_net::DialError;
 use ringkv_net::Stream;
+use ringkv_pki::KEY_FILE;
 use ringkv_shard::host::Transport;
 use ringkv_wire::address::Address;
 use ringkv_wire::codec::WireError;
@@ -76,6 +77,7 @@ pub async fn enter(config: &Config, dir: &mut DataDir, port: Port<'_>) -> Result
     if let (None, Some(stores)) = (dir.identity().membership, config.stores) {
         dir.grow(stores)?;
     }
+    port.tls.iter().try_for_each(|tls| tls.load_key(dir))?;
     let (membership, map) = match (dir.identity().membership, saved_map::load(dir.path(), dir.identity())) {
         (Some(membership), Some(map)) => (membership, map),
         (Some(membership), None) => (membership, recover_map(config, dir, membership, port).await?),
@@ -83,7 +85,7 @@ pub async fn enter(config: &Config, dir: &mut DataDir, port: Port<'_>) -> Result
         (None, None) if config.seeds.is_empty() && port.tls.is_none() => found_alone(config, dir)?,
         (None, None) => wait_for_cluster(config, dir, port).await?,
     };
-    if map.is_removed(membership.node) {
+    if map.is_expelled(membership.node) {
         return Err(Exclusion::Removed(membership.node).into());
     }
     match port.tls {
@@ -94,12 +96,18 @@ pub async fn enter(config: &Config, dir: &mut DataDir, port: Port<'_>) -> Result
         }
         None => {}
     }
+    let listed_key = map.node(membership.node).and_then(|node| node.key);
+    if listed_key.zip(port.tls).is_some_and(|(listed, tls)| listed != tls.member().key()) {
+        let what =
+            format!("{KEY_FILE} does not hold this node's key; restore it, or empty the directory and join again");
+        return Err(DirError::Corruption { dir: dir.path().to_owned(), what }.into());
+    }
     if saved_map::is_of_release_0_1(dir.path()) {
         let peers = map.nodes.iter().filter(|node| node.id != membership.node).map(|node| &node.address);
         refuse_old_peers(peers.chain(&config.seeds), port).await?;
     }
     admission::clean_up(dir.path());
-    Ok(SharedMap::new(membership, map))
+    Ok(SharedMap::new(membership, map, port.tls.map(|tls| tls.member().clone())))
 }
 
 /// Fails if one of `peers` still runs release 0.1. That release cannot read the files once the stores have opened.
@@ -122,7 +130,7 @@ fn found_alone(config: &Config, dir: &mut DataDir) -> Result<(Membership, Cluste
     if seeded {
         return Err(DirError::SeedsRequired { dir: dir.path().to_owned() }.into());
     }
-    let nodes = [config.profile(incarnation, stores)];
+    let nodes = [config.profile(incarnation, stores, None)];
     let map = ringkv_core::meta::found(ClusterId(rand::random()), &nodes, &InitOptions::default());
     let map = map.map_err(|refusal| ConfigError(refusal.to_string()))?;
     let membership = dir.record_membership(&map)?;
@@ -136,9 +144,12 @@ async fn wait_for_cluster(
     dir: &mut DataDir,
     port: Port<'_>,
 ) -> Result<(Membership, ClusterMap), NodeError> {
-    let first = config.profile(dir.identity().incarnation, dir.identity().stores);
+    let first = config.profile(dir.identity().incarnation, dir.identity().stores, None);
     dir.mark_seeded(&format!("{} {}", first.name, first.address))?;
-    let profile = config.profile(dir.identity().incarnation, dir.identity().stores);
+    // A new incarnation gets a new key.
+    port.tls.iter().try_for_each(|tls| tls.load_key(dir))?;
+    let key = port.tls.map(|tls| tls.member().key());
+    let profile = config.profile(dir.identity().incarnation, dir.identity().stores, key);
     // A node with a provisional CA can reach no other node by it, so it founds a cluster alone.
     let provisional = config.tls.as_ref().filter(|settings| settings.dir.is_none()).zip(port.tls);
     let is_alone = provisional.is_some() || config.seeds.is_empty();
@@ -149,11 +160,14 @@ async fn wait_for_cluster(
     let acceptor = lobby.clone();
     port.accept(move |stream, transport, hello| acceptor.admit(stream, transport, hello))?;
     let join = async {
-        let Some((settings, tls)) = provisional else { return join::join(&seeds, &profile).await };
+        let has_token = |it: &&TlsSettings| it.dir.is_none() || it.join_token.is_some() || it.join_token_file.is_some();
+        let Some((settings, tls)) = config.tls.as_ref().filter(has_token).zip(port.tls) else {
+            return join::join(&seeds, &seeds.dialer, &profile).await;
+        };
         tokio::select! {
             biased;
-            Err(error) = admission::offer_founding(config, dir.path(), tls) => Err(error),
-            joined = admission::join_with_token(config, settings, dir.path(), &profile) => joined,
+            Err(error) = admission::offer_founding(config, dir.path(), tls), if provisional.is_some() => Err(error),
+            joined = admission::join_with_token(config, (settings, tls), dir.path(), &profile) => joined,
         }
     };
     // Only this choice decides the node's cluster, so concurrent requests cannot give it two.
@@ -161,6 +175,7 @@ async fn wait_for_cluster(
         joined = join => (joined?, "joined"),
         Some(map) = founded.recv() => (map, "founded"),
     };
+    port.tls.iter().try_for_each(|tls| tls.save_key(dir))?;
     let membership = dir.record_membership(&map)?;
     tracing::info!("{verb} cluster {} as node {} of {} nodes", map.cluster, membership.node.0, map.nodes.len());
     lobby.close(map.clone()).await;

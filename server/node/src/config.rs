@@ -10,6 +10,7 @@ use ringkv_core::gossip;
 use ringkv_pki::JoinToken;
 use ringkv_process::log;
 use ringkv_storage::sst::block::compression::Compression;
+use ringkv_wire::access::NodeKey;
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::Incarnation;
 use ringkv_wire::limits::{VERSION, VERSION_MIN};
@@ -149,9 +150,10 @@ impl Config {
         Ok(config)
     }
 
-    /// Returns what the node states about itself. `incarnation` and `stores` come from the data directory.
-    pub fn profile(&self, incarnation: Incarnation, stores: u16) -> NodeProfile {
+    /// Returns what the node states about itself. The arguments come from the data directory.
+    pub fn profile(&self, incarnation: Incarnation, stores: u16, key: Option<NodeKey>) -> NodeProfile {
         NodeProfile {
+            key,
             name: self.name.clone(),
             incarnation,
             address: self.advertise.clone(),
@@ -181,7 +183,7 @@ impl Config {
                 "max-protocol-version must be {VERSION_MIN} to {VERSION} in this release"
             )));
         }
-        self.profile(Incarnation(1), self.stores.unwrap_or(1)).validate().map_err(ConfigError)?;
+        self.profile(Incarnation(1), self.stores.unwrap_or(1), None).validate().map_err(ConfigError)?;
         self.gossip.validate().map_err(|e| ConfigError(e.to_string()))
     }
 
@@ -254,9 +256,6 @@ fn tls_settings(flags: &Flags, file: &file::ConfigFile) -> Result<Option<TlsSett
         return Err(ConfigError("--join-token-file takes a file; put the token itself in RINGKV_JOIN_TOKEN".into()));
     }
     let has_token = settings.join_token.is_some() || settings.join_token_file.is_some();
-    if has_token && settings.dir.is_some() {
-        return Err(ConfigError("a node with --tls-dir joins by its certificate; omit the join token".into()));
-    }
     Ok((flags.tls || file.tls || has_token || settings.dir.is_some()).then_some(settings))
 }
 

@@ -9,7 +9,7 @@ mod watch;
 pub use ringkv_shard::data_dir::{Identity, Membership};
 pub use watch::Watch;
 
-use ringkv_pki::{FOUNDING_DIR, JOIN_TOKEN_FILE};
+use ringkv_pki::{FOUNDING_DIR, JOIN_TOKEN_FILE, KEY_FILE};
 use ringkv_shard::data_dir::{IDENTITY_FILE, IdentityError, LOCK_FILE, MAP_FILE, STORE_PREFIX};
 use ringkv_storage::disk::private;
 use ringkv_storage::error::remedy;
@@ -318,7 +318,7 @@ fn lock(dir: &Path) -> Result<DirLock, DirError> {
 /// Returns whether a node creates an entry called `name` in its directory.
 fn is_own_entry(name: &str) -> bool {
     let stem = name.strip_suffix(".new").unwrap_or(name);
-    matches!(stem, LOCK_FILE | IDENTITY_FILE | MAP_FILE | FOUNDING_DIR | JOIN_TOKEN_FILE)
+    matches!(stem, LOCK_FILE | IDENTITY_FILE | MAP_FILE | FOUNDING_DIR | JOIN_TOKEN_FILE | KEY_FILE)
         || name.starts_with(STORE_PREFIX)
         || name.starts_with(".probe-")
 }

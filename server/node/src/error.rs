@@ -50,7 +50,7 @@ pub enum NodeError {
 /// The reason why a node may no longer take part in its cluster.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Exclusion {
-    /// The cluster has removed the node.
+    /// The cluster has removed or evicted the node.
     #[error("node {0} was removed from the cluster; delete its data directory to join again as a new node")]
     Removed(NodeId),
     /// The node does not support the protocol version that the cluster has activated.

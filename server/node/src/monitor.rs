@@ -26,9 +26,10 @@ use readiness::Phase;
 use ringkv_net::Stream;
 use ringkv_shard::host::Transport;
 use ringkv_shard::metrics::{Gauges, Totals};
-use ringkv_wire::ids::NodeId;
+use ringkv_wire::ids::{KeyspaceId, NodeId};
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
 use ringkv_wire::store_status::Cause;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -97,6 +98,7 @@ struct Snapshot {
     stores: Vec<StoreState>,
     totals: Totals,
     gauges: Gauges,
+    keyspace_bytes: BTreeMap<KeyspaceId, u64>,
     conditions: Vec<Cause>,
     process: Process,
     tls: Option<tls::Report>,
@@ -174,17 +176,21 @@ impl Monitor {
         // An added store that the map does not list yet has nothing to serve.
         let listed = member.and_then(|member| Some(member.map.get().node(member.map.membership().node)?.stores));
         let listed = stores.len().min(listed.map_or(usize::MAX, usize::from));
+        let tls = shared.tls.as_ref().map(Tls::report);
+        let mut problems = readiness::problems(&phase, &stores[..listed], &gauges);
+        problems.extend(tls.filter(|tls| tls.has_expired).map(|_| readiness::INVALID_CERTIFICATE.to_owned()));
         let snapshot = Arc::new(Snapshot {
             name: shared.name.clone(),
             started: shared.started,
             member: member.map(|member| (member.map.membership().node, member.map.get(), member.gossip.view())),
-            problems: readiness::problems(&phase, &stores[..listed], &gauges),
+            problems,
             stores,
+            keyspace_bytes: member.map(|member| cache.stores.keyspace_bytes(&member.map.get())).unwrap_or_default(),
             totals: cache.stores.totals().clone(),
             gauges,
             conditions: cache.stores.conditions(),
             process,
-            tls: shared.tls.as_ref().map(Tls::report),
+            tls,
             page: OnceLock::new(),
         });
         cache.snapshot = Some((begun, snapshot.clone()));

@@ -4,21 +4,23 @@
 //! member, it uses a provisional [`Trust`] that no other node knows. Founding makes that the trust of the new cluster,
 //! and joining replaces it. `docs/design/tls.md` explains the design.
 
-use crate::cluster::SharedMap;
+mod upkeep;
+
 use crate::config::{Config, ConfigError, TlsSettings};
+use crate::data_dir::{DataDir, DirError};
 use crate::host::listener::{HELLO_TIMEOUT, TLS_TIMEOUT, Workers};
 use crate::systemd::Systemd;
 use ringkv_net::Dialer;
-use ringkv_net::tls::Identity;
-use ringkv_pki::{Bundle, Error, Loaded, NODE_LIFETIME_S, Trust, now_s};
+use ringkv_net::tls::{Identity, Pin};
+use ringkv_pki::{Bundle, Error, Loaded, Member, NODE_LIFETIME_S, Trust, now_s};
 use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::store_status::host::Expiries;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 /// The time between two checks of the operator's files, or of the age of the node's own certificate.
@@ -34,6 +36,7 @@ struct Shared {
     source: Source,
     state: Mutex<State>,
     identity: watch::Sender<Identity>,
+    member: Arc<Member>,
     failures: Failures,
     workers: Workers,
 }
@@ -52,6 +55,8 @@ struct State {
     loaded: Loaded,
     /// The time at which `bundle` was issued or read.
     obtained: Times,
+    /// The expiry of each token that is meant to last, in seconds since the Unix epoch, with the token's name.
+    token_expiries: Vec<(u64, String)>,
 }
 
 /// The earlier and the later of the system clock and the steady clock, in seconds since the Unix epoch.
@@ -76,8 +81,10 @@ pub struct Failures {
 /// The figures of [`Tls`] for the metrics.
 #[derive(Clone, Copy, Debug)]
 pub struct Report {
-    /// The expiry of the node's certificate and the earliest one of a trusted CA, in seconds since the Unix epoch.
-    pub expiry_s: [u64; 2],
+    /// The coming expiries.
+    pub expiries: Expiries,
+    /// Whether the certificate has expired, so that no client can connect.
+    pub has_expired: bool,
     /// The two counts of [`Failures`].
     pub failures: [u64; 2],
 }
@@ -86,7 +93,7 @@ impl Source {
     fn obtain(&self, trust: &Trust, now: Times) -> Result<Bundle, Error> {
         match self {
             Source::Authority(hosts) => trust.issue_for_clocks(hosts, now, NODE_LIFETIME_S),
-            Source::Files(dir) => Bundle::read(dir),
+            Source::Files(dir) => Bundle::read(dir).map(|bundle| trust.complete(bundle)),
         }
     }
 }
@@ -103,11 +110,11 @@ impl Tls {
                 None => (Source::Authority(hosts(config)), Trust::with_authority(now_s)?),
             };
             let bundle = source.obtain(&trust, [now_s; 2])?;
-            let loaded = bundle.load(now_s)?;
-            let identity = watch::Sender::new(loaded.identity.clone());
-            let state = Mutex::new(State { trust, bundle, loaded, obtained: [now_s; 2] });
+            let (loaded, member) = (bundle.load(now_s)?, Arc::new(Member::new(settings.dir.is_some())?));
+            let identity = watch::Sender::new(Identity { membership: Some(member.clone()), ..loaded.identity.clone() });
+            let state = Mutex::new(State { trust, bundle, loaded, obtained: [now_s; 2], token_expiries: Vec::new() });
             let (failures, workers) = Default::default();
-            Ok(Tls(Arc::new(Shared { source, state, identity, failures, workers })))
+            Ok(Tls(Arc::new(Shared { source, state, identity, member, failures, workers })))
         };
         config.tls.as_ref().map(|settings| create(settings, now_s())).transpose().map_err(|Error(e)| ConfigError(e))
     }
@@ -148,6 +155,38 @@ impl Tls {
         Tls::dialer(tls).with_handshake_timeout(tls.map_or(HELLO_TIMEOUT, |_| TLS_TIMEOUT))
     }
 
+    /// Returns the dialer with which a node that is not a member yet proves its key to a cluster with the CAs `pins`.
+    pub fn joiner_dialer(&self, pins: &[Pin]) -> Dialer {
+        let identity = Identity { pins: pins.into(), ..self.0.identity.borrow().clone() };
+        Dialer::new(HELLO_TIMEOUT).with_identity(watch::channel(identity).1)
+    }
+
+    /// Returns the node's key and its view of the members.
+    pub fn member(&self) -> &Arc<Member> {
+        &self.0.member
+    }
+
+    /// Takes the node's key from `dir`, or creates it there.
+    ///
+    /// # Errors
+    /// Fails if the key's file is corrupt, or cannot be read or written.
+    pub fn load_key(&self, dir: &DataDir) -> Result<(), DirError> {
+        let id = dir.identity().membership.map(|membership| membership.node);
+        let is_found = self.member().load(dir.path(), dir.identity().incarnation, id);
+        let is_found = is_found.map_err(|Error(what)| DirError::Corruption { dir: dir.path().to_owned(), what })?;
+        if is_found { Ok(()) } else { self.save_key(dir) }
+    }
+
+    /// Writes the node's key with its current endorsements to `dir`.
+    ///
+    /// # Errors
+    /// [`DirError::Io`].
+    pub fn save_key(&self, dir: &DataDir) -> Result<(), DirError> {
+        let failed =
+            |e| DirError::Io { path: dir.path().into(), what: "save the key", source: std::io::Error::other(e) };
+        self.member().save(dir.path(), dir.identity().incarnation).map_err(failed)
+    }
+
     /// Returns the threads that run the handshakes.
     pub fn workers(&self) -> &Workers {
         &self.0.workers
@@ -176,14 +215,21 @@ impl Tls {
     /// Returns the figures for the metrics.
     pub fn report(&self) -> Report {
         let (state, Failures { handshakes, datagrams }) = (self.state(), self.failures());
-        let expiry_s = [state.loaded.node_expiry_s, state.loaded.ca_expiry_s];
-        Report { expiry_s, failures: [handshakes.load(Relaxed), datagrams.load(Relaxed)] }
+        let (Loaded { node_expiry_s, ca_expiry_s, .. }, [now_s, _]) = (state.loaded.clone(), now());
+        let token_s = state.token_expiries.iter().map(|(expiry_s, _)| *expiry_s).find(|&expiry_s| expiry_s >= now_s);
+        let expiries = Expiries { certificate_s: node_expiry_s, authority_s: ca_expiry_s, token_s };
+        Report {
+            expiries,
+            has_expired: now_s > node_expiry_s,
+            failures: [handshakes.load(Relaxed), datagrams.load(Relaxed)],
+        }
     }
 
     /// Puts the node's provisional trust into `map`, which is the first map of a secured cluster.
     pub fn found(&self, map: &mut ClusterMap) {
         if let Some(security) = &mut map.security {
-            Arc::make_mut(security).trust.bytes = self.state().trust.encode();
+            let state = self.state();
+            state.trust.found(Arc::make_mut(security), Some(&state.bundle));
         }
     }
 
@@ -203,41 +249,19 @@ impl Tls {
         if trust.has_authority() && matches!(self.0.source, Source::Files(_)) {
             return Err(Error(format!("cluster {} has its own CA; replace --tls-dir by --tls", map.cluster)));
         }
+        let lasting = security.tokens.iter().filter(|token| !token.only_joins());
+        state.token_expiries =
+            lasting.filter_map(|token| Some((token.expires_ms? / 1000, token.name.clone()))).collect();
+        state.token_expiries.sort();
         if trust != state.trust {
+            let replaced = self.0.source.obtain(&trust, now()).and_then(|it| self.replace(&mut state, it, now()));
+            // The refresh task reports files that are unusable at this moment.
             if let Source::Authority(_) = self.0.source {
-                self.replace(&mut state, self.0.source.obtain(&trust, now())?, now())?;
+                replaced?;
             }
             state.trust = trust;
         }
         Ok(())
-    }
-
-    /// Starts the task that renews the node's certificate, or that reloads the operator's files.
-    pub fn start_refreshing(&self, runtime: &Handle) {
-        let tls = self.clone();
-        runtime.spawn(async move {
-            loop {
-                tokio::time::sleep(REFRESH_INTERVAL).await;
-                match tls.refresh(now()) {
-                    Ok(true) => tracing::info!("new connections use a new certificate or new CAs"),
-                    Ok(false) => {}
-                    Err(e) => tracing::warn!("the node keeps its earlier certificate: {e}"),
-                }
-            }
-        });
-    }
-
-    /// Starts the task that calls [`Tls::adopt`] for each later map.
-    pub fn start_following(&self, runtime: &Handle, map: &SharedMap) {
-        let (tls, mut maps) = (self.clone(), map.subscribe());
-        runtime.spawn(async move {
-            while maps.changed().await.is_ok() {
-                let map = maps.borrow_and_update().clone();
-                if let Err(e) = tls.adopt(&map) {
-                    tracing::error!("the node keeps its earlier keys: {e}");
-                }
-            }
-        });
     }
 
     /// Replaces the certificate if it is due for renewal, or if the files have changed. Returns whether it has.
@@ -260,14 +284,16 @@ impl Tls {
     }
 
     fn replace(&self, state: &mut State, bundle: Bundle, now: Times) -> Result<(), Error> {
-        let (mut loaded, old) = (bundle.load(now[0]).or_else(|_| bundle.load(now[1]))?, state.loaded.identity.clone());
-        let keeps_all_authorities = old.pins.iter().all(|pin| loaded.identity.pins.contains(pin));
-        if keeps_all_authorities {
-            loaded.identity.is_retired = old.is_retired.clone();
+        let loaded = bundle.load(now[0]).or_else(|_| bundle.load(now[1]))?;
+        let is_usable = now[0] <= state.loaded.node_expiry_s;
+        if matches!(self.0.source, Source::Files(_)) && is_usable && state.loaded.is_locked_out_by(&loaded, now[0]) {
+            return Err(Error(
+                "the new files replace all CAs at once, which would lock out every client and node; first append the \
+                 new CA to ca.crt and repin the credentials, or restart the node to confirm the change"
+                    .into(),
+            ));
         }
-        self.0.identity.send_replace(loaded.identity.clone());
-        // The links to other nodes end only now, so that their replacements use the new identity.
-        old.is_retired.store(!keeps_all_authorities, Relaxed);
+        self.0.identity.send_replace(Identity { membership: Some(self.0.member.clone()), ..loaded.identity.clone() });
         (state.bundle, state.loaded, state.obtained) = (bundle, loaded, now);
         Ok(())
     }
@@ -307,13 +333,13 @@ mod tests {
         let (issued_s, first) = (tls.state().obtained[0], tls.identity().borrow().clone());
         assert_eq!(tls.refresh([issued_s + RENEW_AFTER_S - 1; 2]), Ok(false));
         assert_eq!(tls.refresh([issued_s + RENEW_AFTER_S; 2]), Ok(true));
-        assert_eq!(tls.report().expiry_s[0], issued_s + RENEW_AFTER_S + NODE_LIFETIME_S);
-        assert!(tls.identity().borrow().key.cert[0] != first.key.cert[0] && !first.is_retired.load(Relaxed));
+        assert_eq!(tls.report().expiries.certificate_s, issued_s + RENEW_AFTER_S + NODE_LIFETIME_S);
+        assert!(tls.identity().borrow().key.cert[0] != first.key.cert[0]);
         assert_eq!(tls.refresh([issued_s; 2]), Ok(true), "the clock was set back");
     }
 
     #[test]
-    fn broken_files_keep_the_certificate_and_a_removed_ca_ends_the_links() {
+    fn broken_files_and_files_that_lock_everyone_out_keep_the_certificate() {
         let dir = tempfile::tempdir().unwrap();
         let write = || Trust::with_authority(now_s()).unwrap().issue(&[], now_s(), 99).unwrap().write(dir.path());
         write().unwrap();
@@ -324,7 +350,8 @@ mod tests {
         std::fs::write(dir.path().join("tls.key"), "half written").unwrap();
         assert!(tls.refresh(now()).is_err() && tls.identity().borrow().pins == first.pins);
         write().unwrap();
-        assert_eq!(tls.refresh(now()), Ok(true));
-        assert!(first.is_retired.load(Relaxed) && !tls.identity().borrow().is_retired.load(Relaxed));
+        assert!(tls.refresh(now()).unwrap_err().0.contains("lock out") && tls.identity().borrow().pins == first.pins);
+        tls.state().loaded.node_expiry_s = 0;
+        assert_eq!(tls.refresh(now()), Ok(true), "an expired certificate protects nobody");
     }
 }

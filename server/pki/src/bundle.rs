@@ -1,14 +1,14 @@
 //! A certificate, its key and the trusted CAs as PEM files. The file names are those of a Kubernetes TLS secret.
 
 use crate::Error;
-use crate::certificate::{Summary, parse_all};
+use crate::certificate::{Summary, expiry_of, is_valid, parse_all};
 use ringkv_net::tls::{self, Identity, NODE_NAME};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
-use std::fs::{DirBuilder, File};
+use std::fs::{DirBuilder, File, Permissions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub struct Bundle {
 pub struct Loaded {
     /// The means to accept and open connections as a node.
     pub identity: Identity,
-    /// The expiry of the node's certificate.
+    /// The expiry of the node's certificate, or of an intermediate certificate on which it depends.
     pub node_expiry_s: u64,
     /// The earliest expiry of a trusted CA.
     pub ca_expiry_s: u64,
@@ -109,17 +109,31 @@ impl Bundle {
         tls::verify_node(&key.cert, &pins, UnixTime::since_unix_epoch(Duration::from_secs(now_s))).map_err(|e| {
             Error(format!(
                 "{CHAIN_FILE} is not a node's certificate ({e}); it must be valid now, descend from a CA in \
-                 {CA_FILE}, allow server authentication, and have the DNS name {NODE_NAME}"
+                 {CA_FILE}, allow server authentication, and have the DNS name {NODE_NAME} without a wildcard"
             ))
         })?;
-        let (node_expiry_s, ca_expiry_s) = (earliest_expiry_s(&key.cert[..1])?, earliest_expiry_s(&authorities)?);
-        let identity = Identity { key: Arc::new(key), pins, is_retired: Arc::default() };
+        let (node_expiry_s, ca_expiry_s) = (expiry_of(&key.cert, &pins, now_s), earliest_expiry_s(&authorities)?);
+        let identity = Identity { key: Arc::new(key), pins, membership: None };
         Ok(Loaded { identity, node_expiry_s, ca_expiry_s })
     }
 }
 
-fn earliest_expiry_s(certificates: &[CertificateDer<'_>]) -> Result<u64, Error> {
-    certificates.iter().try_fold(u64::MAX, |earliest, der| Ok(earliest.min(Summary::of(der)?.expiry_s)))
+impl Loaded {
+    /// Returns whether changing to `next` would lock out every client and node that trusts only this bundle's CAs.
+    pub fn is_locked_out_by(&self, next: &Loaded, now_s: u64) -> bool {
+        let (old, new) = (&self.identity, &next.identity);
+        !new.pins.iter().any(|pin| old.pins.contains(pin)) && !is_valid(&new.key.cert, &old.pins, now_s)
+    }
+}
+
+/// Returns the earliest expiry of the CAs, of which each may have several certificates.
+fn earliest_expiry_s(authorities: &[CertificateDer<'_>]) -> Result<u64, Error> {
+    let mut expiries = std::collections::BTreeMap::new();
+    for der in authorities {
+        let expiry_s = expiries.entry(tls::pin(der)).or_insert(0);
+        *expiry_s = Summary::of(der)?.expiry_s.max(*expiry_s);
+    }
+    Ok(expiries.into_values().min().unwrap_or(u64::MAX))
 }
 
 fn read(dir: &Path, name: &str) -> Result<String, Error> {
@@ -137,10 +151,25 @@ fn read(dir: &Path, name: &str) -> Result<String, Error> {
 /// # Errors
 /// Fails if the file cannot be written. It then keeps its old content.
 pub fn write_private(path: &Path, text: &str, owner: Option<(u32, u32)>) -> io::Result<()> {
+    replace(path, text.as_bytes(), owner, 0o600)
+}
+
+/// Replaces the content of the existing file at `path` atomically. It keeps its owner and its mode, and a symbolic link
+/// to it stays one, so that the application that uses it can still read it.
+///
+/// # Errors
+/// Those of [`write_private`].
+pub fn rewrite(path: &Path, text: &str) -> io::Result<()> {
+    let (path, old) = (path.canonicalize()?, path.metadata()?);
+    replace(&path, text.as_bytes(), Some((old.uid(), old.gid())), old.mode() & 0o777)
+}
+
+pub(crate) fn replace(path: &Path, bytes: &[u8], owner: Option<(u32, u32)>, mode: u32) -> io::Result<()> {
     let temporary = path.with_file_name(format!(".ringkv-{:016x}", rand::random::<u64>()));
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
     let (user, group) = owner.unzip();
-    let written = file.write_all(text.as_bytes()).and_then(|()| std::os::unix::fs::fchown(&file, user, group));
+    let written = file.write_all(bytes).and_then(|()| std::os::unix::fs::fchown(&file, user, group));
+    let written = written.and_then(|()| file.set_permissions(Permissions::from_mode(mode)));
     let renamed = written.and_then(|()| file.sync_all()).and_then(|()| std::fs::rename(&temporary, path));
     renamed.inspect_err(|_| drop(std::fs::remove_file(&temporary)))
 }

@@ -2,9 +2,10 @@
 
 use crate::Error;
 use base64::Engine;
-use ringkv_net::tls::{Pin, pin};
-use rustls::pki_types::CertificateDer;
+use ringkv_net::tls::{Pin, is_pinned, pin, verify_node};
 use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use std::time::Duration;
 use x509_parser::certificate::X509Certificate;
 
 /// The facts about a certificate that an operator needs.
@@ -34,14 +35,47 @@ impl Summary {
     }
 }
 
-/// Returns the certificate of the CA that has issued the first certificate of `chain`, if the chain has it.
+/// Returns the certificate of the nearest root CA from which the first certificate of `chain` descends. If the chain
+/// has no such root, that is the last intermediate CA.
+pub fn authority_of<'c>(chain: &'c [CertificateDer<'static>]) -> Option<&'c CertificateDer<'static>> {
+    let (mut issuer, others) = (Summary::of(chain.first()?).ok()?.issuer, &chain[1..]);
+    let mut found = None;
+    for _ in others {
+        let named =
+            others.iter().filter_map(|der| Some((der, Summary::of(der).ok().filter(|it| it.subject == issuer)?)));
+        // A cross-certificate has the subject of a root. A renewed root may be listed beside its earlier certificate.
+        let Some((der, ca)) = named.max_by_key(|(_, ca)| (ca.issuer == issuer, ca.expiry_s)) else { break };
+        (found, issuer) = (Some(der), ca.issuer);
+        if issuer == ca.subject {
+            break;
+        }
+    }
+    found
+}
+
+/// Returns the last second at which a verifier with `pins` accepts the node that sends `chain`, which is valid at
+/// `now_s`. A certificate that the verifier does not need has no effect on it.
+pub fn expiry_of(chain: &[CertificateDer<'static>], pins: &[Pin], now_s: u64) -> u64 {
+    let ends =
+        chain.iter().filter_map(|der| Summary::of(der).ok()).map(|it| it.expiry_s).filter(|&end_s| end_s >= now_s);
+    ends.filter(|end_s| !is_valid(chain, pins, end_s + 1)).min().unwrap_or(now_s)
+}
+
+/// Returns the pins for a new credential, given the `chain` of a node and the `known` pins of a credential in use.
 ///
-/// A self-signed certificate is preferred to a cross-certificate of the same CA.
-pub fn issuer_of<'c>(chain: &'c [CertificateDer<'static>]) -> Option<&'c CertificateDer<'static>> {
-    let (leaf, others) = chain.split_first()?;
-    let name = Summary::of(leaf).ok()?.issuer;
-    let named = others.iter().filter_map(|der| Some((der, Summary::of(der).ok().filter(|ca| ca.subject == name)?)));
-    named.max_by_key(|(_, ca)| ca.issuer == name).map(|(der, _)| der)
+/// These are the pin of the node's CA, and those of the known CAs that the node trusts besides it, as it does while an
+/// operator changes the CA. The predecessors of the node's CA are left out.
+pub fn pins_for_credential(chain: &[CertificateDer<'static>], known: &[Pin], now_s: u64) -> Vec<Pin> {
+    let others = chain.iter().skip(1).filter(|der| is_pinned(der, known)).map(|der| pin(der));
+    authority_of(chain)
+        .map(|der| pin(der))
+        .into_iter()
+        .chain(others.filter(|&it| !is_valid(chain, &[it], now_s)))
+        .collect()
+}
+
+pub(crate) fn is_valid(chain: &[CertificateDer<'static>], pins: &[Pin], time_s: u64) -> bool {
+    verify_node(chain, pins, UnixTime::since_unix_epoch(Duration::from_secs(time_s))).is_ok()
 }
 
 /// Returns the pins of the certificates in the text `pem`. `source` names the text in an error.

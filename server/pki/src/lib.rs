@@ -1,17 +1,20 @@
 //! The certificates and keys of a secured cluster, which `kvnode`, `kvctl` and `kvproxy` share.
 //!
 //! A [`Bundle`] is a node's certificate, key and CAs as PEM text. An operator supplies it as files, or a node issues it
-//! to itself from the cluster's [`Trust`]. A [`JoinToken`] lets a new node obtain that trust. All times are seconds
-//! since the Unix epoch. `docs/design/tls.md` explains the design.
+//! to itself from the cluster's [`Trust`]. Clients rely on that certificate, and nodes on each
+//! other's [`Member`] key. A [`JoinToken`] lets a new node join. All times are seconds since the Unix epoch.
+//! `docs/design/tls.md` explains the design.
 
 mod bundle;
 mod certificate;
 mod join_token;
+mod member;
 mod trust;
 
-pub use bundle::{Bundle, Loaded, ServerFiles, write_private};
-pub use certificate::{Summary, issuer_of, pins_of, to_pem};
+pub use bundle::{Bundle, Loaded, ServerFiles, rewrite, write_private};
+pub use certificate::{Summary, authority_of, expiry_of, pins_for_credential, pins_of, to_pem};
 pub use join_token::JoinToken;
+pub use member::{KEY_FILE, Member};
 pub use trust::{NODE_LIFETIME_S, Trust};
 
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -2,10 +2,12 @@
 
 use crate::Error;
 use crate::bundle::{Bundle, ServerFiles};
-use crate::certificate::{parse_all, pins_of};
+use crate::certificate::{parse_all, pins_of, to_pem};
 use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair};
 use rcgen::{ExtendedKeyUsagePurpose, KeyUsagePurpose};
-use ringkv_net::tls::{NODE_NAME, Pin};
+use ringkv_net::tls::{NODE_NAME, Pin, pin};
+use ringkv_wire::access::{self, Security, TokenHash};
+use ringkv_wire::msg::admin::Command;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -20,18 +22,28 @@ const BACKDATE_S: u64 = DAY_S;
 const TIME_MAX_S: u64 = 253_402_300_799;
 /// The number of rotations that an old credential outlasts. A verifier follows at most 6 intermediate certificates.
 const FORMER_MAX: usize = 4;
+/// The most CAs of the operator that are remembered, and the most bytes of their first certificates.
+const KNOWN_MAX: usize = 128;
+const FIRST_BYTES_MAX: usize = 12 << 10;
 
 /// The gossip keys of a cluster and, unless the operator supplies the certificates, its certificate authority (CA).
 ///
-/// The cluster map holds the encoded value. A rotation has two steps: after [`Trust::rotate`] nodes use the new secrets
-/// and still accept the old ones, and after [`Trust::retire`] they accept only the new ones.
+/// The cluster map holds the encoded value. Nodes recognize each other by their own keys, so a rotation takes one
+/// step, and a node that has missed it still catches up.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trust {
     current: Generation,
-    /// The secrets that an unfinished rotation replaces.
+    /// The secrets that an unfinished rotation of release 0.1 replaces. They count until the next rotation.
     previous: Option<Generation>,
     /// The earlier CAs, newest first. Clients that pin one of them still accept the nodes.
     former: Vec<Former>,
+    /// The operator's CAs that a node has had. Each gets a token only once, so that a revoked one stays revoked.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    known: Vec<TokenHash>,
+    /// The certificates of the operator's first CAs, as PEM text. Credentials of release 0.1 pin them as a whole, so
+    /// the nodes go on sending them after a renewal.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    first: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,12 +64,21 @@ struct Authority {
 struct Former {
     certificate: String,
     cross_certificate: String,
+    /// The first revision of the trust state that has the successor. Release 0.1 has not recorded it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    replaced_revision: Option<u64>,
 }
 
 impl Trust {
     /// Creates the secrets of a new cluster whose operator supplies the certificates.
     pub fn without_authority() -> Trust {
-        Trust { current: Generation::new(None), previous: None, former: Vec::new() }
+        Trust {
+            current: Generation::new(None),
+            previous: None,
+            former: Vec::new(),
+            known: Vec::new(),
+            first: Vec::new(),
+        }
     }
 
     /// Creates the secrets of a new cluster, with a CA that is valid for 10 years.
@@ -90,11 +111,6 @@ impl Trust {
         self.current.authority.is_some()
     }
 
-    /// Returns whether [`Trust::retire`] has yet to end a rotation.
-    pub fn is_rotating(&self) -> bool {
-        self.previous.is_some()
-    }
-
     /// Returns the keys with which gossip is accepted. The first one is used for sending.
     pub fn gossip_keys(&self) -> Vec<[u8; 32]> {
         self.generations().map(|generation| generation.gossip_key).collect()
@@ -105,35 +121,76 @@ impl Trust {
         pins_of(&self.current.authority.as_ref()?.certificate, "the CA").ok()?.pop()
     }
 
-    /// Returns whether a client with `pins` accepts the certificates of the newest CA. Without a CA, this is true.
-    pub fn is_accepted_by(&self, pins: &[Pin]) -> bool {
-        let former = self.former.iter().flat_map(|former| pins_of(&former.certificate, "the CA")).flatten();
-        !self.has_authority() || former.chain(self.pin()).any(|pin| pins.contains(&pin))
-    }
-
-    /// Begins a rotation. The old CA signs the new one, so a side that knows only the old CA accepts new certificates.
+    /// Replaces the gossip key and the CA. The old CA signs the new one, so a client that knows only the old CA accepts
+    /// new certificates. `revision` is that of the trust state that will hold the result.
     ///
     /// # Errors
-    /// Fails during a rotation, or if the old CA is unusable.
-    pub fn rotate(&self, now_s: u64) -> Result<Trust, Error> {
-        if self.is_rotating() {
-            return Err(Error("the last rotation has not finished".into()));
-        }
+    /// Fails if the old CA is unusable.
+    pub fn rotate(&self, revision: u64, now_s: u64) -> Result<Trust, Error> {
         let (mut former, mut authority) = (self.former.clone(), None);
         if let Some(old) = &self.current.authority {
             let (new, mut params, key) = Authority::generate(now_s)?;
             params.use_authority_key_identifier_extension = true;
-            let cross_certificate = params.signed_by(&key, &old.issuer()?)?.pem();
-            former.insert(0, Former { certificate: old.certificate.clone(), cross_certificate });
+            let (certificate, cross_certificate) =
+                (old.certificate.clone(), params.signed_by(&key, &old.issuer()?)?.pem());
+            former.insert(0, Former { certificate, cross_certificate, replaced_revision: Some(revision) });
             former.truncate(FORMER_MAX);
             authority = Some(new);
         }
-        Ok(Trust { current: Generation::new(authority), previous: Some(self.current.clone()), former })
+        Ok(Trust { current: Generation::new(authority), previous: None, former, ..self.clone() })
     }
 
-    /// Ends a rotation. A node that lacks the result of [`Trust::rotate`] can no longer reach the others.
-    pub fn retire(&self) -> Trust {
-        Trust { previous: None, ..self.clone() }
+    /// Makes this the trust of a new cluster, whose founder has `bundle`.
+    pub fn found(&self, security: &mut Security, bundle: Option<&Bundle>) {
+        let mut trust = self.clone();
+        bundle.into_iter().flat_map(|bundle| trust.learn(bundle)).for_each(|authority| security.admit(authority));
+        security.trust.bytes = trust.encode();
+    }
+
+    /// Returns the command that a member with `bundle` must send, if `security` waits for a rotation or is incomplete.
+    ///
+    /// # Errors
+    /// Fails if the trust state is malformed, or its CA is unusable.
+    pub fn next_command(security: &Security, bundle: &Bundle, now_s: u64) -> Result<Option<Command>, Error> {
+        let (mut trust, revision) = (Trust::decode(&security.trust.bytes)?, security.trust.revision);
+        let authorities = trust.learn(bundle);
+        if security.rotation.is_some() {
+            trust = trust.rotate(revision.wrapping_add(1), now_s)?;
+        }
+        let outdated_before =
+            trust.former.get(FORMER_MAX - 1).map_or(0, |oldest| oldest.replaced_revision.unwrap_or(1));
+        let is_due =
+            security.rotation.is_some() || !authorities.is_empty() || outdated_before != security.trust.outdated_before;
+        let trust = access::Trust { revision, outdated_before, bytes: trust.encode() };
+        Ok(is_due.then_some(Command::ReplaceTrust { trust, authorities }))
+    }
+
+    /// Remembers the operator's CAs in `bundle`, and returns the new ones.
+    fn learn(&mut self, bundle: &Bundle) -> Vec<TokenHash> {
+        let mut new = Vec::new();
+        let (is_first, has_own) = (self.known.is_empty(), self.has_authority());
+        for der in parse_all(&bundle.authorities, "the CA").into_iter().flatten().filter(|_| !has_own) {
+            let (hash, pem) = (TokenHash(pin(&der)), to_pem(&der));
+            if is_first && self.first.concat().len() + pem.len() <= FIRST_BYTES_MAX {
+                self.first.push(pem);
+            }
+            if !self.known.contains(&hash) && self.known.len() < KNOWN_MAX {
+                self.known.push(hash);
+                new.push(hash);
+            }
+        }
+        new
+    }
+
+    /// Adds to the operator's `bundle` the first certificates of its CAs, where these have been renewed since.
+    pub fn complete(&self, mut bundle: Bundle) -> Bundle {
+        let current = parse_all(&bundle.authorities, "the CA").unwrap_or_default();
+        for der in self.first.iter().flat_map(|pem| parse_all(pem, "the CA")).flatten() {
+            if !current.contains(&der) && current.iter().any(|it| pin(it) == pin(&der)) {
+                bundle.server.chain += &format!("\n{}", to_pem(&der));
+            }
+        }
+        bundle
     }
 
     /// Issues a node's certificate with a new key, valid for `lifetime_s` but at most as long as a new CA.
@@ -232,26 +289,23 @@ mod tests {
     }
 
     #[test]
-    fn nodes_one_step_apart_accept_each_other_and_the_retired_ca_is_refused() {
-        let before = Trust::with_authority(NOW_S).unwrap();
-        let during = Trust::decode(&before.rotate(NOW_S).unwrap().encode()).unwrap();
-        let nodes = [&before, &during, &during.retire(), &Trust::with_authority(NOW_S).unwrap()].map(node);
-        let accepted = nodes.each_ref().map(|judge| nodes.each_ref().map(|node| accepts_at(&judge.pins, node, NOW_S)));
-        let (yes, no) = (true, false);
-        assert_eq!(accepted, [[yes, yes, yes, no], [yes, yes, yes, no], [no, yes, yes, no], [no, no, no, yes]]);
-        assert!(during.gossip_keys()[1] == before.gossip_keys()[0] && during.retire().gossip_keys().len() == 1);
-        assert!(during.rotate(NOW_S).is_err());
-    }
-
-    #[test]
-    fn pin_outlasts_four_rotations() {
-        let mut trust = Trust::with_authority(NOW_S).unwrap();
-        let first = [trust.pin().unwrap()];
+    fn pin_outlasts_four_rotations_and_the_last_one_announces_that() {
+        let (mut security, mut trust) = (Security::default(), Trust::with_authority(NOW_S).unwrap());
+        trust.found(&mut security, None);
+        let (first, bundle) = (node(&trust), trust.issue(&[], NOW_S, DAY_S).unwrap());
         for rotations in 1..=FORMER_MAX + 1 {
-            trust = trust.rotate(NOW_S).unwrap().retire();
+            assert_eq!(Trust::next_command(&security, &bundle, NOW_S), Ok(None));
+            assert_eq!(security.trust.outdated_before > 0, rotations > FORMER_MAX);
+            let due = Security { rotation: Some(access::Rotation { eviction_epoch: 0 }), ..security.clone() };
+            let Ok(Some(Command::ReplaceTrust { trust: new, .. })) = Trust::next_command(&due, &bundle, NOW_S) else {
+                panic!()
+            };
+            (trust, security.trust) =
+                (Trust::decode(&new.bytes).unwrap(), access::Trust { revision: new.revision + 1, ..new });
             let node = node(&trust);
-            assert_eq!(accepts_at(&first, &node, NOW_S), rotations <= FORMER_MAX, "after {rotations}");
-            assert_eq!(crate::issuer_of(&node.key.cert).map(|der| ringkv_net::tls::pin(der)), trust.pin());
+            assert_eq!(accepts_at(&first.pins, &node, NOW_S), rotations <= FORMER_MAX, "after {rotations}");
+            assert!(!accepts_at(&node.pins, &first, NOW_S) && trust.gossip_keys().len() == 1);
+            assert_eq!(crate::pins_for_credential(&node.key.cert, &first.pins, NOW_S), [trust.pin().unwrap()]);
         }
     }
 
@@ -285,7 +339,7 @@ mod tests {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
         let authority = Authority { certificate: params.self_signed(&key).unwrap().pem(), key: key.serialize_pem() };
         let old = Trust { current: Generation::new(Some(authority)), ..Trust::without_authority() };
-        let new = old.rotate(NOW_S).unwrap();
+        let new = old.rotate(1, NOW_S).unwrap();
         assert!([&old, &new].iter().all(|trust| accepts_at(&[old.pin().unwrap()], &node(trust), NOW_S)));
         for pem in [old.issue(&[], NOW_S, DAY_S).unwrap().server.key, new.current.authority.unwrap().key] {
             assert_eq!(KeyPair::from_pem(&pem).unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);

@@ -249,6 +249,14 @@ impl TestCluster {
         self.wait_for(|survey| survey::check_health(survey, &mut targets))
     }
 
+    /// Returns the data directory of `node`, which is deleted together with the cluster.
+    ///
+    /// # Errors
+    /// Fails if the cluster has no such node.
+    pub fn data_dir(&self, node: NodeId) -> Result<&std::path::Path, Error> {
+        Ok(&self.node(node)?.config.data_dir)
+    }
+
     fn create(&self, name: &str, eventual: Option<EventualSetting>) -> Result<(), Error> {
         self.wait_for(|survey| survey::leader(survey, ShardId::META))?;
         let options = KeyspaceOptions { shards: self.shards(), eventual, ..KeyspaceOptions::default() };

@@ -34,10 +34,11 @@ audit_load() {
 
 # audit_check HISTORY: checks a history against the replicas, and against what the cluster promises in this round.
 #
-# A wipe may lose the writes that have only one copy. Quorums overlap only if no replica is wiped or evacuated.
+# A wipe or an eviction may lose the writes that have only one copy. Quorums overlap only if no replica is wiped or
+# evacuated.
 audit_check() {
     local promises=()
-    if [[ $scenario == wipe || $scenario == rollout ]]; then
+    if [[ $scenario =~ ^(wipe|rollout|evict)$ ]]; then
         promises=(--lost-nodes 1)
     elif [ "$replace_after" = 10m ]; then
         promises=(--overlap-replicas "$replicas")

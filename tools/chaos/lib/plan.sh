@@ -1,6 +1,6 @@
 # Generates a round's configuration, membership changes and fault schedule from its seed. Sourced by `run`.
 
-all_scenarios=' replace resize wipe split lasting rollout reboot full '
+all_scenarios=' replace evict resize wipe split lasting rollout reboot full '
 # The order matters: changing it changes the schedule of every seed.
 all_faults=(minority isolate-leader isolate-meta no-majority one-way partial flap loss client
     pause pause-leader kill kill-leader kill-all power power-all disk-full)
@@ -43,7 +43,7 @@ plan_membership() {
     local i roles=(source destination meta-leader sender) store_damages=(store wal manifest)
     replicas=3 shards=8 move_rate=16MiB
     case $scenario in
-        replace)
+        replace | evict)
             random_of 3 3 5; nodes=${requested_nodes:-$REPLY} hosts=$((nodes + 1))
             move_rate=576KiB # The moves then last for most of the faults.
             random_of 3 5; [ "$nodes" != 5 ] || replicas=$REPLY ;;
@@ -72,7 +72,7 @@ plan_membership() {
 # Sets `plan`. Each element is `start_ms fault first second duration_ms`; `first` and `second` select two members.
 plan_faults() {
     local fault at ms first second choice=() wanted=$selected_faults last=$((seconds * 1000))
-    [ -n "$wanted" ] || wanted=$([[ $scenario == replace || $scenario == split ]] && echo all || echo none)
+    [ -n "$wanted" ] || wanted=$([[ $scenario =~ ^(replace|evict|split)$ ]] && echo all || echo none)
     for fault in "${all_faults[@]}"; do
         [[ ",$wanted," == *,all,* || ",$wanted," == *",$fault,"* ]] || continue
         [ -z "$disks" ] && [[ $disk_faults == *" $fault "* ]] && continue

@@ -34,6 +34,27 @@ scenario_replace() {
     sleep_until "$drain_ms"; drain "${order[0]}" && remove "${order[0]}" && await_settled "the removal"
 }
 
+# try_evict HOST: succeeds if the node is evicted, also by an earlier attempt, and whether or not all nodes know of it.
+try_evict() {
+    try_command node evict "h$1" --timeout 1s || grep -qE '^Evicted|is not the ID, name or address' "$dir/unsettled.txt"
+}
+
+# A running node is evicted, in half of the rounds the meta leader. Only then does another node join.
+scenario_evict() {
+    local victim
+    sleep_until "$drain_ms"
+    REPLY=$((order[0] % nodes + 1))
+    [ "${aims_at_meta[0]}" = 0 ] || meta_leader "$REPLY"
+    victim=$REPLY
+    await "$(settle_seconds)" "the eviction of h$victim" try_evict "$victim" || return 1
+    record "evict: h$victim"
+    lock "$victim"; rm "$dir/h$victim.member"; unlock "$victim"
+    [ -z "$tls" ] || renew_join_token || return 1
+    join "$hosts"
+    await_settled "the eviction" || return 1
+    [ -z "$tls" ] || check_locked_out "$victim"
+}
+
 set_move_rate() { await "$(settle_seconds)" "a new move rate" try_command cluster settings --move-rate "$1"; }
 
 # Three nodes grow to five and shrink to three. In both phases, a node is killed during a move. Until that kill, a low

@@ -10,7 +10,7 @@ security_settings() {
 # found_secured ARGUMENT..: founds the cluster with these options, and waits until it has grown to all founders.
 found_secured() {
     in_net h1 timeout 90 "$bin/kvctl" cluster init --data-dir "$dir/h1/data" --credential-out "$dir/admin.credential" \
-        --join-token-out "$dir/join.token" "$@" 3>&- || return 1
+        --join-token-out "$dir/join.token" --join-uses 16 "$@" 3>&- || return 1
     export RINGKV_CREDENTIAL_FILE=$dir/admin.credential
     await 90 "the nodes to join" is_settled
 }
@@ -25,5 +25,18 @@ rotate_during_faults() {
     fi
 }
 
-# Finishes the rotation, or runs a second one.
-rotate_after_faults() { await 30 "the rotation of the CA" try_command tls rotate; }
+# Repins the credential that the loads use, and runs another rotation.
+rotate_after_faults() {
+    await 30 "the repinning" try_command tls repin "$dir/admin.credential" &&
+        await 30 "the rotation of the CA" try_command tls rotate
+}
+
+# renew_join_token: replaces the join token, which an eviction has revoked.
+renew_join_token() {
+    await "$(settle_seconds)" "a join token" try_command node token --join-token-out "$dir/join.token"
+}
+
+# check_locked_out HOST: checks that the directory of an evicted node cannot create an administrator.
+check_locked_out() {
+    ! try_command token recover --data-dir "$dir/h$1/data" || record "finding: the directory of h$1 has created a token"
+}

@@ -1,27 +1,47 @@
 //! Serialization of the security section, which ends the cluster map (PROTOCOL.md §12.1).
 
-use super::{Grant, Right, Security, TokenHash, TokenInfo, Trust};
+use super::{Grant, Right, Rotation, Security, TokenHash, TokenInfo, Trust};
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
+use crate::ids::NodeId;
 use crate::limits::{GRANTS_MAX, TOKENS_MAX, TRUST_BYTES_MAX};
 use crate::ring::encoding::{decode_list, decode_text, decode_variant, ensure, put_list, put_text};
 
 const TOKEN_BYTES_MIN: usize = 53;
 const GRANT_BYTES_MIN: usize = 2;
+/// The first byte of the section: not secured, secured, or secured with the fields that release 0.1 lacks.
+const UNSECURED: u8 = 0;
+const BASIC: u8 = 1;
+const EXTENDED: u8 = 2;
 
 impl Security {
     /// Appends the section of a map to `out`. `None` stands for a cluster that is not secured.
     pub(crate) fn encode(security: Option<&Security>, out: &mut Vec<u8>) {
-        out.put_u8(security.is_some().into());
-        let Some(Security { tokens, trust }) = security else { return };
+        let Some(security @ Security { tokens, trust, rotation }) = security else { return out.put_u8(UNSECURED) };
+        out.put_u8(if security.is_extended() { EXTENDED } else { BASIC });
         put_list(tokens, out, put_token);
         out.put_u64(trust.revision);
         out.put_u32(trust.bytes.len() as u32);
         out.put(&trust.bytes);
+        if security.is_extended() {
+            out.put_u64(trust.outdated_before);
+            out.put_u64(rotation.map_or(u64::MAX, |rotation| rotation.eviction_epoch));
+            for token in tokens {
+                out.put_u32(token.joins_left.unwrap_or(u32::MAX));
+                out.put_u32(token.origin.map_or(0, |node| node.0));
+                out.put_u64(token.pinned_revision);
+            }
+        }
+    }
+
+    fn is_extended(&self) -> bool {
+        let is_extended = |it: &TokenInfo| it.joins_left.is_some() || it.origin.is_some() || it.pinned_revision > 0;
+        self.trust.outdated_before > 0 || self.rotation.is_some() || self.tokens.iter().any(is_extended)
     }
 
     pub(crate) fn decode(r: &mut Reader) -> Result<Option<Security>, WireError> {
-        if !decode_variant(r, "security flag", [false, true], u8::from)? {
+        let layout = decode_variant(r, "security flag", [UNSECURED, BASIC, EXTENDED], u8::from)?;
+        if layout == UNSECURED {
             return Ok(None);
         }
         let tokens = decode_list(r, "tokens", TOKEN_BYTES_MIN, decode_token)?;
@@ -29,7 +49,19 @@ impl Security {
         ensure(tokens.is_sorted_by(|a, b| a.hash < b.hash), "order of tokens", 0)?;
         let (revision, length) = (r.u64()?, r.u32()? as usize);
         check_limit("trust bytes", length, TRUST_BYTES_MAX)?;
-        Ok(Some(Security { tokens, trust: Trust { revision, bytes: r.take(length)?.to_vec() } }))
+        let trust = Trust { revision, outdated_before: 0, bytes: r.take(length)?.to_vec() };
+        let mut security = Security { tokens, trust, rotation: None };
+        if layout == EXTENDED {
+            security.trust.outdated_before = r.u64()?;
+            security.rotation = Some(Rotation { eviction_epoch: r.u64()? }).filter(|it| it.eviction_epoch != u64::MAX);
+            for token in &mut security.tokens {
+                token.joins_left = Some(r.u32()?).filter(|&joins| joins != u32::MAX);
+                token.origin = Some(NodeId(r.u32()?)).filter(|node| node.0 != 0);
+                token.pinned_revision = r.u64()?;
+            }
+            ensure(security.is_extended(), "security flag", layout.into())?;
+        }
+        Ok(Some(security))
     }
 }
 
@@ -53,6 +85,9 @@ fn decode_token(r: &mut Reader) -> Result<TokenInfo, WireError> {
         expires_ms: Some(r.u64()?).filter(|&ms| ms != u64::MAX),
         name: decode_text(r, "token name")?,
         grants: decode_list(r, "grants", GRANT_BYTES_MIN, decode_grant)?,
+        joins_left: None,
+        origin: None,
+        pinned_revision: 0,
     };
     check_limit("grants", token.grants.len(), GRANTS_MAX)?;
     Ok(token)

@@ -17,7 +17,7 @@ pub enum Right {
     Write = 3,
     /// Creates, alters and drops a keyspace. On the whole cluster, it permits every admin command except a join.
     Admin = 4,
-    /// Adds a node, which then receives the cluster's keys. It exists only for the whole cluster.
+    /// Adds a node, which then receives the cluster's keys as a member. It exists only for the whole cluster.
     Join = 5,
 }
 

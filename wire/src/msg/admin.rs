@@ -59,6 +59,16 @@ pub enum Command {
     Remove(NodeId),
     /// Like [`Command::Remove`], but accepts the loss of the eventual writes that only this node holds.
     ForceRemove(NodeId),
+    /// Expels a node at once, with or without a spare for its replicas. In a secured cluster, the command also revokes
+    /// all join tokens and the tokens that [stem from](TokenInfo::origin) the node, and requests a rotation.
+    Evict {
+        /// The node. It may have been removed already.
+        node: NodeId,
+        /// Accepts that shards lose their majority, and what [`Command::Rotate`] accepts with this flag.
+        force: bool,
+        /// Keeps the tokens that stem from the node.
+        keep_tokens: bool,
+    },
     /// Creates an empty keyspace, in the first pool that has the requested counts or else in a new pool.
     CreateKeyspace {
         /// 1 to 255 ASCII letters, digits, `_`, `-` and `.`.
@@ -111,6 +121,13 @@ pub enum Command {
         /// Confirms the change for the other keyspaces of the pool. Without it, the refusal names them.
         whole_pool: bool,
     },
+    /// Sets or removes the size limit for a name. It applies to the present and to any later keyspace of that name.
+    LimitKeyspace {
+        /// The keyspace, which need not exist.
+        name: String,
+        /// At least 1 MiB. `None` removes the limit.
+        bytes: Option<u64>,
+    },
     /// Deletes a keyspace and its data. A pool other than the default pool is deleted with its last keyspace.
     DropKeyspace {
         /// The keyspace.
@@ -161,6 +178,12 @@ pub enum Command {
         grants: Vec<Grant>,
         /// The time after which the token expires, from 1 ms to 100 years. `None` means never.
         ttl_ms: Option<u64>,
+        /// The number of nodes that may join with a token that has that grant, from 1 to 4,096. `None` means 1.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        joins: Option<u32>,
+        /// The [`TokenInfo::origin`]. The store that receives the command sets it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        origin: Option<NodeId>,
     },
     /// Deletes a token, and closes its connections. Refused if no administrator would remain.
     RevokeToken {
@@ -171,17 +194,33 @@ pub enum Command {
     },
     /// Returns [`AdminReply::Tokens`], and changes nothing.
     ListTokens,
-    /// Returns [`AdminReply::Trust`], and changes nothing.
-    ReadTrust,
-    /// Replaces the trust state, and increments its revision. Refused if the revision is no longer the given one.
-    ReplaceTrust(Trust),
+    /// Requests new shared secrets, which a node then creates. Refused if that may lock out a credential or a node.
+    Rotate {
+        /// Accepts such a lockout, except that of the sender.
+        force: bool,
+    },
+    /// Records that the credentials of some tokens now pin the current CA.
+    RecordRepin {
+        /// The tokens. Unknown ones are ignored.
+        hashes: Vec<TokenHash>,
+        /// The [`Trust::revision`] from before the sender has looked up the CA.
+        revision: u64,
+    },
+    /// Replaces the trust state, increments its revision, and ends a rotation. Refused if the revision is no longer the
+    /// given one. Only a node may send it.
+    ReplaceTrust {
+        /// The new state, with the old revision.
+        trust: Trust,
+        /// The key hashes of new CAs of the operator, whose certificates then admit nodes.
+        authorities: Vec<TokenHash>,
+    },
 }
 
 impl Command {
     /// Returns whether the meta leader applies the command only with a current [`Ticket`].
     pub fn needs_ticket(&self) -> bool {
-        use Command::{AcceptClock, Compact, Init, ListTokens, Plan, ReadTrust, Repair, Verify};
-        !matches!(self, Init(_) | Plan(_) | ListTokens | ReadTrust | Compact | Repair | Verify | AcceptClock { .. })
+        use Command::{AcceptClock, Compact, Init, ListTokens, Plan, Repair, Verify};
+        !matches!(self, Init(_) | Plan(_) | ListTokens | Compact | Repair | Verify | AcceptClock { .. })
     }
 }
 
@@ -231,8 +270,6 @@ pub enum AdminReply {
     Verification(VerificationReport),
     /// The result of [`Command::ListTokens`], sorted by name.
     Tokens(Vec<TokenInfo>),
-    /// The result of [`Command::ReadTrust`].
-    Trust(Trust),
     /// The command was not applied, and a retry will not help. The text gives the cause and a remedy.
     Refused(String),
     /// The outcome is unknown, for the given reason. The sender should retry with the same request ID.

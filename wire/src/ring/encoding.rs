@@ -1,13 +1,15 @@
 //! Serialization of the cluster map (PROTOCOL.md §6.3).
 
-use crate::access::{Security, TokenInfo, Trust};
+use crate::access::{NodeKey, Security, TokenInfo, Trust};
 use crate::address::Address;
 use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
 use crate::eventual::{EventualPool, EventualSetting, Resolve};
 use crate::ids::{ClusterId, Generation, Incarnation, KeyspaceId, NodeId, Position, ReplicaId, ShardId, StoreId};
 use crate::limits::{MAP_VERSION_MIN, NAME_BYTES_MAX, VERSION, VERSION_MIN};
+use crate::protocol::Feature;
 use crate::ring::hash::Routing;
+use crate::ring::size_limits::SizeLimits;
 use crate::ring::topology::{
     ClusterMap, ClusterSettings, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo, ReplicaInfo, ReplicaRole,
     ShardInfo, ShardState, StoreReset, WatchSetting,
@@ -27,7 +29,9 @@ const WATCHED: u8 = 0x80;
 /// A flag in the same byte: the settings of an eventual keyspace come last.
 const EVENTUAL: u8 = 0x40;
 /// A flag in a node's state byte: the node's leaders are evicted.
-const EVICTED: u8 = 0x80;
+const LEADERS_OFF: u8 = 0x80;
+/// A flag in the same byte: the node's key follows its resets.
+const HAS_KEY: u8 = 0x40;
 /// Flags of the map: replica moves are paused, and the last backup's time and the predecessor follow the first index.
 const PAUSED: u8 = 1;
 const HAS_BACKUP: u8 = 0x80;
@@ -45,20 +49,33 @@ impl ClusterMap {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u16(self.version);
         self.encode_topology(out);
+        self.encode_private(out);
+    }
+
+    /// Appends the end of the map, of which a client sees only a part.
+    fn encode_private(&self, out: &mut Vec<u8>) {
         Security::encode(self.security.as_deref(), out);
+        self.size_limits.encode(out);
     }
 
     /// Appends a client's copy of the map to `out`. The copy has at most the `version` of the client's connection, no
-    /// trust state, and no token but the client's `own`.
+    /// secrets, and no token but the client's `own`.
     ///
     /// `encoded` must be the output of [`ClusterMap::encode`]. A store keeps it, because encoding is slow.
     pub fn encode_for_client(&self, encoded: &[u8], version: u16, own: Option<&TokenInfo>, out: &mut Vec<u8>) {
         let mut secret = Vec::new();
-        Security::encode(self.security.as_deref(), &mut secret);
+        self.encode_private(&mut secret);
         out.put_u16(self.version.min(version));
         out.put(encoded.get(size_of::<u16>()..encoded.len().saturating_sub(secret.len())).unwrap_or_default());
-        let visible = Security { tokens: own.into_iter().cloned().collect(), trust: Trust::default() };
-        Security::encode(self.security.as_ref().map(|_| &visible), out);
+        let visible = self.security.as_ref().map(|security| Security {
+            tokens: own.into_iter().cloned().collect(),
+            trust: Trust { revision: security.trust.revision, ..Trust::default() },
+            rotation: security.rotation,
+        });
+        Security::encode(visible.as_ref(), out);
+        if version >= Feature::SizeLimits.version() {
+            SizeLimits::visible(self, own).encode(out);
+        }
     }
 
     fn encode_topology(&self, out: &mut Vec<u8>) {
@@ -119,6 +136,7 @@ impl ClusterMap {
             pools: decode_list(&mut r, "pools", POOL_BYTES, decode_pool)?,
             shards: decode_list(&mut r, "shards", SHARD_BYTES_MIN, decode_shard)?,
             security: Security::decode(&mut r)?.map(Arc::new),
+            size_limits: SizeLimits::decode(&mut r)?,
         };
         r.finish()?;
         map.validate()?;
@@ -203,7 +221,7 @@ pub(crate) fn put_text(text: &str, out: &mut Vec<u8>) {
 fn put_node(node: &NodeInfo, out: &mut Vec<u8>) {
     out.put_u32(node.id.0);
     out.put_u64(node.incarnation.0);
-    out.put_u8(node.state as u8 | if node.leaders_evicted { EVICTED } else { 0 });
+    out.put_u8(node.state as u8 | if node.leaders_evicted { LEADERS_OFF } else { 0 } | node.key.map_or(0, |_| HAS_KEY));
     out.put_u16(node.weight);
     out.put_u16(node.stores);
     out.put_u16(node.versions.0);
@@ -217,6 +235,7 @@ fn put_node(node: &NodeInfo, out: &mut Vec<u8>) {
         out.put_u64(reset.epoch);
         out.put_u64(reset.token);
     });
+    node.key.iter().for_each(|key| out.put(&key.0));
 }
 
 fn put_keyspace(keyspace: &KeyspaceInfo, out: &mut Vec<u8>) {
@@ -272,15 +291,15 @@ pub(crate) fn decode_list<T>(
 }
 
 fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {
-    let states = [NodeState::Active, NodeState::Draining, NodeState::Dead, NodeState::Replaced];
+    let states = [NodeState::Active, NodeState::Draining, NodeState::Dead, NodeState::Replaced, NodeState::Evicted];
     let decode_reset = |r: &mut Reader| Ok(StoreReset { store: r.u16()?, epoch: r.u64()?, token: r.u64()? });
     let (id, incarnation, code) = (NodeId(r.u32()?), Incarnation(r.u64()?), r.u8()?);
-    let state = states.into_iter().find(|&state| state as u8 == code & !EVICTED);
+    let state = states.into_iter().find(|&state| state as u8 == code & !(LEADERS_OFF | HAS_KEY));
     Ok(NodeInfo {
         id,
         incarnation,
         state: state.ok_or(WireError::InvalidValue { what: "node state", got: code.into() })?,
-        leaders_evicted: code & EVICTED != 0,
+        leaders_evicted: code & LEADERS_OFF != 0,
         weight: r.u16()?,
         stores: r.u16()?,
         versions: (r.u16()?, r.u16()?),
@@ -289,6 +308,7 @@ fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {
         address: decode_address(r)?.ok_or(WireError::InvalidValue { what: "length of a node's address", got: 0 })?,
         client_address: decode_address(r)?,
         resets: decode_list(r, "resets", RESET_BYTES, decode_reset)?,
+        key: (code & HAS_KEY != 0).then(|| r.layout().map(NodeKey)).transpose()?,
     })
 }
 

@@ -1,5 +1,6 @@
 //! A node's entry in the cluster map.
 
+use crate::access::NodeKey;
 use crate::address::Address;
 use crate::ids::{Incarnation, NodeId, StoreId};
 use crate::limits::{NAME_BYTES_MAX, STORES_MAX};
@@ -33,6 +34,8 @@ pub struct NodeInfo {
     pub versions: Versions,
     /// The last reset of each store that has had one, sorted by store number.
     pub resets: Vec<StoreReset>,
+    /// The key of a node in a secured cluster. A node of release 0.1 has none until it reports one. It never changes.
+    pub key: Option<NodeKey>,
 }
 
 /// Whether a node should host replicas.
@@ -47,6 +50,20 @@ pub enum NodeState {
     Dead = 3,
     /// A new node has taken this node's name or address. The cluster removes this node once it has no replicas.
     Replaced = 4,
+    /// The operator has expelled the node. No member talks to it, and the cluster removes it once it has no replicas.
+    Evicted = 5,
+}
+
+impl NodeState {
+    /// Returns whether the cluster removes the node by itself once it has no replicas.
+    pub fn is_obsolete(self) -> bool {
+        matches!(self, NodeState::Replaced | NodeState::Evicted)
+    }
+
+    /// Returns whether the cluster no longer expects the node to answer.
+    pub fn is_absent(self) -> bool {
+        self == NodeState::Dead || self.is_obsolete()
+    }
 }
 
 /// Records that a store with corrupt files has started again in an empty directory.
@@ -72,6 +89,8 @@ pub struct NodeProfile {
     pub rack: String,
     pub stores: u16,
     pub versions: Versions,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<NodeKey>,
 }
 
 impl NodeProfile {
@@ -103,14 +122,14 @@ impl NodeInfo {
     /// weight, no rack, no separate client address, and the protocol versions of this build.
     pub fn new(id: NodeId, address: Address, stores: u16) -> NodeInfo {
         let (name, incarnation, rack) = (address.to_string(), Incarnation(id.0.into()), String::new());
-        let (client_address, weight, versions) = (None, 100, SUPPORTED);
-        let profile = NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions };
+        let (client_address, weight, versions, key) = (None, 100, SUPPORTED, None);
+        let profile = NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions, key };
         NodeInfo::from_profile(id, profile)
     }
 
     /// Returns the entry of a node that has just joined.
     pub fn from_profile(id: NodeId, profile: NodeProfile) -> NodeInfo {
-        let NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions } = profile;
+        let NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions, key } = profile;
         let (state, resets) = (NodeState::Active, Vec::new());
         NodeInfo {
             id,
@@ -124,14 +143,16 @@ impl NodeInfo {
             stores,
             versions,
             resets,
+            key,
             leaders_evicted: false,
         }
     }
 
     /// Returns the fields that the node itself states.
     pub fn profile(&self) -> NodeProfile {
-        let NodeInfo { name, incarnation, address, client_address, weight, rack, stores, versions, .. } = self.clone();
-        NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions }
+        let NodeInfo { name, incarnation, address, client_address, weight, rack, stores, versions, key, .. } =
+            self.clone();
+        NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions, key }
     }
 
     /// Returns the node's relative share of the replicas: the weight of all its stores.
@@ -163,6 +184,7 @@ impl std::fmt::Display for NodeState {
             NodeState::Draining => "draining",
             NodeState::Dead => "dead",
             NodeState::Replaced => "replaced",
+            NodeState::Evicted => "evicted",
         })
     }
 }

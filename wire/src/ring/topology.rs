@@ -11,6 +11,7 @@ use crate::limits::VERSION;
 use crate::protocol::Feature;
 use crate::ring::hash::{Routing, key_hash, position};
 use crate::ring::placement;
+use crate::ring::size_limits::SizeLimits;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -58,6 +59,8 @@ pub struct ClusterMap {
     pub shards: Vec<ShardInfo>,
     /// The tokens and the trust state, if the cluster is secured.
     pub security: Option<Arc<Security>>,
+    /// The size limits. A client's copy has only those of the keyspaces whose usage its token may see.
+    pub size_limits: SizeLimits,
 }
 
 /// The settings that apply to all nodes of a cluster.
@@ -208,6 +211,7 @@ impl ClusterMap {
         ClusterMap {
             version: nodes.iter().map(|node| node.versions.1).fold(VERSION, u16::min),
             security: None,
+            size_limits: SizeLimits::default(),
             cluster,
             epoch: 1,
             settings: ClusterSettings::default(),
@@ -259,6 +263,11 @@ impl ClusterMap {
         node.0 != 0 && node < self.next_node && self.node(node).is_none()
     }
 
+    /// Returns whether `node` has been removed or evicted, so that no member may talk to it.
+    pub fn is_expelled(&self, node: NodeId) -> bool {
+        self.node(node).map_or_else(|| self.is_removed(node), |info| info.state == NodeState::Evicted)
+    }
+
     /// Returns the number of dropped keyspaces, which never falls from one map to the next.
     pub fn dropped_count(&self) -> u32 {
         self.next_keyspace.0.saturating_sub(self.keyspaces.len() as u32 + 1)
@@ -301,6 +310,22 @@ impl ClusterMap {
         self.keyspaces.iter().find(|k| k.name == name)
     }
 
+    /// Returns the keyspace with this ID.
+    pub fn keyspace_by_id(&self, id: KeyspaceId) -> Option<&KeyspaceInfo> {
+        self.keyspaces.binary_search_by_key(&id, |info| info.id).ok().map(|at| &self.keyspaces[at])
+    }
+
+    /// Returns the size limit of `keyspace` in bytes, if it has one.
+    pub fn size_limit(&self, keyspace: &KeyspaceInfo) -> Option<u64> {
+        self.size_limits.bytes.get(&keyspace.name).copied()
+    }
+
+    /// Returns whether `keyspace` has reached its size limit.
+    #[inline]
+    pub fn is_full(&self, keyspace: KeyspaceId) -> bool {
+        self.size_limits.full.contains(&keyspace)
+    }
+
     /// Returns the shard that owns `key`, or `None` for an unknown keyspace.
     pub fn shard_of(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<&ShardInfo> {
         let info = self.keyspaces.iter().find(|k| k.id == keyspace)?;
@@ -340,9 +365,10 @@ impl ClusterMap {
         self.node_of(store).map(|node| &node.address)
     }
 
-    /// Returns the address at which clients reach `store`, or `None` if the map has no such store.
+    /// Returns the address at which clients reach `store`, or `None` if the map has no such store. An evicted node has
+    /// none either, because it must not see a client's token.
     pub fn client_address(&self, store: StoreId) -> Option<&Address> {
-        self.node_of(store).map(NodeInfo::address_for_clients)
+        self.node_of(store).filter(|node| node.state != NodeState::Evicted).map(NodeInfo::address_for_clients)
     }
 
     fn node_of(&self, store: StoreId) -> Option<&NodeInfo> {

@@ -131,7 +131,7 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
     (
         Cause::Replaced,
         "replaced",
-        "A new node has taken the name or address of a node that still has replicas.",
+        "A node that still has replicas was evicted, or a new node has taken its name or address.",
         "Wait for `kvctl moves`. The cluster rebuilds each replica whose shard has a majority, and then removes the \
          old node. For the other shards, run `kvctl recover`, or drop their keyspaces.",
     ),

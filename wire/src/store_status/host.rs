@@ -39,6 +39,9 @@ pub struct Facts {
 /// How a node runs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Node {
+    /// The times at which the certificates and the first token expire, if the node is secured.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expiries: Option<Expiries>,
     /// The number of core threads.
     pub cores: u64,
     /// The reason why the node has chosen epoll. It is `None` if the operator has.
@@ -52,6 +55,22 @@ pub struct Node {
     pub release: String,
     /// The number of stores.
     pub stores: u64,
+}
+
+/// The coming expiries of a secured node, in seconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expiries {
+    /// The end of the node's certificate, or of an intermediate certificate on which it depends.
+    pub certificate_s: u64,
+    /// The earliest end of a trusted CA.
+    pub authority_s: u64,
+    /// The earliest end of a valid token other than a join token.
+    pub token_s: Option<u64>,
+}
+
+impl Expiries {
+    /// The time before an expiry from which nodes and `kvctl doctor` warn of it.
+    pub const WARNING_S: u64 = 7 * 86_400;
 }
 
 /// The soft resource limits of a process. A limit of `None` means that there is none.

@@ -56,7 +56,7 @@ pub enum HandshakeStatus {
     WrongCluster = 3,
     /// The connection did not reach the requested node or store.
     WrongStore = 4,
-    /// The sender's node was removed from the cluster.
+    /// The sender's node was removed or evicted from the cluster.
     Removed = 5,
     /// The accepting node has not founded or joined a cluster yet.
     NoCluster = 6,
@@ -72,7 +72,7 @@ pub enum HandshakeStatus {
     ExpiredToken = 11,
     /// The token is newer than the cluster map of the accepting side.
     NewToken = 12,
-    /// The sender has the role store, but no node certificate of the cluster.
+    /// The sender has the role store, but has not proved that it is that member.
     NotANode = 13,
     /// The sender is a store that does not support the cluster's active version. The reply's versions start with it.
     Outdated = 14,
@@ -102,7 +102,7 @@ impl fmt::Display for HandshakeStatus {
             HandshakeStatus::WrongStore => {
                 "the node at this address does not run that store; check the nodes' --advertise addresses"
             }
-            HandshakeStatus::Removed => "the connecting node was removed from the cluster",
+            HandshakeStatus::Removed => "the connecting node was removed or evicted from the cluster",
             HandshakeStatus::NoCluster => {
                 "the node belongs to no cluster yet; run `kvctl cluster init` once to found one"
             }
@@ -122,7 +122,7 @@ impl fmt::Display for HandshakeStatus {
             HandshakeStatus::NewToken => {
                 "the node has not learned of the token yet; if this lasts, check the credential and `kvctl status`"
             }
-            HandshakeStatus::NotANode => "only a node with a node certificate of the cluster may connect as a store",
+            HandshakeStatus::NotANode => "only a member of the cluster may connect as a store, and only as itself",
             HandshakeStatus::Outdated => {
                 "the connecting node is too old for the cluster's protocol version; upgrade it"
             }

@@ -147,8 +147,28 @@ fn map_for_a_client_has_its_version_and_no_secret_but_its_own_token() {
     let own = map.security.as_ref().unwrap().tokens[1].clone();
     map.encode(&mut full);
     map.encode_for_client(&full, 10, Some(&own), &mut copy);
-    let visible = Security { tokens: vec![own], ..Security::default() };
+    let mut visible = Security { tokens: vec![own], ..Security::default() };
+    visible.trust.revision = 7;
     assert_eq!(ClusterMap::decode(copy.into()), Ok(ClusterMap { version: 10, security: Some(visible.into()), ..map }));
+}
+
+#[test]
+fn map_for_a_client_has_only_the_size_limits_that_its_token_and_its_version_may_see() {
+    let (mut map, mut full) = (samples::access::secured_map(), Vec::new());
+    let [own, other] = [0, 1].map(|at| map.keyspaces[at].clone());
+    map.size_limits.bytes = [(own.name.clone(), 1 << 20), (other.name, 2 << 20)].into();
+    map.size_limits.full = [own.id, other.id].into();
+    map.encode(&mut full);
+    assert_eq!(ClusterMap::decode(full.clone().into()).as_ref(), Ok(&map));
+    for (grant, version, visible) in
+        [("monitor".into(), 11, 2), (format!("read:{}", own.name), 11, 1), ("admin".into(), 10, 0)]
+    {
+        let (mut token, mut copy) = (map.security.as_ref().unwrap().tokens[1].clone(), Vec::new());
+        token.grants = vec![grant.parse().unwrap()];
+        map.encode_for_client(&full, version, Some(&token), &mut copy);
+        let limits = ClusterMap::decode(copy.into()).unwrap().size_limits;
+        assert_eq!((limits.bytes.len(), limits.full.len()), (visible, visible), "{grant}");
+    }
 }
 
 #[test]

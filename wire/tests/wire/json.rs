@@ -103,16 +103,31 @@ fn access_commands() -> Vec<(Command, &'static str)> {
     let (hash, grants) = (TokenHash([0xab; 32]), vec![Grant::keyspace(Right::Read, "k"), Grant::cluster(Right::Join)]);
     vec![
         (
-            Command::CreateToken { name: "t".into(), hash, grants, ttl_ms: Some(5) },
+            Command::CreateToken {
+                name: "t".into(),
+                hash,
+                grants,
+                ttl_ms: Some(5),
+                joins: Some(2),
+                origin: Some(NodeId(3)),
+            },
             r#"{"create_token":{"name":"t","hash":"abababababababababababababababababababababababababababababababab",
-                "grants":["read:k","join"],"ttl_ms":5}}"#,
+                "grants":["read:k","join"],"ttl_ms":5,"joins":2,"origin":3}}"#,
         ),
         (Command::RevokeToken { name: "t".into(), force: false }, r#"{"revoke_token":{"name":"t","force":false}}"#),
         (Command::ListTokens, r#""list_tokens""#),
-        (Command::ReadTrust, r#""read_trust""#),
+        (Command::Rotate { force: true }, r#"{"rotate":{"force":true}}"#),
         (
-            Command::ReplaceTrust(Trust { revision: 2, bytes: b"key".to_vec() }),
-            r#"{"replace_trust":{"revision":2,"bytes":"a2V5"}}"#,
+            Command::Evict { node: NodeId(3), force: false, keep_tokens: true },
+            r#"{"evict":{"node":3,"force":false,"keep_tokens":true}}"#,
+        ),
+        (Command::RecordRepin { hashes: Vec::new(), revision: 2 }, r#"{"record_repin":{"hashes":[],"revision":2}}"#),
+        (
+            Command::ReplaceTrust {
+                trust: Trust { revision: 2, outdated_before: 1, bytes: b"key".to_vec() },
+                authorities: Vec::new(),
+            },
+            r#"{"replace_trust":{"trust":{"revision":2,"outdated_before":1,"bytes":"a2V5"},"authorities":[]}}"#,
         ),
     ]
 }

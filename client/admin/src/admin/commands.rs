@@ -3,11 +3,14 @@
 use std::time::Duration;
 
 use ringkv_net::redact;
+use ringkv_wire::access::Right;
 use ringkv_wire::address::Address;
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::Command;
+use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::NodeInfo;
+use ringkv_wire::ring::size_limits::SIZE_LIMIT_BYTES_MIN;
+use ringkv_wire::ring::topology::{DEFAULT_POOL, NodeInfo};
 
 use crate::{Admin, AdminError, ClusterMap, NodeId};
 
@@ -15,6 +18,8 @@ use crate::{Admin, AdminError, ClusterMap, NodeId};
 const RACE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of a new keyspace. The default is a strong keyspace in the cluster's first pool.
+///
+/// Only an administrator of the cluster may choose the counts and the size limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyspaceOptions {
     /// The replicas of each shard, from 1 to 9. Default: as in the cluster's first pool.
@@ -27,6 +32,8 @@ pub struct KeyspaceOptions {
     pub watch: Option<Duration>,
     /// Makes the keyspace eventual, with this data type, R and W.
     pub eventual: Option<EventualSetting>,
+    /// The size limit in bytes; see [`Admin::set_size_limit`]. Default: the limit that the name has, if any.
+    pub size_limit: Option<u64>,
 }
 
 impl KeyspaceOptions {
@@ -47,14 +54,45 @@ impl Admin {
     /// # Ok(()) }
     /// ```
     pub async fn create_keyspace(&mut self, name: &str, options: KeyspaceOptions) -> Result<u64, AdminError> {
+        self.check_options(name, options)?;
+        let epoch = self.create_unlimited(name, options).await?;
+        Ok(self.limit_created(name, options).await?.unwrap_or(epoch))
+    }
+
+    /// Checks what the cluster would refuse only after it has created the keyspace.
+    fn check_options(&self, name: &str, options: KeyspaceOptions) -> Result<(), AdminError> {
         crate::restores::check_unreserved(name)?;
-        let KeyspaceOptions { replicas, shards, watch, eventual, .. } = options;
+        let problem = match options.size_limit {
+            None => return Ok(()),
+            Some(..SIZE_LIMIT_BYTES_MIN) => "a size limit must be at least 1 MiB",
+            Some(_) if self.map.has_feature(Feature::SizeLimits) => return self.require(Right::Admin),
+            Some(_) => "a size limit needs a newer protocol version than the cluster uses; upgrade its nodes",
+        };
+        Err(AdminError::Refused(problem.into()))
+    }
+
+    /// Gives a keyspace that now exists the limit of `options`, if they have one.
+    async fn limit_created(&mut self, name: &str, options: KeyspaceOptions) -> Result<Option<u64>, AdminError> {
+        let Some(bytes) = options.size_limit else { return Ok(None) };
+        self.set_size_limit(name, Some(bytes)).await.map(Some).map_err(|error| {
+            AdminError::OutcomeUnknown(format!("keyspace {name} exists, but may lack its size limit: {error}"))
+        })
+    }
+
+    async fn create_unlimited(&mut self, name: &str, options: KeyspaceOptions) -> Result<u64, AdminError> {
+        let KeyspaceOptions { mut replicas, shards, watch, eventual, .. } = options;
+        // The administrator of one keyspace may still name the default count.
+        let default = self.map.pool(DEFAULT_POOL).map(|pool| pool.replicas);
+        replicas.take_if(|&mut count| Some(count) == default && self.require(Right::Admin).is_err());
+        if replicas.is_some() || shards.is_some() {
+            self.require(Right::Admin)?;
+        }
         let (name, routing, watch_ms) = (redact(name.into()), options.routing(), watch.map(millis));
         self.change(Command::CreateKeyspace { name, routing, replicas, shards, watch_ms, eventual }).await
     }
 
-    /// Like [`Admin::create_keyspace`], but returns `None` if the keyspace exists. It then keeps its options.
-    /// Several concurrent callers may all get an epoch.
+    /// Like [`Admin::create_keyspace`], but returns `None` if the keyspace exists. It then keeps its options,
+    /// except that it gets the size limit. Several concurrent callers may all get an epoch.
     ///
     /// # Errors
     /// Also [`AdminError::Refused`] if the keyspace exists with another mode or data type.
@@ -63,7 +101,7 @@ impl Admin {
         name: &str,
         options: KeyspaceOptions,
     ) -> Result<Option<u64>, AdminError> {
-        crate::restores::check_unreserved(name)?;
+        self.check_options(name, options)?;
         let mode = |it: Option<EventualSetting>| it.map_or("strong".into(), |it| format!("eventual ({})", it.resolve));
         // Looking first lets a token without the right to create a keyspace pass.
         self.try_refresh().await;
@@ -72,7 +110,8 @@ impl Admin {
             Some(found) => Err(AdminError::Refused(format!(
                 "keyspace {name} exists, but is {found}; choose another name, or drop it"
             ))),
-            None => Ok(epoch),
+            // A tenant that was faster must not escape its limit.
+            None => self.limit_created(name, options).await.map(|limited| epoch.and(limited.or(epoch))),
         }
     }
 
@@ -82,7 +121,7 @@ impl Admin {
             return self.change(command).await.map(Some);
         }
         // `EnsureKeyspace` lacks the other options, so the map tells whether another caller was faster.
-        match self.create_keyspace(name, options).await {
+        match self.create_unlimited(name, options).await {
             Err(refusal @ AdminError::Refused(_)) => {
                 let appears = async {
                     while self.map.keyspace(name).is_none() && self.refresh(self.map.epoch + 1).await.is_ok() {}
@@ -105,6 +144,14 @@ impl Admin {
     /// Sets [`KeyspaceOptions::watch`]. `None` ends all watches of the keyspace, and invalidates their cursors.
     pub async fn set_watch_retention(&mut self, keyspace: &str, time: Option<Duration>) -> Result<u64, AdminError> {
         self.change(Command::WatchKeyspace { name: redact(keyspace.into()), retention_ms: time.map(millis) }).await
+    }
+
+    /// Sets the size limit of a keyspace to at least 1 MiB, or removes it. Only a cluster's administrator may do so.
+    ///
+    /// A few seconds after the [size](crate::KeyspaceUsage::bytes) has reached the limit, writes that add data fail.
+    /// The limit belongs to the name: the keyspace need not exist yet, and dropping it keeps the limit.
+    pub async fn set_size_limit(&mut self, keyspace: &str, bytes: Option<u64>) -> Result<u64, AdminError> {
+        self.change(Command::LimitKeyspace { name: redact(keyspace.into()), bytes }).await
     }
 
     /// Deletes a keyspace and all its keys for good.
@@ -148,7 +195,7 @@ impl Admin {
         self.change(Command::ForceRemove(node)).await
     }
 
-    async fn change(&mut self, command: Command) -> Result<u64, AdminError> {
+    pub(super) async fn change(&mut self, command: Command) -> Result<u64, AdminError> {
         let epoch = self.apply(command).await?;
         // The command is applied, so a failure to fetch the map must not fail it.
         let _best_effort = self.refresh(epoch).await;

@@ -34,6 +34,7 @@ pub enum Check {
     Compaction,
     Racks,
     Backup,
+    Expiry,
 }
 
 /// How much a finding matters, from least to most.

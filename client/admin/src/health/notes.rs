@@ -3,10 +3,11 @@
 use ringkv_wire::ring::topology::{META_POOL, NodeInfo, NodeState, ShardState};
 
 use super::{Replies, answers, locks, undelivered};
+use crate::admin::usage::near_limit;
 use crate::text::{count, names};
 use crate::{ClusterMap, restores};
 
-/// Describes small pools, moves, splits, old locks, and the nodes that are not simply active and up.
+/// Describes small pools, moves, splits, old locks, full keyspaces, and the nodes that are not simply active and up.
 pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
     let mut notes = Vec::new();
     // Too few nodes are no fault, because a single node would never be healthy.
@@ -28,6 +29,12 @@ pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
     notes.extend(locks::note(replies));
     notes.extend(restores::unfinished(map).map(|target| {
         format!("the restore of {target} is unfinished, so keys are missing. `kvctl backup restore` resumes it.")
+    }));
+    notes.extend(near_limit(map, replies).into_iter().map(|(info, size)| {
+        let name = &info.name;
+        let state = if map.is_full(info.id) { "refuses new data at" } else { "is near" };
+        let remedy = format!("Delete keys, or run `kvctl keyspace alter {name} --size-limit SIZE`.");
+        format!("keyspace {name} {state} its size limit, with {size}. {remedy}")
     }));
     if map.settings.paused {
         notes.push("moves are paused. `kvctl moves resume` continues them.".to_owned());
@@ -63,6 +70,7 @@ pub fn node_note(map: &ClusterMap, node: &NodeInfo, answers: bool) -> Option<Str
             format!("is draining, and has {left} left. `kvctl node drain --cancel {id}` keeps the node.")
         }
         (NodeState::Replaced, 0) => "was replaced by a new node. The cluster removes it by itself.".to_owned(),
+        (NodeState::Evicted, _) => "was evicted. The cluster removes it once its replicas are gone.".to_owned(),
         (state, 0) if !answers => {
             let state = if state == NodeState::Dead { "dead" } else { "down" };
             let removal = match map.has_eventual_pool() {

@@ -15,14 +15,14 @@ const BATCH_CHUNKS_MAX: usize = 64;
 #[derive(Debug)]
 pub struct Session {
     connection: rustls::Connection,
-    /// See [`super::Identity::is_retired`].
-    is_retired: Option<Arc<AtomicBool>>,
+    /// See [`super::Verdict::Member`].
+    is_revoked: Option<Arc<AtomicBool>>,
 }
 
 impl Session {
-    pub(crate) fn new(mut connection: rustls::Connection, is_retired: Option<Arc<AtomicBool>>) -> Session {
+    pub(crate) fn new(mut connection: rustls::Connection, is_revoked: Option<Arc<AtomicBool>>) -> Session {
         connection.set_buffer_limit(None);
-        Session { connection, is_retired }
+        Session { connection, is_revoked }
     }
 
     /// Removes up to 128 KiB from the front of `queue`, and returns their number and the records that hold them.
@@ -30,7 +30,7 @@ impl Session {
     /// The records span chunks, so a batch of small messages pays for one authentication tag.
     ///
     /// # Errors
-    /// Fails if the session has failed or its CA is retired. The caller must close the connection.
+    /// Fails if the session has failed or the other node is no longer a member. The caller must close the connection.
     pub fn encrypt(&mut self, queue: &mut VecDeque<Bytes>) -> io::Result<(usize, Bytes)> {
         let (mut slices, mut count, mut bytes) = ([IoSlice::new(&[]); BATCH_CHUNKS_MAX], 0, 0);
         for (slice, chunk) in slices.iter_mut().zip(&*queue) {
@@ -69,7 +69,7 @@ impl Session {
     /// The first call also returns the plaintext that arrived before the session was taken from its stream.
     ///
     /// # Errors
-    /// Fails if a record is forged or the session's CA is retired. The caller must close the connection.
+    /// Fails if a record is forged or the other node is no longer a member. The caller must close the connection.
     pub fn decrypt(&mut self, mut input: &[u8]) -> io::Result<Bytes> {
         self.check_trust()?;
         let mut plaintext = Vec::with_capacity(input.len());
@@ -95,8 +95,8 @@ impl Session {
     }
 
     fn check_trust(&self) -> io::Result<()> {
-        match &self.is_retired {
-            Some(flag) if flag.load(Ordering::Relaxed) => Err(io::Error::other("a CA of the connection is retired")),
+        match &self.is_revoked {
+            Some(flag) if flag.load(Ordering::Relaxed) => Err(io::Error::other("the other node is no longer a member")),
             _ => Ok(()),
         }
     }

@@ -247,7 +247,7 @@ fn likely_leaders(map: &ClusterMap, shard: &ShardInfo) -> Vec<StoreId> {
     let mut replicas: Vec<&ReplicaInfo> = shard.replicas.iter().filter(|replica| !map.is_lost(replica)).collect();
     replicas.sort_by_key(|replica| {
         let state = map.node(replica.store.node).map(|node| node.state);
-        (matches!(state, Some(NodeState::Dead | NodeState::Replaced)), replica.role == ReplicaRole::Joining)
+        (state.is_some_and(NodeState::is_absent), replica.role == ReplicaRole::Joining)
     });
     replicas.iter().map(|replica| replica.store).collect()
 }

@@ -17,7 +17,7 @@ use crate::conns::{ConnKey, ConnState};
 use crate::retry::{RetryDecision, backoff_ns};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::ReadBasis;
-use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaRole, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole, ShardInfo};
 
 /// A turn ends after this many requests, or after [`TURN_NS`].
 const TURN_REQUESTS: u32 = 32;
@@ -42,7 +42,7 @@ pub(super) fn rank_replicas(map: &ClusterMap, shard: &ShardInfo, rack: &str) -> 
     let ranked = replicas.map(|replica| {
         let preference = match map.node(replica.store.node) {
             _ if replica.role == ReplicaRole::Joining => Preference::LastResort,
-            Some(node) if matches!(node.state, NodeState::Dead | NodeState::Replaced) => Preference::LastResort,
+            Some(node) if node.state.is_absent() => Preference::LastResort,
             Some(node) if !rack.is_empty() && node.rack == rack => Preference::SameRack,
             _ => Preference::OtherRack,
         };

@@ -185,7 +185,7 @@ fn newest_map(surveys: &[&Survey]) -> Result<ClusterMap, PlanError> {
         if at > 0 && surveys[at - 1].node == survey.node {
             return Err(PlanError::Duplicate(survey.node));
         }
-        newest.node(survey.node).ok_or(PlanError::Removed(survey.node))?;
+        newest.node(survey.node).filter(|_| !newest.is_expelled(survey.node)).ok_or(PlanError::Removed(survey.node))?;
     }
     Ok(newest.clone())
 }
@@ -193,7 +193,11 @@ fn newest_map(surveys: &[&Survey]) -> Result<ClusterMap, PlanError> {
 /// Marks a lost node for removal, and resets the corrupt stores of a survivor.
 fn update_node(node: &mut NodeInfo, survivors: &BTreeSet<NodeId>, corrupt_stores: &BTreeSet<StoreId>, epoch: u64) {
     // The cluster needs even a survivor that it was draining or had given up.
-    node.state = if survivors.contains(&node.id) { NodeState::Active } else { NodeState::Replaced };
+    node.state = match node.state {
+        _ if survivors.contains(&node.id) => NodeState::Active,
+        NodeState::Evicted => NodeState::Evicted,
+        _ => NodeState::Replaced,
+    };
     for StoreId { store, .. } in node.store_ids().filter(|store| corrupt_stores.contains(store)) {
         node.resets.retain(|reset| reset.store != store);
         node.resets.push(StoreReset { store, epoch, token: 0 });

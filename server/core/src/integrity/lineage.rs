@@ -499,7 +499,7 @@ impl Lineage {
 
     /// Forgets the stores that are not among `peers`, and the replicas for which `is_hosted` is false.
     pub fn retain(&mut self, map: &ClusterMap, peers: &BTreeSet<StoreId>, is_hosted: impl Fn(&ReplicaName) -> bool) {
-        self.contacts.retain(|store, _| !map.is_removed(store.node));
+        self.contacts.retain(|store, _| !map.is_expelled(store.node));
         let Record { seen, served, diverged, outdated, .. } = &mut self.record;
         seen.retain(|store, _| peers.contains(store));
         served.retain(|name, _| is_hosted(name));

@@ -9,6 +9,7 @@ use crate::data_dir::DataDir;
 use crate::error::NodeError;
 use crate::host::core_thread::CoreMessage;
 use crate::supervisor::Owner;
+use crate::tls::Tls;
 use ringkv_wire::ids::ClusterId;
 use ringkv_wire::msg::admin::InitOptions;
 use rustix::process::{Resource, getrlimit};
@@ -58,12 +59,15 @@ pub fn config(data_dir: PathBuf, listen: SocketAddr) -> Result<Config, ConfigErr
 pub fn found(nodes: &[Config], options: &InitOptions, trust: Option<&ringkv_pki::Trust>) -> Result<(), NodeError> {
     let dirs: Result<Vec<_>, _> = nodes.iter().map(|node| DataDir::open(&node.data_dir, node.stores, 1)).collect();
     let dirs = dirs?;
-    let profile = |(node, dir): (&Config, &DataDir)| node.profile(dir.identity().incarnation, dir.identity().stores);
-    let profiles: Vec<_> = nodes.iter().zip(&dirs).map(profile).collect();
+    let profile = |(node, dir): (&Config, &DataDir)| {
+        let key = Tls::new(node)?.map(|tls| tls.load_key(dir).map(|()| tls.member().key())).transpose()?;
+        Ok(node.profile(dir.identity().incarnation, dir.identity().stores, key))
+    };
+    let profiles = nodes.iter().zip(&dirs).map(profile).collect::<Result<Vec<_>, NodeError>>()?;
     let map = ringkv_core::meta::found(ClusterId(rand::random()), &profiles, options);
     let mut map = map.map_err(|refusal| ConfigError(refusal.to_string()))?;
     if let Some((security, trust)) = map.security.as_mut().zip(trust) {
-        std::sync::Arc::make_mut(security).trust.bytes = trust.encode();
+        trust.found(std::sync::Arc::make_mut(security), None);
     }
     Ok(dirs.into_iter().try_for_each(|mut dir| dir.record_membership(&map).map(drop))?)
 }

@@ -3,6 +3,7 @@
 use crate::boot::plan::{CorePlan, HostPlan};
 use crate::boot::probe::Probes;
 use crate::host::HostKind;
+use crate::tls::Tls;
 use ringkv_process::machine::Machine;
 use ringkv_process::machine::facts;
 use ringkv_wire::store_status::host::{Facts, Node};
@@ -18,13 +19,20 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The newest facts. Clones share their state, and any thread may use them.
 #[derive(Clone, Debug)]
-pub struct SharedFacts(watch::Sender<Facts>);
+pub struct SharedFacts(watch::Sender<Facts>, Option<Tls>);
 
 impl SharedFacts {
     /// Collects the facts now, and then every 2 s until `runtime` is dropped.
     ///
     /// The collections run on a thread of their own, because a slow file system must delay neither a store nor gossip.
-    pub fn start(runtime: &Handle, dir: &Path, probes: &Probes, host: &HostPlan, cores: &[CorePlan]) -> SharedFacts {
+    pub fn start(
+        runtime: &Handle,
+        dir: &Path,
+        probes: &Probes,
+        host: &HostPlan,
+        cores: &[CorePlan],
+        tls: Option<Tls>,
+    ) -> SharedFacts {
         let node = Node {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             stores: cores.iter().map(|core| core.stores.len() as u64).sum(),
@@ -32,6 +40,7 @@ impl SharedFacts {
             io_backend: host.kind.to_string(),
             fallback_reason: host.fallback_reason.clone(),
             is_stopping: false,
+            expiries: None,
         };
         let (machine, dir, probes) = (Machine::detect(), dir.to_owned(), probes.clone());
         let collect = move || facts::collect(&machine, &dir, &probes);
@@ -57,7 +66,7 @@ impl SharedFacts {
                 let _still_collecting = tick_tx.try_send(());
             }
         });
-        SharedFacts(shared)
+        SharedFacts(shared, tls)
     }
 
     /// Records that a core uses epoll, because `error` has kept it from starting on io_uring.
@@ -79,6 +88,7 @@ impl SharedFacts {
     pub fn current(&self) -> Facts {
         let mut facts = self.0.borrow().clone();
         facts.clock.wall_ms = facts::wall_ms();
+        facts.node.iter_mut().for_each(|node| node.expiries = self.1.as_ref().map(|tls| tls.report().expiries));
         facts
     }
 }

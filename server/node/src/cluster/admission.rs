@@ -52,12 +52,12 @@ pub(super) fn clean_up(dir: &Path) {
 /// logged.
 pub(super) async fn join_with_token(
     config: &Config,
-    settings: &TlsSettings,
+    (settings, tls): (&TlsSettings, &Tls),
     dir: &Path,
     profile: &NodeProfile,
 ) -> Result<ClusterMap, NodeError> {
     if let Some(token) = &settings.join_token {
-        return join_by(token.clone(), config, profile).await;
+        return join_by(token.clone(), config, tls, profile).await;
     }
     let path = settings.join_token_file.clone().unwrap_or_else(|| dir.join(JOIN_TOKEN_FILE));
     tracing::info!(
@@ -71,7 +71,7 @@ pub(super) async fn join_with_token(
         let attempt = async {
             let error = match content.clone().map(|text| (text.is_empty(), text.parse())) {
                 Ok((true, _)) => return std::future::pending().await,
-                Ok((_, Ok(token))) => match join_by(token, config, profile).await {
+                Ok((_, Ok(token))) => match join_by(token, config, tls, profile).await {
                     Ok(map) => return map,
                     Err(e) => e.to_string(),
                 },
@@ -87,14 +87,15 @@ pub(super) async fn join_with_token(
     }
 }
 
-async fn join_by(token: JoinToken, config: &Config, profile: &NodeProfile) -> Result<ClusterMap, NodeError> {
+async fn join_by(token: JoinToken, config: &Config, tls: &Tls, profile: &NodeProfile) -> Result<ClusterMap, NodeError> {
     let mut addresses = config.seeds.clone();
     addresses.extend(token.seeds.into_iter().filter(|seed| !config.seeds.contains(seed)));
     if addresses.is_empty() {
         return Err(ConfigError("the join token names no node; pass --seeds".into()).into());
     }
+    let member = tls.joiner_dialer(token.credential.pins());
     let dialer = Dialer::new(HELLO_TIMEOUT).with_credential(Some(token.credential));
-    join::join(&Seeds::new(addresses, dialer), profile).await
+    join::join(&Seeds::new(addresses, dialer), &member, profile).await
 }
 
 /// Waits until reading the file at `path` has another result than `known`. A missing file counts as empty.

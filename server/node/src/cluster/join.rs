@@ -1,10 +1,10 @@
 //! The loops in which a starting node asks its seeds for a cluster map. They never give up.
 
-use crate::cluster::seeds::{Probe, SeedState, Seeds, describe, loopback_mistake};
+use crate::cluster::seeds::{Probe, SeedState, Seeds, describe, has_secrets, loopback_mistake};
 use crate::data_dir::Membership;
 use crate::error::NodeError;
 use rand::seq::IndexedRandom;
-use ringkv_net::admin;
+use ringkv_net::{Dialer, admin};
 use ringkv_wire::ids::ClusterId;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
 use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
@@ -19,10 +19,12 @@ const LOG_CHANGE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Repeats `Join` to the seeds until one of them has a cluster that admits the node. Returns a map that lists the node.
 ///
+/// The `member` dialer fetches that map. In a secured cluster it proves the node's key, because no token gets secrets.
+///
 /// # Errors
 /// [`NodeError::Join`] if the cluster refuses the node, if the seeds belong to different clusters, or if the seeds
 /// could not reach the node.
-pub(super) async fn join(seeds: &Seeds, profile: &NodeProfile) -> Result<ClusterMap, NodeError> {
+pub(super) async fn join(seeds: &Seeds, member: &Dialer, profile: &NodeProfile) -> Result<ClusterMap, NodeError> {
     let mut pacer = Pacer::default();
     loop {
         let probes = seeds.survey().await;
@@ -30,14 +32,15 @@ pub(super) async fn join(seeds: &Seeds, profile: &NodeProfile) -> Result<Cluster
             return Err(NodeError::Join(mistake));
         }
         if let Some(seed) = probes.iter().find(|probe| matches!(probe.state, SeedState::Denied(_))) {
-            let remedy = "create a join token with `kvctl node token`, or with --tls-dir compare the nodes' ca.crt";
+            let remedy = "create a join token with `kvctl node token`; a node with --tls-dir needs one only if its \
+                          CA was in use during an eviction, so also compare the nodes' ca.crt";
             return Err(NodeError::Join(format!("{seed}; {remedy}")));
         }
         // A random choice keeps one seed that is cut off from its cluster from blocking the join.
         let members: Vec<_> = probes.iter().filter_map(|probe| Some((probe, probe.cluster()?))).collect();
-        let member = members.choose(&mut rand::rng()).copied();
-        let status = match member {
-            Some((seed, cluster)) => match ask_to_join(seeds, seed, cluster, profile).await? {
+        let chosen = members.choose(&mut rand::rng()).copied();
+        let status = match chosen {
+            Some((seed, cluster)) => match ask_to_join(seeds, member, seed, cluster, profile).await? {
                 Ok(map) => return Ok(map),
                 Err(cause) => format!("waiting to join cluster {cluster}: {cause}; check it with `kvctl status`"),
             },
@@ -57,6 +60,7 @@ pub(super) async fn join(seeds: &Seeds, profile: &NodeProfile) -> Result<Cluster
 /// Sends one `Join` to a member of `cluster`. The inner error is the reason why the caller should try again.
 async fn ask_to_join(
     seeds: &Seeds,
+    member: &Dialer,
     seed: &Probe,
     cluster: ClusterId,
     profile: &NodeProfile,
@@ -65,8 +69,8 @@ async fn ask_to_join(
     let (to, request) =
         (seed.address(), AdminRequest { id: rand::random(), command: Command::Join(profile.clone()), ticket: None });
     Ok(match admin::request(&seeds.dialer, &to, cluster, &request).await {
-        Ok(AdminReply::Done { .. }) => match admin::fetch_map(&seeds.dialer, &to, cluster).await {
-            Ok(map) if Membership::find(&map, profile.incarnation).is_some() => Ok(map),
+        Ok(AdminReply::Done { .. }) => match admin::fetch_map(member, &to, cluster).await {
+            Ok(map) if Membership::find(&map, profile.incarnation).is_some() && has_secrets(&map) => Ok(map),
             Ok(_) => Err(format!("the map of {to} does not list this node yet")),
             Err(e) => Err(e.to_string()),
         },

@@ -57,7 +57,8 @@ impl Lobby {
 
     /// Serves a connection whose hello has been read.
     pub fn admit(self: &Rc<Lobby>, stream: Stream, transport: Transport, hello: Hello) {
-        let may_administer = hello.role == Role::Admin && transport != Transport::Anonymous;
+        let may_administer =
+            hello.role == Role::Admin && matches!(transport, Transport::Unsecured | Transport::Certified(_));
         let lobby = self.clone();
         tokio::task::spawn_local(async move {
             // Other senders are rejected at once, and must not take the permits of administration.

@@ -42,6 +42,8 @@ pub(super) enum SeedState {
     Unreachable(String),
     /// The seed has refused the node's join token or certificate, for this reason.
     Denied(HandshakeStatus),
+    /// The seed's cluster has removed or evicted this node, and gives it no map.
+    HasRemoved(ClusterId),
     /// The seed has no cluster. By the incarnation, a node recognizes itself among its seeds.
     Waiting(Incarnation),
     /// The seed belongs to a cluster. The epoch is 0 while the seed is starting.
@@ -83,7 +85,8 @@ impl Seeds {
         newer.sort_by_key(|probe| std::cmp::Reverse(offered_epoch(probe)));
         for probe in newer {
             match admin::fetch_map(&self.dialer, &probe.address(), cluster).await {
-                Ok(map) => return Some(map),
+                Ok(map) if has_secrets(&map) => return Some(map),
+                Ok(_) => {}
                 Err(e) => tracing::debug!("cannot fetch the cluster map: {e}"),
             }
         }
@@ -115,6 +118,7 @@ impl Seeds {
         match self.dialer.dial(&ip.into(), hello).await {
             Err(e) => SeedState::Unreachable(e.to_string()),
             Ok((_, Hello { status, .. })) if status.is_denial() => SeedState::Denied(status),
+            Ok((_, Hello { status: HandshakeStatus::Removed, cluster, .. })) => SeedState::HasRemoved(cluster),
             Ok((_, Hello { cluster, epoch, .. })) if cluster != ClusterId::default() => {
                 SeedState::Member { cluster, epoch }
             }
@@ -136,7 +140,7 @@ impl Probe {
     pub fn cluster(&self) -> Option<ClusterId> {
         match self.state {
             SeedState::Member { cluster, .. } => Some(cluster),
-            SeedState::Unreachable(_) | SeedState::Denied(_) | SeedState::Waiting(_) => None,
+            SeedState::Unreachable(_) | SeedState::Denied(_) | SeedState::HasRemoved(_) | SeedState::Waiting(_) => None,
         }
     }
 }
@@ -151,11 +155,17 @@ impl fmt::Display for Probe {
             SeedState::Unreachable(reason) => write!(f, " is unreachable ({reason})"),
             SeedState::Denied(HandshakeStatus::ExpiredToken) => write!(f, " says that the join token has expired"),
             SeedState::Denied(HandshakeStatus::BadToken) => write!(f, " does not know the join token"),
-            SeedState::Denied(_) => write!(f, " does not accept this node's certificate"),
+            SeedState::Denied(_) => write!(f, " does not admit a node by this certificate"),
+            SeedState::HasRemoved(_) => write!(f, " says that this node was removed"),
             SeedState::Waiting(_) => write!(f, " has no cluster yet"),
             SeedState::Member { cluster, .. } => write!(f, " belongs to cluster {cluster}"),
         }
     }
+}
+
+/// Returns whether `map` is the copy for a member. A seed that does not take this node for one sends that of a client.
+pub(super) fn has_secrets(map: &ClusterMap) -> bool {
+    map.security.as_ref().is_none_or(|security| !security.trust.bytes.is_empty())
 }
 
 /// Describes the results of a survey for the operator.

@@ -2,6 +2,7 @@
 
 use crate::data_dir::Membership;
 use crate::error::Exclusion;
+use ringkv_pki::Member;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -10,6 +11,8 @@ use tokio::sync::watch;
 #[derive(Clone, Debug)]
 pub struct SharedMap {
     membership: Membership,
+    /// Judges the keys of other nodes, if the cluster is secured.
+    member: Option<Arc<Member>>,
     map: watch::Sender<Arc<ClusterMap>>,
     /// The last epoch of which gossip has heard.
     heard_epoch: watch::Sender<u64>,
@@ -17,9 +20,10 @@ pub struct SharedMap {
 }
 
 impl SharedMap {
-    pub(super) fn new(membership: Membership, map: ClusterMap) -> SharedMap {
+    pub(super) fn new(membership: Membership, map: ClusterMap, member: Option<Arc<Member>>) -> SharedMap {
+        member.iter().for_each(|member| member.follow(&map, membership.node));
         let map = watch::Sender::new(Arc::new(map));
-        SharedMap { membership, map, heard_epoch: watch::Sender::new(0), exclusion: watch::Sender::new(None) }
+        SharedMap { membership, member, map, heard_epoch: watch::Sender::new(0), exclusion: watch::Sender::new(None) }
     }
 
     /// Returns the node's cluster and ID.
@@ -37,11 +41,13 @@ impl SharedMap {
         let adopted = self.map.send_if_modified(|newest| {
             let is_newer = map.cluster == newest.cluster && map.epoch > newest.epoch;
             if is_newer {
+                // No task runs in between, so a store that has reported this epoch sends nothing to an evicted node.
+                self.member.iter().for_each(|member| member.follow(map, self.membership.node));
                 *newest = map.clone();
             }
             is_newer
         });
-        if adopted && map.is_removed(self.membership.node) {
+        if adopted && map.is_expelled(self.membership.node) {
             self.exclude(Exclusion::Removed(self.membership.node));
         }
     }

@@ -3,9 +3,10 @@
 //! The stores normally learn each map from their peers. The seeds help a node whose peers have all been replaced.
 
 use crate::cluster::SharedMap;
-use crate::cluster::seeds::{Probe, Seeds, loopback_mistake};
+use crate::cluster::seeds::{Probe, SeedState, Seeds, loopback_mistake};
 use crate::config::Config;
 use crate::data_dir::{DataDir, saved_map};
+use crate::error::Exclusion;
 use crate::tls::Tls;
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{ClusterId, NodeId};
@@ -23,7 +24,7 @@ const CATCH_UP_TIME: Duration = Duration::from_secs(2);
 
 /// Starts the tasks on `runtime`. They run until it is dropped, and their failures are only logged.
 pub fn start_upkeep(runtime: &Handle, config: &Config, dir: &DataDir, map: &SharedMap, tls: Option<&Tls>) {
-    tls.inspect(|tls| tls.start_following(runtime, map));
+    tls.inspect(|tls| tls.start_following(runtime, map, config.local_address()));
     runtime.spawn(save_maps(dir.path().to_owned(), map.get(), map.subscribe()));
     runtime.spawn(report_missing_stores(map.membership().node, dir.identity().stores, map.subscribe()));
     if !config.seeds.is_empty() {
@@ -45,7 +46,8 @@ async fn report_missing_stores(node: NodeId, stores: u16, mut maps: watch::Recei
 async fn save_maps(dir: PathBuf, mut saved: Arc<ClusterMap>, mut maps: watch::Receiver<Arc<ClusterMap>>) {
     while maps.changed().await.is_ok() {
         let map = maps.borrow_and_update().clone();
-        let [new, old] = [&map, &saved].map(|map| map.nodes.iter().map(|node| (node.id, &node.address, node.stores)));
+        let [new, old] =
+            [&map, &saved].map(|map| map.nodes.iter().map(|node| (node.id, &node.address, node.stores, node.key)));
         if new.eq(old) && (map.version, &map.security) == (saved.version, &saved.security) {
             continue;
         }
@@ -70,6 +72,9 @@ async fn follow_seeds(seeds: Seeds, advertised: Address, map: SharedMap) {
             tracing::error!("{mistake}");
         }
         logged = mistake;
+        if probes.iter().any(|probe| probe.state == SeedState::HasRemoved(cluster)) {
+            return map.exclude(Exclusion::Removed(map.membership().node));
+        }
         let address_in = |it: &ClusterMap| it.node(map.membership().node).map(|node| node.address.clone());
         let is_listed = address_in(&map.get()).as_ref() == Some(&advertised);
         if let Some(newer) = seeds.fetch_newer(&probes, cluster, map.get().epoch).await {

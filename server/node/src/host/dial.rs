@@ -55,8 +55,11 @@ impl CoreDialer {
             };
             let outcome = dialed.and_then(|(stream, reply)| {
                 // The dialer completes a TLS handshake only with a node.
-                let transport =
-                    if stream.peer_certificates().is_empty() { Transport::Unsecured } else { Transport::Node };
+                let transport = if stream.peer_certificates().is_empty() {
+                    Transport::Unsecured
+                } else {
+                    Transport::Node(reply.from.node)
+                };
                 Some((Handover::new(stream, transport).ok()?, reply))
             });
             mailbox.post(CoreMessage::Dialed(Dialed { outcome, waiter }));

@@ -2,8 +2,9 @@
 //! ones.
 //!
 //! All values are of the whole node. A label per store would multiply the series by the number of cores, and the status
-//! reply already has the figures of each store. Every series is always present, so the number of series is fixed.
+//! reply already has the figures of each store. Apart from those of `keyspaces`, every series is always present.
 
+mod keyspaces;
 mod page;
 
 use super::Snapshot;
@@ -39,6 +40,7 @@ impl Collector for Metrics {
         let parts = [
             identity,
             requests,
+            keyspaces::write,
             transactions,
             storage,
             memory,
@@ -96,12 +98,13 @@ fn identity(page: &mut Page<'_>, node: &Snapshot) -> Result {
 
 /// Writes the expiry of the certificates, and the input that failed authentication.
 fn tls(page: &mut Page<'_>, node: &Snapshot) -> Result {
-    let expiry_s = node.tls.map_or([f64::INFINITY; 2], |tls| tls.expiry_s.map(|time_s| time_s as f64));
+    let times = node.tls.map(|tls| tls.expiries).map(|it| [Some(it.certificate_s), Some(it.authority_s), it.token_s]);
+    let expiry_s = times.unwrap_or_default().map(|time_s| time_s.map_or(f64::INFINITY, |time_s| time_s as f64));
     page.family(
         "ringkv_tls_expiry_timestamp_seconds",
-        "Unix time at which the node's certificate, or the first of its CAs, expires. Infinite without TLS.",
+        "Unix time at which the node's certificate chain, its first CA or the first token expires, or infinity.",
         "certificate",
-        ["node", "ca"].into_iter().zip(expiry_s),
+        ["node", "ca", "token"].into_iter().zip(expiry_s),
     )?;
     page.family(
         "ringkv_tls_failures_total",
@@ -399,6 +402,7 @@ fn membership(page: &mut Page<'_>, node: &Snapshot) -> Result {
         ("draining", NodeState::Draining),
         ("dead", NodeState::Dead),
         ("replaced", NodeState::Replaced),
+        ("evicted", NodeState::Evicted),
     ];
     let nodes = |state| map.map_or(0, |map| map.nodes.iter().filter(|node| node.state == state).count());
     page.family(

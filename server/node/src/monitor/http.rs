@@ -5,6 +5,7 @@
 //!
 //! A secured node answers only `/livez` and `/readyz` without a token, because probes have none.
 
+use super::readiness::INVALID_CERTIFICATE;
 use super::{Monitor, exposition};
 use hyper::header::{ALLOW, AUTHORIZATION, HeaderValue, WWW_AUTHENTICATE};
 use hyper::http::request::Parts;
@@ -35,11 +36,10 @@ impl Monitor {
 
     /// Answers the HTTP request on `stream` for a node that waits for a valid certificate.
     pub(crate) async fn serve_without_certificate(mut stream: Stream) {
-        let reason = "certificate: it has expired or is not valid yet; check the clock, or replace the files\n";
         http::serve(&mut stream, Limits::ONE_REQUEST, &|request| {
             Box::pin(std::future::ready(match request.uri().path() {
                 "/livez" => response(StatusCode::OK, TEXT, "ok\n"),
-                _ => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, reason),
+                _ => response(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{INVALID_CERTIFICATE}\n")),
             }))
         })
         .await;

@@ -3,6 +3,10 @@
 use super::stores::{STALL_TIME, StoreState};
 use ringkv_shard::metrics::Gauges;
 
+/// The reason of a node to which no client can connect.
+pub const INVALID_CERTIFICATE: &str =
+    "certificate: it has expired or is not valid yet; check the clock, or replace the files";
+
 /// The stage of a node's life.
 #[derive(Debug)]
 pub enum Phase {

@@ -249,7 +249,7 @@ fn without_early_map(stored: Option<StoredMap>, id: StoreId) -> Option<StoredMap
 }
 
 fn check_map(config: &StoreConfig, map: &ClusterMap) -> Result<(), StoreError> {
-    if map.is_removed(config.id.node) {
+    if map.is_expelled(config.id.node) {
         return Err(StoreError::Removed { store: config.id });
     }
     check_member(config.profile.versions, map.version)?;

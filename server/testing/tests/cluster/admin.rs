@@ -85,8 +85,14 @@ async fn a_wait_ends_if_the_credential_lacks_a_right() {
     let cluster = TestCluster::start_secured(1).unwrap();
     let connect = async |name: &str, grant: Grant| {
         let token = Token::generate(rand::random());
-        let create =
-            Command::CreateToken { name: name.to_owned(), hash: token.hash(), grants: vec![grant], ttl_ms: None };
+        let create = Command::CreateToken {
+            name: name.to_owned(),
+            hash: token.hash(),
+            grants: vec![grant],
+            ttl_ms: None,
+            joins: None,
+            origin: None,
+        };
         cluster.admin().await.unwrap().apply(create).await.unwrap();
         let credential = Credential::new(cluster.credential().unwrap().pins().to_vec(), token.to_bytes());
         Admin::builder().seeds(cluster.seeds()).credential(credential).timeout(TIMEOUT).connect().await.unwrap()

@@ -1,7 +1,7 @@
 //! The admin commands of a restore, as pure functions of the backup and the target cluster.
 
 use ringkv_process::errln;
-use ringkv_wire::access::TokenInfo;
+use ringkv_wire::access::{Right, TokenInfo};
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::limits::TTL_MS_MAX;
 use ringkv_wire::msg::admin::Command;
@@ -22,15 +22,17 @@ pub fn raise_versions(manifest: &Manifest, now_ms: u64) -> Command {
 
 /// Returns the command that creates `token`, unless it has expired or one of the `present` tokens takes its place.
 pub fn create_token(token: &TokenInfo, present: &[TokenInfo], now_ms: u64) -> Option<Command> {
-    let TokenInfo { name, hash, grants, expires_ms, .. } = token.clone();
-    if token.has_expired(now_ms) || present.iter().any(|other| other.hash == hash) {
+    let TokenInfo { name, hash, grants, expires_ms, joins_left: joins, .. } = token.clone();
+    // A join token is for the old cluster's nodes, and an eviction since the backup would have revoked it.
+    if token.has_expired(now_ms) || token.only_joins() || present.iter().any(|other| other.hash == hash) {
         return None;
     }
     if present.iter().any(|other| other.name == name) {
         errln!("kvctl: token {name} is not restored, because the cluster has another token of that name");
         return None;
     }
-    Some(Command::CreateToken { name, hash, grants, ttl_ms: expires_ms.map(|ms| (ms - now_ms).min(TTL_MS_MAX)) })
+    let ttl_ms = expires_ms.map(|ms| (ms - now_ms).min(TTL_MS_MAX));
+    Some(Command::CreateToken { name, hash, grants, ttl_ms, joins: joins.map(|joins| joins.max(1)), origin: None })
 }
 
 /// Returns the command that creates a strong keyspace, unless a concurrent restore has just done so.
@@ -47,8 +49,10 @@ pub fn drop_keyspace(info: &KeyspaceInfo) -> Command {
 pub fn create_like(settings: &Settings, old_default: u8, map: &ClusterMap) -> Command {
     let hosts = map.nodes.iter().filter(|node| node.state == NodeState::Active && node.weight > 0).count();
     let hosts = u8::try_from(hosts).unwrap_or(u8::MAX);
+    let token = map.security.as_ref().and_then(|security| security.tokens.first());
+    let may_choose = token.is_none_or(|token| token.allows(Right::Admin, None));
     // A keyspace that had the default replica count gets that of the new cluster.
-    let replicas = (settings.replicas != old_default).then(|| settings.replicas.min(hosts));
+    let replicas = (may_choose && settings.replicas != old_default).then(|| settings.replicas.min(hosts));
     let copies = replicas.or(map.pool(DEFAULT_POOL).map(|pool| pool.replicas)).unwrap_or(1);
     let lower = |quorum: Option<u8>| quorum.map(|quorum| quorum.min(copies).min(hosts));
     let eventual = settings.eventual.map(|old| EventualSetting {

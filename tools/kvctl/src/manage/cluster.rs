@@ -193,16 +193,21 @@ async fn finish(founder: &ClusterArgs, security: &SecurityArgs) -> anyhow::Resul
     );
     json["credential_file"] = path.into();
     if security.data_dir.is_some() {
-        let created = join::create(&admin, &credential, join::FIRST_TTL, security.join_token_out.as_deref()).await?;
+        // The default suffices for as many nodes as a shard has replicas.
+        let replicas = admin.map.pool(ringkv_wire::ring::topology::DEFAULT_POOL).map_or(1, |pool| pool.replicas);
+        let uses = security.join_uses.unwrap_or(u32::from(replicas).max(3) - 1);
+        let created =
+            join::create(&admin, &credential, (join::FIRST_TTL, uses), security.join_token_out.as_deref()).await?;
+        let nodes = crate::output::count(uses as usize, "more node");
         text += &match &security.join_token_out {
             Some(file) => format!(
-                "\n\nFor 1 hour, other nodes can join with the token in {}. Start them with `kvnode --tls`, and \
-                 either pass\nthem --join-token-file, or paste the token into `kvctl node join` on their host.",
+                "\n\nFor 1 hour, {nodes} can join with the token in {}. Start each with `kvnode --tls`, and \
+                 either pass\nit --join-token-file, or paste the token into `kvctl node join` on its host.",
                 file.display()
             ),
             None => format!(
-                "\n\nFor 1 hour, other nodes can join with the following token. Start them with `kvnode --tls`, and \
-                 either set\nRINGKV_JOIN_TOKEN for them, or paste the token into `kvctl node join` on their host.\
+                "\n\nFor 1 hour, {nodes} can join with the following token. Start each with `kvnode --tls`, and \
+                 either set\nRINGKV_JOIN_TOKEN for it, or paste the token into `kvctl node join` on its host.\
                  \n\n    {}",
                 created["token"].as_str().unwrap_or_default()
             ),

@@ -1,4 +1,4 @@
-//! `kvctl node`: lists, drains and removes nodes, and tells whether they can stop.
+//! `kvctl node`: lists, drains, removes and evicts nodes, and tells whether they can stop.
 
 mod can_stop;
 mod list;
@@ -16,13 +16,15 @@ use super::moves::watch::{self, watch};
 use super::wait;
 use crate::ClusterArgs;
 use crate::output::print_result;
+use crate::security::tls::rotate::{EvictArgs, evict};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum NodeCommand {
     /// List the nodes with their state in the cluster map, their replicas, and their gossip state and phi.
     ///
-    /// The state is `active`, `draining`, `dead` (down for so long that its replicas are rebuilt elsewhere) or
-    /// `replaced` (a new node has its name or address). The counts leave out the meta group, which has its own column.
+    /// The state is `active`, `draining`, `dead` (down for so long that its replicas are rebuilt elsewhere),
+    /// `replaced` (a new node has its name or address) or `evicted`. The counts leave out the meta group, which has its
+    /// own column.
     ///
     /// Exit code: 0 if every node answers, has no failed store and is alive in every view, 1 if not, 2 if the cluster
     /// cannot be reached. A down node without replicas does not count.
@@ -31,13 +33,16 @@ pub enum NodeCommand {
         #[arg(long)]
         counters: bool,
     },
-    /// Create a token with which new nodes join a secured cluster. Any number of nodes can use it until it expires.
+    /// Create a token with which a new node joins a secured cluster.
     ///
     /// Its holder can become a node, and so read and change everything. `kvctl token revoke` ends it early.
     Token {
         /// The time for which the token is valid.
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = humantime::parse_duration)]
         ttl: Duration,
+        /// The number of nodes that can join with the token.
+        #[arg(long, value_name = "NODES", default_value_t = 1)]
+        uses: u32,
         /// Write the token to this file instead of printing it.
         #[arg(long, value_name = "FILE")]
         join_token_out: Option<PathBuf>,
@@ -116,16 +121,27 @@ pub enum NodeCommand {
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, conflicts_with = "force")]
         timeout: Option<Duration>,
     },
+    /// Expel a node at once, such as a stolen one, and replace the secrets that it knew.
+    ///
+    /// The node may be running or down, and the cluster needs no spare. No member talks to it any more, and its
+    /// replicas are rebuilt where there is room. Writes to eventual keyspaces that only it holds are lost. A secured
+    /// cluster gets a new CA and gossip key, and revokes all join tokens and the tokens that stem from `kvctl token
+    /// recover` on that node. Pass --seeds with only the nodes that you trust.
+    ///
+    /// Exit code: 0 if all other nodes refuse the node and have the new secrets, 1 if the command is refused, 2 if the
+    /// cluster cannot be reached, 3 if a node does not know of it yet; that node learns of it on its return.
+    Evict(EvictArgs),
 }
 
 /// Runs `kvctl node`.
 pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let node = match &command {
         NodeCommand::List { counters } => return list::run(args, *counters).await,
-        NodeCommand::Token { ttl, join_token_out } => {
-            return crate::security::tls::join::print_token(args, *ttl, join_token_out.as_deref()).await;
+        NodeCommand::Token { ttl, uses, join_token_out } => {
+            return crate::security::tls::join::print_token(args, (*ttl, *uses), join_token_out.as_deref()).await;
         }
         NodeCommand::Join { data_dir } => return crate::security::tls::join::hand_over(args, data_dir).await,
+        NodeCommand::Evict(options) => return evict(args, options).await,
         NodeCommand::CanStop { nodes, wait } => return can_stop::run(args, nodes, *wait).await,
         NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. } | NodeCommand::Leaders { node, .. } => node,
     };
@@ -170,6 +186,7 @@ pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<Exi
         NodeCommand::List { .. }
         | NodeCommand::CanStop { .. }
         | NodeCommand::Token { .. }
+        | NodeCommand::Evict(_)
         | NodeCommand::Join { .. } => unreachable!("these commands have returned above"),
     };
     print_result(args, json!({"epoch": epoch, "node": id, "state": state}), text);

@@ -2,9 +2,9 @@
 
 pub mod founding;
 pub mod join;
-mod rotate;
+mod repin;
+pub mod rotate;
 
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
@@ -13,9 +13,9 @@ use anyhow::{Context, anyhow, bail};
 use futures_util::future::join_all;
 use ringkv::Credential;
 use ringkv_admin::Admin;
-use ringkv_net::tls::pin;
+use ringkv_net::tls::{Pin, pin};
 use ringkv_net::{Dialer, Stream};
-use ringkv_pki::{Summary, Trust, issuer_of, now_s, pins_of, to_pem, write_private};
+use ringkv_pki::{Summary, Trust, expiry_of, now_s, pins_for_credential, to_pem};
 use ringkv_wire::access::Token;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{ANY_STORE, Hello, Role};
@@ -24,7 +24,7 @@ use ringkv_wire::ring::topology::{ClusterMap, NodeInfo};
 use rustls::pki_types::CertificateDer;
 use serde_json::json;
 
-use crate::output::{count, print_result, table};
+use crate::output::{print_result, table};
 use crate::{ClusterArgs, refused};
 
 /// The default name of the administrator's credential file.
@@ -38,12 +38,15 @@ pub enum TlsCommand {
     Status,
     /// Replace the cluster's CA, the certificates of all nodes and the gossip key, while the cluster serves.
     ///
-    /// Existing credentials stay valid for 4 rotations; see `kvctl tls repin`. With your own certificates, the command
-    /// replaces only the gossip key. The old keys are accepted until every node has the new ones.
+    /// Existing credentials stay valid for 4 rotations; see `kvctl tls repin`. The command is refused if it may lock
+    /// one out. With your own certificates, it replaces only the gossip key. To expel a node, use `kvctl node evict`.
     ///
-    /// Exit code: 0 if the old keys are retired, 3 if a node does not have the new ones yet. Then start or remove that
-    /// node, and run the command again, which finishes the same rotation.
+    /// Exit code: 0 if every node has the new keys, 1 if the command is refused, 3 if a node does not have them yet.
+    /// That node gets them on its return.
     Rotate {
+        /// Go on although old credentials may be locked out.
+        #[arg(long)]
+        force: bool,
         /// Stop waiting for the nodes after this time.
         #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
         timeout: Duration,
@@ -52,14 +55,18 @@ pub enum TlsCommand {
     Ca,
     /// Make credential files trust the cluster's current CA, and no earlier one. Their tokens stay the same.
     ///
-    /// Running clients read their file again for each new connection.
+    /// Running clients read their file again for each new connection. A file keeps its owner and its mode. With an
+    /// administrator's credential, the cluster also records the change, so that `kvctl tls rotate` knows of it.
     Repin {
         /// The credential files to rewrite.
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
-        /// Pin all certificates in this PEM file instead, without contacting the cluster.
+        /// Pin all certificates in this PEM file instead. That needs no cluster if one of them is pinned already.
         #[arg(long, value_name = "FILE")]
         ca: Option<PathBuf>,
+        /// Rewrite the files although the cluster may not accept the result.
+        #[arg(long)]
+        force: bool,
     },
     /// Create the files for `kvnode --tls-dir` and an administrator's credential, without a cluster.
     ///
@@ -77,12 +84,13 @@ pub enum TlsCommand {
 pub async fn run(command: TlsCommand, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     match command {
         TlsCommand::Status => return status(args).await,
-        TlsCommand::Rotate { timeout } => return rotate::run(args, timeout).await,
+        TlsCommand::Rotate { force, timeout } => return rotate::run(args, force, timeout).await,
         TlsCommand::Ca => {
-            let pem = to_pem(&current_authority(args).await?);
+            let (admin, credential) = connect(args).await?;
+            let pem = to_pem(&current_authority(&admin, &credential).await?);
             print_result(args, json!({"certificate": pem}), pem.trim_end());
         }
-        TlsCommand::Repin { files, ca } => repin(args, &files, ca.as_deref()).await?,
+        TlsCommand::Repin { files, ca, force } => repin::run(args, &files, ca.as_deref(), force).await?,
         TlsCommand::Generate { dir, credential_out } => generate(args, &dir, &credential_out)?,
     }
     Ok(ExitCode::SUCCESS)
@@ -102,29 +110,39 @@ async fn greet(credential: &Credential, address: &Address) -> anyhow::Result<(St
     dialer.dial(address, hello).await.map_err(|error| anyhow!("{address}: {error}"))
 }
 
-/// Runs [`greet`] with all nodes of `map` at once.
+/// Runs [`greet`] with all members of `map` at once.
 async fn greet_all<'m>(
     credential: &Credential,
     map: &'m ClusterMap,
 ) -> Vec<(&'m NodeInfo, anyhow::Result<(Stream, Hello)>)> {
     let ask = async |node: &'m NodeInfo| (node, greet(credential, node.address_for_clients()).await);
-    join_all(map.nodes.iter().map(ask)).await
+    join_all(map.nodes.iter().filter(|node| !map.is_expelled(node.id)).map(ask)).await
 }
 
 /// Returns the certificate of the CA that has issued the certificate of the remote side.
 fn authority_of(stream: &Stream) -> anyhow::Result<&CertificateDer<'static>> {
-    issuer_of(stream.peer_certificates()).context("the node has not sent the certificate of its CA")
+    ringkv_pki::authority_of(stream.peer_certificates()).context("the node has not sent the certificate of its CA")
+}
+
+/// Returns the pins for a new credential, according to the members with the newest map. `own` is a working credential.
+pub async fn current_pins(own: &Credential, map: &ClusterMap) -> anyhow::Result<Vec<Pin>> {
+    let greetings = Vec::from_iter(greet_all(own, map).await.into_iter().filter_map(|(_, result)| result.ok()));
+    let epoch = greetings.iter().map(|(_, reply)| reply.epoch).max();
+    let newest = greetings.iter().filter(|(_, reply)| Some(reply.epoch) == epoch);
+    let pins = newest.flat_map(|(stream, _)| pins_for_credential(stream.peer_certificates(), own.pins(), now_s()));
+    let pins = Vec::from_iter(std::collections::BTreeSet::from_iter(pins));
+    anyhow::ensure!(!pins.is_empty(), "no node answers at its advertised address; see `kvctl status`");
+    Ok(pins)
 }
 
 /// Returns the CA that has issued the certificates of all nodes that answer.
-async fn current_authority(args: &ClusterArgs) -> anyhow::Result<CertificateDer<'static>> {
-    let (admin, credential) = connect(args).await?;
-    let streams = greet_all(&credential, &admin.map).await.into_iter().filter_map(|(_, result)| result.ok());
+async fn current_authority(admin: &Admin, credential: &Credential) -> anyhow::Result<CertificateDer<'static>> {
+    let streams = greet_all(credential, &admin.map).await.into_iter().filter_map(|(_, result)| result.ok());
     let found: anyhow::Result<Vec<_>> = streams.map(|(stream, _)| authority_of(&stream).cloned()).collect();
     match &found?[..] {
         [] => bail!("no node answers at its advertised address; see `kvctl status`"),
-        [first, others @ ..] if others.iter().all(|other| other == first) => Ok(first.clone()),
-        _ => Err(refused("the nodes have different CAs; finish the rotation first, and see `kvctl tls status`".into())),
+        [first, others @ ..] if others.iter().all(|other| pin(other) == pin(first)) => Ok(first.clone()),
+        _ => Err(refused("the nodes have different CAs; wait until they agree, and see `kvctl tls status`".into())),
     }
 }
 
@@ -134,8 +152,9 @@ async fn status(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let date = |it: &Summary| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(it.expiry_s));
     for (node, result) in greet_all(&credential, &admin.map).await {
         let summaries = result.and_then(|(stream, _)| {
-            let authority = Summary::of(authority_of(&stream)?)?;
-            Ok((Summary::of(&stream.peer_certificates()[0])?, authority))
+            let (chain, authority) = (stream.peer_certificates(), authority_of(&stream)?);
+            let expiry_s = expiry_of(chain, &[pin(authority)], now_s());
+            Ok((Summary { expiry_s, ..Summary::of(&chain[0])? }, Summary::of(authority)?))
         });
         match summaries {
             Ok((own, ca)) => {
@@ -154,29 +173,6 @@ async fn status(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     }
     print_result(args, json!({"nodes": objects}), rows.trim_fmt() + &errors.concat());
     Ok(ExitCode::from(u8::from(!errors.is_empty())))
-}
-
-async fn repin(args: &ClusterArgs, files: &[PathBuf], ca: Option<&Path>) -> anyhow::Result<()> {
-    let credentials = files.iter().map(Credential::from_file).collect::<Result<Vec<_>, _>>()?;
-    let pins = match ca {
-        Some(path) => {
-            let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-            pins_of(&text, &path.display().to_string())?
-        }
-        None => {
-            args.check_one_cluster().await?;
-            vec![pin(&current_authority(args).await?)]
-        }
-    };
-    for (path, credential) in files.iter().zip(credentials) {
-        let text = Credential::new(pins.clone(), credential.token()).expose() + "\n";
-        // The application that owns the file must still be able to read it.
-        let written = path.metadata().and_then(|old| write_private(path, &text, Some((old.uid(), old.gid()))));
-        written.with_context(|| format!("cannot rewrite {}", path.display()))?;
-    }
-    let text = format!("Pinned {} in {}.", count(pins.len(), "CA"), count(files.len(), "file"));
-    print_result(args, json!({"files": files.len(), "pins": pins.len()}), text);
-    Ok(())
 }
 
 fn generate(args: &ClusterArgs, dir: &Path, credential_out: &Path) -> anyhow::Result<()> {

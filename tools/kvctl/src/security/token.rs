@@ -26,7 +26,7 @@ pub enum TokenCommand {
         /// The name under which the token is listed and logged: up to 64 ASCII letters, digits, `_`, `-` and `.`.
         name: String,
         /// A right of the token: read, write or admin, with :KEYSPACE or for the whole cluster; monitor, for status
-        /// and metrics without data; or join, to add nodes. Write includes read, and admin includes both.
+        /// and metrics without data; or join, to add one node. Write includes read, and admin includes both.
         #[arg(long = "grant", required = true, value_delimiter = ',', value_name = "RIGHT[:KEYSPACE]")]
         grants: Vec<Grant>,
         #[command(flatten)]
@@ -44,7 +44,7 @@ pub enum TokenCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Create an administrator's token without a credential, by means of a node's files. The cluster must be running.
+    /// Create an administrator's token without a credential, by means of a member's key. The cluster must be running.
     Recover(recover::RecoverArgs),
 }
 
@@ -65,7 +65,11 @@ pub async fn run(command: TokenCommand, args: &ClusterArgs) -> anyhow::Result<Ex
         TokenCommand::Create { name, grants, options } => {
             let admin = args.connect().await?;
             // Without a credential the cluster is not secured, and it says so in its refusal.
-            let pins = args.credential()?.unwrap_or_else(|| Credential::new(Vec::new(), [0; 32]));
+            let pins = match args.credential()? {
+                Some(own) => super::tls::current_pins(&own, &admin.map).await?,
+                None => Vec::new(),
+            };
+            let pins = Credential::new(pins, [0; 32]);
             create(args, (name, grants), &options, &pins, async |command| Ok(admin.apply(command).await?)).await?;
         }
         TokenCommand::List => list(args).await?,
@@ -102,8 +106,14 @@ async fn create(
         let written = pins.with_token(token.to_bytes()).write_new(file);
         written.with_context(|| format!("cannot create {}, so no token was created", file.display()))?;
     }
-    let command =
-        Command::CreateToken { name: name.clone(), hash: token.hash(), grants: grants.clone(), ttl_ms: options.ttl };
+    let command = Command::CreateToken {
+        name: name.clone(),
+        hash: token.hash(),
+        grants: grants.clone(),
+        ttl_ms: options.ttl,
+        joins: None,
+        origin: None,
+    };
     let epoch = apply(command).await.map_err(|error| {
         if matches!(error.downcast_ref(), Some(AdminError::OutcomeUnknown(_))) {
             return error.context(format!("if `kvctl token list` shows token {name}, revoke it before you try again"));
@@ -130,14 +140,18 @@ async fn create(
 async fn list(args: &ClusterArgs) -> anyhow::Result<()> {
     let mut admin = args.connect().await?;
     let (tokens, now_ms) = (admin.tokens().await?, admin.synchronize().await?.now_ms());
-    let (mut rows, mut objects) = (table(["token", "grants", "created", "expires"]), Vec::new());
-    for token @ TokenInfo { name, grants, created_ms, expires_ms, .. } in &tokens {
+    let (mut rows, mut objects) = (table(["token", "grants", "created", "expires", "notes"]), Vec::new());
+    for token @ TokenInfo { name, grants, created_ms, expires_ms, joins_left, origin, .. } in &tokens {
         let (expired, created_ms) = (token.has_expired(now_ms), Some(*created_ms).filter(|&ms| ms > 0));
         let expires = expires_ms.map_or("never".into(), |ms| time_text(ms) + if expired { " (expired)" } else { "" });
         let texts: Vec<String> = grants.iter().map(Grant::to_string).collect();
-        rows.add_row([name.clone(), texts.join(","), or_dash(created_ms.map(time_text)), expires]);
+        let notes =
+            [joins_left.map(|joins| format!("joins left: {joins}")), origin.map(|it| format!("stems from {it}"))];
+        let notes = Vec::from_iter(notes.into_iter().flatten()).join(", ");
+        rows.add_row([name.clone(), texts.join(","), or_dash(created_ms.map(time_text)), expires, notes]);
         objects.push(json!({
             "name": name, "grants": grants, "created_ms": created_ms, "expires_ms": expires_ms, "expired": expired,
+            "joins_left": joins_left, "origin": origin,
         }));
     }
     print_result(args, json!({"tokens": objects}), rows.trim_fmt());

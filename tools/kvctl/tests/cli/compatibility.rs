@@ -33,6 +33,10 @@ fn old_cluster_serves_its_data_to_its_credentials_and_accepts_writes() {
     check_data(&cluster, &cluster, &[]);
     check_roles(&cluster);
     check_writes(&cluster);
+
+    // The nodes have reported their keys, and the old credentials outlast an eviction.
+    cluster.ok("node evict db3");
+    cluster.ok(&format!("get wal/5 --credential-file {}", cluster.path("shop.credential")));
 }
 
 #[test]

@@ -11,8 +11,12 @@ pub fn secured_map() -> ClusterMap {
     let mut security = Security::founding(TokenHash([0x11; 32]));
     let (hash, grants) =
         (TokenHash([0x22; 32]), vec![Grant::keyspace(Right::Write, "p"), Grant::cluster(Right::Monitor)]);
-    security.tokens.push(TokenInfo { name: "app".into(), hash, grants, created_ms: 5, expires_ms: Some(6) });
-    security.trust = Trust { revision: 7, bytes: b"key".to_vec() };
+    security.tokens.push(TokenInfo {
+        created_ms: 5,
+        expires_ms: Some(6),
+        ..TokenInfo::new("app".into(), hash, grants)
+    });
+    security.trust = Trust { revision: 7, outdated_before: 0, bytes: b"key".to_vec() };
     ClusterMap { security: Some(security.into()), ..super::map() }
 }
 

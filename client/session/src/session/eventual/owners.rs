@@ -89,7 +89,7 @@ impl Owners {
             listed.filter(|replica| is_allowed(replica.store) && !map.is_lost(replica)).collect();
         replicas.sort_by_key(|&&ReplicaInfo { store, role, .. }| {
             let state = map.node(store.node).map(|node| node.state);
-            let is_dead = matches!(state, Some(NodeState::Dead | NodeState::Replaced));
+            let is_dead = state.is_some_and(NodeState::is_absent);
             let is_other = self.coordinators.get(&shard) != Some(&store);
             let is_moving = (role == ReplicaRole::Joining, role == ReplicaRole::Leaving);
             (self.avoided_until_ns(now, shard, store), is_other, is_dead, is_moving)

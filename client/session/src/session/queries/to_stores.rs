@@ -17,7 +17,7 @@ impl Session {
     /// Sends a query to the first of its stores that is reachable.
     pub(super) fn send_to_stores(&mut self, now: Now, mut pending: PendingQuery) {
         let (call, ready_ns, stores) = (pending.call, pending.ready_ns, pending.stores.get_or_insert_default());
-        stores.retain(|store| self.map.current.as_ref().is_none_or(|map| !map.is_removed(store.node)));
+        stores.retain(|store| self.map.current.as_ref().is_none_or(|map| !map.is_expelled(store.node)));
         let Some(&first) = stores.first() else {
             return self.calls.fail(call, 0, Error::SnapshotLost { shard: pending.query.shard });
         };

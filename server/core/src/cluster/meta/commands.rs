@@ -3,9 +3,10 @@
 use super::health::{Health, Reports};
 use super::refusal::{Refusal, refuse};
 use super::replicas::replicas_on;
+use super::tokens::eviction;
 use super::{keyspaces, moves, splits, tokens};
 use crate::planner::{self, DrainError};
-use ringkv_wire::access::Security;
+use ringkv_wire::access::{Security, TokenHash};
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId};
 use ringkv_wire::msg::admin::{Command, InitOptions, SettingsChange};
 use ringkv_wire::protocol::{Feature, check_member};
@@ -66,9 +67,11 @@ pub fn found(cluster: ClusterId, nodes: &[NodeProfile], options: &InitOptions) -
 }
 
 /// Applies `command` to `map`, whose epoch is the one being built. Returns a description of the change.
+///
+/// `sender` is the token of the command's sender, if it has one.
 pub(super) fn apply(
     map: &mut ClusterMap,
-    command: &Command,
+    (command, sender): (&Command, Option<TokenHash>),
     health: &Health,
     reports: &Reports,
     wall_ms: u64,
@@ -78,12 +81,18 @@ pub(super) fn apply(
             "the node already belongs to cluster {}; to add a node, start it with --seeds on an empty directory",
             map.cluster
         )),
-        Command::Join(profile) => join(map, profile, health),
+        Command::Join(profile) => join(map, profile, sender, health),
         Command::Drain(node) => drain(map, *node, health),
         Command::Activate(node) => activate(map, *node),
         Command::EvictLeaders { node, evicted } => evict_leaders(map, *node, *evicted),
         Command::Remove(node) => remove(map, *node, Some(health)),
         Command::ForceRemove(node) => remove(map, *node, None),
+        &Command::Evict { node, force, keep_tokens } => {
+            if !map.is_removed(node) {
+                node_index(map, node)?;
+            }
+            eviction::evict(map, node, (force, keep_tokens), (sender, wall_ms), health)
+        }
         Command::CreateKeyspace { name, routing, replicas, shards, watch_ms, eventual } => {
             let before = (map.next_keyspace, map.last_pool);
             if reports.stores.values().any(|store| store.report.doubts_ids) {
@@ -96,13 +105,17 @@ pub(super) fn apply(
         &Command::EnsureKeyspace { ref name, routing, eventual } => {
             let (name, replicas, shards) = (name.clone(), None, None);
             let create = Command::CreateKeyspace { name, routing, replicas, shards, watch_ms: None, eventual };
-            apply(map, &create, health, reports, wall_ms)
+            apply(map, (&create, sender), health, reports, wall_ms)
         }
         Command::SetQuorums { name, read_quorum, write_quorum } => {
             keyspaces::set_quorums(map, name, *read_quorum, *write_quorum)
         }
         Command::WatchKeyspace { name, retention_ms } => keyspaces::watch(map, name, *retention_ms),
         Command::AlterKeyspace { name, replicas, whole_pool } => keyspaces::alter(map, name, *replicas, *whole_pool),
+        Command::LimitKeyspace { name, bytes } => {
+            require_feature(map, Feature::SizeLimits, "a size limit")?;
+            keyspaces::limits::set(map, name, *bytes)
+        }
         Command::DropKeyspace { name, id } => keyspaces::drop(map, name, *id),
         Command::RaiseVersions { first_index } => keyspaces::raise_versions(map, *first_index, health),
         Command::RecordBackup => record_backup(map, wall_ms),
@@ -116,14 +129,16 @@ pub(super) fn apply(
             map.settings = changed_settings(map.settings, change)?;
             Ok(format!("the settings are now {:?}", map.settings))
         }
-        Command::CreateToken { name, hash, grants, ttl_ms } => {
-            tokens::create(map, (name, *hash), (grants, *ttl_ms), wall_ms)
+        Command::CreateToken { name, hash, grants, ttl_ms, joins, origin } => {
+            tokens::create(map, (name, *hash), (grants, *ttl_ms), (*joins, *origin), wall_ms)
         }
         Command::RevokeToken { name, force } => tokens::revoke(map, name, *force, wall_ms),
-        Command::ReplaceTrust(trust) => tokens::replace_trust(map, trust),
-        Command::ListTokens | Command::ReadTrust | Command::Verify => {
-            refuse("a plan cannot assume a command that changes nothing")
+        Command::Rotate { force } => eviction::rotate(map, *force, (sender, wall_ms)),
+        Command::RecordRepin { hashes, revision } => eviction::record_repin(map, hashes, *revision),
+        Command::ReplaceTrust { trust, authorities } => {
+            eviction::replace_trust(map, trust, authorities, health, reports)
         }
+        Command::ListTokens | Command::Verify => refuse("a plan cannot assume a command that changes nothing"),
         Command::AcceptClock { .. } => refuse("a plan cannot assume a change of the clock, which moves no replicas"),
         Command::Repair => refuse("a plan cannot assume a repair, which moves no replicas"),
         Command::Plan(_) => refuse("a plan cannot assume another plan"),
@@ -172,17 +187,23 @@ fn changed_settings(old: ClusterSettings, change: &SettingsChange) -> Result<Clu
     Ok(new)
 }
 
-fn join(map: &mut ClusterMap, profile: &NodeProfile, health: &Health) -> Result<String, Refusal> {
+fn join(
+    map: &mut ClusterMap,
+    profile: &NodeProfile,
+    sender: Option<TokenHash>,
+    health: &Health,
+) -> Result<String, Refusal> {
     profile.validate().or_else(refuse)?;
     check_member(profile.versions, map.version).or_else(refuse)?;
     if let Some(node) = map.nodes.iter().find(|node| node.incarnation == profile.incarnation) {
         return Ok(format!("node {} has repeated its join", node.id));
     }
+    tokens::check_join(map, profile, sender)?;
     let (id, Some(next_id)) = (map.next_node, map.next_node.0.checked_add(1).filter(|_| map.nodes.len() < NODES_MAX))
     else {
         return refuse(format!("the cluster has its maximum of {NODES_MAX} nodes; remove one first"));
     };
-    let candidates = || (0..map.nodes.len()).filter(|&at| map.nodes[at].state != NodeState::Replaced);
+    let candidates = || (0..map.nodes.len()).filter(|&at| !map.nodes[at].state.is_obsolete());
     let by_name = candidates().find(|&at| map.nodes[at].name == profile.name);
     let mut event = format!("node {id} ({}) has joined at {}", profile.name, profile.address);
     if let Some(at) = by_name.or_else(|| candidates().find(|&at| map.nodes[at].address == profile.address)) {
@@ -197,6 +218,7 @@ fn join(map: &mut ClusterMap, profile: &NodeProfile, health: &Health) -> Result<
         old.state = NodeState::Replaced;
         event += &format!(" and replaces node {}", old.id);
     }
+    tokens::count_join(map, sender);
     map.next_node = NodeId(next_id);
     map.nodes.push(NodeInfo::from_profile(id, profile.clone()));
     Ok(event)
@@ -233,6 +255,9 @@ fn activate(map: &mut ClusterMap, id: NodeId) -> Result<String, Refusal> {
     let at = node_index(map, id)?;
     match map.nodes[at].state {
         NodeState::Active | NodeState::Draining => map.nodes[at].state = NodeState::Active,
+        NodeState::Evicted => {
+            return refuse(format!("node {id} was evicted; empty its directory, and let it join again"));
+        }
         state => return refuse(format!("node {id} is {state}, not draining; it becomes active if it starts again")),
     }
     Ok(format!("node {id} is active"))
@@ -266,7 +291,7 @@ fn remove(map: &mut ClusterMap, id: NodeId, health: Option<&Health>) -> Result<S
 fn check_delivered(node: &NodeInfo, health: &Health) -> Result<(), Refusal> {
     let id = node.id;
     let force = format!("run `kvctl node remove --force {id}`, which loses them");
-    if node.state == NodeState::Replaced || health.delivered.contains(&id) {
+    if node.state.is_obsolete() || health.delivered.contains(&id) {
         Ok(())
     } else if health.silent.contains(&id) || node.store_ids().any(|store| health.failed.contains(&store)) {
         refuse(format!(

@@ -106,7 +106,7 @@ impl Reports {
     pub fn follow(&mut self, map: &ClusterMap, now: Now) {
         self.timeout_ns = MISSED_REPORTS_MAX * report_interval_ns(map);
         self.nodes.retain(|&node, _| map.node(node).is_some());
-        self.stores.retain(|store, _| map.node(store.node).is_some());
+        self.stores.retain(|store, _| map.node(store.node).is_some() && !map.is_expelled(store.node));
         self.sizes.retain(|&shard, _| map.shard(shard).is_some());
         self.settled.retain(|&shard, _| map.shard(shard).is_some_and(|shard| shard.state != ShardState::Settled));
         self.joining = self
@@ -134,7 +134,8 @@ impl Reports {
     }
 
     pub fn record(&mut self, map: &ClusterMap, now: Now, from: StoreId, mut report: StoreReport) {
-        let Some(node) = self.nodes.get_mut(&from.node).filter(|_| map.address(from).is_some()) else { return };
+        let is_member = map.address(from).is_some() && !map.is_expelled(from.node);
+        let Some(node) = self.nodes.get_mut(&from.node).filter(|_| is_member) else { return };
         // A node cannot move while it still reports from its address. The sender must be a copy.
         if report.profile.as_ref().is_none_or(|profile| Some(&profile.address) == map.address(from)) {
             node.listed_until_ns = now.boot_ns + self.timeout_ns / 2;
@@ -275,7 +276,7 @@ impl Reports {
         }
         for (info, node) in map.nodes.iter().filter_map(|info| Some((info, self.nodes.get(&info.id)?))) {
             health.delivered.extend(self.has_delivered(info, node).then_some(info.id));
-            if elapsed(node.heard_ns) > self.timeout_ns {
+            if elapsed(node.heard_ns) > self.timeout_ns || info.state == NodeState::Evicted {
                 health.silent.insert(info.id);
                 health.down.insert(info.id);
                 health.dead.extend((elapsed(node.heard_ns) > replace_after_ns && is_down(info.id)).then_some(info.id));

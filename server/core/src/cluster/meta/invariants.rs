@@ -33,6 +33,7 @@ fn lists(shard: &ShardInfo, replica: &ReplicaInfo) -> bool {
 fn check_ids(old: &ClusterMap, next: &ClusterMap) {
     assert!(next.next_node >= old.next_node && next.next_keyspace >= old.next_keyspace, "IDs must not decrease");
     assert!(!next.nodes.iter().any(|node| old.is_removed(node.id)), "a node ID must not be reused");
+    assert!(old.nodes.iter().all(|it| !old.is_expelled(it.id) || next.is_expelled(it.id)), "an eviction must last");
     assert!(!next.keyspaces.iter().any(|keyspace| old.is_dropped(keyspace.id)), "a keyspace ID must not be reused");
     for shard in &next.shards {
         let Some(before) = old.shard(shard.id) else { continue };

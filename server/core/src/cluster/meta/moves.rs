@@ -24,13 +24,13 @@ pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<
         state: match info.state {
             NodeState::Active => planner::NodeState::Active,
             // Replacing a node shows that the operator knows of its loss, so it is no sign of a partition.
-            NodeState::Draining | NodeState::Replaced => planner::NodeState::Draining,
+            NodeState::Draining | NodeState::Replaced | NodeState::Evicted => planner::NodeState::Draining,
             NodeState::Dead => planner::NodeState::Evacuating,
         },
         down: health.down.contains(&info.id),
         failed_stores: info
             .store_ids()
-            .filter(|id| info.state == NodeState::Replaced || health.failed.contains(id))
+            .filter(|id| info.state.is_obsolete() || health.failed.contains(id))
             .map(|id| id.store)
             .collect(),
         full_pools: health.shortages.range((info.id, 0)..=(info.id, u8::MAX)).map(|(_, pool)| *pool).collect(),

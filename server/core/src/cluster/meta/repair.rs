@@ -24,6 +24,7 @@ pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Hea
         }
         // The stores never become fewer. A lower count comes from an earlier process, or from an older directory.
         let profile = reports.profile(id).map(|it| NodeProfile { stores: it.stores.max(node.stores), ..it.clone() });
+        let profile = profile.map(|it| NodeProfile { key: node.key.or(it.key), ..it });
         let Some(profile) = profile.filter(|profile| *profile != node.profile()) else { continue };
         if profile.incarnation == node.incarnation && profile.validate().is_ok() {
             events
@@ -38,9 +39,10 @@ pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Hea
             events.push(format!("node {id} ({}) has new settings; its address is {}", node.name, node.address));
         }
     }
-    let is_obsolete = |node: &NodeInfo| node.state == NodeState::Replaced && replicas_on(map, node.id) == 0;
+    let is_obsolete = |node: &NodeInfo| node.state.is_obsolete() && replicas_on(map, node.id) == 0;
     if let Some(at) = map.nodes.iter().position(is_obsolete) {
-        events.push(format!("node {} was replaced and is now removed", map.nodes.remove(at).id));
+        let NodeInfo { id, state, .. } = map.nodes.remove(at);
+        events.push(format!("node {id} was {state} and is now removed"));
     }
 }
 

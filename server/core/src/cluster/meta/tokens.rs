@@ -1,14 +1,19 @@
-//! The commands for the tokens and the trust state of a secured cluster.
+//! The commands for the tokens of a secured cluster.
+
+pub(super) mod eviction;
 
 use super::refusal::{Refusal, refuse};
 use crate::access::required_grant;
-use ringkv_wire::access::{Grant, Right, Security, TokenHash, TokenInfo, Trust};
-use ringkv_wire::limits::{GRANTS_MAX, TOKENS_MAX, TRUST_BYTES_MAX, TTL_MS_MAX};
+use ringkv_wire::access::{Grant, Right, Security, TokenHash, TokenInfo};
+use ringkv_wire::ids::NodeId;
+use ringkv_wire::limits::{GRANTS_MAX, TOKENS_MAX, TTL_MS_MAX};
 use ringkv_wire::msg::admin::{AdminReply, Command};
-use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
 use std::sync::Arc;
 
 const NAME_BYTES_MAX: usize = 64;
+/// The most nodes that one token admits.
+const JOINS_MAX: u32 = 4096;
 /// The time for which an expired token stays listed, so that its holder learns why it is refused: 7 days.
 const EXPIRED_KEPT_MS: u64 = 7 * 86_400_000;
 const NOT_SECURED: &str =
@@ -42,19 +47,34 @@ pub(super) fn list(map: &ClusterMap) -> AdminReply {
     AdminReply::Tokens(tokens)
 }
 
-/// Answers [`Command::ReadTrust`].
-pub(super) fn read_trust(map: &ClusterMap) -> AdminReply {
-    let trust = |security: &Arc<Security>| AdminReply::Trust(security.trust.clone());
-    map.security.as_ref().map_or_else(|| AdminReply::Refused(NOT_SECURED.into()), trust)
+/// Checks that the node of `profile` has a key of its own, and that the token `sender` admits one more node.
+pub(super) fn check_join(map: &ClusterMap, profile: &NodeProfile, sender: Option<TokenHash>) -> Result<(), Refusal> {
+    let Some(security) = &map.security else { return Ok(()) };
+    if profile.key.is_none() || map.nodes.iter().any(|node| node.key == profile.key) {
+        return refuse("the node has no key of its own; start it with --tls on an empty directory");
+    }
+    match sender.and_then(|hash| security.token(&hash)).filter(|token| token.joins_left == Some(0)) {
+        Some(_) => refuse("the join token is used up; create another with `kvctl node token`"),
+        None => Ok(()),
+    }
+}
+
+/// Counts a join by the token `sender`. The token stays, because the new node may have to repeat its request.
+pub(super) fn count_join(map: &mut ClusterMap, sender: Option<TokenHash>) {
+    let tokens = security_mut(map).into_iter().flat_map(|security| &mut security.tokens);
+    for token in tokens.filter(|token| Some(token.hash) == sender) {
+        token.joins_left = token.joins_left.map(|joins| joins.saturating_sub(1));
+    }
 }
 
 pub(super) fn create(
     map: &mut ClusterMap,
     (name, hash): (&str, TokenHash),
     (grants, ttl_ms): (&[Grant], Option<u64>),
+    (joins, origin): (Option<u32>, Option<NodeId>),
     wall_ms: u64,
 ) -> Result<String, Refusal> {
-    let tokens = &mut security_mut(map)?.tokens;
+    let Security { tokens, trust, .. } = security_mut(map)?;
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte);
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
         return refuse(format!(
@@ -68,6 +88,10 @@ pub(super) fn create(
     if ttl_ms.is_some_and(|ms| !(1..=TTL_MS_MAX).contains(&ms)) {
         return refuse("a token's lifetime must be 1 ms to 100 years");
     }
+    let may_join = grants.contains(&Grant::cluster(Right::Join));
+    if joins.is_some_and(|joins| !may_join || !(1..=JOINS_MAX).contains(&joins)) {
+        return refuse(format!("only a token with the grant `join` has a number of uses, from 1 to {JOINS_MAX}"));
+    }
     // At the limit, expired tokens make room at once.
     let forgotten_ms = if tokens.len() < TOKENS_MAX { wall_ms.saturating_sub(EXPIRED_KEPT_MS) } else { wall_ms };
     let stays = |token: &TokenInfo| !token.has_expired(if token.name == name { wall_ms } else { forgotten_ms });
@@ -79,7 +103,9 @@ pub(super) fn create(
     }
     tokens.retain(stays);
     let expires_ms = ttl_ms.map(|ms| wall_ms.saturating_add(ms));
-    tokens.push(TokenInfo { name: name.into(), hash, grants: grants.to_vec(), created_ms: wall_ms, expires_ms });
+    let (joins_left, pinned_revision) = (may_join.then_some(joins.unwrap_or(1)), trust.revision);
+    let token = TokenInfo::new(name.into(), hash, grants.to_vec());
+    tokens.push(TokenInfo { created_ms: wall_ms, expires_ms, joins_left, origin, pinned_revision, ..token });
     tokens.sort_by_key(|token| token.hash);
     let grants: Vec<String> = grants.iter().map(Grant::to_string).collect();
     Ok(format!("token {name} was created with the grants {}", grants.join(", ")))
@@ -105,16 +131,4 @@ pub(super) fn revoke(map: &mut ClusterMap, name: &str, force: bool, wall_ms: u64
     }
     tokens.remove(at);
     Ok(format!("token {name} was revoked"))
-}
-
-pub(super) fn replace_trust(map: &mut ClusterMap, new: &Trust) -> Result<String, Refusal> {
-    let trust = &mut security_mut(map)?.trust;
-    if !(1..=TRUST_BYTES_MAX).contains(&new.bytes.len()) {
-        return refuse(format!("the trust state must have 1 to {TRUST_BYTES_MAX} bytes, not {}", new.bytes.len()));
-    }
-    if new.revision != trust.revision {
-        return refuse("another command has changed the cluster's certificates in the meantime; run this one again");
-    }
-    *trust = Trust { revision: trust.revision.wrapping_add(1), bytes: new.bytes.clone() };
-    Ok(format!("the trust state has revision {}", trust.revision))
 }

@@ -2,12 +2,12 @@
 
 use crate::meta::model::profile;
 use ringkv_core::meta::{self, Controller};
-use ringkv_wire::access::{Token, TokenHash, Trust};
+use ringkv_wire::access::{NodeKey, Token, TokenHash, Trust};
 use ringkv_wire::hello::HandshakeStatus;
-use ringkv_wire::ids::{ClusterId, Now, StoreId};
+use ringkv_wire::ids::{ClusterId, NodeId, Now, StoreId};
 use ringkv_wire::limits::TOKENS_MAX;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions};
-use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
 use std::sync::Arc;
 
 const DAY_MS: u64 = 86_400_000;
@@ -26,19 +26,27 @@ fn token(name: &str) -> Token {
     Token::generate(bytes)
 }
 
+fn keyed(number: u8) -> NodeProfile {
+    NodeProfile { key: Some(NodeKey([number; 32])), ..profile(number.into(), 1) }
+}
+
 fn create(name: &str, grant: &str, ttl_ms: Option<u64>) -> Command {
     let grants = vec![grant.parse().expect("a valid grant")];
-    Command::CreateToken { name: name.into(), hash: token(name).hash(), grants, ttl_ms }
+    Command::CreateToken { name: name.into(), hash: token(name).hash(), grants, ttl_ms, joins: None, origin: None }
 }
 
 fn revoke(name: &str, force: bool) -> Command {
     Command::RevokeToken { name: name.into(), force }
 }
 
+fn replace_trust(revision: u64, text: &str) -> Command {
+    Command::ReplaceTrust { trust: Trust { revision, outdated_before: 0, bytes: text.into() }, authorities: Vec::new() }
+}
+
 impl Meta {
     fn new(admin_token: Option<TokenHash>) -> Meta {
         let options = InitOptions { admin_token, shards: Some(1), ..InitOptions::default() };
-        let map = meta::found(ClusterId([7; 16]), &[profile(1, 1)], &options).expect("valid options").into();
+        let map = meta::found(ClusterId([7; 16]), &[keyed(1)], &options).expect("valid options").into();
         Meta { map, now: Now { boot_ns: 0, wall_ms: 100 * DAY_MS }, events: Vec::new() }
     }
 
@@ -128,7 +136,7 @@ fn meta_leader_checks_the_token_again_and_logs_its_name() {
     // A store with an older map or a slower clock has let these requests pass.
     for sender in ["ops", "brief", "app"] {
         meta.refuse(Some(sender), create("backdoor", "admin", None), "not applied");
-        meta.refuse(Some(sender), Command::ReadTrust, "not applied");
+        meta.refuse(Some(sender), Command::ListTokens, "not applied");
     }
 }
 
@@ -140,9 +148,17 @@ fn invalid_tokens_are_refused_and_expired_ones_make_room() {
     }
     [0, u64::MAX].into_iter().for_each(|ms| meta.refuse(None, create("app", "read", Some(ms)), "lifetime"));
     let (name, hash) = ("app".to_owned(), token("admin").hash());
-    meta.refuse(None, Command::CreateToken { name: name.clone(), hash, grants: Vec::new(), ttl_ms: None }, "grants");
+    meta.refuse(
+        None,
+        Command::CreateToken { name: name.clone(), hash, grants: Vec::new(), ttl_ms: None, joins: None, origin: None },
+        "grants",
+    );
     let grants = vec!["read".parse().unwrap()];
-    meta.refuse(None, Command::CreateToken { name, hash, grants, ttl_ms: None }, "already exists");
+    meta.refuse(
+        None,
+        Command::CreateToken { name, hash, grants, ttl_ms: None, joins: None, origin: None },
+        "already exists",
+    );
     (1..TOKENS_MAX).for_each(|n| meta.apply(create(&format!("t{n}"), "join", Some(DAY_MS))));
     meta.refuse(None, create("app", "read", None), "maximum of 1024 tokens");
     meta.now.wall_ms += DAY_MS;
@@ -152,18 +168,21 @@ fn invalid_tokens_are_refused_and_expired_ones_make_room() {
 
 #[test]
 fn trust_state_is_replaced_only_at_the_revision_that_was_read() {
-    let (mut meta, trust) = (Meta::secured(), |revision, text: &str| Trust { revision, bytes: text.into() });
-    meta.apply(Command::ReplaceTrust(trust(0, "first")));
-    meta.refuse(None, Command::ReplaceTrust(trust(0, "concurrent")), "in the meantime");
-    meta.refuse(None, Command::ReplaceTrust(trust(1, "")), "must have 1 to");
-    assert_eq!(meta.send(Some("admin"), Command::ReadTrust), AdminReply::Trust(trust(1, "first")));
+    let mut meta = Meta::secured();
+    meta.apply(replace_trust(0, "first"));
+    meta.refuse(None, replace_trust(0, "concurrent"), "in the meantime");
+    meta.refuse(None, replace_trust(1, ""), "must have 1 to");
+    meta.apply(Command::Rotate { force: false });
+    meta.refuse(None, replace_trust(1, "made before the request"), "in the meantime");
     assert!(!format!("{:?} {:?}", meta.map, meta.events).contains("102, 105, 114"), "`Debug` must hide the bytes");
 }
 
 #[test]
 fn unsecured_cluster_has_no_tokens() {
     let mut meta = Meta::new(None);
-    for command in [create("app", "read", None), revoke("admin", true), Command::ListTokens, Command::ReadTrust] {
+    for command in
+        [create("app", "read", None), revoke("admin", true), Command::ListTokens, Command::Rotate { force: true }]
+    {
         meta.refuse(None, command, "not secured");
     }
 }
@@ -184,4 +203,36 @@ fn ticket_does_not_expire_while_its_command_waits_for_the_previous_map() {
         now.boot_ns += 30_000_000_000;
         controller.on_committed(now, next.into());
     }
+}
+
+#[test]
+fn join_token_admits_its_number_of_nodes_and_each_needs_its_own_key() {
+    let mut meta = Meta::secured();
+    meta.apply(create("join", "join", None));
+    for key in [None, keyed(1).key] {
+        meta.refuse(Some("join"), Command::Join(NodeProfile { key, ..keyed(2) }), "no key of its own");
+    }
+    for _repeated in 0..2 {
+        assert!(matches!(meta.send(Some("join"), Command::Join(keyed(2))), AdminReply::Done { .. }));
+    }
+    meta.refuse(Some("join"), Command::Join(keyed(3)), "used up");
+}
+
+#[test]
+fn secrets_are_replaced_only_once_the_running_nodes_know_of_the_eviction() {
+    let mut meta = Meta::secured();
+    meta.apply(Command::Join(keyed(2)));
+    meta.apply(Command::Join(keyed(3)));
+    let Command::CreateToken { name, hash, grants, .. } = create("recovered", "admin", None) else { panic!() };
+    meta.apply(Command::CreateToken { name, hash, grants, ttl_ms: None, joins: None, origin: Some(NodeId(3)) });
+    let evict = |node| Command::Evict { node: NodeId(node), force: false, keep_tokens: false };
+    meta.refuse(None, evict(1), "no majority left");
+    meta.refuse(Some("recovered"), evict(3), "your own token");
+    meta.apply(evict(3));
+    assert_eq!(meta.authenticate(token("recovered")), Err(HandshakeStatus::BadToken));
+    let reply = meta.send(None, replace_trust(1, "new"));
+    assert!(matches!(&reply, AdminReply::Unavailable(why) if why.contains("does not know")), "{reply:?}");
+    let mut encoded = Vec::new();
+    meta.map.encode(&mut encoded);
+    assert_eq!(ClusterMap::decode(encoded.into()).as_ref(), Ok(&*meta.map));
 }

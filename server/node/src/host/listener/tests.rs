@@ -30,7 +30,7 @@ async fn link_opens_although_its_handshake_waits_longer_than_a_hello_may() {
     };
     let dialer = Tls::link_dialer(Some(&tls));
     let (transport, dialed) = tokio::join!(accept, dialer.dial(&address, hello()));
-    assert_eq!((transport, dialed.unwrap().0.key_exchange()), (Transport::Node, Some("X25519")));
+    assert!(matches!((transport, dialed.unwrap().0.key_exchange()), (Transport::Certified(_), Some("X25519"))));
 }
 
 #[tokio::test]
@@ -56,5 +56,5 @@ async fn worker_runs_the_handshake_without_the_main_thread() {
     assert!((&mut accepted).now_or_never().is_none());
     let mut stream = identity.connect(client).await.unwrap();
     stream.send(&hello().encode()).await.unwrap();
-    assert!(matches!(accepted.await, Ok((_, Transport::Node, Some(_)))));
+    assert!(matches!(accepted.await, Ok((_, Transport::Certified(_), Some(_)))));
 }

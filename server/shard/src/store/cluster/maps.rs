@@ -41,7 +41,7 @@ impl<H: Host> ClusterHandler<'_, H> {
         if map.cluster != self.env.map.cluster || map.epoch <= self.env.newest_map().epoch {
             return;
         }
-        if map.is_removed(self.env.config.id.node) {
+        if map.is_expelled(self.env.config.id.node) {
             self.events.push(Event::Exit(Exit::Removed));
         } else if let Err(mismatch) = check_member(self.env.config.profile.versions, map.version) {
             self.events.push(Event::Exit(Exit::Version(mismatch)));

@@ -38,7 +38,7 @@ impl<H: Host> Env<H> {
                 own.node
             ),
             HandshakeStatus::Removed => {
-                format!("it is node {}, which was removed from the cluster; stop that process", hello.from.node)
+                "it is a node that was removed or evicted from the cluster; stop that process".to_owned()
             }
             // The client retries, and the store is about to get the newer map.
             HandshakeStatus::NewToken => return,
@@ -62,7 +62,7 @@ impl<H: Host> Env<H> {
                 "the two nodes have no protocol version in common; upgrade the older one".to_owned()
             }
             status if status.is_denial() => {
-                "it does not accept this node's certificate; start all nodes with the same TLS settings".to_owned()
+                "it does not accept this node's key or certificate; if this lasts, compare the TLS settings".to_owned()
             }
             HandshakeStatus::WrongCluster => format!(
                 "the node at that address belongs to cluster {}, not to cluster {}; start the right node there, or \

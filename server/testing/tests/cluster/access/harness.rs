@@ -5,13 +5,14 @@ use ringkv::eventual::Resolve;
 use ringkv::{Credential, blocking};
 use ringkv_net::tls::{self, Identity};
 use ringkv_net::{Dialer, Stream, admin, unique_id};
-use ringkv_pki::{Trust, now_s};
+use ringkv_pki::{Member, Trust, now_s};
 use ringkv_testbed::TIMEOUT;
 use ringkv_testing::TestCluster;
 use ringkv_wire::access::Token;
 use ringkv_wire::address::Address;
 use ringkv_wire::frame::{Decoder, Message};
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
+use ringkv_wire::ids::NodeId;
 use ringkv_wire::limits::MESSAGE_BYTES_MAX;
 use ringkv_wire::msg::admin::{AdminReply, Command};
 use ringkv_wire::ring::topology::ClusterMap;
@@ -50,8 +51,8 @@ impl Secured {
         let admin = cluster.credential().expect("the cluster is secured");
         let mut secured = Secured { cluster, runtime, admin, trust: Trust::without_authority() };
         secured.command(Command::WatchKeyspace { name: "orders".into(), retention_ms: Some(3_600_000) });
-        let AdminReply::Trust(trust) = secured.command(Command::ReadTrust) else { panic!("expected the trust state") };
-        secured.trust = Trust::decode(&trust.bytes).expect("the trust state must be valid");
+        let security = secured.full_map().security.expect("the cluster is secured");
+        secured.trust = Trust::decode(&security.trust.bytes).expect("the trust state must be valid");
         secured
     }
 
@@ -73,7 +74,14 @@ impl Secured {
     pub fn create_token(&self, name: &str, grants: &str, ttl_ms: Option<u64>) -> Token {
         let token = Token::generate(rand::random());
         let grants = grants.split(',').map(|grant| grant.parse().expect("a valid grant")).collect();
-        let reply = self.command(Command::CreateToken { name: name.into(), hash: token.hash(), grants, ttl_ms });
+        let reply = self.command(Command::CreateToken {
+            name: name.into(),
+            hash: token.hash(),
+            grants,
+            ttl_ms,
+            joins: None,
+            origin: None,
+        });
         let AdminReply::Done { epoch } = reply else { panic!("unexpected reply {reply:?}") };
         token.with_epoch(epoch)
     }
@@ -109,9 +117,21 @@ impl Secured {
         Identity { pins: self.admin.pins().into(), ..loaded.expect("a valid certificate").identity }
     }
 
+    /// Returns the identity of the first node: its key, and a certificate that no longer matters.
+    pub fn member(&self) -> Identity {
+        let (dir, node) = (self.cluster.data_dir(NodeId(1)).expect("a first node"), NodeId(1));
+        let stored = kvnode::data_dir::read_identity(dir).ok().flatten().expect("the node has an identity");
+        let (member, map) = (Member::new(false), kvnode::data_dir::saved_map::load(dir, &stored));
+        let member = member.expect("a new key");
+        assert_eq!(member.load(dir, stored.incarnation, Some(node)), Ok(true));
+        member.follow(&map.expect("the node has a map"), node);
+        let certificate = self.identity(&Trust::with_authority(now_s()).expect("a new CA"));
+        Identity { membership: Some(std::sync::Arc::new(member)), ..certificate }
+    }
+
     /// Returns the map as a node gets it.
     pub fn full_map(&self) -> ClusterMap {
-        let dialer = Dialer::new(TIMEOUT).with_identity(tokio::sync::watch::channel(self.identity(&self.trust)).1);
+        let dialer = Dialer::new(TIMEOUT).with_identity(tokio::sync::watch::channel(self.member()).1);
         let fetched = self.runtime.block_on(admin::fetch_map(&dialer, &self.address(), Default::default()));
         fetched.expect("a node may fetch the map")
     }

@@ -66,6 +66,12 @@ fn intruders(secured: &Secured) -> Vec<Intruder> {
         ),
         intruder("a revoked token", Transport::Tls, Some(revoked), BadToken),
         intruder("a node certificate of another CA", Transport::Certificate(foreign), None, NoToken),
+        intruder(
+            "a node certificate of the CA, but no member's key",
+            Transport::Certificate(secured.identity(&secured.trust)),
+            None,
+            NoToken,
+        ),
         intruder("a client certificate of the CA", Transport::Certificate(client), None, NoToken),
     ]
 }
@@ -79,7 +85,7 @@ fn tokens(secured: &Secured) -> Vec<(&'static str, Token)> {
 }
 
 fn hello(map: &ClusterMap, role: Role, token: Option<Token>) -> Hello {
-    let from = StoreId::new(if role == Role::Store { 2 } else { 0 }, 0);
+    let from = StoreId::new(u32::from(role == Role::Store), 1);
     Hello { cluster: map.cluster, role, from, token, ..Hello::client(ClientId(rand::random()), StoreId::new(1, 0)) }
 }
 
@@ -150,10 +156,10 @@ fn every_message_without_a_valid_credential_is_refused_and_changes_nothing() {
     }
     assert_eq!(state(&secured), before);
 
-    // The same forged map takes effect if it comes with a node's certificate.
+    // The same forged map takes effect if it comes with a member's key.
     let forged = samples.iter().find(|sample| sample.kind == Kind::Meta).unwrap();
     let greeting = samples.iter().find(|sample| sample.kind == Kind::Greeting).unwrap();
-    let node = Transport::Certificate(secured.identity(&secured.trust));
+    let node = Transport::Certificate(secured.member());
     let frames = [&greeting.frames[..], &forged.frames].concat();
     assert_eq!(secured.attempt(&node, hello(&map, Role::Store, None), &frames).0, Some(HandshakeStatus::Accepted));
     ringkv_testbed::wait_until("the forged map has replaced the tokens", || {
@@ -205,7 +211,7 @@ fn every_message_needs_its_grant_and_changes_nothing_without_it() {
     }
     let after = secured.full_map();
     assert!(after.keyspace("default").is_none() && after.keyspace("new").is_some() && after.settings.paused);
-    assert_eq!((after.nodes.len(), after.security.unwrap().trust.revision), (2, 1));
+    assert_eq!((after.nodes.len(), after.security.unwrap().trust.revision > 0), (2, true));
 }
 
 #[test]
@@ -229,8 +235,7 @@ fn replies_contain_no_secret_and_no_key_beyond_the_grants() {
     for &(grant, token) in &tokens {
         let security = decode_map_reply(ask(Kind::Map, token)).unwrap().1.unwrap().security.unwrap();
         let hashes: Vec<_> = security.tokens.iter().map(|info| info.hash).collect();
-        let is_own_only = hashes == [token.hash()] && security.trust == Default::default();
-        assert!(if grant == "join" { Some(security) == map.security } else { is_own_only }, "{grant}");
+        assert!(hashes == [token.hash()] && security.trust.bytes.is_empty(), "{grant}");
     }
     let hot_keys = |name| {
         let token = tokens.iter().find(|(grant, _)| *grant == name).unwrap().1;
@@ -293,7 +298,7 @@ fn every_http_route_but_the_probes_needs_a_token_that_may_monitor() {
 #[test]
 fn handshake_settles_on_a_common_version_and_refuses_an_outdated_store() {
     let secured = start();
-    let (map, node) = (secured.full_map(), Transport::Certificate(secured.identity(&secured.trust)));
+    let (map, node) = (secured.full_map(), Transport::Certificate(secured.member()));
     let request = requests::all(&map).into_iter().find(|sample| sample.kind == Kind::Map).unwrap().frames;
     let with = |role, versions| Hello { versions, ..hello(&map, role, Some(secured.admin_token())) };
     for (role, versions, expected) in

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use ringkv::KeyRange;
-use ringkv_wire::access::{Grant, Right, Security, Token};
+use ringkv_wire::access::{Grant, NodeKey, Right, Security, Token};
 use ringkv_wire::command::{self, Action, Step, TtlChange};
 use ringkv_wire::entry::{OpKind, Operation, Operations};
 use ringkv_wire::eventual::{peer, request};
@@ -21,6 +21,7 @@ use ringkv_wire::msg::scan::ScanRequest;
 use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
 use ringkv_wire::msg::watch::PollRequest;
 use ringkv_wire::ring::hash::Routing;
+use ringkv_wire::ring::topology::NodeProfile;
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo};
 use ringkv_wire::transaction::validation::Observation;
 use ringkv_wire::transaction::{self, validation};
@@ -285,6 +286,10 @@ pub fn commands(map: &ClusterMap) -> Vec<(Command, &'static str)> {
         Command::ForceRemove(node),
         Command::EvictLeaders { node, evicted: false },
         Command::AlterKeyspace { name: orders(), replicas: 1, whole_pool: true },
+        Command::AlterKeyspace { name: orders(), replicas: 1, whole_pool: false },
+        Command::CreateKeyspace { name: "new".into(), routing, replicas: Some(1), shards, watch_ms, eventual },
+        Command::CreateKeyspace { name: "new".into(), routing, replicas, shards: Some(3), watch_ms, eventual },
+        Command::LimitKeyspace { name: orders(), bytes: None },
         Command::Configure(SettingsChange { paused: Some(true), ..SettingsChange::default() }),
         Command::RaiseVersions { first_index: 1 << 40 },
         Command::RecordRestore(Default::default()),
@@ -292,11 +297,12 @@ pub fn commands(map: &ClusterMap) -> Vec<(Command, &'static str)> {
         Command::Repair,
         Command::Verify,
         Command::AcceptClock { step_ms: 0 },
-        Command::CreateToken { name: "backdoor".into(), hash, grants, ttl_ms: None },
+        Command::CreateToken { name: "backdoor".into(), hash, grants, ttl_ms: None, joins: None, origin: None },
         Command::RevokeToken { name: "victim".into(), force: true },
         Command::ListTokens,
-        Command::ReadTrust,
-        Command::ReplaceTrust(trust),
+        Command::Evict { node, force: true, keep_tokens: false },
+        Command::RecordRepin { hashes: Vec::new(), revision: 0 },
+        Command::Rotate { force: false },
         Command::Split(header(map, "orders").shard),
     ];
     let others = [
@@ -309,9 +315,9 @@ pub fn commands(map: &ClusterMap) -> Vec<(Command, &'static str)> {
         (Command::EnsureKeyspace { name: orders(), routing, eventual }, "admin:orders admin"),
         (Command::SetQuorums { name: "carts".into(), read_quorum: Some(1), write_quorum: None }, "admin:carts admin"),
         (Command::WatchKeyspace { name: orders(), retention_ms: Some(60_000) }, "admin:orders admin"),
-        (Command::AlterKeyspace { name: orders(), replicas: 1, whole_pool: false }, "admin:orders admin"),
         (Command::DropKeyspace { name: "default".into(), id: None }, "admin:default admin"),
-        (Command::Join(joiner), "join"),
+        (Command::ReplaceTrust { trust, authorities: Vec::new() }, ""),
+        (Command::Join(NodeProfile { key: Some(NodeKey([9; 32])), ..joiner }), "join"),
     ];
     of_cluster.into_iter().map(|command| (command, "admin")).chain(others).collect()
 }

@@ -7,7 +7,7 @@ use comfy_table::Table;
 use ringkv_admin::health::{Health, node_note};
 use ringkv_admin::{Replies, Survey};
 use ringkv_wire::ids::{NodeId, ShardId};
-use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeState};
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo};
 use ringkv_wire::store_status::{GossipState, GossipView};
 use serde::Serialize;
 
@@ -69,7 +69,7 @@ fn row(map: &ClusterMap, health: &Health, info: &NodeInfo, all_views: &BTreeMap<
     let mut problems = Vec::new();
     match own.map(|view| &view.stopped) {
         None if map.replica_count(info.id) == 0 => {}
-        None if matches!(info.state, NodeState::Dead | NodeState::Replaced) => {
+        None if info.state.is_absent() => {
             problems.push(format!("is {}, and its replicas are not rebuilt yet; see `kvctl moves`", info.state));
         }
         None => problems.push("does not answer kvctl; start it, or check its TCP port".to_owned()),

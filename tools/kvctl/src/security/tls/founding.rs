@@ -11,11 +11,12 @@ use ringkv::Credential;
 use ringkv_admin::wait::repeat;
 use ringkv_net::Dialer;
 use ringkv_net::admin::{AdminError, fetch_map};
-use ringkv_net::tls::Identity;
+use ringkv_net::tls::{Identity, verify_node};
 use ringkv_pki::{ADDRESS_FILE, Bundle, FOUNDING_DIR, now_s};
 use ringkv_wire::access::Token;
 use ringkv_wire::address::Address;
 use ringkv_wire::msg::admin::InitOptions;
+use rustls::pki_types::UnixTime;
 
 use crate::manage::cluster::found_with;
 use crate::{ClusterArgs, refused};
@@ -40,6 +41,9 @@ pub struct SecurityArgs {
     /// Write the join token to this file instead of printing it.
     #[arg(long, value_name = "FILE", requires = "data_dir")]
     pub join_token_out: Option<PathBuf>,
+    /// The number of nodes that can join with the token [default: 2, or the replica count minus 1 if that is more].
+    #[arg(long, value_name = "NODES", requires = "data_dir", value_parser = clap::value_parser!(u32).range(1..=4096))]
+    pub join_uses: Option<u32>,
 }
 
 impl SecurityArgs {
@@ -65,7 +69,7 @@ impl SecurityArgs {
             credential.write_new(path).with_context(|| format!("cannot write {}", path.display()))?;
         }
         let credential = Credential::from_file(path)?;
-        if !credential.pins().iter().any(|pin| identity.pins.contains(pin)) {
+        if verify_node(&identity.key.cert, credential.pins(), UnixTime::now()).is_err() {
             let path = path.display();
             return Err(refused(format!("{path} belongs to another CA; give --credential-out a new file")));
         }

@@ -19,7 +19,7 @@ use ringkv_wire::ring::topology::NodeState;
 use serde_json::{Value, json};
 
 use super::founding::await_waiting_node;
-use super::{connect, greet};
+use super::{connect, current_pins, greet};
 use crate::output::print_result;
 use crate::{ClusterArgs, EXIT_UNFINISHED, refused};
 
@@ -32,20 +32,28 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most bytes that are read as a token.
 const TOKEN_BYTES_MAX: u64 = 16 << 10;
 
-/// Creates a join token, and writes it to `out` if that is given. Returns the command's JSON fields.
-pub async fn create(admin: &Admin, pins: &Credential, ttl: Duration, out: Option<&Path>) -> anyhow::Result<Value> {
+/// Creates a join token with a lifetime and a number of uses, and writes it to `out` if that is given. Returns the
+/// command's JSON fields.
+pub async fn create(
+    admin: &Admin,
+    own: &Credential,
+    (ttl, uses): (Duration, u32),
+    out: Option<&Path>,
+) -> anyhow::Result<Value> {
     out.map_or(Ok(()), check_replaceable)?;
-    let token = Token::generate(rand::random());
+    let (pins, token) = (current_pins(own, &admin.map).await?, Token::generate(rand::random()));
     let (hash, grants) = (token.hash(), vec![Grant::cluster(Right::Join)]);
     let name = format!("join-{:08x}", rand::random::<u32>());
     let ttl_ms = Some(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-    let epoch = admin.apply(Command::CreateToken { name: name.clone(), hash, grants, ttl_ms }).await?;
+    let epoch = admin
+        .apply(Command::CreateToken { name: name.clone(), hash, grants, ttl_ms, joins: Some(uses), origin: None })
+        .await?;
     let active = admin.map.nodes.iter().filter(|node| node.state == NodeState::Active);
     let seeds = active.take(SEEDS_MAX).map(|node| node.address.clone()).collect();
-    let text = JoinToken { credential: pins.with_token(token.with_epoch(epoch).to_bytes()), seeds }.expose();
-    let Some(path) = out else { return Ok(json!({"name": name, "token": text})) };
+    let text = JoinToken { credential: Credential::new(pins, token.with_epoch(epoch).to_bytes()), seeds }.expose();
+    let Some(path) = out else { return Ok(json!({"name": name, "uses": uses, "token": text})) };
     write_private(path, &(text + "\n"), None).with_context(|| format!("cannot write {}", path.display()))?;
-    Ok(json!({"name": name, "file": path.display().to_string()}))
+    Ok(json!({"name": name, "uses": uses, "file": path.display().to_string()}))
 }
 
 /// Fails if `path` holds anything but a join token. It could be the only copy of the administrator's credential.
@@ -61,9 +69,9 @@ fn check_replaceable(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Runs `kvctl node token`. The text output is the token alone, for use in scripts.
-pub async fn print_token(args: &ClusterArgs, ttl: Duration, out: Option<&Path>) -> anyhow::Result<ExitCode> {
+pub async fn print_token(args: &ClusterArgs, limits: (Duration, u32), out: Option<&Path>) -> anyhow::Result<ExitCode> {
     let (admin, credential) = connect(args).await?;
-    let created = create(&admin, &credential, ttl, out).await?;
+    let created = create(&admin, &credential, limits, out).await?;
     let text = match out {
         Some(path) => format!("Wrote the join token to {}.", path.display()),
         None => created["token"].as_str().unwrap_or_default().to_owned(),
@@ -88,6 +96,11 @@ pub async fn hand_over(args: &ClusterArgs, data_dir: &Path) -> anyhow::Result<Ex
             select_ok(greetings).await.map_err(|e| anyhow!("cannot reach the token's cluster: {e}"))?;
         if reply.status.is_denial() {
             return Err(refused("the join token has expired or is unknown; create one with `kvctl node token`".into()));
+        }
+        let seeds = token.seeds.iter().map(ToString::to_string);
+        let cluster = Admin::builder().seeds(seeds).credential(Some(token.credential.clone())).connect().await?;
+        if cluster.map.security.iter().flat_map(|it| &it.tokens).any(|own| own.joins_left == Some(0)) {
+            return Err(refused("the join token is used up; create another with `kvctl node token`".into()));
         }
     }
     // The command may run as root, and the node as the owner of its directory.

@@ -1,92 +1,97 @@
-//! `kvctl tls rotate`: gives the nodes new keys, waits until all of them use these, and then retires the old ones.
+//! `kvctl tls rotate` and `kvctl node evict`: request new secrets, and wait until the nodes have them.
 //!
-//! The cluster map records the step, so the command can stop anywhere and run again.
+//! The nodes do the work, so it goes on if the command stops.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use ringkv::Credential;
-use ringkv_admin::Admin;
-use ringkv_admin::wait::repeat;
-use ringkv_pki::{Trust, now_s};
-use ringkv_wire::access;
-use ringkv_wire::msg::admin::Command;
+use ringkv_admin::{Admin, EvictOptions, NodeId};
+use ringkv_wire::access::TokenInfo;
+use ringkv_wire::ring::topology::NodeInfo;
 use serde_json::json;
 
-use super::{connect, greet_all};
+use super::connect;
 use crate::output::{names, print_result, progress_bar};
 use crate::{ClusterArgs, EXIT_UNFINISHED};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+#[derive(Debug, clap::Args)]
+pub struct EvictArgs {
+    /// The node's ID (4 or n4), name or address. A node that is no longer listed needs its ID.
+    node: String,
+    /// Go on although shards lose their majority, or old credentials may be locked out. The refusal names them.
+    #[arg(long)]
+    force: bool,
+    /// Keep the tokens that stem from `kvctl token recover` on this node, because you have run that yourself.
+    #[arg(long)]
+    keep_tokens: bool,
+    /// Stop waiting for the other nodes after this time.
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
+    timeout: Duration,
+}
 
-pub async fn run(args: &ClusterArgs, timeout: Duration) -> anyhow::Result<ExitCode> {
-    let (mut admin, mut credential) = connect(args).await?;
-    let access::Trust { mut revision, bytes } = admin.read_trust().await?;
-    let mut trust = Trust::decode(&bytes)?;
-    if !trust.is_rotating() {
-        trust = trust.rotate(now_s())?;
-        anyhow::ensure!(
-            trust.is_accepted_by(credential.pins()),
-            "nothing was changed, because this credential would not outlast another rotation; run `kvctl tls repin` on \
-             it first, and on all others of its age"
-        );
-    }
-    // A resumed rotation stores the value again, because only a fresh map is sure to list every node with the old keys.
-    replace(&mut admin, &mut revision, &trust).await?;
-    if let Some(pin) = trust.pin() {
-        // Only a node that has taken over the new CA completes a handshake with this pin.
-        credential = Credential::new(vec![pin], credential.token());
-    }
-    let (mut is_retired, mut behind) = (false, await_nodes(&admin, &credential, timeout).await);
-    if behind.is_empty() {
-        replace(&mut admin, &mut revision, &trust.retire()).await?;
-        (is_retired, behind) = (true, await_nodes(&admin, &credential, timeout).await);
-    }
-    let text = match (is_retired, &behind[..]) {
-        (false, _) => format!(
-            "The old keys are still accepted, because the new ones have not reached {}. Start or remove each such \
-             node, and run `kvctl tls rotate` again.",
-            names(&behind)
-        ),
-        (true, [_, ..]) => format!("The old keys are retired. {} will learn that on its return.", names(&behind)),
-        (true, []) if trust.has_authority() => {
-            "All nodes use the new CA, and the old one is retired. Existing credentials still trust the old CA too, \
-             until you run `kvctl tls repin` on them."
+/// Runs `kvctl tls rotate`.
+pub async fn run(args: &ClusterArgs, force: bool, timeout: Duration) -> anyhow::Result<ExitCode> {
+    let (mut admin, _) = connect(args).await?;
+    let epoch = admin.rotate(force).await?;
+    let behind = await_nodes(&admin, epoch, timeout).await;
+    let text = match &behind[..] {
+        [] => {
+            "All nodes have the new gossip key and, unless they use --tls-dir, the new CA. Existing credentials trust \
+               the old CA too, until you run `kvctl tls repin` on them."
                 .to_owned()
         }
-        (true, []) => "All nodes use the new gossip key. The certificates come from --tls-dir.".to_owned(),
+        _ => format!("The new keys have not reached {} yet. A node gets them on its return.", names(&behind)),
     };
-    print_result(args, json!({"epoch": admin.map.epoch, "retired": is_retired, "behind": behind}), text);
-    Ok(if is_retired { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNFINISHED) })
+    print_result(args, json!({"epoch": epoch, "behind": behind}), text);
+    Ok(exit_code(&behind))
 }
 
-/// Stores `trust` unless someone else has changed it since `revision`, and fetches the map that has it.
-async fn replace(admin: &mut Admin, revision: &mut u64, trust: &Trust) -> anyhow::Result<()> {
-    let command = Command::ReplaceTrust(access::Trust { revision: *revision, bytes: trust.encode() });
-    let epoch = match admin.apply(command).await {
-        Ok(epoch) => epoch,
-        Err(error) if trust.is_rotating() => return Err(error.into()),
-        // Retiring the keys closes the links that carry the reply, and a repeated command would begin a new rotation.
-        Err(error) => match admin.read_trust().await {
-            Ok(found) if found.revision == *revision + 1 && found.bytes == trust.encode() => admin.map.epoch + 1,
-            _ => return Err(error.into()),
-        },
+/// Runs `kvctl node evict`.
+pub async fn evict(args: &ClusterArgs, options: &EvictArgs) -> anyhow::Result<ExitCode> {
+    let mut admin = args.connect().await?;
+    let removed = options.node.trim_start_matches('n').parse().ok().map(NodeId).filter(|&id| admin.map.is_removed(id));
+    let (id, label) = match admin.node(&options.node) {
+        Ok(node) => (node.id, node.label()),
+        Err(error) => removed.map(|id| (id, id.to_string())).ok_or(error)?,
     };
-    *revision += 1;
-    Ok(admin.refresh(epoch).await?)
+    let is_secured = admin.map.security.is_some();
+    let before = if is_secured { admin.avoiding(id).tokens().await? } else { Vec::new() };
+    let epoch = admin.evict(id, EvictOptions { force: options.force, keep_tokens: options.keep_tokens }).await?;
+    let behind = await_nodes(&admin, epoch, options.timeout).await;
+    // The node is evicted, so a failure here must not look like one of the command.
+    let after = if is_secured { admin.tokens().await.unwrap_or_else(|_| before.clone()) } else { Vec::new() };
+    let is_revoked = |token: &&TokenInfo| after.iter().all(|other| other.hash != token.hash);
+    let revoked = Vec::from_iter(before.iter().filter(is_revoked).map(|token| token.name.clone()));
+    let repin = Vec::from_iter(after.iter().filter(|token| !token.only_joins()).map(|token| token.name.clone()));
+    let mut text = format!("Evicted {label}. `kvctl moves` shows how its replicas are rebuilt.");
+    if !behind.is_empty() {
+        text += &format!("\nNot confirmed by {}. A node accepts {id} until it hears from the others.", names(&behind));
+    }
+    if !revoked.is_empty() {
+        text += &format!("\nRevoked the tokens {}.", revoked.join(", "));
+    }
+    if is_secured {
+        text += &format!(
+            "\n\nUntil a credential is repinned, {id} can pose as a node to its holder, and so learn its token.\n\
+             Remove the node from all seeds, and run `kvctl tls repin FILE..` on the credentials of these \
+             tokens:\n\n    {}\n\n\
+             With --tls-dir, change the CA instead. Revoke any token and evict any node that you do not know.",
+            repin.join(", ")
+        );
+    }
+    let json =
+        json!({"epoch": epoch, "node": id, "state": "evicted", "behind": behind, "revoked": revoked, "repin": repin});
+    print_result(args, json, text);
+    Ok(exit_code(&behind))
 }
 
-/// Waits until each node accepts `credential` and has the map of `admin`. Returns those that do not after `timeout`.
-async fn await_nodes(admin: &Admin, credential: &Credential, timeout: Duration) -> Vec<String> {
-    let nodes = admin.map.nodes.len();
-    let bar = progress_bar(Some(nodes as u64), "{bar} {pos}/{len} nodes have the new keys");
-    let lagging = async || {
-        let mut replies = greet_all(credential, &admin.map).await;
-        replies.retain(|(node, result)| {
-            !result.as_ref().is_ok_and(|(_, reply)| reply.from.node == node.id && reply.epoch >= admin.map.epoch)
-        });
-        bar.set_position((nodes - replies.len()) as u64);
-        replies.iter().map(|(node, _)| node.name.clone()).collect()
-    };
-    repeat(timeout, POLL_INTERVAL, lagging, Vec::is_empty).await
+/// Returns the names of the nodes that lack the secrets that were requested in `epoch`, after up to `timeout`.
+async fn await_nodes(admin: &Admin, epoch: u64, timeout: Duration) -> Vec<String> {
+    let bar = progress_bar(None, "{spinner} waiting until all nodes have the new map and keys");
+    bar.enable_steady_tick(Duration::from_millis(100));
+    admin.await_new_secrets(epoch, timeout).await.iter().map(NodeInfo::label).collect()
+}
+
+fn exit_code(behind: &[String]) -> ExitCode {
+    if behind.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNFINISHED) }
 }

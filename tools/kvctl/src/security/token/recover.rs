@@ -1,13 +1,15 @@
-//! `kvctl token recover`: connects with a node's identity, which has all rights, and creates an administrator's token.
+//! `kvctl token recover`: connects with a member's key, which has all rights, and creates an administrator's token.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use clap::Args;
 use ringkv::Credential;
-use ringkv_net::tls::Pin;
+use ringkv_net::tls::Identity;
 use ringkv_net::{Dialer, admin, unique_id};
-use ringkv_pki::{Bundle, Trust, now_s, pins_of};
+use ringkv_pki::{Bundle, Member, Trust, now_s};
+use ringkv_shard::data_dir::{self, IDENTITY_FILE};
 use ringkv_shard::map_file::decode_node_copy;
 use ringkv_wire::access::{Grant, Right};
 use ringkv_wire::msg::admin::AdminReply;
@@ -25,8 +27,8 @@ pub struct RecoverArgs {
     /// The token's name [default: recovered- and 8 random hex digits].
     name: Option<String>,
     /// The data directory of a member, which may be running. The command also finds the nodes' addresses there.
-    #[arg(long, value_name = "DIR", required_unless_present = "tls_dir")]
-    data_dir: Option<PathBuf>,
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
     /// The folder with a node's certificate and key, if the cluster uses your own certificates.
     #[arg(long, value_name = "DIR")]
     tls_dir: Option<PathBuf>,
@@ -35,13 +37,15 @@ pub struct RecoverArgs {
 }
 
 pub async fn run(recover: RecoverArgs, args: &ClusterArgs) -> anyhow::Result<()> {
-    let map = recover.data_dir.as_deref().map(read_map).transpose()?;
-    let (bundle, pins) = node_certificate(recover.tls_dir.as_deref(), map.as_ref())?;
-    let dialer = Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT)
-        .with_identity(watch::channel(bundle.load(now_s())?.identity).1);
-    let seeds = match map.filter(|_| !args.names_cluster()) {
-        Some(map) => map.nodes.into_iter().map(|node| node.address).collect(),
-        None => args.check_one_cluster().await.and_then(|()| args.seed_addresses())?,
+    let map = read_map(&recover.data_dir)?;
+    let bundle = node_certificate(recover.tls_dir.as_deref(), &map)?;
+    let (identity, member) = (bundle.load(now_s())?.identity, load_member(&recover.data_dir, &map)?);
+    let pins = identity.pins.to_vec();
+    let identity = Identity { membership: Some(Arc::new(member)), ..identity };
+    let dialer = Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT).with_identity(watch::channel(identity).1);
+    let seeds = match args.names_cluster() {
+        true => args.check_one_cluster().await.and_then(|()| args.seed_addresses())?,
+        false => map.nodes.iter().filter(|it| !map.is_expelled(it.id)).map(|it| it.address.clone()).collect(),
     };
     let name = recover.name.unwrap_or_else(|| format!("recovered-{:08x}", rand::random::<u32>()));
     let apply = async |command| match admin::call(&dialer, &seeds, unique_id(), command, args.meta_timeout()).await? {
@@ -52,16 +56,24 @@ pub async fn run(recover: RecoverArgs, args: &ClusterArgs) -> anyhow::Result<()>
     create(args, (name, vec![Grant::cluster(Right::Admin)]), &recover.options, &pins, apply).await
 }
 
-/// Returns a node certificate of the cluster, and the pins by which a client recognizes that cluster.
-fn node_certificate(tls_dir: Option<&Path>, map: Option<&ClusterMap>) -> anyhow::Result<(Bundle, Vec<Pin>)> {
+/// Returns a node certificate of the cluster.
+fn node_certificate(tls_dir: Option<&Path>, map: &ClusterMap) -> anyhow::Result<Bundle> {
     if let Some(dir) = tls_dir {
-        let (bundle, path) = (Bundle::read(dir)?, dir.join("ca.crt"));
-        let authorities = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        return Ok((bundle, pins_of(&authorities, "ca.crt")?));
+        return Ok(Bundle::read(dir)?);
     }
-    let security = map.and_then(|map| map.security.as_ref());
-    let trust = Trust::decode(&security.context("the cluster is not secured, so it needs no token")?.trust.bytes)?;
-    Ok((trust.issue(&[], now_s(), CERTIFICATE_LIFETIME_S)?, trust.pin().into_iter().collect()))
+    let security = map.security.as_ref().context("the cluster is not secured, so it needs no token")?;
+    Ok(Trust::decode(&security.trust.bytes)?.issue(&[], now_s(), CERTIFICATE_LIFETIME_S)?)
+}
+
+/// Returns the key of the node in `data_dir`, with the members of its `map`.
+fn load_member(data_dir: &Path, map: &ClusterMap) -> anyhow::Result<Member> {
+    let path = data_dir.join(IDENTITY_FILE);
+    let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    let (identity, member) = (data_dir::Identity::decode(&text)?, Member::new(false)?);
+    let id = identity.membership.context("the node has not joined a cluster yet")?.node;
+    member.load(data_dir, identity.incarnation, Some(id))?;
+    member.follow(map, id);
+    Ok(member)
 }
 
 /// Reads the node's copy of the cluster map (`storage/FORMAT.md` §4.2). The node replaces the file atomically.

@@ -1,6 +1,8 @@
 //! Secured clusters: founding and joining, attacks from the network, and rotation under load.
 
 mod attacks;
+mod certificates;
+mod eviction;
 mod joining;
 mod recovery;
 mod rotation;

@@ -58,7 +58,7 @@ fn tokens_are_created_listed_and_revoked_and_the_log_has_names_but_no_secrets() 
     let log = cluster.log(1);
     let audited =
         |text: &str| log.lines().filter(|line| line.contains("audit: token ops at") && line.contains(text)).count();
-    assert!(audited("configure") >= 24 && audited("revoke_token") >= 1 && audited("replace_trust") >= 1, "{log}");
+    assert!(audited("configure") >= 24 && audited("revoke_token") >= 1 && audited("rotate") >= 1, "{log}");
     assert!(log.contains("refused a request of token app at 127."), "{log}");
     // The trust state is JSON, so its base64 form starts with these letters.
     for secret in
@@ -83,7 +83,7 @@ fn last_administrator_is_protected_and_a_lost_credential_is_replaced_from_the_fi
     cluster.credential = Some(new.into());
     cluster.ok("token revoke admin");
     wait_until("the audit log has the recovery", || {
-        cluster.log(1).lines().any(|line| line.contains("audit: a node certificate at") && line.contains("rescue"))
+        cluster.log(1).lines().any(|line| line.contains("audit: the key of node n1 at") && line.contains("rescue"))
     });
 }
 

@@ -76,6 +76,7 @@ impl Node {
             rack: format!("rack{}", n + 1),
             stores: plan.stores as u16,
             versions: (ringkv_wire::limits::VERSION_MIN, plan.protocol_version),
+            key: None,
         };
         let (machine, listen) = (net.add_machine(), SocketAddr::from(([10, 0, 0, n as u8 + 1], PORT)));
         net.assign(listen, machine);

@@ -155,7 +155,7 @@ impl Cluster {
             StoreError::Storage { .. } | StoreError::Config { .. } => false,
             StoreError::Copy { .. } => !self.is_observed(),
             StoreError::Version(mismatch) => mismatch.active == self.map().version,
-            StoreError::Removed { store } => self.map().is_removed(store.node),
+            StoreError::Removed { store } => self.map().is_expelled(store.node),
         }
     }
 }

@@ -60,6 +60,23 @@ fn wiped_node_replaces_its_predecessor_without_waiting() {
     harness.verify();
 }
 
+#[test]
+fn evicted_node_is_shut_out_and_removed_with_or_without_a_spare() {
+    for (nodes, distance, is_cut_off) in [(3, 0, false), (3, 1, true), (4, 1, false)] {
+        let harness = Setup { nodes, shards: 4, ..Setup::default() }.start();
+        let (cluster, n) = (&harness.cluster, (harness.leader(ShardId::META) + distance) % nodes);
+        let node = NodeId(n as u32 + 1);
+        cluster.set_blocked(n, Transport::Tcp, is_cut_off);
+        harness.admin(Command::Evict { node, force: false, keep_tokens: false });
+        assert!(harness.run_until(TIMEOUT_MS, || cluster.map().is_removed(node)));
+        cluster.set_blocked(n, Transport::Tcp, false);
+        assert!(harness.run_until(TIMEOUT_MS, || cluster.knows_its_removal(n)));
+        assert!(cluster.map().shards.iter().all(|shard| shard.replicas.len() == nodes - 1));
+        harness.read_all();
+        harness.verify();
+    }
+}
+
 /// Restarts `nodes` with an unreadable manifest pointer, or repairs that damage on the second call.
 fn toggle_damage(harness: &Harness, nodes: &[usize]) {
     const PATH: &str = "store-0000/CURRENT";

@@ -102,6 +102,7 @@ impl NodeTracker {
                 NodeState::Draining => add((Cluster, Info), "is draining: its replicas move to other nodes."),
                 NodeState::Dead => add((Cluster, Warning), "counts as dead: the cluster rebuilds its replicas."),
                 NodeState::Replaced => add((Cluster, Warning), "was replaced by a new node."),
+                NodeState::Evicted => add((Cluster, Warning), "was evicted."),
             }
             self.known.insert(id, (node.state, (is_up || was_up.is_some()).then_some(is_up)));
         }

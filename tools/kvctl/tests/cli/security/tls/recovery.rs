@@ -18,7 +18,7 @@ fn recovered_cluster_keeps_its_credentials_and_grows_back() {
     let secret = cluster.admin().expose();
     let refusal = cluster.run(&format!("status {secret}"));
     assert!(refusal.code == 2 && refusal.stderr.contains("process list") && !refusal.stderr.contains(&secret));
-    cluster.ok(&format!("node token --join-token-out {token}"));
+    cluster.ok(&format!("node token --uses 2 --join-token-out {token}"));
     for node in 2..=3 {
         std::fs::remove_dir_all(cluster.data_dir(node)).unwrap();
         cluster.start_secured(node, &["--join-token-file", &token]);

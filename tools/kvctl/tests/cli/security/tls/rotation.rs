@@ -1,6 +1,7 @@
 //! Rotation of the cluster's own CA and of an operator's certificates, under load.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread::{JoinHandle, spawn};
@@ -9,25 +10,23 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use ringkv::Credential;
 use ringkv_net::tls::{Identity, NODE_NAME};
 use ringkv_net::{Dialer, Stream};
-use ringkv_pki::{Bundle, ServerFiles, Trust, now_s, write_private};
+use ringkv_pki::{Bundle, now_s, write_private};
 use ringkv_testbed::{TIMEOUT, wait_until};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::StoreId;
-use ringkv_wire::msg::admin::{AdminReply, Command};
-use tokio::io::AsyncReadExt;
 
 use super::{backend_of, block_on};
 use crate::harness::{Cluster, column};
 
 /// A client that writes and reads until it is stopped. Any failed call fails the test.
-struct Load {
+pub(super) struct Load {
     calls: Arc<AtomicU64>,
     is_stopped: Arc<AtomicBool>,
     thread: JoinHandle<()>,
 }
 
 impl Load {
-    fn start(cluster: &Cluster) -> Load {
+    pub(super) fn start(cluster: &Cluster) -> Load {
         let (calls, is_stopped) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
         let (client, count, stop) = (cluster.client(), calls.clone(), is_stopped.clone());
         let thread = spawn(move || {
@@ -45,12 +44,12 @@ impl Load {
     }
 
     /// Waits until the load has reached every shard again.
-    fn advance(&self) {
+    pub(super) fn advance(&self) {
         let target = self.calls.load(Relaxed) + 20;
         wait_until("the load goes on", || self.calls.load(Relaxed) >= target || self.thread.is_finished());
     }
 
-    fn finish(self) {
+    pub(super) fn finish(self) {
         self.advance();
         self.is_stopped.store(true, Relaxed);
         self.thread.join().unwrap();
@@ -58,7 +57,7 @@ impl Load {
 }
 
 /// Sends a hello with `role` and the certificate of `identity` to `node`, and returns the connection and the answer.
-async fn greet(cluster: &Cluster, node: u32, identity: &Identity, role: Role) -> (Stream, HandshakeStatus) {
+pub(super) async fn greet(cluster: &Cluster, node: u32, identity: &Identity, role: Role) -> (Stream, HandshakeStatus) {
     let dialer = Dialer::new(TIMEOUT).with_identity(tokio::sync::watch::channel(identity.clone()).1);
     let (address, admin) =
         (cluster.address(node).parse().unwrap(), dialer.clone().with_credential(Some(cluster.admin())));
@@ -72,15 +71,6 @@ async fn greet(cluster: &Cluster, node: u32, identity: &Identity, role: Role) ->
     (stream, reply.status)
 }
 
-/// Returns the secrets that an attacker gets from a copy of a node's disk.
-async fn steal_identity(cluster: &Cluster) -> Identity {
-    let (dialer, seeds) =
-        (Dialer::new(TIMEOUT).with_credential(Some(cluster.admin())), [cluster.address(1).parse().unwrap()]);
-    let reply = ringkv_net::admin::call(&dialer, &seeds, 1, Command::ReadTrust, TIMEOUT).await;
-    let Ok(AdminReply::Trust(trust)) = reply else { panic!("{reply:?}") };
-    Trust::decode(&trust.bytes).unwrap().issue(&[], now_s(), 3600).unwrap().load(now_s()).unwrap().identity
-}
-
 fn authorities(cluster: &Cluster) -> Vec<serde_json::Value> {
     let mut names = column(&cluster.wait("tls status", 0, |_| true)["nodes"], "ca");
     names.dedup();
@@ -91,25 +81,14 @@ fn authorities(cluster: &Cluster) -> Vec<serde_json::Value> {
 fn ca_rotation_and_rolling_restart_under_load_fail_no_call() {
     let mut cluster = Cluster::secured(3, |address| address);
     let (load, first, old_credential) = (Load::start(&cluster), authorities(&cluster), cluster.admin());
-    block_on(async {
-        let stolen = steal_identity(&cluster).await;
-        let links = [greet(&cluster, 1, &stolen, Role::Admin).await, greet(&cluster, 2, &stolen, Role::Admin).await];
-        assert_eq!(cluster.json("tls rotate")["retired"], true);
-        for (node, (mut link, status)) in (1..).zip(links) {
-            let mut request = Vec::new();
-            ringkv_wire::frame::encode(ringkv_wire::frame::Kind::Status, 1, &[], &mut request);
-            link.send(&request).await.unwrap();
-            assert_eq!((status, link.read(&mut [0]).await.unwrap_or(0)), (HandshakeStatus::Accepted, 0));
-            assert_eq!(greet(&cluster, node, &stolen, Role::Admin).await.1, HandshakeStatus::NoToken);
-        }
-    });
+    cluster.ok("tls rotate");
     let second = authorities(&cluster);
     assert!(first.len() == 1 && second.len() == 1 && first != second, "{first:?}, {second:?}");
     for node in 1..=3 {
         load.advance();
         cluster.stop(node);
         if node == 3 {
-            // The old keys stay valid for a node that has missed the new ones.
+            // A node that has missed the new keys gets them on its return.
             assert_eq!(cluster.run("tls rotate --timeout 1s").code, 3);
         }
         cluster.start_secured(node, &[]);
@@ -124,18 +103,46 @@ fn ca_rotation_and_rolling_restart_under_load_fail_no_call() {
 }
 
 #[test]
-fn rotation_does_not_invalidate_its_own_credential() {
+fn rotation_that_may_lock_out_a_credential_is_refused_unless_it_is_confirmed() {
     let cluster = Cluster::secured(1, |address| address);
+    let [admin, old, repinned, new] = ["admin", "old", "repinned", "new"].map(|name| cluster.path(name));
+    let create =
+        |name: &str| cluster.ok(&format!("token create {name} --grant write --credential-out {}", cluster.path(name)));
+    ["old", "repinned"].into_iter().for_each(|name| drop(create(name)));
     (0..4).for_each(|_| drop(cluster.ok("tls rotate")));
-    let refusal = cluster.run("tls rotate");
-    assert!(refusal.code != 0 && refusal.stderr.contains("nothing was changed"), "{}", refusal.stderr);
-    cluster.ok(&format!("tls repin {}", cluster.path("admin")));
-    cluster.ok("tls rotate");
+    create("new");
+    assert!(cluster.run("tls rotate").stderr.contains("nothing was changed"));
+    cluster.ok(&format!("tls repin {admin} {repinned}"));
+    cluster.fails("tls rotate", 1, &["nothing was changed", " old may pin"]);
+    cluster.ok(&format!("put key 1 --credential-file {old}"));
+    cluster.ok("tls rotate --force");
+    cluster.fails(&format!("put key 2 --timeout-ms 300 --credential-file {old}"), 2, &["not from a trusted CA"]);
+    [repinned, new].iter().for_each(|file| drop(cluster.ok(&format!("put key 3 --credential-file {file}"))));
 }
 
-type Authority = CertifiedIssuer<'static, KeyPair>;
+#[test]
+fn new_credentials_pin_only_the_current_ca_and_a_rewritten_one_keeps_its_file() {
+    let cluster = Cluster::secured(1, |address| address);
+    let [app, link, other] = ["app", "link", "other.crt"].map(|name| cluster.path(name));
+    cluster.ok(&format!("token create app --grant read --credential-out {app}"));
+    cluster.ok("tls rotate");
+    let current = ringkv_pki::pins_of(&cluster.ok("tls ca"), "").unwrap();
+    assert_ne!(cluster.admin().pins(), current);
+    assert_eq!(cluster.ok("token create new --grant read").parse::<Credential>().unwrap().pins(), current);
+    assert_eq!(cluster.ok("node token").parse::<ringkv_pki::JoinToken>().unwrap().credential.pins(), current);
 
-fn authority(name: &str) -> Authority {
+    fs::set_permissions(&app, fs::Permissions::from_mode(0o640)).unwrap();
+    std::os::unix::fs::symlink(&app, &link).unwrap();
+    cluster.ok(&format!("tls repin {link}"));
+    assert_eq!((fs::metadata(&app).unwrap().permissions().mode() & 0o777, fs::read_link(&link).is_ok()), (0o640, true));
+    fs::write(&other, authority("other").pem()).unwrap();
+    cluster.fails(&format!("tls repin {app} --ca {other} --timeout-ms 300"), 1, &["no file was changed"]);
+    assert_eq!(Credential::from_file(&app).unwrap().pins(), current);
+}
+
+pub(super) type Authority = CertifiedIssuer<'static, KeyPair>;
+
+pub(super) fn authority(name: &str) -> Authority {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -143,7 +150,7 @@ fn authority(name: &str) -> Authority {
 }
 
 /// Puts a new certificate of `issuer` for the DNS name `name` into `dir`, as an operator's tools would.
-fn install(dir: &str, name: &str, issuer: &Authority, trusted: &[&Authority]) {
+pub(super) fn install(dir: &str, name: &str, issuer: &Authority, trusted: &[&Authority]) {
     let key = KeyPair::generate().unwrap();
     let certificate = CertificateParams::new([name.to_owned()]).unwrap().signed_by(&key, issuer).unwrap();
     let trusted = trusted.iter().map(|authority| authority.pem()).collect();
@@ -156,7 +163,7 @@ fn install(dir: &str, name: &str, issuer: &Authority, trusted: &[&Authority]) {
 }
 
 /// Founds a cluster of nodes that share the certificates in the folder `tls`.
-fn found_with_files(cluster: &mut Cluster, nodes: u32) {
+pub(super) fn found_with_files(cluster: &mut Cluster, nodes: u32) {
     let [dir, credential] = ["tls", "admin"].map(|name| cluster.path(name));
     for node in 1..=nodes {
         cluster.set_flag("--io-backend", backend_of(node));
@@ -191,27 +198,6 @@ fn own_certificates_and_their_ca_rotate_without_a_restart() {
         cluster.wait("status", 0, |_| true);
     }
     load.finish();
-}
-
-#[test]
-fn client_certificate_posing_as_a_node_is_refused() {
-    let (mut cluster, ours, theirs) = (Cluster::new(2, 1), authority("ours"), authority("theirs"));
-    install(&cluster.path("tls"), NODE_NAME, &ours, &[&ours]);
-    found_with_files(&mut cluster, 2);
-    let (dir, pins) = (cluster.path("attacker"), cluster.admin().pins().to_vec());
-    let refused = [HandshakeStatus::NotANode, HandshakeStatus::NoToken];
-    for (name, issuer, is_node) in
-        [("shop.example", &ours, false), (NODE_NAME, &theirs, false), (NODE_NAME, &ours, true)]
-    {
-        install(&dir, name, issuer, &[&ours]);
-        let mut key = ServerFiles::read(dir.as_ref()).unwrap().load().unwrap();
-        key.cert.push(ours.der().clone());
-        let identity = Identity { key: Arc::new(key), pins: pins.clone().into(), is_retired: Arc::default() };
-        for node in 1..=2 {
-            let answers = [Role::Store, Role::Admin].map(|role| block_on(greet(&cluster, node, &identity, role)).1);
-            assert_eq!(answers, if is_node { [HandshakeStatus::Accepted; 2] } else { refused });
-        }
-    }
 }
 
 #[test]

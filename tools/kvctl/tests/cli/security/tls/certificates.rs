@@ -1,0 +1,147 @@
+//! The operator's certificates: what they permit, their renewal and their expiry.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use ringkv::Credential;
+use ringkv_net::Dialer;
+use ringkv_net::admin::{self, AdminError};
+use ringkv_net::tls::{Identity, NODE_NAME};
+use ringkv_pki::{ServerFiles, now_s, write_private};
+use ringkv_testbed::{TIMEOUT, http_exchange, wait_until};
+use ringkv_wire::hello::{HandshakeStatus, Role};
+use ringkv_wire::msg::admin::Command;
+
+use super::block_on;
+use super::rotation::{Load, authority, found_with_files, greet, install};
+use crate::harness::{Cluster, column};
+
+#[test]
+fn certificate_alone_gives_no_rights_of_a_node() {
+    let (mut cluster, ours, theirs) = (Cluster::new(2, 1), authority("ours"), authority("theirs"));
+    install(&cluster.path("tls"), NODE_NAME, &ours, &[&ours]);
+    found_with_files(&mut cluster, 2);
+    let (dir, pins) = (cluster.path("attacker"), cluster.admin().pins().to_vec());
+    for (name, issuer, may_join) in [
+        ("*.ringkv.internal", &ours, false),
+        ("shop.example", &ours, false),
+        (NODE_NAME, &theirs, false),
+        (NODE_NAME, &ours, true),
+    ] {
+        install(&dir, name, issuer, &[&ours]);
+        let mut key = ServerFiles::read(dir.as_ref()).unwrap().load().unwrap();
+        key.cert.push(ours.der().clone());
+        let identity = Identity { key: Arc::new(key), pins: pins.clone().into(), membership: None };
+        let dialer = Dialer::new(TIMEOUT).with_identity(tokio::sync::watch::channel(identity.clone()).1);
+        let (seeds, drop) =
+            ([cluster.address(1).parse().unwrap()], Command::DropKeyspace { name: "default".into(), id: None });
+        let dropped = block_on(admin::call(&dialer, &seeds, 1, drop, TIMEOUT));
+        assert!(matches!(dropped, Err(AdminError::Denied(_))), "{name}: {dropped:?}");
+        let map = block_on(admin::fetch_map(&dialer, &seeds[0], Default::default()));
+        assert_eq!(map.ok().map(|map| map.security.unwrap().trust.bytes.len()), may_join.then_some(0));
+        for node in 1..=2 {
+            assert_eq!(block_on(greet(&cluster, node, &identity, Role::Store)).1, HandshakeStatus::NotANode);
+        }
+    }
+}
+
+#[test]
+fn certificate_of_an_evicted_node_admits_no_node_but_a_token_does() {
+    let (mut cluster, ca) = (Cluster::new(3, 1), authority("ca"));
+    let [dir, token] = ["tls", "token"].map(|name| cluster.path(name));
+    install(&dir, NODE_NAME, &ca, &[&ca]);
+    found_with_files(&mut cluster, 3);
+    assert!(cluster.json("node evict db3")["revoked"][0].as_str().unwrap().starts_with("ca-"));
+    cluster.wait_for_exit(3);
+    std::fs::remove_dir_all(cluster.data_dir(3)).unwrap();
+    let seeds = format!("{},{}", cluster.address(1), cluster.address(2));
+    cluster.start_with(3, &["--tls-dir", &dir, "--seeds", &seeds]);
+    cluster.wait_for_exit(3);
+    assert!(cluster.log(3).contains("does not admit a node by this certificate"), "{}", cluster.log(3));
+    cluster.ok(&format!("node token --join-token-out {token}"));
+    cluster.start_with(3, &["--tls-dir", &dir, "--join-token-file", &token]);
+    cluster.wait_until_grown(3);
+}
+
+/// Returns the parameters of a CA that expires after `lifetime_s`.
+fn expiring(name: &str, lifetime_s: u64) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(now_s() + lifetime_s);
+    params
+}
+
+#[test]
+fn renewal_of_the_ca_with_the_same_key_fails_no_call_and_keeps_old_credentials() {
+    let (mut cluster, key) = (Cluster::new(3, 1), KeyPair::generate().unwrap().serialize_pem());
+    let [old, new] = [86_400, 1 << 30].map(|lifetime_s| {
+        CertifiedIssuer::self_signed(expiring("ca", lifetime_s), KeyPair::from_pem(&key).unwrap()).unwrap()
+    });
+    let dir = cluster.path("tls");
+    install(&dir, NODE_NAME, &old, &[&old]);
+    found_with_files(&mut cluster, 3);
+    // Release 0.1 has pinned the whole certificate.
+    let whole = ring::digest::digest(&ring::digest::SHA256, old.der()).as_ref().try_into().unwrap();
+    let (load, credentials) =
+        (Load::start(&cluster), [cluster.admin(), Credential::new(vec![whole], cluster.admin().token())]);
+    let before = cluster.run("doctor").stdout;
+    install(&dir, NODE_NAME, &new, &[&new]);
+    (1..=3).for_each(|node| cluster.wait_for_log(node, "new connections use a new certificate"));
+    cluster.stop(1);
+    cluster.start_with(1, &["--tls-dir", &dir]);
+    cluster.wait("status", 0, |_| true);
+    for credential in credentials {
+        let client = cluster.client_builder().credential(credential).connect_blocking().unwrap();
+        (0..16).for_each(|key| drop(client.get(format!("key{key}")).wait().unwrap()));
+    }
+    assert!(before.contains("CA expires soon") && !cluster.run("doctor").stdout.contains("expires soon"));
+    load.finish();
+}
+
+#[test]
+fn expiry_of_an_intermediate_certificate_or_a_token_is_reported_in_time() {
+    let (mut cluster, root) = (Cluster::new(1, 1), authority("root"));
+    let dir = cluster.path("tls");
+    let replace = |lifetime_s| {
+        let issuer = CertifiedIssuer::signed_by(expiring("issuer", lifetime_s), KeyPair::generate().unwrap(), &root);
+        install(&dir, NODE_NAME, &issuer.unwrap(), &[&root]);
+    };
+    replace(600);
+    found_with_files(&mut cluster, 1);
+    let left_s = |what| {
+        cluster.metric(1, &format!("ringkv_tls_expiry_timestamp_seconds{{certificate=\"{what}\"}}")) - now_s() as f64
+    };
+    assert!(left_s("node") <= 600.0 && left_s("token").is_infinite());
+    assert!(column(&cluster.json("tls status")["nodes"], "expiry_s")[0].as_u64() <= Some(now_s() + 600));
+    let monitor = cluster.path("monitor");
+    cluster.ok("token create shop --grant read --ttl 2d");
+    write_private(monitor.as_ref(), &cluster.ok("token create monitor --grant monitor"), None).unwrap();
+    let doctor = cluster.run("doctor");
+    assert!(
+        doctor.code == 3 && ["no client can connect", "token shop"].iter().all(|it| doctor.stdout.contains(it)),
+        "{doctor:?}"
+    );
+    assert!(
+        cluster.run(&format!("doctor --credential-file {monitor}")).stdout.contains("a token expires within 2days")
+    );
+    wait_until("the metric has the token", || left_s("token") <= 2.0 * 86_400.0);
+    cluster.wait_for_log(1, "token shop expires in less than 48 h");
+
+    let readiness = || http_exchange(cluster.address(1), "GET /readyz HTTP/1.1\r\nHost: db\r\n\r\n").unwrap().0;
+    assert_eq!(readiness(), 200);
+    let mut replaced_s = 0;
+    wait_until("the node has taken a certificate that has expired since", || {
+        // A slow node may first see the files after their expiry, and then keeps its certificate.
+        if now_s() > replaced_s + 6 {
+            replace(3);
+            replaced_s = now_s();
+        }
+        readiness() == 503
+    });
+    replace(1 << 30);
+    wait_until("the node is ready again", || readiness() == 200);
+    // The credential pins the root, and so outlasts the intermediate certificates.
+    cluster.ok(&format!("keyspace list --credential-file {monitor}"));
+}
