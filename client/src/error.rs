@@ -1,14 +1,19 @@
 //! The client's only error type. It classifies the detailed errors of the session and of admin commands.
 
 use crate::Outcome;
+use bytes::Bytes;
 use ringkv_net::CredentialError;
 use ringkv_net::admin::AdminError;
+use ringkv_session::transaction::Run;
 use ringkv_session::{AbortReason, Cause, Error as Detail, ParseContextError, Status};
 use std::fmt;
 use std::sync::Arc;
 
 /// The result of a call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// The part of a key that a message shows.
+const SHOWN_KEY_BYTES: usize = 64;
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -29,7 +34,8 @@ pub struct Error(Arc<Repr>);
 
 #[derive(PartialEq, Eq)]
 pub(crate) enum Repr {
-    Call(Detail),
+    /// The error of a call, with the key that it is about if the caller cannot tell that.
+    Call(Detail, Option<Bytes>),
     Admin(AdminError),
     /// An error that the client has found before it wrote anything.
     Local(ErrorKind, Source),
@@ -66,6 +72,8 @@ pub enum ErrorKind {
     NoKeyspace,
     /// The cluster has refused the credential, or its token lacks a grant.
     AccessDenied,
+    /// The write adds data to a keyspace that has reached its size limit. Deletes still work.
+    OverLimit,
     /// The call got no definite reply before its timeout.
     Timeout,
     /// The cluster cannot serve the call now, or the client's pending calls exceed its memory limit.
@@ -123,6 +131,12 @@ impl Error {
         Error::new(ErrorKind::InvalidInput, source)
     }
 
+    /// Returns the error of a transaction's `run`. The caller has not numbered its steps, so the error names the key.
+    pub(crate) fn of_run(run: &Run, detail: Detail) -> Error {
+        let key = run.failed_key(&detail).cloned();
+        Error(Arc::new(Repr::Call(detail, key)))
+    }
+
     /// Turns the error of one key into that of a call that has completed `done` other keys.
     pub(crate) fn after(self, done: u64, outcome: Outcome) -> Error {
         let cause = if let Repr::Partial { cause, .. } = &*self.0 { cause.clone() } else { self };
@@ -137,7 +151,7 @@ impl Error {
     /// Returns the class of the error.
     pub fn kind(&self) -> ErrorKind {
         match &*self.0 {
-            Repr::Call(detail) => kind_of(detail),
+            Repr::Call(detail, _) => kind_of(detail),
             Repr::Admin(AdminError::Refused(_) | AdminError::WrongCluster(_)) => ErrorKind::InvalidInput,
             Repr::Admin(AdminError::Denied(_)) => ErrorKind::AccessDenied,
             Repr::Admin(AdminError::OutcomeUnknown(_)) => ErrorKind::Timeout,
@@ -151,7 +165,7 @@ impl Error {
     /// has an unknown outcome.
     pub fn outcome(&self) -> Outcome {
         match &*self.0 {
-            Repr::Call(detail) => detail.outcome(),
+            Repr::Call(detail, _) => detail.outcome(),
             Repr::Admin(AdminError::OutcomeUnknown(_)) => Outcome::Unknown,
             Repr::Admin(_) | Repr::Local(..) => Outcome::NotApplied,
             Repr::Partial { outcome, .. } => *outcome,
@@ -179,7 +193,7 @@ impl Error {
 
     /// Returns the condition that did not hold, if the kind is [`ErrorKind::ConditionFailed`].
     pub fn failed_condition(&self) -> Option<FailedCondition> {
-        let Repr::Call(Detail::Aborted(abort)) = self.root() else { return None };
+        let Repr::Call(Detail::Aborted(abort), _) = self.root() else { return None };
         let failed = FailedCondition { index: abort.at.into(), current_version: abort.current_version };
         self.is_condition_failed().then_some(failed)
     }
@@ -205,6 +219,7 @@ fn kind_of(detail: &Detail) -> ErrorKind {
         Detail::Rejected(_) if matches!(detail.status(), Some(Status::ObjectFull | Status::Overflow)) => {
             ErrorKind::InvalidData
         }
+        Detail::Rejected(failure) if failure.cause == Cause::Replied(Status::OverLimit) => ErrorKind::OverLimit,
         Detail::NoKeyspace(_) | Detail::KeyspaceDropped { .. } => ErrorKind::NoKeyspace,
         Detail::Deadline(_) => ErrorKind::Timeout,
         Detail::Contended | Detail::LockHeld => ErrorKind::Contended,
@@ -222,10 +237,14 @@ fn kind_of(detail: &Detail) -> ErrorKind {
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &*self.0 {
-            Repr::Call(Detail::Deadline(failure)) if failure.cause == Cause::NoMap => {
+            Repr::Call(Detail::Deadline(failure), _) if failure.cause == Cause::NoMap => {
                 write!(f, "cannot reach the cluster: {failure}")
             }
-            Repr::Call(detail) => detail.fmt(f),
+            Repr::Call(detail, None) => detail.fmt(f),
+            Repr::Call(detail, Some(key)) => {
+                let (shown, rest) = key.split_at(key.len().min(SHOWN_KEY_BYTES));
+                write!(f, "key \"{}{}\": {detail}", shown.escape_ascii(), if rest.is_empty() { "" } else { "..." })
+            }
             Repr::Admin(error) => error.fmt(f),
             Repr::Local(_, source) => source.0.fmt(f),
             Repr::Partial { cause, done: 0, .. } => cause.fmt(f),
@@ -247,7 +266,7 @@ impl std::error::Error for Error {}
 impl From<Detail> for Error {
     #[cold]
     fn from(detail: Detail) -> Error {
-        Error(Arc::new(Repr::Call(detail)))
+        Error(Arc::new(Repr::Call(detail, None)))
     }
 }
 

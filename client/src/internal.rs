@@ -48,7 +48,7 @@ pub trait ErrorExt {
 
 impl ErrorExt for Error {
     fn detail(&self) -> Option<&Detail> {
-        if let Repr::Call(detail) = self.root() { Some(detail) } else { None }
+        if let Repr::Call(detail, _) = self.root() { Some(detail) } else { None }
     }
 
     fn admin(&self) -> Option<&AdminError> {

@@ -110,7 +110,7 @@ impl<M: Mode> Client<M> {
                     Ok((ending, output)) => (ending, Ok(output)),
                     Err(error) => (run.validation(conflicts), Err(error)),
                 };
-                if client.end_run(&ending, attempts.options()).await? != Verdict::Conflict {
+                if client.end_run(&run, &ending, attempts.options()).await? != Verdict::Conflict {
                     return output;
                 }
                 conflicts = conflicts.saturating_add(1);
@@ -121,7 +121,7 @@ impl<M: Mode> Client<M> {
         })
     }
 
-    async fn end_run(&self, ending: &Ending, options: Options) -> Result<Verdict> {
+    async fn end_run(&self, run: &Run, ending: &Ending, options: Options) -> Result<Verdict> {
         let calls = self.mode.calls()?;
         let replies = ending.calls().into_iter().map(|call| {
             let is_commit = matches!(call.command, Command::Transaction(_));
@@ -134,7 +134,7 @@ impl<M: Mode> Client<M> {
                 }
             }
         });
-        Ok(ending.judge(join_all(replies).await)?)
+        ending.judge(join_all(replies).await).map_err(|detail| Error::of_run(run, detail))
     }
 }
 
@@ -227,7 +227,9 @@ impl<M: Mode> Transaction<M> {
     }
 
     fn with_run<T>(&self, access: impl FnOnce(&mut Run) -> Result<T, Detail>) -> Result<T> {
-        Ok(access(self.run.lock().unwrap_or_else(PoisonError::into_inner).as_mut().ok_or_else(has_ended)?)?)
+        let mut guard = self.run.lock().unwrap_or_else(PoisonError::into_inner);
+        let run = guard.as_mut().ok_or_else(has_ended)?;
+        access(run).map_err(|detail| Error::of_run(run, detail))
     }
 
     fn read<T: Send + 'static>(

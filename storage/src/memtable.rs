@@ -10,6 +10,7 @@ mod excerpt;
 mod index;
 mod iter;
 mod key_order;
+mod keyspace_bytes;
 mod sort_prefix;
 
 pub(crate) use excerpt::Excerpt;
@@ -22,6 +23,8 @@ use arena::{Arena, Payload, RecordKind, record_bytes};
 use bytes::Bytes;
 use index::HashIndex;
 use key_order::KeyOrder;
+use keyspace_bytes::{KeyspaceBytes, footprint};
+use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::hash::key_hash;
 use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
@@ -69,6 +72,8 @@ pub struct Memtable {
     bytes: usize,
     entries: usize,
     version_max: u64,
+    /// Sorted by keyspace.
+    keyspaces: Vec<KeyspaceBytes>,
     /// Record offsets in key order, computed by the first iterator.
     sorted: OnceCell<Rc<[u32]>>,
     /// The key order for scan pages, which also exists while the memtable receives writes.
@@ -117,6 +122,7 @@ impl Memtable {
         let before = self.bytes;
         let tag = self.index.tag(hash);
         let found = self.index.find(tag, |offset| self.arena.at(offset).key() == key);
+        let old = found.map(|(_, offset)| footprint(key.1, self.record_at(offset)));
         if let Some((_, offset)) = found {
             self.drop_large(offset);
         }
@@ -125,6 +131,8 @@ impl Memtable {
         let small = value.filter(fits);
         let kind = if value.is_some() { RecordKind::Value } else { RecordKind::Tombstone };
         let expiry_ms = if value.is_some() { expiry_ms } else { NEVER_MS };
+        let new = footprint(key.1, Record { version, value: value.map(|value| value.bytes), expiry_ms });
+        self.keyspace_mut(key.0).replace(old, new, version);
         let payload = Payload { version, value: small.map_or(&[], |value| value.bytes), expiry_ms };
         match found {
             Some((_, offset))
@@ -152,6 +160,18 @@ impl Memtable {
         }
         self.version_max = self.version_max.max(version);
         self.bytes as isize - before as isize
+    }
+
+    /// Returns the size of `keyspace`, if the memtable has a record of it.
+    pub(crate) fn keyspace_bytes(&self, keyspace: KeyspaceId) -> Option<KeyspaceBytes> {
+        self.keyspaces.binary_search_by_key(&keyspace, |it| it.keyspace).ok().map(|at| self.keyspaces[at])
+    }
+
+    #[inline]
+    fn keyspace_mut(&mut self, keyspace: KeyspaceId) -> &mut KeyspaceBytes {
+        let found = self.keyspaces.binary_search_by_key(&keyspace, |it| it.keyspace);
+        let at = found.inspect_err(|&at| self.keyspaces.insert(at, KeyspaceBytes::new(keyspace)));
+        &mut self.keyspaces[at.unwrap_or_else(|at| at)]
     }
 
     fn value_capacity(&self, offset: u32) -> usize {

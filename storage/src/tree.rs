@@ -40,6 +40,7 @@ pub use crate::key::{Direction, KeyRange, PageEnd, PageLimits};
 pub use crate::manifest::FlushPoint;
 pub use crate::tree::iter::TreeIter;
 pub use compact::{CompactionKind, FullCompaction};
+pub use dead_data::live_size::LiveSize;
 pub use drop_keyspace::KeyspaceSet;
 pub use hold::CompactionHold;
 pub use page::Page;

@@ -248,6 +248,11 @@ impl Command {
         self.steps.iter().any(|step| !matches!(step.action, Action::Get | Action::Delete))
     }
 
+    /// Returns whether any step may make its keyspace larger. A change of a TTL, such as a lock's renewal, does not.
+    pub fn grows_keyspace(&self) -> bool {
+        self.steps.iter().any(|step| !matches!(step.action, Action::Get | Action::Delete | Action::Touch))
+    }
+
     pub(crate) fn value_reads(&self) -> usize {
         self.steps.iter().filter(|step| step.action.reads_value()).count()
     }

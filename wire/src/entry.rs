@@ -7,6 +7,7 @@ use crate::codec::{Put, Reader, WireError, check_zeros};
 use crate::command::{Command, Weight};
 use crate::ids::{ClientId, Generation, KeyspaceId, ShardId};
 use crate::limits;
+use crate::status::Status;
 use bytes::Bytes;
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -185,6 +186,20 @@ pub enum OpKind {
     /// Has no effect, and the result `Locked`. The leader puts it in the place of an operation that a transaction's
     /// lock blocks, so that the other operations of the request go on.
     Locked = 4,
+    /// Like `Locked`, with the result `OverLimit`, for an operation that adds data to a full keyspace.
+    OverLimit = 5,
+}
+
+impl OpKind {
+    /// Returns the result of an operation that only stands in for a refused one.
+    #[inline]
+    pub fn refusal(self) -> Option<Status> {
+        match self {
+            OpKind::Put | OpKind::Delete | OpKind::Command => None,
+            OpKind::Locked => Some(Status::Locked),
+            OpKind::OverLimit => Some(Status::OverLimit),
+        }
+    }
 }
 
 impl OpKind {
@@ -437,6 +452,7 @@ fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireE
         2 => OpKind::Delete,
         3 => OpKind::Command,
         4 => OpKind::Locked,
+        5 => OpKind::OverLimit,
         got => return Err(WireError::InvalidValue { what: "operation kind", got: u64::from(got) }),
     };
     if header.flags != 0 {
@@ -451,7 +467,7 @@ fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireE
     if key_bytes == 0 {
         return Err(WireError::InvalidValue { what: "key bytes", got: 0 });
     }
-    if matches!(kind, OpKind::Delete | OpKind::Locked) && value_bytes != 0 {
+    if matches!(kind, OpKind::Delete | OpKind::Locked | OpKind::OverLimit) && value_bytes != 0 {
         return Err(WireError::InvalidValue { what: "value bytes of a delete", got: value_bytes as u64 });
     }
     Ok(Operation {

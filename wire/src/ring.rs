@@ -6,5 +6,6 @@ mod node;
 pub mod placement;
 mod shard;
 pub mod shard_count;
+pub mod size_limits;
 mod split;
 pub mod topology;

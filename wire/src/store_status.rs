@@ -2,17 +2,19 @@
 //!
 //! A reader accepts fields that it does not know, so a later release may add some. It rejects a text that lacks a
 //! field, even one that may be null, because a default such as "not failed" or "not stopping" would mislead a safety
-//! check. The only exceptions are the fields of [`ShardStatus`] that a store omits unless they are set.
+//! check. The only exceptions are the fields that a store omits unless they are set.
 
 mod cause;
 pub mod host;
 mod measurements;
 mod node;
 mod text;
+mod usage;
 
 pub use cause::{Cause, Explanation};
 pub use measurements::{HotKey, Latency, LatencyCounts, ReplicaLoad};
 pub use node::{GossipMember, GossipState, GossipView, MemoryUse};
+pub use usage::{KeyspaceLoad, KeyspaceSize, Usage};
 
 use crate::eventual::status::EventualStatus;
 use crate::ids::{NodeId, ReplicaId, ShardId, StoreId};
@@ -96,6 +98,9 @@ pub struct StoreStatus {
     pub latency: Latency,
     /// The load of each Raft or eventual replica.
     pub load: Vec<ReplicaLoad>,
+    /// Those of [`Usage::sizes`] whose keyspaces have a size limit.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keyspace_sizes: Vec<KeyspaceSize>,
     /// Up to 16 of the most used keys, the hottest first. Empty unless the requester may read all keyspaces.
     pub hot_keys: Vec<HotKey>,
     /// The node's gossip view.

@@ -104,6 +104,11 @@ impl Transaction {
         self.commands.iter().flat_map(|(keyspace, command)| command.keys().map(|key| (*keyspace, key)))
     }
 
+    /// Iterates over the keyspaces that the steps may make larger.
+    pub fn growing_keyspaces(&self) -> impl Iterator<Item = KeyspaceId> {
+        self.commands.iter().filter(|(_, command)| command.grows_keyspace()).map(|(keyspace, _)| *keyspace)
+    }
+
     /// Returns the number of steps.
     pub fn step_count(&self) -> usize {
         self.commands.iter().map(|(_, command)| command.steps.len()).sum()

@@ -19,7 +19,7 @@ const REPEATS_MAX: usize = 3;
 /// The most newer maps that one survey fetches. The map keeps changing while replicas move.
 const NEWER_MAPS_MAX: usize = 4;
 /// The most stores that are asked at a time.
-const CONNECTIONS_MAX: usize = 256;
+pub(crate) const CONNECTIONS_MAX: usize = 256;
 
 /// The status of each store, or the reason why there is none.
 pub type Replies = BTreeMap<StoreId, Result<StoreStatus, NoStatus>>;

@@ -2,7 +2,7 @@
 
 use crate::error::{Cause, ConnectionError, Failure};
 use ringkv_wire::address::Address;
-use ringkv_wire::ids::{ShardId, StoreId};
+use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
 use ringkv_wire::limits::REPLICAS_MAX;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::BTreeMap;
@@ -58,6 +58,12 @@ impl Diagnosis {
     pub fn on_leader_named(&mut self, shard: ShardId, unreachable: Option<StoreId>) {
         self.named_leaders.remove(&shard);
         self.named_leaders.extend(unreachable.map(|leader| (shard, leader)));
+    }
+
+    /// Returns the name of `keyspace` and its size limit in bytes, if it has one.
+    pub fn size_limit(&self, keyspace: KeyspaceId) -> Option<(String, u64)> {
+        let map = self.map.as_ref()?;
+        map.keyspace_by_id(keyspace).and_then(|info| Some((info.name.clone(), map.size_limit(info)?)))
     }
 
     /// Adds the address of the failure's store, and the errors of the endpoints that could have served the key.

@@ -277,6 +277,8 @@ pub struct Failure {
     pub unreachable: Vec<(Address, ConnectionError)>,
     /// The address of the shard's leader, if the other replicas follow it but this client cannot connect to it.
     pub unreachable_leader: Option<Address>,
+    /// The name of the keyspace and its limit in bytes, if the cause is [`Status::OverLimit`].
+    pub size_limit: Option<(String, u64)>,
 }
 
 impl Failure {
@@ -293,6 +295,7 @@ impl Failure {
             refusal,
             unreachable: Vec::new(),
             unreachable_leader: None,
+            size_limit: None,
         }
     }
 
@@ -401,7 +404,7 @@ impl Error {
             (Error::NoReplica { .. } | Error::CounterRange { .. }, _) => Advice::FixRequest,
             (Error::Rejected(f), _) => match f.cause {
                 Cause::Replied(Status::WrongMode | Status::BadQuorum | Status::BadContext) => Advice::FixRequest,
-                Cause::Replied(Status::ObjectFull | Status::Overflow) => Advice::FixRequest,
+                Cause::Replied(Status::ObjectFull | Status::Overflow | Status::OverLimit) => Advice::FixRequest,
                 Cause::Replied(Status::Malformed | Status::TooLarge) | Cause::NoSuchStore => Advice::FixRequest,
                 _ => Advice::Retry,
             },
@@ -469,6 +472,14 @@ fn outcome_text(outcome: Outcome) -> &'static str {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", outcome_text(self.outcome))?;
+        if let Some((name, bytes)) = &self.size_limit {
+            let limit = if bytes % (1 << 20) == 0 { format!("{} MiB", bytes >> 20) } else { format!("{bytes} bytes") };
+            return write!(
+                f,
+                ", keyspace {name} has reached its size limit of {limit}; delete keys, or ask the cluster's \
+                 administrator to run `kvctl keyspace alter {name} --size-limit SIZE`"
+            );
+        }
         if let Some(shard) = self.shard {
             write!(f, ", shard {shard}")?;
         }

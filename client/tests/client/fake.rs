@@ -231,7 +231,7 @@ impl State {
             match op.kind {
                 OpKind::Put => drop(self.data.insert((op.keyspace, op.key), (op.value, result.version))),
                 OpKind::Delete => drop(self.data.remove(&(op.keyspace, op.key))),
-                OpKind::Command | OpKind::Locked => panic!("the fake store evaluates no commands"),
+                OpKind::Command | OpKind::Locked | OpKind::OverLimit => panic!("the fake store evaluates no commands"),
             }
             self.applied.insert((client, shard, op.seq), result.clone());
             result

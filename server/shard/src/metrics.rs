@@ -8,7 +8,9 @@ mod histogram;
 pub use histogram::{BOUNDS_US, Histogram};
 
 use crate::counters::CounterMap;
+use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::status::Status;
+use std::collections::BTreeMap;
 
 /// The kind of a request. A request is one batch of keys for one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +43,8 @@ impl Operation {
 }
 
 /// The reasons for rejecting a request, in the order of [`OperationTotals::errors`].
-pub const ERROR_REASONS: [&str; 7] =
-    ["redirect", "busy", "disk_full", "unavailable", "unknown_outcome", "expired", "invalid"];
+pub const ERROR_REASONS: [&str; 8] =
+    ["redirect", "busy", "disk_full", "unavailable", "unknown_outcome", "expired", "invalid", "over_limit"];
 
 /// Returns the position in [`ERROR_REASONS`] of a rejection with `status`.
 pub(crate) fn error_reason(status: Status) -> usize {
@@ -54,6 +56,7 @@ pub(crate) fn error_reason(status: Status) -> usize {
         Status::ParticipantDown => 3,
         Status::Unknown => 4,
         Status::Expired | Status::ExpiryWindow => 5,
+        Status::OverLimit => 7,
         _ => 6,
     }
 }
@@ -79,6 +82,8 @@ pub struct Totals {
     pub wal_fsync: Histogram,
     /// The store's [counters](crate::counters), and those of its engine.
     pub counters: CounterMap,
+    /// The keys that were read and written in each keyspace. Under heavy load they are estimates from a sample.
+    pub keyspaces: BTreeMap<KeyspaceId, [u64; 2]>,
 }
 
 impl Totals {
@@ -90,6 +95,9 @@ impl Totals {
             sum.keys += new.keys.saturating_sub(old.keys);
         }
         self.wal_fsync.add_growth(&old.wal_fsync, &new.wal_fsync);
+        for (id, new) in &new.keyspaces {
+            add_growth(self.keyspaces.entry(*id).or_default(), old.keyspaces.get(id).unwrap_or(&[0; 2]), new);
+        }
         for (name, new) in &new.counters {
             *self.counters.entry(name).or_default() += new.saturating_sub(old.counters.get(name).map_or(0, |n| *n));
         }
@@ -213,4 +221,6 @@ pub struct StoreMetrics {
     pub totals: Totals,
     /// The present state.
     pub gauges: Gauges,
+    /// The store's share of each keyspace's size. The shares of all stores add up to the size.
+    pub keyspace_bytes: BTreeMap<KeyspaceId, u64>,
 }

@@ -208,6 +208,12 @@ impl<'m> Index<'m> {
         })
     }
 
+    /// Returns the numbers of the blocks that begin in `keyspace`.
+    pub(crate) fn blocks_of(&self, keyspace: KeyspaceId) -> Range<usize> {
+        let first = self.entries.partition_point(|entry| entry.keyspace.get() < keyspace.0);
+        first..self.entries.partition_point(|entry| entry.keyspace.get() <= keyspace.0)
+    }
+
     /// Returns the keyspace of all separators, or `None` if there are several keyspaces or fewer than 2 separators.
     pub(super) fn keyspace(&self) -> Option<KeyspaceId> {
         match self.entries {

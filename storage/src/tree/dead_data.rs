@@ -2,8 +2,10 @@
 //!
 //! The policy is in [`crate::compaction::picker::dead_data`]. This module supplies its inputs: the time, the load, the
 //! bytes that each table hides (`hidden`), and the cost that scans pay for dead entries (`skips`).
+//! `live_size` measures a keyspace without its dead data.
 
 mod hidden;
+pub(super) mod live_size;
 pub(crate) mod skips;
 
 use crate::compaction::activity::Load;

@@ -253,6 +253,7 @@ fn describe(map: &ClusterMap, started_ms: u64) -> Manifest {
             split_bytes: Some(map.settings.split_bytes),
         },
         default_replicas: replicas(DEFAULT_POOL),
+        size_limits: map.size_limits.bytes.clone(),
         keyspaces: map.keyspaces.iter().filter(|info| restored_keyspace(&info.name).is_none()).map(settings).collect(),
         half_restored: map.keyspaces.iter().filter_map(|it| restored_keyspace(&it.name)).map(String::from).collect(),
         ..Manifest::default()

@@ -40,6 +40,9 @@ pub struct Manifest {
     pub written_bytes: u64,
     /// All keyspaces of the cluster.
     pub keyspaces: Vec<Settings>,
+    /// The size limit for each name, in bytes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub size_limits: BTreeMap<String, u64>,
     /// The names of the keyspaces that lack keys, because their restore was unfinished.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub half_restored: Vec<String>,

@@ -303,6 +303,12 @@ impl Restore {
             self.apply(create_plain(DEFAULT_KEYSPACE)).await?;
         }
         self.apply(Command::Configure(self.manifest.settings)).await?;
+        // The limits follow the data, because a keyspace may have been above its limit. The new cluster's own remain.
+        for (name, bytes) in self.manifest.size_limits.clone() {
+            if !self.cluster.admin.map.size_limits.bytes.contains_key(&name) {
+                self.apply(Command::LimitKeyspace { name, bytes: Some(bytes) }).await?;
+            }
+        }
         if self.manifest.settings.paused == Some(true) {
             errln!("kvctl: replica moves are paused, as in the old cluster; see `kvctl cluster settings`");
         }

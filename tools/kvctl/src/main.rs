@@ -293,6 +293,7 @@ fn exit_code(error: &anyhow::Error) -> u8 {
         (_, Some(error)) if matches!(error.detail(), Some(Detail::Aborted(_) | Detail::Contended)) => EXIT_REFUSED,
         (_, Some(error)) if matches!(error.status(), Some(Status::ObjectFull | Status::Overflow)) => EXIT_REFUSED,
         (_, Some(error)) if error.outcome() != Outcome::NotApplied => EXIT_UNKNOWN,
+        (_, Some(error)) if error.kind() == ringkv::ErrorKind::OverLimit => EXIT_REFUSED,
         (_, Some(error)) if error.kind() == ringkv::ErrorKind::AccessDenied => EXIT_DENIED,
         _ => EXIT_FAILED,
     }

@@ -134,6 +134,11 @@ pub struct Reply {
 }
 
 impl Update {
+    /// Returns whether the update may store a value. A delete and a removal from a set do not.
+    pub fn adds_data(&self) -> bool {
+        !matches!(self, Update::Replace(None, _) | Update::Assign(None) | Update::Remove(..))
+    }
+
     /// Returns the type of keyspace that accepts the update.
     pub fn resolve(&self) -> Resolve {
         match self {

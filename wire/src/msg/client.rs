@@ -592,11 +592,17 @@ pub enum StatusRequest {
     Report,
     /// The store's steady clock, in ms since the Unix epoch. Every client may read it.
     Clock,
+    /// The [`Usage`](crate::store_status::Usage) of the keyspaces that the client's token may see.
+    Usage,
 }
 
 impl StatusRequest {
     /// Returns the body of the request.
     pub fn body(self) -> &'static [u8] {
-        if self == StatusRequest::Clock { &[1] } else { &[] }
+        match self {
+            StatusRequest::Report => &[],
+            StatusRequest::Clock => &[1],
+            StatusRequest::Usage => &[2],
+        }
     }
 }

@@ -7,6 +7,7 @@ use crate::codec::{Put, Reader, WireError, decode_json, encode_json};
 use crate::ids::{ReplicaId, ShardId, StoreId};
 use crate::msg::admin::{AdminReply, AdminRequest};
 use crate::ring::topology::{ClusterMap, NodeProfile};
+use crate::store_status::KeyspaceSize;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -65,6 +66,9 @@ pub struct StoreReport {
     pub settled: Vec<(ShardId, u64)>,
     /// The size in bytes of each shard that the store leads.
     pub sizes: Vec<(ShardId, u64)>,
+    /// The size of each keyspace with a limit in those shards, as far as it is measured.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keyspace_sizes: Vec<KeyspaceSize>,
     /// The bytes received so far of each snapshot that the store is fetching, and the snapshot's size.
     pub incoming: Vec<(ShardId, u64, u64)>,
     /// The replicas that are damaged or have diverged, and ask to be replaced.

@@ -60,12 +60,15 @@ pub enum Feature {
     ReadSnapshots,
     /// Transactions, which add two queries, a kind of entry, and messages between shard leaders.
     Transactions,
+    /// The size limits of keyspaces, which add a command, a kind of operation, and a part of the cluster map.
+    SizeLimits,
 }
 
 impl Feature {
     /// Returns the active version from which the cluster uses the feature.
     pub const fn version(self) -> u16 {
         match self {
+            Feature::SizeLimits => 11,
             Feature::BackupTime | Feature::LeaderEviction | Feature::ReadSnapshots | Feature::Transactions => 11,
         }
     }

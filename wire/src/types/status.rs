@@ -66,6 +66,8 @@ pub enum Status {
     Locked = 28,
     /// Another shard of a transaction has no leader that its coordinator can reach.
     ParticipantDown = 29,
+    /// The write adds data to a keyspace that has reached its size limit.
+    OverLimit = 30,
 }
 
 /// Whether an operation took effect.
@@ -81,7 +83,7 @@ pub enum Outcome {
 
 impl Status {
     /// All status codes, in numeric order.
-    pub const ALL: [Status; 30] = [
+    pub const ALL: [Status; 31] = [
         Status::Ok,
         Status::NotLeader,
         Status::Moved,
@@ -112,6 +114,7 @@ impl Status {
         Status::PinLost,
         Status::Locked,
         Status::ParticipantDown,
+        Status::OverLimit,
     ];
 
     /// Returns the status with code `v`, or `None` if this build does not know it. Treat `None` as [`Status::Unknown`].
@@ -184,6 +187,7 @@ impl fmt::Display for Status {
             Status::PinLost => "the store no longer keeps the snapshot; take a new one",
             Status::Locked => "a transaction has locked the key; retry, and run `kvctl doctor` if this lasts",
             Status::ParticipantDown => "another shard of the transaction is unavailable; check `kvctl status`",
+            Status::OverLimit => "the keyspace has reached its size limit; delete keys, or have the limit raised",
             Status::Forbidden => "the token lacks the right for this request; ask an administrator for another token",
         })
     }

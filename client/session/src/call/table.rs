@@ -427,6 +427,9 @@ impl CallTable {
         let state = self.table.get(call.0)?;
         let mut failure = state.progress.get(at as usize)?.as_ref()?.failure(state.is_write());
         self.diagnosis.explain(&mut failure);
+        if failure.cause == Cause::Replied(Status::OverLimit) {
+            failure.size_limit = self.keyspace(call, at).and_then(|keyspace| self.diagnosis.size_limit(keyspace));
+        }
         Some(failure)
     }
 

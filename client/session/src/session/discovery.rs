@@ -138,6 +138,16 @@ impl MapState {
         is_newer
     }
 
+    /// Returns whether the session lacks the map of `epoch`, and then schedules a refresh. A write that is refused at a
+    /// size limit is repeated until that map is here, because only the map tells the keyspace and its limit.
+    pub fn request_epoch(&mut self, epoch: u64) -> bool {
+        let is_newer = epoch > self.epoch();
+        if is_newer {
+            self.refresh(Refresh::Urgent);
+        }
+        is_newer
+    }
+
     /// Backs off after a connection to a seed or a map request failed.
     pub fn back_off(&mut self, now: Now, random: u64) {
         self.failures = self.failures.saturating_add(1);

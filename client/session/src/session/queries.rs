@@ -238,7 +238,7 @@ impl Session {
             return self.calls.complete(call, Completion::Query(Ok(Box::new(reply))));
         }
         let decision = match &mut pending.transaction {
-            Some(own) => self.on_transaction_refused(now, own, &header),
+            Some(own) => self.on_transaction_refused(now, (call, own), &header),
             None => retry_decision(header.status),
         };
         self.record_attempt(call, 0, Cause::Replied(header.status), header.status == Status::Unknown);

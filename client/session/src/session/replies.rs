@@ -145,7 +145,7 @@ impl Session {
         let request_result = WriteResult::new(meta.header.status, 0);
         for (at, item) in items.into_iter().enumerate() {
             let result = results.get(at).unwrap_or(&request_result);
-            if let Some((item, decision)) = self.handle_write_result(now, s, item, result, meta.header.log_time_ms) {
+            if let Some((item, decision)) = self.handle_write_result(now, s, item, result, &meta.header) {
                 worst = worst.max(Some(decision));
                 retries.push(item);
             }
@@ -160,7 +160,7 @@ impl Session {
         s: usize,
         mut item: QueuedKey,
         result: &WriteResult,
-        log_time_ms: u64,
+        header: &StatusHeader,
     ) -> Option<(QueuedKey, RetryDecision)> {
         let cause = Cause::Replied(result.status);
         let decision = match result.status {
@@ -182,13 +182,14 @@ impl Session {
             }
             Status::ExpiryWindow => {
                 let expiry_ms = self.calls.operation(item.call, item.index).map_or(0, |op| op.expiry_ms);
-                on_expiry_refused(expiry_ms, log_time_ms, &mut item.maybe_applied)
+                on_expiry_refused(expiry_ms, header.log_time_ms, &mut item.maybe_applied)
             }
             Status::Locked => {
                 self.record_attempt(item.call, item.index, cause, false);
                 self.locked.push(now, s, item);
                 return None;
             }
+            Status::OverLimit if self.map.request_epoch(header.epoch) => RetryDecision::Backoff,
             Status::Unreadable if item.attempts.saturating_add(1) >= UNREADABLE_ATTEMPTS => RetryDecision::GiveUp,
             status => retry_decision(status),
         };

@@ -82,6 +82,16 @@ impl Run {
         self.ending(queries.collect())
     }
 
+    /// Returns the key of the step or of the required condition that an error of this run is about.
+    pub fn failed_key(&self, error: &Error) -> Option<&Bytes> {
+        let Error::Aborted(Abort { reason, at, .. }) = *error else { return None };
+        match reason {
+            AbortReason::RangeChanged => None,
+            AbortReason::ConditionFailed => self.required.get(usize::from(at)).map(|(_, condition)| &condition.key),
+            _ => self.steps.get(usize::from(at)).map(|(_, step)| &step.key),
+        }
+    }
+
     /// Returns the keyspaces that the run has read or written.
     pub fn keyspaces(&self) -> BTreeSet<KeyspaceId> {
         let of_keys = self.keys.keys().map(|(id, _)| *id).chain(self.required.iter().map(|(id, _)| *id));

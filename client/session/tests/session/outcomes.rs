@@ -50,6 +50,22 @@ fn always_rejected_write_is_not_applied() {
     assert_eq!(w.session.stats().unknown, 0);
 }
 
+#[test]
+fn write_at_a_size_limit_is_not_repeated_and_counts_as_not_applied_only_without_a_lost_attempt() {
+    for (loses_first, outcome) in [(false, Outcome::NotApplied), (true, Outcome::Unknown)] {
+        let mut w = World::ready();
+        let (call, mut request) = w.send_put();
+        if loses_first {
+            w.reject(&request, Status::Unknown, None);
+            request = w.request_after_ms(200);
+        }
+        w.reject(&request, Status::OverLimit, None);
+        w.poll();
+        let error = w.write_result(call).expect_err("the refusal is final");
+        assert_eq!((error.status(), error.outcome()), (Some(Status::OverLimit), outcome));
+    }
+}
+
 /// A store with a full disk or full memtables still serves reads, so the write backoff must not apply to them.
 #[test]
 fn rejected_writes_do_not_delay_reads() {

@@ -41,7 +41,7 @@ use ringkv_wire::eventual::object::ObjectKey;
 use ringkv_wire::eventual::peer::{Body, Message};
 use ringkv_wire::eventual::request::{Operations, Request};
 use ringkv_wire::eventual::status::ReplicaStatus;
-use ringkv_wire::ids::{MemberId, Now, Position, ShardId, StoreId};
+use ringkv_wire::ids::{KeyspaceId, MemberId, Now, Position, ShardId, StoreId};
 use ringkv_wire::limits::{MERKLE_LEAVES, QUORUM_WAIT_MS};
 use ringkv_wire::packer::Packer;
 use ringkv_wire::status::Status;
@@ -108,10 +108,9 @@ impl<T> Input<T> {
 
     /// Returns whether the step may store a value. Deletes and their tombstones do not, so a full disk can take them.
     pub fn adds_data(&self) -> bool {
-        use ringkv_wire::eventual::request::Update::{Assign, Remove, Replace};
         match self {
             Input::Client(client) => matches!(&client.request.operations, Operations::Update(updates)
-                if updates.iter().any(|(_, update)| !matches!(update, Replace(None, _) | Assign(None) | Remove(..)))),
+                if updates.iter().any(|(_, update)| update.adds_data())),
             Input::Peer(_, message) => match &message.body {
                 Body::Replicate(objects) | Body::Page { objects, .. } => {
                     objects.iter().any(|(_, it)| !it.is_tombstone())
@@ -164,6 +163,8 @@ pub struct Replica<T> {
     purge: Purge,
     markers: Markers,
     expiries: Expiries,
+    /// The change of each keyspace's keys and objects since the recovery, bytes.
+    growth: BTreeMap<KeyspaceId, i64>,
 }
 
 impl<T> Replica<T> {
@@ -204,6 +205,7 @@ impl<T> Replica<T> {
             purge,
             markers: Markers::default(),
             expiries: Expiries::default(),
+            growth: BTreeMap::new(),
         }
     }
 
@@ -224,6 +226,11 @@ impl<T> Replica<T> {
     /// Returns the replica's identity.
     pub fn id(&self) -> MemberId {
         self.me
+    }
+
+    /// Returns the bytes by which the keys and objects of `keyspace` have grown since the recovery.
+    pub fn growth(&self, keyspace: KeyspaceId) -> i64 {
+        self.growth.get(&keyspace).copied().unwrap_or(0)
     }
 
     /// Returns the log.

@@ -19,8 +19,12 @@ const NODE_DESCRIPTORS: u64 = 16;
 const STORE_DESCRIPTORS: u64 = 24;
 /// Minimum number of clients, and of pending handshakes, per store.
 const CONNS_MIN: usize = 4;
-/// The sockets that each store of a growing node needs: the links to and from 2 peers, and a few clients.
-const GROWN_STORE_SOCKETS_MIN: u64 = 20;
+/// The connections between two stores that share a shard: 3 links in each direction.
+const PEER_SOCKETS: u64 = 6;
+/// The peers of a store in a large cluster: the default shard count gives it 8 replicas, each with 2 others.
+const USUAL_PEERS_MAX: u64 = 16;
+/// Peers keep 1 in this number of a store's sockets.
+const PEER_SHARE: usize = 4;
 
 /// The plan for one core thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -154,14 +158,15 @@ pub fn limits(open_files: u64, stores: u16) -> ConnLimits {
     let sockets = usize::try_from(sockets).unwrap_or(usize::MAX);
     let limits = ConnLimits::default();
     let handshakes = (sockets / 8).clamp(CONNS_MIN, limits.handshakes_max);
-    let clients_max = (sockets - sockets / 4).saturating_sub(handshakes).clamp(CONNS_MIN, limits.clients_max);
+    let clients_max = (sockets - sockets / PEER_SHARE).saturating_sub(handshakes).clamp(CONNS_MIN, limits.clients_max);
     ConnLimits { handshakes_max: handshakes * usize::from(stores), clients_max, ..limits }
 }
 
-/// Checks that a node can go from `before` to `stores` stores. `disk` has the free and the total bytes, if known.
+/// Checks that a node can go from `before` to `stores` stores. `others` has the store count of each other node, and
+/// `disk` the free and the total bytes, if known.
 pub fn check_growth(
-    before: u16,
-    stores: u16,
+    (before, stores): (u16, u16),
+    others: &[u16],
     limits: &StoreLimits,
     open_files: u64,
     disk: Option<[u64; 2]>,
@@ -169,9 +174,13 @@ pub fn check_growth(
     let added @ 1.. = u64::from(stores.saturating_sub(before)) else { return Ok(()) };
     let refuse =
         |problem| Err(ConfigError(format!("cannot grow to {stores} stores: {problem}, or restore --stores {before}")));
-    let descriptors = u64::from(stores) * (STORE_DESCRIPTORS + GROWN_STORE_SOCKETS_MIN) + NODE_DESCRIPTORS;
+    // The other nodes usually grow too. Clients may take all sockets beyond the peers' share, so that must suffice.
+    let peers: u64 = others.iter().map(|&count| u64::from(count.max(stores))).sum();
+    let sockets = peers.clamp(1, USUAL_PEERS_MAX) * PEER_SOCKETS * PEER_SHARE as u64;
+    let descriptors = u64::from(stores) * (STORE_DESCRIPTORS + sockets) + NODE_DESCRIPTORS;
     if open_files < descriptors + file_cache::capacity(open_files) {
-        return refuse(format!("{open_files} file descriptors are too few; raise `ulimit -n`"));
+        let wanted = (descriptors * 4).div_ceil(3).next_power_of_two();
+        return refuse(format!("{open_files} file descriptors are too few; raise `ulimit -n` to {wanted}"));
     }
     let Some([free_bytes, total_bytes]) = disk else { return Ok(()) };
     let default_bytes = default_reserve_bytes(total_bytes, u64::from(stores) * limits.working_disk_bytes());
@@ -259,6 +268,16 @@ mod tests {
         assert_eq!(limits(1 << 20, 1).clients_max, ConnLimits::default().clients_max);
         assert_eq!(limits(1024, 2).clients_max, 220);
         assert_eq!(limits(0, 2).clients_max, CONNS_MIN);
+    }
+
+    #[test]
+    fn growth_is_accepted_only_if_the_peers_fit_beside_all_clients() {
+        let may_grow = |open_files| check_growth((1, 4), &[4, 4], &StoreLimits::default(), open_files, None).is_ok();
+        let open_files = (0..8192).find(|&open_files| may_grow(open_files)).unwrap();
+        let limits = limits(open_files, 4);
+        let clients = (limits.clients_max * 4 + limits.handshakes_max) as u64;
+        let files = file_cache::capacity(open_files) + NODE_DESCRIPTORS + STORE_DESCRIPTORS * 4;
+        assert!(files + clients + 4 * 8 * 6 <= open_files, "{open_files} descriptors lack the links to 8 peers");
     }
 
     #[test]

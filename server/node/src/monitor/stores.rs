@@ -5,7 +5,10 @@
 
 use crate::host::core_thread::{CoreMessage, Mailbox};
 use ringkv_shard::metrics::{Gauges, StoreMetrics, Totals};
+use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::store_status::Cause;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::time::{Instant, timeout_at};
@@ -124,6 +127,15 @@ impl Stores {
 
     pub fn totals(&self) -> &Totals {
         &self.totals
+    }
+
+    /// Returns the node's share of each keyspace's size. Forgets the counts of the keyspaces that `map` has dropped.
+    pub fn keyspace_bytes(&mut self, map: &ClusterMap) -> BTreeMap<KeyspaceId, u64> {
+        self.totals.keyspaces.retain(|&id, _| !map.is_dropped(id));
+        let (open, mut sums) = (self.stores.iter().filter(|store| store.is_open && !store.has_exited), BTreeMap::new());
+        open.flat_map(|store| &store.last.keyspace_bytes)
+            .for_each(|(&id, bytes)| *sums.entry(id).or_default() += bytes);
+        sums
     }
 
     /// Returns the cause of each condition of the open stores.

@@ -1,4 +1,4 @@
-//! The background jobs that work on a tree's tables: compaction, scrubbing and cache warm-up.
+//! The background jobs that work on a tree's tables: compaction, scrubbing, cache warm-up and measuring keyspaces.
 //!
 //! The jobs serve Raft and eventual shards alike, and never step a replica. If a job finds corruption, the event loop
 //! passes that on to the replica.
@@ -9,12 +9,16 @@ mod purge;
 mod recheck;
 mod reclaim;
 mod scrub;
+mod sizes;
 mod warm;
+
+pub(super) use self::sizes::{Measured, ReplicaSizes};
 
 use self::manual_compaction::ManualCompaction;
 use self::purge::DroppedKeyspaces;
 use self::reclaim::WalActivity;
 use self::scrub::Scrub;
+use self::sizes::SizeSchedule;
 use crate::host::Host;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::BackgroundHandler;
@@ -26,6 +30,7 @@ pub(super) struct Background {
     manual: ManualCompaction,
     wal_activity: WalActivity,
     pub(super) dropped: DroppedKeyspaces,
+    pub(super) sizes: SizeSchedule,
     /// Whether a task is warming the cache.
     is_warming: bool,
 }

@@ -5,13 +5,16 @@
 //! `report` turns the measurements into [`StoreMetrics`](crate::metrics::StoreMetrics) and status fields.
 
 mod hot_keys;
+mod keyspace_load;
 mod report;
 
 pub(super) use self::hot_keys::Access;
 
 use self::hot_keys::HotKeys;
+use self::keyspace_load::KeyspaceLoads;
 use crate::counters::CounterMap;
 use crate::metrics::{Operation, Totals, error_reason};
+use crate::store::background::ReplicaSizes;
 use crate::store::net::ReplyTo;
 use ringkv_core::raft::RaftCounters;
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
@@ -27,6 +30,7 @@ pub(super) struct ReplicaMeter {
     keys: Cell<Option<(u64, u64)>>,
     /// The first time at which a report found that the eventual replica had not pulled from all owners, boot ns.
     unagreed_since_ns: Cell<Option<u64>>,
+    pub(super) sizes: ReplicaSizes,
 }
 
 /// The measurements of one store.
@@ -80,6 +84,15 @@ impl Meter {
     ) {
         replica.accesses[access as usize] += count as u64;
         self.hot_keys.record(shard, access, count, keys);
+    }
+
+    /// Counts keys that are not passed to [`Meter::count_accesses`]: those of transactions and scans.
+    pub(super) fn count_in_keyspace(&mut self, keyspace: KeyspaceId, access: Access, count: usize) {
+        self.hot_keys.keyspaces.add(keyspace, access, count);
+    }
+
+    pub(super) fn keyspace_loads(&mut self) -> &mut KeyspaceLoads {
+        &mut self.hot_keys.keyspaces
     }
 
     pub(super) fn count_wal_sync(&mut self, duration_ns: u64) {

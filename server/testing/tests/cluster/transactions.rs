@@ -30,6 +30,7 @@ async fn transactions_are_atomic_and_isolated() {
     failed_closures_write_nothing(client).await;
     error_of_an_outdated_read_is_not_returned(client).await;
     lost_lock_fails_the_commit(client).await;
+    error_of_a_step_names_its_key(client).await;
 }
 
 async fn total(client: &Client) -> i64 {
@@ -134,6 +135,19 @@ async fn error_of_an_outdated_read_is_not_returned(client: &Client) {
     });
     assert_eq!(work.await, Ok(()));
     assert!(runs.load(SeqCst) >= 2);
+}
+
+async fn error_of_a_step_names_its_key(client: &Client) {
+    client.put("word", "text").await.unwrap();
+    for reads in [false, true] {
+        let work = client.transact(async |tx| {
+            tx.put("first", 1);
+            tx.increment("word", 1);
+            Ok(if reads { tx.get("word").await? } else { None })
+        });
+        let error = work.await.unwrap_err();
+        assert!(error.kind() == ErrorKind::InvalidData && error.to_string().starts_with("key \"word\": "), "{error}");
+    }
 }
 
 async fn lost_lock_fails_the_commit(client: &Client) {

@@ -22,7 +22,7 @@ use crate::measure::stalls::Stalls;
 use crate::report::{PhaseReport, RateStep, SecondReport};
 use crate::runner::knee::{KneeSearch, Trial};
 use crate::runner::worker::{OpenLoopStats, WorkerCommand, WorkerHandle, WorkerReport};
-use crate::workload::{LoadMode, Phase, RateRamp, Workload};
+use crate::workload::{LoadMode, Phase, PhaseKind, RateRamp, Workload};
 
 /// Time that workers get to prepare before an open loop starts.
 const START_DELAY: Duration = Duration::from_millis(50);
@@ -115,6 +115,7 @@ impl Runner<'_> {
         let bar = self.options.progress.clone().unwrap_or_else(ProgressBar::hidden);
         let total_keys = match (phase.seconds, rate) {
             (Some(seconds), Some(rate)) => phase.keys.min((seconds * rate) as u64),
+            _ if phase.kind == PhaseKind::Total => self.workload.keys,
             _ => phase.keys,
         };
         let timed = phase.seconds.filter(|_| total_keys == phase.keys && phase.keys >= u64::MAX / 4);

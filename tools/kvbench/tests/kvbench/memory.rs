@@ -317,7 +317,9 @@ async fn total_of_the_accounts_reveals_torn_transfers() {
         let memory = MemoryTarget { tears_transactions, ..MemoryTarget::default() };
         let mut workload = workload_of(keys, true, &[PhaseKind::Transfer { totals_percent }]);
         workload.phases.push(Phase { kind: PhaseKind::Total, keys: 1, seconds: None });
-        let report = run(&memory, &workload, &RunOptions::default()).await;
+        let bar = indicatif::ProgressBar::hidden();
+        let report = run(&memory, &workload, &RunOptions { progress: Some(bar.clone()), ..Default::default() }).await;
+        assert_eq!(bar.length(), Some(keys), "the progress of the total must count accounts");
         let wrong = u64::from(tears_transactions);
         assert_eq!((report.phases[1].calls, report.phases[2].errors.wrong, report.errors()), (1_000, wrong, wrong));
         assert!(memory.map.lock().unwrap().values().any(|found| found.bytes != "0"));

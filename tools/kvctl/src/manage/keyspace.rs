@@ -1,6 +1,7 @@
 //! `kvctl keyspace`: creates, lists, alters and drops keyspaces.
 
 mod eventual;
+mod usage;
 
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
@@ -20,9 +21,10 @@ use serde_json::json;
 use crate::output::{count, or_dash, print_result, table};
 use crate::{ClusterArgs, refused};
 use eventual::{Mode, ModeArgs, QuorumArgs};
+use usage::{SizeLimit, describe_limit, parse_size_limit};
 
 /// The options of `alter`, of which it needs at least one.
-const CHANGES: [&str; 4] = ["replicas", "read_quorum", "write_quorum", "watch"];
+const CHANGES: [&str; 5] = ["replicas", "read_quorum", "write_quorum", "watch", "size_limit"];
 
 #[derive(Debug, clap::Subcommand)]
 pub enum KeyspaceCommand {
@@ -35,7 +37,8 @@ pub enum KeyspaceCommand {
     Create {
         /// 1 to 255 ASCII letters, digits, `_`, `-` and `.`.
         name: String,
-        /// Succeed if the keyspace exists with this mode and data type. Its other settings stay as they are.
+        /// Succeed if the keyspace exists with this mode and data type. Of the other options, only --size-limit then
+        /// applies.
         #[arg(long)]
         if_absent: bool,
         #[command(flatten)]
@@ -55,11 +58,14 @@ pub enum KeyspaceCommand {
         /// Keep a strong keyspace's changes for this long, from 1s to 365d, so that clients can watch it.
         #[arg(long, value_name = "DURATION", default_value = "off", value_parser = parse_retention)]
         watch: Retention,
+        /// Refuse writes that add data while the keyspace is about this large, from 1MiB on [default: the limit that
+        /// the name has, if any].
+        #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
+        size_limit: Option<SizeLimit>,
     },
-    /// List the keyspaces with their pools, modes, data types, replica counts, R and W, shard counts, routing rules and
-    /// watch retentions.
+    /// List the keyspaces with their settings, sizes, size limits and request rates.
     List,
-    /// Change the replica count, the default R and W, or the watch retention of a keyspace.
+    /// Change the replica count, the default R and W, the watch retention or the size limit of a keyspace.
     ///
     /// The cluster adds or removes replicas in the background. The count belongs to the keyspace's pool. If the pool
     /// has other keyspaces, the command names them, and needs --whole-pool. `kvctl plan --keyspace NAME --replicas N`
@@ -81,6 +87,11 @@ pub enum KeyspaceCommand {
         #[arg(long, value_name = "DURATION", value_parser = parse_retention)]
         #[arg(conflicts_with_all = ["replicas", "read_quorum", "write_quorum"])]
         watch: Option<Retention>,
+        /// Refuse writes that add data while the keyspace is about this large, from 1MiB on, or `off`. The limit
+        /// belongs to the name: the keyspace need not exist, and dropping it keeps the limit.
+        #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
+        #[arg(conflicts_with_all = ["replicas", "whole_pool", "read_quorum", "write_quorum", "watch"])]
+        size_limit: Option<SizeLimit>,
     },
     /// Delete a keyspace and all its keys. This cannot be undone.
     ///
@@ -170,6 +181,7 @@ struct Row {
     shards: usize,
     routing: String,
     watch_ms: Option<u64>,
+    size_limit_bytes: Option<u64>,
 }
 
 impl Row {
@@ -191,6 +203,7 @@ impl Row {
             shards: map.shard_count(keyspace.pool),
             routing: routing_label(keyspace.routing),
             watch_ms: keyspace.watch.map(|setting| setting.retention_ms),
+            size_limit_bytes: map.size_limit(keyspace),
         }
     }
 }
@@ -229,13 +242,10 @@ pub async fn run(command: KeyspaceCommand, args: &ClusterArgs) -> anyhow::Result
     let eventual = if let KeyspaceCommand::Create { mode, .. } = &command { mode.setting()? } else { None };
     let mut admin = args.connect().await?;
     match command {
-        KeyspaceCommand::List => {
-            let rows: Vec<Row> = admin.map.keyspaces.iter().map(|keyspace| Row::new(&admin.map, keyspace)).collect();
-            print_result(args, json!({"epoch": admin.map.epoch, "keyspaces": rows}), rows_table(&rows));
-        }
-        KeyspaceCommand::Create { name, if_absent, replicas, shards, routing, watch: Retention(watch_ms), .. } => {
-            let options =
-                KeyspaceOptions { replicas, shards, routing, watch: watch_ms.map(Duration::from_millis), eventual };
+        KeyspaceCommand::List => usage::list(&admin, args).await,
+        KeyspaceCommand::Create { name, if_absent, replicas, shards, routing, watch, size_limit, .. } => {
+            let (watch, size_limit) = (watch.0.map(Duration::from_millis), size_limit.and_then(|limit| limit.0));
+            let options = KeyspaceOptions { replicas, shards, routing, watch, eventual, size_limit };
             let created = match if_absent {
                 true => admin.create_keyspace_if_absent(&name, options).await?,
                 false => Some(admin.create_keyspace(&name, options).await?),
@@ -245,15 +255,18 @@ pub async fn run(command: KeyspaceCommand, args: &ClusterArgs) -> anyhow::Result
                 None => (admin.map.epoch, format!("Keyspace {name} exists already.")),
             };
             let row = admin.map.keyspace(&name).map(|keyspace| Row::new(&admin.map, keyspace));
-            let text = format!("{title}\n\n{}", rows_table(row.as_slice()));
+            let text = format!("{title}{}\n\n{}", describe_limit(&admin.map, &name), rows_table(row.as_slice()));
             print_result(args, json!({"epoch": epoch, "created": created.is_some(), "keyspace": row}), text);
+        }
+        KeyspaceCommand::Alter { name, size_limit: Some(SizeLimit(bytes)), .. } => {
+            usage::set_limit(&mut admin, &name, bytes, args).await?;
         }
         KeyspaceCommand::Alter { name, watch: Some(Retention(retention_ms)), .. } => {
             let epoch = admin.set_watch_retention(&name, retention_ms.map(Duration::from_millis)).await?;
             let text = format!("Set the watch retention of keyspace {name} to {}.", retention_label(retention_ms));
             print_result(args, json!({"epoch": epoch, "watch_ms": retention_ms, "keyspaces": [name]}), text);
         }
-        KeyspaceCommand::Alter { name, replicas, whole_pool, quorums, watch: None } => {
+        KeyspaceCommand::Alter { name, replicas, whole_pool, quorums, .. } => {
             alter(&mut admin, &name, (replicas, whole_pool), &quorums, args).await?;
         }
         KeyspaceCommand::Drop { name, yes } => {
@@ -261,7 +274,8 @@ pub async fn run(command: KeyspaceCommand, args: &ClusterArgs) -> anyhow::Result
                 confirm_drop(&admin.map, &name)?;
             }
             let epoch = admin.drop_keyspace(&name).await?;
-            let text = format!("Dropped keyspace {name}. The stores free its space in the background.");
+            let limit = describe_limit(&admin.map, &name);
+            let text = format!("Dropped keyspace {name}. The stores free its space in the background.{limit}");
             print_result(args, json!({"epoch": epoch, "dropped": name}), text);
         }
     }

@@ -50,7 +50,8 @@ fn check_counters(cluster: &Cluster, name: &str, keys: i64) {
 #[test]
 fn restore_refuses_damage_and_existing_data_and_loads_the_frozen_format() {
     let (cluster, dir) = (Cluster::founded(1, ""), tempfile::tempdir().unwrap());
-    let (restore, untouched) = (format!("backup restore {FIXTURE}"), cluster.json("keyspace list"));
+    let state = || (cluster.json("keyspace list")["epoch"].take(), cluster.keyspaces());
+    let (restore, untouched) = (format!("backup restore {FIXTURE}"), state());
     // The last file that a restore reads is truncated.
     copy_dir(Path::new(FIXTURE), dir.path());
     let last = dir.path().join("data/20260101T000000.000Z-abcd0000_5_full/00000000");
@@ -58,7 +59,7 @@ fn restore_refuses_damage_and_existing_data_and_loads_the_frozen_format() {
     for command in ["verify", "restore"] {
         cluster.fails(&format!("backup {command} {}", dir.path().display()), 1, &["_5_full/00000000 is truncated"]);
     }
-    assert_eq!(cluster.json("keyspace list"), untouched);
+    assert_eq!(state(), untouched);
 
     cluster.ok("put mine 1");
     cluster.fails(&restore, 1, &["has keys in the keyspace \"default\""]);

@@ -200,6 +200,15 @@ impl Cluster {
         self.wait("status", 0, |_| true);
     }
 
+    /// Returns the rows of `keyspace list` without the sizes and the rates, which follow with a delay.
+    pub fn keyspaces(&self) -> Value {
+        let mut rows = self.json("keyspace list")["keyspaces"].take();
+        for row in rows.as_array_mut().unwrap() {
+            row.as_object_mut().unwrap().retain(|field, _| !field.ends_with("_per_s") && !field.starts_with("size_"));
+        }
+        rows
+    }
+
     /// Writes enough keys to reach most shards.
     pub fn put_keys(&self) {
         (0..16).for_each(|key| drop(self.ok(&format!("put key{key} value{key}"))));

@@ -7,3 +7,4 @@ pub mod keyspaces;
 mod late_requests;
 pub mod membership;
 pub mod split;
+mod tenants;

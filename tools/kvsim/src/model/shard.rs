@@ -231,7 +231,7 @@ impl ShardModel {
         history.begin_entry(first_open_seq, entry.log_time_ms);
         for (position, op) in (self.entries[entry.index as usize - 1].results.len()..).zip(ops) {
             let result = match history.answer(&op, entry.log_time_ms) {
-                _ if op.kind == OpKind::Locked => WriteResult::new(Status::Locked, 0),
+                _ if let Some(status) = op.kind.refusal() => WriteResult::new(status, 0),
                 Some(result) => result,
                 None => {
                     let result = self.execute(&op, version::new(entry.index, position))?;

@@ -134,6 +134,7 @@ pub fn map() -> ClusterMap {
     ClusterMap {
         version: 11,
         security: None,
+        size_limits: Default::default(),
         cluster: ClusterId(series(0x10)),
         epoch: 9,
         settings: ClusterSettings {

@@ -112,6 +112,9 @@ impl Session {
                     self.record_attempt(op.call, 0, Cause::NotSent, false);
                     self.route_eventual(op, batch.queue.1.clone());
                 }
+                Err(Status::OverLimit) if self.map.request_epoch(reply.header.epoch) => {
+                    has_failed |= self.retry_eventual(op, &batch.queue.1, store, Cause::Replied(Status::Busy))
+                }
                 Err(status) => has_failed |= self.retry_eventual(op, &batch.queue.1, store, Cause::Replied(status)),
             }
         }

@@ -187,13 +187,24 @@ impl Session {
     pub(super) fn on_transaction_refused(
         &mut self,
         now: Now,
-        own: &mut PendingTransaction,
+        (call, own): (CallId, &mut PendingTransaction),
         header: &StatusHeader,
     ) -> RetryDecision {
         own.maybe_applied |= header.status == Status::Unknown;
         let decision = match header.status {
             Status::ExpiryWindow => {
                 crate::retry::on_expiry_refused(own.expiry_ms.unwrap_or(0), header.log_time_ms, &mut own.maybe_applied)
+            }
+            Status::OverLimit if self.map.request_epoch(header.epoch) => RetryDecision::Backoff,
+            Status::OverLimit => {
+                // The error names the keyspace of the call's operation.
+                let is_full = |&id: &_| self.map.current.as_ref().is_some_and(|map| map.is_full(id));
+                if let (Some(full), Some(write)) =
+                    (own.transaction.growing_keyspaces().find(is_full), self.calls.pending_write(call, 0))
+                {
+                    write.op.keyspace = full;
+                }
+                RetryDecision::GiveUp
             }
             status => retry_decision(status),
         };

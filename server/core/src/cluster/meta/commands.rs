@@ -112,18 +112,11 @@ pub(super) fn apply(
         }
         Command::WatchKeyspace { name, retention_ms } => keyspaces::watch(map, name, *retention_ms),
         Command::AlterKeyspace { name, replicas, whole_pool } => keyspaces::alter(map, name, *replicas, *whole_pool),
-        Command::LimitKeyspace { name, bytes } => {
-            require_feature(map, Feature::SizeLimits, "a size limit")?;
-            keyspaces::limits::set(map, name, *bytes)
-        }
+        Command::LimitKeyspace { name, bytes } => keyspaces::limits::set(map, name, *bytes),
         Command::DropKeyspace { name, id } => keyspaces::drop(map, name, *id),
         Command::RaiseVersions { first_index } => keyspaces::raise_versions(map, *first_index, health),
         Command::RecordBackup => record_backup(map, wall_ms),
-        Command::RecordRestore(source) => {
-            require_feature(map, Feature::BackupTime, "recording a restore")?;
-            map.predecessor = Some(*source);
-            Ok(format!("a backup of cluster {source} is restored"))
-        }
+        Command::RecordRestore(source) => record_restore(map, *source),
         Command::Split(shard) => splits::command(map, *shard, health, reports),
         Command::Configure(change) => {
             map.settings = changed_settings(map.settings, change)?;
@@ -146,7 +139,7 @@ pub(super) fn apply(
     }
 }
 
-fn require_feature(map: &ClusterMap, feature: Feature, action: &str) -> Result<(), Refusal> {
+pub(super) fn require_feature(map: &ClusterMap, feature: Feature, action: &str) -> Result<(), Refusal> {
     if map.has_feature(feature) {
         return Ok(());
     }
@@ -165,6 +158,12 @@ fn record_backup(map: &mut ClusterMap, wall_ms: u64) -> Result<String, Refusal> 
     }
     map.last_backup_ms = Some(wall_ms);
     Ok("a backup is complete".to_owned())
+}
+
+fn record_restore(map: &mut ClusterMap, source: ClusterId) -> Result<String, Refusal> {
+    require_feature(map, Feature::BackupTime, "recording a restore")?;
+    map.predecessor = Some(source);
+    Ok(format!("a backup of cluster {source} is restored"))
 }
 
 fn changed_settings(old: ClusterSettings, change: &SettingsChange) -> Result<ClusterSettings, Refusal> {

@@ -1,5 +1,8 @@
 //! The commands that create, alter and drop keyspaces, and with them pools.
 
+pub(super) mod limits;
+pub(super) mod pacing;
+
 use super::health::Health;
 use super::refusal::{Refusal, refuse};
 use ringkv_wire::eventual::{EventualPool, EventualSetting};
@@ -79,6 +82,14 @@ fn refuse_watch<T>(name: &str) -> Result<T, Refusal> {
     ))
 }
 
+fn check_name(name: &str) -> Result<(), Refusal> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte);
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
+        return refuse(format!("invalid keyspace name {name:?}: use 1 to 255 ASCII letters, digits, `_`, `-` and `.`"));
+    }
+    Ok(())
+}
+
 fn find(map: &ClusterMap, name: &str) -> Result<KeyspaceInfo, Refusal> {
     let missing = || refuse(format!("keyspace {name:?} does not exist; `kvctl keyspace list` shows the keyspaces"));
     map.keyspace(name).cloned().map_or_else(missing, Ok)
@@ -100,10 +111,7 @@ pub(super) fn create(
     (replicas, shards): (Option<u8>, Option<u32>),
     health: &Health,
 ) -> Result<String, Refusal> {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte);
-    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
-        return refuse(format!("invalid keyspace name {name:?}: use 1 to 255 ASCII letters, digits, `_`, `-` and `.`"));
-    }
+    check_name(name)?;
     if map.keyspace(name).is_some() {
         return refuse(format!("keyspace {name:?} exists already; choose another name, or drop it first"));
     }

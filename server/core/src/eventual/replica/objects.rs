@@ -105,6 +105,7 @@ impl<T> Replica<T> {
         state.objects = (state.objects + u64::from(new.is_some())).saturating_sub(old.is_some().into());
         state.tombstones = (state.tombstones + u64::from(is_tombstone(new))).saturating_sub(is_tombstone(old).into());
         state.bytes = (state.bytes + size(new)).saturating_sub(size(old));
+        *self.growth.entry(key.keyspace()).or_default() += size(new) as i64 - size(old) as i64;
         if let Some(new) = new {
             let deletion = new.object.winner().filter(|item| item.value.is_none());
             state.timestamp = state.timestamp.max(deletion.map_or(0, |item| item.timestamp));

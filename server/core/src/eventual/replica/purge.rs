@@ -173,6 +173,7 @@ impl<T> Replica<T> {
     fn end_pass(&mut self, pass: &Pass) {
         if !pass.dropped.is_empty() {
             self.journal.state_mut().keyspaces.retain(|keyspace| !pass.dropped.contains(keyspace));
+            self.growth.retain(|keyspace, _| !pass.dropped.contains(keyspace));
         }
         // Only a sole owner gets here. No better copy exists, and its Merkle tree now matches what it has.
         if self.purge.unverified.take_if(|leaves| *leaves == LeafSet::EMPTY).is_some() {

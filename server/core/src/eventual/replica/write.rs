@@ -132,6 +132,9 @@ impl<T> Replica<T> {
         if update.context().is_some_and(|context| !context.belongs_to(cx.map.cluster, key.keyspace(), key.key())) {
             return Err(Status::BadContext);
         }
+        if cx.map.is_full(key.keyspace()) && update.adds_data() {
+            return Err(Status::OverLimit);
+        }
         // A timestamp from a wrong clock thus stays with its key, unless it is that of a deletion.
         let newest = old.as_ref().and_then(|old| old.object.winner()).map_or(0, |item| item.timestamp);
         let timestamp =

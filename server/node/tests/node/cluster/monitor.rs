@@ -97,7 +97,8 @@ fn metrics_and_health_follow_a_cluster_through_its_life() {
     check_measurements(&cluster);
     let healthy = scrape(&cluster, 1);
     let names = |page: &BTreeMap<String, f64>| -> Vec<String> {
-        page.keys().filter(|series| !series.starts_with("ringkv_node_info")).cloned().collect()
+        let needs_map = |series: &str| series.starts_with("ringkv_node_info") || series.contains("{keyspace=");
+        page.keys().filter(|series| !needs_map(series)).cloned().collect()
     };
     assert_eq!(names(&first), names(&healthy), "every series exists from the start");
 

@@ -114,6 +114,7 @@ impl<H: Host> ClusterHandler<'_, H> {
             sizes: led
                 .map(|state| (state.shard, state.tree.table_bytes() + state.tree.memtable_bytes() as u64))
                 .collect(),
+            keyspace_sizes: if self.env.is_serving() { self.shards.limited_sizes(map) } else { Vec::new() },
             incoming: incoming.collect(),
             damaged: self.integrity.lineage.record().stopped().collect(),
             doubts_map: self.integrity.doubts(map),

@@ -45,6 +45,7 @@ pub(crate) enum TaskResult {
     BallastChanged { bytes: Option<u64> },
     Integrity(Box<IntegrityTaskResult>),
     WalClosed,
+    Measured(crate::store::background::Measured),
     Warmed { key: ReplicaKey, bytes: u64 },
     ReplayRead { key: ReplicaKey, result: Result<Vec<Entry>, StorageError> },
 }

@@ -71,12 +71,15 @@ impl<H: Host> Store<H> {
         self.shards.set_loop_lag(self.env.timing.decay_lag());
         let has_slow_request = self.consensus.transactions.has_slow_request(now);
         self.net().report_progress(now, has_slow_request);
+        self.consensus.transactions.log_stuck_locks(now, self.env.config.id, &self.env.map);
         self.note_leader_contact(now);
         self.shards.trees_mut().for_each(|state| state.observe_activity(now));
         self.eventual().check_eventual_damage(now);
         self.background().scrub_tick(now);
         self.background().recheck_tick(now);
         self.background().start_warming();
+        self.background().measure_sizes(now);
+        self.meter.keyspace_loads().tick(now.boot_ns, &self.env.map);
         self.counters.stalled_clients_closed += self.net.conns.close_stalled(&self.env.host, now);
 
         // The replay of a repair may apply a map or fail.

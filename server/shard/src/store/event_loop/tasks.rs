@@ -64,6 +64,7 @@ impl<H: Host> Store<H> {
                 TaskResult::BallastChanged { bytes } => self.wal.on_ballast_changed(now, bytes),
                 TaskResult::Integrity(task) => self.integrity().on_integrity_task_result(now, *task),
                 TaskResult::WalClosed => {}
+                TaskResult::Measured(measured) => self.background().on_measured(now, measured),
                 TaskResult::ReplayRead { key, result } => self.apply().on_replay_read(key, result),
             }
             // The next result must see a failure that this one has caused.

@@ -170,7 +170,7 @@ fn describe(map: &ClusterMap, entry: &Entry, text: &mut String) {
             match op.kind {
                 OpKind::Put => add(op.keyspace, ("put", row(&op.key, Some(&op.value), None)), false),
                 OpKind::Delete => add(op.keyspace, ("delete", row(&op.key, None, None)), false),
-                OpKind::Locked => {}
+                OpKind::Locked | OpKind::OverLimit => {}
                 OpKind::Command => {
                     let Ok(command) = Command::decode(&op.key, op.value) else { continue };
                     for write in command.steps.iter().filter_map(describe_step) {

@@ -5,6 +5,7 @@
 //! always hit the same keys of a periodic pattern. They come from a generator of the tracker's own, so the tracker does
 //! not change a simulator run. Counts decay exponentially.
 
+use super::keyspace_load::KeyspaceLoads;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::ring::hash::key_hash;
 use ringkv_wire::store_status::HotKey;
@@ -73,12 +74,14 @@ pub(super) struct HotKeys {
     period: (usize, usize),
     /// The time before this period, decayed like the counts, s. A count divided by it is a rate.
     window_s: f64,
+    /// The sum of the samples of each keyspace.
+    pub(super) keyspaces: KeyspaceLoads,
 }
 
 impl HotKeys {
     pub(super) fn new(now_ns: u64) -> HotKeys {
-        let (sets, period) = Default::default();
-        HotKeys { skip: 0, stride: 1, random: 0, sets, period_start_ns: now_ns, period, window_s: 0.0 }
+        let ((sets, period), keyspaces) = (Default::default(), KeyspaceLoads::new(now_ns));
+        HotKeys { skip: 0, stride: 1, random: 0, sets, period_start_ns: now_ns, period, window_s: 0.0, keyspaces }
     }
 
     /// Counts one access to each of the `count` `keys`. Unless a sample is due, this is one subtraction.
@@ -100,6 +103,7 @@ impl HotKeys {
 
     #[inline(never)]
     fn sample(&mut self, shard: ShardId, access: Access, keyspace: KeyspaceId, key: &[u8]) {
+        self.keyspaces.add(keyspace, access, self.stride);
         let hash = key_hash(keyspace, key);
         let set = &mut self.sets[hash as usize % SETS];
         let at = set.iter().position(|tracked| tracked.hash == hash).unwrap_or_else(|| {

@@ -47,6 +47,7 @@ impl<H: Host> Store<H> {
             uptime_ms: now_ns.saturating_sub(self.meter.opened_ns) / 1_000_000,
             latency: latency(&self.meter.totals),
             load: self.shards.iter().map(of_raft).chain(eventual.replicas.iter().filter_map(of_eventual)).collect(),
+            keyspace_sizes: self.shards.limited_sizes(&self.env.map),
             hot_keys: if shows_keys { self.meter.hot_keys.report(now_ns) } else { Vec::new() },
             eventual,
             ..StoreStatus::default()
@@ -56,6 +57,7 @@ impl<H: Host> Store<H> {
     pub(crate) fn metrics(&self) -> StoreMetrics {
         let (now_ns, engine, wal) = (self.env.host.boot_ns(), self.env.engine.stats(), self.wal.storage.stats());
         let mut counters = self.all_counters();
+        self.background.sizes.want_all();
         counters.extend([
             ("wal_written_bytes", wal.written_bytes),
             ("flushed_bytes", engine.flushed_bytes),
@@ -91,7 +93,8 @@ impl<H: Host> Store<H> {
             failure: self.env.failed.as_ref().map(|error| error.to_string()),
             is_awaiting_reset: self.env.is_awaiting_reset(),
             conditions: self.health.conditions.standing().iter().map(|it| it.cause).collect(),
-            totals: Totals { counters, ..self.meter.totals },
+            totals: Totals { counters, keyspaces: self.meter.hot_keys.keyspaces.totals(), ..self.meter.totals },
+            keyspace_bytes: self.shards.size_shares(&self.env.map),
             gauges: self.shards.iter().map(|state| self.raft_gauges(state, now_ns)).fold(of_store, Gauges::merge),
         }
     }

@@ -50,7 +50,11 @@ pub struct AtomicArgs {
 pub async fn run(args: AtomicArgs) -> anyhow::Result<ExitCode> {
     let command = parse(&args.words)?;
     let commit = commit(&args.target.connect_strong("atomic").await?, &command, &args.target.cluster).await?;
-    let mut text = commit.version.map_or("applied".to_owned(), |version| format!("applied, version {version}"));
+    let mut text = match commit.version {
+        _ if !command.may_write() => "read".to_owned(),
+        Some(version) => format!("applied, version {version}"),
+        None => "applied".to_owned(),
+    };
     let mut results = Vec::new();
     for (step, result) in command.steps.iter().zip(&commit.results) {
         let (shown, json) = describe_result(result);

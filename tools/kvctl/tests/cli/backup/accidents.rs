@@ -26,8 +26,7 @@ fn keyspace_returns_from_an_encrypted_backup_while_the_cluster_runs() {
     cluster.ok("put a 2");
     cluster.ok("keyspace create empty");
 
-    let (restore, before) =
-        (format!("backup restore {dir} --key-file {key} --keyspace"), cluster.json("keyspace list"));
+    let (restore, before) = (format!("backup restore {dir} --key-file {key} --keyspace"), cluster.keyspaces());
     cluster.fails(&format!("{restore} default"), 1, &["has keys in", "nothing was restored"]);
     cluster.fails(&format!("{restore} likes"), 1, &["has keys in"]);
     cluster.fails(&format!("{restore} likes --as empty"), 1, &["another type"]);
@@ -40,7 +39,7 @@ fn keyspace_returns_from_an_encrypted_backup_while_the_cluster_runs() {
     fs::write(&segment, [&intact[..60], &[!intact[60]], &intact[61..]].concat()).unwrap();
     cluster.fails(&format!("{restore} default --as b"), 1, &["fails authentication"]);
     fs::write(&segment, intact).unwrap();
-    assert_eq!(cluster.json("keyspace list")["keyspaces"], before["keyspaces"]);
+    assert_eq!(cluster.keyspaces(), before);
 
     cluster.fails("scan --snapshot --keyspace likes", 2, &["have no snapshots"]);
     cluster.fails("export --require-snapshot --keyspace likes", 2, &["have no snapshots"]);

@@ -17,7 +17,7 @@ fn keyspaces_are_created_used_and_dropped_on_a_single_node() {
     cluster.fails("get key", 1, &["not found"]);
     cluster.fails("get --keyspace nothing key", 2, &["does not exist"]);
 
-    let before = cluster.json("keyspace list");
+    let before = cluster.keyspaces();
     for (line, code, word) in [
         ("create users", 1, "exists"),
         ("create a/b", 1, "letters"),
@@ -32,8 +32,8 @@ fn keyspaces_are_created_used_and_dropped_on_a_single_node() {
     ] {
         cluster.fails(&format!("keyspace {line}"), code, &[word]);
     }
-    assert_eq!(cluster.json("keyspace list")["keyspaces"], before["keyspaces"]);
-    assert_eq!(column(&before["keyspaces"], "name"), ["default", "users"]);
+    assert_eq!(cluster.keyspaces(), before);
+    assert_eq!(column(&before, "name"), ["default", "users"]);
 
     cluster.ok("keyspace drop users --yes");
     cluster.ok("keyspace drop default --yes");

@@ -102,7 +102,7 @@ impl ToyStore {
             match op.kind {
                 OpKind::Put => self.data.insert(op.key, (op.value, version)),
                 OpKind::Delete => self.data.remove(&op.key),
-                OpKind::Command | OpKind::Locked => panic!("the toy store evaluates no commands"),
+                OpKind::Command | OpKind::Locked | OpKind::OverLimit => panic!("the toy store evaluates no commands"),
             };
         }
         encode_write_reply(&self.header(shard, Status::Ok), &results, out);

@@ -4,6 +4,7 @@ use super::{HOME, OTHER, Script, commit, increments, step, transaction, two_grou
 use crate::harness::{KEYS, MS, Setup};
 use crate::membership::watch;
 use futures_util::future::join_all;
+use kvsim::faults::lasting::LastingFault;
 use kvsim::world::cluster::KEYSPACE;
 use kvsim::world::net::{EventSink, LinkQuality};
 use kvsim::world::rng::{SimRng, Stream};
@@ -13,6 +14,7 @@ use ringkv_shard::config::StoreLimits;
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::admin::Command as AdminCommand;
 use ringkv_wire::ring::hash::Routing;
+use std::sync::Mutex;
 
 fn is_refused(error: &Error, status: Status) -> bool {
     error.failure().is_some_and(|it| it.cause == Cause::Replied(status) || it.refusal == Some(status))
@@ -47,6 +49,24 @@ fn locks_of_a_killed_coordinator_end_within_1_s_of_the_election() {
 }
 
 #[test]
+fn conflicting_transactions_commit_although_all_nodes_are_slow() {
+    for fault in [LastingFault::SlowDisk(1_000), LastingFault::SlowNetwork(400)] {
+        let script = Script::new(two_groups());
+        let (exec, client, keys) = (&script.cluster.exec, script.caller.client.clone(), [&script.a, &script.b]);
+        let end_ns = exec.now_ns() + 90_000 * MS;
+        (0..6).for_each(|n| exec.spawn(exec.new_group(), fault.inject(script.cluster.clone(), n, end_ns)));
+        script.sleep(15_000);
+        let (all, start_ms) = ([keys, [keys[1], keys[0]], keys].map(increments), script.now_ms());
+        let commits = script.run(async move { join_all(all.map(|it| commit(&client, it, 60_000))).await });
+        assert!(commits.iter().all(Result::is_ok), "{fault:?}: {commits:?}");
+        assert!(script.now_ms() - start_ms > 2_000, "{fault:?} must slow the commits down");
+        script.assert_values(keys, "3");
+        script.sleep(90_000);
+        script.finish();
+    }
+}
+
+#[test]
 fn coordinator_without_a_quorum_blocks_only_its_locked_keys() {
     let script = Script::new(two_groups());
     let task = script.prepare(increments([&script.a, &script.b]));
@@ -71,6 +91,26 @@ fn coordinator_without_a_quorum_blocks_only_its_locked_keys() {
     script.wait_for(task).expect("the retry must commit");
     script.assert_values([&script.a, &script.b], "1");
     script.finish();
+}
+
+#[test]
+fn stuck_lock_is_logged_once_and_so_is_its_end() {
+    let (mut reader, writer) = std::io::pipe().unwrap();
+    let log = std::thread::spawn(move || std::io::read_to_string(&mut reader).unwrap());
+    let logging = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(Mutex::new(writer)).finish());
+    let script = Script::new(two_groups());
+    let task = script.prepare(increments([&script.a, &script.b]));
+    let killed = kill_quorum(&script, HOME);
+    script.heal();
+    script.sleep(6_000);
+    killed.into_iter().for_each(|n| script.cluster.start(n));
+    script.wait_for(task).expect("the retry must commit");
+    script.sleep(1_000);
+    script.finish();
+    drop(logging);
+    let log = log.join().unwrap();
+    let lines = [format!("in shard {OTHER} for a transaction of shard {HOME}"), format!("stuck lock in shard {OTHER}")];
+    assert_eq!(lines.map(|line| log.matches(&line).count()), [1, 1], "{log}");
 }
 
 /// Each shard keeps its leader and its quorum.

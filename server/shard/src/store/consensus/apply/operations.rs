@@ -136,8 +136,8 @@ impl Admission<'_> {
             (self.client, self.requests) = (next.client, later);
             self.sessions.begin_entry(next.client, next.first_open_seq, self.entry.log_time_ms);
         }
-        if op.kind == OpKind::Locked {
-            self.results.push(WriteResult::new(Status::Locked, 0));
+        if let Some(status) = op.kind.refusal() {
+            self.results.push(WriteResult::new(status, 0));
             return None;
         }
         let version = version::new(self.entry.index, position);

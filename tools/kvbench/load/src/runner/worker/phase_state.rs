@@ -134,7 +134,12 @@ impl PhaseState {
         counters.calls += 1;
         counters.keys += keys;
         self.keys_completed.set(self.keys_completed.get() + keys);
-        self.shared_progress.store(self.keys_completed.get(), Ordering::Relaxed);
+        self.show_progress(self.keys_completed.get());
+    }
+
+    /// Raises this worker's share of the progress bar to `keys`.
+    pub fn show_progress(&self, keys: u64) {
+        self.shared_progress.store(keys.max(self.shared_progress.load(Ordering::Relaxed)), Ordering::Relaxed);
     }
 
     /// Records the latencies of the calls that were never sent, and returns the open-loop statistics.

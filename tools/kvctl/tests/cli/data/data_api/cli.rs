@@ -40,7 +40,7 @@ pub fn atomic_applies_all_steps_or_none(cluster: &Cluster) {
     cluster.fails("atomic delete {c}a put {c}b x increment {c}b 1", 1, &["increment {c}b"]);
     cluster.fails("atomic if-present {d}a delete {c}a", 4, &["if-present {d}a"]);
     assert!(cluster.ok("atomic if-present {c}a increment {d}a 2").ends_with("increment {d}a: 2\n"));
-    assert!(cluster.ok("atomic get {c}a get {c}b").ends_with("get {c}a: \"70\"\nget {c}b: not found\n"));
+    assert_eq!(cluster.ok("atomic get {c}a get {c}b"), "read\nget {c}a: \"70\"\nget {c}b: not found\n");
 }
 
 /// Starts `kvctl lock` with a shell script, and returns the first line that the script prints.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::Caller;
 use crate::history::CallSpan;
 use crate::target::{ListStep, ReadResult, Target};
-use crate::workload::ACCOUNTS_PER_READ;
+use crate::workload::{ACCOUNTS_PER_READ, PhaseKind};
 
 /// The most steps of a transaction on lists.
 const LIST_STEPS_MAX: u64 = 4;
@@ -42,6 +42,9 @@ impl<T: Target> Caller<T> {
             let reply = self.target.get_atomically(keys.collect()).await;
             self.count_failed(&reply);
             let Ok(balances) = reply else { return Instant::now() };
+            if self.state.kind == PhaseKind::Total {
+                self.state.show_progress(first + balances.len() as u64);
+            }
             for balance in balances.iter().flatten() {
                 let balance = str::from_utf8(balance).ok().and_then(|text| text.parse::<i64>().ok());
                 total = total.zip(balance).map(|(total, balance)| total + i128::from(balance));

@@ -1,0 +1,91 @@
+//! Size limits: the command that sets one, and the decision which keyspaces are full.
+//!
+//! The decision travels in the map, so a store refuses a write by its own map, and never waits for the meta group.
+
+use super::{KEYSPACES_MAX, Refusal, check_name, refuse};
+use crate::meta::commands::require_feature;
+use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
+use ringkv_wire::protocol::Feature;
+use ringkv_wire::ring::size_limits::SIZE_LIMIT_BYTES_MIN;
+use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::store_status::KeyspaceSize;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum number of limits. Some may belong to names without a keyspace.
+const LIMITS_MAX: usize = 2 * KEYSPACES_MAX;
+/// The interval between two decisions, ns. It bounds the epochs that writes and deletes can cause.
+const INTERVAL_NS: u64 = 1_000_000_000;
+/// A full keyspace accepts writes again below this share of its limit, so that an estimate's noise changes nothing.
+const RESUME_PERCENT: u64 = 95;
+/// The time for which a full keyspace stays full only because the size of one of its shards is unknown, ns.
+const UNKNOWN_NS_MAX: u64 = 10_000_000_000;
+
+pub fn set(map: &mut ClusterMap, name: &str, bytes: Option<u64>) -> Result<String, Refusal> {
+    require_feature(map, Feature::SizeLimits, "a size limit")?;
+    check_name(name)?;
+    let (id, limits) = (map.keyspace(name).map(|info| info.id), &mut map.size_limits);
+    let old = limits.bytes.get(name).copied();
+    match bytes {
+        Some(bytes @ ..SIZE_LIMIT_BYTES_MIN) => {
+            return refuse(format!("a size limit must be at least 1 MiB, not {bytes} bytes"));
+        }
+        Some(_) if old.is_none() && limits.bytes.len() >= LIMITS_MAX => {
+            return refuse(format!("the cluster has its maximum of {LIMITS_MAX} size limits; remove an unused one"));
+        }
+        None if old.is_none() && id.is_none() => return super::find(map, name).map(|info| info.name),
+        Some(bytes) => limits.bytes.insert(name.into(), bytes),
+        None => limits.bytes.remove(name),
+    };
+    if bytes.is_none() || bytes > old {
+        limits.full.retain(|&full| Some(full) != id);
+    }
+    let limit = bytes.map_or("no size limit".to_owned(), |bytes| format!("a size limit of {bytes} bytes"));
+    Ok(format!("keyspace {name} now has {limit}"))
+}
+
+/// What the meta leader knows about the keyspaces that have a limit.
+#[derive(Debug, Default)]
+pub struct Sizes {
+    bytes: BTreeMap<(KeyspaceId, ShardId), u64>,
+    /// The time since which each full keyspace has lacked the size of a shard, boot ns.
+    unknown_since_ns: BTreeMap<KeyspaceId, u64>,
+    next_decision_ns: u64,
+}
+
+impl Sizes {
+    /// Records the sizes in a store's report.
+    pub fn record(&mut self, map: &ClusterMap, sizes: Vec<KeyspaceSize>) {
+        let listed = sizes.into_iter().filter(|it| map.keyspace_by_id(it.keyspace).and(map.shard(it.shard)).is_some());
+        self.bytes.extend(listed.map(|it| ((it.keyspace, it.shard), it.bytes)));
+    }
+
+    /// Updates the full keyspaces of `map`, if that is due or a command `has_changed` the map.
+    pub fn decide(&mut self, map: &mut ClusterMap, now: Now, has_changed: bool, events: &mut Vec<String>) {
+        if !has_changed && now.boot_ns < self.next_decision_ns {
+            return;
+        }
+        self.next_decision_ns = now.boot_ns + INTERVAL_NS;
+        let is_limited = |id| map.keyspace_by_id(id).is_some_and(|info| map.size_limit(info).is_some());
+        self.bytes.retain(|&(id, shard), _| is_limited(id) && map.shard(shard).is_some_and(|it| it.is_serving()));
+        let (mut full, mut shards) = (BTreeSet::new(), BTreeMap::new());
+        let unknown_since_ns = std::mem::take(&mut self.unknown_since_ns);
+        for (info, limit) in map.keyspaces.iter().filter_map(|info| Some((info, map.size_limit(info)?))) {
+            let known = self.bytes.range((info.id, ShardId(0))..=(info.id, ShardId(u32::MAX)));
+            let (count, bytes) = known.fold((0, 0_u64), |all, (_, bytes)| (all.0 + 1, all.1.saturating_add(*bytes)));
+            let was_full = map.is_full(info.id);
+            let mut is_full = bytes >= if was_full { limit / 100 * RESUME_PERCENT } else { limit };
+            // A new meta leader and a split start without sizes. A shard that stays down must not block the others.
+            if was_full && count < *shards.entry(info.pool).or_insert_with(|| map.shard_count(info.pool)) {
+                let since_ns = unknown_since_ns.get(&info.id).copied().unwrap_or(now.boot_ns);
+                self.unknown_since_ns.insert(info.id, since_ns);
+                is_full |= now.boot_ns < since_ns + UNKNOWN_NS_MAX;
+            }
+            full.extend(is_full.then_some(info.id));
+            if is_full != was_full {
+                let effect = if is_full { "refuses writes that add data" } else { "accepts all writes again" };
+                events.push(format!("keyspace {} has {bytes} of at most {limit} bytes, and {effect}", info.name));
+            }
+        }
+        map.size_limits.full = full;
+    }
+}
