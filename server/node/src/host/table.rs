@@ -11,12 +11,18 @@ use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::task::Waker;
 
+/// The closed connections that may linger are this fraction of the limit on clients, and at least [`LINGERING_MIN`].
+const LINGERING_DIVISOR: usize = 8;
+const LINGERING_MIN: usize = 16;
+
 /// The state of a host that does not depend on its backend. `C` is the backend's connection.
 pub(super) struct ConnTable<C> {
     pub limits: ConnLimits,
     conns: RefCell<IdMap<ConnId, Entry<C>>>,
     /// The inbound connections of clients and administrators.
     clients: RefCell<Slots<Tenant, Rc<C>>>,
+    /// Each lingering connection holds a clone.
+    linger_permits: Rc<()>,
     next_id: Cell<u64>,
     events: RefCell<Vec<NetEvent>>,
     event_bytes: Cell<usize>,
@@ -42,6 +48,7 @@ impl<C> ConnTable<C> {
             limits,
             conns: RefCell::default(),
             clients: RefCell::default(),
+            linger_permits: Rc::default(),
             next_id: Cell::new(1),
             events: RefCell::default(),
             event_bytes: Cell::new(0),
@@ -100,6 +107,13 @@ impl<C> ConnTable<C> {
         let Some(entry) = self.conns.borrow_mut().remove(&id) else { return };
         entry.slot.and_then(|slot| self.clients.borrow_mut().remove(slot));
         self.push_event(NetEvent::Closed { conn: id });
+    }
+
+    /// Returns the permit for a closed connection to linger, if one is free. Such a socket is no longer in the table,
+    /// so senders without a credential could otherwise use up the file descriptors with rejected hellos.
+    pub fn linger_permit(&self) -> Option<Rc<()>> {
+        let limit = (self.limits.clients_max / LINGERING_DIVISOR).max(LINGERING_MIN);
+        (Rc::strong_count(&self.linger_permits) <= limit).then(|| self.linger_permits.clone())
     }
 
     fn new_id(&self) -> ConnId {

@@ -1,6 +1,6 @@
 //! The store's network layer, on top of the byte streams that the host provides.
 //!
-//! - `ingress` limits the client input of each iteration.
+//! - `ingress` limits the client input of each iteration, and `windows` the requests that a tenant has in progress.
 //! - `inbound` handles handshakes, checks rights, decodes requests and encodes replies.
 //! - `peers` maintains the outbound links to other stores, and `link_output` buffers and queues their messages.
 //! - `progress` keeps the timeouts of clients and peers from firing during large transfers.
@@ -13,6 +13,7 @@ mod link_output;
 mod peers;
 mod progress;
 mod shared_frames;
+mod windows;
 
 pub(super) use self::inbound::Inbound;
 pub(super) use self::peers::PeerLinks;
@@ -20,6 +21,7 @@ pub(super) use self::shared_frames::Insertions;
 
 use self::inbound::Conns;
 use self::ingress::Ingress;
+use self::windows::Windows;
 use crate::host::{ConnId, Host};
 use crate::metrics::Operation;
 use ringkv_core::share::Tenant;
@@ -37,6 +39,7 @@ pub(super) struct Net {
     /// Outbound links to peers.
     pub(super) links: PeerLinks,
     ingress: Ingress,
+    windows: Windows,
     /// Earliest time of the next progress message to the peers, boot ns.
     next_announcement_ns: u64,
     /// The cluster map as a meta message. It is encoded once for all peers and clients.
@@ -50,6 +53,7 @@ impl Net {
             conns: Conns::default(),
             links: PeerLinks::new(map),
             ingress: Ingress::default(),
+            windows: Windows::default(),
             next_announcement_ns: 0,
             map_message: Vec::new(),
         }
@@ -91,6 +95,18 @@ impl Net {
         if self.conns.is_open(conn) { self.conns.accept(conn) } else { self.links.accept(conn, epoch) }
     }
 
+    /// Counts a request that costs `bytes` toward the window of its tenant, until its reply.
+    #[inline]
+    pub(super) fn charge(&mut self, reply_to: ReplyTo, bytes: usize) -> ReplyTo {
+        ReplyTo { charge: self.windows.charge(reply_to.tenant, bytes), ..reply_to }
+    }
+
+    /// Reports that a request is answered.
+    #[inline]
+    pub(super) fn release(&mut self, reply_to: ReplyTo) {
+        self.windows.release(reply_to.received_ns, reply_to.tenant, reply_to.charge);
+    }
+
     /// Closes all connections.
     pub(super) fn close<H: Host>(&mut self, host: &H) {
         self.conns.close_all(host);
@@ -104,6 +120,8 @@ pub(super) struct ReplyTo {
     pub(super) conn: ConnId,
     /// The tenant to which the request is charged, even after its connection has closed.
     pub(super) tenant: Tenant,
+    /// The request's part of the tenant's window.
+    pub(super) charge: u32,
     /// The request's message id, which the reply echoes.
     pub(super) id: u64,
     /// For a part of a read or a write, the shard that the part addresses.

@@ -123,7 +123,7 @@ pub(super) async fn run(host: Rc<EpollHost>, conn: Rc<Conn>, mut stream: TcpStre
         () = read(&host, &conn, &mut reader) => false,
     };
     host.on_conn_closed(&conn);
-    if flushed {
+    if flushed && let Some(_permit) = host.table.linger_permit() {
         linger(&mut stream).await;
     }
 }

@@ -69,6 +69,7 @@ pub(in crate::host) struct Conn {
     sending: Cell<bool>,
     in_flight: UnsafeCell<InFlightSend>,
     dial_waker: Cell<Option<Waker>>,
+    linger_permit: Cell<Option<Rc<()>>>,
 }
 
 /// Received bytes that have not been delivered to the store.
@@ -116,6 +117,7 @@ impl Conn {
                 header: MaybeUninit::uninit(),
             }),
             dial_waker: Cell::new(None),
+            linger_permit: Cell::new(None),
         }
     }
 
@@ -194,6 +196,8 @@ impl Conn {
 
     /// Lingering close: shuts down the write half, then discards input until EOF or `LINGER_TIMEOUT`.
     fn linger(self: &Rc<Self>) {
+        let Some(permit) = self.host.table.linger_permit() else { return self.kill() };
+        self.linger_permit.set(Some(permit));
         self.state.set(State::Lingering);
         self.clear_inbox();
         self.host.on_conn_closed(self);

@@ -1,6 +1,6 @@
 //! Tests that administration reaches a node whose connections are used up, and that clients learn why they do not.
 
-use super::harness::{Node, NodeEnv, handshake};
+use super::harness::{IO_BACKENDS, Node, NodeEnv, handshake};
 use ringkv_net::{Dialer, admin};
 use ringkv_testbed::{TIMEOUT, block_on, eventually};
 use ringkv_wire::hello::HandshakeStatus;
@@ -35,4 +35,18 @@ fn administration_gets_in_when_clients_and_idle_sockets_have_used_up_the_connect
         }
         other => Err(format!("{other:?}")),
     });
+}
+
+#[test]
+fn rejected_hellos_whose_senders_stay_connected_hold_few_descriptors() {
+    for backend in IO_BACKENDS {
+        let env = NodeEnv::new(1);
+        let node = Node::spawn_in_shell(&env, "ulimit -n 256", &["--io-backend", backend]).wait_ready(&env);
+        let descriptors = || std::fs::read_dir(format!("/proc/{}/fd", node.pid())).unwrap().count();
+        let before = descriptors();
+        let held = Vec::from_iter((0..120).filter_map(|_| handshake(env.address(), StoreId::new(9, 0))));
+        assert_eq!(held.iter().filter(|(_, reply)| reply.status == HandshakeStatus::WrongStore).count(), 120);
+        let after = descriptors();
+        assert!(after < before + 40, "{backend}: {before} descriptors before, and {after} after");
+    }
 }

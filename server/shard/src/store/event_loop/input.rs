@@ -23,7 +23,7 @@ impl<H: Host> Store<H> {
     /// consisted of reads that need no timer, as do the two functions that handle an event and a message.
     pub(super) fn process_net_events(&mut self, now: Now, mut events: Vec<NetEvent>) -> bool {
         let mut has_only_reads = !events.is_empty();
-        if !self.net.fits_ingress_budget(&self.env, &events) {
+        if !self.net.begin_input(&self.env, now, &events) {
             has_only_reads = false;
             // A handshake is processed before the next event is classified, which may be that connection's data.
             for event in events.drain(..) {
@@ -31,7 +31,9 @@ impl<H: Host> Store<H> {
                     self.on_net_event(now, urgent);
                 }
             }
-            self.net.take_deferred(&self.env, &mut events);
+            while let Some(event) = self.net.next_deferred(&self.env) {
+                self.on_net_event(now, event);
+            }
             self.counters.ingress_deferred += u64::from(self.net.has_deferred_input());
         }
         events.drain(..).for_each(|event| has_only_reads &= self.on_net_event(now, event));

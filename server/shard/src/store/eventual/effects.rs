@@ -181,6 +181,7 @@ impl<H: Host> EventualHandler<'_, H> {
         if read_bytes > 0 && self.net.conns.is_backlogged(&self.env.host, reply_to.conn) {
             return self.replies().reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
         }
+        self.net.release(reply_to);
         self.meter.count_reply(reply_to);
         self.meter.count_keys(reply_to.op, results.len());
         let header = StatusHeader { status, store_us: reply_to.elapsed_us(self.env.host.boot_ns()), ..header };

@@ -92,7 +92,7 @@ impl<H: Host> EventualHandler<'_, H> {
     pub(crate) fn on_eventual_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
         let bytes = body.len() + JOB_OVERHEAD_BYTES;
         let Ok(request) = Request::decode(body) else { return self.replies().reject(reply_to, Status::Malformed) };
-        let op = self.count_eventual_request(&request);
+        let (op, reply_to) = (self.count_eventual_request(&request), self.net.charge(reply_to, bytes));
         let writes = if let Operations::Update(updates) = &request.operations { updates.len() } else { 0 };
         let (header, token) = (request.header, Token { reply_to: ReplyTo { op, ..reply_to }, bytes, writes });
         self.eventual.open_writes += writes;

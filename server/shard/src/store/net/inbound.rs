@@ -363,7 +363,7 @@ impl<H: Host> NetHandler<'_, H> {
         self.net.conns.update_partial_bytes(conn);
         for id in std::mem::take(&mut self.net.conns.discarded) {
             let (tenant, op) = (self.net.conns.client_tenant(conn).unwrap_or_default(), Operation::Other);
-            self.refuse_for_memory(ReplyTo { conn, tenant, id, part: None, received_ns: now.boot_ns, op });
+            self.refuse_for_memory(ReplyTo { conn, tenant, charge: 0, id, part: None, received_ns: now.boot_ns, op });
         }
         None
     }
@@ -380,7 +380,8 @@ impl<H: Host> NetHandler<'_, H> {
             Kind::Write => Operation::Write,
             _ => Operation::Other,
         };
-        let reply_to = ReplyTo { conn, tenant: open.tenant, id: message.id, part: None, received_ns: now.boot_ns, op };
+        let reply_to =
+            ReplyTo { conn, tenant: open.tenant, charge: 0, id: message.id, part: None, received_ns: now.boot_ns, op };
         if let Err(denial) = authorize(&self.env.map, &open.principal, open.role, &message) {
             self.deny(reply_to, message.kind, denial);
             return None;
@@ -397,6 +398,10 @@ impl<H: Host> NetHandler<'_, H> {
             }
         } else {
             self.counters.requests += 1;
+            // Monitoring does not make a store shared.
+            if !matches!(message.kind, Kind::Map | Kind::Status) {
+                self.net.windows.observe(now.boot_ns, open.tenant);
+            }
             open.in_flight += 1;
             if open.in_flight > self.env.config.limits.in_flight_requests
                 || self.env.host.backlog_bytes(conn) + open.buffered_bytes() > BACKLOG_BUSY_BYTES

@@ -3,11 +3,15 @@
 //! Client input beyond `ingress_bytes` is deferred to later iterations, in which the tenants take turns. Otherwise
 //! heartbeats and votes would queue behind the requests of thousands of clients, and followers would start needless
 //! elections. The connections of a tenant with much deferred input are not read until it has been worked off.
+//!
+//! In a store that several tenants use, input also waits for room in its tenant's window. An iteration then
+//! spends only about 1 ms on it, because a small request can be costly.
 
 use crate::host::{ConnId, Host, NetEvent};
 use crate::store::env::Env;
 use crate::store::net::Net;
 use ringkv_core::share::{FairQueue, Tenant};
+use ringkv_wire::ids::Now;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum deferred input, in multiples of one iteration's budget. The excess is processed at once. Iterations then
@@ -17,6 +21,8 @@ const BACKLOG_ITERATIONS_MAX: usize = 256;
 const PAUSE_ITERATIONS: usize = 4;
 /// The input of one tenant's turn, and the input that is expected of a resumed connection.
 const TURN_BYTES: usize = 16 << 10;
+/// The time after which an iteration of a shared store takes no further client input, ns.
+const SHARED_INPUT_NS: u64 = 1_000_000;
 
 /// The queue of deferred client input.
 #[derive(Default)]
@@ -24,6 +30,8 @@ pub(super) struct Ingress {
     /// An empty vector, kept between iterations to reuse its allocation.
     scratch: Vec<NetEvent>,
     deferred: FairQueue<NetEvent, TURN_BYTES>,
+    /// The deferred bytes that this iteration has taken, and the time at which it took the first, boot ns.
+    taken: (usize, u64),
     paused: BTreeSet<ConnId>,
     /// The paused connections of each tenant, in the order in which they resume.
     resume_order: BTreeMap<Tenant, VecDeque<ConnId>>,
@@ -60,9 +68,14 @@ impl Net {
         self.ingress.scratch = events;
     }
 
-    /// Returns whether this iteration may process all `events` in their order, without [`Net::defer_client_event`].
-    pub(crate) fn fits_ingress_budget(&self, env: &Env<impl Host>, events: &[NetEvent]) -> bool {
-        !self.has_deferred_input() && events.iter().map(event_cost).sum::<usize>() <= env.config.limits.ingress_bytes
+    /// Starts an iteration. Returns whether it may process all `events` in their order, without
+    /// [`Net::defer_client_event`].
+    pub(crate) fn begin_input(&mut self, env: &Env<impl Host>, now: Now, events: &[NetEvent]) -> bool {
+        self.windows.tick(now.boot_ns);
+        self.ingress.taken.0 = 0;
+        let budget_bytes = if self.windows.is_shared() { TURN_BYTES } else { env.config.limits.ingress_bytes };
+        let is_idle = self.ingress.deferred.is_empty() && self.ingress.resume_order.is_empty();
+        is_idle && self.windows.all_have_room() && events.iter().map(event_cost).sum::<usize>() <= budget_bytes
     }
 
     /// Queues a client's event. Returns a handshake, or an event of a peer or a closed connection, which never waits.
@@ -82,21 +95,30 @@ impl Net {
         None
     }
 
-    /// Moves one budget of deferred input to `events`, and more if the backlog would exceed its maximum.
-    pub(crate) fn take_deferred(&mut self, env: &Env<impl Host>, events: &mut Vec<NetEvent>) {
-        let (budget_bytes, deferred) = (env.config.limits.ingress_bytes, &mut self.ingress.deferred);
-        let backlog_bytes_max = (budget_bytes * BACKLOG_ITERATIONS_MAX).min(env.buffer_bytes() / 4);
-        let left = deferred.costs().total().saturating_sub(budget_bytes).min(backlog_bytes_max);
-        while deferred.costs().total() > left
-            && let Some(event) = deferred.pop()
-        {
-            events.push(event);
+    /// Returns the next deferred event, while the iteration has budget or the backlog exceeds its maximum.
+    pub(crate) fn next_deferred(&mut self, env: &Env<impl Host>) -> Option<NetEvent> {
+        let (budget_bytes, Ingress { deferred, taken, .. }) = (env.config.limits.ingress_bytes, &mut self.ingress);
+        let now_ns = if self.windows.is_shared() { env.host.boot_ns() } else { 0 };
+        taken.1 = if taken.0 == 0 { now_ns } else { taken.1 };
+        let event = if deferred.costs().total() > (budget_bytes * BACKLOG_ITERATIONS_MAX).min(env.buffer_bytes() / 4) {
+            deferred.pop()
+        } else if taken.0 < budget_bytes && now_ns < taken.1 + SHARED_INPUT_NS {
+            deferred.pop_among(|tenant| self.windows.has_room(tenant))
+        } else {
+            None
+        };
+        match &event {
+            Some(event) => taken.0 += event_cost(event),
+            None => self.ingress.resume(&env.host, budget_bytes * PAUSE_ITERATIONS),
         }
-        self.ingress.resume(&env.host, budget_bytes * PAUSE_ITERATIONS);
+        event
     }
 
-    /// Returns whether client input is deferred or paused. The next iteration must then run without waiting.
+    /// Returns whether deferred or paused input could go on. The next iteration must then run without waiting.
+    #[inline]
     pub(crate) fn has_deferred_input(&self) -> bool {
-        !self.ingress.deferred.is_empty() || !self.ingress.resume_order.is_empty()
+        let mut tenants = self.ingress.deferred.costs().iter().map(|(tenant, _)| tenant);
+        tenants.any(|tenant| self.windows.has_room(tenant))
+            || self.ingress.resume_order.keys().any(|&tenant| self.windows.has_room(tenant))
     }
 }

@@ -115,12 +115,8 @@ fn measure(cluster: &Cluster, light: &ringkv::blocking::Client, phase: &str) -> 
     });
     for (what, times) in [("calls", &mut calls), ("revocations", &mut revocations)] {
         times.sort();
-        println!(
-            "{phase}: {} {what}, median {:.0?}, at most {:.0?}",
-            times.len(),
-            times[times.len() / 2],
-            times.last()
-        );
+        let [median, max] = [times.len() / 2, times.len() - 1].map(|at| times[at].as_millis().min(99_999));
+        println!("{phase}: {} {what}, median {median} ms, at most {max} ms", times.len());
     }
     let failed = revocations.iter().filter(|time| **time == Duration::MAX).map(|_| "a revocation failed".to_owned());
     errors.iter().map(ToString::to_string).chain(failed).collect()

@@ -20,6 +20,8 @@ use ringkv_wire::status::Status;
 /// Longest time that a read waits for the entry that expires one of its keys, ns. Followers with full disks keep the
 /// lease alive, but cannot commit that entry. The read's other keys must not fail with it.
 const EXPIRY_WAIT_NS: u64 = 300_000_000;
+/// The cost of a scan page in its tenant's window.
+const PAGE_COST_BYTES: usize = 32 << 10;
 
 impl<H: Host> ReadHandler<'_, H> {
     /// Handles a read request, which has one part per shard. Returns `false` if a part may wait for a timer.
@@ -47,7 +49,7 @@ impl<H: Host> ReadHandler<'_, H> {
         };
         let store_us = reply_to.elapsed_us(self.env.host.boot_ns());
         if query.kind == QueryKind::Transaction {
-            let reply_to = ReplyTo { op: Operation::Command, ..reply_to };
+            let reply_to = ReplyTo { op: Operation::Command, ..self.net.charge(reply_to, query.payload.len()) };
             return self.writes().on_transaction_request(now, reply_to, &header, query.payload);
         }
         let level = if query.kind.needs_leader() && level.allows_stale() { ReadLevel::Linearizable } else { level };
@@ -56,6 +58,7 @@ impl<H: Host> ReadHandler<'_, H> {
         } else {
             Operation::Other
         };
+        let reply_to = self.net.charge(reply_to, if matches!(op, Operation::Scan) { PAGE_COST_BYTES } else { 0 });
         let read = PendingRead::new(ReplyTo { op, ..reply_to }, &header, ReadTarget::Query(query.clone()));
         match query.kind {
             QueryKind::PinnedScan => self.queries().serve_pinned_scan(read, query),

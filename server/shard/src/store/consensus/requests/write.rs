@@ -23,6 +23,8 @@ use ringkv_wire::status::Status;
 
 /// Estimated growth of the session table per pending operation, bytes.
 const OUTCOME_BYTES: usize = 64;
+/// The cost of one part of a write in its tenant's window, besides its size.
+const PART_COST_BYTES: usize = 512;
 /// Maximum size of an entry that several requests share, bytes. A larger request is an entry by itself.
 const SHARED_ENTRY_BYTES_MAX: usize = 64 << 10;
 
@@ -66,6 +68,7 @@ impl<H: Host> WriteHandler<'_, H> {
             if request.body.len() > FRAME_BYTES_MAX && request.body.len() < message_bytes / 4 * 3 {
                 request.body = Bytes::copy_from_slice(&request.body);
             }
+            let reply_to = self.net.charge(reply_to, PART_COST_BYTES + request.body.len());
             self.wal.writes.add_request(ReplyTo { part: Some(request.header.shard), ..reply_to }, request);
         }
     }

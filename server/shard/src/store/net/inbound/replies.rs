@@ -19,6 +19,7 @@ impl<H: Host> ReplyHandler<'_, H> {
     /// Replies to one part of a write, with one result per operation. The reply never waits for the other parts.
     pub(crate) fn send_write_reply(&mut self, slot: Option<Slot>, reply_to: ReplyTo, results: &[WriteResult]) {
         self.counters.writes += results.len() as u64;
+        self.net.release(reply_to);
         self.meter.count_reply(reply_to);
         let mut header = self.status_header(slot, Status::Ok);
         header.store_us = reply_to.elapsed_us(self.env.host.boot_ns());
@@ -51,6 +52,7 @@ impl<H: Host> ReplyHandler<'_, H> {
     /// Rejects a request, or one of its parts, with `header`, and counts the rejection.
     pub(crate) fn reject_with(&mut self, reply_to: ReplyTo, header: StatusHeader) {
         self.counters.rejected += 1;
+        self.net.release(reply_to);
         self.meter.count_rejection(reply_to.op, header.status);
         match header.status {
             Status::NotLeader => self.counters.redirects += 1,
@@ -107,6 +109,7 @@ impl<H: Host> ReplyHandler<'_, H> {
     }
 
     fn send_payload(&mut self, reply_to: ReplyTo, mut header: StatusHeader, payload: &[u8]) {
+        self.net.release(reply_to);
         self.meter.count_reply(reply_to);
         header.store_us = reply_to.elapsed_us(self.env.host.boot_ns());
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
