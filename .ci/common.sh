@@ -56,6 +56,26 @@ apt_install() {
     $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 }
 
+# install_peers FOLDER COMMAND..: runs a command that installs packages in $out/FOLDER, and then moves them to
+# target/peers. An interrupted installation therefore leaves nothing behind.
+install_peers() {
+    local folder=$1
+    shift
+    mkdir -p target/peers
+    { timeout 90 "$@" >/dev/null 2>&1 && rm -rf "target/peers/$folder" && mv "$out/$folder" target/peers/; } ||
+        echo "cannot install the clients in target/peers/$folder; their tests will be skipped"
+}
+
+# install_clients: installs the Node.js and Python packages of the tests in the background. The caller must `wait`.
+install_clients() {
+    [ -d target/peers/node_modules/rate-limiter-flexible ] || install_peers node_modules \
+        npm install --no-audit --no-fund --ignore-scripts --prefix "$out" \
+        ioredis@5 connect-redis@9 redis@5 express-session@1 rate-limiter-flexible@11 playwright-core@1 &
+    [ -d target/peers/python/flask_limiter ] || install_peers python \
+        /usr/bin/python3 -m pip install --only-binary :all: --no-compile --target "$out/python" \
+        'django>=4.2,<6' 'flask-session>=0.8,<0.9' 'redis>=5,<9' 'django-redis>=6,<8' 'flask-limiter>=4,<5' &
+}
+
 # use_conda PROGRAM PACKAGE: puts a program that Debian lacks on the PATH, from conda-forge. Fails if it cannot.
 use_conda() {
     PATH=$PATH:$PWD/target/peers/$1/bin

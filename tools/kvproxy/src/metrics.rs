@@ -101,7 +101,7 @@ impl Metrics {
                 // Libraries try newer commands when they connect, and do without them.
                 tracing::info!("a client has sent {name}, which Redis 7.0 or the proxy does not know");
             } else {
-                tracing::warn!("refused {name}, which the proxy does not support; the client may ignore the error");
+                tracing::warn!("refused {name}, which is not supported as a client uses it; check that application");
             }
         }
         self.refusals.get_or_create(&labels).inc();

@@ -238,7 +238,7 @@ mod tests {
             (b"*1\r\n$99999999999999999999999\r\n", bulk.clone()),
             (b"*1\r\n$+3\r\n", bulk.clone()),
             (b"*1\r\n$\r\n", bulk),
-            (b"*65537\r\n", multibulk.clone()),
+            (b"*1048577\r\n", multibulk.clone()),
             (b"*-2\r\n", multibulk.clone()),
             (b"*many\r\n", multibulk),
             (b"*1\r\n*1\r\n", ProtocolError::Argument(b'*')),

@@ -57,7 +57,7 @@ fn each_client_has_the_rights_of_its_own_token_and_none_without_one() {
             "+OK -WRONGPASS -NOAUTH -WRONGPASS -ERR -NOAUTH",
         ),
         (&[as_writer, "RESET", "SET k 4"], "+OK +RESET -NOAUTH"),
-        (&[as_reader, "MULTI", as_writer, "SET k 5", "EXEC"], "+OK +OK -ERR +QUEUED -EXECABORT"),
+        (&[as_reader, "MULTI", as_writer, "SET k 5", "EXEC"], "+OK +OK -UNSUPPORTED +QUEUED -EXECABORT"),
         (&[as_reader, "MULTI", "SET k 6", "EXEC", "FLUSHDB"], "+OK +OK +QUEUED -NOPERM -NOPERM"),
         (&[as_writer, "SELECT 1", "SET k 7"], "+OK -NOPERM -NOPERM"),
         (&["HELLO 3 AUTH default hunter2", "HELLO 3 AUTH", "GET k"], "-WRONGPASS -ERR -NOAUTH"),

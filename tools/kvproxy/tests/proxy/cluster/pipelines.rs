@@ -5,7 +5,7 @@ use crate::harness::{Client, bulk};
 use ringkv::internal::ClientExt;
 use ringkv_testbed::wait_until;
 use ringkv_wire::msg::admin::InitOptions;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::Arc;
 use std::time::Duration;
 
 const INCREMENT: &str = "EVAL \"return redis.call('incr', KEYS[1])\" 1";
@@ -148,10 +148,13 @@ fn updates_of_a_hot_key_share_commits_and_each_counts_once() {
 fn writes_that_need_no_read_do_not_starve_those_that_do() {
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("starved", &[]);
-    let (is_done, mut client) = (AtomicBool::new(false), proxy.connect());
+    // The writers end when `running` is dropped, also by a panic.
+    let (running, mut client) = (Arc::new(()), proxy.connect());
+    let watcher = Arc::downgrade(&running);
     let count_up = || {
         let mut client = proxy.connect();
-        std::iter::repeat_with(|| client.request("INCR hot")).take_while(|_| !is_done.load(SeqCst)).count() as u64 + 1
+        std::iter::repeat_with(|| client.request("INCR hot")).take_while(|_| watcher.strong_count() > 0).count() as u64
+            + 1
     };
     client.assert_reply("SET hot 0 EX 900", "+OK\r\n");
     let (replies, increments) = std::thread::scope(|scope| {
@@ -159,7 +162,7 @@ fn writes_that_need_no_read_do_not_starve_those_that_do() {
         wait_until("all writers run", || client.request("INCRBY hot 0")[1..].parse::<u32>().unwrap() > 200);
         let lines = for_each_number("GET hot\r\nEXPIRE hot 1#000 GT", 10) + "GET hot";
         let replies = client.request_and_quit(&lines);
-        is_done.store(true, SeqCst);
+        drop(running);
         (replies, writers.map(|writer| writer.join().unwrap()).iter().sum::<u64>())
     });
     assert_eq!(replies.matches(":1\r\n").count(), 10, "{replies}");

@@ -3,7 +3,8 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::{Client, command};
 use ringkv_testbed::wait_until;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 fn eval(client: &mut Client, script: &str) -> String {
     client.send(command(&["EVAL", script, "1", "k"]).as_bytes());
@@ -52,10 +53,12 @@ fn script_beyond_a_limit_gets_an_error_and_writes_nothing() {
 fn script_is_applied_at_most_once_and_its_error_tells_the_outcome() {
     let cluster = Cluster::start();
     let proxy = cluster.proxy(&["--timeout-ms", "250"]);
-    let (is_done, [applied, unknown, not_applied]) = (AtomicBool::new(false), [0; 3].map(AtomicU64::new));
+    // The writers end when `running` is dropped, also by a panic.
+    let (running, [applied, unknown, not_applied]) = (Arc::new(()), [0; 3].map(AtomicU64::new));
+    let watcher = Arc::downgrade(&running);
     let count_up = || {
         let mut client = proxy.connect();
-        while !is_done.load(SeqCst) {
+        while watcher.strong_count() > 0 {
             let count = match eval(&mut client, "return redis.call('incr', KEYS[1])") {
                 reply if reply.starts_with(':') => &applied,
                 reply if reply.starts_with("-UNKNOWN ") => &unknown,
@@ -78,7 +81,7 @@ fn script_is_applied_at_most_once_and_its_error_tells_the_outcome() {
         wait_for_more(&not_applied, 16);
         cluster.nodes.restart(follower).unwrap();
         wait_for_more(&applied, 100);
-        is_done.store(true, SeqCst);
+        drop(running);
     });
     let total: u64 = ringkv_testbed::eventually(|| redis::cmd("GET").arg("k").query(&mut proxy.connect_library()));
     let [applied, unknown] = [applied, unknown].map(AtomicU64::into_inner);
