@@ -292,7 +292,9 @@ impl Caller<'_> {
         let result = match job {
             _ if self.outage.is_total() => Err(Outage::FAILURE),
             Job::Op(_) | Job::Exec(_) => {
-                let fits = |database: &Database| jobs.iter().all(|next| database.check(&next.job).is_ok());
+                let fits = |database: &Database| {
+                    database.is_strong() || jobs.iter().all(|next| database.check(&next.job).is_ok())
+                };
                 match databases.open_for(self.database, fits).await {
                     Ok(database) => return self.run_batch(jobs, &database).await,
                     Err(failure) => Err(failure),
@@ -416,6 +418,9 @@ impl Caller<'_> {
     /// Answers the `jobs` that the keyspace of `database` cannot run, or whose shards have timed out.
     fn refuse(self, jobs: &[Queued], database: &Database) {
         let has_outage = self.outage.is_recorded();
+        if database.is_strong() && !has_outage {
+            return;
+        }
         for next in jobs.iter().filter(|next| next.stage.get() != Stage::Answered) {
             if let Err(failure) = database.check(&next.job) {
                 self.reply(next, Err(&failure));

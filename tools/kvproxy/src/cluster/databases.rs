@@ -44,6 +44,11 @@ impl Database {
         self.resolve.map_or(Ok(()), |resolve| eventual::check(job, &self.name, resolve))
     }
 
+    /// Returns whether the keyspace is strong, and so can run every job.
+    pub fn is_strong(&self) -> bool {
+        self.resolve.is_none()
+    }
+
     fn require_strong(&self) -> Result<&Database, Failure> {
         self.resolve.map_or(Ok(self), |resolve| Err(eventual::refusal(&self.name, resolve)))
     }
@@ -168,7 +173,7 @@ impl Databases {
     /// # Errors
     /// Those of `call` and of [`Databases::reopen`], and a refusal if the keyspace is eventual.
     pub async fn with<T>(&self, number: u8, call: impl AsyncFn(&Database) -> Result<T, Failure>) -> Result<T, Failure> {
-        let database = self.open_for(number, |database| database.resolve.is_none()).await?;
+        let database = self.open_for(number, Database::is_strong).await?;
         match call(database.require_strong()?).await {
             Err(failure) if failure.is_keyspace_dropped() && failure.had_no_effect() => {
                 call(self.reopen(number).await?.require_strong()?).await

@@ -49,8 +49,7 @@ impl Outage {
     /// Returns whether something has timed out.
     pub fn is_recorded(&self) -> bool {
         let mut state = self.0.borrow_mut();
-        state.take_if(|state| state.since.elapsed() >= RECORD_TIME);
-        state.is_some()
+        state.is_some() && state.take_if(|state| state.since.elapsed() >= RECORD_TIME).is_none()
     }
 
     /// Returns whether no command may make a call.
