@@ -26,6 +26,9 @@ use std::collections::BTreeMap;
 const REQUEST_NS: u64 = 2_000 * MS;
 /// The age of a request beyond which grants do not extend its time.
 const EXTENDED_REQUEST_NS: u64 = 8_000 * MS;
+/// The most factor by which slow participants lengthen the timeouts, and the time for which they do.
+const PATIENCE_MAX: u64 = 4;
+const PATIENCE_NS: u64 = 60_000 * MS;
 /// The time for which a silent shard is probed after the last transaction that has needed it.
 const PROBING_NS: u64 = 10_000 * MS;
 /// Approximate memory of each part of an attempt, without its keys and values.
@@ -77,6 +80,8 @@ pub struct Coordinator<R> {
     /// The shards whose last request has timed out, each with the time at which a transaction last needed it.
     silent: BTreeMap<ShardId, u64>,
     next_probe_ns: u64,
+    /// The factor of all timeouts, and the time until which it applies.
+    patience: (u64, u64),
     /// The highest number of any attempt.
     last_number: u64,
     usage: Usage,
@@ -94,6 +99,7 @@ impl<R> Coordinator<R> {
             forgetting: 0,
             silent,
             next_probe_ns: 0,
+            patience: (1, 0),
             last_number: 0,
             usage: Usage::default(),
         }
@@ -169,7 +175,7 @@ impl<R> Coordinator<R> {
         let id = AttemptId { number, shard: out.shard, term: self.term, cluster };
         let mut attempt = Attempt::new(id, map.epoch, plan);
         attempt.start(now_ns, out);
-        let until_ns = now_ns + REQUEST_NS + 4 * sent_bytes as u64 * BYTE_NS;
+        let until_ns = now_ns + self.patience(now_ns) * REQUEST_NS + 4 * sent_bytes as u64 * BYTE_NS;
         let charge = (keyspace, bytes);
         self.insert(Running { reply_to, token, home, attempt, charge, started_ns: now_ns, until_ns, outcome: None });
     }
@@ -178,6 +184,16 @@ impl<R> Coordinator<R> {
     fn next_number(&mut self, now_ns: u64) -> u64 {
         self.last_number = now_ns.max(self.last_number + 1);
         self.last_number
+    }
+
+    fn patience(&self, now_ns: u64) -> u64 {
+        if now_ns < self.patience.1 { self.patience.0 } else { 1 }
+    }
+
+    /// Doubles the timeouts, because an attempt was given up although its participant works. With fixed timeouts, a
+    /// cluster whose disks or links are all slow would commit no transaction at all.
+    fn raise_patience(&mut self, now_ns: u64) {
+        self.patience = ((2 * self.patience(now_ns)).min(PATIENCE_MAX), now_ns + PATIENCE_NS);
     }
 
     fn insert(&mut self, running: Running<R>) {
@@ -195,16 +211,19 @@ impl<R> Coordinator<R> {
 
     pub(super) fn on_reply(&mut self, now_ns: u64, from: ShardId, id: AttemptId, body: Body, out: &mut Output<R>) {
         let is_redirect = matches!(body, Body::Redirect { .. });
-        if !is_redirect {
-            self.silent.remove(&from);
+        // A probe has the number 0. Any other reply of a silent shard was only late.
+        if !is_redirect && self.silent.remove(&from).is_some() && id.number != 0 {
+            self.raise_patience(now_ns);
         }
+        let patience = self.patience(now_ns);
         if let Some(commit) = self.commits.get_mut(&id) {
             commit.writers.retain(|writer| writer.shard != from || body != Body::Resolved);
             commit.resend_ns = if is_redirect { now_ns } else { commit.resend_ns };
         } else if let Some(running) = self.running.get_mut(&id).filter(|running| running.outcome.is_none()) {
             // Under overload, the locks would otherwise go to the requests that are about to be given up.
             if body == Body::Granted {
-                let extended_ns = (now_ns + REQUEST_NS).min(running.started_ns + EXTENDED_REQUEST_NS);
+                let extended_ns =
+                    (now_ns + patience * REQUEST_NS).min(running.started_ns + patience * EXTENDED_REQUEST_NS);
                 running.until_ns = running.until_ns.max(extended_ns);
             }
             if let Some(end) = running.attempt.on_reply(now_ns, from, body, out) {
@@ -299,18 +318,22 @@ impl<R> Coordinator<R> {
     }
 
     pub(super) fn tick(&mut self, now_ns: u64, map: &ClusterMap, out: &mut Output<R>) {
-        let mut ended = Vec::new();
+        let (mut ended, patience, mut is_slow) = (Vec::new(), self.patience(now_ns), false);
         for (&id, running) in self.running.iter_mut().filter(|(_, running)| running.outcome.is_none()) {
             let end = if now_ns >= running.until_ns {
+                is_slow |= !running.attempt.awaits_locks();
                 Some(End::Abandon(Status::Locked))
             } else if running.attempt.epoch != map.epoch && running.attempt.shards().any(|shard| map.has_split(shard)) {
                 Some(End::Abandon(Status::Busy))
             } else {
-                running.attempt.tick(now_ns, &mut self.silent, out)
+                running.attempt.tick(now_ns, patience, &mut self.silent, out)
             };
             ended.extend(end.map(|end| (id, end)));
         }
         ended.into_iter().for_each(|(id, end)| self.end(now_ns, id, end, out));
+        if is_slow {
+            self.raise_patience(now_ns);
+        }
         if now_ns >= self.next_probe_ns {
             self.next_probe_ns = now_ns + RESEND_NS;
             self.silent.retain(|&shard, needed_ns| now_ns < *needed_ns + PROBING_NS && !map.has_split(shard));

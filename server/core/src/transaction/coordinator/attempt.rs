@@ -214,8 +214,20 @@ impl Attempt {
         !due.is_empty()
     }
 
-    /// Repeats the unanswered requests, and adds the shards that do not answer to `silent`.
-    pub fn tick<R>(&mut self, now_ns: u64, silent: &mut BTreeMap<ShardId, u64>, out: &mut Output<R>) -> Option<End> {
+    /// Returns whether a part waits for the locks of other transactions, and not only for its own commit.
+    pub fn awaits_locks(&self) -> bool {
+        self.progress.iter().any(|it| it.waits && it.asked == Some(Asked::Prepare) && !it.is_granted)
+    }
+
+    /// Repeats the unanswered requests, and adds the shards that do not answer to `silent`. `patience` is the factor of
+    /// that timeout.
+    pub fn tick<R>(
+        &mut self,
+        now_ns: u64,
+        patience: u64,
+        silent: &mut BTreeMap<ShardId, u64>,
+        out: &mut Output<R>,
+    ) -> Option<End> {
         let mut end = None;
         for at in 0..self.progress.len() {
             let (share, progress) = (&self.plan.shares[at], &self.progress[at]);
@@ -226,7 +238,7 @@ impl Attempt {
             if progress.asked.is_none() || now_ns < progress.resend_ns {
                 continue;
             }
-            if now_ns < progress.heard_ns + SILENCE_NS + 2 * share.part.bytes() as u64 * BYTE_NS {
+            if now_ns < progress.heard_ns + patience * SILENCE_NS + 2 * share.part.bytes() as u64 * BYTE_NS {
                 self.send(now_ns, at, out);
             } else {
                 silent.insert(share.shard, now_ns);

@@ -128,8 +128,8 @@ impl Transactions {
             let Some(lock) = lock.filter(|lock| lock.is_stuck && lock.age_ns >= LOGGED_LOCK_NS) else { continue };
             if let Some(coordinator) = map.shard_at(shard.pool(), lock.home).filter(|_| !ended.remove(&shard)) {
                 tracing::warn!(
-                    "store {store} has held a lock for {} s in shard {shard} for a transaction of shard {}, and refuses \
-                     its keys until that shard decides; see `kvctl status`",
+                    "store {store} has held a lock for {} s in shard {shard} for a transaction of shard {}, and \
+                     refuses its keys until that shard decides; see `kvctl status`",
                     lock.age_ns / 1_000_000_000,
                     coordinator.id
                 );
