@@ -271,6 +271,9 @@ pub(super) fn watch(map: &mut ClusterMap, name: &str, retention_ms: Option<u64>)
     if eventual.is_some() && retention_ms.is_some() {
         return refuse_watch(name);
     }
+    if map.is_full(id) && old.is_none() && retention_ms.is_some() {
+        return refuse(format!("keyspace {name} has reached its size limit; delete keys, or have the limit raised"));
+    }
     // A new retention keeps the change logs, and with them the clients' cursors.
     let new = watch_setting(old.map_or(map.epoch, |old| old.since_epoch), retention_ms)?;
     map.keyspaces.iter_mut().filter(|keyspace| keyspace.id == id).for_each(|keyspace| keyspace.watch = new);

@@ -86,6 +86,17 @@ fn keyspace_is_full_from_its_limit_until_it_is_clearly_below_it() {
 }
 
 #[test]
+fn deletes_cannot_grow_the_change_log_of_a_full_keyspace_without_bound() {
+    let (mut meta, name) = (Meta::new(), "default".to_owned());
+    let watch = Command::WatchKeyspace { name: name.clone(), retention_ms: Some(3_600_000) };
+    assert!(meta.send(0, &watch) && meta.send(0, &Command::LimitKeyspace { name, bytes: Some(LIMIT) }));
+    // The writes that were on their way may exceed the limit by far.
+    assert!(meta.is_full_with(&[60, 60]) && (0..12).all(|_| meta.is_full_with(&[200, 200])));
+    let is_watched = [390, 410].map(|it| meta.is_full_with(&[it, it]) && meta.map.keyspaces[0].watch.is_some());
+    assert_eq!((is_watched, meta.send(0, &watch)), ([true, false], false));
+}
+
+#[test]
 fn administrator_of_one_keyspace_cannot_flood_the_cluster_with_maps() {
     let mut meta = Meta::new();
     for number in [1, 2] {

@@ -19,6 +19,8 @@ const INTERVAL_NS: u64 = 1_000_000_000;
 const RESUME_PERCENT: u64 = 95;
 /// The time for which a full keyspace stays full only because the size of one of its shards is unknown, ns.
 const UNKNOWN_NS_MAX: u64 = 10_000_000_000;
+/// The time after which the size of a keyspace that has become full includes all writes from before that, ns.
+const SETTLE_NS: u64 = 10_000_000_000;
 
 pub fn set(map: &mut ClusterMap, name: &str, bytes: Option<u64>) -> Result<String, Refusal> {
     require_feature(map, Feature::SizeLimits, "a size limit")?;
@@ -49,6 +51,8 @@ pub struct Sizes {
     bytes: BTreeMap<(KeyspaceId, ShardId), u64>,
     /// The time since which each full keyspace has lacked the size of a shard, boot ns.
     unknown_since_ns: BTreeMap<KeyspaceId, u64>,
+    /// The time since which each keyspace has been full in boot ns, and its highest size in the first [`SETTLE_NS`].
+    filled: BTreeMap<KeyspaceId, (u64, u64)>,
     next_decision_ns: u64,
 }
 
@@ -68,6 +72,7 @@ impl Sizes {
         let is_limited = |id| map.keyspace_by_id(id).is_some_and(|info| map.size_limit(info).is_some());
         self.bytes.retain(|&(id, shard), _| is_limited(id) && map.shard(shard).is_some_and(|it| it.is_serving()));
         let (mut full, mut shards) = (BTreeSet::new(), BTreeMap::new());
+        let mut overgrown = Vec::new();
         let unknown_since_ns = std::mem::take(&mut self.unknown_since_ns);
         for (info, limit) in map.keyspaces.iter().filter_map(|info| Some((info, map.size_limit(info)?))) {
             let known = self.bytes.range((info.id, ShardId(0))..=(info.id, ShardId(u32::MAX)));
@@ -81,11 +86,28 @@ impl Sizes {
                 is_full |= now.boot_ns < since_ns + UNKNOWN_NS_MAX;
             }
             full.extend(is_full.then_some(info.id));
+            overgrown.extend((is_full && self.has_doubled(info.id, now, bytes.max(limit))).then_some(info.id));
             if is_full != was_full {
                 let effect = if is_full { "refuses writes that add data" } else { "accepts all writes again" };
                 events.push(format!("keyspace {} has {bytes} of at most {limit} bytes, and {effect}", info.name));
             }
         }
+        // Deletes are always accepted, and each adds to a change log, even if its key does not exist.
+        for info in map.keyspaces.iter_mut().filter(|info| info.watch.is_some() && overgrown.contains(&info.id)) {
+            info.watch = None;
+            events.push(format!("keyspace {} has doubled while it was full, and no longer records changes", info.name));
+        }
+        self.filled.retain(|id, _| full.contains(id));
         map.size_limits.full = full;
+    }
+
+    /// Returns whether the full keyspace `id` has grown to twice the size with which it became full.
+    fn has_doubled(&mut self, id: KeyspaceId, now: Now, bytes: u64) -> bool {
+        let (since_ns, first_bytes) = self.filled.entry(id).or_insert((now.boot_ns, bytes));
+        // A new leader learns the sizes one by one.
+        if now.boot_ns < *since_ns + SETTLE_NS || self.unknown_since_ns.contains_key(&id) {
+            *first_bytes = bytes.max(*first_bytes);
+        }
+        bytes / 2 > *first_bytes
     }
 }
