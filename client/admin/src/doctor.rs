@@ -7,9 +7,9 @@ mod backup;
 mod balance;
 mod clocks;
 mod cluster;
-mod expiry;
 mod finding;
 mod machine;
+mod security;
 mod shards;
 
 use std::collections::BTreeMap;
@@ -101,10 +101,11 @@ impl Admin {
         if let Some(security) = &survey.map.security {
             // Only an administrator may list the tokens. The map has the caller's own.
             let all = if can_plan && self.require(Right::Admin).is_ok() { self.tokens().await.ok() } else { None };
-            expiry::check(
+            security::check(
+                &survey.map,
                 &report.subjects,
                 all.as_ref().unwrap_or(&security.tokens),
-                report.findings.of(Check::Expiry),
+                &mut report.findings,
             );
         }
         Ok(report)

@@ -65,7 +65,8 @@ impl From<io::Error> for DialError {
             }
             rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
                 "the node's certificate is not from a trusted CA; use a credential, join token or ca.crt of the node's \
-                 cluster (a new cluster has its own, and a node that has not joined yet accepts none)"
+                 cluster (a new cluster has its own, and a node that has not joined yet accepts none), or \
+                 run `kvctl tls repin` on a credential that is older than the last rotations"
                     .to_owned()
             }
             rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {

@@ -14,7 +14,7 @@ use ringkv_net::Dialer;
 use ringkv_net::tls::{Identity, Pin};
 use ringkv_pki::{Bundle, Error, Loaded, Member, NODE_LIFETIME_S, Trust, now_s};
 use ringkv_wire::ring::topology::ClusterMap;
-use ringkv_wire::store_status::host::Expiries;
+use ringkv_wire::store_status::host::{Certificates, Expiries};
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
@@ -57,6 +57,8 @@ struct State {
     obtained: Times,
     /// The expiry of each token that is meant to last, in seconds since the Unix epoch, with the token's name.
     token_expiries: Vec<(u64, String)>,
+    /// The error of the last refresh.
+    refusal: Option<String>,
 }
 
 /// The earlier and the later of the system clock and the steady clock, in seconds since the Unix epoch.
@@ -112,7 +114,14 @@ impl Tls {
             let bundle = source.obtain(&trust, [now_s; 2])?;
             let (loaded, member) = (bundle.load(now_s)?, Arc::new(Member::new(settings.dir.is_some())?));
             let identity = watch::Sender::new(Identity { membership: Some(member.clone()), ..loaded.identity.clone() });
-            let state = Mutex::new(State { trust, bundle, loaded, obtained: [now_s; 2], token_expiries: Vec::new() });
+            let state = Mutex::new(State {
+                trust,
+                bundle,
+                loaded,
+                obtained: [now_s; 2],
+                token_expiries: Vec::new(),
+                refusal: None,
+            });
             let (failures, workers) = Default::default();
             Ok(Tls(Arc::new(Shared { source, state, identity, member, failures, workers })))
         };
@@ -225,6 +234,19 @@ impl Tls {
         }
     }
 
+    /// Returns the facts for `kvctl doctor`. The call may wait while the node reads the operator's files.
+    pub fn certificates(&self) -> Certificates {
+        let (expiries, state) = (self.report().expiries, self.state());
+        let (is_exposed, exposed_before) = (state.trust.is_exposed(&state.bundle), state.trust.exposed_before());
+        Certificates {
+            expiries,
+            expiring: state.loaded.expiring(),
+            refusal: state.refusal.clone(),
+            is_exposed,
+            exposed_before,
+        }
+    }
+
     /// Puts the node's provisional trust into `map`, which is the first map of a secured cluster.
     pub fn found(&self, map: &mut ClusterMap) {
         if let Some(security) = &mut map.security {
@@ -292,6 +314,11 @@ impl Tls {
                  new CA to ca.crt and repin the credentials, or restart the node to confirm the change"
                     .into(),
             ));
+        }
+        if matches!(self.0.source, Source::Files(_)) && !state.loaded.shares_authority_with(&loaded, now[0]) {
+            tracing::warn!(
+                "the new certificate is from another CA; a client that cannot connect now needs `kvctl tls repin --ca`"
+            );
         }
         self.0.identity.send_replace(Identity { membership: Some(self.0.member.clone()), ..loaded.identity.clone() });
         (state.bundle, state.loaded, state.obtained) = (bundle, loaded, now);

@@ -108,8 +108,9 @@ impl Bundle {
         let pins: Arc<[_]> = authorities.iter().map(|ca| tls::pin(ca)).collect();
         tls::verify_node(&key.cert, &pins, UnixTime::since_unix_epoch(Duration::from_secs(now_s))).map_err(|e| {
             Error(format!(
-                "{CHAIN_FILE} is not a node's certificate ({e}); it must be valid now, descend from a CA in \
-                 {CA_FILE}, allow server authentication, and have the DNS name {NODE_NAME} without a wildcard"
+                "{CHAIN_FILE} is not a node's certificate ({e}); it must be valid now, lead to a CA in \
+                 {CA_FILE} with any intermediate certificates, allow server authentication, and have the DNS name \
+                 {NODE_NAME} without a wildcard"
             ))
         })?;
         let (node_expiry_s, ca_expiry_s) = (expiry_of(&key.cert, &pins, now_s), earliest_expiry_s(&authorities)?);
@@ -119,6 +120,18 @@ impl Bundle {
 }
 
 impl Loaded {
+    /// Returns the subject of the certificate that ends at `node_expiry_s`.
+    pub fn expiring(&self) -> String {
+        let mut chain = self.identity.key.cert.iter().filter_map(|der| Summary::of(der).ok());
+        chain.find(|it| it.expiry_s == self.node_expiry_s).map(|it| it.subject).unwrap_or_default()
+    }
+
+    /// Returns whether the node's certificate in `next` is valid under the CA of this one.
+    pub fn shares_authority_with(&self, next: &Loaded, now_s: u64) -> bool {
+        let authority = crate::authority_of(&self.identity.key.cert).map(|der| tls::pin(der));
+        is_valid(&next.identity.key.cert, authority.as_slice(), now_s)
+    }
+
     /// Returns whether changing to `next` would lock out every client and node that trusts only this bundle's CAs.
     pub fn is_locked_out_by(&self, next: &Loaded, now_s: u64) -> bool {
         let (old, new) = (&self.identity, &next.identity);

@@ -2,12 +2,13 @@
 
 use crate::Error;
 use crate::bundle::{Bundle, ServerFiles};
-use crate::certificate::{parse_all, pins_of, to_pem};
+use crate::certificate::{is_valid, parse_all, pins_of, to_pem};
 use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair};
 use rcgen::{ExtendedKeyUsagePurpose, KeyUsagePurpose};
 use ringkv_net::tls::{NODE_NAME, Pin, pin};
 use ringkv_wire::access::{self, Security, TokenHash};
 use ringkv_wire::msg::admin::Command;
+use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -22,9 +23,9 @@ const BACKDATE_S: u64 = DAY_S;
 const TIME_MAX_S: u64 = 253_402_300_799;
 /// The number of rotations that an old credential outlasts. A verifier follows at most 6 intermediate certificates.
 const FORMER_MAX: usize = 4;
-/// The most CAs of the operator that are remembered, and the most bytes of their first certificates.
+/// The most CAs of the operator that are remembered, and the most bytes of each kind of remembered certificates.
 const KNOWN_MAX: usize = 128;
-const FIRST_BYTES_MAX: usize = 12 << 10;
+const REMEMBERED_BYTES_MAX: usize = 8 << 10;
 
 /// The gossip keys of a cluster and, unless the operator supplies the certificates, its certificate authority (CA).
 ///
@@ -44,6 +45,19 @@ pub struct Trust {
     /// the nodes go on sending them after a renewal.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     first: Vec<String>,
+    /// What the last evicted node has known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    exposure: Option<Exposure>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Exposure {
+    /// The first revision of the trust state after the eviction.
+    revision: u64,
+    /// The operator's certificates of a member at the time `at_s` of the eviction, as PEM text. They stand for those of
+    /// the evicted node, which the cluster does not have.
+    chain: String,
+    at_s: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,13 +86,8 @@ struct Former {
 impl Trust {
     /// Creates the secrets of a new cluster whose operator supplies the certificates.
     pub fn without_authority() -> Trust {
-        Trust {
-            current: Generation::new(None),
-            previous: None,
-            former: Vec::new(),
-            known: Vec::new(),
-            first: Vec::new(),
-        }
+        let (previous, former, known, first, exposure) = Default::default();
+        Trust { current: Generation::new(None), previous, former, known, first, exposure }
     }
 
     /// Creates the secrets of a new cluster, with a CA that is valid for 10 years.
@@ -153,33 +162,58 @@ impl Trust {
     /// Fails if the trust state is malformed, or its CA is unusable.
     pub fn next_command(security: &Security, bundle: &Bundle, now_s: u64) -> Result<Option<Command>, Error> {
         let (mut trust, revision) = (Trust::decode(&security.trust.bytes)?, security.trust.revision);
-        let authorities = trust.learn(bundle);
-        if security.rotation.is_some() {
-            trust = trust.rotate(revision.wrapping_add(1), now_s)?;
+        let (known, authorities) = (trust.known.len(), trust.learn(bundle));
+        if let Some(rotation) = security.rotation {
+            let revision = revision.wrapping_add(1);
+            trust = trust.rotate(revision, now_s)?;
+            let is_kept = !trust.has_authority() && bundle.server.chain.len() <= REMEMBERED_BYTES_MAX;
+            let chain = if is_kept { bundle.server.chain.clone() } else { String::new() };
+            if rotation.eviction_epoch > 0 {
+                trust.exposure = Some(Exposure { revision, chain, at_s: now_s });
+            }
         }
         let outdated_before =
             trust.former.get(FORMER_MAX - 1).map_or(0, |oldest| oldest.replaced_revision.unwrap_or(1));
-        let is_due =
-            security.rotation.is_some() || !authorities.is_empty() || outdated_before != security.trust.outdated_before;
+        let is_due = security.rotation.is_some()
+            || trust.known.len() > known
+            || outdated_before != security.trust.outdated_before;
         let trust = access::Trust { revision, outdated_before, bytes: trust.encode() };
         Ok(is_due.then_some(Command::ReplaceTrust { trust, authorities }))
     }
 
-    /// Remembers the operator's CAs in `bundle`, and returns the new ones.
+    /// Remembers the operator's CAs in `bundle`, and returns the new ones whose certificates may admit nodes.
     fn learn(&mut self, bundle: &Bundle) -> Vec<TokenHash> {
         let mut new = Vec::new();
         let (is_first, has_own) = (self.known.is_empty(), self.has_authority());
         for der in parse_all(&bundle.authorities, "the CA").into_iter().flatten().filter(|_| !has_own) {
             let (hash, pem) = (TokenHash(pin(&der)), to_pem(&der));
-            if is_first && self.first.concat().len() + pem.len() <= FIRST_BYTES_MAX {
+            if is_first && self.first.concat().len() + pem.len() <= REMEMBERED_BYTES_MAX {
                 self.first.push(pem);
             }
             if !self.known.contains(&hash) && self.known.len() < KNOWN_MAX {
                 self.known.push(hash);
-                new.push(hash);
+                new.extend((!self.is_exposed_authority(&der)).then_some(hash));
             }
         }
         new
+    }
+
+    /// Returns whether the certificate of the last evicted node is valid under the operator's CA `authority`.
+    fn is_exposed_authority(&self, authority: &CertificateDer<'static>) -> bool {
+        self.exposure.as_ref().is_some_and(|Exposure { chain, at_s, .. }| {
+            let chain = parse_all(chain, "the chain").map(|chain| [chain, vec![authority.clone()]].concat());
+            chain.is_ok_and(|chain| is_valid(&chain, &[pin(authority)], *at_s))
+        })
+    }
+
+    /// Returns whether the operator's `bundle` trusts a CA from which the last evicted node has a certificate.
+    pub fn is_exposed(&self, bundle: &Bundle) -> bool {
+        parse_all(&bundle.authorities, "the CA").iter().flatten().any(|der| self.is_exposed_authority(der))
+    }
+
+    /// Returns the revision of the trust state before which credentials have pinned a CA whose key an evicted node has.
+    pub fn exposed_before(&self) -> u64 {
+        self.exposure.as_ref().filter(|_| self.has_authority()).map_or(0, |exposure| exposure.revision)
     }
 
     /// Adds to the operator's `bundle` the first certificates of its CAs, where these have been renewed since.
@@ -307,6 +341,26 @@ mod tests {
             assert!(!accepts_at(&node.pins, &first, NOW_S) && trust.gossip_keys().len() == 1);
             assert_eq!(crate::pins_for_credential(&node.key.cert, &first.pins, NOW_S), [trust.pin().unwrap()]);
         }
+    }
+
+    #[test]
+    fn ca_from_which_an_evicted_node_has_a_certificate_admits_no_node() {
+        // The cross-certificate of the second CA is an intermediate certificate of the first.
+        let root = Trust::with_authority(NOW_S).unwrap();
+        let [old, issuing, other] =
+            [root.clone(), root.rotate(1, NOW_S).unwrap(), Trust::with_authority(NOW_S).unwrap()]
+                .map(|trust| trust.issue(&[], NOW_S, DAY_S).unwrap());
+        let stolen = Bundle { authorities: old.authorities, ..issuing.clone() };
+        let mut security = Security { rotation: Some(access::Rotation { eviction_epoch: 9 }), ..Security::default() };
+        Trust::without_authority().found(&mut security, Some(&stolen));
+        let next = |security: &Security, bundle| match Trust::next_command(security, bundle, NOW_S) {
+            Ok(Some(Command::ReplaceTrust { trust, authorities })) => (trust, authorities.len()),
+            other => panic!("{other:?}"),
+        };
+        (security.trust, security.rotation) = (next(&security, &stolen).0, None);
+        assert_eq!([&issuing, &other].map(|bundle| next(&security, bundle).1), [0, 1]);
+        let trust = Trust::decode(&security.trust.bytes).unwrap();
+        assert_eq!([&stolen, &issuing, &other].map(|bundle| trust.is_exposed(bundle)), [true, true, false]);
     }
 
     #[test]

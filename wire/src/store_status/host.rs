@@ -39,9 +39,9 @@ pub struct Facts {
 /// How a node runs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Node {
-    /// The times at which the certificates and the first token expire, if the node is secured.
+    /// The state of the certificates, if the node is secured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub expiries: Option<Expiries>,
+    pub certificates: Option<Certificates>,
     /// The number of core threads.
     pub cores: u64,
     /// The reason why the node has chosen epoll. It is `None` if the operator has.
@@ -55,6 +55,21 @@ pub struct Node {
     pub release: String,
     /// The number of stores.
     pub stores: u64,
+}
+
+/// The certificates of a secured node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Certificates {
+    /// The coming expiries.
+    pub expiries: Expiries,
+    /// The subject of the certificate that ends at [`Expiries::certificate_s`].
+    pub expiring: String,
+    /// The reason why the node does not use the operator's current files, if it does not.
+    pub refusal: Option<String>,
+    /// Whether the node trusts a CA of the operator from which an evicted node has a certificate.
+    pub is_exposed: bool,
+    /// A credential that was written before this revision of the trust state pins a CA whose key an evicted node has.
+    pub exposed_before: u64,
 }
 
 /// The coming expiries of a secured node, in seconds since the Unix epoch.

@@ -35,6 +35,7 @@ pub enum Check {
     Racks,
     Backup,
     Expiry,
+    Trust,
 }
 
 /// How much a finding matters, from least to most.

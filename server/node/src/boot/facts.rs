@@ -19,7 +19,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The newest facts. Clones share their state, and any thread may use them.
 #[derive(Clone, Debug)]
-pub struct SharedFacts(watch::Sender<Facts>, Option<Tls>);
+pub struct SharedFacts(watch::Sender<Facts>);
 
 impl SharedFacts {
     /// Collects the facts now, and then every 2 s until `runtime` is dropped.
@@ -40,7 +40,7 @@ impl SharedFacts {
             io_backend: host.kind.to_string(),
             fallback_reason: host.fallback_reason.clone(),
             is_stopping: false,
-            expiries: None,
+            certificates: tls.as_ref().map(Tls::certificates),
         };
         let (machine, dir, probes) = (Machine::detect(), dir.to_owned(), probes.clone());
         let collect = move || facts::collect(&machine, &dir, &probes);
@@ -51,8 +51,9 @@ impl SharedFacts {
         let newest = shared.clone();
         let refresh = move || {
             for () in tick_rx {
-                let fresh = collect();
-                newest.send_modify(|facts| *facts = Facts { node: facts.node.take(), ..fresh });
+                let (fresh, certificates) = (collect(), tls.as_ref().map(Tls::certificates));
+                let node = |old: Option<Node>| old.map(|old| Node { certificates, ..old });
+                newest.send_modify(|facts| *facts = Facts { node: node(facts.node.take()), ..fresh });
             }
         };
         if let Err(error) = std::thread::Builder::new().name("facts".to_owned()).spawn(refresh) {
@@ -66,7 +67,7 @@ impl SharedFacts {
                 let _still_collecting = tick_tx.try_send(());
             }
         });
-        SharedFacts(shared, tls)
+        SharedFacts(shared)
     }
 
     /// Records that a core uses epoll, because `error` has kept it from starting on io_uring.
@@ -88,7 +89,6 @@ impl SharedFacts {
     pub fn current(&self) -> Facts {
         let mut facts = self.0.borrow().clone();
         facts.clock.wall_ms = facts::wall_ms();
-        facts.node.iter_mut().for_each(|node| node.expiries = self.1.as_ref().map(|tls| tls.report().expiries));
         facts
     }
 }

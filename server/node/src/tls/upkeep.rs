@@ -29,7 +29,9 @@ impl Tls {
             let mut logged = BTreeSet::new();
             loop {
                 sleep(REFRESH_INTERVAL).await;
-                match tls.refresh(now()) {
+                let refreshed = tls.refresh(now());
+                tls.state().refusal = refreshed.as_ref().err().map(ToString::to_string);
+                match refreshed {
                     Ok(true) => tracing::info!("new connections use a new certificate or new CAs"),
                     Ok(false) => {}
                     Err(e) => tracing::warn!("the node keeps its earlier certificate: {e}"),
@@ -50,7 +52,7 @@ impl Tls {
         let tokens =
             tokens.map(|(expiry_s, name)| (*expiry_s, format!("token {name}"), "create another, and deliver it"));
         let certificates = [
-            (state.loaded.node_expiry_s, "the node's certificate or an intermediate one".into(), "replace tls.crt"),
+            (state.loaded.node_expiry_s, format!("the certificate {}", state.loaded.expiring()), "replace tls.crt"),
             (
                 state.loaded.ca_expiry_s,
                 "a CA".into(),
@@ -98,6 +100,8 @@ impl Tls {
     }
 
     fn next_command(&self, map: &ClusterMap) -> Option<Command> {
+        // The cluster takes commands only from a node whose key it lists.
+        map.nodes.iter().find(|node| node.key == Some(self.member().key()))?;
         let command = Trust::next_command(map.security.as_ref()?, &self.bundle(), now()[0]);
         command.inspect_err(|e| tracing::error!("cannot replace the cluster's secrets: {e}")).ok()?
     }

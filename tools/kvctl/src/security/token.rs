@@ -70,6 +70,11 @@ pub async fn run(command: TokenCommand, args: &ClusterArgs) -> anyhow::Result<Ex
                 None => Vec::new(),
             };
             let pins = Credential::new(pins, [0; 32]);
+            for name in
+                grants.iter().filter_map(|it| it.keyspace.as_ref()).filter(|it| admin.map.keyspace(it).is_none())
+            {
+                errln!("Note: keyspace {name} does not exist yet.");
+            }
             create(args, (name, grants), &options, &pins, async |command| Ok(admin.apply(command).await?)).await?;
         }
         TokenCommand::List => list(args).await?,

@@ -40,6 +40,19 @@ fn old_cluster_serves_its_data_to_its_credentials_and_accepts_writes() {
 }
 
 #[test]
+fn certificate_of_a_node_that_has_not_run_since_the_upgrade_creates_no_token() {
+    let mut cluster = unpack();
+    let seeds = cluster.seeds();
+    (1..=2).for_each(|node| cluster.start_with(node, &["--tls", "--seeds", &seeds]));
+    ringkv_testbed::wait_until("the node is reported", || cluster.run("doctor").stdout.contains("since the upgrade"));
+    cluster.fails(
+        &format!("token recover --seeds {seeds} --data-dir {}", cluster.path("db3")),
+        EXIT_DENIED,
+        &["not applied"],
+    );
+}
+
+#[test]
 fn old_backup_verifies_and_restores() {
     let old = unpack();
     let backup = expected(&old, "backup");

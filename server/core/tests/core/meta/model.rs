@@ -112,11 +112,14 @@ impl Model {
 
     pub fn request(&mut self, id: u64, command: Command) -> AdminReply {
         let request = |ticket| AdminRequest { id, command: command.clone(), ticket };
-        self.controller.on_request(StoreId::new(1, 0), request(None), None);
+        // The controller drops the requests of removed nodes.
+        let members = self.map.nodes.iter().filter(|node| !self.map.is_expelled(node.id));
+        let from = StoreId { node: members.map(|node| node.id).next().expect("a member"), store: 0 };
+        self.controller.on_request(from, request(None), None);
         for _ in 0..4 * STEPS_PER_S {
             self.step();
             match self.replies.remove(&id) {
-                Some(AdminReply::Renew(it)) => self.controller.on_request(StoreId::new(1, 0), request(Some(it)), None),
+                Some(AdminReply::Renew(it)) => self.controller.on_request(from, request(Some(it)), None),
                 Some(reply) => return reply,
                 None => {}
             }

@@ -6,7 +6,7 @@ use ringkv_wire::access::{NodeKey, Token, TokenHash, Trust};
 use ringkv_wire::hello::HandshakeStatus;
 use ringkv_wire::ids::{ClusterId, NodeId, Now, StoreId};
 use ringkv_wire::limits::TOKENS_MAX;
-use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions};
+use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions, SettingsChange};
 use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
 use std::sync::Arc;
 
@@ -228,6 +228,12 @@ fn secrets_are_replaced_only_once_the_running_nodes_know_of_the_eviction() {
     let evict = |node| Command::Evict { node: NodeId(node), force: false, keep_tokens: false };
     meta.refuse(None, evict(1), "no majority left");
     meta.refuse(Some("recovered"), evict(3), "your own token");
+    meta.apply(Command::Configure(SettingsChange { paused: Some(true), ..Default::default() }));
+    // The controller removes a node without replicas at once, so this one gets a replica first.
+    Arc::make_mut(&mut meta.map).shards[1].replicas[0].store = StoreId::new(3, 0);
+    meta.refuse(None, evict(3), "too few replicas");
+    meta.apply(Command::Evict { node: NodeId(3), force: true, keep_tokens: true });
+    assert!(meta.authenticate(token("recovered")).is_ok() && meta.map.node(NodeId(3)).is_some());
     meta.apply(evict(3));
     assert_eq!(meta.authenticate(token("recovered")), Err(HandshakeStatus::BadToken));
     let reply = meta.send(None, replace_trust(1, "new"));

@@ -68,6 +68,10 @@ impl NodeFiles {
         for store in self.stores() {
             install_map(&disk, store, self.load_map(&disk, store).await?, map.clone()).await?;
         }
+        let key = self.path.join(ringkv_pki::KEY_FILE);
+        if key.exists() && map.node(self.node).is_some_and(|node| node.key.is_none()) {
+            fs::remove_file(&key).with_context(|| format!("cannot delete {}", key.display()))?;
+        }
         self.replace(MAP_FILE, &encode_node_copy(&map))?;
         let membership = Some(Membership { cluster: map.cluster, node: self.node });
         self.replace(IDENTITY_FILE, Identity { membership, ..self.identity }.encode().as_bytes())

@@ -103,7 +103,10 @@ pub fn plan(files: &[SurveyFile], is_fork: bool) -> anyhow::Result<Plan> {
     let mut cluster = new_cluster_id(files)?;
     // The flag changes the plan, so nodes that disagree on it must not talk to each other either.
     cluster.0[0] ^= u8::from(is_fork);
-    Ok(recovery::plan(&surveys, cluster)?)
+    let mut plan = recovery::plan(&surveys, cluster)?;
+    // With the keys of their originals, the copies would count as members there. They report new keys when they start.
+    plan.map.nodes.iter_mut().filter(|_| is_fork).for_each(|node| node.key = None);
+    Ok(plan)
 }
 
 /// Hashes the surveys, so that survivors that were given different ones cannot talk to each other.

@@ -48,7 +48,12 @@ pub async fn run(args: &ClusterArgs, files: &[PathBuf], ca: Option<&Path>, force
     if let Some(admin) = admin
         && let Err(error) = record(&admin, &new).await
     {
-        errln!("kvctl: a later `kvctl tls rotate` may still warn of these credentials: {error}");
+        let cause = if let AdminError::Denied(_) = error {
+            "only an administrator can do that".into()
+        } else {
+            error.to_string()
+        };
+        errln!("The files are repinned, but the cluster has not recorded it for `kvctl tls rotate`: {cause}.");
     }
     let text = format!("Pinned {} in {}.", count(pins.len(), "CA"), count(files.len(), "file"));
     print_result(args, json!({"files": files.len(), "pins": pins.len()}), text);

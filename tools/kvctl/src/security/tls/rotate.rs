@@ -10,7 +10,7 @@ use ringkv_wire::access::TokenInfo;
 use ringkv_wire::ring::topology::NodeInfo;
 use serde_json::json;
 
-use super::connect;
+use super::{connect, current_pins};
 use crate::output::{names, print_result, progress_bar};
 use crate::{ClusterArgs, EXIT_UNFINISHED};
 
@@ -31,13 +31,17 @@ pub struct EvictArgs {
 
 /// Runs `kvctl tls rotate`.
 pub async fn run(args: &ClusterArgs, force: bool, timeout: Duration) -> anyhow::Result<ExitCode> {
-    let (mut admin, _) = connect(args).await?;
+    let (mut admin, credential) = connect(args).await?;
+    let pins = current_pins(&credential, &admin.map).await.ok();
     let epoch = admin.rotate(force).await?;
     let behind = await_nodes(&admin, epoch, timeout).await;
     let text = match &behind[..] {
+        [] if current_pins(&credential, &admin.map).await.ok() == pins => {
+            "All nodes have the new gossip key. The certificates come from --tls-dir.".to_owned()
+        }
         [] => {
-            "All nodes have the new gossip key and, unless they use --tls-dir, the new CA. Existing credentials trust \
-               the old CA too, until you run `kvctl tls repin` on them."
+            "All nodes use the new CA. Existing credentials trust the old one too, until you run `kvctl tls repin` on \
+               them."
                 .to_owned()
         }
         _ => format!("The new keys have not reached {} yet. A node gets them on its return.", names(&behind)),
@@ -54,8 +58,10 @@ pub async fn evict(args: &ClusterArgs, options: &EvictArgs) -> anyhow::Result<Ex
         Ok(node) => (node.id, node.label()),
         Err(error) => removed.map(|id| (id, id.to_string())).ok_or(error)?,
     };
-    let is_secured = admin.map.security.is_some();
-    let before = if is_secured { admin.avoiding(id).tokens().await? } else { Vec::new() };
+    let (others, credential) = (admin.avoiding(id), args.credential()?);
+    let pins = async |admin: &Admin| current_pins(credential.as_ref()?, &admin.map).await.ok();
+    let (is_secured, old_pins) = (admin.map.security.is_some(), pins(&others).await);
+    let before = if is_secured { others.tokens().await? } else { Vec::new() };
     let epoch = admin.evict(id, EvictOptions { force: options.force, keep_tokens: options.keep_tokens }).await?;
     let behind = await_nodes(&admin, epoch, options.timeout).await;
     // The node is evicted, so a failure here must not look like one of the command.
@@ -71,11 +77,17 @@ pub async fn evict(args: &ClusterArgs, options: &EvictArgs) -> anyhow::Result<Ex
         text += &format!("\nRevoked the tokens {}.", revoked.join(", "));
     }
     if is_secured {
+        let remedy = match pins(&admin).await {
+            Some(new) if Some(&new) != old_pins.as_ref() => "Run `kvctl tls repin FILE..` on",
+            _ if !behind.is_empty() => {
+                "Once `kvctl tls status` shows a new CA (with --tls-dir, change it yourself), repin"
+            }
+            _ => "Replace the CA in ca.crt (a new intermediate CA under it is not enough), and repin",
+        };
         text += &format!(
-            "\n\nUntil a credential is repinned, {id} can pose as a node to its holder, and so learn its token.\n\
-             Remove the node from all seeds, and run `kvctl tls repin FILE..` on the credentials of these \
-             tokens:\n\n    {}\n\n\
-             With --tls-dir, change the CA instead. Revoke any token and evict any node that you do not know.",
+            "\n\n{id} can still pose as a node to a client, and so learn its token. Remove it from all seeds.\n\
+             {remedy} the credentials of these tokens:\n\n    {}\n\n\
+             Revoke any token and evict any node that you do not know. `kvctl doctor` shows what is left.",
             repin.join(", ")
         );
     }

@@ -27,9 +27,8 @@ pub fn evict(
     sender: Sender,
     health: &Health,
 ) -> Result<String, Refusal> {
-    if map.node(id).is_some_and(|node| node.state == NodeState::Evicted) {
-        return Ok(format!("node {id} is evicted"));
-    }
+    // A repeated command may revoke further tokens, but needs no second rotation.
+    let is_repeated = map.node(id).is_some_and(|node| node.state == NodeState::Evicted);
     // The evicted node could pose as a member that has no key.
     let keyless: Vec<NodeId> = keyless_nodes(map).filter(|&node| node != id).collect();
     let goes = |node: NodeId| node == id || keyless.contains(&node);
@@ -45,14 +44,16 @@ pub fn evict(
                  use another credential, or pass --keep-tokens if you have recovered it yourself"
             ));
         }
-        risks.extend(check_pins(security, sender, |token| !is_revoked(token))?);
+        risks.extend(check_pins(security, sender, |token| !is_repeated && !is_revoked(token))?);
     }
-    confirm(&risks, force)?;
+    confirm(&risks, force || is_repeated)?;
     map.nodes.iter_mut().filter(|node| goes(node.id)).for_each(|node| node.state = NodeState::Evicted);
     let eviction_epoch = map.epoch;
     let Ok(security) = security_mut(map) else { return Ok(format!("node {id} is evicted")) };
     let revoked: Vec<String> = security.tokens.extract_if(.., |it| is_revoked(it)).map(|it| it.name).collect();
-    request_rotation(security, Rotation { eviction_epoch });
+    if !is_repeated {
+        request_rotation(security, Rotation { eviction_epoch });
+    }
     Ok(format!("node {id} is evicted; the revoked tokens are [{}]", list(&revoked)))
 }
 

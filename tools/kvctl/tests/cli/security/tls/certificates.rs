@@ -53,6 +53,7 @@ fn certificate_of_an_evicted_node_admits_no_node_but_a_token_does() {
     install(&dir, NODE_NAME, &ca, &[&ca]);
     found_with_files(&mut cluster, 3);
     assert!(cluster.json("node evict db3")["revoked"][0].as_str().unwrap().starts_with("ca-"));
+    wait_until("the old CA is reported", || cluster.run("doctor").stdout.contains("An evicted node has"));
     cluster.wait_for_exit(3);
     std::fs::remove_dir_all(cluster.data_dir(3)).unwrap();
     let seeds = format!("{},{}", cluster.address(1), cluster.address(2));
@@ -96,7 +97,8 @@ fn renewal_of_the_ca_with_the_same_key_fails_no_call_and_keeps_old_credentials()
         let client = cluster.client_builder().credential(credential).connect_blocking().unwrap();
         (0..16).for_each(|key| drop(client.get(format!("key{key}")).wait().unwrap()));
     }
-    assert!(before.contains("CA expires soon") && !cluster.run("doctor").stdout.contains("expires soon"));
+    assert!(before.contains("CA expires soon"));
+    wait_until("the warning ends", || !cluster.run("doctor").stdout.contains("expires soon"));
     load.finish();
 }
 
@@ -120,12 +122,14 @@ fn expiry_of_an_intermediate_certificate_or_a_token_is_reported_in_time() {
     write_private(monitor.as_ref(), &cluster.ok("token create monitor --grant monitor"), None).unwrap();
     let doctor = cluster.run("doctor");
     assert!(
-        doctor.code == 3 && ["no client can connect", "token shop"].iter().all(|it| doctor.stdout.contains(it)),
+        doctor.code == 3
+            && ["no client can connect", "CN=issuer", "token shop"].iter().all(|it| doctor.stdout.contains(it)),
         "{doctor:?}"
     );
-    assert!(
-        cluster.run(&format!("doctor --credential-file {monitor}")).stdout.contains("a token expires within 2days")
-    );
+    let warns = |text| cluster.run(&format!("doctor --credential-file {monitor}")).stdout.contains(text);
+    wait_until("a monitor learns of the token", || warns("a token expires at"));
+    write_private(format!("{dir}/tls.key").as_ref(), "half written", None).unwrap();
+    wait_until("the unusable file is reported", || warns("does not use the files"));
     wait_until("the metric has the token", || left_s("token") <= 2.0 * 86_400.0);
     cluster.wait_for_log(1, "token shop expires in less than 48 h");
 

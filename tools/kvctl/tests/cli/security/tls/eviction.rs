@@ -69,6 +69,26 @@ fn directory_of_a_removed_node_creates_no_administrator() {
     let authority = cluster.ok("tls ca");
     cluster.ok("node evict n2");
     assert_ne!(cluster.ok("tls ca"), authority);
+    let is_reminded = || cluster.run("doctor").stdout.contains("may still trust");
+    wait_until("the old credential is reported", is_reminded);
+    cluster.ok(&format!("tls repin {}", cluster.path("admin")));
+    assert!(!is_reminded());
+}
+
+#[test]
+fn directory_of_a_fork_has_no_rights_in_the_original() {
+    let mut cluster = Cluster::secured(1, |address| address);
+    let (copy, seed) = (cluster.path("db2"), cluster.address(1));
+    cluster.stop(1);
+    copy_dir(&cluster.data_dir(1), copy.as_ref());
+    cluster.start_secured(1, &[]);
+    cluster.ok(&format!("recover fork {copy}"));
+    cluster.start_secured(2, &[]);
+    wait_until("the fork has its own key", || saved_map(copy.as_ref()).nodes[0].key.is_some());
+    cluster.wait("status", 0, |_| true);
+    let refusal = cluster.run(&format!("token recover --data-dir {copy} --seeds {seed} --timeout-ms 500"));
+    assert!(refusal.code != 0 && refusal.stderr.contains("not a member"), "{refusal:?}");
+    cluster.ok(&format!("token recover --data-dir {copy} --seeds {}", cluster.address(2)));
 }
 
 #[test]
