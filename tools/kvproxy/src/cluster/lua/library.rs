@@ -270,6 +270,7 @@ fn redis(lua: &Lua, host: &Rc<Host>) -> Result<Table> {
 /// Returns the library `bit`, which has the functions of Lua BitOp on 32-bit integers.
 fn bit(lua: &Lua, host: &Rc<Host>) -> Result<Table> {
     type Operation = fn(i32, i32) -> i32;
+    type Shift = fn(i32, u32) -> i32;
     let (table, bits) = (lua.create_table()?, |number: f64| number.round_ties_even() as i64 as i32);
     let to = (lua, host, &table);
     for (name, unary) in [("tobit", (|a| a) as fn(i32) -> i32), ("bnot", |a| !a), ("bswap", i32::swap_bytes)] {
@@ -280,7 +281,7 @@ fn bit(lua: &Lua, host: &Rc<Host>) -> Result<Table> {
             Ok(rest.into_iter().map(bits).fold(bits(first), join))
         })?;
     }
-    let shifts: [(&str, fn(i32, u32) -> i32); _] = [
+    let shifts: [(&str, Shift); _] = [
         ("lshift", i32::wrapping_shl),
         ("rshift", |a, by| (a as u32).wrapping_shr(by) as i32),
         ("arshift", i32::wrapping_shr),
