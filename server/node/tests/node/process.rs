@@ -152,7 +152,7 @@ fn fewer_stores_or_another_format_version_are_rejected() {
     let before = files();
     Node::spawn(&env, &["--stores", "1"]).assert_exits(3, "stores can only be added; restore --stores 2");
     Node::spawn(&env, &["--stores", "9", "--memory", "256MiB"]).assert_exits(2, "raise --memory");
-    Node::spawn_in_shell(&env, "ulimit -n 128", &["--stores", "4"]).assert_exits(2, "raise `ulimit -n`, or restore");
+    Node::spawn_in_shell(&env, "ulimit -n 128", &["--stores", "4"]).assert_exits(2, "`ulimit -n` to 512, or restore");
     let file = env.data_dir().with_file_name("reserve.toml");
     std::fs::write(&file, "[store]\ndisk_reserve_mib = 100000000\n").unwrap();
     Node::spawn(&env, &["--stores", "3", "--config", file.to_str().unwrap()]).assert_exits(2, "add space, or restore");
