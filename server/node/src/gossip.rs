@@ -27,7 +27,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -195,7 +195,7 @@ impl Task {
 
     fn receive(&mut self, datagram: &[u8], from: SocketAddr, out: &mut Output) {
         let Some((tls, cipher)) = &mut self.cipher else { return self.gossip.receive(clock::now(), datagram, out) };
-        let rejection = match cipher.decrypt(&tls.gossip_keys(), wall_us(), datagram) {
+        let rejection = match cipher.decrypt(&tls.gossip_keys(Instant::now()), wall_us(), datagram) {
             Ok(plaintext) => return self.gossip.receive(clock::now(), &plaintext, out),
             Err(rejection) => rejection,
         };
@@ -218,15 +218,14 @@ impl Task {
 
     /// Sends without waiting. The protocol tolerates the loss of a datagram that does not fit the socket's buffer.
     fn send(&mut self, targets: &[SocketAddr], bytes: &[u8]) {
-        let encrypted = self
-            .cipher
-            .as_mut()
-            .map(|(tls, cipher)| cipher.encrypt(tls.gossip_keys().first()?, wall_us(), rand::random(), bytes));
-        let bytes = match &encrypted {
-            Some(Some(datagram)) => datagram,
-            Some(None) => return,
-            None => bytes,
-        };
+        let Some((tls, cipher)) = &mut self.cipher else { return self.send_datagram(targets, bytes) };
+        let encrypt = |key| cipher.encrypt(&key, wall_us(), rand::random(), bytes);
+        for datagram in Vec::from_iter(tls.gossip_keys(Instant::now()).into_iter().filter_map(encrypt)) {
+            self.send_datagram(targets, &datagram);
+        }
+    }
+
+    fn send_datagram(&mut self, targets: &[SocketAddr], bytes: &[u8]) {
         for &to in targets {
             if let Err(e) = self.socket.try_send_to(bytes, to) {
                 self.on_socket_error(format_args!("cannot send a gossip datagram to {to}: {e}"));

@@ -20,11 +20,15 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// The time between two checks of the operator's files, or of the age of the node's own certificate.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for which a node still uses a gossip key after its replacement, and the most such keys. Nodes get the new
+/// key at different times, and would otherwise call each other down meanwhile.
+const GOSSIP_OVERLAP: Duration = Duration::from_secs(15);
+const OVERLAPPING_KEYS_MAX: usize = 3;
 /// The age at which a node replaces the certificate that it has issued to itself.
 const RENEW_AFTER_S: u64 = NODE_LIFETIME_S / 3;
 
@@ -57,6 +61,9 @@ struct State {
     obtained: Times,
     /// The expiry of each token that is meant to last, in seconds since the Unix epoch, with the token's name.
     token_expiries: Vec<(u64, String)>,
+    /// The gossip keys that were replaced, the newest first, each with the end of its use. `None` until a map has
+    /// replaced the provisional trust.
+    replaced_keys: Option<Vec<([u8; 32], Instant)>>,
     /// The error of the last refresh.
     refusal: Option<String>,
 }
@@ -120,6 +127,7 @@ impl Tls {
                 loaded,
                 obtained: [now_s; 2],
                 token_expiries: Vec::new(),
+                replaced_keys: None,
                 refusal: None,
             });
             let (failures, workers) = Default::default();
@@ -211,9 +219,11 @@ impl Tls {
         self.state().bundle.clone()
     }
 
-    /// Returns the keys with which gossip is accepted. The first one is used for sending.
-    pub fn gossip_keys(&self) -> Vec<[u8; 32]> {
-        self.state().trust.gossip_keys()
+    /// Returns the keys with which gossip is sent and accepted at `now`. There are several only around a rotation.
+    pub fn gossip_keys(&self, now: Instant) -> Vec<[u8; 32]> {
+        let state = self.state();
+        let replaced = state.replaced_keys.iter().flatten().filter(|(_, until)| now < *until).map(|(key, _)| *key);
+        state.trust.gossip_keys().into_iter().chain(replaced).collect()
     }
 
     /// Returns the counters of rejected input.
@@ -275,6 +285,12 @@ impl Tls {
         state.token_expiries =
             lasting.filter_map(|token| Some((token.expires_ms? / 1000, token.name.clone()))).collect();
         state.token_expiries.sort();
+        let old_key = state.trust.gossip_keys().into_iter().next().filter(|key| !trust.gossip_keys().contains(key));
+        if let Some((keys, key)) = state.replaced_keys.as_mut().zip(old_key) {
+            keys.insert(0, (key, Instant::now() + GOSSIP_OVERLAP));
+            keys.truncate(OVERLAPPING_KEYS_MAX);
+        }
+        state.replaced_keys.get_or_insert_default();
         if trust != state.trust {
             let replaced = self.0.source.obtain(&trust, now()).and_then(|it| self.replace(&mut state, it, now()));
             // The refresh task reports files that are unusable at this moment.
@@ -363,6 +379,20 @@ mod tests {
         assert_eq!(tls.report().expiries.certificate_s, issued_s + RENEW_AFTER_S + NODE_LIFETIME_S);
         assert!(tls.identity().borrow().key.cert[0] != first.key.cert[0]);
         assert_eq!(tls.refresh([issued_s; 2]), Ok(true), "the clock was set back");
+    }
+
+    #[test]
+    fn replaced_gossip_key_stays_in_use_while_the_new_one_spreads() {
+        let (tls, old) = (tls(Flags { tls: true, ..Flags::default() }), Trust::with_authority(now_s()).unwrap());
+        let new = old.rotate(1, now_s()).unwrap();
+        for trust in [&old, &new] {
+            let mut security = ringkv_wire::access::Security::default();
+            trust.found(&mut security, None);
+            let map = ClusterMap::from_members(Default::default(), &[], &[], &[]);
+            tls.adopt(&ClusterMap { security: Some(security.into()), ..map }).unwrap();
+        }
+        let ([old, new], now) = ([old, new].map(|trust| trust.gossip_keys()[0]), Instant::now());
+        assert_eq!([now, now + GOSSIP_OVERLAP].map(|at| tls.gossip_keys(at)), [vec![new, old], vec![new]]);
     }
 
     #[test]

@@ -25,10 +25,13 @@ rotate_during_faults() {
     fi
 }
 
+rotate_once() { kvctl tls rotate --timeout 30s >"$dir/unsettled.txt" 2>&1; }
+
 # Repins the credential that the loads use, and runs another rotation.
 rotate_after_faults() {
+    # Each repetition of the command would begin another rotation, so one attempt gets all the time.
     await 30 "the repinning" try_command tls repin "$dir/admin.credential" &&
-        await 30 "the rotation of the CA" try_command tls rotate
+        await 0 "the rotation of the CA" rotate_once
 }
 
 # renew_join_token: replaces the join token, which an eviction has revoked.

@@ -80,7 +80,7 @@ pub struct Coordinator<R> {
     /// The shards whose last request has timed out, each with the time at which a transaction last needed it.
     silent: BTreeMap<ShardId, u64>,
     next_probe_ns: u64,
-    /// The factor of all timeouts, and the time until which it applies.
+    /// The factor of the timeouts other than those for locks, and the time until which it applies.
     patience: (u64, u64),
     /// The highest number of any attempt.
     last_number: u64,
@@ -175,7 +175,7 @@ impl<R> Coordinator<R> {
         let id = AttemptId { number, shard: out.shard, term: self.term, cluster };
         let mut attempt = Attempt::new(id, map.epoch, plan);
         attempt.start(now_ns, out);
-        let until_ns = now_ns + self.patience(now_ns) * REQUEST_NS + 4 * sent_bytes as u64 * BYTE_NS;
+        let until_ns = now_ns + REQUEST_NS + 4 * sent_bytes as u64 * BYTE_NS;
         let charge = (keyspace, bytes);
         self.insert(Running { reply_to, token, home, attempt, charge, started_ns: now_ns, until_ns, outcome: None });
     }
@@ -215,15 +215,13 @@ impl<R> Coordinator<R> {
         if !is_redirect && self.silent.remove(&from).is_some() && id.number != 0 {
             self.raise_patience(now_ns);
         }
-        let patience = self.patience(now_ns);
         if let Some(commit) = self.commits.get_mut(&id) {
             commit.writers.retain(|writer| writer.shard != from || body != Body::Resolved);
             commit.resend_ns = if is_redirect { now_ns } else { commit.resend_ns };
         } else if let Some(running) = self.running.get_mut(&id).filter(|running| running.outcome.is_none()) {
             // Under overload, the locks would otherwise go to the requests that are about to be given up.
             if body == Body::Granted {
-                let extended_ns =
-                    (now_ns + patience * REQUEST_NS).min(running.started_ns + patience * EXTENDED_REQUEST_NS);
+                let extended_ns = (now_ns + REQUEST_NS).min(running.started_ns + EXTENDED_REQUEST_NS);
                 running.until_ns = running.until_ns.max(extended_ns);
             }
             if let Some(end) = running.attempt.on_reply(now_ns, from, body, out) {
@@ -320,7 +318,10 @@ impl<R> Coordinator<R> {
     pub(super) fn tick(&mut self, now_ns: u64, map: &ClusterMap, out: &mut Output<R>) {
         let (mut ended, patience, mut is_slow) = (Vec::new(), self.patience(now_ns), false);
         for (&id, running) in self.running.iter_mut().filter(|(_, running)| running.outcome.is_none()) {
-            let end = if now_ns >= running.until_ns {
+            // A wait for locks gets no more time, because the attempt blocks the keys that it has locked already.
+            let is_overdue =
+                |it: &Running<R>| it.attempt.awaits_locks() || now_ns >= it.until_ns + (patience - 1) * REQUEST_NS;
+            let end = if now_ns >= running.until_ns && is_overdue(running) {
                 is_slow |= !running.attempt.awaits_locks();
                 Some(End::Abandon(Status::Locked))
             } else if running.attempt.epoch != map.epoch && running.attempt.shards().any(|shard| map.has_split(shard)) {

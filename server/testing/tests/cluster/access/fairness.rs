@@ -48,7 +48,10 @@ impl Tenants {
         let hog = secured.create_token("hog", "admin:orders,monitor", None);
         let victim = secured.create_token("victim", "write:default,read:orders", None);
         let (dialer, address) = (Secured::dialer(&secured.admin), secured.address());
-        let map = secured.runtime.block_on(admin::fetch_map(&dialer, &address, Default::default())).unwrap();
+        let map = secured
+            .runtime
+            .block_on(admin::fetch_map(&dialer, &address, Default::default()))
+            .expect("the node must send its map");
         Tenants { secured, map, hog, victim }
     }
 
@@ -59,8 +62,8 @@ impl Tenants {
     async fn connect_as(&self, token: Token, role: Role) -> Result<Raw, HandshakeStatus> {
         let hello = Hello { role, token: Some(token), ..Hello::client(ClientId([1; 16]), StoreId::new(0, ANY_STORE)) };
         let mut stream = self.secured.open(&Transport::Tls).await;
-        stream.send(&hello.encode()).await.unwrap();
-        match ringkv_net::read_hello(&mut stream).await.unwrap().status {
+        stream.send(&hello.encode()).await.expect("the node must read the hello");
+        match ringkv_net::read_hello(&mut stream).await.expect("the node must answer").status {
             HandshakeStatus::Accepted => Ok(Raw { stream, decoder: Decoder::new(MESSAGE_BYTES_MAX) }),
             status => Err(status),
         }
@@ -71,8 +74,8 @@ impl Tenants {
     }
 
     fn route(&self, keyspace: &str, key: &str) -> (KeyspaceId, RequestHeader) {
-        let id = self.map.keyspace(keyspace).unwrap().id;
-        let (shard, epoch) = (self.map.shard_of(id, key.as_bytes()).unwrap(), self.map.epoch);
+        let id = self.map.keyspace(keyspace).expect("the keyspace exists").id;
+        let (shard, epoch) = (self.map.shard_of(id, key.as_bytes()).expect("each key has a shard"), self.map.epoch);
         (id, RequestHeader { shard: shard.id, generation: shard.generation, epoch, deadline_ms: 10_000, attempt: 0 })
     }
 
@@ -114,7 +117,7 @@ impl Tenants {
                 hog.send(Kind::Write, &Vec::from_iter(parts)).await;
                 let mut replies = Vec::new();
                 while replies.len() < clients {
-                    replies.extend(decode_write_reply(hog.receive().await.body).unwrap());
+                    replies.extend(decode_write_reply(hog.receive().await.body).expect("a valid reply"));
                 }
                 is_full = replies.iter().flat_map(|(_, results)| results).any(|it| it.status == Status::Busy);
             }
@@ -124,17 +127,20 @@ impl Tenants {
 
 impl Raw {
     async fn send(&mut self, kind: Kind, body: &[u8]) {
-        self.stream.send(&encoded(|out| frame::encode(kind, unique_id(), body, out))).await.unwrap();
+        self.stream
+            .send(&encoded(|out| frame::encode(kind, unique_id(), body, out)))
+            .await
+            .expect("the node must read the request");
     }
 
     async fn receive(&mut self) -> Message {
         let mut chunk = vec![0; 64 << 10];
         loop {
-            match self.decoder.next().unwrap() {
+            match self.decoder.next().expect("a valid frame") {
                 Some(message) if message.kind == Kind::Progress => {}
                 Some(message) => return message,
                 None => {
-                    let read = self.stream.read(&mut chunk).await.unwrap();
+                    let read = self.stream.read(&mut chunk).await.expect("the connection must stay open");
                     assert!(read > 0, "the node has closed the connection");
                     self.decoder.feed(&chunk[..read]);
                 }
@@ -163,7 +169,7 @@ impl Raw {
 
 fn split_status(reply: Message) -> (Status, Bytes) {
     let mut reader = Reader::new(reply.body);
-    (StatusHeader::decode(&mut reader).unwrap().0.status, reader.into_remaining())
+    (StatusHeader::decode(&mut reader).expect("a valid header").0.status, reader.into_remaining())
 }
 
 #[test]

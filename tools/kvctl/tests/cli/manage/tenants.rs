@@ -40,7 +40,7 @@ fn assert_refused<T>(result: Result<T, Error>, name: &str) {
 /// Returns the series of the keyspaces, summed over `nodes`.
 fn scrape(cluster: &Cluster, nodes: u32) -> BTreeMap<String, f64> {
     let mut sums = BTreeMap::new();
-    for page in (1..=nodes).map(|node| eventually(|| http_get(&cluster.address(node), "/metrics"))) {
+    for page in (1..=nodes).map(|node| eventually(|| http_get(cluster.address(node), "/metrics"))) {
         let lines = page.lines().filter_map(|line| line.strip_prefix("ringkv_keyspace_")?.split_once(' '));
         lines.for_each(|(series, value)| *sums.entry(series.into()).or_default() += value.parse::<f64>().unwrap());
     }
