@@ -20,7 +20,7 @@ use std::fmt;
 /// The name of the token with which a secured cluster is founded.
 pub const FIRST_TOKEN_NAME: &str = "admin";
 
-/// What the transport layer has proved about the remote side of a connection.
+/// The identity of the remote side of a connection, as far as the transport layer has verified it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     /// The connection has no TLS.
@@ -72,7 +72,7 @@ pub struct Rotation {
     pub eviction_epoch: u64,
 }
 
-/// What the cluster knows about a token. Its name, grants and expiry never change.
+/// The cluster's record of a token. Its name, grants and expiry never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenInfo {
     /// The name under which the token is listed, revoked and logged.

@@ -64,7 +64,7 @@ pub enum Command {
     Evict {
         /// The node. It may have been removed already.
         node: NodeId,
-        /// Accepts that shards lose their majority, and what [`Command::Rotate`] accepts with this flag.
+        /// Accepts that shards lose their majority, and that old credentials may be locked out.
         force: bool,
         /// Keeps the tokens that stem from the node.
         keep_tokens: bool,

@@ -31,7 +31,7 @@ pub struct Script {
     has_no_writes: bool,
 }
 
-/// What a command does with its script.
+/// The action of a command on its script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// It only compiles the script, and returns its digest.

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 /// The time after which a client that never pauses gets another try.
 const RECORD_TIME: Duration = Duration::from_secs(5);
 
-/// What has timed out for the commands that one client has sent without waiting for replies.
+/// The timeouts of the commands that one client has sent without waiting for replies.
 #[derive(Debug, Default)]
 pub struct Outage(RefCell<Option<Box<State>>>);
 

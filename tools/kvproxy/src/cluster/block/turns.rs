@@ -143,7 +143,7 @@ impl<'a> Attempts<'a> {
         if self.turn.1 < TURN_ATTEMPTS_MAX && Instant::now() < self.backoff.deadline {
             return Ok(());
         }
-        // The other writer is not a client of this proxy, so the turn would only delay those who wait.
+        // The other writer is not a client of this proxy, so the turn would only delay the waiting clients.
         self.places.clear();
         self.backoff.wait().await
     }
