@@ -51,7 +51,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: kvnode
-          image: ringkv:0.1.0
+          image: ringkv:0.2.0
           command:
             - kvnode
             - --listen=0.0.0.0:7400
@@ -132,7 +132,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: init
-          image: ringkv:0.1.0
+          image: ringkv:0.2.0
           command:
             - sh
             - -c

@@ -51,7 +51,7 @@ pub struct Node {
     pub io_backend: String,
     /// Whether the node has begun to shut down.
     pub is_stopping: bool,
-    /// The ringkv release, such as `0.1.0`.
+    /// The ringkv release, such as `0.2.0`.
     pub release: String,
     /// The number of stores.
     pub stores: u64,
