@@ -19,8 +19,8 @@
 
 mod connection;
 
-use crate::call_queue::CallSender;
 use crate::driver::IoSettings;
+use crate::driver::call_queue::CallSender;
 use crate::fork::PerProcess;
 use crate::request::sealed::{Link, Operation};
 use crate::request::{Async, Mode, Options, Request, Task};

@@ -3,6 +3,7 @@
 mod admin;
 pub(crate) mod attempts;
 pub(crate) mod batch;
+pub(crate) mod builder;
 pub(crate) mod results;
 mod slices;
 pub(crate) mod ttl;
@@ -12,7 +13,7 @@ pub(crate) mod typed;
 pub(crate) mod update;
 pub(crate) mod value;
 
-use crate::call_queue::Reply;
+use crate::driver::call_queue::Reply;
 use crate::request::{Async, Mode, Options, Plain, Task};
 use crate::{Builder, Error, ErrorKind, Result};
 use futures_util::future::join_all;

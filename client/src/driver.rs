@@ -3,12 +3,14 @@
 //! The driver feeds calls and socket events to the session and carries out the resulting actions. It does the I/O of
 //! all connections itself, and contains no protocol logic.
 
+pub(crate) mod call_queue;
+pub(crate) mod clock;
 pub(crate) mod readers;
+pub(crate) mod socket;
 
-use crate::call_queue::watchdog::Watchdog;
-use crate::call_queue::{self, CallReceiver, CallSender, ConnectResult, Events, KeyspaceNames, Reason};
-use crate::clock;
-use crate::socket::Socket;
+use crate::driver::call_queue::watchdog::Watchdog;
+use crate::driver::call_queue::{CallReceiver, CallSender, ConnectResult, Events, KeyspaceNames, Reason};
+use crate::driver::socket::Socket;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use readers::{Load, Readers};

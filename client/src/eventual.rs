@@ -14,8 +14,8 @@ pub use types::{Counter, Lww, Set, Siblings};
 #[cfg(doc)]
 use crate::ErrorKind;
 use crate::bytes::detach;
-use crate::call_queue::Reply;
 use crate::client::results;
+use crate::driver::call_queue::Reply;
 use crate::request::sealed::Operation;
 use crate::request::{Mode, Plain, Request, Task};
 use crate::{Bytes, Client, IntoBytes, Result};

@@ -137,7 +137,7 @@ pub async fn store_clock_ms(client: &Client, store: StoreId, timeout: Duration) 
 /// Ends a write when `lock` may expire, as far as is known now. The stores refuse the write if it arrives later.
 pub fn while_held<'a, T, O>(request: Request<'a, T, O>, lock: &crate::Lock) -> Request<'a, T, O> {
     // The clock is read first, so that a pause of the process can only shorten the time.
-    let now_ns = crate::clock::now().boot_ns;
+    let now_ns = crate::driver::clock::now().boot_ns;
     request.expire_at(now_ns.saturating_add(lock.remaining().as_nanos() as u64))
 }
 

@@ -211,11 +211,8 @@
 
 #[cfg(feature = "blocking")]
 pub mod blocking;
-mod builder;
 mod bytes;
-mod call_queue;
 mod client;
-mod clock;
 mod driver;
 mod error;
 pub mod eventual;
@@ -227,7 +224,6 @@ mod lock;
 pub mod request;
 pub mod scan;
 pub mod snapshot;
-mod socket;
 pub mod transaction;
 pub mod watch;
 
@@ -239,9 +235,9 @@ pub mod stats {
 
 pub use crate::bytes::IntoBytes;
 pub use ::bytes::Bytes;
-pub use builder::{Builder, connect};
 pub use client::Client;
 pub use client::batch::BatchError;
+pub use client::builder::{Builder, connect};
 pub use client::ttl::Ttl;
 #[cfg(feature = "serde")]
 pub use client::typed::Typed;

@@ -2,10 +2,11 @@
 
 use crate::client::attempts::Attempts;
 use crate::client::results;
+use crate::driver::clock;
 use crate::fork::Process;
 use crate::internal::{ClientExt, Detail};
 use crate::request::{Async, Mode, Options, Plain, Task};
-use crate::{Advice, Bytes, Client, Error, ErrorKind, IntoBytes, Outcome, Result, Value, clock};
+use crate::{Advice, Bytes, Client, Error, ErrorKind, IntoBytes, Outcome, Result, Value};
 use futures_util::future::{Either, select};
 use ringkv_net::unique_id;
 use ringkv_session::lock::{LockRecipe, Place};

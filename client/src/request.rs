@@ -16,7 +16,7 @@ pub use single::{Delete, Get, Put};
 pub(crate) use task::Options;
 pub use task::{Batch, Create, DeleteRange, Plain, Read, Rows, Subscribe, Task, Write};
 
-use crate::call_queue::{CallSender, CallSlot, Interrupted, Reason, Reply};
+use crate::driver::call_queue::{CallSender, CallSlot, Interrupted, Reason, Reply};
 use crate::{Client, Error, Result};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;

@@ -2,8 +2,8 @@
 
 #[cfg(doc)]
 use crate::ErrorKind;
-use crate::call_queue::CallSender;
 use crate::client::results;
+use crate::driver::call_queue::CallSender;
 use crate::internal::{ClientExt, Detail, SnapshotExt};
 use crate::key::IntoRange;
 use crate::request::{Async, Mode, Options, Plain, Task};

@@ -4,11 +4,12 @@ pub use ringkv_session::watch::{Cursor, Event};
 
 use crate::bytes::detach;
 use crate::client::results;
+use crate::driver::clock;
 use crate::fork::Process;
 use crate::internal::{ClientExt, Detail};
 use crate::key::IntoRange;
 use crate::request::{Async, Mode, Plain, Subscribe, Task};
-use crate::{Client, Error, ErrorKind, Result, clock};
+use crate::{Client, Error, ErrorKind, Result};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FusedStream, FuturesUnordered, Stream, StreamExt};
 use ringkv_session::watch::Watcher;

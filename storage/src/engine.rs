@@ -24,7 +24,7 @@ use crate::throttle::{
     Admission, LevelSizes, background_cpu_share, runs_delay_ns_per_byte, runs_pressure, smoothed_pressure,
     threaded_delay_ns_per_byte, write_delay_ns_per_byte, yield_ratio,
 };
-use crate::tree::single_flight::InflightReads;
+use crate::tree::blocks::single_flight::InflightReads;
 use crate::tree::snapshot::ReceivedTables;
 use crate::tree::view::KeptMemtables;
 use crate::tree::{Tree, TreeState};

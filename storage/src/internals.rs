@@ -10,7 +10,7 @@
 pub use crate::cache::{BlockCache, BlockSlots, BlockSource, IterCache, SpareChunk, prefaulted_chunk};
 pub use crate::engine::table_factory::{FactoryContext, TableFactory};
 pub use crate::memtable::concurrent::{ConcurrentMemtable, MemtableMemory, MemtableWriter, record_bytes};
-pub use crate::tree::block_fetch::{CachedFetcher, RecentBlocks};
+pub use crate::tree::blocks::block_fetch::{CachedFetcher, RecentBlocks};
 pub use crate::tree::compact::CompactionWriter;
 pub use crate::tree::dead_data::skips::{SkipMeter, Skipped};
 pub use crate::tree::iter::MergeIter;

@@ -15,21 +15,16 @@
 //!   key uses a batch size of 1.
 //! - `multi_get_pipelined` is used while all keys are found in the active memtable.
 
-pub(crate) mod block_fetch;
-pub(crate) mod cache_warmup;
+pub(crate) mod blocks;
 pub(crate) mod compact;
 pub(crate) mod dead_data;
 mod drop_keyspace;
 mod flush;
-mod hold;
 mod inherit;
 pub(crate) mod iter;
-mod key_count;
 mod multi_get;
-mod page;
 pub(crate) mod run;
 mod scrub;
-pub(crate) mod single_flight;
 pub mod snapshot;
 pub mod table_output;
 pub(crate) mod version;
@@ -39,11 +34,11 @@ pub use crate::key::Value;
 pub use crate::key::{Direction, KeyRange, PageEnd, PageLimits};
 pub use crate::manifest::FlushPoint;
 pub use crate::tree::iter::TreeIter;
+pub use compact::hold::CompactionHold;
 pub use compact::{CompactionKind, FullCompaction};
 pub use dead_data::live_size::LiveSize;
 pub use drop_keyspace::KeyspaceSet;
-pub use hold::CompactionHold;
-pub use page::Page;
+pub use iter::page::Page;
 pub use scrub::ScrubCursor;
 pub use snapshot::{SnapshotReceiver, TableSet};
 pub use view::TreeView;
@@ -58,7 +53,7 @@ use crate::manifest::TreeRecord;
 use crate::memtable::{BorrowedValue, Memtable, Probe};
 use crate::sst::reader::{GetResult, Table};
 use crate::throttle::LevelSizes;
-use crate::tree::block_fetch::CachedFetcher;
+use crate::tree::blocks::block_fetch::CachedFetcher;
 use crate::tree::dead_data::DeadDataState;
 use crate::tree::iter::{MergeIter, SkipCounters};
 use crate::util::async_mutex::AsyncMutex;

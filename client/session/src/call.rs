@@ -1,5 +1,6 @@
 //! Calls that a session accepts, and their results.
 
+pub(crate) mod arena;
 pub(crate) mod eventual;
 pub(crate) mod keys;
 pub(crate) mod multi_get;

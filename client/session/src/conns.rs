@@ -3,9 +3,12 @@
 //! Each store has one primary connection, opened on first use, and extra connections while it is saturated. Connections
 //! to seeds exist only to fetch the cluster map. The policy that opens and closes connections is in `session::pool`.
 
+pub(crate) mod coalesce;
+pub(crate) mod diagnosis;
+
 use crate::call::queued_key::ShardBatch;
-use crate::coalesce::Coalescer;
-use crate::diagnosis::Endpoint;
+use crate::conns::coalesce::Coalescer;
+use crate::conns::diagnosis::Endpoint;
 use crate::session::eventual::ConnClock;
 use ringkv_wire::frame::Decoder;
 use ringkv_wire::hello::Hello;

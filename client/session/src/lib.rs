@@ -28,19 +28,14 @@
 //! A [`Command::Eventual`] goes to any replica of its shard, and has no token. Each attempt of an update is a write of
 //! its own, so the session repeats an increment only after a definite refusal.
 
-mod arena;
 mod call;
-mod coalesce;
 mod config;
 mod conns;
-mod diagnosis;
 mod error;
 mod group;
 pub mod lock;
-mod retry;
 pub mod scan;
 mod scope;
-mod sequence;
 mod session;
 mod slab;
 pub mod snapshot;
@@ -48,7 +43,7 @@ mod stats;
 pub mod transaction;
 pub mod watch;
 
-pub use arena::Arena;
+pub use call::arena::Arena;
 pub use call::eventual::{EventualCall, EventualOp, EventualReply, PageRead};
 pub use call::keys::Keys;
 pub use call::multi_get::{Iter, MultiGetResults, ValueRef};

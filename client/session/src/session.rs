@@ -14,7 +14,9 @@ mod pool;
 mod queries;
 mod replies;
 mod requests;
+mod retry;
 mod routing;
+mod sequence;
 mod stale_reads;
 mod writes;
 
@@ -27,7 +29,7 @@ use crate::config::SessionConfig;
 use crate::conns::{CONNECT_FACTOR_MAX, ConnKey, Conns};
 use crate::error::{Cause, ConnectionError, Error};
 use crate::group::{Member, SessionGroup};
-use crate::retry::RetryBudget;
+use crate::session::retry::RetryBudget;
 use crate::slab::Slab;
 use crate::stats::SessionStats;
 use crate::stats::calls::CallKind;

@@ -1,6 +1,6 @@
 //! The runtime and the driver behind a blocking client. Each process has its own.
 
-use crate::call_queue::CallSender;
+use crate::driver::call_queue::CallSender;
 use crate::driver::{self, IoSettings};
 use ringkv_session::{Error, SessionConfig};
 use std::cell::Cell;

@@ -5,7 +5,7 @@ use super::results;
 use super::slices::SLICE_BYTES;
 #[cfg(doc)]
 use crate::ErrorKind;
-use crate::call_queue::CallSender;
+use crate::driver::call_queue::CallSender;
 use crate::key::IntoRange;
 use crate::request::{Batch, DeleteRange, IntoPair, Mode, Options, Plain, Read, Task, Write};
 use crate::scan::Scan;

@@ -1,7 +1,7 @@
 //! Extracts the result of each client method from the driver's reply.
 
 use crate::bytes::{detach, detach_value};
-use crate::call_queue::{Interrupted, Reason, Reply};
+use crate::driver::call_queue::{Interrupted, Reason, Reply};
 use crate::request::Commit;
 use crate::{Error, Outcome, Result, Value, WriteAck};
 use ringkv_session::{

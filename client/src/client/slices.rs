@@ -3,9 +3,10 @@
 use super::batch::get_packed;
 use super::{TimeLimit, results};
 use crate::bytes::detach_value;
+use crate::driver::clock;
 use crate::internal::ErrorExt;
 use crate::request::{Mode, Options};
-use crate::{Bytes, Client, Outcome, Result, Value, WriteAck, clock};
+use crate::{Bytes, Client, Outcome, Result, Value, WriteAck};
 use futures_util::stream::{self, StreamExt};
 use ringkv_session::{Cause, Command, Error as Detail, Failure, KEY_OVERHEAD_BYTES, Keys};
 use std::pin::pin;

@@ -2,8 +2,8 @@
 //!
 //! Each has its own call queue, session and connections. Writes stay with the main driver, which keeps their order.
 
-use crate::call_queue::CallSender;
-use crate::clock;
+use crate::driver::call_queue::CallSender;
+use crate::driver::clock;
 use ringkv_session::{Command, EventualOp};
 use ringkv_wire::msg::query::QueryKind;
 use std::future::poll_fn;

@@ -7,55 +7,50 @@
 //! The store's state is divided into parts. Work that needs several parts belongs to a *handler*, and `handlers` lists
 //! the parts that each may change. From the bottom up, the modules are:
 //!
-//! - `env`, `shard_state` and `meter`: the environment, the state of each shard, and measurements.
+//! - `env`, `shard_state` and `meter`: the environment, the state of each shard, measurements and status reports.
 //! - `net`, `wal` and `throttle`: connections, group commit, and the pace of writes and jobs.
-//! - `flush` and `pins`: memtable flushes, and the states that read snapshots keep.
+//! - `flush`: memtable flushes.
 //! - `consensus`: Raft replication, client requests, snapshot transfer and corruption repair.
 //! - `eventual`: leaderless replication and hints.
 //! - `background`: compactions, scrubbing and cache warm-up.
 //! - `integrity`: finds copied directories and replicas that differ.
-//! - `cluster`: the cluster map, and the replicas that it creates and deletes.
-//! - `health`: store heartbeats, leader priorities, conditions and readiness.
-//! - `event_loop`: calls the handlers in order, and dispatches each `event` that they raise.
+//! - `cluster`: the cluster map, the replicas that it creates and deletes, store heartbeats and readiness.
+//! - `event_loop`: calls the handlers in order, and dispatches each event that they raise.
 //!
-//! `open` recovers the store, and `status` reports on it.
+//! `open` recovers the store.
 
 mod background;
 mod cluster;
 mod consensus;
 mod env;
-mod event;
 mod event_loop;
 mod eventual;
 mod flush;
 mod handlers;
-mod health;
 pub(crate) mod integrity;
 mod meter;
 mod net;
 mod open;
-mod pins;
 mod shard_state;
-mod status;
 mod throttle;
 mod wal;
 
 use self::background::Background;
 use self::cluster::Cluster;
+use self::cluster::health::Health;
 use self::consensus::Consensus;
 use self::consensus::requests::lookup::DiskReads;
 use self::consensus::requests::query::Queries;
 use self::consensus::snapshot::SnapshotTransfers;
 use self::env::Env;
 use self::env::failures::Failures;
-use self::event::{Event, Exit};
 use self::eventual::Eventual;
-use self::health::Health;
+use self::handlers::event::{Event, Exit};
 use self::integrity::Integrity;
 use self::meter::Meter;
 use self::net::Net;
-use self::pins::Pins;
 use self::shard_state::Shards;
+use self::shard_state::pins::Pins;
 use self::throttle::Throttle;
 use self::wal::WalState;
 use crate::config::{StoreConfig, StoreError};

@@ -4,7 +4,7 @@ use crate::disk::Disk;
 use crate::engine::{CACHE_RESIZE_STEPS, Engine, EngineState, block_cache_bytes};
 use crate::sst::reader::Table;
 use crate::throttle::yield_budget::yield_now;
-use crate::tree::cache_warmup::block_slices;
+use crate::tree::blocks::cache_warmup::block_slices;
 use std::cell::{Cell, RefCell};
 
 /// The most bytes that one call of [`Engine::limit_block_cache`] evicts. This keeps the call to a few milliseconds.

@@ -1,5 +1,7 @@
 //! Compaction job: runs the compaction that the picker chose, and installs its output.
 
+pub(super) mod hold;
+
 use crate::compaction::picker::dead_data::inherited_skip_cost;
 use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta};
 use crate::disk::Disk;

@@ -5,6 +5,7 @@
 //! `live_size` measures a keyspace without its dead data.
 
 mod hidden;
+mod key_count;
 pub(super) mod live_size;
 pub(crate) mod skips;
 

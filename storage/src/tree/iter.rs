@@ -3,6 +3,8 @@
 //! [`MergeIter`] is a k-way merge that yields the newest record of each key, tombstones included. Flushes and
 //! compactions use it directly. [`TreeIter`] wraps it for scans, and hides deleted, expired and foreign keys.
 
+pub(super) mod page;
+
 use crate::cache::IterCache;
 use crate::disk::Disk;
 use crate::error::StorageError;

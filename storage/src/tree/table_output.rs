@@ -14,7 +14,7 @@ use crate::sst::reader::TableRef;
 use crate::sst::reader::pinned::Pinning;
 use crate::sst::writer::{SyncingTable, TableWriter, TempFile};
 use crate::throttle::yield_budget::{JobKind, YieldBudget};
-use crate::tree::cache_warmup::OutputCache;
+use crate::tree::blocks::cache_warmup::OutputCache;
 use crate::tree::iter::MergeIter;
 use crate::tree::run::LiveTable;
 use ringkv_wire::ids::ShardId;

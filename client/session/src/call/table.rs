@@ -1,11 +1,11 @@
 //! The table of pending calls: their payloads, per-key progress, partial results and deadlines.
 
-use crate::arena::Arena;
+use crate::call::arena::Arena;
 use crate::call::eventual::EventualCall;
 use crate::call::keys::Keys;
 use crate::call::queued_key::QueuedKey;
 use crate::call::{CallId, Commit, Completion, ReadSource, SMALL_BYTES_MAX, WriteAck};
-use crate::diagnosis::Diagnosis;
+use crate::conns::diagnosis::Diagnosis;
 use crate::error::{Cause, Error, Failure};
 use crate::slab::Slab;
 use crate::stats::calls::{CallKind, CallStats};

@@ -17,7 +17,7 @@ use crate::call::queued_key::Lane;
 use crate::call::table::{CallTimes, Payload};
 use crate::call::{CallId, Completion, KEY_OVERHEAD_BYTES, QueryReply};
 use crate::error::{Cause, Error};
-use crate::retry::{RetryDecision, backoff_ns, retry_decision};
+use crate::session::retry::{RetryDecision, backoff_ns, retry_decision};
 use bytes::Bytes;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, StoreId};

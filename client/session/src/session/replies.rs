@@ -7,7 +7,7 @@ use crate::call::queued_key::{Lane, QueuedKey, ShardBatch};
 use crate::call::{CallId, Completion, ReadSource, SMALL_BYTES_MAX};
 use crate::conns::ConnKey;
 use crate::error::{Cause, Error};
-use crate::retry::{RetryDecision, backoff_ns, on_expiry_refused, retry_decision};
+use crate::session::retry::{RetryDecision, backoff_ns, on_expiry_refused, retry_decision};
 use bytes::Bytes;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::command::Abort;

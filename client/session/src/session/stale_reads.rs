@@ -14,7 +14,7 @@ use super::replies::ReplyMeta;
 use super::requests::KeyQueue;
 use crate::call::queued_key::Lane;
 use crate::conns::{ConnKey, ConnState};
-use crate::retry::{RetryDecision, backoff_ns};
+use crate::session::retry::{RetryDecision, backoff_ns};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::ReadBasis;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole, ShardInfo};

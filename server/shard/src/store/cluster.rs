@@ -7,8 +7,10 @@
 //! - `admin` forwards the admin requests of clients to the meta leader, and writes the audit log.
 //!
 //! All of this runs in the cluster tick, so an iteration that only serves requests pays for one comparison.
+//! `health` has a tick of its own, for store heartbeats, leader priorities, conditions and readiness.
 
 mod admin;
+pub(super) mod health;
 mod maps;
 mod meta_leader;
 mod replicas;

@@ -10,7 +10,7 @@ mod tasks;
 use crate::handle::Transition;
 use crate::host::Host;
 use crate::store::Store;
-use crate::store::event::{Event, Exit};
+use crate::store::handlers::event::{Event, Exit};
 use crate::store::wal::Submission;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::Now;

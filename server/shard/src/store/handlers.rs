@@ -6,24 +6,26 @@
 //! Calls go only to earlier handlers of this table, so no two handlers call each other. For work in the other
 //! direction, a handler returns a value or raises an [`Event`].
 
+pub(super) mod event;
+
 use crate::counters::StoreCounters;
 use crate::host::Host;
 use crate::store::Store;
 use crate::store::background::Background;
 use crate::store::cluster::Cluster;
+use crate::store::cluster::health::Health;
 use crate::store::consensus::Consensus;
 use crate::store::consensus::requests::lookup::DiskReads;
 use crate::store::consensus::requests::query::Queries;
 use crate::store::consensus::snapshot::SnapshotTransfers;
 use crate::store::env::Env;
-use crate::store::event::Event;
 use crate::store::eventual::Eventual;
-use crate::store::health::Health;
+use crate::store::handlers::event::Event;
 use crate::store::integrity::Integrity;
 use crate::store::meter::Meter;
 use crate::store::net::Net;
-use crate::store::pins::Pins;
 use crate::store::shard_state::Shards;
+use crate::store::shard_state::pins::Pins;
 use crate::store::throttle::Throttle;
 use crate::store::wal::WalState;
 

@@ -7,6 +7,7 @@
 mod hot_keys;
 mod keyspace_load;
 mod report;
+mod status;
 
 pub(super) use self::hot_keys::Access;
 

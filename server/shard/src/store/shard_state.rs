@@ -6,6 +6,7 @@
 //! shards alike, and see each as a [`TreeState`].
 
 mod maintenance;
+pub(super) mod pins;
 mod slot;
 mod timers;
 

@@ -11,7 +11,7 @@ use crate::key::{Direction, KeyRange};
 use crate::limits::LAST_LEVEL;
 use crate::sst::reader::Table;
 use crate::throttle::yield_budget::{JobKind, YieldBudget};
-use crate::tree::block_fetch::CachedFetcher;
+use crate::tree::blocks::block_fetch::CachedFetcher;
 use crate::tree::run::{LiveTable, Run, RunIter};
 use crate::tree::version::{Version, get_from_table};
 use crate::tree::{LookupKey, Tree};

@@ -10,7 +10,7 @@ use crate::memtable::Memtable;
 use crate::sst::index::{BlockHandle, Index};
 use crate::sst::reader::Table;
 use crate::throttle::yield_budget::{JobKind, YieldBudget};
-use crate::tree::block_fetch::CachedFetcher;
+use crate::tree::blocks::block_fetch::CachedFetcher;
 use crate::tree::{LookupKey, Tree};
 use ringkv_wire::ids::KeyspaceId;
 use std::ops::Range;

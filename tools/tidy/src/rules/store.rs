@@ -13,7 +13,7 @@ const CRATE: &str = "server/shard/src/";
 /// The files of [`CRATE`] that may name `Store`. Any other file could reach every part through an alias or an argument.
 /// An entry that ends with `/` is a folder.
 const IMPL_FILES: &str = "store.rs store/handlers.rs store/event_loop.rs store/event_loop/ store/open.rs \
-    store/status.rs store/meter/report.rs store/consensus/tests/";
+    store/meter/status.rs store/meter/report.rs store/consensus/tests/";
 /// The table in `store/handlers.rs` generates one further method per handler, which this count omits.
 const METHODS_MAX: usize = 60;
 

@@ -3,10 +3,10 @@
 use super::{CONN_WINDOW, PendingQuery, UNREADABLE_ATTEMPTS};
 use crate::conns::{ConnKey, ConnState};
 use crate::error::Error;
-use crate::retry::{RetryDecision, retry_decision};
 use crate::session::Session;
 use crate::session::discovery::Refresh;
 use crate::session::requests::{Request, RequestKind};
+use crate::session::retry::{RetryDecision, retry_decision};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::RequestHeader;

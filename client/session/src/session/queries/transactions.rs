@@ -8,8 +8,8 @@ use super::PendingQuery;
 use crate::call::table::{CallTimes, Payload};
 use crate::call::{CallId, Commit, Completion, KEY_OVERHEAD_BYTES};
 use crate::error::{Cause, Error};
-use crate::retry::{RetryDecision, retry_decision};
 use crate::session::Session;
+use crate::session::retry::{RetryDecision, retry_decision};
 use crate::session::routing::not_strong;
 use crate::session::writes;
 use bytes::Bytes;
@@ -192,9 +192,11 @@ impl Session {
     ) -> RetryDecision {
         own.maybe_applied |= header.status == Status::Unknown;
         let decision = match header.status {
-            Status::ExpiryWindow => {
-                crate::retry::on_expiry_refused(own.expiry_ms.unwrap_or(0), header.log_time_ms, &mut own.maybe_applied)
-            }
+            Status::ExpiryWindow => crate::session::retry::on_expiry_refused(
+                own.expiry_ms.unwrap_or(0),
+                header.log_time_ms,
+                &mut own.maybe_applied,
+            ),
             Status::OverLimit if self.map.request_epoch(header.epoch) => RetryDecision::Backoff,
             Status::OverLimit => {
                 // The error names the keyspace of the call's operation.

@@ -5,8 +5,8 @@
 //! again.
 
 use crate::host::Host;
-use crate::store::event::Event;
 use crate::store::handlers::BackgroundHandler;
+use crate::store::handlers::event::Event;
 use crate::store::shard_state::{ManualStep, ReplicaKey, ShardState};
 use ringkv_storage::tree::FullCompaction;
 use ringkv_wire::ids::Now;

@@ -3,8 +3,8 @@
 use crate::host::Host;
 use crate::store::env::failures::READ_PATIENCE_NS;
 use crate::store::env::mailbox::TaskResult;
-use crate::store::event::Event;
 use crate::store::handlers::BackgroundHandler;
+use crate::store::handlers::event::Event;
 use crate::store::shard_state::{Recheck, ReplicaKey};
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::Now;

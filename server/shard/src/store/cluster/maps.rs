@@ -3,8 +3,8 @@
 use crate::host::Host;
 use crate::map_file::{DirectoryState, MapFiles, StoredMap};
 use crate::store::env::mailbox::TaskResult;
-use crate::store::event::{Event, Exit};
 use crate::store::handlers::ClusterHandler;
+use crate::store::handlers::event::{Event, Exit};
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;

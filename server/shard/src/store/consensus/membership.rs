@@ -3,8 +3,8 @@
 //! See `docs/design/raft-membership.md` for the steps of a membership change.
 
 use crate::host::Host;
-use crate::store::event::Event;
 use crate::store::handlers::MembershipHandler;
+use crate::store::handlers::event::Event;
 use crate::store::shard_state::Slot;
 use ringkv_core::raft::{Input, ReconcileStep, Target};
 use ringkv_wire::entry::EntryKind;

@@ -5,8 +5,8 @@
 use crate::host::Host;
 use crate::store::consensus::apply::Batch;
 use crate::store::consensus::replica::RaftReplica;
-use crate::store::event::Event;
 use crate::store::handlers::ReplicationHandler;
+use crate::store::handlers::event::Event;
 use ringkv_core::raft::Input;
 use ringkv_core::space::Level;
 use ringkv_wire::entry::{Entry, EntryKind};

@@ -2,7 +2,7 @@
 
 use crate::host::Host;
 use crate::store::Store;
-use crate::store::event::Exit;
+use crate::store::handlers::event::Exit;
 use crate::store::shard_state::ReplicaKey;
 use ringkv_wire::ids::Now;
 

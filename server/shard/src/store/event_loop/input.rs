@@ -4,7 +4,7 @@ use crate::host::{ConnId, Host, NetEvent};
 use crate::store::Store;
 use crate::store::cluster::StoreCommand;
 use crate::store::consensus::requests::write::Passed;
-use crate::store::event::Event;
+use crate::store::handlers::event::Event;
 use crate::store::net::{Inbound, ReplyTo};
 use crate::store::wal::WriteInput;
 use bytes::Bytes;

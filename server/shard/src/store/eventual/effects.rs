@@ -3,8 +3,8 @@
 use super::{Machine, Token};
 use crate::host::Host;
 use crate::node_context::NodeContext;
-use crate::store::event::Event;
 use crate::store::handlers::EventualHandler;
+use crate::store::handlers::event::Event;
 use crate::store::net::PeerLinks;
 use crate::store::shard_state::ReplicaKey;
 use ringkv_core::eventual::{Action, Answer, Peers, Replica, Step};

@@ -3,8 +3,8 @@
 use super::{Leaderless, Machine};
 use crate::host::Host;
 use crate::store::env::failures::READ_PATIENCE_NS;
-use crate::store::event::Event;
 use crate::store::handlers::EventualHandler;
+use crate::store::handlers::event::Event;
 use crate::store::shard_state::{INTERNAL_KEYSPACE, Maintenance, ReplicaKey, ShardState, TreeWriter};
 use ringkv_core::eventual::{Hints, Replica};
 use ringkv_storage::disk::Disk;

@@ -9,8 +9,8 @@
 
 use crate::config::StoreConfig;
 use crate::host::{ConnId, Host, IdMap};
-use crate::store::event::{Event, Exit};
 use crate::store::handlers::NetHandler;
+use crate::store::handlers::event::{Event, Exit};
 use crate::store::net::link_output::LinkOutput;
 use crate::store::shard_state::ReplicaKey;
 use bytes::Bytes;

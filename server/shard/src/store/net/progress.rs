@@ -5,8 +5,8 @@
 //!   sends no heartbeat meanwhile.
 
 use crate::host::Host;
-use crate::store::event::Event;
 use crate::store::handlers::NetHandler;
+use crate::store::handlers::event::Event;
 use ringkv_wire::ids::Now;
 
 /// Uncommitted bytes of the shards that a store leads, above which their replication may delay a request noticeably.

@@ -21,15 +21,15 @@ const PINS_MAX: usize = 8;
 const ABANDONED_NS: u64 = 30_000_000_000;
 
 /// One replica's state at one index.
-pub(super) struct Pin<D: Disk> {
-    pub(super) view: TreeView<D>,
-    pub(super) replica: ReplicaKey,
-    pub(super) at: PinPoint,
-    pub(super) taken: Now,
+pub(in crate::store) struct Pin<D: Disk> {
+    pub(in crate::store) view: TreeView<D>,
+    pub(in crate::store) replica: ReplicaKey,
+    pub(in crate::store) at: PinPoint,
+    pub(in crate::store) taken: Now,
     /// The term of the `Cut` entry, if the pin comes from one.
-    pub(super) cut_term: Option<u64>,
+    pub(in crate::store) cut_term: Option<u64>,
     /// Whether this replica's log still ended at the cut when the client asked to resume the writes.
-    pub(super) was_last: bool,
+    pub(in crate::store) was_last: bool,
     tenant: Tenant,
     /// The start of the lease, boot ns.
     renewed_ns: u64,
@@ -38,7 +38,7 @@ pub(super) struct Pin<D: Disk> {
 
 impl<D: Disk> Pin<D> {
     /// Pins the applied state of a replica, with the TTLs as of `log_time_ms`.
-    pub(super) fn new(
+    pub(in crate::store) fn new(
         now: Now,
         state: &ShardState<D>,
         (id, tenant): (PinId, Tenant),
@@ -60,33 +60,33 @@ impl<D: Disk> Pin<D> {
 }
 
 /// All pins of a store.
-pub(super) struct Pins<D: Disk>(BTreeMap<(ShardId, PinId), Pin<D>>);
+pub(in crate::store) struct Pins<D: Disk>(BTreeMap<(ShardId, PinId), Pin<D>>);
 
 fn of_shard(shard: ShardId) -> RangeInclusive<(ShardId, PinId)> {
     (shard, PinId(0))..=(shard, PinId(u64::MAX))
 }
 
 impl<D: Disk> Pins<D> {
-    pub(super) fn new() -> Pins<D> {
+    pub(in crate::store) fn new() -> Pins<D> {
         Pins(BTreeMap::new())
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::store) fn len(&self) -> usize {
         self.0.len()
     }
 
-    pub(super) fn find(&mut self, shard: ShardId, id: PinId) -> Option<&mut Pin<D>> {
+    pub(in crate::store) fn find(&mut self, shard: ShardId, id: PinId) -> Option<&mut Pin<D>> {
         self.0.get_mut(&(shard, id))
     }
 
     /// Adds a pin, after [`Pins::make_room`].
-    pub(super) fn insert(&mut self, pin: Pin<D>, counters: &mut StoreCounters) {
+    pub(in crate::store) fn insert(&mut self, pin: Pin<D>, counters: &mut StoreCounters) {
         counters.pins_taken += 1;
         self.0.insert((pin.replica.shard, pin.at.id), pin);
     }
 
     /// Drops the pins for which `is_due` is true, and returns their number.
-    pub(super) fn remove_if(&mut self, is_due: impl Fn(&Pin<D>) -> bool) -> u64 {
+    pub(in crate::store) fn remove_if(&mut self, is_due: impl Fn(&Pin<D>) -> bool) -> u64 {
         self.0.extract_if(.., |_, pin| is_due(pin)).count() as u64
     }
 
@@ -99,7 +99,7 @@ impl<D: Disk> Pins<D> {
     }
 
     /// Checks the limits for another pin of `shard`, and drops abandoned pins as far as that helps.
-    pub(super) fn make_room(
+    pub(in crate::store) fn make_room(
         &mut self,
         env: &Env<impl Host>,
         (shard, tenant): (ShardId, Tenant),
@@ -122,7 +122,7 @@ impl<D: Disk> Pins<D> {
     }
 
     /// Restarts the lease of the pin `id` of `shard`, or of [`ALL_SHARDS`]. A lease of 0 drops the pins.
-    pub(super) fn renew(&mut self, now: Now, shard: ShardId, id: PinId, lease_ms: u32) {
+    pub(in crate::store) fn renew(&mut self, now: Now, shard: ShardId, id: PinId, lease_ms: u32) {
         let last = if shard == ALL_SHARDS { ShardId(u32::MAX) } else { shard };
         let ended = self.0.extract_if((shard, id)..=(last, id), |_, pin| {
             if pin.at.id == id {
@@ -134,12 +134,12 @@ impl<D: Disk> Pins<D> {
     }
 
     /// Frees the memtables of the pins at whose index `shard` has just been flushed.
-    pub(super) fn on_flushed(&self, shard: ShardId) {
+    pub(in crate::store) fn on_flushed(&self, shard: ShardId) {
         self.0.range(of_shard(shard)).for_each(|(_, pin)| pin.view.adopt_flush(pin.at.index));
     }
 
     /// Drops the pins whose lease has ended, and those whose memory or disk space the store needs.
-    pub(super) fn tick(&mut self, env: &Env<impl Host>, lacks_space: bool, counters: &mut StoreCounters) {
+    pub(in crate::store) fn tick(&mut self, env: &Env<impl Host>, lacks_space: bool, counters: &mut StoreCounters) {
         let now_ns = env.timing.iteration_start().boot_ns;
         counters.pins_expired += self.remove_if(|pin| now_ns >= pin.renewed_ns + u64::from(pin.lease_ms) * 1_000_000);
         let before = self.len();
@@ -157,7 +157,7 @@ impl<D: Disk> Pins<D> {
         }
     }
 
-    pub(super) fn usage(&self, env: &Env<impl Host>) -> PinUse {
+    pub(in crate::store) fn usage(&self, env: &Env<impl Host>) -> PinUse {
         let tables: BTreeMap<u64, u64> = self.0.values().flat_map(|pin| pin.view.kept_tables()).collect();
         let memory_bytes = env.engine.kept_memtable_bytes() as u64;
         PinUse { count: self.len() as u64, memory_bytes, disk_bytes: tables.values().sum() }

@@ -8,7 +8,7 @@ use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
 
 /// A request from a handler to the event loop, which dispatches it within the same iteration.
-pub(super) enum Event {
+pub(in crate::store) enum Event {
     /// A storage error has occurred after which the store must not serve.
     Failed(StorageError),
     /// This peer has shown that the store has lost writes that it had synced.
@@ -37,7 +37,7 @@ pub(super) enum Event {
 
 /// The reason why a store ends its event loop without a shutdown request.
 #[derive(Clone, Debug)]
-pub(super) enum Exit {
+pub(in crate::store) enum Exit {
     /// The store opens again, after a failure or in the new directory of a reset.
     Reopen,
     /// The store's node was removed from the cluster.

@@ -31,11 +31,11 @@ pub(crate) fn block_slices(blocks: usize) -> impl Iterator<Item = Range<usize>> 
 
 /// Owns the cached blocks of a job's output until the tables are open. If the job fails, the blocks become orphans.
 #[derive(Default)]
-pub(super) struct OutputCache(Option<Arc<BlockSlots>>);
+pub(in crate::tree) struct OutputCache(Option<Arc<BlockSlots>>);
 
 impl OutputCache {
     /// Moves the blocks that `writer` has finished into `cache`, and tells the writer how much room is left.
-    pub(super) fn take_blocks<D: Disk>(&mut self, cache: Option<&BlockCache>, writer: &mut TableWriter<D>) {
+    pub(in crate::tree) fn take_blocks<D: Disk>(&mut self, cache: Option<&BlockCache>, writer: &mut TableWriter<D>) {
         let Some(cache) = cache else { return };
         let (file_number, builder) = writer.number_and_builder();
         for (number, block) in builder.take_copies(cache.fill_bytes_max()) {
@@ -44,13 +44,17 @@ impl OutputCache {
     }
 
     /// Like [`OutputCache::take_blocks`], after the last record of the table.
-    pub(super) fn take_last_blocks<D: Disk>(&mut self, cache: Option<&BlockCache>, writer: &mut TableWriter<D>) {
+    pub(in crate::tree) fn take_last_blocks<D: Disk>(
+        &mut self,
+        cache: Option<&BlockCache>,
+        writer: &mut TableWriter<D>,
+    ) {
         writer.number_and_builder().1.end_block();
         self.take_blocks(cache, writer);
     }
 
     /// Gives `table` its cached blocks.
-    pub(super) async fn hand_over<D: Disk>(&self, cache: &BlockCache, table: &Table<D>) {
+    pub(in crate::tree) async fn hand_over<D: Disk>(&self, cache: &BlockCache, table: &Table<D>) {
         for blocks in block_slices(self.0.as_ref().map_or(0, |_| table.footer().blocks as usize)) {
             cache.adopt(provisional_id(table.table_ref().number), table.cache_ref_shared(), blocks);
             yield_now().await;

@@ -4,8 +4,8 @@ mod url;
 
 #[cfg(doc)]
 use crate::ErrorKind;
-use crate::call_queue::watchdog::Watchdog;
 use crate::client::{Client, TimeLimit};
+use crate::driver::call_queue::watchdog::Watchdog;
 use crate::driver::{self, IoSettings};
 use crate::internal::{Detail, ErrorExt};
 use crate::request::{Async, to_ms};

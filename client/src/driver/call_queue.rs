@@ -8,7 +8,7 @@ mod span;
 pub(crate) mod watchdog;
 
 use crate::client::Admission;
-use crate::clock;
+use crate::driver::clock;
 use crate::driver::readers::Readers;
 use crate::fork::{Process, ProcessLocal};
 use ringkv_net::{Credential, DialError, Stream};

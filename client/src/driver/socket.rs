@@ -3,7 +3,7 @@
 //! The driver reads and writes every socket directly, because a task and a channel per connection would cost more than
 //! the I/O they hand over. Only the lookup, the connect and the handshake run in a separate task.
 
-use crate::call_queue::{ConnectResult, SocketWaker};
+use crate::driver::call_queue::{ConnectResult, SocketWaker};
 use crate::fork::ProcessLocal;
 use bytes::{Buf, Bytes, BytesMut};
 use ringkv_net::tls::Session;
@@ -179,7 +179,7 @@ async fn open(dialer: &Dialer, to: &Address, hello: Hello) -> ConnectResult {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::call_queue;
+    use crate::driver::call_queue;
     use ringkv_session::ConnKey;
     use std::time::Duration;
     use tokio::io::AsyncWriteExt;

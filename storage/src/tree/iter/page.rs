@@ -137,7 +137,7 @@ impl<D: Disk> Page<D> {
     /// With [`PageLimits::keys_only`], the values are empty.
     ///
     /// Returns where the next page starts, or `None` at the end of the range. A page can end early without any row.
-    /// Skipped dead entries count toward a flush or compaction, as for a [`TreeIter`](super::TreeIter).
+    /// Skipped dead entries count toward a flush or compaction, as for a [`TreeIter`](crate::tree::TreeIter).
     ///
     /// # Errors
     /// Fails on a disk error, or if a block or table that the page needs is corrupt or missing. The caller must then

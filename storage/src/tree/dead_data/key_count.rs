@@ -4,9 +4,9 @@
 //! by testing a sample of its keys against the older data. A table knows them once [`Tree::measure_hidden_bytes`] has
 //! run. Until then, only its tombstones are taken to hide anything, as in RocksDB's `estimate-num-keys`.
 
-use super::{FrozenMemtable, LookupKey, Tree, get_from_frozen};
 use crate::disk::Disk;
 use crate::memtable::Memtable;
+use crate::tree::{FrozenMemtable, LookupKey, Tree, get_from_frozen};
 
 /// The number of keys of one memtable that are tested.
 const SAMPLE_KEYS: usize = 128;

@@ -25,16 +25,16 @@ const FLUSH_STALL_NS: u64 = 3_000_000_000;
 /// The age of a WAL write from which the disk is congested, and the time for which optional work then waits, ns.
 const CONGESTED_NS: (u64, u64) = (400_000_000, 15_000_000_000);
 
-pub(super) struct Health {
-    pub(super) monitor: Monitor,
-    pub(super) conditions: Conditions,
+pub(in crate::store) struct Health {
+    pub(in crate::store) monitor: Monitor,
+    pub(in crate::store) conditions: Conditions,
     /// The duration of the last WAL write, if one has ended since the last tick, ns.
-    pub(super) synced_ns: Option<u64>,
+    pub(in crate::store) synced_ns: Option<u64>,
     /// Whether the replicas have caught up since the store opened, and the cluster was redundant. It then stays set, so
     /// that one later failure does not make all nodes unready.
-    pub(super) is_ready: bool,
+    pub(in crate::store) is_ready: bool,
     /// The following times are in boot ns.
-    pub(super) next_tick_ns: u64,
+    pub(in crate::store) next_tick_ns: u64,
     ticked_ns: u64,
     /// The last tick at which a voter may have lacked entries.
     log_needed_ns: u64,
@@ -46,7 +46,7 @@ pub(super) struct Health {
 }
 
 impl Health {
-    pub(super) fn new(now: Now) -> Health {
+    pub(in crate::store) fn new(now: Now) -> Health {
         Health {
             monitor: Monitor::new(now.boot_ns),
             conditions: Conditions::default(),
@@ -61,7 +61,7 @@ impl Health {
     }
 
     /// Returns whether the WAL should keep flushed entries for a voter that is away or behind.
-    pub(super) fn retains_log(&self) -> bool {
+    pub(in crate::store) fn retains_log(&self) -> bool {
         self.ticked_ns < self.log_needed_ns + RETAIN_NS
     }
 
@@ -73,7 +73,13 @@ impl Health {
 impl<H: Host> HealthHandler<'_, H> {
     /// Handles a heartbeat, or the probe of another link than the control link. Returns whether the sender may stay
     /// connected.
-    pub(super) fn on_heartbeat(&mut self, now: Now, from: StoreId, link: Link, body: Bytes) -> Result<bool, WireError> {
+    pub(in crate::store) fn on_heartbeat(
+        &mut self,
+        now: Now,
+        from: StoreId,
+        link: Link,
+        body: Bytes,
+    ) -> Result<bool, WireError> {
         if link != Link::Control {
             self.health.monitor.on_link_data(from, link, body.len() >= PADDED_PROBE_BYTES);
             return Ok(true);
@@ -88,7 +94,7 @@ impl<H: Host> HealthHandler<'_, H> {
     }
 
     /// Runs about 8 times per second, also in a failed store. `lag_ns` is the longest loop lag since the last tick.
-    pub(super) fn health_tick(&mut self, now: Now, lag_ns: u64) {
+    pub(in crate::store) fn health_tick(&mut self, now: Now, lag_ns: u64) {
         self.health.next_tick_ns = Monitor::next_tick_ns(now.boot_ns, self.env.host.random());
         for (peer, link) in self.net.conns.active_links(std::mem::replace(&mut self.health.ticked_ns, now.boot_ns)) {
             self.health.monitor.on_link_data(peer, link, false);

@@ -4,7 +4,7 @@
 
 use crate::error::StorageError;
 use crate::sst::block::Block;
-use crate::tree::block_fetch::FetchBlock;
+use crate::tree::blocks::block_fetch::FetchBlock;
 use crate::util::async_mutex::AsyncMutex;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

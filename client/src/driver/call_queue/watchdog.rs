@@ -6,7 +6,7 @@
 //! knows each call's outcome and cause.
 
 use super::{CallQueue, Interrupted, QueueState, Reason, SlotId, SlotState};
-use crate::clock;
+use crate::driver::clock;
 use crate::fork::PerProcess;
 use ringkv_session::Error;
 use std::mem;

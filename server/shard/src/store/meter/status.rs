@@ -19,7 +19,7 @@ use ringkv_wire::status::Status;
 use ringkv_wire::store_status::{FollowerStatus, LockStatus, ShardStatus, StoreStatus, Usage, named_counters};
 
 impl<H: Host> Store<H> {
-    pub(super) fn view(&self) -> StoreView {
+    pub(in crate::store) fn view(&self) -> StoreView {
         let shards = self.shards.iter().map(|state| {
             let status = state.replica.status();
             ShardView {
@@ -70,7 +70,7 @@ impl<H: Host> Store<H> {
     }
 
     /// Starts a digest of the shard's current state.
-    pub(super) fn digest(&self, shard: ShardId) -> Option<DigestFuture> {
+    pub(in crate::store) fn digest(&self, shard: ShardId) -> Option<DigestFuture> {
         let state = &self.shards[self.shards.slot(shard)?];
         // A failed store may have replaced a tree without updating the replica's applied index.
         let meta = state.replica.digest_meta().filter(|_| self.env.failed.is_none())?;
@@ -78,7 +78,7 @@ impl<H: Host> Store<H> {
     }
 
     /// Returns the counters of the store, its WAL and its replicas.
-    pub(super) fn all_counters(&self) -> CounterMap {
+    pub(in crate::store) fn all_counters(&self) -> CounterMap {
         let rafts = self.shards.iter().map(|state| state.replica.counters());
         let mut all = counters::named(&self.counters, &self.wal.storage.stats(), rafts);
         self.meter.kept_counters().iter().for_each(|(name, count)| *all.entry(name).or_default() += count);
@@ -87,7 +87,7 @@ impl<H: Host> Store<H> {
         all
     }
 
-    pub(super) fn on_status_request(&mut self, reply_to: ReplyTo, request: &[u8]) {
+    pub(in crate::store) fn on_status_request(&mut self, reply_to: ReplyTo, request: &[u8]) {
         let shows_keys = self.net.conns.principal(reply_to.conn).is_some_and(|sender| sender.has(Right::Read));
         let json = if request == StatusRequest::Clock.body() {
             self.env.now().wall_ms.to_string()

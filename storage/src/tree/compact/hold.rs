@@ -30,7 +30,7 @@ impl<D: Disk> Tree<D> {
     }
 
     /// Returns the picker options for a regular compaction of this tree.
-    pub(super) fn compaction_options(&self) -> CompactionOptions {
+    pub(in crate::tree) fn compaction_options(&self) -> CompactionOptions {
         let (hold, dead_data) = (self.state.hold.get(), &self.state.dead_data);
         let (load, log_time_ms) = (dead_data.load.get(), dead_data.expiry_time_ms.get());
         CompactionOptions { hold, load, log_time_ms, ..self.engine.compaction_options() }
