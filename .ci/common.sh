@@ -10,7 +10,9 @@ out=$(mktemp -d)
 as_root=()
 [ "$(id -u)" = 0 ] || ! sudo -n true 2>/dev/null || as_root=(sudo -n)
 
-step_title='' step_start=0 step_times=()
+step_title='' step_start=0 step_times=() failed_checks=0
+# The process group of a script that runs beside this one.
+background=
 
 # step TITLE: ends the current step, and starts the next one.
 step() {
@@ -25,12 +27,31 @@ end_step() {
     local seconds=$((SECONDS - step_start))
     echo "-- took $seconds s"
     step_times+=("$(printf '%6d s  %-6s  %s' "$seconds" "$1" "$step_title")")
+    step_title=
+}
+
+# check TITLE COMMAND..: runs a step whose failure does not end the script. The script must end with `end_checks`.
+check() {
+    step "$1"
+    if "${@:2}"; then
+        end_step ok
+    else
+        end_step FAILED
+        failed_checks=$((failed_checks + 1))
+    fi
+}
+
+# end_checks: fails if a `check` has failed.
+end_checks() {
+    [ "$failed_checks" = 0 ] || { echo "$failed_checks checks failed"; exit 1; }
+    echo "all checks passed"
 }
 
 # finish: prints the durations of all steps when the script exits, also after a failure.
 finish() {
     local status=$? result=ok
     [ "$status" = 0 ] || result=FAILED
+    [ -z "$background" ] || kill -- "-$background" 2>/dev/null || true
     end_step "$result"
     printf '\n== steps of %s\n' "$0"
     printf '%s\n' "${step_times[@]}"
@@ -103,9 +124,7 @@ may_skip() {
     echo "skipped: this machine does not allow $1"
 }
 
-# demo TITLE COMMAND..: runs a variant of `kvctl demo`, which fails if an acknowledged write is lost.
+# demo COMMAND..: runs a variant of `kvctl demo`, which fails if an acknowledged write is lost.
 demo() {
-    step "demo: $1"
-    shift
     timeout --kill-after=10 180 "$@" 2>&1 | cat
 }

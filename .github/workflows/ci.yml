@@ -26,7 +26,7 @@ jobs:
           ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request')
           && '["run"]' || '["long", "analysis"]') }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     # The scripts install Debian's packages. The tests need io_uring, namespaces and loop devices, and an init process
     # that reaps orphans.
     container:
