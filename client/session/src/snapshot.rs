@@ -20,7 +20,7 @@ pub const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 /// The timeout of a request that goes to each store, and that not all stores need to answer, ms.
 const STORE_TIMEOUT_MS: u64 = 1_000;
 
-/// The consistency of a set of pins. No level tears an atomic command.
+/// The consistency of a set of pins. No level tears a command within one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PinLevel {
     /// All shards at one instant during the call. It pauses their writes briefly, and every replica keeps a pin.

@@ -132,8 +132,8 @@ enum Command {
     Doctor(doctor::DoctorArgs),
     /// Print the writes to a key, a prefix or a range as JSON lines, until Ctrl-C.
     ///
-    /// A line has the type `put`, `delete` or `cursor`. Pass the last cursor to --cursor to resume without a gap. The
-    /// keyspace must record its changes; see `kvctl keyspace alter --watch`.
+    /// A line has the type `put`, `delete`, `expire` or `cursor`. Pass the last cursor to --cursor to resume without a
+    /// gap. The keyspace must record its changes; see `kvctl keyspace alter --watch`.
     #[command(after_help = watch::EXIT_CODES)]
     Watch(watch::WatchArgs),
     /// Draw the hash ring, and show each node's share of its positions, replicas and leaders.

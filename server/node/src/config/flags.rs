@@ -10,10 +10,10 @@ use std::path::PathBuf;
 /// For a secured cluster, start the first node with --tls, and run `kvctl cluster init --data-dir DIR` on its host.
 /// Start the others with --tls, and with the printed token in $RINGKV_JOIN_TOKEN.
 ///
-/// Exit codes: 0 after a requested shutdown; 1 after a failure at startup or at run time, or if the cluster refuses the
-/// node; 2 if the configuration is invalid; 3 if the node was removed from its cluster or lacks its protocol version,
-/// or if the data directory is inaccessible, locked, corrupt, a copy, of another version, made for more
-/// stores, in use for something else, or deleted while the node runs.
+/// Exit codes: 0 after a requested shutdown; 1 after a failure at startup or at run time, if the data directory is
+/// locked, or if the cluster refuses the node; 2 if the configuration is invalid; 3 if the node was removed from its
+/// cluster or lacks its protocol version, or if the data directory is inaccessible, corrupt, a copy, of another
+/// version, made for more stores, in use for something else, or deleted while the node runs.
 #[derive(Clone, Debug, Default, clap::Parser)]
 #[command(name = "kvnode", version)]
 pub struct Flags {

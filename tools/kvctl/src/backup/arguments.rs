@@ -26,7 +26,7 @@ pub enum BackupCommand {
     /// Back up all keyspaces while the cluster serves. Only the changes since the newest backup are stored.
     ///
     /// The strong keyspaces are read from a snapshot, which pauses writes for a moment. Without one, the backup falls
-    /// back to the level `shard` or `stale`, and says so. No level tears an atomic command.
+    /// back to the level `shard` or `stale`, and says so. Those levels can tear a transaction.
     #[command(after_long_help = HELP)]
     Create(CreateArgs),
     /// List the backups of a location, the oldest first. The command reads only their manifests.
