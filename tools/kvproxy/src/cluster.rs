@@ -351,7 +351,7 @@ impl Caller<'_> {
     }
 
     /// Writes the replies to the batch among `jobs`. Returns the jobs that have failed for a transient cause, and
-    /// whether any has succeeded.
+    /// whether any has succeeded that needed the cluster.
     ///
     /// A job that needs further values has had no effect, and may stay for a later batch: if the outbox has no room for
     /// a reply that is ahead of others, or if the batch has already taken its timeout.
@@ -386,7 +386,7 @@ impl Caller<'_> {
                 Job::Op(op @ (Op::Read(..) | Op::Mget(_) | Op::Exists(_))) => {
                     reader.write_reply(op, self, &mut out).await
                 }
-                _ if writes.next_block_needs_values() && stays(true) => {
+                _ if writes.next_block_needs_values(matches!(job, Job::Exec(_))) && stays(true) => {
                     writes.skip_block_job();
                     continue;
                 }
@@ -394,7 +394,7 @@ impl Caller<'_> {
             };
             match result.map_err(|text| Failure::Text(text.into())) {
                 Ok(()) => {
-                    has_succeeded = true;
+                    has_succeeded |= job.keys().next().is_some();
                     self.reply(queued, Ok(&out));
                 }
                 Err(failure) => {

@@ -9,7 +9,7 @@ mod close;
 pub use close::CloseReason;
 
 use crate::budget::{Pressure, poll_delay};
-use crate::limits::{DEADLOCK_TIMEOUT, EVICTION_TIMEOUT, READ_BYTES, SMALL_BYTES, STALL_TIMEOUT};
+use crate::limits::{DEADLOCK_TIMEOUT, EVICTION_TIMEOUT, READ_BYTES, SLOW_REPLY, SMALL_BYTES, STALL_TIMEOUT};
 use crate::listener::seats::Seat;
 use crate::listener::{Backend, Shared};
 use crate::local::info;
@@ -65,6 +65,8 @@ struct Conn {
     sent: usize,
     /// Set when reading has ended. The connection closes for this reason once all replies are written.
     closing: Option<CloseReason>,
+    /// The client has closed its side while it was waiting for the backend.
+    has_left_early: bool,
     /// `requests` may contain complete commands that have not been dispatched.
     has_input: bool,
     /// The last time that a command was dispatched, or was delayed by the proxy.
@@ -92,6 +94,7 @@ pub async fn serve(
         return error.into();
     }
     let outbox = Outbox::new(id, shared.limits.output_bytes, shared.budget.clone(), shared.metrics.clone());
+    outbox.peer.set(stream.peer_addr().ok().map(|address| address.ip()));
     let now = Instant::now();
     let mut conn = Conn {
         stream,
@@ -104,6 +107,7 @@ pub async fn serve(
         write_buf: Vec::new(),
         sent: 0,
         closing: None,
+        has_left_early: false,
         has_input: false,
         last_command: now,
         last_read: now,
@@ -112,6 +116,7 @@ pub async fn serve(
         shared: shared.clone(),
     };
     let Err(reason) = unless_displaced(seat, pin!(conn.run(drain, seat))).await;
+    let gave_up = conn.gave_up(&reason);
     outbox.close();
     (conn.requests, conn.state) = Default::default();
     shared.budget.update(conn.charged_bytes, 0);
@@ -119,7 +124,7 @@ pub async fn serve(
         // The result does not matter: the connection is closed after a timeout or an error too.
         let _ = tokio::time::timeout(LINGER, conn.linger()).await;
     }
-    reason
+    if gave_up { CloseReason::GaveUp } else { reason }
 }
 
 /// Runs `work`, unless the connection in `seat` must first make room for another.
@@ -202,6 +207,21 @@ impl Conn {
             self.state.session.outage.clear();
         }
         Ok(())
+    }
+
+    fn awaits_backend(&self) -> bool {
+        self.outbox.pending() > 0 && self.write_buf.is_empty()
+    }
+
+    /// Returns whether the connection ends for `reason` because the client has not waited for the cluster.
+    fn gave_up(&self, reason: &CloseReason) -> bool {
+        matches!(self.shared.backend, Backend::Cluster(_))
+            && self.last_read.elapsed() >= SLOW_REPLY
+            && match reason {
+                CloseReason::Done => self.has_left_early,
+                CloseReason::Socket(_) => self.has_left_early || self.awaits_backend(),
+                _ => false,
+            }
     }
 
     fn idle_timeout(&self) -> Duration {
@@ -300,7 +320,7 @@ impl Conn {
         let mut scratch = shared.scratch.borrow_mut();
         let bytes = match self.stream.try_read(&mut scratch) {
             Ok(0) => {
-                self.closing = Some(CloseReason::Done);
+                (self.closing, self.has_left_early) = (Some(CloseReason::Done), self.awaits_backend());
                 return Ok(0);
             }
             read => zero_if_would_block(read)?,

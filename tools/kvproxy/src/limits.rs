@@ -31,8 +31,12 @@ pub const DEADLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Without [`Limits::idle_timeout`], this one applies to a client that has not logged in, has sent part of a command or
 /// has unread replies. It is also the silence after which TCP keepalive checks whether a client's machine is gone.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// A client that leaves before a reply which takes longer than this has probably reached its own timeout.
+pub const SLOW_REPLY: Duration = Duration::from_millis(250);
 /// Timeout for the `AUTH` and `HELLO` commands that open a server connection.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The stack of each thread that runs scripts. Lua's 200 nested C calls take 1.9 MiB on x86-64, and the default is 2.
+pub const STACK_BYTES: usize = 8 << 20;
 /// Maximum size of one socket read.
 pub const READ_BYTES: usize = 64 << 10;
 /// Timeout for connecting to a Redis server, and for one health probe.

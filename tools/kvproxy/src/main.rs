@@ -17,7 +17,7 @@ use kvproxy::ring::credentials::CredentialArgs;
 use kvproxy::ring::{OnServerDown, Router, servers, show};
 use kvproxy::scrape;
 use kvproxy::tls::Acceptor;
-use kvproxy::workers::Worker;
+use kvproxy::workers::{Worker, new_runtime};
 use ringkv::internal::Endpoint;
 use ringkv_process::signals::{self, ShutdownSignals};
 use ringkv_process::{errln, log, stream};
@@ -69,7 +69,8 @@ struct ClusterArgs {
 
 #[derive(Debug, Args)]
 struct ImportArgs {
-    /// The Redis server, which may also be a URL: `redis://USER:PASSWORD@HOST:PORT`.
+    /// The Redis server, which may also be a URL: `redis://USER:PASSWORD@HOST:PORT`. With `/N` at the end of the URL,
+    /// only database N is copied.
     #[arg(long, value_name = "HOST:PORT")]
     redis: String,
     #[command(flatten)]
@@ -194,20 +195,21 @@ fn print_ring(args: RingArgs) -> anyhow::Result<()> {
 
 /// Runs the import, and returns whether it has copied all keys.
 fn import(args: ImportArgs) -> anyhow::Result<bool> {
-    let servers = args.credentials.apply(vec![args.redis.parse()?])?;
+    let (server, database) = kvproxy::import::split_database(&args.redis);
+    let server = server.parse().ok().context(
+        "invalid --redis (not shown, because it may contain a password): expected host:port or \
+         redis://[user:password@]host[:port][/database]; reach a server that requires TLS through a tunnel",
+    )?;
+    let servers = args.credentials.apply(vec![server])?;
     let Target { endpoint, credential, keyspace } = Target::choose(&args.cluster)?;
     let runtime = new_runtime()?;
     let report = runtime.block_on(async {
         let connected = endpoint.builder(credential).keyspace(&keyspace).connect().await;
         let client = connected.map_err(|error| anyhow!(endpoint.explain(&error)))?;
-        kvproxy::import::run(&servers[0], client, keyspace, print_line).await
+        kvproxy::import::run(&servers[0], database, client, keyspace, print_line).await
     });
     runtime.shutdown_background();
     report.inspect(|report| print_line(report)).map(|report| report.is_complete())
-}
-
-fn new_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the async runtime")
 }
 
 /// The cluster behind the proxy.

@@ -1,6 +1,7 @@
 //! The proxy's metrics, exported to Prometheus and in part through `INFO`.
 
 use crate::commands::UNSUPPORTED;
+use crate::lock;
 use crate::ring::key_specs;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
@@ -9,9 +10,14 @@ use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use std::borrow::Cow;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
 
 /// The number of names in [`Metrics::refusals`] beyond which further ones that Redis 7.0 lacks count as `other`.
 const REFUSED_NAMES_MAX: u64 = 100;
+/// Maximum length of the part of an error that is logged.
+const REASON_BYTES_MAX: usize = 400;
 
 /// A label set with one name-value pair.
 type Labels = [(&'static str, String); 1];
@@ -34,6 +40,8 @@ pub struct Metrics {
     /// Commands that the proxy does not support or does not know, by `command`.
     pub refusals: Family<Labels, Counter>,
     refused_names: Counter,
+    /// The names that have had a warning, newest first.
+    warned_names: Arc<Mutex<String>>,
     /// Cluster mode: the keys that reads have found, and those that were absent.
     pub lookups: [Counter; 2],
     /// Bytes received from clients.
@@ -77,8 +85,8 @@ impl Metrics {
         self.disconnects.get_or_create(&[("reason", reason.to_owned())]).inc();
     }
 
-    /// Counts the encoded `reply` if it is an error.
-    pub fn record_reply(&self, reply: &[u8]) {
+    /// Counts the encoded `reply` to the client at `peer` if it is an error, and logs a failure of the backend.
+    pub fn record_reply(&self, reply: &[u8], peer: Option<IpAddr>) {
         let Some(text) = reply.strip_prefix(b"-") else { return };
         let kind = match () {
             () if text.starts_with(b"NOTAPPLIED ") => "notapplied",
@@ -86,22 +94,30 @@ impl Metrics {
             () => "other",
         };
         self.errors.get_or_create(&[("kind", kind.to_owned())]).inc();
-        self.record_refusal(reply);
+        if kind != "other" {
+            // Some libraries hide these errors from the application. The log's rate limit bounds the lines.
+            tracing::warn!("a command has failed with \"{}\"", reason_of(text));
+        }
+        self.record_refusal(reply, peer);
     }
 
     /// Counts the command that the encoded `reply` refuses, if it is such an error. Logs the first of each name.
-    pub fn record_refusal(&self, reply: &[u8]) {
+    pub fn record_refusal(&self, reply: &[u8], peer: Option<IpAddr>) {
         let Some(name) = refused_name(reply) else { return };
         let mut labels = [("command", name)];
         if self.refusals.get(&labels).is_none() {
-            let name = &mut labels[0].1;
+            let (name, from) = (&mut labels[0].1, peer.map_or(String::new(), |peer| format!(" at {peer}")));
             if self.refused_names.inc() >= REFUSED_NAMES_MAX && key_specs::spec(name.as_bytes()).is_none() {
                 *name = "other".into();
             } else if reply.starts_with(b"-ERR") {
                 // Libraries try newer commands when they connect, and do without them.
-                tracing::info!("a client has sent {name}, which Redis 7.0 or the proxy does not know");
+                tracing::info!("a client{from} has sent {name}, which Redis 7.0 or the proxy does not know");
             } else {
-                tracing::warn!("refused {name}, which is not supported as a client uses it; check that application");
+                let reason = reason_of(&reply[1..]);
+                // Of the warnings that the rate limit suppresses, the log shows only the last. That names the others.
+                let mut names = lock(&self.warned_names);
+                names.insert_str(0, &format!(" {name}"));
+                tracing::warn!("a client{from} got \"{reason}\"; check that application (refused so far:{names})");
             }
         }
         self.refusals.get_or_create(&labels).inc();
@@ -113,6 +129,12 @@ impl Metrics {
         keys.for_each(|exists| counts[usize::from(!exists)] += 1);
         self.lookups.iter().zip(counts).filter(|(_, count)| *count > 0).for_each(|(all, count)| _ = all.inc_by(count));
     }
+}
+
+/// Returns the first clause of the error `text`, for the log. The advice after it may name a key.
+fn reason_of(text: &[u8]) -> Cow<'_, str> {
+    let start = &text[..text.len().min(REASON_BYTES_MAX)];
+    String::from_utf8_lossy(start.split(|byte| b";\r".contains(byte)).next().unwrap_or_default())
 }
 
 /// Returns the name of the command that the encoded `reply` refuses. Text that does not look like a name could be a
@@ -159,7 +181,7 @@ mod tests {
     fn errors_are_counted_by_kind() {
         let (metrics, registry) = Metrics::new();
         for reply in [&b"-UNKNOWN x\r\n"[..], b"-NOTAPPLIED x\r\n", b"-ERR x\r\n", b"-WRONGTYPE x\r\n", b"+OK\r\n"] {
-            metrics.record_reply(reply);
+            metrics.record_reply(reply, None);
         }
         let page = render(&registry);
         for line in [

@@ -14,6 +14,7 @@ use crate::resp::replies::Reply;
 use crate::ring::fan_out::Gather;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -73,6 +74,8 @@ pub struct Outbox {
     pub value_sizes: Cell<ValueSizes>,
     /// While this is set, the replies of new slots are discarded.
     pub muted: Cell<bool>,
+    /// The client's address, for the log.
+    pub peer: Cell<Option<IpAddr>>,
     /// The proxy's counters.
     pub metrics: Rc<Metrics>,
     client: u64,
@@ -116,8 +119,8 @@ struct Inner {
 impl Outbox {
     /// Creates the outbox of the connection with the ID `client`. It accepts commands until `max_bytes` are buffered.
     pub fn new(client: u64, max_bytes: usize, budget: Arc<MemoryBudget>, metrics: Rc<Metrics>) -> Rc<Outbox> {
-        let (inner, wake, value_sizes, muted) = Default::default();
-        Rc::new(Outbox { inner, wake, value_sizes, muted, client, max_bytes, budget, metrics })
+        let (inner, wake, value_sizes, muted, peer) = Default::default();
+        Rc::new(Outbox { inner, wake, value_sizes, muted, peer, client, max_bytes, budget, metrics })
     }
 
     /// Returns whether the client may dispatch another command. It always may if nothing is pending or buffered.
@@ -274,7 +277,7 @@ impl Outbox {
                 &combined[..]
             }
         };
-        self.metrics.record_reply(bytes);
+        self.metrics.record_reply(bytes, self.peer.get());
         inner.expected_bytes -= slot.expected_bytes;
         if let Some(value_bytes) = bytes.len().checked_div(slot.values) {
             self.record_values(slot.values, value_bytes);

@@ -4,6 +4,7 @@
 //! therefore never crosses threads. The first worker runs on the listener's thread.
 
 use crate::conn::{self, CloseReason};
+use crate::limits::STACK_BYTES;
 use crate::listener::seats::Seat;
 use crate::listener::{Backend, Global, Shared};
 use anyhow::Context;
@@ -59,7 +60,7 @@ impl Worker {
         const CANNOT_START: &str = "cannot start a worker thread; lower --threads";
         let ((queue, accepted), (ready, started)) = (mpsc::unbounded_channel(), oneshot::channel());
         let worker = Worker { queue, clients: Arc::default(), global: global.clone() };
-        let thread = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        let thread = move || match new_runtime() {
             Err(error) => drop(ready.send(Err(error).context(CANNOT_START))),
             Ok(runtime) => LocalSet::new().block_on(&runtime, async {
                 match connect().await {
@@ -71,7 +72,11 @@ impl Worker {
                 }
             }),
         };
-        std::thread::Builder::new().name("worker".into()).spawn(thread).context(CANNOT_START)?;
+        std::thread::Builder::new()
+            .name("worker".into())
+            .stack_size(STACK_BYTES)
+            .spawn(thread)
+            .context(CANNOT_START)?;
         started.await.context(CANNOT_START)?.map(|()| worker)
     }
 
@@ -90,6 +95,15 @@ impl Worker {
         // The worker outlives its handle, so the send cannot fail.
         drop(self.queue.send((stream, client)));
     }
+}
+
+/// Creates the runtime of one thread.
+///
+/// # Errors
+/// If the process lacks the file descriptors.
+pub fn new_runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().thread_stack_size(STACK_BYTES).build();
+    runtime.context("cannot start the async runtime")
 }
 
 async fn run(shared: Rc<Shared>, mut accepted: mpsc::UnboundedReceiver<(TcpStream, Client)>) {
@@ -116,6 +130,7 @@ async fn serve_client(stream: TcpStream, client: Client, shared: Rc<Shared>) {
         CloseReason::Done | CloseReason::Socket(_) => tracing::debug!("client {id} at {from} left: {reason}"),
         // A TCP health check closes its connection in silence.
         CloseReason::Handshake(ref error) if error.kind() == std::io::ErrorKind::UnexpectedEof => return,
+        CloseReason::GaveUp => tracing::warn!("a client at {} has left: {reason}", from.ip()),
         CloseReason::Idle => tracing::info!("disconnected a client at {}: {reason}", from.ip()),
         _ => tracing::warn!("disconnected a client at {}: {reason}", from.ip()),
     }

@@ -352,8 +352,11 @@ impl WriteResults<'_> {
     }
 
     /// Returns whether the next job that is in a block has not run yet.
-    pub fn next_block_needs_values(&self) -> bool {
-        self.places.as_slice().first().is_some_and(|(at, _)| matches!(self.blocks[*at].1, Ok(Progress::NeedsValues)))
+    pub fn next_block_needs_values(&self, is_exec: bool) -> bool {
+        self.places.as_slice().first().is_some_and(|(at, _)| {
+            let (block, progress) = &self.blocks[*at];
+            matches!(progress, Ok(Progress::NeedsValues)) || (!is_exec && must_split(block, progress))
+        })
     }
 
     /// Passes over the next job that is in a block.
@@ -375,15 +378,23 @@ impl WriteResults<'_> {
     ) -> Result<(), String> {
         let Some((block_at, job_at)) = self.places.next() else { return Ok(()) };
         let (block, progress) = &mut self.blocks[block_at];
-        if matches!(progress, Ok(Progress::NeedsValues)) {
+        let run_alone = async |block: &Block<'_>| {
             let run = async |database: &Database| block.run_with_values(caller, database).await;
-            *progress = Box::pin(caller.cluster.databases.with(caller.database, run)).await.map(Progress::Done);
+            Box::pin(caller.cluster.databases.with(caller.database, run)).await
+        };
+        if matches!(progress, Ok(Progress::NeedsValues)) {
+            *progress = run_alone(block).await.map(Progress::Done);
+        }
+        if !is_exec && must_split(block, progress) {
+            let replies = run_alone(&Block { ops: vec![block.ops[job_at]], watches: &[] }).await;
+            *out = replies.map_err(|failure| failure.text())?.and_then(|mut replies| replies.pop()).unwrap_or_default();
+            return Ok(());
         }
         match progress.as_mut().map_err(|failure| failure.text())? {
             Progress::Done(Some(replies)) if is_exec => {
                 write::array(out, replies.len());
                 for reply in replies.drain(..) {
-                    caller.cluster.metrics.record_refusal(&reply);
+                    caller.cluster.metrics.record_refusal(&reply, caller.outbox.peer.get());
                     out.extend_from_slice(&reply);
                 }
             }
@@ -422,6 +433,12 @@ impl WriteResults<'_> {
     fn index_of(&self, key: &Bytes) -> Option<usize> {
         self.accesses.get(&key[..]).map(|(_, at)| *at)
     }
+}
+
+/// Returns whether the pipelined commands that have joined `block` must run one by one. A refusal of the block may be
+/// due to one of them, such as a write without the right to it, or to their size together.
+fn must_split(block: &Block<'_>, progress: &Result<Progress, Failure>) -> bool {
+    block.ops.len() > 1 && progress.as_ref().is_err_and(|failure| failure.had_no_effect() && !failure.is_transient())
 }
 
 /// Combines the per-key errors of a write to `keys` keys into the command's result.

@@ -114,8 +114,9 @@ impl Session {
         now_ms: i64,
         has_memory: bool,
     ) -> Result<Dispatch, String> {
+        let database = self.database;
         let parse = || match words {
-            [name, args @ ..] if is_script_command(name) => scripts.parse(name, args).map(Request::Op),
+            [name, args @ ..] if is_script_command(name) => scripts.parse(name, args, database).map(Request::Op),
             _ => parse(words, now_ms),
         };
         let is = |name: &str| words.first().is_some_and(|first| first.eq_ignore_ascii_case(name.as_bytes()));

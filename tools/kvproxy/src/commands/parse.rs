@@ -154,7 +154,7 @@ impl Times<'_> {
         };
         match expiry {
             Some(expiry) if expiry.remaining_ms(self.now_ms) <= Some(TTL_MS_MAX as i64) => Ok(expiry),
-            Some(_) => Err(format!("{}: a TTL is at most 100 years; omit it to keep the key", self.invalid())),
+            Some(_) => Err(unsupported(self.command, "with a TTL above 100 years; omit it to keep the key")),
             None => Err(self.invalid()),
         }
     }
@@ -282,6 +282,8 @@ fn refusal(name: &[u8], args: &[&[u8]]) -> String {
         wrong_arguments(name)
     } else if name.eq_ignore_ascii_case(b"CLUSTER") {
         NO_CLUSTER.into()
+    } else if name.eq_ignore_ascii_case(b"WAIT") {
+        unsupported(name, "by a ringkv cluster, which replicates each write before the reply; omit it")
     } else if key_specs::spec(name).is_some() {
         unsupported(name, "by a ringkv cluster, which has only the commands on strings; use Valkey for the others")
     } else {

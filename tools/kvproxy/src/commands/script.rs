@@ -53,6 +53,8 @@ pub struct Call {
     pub args: Vec<Bytes>,
     /// Whether the script runs, and may write.
     pub mode: Mode,
+    /// The database of the keys.
+    pub database: u8,
 }
 
 impl Call {
@@ -130,18 +132,18 @@ pub struct Scripts<'a> {
 }
 
 impl Scripts<'_> {
-    /// Parses the [script command](is_script_command) `name`, and applies its effect on the cache.
+    /// Parses the [script command](is_script_command) `name` in `database`, and applies its effect on the cache.
     ///
     /// # Errors
     /// Those of [`parse`](super::parse::parse), and a refusal if scripts are turned off.
-    pub fn parse(self, name: &[u8], args: &[&[u8]]) -> Result<Op, String> {
+    pub fn parse(self, name: &[u8], args: &[&[u8]], database: u8) -> Result<Op, String> {
         if self.cache.is_none() {
             return Err(unsupported(name, "by this proxy, which runs with --no-scripts"));
         }
         let name = name.to_ascii_uppercase();
         let op = match (&name[..], args) {
             (b"SCRIPT", [subcommand, args @ ..]) => self.parse_subcommand(subcommand, args)?,
-            (_, [script, count, rest @ ..]) => self.parse_call(&name, script, count, rest),
+            (_, [script, count, rest @ ..]) => self.parse_call(&name, script, count, rest, database),
             _ => return Err(wrong_arguments(&name)),
         };
         let op = op.unwrap_or_else(|text| Op::Reply(write::error_reply(&text).into()));
@@ -172,7 +174,7 @@ impl Scripts<'_> {
         Ok(script)
     }
 
-    fn parse_call(self, name: &[u8], script: &[u8], count: &[u8], rest: &[&[u8]]) -> Result<Op, String> {
+    fn parse_call(self, name: &[u8], script: &[u8], count: &[u8], rest: &[&[u8]], database: u8) -> Result<Op, String> {
         let is_digest = name.starts_with(b"EVALSHA");
         if is_digest && script.len() != 40 {
             return Err(NO_SCRIPT.into());
@@ -183,7 +185,7 @@ impl Scripts<'_> {
         let script = if is_digest { self.find(script).ok_or(NO_SCRIPT)? } else { self.add(script)? };
         let mode = if name.ends_with(b"_RO") || script.has_no_writes { Mode::ReadOnly } else { Mode::ReadWrite };
         let [keys, args] = [keys, args].map(|words| words.iter().map(|word| Bytes::copy_from_slice(word)).collect());
-        Ok(Op::Script(Arc::new(Call { script, keys, args, mode })))
+        Ok(Op::Script(Arc::new(Call { script, keys, args, mode, database })))
     }
 
     /// The outer error aborts a transaction.
@@ -192,7 +194,7 @@ impl Scripts<'_> {
         let mut out = Vec::new();
         match (&given.to_ascii_uppercase()[..], args) {
             (b"LOAD", [text]) => {
-                let call = |script| Call { script, keys: Vec::new(), args: Vec::new(), mode: Mode::Load };
+                let call = |script| Call { script, keys: Vec::new(), args: Vec::new(), mode: Mode::Load, database: 0 };
                 return Ok(self.add(text).map(|script| Op::Script(Arc::new(call(script)))));
             }
             (b"EXISTS", [_, ..]) => {

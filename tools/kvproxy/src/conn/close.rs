@@ -36,6 +36,12 @@ pub enum CloseReason {
          raise --total-buffer-mib"
     )]
     Memory,
+    /// Cluster mode: the client closed its connection while a command was waiting for the cluster.
+    #[error(
+        "it did not wait for a slow reply; a command that it sends again may be applied twice, \
+         so give it a longer timeout than --timeout-ms"
+    )]
+    GaveUp,
     /// The TLS handshake failed or timed out.
     #[error("its TLS handshake failed ({0}); let it use TLS 1.3 and trust the CA of --tls-dir")]
     Handshake(io::Error),
@@ -55,6 +61,7 @@ impl CloseReason {
             CloseReason::Idle => "idle",
             CloseReason::NotReading => "not_reading",
             CloseReason::Memory => "memory",
+            CloseReason::GaveUp => "gave_up",
             CloseReason::Socket(_) => "socket",
         })
     }

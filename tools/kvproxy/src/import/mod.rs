@@ -22,6 +22,8 @@ use tokio::net::TcpStream;
 
 /// The `COUNT` of each `SCAN`.
 const PAGE_KEYS: &[u8] = b"1000";
+/// Maximum length of the part of a key that is printed.
+const SHOWN_KEY_BYTES_MAX: usize = 512;
 /// The longest wait for the Redis server, and for the creation of a keyspace.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -48,16 +50,28 @@ impl fmt::Display for Report {
     }
 }
 
-/// Copies each database of `server` into its keyspace, where that of database 0 is named `base`. It calls `print` with
-/// one line for each key that it does not copy.
+/// Splits the number of a database off the end of `url`, if it has the form `redis://SERVER/NUMBER`.
+pub fn split_database(url: &str) -> (&str, Option<u32>) {
+    let split = url.rsplit_once('/').filter(|(server, _)| server.starts_with("redis://"));
+    split.and_then(|(server, number)| Some((server, Some(number.parse().ok()?)))).unwrap_or((url, None))
+}
+
+/// Copies each database of `server`, or `only` one, into its keyspace, where that of database 0 is named `base`. It
+/// calls `print` with one line for each key that it does not copy.
 ///
 /// # Errors
 /// If the server or the cluster fails. The keys that were copied stay, and the import may be repeated.
-pub async fn run(server: &Server, client: Client, base: String, print: impl Fn(String)) -> anyhow::Result<Report> {
+pub async fn run(
+    server: &Server,
+    only: Option<u32>,
+    client: Client,
+    base: String,
+    print: impl Fn(String),
+) -> anyhow::Result<Report> {
     let stream = dial::connect(server, Version::Two).await;
     let stream = stream.with_context(|| format!("cannot connect to the Redis server {}", server.name))?;
     let mut import = Import { stream, database: 0, report: Report::default(), print };
-    match import.copy_all(&Databases::new(client, base, TIMEOUT)).await {
+    match import.copy_all(only, &Databases::new(client, base, TIMEOUT)).await {
         Ok(()) => Ok(import.report),
         Err(error) => Err(error.context(format!("the import has stopped after {} strings", import.report.copied))),
     }
@@ -108,10 +122,23 @@ impl<P: Fn(String)> Import<P> {
         result.map(|()| found).context("cannot read from the Redis server")
     }
 
-    async fn copy_all(&mut self, databases: &Databases) -> anyhow::Result<()> {
-        let info = self.ask(&[b"INFO", b"keyspace"]).await?;
+    /// Returns the databases that have keys. Fails if the server is a proxy that does not tell.
+    async fn list_databases(&mut self) -> anyhow::Result<Vec<u32>> {
+        let info = String::from_utf8_lossy(&self.ask(&[b"INFO"]).await?).into_owned();
         let number = |line: &str| line.strip_prefix("db")?.split_once(':')?.0.parse::<u32>().ok();
-        for number in String::from_utf8_lossy(&info).lines().filter_map(number) {
+        let numbers = Vec::from_iter(info.lines().filter_map(number));
+        if numbers.is_empty() && (info.contains("\nkvproxy_version:") || self.ask(&[b"DBSIZE"]).await? != b":0\r\n") {
+            bail!("the server does not list its databases; name one, as in --redis redis://HOST:PORT/0");
+        }
+        Ok(numbers)
+    }
+
+    async fn copy_all(&mut self, only: Option<u32>, databases: &Databases) -> anyhow::Result<()> {
+        let numbers = match only {
+            Some(number) => vec![number],
+            None => self.list_databases().await?,
+        };
+        for number in numbers {
             // A node of Redis Cluster has no `SELECT`.
             if std::mem::replace(&mut self.database, number) != number {
                 self.ask(&[b"SELECT", number.to_string().as_bytes()]).await?;
@@ -148,7 +175,9 @@ impl<P: Fn(String)> Import<P> {
     }
 
     fn skip(&mut self, key: &[u8], reason: &str) {
-        (self.print)(format!("not copied: database {}, {reason}: {}", self.database, key.escape_ascii()));
+        let (start, rest) = key.split_at(key.len().min(SHOWN_KEY_BYTES_MAX));
+        let ellipsis = if rest.is_empty() { "" } else { "..." };
+        (self.print)(format!("not copied: database {}, {reason}: {}{ellipsis}", self.database, start.escape_ascii()));
         *self.report.skipped.entry(reason.to_owned()).or_default() += 1;
     }
 

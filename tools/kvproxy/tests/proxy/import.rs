@@ -10,13 +10,14 @@ fn import_copies_strings_with_their_ttls_and_lists_the_other_keys() {
     let Some(redis) = Redis::start_with(&["--requirepass", "secret", "--databases", "20"]) else { return };
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("import", &[]);
-    let import = |password: &str| {
+    let import_from = |source: &str, password: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kvproxy"));
-        command.args(["import", "--redis", &redis.address.to_string(), "--keyspace", "import"]);
+        command.args(["import", "--redis", source, "--keyspace", "import"]);
         let output = command.args(["--seeds", &cluster.seeds[0]]).env("KVPROXY_REDIS_PASSWORD", password).output();
         let output = output.unwrap();
         (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     };
+    let import = |password: &str| import_from(&redis.address.to_string(), password);
     let change = |lines: &str| Client::connect(redis.address).request_and_quit(&format!("AUTH secret\r\n{lines}"));
     let many: String = (0..2500).map(|number| format!("SET n{number} {number}\r\n")).collect();
     change(&format!(
@@ -27,6 +28,11 @@ fn import_copies_strings_with_their_ttls_and_lists_the_other_keys() {
     client.assert_reply("MGET n2499 \"\\x00\\xff\" empty", "*3\r\n$4\r\n2499\r\n$4\r\na\r\nb\r\n$0\r\n\r\n");
     assert!((4000..=5000).contains(&client.request("TTL \"\\x00\\xff\"")[1..].parse().unwrap()));
     client.assert_reply("TTL n1\r\nDBSIZE\r\nSELECT 3\r\nSTRLEN large", ":-1\r\n:2702\r\n+OK\r\n:5000001\r\n");
+    // The `INFO` of a proxy lists no database.
+    let (code, text) = import_from(&proxy.address.to_string(), "");
+    assert!(code == 2 && text.contains("does not list its databases"), "{text}");
+    let only_one = import_from(&format!("redis://{}/3", proxy.address), "");
+    assert_eq!(only_one, (0, "copied 1 strings, 0 of them with a TTL\n".into()));
 
     change(
         "FLUSHALL\r\nSET a 1\r\nHSET h f 1\r\nRPUSH l 1\r\nSET '' 1\r\nSETRANGE huge 16777216 x\r\nSELECT 17\r\nSET far 1",
@@ -36,6 +42,8 @@ fn import_copies_strings_with_their_ttls_and_lists_the_other_keys() {
         assert!(text.contains(&format!("not copied: database {line}\n")), "{text}");
     }
     assert!(code == 1 && text.contains("copied 1 strings") && text.matches("skipped 1 keys").count() == 5, "{text}");
+    let only_first = import_from(&format!("redis://{}/0", redis.address), "secret").1;
+    assert!(only_first.contains("copied 1 strings") && !only_first.contains("far"), "{only_first}");
     let (code, text) = import("wrong");
     assert!(code == 2 && text.contains("WRONGPASS"), "{text}");
 }

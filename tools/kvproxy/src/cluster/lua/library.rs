@@ -5,8 +5,8 @@ use super::pattern::{self, Search};
 use super::{json, values};
 use crate::commands::interpret::Workspace;
 use crate::commands::parse::parse;
-use crate::commands::script::sha1_hex;
-use crate::commands::{Op, Request, UNSUPPORTED, unsupported};
+use crate::commands::script::{Call, Mode, sha1_hex};
+use crate::commands::{Op, Request, UNSUPPORTED, integer, unsupported};
 use crate::local::REDIS_VERSION;
 use crate::resp::{Version, write};
 use crate::ring::printable;
@@ -38,21 +38,23 @@ pub struct Host {
     pub failed_line: Cell<Option<usize>>,
     workspace: RefCell<Option<Workspace>>,
     is_read_only: Cell<bool>,
+    database: Cell<u8>,
 }
 
 impl Host {
     pub fn new(budget: Budget) -> Host {
-        let (version, failed_line, workspace, is_read_only) = Default::default();
-        Host { budget, version, failed_line, workspace, is_read_only }
+        let (version, failed_line, workspace, is_read_only, database) = Default::default();
+        Host { budget, version, failed_line, workspace, is_read_only, database }
     }
 
-    /// Begins a run on the keys of `workspace`.
-    pub fn begin(&self, workspace: Workspace, is_read_only: bool) {
+    /// Begins the run of `call` on the keys of `workspace`.
+    pub fn begin(&self, workspace: Workspace, call: &Call) {
         self.budget.restart();
         self.version.set(Version::Two);
         self.failed_line.set(None);
         self.workspace.replace(Some(workspace));
-        self.is_read_only.set(is_read_only);
+        self.is_read_only.set(call.mode == Mode::ReadOnly);
+        self.database.set(call.database);
     }
 
     /// Ends the run, and returns its keys.
@@ -99,8 +101,8 @@ impl Host {
         let mut bytes = op.padding_bytes();
         for key in op.keys() {
             bytes += workspace.value_bytes(key).ok_or_else(|| {
-                let text = format!("ERR the script uses the undeclared key '{}'; pass it in KEYS", printable(key));
-                self.budget.stop(Stop::Refused(text))
+                let detail = format!("with an undeclared key; pass '{}' in KEYS", printable(key));
+                self.budget.stop(Stop::Refused(unsupported(b"EVAL", &detail)))
             })?;
         }
         self.budget.charge(bytes / BYTES_PER_STEP)?;
@@ -121,7 +123,14 @@ impl Host {
                     write::bulk(&mut out, part.to_string().as_bytes());
                 }
             }
-            (b"SELECT" | b"INFO" | b"COMMAND", _) => return Err(self.refuse_command(&name)),
+            (b"SELECT", [number]) if integer(number) == Some(self.database.get().into()) => {
+                write::simple(&mut out, "OK");
+            }
+            (b"SELECT", _) => {
+                let text = unsupported(&name, "in a script, except for the database of its connection");
+                return Err(self.budget.stop(Stop::Refused(text)));
+            }
+            (b"INFO" | b"COMMAND", _) => return Err(self.refuse_command(&name)),
             _ if NOT_IN_SCRIPTS.split_whitespace().any(|known| known.as_bytes() == name) => {
                 write::error(&mut out, "ERR This Redis command is not allowed from script");
             }

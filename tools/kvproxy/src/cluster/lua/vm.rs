@@ -39,7 +39,7 @@ impl Vm {
         let out_of_memory = Stop::Limit(Limit::Memory);
         let mut vm = kept.take().map_or_else(|| Vm::new(limits), Ok).map_err(|_| out_of_memory.clone())?;
         let version = workspace.context().version;
-        vm.host.begin(workspace, call.mode == Mode::ReadOnly);
+        vm.host.begin(workspace, call);
         let result = vm.evaluate(call, version);
         vm.host.budget.stopped().map_or(Ok(()), Err)?;
         // The prelude catches the errors of the script, so only the allocator can have failed.

@@ -38,7 +38,7 @@ fn check_refusals(client: &mut Client) {
     assert!(client.request("WATCH ''").starts_with("-ERR key is 0 bytes"));
     client.assert_reply("MULTI\r\nSET a 1", "+OK\r\n+QUEUED\r\n");
     assert!(client.request("EXEC").starts_with("-EXECABORT "));
-    assert!(client.request("SET a 1 EX 9999999999").contains("a TTL is at most 100 years"));
+    assert!(client.request("SET a 1 EX 9999999999").starts_with("-UNSUPPORTED SET is not supported with a TTL above"));
     assert!(client.request("SETRANGE a 16777216 x").starts_with("-ERR string exceeds maximum allowed size"));
     client.assert_reply("EXISTS a b", ":0\r\n");
 }

@@ -195,6 +195,8 @@ fn read_only_token_runs_transactions_and_scripts_that_only_read() {
         ),
         ("EVAL \"return redis.call('mget', unpack(KEYS))\" 2 {t}a {t}b", "*2 $1 1 $1 2"),
         ("EVAL \"return redis.call('incr', KEYS[1])\" 1 {t}a\r\nGET {t}a", "-NOPERM $1 1"),
+        // These commands join one block.
+        ("EVAL 'return 5' 1 {t}a\r\nINCR {t}a\r\nEVAL \"return redis.call('get', KEYS[1])\" 1 {t}a", ":5 -NOPERM $1 1"),
     ] {
         assert_eq!(pipeline(&proxy, &[as_reader, commands]), format!("+OK {expected}"));
     }
@@ -214,6 +216,8 @@ fn tokens_share_no_scripts_and_no_commits() {
     assert_eq!(pipeline(&proxy, &[as_writer, run]), "+OK :1");
     let increment = "EVAL \"return redis.call('incr', KEYS[1])\" 1 hot";
     assert!(pipeline(&proxy, &[as_reader, "SELECT 1", increment]).ends_with(" -NOPERM"));
+    let select = [0, 1].map(|number| format!("EVAL \"return redis.pcall('select', {number})\" 0"));
+    assert_eq!(pipeline(&proxy, &[as_writer, "SELECT 1", &select[0], &select[1]]), "+OK +OK -UNSUPPORTED +OK");
 
     let mut clients = Vec::from_iter([as_writer, as_reader].repeat(4).into_iter().map(|login| {
         let mut client = proxy.connect();

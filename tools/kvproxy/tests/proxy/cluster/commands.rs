@@ -101,7 +101,9 @@ fn refusals_have_their_own_code_and_are_logged_and_counted_by_name() {
     ] {
         (0..2).for_each(|_| proxy.connect().assert_error(line, error));
         assert_eq!(proxy.metric(&format!("kvproxy_refused_commands_total{{command=\"{name}\"}}")), 2.0, "{name}");
-        proxy.process.wait_for_log(&format!(" {name}, which "));
+        let logged = error.strip_prefix("-UNSUPPORTED").map(|text| format!("got \"UNSUPPORTED{text}"));
+        let logged = logged.unwrap_or(format!("has sent {name}, which "));
+        proxy.process.wait_for_log(&format!("a client at 127.0.0.1 {logged}"));
     }
     let invented = (0..500).map(|number: u32| {
         format!("X{}\r\n", String::from_iter(number.to_string().bytes().map(|digit| char::from(digit + 17))))
@@ -109,6 +111,10 @@ fn refusals_have_their_own_code_and_are_logged_and_counted_by_name() {
     proxy.connect().request_and_quit(&(invented.collect::<String>() + "hunter2\r\nLPUSH a 1"));
     assert!(proxy.metric("kvproxy_refused_commands_total{command=\"other\"}") > 400.0);
     assert_eq!(proxy.metric("kvproxy_refused_commands_total{command=\"LPUSH\"}"), 1.0);
+    // The log's rate limit allows 5 warnings at once, and shows the last of the others at the exit.
+    proxy.connect().request_and_quit("SADD a 1\r\nZADD a 1 1\r\nSPOP a");
+    proxy.process.signal(rustix::process::Signal::TERM);
+    proxy.process.wait_for_log("refused so far: SPOP ZADD SADD LPUSH ");
     assert!(!proxy.process.log().to_lowercase().contains("hunter2"));
 }
 

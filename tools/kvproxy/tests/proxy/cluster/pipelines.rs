@@ -62,13 +62,16 @@ fn large_replies_that_pass_earlier_commands_are_bounded() {
 fn pipeline_without_a_majority_waits_for_one_timeout() {
     let cluster = Cluster::start();
     let proxy = cluster.proxy(&["--timeout-ms", "500"]);
-    let mut clients = [(); 4].map(|()| proxy.connect());
+    let mut clients = [(); 5].map(|()| proxy.connect());
     clients.iter_mut().for_each(|client| wait_until("the key is read", || client.request("EXISTS a") == ":0"));
     cluster.nodes.nodes()[1..].iter().for_each(|node| cluster.nodes.kill(*node).unwrap());
     wait_until("the leases have ended", || {
         clients[0].send(for_each_number("EXISTS warm:#", 100).as_bytes());
         (0..100).filter(|_| clients[0].read_line().starts_with('-')).count() == 100
     });
+    proxy.connect().send(b"INCR impatient\r\n");
+    // A script without keys succeeds, but says nothing about the cluster.
+    clients[4].send(for_each_number("EVAL 'return 1' 0\r\nSET k# 1\r\nSELECT 0", 10).as_bytes());
     // Each pipeline, its number of replies, and how many of them its first batch can have.
     let pipelines = [
         (for_each_number("SET k# 1\r\nEXPIRE k# 900", 10), 20, 10),
@@ -83,7 +86,11 @@ fn pipeline_without_a_majority_waits_for_one_timeout() {
         let tried = replies.iter().filter(|reply| !reply.starts_with(NOT_SENT)).count();
         assert!((1..=tried_max).contains(&tried), "{lines:.30}: {tried} commands were tried");
     }
+    let replies: Vec<_> = (0..30).map(|_| clients[4].read_line()).collect();
+    assert_eq!(replies.iter().skip(1).step_by(3).filter(|reply| !reply.starts_with(NOT_SENT)).count(), 1);
     assert!(!clients[0].request("SET k 1").starts_with(NOT_SENT), "the next pipeline has its own deadline");
+    proxy.process.wait_for_log("a command has failed with \"NOTAPPLIED deadline");
+    proxy.process.wait_for_log("it did not wait for a slow reply");
 }
 
 #[test]

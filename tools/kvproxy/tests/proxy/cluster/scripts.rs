@@ -1,7 +1,7 @@
 //! Tests of Lua scripts where Redis is no reference: limits, isolation and failures.
 
 use crate::harness::cluster::Cluster;
-use crate::harness::{Client, command};
+use crate::harness::{Client, Proxy, command};
 use ringkv_testbed::wait_until;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -20,19 +20,25 @@ fn script_beyond_a_limit_gets_an_error_and_writes_nothing() {
         ("while true do end", "-ERR the script exceeds 50 million instructions"),
         ("local s = 'x' while true do s = s .. s end", "-ERR the script exceeds 64 MiB of memory"),
         ("return string.find(('a'):rep(50), ('a*'):rep(50) .. 'b')", "-ERR matching a string pattern"),
-        ("return redis.pcall('get', 'other')", "-ERR the script uses the undeclared key 'other'"),
+        (
+            "return redis.pcall('get', 'other')",
+            "-UNSUPPORTED EVAL is not supported with an undeclared key; pass 'other'",
+        ),
         ("return redis.pcall('hset', KEYS[1], 'a', 1)", "-UNSUPPORTED HSET "),
-        ("redis.call('select', 1)", "-UNSUPPORTED SELECT "),
+        ("redis.pcall('select', 1)", "-UNSUPPORTED SELECT "),
         ("redis.call('flushall')", "-UNSUPPORTED FLUSHALL "),
     ] {
         let reply = eval(&mut client, &format!("redis.call('set', KEYS[1], 1) {script}"));
         assert!(reply.starts_with(error) && reply.ends_with("has written nothing"), "{script}: {reply}");
         client.assert_reply("EXISTS k other", ":0\r\n");
     }
+    assert_eq!(proxy.metric("kvproxy_refused_commands_total{command=\"EVAL\"}"), 1.0);
+    proxy.process.wait_for_log("with an undeclared key\"");
+    assert_eq!(eval(&mut client, "return redis.call('select', 0)"), "+OK");
     let in_transaction =
         "MULTI\r\nINCR k\r\nEVAL \"redis.call('incr', 'k') redis.call('get', 'x')\" 1 k\r\nINCR k\r\nEXEC";
     let replies = proxy.connect().request_and_quit(in_transaction);
-    assert!(replies.contains("*3\r\n:1\r\n-ERR the script uses") && replies.ends_with(":2\r\n+OK\r\n"), "{replies}");
+    assert!(replies.contains("*3\r\n:1\r\n-UNSUPPORTED EVAL") && replies.ends_with(":2\r\n+OK\r\n"), "{replies}");
     assert!(eval(&mut client, "redis.call('incr', KEYS[1]) error('late')").starts_with("-ERR user_script:1: late"));
     let long = "for _ = 1, 1000 do redis.call('incr', KEYS[1]) end return redis.call('incr', KEYS[1])";
     assert_eq!(eval(&mut client, long), ":1004", "the run that was too long for the worker has had no effect");
@@ -46,6 +52,21 @@ fn script_beyond_a_limit_gets_an_error_and_writes_nothing() {
         client.assert_reply("INCR k", &format!(":{}\r\n", count + 1));
     }
     hostile.expect_silence();
+}
+
+/// The smaller default stack stands for a compiler or a CPU that needs larger frames.
+#[test]
+fn deepest_recursion_fits_into_the_stacks_of_all_threads() {
+    let cluster = Cluster::shared();
+    let args = ["--seeds", &cluster.seeds[0], "--threads", "2"];
+    let proxy = Proxy::start_with_env(&args, &[("RUST_MIN_STACK", "1000000")]);
+    for client in &mut [proxy.connect(), proxy.connect()] {
+        for delay in ["", "for _ = 1, 30000 do end"] {
+            let script = format!("{delay} local function f() return (('a'):gsub('a', f)) end f()");
+            client.send(command(&["EVAL", &script, "0"]).as_bytes());
+            assert!(client.read_line().contains("C stack overflow"));
+        }
+    }
 }
 
 /// The timeout is shorter than an election, so the clients get errors.

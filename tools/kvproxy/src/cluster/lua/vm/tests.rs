@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 fn run(vm: &mut Option<Vm>, source: impl AsRef<[u8]>, limits: Limits) -> Result<String, Stop> {
     let script = Arc::new(Script::new(source.as_ref(), sha1_hex(source.as_ref())).unwrap());
-    let call = Call { script, keys: vec!["k".into()], args: Vec::new(), mode: Mode::ReadWrite };
+    let call = Call { script, keys: vec!["k".into()], args: Vec::new(), mode: Mode::ReadWrite, database: 0 };
     let workspace = Workspace::new([("k".into(), None)], Context { version: Version::Two, now_ms: 0 });
     Vm::run(vm, &call, workspace, limits).map(|(reply, _)| String::from_utf8_lossy(&reply).into_owned())
 }
