@@ -335,6 +335,19 @@ mod tests {
         assert!(is_revoked.load(Ordering::Relaxed));
     }
 
+    /// Ed25519 is deterministic. The checksum is that of a proof from an independent implementation.
+    #[test]
+    fn proof_with_an_endorsement_is_that_of_release_0_2() {
+        let nodes = [1, 2].map(|seed| {
+            let node = Member::new(false).unwrap();
+            node.state().secret = Secret::new([seed; 32]).unwrap();
+            node
+        });
+        nodes[0].follow(&map(&nodes, &[1, 2]), NodeId(1));
+        let proof = nodes[0].prove(&[7; 32], Some(&nodes[1].prove(&[0; 32], None)));
+        assert_eq!((proof.len(), ringkv_wire::checksum(&proof)), (202, 0x0eb1_e554));
+    }
+
     #[test]
     fn changed_truncated_and_replayed_proofs_are_refused() {
         let nodes = nodes();

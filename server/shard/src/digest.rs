@@ -104,6 +104,13 @@ mod tests {
         })
     }
 
+    /// Replicas of different releases compare these hashes, and stop if they differ (PROTOCOL.md §6.8).
+    #[test]
+    fn row_hash_is_that_of_release_0_2() {
+        let value = Value { value: "value".into(), version: 7, expiry_ms: 9 };
+        assert_eq!(mix_row(2, KEYS, b"key", &value), 0x72e4_6726_0199_2fce);
+    }
+
     #[test]
     fn digest_depends_on_contents_but_not_on_flushes() {
         let writes = [("a", Some("1")), ("b", Some("2")), ("c", Some("3")), ("a", None)];

@@ -1,15 +1,21 @@
 //! Checks every encoder and decoder against the golden bytes derived from PROTOCOL.md, and against corrupted input.
 //!
-//! The golden bytes are those of release 0.1 apart from the version, and are frozen: see `docs/operate/upgrades.md`.
+//! The golden bytes are those of release 0.2, and are frozen: see `docs/operate/upgrades.md`.
 
 use crate::samples;
 use bytes::Bytes;
 use proptest::prelude::*;
 use ringkv_wire::access::Security;
 use ringkv_wire::codec::WireError;
+use ringkv_wire::command::AbortReason;
+use ringkv_wire::entry::EntryKind;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::StoreId;
+use ringkv_wire::msg::client::StatusRequest;
+use ringkv_wire::msg::lock::TurnKind;
+use ringkv_wire::msg::pin::Refusal;
+use ringkv_wire::msg::query::QueryKind;
 use ringkv_wire::ring::topology::{ClusterMap, ShardState};
 use ringkv_wire::status::Status;
 use std::sync::LazyLock;
@@ -19,31 +25,48 @@ static SAMPLES: LazyLock<Vec<samples::Sample>> = LazyLock::new(samples::all);
 
 #[test]
 fn encoders_produce_the_golden_bytes() {
-    for sample in samples::all().into_iter().chain(samples::queries::samples()) {
+    for sample in samples::frozen() {
         assert_eq!(sample.encoded, sample.golden, "{}", sample.name);
     }
 }
 
 #[test]
 fn decoders_read_the_golden_bytes() {
-    for sample in samples::all().into_iter().chain(samples::queries::samples()) {
+    for sample in samples::frozen() {
         assert_eq!((sample.round_trip)(sample.golden.clone().into()), Ok(sample.golden), "{}", sample.name);
     }
 }
 
 #[test]
-fn codes_of_release_0_1_keep_their_meaning() {
+fn codes_of_release_0_2_keep_their_meaning() {
     let kinds: Vec<String> = Kind::all().map(|kind| format!("{}:{kind:?}", kind as u8)).collect();
     let frozen = "1:Write 2:WriteReply 3:Read 4:ReadReply 5:Map 6:MapReply 7:Status 8:StatusReply 9:Refused 10:Admin \
         11:AdminReply 12:Progress 13:Query 14:QueryReply 16:Peer 17:Snapshot 18:Meta 19:Eventual 20:EventualReply \
-        21:Replication";
+        21:Replication 22:Heartbeat 23:Greeting 24:Transaction";
     assert!(kinds.join(" ").starts_with(frozen), "{kinds:?}");
     let statuses = Status::ALL.map(|status| format!("{status:?}"));
     let frozen = "Ok NotLeader Moved Busy Expired ExpiryWindow StaleSequence DiskFull StoreFailed Unknown Malformed \
         TooLarge Unreadable ResultEvicted UnknownKeyspace Starting IdentityConflict Aborted WrongMode BadQuorum \
-        BadContext ObjectFull Underreplicated NoQuorum ContextAhead Overflow Forbidden";
+        BadContext ObjectFull Underreplicated NoQuorum ContextAhead Overflow Forbidden \
+        PinLost Locked ParticipantDown OverLimit";
     assert!(statuses.join(" ").starts_with(frozen), "{statuses:?}");
     assert!((0..).zip(Status::ALL).all(|(code, status)| status as u8 == code));
+
+    use EntryKind as E;
+    let entries = [E::Empty, E::Operations, E::Configuration, E::AdvanceTime, E::Map, E::Watch, E::Objects, E::Split];
+    assert_eq!(entries.map(|it| it as u8), [1, 2, 3, 4, 5, 6, 7, 8]);
+    assert_eq!([E::Verify, E::Expire, E::Cut, E::Transactions].map(|it| it as u8), [9, 10, 11, 12]);
+    use QueryKind as Q;
+    let queries = [Q::Scan, Q::Watch, Q::Lock, Q::Pin, Q::PinnedScan, Q::Transaction, Q::Validate];
+    assert_eq!(queries.map(|it| it as u8), [1, 2, 3, 4, 5, 6, 7]);
+    use AbortReason as A;
+    let reasons = [A::ConditionFailed, A::NotANumber, A::Overflow, A::ValueTooLarge, A::RangeChanged];
+    assert_eq!(reasons.map(|it| it as u8), [1, 2, 3, 4, 5]);
+    use Refusal as R;
+    let refusals = [R::HeldRecently, R::TooMany, R::NoMemory, R::NoSpace, R::Interrupted, R::Locked];
+    assert_eq!(refusals.map(|it| it as u8), [2, 3, 4, 5, 6, 7]);
+    assert_eq!([TurnKind::Lock, TurnKind::Update, TurnKind::EndUpdate].map(|it| it as u8), [0, 1, 2]);
+    assert_eq!([StatusRequest::Clock.body(), StatusRequest::Usage.body()], [[1], [2]]);
 }
 
 /// A truncated input must either fail to decode or re-encode to exactly the same bytes.

@@ -1,15 +1,15 @@
 //! Checks the status reply and the admin and meta messages against the JSON texts of PROTOCOL.md §6.3, §6.7 and §6.8.
 
-use ringkv_wire::access::{Grant, Right, TokenHash, Trust};
+use ringkv_wire::access::{Grant, NodeKey, Right, TokenHash, TokenInfo, Trust};
 use ringkv_wire::codec::WireError;
 use ringkv_wire::eventual::{EventualSetting, Resolve};
-use ringkv_wire::ids::{NodeId, ReplicaId, ShardId, StoreId};
+use ringkv_wire::ids::{KeyspaceId, NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::limits::ADMIN_REQUEST_BYTES_MAX;
 use ringkv_wire::msg::admin::*;
-use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
+use ringkv_wire::msg::meta::{MetaMessage, RangeDigest, StoreReport};
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::NodeInfo;
-use ringkv_wire::store_status::{Role, ShardStatus, StoreStatus};
+use ringkv_wire::ring::topology::{NodeInfo, NodeProfile};
+use ringkv_wire::store_status::{KeyspaceLoad, KeyspaceSize, Role, ShardStatus, StoreStatus, Usage};
 
 fn text(encode: impl FnOnce(&mut Vec<u8>)) -> String {
     let mut out = Vec::new();
@@ -67,6 +67,13 @@ fn commands() -> Vec<(Command, &'static str)> {
             r#"{"configure":{"replace_after_ms":null,"move_bytes_per_s":null,"paused":true}}"#,
         ),
         (Command::Compact, r#""compact""#),
+        (Command::Verify, r#""verify""#),
+        (
+            Command::DropKeyspace { name: "k".into(), id: Some(KeyspaceId(3)) },
+            r#"{"drop_keyspace":{"name":"k","id":3}}"#,
+        ),
+        (Command::LimitKeyspace { name: "k".into(), bytes: Some(5) }, r#"{"limit_keyspace":{"name":"k","bytes":5}}"#),
+        (Command::EvictLeaders { node: NodeId(2), evicted: true }, r#"{"evict_leaders":{"node":2,"evicted":true}}"#),
         (Command::Plan(vec![Command::Drain(NodeId(2))]), r#"{"plan":[{"drain":2}]}"#),
     ]
 }
@@ -151,7 +158,21 @@ fn admin_requests_match_their_golden_text() {
 fn admin_replies_match_their_golden_text() {
     let (shard, to) = (ShardId::new(1, 2), Some(StoreId::new(4, 1)));
     let running = vec![MoveReport { shard, from: None, to, reason: "missing".into(), bytes: 9, copied_bytes: 3 }];
+    let verified = ShardVerification { shard, keys: 7, differing: to.into_iter().collect(), unchecked: [].into() };
+    let token = TokenInfo::new("t".into(), TokenHash([0xab; 32]), vec![Grant::cluster(Right::Join)]);
+    let token = TokenInfo { joins_left: Some(2), origin: Some(NodeId(3)), pinned_revision: 4, ..token };
     let replies = [
+        (AdminReply::Renew(Ticket { term: 2, issued_ns: 5 }), r#"{"renew":{"term":2,"issued_ns":5}}"#),
+        (
+            AdminReply::Verification(VerificationReport { is_running: true, shards: vec![verified] }),
+            r#"{"verification":{"is_running":true,"shards":[{"shard":16777218,"keys":7,
+                "differing":[{"node":4,"store":1}],"unchecked":[]}]}}"#,
+        ),
+        (
+            AdminReply::Tokens(vec![token]),
+            r#"{"tokens":[{"name":"t","hash":"abababababababababababababababababababababababababababababababab",
+                "grants":["join"],"created_ms":0,"expires_ms":null,"joins_left":2,"origin":3,"pinned_revision":4}]}"#,
+        ),
         (AdminReply::Done { epoch: 9 }, r#"{"done":{"epoch":9}}"#),
         (
             AdminReply::Plan(PlanReport { epoch: 9, unsettled: 1, running, ..PlanReport::default() }),
@@ -167,6 +188,55 @@ fn admin_replies_match_their_golden_text() {
         assert_eq!(text(|out| reply.encode(out)), compact(golden));
         assert_eq!(AdminReply::decode(golden.as_bytes()), Ok(reply));
     }
+}
+
+const SIZE: KeyspaceSize = KeyspaceSize { keyspace: KeyspaceId(3), shard: ShardId(0x0100_0002), bytes: 9 };
+
+fn meta_messages_of_release_0_2() -> [(MetaMessage, &'static str); 4] {
+    let profile = NodeInfo::new(NodeId(5), "db1:7400".parse().expect("a valid address"), 2).profile();
+    let report = StoreReport {
+        profile: Some(NodeProfile { key: Some(NodeKey([0xab; 32])), versions: (10, 11), ..profile }),
+        keyspace_sizes: vec![SIZE],
+        free_bytes: Some(6),
+        awaits_redundancy: true,
+        is_unreliable: true,
+        bytes_if_emptied: Some(7),
+        doubts_map: true,
+        doubts_ids: true,
+        ..StoreReport::default()
+    };
+    let request =
+        AdminRequest { id: 7, command: Command::RecordBackup, ticket: Some(Ticket { term: 2, issued_ns: 5 }) };
+    [
+        (
+            MetaMessage::Report(report),
+            r#"{"report":{"epoch":0,"profile":{"name":"db1:7400","incarnation":5,"address":"db1:7400",
+                "client_address":null,"weight":100,"rack":"","stores":2,"versions":[10,11],
+                "key":"abababababababababababababababababababababababababababababababab"},
+                "reset_token":null,"settled":[],"sizes":[],"keyspace_sizes":[{"keyspace":3,"shard":"s1.2","bytes":9}],
+                "incoming":[],"free_bytes":6,"awaits_redundancy":true,"is_unreliable":true,"bytes_if_emptied":7,
+                "doubts_map":true,"doubts_ids":true}}"#,
+        ),
+        (
+            MetaMessage::Request(request, None),
+            r#"{"request":[{"id":7,"command":"record_backup","ticket":{"term":2,"issued_ns":5}},null]}"#,
+        ),
+        (MetaMessage::Redundant, r#""redundant""#),
+        (
+            MetaMessage::Digest(RangeDigest { shard: ShardId::META, index: 8, dropped: 1, hash: 2 }),
+            r#"{"digest":{"shard":0,"index":8,"dropped":1,"hash":2}}"#,
+        ),
+    ]
+}
+
+#[test]
+fn usage_matches_its_golden_text() {
+    let loads = vec![KeyspaceLoad { keyspace: KeyspaceId(3), reads_per_s: 1.5, writes_per_s: 2.5 }];
+    let usage = Usage { sizes: vec![SIZE], is_measuring: true, loads };
+    let golden = r#"{"sizes":[{"keyspace":3,"shard":"s1.2","bytes":9}],"is_measuring":true,
+        "loads":[{"keyspace":3,"reads_per_s":1.5,"writes_per_s":2.5}]}"#;
+    assert_eq!(serde_json::to_string(&usage).unwrap(), compact(golden));
+    assert_eq!(serde_json::from_str::<Usage>(golden).unwrap(), usage);
 }
 
 #[test]
@@ -205,7 +275,7 @@ fn meta_messages_match_their_golden_text() {
         ),
         (MetaMessage::Reply(7, AdminReply::Done { epoch: 9 }), r#"{"reply":[7,{"done":{"epoch":9}}]}"#),
     ];
-    for (message, golden) in messages {
+    for (message, golden) in messages.into_iter().chain(meta_messages_of_release_0_2()) {
         let golden = format!("\x02{}", compact(golden));
         assert_eq!(text(|out| message.encode(out)), golden);
         assert_eq!(MetaMessage::decode(golden.into()), Ok(message));

@@ -3,10 +3,12 @@
 use proptest::prelude::*;
 use ringkv_core::sessions::{ApplyDecision, ProposeDecision, Sessions};
 use ringkv_core::share::{Shares, Tenant};
+use ringkv_core::transaction::PreparedWrite;
 use ringkv_wire::entry::{OpKind, Operation};
-use ringkv_wire::ids::{ClientId, KeyspaceId};
+use ringkv_wire::ids::{ClientId, KeyspaceId, ShardId};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::status::Status;
+use ringkv_wire::transaction::log::AttemptId;
 
 const ALICE: ClientId = ClientId([1; 16]);
 const BOB: ClientId = ClientId([2; 16]);
@@ -191,6 +193,34 @@ fn charges_end_with_their_results_and_are_not_encoded() {
     (1..=40).for_each(|seq| drop(put(&mut t, BOB, 1, seq, 90_000, 60_000, 40 + seq)));
     assert!(t.has_room(tenant, &none) && !t.has_room(Tenant::CLUSTER, &none));
     assert!(!t.has_room(tenant, &Shares::from_iter([(tenant, 250)])), "proposed operations count");
+}
+
+/// The bytes are written by hand from `storage/FORMAT.md` §5 and §5.2.
+#[test]
+fn table_with_transactions_of_release_0_2_is_read_and_written_alike() {
+    let golden = "
+        05000000
+        01000000 0900000000000000 05000001 0300000000000000 0400000000000000 00000080 0800000000000000 04000000
+            01000000 01000000 61 01000000 00
+            01000000 01000000 62 02000000 01
+            01000000 01000000 63 03000000 02
+            01000000 01000000 64 04000000 03 0700000000000000 01000000 76
+            01000000 02000000 01000000 61 01 01000000 63
+        01000000 0a00000000000000 05000001 0300000000000000 0400000000000000 00000080
+            01000000 06000001 0600000000000000
+        0500000000000000 00000000";
+    let digits = String::from_iter(golden.split_whitespace());
+    let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap();
+    let golden = Vec::from_iter((0..digits.len()).step_by(2).map(byte));
+    let mut table = Sessions::decode(&golden, 1 << 20).unwrap();
+    assert_eq!(table.encode(), golden);
+
+    let (state, keyspace) = (&mut table.transactions, KeyspaceId(1));
+    assert_eq!([b"a", b"b"].map(|key| state.blocks_read(keyspace, key)), [false, true]);
+    assert!(state.blocks_write(KeyspaceId(2), b"b") && state.commit_count() == 1);
+    let writes = state.resolve(AttemptId { number: 9, shard: ShardId::new(1, 5), term: 3, cluster: 4 }, 8);
+    let put = PreparedWrite::Put { value: "v".into(), expiry_ms: 7 };
+    assert_eq!(writes[..], [(keyspace, "c".into(), PreparedWrite::Delete), (keyspace, "d".into(), put)]);
 }
 
 #[test]

@@ -254,3 +254,22 @@ impl<H: Host> IntegrityHandler<'_, H> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A missing field counts as empty, so no other test would notice a new name (FORMAT.md §4.4).
+    #[test]
+    fn lineage_of_release_0_2_is_read_and_written_alike() {
+        let text = r#"{"cluster":[1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1],
+            "history":{"reset_epoch":2,"boots":[{"id":3,"start":1}],"position":9},
+            "seen":[[{"node":2,"store":0},{"reset_epoch":0,"boots":[],"position":4}]],"served":[[[0,1],8]],
+            "rollback":{"position":5,"continued":[[0,2]]},"unjudged":[6,[[0,3]]],
+            "clock_jump":{"step_ms":600000,"system_ms":60000},"diverged":[[0,4]],"outdated":[[0,5]],"to_keep":[[0,6]],
+            "doubted_epoch":7,"shutdown_position":9}"#;
+        let record: Record = serde_json::from_str(text).unwrap();
+        assert_eq!(serde_json::to_string(&record).unwrap(), String::from_iter(text.split_whitespace()));
+        assert_eq!(&MAGIC, b"RKVLIN01");
+    }
+}

@@ -1,4 +1,4 @@
-//! The current programs on a secured cluster and a backup that release 0.1 wrote. See `../cluster-0.1/README.md`.
+//! The current programs on the secured clusters and backups that releases have written. See `../clusters/README.md`.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -11,18 +11,61 @@ use serde_json::{Value, json};
 use crate::data::eventual::{call, read, write};
 use crate::harness::{Cluster, column, json_lines};
 
-const ARCHIVE: &[u8] = include_bytes!("../cluster-0.1/cluster.tar.zst");
 const EXIT_DENIED: i32 = 9;
 
-#[test]
-fn old_cluster_serves_its_data_to_its_credentials_and_accepts_writes() {
-    let mut cluster = unpack();
+/// The release that has written an archive.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+enum Release {
+    V0_1,
+    V0_2,
+}
+
+/// Defines a module with the tests that every archive must pass.
+macro_rules! release_tests {
+    ($module:ident, $release:expr) => {
+        mod $module {
+            use super::*;
+
+            #[test]
+            fn cluster_serves_its_data_to_its_credentials_and_accepts_writes() {
+                check_cluster($release);
+            }
+
+            #[test]
+            fn backup_verifies_and_restores() {
+                check_backup($release);
+            }
+
+            #[test]
+            fn files_verify_and_half_of_the_keys_are_only_in_the_wal() {
+                check_files($release);
+            }
+
+            #[test]
+            fn authority_still_issues_valid_certificates_in_90_years() {
+                check_authority($release);
+            }
+        }
+    };
+}
+
+release_tests!(release_0_1, Release::V0_1);
+release_tests!(release_0_2, Release::V0_2);
+
+fn check_cluster(release: Release) {
+    let mut cluster = unpack(release);
     start(&mut cluster);
     assert_includes(&cluster.json("cluster settings"), &expected(&cluster, "settings"), &["epoch"]);
     assert_includes(&cluster.json("keyspace list"), &expected(&cluster, "keyspaces"), &["epoch"]);
     let shards = column(&cluster.wait("status", 0, |_| true)["shards"], "shard");
     assert_eq!(shards, ["s1.1", "s1.4", "s1.5", "s2.0", "s2.1"], "s1.0 was split");
-    check_data(&cluster, &cluster, &[]);
+    check_data(release, &cluster, &cluster, &[]);
+    if release >= Release::V0_2 {
+        // The key's timer is in a table, and was not due when the nodes stopped.
+        let cursor = expected(&cluster, "cursor")["cursor"].as_str().unwrap().to_owned();
+        let watched = cluster.ok(&format!("watch timer --keyspace ledger --cursor {cursor} --limit 1 --for 60s"));
+        assert!(json_lines(&watched).iter().any(|event| event["type"] == "expire"), "{watched}");
+    }
 
     // New tables are merged with the old ones, and the nodes then start from files of both releases.
     cluster.ok("compact");
@@ -30,7 +73,7 @@ fn old_cluster_serves_its_data_to_its_credentials_and_accepts_writes() {
         cluster.kill(node);
     }
     start(&mut cluster);
-    check_data(&cluster, &cluster, &[]);
+    check_data(release, &cluster, &cluster, &[]);
     check_roles(&cluster);
     check_writes(&cluster);
 
@@ -41,7 +84,7 @@ fn old_cluster_serves_its_data_to_its_credentials_and_accepts_writes() {
 
 #[test]
 fn certificate_of_a_node_that_has_not_run_since_the_upgrade_creates_no_token() {
-    let mut cluster = unpack();
+    let mut cluster = unpack(Release::V0_1);
     let seeds = cluster.seeds();
     (1..=2).for_each(|node| cluster.start_with(node, &["--tls", "--seeds", &seeds]));
     ringkv_testbed::wait_until("the node is reported", || cluster.run("doctor").stdout.contains("since the upgrade"));
@@ -52,23 +95,26 @@ fn certificate_of_a_node_that_has_not_run_since_the_upgrade_creates_no_token() {
     );
 }
 
-#[test]
-fn old_backup_verifies_and_restores() {
-    let old = unpack();
+fn check_backup(release: Release) {
+    let old = unpack(release);
     let backup = expected(&old, "backup");
-    assert_eq!(column(&backup["keyspaces"], "layers"), [2; 6], "the backup is incremental");
+    // Since release 0.2, a keyspace is stored in full again if all its shards have split or changed much.
+    let layers: &[u8] = if release >= Release::V0_2 { &[2, 1, 1, 2, 2, 1, 2] } else { &[2; 6] };
+    assert_eq!(column(&backup["keyspaces"], "layers"), layers, "the backup is incremental");
     let selection = format!("{} --backup {}", old.path("backup"), backup["id"].as_str().unwrap());
     assert_includes(&old.json(&format!("backup verify {selection}")), &backup, &[]);
+    if release >= Release::V0_2 {
+        old.ok(&format!("backup verify {} --key-file {}", old.path("encrypted"), old.path("backup.key")));
+    }
 
     let new = Cluster::founded(3, "");
     new.ok(&format!("backup restore {selection}"));
     assert_includes(&new.json("keyspace list"), &expected(&old, "keyspaces"), &["epoch", "id", "pool", "shards"]);
-    check_data(&new, &old, &["version"]);
+    check_data(release, &new, &old, &["version"]);
 }
 
-#[test]
-fn old_files_verify_and_half_of_the_keys_are_only_in_the_wal() {
-    let cluster = unpack();
+fn check_files(release: Release) {
+    let cluster = unpack(release);
     for dir in ["db1", "db2", "db3"].map(|name| cluster.path(name)) {
         cluster.ok(&format!("wal verify {dir}/store-0000"));
         cluster.ok(&format!("wal verify {dir}/store-0001"));
@@ -79,9 +125,8 @@ fn old_files_verify_and_half_of_the_keys_are_only_in_the_wal() {
 }
 
 /// A change that would make the other tests fail once the CA's certificate has ended makes this one fail at once.
-#[test]
-fn old_authority_still_issues_valid_certificates_in_90_years() {
-    let cluster = unpack();
+fn check_authority(release: Release) {
+    let cluster = unpack(release);
     let map = decode_node_copy(&fs::read(cluster.data_dir(1).join(MAP_FILE)).unwrap()).unwrap();
     let trust = Trust::decode(&map.security.unwrap().trust.bytes).unwrap();
     let later_s = now_s() + 90 * 365 * 86_400;
@@ -89,11 +134,15 @@ fn old_authority_still_issues_valid_certificates_in_90_years() {
 }
 
 /// Returns a stopped cluster whose directory holds the files of the archive.
-fn unpack() -> Cluster {
+fn unpack(release: Release) -> Cluster {
+    let archive: &[u8] = match release {
+        Release::V0_1 => include_bytes!("../clusters/release-0.1.tar.zst"),
+        Release::V0_2 => include_bytes!("../clusters/release-0.2.tar.zst"),
+    };
     let mut cluster = Cluster::new(3, 2);
     let mut tar =
         Command::new("tar").args(["-xmof", "-", "-C"]).arg(cluster.dir()).stdin(Stdio::piped()).spawn().unwrap();
-    zstd::stream::copy_decode(ARCHIVE, tar.stdin.take().unwrap()).unwrap();
+    zstd::stream::copy_decode(archive, tar.stdin.take().unwrap()).unwrap();
     assert!(tar.wait().unwrap().success());
     cluster.credential = Some(cluster.path("admin.credential").into());
     cluster
@@ -132,8 +181,9 @@ fn assert_includes(new: &Value, old: &Value, changing: &[&str]) {
 }
 
 /// Checks that `cluster` has the data of the archive in `old`, apart from the `changing` fields of strong keys.
-fn check_data(cluster: &Cluster, old: &Cluster, changing: &[&str]) {
-    for (keyspace, keys, ttls) in [("default", 205, 2), ("orders", 200, 0)] {
+fn check_data(release: Release, cluster: &Cluster, old: &Cluster, changing: &[&str]) {
+    let transactions = (release >= Release::V0_2).then_some(("ledger", 30, 0));
+    for (keyspace, keys, ttls) in [("default", 205, 2), ("orders", 200, 0)].into_iter().chain(transactions) {
         let stored = fs::read_to_string(old.path(&format!("expected/{keyspace}.jsonl"))).unwrap();
         let scanned = cluster.ok(&format!("scan --json --keyspace {keyspace}"));
         assert_eq!((scanned.lines().count(), scanned.matches("ttl_ms").count()), (keys, ttls));
@@ -150,6 +200,10 @@ fn check_data(cluster: &Cluster, old: &Cluster, changing: &[&str]) {
         assert_eq!(get("get", "likes").stdout, "7\n");
         for absent in ["1", "expired", "deleted --keyspace carts -r 3", "deleted --keyspace pages -r 3"] {
             assert_eq!(call(cluster, &format!("get {half}/{absent}")).code, 1, "{half}/{absent}");
+        }
+        if release >= Release::V0_2 {
+            assert_eq!(read(cluster, &format!("get {half}/expiring --keyspace pages -r 3")).stdout, "stays");
+            assert_eq!(call(cluster, &format!("get {half}/expired --keyspace pages -r 3")).code, 1);
         }
     }
 }

@@ -7,7 +7,7 @@ use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
 use ringkv_wire::eventual::context::Context;
 use ringkv_wire::eventual::log::{Change, Changes, Checkpoint, Phase, ReplicaState};
 use ringkv_wire::eventual::object::{Item, Marker, Object, ObjectKey};
-use ringkv_wire::eventual::page::PageRequest;
+use ringkv_wire::eventual::page::{ObjectPage, PageRequest};
 use ringkv_wire::eventual::peer::{Body, Message, Summary};
 use ringkv_wire::eventual::request::{Attempt, Attempts, OpResult, Operations, Reply, Request, Update};
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
@@ -99,7 +99,7 @@ pub fn samples() -> Vec<Sample> {
         01000000 00000001 01000000 00000000 0700000000000000 01 01000000 01000000 0000 0700000000000000 01 00";
     let round_trip: RoundTrip = |b| ClusterMap::decode(b).map(|map| encoded(|out| map.encode(out)));
     let map = sample("eventual map", text, encoded(|out| map().encode(out)), round_trip);
-    objects().chain(requests()).chain(messages()).chain(log()).chain([reply(), map]).collect()
+    objects().chain(requests()).chain(messages()).chain(log()).chain([reply(), page(), map]).collect()
 }
 
 fn objects() -> impl Iterator<Item = Sample> {
@@ -185,6 +185,13 @@ fn reply() -> Sample {
         01 02 0900000000000000 01 02 24 SIBLINGS 03 0a00000000000000 ac02 04 15";
     let round_trip: RoundTrip = |b| Reply::decode(b).map(|reply| encoded(|out| reply.encode(out)));
     sample("eventual reply", text, encoded(|out| reply.encode(out)), round_trip)
+}
+
+fn page() -> Sample {
+    let (objects, next) = (vec![(key(), siblings())], Some("ab".into()));
+    let page = ObjectPage { seen: clock(), objects, next, now_ms: 300, owners_version: 9, is_moving: true };
+    let round_trip: RoundTrip = |b| Ok(ObjectPage::decode(b)?.to_bytes().into());
+    sample("object page", "CLOCK OBJECTS 02 6162 ac02 09 01", page.to_bytes().into(), round_trip)
 }
 
 fn messages() -> impl Iterator<Item = Sample> {

@@ -2,9 +2,11 @@
 
 pub mod access;
 mod bytes;
+mod cluster;
 pub mod eventual;
 mod gossip;
-pub mod queries;
+mod queries;
+mod transactions;
 
 use ::bytes::Bytes;
 use ringkv_wire::codec::{Reader, WireError};
@@ -164,11 +166,17 @@ pub fn map() -> ClusterMap {
     }
 }
 
-/// Returns all samples.
+/// Returns all samples, including those that are only compared with their golden bytes.
+pub fn frozen() -> Vec<Sample> {
+    [all(), queries::samples(), transactions::samples(), cluster::samples()].into_iter().flatten().collect()
+}
+
+/// Returns the samples that are also tested with corrupted input.
 pub fn all() -> Vec<Sample> {
     let mut samples = connection();
     samples.extend(client());
     samples.extend(reads());
+    samples.extend(refusals());
     samples.extend(peer());
     samples.extend(snapshot());
     samples.push(gossip::sample());
@@ -347,14 +355,36 @@ fn reads() -> Vec<Sample> {
                 ),
             ]
             .concat(),
-            |b| {
-                let again = |(header, results): &(StatusHeader, ReadResults)| {
-                    read_reply(header, &results.iter().collect::<Vec<_>>())
-                };
-                Ok(decode_read_reply(b)?.iter().flat_map(again).collect())
-            },
+            read_reply_round_trip,
         ),
     ]
+}
+
+/// Returns the stand-ins for refused operations in a log entry, and the result of a read of a locked key.
+fn refusals() -> [Sample; 2] {
+    let mut refused = operations();
+    (refused.ops[0].kind, refused.ops[0].value, refused.ops[1].kind) =
+        (OpKind::Locked, Bytes::new(), OpKind::OverLimit);
+    let entry = "
+        a0a1a2a3a4a5a6a7a8a9aaabacadaeaf 0600000000000000 02000000 00000000
+        0700000000000000 60ea000000000000 01000000 04 00 0300 00000000 00000000 6b6579
+        0800000000000000 61ea000000000000 01000000 05 00 0100 00000000 00000000 6b";
+    let reply = "
+        05000001 02000000 00 00 ffff 00000000 0400000000000000 eeffc01800000000 4d00000000000000 01000000 00000000
+        05 000000 00000000 0000000000000000";
+    let locked = read_reply(&status(Status::Ok, ReadBasis::None, None), &[ReadResult::Locked]);
+    [
+        unchecksummed("refused operations", entry, encoded(|out| refused.encode(out)), |b| {
+            Operations::decode_all(&b).map(|all| encoded(|out| all.iter().for_each(|request| request.encode(out))))
+        }),
+        unchecksummed("locked read reply", reply, locked, read_reply_round_trip),
+    ]
+}
+
+fn read_reply_round_trip(bytes: Bytes) -> Result<Vec<u8>, WireError> {
+    let again =
+        |(header, results): &(StatusHeader, ReadResults)| read_reply(header, &results.iter().collect::<Vec<_>>());
+    Ok(decode_read_reply(bytes)?.iter().flat_map(again).collect())
 }
 
 fn read_reply(header: &StatusHeader, results: &[ReadResult]) -> Vec<u8> {

@@ -59,7 +59,7 @@ fn commands() -> [Sample; 3] {
     ]
 }
 
-fn scans() -> [Sample; 3] {
+fn scans() -> [Sample; 4] {
     let scan = ScanRequest {
         range: KeyRange::new("a", "c"),
         rows: 7,
@@ -68,6 +68,7 @@ fn scans() -> [Sample; 3] {
         oversized_start: false,
         reverse: false,
     };
+    let reverse = ScanRequest { range: KeyRange::all(), keys_only: false, reverse: true, ..scan };
     let header = RequestHeader { shard: SHARD, generation: GENERATION, epoch: 4, deadline_ms: 1500, attempt: 1 };
     let query = Query { shard: SHARD, keyspace: KeyspaceId(3), kind: QueryKind::Scan, payload: "p".into() };
     let request = QueryRequest { header, level: ReadLevel::Linearizable, min_index: 0, query };
@@ -80,6 +81,9 @@ fn scans() -> [Sample; 3] {
             QueryRequest::decode(b).map(|request| encoded(|out| request.encode(out)))
         }),
         unchecksummed("scan", "07000000 09000000 01 01000000 61 01 01000000 63", scan.encode().into(), |b| {
+            Ok(ScanRequest::decode(b)?.encode().into())
+        }),
+        unchecksummed("reverse scan", "07000000 09000000 04 00000000 00", reverse.encode().into(), |b| {
             Ok(ScanRequest::decode(b)?.encode().into())
         }),
         unchecksummed("scan page", rows, page.encode().into(), |b| Ok(ScanReply::decode(b)?.encode().into())),
@@ -145,7 +149,7 @@ fn expiries() -> [Sample; 3] {
     ]
 }
 
-fn pins() -> [Sample; 6] {
+fn pins() -> [Sample; 11] {
     let at = PinPoint { id: PinId(9), index: 7, log_time_ms: 5 };
     let step = |name, golden, step| {
         unchecksummed(name, golden, PinRequest { id: at.id, step }.encode().into(), |b| {
@@ -160,8 +164,13 @@ fn pins() -> [Sample; 6] {
     let request = ScanRequest { range, rows: 2, bytes: 3, keys_only: false, oversized_start: true, reverse: false };
     let scan = "0900000000000000 0700000000000000 0500000000000000 02000000 03000000 02 00000000 00";
     [
+        step("probe", "0900000000000000 01", PinStep::Probe),
         step("hold", "0900000000000000 02", PinStep::Hold),
+        step("resume", "0900000000000000 03", PinStep::Resume),
+        step("take", "0900000000000000 04", PinStep::Take),
+        step("take stale", "0900000000000000 05", PinStep::TakeStale),
         step("renewal", "0900000000000000 06 e8030000", PinStep::Renew { lease_ms: 1000 }),
+        reply("step done", "00", PinReply::Done),
         reply("pinned", "01 02000000 0100 0700000000000000 0500000000000000 0400000000000000", pinned),
         reply("pin refused", "06", PinReply::Refused(Refusal::Interrupted)),
         unchecksummed("cut", "0900000000000000", at.id.encode().into(), |b| Ok(PinId::decode(b)?.encode().into())),

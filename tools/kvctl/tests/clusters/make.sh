@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Writes the archive that README.md describes. Needs jq, zstd, and the ports 17401 to 17403 on loopback.
+# Writes an archive that README.md describes. Needs jq, zstd, and the ports 17401 to 17404 on loopback.
 #
 # Usage: make.sh DIR_WITH_KVNODE_AND_KVCTL ARCHIVE
 set -euo pipefail
@@ -8,6 +8,17 @@ archive=$(realpath "$2")
 dir=$(mktemp -d)
 trap 'jobs -p | xargs -r kill -9; wait; rm -rf "$dir"' EXIT
 cd "$dir"
+
+# Succeeds if the programs are of the release $1 or of a later one.
+since() {
+    printf '%s\n' "$1" "$(kvnode --version | cut -d' ' -f2)" | sort --version-sort --check=quiet
+}
+
+# Starts the node with the number $1. The other arguments are flags.
+start_node() {
+    kvnode --tls --config node.toml --name "db$1" --data-dir "db$1" --listen "127.0.0.1:1740$1" --stores 2 \
+        --cores 1 --pin none --spin-us 0 "${@:2}" 2>"db$1.log" &
+}
 
 # Writes the same changes to each keyspace, under keys that start with $1.
 write_data() {
@@ -34,13 +45,17 @@ write_data() {
         kvctl put "$1/deleted" gone --keyspace $keyspace -w 3
         kvctl del "$1/deleted" --keyspace $keyspace -w 3
     done
+
+    since 0.2 || return 0
+    # The keys lie in all shards.
+    kvctl atomic --keyspace ledger $(seq -f "put $1/%g 10" 16)
+    kvctl atomic --keyspace ledger if-absent "$1/0" del "$1/1" $(seq -f "increment $1/%g 5" 2 16)
+    kvctl put "$1/expired" gone --keyspace pages --ttl 5s -w 3
+    kvctl put "$1/expiring" stays --keyspace pages --ttl 36500d -w 3
 }
 
 printf '[store]\nsegment_mib = 4\n' >node.toml
-for node in 1 2 3; do
-    kvnode --tls --config node.toml --name db$node --data-dir db$node --listen 127.0.0.1:1740$node --stores 2 \
-        --cores 1 --pin none --spin-us 0 --join-token-file join.token 2>db$node.log &
-done
+for node in 1 2 3; do start_node $node --join-token-file join.token; done
 kvctl cluster init --data-dir db1 --shards 2 --join-token-out join.token
 export RINGKV_SEEDS=127.0.0.1:17401 RINGKV_CREDENTIAL_FILE=admin.credential
 until kvctl node list --json | jq -e '[.nodes[].replicas] == [2, 2, 2]'; do sleep 1; done
@@ -52,6 +67,16 @@ kvctl keyspace create dropped
 for pair in carts:siblings pages:lww tags:set likes:counter; do
     kvctl keyspace create "${pair%:*}" --mode eventual --resolve "${pair#*:}" --shards 2
 done
+if since 0.2; then
+    kvctl keyspace create ledger --watch 365d --size-limit 1GiB
+    kvctl node token --join-token-out spare.token
+    start_node 4 --join-token-file spare.token --weight 0
+    until kvctl node list --json | jq -e '.nodes | length == 4'; do sleep 1; done
+    # The eviction replaces the CA. The old CA's signature of the new one ends, so no credential may depend on it.
+    kvctl node evict db4
+    wait $! || true
+    kvctl tls repin admin.credential
+fi
 kvctl token create reader --grant read --credential-out reader.credential
 kvctl token create shop --grant write:orders --grant read:default --ttl 36500d --credential-out shop.credential
 kvctl token create monitor --grant monitor --credential-out monitor.credential
@@ -63,6 +88,11 @@ until kvctl status; do sleep 1; done
 write_data table
 kvctl put key gone --keyspace dropped
 kvctl backup create backup
+if since 0.2; then
+    head -c 32 /dev/urandom | base64 >backup.key
+    kvctl backup create encrypted --key-file backup.key
+    kvctl put timer due --keyspace ledger --ttl 60s
+fi
 kvctl shard split s1.0
 kvctl keyspace drop dropped --yes
 kvctl compact
@@ -72,16 +102,25 @@ kvctl del table/2
 kvctl put table/3 overwritten
 sleep 6
 mkdir expected
-kvctl backup create backup --json >expected/backup.json
+kvctl backup create backup --json | jq 'del(.read_shards)' >expected/backup.json
 kvctl scan --json >expected/default.jsonl
 kvctl scan --json --keyspace orders >expected/orders.jsonl
 kvctl get wal/key --keyspace carts -r 3 --json >expected/cart.json
-kvctl keyspace list --json >expected/keyspaces.json
+# The sizes and the rates are measurements.
+kvctl keyspace list --json |
+    jq 'del(.keyspaces[] | .size_bytes, .size_is_complete, .reads_per_s, .writes_per_s)' >expected/keyspaces.json
 kvctl cluster settings --json >expected/settings.json
+if since 0.2; then
+    kvctl verify
+    kvctl scan --json --keyspace ledger | jq -c 'select(.key != "timer")' >expected/ledger.jsonl
+    kvctl watch timer --keyspace ledger --limit 0 >expected/cursor.json
+    # This key must expire only after the nodes have stopped.
+    kvctl get timer --keyspace ledger
+fi
 
 # SIGKILL leaves the second half of the data only in the WALs.
 jobs -p | xargs kill -9
 wait
 echo "These keys and credentials were made for tests only. They are public, and protect nothing." >TEST-KEYS-ONLY
-tar --create --sort=name --owner=0 --group=0 --numeric-owner TEST-KEYS-ONLY db? backup expected ./*.credential |
-    zstd -19 --long=27 >"$archive"
+rm -rf db4 ./*.log ./*.token node.toml
+tar --create --sort=name --owner=0 --group=0 --numeric-owner ./* | zstd -19 --long=27 >"$archive"
