@@ -318,8 +318,8 @@ impl Command {
         r.skip(HEADER_BYTES - 2)?;
         r.expect_zeros(2)?;
         let command = Command {
-            conditions: (0..conditions).map(|_| Item::decode(&mut r, key)?.condition()).collect::<Result<_, _>>()?,
-            steps: (0..steps).map(|_| Item::decode(&mut r, key)?.step()).collect::<Result<_, _>>()?,
+            conditions: r.items(conditions, |r| Item::decode(r, key)?.condition())?,
+            steps: r.items(steps, |r| Item::decode(r, key)?.step())?,
         };
         r.finish()?;
         let is_valid = command.validate_within(items_max).is_ok();

@@ -279,11 +279,11 @@ pub fn encode_list<T>(items: &[T], out: &mut Vec<u8>, encode: impl Fn(&T, &mut V
 pub fn decode_list<T>(
     r: &mut Reader,
     items_max: usize,
-    mut decode: impl FnMut(&mut Reader) -> Result<T, WireError>,
+    decode: impl FnMut(&mut Reader) -> Result<T, WireError>,
 ) -> Result<Vec<T>, WireError> {
     let count = r.count("list items", 1)?;
     check_limit("list items", count, items_max)?;
-    (0..count).map(|_| decode(r)).collect()
+    r.items(count, decode)
 }
 
 /// Appends the length of `bytes` as a `u32`, and then the bytes.

@@ -20,7 +20,7 @@ pub use locks::Claim;
 pub use participant::{OldestLock, Participant, Wait, part_bytes};
 pub use removals::Removals;
 pub use routes::{Route, Routes};
-pub use state::{PreparedWrite, TransactionState};
+pub use state::{PreparedWrite, PreparedWrites, TransactionState};
 pub use usage::Usage;
 
 use ringkv_wire::command::Weight;

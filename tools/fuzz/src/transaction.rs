@@ -44,7 +44,7 @@ fn request(token: &Token, transaction: &Transaction) -> Vec<u8> {
 /// Returns an encoded session table that has prepared `part`, and has a commit record.
 fn table_with(part: &Part) -> Vec<u8> {
     let mut table = Sessions::new(1 << 20);
-    table.transactions.prepare(ID, part, (8, 1_000), |_, _| None);
+    table.transactions.prepare(ID, part, (8, 1_000), true, |_, _| None);
     table.transactions.commit(SHARD, AttemptId { number: 4, ..ID }, &decision());
     table.encode()
 }

@@ -22,7 +22,13 @@ pub enum StepResult {
 /// Encodes the results of a command's steps. It omits trailing `Done` results, so a command of puts has no output.
 pub fn encode_results(results: &[StepResult]) -> Bytes {
     let count = results.iter().rposition(|result| *result != StepResult::Done).map_or(0, |last| last + 1);
-    let mut out = Vec::new();
+    let bytes = results[..count].iter().map(|result| match result {
+        StepResult::Number(_) => 9,
+        StepResult::Value(Some(found)) => 21 + found.value.len(),
+        _ => 1,
+    });
+    // Spare capacity would cost `Bytes` a second allocation.
+    let mut out = Vec::with_capacity(bytes.sum());
     for result in &results[..count] {
         match result {
             StepResult::Done => out.put_u8(0),

@@ -156,6 +156,22 @@ impl Reader {
         }
         Ok(n)
     }
+    /// Reads `count` items with `decode`. A short list gets no spare capacity, and a long one grows as its items prove
+    /// to exist.
+    ///
+    /// # Errors
+    /// The first error of `decode`.
+    pub fn items<T>(
+        &mut self,
+        count: usize,
+        mut decode: impl FnMut(&mut Reader) -> Result<T, WireError>,
+    ) -> Result<Vec<T>, WireError> {
+        let mut items = Vec::with_capacity(count.min(16));
+        for _ in 0..count {
+            items.push(decode(self)?);
+        }
+        Ok(items)
+    }
     /// Ends decoding, and fails if unread bytes remain.
     pub fn finish(self) -> Result<(), WireError> {
         expect_end(self.remaining())

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use ringkv_wire::command::{Abort, AbortReason, Action, Check, Command, Step, StepResult, TtlChange};
 use ringkv_wire::limits::{READ_VALUE_BYTES_MAX, VALUE_BYTES_MAX};
 use ringkv_wire::value::{NEVER_MS, Value, ttl_left};
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
 /// Length of the longest decimal `i64`, which is the most negative one.
@@ -96,7 +97,7 @@ pub fn evaluate<'s>(
             return Err(abort(AbortReason::ConditionFailed, at, &condition.key));
         }
     }
-    let mut evaluation = Evaluation::default();
+    let mut evaluation = Evaluation { writes: BTreeMap::new(), results: Vec::with_capacity(command.steps.len()) };
     for (at, step) in command.steps.iter().enumerate() {
         let old = match evaluation.writes.get(&step.key) {
             Some(written) => written.as_ref(),
@@ -153,7 +154,7 @@ fn run(step: &Step, old: Option<&Stored>, log_time_ms: u64) -> Result<(StepResul
         (Action::Increment(delta), _) => {
             let number = old.map_or(Some(0), parse_number).ok_or(AbortReason::NotANumber)?;
             let sum = number.checked_add(*delta).ok_or(AbortReason::Overflow)?;
-            (StepResult::Number(sum), Change::Put(sum.to_string().into()))
+            (StepResult::Number(sum), Change::Put(format_number(sum)))
         }
         (Action::Append(suffix), _) => {
             let prefix = old.map(value_of).transpose()?.unwrap_or_default();
@@ -170,6 +171,19 @@ fn run(step: &Step, old: Option<&Stored>, log_time_ms: u64) -> Result<(StepResul
             _ => (StepResult::Changed(true), Change::Put(value_of(old)?)),
         },
     })
+}
+
+/// Formats `number` in decimal, with a single allocation.
+fn format_number(number: i64) -> Bytes {
+    let mut digits = SmallVec::<[u8; NUMBER_BYTES_MAX]>::new();
+    let mut rest = number.unsigned_abs();
+    while rest > 0 || digits.is_empty() {
+        digits.push(b'0' + (rest % 10) as u8);
+        rest /= 10;
+    }
+    digits.extend((number < 0).then_some(b'-'));
+    digits.reverse();
+    Bytes::copy_from_slice(&digits)
 }
 
 /// Parses a decimal `i64` in canonical form: no sign but a leading `-`, no leading zeros and no spaces, as in Redis.

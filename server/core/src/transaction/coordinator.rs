@@ -26,9 +26,9 @@ use std::collections::BTreeMap;
 const REQUEST_NS: u64 = 2_000 * MS;
 /// The age of a request beyond which grants do not extend its time.
 const EXTENDED_REQUEST_NS: u64 = 8_000 * MS;
-/// The most factor by which slow participants lengthen the timeouts, and the time for which they do.
-const PATIENCE_MAX: u64 = 4;
-const PATIENCE_NS: u64 = 60_000 * MS;
+/// The largest factor by which slow participants lengthen the timeouts, and the time for which they do.
+const BACKOFF_MAX: u64 = 4;
+const BACKOFF_NS: u64 = 60_000 * MS;
 /// The time for which a silent shard is probed after the last transaction that has needed it.
 const PROBING_NS: u64 = 10_000 * MS;
 /// Approximate memory of each part of an attempt, without its keys and values.
@@ -81,7 +81,7 @@ pub struct Coordinator<R> {
     silent: BTreeMap<ShardId, u64>,
     next_probe_ns: u64,
     /// The factor of the timeouts other than those for locks, and the time until which it applies.
-    patience: (u64, u64),
+    backoff: (u64, u64),
     /// The highest number of any attempt.
     last_number: u64,
     usage: Usage,
@@ -89,7 +89,7 @@ pub struct Coordinator<R> {
 
 impl<R> Coordinator<R> {
     pub(super) fn new(term: u64, state: &TransactionState) -> Coordinator<R> {
-        let commits = state.commits.iter().map(|(&id, it)| (id, Commit { writers: it.writers.clone(), resend_ns: 0 }));
+        let commits = state.commits.iter().map(|(&id, it)| (id, Commit { writers: it.writers.to_vec(), resend_ns: 0 }));
         let (running, by_token, silent) = Default::default();
         Coordinator {
             term,
@@ -99,7 +99,7 @@ impl<R> Coordinator<R> {
             forgetting: 0,
             silent,
             next_probe_ns: 0,
-            patience: (1, 0),
+            backoff: (1, 0),
             last_number: 0,
             usage: Usage::default(),
         }
@@ -186,14 +186,14 @@ impl<R> Coordinator<R> {
         self.last_number
     }
 
-    fn patience(&self, now_ns: u64) -> u64 {
-        if now_ns < self.patience.1 { self.patience.0 } else { 1 }
+    fn backoff(&self, now_ns: u64) -> u64 {
+        if now_ns < self.backoff.1 { self.backoff.0 } else { 1 }
     }
 
     /// Doubles the timeouts, because an attempt was given up although its participant works. With fixed timeouts, a
     /// cluster whose disks or links are all slow would commit no transaction at all.
-    fn raise_patience(&mut self, now_ns: u64) {
-        self.patience = ((2 * self.patience(now_ns)).min(PATIENCE_MAX), now_ns + PATIENCE_NS);
+    fn raise_backoff(&mut self, now_ns: u64) {
+        self.backoff = ((2 * self.backoff(now_ns)).min(BACKOFF_MAX), now_ns + BACKOFF_NS);
     }
 
     fn insert(&mut self, running: Running<R>) {
@@ -213,7 +213,7 @@ impl<R> Coordinator<R> {
         let is_redirect = matches!(body, Body::Redirect { .. });
         // A probe has the number 0. Any other reply of a silent shard was only late.
         if !is_redirect && self.silent.remove(&from).is_some() && id.number != 0 {
-            self.raise_patience(now_ns);
+            self.raise_backoff(now_ns);
         }
         if let Some(commit) = self.commits.get_mut(&id) {
             commit.writers.retain(|writer| writer.shard != from || body != Body::Resolved);
@@ -316,24 +316,24 @@ impl<R> Coordinator<R> {
     }
 
     pub(super) fn tick(&mut self, now_ns: u64, map: &ClusterMap, out: &mut Output<R>) {
-        let (mut ended, patience, mut is_slow) = (Vec::new(), self.patience(now_ns), false);
+        let (mut ended, backoff, mut is_slow) = (Vec::new(), self.backoff(now_ns), false);
         for (&id, running) in self.running.iter_mut().filter(|(_, running)| running.outcome.is_none()) {
             // A wait for locks gets no more time, because the attempt blocks the keys that it has locked already.
             let is_overdue =
-                |it: &Running<R>| it.attempt.awaits_locks() || now_ns >= it.until_ns + (patience - 1) * REQUEST_NS;
+                |it: &Running<R>| it.attempt.awaits_locks() || now_ns >= it.until_ns + (backoff - 1) * REQUEST_NS;
             let end = if now_ns >= running.until_ns && is_overdue(running) {
                 is_slow |= !running.attempt.awaits_locks();
                 Some(End::Abandon(Status::Locked))
             } else if running.attempt.epoch != map.epoch && running.attempt.shards().any(|shard| map.has_split(shard)) {
                 Some(End::Abandon(Status::Busy))
             } else {
-                running.attempt.tick(now_ns, patience, &mut self.silent, out)
+                running.attempt.tick(now_ns, backoff, &mut self.silent, out)
             };
             ended.extend(end.map(|end| (id, end)));
         }
         ended.into_iter().for_each(|(id, end)| self.end(now_ns, id, end, out));
         if is_slow {
-            self.raise_patience(now_ns);
+            self.raise_backoff(now_ns);
         }
         if now_ns >= self.next_probe_ns {
             self.next_probe_ns = now_ns + RESEND_NS;

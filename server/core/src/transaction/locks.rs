@@ -8,18 +8,21 @@ use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+/// A list with one item per key of a part. Most parts have one key, which then needs no allocation.
+pub type PerKey<T> = SmallVec<[T; 1]>;
+
 /// The locks that a request holds or needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Claim {
     /// Sorted and without duplicates, each with whether its lock is exclusive.
-    pub(super) keys: Vec<(KeyspaceId, Bytes, bool)>,
+    pub(super) keys: PerKey<(KeyspaceId, Bytes, bool)>,
     pub(super) ranges: Vec<(KeyspaceId, KeyRange)>,
 }
 
 impl Claim {
     /// Returns the claim of `keys`, each with whether its lock is exclusive. A key may appear several times.
     pub fn of_keys(keys: impl IntoIterator<Item = (KeyspaceId, Bytes, bool)>) -> Claim {
-        let mut keys = Vec::from_iter(keys);
+        let mut keys = PerKey::from_iter(keys);
         keys.sort_unstable_by(|a, b| (a.0, &a.1, b.2).cmp(&(b.0, &b.1, a.2)));
         keys.dedup_by(|later, first| later.0 == first.0 && later.1 == first.1);
         Claim { keys, ranges: Vec::new() }
@@ -81,9 +84,12 @@ impl<O: Copy + Eq> LockTable<O> {
     pub fn remove(&mut self, owner: O, claim: &Claim) {
         for (keyspace, key, _) in &claim.keys {
             let Some(keys) = self.keys.get_mut(keyspace) else { continue };
-            let Some(owners) = keys.get_mut(key) else { continue };
+            // Most keys have one owner, so this searches once.
+            let Some((key, mut owners)) = keys.remove_entry(key) else { continue };
             owners.retain(|(other, _)| *other != owner);
-            if owners.is_empty() && keys.remove(key).is_some() && keys.is_empty() {
+            if !owners.is_empty() {
+                keys.insert(key, owners);
+            } else if keys.is_empty() {
                 self.keys.remove(keyspace);
             }
         }

@@ -1,6 +1,6 @@
 //! The replicated state of a shard's transactions (`storage/FORMAT.md` §5). It is stored with the session table.
 
-use super::locks::{Claim, LockTable};
+use super::locks::{Claim, LockTable, PerKey};
 use crate::command::{Stored, evaluate, reads};
 use bytes::Bytes;
 use ringkv_wire::codec::{Put, Reader, WireError};
@@ -12,6 +12,7 @@ use ringkv_wire::transaction::log::{AttemptId, Decision, Part, Writer};
 use ringkv_wire::transaction::peer::PartResult;
 use ringkv_wire::transaction::{decode_bytes, decode_list, encode_bytes, encode_list};
 use ringkv_wire::value::NEVER_MS;
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
@@ -29,6 +30,9 @@ pub enum PreparedWrite {
     },
 }
 
+/// The writes of a part that has committed, in key order.
+pub type PreparedWrites = PerKey<(KeyspaceId, Bytes, PreparedWrite)>;
+
 #[derive(Clone, Debug)]
 pub(super) struct PreparedPart {
     pub home: Position,
@@ -36,20 +40,20 @@ pub(super) struct PreparedPart {
     pub index: u64,
     pub claim: Claim,
     /// For each key of the claim, its ring position and its write.
-    keys: Vec<(Position, Option<PreparedWrite>)>,
+    keys: PerKey<(Position, Option<PreparedWrite>)>,
 }
 
 /// The proof that an attempt has committed. It stays until all `writers` have resolved their parts.
 #[derive(Clone, Debug)]
 pub(super) struct CommitRecord {
     home: Position,
-    pub writers: Vec<Writer>,
+    pub writers: SmallVec<[Writer; 1]>,
 }
 
 /// The prepared parts and the commit records of one shard. They depend only on the applied entries.
 #[derive(Clone, Debug, Default)]
 pub struct TransactionState {
-    pub(super) parts: BTreeMap<AttemptId, PreparedPart>,
+    pub(super) parts: BTreeMap<AttemptId, Box<PreparedPart>>,
     pub(super) commits: BTreeMap<AttemptId, CommitRecord>,
     pub(super) locks: LockTable<AttemptId>,
 }
@@ -100,7 +104,7 @@ impl TransactionState {
     }
 
     /// Evaluates and stores a part in the entry at `index`, whose log time is `log_time_ms`. `stored` returns the state
-    /// of each key that the commands read. The result has no ranges.
+    /// of each key that the commands read. Returns the result, without ranges, if the replica `votes`.
     ///
     /// The part is stored even if a command fails. Replicas purge a dropped keyspace at different times, so the command
     /// may succeed on the leader, and this replica then needs the writes to the other keyspaces.
@@ -109,18 +113,24 @@ impl TransactionState {
         id: AttemptId,
         part: &Part,
         (index, log_time_ms): (u64, u64),
+        votes: bool,
         stored: impl Fn(KeyspaceId, &Bytes) -> Option<&'s Stored>,
-    ) -> PartResult {
+    ) -> Option<PartResult> {
         let claim = Claim::of_part(part);
         debug_assert!(self.locks.conflicts(&claim).next().is_none(), "a part must not conflict with a prepared one");
-        let mut result = PartResult { index, expiry_ms: NEVER_MS, commands: Vec::new(), ranges: Vec::new() };
-        let mut keys = Vec::with_capacity(claim.keys.len());
+        let new_result = || {
+            let commands = Vec::with_capacity(part.commands.len());
+            PartResult { index, expiry_ms: NEVER_MS, commands, ranges: Vec::new() }
+        };
+        let (mut result, mut keys) = (votes.then(new_result), PerKey::with_capacity(claim.keys.len()));
         // The commands and the claim are both sorted by keyspace.
         for (it, locked) in part.commands.iter().zip(claim.keys.chunk_by(|a, b| a.0 == b.0)) {
-            let expiries = reads(&it.command).filter_map(|(key, _)| Some(stored(it.keyspace, key)?.expiry_ms));
-            result.expiry_ms = expiries.filter(|&ms| ms > log_time_ms).fold(result.expiry_ms, u64::min);
             let evaluation = evaluate(&it.command, |key| stored(it.keyspace, key), 0, log_time_ms);
-            result.commands.push(evaluation.as_ref().map(|it| encode_results(&it.results)).map_err(|abort| *abort));
+            if let Some(result) = &mut result {
+                let expiries = reads(&it.command).filter_map(|(key, _)| Some(stored(it.keyspace, key)?.expiry_ms));
+                result.expiry_ms = expiries.filter(|&ms| ms > log_time_ms).fold(result.expiry_ms, u64::min);
+                result.commands.push(evaluation.as_ref().map(|it| encode_results(&it.results)).map_err(|abort| *abort));
+            }
             let mut writes = evaluation.map(|it| it.writes).unwrap_or_default();
             keys.extend(locked.iter().map(|(keyspace, key, _)| {
                 let put =
@@ -129,42 +139,38 @@ impl TransactionState {
                 (it.routing.position(*keyspace, key), write)
             }));
         }
-        self.insert(id, PreparedPart { home: part.home, index, claim, keys });
+        self.insert(id, Box::new(PreparedPart { home: part.home, index, claim, keys }));
         result
     }
 
-    fn insert(&mut self, id: AttemptId, part: PreparedPart) {
+    fn insert(&mut self, id: AttemptId, part: Box<PreparedPart>) {
         self.remove(id);
         self.locks.insert(id, &part.claim);
         self.parts.insert(id, part);
     }
 
-    fn remove(&mut self, id: AttemptId) -> Option<PreparedPart> {
+    fn remove(&mut self, id: AttemptId) -> Option<Box<PreparedPart>> {
         self.parts.remove(&id).inspect(|part| self.locks.remove(id, &part.claim))
     }
 
     /// Ends the part of `id`. Returns its writes, in key order, if the entry at `commit_index` has prepared it. A part
     /// with another index comes from a delayed copy of the request, and must not apply the writes a second time.
-    pub fn resolve(&mut self, id: AttemptId, commit_index: u64) -> Vec<(KeyspaceId, Bytes, PreparedWrite)> {
-        let Some(part) = self.remove(id).filter(|part| part.index == commit_index) else { return Vec::new() };
+    pub fn resolve(&mut self, id: AttemptId, commit_index: u64) -> PreparedWrites {
+        let Some(part) = self.remove(id).filter(|part| part.index == commit_index) else { return PerKey::new() };
         let keys = part.claim.keys.into_iter().zip(part.keys);
         keys.filter_map(|((keyspace, key, _), (_, write))| Some((keyspace, key, write?))).collect()
     }
 
     /// Commits an attempt that `shard` coordinates. Returns the writes of that shard's own part.
-    pub fn commit(
-        &mut self,
-        shard: ShardId,
-        id: AttemptId,
-        decision: &Decision,
-    ) -> Vec<(KeyspaceId, Bytes, PreparedWrite)> {
-        let (own, writers): (Vec<Writer>, Vec<Writer>) = decision.writers.iter().partition(|it| it.shard == shard);
+    pub fn commit(&mut self, shard: ShardId, id: AttemptId, decision: &Decision) -> PreparedWrites {
+        let own = decision.writers.iter().find(|it| it.shard == shard);
+        let writers = SmallVec::<[_; 1]>::from_iter(decision.writers.iter().copied().filter(|it| it.shard != shard));
         if !writers.is_empty() {
             self.commits.insert(id, CommitRecord { home: decision.home, writers });
         }
-        let commit_index = own.first().map_or(0, |writer| writer.index);
+        let commit_index = own.map_or(0, |writer| writer.index);
         debug_assert!(
-            own.is_empty() || self.parts.get(&id).is_some_and(|part| part.index == commit_index),
+            own.is_none() || self.parts.get(&id).is_some_and(|part| part.index == commit_index),
             "a part must stay prepared until its attempt is decided"
         );
         self.resolve(id, commit_index)
@@ -202,9 +208,12 @@ impl TransactionState {
     }
 
     pub(crate) fn decode(r: &mut Reader) -> Result<TransactionState, WireError> {
-        let parts = decode_list(r, usize::MAX, |r| Ok((AttemptId::decode(r)?, PreparedPart::decode(r)?)))?;
+        let parts = decode_list(r, usize::MAX, |r| Ok((AttemptId::decode(r)?, Box::new(PreparedPart::decode(r)?))))?;
         let commits = decode_list(r, usize::MAX, |r| {
-            Ok((AttemptId::decode(r)?, CommitRecord { home: Position(r.u32()?), writers: Writer::decode_all(r)? }))
+            Ok((
+                AttemptId::decode(r)?,
+                CommitRecord { home: Position(r.u32()?), writers: Writer::decode_all(r)?.into() },
+            ))
         })?;
         let is_sorted = parts.is_sorted_by(|a, b| a.0 < b.0) && commits.is_sorted_by(|a, b| a.0 < b.0);
         if !is_sorted || (parts.is_empty() && commits.is_empty()) {

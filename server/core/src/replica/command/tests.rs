@@ -79,3 +79,10 @@ fn only_steps_that_copy_the_value_are_limited_to_64_kib() {
     let suffix = Action::Append(vec![0; VALUE_BYTES_MAX].into());
     assert_eq!(reason(b"x", step(suffix, TtlChange::Keep)), Some(AbortReason::ValueTooLarge));
 }
+
+#[test]
+fn numbers_are_formatted_in_canonical_form() {
+    for number in [0, 7, -7, 10, -100, i64::MAX, i64::MIN] {
+        assert_eq!(super::format_number(number), number.to_string());
+    }
+}

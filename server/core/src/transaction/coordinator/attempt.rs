@@ -13,7 +13,8 @@ use ringkv_wire::status::Status;
 use ringkv_wire::transaction::log::{AttemptId, Writer};
 use ringkv_wire::transaction::peer::{Body, PartResult, Vote};
 use ringkv_wire::value::NEVER_MS;
-use std::collections::{BTreeMap, BTreeSet};
+use smallvec::SmallVec;
+use std::collections::BTreeMap;
 
 /// The time without any answer of a shard after which the attempt is given up.
 const SILENCE_NS: u64 = 500 * MS;
@@ -93,9 +94,10 @@ impl Attempt {
 
     /// Tells each prepared shard that is not among the `writers` to discard its part.
     pub fn resolve<R>(&mut self, writers: &[Writer], out: &mut Output<R>) {
-        let writers = BTreeSet::from_iter(writers.iter().map(|writer| writer.shard));
+        let mut writers = SmallVec::<[ShardId; 4]>::from_iter(writers.iter().map(|writer| writer.shard));
+        writers.sort_unstable();
         for (share, progress) in self.plan.shares.iter().zip(&mut self.progress) {
-            if std::mem::take(&mut progress.is_prepared) && !writers.contains(&share.shard) {
+            if std::mem::take(&mut progress.is_prepared) && writers.binary_search(&share.shard).is_err() {
                 out.send(share.shard, self.id, Body::Resolve { commit_index: 0 });
             }
         }
@@ -209,9 +211,14 @@ impl Attempt {
         is_due: impl Fn(&Progress) -> bool,
         out: &mut Output<R>,
     ) -> bool {
-        let due = Vec::from_iter((0..self.progress.len()).filter(|&at| is_due(&self.progress[at])));
-        due.iter().for_each(|&at| self.ask(now_ns, at, asked, out));
-        !due.is_empty()
+        let mut has_asked = false;
+        for at in 0..self.progress.len() {
+            if is_due(&self.progress[at]) {
+                self.ask(now_ns, at, asked, out);
+                has_asked = true;
+            }
+        }
+        has_asked
     }
 
     /// Returns whether a part waits for the locks of other transactions, and not only for its own commit.
@@ -219,12 +226,12 @@ impl Attempt {
         self.progress.iter().any(|it| it.waits && it.asked == Some(Asked::Prepare) && !it.is_granted)
     }
 
-    /// Repeats the unanswered requests, and adds the shards that do not answer to `silent`. `patience` is the factor of
+    /// Repeats the unanswered requests, and adds the shards that do not answer to `silent`. `backoff` is the factor of
     /// that timeout.
     pub fn tick<R>(
         &mut self,
         now_ns: u64,
-        patience: u64,
+        backoff: u64,
         silent: &mut BTreeMap<ShardId, u64>,
         out: &mut Output<R>,
     ) -> Option<End> {
@@ -238,7 +245,7 @@ impl Attempt {
             if progress.asked.is_none() || now_ns < progress.resend_ns {
                 continue;
             }
-            if now_ns < progress.heard_ns + patience * SILENCE_NS + 2 * share.part.bytes() as u64 * BYTE_NS {
+            if now_ns < progress.heard_ns + backoff * SILENCE_NS + 2 * share.part.bytes() as u64 * BYTE_NS {
                 self.send(now_ns, at, out);
             } else {
                 silent.insert(share.shard, now_ns);

@@ -8,13 +8,14 @@ use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::transaction::log::{Part, PartCommand};
 use ringkv_wire::transaction::peer::PartResult;
 use ringkv_wire::transaction::{RowDigest, Transaction};
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
 /// The positions that the conditions and the steps of one command have in the transaction.
 #[derive(Debug, Default)]
 struct Numbers {
-    conditions: Vec<u16>,
-    steps: Vec<u16>,
+    conditions: SmallVec<[u16; 8]>,
+    steps: SmallVec<[u16; 8]>,
 }
 
 /// One shard's part, with the positions of its items in the transaction.

@@ -6,10 +6,9 @@ use super::operations::EntryState;
 use crate::host::Host;
 use crate::store::handlers::ApplyHandler;
 use crate::store::shard_state::Slot;
-use bytes::Bytes;
 use ringkv_core::command::Stored;
 use ringkv_core::sessions::ApplyDecision;
-use ringkv_core::transaction::PreparedWrite;
+use ringkv_core::transaction::{PreparedWrite, PreparedWrites};
 use ringkv_wire::command::Command;
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::KeyspaceId;
@@ -75,10 +74,10 @@ impl<H: Host> ApplyHandler<'_, H> {
     fn apply_prepare(&mut self, slot: Slot, entry: &Entry, (id, part): (AttemptId, &Part), state: &EntryState) {
         let (key, now_ns) = (self.shards[slot].key(), self.env.timing.iteration_start().boot_ns);
         let applied = &mut self.shards[slot].replica.sessions.transactions;
-        let result =
-            applied.prepare(id, part, (entry.index, entry.log_time_ms), |keyspace, key| state.get(keyspace, key));
+        let (leader, at) = (self.consensus.transactions.leader_mut(key, entry.term), (entry.index, entry.log_time_ms));
+        let result = applied.prepare(id, part, at, leader.is_some(), |keyspace, key| state.get(keyspace, key));
         self.counters.parts_prepared += 1;
-        let Some(leader) = self.consensus.transactions.leader_mut(key, entry.term) else { return };
+        let Some((leader, result)) = leader.zip(result) else { return };
         // Each replica purges a dropped keyspace in its own time, so the part may have seen only some of the data.
         let is_dropped = part.keyspaces().any(|keyspace| self.env.map.is_dropped(keyspace));
         let result = if is_dropped { Err(Status::UnknownKeyspace) } else { Ok(result) };
@@ -123,7 +122,7 @@ impl<H: Host> ApplyHandler<'_, H> {
     }
 }
 
-fn write_all(state: &mut EntryState, version: u64, writes: Vec<(KeyspaceId, Bytes, PreparedWrite)>) {
+fn write_all(state: &mut EntryState, version: u64, writes: PreparedWrites) {
     for (keyspace, key, write) in writes {
         let stored = match write {
             PreparedWrite::Put { value, expiry_ms } => Some(Stored::new(version, expiry_ms, value)),
