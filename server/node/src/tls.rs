@@ -4,6 +4,7 @@
 //! member, it uses a provisional [`Trust`] that no other node knows. Founding makes that the trust of the new cluster,
 //! and joining replaces it. `docs/design/tls.md` explains the design.
 
+mod lockout;
 mod upkeep;
 
 use crate::config::{Config, ConfigError, TlsSettings};
@@ -13,8 +14,10 @@ use crate::systemd::Systemd;
 use ringkv_net::Dialer;
 use ringkv_net::tls::{Identity, Pin};
 use ringkv_pki::{Bundle, Error, Loaded, Member, NODE_LIFETIME_S, Trust, now_s};
+use ringkv_wire::access::Security;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::store_status::host::{Certificates, Expiries};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
@@ -29,6 +32,10 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// key at different times, and would otherwise call each other down meanwhile.
 const GOSSIP_OVERLAP: Duration = Duration::from_secs(15);
 const OVERLAPPING_KEYS_MAX: usize = 3;
+/// The log line for a change of the certificate or the CAs.
+const REPLACED: &str = "new connections use a new certificate or new CAs";
+/// The most tokens that a warning names.
+const NAMED_TOKENS_MAX: usize = 10;
 /// The age at which a node replaces the certificate that it has issued to itself.
 const RENEW_AFTER_S: u64 = NODE_LIFETIME_S / 3;
 
@@ -61,6 +68,10 @@ struct State {
     obtained: Times,
     /// The expiry of each token that is meant to last, in seconds since the Unix epoch, with the token's name.
     token_expiries: Vec<(u64, String)>,
+    /// The tokens of the newest map.
+    security: Arc<Security>,
+    /// The operator's CAs that have left `ca.crt` since the node's start.
+    dropped_authorities: BTreeSet<Pin>,
     /// The gossip keys that were replaced, the newest first, each with the end of its use. `None` until a map has
     /// replaced the provisional trust.
     replaced_keys: Option<Vec<([u8; 32], Instant)>>,
@@ -127,6 +138,8 @@ impl Tls {
                 loaded,
                 obtained: [now_s; 2],
                 token_expiries: Vec::new(),
+                security: Arc::default(),
+                dropped_authorities: BTreeSet::new(),
                 replaced_keys: None,
                 refusal: None,
             });
@@ -285,6 +298,7 @@ impl Tls {
         state.token_expiries =
             lasting.filter_map(|token| Some((token.expires_ms? / 1000, token.name.clone()))).collect();
         state.token_expiries.sort();
+        state.security = security.clone();
         let old_key = state.trust.gossip_keys().into_iter().next().filter(|key| !trust.gossip_keys().contains(key));
         if let Some((keys, key)) = state.replaced_keys.as_mut().zip(old_key) {
             keys.insert(0, (key, Instant::now() + GOSSIP_OVERLAP));
@@ -292,10 +306,13 @@ impl Tls {
         }
         state.replaced_keys.get_or_insert_default();
         if trust != state.trust {
+            let earlier = state.bundle.clone();
             let replaced = self.0.source.obtain(&trust, now()).and_then(|it| self.replace(&mut state, it, now()));
-            // The refresh task reports files that are unusable at this moment.
+            // The refresh task reports files that are unusable at this moment, but would not notice those taken here.
             if let Source::Authority(_) = self.0.source {
                 replaced?;
+            } else if replaced.is_ok() && state.bundle != earlier {
+                tracing::info!("{REPLACED}");
             }
             state.trust = trust;
         }
@@ -323,22 +340,30 @@ impl Tls {
 
     fn replace(&self, state: &mut State, bundle: Bundle, now: Times) -> Result<(), Error> {
         let loaded = bundle.load(now[0]).or_else(|_| bundle.load(now[1]))?;
-        let is_usable = now[0] <= state.loaded.node_expiry_s;
-        if matches!(self.0.source, Source::Files(_)) && is_usable && state.loaded.is_locked_out_by(&loaded, now[0]) {
-            return Err(Error(
-                "the new files replace all CAs at once, which would lock out every client and node; first append the \
-                 new CA to ca.crt and repin the credentials, or restart the node to confirm the change"
-                    .into(),
-            ));
+        if let Source::Files(_) = self.0.source {
+            if let Err(refusal) = state.check_lockout(&loaded, now[0]) {
+                // Credentials are repinned to the CAs that the node announces, so it takes those already.
+                let interim = state.bundle.with_authorities_of(&bundle);
+                if interim != state.bundle
+                    && let Ok(loaded) = interim.load(now[0])
+                    && state.loaded.shares_anchors_with(&loaded, now[0])
+                {
+                    self.install(state, interim, loaded, now);
+                }
+                return Err(refusal);
+            }
         }
-        if matches!(self.0.source, Source::Files(_)) && !state.loaded.shares_authority_with(&loaded, now[0]) {
-            tracing::warn!(
-                "the new certificate is from another CA; a client that cannot connect now needs `kvctl tls repin --ca`"
-            );
+        self.install(state, bundle, loaded, now);
+        Ok(())
+    }
+
+    fn install(&self, state: &mut State, bundle: Bundle, loaded: Loaded, now: Times) {
+        if let Source::Files(_) = self.0.source {
+            let dropped = state.loaded.identity.pins.iter().filter(|pin| !loaded.identity.pins.contains(pin));
+            state.dropped_authorities.extend(dropped);
         }
         self.0.identity.send_replace(Identity { membership: Some(self.0.member.clone()), ..loaded.identity.clone() });
         (state.bundle, state.loaded, state.obtained) = (bundle, loaded, now);
-        Ok(())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -358,7 +383,7 @@ fn hosts(config: &Config) -> Vec<String> {
     let addresses = [Some(config.advertise.clone()), config.advertise_client.clone(), Some(config.local_address())];
     let host = |address: String| Some(address.rsplit_once(':')?.0.trim_matches(['[', ']']).to_owned());
     let hosts = addresses.iter().flatten().filter_map(|address| host(address.to_string()));
-    hosts.chain(["localhost".to_owned()]).collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+    hosts.chain(["localhost".to_owned()]).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 #[cfg(test)]
@@ -366,7 +391,7 @@ mod tests {
     use super::*;
     use crate::config::Flags;
 
-    fn tls(flags: Flags) -> Tls {
+    pub(super) fn tls(flags: Flags) -> Tls {
         Tls::new(&Config::load(flags).expect("valid flags")).expect("a certificate").expect("secured")
     }
 

@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::certificate::{Summary, expiry_of, is_valid, parse_all};
-use ringkv_net::tls::{self, Identity, NODE_NAME};
+use ringkv_net::tls::{self, Identity, NODE_NAME, Pin};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
@@ -87,6 +87,11 @@ impl Bundle {
         files.into_iter().try_for_each(|(name, text)| write_private(&dir.join(name), text, None).map_err(failed))
     }
 
+    /// Returns this certificate and its key with the CAs of `other`.
+    pub fn with_authorities_of(&self, other: &Bundle) -> Bundle {
+        Bundle { authorities: other.authorities.clone(), server: self.server.clone() }
+    }
+
     /// Returns whether a certificate of the chain is not valid yet, or no longer, at the time `now_s`.
     pub fn is_outside_validity(&self, now_s: u64) -> bool {
         parse_all(&self.server.chain, CHAIN_FILE).unwrap_or_default().iter().any(|der| {
@@ -126,10 +131,16 @@ impl Loaded {
         chain.find(|it| it.expiry_s == self.node_expiry_s).map(|it| it.subject).unwrap_or_default()
     }
 
-    /// Returns whether the node's certificate in `next` is valid under the CA of this one.
-    pub fn shares_authority_with(&self, next: &Loaded, now_s: u64) -> bool {
-        let authority = crate::authority_of(&self.identity.key.cert).map(|der| tls::pin(der));
-        is_valid(&next.identity.key.cert, authority.as_slice(), now_s)
+    /// Returns the CAs by which a credential may accept the node's certificate.
+    pub fn anchors(&self, now_s: u64) -> Vec<Pin> {
+        let Identity { key, pins, .. } = &self.identity;
+        let nearest_root = crate::authority_of(&key.cert).map(|der| tls::pin(der));
+        pins.iter().copied().chain(nearest_root).filter(|&pin| is_valid(&key.cert, &[pin], now_s)).collect()
+    }
+
+    /// Returns whether each credential that accepts this certificate also accepts that of `next`.
+    pub fn shares_anchors_with(&self, next: &Loaded, now_s: u64) -> bool {
+        self.anchors(now_s).into_iter().all(|pin| is_valid(&next.identity.key.cert, &[pin], now_s))
     }
 
     /// Returns whether changing to `next` would lock out every client and node that trusts only this bundle's CAs.

@@ -74,7 +74,19 @@ pub fn pins_for_credential(chain: &[CertificateDer<'static>], known: &[Pin], now
         .collect()
 }
 
-pub(crate) fn is_valid(chain: &[CertificateDer<'static>], pins: &[Pin], time_s: u64) -> bool {
+/// Returns whether `pins` have the CA of the node that sends `chain`, and each other CA to which the node may change. A
+/// predecessor of the node's CA neither counts nor is needed.
+pub fn pins_all_authorities(chain: &[CertificateDer<'static>], pins: &[Pin], now_s: u64) -> bool {
+    let Some(Ok(own)) = chain.first().map(|der| Summary::of(der)) else { return false };
+    let issuers = chain[1..].iter().filter(|der| Summary::of(der).is_ok_and(|it| it.subject == own.issuer));
+    let unexpired = chain[1..].iter().filter(|der| Summary::of(der).is_ok_and(|it| it.expiry_s >= now_s));
+    let mut unpinned = unexpired.filter(|der| !is_pinned(der, pins));
+    issuers.chain(authority_of(chain)).any(|der| is_pinned(der, pins))
+        && unpinned.all(|der| is_valid(chain, &[pin(der)], now_s))
+}
+
+/// Returns whether a verifier with `pins` accepts the node that sends `chain` at `time_s`.
+pub fn is_valid(chain: &[CertificateDer<'static>], pins: &[Pin], time_s: u64) -> bool {
     verify_node(chain, pins, UnixTime::since_unix_epoch(Duration::from_secs(time_s))).is_ok()
 }
 

@@ -12,7 +12,9 @@ mod member;
 mod trust;
 
 pub use bundle::{Bundle, Loaded, ServerFiles, rewrite, write_private};
-pub use certificate::{Summary, authority_of, expiry_of, pins_for_credential, pins_of, to_pem};
+pub use certificate::{
+    Summary, authority_of, expiry_of, is_valid, pins_all_authorities, pins_for_credential, pins_of, to_pem,
+};
 pub use join_token::JoinToken;
 pub use member::{KEY_FILE, Member};
 pub use trust::{NODE_LIFETIME_S, Trust};

@@ -41,6 +41,9 @@ pub struct Trust {
     /// The operator's CAs that a node has had. Each gets a token only once, so that a revoked one stays revoked.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     known: Vec<TokenHash>,
+    /// The first revision of the trust state that has all of `known`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    known_revision: Option<u64>,
     /// The certificates of the operator's first CAs, as PEM text. Credentials of release 0.1 pin them as a whole, so
     /// the nodes go on sending them after a renewal.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -86,8 +89,8 @@ struct Former {
 impl Trust {
     /// Creates the secrets of a new cluster whose operator supplies the certificates.
     pub fn without_authority() -> Trust {
-        let (previous, former, known, first, exposure) = Default::default();
-        Trust { current: Generation::new(None), previous, former, known, first, exposure }
+        let (previous, former, known, known_revision, first, exposure) = Default::default();
+        Trust { current: Generation::new(None), previous, former, known, known_revision, first, exposure }
     }
 
     /// Creates the secrets of a new cluster, with a CA that is valid for 10 years.
@@ -153,6 +156,10 @@ impl Trust {
     pub fn found(&self, security: &mut Security, bundle: Option<&Bundle>) {
         let mut trust = self.clone();
         bundle.into_iter().flat_map(|bundle| trust.learn(bundle)).for_each(|authority| security.admit(authority));
+        if trust.known.len() > 1 {
+            // The first administrator may have prepared a credential that pins only one of the CAs.
+            (trust.known_revision, security.trust.revision) = (Some(1), 1);
+        }
         security.trust.bytes = trust.encode();
     }
 
@@ -163,6 +170,9 @@ impl Trust {
     pub fn next_command(security: &Security, bundle: &Bundle, now_s: u64) -> Result<Option<Command>, Error> {
         let (mut trust, revision) = (Trust::decode(&security.trust.bytes)?, security.trust.revision);
         let (known, authorities) = (trust.known.len(), trust.learn(bundle));
+        if trust.known.len() > known {
+            trust.known_revision = Some(revision.wrapping_add(1));
+        }
         if let Some(rotation) = security.rotation {
             let revision = revision.wrapping_add(1);
             trust = trust.rotate(revision, now_s)?;
@@ -196,6 +206,12 @@ impl Trust {
             }
         }
         new
+    }
+
+    /// Returns the revision from which a token's record shows that its credential pins the operator's CA `authority`.
+    /// Returns `None` if no node has reported that CA.
+    pub fn pinned_from(&self, authority: Pin) -> Option<u64> {
+        self.known.contains(&TokenHash(authority)).then_some(self.known_revision.unwrap_or(0))
     }
 
     /// Returns whether the certificate of the last evicted node is valid under the operator's CA `authority`.

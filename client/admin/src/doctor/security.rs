@@ -62,7 +62,7 @@ fn describe(what: &str, expiry_s: u64) -> String {
 fn trust(node: NodeId, own: &Certificates, tokens: &[&TokenInfo], mut out: Reporter<'_>) {
     if let Some(refusal) = &own.refusal {
         let problem = "The node does not use the files in its --tls-dir, and may not work after a restart.";
-        out.add(Warning, problem, "Correct the files.").on(node, refusal);
+        out.add(Warning, problem, "Correct the files, or do what the node asks for.").on(node, refusal);
     }
     if own.is_exposed {
         let problem =

@@ -1,6 +1,6 @@
 //! The background tasks of a secured node: renewal, warnings of expiries, and the replacement of shared secrets.
 
-use super::{REFRESH_INTERVAL, Tls, now};
+use super::{NAMED_TOKENS_MAX, REFRESH_INTERVAL, REPLACED, Tls, now};
 use crate::cluster::SharedMap;
 use ringkv_net::{admin, unique_id};
 use ringkv_pki::Trust;
@@ -18,8 +18,6 @@ const TURN: Duration = Duration::from_millis(500);
 const TURNS_MAX: usize = 8;
 /// The time limit of a proposal.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most tokens that a warning names.
-const NAMED_TOKENS_MAX: usize = 10;
 
 impl Tls {
     /// Starts the task that renews the node's certificate or reloads the operator's files, and warns of expiries.
@@ -32,7 +30,7 @@ impl Tls {
                 let refreshed = tls.refresh(now());
                 tls.state().refusal = refreshed.as_ref().err().map(ToString::to_string);
                 match refreshed {
-                    Ok(true) => tracing::info!("new connections use a new certificate or new CAs"),
+                    Ok(true) => tracing::info!("{REPLACED}"),
                     Ok(false) => {}
                     Err(e) => tracing::warn!("the node keeps its earlier certificate: {e}"),
                 }

@@ -2,7 +2,7 @@
 
 pub mod founding;
 pub mod join;
-mod repin;
+pub mod repin;
 pub mod rotate;
 
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use ringkv::Credential;
 use ringkv_admin::Admin;
 use ringkv_net::tls::{Pin, pin};
 use ringkv_net::{Dialer, Stream};
-use ringkv_pki::{Summary, Trust, expiry_of, now_s, pins_for_credential, to_pem};
+use ringkv_pki::{Summary, Trust, expiry_of, is_valid, now_s, pins_all_authorities, pins_for_credential, to_pem};
 use ringkv_wire::access::Token;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{ANY_STORE, Hello, Role};
@@ -34,7 +34,10 @@ pub const CREDENTIAL_FILE: &str = "admin.credential";
 pub enum TlsCommand {
     /// Show the certificate of each node, with its CA and the expiry of both.
     ///
-    /// Exit code: 0 if every node shows a valid certificate, 1 if not, 2 if the cluster cannot be reached.
+    /// With the grant `monitor`, it also shows why a node does not use the files in its --tls-dir.
+    ///
+    /// Exit code: 0 if every node shows a valid certificate and uses its files, 1 if not, 2 if the cluster cannot be
+    /// reached.
     Status,
     /// Replace the cluster's CA, the certificates of all nodes and the gossip key, while the cluster serves.
     ///
@@ -56,7 +59,7 @@ pub enum TlsCommand {
     /// Make credential files trust the cluster's current CA, and no earlier one. Their tokens stay the same.
     ///
     /// Running clients read their file again for each new connection. A file keeps its owner and its mode. With an
-    /// administrator's credential, the cluster also records the change, so that `kvctl tls rotate` knows of it.
+    /// administrator's credential, the cluster also records the change, so that a change of the CA can go on.
     Repin {
         /// The credential files to rewrite.
         #[arg(required = true, value_name = "FILE")]
@@ -68,6 +71,11 @@ pub enum TlsCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Record that all credentials trust the nodes' present CAs, for example because their owners have repinned them.
+    ///
+    /// Nodes that have kept their earlier certificate then change to the one in their --tls-dir. A client that does not
+    /// pin its CA is locked out until you repin it.
+    Confirm,
     /// Create the files for `kvnode --tls-dir` and an administrator's credential, without a cluster.
     ///
     /// All nodes share the certificate, which is valid for 10 years. The key of its CA is discarded.
@@ -91,6 +99,7 @@ pub async fn run(command: TlsCommand, args: &ClusterArgs) -> anyhow::Result<Exit
             print_result(args, json!({"certificate": pem}), pem.trim_end());
         }
         TlsCommand::Repin { files, ca, force } => repin::run(args, &files, ca.as_deref(), force).await?,
+        TlsCommand::Confirm => repin::confirm(args).await?,
         TlsCommand::Generate { dir, credential_out } => generate(args, &dir, &credential_out)?,
     }
     Ok(ExitCode::SUCCESS)
@@ -124,15 +133,39 @@ fn authority_of(stream: &Stream) -> anyhow::Result<&CertificateDer<'static>> {
     ringkv_pki::authority_of(stream.peer_certificates()).context("the node has not sent the certificate of its CA")
 }
 
-/// Returns the pins for a new credential, according to the members with the newest map. `own` is a working credential.
-pub async fn current_pins(own: &Credential, map: &ClusterMap) -> anyhow::Result<Vec<Pin>> {
-    let greetings = Vec::from_iter(greet_all(own, map).await.into_iter().filter_map(|(_, result)| result.ok()));
-    let epoch = greetings.iter().map(|(_, reply)| reply.epoch).max();
-    let newest = greetings.iter().filter(|(_, reply)| Some(reply.epoch) == epoch);
-    let pins = newest.flat_map(|(stream, _)| pins_for_credential(stream.peer_certificates(), own.pins(), now_s()));
-    let pins = Vec::from_iter(std::collections::BTreeSet::from_iter(pins));
-    anyhow::ensure!(!pins.is_empty(), "no node answers at its advertised address; see `kvctl status`");
-    Ok(pins)
+/// The certificate chains of the members with the newest map. There is at least one.
+pub struct Chains(Vec<Vec<CertificateDer<'static>>>);
+
+impl Chains {
+    /// Asks the members of `map`. `own` is a working credential.
+    pub async fn fetch(own: &Credential, map: &ClusterMap) -> anyhow::Result<Chains> {
+        let greetings = Vec::from_iter(greet_all(own, map).await.into_iter().filter_map(|(_, result)| result.ok()));
+        let epoch = greetings.iter().map(|(_, reply)| reply.epoch).max();
+        let epoch = epoch.context("no node answers at its advertised address; see `kvctl status`")?;
+        let newest = greetings.iter().filter(|(_, reply)| reply.epoch == epoch);
+        Ok(Chains(newest.map(|(stream, _)| stream.peer_certificates().to_vec()).collect()))
+    }
+
+    /// Returns the pins for a new credential.
+    pub fn pins_for_credential(&self, own: &Credential) -> Vec<Pin> {
+        let pins = self.0.iter().flat_map(|chain| pins_for_credential(chain, own.pins(), now_s()));
+        Vec::from_iter(std::collections::BTreeSet::from_iter(pins))
+    }
+
+    /// Returns whether a credential with `pins` accepts all these nodes.
+    fn are_valid(&self, pins: &[Pin]) -> bool {
+        self.0.iter().all(|chain| is_valid(chain, pins, now_s()))
+    }
+
+    /// Returns whether `pins` have the nodes' CAs, and all others to which a node may change.
+    fn are_covered_by(&self, pins: &[Pin]) -> bool {
+        self.0.iter().all(|chain| pins_all_authorities(chain, pins, now_s()))
+    }
+}
+
+/// Returns the pins for a new credential. `own` is a working one.
+async fn current_pins(own: &Credential, map: &ClusterMap) -> anyhow::Result<Vec<Pin>> {
+    Ok(Chains::fetch(own, map).await?.pins_for_credential(own))
 }
 
 /// Returns the CA that has issued the certificates of all nodes that answer.
@@ -150,7 +183,13 @@ async fn status(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let (admin, credential) = connect(args).await?;
     let (mut rows, mut objects, mut errors) = (table(["node", "name", "expires", "CA", "CA expires"]), vec![], vec![]);
     let date = |it: &Summary| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(it.expiry_s));
-    for (node, result) in greet_all(&credential, &admin.map).await {
+    let greetings = greet_all(&credential, &admin.map).await;
+    let answering = greetings.iter().filter(|(_, result)| result.is_ok());
+    let reports = admin.statuses(&admin.map, answering.map(|(node, _)| StoreId::new(node.id.0, 0)).collect()).await;
+    for (node, result) in greetings {
+        let facts = reports.get(&StoreId::new(node.id.0, 0)).and_then(|report| report.as_ref().ok()?.host.as_ref());
+        let refusal = facts.and_then(|facts| facts.node.as_ref()?.certificates.as_ref()?.refusal.as_ref());
+        errors.extend(refusal.map(|refusal| format!("\n{} keeps its earlier certificate: {refusal}", node.id)));
         let summaries = result.and_then(|(stream, _)| {
             let (chain, authority) = (stream.peer_certificates(), authority_of(&stream)?);
             let expiry_s = expiry_of(chain, &[pin(authority)], now_s());
@@ -162,7 +201,7 @@ async fn status(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
                 rows.add_row(cells.map(ToString::to_string));
                 objects.push(json!({
                     "node": node.id, "name": node.name, "expiry_s": own.expiry_s,
-                    "ca": ca.subject, "ca_expiry_s": ca.expiry_s,
+                    "ca": ca.subject, "ca_expiry_s": ca.expiry_s, "refusal": refusal,
                 }));
             }
             Err(error) => {

@@ -15,6 +15,7 @@ use ringkv_wire::access::{Grant, Token, TokenInfo};
 use ringkv_wire::msg::admin::Command;
 use serde_json::json;
 
+use super::tls::{Chains, repin};
 use crate::manage::cluster::parse_millis;
 use crate::output::{or_dash, print_result, table};
 use crate::{ClusterArgs, refused};
@@ -65,9 +66,11 @@ pub async fn run(command: TokenCommand, args: &ClusterArgs) -> anyhow::Result<Ex
         TokenCommand::Create { name, grants, options } => {
             let admin = args.connect().await?;
             // Without a credential the cluster is not secured, and it says so in its refusal.
-            let pins = match args.credential()? {
-                Some(own) => super::tls::current_pins(&own, &admin.map).await?,
-                None => Vec::new(),
+            let (pins, chains) = match args.credential()? {
+                Some(own) => {
+                    Chains::fetch(&own, &admin.map).await.map(|it| (it.pins_for_credential(&own), Some(it)))?
+                }
+                None => (Vec::new(), None),
             };
             let pins = Credential::new(pins, [0; 32]);
             for name in
@@ -75,7 +78,14 @@ pub async fn run(command: TokenCommand, args: &ClusterArgs) -> anyhow::Result<Ex
             {
                 errln!("Note: keyspace {name} does not exist yet.");
             }
-            create(args, (name, grants), &options, &pins, async |command| Ok(admin.apply(command).await?)).await?;
+            let apply = async |command: Command| {
+                let epoch = admin.apply(command.clone()).await?;
+                if let (Command::CreateToken { hash, .. }, Some(chains)) = (command, &chains) {
+                    repin::record_new(&admin, hash, pins.pins(), chains).await;
+                }
+                Ok(epoch)
+            };
+            create(args, (name, grants), &options, &pins, apply).await?;
         }
         TokenCommand::List => list(args).await?,
         TokenCommand::Revoke { name, force } => {

@@ -19,7 +19,7 @@ use ringkv_wire::ring::topology::NodeState;
 use serde_json::{Value, json};
 
 use super::founding::await_waiting_node;
-use super::{connect, current_pins, greet};
+use super::{Chains, connect, greet, repin};
 use crate::output::print_result;
 use crate::{ClusterArgs, EXIT_UNFINISHED, refused};
 
@@ -41,13 +41,15 @@ pub async fn create(
     out: Option<&Path>,
 ) -> anyhow::Result<Value> {
     out.map_or(Ok(()), check_replaceable)?;
-    let (pins, token) = (current_pins(own, &admin.map).await?, Token::generate(rand::random()));
+    let chains = Chains::fetch(own, &admin.map).await?;
+    let (pins, token) = (chains.pins_for_credential(own), Token::generate(rand::random()));
     let (hash, grants) = (token.hash(), vec![Grant::cluster(Right::Join)]);
     let name = format!("join-{:08x}", rand::random::<u32>());
     let ttl_ms = Some(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
     let epoch = admin
         .apply(Command::CreateToken { name: name.clone(), hash, grants, ttl_ms, joins: Some(uses), origin: None })
         .await?;
+    repin::record_new(admin, hash, &pins, &chains).await;
     let active = admin.map.nodes.iter().filter(|node| node.state == NodeState::Active);
     let seeds = active.take(SEEDS_MAX).map(|node| node.address.clone()).collect();
     let text = JoinToken { credential: Credential::new(pins, token.with_epoch(epoch).to_bytes()), seeds }.expose();

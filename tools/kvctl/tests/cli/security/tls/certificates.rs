@@ -12,6 +12,7 @@ use ringkv_pki::{ServerFiles, now_s, write_private};
 use ringkv_testbed::{TIMEOUT, http_exchange, wait_until};
 use ringkv_wire::hello::{HandshakeStatus, Role};
 use ringkv_wire::msg::admin::Command;
+use serde_json::Value;
 
 use super::block_on;
 use super::rotation::{Load, authority, found_with_files, greet, install};
@@ -63,6 +64,73 @@ fn certificate_of_an_evicted_node_admits_no_node_but_a_token_does() {
     cluster.ok(&format!("node token --join-token-out {token}"));
     cluster.start_with(3, &["--tls-dir", &dir, "--join-token-file", &token]);
     cluster.wait_until_grown(3);
+}
+
+/// Waits until all nodes keep their earlier certificate for the sake of the tokens `names`.
+#[track_caller]
+fn wait_until_kept_for(cluster: &Cluster, names: &str) {
+    let risk = format!("the tokens {names} may not pin");
+    let is_kept =
+        |node: &Value| node["ca"] == "CN=old" && node["refusal"].as_str().is_some_and(|it| it.contains(&risk));
+    cluster.wait("tls status", 1, |status| status["nodes"].as_array().unwrap().iter().all(is_kept));
+}
+
+fn wait_for_new_ca(cluster: &Cluster) {
+    cluster.wait("tls status", 0, |status| column(&status["nodes"], "ca").iter().all(|ca| ca == "CN=new"));
+}
+
+#[test]
+fn certificate_of_another_ca_waits_until_every_credential_is_repinned() {
+    let (mut cluster, old, new) = (Cluster::new(3, 1), authority("old"), authority("new"));
+    let [dir, admin, shop, late] = ["tls", "admin", "shop", "late"].map(|name| cluster.path(name));
+    install(&dir, NODE_NAME, &old, &[&old]);
+    found_with_files(&mut cluster, 3);
+    cluster.ok(&format!("token create shop --grant write --credential-out {shop}"));
+    cluster.ok("token create unused --grant read");
+    let load = Load::start(&cluster);
+    install(&dir, NODE_NAME, &new, &[&old, &new]);
+    wait_until_kept_for(&cluster, "admin, shop, unused");
+    cluster.wait_for_log(1, "the tokens admin, shop, unused may not pin");
+    assert!(cluster.run("doctor").stdout.contains("admin, shop, unused"));
+    cluster.ok(&format!("put key 1 --credential-file {shop}"));
+
+    // Neither of these two credentials gets the new CA, although both are written after the cluster has learned of it.
+    cluster.wait("token list", 0, |list| list["tokens"].as_array().unwrap().len() == 5);
+    cluster.ok(&format!("token create late --grant write --credential-out {late}"));
+    cluster.ok(&format!("tls repin {shop}"));
+    cluster.ok(&format!("tls repin {admin} --ca {dir}/ca.crt"));
+    wait_until_kept_for(&cluster, "late, shop, unused");
+    std::fs::write(cluster.path("new.crt"), new.pem()).unwrap();
+    cluster.fails(&format!("tls repin {admin} --ca {}", cluster.path("new.crt")), 1, &["no file was changed"]);
+
+    cluster.ok(&format!("tls repin {shop} {late} --ca {dir}/ca.crt"));
+    wait_until_kept_for(&cluster, "unused");
+    cluster.ok("token revoke unused");
+    wait_for_new_ca(&cluster);
+    [shop, late].iter().for_each(|file| drop(cluster.ok(&format!("put key 2 --credential-file {file}"))));
+    load.finish();
+}
+
+#[test]
+fn change_of_the_ca_after_an_eviction_can_be_confirmed_without_a_restart() {
+    let (mut cluster, old, new) = (Cluster::new(3, 1), authority("old"), authority("new"));
+    let [dir, admin, shop] = ["tls", "admin", "shop"].map(|name| cluster.path(name));
+    install(&dir, NODE_NAME, &old, &[&old]);
+    found_with_files(&mut cluster, 3);
+    cluster.ok(&format!("token create shop --grant write --credential-out {shop}"));
+    cluster.ok("node evict db3");
+    install(&dir, NODE_NAME, &new, &[&old, &new]);
+    wait_until_kept_for(&cluster, "admin, shop");
+    cluster.fails("tls confirm", 1, &["your own credential"]);
+    cluster.ok(&format!("tls repin {admin} --ca {dir}/ca.crt"));
+    let by_owner = cluster.run(&format!("tls repin {shop} --ca {dir}/ca.crt --credential-file {shop}"));
+    assert!(by_owner.code == 0 && by_owner.stderr.contains("only an administrator"), "{by_owner:?}");
+    wait_until_kept_for(&cluster, "shop");
+    cluster.ok("tls confirm");
+    wait_for_new_ca(&cluster);
+    install(&dir, NODE_NAME, &new, &[&new]);
+    wait_until("the old CA is gone", || !cluster.run("doctor").stdout.contains("An evicted node has"));
+    cluster.ok(&format!("put key 1 --credential-file {shop}"));
 }
 
 /// Returns the parameters of a CA that expires after `lifetime_s`.

@@ -1,0 +1,142 @@
+//! Decides whether a running node may change to the operator's new files, or whether that could lock out a client.
+
+use super::{NAMED_TOKENS_MAX, State};
+use ringkv_pki::{Error, Loaded};
+use ringkv_wire::access::TokenInfo;
+
+/// The time before the end of its certificate from which a node takes one of another CA in any case, because the
+/// expiry would lock out all clients. It allows for their clocks.
+const EXPIRY_MARGIN_S: u64 = 600;
+
+impl State {
+    /// Fails if a credential that works now may not accept the certificate in `next`. The error has the remedies.
+    pub(super) fn check_lockout(&self, next: &Loaded, now_s: u64) -> Result<(), Error> {
+        if now_s <= self.loaded.node_expiry_s && self.loaded.is_locked_out_by(next, now_s) {
+            return Err(Error(
+                "the new files replace all CAs at once, which would lock out every client and node; first append the \
+                 new CA to ca.crt and repin the credentials, or restart the node to confirm the change"
+                    .into(),
+            ));
+        }
+        if self.loaded.shares_anchors_with(next, now_s) {
+            return Ok(());
+        }
+        let names = self.tokens_at_risk(next, now_s);
+        if names.is_empty() {
+            return Ok(());
+        }
+        let mut list = names[..names.len().min(NAMED_TOKENS_MAX)].join(", ");
+        if names.len() > NAMED_TOKENS_MAX {
+            list += &format!(" and {} more", names.len() - NAMED_TOKENS_MAX);
+        }
+        let risk = format!("the new certificate is from a CA that the credentials of the tokens {list} may not pin");
+        if now_s + EXPIRY_MARGIN_S > self.loaded.node_expiry_s {
+            tracing::warn!("{risk}, but the earlier one expires; run `kvctl tls repin --ca` on them");
+            return Ok(());
+        }
+        Err(Error(format!(
+            "{risk}; run `kvctl tls repin FILE.. --ca ca.crt` as an administrator, revoke them, or confirm the change \
+             with `kvctl tls confirm` or a restart"
+        )))
+    }
+
+    /// Returns the sorted names of the tokens in use whose credentials are not known to accept `next`.
+    fn tokens_at_risk(&self, next: &Loaded, now_s: u64) -> Vec<&str> {
+        // A credential that was written while a CA was absent from ca.crt does not pin it, whatever its revision.
+        let anchors = next.anchors(now_s).into_iter().filter(|pin| !self.dropped_authorities.contains(pin));
+        let pinned_from = anchors.filter_map(|pin| self.trust.pinned_from(pin)).min().unwrap_or(u64::MAX);
+        // The token of a CA has no credential.
+        let is_in_use = |token: &&TokenInfo| {
+            let is_used_up = token.only_joins() && token.joins_left == Some(0);
+            !is_used_up && !token.has_expired(now_s * 1000) && self.trust.pinned_from(token.hash.0).is_none()
+        };
+        let at_risk = self.security.tokens.iter().filter(is_in_use).filter(|it| it.pinned_revision < pinned_from);
+        let mut names = Vec::from_iter(at_risk.map(|token| token.name.as_str()));
+        names.sort_unstable();
+        names
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::EXPIRY_MARGIN_S;
+    use crate::config::Flags;
+    use crate::tls::{Tls, now};
+    use ringkv_pki::{Trust, now_s};
+    use ringkv_wire::access::{Security, TokenHash};
+    use ringkv_wire::msg::admin::Command;
+    use ringkv_wire::ring::topology::ClusterMap;
+    use std::fs;
+
+    /// A member whose certificate is from the first of two CAs. Its cluster has the token `admin`.
+    struct Node {
+        dir: tempfile::TempDir,
+        authorities: [Trust; 2],
+        tls: Tls,
+        security: Security,
+    }
+
+    impl Node {
+        fn start() -> Node {
+            let (dir, authorities) = (tempfile::tempdir().unwrap(), [(); 2].map(|()| Trust::with_authority(now_s())));
+            let (authorities, mut security) = (authorities.map(Result::unwrap), Security::founding(TokenHash([1; 32])));
+            authorities[0].issue(&[], now_s(), 3600).unwrap().write(dir.path()).unwrap();
+            let tls = crate::tls::tests::tls(Flags { tls_dir: Some(dir.path().into()), ..Flags::default() });
+            Trust::without_authority().found(&mut security, Some(&tls.bundle()));
+            let node = Node { dir, authorities, tls, security };
+            node.adopt();
+            node
+        }
+
+        fn adopt(&self) {
+            let map = ClusterMap::from_members(Default::default(), &[], &[], &[]);
+            self.tls.adopt(&ClusterMap { security: Some(self.security.clone().into()), ..map }).unwrap();
+        }
+
+        /// Writes a certificate of `issuer` and the `trusted` CAs, and lets the node and its cluster follow.
+        fn write(&mut self, issuer: usize, trusted: &[usize]) {
+            let (dir, mut text) = (self.dir.path(), String::new());
+            for &at in trusted.iter().chain([&issuer]) {
+                self.authorities[at].issue(&[], now_s(), 7200).unwrap().write(dir).unwrap();
+                text += &fs::read_to_string(dir.join("ca.crt")).unwrap();
+            }
+            fs::write(dir.join("ca.crt"), text).unwrap();
+            let _may_refuse = self.tls.refresh(now());
+            let command = Trust::next_command(&self.security, &self.tls.bundle(), now_s()).unwrap();
+            if let Some(Command::ReplaceTrust { trust, .. }) = command {
+                self.security.trust = trust;
+                self.security.trust.revision += 1;
+                self.adopt();
+            }
+        }
+
+        fn record_repin(&mut self) {
+            let revision = self.security.trust.revision;
+            self.security.tokens.iter_mut().for_each(|token| token.pinned_revision = revision);
+            self.adopt();
+        }
+
+        fn waits_at(&self, now_s: u64) -> bool {
+            self.tls.refresh([now_s; 2]).is_err_and(|error| error.0.contains("the tokens admin may not pin"))
+        }
+    }
+
+    #[test]
+    fn certificate_of_another_ca_waits_only_until_shortly_before_the_expiry() {
+        let mut node = Node::start();
+        node.write(1, &[0]);
+        let last_s = node.tls.report().expiries.certificate_s - EXPIRY_MARGIN_S;
+        assert!(node.waits_at(last_s));
+        assert_eq!(node.tls.refresh([last_s + 1; 2]), Ok(true));
+    }
+
+    #[test]
+    fn repinning_does_not_count_for_a_ca_that_was_absent_meanwhile() {
+        let mut node = Node::start();
+        node.write(0, &[1]);
+        node.write(0, &[]);
+        node.record_repin();
+        node.write(1, &[0]);
+        assert!(node.waits_at(now_s()));
+    }
+}
