@@ -340,18 +340,18 @@ impl Tls {
 
     fn replace(&self, state: &mut State, bundle: Bundle, now: Times) -> Result<(), Error> {
         let loaded = bundle.load(now[0]).or_else(|_| bundle.load(now[1]))?;
-        if let Source::Files(_) = self.0.source {
-            if let Err(refusal) = state.check_lockout(&loaded, now[0]) {
-                // Credentials are repinned to the CAs that the node announces, so it takes those already.
-                let interim = state.bundle.with_authorities_of(&bundle);
-                if interim != state.bundle
-                    && let Ok(loaded) = interim.load(now[0])
-                    && state.loaded.shares_anchors_with(&loaded, now[0])
-                {
-                    self.install(state, interim, loaded, now);
-                }
-                return Err(refusal);
+        if let Source::Files(_) = self.0.source
+            && let Err(refusal) = state.check_lockout(&loaded, now[0])
+        {
+            // Credentials are repinned to the CAs that the node announces, so it takes those already.
+            let interim = state.bundle.with_authorities_of(&bundle);
+            if interim != state.bundle
+                && let Ok(loaded) = interim.load(now[0])
+                && state.loaded.shares_anchors_with(&loaded, now[0])
+            {
+                self.install(state, interim, loaded, now);
             }
+            return Err(refusal);
         }
         self.install(state, bundle, loaded, now);
         Ok(())
