@@ -198,9 +198,11 @@ fn counter_probes(is_eventual: bool, has_splits: bool, has_transactions: bool) -
     lists.into_iter().filter(|(_, applies)| *applies).flat_map(|(probes, _)| probes).copied()
 }
 
-fn probed_faults(has_splits: bool) -> impl Iterator<Item = FaultKind> {
+fn probed_faults(has_splits: bool, adds_stores: bool) -> impl Iterator<Item = FaultKind> {
     let in_model = FaultKind::value_variants().iter().copied().filter(|kind| !kind.is_beyond_fault_model());
-    in_model.filter(move |kind| has_splits || !FaultKind::SPLITS.contains(kind))
+    in_model
+        .filter(move |kind| has_splits || !FaultKind::SPLITS.contains(kind))
+        .filter(move |kind| adds_stores || *kind != FaultKind::AddStores)
 }
 
 /// Returns each probe of runs with `options`, and the percentage of the seeds that can be expected to hit it.
@@ -208,7 +210,7 @@ fn expected_percentages(options: &Options) -> Vec<(String, u8)> {
     let counters = counter_probes(options.eventual, options.splits, Plan::new(0, options).workload.has_transactions)
         .filter(|(_, counter, _)| !options.beyond_fault_model || !CLOCK_COUNTERS.contains(counter))
         .map(|(probe, _, percent)| (probe.to_owned(), percent));
-    let faults = probed_faults(options.splits).map(|kind| {
+    let faults = probed_faults(options.splits, options.add_stores).map(|kind| {
         // Eventual runs are short, and only every fourth seed has address faults.
         let is_rare = options.eventual || FaultKind::ADDRESS.contains(&kind);
         (fault_probe(kind), if is_rare { 10 } else { 30 })
@@ -220,7 +222,7 @@ fn expected_percentages(options: &Options) -> Vec<(String, u8)> {
 pub fn probe_hits(outcome: &Outcome) -> BTreeMap<String, u64> {
     let probes = counter_probes(outcome.is_eventual, outcome.has_splits, outcome.has_transactions);
     let mut all: BTreeMap<_, _> = probes.map(|(probe, name, _)| (probe.to_owned(), outcome.counter(name))).collect();
-    all.extend(probed_faults(outcome.has_splits).map(|kind| (fault_probe(kind), 0)));
+    all.extend(probed_faults(outcome.has_splits, false).map(|kind| (fault_probe(kind), 0)));
     for fault in &outcome.faults {
         *all.entry(fault_probe(fault.kind)).or_default() += 1;
     }
@@ -371,6 +373,16 @@ mod tests {
         assert_eq!(missing(400, None, 90), [false, true, true]);
         assert_eq!(missing(40, Some(1), 90), [false; 3]);
         assert_eq!(missing(40, None, 0), [true, true, false], "no seed is eligible");
+    }
+
+    #[test]
+    fn added_stores_are_required_only_in_runs_that_can_add_them() {
+        let mut totals = Totals::default();
+        (0..40).for_each(|seed| totals.add(seed, &outcome(100, 90, &[]), 1, 1));
+        for add_stores in [false, true] {
+            let missing = totals.missing_likely(&Options { add_stores, ..Options::default() });
+            assert_eq!(missing.iter().any(|name| name == "fault: add-stores"), add_stores);
+        }
     }
 
     #[test]
