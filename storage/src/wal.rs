@@ -472,11 +472,12 @@ impl<D: Disk> Wal<D> {
     ///
     /// `entries` must return a suffix of the shard's log that starts at the first unflushed entry, and `last` is the
     /// `(index, term)` of the suffix's last entry. The closure is called only if the request is not yet registered and
-    /// `last` matches the end of the shard's log. The request is dropped if that log changes before the next segment
-    /// starts, so repeat the call as long as [`Wal::unflushed_beyond`] returns the shard.
+    /// `last` matches the end of the shard's log. The request is dropped if that log changes before the entries are
+    /// copied, so repeat the call as long as [`Wal::unflushed_beyond`] returns the shard.
     ///
-    /// The copies of all shards may fill at most 1/3 of a segment, and the remaining shards wait for a later segment. A
-    /// shard whose entries alone exceed that limit keeps pinning its segments.
+    /// The copies of all shards may fill at most 1/3 of a segment, and the remaining shards wait for a later segment.
+    /// If the entries of one shard exceed that limit, [`Wal::maintain`] prepares a segment of 3 times their size, once
+    /// they pin that much beyond the retention.
     pub fn rewrite_entries(&self, shard: ShardId, last: (u64, u64), entries: impl FnOnce() -> Vec<Entry>) {
         let mut state = self.shared.state.borrow_mut();
         let State { rewrites, metadata, .. } = &mut *state;

@@ -25,6 +25,8 @@ pub(crate) struct SegmentPool<F> {
     partial: Option<PartialSegment<F>>,
     skip_calls: u32,
     backoff_calls: u32,
+    /// A larger segment has found no space, so the next one has the usual size.
+    has_large_failed: bool,
     /// Live segments below this sequence number are open for reading only.
     read_only_below: u64,
 }
@@ -36,6 +38,7 @@ impl<F> Default for SegmentPool<F> {
             partial: None,
             skip_calls: 0,
             backoff_calls: BACKOFF_CALLS.0,
+            has_large_failed: false,
             read_only_below: 0,
         }
     }
@@ -134,8 +137,9 @@ fn next_oldest<D: Disk>(state: &State<D>) -> Option<u64> {
 }
 
 pub(crate) fn needs_maintenance<D: Disk>(state: &State<D>, pool: &SegmentPool<D::File>) -> bool {
-    let ready =
-        state.poisoned.is_none() && state.prepare_error.is_none() && preallocation_target(state) <= pool.zeroed_bytes();
+    let ready = state.poisoned.is_none()
+        && state.prepare_error.is_none()
+        && preallocation_target(state, pool) <= pool.zeroed_bytes();
     let has_spare = state.prepared.len() > 1 || pool.partial.is_some();
     !ready
         || !pool.retired.is_empty()
@@ -155,13 +159,22 @@ fn has_surplus<D: Disk>(state: &State<D>) -> bool {
 /// Returns whether the WAL is idle and its current segment is less than half full, so that it needs only the reserve.
 fn needs_only_reserve<D: Disk>(state: &State<D>) -> bool {
     let (free_bytes, total_bytes) = state.segment_space();
-    state.is_idle && 2 * free_bytes > total_bytes
+    state.is_idle && 2 * free_bytes > total_bytes && !has_unneeded_large_segment(state)
+}
+
+/// Returns whether the WAL may shrink, and would otherwise keep a current or prepared segment above the usual size.
+fn has_unneeded_large_segment<D: Disk>(state: &State<D>) -> bool {
+    let mut sizes = state.prepared.iter().map(|handle| handle.bytes).chain([state.segment_space().1]);
+    may_shrink(state)
+        && sizes.any(|bytes| bytes > state.options.segment_bytes)
+        && state.rewrites.needed_segment(&state.metadata).is_none()
 }
 
 /// Gets rid of the second prepared segment of an idle WAL.
 ///
 /// If the current segment is half full, appends would soon need that segment. The WAL then switches to it at once, so
-/// that the current one can be retired instead, unless the retention would keep it.
+/// that the current one can be retired instead, unless the retention would keep it. It leaves a segment above
+/// the usual size in the same way.
 async fn shrink<D: Disk>(wal: &Wal<D>) -> Result<(), StorageError> {
     // A lower retention also allows fewer spares.
     let surplus = {
@@ -282,36 +295,55 @@ fn prepared_max<D: Disk>(state: &State<D>) -> usize {
 /// Number of steps in which a new segment is preallocated.
 const GROWTH_STEPS: u64 = 16;
 
+/// Returns the size of the next new segment: the configured size, or a multiple of it for a large rewrite.
+///
+/// The entries must pin at least that size beyond the retention, so a rewrite never writes more than it frees.
+fn next_segment_bytes<D: Disk>(state: &State<D>, pool: &SegmentPool<D::File>) -> u64 {
+    if let Some(partial) = &pool.partial {
+        return partial.handle.bytes;
+    }
+    let usual_bytes = state.options.segment_bytes;
+    let is_due = |&(pinned, bytes): &(u64, u64)| {
+        state.prepared.iter().all(|handle| handle.bytes < bytes)
+            && pinned < first_retained(state, state.options.retention_bytes.saturating_add(bytes))
+    };
+    let needed = state.rewrites.needed_segment(&state.metadata).filter(|_| !pool.has_large_failed);
+    needed.filter(is_due).map_or(usual_bytes, |(_, bytes)| bytes.max(1).next_multiple_of(usual_bytes))
+}
+
 /// Returns the number of bytes of the next new segment that should be preallocated by now.
 ///
 /// One prepared segment is always held in reserve. A second one grows at twice the rate of the current segment, so it
 /// is ready when the current segment is half full. Growth is gradual because appends would stall while the disk writes
 /// a whole segment of zeros.
-fn preallocation_target<D: Disk>(state: &State<D>) -> u64 {
+fn preallocation_target<D: Disk>(state: &State<D>, pool: &SegmentPool<D::File>) -> u64 {
     let ((free_bytes, total_bytes), bytes) = (state.segment_space(), state.options.segment_bytes);
-    match state.prepared.len() {
+    let usual_target_bytes = match state.prepared.len() {
         0 => bytes,
         1 if needs_only_reserve(state) => 0,
+        1 if has_unneeded_large_segment(state) => bytes,
         1 => {
             let step = (bytes / GROWTH_STEPS).next_multiple_of(ALIGN as u64);
             let target_bytes = 2 * (total_bytes - free_bytes);
             if target_bytes >= bytes { bytes } else { target_bytes - target_bytes % step }
         }
         _ => 0,
-    }
+    };
+    usual_target_bytes * (next_segment_bytes(state, pool) / bytes)
 }
 
 async fn prepare_segments<D: Disk>(wal: &Wal<D>) -> Result<(), StorageError> {
     loop {
-        let (target_bytes, can_reuse) = {
+        let can_reuse = {
             let state = wal.shared.state.borrow();
-            (preallocation_target(&state), state.prepared.len() < prepared_max(&state))
+            state.prepared.len() < prepared_max(&state)
         };
         // Prefer recycling, even ahead of need: a rename is cheap, whereas a new segment is written twice (zeros, then
         // data).
         if recycle(wal, can_reuse).await? {
             continue;
         }
+        let target_bytes = preallocation_target(&wal.shared.state.borrow(), &wal.shared.retired.borrow());
         if target_bytes <= wal.shared.retired.borrow().zeroed_bytes() || !preallocate(wal, target_bytes).await? {
             return Ok(());
         }
@@ -327,7 +359,7 @@ fn add_prepared<D: Disk>(wal: &Wal<D>, handle: SegmentFile<D::File>) {
     state.prepare_error = None;
     state.prepared.push_back(Rc::new(handle));
     let mut pool = wal.shared.retired.borrow_mut();
-    (pool.skip_calls, pool.backoff_calls) = (0, BACKOFF_CALLS.0);
+    (pool.skip_calls, pool.backoff_calls, pool.has_large_failed) = (0, BACKOFF_CALLS.0, false);
 }
 
 /// Turns one retired segment into a prepared one, or removes it. Returns `false` if no retired segment is free of
@@ -384,7 +416,7 @@ async fn preallocate<D: Disk>(wal: &Wal<D>, target_bytes: u64) -> Result<bool, S
             pool.skip_calls -= 1;
             return Ok(false);
         }
-        (next_sequence(&state), state.options.segment_bytes, pool.partial.take())
+        (next_sequence(&state), next_segment_bytes(&state, &pool), pool.partial.take())
     };
     let new_bytes = target_bytes.saturating_sub(partial.as_ref().map_or(0, |partial| partial.zeroed_bytes));
     wal.shared.state.borrow_mut().stats.zeroed_bytes += new_bytes;
@@ -396,6 +428,10 @@ async fn preallocate<D: Disk>(wal: &Wal<D>, target_bytes: u64) -> Result<bool, S
         Ok(partial) => {
             add_prepared(wal, partial.handle);
             wal.shared.state.borrow_mut().stats.created += 1;
+            Ok(true)
+        }
+        Err(_) if bytes > wal.shared.state.borrow().options.segment_bytes => {
+            wal.shared.retired.borrow_mut().has_large_failed = true;
             Ok(true)
         }
         // The segment is not needed yet, and a later call retries in time.

@@ -24,8 +24,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-/// Rewritten entries may fill at most 1/3 of a segment.
-const REWRITE_LIMIT_DIVISOR: u64 = 3;
 /// A fragmented entry is restarted to allow a rewrite only if at most 1/8 of a segment of it is written.
 const RESTART_LIMIT_DIVISOR: u64 = 8;
 
@@ -526,7 +524,7 @@ impl<D: Disk> State<D> {
             Some(append) => (append.fragment_start, append.fragment_offset) = (None, 0),
             None => {}
         }
-        self.rewrites.take(&self.metadata, (segment_bytes / REWRITE_LIMIT_DIVISOR) as usize)
+        self.rewrites.take(&self.metadata, self.segment_space().1)
     }
 
     /// Switches to the next prepared segment and queues its header.

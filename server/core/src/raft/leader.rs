@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Limit on the encoded size of uncommitted entries. Proposals beyond it are rejected.
 ///
-/// Without a quorum these entries stay indefinitely, so the limit is an amount that a WAL of the usual size can rewrite
-/// into its next segment.
+/// Without a quorum these entries stay indefinitely, so the limit is an amount that the WAL can rewrite into a segment
+/// of the usual size.
 const UNCOMMITTED_BYTES_MAX: usize = 8 << 20;
 /// Limit on the leader's own writes that are not durable. Its followers can commit entries while its disk hangs.
 const PENDING_WRITES_MAX: usize = 384;

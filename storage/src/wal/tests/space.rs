@@ -378,16 +378,113 @@ fn entries_are_rewritten_between_fragmented_entries() {
     assert_eq!(indexes(&recovered, 1).last(), Some(&(60, 1)));
 }
 
+/// Appends and flushes entries of shard 1, and returns the largest size of the WAL. Each shard in `stuck` has one entry
+/// of the given size that it cannot flush.
+fn append_beside_stuck_shards(wal: &Wal<FaultDisk>, stuck: &[(u32, usize)], indexes: std::ops::Range<u64>) -> u64 {
+    let mut max_bytes = 0;
+    for index in indexes {
+        fill(wal, index, 1);
+        wal.set_flushed_index(ShardId(1), index);
+        for (shard, _) in wal.unflushed_beyond(options().retention_bytes) {
+            let bytes = stuck.iter().find(|(id, _)| *id == shard.0).expect("only stuck shards pin the WAL").1;
+            wal.rewrite_entries(shard, (1, 1), || vec![entry(shard.0, 1, 1, bytes)]);
+        }
+        assert!(!wal.is_full());
+        max_bytes = max_bytes.max(wal.stats().bytes);
+    }
+    max_bytes
+}
+
+fn with_stuck_shards(disk: &FaultDisk, stuck: &[(u32, usize)]) -> Wal<FaultDisk> {
+    let wal = with_shards(disk, 1 + stuck.len() as u32);
+    for &(shard, bytes) in stuck {
+        let mut tasks = Tasks::new();
+        let append = wal.append(vec![entry_record(shard, 1, 1, bytes)]);
+        tasks.spawn(async { append.await.unwrap() });
+        while tasks.poll_all() > 0 {
+            block_on(wal.maintain()).unwrap();
+        }
+    }
+    wal
+}
+
+#[test]
+fn entries_above_a_third_of_a_segment_are_rewritten_into_a_larger_one() {
+    let segment_bytes = options().segment_bytes;
+    for stuck in [&[(2, 50_000)][..], &[(2, 200_000)], &[(2, 5_000), (3, 70_000), (4, 150_000), (5, 40_000)]] {
+        let disk = FaultDisk::new(1);
+        let wal = with_stuck_shards(&disk, stuck);
+        // These entries fill over 90 segments.
+        let max_bytes = append_beside_stuck_shards(&wal, stuck, 1..1_000);
+        assert!(max_bytes <= 25 * segment_bytes, "{max_bytes} bytes with {stuck:?}");
+        let (_, recovered) = open(&disk.crash_power()).unwrap();
+        for &(shard, bytes) in stuck {
+            assert_eq!(recovered.shards[shard as usize - 1].entries, [entry(shard, 1, 1, bytes)]);
+        }
+    }
+}
+
+#[test]
+fn idle_wal_comes_to_rest_and_keeps_no_larger_segment_after_the_flush() {
+    let stuck = [(2, 100_000)];
+    // The larger segment is partial, prepared, current or old at the end.
+    for end in (30..130).step_by(5) {
+        let disk = FaultDisk::new(1);
+        let wal = with_stuck_shards(&disk, &stuck);
+        append_beside_stuck_shards(&wal, &stuck, 1..end);
+        wal.set_idle(true);
+        wal.set_retention(0);
+        for is_flushed in [false, true] {
+            wal.set_flushed_index(ShardId(2), is_flushed.into());
+            for _ in 0..20 {
+                for (shard, _) in wal.unflushed_beyond(0) {
+                    wal.rewrite_entries(shard, (1, 1), || vec![entry(2, 1, 1, stuck[0].1)]);
+                }
+                block_on(wal.maintain()).unwrap();
+            }
+            assert!(!wal.needs_maintenance(), "after {end} entries");
+        }
+        assert_eq!(disk.used_by_prefix("store-0000/log/segment-"), 2 * options().segment_bytes, "after {end} entries");
+    }
+}
+
+#[test]
+fn wal_goes_on_with_usual_segments_if_a_larger_one_does_not_fit() {
+    let (disk, stuck) = (FaultDisk::new(1), [(2, 200_000)]);
+    let wal = with_stuck_shards(&disk, &stuck);
+    fill(&wal, 1, 100);
+    // The larger segment has 5 times the usual size.
+    disk.set_capacity(Some(disk.used() + 4 * options().segment_bytes));
+    wal.set_flushed_index(ShardId(1), 100);
+    let before = wal.stats();
+    append_beside_stuck_shards(&wal, &stuck, 101..131);
+    assert!(wal.stats().created >= before.created + 2 && wal.stats().rewritten == 0, "{:?}", wal.stats());
+    disk.set_capacity(None);
+    append_beside_stuck_shards(&wal, &stuck, 131..200);
+    assert!(wal.stats().rewritten > 0 && !wal.is_full(), "{:?}", wal.stats());
+}
+
 #[test]
 fn crash_at_any_write_loses_no_rewritten_entry() {
-    let unapplied = || (1..=3).map(|index| entry(2, index, 1, 9_000)).collect::<Vec<_>>();
+    assert!(crash_while_rewriting(9_000, 60) >= 9);
+}
+
+#[test]
+fn crash_at_any_write_loses_no_entry_of_a_larger_segment() {
+    assert!(crash_while_rewriting(20_000, 90) >= 3);
+}
+
+/// Crashes at each write of `appends` appends, while 3 entries of `bytes` each are stuck. Returns how many entries
+/// were rewritten.
+fn crash_while_rewriting(bytes: usize, appends: u64) -> u64 {
+    let unapplied = || (1..=3).map(|index| entry(2, index, 1, bytes)).collect::<Vec<_>>();
     let mut rewritten = 0;
     for crash_point in 0.. {
         let disk = FaultDisk::new(crash_point);
         let wal = with_shards(&disk, 2);
         block_on(wal.append(unapplied().into_iter().map(Record::Entry).collect())).unwrap();
         disk.crash_after_writes(crash_point);
-        for index in 1..=60 {
+        for index in 1..=appends {
             let done = block_on(wal.append(vec![entry_record(1, index, 1, 8_000)])).and(block_on(wal.maintain()));
             wal.set_flushed_index(ShardId(1), index);
             wal.unflushed_beyond(0).into_iter().for_each(|(shard, _)| wal.rewrite_entries(shard, (3, 1), unapplied));
@@ -405,7 +502,7 @@ fn crash_at_any_write_loses_no_rewritten_entry() {
             break;
         }
     }
-    assert!(rewritten >= 9, "only {rewritten} entries were rewritten");
+    rewritten
 }
 
 #[test]

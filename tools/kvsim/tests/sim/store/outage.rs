@@ -3,10 +3,22 @@
 use crate::harness::{KEYS, Setup};
 use ringkv_core::raft::Role;
 
-/// The shard cannot apply the entries that its leader has already accepted, while other shards keep appending to the
-/// same WAL.
+/// Segments are 2 MiB. Allow for the active one, two spares, one being recycled, and one whose live entries are being
+/// rewritten.
 #[test]
 fn shard_without_quorum_does_not_pin_the_wal() {
+    write_beside_a_shard_without_quorum(5_000, 500, 6 * (2 << 20));
+}
+
+/// The value needs a segment of 4 MiB, and must first pin that much. The other shards write 60 MB.
+#[test]
+fn large_value_without_quorum_does_not_pin_the_wal() {
+    write_beside_a_shard_without_quorum(1 << 20, 1_000, 12 * (2 << 20));
+}
+
+/// A shard cannot apply the values of `stuck_bytes` that its leader has already accepted, while other shards append
+/// `writes` values to the same WAL.
+fn write_beside_a_shard_without_quorum(stuck_bytes: usize, writes: usize, wal_bytes_max: u64) {
     let harness = Setup { nodes: 5, shards: 8, ..Setup::static_map() }.start();
     harness.fill(100);
     let led = harness.cluster.views().into_iter().find_map(|view| {
@@ -17,16 +29,18 @@ fn shard_without_quorum_does_not_pin_the_wal() {
     let map = harness.cluster.map();
     let info = map.shard(shard).expect("the shard must be in the map");
     let killed: Vec<usize> = info.stores().filter(|store| *store != leader).map(|s| s.node.0 as usize - 1).collect();
-    killed.iter().for_each(|n| harness.cluster.kill(*n, true));
     let key = |n: u64| format!("k{n}");
+    let locator = map.shard_locator();
+    let is_in_shard = |n: &u64| locator.find(harness.keyspace, key(*n).as_bytes()) == map.shard_index(shard);
+    let first = (0..KEYS).find(is_in_shard).expect("the shard must have a key");
+    killed.iter().for_each(|n| harness.cluster.kill(*n, true));
+    assert!(!harness.put_with_timeout(&key(first), stuck_bytes, 4_000));
     let (available, stuck): (Vec<u64>, Vec<u64>) =
         (0..KEYS).partition(|n| harness.put_with_timeout(&key(*n), 5_000, 4_000));
     assert!(!available.is_empty() && !stuck.is_empty(), "{available:?} and {stuck:?}");
-    for n in available.iter().cycle().take(500) {
+    for n in available.iter().cycle().take(writes) {
         assert!(harness.put(&key(*n), 60_000), "k{n}");
-        // Segments are 2 MiB. Allow for the active one, two spares, one being recycled, and one whose live entries are
-        // being rewritten.
-        assert!(harness.max_wal_bytes() <= 6 * (2 << 20), "{} bytes", harness.max_wal_bytes());
+        assert!(harness.max_wal_bytes() <= wal_bytes_max, "{} bytes", harness.max_wal_bytes());
     }
     killed.iter().for_each(|n| harness.cluster.start(*n));
     harness.read_all();
