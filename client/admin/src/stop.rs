@@ -183,8 +183,8 @@ struct Stop<'a> {
     stopping: &'a BTreeSet<NodeId>,
     /// The nodes that still answer, but have begun to shut down.
     shutting_down: BTreeSet<NodeId>,
-    /// The nodes that some leader does not reach. They count in no shard, because a store needs up to 25 s to
-    /// notice that an idle link between two followers or two eventual replicas has failed too.
+    /// The nodes that some leader does not reach. They count in no shard, because a store needs 1.5 s to notice
+    /// that a link between two followers or two eventual replicas has failed too.
     cut_off: BTreeSet<NodeId>,
 }
 

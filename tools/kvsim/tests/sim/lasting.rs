@@ -5,11 +5,12 @@ mod catch_up;
 mod disk_space;
 mod io_errors;
 
-use crate::harness::{Harness, KEYS, MS, Setup};
+use crate::harness::{Harness, KEYS, MS, SHARD, Setup};
 use futures_util::future::join_all;
 use kvsim::faults::lasting::{Direction, LastingFault};
 use kvsim::world::net::{LinkQuality, PacketFilter};
 use ringkv_admin::health::{ShardState, Verdict};
+use ringkv_admin::stop::Danger;
 use ringkv_core::raft::Role;
 use ringkv_shard::config::StoreLimits;
 use ringkv_wire::hello::Link;
@@ -378,4 +379,28 @@ fn unable_leader_yields_soon_after_slow_disks_have_recovered() {
     harness.sleep(300);
     assert!(leaders(&harness, 0) > 0);
     assert_eq!(failed_puts(&harness, 10, 10_000), 0);
+}
+
+#[test]
+fn leader_cannot_stop_once_its_followers_have_not_heard_each_other_for_2_s() {
+    let harness = Setup::default().start();
+    let leader = harness.leader(SHARD);
+    // Any other leader would notice the fault through its own group.
+    for other in harness.cluster.nodes[..3].iter().enumerate().filter(|(n, _)| *n != leader) {
+        harness.admin(Command::EvictLeaders { node: other.1.id().expect("the node has joined"), evicted: true });
+    }
+    harness.wait_until("one node leads both groups", || leaders(&harness, leader) == 2);
+    harness.sleep(1_000);
+    let node = harness.cluster.nodes[leader].id().expect("the node has joined");
+    // A simulated store has no process, and so cannot say whether that is stopping.
+    let risks = || harness.survey().can_stop(&[node]).expect("the node is a member").risks;
+    let can_stop = || risks().iter().all(|risk| risk.danger == Danger::UnreadableStatus);
+    assert!(can_stop());
+    let [first, second] = [1, 2].map(|step| (leader + step) % 3);
+    harness.cut(harness.cluster.nodes[first].machine, [second], true);
+    harness.sleep(2_000);
+    assert!(!can_stop());
+    harness.cut(harness.cluster.nodes[first].machine, [second], false);
+    assert!(harness.poll(30_000, can_stop));
+    harness.verify();
 }

@@ -197,11 +197,6 @@ impl PeerLinks {
         self.is_link_up(peer, Link::Control)
     }
 
-    /// Returns the stores that share a shard with this one, and to which it has no established control link.
-    pub(crate) fn unlinked_peers(&self) -> impl Iterator<Item = StoreId> {
-        self.peers.iter().copied().filter(|&peer| !self.is_up(peer))
-    }
-
     pub(super) fn is_link_up(&self, peer: StoreId, link: Link) -> bool {
         self.by_peer.get(&(peer, link)).is_some_and(|peer_link| matches!(peer_link.state, LinkState::Up { .. }))
     }
