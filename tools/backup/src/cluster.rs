@@ -18,7 +18,7 @@ use ringkv_admin::{Admin, AdminError, ClusterClock, ClusterMap};
 use ringkv_process::errln;
 use ringkv_wire::access::{Grant, Right, TokenInfo};
 use ringkv_wire::msg::admin::{Command, SettingsChange};
-use ringkv_wire::ring::topology::{DEFAULT_POOL, KeyspaceInfo};
+use ringkv_wire::ring::topology::KeyspaceInfo;
 
 use crate::create::{self, Part, Plan, Unavailable, Written};
 use crate::manifest::{BackupId, FORMAT, Level, Manifest, Settings, Unit};
@@ -252,7 +252,7 @@ fn describe(map: &ClusterMap, started_ms: u64) -> Manifest {
             auto_split: Some(map.settings.auto_split),
             split_bytes: Some(map.settings.split_bytes),
         },
-        default_replicas: replicas(DEFAULT_POOL),
+        default_replicas: map.default_replicas(),
         size_limits: map.size_limits.bytes.clone(),
         keyspaces: map.keyspaces.iter().filter(|info| restored_keyspace(&info.name).is_none()).map(settings).collect(),
         half_restored: map.keyspaces.iter().filter_map(|it| restored_keyspace(&it.name)).map(String::from).collect(),

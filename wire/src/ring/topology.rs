@@ -18,8 +18,10 @@ use std::sync::Arc;
 
 /// The ID of the pool whose only shard is [`ShardId::META`]. It has no keyspaces.
 pub const META_POOL: u8 = 0;
-/// The ID of the pool that is created with the cluster.
+/// The ID of the pool that is created with the cluster. No later pool gets this ID.
 pub const DEFAULT_POOL: u8 = 1;
+/// The replica count of the default pool, unless the founder chooses another.
+pub const REPLICAS_DEFAULT: u8 = 3;
 /// The name of the keyspace that is created with the cluster.
 pub const DEFAULT_KEYSPACE: &str = "default";
 
@@ -237,6 +239,12 @@ impl ClusterMap {
     /// Returns the pool with this ID.
     pub fn pool(&self, id: u8) -> Option<&PoolInfo> {
         self.pools.iter().find(|pool| pool.id == id)
+    }
+
+    /// Returns the replica count of a new keyspace that names none: that of the default pool, or [`REPLICAS_DEFAULT`]
+    /// if that pool was deleted.
+    pub fn default_replicas(&self) -> u8 {
+        self.pool(DEFAULT_POOL).map_or(REPLICAS_DEFAULT, |pool| pool.replicas)
     }
 
     /// Returns the state of the pool of `shard`, if that pool exists and is eventual.

@@ -10,7 +10,7 @@ use ringkv_wire::msg::admin::Command;
 use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::size_limits::SIZE_LIMIT_BYTES_MIN;
-use ringkv_wire::ring::topology::{DEFAULT_POOL, NodeInfo};
+use ringkv_wire::ring::topology::NodeInfo;
 
 use crate::{Admin, AdminError, ClusterMap, NodeId};
 
@@ -82,8 +82,7 @@ impl Admin {
     async fn create_unlimited(&mut self, name: &str, options: KeyspaceOptions) -> Result<u64, AdminError> {
         let KeyspaceOptions { mut replicas, shards, watch, eventual, .. } = options;
         // The administrator of one keyspace may still name the default count.
-        let default = self.map.pool(DEFAULT_POOL).map(|pool| pool.replicas);
-        replicas.take_if(|&mut count| Some(count) == default && self.require(Right::Admin).is_err());
+        replicas.take_if(|&mut count| count == self.map.default_replicas() && self.require(Right::Admin).is_err());
         if replicas.is_some() || shards.is_some() {
             self.require(Right::Admin)?;
         }

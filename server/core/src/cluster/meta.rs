@@ -256,6 +256,7 @@ impl Controller {
         splits::finish(&mut next, &mut out.moves);
         self.keyspace_sizes.decide(&mut next, now, has_command, &mut out.events);
         repair::raise_version(&mut next, &self.reports, &health, &mut out.events);
+        keyspaces::delete_unavailable_default_pool(&mut next, &health, &mut out.events);
         repair::update_nodes(&mut next, &self.reports, &health, &mut out.events);
         repair::reset_stores(&mut next, &mut self.reports, &health, now, &mut out.events);
         repair::empty_full_stores(&mut next, &self.reports, &health, &mut out.events);

@@ -6,7 +6,7 @@ use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::limits::TTL_MS_MAX;
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, KeyspaceInfo, NodeState};
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeState};
 use ringkv_wire::version;
 
 use crate::manifest::{Manifest, Settings};
@@ -53,7 +53,7 @@ pub fn create_like(settings: &Settings, old_default: u8, map: &ClusterMap) -> Co
     let may_choose = token.is_none_or(|token| token.allows(Right::Admin, None));
     // A keyspace that had the default replica count gets that of the new cluster.
     let replicas = (may_choose && settings.replicas != old_default).then(|| settings.replicas.min(hosts));
-    let copies = replicas.or(map.pool(DEFAULT_POOL).map(|pool| pool.replicas)).unwrap_or(1);
+    let copies = replicas.unwrap_or(map.default_replicas());
     let lower = |quorum: Option<u8>| quorum.map(|quorum| quorum.min(copies).min(hosts));
     let eventual = settings.eventual.map(|old| EventualSetting {
         read_quorum: lower(old.read_quorum),

@@ -194,8 +194,7 @@ async fn finish(founder: &ClusterArgs, security: &SecurityArgs) -> anyhow::Resul
     json["credential_file"] = path.into();
     if security.data_dir.is_some() {
         // The default suffices for as many nodes as a shard has replicas.
-        let replicas = admin.map.pool(ringkv_wire::ring::topology::DEFAULT_POOL).map_or(1, |pool| pool.replicas);
-        let uses = security.join_uses.unwrap_or(u32::from(replicas).max(3) - 1);
+        let uses = security.join_uses.unwrap_or(u32::from(admin.map.default_replicas()).max(3) - 1);
         let created =
             join::create(&admin, &credential, (join::FIRST_TTL, uses), security.join_token_out.as_deref()).await?;
         let nodes = crate::output::count(uses as usize, "more node");

@@ -14,13 +14,11 @@ use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::shard_count::check_shard_count;
 use ringkv_wire::ring::topology::{
     ClusterMap, ClusterSettings, DEFAULT_KEYSPACE, DEFAULT_POOL, KeyspaceInfo, META_POOL, NodeInfo, NodeProfile,
-    NodeState, PoolInfo,
+    NodeState, PoolInfo, REPLICAS_DEFAULT,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-/// The replica count of the default pool, unless the founder chooses another.
-const REPLICAS_DEFAULT: u8 = 3;
 /// Maximum number of nodes in the map.
 const NODES_MAX: usize = 4096;
 /// The valid values of `replace_after_ms`: 1 s to 1 year.
@@ -234,9 +232,8 @@ fn drain(map: &mut ClusterMap, id: NodeId, health: &Health) -> Result<String, Re
     if matches!(map.nodes[at].state, NodeState::Active | NodeState::Dead) {
         let mut cluster = moves::planner_input(map, health, &BTreeMap::new());
         // The meta group shrinks with the cluster. A data pool keeps the replica count that the operator chose.
-        cluster.pools.retain(|pool| !pool.meta);
         for pool in &mut cluster.pools {
-            pool.replicas = map.pool(pool.id).map_or(pool.replicas, |info| info.replicas);
+            pool.replicas = map.pool(pool.id).filter(|_| !pool.meta).map_or(1, |info| info.replicas);
         }
         planner::check_drain(&cluster, id).or_else(|error| {
             let DrainError::TooFewNodes { remaining, .. } = error else { return refuse(error) };

@@ -5,6 +5,7 @@ pub(super) mod pacing;
 
 use super::health::Health;
 use super::refusal::{Refusal, refuse};
+use super::replicas::{has_failed, has_majority};
 use ringkv_wire::eventual::{EventualPool, EventualSetting};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits::{NAME_BYTES_MAX, REPLICAS_MAX};
@@ -12,7 +13,8 @@ use ringkv_wire::msg::watch::RETENTION_MS;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::shard_count::{SHARD_BITS_MAX, check_shard_count, default_shard_bits};
 use ringkv_wire::ring::topology::{
-    ClusterMap, DEFAULT_POOL, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo, ShardState, WatchSetting,
+    ClusterMap, DEFAULT_POOL, KeyspaceInfo, META_POOL, NodeInfo, NodeState, PoolInfo, REPLICAS_DEFAULT, ReplicaInfo,
+    ShardInfo, ShardState, WatchSetting,
 };
 use ringkv_wire::version::FIRST_INDEX_MAX;
 
@@ -126,7 +128,7 @@ pub(super) fn create(
         return refuse("an eventual keyspace hashes the whole key; use the routing `whole`, or a strong keyspace");
     }
     let hosts = hosts(map);
-    let count = replicas.or(map.pool(DEFAULT_POOL).map(|pool| pool.replicas)).unwrap_or(1);
+    let count = replicas.unwrap_or(map.default_replicas());
     let mut wanted = new_pool(&hosts, 0, count, shards)?;
     check_node_count(&hosts, replicas.unwrap_or(1))?;
     eventual.iter().flat_map(explicit_quorums).try_for_each(|quorum| check_quorum(quorum, count, &hosts))?;
@@ -150,7 +152,7 @@ pub(super) fn create(
 fn add_pool(map: &mut ClusterMap, hosts: &[NodeInfo], wanted: PoolInfo, health: &Health) -> Result<u8, Refusal> {
     // The ID of a deleted pool returns as late as possible. Its new replicas have higher IDs in any case.
     let mut ids = (1..=u8::MAX).map(|step| map.last_pool.wrapping_add(step));
-    let Some(id) = ids.find(|&id| id != META_POOL && map.pool(id).is_none()) else {
+    let Some(id) = ids.find(|&id| id > DEFAULT_POOL && map.pool(id).is_none()) else {
         return refuse("the cluster has its maximum of 255 pools; use the counts of an existing keyspace");
     };
     place_pool(map, hosts, PoolInfo { id, ..wanted }, health)?;
@@ -290,9 +292,34 @@ pub(super) fn drop(map: &mut ClusterMap, name: &str, expected: Option<KeyspaceId
     }
     map.keyspaces.retain(|keyspace| keyspace.id != id);
     // An empty pool would cost heartbeats, and its replica count could prevent a drain.
-    if pool != DEFAULT_POOL && map.keyspaces.iter().all(|keyspace| keyspace.pool != pool) {
-        map.pools.retain(|info| info.id != pool);
-        map.shards.retain(|shard| shard.id.pool() != pool);
+    if pool != DEFAULT_POOL && map.keyspaces_in(pool).next().is_none() {
+        delete_pool(map, pool);
     }
     Ok(format!("keyspace {name} was dropped"))
+}
+
+fn delete_pool(map: &mut ClusterMap, pool: u8) {
+    map.pools.retain(|info| info.id != pool);
+    map.shards.retain(|shard| shard.id.pool() != pool);
+}
+
+/// Deletes the default pool if it has no keyspace and one of its shards has lost its majority. That shard would keep a
+/// lost node in the cluster, and make the next keyspace unavailable.
+///
+/// A pool with more than [`REPLICAS_DEFAULT`] replicas stays, because the default replica count must not fall.
+pub(super) fn delete_unavailable_default_pool(map: &mut ClusterMap, health: &Health, events: &mut Vec<String>) {
+    let is_unused = map.keyspaces_in(DEFAULT_POOL).next().is_none();
+    if !is_unused || !health.is_complete || map.default_replicas() > REPLICAS_DEFAULT {
+        return;
+    }
+    let is_up = |it: &ReplicaInfo| !has_failed(map, health, it) && !health.abandoned.contains(&it.store.node);
+    let is_available = |it: &ShardInfo| has_majority(it.previous(), is_up) && has_majority(it.wanted(), is_up);
+    if let Some(shard) = map.shards.iter().find(|shard| shard.id.pool() == DEFAULT_POOL && !is_available(shard)) {
+        events.push(format!(
+            "pool {DEFAULT_POOL} was deleted, because it had no keyspace and its shard {} had lost its majority; new \
+             keyspaces get {REPLICAS_DEFAULT} replicas by default",
+            shard.id
+        ));
+        delete_pool(map, DEFAULT_POOL);
+    }
 }

@@ -1,10 +1,10 @@
 //! Dead, wiped and corrupt nodes.
 
-use crate::meta::commands::{alter, pause};
+use crate::meta::commands::{alter, create, pause};
 use crate::meta::model::{Model, REPLACE_AFTER_S, profile};
 use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, Command};
-use ringkv_wire::ring::topology::{NodeProfile, NodeState};
+use ringkv_wire::ring::topology::{DEFAULT_POOL, NodeProfile, NodeState};
 
 #[test]
 fn node_is_evacuated_only_if_it_is_silent_and_gossip_calls_it_down() {
@@ -130,4 +130,50 @@ fn lowering_the_replica_count_drops_the_replicas_of_a_node_that_has_just_died() 
             );
         }
     }
+}
+
+#[test]
+fn default_pool_is_deleted_once_it_has_neither_a_keyspace_nor_a_majority() {
+    for is_dropped_first in [false, true] {
+        let mut model = Model::new(4, 1, 8);
+        model.apply(alter("default", 1, false));
+        model.run(30);
+        let drop = Command::DropKeyspace { name: "default".into(), id: None };
+        if is_dropped_first {
+            model.apply(drop.clone())
+        } else {
+            model.kill(2)
+        }
+        model.run(REPLACE_AFTER_S + 20);
+        assert_eq!(model.map.shard_count(DEFAULT_POOL), 8);
+        assert!(matches!(model.command(Command::Remove(NodeId(2))), AdminReply::Refused(_)));
+
+        if is_dropped_first {
+            model.kill(2)
+        } else {
+            model.apply(drop)
+        }
+        model.run(REPLACE_AFTER_S + 20);
+        assert!(model.map.pool(DEFAULT_POOL).is_none());
+        model.apply(Command::Remove(NodeId(2)));
+        [1, 3].into_iter().for_each(|node| model.apply(Command::Drain(NodeId(node))));
+        assert!(matches!(model.command(Command::Drain(NodeId(4))), AdminReply::Refused(_)));
+        [1, 3].into_iter().for_each(|node| model.apply(Command::Activate(NodeId(node))));
+        model.apply(create("default", None, None));
+        model.run(10);
+        model.assert_at_rest();
+        assert_eq!((model.map.pools[1].id, model.map.pools[1].replicas), (2, 3));
+    }
+}
+
+#[test]
+fn unused_default_pool_survives_a_short_outage_and_the_loss_of_a_minority() {
+    let mut model = Model::new(4, 1, 8);
+    model.apply(Command::DropKeyspace { name: "default".into(), id: None });
+    [2, 3].into_iter().for_each(|node| model.kill(node));
+    model.run(REPLACE_AFTER_S - 2);
+    model.revive(3);
+    model.run(REPLACE_AFTER_S + 20);
+    model.assert_at_rest();
+    assert_eq!((model.map.shard_count(DEFAULT_POOL), model.replicas_on(2)), (8, 0));
 }

@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
+use ringkv_testbed::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
@@ -68,6 +69,23 @@ fn a_dead_node_is_a_fault_only_until_its_replicas_are_rebuilt() {
     cluster.wait_for_replicas(&[8, 0, 8, 8]);
     assert!(cluster.run("status").stdout.contains("n2 (db2) is dead and has no replicas"));
     cluster.ok("node remove db2");
+    cluster.check_keys();
+}
+
+#[test]
+fn a_node_that_took_a_shard_of_the_first_pool_with_it_is_removed_after_a_drop() {
+    let mut cluster = Cluster::founded(3, "--replicas 1");
+    cluster.put_keys();
+    cluster.kill(2);
+    cluster.ok("cluster settings --replace-after 2s");
+    wait_until("the node is dead", || cluster.run("node list --json").json()["nodes"][1]["map_state"] == "dead");
+    cluster.fails("node remove db2", 1, &["still has"]);
+    cluster.ok("keyspace drop default --yes");
+    cluster.start(4);
+    cluster.wait("node remove db2", 0, |_| true);
+    cluster.wait("status", 0, |_| true);
+    assert_eq!(cluster.json("keyspace create default")["keyspace"]["replicas"], 3);
+    cluster.put_keys();
     cluster.check_keys();
 }
 
