@@ -423,12 +423,12 @@ mod tests {
     #[test]
     fn broken_files_and_files_that_lock_everyone_out_keep_the_certificate() {
         let dir = tempfile::tempdir().unwrap();
-        let write = || Trust::with_authority(now_s()).unwrap().issue(&[], now_s(), 99).unwrap().write(dir.path());
+        let write = || Trust::with_authority(now_s()).unwrap().issue(&[], now_s(), 3600).unwrap().write(dir.path());
         write().unwrap();
         let tls = tls(Flags { tls_dir: Some(dir.path().into()), ..Flags::default() });
         let first = tls.identity().borrow().clone();
         assert_eq!(tls.refresh(now()), Ok(false));
-        assert!(tls.refresh([now_s() + 100; 2]).unwrap_err().0.contains("expired"));
+        assert!(tls.refresh([now_s() + 3601; 2]).unwrap_err().0.contains("expired"));
         std::fs::write(dir.path().join("tls.key"), "half written").unwrap();
         assert!(tls.refresh(now()).is_err() && tls.identity().borrow().pins == first.pins);
         write().unwrap();

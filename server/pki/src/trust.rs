@@ -57,8 +57,9 @@ pub struct Trust {
 struct Exposure {
     /// The first revision of the trust state after the eviction.
     revision: u64,
-    /// The operator's certificates of a member at the time `at_s` of the eviction, as PEM text. They stand for those of
-    /// the evicted node, which the cluster does not have.
+    /// The operator's certificates of a member at the time `at_s` of the eviction, as PEM text: the chain in use, and
+    /// then one that was waiting in its files. They stand for those of the evicted node, which the cluster does not
+    /// have.
     chain: String,
     at_s: u64,
 }
@@ -165,9 +166,16 @@ impl Trust {
 
     /// Returns the command that a member with `bundle` must send, if `security` waits for a rotation or is incomplete.
     ///
+    /// `files` are the operator's files of that member, which it may not use yet.
+    ///
     /// # Errors
     /// Fails if the trust state is malformed, or its CA is unusable.
-    pub fn next_command(security: &Security, bundle: &Bundle, now_s: u64) -> Result<Option<Command>, Error> {
+    pub fn next_command(
+        security: &Security,
+        bundle: &Bundle,
+        files: Option<&ServerFiles>,
+        now_s: u64,
+    ) -> Result<Option<Command>, Error> {
         let (mut trust, revision) = (Trust::decode(&security.trust.bytes)?, security.trust.revision);
         let (known, authorities) = (trust.known.len(), trust.learn(bundle));
         if trust.known.len() > known {
@@ -176,8 +184,13 @@ impl Trust {
         if let Some(rotation) = security.rotation {
             let revision = revision.wrapping_add(1);
             trust = trust.rotate(revision, now_s)?;
-            let is_kept = !trust.has_authority() && bundle.server.chain.len() <= REMEMBERED_BYTES_MAX;
-            let chain = if is_kept { bundle.server.chain.clone() } else { String::new() };
+            let mut chain = String::new();
+            for text in std::iter::once(&bundle.server).chain(files).map(|it| it.chain.as_str()) {
+                let is_new = !chain.contains(text) && parse_all(text, "the chain").is_ok();
+                if is_new && !trust.has_authority() && chain.len() + text.len() < REMEMBERED_BYTES_MAX {
+                    chain = chain + text + "\n";
+                }
+            }
             if rotation.eviction_epoch > 0 {
                 trust.exposure = Some(Exposure { revision, chain, at_s: now_s });
             }
@@ -214,11 +227,11 @@ impl Trust {
         self.known.contains(&TokenHash(authority)).then_some(self.known_revision.unwrap_or(0))
     }
 
-    /// Returns whether the certificate of the last evicted node is valid under the operator's CA `authority`.
+    /// Returns whether a certificate of the last evicted node is valid under the operator's CA `authority`.
     fn is_exposed_authority(&self, authority: &CertificateDer<'static>) -> bool {
         self.exposure.as_ref().is_some_and(|Exposure { chain, at_s, .. }| {
             let chain = parse_all(chain, "the chain").map(|chain| [chain, vec![authority.clone()]].concat());
-            chain.is_ok_and(|chain| is_valid(&chain, &[pin(authority)], *at_s))
+            chain.is_ok_and(|chain| (0..chain.len()).any(|leaf| is_valid(&chain[leaf..], &[pin(authority)], *at_s)))
         })
     }
 
@@ -344,10 +357,11 @@ mod tests {
         trust.found(&mut security, None);
         let (first, bundle) = (node(&trust), trust.issue(&[], NOW_S, DAY_S).unwrap());
         for rotations in 1..=FORMER_MAX + 1 {
-            assert_eq!(Trust::next_command(&security, &bundle, NOW_S), Ok(None));
+            assert_eq!(Trust::next_command(&security, &bundle, None, NOW_S), Ok(None));
             assert_eq!(security.trust.outdated_before > 0, rotations > FORMER_MAX);
             let due = Security { rotation: Some(access::Rotation { eviction_epoch: 0 }), ..security.clone() };
-            let Ok(Some(Command::ReplaceTrust { trust: new, .. })) = Trust::next_command(&due, &bundle, NOW_S) else {
+            let Ok(Some(Command::ReplaceTrust { trust: new, .. })) = Trust::next_command(&due, &bundle, None, NOW_S)
+            else {
                 panic!()
             };
             (trust, security.trust) =
@@ -369,7 +383,7 @@ mod tests {
         let stolen = Bundle { authorities: old.authorities, ..issuing.clone() };
         let mut security = Security { rotation: Some(access::Rotation { eviction_epoch: 9 }), ..Security::default() };
         Trust::without_authority().found(&mut security, Some(&stolen));
-        let next = |security: &Security, bundle| match Trust::next_command(security, bundle, NOW_S) {
+        let next = |security: &Security, bundle| match Trust::next_command(security, bundle, None, NOW_S) {
             Ok(Some(Command::ReplaceTrust { trust, authorities })) => (trust, authorities.len()),
             other => panic!("{other:?}"),
         };
@@ -377,6 +391,21 @@ mod tests {
         assert_eq!([&issuing, &other].map(|bundle| next(&security, bundle).1), [0, 1]);
         let trust = Trust::decode(&security.trust.bytes).unwrap();
         assert_eq!([&stolen, &issuing, &other].map(|bundle| trust.is_exposed(bundle)), [true, true, false]);
+    }
+
+    #[test]
+    fn certificate_that_waits_in_the_files_counts_as_stolen_too() {
+        let [used, waiting, other] =
+            [(); 3].map(|()| Trust::with_authority(NOW_S).unwrap().issue(&[], NOW_S, DAY_S).unwrap());
+        let mut security = Security { rotation: Some(access::Rotation { eviction_epoch: 9 }), ..Security::default() };
+        Trust::without_authority().found(&mut security, Some(&used));
+        let broken = ServerFiles { chain: waiting.server.chain[..99].into(), ..waiting.server.clone() };
+        for (files, is_stolen) in [(&waiting.server, true), (&broken, false)] {
+            let command = Trust::next_command(&security, &used, Some(files), NOW_S);
+            let Ok(Some(Command::ReplaceTrust { trust, .. })) = command else { panic!("{command:?}") };
+            let trust = Trust::decode(&trust.bytes).unwrap();
+            assert_eq!([&used, &waiting, &other].map(|bundle| trust.is_exposed(bundle)), [true, is_stolen, false]);
+        }
     }
 
     #[test]

@@ -321,7 +321,12 @@ impl Restore {
         if let Some(tokens) = self.manifest.tokens.clone().filter(|_| has_tokens) {
             let (present, clock) = (self.cluster.admin.tokens().await?, self.cluster.clock);
             for command in tokens.iter().filter_map(|token| create_token(token, &present, clock.now_ms())) {
+                let hashes = if let Command::CreateToken { hash, .. } = command { vec![hash] } else { Vec::new() };
                 self.apply(command).await?;
+                // A new token counts as pinning this cluster's CAs, but its credential has those of the old cluster.
+                if self.cluster.admin.map.security.as_ref().is_some_and(|security| security.trust.revision > 0) {
+                    self.apply(Command::RecordRepin { hashes, revision: 0 }).await?;
+                }
             }
         }
         Ok(totals)

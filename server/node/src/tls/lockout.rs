@@ -1,7 +1,8 @@
 //! Decides whether a running node may change to the operator's new files, or whether that could lock out a client.
 
 use super::{NAMED_TOKENS_MAX, State};
-use ringkv_pki::{Error, Loaded};
+use ringkv_net::tls::Pin;
+use ringkv_pki::{Error, Loaded, is_valid};
 use ringkv_wire::access::TokenInfo;
 
 /// The time before the end of its certificate from which a node takes one of another CA in any case, because the
@@ -11,7 +12,8 @@ const EXPIRY_MARGIN_S: u64 = 600;
 impl State {
     /// Fails if a credential that works now may not accept the certificate in `next`. The error has the remedies.
     pub(super) fn check_lockout(&self, next: &Loaded, now_s: u64) -> Result<(), Error> {
-        if now_s <= self.loaded.node_expiry_s && self.loaded.is_locked_out_by(next, now_s) {
+        let expires_soon = now_s + EXPIRY_MARGIN_S > self.loaded.node_expiry_s;
+        if !expires_soon && self.loaded.is_locked_out_by(next, now_s) {
             return Err(Error(
                 "the new files replace all CAs at once, which would lock out every client and node; first append the \
                  new CA to ca.crt and repin the credentials, or restart the node to confirm the change"
@@ -21,7 +23,8 @@ impl State {
         if self.loaded.shares_anchors_with(next, now_s) {
             return Ok(());
         }
-        let names = self.tokens_at_risk(next, now_s);
+        let anchors = self.recorded_anchors(next, now_s);
+        let names = self.tokens_at_risk(&anchors, now_s);
         if names.is_empty() {
             return Ok(());
         }
@@ -30,9 +33,15 @@ impl State {
             list += &format!(" and {} more", names.len() - NAMED_TOKENS_MAX);
         }
         let risk = format!("the new certificate is from a CA that the credentials of the tokens {list} may not pin");
-        if now_s + EXPIRY_MARGIN_S > self.loaded.node_expiry_s {
+        if expires_soon {
             tracing::warn!("{risk}, but the earlier one expires; run `kvctl tls repin --ca` on them");
             return Ok(());
+        }
+        if anchors.is_empty() {
+            return Err(Error(format!(
+                "{risk}, because that CA was absent from ca.crt, or tls.crt lacks the root that it had; correct the \
+                 files, or run `kvctl tls repin FILE.. --ca ca.crt` and then restart the node"
+            )));
         }
         Err(Error(format!(
             "{risk}; run `kvctl tls repin FILE.. --ca ca.crt` as an administrator, revoke them, or confirm the change \
@@ -40,11 +49,20 @@ impl State {
         )))
     }
 
-    /// Returns the sorted names of the tokens in use whose credentials are not known to accept `next`.
-    fn tokens_at_risk(&self, next: &Loaded, now_s: u64) -> Vec<&str> {
+    /// Returns the CAs of `next` for which the record of a token tells whether its credential pins them.
+    fn recorded_anchors(&self, next: &Loaded, now_s: u64) -> Vec<Pin> {
+        // A new credential pins the root of the chain instead of an intermediate CA in ca.crt.
+        let current = self.loaded.anchors(now_s);
+        let mut roots = current.iter().filter(|pin| !self.loaded.identity.pins.contains(pin));
+        let loses_root = roots.any(|&pin| !is_valid(&next.identity.key.cert, &[pin], now_s));
         // A credential that was written while a CA was absent from ca.crt does not pin it, whatever its revision.
-        let anchors = next.anchors(now_s).into_iter().filter(|pin| !self.dropped_authorities.contains(pin));
-        let pinned_from = anchors.filter_map(|pin| self.trust.pinned_from(pin)).min().unwrap_or(u64::MAX);
+        let is_unknown = |pin: &Pin| self.dropped_authorities.contains(pin) || (loses_root && current.contains(pin));
+        next.anchors(now_s).into_iter().filter(|pin| !is_unknown(pin)).collect()
+    }
+
+    /// Returns the sorted names of the tokens in use whose credentials are not known to pin one of `anchors`.
+    fn tokens_at_risk(&self, anchors: &[Pin], now_s: u64) -> Vec<&str> {
+        let pinned_from = anchors.iter().filter_map(|&pin| self.trust.pinned_from(pin)).min().unwrap_or(u64::MAX);
         // The token of a CA has no credential.
         let is_in_use = |token: &&TokenInfo| {
             let is_used_up = token.only_joins() && token.joins_left == Some(0);
@@ -102,7 +120,7 @@ mod tests {
             }
             fs::write(dir.join("ca.crt"), text).unwrap();
             let _may_refuse = self.tls.refresh(now());
-            let command = Trust::next_command(&self.security, &self.tls.bundle(), now_s()).unwrap();
+            let command = Trust::next_command(&self.security, &self.tls.bundle(), None, now_s()).unwrap();
             if let Some(Command::ReplaceTrust { trust, .. }) = command {
                 self.security.trust = trust;
                 self.security.trust.revision += 1;
@@ -131,6 +149,15 @@ mod tests {
     }
 
     #[test]
+    fn replacement_of_all_cas_waits_only_until_shortly_before_the_expiry() {
+        let mut node = Node::start();
+        node.write(1, &[]);
+        let last_s = node.tls.report().expiries.certificate_s - EXPIRY_MARGIN_S;
+        assert!(node.tls.refresh([last_s; 2]).is_err_and(|error| error.0.contains("all CAs at once")));
+        assert_eq!(node.tls.refresh([last_s + 1; 2]), Ok(true));
+    }
+
+    #[test]
     fn repinning_does_not_count_for_a_ca_that_was_absent_meanwhile() {
         let mut node = Node::start();
         node.write(0, &[1]);
@@ -138,5 +165,6 @@ mod tests {
         node.record_repin();
         node.write(1, &[0]);
         assert!(node.waits_at(now_s()));
+        assert!(node.tls.refresh(now()).is_err_and(|error| !error.0.contains("tls confirm")));
     }
 }

@@ -1,9 +1,9 @@
 //! The background tasks of a secured node: renewal, warnings of expiries, and the replacement of shared secrets.
 
-use super::{NAMED_TOKENS_MAX, REFRESH_INTERVAL, REPLACED, Tls, now};
+use super::{NAMED_TOKENS_MAX, REFRESH_INTERVAL, REPLACED, Source, Tls, now};
 use crate::cluster::SharedMap;
 use ringkv_net::{admin, unique_id};
-use ringkv_pki::Trust;
+use ringkv_pki::{ServerFiles, Trust};
 use ringkv_wire::address::Address;
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -100,7 +100,12 @@ impl Tls {
     fn next_command(&self, map: &ClusterMap) -> Option<Command> {
         // The cluster takes commands only from a node whose key it lists.
         map.nodes.iter().find(|node| node.key == Some(self.member().key()))?;
-        let command = Trust::next_command(map.security.as_ref()?, &self.bundle(), now()[0]);
+        let security = map.security.as_ref()?;
+        let files = match &self.0.source {
+            Source::Files(dir) if security.rotation.is_some() => ServerFiles::read(dir).ok(),
+            _ => None,
+        };
+        let command = Trust::next_command(security, &self.bundle(), files.as_ref(), now()[0]);
         command.inspect_err(|e| tracing::error!("cannot replace the cluster's secrets: {e}")).ok()?
     }
 }

@@ -13,7 +13,7 @@ use anyhow::{Context, anyhow, bail};
 use futures_util::future::join_all;
 use ringkv::Credential;
 use ringkv_admin::Admin;
-use ringkv_net::tls::{Pin, pin};
+use ringkv_net::tls::{Pin, is_pinned, pin};
 use ringkv_net::{Dialer, Stream};
 use ringkv_pki::{Summary, Trust, expiry_of, is_valid, now_s, pins_all_authorities, pins_for_credential, to_pem};
 use ringkv_wire::access::Token;
@@ -155,6 +155,14 @@ impl Chains {
     /// Returns whether a credential with `pins` accepts all these nodes.
     fn are_valid(&self, pins: &[Pin]) -> bool {
         self.0.iter().all(|chain| is_valid(chain, pins, now_s()))
+    }
+
+    /// Returns whether all nodes have each of `pins` to which one node may change. They would otherwise refuse it.
+    fn agree_on(&self, pins: &[Pin]) -> bool {
+        pins.iter().all(|&pin| {
+            let has_it = |chain: &Vec<CertificateDer<'_>>| chain.iter().any(|der| is_pinned(der, &[pin]));
+            self.0.iter().all(has_it) || !self.0.iter().any(|it| has_it(it) && !is_valid(it, &[pin], now_s()))
+        })
     }
 
     /// Returns whether `pins` have the nodes' CAs, and all others to which a node may change.

@@ -260,7 +260,12 @@ fn secured_backup_needs_the_right_to_read_and_keeps_tokens_and_the_largest_key_a
     new.fails(&restore, 1, &["has no tokens"]);
     old.credential = admin;
     old.ok(&create);
+    new.ok("tls rotate");
     new.fails(&restore, 0, &["token admin is not restored"]);
+    let credential = ringkv::Credential::from_file(new.credential.as_ref().unwrap()).unwrap();
+    let builder = ringkv_admin::Admin::builder().seeds([new.address(1)]).credential(credential);
+    let tokens = block_on(async { builder.connect().await.unwrap().tokens().await.unwrap() });
+    assert!(tokens.len() > 3 && tokens.iter().all(|token| token.pinned_revision == 0), "{tokens:?}");
     assert!(new.client().get(key).wait().unwrap().unwrap().value == value);
     check_counters(&new, "likes", 3);
 

@@ -166,7 +166,7 @@ fn directory_of_a_later_release_is_refused_and_not_taken_for_corrupt() {
 fn trust_state_of_release_0_2_is_read_and_written_alike() {
     let current = format!(r#"{{"gossip_key":[{}],"authority":null}}"#, ["1"; 32].join(","));
     let former = r#"[{"certificate":"f","cross_certificate":"x","replaced_revision":2}]"#;
-    let known = format!(r#""known":["{}"]"#, "ab".repeat(32));
+    let known = format!(r#""known":["{}"],"known_revision":1"#, "ab".repeat(32));
     let added = format!(r#"{known},"first":["c"],"exposure":{{"revision":3,"chain":"e","at_s":4}}"#);
     let text = format!(r#"{{"current":{current},"previous":null,"former":{former},{added}}}"#);
     assert_eq!(ringkv_pki::Trust::decode(text.as_bytes()).unwrap().encode(), text.into_bytes());

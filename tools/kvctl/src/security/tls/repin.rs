@@ -27,6 +27,8 @@ const RECORDED_MAX: usize = 512;
 /// The time that the nodes get to report a CA that was just appended to their files, and the interval of the checks.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The reason for which a record must wait. It would let a node change to a certificate that the others refuse.
+const DISAGREEMENT: &str = "only some nodes have a CA in their ca.crt; make the files equal, and repeat the command";
 
 /// A connected cluster, with the caller's credential and the nodes' certificates.
 struct Cluster {
@@ -93,13 +95,17 @@ async fn check_accepted(args: &ClusterArgs, path: &Path, credential: &Credential
 
 /// Runs `kvctl tls confirm`.
 pub async fn confirm(args: &ClusterArgs) -> anyhow::Result<()> {
-    let Cluster { admin, own, chains } = Cluster::connect(args).await?;
-    let hashes = Vec::from_iter(admin.tokens().await?.iter().map(|token| token.hash));
-    if !chains.are_covered_by(own.pins()) {
+    let mut cluster = Cluster::connect(args).await?;
+    let hashes = Vec::from_iter(cluster.admin.tokens().await?.iter().map(|token| token.hash));
+    let pins = cluster.own.pins().to_vec();
+    if !cluster.chains.are_covered_by(&pins) {
         let reason = "nothing was changed, because your own credential lacks a CA of the nodes; repin it first";
         return Err(refused(reason.into()));
     }
-    record(&admin, &hashes, revision_of(&admin)).await?;
+    if !cluster.await_agreement(&pins).await? {
+        return Err(refused(format!("nothing was changed, because {DISAGREEMENT}")));
+    }
+    record(&cluster.admin, &hashes, revision_of(&cluster.admin)).await?;
     let text = format!("The credentials of {} count as repinned.", count(hashes.len(), "token"));
     print_result(args, json!({"tokens": hashes.len()}), text);
     Ok(())
@@ -130,10 +136,21 @@ impl Cluster {
         if !added.is_empty() {
             self.await_report(&added).await?;
         }
-        let is_covered = self.chains.are_covered_by(pins);
-        record(&self.admin, hashes, if is_covered { revision_of(&self.admin) } else { 0 }).await?;
+        let (is_agreed, is_covered) = (self.await_agreement(pins).await?, self.chains.are_covered_by(pins));
+        record(&self.admin, hashes, if is_covered && is_agreed { revision_of(&self.admin) } else { 0 }).await?;
         anyhow::ensure!(is_covered, "a node has a CA that they do not pin");
+        anyhow::ensure!(is_agreed, DISAGREEMENT);
         Ok(())
+    }
+
+    /// Waits briefly until the nodes have read the same CAs among `pins` from their files. Returns whether they have.
+    async fn await_agreement(&mut self, pins: &[Pin]) -> anyhow::Result<bool> {
+        if !self.chains.agree_on(pins) {
+            let is_done = |chains: &anyhow::Result<Chains>| chains.as_ref().map_or(true, |it| it.agree_on(pins));
+            let (own, map) = (&self.own, &self.admin.map);
+            self.chains = repeat(REPORT_TIMEOUT, POLL_INTERVAL, || Chains::fetch(own, map), is_done).await?;
+        }
+        Ok(self.chains.agree_on(pins))
     }
 
     /// Waits briefly until the cluster has a token for each of `authorities`. A record from before would not count.

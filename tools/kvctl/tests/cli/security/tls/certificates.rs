@@ -133,6 +133,40 @@ fn change_of_the_ca_after_an_eviction_can_be_confirmed_without_a_restart() {
     cluster.ok(&format!("put key 1 --credential-file {shop}"));
 }
 
+#[test]
+fn repinning_counts_only_once_all_nodes_have_the_new_ca() {
+    let (mut cluster, old, new) = (Cluster::new(2, 1), authority("old"), authority("new"));
+    let [dir, second, admin] = ["tls", "second", "admin"].map(|name| cluster.path(name));
+    [&dir, &second].into_iter().for_each(|dir| install(dir, NODE_NAME, &old, &[&old]));
+    found_with_files(&mut cluster, 2);
+    cluster.stop(2);
+    cluster.start_with(2, &["--tls-dir", &second]);
+    cluster.wait("status", 0, |_| true);
+    install(&dir, NODE_NAME, &new, &[&old, &new]);
+    cluster.wait_for_log(1, "may not pin");
+    let repin = format!("tls repin {admin} --ca {dir}/ca.crt");
+    cluster.fails(&repin, 0, &["only some nodes"]);
+    install(&second, NODE_NAME, &new, &[&old, &new]);
+    wait_until_kept_for(&cluster, "admin");
+    cluster.ok(&repin);
+    wait_for_new_ca(&cluster);
+}
+
+#[test]
+fn chain_keeps_the_root_that_credentials_pin_instead_of_the_intermediate_ca() {
+    let (mut cluster, root) = (Cluster::new(1, 1), authority("root"));
+    let issuer = CertifiedIssuer::signed_by(expiring("issuer", 1 << 30), KeyPair::generate().unwrap(), &root).unwrap();
+    let [dir, shop] = ["tls", "shop"].map(|name| cluster.path(name));
+    install(&dir, NODE_NAME, &issuer, &[&issuer]);
+    let chain = std::fs::read_to_string(format!("{dir}/tls.crt")).unwrap() + &root.pem();
+    write_private(format!("{dir}/tls.crt").as_ref(), &chain, None).unwrap();
+    found_with_files(&mut cluster, 1);
+    cluster.ok(&format!("token create shop --grant write --credential-out {shop}"));
+    install(&dir, NODE_NAME, &issuer, &[&issuer]);
+    cluster.wait_for_log(1, "lacks the root");
+    cluster.ok(&format!("put key 1 --credential-file {shop}"));
+}
+
 /// Returns the parameters of a CA that expires after `lifetime_s`.
 fn expiring(name: &str, lifetime_s: u64) -> CertificateParams {
     let mut params = CertificateParams::default();
