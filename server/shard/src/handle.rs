@@ -39,6 +39,8 @@ pub struct ShardView {
     pub commit: u64,
     /// The highest index applied since the store was opened. It does not decrease during a repair.
     pub applied: u64,
+    /// The index that the replica's state reflects. It is below `applied` only during the replay after a repair.
+    pub state_index: u64,
     /// Index of the last entry in the Raft log.
     pub last_index: u64,
     /// Log time at the applied index, ms.

@@ -101,6 +101,7 @@ mod tests {
             leader: None,
             commit: 0,
             applied: 0,
+            state_index: 0,
             last_index: 0,
             log_time_ms: 0,
             session_bytes: 0,

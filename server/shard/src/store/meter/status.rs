@@ -31,6 +31,7 @@ impl<H: Host> Store<H> {
                 leader: status.leader,
                 commit: status.commit,
                 applied: status.max_applied,
+                state_index: status.applied,
                 last_index: status.last_index,
                 log_time_ms: status.log_time_ms,
                 session_bytes: status.session_bytes,

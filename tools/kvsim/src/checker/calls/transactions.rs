@@ -325,7 +325,7 @@ impl Checker {
         let model = self.model();
         for replica in &view.shards {
             let (id, shard) = (replica.shard, model.shard(replica.shard));
-            let index = replica.applied.min(shard.last_index());
+            let index = replica.state_index.min(shard.last_index());
             let (found, expected) = ((replica.prepared_parts, replica.commit_records), shard.open_transactions(index));
             if replica.is_corrupt {
                 if shard.had_parts_since(index) {

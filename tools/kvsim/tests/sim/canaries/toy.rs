@@ -182,6 +182,7 @@ fn view(config: &StoreConfig, flaw: Flaw, term: u64) -> StoreView {
         leader: Some(s.replicas[0].store),
         commit: 0,
         applied: 0,
+        state_index: 0,
         last_index: 0,
         log_time_ms: 0,
         session_bytes: 0,
