@@ -11,6 +11,7 @@ use kvsim::world::rng::{SimRng, Stream};
 use ringkv_session::ReadLevel;
 use ringkv_session::{Action, Cause, Check, Command, Completion, Condition, Error, Outcome, Status, Step, TtlChange};
 use ringkv_shard::config::StoreLimits;
+use ringkv_shard::handle::ShardView;
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::admin::Command as AdminCommand;
 use ringkv_wire::ring::hash::Routing;
@@ -264,6 +265,41 @@ fn corrupt_block_of_a_sole_replica_refuses_only_its_transactions() {
     );
     script.assert_values([&script.a], &(KEYS - errors.len() as u64).to_string());
     script.drain();
+    script.cluster.clear();
+}
+
+/// Bug in the checker: it compared the parts of a replica that was replaying with those at its highest applied index.
+#[test]
+fn replay_after_a_repair_prepares_and_resolves_a_part_again() {
+    // The memtables have room for the transactions, so the peer's tables end before them.
+    let limits = StoreLimits { memtable_bytes: 1 << 20, table_bytes: 1 << 20, ..Setup::static_map().limits };
+    let script = Script::new(Setup { shards: 2, limits, ..Setup::static_map() });
+    script.fill(30_000);
+    script.sleep(1_000);
+    let follower = (0..3).find(|&n| n != script.leader(HOME) && n != script.leader(OTHER)).expect("3 nodes run");
+    let (map, counter) = (script.cluster.map(), script.key(OTHER, "counter"));
+    let is_other = |key: &String| map.hash_range(OTHER).contains(&Routing::Whole.position(KEYSPACE, key.as_bytes()));
+    let keys = Vec::from_iter((0..KEYS).map(|n| format!("k{n}")).filter(is_other));
+    let read_and_count = |keys: &[String]| {
+        let present = |key: &String| Condition { key: key.clone().into(), check: Check::Present };
+        let mut command = increments([&counter]);
+        command.commands[0].1.conditions = keys.iter().map(present).collect();
+        script.commit(command).expect("a majority is intact");
+    };
+    // The replay must read these keys from the disk while the part is prepared.
+    script.commit_unresolved(increments([&script.a, &script.b]));
+    read_and_count(&keys[..keys.len() / 2]);
+    script.heal();
+    script.drain();
+
+    script.tables(follower).iter().for_each(|path| script.corrupt_blocks(follower, path));
+    script.cluster.nodes[follower].latency.set_slow_reads(100, 10 * MS);
+    read_and_count(&keys);
+    let is_replaying = |it: ShardView| !it.is_corrupt && it.state_index < it.applied && it.prepared_parts == 1;
+    script.reach("the replay has prepared the part", || script.shard_view(follower, OTHER).is_some_and(is_replaying));
+    script.cluster.check_stores();
+    script.drain();
+    script.assert_values([&script.a, &script.b], "1");
     script.cluster.clear();
 }
 
