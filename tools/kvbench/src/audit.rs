@@ -46,7 +46,8 @@ pub enum Op {
         /// The result.
         write: Write,
     },
-    /// A removal with a context from before the element's addition, which must have no effect.
+    /// A removal by the client that has added the element, with a context from before that. It must have no effect,
+    /// unless the addition got no reply.
     StaleRemove {
         /// The element.
         element: String,

@@ -126,6 +126,11 @@ impl<'a> KeyChecker<'a> {
             return Err(format!("unwritten element: {} shows {element}", name(phantom.read)));
         }
         let Some(addition) = addition else { return Ok(()) };
+        if addition.1.outcome == Outcome::Unknown {
+            // Whatever its context, a removal cancels the unanswered attempts of its own client to add the element.
+            let is_stale = |call: &&Call| matches!(&call.op, Op::StaleRemove { element: it } if it == element);
+            removals.extend(self.calls.iter().copied().filter(is_stale).map(|call| (call, addition.1)));
+        }
         let had_arrived = |gone: &Sighting<'_>| present.iter().any(|seen| gone.covers(seen));
         for gone in absent.iter().filter(|gone| !removals.iter().any(|removal| may_reflect(gone.read, *removal))) {
             if self.must_reflect(gone.read, addition) || had_arrived(gone) {
@@ -233,6 +238,16 @@ mod tests {
         assert_eq!(verdict(WIPED, [add(STORED), remove(ONE_COPY), last(set(true, 1))]), "");
         let resent = Write { was_resent: true, ..STORED };
         assert_eq!(verdict(HEALTHY, [add(resent), remove(STORED), last(set(true, 3))]), "");
+    }
+
+    #[test]
+    fn stale_removal_may_cancel_only_an_unanswered_addition() {
+        let stale = || Op::StaleRemove { element: "e".into() };
+        let after = |write| verdict(WIPED, [add(write), read(1, set(true, 1)), stale(), last(set(false, 2))]);
+        assert_eq!([UNKNOWN, ONE_COPY, STORED].map(after), ["", "lost addition", "lost addition"]);
+        let before = [add(UNKNOWN), read(1, set(true, 1)), read(1, set(false, 1)), stale(), last(set(false, 2))];
+        assert_eq!(verdict(WIPED, before), "lost addition");
+        assert_eq!(verdict(HEALTHY, [add(UNKNOWN), stale(), last(set(true, 2))]), "");
     }
 
     #[test]
