@@ -19,7 +19,7 @@ pub use coordinator::{Coordinator, Request};
 pub use locks::Claim;
 pub use participant::{OldestLock, Participant, Wait, part_bytes};
 pub use removals::Removals;
-pub use routes::{Route, Routes};
+pub use routes::{LinkHealth, Route, Routes};
 pub use state::{PreparedWrite, PreparedWrites, TransactionState};
 pub use usage::Usage;
 
@@ -131,6 +131,7 @@ impl<R, W> Leader<R, W> {
             // An entry of an earlier term may still commit until one of this term has.
             Body::Inquire if is_current => self.coordinator.on_inquiry(map, state, from, id, out),
             Body::Inquire | Body::Prepare { .. } | Body::Relay { .. } | Body::Relayed { .. } => {}
+            Body::NoLink { .. } => {}
             body => {
                 if body == Body::Pending {
                     self.participant.on_pending(now_ns, id);

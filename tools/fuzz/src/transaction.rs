@@ -101,6 +101,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Body::Pending,
         Body::Relay { to: StoreId::new(2, 1), body: Box::new(Body::Inquire) },
         Body::Relayed { from: StoreId::new(3, 0), body: Box::new(Body::Pending) },
+        Body::NoLink { to: StoreId::new(2, 1) },
         Body::Redirect { leader: Some(StoreId::new(2, 1)) },
     ];
     let kinds = [

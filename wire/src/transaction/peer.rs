@@ -70,15 +70,20 @@ pub enum Body {
     Relay {
         /// The presumed leader.
         to: StoreId,
-        /// The message, which is no `Relay` or `Relayed`.
+        /// The message, which is no `Relay`, `Relayed` or `NoLink`.
         body: Box<Body>,
     },
     /// A forwarded message.
     Relayed {
         /// The store that has sent the `Relay`.
         from: StoreId,
-        /// The message, which is no `Relay` or `Relayed`.
+        /// The message, which is no `Relay`, `Relayed` or `NoLink`.
         body: Box<Body>,
+    },
+    /// The sending store has not forwarded a `Relay`.
+    NoLink {
+        /// The store to which it has no working link.
+        to: StoreId,
     },
 }
 
@@ -113,7 +118,7 @@ impl Body {
             Body::Probe | Body::Prepare { .. } | Body::CheckExpiry { .. } | Body::Inquire => true,
             Body::Resolve { commit_index } => *commit_index > 0,
             Body::Granted | Body::Vote(_) | Body::ExpiryChecked { .. } => false,
-            Body::Resolved | Body::Pending | Body::Redirect { .. } => false,
+            Body::Resolved | Body::Pending | Body::Redirect { .. } | Body::NoLink { .. } => false,
             Body::Relay { body, .. } | Body::Relayed { body, .. } => body.awaits_reply(),
         }
     }
@@ -153,6 +158,10 @@ impl Body {
                 out.put_u8(if matches!(self, Body::Relay { .. }) { 14 } else { 15 });
                 encode_store(*store, out);
                 body.encode(out);
+            }
+            Body::NoLink { to } => {
+                out.put_u8(16);
+                encode_store(*to, out);
             }
         }
     }
@@ -216,6 +225,7 @@ fn decode_body(r: &mut Reader, is_inner: bool) -> Result<Body, WireError> {
         13 => Body::Granted,
         14 if !is_inner => Body::Relay { to: decode_store(r)?, body: Box::new(decode_body(r, true)?) },
         15 if !is_inner => Body::Relayed { from: decode_store(r)?, body: Box::new(decode_body(r, true)?) },
+        16 if !is_inner => Body::NoLink { to: decode_store(r)? },
         got => return Err(WireError::InvalidValue { what: "transaction message", got: got.into() }),
     })
 }

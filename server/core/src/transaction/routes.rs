@@ -3,13 +3,27 @@
 use super::MS;
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::transaction::peer::Message;
 use std::collections::BTreeMap;
 
 /// The time without any answer after which the next replica is tried.
 const SILENCE_NS: u64 = 150 * MS;
+/// The time for which a relay is passed over after it has refused to forward a message.
+const REFUSAL_NS: u64 = 2_000 * MS;
+
+/// What a store knows about its append and bulk links to another store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkHealth {
+    /// The links work, or have not been tried yet.
+    Up,
+    /// The append link takes messages, but it or the bulk link may not deliver them.
+    Suspect,
+    /// The append link cannot connect.
+    Down,
+}
 
 /// The way to a shard's leader.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Route {
     /// The presumed leader.
     pub store: StoreId,
@@ -28,44 +42,57 @@ struct Guess {
 /// The presumed leaders. A wrong guess costs only time.
 ///
 /// Raft keeps a leader that reaches a majority of its own group, so two leaders may lack a link for as long as a
-/// partial partition lasts. Another replica then forwards their messages.
+/// partial partition lasts. Another replica of either shard then forwards their messages.
 #[derive(Debug, Default)]
 pub struct Routes {
     by_shard: BTreeMap<ShardId, Guess>,
+    /// The routes whose relay has refused a message, each with the time until which it is not used.
+    refusals: BTreeMap<Route, u64>,
 }
 
 impl Routes {
-    /// Returns the route for a message from `me` to `shard`, or `None` if the map does not list the shard and it has
-    /// sent nothing.
+    /// Returns the route from the store `me` for `message`, or `None` if the map does not list the receiving shard and
+    /// it has sent nothing.
     ///
-    /// `hint` is the leader that this store's own replica follows. `is_usable` tells whether a store's link works.
+    /// `hint` is the leader that this store's own replica follows. `health` returns the state of the links to a store.
     pub fn pick(
         &mut self,
         now_ns: u64,
         map: &ClusterMap,
-        (shard, awaits_reply): (ShardId, bool),
+        message: &Message,
         (me, hint): (StoreId, Option<StoreId>),
-        is_usable: impl Fn(StoreId) -> bool,
+        health: impl Fn(StoreId) -> LinkHealth,
     ) -> Option<Route> {
-        let known = self.by_shard.get(&shard).copied();
-        let stores = map.shard(shard).into_iter().flat_map(|info| info.stores());
+        let stores_of = |shard| map.shard(shard).into_iter().flat_map(|info| info.stores());
+        let (known, stores) = (self.by_shard.get(&message.to).copied(), stores_of(message.to));
         let mut guess = known.filter(|it| it.asked_ns.is_none_or(|ns| now_ns < ns + SILENCE_NS)).or_else(|| {
             let failed = known.map(|it| it.route.store);
             let later = stores.clone().skip_while(|&store| Some(store) != failed).skip(1);
-            let mut candidates = hint.filter(|&it| Some(it) != failed).into_iter().chain(later).chain(stores.clone());
-            let store = candidates.find(|&store| store == me || is_usable(store)).or(failed)?;
+            let candidates = hint.filter(|&it| Some(it) != failed).into_iter().chain(later).chain(stores.clone());
+            let store = candidates.min_by_key(|&store| store != me && health(store) == LinkHealth::Down).or(failed)?;
             Some(Guess { route: Route { store, relay: None }, asked_ns: None })
         })?;
-        guess.asked_ns = guess.asked_ns.or(awaits_reply.then_some(now_ns));
-        self.by_shard.insert(shard, guess);
+        guess.asked_ns = guess.asked_ns.or(message.body.awaits_reply().then_some(now_ns));
+        let (store, mut relay) = (guess.route.store, None);
+        if store != me && health(store) != LinkHealth::Up {
+            self.refusals.retain(|_, until_ns| now_ns < *until_ns);
+            let mut relays = guess.route.relay.into_iter().chain(stores).chain(stores_of(message.from));
+            let has_refused = |relay| self.refusals.contains_key(&Route { store, relay: Some(relay) });
+            // Without any relay, the direct link is the only chance.
+            relay = relays.find(|&it| it != me && health(it) == LinkHealth::Up && !has_refused(it));
+            guess.route.relay = relay;
+        }
+        self.by_shard.insert(message.to, guess);
         if self.by_shard.len() > 2 * map.shards.len() {
             self.by_shard.retain(|&shard, _| map.shard(shard).is_some());
         }
-        let Route { store, relay } = guess.route;
-        if store == me || is_usable(store) {
-            return Some(Route { store, relay: None });
-        }
-        Some(Route { store, relay: relay.into_iter().chain(stores).find(|&it| it != me && is_usable(it)) })
+        Some(Route { store, relay })
+    }
+
+    /// Records that the relay of `route` has no working link to its store.
+    pub fn on_no_link(&mut self, now_ns: u64, route: Route) {
+        self.refusals.retain(|_, until_ns| now_ns < *until_ns);
+        self.refusals.insert(route, now_ns + REFUSAL_NS);
     }
 
     /// Records that the leader of `shard` has sent a message on `route`.

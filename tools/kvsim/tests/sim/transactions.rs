@@ -3,6 +3,7 @@
 mod costs;
 mod faults;
 pub mod interleavings;
+mod links;
 
 use crate::harness::{CALL_MS, Harness, SHARD, Setup};
 use bytes::Bytes;

@@ -131,6 +131,7 @@ fn messages() -> Vec<Sample> {
         ("granted", "0d", Body::Granted),
         ("relay", "0e 02000000 0100 01", Body::Relay { to: store, body: Box::new(Body::Probe) }),
         ("relayed", "0f 02000000 0100 0a", Body::Relayed { from: store, body: Box::new(Body::Inquire) }),
+        ("no link", "10 02000000 0100", Body::NoLink { to: store }),
     ];
     Vec::from(bodies.map(|(name, fields, body)| {
         let message = Message { from: SHARD, to: OTHER_SHARD, id: attempt(), body };

@@ -311,6 +311,11 @@ impl Monitor {
         own.map(|cause| (cause, None)).chain(stalled.map(|(&store, _)| (Cause::LinkStalled, Some(store))))
     }
 
+    /// Returns the peers with a stalled link in either direction, including those that send nothing at all.
+    pub fn stalled_peers(&self) -> impl Iterator<Item = StoreId> {
+        self.peers.iter().filter(|(_, peer)| peer.is_stalled()).map(|(&store, _)| store)
+    }
+
     /// Returns whether a voter may lack entries that this store has flushed: a peer is silent, or a leader says so.
     pub fn should_retain_log(&self) -> bool {
         self.state.retains_log || self.peers.values().any(|peer| peer.state().is_none_or(|state| state.retains_log))

@@ -120,6 +120,7 @@ impl<H: Host> HealthHandler<'_, H> {
         }
         // The groups need the store's new priority, and the heartbeats need theirs.
         self.health.monitor.tick(now.boot_ns, self.net.links.peers(), local);
+        self.net.links.set_stalled(self.health.monitor.stalled_peers().collect());
         self.follow_priorities(now);
         self.probe_idle_disk();
         self.send_heartbeats(now);

@@ -17,7 +17,7 @@ use crate::store::handlers::{RaftHandler, TransactionHandler};
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::{ReplicaKey, Slot};
 use ringkv_core::share::Shares;
-use ringkv_core::transaction::{Counts, OldestLock, Route, Routes, Usage};
+use ringkv_core::transaction::{Counts, LinkHealth, OldestLock, Route, Routes, Usage};
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::Link;
@@ -236,10 +236,18 @@ impl<H: Host> TransactionHandler<'_, H> {
 
     fn on_message(&mut self, now: Now, peer: StoreId, message: Message) {
         let (back, body) = match message.body {
-            Body::Relay { to, body }
-                if self.serving_slot(message.to).is_none() && self.net.links.is_usable(to, Link::Append) =>
-            {
-                return self.send_to(to, Message { body: Body::Relayed { from: peer, body }, ..message });
+            Body::NoLink { to } => {
+                let route = Route { store: to, relay: Some(peer) };
+                return self.consensus.transactions.routes.on_no_link(now.boot_ns, route);
+            }
+            Body::Relay { to, body } if self.serving_slot(message.to).is_none() => {
+                if self.net.links.health(now, to) == LinkHealth::Up {
+                    return self.send_to(to, Message { body: Body::Relayed { from: peer, body }, ..message });
+                }
+                self.net.links.probe(now, to);
+                let Message { from, to: shard, id, .. } = message;
+                self.send_to(peer, Message { from: shard, to: from, id, body: Body::NoLink { to } });
+                (Route { store: peer, relay: None }, *body)
             }
             Body::Relay { body, .. } => (Route { store: peer, relay: None }, *body),
             Body::Relayed { from, body } => (Route { store: from, relay: Some(peer) }, *body),
@@ -372,12 +380,12 @@ impl<H: Host> TransactionHandler<'_, H> {
     fn send(&mut self, now: Now, message: Message) {
         let (me, links) = (self.env.config.id, &self.net.links);
         let hint = self.shards.slot(message.to).and_then(|slot| self.shards[slot].replica.leader_hint());
-        let is_usable = |store| links.is_usable(store, Link::Append);
-        let (routes, target) = (&mut self.consensus.transactions.routes, (message.to, message.body.awaits_reply()));
+        let (routes, health) = (&mut self.consensus.transactions.routes, |store| links.health(now, store));
         let own = (hint == Some(me)).then_some(Route { store: me, relay: None });
-        let route = own.or_else(|| routes.pick(now.boot_ns, &self.env.map, target, (me, hint), is_usable));
+        let route = own.or_else(|| routes.pick(now.boot_ns, &self.env.map, &message, (me, hint), health));
         self.counters.transaction_messages += u64::from(message.from != message.to);
         if let Some(route) = route {
+            self.net.links.probe(now, route.store);
             self.send_on(route, message);
         }
     }

@@ -14,11 +14,13 @@ use crate::store::handlers::event::{Event, Exit};
 use crate::store::net::link_output::LinkOutput;
 use crate::store::shard_state::ReplicaKey;
 use bytes::Bytes;
+use ringkv_core::transaction::LinkHealth;
 use ringkv_wire::address::Address;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::frame::{Decoder, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::msg::heartbeat::PADDED_PROBE_BYTES;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -40,6 +42,8 @@ const GREETING_BYTES_MAX: usize = 1 << 20;
 const LINKS: [Link; 3] = [Link::Control, Link::Append, Link::Bulk];
 /// A link that is not kept is closed after one to two such periods without a message, ns.
 const IDLE_NS: u64 = 15_000_000_000;
+/// The time for which a connection must outlast a probe, ns. `TCP_USER_TIMEOUT` closes it after 5 s without an ACK.
+const PROBE_NS: u64 = 7_000_000_000;
 /// The bytes of cluster maps that a store sends to its peers per periodic tick. Each recipient costs a copy, and a map
 /// of 2 MiB for each of 8,192 stores would exhaust the memory. A peer that is left out compares epochs again.
 const MAP_BUDGET_BYTES: usize = 16 << 20;
@@ -66,6 +70,8 @@ struct PeerLink {
     failures: u32,
     /// The time of the last connection attempt, boot ns.
     dialed_ns: u64,
+    /// The time until which the link is suspect because it has broken, boot ns. It is `u64::MAX` until a probe is sent.
+    suspect_until_ns: u64,
     output: LinkOutput,
     /// A message was offered to the link in the current idle period.
     is_used: bool,
@@ -94,6 +100,8 @@ pub(crate) struct PeerLinks {
     idle_check_ns: u64,
     /// The stores that share a shard with this one.
     peers: BTreeSet<StoreId>,
+    /// Those among them whose heartbeats or probes show a stalled link.
+    stalled: BTreeSet<StoreId>,
     map: Arc<ClusterMap>,
     /// The bytes of maps sent since the last periodic tick.
     sent_map_bytes: usize,
@@ -101,7 +109,7 @@ pub(crate) struct PeerLinks {
 
 impl PeerLinks {
     pub(super) fn new(map: Arc<ClusterMap>) -> PeerLinks {
-        let (by_peer, greetings, accepted, replies, peers) = Default::default();
+        let (by_peer, greetings, accepted, replies, peers, stalled) = Default::default();
         PeerLinks {
             by_peer,
             greetings,
@@ -111,6 +119,7 @@ impl PeerLinks {
             next_send_ns: u64::MAX,
             idle_check_ns: 0,
             peers,
+            stalled,
             map,
             sent_map_bytes: 0,
         }
@@ -311,6 +320,8 @@ impl PeerLinks {
         let Some((_, peer_link)) = self.find_by_conn(conn) else { return };
         let wait = (RETRY_MIN_NS << peer_link.failures.min(5)).min(RETRY_MAX_NS);
         peer_link.failures = peer_link.failures.saturating_add(1);
+        // A failed dial explains the break: the peer was down or unreachable.
+        peer_link.suspect_until_ns = if matches!(peer_link.state, LinkState::Up { .. }) { u64::MAX } else { 0 };
         (peer_link.output, peer_link.sent_epoch) = (LinkOutput::default(), 0);
         let retry_ns = now.boot_ns + wait / 2 + random % (wait / 2);
         peer_link.state = LinkState::Down { retry_ns };
@@ -353,6 +364,43 @@ impl PeerLinks {
     /// Returns whether the link would take a message, because it is established or has not been tried yet.
     pub(crate) fn is_usable(&self, peer: StoreId, link: Link) -> bool {
         self.by_peer.get(&(peer, link)).is_none_or(|peer_link| peer_link.failures == 0)
+    }
+
+    /// Sets the stores that share a shard with this one, and have a stalled link to it or from it.
+    pub(crate) fn set_stalled(&mut self, stalled: BTreeSet<StoreId>) {
+        self.stalled = stalled;
+    }
+
+    /// Returns the state of the append and bulk links to `peer`.
+    ///
+    /// A connection over a path with a wrong MTU opens at once, and works until its first large packet. A link that has
+    /// broken is therefore suspect until it has passed [`PeerLinks::probe`], unless heartbeats show its state.
+    pub(crate) fn health(&self, now: Now, peer: StoreId) -> LinkHealth {
+        let [append, bulk] = [Link::Append, Link::Bulk].map(|link| self.by_peer.get(&(peer, link)));
+        let is_suspect =
+            |it: &PeerLink| it.failures > 0 || (now.boot_ns < it.suspect_until_ns && !self.peers.contains(&peer));
+        match append {
+            Some(append) if append.failures > 0 => LinkHealth::Down,
+            _ if self.stalled.contains(&peer) || append.into_iter().chain(bulk).any(is_suspect) => LinkHealth::Suspect,
+            _ => LinkHealth::Up,
+        }
+    }
+
+    /// Tests the links to `peer` if they are suspect, and keeps them open meanwhile. Heartbeats do that for the stores
+    /// that share a shard with this one.
+    pub(crate) fn probe(&mut self, now: Now, peer: StoreId) {
+        if self.peers.contains(&peer) || self.health(now, peer) == LinkHealth::Up {
+            return;
+        }
+        // Reports to the meta leader share the append link, so a padded probe must not block it.
+        let probes: [(Link, &[u8]); 2] = [(Link::Append, &[]), (Link::Bulk, &[0; PADDED_PROBE_BYTES])];
+        let until_ns = probes.map(|(link, _)| self.get_or_open(peer, link).map(|it| it.suspect_until_ns));
+        if until_ns.contains(&Some(u64::MAX)) && probes.iter().all(|&(link, _)| self.is_link_up(peer, link)) {
+            for (link, body) in probes {
+                self.send_heartbeat(peer, link, body);
+                self.by_peer.entry((peer, link)).and_modify(|it| it.suspect_until_ns = now.boot_ns + PROBE_NS);
+            }
+        }
     }
 
     /// Sends a meta message. Returns `false` and drops it if the append link has failed or is congested.

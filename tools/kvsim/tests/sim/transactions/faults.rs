@@ -114,25 +114,6 @@ fn stuck_lock_is_logged_once_and_so_is_its_end() {
     assert_eq!(lines.map(|line| log.matches(&line).count()), [1, 1], "{log}");
 }
 
-/// Each shard keeps its leader and its quorum.
-#[test]
-fn cut_link_between_the_leaders_stops_no_transaction() {
-    for both_ways in [true, false] {
-        let script = Script::new(two_groups());
-        let task = script.prepare(increments([&script.a, &script.b]));
-        let leaders = [HOME, OTHER].map(|shard| script.leader(shard));
-        let [home, other] = leaders.map(|n| script.cluster.nodes[n].machine);
-        script.cluster.net.set_cut(other, home, true);
-        script.cluster.net.set_cut(home, other, both_ways);
-        script.heal();
-        script.wait_for(task).expect("the prepared transaction must end");
-        script.commit(increments([&script.b, &script.a])).expect("a new transaction must commit");
-        script.assert_values([&script.a, &script.b], "2");
-        assert_eq!([HOME, OTHER].map(|shard| script.leader(shard)), leaders);
-        script.finish();
-    }
-}
-
 #[test]
 fn large_stuck_part_stops_no_other_transaction() {
     let gets = |script: &Script, prefix: &str, count: usize| {
