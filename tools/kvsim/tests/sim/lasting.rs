@@ -404,3 +404,31 @@ fn leader_cannot_stop_once_its_followers_have_not_heard_each_other_for_2_s() {
     assert!(harness.poll(30_000, can_stop));
     harness.verify();
 }
+
+/// Bug: only stores that share a shard watched their links, so the status stayed healthy.
+#[test]
+fn store_whose_reports_do_not_reach_the_meta_leader_is_reported() {
+    let harness = Setup { nodes: 8, ..Setup::default() }.start();
+    let (map, meta) = (harness.cluster.map(), harness.leader(ringkv_wire::ids::ShardId::META));
+    let has_no_replica = |&n: &usize| map.shards.iter().all(|shard| harness.shard_view(n, shard.id).is_none());
+    let idle = (0..8).find(has_no_replica).expect("a node has no replica");
+    let [idle, leader] = [idle, meta].map(|n| harness.cluster.nodes[n].machine);
+    for (from, to) in [(idle, leader), (leader, idle)] {
+        wait_for_status(&harness, "healthy");
+        harness.cluster.net.set_filter(from, to, Some(PacketFilter::Of(Link::Append)));
+        harness.sleep(10_000);
+        for _ in 0..20 {
+            assert!(problems(&harness).contains("link stalled"), "{}", problems(&harness));
+            harness.sleep(2_000);
+        }
+        harness.cluster.net.set_filter(from, to, None);
+    }
+    wait_for_status(&harness, "healthy");
+    // The loss of the leader itself is no fault of a link.
+    harness.cluster.kill(meta, true);
+    for _ in 0..20 {
+        harness.sleep(1_000);
+        assert!(!problems(&harness).contains("link stalled"), "{}", problems(&harness));
+    }
+    harness.cluster.clear();
+}

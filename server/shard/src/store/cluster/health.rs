@@ -212,8 +212,11 @@ impl<H: Host> HealthHandler<'_, H> {
         let of_store = of_store.into_iter().filter_map(|(cause, holds)| holds.then_some((cause, None)));
         let Integrity { lineage, verifier, kept, .. } = &*self.integrity;
         let conflicts = lineage.conflicts().map(|peer| (Cause::Conflict, Some(peer)));
+        // The meta leader may share no shard with this store, so that no heartbeats test their links.
+        let unreachable = self.cluster.reporter.unreachable_leader().map(|leader| (Cause::LinkStalled, Some(leader)));
+        let of_peers = conflicts.chain(unreachable);
         let mut problems: Problems =
-            of_store.chain(conflicts).chain(self.health.monitor.problems()).map(|it| (it, Vec::new())).collect();
+            of_store.chain(of_peers).chain(self.health.monitor.problems()).map(|it| (it, Vec::new())).collect();
         let mut add = |cause, peer, shard| problems.entry((cause, peer)).or_default().push(shard);
         for state in self.shards.iter().filter(|state| !state.replica.is_stopped()) {
             let view = state.replica.group_view();

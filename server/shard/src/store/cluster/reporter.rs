@@ -17,6 +17,8 @@ const EMPTY_AFTER_MS: u64 = 30_000;
 const RETRY_NS: u64 = 500_000_000;
 /// The number of unconfirmed reports after which the meta leader may have moved without the store's knowledge.
 const LOST_AFTER_MISSES: usize = 10;
+/// The number of further unconfirmed reports for which another store's word on the meta leader holds.
+const NAMED_MISSES: usize = 20;
 
 #[derive(Default)]
 pub(crate) struct Reporter {
@@ -26,6 +28,8 @@ pub(crate) struct Reporter {
     hint: Option<StoreId>,
     /// The number of periods of [`RETRY_NS`] in which the leader has confirmed no report.
     misses: usize,
+    /// The meta leader that another store has named while this one had lost it, and `misses` at that time.
+    named: Option<(StoreId, usize)>,
     /// Time of the next regular or repeated report, boot ns.
     next_report_ns: u64,
     /// Whether the store's state has changed since the last report.
@@ -44,6 +48,11 @@ impl Reporter {
     /// Returns whether the store can expect new maps from its meta leader.
     pub(super) fn has_leader(&self) -> bool {
         self.misses <= LOST_AFTER_MISSES
+    }
+
+    /// Returns the meta leader if it confirms the reports of other stores, but not those of this one.
+    pub(crate) fn unreachable_leader(&self) -> Option<StoreId> {
+        self.named.filter(|&(_, misses)| self.misses <= misses + NAMED_MISSES).map(|(leader, _)| leader)
     }
 
     pub(crate) fn report_now(&mut self) {
@@ -154,6 +163,9 @@ impl<H: Host> ClusterHandler<'_, H> {
         let reporter = &mut self.cluster.reporter;
         if leader != Some(from) {
             reporter.hint = leader;
+            if let Some(leader) = leader.filter(|_| !reporter.has_leader()) {
+                reporter.named = Some((leader, reporter.misses));
+            }
             reporter.leader.take_if(|known| *known == from);
             return;
         }
@@ -162,6 +174,7 @@ impl<H: Host> ClusterHandler<'_, H> {
             self.cluster.forwards.resend_now();
             self.cluster.next_tick_ns = 0;
         }
+        reporter.named = None;
         (reporter.misses, reporter.next_report_ns) = (0, now.boot_ns + report_interval_ns(&self.env.map));
     }
 }
