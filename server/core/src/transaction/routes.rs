@@ -3,7 +3,7 @@
 use super::MS;
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
-use ringkv_wire::transaction::peer::Message;
+use ringkv_wire::transaction::peer::{Body, Message};
 use std::collections::BTreeMap;
 
 /// The time without any answer after which the next replica is tried.
@@ -18,7 +18,7 @@ pub enum LinkHealth {
     Up,
     /// The append link takes messages, but it or the bulk link may not deliver them.
     Suspect,
-    /// The append link cannot connect.
+    /// The append link cannot connect, or the store is no member.
     Down,
 }
 
@@ -37,6 +37,8 @@ struct Guess {
     route: Route,
     /// The time of the oldest message on the route that has no answer.
     asked_ns: Option<u64>,
+    /// Whether messages have been lost, so that the next one should try another relay.
+    doubts_relay: bool,
 }
 
 /// The presumed leaders. A wrong guess costs only time.
@@ -63,30 +65,53 @@ impl Routes {
         (me, hint): (StoreId, Option<StoreId>),
         health: impl Fn(StoreId) -> LinkHealth,
     ) -> Option<Route> {
-        let stores_of = |shard| map.shard(shard).into_iter().flat_map(|info| info.stores());
-        let (known, stores) = (self.by_shard.get(&message.to).copied(), stores_of(message.to));
+        let stores = map.shard(message.to).into_iter().flat_map(|info| info.stores());
+        let known = self.by_shard.get(&message.to).copied();
         let mut guess = known.filter(|it| it.asked_ns.is_none_or(|ns| now_ns < ns + SILENCE_NS)).or_else(|| {
-            let failed = known.map(|it| it.route.store);
+            let (failed, relay) = (known.map(|it| it.route.store), known.and_then(|it| it.route.relay));
             let later = stores.clone().skip_while(|&store| Some(store) != failed).skip(1);
             let candidates = hint.filter(|&it| Some(it) != failed).into_iter().chain(later).chain(stores.clone());
             let store = candidates.min_by_key(|&store| store != me && health(store) == LinkHealth::Down).or(failed)?;
-            Some(Guess { route: Route { store, relay: None }, asked_ns: None })
+            Some(Guess { route: Route { store, relay }, asked_ns: None, doubts_relay: true })
         })?;
         guess.asked_ns = guess.asked_ns.or(message.body.awaits_reply().then_some(now_ns));
-        let (store, mut relay) = (guess.route.store, None);
-        if store != me && health(store) != LinkHealth::Up {
+        let store = guess.route.store;
+        let needs_relay = store != me && health(store) != LinkHealth::Up;
+        if needs_relay {
             self.refusals.retain(|_, until_ns| now_ns < *until_ns);
-            let mut relays = guess.route.relay.into_iter().chain(stores).chain(stores_of(message.from));
-            let has_refused = |relay| self.refusals.contains_key(&Route { store, relay: Some(relay) });
-            // Without any relay, the direct link is the only chance.
-            relay = relays.find(|&it| it != me && health(it) == LinkHealth::Up && !has_refused(it));
-            guess.route.relay = relay;
+            guess.route.relay = self.pick_relay(map, message, me, guess, health);
+            guess.doubts_relay = false;
         }
         self.by_shard.insert(message.to, guess);
         if self.by_shard.len() > 2 * map.shards.len() {
             self.by_shard.retain(|&shard, _| map.shard(shard).is_some());
         }
-        Some(Route { store, relay })
+        Some(Route { store, relay: guess.route.relay.filter(|_| needs_relay) })
+    }
+
+    /// Returns the relay to the store of `guess`, or `None` if its suspect link is the best chance.
+    fn pick_relay(
+        &self,
+        map: &ClusterMap,
+        message: &Message,
+        me: StoreId,
+        Guess { route: Route { store, relay: last }, doubts_relay, .. }: Guess,
+        health: impl Fn(StoreId) -> LinkHealth,
+    ) -> Option<StoreId> {
+        let others_of = |shard| {
+            map.shard(shard).into_iter().flat_map(|info| info.stores()).filter(move |&it| it != me && it != store)
+        };
+        let (followers, is_up) = (others_of(message.to), |relay: &StoreId| health(*relay) == LinkHealth::Up);
+        // If all followers are reachable and refuse, the store no longer leads, and no other relay can help.
+        let are_enough = followers.clone().next().is_some() && followers.clone().all(|it| is_up(&it));
+        let own = others_of(message.from).filter(|_| !are_enough);
+        let all = last.filter(|&it| it != me).into_iter().chain(followers.clone()).chain(own);
+        let mut relays = all.filter(|it| is_up(it) && !self.refusals.contains_key(&Route { store, relay: Some(*it) }));
+        // After a doubt, the relays take turns in the order of their IDs.
+        let relay = if doubts_relay { relays.min_by_key(|&it| (Some(it) <= last, it)) } else { relays.next() };
+        // A follower that cannot forward still names the next leader.
+        let is_down = |store| health(store) == LinkHealth::Down;
+        relay.or_else(|| followers.clone().find(|&it| is_down(store) && !is_down(it)))
     }
 
     /// Records that the relay of `route` has no working link to its store.
@@ -95,17 +120,23 @@ impl Routes {
         self.refusals.insert(route, now_ns + REFUSAL_NS);
     }
 
-    /// Records that the leader of `shard` has sent a message on `route`.
-    pub fn on_heard(&mut self, shard: ShardId, route: Route) {
-        let relay = route.relay.or_else(|| self.by_shard.get(&shard)?.route.relay);
-        self.by_shard.insert(shard, Guess { route: Route { relay, ..route }, asked_ns: None });
+    /// Records that the leader of `shard` has sent `body` on `route`.
+    pub fn on_heard(&mut self, shard: ShardId, route: Route, body: &Body) {
+        // Replies have no timeout. Only the other leader notices their loss, and then sends probes.
+        let doubts_relay = *body == Body::Probe;
+        let last = self.by_shard.get(&shard).and_then(|guess| guess.route.relay);
+        let relay = if doubts_relay { last.or(route.relay) } else { route.relay.or(last) };
+        self.by_shard.insert(shard, Guess { route: Route { relay, ..route }, asked_ns: None, doubts_relay });
     }
 
     /// Records that `store` does not lead `shard`, and the `leader` that it has named.
     pub fn on_redirect(&mut self, shard: ShardId, store: StoreId, leader: Option<StoreId>) {
         let Some(guess) = self.by_shard.get_mut(&shard) else { return };
         match leader.filter(|&leader| leader != store) {
-            Some(leader) => *guess = Guess { route: Route { store: leader, relay: Some(store) }, asked_ns: None },
+            Some(leader) => {
+                let route = Route { store: leader, relay: Some(store) };
+                *guess = Guess { route, asked_ns: None, doubts_relay: false };
+            }
             None if guess.route.store == store => guess.asked_ns = Some(0),
             None => {}
         }

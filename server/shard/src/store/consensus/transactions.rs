@@ -258,7 +258,7 @@ impl<H: Host> TransactionHandler<'_, H> {
             Body::Redirect { leader } => routes.on_redirect(message.from, back.store, leader),
             // A leader that steps down still aborts its attempts.
             Body::Resolve { commit_index: 0 } => {}
-            _ => routes.on_heard(message.from, back),
+            _ => routes.on_heard(message.from, back, &message.body),
         }
         let serving = self.serving_slot(message.to);
         let Some(slot) = serving.filter(|&slot| self.raft().check_locks_known(now, slot).is_ok()) else {
@@ -385,7 +385,11 @@ impl<H: Host> TransactionHandler<'_, H> {
         let route = own.or_else(|| routes.pick(now.boot_ns, &self.env.map, &message, (me, hint), health));
         self.counters.transaction_messages += u64::from(message.from != message.to);
         if let Some(route) = route {
-            self.net.links.probe(now, route.store);
+            if route.store != me && self.net.links.health(now, route.store) != LinkHealth::Up {
+                // The links to the other replicas may be suspect too, and a relay needs one of them.
+                let replicas = self.env.map.shard(message.to).into_iter().flat_map(|info| info.stores());
+                replicas.chain([route.store]).for_each(|store| self.net.links.probe(now, store));
+            }
             self.send_on(route, message);
         }
     }

@@ -381,6 +381,7 @@ impl PeerLinks {
             |it: &PeerLink| it.failures > 0 || (now.boot_ns < it.suspect_until_ns && !self.peers.contains(&peer));
         match append {
             Some(append) if append.failures > 0 => LinkHealth::Down,
+            None if self.map.address(peer).is_none() || self.map.is_expelled(peer.node) => LinkHealth::Down,
             _ if self.stalled.contains(&peer) || append.into_iter().chain(bulk).any(is_suspect) => LinkHealth::Suspect,
             _ => LinkHealth::Up,
         }

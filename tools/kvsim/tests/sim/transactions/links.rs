@@ -18,7 +18,8 @@ const STALLS: [(PacketFilter, usize); 4] = [
 
 /// Starts a cluster of 3 nodes, whose leaders exchange heartbeats, or one of 6 nodes, whose leaders do not.
 fn start(nodes: usize) -> Script {
-    let script = Script::new(Setup { nodes, has_meta_group: false, limits: StoreLimits::default(), ..two_groups() });
+    let script =
+        Script::new(Setup { nodes, has_meta_group: nodes == 3, limits: StoreLimits::default(), ..two_groups() });
     script.reach("the leaders differ", || script.leader(HOME) != script.leader(OTHER));
     let leaders = [HOME, OTHER].map(|shard| script.leader(shard));
     let is_shared = |shard: ShardId| leaders.iter().all(|&n| script.shard_view(n, shard).is_some());
@@ -152,6 +153,28 @@ fn cut_link_between_the_leaders_stops_no_transaction() {
         script.commit(increments([&script.b, &script.a])).expect("a new transaction must commit");
         script.assert_values([&script.a, &script.b], "2");
         assert_eq!([HOME, OTHER].map(|shard| script.leader(shard)), leaders);
+        script.finish();
+    }
+}
+
+/// A paused process still acknowledges data, and the replies that it should forward have no timeout.
+#[test]
+fn paused_relay_is_replaced() {
+    for ([from, to], paused) in [[HOME, OTHER], [OTHER, HOME]].into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
+        let script = start(6);
+        let (sender, leader) = (script.leader(from), script.leader(to));
+        assert_commits(&script, &[(sender, leader)], STALLS[2], 8_000);
+        let [sender, leader_machine] = [sender, leader].map(|n| script.cluster.nodes[n].machine);
+        script.cluster.net.set_filter(sender, leader_machine, Some(STALLS[2].0));
+        let mut followers = (0..6).filter(|&n| n != leader && script.shard_view(n, to).is_some());
+        let follower = followers.nth(paused).expect("two followers run");
+        script.cluster.pause(follower, true);
+        for _ in 0..20 {
+            let (client, own) = (script.caller.client.clone(), increments([&script.a, &script.b]));
+            script.run(async move { commit(&client, own, 2_000).await }).expect("the other follower can relay");
+            script.sleep(500);
+        }
+        script.cluster.pause(follower, false);
         script.finish();
     }
 }
