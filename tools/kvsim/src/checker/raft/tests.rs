@@ -5,7 +5,7 @@ use super::replica_view::{ReplicaSummary, ReplicaView};
 use crate::checker::{RaftGroup, ReplicaRun, State};
 use crate::model::{HashRange, Location};
 use crate::plan::{Options, Plan};
-use crate::world::cluster::{Cluster, production_runner};
+use crate::world::cluster::{Cluster, StoreRunner};
 use crate::world::executor::Executor;
 use ringkv_core::raft::Role;
 use ringkv_storage::wal::HardState;
@@ -356,7 +356,9 @@ fn entries_apply_identically_and_exactly_once() {
 #[test]
 fn each_key_has_one_owner_and_each_write_applies_once_across_a_split() {
     let plan = Plan::new(1, &Options { shards: Some(1), ..Options::default() });
-    let mut map = ClusterMap::clone(&Cluster::new(Executor::new(1), plan, production_runner()).map());
+    // The production runner would compile the whole store into the unit tests, which takes over a minute.
+    let runner: StoreRunner = std::rc::Rc::new(|_, _, _| unreachable!("the test starts no node"));
+    let mut map = ClusterMap::clone(&Cluster::new(Executor::new(1), plan, runner).map());
     let (parent, [lower, upper]) = (map.shard(SHARD).unwrap().clone(), map.children_of(SHARD).unwrap());
     map.shards.extend([lower, upper].map(|id| ShardInfo { id, ..parent.clone() }));
     let key = Location::of(&map, KeyspaceId(1), b"k").unwrap();
