@@ -11,7 +11,7 @@ const SILENCE_NS: u64 = 150 * MS;
 /// The time for which a relay is passed over after it has refused to forward a message.
 const REFUSAL_NS: u64 = 2_000 * MS;
 
-/// What a store knows about its append and bulk links to another store.
+/// The state of the append and bulk links from this store to another store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkHealth {
     /// The links work, or have not been tried yet.
