@@ -28,6 +28,7 @@ use crate::monitor::Monitor;
 use crate::supervisor::{Owner, Supervisor};
 use crate::sys::affinity;
 use crate::tls::Tls;
+use crate::watchdog::Watchdog;
 use ringkv_net::Dialer;
 use ringkv_process::machine::Machine;
 use ringkv_process::signals::ShutdownSignals;
@@ -72,6 +73,7 @@ fn check_growth(dir: &DataDir, stores: u16, limits: &StoreLimits, open_files: u6
 /// Runs a node that may use `open_files` descriptors, until `owner` stops it. Changes no setting of the process.
 fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) -> Result<(), NodeError> {
     let is_embedded = matches!(owner, Owner::Embedder(_));
+    let watchdog = Watchdog::start(runtime.handle(), owner.systemd());
     if Tls::must_wait(&config) && !wait_for_certificate(&mut owner, &config, &runtime)? {
         return Ok(());
     }
@@ -93,7 +95,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     check_growth(&dir, stores, &store_limits, open_files)?;
     tls.iter().try_for_each(|tls| tls.workers().start(stores))?;
 
-    let monitor = Monitor::new(&config.name, &dir, stores, memory.clone(), tls.clone());
+    let monitor = Monitor::new(&config.name, &dir, stores, memory.clone(), tls.clone(), watchdog.clone());
     let handshakes_max = limits.handshakes_max;
     let port = cluster::Port { listener: &listener, handshakes_max, monitor: &monitor, tls: tls.as_ref() };
     let Some(map) = enter_cluster(&mut owner, &config, &runtime, &mut dir, port)? else { return Ok(()) };
@@ -134,7 +136,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
         runtime: runtime.handle().clone(),
         exit_tx,
     };
-    let threads = launcher.start_all(&cores).map_err(|source| NodeError::Start { what: "a core thread", source })?;
+    let threads = launcher.start_all(&cores, &watchdog)?;
     let mailboxes = threads.iter().map(|(mailbox, _)| mailbox.clone()).collect();
     let _abort_on_return = is_embedded.then(|| embedded::AbortOnDrop(threads));
     Supervisor { dir, listener, cores, mailboxes, limits, owner, map, gossip, monitor, tls }
@@ -219,8 +221,15 @@ struct CoreLauncher<'a> {
 
 impl CoreLauncher<'_> {
     /// Starts every core. The launcher's senders are then dropped, so that the channels close with the cores.
-    fn start_all(self, cores: &[CorePlan]) -> io::Result<Vec<Core>> {
-        cores.iter().enumerate().map(|(number, core)| self.start(number, core)).collect()
+    fn start_all(self, cores: &[CorePlan], watchdog: &Watchdog) -> Result<Vec<Core>, NodeError> {
+        let mut started = Vec::new();
+        for (number, core) in cores.iter().enumerate() {
+            let (mailbox, thread) =
+                self.start(number, core).map_err(|source| NodeError::Start { what: "a core thread", source })?;
+            watchdog.watch(mailbox.clone(), core.stores.clone());
+            started.push((mailbox, thread));
+        }
+        Ok(started)
     }
 
     /// Starts a core. If the backend was selected automatically and fails to start, falls back to epoll.

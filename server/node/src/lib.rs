@@ -20,3 +20,4 @@ pub mod supervisor;
 pub mod sys;
 mod systemd;
 pub mod tls;
+pub mod watchdog;

@@ -20,6 +20,7 @@ use crate::gossip::{GossipHandle, View};
 use crate::host::core_thread::Mailbox;
 use crate::memory::NodeMemory;
 use crate::tls::{self, Tls};
+use crate::watchdog::Watchdog;
 use bytes::Bytes;
 use process::Process;
 use readiness::Phase;
@@ -54,6 +55,7 @@ struct Shared {
     started: SystemTime,
     memory: Arc<NodeMemory>,
     tls: Option<Tls>,
+    watchdog: Watchdog,
     /// Set once the node is a member and has started its cores.
     member: OnceLock<Member>,
     is_stopping: AtomicBool,
@@ -108,13 +110,21 @@ struct Snapshot {
 
 impl Monitor {
     /// Creates the monitor of the node `name`. It reports that the node waits to join, until [`Monitor::attach`].
-    pub fn new(name: &str, dir: &DataDir, stores: u16, memory: Arc<NodeMemory>, tls: Option<Tls>) -> Monitor {
+    pub fn new(
+        name: &str,
+        dir: &DataDir,
+        stores: u16,
+        memory: Arc<NodeMemory>,
+        tls: Option<Tls>,
+        watchdog: Watchdog,
+    ) -> Monitor {
         Monitor(Arc::new(Shared {
             name: name.to_owned(),
             data_dir: dir.path().to_owned(),
             started: SystemTime::now(),
             memory,
             tls,
+            watchdog,
             member: OnceLock::new(),
             is_stopping: AtomicBool::new(false),
             has_exited: (0..stores).map(|_| AtomicBool::new(false)).collect(),
@@ -160,8 +170,11 @@ impl Monitor {
         let (_, process) =
             *cache.process.insert(recent.unwrap_or_else(|| (begun, Process::read(&shared.data_dir, &shared.memory))));
         let (mut stores, gauges) = (cache.stores.states(), cache.stores.gauges());
-        for (state, store) in stores.iter_mut().zip(0..).filter(|(state, _)| **state == StoreState::Recovering) {
-            if member.is_some_and(|member| member.gossip.has_store_failed(store)) {
+        for (state, store) in stores.iter_mut().zip(0..).filter(|(state, _)| **state != StoreState::Stopped) {
+            let has_failed = member.is_some_and(|member| member.gossip.has_store_failed(store));
+            if shared.watchdog.is_stalled(store) {
+                *state = StoreState::StalledCore;
+            } else if *state == StoreState::Recovering && has_failed {
                 *state = StoreState::Failed("it cannot open its files, and the node's log has the cause".into());
             }
         }

@@ -4,7 +4,7 @@
 //! earlier, because `kvctl cluster init` may be the operator's next command after `systemctl start`. Neither depends on
 //! a quorum: `/readyz` tells whether the node serves. Without the variable `NOTIFY_SOCKET`, nothing is sent.
 
-use sd_notify::NotifyState::{self, ExtendTimeoutUsec, Ready, Status, Stopping};
+use sd_notify::NotifyState::{self, ExtendTimeoutUsec, Ready, Status, Stopping, Watchdog};
 use std::time::Duration;
 
 /// The time between two extensions of the start timeout.
@@ -33,6 +33,13 @@ impl Systemd {
 
     pub fn running(self) {
         self.send(&[Ready, Status("running")]);
+    }
+
+    /// Resets the timer of `WatchdogSec=`, if the unit has that setting.
+    pub fn alive(self) {
+        if sd_notify::watchdog_enabled().is_some() {
+            self.send(&[Watchdog]);
+        }
     }
 
     pub fn stopping(self) {

@@ -9,6 +9,9 @@ use ringkv_wire::hello::{Hello, Role};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI32, AtomicU64};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 
@@ -94,7 +97,19 @@ impl Default for ConnLimits {
 
 /// The sender of the channel to a core thread.
 #[derive(Clone, Debug)]
-pub struct Mailbox(mpsc::Sender<CoreMessage>);
+pub struct Mailbox {
+    sender: mpsc::Sender<CoreMessage>,
+    progress: Arc<Progress>,
+}
+
+/// The state of a core that other threads can read without its help.
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    /// The kernel's ID of the core thread, or 0 before the core runs.
+    pub thread_id: AtomicI32,
+    /// The number of messages that the core has taken.
+    pub messages: AtomicU64,
+}
 
 impl Mailbox {
     /// Creates a channel that never refuses a message, so that a flood of one kind cannot keep a shutdown out.
@@ -103,17 +118,22 @@ impl Mailbox {
     pub fn channel() -> (Mailbox, mpsc::Receiver<CoreMessage>) {
         // The sender of an unbounded channel cannot tell the length of the queue.
         let (sender, receiver) = mpsc::channel(Semaphore::MAX_PERMITS);
-        (Mailbox(sender), receiver)
+        (Mailbox { sender, progress: Arc::default() }, receiver)
     }
 
     /// Sends `message` from any thread, or drops it if the core has ended.
     pub fn post(&self, message: CoreMessage) {
-        let _core_has_ended = self.0.try_send(message);
+        let _core_has_ended = self.sender.try_send(message);
+    }
+
+    /// Returns the progress of the core, or `None` if the core has ended.
+    pub(crate) fn progress(&self) -> Option<&Progress> {
+        (!self.sender.is_closed()).then_some(&self.progress)
     }
 
     /// Returns the number of messages that the core has not taken yet.
     pub fn queued(&self) -> usize {
-        self.0.max_capacity() - self.0.capacity()
+        self.sender.max_capacity() - self.sender.capacity()
     }
 }
 
@@ -138,6 +158,8 @@ pub enum CoreMessage {
     },
     /// Reports the outcome of a dial that a store of the core started.
     Dialed(Dialed),
+    /// Has no effect, but shows the watchdog that the core takes messages.
+    Probe,
     /// Shuts down all stores of the core gracefully.
     Shutdown,
     /// Ends the core at once. Its stores send and write nothing more, and report no exit.
@@ -208,6 +230,7 @@ pub async fn run<T: StoreFactory>(
     mut messages: mpsc::Receiver<CoreMessage>,
     exit_tx: mpsc::UnboundedSender<StoreExit>,
 ) {
+    mailbox.progress.thread_id.store(rustix::thread::gettid().as_raw_pid(), Relaxed);
     let (mut running, mut measures) = (Vec::new(), BTreeMap::new());
     for (store, host) in hosts {
         let started = factory.build(host.clone(), store);
@@ -223,6 +246,7 @@ pub async fn run<T: StoreFactory>(
     while !running.is_empty()
         && let Some(message) = messages.recv().await
     {
+        mailbox.progress.messages.fetch_add(1, Relaxed);
         match message {
             // If the store has exited, the socket is dropped, which closes the connection.
             CoreMessage::Adopt { store, connection, hello } => {
@@ -235,6 +259,7 @@ pub async fn run<T: StoreFactory>(
                 let _ = reply.send(measures.get(&store).and_then(|measure| measure()).map(Box::new));
             }
             CoreMessage::Dialed(dialed) => dialed.deliver(),
+            CoreMessage::Probe => {}
             CoreMessage::Shutdown => running.iter().for_each(|(_, _, stop)| stop()),
             CoreMessage::Abort => return,
             CoreMessage::StoreExited(exit) => {

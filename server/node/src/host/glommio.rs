@@ -1,6 +1,6 @@
 //! The io_uring host: one glommio executor per core, plus one raw io_uring instance for the core's sockets and files.
 //!
-//! The executor only runs tasks and timers. All data goes through the raw instance, which the `reactor` module drives.
+//! The executor only runs tasks. All data and all timers use the raw instance, which the `reactor` module drives.
 //! No code outside this module tree uses the glommio crate.
 //!
 //! All state belongs to the core thread and is shared through `Rc`. No `RefCell` borrow is held across an `await` or
@@ -8,7 +8,6 @@
 
 mod conn;
 mod dial;
-mod eventfd;
 mod reactor;
 mod remote_waker;
 mod socket;
@@ -53,8 +52,9 @@ const EXECUTOR_BYTES_MIN: usize = 64 << 10;
 const EXECUTOR_BYTES_MAX: usize = 1 << 20;
 /// glommio boxes a future of 2 KiB, and the wrapper that tracks a task has twice the task's size.
 const LARGE_TASK_BYTES: usize = 1 << 10;
-/// Maximum delay of the executor's timers and its cross-thread wake-ups while the core is busy.
-const PREEMPT_INTERVAL: Duration = Duration::from_millis(100);
+/// A century, which turns preemption off. If a preemption arrives before the executor's first task of a round, glommio
+/// concludes that it is idle, and sleeps although tasks are ready. Any pause of the thread can cause that.
+const PREEMPT_INTERVAL: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 /// Returns the executor's I/O memory size for a core with `budget_bytes` of locked memory.
 fn executor_bytes(budget_bytes: usize) -> usize {
@@ -141,19 +141,14 @@ async fn run_core<T: StoreFactory>(
     let backends: Vec<_> = config.stores.iter().map(|_| GlommioHost::new(&config, &root, &reactor)).collect();
     let hosts = backends.iter().map(|backend| NodeHost(Backend::Glommio(backend.clone())));
     let hosts = config.stores.into_iter().zip(hosts).collect();
-    let driver = glommio::spawn_local(reactor::drive(reactor.clone()));
-    // After the stores exit, stop the driver and let it finish, so that the result always comes from the driver.
-    let running = async {
-        let stores = core_thread::run(hosts, factory, config.mailbox, config.messages, exit_tx);
-        reactor.clone().track(reactor.remote_waker.run(&reactor.uring, stores)).await;
-        reactor.stop();
-        std::future::pending::<()>().await;
-    };
-    let result = tokio::select! {
-        biased;
-        result = driver => result,
-        () = running => unreachable!("this future never completes"),
-    };
+    let stores = core_thread::run(hosts, factory, config.mailbox, config.messages, exit_tx);
+    let for_stores = reactor.clone();
+    let _running = glommio::spawn_local(reactor.clone().track(async move {
+        for_stores.remote_waker.run(&for_stores.uring, stores).await;
+        for_stores.stop();
+    }));
+    let result = reactor::drive(&reactor).await;
+    reactor.stop();
     if result.is_err() {
         // The failed instance never releases the sockets. Shut them down so that the remote ends notice.
         backends.iter().for_each(|backend| backend.abort_all());
@@ -162,11 +157,11 @@ async fn run_core<T: StoreFactory>(
 }
 
 /// Returns the output of `future`, or `None` if it does not complete within `timeout`.
-async fn with_timeout<T>(timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
+async fn with_timeout<T>(uring: &Uring, timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
         output = future => Some(output),
-        () = glommio::timer::sleep(timeout) => None,
+        () = uring.sleep(timeout) => None,
     }
 }
 
@@ -243,7 +238,7 @@ impl GlommioHost {
     }
 
     pub async fn sleep(&self, duration: Duration) {
-        glommio::timer::sleep(duration).await;
+        self.reactor.uring.sleep(duration).await;
     }
 
     pub async fn wait(&self, until_boot_ns: u64) {
@@ -264,7 +259,6 @@ impl GlommioHost {
             } else {
                 self.table.set_waiter(cx.waker());
                 self.deadline_ns.set(until_boot_ns);
-                self.reactor.register_deadline(until_boot_ns);
             }
             waited = true;
             Poll::Pending

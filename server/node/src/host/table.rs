@@ -180,11 +180,6 @@ impl<C> ConnTable<C> {
         self.waiter.replace(Some(waker.clone()));
     }
 
-    /// Returns whether the store is blocked in `wait` and has not been woken.
-    pub fn has_waiter(&self) -> bool {
-        self.waiter.borrow().is_some()
-    }
-
     /// Makes a store that is blocked in `wait` check its events and its deadline again.
     pub fn wake_waiter(&self) {
         if let Some(waiter) = self.waiter.take() {

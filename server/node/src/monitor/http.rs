@@ -20,7 +20,7 @@ const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 const ROUTES: &str = "This is a ringkv node. Use kvctl or a ringkv client for keys and administration.
 
 /metrics  Prometheus metrics
-/livez    200 while the process runs
+/livez    200 unless a core hangs
 /readyz   200 if the node serves, otherwise 503 with the reasons
 ";
 
@@ -83,7 +83,13 @@ impl Monitor {
                 refusal
             }
             "/" => response(StatusCode::OK, TEXT, ROUTES),
-            "/livez" => response(StatusCode::OK, TEXT, "ok\n"),
+            "/livez" => match self.0.watchdog.hung_core() {
+                None => response(StatusCode::OK, TEXT, "ok\n"),
+                Some(core) => {
+                    let text = format!("hung: core {core} has stopped running its stores; restart the node\n");
+                    response(StatusCode::SERVICE_UNAVAILABLE, TEXT, text)
+                }
+            },
             "/readyz" => match &self.snapshot().await.problems[..] {
                 [] => response(StatusCode::OK, TEXT, "ok\n"),
                 _ if hides_reasons => {

@@ -1,6 +1,7 @@
 //! The rule of `/readyz`, as a pure function. `docs/operate/health.md` gives the reasons for it.
 
-use super::stores::{STALL_TIME, StoreState};
+use super::stores::StoreState;
+use crate::watchdog::STALL_TIME;
 use ringkv_shard::metrics::Gauges;
 
 /// The reason of a node to which no client can connect.
@@ -53,7 +54,7 @@ fn store_problem((store, state): (usize, &StoreState)) -> Option<String> {
     let what = match state {
         StoreState::Serving => return None,
         StoreState::Recovering => "is opening its files and replaying its WAL".into(),
-        StoreState::StalledCore => format!("has not answered for {seconds} s; check the CPU load and the disk"),
+        StoreState::StalledCore => "is on a core that does not answer; check the CPU load and the disk".into(),
         StoreState::StalledDisk => format!("has waited {seconds} s for a WAL write; check the disk"),
         StoreState::Failed(error) => format!("has had a storage error: {error}; check the disk"),
         StoreState::Corrupt => "has corrupt files, and waits for the cluster to reset it; see `kvctl status`".into(),

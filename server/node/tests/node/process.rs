@@ -5,6 +5,7 @@ mod environment;
 mod harness;
 mod logging;
 mod packaging;
+mod starvation;
 mod upgrades;
 
 use harness::{IO_BACKENDS, Node, NodeEnv, handshake};

@@ -13,9 +13,6 @@
 //! # Polling and sleeping
 //! Create the driver on the thread that uses it. It sets `SINGLE_ISSUER` and `DEFER_TASKRUN` if the kernel supports
 //! them, so completions are posted only when this thread enters the kernel, as in [`Uring::poll`].
-//!
-//! To sleep in another event loop, call [`Uring::arm`], wait until [`Uring::eventfd`] is readable or
-//! [`Uring::poll_pushed`] is ready, and call [`Uring::disarm`].
 
 mod op;
 mod slab;
@@ -30,7 +27,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io;
 use std::mem::ManuallyDrop;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -118,8 +115,6 @@ pub struct Uring(Rc<Inner>);
 
 struct Inner {
     state: RefCell<State>,
-    /// The waker from `poll_pushed`, woken by the next push.
-    push_waker: Cell<Option<Waker>>,
     /// Scratch buffer for `drain`, kept to reuse its allocation.
     batch: Cell<Vec<(u64, Completion)>>,
 }
@@ -130,7 +125,6 @@ struct State {
     slab: ManuallyDrop<Slab>,
     /// Memory that is registered with the kernel.
     registered: ManuallyDrop<Vec<Rc<dyn Any>>>,
-    eventfd: OwnedFd,
     /// Entries that did not fit into the submission queue, oldest first.
     backlog: VecDeque<Entry>,
     /// User data of entries pushed after shutdown began. The next poll completes them with `-ECANCELED`.
@@ -142,19 +136,15 @@ impl Uring {
     /// Creates an io_uring instance. Call this on the thread that will use it.
     pub fn new(options: UringOptions) -> Result<Uring, UringError> {
         let uring = build(options)?;
-        let eventfd = eventfd().map_err(UringError::Unavailable)?;
-        uring.submitter().register_eventfd(eventfd.as_raw_fd()).map_err(UringError::Unavailable)?;
-        let mut state = State {
+        let state = State {
             uring: ManuallyDrop::new(uring),
             slab: ManuallyDrop::default(),
             registered: ManuallyDrop::default(),
-            eventfd,
             backlog: VecDeque::new(),
             rejected: Vec::new(),
             closed: false,
         };
-        state.uring.completion().disable_eventfd();
-        Ok(Uring(Rc::new(Inner { state: RefCell::new(state), push_waker: Cell::new(None), batch: Cell::default() })))
+        Ok(Uring(Rc::new(Inner { state: RefCell::new(state), batch: Cell::default() })))
     }
 
     /// Queues `entry` for submission by the next [`Uring::poll`]. The driver overwrites the entry's user data.
@@ -166,8 +156,6 @@ impl Uring {
         let mut state = self.0.state.borrow_mut();
         let data = state.slab.insert(owner, tag);
         state.enqueue(entry.user_data(data));
-        drop(state);
-        self.wake();
         OpId(data)
     }
 
@@ -177,8 +165,6 @@ impl Uring {
         if state.slab.contains(id.0) && !state.closed {
             let entry = opcode::AsyncCancel::new(id.0).build().user_data(IGNORED);
             state.enqueue(entry);
-            drop(state);
-            self.wake();
         }
     }
 
@@ -211,9 +197,7 @@ impl Uring {
 
     /// Sleeps in the kernel until a completion arrives or `timeout` passes, then dispatches completions.
     ///
-    /// This takes one system call, whereas sleeping on the eventfd in another event loop takes about 12. However,
-    /// nothing else runs on this thread meanwhile. If entries await submission, or on Linux before 5.11, this polls
-    /// without sleeping.
+    /// If entries await submission, or on Linux before 5.11, this polls without sleeping.
     pub fn wait_timeout(&self, timeout: Duration) -> Result<PollStats, UringError> {
         if !self.0.wait_timeout(timeout)? {
             return self.poll();
@@ -240,39 +224,11 @@ impl Uring {
         self.0.state.borrow().slab.len()
     }
 
-    /// Returns `Ready` if entries await the next [`Uring::poll`]. Otherwise the next push wakes the waker.
-    ///
-    /// Only the most recent waker is kept.
-    pub fn poll_pushed(&self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.0.state.borrow_mut().has_work() {
-            return Poll::Ready(());
-        }
-        self.0.push_waker.set(Some(cx.waker().clone()));
-        Poll::Pending
-    }
-
-    /// Returns a non-blocking eventfd that signals completions between [`Uring::arm`] and [`Uring::disarm`].
-    pub fn eventfd(&self) -> io::Result<OwnedFd> {
-        self.0.state.borrow().eventfd.try_clone()
-    }
-
-    /// Prepares to sleep: enables the eventfd, then polls once. Sleep only if that poll was idle.
-    ///
-    /// No wake-up is lost. The kernel checks whether the eventfd is enabled after it queues its work, and this poll
-    /// runs all queued work. Each completion is therefore either dispatched here or signaled.
-    pub fn arm(&self) -> Result<PollStats, UringError> {
-        self.0.state.borrow_mut().uring.completion().enable_eventfd();
-        let submitted = self.enter_always()?;
-        Ok(PollStats { submitted, completed: self.drain() })
-    }
-
-    /// Disables and resets the eventfd after sleeping.
-    pub fn disarm(&self) {
-        let mut state = self.0.state.borrow_mut();
-        state.uring.completion().disable_eventfd();
-        let mut count = [0u8; 8];
-        // `EAGAIN` only means that the counter is already 0.
-        let _ = rustix::io::read(&state.eventfd, &mut count);
+    /// Completes after `duration`, or when the driver shuts down. The kernel runs the timer.
+    pub async fn sleep(&self, duration: Duration) {
+        // SAFETY: The entry points only at the time, which the operation owns.
+        let timer = unsafe { self.op(types::Timespec::from(duration), |time| opcode::Timeout::new(time).build()) };
+        timer.cancel_on_drop(self).await;
     }
 
     /// Cancels all entries and blocks until none is in flight.
@@ -298,18 +254,8 @@ impl Uring {
         register(&state.uring.submitter())
     }
 
-    fn wake(&self) {
-        if let Some(waker) = self.0.push_waker.take() {
-            waker.wake();
-        }
-    }
-
     fn enter(&self, min_complete: u32) -> Result<usize, UringError> {
         self.0.enter(min_complete, false)
-    }
-
-    fn enter_always(&self) -> Result<usize, UringError> {
-        self.0.enter(0, true)
     }
 
     fn drain(&self) -> usize {
@@ -504,16 +450,6 @@ impl Drop for Inner {
             ManuallyDrop::drop(&mut state.registered);
         }
     }
-}
-
-fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: `eventfd` takes no pointers.
-    let raw = unsafe { libc::eventfd(0, libc::EFD_NONBLOCK | libc::EFD_CLOEXEC) };
-    if raw < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: The descriptor is new and has no other owner.
-    Ok(unsafe { OwnedFd::from_raw_fd(raw) })
 }
 
 /// Creates an instance with the best setup flags that the kernel accepts: `DEFER_TASKRUN` (Linux 6.1), `COOP_TASKRUN`

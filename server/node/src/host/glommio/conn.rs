@@ -212,8 +212,9 @@ impl Conn {
     /// Kills the connection if it is still in `state` after `timeout`.
     fn kill_after(self: &Rc<Self>, timeout: Duration, state: State) {
         let conn = Rc::downgrade(self);
+        let uring = self.host.reactor.uring.clone();
         self.host.spawn(async move {
-            glommio::timer::sleep(timeout).await;
+            uring.sleep(timeout).await;
             if let Some(conn) = conn.upgrade()
                 && conn.state.get() == state
             {

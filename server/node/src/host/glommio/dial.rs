@@ -36,11 +36,11 @@ pub(super) async fn reject(
     hello: Hello,
     status: HandshakeStatus,
 ) {
-    let sending =
-        socket::write_all(&host.reactor.uring, &socket, rejection_bytes(tls, rejection(hello, status)).into());
-    let sent = matches!(with_timeout(HELLO_TIMEOUT, sending).await, Some(Ok(())));
+    let uring = &host.reactor.uring;
+    let sending = socket::write_all(uring, &socket, rejection_bytes(tls, rejection(hello, status)).into());
+    let sent = matches!(with_timeout(uring, HELLO_TIMEOUT, sending).await, Some(Ok(())));
     tracing::debug!(?status, sent, "rejected a connection");
     let Ok(_permit) = LINGER_PERMITS.try_acquire() else { return };
     // After a timeout the socket is dropped, which may reset the connection.
-    let _ = with_timeout(LINGER_TIMEOUT, socket::linger(&host.reactor.uring, &socket)).await;
+    let _ = with_timeout(uring, LINGER_TIMEOUT, socket::linger(uring, &socket)).await;
 }

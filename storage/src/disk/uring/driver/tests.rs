@@ -2,7 +2,7 @@ use super::*;
 use ringkv_testbed::or_skip;
 use std::fs::File;
 use std::io::Write;
-use std::os::fd::FromRawFd;
+use std::os::fd::{FromRawFd, OwnedFd};
 
 fn small_uring() -> Option<Uring> {
     or_skip("io_uring", Uring::new(UringOptions { submissions: 8, completions: 16 }))
@@ -148,24 +148,15 @@ fn cancel_ends_a_wait() {
 }
 
 #[test]
-fn armed_eventfd_signals_completions() {
+fn timer_ends_by_itself_or_with_the_driver() {
     let Some(uring) = small_uring() else { return };
-    let alive = Rc::default();
-    let (from, mut to) = pipe();
-    let reading = read(&uring, from, LiveCounter::new(&alive));
-    uring.poll().expect("io_uring failed");
-    assert!(uring.arm().expect("io_uring failed").is_idle());
-    let eventfd = uring.eventfd().expect("cannot duplicate the eventfd");
-    let readable = || {
-        let mut poll = libc::pollfd { fd: eventfd.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-        // SAFETY: The pointer refers to exactly one `pollfd`.
-        unsafe { libc::poll(&mut poll, 1, 1000) == 1 }
-    };
-    to.write_all(b"abcd").expect("pipe write failed");
-    assert!(readable());
-    uring.disarm();
-    assert_eq!(uring.poll().expect("io_uring failed").completed, 1);
-    assert_eq!(uring.block_on(reading).expect("io_uring failed").result, 4);
+    let mut long = std::pin::pin!(uring.sleep(Duration::from_secs(86_400)));
+    let mut context = Context::from_waker(Waker::noop());
+    assert!(long.as_mut().poll(&mut context).is_pending());
+    uring.block_on(uring.sleep(Duration::from_millis(1))).expect("io_uring failed");
+    assert_eq!(uring.in_flight(), 1);
+    uring.shutdown().expect("io_uring failed");
+    assert!(long.poll(&mut context).is_ready());
 }
 
 #[test]
