@@ -196,10 +196,21 @@ impl Manifest {
     }
 
     /// Returns whether the backup may lack writes that were acknowledged before it began, or keys of an earlier backup.
-    pub fn is_degraded(&self) -> bool {
+    pub fn may_lack_data(&self) -> bool {
         self.level().0 == Level::Stale
             || !self.half_restored.is_empty()
             || self.slices().any(|slice| !slice.gaps.is_empty())
+    }
+
+    /// Returns whether the backup may hold only a part of a transaction, because its shards are of different instants.
+    /// The level `scan` is from a release without transactions.
+    pub fn may_be_torn(&self) -> bool {
+        matches!(self.level().0, Level::Stale | Level::Shard)
+    }
+
+    /// Returns whether the backup [may lack data](Self::may_lack_data) or [may be torn](Self::may_be_torn).
+    pub fn is_degraded(&self) -> bool {
+        self.may_lack_data() || self.may_be_torn()
     }
 
     /// Removes the other keyspaces with their slices.

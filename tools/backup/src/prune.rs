@@ -7,7 +7,7 @@ use ringkv_process::errln;
 use serde::Deserialize;
 
 use crate::layer::{DATA, verify};
-use crate::manifest::{BackupId, Layer, Unit};
+use crate::manifest::{BackupId, Layer, Manifest, Unit};
 use crate::repository::{Catalog, Damaged, Repository};
 use crate::{Jobs, refused};
 
@@ -36,6 +36,24 @@ pub struct Plan {
     abandoned: Vec<BackupId>,
 }
 
+/// The order in which a prune prefers backups, the worst first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Quality {
+    MayLackData,
+    MayBeTorn,
+    Good,
+}
+
+impl Quality {
+    fn of(manifest: &Manifest) -> Quality {
+        match manifest {
+            _ if manifest.may_lack_data() => Quality::MayLackData,
+            _ if manifest.may_be_torn() => Quality::MayBeTorn,
+            _ => Quality::Good,
+        }
+    }
+}
+
 /// The layers to which a pending file refers: `layers` in format 1, and otherwise those of its `units`.
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -49,7 +67,7 @@ pub(crate) fn is_abandoned(pending: BackupId, complete: BackupId) -> bool {
 }
 
 /// Chooses the backups to delete, and changes nothing. Besides those of `retention`, the newest intact backup that is
-/// not degraded stays, or else the newest intact one.
+/// not degraded stays, or else the newest of the least degraded ones.
 ///
 /// # Errors
 /// Fails if no backup is intact, or one that would stay has a damaged manifest or pending file.
@@ -66,7 +84,7 @@ pub async fn plan(repository: &Repository, retention: Retention, jobs: &Jobs) ->
         kept.extend(stays.then_some(id));
         if stays || !manifest.as_ref().is_err_and(|error| error.is::<Damaged>()) {
             let advice = || format!("nothing was pruned; if backup {id} is damaged, delete its manifest first");
-            candidates.push((!manifest.with_context(advice)?.is_degraded(), id));
+            candidates.push((Quality::of(&manifest.with_context(advice)?), id));
         }
     }
     candidates.sort_unstable();
@@ -86,7 +104,7 @@ pub async fn plan(repository: &Repository, retention: Retention, jobs: &Jobs) ->
 
 async fn last_intact(
     repository: &Repository,
-    candidates: Vec<(bool, BackupId)>,
+    candidates: Vec<(Quality, BackupId)>,
     jobs: &Jobs,
 ) -> anyhow::Result<BackupId> {
     for (_, id) in candidates.into_iter().rev() {

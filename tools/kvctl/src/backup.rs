@@ -237,6 +237,9 @@ fn warn(manifest: &Manifest) {
         let shards = names(manifest.units.iter().filter(|unit| unit.level == level).map(|unit| unit.shard));
         errln!("kvctl: the level is {} for {shards}: {}", word(level), escaped(cause.as_bytes()));
     }
+    if manifest.may_be_torn() {
+        errln!("kvctl: the backup is degraded: it is no snapshot, so it may hold only a part of a transaction");
+    }
     for keyspace in &manifest.keyspaces {
         let gaps = manifest.slices_of(keyspace.id).flat_map(|slice| &slice.gaps);
         let shards = names(gaps.map(|gap| format!("{} ({} of {})", gap.shard, gap.reached, gap.owners)));

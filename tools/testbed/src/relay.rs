@@ -13,15 +13,15 @@ use std::time::Duration;
 
 use ringkv_wire::address::Address;
 use ringkv_wire::gossip::Datagram;
-use ringkv_wire::hello::{HELLO_BYTES, Hello};
+use ringkv_wire::hello::{HELLO_BYTES, Hello, Role};
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::limits::DATAGRAM_BYTES_MAX;
 use ringkv_wire::ring::topology::ClusterMap;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// The sender in the hello with which a node asks a seed for the map, or asks to join.
 const ANONYMOUS: NodeId = NodeId(0);
@@ -34,6 +34,8 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after a socket error, such as a lack of file descriptors.
 const ERROR_BACKOFF: Duration = Duration::from_millis(50);
 const BUFFER_BYTES: usize = 16 << 10;
+/// Maximum number of reads that wait for their delay, per connection and direction.
+const DELAYED_READS_MAX: usize = 1024;
 
 /// The relays of one cluster. They run on the current tokio runtime until this value is dropped.
 #[derive(Debug, Default)]
@@ -53,6 +55,10 @@ struct Links {
     isolated: BTreeSet<NodeId>,
     /// Whether a node is waiting to join.
     is_joining: bool,
+    /// The time that TCP data takes in each direction.
+    delay: Duration,
+    /// The clients that have connected before this time get no replies.
+    muted_before: Option<Instant>,
 }
 
 impl Links {
@@ -157,6 +163,16 @@ impl Relays {
         self.links.borrow().cut.iter().copied().filter(|(a, b)| a < b).collect()
     }
 
+    /// Delays TCP data by `delay` in each direction.
+    pub fn set_delay(&self, delay: Duration) {
+        self.links.send_modify(|links| links.delay = delay);
+    }
+
+    /// Drops all further replies on the open connections of clients. The nodes must advertise their relays to clients.
+    pub fn drop_replies(&self) {
+        self.links.send_modify(|links| links.muted_before = Some(Instant::now()));
+    }
+
     /// Restores all links.
     pub fn heal(&self) {
         self.links.send_modify(|links| (links.cut, links.isolated) = Default::default());
@@ -225,7 +241,10 @@ impl Relay {
     async fn forward_connection(self, mut inbound: TcpStream) -> io::Result<()> {
         let mut hello = [0; HELLO_BYTES];
         timeout(HELLO_TIMEOUT, inbound.read_exact(&mut hello)).await??;
-        let from = Hello::decode(&hello).map_err(io::Error::other)?.from.node;
+        let Hello { from, role, .. } = Hello::decode(&hello).map_err(io::Error::other)?;
+        let from = from.node;
+        let opened = Instant::now();
+        let is_muted = || role == Role::Client && self.links.borrow().muted_before > Some(opened);
         if !self.is_open(from) {
             return Ok(());
         }
@@ -234,7 +253,12 @@ impl Relay {
         outbound.set_nodelay(true)?;
         outbound.write_all(&hello).await?;
         let ((requests, to_sender), (replies, to_node)) = (inbound.split(), outbound.split());
-        let copy = async { tokio::try_join!(self.copy(from, requests, to_node), self.copy(from, replies, to_sender)) };
+        let copy = async {
+            tokio::try_join!(
+                self.copy(from, requests, to_node, || false),
+                self.copy(from, replies, to_sender, is_muted)
+            )
+        };
         let mut links = self.links.clone();
         tokio::select! {
             result = copy => result.map(drop),
@@ -247,16 +271,33 @@ impl Relay {
         from: NodeId,
         mut source: impl AsyncRead + Unpin,
         mut sink: impl AsyncWrite + Unpin,
+        is_muted: impl Fn() -> bool,
     ) -> io::Result<()> {
-        let mut buffer = vec![0; BUFFER_BYTES];
-        loop {
-            let length = source.read(&mut buffer).await?;
+        let (sender, mut in_transit) = mpsc::channel(DELAYED_READS_MAX);
+        let read = async move {
+            let mut buffer = vec![0; BUFFER_BYTES];
             // This task may be running during a cut. The check after the read stops all bytes that were sent later.
-            if length == 0 || !self.is_open(from) {
-                return sink.shutdown().await;
+            while let Ok(length @ 1..) = source.read(&mut buffer).await
+                && self.is_open(from)
+            {
+                let due = Instant::now() + self.links.borrow().delay;
+                if !is_muted() {
+                    sender.send((due, buffer[..length].to_vec())).await.map_err(io::Error::other)?;
+                }
             }
-            sink.write_all(&buffer[..length]).await?;
-        }
+            Ok(())
+        };
+        let write = async {
+            while let Some((due, bytes)) = in_transit.recv().await {
+                // A timer would round even a time in the past up to the next millisecond.
+                if due > Instant::now() {
+                    sleep_until(due).await;
+                }
+                sink.write_all(&bytes).await?;
+            }
+            sink.shutdown().await
+        };
+        tokio::try_join!(read, write).map(drop)
     }
 }
 

@@ -66,7 +66,7 @@ pub async fn pin_for_export(client: &Client, name: &str) -> anyhow::Result<Optio
     let Some(info) = map.keyspace(name).filter(|info| info.eventual.is_none()) else { return Ok(None) };
     let pinned = match client.snapshot().await {
         Err(error) if allows_fallback(&error) => {
-            errln!("kvctl: each shard is exported at an instant of its own: {error}");
+            errln!("kvctl: each shard is exported at an instant of its own, which may tear a transaction: {error}");
             let spec = PinSpec { keyspace: Some(info.id), ..PinSpec::pools(PinLevel::Shard, vec![info.pool]) };
             client.pin(spec).await.map(|pins| (pins, Level::Shard))
         }

@@ -17,7 +17,7 @@ Exit codes:
   2  invalid arguments, or the cluster or the location failed; earlier backups are intact
   3  the restore stopped halfway; run it again to resume
   4  the restore has left out values that exceed the limits of their eventual key
-  8  the backup is written, but is degraded: it may lack acknowledged writes
+  8  the backup is written, but is degraded: it may lack acknowledged writes, or hold a part of a transaction
   9  the credential lacks a grant";
 
 /// The subcommands of `kvctl backup`.
@@ -99,7 +99,7 @@ pub struct CreateArgs {
     /// Fail instead of falling back to a lower level.
     #[arg(long)]
     pub require_snapshot: bool,
-    /// Pause no write, and read each shard at an instant of its own.
+    /// Pause no write, and read each shard at an instant of its own. The backup is then degraded.
     #[arg(long, conflicts_with = "require_snapshot")]
     pub no_snapshot: bool,
     /// The wait for a shard without a leader, before an older state is stored. A snapshot is tried for half as long.

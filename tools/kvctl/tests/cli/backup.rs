@@ -6,6 +6,7 @@ mod failover;
 mod location;
 mod s3;
 mod scale;
+mod transfers;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -96,6 +96,22 @@ impl Cluster {
         cluster
     }
 
+    /// Founds a cluster of three nodes that reach each other through relays. Clients do too if `relays_clients` is set.
+    /// The relays run for as long as the returned runtime exists.
+    pub fn relayed(relays_clients: bool) -> (Cluster, ringkv_testbed::Relays, tokio::runtime::Runtime) {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let mut relays = ringkv_testbed::Relays::default();
+        let mut cluster = Cluster::new(3, 1);
+        runtime.block_on(async { cluster.route_through(&mut relays) }).unwrap();
+        let addresses = [1, 2, 3].map(|node| cluster.node(node).relay.unwrap().to_string());
+        for (node, relay) in (1..).zip(&addresses) {
+            let for_clients = if relays_clients { relay.clone() } else { cluster.address(node) };
+            cluster.start_with(node, &["--seeds", &addresses.join(","), "--advertise-client", &for_clients]);
+        }
+        cluster.ok("cluster init --nodes 3 --shards 8");
+        (cluster, relays, runtime)
+    }
+
     /// Starts a node without seeds, which founds a cluster by itself.
     pub fn single() -> Cluster {
         let mut cluster = Cluster::new(1, 1);

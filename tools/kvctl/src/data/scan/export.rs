@@ -92,7 +92,8 @@ async fn write(args: &ExportArgs, scan: Scan, level: Level) -> anyhow::Result<Ex
         (false, true) => errln!("{json}"),
         (false, false) => errln!("kvctl: {text}"),
     }
-    Ok(ExitCode::SUCCESS)
+    // An export that has not got its snapshot may hold only a part of a transaction.
+    Ok(ExitCode::from(if level == Level::Shard { crate::EXIT_UNDERREPLICATED } else { 0 }))
 }
 
 /// Exports to a temporary file and renames it, so that `path` never holds an incomplete export.

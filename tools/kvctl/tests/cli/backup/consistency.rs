@@ -84,10 +84,10 @@ fn rounds() -> u32 {
 fn backup_and_export_under_load_are_states_that_existed() {
     under_load(&mut bank(1, "--shards 4"), |cluster, steps| {
         let location = Location::under(cluster.dir());
-        for (flag, level) in [("--require-snapshot", "snapshot"), ("--no-snapshot", "shard")] {
+        for (flag, level, code) in [("--require-snapshot", "snapshot", 0), ("--no-snapshot", "shard", 8)] {
             wait_until("a backup has overlapped a write", || {
                 let acknowledged = steps.load(SeqCst);
-                location.json(cluster, &format!("create {flag}"));
+                location.exits(cluster, &format!("create {flag}"), code);
                 let has_overlapped = steps.load(SeqCst) > acknowledged;
                 assert_eq!(restore_and_check(&location, cluster, acknowledged), level);
                 has_overlapped
@@ -112,9 +112,11 @@ fn kills_and_splits(location: &Location) {
             }
             cluster.kill(node);
             overlaps += u32::from(backup.try_wait().unwrap().is_none());
-            parse(backup.wait_with_output().unwrap(), 0);
+            let code = backup.wait_with_output().unwrap().status.code();
             cluster.start(node);
-            snapshots += u32::from(restore_and_check(location, &target, acknowledged) == "snapshot");
+            let level = restore_and_check(location, &target, acknowledged);
+            assert!(matches!((level.as_str(), code), (Some("snapshot"), Some(0)) | (Some("shard"), Some(8))));
+            snapshots += u32::from(level == "snapshot");
             cluster.wait("status", 0, |_| true);
             cluster.ok("moves --wait --timeout 60s");
         }
@@ -149,8 +151,9 @@ fn backup_during_a_rolling_restart_falls_back_to_shard_pins() {
             let running = running.map(|mut command| command.spawn().unwrap());
             assert_eq!(cluster.stop(node), Some(0));
             cluster.start(node);
-            let states = running.map(|backup| parse(backup.wait_with_output().unwrap(), 0)["state"].clone());
-            assert_eq!(states, ["unfinished", "complete"]);
+            let [part, whole] = running.map(|backup| backup.wait_with_output().unwrap());
+            assert_eq!(parse(part, 0)["state"], "unfinished");
+            assert_eq!(parse(whole, 8)["state"], "degraded");
             assert_eq!(restore_and_check(&brief, &target, before), "shard");
             cluster.wait("status", 0, |_| true);
         }
@@ -161,7 +164,7 @@ fn backup_during_a_rolling_restart_falls_back_to_shard_pins() {
             cluster.start(node);
             cluster.wait("status", 0, |_| true);
         }
-        let backup = spanning.json(cluster, "create --resume");
+        let backup = spanning.exits(cluster, "create --resume", 8);
         assert!(backup["read_shards"] == 2 && backup["cause"].is_string(), "{backup}");
         assert_eq!(restore_and_check(&spanning, &target, acknowledged), "shard");
         strict.exits(cluster, &required, 2);
@@ -195,6 +198,6 @@ fn backup_with_shards_down_is_stale_and_displaces_no_better_one() {
     assert!(pruned["verified"] == good["id"] && pruned["kept"][0] == good["id"], "{pruned}");
 
     (2..=3).for_each(|node| cluster.start(node));
-    let resumed = fresh.json(&cluster, "create --resume");
+    let resumed = fresh.exits(&cluster, "create --resume", 8);
     assert!(resumed["keys"] == good["keys"] && resumed["read_shards"].as_u64() < Some(4), "{resumed}");
 }
