@@ -101,8 +101,10 @@ impl<M: Mode> Client<M> {
         let ticket = self.mode.calls()?.admission()?.turns.join((self.keyspace, key.clone()));
         let _turn = self.wait_for(ticket.turn(), attempts.limit.left()).await?.ok_or_else(still_queued)?;
         let mut turn = UpdateTurn::new(self, key.clone());
+        let left = attempts.limit.left();
         // A client that always wins sees no conflict, so it must ask whether others wait.
         let (old, has_waiters) = join(self.read(&key, attempts.options()), turn.end()).await;
+        turn.allow_for(left.saturating_sub(attempts.limit.left()).min(attempts.limit.left() / 3));
         let mut first_read = Some(old?).filter(|_| !has_waiters);
         let result = loop {
             let old = match first_read.take() {

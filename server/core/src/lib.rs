@@ -6,6 +6,7 @@
 //! - [`transaction`] commits transactions across shards, and keeps their locks.
 //! - [`change_log`] records the writes to watched keyspaces.
 //! - [`lock_queue`] orders the waiters of locks.
+//! - [`commit_time`] scales the timeouts to the speed of the cluster.
 //! - [`freshness`] bounds the staleness of a follower's state.
 //! - [`leadership`] decides which replica should lead, from the heartbeats between stores.
 //! - [`lineage`] finds copied and rolled-back data directories, and [`verifier`] replicas that differ.
@@ -25,6 +26,7 @@
 
 pub mod access;
 mod cluster;
+pub mod commit_time;
 pub mod conditions;
 pub mod effects;
 pub mod eventual;

@@ -23,6 +23,7 @@ pub use routes::{LinkHealth, Route, Routes};
 pub use state::{PreparedWrite, PreparedWrites, TransactionState};
 pub use usage::Usage;
 
+use crate::commit_time::CommitTime;
 use ringkv_wire::command::Weight;
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::limits::OPERATIONS_MAX;
@@ -141,8 +142,10 @@ impl<R, W> Leader<R, W> {
         }
     }
 
-    /// Fires the timeouts that are due.
-    pub fn tick(&mut self, now_ns: u64, map: &ClusterMap) {
+    /// Fires the timeouts that are due. They follow `commit_time` from now on.
+    pub fn tick(&mut self, now_ns: u64, map: &ClusterMap, commit_time: CommitTime) {
+        self.coordinator.commit_time = commit_time;
+        self.participant.commit_time = commit_time;
         if now_ns >= self.next_deadline_ns() && !self.is_idle() {
             (self.next_tick_ns, self.busy_ns) = (now_ns + TICK_NS, now_ns);
             self.coordinator.tick(now_ns, map, &mut self.out);

@@ -93,7 +93,7 @@ struct Store<H: Host> {
 
 /// Recovers a store from its files and runs its event loop until [`StoreHandle::shutdown`] is called.
 ///
-/// A shutdown transfers the store's leaderships and finishes pending work, for at most 1 s. An I/O error does not end
+/// A shutdown transfers the store's leaderships and finishes pending work, for 1 to 5 s. An I/O error does not end
 /// this function: the store rejects requests, and opens its files again until that succeeds.
 /// A store with corrupt files runs without replicas until the
 /// meta leader resets it, unless the cluster has only one node.

@@ -8,9 +8,9 @@ use crate::ids::{ShardId, StoreId};
 use crate::msg::scan::ScanRequest;
 use bytes::Bytes;
 
-/// The longest time for which a hold pauses a shard's writes, ms.
+/// The longest time for which a hold pauses a shard's writes on a fast cluster, ms.
 pub const HOLD_MS: u64 = 500;
-/// The lease of a pin that has not been renewed yet, ms.
+/// The shortest lease of a pin that has not been renewed yet, ms.
 pub const FIRST_LEASE_MS: u32 = 10_000;
 /// The longest lease of a pin, ms.
 pub const LEASE_MS_MAX: u32 = 3_600_000;
@@ -127,7 +127,7 @@ pub enum Refusal {
     #[error("its disks are full; free space on the nodes, or add a node")]
     NoSpace = 5,
     /// The log has gone on after the cut, or the leader has no pin of it.
-    #[error("its leader changed, or another shard took more than {HOLD_MS} ms to pause; check `kvctl status`")]
+    #[error("its leader changed, or another shard took too long to pause; check `kvctl status`")]
     Interrupted = 6,
     /// A transaction that has locked keys of the shard does not end.
     #[error("a transaction keeps some of its keys locked; run `kvctl doctor` if this lasts")]

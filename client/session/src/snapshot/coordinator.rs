@@ -1,6 +1,6 @@
 //! Takes the pins of a snapshot, in rounds. Each step of a round asks all shards at once, and waits for all replies.
 
-use super::{PinLevel, PinSpec, PinnedShard, SnapshotFailure, SnapshotHandle, pin_query, store_call};
+use super::{PinLevel, PinSpec, PinnedShard, STORE_TIMEOUT_MS, SnapshotFailure, SnapshotHandle, pin_query, store_call};
 use crate::scan::malformed_reply;
 use crate::{Call, Command, Completion, Error, ReadLevel};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
@@ -11,8 +11,9 @@ use ringkv_wire::splitmix::SplitMix64;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::{self, Break, Continue};
 
-/// The timeout of a step, ms. It outlasts an election, and the session's first attempt at a silent store.
+/// The first timeout of a step, ms. It outlasts an election, and the session's first attempt at a silent store.
 const STEP_TIMEOUT_MS: u64 = 3_000;
+const BACKOFF_MAX: u64 = 64;
 /// The range of the ceiling of the random delay between rounds, which doubles with each round, ms.
 const DELAY_MS: (usize, usize) = (32, 1_024);
 
@@ -39,6 +40,8 @@ pub struct Coordinator {
     keyspaces: BTreeMap<u8, KeyspaceId>,
     holds: u32,
     delay_ms: usize,
+    /// The factor of the timeouts of all steps. It doubles with each round that has timed out.
+    backoff: u64,
     has_refreshed: bool,
     failure: Option<SnapshotFailure>,
 }
@@ -47,7 +50,17 @@ impl Coordinator {
     /// Creates a coordinator. `random` must differ from that of any other coordinator.
     pub fn new(spec: PinSpec, random: u64) -> Coordinator {
         let (state, rng, keyspaces) = (State::BetweenRounds, SplitMix64(random), BTreeMap::new());
-        Coordinator { spec, state, rng, keyspaces, holds: 0, delay_ms: DELAY_MS.0, has_refreshed: false, failure: None }
+        Coordinator {
+            spec,
+            state,
+            rng,
+            keyspaces,
+            holds: 0,
+            delay_ms: DELAY_MS.0,
+            backoff: 1,
+            has_refreshed: false,
+            failure: None,
+        }
     }
 
     /// Returns the next calls, which the driver must run at the same time, or the result.
@@ -111,12 +124,19 @@ impl Coordinator {
     }
 
     fn ask(&mut self, handle: SnapshotHandle, step: PinStep, left_ms: u64) -> Vec<Call> {
+        let timeout_ms = Some(match step {
+            // The leaders bound a hold by their commit times. Giving up earlier would waste the pause of all shards.
+            PinStep::Hold => left_ms.max(1),
+            PinStep::TakeStale => (self.backoff * STORE_TIMEOUT_MS).min(left_ms.max(STORE_TIMEOUT_MS)),
+            _ => left_ms.clamp(1, self.backoff * STEP_TIMEOUT_MS),
+        });
         let mut calls = Vec::new();
         for PinnedShard { shard, stores, .. } in &handle.shards {
             let query = pin_query(*shard, self.keyspaces[&shard.pool()], PinRequest { id: handle.id, step });
-            match step {
-                PinStep::TakeStale => calls.extend(stores.iter().map(|&store| store_call(store, query.clone()))),
-                _ => calls.push(Call { level: Some(ReadLevel::ReadIndex), ..timed(Command::Query(query), left_ms) }),
+            if step == PinStep::TakeStale {
+                calls.extend(stores.iter().map(|&store| Call { timeout_ms, ..store_call(store, query.clone()) }));
+            } else {
+                calls.push(Call { level: Some(ReadLevel::ReadIndex), timeout_ms, ..Call::new(Command::Query(query)) });
             }
         }
         self.holds += u32::from(step == PinStep::Hold);
@@ -151,6 +171,9 @@ impl Coordinator {
         if cause.is_access_denied() || matches!(cause, Error::Closed { .. } | Error::Forked { .. }) {
             self.state = State::Ending(Err(cause));
             return calls;
+        }
+        if matches!(cause, Error::Deadline(_)) {
+            self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
         }
         // A round that the caller's timeout has cut short may blame a healthy shard.
         let earlier = self.failure.take().filter(|_| left_ms == 0);

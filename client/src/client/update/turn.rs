@@ -13,7 +13,7 @@ use ringkv_wire::msg::lock::TurnKind;
 use ringkv_wire::value::ttl_to_ms;
 use std::time::Duration;
 
-/// The time for the reply to a query, after its wait in the queue.
+/// The least time for the reply to a query, after its wait in the queue.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The longest wait of one query. A waiter then notices a leader that has stopped.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -25,6 +25,7 @@ pub(super) struct UpdateTurn<M: Mode> {
     place: Place,
     /// Whether the leader may have the waiter.
     pub is_queued: bool,
+    reply_timeout: Duration,
 }
 
 impl<M: Mode> UpdateTurn<M> {
@@ -33,12 +34,24 @@ impl<M: Mode> UpdateTurn<M> {
     }
 
     fn of(client: &Client<M>, waiter: LockRecipe) -> UpdateTurn<M> {
-        UpdateTurn { client: client.clone(), waiter, place: Place::default(), is_queued: false }
+        UpdateTurn {
+            client: client.clone(),
+            waiter,
+            place: Place::default(),
+            is_queued: false,
+            reply_timeout: REPLY_TIMEOUT,
+        }
+    }
+
+    /// Gives the queries the time of a few reads that take `read_time`. A timeout would bypass the queue.
+    pub fn allow_for(&mut self, read_time: Duration) {
+        self.reply_timeout = REPLY_TIMEOUT.max(3 * read_time);
     }
 
     /// Returns whether the leader says that other updates come first. A failed query must not fail the update.
     async fn must_wait(&mut self, kind: TurnKind, wait: Duration) -> bool {
-        let options = Options { level: Some(crate::ReadLevel::Linearizable), ..Options::within(wait + REPLY_TIMEOUT) };
+        let options =
+            Options { level: Some(crate::ReadLevel::Linearizable), ..Options::within(wait + self.reply_timeout) };
         let is_turn: Result<Option<bool>> = async {
             let map = self.client.map().run(options).await?;
             let query = self.place.query_of(kind, &map, self.client.keyspace, &self.waiter, ttl_to_ms(wait))?;

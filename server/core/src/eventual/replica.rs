@@ -34,6 +34,7 @@ use self::write::PendingWrite;
 use super::journal::Journal;
 use super::merkle::MerkleTree;
 use super::step::{Action, Local, Rows, ScanPurpose, Step};
+use crate::commit_time::{CommitTime, Timeout};
 use bytes::Bytes;
 use ringkv_wire::eventual::clock::Actor;
 use ringkv_wire::eventual::log::{Change, Checkpoint, Phase, ReplicaState};
@@ -50,6 +51,8 @@ use std::ops::Range;
 
 /// Interval at which waiting requests are checked for resends and timeouts, ns.
 const REQUEST_TICK_NS: u64 = 20_000_000;
+/// The wait for a quorum on a slow cluster. A write needs two WAL writes in a row, and each may wait for an earlier one.
+const QUORUM_WAIT_COMMITS: u64 = 6;
 
 /// A client's request with the keys that it needs.
 #[derive(Debug)]
@@ -67,7 +70,7 @@ pub struct ClientRequest<T> {
 impl<T> ClientRequest<T> {
     /// Hashes the keys of a request that has arrived at `now`, on a connection that opened at the boot time
     /// `opened_ns`.
-    pub fn new(token: T, request: Request, now: Now, opened_ns: u64) -> ClientRequest<T> {
+    pub fn new(token: T, request: Request, now: Now, opened_ns: u64, commit_time: CommitTime) -> ClientRequest<T> {
         let key_of = |count| {
             let mut packer = Packer::new(count);
             move |key: &Bytes| ObjectKey::new_in(request.keyspace, key, &mut packer)
@@ -77,10 +80,11 @@ impl<T> ClientRequest<T> {
             Operations::Update(updates) => updates.iter().map(|(name, _)| name).map(key_of(updates.len())).collect(),
             Operations::Scan(_) => Vec::new(),
         };
-        let wait_ms = QUORUM_WAIT_MS.min(u64::from(request.header.deadline_ms) / 2);
+        let min_ms = QUORUM_WAIT_MS.min(u64::from(request.header.deadline_ms) / 2);
+        let wait = Timeout { min_ms, commits: QUORUM_WAIT_COMMITS };
         let boot_ns = |ms: u64| opened_ns.saturating_add(ms.saturating_mul(1_000_000));
         let validity_ns = request.attempts.as_ref().map(|it| boot_ns(it.sent_ms)..boot_ns(it.expiry_ms));
-        ClientRequest { token, request, keys, validity_ns, deadline_ns: now.boot_ns + wait_ms * 1_000_000 }
+        ClientRequest { token, request, keys, validity_ns, deadline_ns: now.boot_ns + wait.ns(commit_time) }
     }
 }
 

@@ -1,5 +1,6 @@
 //! The arguments and the output of one step of a [`Replica`](super::Replica) or of [`Hints`](super::Hints).
 
+use crate::commit_time::CommitTime;
 use bytes::Bytes;
 use ringkv_wire::eventual::clock::{Dot, VersionVector};
 use ringkv_wire::eventual::object::{Object, ObjectKey};
@@ -28,6 +29,8 @@ pub struct Step<'a, T> {
     pub map: &'a ClusterMap,
     /// The state of the other nodes.
     pub peers: &'a dyn Peers,
+    /// The time that another owner needs to confirm a write.
+    pub commit_time: CommitTime,
     /// The number of eventual replicas on the store. They share its rate for background reads.
     pub replicas: usize,
     /// The number of those that are transferring objects in a pull.

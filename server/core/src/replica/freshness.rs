@@ -13,6 +13,8 @@ use std::collections::VecDeque;
 const MS: u64 = 1_000_000;
 /// Time after which an unanswered request no longer prevents the next one.
 const RETRY_NS: u64 = 25 * MS;
+/// Time after which an unanswered request counts as lost.
+const LOST_NS: u64 = 10_000 * MS;
 /// Age at which a proof is renewed even for a large bound, so that replies report a useful staleness.
 const RENEW_NS_MAX: u64 = 500 * MS;
 /// Maximum number of requests that wait for their reply or for their index.
@@ -89,8 +91,11 @@ impl Freshness {
     /// Records a request with the random `id`. The caller sends it no earlier than `now_ns`.
     pub fn on_asked(&mut self, now_ns: u64, id: u64) {
         if self.requests.len() == REQUESTS_MAX {
-            // Keep the oldest answered request, so that a follower that lags steadily still completes some.
-            self.requests.remove(usize::from(self.requests[0].reply.is_some()));
+            // Keep the oldest answered request, so that a follower that lags steadily still completes some. Keep an
+            // unanswered one for a while too, or no reply over a slow link would find its request.
+            let oldest = &self.requests[0];
+            let keeps_oldest = oldest.reply.is_some() || now_ns < oldest.asked_ns + LOST_NS;
+            self.requests.remove(usize::from(keeps_oldest));
         }
         self.requests.push_back(Request { id, asked_ns: now_ns, reply: None });
     }

@@ -5,6 +5,7 @@
 //!
 //! The clients whose updates of a key conflict have a separate queue, which ignores the state of the key.
 
+use crate::commit_time::{CommitTime, Timeout};
 use crate::share::Shares;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::lock::{OwnerId, TurnKind, TurnReply, TurnRequest};
@@ -14,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A waiter leaves its queue if it neither acquires the lock nor asks again within this time of a reply, ns.
 pub const GRACE_NS: u64 = 2_000_000_000;
+/// On a slow cluster, a waiter needs the time for a read and a write.
+const GRACE: Timeout = Timeout { min_ms: GRACE_NS / 1_000_000, commits: 6 };
 /// Maximum number of waiters of one lock.
 const WAITERS_MAX: usize = 1024;
 
@@ -140,7 +143,7 @@ impl<R> LockQueues<R> {
     }
 
     /// Removes the silent waiters, and returns the replies that are due.
-    pub fn take_replies(&mut self, now_ns: u64) -> Vec<(R, TurnReply)> {
+    pub fn take_replies(&mut self, now_ns: u64, commit_time: CommitTime) -> Vec<(R, TurnReply)> {
         while self.timers.first().is_some_and(|timer| timer.0 <= now_ns)
             && let Some((_, id)) = self.timers.pop_first()
             && let Some(queue) = self.queues.get_mut(&id)
@@ -152,7 +155,7 @@ impl<R> LockQueues<R> {
                 let is_turn = at == 0 && expiry_ns.is_none();
                 if is_turn || waiter.until_ns <= now_ns {
                     self.replies.extend(waiter.reply(is_turn));
-                    waiter.until_ns = now_ns + GRACE_NS;
+                    waiter.until_ns = now_ns + GRACE.ns(commit_time);
                 }
             }
             queue.waiters.shrink_to(4 * queue.waiters.len());
@@ -197,10 +200,10 @@ mod tests {
         assert!(!wait(0, false));
         assert_eq!((0..2 * WAITERS_MAX).filter(|&number| wait(number, true)).count(), WAITERS_MAX);
         assert!(wait(5, false), "a waiter may stay in a full queue");
-        let replies = queues.take_replies(1_000_000);
+        let replies = queues.take_replies(1_000_000, CommitTime::default());
         assert_eq!(replies.len(), WAITERS_MAX + 1);
         assert!(replies.iter().all(|(number, reply)| reply.is_turn == (*number == 0)));
-        assert_eq!(queues.take_replies(1_000_000 + GRACE_NS), []);
+        assert_eq!(queues.take_replies(1_000_000 + GRACE_NS, CommitTime::default()), []);
         assert_eq!((queues.waiters().total(), queues.next_deadline_ns()), (0, u64::MAX));
     }
 }

@@ -9,6 +9,7 @@ mod plan;
 
 use super::state::TransactionState;
 use super::{MS, Output, RESEND_NS, Usage};
+use crate::commit_time::{CommitTime, Timeout};
 use crate::sessions::ApplyDecision;
 use attempt::{Attempt, BYTE_NS, End};
 use plan::Plan;
@@ -23,9 +24,11 @@ use ringkv_wire::transaction::{Token, Transaction};
 use std::collections::BTreeMap;
 
 /// The time for all attempts of one request, unless it is large. It starts again at each grant of locks.
-const REQUEST_NS: u64 = 2_000 * MS;
+const REQUEST: Timeout = Timeout { min_ms: 2_000, commits: 16 };
 /// The age of a request beyond which grants do not extend its time.
-const EXTENDED_REQUEST_NS: u64 = 8_000 * MS;
+const EXTENDED_REQUEST: Timeout = Timeout { min_ms: 8_000, commits: 64 };
+/// The time without any answer of a shard after which an attempt is given up.
+const SILENCE: Timeout = Timeout { min_ms: 500, commits: 4 };
 /// The largest factor by which slow participants lengthen the timeouts, and the time for which they do.
 const BACKOFF_MAX: u64 = 4;
 const BACKOFF_NS: u64 = 60_000 * MS;
@@ -56,7 +59,8 @@ struct Running<R> {
     /// The keyspace and the bytes with which the transaction counts toward [`Usage`].
     charge: (KeyspaceId, usize),
     started_ns: u64,
-    until_ns: u64,
+    /// The time from which [`REQUEST`] counts.
+    timed_from_ns: u64,
     /// The whole outcome, once the `Decide` record is queued.
     outcome: Option<WriteResult>,
 }
@@ -85,6 +89,7 @@ pub struct Coordinator<R> {
     /// The highest number of any attempt.
     last_number: u64,
     usage: Usage,
+    pub(super) commit_time: CommitTime,
 }
 
 impl<R> Coordinator<R> {
@@ -102,6 +107,7 @@ impl<R> Coordinator<R> {
             backoff: (1, 0),
             last_number: 0,
             usage: Usage::default(),
+            commit_time: CommitTime::default(),
         }
     }
 
@@ -175,9 +181,18 @@ impl<R> Coordinator<R> {
         let id = AttemptId { number, shard: out.shard, term: self.term, cluster };
         let mut attempt = Attempt::new(id, map.epoch, plan);
         attempt.start(now_ns, out);
-        let until_ns = now_ns + REQUEST_NS + 4 * sent_bytes as u64 * BYTE_NS;
+        let timed_from_ns = now_ns + 4 * sent_bytes as u64 * BYTE_NS;
         let charge = (keyspace, bytes);
-        self.insert(Running { reply_to, token, home, attempt, charge, started_ns: now_ns, until_ns, outcome: None });
+        self.insert(Running {
+            reply_to,
+            token,
+            home,
+            attempt,
+            charge,
+            started_ns: now_ns,
+            timed_from_ns,
+            outcome: None,
+        });
     }
 
     /// The numbers follow the boot clock, because the caller may drop an idle leader and create another in one term.
@@ -190,8 +205,8 @@ impl<R> Coordinator<R> {
         if now_ns < self.backoff.1 { self.backoff.0 } else { 1 }
     }
 
-    /// Doubles the timeouts, because an attempt was given up although its participant works. With fixed timeouts, a
-    /// cluster whose disks or links are all slow would commit no transaction at all.
+    /// Doubles the timeouts, because an attempt was given up although its participant works. The commit time
+    /// omits the stores that share no shard with this one.
     fn raise_backoff(&mut self, now_ns: u64) {
         self.backoff = ((2 * self.backoff(now_ns)).min(BACKOFF_MAX), now_ns + BACKOFF_NS);
     }
@@ -221,8 +236,8 @@ impl<R> Coordinator<R> {
         } else if let Some(running) = self.running.get_mut(&id).filter(|running| running.outcome.is_none()) {
             // Under overload, the locks would otherwise go to the requests that are about to be given up.
             if body == Body::Granted {
-                let extended_ns = (now_ns + REQUEST_NS).min(running.started_ns + EXTENDED_REQUEST_NS);
-                running.until_ns = running.until_ns.max(extended_ns);
+                let extension_ns = EXTENDED_REQUEST.ns(self.commit_time) - REQUEST.ns(self.commit_time);
+                running.timed_from_ns = running.timed_from_ns.max(now_ns.min(running.started_ns + extension_ns));
             }
             if let Some(end) = running.attempt.on_reply(now_ns, from, body, out) {
                 self.end(now_ns, id, end, out);
@@ -319,15 +334,14 @@ impl<R> Coordinator<R> {
         let (mut ended, backoff, mut is_slow) = (Vec::new(), self.backoff(now_ns), false);
         for (&id, running) in self.running.iter_mut().filter(|(_, running)| running.outcome.is_none()) {
             // A wait for locks gets no more time, because the attempt blocks the keys that it has locked already.
-            let is_overdue =
-                |it: &Running<R>| it.attempt.awaits_locks() || now_ns >= it.until_ns + (backoff - 1) * REQUEST_NS;
-            let end = if now_ns >= running.until_ns && is_overdue(running) {
+            let factor = if running.attempt.awaits_locks() { 1 } else { backoff };
+            let end = if now_ns >= running.timed_from_ns + factor * REQUEST.ns(self.commit_time) {
                 is_slow |= !running.attempt.awaits_locks();
                 Some(End::Abandon(Status::Locked))
             } else if running.attempt.epoch != map.epoch && running.attempt.shards().any(|shard| map.has_split(shard)) {
                 Some(End::Abandon(Status::Busy))
             } else {
-                running.attempt.tick(now_ns, backoff, &mut self.silent, out)
+                running.attempt.tick(now_ns, backoff * SILENCE.ns(self.commit_time), &mut self.silent, out)
             };
             ended.extend(end.map(|end| (id, end)));
         }

@@ -7,6 +7,7 @@
 use super::locks::{Claim, LockTable};
 use super::state::TransactionState;
 use super::{MS, Output, RESEND_NS, Usage};
+use crate::commit_time::{CommitTime, Timeout};
 use ringkv_wire::command::Weight;
 use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
 use ringkv_wire::limits::READ_VALUE_BYTES_MAX;
@@ -19,10 +20,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The age from which the participant asks for the outcome of a part.
 const INQUIRY_NS: u64 = 200 * MS;
-/// The longest wait of a plain request.
-const WAIT_NS: u64 = 250 * MS;
-/// A part is stuck once its coordinator has been silent for this time, or once it has this age.
-const STUCK_NS: (u64, u64) = (1_000 * MS, 5_000 * MS);
+/// The longest wait of a plain request for its keys. A lock lasts for a prepare, a decision and a resolution, and each
+/// of these records may first wait for the commit of an earlier entry.
+const KEY_WAIT: Timeout = Timeout { min_ms: 250, commits: 8 };
+/// A part is stuck once its coordinator has been silent for this time.
+const STUCK_SILENCE: Timeout = Timeout { min_ms: 1_000, commits: 4 };
+/// A part is also stuck once it has this age.
+const STUCK_AGE: Timeout = Timeout { min_ms: 5_000, commits: 40 };
 /// A waiting part is dropped if its coordinator does not repeat it for this time.
 const UNREPEATED_NS: u64 = 10_000 * MS;
 /// Approximate memory of a part or a waiter, without its keys and values.
@@ -85,8 +89,9 @@ impl Holder {
         Holder { claim, home, stage, bytes, since_ns: now_ns, heard_ns: now_ns, inquiry_ns, vote_ns: 0 }
     }
 
-    fn is_stuck(&self, now_ns: u64) -> bool {
-        now_ns >= (self.heard_ns + STUCK_NS.0).min(self.since_ns + STUCK_NS.1)
+    fn is_stuck(&self, now_ns: u64, commit_time: CommitTime) -> bool {
+        let is_silent = now_ns >= self.heard_ns + STUCK_SILENCE.ns(commit_time);
+        is_silent || now_ns >= self.since_ns + STUCK_AGE.ns(commit_time)
     }
 }
 
@@ -103,7 +108,7 @@ struct WaitingRequest<W> {
     request: W,
     wait: Wait,
     bytes: usize,
-    until_ns: u64,
+    received_ns: u64,
 }
 
 /// The owner of a claim that waits. Tickets rise in the order of arrival.
@@ -134,6 +139,7 @@ pub struct Participant<W> {
     /// Whether a waiter may be able to go on.
     has_changed: bool,
     usage: Usage,
+    pub(super) commit_time: CommitTime,
 }
 
 /// Returns the most memory that `part` may take until it is evaluated, in bytes.
@@ -159,6 +165,7 @@ impl<W> Participant<W> {
             drains: 0,
             has_changed: false,
             usage: Usage::default(),
+            commit_time: CommitTime::default(),
         };
         for (&id, part) in &state.parts {
             // The vote has gone with the previous leader. A coordinator that lacks it gives up the attempt.
@@ -195,12 +202,17 @@ impl<W> Participant<W> {
         self.drains > 0
     }
 
+    /// Returns the time at which the first of the waiting plain requests arrived, boot ns.
+    pub fn oldest_request_ns(&self) -> Option<u64> {
+        self.requests.values().next().map(|waiting| waiting.received_ns)
+    }
+
     /// Returns the oldest part, or a stuck one.
     pub fn oldest_lock(&self, now_ns: u64) -> Option<OldestLock> {
         let locks = self.holders.values().map(|holder| OldestLock {
             age_ns: now_ns.saturating_sub(holder.since_ns),
             home: holder.home,
-            is_stuck: holder.is_stuck(now_ns),
+            is_stuck: holder.is_stuck(now_ns, self.commit_time),
         });
         locks.max_by_key(|lock| (lock.is_stuck, lock.age_ns))
     }
@@ -217,7 +229,9 @@ impl<W> Participant<W> {
     }
 
     fn meets_stuck_lock(&self, now_ns: u64, claim: &Claim) -> bool {
-        self.held.conflicts(claim).any(|id| self.holders.get(&id).is_some_and(|holder| holder.is_stuck(now_ns)))
+        self.held
+            .conflicts(claim)
+            .any(|id| self.holders.get(&id).is_some_and(|holder| holder.is_stuck(now_ns, self.commit_time)))
     }
 
     /// Queues a plain request of `bytes` that arrived at `received_ns`. [`Participant::pop_request`] returns it.
@@ -231,8 +245,7 @@ impl<W> Participant<W> {
         }
         self.usage.add(wait.keyspace(), bytes);
         self.has_changed = true;
-        self.requests
-            .insert(self.last_ticket, WaitingRequest { request, wait, bytes, until_ns: received_ns + WAIT_NS });
+        self.requests.insert(self.last_ticket, WaitingRequest { request, wait, bytes, received_ns });
     }
 
     /// Removes the first request after `ticket` that need not wait any longer, and advances `ticket` to it. The flag is
@@ -253,8 +266,15 @@ impl<W> Participant<W> {
                 Wait::PartsUpTo(index) => state.parts.values().all(|part| part.index > *index),
                 Wait::Drain => self.held.is_empty(),
             };
-            let is_stuck = || waiting.wait.claim(own).is_some_and(|(_, claim)| self.meets_stuck_lock(now_ns, claim));
-            (is_ready || now_ns >= waiting.until_ns || is_stuck()).then_some((own, is_ready))
+            let gives_up = || match waiting.wait.claim(own) {
+                Some((_, claim)) => {
+                    now_ns >= waiting.received_ns + KEY_WAIT.ns(self.commit_time)
+                        || self.meets_stuck_lock(now_ns, claim)
+                }
+                // No new part lengthens this wait, and each present one ends or becomes stuck.
+                None => self.oldest_lock(now_ns).is_some_and(|lock| lock.is_stuck),
+            };
+            (is_ready || gives_up()).then_some((own, is_ready))
         })?;
         let WaitingRequest { request, wait, bytes, .. } = self.requests.remove(&found)?;
         wait.claim(found).into_iter().for_each(|(waiter, claim)| self.awaited.remove(waiter, claim));

@@ -1,13 +1,14 @@
 //! A store's guess of the leader of each shard to which it sends the messages of transactions.
 
 use super::MS;
+use crate::commit_time::{CommitTime, Timeout};
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::transaction::peer::{Body, Message};
 use std::collections::BTreeMap;
 
 /// The time without any answer after which the next replica is tried.
-const SILENCE_NS: u64 = 150 * MS;
+const SILENCE: Timeout = Timeout { min_ms: 150, commits: 3 };
 /// The time for which a relay is passed over after it has refused to forward a message.
 const REFUSAL_NS: u64 = 2_000 * MS;
 
@@ -60,6 +61,7 @@ impl Routes {
     pub fn pick(
         &mut self,
         now_ns: u64,
+        commit_time: CommitTime,
         map: &ClusterMap,
         message: &Message,
         (me, hint): (StoreId, Option<StoreId>),
@@ -67,13 +69,15 @@ impl Routes {
     ) -> Option<Route> {
         let stores = map.shard(message.to).into_iter().flat_map(|info| info.stores());
         let known = self.by_shard.get(&message.to).copied();
-        let mut guess = known.filter(|it| it.asked_ns.is_none_or(|ns| now_ns < ns + SILENCE_NS)).or_else(|| {
-            let (failed, relay) = (known.map(|it| it.route.store), known.and_then(|it| it.route.relay));
-            let later = stores.clone().skip_while(|&store| Some(store) != failed).skip(1);
-            let candidates = hint.filter(|&it| Some(it) != failed).into_iter().chain(later).chain(stores.clone());
-            let store = candidates.min_by_key(|&store| store != me && health(store) == LinkHealth::Down).or(failed)?;
-            Some(Guess { route: Route { store, relay }, asked_ns: None, doubts_relay: true })
-        })?;
+        let mut guess =
+            known.filter(|it| it.asked_ns.is_none_or(|ns| now_ns < ns + SILENCE.ns(commit_time))).or_else(|| {
+                let (failed, relay) = (known.map(|it| it.route.store), known.and_then(|it| it.route.relay));
+                let later = stores.clone().skip_while(|&store| Some(store) != failed).skip(1);
+                let candidates = hint.filter(|&it| Some(it) != failed).into_iter().chain(later).chain(stores.clone());
+                let store =
+                    candidates.min_by_key(|&store| store != me && health(store) == LinkHealth::Down).or(failed)?;
+                Some(Guess { route: Route { store, relay }, asked_ns: None, doubts_relay: true })
+            })?;
         guess.asked_ns = guess.asked_ns.or(message.body.awaits_reply().then_some(now_ns));
         let store = guess.route.store;
         let needs_relay = store != me && health(store) != LinkHealth::Up;

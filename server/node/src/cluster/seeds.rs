@@ -15,8 +15,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 /// Maximum number of IP addresses that are contacted for one name. The lowest ones are used, so that all nodes agree.
 const IPS_PER_SEED_MAX: usize = 16;
-/// The time limit for telling a seed that this node is waiting. The seed has just answered a handshake.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time limit for telling a seed that this node is waiting. It covers a handshake and a request.
+const ANNOUNCE_TIMEOUT: Duration = HELLO_TIMEOUT.saturating_mul(2);
 
 /// The node's seeds, and the means to contact them.
 #[derive(Clone, Debug)]

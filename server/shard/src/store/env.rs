@@ -21,6 +21,7 @@ use crate::host::Host;
 use crate::node_context::NodeContext;
 use crate::observer::StoreObserver;
 use ringkv_core::clock::SteadyClock;
+use ringkv_core::commit_time::CommitTime;
 use ringkv_storage::engine::Engine;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::Now;
@@ -42,6 +43,8 @@ pub(super) struct Env<H: Host> {
     pub(super) mailbox: Mailbox<H>,
     pub(super) engine: Engine<H::Disk>,
     pub(super) timing: LoopTiming,
+    /// The commit time as of the last health tick.
+    pub(super) commit_time: CommitTime,
     pub(super) memory: Memory,
     /// The fatal storage error, if any. A failed store serves nothing until it is reopened.
     pub(super) failed: Option<StorageError>,

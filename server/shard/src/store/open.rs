@@ -196,6 +196,7 @@ async fn try_open<H: Host>(
         failed: None,
         failures,
         clock,
+        commit_time: Default::default(),
         stop_by_ns: None,
         reset_token,
         engine,

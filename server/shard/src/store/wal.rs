@@ -23,6 +23,11 @@ use ringkv_storage::disk::Disk;
 use ringkv_storage::wal::Wal;
 use ringkv_wire::ids::Now;
 
+/// The longest time for which a congested disk postpones optional work, ns.
+const DEFERRAL_NS: u64 = 120_000_000_000;
+/// The time for which that work may then start, ns.
+const EXEMPT_NS: u64 = 2_000_000_000;
+
 /// The store's WAL, its batches in flight, and its maintenance schedule.
 pub(super) struct WalState<D: Disk> {
     /// The WAL itself. Raft's records must be queued with `queue_records` instead of being appended directly.
@@ -37,7 +42,9 @@ pub(super) struct WalState<D: Disk> {
     unsubmitted_bytes: usize,
     pub(super) space: DiskSpace,
     /// The time until which optional disk work waits, because writes of clients queue for a slow disk, boot ns.
-    pub(super) congested_until_ns: u64,
+    congested_until_ns: u64,
+    /// The start of that congestion, boot ns.
+    congested_since_ns: u64,
     /// A maintenance task is running.
     maintaining: bool,
     /// Time of the next maintenance round, boot ns.
@@ -58,6 +65,7 @@ impl<D: Disk> WalState<D> {
             flush_position: 0,
             unsubmitted_bytes: 0,
             congested_until_ns: 0,
+            congested_since_ns: 0,
             space: DiskSpace::default(),
             maintaining: false,
             next_maintain_ns: now.boot_ns,
@@ -69,7 +77,17 @@ impl<D: Disk> WalState<D> {
     /// Returns whether optional disk work should wait. Each new or deleted file costs a commit of the file system's
     /// journal, which delays the WAL by about 10 writes.
     pub(super) fn is_congested(&self, now: Now) -> bool {
-        now.boot_ns < self.congested_until_ns
+        // A disk that is always slow must not postpone the optional work for good.
+        let is_exempt = now.boot_ns.saturating_sub(self.congested_since_ns) % (DEFERRAL_NS + EXEMPT_NS) >= DEFERRAL_NS;
+        now.boot_ns < self.congested_until_ns && !is_exempt
+    }
+
+    /// Makes optional work wait for the next `length_ns`.
+    pub(super) fn mark_congested(&mut self, now: Now, length_ns: u64) {
+        if now.boot_ns >= self.congested_until_ns {
+            self.congested_since_ns = now.boot_ns;
+        }
+        self.congested_until_ns = now.boot_ns + length_ns;
     }
 
     /// Counts accepted entries toward the backlog until this iteration's batch is submitted.

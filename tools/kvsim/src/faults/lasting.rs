@@ -21,6 +21,10 @@ pub enum Direction {
     In,
     /// Both.
     Both,
+    /// Only the link from the node to the node with this index.
+    To(usize),
+    /// Only the links between the node and the node with this index.
+    With(usize),
 }
 
 /// A fault of one node.
@@ -44,6 +48,8 @@ pub enum LastingFault {
     Filter(Direction, PacketFilter),
     /// The links take this many ms in each direction.
     SlowNetwork(u64),
+    /// Only the links between the node and the node with this index take this many ms.
+    SlowLink(usize, u64),
 }
 
 impl LastingFault {
@@ -61,6 +67,29 @@ impl LastingFault {
             LastingFault::Filter(direction, PacketFilter::Of(*rng.pick(&[Link::Control, Link::Append, Link::Bulk]))),
             LastingFault::SlowNetwork(rng.between(100, 1_000)),
         ])
+    }
+
+    /// Draws a fault of the link to the node with the index `peer`.
+    pub fn for_link(rng: &SimRng, peer: usize) -> LastingFault {
+        let direction = *rng.pick(&[Direction::To(peer), Direction::With(peer)]);
+        *rng.pick(&[
+            LastingFault::Cut(direction),
+            LastingFault::Filter(direction, PacketFilter::Above(1_400)),
+            LastingFault::Filter(direction, PacketFilter::Of(*rng.pick(&[Link::Control, Link::Append, Link::Bulk]))),
+            LastingFault::SlowLink(peer, rng.between(100, 1_000)),
+        ])
+    }
+
+    /// Returns the other end of a fault that affects only one link.
+    pub fn peer(self) -> Option<usize> {
+        match self {
+            LastingFault::Cut(direction) | LastingFault::Filter(direction, _) => match direction {
+                Direction::To(peer) | Direction::With(peer) => Some(peer),
+                Direction::Out | Direction::In | Direction::Both => None,
+            },
+            LastingFault::SlowLink(peer, _) => Some(peer),
+            _ => None,
+        }
     }
 
     /// Draws a fault that only slows a cluster down, even if all nodes have it.
@@ -103,9 +132,13 @@ impl LastingFault {
     fn set(self, cluster: &Cluster, n: usize, is_on: bool) {
         let (net, node) = (&cluster.net, &cluster.nodes[n]);
         let links = |direction| {
-            let others = cluster.nodes.iter().map(|other| other.machine).filter(|&other| other != node.machine);
-            let out = others.clone().map(|to| (node.machine, to)).filter(move |_| direction != Direction::In);
-            out.chain(others.map(|from| (from, node.machine)).filter(move |_| direction != Direction::Out))
+            let is_affected = |&other: &usize| other != n && self.peer().is_none_or(|peer| peer == other);
+            let others = (0..cluster.nodes.len()).filter(is_affected).map(|other| cluster.nodes[other].machine);
+            let has_outbound = direction != Direction::In;
+            let has_inbound = !matches!(direction, Direction::Out | Direction::To(_));
+            let outbound = others.clone().map(|to| (node.machine, to)).filter(|_| has_outbound);
+            let inbound = others.map(|from| (from, node.machine)).filter(|_| has_inbound);
+            Vec::from_iter(outbound.chain(inbound)).into_iter()
         };
         match self {
             LastingFault::Down if is_on => cluster.kill(n, true),
@@ -117,7 +150,7 @@ impl LastingFault {
             LastingFault::Filter(direction, filter) => {
                 links(direction).for_each(|(from, to)| net.set_filter(from, to, is_on.then_some(filter)));
             }
-            LastingFault::SlowNetwork(ms) => {
+            LastingFault::SlowNetwork(ms) | LastingFault::SlowLink(_, ms) => {
                 let slow = LinkQuality { delay_ns: (ms * MS * 9 / 10, ms * MS), stalls_per_10k: 0, ..cluster.plan.lan };
                 links(Direction::Both).for_each(|(from, to)| net.set_quality(from, to, is_on.then_some(slow)));
             }

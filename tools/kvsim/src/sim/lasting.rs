@@ -2,13 +2,15 @@
 //!
 //! Every shard must serve within 30 s, and elections must then stop. The status, as `kvctl` computes it, must never be
 //! healthy during an outage, must name each faulty node, and must become healthy once the faults end.
-//! Transactions run meanwhile. Unless all nodes are slow, each shard must coordinate them, and take part in them.
+//! After those 30 s, a snapshot and an admin command must succeed, and each shard must keep committing transactions. The
+//! bound for each is [`OUTAGE_NS`], or [`SLOW_PROGRESS_NS`] if all nodes or a link between two leaders may be slow.
 
 use super::{MS, Simulation};
 use crate::faults::lasting::LastingFault;
 use crate::workload::client::{LONG_ATTEMPT_TIMEOUT_MS, value};
 use crate::workload::eventual::EventualKey;
 use crate::workload::mix::Turn;
+use crate::workload::snapshot::SnapshotReader;
 use crate::workload::stale_read_probe::key_per_shard;
 use crate::workload::{Caller, Workload, transactions};
 use crate::world::admin::AdminClient;
@@ -18,9 +20,11 @@ use crate::world::rng::{SimRng, Stream};
 use ringkv_admin::Survey;
 use ringkv_admin::health::Health;
 use ringkv_session::ReadLevel;
+use ringkv_wire::address::Address;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::request::Update;
 use ringkv_wire::ids::{NodeId, ShardId};
+use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::topology::{ShardInfo, ShardState};
 use ringkv_wire::store_status::Cause;
 use std::cell::{Cell, RefCell};
@@ -29,8 +33,10 @@ use std::rc::Rc;
 
 /// Time after the start of the faults from which every shard must serve.
 const ADAPT_NS: u64 = 30_000 * MS;
-/// Time for which the faults go on after that.
-const STEADY_NS: u64 = 15_000 * MS;
+/// The faults go on for this much longer than the bound on progress.
+const MARGIN_NS: u64 = 5_000 * MS;
+/// The bound on progress if a commit or a round trip can take a second. A snapshot needs about 10 of them in a row.
+const SLOW_PROGRESS_NS: u64 = 30_000 * MS;
 /// A shard that has served no put with a get for this long has an outage.
 const OUTAGE_NS: u64 = 10_000 * MS;
 /// Time after the end of the faults within which the status must be healthy.
@@ -50,6 +56,9 @@ struct Phase {
     /// Whether all nodes have the same fault, so that none stands out.
     is_uniform: bool,
     start_ns: u64,
+    end_ns: u64,
+    /// The time within which a transaction, a snapshot and an admin command must succeed.
+    progress_ns: u64,
     /// The time at which each shard last served.
     served_ns: RefCell<BTreeMap<ShardId, u64>>,
     /// The time at which each shard last committed a transaction with the next shard.
@@ -63,13 +72,24 @@ impl Simulation {
         let rng = SimRng::new(cluster.plan.seed, Stream::Plan, 8);
         let (machine, is_uniform, start_ns) = (cluster.net.add_machine(), rng.ratio(1, 5), exec.now_ns());
         let admin = AdminClient::new(cluster.tool_host(machine, self.harness_group), cluster.seeds());
-        let (faults, (served_ns, committed_ns)) = (choose_faults(cluster, &rng, is_uniform), Default::default());
-        let phase =
-            Rc::new(Phase { cluster: cluster.clone(), admin, faults, is_uniform, start_ns, served_ns, committed_ns });
+        let faults = choose_faults(cluster, &rng, is_uniform);
+        let is_slow = is_uniform || faults.values().any(|fault| matches!(fault, LastingFault::SlowLink(..)));
+        let progress_ns = if is_slow { SLOW_PROGRESS_NS } else { OUTAGE_NS };
+        let end_ns = start_ns + ADAPT_NS + progress_ns + MARGIN_NS;
+        let phase = Rc::new(Phase {
+            cluster: cluster.clone(),
+            admin,
+            faults,
+            is_uniform,
+            start_ns,
+            end_ns,
+            progress_ns,
+            served_ns: RefCell::default(),
+            committed_ns: RefCell::default(),
+        });
         tracing::info!(target: "kvsim", "lasting faults by machine: {:?}", phase.faults);
         // A random stall between the remaining nodes is a fault of the majority, and rightly causes an election.
         cluster.net.set_default_quality(LinkQuality { stalls_per_10k: 0, ..cluster.plan.lan });
-        let end_ns = start_ns + ADAPT_NS + STEADY_NS;
         for (&n, fault) in &phase.faults {
             exec.spawn(self.harness_group, fault.inject(cluster.clone(), n, end_ns));
         }
@@ -89,19 +109,21 @@ impl Simulation {
             let serves = async move || {
                 count += 1;
                 let update = Update::Assign(Some(value(&format!("lasting{count}"), bytes)));
-                key.update(update).await.is_ok() && key.get().await.is_ok()
+                key.update(update).await.is_ok_and(|written| written.copies >= written.quorum)
+                    && key.get().await.is_ok()
             };
             exec.spawn(self.harness_group, phase.clone().probe(shard, serves));
         }
         if cluster.plan.workload.has_transactions {
             self.start_transactions(&phase, &caller, &rng);
         }
+        exec.spawn(self.harness_group, phase.clone().require_snapshot(SnapshotReader::new(caller, rng.fork())));
+        let admin = AdminClient::new(cluster.tool_host(machine, self.harness_group), phase.working_seeds());
+        exec.spawn(self.harness_group, phase.clone().require_admin_command(admin));
         let finished = Rc::new(Cell::new(false));
         let done = finished.clone();
         exec.spawn(self.harness_group, async move {
-            if let Err(problem) = phase.check().await {
-                phase.cluster.checker.report_violation(format!("{problem}; lasting faults: {:?}", phase.faults));
-            }
+            phase.report(phase.check().await);
             done.set(true);
         });
         self.expect_by(end_ns + 2 * HEAL_NS, 0, || (!finished.get()).then(|| "the surveys timed out".to_owned()))
@@ -109,14 +131,14 @@ impl Simulation {
 
     /// Starts the workload of transactions, and a probe for each shard.
     fn start_transactions(&self, phase: &Rc<Phase>, caller: &Caller, rng: &SimRng) {
-        let (exec, map, end_ns) = (&self.cluster.exec, self.cluster.map(), phase.start_ns + ADAPT_NS + STEADY_NS);
+        let (exec, map, end_ns) = (&self.cluster.exec, self.cluster.map(), phase.end_ns);
         let workload = Rc::new(Workload { clients: 1, ..self.cluster.plan.workload.clone() });
         let client = self.clients.new_caller(self.cluster.net.add_machine(), None);
         exec.spawn(self.harness_group, client.run_transactions(rng.fork(), workload.clone(), end_ns));
         let others = key_per_shard(&map, "participant").into_values().collect::<Vec<_>>().into_iter().cycle().skip(1);
         for ((shard, own), other) in key_per_shard(&map, "coordinator").into_iter().zip(others) {
             let (phase, caller, workload) = (phase.clone(), caller.clone(), workload.clone());
-            let turn = Turn { caller, rng: rng.fork(), workload, timeout_ms: PROBE_TIMEOUT_MS };
+            let turn = Turn { caller, rng: rng.fork(), workload, timeout_ms: phase.progress_ns / MS / 2 };
             phase.committed_ns.borrow_mut().insert(shard, phase.start_ns);
             exec.spawn(self.harness_group, async move {
                 let (exec, keys) = (&phase.cluster.exec, [(KEYSPACE, own), (KEYSPACE, other)]);
@@ -148,7 +170,9 @@ fn choose_faults(cluster: &Cluster, rng: &SimRng, is_uniform: bool) -> BTreeMap<
             map.eventual_pool(shard.id).is_some() || 2 * lost.count() < shard.replicas.len()
         };
         if map.shards.iter().all(keeps_majority) {
-            faults.insert(n, LastingFault::for_minority(rng));
+            let peer = (!members.is_empty() && rng.ratio(1, 3)).then(|| rng.pick(&members).0);
+            faults
+                .insert(n, peer.map_or_else(|| LastingFault::for_minority(rng), |it| LastingFault::for_link(rng, it)));
             faulty.push(id);
         }
     }
@@ -156,11 +180,41 @@ fn choose_faults(cluster: &Cluster, rng: &SimRng, is_uniform: bool) -> BTreeMap<
 }
 
 impl Phase {
+    fn report(&self, result: Result<(), String>) {
+        if let Err(problem) = result {
+            self.cluster.checker.report_violation(format!("{problem}; lasting faults: {:?}", self.faults));
+        }
+    }
+
+    async fn require_snapshot(self: Rc<Phase>, reader: SnapshotReader) {
+        self.cluster.exec.sleep_until(self.start_ns + ADAPT_NS).await;
+        self.report(reader.timeout_ms(self.progress_ns / MS).require().await);
+    }
+
+    /// Returns the addresses of the members that have no fault of their own. The simulated operator picks its seeds at
+    /// random, so no bound would hold with a seed that hangs.
+    fn working_seeds(&self) -> Vec<Address> {
+        let is_working = |n: usize| self.is_uniform || !self.faults.contains_key(&n);
+        let map = self.cluster.map();
+        let working = map.nodes.iter().filter(|node| self.cluster.index_of(node.id).is_some_and(is_working));
+        working.map(|node| node.address.clone()).collect()
+    }
+
+    async fn require_admin_command(self: Rc<Phase>, admin: AdminClient) {
+        let exec = &self.cluster.exec;
+        exec.sleep_until(self.start_ns + ADAPT_NS).await;
+        let result = admin.call(Command::RecordBackup).await;
+        let elapsed_ns = exec.now_ns() - self.start_ns - ADAPT_NS;
+        if result.is_err() || elapsed_ns > self.progress_ns {
+            self.report(Err(format!("an admin command ends with {result:?} after {} ms", elapsed_ns / MS)));
+        }
+    }
+
     /// Records each time at which `shard` serves, until the faults end.
     async fn probe(self: Rc<Phase>, shard: ShardId, mut serves: impl AsyncFnMut() -> bool) {
         let exec = &self.cluster.exec;
         self.served_ns.borrow_mut().insert(shard, self.start_ns);
-        while exec.now_ns() < self.start_ns + ADAPT_NS + STEADY_NS {
+        while exec.now_ns() < self.end_ns {
             if serves().await {
                 self.served_ns.borrow_mut().insert(shard, exec.now_ns());
             }
@@ -187,7 +241,7 @@ impl Phase {
         let (exec, steady_ns) = (&self.cluster.exec, self.start_ns + ADAPT_NS);
         self.observe_until(steady_ns).await?;
         let (before, faulty) = (self.terms(), Vec::from_iter(self.nodes_to_name()));
-        let named = self.observe_until(steady_ns + STEADY_NS).await?;
+        let named = self.observe_until(self.end_ns).await?;
         // Leader balancing may cost each shard one term, and a move may cost more.
         for (shard, term) in self.terms() {
             if let Some(old) = before.get(&shard).filter(|&&old| term > old + 1) {
@@ -198,7 +252,7 @@ impl Phase {
             return Err(format!("the status does not name the faulty node {node}"));
         }
         while let Some(problems) = self.health().await.summary() {
-            if exec.now_ns() > steady_ns + STEADY_NS + HEAL_NS {
+            if exec.now_ns() > self.end_ns + HEAL_NS {
                 return Err(format!("the status stays unhealthy after the faults: {problems}"));
             }
             exec.sleep(SURVEY_INTERVAL_NS).await;
@@ -226,9 +280,12 @@ impl Phase {
         while exec.now_ns() < until_ns {
             let (asked_ns, health) = (exec.now_ns(), self.health().await);
             named.extend(health.problems.values().flat_map(|problem| &problem.stores).map(|store| store.node));
-            let [outage, without_commits] = [&self.served_ns, &self.committed_ns]
-                .map(|times| times.borrow().iter().find(|(_, at_ns)| *at_ns + OUTAGE_NS < asked_ns).map(|it| *it.0));
-            let must_commit = !self.is_uniform && outage.is_none() && asked_ns >= self.start_ns + ADAPT_NS;
+            let overdue = |times: &RefCell<BTreeMap<ShardId, u64>>, bound_ns: u64| {
+                times.borrow().iter().find(|(_, at_ns)| *at_ns + bound_ns < asked_ns).map(|(shard, _)| *shard)
+            };
+            let outage = overdue(&self.served_ns, OUTAGE_NS);
+            let without_commits = overdue(&self.committed_ns, self.progress_ns);
+            let must_commit = outage.is_none() && asked_ns >= self.start_ns + ADAPT_NS;
             if let Some(shard) = without_commits.filter(|_| must_commit) {
                 return Err(format!("Transaction: {shard} commits none although all majorities work"));
             }
@@ -261,7 +318,8 @@ impl Phase {
             sound.any(|other| net.has_filtered(nodes[n].machine, other) || net.has_filtered(other, nodes[n].machine))
         };
         let faulty = self.faults.iter().filter(move |&(&n, fault)| {
-            !self.is_uniform && (!matches!(fault, LastingFault::Filter(..)) || has_dropped(n))
+            // Either end of a single faulty link may be named, and a link that nothing needs impairs nothing.
+            !self.is_uniform && fault.peer().is_none() && (!matches!(fault, LastingFault::Filter(..)) || has_dropped(n))
         });
         faulty.filter_map(|(&n, _)| self.cluster.nodes[n].id()).filter(move |&node| {
             let hosts = |id: &ShardId| map.shard(*id).is_some_and(|it| it.previous().any(|it| it.store.node == node));

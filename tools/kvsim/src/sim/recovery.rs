@@ -4,11 +4,12 @@ use super::{MS, Simulation};
 use crate::checker::settled::find_unsettled;
 use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
 use crate::workload::mix::Turn;
+use crate::workload::snapshot::SnapshotReader;
 use crate::workload::stale_read_probe::key_per_shard;
 use crate::workload::{Caller, counters, transactions};
 use crate::world::rng::{SimRng, Stream};
 use ringkv_session::ReadLevel;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
@@ -55,6 +56,7 @@ impl Simulation {
             && self.check_watches()
             && self.check_pins()
             && self.check_transactions_end()
+            && self.check_snapshot()
             && self.check_eventual()
             && self.check_convergence()
             && (!cluster.plan.has_accident || self.check_accident());
@@ -126,6 +128,19 @@ impl Simulation {
         });
         let deadline_ns = exec.now_ns() + 3 * LIVENESS_TIMEOUT_MS * MS;
         self.expect_by(deadline_ns, 0, || (!finished.get()).then(|| "the final writes and reads timed out".to_owned()))
+    }
+
+    /// Checks that a snapshot succeeds.
+    fn check_snapshot(&self) -> bool {
+        let cluster = &self.cluster;
+        let caller = self.clients.new_caller(cluster.net.add_machine(), Some(LONG_ATTEMPT_TIMEOUT_MS));
+        let reader = SnapshotReader::new(caller, SimRng::new(cluster.plan.seed, Stream::Plan, 20));
+        let problem = Rc::new(RefCell::new(Some("the final snapshot timed out".to_owned())));
+        let result = problem.clone();
+        cluster.exec.spawn(self.harness_group, async move {
+            result.replace(reader.timeout_ms(LIVENESS_TIMEOUT_MS).require().await.err());
+        });
+        self.expect_by(cluster.exec.now_ns() + 3 * LIVENESS_TIMEOUT_MS * MS, 0, || problem.borrow().clone())
     }
 
     /// Checks that the operator's procedures complete, and that the cluster then matches a map that no longer changes.

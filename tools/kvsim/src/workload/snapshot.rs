@@ -17,7 +17,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 const MS: u64 = 1_000_000;
-/// The timeout of taking a snapshot, and of each page, ms.
+/// The default timeout of taking a snapshot, and of each page, ms.
 const TIMEOUT_MS: u64 = 5_000;
 /// The lease of the pins. It is short, so that abandoned ones end within a run.
 pub const LEASE: Duration = Duration::from_secs(12);
@@ -26,12 +26,28 @@ pub const LEASE: Duration = Duration::from_secs(12);
 pub struct SnapshotReader {
     caller: Caller,
     rng: SimRng,
+    timeout_ms: u64,
 }
 
 impl SnapshotReader {
     /// Creates a reader. No other reader may have the same random numbers.
     pub fn new(caller: Caller, rng: SimRng) -> SnapshotReader {
-        SnapshotReader { caller, rng }
+        SnapshotReader { caller, rng, timeout_ms: TIMEOUT_MS }
+    }
+
+    /// Sets the timeout of taking a snapshot, and of each page.
+    pub fn timeout_ms(self, timeout_ms: u64) -> SnapshotReader {
+        SnapshotReader { timeout_ms, ..self }
+    }
+
+    /// Takes a snapshot, reads it and releases it. Returns the problem if any of that fails.
+    pub(crate) async fn require(&self) -> Result<(), String> {
+        let problem = |error| format!("Snapshot: none succeeds although all majorities work: {error}");
+        let handle = self.take(PinLevel::Snapshot, async |_| ()).await.map_err(problem)?;
+        self.scan(&handle, ScanSpec::new(KeyRange::prefix("probe"))).await.map_err(problem)?;
+        self.run_all(handle.releases(None)).await;
+        self.caller.history.checker().count("required_snapshots");
+        Ok(())
     }
 
     /// Takes a snapshot every few seconds until the virtual time `until_ns`, and reads it while faults happen.
@@ -111,7 +127,7 @@ impl SnapshotReader {
             let Completion::Map(map) = client.call(Command::Map, TIMEOUT_MS, None).await else {
                 unreachable!("a map call must complete with a map result")
             };
-            match coordinator.step(&*map?, TIMEOUT_MS.saturating_sub((exec.now_ns() - start_ns) / MS), replies) {
+            match coordinator.step(&*map?, self.timeout_ms.saturating_sub((exec.now_ns() - start_ns) / MS), replies) {
                 ControlFlow::Continue(calls) => replies = join_all(calls.into_iter().map(&submit)).await,
                 ControlFlow::Break(handle) => break handle?,
             }
@@ -145,8 +161,9 @@ impl SnapshotReader {
                     rows.extend(page.rows);
                 }
                 ScanStep::Fetch(fetches) => {
-                    let calls =
-                        fetches.iter().map(|fetch| self.caller.client.call(handle.command(fetch), TIMEOUT_MS, None));
+                    let calls = fetches
+                        .iter()
+                        .map(|fetch| self.caller.client.call(handle.command(fetch), self.timeout_ms, None));
                     for (fetch, completion) in fetches.iter().zip(join_all(calls).await) {
                         let Completion::Query(reply) = completion else {
                             unreachable!("a query must complete with its own result")

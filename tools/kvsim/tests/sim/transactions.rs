@@ -4,6 +4,7 @@ mod costs;
 mod faults;
 pub mod interleavings;
 mod links;
+mod slow;
 
 use crate::harness::{CALL_MS, Harness, SHARD, Setup};
 use bytes::Bytes;

@@ -1,6 +1,7 @@
 //! Measures a store and its links, and compares the store with its peers.
 
 use super::{MS, Priority};
+use crate::commit_time::CommitTime;
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::heartbeat::{StoreHeartbeat, StoreState, UNABLE_SHARDS_MAX};
@@ -281,6 +282,18 @@ impl Monitor {
     /// Returns the state of this store as of the last tick.
     pub fn state(&self) -> &StoreState {
         &self.state
+    }
+
+    /// Returns the commit time among the slowest of this store and its peers that are fit to lead. A single faulty store
+    /// thus lengthens no timeout for long.
+    pub fn commit_time(&self) -> CommitTime {
+        let is_fit = |state: &&StoreState| state.priority == Priority::Fit;
+        let fit_peers =
+            || self.peers.values().filter(|peer| !peer.is_stalled() && peer.state().filter(is_fit).is_some());
+        let round_trip_ns = fit_peers().map(|peer| peer.round_trip_ns).max().unwrap_or(0);
+        let states = fit_peers().filter_map(Peer::state).chain([&self.state]).filter(is_fit);
+        let sync_ns = states.map(|state| state.sync_ns).max().unwrap_or(0);
+        CommitTime::from_ns(round_trip_ns + sync_ns)
     }
 
     /// Returns whether the store should write to its WAL, only to measure its disk.

@@ -6,6 +6,7 @@
 use super::objects::{Stored, Written};
 use super::quorum::{Target, count};
 use super::{ClientRequest, Replica};
+use crate::commit_time::Timeout;
 use crate::eventual::object::apply;
 use crate::eventual::step::{Action, Answer, Coordinated, Local, Step};
 use ringkv_wire::eventual::Resolve;
@@ -19,8 +20,8 @@ use ringkv_wire::packer::Packer;
 use ringkv_wire::ring::topology::{NodeState, ReplicaRole};
 use ringkv_wire::status::Status;
 
-/// Time without an answer after which an owner or a hint holder counts as down for one write, ns.
-const HINT_AFTER_NS: u64 = 250_000_000;
+/// Time without an answer after which an owner or a hint holder counts as down for one write.
+const HINT_AFTER: Timeout = Timeout { min_ms: 250, commits: 3 };
 /// The logged bytes after which the further updates of a request are refused as busy.
 const REQUEST_BYTES: usize = 4 << 20;
 
@@ -195,7 +196,7 @@ impl<T> Replica<T> {
         let Some(mut write) = self.writes.remove(&id) else { return };
         assert!(write.index <= self.journal.durable_index(), "a dot must be durable before it leaves the store");
         let (now_ns, copies) = (cx.now.boot_ns, write.copies());
-        let is_late = copies < write.quorum && now_ns >= durable_ns + HINT_AFTER_NS;
+        let is_late = copies < write.quorum && now_ns >= durable_ns + HINT_AFTER.ns(cx.commit_time);
         // A write that has its quorum needs no further replies.
         let reply_id = if copies < write.quorum { id } else { 0 };
         for at in 0..write.targets.len() {
@@ -210,7 +211,7 @@ impl<T> Replica<T> {
             }
         }
         // A slow local disk must not use up the time of the other nodes.
-        if copies < write.quorum && now_ns < write.deadline_ns.max(durable_ns + HINT_AFTER_NS) {
+        if copies < write.quorum && now_ns < write.deadline_ns.max(durable_ns + HINT_AFTER.ns(cx.commit_time)) {
             self.writes.insert(id, write);
             return;
         }
@@ -238,7 +239,7 @@ impl<T> Replica<T> {
         let candidates = nodes.filter(|node| node.state == NodeState::Active && node.weight > 0 && !is_taken(node.id));
         let mut stores = candidates.filter_map(|node| node.store_ids().nth(offset % usize::from(node.stores.max(1))));
         let Some(holder) = stores.find(|&store| cx.is_live(store)) else { return };
-        write.hints.push(SentHint { owner, holder, expires_ns: Some(cx.now.boot_ns + HINT_AFTER_NS) });
+        write.hints.push(SentHint { owner, holder, expires_ns: Some(cx.now.boot_ns + HINT_AFTER.ns(cx.commit_time)) });
         let to = MemberId { store: holder, replica: HINT_HOLDER };
         cx.out.actions.push(self.message((to, id), Body::Hint { owner, objects: write.objects.clone() }));
     }

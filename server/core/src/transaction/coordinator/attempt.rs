@@ -5,7 +5,7 @@
 //! as one has granted its locks, so the `Prepare` records of all shards still commit side by side.
 
 use super::plan::Plan;
-use crate::transaction::{MS, Output, RESEND_NS};
+use crate::transaction::{Output, RESEND_NS};
 use ringkv_wire::command::Abort;
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::client::WriteResult;
@@ -16,8 +16,6 @@ use ringkv_wire::value::NEVER_MS;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
-/// The time without any answer of a shard after which the attempt is given up.
-const SILENCE_NS: u64 = 500 * MS;
 /// Above this number of shards, only those that have had a conflict are locked one by one. Otherwise the first locks
 /// would be held for too many round trips.
 const ORDERED_SHARDS_MAX: usize = 32;
@@ -226,12 +224,11 @@ impl Attempt {
         self.progress.iter().any(|it| it.waits && it.asked == Some(Asked::Prepare) && !it.is_granted)
     }
 
-    /// Repeats the unanswered requests, and adds the shards that do not answer to `silent`. `backoff` is the factor of
-    /// that timeout.
+    /// Repeats the unanswered requests, and adds the shards that do not answer within `silence_ns` to `silent`.
     pub fn tick<R>(
         &mut self,
         now_ns: u64,
-        backoff: u64,
+        silence_ns: u64,
         silent: &mut BTreeMap<ShardId, u64>,
         out: &mut Output<R>,
     ) -> Option<End> {
@@ -245,7 +242,7 @@ impl Attempt {
             if progress.asked.is_none() || now_ns < progress.resend_ns {
                 continue;
             }
-            if now_ns < progress.heard_ns + backoff * SILENCE_NS + 2 * share.part.bytes() as u64 * BYTE_NS {
+            if now_ns < progress.heard_ns + silence_ns + 2 * share.part.bytes() as u64 * BYTE_NS {
                 self.send(now_ns, at, out);
             } else {
                 silent.insert(share.shard, now_ns);

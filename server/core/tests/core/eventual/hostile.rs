@@ -132,6 +132,7 @@ fn run(seed: u64, map: &ClusterMap) {
             random: random.0.random(),
             map,
             peers: &AllUp,
+            commit_time: Default::default(),
             replicas: 1,
             transfers: 0,
             has_room: true,
@@ -144,7 +145,7 @@ fn run(seed: u64, map: &ClusterMap) {
             random.pick(&[&asked[asked.len().saturating_sub(2)..], &[(shard.replicas[1].store, 1)]].concat());
         let message = Message { shard: shard.id, from: me.replica, to: me.replica, id, body: random.body(map) };
         hints.on_message(&mut Step { out: &mut Effects::<()>::default(), ..cx }, store, message.clone());
-        let request = ClientRequest::new((), random.request(map), now, 0);
+        let request = ClientRequest::new((), random.request(map), now, 0, Default::default());
         let input = if turn % 8 == 0 { Input::Client(request) } else { Input::Peer(store, message) };
         let keys = (0..).map_while(|position| input.key(position));
         let locals = keys.map(|key| tree.get(key.as_bytes()).cloned().unwrap_or(Local::Absent)).collect();

@@ -8,6 +8,7 @@ use crate::host::Host;
 use crate::store::handlers::BackgroundHandler;
 use crate::store::handlers::event::Event;
 use crate::store::shard_state::{ManualStep, ReplicaKey, ShardState};
+use ringkv_core::commit_time::Timeout;
 use ringkv_storage::tree::FullCompaction;
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::admin::{AdminReply, CompactionReport};
@@ -18,8 +19,8 @@ use std::collections::VecDeque;
 const REQUESTS_MAX: usize = 64;
 /// Longest wait for a replica to apply its log, and for the WAL to shrink, ns. Both may need a quorum.
 const WAIT_NS: u64 = 5_000_000_000;
-/// Longest wait for the entry that advances log time, ns. A follower gets it only if its leader is compacting too.
-const TIME_WAIT_NS: u64 = 1_000_000_000;
+/// Longest wait for the entry that advances log time. A follower gets it only if its leader is compacting too.
+const TIME_WAIT: Timeout = Timeout { min_ms: 1_000, commits: 4 };
 /// Log time counts as current if it is at most this far behind the request, ms. The leader's request may be earlier.
 const TIME_SLACK_MS: u64 = 100;
 
@@ -79,7 +80,8 @@ impl<H: Host> BackgroundHandler<'_, H> {
         manual.requests.push_front((id, bytes));
         (manual.phase, manual.replicas, manual.skipped) = (Phase::Trees, replicas, Vec::new());
         let now = self.env.timing.iteration_start();
-        let (time_ms, until_ns) = (now.wall_ms.saturating_sub(TIME_SLACK_MS), now.boot_ns + TIME_WAIT_NS);
+        let time_ms = now.wall_ms.saturating_sub(TIME_SLACK_MS);
+        let until_ns = now.boot_ns + TIME_WAIT.ns(self.env.commit_time);
         self.events.push(Event::CompactionRequested);
         for ShardState { maintenance, .. } in self.shards.trees_mut() {
             (maintenance.manual, maintenance.compact_from_ns) =

@@ -7,6 +7,7 @@ use crate::store::handlers::HealthHandler;
 use crate::store::integrity::Integrity;
 use crate::store::shard_state::TreeWriter;
 use bytes::Bytes;
+use ringkv_core::commit_time::CommitTime;
 use ringkv_core::conditions::{Conditions, Problems};
 use ringkv_core::leadership::{Local, Monitor, Priority, Probe};
 use ringkv_storage::wal::Record;
@@ -116,7 +117,7 @@ impl<H: Host> HealthHandler<'_, H> {
             is_low_on_space: self.wal.is_low_on_space(),
         };
         if local.waiting_bytes > 0 && local.waiting_ns > CONGESTED_NS.0 && !self.wal.lacks_space(self.env) {
-            self.wal.congested_until_ns = now.boot_ns + CONGESTED_NS.1;
+            self.wal.mark_congested(now, CONGESTED_NS.1);
         }
         // The groups need the store's new priority, and the heartbeats need theirs.
         self.health.monitor.tick(now.boot_ns, self.net.links.peers(), local);
@@ -134,6 +135,13 @@ impl<H: Host> HealthHandler<'_, H> {
         let problems = self.problems();
         let [begun, ended] = self.health.conditions.update(now.boot_ns, problems);
         self.log_conditions(&begun, &ended);
+    }
+
+    /// Returns the commit time for the store's timeouts. A slow store counts if a group needs it for its majority.
+    pub(in crate::store) fn commit_time(&self) -> CommitTime {
+        let delays = self.shards.iter().map(|state| state.replica.group_view().delays);
+        let of_groups = delays.map(|delays| CommitTime::from_ns(delays.round_trip_ns + delays.sync_ns));
+        of_groups.fold(self.health.monitor.commit_time(), Ord::max)
     }
 
     /// Writes a record without effect, so that a disk that hangs or fails is found before a client needs it.

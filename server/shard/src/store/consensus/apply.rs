@@ -268,6 +268,7 @@ impl<H: Host> ApplyHandler<'_, H> {
         {
             let now = self.env.timing.iteration_start();
             let pin = Pin::new(now, state, (id, tenant), entry.log_time_ms, Some(entry.term));
+            let pin = pin.outlasting(self.consensus.holds.limit_ns(now, self.env.commit_time));
             self.pins.insert(pin, self.counters);
         }
     }

@@ -139,10 +139,11 @@ impl Transactions {
         ended.iter().for_each(|shard| tracing::info!("store {store} no longer has a stuck lock in shard {shard}"));
     }
 
-    /// Returns whether a transaction may outlast its client's attempt timeout.
+    /// Returns whether a transaction, or a request that waits for one, may outlast its client's attempt timeout.
     pub(crate) fn has_slow_request(&self, now: Now) -> bool {
         let starts = self.leaders.values().filter_map(|leader| leader.core.coordinator.oldest_start_ns());
-        starts.min().is_some_and(|start_ns| now.boot_ns >= start_ns + SLOW_NS)
+        let waits = self.leaders.values().filter_map(|leader| leader.core.participant.oldest_request_ns());
+        starts.chain(waits).min().is_some_and(|start_ns| now.boot_ns >= start_ns + SLOW_NS)
     }
 }
 
@@ -292,7 +293,7 @@ impl<H: Host> TransactionHandler<'_, H> {
             }
             return ended.extend(leaders.remove(&shard));
         };
-        leader.core.tick(now.boot_ns, &self.env.map);
+        leader.core.tick(now.boot_ns, &self.env.map, self.env.commit_time);
         self.carry_out(now, shard);
         // The participant must learn of the end of its own shard's attempt before it gives that attempt a lock.
         if !self.consensus.transactions.inbox.is_empty() {
@@ -382,7 +383,8 @@ impl<H: Host> TransactionHandler<'_, H> {
         let hint = self.shards.slot(message.to).and_then(|slot| self.shards[slot].replica.leader_hint());
         let (routes, health) = (&mut self.consensus.transactions.routes, |store| links.health(now, store));
         let own = (hint == Some(me)).then_some(Route { store: me, relay: None });
-        let route = own.or_else(|| routes.pick(now.boot_ns, &self.env.map, &message, (me, hint), health));
+        let route =
+            own.or_else(|| routes.pick(now.boot_ns, self.env.commit_time, &self.env.map, &message, (me, hint), health));
         self.counters.transaction_messages += u64::from(message.from != message.to);
         if let Some(route) = route {
             if route.store != me && self.net.links.health(now, route.store) != LinkHealth::Up {

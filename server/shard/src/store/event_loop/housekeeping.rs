@@ -4,10 +4,13 @@ use crate::host::Host;
 use crate::store::Store;
 use crate::store::handlers::event::Exit;
 use crate::store::shard_state::ReplicaKey;
+use ringkv_core::commit_time::Timeout;
 use ringkv_wire::ids::Now;
 
-/// Maximum duration of a graceful shutdown, ns. The store uses it to transfer leaderships and to finish pending work.
-const HANDOVER_NS: u64 = 1_000_000_000;
+/// Maximum duration of a graceful shutdown. The store uses it to transfer leaderships and to finish pending work.
+const HANDOVER: Timeout = Timeout { min_ms: 1_000, commits: 4 };
+/// The node waits 10 s for its stores.
+const HANDOVER_NS_MAX: u64 = 5_000_000_000;
 
 impl<H: Host> Store<H> {
     /// Starts the background and periodic work that is due, and advances a requested shutdown.
@@ -38,10 +41,11 @@ impl<H: Host> Store<H> {
             self.integrity().integrity_tick(now);
             self.use_accepted_links(now);
             self.health().health_tick(now, lag_ns);
+            self.env.commit_time = self.health().commit_time();
         }
         if self.handle.is_stopping() {
             if self.env.stop_by_ns.is_none() {
-                self.env.stop_by_ns = Some(now.boot_ns + HANDOVER_NS);
+                self.env.stop_by_ns = Some(now.boot_ns + HANDOVER.ns(self.env.commit_time).min(HANDOVER_NS_MAX));
                 self.record_commits();
                 self.integrity.lineage.on_shutdown(self.wal.storage.durable_batch());
                 self.integrity().follow_record(now);

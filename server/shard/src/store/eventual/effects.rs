@@ -56,7 +56,9 @@ impl<H: Host> EventualHandler<'_, H> {
         let peers = PeerView { links: &self.net.links, context: self.env.context.as_deref() };
         let (random, transfers, out) = (self.env.host.random(), eventual.transfers, &mut eventual.effects);
         let (map, is_confirmed) = (&*self.env.map, self.integrity.lineage.is_confirmed());
-        let mut cx = Step { now, random, map, peers: &peers, replicas, transfers, has_room, is_confirmed, out };
+        let commit_time = self.env.commit_time;
+        let mut cx =
+            Step { now, random, map, peers: &peers, commit_time, replicas, transfers, has_room, is_confirmed, out };
         eventual.transfers -= usize::from(leaderless.replica().is_some_and(Replica::is_transferring));
         let result = step(&mut leaderless.machine, &mut cx);
         eventual.transfers += usize::from(leaderless.replica().is_some_and(Replica::is_transferring));

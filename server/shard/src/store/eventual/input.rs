@@ -104,7 +104,8 @@ impl<H: Host> EventualHandler<'_, H> {
             _ if self.env.is_awaiting_reset() => Status::Starting,
             _ if header.deadline_ms == 0 => Status::Expired,
             Some(state) => {
-                let request = ClientRequest::new(token, request, now, self.net.conns.opened_ns(reply_to.conn));
+                let opened_ns = self.net.conns.opened_ns(reply_to.conn);
+                let request = ClientRequest::new(token, request, now, opened_ns, self.env.commit_time);
                 let (key, input) = (state.key(), Input::Client(request));
                 return self.queue_job(Job { key, input, bytes });
             }

@@ -7,11 +7,12 @@
 use crate::host::Host;
 use crate::store::handlers::NetHandler;
 use crate::store::handlers::event::Event;
+use ringkv_core::commit_time::CommitTime;
 use ringkv_wire::ids::Now;
 
 /// Uncommitted bytes of the shards that a store leads, above which their replication may delay a request noticeably.
 const REPLICATING_BYTES: usize = 256 << 10;
-/// The delay of a majority above which a write may outlast a client's attempt timeout, ns.
+/// The commit time above which a write may outlast a client's attempt timeout, ns.
 const SLOW_NS: u64 = 100_000_000;
 /// Bytes of partially received messages above which the ordinary election timeout may be too short.
 const LARGE_BYTES: usize = 3 << 20;
@@ -22,9 +23,9 @@ impl<H: Host> NetHandler<'_, H> {
     /// Reports progress to the clients that are uploading a large request, or whose requests may wait for the
     /// replication of one or for a slow majority. With `has_slow_request`, all clients that await a reply get a report.
     pub(crate) fn report_progress(&mut self, now: Now, has_slow_request: bool) {
-        let led = || self.shards.iter().map(|state| &state.replica).filter(|replica| replica.is_leader());
-        let uncommitted_bytes: usize = led().map(|replica| replica.uncommitted_bytes()).sum();
-        let is_slow = led().any(|it| it.group_view().delays.round_trip_ns + it.group_view().delays.sync_ns > SLOW_NS);
+        let led = self.shards.iter().map(|state| &state.replica).filter(|replica| replica.is_leader());
+        let uncommitted_bytes: usize = led.map(|replica| replica.uncommitted_bytes()).sum();
+        let is_slow = self.env.commit_time > CommitTime::from_ns(SLOW_NS);
         self.net.conns.report_progress(now, has_slow_request || is_slow || uncommitted_bytes > REPLICATING_BYTES);
     }
 

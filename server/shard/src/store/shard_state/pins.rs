@@ -57,6 +57,11 @@ impl<D: Disk> Pin<D> {
             lease_ms: FIRST_LEASE_MS,
         }
     }
+
+    /// Lets the first lease outlast a hold of `hold_ns`, and the client's next two steps.
+    pub(in crate::store) fn outlasting(self, hold_ns: u64) -> Pin<D> {
+        Pin { lease_ms: self.lease_ms.max((2 * hold_ns / 1_000_000) as u32), ..self }
+    }
 }
 
 /// All pins of a store.

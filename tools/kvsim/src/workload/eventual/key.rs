@@ -42,6 +42,8 @@ pub struct Written {
     pub dot: Dot,
     /// The number of nodes that have stored it.
     pub copies: u8,
+    /// W, as the coordinator has applied it.
+    pub quorum: u8,
 }
 
 impl Caller {
@@ -93,7 +95,11 @@ impl EventualKey {
     /// Applies `update` to the key.
     pub async fn update(&self, update: Update) -> Result<Written, Error> {
         let reply = self.call(EventualOp::Update(update), self.write_quorum).await?;
-        Ok(Written { dot: reply.dot.expect("an acknowledged update has a dot"), copies: reply.copies })
+        Ok(Written {
+            dot: reply.dot.expect("an acknowledged update has a dot"),
+            copies: reply.copies,
+            quorum: reply.quorum,
+        })
     }
 
     pub(super) async fn call(&self, op: EventualOp, quorum: Option<u8>) -> Result<EventualReply, Error> {

@@ -9,6 +9,7 @@ use crate::store::handlers::WriteHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
+use ringkv_core::commit_time::{CommitTime, Timeout};
 use ringkv_core::share::Tenant;
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::limits::FRAME_BYTES_MAX;
@@ -17,8 +18,13 @@ use ringkv_wire::msg::pin::{ALL_SHARDS, HOLD_MS, PinId};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
-const HOLD_NS: u64 = HOLD_MS * 1_000_000;
-/// After a hold, a leader refuses the next for this multiple of its length. Holds thus take at most 10% of the time.
+/// The usual limit of a hold. Meanwhile the slowest shard must finish its transactions, and commit its cut.
+const HOLD: Timeout = Timeout { min_ms: HOLD_MS, commits: 16 };
+/// The largest factor by which late clients lengthen the limit.
+const EXTENSION_MAX: u64 = 8;
+/// The time for which a late client lengthens the limit, ns.
+const EXTENSION_NS: u64 = 60_000_000_000;
+/// After a hold, a leader refuses the next for this multiple of its length. Short holds thus take 10% of the time.
 const GAP_FACTOR: u64 = 9;
 
 struct Hold {
@@ -37,6 +43,10 @@ pub(crate) struct Holds {
     by_shard: BTreeMap<ShardId, Hold>,
     /// The size of all waiting writes.
     bytes: usize,
+    /// The limit that the last late client would have needed, with a margin, ns.
+    needed_ns: u64,
+    /// The time until which `needed_ns` applies, boot ns.
+    needed_until_ns: u64,
 }
 
 impl Holds {
@@ -56,9 +66,24 @@ impl Holds {
     }
 
     /// Pauses a shard that has no hold, and has refused transactions since the arrival of `request`.
-    pub(super) fn start(&mut self, now: Now, shard: ShardId, id: PinId, request: ReplyTo) {
-        let (tenant, start_ns) = (request.tenant, request.received_ns);
-        self.by_shard.insert(shard, Hold { id, tenant, start_ns, end_ns: now.boot_ns + HOLD_NS, writes: Vec::new() });
+    pub(super) fn start(&mut self, now: Now, shard: ShardId, id: PinId, request: ReplyTo, commit_time: CommitTime) {
+        let end_ns = now.boot_ns + self.limit_ns(now, commit_time);
+        let hold = Hold { id, tenant: request.tenant, start_ns: request.received_ns, end_ns, writes: Vec::new() };
+        self.by_shard.insert(shard, hold);
+    }
+
+    /// Returns the time after which a new hold ends by itself.
+    pub(crate) fn limit_ns(&self, now: Now, commit_time: CommitTime) -> u64 {
+        let usual_ns = HOLD.ns(commit_time);
+        let needed_ns = if now.boot_ns < self.needed_until_ns { self.needed_ns } else { 0 };
+        needed_ns.clamp(usual_ns, EXTENSION_MAX * usual_ns)
+    }
+
+    /// Lengthens the next holds, because a client has come too late to resume the cut from `cut_ns`. The commit time
+    /// omits the client's own delays, and the shards of distant stores. A client that has died lengthens nothing.
+    pub(super) fn on_late_resume(&mut self, now: Now, cut_ns: u64) {
+        self.needed_ns = 2 * now.boot_ns.saturating_sub(cut_ns);
+        self.needed_until_ns = now.boot_ns + EXTENSION_NS;
     }
 
     /// Makes the hold `id` of `shard`, or of [`ALL_SHARDS`], due to end.
@@ -74,8 +99,14 @@ impl Holds {
 
 impl LeaderTimers {
     /// Delays the next hold, after one that has paused writes or transactions since `start_ns`.
-    pub(in crate::store::consensus) fn space_out_holds(&mut self, now: Now, start_ns: u64) {
-        self.next_hold_ns = now.boot_ns + GAP_FACTOR * now.boot_ns.saturating_sub(start_ns).min(HOLD_NS);
+    ///
+    /// Only the first 500 ms count with [`GAP_FACTOR`], or a slow cluster could take no second snapshot within a call's
+    /// timeout. Writes still run for at least half of the time.
+    pub(in crate::store::consensus) fn space_out_holds(&mut self, now: Now, start_ns: u64, commit_time: CommitTime) {
+        let usual_ns = HOLD.ns(commit_time);
+        let length_ns = now.boot_ns.saturating_sub(start_ns).min(EXTENSION_MAX * usual_ns);
+        let gap_ns = GAP_FACTOR * length_ns.min(HOLD_MS * 1_000_000);
+        self.next_hold_ns = now.boot_ns + gap_ns.max(length_ns);
     }
 }
 
@@ -87,7 +118,7 @@ impl<H: Host> WriteHandler<'_, H> {
     /// Keeps a request until the hold of its shard ends, or rejects it as busy.
     #[cold]
     pub(super) fn hold_write(&mut self, slot: Slot, reply_to: ReplyTo, mut request: WriteRequest) {
-        let Holds { by_shard, bytes } = &mut self.consensus.holds;
+        let Holds { by_shard, bytes, .. } = &mut self.consensus.holds;
         let Some(hold) = by_shard.get_mut(&request.header.shard).filter(|_| *bytes < self.env.buffer_bytes() / 2)
         else {
             return self.replies().reject_for(Some(slot), reply_to, Status::Busy);
@@ -110,7 +141,7 @@ impl<H: Host> WriteHandler<'_, H> {
         for (shard, hold) in Vec::from_iter(due) {
             self.counters.holds_expired += u64::from(hold.end_ns > 0);
             if let Some(slot) = self.shards.slot(shard) {
-                self.shards[slot].replica.leader_timers.space_out_holds(now, hold.start_ns);
+                self.shards[slot].replica.leader_timers.space_out_holds(now, hold.start_ns, self.env.commit_time);
             }
             for (reply_to, request) in hold.writes {
                 self.consensus.holds.bytes -= memory_bytes(&request);

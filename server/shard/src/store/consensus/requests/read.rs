@@ -10,6 +10,7 @@ use crate::store::handlers::ReadHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
+use ringkv_core::commit_time::Timeout;
 use ringkv_core::effects::ReadState;
 use ringkv_core::raft::Input;
 use ringkv_wire::ids::Now;
@@ -17,9 +18,9 @@ use ringkv_wire::msg::client::{ReadBasis, ReadLevel, ReadRequest, RequestHeader}
 use ringkv_wire::msg::query::{QueryKind, QueryRequest};
 use ringkv_wire::status::Status;
 
-/// Longest time that a read waits for the entry that expires one of its keys, ns. Followers with full disks keep the
+/// Longest time that a read waits for the entry that expires one of its keys. Followers with full disks keep the
 /// lease alive, but cannot commit that entry. The read's other keys must not fail with it.
-const EXPIRY_WAIT_NS: u64 = 300_000_000;
+const EXPIRY_WAIT: Timeout = Timeout { min_ms: 300, commits: 4 };
 /// The cost of a scan page in its tenant's window.
 const PAGE_COST_BYTES: usize = 32 << 10;
 
@@ -170,7 +171,7 @@ impl<H: Host> ReadHandler<'_, H> {
             if let [read] = &mut reads[..]
                 && index > applied
                 && read.on_expired == OnExpired::Serve
-                && now.boot_ns > read.reply_to.received_ns + EXPIRY_WAIT_NS
+                && now.boot_ns > read.reply_to.received_ns + EXPIRY_WAIT.ns(self.env.commit_time)
             {
                 (index, read.on_expired) = (applied, OnExpired::Retry);
             }

@@ -8,6 +8,7 @@ use crate::store::consensus::replica::RaftReplica;
 use crate::store::consensus::requests::lookup::{OnExpired, PendingRead, ReadTarget};
 use crate::store::handlers::ReadHandler;
 use crate::store::shard_state::Slot;
+use ringkv_core::commit_time::Timeout;
 use ringkv_core::effects::ReadState;
 use ringkv_core::freshness::{Freshness, Proof, renewal_ns};
 use ringkv_core::raft::Input;
@@ -18,8 +19,8 @@ use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
-/// The longest time for which a follower holds a read, ns. The client then tries another replica.
-const HOLD_NS: u64 = 100_000_000;
+/// The longest time for which a follower holds a read. The client then tries another replica.
+const HOLD: Timeout = Timeout { min_ms: 100, commits: 3 };
 /// Maximum number of held reads per replica. Further reads are rejected as busy.
 const HELD_READS_MAX: usize = 4096;
 
@@ -142,16 +143,17 @@ impl<H: Host> ReadHandler<'_, H> {
         let (refusal, applied, has_leader) =
             (replica.stale_read_refusal(), replica.applied, replica.remote_leader().is_some());
         let proof = replica.reads.stale.freshness.proof(applied);
+        let hold_ns = HOLD.ns(self.env.commit_time);
         let mut newest_ns = None;
         for held in std::mem::take(&mut replica.reads.stale.held) {
             let received_ns = held.read.reply_to.received_ns;
             if refusal.is_none() && proof.is_some_and(|proof| held.accepts(proof, applied)) {
                 self.serve_stale_read(slot, held.read, proof, OnExpired::Retry);
-            } else if refusal.is_some() || !has_leader || now.boot_ns >= received_ns + HOLD_NS {
+            } else if refusal.is_some() || !has_leader || now.boot_ns >= received_ns + hold_ns {
                 self.refuse_stale_read(slot, &held.read, refusal.unwrap_or(Status::NotLeader));
             } else {
                 newest_ns = Some(received_ns);
-                self.consensus.hold_ends_ns = self.consensus.hold_ends_ns.min(received_ns + HOLD_NS);
+                self.consensus.hold_ends_ns = self.consensus.hold_ends_ns.min(received_ns + hold_ns);
                 self.shards[slot].replica.reads.stale.held.push(held);
             }
         }

@@ -147,7 +147,8 @@ impl<H: Host> TransactionHandler<'_, H> {
                     self.queries().start_hold(now, slot, read, id);
                 }
                 (Waiting::Hold(read, _), false) => {
-                    self.shards[slot].replica.leader_timers.space_out_holds(now, read.reply_to.received_ns);
+                    let timers = &mut self.shards[slot].replica.leader_timers;
+                    timers.space_out_holds(now, read.reply_to.received_ns, self.env.commit_time);
                     self.queries().answer_step(Some(slot), read.reply_to, Ok(PinReply::Refused(Refusal::Locked)));
                 }
                 (Waiting::Pin(reply_to, query), true) => self.queries().serve_pin_request(slot, reply_to, query),

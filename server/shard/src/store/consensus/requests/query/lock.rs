@@ -40,12 +40,14 @@ impl<H: Host> QueryHandler<'_, H> {
         let mut all = std::mem::take(&mut self.consensus.lock_queues);
         all.retain(|&(shard, generation), queues| {
             match self.shards.leader_slot(self.env, shard, generation) {
-                Ok(slot) => queues.take_replies(now.boot_ns).into_iter().for_each(|(reply_to, reply)| {
-                    self.counters.lock_waits += 1;
-                    self.net.conns.add_in_flight(reply_to.conn, 1);
-                    let header = self.replies().status_header(Some(slot), Status::Ok);
-                    self.replies().send_query_reply(reply_to, header, &reply.encode());
-                }),
+                Ok(slot) => {
+                    queues.take_replies(now.boot_ns, self.env.commit_time).into_iter().for_each(|(reply_to, reply)| {
+                        self.counters.lock_waits += 1;
+                        self.net.conns.add_in_flight(reply_to.conn, 1);
+                        let header = self.replies().status_header(Some(slot), Status::Ok);
+                        self.replies().send_query_reply(reply_to, header, &reply.encode());
+                    })
+                }
                 Err((slot, status)) => std::mem::take(queues).into_requests().for_each(|reply_to| {
                     self.net.conns.add_in_flight(reply_to.conn, 1);
                     self.replies().reject_for(slot, reply_to, status);

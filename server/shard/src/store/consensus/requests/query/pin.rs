@@ -67,6 +67,9 @@ impl<H: Host> QueryHandler<'_, H> {
                 // Writes need not wait for ReadIndex. It proves afterwards that no other leader had a longer log now.
                 if let Some(pin) = self.pins.find(query.shard, id) {
                     pin.was_last |= pin.replica == state.key() && pin.at.index == state.replica.raft.last_index();
+                    if !pin.was_last && pin.cut_term == Some(state.replica.term()) {
+                        self.consensus.holds.on_late_resume(now, pin.taken.boot_ns);
+                    }
                 }
                 self.consensus.holds.end(query.shard, id);
                 return Ok(Some(read));
@@ -94,7 +97,7 @@ impl<H: Host> QueryHandler<'_, H> {
             if !self.raft().propose_internal(now, slot, EntryKind::Cut, id.encode()) {
                 return self.answer_step(Some(slot), read.reply_to, Err(Status::Busy));
             }
-            self.consensus.holds.start(now, shard, id, read.reply_to);
+            self.consensus.holds.start(now, shard, id, read.reply_to, self.env.commit_time);
             self.counters.holds += 1;
         }
         let replica = &mut self.shards[slot].replica;
@@ -177,7 +180,9 @@ impl<H: Host> QueryHandler<'_, H> {
                 }
                 Err(refusal) => return Ok(PinReply::Refused(refusal)),
             }
-            self.pins.insert(Pin::new(now, &self.shards[slot], (id, tenant), log_time_ms, None), self.counters);
+            let pin = Pin::new(now, &self.shards[slot], (id, tenant), log_time_ms, None);
+            let hold_ns = self.consensus.holds.limit_ns(now, self.env.commit_time);
+            self.pins.insert(pin.outlasting(hold_ns), self.counters);
         }
         Ok(self.describe_pin(slot, id, |_| true))
     }

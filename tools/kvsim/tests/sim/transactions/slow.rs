@@ -1,0 +1,59 @@
+//! Transactions and snapshots on a cluster whose nodes are all slow.
+
+use super::{commit, increments};
+use crate::harness::{MS, Setup};
+use kvsim::faults::lasting::LastingFault;
+use kvsim::workload::snapshot::SnapshotReader;
+use kvsim::world::net::EventSink;
+use kvsim::world::rng::{SimRng, Stream};
+use ringkv_session::snapshot::PinLevel;
+use ringkv_shard::config::StoreLimits;
+use std::cell::Cell;
+use std::rc::Rc;
+
+/// Takes snapshots in a row while 16 clients change pairs of 100 keys. Each call must succeed within `timeout_ms`.
+fn snapshots_beside_transactions(faults: &[LastingFault], timeout_ms: u64) {
+    let harness = Setup { shards: 8, limits: StoreLimits::default(), ..Setup::default() }.start();
+    let exec = &harness.cluster.exec;
+    for (fault, n) in faults.iter().flat_map(|fault| (0..3).map(move |n| (fault, n))) {
+        exec.spawn(exec.new_group(), fault.inject(harness.cluster.clone(), n, exec.now_ns() + 3_600_000 * MS));
+    }
+    harness.sleep(20_000);
+    let commits = Rc::new(Cell::new(0));
+    for number in 0..16 {
+        let client = harness.new_caller(harness.cluster.net.add_machine()).client;
+        let rng = SimRng::new(number, Stream::Client, 0);
+        let commits = commits.clone();
+        exec.spawn(client.host().group(), async move {
+            loop {
+                let keys = [0, 50].map(|first| format!("account{}", first + rng.below(50)));
+                commit(&client, increments(keys), timeout_ms).await.expect("the transaction must commit");
+                commits.set(commits.get() + 1);
+            }
+        });
+    }
+    for round in 0..4 {
+        let before = commits.get();
+        harness.wait_until("the transactions go on", || commits.get() > before + 16);
+        let reader = SnapshotReader::new(harness.caller.clone(), SimRng::new(round, Stream::Client, 1));
+        let taken =
+            harness.run(async move { reader.timeout_ms(timeout_ms).take(PinLevel::Snapshot, async |_| ()).await });
+        assert!(taken.is_ok(), "{faults:?}, round {round}: {taken:?}");
+    }
+}
+
+#[test]
+fn snapshots_and_transactions_succeed_with_100_ms_between_the_nodes() {
+    snapshots_beside_transactions(&[LastingFault::SlowNetwork(100)], 10_000);
+}
+
+#[test]
+fn snapshots_and_transactions_succeed_with_slow_disks_or_cpus() {
+    snapshots_beside_transactions(&[LastingFault::SlowDisk(200)], 15_000);
+    snapshots_beside_transactions(&[LastingFault::StarvedCpu(100)], 10_000);
+}
+
+#[test]
+fn snapshots_and_transactions_succeed_with_commits_of_2_s() {
+    snapshots_beside_transactions(&[LastingFault::SlowNetwork(600), LastingFault::SlowDisk(800)], 100_000);
+}
