@@ -70,7 +70,7 @@ pub struct StoreStatus {
     pub clock_step_ms: i64,
     /// The number of open connections of clients and peers.
     pub connections: usize,
-    /// The stores that share a shard with this one, but to which it has no connection or whose heartbeats have stopped.
+    /// The stores that this one needs, for a shared shard or for recent messages, and whose links are down or stalled.
     #[serde(with = "text::list")]
     pub unlinked_peers: Vec<StoreId>,
     /// The size of all memtables.

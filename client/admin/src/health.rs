@@ -11,6 +11,7 @@ mod conditions;
 pub(crate) mod eventual;
 mod locks;
 mod notes;
+mod partitions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -209,6 +210,7 @@ pub(crate) fn assess(map: &ClusterMap, replies: &Replies) -> Health {
             shard.state = ShardState::Unavailable;
         }
     }
+    partitions::add(replies, &mut health);
     locks::add(replies, &mut health);
     health
 }

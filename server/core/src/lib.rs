@@ -6,6 +6,7 @@
 //! - [`transaction`] commits transactions across shards, and keeps their locks.
 //! - [`change_log`] records the writes to watched keyspaces.
 //! - [`lock_queue`] orders the waiters of locks.
+//! - [`link_health`] tells all protocols whether another store is reachable.
 //! - [`commit_time`] scales the timeouts to the speed of the cluster.
 //! - [`freshness`] bounds the staleness of a follower's state.
 //! - [`leadership`] decides which replica should lead, from the heartbeats between stores.
@@ -31,6 +32,7 @@ pub mod conditions;
 pub mod effects;
 pub mod eventual;
 mod integrity;
+pub mod link_health;
 pub mod raft;
 mod replica;
 pub mod share;

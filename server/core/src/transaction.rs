@@ -19,7 +19,7 @@ pub use coordinator::{Coordinator, Request};
 pub use locks::Claim;
 pub use participant::{OldestLock, Participant, Wait, part_bytes};
 pub use removals::Removals;
-pub use routes::{LinkHealth, Route, Routes};
+pub use routes::{Route, Routes};
 pub use state::{PreparedWrite, PreparedWrites, TransactionState};
 pub use usage::Usage;
 

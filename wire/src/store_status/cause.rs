@@ -45,6 +45,7 @@ pub enum Cause {
     NoLeader,
     CommitStalled,
     SplitStuck,
+    Partitioned,
     LockStuck,
     NoReadQuorum,
     NoServingReplica,
@@ -350,6 +351,13 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         "A split has started, but a new shard has no leader yet, so its keys cannot be read or written.",
         "A majority of the old shard's replicas must be running and connected, and able to flush. Check their disks \
          and logs. The split then finishes by itself; it cannot be cancelled.",
+    ),
+    (
+        Cause::Partitioned,
+        "partitioned",
+        "The leaders of some shards cannot reach each other, also not through their replicas. Transactions between \
+         those shards fail, and the other calls work.",
+        "Check the routes, the firewall and the MTU between the named nodes.",
     ),
     (
         Cause::LockStuck,

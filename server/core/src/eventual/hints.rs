@@ -189,7 +189,7 @@ impl<T> Hints<T> {
         // If the owner has left, all its successors get the hints.
         let is_listed = info.replicas.iter().any(|replica| replica.member() == owner);
         let targets = if is_listed { vec![owner] } else { info.previous().map(ReplicaInfo::member).collect() };
-        if !targets.iter().all(|target| cx.peers.is_reachable(target.store)) {
+        if !targets.iter().all(|target| cx.peers.health(target.store).is_usable()) {
             self.due_ns = 0;
             return self.cursor = key_after(first, if is_listed { STORE_BYTES } else { GROUP_BYTES });
         }

@@ -1,6 +1,7 @@
 //! The arguments and the output of one step of a [`Replica`](super::Replica) or of [`Hints`](super::Hints).
 
 use crate::commit_time::CommitTime;
+use crate::link_health::LinkHealth;
 use bytes::Bytes;
 use ringkv_wire::eventual::clock::{Dot, VersionVector};
 use ringkv_wire::eventual::object::{Object, ObjectKey};
@@ -13,8 +14,8 @@ use ringkv_wire::status::Status;
 
 /// What the store knows about other nodes. Wrong answers delay work, but never make it unsafe.
 pub trait Peers {
-    /// Returns whether a message to `store` may arrive, because the link to it has not failed.
-    fn is_reachable(&self, store: StoreId) -> bool;
+    /// Returns the state of the links to `store`.
+    fn health(&self, store: StoreId) -> LinkHealth;
     /// Returns whether gossip has declared `node` down.
     fn is_suspected(&self, node: NodeId) -> bool;
 }
@@ -46,7 +47,7 @@ pub struct Step<'a, T> {
 impl<T> Step<'_, T> {
     /// Returns whether `store` is reachable and its node is not suspected.
     pub(super) fn is_live(&self, store: StoreId) -> bool {
-        self.peers.is_reachable(store) && !self.peers.is_suspected(store.node)
+        self.peers.health(store).is_usable() && !self.peers.is_suspected(store.node)
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::MS;
 use crate::commit_time::{CommitTime, Timeout};
+use crate::link_health::LinkHealth;
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::transaction::peer::{Body, Message};
@@ -11,17 +12,6 @@ use std::collections::BTreeMap;
 const SILENCE: Timeout = Timeout { min_ms: 150, commits: 3 };
 /// The time for which a relay is passed over after it has refused to forward a message.
 const REFUSAL_NS: u64 = 2_000 * MS;
-
-/// The state of the append and bulk links from this store to another store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LinkHealth {
-    /// The links work, or have not been tried yet.
-    Up,
-    /// The append link takes messages, but it or the bulk link may not deliver them.
-    Suspect,
-    /// The append link cannot connect, or the store is no member.
-    Down,
-}
 
 /// The way to a shard's leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,7 +70,7 @@ impl Routes {
             })?;
         guess.asked_ns = guess.asked_ns.or(message.body.awaits_reply().then_some(now_ns));
         let store = guess.route.store;
-        let needs_relay = store != me && health(store) != LinkHealth::Up;
+        let needs_relay = store != me && !health(store).is_usable();
         if needs_relay {
             self.refusals.retain(|_, until_ns| now_ns < *until_ns);
             guess.route.relay = self.pick_relay(map, message, me, guess, health);
@@ -105,7 +95,7 @@ impl Routes {
         let others_of = |shard| {
             map.shard(shard).into_iter().flat_map(|info| info.stores()).filter(move |&it| it != me && it != store)
         };
-        let (followers, is_up) = (others_of(message.to), |relay: &StoreId| health(*relay) == LinkHealth::Up);
+        let (followers, is_up) = (others_of(message.to), |relay: &StoreId| health(*relay).is_usable());
         // If all followers are reachable and refuse, the store no longer leads, and no other relay can help.
         let are_enough = followers.clone().next().is_some() && followers.clone().all(|it| is_up(&it));
         let own = others_of(message.from).filter(|_| !are_enough);

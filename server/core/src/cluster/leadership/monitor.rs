@@ -334,11 +334,6 @@ impl Monitor {
         self.state.retains_log || self.peers.values().any(|peer| peer.state().is_none_or(|state| state.retains_log))
     }
 
-    /// Returns whether no heartbeat of `store` has arrived for about 1.5 s, whatever the state of its connections.
-    pub fn is_silent(&self, store: StoreId) -> bool {
-        self.peers.get(&store).is_some_and(|peer| peer.silent_ticks[0] >= SILENT_TICKS)
-    }
-
     /// Returns whether `leader` reports that all of its followers on this store are current.
     pub fn is_current_with(&self, leader: StoreId) -> bool {
         let peer = self.peers.get(&leader).filter(|peer| !peer.is_stalled());

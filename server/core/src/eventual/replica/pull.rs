@@ -177,7 +177,7 @@ impl<T> Replica<T> {
         }
         let owners = self.membership.owners.iter().filter(|owner| {
             let may_serve = phase != Phase::Copying || owner.role != ReplicaRole::Joining;
-            may_serve && owner.pull_due_ns <= cx.now.boot_ns && cx.peers.is_reachable(owner.member.store)
+            may_serve && owner.pull_due_ns <= cx.now.boot_ns && cx.peers.health(owner.member.store).is_usable()
         });
         let leaver = self.leaver_to_relieve().filter(|_| !self.is_damaged());
         let owner = owners.min_by_key(|owner| (Some(owner.member) != leaver, owner.pull_due_ns))?;

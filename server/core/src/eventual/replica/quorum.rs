@@ -2,6 +2,7 @@
 
 use super::{ClientRequest, Replica};
 use crate::eventual::step::Step;
+use crate::link_health::LinkHealth;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::log::Phase;
 use ringkv_wire::eventual::request::Operations;
@@ -28,7 +29,9 @@ pub(super) struct Target {
 impl Target {
     /// Returns whether to send the request now, and if so schedules the next attempt.
     pub fn take_due<T>(&mut self, cx: &Step<'_, T>) -> bool {
-        let is_due = !self.has_counted && cx.now.boot_ns >= self.due_ns && cx.peers.is_reachable(self.member.store);
+        // No request waits for an owner behind a suspect link, but its reply may be the only way to a quorum.
+        let may_arrive = || cx.peers.health(self.member.store) != LinkHealth::Down;
+        let is_due = !self.has_counted && cx.now.boot_ns >= self.due_ns && may_arrive();
         if is_due {
             self.due_ns = cx.now.boot_ns + RESEND_NS;
         }

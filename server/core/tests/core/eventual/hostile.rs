@@ -4,6 +4,7 @@ use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use ringkv_core::eventual::{Action, ClientRequest, Effects, Hints, Input, Local, Peers, Replica, Rows, Step};
+use ringkv_core::link_health::LinkHealth;
 use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
 use ringkv_wire::eventual::log::ReplicaState;
 use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
@@ -21,8 +22,8 @@ const KEYSPACE: KeyspaceId = KeyspaceId(1);
 struct AllUp;
 
 impl Peers for AllUp {
-    fn is_reachable(&self, _: StoreId) -> bool {
-        true
+    fn health(&self, _: StoreId) -> LinkHealth {
+        LinkHealth::Up
     }
 
     fn is_suspected(&self, _: NodeId) -> bool {

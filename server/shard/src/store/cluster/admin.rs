@@ -7,6 +7,7 @@ use crate::host::Host;
 use crate::store::handlers::ClusterHandler;
 use crate::store::net::ReplyTo;
 use ringkv_core::access::Principal;
+use ringkv_core::commit_time::Timeout;
 use ringkv_core::share::Shares;
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
@@ -20,6 +21,8 @@ const FORWARD_BYTES_MIN: usize = 1 << 10;
 const RESEND_NS: u64 = 500_000_000;
 /// Time after which the client is told that the outcome is unknown, ns.
 const TIMEOUT_NS: u64 = 4_000_000_000;
+/// The same while the link to the meta leader does not work. The client then asks another node.
+const UNLINKED_TIMEOUT: Timeout = Timeout { min_ms: 500, commits: 3 };
 
 /// A command for the receiving store itself.
 pub(crate) enum StoreCommand {
@@ -175,9 +178,17 @@ impl<H: Host> ClusterHandler<'_, H> {
     /// Sends the requests that are due and times out the old ones. Returns the time of the next send, boot ns.
     pub(super) fn forward_tick(&mut self, now: Now) -> u64 {
         let mut forwards = std::mem::take(&mut self.cluster.forwards.waiting);
-        for expired in forwards.extract_if(.., |forward| now.boot_ns >= forward.reply_to.received_ns + TIMEOUT_NS) {
-            let reason = "the meta group has not answered; it needs a majority of its replicas, see `kvctl status`";
-            self.finish_forward(expired, &AdminReply::Unavailable(reason.into()));
+        let leader = self.cluster.reporter.unreachable_leader().or(self.cluster.reporter.leader());
+        let unlinked = leader.filter(|&leader| !self.net.links.health(leader).is_usable());
+        let timeout_ns = unlinked.map_or(TIMEOUT_NS, |_| UNLINKED_TIMEOUT.ns(self.env.commit_time).min(TIMEOUT_NS));
+        for expired in forwards.extract_if(.., |forward| now.boot_ns >= forward.reply_to.received_ns + timeout_ns) {
+            let link =
+                unlinked.map(|leader| format!(", and this node has no working link to its last leader {leader}"));
+            let reason = format!(
+                "the meta group has not answered{}; it needs a majority of its replicas, see `kvctl status`",
+                link.unwrap_or_default()
+            );
+            self.finish_forward(expired, &AdminReply::Unavailable(reason));
         }
         for forward in forwards.iter_mut().filter(|forward| now.boot_ns >= forward.send_ns) {
             forward.send_ns = now.boot_ns + RESEND_NS;

@@ -121,7 +121,8 @@ impl<H: Host> HealthHandler<'_, H> {
         }
         // The groups need the store's new priority, and the heartbeats need theirs.
         self.health.monitor.tick(now.boot_ns, self.net.links.peers(), local);
-        self.net.links.set_stalled(self.health.monitor.stalled_peers().collect());
+        let stalled = self.health.monitor.stalled_peers().chain(self.cluster.reporter.unreachable_leader());
+        self.net.links.update_health(now, stalled.collect());
         self.follow_priorities(now);
         self.probe_idle_disk();
         self.send_heartbeats(now);

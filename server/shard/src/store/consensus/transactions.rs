@@ -17,7 +17,7 @@ use crate::store::handlers::{RaftHandler, TransactionHandler};
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::{ReplicaKey, Slot};
 use ringkv_core::share::Shares;
-use ringkv_core::transaction::{Counts, LinkHealth, OldestLock, Route, Routes, Usage};
+use ringkv_core::transaction::{Counts, OldestLock, Route, Routes, Usage};
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::Link;
@@ -242,10 +242,10 @@ impl<H: Host> TransactionHandler<'_, H> {
                 return self.consensus.transactions.routes.on_no_link(now.boot_ns, route);
             }
             Body::Relay { to, body } if self.serving_slot(message.to).is_none() => {
-                if self.net.links.health(now, to) == LinkHealth::Up {
+                if self.net.links.health(to).is_usable() {
                     return self.send_to(to, Message { body: Body::Relayed { from: peer, body }, ..message });
                 }
-                self.net.links.probe(now, to);
+                self.net.links.keep_probing(to);
                 let Message { from, to: shard, id, .. } = message;
                 self.send_to(peer, Message { from: shard, to: from, id, body: Body::NoLink { to } });
                 (Route { store: peer, relay: None }, *body)
@@ -381,16 +381,16 @@ impl<H: Host> TransactionHandler<'_, H> {
     fn send(&mut self, now: Now, message: Message) {
         let (me, links) = (self.env.config.id, &self.net.links);
         let hint = self.shards.slot(message.to).and_then(|slot| self.shards[slot].replica.leader_hint());
-        let (routes, health) = (&mut self.consensus.transactions.routes, |store| links.health(now, store));
+        let (routes, health) = (&mut self.consensus.transactions.routes, |store| links.health(store));
         let own = (hint == Some(me)).then_some(Route { store: me, relay: None });
         let route =
             own.or_else(|| routes.pick(now.boot_ns, self.env.commit_time, &self.env.map, &message, (me, hint), health));
         self.counters.transaction_messages += u64::from(message.from != message.to);
         if let Some(route) = route {
-            if route.store != me && self.net.links.health(now, route.store) != LinkHealth::Up {
+            if route.store != me && !self.net.links.health(route.store).is_usable() {
                 // The links to the other replicas may be suspect too, and a relay needs one of them.
                 let replicas = self.env.map.shard(message.to).into_iter().flat_map(|info| info.stores());
-                replicas.chain([route.store]).for_each(|store| self.net.links.probe(now, store));
+                replicas.chain([route.store]).for_each(|store| self.net.links.keep_probing(store));
             }
             self.send_on(route, message);
         }

@@ -8,6 +8,7 @@ use crate::store::handlers::event::Event;
 use crate::store::net::PeerLinks;
 use crate::store::shard_state::ReplicaKey;
 use ringkv_core::eventual::{Action, Answer, Peers, Replica, Step};
+use ringkv_core::link_health::LinkHealth;
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::eventual::log::{OBJECTS, TERM};
 use ringkv_wire::eventual::peer::Message;
@@ -31,8 +32,8 @@ struct PeerView<'a> {
 }
 
 impl Peers for PeerView<'_> {
-    fn is_reachable(&self, store: StoreId) -> bool {
-        self.links.is_usable(store, Link::Append) && self.links.is_usable(store, Link::Bulk)
+    fn health(&self, store: StoreId) -> LinkHealth {
+        self.links.health(store)
     }
 
     fn is_suspected(&self, node: NodeId) -> bool {

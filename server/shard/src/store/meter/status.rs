@@ -152,7 +152,6 @@ impl<H: Host> Store<H> {
             }
         });
         let (engine, eventual) = (self.env.engine.stats(), self.shards.eventual_status(self.env.host.now()));
-        let is_unlinked = |&peer: &_| !self.net.links.is_up(peer) || self.health.monitor.is_silent(peer);
         StoreStatus {
             store: self.env.config.id,
             node: self.env.config.id.node,
@@ -164,7 +163,7 @@ impl<H: Host> Store<H> {
             clock_step_ms: self.env.clock.borrow().step_ms(),
             conditions: self.health.conditions.standing().to_vec(),
             connections: self.net.conns.len(),
-            unlinked_peers: self.net.links.peers().iter().copied().filter(is_unlinked).collect(),
+            unlinked_peers: self.net.links.unlinked(),
             memtable_bytes: engine.memtable_bytes,
             pins: self.pins.usage(&self.env),
             memory_budget_bytes: self.env.config.limits.memory_bytes(),

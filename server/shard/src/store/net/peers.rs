@@ -7,6 +7,9 @@
 //! The links to the stores that share a shard with this one are always kept. Any other link is opened by its first
 //! message and closed when it has been idle.
 
+mod health;
+
+use self::health::Suspicion;
 use crate::config::StoreConfig;
 use crate::host::{ConnId, Host, IdMap};
 use crate::store::handlers::NetHandler;
@@ -14,13 +17,11 @@ use crate::store::handlers::event::{Event, Exit};
 use crate::store::net::link_output::LinkOutput;
 use crate::store::shard_state::ReplicaKey;
 use bytes::Bytes;
-use ringkv_core::transaction::LinkHealth;
 use ringkv_wire::address::Address;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::frame::{Decoder, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
-use ringkv_wire::msg::heartbeat::PADDED_PROBE_BYTES;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -42,8 +43,6 @@ const GREETING_BYTES_MAX: usize = 1 << 20;
 const LINKS: [Link; 3] = [Link::Control, Link::Append, Link::Bulk];
 /// A link that is not kept is closed after one to two such periods without a message, ns.
 const IDLE_NS: u64 = 15_000_000_000;
-/// The time for which a connection must outlast a probe, ns. `TCP_USER_TIMEOUT` closes it after 5 s without an ACK.
-const PROBE_NS: u64 = 7_000_000_000;
 /// The bytes of cluster maps that a store sends to its peers per periodic tick. Each recipient costs a copy, and a map
 /// of 2 MiB for each of 8,192 stores would exhaust the memory. A peer that is left out compares epochs again.
 const MAP_BUDGET_BYTES: usize = 16 << 20;
@@ -70,8 +69,8 @@ struct PeerLink {
     failures: u32,
     /// The time of the last connection attempt, boot ns.
     dialed_ns: u64,
-    /// The time until which the link is suspect because it has broken, boot ns. It is `u64::MAX` until a probe is sent.
-    suspect_until_ns: u64,
+    /// Set while the link is suspect because it has broken.
+    suspicion: Option<Suspicion>,
     output: LinkOutput,
     /// A message was offered to the link in the current idle period.
     is_used: bool,
@@ -100,7 +99,7 @@ pub(crate) struct PeerLinks {
     idle_check_ns: u64,
     /// The stores that share a shard with this one.
     peers: BTreeSet<StoreId>,
-    /// Those among them whose heartbeats or probes show a stalled link.
+    /// The stores for which heartbeats, their probes or the reports to the meta leader show a stalled link.
     stalled: BTreeSet<StoreId>,
     map: Arc<ClusterMap>,
     /// The bytes of maps sent since the last periodic tick.
@@ -199,11 +198,6 @@ impl PeerLinks {
     /// Returns a random store that shares a shard with this one.
     pub(crate) fn pick_peer(&self, random: u64) -> Option<StoreId> {
         self.peers.iter().nth(random as usize % self.peers.len().max(1)).copied()
-    }
-
-    /// Returns whether the control link to `peer` is established.
-    pub(crate) fn is_up(&self, peer: StoreId) -> bool {
-        self.is_link_up(peer, Link::Control)
     }
 
     pub(super) fn is_link_up(&self, peer: StoreId, link: Link) -> bool {
@@ -321,7 +315,7 @@ impl PeerLinks {
         let wait = (RETRY_MIN_NS << peer_link.failures.min(5)).min(RETRY_MAX_NS);
         peer_link.failures = peer_link.failures.saturating_add(1);
         // A failed dial explains the break: the peer was down or unreachable.
-        peer_link.suspect_until_ns = if matches!(peer_link.state, LinkState::Up { .. }) { u64::MAX } else { 0 };
+        peer_link.suspicion = matches!(peer_link.state, LinkState::Up { .. }).then_some(Suspicion::Broken);
         (peer_link.output, peer_link.sent_epoch) = (LinkOutput::default(), 0);
         let retry_ns = now.boot_ns + wait / 2 + random % (wait / 2);
         peer_link.state = LinkState::Down { retry_ns };
@@ -358,49 +352,6 @@ impl PeerLinks {
     pub(crate) fn send_encoded(&mut self, to: StoreId, link: Link, kind: Kind, body: &[u8]) {
         if let Some(output) = self.usable_output(to, link) {
             output.push_encoded(kind, body);
-        }
-    }
-
-    /// Returns whether the link would take a message, because it is established or has not been tried yet.
-    pub(crate) fn is_usable(&self, peer: StoreId, link: Link) -> bool {
-        self.by_peer.get(&(peer, link)).is_none_or(|peer_link| peer_link.failures == 0)
-    }
-
-    /// Sets the stores that share a shard with this one, and have a stalled link to it or from it.
-    pub(crate) fn set_stalled(&mut self, stalled: BTreeSet<StoreId>) {
-        self.stalled = stalled;
-    }
-
-    /// Returns the state of the append and bulk links to `peer`.
-    ///
-    /// A connection over a path with a wrong MTU opens at once, and works until its first large packet. A link that has
-    /// broken is therefore suspect until it has passed [`PeerLinks::probe`], unless heartbeats show its state.
-    pub(crate) fn health(&self, now: Now, peer: StoreId) -> LinkHealth {
-        let [append, bulk] = [Link::Append, Link::Bulk].map(|link| self.by_peer.get(&(peer, link)));
-        let is_suspect =
-            |it: &PeerLink| it.failures > 0 || (now.boot_ns < it.suspect_until_ns && !self.peers.contains(&peer));
-        match append {
-            Some(append) if append.failures > 0 => LinkHealth::Down,
-            None if self.map.address(peer).is_none() || self.map.is_expelled(peer.node) => LinkHealth::Down,
-            _ if self.stalled.contains(&peer) || append.into_iter().chain(bulk).any(is_suspect) => LinkHealth::Suspect,
-            _ => LinkHealth::Up,
-        }
-    }
-
-    /// Tests the links to `peer` if they are suspect, and keeps them open meanwhile. Heartbeats do that for the stores
-    /// that share a shard with this one.
-    pub(crate) fn probe(&mut self, now: Now, peer: StoreId) {
-        if self.peers.contains(&peer) || self.health(now, peer) == LinkHealth::Up {
-            return;
-        }
-        // Reports to the meta leader share the append link, so a padded probe must not block it.
-        let probes: [(Link, &[u8]); 2] = [(Link::Append, &[]), (Link::Bulk, &[0; PADDED_PROBE_BYTES])];
-        let until_ns = probes.map(|(link, _)| self.get_or_open(peer, link).map(|it| it.suspect_until_ns));
-        if until_ns.contains(&Some(u64::MAX)) && probes.iter().all(|&(link, _)| self.is_link_up(peer, link)) {
-            for (link, body) in probes {
-                self.send_heartbeat(peer, link, body);
-                self.by_peer.entry((peer, link)).and_modify(|it| it.suspect_until_ns = now.boot_ns + PROBE_NS);
-            }
         }
     }
 
@@ -560,7 +511,8 @@ impl<H: Host> NetHandler<'_, H> {
                 continue;
             }
             // A store whose own link is not established may still turn out to be a rolled-back copy.
-            let goes_back = matches!(message.body, PeerBody::AppendReply { .. }) && self.net.links.is_up(to);
+            let goes_back =
+                matches!(message.body, PeerBody::AppendReply { .. }) && self.net.links.is_link_up(to, Link::Control);
             if !(goes_back && self.net.conns.send_append_reply(to, &message)) {
                 self.net.links.send(to, Link::Control, message);
             }

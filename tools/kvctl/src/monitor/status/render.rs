@@ -35,6 +35,9 @@ pub(super) fn state_label(state: ShardState) -> &'static str {
 pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> String {
     let verdict = match health.verdict() {
         Verdict::Healthy => "HEALTHY: every shard serves reads and writes, and all replicas are up to date.",
+        Verdict::Degraded if health.problems.contains_key(&Cause::Partitioned) => {
+            "DEGRADED: transactions between some shards fail, because the network is partitioned."
+        }
         Verdict::Degraded if health.problems.contains_key(&Cause::NoMetaQuorum) => {
             "DEGRADED: every shard serves reads and writes, but the cluster cannot change or repair itself."
         }

@@ -178,3 +178,22 @@ fn paused_relay_is_replaced() {
         script.finish();
     }
 }
+
+#[test]
+fn status_names_a_partition_that_stops_transactions() {
+    let script = start(6);
+    let side_of = |shard| Vec::from_iter((0..6).filter(|&n| script.shard_view(n, shard).is_some()));
+    let set_cut = |is_cut| {
+        side_of(HOME).into_iter().for_each(|n| script.cut(script.cluster.nodes[n].machine, side_of(OTHER), is_cut))
+    };
+    set_cut(true);
+    let client = script.caller.client.clone();
+    let both = increments([&script.a, &script.b]);
+    assert!(script.run(async move { commit(&client, both, 15_000).await }).is_err());
+    let problems = script.survey().health.summary().unwrap_or_default();
+    assert!(problems.contains("partitioned"), "{problems}");
+    set_cut(false);
+    script.sleep(10_000);
+    assert_eq!(script.survey().health.summary(), None);
+    script.finish();
+}
