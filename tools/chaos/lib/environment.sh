@@ -12,6 +12,12 @@ check_requirements() {
         [ -x "$bin/$tool" ] ||
             die "$bin/$tool not found; run: cargo build --release -p kvnode -p kvctl -p kvbench -p lincheck"
     done
+    if has_scenario upgrade; then
+        for tool in kvnode kvctl kvbench kvproxy; do
+            [ -x "$old_bin/$tool" ] || die "$old_bin/$tool not found; run: tools/chaos/build-old"
+        done
+    fi
+    ! has_scenario starve || command -v cc >/dev/null || skip "cc is missing (packages gcc libc6-dev)"
     [ "$(id -u)" = 0 ] || skip "needs root for network namespaces, packet filters and mounts"
     for tool in nft ip jq curl unshare nsenter; do
         command -v "$tool" >/dev/null || skip "$tool is missing (packages nftables iproute2 jq curl util-linux)"

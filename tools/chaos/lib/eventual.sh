@@ -22,7 +22,8 @@ lww_load() {
 
 # audit STEP ARGUMENT..: runs `kvbench audit-STEP` in the client's namespace.
 audit() {
-    in_net client timeout --kill-after=5 $((seconds + 600)) "$bin/kvbench" "audit-$1" --seeds "$(seeds)" "${@:2}" 3>&-
+    in_net client timeout --kill-after=5 $((seconds + 600)) "$load_bin/kvbench" "audit-$1" \
+        --seeds "$(seeds)" "${@:2}" 3>&-
 }
 
 # Records the audit's history until the file `stop` exists.

@@ -10,12 +10,13 @@
 # The `cold`, `cas` and `counter` loads each have a watcher, whose events are part of the history. They use a keyspace
 # of their own, so that the change logs do not keep the large values of the other loads.
 
-recorded_loads=(hot cold cas counter lock ${transactions:+lists})
-
-# bench NAME ARGUMENT..: runs kvbench in the client's namespace, on the keys of one load.
+# bench NAME ARGUMENT..: runs kvbench in the client's namespace, on the keys of one load. It connects to the
+# cluster, or to `bench_target` if that is set.
 bench() {
     local name=$1; shift
-    in_net client timeout --kill-after=5 $((seconds + 600)) "$bin/kvbench" "$@" --url "ringkv://$(seeds)/default" \
+    local target=(--url "ringkv://$(seeds)/default")
+    [ -z "${bench_target:-}" ] || target=(--target "$bench_target")
+    in_net client timeout --kill-after=5 $((seconds + 600)) "$load_bin/kvbench" "$@" "${target[@]}" \
         --prefix "${key_prefix:-}$name" --seed "$round_seed" --probe-dir "$dir" --json "$dir/$name.json" \
         >"$dir/$name.log" 2>&1 3>&-
 }
@@ -57,6 +58,12 @@ check_histories() {
     for name in "${pids[@]}"; do wait "$name" || record "finding: the check of a history failed to run"; done
 }
 
+# acknowledged_writes NAME MS: prints the number of acknowledged writes that began at least MS into a history.
+acknowledged_writes() {
+    jq -n --argjson from_ms "$2" '[inputs | select(.outcome == "ok" and .call >= $from_ms * 1e6)
+        | select(any((.steps // [.])[].op; IN("get", "event", "read") | not))] | length' "$dir/$1.jsonl"
+}
+
 # check_history NAME: checks kvbench's report for errors, and the history with lincheck.
 check_history() {
     local report=$dir/$1.json failed_reads verdict=0 writes_min=20
@@ -67,8 +74,7 @@ check_history() {
     [ "$failed_reads" = 0 ] || record "finding: $failed_reads reads of $1 keys failed after all faults had healed"
     [ "$(jq '[.phases[].errors.wrong] | add' "$report")" = 0 ] || record "finding: a read returned another key's value"
     [ "$(jq '[.phases[].errors.lost_callers] | add' "$report")" = 0 ] || record "finding: the client panicked"
-    [ "$(jq -n '[inputs | select(.outcome == "ok" and any((.steps // [.])[].op; IN("get", "event", "read") | not))]
-        | length' "$dir/$1.jsonl")" -ge "$writes_min" ] ||
+    [ "$(acknowledged_writes "$1" 0)" -ge "$writes_min" ] ||
         record "finding: fewer than $writes_min writes of $1 keys were acknowledged"
     # lincheck knows of a watcher only through its events.
     jq -e '.conditions.watch_resumptions == null or .history.events > 0' "$report" >/dev/null ||

@@ -30,6 +30,7 @@ retry() {
 # node_create HOST: writes the node's configuration and creates its file system. The founders are the seeds.
 node_create() {
     mkdir -p "$dir/h$1"
+    node_install "$1" "$bin"
     [ -z "$disks" ] || disk_create "$fs" "$dir/h$1.img" "$dir/h$1"
     cat >"$dir/h$1.toml" <<TOML
 name = "h$1"
@@ -52,9 +53,14 @@ interval_ms = 100
 TOML
 }
 
+# node_install HOST DIRECTORY: selects the programs with which the host's node starts from now on.
+node_install() { echo "$2" >"$dir/h$1.bin"; }
+
 node_start() {
+    local command=("$(<"$dir/h$1.bin")/kvnode" --config "$dir/h$1.toml")
+    [ -z "${preload:-}" ] || command=(env "LD_PRELOAD=$preload" "PAUSE_FILE=$dir/h$1.pause" "${command[@]}")
     # Call nsenter directly: `in_net` would run in a subshell, and `$!` would not be the node's PID.
-    nsenter --net="/run/netns/h$1" "$bin/kvnode" --config "$dir/h$1.toml" >>"$(log_path "$1")" 2>&1 </dev/null 3>&- &
+    nsenter --net="/run/netns/h$1" "${command[@]}" >>"$(log_path "$1")" 2>&1 </dev/null 3>&- &
     echo $! >"$dir/h$1.pid"
     disown
 }
@@ -68,6 +74,15 @@ wait_for_exit() { retry_pause=0.02 retry "$2" has_exited "$1"; }
 
 node_kill() { node_signal "$1" KILL; wait_for_exit "$1" 10; }
 node_signal() { kill "-$2" "$(node_pid "$1")" 2>/dev/null || true; }
+
+# node_stop HOST: shuts a node down gracefully. It must be running, and must exit within twice its own limit of 10 s.
+node_stop() {
+    is_running "$1" || record "finding: h$1 exited: $(tail -n 1 "$(log_path "$1")")"
+    node_signal "$1" TERM
+    wait_for_exit "$1" 20 && return 0
+    record "finding: did not exit on SIGTERM: h$1"
+    node_kill "$1"
+}
 
 # power_off HOST DIGITS: simulates power loss. It shuts the file system down without syncing, and kills the node
 # 0.DIGITS seconds later. The file system replays its journal when `power_on` mounts it again.

@@ -1,10 +1,12 @@
 # Generates a round's configuration, membership changes and fault schedule from its seed. Sourced by `run`.
 
-all_scenarios=' replace evict resize wipe split lasting rollout reboot full '
+all_scenarios=' replace evict resize wipe split lasting rollout reboot full starve upgrade '
 # The order matters: changing it changes the schedule of every seed.
 all_faults=(minority isolate-leader isolate-meta no-majority one-way partial flap loss client
     pause pause-leader kill kill-leader kill-all power power-all disk-full)
 disk_faults=' power power-all disk-full '
+
+has_scenario() { [[ " ${scenarios//,/ } " == *" $1 "* ]]; }
 
 check_names() {
     local name known=" ${all_faults[*]} all none "
@@ -36,6 +38,20 @@ generate_plan() {
     random_of 3s 10m; replace_after=$REPLY
     plan_membership
     plan_faults
+    plan_programs
+    [ "$scenario" != starve ] || plan_starvation
+}
+
+# Sets the programs that found the cluster and run the loads, the library that the nodes preload, and the loads that
+# record a history.
+plan_programs() {
+    load_bin=$bin
+    preload=''
+    recorded_loads=(hot cold cas counter lock ${transactions:+lists})
+    if [ "$scenario" = upgrade ]; then
+        load_bin=$old_bin
+        recorded_loads+=(proxy new)
+    fi
 }
 
 # Sets the number of founding `nodes` and of `hosts`, and the parameters of the scenarios.
@@ -47,7 +63,7 @@ plan_membership() {
             random_of 3 3 5; nodes=${requested_nodes:-$REPLY} hosts=$((nodes + 1))
             move_rate=576KiB # The moves then last for most of the faults.
             random_of 3 5; [ "$nodes" != 5 ] || replicas=$REPLY ;;
-        lasting | rollout | full) nodes=3 hosts=3 ;;
+        lasting | rollout | full | starve | upgrade) nodes=3 hosts=3 ;;
         reboot) nodes=3 hosts=3 stores=1 wal_retention_mib=4 ;;
         resize) nodes=3 hosts=5 ;;
         wipe) random_of 3 3 4; nodes=${requested_nodes:-$REPLY} hosts=$nodes ;;

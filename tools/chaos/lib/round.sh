@@ -46,6 +46,7 @@ run_under_load() {
     [ -n "$is_stuck" ] || await 15 "the replicas to converge" has_converged
     [ -n "$is_stuck" ] || check_eventual
     [ -z "$transactions" ] || check_transactions
+    [ -n "$is_stuck" ] || [ "$scenario" != upgrade ] || check_progress_after_upgrade
     check_processes
     check_histories
 }
@@ -69,7 +70,7 @@ run_round() {
     begin_round "$scenario-$round_seed"
     [ -n "$json" ] || say "$scenario round $1: seed $round_seed: $nodes nodes, stores $stores, replicas $replicas," \
         "$io_backend, ${disks:+$fs, }memtables $memtable_mib MiB, replace after $replace_after"
-    ! cluster_up || run_under_load
+    ! bin=$load_bin cluster_up || run_under_load
     cluster_down
     if panics=$(cd "$dir" && grep -l -E 'panicked at|a panic in thread' ./*.log); then
         record "finding: a panic in $(xargs <<<"$panics")"

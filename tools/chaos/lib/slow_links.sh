@@ -44,6 +44,7 @@ run_slow_links() {
     for i in $(all_hosts); do
         printf '%s\n' "seeds = [\"h1:7400\"]" "data_dir = \"$dir/h$i\"" 'listen = "0.0.0.0:7400"' 'insecure = true' \
             "name = \"h$i\"" "advertise = \"h$i:7400\"" 'cores = 1' 'pin = "none"' >"$dir/h$i.toml"
+        node_install "$i" "$bin"
         node_join "$i"
     done
     kvctl cluster init --nodes 3 --shards 16 >/dev/null && kvctl put small 1 >/dev/null || return 1
