@@ -123,6 +123,13 @@ impl Routes {
         self.by_shard.insert(shard, Guess { route: Route { relay, ..route }, asked_ns: None, doubts_relay });
     }
 
+    /// Records an abort from `store`. It answers an inquiry, so the route works, but it proves no leadership.
+    pub fn on_abort(&mut self, shard: ShardId, store: StoreId) {
+        if let Some(guess) = self.by_shard.get_mut(&shard).filter(|guess| guess.route.store == store) {
+            guess.asked_ns = None;
+        }
+    }
+
     /// Records that `store` does not lead `shard`, and the `leader` that it has named.
     pub fn on_redirect(&mut self, shard: ShardId, store: StoreId, leader: Option<StoreId>) {
         let Some(guess) = self.by_shard.get_mut(&shard) else { return };
