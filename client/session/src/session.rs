@@ -383,7 +383,7 @@ impl Session {
         self.queries.on_connection_change(now);
         self.calls.diagnosis.on_open(&conn.dialed);
         (conn.open, conn.last_received_ns, conn.hello) = (true, now.boot_ns, Some(Box::new(*hello)));
-        conn.clock.received_ns = now.boot_ns;
+        conn.clock = eventual::ConnClock::new(now, conn.dialed_ns, hello.time_ms);
         let handshake_ns = now.boot_ns.saturating_sub(conn.dialed_ns);
         conn.timeout_ns =
             handshake_ns.saturating_mul(2).min(CONNECT_FACTOR_MAX * self.config.attempt_timeout_ms * 1_000_000);

@@ -1,7 +1,8 @@
 //! The measured time of a commit, which the timeouts of all protocols above Raft follow.
 //!
 //! A timeout that gives up work must exceed the time that the work needs, or a slow cluster never finishes any. Each
-//! such timeout is therefore a [`Timeout`]: a number of commits, and a minimum that absorbs the noise of a fast cluster.
+//! such timeout is therefore a [`Timeout`]: a number of commits, and a minimum that absorbs the noise of a fast
+//! cluster.
 
 /// The cap on a measurement, ns. A disk that hangs must not make a timeout endless.
 const COMMIT_NS_MAX: u64 = 5_000_000_000;

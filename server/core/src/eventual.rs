@@ -15,11 +15,13 @@ mod hints;
 mod journal;
 mod merkle;
 mod object;
+mod precedence;
 mod replica;
 mod step;
 
 pub use hints::Hints;
 pub use journal::Journal;
 pub use object::{apply, merge};
+pub use precedence::Precedence;
 pub use replica::{ClientRequest, Input, Replica};
 pub use step::{Action, Answer, Coordinated, Counters, Effects, Local, Peers, Rows, Scan, ScanPurpose, Step};

@@ -82,8 +82,8 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let usable_cpus = affinity::usable_cpus(&allowed);
     // A new directory records its store count for good, so a first start must not fail at the port afterwards. An
     // existing directory is opened first, because its lock explains a second start better than the port does.
-    let is_new = !DataDir::exists(&config.data_dir);
-    let early_listener = is_new.then(|| listen(config.listen, BIND_TIMEOUT)).transpose()?;
+    let early_listener =
+        (!DataDir::exists(&config.data_dir)).then(|| listen(config.listen, BIND_TIMEOUT)).transpose()?;
     let (mut dir, store_limits, memory) = open_within_budget(&config, usable_cpus, runtime.handle(), is_embedded)?;
     let stores = config.stores.unwrap_or(dir.identity().stores);
     let limits = plan::limits(open_files, stores).within(store_limits.buffer_bytes);

@@ -1,8 +1,8 @@
 //! The watchdog, which finds cores whose event loop has stopped. It decides `/livez`, and feeds systemd's watchdog.
 //!
 //! The main thread keeps a message in each core's mailbox. A core that takes none is *stalled*. A restart cannot help a
-//! core that only lacks CPU time, so the time for which its thread waits for a CPU does not count. A core is *hung* once
-//! its thread has slept or computed for [`HANG_TIME`] without taking a message.
+//! core that only lacks CPU time, so the time for which its thread waits for a CPU does not count. A core is *hung*
+//! once its thread has slept or computed for [`HANG_TIME`] without taking a message.
 
 use crate::host::core_thread::{CoreMessage, Mailbox};
 use crate::systemd::Systemd;

@@ -140,7 +140,7 @@ pub fn request_seeds() -> Vec<Vec<u8>> {
     });
     let found = OpResult::Found(objects()[0].1.to_bytes());
     let results = vec![OpResult::Absent, found, OpResult::Written(DOTS[0]), OpResult::Failed(Status::BadContext)];
-    let reply = Reply { header: status_header(), copies: 2, quorum: 2, now_ms: 1, results };
+    let reply = Reply { header: status_header(), copies: 2, quorum: 2, now_ms: 1, results, timestamp: None };
     requests.into_iter().chain([encoded(|out| reply.encode(out))]).collect()
 }
 

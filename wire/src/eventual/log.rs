@@ -44,7 +44,7 @@ pub struct ReplicaState {
     pub has_lost_data: bool,
     /// The replica reflects every write that this vector covers, on any key.
     pub seen: VersionVector,
-    /// At least the timestamp of every deletion that has won here. A write after its purge must still win against it.
+    /// The highest timestamp of any deletion that has won here, up to the present. An older retry may have missed it.
     pub timestamp: u64,
     /// The number of objects, including tombstones.
     pub objects: u64,

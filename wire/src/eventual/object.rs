@@ -81,6 +81,18 @@ impl ObjectKey {
     }
 }
 
+/// Returns the lowest [timestamp](Item::timestamp) of the Unix time `ms`.
+#[inline]
+pub fn timestamp_at(ms: u64) -> u64 {
+    ms.saturating_mul(1 << 16)
+}
+
+/// Returns the Unix time of a [timestamp](Item::timestamp), in ms.
+#[inline]
+pub fn ms_of(timestamp: u64) -> u64 {
+    timestamp >> 16
+}
+
 /// What is left of one write.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Item {

@@ -84,22 +84,67 @@ pub struct Attempt {
     pub id: u64,
     /// Up to [`CANCELS_MAX`] unanswered attempts of the same client, which this update repeats or replaces.
     pub cancels: Vec<u64>,
+    /// The place of the update in time. Either all attempts of a request have one, or none has (before version 12).
+    pub stamp: Option<Stamp>,
+}
+
+/// The facts that let a retry take the place of its first attempt. An attempt that was refused does not count.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stamp {
+    /// For [`Resolve::Lww`]: the client's estimate of the first coordinator's time when the first attempt left, as a
+    /// [timestamp](super::object::Item::timestamp). It is 0 if the client has no estimate.
+    pub timestamp: u64,
+    /// The time since the first attempt left. It is 0 for that attempt, and at least 1 for a retry.
+    pub age_ms: u64,
+    /// The number of IDs at the start of [`Attempt::cancels`] that name attempts of this same update.
+    pub repeats: u8,
+}
+
+impl Attempt {
+    /// Returns the IDs of the earlier attempts of the same update.
+    #[inline]
+    pub fn repeated(&self) -> &[u64] {
+        let repeats = self.stamp.map_or(0, |stamp| usize::from(stamp.repeats));
+        &self.cancels[..repeats.min(self.cancels.len())]
+    }
+}
+
+impl Stamp {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u64(self.timestamp);
+        varint::put(self.age_ms, out);
+        out.put_u8(self.repeats);
+    }
+
+    fn decode(r: &mut Reader) -> Result<Stamp, WireError> {
+        Ok(Stamp { timestamp: r.u64()?, age_ms: varint::get(r)?, repeats: r.u8()? })
+    }
 }
 
 impl Attempts {
+    /// Returns whether the attempts have stamps.
+    pub fn has_stamps(&self) -> bool {
+        self.each.first().is_some_and(|attempt| attempt.stamp.is_some())
+    }
+
     fn encode(&self, out: &mut Vec<u8>) {
         [self.sent_ms, self.expiry_ms].into_iter().for_each(|ms| varint::put(ms, out));
         for attempt in &self.each {
             out.put_u64(attempt.id);
             varint::put_list(&attempt.cancels, out, |id, out| out.put_u64(*id));
+            debug_assert_eq!(attempt.stamp.is_some(), self.has_stamps());
+            attempt.stamp.iter().for_each(|stamp| stamp.encode(out));
         }
     }
 
-    fn decode(r: &mut Reader, count: usize) -> Result<Attempts, WireError> {
+    fn decode(r: &mut Reader, count: usize, has_stamps: bool) -> Result<Attempts, WireError> {
         let (sent_ms, expiry_ms) = (varint::get(r)?, varint::get(r)?);
         let mut each = Vec::with_capacity(count);
         for _ in 0..count {
-            each.push(Attempt { id: r.u64()?, cancels: varint::get_list(r, ("cancels", CANCELS_MAX), Reader::u64)? });
+            let id = r.u64()?;
+            let cancels = varint::get_list(r, ("cancels", CANCELS_MAX), Reader::u64)?;
+            let stamp = has_stamps.then(|| Stamp::decode(r)).transpose()?;
+            each.push(Attempt { id, cancels, stamp });
         }
         Ok(Attempts { sent_ms, expiry_ms, each })
     }
@@ -131,6 +176,8 @@ pub struct Reply {
     pub now_ms: u64,
     /// One result per operation.
     pub results: Vec<OpResult>,
+    /// For last-writer-wins updates with stamps: the highest timestamp of their keys, apart from those of wrong clocks.
+    pub timestamp: Option<u64>,
 }
 
 impl Update {
@@ -232,6 +279,7 @@ impl Request {
         let kind = match self.operations {
             Operations::Get(_) => 1,
             Operations::Inspect(_) => 2,
+            Operations::Update(_) if self.attempts.as_ref().is_some_and(Attempts::has_stamps) => 6,
             Operations::Update(_) if self.attempts.is_some() => 5,
             Operations::Update(_) => 3,
             Operations::Scan(_) => 4,
@@ -247,7 +295,7 @@ impl Request {
             varint::put_bytes(key, out);
             update.into_iter().for_each(|update| update.encode(out));
         }
-        self.attempts.iter().filter(|_| kind == 5).for_each(|attempts| attempts.encode(out));
+        self.attempts.iter().filter(|_| kind >= 5).for_each(|attempts| attempts.encode(out));
     }
 
     /// Decodes a request.
@@ -261,12 +309,12 @@ impl Request {
         let operations = match kind {
             1 => Operations::Get(decode_operations(&mut r, decode_key)?),
             2 => Operations::Inspect(decode_operations(&mut r, decode_key)?),
-            3 | 5 => Operations::Update(decode_operations(&mut r, |r| Ok((decode_key(r)?, Update::decode(r)?)))?),
+            3 | 5 | 6 => Operations::Update(decode_operations(&mut r, |r| Ok((decode_key(r)?, Update::decode(r)?)))?),
             4 => Operations::Scan(Box::new(PageRequest::decode(&mut r)?)),
             got => return Err(WireError::InvalidValue { what: "kind of request", got: got.into() }),
         };
         let attempts = match &operations {
-            Operations::Update(updates) if kind == 5 => Some(Attempts::decode(&mut r, updates.len())?),
+            Operations::Update(updates) if kind >= 5 => Some(Attempts::decode(&mut r, updates.len(), kind == 6)?),
             _ => None,
         };
         r.finish()?;
@@ -310,6 +358,7 @@ impl Reply {
                 OpResult::Failed(status) => out.put(&[4, *status as u8]),
             }
         }
+        self.timestamp.into_iter().for_each(|timestamp| out.put_u64(timestamp));
     }
 
     /// Decodes a reply, without validating its objects.
@@ -331,7 +380,8 @@ impl Reply {
                 got => return Err(WireError::InvalidValue { what: "result", got: got.into() }),
             });
         }
+        let timestamp = (r.remaining() > 0).then(|| r.u64()).transpose()?;
         r.finish()?;
-        Ok(Reply { header, copies, quorum, now_ms, results })
+        Ok(Reply { header, copies, quorum, now_ms, results, timestamp })
     }
 }

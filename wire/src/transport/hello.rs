@@ -156,6 +156,8 @@ pub struct Hello {
     /// In a store's reply: the [fingerprint](Address::fingerprint) of the address that the store
     /// advertises, if its map has that address. Otherwise 0.
     pub address: u32,
+    /// In a store's reply to a client of version 12 or higher: the store's steady time in Unix ms. Otherwise 0.
+    pub time_ms: u64,
 }
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -177,7 +179,8 @@ struct HelloLayout {
     epoch: U64,
     token: [u8; 32],
     address: U32,
-    zero: [u8; 24],
+    time_ms: U64,
+    zero: [u8; 16],
     crc: U32,
 }
 const _: () = assert!(size_of::<HelloLayout>() == HELLO_BYTES);
@@ -197,6 +200,7 @@ impl Hello {
             epoch: 0,
             token: None,
             address: 0,
+            time_ms: 0,
         }
     }
 
@@ -219,7 +223,8 @@ impl Hello {
             epoch: U64::new(self.epoch),
             token: self.token.filter(|_| self.status == HandshakeStatus::None).map_or([0; 32], Token::to_bytes),
             address: U32::new(self.address),
-            zero: [0; 24],
+            time_ms: U64::new(self.time_ms),
+            zero: [0; 16],
             crc: U32::new(0),
         };
         layout.crc = U32::new(crate::checksum(&layout.as_bytes()[..CRC_OFFSET]));
@@ -288,6 +293,7 @@ impl Hello {
             epoch: layout.epoch.get(),
             token: (layout.token != [0; 32]).then(|| Token::from_bytes(layout.token)),
             address: layout.address.get(),
+            time_ms: layout.time_ms.get(),
         })
     }
 

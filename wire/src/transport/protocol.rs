@@ -62,12 +62,16 @@ pub enum Feature {
     Transactions,
     /// The size limits of keyspaces, which add a command, a kind of operation, and a part of the cluster map.
     SizeLimits,
+    /// The stamps of eventual updates, which add a kind of request, a status, and a time in a store's hello. Only the
+    /// version of a client's connection matters, because the objects stay as they are.
+    UpdateStamps,
 }
 
 impl Feature {
     /// Returns the active version from which the cluster uses the feature.
     pub const fn version(self) -> u16 {
         match self {
+            Feature::UpdateStamps => 12,
             Feature::SizeLimits => 11,
             Feature::BackupTime | Feature::LeaderEviction | Feature::ReadSnapshots | Feature::Transactions => 11,
         }

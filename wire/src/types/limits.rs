@@ -1,7 +1,7 @@
 //! Limits and constants of the protocol. `wire/PROTOCOL.md` states the same values.
 
 /// The highest protocol version that this build supports.
-pub const VERSION: u16 = 11;
+pub const VERSION: u16 = 12;
 /// The lowest protocol version that this build supports.
 pub const VERSION_MIN: u16 = 10;
 /// The lowest version of a stored cluster map that this build reads. Such a map counts as one of [`VERSION_MIN`].
@@ -83,6 +83,8 @@ pub const GRANTS_MAX: usize = 32;
 pub const TRUST_BYTES_MAX: usize = 32 << 10;
 /// Maximum time from the sending of an eventual update other than an increment to its expiry, in ms.
 pub const ATTEMPT_MS_MAX: u64 = 10_000;
+/// Maximum difference between the steady clocks of two nodes with which a retry keeps its rank, in ms.
+pub const CLOCK_SKEW_MS_MAX: u64 = 2_000;
 /// Maximum number of earlier attempts that one eventual update cancels.
 pub const CANCELS_MAX: usize = 64;
 /// Number of cancellation markers of one key beyond which a write adds none.

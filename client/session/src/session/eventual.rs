@@ -19,12 +19,13 @@ use crate::call::table::{CallTable, CallTimes, Payload};
 use crate::call::{CallId, Completion};
 use crate::error::{Cause, Error};
 pub(crate) use attempts::ConnClock;
-use attempts::Unanswered;
+use attempts::{StampClock, Unanswered};
 use owners::{Owners, Route};
 use queue::{Queue, QueuedOp};
 pub(super) use requests::EventualBatch;
 use ringkv_wire::access::Right;
-use ringkv_wire::ids::ShardId;
+use ringkv_wire::eventual::request::Attempt;
+use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::status::{Outcome, Status};
 use std::collections::BTreeMap;
 
@@ -37,6 +38,7 @@ pub(super) struct Eventual {
     unrouted: Vec<(QueuedOp, Route)>,
     owners: Owners,
     unanswered: Unanswered,
+    stamps: StampClock,
     /// The number of calls so far.
     submitted: u64,
     /// Counts the polls with waiting operations, to rotate the queue that sends first.
@@ -60,6 +62,16 @@ impl Eventual {
     pub fn purge(&mut self, calls: &mut CallTable) {
         self.unrouted.retain(|(op, _)| calls.progress(op.call, 0).is_some());
         self.queues.values_mut().for_each(|queue| queue.ops.retain(|op| calls.progress(op.call, 0).is_some()));
+    }
+
+    /// Returns the attempt with which `op` leaves on the connection of `clock`, in the request with `salt`.
+    fn begin_attempt(&mut self, now: Now, op: &mut QueuedOp, clock: &ConnClock, salt: u64) -> Attempt {
+        let Some(subject) = op.subject else { return Attempt::default() };
+        if !op.first.is_unanswered {
+            op.first.timestamp = self.stamps.next(now, clock);
+            op.first.sent_ns = now.boot_ns;
+        }
+        self.unanswered.attempt(subject, op.number, salt, clock.takes_stamps.then(|| op.first.stamp(now)))
     }
 
     fn wake_at(&mut self, at_ns: u64) {

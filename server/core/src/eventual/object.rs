@@ -3,6 +3,7 @@
 //! Siblings follow Preguiça et al., "Dotted Version Vectors" (2010), §5. Sets follow Bieniusa et al., "An Optimized
 //! Conflict-free Replicated Set" (2012). Timestamps follow Kulkarni et al., "Logical Physical Clocks" (2014).
 
+use super::Precedence;
 use bytes::Bytes;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::{Dot, VersionVector};
@@ -30,7 +31,7 @@ const ITEM_OVERHEAD_BYTES: usize = 16;
 ///     let (dot, update) = (Dot { actor: Actor(actor), counter: 1 }, Update::Replace(Some(value.into()),
 /// Context::none()));
 ///     let empty = Object::new(Resolve::Siblings);
-///     apply(&empty, (&update, &Default::default()), (dot, 0, 0), &VersionVector::EMPTY).unwrap()
+///     apply(&empty, (&update, &Default::default()), dot, Default::default(), &VersionVector::EMPTY).unwrap()
 /// };
 /// let (merged, _) = merge(Some(&cart(1, "milk")), &cart(2, "eggs"), &VersionVector::EMPTY);
 /// assert_eq!(merged.unwrap().values(), ["eggs", "milk"]);
@@ -82,9 +83,9 @@ fn add_markers(object: &mut Object, markers: impl Iterator<Item = Marker>) {
     object.items = items;
 }
 
-/// Returns `object` after `update`, as the write `dot` with `timestamp`, on a replica that reflects `seen`.
+/// Returns `object` after `update`, as the write `dot` with `precedence`, on a replica that reflects `seen`.
 ///
-/// The update must fit the object's type, and `dot` must be the next one of its actor. A TTL counts from `now_ms`.
+/// The update must fit the object's type, and `dot` must be the next one of its actor.
 ///
 /// # Errors
 /// - [`Status::Expired`] if the client has cancelled the attempt.
@@ -95,7 +96,8 @@ fn add_markers(object: &mut Object, markers: impl Iterator<Item = Marker>) {
 pub fn apply(
     object: &Object,
     (update, attempt): (&Update, &Attempt),
-    (dot, timestamp, now_ms): (Dot, u64, u64),
+    dot: Dot,
+    precedence: Precedence,
     seen: &VersionVector,
 ) -> Result<Object, Status> {
     let mut next = object.clone();
@@ -113,13 +115,18 @@ pub fn apply(
         Update::Replace(value, context) => {
             next.items.retain(|item| !context.clock().covers(item.dot));
             next.clock.merge(context.clock());
-            value.as_ref().map(item)
+            value.as_ref().filter(|_| !precedence.is_removed).map(item)
         }
         Update::Assign(_) | Update::AssignWithTtl(..) => {
-            next.items.clear();
-            let expiry_ms = update.ttl_ms().and_then(|ttl_ms| now_ms.saturating_add(ttl_ms).try_into().ok());
-            Some(Item { dot, timestamp, value: update.value().cloned(), attempt: attempt.id, expiry_ms })
+            let Precedence { timestamp, keeps_from, start_ms, is_removed } = precedence;
+            next.items
+                .retain(|item| item.attempt != attempt.id && keeps_from.is_some_and(|from| item.timestamp >= from));
+            let expiry_ms = update.ttl_ms().and_then(|ttl_ms| start_ms.saturating_add(ttl_ms).try_into().ok());
+            let own = Item { dot, timestamp, value: update.value().cloned(), attempt: attempt.id, expiry_ms };
+            // Two retried deletes could otherwise cancel all tombstones of the key.
+            (!is_removed || own.value.is_none()).then_some(own)
         }
+        Update::Add(_) if precedence.is_removed => None,
         Update::Add(element) => {
             next.items.retain(|item| item.value.as_ref() != Some(element));
             Some(item(element))
@@ -152,7 +159,9 @@ pub fn apply(
         next.items.insert(next.items.partition_point(|item| item.dot < dot), added);
     }
     let has_too_many = matches!(update, Update::Replace(..)) && next.items.len() > SIBLINGS_MAX.max(object.items.len());
-    if has_too_many || size(&next) > OBJECT_BYTES_MAX.max(size(object)) { Err(Status::ObjectFull) } else { Ok(next) }
+    // The losing values of last-writer-wins go with a later write, so they must not prevent one.
+    let is_too_large = next.resolve != Resolve::Lww && size(&next) > OBJECT_BYTES_MAX.max(size(object));
+    if has_too_many || is_too_large { Err(Status::ObjectFull) } else { Ok(next) }
 }
 
 fn size(object: &Object) -> usize {

@@ -2,6 +2,7 @@
 //!
 //! - `write` and `read` coordinate client requests, and `quorum` counts the replicas that have answered.
 //! - `markers` refuses late updates, and decides when a cancellation can be forgotten.
+//! - `removed` keeps a retry from bringing back a removed sibling or element.
 //! - `scan` returns all objects to a client, page by page.
 //! - `objects` stores and merges objects.
 //! - `damage` finds and records lost data, and salvages what is left.
@@ -18,6 +19,7 @@ mod pull;
 mod purge;
 mod quorum;
 mod read;
+mod removed;
 mod scan;
 mod source;
 mod write;
@@ -28,6 +30,7 @@ use self::membership::Membership;
 use self::pull::Puller;
 use self::purge::Purge;
 use self::read::PendingRead;
+use self::removed::Removed;
 use self::scan::PendingPage;
 use self::source::Source;
 use self::write::PendingWrite;
@@ -51,7 +54,8 @@ use std::ops::Range;
 
 /// Interval at which waiting requests are checked for resends and timeouts, ns.
 const REQUEST_TICK_NS: u64 = 20_000_000;
-/// The wait for a quorum on a slow cluster. A write needs two WAL writes in a row, and each may wait for an earlier one.
+/// The wait for a quorum on a slow cluster. A write needs two WAL writes in a row, and each may wait for an earlier
+/// one.
 const QUORUM_WAIT_COMMITS: u64 = 6;
 
 /// A client's request with the keys that it needs.
@@ -166,6 +170,7 @@ pub struct Replica<T> {
     source: Source,
     purge: Purge,
     markers: Markers,
+    removed: Removed,
     expiries: Expiries,
     /// The change of each keyspace's keys and objects since the recovery, bytes.
     growth: BTreeMap<KeyspaceId, i64>,
@@ -208,6 +213,7 @@ impl<T> Replica<T> {
             source: Source::default(),
             purge,
             markers: Markers::default(),
+            removed: Removed::default(),
             expiries: Expiries::default(),
             growth: BTreeMap::new(),
         }

@@ -103,6 +103,7 @@ pub struct Answer {
     pub copies: u8,
     pub quorum: u8,
     pub results: Vec<OpResult>,
+    pub timestamp: Option<u64>,
 }
 
 /// A request for the first rows of some key ranges.
@@ -156,6 +157,8 @@ pub struct Coordinated {
     pub before: Option<Object>,
     /// The object after it.
     pub after: Object,
+    /// The coordinator's steady time in Unix ms.
+    pub now_ms: u64,
 }
 
 macro_rules! counters {

@@ -187,7 +187,7 @@ fn values_json(object: &Object) -> Vec<Value> {
 
 /// Returns the wall-clock part of an item's hybrid timestamp, in Unix ms.
 fn timestamp_ms(item: &Item) -> u64 {
-    item.timestamp >> 16
+    ringkv_wire::eventual::object::ms_of(item.timestamp)
 }
 
 fn item_text(object: &Object, item: &Item) -> String {

@@ -15,7 +15,8 @@
 //! |---|---|---|
 //! | `Dot reused` | every write and restart | An actor belongs to one replica, and its counters rise. Only a dot that was neither durable nor sent may return. |
 //! | `Extra write` | every write and call | A call with this very update and context explains the write. An increment counts at most once, and a call that failed as *not applied* never does. |
-//! | `Wrong write` | every write | The result replaces exactly what the update covers. A timestamp exceeds all that the coordinator reflects on the key. |
+//! | `Wrong write` | every write | The result replaces exactly what the update covers. A first attempt's timestamp exceeds all that the coordinator reflects on the key, and follows no other key's wrong clock. |
+//! | `Late attempt` | every write, and at the end | A retry has no higher timestamp than its earlier attempts, and replaces or undoes no later write. A first attempt keeps the newest write since its stamp. No cancelled item remains. |
 //! | `Unwritten value` | every log entry and read | Each item equals a write of its key. |
 //! | `Dropped write`, `Seen ahead` | every log entry, read and pull | An item is absent only if a reflected write supersedes it. A replica reports only its durable `seen`. |
 //! | `Resurrection` | every log entry and read | No superseded item is present, and none returns to a replica that has dropped it. |
@@ -43,6 +44,7 @@ mod hooks;
 mod lifecycle;
 mod messages;
 mod replica;
+mod retries;
 mod write_set;
 mod writes;
 

@@ -1,6 +1,130 @@
 //! Every case in which the simulator demands less than its usual guarantees, or withholds a fault.
 //!
-//! A failing seed is never fixed by adding one. Each has a counter, and a line in `docs/limitations.md`.
+//! A failing seed is never fixed by adding one. An [`Excuse`] also has a counter, and a line in `docs/limitations.md`.
+//! "Gap" marks an item that no limitation of the product justifies: the simulator lacks that check or fault.
+//!
+//! # Excuses
+//!
+//! - Any call, digest or admin command may fail during the random faults, which may leave no majority. Gap: this also
+//!   holds in a run without faults (`workload/history.rs`, `faults/operator.rs`, `sim/recovery.rs`).
+//! - Gap: no lock, bounded read, merged scan or final read of a counter has to succeed. Only their results are checked
+//!   (`workload/lock.rs`, `workload/stale_reads.rs`, `workload/scan.rs`, `workload/eventual/scan.rs`,
+//!   `workload/counters.rs`).
+//! - A closure may end with 4 conflicts, because transactions are optimistic. Gap: a final audit that has a conflict
+//!   passes without a check (`workload/transactions.rs`, `workload/transactions/lists.rs`).
+//! - A snapshot may lose its pins, because they end with their process or lease. Gap: no such cause is required
+//!   (`workload/snapshot.rs`).
+//! - A split or a new keyspace may be refused, for example on a full disk. Gap: the reason is not checked
+//!   (`faults/operator/split.rs`, `faults/schema.rs`).
+//! - The put after the faults may be repeated for 10 s, because a clock jump can invalidate its expiry. The last write
+//!   for the watches may fail, since that put has tested availability (`sim/recovery.rs`).
+//! - A watch may end once its retention is over or was turned off, because its records are gone (`workload/watch.rs`).
+//! - Outside the fault model, leases and bounded reads are off, and the cluster need not recover. Clock rates may be
+//!   wrong, and a majority may be lost (`plan.rs`, `sim.rs`).
+//! - A canary may discard violations, so that it reaches its checker. A run that is stopped early has no final checks,
+//!   and one with a static map has no moves to settle (`checker.rs`, `sim.rs`, `sim/recovery.rs`).
+//! - During lasting faults, a shard has 30 s to adapt, and then needs one success in 10 s, because detection takes
+//!   time. Its term may rise by 1 for leader balancing, and freely during a move (`sim/lasting.rs`).
+//! - Gap: during lasting faults, no move, split, repair, verification or watch has to make progress. The admin command
+//!   avoids faulty nodes, because the simulated operator would pick one that hangs again and again (`sim/lasting.rs`).
+//! - The status need not name the ends of a single faulty link, because nothing may need that link (`sim/lasting.rs`).
+//! - With wrong clocks, a retry may outrank its first attempt, and a write may lose against a purged delete. A first
+//!   attempt keeps 1 later write and a retry 2, which bounds an object. Gap: only a script requires that the retry of a
+//!   removed sibling or element adds nothing (`checker/eventual/retries.rs`, `checker/eventual/writes.rs`).
+//! - The status need not name a node if all nodes are slow, if it hosts no probed shard, or if its filter has dropped
+//!   nothing, because it does not stand out. Gap: it may also name sound nodes (`sim/lasting.rs`).
+//! - An eventual shard without a working majority is not probed, because it has no read quorum (`sim/lasting.rs`).
+//! - [`Excuse::WrongClocks`]: after a start with a wrong clock or a step of 1 s, log time, TTLs and the order of lock
+//!   waiters are not compared with real time. A cluster cannot tell downtime from a wrong clock. Gap: one node
+//!   suffices, for the rest of the run (`faults/clock.rs`, `world/cluster/process.rs`, `workload/lock.rs`).
+//! - Log time may lag by 500 ms and lead by 2 s, and a store's time may be off by 2 s after a clock fault. Clocks have
+//!   offsets, and a store takes small steps (`checker/calls/replies.rs`, `checker.rs`).
+//! - The status may keep reporting wrong clocks, because nothing corrects them (`sim/lasting.rs`, `sim/accidents.rs`).
+//! - A lock waiter may be overtaken after a change of leader or 1.8 s after its query, because the leader keeps the
+//!   queue in memory and drops silent waiters (`workload/lock.rs`).
+//! - Reads at the level `Any` and stale pins may be of any age and ignore locks. A merged scan may miss a key that was
+//!   absent for a moment. They promise no more (`checker/calls/replies.rs`, `checker/calls/snapshots.rs`,
+//!   `checker/calls/scans.rs`).
+//! - A page may be empty after a split, and short in a run with large values, because both end it early
+//!   (`checker/calls/scans.rs`, `workload/scan.rs`).
+//! - [`Excuse::CorruptDirectory`]: a directory with a corrupt WAL or manifest may lose votes and entries, and counts as
+//!   durable in each majority, because its contents are unknown. With corrupt map files, a store may use an older map
+//!   until it opens a replica (`checker/raft/durability.rs`, `checker/raft/persist_before_send.rs`, `checker/maps.rs`).
+//! - [`Excuse::CorruptTables`]: the eventual replicas and hints of a store with a corrupt table may lose writes, and
+//!   their audit may fail to read. The final calls need only one owner, because a replica may leave at any read
+//!   (`checker/eventual/audit.rs`, `checker/eventual/entries.rs`, `checker/eventual/hints.rs`, `sim/eventual.rs`).
+//! - A corrupt store may fail or ask for a reset. Its stray tables, and a corrupt replica's parts, are not checked,
+//!   because its files may be unreadable (`world/cluster.rs`, `checker/settled.rs`, `checker/calls/transactions.rs`).
+//! - Gap: a store counts as corrupt until its reset, even after a repair of its tables. After lost or misdirected I/O,
+//!   all stores of the node do so until it is wiped (`world/cluster/damage.rs`).
+//! - A store may fail and reopen after a disk error. Gap: one error excuses all stores for the rest of the run
+//!   (`faults/disk.rs`, `world/cluster.rs`).
+//! - [`Excuse::LostNode`]: an eventual write that only a wiped or forcibly removed node holds may be lost. A tombstone
+//!   that names a lost write may stay, because no `seen` can cover it (`checker/eventual/audit.rs`).
+//! - A damaged replica or a newcomer may be deleted with the last copy of a write, and a damaged leaver need not hand
+//!   over all writes, because a fault has destroyed their source (`checker/eventual/lifecycle.rs`).
+//! - Quorums need not overlap for a write that is not strict, because hints may have counted. The same holds after a
+//!   replica has left without a hand-over (`checker/eventual/calls.rs`, `checker/eventual/lifecycle.rs`).
+//! - An unlisted replica, or a coordinator with an old map, may return a value whose tombstone is purged. The owners
+//!   purge without regard to unlisted replicas (`checker/eventual/calls.rs`, `checker/eventual/entries.rs`).
+//! - An eventual update other than an increment may run once per attempt, because no session table exists. Abandoned
+//!   attempts must be gone only at the end (`checker/eventual/writes.rs`, `checker/eventual/audit.rs`).
+//! - The keys of a dropped keyspace are left out of digests and eventual checks, because each store purges them at its
+//!   own time (`checker/raft/digests.rs`, `checker/eventual.rs`).
+//! - Resource bounds are sampled once per second, with slack for the work in flight. A WAL is bounded only when idle,
+//!   because it grows for lagging followers (`checker/bounds.rs`, `world/cluster.rs`).
+//! - Gap: a graceful shutdown need not end. The node is killed after 3 s (`world/cluster.rs`).
+//! - The checker does not follow an accident, because it knows only one history. Only the status, the digests and the
+//!   writes with a full quorum are checked (`sim/accidents.rs`, `sim/accidents/ledger.rs`).
+//! - An unwitnessed rollback, a recovery and a fork may lose recent writes and tear their transactions, because the
+//!   remaining disks lack them. A recovery may lose the shards that it reports, and end degraded (`sim/accidents.rs`).
+//! - A copy behind a partition, or of a node without replicas, need not be refused, because it meets no peer that knows
+//!   the original (`sim/accidents.rs`).
+//! - Gossip may suspect any node, because datagrams get lost. It may declare a paused, separated or readdressed node
+//!   down. A view that was right once is not checked again, to save time (`gossip/checker.rs`, `gossip/scenario.rs`).
+//!
+//! # Restrictions of the faults
+//!
+//! - A seed has only some kinds of faults, so that none masks the others. Splits, added stores, eventual keyspaces,
+//!   slow links and lasting faults need an option, which keeps the meaning of a seed stable (`plan.rs`).
+//! - A run has 3 to 5 founders, up to 4 clients and 256 calls in flight, and the operator splits up to 32 shards. An
+//!   eventual run has only plain strong calls. This saves CPU time (`plan.rs`, `workload.rs`,
+//!   `faults/operator/split.rs`).
+//! - Most random faults last at most 15 s, and all but clock errors and damage end with the workload, so that recovery
+//!   has a deadline (`faults.rs`, `faults/net.rs`, `faults/disk.rs`).
+//! - [`Excuse::DamageWithheld`]: damaged nodes stay a minority, and each eventual shard keeps an intact owner, because
+//!   repair needs an intact replica. With membership faults the limit is one node, because the replica count may fall
+//!   to 3. A node is damaged only after all its stores have opened (`world/cluster/damage.rs`).
+//! - [`Excuse::FragilePool`]: no node is damaged while the default pool has fewer than 3 replicas or an eventual pool
+//!   has 1, because such a pool cannot repair itself (`faults/schema.rs`, `faults/eventual.rs`).
+//! - Only the I/O of tables and manifests is lost or misdirected. A replica cannot detect the loss of its last WAL
+//!   batch (`faults/silent.rs`).
+//! - A node's own identity files are always durable, because the simulator only models them (`world/cluster/node.rs`).
+//! - A corrupt node gets no further store, because a pending fault could hit it unnoticed (`faults/node.rs`).
+//! - Node clocks drift by at most 9%, because leases need that, and client clocks by 5%. One wall clock is wrong, or
+//!   all by the same amount for up to 4 s, because log time follows the median. Gap: no client's clock jumps, and no
+//!   client is paused (`faults/clock.rs`, `workload/processes.rs`).
+//! - The operator keeps enough nodes for each pool, and runs one procedure per machine or setting, so that the cluster
+//!   can settle (`faults/operator.rs`, `faults/membership.rs`).
+//! - No fault hits the machines of the probes, which must reach every node. Seed names never change, so that clients
+//!   can find the cluster. Gap: the operator's links only get late requests (`workload/stale_read_probe.rs`,
+//!   `world/cluster/addresses.rs`, `faults/net.rs`).
+//! - Lasting faults leave each Raft shard a majority, without random stalls, because the shard must serve without
+//!   elections. They spare the clients' links, because no node forwards requests (`sim/lasting.rs`,
+//!   `faults/lasting.rs`).
+//! - Gap: lasting faults start on a settled cluster, take 1 min, and meet no random fault or operator. A node has only
+//!   one, and only this phase has packet filters and CPU starvation (`sim/lasting.rs`).
+//! - Gap: if all nodes are slow, then only in one way: up to 400 ms per link, 600 ms per disk operation, or 12% of the
+//!   CPU. The probes then write 1 byte, to spare the small memtables (`faults/lasting.rs`, `sim/lasting.rs`).
+//! - A run has one accident, on a healthy cluster, so that each loss has one cause. If a shard cannot lose a replica,
+//!   it is a recovery or a fork. Gap: a rollback comes at least 1 s after the writes that it undoes, and never on slow
+//!   disks (`sim/accidents.rs`).
+//! - Tasks take no time, and all stores of a node pause together, because one thread runs them in virtual time. The
+//!   real hosts, TLS, the node's join code and the client above its session do not run (`world/executor.rs`,
+//!   `world/host.rs`, `world/cluster/process.rs`, `workload/client.rs`).
+//! - All nodes run the same code and protocol version, unless a scripted test changes the version (`plan.rs`).
+//! - The gossip scenarios run one at a time, with exact clocks and delays of up to 1 s, so that each has its own
+//!   deadline (`gossip/scenario.rs`, `gossip/cluster.rs`).
 
 use super::Checker;
 

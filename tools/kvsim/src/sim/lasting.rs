@@ -2,8 +2,8 @@
 //!
 //! Every shard must serve within 30 s, and elections must then stop. The status, as `kvctl` computes it, must never be
 //! healthy during an outage, must name each faulty node, and must become healthy once the faults end.
-//! After those 30 s, a snapshot and an admin command must succeed, and each shard must keep committing transactions. The
-//! bound for each is [`OUTAGE_NS`], or [`SLOW_PROGRESS_NS`] if all nodes or a link between two leaders may be slow.
+//! After those 30 s, a snapshot and an admin command must succeed, and each shard must keep committing transactions.
+//! The bound for each is [`OUTAGE_NS`], or [`SLOW_PROGRESS_NS`] if all nodes or a link between two leaders may be slow.
 
 use super::{MS, Simulation};
 use crate::faults::lasting::LastingFault;

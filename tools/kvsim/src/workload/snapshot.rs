@@ -46,7 +46,6 @@ impl SnapshotReader {
         let handle = self.take(PinLevel::Snapshot, async |_| ()).await.map_err(problem)?;
         self.scan(&handle, ScanSpec::new(KeyRange::prefix("probe"))).await.map_err(problem)?;
         self.run_all(handle.releases(None)).await;
-        self.caller.history.checker().count("required_snapshots");
         Ok(())
     }
 

@@ -3,6 +3,8 @@
 mod anti_entropy;
 mod availability;
 mod expiry;
+mod links;
 mod owners;
 mod purge;
+mod retries;
 mod scans;

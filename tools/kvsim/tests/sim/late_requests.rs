@@ -35,7 +35,7 @@ fn delete(harness: &Harness, key: &EventualKey, resolve: Resolve) {
 }
 
 /// Returns the node to which `caller` sends its updates.
-fn coordinator(harness: &Harness, caller: &Caller, resolve: Resolve) -> NodeId {
+pub fn coordinator(harness: &Harness, caller: &Caller, resolve: Resolve) -> NodeId {
     let key = caller.eventual(harness.keyspace, "probe");
     let actor = harness
         .run(async move { key.update(put(resolve, "probe")).await })

@@ -238,6 +238,21 @@ fn write_between_the_cuts(setup: Setup) {
 }
 
 #[test]
+fn client_that_needs_longer_than_a_hold_succeeds_in_its_second_round() {
+    let harness = setup(1).start();
+    let caller = harness.caller.clone();
+    let exec = harness.cluster.exec.clone();
+    exec.spawn(exec.new_group(), async move {
+        while caller.put("k0", 10, CALL_MS).await {
+            caller.client.host().exec().sleep(50 * MS).await;
+        }
+    });
+    let reader = harness.snapshot_reader().timeout_ms(CALL_MS);
+    harness.run(async move { reader.take(PinLevel::Snapshot, async |_| exec.sleep(800 * MS).await).await }).unwrap();
+    assert_eq!(["holds", "holds_expired"].map(|name| harness.counter(name)), [2, 1]);
+}
+
+#[test]
 fn expired_hold_fails_its_round() {
     write_between_the_cuts(setup(2));
 }

@@ -9,6 +9,7 @@ use ringkv_wire::eventual::log::{Change, Changes, Checkpoint, Phase, ReplicaStat
 use ringkv_wire::eventual::object::{Item, Marker, Object, ObjectKey};
 use ringkv_wire::eventual::page::{ObjectPage, PageRequest};
 use ringkv_wire::eventual::peer::{Body, Message, Summary};
+use ringkv_wire::eventual::request::Stamp;
 use ringkv_wire::eventual::request::{Attempt, Attempts, OpResult, Operations, Reply, Request, Update};
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
 use ringkv_wire::ids::*;
@@ -145,12 +146,21 @@ fn requests() -> impl Iterator<Item = Sample> {
         Update::Increment(-2),
     ];
     let update = request(Operations::Update(updates.map(|update| ("a".into(), update)).into()));
-    let attempts = Some(Attempts { sent_ms: 1, expiry_ms: 2, each: vec![Attempt { id: 7, cancels: vec![6] }] });
+    let attempts =
+        Some(Attempts { sent_ms: 1, expiry_ms: 2, each: vec![Attempt { id: 7, cancels: vec![6], stamp: None }] });
     let retry = Request { attempts, ..request(Operations::Update(vec![("a".into(), Update::Assign(None))])) };
+    let mut stamped = retry.clone();
+    let stamp = Some(Stamp { timestamp: 9, age_ms: 300, repeats: 1 });
+    stamped.attempts.iter_mut().for_each(|attempts| attempts.each[0].stamp = stamp);
     let page = PageRequest { start: "ab".into(), limit: 7.try_into().ok(), owners_version: 9, ..Default::default() };
     let with_ttl = Update::AssignWithTtl("v".into(), 300);
     let requests = [
         ("retry", "REQUEST 05 00 00 01 0161 04 01 02 0700000000000000 01 0600000000000000", retry),
+        (
+            "stamped",
+            "REQUEST 06 00 00 01 0161 04 01 02 0700000000000000 01 0600000000000000 0900000000000000 ac02 01",
+            stamped,
+        ),
         ("get", "REQUEST 01 00 00 02 01 61 02 6263", request(Operations::Get(vec!["a".into(), "bc".into()]))),
         ("inspect", "REQUEST 02 00 00 01 01 61", request(Operations::Inspect(vec!["a".into()]))),
         ("scan", "REQUEST 04 00 00 02 6162 00000000 00 0700 09", request(Operations::Scan(Box::new(page)))),
@@ -174,6 +184,7 @@ fn reply() -> Sample {
         OpResult::Failed(Status::ObjectFull),
     ];
     let reply = Reply {
+        timestamp: None,
         header: status(Status::Underreplicated, ReadBasis::None, None),
         copies: 1,
         quorum: 2,

@@ -188,6 +188,7 @@ pub fn all() -> Vec<Sample> {
 fn connection() -> Vec<Sample> {
     let hello = Hello {
         address: 0,
+        time_ms: 0,
         versions: (10, 11),
         cluster: ClusterId(series(0x10)),
         role: Role::Store,

@@ -4,7 +4,7 @@
 //! the operations of one request, so an update waits while another request has an update of its key in flight. Reads
 //! and increments wait for nothing.
 
-use super::attempts::Subject;
+use super::attempts::{FirstAttempt, Subject};
 use crate::call::CallId;
 use crate::call::eventual::{EventualCall, EventualOp};
 use ringkv_wire::eventual::request::Update;
@@ -68,6 +68,7 @@ pub(super) struct QueuedOp {
     /// The key's bit in a [`KeySet`], if the operation must keep its order.
     pub bit: Option<u16>,
     pub subject: Option<Subject>,
+    pub first: FirstAttempt,
 }
 
 impl QueuedOp {
@@ -84,7 +85,8 @@ impl QueuedOp {
         let (settings, bytes) = (Settings { keyspace, kind, quorum, is_strict }, request.bytes());
         let hash = (kind == OpKind::Update).then(|| key_hash(keyspace, &request.key));
         let bit = hash.map(|hash| hash as u16 % (64 * KEY_SET_WORDS) as u16);
-        QueuedOp { call, number, settings, bytes, bit, subject: hash.and_then(|hash| Subject::of(request, hash)) }
+        let subject = hash.and_then(|hash| Subject::of(request, hash));
+        QueuedOp { call, number, settings, bytes, bit, subject, first: FirstAttempt::default() }
     }
 }
 

@@ -3,7 +3,6 @@
 //! Eventual shards have no session table, so a retry is a new write that cancels the unanswered one. An increment
 //! cannot be cancelled, and is therefore sent again only after a definite refusal.
 
-use super::attempts::ConnClock;
 use super::owners::Route;
 use super::queue::{OpKind, QueuedOp};
 use super::requests::EventualBatch;
@@ -18,7 +17,7 @@ use crate::session::retry::{Failover, backoff_ns, failover};
 use ringkv_wire::codec::{Reader, WireError};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::context::Context;
-use ringkv_wire::eventual::object::Object;
+use ringkv_wire::eventual::object::{Object, timestamp_at};
 use ringkv_wire::eventual::page::ObjectPage;
 use ringkv_wire::eventual::request::{OpResult, Reply};
 use ringkv_wire::frame::{Kind, Message};
@@ -39,7 +38,7 @@ fn decode(message: Message, batch: &EventualBatch, store: StoreId) -> Result<(Re
         Kind::EventualReply => Reply::decode(message.body)?,
         _ => {
             let (header, _) = StatusHeader::decode(&mut Reader::new(message.body))?;
-            Reply { header, copies: 0, quorum: 0, now_ms: 0, results: Vec::new() }
+            Reply { header, copies: 0, quorum: 0, now_ms: 0, results: Vec::new(), timestamp: None }
         }
     };
     let (status, results) = (reply.header.status, std::mem::take(&mut reply.results));
@@ -87,9 +86,7 @@ impl Session {
         self.record_latency(now, &meta, batch.ops.len(), batch.queued_ns);
         self.map.observe_epoch(reply.header.epoch, conn);
         self.cancel_probe(conn);
-        if let (store_ms @ 1.., Some(conn)) = (reply.header.log_time_ms, self.conns.table.get_mut(&conn)) {
-            conn.clock = ConnClock { store_ms, received_ns: now.boot_ns };
-        }
+        self.follow_clocks(now, &meta, &reply);
         self.release_batch(&batch);
         if let served @ 1.. = results.iter().flatten().count() {
             self.on_batch_served(now, &batch, store, &reply, reply_bytes / served);
@@ -99,10 +96,10 @@ impl Session {
         }
         let is_partial = results.iter().any(|result| *result != Err(Status::Busy));
         let mut has_failed = false;
-        for (&op, result) in batch.ops.iter().zip(results) {
+        for (mut op, result) in batch.ops.iter().copied().zip(results) {
             match (&result, op.subject) {
                 (Ok(_), Some(subject)) => self.eventual.unanswered.on_acknowledged(subject, sent_ns),
-                (Err(Status::Unknown), _) => self.remember_unanswered(now, &batch, op),
+                (Err(Status::Unknown), _) => self.remember_unanswered(now, &batch, &mut op),
                 _ => {}
             }
             match result {
@@ -127,6 +124,23 @@ impl Session {
         Ok(())
     }
 
+    /// Takes the times in `reply`. A refusal has only that of the connection's clock.
+    fn follow_clocks(&mut self, now: Now, meta: &ReplyMeta, reply: &Reply) {
+        reply.timestamp.into_iter().for_each(|timestamp| self.eventual.stamps.observe(timestamp, reply.now_ms));
+        let Some(conn) = self.conns.table.get_mut(&meta.conn) else { return };
+        if reply.header.log_time_ms > 0 {
+            conn.clock.store_ms = reply.header.log_time_ms;
+            conn.clock.received_ns = now.boot_ns;
+        }
+        if reply.now_ms > 0 {
+            if !conn.clock.takes_stamps {
+                // Such a store does not return the timestamps that it has assigned.
+                self.eventual.stamps.observe(timestamp_at(reply.now_ms.saturating_add(1)), reply.now_ms);
+            }
+            conn.clock.on_steady_time(now, meta.sent_ns, reply.now_ms);
+        }
+    }
+
     /// Handles a request that timed out or lost its connection.
     pub(in crate::session) fn fail_eventual_batch(
         &mut self,
@@ -136,16 +150,17 @@ impl Session {
         cause: Cause,
     ) {
         self.release_batch(batch);
-        for &op in &batch.ops {
-            self.remember_unanswered(now, batch, op);
+        for mut op in batch.ops.iter().copied() {
+            self.remember_unanswered(now, batch, &mut op);
             self.retry_eventual(op, &batch.queue.1, store, cause);
         }
         self.on_owner_failed(now, batch, (sent_ns, store), false);
     }
 
-    fn remember_unanswered(&mut self, now: Now, batch: &EventualBatch, op: QueuedOp) {
+    fn remember_unanswered(&mut self, now: Now, batch: &EventualBatch, op: &mut QueuedOp) {
+        op.first.is_unanswered = true;
         if let Some(subject) = op.subject {
-            self.eventual.unanswered.insert(subject, batch.salt, batch.expiry_ns.max(now.boot_ns));
+            self.eventual.unanswered.insert(subject, op.number, batch.salt, batch.expiry_ns.max(now.boot_ns));
         }
     }
 
@@ -161,6 +176,10 @@ impl Session {
         };
         if let Some(Object { resolve: Resolve::Siblings | Resolve::Set, clock, .. }) = &reply.object {
             reply.context = Context::new(map.cluster, call.keyspace, &call.key, clock.clone());
+        }
+        let scanned = reply.page.iter().flat_map(|page| &page.objects).map(|(_, object)| object);
+        for winner in scanned.chain(&reply.object).filter(|it| it.resolve == Resolve::Lww).filter_map(Object::winner) {
+            self.eventual.stamps.observe(winner.timestamp, reply.now_ms);
         }
         reply.attempts = progress.attempts;
         self.calls.complete(op.call, Completion::Eventual(Ok(reply)));

@@ -168,8 +168,7 @@ impl Session {
             _ => INCREMENT_WAIT_MAX_MS,
         };
         let (salt, expiry_ns) = (self.rng.next_u64(), now.boot_ns + valid_ms * 1_250_000);
-        let each =
-            ops.iter().map(|op| op.subject.map(|it| self.eventual.unanswered.attempt(it, salt)).unwrap_or_default());
+        let each = ops.iter_mut().map(|op| self.eventual.begin_attempt(now, op, &conn.clock, salt));
         let attempts =
             settings.kind.is_write().then(|| conn.clock.validity(now, valid_ms.min(left_ms + 1), each.collect()));
         let Settings { keyspace, quorum, is_strict, .. } = settings;

@@ -117,7 +117,7 @@ impl World {
     fn answer(&mut self, request: &SentRequest, (copies, quorum): (u8, u8), results: Vec<OpResult>) {
         let header = self.header(if copies < quorum { Status::Underreplicated } else { Status::Ok });
         let mut body = Vec::new();
-        Reply { header, copies, quorum, now_ms: 0, results }.encode(&mut body);
+        Reply { header, copies, quorum, now_ms: 0, results, timestamp: None }.encode(&mut body);
         self.reply(request, Kind::EventualReply, &body);
         self.poll();
     }

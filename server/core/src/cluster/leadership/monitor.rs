@@ -284,8 +284,8 @@ impl Monitor {
         &self.state
     }
 
-    /// Returns the commit time among the slowest of this store and its peers that are fit to lead. A single faulty store
-    /// thus lengthens no timeout for long.
+    /// Returns the commit time among the slowest of this store and its peers that are fit to lead. A single faulty
+    /// store thus lengthens no timeout for long.
     pub fn commit_time(&self) -> CommitTime {
         let is_fit = |state: &&StoreState| state.priority == Priority::Fit;
         let fit_peers =

@@ -110,6 +110,7 @@ impl<T> Replica<T> {
             let deletion = new.object.winner().filter(|item| item.value.is_none());
             state.timestamp = state.timestamp.max(deletion.map_or(0, |item| item.timestamp));
             self.markers.on_stored(cx.now.boot_ns, old.map(|old| &old.object), &new.object);
+            old.into_iter().for_each(|old| self.removed.on_stored(&old.object, &new.object, cx.replicas));
             if let Err(at) = state.keyspaces.binary_search(&key.keyspace()) {
                 state.keyspaces.insert(at, key.keyspace());
             }

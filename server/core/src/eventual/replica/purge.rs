@@ -1,19 +1,21 @@
 //! Removes tombstones, and the objects of dropped keyspaces, in rate-limited passes over the marked Merkle leaves.
 //!
 //! A tombstone goes once the own `seen` and the report of every other owner cover its clock. No owner holds the old
-//! value then, and `seen` rejects any copy of it that is still in transit. There is no grace period: an owner that is
-//! away only delays the purge. A pass also compares each leaf's hash with its objects.
+//! value then, and `seen` rejects any copy of it that is still in transit. An owner that is away only delays the
+//! purge. A pass also compares each leaf's hash with its objects.
 //!
-//! A last-writer-wins tombstone that still holds a losing value needs a further step: see [`Replica::repeat_deletion`].
+//! A last-writer-wins tombstone also stays for a grace period, in which it beats the retries of earlier puts. One that
+//! still holds a losing value, or comes from a wrong clock, needs a further step: see [`Replica::repeat_deletion`].
 
 use super::Replica;
 use super::objects::Stored;
+use crate::eventual::Precedence;
 use crate::eventual::merkle::LeafSet;
 use crate::eventual::step::{Action, Rows, Scan, ScanPurpose, Step};
 use bytes::Bytes;
 use ringkv_wire::eventual::clock::VersionVector;
 use ringkv_wire::eventual::log::Phase;
-use ringkv_wire::eventual::object::{Object, ObjectKey};
+use ringkv_wire::eventual::object::{Object, ObjectKey, timestamp_at};
 use ringkv_wire::eventual::request::{Attempt, Update};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::packer::Packer;
@@ -140,6 +142,9 @@ impl<T> Replica<T> {
         if !self.may_purge() || !cx.has_room {
             return;
         }
+        if self.is_from_wrong_clock(cx, self.state().timestamp) {
+            self.journal.state_mut().timestamp = timestamp_at(cx.now.wall_ms);
+        }
         let Some(pass) = self.purge.pass.take().or_else(|| self.begin_pass(cx)) else { return };
         let leaves: Vec<u16> = self.purge.marked.iter_from(pass.leaf).take(SCAN_LEAVES_MAX).collect();
         if leaves.is_empty() {
@@ -232,15 +237,20 @@ impl<T> Replica<T> {
         let is_due = (stored.object.is_tombstone() || has_expired)
             && !has_markers
             && seen_by_all.is_some_and(|seen| seen.covers_all(&stored.object.clock));
-        let is_purged = is_due && stored.object.items.iter().all(|item| item.value.is_none());
+        let timestamp = stored.object.winner().map(|item| item.timestamp);
+        let is_from_wrong_clock = timestamp.is_some_and(|timestamp| self.is_from_wrong_clock(cx, timestamp));
+        let needs_repetition = is_from_wrong_clock || stored.object.items.iter().any(|item| item.value.is_some());
+        let is_final = is_due && !needs_repetition;
+        let is_in_grace = is_final && timestamp.is_some_and(|timestamp| self.check_grace(cx, &key, timestamp));
+        let is_purged = is_final && !is_in_grace;
         // The keys of these keyspaces have not changed since before the scan, even if their leaf has.
         if is_purged || dropped.contains(&key.keyspace()) {
             cx.out.counters.tombstones_purged += u64::from(is_purged);
             return self.store(cx, &key, Some(&stored), None);
         }
-        let repeated = is_due.then(|| self.repeat_deletion(cx, &key, &stored)).flatten();
+        let repeated = (is_due && needs_repetition).then(|| self.repeat_deletion(cx, &key, &stored)).flatten();
         remains.hash ^= key.hash_with(&repeated.unwrap_or(stored).bytes);
-        remains.has_tombstone |= awaits_purge || has_expired;
+        remains.has_tombstone |= (awaits_purge && !is_in_grace) || has_expired;
     }
 
     /// Replaces a last-writer-wins tombstone that holds a losing value by a new deletion, and returns that.
@@ -248,12 +258,19 @@ impl<T> Replica<T> {
     /// An owner may have purged the deletion before the value arrived from an evacuated node. The value is the winner
     /// there, although that owner's `seen` covers both writes. The new dot makes every owner merge the outcome before
     /// any of them purges it. The timestamp stays, so that the deletion wins against no further write.
+    ///
+    /// Only a timestamp from a wrong clock is lowered. Its grace period would not end otherwise.
     fn repeat_deletion(&mut self, cx: &mut Step<'_, T>, key: &ObjectKey, tombstone: &Stored) -> Option<Stored> {
         if self.check_serving().is_err() {
             self.purge.searched_with = None;
             return None;
         }
-        let deletion = (Update::Assign(None), Attempt::default(), tombstone.object.winner()?.timestamp);
+        let mut timestamp = tombstone.object.winner()?.timestamp;
+        if self.is_from_wrong_clock(cx, timestamp) {
+            // Another owner may have lowered it already, and have taken a put since its last report. That put must win.
+            timestamp = timestamp_at(self.time_of_all_ms(cx)).saturating_sub(1);
+        }
+        let deletion = (Update::Assign(None), Attempt::default(), Precedence { timestamp, ..Precedence::default() });
         self.log_write(cx, key, Some(tombstone.clone()), deletion, &mut Packer::new(1)).ok().map(|(_, stored)| stored)
     }
 

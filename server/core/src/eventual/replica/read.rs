@@ -73,7 +73,7 @@ impl<T> Replica<T> {
             if matches!(request.operations, Operations::Get(_)) {
                 count_reads(cx, resolve, &results);
             }
-            let answer = Answer { status: Status::Ok, copies: 1, quorum, results };
+            let answer = Answer { status: Status::Ok, copies: 1, quorum, results, timestamp: None };
             return self.journal.after(index, Action::Reply(token, Ok(answer)), cx.out);
         }
         let ((role, mut targets), id) = (self.targets(), self.new_id());
@@ -229,7 +229,7 @@ impl<T> Replica<T> {
             self.journal.after(index, self.message((replica, 0), Body::Replicate(objects)), cx.out);
         }
         count_reads(cx, resolve, &results);
-        let answer = Answer { status: Status::Ok, copies, quorum, results };
+        let answer = Answer { status: Status::Ok, copies, quorum, results, timestamp: None };
         self.journal.after(index, Action::Reply(token, Ok(answer)), cx.out);
     }
 }

@@ -78,7 +78,7 @@ impl<T> Replica<T> {
         let page = page.filter(|_| !self.has_untrusted_state()).ok_or(Status::Unreadable);
         let answer = page.map(|page| {
             let results = vec![OpResult::Found(page.to_bytes())];
-            Answer { status: Status::Ok, copies: 1, quorum, results }
+            Answer { status: Status::Ok, copies: 1, quorum, results, timestamp: None }
         });
         self.journal.after_sync(Action::Reply(token, answer), cx.out);
     }

@@ -8,14 +8,16 @@ use super::quorum::{Target, count};
 use super::{ClientRequest, Replica};
 use crate::commit_time::Timeout;
 use crate::eventual::object::apply;
+use crate::eventual::precedence::Precedence;
 use crate::eventual::step::{Action, Answer, Coordinated, Local, Step};
+use crate::link_health::LinkHealth;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::Dot;
-use ringkv_wire::eventual::object::{Object, ObjectKey};
+use ringkv_wire::eventual::object::{Object, ObjectKey, ms_of};
 use ringkv_wire::eventual::peer::{Body, HINT_HOLDER, Objects};
-use ringkv_wire::eventual::request::{Attempt, OpResult, Operations, Update};
+use ringkv_wire::eventual::request::{Attempt, Attempts, OpResult, Operations, Update};
 use ringkv_wire::ids::{MemberId, NodeId, StoreId};
-use ringkv_wire::limits::VALUE_BYTES_MAX;
+use ringkv_wire::limits::{CLOCK_SKEW_MS_MAX, VALUE_BYTES_MAX};
 use ringkv_wire::packer::Packer;
 use ringkv_wire::ring::topology::{NodeState, ReplicaRole};
 use ringkv_wire::status::Status;
@@ -30,6 +32,8 @@ const REQUEST_BYTES: usize = 4 << 20;
 pub(super) struct PendingWrite<T> {
     pub token: T,
     results: Vec<OpResult>,
+    /// The timestamp for the reply.
+    timestamp: Option<u64>,
     objects: Objects,
     /// The log entry that holds the last of the objects.
     index: u64,
@@ -59,6 +63,12 @@ impl<T> PendingWrite<T> {
     }
 }
 
+/// Returns the highest timestamp of `objects` that is not from a wrong clock, or 0.
+fn newest_timestamp(objects: &Objects, now_ms: u64) -> u64 {
+    let timestamps = objects.iter().flat_map(|(_, object)| &object.items).map(|item| item.timestamp);
+    timestamps.filter(|&timestamp| ms_of(timestamp) <= now_ms.saturating_add(CLOCK_SKEW_MS_MAX)).max().unwrap_or(0)
+}
+
 impl<T> Replica<T> {
     pub(super) fn start_write(
         &mut self,
@@ -72,6 +82,7 @@ impl<T> Replica<T> {
             cx.out.counters.late_requests_refused += 1;
             return cx.out.actions.push(Action::Reply(token, Err(Status::Expired)));
         }
+        let has_stamps = resolve == Resolve::Lww && request.attempts.as_ref().is_some_and(Attempts::has_stamps);
         let mut attempts = request.attempts.unwrap_or_default().each.into_iter();
         let (mut written, mut logged_bytes, mut results) =
             (Written::new(keys.len()), 0, Vec::with_capacity(keys.len()));
@@ -98,13 +109,14 @@ impl<T> Replica<T> {
         }
         results.resize(count, OpResult::Failed(Status::Busy));
         if written.objects.is_empty() {
-            let answer = Answer { status: Status::Ok, copies: 0, quorum, results };
+            let answer = Answer { status: Status::Ok, copies: 0, quorum, results, timestamp: None };
             return cx.out.actions.push(Action::Reply(token, Ok(answer)));
         }
         let ((role, targets), id) = (self.targets(), self.new_id());
         let write = PendingWrite {
             token,
             results,
+            timestamp: has_stamps.then(|| newest_timestamp(&written.objects, cx.now.wall_ms)),
             objects: written.objects,
             index: self.journal.last_index(),
             quorum,
@@ -136,29 +148,33 @@ impl<T> Replica<T> {
         if cx.map.is_full(key.keyspace()) && update.adds_data() {
             return Err(Status::OverLimit);
         }
-        // A timestamp from a wrong clock thus stays with its key, unless it is that of a deletion.
-        let newest = old.as_ref().and_then(|old| old.object.winner()).map_or(0, |item| item.timestamp);
-        let timestamp =
-            newest.max(self.state().timestamp).saturating_add(1).max(cx.now.wall_ms.saturating_mul(1 << 16));
-        let written = self.log_write(cx, key, old, (update, attempt, timestamp), packer)?;
+        let precedence = match resolve {
+            Resolve::Lww => Precedence::of_assignment(old.as_ref().map(|old| &old.object), &attempt, cx.now.wall_ms)?,
+            _ => Precedence { is_removed: self.removed.covers(&attempt), ..Precedence::default() },
+        };
+        let creates_key = resolve == Resolve::Lww && old.is_none() && update.adds_data();
+        if creates_key && precedence.may_miss_a_delete(self.state().timestamp, cx.now.wall_ms) {
+            return Err(Status::RetryTooOld);
+        }
+        let written = self.log_write(cx, key, old, (update, attempt, precedence), packer)?;
         cx.out.counters.eventual_writes += 1;
         Ok(written)
     }
 
-    /// Applies `update` with `timestamp` under a new dot, and logs the result.
+    /// Applies `update` with `precedence` under a new dot, and logs the result.
     pub(super) fn log_write(
         &mut self,
         cx: &mut Step<'_, T>,
         key: &ObjectKey,
         old: Option<Stored>,
-        (update, attempt, timestamp): (Update, Attempt, u64),
+        (update, attempt, precedence): (Update, Attempt, Precedence),
         packer: &mut Packer,
     ) -> Result<(Dot, Stored), Status> {
         debug_assert_eq!(self.check_serving(), Ok(()), "only an established owner may make a write");
         let dot = self.next_dot(cx);
         let empty = Object::new(update.resolve());
         let before = old.as_ref().map_or(&empty, |old| &old.object);
-        let new = apply(before, (&update, &attempt), (dot, timestamp, cx.now.wall_ms), &self.state().seen)?;
+        let new = apply(before, (&update, &attempt), dot, precedence, &self.state().seen)?;
         let new = Stored::new_in(self.without_settled_markers(new), packer);
         cx.out.counters.attempts_cancelled +=
             new.object.markers.iter().filter(|marker| marker.dot == dot).count() as u64;
@@ -169,7 +185,7 @@ impl<T> Replica<T> {
         self.journal.state_mut().seen.add(dot);
         if let Some(coordinated) = &mut cx.out.coordinated {
             let (key, before, after) = (key.clone(), old.map(|old| old.object), new.object.clone());
-            coordinated.push(Coordinated { key, update, attempt, dot, before, after });
+            coordinated.push(Coordinated { key, update, attempt, dot, before, after, now_ms: cx.now.wall_ms });
         }
         Ok((dot, new))
     }
@@ -215,11 +231,11 @@ impl<T> Replica<T> {
             self.writes.insert(id, write);
             return;
         }
-        let PendingWrite { token, results, quorum, .. } = write;
+        let PendingWrite { token, results, quorum, timestamp, .. } = write;
         let status = if copies < quorum { Status::Underreplicated } else { Status::Ok };
         let written = || results.iter().filter(|result| matches!(result, OpResult::Written(_))).count() as u64;
         cx.out.counters.writes_underreplicated += if copies < quorum { written() } else { 0 };
-        cx.out.actions.push(Action::Reply(token, Ok(Answer { status, copies, quorum, results })));
+        cx.out.actions.push(Action::Reply(token, Ok(Answer { status, copies, quorum, results, timestamp })));
     }
 
     /// Sends a hint for `owner` to a node that has no copy of the write, unless such a hint is stored or on its way.
@@ -237,8 +253,11 @@ impl<T> Replica<T> {
         let (nodes, offset) = (&cx.map.nodes, self.shard.range_index() as usize);
         let nodes = nodes.iter().cycle().skip(offset % nodes.len().max(1)).take(nodes.len());
         let candidates = nodes.filter(|node| node.state == NodeState::Active && node.weight > 0 && !is_taken(node.id));
-        let mut stores = candidates.filter_map(|node| node.store_ids().nth(offset % usize::from(node.stores.max(1))));
-        let Some(holder) = stores.find(|&store| cx.is_live(store)) else { return };
+        let stores = candidates.filter_map(|node| node.store_ids().nth(offset % usize::from(node.stores.max(1))));
+        let may_work =
+            |&store: &StoreId| cx.peers.health(store) != LinkHealth::Down && !cx.peers.is_suspected(store.node);
+        let best = stores.clone().find(|&store| cx.is_live(store));
+        let Some(holder) = best.or_else(|| stores.clone().find(may_work)) else { return };
         write.hints.push(SentHint { owner, holder, expires_ns: Some(cx.now.boot_ns + HINT_AFTER.ns(cx.commit_time)) });
         let to = MemberId { store: holder, replica: HINT_HOLDER };
         cx.out.actions.push(self.message((to, id), Body::Hint { owner, objects: write.objects.clone() }));

@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
+use ringkv_core::eventual::Precedence;
 use ringkv_core::eventual::{apply, merge};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
@@ -62,9 +63,9 @@ impl State {
         };
         let may_cancel = choice > 200 && self.object.resolve != Resolve::Counter;
         let cancels = Vec::from_iter(may_cancel.then_some(1 + u64::from(choice) % (dot.counter + 3)));
-        let attempt = Attempt { id: dot.counter, cancels };
-        let Ok(object) = apply(&self.object, (&update, &attempt), (dot, choice.into(), 0), &VersionVector::EMPTY)
-        else {
+        let attempt = Attempt { id: dot.counter, cancels, stamp: None };
+        let precedence = Precedence { timestamp: choice.into(), ..Precedence::default() };
+        let Ok(object) = apply(&self.object, (&update, &attempt), dot, precedence, &VersionVector::EMPTY) else {
             return;
         };
         self.object = object;

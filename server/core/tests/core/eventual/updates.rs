@@ -22,7 +22,7 @@ fn context(clock: impl IntoIterator<Item = Dot>) -> Context {
 }
 
 fn write(object: &Object, update: Update, dot: Dot) -> Result<Object, Status> {
-    apply(object, (&update, &Default::default()), (dot, 0, 0), NONE)
+    apply(object, (&update, &Default::default()), dot, Default::default(), NONE)
 }
 
 fn blind_put(value: impl Into<Bytes>) -> Update {
@@ -61,7 +61,8 @@ fn removal_needs_the_additions_that_its_context_covers() {
     let (set, remove) = (Object::new(Resolve::Set), Update::Remove("x".into(), context([dot(2, 5)])));
     assert_eq!(write(&set, remove.clone(), dot(1, 1)), Err(Status::ContextAhead));
     let removed =
-        apply(&set, (&remove, &Default::default()), (dot(1, 1), 0, 0), &[dot(2, 5)].into_iter().collect()).unwrap();
+        apply(&set, (&remove, &Default::default()), dot(1, 1), Default::default(), &[dot(2, 5)].into_iter().collect())
+            .unwrap();
     assert_eq!(removed.clock.dots(), [dot(1, 1)], "the context would remove the other elements");
 }
 

@@ -172,7 +172,7 @@ impl<H: Host> EventualHandler<'_, H> {
         let age_ns = self.env.timing.iteration_start().boot_ns.saturating_sub(self.net.conns.opened_ns(reply_to.conn));
         let log_time_ms = age_ns / 1_000_000 + 1;
         let header = StatusHeader { shard, generation, log_time_ms, ..self.replies().status_header(None, Status::Ok) };
-        let Answer { status, copies, quorum, results } = match answer {
+        let Answer { status, copies, quorum, results, timestamp } = match answer {
             Ok(answer) => answer,
             Err(status) => return self.replies().reject_with(reply_to, StatusHeader { status, ..header }),
         };
@@ -189,7 +189,8 @@ impl<H: Host> EventualHandler<'_, H> {
         self.meter.count_keys(reply_to.op, results.len());
         let header = StatusHeader { status, store_us: reply_to.elapsed_us(self.env.host.boot_ns()), ..header };
         if let Some(out) = self.net.conns.reply_buffer(reply_to.conn) {
-            let reply = Reply { header, copies, quorum, now_ms: self.env.timing.iteration_start().wall_ms, results };
+            let reply =
+                Reply { header, copies, quorum, now_ms: self.env.timing.iteration_start().wall_ms, results, timestamp };
             frame::encode_with(Kind::EventualReply, reply_to.id, out, |out| reply.encode(out));
             self.net.conns.count_reply_bytes(reply_to.tenant, read_bytes);
         }

@@ -71,6 +71,8 @@ struct PeerLink {
     dialed_ns: u64,
     /// Set while the link is suspect because it has broken.
     suspicion: Option<Suspicion>,
+    /// Whether the link has broken again while it was suspect.
+    has_failed_probe: bool,
     output: LinkOutput,
     /// A message was offered to the link in the current idle period.
     is_used: bool,
@@ -314,6 +316,7 @@ impl PeerLinks {
         let Some((_, peer_link)) = self.find_by_conn(conn) else { return };
         let wait = (RETRY_MIN_NS << peer_link.failures.min(5)).min(RETRY_MAX_NS);
         peer_link.failures = peer_link.failures.saturating_add(1);
+        peer_link.has_failed_probe = peer_link.suspicion.is_some();
         // A failed dial explains the break: the peer was down or unreachable.
         peer_link.suspicion = matches!(peer_link.state, LinkState::Up { .. }).then_some(Suspicion::Broken);
         (peer_link.output, peer_link.sent_epoch) = (LinkOutput::default(), 0);

@@ -30,7 +30,7 @@ pub struct ExportArgs {
     /// than the default implies --live.
     #[arg(long)]
     live: bool,
-    /// Fail if no snapshot can be taken.
+    /// Fail if no snapshot can be taken. Otherwise the export may then tear a transaction, and exits with 8.
     #[arg(long, conflicts_with_all = ["live", "level"])]
     require_snapshot: bool,
     #[command(flatten)]

@@ -3,6 +3,7 @@
 mod bad_input;
 mod membership;
 mod outage;
+mod timestamps;
 mod types;
 
 use serde_json::{Value, json};

@@ -3,25 +3,27 @@
 use super::entries::{expiry_ms, has_value, is_tombstone};
 use super::history::{KeyHistory, Write, covers, describe_update};
 use super::replica::LATEST;
-use super::write_set::WriteSet;
+use super::retries::{self, LEAD_MS_MAX, age_ms, is_repeated_by};
 use super::{Author, Eventual, ReplicaKey, is_listed, name};
 use bytes::Bytes;
 use ringkv_core::eventual::Coordinated;
+use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
 use ringkv_wire::eventual::request::Update;
 use std::collections::BTreeMap;
 
 /// Returns whether the write only repeats a deletion that has won against a value, with the same timestamp. The purge
-/// makes such a write without a call, also in place of an expired value.
+/// makes such a write without a call, also in place of an expired value, or to lower a timestamp from the future.
 fn is_repeated_deletion(made: &Coordinated) -> bool {
-    let timestamp = |object: &Object| object.items.iter().map(|item| item.timestamp).max();
+    let timestamp = |object: &Object| object.items.iter().map(|item| item.timestamp).max().unwrap_or(0);
     let repeats = |before: &Object| {
-        (is_tombstone(before) || expiry_ms(before).is_some())
-            && has_value(before)
-            && timestamp(before) == timestamp(&made.after)
+        let drops_value = has_value(before) && timestamp(before) == timestamp(&made.after);
+        let is_from_future = timestamp(before) >> 16 > made.now_ms + LEAD_MS_MAX;
+        let corrects_time = is_from_future && timestamp(&made.after) < made.now_ms << 16;
+        (is_tombstone(before) || expiry_ms(before).is_some()) && (drops_value || corrects_time)
     };
-    made.update == Update::Assign(None) && made.before.as_ref().is_some_and(repeats)
+    made.update == Update::Assign(None) && made.attempt.id == 0 && made.before.as_ref().is_some_and(repeats)
 }
 
 impl Eventual {
@@ -49,10 +51,12 @@ impl Eventual {
                 report("Extra write", format!("is number {} for {} such calls", calls.executed, calls.admitted));
             }
         }
-        match (update.ttl_ms(), expiry_ms(&made.after)) {
+        let own = made.after.items.iter().find(|item| item.dot == dot);
+        match (update.ttl_ms(), own.and_then(|item| item.expiry_ms)) {
+            _ if own.is_none() => {}
             (None, None) => {}
             (Some(ttl_ms), Some(at_ms))
-                if self.wall_ms.is_none_or(|ms| (ms.0 + ttl_ms..=ms.1 + ttl_ms).contains(&at_ms)) => {}
+                if self.wall_ms.is_none_or(|ms| (ms.0..=ms.1).contains(&(at_ms.get() + age_ms(made) - ttl_ms))) => {}
             (_, found) => report("Wrong expiry", format!("has the expiry {found:?} at {:?}", self.wall_ms)),
         }
         let log = self.replicas.get_mut(&replica).expect("the replica is open");
@@ -68,8 +72,13 @@ impl Eventual {
         }
         log.has_written_unlisted |= !is_listed(&self.map, replica) && !self.map.is_dropped(key.keyspace());
         let write = derive(history, made, epoch);
-        if let Err(problem) = check_result(history, &write, made, &log.reflected(key, history, LATEST)) {
+        if let Err(problem) = check_result(history, &write, made) {
             report("Wrong write", problem);
+        }
+        if let Some(item) = own.filter(|_| update.resolve() == Resolve::Lww && !is_repeated_deletion(made)) {
+            let reflected = log.reflected(key, history, LATEST);
+            let checked = retries::check(history, made, item, &reflected, self.wall_ms.is_some());
+            checked.unwrap_or_else(|(property, problem)| report(property, problem));
         }
         if made.before.is_none() && !history.purged.is_empty() && update.value().is_some() {
             self.counted.push("keys_recreated_after_purge");
@@ -84,23 +93,36 @@ impl Eventual {
     }
 }
 
-/// Derives a write from the client's update. Of the coordinator's result, it takes only the times.
+/// Derives a write from the client's update. Of the coordinator's result, it takes only the times, and the choices
+/// that depend on the earlier attempts of the call.
 fn derive(history: &KeyHistory, made: &Coordinated, epoch: u64) -> Write {
     let Coordinated { ref update, dot, .. } = *made;
     let is_local =
         |old: &Write| made.before.as_ref().is_some_and(|object| object.items.iter().any(|item| item.dot == old.dot));
     let is_own = |old: &Write| old.dot.actor == dot.actor;
     let has = |old: &Write, element: &Bytes| old.update.value() == Some(element);
+    let remains = |dot: Dot| made.after.items.iter().any(|item| item.dot == dot);
+    // An attempt may keep only the values that are newer than its stamp. `retries` checks which ones it must keep.
+    let stamp = made.attempt.stamp.map_or(u64::MAX, |stamp| stamp.timestamp.min((made.now_ms - stamp.age_ms) << 16));
+    let is_kept = |old: &Write| remains(old.dot) && old.item.as_ref().is_some_and(|item| item.timestamp > stamp);
+    // A retry may add nothing only if another write has removed one of its earlier attempts, or a newer delete stays.
+    let was_removed = || {
+        let superseded = history.superseded_by(&history.select(|_| true));
+        superseded.iter().any(|n| is_repeated_by(history, &history.writes[n], made))
+    };
+    let loses_to_delete = age_ms(made) > 0 && !made.after.items.is_empty() && is_tombstone(&made.after);
+    let adds_nothing = !remains(dot) && if update.resolve() == Resolve::Lww { loses_to_delete } else { was_removed() };
     let supersedes = history.select(|old| match update {
         Update::Replace(_, context) => covers(context.clock(), old.dot),
-        Update::Assign(_) | Update::AssignWithTtl(..) => is_local(old),
-        Update::Add(element) => has(old, element) && is_local(old),
+        Update::Assign(_) | Update::AssignWithTtl(..) => is_local(old) && !is_kept(old),
+        Update::Add(element) => has(old, element) && is_local(old) && !adds_nothing,
         Update::Remove(element, context) => has(old, element) && covers(context.clock(), old.dot),
         Update::Increment(_) => is_own(old),
     });
     let plain =
         |value: Bytes| Item { dot, timestamp: 0, value: Some(value), attempt: made.attempt.id, expiry_ms: None };
     let item = match update {
+        _ if adds_nothing => None,
         Update::Replace(value, _) => value.clone().map(plain),
         Update::Assign(_) | Update::AssignWithTtl(..) => {
             let own = made.after.items.iter().find(|item| item.dot == dot);
@@ -128,8 +150,8 @@ fn derive(history: &KeyHistory, made: &Coordinated, epoch: u64) -> Write {
     }
 }
 
-/// Compares the coordinator's result with `write`. The coordinator has reflected the writes `reflected` before.
-fn check_result(history: &KeyHistory, write: &Write, made: &Coordinated, reflected: &WriteSet) -> Result<(), String> {
+/// Compares the coordinator's result with `write`.
+fn check_result(history: &KeyHistory, write: &Write, made: &Coordinated) -> Result<(), String> {
     let is_replaced = |item: &&Item| {
         write.cancels.contains(&item.attempt) || write.supersedes.iter().any(|n| history.writes[n].dot == item.dot)
     };
@@ -144,17 +166,5 @@ fn check_result(history: &KeyHistory, write: &Write, made: &Coordinated, reflect
     if !covers(&made.after.clock, write.dot) {
         return Err(format!("is missing from the clock {}", made.after.clock));
     }
-    let (Update::Assign(_) | Update::AssignWithTtl(..), Some(item), false) =
-        (&write.update, &write.item, is_repeated_deletion(made))
-    else {
-        return Ok(());
-    };
-    let is_later = |n: &usize| history.writes[*n].item.as_ref().is_some_and(|old| old.timestamp >= item.timestamp);
-    // A cancelled write never wins again, and neither does a replaced one.
-    let cancelled = history.cancelled_by(reflected);
-    let rivals = reflected.clone().without(&history.superseded_by(reflected)).without(&cancelled);
-    match rivals.union(&write.supersedes).iter().find(is_later) {
-        Some(old) => Err(format!("has no higher timestamp than the earlier {}", history.describe(old))),
-        None => Ok(()),
-    }
+    Ok(())
 }

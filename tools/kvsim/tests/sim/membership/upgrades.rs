@@ -43,7 +43,7 @@ fn mixed_versions_serve_together_and_a_new_feature_starts_after_the_last_upgrade
     let rounds = start_load(&harness);
     // The second step is a downgrade, which is possible as long as the version has not risen.
     for (n, version, expected) in
-        [(0, 11, [11, 10, 10]), (0, 10, [10; 3]), (1, 11, [10, 11, 10]), (0, 11, [11, 11, 10])]
+        [(0, 12, [12, 10, 10]), (0, 10, [10; 3]), (1, 12, [10, 12, 10]), (0, 12, [12, 12, 10])]
     {
         let before = rounds.get();
         harness.restart_with(n, version);
@@ -82,7 +82,7 @@ fn node_that_is_too_old_can_neither_start_nor_join() {
     let joiner = NodeInfo::new(NodeId(4), "old:7400".parse().unwrap(), 1);
     let profile = NodeInfo { versions: (VERSION_MIN, VERSION_MIN), ..joiner }.profile();
     let refusal = harness.try_admin(Command::Join(profile)).unwrap_err();
-    assert!(refusal.contains("uses protocol version 11, but the node supports only versions 10 to 10"), "{refusal}");
+    assert!(refusal.contains("uses protocol version 12, but the node supports only versions 10 to 10"), "{refusal}");
     harness.restart_with(0, VERSION);
     harness.verify();
 }

@@ -17,11 +17,12 @@ use ringkv_wire::msg::client::WriteRequest;
 use ringkv_wire::msg::pin::{ALL_SHARDS, HOLD_MS, PinId};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// The usual limit of a hold. Meanwhile the slowest shard must finish its transactions, and commit its cut.
 const HOLD: Timeout = Timeout { min_ms: HOLD_MS, commits: 16 };
-/// The largest factor by which late clients lengthen the limit.
-const EXTENSION_MAX: u64 = 8;
+/// The limit up to which late clients lengthen a hold, ns.
+const EXTENDED_NS_MAX: u64 = 4_000_000_000;
 /// The time for which a late client lengthens the limit, ns.
 const EXTENSION_NS: u64 = 60_000_000_000;
 /// After a hold, a leader refuses the next for this multiple of its length. Short holds thus take 10% of the time.
@@ -33,6 +34,8 @@ struct Hold {
     /// Times in boot ns. The end is 0 once the client has asked for it.
     start_ns: u64,
     end_ns: u64,
+    /// The part of the hold that only a late client explains, boot ns.
+    extension_ns: Range<u64>,
     /// The requests that have passed all checks, in their order of arrival.
     writes: Vec<(ReplyTo, WriteRequest)>,
 }
@@ -68,15 +71,22 @@ impl Holds {
     /// Pauses a shard that has no hold, and has refused transactions since the arrival of `request`.
     pub(super) fn start(&mut self, now: Now, shard: ShardId, id: PinId, request: ReplyTo, commit_time: CommitTime) {
         let end_ns = now.boot_ns + self.limit_ns(now, commit_time);
-        let hold = Hold { id, tenant: request.tenant, start_ns: request.received_ns, end_ns, writes: Vec::new() };
+        let extension_ns = now.boot_ns + HOLD.ns(commit_time)..end_ns;
+        let hold = Hold {
+            id,
+            tenant: request.tenant,
+            start_ns: request.received_ns,
+            end_ns,
+            extension_ns,
+            writes: Vec::new(),
+        };
         self.by_shard.insert(shard, hold);
     }
 
     /// Returns the time after which a new hold ends by itself.
     pub(crate) fn limit_ns(&self, now: Now, commit_time: CommitTime) -> u64 {
-        let usual_ns = HOLD.ns(commit_time);
         let needed_ns = if now.boot_ns < self.needed_until_ns { self.needed_ns } else { 0 };
-        needed_ns.clamp(usual_ns, EXTENSION_MAX * usual_ns)
+        needed_ns.min(EXTENDED_NS_MAX).max(HOLD.ns(commit_time))
     }
 
     /// Lengthens the next holds, because a client has come too late to resume the cut from `cut_ns`. The commit time
@@ -103,8 +113,7 @@ impl LeaderTimers {
     /// Only the first 500 ms count with [`GAP_FACTOR`], or a slow cluster could take no second snapshot within a call's
     /// timeout. Writes still run for at least half of the time.
     pub(in crate::store::consensus) fn space_out_holds(&mut self, now: Now, start_ns: u64, commit_time: CommitTime) {
-        let usual_ns = HOLD.ns(commit_time);
-        let length_ns = now.boot_ns.saturating_sub(start_ns).min(EXTENSION_MAX * usual_ns);
+        let length_ns = now.boot_ns.saturating_sub(start_ns).min(HOLD.ns(commit_time));
         let gap_ns = GAP_FACTOR * length_ns.min(HOLD_MS * 1_000_000);
         self.next_hold_ns = now.boot_ns + gap_ns.max(length_ns);
     }
@@ -141,7 +150,11 @@ impl<H: Host> WriteHandler<'_, H> {
         for (shard, hold) in Vec::from_iter(due) {
             self.counters.holds_expired += u64::from(hold.end_ns > 0);
             if let Some(slot) = self.shards.slot(shard) {
-                self.shards[slot].replica.leader_timers.space_out_holds(now, hold.start_ns, self.env.commit_time);
+                let timers = &mut self.shards[slot].replica.leader_timers;
+                timers.space_out_holds(now, hold.start_ns, self.env.commit_time);
+                // A client must not get a larger share of the time by being late.
+                let extended_ns = now.boot_ns.min(hold.extension_ns.end).saturating_sub(hold.extension_ns.start);
+                timers.next_hold_ns += GAP_FACTOR * extended_ns;
             }
             for (reply_to, request) in hold.writes {
                 self.consensus.holds.bytes -= memory_bytes(&request);

@@ -11,6 +11,7 @@ use ringkv_core::share::Tenant;
 use ringkv_wire::frame::{Decoder, Kind};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{Now, StoreId};
+use ringkv_wire::protocol::Feature;
 use ringkv_wire::protocol::negotiate;
 use ringkv_wire::status::Status;
 
@@ -27,7 +28,7 @@ impl<H: Host> NetHandler<'_, H> {
             Err(status) => {
                 self.counters.access_denied += u64::from(status.is_denial());
                 self.env.log_rejected_hello(conn, hello, status);
-                self.send_hello(conn, status);
+                self.send_hello(conn, status, 0);
                 self.env.host.close(conn);
                 return None;
             }
@@ -52,11 +53,12 @@ impl<H: Host> NetHandler<'_, H> {
             progress: Default::default(),
         };
         self.net.conns.open.insert(conn, open);
-        self.send_hello(conn, HandshakeStatus::Accepted);
+        let stamps_updates = hello.role == Role::Client && version >= Feature::UpdateStamps.version();
+        self.send_hello(conn, HandshakeStatus::Accepted, if stamps_updates { now.wall_ms } else { 0 });
         (hello.role == Role::Store).then_some(hello.from)
     }
 
-    fn send_hello(&self, conn: ConnId, status: HandshakeStatus) {
+    fn send_hello(&self, conn: ConnId, status: HandshakeStatus, time_ms: u64) {
         let (lowest, highest) = self.env.config.profile.versions;
         let listed = self.env.map.address(self.env.config.id).filter(|it| **it == self.env.config.profile.address);
         let hello = Hello {
@@ -70,6 +72,7 @@ impl<H: Host> NetHandler<'_, H> {
             from: self.env.config.id,
             epoch: self.env.map.epoch,
             address: listed.map_or(0, |address| address.fingerprint()),
+            time_ms,
             ..Hello::client(Default::default(), Default::default())
         };
         self.env.host.send(conn, Bytes::copy_from_slice(&hello.encode()));

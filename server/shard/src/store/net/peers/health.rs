@@ -59,10 +59,14 @@ impl PeerLinks {
     /// Returns the stores that this one needs, and to which its links do not work.
     pub(crate) fn unlinked(&self) -> Vec<StoreId> {
         let needed = BTreeSet::from_iter(self.by_peer.keys().map(|&(peer, _)| peer).chain(self.peers.iter().copied()));
+        let links_to = |peer| LINKS.into_iter().filter_map(move |link| self.by_peer.get(&(peer, link)));
+        // One broken connection is no proof of a fault.
+        let has_failed = |link: &PeerLink| link.failures > 0 || (link.suspicion.is_some() && link.has_failed_probe);
         let is_unlinked = |peer: &StoreId| match self.health(*peer) {
             LinkHealth::Up => false,
             LinkHealth::Untried => self.peers.contains(peer),
-            LinkHealth::Suspect | LinkHealth::Down => true,
+            LinkHealth::Suspect => self.stalled.contains(peer) || links_to(*peer).any(has_failed),
+            LinkHealth::Down => true,
         };
         needed.into_iter().filter(is_unlinked).collect()
     }

@@ -183,3 +183,24 @@ fn retry_cancels_nothing() {
         crate::late_requests::retry_behind_a_partition(stage, Resolve::Siblings);
     });
 }
+
+#[test]
+fn retry_takes_a_new_timestamp() {
+    assert_caught(
+        "Late attempt",
+        || Setup { resolve: Some(Resolve::Lww), ..Setup::eventual() },
+        |stage| {
+            stage.plant_for_clients(|message| {
+                let (Kind::Eventual, Ok(mut request)) = (message.kind, Request::decode(message.body.clone())) else {
+                    return;
+                };
+                request.attempts.iter_mut().flat_map(|it| &mut it.each).for_each(|attempt| attempt.stamp = None);
+                let mut body = Vec::new();
+                request.encode(&mut body);
+                message.body = body.into();
+            });
+            let delete = || _ = stage.update(&stage.key("key"), Update::Assign(None));
+            stage.lose_replies(Update::Assign(Some("first".into())), 1_500, delete).unwrap();
+        },
+    );
+}
