@@ -30,6 +30,9 @@ struct Guess {
     asked_ns: Option<u64>,
     /// Whether messages have been lost, so that the next one should try another relay.
     doubts_relay: bool,
+    /// Whether the next message takes the relay even if the direct link works. The other leader has reached this store
+    /// through a new relay, and may have tried a further one since. It thus learns which one works.
+    confirms_relay: bool,
 }
 
 /// The presumed leaders. A wrong guess costs only time.
@@ -66,11 +69,13 @@ impl Routes {
                 let candidates = hint.filter(|&it| Some(it) != failed).into_iter().chain(later).chain(stores.clone());
                 let store =
                     candidates.min_by_key(|&store| store != me && health(store) == LinkHealth::Down).or(failed)?;
-                Some(Guess { route: Route { store, relay }, asked_ns: None, doubts_relay: true })
+                Some(Guess { route: Route { store, relay }, asked_ns: None, doubts_relay: true, confirms_relay: false })
             })?;
         guess.asked_ns = guess.asked_ns.or(message.body.awaits_reply().then_some(now_ns));
         let store = guess.route.store;
         let needs_relay = store != me && !health(store).is_usable();
+        let confirms_relay =
+            std::mem::take(&mut guess.confirms_relay) && guess.route.relay.is_some_and(|it| health(it).is_usable());
         if needs_relay {
             self.refusals.retain(|_, until_ns| now_ns < *until_ns);
             guess.route.relay = self.pick_relay(map, message, me, guess, health);
@@ -80,7 +85,7 @@ impl Routes {
         if self.by_shard.len() > 2 * map.shards.len() {
             self.by_shard.retain(|&shard, _| map.shard(shard).is_some());
         }
-        Some(Route { store, relay: guess.route.relay.filter(|_| needs_relay) })
+        Some(Route { store, relay: guess.route.relay.filter(|_| needs_relay || confirms_relay) })
     }
 
     /// Returns the relay to the store of `guess`, or `None` if its suspect link is the best chance.
@@ -120,13 +125,16 @@ impl Routes {
         let doubts_relay = *body == Body::Probe;
         let last = self.by_shard.get(&shard).and_then(|guess| guess.route.relay);
         let relay = if doubts_relay { last.or(route.relay) } else { route.relay.or(last) };
-        self.by_shard.insert(shard, Guess { route: Route { relay, ..route }, asked_ns: None, doubts_relay });
+        let confirms_relay = relay != last || self.by_shard.get(&shard).is_some_and(|guess| guess.confirms_relay);
+        self.by_shard
+            .insert(shard, Guess { route: Route { relay, ..route }, asked_ns: None, doubts_relay, confirms_relay });
     }
 
-    /// Records an abort from `store`. It answers an inquiry, so the route works, but it proves no leadership.
-    pub fn on_abort(&mut self, shard: ShardId, store: StoreId) {
-        if let Some(guess) = self.by_shard.get_mut(&shard).filter(|guess| guess.route.store == store) {
+    /// Records an abort that has arrived on `route`. The route works, but its store may no longer lead.
+    pub fn on_abort(&mut self, shard: ShardId, route: Route) {
+        if let Some(guess) = self.by_shard.get_mut(&shard).filter(|guess| guess.route.store == route.store) {
             guess.asked_ns = None;
+            guess.route.relay = route.relay.or(guess.route.relay);
         }
     }
 
@@ -136,7 +144,7 @@ impl Routes {
         match leader.filter(|&leader| leader != store) {
             Some(leader) => {
                 let route = Route { store: leader, relay: Some(store) };
-                *guess = Guess { route, asked_ns: None, doubts_relay: false };
+                *guess = Guess { route, asked_ns: None, doubts_relay: false, confirms_relay: false };
             }
             None if guess.route.store == store => guess.asked_ns = Some(0),
             None => {}

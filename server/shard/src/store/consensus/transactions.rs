@@ -258,7 +258,7 @@ impl<H: Host> TransactionHandler<'_, H> {
         match message.body {
             Body::Redirect { leader } => routes.on_redirect(message.from, back.store, leader),
             // A leader that steps down still aborts its attempts.
-            Body::Resolve { commit_index: 0 } => routes.on_abort(message.from, back.store),
+            Body::Resolve { commit_index: 0 } => routes.on_abort(message.from, back),
             _ => routes.on_heard(message.from, back, &message.body),
         }
         let serving = self.serving_slot(message.to);
