@@ -80,10 +80,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let tls = Tls::new(&config)?.inspect(|tls| tls.start_refreshing(runtime.handle()));
     let allowed = affinity::allowed_cpus();
     let usable_cpus = affinity::usable_cpus(&allowed);
-    // A new directory records its store count for good, so a first start must not fail at the port afterwards. An
-    // existing directory is opened first, because its lock explains a second start better than the port does.
-    let early_listener =
-        (!DataDir::exists(&config.data_dir)).then(|| listen(config.listen, BIND_TIMEOUT)).transpose()?;
+    let early_listener = listen_if_new(&config)?;
     let (mut dir, store_limits, memory) = open_within_budget(&config, usable_cpus, runtime.handle(), is_embedded)?;
     let stores = config.stores.unwrap_or(dir.identity().stores);
     let limits = plan::limits(open_files, stores).within(store_limits.buffer_bytes);
@@ -141,6 +138,13 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let _abort_on_return = is_embedded.then(|| embedded::AbortOnDrop(threads));
     Supervisor { dir, listener, cores, mailboxes, limits, owner, map, gossip, monitor, tls }
         .run(&runtime, opened_rx, exit_rx)
+}
+
+/// Binds the port if the data directory is new. A new directory records its store count for good, so a first start must
+/// not fail at the port afterwards. The lock of an existing one explains a second start better than the port does.
+fn listen_if_new(config: &Config) -> Result<Option<TcpListener>, NodeError> {
+    let is_new = !DataDir::exists(&config.data_dir);
+    is_new.then(|| listen(config.listen, BIND_TIMEOUT)).transpose()
 }
 
 /// Blocks until the certificate is valid, and answers the probes meanwhile. Returns false if `owner` stops the node.

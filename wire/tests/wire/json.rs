@@ -34,7 +34,7 @@ fn commands() -> Vec<(Command, &'static str)> {
                 "settings":{"replace_after_ms":null,"move_bytes_per_s":null,"paused":null}}}"#,
         ),
         (
-            Command::Join(profile),
+            Command::Join(NodeProfile { versions: (10, 11), ..profile }),
             r#"{"join":{"name":"db1:7400","incarnation":5,"address":"db1:7400","client_address":null,
                 "weight":100,"rack":"","stores":2,"versions":[10,11]}}"#,
         ),

@@ -56,7 +56,7 @@ impl Simulation {
             && self.check_watches()
             && self.check_pins()
             && self.check_transactions_end()
-            && self.check_snapshot()
+            && (!cluster.plan.workload.has_snapshots || self.check_snapshot())
             && self.check_eventual()
             && self.check_convergence()
             && (!cluster.plan.has_accident || self.check_accident());

@@ -158,7 +158,7 @@ fn directory_of_a_later_release_is_refused_and_not_taken_for_corrupt() {
     saved_map::write(&env.data_dir(), &ClusterMap { version: VERSION + 1, ..map }).unwrap();
     let before = std::fs::read(env.data_dir().join("map")).unwrap();
     let (code, log) = Node::spawn(&env, &[]).wait();
-    assert!(code == 3 && log.contains("uses protocol version 12") && !log.contains("corrupt"), "{code}: {log}");
+    assert!(code == 3 && log.contains("uses protocol version 13") && !log.contains("corrupt"), "{code}: {log}");
     assert_eq!(std::fs::read(env.data_dir().join("map")).unwrap(), before);
 }
 

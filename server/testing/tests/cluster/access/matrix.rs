@@ -301,9 +301,12 @@ fn handshake_settles_on_a_common_version_and_refuses_an_outdated_store() {
     let (map, node) = (secured.full_map(), Transport::Certificate(secured.member()));
     let request = requests::all(&map).into_iter().find(|sample| sample.kind == Kind::Map).unwrap().frames;
     let with = |role, versions| Hello { versions, ..hello(&map, role, Some(secured.admin_token())) };
-    for (role, versions, expected) in
-        [(Role::Client, (1, 10), 10), (Role::Client, (11, 50), 11), (Role::Admin, (10, 10), 11)]
-    {
+    for (role, versions, expected) in [
+        (Role::Client, (1, 10), 10),
+        (Role::Client, (10, 11), 11),
+        (Role::Client, (11, 50), 12),
+        (Role::Admin, (10, 10), 12),
+    ] {
         let reply = secured.attempt(&Transport::Tls, with(role, versions), &request).1.unwrap();
         assert_eq!(decode_map_reply(reply.body).unwrap().1.unwrap().version, expected, "{role:?} {versions:?}");
     }

@@ -37,11 +37,12 @@ fn heartbeats_that_always_say_fit_and_a_status_that_hides_conditions_are_caught(
     for (hides_conditions, known_seed, expected) in cases {
         let options =
             Options { seconds: Some(1), shards: Some(4), no_faults: true, lasting_faults: true, ..Options::default() };
-        let is_caught = |seed| {
+        let is_caught = |&seed: &u64| {
             let runner = flawed_runner(Box::new(move |_| Rc::new(BlankHeartbeats { hides_conditions })));
             kvsim::sim::run_with(seed, &options, runner).violations.iter().any(|it| it.contains(expected))
         };
-        assert!((known_seed..200).any(is_caught), "{expected}");
+        let seed = (known_seed..200).find(is_caught).expect(expected);
+        println!("`{expected}` is caught by seed {seed}; the known seed is {known_seed}");
     }
 }
 
