@@ -155,6 +155,7 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
     };
     let (repository, jobs) = (transfer.location.open(false)?, transfer.jobs());
     let mut restore = Restore::check(connect(args).await?, repository, (backup, scope), jobs.clone()).await?;
+    jobs.bar.suspend(|| warn(&restore.manifest));
     let (restored, id, manifest) = (restore.run().await, restore.id, &restore.manifest);
     jobs.bar.finish_and_clear();
     let Totals { expired, omitted } = match restored {
@@ -170,7 +171,6 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
         text.extend((number > 0).then(|| format!("; {} {fate}", count(number as usize, noun))));
     }
     print_result(args, json, text);
-    warn(manifest);
     Ok(ExitCode::from(if omitted > 0 { EXIT_OMITTED } else { 0 }))
 }
 
@@ -238,7 +238,7 @@ fn warn(manifest: &Manifest) {
         errln!("kvctl: the level is {} for {shards}: {}", word(level), escaped(cause.as_bytes()));
     }
     if manifest.may_be_torn() {
-        errln!("kvctl: the backup is degraded: it is no snapshot, so it may hold only a part of a transaction");
+        errln!("kvctl: the backup is degraded: it was not read from a snapshot, and may hold a part of a transaction");
     }
     for keyspace in &manifest.keyspaces {
         let gaps = manifest.slices_of(keyspace.id).flat_map(|slice| &slice.gaps);

@@ -13,7 +13,7 @@ pub fn check(survey: &Survey, mut out: Reporter<'_>) {
         out.add(Severity::Warning, "A restore is unfinished.", remedy).on(target, "keys are missing");
     }
     let Some(last_ms) = survey.map.last_backup_ms else {
-        let problem = "The cluster has no backup, so a wrong delete cannot be undone.";
+        let problem = "The cluster has no backup, or only degraded ones, so a wrong delete may be final.";
         return out.add(Severity::Note, problem, "Schedule `kvctl backup create`.").on("cluster", "none is recorded");
     };
     let now_ms = median_ms(survey.replies.values().flatten().filter_map(steady_ms)).unwrap_or(last_ms);

@@ -39,8 +39,8 @@ pub enum ScanCommand {
     /// A strong keyspace is read from a snapshot. If none can be taken, the command says so, and reads each shard at an
     /// instant of its own.
     ///
-    /// Exit code: 0 if the export is complete, 2 if it failed, 9 if the token lacks a grant. A file is replaced only by
-    /// a complete export.
+    /// Exit code: 0 if the export is complete, 2 if it failed, 8 if it is complete but got no snapshot, 9 if the token
+    /// lacks a grant. A file is replaced only by a complete export.
     Export(export::ExportArgs),
     /// Set the keys of a file of JSON lines, as `export` writes it. Existing keys are overwritten.
     #[command(after_help = import::HELP)]
