@@ -163,6 +163,7 @@ fn choose_faults(cluster: &Cluster, rng: &SimRng, is_uniform: bool) -> BTreeMap<
         return members.into_iter().map(|(n, _)| (n, fault)).collect();
     }
     let (mut faults, mut faulty) = (BTreeMap::new(), Vec::new());
+    let link_rng = SimRng::new(cluster.plan.seed, Stream::Plan, 21);
     while !members.is_empty() {
         let (n, id) = members.swap_remove(rng.below(members.len() as u64) as usize);
         let keeps_majority = |shard: &ShardInfo| {
@@ -170,9 +171,9 @@ fn choose_faults(cluster: &Cluster, rng: &SimRng, is_uniform: bool) -> BTreeMap<
             map.eventual_pool(shard.id).is_some() || 2 * lost.count() < shard.replicas.len()
         };
         if map.shards.iter().all(keeps_majority) {
-            let peer = (!members.is_empty() && rng.ratio(1, 3)).then(|| rng.pick(&members).0);
-            faults
-                .insert(n, peer.map_or_else(|| LastingFault::for_minority(rng), |it| LastingFault::for_link(rng, it)));
+            let of_node = LastingFault::for_minority(rng);
+            let peer = (!members.is_empty() && link_rng.ratio(1, 3)).then(|| link_rng.pick(&members).0);
+            faults.insert(n, peer.map_or(of_node, |peer| LastingFault::for_link(&link_rng, peer)));
             faulty.push(id);
         }
     }

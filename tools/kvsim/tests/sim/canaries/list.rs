@@ -148,7 +148,7 @@ canaries! {
     vote_not_persisted, "vote not persisted", (0, 8), &[LOST_ON_RESTART],
         || edit_on_restart(data_at_rest::erase_votes);
     #[ignore = "long simulation: .ci/long runs it"]
-    two_votes_in_one_term, "two votes in one term", (4, 120), &[NOT_PERSISTED],
+    two_votes_in_one_term, "two votes in one term", (2, 120), &[NOT_PERSISTED],
         || always(VotesTwice::default);
     vote_for_an_outdated_log, "vote for an outdated log", (0, 6), &["Leader Completeness"],
         || always(|| VotesForAnyLog);
@@ -174,7 +174,7 @@ canaries! {
     stale_read_after_a_pause, "stale read after a pause", (11, 120), STALE_READ,
         || always(|| ClientsFirst::new(true));
     #[ignore = "long simulation: .ci/long runs it"]
-    clock_drift_beyond_the_bound, "clock drift beyond the bound", (18, 120), STALE_READ,
+    clock_drift_beyond_the_bound, "clock drift beyond the bound", (5, 120), STALE_READ,
         || with_context(|ctx| SlowClock::new(&ctx, 4));
     #[ignore = "long simulation: .ci/long runs it"]
     retry_not_deduplicated, "retry not deduplicated", (0, 120), &["applied twice", "Exactly-once"],
@@ -216,7 +216,7 @@ canaries! {
     renewal_without_its_condition, "renewal without its condition", (0, 120), &["Fencing"],
         || always(|| StripsConditions(commands::is_renewal));
     #[ignore = "long simulation: .ci/long runs it"]
-    transfer_without_its_conditions, "transfer without its conditions", (7, 120), &["Exact sum"],
+    transfer_without_its_conditions, "transfer without its conditions", (8, 120), &["Exact sum"],
         || always(|| StripsConditions(|_| true));
     #[ignore = "long simulation: .ci/long runs it"]
     turn_given_to_a_new_waiter, "turn given to a new waiter", (2, 120), &["Lock order"],
@@ -256,7 +256,7 @@ canaries! {
     expiry_altered_in_a_table, "expiry altered in a table", (1, 5), DIFFERS_FROM_MODEL,
         || edit_on_restart(commands::alter_expiries);
     #[ignore = "long simulation: .ci/long runs it"]
-    read_index_forged, "read index forged", (32, 120), &["had at no index"],
+    read_index_forged, "read index forged", (6, 120), &["had at no index"],
         || always(|| ForgesReadIndex);
     #[ignore = "long simulation: .ci/long runs it"]
     stale_read_against_the_model, "stale read against the model", (13, 120), &["had at no index"],

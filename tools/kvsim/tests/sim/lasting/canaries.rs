@@ -22,27 +22,29 @@ impl Flaw for BlankHeartbeats {
     }
 
     fn on_reply(&self, reply: &mut Message) {
-        const FIELD: &[u8] = br#""conditions":"#;
-        let at = reply.body.windows(FIELD.len()).position(|bytes| bytes == FIELD);
-        if let Some(at) = at.filter(|_| self.hides_conditions && reply.kind == Kind::StatusReply) {
-            let (head, tail) = reply.body.split_at(at + FIELD.len());
-            reply.body = [head, br#"[],"hidden":"#, tail].concat().into();
+        for field in [&br#""conditions":"#[..], br#""unlinked_peers":"#] {
+            let at = reply.body.windows(field.len()).position(|bytes| bytes == field);
+            if let Some(at) = at.filter(|_| self.hides_conditions && reply.kind == Kind::StatusReply) {
+                let (head, tail) = reply.body.split_at(at + field.len());
+                reply.body = [head, br#"[],"hidden":"#, tail].concat().into();
+            }
         }
     }
 }
 
 #[test]
 fn heartbeats_that_always_say_fit_and_a_status_that_hides_conditions_are_caught() {
-    let cases = [(false, 17, "does not serve although"), (true, 22, "is healthy during an outage")];
+    let cases = [(false, 17, "does not serve although"), (true, 33, "is healthy during an outage")];
     for (hides_conditions, known_seed, expected) in cases {
         let options =
             Options { seconds: Some(1), shards: Some(4), no_faults: true, lasting_faults: true, ..Options::default() };
-        let is_caught = |&seed: &u64| {
+        let is_caught = |seed| {
             let runner = flawed_runner(Box::new(move |_| Rc::new(BlankHeartbeats { hides_conditions })));
-            kvsim::sim::run_with(seed, &options, runner).violations.iter().any(|it| it.contains(expected))
+            let violations = kvsim::sim::run_with(seed, &options, runner).violations;
+            println!("seed {seed}: {violations:?}");
+            violations.iter().any(|it| it.contains(expected))
         };
-        let seed = (known_seed..200).find(is_caught).expect(expected);
-        println!("`{expected}` is caught by seed {seed}; the known seed is {known_seed}");
+        assert!((known_seed..200).any(is_caught), "{expected}");
     }
 }
 
