@@ -17,7 +17,7 @@ struct Links {
 }
 
 impl Links {
-    fn new(replies: &Replies) -> Links {
+    fn new(replies: &Replies, health: &Health) -> Links {
         let statuses = || replies.values().flatten();
         let mut links = Links { answering: statuses().map(|status| status.node).collect(), broken: BTreeSet::new() };
         for status in statuses() {
@@ -27,10 +27,16 @@ impl Links {
         }
         // Only gossip knows of the links that no store has needed yet. Alone it proves nothing, because it uses UDP.
         let affected = BTreeSet::from_iter(links.broken.iter().map(|&(node, _)| node));
+        let mut with_heartbeats = BTreeSet::new();
+        for shard in health.groups().filter(|_| !affected.is_empty()) {
+            let nodes = || shard.replicas.iter().map(|replica| replica.store.node);
+            with_heartbeats.extend(nodes().flat_map(|from| nodes().map(move |to| (from, to))));
+        }
         for status in statuses().filter(|status| affected.contains(&status.node)) {
             let members = status.gossip.iter().flat_map(|view| &view.nodes);
             let down = members.filter(|member| member.state == GossipState::Down);
-            down.for_each(|member| links.mark_broken(status.node, member.node));
+            let untested = down.filter(|member| !with_heartbeats.contains(&(status.node, member.node)));
+            untested.for_each(|member| links.mark_broken(status.node, member.node));
         }
         links
     }
@@ -50,7 +56,7 @@ impl Links {
 }
 
 pub(super) fn add(replies: &Replies, health: &mut Health) {
-    let links = Links::new(replies);
+    let links = Links::new(replies, health);
     let mut led: BTreeMap<NodeId, Vec<&ShardHealth>> = BTreeMap::new();
     for shard in &health.shards {
         shard.leader.into_iter().for_each(|leader| led.entry(leader.node).or_default().push(shard));
