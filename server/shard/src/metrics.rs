@@ -55,7 +55,7 @@ pub(crate) fn error_reason(status: Status) -> usize {
         Status::StoreFailed | Status::Unreadable | Status::Starting | Status::NoQuorum | Status::ContextAhead => 3,
         Status::ParticipantDown => 3,
         Status::Unknown => 4,
-        Status::Expired | Status::ExpiryWindow | Status::RetryTooOld => 5,
+        Status::Expired | Status::ExpiryWindow | Status::RetryUnsafe => 5,
         Status::OverLimit => 7,
         _ => 6,
     }

@@ -68,8 +68,8 @@ pub enum Status {
     ParticipantDown = 29,
     /// The write adds data to a keyspace that has reached its size limit.
     OverLimit = 30,
-    /// The retry of a last-writer-wins put is so old that the tombstone of a later delete may be gone.
-    RetryTooOld = 31,
+    /// A last-writer-wins retry may follow a purged delete, or has met a timestamp from a wrong clock.
+    RetryUnsafe = 31,
 }
 
 /// Whether an operation took effect.
@@ -117,7 +117,7 @@ impl Status {
         Status::Locked,
         Status::ParticipantDown,
         Status::OverLimit,
-        Status::RetryTooOld,
+        Status::RetryUnsafe,
     ];
 
     /// Returns the status with code `v`, or `None` if this build does not know it. Treat `None` as [`Status::Unknown`].
@@ -190,7 +190,7 @@ impl fmt::Display for Status {
             Status::PinLost => "the store no longer keeps the snapshot; take a new one",
             Status::Locked => "a transaction has locked the key; retry, and run `kvctl doctor` if this lasts",
             Status::ParticipantDown => "another shard of the transaction is unavailable; check `kvctl status`",
-            Status::RetryTooOld => "a retry this late could undo a delete; read the key, and put it again if needed",
+            Status::RetryUnsafe => "the retry could undo a later write; read the key, and write it again if needed",
             Status::OverLimit => "the keyspace has reached its size limit; delete keys, or have the limit raised",
             Status::Forbidden => "the token lacks the right for this request; ask an administrator for another token",
         })

@@ -48,7 +48,7 @@ fn codes_of_release_0_2_keep_their_meaning() {
     let frozen = "Ok NotLeader Moved Busy Expired ExpiryWindow StaleSequence DiskFull StoreFailed Unknown Malformed \
         TooLarge Unreadable ResultEvicted UnknownKeyspace Starting IdentityConflict Aborted WrongMode BadQuorum \
         BadContext ObjectFull Underreplicated NoQuorum ContextAhead Overflow Forbidden \
-        PinLost Locked ParticipantDown OverLimit RetryTooOld";
+        PinLost Locked ParticipantDown OverLimit RetryUnsafe";
     assert!(statuses.join(" ").starts_with(frozen), "{statuses:?}");
     assert!((0..).zip(Status::ALL).all(|(code, status)| status as u8 == code));
 

@@ -30,7 +30,7 @@ pub(crate) fn retry_decision(status: Status) -> RetryDecision {
         Status::WrongMode | Status::BadQuorum | Status::BadContext | Status::ObjectFull | Status::Overflow => {
             RetryDecision::GiveUp
         }
-        Status::Forbidden | Status::PinLost | Status::OverLimit | Status::RetryTooOld => RetryDecision::GiveUp,
+        Status::Forbidden | Status::PinLost | Status::OverLimit | Status::RetryUnsafe => RetryDecision::GiveUp,
         // Only an eventual shard sends these; see `failover`.
         Status::Underreplicated => RetryDecision::GiveUp,
         Status::NoQuorum | Status::ContextAhead => RetryDecision::Backoff,

@@ -42,6 +42,8 @@ impl Precedence {
     ///
     /// # Errors
     /// [`Status::Expired`] if the stamp of a first attempt is too far ahead. The reply corrects the client's estimate.
+    /// [`Status::RetryUnsafe`] if a retry meets a write from a wrong clock, which may precede or follow its first
+    /// attempt.
     pub fn of_assignment(object: Option<&Object>, attempt: &Attempt, now_ms: u64) -> Result<Precedence, Status> {
         // The updates of one key in one request share their ID, and replace each other in order.
         let is_own = |item: &&Item| item.attempt == attempt.id || attempt.repeated().contains(&item.attempt);
@@ -51,10 +53,7 @@ impl Precedence {
         let above_all = newest.saturating_add(1).max(timestamp_at(now_ms));
         let replacing_all = Precedence { timestamp: above_all, start_ms: now_ms, ..Precedence::default() };
         let Some(stamp) = attempt.stamp else { return Ok(replacing_all) };
-        // Until that time has come, a retry could never win on a key that was written under a wrong clock.
-        if ms_of(newest) > now_ms.saturating_add(LEAD_MS_MAX) {
-            return Ok(replacing_all);
-        }
+        let is_from_wrong_clock = |timestamp: u64| ms_of(timestamp) > now_ms.saturating_add(LEAD_MS_MAX);
         if stamp.age_ms > 0 {
             let inherited = items().filter(is_own).map(|item| item.timestamp).max().unwrap_or(0);
             let timestamp = plausible_timestamp(stamp, now_ms).max(inherited);
@@ -62,6 +61,9 @@ impl Precedence {
             let mut later = Vec::from_iter(items().filter(is_of_others).filter(|item| item.timestamp > timestamp));
             later.sort_by_key(|item| Reverse((item.timestamp, item.dot)));
             later.truncate(KEPT_BY_RETRY_MAX);
+            if later.first().is_some_and(|winner| is_from_wrong_clock(winner.timestamp)) {
+                return Err(Status::RetryUnsafe);
+            }
             // Another owner may have purged the tombstone already, and a losing value would win there.
             let is_removed = later.first().is_some_and(|winner| winner.value.is_none());
             return Ok(Precedence {
@@ -76,7 +78,8 @@ impl Precedence {
         }
         // This attempt may be late, and cancelled already. The newest write since its stamp must then win again.
         let newest_of_others = items().filter(is_of_others).map(|item| item.timestamp).max();
-        let keeps_from = newest_of_others.filter(|&newest| newest > plausible_timestamp(stamp, now_ms));
+        let keeps_from = newest_of_others
+            .filter(|&newest| newest > plausible_timestamp(stamp, now_ms) && !is_from_wrong_clock(newest));
         Ok(Precedence { timestamp: above_all.max(stamp.timestamp), keeps_from, ..replacing_all })
     }
 

@@ -154,7 +154,7 @@ impl<T> Replica<T> {
         };
         let creates_key = resolve == Resolve::Lww && old.is_none() && update.adds_data();
         if creates_key && precedence.may_miss_a_delete(self.state().timestamp, cx.now.wall_ms) {
-            return Err(Status::RetryTooOld);
+            return Err(Status::RetryUnsafe);
         }
         let written = self.log_write(cx, key, old, (update, attempt, precedence), packer)?;
         cx.out.counters.eventual_writes += 1;

@@ -95,6 +95,26 @@ fn retry_after_the_purge_of_a_later_delete_has_an_unknown_outcome() {
 }
 
 #[test]
+fn retry_does_not_undo_the_delete_of_a_key_that_was_written_under_a_wrong_clock() {
+    let harness = start(Resolve::Lww);
+    harness.cluster.checker.mark_clocks_wrong();
+    for offset_ms in [YEAR_MS, 0] {
+        for node in harness.owners::<3>() {
+            harness.kill(node);
+            harness.set_offset(node, offset_ms);
+        }
+        harness.owners::<3>().into_iter().for_each(|node| harness.start(node));
+        harness.sleep(5_000);
+        harness.update(&harness.connected_caller().eventual(harness.keyspace, "key"), put("future"));
+    }
+    harness.read(&harness.key("key"));
+    let result = harness.lose_replies(put("first"), 0, || _ = harness.update(&harness.key("key"), DELETE));
+    assert_eq!(harness.winner("key"), None);
+    assert_eq!(result.unwrap_err().outcome(), Outcome::Unknown);
+    harness.verify();
+}
+
+#[test]
 fn retry_does_not_lengthen_a_ttl() {
     let harness = start(Resolve::Lww);
     let expiry_ms = || harness.read(&harness.key("key").r(3)).object.expiry_ms().unwrap();
