@@ -18,8 +18,8 @@ const STAMP_LEAD_MS_MAX: u64 = 2 * CLOCK_SKEW_MS_MAX;
 pub const LEAD_MS_MAX: u64 = STAMP_LEAD_MS_MAX + CLOCK_SKEW_MS_MAX;
 /// The age up to which a retry finds the tombstone of each later delete, ms. It is a call's default timeout.
 const RETRY_AGE_MS_MAX: u64 = 10_000;
-/// The age that a last-writer-wins tombstone must have on all clocks before it is purged, ms.
-pub const GRACE_MS: u64 = RETRY_AGE_MS_MAX + CLOCK_SKEW_MS_MAX;
+/// The age that a last-writer-wins tombstone must have before it is purged, ms.
+pub const GRACE_MS_MIN: u64 = RETRY_AGE_MS_MAX + CLOCK_SKEW_MS_MAX;
 /// The number of later writes that a retry leaves in place: the winner, and the one that wins if that is cancelled. It
 /// bounds the size of an object.
 const KEPT_BY_RETRY_MAX: usize = 2;

@@ -1,5 +1,6 @@
 //! Refuses late updates, and decides when a cancellation marker can go. See `docs/design/late-requests.md`.
 
+use crate::eventual::precedence::GRACE_MS_MIN;
 use crate::eventual::step::Local;
 use ringkv_wire::eventual::clock::VersionVector;
 use ringkv_wire::eventual::object::Object;
@@ -7,19 +8,39 @@ use ringkv_wire::limits::ATTEMPT_MS_MAX;
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// The age from which a marker's attempt has expired at every owner, even if their boot clocks drift by 10%.
+/// The age from which a marker's attempt has expired at every owner, even if their boot clocks drift by 10%. It is
+/// also the grace period of a last-writer-wins tombstone.
 const KEPT_NS: u64 = ATTEMPT_MS_MAX * 1_250_000;
+const _: () = assert!(KEPT_NS / 1_000_000 > GRACE_MS_MIN);
 const SAMPLE_INTERVAL_NS: u64 = 900_000_000;
 
-/// The ages of a replica's markers. A restart only makes them younger. All times are boot times.
+/// The ages of a replica's writes, by its boot clock. A restart only makes them younger.
 #[derive(Debug, Default)]
-pub(super) struct Markers {
-    /// The last time at which any key got a marker.
-    added_ns: u64,
+pub(super) struct Ages {
     /// Recent values of `seen`, each with the time by which it was reached.
     samples: VecDeque<(u64, VersionVector)>,
     /// The writes that are older than [`KEPT_NS`].
-    old: VersionVector,
+    pub old: VersionVector,
+}
+
+impl Ages {
+    /// Records the replica's `seen`. Returns whether further writes have become old.
+    pub fn tick(&mut self, now_ns: u64, seen: &VersionVector) -> bool {
+        let is_due =
+            self.samples.back().map_or(*seen != self.old, |it| now_ns >= it.0 + SAMPLE_INTERVAL_NS && it.1 != *seen);
+        self.samples.extend(is_due.then(|| (now_ns, seen.clone())));
+        let aged = std::iter::from_fn(|| self.samples.pop_front_if(|it| now_ns >= it.0 + KEPT_NS)).last();
+        aged.map(|(_, seen)| self.old = seen).is_some()
+    }
+}
+
+/// The state of a replica's markers.
+#[derive(Debug, Default)]
+pub(super) struct Markers {
+    /// The last boot time at which any key got a marker.
+    added_ns: u64,
+    /// The ages since the last time at which a node was dead.
+    pub ages: Ages,
 }
 
 impl Markers {
@@ -42,22 +63,8 @@ impl Markers {
         now_ns >= validity_ns.end || (validity_ns.start < self.added_ns && locals.iter().any(has_markers))
     }
 
-    /// Records the replica's `seen`. Returns whether further writes have become old.
-    pub fn tick(&mut self, now_ns: u64, seen: &VersionVector) -> bool {
-        let is_due =
-            self.samples.back().map_or(*seen != self.old, |it| now_ns >= it.0 + SAMPLE_INTERVAL_NS && it.1 != *seen);
-        self.samples.extend(is_due.then(|| (now_ns, seen.clone())));
-        let aged = std::iter::from_fn(|| self.samples.pop_front_if(|it| now_ns >= it.0 + KEPT_NS)).last();
-        aged.map(|(_, seen)| self.old = seen).is_some()
-    }
-
-    /// Counts the age of all markers from now on.
-    pub fn reset_ages(&mut self) {
-        *self = Markers { added_ns: self.added_ns, ..Markers::default() };
-    }
-
     /// Removes the markers that are old, and that every owner has merged. No owner has or will make their items.
     pub fn remove_settled(&self, object: &mut Object, seen_by_all: &VersionVector) {
-        object.markers.retain(|marker| !self.old.covers(marker.dot) || !seen_by_all.covers(marker.dot));
+        object.markers.retain(|marker| !self.ages.old.covers(marker.dot) || !seen_by_all.covers(marker.dot));
     }
 }

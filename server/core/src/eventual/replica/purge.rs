@@ -8,9 +8,10 @@
 //! still holds a losing value, or comes from a wrong clock, needs a further step: see [`Replica::repeat_deletion`].
 
 use super::Replica;
+use super::markers::Ages;
 use super::objects::Stored;
-use crate::eventual::Precedence;
 use crate::eventual::merkle::LeafSet;
+use crate::eventual::precedence::{LEAD_MS_MAX, Precedence};
 use crate::eventual::step::{Action, Rows, Scan, ScanPurpose, Step};
 use bytes::Bytes;
 use ringkv_wire::eventual::clock::VersionVector;
@@ -40,8 +41,10 @@ pub(super) struct Purge {
     searched_with: Option<VersionVector>,
     /// The leaves that were not compared with their objects since the replica has lost data.
     unverified: Option<LeafSet>,
-    /// Whether a pass has left markers, which may go as they age.
-    has_left_markers: bool,
+    /// Whether a pass has left markers or tombstones that may go as they age.
+    awaits_aging: bool,
+    /// The ages for the grace period. A wrong clock on one owner must not keep the tombstones of all keys.
+    ages: Ages,
     pass: Option<Pass>,
 }
 
@@ -63,6 +66,18 @@ struct Remains {
     is_outdated: bool,
 }
 
+/// The next step for a tombstone or an expired value that every owner has merged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RemovalStep {
+    /// A new deletion with this timestamp must replace it.
+    Repeat {
+        timestamp: u64,
+    },
+    /// Its grace period has not ended.
+    Wait,
+    Purge,
+}
+
 impl Purge {
     pub fn new() -> Purge {
         Purge {
@@ -71,7 +86,8 @@ impl Purge {
             changed: LeafSet::EMPTY,
             searched_with: None,
             unverified: None,
-            has_left_markers: false,
+            awaits_aging: false,
+            ages: Ages::default(),
             pass: None,
         }
     }
@@ -132,17 +148,20 @@ impl<T> Replica<T> {
         self.purge.due_ns = cx.now.boot_ns + INTERVAL_NS;
         // A dead node is no longer an owner, but may return with the item of a cancelled attempt.
         if cx.map.nodes.iter().any(|node| node.state == NodeState::Dead) {
-            self.markers.reset_ages();
+            self.markers.ages = Ages::default();
         }
-        if self.markers.tick(cx.now.boot_ns, &self.journal.state().seen)
-            && std::mem::take(&mut self.purge.has_left_markers)
-        {
+        let seen = &self.journal.state().seen;
+        let have_markers_aged = self.markers.ages.tick(cx.now.boot_ns, seen);
+        let have_tombstones_aged = self.purge.ages.tick(cx.now.boot_ns, seen);
+        if (have_markers_aged || have_tombstones_aged) && std::mem::take(&mut self.purge.awaits_aging) {
             self.purge.searched_with = None;
         }
         if !self.may_purge() || !cx.has_room {
             return;
         }
-        if self.is_from_wrong_clock(cx, self.state().timestamp) {
+        // A delete under a clock that was corrected since must not keep refusing old retries.
+        let latest_ms = self.membership.owners.iter().map(|owner| owner.report_wall_ms).fold(cx.now.wall_ms, u64::max);
+        if self.state().timestamp > timestamp_at(latest_ms.saturating_add(LEAD_MS_MAX)) {
             self.journal.state_mut().timestamp = timestamp_at(cx.now.wall_ms);
         }
         let Some(pass) = self.purge.pass.take().or_else(|| self.begin_pass(cx)) else { return };
@@ -231,44 +250,59 @@ impl<T> Replica<T> {
             }
         }
         let (awaits_purge, has_markers) = (stored.awaits_purge(), !stored.object.markers.is_empty());
-        self.purge.has_left_markers |= has_markers;
         // An expired value is a tombstone that still holds a value, so its deletion is repeated too.
         let has_expired = self.check_expiry(cx, &key, &stored.object);
         let is_due = (stored.object.is_tombstone() || has_expired)
             && !has_markers
             && seen_by_all.is_some_and(|seen| seen.covers_all(&stored.object.clock));
-        let timestamp = stored.object.winner().map(|item| item.timestamp);
-        let is_from_wrong_clock = timestamp.is_some_and(|timestamp| self.is_from_wrong_clock(cx, timestamp));
-        let needs_repetition = is_from_wrong_clock || stored.object.items.iter().any(|item| item.value.is_some());
-        let is_final = is_due && !needs_repetition;
-        let is_in_grace = is_final && timestamp.is_some_and(|timestamp| self.check_grace(cx, &key, timestamp));
-        let is_purged = is_final && !is_in_grace;
+        let removal = is_due.then(|| self.next_removal_step(cx, &stored.object));
+        let is_purged = removal == Some(RemovalStep::Purge);
+        self.purge.awaits_aging |= has_markers || removal == Some(RemovalStep::Wait);
         // The keys of these keyspaces have not changed since before the scan, even if their leaf has.
         if is_purged || dropped.contains(&key.keyspace()) {
             cx.out.counters.tombstones_purged += u64::from(is_purged);
             return self.store(cx, &key, Some(&stored), None);
         }
-        let repeated = (is_due && needs_repetition).then(|| self.repeat_deletion(cx, &key, &stored)).flatten();
+        let repeated = match removal {
+            Some(RemovalStep::Repeat { timestamp }) => self.repeat_deletion(cx, &key, &stored, timestamp),
+            _ => None,
+        };
         remains.hash ^= key.hash_with(&repeated.unwrap_or(stored).bytes);
-        remains.has_tombstone |= (awaits_purge && !is_in_grace) || has_expired;
+        remains.has_tombstone |= awaits_purge || has_expired;
+    }
+
+    fn next_removal_step(&self, cx: &Step<'_, T>, tombstone: &Object) -> RemovalStep {
+        // Only the tombstones of last-writer-wins have items.
+        let Some(winner) = tombstone.winner() else { return RemovalStep::Purge };
+        // Each write that this replica has not pulled yet has a higher timestamp.
+        let past = timestamp_at(self.time_of_all_ms(cx)).saturating_sub(1);
+        if tombstone.items.iter().any(|item| item.value.is_some()) {
+            RemovalStep::Repeat { timestamp: winner.timestamp }
+        } else if !self.purge.ages.old.covers_all(&tombstone.clock) {
+            RemovalStep::Wait
+        } else if winner.timestamp > past {
+            // A clock is or was wrong. A put after the purge would lose against the copies on the other owners.
+            RemovalStep::Repeat { timestamp: past }
+        } else {
+            RemovalStep::Purge
+        }
     }
 
     /// Replaces a last-writer-wins tombstone that holds a losing value by a new deletion, and returns that.
     ///
     /// An owner may have purged the deletion before the value arrived from an evacuated node. The value is the winner
     /// there, although that owner's `seen` covers both writes. The new dot makes every owner merge the outcome before
-    /// any of them purges it. The timestamp stays, so that the deletion wins against no further write.
-    ///
-    /// Only a timestamp from a wrong clock is lowered. Its grace period would not end otherwise.
-    fn repeat_deletion(&mut self, cx: &mut Step<'_, T>, key: &ObjectKey, tombstone: &Stored) -> Option<Stored> {
+    /// any of them purges it. The timestamp never rises, so that the deletion wins against no further write.
+    fn repeat_deletion(
+        &mut self,
+        cx: &mut Step<'_, T>,
+        key: &ObjectKey,
+        tombstone: &Stored,
+        timestamp: u64,
+    ) -> Option<Stored> {
         if self.check_serving().is_err() {
             self.purge.searched_with = None;
             return None;
-        }
-        let mut timestamp = tombstone.object.winner()?.timestamp;
-        if self.is_from_wrong_clock(cx, timestamp) {
-            // Another owner may have lowered it already, and have taken a put since its last report. That put must win.
-            timestamp = timestamp_at(self.time_of_all_ms(cx)).saturating_sub(1);
         }
         let deletion = (Update::Assign(None), Attempt::default(), Precedence { timestamp, ..Precedence::default() });
         self.log_write(cx, key, Some(tombstone.clone()), deletion, &mut Packer::new(1)).ok().map(|(_, stored)| stored)

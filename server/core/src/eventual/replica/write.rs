@@ -152,7 +152,8 @@ impl<T> Replica<T> {
             Resolve::Lww => Precedence::of_assignment(old.as_ref().map(|old| &old.object), &attempt, cx.now.wall_ms)?,
             _ => Precedence { is_removed: self.removed.covers(&attempt), ..Precedence::default() },
         };
-        let creates_key = resolve == Resolve::Lww && old.is_none() && update.adds_data();
+        let is_absent = || old.as_ref().is_none_or(|old| old.object.is_tombstone());
+        let creates_key = resolve == Resolve::Lww && update.adds_data() && !precedence.is_removed && is_absent();
         if creates_key && precedence.may_miss_a_delete(self.state().timestamp, cx.now.wall_ms) {
             return Err(Status::RetryUnsafe);
         }

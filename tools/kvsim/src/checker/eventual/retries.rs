@@ -7,7 +7,7 @@ use ringkv_core::eventual::Coordinated;
 use ringkv_wire::eventual::object::Item;
 
 /// The most by which a timestamp may lead its coordinator's clock, unless its key has had a higher one, ms.
-pub(super) const LEAD_MS_MAX: u64 = 6_000;
+const LEAD_MS_MAX: u64 = 6_000;
 
 /// Returns the time since the first attempt of the write left its client, or 0 if the write is that attempt.
 pub(super) fn age_ms(made: &Coordinated) -> u64 {

@@ -3,7 +3,7 @@
 use super::entries::{expiry_ms, has_value, is_tombstone};
 use super::history::{KeyHistory, Write, covers, describe_update};
 use super::replica::LATEST;
-use super::retries::{self, LEAD_MS_MAX, age_ms, is_repeated_by};
+use super::retries::{self, age_ms, is_repeated_by};
 use super::{Author, Eventual, ReplicaKey, is_listed, name};
 use bytes::Bytes;
 use ringkv_core::eventual::Coordinated;
@@ -14,13 +14,13 @@ use ringkv_wire::eventual::request::Update;
 use std::collections::BTreeMap;
 
 /// Returns whether the write only repeats a deletion that has won against a value, with the same timestamp. The purge
-/// makes such a write without a call, also in place of an expired value, or to lower a timestamp from the future.
+/// makes such a write without a call, also in place of an expired value, or to lower a timestamp that some clock has
+/// not reached.
 fn is_repeated_deletion(made: &Coordinated) -> bool {
     let timestamp = |object: &Object| object.items.iter().map(|item| item.timestamp).max().unwrap_or(0);
     let repeats = |before: &Object| {
         let drops_value = has_value(before) && timestamp(before) == timestamp(&made.after);
-        let is_from_future = timestamp(before) >> 16 > made.now_ms + LEAD_MS_MAX;
-        let corrects_time = is_from_future && timestamp(&made.after) < made.now_ms << 16;
+        let corrects_time = !has_value(before) && timestamp(&made.after) < timestamp(before).min(made.now_ms << 16);
         (is_tombstone(before) || expiry_ms(before).is_some()) && (drops_value || corrects_time)
     };
     made.update == Update::Assign(None) && made.attempt.id == 0 && made.before.as_ref().is_some_and(repeats)

@@ -114,6 +114,25 @@ fn retry_does_not_undo_the_delete_of_a_key_that_was_written_under_a_wrong_clock(
     harness.verify();
 }
 
+/// Bug: the grace period followed the slowest clock of the owners.
+#[test]
+fn tombstones_go_although_no_two_clocks_agree() {
+    let harness = start(Resolve::Lww);
+    harness.cluster.checker.mark_clocks_wrong();
+    let owners = harness.owners::<3>();
+    owners.into_iter().for_each(|node| harness.kill(node));
+    for (node, offset_ms) in owners.into_iter().zip([-YEAR_MS, 0, YEAR_MS]) {
+        harness.set_offset(node, offset_ms);
+        harness.start(node);
+    }
+    let caller = harness.connected_caller();
+    for node in owners {
+        harness.update(&caller.eventual(harness.keyspace, &node.to_string()).via(node), DELETE);
+    }
+    harness.wait_until("the tombstones are purged", || harness.counter("tombstones_purged") >= 9);
+    harness.converge();
+}
+
 #[test]
 fn retry_does_not_lengthen_a_ttl() {
     let harness = start(Resolve::Lww);
