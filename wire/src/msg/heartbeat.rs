@@ -71,6 +71,8 @@ pub struct StoreHeartbeat {
     pub is_behind: bool,
     /// The sender's state.
     pub state: StoreState,
+    /// The commit time that the sender has measured with its peers. It is `None` before protocol version 12.
+    pub commit_ns: Option<u64>,
 }
 
 impl StoreHeartbeat {
@@ -84,6 +86,7 @@ impl StoreHeartbeat {
         put_list(&state.unable, out, |shard, out| out.put_u32(shard.0));
         out.put_u64(self.wall_ms);
         out.put_u64(self.position);
+        self.commit_ns.into_iter().for_each(|ns| out.put_u64(ns));
     }
 
     /// Decodes a heartbeat, which must take up all of `body`.
@@ -101,8 +104,9 @@ impl StoreHeartbeat {
         let unable = decode_list(&mut r, "unable shards", 4, |r| r.u32().map(ShardId))?;
         check_limit("unable shards", unable.len(), UNABLE_SHARDS_MAX)?;
         let (wall_ms, position) = (r.u64()?, r.u64()?);
+        let commit_ns = (r.remaining() > 0).then(|| r.u64()).transpose()?;
         r.finish()?;
         let state = StoreState { sync_ns, delay_ns, priority, is_demoted, is_low_on_space, retains_log, unable };
-        Ok(StoreHeartbeat { sent_ns, echo_ns, wall_ms, position, is_link_stalled, is_behind, state })
+        Ok(StoreHeartbeat { sent_ns, echo_ns, wall_ms, position, is_link_stalled, is_behind, state, commit_ns })
     }
 }

@@ -65,13 +65,15 @@ pub enum Feature {
     /// The stamps of eventual updates, which add a kind of request, a status, and a time in a store's hello. Only the
     /// version of a client's connection matters, because the objects stay as they are.
     UpdateStamps,
+    /// The commit time in store heartbeats.
+    CommitTimes,
 }
 
 impl Feature {
     /// Returns the active version from which the cluster uses the feature.
     pub const fn version(self) -> u16 {
         match self {
-            Feature::UpdateStamps => 12,
+            Feature::UpdateStamps | Feature::CommitTimes => 12,
             Feature::SizeLimits => 11,
             Feature::BackupTime | Feature::LeaderEviction | Feature::ReadSnapshots | Feature::Transactions => 11,
         }

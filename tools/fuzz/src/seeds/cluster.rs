@@ -123,6 +123,7 @@ pub fn meta() -> Vec<Vec<u8>> {
 pub fn heartbeat() -> Vec<Vec<u8>> {
     let state = StoreState { sync_ns: 3, delay_ns: 4, unable: vec![ShardId::META], ..StoreState::default() };
     let full = StoreHeartbeat {
+        commit_ns: None,
         position: 4,
         sent_ns: 1,
         echo_ns: 2,

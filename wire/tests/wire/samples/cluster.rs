@@ -32,8 +32,16 @@ fn heartbeat(number: usize) -> Sample {
         unable: vec![SHARD],
     };
     let (is_link_stalled, is_behind) = (number == 0, number == 1);
-    let heartbeat =
-        StoreHeartbeat { sent_ns: 1, echo_ns: 2, wall_ms: 5, position: 6, is_link_stalled, is_behind, state };
+    let heartbeat = StoreHeartbeat {
+        sent_ns: 1,
+        echo_ns: 2,
+        wall_ms: 5,
+        position: 6,
+        is_link_stalled,
+        is_behind,
+        state,
+        commit_ns: None,
+    };
     let golden = format!(
         "0100000000000000 0200000000000000 0300000000000000 0400000000000000 {number:02} {} 01000000 05000001
          0500000000000000 0600000000000000",

@@ -258,6 +258,7 @@ impl Monitor {
         unable.truncate(if self.state.priority == Priority::Unable { 0 } else { UNABLE_SHARDS_MAX });
         (self.state.unable, self.state.retains_log) = (unable, !behind.is_empty());
         let (ticked_ns, ticks, state) = (self.ticked_ns, self.ticks, &self.state);
+        let commit_ns = Some(self.measured_commit_ns());
         self.peers.iter().map(move |(&store, peer)| {
             let held =
                 |(last, at_ns): &(StoreHeartbeat, u64)| last.sent_ns.wrapping_add(ticked_ns.saturating_sub(*at_ns));
@@ -269,6 +270,7 @@ impl Monitor {
                 is_link_stalled: peer.is_unproven.contains(&true),
                 is_behind: behind.contains(&store),
                 state: state.clone(),
+                commit_ns,
             };
             let probe = match peer.stalled_ticks {
                 0 => ticks.is_multiple_of(PROBE_TICKS).then_some(Probe::Empty),
@@ -286,14 +288,23 @@ impl Monitor {
 
     /// Returns the commit time among the slowest of this store and its peers that are fit to lead. A single faulty
     /// store thus lengthens no timeout for long.
+    ///
+    /// The measurements of those peers count too, because work here may wait for a slow link between two of them.
     pub fn commit_time(&self) -> CommitTime {
-        let is_fit = |state: &&StoreState| state.priority == Priority::Fit;
-        let fit_peers =
-            || self.peers.values().filter(|peer| !peer.is_stalled() && peer.state().filter(is_fit).is_some());
-        let round_trip_ns = fit_peers().map(|peer| peer.round_trip_ns).max().unwrap_or(0);
-        let states = fit_peers().filter_map(Peer::state).chain([&self.state]).filter(is_fit);
-        let sync_ns = states.map(|state| state.sync_ns).max().unwrap_or(0);
-        CommitTime::from_ns(round_trip_ns + sync_ns)
+        let reported = self.fit_peers().filter_map(|peer| peer.last.as_ref()?.0.commit_ns);
+        CommitTime::from_ns(reported.fold(self.measured_commit_ns(), u64::max))
+    }
+
+    fn measured_commit_ns(&self) -> u64 {
+        let round_trip_ns = self.fit_peers().map(|peer| peer.round_trip_ns).max().unwrap_or(0);
+        let own = Some(&self.state).filter(|state| state.priority == Priority::Fit);
+        let states = self.fit_peers().filter_map(Peer::state).chain(own);
+        round_trip_ns + states.map(|state| state.sync_ns).max().unwrap_or(0)
+    }
+
+    fn fit_peers(&self) -> impl Iterator<Item = &Peer> {
+        let is_fit = |peer: &&Peer| peer.state().is_some_and(|state| state.priority == Priority::Fit);
+        self.peers.values().filter(|peer| !peer.is_stalled()).filter(is_fit)
     }
 
     /// Returns whether the store should write to its WAL, only to measure its disk.

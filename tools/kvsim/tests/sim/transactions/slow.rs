@@ -16,7 +16,9 @@ fn snapshots_beside_transactions(faults: &[LastingFault], timeout_ms: u64) {
     let harness = Setup { shards: 8, limits: StoreLimits::default(), ..Setup::default() }.start();
     let exec = &harness.cluster.exec;
     for (fault, n) in faults.iter().flat_map(|fault| (0..3).map(move |n| (fault, n))) {
-        exec.spawn(exec.new_group(), fault.inject(harness.cluster.clone(), n, exec.now_ns() + 3_600_000 * MS));
+        if fault.peer().is_none() || n == 0 {
+            exec.spawn(exec.new_group(), fault.inject(harness.cluster.clone(), n, exec.now_ns() + 3_600_000 * MS));
+        }
     }
     harness.sleep(20_000);
     let commits = Rc::new(Cell::new(0));
@@ -56,4 +58,10 @@ fn snapshots_and_transactions_succeed_with_slow_disks_or_cpus() {
 #[test]
 fn snapshots_and_transactions_succeed_with_commits_of_2_s() {
     snapshots_beside_transactions(&[LastingFault::SlowNetwork(600), LastingFault::SlowDisk(800)], 100_000);
+}
+
+/// Bug: the third node measured only fast links, so its holds ended before the other shards had paused.
+#[test]
+fn snapshots_and_transactions_succeed_with_one_slow_link() {
+    snapshots_beside_transactions(&[LastingFault::SlowLink(1, 900)], 100_000);
 }
