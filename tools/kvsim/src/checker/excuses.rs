@@ -26,7 +26,7 @@
 //! - During lasting faults, a shard has 30 s to adapt, and then needs one success in 10 s, because detection takes
 //!   time. Its term may rise by 1 for leader balancing, and freely during a move (`sim/lasting.rs`).
 //! - Gap: during lasting faults, no move, split, repair, verification or watch has to make progress. The admin command
-//!   avoids faulty nodes, because the simulated operator would pick one that hangs again and again (`sim/lasting.rs`).
+//!   avoids faulty nodes, because each one that hangs would cost it a whole attempt timeout (`sim/lasting.rs`).
 //! - The status need not name the ends of a single faulty link, because nothing may need that link (`sim/lasting.rs`).
 //! - With wrong clocks, a retry may outrank its first attempt, and a write may lose against a purged delete. A first
 //!   attempt keeps 1 later write and a retry 2, which bounds an object. Gap: only a script requires that the retry of a

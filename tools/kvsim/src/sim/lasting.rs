@@ -20,7 +20,6 @@ use crate::world::rng::{SimRng, Stream};
 use ringkv_admin::Survey;
 use ringkv_admin::health::Health;
 use ringkv_session::ReadLevel;
-use ringkv_wire::address::Address;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::request::Update;
 use ringkv_wire::ids::{NodeId, ShardId};
@@ -118,7 +117,7 @@ impl Simulation {
             self.start_transactions(&phase, &caller, &rng);
         }
         exec.spawn(self.harness_group, phase.clone().require_snapshot(SnapshotReader::new(caller, rng.fork())));
-        let admin = AdminClient::new(cluster.tool_host(machine, self.harness_group), phase.working_seeds());
+        let admin = AdminClient::new(cluster.tool_host(machine, self.harness_group), Vec::new());
         exec.spawn(self.harness_group, phase.clone().require_admin_command(admin));
         let finished = Rc::new(Cell::new(false));
         let done = finished.clone();
@@ -192,19 +191,17 @@ impl Phase {
         self.report(reader.timeout_ms(self.progress_ns / MS).require().await);
     }
 
-    /// Returns the addresses of the members that have no fault of their own. The simulated operator picks its seeds at
-    /// random, so no bound would hold with a seed that hangs.
-    fn working_seeds(&self) -> Vec<Address> {
-        let is_working = |n: usize| self.is_uniform || !self.faults.contains_key(&n);
-        let map = self.cluster.map();
-        let working = map.nodes.iter().filter(|node| self.cluster.index_of(node.id).is_some_and(is_working));
-        working.map(|node| node.address.clone()).collect()
-    }
-
+    /// Sends a command through the members that have no fault of their own. A real client tries the nodes in turn, and
+    /// a real node hands such connections to its stores in turn. The simulated network always picks the first store.
     async fn require_admin_command(self: Rc<Phase>, admin: AdminClient) {
         let exec = &self.cluster.exec;
         exec.sleep_until(self.start_ns + ADAPT_NS).await;
-        let result = admin.call(Command::RecordBackup).await;
+        let is_working = |n: usize| self.is_uniform || !self.faults.contains_key(&n);
+        let map = self.cluster.map();
+        let working = map.nodes.iter().filter(|node| self.cluster.index_of(node.id).is_some_and(is_working));
+        let mut stores = Vec::from_iter(working.flat_map(|node| node.store_ids().map(|store| (&node.address, store))));
+        stores.sort_by_key(|(_, store)| store.store);
+        let result = admin.call_through(stores.into_iter().cycle(), Command::RecordBackup).await;
         let elapsed_ns = exec.now_ns() - self.start_ns - ADAPT_NS;
         if result.is_err() || elapsed_ns > self.progress_ns {
             self.report(Err(format!("an admin command ends with {result:?} after {} ms", elapsed_ns / MS)));

@@ -36,9 +36,18 @@ impl AdminClient {
 
     /// Repeats `command` under one request ID until it is applied. Returns the reason if it is refused.
     pub async fn call(&self, command: Command) -> Result<(), String> {
+        self.call_through(std::iter::repeat_with(|| self.random_seed()), command).await
+    }
+
+    /// Like [`AdminClient::call`], with one attempt at each of `stores` in turn.
+    pub async fn call_through(
+        &self,
+        stores: impl Iterator<Item = (&Address, StoreId)>,
+        command: Command,
+    ) -> Result<(), String> {
         let request = AdminRequest { id: self.host.random(), command, ticket: None };
-        loop {
-            let reply = self.attempt(self.random_seed(), request.clone()).await;
+        for to in stores {
+            let reply = self.attempt(to, request.clone()).await;
             tracing::info!(target: "kvsim", "admin {:?}: {reply:?}", request.command);
             match reply {
                 Some(AdminReply::Done { .. } | AdminReply::Plan(_) | AdminReply::Compaction(_)) => return Ok(()),
@@ -46,6 +55,7 @@ impl AdminClient {
                 _ => self.host.exec().sleep(RETRY_DELAY_NS).await,
             }
         }
+        Err("no store has applied the command".to_owned())
     }
 
     /// Sends `request` to one store, and renews its ticket as needed. Returns `None` if a reply does not arrive.
