@@ -101,5 +101,5 @@ fn unsecured_cluster_has_no_tokens_and_node_list_shows_the_versions() {
     cluster.fails("node leaders n1 off", 1, &["needs protocol version 11"]);
     cluster.kill(2);
     cluster.start(2);
-    cluster.wait("node list", 0, |list| list["protocol"] == 11);
+    cluster.wait("node list", 0, |list| list["protocol"] == 12);
 }
