@@ -49,7 +49,8 @@ pub fn run(args: &Args, scratch: &Path, mut report: Report) -> Result<()> {
 }
 
 fn run_trials(args: &Args, scratch: &Path, report: &Report, done: &mut Vec<TrialMetrics>) -> Result<()> {
-    let (engines, workloads) = (args.engines()?, args.workloads());
+    let engines = args.engines()?;
+    let workloads = args.workloads();
     for run in 1..=args.runs {
         for (workload, engine) in trial_order(&workloads, &engines, run) {
             let label = format!("run {run} of {}, {engine}: {}", args.runs, workload.title());
@@ -166,7 +167,8 @@ mod tests {
 
     #[test]
     fn engine_order_rotates_between_runs() {
-        let (workloads, engines) = ([Workload::LoadRandom, Workload::Scan], [Engine::Fjall, Engine::Lmdb]);
+        let workloads = [Workload::LoadRandom, Workload::Scan];
+        let engines = [Engine::Fjall, Engine::Lmdb];
         let [odd, even] = [1, 2].map(|run| trial_order(&workloads, &engines, run));
         assert_eq!(odd.first(), Some(&(Workload::LoadRandom, Engine::Lmdb)));
         assert_eq!(even.first(), Some(&(Workload::LoadRandom, Engine::Fjall)));

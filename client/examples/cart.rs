@@ -46,7 +46,8 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
     let key = format!("cart:{}", SystemTime::UNIX_EPOCH.elapsed()?.as_micros());
 
     // Both devices read the empty cart before either of them writes.
-    let (phone, laptop) = (load(&carts, &key).await?, load(&carts, &key).await?);
+    let phone = load(&carts, &key).await?;
+    let laptop = load(&carts, &key).await?;
     save(&carts, &key, &phone, &["milk"]).await?;
     save(&carts, &key, &laptop, &["eggs"]).await?;
 

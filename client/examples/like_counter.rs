@@ -18,7 +18,8 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
     let likes = client.counter(KEYSPACE).await?.w(1).r(1);
     let post = format!("post:{}", SystemTime::UNIX_EPOCH.elapsed()?.as_micros());
 
-    let (mut counted, mut uncertain) = (0, 0);
+    let mut counted = 0;
+    let mut uncertain = 0;
     for result in join_all((0..100).map(|_| likes.add(&post, 1))).await {
         match result {
             Ok(_) => counted += 1,

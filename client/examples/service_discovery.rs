@@ -23,7 +23,8 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn std::error::Error>> {
     register(client, "a", "10.0.0.1:80", Duration::from_secs(600)).await?;
     register(client, "b", "10.0.0.2:80", Duration::from_millis(200)).await?;
 
-    let (mut instances, mut deaths) = (BTreeMap::new(), 0);
+    let mut instances = BTreeMap::new();
+    let mut deaths = 0;
     while deaths == 0 || instances.is_empty() {
         let event = watch.next().await.ok_or("the watch has ended")??;
         if event.is_expiry {

@@ -95,7 +95,8 @@ async fn add_to_cart(shop: State<Shop>, User(user): User, Path(item): Path<Strin
 
 /// Turns the cart into an order. The caller chooses the number, so a repeated request orders nothing twice.
 async fn check_out(shop: State<Shop>, User(user): User, Path(number): Path<u64>) -> Result<StatusCode, Failure> {
-    let (key, cart) = (("order", &user, number), shop.carts.members(&user).await?);
+    let key = ("order", &user, number);
+    let cart = shop.carts.members(&user).await?;
     if cart.values.is_empty() {
         return Ok(shop.orders.get(key).await?.map_or(StatusCode::CONFLICT, |_| StatusCode::OK));
     }
@@ -137,7 +138,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         Some(url) => ringkv::connect(url).await?,
         None => test_cluster.insert(TestCluster::start(3)?).client().await?,
     };
-    let (app, listener) = (app(&client).await?, TcpListener::bind("127.0.0.1:3000").await?);
+    let app = app(&client).await?;
+    let listener = TcpListener::bind("127.0.0.1:3000").await?;
     println!("the shop is at http://{}", listener.local_addr()?);
     Ok(axum::serve(listener, app).await?)
 }
@@ -146,17 +148,21 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 async fn customer_orders_each_cart_once() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    let (cluster, listener) = (TestCluster::start(1).unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
-    let (address, client) = (listener.local_addr().unwrap(), cluster.client().await.unwrap());
+    let cluster = TestCluster::start(1).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let client = cluster.client().await.unwrap();
     tokio::spawn(axum::serve(listener, app(&client).await.unwrap()).into_future());
     let send = async |request: &str, session: &str| {
-        let (mut stream, mut reply) = (tokio::net::TcpStream::connect(address).await.unwrap(), String::new());
+        let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
+        let mut reply = String::new();
         stream.write_all(format!("{request} HTTP/1.0\r\nsession: {session}\r\n\r\n").as_bytes()).await.unwrap();
         stream.read_to_string(&mut reply).await.unwrap();
         let (head, body) = reply.split_once("\r\n\r\n").unwrap();
         (head.split(' ').nth(1).unwrap().parse::<u16>().unwrap(), body.to_owned())
     };
-    let (ada, ad) = (&*send("POST /login/ada", "").await.1, &*send("POST /login/ad", "").await.1);
+    let ada = &*send("POST /login/ada", "").await.1;
+    let ad = &*send("POST /login/ad", "").await.1;
     for (request, session, status, body) in [
         ("GET /cart", "unknown", 401, ""),
         ("PUT /orders/10", ada, 409, ""),

@@ -46,7 +46,8 @@ pub async fn run(client: &Client) -> Result<(), Box<dyn Error>> {
 
     // The gets of one command see the same state, unlike those of `get_many`.
     let both = client.atomic().get(CHECKING).get(SAVINGS).await?;
-    let (checking, savings) = (balance(both.value(0))?, balance(both.value(1))?);
+    let checking = balance(both.value(0))?;
+    let savings = balance(both.value(1))?;
     assert_eq!((checking, savings), (10, 90));
     println!("checking {checking}, savings {savings}");
     Ok(())

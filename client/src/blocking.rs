@@ -77,7 +77,9 @@ impl Builder {
     /// # Errors
     /// The errors of [`Builder::connect`].
     pub fn connect_blocking(self) -> Result<Client> {
-        let (mut config, io, connection) = (self.config()?, self.io.clone(), PerProcess::new());
+        let mut config = self.config()?;
+        let io = self.io.clone();
+        let connection = PerProcess::new();
         let first = connection.get_or_try_init(|| Connection::start(config.clone(), io.clone()))?;
         let (client, map) = first.waiter()?.block_on(self.open(Async(first.calls.clone())))?;
         // A forked child must reach the same cluster, in which its keyspace ID is valid, even if the seeds are gone.

@@ -57,7 +57,8 @@ pub(crate) fn spawn(runtime: &Handle, config: SessionConfig, io: IoSettings, wat
     let launcher = Launcher { runtime: runtime.clone(), config, io, watchdog, names: Arc::default(), load };
     let session = launcher.new_session();
     let readers = launcher.load.clone().map(|load| {
-        let (launcher, group) = (launcher.clone(), session.group());
+        let launcher = launcher.clone();
+        let group = session.group();
         Readers::new(load, move || {
             let mut session = launcher.new_session();
             session.join(clock::now(), group.clone());
@@ -146,8 +147,10 @@ impl Driver {
             return;
         }
         let has_other_workers = Handle::current().metrics().num_workers() > 1;
-        let (mut events, mut sliced_ns) = (Events::default(), 0);
-        let (mut timer, mut timer_ns) = (pin!(tokio::time::sleep(Duration::ZERO)), u64::MAX);
+        let mut events = Events::default();
+        let mut sliced_ns = 0;
+        let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
+        let mut timer_ns = u64::MAX;
         self.poll_session(clock::now());
         loop {
             let has_backlog = !events.calls.is_empty();
@@ -197,12 +200,14 @@ impl Driver {
 
     /// Submits the oldest calls to the session, until both [`SLICE_KEYS`] keys and `min_calls` calls are reached.
     fn submit_slice(&mut self, now: Now, events: &mut Events, min_calls: usize) {
-        let (mut calls, mut keys) = (0, 0);
+        let mut calls = 0;
+        let mut keys = 0;
         let coarse_ns = clock::coarse_ns().saturating_sub(clock::COARSE_STEP_NS);
         while (keys < SLICE_KEYS || calls < min_calls)
             && let Some((call, slot_id, submitted_ns)) = events.calls.pop_front()
         {
-            (calls, keys) = (calls + 1, keys + call.command.key_count());
+            calls = calls + 1;
+            keys = keys + call.command.key_count();
             // A call's timeout includes its wait for the driver.
             let boot_ns = now.boot_ns.saturating_sub(coarse_ns.saturating_sub(submitted_ns));
             let id = self.session.submit(Now { boot_ns, ..now }, call);
@@ -216,7 +221,8 @@ impl Driver {
             return;
         }
         let until_due = Duration::from_nanos(self.session.next_deadline_ns().saturating_sub(clock::now().boot_ns));
-        let (since, limit) = (Instant::now(), self.spin.min(until_due));
+        let since = Instant::now();
+        let limit = self.spin.min(until_due);
         while self.receiver.is_idle() && since.elapsed() < limit {
             tokio::task::yield_now().await;
         }

@@ -137,7 +137,8 @@ impl<M: Mode> Handle<M> {
 
     fn describe(&self, key: impl IntoBytes, op: EventualOp) -> Box<EventualCall> {
         let quorum = if matches!(op, EventualOp::Update(_)) { self.write_quorum } else { self.read_quorum };
-        let (keyspace, key) = (self.client.keyspace, key.into_bytes());
+        let keyspace = self.client.keyspace;
+        let key = key.into_bytes();
         Box::new(EventualCall { keyspace, key, op, quorum, is_strict: self.is_strict, via: self.via })
     }
 

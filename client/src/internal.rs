@@ -221,7 +221,8 @@ impl<M: Mode> ClientExt<M> for Client<M> {
     }
 
     fn inspect(&self, keyspace: &str, key: impl IntoBytes) -> Task<'static, Vec<ReplicaObject>, Plain, M> {
-        let (name, key) = (keyspace.to_owned(), key.into_bytes());
+        let name = keyspace.to_owned();
+        let key = key.into_bytes();
         self.task(|client, options, _| async move {
             // A cached map could list replicas that have moved. If no store answers, each replica's error tells why.
             let attempt = Duration::from_millis(client.mode.calls()?.config().attempt_timeout_ms);

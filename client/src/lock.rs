@@ -102,7 +102,9 @@ impl<M: Mode> Client<M> {
     pub fn lock(&self, key: impl IntoBytes, ttl: Duration) -> Task<'static, Lock<M>, Plain, M> {
         let key = key.into_bytes();
         self.task(move |client, options, _| async move {
-            let (mut attempts, mut place, mut losses) = (Attempts::start(&client, options)?, Place::default(), 0);
+            let mut attempts = Attempts::start(&client, options)?;
+            let mut place = Place::default();
+            let mut losses = 0;
             loop {
                 let error = match Lock::new(&client, key.clone(), ttl).acquire_in_turn(&mut place, &attempts).await {
                     Ok(lock) => return Ok(lock),
@@ -176,14 +178,16 @@ impl<M: Mode> Lock<M> {
     /// The lock exists before anything is sent, so that its destructor covers cancellation and unknown outcomes.
     fn new(client: &Client<M>, key: Bytes, ttl: Duration) -> Lock<M> {
         let recipe = LockRecipe::new(key, ttl_to_ms(ttl), u128::from(unique_id()) << 64 | u128::from(unique_id()));
-        let (renewed_ns, is_over) = (AtomicU64::new(0), AtomicBool::new(true));
+        let renewed_ns = AtomicU64::new(0);
+        let is_over = AtomicBool::new(true);
         Lock { client: client.clone(), recipe, token: 0, ttl, renewed_ns, is_over, process: Process::current() }
     }
 
     /// Waits in the leader's queue, and tries to take the lock at each turn.
     async fn acquire_in_turn(mut self, place: &mut Place, attempts: &Attempts) -> Result<Lock<M>> {
         loop {
-            let (map, mut options) = (self.client.map().run(attempts.options()).await?, attempts.options());
+            let map = self.client.map().run(attempts.options()).await?;
+            let mut options = attempts.options();
             let query = place.query(&map, self.client.keyspace, &self.recipe, ttl_to_ms(attempts.limit.left()))?;
             // The last query is answered at the end of the time limit, and must not time out just before.
             let margin = Duration::from_millis(if *place == Place::default() { 0 } else { query.kind.wait_ms() });
@@ -350,7 +354,8 @@ impl<M: Mode> Lock<M> {
 impl<M: Mode> Drop for Lock<M> {
     fn drop(&mut self) {
         if !*self.is_over.get_mut() && self.process.is_current() {
-            let (client, release) = (self.client.clone(), self.recipe.release());
+            let client = self.client.clone();
+            let release = self.recipe.release();
             // If the release fails, the TTL frees the lock.
             self.client.mode.clean_up(Box::pin(async move { _ = client.command(release).run().await }));
         }

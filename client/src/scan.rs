@@ -117,7 +117,9 @@ impl<M: Mode> Merge<M> {
 
 impl<M: Mode, T> Scan<M, T> {
     pub(crate) fn new(client: &Client<M>, range: KeyRange, decode: fn(Row) -> Result<T>) -> Self {
-        let (client, spec, options) = (client.clone(), ScanSpec::new(range), Options::default());
+        let client = client.clone();
+        let spec = ScanSpec::new(range);
+        let options = Options::default();
         Scan {
             client,
             spec,
@@ -191,7 +193,8 @@ impl<M: Mode, T> Scan<M, T> {
 
     fn poll_page(&mut self, cx: &mut Context<'_>, options: Options) -> Poll<PageResult> {
         let reading = self.reading.get_or_insert_with(|| {
-            let (client, spec) = (self.client.clone(), self.spec.clone());
+            let client = self.client.clone();
+            let spec = self.spec.clone();
             let mut merge = mem::replace(&mut self.merge, Merge::Strong(None));
             Box::pin(async move {
                 let page = merge.next_page(&client, spec, options).await;
@@ -199,9 +202,11 @@ impl<M: Mode, T> Scan<M, T> {
             })
         });
         let (merge, mut page) = ready!(reading.as_mut().poll(cx));
-        (self.merge, self.reading) = (merge, None);
+        self.merge = merge;
+        self.reading = None;
         for row in page.iter_mut().flatten().flat_map(|page| &mut page.rows) {
-            (row.key, row.value) = (detach(mem::take(&mut row.key)), detach(mem::take(&mut row.value)));
+            row.key = detach(mem::take(&mut row.key));
+            row.value = detach(mem::take(&mut row.value));
         }
         Poll::Ready(page)
     }
@@ -243,7 +248,8 @@ impl<M: Mode> Scan<M> {
     /// ```
     /// # ringkv_testing::with_client(async |client| {
     /// # for name in ["ada", "edsger", "grace", "tony"] { client.put(name, "").await?; }
-    /// let (mut scan, mut keys) = (client.scan("a".."n").page_size(2), Vec::new());
+    /// let mut scan = client.scan("a".."n").page_size(2);
+    /// let mut keys = Vec::new();
     /// while let Some(page) = scan.next_page().await? {
     ///     println!("another scan can continue from {:?}", page.resume_token());
     ///     keys.extend(page.rows.into_iter().map(|row| row.key));

@@ -51,7 +51,8 @@ impl<M: Mode> Client<M> {
     /// - [`ErrorKind::InvalidInput`] for an eventual keyspace, and [`ErrorKind::NoKeyspace`] for a dropped one.
     pub fn snapshot(&self) -> Task<'static, Snapshot<M>, Plain, M> {
         self.task(|client, options, _| async move {
-            let (map, keyspace) = (client.map().run(options).await?, client.keyspace);
+            let map = client.map().run(options).await?;
+            let keyspace = client.keyspace;
             let info = map.keyspaces.iter().find(|info| info.id == keyspace);
             let pool = info.ok_or(Detail::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied })?.pool;
             let spec = PinSpec::pools(PinLevel::Snapshot, vec![pool]);
@@ -100,7 +101,8 @@ impl Pinned {
 
 impl<M: Mode> Snapshot<M> {
     pub(crate) async fn take(client: Client<M>, spec: PinSpec, options: Options) -> Result<Snapshot<M>> {
-        let (limit, mut coordinator) = (client.time_limit(options)?, Coordinator::new(spec, unique_id()));
+        let limit = client.time_limit(options)?;
+        let mut coordinator = Coordinator::new(spec, unique_id());
         let mut replies = Vec::new();
         loop {
             let map = client.map().run(options).await?;
@@ -112,7 +114,8 @@ impl<M: Mode> Snapshot<M> {
     }
 
     pub(crate) fn open(client: Client<M>, handle: SnapshotHandle, releases_on_drop: bool) -> Result<Snapshot<M>> {
-        let (calls, releases_on_drop) = (client.mode.calls()?.clone(), releases_on_drop.into());
+        let calls = client.mode.calls()?.clone();
+        let releases_on_drop = releases_on_drop.into();
         let renewer = Client { mode: Async(calls.clone()), keyspace: client.keyspace };
         let lease = Arc::new(Lease { calls, handle, releases_on_drop, is_released: false.into() });
         client.mode.keep_driving()?;
@@ -125,7 +128,8 @@ impl<M: Mode> Snapshot<M> {
     /// # Errors
     /// [`ErrorKind::SnapshotLost`], and the errors of [`Client::get`].
     pub fn get(&self, key: impl IntoBytes) -> Task<'static, Option<Value>, Plain, M> {
-        let (snapshot, key) = (self.clone(), key.into_bytes());
+        let snapshot = self.clone();
+        let key = key.into_bytes();
         self.client.task(|_, options, _| snapshot.read(key, options))
     }
 
@@ -134,7 +138,8 @@ impl<M: Mode> Snapshot<M> {
     /// # Errors
     /// The first error of [`Snapshot::get`].
     pub fn get_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Task<'static, Vec<Option<Value>>, Plain, M> {
-        let (snapshot, keys) = (self.clone(), Vec::from_iter(keys.into_iter().map(IntoBytes::into_bytes)));
+        let snapshot = self.clone();
+        let keys = Vec::from_iter(keys.into_iter().map(IntoBytes::into_bytes));
         self.client.task(|_, options, _| {
             stream::iter(keys)
                 .map(move |key| snapshot.clone().read(key, options))
@@ -166,7 +171,8 @@ impl<M: Mode> Snapshot<M> {
     /// # Errors
     /// The errors of [`Client::keyspace`].
     pub fn keyspace(&self, name: &str) -> Task<'static, Snapshot<M>, Plain, M> {
-        let (found, lease) = (self.client.keyspace(name), self.lease.clone());
+        let found = self.client.keyspace(name);
+        let lease = self.lease.clone();
         self.client.task(|_, options, _| async move { Ok(Snapshot { client: found.run(options).await?, lease }) })
     }
 
@@ -212,7 +218,8 @@ impl<M: Mode> SnapshotExt<M> for Snapshot<M> {
 impl Drop for Lease {
     fn drop(&mut self) {
         if *self.releases_on_drop.get_mut() && !*self.is_released.get_mut() {
-            let (sender, releases) = (self.calls.clone(), self.handle.releases(None));
+            let sender = self.calls.clone();
+            let releases = self.handle.releases(None);
             let mut release = Box::pin(async move { _ = run_all(&sender, releases).await });
             // The first poll submits the calls, so that a `close` right afterwards waits for them.
             if (&mut release).now_or_never().is_none() {

@@ -95,7 +95,8 @@ impl<M: Mode> Client<M> {
         mut work: impl FnMut(Transaction<M>) -> F + Send + 'a,
     ) -> Task<'a, T, Plain, M> {
         self.task(|client, options, _| async move {
-            let (mut attempts, mut conflicts) = (Attempts::start(&client, options)?, 0);
+            let mut attempts = Attempts::start(&client, options)?;
+            let mut conflicts = 0;
             let level = client.mode.calls()?.config().read_level;
             loop {
                 let shared = Arc::new(Mutex::new(Some(Run::new(level))));
@@ -237,7 +238,8 @@ impl<M: Mode> Transaction<M> {
         keys: Vec<Bytes>,
         finish: fn(Vec<Option<Value>>) -> Result<T>,
     ) -> Task<'static, T, Plain, M> {
-        let (this, keyspace) = (self.clone(), self.client.keyspace);
+        let this = self.clone();
+        let keyspace = self.client.keyspace;
         self.client.task(move |client, options, _| async move {
             if keys.len() > KEYS_MAX {
                 return Err(Error::invalid("a transaction gets at most 20,000 keys; split it, or read a snapshot"));
@@ -257,7 +259,8 @@ impl<M: Mode> Transaction<M> {
         range: KeyRange,
         decode: fn(Row) -> Result<T>,
     ) -> Task<'static, Vec<T>, Rows, M> {
-        let (this, keyspace) = (self.clone(), self.client.keyspace);
+        let this = self.clone();
+        let keyspace = self.client.keyspace;
         self.client.task(move |client, options, rows: Rows| async move {
             let limit = rows.limit.unwrap_or(u64::MAX);
             let spec_of = |run: &Run| run.scan_spec(keyspace, range.clone(), limit, rows.reverse);

@@ -106,7 +106,8 @@ impl<M: Mode> Client<M> {
 }
 
 fn detach_event(mut event: Event) -> Event {
-    (event.key, event.value) = (detach(event.key), event.value.map(detach));
+    event.key = detach(event.key);
+    event.value = event.value.map(detach);
     event
 }
 
@@ -115,7 +116,8 @@ type Take<T> = fn(&mut Watcher) -> Option<Result<T, Detail>>;
 
 impl<M: Mode> Watch<M> {
     fn new(client: &Client<M>, watcher: Watcher) -> Self {
-        let (polls, process) = (FuturesUnordered::new(), Process::current());
+        let polls = FuturesUnordered::new();
+        let process = Process::current();
         Watch { client: client.clone(), watcher, polls, process, is_terminated: false }
     }
 
@@ -150,7 +152,8 @@ impl<M: Mode> Watch<M> {
     }
 
     async fn take_within<T>(&mut self, timeout: Option<std::time::Duration>, take: Take<T>) -> Result<Option<T>> {
-        let (client, output) = (self.client.clone(), poll_fn(|cx| self.poll_until(cx, take)));
+        let client = self.client.clone();
+        let output = poll_fn(|cx| self.poll_until(cx, take));
         match timeout {
             Some(timeout) => client.wait_for(output, timeout).await?.transpose(),
             None => output.await.map(Some),
@@ -172,7 +175,8 @@ impl<M: Mode> Watch<M> {
         self.client.mode.keep_driving()?;
         let calls = self.client.mode.calls()?;
         if !self.process.is_current() {
-            (self.process, self.polls) = (Process::current(), FuturesUnordered::new());
+            self.process = Process::current();
+            self.polls = FuturesUnordered::new();
             self.watcher.on_polls_cancelled();
         }
         loop {

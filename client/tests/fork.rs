@@ -75,7 +75,8 @@ fn async_client_fails_as_not_applied(builder: &Builder) {
     parent.block_on(client.put("key", "1")).expect("put");
     let mut inherited = Some((client, parent));
     join(fork(|| {
-        let ((client, parent), own) = (inherited.take().expect("inherited"), runtime());
+        let (client, parent) = inherited.take().expect("inherited");
+        let own = runtime();
         assert_eq!(own.block_on(client.put("key", "2")), Err(Detail::Forked { outcome: Outcome::NotApplied }.into()));
         assert!(own.block_on(client.create_keyspace("new")).is_err_and(|error| error.to_string().contains("forked")));
         drop((client, parent));

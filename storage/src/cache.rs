@@ -228,7 +228,8 @@ struct Slots {
 impl Slots {
     #[inline]
     fn bytes(&self, number: u32) -> &[u8] {
-        let (chunk, at) = (number as usize / CHUNK_SLOTS, number as usize % CHUNK_SLOTS * SLOT_BYTES);
+        let chunk = number as usize / CHUNK_SLOTS;
+        let at = number as usize % CHUNK_SLOTS * SLOT_BYTES;
         &self.chunks[chunk].bytes()[at..at + SLOT_BYTES]
     }
 
@@ -275,7 +276,8 @@ impl Slots {
     }
 
     fn slot_mut(&mut self, number: u32) -> &mut [u8] {
-        let (chunk, at) = (number as usize / CHUNK_SLOTS, number as usize % CHUNK_SLOTS * SLOT_BYTES);
+        let chunk = number as usize / CHUNK_SLOTS;
+        let at = number as usize % CHUNK_SLOTS * SLOT_BYTES;
         &mut self.chunks[chunk].bytes_mut()[at..at + SLOT_BYTES]
     }
 
@@ -297,7 +299,8 @@ impl Slots {
             let mut chunk = new_chunk();
             let used = ..SPARSE_SLOTS as usize * SLOT_BYTES;
             chunk.bytes_mut()[used].copy_from_slice(&self.chunks[0].bytes()[used]);
-            (self.chunks[0], self.is_sparse) = (chunk, false);
+            self.chunks[0] = chunk;
+            self.is_sparse = false;
         }
         let (base, prefix_bytes, count) = block.layout();
         let header = SlotHeader {
@@ -436,7 +439,8 @@ impl BlockCache {
             let blocks = (map.capacity() - map.weight()) / (SLOT_BYTES + BLOCK_OVERHEAD_BYTES) as u64;
             map.reserve(blocks.min(RESERVED_BLOCKS_MAX) as usize);
         }
-        let (key, max) = ((table.0, number as u64), map.capacity() / 8);
+        let key = (table.0, number as u64);
+        let max = map.capacity() / 8;
         let storage = if !fits_in_slot(block) {
             BlockStorage::Heap(block.clone())
         } else if max as usize >= SLOT_BYTES + BLOCK_OVERHEAD_BYTES {
@@ -489,7 +493,8 @@ impl BlockCache {
     /// Frees surplus chunks. Otherwise free slots would hold memory that the budget has already given to heap blocks.
     fn release_free_chunks(&self, map: &mut Cache<Key, CacheEntry, EntryWeighter, SeededState>) {
         loop {
-            let (mut slots, mut free) = (self.slots.borrow_mut(), lock(&self.free));
+            let mut slots = self.slots.borrow_mut();
+            let mut free = lock(&self.free);
             // Require 1.5 free chunks as hysteresis, so that the next few insertions do not allocate the chunk again.
             let Some(moved) = (free.len() > CHUNK_SLOTS + CHUNK_SLOTS / 2).then(|| slots.shrink(&mut free)).flatten()
             else {
@@ -652,7 +657,8 @@ impl<'c> SlotRef<'c> {
             SlotRef::Slot(slot) => {
                 let (header, rest) = SlotHeader::ref_from_prefix(slot).ok()?;
                 let raw = rest.get(..usize::from(header.raw_bytes.get()))?;
-                let (prefix_bytes, count) = (usize::from(header.prefix_bytes.get()), usize::from(header.count.get()));
+                let prefix_bytes = usize::from(header.prefix_bytes.get());
+                let count = usize::from(header.count.get());
                 BlockView::new(raw, header.base_version.get(), prefix_bytes, count)
             }
             SlotRef::Heap(block) => block.view(),

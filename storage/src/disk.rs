@@ -149,7 +149,8 @@ pub async fn remove_dir_all<D: Disk>(disk: &D, path: &str) -> Result<(), DiskErr
         return Err(DiskError::io(path, "remove the root directory", ErrorKind::InvalidInput.into()));
     }
     let ignore_absent = |result| if matches!(result, Err(DiskError::NotFound { .. })) { Ok(()) } else { result };
-    let (mut unlisted, mut emptied) = (vec![path.to_owned()], Vec::new());
+    let mut unlisted = vec![path.to_owned()];
+    let mut emptied = Vec::new();
     while let Some(dir) = unlisted.pop() {
         let names = match disk.list(&dir).await {
             Err(DiskError::NotFound { .. }) => continue,

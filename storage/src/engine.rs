@@ -366,7 +366,8 @@ impl<D: Disk> Engine<D> {
     /// `memtable_bytes` is the flush threshold of all memtables together, and `now_ns` any monotonic time.
     pub fn write_delay_ns_per_byte(&self, now_ns: u64, memtable_bytes: usize) -> f64 {
         let state = &self.0;
-        let (written_bytes, runs) = (state.new_write_bytes.take(), state.due_runs.get());
+        let written_bytes = state.new_write_bytes.take();
+        let runs = state.due_runs.get();
         state.admission.borrow_mut().update(now_ns, written_bytes, runs);
         let smoothed =
             smoothed_pressure(state.smoothed_pressure.get(), state.pressure(), written_bytes, memtable_bytes);
@@ -508,7 +509,8 @@ impl<D: Disk> Engine<D> {
 impl<D: Disk> EngineState<D> {
     /// Returns a table factory for this thread.
     pub(crate) fn table_factory(&self) -> TableFactory<D> {
-        let (dir, ids) = (self.tables_dir.clone(), self.ids.clone());
+        let dir = self.tables_dir.clone();
+        let ids = self.ids.clone();
         let context =
             FactoryContext { dir, ids, options: self.options.clone(), obsolete: self.context.obsolete.clone() };
         let dense_block_bytes = self.options.dense_block_bytes.filter(|_| self.is_dense());

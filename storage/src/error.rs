@@ -257,7 +257,9 @@ pub(crate) fn corruption(
 
 /// Checks that the format `version` of the file `path` is among the `readable` ones.
 pub(crate) fn check_version(path: &str, version: u16, readable: RangeInclusive<u16>) -> Result<(), StorageError> {
-    let (got, oldest, newest) = (u32::from(version), u32::from(*readable.start()), u32::from(*readable.end()));
+    let got = u32::from(version);
+    let oldest = u32::from(*readable.start());
+    let newest = u32::from(*readable.end());
     if got < oldest {
         return Err(StorageError::ObsoleteVersion { path: path.to_owned(), got, known: oldest });
     }

@@ -140,7 +140,8 @@ impl<D: Disk> Manifest<D> {
 
     /// Acquires the edit lock. The caller's place in the queue is fixed by this call, not by the first poll.
     pub fn edit(&self) -> impl Future<Output = Edit<D>> + 'static {
-        let (acquire, manifest): (LockFuture, _) = (self.0.lock.lock(), self.0.clone());
+        let acquire: LockFuture = self.0.lock.lock();
+        let manifest = self.0.clone();
         async move { Edit { manifest, _guard: acquire.await } }
     }
 
@@ -151,7 +152,8 @@ impl<D: Disk> Manifest<D> {
 
     /// Checks that the manifest's files are still in place. See [`Disk::check_path`].
     pub(crate) fn check_files(&self) -> Result<(), DiskError> {
-        let (inner, state) = (&self.0, self.0.state.borrow());
+        let inner = &self.0;
+        let state = self.0.state.borrow();
         // During an edit or a switch, a later check covers the files.
         let Some(open) = &state.open else { return Ok(()) };
         inner.disk.check_path(&inner.manifest_path(open.current.number), Some(&open.file))?;

@@ -84,13 +84,15 @@ pub struct LevelSizes {
 impl LevelSizes {
     /// Returns the field-wise sum.
     pub fn plus(self, other: LevelSizes) -> LevelSizes {
-        let (total, upper) = (self.total + other.total, self.upper + other.upper);
+        let total = self.total + other.total;
+        let upper = self.upper + other.upper;
         LevelSizes { total, upper, reclaimable: self.reclaimable + other.reclaimable, debt: self.debt + other.debt }
     }
 
     /// Returns the field-wise difference. `part` must be included in `self`.
     pub fn minus(self, part: LevelSizes) -> LevelSizes {
-        let (total, upper) = (self.total - part.total, self.upper - part.upper);
+        let total = self.total - part.total;
+        let upper = self.upper - part.upper;
         LevelSizes { total, upper, reclaimable: self.reclaimable - part.reclaimable, debt: self.debt - part.debt }
     }
 
@@ -199,7 +201,8 @@ impl Admission {
     pub fn update(&mut self, now_ns: u64, bytes: u64, runs: usize) {
         let elapsed_ns = now_ns.saturating_sub(std::mem::replace(&mut self.updated_ns, now_ns));
         if runs <= RUNS_URGENT {
-            (self.level_bytes, self.is_full) = (0.0, false);
+            self.level_bytes = 0.0;
+            self.is_full = false;
             return;
         }
         let ns_per_byte = Admission::ns_per_byte(runs);
@@ -287,7 +290,8 @@ mod tests {
     fn background_gets_full_cpu_before_writes_are_throttled() {
         assert_eq!(background_cpu_share(0.0, -1.0, 0.0), CPU_SHARE_MIN);
         for (pressure, fill) in (0..100).flat_map(|n| [(f64::from(n) / 100.0, -0.5), (0.0, f64::from(n) / 100.0)]) {
-            let (part, wait_ns) = (background_cpu_share(pressure, fill, 0.0), write_delay_ns_per_byte(pressure, fill));
+            let part = background_cpu_share(pressure, fill, 0.0);
+            let wait_ns = write_delay_ns_per_byte(pressure, fill);
             assert!((CPU_SHARE_MIN..=1.0).contains(&part));
             assert!(
                 part == 1.0 || wait_ns < BACKGROUND_NS_PER_BYTE / 5.0,
@@ -330,7 +334,8 @@ mod tests {
 
     #[test]
     fn write_delay_grows_smoothly_and_stays_finite() {
-        let (mut before, mut yields) = (0.0, (0, usize::MAX));
+        let mut before = 0.0;
+        let mut yields = (0, usize::MAX);
         for step in 0..=150 {
             let pressure = f64::from(step) / 100.0;
             let wait = write_delay_ns_per_byte(pressure, 0.0);
@@ -338,7 +343,8 @@ mod tests {
             assert!(wait < 0.2 || before > wait * 0.5 || step < 20, "jump at {pressure}: {wait} after {before}");
             let (flush_yields, compaction_yields) = yield_ratio(pressure, 0.0);
             assert!(flush_yields >= yields.0 && compaction_yields <= yields.1);
-            (before, yields) = (wait, (flush_yields, compaction_yields));
+            before = wait;
+            yields = (flush_yields, compaction_yields);
         }
         assert!(write_delay_ns_per_byte(0.15, 0.1) < 0.1, "the delay is negligible in normal operation");
         assert!(
@@ -384,7 +390,8 @@ mod tests {
     #[test]
     fn small_writes_pass_a_bulk_writer_and_cannot_starve_it() {
         let admitted = |small_bytes: usize| {
-            let (mut admission, mut counts) = (Admission::default(), [0, 0]);
+            let mut admission = Admission::default();
+            let mut counts = [0, 0];
             for ms in 0..20_000 {
                 let [large, small] = [1 << 20, small_bytes].map(|bytes| usize::from(admission.admit(bytes)));
                 admission.update(ms * 1_000_000, ((large << 20) + small * small_bytes) as u64, 1_000);

@@ -219,7 +219,8 @@ impl<D: Disk> TreeState<D> {
 
     /// Returns a state whose tables the engine's accounts do not include.
     fn uncounted(engine: &EngineState<D>, shard: ShardId, version: Rc<Version<D>>) -> TreeState<D> {
-        let (seed, pool) = (engine.options.seed, engine.pool.clone());
+        let seed = engine.options.seed;
+        let pool = engine.pool.clone();
         TreeState {
             shard,
             seed,
@@ -307,7 +308,8 @@ impl<D: Disk> TreeState<D> {
     /// Looks up a key in the memtables. Returns `None` if they have no record of it, and `Some(None)` if it is deleted
     /// or expired.
     fn get_from_memtables(&self, key: LookupKey<'_>) -> Option<Option<Value>> {
-        let (active, frozen) = (self.active.borrow(), self.frozen.borrow());
+        let active = self.active.borrow();
+        let frozen = self.frozen.borrow();
         let slot = active.get(key.tree_key(), key.hash).or_else(|| get_from_frozen(&frozen, key))?;
         Some(slot.as_of(self.log_time_ms()).to_value())
     }
@@ -377,8 +379,11 @@ impl<D: Disk> Tree<D> {
     /// As for [`Tree::put`], or if the `writes` iterator uses the tree.
     pub fn write_batch<'w>(&self, index: u64, buffer: &Bytes, writes: impl Iterator<Item = Write<'w>>) {
         let mut active = self.memtable_for_write(index);
-        let (mut writes, mut batch) = (writes, [Write::default(); WRITE_PREFETCH_KEYS]);
-        let (mut bytes, mut grown, mut count) = (0, 0, WRITE_PREFETCH_KEYS);
+        let mut writes = writes;
+        let mut batch = [Write::default(); WRITE_PREFETCH_KEYS];
+        let mut bytes = 0;
+        let mut grown = 0;
+        let mut count = WRITE_PREFETCH_KEYS;
         while count == WRITE_PREFETCH_KEYS {
             // Run each step for the whole batch, because the CPU overlaps only prefetches that are issued back to back.
             count = 0;
@@ -451,8 +456,11 @@ impl<D: Disk> Tree<D> {
         mut keys: impl Iterator<Item = LookupKey<'k>>,
         mut on_result: impl FnMut(Lookup<'_>),
     ) {
-        let (active, frozen, version) = (self.state.active.borrow(), self.state.frozen.borrow(), self.state.version());
-        let (log_time_ms, key_filter) = (self.state.log_time_ms(), self.state.key_filter.borrow());
+        let active = self.state.active.borrow();
+        let frozen = self.state.frozen.borrow();
+        let version = self.state.version();
+        let log_time_ms = self.state.log_time_ms();
+        let key_filter = self.state.key_filter.borrow();
         let mut batch = [LookupKey::default(); N];
         loop {
             let mut count = 0;
@@ -523,7 +531,9 @@ impl<D: Disk> Tree<D> {
         let lookup_key = LookupKey::new(keyspace, key);
         let memory =
             if self.state.owns(lookup_key.tree_key()) { self.state.get_from_memtables(lookup_key) } else { Some(None) };
-        let (engine, hash, log_time_ms) = (self.engine.clone(), lookup_key.hash, self.state.log_time_ms());
+        let engine = self.engine.clone();
+        let hash = lookup_key.hash;
+        let log_time_ms = self.state.log_time_ms();
         // Copy the key and retain the version only if the memtables do not resolve the lookup.
         let disk = memory.is_none().then(|| (self.state.version(), Bytes::copy_from_slice(key)));
         async move {

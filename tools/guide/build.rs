@@ -11,7 +11,9 @@ const QUICK_PAGES: [&str; 3] = ["README.md", "docs/use/client.md", "docs/use/mod
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=../../docs\ncargo::rerun-if-changed=../../README.md");
-    let (root, mut examples, mut tests) = (Path::new("../.."), String::new(), String::new());
+    let root = Path::new("../..");
+    let mut examples = String::new();
+    let mut tests = String::new();
     for page in page::pages(root)? {
         let steps = page::steps(&std::fs::read_to_string(root.join(&page))?);
         for step in steps.iter().filter(|step| step.kind == Kind::Rust) {

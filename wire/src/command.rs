@@ -341,7 +341,11 @@ struct Item {
 
 impl Item {
     fn decode(r: &mut Reader, first_key: &Bytes) -> Result<Item, WireError> {
-        let (kind, ttl_kind, key_bytes, data_bytes, number) = (r.u8()?, r.u8()?, r.u16()?, r.u32()?, r.u64()?);
+        let kind = r.u8()?;
+        let ttl_kind = r.u8()?;
+        let key_bytes = r.u16()?;
+        let data_bytes = r.u32()?;
+        let number = r.u64()?;
         let key = if key_bytes == 0 { first_key.clone() } else { r.take(key_bytes.into())? };
         if key_bytes > 0 && key == first_key {
             return Err(WireError::InvalidValue { what: "length of a repeated first key", got: key_bytes.into() });

@@ -340,7 +340,8 @@ impl Operations {
     pub fn decode_all(body: &Bytes) -> Result<Vec<Operations>, WireError> {
         let EntryOperations { requests, ops } = EntryOperations::decode(body)?;
         let mut ops = ops.into_iter().map(|Operation { seq, expiry_ms, keyspace, kind, key, value }| {
-            let (key, value) = (body.slice_ref(key), body.slice_ref(value));
+            let key = body.slice_ref(key);
+            let value = body.slice_ref(value);
             Operation { seq, expiry_ms, keyspace, kind, key, value }
         });
         let request = |EntryRequest { client, first_open_seq, positions }| Operations {
@@ -396,7 +397,8 @@ impl<'b> EntryOperations<'b> {
     fn read_request(&mut self, body: &mut &'b [u8]) -> Result<(), WireError> {
         let header: &OperationsHeader = layout(body)?;
         check_zeros(header.zero.as_bytes())?;
-        let (start, count) = (self.ops.len(), header.count.get() as usize);
+        let start = self.ops.len();
+        let count = header.count.get() as usize;
         check_limit("operations", start.saturating_add(count), limits::OPERATIONS_MAX)?;
         if count == 0 {
             return Err(WireError::InvalidValue { what: "operations", got: 0 });
@@ -412,7 +414,8 @@ impl<'b> EntryOperations<'b> {
             min_seq = op.seq.saturating_add(1);
             self.ops.push(op);
         }
-        let (client, positions) = (ClientId(header.client), start..start + count);
+        let client = ClientId(header.client);
+        let positions = start..start + count;
         self.requests.push(EntryRequest { client, first_open_seq, positions });
         Ok(())
     }
@@ -422,7 +425,8 @@ impl<'b> EntryOperations<'b> {
     /// # Errors
     /// Fails if a command is invalid, or if the operations together exceed the [limits](Weight) of an entry.
     pub fn commands(&self, body: &Bytes) -> Result<Vec<Command>, WireError> {
-        let (mut commands, mut weight) = (Vec::new(), Weight::default());
+        let mut commands = Vec::new();
+        let mut weight = Weight::default();
         for op in &self.ops {
             if !weight.add_and_check(op.weight()) {
                 return Err(WireError::InvalidValue { what: "keys and value reads", got: weight.keys as u64 });
@@ -459,7 +463,8 @@ fn read_operation<'b>(bytes: &mut &'b [u8]) -> Result<Operation<&'b [u8]>, WireE
         return Err(WireError::InvalidValue { what: "operation flags", got: u64::from(header.flags) });
     }
     check_zeros(header.zero.as_bytes())?;
-    let (key_bytes, value_bytes) = (usize::from(header.key_bytes.get()), header.value_bytes.get() as usize);
+    let key_bytes = usize::from(header.key_bytes.get());
+    let value_bytes = header.value_bytes.get() as usize;
     if header.keyspace.get() == 0 {
         return Err(WireError::InvalidValue { what: "keyspace", got: 0 });
     }

@@ -130,8 +130,10 @@ impl Datagram {
         }
         let kind = reader.u8()?;
         reader.expect_zeros(1)?;
-        let (cluster, to) = (ClusterId(reader.layout()?), NodeId(reader.u32()?));
-        let (sequence, epoch) = (reader.u64()?, reader.u64()?);
+        let cluster = ClusterId(reader.layout()?);
+        let to = NodeId(reader.u32()?);
+        let sequence = reader.u64()?;
+        let epoch = reader.u64()?;
         let kind = match kind {
             1 => Kind::Heartbeat,
             2 => Kind::Ping,
@@ -159,7 +161,8 @@ impl Datagram {
 /// Checks the size, the magic number and the CRC of a datagram, and returns the bytes before the CRC.
 fn checked_body(bytes: &[u8]) -> Result<&[u8], WireError> {
     if bytes.len() > DATAGRAM_BYTES_MAX {
-        let (got, limit) = (bytes.len() as u64, DATAGRAM_BYTES_MAX as u64);
+        let got = bytes.len() as u64;
+        let limit = DATAGRAM_BYTES_MAX as u64;
         return Err(WireError::LimitExceeded { what: "gossip datagram size", got, limit });
     }
     let Some((body, crc)) = bytes.split_last_chunk().filter(|(body, _)| body.len() >= HEADER_BYTES) else {
@@ -169,7 +172,8 @@ fn checked_body(bytes: &[u8]) -> Result<&[u8], WireError> {
     if magic != MAGIC {
         return Err(WireError::BadMagic { got: magic });
     }
-    let (expected, got) = (u32::from_le_bytes(*crc), crate::checksum(body));
+    let expected = u32::from_le_bytes(*crc);
+    let got = crate::checksum(body);
     if expected != got {
         return Err(WireError::ChecksumMismatch { what: "gossip datagram", expected, got });
     }

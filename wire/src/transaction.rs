@@ -64,7 +64,8 @@ impl RowDigest {
 
     /// Adds the rows of `other`.
     pub fn merge(&mut self, other: RowDigest) {
-        (self.count, self.sum) = (self.count.saturating_add(other.count), self.sum.wrapping_add(other.sum));
+        self.count = self.count.saturating_add(other.count);
+        self.sum = self.sum.wrapping_add(other.sum);
     }
 
     fn encode(self, out: &mut Vec<u8>) {
@@ -215,7 +216,8 @@ pub struct Token {
 impl Token {
     /// Returns the operation that stands for the transaction in the session table.
     pub fn operation(&self) -> Operation<&[u8]> {
-        let (keyspace, kind) = (KeyspaceId(0), OpKind::Command);
+        let keyspace = KeyspaceId(0);
+        let kind = OpKind::Command;
         Operation { seq: self.seq, expiry_ms: self.expiry_ms, keyspace, kind, key: &[], value: &self.digest }
     }
 
@@ -226,7 +228,10 @@ impl Token {
     }
 
     fn decode(r: &mut Reader) -> Result<Token, WireError> {
-        let (client, first_open_seq, seq, expiry_ms) = (ClientId(r.layout()?), r.u64()?, r.u64()?, r.u64()?);
+        let client = ClientId(r.layout()?);
+        let first_open_seq = r.u64()?;
+        let seq = r.u64()?;
+        let expiry_ms = r.u64()?;
         if seq == 0 || seq < first_open_seq {
             return Err(WireError::InvalidValue { what: "sequence", got: seq });
         }
@@ -324,7 +329,8 @@ fn encode_command(keyspace: KeyspaceId, command: &Command, out: &mut Vec<u8>) {
 
 /// Decodes a command, and subtracts its conditions and steps from `items_left`.
 fn decode_command(r: &mut Reader, items_left: &mut usize) -> Result<(KeyspaceId, Command), WireError> {
-    let (keyspace, key) = (decode_keyspace(r)?, decode_bytes(r)?);
+    let keyspace = decode_keyspace(r)?;
+    let key = decode_bytes(r)?;
     let command = Command::decode_within(&key, decode_bytes(r)?, *items_left)?;
     *items_left -= command.keys().count();
     Ok((keyspace, command))

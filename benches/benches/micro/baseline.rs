@@ -62,10 +62,12 @@ fn echo(c: &mut Criterion) {
     let echoing = std::thread::spawn(move || {
         let (mut server, _) = listener.accept().expect("failed to accept the connection");
         server.set_nodelay(true).expect("failed to set TCP_NODELAY");
-        let (mut request, reply) = ([0; REQUEST_BYTES], [0; REPLY_BYTES]);
+        let mut request = [0; REQUEST_BYTES];
+        let reply = [0; REPLY_BYTES];
         while server.read_exact(&mut request).is_ok() && server.write_all(&reply).is_ok() {}
     });
-    let (request, mut reply) = ([0; REQUEST_BYTES], [0; REPLY_BYTES]);
+    let request = [0; REQUEST_BYTES];
+    let mut reply = [0; REPLY_BYTES];
     let mut group = c.benchmark_group("baseline");
     group.throughput(Throughput::Elements(KEYS as u64));
     group.bench_function("loopback round trip, 64 keys", |b| {

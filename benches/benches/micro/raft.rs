@@ -86,7 +86,8 @@ fn commit(c: &mut Criterion) {
     group.throughput(Throughput::Elements(ENTRIES));
     let mut body = Vec::new();
     operations(1).encode(&mut body);
-    let (body, body_crc) = (Bytes::from(body.clone()), ringkv_wire::checksum(&body));
+    let body_crc = ringkv_wire::checksum(&body);
+    let body = Bytes::from(body.clone());
     let mut leader = Leader::elected();
     let mut token = 0;
     group.bench_function("64 proposals to commit", |b| {

@@ -54,8 +54,11 @@ struct Inner {
 
 impl BenchHost {
     fn new() -> BenchHost {
-        let (events, sent, tasks) = (RefCell::default(), RefCell::default(), RefCell::default());
-        let (rng, woken) = (Cell::new(1), Cell::new(false));
+        let events = RefCell::default();
+        let sent = RefCell::default();
+        let tasks = RefCell::default();
+        let rng = Cell::new(1);
+        let woken = Cell::new(false);
         BenchHost(Rc::new(Inner { disk: FaultDisk::new(1), started: Instant::now(), rng, events, sent, tasks, woken }))
     }
 }
@@ -207,7 +210,8 @@ impl Harness {
     }
 
     fn write(&mut self, at: usize, ops: &Operations) -> bool {
-        let (mut body, mut out) = (Vec::new(), Vec::new());
+        let mut body = Vec::new();
+        let mut out = Vec::new();
         WriteRequest::encode(&self.header(at), ops, &mut body);
         frame::encode(Kind::Write, 1, &body, &mut out);
         self.request(&out.into(), 1);
@@ -229,7 +233,8 @@ impl Harness {
                 keys.push(key);
             }
         }
-        let (mut body, mut out) = (Vec::new(), Vec::new());
+        let mut body = Vec::new();
+        let mut out = Vec::new();
         for (at, keys) in by_shard.iter().enumerate() {
             let keys = keys.iter().map(|key| (KEYSPACE, &key[..]));
             ReadRequest::encode_from_iter(&self.header(at), ReadLevel::Linearizable, keys, &mut body);

@@ -29,7 +29,8 @@ fn puts(c: &mut Criterion) {
     group.throughput(Throughput::Elements(64));
     let keys: Vec<_> = (0..KEYS).map(key).collect();
     let tree = full();
-    let (mut index, mut numbers) = (KEYS, scattered(KEYS));
+    let mut index = KEYS;
+    let mut numbers = scattered(KEYS);
     group.bench_function("64 overwrites in 200,000", |b| {
         b.iter(|| {
             for number in numbers.by_ref().take(64) {

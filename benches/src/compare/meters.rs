@@ -29,7 +29,8 @@ impl Meters {
     /// Starts the threads. The sampler also shows the call count in `done` on `progress`.
     pub fn start(engine: Engine, dir: &Path, done: Arc<AtomicU64>, progress: ProgressBar) -> Meters {
         let stop = Arc::new(AtomicBool::new(false));
-        let (is_stopped, mut usage) = (stop.clone(), DirUsage::baseline(engine, dir));
+        let is_stopped = stop.clone();
+        let mut usage = DirUsage::baseline(engine, dir);
         let sampler = thread::spawn(move || {
             while !is_stopped.load(Ordering::Relaxed) {
                 usage.sample();

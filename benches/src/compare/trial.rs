@@ -150,7 +150,8 @@ pub fn run(trial: &Trial, label: &str) -> Result<TrialMetrics> {
 /// An engine may keep reading after it has opened, for example a WAL segment. Those reads must not be attributed to the
 /// timed gets.
 fn wait_until_reads_stop() {
-    let (mut before, mut now) = (None, Usage::now().read_bytes);
+    let mut before = None;
+    let mut now = Usage::now().read_bytes;
     while before != Some(now) {
         thread::sleep(OPEN_QUIET_PERIOD);
         before = Some(now);

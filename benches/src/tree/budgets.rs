@@ -59,7 +59,8 @@ struct TableCost {
 }
 
 fn measure_key_shape(bench: &mut Bench, shape: &str, present_key: fn(u64) -> Key, absent_key: fn(u64) -> Key) {
-    let (dir, entries) = (bench.temp_dir(), bench.scaled(ENTRIES));
+    let dir = bench.temp_dir();
+    let entries = bench.scaled(ENTRIES);
     // Use the table size that a larger tree would have.
     let table_bytes = bench.scaled(TABLE_BYTES);
     let options = EngineOptions { table_bytes, seed: 1, ..EngineOptions::default() };
@@ -85,7 +86,8 @@ fn measure_key_shape(bench: &mut Bench, shape: &str, present_key: fn(u64) -> Key
 
 /// Measures disk reads and memory use with a cache budget of `ratio` times the size of the indexes and filters.
 fn measure_cache_budget(bench: &mut Bench, ratio: f64) {
-    let (dir, entries) = (bench.temp_dir(), bench.scaled(ENTRIES));
+    let dir = bench.temp_dir();
+    let entries = bench.scaled(ENTRIES);
     let cache_bytes = (entries as f64 * METADATA_BYTES_PER_KEY * ratio) as usize;
     let options = EngineOptions { cache_bytes, seed: 1, ..EngineOptions::default() };
     let mut harness = Harness::open_with(dir.path(), bench.memtable_bytes(), options);
@@ -135,7 +137,8 @@ fn cost(table: &Table<BenchDisk>, dir: &Path, absent: &[Key]) -> TableCost {
     let footer = footer(&dir.join(table.path()));
     let keys = table.properties().entries;
     let inside = absent.iter().filter(|key| table.properties().covers((KEYSPACE, *key)));
-    let (mut false_positives, mut probes) = (0, 0);
+    let mut false_positives = 0;
+    let mut probes = 0;
     for key in inside {
         probes += 1;
         false_positives += usize::from(table.locate((KEYSPACE, key), key_hash(KEYSPACE, key)).is_some());

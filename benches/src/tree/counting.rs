@@ -63,7 +63,8 @@ impl State {
     /// Extends the recorded size of a file to at least `end` and returns the growth in bytes.
     fn grow_to(&mut self, path: &str, end: u64) -> u64 {
         let Some(size) = self.sizes.get_mut(path) else { return 0 };
-        let (from, to) = (*size, end.max(*size));
+        let from = *size;
+        let to = end.max(*size);
         *size = to;
         self.counts_mut(path).resize(from, to);
         to - from

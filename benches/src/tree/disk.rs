@@ -122,13 +122,18 @@ async fn detect_pending<T>(mut future: Pin<&mut impl Future<Output = T>>) -> (T,
 
 /// Looks up all keys with [`DEPTH`] lookups in flight. The thread polls for `spin` before it sleeps.
 pub fn get_all(harness: &Harness, lookup_keys: Vec<Key>, expect_present: bool, spin: Duration) -> GetStats {
-    let (keys, lookup_keys, next) = (lookup_keys.len(), Rc::new(lookup_keys), Rc::new(Cell::new(0)));
+    let keys = lookup_keys.len();
+    let lookup_keys = Rc::new(lookup_keys);
+    let next = Rc::new(Cell::new(0));
     let latencies = Rc::new(RefCell::new(Latencies::default()));
     let reads = harness.disk.counts(FileKind::Table).reads;
-    let (started, cpu) = (Instant::now(), process_cpu());
+    let started = Instant::now();
+    let cpu = process_cpu();
     for _ in 0..DEPTH {
-        let (tree, lookup_keys, next, latencies) =
-            (harness.tree.clone(), lookup_keys.clone(), next.clone(), latencies.clone());
+        let tree = harness.tree.clone();
+        let lookup_keys = lookup_keys.clone();
+        let next = next.clone();
+        let latencies = latencies.clone();
         harness.executor.spawn(async move {
             while let Some(key) = lookup_keys.get(next.replace(next.get() + 1)) {
                 let started = Instant::now();
@@ -144,7 +149,8 @@ pub fn get_all(harness: &Harness, lookup_keys: Vec<Key>, expect_present: bool, s
         });
     }
     harness.executor.run_spinning(spin);
-    let (elapsed, cpu) = (started.elapsed(), process_cpu() - cpu);
+    let elapsed = started.elapsed();
+    let cpu = process_cpu() - cpu;
     let reads = harness.disk.counts(FileKind::Table).reads - reads;
     let latencies = latencies.take();
     GetStats { keys, elapsed, cpu, reads, latencies }

@@ -143,7 +143,8 @@ impl Executor {
 
     /// Runs `future` to completion, concurrently with the spawned tasks.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
-        let (woken, mut future) = (WakeFlag::new(), pin!(future));
+        let woken = WakeFlag::new();
+        let mut future = pin!(future);
         let waker = Waker::from(woken.clone());
         loop {
             if let Poll::Ready(output) = woken.poll(&waker, future.as_mut()) {

@@ -92,7 +92,8 @@ impl Harness {
         let engine =
             executor.block_on(Engine::open(disk.clone(), STORE_DIR, options)).expect("failed to open the engine");
         let tree = engine.tree(ShardId(1));
-        let (flush, compaction) = (Job::default(), Job::default());
+        let flush = Job::default();
+        let compaction = Job::default();
         let (stall_time, throttle_time, limiter, unthrottled_bytes) = Default::default();
         let started = Instant::now();
         Harness {

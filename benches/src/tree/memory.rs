@@ -115,7 +115,8 @@ fn measure(bench: &mut Bench, source: &str, harness: &Harness) {
 /// Looks up keys in batches of `batch` without I/O, and copies the values as a reply would. Returns the number of keys
 /// found and the number that need a disk read.
 fn lookup_cached(harness: &Harness, lookup_keys: &[Key], batch: usize) -> (usize, usize) {
-    let (mut found, mut disk) = (0, 0);
+    let mut found = 0;
+    let mut disk = 0;
     let mut reply = Vec::with_capacity(batch * VALUE_BYTES);
     for keys in lookup_keys.chunks(batch) {
         reply.clear();

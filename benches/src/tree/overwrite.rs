@@ -19,21 +19,26 @@ const FINAL_SPACE_TARGET: f64 = 1.1;
 
 /// Runs the scenario.
 pub fn run(bench: &mut Bench) {
-    let (dir, entries) = (bench.temp_dir(), bench.scaled(ENTRIES));
+    let dir = bench.temp_dir();
+    let entries = bench.scaled(ENTRIES);
     let mut harness = Harness::open(dir.path(), bench.cache_bytes(), bench.memtable_bytes());
     harness.load(entries, 0, present);
     harness.compact_fully();
     // Start measuring here: the initial load has no older data to compact with.
     harness.disk.reset_peaks();
-    let (written, (flushes, compactions)) = (harness.bytes_written(), harness.jobs_cpu());
-    let (started, waited, throttled) = (Instant::now(), harness.stall_time(), harness.throttle_time());
+    let written = harness.bytes_written();
+    let (flushes, compactions) = harness.jobs_cpu();
+    let started = Instant::now();
+    let waited = harness.stall_time();
+    let throttled = harness.throttle_time();
     (1..=PASSES).for_each(|pass| harness.load(entries, pass, present));
     let until_last_put = started.elapsed();
     harness.compact_fully();
     let compacted = started.elapsed();
     check(&harness, dir.path(), entries);
     let tables = harness.disk.counts(FileKind::Table);
-    let (live, puts) = ((entries * USER_BYTES) as f64, (entries * PASSES) as f64);
+    let live = (entries * USER_BYTES) as f64;
+    let puts = (entries * PASSES) as f64;
     for (name, max, bytes, base) in [
         ("written per user byte", WRITE_AMP_TARGET, harness.bytes_written() - written, live * PASSES as f64),
         ("peak space per live byte", PEAK_SPACE_TARGET, tables.bytes_peak, live),

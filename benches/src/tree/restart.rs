@@ -18,12 +18,14 @@ const BUDGET_BYTES_MIN: usize = 1 << 20;
 
 /// Runs the scenario.
 pub fn run(bench: &mut Bench) {
-    let (dir, budget) = (bench.temp_dir(), bench.memtable_bytes().max(BUDGET_BYTES_MIN));
+    let dir = bench.temp_dir();
+    let budget = bench.memtable_bytes().max(BUDGET_BYTES_MIN);
     let open = |builder: Builder, path: &Path| builder.open(path).expect("failed to open the database");
     // Use 4 times the budget, so that nothing is flushed before the simulated crash.
     let path = dir.path().join("filled");
     let db = open(Db::builder().memtable_bytes(4 * budget), &path);
-    let (tree, values) = (db.tree("t").expect("failed to open the tree"), incompressible_values());
+    let tree = db.tree("t").expect("failed to open the tree");
+    let values = incompressible_values();
     let entries = budget as u64 / USER_BYTES;
     for number in shuffled(entries, 1) {
         tree.put(&present(number), values.borrowed(number)).expect("put failed");

@@ -23,11 +23,13 @@ const EXCESS_STALL_TARGET_MS: f64 = 20.0;
 
 /// Runs the scenario.
 pub fn run(bench: &mut Bench, duration: Duration) {
-    let (dir, entries) = (bench.temp_dir(), bench.scaled(ENTRIES));
+    let dir = bench.temp_dir();
+    let entries = bench.scaled(ENTRIES);
     let mut harness = Harness::open(dir.path(), bench.cache_bytes(), bench.memtable_bytes());
     harness.load(entries, 0, present);
     let peak = measure_peak_rate(&mut harness, entries, PEAK_DURATION.mul_f64(bench.scale.min(1.0)));
-    let (stall_time, monitor) = (harness.stall_time(), NoiseMonitor::start(Some(dir.path()), true));
+    let stall_time = harness.stall_time();
+    let monitor = NoiseMonitor::start(Some(dir.path()), true);
     let puts = run_at_rate(&mut harness, entries, peak * SHARE_OF_PEAK, duration, &monitor.stalls());
     let noise = monitor.stop();
     bench.row("peak rate, with flushes and compactions", None, peak, "puts/s");
@@ -47,7 +49,9 @@ pub fn run(bench: &mut Bench, duration: Duration) {
 
 /// Returns the closed-loop put rate, in puts/s.
 fn measure_peak_rate(harness: &mut Harness, entries: u64, duration: Duration) -> f64 {
-    let (started, mut puts, mut chooser) = (Instant::now(), 0, uniform(entries, 1));
+    let started = Instant::now();
+    let mut puts = 0;
+    let mut chooser = uniform(entries, 1);
     while started.elapsed() < duration {
         for put in puts..puts + PUTS_PER_POLL {
             harness.put(&present(chooser.choose()), harness.values.for_key(put));
@@ -59,8 +63,10 @@ fn measure_peak_rate(harness: &mut Harness, entries: u64, duration: Duration) ->
 
 /// Puts at `rate` per second for `duration`. Returns the latencies, which count from each put's scheduled time.
 fn run_at_rate(harness: &mut Harness, entries: u64, rate: f64, duration: Duration, stalls: &Stalls) -> Counters {
-    let (started, progress) = (Instant::now(), progress("soaking", duration.as_secs()));
-    let (mut counters, mut chooser) = (Counters::default(), uniform(entries, 2));
+    let started = Instant::now();
+    let progress = progress("soaking", duration.as_secs());
+    let mut counters = Counters::default();
+    let mut chooser = uniform(entries, 2);
     while let Some(now) = Some(started.elapsed()).filter(|now| *now < duration) {
         progress.set_position(now.as_secs());
         let first = counters.latencies.count();

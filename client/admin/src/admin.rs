@@ -164,7 +164,8 @@ impl Admin {
     /// Sends `command` once, and returns the reply, which may be `Unavailable`. Unless the command is done, the next
     /// call goes to another node.
     pub(crate) async fn attempt(&mut self, command: Command) -> Result<AdminReply, AdminError> {
-        let (to, request) = (&self.contact, AdminRequest { id: unique_id(), command, ticket: None });
+        let to = &self.contact;
+        let request = AdminRequest { id: unique_id(), command, ticket: None };
         let reply = timeout(self.command_timeout, admin::request(&self.dialer, to, self.map.cluster, &request));
         let reply = reply.await.unwrap_or_else(|_| Err(AdminError::OutcomeUnknown(format!("{to}: no reply in time"))));
         if !matches!(reply, Ok(AdminReply::Done { .. })) {

@@ -56,7 +56,8 @@ impl Builder {
     /// [`Builder::check_one_cluster`].
     pub async fn connect(&self) -> Result<Admin, AdminError> {
         self.check_one_cluster().await?;
-        let (dialer, seeds) = (self.dialer(), self.addresses()?);
+        let dialer = self.dialer();
+        let seeds = self.addresses()?;
         let store_timeout = self.timeout.unwrap_or(Builder::STORE_TIMEOUT);
         let command_timeout = self.timeout.unwrap_or(Builder::COMMAND_TIMEOUT);
         let deadline = Instant::now() + store_timeout;
@@ -83,7 +84,8 @@ impl Builder {
     /// # Errors
     /// [`AdminError::Unavailable`] if two seeds differ, and [`AdminError::Unreachable`] if one is invalid.
     pub async fn check_one_cluster(&self) -> Result<(), AdminError> {
-        let (seeds, dialer) = (self.addresses()?, self.dialer());
+        let seeds = self.addresses()?;
+        let dialer = self.dialer();
         if seeds.len() < 2 {
             return Ok(());
         }

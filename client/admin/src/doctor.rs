@@ -58,7 +58,8 @@ impl Report {
 
     /// Checks the nodes and shards of `survey`. `plan` is `None` if the meta leader did not answer.
     pub fn check_cluster(&mut self, survey: &Survey, plan: Option<&PlanReport>) {
-        let (subjects, findings) = (cluster::subjects(survey), &mut self.findings);
+        let subjects = cluster::subjects(survey);
+        let findings = &mut self.findings;
         cluster::check(survey, &subjects, findings);
         balance::check(survey, plan, &subjects, findings);
         shards::check(&survey.map, findings.of(Check::Shards));

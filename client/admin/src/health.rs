@@ -304,7 +304,8 @@ fn assess_shard(
             problem.details.extend(detail.map(|detail| format!("{}, shard {}: {detail}", replica.id, shard.id)));
         }
         let lag_entries = leader.and_then(|leader| leader.lag_entries(replica));
-        let (store, role) = (replica.id, replica.role);
+        let store = replica.id;
+        let role = replica.role;
         health.replicas.push(ReplicaHealth { store, role, votes, lag_entries, eventual: None, problem: cause });
     }
     let wanted = map.pool(shard.id.pool()).map_or(1, |pool| map.wanted_replicas(pool));

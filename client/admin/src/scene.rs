@@ -51,9 +51,12 @@ impl Scene {
         let eventual = Some(EventualPool { created_epoch: 1, owners: 3 });
         let mut scene = Scene::with_pools(nodes, &[PoolInfo { id: 1, replicas: 3, shard_bits: 0, eventual }]);
         let eventual = Some(EventualSetting { resolve: Resolve::Lww, read_quorum: None, write_quorum: None });
-        let (id, name, routing) = (KeyspaceId(1), "cache".to_owned(), Routing::Whole);
+        let id = KeyspaceId(1);
+        let name = "cache".to_owned();
+        let routing = Routing::Whole;
         scene.map.keyspaces.push(KeyspaceInfo { id, name, pool: 1, routing, watch: None, eventual });
-        let (shard, replica) = (scene.map.shards[0].id, ReplicaId(1));
+        let shard = scene.map.shards[0].id;
+        let replica = ReplicaId(1);
         let status = ReplicaStatus { shard, replica, is_listed: true, agreed_ms: Some(900), ..Default::default() };
         for at in 0..3 {
             scene.store(at).shards.clear();
@@ -134,7 +137,9 @@ impl Scene {
     pub fn lag(&mut self, at: usize, entries: u64, ms: u64) {
         self.view(at).matched = COMMIT - entries;
         let replica = self.replica(at);
-        (replica.commit, replica.applied, replica.log_time_ms) = (COMMIT - entries, COMMIT - entries, LOG_TIME_MS - ms);
+        replica.commit = COMMIT - entries;
+        replica.applied = COMMIT - entries;
+        replica.log_time_ms = LOG_TIME_MS - ms;
     }
 
     /// Returns a copy of the map and the reports, with their assessment.
@@ -173,7 +178,8 @@ fn healthy_replica(shard: &ShardInfo, id: StoreId) -> ShardStatus {
 
 /// Returns the facts of a node on a laptop with the defaults of a Linux distribution.
 pub fn laptop() -> Facts {
-    let (release, io_backend) = (env!("CARGO_PKG_VERSION").to_owned(), "glommio".to_owned());
+    let release = env!("CARGO_PKG_VERSION").to_owned();
+    let io_backend = "glommio".to_owned();
     Facts {
         node: Some(Node { release, stores: 8, cores: 8, io_backend, ..Node::default() }),
         boot_id: Some("laptop".to_owned()),

@@ -342,7 +342,8 @@ impl Stop<'_> {
             let hints = stores().map(|store| store.hints).fold(0, u64::saturating_add);
             let unlisted = stores().flat_map(|store| &store.replicas).filter(|replica| !replica.is_listed).count();
             for (number, noun) in [(hints as usize, "hint"), (unlisted, "former replica")] {
-                let (node, held) = (node.label(), count(number, noun));
+                let node = node.label();
+                let held = count(number, noun);
                 notes.extend((number > 0).then(|| {
                     format!("{node} holds {held} with undelivered writes. Reads may miss them until it is back.")
                 }));

@@ -71,7 +71,8 @@ impl Survey {
         let forming = |survey: &Survey| -> BTreeSet<ShardId> {
             survey.health.shards.iter().filter(|shard| shard.is_forming).map(|shard| shard.id).collect()
         };
-        let (awaited, start) = (forming(&survey), Instant::now());
+        let awaited = forming(&survey);
+        let start = Instant::now();
         while !forming(&survey).is_disjoint(&awaited) && start.elapsed() < Duration::from_millis(FORMING_MS_MAX) {
             tokio::time::sleep(CONFIRM_DELAY).await;
             survey = Survey::update(admin, survey.map, survey.replies).await;
@@ -82,7 +83,8 @@ impl Survey {
 
     /// Asks the stores that have not failed to answer before.
     async fn update(admin: &Admin, mut map: ClusterMap, mut replies: Replies) -> Survey {
-        let (mut earlier, mut repeats_left) = (None, REPEATS_MAX);
+        let mut earlier = None;
+        let mut repeats_left = REPEATS_MAX;
         let mut maps_left = NEWER_MAPS_MAX;
         loop {
             let stores = map.stores().filter(|id| replies.get(id).is_none_or(Result::is_ok)).collect();
@@ -92,14 +94,16 @@ impl Survey {
             {
                 // The newer map may have removed a node, or may have a new address for one that did not answer.
                 replies.retain(|&store, _| newer.client_address(store) == map.client_address(store));
-                (map, maps_left) = (newer, maps_left - 1);
+                map = newer;
+                maps_left = maps_left - 1;
                 continue;
             }
             let health = assess(&map, &replies);
             if health.is_confirmed_by(earlier.as_ref()) || repeats_left == 0 {
                 return Survey { map, replies, health };
             }
-            (earlier, repeats_left) = (Some(health), repeats_left - 1);
+            earlier = Some(health);
+            repeats_left = repeats_left - 1;
             tokio::time::sleep(CONFIRM_DELAY).await;
         }
     }

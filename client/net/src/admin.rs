@@ -72,7 +72,8 @@ pub enum AdminError {
 /// # use ringkv_wire::msg::admin::Command;
 /// # use std::time::Duration;
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-/// let (dialer, seeds) = (ringkv_net::Dialer::new(Duration::from_secs(2)), ["db1:7400".parse()?]);
+/// let dialer = ringkv_net::Dialer::new(Duration::from_secs(2));
+/// let seeds = ["db1:7400".parse()?];
 /// let command = Command::DropKeyspace { name: "sessions".into(), id: None };
 /// ringkv_net::admin::call(&dialer, &seeds, ringkv_net::unique_id(), command, Duration::from_secs(30)).await?;
 /// # Ok(()) }
@@ -424,7 +425,8 @@ async fn attempt(
     let mut body = Vec::new();
     request.encode(&mut body);
     if body.len() > ADMIN_REQUEST_BYTES_MAX {
-        let (bytes, limit) = (body.len(), ADMIN_REQUEST_BYTES_MAX);
+        let bytes = body.len();
+        let limit = ADMIN_REQUEST_BYTES_MAX;
         return Err(AdminError::Refused(format!("the command has {bytes} bytes, but the limit is {limit}")));
     }
     let (mut socket, hello) = dial(dialer, to, *cluster, ANY, deadline).await?;
@@ -444,7 +446,8 @@ async fn attempt(
             kind => return Err(unknown(format!("unexpected reply of kind {kind:?}"))),
         };
         let AdminReply::Renew(ticket) = reply else { return Ok(reply) };
-        (body, has_sent_ticket) = (Vec::new(), true);
+        body = Vec::new();
+        has_sent_ticket = true;
         AdminRequest { ticket: Some(ticket), ..request.clone() }.encode(&mut body);
     }
 }

@@ -62,7 +62,8 @@ impl Credential {
     /// # Errors
     /// Fails if the file cannot be read, or holds no credential.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Credential, CredentialError> {
-        let (path, mut text) = (path.as_ref(), String::new());
+        let path = path.as_ref();
+        let mut text = String::new();
         if path.to_string_lossy().starts_with(PREFIX) || has_credential(&path.to_string_lossy()) {
             return Err(CredentialError(format!("expected a file name, but got a credential; put it in {VARIABLE}")));
         }
@@ -148,7 +149,8 @@ impl FromStr for Credential {
     fn from_str(text: &str) -> Result<Credential, CredentialError> {
         let parse = || {
             let (pins, token) = text.trim().strip_prefix(PREFIX)?.split_once('.')?;
-            let (pins, token) = (BASE64.decode(pins).ok()?, BASE64.decode(token).ok()?.try_into().ok()?);
+            let pins = BASE64.decode(pins).ok()?;
+            let token = BASE64.decode(token).ok()?.try_into().ok()?;
             let (pins @ [_, ..], []) = pins.as_chunks() else { return None };
             Some(Credential::new(pins.to_vec(), token))
         };
@@ -182,7 +184,8 @@ mod tests {
     #[test]
     fn text_round_trips_and_no_error_shows_the_secret() {
         let credential = Credential::new(vec![[1; 32], [2; 32]], [77; 32]);
-        let (text, secret) = (credential.expose(), BASE64.encode([77; 12]));
+        let text = credential.expose();
+        let secret = BASE64.encode([77; 12]);
         let parsed: Credential = format!(" {text}\n").parse().unwrap();
         assert_eq!((parsed.pins(), parsed.token()), (credential.pins(), credential.token()));
         for end in 0..text.len() {

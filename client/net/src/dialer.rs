@@ -113,7 +113,8 @@ impl fmt::Debug for Dialer {
 impl Dialer {
     /// Creates a dialer. `timeout` limits the connect and the handshake of each IP address, but not the lookup.
     pub fn new(timeout: Duration) -> Dialer {
-        let (resolver, errors) = (Resolver::system(), Arc::default());
+        let resolver = Resolver::system();
+        let errors = Arc::default();
         Dialer { resolver, connect_timeout: timeout, timeout, security: Security::None, errors }
     }
 
@@ -230,7 +231,8 @@ fn timed_out() -> DialError {
 /// # Errors
 /// [`DialError::Io`] on an I/O error or EOF, and [`DialError::Protocol`] if the bytes are not a valid hello.
 pub async fn read_hello(stream: &mut (impl AsyncRead + Unpin)) -> Result<Hello, DialError> {
-    let (mut bytes, mut filled) = ([0; HELLO_BYTES], 0);
+    let mut bytes = [0; HELLO_BYTES];
+    let mut filled = 0;
     loop {
         let ended = |reason| DialError::Io(format!("the connection ended during the handshake ({reason})"));
         match stream.read(&mut bytes[filled..]).await {

@@ -74,7 +74,8 @@ impl Resolver {
             return Ok(lookup.clone());
         }
         let (sender, lookup) = watch::channel(None);
-        let (resolver, name) = (self.clone(), address.clone());
+        let resolver = self.clone();
+        let name = address.clone();
         std::thread::Builder::new().name("lookup".into()).spawn(move || {
             let answer = (resolver.lookup_fn)(&name).map_err(|e| e.to_string());
             resolver.running().remove(&name);
@@ -105,7 +106,8 @@ mod tests {
 
     /// Returns a resolver whose lookups wait for `gate`, except that of `db0`. Each answer has the next port number.
     fn gated(gate: &Arc<RwLock<()>>) -> Resolver {
-        let (gate, port) = (gate.clone(), AtomicU16::new(1));
+        let gate = gate.clone();
+        let port = AtomicU16::new(1);
         Resolver::new(move |address| {
             let _open = (*address != name(0)).then(|| gate.read());
             Ok(vec![([127, 0, 0, 1], port.fetch_add(1, Ordering::SeqCst)).into()])

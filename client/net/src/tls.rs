@@ -78,7 +78,8 @@ pub fn is_pinned(certificate: &[u8], pins: &[Pin]) -> bool {
 /// The reason why the certificate is not that of a node.
 pub fn verify_node(chain: &[CertificateDer<'_>], pins: &[Pin], now: UnixTime) -> Result<Pin, Error> {
     let (leaf, issuers) = chain.split_first().ok_or(Error::NoCertificatesPresented)?;
-    let (parsed, algorithms) = (ParsedCertificate::try_from(leaf)?, PROVIDER.signature_verification_algorithms.all);
+    let parsed = ParsedCertificate::try_from(leaf)?;
+    let algorithms = PROVIDER.signature_verification_algorithms.all;
     let mut error = Error::InvalidCertificate(CertificateError::UnknownIssuer);
     // A hostile chain could repeat a pinned certificate, and so multiply the work.
     for authority in issuers.iter().filter(|issuer| is_pinned(issuer, pins)).take(2 * pins.len()) {
@@ -249,7 +250,8 @@ async fn connect(
         Some(key) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key))),
         None => builder.with_no_client_auth(),
     };
-    (config.resumption, config.alpn_protocols) = (Resumption::disabled(), protocols);
+    config.resumption = Resumption::disabled();
+    config.alpn_protocols = protocols;
     let name = node_name().map_err(io::Error::other)?;
     Ok(TlsConnector::from(Arc::new(config)).connect(name, socket).await?.into())
 }

@@ -284,7 +284,10 @@ pub struct Failure {
 impl Failure {
     /// Creates the failure of a key about which only the outcome and the cause are known.
     pub fn new(outcome: Outcome, cause: Cause) -> Failure {
-        let (shard, store, address, refusal) = (None, None, None, None);
+        let shard = None;
+        let store = None;
+        let address = None;
+        let refusal = None;
         Failure {
             outcome,
             shard,

@@ -288,7 +288,8 @@ impl ScanMerge {
         let Some(last) = self.rows.last() else { return ScanStep::Done };
         let token = (!self.cursors.is_empty()).then(|| ScanToken::new(self.scope, self.last_unit, &last.key));
         self.rows_left -= self.rows.len() as u64;
-        (self.pages, self.page_bytes) = (self.pages + 1, 0);
+        self.pages = self.pages + 1;
+        self.page_bytes = 0;
         ScanStep::Page(Page { rows: std::mem::take(&mut self.rows), token })
     }
 
@@ -316,7 +317,8 @@ impl ScanMerge {
 
     /// Lets the children of a shard go on at `next`. The first child keeps the rows that were read ahead.
     fn split_cursor(&mut self, at: usize, next: &Bytes) {
-        let (children, unit) = (self.ring.children(self.cursors[at].shard), self.cursors[at].unit);
+        let children = self.ring.children(self.cursors[at].shard);
+        let unit = self.cursors[at].unit;
         self.cursors[at].shard = children[0];
         if let Some(&upper) = children.get(1) {
             self.cursors.insert(at + 1, Cursor::new(upper, next.clone()));
@@ -392,7 +394,8 @@ impl ScanMerge {
             let is_blocking = position == 0;
             let rows = share_rows.saturating_mul(cursor.boost).min(max_rows).min(SCAN_ROWS_MAX as usize);
             let bytes = share_bytes.max(if is_blocking { free_bytes / 2 } else { 0 }).min(SCAN_BYTES_MAX as usize);
-            let (range, oversized_start) = (rest_of(&self.spec.range, next.clone(), reverse), is_blocking);
+            let range = rest_of(&self.spec.range, next.clone(), reverse);
+            let oversized_start = is_blocking;
             let request =
                 ScanRequest { range, rows: rows as u32, bytes: bytes as u32, keys_only, oversized_start, reverse };
             let fetch = Fetch { keyspace: self.keyspace, shard: cursor.shard, request };

@@ -129,8 +129,8 @@ impl Session {
     /// `random` selects the first seed to try and initializes the session's random number generator.
     pub fn new(config: SessionConfig, now: Now, random: u64) -> Session {
         let attempt_timeout_ms = config.attempt_timeout_ms.min(ATTEMPT_MAX_MS);
-        let (window_requests, connections) =
-            (config.window_requests.clamp(1, 64), config.connections.min(CONNECTIONS_MAX));
+        let window_requests = config.window_requests.clamp(1, 64);
+        let connections = config.connections.min(CONNECTIONS_MAX);
         let config = SessionConfig { attempt_timeout_ms, window_requests, connections, ..config };
         Session {
             calls: CallTable::new(),
@@ -174,7 +174,8 @@ impl Session {
     ///
     /// The session should get only reads, because the writes of different sessions have no order.
     pub fn join(&mut self, now: Now, group: Arc<SessionGroup>) {
-        (self.member.group, self.member.has_joined) = (group, true);
+        self.member.group = group;
+        self.member.has_joined = true;
         self.follow_group(now);
     }
 
@@ -185,7 +186,8 @@ impl Session {
 
     /// Returns a snapshot of the session's statistics. It takes as long as [`Session::queue_depths`].
     pub fn stats(&self) -> SessionStats {
-        let (calls, queues) = (self.calls.stats, self.queue_depths());
+        let calls = self.calls.stats;
+        let queues = self.queue_depths();
         SessionStats { calls, queues, unknown: self.calls.unknown_outcomes(), ..self.stats }
     }
 
@@ -266,7 +268,8 @@ impl Session {
             }
             Command::Stats => {
                 // The snapshot comes first, so that it does not count this call as pending.
-                let (stats, pending) = (Box::new(self.stats()), Completion::Stats(Err(Error::PLACEHOLDER)));
+                let stats = Box::new(self.stats());
+                let pending = Completion::Stats(Err(Error::PLACEHOLDER));
                 let id = self.calls.open(Payload::Other, pending, 0, times, self.initial_cause());
                 self.calls.complete(id, Completion::Stats(Ok(stats)));
                 id
@@ -297,7 +300,8 @@ impl Session {
     /// Like [`Session::submit_read`] for one key of shard `s`, without the bookkeeping for keys that fail one by one.
     #[inline]
     fn submit_get(&mut self, s: usize, keyspace: KeyspaceId, key: Bytes, level: ReadLevel, times: CallTimes) -> CallId {
-        let (bytes, payload) = (key.len() + KEY_OVERHEAD_BYTES, Payload::Read(keyspace, key.into(), level));
+        let bytes = key.len() + KEY_OVERHEAD_BYTES;
+        let payload = Payload::Read(keyspace, key.into(), level);
         let call = self.calls.open(payload, Completion::Get(Ok(None)), bytes, times, Cause::NotSent);
         match self.check_capacity(bytes) {
             Ok(()) => self.enqueue(s, QueuedKey::read(call, 0, level)),
@@ -382,7 +386,9 @@ impl Session {
         }
         self.queries.on_connection_change(now);
         self.calls.diagnosis.on_open(&conn.dialed);
-        (conn.open, conn.last_received_ns, conn.hello) = (true, now.boot_ns, Some(Box::new(*hello)));
+        conn.open = true;
+        conn.last_received_ns = now.boot_ns;
+        conn.hello = Some(Box::new(*hello));
         conn.clock = eventual::ConnClock::new(now, conn.dialed_ns, hello.time_ms);
         let handshake_ns = now.boot_ns.saturating_sub(conn.dialed_ns);
         conn.timeout_ns =
@@ -392,9 +398,11 @@ impl Session {
         }
         if let Some(reach) = conn.store.and_then(|store| self.conns.stores.get_mut(&store)) {
             self.stats.reconnects += u64::from(reach.failures > 0);
-            (reach.failures, reach.retry_ns) = (0, 0);
+            reach.failures = 0;
+            reach.retry_ns = 0;
         }
-        let (has_newer_map, is_seed) = (self.map.observe_epoch(hello.epoch, key), conn.is_seed);
+        let has_newer_map = self.map.observe_epoch(hello.epoch, key);
+        let is_seed = conn.is_seed;
         self.conns.end_connect(key);
         self.conns.measure_connect(handshake_ns);
         if is_seed && self.map.current.is_some() {
@@ -422,7 +430,8 @@ impl Session {
     /// Processes bytes received on a connection. A protocol violation closes the connection.
     pub fn received(&mut self, now: Now, key: ConnKey, bytes: Bytes) {
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
-        (conn.last_received_ns, self.calls.now_ns) = (now.boot_ns, now.boot_ns);
+        conn.last_received_ns = now.boot_ns;
+        self.calls.now_ns = now.boot_ns;
         conn.decoder.feed_shared(bytes);
         while let Some(conn) = self.conns.table.get_mut(&key) {
             let message = conn.decoder.next();
@@ -447,7 +456,8 @@ impl Session {
         self.needs_purge |= self.calls.expire(now.boot_ns);
         if self.needs_purge && now.boot_ns >= self.next_purge_ns {
             self.purge_abandoned_keys();
-            (self.needs_purge, self.next_purge_ns) = (false, now.boot_ns + PURGE_INTERVAL_NS);
+            self.needs_purge = false;
+            self.next_purge_ns = now.boot_ns + PURGE_INTERVAL_NS;
         }
         self.expire_attempts(now);
         self.expire_connects(now);

@@ -120,7 +120,8 @@ impl Run {
         if self.items + keys.len() > limits::TRANSACTION_ITEMS_MAX {
             return Err(TOO_MANY_ITEMS);
         }
-        let (keys, bytes_max) = (Vec::from_iter(keys.into_iter().cloned()), READ_BYTES_MAX - self.read_bytes);
+        let keys = Vec::from_iter(keys.into_iter().cloned());
+        let bytes_max = READ_BYTES_MAX - self.read_bytes;
         Ok((!keys.is_empty()).then_some(Fetch { keyspace, keys, level: self.level, bytes_max }))
     }
 
@@ -135,7 +136,8 @@ impl Run {
                 Error::ResultLimit => READS_TOO_MUCH,
                 error => error.clone(),
             })?;
-            let (id, source) = ((fetch.keyspace, key), results.source(at).ok_or(NOT_FETCHED)?);
+            let id = (fetch.keyspace, key);
+            let source = results.source(at).ok_or(NOT_FETCHED)?;
             if self.keys.get(&id).is_some_and(|state| state.view.is_known()) {
                 continue;
             }
@@ -147,7 +149,8 @@ impl Run {
             self.read_bytes += value_bytes;
             // The copy keeps a small value from holding the buffer of a whole reply.
             let value = found.map(|it| Value { value: Bytes::copy_from_slice(&it), ..it.to_value() });
-            let (version, has_ttl) = (found.map(|it| it.version()), found.is_some_and(|it| it.ttl().is_some()));
+            let version = found.map(|it| it.version());
+            let has_ttl = found.is_some_and(|it| it.ttl().is_some());
             let state = self.keys.entry(id).or_default();
             state.read = Some(Read { version, has_ttl, source });
             state.view = View::Known(state.view.over(value, &self.steps));
@@ -263,7 +266,8 @@ impl Run {
         if self.bytes + bytes > limits::COMMAND_BYTES_MAX {
             return Err(TOO_MANY_BYTES);
         }
-        (self.items, self.bytes) = (self.items + 1, self.bytes + bytes);
+        self.items = self.items + 1;
+        self.bytes = self.bytes + bytes;
         Ok(())
     }
 

@@ -206,7 +206,8 @@ impl Watcher {
         let mut payload = Vec::new();
         PollRequest { since_epoch, from, may_wait: shard.events.is_empty(), range: self.range.clone() }
             .encode(&mut payload);
-        let (shard, keyspace) = (shard.id, self.cursor.keyspace);
+        let shard = shard.id;
+        let keyspace = self.cursor.keyspace;
         let call =
             Call::new(Command::Query(Query { shard, keyspace, kind: QueryKind::Watch, payload: payload.into() }));
         // The client's default level may allow a follower, whose log ends too early.
@@ -248,7 +249,8 @@ impl Watcher {
 
     /// Replaces a shard by its children. They have its change log, so each goes on from the application's position.
     fn on_split(&mut self, at: usize) {
-        let (parent, position) = (self.shards[at].id, self.cursor.positions[at].1);
+        let parent = self.shards[at].id;
+        let position = self.cursor.positions[at].1;
         let received = self.shards[at].received.map(|_| position);
         self.indexes.remove(&parent);
         for (child, at) in self.ring.children(parent).into_iter().zip([at, self.shards.len()]) {
@@ -257,8 +259,8 @@ impl Watcher {
                 self.cursor.positions.push((child.range_index(), position));
                 self.starting += usize::from(received.is_none());
             } else {
-                (self.shards[at], self.cursor.positions[at].0) =
-                    (ShardWatch::new(child, received), child.range_index());
+                self.shards[at] = ShardWatch::new(child, received);
+                self.cursor.positions[at].0 = child.range_index();
             }
             self.indexes.insert(child, at);
             self.due.push(at);
@@ -291,7 +293,8 @@ impl Watcher {
             return self.due.push(at);
         }
         if changes.setting.since_epoch > self.cursor.since_epoch {
-            (self.cursor.since_epoch, self.starting) = (changes.setting.since_epoch, self.shards.len());
+            self.cursor.since_epoch = changes.setting.since_epoch;
+            self.starting = self.shards.len();
             let outdated = self.shards.iter_mut().enumerate().filter_map(|(at, it)| it.received.take().map(|_| at));
             self.due.extend(outdated);
         }
@@ -324,7 +327,8 @@ impl Watcher {
             return Some(Err(error));
         }
         let at = *self.ready.front()?;
-        let (events, position) = (&mut self.shards[at].events, &mut self.cursor.positions[at].1);
+        let events = &mut self.shards[at].events;
+        let position = &mut self.cursor.positions[at].1;
         let event = std::iter::from_fn(|| events.pop_front()).inspect(|_| position.delivered += 1).flatten().next()?;
         if !self.shards[at].has_events() {
             self.ready.pop_front();
@@ -352,7 +356,8 @@ impl Watcher {
             events.extend(self.shards[at].events.drain(..).flatten().map(|event| event.take(now)));
             self.on_events_taken(at);
         }
-        (self.has_moved, self.reported_ns) = (false, Some(now.boot_ns));
+        self.has_moved = false;
+        self.reported_ns = Some(now.boot_ns);
         Some(Ok(Batch { events, cursor: self.cursor.clone() }))
     }
 }
@@ -368,11 +373,13 @@ pub(crate) fn malformed(shard: ShardId) -> Error {
 }
 
 fn decode_events(shard: ShardId, encoded: &Bytes) -> Result<Vec<Event>, WireError> {
-    let (mut rest, mut events) = (&encoded[..], Vec::new());
+    let mut rest = &encoded[..];
+    let mut events = Vec::new();
     while !rest.is_empty() {
         let change = Change::decode(&mut rest)?;
         let value = change.take_value(&mut rest)?.map(|value| encoded.slice_ref(value));
-        let (key, ttl) = (encoded.slice_ref(change.key), change.ttl_ms.map(Duration::from_millis));
+        let key = encoded.slice_ref(change.key);
+        let ttl = change.ttl_ms.map(Duration::from_millis);
         events.push(Event { key, value, is_expiry: change.is_expiry, version: change.version, ttl, shard });
     }
     Ok(events)

@@ -65,7 +65,8 @@ impl Connection {
     pub fn start_io_thread(&self) -> Result<(), Error> {
         let mut io_thread = self.io_thread.lock().unwrap_or_else(PoisonError::into_inner);
         if io_thread.is_none() {
-            let ((keep_running, stopped), runtime) = (oneshot::channel(), self.runtime.clone());
+            let (keep_running, stopped) = oneshot::channel();
+            let runtime = self.runtime.clone();
             let started = thread::Builder::new().name("ringkv-io".into()).spawn(move || runtime.block_on(stopped));
             started.map_err(|error| Error::Runtime(format!("cannot start a thread: {error}; raise `ulimit -u`")))?;
             *io_thread = Some(keep_running);
@@ -98,7 +99,8 @@ impl Waiter<'_> {
         // A calling task cannot yield here, so its tokio budget must not apply.
         let Some(runtime) = self.0 else { return pollster::block_on(unconstrained(call)) };
         let signal = SPARE_SIGNAL.try_with(Cell::take).ok().flatten().unwrap_or_default();
-        let (mut call, waker) = (pin!(call), Waker::from(signal.clone()));
+        let mut call = pin!(call);
+        let waker = Waker::from(signal.clone());
         loop {
             if let Poll::Ready(output) = call.as_mut().poll(&mut Context::from_waker(&waker)) {
                 // A signal that another thread still holds could be locked at a fork.

@@ -45,7 +45,9 @@ impl<M: Mode> Client<M> {
         let eventual = resolve.map(|resolve| EventualSetting { resolve, read_quorum: None, write_quorum: None });
         let routing = resolve.map_or(Routing::default(), |_| Routing::Whole);
         if !may_exist {
-            let (name, replicas, shards) = (name.into(), None, None);
+            let name = name.into();
+            let replicas = None;
+            let shards = None;
             let command = Command::CreateKeyspace { name, routing, replicas, shards, watch_ms: None, eventual };
             return self.administer(command, limit).await;
         }
@@ -111,7 +113,8 @@ impl<M: Mode> Client<M> {
 
     /// Sends `command`, and waits until the cached map reflects it.
     async fn administer(&self, command: Command, limit: TimeLimit) -> Result<()> {
-        let (calls, map) = (self.mode.calls()?, self.map_within(ClientCommand::Map, limit).await?);
+        let calls = self.mode.calls()?;
+        let map = self.map_within(ClientCommand::Map, limit).await?;
         let config = calls.config();
         let nodes = map.nodes.iter().map(|node| node.client_address.as_ref().unwrap_or(&node.address));
         let addresses: Vec<Address> = nodes.chain(&config.seeds).cloned().collect();

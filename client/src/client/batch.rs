@@ -156,7 +156,8 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// The errors of [`Client::put_many`].
     pub fn delete_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<WriteAck, Plain, M> {
-        let (client, keys) = (self.clone(), keys.into_iter().map(IntoBytes::into_bytes));
+        let client = self.clone();
+        let keys = keys.into_iter().map(IntoBytes::into_bytes);
         self.for_each(keys, Bytes::len, (Outcome::Applied, DELETES_IN_FLIGHT), move |key, options| {
             let client = client.clone();
             async move { client.delete(key).timeout_or_default(options.timeout).run().await }
@@ -174,7 +175,9 @@ impl<M: Mode> Client<M> {
     ) -> Batch<T, O, M> {
         let items: Collected<Vec<_>> = collect(items.map(|item| (bytes_of(&item), item)), |(bytes, _)| *bytes);
         self.task(move |client, options, _| async move {
-            let (items, client, call) = (items.map_err(BatchError::too_large)?, &client, &call);
+            let items = items.map_err(BatchError::too_large)?;
+            let client = &client;
+            let call = &call;
             let bytes = items.iter().map(|(bytes, _)| bytes + KEY_OVERHEAD_BYTES).sum();
             let flow = &client.flow(&client.windows()?.writes, bytes, options)?.without_extension();
             let calls = stream::iter(items).map(|(bytes, item)| async move {
@@ -219,7 +222,8 @@ pub(crate) async fn delete_scanned<T, M: Mode>(
     if scan.spec.range == KeyRange::all() {
         return Err(Error::invalid("an empty prefix would delete every key; give one, or drop the keyspace"));
     }
-    let (mut scan, mut deleted) = (scan.keys_only(), 0);
+    let mut scan = scan.keys_only();
+    let mut deleted = 0;
     let result: Result<()> = async {
         while let Some(page) = scan.next_page().run(options).await? {
             let deletes = delete(page.rows.into_iter().map(|row| row.key).collect());
@@ -248,7 +252,8 @@ pub(crate) async fn get_packed(
         Ok(keys) => keys,
         Err(count) => return MultiGetResults::failed(count, &Detail::CallSize),
     };
-    let (count, command) = (keys.len(), Command::GetMany { keyspace, keys });
+    let count = keys.len();
+    let command = Command::GetMany { keyspace, keys };
     results::get_many(calls.submit(Call { max_result_bytes, ..options.call(command) }).await, count)
 }
 

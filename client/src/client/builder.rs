@@ -260,7 +260,9 @@ mod tests {
     #[test]
     fn only_the_default_timeout_grows_with_the_size_of_a_write() {
         let timeout_ms = |builder: Builder, bytes: usize| {
-            let (keyspace, key, value) = (Default::default(), "k".into(), vec![0; bytes].into());
+            let keyspace = Default::default();
+            let key = "k".into();
+            let value = vec![0; bytes].into();
             let call = ringkv_session::Call::new(ringkv_session::Command::Put { keyspace, key, value });
             builder.seeds(["db1:7400"]).config().expect("a seed is given").timeout_ms(&call)
         };

@@ -142,7 +142,8 @@ impl<M: Mode> Client<M> {
         if keys.len() <= SMALL_KEYS_MAX && keys.bytes() <= SMALL_BYTES_MAX {
             return self.get_slice(keys, options, None).await;
         }
-        let (windows, key) = (self.windows()?, |at: usize| keys.get(at).unwrap_or_default());
+        let windows = self.windows()?;
+        let key = |at: usize| keys.get(at).unwrap_or_default();
         let flow = self.flow(&windows.reads, keys.bytes() + keys.len() * KEY_OVERHEAD_BYTES, options)?;
         let value_bytes = &AtomicUsize::new(windows.value_bytes.load(Relaxed));
         let sized = |at: usize| (at, key(at).len() + KEY_OVERHEAD_BYTES + value_bytes.load(Relaxed));
@@ -197,7 +198,8 @@ impl<M: Mode> Client<M> {
     }
 
     async fn put_slice(&self, pairs: Vec<Pair>, options: Options) -> Result<Vec<Result<WriteAck>>> {
-        let (count, command) = (pairs.len(), Command::PutMany { keyspace: self.keyspace, pairs });
+        let count = pairs.len();
+        let command = Command::PutMany { keyspace: self.keyspace, pairs };
         Ok(results::write_many(self.submit(command, options).await?, count))
     }
 }
@@ -209,7 +211,8 @@ fn pair_bytes((key, value): &Pair) -> usize {
 /// Returns the slices of a batch, each with its size.
 fn slices<I>(mut items: impl Iterator<Item = (I, usize)>) -> impl Iterator<Item = (Vec<I>, usize)> {
     std::iter::from_fn(move || {
-        let (mut slice, mut bytes) = (Vec::new(), 0);
+        let mut slice = Vec::new();
+        let mut bytes = 0;
         while bytes < SLICE_BYTES
             && let Some((item, item_bytes)) = items.next()
         {

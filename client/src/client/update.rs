@@ -188,10 +188,12 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// [`ErrorKind::InvalidInput`] if the value would exceed 16 MiB, and the errors of [`Client::update`].
     pub fn append(&self, key: impl IntoBytes, suffix: impl IntoBytes) -> Task<'static, usize, Write, M> {
-        let (key, suffix) = (key.into_bytes(), suffix.into_bytes());
+        let key = key.into_bytes();
+        let suffix = suffix.into_bytes();
         self.task(|client, options, _| async move {
             let ttl = options.ttl_ms.map_or(TtlChange::Keep, TtlChange::SetIfNone);
-            let (attempts, mut length) = (Attempts::start(&client, options)?, 0);
+            let attempts = Attempts::start(&client, options)?;
+            let mut length = 0;
             if let Some(commit) = client.try_step(&key, Action::Append(suffix.clone()), ttl, options).await? {
                 return commit.number(0).map(|length| length as usize).ok_or_else(missing_result);
             }

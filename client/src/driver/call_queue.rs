@@ -110,7 +110,8 @@ impl CallQueue {
         let delays_close = !matches!(call.command, Command::Sleep | Command::Query(_));
         let slot = inner.allocate_slot(SlotState::Waiting { waker, deadline_ns, delays_close });
         inner.events.calls.push_back((call, SlotId(slot), now_ns));
-        let (driver, was_watched) = (inner.driver.take(), mem::replace(&mut inner.is_watched, true));
+        let driver = inner.driver.take();
+        let was_watched = mem::replace(&mut inner.is_watched, true);
         drop(inner);
         driver.into_iter().for_each(Waker::wake);
         if !was_watched && let Some(watchdog) = &self.watchdog {
@@ -264,7 +265,8 @@ impl QueueState {
         let state = mem::replace(&mut self.slots[slot], SlotState::Free);
         self.free.push(slot);
         if self.free.len() == self.slots.len() && self.free.len() > SLOTS_RETAINED {
-            (self.free, self.slots) = (Vec::new(), Vec::new());
+            self.free = Vec::new();
+            self.slots = Vec::new();
         }
         state
     }
@@ -286,7 +288,8 @@ impl QueueState {
 impl CallSender {
     /// Returns a future that submits `call` to the driver. Dropping the future cancels the call.
     pub(crate) fn submit(&self, call: Call) -> impl Future<Output = Reply> {
-        let (mut slot, mut call) = (self.slot(&call.command), Some(call));
+        let mut slot = self.slot(&call.command);
+        let mut call = Some(call);
         poll_fn(move |cx| {
             if let Some(call) = call.take() {
                 return slot.start(call, cx).map(Err);
@@ -468,7 +471,9 @@ pub(crate) fn channel(
     names: Arc<KeyspaceNames>,
     readers: Option<Readers>,
 ) -> (CallSender, CallReceiver) {
-    let (process, state, any_abandoned) = (Process::current(), Mutex::default(), AtomicBool::new(false));
+    let process = Process::current();
+    let state = Mutex::default();
+    let any_abandoned = AtomicBool::new(false);
     let queue = Arc::new(CallQueue {
         process,
         config,
@@ -646,7 +651,8 @@ pub(crate) mod tests {
 
     #[test]
     fn slot_is_reused_after_completion_or_abandonment() {
-        let ((calls, mut receiver), mut session) = (channel(), session());
+        let (calls, mut receiver) = channel();
+        let mut session = session();
         let free = |calls: &CallSender| calls.0.0.lock().free.len();
         {
             let mut future = pin!(calls.submit(Call::new(Command::Map)));
@@ -677,7 +683,8 @@ pub(crate) mod tests {
 
     #[test]
     fn dropping_a_completed_future_frees_its_slot() {
-        let ((calls, mut receiver), mut session) = (channel(), session());
+        let (calls, mut receiver) = channel();
+        let mut session = session();
         {
             let mut future = pin!(calls.submit(Call::new(Command::Map)));
             assert!(poll(future.as_mut()).is_pending());
@@ -690,7 +697,8 @@ pub(crate) mod tests {
 
     #[test]
     fn slots_are_released_after_a_burst() {
-        let ((calls, mut receiver), mut session) = (channel(), session());
+        let (calls, mut receiver) = channel();
+        let mut session = session();
         let mut futures: Vec<_> =
             (0..=SLOTS_RETAINED).map(|_| Box::pin(calls.submit(Call::new(Command::Map)))).collect();
         assert!(futures.iter_mut().all(|one| poll(one.as_mut()).is_pending()));
@@ -702,9 +710,10 @@ pub(crate) mod tests {
 
     #[test]
     fn pending_calls_resolve_when_the_driver_is_dropped() {
-        let ((calls, mut receiver), mut session) = (channel(), session());
-        let (mut registered, mut queued) =
-            (pin!(calls.submit(Call::new(Command::Map))), pin!(calls.submit(Call::new(Command::Map))));
+        let (calls, mut receiver) = channel();
+        let mut session = session();
+        let mut registered = pin!(calls.submit(Call::new(Command::Map)));
+        let mut queued = pin!(calls.submit(Call::new(Command::Map)));
         assert!(poll(registered.as_mut()).is_pending());
         submit_queued(&mut receiver, &mut session);
         assert!(poll(queued.as_mut()).is_pending());

@@ -35,13 +35,15 @@ pub(crate) struct Load {
 impl Load {
     /// Returns `None` if a runtime with this number of `workers` has no room for 2 read drivers beside their callers.
     pub fn new(workers: usize) -> Option<Arc<Load>> {
-        let (readers_max, since_ns) = (workers / 2, clock::coarse_ns().into());
+        let readers_max = workers / 2;
+        let since_ns = clock::coarse_ns().into();
         (readers_max >= 2).then(|| Arc::new(Load { readers_max, readers: 0.into(), busy_ns: 0.into(), since_ns }))
     }
 
     /// Runs `driver`, and samples its CPU time. Elapsed time would add drivers on a machine that has no core to spare.
     pub async fn measure(self: Arc<Load>, driver: impl Future<Output = ()>) {
-        let (mut driver, mut polls) = (pin!(driver), 0u64);
+        let mut driver = pin!(driver);
+        let mut polls = 0u64;
         poll_fn(|cx| {
             polls += 1;
             let start_ns = polls.is_multiple_of(POLLS_PER_SAMPLE).then(clock::thread_cpu_ns);

@@ -75,7 +75,8 @@ impl Socket {
     /// Attaches the connected stream. The caller must then poll [`Socket::receive`] to register for wake-ups.
     pub fn opened(&mut self, stream: Stream) {
         let (stream, tls) = stream.into_parts();
-        (self.stream, self.tls) = (Some(stream), tls);
+        self.stream = Some(stream);
+        self.tls = tls;
     }
 
     /// Appends `parts` to the backlog, and writes at once if the backlog was empty. [`Socket::flush`] writes the rest.
@@ -101,7 +102,8 @@ impl Socket {
         loop {
             if let Some(tls) = self.tls.as_mut().filter(|_| self.records.is_empty() && !self.unsent.is_empty()) {
                 let Ok((plain_bytes, records)) = tls.encrypt(&mut self.unsent) else { return };
-                (self.unsent_bytes, self.records) = (self.unsent_bytes - plain_bytes + records.len(), records);
+                self.unsent_bytes = self.unsent_bytes - plain_bytes + records.len();
+                self.records = records;
             }
             let result = match self.unsent.len() {
                 _ if !self.records.is_empty() => stream.try_write(&self.records),

@@ -19,13 +19,15 @@ impl<M: Mode> Handle<M> {
         success: Outcome,
         call: fn(Self, Bytes, Options) -> F,
     ) -> Batch<T, Plain, M> {
-        let (handle, keys) = (self.clone(), keys.into_iter().map(IntoBytes::into_bytes));
+        let handle = self.clone();
+        let keys = keys.into_iter().map(IntoBytes::into_bytes);
         let call = move |key, options| call(handle.clone(), key, options);
         self.client.for_each(keys, Bytes::len, (success, KEYS_IN_FLIGHT), call)
     }
 
     fn write_many<O: Default>(&self, updates: impl Iterator<Item = (impl IntoBytes, Update)>) -> Batch<Stored, O, M> {
-        let (handle, updates) = (self.clone(), updates.map(|(key, update)| (key.into_bytes(), update)));
+        let handle = self.clone();
+        let updates = updates.map(|(key, update)| (key.into_bytes(), update));
         let bytes_of = |(key, update): &(Bytes, Update)| key.len() + update.value().map_or(0, Bytes::len);
         self.client.for_each(updates, bytes_of, (Outcome::Applied, KEYS_IN_FLIGHT), move |(key, update), options| {
             let update = match (update, options.ttl_ms) {

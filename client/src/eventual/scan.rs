@@ -70,7 +70,8 @@ impl<M: Mode> Lww<M> {
     /// Deletes the keys that [`Lww::scan`] finds, and returns their number. It has the rules and the errors of
     /// [`Client::delete_range`].
     pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, DeleteRange, M> {
-        let (scan, handle) = (self.scan(range), self.clone());
+        let scan = self.scan(range);
+        let handle = self.clone();
         self.0.client.task(|_, options, own| delete_scanned(scan, options, own, move |keys| handle.delete_many(keys)))
     }
 }
@@ -84,7 +85,8 @@ impl<M: Mode> Siblings<M> {
 
     /// Like [`Lww::delete_range`], with the deletes of [`Siblings::delete_many`].
     pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, DeleteRange, M> {
-        let (scan, handle) = (self.scan(range), self.clone());
+        let scan = self.scan(range);
+        let handle = self.clone();
         self.0.client.task(|_, options, own| delete_scanned(scan, options, own, move |keys| handle.delete_many(keys)))
     }
 }
@@ -98,7 +100,8 @@ impl<M: Mode> Set<M> {
 
     /// Like [`Lww::delete_range`], with the deletes of [`Set::delete_many`].
     pub fn delete_range(&self, range: impl IntoRange) -> Task<'static, u64, DeleteRange, M> {
-        let (scan, handle) = (self.scan(range), self.clone());
+        let scan = self.scan(range);
+        let handle = self.clone();
         self.0.client.task(|_, options, own| delete_scanned(scan, options, own, move |keys| handle.delete_many(keys)))
     }
 }

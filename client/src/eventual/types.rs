@@ -236,7 +236,8 @@ impl<M: Mode> Set<M> {
     /// # Errors
     /// The errors of [`Set::members`] and [`Set::remove`].
     pub fn discard(&self, key: impl IntoBytes, element: impl IntoBytes) -> Task<'_, bool, Plain, M> {
-        let (key, element) = (key.into_bytes(), element.into_bytes());
+        let key = key.into_bytes();
+        let element = element.into_bytes();
         self.0.client.task(move |_, options, _| async move {
             let seen = self.members(&key).timeout_or_default(options.timeout).run().await?;
             if seen.values.binary_search(&element).is_err() {

@@ -30,7 +30,8 @@ impl Endpoint {
     /// The errors of [`Builder::from_url`].
     pub fn choose(url: Option<&str>, seeds: &[String]) -> Result<Endpoint> {
         let variable = |name| std::env::var_os(name).unwrap_or_default().to_string_lossy().into_owned();
-        let (url_variable, listed) = (variable(URL_VARIABLE), variable(SEEDS_VARIABLE));
+        let url_variable = variable(URL_VARIABLE);
+        let listed = variable(SEEDS_VARIABLE);
         let listed: Vec<_> = listed.split(',').map(str::trim).filter(|seed| !seed.is_empty()).collect();
         let builder = Builder::default();
         match url {
@@ -53,7 +54,8 @@ impl Endpoint {
     }
 
     fn new(mut builder: Builder, source: Option<&str>) -> Endpoint {
-        let (keyspace, source) = (builder.keyspace.take(), source.map(String::from));
+        let keyspace = builder.keyspace.take();
+        let source = source.map(String::from);
         let Builder { connect_timeout, call_timeout, .. } = builder;
         Endpoint { keyspace, connect_timeout, call_timeout, builder, source }
     }

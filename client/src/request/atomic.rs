@@ -29,7 +29,9 @@ impl Atomic {
 
 impl Operation for Atomic {
     fn into_call(self, keyspace: KeyspaceId) -> Call {
-        let (mut commands, keyspace, command) = (self.earlier, self.keyspace.unwrap_or(keyspace), self.command);
+        let mut commands = self.earlier;
+        let keyspace = self.keyspace.unwrap_or(keyspace);
+        let command = self.command;
         if commands.is_empty() {
             return Call::new(ringkv_session::Command::Atomic { keyspace, command });
         }
@@ -109,7 +111,8 @@ impl<M: Mode> Request<'_, Commit, Atomic, M> {
     pub fn keyspace(self, other: &Client<M>) -> Self {
         let own = self.client.keyspace;
         self.edit(|atomic| {
-            let (previous, command) = (atomic.keyspace.replace(other.keyspace), std::mem::take(&mut atomic.command));
+            let previous = atomic.keyspace.replace(other.keyspace);
+            let command = std::mem::take(&mut atomic.command);
             if command.keys().next().is_some() {
                 atomic.earlier.push((previous.unwrap_or(own), command));
             }
@@ -140,7 +143,8 @@ impl<M: Mode> Request<'_, Commit, Atomic, M> {
     pub fn if_held(self, lock: &Lock<M>) -> Self {
         let own = self.client.keyspace;
         self.edit(|atomic| {
-            let (current, condition) = (atomic.keyspace.unwrap_or(own), lock.recipe.condition());
+            let current = atomic.keyspace.unwrap_or(own);
+            let condition = lock.recipe.condition();
             if current == lock.client.keyspace {
                 return atomic.command.conditions.push(condition);
             }
@@ -164,7 +168,8 @@ impl<M: Mode> Request<'_, Commit, Atomic, M> {
     /// Lets the key of the preceding put, increment or append expire after `ttl`, which is 1 ms to 100 years. An
     /// increment or an append sets it only if the key has no TTL yet. After any other step, the command is invalid.
     pub fn ttl(self, ttl: Duration) -> Self {
-        let (ms, mut is_valid) = (ttl_to_ms(ttl), true);
+        let ms = ttl_to_ms(ttl);
+        let mut is_valid = true;
         let edited = self.edit(|atomic| match atomic.command.steps.last_mut() {
             Some(Step { action: Action::Put(_), ttl, .. }) => *ttl = TtlChange::Set(ms),
             Some(Step { action: Action::Increment(_) | Action::Append(_), ttl, .. }) => *ttl = TtlChange::SetIfNone(ms),

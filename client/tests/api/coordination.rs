@@ -27,7 +27,8 @@ async fn lock_waits(kv: &Client) -> ringkv::Result<u64> {
 
 #[tokio::test]
 async fn contenders_of_four_clients_get_equal_turns_without_polling() -> TestResult {
-    let (cluster, tokens) = (TestCluster::start(1)?, Mutex::new(Vec::new()));
+    let cluster = TestCluster::start(1)?;
+    let tokens = Mutex::new(Vec::new());
     let clients = try_join_all((0..4).map(|_| cluster.client())).await?;
     let contend = async |kv: &Client| -> ringkv::Result<u64> {
         let mut turns = 0;
@@ -52,7 +53,8 @@ async fn contenders_of_four_clients_get_equal_turns_without_polling() -> TestRes
 #[test]
 fn cancelled_and_timed_out_waiters_leave_the_queue() {
     with_client(async |kv| {
-        let (holder, mut cancelled) = (kv.try_lock("lock", HOUR).await?.unwrap(), kv.lock("lock", HOUR));
+        let holder = kv.try_lock("lock", HOUR).await?.unwrap();
+        let mut cancelled = kv.lock("lock", HOUR);
         while lock_waits(&kv).await? == 0 {
             assert!(poll_immediate(&mut cancelled).await.is_none());
         }
@@ -70,7 +72,8 @@ fn cancelled_and_timed_out_waiters_leave_the_queue() {
 #[test]
 fn small_calls_go_on_during_large_batches() {
     with_client(async |kv| {
-        let (lock, mib) = (kv.lock("lock", HOUR).await?, Bytes::from(vec![7; 1 << 20]));
+        let lock = kv.lock("lock", HOUR).await?;
+        let mib = Bytes::from(vec![7; 1 << 20]);
         // Unsent calls hold memory too. The first batch exceeds the limit alone, and the others do so together.
         let sizes = [300].into_iter().chain([1; 300]);
         let mut batches = Vec::from_iter(sizes.map(|keys| kv.put_many((0..keys).map(|key| (key, &mib)))));
@@ -97,7 +100,8 @@ fn small_calls_go_on_during_a_large_read() {
         let found: Vec<_> = found.filter_map(|(at, found)| Some((at, found?.value))).collect();
         assert_eq!(found, [(0, "0".into()), (1_500, "1500".into()), (2_999, "2999".into())]);
 
-        let (lock, key) = (kv.lock("lock", HOUR).await?, Bytes::from(vec![7; 60 << 10]));
+        let lock = kv.lock("lock", HOUR).await?;
+        let key = Bytes::from(vec![7; 60 << 10]);
         let mut batch = kv.get_many(std::iter::repeat_n(&key, 4_500));
         assert!(poll_immediate(&mut batch).await.is_none());
         tokio::try_join!(kv.get("lock").timeout(HOUR), lock.renew().timeout(HOUR))?;
@@ -135,7 +139,8 @@ fn lock_does_not_wait_for_a_key_without_a_ttl() {
 #[test]
 fn updates_of_one_client_take_turns_in_order() {
     with_client(async |kv| {
-        let (counters, runs) = (kv.typed::<u32>(), &Mutex::new(Vec::new()));
+        let counters = kv.typed::<u32>();
+        let runs = &Mutex::new(Vec::new());
         let update = |task| {
             counters.update("k", move |old| {
                 runs.lock().unwrap().push(task);
@@ -158,7 +163,8 @@ fn updates_of_one_client_take_turns_in_order() {
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_update_gets_its_turn_beside_a_busy_client() -> TestResult {
     let cluster = TestCluster::start(1)?;
-    let (slow, busy) = (cluster.client().await?.typed::<u32>(), cluster.client().await?.typed::<u32>());
+    let slow = cluster.client().await?.typed::<u32>();
+    let busy = cluster.client().await?.typed::<u32>();
     let (sender, finished) = std::sync::mpsc::channel();
     tokio::spawn(async move {
         while busy.update("k", |old| Ok(Change::Put(old.unwrap_or(0) + 1))).await.is_ok() && sender.send(()).is_ok() {}
@@ -182,7 +188,8 @@ async fn slow_update_gets_its_turn_beside_a_busy_client() -> TestResult {
 fn small_values_do_not_hold_the_buffers_of_large_ones() {
     with_client(async |kv| {
         kv.set_watch_retention("default", Some(HOUR)).await?;
-        let (mut watch, mut kept) = (kv.watch("{a}").await?, Vec::new());
+        let mut watch = kv.watch("{a}").await?;
+        let mut kept = Vec::new();
         for bytes in [1, 513, 5_000].repeat(10) {
             kv.atomic().put("{a}small", vec![1; bytes]).put("{a}large", vec![2; 32 << 10]).await?;
             kept.extend(watch.next_batch().await?.events.remove(1).value);

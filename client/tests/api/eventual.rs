@@ -48,11 +48,14 @@ fn last_writer_wins_keyspace_has_batches_scans_and_ttls() {
 #[test]
 fn blocking_client_scans_and_deletes_siblings_sets_and_counters() -> TestResult {
     let cluster = TestCluster::start(1)?;
-    let (kv, none) = (cluster.blocking_client()?, &Context::none());
+    let kv = cluster.blocking_client()?;
+    let none = &Context::none();
     for resolve in [Resolve::Siblings, Resolve::Set, Resolve::Counter] {
         kv.create_keyspace(&resolve.to_string()).eventual(resolve).wait()?;
     }
-    let (carts, tags, likes) = (kv.siblings("siblings").wait()?, kv.set("set").wait()?, kv.counter("counter").wait()?);
+    let carts = kv.siblings("siblings").wait()?;
+    let tags = kv.set("set").wait()?;
+    let likes = kv.counter("counter").wait()?;
     let pairs = [("a", "1"), ("a", "2"), ("b", "3")];
     carts.put_many(pairs.map(|(key, value)| (key, value, none))).wait()?;
     tags.add_many(pairs).wait()?;

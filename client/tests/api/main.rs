@@ -88,7 +88,8 @@ fn partly_written_batch_is_not_reported_as_not_applied() {
 #[test]
 fn bad_values_and_failed_closures_change_nothing() {
     with_client(async |kv| {
-        let (numbers, version) = (kv.typed::<u32>(), kv.put("k", "text").await?.version);
+        let numbers = kv.typed::<u32>();
+        let version = kv.put("k", "text").await?.version;
         let kinds = [
             kind(numbers.get("k").await),
             kind(numbers.get_many(["k"]).await),
@@ -98,7 +99,8 @@ fn bad_values_and_failed_closures_change_nothing() {
         ];
         assert_eq!(kinds, [Some(ErrorKind::InvalidData); 5]);
         // The keys of a JSON object are strings.
-        let (maps, bad) = (kv.typed::<BTreeMap<(u8, u8), u8>>(), BTreeMap::from([((1, 2), 3)]));
+        let maps = kv.typed::<BTreeMap<(u8, u8), u8>>();
+        let bad = BTreeMap::from([((1, 2), 3)]);
         assert_eq!(kind(maps.put("k", &bad).ttl(HOUR).await), Some(ErrorKind::InvalidInput));
         assert_eq!(kind(maps.put_many([("k", BTreeMap::new()), ("l", bad)]).await), Some(ErrorKind::InvalidInput));
         let error = kv.update("k", |_| Ok(Change::Put("x".parse::<i64>()?))).await.unwrap_err();
@@ -113,7 +115,8 @@ fn bad_values_and_failed_closures_change_nothing() {
 #[test]
 fn typed_values_round_trip_and_errors_name_the_key_but_not_the_value() {
     with_client(async |kv| {
-        let (floats, exact) = (kv.typed::<Vec<f64>>(), Vec::from_iter((0..1_000).map(|n| f64::from(n) / 7.0 * 0.1)));
+        let floats = kv.typed::<Vec<f64>>();
+        let exact = Vec::from_iter((0..1_000).map(|n| f64::from(n) / 7.0 * 0.1));
         floats.put("k", &exact).await?;
         for bad in [f64::NAN, f64::INFINITY] {
             assert_eq!(kind(floats.put("k", vec![bad]).await), Some(ErrorKind::InvalidInput));
@@ -130,7 +133,8 @@ fn typed_values_round_trip_and_errors_name_the_key_but_not_the_value() {
 #[test]
 fn tuples_sort_and_match_by_whole_parts() {
     with_client(async |kv| {
-        let (numbers, sorted) = (kv.typed::<i64>(), [i64::MIN, -256, -1, 0, 9, 10, 256, i64::MAX]);
+        let numbers = kv.typed::<i64>();
+        let sorted = [i64::MIN, -256, -1, 0, 9, 10, 256, i64::MAX];
         numbers.put_many(sorted.map(|number| (("a", number), number))).await?;
         numbers.put_many([(("a\0", 1), 1), (("ab", 1), 1)]).await?;
         assert!(numbers.scan(("a",)).collect().await?.iter().map(|row| row.1).eq(sorted));
@@ -145,7 +149,8 @@ fn tuples_sort_and_match_by_whole_parts() {
 #[tokio::test]
 async fn range_delete_refuses_all_keys_and_reports_its_progress() -> TestResult {
     let cluster = TestCluster::start(1)?;
-    let (kv, interrupted) = (cluster.client().await?, cluster.client().await?);
+    let kv = cluster.client().await?;
+    let interrupted = cluster.client().await?;
     kv.put_many((0..5_000).map(|n| (format!("k{n}"), "")).chain([("other".into(), "")])).await?;
     for refused in [kv.delete_range(""), kv.delete_range(..), kv.delete_range(""..), kv.delete_range("z".."a")] {
         assert_eq!(kind(refused.await), Some(ErrorKind::InvalidInput));

@@ -37,15 +37,16 @@ fn url_variable_overrides_the_seeds_variable() {
 #[tokio::test]
 async fn no_error_or_debug_output_shows_a_credential() -> TestResult {
     let cluster = TestCluster::start_secured(1)?;
-    let (text, seed) = (cluster.credential().unwrap().expose(), &cluster.seeds()[0]);
+    let text = cluster.credential().unwrap().expose();
+    let seed = &cluster.seeds()[0];
     let url = format!("ringkv://{text}@{seed}");
     let kv = ringkv::connect(&url).await?;
     let mut shown = format!("{:?}", (Builder::from_url(&url), &kv, kv.get("k"), kv.stats(), kv.typed::<u8>()));
     shown += &format!("{:?}", (cluster.credential(), kv.scan(..), kv.lock("lock", crate::HOUR).await?));
     // An admin command is refused, a credential is damaged, and no node answers.
     let unreachable = ringkv::connect(format!("ringkv://{text}@127.0.0.1:1?connect_timeout_ms=20")).await.unwrap_err();
-    let (refused, damaged) =
-        (kv.drop_keyspace("none").await.unwrap_err(), text[1..].parse::<Credential>().unwrap_err());
+    let refused = kv.drop_keyspace("none").await.unwrap_err();
+    let damaged = text[1..].parse::<Credential>().unwrap_err();
     shown += &format!("{refused} {damaged} {unreachable} {refused:?} {damaged:?} {unreachable:?}");
     for bad in ["$", "$@", "$x@a", "u:$@a", "a/$", "a?$", "a?credential_file=./$", "a?rack=$", "$@a:x"] {
         let error = Builder::from_url(format!("ringkv://{}", bad.replace('$', &text))).unwrap_err();

@@ -98,7 +98,8 @@ impl FakeCluster {
         let map = ClusterMap::from_members(ClusterId([3; 16]), &members, &keyspaces, &[pool]);
         let fake = FakeCluster { map: Arc::new(map), state: Arc::default() };
         for (at, listener) in listeners.into_iter().enumerate() {
-            let (fake, store) = (fake.clone(), StoreId::new(at as u32 + 1, 0));
+            let fake = fake.clone();
+            let store = StoreId::new(at as u32 + 1, 0);
             tokio::spawn(async move {
                 while let Ok((stream, _)) = listener.accept().await {
                     tokio::spawn(fake.clone().serve(store, stream));
@@ -146,7 +147,8 @@ impl FakeCluster {
 
     /// Appends the replies to one request to `out`. Returns whether the connection stays open.
     fn handle(&self, store: StoreId, message: &Message, out: &mut Vec<u8>) -> bool {
-        let (ok, id) = (header(NO_SHARD, Status::Ok), message.id);
+        let ok = header(NO_SHARD, Status::Ok);
+        let id = message.id;
         match message.kind {
             Kind::Map => {
                 frame::encode_with(Kind::MapReply, id, out, |body| node::encode_map_reply(&ok, Some(&self.map), body))

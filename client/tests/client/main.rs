@@ -41,7 +41,8 @@ async fn put_get_delete() {
 #[tokio::test]
 async fn single_key_futures_are_small_and_lazy() {
     let (_fake, client) = connected().await;
-    let (put, delete) = (client.put("key", "10"), client.delete("key"));
+    let put = client.put("key", "10");
+    let delete = client.delete("key");
     let bytes = [size_of_val(&put), size_of_val(&delete), size_of_val(&client.get("key"))];
     assert!(bytes.iter().all(|bytes| *bytes <= 128), "futures must fit in two cache lines: {bytes:?}");
     client.put("key", "9").await.expect("put");
@@ -203,7 +204,8 @@ async fn oversized_keys_and_values_are_not_sent() {
 async fn client_fails_over_when_a_store_is_down() {
     let (fake, client) = connected().await;
     let shard = fake.map.shard_of(ringkv_wire::ids::KeyspaceId(1), b"key").expect("key has a shard").clone();
-    let (failed, next) = (shard.replicas[0].store, shard.replicas[1].store);
+    let failed = shard.replicas[0].store;
+    let next = shard.replicas[1].store;
     client.put("key", "1").await.expect("put");
     {
         let mut state = fake.state();
@@ -355,7 +357,8 @@ async fn early_calls_of_a_burst_complete_before_the_last_start() {
 async fn busy_runtime_submits_more_than_one_slice_per_poll() {
     let (_fake, client) = connected().await;
     burst(&client, 1).await;
-    let (_burst, last) = (burst(&client, 400), client.stats());
+    let _burst = burst(&client, 400);
+    let last = client.stats();
     let mut polls = 0;
     let busy = async {
         loop {
@@ -381,7 +384,8 @@ async fn seed_without_a_cluster_names_the_remedy() {
 
 #[tokio::test]
 async fn sliced_batch_keeps_the_order_of_its_results_and_its_timeout() {
-    let ((fake, client), mib) = (connected().await, Bytes::from(vec![7; 1 << 20]));
+    let (fake, client) = connected().await;
+    let mib = Bytes::from(vec![7; 1 << 20]);
     let pairs = || (0..40).map(|n| (if n == 37 { String::new() } else { n.to_string() }, &mib));
     let written = per_key(client.put_many(pairs()).timeout(Duration::MAX).await);
     assert!(written.iter().map(Result::is_ok).eq((0..40).map(|n| n != 37)));

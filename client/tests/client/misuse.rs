@@ -29,7 +29,8 @@ fn wait<T>(future: impl Future<Output = T>) -> T {
         }
     }
     let (sender, woken) = mpsc::channel();
-    let (mut future, waker) = (pin!(future), Waker::from(Arc::new(Signal(sender))));
+    let mut future = pin!(future);
+    let waker = Waker::from(Arc::new(Signal(sender)));
     loop {
         if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return result;
@@ -54,7 +55,8 @@ fn stalled_outcome<T: std::fmt::Debug>(result: Result<T, Error>) -> Outcome {
 
 #[test]
 fn calls_end_when_the_runtime_is_not_driven() {
-    let ((_server, fake, builder), home) = (cluster(), runtime());
+    let (_server, fake, builder) = cluster();
+    let home = runtime();
     let client = home.block_on(builder.call_timeout(SHORT).connect()).expect("connect");
     assert_eq!(stalled_outcome(wait(client.put("never", "sent"))), Outcome::NotApplied);
     assert_eq!(stalled_outcome(wait(client.get("key"))), Outcome::NotApplied);
@@ -71,7 +73,8 @@ fn calls_end_when_the_runtime_is_not_driven() {
 
 #[test]
 fn write_that_a_stalled_driver_has_taken_is_unknown() {
-    let ((_server, fake, builder), home) = (cluster(), runtime());
+    let (_server, fake, builder) = cluster();
+    let home = runtime();
     let client = home.block_on(builder.connect()).expect("connect");
     fake.set_behavior(|_| Behavior::Ignore);
     let mut put = pin!(client.put("key", "1").timeout(Duration::from_secs(3)));
@@ -129,7 +132,8 @@ type Case<T> = (&'static str, fn(T));
 /// Runs each case on a thread, and checks that it returns.
 fn assert_all_return<T: Clone + Send + 'static>(input: &T, cases: &[Case<T>]) {
     for &(name, case) in cases {
-        let ((sender, returned), input) = (mpsc::channel(), input.clone());
+        let (sender, returned) = mpsc::channel();
+        let input = input.clone();
         std::thread::spawn(move || {
             case(input);
             sender.send(())

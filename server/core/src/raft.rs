@@ -149,7 +149,8 @@ impl Raft {
     pub fn step(&mut self, now: Now, random: u64, input: Input, out: &mut Effects) {
         self.now = Now { boot_ns: now.boot_ns.max(self.now.boot_ns), wall_ms: now.wall_ms };
         self.random = random;
-        let (first, hard_state) = (out.persist.len(), self.hard_state());
+        let first = out.persist.len();
+        let hard_state = self.hard_state();
         let before = invariants::BeforeStep::new(self, out);
         match input {
             Input::Propose { token, .. } if self.stopped => {
@@ -212,7 +213,8 @@ impl Raft {
             return;
         }
         let config = &self.active_config().1;
-        let (is_voter, member) = (quorum::is_voter(config, from), quorum::is_member(config, from));
+        let is_voter = quorum::is_voter(config, from);
+        let member = quorum::is_member(config, from);
         match body {
             // No membership check: the candidate's configuration may be newer than the local one, and only the
             // candidate decides whose votes count (dissertation §4.1).

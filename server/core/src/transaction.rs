@@ -124,7 +124,8 @@ impl<R, W> Leader<R, W> {
         (state, is_current): (&TransactionState, bool),
         message: Message,
     ) {
-        let (Message { from, id, body, .. }, out) = (message, &mut self.out);
+        let Message { from, id, body, .. } = message;
+        let out = &mut self.out;
         match body {
             Body::Probe => out.send(from, id, Body::Pending),
             Body::CheckExpiry { expiry_ms } => self.participant.on_check_expiry(id, expiry_ms, out),
@@ -147,7 +148,8 @@ impl<R, W> Leader<R, W> {
         self.coordinator.commit_time = commit_time;
         self.participant.commit_time = commit_time;
         if now_ns >= self.next_deadline_ns() && !self.is_idle() {
-            (self.next_tick_ns, self.busy_ns) = (now_ns + TICK_NS, now_ns);
+            self.next_tick_ns = now_ns + TICK_NS;
+            self.busy_ns = now_ns;
             self.coordinator.tick(now_ns, map, &mut self.out);
             self.participant.tick(now_ns, map, &mut self.out);
         }
@@ -170,7 +172,8 @@ impl<R, W> Leader<R, W> {
 
     /// Returns the records of the next entry, which is empty if there are none.
     pub fn next_entry(&mut self) -> &[Record] {
-        let (mut weight, mut bytes) = (Weight::default(), 0);
+        let mut weight = Weight::default();
+        let mut bytes = 0;
         let records = self.out.records.make_contiguous();
         let fitting = records.iter().take(OPERATIONS_MAX).take_while(|record| {
             bytes += record.part().map_or(0, |part| part.bytes());

@@ -137,7 +137,8 @@ mod tests {
         unsafe { defer_purge() };
         // SAFETY: reading an option has no preconditions.
         assert_eq!(unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) }, PURGE_DELAY_MS);
-        let (first, second) = (page_faults_in_burst(), page_faults_in_burst());
+        let first = page_faults_in_burst();
+        let second = page_faults_in_burst();
         kvnode::memory::purge_allocator();
         let third = page_faults_in_burst();
         assert!(second < first / 4 && third > first / 2, "page faults in the bursts: {first}, {second}, {third}");

@@ -99,7 +99,8 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     if dir.identity().initialized_stores > 0 {
         runtime.block_on(cluster::refuse_copy(&config, &map, port))?;
     }
-    let (first_map, membership) = (map.get(), map.membership());
+    let first_map = map.get();
+    let membership = map.membership();
 
     let others: Vec<_> = first_map.nodes.iter().filter(|node| node.id != membership.node).collect();
     let memlock_bytes = plan::memlock_per_core(&config, &probes, &others, cores.len());

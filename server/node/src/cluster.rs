@@ -57,7 +57,8 @@ impl Port<'_> {
     pub(crate) fn accept(self, on_hello: impl Fn(Stream, Transport, Hello) + 'static) -> Result<(), NodeError> {
         let socket = self.listener.try_clone().and_then(tokio::net::TcpListener::from_std);
         let socket = socket.map_err(|source| NodeError::Start { what: "the listener", source })?;
-        let (tls, serve_http) = (self.tls.cloned(), self.monitor.http_server());
+        let tls = self.tls.cloned();
+        let serve_http = self.monitor.http_server();
         tokio::task::spawn_local(accept_loop(socket, self.handshakes_max, tls, on_hello, serve_http));
         Ok(())
     }

@@ -188,7 +188,8 @@ impl Config {
     }
 
     fn validate_listen(&self) -> Result<(), ConfigError> {
-        let (listen, invalid) = (self.listen, |message: String| Err(ConfigError(message)));
+        let listen = self.listen;
+        let invalid = |message: String| Err(ConfigError(message));
         if self.insecure && self.tls.is_some() {
             return invalid("--insecure contradicts TLS, because a secured node accepts no plaintext; omit it".into());
         }

@@ -257,7 +257,8 @@ impl DataDir {
 /// # Errors
 /// Fails if the file is unreadable, invalid or of another format version.
 pub fn read_identity(dir: &Path) -> Result<Option<Identity>, DirError> {
-    let (path, dir) = (dir.join(IDENTITY_FILE), dir.to_owned());
+    let path = dir.join(IDENTITY_FILE);
+    let dir = dir.to_owned();
     match std::fs::read_to_string(&path).map(|text| Identity::decode(&text)) {
         Ok(Ok(identity)) => Ok(Some(identity)),
         Ok(Err(IdentityError::UnsupportedVersion { got, known })) => {

@@ -93,7 +93,8 @@ pub fn start(
     match gossip {
         Ok(mut gossip) => {
             gossip.set_seeds(config.seeds.clone());
-            let (listen, handle) = (config.listen, handle.clone());
+            let listen = config.listen;
+            let handle = handle.clone();
             runtime.spawn(async move {
                 let socket = bind(listen, &handle).await;
                 // With the dialer's resolver, names that hang would use up the lookups that the stores need.
@@ -240,7 +241,8 @@ impl Task {
 
     fn log_state(&mut self, node: NodeId, state: State) {
         let Some(status) = self.gossip.node(clock::now(), node) else { return };
-        let (id, address) = (node.0, &status.details.address);
+        let id = node.0;
+        let address = &status.details.address;
         let name = self.map.get().node(node).map(|info| info.name.clone()).filter(|name| *name != address.to_string());
         let name = name.as_deref().unwrap_or("it");
         match state {
@@ -261,7 +263,8 @@ impl Task {
 
     fn log_details(&self, node: NodeId) {
         let Some(status) = self.gossip.node(clock::now(), node) else { return };
-        let (id, address) = (node.0, &status.details.address);
+        let id = node.0;
+        let address = &status.details.address;
         let failed: Vec<String> = status.details.failed_stores.iter().map(|store| store.to_string()).collect();
         if failed.is_empty() {
             tracing::debug!("node {id} at {address} has boot count {}", status.boot);

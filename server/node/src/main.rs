@@ -35,7 +35,8 @@ fn main() -> ExitCode {
     let flags: Flags = arguments::parse();
     let join_token = std::env::var_os("RINGKV_JOIN_TOKEN").filter(|text| !text.is_empty());
     let flags = Flags { join_token: join_token.map(|text| text.to_string_lossy().parse()), ..flags };
-    let (log_flags, config) = (flags.log, Config::load(flags));
+    let log_flags = flags.log;
+    let config = Config::load(flags);
     let _flush_on_exit = log::start(log_flags, config.as_ref().map(|c| c.log).unwrap_or_default(), log::Level::Info);
     log::abort_on_panic();
     match config.map_err(NodeError::from).and_then(boot::run) {

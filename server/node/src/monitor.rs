@@ -75,7 +75,8 @@ struct Member {
 impl Member {
     /// Returns whether the map lists a replica on this node that is not being moved.
     fn should_have_replicas(&self) -> bool {
-        let (map, node) = (self.map.get(), self.map.membership().node);
+        let map = self.map.get();
+        let node = self.map.membership().node;
         let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
         replicas.any(|replica| replica.store.node == node && replica.role == ReplicaRole::Staying)
     }
@@ -155,21 +156,24 @@ impl Monitor {
 
     /// Returns a snapshot that was begun after this call, so that it reflects every reply that the caller has seen.
     async fn snapshot(&self) -> Arc<Snapshot> {
-        let (shared, asked) = (&self.0, Instant::now());
+        let shared = &self.0;
+        let asked = Instant::now();
         let mut cache = shared.cache.lock().await;
         match &cache.snapshot {
             Some((begun, snapshot)) if *begun > asked => return snapshot.clone(),
             Some((begun, _)) => tokio::time::sleep_until(*begun + SNAPSHOT_INTERVAL).await,
             None => {}
         }
-        let (begun, member) = (Instant::now(), shared.member.get());
+        let begun = Instant::now();
+        let member = shared.member.get();
         if let Some(member) = member {
             cache.stores.gather(&member.mailboxes, |store| shared.has_exited[store].load(Relaxed)).await;
         }
         let recent = cache.process.filter(|(at, _)| at.elapsed() < PROCESS_REUSE);
         let (_, process) =
             *cache.process.insert(recent.unwrap_or_else(|| (begun, Process::read(&shared.data_dir, &shared.memory))));
-        let (mut stores, gauges) = (cache.stores.states(), cache.stores.gauges());
+        let mut stores = cache.stores.states();
+        let gauges = cache.stores.gauges();
         for (state, store) in stores.iter_mut().zip(0..).filter(|(state, _)| **state != StoreState::Stopped) {
             let has_failed = member.is_some_and(|member| member.gossip.has_store_failed(store));
             if shared.watchdog.is_stalled(store) {

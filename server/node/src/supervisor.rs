@@ -209,7 +209,8 @@ impl Supervisor {
     }
 
     fn port(&self) -> Port<'_> {
-        let (handshakes_max, tls) = (self.limits.handshakes_max, self.tls.as_ref());
+        let handshakes_max = self.limits.handshakes_max;
+        let tls = self.tls.as_ref();
         Port { listener: &self.listener, handshakes_max, monitor: &self.monitor, tls }
     }
 
@@ -218,7 +219,8 @@ impl Supervisor {
         let core_of = |store: u16| self.cores.iter().position(|c| c.stores.contains(&store)).unwrap_or(0);
         let stores = (0..count).map(|store| self.mailboxes[core_of(store as u16)].clone()).collect();
         let running: RefCell<BTreeSet<u16>> = RefCell::new((0..count as u16).collect());
-        let (opening, cluster) = (running.clone(), self.map.membership().cluster);
+        let opening = running.clone();
+        let cluster = self.map.membership().cluster;
         let client_handovers_max = self.limits.clients_max.min(HANDOVERS_MAX / 2);
         Dispatcher {
             stores,
@@ -244,10 +246,12 @@ impl Supervisor {
         self.port().accept(move |stream, transport, hello| acceptor.dispatch(stream, transport, hello))?;
 
         tokio::task::spawn_local(report_start(dispatcher.clone(), self.owner.systemd()));
-        let (watch, map) = (self.dir.watch(), self.map.clone());
+        let watch = self.dir.watch();
+        let map = self.map.clone();
         tokio::task::spawn_local(async move { map.exclude(watch.displaced().await) });
 
-        let (mut last_error, mut stopping) = (String::new(), false);
+        let mut last_error = String::new();
+        let mut stopping = false;
         let mut deadline = std::pin::pin!(tokio::time::sleep(Duration::MAX));
         while !dispatcher.running.borrow().is_empty() {
             tokio::select! {

@@ -84,7 +84,8 @@ type Times = [u64; 2];
 
 fn now() -> Times {
     // The steady reading is a moment old.
-    let (system_s, steady_s) = (now_s(), ringkv_net::tls::steady_time());
+    let system_s = now_s();
+    let steady_s = ringkv_net::tls::steady_time();
     let steady_s = steady_s.filter(|steady_s| steady_s.abs_diff(system_s) > 60).unwrap_or(system_s);
     [system_s.min(steady_s), system_s.max(steady_s)]
 }
@@ -130,7 +131,8 @@ impl Tls {
                 None => (Source::Authority(hosts(config)), Trust::with_authority(now_s)?),
             };
             let bundle = source.obtain(&trust, [now_s; 2])?;
-            let (loaded, member) = (bundle.load(now_s)?, Arc::new(Member::new(settings.dir.is_some())?));
+            let loaded = bundle.load(now_s)?;
+            let member = Arc::new(Member::new(settings.dir.is_some())?);
             let identity = watch::Sender::new(Identity { membership: Some(member.clone()), ..loaded.identity.clone() });
             let state = Mutex::new(State {
                 trust,
@@ -246,8 +248,10 @@ impl Tls {
 
     /// Returns the figures for the metrics.
     pub fn report(&self) -> Report {
-        let (state, Failures { handshakes, datagrams }) = (self.state(), self.failures());
-        let (Loaded { node_expiry_s, ca_expiry_s, .. }, [now_s, _]) = (state.loaded.clone(), now());
+        let state = self.state();
+        let Failures { handshakes, datagrams } = self.failures();
+        let Loaded { node_expiry_s, ca_expiry_s, .. } = state.loaded.clone();
+        let [now_s, _] = now();
         let token_s = state.token_expiries.iter().map(|(expiry_s, _)| *expiry_s).find(|&expiry_s| expiry_s >= now_s);
         let expiries = Expiries { certificate_s: node_expiry_s, authority_s: ca_expiry_s, token_s };
         Report {
@@ -259,8 +263,10 @@ impl Tls {
 
     /// Returns the facts for `kvctl doctor`. The call may wait while the node reads the operator's files.
     pub fn certificates(&self) -> Certificates {
-        let (expiries, state) = (self.report().expiries, self.state());
-        let (is_exposed, exposed_before) = (state.trust.is_exposed(&state.bundle), state.trust.exposed_before());
+        let expiries = self.report().expiries;
+        let state = self.state();
+        let is_exposed = state.trust.is_exposed(&state.bundle);
+        let exposed_before = state.trust.exposed_before();
         Certificates {
             expiries,
             expiring: state.loaded.expiring(),
@@ -290,7 +296,8 @@ impl Tls {
                 map.cluster
             )));
         };
-        let (trust, mut state) = (Trust::decode(&security.trust.bytes)?, self.state());
+        let trust = Trust::decode(&security.trust.bytes)?;
+        let mut state = self.state();
         if trust.has_authority() && matches!(self.0.source, Source::Files(_)) {
             return Err(Error(format!("cluster {} has its own CA; replace --tls-dir by --tls", map.cluster)));
         }
@@ -363,7 +370,9 @@ impl Tls {
             state.dropped_authorities.extend(dropped);
         }
         self.0.identity.send_replace(Identity { membership: Some(self.0.member.clone()), ..loaded.identity.clone() });
-        (state.bundle, state.loaded, state.obtained) = (bundle, loaded, now);
+        state.bundle = bundle;
+        state.loaded = loaded;
+        state.obtained = now;
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -398,7 +407,8 @@ mod tests {
     #[test]
     fn own_certificate_is_renewed_after_a_third_of_its_lifetime() {
         let tls = tls(Flags { tls: true, ..Flags::default() });
-        let (issued_s, first) = (tls.state().obtained[0], tls.identity().borrow().clone());
+        let issued_s = tls.state().obtained[0];
+        let first = tls.identity().borrow().clone();
         assert_eq!(tls.refresh([issued_s + RENEW_AFTER_S - 1; 2]), Ok(false));
         assert_eq!(tls.refresh([issued_s + RENEW_AFTER_S; 2]), Ok(true));
         assert_eq!(tls.report().expiries.certificate_s, issued_s + RENEW_AFTER_S + NODE_LIFETIME_S);
@@ -408,7 +418,8 @@ mod tests {
 
     #[test]
     fn replaced_gossip_key_stays_in_use_while_the_new_one_spreads() {
-        let (tls, old) = (tls(Flags { tls: true, ..Flags::default() }), Trust::with_authority(now_s()).unwrap());
+        let tls = tls(Flags { tls: true, ..Flags::default() });
+        let old = Trust::with_authority(now_s()).unwrap();
         let new = old.rotate(1, now_s()).unwrap();
         for trust in [&old, &new] {
             let mut security = ringkv_wire::access::Security::default();
@@ -416,7 +427,8 @@ mod tests {
             let map = ClusterMap::from_members(Default::default(), &[], &[], &[]);
             tls.adopt(&ClusterMap { security: Some(security.into()), ..map }).unwrap();
         }
-        let ([old, new], now) = ([old, new].map(|trust| trust.gossip_keys()[0]), Instant::now());
+        let [old, new] = [old, new].map(|trust| trust.gossip_keys()[0]);
+        let now = Instant::now();
         assert_eq!([now, now + GOSSIP_OVERLAP].map(|at| tls.gossip_keys(at)), [vec![new, old], vec![new]]);
     }
 

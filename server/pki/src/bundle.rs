@@ -106,7 +106,8 @@ impl Bundle {
     /// # Errors
     /// Fails if a file is malformed, or if the certificate is expired, of another CA or not that of a node.
     pub fn load(&self, now_s: u64) -> Result<Loaded, Error> {
-        let (mut key, authorities) = (self.server.load()?, parse_all(&self.authorities, CA_FILE)?);
+        let mut key = self.server.load()?;
+        let authorities = parse_all(&self.authorities, CA_FILE)?;
         // The other side has only pins, so the chain must bring the CAs along.
         let missing: Vec<_> = authorities.iter().filter(|ca| !key.cert.contains(ca)).cloned().collect();
         key.cert.extend(missing);
@@ -118,7 +119,8 @@ impl Bundle {
                  {NODE_NAME} without a wildcard"
             ))
         })?;
-        let (node_expiry_s, ca_expiry_s) = (expiry_of(&key.cert, &pins, now_s), earliest_expiry_s(&authorities)?);
+        let node_expiry_s = expiry_of(&key.cert, &pins, now_s);
+        let ca_expiry_s = earliest_expiry_s(&authorities)?;
         let identity = Identity { key: Arc::new(key), pins, membership: None };
         Ok(Loaded { identity, node_expiry_s, ca_expiry_s })
     }
@@ -145,7 +147,8 @@ impl Loaded {
 
     /// Returns whether changing to `next` would lock out every client and node that trusts only this bundle's CAs.
     pub fn is_locked_out_by(&self, next: &Loaded, now_s: u64) -> bool {
-        let (old, new) = (&self.identity, &next.identity);
+        let old = &self.identity;
+        let new = &next.identity;
         !new.pins.iter().any(|pin| old.pins.contains(pin)) && !is_valid(&new.key.cert, &old.pins, now_s)
     }
 }
@@ -161,7 +164,8 @@ fn earliest_expiry_s(authorities: &[CertificateDer<'_>]) -> Result<u64, Error> {
 }
 
 fn read(dir: &Path, name: &str) -> Result<String, Error> {
-    let (path, mut text) = (dir.join(name), String::new());
+    let path = dir.join(name);
+    let mut text = String::new();
     match File::open(&path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text)) {
         Ok(bytes) if bytes as u64 <= FILE_BYTES_MAX => Ok(text),
         Ok(_) => Err(Error(format!("{} exceeds 32 KiB; keep only this cluster's certificates in it", path.display()))),
@@ -184,7 +188,8 @@ pub fn write_private(path: &Path, text: &str, owner: Option<(u32, u32)>) -> io::
 /// # Errors
 /// Those of [`write_private`].
 pub fn rewrite(path: &Path, text: &str) -> io::Result<()> {
-    let (path, old) = (path.canonicalize()?, path.metadata()?);
+    let path = path.canonicalize()?;
+    let old = path.metadata()?;
     replace(&path, text.as_bytes(), Some((old.uid(), old.gid())), old.mode() & 0o777)
 }
 

@@ -38,14 +38,16 @@ impl Summary {
 /// Returns the certificate of the nearest root CA from which the first certificate of `chain` descends. If the chain
 /// has no such root, that is the last intermediate CA.
 pub fn authority_of<'c>(chain: &'c [CertificateDer<'static>]) -> Option<&'c CertificateDer<'static>> {
-    let (mut issuer, others) = (Summary::of(chain.first()?).ok()?.issuer, &chain[1..]);
+    let mut issuer = Summary::of(chain.first()?).ok()?.issuer;
+    let others = &chain[1..];
     let mut found = None;
     for _ in others {
         let named =
             others.iter().filter_map(|der| Some((der, Summary::of(der).ok().filter(|it| it.subject == issuer)?)));
         // A cross-certificate has the subject of a root. A renewed root may be listed beside its earlier certificate.
         let Some((der, ca)) = named.max_by_key(|(_, ca)| (ca.issuer == issuer, ca.expiry_s)) else { break };
-        (found, issuer) = (Some(der), ca.issuer);
+        found = Some(der);
+        issuer = ca.issuer;
         if issuer == ca.subject {
             break;
         }

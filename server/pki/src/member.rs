@@ -155,7 +155,8 @@ impl Member {
     /// # Errors
     /// Fails if the key cannot be created.
     pub fn new(needs_certificate: bool) -> Result<Member, Error> {
-        let (secret, (endorsements, roster, peers)) = (Secret::new(rand::random())?, Default::default());
+        let secret = Secret::new(rand::random())?;
+        let (endorsements, roster, peers) = Default::default();
         Ok(Member {
             needs_certificate,
             state: Mutex::new(State { secret, id: NodeId(0), endorsements, roster, peers }),
@@ -178,9 +179,12 @@ impl Member {
         };
         // Machines that are made from one image start with the same file, and then draw their own incarnations.
         let stored = stored.filter(|(owner, ..)| *owner == incarnation);
-        let (is_found, mut state) = (stored.is_some(), self.state());
+        let is_found = stored.is_some();
+        let mut state = self.state();
         let (_, seed, endorsements) = stored.unwrap_or_else(|| (incarnation, rand::random(), Vec::new()));
-        (state.secret, state.id, state.endorsements) = (Secret::new(seed)?, id.unwrap_or(NodeId(0)), endorsements);
+        state.secret = Secret::new(seed)?;
+        state.id = id.unwrap_or(NodeId(0));
+        state.endorsements = endorsements;
         Ok(is_found)
     }
 
@@ -189,7 +193,9 @@ impl Member {
     /// # Errors
     /// Fails if the file cannot be written.
     pub fn save(&self, dir: &Path, incarnation: Incarnation) -> Result<(), Error> {
-        let (mut bytes, path, state) = (MAGIC.to_vec(), dir.join(KEY_FILE), self.state());
+        let mut bytes = MAGIC.to_vec();
+        let path = dir.join(KEY_FILE);
+        let state = self.state();
         bytes.put_u64(incarnation.0);
         bytes.put(&state.secret.seed);
         Signed::encode_all(&state.endorsements, &mut bytes);
@@ -215,7 +221,8 @@ impl Member {
             let stays = roster.path(names).is_some() || (names.len() == 1 && roster.lacks_key(names[0].0));
             is_revoked.upgrade().inspect(|flag| flag.store(!stays, Ordering::Relaxed)).is_some() && stays
         });
-        (state.id, state.roster) = (id, Some(roster));
+        state.id = id;
+        state.roster = Some(roster);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -235,7 +242,9 @@ impl Membership for Member {
     fn prove(&self, binding: &Binding, received: Option<&[u8]>) -> Vec<u8> {
         let asker = received.and_then(Proof::decode).map(|proof| proof.chain[0].by).filter(|(id, _)| id.0 == 0);
         let state = self.state();
-        let (secret, id, mut chain) = (state.secret.clone(), state.id, state.endorsements.clone());
+        let secret = state.secret.clone();
+        let id = state.id;
+        let mut chain = state.endorsements.clone();
         let joiner = asker.zip(state.roster.as_ref()).map(|(name, roster)| roster.complete(name));
         drop(state);
         chain.insert(0, secret.sign(id, &[PROOF_CONTEXT, binding].concat()));
@@ -293,7 +302,9 @@ mod tests {
         let nodes = [(); 5].map(|()| Member::new(false).unwrap());
         nodes[0].follow(&map(&nodes, &[1]), NodeId(1));
         for id in 2..=5 {
-            let (map, sponsor, joiner) = (map(&nodes, &[id - 1, id]), &nodes[id - 2], &nodes[id - 1]);
+            let map = map(&nodes, &[id - 1, id]);
+            let sponsor = &nodes[id - 2];
+            let joiner = &nodes[id - 1];
             sponsor.follow(&map, NodeId(id as u32 - 1));
             let answer = sponsor.prove(&[1; 32], Some(&joiner.prove(&[0; 32], None)));
             assert!(matches!(joiner.judge(&[1; 32], &answer, true), Verdict::Undecided));
@@ -365,7 +376,8 @@ mod tests {
 
     #[test]
     fn certificate_stands_in_only_for_a_member_that_has_no_key_yet() {
-        let (nodes, impostor) = (nodes(), Member::new(false).unwrap());
+        let nodes = nodes();
+        let impostor = Member::new(false).unwrap();
         let mut upgrading = map(&nodes, &[1, 2]);
         upgrading.nodes[1].key = None;
         nodes[0].follow(&upgrading, NodeId(1));

@@ -140,12 +140,13 @@ impl Trust {
     /// # Errors
     /// Fails if the old CA is unusable.
     pub fn rotate(&self, revision: u64, now_s: u64) -> Result<Trust, Error> {
-        let (mut former, mut authority) = (self.former.clone(), None);
+        let mut former = self.former.clone();
+        let mut authority = None;
         if let Some(old) = &self.current.authority {
             let (new, mut params, key) = Authority::generate(now_s)?;
             params.use_authority_key_identifier_extension = true;
-            let (certificate, cross_certificate) =
-                (old.certificate.clone(), params.signed_by(&key, &old.issuer()?)?.pem());
+            let certificate = old.certificate.clone();
+            let cross_certificate = params.signed_by(&key, &old.issuer()?)?.pem();
             former.insert(0, Former { certificate, cross_certificate, replaced_revision: Some(revision) });
             former.truncate(FORMER_MAX);
             authority = Some(new);
@@ -159,7 +160,8 @@ impl Trust {
         bundle.into_iter().flat_map(|bundle| trust.learn(bundle)).for_each(|authority| security.admit(authority));
         if trust.known.len() > 1 {
             // The first administrator may have prepared a credential that pins only one of the CAs.
-            (trust.known_revision, security.trust.revision) = (Some(1), 1);
+            trust.known_revision = Some(1);
+            security.trust.revision = 1;
         }
         security.trust.bytes = trust.encode();
     }
@@ -176,8 +178,10 @@ impl Trust {
         files: Option<&ServerFiles>,
         now_s: u64,
     ) -> Result<Option<Command>, Error> {
-        let (mut trust, revision) = (Trust::decode(&security.trust.bytes)?, security.trust.revision);
-        let (known, authorities) = (trust.known.len(), trust.learn(bundle));
+        let mut trust = Trust::decode(&security.trust.bytes)?;
+        let revision = security.trust.revision;
+        let known = trust.known.len();
+        let authorities = trust.learn(bundle);
         if trust.known.len() > known {
             trust.known_revision = Some(revision.wrapping_add(1));
         }
@@ -207,9 +211,11 @@ impl Trust {
     /// Remembers the operator's CAs in `bundle`, and returns the new ones whose certificates may admit nodes.
     fn learn(&mut self, bundle: &Bundle) -> Vec<TokenHash> {
         let mut new = Vec::new();
-        let (is_first, has_own) = (self.known.is_empty(), self.has_authority());
+        let is_first = self.known.is_empty();
+        let has_own = self.has_authority();
         for der in parse_all(&bundle.authorities, "the CA").into_iter().flatten().filter(|_| !has_own) {
-            let (hash, pem) = (TokenHash(pin(&der)), to_pem(&der));
+            let hash = TokenHash(pin(&der));
+            let pem = to_pem(&der);
             if is_first && self.first.concat().len() + pem.len() <= REMEMBERED_BYTES_MAX {
                 self.first.push(pem);
             }
@@ -328,8 +334,8 @@ fn generate_key() -> Result<KeyPair, Error> {
 fn params(common_name: &str, now_s: u64, lifetime_s: u64) -> CertificateParams {
     let at = |time_s: u64| rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(time_s.min(TIME_MAX_S));
     let mut params = CertificateParams::default();
-    (params.not_before, params.not_after) =
-        (at(now_s.saturating_sub(BACKDATE_S)), at(now_s.saturating_add(lifetime_s)));
+    params.not_before = at(now_s.saturating_sub(BACKDATE_S));
+    params.not_after = at(now_s.saturating_add(lifetime_s));
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     params
@@ -353,9 +359,11 @@ mod tests {
 
     #[test]
     fn pin_outlasts_four_rotations_and_the_last_one_announces_that() {
-        let (mut security, mut trust) = (Security::default(), Trust::with_authority(NOW_S).unwrap());
+        let mut security = Security::default();
+        let mut trust = Trust::with_authority(NOW_S).unwrap();
         trust.found(&mut security, None);
-        let (first, bundle) = (node(&trust), trust.issue(&[], NOW_S, DAY_S).unwrap());
+        let first = node(&trust);
+        let bundle = trust.issue(&[], NOW_S, DAY_S).unwrap();
         for rotations in 1..=FORMER_MAX + 1 {
             assert_eq!(Trust::next_command(&security, &bundle, None, NOW_S), Ok(None));
             assert_eq!(security.trust.outdated_before > 0, rotations > FORMER_MAX);
@@ -364,8 +372,8 @@ mod tests {
             else {
                 panic!()
             };
-            (trust, security.trust) =
-                (Trust::decode(&new.bytes).unwrap(), access::Trust { revision: new.revision + 1, ..new });
+            trust = Trust::decode(&new.bytes).unwrap();
+            security.trust = access::Trust { revision: new.revision + 1, ..new };
             let node = node(&trust);
             assert_eq!(accepts_at(&first.pins, &node, NOW_S), rotations <= FORMER_MAX, "after {rotations}");
             assert!(!accepts_at(&node.pins, &first, NOW_S) && trust.gossip_keys().len() == 1);
@@ -387,7 +395,8 @@ mod tests {
             Ok(Some(Command::ReplaceTrust { trust, authorities })) => (trust, authorities.len()),
             other => panic!("{other:?}"),
         };
-        (security.trust, security.rotation) = (next(&security, &stolen).0, None);
+        security.trust = next(&security, &stolen).0;
+        security.rotation = None;
         assert_eq!([&issuing, &other].map(|bundle| next(&security, bundle).1), [0, 1]);
         let trust = Trust::decode(&security.trust.bytes).unwrap();
         assert_eq!([&stolen, &issuing, &other].map(|bundle| trust.is_exposed(bundle)), [true, true, false]);
@@ -419,7 +428,8 @@ mod tests {
     fn unusable_bundles_are_refused_without_showing_the_key() {
         let trust = Trust::with_authority(NOW_S).unwrap();
         let [good, other] = [(); 2].map(|()| trust.issue(&[], NOW_S, DAY_S).unwrap());
-        let (key, issuer) = (KeyPair::generate().unwrap(), trust.current.authority.unwrap().issuer().unwrap());
+        let key = KeyPair::generate().unwrap();
+        let issuer = trust.current.authority.unwrap().issuer().unwrap();
         let client = CertificateParams::new(["shop.example".to_owned()]).unwrap().signed_by(&key, &issuer).unwrap();
         for (chain, key, cause) in [
             (client.pem(), key.serialize_pem(), NODE_NAME),

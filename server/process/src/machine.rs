@@ -90,14 +90,16 @@ fn field(text: &str, name: &str) -> Option<u64> {
 
 /// Returns the directory of the process's memory cgroup, and those of its visible ancestors.
 fn cgroup_dirs(root: &Path) -> Option<Vec<PathBuf>> {
-    let (groups, mounts) = (read(root, "proc/self/cgroup"), read(root, "proc/self/mountinfo"));
+    let groups = read(root, "proc/self/cgroup");
+    let mounts = read(root, "proc/self/mountinfo");
     let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
     let mut groups = groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
     let v1 = groups.clone().find(|(controllers, _)| has_memory(controllers));
     let (_, path) = v1.or_else(|| groups.find(|(controllers, _)| controllers.is_empty()))?;
     mounts.lines().rev().find_map(|line| {
         let (mount, file_system) = line.split_once(" - ")?;
-        let (mount, file_system): (Vec<_>, Vec<_>) = (mount.split(' ').collect(), file_system.split(' ').collect());
+        let mount: Vec<_> = mount.split(' ').collect();
+        let file_system: Vec<_> = file_system.split(' ').collect();
         let matches = match file_system[..] {
             ["cgroup", _, options] => v1.is_some() && has_memory(options),
             ["cgroup2", ..] => v1.is_none(),

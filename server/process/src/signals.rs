@@ -52,7 +52,8 @@ impl ShutdownSignals {
                 let _ = closed.try_send(());
             })?;
         }
-        let (terminate, interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let terminate = signal(SignalKind::terminate())?;
+        let interrupt = signal(SignalKind::interrupt())?;
         Ok(ShutdownSignals { terminate, interrupt, stdin })
     }
 

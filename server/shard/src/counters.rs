@@ -231,7 +231,8 @@ mod tests {
 
     #[test]
     fn counter_names_are_unique_and_replicas_are_summed() {
-        let (store, wal) = (StoreCounters { writes: 7, ..StoreCounters::default() }, WalStats::default());
+        let store = StoreCounters { writes: 7, ..StoreCounters::default() };
+        let wal = WalStats::default();
         let raft = RaftCounters { elections_won: 2, ..RaftCounters::default() };
         let all = named(&store, &wal, [raft, raft].into_iter());
         assert_eq!((all["writes"], all["elections_won"]), (7, 4));

@@ -46,7 +46,9 @@ pub(crate) fn digest<D: Disk>(tree: &Tree<D>, internal: KeyspaceId, meta: Digest
     let mut iter = tree.iter();
     Box::pin(async move {
         let DigestMeta { index, log_time_ms, sessions } = meta;
-        let (mut keys, mut tree, mut changes) = (0, 0, 0);
+        let mut keys = 0;
+        let mut tree = 0;
+        let mut changes = 0;
         while let Some((keyspace, key, value)) = iter.next().await? {
             if keyspace == internal {
                 continue;

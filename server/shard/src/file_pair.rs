@@ -42,11 +42,14 @@ impl FilePair {
         identity: [u8; 16],
     ) -> Result<(FilePair, Option<Bytes>), DiskError> {
         let mut files = FilePair { stem, magic, identity, sequence: 0, first: 0, names_are_durable: false };
-        let (mut newest, mut failure) = (None, None);
+        let mut newest = None;
+        let mut failure = None;
         for copy in 0..2 {
             match read(disk, &files.path(copy)).await.map(|bytes| files.decode(bytes)) {
                 Ok(Some((sequence, record))) if sequence > files.sequence => {
-                    (files.sequence, files.first, newest) = (sequence, 1 - copy, Some(record));
+                    files.sequence = sequence;
+                    files.first = 1 - copy;
+                    newest = Some(record);
                 }
                 Ok(_) | Err(DiskError::NotFound { .. }) => {}
                 Err(error) => failure = Some(error),
@@ -81,7 +84,9 @@ impl FilePair {
 
     fn decode(&self, bytes: Bytes) -> Option<(u64, Bytes)> {
         let mut r = Reader::new(bytes);
-        let (magic, length, crc) = (r.layout::<[u8; 8]>().ok()?, r.u32().ok()?, r.u32().ok()?);
+        let magic = r.layout::<[u8; 8]>().ok()?;
+        let length = r.u32().ok()?;
+        let crc = r.u32().ok()?;
         let mut r = Reader::new(r.take(length as usize).ok().filter(|it| magic == self.magic && checksum(it) == crc)?);
         r.layout::<[u8; 16]>().ok().filter(|identity| *identity == self.identity)?;
         Some((r.u64().ok()?, r.into_remaining()))
@@ -106,7 +111,8 @@ async fn write<D: Disk>(disk: &D, path: &str, bytes: &[u8]) -> Result<(), DiskEr
     let mut buf = DiskBuf::zeroed(bytes.len());
     buf[..bytes.len()].copy_from_slice(bytes);
     // The file grows early, so that a larger record still fits after the disk has filled up.
-    let (size, needed) = (disk.size(&file).await?, buf.len() as u64);
+    let size = disk.size(&file).await?;
+    let needed = buf.len() as u64;
     if size < 2 * needed {
         match disk.allocate(&file, (4 * needed).max(FILE_BYTES_MIN)).await {
             Err(DiskError::NoSpace { .. }) if size >= needed => {}

@@ -193,7 +193,8 @@ impl StoreHandle {
 
     /// Returns the store's counters, summed over all times that it has opened. Before the first, the map is empty.
     pub fn counters(&self) -> CounterMap {
-        let (count, mut all) = (self.0.counters.borrow().clone(), self.0.final_counters.borrow().clone());
+        let count = self.0.counters.borrow().clone();
+        let mut all = self.0.final_counters.borrow().clone();
         count.into_iter().flat_map(|count| count()).for_each(|(name, n)| *all.entry(name).or_default() += n);
         all
     }

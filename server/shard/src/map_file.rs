@@ -142,7 +142,8 @@ mod tests {
     #[test]
     fn file_has_the_layout_of_release_0_1() {
         block_on(async {
-            let (disk, stored) = (FaultDisk::new(1), stored(5));
+            let disk = FaultDisk::new(1);
+            let stored = stored(5);
             MapFiles::load(&disk, "store", [1; 16]).await.unwrap().0.save(&disk, &stored).await.unwrap();
             let mut body = [&[1; 16][..], &2u64.to_le_bytes(), &[3], &5u64.to_le_bytes()].concat();
             stored.map.encode(&mut body);
@@ -156,7 +157,8 @@ mod tests {
     #[test]
     fn map_of_a_later_release_is_an_error_and_not_corruption() {
         block_on(async {
-            let (disk, mut later) = (FaultDisk::new(1), stored(1));
+            let disk = FaultDisk::new(1);
+            let mut later = stored(1);
             Arc::make_mut(&mut later.map).version = VERSION + 1;
             MapFiles::load(&disk, "store", [1; 16]).await.unwrap().0.save(&disk, &later).await.unwrap();
             let error = MapFiles::load(&disk, "store", [1; 16]).await.unwrap_err();

@@ -87,7 +87,8 @@ impl TestCluster {
         let _descriptors = Share::take(nodes as u64)?;
         let dir = TempDir::with_prefix("ringkv-test-").map_err(Error::io("create its temporary directory"))?;
         let node = |id| Node::new(NodeId(id), dir.path(), trust.is_some());
-        let (nodes, token) = ((1..).take(nodes).map(node).collect::<Result<_, _>>()?, Token::generate(rand::random()));
+        let nodes = (1..).take(nodes).map(node).collect::<Result<_, _>>()?;
+        let token = Token::generate(rand::random());
         let credential = trust.and_then(Trust::pin).map(|pin| Credential::new(vec![pin], token.to_bytes()));
         let cluster = TestCluster { nodes, dir, credential, _descriptors };
         let configs: Vec<_> = cluster.nodes.iter().map(|node| node.config.clone()).collect();
@@ -220,7 +221,8 @@ impl TestCluster {
     /// [`Error::NoSuchKeyspace`], [`Error::Leaderless`] for an eventual keyspace, and [`Error::TooFewNodes`] unless a
     /// majority of the key's replicas runs.
     pub fn leader_in(&self, keyspace: &str, key: impl AsRef<[u8]>) -> Result<NodeId, Error> {
-        let (key, since) = (key.as_ref(), Instant::now());
+        let key = key.as_ref();
+        let since = Instant::now();
         self.wait_for(|survey| {
             let missing = || Error::NoSuchKeyspace(keyspace.into());
             let info = survey.map.keyspace(keyspace).ok_or_else(missing)?;

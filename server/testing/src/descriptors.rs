@@ -34,7 +34,8 @@ impl Share {
                 return Err(Error::OpenFiles { needed: *used + count + SPARE, limit });
             }
             let (guard, wait) = RELEASED.wait_timeout(used, WAIT_LIMIT).unwrap_or_else(PoisonError::into_inner);
-            (used, is_hopeless) = (guard, wait.timed_out());
+            used = guard;
+            is_hopeless = wait.timed_out();
         }
         *used += count;
         Ok(Share(count))

@@ -6,7 +6,8 @@ use ringkv_db::{AsyncDb, Durability, Error};
 
 /// Stores an order durably and returns its number. Concurrent calls share disk syncs.
 async fn place_order(db: &AsyncDb, customer: u32) -> Result<i64, Error> {
-    let (orders, counts) = (db.tree("orders").await?, db.tree("counts").await?);
+    let orders = db.tree("orders").await?;
+    let counts = db.tree("counts").await?;
     let number = counts.increment(b"orders", 1).await?;
     let mut batch = db.batch();
     batch.put(orders.blocking(), &number.to_be_bytes(), &customer.to_be_bytes());

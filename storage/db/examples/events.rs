@@ -55,7 +55,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     assert_eq!(newest, [99_000, 98_000, 97_000]);
 
-    let (from, to) = (key("door", start_ms + 10_000, 0), key("door", start_ms + 20_000, 0));
+    let from = key("door", start_ms + 10_000, 0);
+    let to = key("door", start_ms + 20_000, 0);
     let within = events.range(&from[..]..&to[..]).count();
     println!("events from 10 s to 20 s: {within}");
     assert_eq!(within, 10);

@@ -54,7 +54,9 @@ fn town_key(town: &[u8], name: &[u8]) -> Vec<u8> {
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     let db = Db::open(dir.path().join("people"))?;
-    let (by_name, by_town, write_lock) = (db.tree("by name")?, db.tree("by town")?, Mutex::default());
+    let by_name = db.tree("by name")?;
+    let by_town = db.tree("by town")?;
+    let write_lock = Mutex::default();
     let people = People { db, by_name, by_town, write_lock };
     [("ada", "London"), ("emmy", "Erlangen")].into_iter().try_for_each(|(name, town)| people.move_to(name, town))?;
     let before = people.db.snapshot();

@@ -73,7 +73,8 @@ impl AsyncDb {
         let tree = match existing {
             Some(tree) => tree,
             None => {
-                let (db, name) = (self.0.clone(), name.to_owned());
+                let db = self.0.clone();
+                let name = name.to_owned();
                 pool_result(self.0.0.queues.writes.run(move || db.tree(&name)).await)?
             }
         };
@@ -85,7 +86,8 @@ impl AsyncDb {
     /// # Errors
     /// As [`Db::remove_tree`].
     pub async fn remove_tree(&self, name: &str) -> Result<bool, Error> {
-        let (db, name) = (self.0.clone(), name.to_owned());
+        let db = self.0.clone();
+        let name = name.to_owned();
         pool_result(self.0.0.queues.writes.run(move || db.remove_tree(&name)).await)
     }
 
@@ -201,7 +203,8 @@ async fn finish_write(
     let written = match attempt {
         Some(written) => written,
         None => {
-            let (batch, db_clone) = (batch(), db.clone());
+            let batch = batch();
+            let db_clone = db.clone();
             let write = move || db_clone.core().write(&batch.ops(&db_clone)?, precondition);
             pool_result(db.0.queues.writes.run(write).await)?
         }
@@ -243,7 +246,9 @@ async fn read_from_disk(
     key: LookupKey<'_>,
     unread: ResumePoint,
 ) -> Result<Option<Value>, Error> {
-    let (db_clone, keyspace, key) = (db.clone(), key.keyspace, key.key.to_vec());
+    let db_clone = db.clone();
+    let keyspace = key.keyspace;
+    let key = key.key.to_vec();
     let read = move || view.read_from_disk(&*db_clone.core().cache, LookupKey::new(keyspace, &key), unread);
     let response: OneshotReceiver<Result<Option<Value>, Error>> = pool::run(read);
     Ok(db.core().unexpired(pool_result(response.await)?))

@@ -182,10 +182,12 @@ pub(crate) struct Preallocator {
 impl Preallocator {
     pub fn start(core: &Arc<Core>) -> Result<Preallocator, StorageError> {
         let mut preallocator = Preallocator { threads: Vec::new(), stop: Arc::default(), flushed_seq: Arc::default() };
-        let (stop, core_clone) = (preallocator.stop.clone(), core.clone());
+        let stop = preallocator.stop.clone();
+        let core_clone = core.clone();
         preallocator.spawn("ringkv-prealloc", move || preallocate_memory(&core_clone, &stop))?;
-        let (stop, flushed, journal) =
-            (preallocator.stop.clone(), preallocator.flushed_seq.clone(), core.journal.clone());
+        let stop = preallocator.stop.clone();
+        let flushed = preallocator.flushed_seq.clone();
+        let journal = core.journal.clone();
         preallocator.spawn("ringkv-journal", move || preallocate_segments(&journal, &flushed, &stop))?;
         Ok(preallocator)
     }
@@ -223,8 +225,8 @@ fn preallocate_memory(core: &Core, stop: &AtomicBool) {
     core.journal.add_preallocator(thread::current());
     while !stop.load(Ordering::Acquire) {
         let view = core.super_version.load_full();
-        let (active, table_bytes) =
-            (view.active.clone(), view.tables.tables().map(|table| table.table_ref().bytes).sum());
+        let active = view.active.clone();
+        let table_bytes = view.tables.tables().map(|table| table.table_ref().bytes).sum();
         drop(view);
         prefault_journal(&core.journal);
         let written = core.written_bytes.load(Ordering::Relaxed).max(active.bytes() as u64);
@@ -242,7 +244,8 @@ fn preallocate_memory(core: &Core, stop: &AtomicBool) {
 
 fn preallocate_segments(journal: &journal::JournalState, flushed: &AtomicU64, stop: &AtomicBool) {
     journal.add_preallocator(thread::current());
-    let (mut fails, mut released) = (false, 0);
+    let mut fails = false;
+    let mut released = 0;
     while !stop.load(Ordering::Acquire) {
         if let Err(error) = journal.check_files() {
             return tracing::error!("the database rejects all writes: {error}; close it, and restore its directory");

@@ -26,7 +26,8 @@ impl BlockingDisk {
 
 /// Polls `future` in a loop until it completes. Use it only for futures that may yield but never wait for an event.
 pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
-    let (mut future, mut cx) = (pin!(future), Context::from_waker(Waker::noop()));
+    let mut future = pin!(future);
+    let mut cx = Context::from_waker(Waker::noop());
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut cx) {
             return output;

@@ -139,7 +139,8 @@ impl Db {
         let catalog = &self.0.catalog;
         let _guard = lock(&catalog.next_keyspace);
         let Some(id) = catalog.lookup(name) else { return Ok(false) };
-        let (key, never) = (id.0.to_be_bytes(), NEVER_MS);
+        let key = id.0.to_be_bytes();
+        let never = NEVER_MS;
         let ops = [
             Op { keyspace: NAMES_KEYSPACE, key: name.as_bytes(), value: None, expiry_ms: never },
             Op { keyspace: DROPPED_KEYSPACE, key: &key, value: Some(&[]), expiry_ms: never },

@@ -264,7 +264,8 @@ impl Drop for DbInner {
     fn drop(&mut self) {
         self.core.job_sender.send(Job::Stop);
         if let Some(thread) = self.thread.take() {
-            let (core, lock) = (self.core.clone(), self.lock.take());
+            let core = self.core.clone();
+            let lock = self.lock.take();
             background::join_then(thread, move || {
                 core.writer().journal.close();
                 drop(lock);

@@ -87,7 +87,8 @@ impl Builder {
     ///
     /// Existing tables keep their compression until compaction rewrites them.
     pub fn compression(mut self, compression: Compression) -> Builder {
-        (self.compression, self.bottommost_compression) = (compression, compression);
+        self.compression = compression;
+        self.bottommost_compression = compression;
         self
     }
 

@@ -36,7 +36,8 @@ pub struct Range {
 
 impl Range {
     pub(crate) fn new(db: Db, (view, version): (Arc<SuperVersion>, u64), key_range: KeyRange) -> Range {
-        let (now_ms, key_range) = (db.core().options.now_ms(), Arc::new(key_range));
+        let now_ms = db.core().options.now_ms();
+        let key_range = Arc::new(key_range);
         Range {
             db,
             view,

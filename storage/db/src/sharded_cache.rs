@@ -124,7 +124,9 @@ mod tests {
     use std::time::Duration;
 
     fn block(value: &[u8]) -> Block {
-        let (mut builder, mut out, id) = (BlockBuilder::default(), Vec::new(), TableId([1; 16]));
+        let mut builder = BlockBuilder::default();
+        let mut out = Vec::new();
+        let id = TableId([1; 16]);
         builder.add((KeyspaceId(1), b"key"), 1, &Record::new(1, Some(value)));
         builder.finish(&id, 0, &mut Compressor::default(), &mut out);
         Block::verify(Bytes::from(out), &id, 0, "t").expect("freshly built block is valid")
@@ -151,7 +153,8 @@ mod tests {
 
     #[test]
     fn preallocates_only_for_used_stripes_up_to_the_stored_size() {
-        let (cache, slots) = (ShardedCache::new(16 << 20, 1), Arc::new(BlockSlots::new(100)));
+        let cache = ShardedCache::new(16 << 20, 1);
+        let slots = Arc::new(BlockSlots::new(100));
         assert!(!cache.preallocate(u64::MAX), "an unused cache needs no memory");
         let (woken_tx, woken_rx) = channel();
         let sleeper = thread::Builder::new().spawn(move || {

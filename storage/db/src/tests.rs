@@ -41,7 +41,8 @@ impl Wake for StallingWaker {
 
 /// Blocks the background thread until the returned sender is dropped.
 pub(crate) fn stall(db: &Db) -> Sender<()> {
-    let ((stalls, stalled), (resume, resume_rx)) = (channel(), channel());
+    let (stalls, stalled) = channel();
+    let (resume, resume_rx) = channel();
     let waker = Waker::from(Arc::new(StallingWaker(stalls, Mutex::new(resume_rx))));
     let mut response = db.core().job_sender.request(Job::WaitForFlush);
     // If the reply arrived before the waker was registered, nothing is stalled, so try again.

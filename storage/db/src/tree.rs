@@ -82,7 +82,8 @@ impl Tree {
         values: &mut Vec<Option<Bytes>>,
         allow_io: bool,
     ) -> Result<bool, Error> {
-        let (core, mut misses) = (self.db.core(), Vec::new());
+        let core = self.db.core();
+        let mut misses = Vec::new();
         for keys in keys[values.len()..].chunks(PREFETCH_BATCH) {
             let mut lookup_key = [LookupKey::default(); PREFETCH_BATCH];
             for (key, lookup_key) in keys.iter().zip(&mut lookup_key) {

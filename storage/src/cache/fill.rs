@@ -44,7 +44,8 @@ impl BlockCache {
 
     /// Gives those of `blocks` that are cached under the ID `provisional` to the open `table`.
     pub(crate) fn adopt(&self, provisional: u64, table: (u64, &Arc<BlockSlots>), blocks: Range<usize>) {
-        let (mut map, mut slots) = (self.map.borrow_mut(), self.slots.borrow_mut());
+        let mut map = self.map.borrow_mut();
+        let mut slots = self.slots.borrow_mut();
         for number in blocks {
             let Some((_, mut entry)) = map.remove(&(provisional, number as u64)) else { continue };
             let key = (table.0, number as u64);
@@ -52,7 +53,8 @@ impl BlockCache {
             let state = match entry.storage {
                 BlockStorage::Heap(_) => ON_HEAP,
                 BlockStorage::Slot { number: slot, .. } => {
-                    (slots.keys[slot as usize], slots.tables[slot as usize]) = (key, Some(entry.block_slots.clone()));
+                    slots.keys[slot as usize] = key;
+                    slots.tables[slot as usize] = Some(entry.block_slots.clone());
                     slot + 1
                 }
             };

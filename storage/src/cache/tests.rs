@@ -19,7 +19,9 @@ fn block(number: usize) -> Block {
 }
 
 fn block_of(number: usize, bytes: usize) -> Block {
-    let (mut builder, mut out, id) = (BlockBuilder::default(), Vec::new(), TableId([1; 16]));
+    let mut builder = BlockBuilder::default();
+    let mut out = Vec::new();
+    let id = TableId([1; 16]);
     builder.add((K, &key(number)), number as u64, &Record::new(number as u64 + 1, Some(&vec![number as u8; bytes])));
     builder.finish(&id, 0, &mut Compressor::default(), &mut out);
     Block::verify(Bytes::from(out), &id, 0, "t").expect("a freshly built block is valid")
@@ -40,10 +42,12 @@ fn count(cache: &BlockCache, slots: &Arc<BlockSlots>) -> usize {
 
 #[test]
 fn shrinking_budget_frees_memory_and_keeps_blocks_intact() {
-    let (cache, slots) = (BlockCache::new(12 << 20, 3), Arc::new(BlockSlots::new(BLOCKS)));
+    let cache = BlockCache::new(12 << 20, 3);
+    let slots = Arc::new(BlockSlots::new(BLOCKS));
     (0..BLOCKS).for_each(|number| cache.insert((1, &slots), number, &block(number)));
     let chunks = |cache: &BlockCache| cache.slots.borrow().chunks.len();
-    let (many, before) = (count(&cache, &slots), chunks(&cache));
+    let many = count(&cache, &slots);
+    let before = chunks(&cache);
     assert!(many > 2000 && before >= 5, "{many} blocks in {before} chunks");
     for budget in [9 << 20, 3 << 20, 1 << 20] {
         cache.set_budget(budget);
@@ -59,7 +63,8 @@ fn shrinking_budget_frees_memory_and_keeps_blocks_intact() {
 
 #[test]
 fn large_blocks_displace_slot_memory() {
-    let (cache, slots) = (BlockCache::new(12 << 20, 3), Arc::new(BlockSlots::new(BLOCKS)));
+    let cache = BlockCache::new(12 << 20, 3);
+    let slots = Arc::new(BlockSlots::new(BLOCKS));
     (0..BLOCKS).for_each(|number| cache.insert((1, &slots), number, &block(number)));
     assert!(cache.chunk_count() >= 5);
     let large = Arc::new(BlockSlots::new(BLOCKS));
@@ -98,7 +103,8 @@ fn blocks_of_different_tables_do_not_collide() {
 
 #[test]
 fn spare_chunk_is_used_and_stays_within_budget() {
-    let (cache, slots) = (BlockCache::new(12 << 20, 3), Arc::new(BlockSlots::new(BLOCKS)));
+    let cache = BlockCache::new(12 << 20, 3);
+    let slots = Arc::new(BlockSlots::new(BLOCKS));
     assert!(!cache.needs_spare_chunk(u64::MAX), "an unused cache needs no spare chunk");
     let mut prepared = 0;
     for number in 0..BLOCKS {
@@ -116,7 +122,8 @@ fn spare_chunk_is_used_and_stays_within_budget() {
             assert!(!cache.needs_spare_chunk(u64::MAX), "one spare chunk is enough");
         }
     }
-    let (chunks, capacity) = (cache.chunk_count(), (12 << 20) / (SLOT_BYTES + BLOCK_OVERHEAD_BYTES));
+    let chunks = cache.chunk_count();
+    let capacity = (12 << 20) / (SLOT_BYTES + BLOCK_OVERHEAD_BYTES);
     assert_eq!(chunks, capacity.div_ceil(CHUNK_SLOTS), "spare chunks must not add to the chunk count");
     assert_eq!(prepared as usize, chunks - 1, "every chunk but the first must have been a spare");
     assert!(cache.slots.borrow().spare_chunk.is_none());
@@ -124,7 +131,8 @@ fn spare_chunk_is_used_and_stays_within_budget() {
     assert!(cache.slots.borrow().chunks.iter().skip(1).zip(1..).all(|(pages, mark)| last(pages) == Some(mark)));
     assert!(count(&cache, &slots) > 2000);
 
-    let (small, slots) = (BlockCache::new(12 << 20, 3), Arc::new(BlockSlots::new(BLOCKS)));
+    let small = BlockCache::new(12 << 20, 3);
+    let slots = Arc::new(BlockSlots::new(BLOCKS));
     small.insert((1, &slots), 0, &block(0));
     assert!(small.needs_spare_chunk(3 << 20) && !small.needs_spare_chunk(2 << 20), "max_bytes must cap growth");
     small.set_spare_chunk(prefaulted_chunk());
@@ -155,7 +163,8 @@ fn blocks_of_dropped_tables_are_evicted_early() {
 
 #[test]
 fn full_cache_admits_only_recently_reread_blocks() {
-    let (cache, slots) = (BlockCache::new(4 << 20, 3), Arc::new(BlockSlots::new(BLOCKS)));
+    let cache = BlockCache::new(4 << 20, 3);
+    let slots = Arc::new(BlockSlots::new(BLOCKS));
     let capacity = (4 << 20) / (SLOT_BYTES + BLOCK_OVERHEAD_BYTES);
     let read = |number: usize| cache.insert((1, &slots), number, &block(number));
     let cached = |numbers: std::ops::Range<usize>| numbers.filter(|&number| slots.is_cached(number)).count();
@@ -175,7 +184,8 @@ fn full_cache_admits_only_recently_reread_blocks() {
 
 #[test]
 fn large_map_is_not_reallocated_while_the_cache_fills() {
-    let (cache, slots) = (BlockCache::new(20 << 20, 3), Arc::new(BlockSlots::new(BLOCKS)));
+    let cache = BlockCache::new(20 << 20, 3);
+    let slots = Arc::new(BlockSlots::new(BLOCKS));
     let fill = |numbers: std::ops::Range<usize>| {
         numbers.for_each(|number| cache.insert((1, &slots), number, &block(number)));
         cache.map.borrow().memory_used().map

@@ -83,12 +83,15 @@ impl Activity {
             self.last_write_ms = now_ms;
         }
         if progress.flushed != self.flushed {
-            (self.last_flush_ms, self.clean_ms) = (now_ms, now_ms);
+            self.last_flush_ms = now_ms;
+            self.clean_ms = now_ms;
         }
         if progress.written <= progress.flushed {
             self.clean_ms = now_ms;
         }
-        (self.now_ms, self.written, self.flushed) = (now_ms, progress.written, progress.flushed);
+        self.now_ms = now_ms;
+        self.written = progress.written;
+        self.flushed = progress.flushed;
         self.is_large = progress.tree_bytes >= TREE_BYTES_MIN;
     }
 
@@ -119,7 +122,8 @@ mod tests {
 
     /// Returns the seconds at which a tree of `tree_bytes` is flushed in 10 minutes, if it is written at `is_written`.
     fn flush_times(tree_bytes: u64, is_written: impl Fn(u64) -> bool) -> Vec<u64> {
-        let (mut activity, mut progress) = (Activity::new(0), Progress { written: 0, flushed: 0, tree_bytes });
+        let mut activity = Activity::new(0);
+        let mut progress = Progress { written: 0, flushed: 0, tree_bytes };
         let flushes = |second: &u64| {
             progress.written += u64::from(is_written(*second));
             activity.observe(second * 1_000, progress);

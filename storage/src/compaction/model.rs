@@ -78,7 +78,9 @@ impl Tree {
         let slot = |it: &Compaction| usize::from(!metas.iter().any(|t| t.level == 0 && it.inputs.contains(&t.number)));
         let due = picker::pick_compaction(&metas, &OPTIONS).map(|it| (it.clone(), slot(&it)));
         let runs = metas.iter().map(|t| (t.level, t.run)).collect::<BTreeSet<_>>().len();
-        (self.backlog, self.due, self.runs) = (picker::backlog(&metas, &OPTIONS), due, runs);
+        self.backlog = picker::backlog(&metas, &OPTIONS);
+        self.due = due;
+        self.runs = runs;
     }
 
     fn add(&mut self, (level, run): (u8, u64), keys: Range<u64>, bytes: f64) {
@@ -89,11 +91,13 @@ impl Tree {
 
     /// Writes adjacent key ranges, each with the share of its keys that are present, as tables of `table_bytes`.
     fn write(&mut self, place: (u8, u64), ranges: Vec<(Range<u64>, f64)>, table_bytes: u64) {
-        let (mut keys, mut bytes) = (ranges[0].0.start..ranges[0].0.start, 0.0);
+        let mut keys = ranges[0].0.start..ranges[0].0.start;
+        let mut bytes = 0.0;
         for (range, share) in ranges {
             while keys.end < range.end {
                 let taken = (((table_bytes as f64 - bytes) / share) as u64).clamp(1, range.end - keys.end);
-                (keys.end, bytes) = (keys.end + taken, bytes + taken as f64 * share);
+                keys.end = keys.end + taken;
+                bytes = bytes + taken as f64 * share;
                 if bytes >= table_bytes as f64 {
                     self.add(place, keys.clone(), std::mem::take(&mut bytes));
                     keys.start = keys.end;
@@ -109,7 +113,8 @@ impl Tree {
         let (boundaries, min_bytes) = picker::level0_split(&self.metas(), &OPTIONS);
         let offset = |key: &[u8]| u64::from_be_bytes(key.try_into().expect("a key has 8 bytes"));
         let ends: Vec<u64> = boundaries.iter().map(|(_, key)| offset(key)).chain([self.live_bytes]).collect();
-        let (run, mut start) = (self.tables.iter().map(|t| t.run).max().unwrap_or(0) + 1, 0);
+        let run = self.tables.iter().map(|t| t.run).max().unwrap_or(0) + 1;
+        let mut start = 0;
         for end in ends {
             let table_bytes = bytes as f64 * (end - start) as f64 / self.live_bytes as f64;
             if table_bytes >= min_bytes as f64 || end == self.live_bytes {
@@ -126,7 +131,8 @@ impl Tree {
         let absent = |t: &Table| 1.0 - t.bytes as f64 / (t.keys.end - t.keys.start) as f64;
         let share = |key| 1.0 - inputs.iter().filter(|t| t.keys.contains(&key)).map(absent).product::<f64>();
         // A table of level 0 is rewritten even in a trivial move, because it is not compressed.
-        let (is_moved, kept) = (compaction.trivial_move && inputs[0].level > 0, self.tables.len());
+        let is_moved = compaction.trivial_move && inputs[0].level > 0;
+        let kept = self.tables.len();
         let ranges = edges.windows(2).map(|pair| (pair[0]..pair[1], share(pair[0]))).collect();
         self.write(
             (compaction.level, compaction.run),
@@ -207,7 +213,8 @@ impl Scenario {
 
     fn run(&self) -> [Half; 2] {
         let mut trees: Vec<_> = (0..self.trees).map(|at| Tree::compacted(self.tree_bytes, at << 32)).collect();
-        let (mut halves, mut slots) = ([Half::default(); 2], [None, None]);
+        let mut halves = [Half::default(); 2];
+        let mut slots = [None, None];
         let flushes = (self.overwrites * (self.trees * self.tree_bytes / self.flush_bytes) as f64) as u64;
         for flush in 0..flushes {
             let half = &mut halves[(2 * flush / flushes) as usize];
@@ -219,8 +226,10 @@ impl Scenario {
                 let runs = trees.iter().map(|tree| tree.backlog.runs).max().unwrap_or(0);
                 let (rate, share) = self.rates(sizes, runs, slots.iter().flatten().count() as f64);
                 let step_ns = slots.iter().flatten().map(|job| job.left_ns / share).fold(left_bytes / rate, f64::min);
-                (left_bytes, half.elapsed_ns) = (left_bytes - rate * step_ns, half.elapsed_ns + step_ns);
-                (half.last_debt, half.debt_max) = (sizes.debt, half.debt_max.max(sizes.debt));
+                left_bytes = left_bytes - rate * step_ns;
+                half.elapsed_ns = half.elapsed_ns + step_ns;
+                half.last_debt = sizes.debt;
+                half.debt_max = half.debt_max.max(sizes.debt);
                 slots.iter_mut().flatten().for_each(|job| job.left_ns -= share * step_ns);
                 for job in slots.iter_mut().filter_map(|slot| slot.take_if(|job| job.left_ns < 1.0)) {
                     half.compacted_bytes += trees[job.tree].compact(&job.compaction);
@@ -228,7 +237,8 @@ impl Scenario {
             }
             let tree = &mut trees[(flush % self.trees) as usize];
             tree.flush(bytes);
-            (half.flushed_bytes, half.runs_max) = (half.flushed_bytes + bytes, half.runs_max.max(tree.runs));
+            half.flushed_bytes = half.flushed_bytes + bytes;
+            half.runs_max = half.runs_max.max(tree.runs);
         }
         halves
     }

@@ -216,9 +216,11 @@ fn pick_small_tables(tables: &[TableMeta<'_>], options: &CompactionOptions) -> O
     // Try every start for each end. A shorter sequence may qualify where a longer one includes a large table.
     let mut best = 0..0;
     for end in 1..=last.len() {
-        let (mut bytes, mut largest) = (0, 0);
+        let mut bytes = 0;
+        let mut largest = 0;
         for (start, table) in last[..end].iter().enumerate().rev() {
-            (bytes, largest) = (bytes + table.bytes, largest.max(table.bytes));
+            bytes = bytes + table.bytes;
+            largest = largest.max(table.bytes);
             if bytes > target || !table.readable {
                 break;
             }
@@ -281,7 +283,8 @@ pub fn backlog(tables: &[TableMeta<'_>], options: &CompactionOptions) -> Backlog
         sizes.debt = hold.pick(tables, options).map_or(0, |compaction| compaction.input_bytes);
         return Backlog { sizes, runs: 0 };
     }
-    let (base, mut runs) = (base_level(tables, options), 0);
+    let base = base_level(tables, options);
+    let mut runs = 0;
     for group in overlap_groups(tables, base) {
         let Some((_, compaction)) = pick_level0(tables, &group, base, options) else { continue };
         let merged = group.iter().filter(|t| t.level == 0 && compaction.inputs.contains(&t.number));
@@ -339,7 +342,8 @@ fn pick_level0(
 ) -> Option<(u64, Compaction)> {
     // `above` is the group's part of level 0, and `below` is its part of the base level.
     let (above, below): (Vec<&TableMeta<'_>>, Vec<&TableMeta<'_>>) = group.iter().partition(|t| t.level == 0);
-    let (bytes_above, bytes_below) = (total_bytes(&above), total_bytes(&below));
+    let bytes_above = total_bytes(&above);
+    let bytes_below = total_bytes(&below);
     let runs: BTreeSet<u64> = above.iter().map(|t| t.run).collect();
     let runs_score = runs.len() as u64 * 100 / options.runs_max.max(1) as u64;
     if !group.iter().all(|t| t.readable) {
@@ -365,7 +369,8 @@ fn pick_level0(
     }
     let all = [above, below].concat();
     // The tables of a group cover its key range without a gap.
-    let (smallest, largest) = (all.iter().map(|t| t.smallest).min()?, all.iter().map(|t| t.largest).max()?);
+    let smallest = all.iter().map(|t| t.smallest).min()?;
+    let largest = all.iter().map(|t| t.largest).max()?;
     let bottommost = !tables.iter().any(|t| t.level > base && t.smallest <= largest && smallest <= t.largest);
     // A table whose tombstones can be dropped is rewritten, because a move would keep them.
     let trivial_move = all.len() == 1 && (all[0].tombstones == 0 || !bottommost);
@@ -444,7 +449,8 @@ fn next_level_inputs<'t, 'v>(tables: &'t [TableMeta<'v>], table: &TableMeta<'_>)
 /// Returns the compaction that merges `table` of an intermediate level into the next level. Newer versions of its keys
 /// stay in the levels above.
 fn push_down(tables: &[TableMeta<'_>], table: &TableMeta<'_>, options: &CompactionOptions) -> Option<Compaction> {
-    let (below, level) = (next_level_inputs(tables, table)?, table.level + 1);
+    let below = next_level_inputs(tables, table)?;
+    let level = table.level + 1;
     let older =
         |t: &&TableMeta<'_>| t.level > level && (overlap(t, table) || below.iter().any(|input| overlap(input, t)));
     let bottommost = !tables.iter().any(|t| older(&t));

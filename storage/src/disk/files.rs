@@ -158,13 +158,15 @@ impl Root {
 
     /// Renames a file, replacing `to` atomically.
     pub fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        let (old, new) = (self.join_writable(from, "rename")?, self.join_writable(to, "rename")?);
+        let old = self.join_writable(from, "rename")?;
+        let new = self.join_writable(to, "rename")?;
         std::fs::rename(old, new).map_err(|e| DiskError::io(from, "rename", e))
     }
 
     /// Creates a hard link, or a durable copy if the file system has no hard links.
     pub fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        let (old, new) = (self.join(from)?, self.join_writable(to, "link")?);
+        let old = self.join(from)?;
+        let new = self.join_writable(to, "link")?;
         let linked = match std::fs::hard_link(&old, &new) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EOPNOTSUPP | libc::EMLINK)) => {
                 std::fs::copy(&old, &new).and_then(|_| File::open(&new)?.sync_all())
@@ -200,7 +202,8 @@ impl Root {
     /// Returns the names in a directory, sorted. Names that are not UTF-8 cannot be ringkv's and are skipped.
     pub fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
         let failed = |e| DiskError::io(path, "list", e);
-        let (full_path, mut names) = (self.join(path)?, Vec::new());
+        let full_path = self.join(path)?;
+        let mut names = Vec::new();
         for entry in with_free_descriptor(|| std::fs::read_dir(&full_path)).map_err(failed)? {
             names.extend(entry.map_err(failed)?.file_name().into_string().ok());
         }

@@ -118,7 +118,8 @@ impl Disk for PosixDisk {
     async fn read_at(&self, file: &FileHandle, offset: u64, buf: DiskBuf) -> (Result<usize, DiskError>, DiskBuf) {
         check_aligned(file, offset);
         let (done, reply) = oneshot();
-        let (from, mut buf) = (file.clone(), buf);
+        let from = file.clone();
+        let mut buf = buf;
         self.thread.push(Job::Run(Box::new(move || {
             let got = from.file().and_then(|from| from.read_at(offset, &mut buf));
             done.send((got, buf));
@@ -179,12 +180,14 @@ impl Disk for PosixDisk {
     }
 
     async fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        let (old, new) = (from.to_owned(), to.to_owned());
+        let old = from.to_owned();
+        let new = to.to_owned();
         self.run(from, move |root| root.rename(&old, &new)).await
     }
 
     async fn link(&self, from: &str, to: &str) -> Result<(), DiskError> {
-        let (old, new) = (from.to_owned(), to.to_owned());
+        let old = from.to_owned();
+        let new = to.to_owned();
         self.run(from, move |root| root.link(&old, &new)).await
     }
 

@@ -48,7 +48,8 @@ pub fn restrict_dir(dir: &Path, is_own: impl Fn(&str) -> bool) {
 }
 
 fn try_restrict_dir(dir: &Path, is_own: impl Fn(&str) -> bool) -> io::Result<()> {
-    let (mut own, mut has_other_entries) = (Vec::new(), false);
+    let mut own = Vec::new();
+    let mut has_other_entries = false;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         match entry.file_name().to_str() {

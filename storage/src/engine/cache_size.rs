@@ -30,8 +30,10 @@ impl<D: Disk> Engine<D> {
     /// One call evicts at most 16 MiB. Returns false if the caller must call again to reach the limit. After the limit
     /// has risen, the trees [need warming](crate::tree::Tree::needs_warming).
     pub fn limit_block_cache(&self, limit_bytes: usize) -> bool {
-        let (state, all) = (&self.0, self.0.options.cache_bytes);
-        let (current, wanted) = (state.cache_size.limit_bytes.get().unwrap_or(all), limit_bytes.min(all));
+        let state = &self.0;
+        let all = self.0.options.cache_bytes;
+        let current = state.cache_size.limit_bytes.get().unwrap_or(all);
+        let wanted = limit_bytes.min(all);
         let next = if wanted < current {
             wanted.max(current.min(state.cache.allocated_bytes()).saturating_sub(SHRINK_STEP_BYTES))
         } else if wanted > current && wanted >= all.min(current + all / CACHE_RESIZE_STEPS) {

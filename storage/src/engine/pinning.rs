@@ -68,7 +68,8 @@ fn plan_pinning(candidates: &[PinCandidate], budget_bytes: usize) -> Vec<Pinning
                 let is_eligible =
                     candidate.is_low_priority(target) == is_last && (candidate.pinning >= target) == is_pinned;
                 if is_eligible && *planned == below && bytes <= left {
-                    (*planned, left) = (target, left - bytes);
+                    *planned = target;
+                    left = left - bytes;
                 }
             }
         }
@@ -143,13 +144,15 @@ impl<D: Disk> EngineState<D> {
     }
 
     async fn repin_once(&self) {
-        let (budget, mut items) = (&self.context.budget, self.shard_tables());
+        let budget = &self.context.budget;
+        let mut items = self.shard_tables();
         let target = self.target_pinning(&items);
         // Unpin first, so that the released memory is available for pinning.
         for grows in [false, true] {
             let mut changed: BTreeMap<ShardId, Vec<Arc<Table<D>>>> = BTreeMap::new();
             for (item, target) in items.iter_mut().zip(&target) {
-                let (candidate, current) = (item.candidate, item.candidate.pinning);
+                let candidate = item.candidate;
+                let current = item.candidate.pinning;
                 let more = candidate.bytes_of(*target).saturating_sub(candidate.bytes_of(current));
                 if *target == current || (*target > current) != grows || !budget.has_capacity(more) && grows {
                     continue;
@@ -174,8 +177,8 @@ impl<D: Disk> EngineState<D> {
             let open = version.live_tables().filter_map(|live| Some((&*live.entry, live.table.as_ref().ok()?)));
             let item = |(TableEntry { level, bounds, .. }, table): (&TableEntry, &Arc<Table<D>>)| {
                 let (index_bytes, filter_bytes) = table.pinnable_bytes();
-                let (is_last_level, is_multi_keyspace) =
-                    (*level == LAST_LEVEL, bounds.smallest().0 != bounds.largest().0);
+                let is_last_level = *level == LAST_LEVEL;
+                let is_multi_keyspace = bounds.smallest().0 != bounds.largest().0;
                 let candidate = PinCandidate {
                     is_last_level,
                     is_multi_keyspace,

@@ -86,11 +86,12 @@ impl<D: Disk> TableFactory<D> {
         kind: JobKind,
     ) -> Result<TableWriter<D>, StorageError> {
         let FactoryContext { dir, ids, options, obsolete } = &self.context;
-        let (number, id) = (ids.next_file_number(), ids.next_table_id(shard));
+        let number = ids.next_file_number();
+        let id = ids.next_table_id(shard);
         let block_bytes = self.dense_block_bytes.filter(|_| level > 0).unwrap_or(options.block_bytes);
         let builder = TableBuilder::new(id, block_bytes, options.compression_of(level));
-        let (path, extras) =
-            (join(dir, &table_name(number)), (obsolete.clone(), YieldBudget::for_job(&self.shares, kind)));
+        let path = join(dir, &table_name(number));
+        let extras = (obsolete.clone(), YieldBudget::for_job(&self.shares, kind));
         TableWriter::create(self.disk.clone(), path, number, id, builder, extras).await
     }
 }

@@ -38,7 +38,8 @@ impl Current {
         if bytes.len() != ALIGN {
             return Err(corruption(path, 0, format!("{ALIGN} bytes"), format!("{} bytes", bytes.len())));
         }
-        let (expected, got) = (read_u32_le(part(CRC_OFFSET, 4)), crc32c::crc32c(part(0, CRC_OFFSET)));
+        let expected = read_u32_le(part(CRC_OFFSET, 4));
+        let got = crc32c::crc32c(part(0, CRC_OFFSET));
         if part(0, 4) != MAGIC || expected != got {
             return Err(corruption(path, 0, format!("magic RKCU and crc {expected:#010x}"), format!("{got:#010x}")));
         }

@@ -140,14 +140,19 @@ impl TableEntry {
 
     fn decode(r: &mut Reader) -> Result<TableEntry, WireError> {
         let file = TableRef { id: TableId(r.layout()?), number: r.u64()?, bytes: r.u64()? };
-        let (run, level, flags) = (r.u64()?, r.u8()?, r.u8()?);
+        let run = r.u64()?;
+        let level = r.u8()?;
+        let flags = r.u8()?;
         check_limits(&[("level", level.into(), LAST_LEVEL.into()), ("run", run, NUMBER_MAX)])?;
         check_limits(&[("file number", file.number, NUMBER_MAX), ("file bytes", file.bytes, TABLE_BYTES_MAX)])?;
-        let (smallest_bytes, largest_bytes, _) = (r.u16()?, r.u16()?, r.u16()?);
-        let (smallest, largest) = (KeyspaceId(r.u32()?), KeyspaceId(r.u32()?));
+        let smallest_bytes = r.u16()?;
+        let largest_bytes = r.u16()?;
+        let _ = r.u16()?;
+        let smallest = KeyspaceId(r.u32()?);
+        let largest = KeyspaceId(r.u32()?);
         let smallest = (smallest, Bytes::copy_from_slice(&r.take(usize::from(smallest_bytes))?));
-        let (mut last, largest_truncated) =
-            (r.take(usize::from(largest_bytes))?.to_vec(), flags & LARGEST_TRUNCATED != 0);
+        let mut last = r.take(usize::from(largest_bytes))?.to_vec();
+        let largest_truncated = flags & LARGEST_TRUNCATED != 0;
         if largest_truncated && last.len() == BOUND_BYTES_MAX {
             // Pad the bound so that it sorts after the keys with this prefix. Opening the table gives the exact bound.
             // If the table fails to open, range checks would otherwise miss those keys.
@@ -187,8 +192,12 @@ impl TreeRecord {
     }
 
     fn decode(r: &mut Reader) -> Result<TreeChange, WireError> {
-        let (shard, count) = (ShardId(r.u32()?), r.u32()? as usize);
-        let (index, term, log_time_ms, config_index) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?);
+        let shard = ShardId(r.u32()?);
+        let count = r.u32()? as usize;
+        let index = r.u64()?;
+        let term = r.u64()?;
+        let log_time_ms = r.u64()?;
+        let config_index = r.u64()?;
         let config_bytes = r.u32()? as usize;
         let flags = r.u32()?;
         // Copy the bytes, so that the record does not keep the whole edit's buffer alive.
@@ -213,7 +222,8 @@ pub(super) fn encode_edit<'r>(
     index: u32,
     records: impl Iterator<Item = (ShardId, Option<&'r TreeRecord>)>,
 ) -> DiskBuf {
-    let (mut body, mut count) = (Vec::new(), 0);
+    let mut body = Vec::new();
+    let mut count = 0;
     for (shard, record) in records {
         match record {
             Some(record) => record.encode(shard, 0, &mut body),
@@ -252,7 +262,9 @@ pub(super) struct EditHeader {
 impl EditHeader {
     pub(super) fn decode(payload: &[u8]) -> Result<EditHeader, WireError> {
         let mut r = Reader::new(Bytes::copy_from_slice(payload.get(..EDIT_HEADER_BYTES).unwrap_or_default()));
-        let (magic, version, _) = (r.u32()?, r.u16()?, r.u16()?);
+        let magic = r.u32()?;
+        let version = r.u16()?;
+        let _ = r.u16()?;
         Ok(EditHeader { magic, version, number: r.u64()?, sectors: r.u32()?, bytes: r.u32()?, records: r.u32()? })
     }
 }

@@ -11,7 +11,8 @@ fn record(index: u64, tables: usize) -> TreeRecord {
     let table = |n: usize| {
         let file = TableRef { id: TableId([n as u8; 16]), number: n as u64, bytes: 4096 * (n as u64 + 1) };
         let key = |n: usize| (KeyspaceId(n as u32), Bytes::from(n.to_string()));
-        let ((min_keyspace, smallest), (max_keyspace, largest)) = (key(n), key(2 * n + 1));
+        let (min_keyspace, smallest) = key(n);
+        let (max_keyspace, largest) = key(2 * n + 1);
         let bounds = Bounds::new((min_keyspace, &smallest), (max_keyspace, &largest));
         TableEntry { file, level: (n % 7) as u8, run: n as u64 * 3, bounds }
     };
@@ -126,7 +127,10 @@ fn malformed_edit_with_valid_checksums_does_not_panic() {
             let mut payload = vec![0; 400];
             payload[..4].copy_from_slice(b"RKME");
             payload[4] = 2;
-            (payload[8], payload[16], payload[20], payload[24]) = (1, 8, 80, 1);
+            payload[8] = 1;
+            payload[16] = 8;
+            payload[20] = 80;
+            payload[24] = 1;
             payload[at..at + 4].copy_from_slice(&word.to_le_bytes());
             let mut bytes = vec![0; PAGE_BYTES];
             crate::manifest::sector::pack(crc32c::crc32c(&[1; 16]), 1, 0, &payload, &mut bytes);
@@ -189,7 +193,8 @@ fn manifest_is_rewritten_and_stays_small() {
 #[test]
 fn cancelled_switch_blocks_further_edits() {
     use std::task::{Context, Waker};
-    let (mut stopped, mut continued) = (0, 0);
+    let mut stopped = 0;
+    let mut continued = 0;
     for polls in 1..60 {
         let (disk, _, _) = four_edits();
         disk.set_yields(1);

@@ -250,7 +250,8 @@ impl Arena {
             if word + record_words(0, 0) <= taken && self.at(offset).header.kind != 0 {
                 return Some(offset);
             }
-            (chunk, word) = (chunk + 1, 0);
+            chunk = chunk + 1;
+            word = 0;
         }
     }
 

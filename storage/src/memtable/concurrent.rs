@@ -95,7 +95,8 @@ impl MemtableMemory {
     pub fn new(bytes: usize) -> MemtableMemory {
         assert!(arena_words(bytes) < 1 << 32, "memtable of {bytes} bytes exceeds 32-bit offsets");
         let slots = (bytes / BYTES_PER_SLOT).next_power_of_two().max(SLOTS_MIN);
-        let (arena, slots) = (Pages::sparse(arena_words(bytes)), Pages::sparse(slots));
+        let arena = Pages::sparse(arena_words(bytes));
+        let slots = Pages::sparse(slots);
         MemtableMemory { arena, slots, is_prefaulted: false, is_sparse: true }
     }
 
@@ -187,7 +188,8 @@ impl ConcurrentMemtable {
     /// Prefaults the arena up to `bytes` past the write position, so that the writer does not wait for the kernel to
     /// zero pages. The writer may run concurrently.
     pub fn populate_ahead(&self, bytes: usize) {
-        let (from, all) = (self.populated.load(Ordering::Relaxed), self.arena.words().len());
+        let from = self.populated.load(Ordering::Relaxed);
+        let all = self.arena.words().len();
         let end = (self.used.load(Ordering::Relaxed) + bytes / size_of::<u64>()).min(all);
         if from == 0 {
             self.arena.use_huge_pages();
@@ -257,7 +259,9 @@ impl ConcurrentMemtable {
     /// Returns the keys of the records at `count` evenly spaced bytes, so a large record may appear several times. An
     /// element is `None` if its record is a tombstone or was replaced.
     pub fn sample_by_bytes(&self, count: usize) -> Vec<Option<TreeKey<'_>>> {
-        let (used, mut at, mut samples) = (self.used.load(Ordering::Acquire), 1, Vec::with_capacity(count));
+        let used = self.used.load(Ordering::Acquire);
+        let mut at = 1;
+        let mut samples = Vec::with_capacity(count);
         while at < used {
             let StoredRecord { version, key, record, words, .. } = self.at(at as u32);
             at += words;
@@ -354,8 +358,9 @@ impl ConcurrentMemtable {
         let offset = offset as usize;
         let header = &self.arena.words()[offset..offset + HEADER_WORDS];
         let [version, link, sizes_and_kind] = [0, 1, 2].map(|at: usize| header[at].load(Ordering::Relaxed));
-        let (value_bytes, key_bytes, kind) =
-            (sizes_and_kind as u32 as usize, (sizes_and_kind >> 32) as u16 as usize, sizes_and_kind >> 48 & 0xff);
+        let value_bytes = sizes_and_kind as u32 as usize;
+        let key_bytes = (sizes_and_kind >> 32) as u16 as usize;
+        let kind = sizes_and_kind >> 48 & 0xff;
         let rank = (sizes_and_kind >> 56) as u8;
         let (expiry_words, expiry_ms) = match kind {
             EXPIRING => (1, self.arena.words()[offset + HEADER_WORDS].load(Ordering::Relaxed)),
@@ -408,7 +413,8 @@ impl MemtableWriter {
             Some(_) if expiry_ms == NEVER_MS => (VALUE, 0),
             Some(_) => (EXPIRING, 1),
         };
-        let (key_bytes, value_bytes) = (key.1.len(), value.map_or(0, <[u8]>::len));
+        let key_bytes = key.1.len();
+        let value_bytes = value.map_or(0, <[u8]>::len);
         let (rank, jump_target) = before.map_or((0, 0), |prev| memtable.jump_after(prev));
         let words = record_words(expiry_words * EXPIRY_BYTES + key_bytes + value_bytes, rank);
         let header = &memtable.arena.words()[offset..offset + words];

@@ -60,7 +60,10 @@ impl Excerpt {
             .zip(&orders)
             .map(|(memtable, order)| memtable.ordered(order, range, limits.direction()).peekable())
             .collect();
-        let (mut excerpt, mut rows, mut row_bytes, mut dead_bytes) = (Excerpt::default(), 0, 0, 0);
+        let mut excerpt = Excerpt::default();
+        let mut rows = 0;
+        let mut row_bytes = 0;
+        let mut dead_bytes = 0;
         loop {
             // Among equal keys, the lowest number belongs to the newest memtable.
             let heads = cursors.iter_mut().enumerate();
@@ -75,8 +78,8 @@ impl Excerpt {
             }
             if excerpt.records.is_empty() {
                 let rows = limits.rows.min(RESERVED_ROWS_MAX);
-                (excerpt.records, excerpt.bytes) =
-                    (Vec::with_capacity(rows), Vec::with_capacity(rows * bytes.min(256)));
+                excerpt.records = Vec::with_capacity(rows);
+                excerpt.bytes = Vec::with_capacity(rows * bytes.min(256));
             }
             let value = match record.value {
                 None => CopiedValue::Dead,

@@ -158,7 +158,8 @@ mod tests {
 
     #[test]
     fn collisions_depend_on_the_seed() {
-        let (one, other) = (HashIndex::new(1), HashIndex::new(0xfeed_5eed_0dd5_eed1));
+        let one = HashIndex::new(1);
+        let other = HashIndex::new(0xfeed_5eed_0dd5_eed1);
         let colliding: Vec<u64> =
             (0..1 << 20).map(|n: u64| (n << 32) + 7 * n).filter(|&hash| one.tag(hash) >> 20 == 0).collect();
         assert!(colliding.len() > 100, "only {} keys share a home slot in a table of 4,096", colliding.len());
@@ -170,7 +171,8 @@ mod tests {
 
     #[test]
     fn finds_entries_despite_collisions_and_wraparound() {
-        let (mut index, mut model) = (HashIndex::default(), BTreeMap::<u32, Vec<u32>>::new());
+        let mut index = HashIndex::default();
+        let mut model = BTreeMap::<u32, Vec<u32>>::new();
         for offset in 1..=3000u32 {
             // A third of the entries repeat a few tags near the end of the range. The others are spread evenly.
             let tag = if offset % 3 == 0 { u32::MAX - offset % 7 } else { offset.wrapping_mul(0x9e37_79b9) };

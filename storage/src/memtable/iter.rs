@@ -122,7 +122,8 @@ impl Memtable {
 async fn order(memtable: &Memtable) -> Vec<u32> {
     let mut budget = YieldBudget::default();
     // The first pass finds the common prefix of each keyspace. The second pass builds the sort keys.
-    let (mut prefixes, mut at) = (SortPrefixes::default(), None);
+    let mut prefixes = SortPrefixes::default();
+    let mut at = None;
     while let Some(offset) = memtable.arena.next_offset(at) {
         prefixes.add(memtable.arena.at(offset).key());
         budget.consume(0).await;
@@ -144,7 +145,9 @@ async fn order(memtable: &Memtable) -> Vec<u32> {
         budget.yield_now().await;
     }
     // Alternate between two buffers. A new buffer per pass would cost one page fault per 256 records.
-    let (mut from, mut merged, mut run) = (sort_keys, Vec::new(), SORT_RUN_RECORDS);
+    let mut from = sort_keys;
+    let mut merged = Vec::new();
+    let mut run = SORT_RUN_RECORDS;
     while run < from.len() {
         merge_pairs(memtable, &from, run, &mut merged, &mut budget).await;
         std::mem::swap(&mut from, &mut merged);

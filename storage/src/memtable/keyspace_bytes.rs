@@ -43,7 +43,8 @@ impl KeyspaceBytes {
     /// Returns the bytes that remain at `now_ms`, and the time from which they fall further. The expiries are taken to
     /// be spread evenly between the earliest and the latest.
     pub fn live_at(&self, now_ms: u64) -> (u64, u64) {
-        let ([lasting, expiring], (first_ms, last_ms)) = (self.bytes, self.expiry_ms);
+        let [lasting, expiring] = self.bytes;
+        let (first_ms, last_ms) = self.expiry_ms;
         if expiring == 0 || now_ms >= last_ms {
             return (lasting, NEVER_MS);
         }

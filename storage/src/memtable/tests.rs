@@ -28,7 +28,8 @@ fn scan_range(memtable: &Memtable, key_range: KeyRange, direction: Direction) ->
     std::iter::from_fn(|| {
         block_on(iter.next()).then(|| {
             let entry = iter.current().expect("the iterator is at a record");
-            let (keyspace, key) = (entry.key.0, entry.key.1.to_vec());
+            let keyspace = entry.key.0;
+            let key = entry.key.1.to_vec();
             let RecordRef { version, value, expiry_ms } = entry.record;
             Record { keyspace, key, version, value: value.map(<[u8]>::to_vec), expiry_ms }
         })
@@ -125,7 +126,9 @@ proptest! {
     fn behaves_like_an_ordered_map(
         writes in prop::collection::vec((0u32..3, key(), prop::option::of(0usize..200)), 0..300), probe in key(),
     ) {
-        let (mut memtable, mut model, mut bytes) = (Memtable::new(7, 11, &Rc::default()), BTreeMap::new(), 0);
+        let mut memtable = Memtable::new(7, 11, &Rc::default());
+        let mut model = BTreeMap::new();
+        let mut bytes = 0;
         for (version, (keyspace, key, value)) in (1u64..).zip(writes) {
             let value = value.map(|len| Bytes::from(vec![version as u8; len]));
             // Every third value expires.

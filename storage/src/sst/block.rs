@@ -68,7 +68,8 @@ pub(super) const STORED_BYTES_MAX: usize = RAW_BYTES_MAX + TRAILER_BYTES;
 /// `bytes` starts at `offset` of table `id`. Every position is tried as the end of a trailer until the checksum
 /// matches. Returns `None` if no valid block ends within `bytes`.
 pub(super) fn find_block_len(bytes: &[u8], id: &TableId, offset: u64) -> Option<usize> {
-    let (mut crc, mut summed) = (id.seed(offset), 0);
+    let mut crc = id.seed(offset);
+    let mut summed = 0;
     let ends = |end: &usize| {
         let Ok((_, trailer)) = Trailer::read_from_suffix(&bytes[..*end]) else { return false };
         // Few positions pass these cheap checks. The count check rules out runs of zeros.
@@ -164,7 +165,8 @@ impl BlockBuilder {
     fn shared_prefix_with(&self, key: TreeKey<'_>) -> usize {
         let Some((keyspace, first)) = self.first_key() else { return KEYSPACE_BYTES + key.1.len() };
         if keyspace != key.0 {
-            let (a, b) = (keyspace.0.to_be_bytes(), key.0.0.to_be_bytes());
+            let a = keyspace.0.to_be_bytes();
+            let b = key.0.0.to_be_bytes();
             return a.iter().zip(&b).take(self.shared_prefix_bytes).take_while(|(a, b)| a == b).count();
         }
         let shared = &first[..self.shared_prefix_bytes.saturating_sub(KEYSPACE_BYTES)];
@@ -217,10 +219,12 @@ impl BlockBuilder {
         assert!(value.is_some() || !record.expires(), "a tombstone cannot have an expiry time");
         assert!(key.1.len() <= KEY_BYTES_MAX, "key exceeds KEY_BYTES_MAX");
         assert!(value.is_none_or(|value| value.len() <= VALUE_BYTES_MAX), "value exceeds VALUE_BYTES_MAX");
-        (self.shared_prefix_bytes, self.header_bytes) = (estimate.shared_prefix_bytes, estimate.header_bytes);
+        self.shared_prefix_bytes = estimate.shared_prefix_bytes;
+        self.header_bytes = estimate.header_bytes;
         let (min, max) = self.version_range.unwrap_or((version, version));
         self.version_range = Some((min.min(version), max.max(version)));
-        let (key_bytes, value_bytes) = (KEYSPACE_BYTES + key.1.len(), value.map(<[u8]>::len));
+        let key_bytes = KEYSPACE_BYTES + key.1.len();
+        let value_bytes = value.map(<[u8]>::len);
         self.last_offset = self.used;
         let copied = value.filter(|_| copies_value).unwrap_or_default();
         self.used += key_bytes + copied.len();
@@ -264,7 +268,8 @@ impl BlockBuilder {
         if self.bytes.len() > LARGE_BLOCK_BYTES {
             self.bytes = Vec::new();
         }
-        let (raw_bytes, count) = (out.len() - start, self.entries.len());
+        let raw_bytes = out.len() - start;
+        let count = self.entries.len();
         self.copy = (raw_bytes <= self.copy_bytes_max).then(|| Block {
             raw: Bytes::copy_from_slice(&out[start..]),
             base_version: base,
@@ -291,8 +296,10 @@ impl BlockBuilder {
         trailer.crc = U32::new(id.checksum(offset, &out[start..]));
         out.extend_from_slice(trailer.crc.as_bytes());
         self.entries.clear();
-        (self.used, self.last_offset) = (0, 0);
-        (self.version_range, self.header_bytes) = (None, 0);
+        self.used = 0;
+        self.last_offset = 0;
+        self.version_range = None;
+        self.header_bytes = 0;
         out.len() - start
     }
 
@@ -305,7 +312,8 @@ impl BlockBuilder {
         out.extend_from_slice(&self.bytes[..prefix_bytes]);
         out.resize(offsets + self.entries.len() * size_of::<u16>(), 0);
         out.extend(self.entries.iter().map(|entry| entry.tag));
-        let (start, mut from) = (out.len(), 0);
+        let start = out.len();
+        let mut from = 0;
         for (number, entry) in self.entries.iter().enumerate() {
             let offset = u16::try_from(out.len() - start).expect("entry offsets fit in 16 bits");
             let at = offsets + number * size_of::<u16>();
@@ -368,7 +376,8 @@ impl Block {
         let Some(raw) = raw else {
             return Err(corrupt(&format!("{raw_bytes} bytes after decoding ({compression:?})"), "invalid data".into()));
         };
-        let (count, prefix_bytes) = (usize::from(trailer.count.get()), usize::from(trailer.prefix_bytes.get()));
+        let count = usize::from(trailer.count.get());
+        let prefix_bytes = usize::from(trailer.prefix_bytes.get());
         let block = Block { raw, base_version: trailer.base_version.get(), prefix_bytes, count };
         match block.view().map(|view| view.first_gap()) {
             Some(None) => Ok(block),

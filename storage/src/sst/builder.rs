@@ -194,7 +194,8 @@ impl TableBuilder {
         }
         let properties = self.append_section(|builder, out| builder.properties.encode(out));
         let end = (self.offset() + FOOTER_BYTES as u64).next_multiple_of(ALIGN as u64);
-        let (id, file_bytes) = (self.id, end);
+        let id = self.id;
+        let file_bytes = end;
         // Use the older format version unless an entry expires, so that builds without TTL support can read the table.
         let version = if self.properties.expiring.is_some() { TABLE_VERSION } else { TABLE_VERSION_NO_TTL };
         let footer = Footer {

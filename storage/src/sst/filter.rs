@@ -50,7 +50,8 @@ impl Partition {
         let mixed = fold(hash.wrapping_add(self.seed.get())).wrapping_mul(0xff51_afd7_ed55_8ccd);
         let mixed = fold(fold(mixed).wrapping_mul(0xc4ce_b9fe_1a85_ec53));
         let first = ((u128::from(mixed) * u128::from(self.segments_bytes.get())) >> 64) as u64;
-        let (segment, mask) = (u64::from(self.segment_bytes.get()), u64::from(self.segment_mask.get()));
+        let segment = u64::from(self.segment_bytes.get());
+        let mask = u64::from(self.segment_mask.get());
         [first, (first + segment) ^ (mixed >> 18 & mask), (first + 2 * segment) ^ (mixed & mask)]
     }
 }

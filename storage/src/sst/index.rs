@@ -141,7 +141,8 @@ impl IndexBuilder {
     /// Appends the index section to `out`. Separators omit their first `skip` bytes, which all keys of the table share.
     pub fn finish(self, skip: u16, out: &mut Vec<u8>) {
         let skip = usize::from(skip);
-        let (mut entries, mut keys) = (self.entries, Vec::with_capacity(self.keys.len()));
+        let mut entries = self.entries;
+        let mut keys = Vec::with_capacity(self.keys.len());
         let mut prefixes = Vec::with_capacity(entries.len());
         for entry in &mut entries {
             let start = entry.key_start.get() as usize;
@@ -232,7 +233,8 @@ impl<'m> Index<'m> {
     /// The index must not be empty. Separators must be in bounds, strictly ascending, and consistent with their
     /// prefixes. Blocks must be nonempty, in file order without overlap, and end at or before `blocks_end`.
     pub fn verify(&self, blocks_end: u64) -> bool {
-        let (mut end, mut before) = (0, None);
+        let mut end = 0;
+        let mut before = None;
         for (number, (entry, first)) in self.entries.iter().zip(self.prefixes).enumerate() {
             let (Some(handle), Some(key)) = (self.handle(number), self.key_of(entry)) else { return false };
             let in_order = before.is_none_or(|before| before < key);
@@ -243,7 +245,8 @@ impl<'m> Index<'m> {
             {
                 return false;
             }
-            (end, before) = (handle.end(), Some(key));
+            end = handle.end();
+            before = Some(key);
         }
         !self.entries.is_empty()
     }
@@ -357,7 +360,8 @@ impl<'m> Seek<'m> {
         let count = self.prefixes.len();
         let (from, to) =
             self.interpolation.map_or((0, count), |interpolation| interpolation.search_range(self.at, count));
-        (self.at, self.len) = (from, to.min(count).saturating_sub(from));
+        self.at = from;
+        self.len = to.min(count).saturating_sub(from);
         prefetch(self.prefixes.get(from));
         prefetch(self.prefixes.get(from + LINEAR_SEARCH_MAX - 1));
     }
@@ -418,7 +422,8 @@ fn count_at_most(prefixes: &[U64; LINEAR_SEARCH_MAX], target: u64) -> usize {
 /// Returns the position of the last of the sorted `prefixes` that is not greater than `target`, or 0 if there is none.
 #[inline]
 fn last_at_most(prefixes: &[U64], target: u64) -> usize {
-    let (mut at, mut left) = (0, prefixes.len());
+    let mut at = 0;
+    let mut left = prefixes.len();
     // Branchless binary search: the comparison is unpredictable, and the CPU can overlap searches for several keys.
     while left > 1 {
         let half = left / 2;

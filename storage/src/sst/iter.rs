@@ -126,7 +126,8 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         let table = with_index(table).await?;
         let cache = cache.map(|cache| (cache, CACHED_BLOCKS_MAX));
         let mut iter = TableIter { direction, cache, ..TableIter::from_block(table, 0) };
-        let (start, end) = (Some(range.start.as_slice()), range.end.as_deref());
+        let start = Some(range.start.as_slice());
+        let end = range.end.as_deref();
         // Iteration starts at `bound`. The `opposite` bound limits readahead to the blocks that the range needs.
         let ((bound, opposite), back) = match direction {
             Direction::Forward => ((start, end), Direction::Reverse),
@@ -202,7 +203,9 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         let Some(value) = self.entry.value.as_mut().filter(|value| value.len() > LARGE_BLOCK_BYTES) else {
             return false;
         };
-        (*block, *value, self.is_released) = (block.truncated(value.start), 0..0, true);
+        *block = block.truncated(value.start);
+        *value = 0..0;
+        self.is_released = true;
         true
     }
 
@@ -213,7 +216,8 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
 
     /// Reads a released value again.
     pub(crate) async fn restore_value(&mut self) -> Result<(), StorageError> {
-        (self.next_block, self.buffer) = (Some(self.block_number), (0, Bytes::new()));
+        self.next_block = Some(self.block_number);
+        self.buffer = (0, Bytes::new());
         self.load_block().await.map(drop)
     }
 
@@ -258,9 +262,11 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
     /// Moves to the first record, in iteration order, of the next block. Returns `false` at the end.
     async fn load_block(&mut self) -> Result<bool, StorageError> {
         // Free the old block first, because both may be large.
-        (self.block, self.is_released) = (None, false);
+        self.block = None;
+        self.is_released = false;
         if let Some((handle, block)) = self.next_block().await? {
-            (self.block_number, self.block) = (handle.number, Some(block));
+            self.block_number = handle.number;
+            self.block = Some(block);
         }
         self.position = match (&self.block, self.direction) {
             (Some(block), Direction::Reverse) => block.count() - 1,
@@ -309,7 +315,8 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
             Ok(block) => block,
             Err(_) => {
                 // Retry with this block alone, because the unreadable sector may belong to a neighbor.
-                (self.buffer, self.readahead) = ((0, Bytes::new()), None);
+                self.buffer = (0, Bytes::new());
+                self.readahead = None;
                 let retry = self.read(handle, 0).await;
                 retry.inspect_err(|error| self.table.record_corruption(error))?
             }
@@ -387,7 +394,9 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
     ///
     /// Returns the byte range and the number of its last block. The range always includes `first`.
     fn chunk_from(&self, first: BlockHandle, max_bytes: u64) -> (Range<u64>, usize) {
-        let (mut range, mut number, mut last) = (first.offset..first.end(), first.number, first.number);
+        let mut range = first.offset..first.end();
+        let mut number = first.number;
+        let mut last = first.number;
         while let Some(handle) = self.block_after(number).and_then(|next| self.handle(next)) {
             number = handle.number;
             let both = range.start.min(handle.offset)..range.end.max(handle.end());
@@ -396,7 +405,8 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
             }
             // Do not end the range with a cached block. Such a block is read only if an uncached one follows it.
             if self.cache.is_none() || !self.table.cache_ref().1.is_cached(number) {
-                (range, last) = (both, number);
+                range = both;
+                last = number;
             }
         }
         (range, last)

@@ -593,9 +593,11 @@ impl TableState {
     ///
     /// Returns `None` if the index is not in memory.
     pub(crate) fn separators(&self, max: usize) -> Option<Vec<Vec<u8>>> {
-        let (index, smallest) = (self.index()?, self.properties.smallest().1);
+        let index = self.index()?;
+        let smallest = self.properties.smallest().1;
         let shared = smallest.get(..usize::from(self.footer.shared_prefix_bytes))?;
-        let (blocks, parts) = (index.blocks(), index.blocks().min(max + 1));
+        let blocks = index.blocks();
+        let parts = index.blocks().min(max + 1);
         let whole = |(keyspace, rest): TreeKey<'_>| {
             let mut encoded = Vec::new();
             encode_key((keyspace, &[shared, rest].concat()), &mut encoded);

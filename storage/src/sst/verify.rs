@@ -22,8 +22,9 @@ use std::sync::Arc;
 /// [`StorageError::Corruption`] if a check fails or the table is degraded, and [`StorageError::Disk`] if a read fails.
 pub async fn verify_table<D: Disk>(table: &Arc<Table<D>>) -> Result<(), StorageError> {
     let table = &table.with_pinning(Pinning::All).await?.reject_degraded()?;
-    let (mut iter, mut counted, mut yielder) =
-        (TableIter::new(table.clone()), Properties::default(), YieldBudget::default());
+    let mut iter = TableIter::new(table.clone());
+    let mut counted = Properties::default();
+    let mut yielder = YieldBudget::default();
     let mut encoded = Vec::new();
     while let Some((handle, block)) = iter.next_block().await? {
         let corrupt = |expected: &str| corruption(table.path(), handle.offset, expected, "inconsistent data");

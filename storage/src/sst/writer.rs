@@ -126,7 +126,9 @@ impl<D: Disk> TableWriter<D> {
         let mut buf = if (1..=bytes).contains(&buf.len()) { buf } else { DiskBuf::for_writing(bytes) };
         let taken = self.builder.take(&mut buf);
         assert_eq!(taken, buf.len(), "pending output must fill the write buffer");
-        let (disk, file, at) = (self.disk.clone(), self.file.clone(), self.written_bytes);
+        let disk = self.disk.clone();
+        let file = self.file.clone();
+        let at = self.written_bytes;
         self.pending_write = EagerFuture::start(async move { disk.write_at(&file, at, buf).await }).await;
         self.written_bytes += taken as u64;
         Ok(())
@@ -157,7 +159,8 @@ impl<D: Disk> TableWriter<D> {
         }
         self.wait_for_write().await?;
         assert_eq!(self.written_bytes, footer.file_bytes, "bytes written must match the length in the footer");
-        let (disk, file) = (self.disk, self.file);
+        let disk = self.disk;
+        let file = self.file;
         let syncing = EagerFuture::start(async move { disk.sync(&file).await }).await;
         let table_ref = TableRef { id: self.id, number: self.number, bytes: footer.file_bytes };
         Ok(SyncingTable { table_ref, syncing, temp_file: self.temp_file })

@@ -157,7 +157,8 @@ impl<D: Disk> Tree<D> {
         options: CompactionOptions,
         write: Rc<impl CompactionWriter<D>>,
     ) -> impl Future<Output = Result<bool, StorageError>> + 'static {
-        let (tree, lock) = (self.clone(), self.state.compaction_lock.lock());
+        let tree = self.clone();
+        let lock = self.state.compaction_lock.lock();
         async move {
             let _guard = lock.await;
             let version = tree.state.version();

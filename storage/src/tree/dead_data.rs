@@ -59,7 +59,8 @@ impl<D: Disk> Tree<D> {
     pub fn has_values_expiring_by(&self, later_ms: u64) -> bool {
         let now_ms = self.state.log_time_ms();
         self.state.version().tables().any(|table| {
-            let (expiring, bytes) = (table.properties().expiring.as_ref(), table.table_ref().bytes);
+            let expiring = table.properties().expiring.as_ref();
+            let bytes = table.table_ref().bytes;
             expiring.is_some_and(|all| all.expired_bytes(bytes, later_ms) > all.expired_bytes(bytes, now_ms))
         })
     }

@@ -136,7 +136,8 @@ impl<D: Disk> Tree<D> {
 
 /// Whether all keyspaces within the table's bounds are dropped.
 fn is_fully_dropped<D: Disk>(live: &LiveTable<D>, dropped: &KeyspaceSet) -> bool {
-    let (least, greatest) = (live.entry.bounds.smallest().0, live.entry.bounds.largest().0);
+    let least = live.entry.bounds.smallest().0;
+    let greatest = live.entry.bounds.largest().0;
     dropped.first_run(least, greatest) == Some((least, greatest))
 }
 
@@ -150,7 +151,8 @@ fn may_hold_dropped<D: Disk>(live: &LiveTable<D>, dropped: &KeyspaceSet) -> bool
 /// Each seek finds the next keyspace that the table really has. That skips most dropped keyspaces, which it never held.
 async fn holds_dropped<D: Disk>(live: &LiveTable<D>, dropped: &KeyspaceSet) -> Result<bool, StorageError> {
     let run = Arc::new(Run::new(vec![live.clone()]));
-    let (mut from, last) = (live.entry.bounds.smallest().0, live.entry.bounds.largest().0);
+    let mut from = live.entry.bounds.smallest().0;
+    let last = live.entry.bounds.largest().0;
     while let Some((next, _)) = dropped.first_run(from, last) {
         let range = KeyRange { end: None, ..KeyRange::prefix(next, b"") };
         let mut iter: RunIter<D> = RunIter::new(run.clone(), Arc::new(range), Direction::Forward);

@@ -38,7 +38,8 @@ impl<D: Disk> Tree<D> {
         extra_records: Vec<(KeyspaceId, Bytes, Bytes)>,
     ) -> impl Future<Output = Result<(), StorageError>> + 'static {
         let newest = self.state.freeze();
-        let (tree, lock) = (self.clone(), self.state.flush_lock.lock());
+        let tree = self.clone();
+        let lock = self.state.flush_lock.lock();
         async move {
             let guard = lock.await;
             let running = tree.engine.shares.begin(JobKind::Flush);

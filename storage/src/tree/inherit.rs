@@ -47,7 +47,9 @@ impl<D: Disk> Tree<D> {
     }
 
     async fn link_and_install(&self, parent: &Version<D>) -> Result<(), StorageError> {
-        let (engine, mut record, mut links) = (&self.engine, parent.to_record(), Vec::new());
+        let engine = &self.engine;
+        let mut record = parent.to_record();
+        let mut links = Vec::new();
         for (entry, live) in record.tables.iter_mut().zip(parent.live_tables()) {
             let from = engine.table_path(entry.file.number);
             entry.file.number = engine.ids.next_file_number();

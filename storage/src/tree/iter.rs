@@ -297,7 +297,8 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
         let prefix = self.prefix_at(0);
         if let (Some(prefix), [first, second, ..]) = (prefix, &mut self.queue[..]) {
             first.prefix = prefix;
-            let (first, second) = (*first, *second);
+            let first = *first;
+            let second = *second;
             if self.compare(first, second) == Ordering::Less {
                 return self.update_valid();
             }
@@ -507,7 +508,8 @@ impl<D: Disk> TreeIter<D> {
     async fn next_live(&mut self) -> Result<Option<(KeyspaceId, Bytes, Value)>, StorageError> {
         while self.merge.next().await? {
             let Some(entry) = self.merge.current() else { break };
-            let (keyspace, bytes) = (entry.key.0, entry.key.1.len());
+            let keyspace = entry.key.0;
+            let bytes = entry.key.1.len();
             let visible = self.key_filter.as_ref().is_none_or(|key_filter| key_filter(entry.key));
             let Record { version, value, expiry_ms } = entry.record.as_of(self.log_time_ms);
             let value = value.filter(|_| visible);

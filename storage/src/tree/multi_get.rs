@@ -53,7 +53,8 @@ impl<D: Disk> Tree<D> {
         mut keys: impl Iterator<Item = LookupKey<'k>>,
         mut on_result: impl FnMut(Lookup<'_>),
     ) {
-        let (active, log_time_ms) = (self.state.active.borrow(), self.state.log_time_ms());
+        let active = self.state.active.borrow();
+        let log_time_ms = self.state.log_time_ms();
         // The three groups rotate through the three stages.
         let mut groups = [Group::default(); 3];
         for round in 0.. {

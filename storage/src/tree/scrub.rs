@@ -24,7 +24,8 @@ impl<D: Disk> Tree<D> {
     /// # Errors
     /// The error of a table that is still corrupt or unreadable.
     pub fn recheck(&self) -> impl Future<Output = Result<(), StorageError>> + 'static {
-        let (version, engine) = (self.state.version(), self.engine.clone());
+        let version = self.state.version();
+        let engine = self.engine.clone();
         async move {
             let mut result = Ok(());
             for live in version.live_tables().filter(|live| !live.is_readable()) {

@@ -130,7 +130,9 @@ impl<D: Disk> ReceivedTables<D> {
             let table = table_name(table_ref.number);
             if orphans.remove(table.as_str()) {
                 orphans.remove(name);
-                let (temp_file, marker, received) = (temp_file(&table), Some(temp_file(name)), table_ref.bytes);
+                let marker = Some(temp_file(name));
+                let temp_file = temp_file(&table);
+                let received = table_ref.bytes;
                 let incoming = IncomingTable { file: None, table_ref, received, tail: Vec::new(), temp_file, marker };
                 self.0.borrow_mut().entry(shard).or_default().insert(table_ref.id.0, incoming);
             }
@@ -269,7 +271,8 @@ impl<D: Disk> SnapshotReceiver<D> {
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), StorageError> {
-        let (id, have) = (incoming.table_ref.id.0, incoming.received);
+        let id = incoming.table_ref.id.0;
+        let have = incoming.received;
         let end = offset.checked_add(bytes.len() as u64).filter(|end| *end <= total);
         let Some(end) = end.filter(|_| total == incoming.table_ref.bytes) else {
             return Err(transfer_error(
@@ -307,7 +310,8 @@ impl<D: Disk> SnapshotReceiver<D> {
     /// Fails if a table is incomplete, is corrupt or has a version above `at.index`, or on a disk error. The tree is
     /// then unchanged.
     pub async fn install(self, at: FlushPoint, tables: &[[u8; 16]]) -> Result<(), StorageError> {
-        let (tree, engine) = (&self.tree, &self.tree.engine);
+        let tree = &self.tree;
+        let engine = &self.tree.engine;
         let _guard = tree.state.flush_lock.lock().await;
         let installed = self.install_locked(at, tables).await;
         drop(self.incoming.take());
@@ -316,8 +320,10 @@ impl<D: Disk> SnapshotReceiver<D> {
     }
 
     async fn install_locked(&self, at: FlushPoint, ids: &[[u8; 16]]) -> Result<(), StorageError> {
-        let (tree, engine) = (&self.tree, &self.tree.engine);
-        let (mut tables, mut kept) = (Vec::new(), BTreeSet::new());
+        let tree = &self.tree;
+        let engine = &self.tree.engine;
+        let mut tables = Vec::new();
+        let mut kept = BTreeSet::new();
         for id in ids {
             let was_received = self.incoming.borrow().contains_key(id);
             if let Some(local) = self.local_table(*id).filter(|_| !was_received) {
@@ -364,7 +370,8 @@ impl<D: Disk> SnapshotReceiver<D> {
     async fn take_verified(&self, id: [u8; 16]) -> Result<IncomingTable<D>, StorageError> {
         let taken = self.incoming.borrow_mut().remove(&id);
         let Some(mut incoming) = taken else { return Err(transfer_error(id, "the table", "nothing")) };
-        let (table_ref, received) = (incoming.table_ref, incoming.received);
+        let table_ref = incoming.table_ref;
+        let received = incoming.received;
         if received != table_ref.bytes {
             return Err(transfer_error(id, format!("{} bytes", table_ref.bytes), format!("{received} bytes")));
         }

@@ -164,8 +164,9 @@ pub(crate) async fn write_and_cache_tables<D: Disk>(
     let mut cached = OutputCache::default();
     let kind = if output.is_flush { JobKind::Flush } else { JobKind::Compaction };
     let yielder = YieldBudget::for_job(&factory.shares, kind);
-    let (mut writer, mut syncs, mut splitter) =
-        (None, SyncQueue::new(&factory.disk), OutputSplitter::new(output, yielder));
+    let mut writer = None;
+    let mut syncs = SyncQueue::new(&factory.disk);
+    let mut splitter = OutputSplitter::new(output, yielder);
     let mut any = records.next().await?;
     while let Some(current) = records.current().filter(|_| any) {
         match splitter.put(current, &mut writer) {

@@ -165,7 +165,8 @@ impl<D: Disk> Version<D> {
         let entry_bytes = self.avg_entry_bytes();
         self.live_tables()
             .map(|live| {
-                let (entry, properties) = (&live.entry, live.table.as_ref().map(|table| table.properties()));
+                let entry = &live.entry;
+                let properties = live.table.as_ref().map(|table| table.properties());
                 let dead_data = live.table.as_ref().ok().map(|table| table.dead_data());
                 TableMeta {
                     number: entry.file.number,

@@ -69,7 +69,8 @@ impl<D: Disk> TreeView<D> {
 
     /// Returns the file number and the bytes of each table of the view that has left the tree.
     pub fn kept_tables(&self) -> Vec<(u64, u64)> {
-        let (own, current) = (self.fixed.state.version(), self.source().map(|source| source.version()));
+        let own = self.fixed.state.version();
+        let current = self.source().map(|source| source.version());
         let live: BTreeSet<u64> =
             current.iter().flat_map(|it| it.live_tables()).map(|it| it.entry.file.number).collect();
         let files = own.live_tables().map(|table| (table.entry.file.number, table.entry.file.bytes));

@@ -102,11 +102,13 @@ mod tests {
 
     #[test]
     fn mutex_is_fifo_and_a_dropped_waiter_does_not_block() {
-        let (mutex, order) = (AsyncMutex::default(), RefCell::new(Vec::new()));
+        let mutex = AsyncMutex::default();
+        let order = RefCell::new(Vec::new());
         let abandoned = mutex.lock();
         let mut tasks = Tasks::new();
         for name in 0..4 {
-            let (lock, order) = (mutex.lock(), &order);
+            let lock = mutex.lock();
+            let order = &order;
             tasks.spawn(async move {
                 let _guard = lock.await;
                 order.borrow_mut().push(name);

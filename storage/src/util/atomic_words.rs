@@ -25,7 +25,8 @@ impl AtomicWords {
     /// Takes ownership of `pages`, keeping their contents.
     pub fn new(mut pages: Pages) -> AtomicWords {
         let words = pages.words_mut();
-        let (start, count) = (NonNull::from(&mut *words).cast(), words.len());
+        let start = NonNull::from(&mut *words).cast();
+        let count = words.len();
         AtomicWords { pages, start, count }
     }
 

@@ -74,7 +74,8 @@ impl Pages {
     /// Prefaults the range `words` without changing its contents. Does nothing for a heap allocation.
     pub fn populate(&self, words: Range<usize>) {
         if let Pages::Mapped(map) = self {
-            let (from, count) = (words.start * size_of::<u64>(), words.len() * size_of::<u64>());
+            let from = words.start * size_of::<u64>();
+            let count = words.len() * size_of::<u64>();
             // Ignore failure: the kernel then allocates the memory on the first write.
             drop(map.advise_range(Advice::PopulateWrite, from, count));
         }

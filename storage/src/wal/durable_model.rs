@@ -215,7 +215,8 @@ mod tests {
     fn entry(index: u64, term: u64) -> Record {
         let body = Bytes::from(vec![index as u8; 9_000]);
         let body_crc = ringkv_wire::checksum(&body);
-        let (generation, kind) = (Generation(1), EntryKind::Empty);
+        let generation = Generation(1);
+        let kind = EntryKind::Empty;
         Record::Entry(Entry { shard: SHARD, generation, term, index, log_time_ms: 1, kind, body, body_crc })
     }
 
@@ -224,7 +225,8 @@ mod tests {
     }
 
     fn observed_disk() -> (FaultDisk, Rc<RefCell<DurableModel>>) {
-        let (disk, model) = (FaultDisk::new(5), Rc::new(RefCell::new(DurableModel::new([7; 16]))));
+        let disk = FaultDisk::new(5);
+        let model = Rc::new(RefCell::new(DurableModel::new([7; 16])));
         let observer = model.clone();
         disk.set_sync_observer(Rc::new(move |path, offset, bytes| {
             let name = path.rsplit('/').next().unwrap_or_default();

@@ -87,7 +87,8 @@ impl ShardLog {
         if index < self.state.compacted_index {
             return;
         }
-        (self.state.compacted_index, self.state.compacted_term) = (index, term);
+        self.state.compacted_index = index;
+        self.state.compacted_term = term;
         self.spans.remove_up_to(index);
         while self.terms.get(1).is_some_and(|(first, _)| *first <= index.saturating_add(1)) {
             self.terms.pop_front();
@@ -102,8 +103,10 @@ impl ShardLog {
     fn replace_state(&mut self, state: ShardState, kept_index: u64) {
         self.truncate_from(kept_index.saturating_add(1));
         let old = std::mem::replace(&mut self.state, state);
-        let (index, term) = (self.state.compacted_index, self.state.compacted_term);
-        (self.state.compacted_index, self.state.compacted_term) = (old.compacted_index, old.compacted_term);
+        let index = self.state.compacted_index;
+        let term = self.state.compacted_term;
+        self.state.compacted_index = old.compacted_index;
+        self.state.compacted_term = old.compacted_term;
         self.compact_to(index, term);
         self.state.flushed_index = self.state.flushed_index.max(old.flushed_index);
     }

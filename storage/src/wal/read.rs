@@ -47,7 +47,8 @@ pub(crate) async fn read_entries<D: Disk>(
     };
     let seed = wal.shared.state.borrow().stream.seed;
     let mut reader = Reader { seed, wal, window: None };
-    let (mut out, mut bytes) = (Vec::new(), 0);
+    let mut out = Vec::new();
+    let mut bytes = 0;
     for span in spans {
         let Some(entries) = reader.read_span(shard, span).await? else { break };
         for entry in entries.into_iter().filter(|entry| entry.index >= from) {
@@ -75,7 +76,8 @@ impl<D: Disk> Reader<D> {
         let mut position = span.start;
         loop {
             let Some(batch) = self.read_batch(position).await? else { return Ok(None) };
-            let (next, number) = (position.offset + batch.bytes, batch.number);
+            let next = position.offset + batch.bytes;
+            let number = batch.number;
             let parts =
                 decode_parts(batch.records, batch.count).map_err(|e| self.corruption(position, e.to_string()))?;
             for part in parts {

@@ -56,7 +56,8 @@ impl<F> SegmentPool<F> {
 fn first_retained<D: Disk>(state: &State<D>, retention_bytes: u64) -> u64 {
     // On a full disk, retain nothing for lagging followers.
     let retention_bytes = if state.prepare_error.is_some() { 0 } else { retention_bytes };
-    let (mut retained, mut bytes) = (state.current_sequence(), 0);
+    let mut retained = state.current_sequence();
+    let mut bytes = 0;
     for (sequence, segment) in state.segments.iter().rev().skip(1) {
         bytes += segment.handle.bytes;
         if bytes > retention_bytes {
@@ -317,7 +318,8 @@ fn next_segment_bytes<D: Disk>(state: &State<D>, pool: &SegmentPool<D::File>) ->
 /// is ready when the current segment is half full. Growth is gradual because appends would stall while the disk writes
 /// a whole segment of zeros.
 fn preallocation_target<D: Disk>(state: &State<D>, pool: &SegmentPool<D::File>) -> u64 {
-    let ((free_bytes, total_bytes), bytes) = (state.segment_space(), state.options.segment_bytes);
+    let (free_bytes, total_bytes) = state.segment_space();
+    let bytes = state.options.segment_bytes;
     let usual_target_bytes = match state.prepared.len() {
         0 => bytes,
         1 if needs_only_reserve(state) => 0,
@@ -359,13 +361,16 @@ fn add_prepared<D: Disk>(wal: &Wal<D>, handle: SegmentFile<D::File>) {
     state.prepare_error = None;
     state.prepared.push_back(Rc::new(handle));
     let mut pool = wal.shared.retired.borrow_mut();
-    (pool.skip_calls, pool.backoff_calls, pool.has_large_failed) = (0, BACKOFF_CALLS.0, false);
+    pool.skip_calls = 0;
+    pool.backoff_calls = BACKOFF_CALLS.0;
+    pool.has_large_failed = false;
 }
 
 /// Turns one retired segment into a prepared one, or removes it. Returns `false` if no retired segment is free of
 /// readers.
 async fn recycle<D: Disk>(wal: &Wal<D>, can_reuse: bool) -> Result<bool, StorageError> {
-    let (disk, dir) = (&wal.shared.disk, &wal.shared.dir);
+    let disk = &wal.shared.disk;
+    let dir = &wal.shared.dir;
     let (old, sequence, bytes) = {
         let mut pool = wal.shared.retired.borrow_mut();
         let Some(at) = pool.retired.iter().position(|handle| Rc::strong_count(handle) == 1) else {

@@ -207,7 +207,8 @@ impl DiskRecord {
         match self {
             DiskRecord::Entry(entry) => entry.encode(out),
             DiskRecord::HardState { shard, generation, hard } => {
-                let (shard, generation) = (U32::new(shard.0), U32::new(generation.0));
+                let shard = U32::new(shard.0);
+                let generation = U32::new(generation.0);
                 out.put_layout(&HardStateLayout { shard, generation, hard: encode_hard_state(hard) });
             }
             DiskRecord::Shard { state, kept_index } => encode_state(state, *kept_index, out),
@@ -334,7 +335,8 @@ pub(crate) fn decode_parts(records: Bytes, count: u32) -> Result<Vec<RecordPart>
     for _ in 0..count {
         let header: RecordHeader = r.layout()?;
         let bytes = r.take(header.bytes.get() as usize)?;
-        let (first, last) = (header.flags & FIRST_FRAGMENT != 0, header.flags & LAST_FRAGMENT != 0);
+        let first = header.flags & FIRST_FRAGMENT != 0;
+        let last = header.flags & LAST_FRAGMENT != 0;
         out.push(match header.kind {
             KIND_ENTRY => RecordPart::Fragment { first, last, bytes },
             kind if first && last => RecordPart::Complete(DiskRecord::decode(kind, bytes)?),

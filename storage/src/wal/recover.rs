@@ -77,7 +77,8 @@ fn choose_recovery_point<F>(scanner: &Scanner, scanned: &[ScannedSegment<F>], se
 /// Splits the entries at the recovery point. Returns each shard's last index that stays in place, and the entries to
 /// rewrite.
 fn split_entries(scanner: &Scanner, point: RecoveryPoint) -> (BTreeMap<ShardId, u64>, Vec<Entry>) {
-    let (mut kept, mut to_rewrite) = (BTreeMap::new(), Vec::new());
+    let mut kept = BTreeMap::new();
+    let mut to_rewrite = Vec::new();
     for (shard, log) in &scanner.metadata.shards {
         let entries = scanner.entries.get(shard).map_or(&[][..], |entries| entries);
         let kept_count = entries.partition_point(|(_, end_batch)| *end_batch <= point.batch);
@@ -164,11 +165,14 @@ impl RecoverySegment<'_> {
         let removed = self.removed_shards.iter().map(|shard| DiskRecord::ShardRemoved(*shard));
         let front = usize::from(self.recovery_point.is_some());
         header.splice(front..front, removed);
-        let (first_batch, mut positions) = (stream.next_number, Vec::new());
+        let first_batch = stream.next_number;
+        let mut positions = Vec::new();
         let closing = HeaderEnd { first_batch, oldest_segment: self.oldest };
         let on_placed = |_: &Entry, start_batch, end_batch| positions.push((start_batch, end_batch));
         let batches = segment::pack_header(header, self.to_rewrite, closing, self.batch_bytes, on_placed);
-        let (mut bufs, mut offset, mut offsets) = (Vec::new(), 0, Vec::new());
+        let mut bufs = Vec::new();
+        let mut offset = 0;
+        let mut offsets = Vec::new();
         let synced = self.recovery_point.unwrap_or_default().batch;
         for (at, builder) in batches.into_iter().enumerate() {
             let flags = if at == 0 { FLAG_HEADER | FLAG_FIRST } else { FLAG_HEADER };

@@ -78,7 +78,8 @@ impl PendingRewrites {
         let mut pins: Vec<_> = self.pins(metadata).collect();
         pins.sort_unstable();
         let mut pending = std::mem::take(&mut self.0);
-        let (mut entries, mut remaining) = (Vec::new(), segment_bytes / HEADER_SHARE_DIVISOR);
+        let mut entries = Vec::new();
+        let mut remaining = segment_bytes / HEADER_SHARE_DIVISOR;
         for (shard, suffix) in pins.into_iter().filter_map(|(_, shard, _)| pending.remove_entry(&shard)) {
             if suffix.bytes > remaining {
                 self.0.insert(shard, suffix);

@@ -116,7 +116,8 @@ pub(crate) fn pack_header(
 /// Appends an entry to `batches`, adding batches as needed. Returns the position of the batch in which the entry
 /// starts.
 fn pack_entry(entry: &Entry, batch_bytes: usize, batches: &mut Vec<BatchBuilder>) -> usize {
-    let (mut written, mut start_batch) = (0, None);
+    let mut written = 0;
+    let mut start_batch = None;
     loop {
         let last = batches.len() - 1;
         match batches[last].put_entry(entry, written, batch_bytes) {

@@ -26,7 +26,8 @@ fn wal_survives_many_segments_restarts_and_truncations() {
     // Truncate the log of shard 2 at index 150.
     block_on(wal.append(vec![entry_record(2, 150, 9, 10), entry_record(2, 151, 9, 10)])).unwrap();
     assert!(wal.stats().segments > 5, "{:?}", wal.stats());
-    let (mut disk, mut wal) = (disk, wal);
+    let mut disk = disk;
+    let mut wal = wal;
     for _ in 0..3 {
         drop(wal);
         disk = disk.crash_power();

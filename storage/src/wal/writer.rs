@@ -216,7 +216,8 @@ impl<D: Disk> State<D> {
     pub(crate) fn drive(&mut self, waiters: &Arc<Waiters>) {
         let waker = Waker::from(waiters.clone());
         let mut context = Context::from_waker(&waker);
-        let (mut all, mut changed) = (waiters.take_woken(), false);
+        let mut all = waiters.take_woken();
+        let mut changed = false;
         loop {
             changed |= self.submit_batches();
             match self.poll_writes(all, &mut context) {
@@ -437,7 +438,8 @@ impl<D: Disk> State<D> {
         Ok(match record {
             Record::Entry(entry) => {
                 let log = shard_log(entry.shard)?;
-                let (first, next) = (log.state.compacted_index.saturating_add(1), log.last_index().saturating_add(1));
+                let first = log.state.compacted_index.saturating_add(1);
+                let next = log.last_index().saturating_add(1);
                 if !(first..=next).contains(&entry.index) {
                     return Err(StorageError::LogGap { shard: entry.shard, first, next, got: entry.index });
                 }
@@ -474,7 +476,9 @@ impl<D: Disk> State<D> {
             return Ok(DiskRecord::Shard { state, kept_index });
         };
         if state.replica != log.state.replica {
-            let (shard, stored, got) = (state.shard, log.state.replica, state.replica);
+            let shard = state.shard;
+            let stored = log.state.replica;
+            let got = state.replica;
             return Err(StorageError::ReplicaMismatch { shard, stored, got });
         }
         if !state.hard.can_follow(&log.state.hard) {
@@ -482,7 +486,8 @@ impl<D: Disk> State<D> {
         }
         state.flushed_index = state.flushed_index.max(log.state.flushed_index);
         if state.compacted_index <= log.state.compacted_index {
-            (state.compacted_index, state.compacted_term) = (log.state.compacted_index, log.state.compacted_term);
+            state.compacted_index = log.state.compacted_index;
+            state.compacted_term = log.state.compacted_term;
             return Ok(DiskRecord::Shard { state, kept_index: u64::MAX });
         }
         let matches_log = log.term_of(state.compacted_index) == Some(state.compacted_term);
@@ -499,9 +504,11 @@ impl<D: Disk> State<D> {
 
     /// Encodes the batch, assigns its place in the current segment, and queues it for writing.
     fn seal_batch(&mut self, builder: BatchBuilder, flags: u16) {
-        let (number, synced) = (self.stream.next_number, self.synced());
+        let number = self.stream.next_number;
+        let synced = self.synced();
         let Some(segment) = self.segments.values_mut().next_back() else { return };
-        let (handle, offset) = (segment.handle.clone(), segment.end);
+        let handle = segment.handle.clone();
+        let offset = segment.end;
         let buf = self.stream.seal(builder, handle.sequence, offset, synced, flags);
         segment.end += buf.len() as u64;
         self.stats.written_bytes += buf.len() as u64;
@@ -536,8 +543,8 @@ impl<D: Disk> State<D> {
         let Some(item) = self.queue.front().and_then(|append| append.items.front()) else {
             return BuildResult::Blocked;
         };
-        let (entry, internal) =
-            (matches!(item, QueuedRecord::Record(Record::Entry(_))), !matches!(item, QueuedRecord::Record(_)));
+        let entry = matches!(item, QueuedRecord::Record(Record::Entry(_)));
+        let internal = !matches!(item, QueuedRecord::Record(_));
         let needed = if entry && self.prepare_error.is_none() { 2 } else { 1 };
         if self.prepared.len() < needed {
             if self.prepare_error.is_none() || !internal {
@@ -553,8 +560,10 @@ impl<D: Disk> State<D> {
         assert!(handle.sequence > self.current_sequence());
         self.segments.insert(handle.sequence, Segment { handle, end: 0 });
         let batch_bytes = segment::batch_bytes(self.options.segment_bytes);
-        let (first_batch, oldest_segment) = (self.stream.next_number, self.oldest);
-        let (rewrites, mut positions) = (self.take_rewrites(), Vec::new());
+        let first_batch = self.stream.next_number;
+        let oldest_segment = self.oldest;
+        let rewrites = self.take_rewrites();
+        let mut positions = Vec::new();
         let header = segment::header_records(&self.metadata, None, |_| u64::MAX);
         let on_placed = |_: &Entry, start_batch, end_batch| positions.push((start_batch, end_batch));
         let batches =

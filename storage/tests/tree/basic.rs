@@ -103,7 +103,8 @@ fn multi_get_handles_a_memtable_miss_at_any_position() {
     tree.put_with_expiry(202, K, name(12).as_bytes(), Bytes::from_static(b"for longer"), 5_001);
     tree.set_log_time(5_000);
     let versions = |numbers: &[usize]| {
-        let (names, mut results) = (numbers.iter().map(|n| name(*n)).collect::<Vec<_>>(), Vec::new());
+        let names = numbers.iter().map(|n| name(*n)).collect::<Vec<_>>();
+        let mut results = Vec::new();
         tree.multi_get_cached(names.iter().map(|name| LookupKey::new(K, name.as_bytes())), |found| {
             results.push(if let Lookup::Found { version, .. } = found { version } else { 0 });
         });
@@ -115,7 +116,8 @@ fn multi_get_handles_a_memtable_miss_at_any_position() {
     for position in 0..=59 {
         for (missing, version) in [(59, 60), (999, 0)] {
             assert_eq!((versions(&present_keys), versions(&present_keys)), (newest.clone(), newest.clone()));
-            let (mut numbers, mut expected) = (present_keys.clone(), newest.clone());
+            let mut numbers = present_keys.clone();
+            let mut expected = newest.clone();
             numbers.insert(position, missing);
             expected.insert(position, version);
             assert_eq!(versions(&numbers), expected, "{missing} at {position}");

@@ -56,7 +56,8 @@ async fn disk_with(files: &Files) -> Result<FaultDisk, StorageError> {
         disk.create_dir(dir).await?;
     }
     for (path, bytes) in files {
-        let (file, mut buf) = (disk.open(path, OpenMode::Create).await?, DiskBuf::zeroed(bytes.len()));
+        let file = disk.open(path, OpenMode::Create).await?;
+        let mut buf = DiskBuf::zeroed(bytes.len());
         buf.copy_from_slice(bytes);
         disk.write_at(&file, 0, buf).await.0?;
     }
@@ -78,8 +79,8 @@ fn write_tree(compression: Compression) -> Replica {
     let mut replica = Replica::with_options(FaultDisk::new(1), options);
     for round in 0..2u8 {
         for key in (0..40u8).step_by(usize::from(round) + 1) {
-            let (name, value) =
-                ([b"shared prefix/".as_slice(), &[key]].concat(), vec![round ^ key; 20 + usize::from(key)]);
+            let name = [b"shared prefix/".as_slice(), &[key]].concat();
+            let value = vec![round ^ key; 20 + usize::from(key)];
             match key % 8 {
                 0 => replica.write(1, &name, None),
                 2 if round == 1 => replica.write_with_expiry(2, &name, Some(&value), 1_700_000_000_000),
@@ -123,7 +124,10 @@ fn zstd_tables_of_release_0_1_are_read() {
 
 fn entry(index: u64) -> Entry {
     let body = Bytes::from(vec![index as u8; 300 * index as usize]);
-    let (shard, generation, kind, body_crc) = (SHARD, GENERATION, EntryKind::Operations, ringkv_wire::checksum(&body));
+    let shard = SHARD;
+    let generation = GENERATION;
+    let kind = EntryKind::Operations;
+    let body_crc = ringkv_wire::checksum(&body);
     Entry { shard, generation, term: 3, index, log_time_ms: 1000 + index, kind, body, body_crc }
 }
 

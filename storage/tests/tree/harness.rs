@@ -105,7 +105,8 @@ impl Replica {
         let options = EngineOptions { seed: 1000 + seed, ..self.options.clone() };
         let engine = open_with(&disk, options.clone()).expect("cannot open the forked disk");
         let tree = engine.tree(SHARD);
-        let (log, acknowledged) = (self.log.clone(), self.acknowledged);
+        let log = self.log.clone();
+        let acknowledged = self.acknowledged;
         Replica { disk, engine, tree, log, acknowledged, options, boots: 2000 }
     }
 
@@ -114,7 +115,8 @@ impl Replica {
     }
 
     pub fn write_with_expiry(&mut self, keyspace: u32, key: &[u8], value: Option<&[u8]>, expiry_ms: u64) {
-        let (key, value) = (Bytes::copy_from_slice(key), value.map(Bytes::copy_from_slice));
+        let key = Bytes::copy_from_slice(key);
+        let value = value.map(Bytes::copy_from_slice);
         self.log.push(Write { keyspace: KeyspaceId(keyspace), key, value, expiry_ms });
         apply(&self.tree, self.log.len() as u64, &self.log[self.log.len() - 1]);
     }
@@ -154,7 +156,8 @@ impl Replica {
     }
 
     fn expected_after(&self, writes: usize, flushed: u64) -> Map {
-        let (mut map, now_ms) = (Map::new(), log_time_ms(writes as u64));
+        let mut map = Map::new();
+        let now_ms = log_time_ms(writes as u64);
         for (version, write) in (1..).zip(&self.log[..writes]) {
             let key = (write.keyspace, write.key.clone());
             let expiry_ms = write.expiry_ms;
@@ -254,7 +257,8 @@ fn apply(tree: &Tree<FaultDisk>, index: u64, write: &Write) {
 
 /// Reads the whole tree with an iterator, and asserts that the keys ascend.
 pub fn scan_all(tree: &Tree<FaultDisk>) -> Result<Map, StorageError> {
-    let (mut iter, mut map) = (tree.iter(), Map::new());
+    let mut iter = tree.iter();
+    let mut map = Map::new();
     while let Some((keyspace, key, value)) = block_on(iter.next())? {
         let last = map.last_key_value().map(|(key, _)| key.clone());
         assert!(last < Some((keyspace, key.clone())), "keys are out of order");

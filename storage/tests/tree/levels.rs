@@ -15,7 +15,8 @@ pub const KEYS: u8 = 128;
 /// Returns options under which every flush triggers a compaction and tables have the minimum size. About 250 KB of data
 /// then suffices for an intermediate level.
 pub fn options(seed: u64) -> EngineOptions {
-    let (compression, bottommost_compression) = (Compression::None, Compression::None);
+    let compression = Compression::None;
+    let bottommost_compression = Compression::None;
     EngineOptions { runs_max: 1, table_bytes: 4096, compression, bottommost_compression, ..harness::options(seed) }
 }
 
@@ -54,7 +55,8 @@ fn sequentially_written_keys_are_compressed_too() {
 #[test]
 fn due_compaction_tells_level_0_from_deeper_levels() {
     use ringkv_storage::tree::CompactionKind::{Deep, Level0};
-    let (mut replica, mut kinds) = (base(), Vec::new());
+    let mut replica = base();
+    let mut kinds = Vec::new();
     (0..KEYS).step_by(4).for_each(|n| replica.write(1, &key(n), Some(&[n; 2000])));
     replica.flush().expect("flush failed");
     for n in 0..KEYS {

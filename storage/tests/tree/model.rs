@@ -159,14 +159,16 @@ impl<'s> Run<'s> {
 
     /// Checks that indexes and filters stay within their budget, unless an iterator or snapshot holds older tables.
     fn check_pinned_budget(&self) {
-        let (bytes, max) = (self.replica.engine.stats().mapped_bytes, self.replica.pinned_budget_bytes());
+        let bytes = self.replica.engine.stats().mapped_bytes;
+        let max = self.replica.pinned_budget_bytes();
         assert!(bytes <= max || !self.iters.is_empty() || self.pinned.is_some(), "{bytes} bytes, budget {max}");
         let has_tables = self.replica.tree.table_count() > 0;
         count(&self.coverage.unpinned, has_tables && max < 4 << 10);
     }
 
     fn open_iter(&mut self, keyspace: KeyspaceId, from: Option<u8>, to: Option<u8>, reverse: bool) {
-        let (from, to) = (from.map(|key| self.key_bytes(key)), to.map(|key| self.key_bytes(key)));
+        let from = from.map(|key| self.key_bytes(key));
+        let to = to.map(|key| self.key_bytes(key));
         let start = from.as_ref().map_or(Bound::Unbounded, |key| Bound::Included(key.as_slice()));
         let end = to.as_ref().map_or(Bound::Unbounded, |key| Bound::Excluded(key.as_slice()));
         let direction = if reverse { Direction::Reverse } else { Direction::Forward };
@@ -183,7 +185,8 @@ impl<'s> Run<'s> {
     }
 
     fn advance_iters(&mut self, keys: usize) {
-        let (compactions, coverage) = (self.replica.engine.stats().compactions, self.coverage);
+        let compactions = self.replica.engine.stats().compactions;
+        let coverage = self.coverage;
         self.iters.retain_mut(|tracked| {
             let has_more = tracked.advance(keys);
             count(&coverage.iters_across_compaction, !has_more && tracked.compactions < compactions);
@@ -224,10 +227,12 @@ impl<'s> Run<'s> {
         disk.heal();
         self.failing = false;
         // Iterators and pinned tables do not survive a restart.
-        (self.iters, self.pinned) = (Vec::new(), None);
+        self.iters = Vec::new();
+        self.pinned = None;
         self.replica.reopen(disk).expect("crashes and reported errors must not corrupt the store");
         self.replica.check();
-        let (files, tables) = (table_files(&self.replica.disk).len(), self.replica.tree.table_count());
+        let files = table_files(&self.replica.disk).len();
+        let tables = self.replica.tree.table_count();
         assert_eq!(files, tables, "opening must delete orphan tables");
         let has_middle_level = levels(&self.replica.disk).values().any(|level| (1..6).contains(level));
         count(&self.coverage.middle_level, has_middle_level);
@@ -251,7 +256,8 @@ impl<'s> Run<'s> {
 }
 
 fn run_histories(cases: u32, steps: usize, new_replica: impl Fn(u64) -> Replica, keys: u8) -> Coverage {
-    let (coverage, persistence) = (Coverage::default(), None);
+    let coverage = Coverage::default();
+    let persistence = None;
     let config =
         ProptestConfig { cases, max_shrink_iters: 2000, failure_persistence: persistence, ..ProptestConfig::default() };
     let input = (any::<u64>(), prop::collection::vec(step(), 1..steps));

@@ -93,7 +93,8 @@ proptest! {
 
     #[test]
     fn page_matches_an_ordered_map_as_of_its_creation(steps in prop::collection::vec(step(), 1..200)) {
-        let (mut replica, mut taken) = (Replica::new(FaultDisk::new(1)), None);
+        let mut replica = Replica::new(FaultDisk::new(1));
+        let mut taken = None;
         for step in steps.into_iter().chain([Step::Page(Vec::new(), None, LIMITS)]) {
             match step {
                 Step::Write(keyspace, key, bytes, ttl) => {
@@ -127,7 +128,8 @@ fn scattered(number: u64) -> [u8; 8] {
 
 #[test]
 fn ten_thousand_pages_under_writes_freeze_no_memtable() {
-    let (mut replica, mut keys) = (Replica::new(FaultDisk::new(1)), std::collections::BTreeSet::new());
+    let mut replica = Replica::new(FaultDisk::new(1));
+    let mut keys = std::collections::BTreeSet::new();
     for number in 0..10_000 {
         // The second write outgrows an older record, which the key order must then replace.
         for (key, bytes) in [(scattered(number), 20), (scattered(number / 2), 30 + number as usize % 2)] {
@@ -148,7 +150,8 @@ fn ten_thousand_pages_under_writes_freeze_no_memtable() {
 #[test]
 fn ordering_yields_and_ends_under_heavy_writes() {
     let mut replica = Replica::new(FaultDisk::new(1));
-    let (tree, mut polls) = (replica.tree.clone(), 1);
+    let tree = replica.tree.clone();
+    let mut polls = 1;
     let mut write =
         |count| (0..count).for_each(|_| replica.write(KEYSPACE.0, &scattered(replica.index()), Some(b"value")));
     write(2560);

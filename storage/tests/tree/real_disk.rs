@@ -33,7 +33,8 @@ async fn write_and_reopen<D: Disk>(disk: D) {
             tree.compact_fully().await.expect("compaction failed");
         }
         assert_eq!(tree.table_count() as u64, [1, 1, 2][boot as usize - 1]);
-        let (mut iter, mut keys) = (tree.iter(), 0);
+        let mut iter = tree.iter();
+        let mut keys = 0;
         while iter.next().await.expect("read failed").is_some() {
             keys += 1;
         }

@@ -64,11 +64,13 @@ fn ids(set: &TableSet<FaultDisk>) -> Vec<[u8; 16]> {
 
 #[test]
 fn installed_snapshot_equals_the_leaders_tree() {
-    let (mut leader, mut follower) = (leader(), follower());
+    let mut leader = leader();
+    let mut follower = follower();
     let set = leader.tree.tables();
     let expected = scan_all(&leader.tree).unwrap();
     // Later writes and compactions on the leader must not change the pinned set or delete its files.
-    let (index, before) = (leader.index(), leader.log.clone());
+    let index = leader.index();
+    let before = leader.log.clone();
     leader.write(1, b"later", Some(b"x"));
     leader.flush_and_compact_fully();
     assert_eq!((set.list().len(), table_files(&leader.disk).len()), (3, 4));
@@ -84,7 +86,8 @@ fn installed_snapshot_equals_the_leaders_tree() {
     block_on(leader.engine.purge_obsolete_files());
     assert_eq!(table_files(&leader.disk).len(), 1, "unpinned compaction inputs must be deleted");
 
-    (follower.log, follower.acknowledged) = (before, index);
+    follower.log = before;
+    follower.acknowledged = index;
     follower.check_after_power_loss();
     follower.write(1, b"and", Some(b"on"));
     follower.flush().unwrap();
@@ -94,7 +97,8 @@ fn installed_snapshot_equals_the_leaders_tree() {
 /// A repair replays entries on the installed tables. Its commands must see the values that they saw the first time.
 #[test]
 fn install_takes_log_time_back_to_that_of_the_tables() {
-    let (mut leader, follower) = (leader(), follower());
+    let mut leader = leader();
+    let follower = follower();
     let expiry_ms = crate::harness::log_time_ms(leader.index() + 100);
     leader.write_with_expiry(1, b"session", Some(b"x"), expiry_ms);
     leader.flush().unwrap();
@@ -106,7 +110,8 @@ fn install_takes_log_time_back_to_that_of_the_tables() {
 /// A follower that lags again fetches only the tables that it lacks.
 #[test]
 fn tables_from_an_earlier_snapshot_are_not_resent() {
-    let (mut leader, mut follower) = (leader(), follower());
+    let mut leader = leader();
+    let mut follower = follower();
     for round in 0..3u8 {
         let set = leader.tree.tables();
         let receiver = follower.tree.receive();
@@ -117,7 +122,8 @@ fn tables_from_an_earlier_snapshot_are_not_resent() {
         block_on(follower.engine.purge_obsolete_files());
         assert_eq!(scan_all(&follower.tree).unwrap(), scan_all(&leader.tree).unwrap());
         assert_eq!(table_files(&follower.disk).len(), set.list().len());
-        (follower.log, follower.acknowledged) = (leader.log.clone(), leader.index());
+        follower.log = leader.log.clone();
+        follower.acknowledged = leader.index();
         follower.check_after_power_loss();
         leader.write(1, &[round], Some(b"later"));
         leader.flush().unwrap();
@@ -150,8 +156,10 @@ fn transfer_interrupted_at_any_chunk_changes_nothing() {
 #[test]
 fn install_is_atomic_under_a_crash_at_every_write() {
     let leader = leader();
-    let (set, index) = (leader.tree.tables(), leader.index());
-    let (mut old, mut new) = (0, 0);
+    let set = leader.tree.tables();
+    let index = leader.index();
+    let mut old = 0;
+    let mut new = 0;
     for writes in 0.. {
         let mut follower = follower();
         let receiver = follower.tree.receive();
@@ -207,7 +215,8 @@ fn corrupt_snapshot_is_rejected() {
 
 #[test]
 fn invalid_chunks_are_rejected() {
-    let (leader, follower) = (leader(), follower());
+    let leader = leader();
+    let follower = follower();
     let set = leader.tree.tables();
     let table = set.list()[0];
     let receiver = follower.tree.receive();
@@ -289,8 +298,10 @@ fn finished_tables_survive_a_crash_at_every_write() {
 
 #[test]
 fn finished_tables_are_deleted_if_no_snapshot_needs_them() {
-    let (leader, mut follower) = (leader(), follower());
-    let (set, receiver) = (leader.tree.tables(), follower.tree.receive());
+    let leader = leader();
+    let mut follower = follower();
+    let set = leader.tree.tables();
+    let receiver = follower.tree.receive();
     transfer(&set, &receiver, usize::MAX).unwrap();
     ids(&set).into_iter().for_each(|id| block_on(receiver.finish(id)).unwrap());
     receiver.retain(&set.list()[..2]);
@@ -317,7 +328,9 @@ fn write_round(replica: &mut Replica, round: u32) {
 fn a_hold_keeps_the_tables_until_the_tree_has_doubled() {
     let mut leader = Replica::new(FaultDisk::new(4));
     (0..40).for_each(|round| write_round(&mut leader, round));
-    let (held, bytes, runs) = (ids(&leader.tree.tables()), leader.tree.table_bytes(), leader.tree.run_count());
+    let held = ids(&leader.tree.tables());
+    let bytes = leader.tree.table_bytes();
+    let runs = leader.tree.run_count();
     let hold = leader.tree.hold_compactions();
     let is_intact = |leader: &Replica| held.iter().all(|id| ids(&leader.tree.tables()).contains(id));
     for round in 40..50 {

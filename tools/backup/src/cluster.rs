@@ -87,7 +87,8 @@ impl Cluster {
     /// backups would displace those that hold the data.
     pub async fn adopt(&self, repository: &Repository, is_forced: bool) -> anyhow::Result<Option<String>> {
         self.check_not_restoring()?;
-        let (map, previous) = (&self.admin.map, repository.owner().await?);
+        let map = &self.admin.map;
+        let previous = repository.owner().await?;
         let mut is_allowed = is_forced || previous.as_ref().is_none_or(|owner| *owner == map.cluster.to_string());
         for cluster in map.predecessor.into_iter().chain([map.cluster]).map(|id| id.to_string()) {
             is_allowed =
@@ -188,7 +189,8 @@ impl Cluster {
                 return Err(refused(format!("backup {id} is of another cluster; run a new backup")));
             }
             let is_recent = self.clock.now_ms().saturating_sub(plan.draft.started_ms) < RESUME_AGE_MS_MAX;
-            let (source, is_required) = (Arc::new(ClusterSource::new(self, &plan).await?), plan.requires_snapshot);
+            let source = Arc::new(ClusterSource::new(self, &plan).await?);
+            let is_required = plan.requires_snapshot;
             let written = match create::write(repository, (id, plan), source.clone(), (part, jobs)).await {
                 Err(error) if is_required && error.is::<Unavailable>() => {
                     source.close(true).await;
@@ -263,7 +265,8 @@ fn describe(map: &ClusterMap, started_ms: u64) -> Manifest {
 /// Returns a unit for each shard. `cause` tells why `snapshot` lacks a strong pool.
 fn units(map: &ClusterMap, keyspaces: &[Settings], snapshot: Option<&Snapshot>, cause: Option<String>) -> Vec<Unit> {
     let unit = |shard, level| {
-        let (range, cause) = (map.hash_range(shard), cause.clone().filter(|_| level == Level::Shard));
+        let range = map.hash_range(shard);
+        let cause = cause.clone().filter(|_| level == Level::Shard);
         Unit { shard, range: (range.start().0, range.end().0), level, cause, slices: Vec::new() }
     };
     // A split may lie between the map and the snapshot, so the snapshot names its own shards.

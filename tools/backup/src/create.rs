@@ -113,7 +113,9 @@ pub(crate) async fn write(
     let own = draft.units.iter().skip(part.index).step_by(part.count);
     jobs.start_phase("backing up", own.len() as u64, "shards");
     let writes = own.cloned().map(|planned| {
-        let (writer, repository, bar) = (writer.clone(), repository.clone(), jobs.bar.clone());
+        let writer = writer.clone();
+        let repository = repository.clone();
+        let bar = jobs.bar.clone();
         async move {
             let name = unit_file(id, &planned);
             let is_new = !is_intact(&repository, &name).await?;

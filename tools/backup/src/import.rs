@@ -96,11 +96,16 @@ impl Import {
         let writer = Writer::new(client.clone(), name, false).await?;
         let keeps_all = matches!(writer, Writer::Siblings(_) | Writer::Set(_));
         loop {
-            let (mut batch, mut puts, mut bytes, mut last_line) = (HashMap::new(), 0, 0, self.last_line);
+            let mut batch = HashMap::new();
+            let mut puts = 0;
+            let mut bytes = 0;
+            let mut last_line = self.last_line;
             let has_more = loop {
                 match lines.next() {
                     Ok(Some(put)) => {
-                        (puts, bytes, last_line) = (puts + 1, bytes + put.key.len() + put.value.len(), lines.number);
+                        puts = puts + 1;
+                        bytes = bytes + put.key.len() + put.value.len();
+                        last_line = lines.number;
                         batch.insert((put.key.clone(), keeps_all.then(|| put.value.clone())), (lines.number, put));
                     }
                     ended => break ended.map(|_| false),
@@ -110,7 +115,8 @@ impl Import {
                 }
             };
             self.write_batch(&writer, batch.into_values()).await?;
-            (self.written, self.last_line) = (self.written + puts, last_line);
+            self.written = self.written + puts;
+            self.last_line = last_line;
             if !has_more? {
                 return Ok(());
             }

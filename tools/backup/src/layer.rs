@@ -50,7 +50,8 @@ impl LayerWriter {
             self.layer.bytes += upload.await??;
         }
         if !self.segment.is_empty() {
-            let (repository, segment) = (self.repository.clone(), std::mem::take(&mut self.segment));
+            let repository = self.repository.clone();
+            let segment = std::mem::take(&mut self.segment);
             let name = segment_file(&self.layer.name, self.layer.segments);
             let upload = async move { repository.put(&name, zstd::bulk::compress(&segment, ZSTD_LEVEL)?).await };
             self.upload = Some(tokio::spawn(upload));
@@ -84,10 +85,12 @@ struct LayerReader {
 impl LayerReader {
     fn start_download(&mut self) {
         self.download = (self.requested < self.layer.segments).then(|| {
-            let (repository, name) = (self.repository.clone(), segment_file(&self.layer.name, self.requested));
+            let repository = self.repository.clone();
+            let name = segment_file(&self.layer.name, self.requested);
             self.requested += 1;
             tokio::spawn(async move {
-                let (file, mut segment) = (repository.get(&name).await?, Vec::new());
+                let file = repository.get(&name).await?;
+                let mut segment = Vec::new();
                 let file = file.ok_or_else(|| damaged(&name, "is missing"))?;
                 let mut decoder = zstd::Decoder::with_buffer(&file[..])?.take(FILE_BYTES_MAX);
                 decoder.read_to_end(&mut segment).map_err(|_| damaged(&name, "cannot be decompressed"))?;
@@ -119,7 +122,8 @@ impl Merge {
     pub async fn open(repository: &Repository, layers: &[Layer]) -> anyhow::Result<Merge> {
         let mut readers = Vec::new();
         for layer in layers.iter().rev().cloned() {
-            let (repository, segment) = (repository.clone(), Bytes::new());
+            let repository = repository.clone();
+            let segment = Bytes::new();
             let mut reader = LayerReader { repository, layer, head: None, segment, requested: 0, download: None };
             reader.start_download();
             reader.advance().await?;
@@ -149,14 +153,16 @@ impl Merge {
 pub fn verify<'a>(repository: &'a Repository, manifest: &'a Manifest, jobs: &'a Jobs) -> Work<'a, ()> {
     jobs.start_phase("verifying", manifest.keys(), "keys");
     let checks = manifest.slices().cloned().map(|slice| {
-        let (repository, bar) = (repository.clone(), jobs.bar.clone());
+        let repository = repository.clone();
+        let bar = jobs.bar.clone();
         async move { verify_slice(&repository, &slice, &bar).await }
     });
     Box::pin(async move { jobs.run(checks).await.map(drop) })
 }
 
 pub(crate) async fn verify_slice(repository: &Repository, slice: &Slice, bar: &ProgressBar) -> anyhow::Result<()> {
-    let (mut records, mut summary) = (Merge::open(repository, &slice.layers).await?, Summary::new());
+    let mut records = Merge::open(repository, &slice.layers).await?;
+    let mut summary = Summary::new();
     while let Some(record) = records.next().await? {
         summary.add(&record);
         bar.inc(1);

@@ -52,7 +52,8 @@ impl Jobs {
         &self,
         mut jobs: impl Iterator<Item: Future<Output = anyhow::Result<T>> + Send + 'static>,
     ) -> anyhow::Result<Vec<T>> {
-        let (mut running, mut results) = (JoinSet::new(), Vec::new());
+        let mut running = JoinSet::new();
+        let mut results = Vec::new();
         loop {
             for job in jobs.by_ref().take(self.limit.max(1) - running.len()) {
                 running.spawn(job);

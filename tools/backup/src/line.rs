@@ -92,7 +92,8 @@ pub(crate) fn parse(text: &[u8]) -> anyhow::Result<Put> {
     ensure!(text.trim_ascii().starts_with(b"{"), r#"expected an object such as {{"key":"a","value":"b"}}"#);
     let line: Line<'_> = serde_json::from_slice(text.trim_ascii_end())
         .map_err(|error| anyhow!("{:.300}", error.to_string().replace("at line 1 column", "at column")))?;
-    let (key, value) = (decode("key", line.key, line.key_base64)?, decode("value", line.value, line.value_base64)?);
+    let key = decode("key", line.key, line.key_base64)?;
+    let value = decode("value", line.value, line.value_base64)?;
     ensure!((1..=KEY_BYTES_MAX).contains(&key.len()), "{}", Detail::KeySize { bytes: key.len() });
     ensure!(value.len() <= VALUE_BYTES_MAX, "{}", Detail::ValueSize { bytes: value.len() });
     ensure!(line.ttl_ms.is_none_or(|ms| (1..=TTL_MS_MAX).contains(&ms)), "`ttl_ms` must be 1 to {TTL_MS_MAX}");

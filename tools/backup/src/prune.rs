@@ -75,7 +75,9 @@ pub async fn plan(repository: &Repository, retention: Retention, jobs: &Jobs) ->
     // A wrong key must not pass for damage.
     repository.owner().await?.context("the location has no backups; check its name")?;
     let Catalog { complete, pending } = repository.catalog().await?;
-    let (mut kept, mut candidates, mut newest_ms) = (BTreeSet::new(), Vec::new(), None);
+    let mut kept = BTreeSet::new();
+    let mut candidates = Vec::new();
+    let mut newest_ms = None;
     for (rank, &id) in complete.iter().rev().enumerate() {
         let Some(manifest) = repository.manifest(id).await.transpose() else { continue };
         let started_ms = manifest.as_ref().map_or(id.started_ms, |manifest| manifest.started_ms);
@@ -145,7 +147,8 @@ pub async fn prune(repository: &Repository, plan: &Plan) -> anyhow::Result<u64> 
 /// result therefore counts only if the listings before and after it are equal.
 async fn mark(repository: &Repository) -> anyhow::Result<(BTreeSet<BackupId>, BTreeSet<String>)> {
     for _ in 0..ATTEMPTS {
-        let (catalog, mut used) = (repository.catalog().await?, BTreeSet::new());
+        let catalog = repository.catalog().await?;
+        let mut used = BTreeSet::new();
         for &id in &catalog.complete {
             let manifest = repository.manifest(id).await?;
             used.extend(manifest.iter().flat_map(|manifest| manifest.layers()).map(|layer| layer.name.clone()));

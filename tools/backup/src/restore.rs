@@ -187,7 +187,8 @@ impl Restore {
     }
 
     async fn check_target(&self) -> anyhow::Result<()> {
-        let (map, name) = (&self.cluster.admin.map, self.scope.progress_keyspace());
+        let map = &self.cluster.admin.map;
+        let name = self.scope.progress_keyspace();
         let progress = if map.keyspace(&name).is_some() { Some(self.cluster.client(&name).await?) } else { None };
         if let Some(progress) = &progress {
             self.check_progress(progress).await?;
@@ -319,7 +320,8 @@ impl Restore {
         }
         // The tokens come last, so that no application connects to a cluster with a part of the data.
         if let Some(tokens) = self.manifest.tokens.clone().filter(|_| has_tokens) {
-            let (present, clock) = (self.cluster.admin.tokens().await?, self.cluster.clock);
+            let present = self.cluster.admin.tokens().await?;
+            let clock = self.cluster.clock;
             for command in tokens.iter().filter_map(|token| create_token(token, &present, clock.now_ms())) {
                 let hashes = if let Command::CreateToken { hash, .. } = command { vec![hash] } else { Vec::new() };
                 self.apply(command).await?;
@@ -338,7 +340,8 @@ impl Restore {
         (progress, lock): (&Client, &Arc<Lock>),
         totals: &mut Totals,
     ) -> anyhow::Result<()> {
-        let (name, map) = (&settings.name, &self.cluster.admin.map);
+        let name = &settings.name;
+        let map = &self.cluster.admin.map;
         match map.keyspace(name) {
             Some(info) => self.check_keyspace(info, settings, Some(progress)).await?,
             None => self.apply(create_like(settings, self.manifest.default_replicas, map)).await?,

@@ -24,7 +24,9 @@ const MUCH_LATER: u64 = 2 * ABANDONED_MS / 1000;
 
 /// Returns the states of a cluster at six backups, and a store with the first four. The third backup is full.
 async fn history(is_encrypted: bool) -> (Vec<Data>, Store) {
-    let (mut data, mut states, store) = (Data::with_keys(24), Vec::new(), Store::default());
+    let mut data = Data::with_keys(24);
+    let mut states = Vec::new();
+    let store = Store::default();
     store.state().is_encrypted = is_encrypted;
     for number in 0..6 {
         data.put(number);
@@ -39,7 +41,8 @@ async fn history(is_encrypted: bool) -> (Vec<Data>, Store) {
 
 /// Checks that each listed backup has exactly the data of its state, and returns the numbers of these backups.
 async fn intact_backups(store: &Store, states: &[Data]) -> Vec<u64> {
-    let (repository, mut numbers) = (store.fork().repository(), Vec::new());
+    let repository = store.fork().repository();
+    let mut numbers = Vec::new();
     for listed in repository.catalog().await.unwrap().complete {
         let number = (listed.started_ms - id(0).started_ms) / 1000 % MUCH_LATER;
         assert_eq!(read(&repository, listed).await.unwrap(), states[number as usize].records(), "backup {number}");
@@ -64,7 +67,8 @@ async fn check_cleanup(store: &Store, states: &[Data]) {
 
 /// Runs `command` on copies of `store`, with each kind of fault at each of its requests.
 async fn with_each_fault(store: &Store, command: impl AsyncFn(&Repository) -> bool) -> Vec<(Store, bool)> {
-    let (clean, mut results) = (store.fork(), Vec::new());
+    let clean = store.fork();
+    let mut results = Vec::new();
     assert!(command(&clean.repository()).await);
     let requests = clean.state().requests;
     assert!(requests >= 10);
@@ -81,7 +85,9 @@ async fn with_each_fault(store: &Store, command: impl AsyncFn(&Repository) -> bo
 
 #[tokio::test]
 async fn second_backup_after_one_percent_changed_uploads_little() {
-    let (mut data, store, mut random) = (Data::with_keys(20_000), Store::default(), StdRng::seed_from_u64(1));
+    let mut data = Data::with_keys(20_000);
+    let store = Store::default();
+    let mut random = StdRng::seed_from_u64(1);
     let repository = Repository::new(Arc::new(store.clone()));
     back_up(&repository, &data, 0, false).await.unwrap();
     let first = std::mem::take(&mut store.state().written_bytes);
@@ -95,8 +101,12 @@ async fn second_backup_after_one_percent_changed_uploads_little() {
 
 #[tokio::test]
 async fn chains_stay_short_and_every_backup_keeps_its_data() {
-    let (mut data, store, mut random) = (Data::with_keys(100), Store::default(), StdRng::seed_from_u64(2));
-    let (repository, mut states, mut lengths) = (store.repository(), Vec::new(), Vec::new());
+    let mut data = Data::with_keys(100);
+    let store = Store::default();
+    let mut random = StdRng::seed_from_u64(2);
+    let repository = store.repository();
+    let mut states = Vec::new();
+    let mut lengths = Vec::new();
     for number in 0..40 {
         data.put(random.random_range(0..120));
         data.put(random.random_range(0..120));
@@ -113,7 +123,8 @@ async fn chains_stay_short_and_every_backup_keeps_its_data() {
 
 #[tokio::test]
 async fn expiry_that_was_measured_again_is_no_change() {
-    let (mut data, repository) = (Data::with_keys(10), Store::default().repository());
+    let mut data = Data::with_keys(10);
+    let repository = Store::default().repository();
     let session = Record { key: "session".into(), value: Some("a".into()), version: 70, expiry_ms: 5000 };
     data.insert(0, session.clone());
     back_up(&repository, &data, 0, false).await.unwrap();
@@ -142,9 +153,11 @@ async fn damage_each_file((states, store): (Vec<Data>, Store)) {
     assert!(names.len() >= 5, "{names:?}");
     for (at, name) in names.iter().enumerate() {
         let content = |name: &str| store.state().files[name].to_vec();
-        let (good, other) = (content(name), content(&names[(at + 1) % names.len()]));
+        let good = content(name);
+        let other = content(&names[(at + 1) % names.len()]);
         let flip = |at: usize| good.iter().enumerate().map(|(i, byte)| byte ^ u8::from(i == at)).collect::<Vec<u8>>();
-        let (half, last) = (good.len() / 2, good.len() - 1);
+        let half = good.len() / 2;
+        let last = good.len() - 1;
         let variants =
             [flip(0), flip(half), flip(last - 1), good[..half].to_vec(), good[..last].to_vec(), vec![], other];
         for bad in variants.into_iter().map(Some).chain(name.starts_with(DATA).then_some(None)) {
@@ -188,7 +201,8 @@ async fn backup_that_is_interrupted_anywhere_damages_nothing_and_resumes() {
             back_up(&repository, &states[4], 4, is_full).await.is_ok()
         };
         for (store, is_done) in with_each_fault(&store, command).await {
-            let (intact, store) = (intact_backups(&store, &states).await, store.fork());
+            let intact = intact_backups(&store, &states).await;
+            let store = store.fork();
             assert!(intact.starts_with(&[0, 1, 2, 3]) && (!is_done || intact.contains(&4)), "{intact:?}");
             let is_incomplete = |error: anyhow::Error| error.to_string().contains("is incomplete");
             if read(&store.repository(), id(4)).await.is_err_and(is_incomplete) {
@@ -216,7 +230,8 @@ async fn prune_that_is_interrupted_anywhere_damages_nothing() {
 #[tokio::test]
 async fn concurrent_backups_and_prunes_leave_only_intact_backups() {
     let (states, store) = history(false).await;
-    let (mut lengths, mut withdrawn) = (BTreeSet::new(), 0);
+    let mut lengths = BTreeSet::new();
+    let mut withdrawn = 0;
     for seed in 0..1000 {
         let store = store.fork();
         store.state().pauses = Some(StdRng::seed_from_u64(seed));
@@ -225,8 +240,8 @@ async fn concurrent_backups_and_prunes_leave_only_intact_backups() {
         let delay = if seed % 4 == 0 { MUCH_LATER } else { 0 };
         let prune_twice = async || drop((prune(repository, 1).await, prune(repository, 1).await));
         // The full backup lets a prune delete the base of the incremental one.
-        let (first, second) =
-            (back_up(repository, &states[4], 4, true), back_up(repository, &states[5], delay + 5, false));
+        let first = back_up(repository, &states[4], 4, true);
+        let second = back_up(repository, &states[5], delay + 5, false);
         let (first, second, (), ()) = tokio::join!(first, second, prune_twice(), prune_twice());
         assert!(intact_backups(&store, &states).await.contains(&5) && (delay > 0 || first.is_ok()), "seed {seed}");
         lengths.insert(second.unwrap().layers().count());

@@ -54,7 +54,9 @@ impl Corpus {
     /// # Errors
     /// Returns a message with the remedy if a seed is missing, or if fewer than [`ACCEPTED_MIN`] inputs are accepted.
     pub fn replay(&self) -> Result<usize, String> {
-        let (name, accepted, missing) = (self.target.name, self.count_accepted(), self.missing_seeds().len());
+        let name = self.target.name;
+        let accepted = self.count_accepted();
+        let missing = self.missing_seeds().len();
         if accepted >= ACCEPTED_MIN && missing == 0 {
             return Ok(accepted);
         }
@@ -71,7 +73,8 @@ impl Corpus {
         if self.replay().is_ok() {
             return;
         }
-        let (run, seeds) = (self.target.run, (self.target.seeds)());
+        let run = self.target.run;
+        let seeds = (self.target.seeds)();
         self.inputs.retain(|input, note| !note.is_empty() || run(input));
         let accepted = mutations(&seeds).filter(|input| run(input)).take(ACCEPTED_MIN);
         for input in accepted.chain(self.missing_seeds()) {

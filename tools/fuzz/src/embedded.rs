@@ -36,10 +36,11 @@ fn temp_dir() -> TempDir {
 }
 
 fn build_fixture() -> Fixture {
-    let (dir, long) = (temp_dir(), Duration::from_secs(1 << 30));
+    let dir = temp_dir();
+    let long = Duration::from_secs(1 << 30);
     let db = options().open(dir.path()).expect("cannot create the database");
-    let (users, rest) =
-        (db.tree("users").expect("cannot create a tree"), db.tree("rest").expect("cannot create a tree"));
+    let users = db.tree("users").expect("cannot create a tree");
+    let rest = db.tree("rest").expect("cannot create a tree");
     (0..20u8).for_each(|n| users.put(&[b'u', n], &[n; 40]).expect("write failed"));
     users.put_with_ttl(b"soon", b"gone", long).expect("write failed");
     users.delete(&[b'u', 3]).expect("write failed");
@@ -66,7 +67,8 @@ fn u32_at(bytes: &[u8], at: usize) -> u32 {
 
 /// Returns the frame offsets of a valid segment.
 fn frame_offsets(segment: &[u8]) -> Vec<usize> {
-    let (mut at, mut all) = (HEADER_BYTES, Vec::new());
+    let mut at = HEADER_BYTES;
+    let mut all = Vec::new();
     while at + FRAME_HEADER_BYTES <= segment.len() && u32_at(segment, at) != 0 {
         all.push(at);
         at += (FRAME_HEADER_BYTES + u32_at(segment, at + 8) as usize).next_multiple_of(FRAME_ALIGN);
@@ -80,7 +82,8 @@ fn fix_checksums(bytes: &mut [u8], original: &[u8]) {
     bytes[60..64].copy_from_slice(&crc.to_le_bytes());
     let salt = u32_at(bytes, 16);
     for at in frame_offsets(original) {
-        let (start, length) = (at + FRAME_HEADER_BYTES, u32_at(bytes, at + 8) as usize);
+        let start = at + FRAME_HEADER_BYTES;
+        let length = u32_at(bytes, at + 8) as usize;
         if let Some(body) = bytes.get(start..start.saturating_add(length)) {
             let crc = crc32c::crc32c_append(salt, body);
             bytes[at + 4..at + 8].copy_from_slice(&crc.to_le_bytes());
@@ -109,7 +112,8 @@ fn read_contents(db: &Db) -> Result<Contents, Error> {
 pub fn embedded(input: &[u8]) -> bool {
     FIXTURE.with(|fixture| {
         let (name, journal) = &fixture.files[fixture.journal_index];
-        let (mut bytes, mut fixed) = (journal.clone(), true);
+        let mut bytes = journal.clone();
+        let mut fixed = true;
         let used = frame_offsets(journal).last().map_or(HEADER_BYTES, |last| last + 256).min(journal.len());
         for Edit { offset, fix_checksums: fix_edit, bytes: part, .. } in parse_edits(input) {
             fixed &= fix_edit;

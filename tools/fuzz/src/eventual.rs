@@ -145,7 +145,8 @@ pub fn request_seeds() -> Vec<Vec<u8>> {
 }
 
 pub fn replication_seeds() -> Vec<Vec<u8>> {
-    let (revision, start) = (8, key().as_bytes().clone());
+    let revision = 8;
+    let start = key().as_bytes().clone();
     let bodies = [
         Body::Replicate(objects()),
         Body::Hint { owner: MemberId { store: StoreId::new(2, 1), replica: ReplicaId(7) }, objects: objects() },

@@ -69,7 +69,8 @@ fn overwrite(bytes: &mut [u8], offset: usize, part: &[u8]) {
 
 /// Edits the tables in a copy of the fixture and recomputes their checksums. Returns the disk and the edited files.
 fn edit_tables(fixture: &Fixture, input: &[u8]) -> (FaultDisk, BTreeMap<String, Vec<u8>>) {
-    let (disk, mut edited) = (fixture.disk.fork(1), BTreeMap::new());
+    let disk = fixture.disk.fork(1);
+    let mut edited = BTreeMap::new();
     let paths: Vec<&String> = fixture.tables.keys().collect();
     for Edit { file, offset, bytes, .. } in parse_edits(input) {
         let path = paths[file % paths.len()];
@@ -85,7 +86,8 @@ fn edit_tables(fixture: &Fixture, input: &[u8]) -> (FaultDisk, BTreeMap<String, 
 
 /// Scans the whole tree. Returns the records, and whether the scan finished without an error.
 fn scan(tree: &Tree<FaultDisk>, direction: Direction) -> (Vec<(KeyspaceId, Bytes, Bytes)>, bool) {
-    let (mut iter, mut all) = (tree.range(KeyRange::all(), direction), Vec::new());
+    let mut iter = tree.range(KeyRange::all(), direction);
+    let mut all = Vec::new();
     loop {
         match block_on(iter.next()) {
             Ok(Some((keyspace, key, value))) => all.push((keyspace, key, value.value)),
@@ -113,7 +115,8 @@ fn read_all(disk: &FaultDisk) {
 fn install(bytes: &[u8]) -> bool {
     let disk = FaultDisk::new(2);
     let engine = block_on(Engine::open(disk, DIR, options())).expect("cannot create the engine");
-    let (tree, mut id) = (engine.tree(SHARD), [0; 16]);
+    let tree = engine.tree(SHARD);
+    let mut id = [0; 16];
     id.copy_from_slice(&bytes[bytes.len() - FOOTER_BYTES + 8..][..16]);
     let receiver = tree.receive();
     block_on(receiver.write(id, bytes.len() as u64, 0, bytes)).expect("no disk faults are injected");

@@ -42,8 +42,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Record { node: NodeId(node), boot, version: 0, suspect, details }
     };
     let seed = |kind| {
-        let (sender, records) =
-            (record(2, 1, false), vec![record(1, 2, true), record(3, 0, true), record(4, 1, false)]);
+        let sender = record(2, 1, false);
+        let records = vec![record(1, 2, true), record(3, 0, true), record(4, 1, false)];
         let mut bytes =
             Datagram { kind, cluster: CLUSTER, to: NodeId(1), sequence: 1, epoch: 2, sender, records }.encode();
         bytes.truncate(bytes.len() - 4);

@@ -6,7 +6,8 @@ use kvproxy::resp::requests::RequestDecoder;
 
 /// Decodes `stream` in chunks of `chunk_bytes`. Returns the commands, and the error that ended decoding, if any.
 fn parse_commands(stream: &[u8], chunk_bytes: usize) -> (Vec<Vec<Vec<u8>>>, Option<ProtocolError>) {
-    let (mut requests, mut parsed) = (RequestDecoder::default(), Vec::new());
+    let mut requests = RequestDecoder::default();
+    let mut parsed = Vec::new();
     for part in stream.chunks(chunk_bytes) {
         requests.push(part);
         loop {
@@ -27,7 +28,8 @@ fn parse_commands(stream: &[u8], chunk_bytes: usize) -> (Vec<Vec<Vec<u8>>>, Opti
 
 /// Decodes `stream` in chunks of `chunk_bytes`. Returns the replies, and whether decoding ended with an error.
 fn parse_replies(stream: &[u8], chunk_bytes: usize) -> (Vec<Vec<u8>>, bool) {
-    let (mut replies, mut parsed) = (ReplyDecoder::default(), Vec::new());
+    let mut replies = ReplyDecoder::default();
+    let mut parsed = Vec::new();
     for part in stream.chunks(chunk_bytes) {
         let each = |reply: Reply<'_>| match reply {
             Reply::Complete(bytes) => parsed.push(bytes.to_vec()),
@@ -45,9 +47,11 @@ fn parse_replies(stream: &[u8], chunk_bytes: usize) -> (Vec<Vec<u8>>, bool) {
 pub fn resp(bytes: &[u8]) -> bool {
     let Some((chunk_bytes, stream)) = bytes.split_first() else { return false };
     let chunk_bytes = usize::from(*chunk_bytes) + 1;
-    let (commands, chunked) = (parse_commands(stream, stream.len().max(1)), parse_commands(stream, chunk_bytes));
+    let commands = parse_commands(stream, stream.len().max(1));
+    let chunked = parse_commands(stream, chunk_bytes);
     assert_eq!(commands, chunked, "decoded commands depend on the chunk size");
-    let (whole, chunked) = (parse_replies(stream, stream.len().max(1)), parse_replies(stream, chunk_bytes));
+    let whole = parse_replies(stream, stream.len().max(1));
+    let chunked = parse_replies(stream, chunk_bytes);
     assert_eq!(whole, chunked, "decoded replies depend on the chunk size");
     for reply in &whole.0 {
         if let Some(elements) = replies::elements(reply) {

@@ -245,7 +245,8 @@ fn sessions(seal: Option<Seal>) -> Vec<u8> {
     for (client, seq) in [(1u8, 1u64), (1, 2), (2, 1)] {
         let client = ClientId([client; 16]);
         table.begin_entry(client, 1, 1_000);
-        let (keyspace, kind) = (KeyspaceId(1), OpKind::Put);
+        let keyspace = KeyspaceId(1);
+        let kind = OpKind::Put;
         let op = Operation { seq, expiry_ms: 60_000 + seq, keyspace, kind, key: "key", value: "value" };
         let _runs = table.apply_one(client, &op, 1_000, 10 + seq);
     }
@@ -256,7 +257,8 @@ fn sessions(seal: Option<Seal>) -> Vec<u8> {
 pub fn identities() -> Vec<Vec<u8>> {
     let member = Membership { cluster: ClusterId([0x5a; 16]), node: NodeId(3) };
     let identity = |membership: Option<Membership>| {
-        let (incarnation, initialized_stores) = (Incarnation(0x1122_3344_5566_7788), membership.map_or(0, |_| 2));
+        let incarnation = Incarnation(0x1122_3344_5566_7788);
+        let initialized_stores = membership.map_or(0, |_| 2);
         Identity { incarnation, stores: 2, seeded: true, membership, initialized_stores, boots: 3 }
             .encode()
             .into_bytes()
@@ -266,8 +268,10 @@ pub fn identities() -> Vec<Vec<u8>> {
 
 pub fn sections() -> Vec<Vec<u8>> {
     let keys: [&[u8]; 3] = [b"a", b"bb", b"bc"];
-    let (mut index, mut filter, mut block, mut properties) =
-        (IndexBuilder::default(), FilterBuilder::default(), BlockBuilder::default(), Properties::default());
+    let mut index = IndexBuilder::default();
+    let mut filter = FilterBuilder::default();
+    let mut block = BlockBuilder::default();
+    let mut properties = Properties::default();
     let mut previous = None;
     for (at, key) in keys.iter().enumerate() {
         let key = (KeyspaceId(1), *key);
@@ -281,7 +285,8 @@ pub fn sections() -> Vec<Vec<u8>> {
     }
     while filter.step() {}
     let compressed_block = |codec| {
-        let (mut block, mut out) = (BlockBuilder::default(), Vec::new());
+        let mut block = BlockBuilder::default();
+        let mut out = Vec::new();
         for n in 0..30u8 {
             let value = [n; 40];
             let record = Record::new(7 + u64::from(n), (n % 3 > 0).then_some(&value));

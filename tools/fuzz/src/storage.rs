@@ -218,7 +218,8 @@ mod tests {
         let disk = WAL.with(|disk| disk.fork(1));
         let files: Vec<String> = disk.paths().into_iter().filter(|name| name.contains("segment-")).collect();
         let all = || files.iter().map(|path| disk.peek(path)).collect::<Vec<_>>();
-        let (before, mut chain) = (all(), None);
+        let before = all();
+        let mut chain = None;
         files.iter().for_each(|path| chain = fix_batch_checksums(&disk, path, chain));
         assert!(chain.is_some() && all() == before);
     }

@@ -222,7 +222,8 @@ pub fn admin(bytes: &[u8]) -> bool {
 pub fn heartbeat(bytes: &[u8]) -> bool {
     let Ok(heartbeat) = StoreHeartbeat::decode(Bytes::copy_from_slice(bytes)) else { return false };
     assert_eq!(encoded(|out| heartbeat.encode(out)), bytes);
-    let (mut monitor, peers) = (ringkv_core::leadership::Monitor::new(0), [Default::default()].into());
+    let mut monitor = ringkv_core::leadership::Monitor::new(0);
+    let peers = [Default::default()].into();
     for now_ns in [1, 1 << 40] {
         monitor.on_heartbeat(now_ns, Default::default(), heartbeat.clone());
         monitor.tick(now_ns + 1, &peers, Default::default());

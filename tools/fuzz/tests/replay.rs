@@ -74,10 +74,13 @@ fn dictionary_inputs_pass() {
     let seconds = env::var("FUZZ_SECONDS").ok().map(|text| text.parse().expect("FUZZ_SECONDS must be a number"));
     let deadline = Instant::now() + Duration::from_secs(seconds.unwrap_or_default());
     let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (mut generated, mut accepted) = (0, 0);
+    let mut generated = 0;
+    let mut accepted = 0;
     for target in TARGETS {
         let Ok(text) = fs::read_to_string(dir.join(target.name).with_extension("dict")) else { continue };
-        let (words, seeds, mut rng) = (parse_dictionary(&text), (target.seeds)(), SplitMix64(seconds.unwrap_or(1)));
+        let words = parse_dictionary(&text);
+        let seeds = (target.seeds)();
+        let mut rng = SplitMix64(seconds.unwrap_or(1));
         assert!(words.len() > 10, "{} words in the dictionary of {}", words.len(), target.name);
         let should_continue =
             |done: u64| if seconds.is_some() { Instant::now() < deadline } else { done < DICTIONARY_INPUTS };

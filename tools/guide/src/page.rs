@@ -52,8 +52,11 @@ pub fn pages(root: &Path) -> std::io::Result<Vec<String>> {
 
 /// Returns the steps of a page, in order.
 pub fn steps(page: &str) -> Vec<Step> {
-    let (mut steps, mut lines) = (Vec::new(), (1..).zip(page.lines()));
-    let (mut not_run, mut hidden_rust, mut shell) = (None, String::new(), Kind::Shell);
+    let mut steps = Vec::new();
+    let mut lines = (1..).zip(page.lines());
+    let mut not_run = None;
+    let mut hidden_rust = String::new();
+    let mut shell = Kind::Shell;
     let step = |line, kind, code| Step { line, kind, code, shown: Vec::new(), not_run: None };
     while let Some((line, text)) = lines.next() {
         let comment = text.trim().strip_prefix("<!-- ").and_then(|rest| rest.strip_suffix(" -->"));
@@ -78,7 +81,9 @@ pub fn steps(page: &str) -> Vec<Step> {
             _ => Vec::new(),
         };
         steps.extend(found.into_iter().map(|step| Step { not_run: not_run.clone(), ..step }));
-        (not_run, hidden_rust, shell) = (None, String::new(), Kind::Shell);
+        not_run = None;
+        hidden_rust = String::new();
+        shell = Kind::Shell;
     }
     steps
 }

@@ -454,7 +454,8 @@ mod tests {
 
     #[test]
     fn history_runs_get_a_fresh_key_prefix() {
-        let (one, two) = (workload("--target null --history h").prefix, workload("--target null --history h").prefix);
+        let one = workload("--target null --history h").prefix;
+        let two = workload("--target null --history h").prefix;
         assert_eq!(one.len(), 8);
         assert_ne!(one, two);
     }

@@ -108,7 +108,8 @@ pub async fn run(command: &AuditCommand) -> anyhow::Result<bool> {
             let promises = Promises { lost_nodes: *lost_nodes, overlap_replicas: *overlap_replicas };
             let findings = audit::check(&history, promises);
             let shown: String = findings.iter().take(FINDINGS_SHOWN_MAX).map(|text| format!("{text}\n")).collect();
-            let (count, finals) = (findings.len(), history.len() - calls);
+            let count = findings.len();
+            let finals = history.len() - calls;
             output::print(&format!("{count} findings in {calls} calls and {finals} final states\n{shown}"))?;
             Ok(findings.is_empty())
         }

@@ -170,7 +170,8 @@ impl History for Recorder {
     /// requires its version to lie between this holder's token and the next holder's.
     fn record_lock(&self, key: &[u8], owner: &str, ttl: Duration, span: CallSpan, lock: &HeldLock) {
         let during = |invoked, completed| CallSpan { invoked, completed, ..span };
-        let (is_held, tag) = (Expected::Value(Bytes::from(owner.to_owned())), || Some(owner.to_owned()));
+        let is_held = Expected::Value(Bytes::from(owner.to_owned()));
+        let tag = || Some(owner.to_owned());
         self.record_cas(key, &Expected::Absent, tag(), during(span.invoked, lock.acquired), &Ok(Ok(lock.token)));
         // A mismatch reports the real version of the lock's key, which this history does not follow.
         let write = lock.write.map(|write| write.map_err(|_| None));
@@ -234,7 +235,8 @@ mod tests {
     #[test]
     fn lincheck_reads_the_recorded_history() {
         let history = Recorder::default();
-        let (key, value) = (Bytes::from("k1"), Bytes::from("3.1 k1 filler"));
+        let key = Bytes::from("k1");
+        let value = Bytes::from("3.1 k1 filler");
         let start = history.started;
         let t = |ms| start + Duration::from_millis(ms);
         let span = |from, until| CallSpan { client: 3, invoked: t(from), completed: t(until) };

@@ -84,7 +84,8 @@ fn measure(args: &Args, runtime: &tokio::runtime::Runtime) -> anyhow::Result<u64
         output::print(&kvbench::report::compare::compare((old_name, old), (&new_name, &new)).to_string())?;
         return Ok(0);
     }
-    let (workload, thread_config) = (args.workload()?, args.thread_config()?);
+    let workload = args.workload()?;
+    let thread_config = args.thread_config()?;
     let spec = RunSpec { args, workload, thread_config, recorder: args.history.is_some().then(Arc::default) };
     let mut report = runtime.block_on(run(&spec))?;
     report
@@ -271,7 +272,8 @@ async fn run_on<S: Connector>(connector: &S, spec: &RunSpec<'_>) -> anyhow::Resu
 async fn run_with(bench: Bench, spec: &RunSpec<'_>) -> anyhow::Result<Report> {
     let bar = progress_bar();
     let on_second = spec.args.per_second.then(|| {
-        let (bar, to_stderr) = (bar.clone(), output::is_json_on_stdout(spec.args));
+        let bar = bar.clone();
+        let to_stderr = output::is_json_on_stdout(spec.args);
         let print_second = move |name: &str, rate: Option<f64>, second: &SecondReport| {
             let line = format_second(name, rate, second);
             // A failure to print progress must not end the run.

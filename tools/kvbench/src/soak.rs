@@ -129,12 +129,14 @@ async fn soak(args: &SoakArgs, cluster: &RefCell<Cluster>, report: &mut Report) 
     let client = Client::builder().seeds(&seeds).connect_timeout(CALL_TIMEOUT).call_timeout(CALL_TIMEOUT).connect();
     let load = Load::new(client.await?, args.data.0);
     let admins = Admin::builder().seeds(&seeds).timeout(CALL_TIMEOUT);
-    let (mut operator, observer) = (admins.connect().await?, admins.connect().await?);
+    let mut operator = admins.connect().await?;
+    let observer = admins.connect().await?;
     errln!("kvbench: writing {}", args.data);
     load.fill().await?;
 
     errln!("kvbench: overwriting, deleting and reading for {} minutes", args.minutes);
-    let (start, duration) = (Instant::now(), Duration::from_secs_f64(args.minutes * 60.0));
+    let start = Instant::now();
+    let duration = Duration::from_secs_f64(args.minutes * 60.0);
     let script = async {
         disturb(cluster, &mut operator, (start, duration), &mut report.events).await?;
         load.stop();

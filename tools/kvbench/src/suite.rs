@@ -99,7 +99,8 @@ pub async fn run(args: &SuiteArgs) -> anyhow::Result<bool> {
     };
     // The handlers come before the first file, so that no signal can leave one behind.
     let listen = |kind| signal(kind).context("cannot install a signal handler");
-    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut terminate = listen(SignalKind::terminate())?;
     let mut hangup = listen(SignalKind::hangup())?;
 
     let rows = plan::rows(&groups, args.quick).into_iter();
@@ -125,7 +126,8 @@ pub async fn run(args: &SuiteArgs) -> anyhow::Result<bool> {
         "no row applies to an installed system; check --groups and --systems (some groups exclude --url)"
     );
 
-    let (started, bar) = (Instant::now(), progress_bar(steps));
+    let started = Instant::now();
+    let bar = progress_bar(steps);
     let mut suite = Suite { args, machine: &machine, results: &mut results, bar: &bar };
     let is_complete = tokio::select! {
         () = suite.run(&stages, &experiments) => true,
@@ -135,7 +137,8 @@ pub async fn run(args: &SuiteArgs) -> anyhow::Result<bool> {
     };
     bar.finish_and_clear();
     drop(machine);
-    (results.interrupted, results.elapsed_s) = (!is_complete, started.elapsed().as_secs_f64());
+    results.interrupted = !is_complete;
+    results.elapsed_s = started.elapsed().as_secs_f64();
     write_results(args, &results)?;
     Ok(is_complete && results.failures().next().is_none() && results.failed_experiments.is_empty())
 }
@@ -240,7 +243,8 @@ impl Suite<'_> {
     fn begin_step(&self, step: String) {
         self.bar.inc(1);
         if self.bar.is_hidden() {
-            let (elapsed, total) = (self.bar.elapsed().as_secs(), self.bar.length().unwrap_or_default());
+            let elapsed = self.bar.elapsed().as_secs();
+            let total = self.bar.length().unwrap_or_default();
             errln!("[{elapsed:>4} s] {}/{total} {step}", self.bar.position());
         }
         self.bar.set_message(step);

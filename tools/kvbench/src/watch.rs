@@ -38,7 +38,8 @@ impl Watcher {
     /// # Errors
     /// Returns an error if the keyspace does not allow watches, or if a shard is unavailable for 30 s.
     pub async fn start(client: Client, prefix: &str, history: Arc<Recorder>) -> anyhow::Result<Watcher> {
-        let (range, started) = (KeyRange::prefix(prefix), Instant::now());
+        let range = KeyRange::prefix(prefix);
+        let started = Instant::now();
         let cursor = loop {
             match client.watch(range.clone()).await {
                 Err(error) if error.advice() == Advice::Retry && started.elapsed() < WAIT_MAX => {

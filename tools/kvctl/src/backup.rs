@@ -76,7 +76,8 @@ async fn connect(args: &ClusterArgs) -> anyhow::Result<Cluster> {
 }
 
 async fn run_create(create: CreateArgs, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let (mut cluster, repository) = (connect(args).await?, create.transfer.location.open(true)?);
+    let mut cluster = connect(args).await?;
+    let repository = create.transfer.location.open(true)?;
     cluster.wait = create.wait.clamp(Duration::from_secs(1), Duration::from_secs(86_400));
     let usage = match create {
         CreateArgs { require_snapshot: true, .. } => SnapshotUse::Required,
@@ -115,13 +116,16 @@ async fn run_create(create: CreateArgs, args: &ClusterArgs) -> anyhow::Result<Ex
 }
 
 async fn run_list(repository: &Repository, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let (owner, catalog) = (repository.owner().await?, repository.catalog().await?);
+    let owner = repository.owner().await?;
+    let catalog = repository.catalog().await?;
     let mut rows = table(["backup", "state", "level", "keyspaces", "keys", "size", "added"]);
-    let (mut backups, mut causes) = (Vec::new(), String::new());
+    let mut backups = Vec::new();
+    let mut causes = String::new();
     for &id in catalog.complete.union(&catalog.pending) {
         let (json, cells) = match repository.manifest(id).await {
             Ok(Some(it)) => {
-                let ([size, added], (level, cause)) = ([it.bytes(), it.written_bytes].map(ByteSize), it.level());
+                let [size, added] = [it.bytes(), it.written_bytes].map(ByteSize);
+                let (level, cause) = it.level();
                 causes.extend(cause.map(|cause| format!("\n{id}: {}", escaped(cause.as_bytes()))));
                 causes.extend(it.half_restored.iter().map(|name| format!("\n{id}: keyspace {name} was half restored")));
                 let cells: [&dyn ToString; 5] = [&word(level), &it.keyspaces.len(), &it.keys(), &size, &added];
@@ -153,10 +157,13 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
         Some(name) => Scope::Keyspace { target: target.unwrap_or(name.clone()), name },
         None => Scope::Cluster { has_tokens: tokens },
     };
-    let (repository, jobs) = (transfer.location.open(false)?, transfer.jobs());
+    let repository = transfer.location.open(false)?;
+    let jobs = transfer.jobs();
     let mut restore = Restore::check(connect(args).await?, repository, (backup, scope), jobs.clone()).await?;
     jobs.bar.suspend(|| warn(&restore.manifest));
-    let (restored, id, manifest) = (restore.run().await, restore.id, &restore.manifest);
+    let restored = restore.run().await;
+    let id = restore.id;
+    let manifest = &restore.manifest;
     jobs.bar.finish_and_clear();
     let Totals { expired, omitted } = match restored {
         Ok(totals) => totals,
@@ -165,7 +172,8 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
             return Ok(ExitCode::from(EXIT_UNFINISHED));
         }
     };
-    let (mut json, mut text) = (manifest_json(id, manifest), format!("restored {}", describe(id, manifest)));
+    let mut json = manifest_json(id, manifest);
+    let mut text = format!("restored {}", describe(id, manifest));
     (json["expired_keys"], json["omitted_values"]) = (json!(expired), json!(omitted));
     for (number, noun, fate) in [(expired, "key", "had expired"), (omitted, "value", "did not fit")] {
         text.extend((number > 0).then(|| format!("; {} {fate}", count(number as usize, noun))));
@@ -176,12 +184,13 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
 
 async fn run_prune(prune: PruneArgs, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let PruneArgs { transfer, keep, keep_within, dry_run } = prune;
-    let (repository, within_ms) =
-        (transfer.location.open(false)?, keep_within.map_or(0, ringkv_wire::value::ttl_to_ms));
+    let repository = transfer.location.open(false)?;
+    let within_ms = keep_within.map_or(0, ringkv_wire::value::ttl_to_ms);
     let plan = prune::plan(&repository, Retention { newest: keep as usize, within_ms }, &transfer.jobs()).await?;
     let freed_bytes = if dry_run { 0 } else { prune::prune(&repository, &plan).await? };
     let [kept, deleted] = [&plan.kept, &plan.expired].map(|ids| Vec::from_iter(ids.iter().map(BackupId::to_string)));
-    let (number, rest) = (count(deleted.len(), "backup"), kept.len());
+    let number = count(deleted.len(), "backup");
+    let rest = kept.len();
     let summary = match dry_run {
         true => format!("would delete {number}, and keep {rest}"),
         false => format!("deleted {number}, kept {rest}, and freed {}", ByteSize(freed_bytes)),
@@ -194,7 +203,8 @@ async fn run_prune(prune: PruneArgs, args: &ClusterArgs) -> anyhow::Result<ExitC
 }
 
 fn describe(id: BackupId, manifest: &Manifest) -> String {
-    let (keys, keyspaces) = (count(manifest.keys() as usize, "key"), count(manifest.keyspaces.len(), "keyspace"));
+    let keys = count(manifest.keys() as usize, "key");
+    let keyspaces = count(manifest.keyspaces.len(), "keyspace");
     format!("backup {id} with {keys} in {keyspaces} at level {}", word(manifest.level().0))
 }
 

@@ -67,8 +67,10 @@ pub fn global_options() -> Vec<Arg> {
 /// The options before the command move behind it. The command thus refuses one that it would not use, which a global
 /// option of clap cannot do.
 pub fn parse(words: impl IntoIterator<Item: Into<OsString>>) -> Result<Command, clap::Error> {
-    let (mut words, options) = (Vec::from_iter(words.into_iter().map(Into::into)), global_options());
-    let (mut start, end) = (0, words.iter().position(|word| word == "--").unwrap_or(words.len()));
+    let mut words = Vec::from_iter(words.into_iter().map(Into::into));
+    let options = global_options();
+    let mut start = 0;
+    let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
     while let Some(word) = words.get(start).map(|word| word.to_string_lossy()).filter(|word| word.starts_with('-')) {
         start += if options.iter().any(|option| expects_value(option, &word)) { 2 } else { 1 };
     }
@@ -98,7 +100,8 @@ mod tests {
     #[test]
     fn help_lists_each_command_once() {
         let rows = COMMANDS.lines().filter_map(|line| line.strip_prefix("  ")?.split("  ").next());
-        let (mut listed, cli) = (Vec::from_iter(rows.flat_map(|row| row.split(", "))), Cli::command());
+        let mut listed = Vec::from_iter(rows.flat_map(|row| row.split(", ")));
+        let cli = Cli::command();
         let mut commands = Vec::from_iter(cli.get_subcommands().map(clap::Command::get_name).chain(["help"]));
         listed.sort();
         commands.sort();

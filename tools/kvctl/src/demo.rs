@@ -138,7 +138,8 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
         _ => Variant::Tour(Input::license()),
     };
     // SIGHUP keeps its default effect, so that the demo ends with its terminal. The nodes then end too.
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let stop = async {
         tokio::select! { _ = interrupt.recv() => (), _ = terminate.recv() => () }
     };

@@ -70,7 +70,8 @@ impl Corruption {
         let mut object =
             json!({ "kind": "corruption", "file": file, "offset": offset, "expected": expected, "got": got });
         if let Some((from, to)) = key_range {
-            (object["keys_from"], object["keys_to"]) = (json!(from), json!(to));
+            object["keys_from"] = json!(from);
+            object["keys_to"] = json!(to);
         }
         object
     }

@@ -191,7 +191,8 @@ struct Queued {
 
 impl Queued {
     fn new(job: Job, given_name: &[u8], slot: ReplySlot, database: u8) -> Queued {
-        let (mut name, bytes) = ([b' '; 12], given_name.len().min(12));
+        let mut name = [b' '; 12];
+        let bytes = given_name.len().min(12);
         name[..bytes].copy_from_slice(&given_name[..bytes]);
         Queued { job, name, slot, database, stage: Cell::new(Stage::Waiting) }
     }
@@ -286,8 +287,11 @@ impl Caller<'_> {
     async fn run_next(self, jobs: &[Queued]) {
         let is_batched =
             |next: &&Queued| next.database == self.database && matches!(next.job, Job::Op(_) | Job::Exec(_));
-        let (jobs, databases) = (&jobs[..jobs.iter().take_while(is_batched).count().max(1)], &self.cluster.databases);
-        let (Queued { job, .. }, started, ok) = (&jobs[0], Instant::now(), || b"+OK\r\n".to_vec());
+        let jobs = &jobs[..jobs.iter().take_while(is_batched).count().max(1)];
+        let databases = &self.cluster.databases;
+        let Queued { job, .. } = &jobs[0];
+        let started = Instant::now();
+        let ok = || b"+OK\r\n".to_vec();
         // Boxing keeps the future of a pipeline small.
         let result = match job {
             _ if self.outage.is_total() => Err(Outage::FAILURE),
@@ -332,7 +336,8 @@ impl Caller<'_> {
             may_pass: self.outbox.has_room_out_of_order(),
             multi_key: self.multi_key(database, jobs).await,
         };
-        let ((batch, jobs), started) = (batch::next(jobs, rules), Instant::now());
+        let (batch, jobs) = batch::next(jobs, rules);
+        let started = Instant::now();
         let (reader, writes) = batch.run(self, database).await;
         if (reader.found_keyspace_dropped() || writes.found_keyspace_dropped())
             && let Ok(successor) = Box::pin(self.cluster.databases.reopen(self.database)).await
@@ -362,8 +367,11 @@ impl Caller<'_> {
         multi_key: MultiKey,
         started: Instant,
     ) -> (Vec<&'j Job>, bool) {
-        let (mut out, mut failed, mut has_succeeded) = (Vec::new(), Vec::new(), false);
-        let (mut is_ahead, mut postpones) = (false, false);
+        let mut out = Vec::new();
+        let mut failed = Vec::new();
+        let mut has_succeeded = false;
+        let mut is_ahead = false;
+        let mut postpones = false;
         for (at, queued @ Queued { job, slot, stage, .. }) in jobs.iter().enumerate() {
             if stage.get() != Stage::Batched {
                 is_ahead |= stage.get() == Stage::Waiting;
@@ -493,7 +501,8 @@ impl Pipeline {
 
     /// Runs one batch at a time, so that a command sees the effect of earlier commands on the same key.
     async fn run(self, outbox: Rc<Outbox>, outage: Rc<Outage>) {
-        let (mut jobs, Pipeline { cluster, version, .. }) = (&self.jobs[..], &self);
+        let mut jobs = &self.jobs[..];
+        let Pipeline { cluster, version, .. } = &self;
         while let Some((first, rest)) = jobs.split_first() {
             if first.stage.get() == Stage::Answered {
                 jobs = rest;

@@ -168,7 +168,8 @@ impl Conn {
                 tokio::task::yield_now().await;
                 continue;
             }
-            let (input, wants_write) = (self.input(), !self.write_buf.is_empty());
+            let input = self.input();
+            let wants_write = !self.write_buf.is_empty();
             let is_finished = !self.has_input && !wants_write && self.outbox.pending() == 0;
             if let Some(reason) = self.closing.take_if(|_| is_finished) {
                 return Err(reason);
@@ -336,9 +337,11 @@ impl Conn {
             self.shared.metrics.bytes_in.inc_by(input.len() as u64);
             let begins_command = self.may_idle();
             self.requests.push(input);
-            (self.has_input, self.trickled_bytes) = (true, self.trickled_bytes + input.len());
+            self.has_input = true;
+            self.trickled_bytes = self.trickled_bytes + input.len();
             if self.trickled_bytes >= SMALL_BYTES || self.requests.waiting_bytes() <= SMALL_BYTES {
-                (self.trickled_bytes, self.last_read) = (0, Instant::now());
+                self.trickled_bytes = 0;
+                self.last_read = Instant::now();
             }
             if begins_command {
                 self.last_command = self.last_read;
@@ -359,7 +362,9 @@ impl Conn {
         if !self.can_dispatch() {
             return;
         }
-        let (shared, outbox, state) = (&*self.shared, &self.outbox, &mut self.state);
+        let shared = &*self.shared;
+        let outbox = &self.outbox;
+        let state = &mut self.state;
         self.pending_version = state.version;
         let mut dispatcher = shared.backend.dispatcher(self.pending_version, &state.auth);
         state.auth.has_changed = false;
@@ -392,7 +397,8 @@ impl Conn {
                     Some(CloseReason::Protocol(error))
                 }
             };
-            (self.has_input, self.closing) = (false, closing);
+            self.has_input = false;
+            self.closing = closing;
         }
         dispatcher.send(outbox);
         self.shared.metrics.commands.inc_by(dispatched);
@@ -406,7 +412,8 @@ impl Conn {
     fn write_replies(&mut self) -> io::Result<()> {
         loop {
             if self.sent == self.write_buf.len() {
-                (self.write_buf, self.sent) = (self.outbox.take_output(), 0);
+                self.write_buf = self.outbox.take_output();
+                self.sent = 0;
                 if let Some(tls) = self.tls.as_mut().filter(|_| !self.write_buf.is_empty()) {
                     self.write_buf = tls.encrypt_all(&[io::IoSlice::new(&self.write_buf)])?;
                 }

@@ -142,8 +142,11 @@ pub struct Shared {
 impl Shared {
     /// Creates the state of a worker that uses `backend`.
     pub fn new(backend: Backend, global: Arc<Global>) -> Rc<Shared> {
-        let (metrics, budget) = (Rc::new(global.metrics.clone()), global.budget.clone());
-        let (limits, identity, scratch) = (global.limits, global.identity.clone(), RefCell::new(vec![0; READ_BYTES]));
+        let metrics = Rc::new(global.metrics.clone());
+        let budget = global.budget.clone();
+        let limits = global.limits;
+        let identity = global.identity.clone();
+        let scratch = RefCell::new(vec![0; READ_BYTES]);
         Rc::new(Shared { backend, limits, metrics, budget, scratch, identity })
     }
 }

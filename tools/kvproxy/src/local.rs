@@ -35,7 +35,8 @@ impl ConnState {
         has_memory: impl FnOnce() -> bool,
     ) -> Option<Vec<u8>> {
         use LocalCommand::{Discard, Exec, Multi, Select, Watch};
-        let (mut out, local) = (Vec::new(), parse_local(command.name()));
+        let mut out = Vec::new();
+        let local = parse_local(command.name());
         if let Some(reply) = self.check_auth(local, command) {
             return Some(reply);
         }
@@ -189,7 +190,8 @@ impl ConnState {
         while let [option, value, more @ ..] = options
             && option.eq_ignore_ascii_case(b"SETNAME")
         {
-            (name, options) = (Some(*value), more);
+            name = Some(*value);
+            options = more;
         }
         let has_auth = options.iter().any(|option| option.eq_ignore_ascii_case(b"AUTH"));
         let auth_error = has_auth.then(|| self.refuse(Mode::User));

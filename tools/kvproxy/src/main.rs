@@ -309,7 +309,9 @@ async fn start_cluster_workers(
     global: &Arc<Global>,
 ) -> anyhow::Result<Vec<Worker>> {
     let timeout = args.timeout_ms.map(Duration::from_millis).or(endpoint.call_timeout);
-    let (metrics, coordination, allow_anonymous) = (metrics.clone(), Coordination::new(), args.allow_anonymous);
+    let metrics = metrics.clone();
+    let coordination = Coordination::new();
+    let allow_anonymous = args.allow_anonymous;
     let settings = Settings {
         max_reply_bytes: limits.output_bytes,
         timeout: timeout.unwrap_or(Duration::from_secs(10)),

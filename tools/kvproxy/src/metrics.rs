@@ -106,7 +106,8 @@ impl Metrics {
         let Some(name) = refused_name(reply) else { return };
         let mut labels = [("command", name)];
         if self.refusals.get(&labels).is_none() {
-            let (name, from) = (&mut labels[0].1, peer.map_or(String::new(), |peer| format!(" at {peer}")));
+            let name = &mut labels[0].1;
+            let from = peer.map_or(String::new(), |peer| format!(" at {peer}"));
             if self.refused_names.inc() >= REFUSED_NAMES_MAX && key_specs::spec(name.as_bytes()).is_none() {
                 *name = "other".into();
             } else if reply.starts_with(b"-ERR") {

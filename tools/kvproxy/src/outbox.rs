@@ -125,7 +125,8 @@ impl Outbox {
 
     /// Returns whether the client may dispatch another command. It always may if nothing is pending or buffered.
     pub fn accepts_commands(&self) -> bool {
-        let (inner, (request_bytes_max, reply_bytes_max)) = (self.inner.borrow(), self.limits());
+        let inner = self.inner.borrow();
+        let (request_bytes_max, reply_bytes_max) = self.limits();
         !inner.fenced
             && inner.slots.len() < PENDING_MAX
             && inner.expected_bytes < WINDOW_BYTES
@@ -146,8 +147,8 @@ impl Outbox {
     /// Like [`Outbox::has_room`], for a reply that has not been requested yet. Under pressure, the client gets no more
     /// than its limit. The caller bounds the replies that are not due with [`Outbox::has_room_out_of_order`].
     pub fn has_room_to_fetch(&self) -> bool {
-        let (inner, slack_bytes) =
-            (self.inner.borrow(), if self.pressure() == Pressure::Low { 2 * WINDOW_BYTES } else { 0 });
+        let inner = self.inner.borrow();
+        let slack_bytes = if self.pressure() == Pressure::Low { 2 * WINDOW_BYTES } else { 0 };
         inner.reply_bytes() < self.limits().1 + slack_bytes || inner.unwritten_bytes == 0
     }
 
@@ -399,7 +400,9 @@ impl Inner {
             self.pop_slot(&reply);
         }
         if self.slots.is_empty() {
-            (self.request_bytes, self.fenced, self.task) = (0, false, None);
+            self.request_bytes = 0;
+            self.fenced = false;
+            self.task = None;
         }
     }
 

@@ -65,10 +65,11 @@ struct Upstream {
 impl Upstream {
     fn new(server: &Server, on_down: OnServerDown, metrics: &Metrics) -> Rc<Upstream> {
         let label = [("server", server.name.clone())];
-        let (server, failed) = (Rc::new(server.clone()), Rc::new(Notify::new()));
+        let server = Rc::new(server.clone());
+        let failed = Rc::new(Notify::new());
         let links = [Version::Two, Version::Three].map(|version| Link::new(server.clone(), version, failed.clone()));
-        let (sent, up) =
-            (metrics.server_commands.get_or_create(&label).clone(), metrics.server_up.get_or_create(&label).clone());
+        let sent = metrics.server_commands.get_or_create(&label).clone();
+        let up = metrics.server_up.get_or_create(&label).clone();
         let last_error = RefCell::new("it has not answered the first probe yet".into());
         Rc::new(Upstream { server, on_down, health: Cell::default(), last_error, links, sent, up, failed })
     }

@@ -58,7 +58,8 @@ impl Worker {
         global: Arc<Global>,
     ) -> anyhow::Result<Worker> {
         const CANNOT_START: &str = "cannot start a worker thread; lower --threads";
-        let ((queue, accepted), (ready, started)) = (mpsc::unbounded_channel(), oneshot::channel());
+        let (queue, accepted) = mpsc::unbounded_channel();
+        let (ready, started) = oneshot::channel();
         let worker = Worker { queue, clients: Arc::default(), global: global.clone() };
         let thread = move || match new_runtime() {
             Err(error) => drop(ready.send(Err(error).context(CANNOT_START))),
@@ -113,7 +114,8 @@ async fn run(shared: Rc<Shared>, mut accepted: mpsc::UnboundedReceiver<(TcpStrea
 }
 
 async fn serve_client(stream: TcpStream, client: Client, shared: Rc<Shared>) {
-    let (id, from) = (client.id, client.from);
+    let id = client.id;
+    let from = client.from;
     let opened = match (tokio::net::TcpStream::from_std(stream), &client.global.tls) {
         // The box keeps the task of a connection without TLS small.
         (Ok(socket), Some(tls)) => {

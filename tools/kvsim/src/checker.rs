@@ -296,7 +296,8 @@ impl Checker {
         let state = self.state.borrow();
         let check = |message: &PeerMessage| {
             let sender = MemberId { store: from, replica: message.from };
-            let (disk_state, group) = (state.disk_states.of(sender)?, state.groups.get(&message.shard)?);
+            let disk_state = state.disk_states.of(sender)?;
+            let group = state.groups.get(&message.shard)?;
             persist_before_send::check_persisted(from, to, message, disk_state, group)
         };
         let violations: Vec<String> = promises.iter().filter_map(check).collect();
@@ -352,7 +353,8 @@ impl State {
     }
 
     fn on_apply(&mut self, store: StoreId, entry: &Entry, results: &[WriteResult]) -> Vec<String> {
-        let (shard, index) = (entry.shard, entry.index);
+        let shard = entry.shard;
+        let index = entry.index;
         let reached = self.applied_index.entry((store, shard)).or_default();
         let duplicate =
             (index <= *reached).then(|| format!("{store} applied {shard} index {index} again, after {reached}"));

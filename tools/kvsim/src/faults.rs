@@ -83,7 +83,8 @@ impl FaultInjector {
 
     /// Injects faults, which may overlap, until the virtual time `until_ns`.
     pub async fn run(self: Rc<FaultInjector>, until_ns: u64) {
-        let (exec, plan) = (self.cluster.exec.clone(), &self.cluster.plan);
+        let exec = self.cluster.exec.clone();
+        let plan = &self.cluster.plan;
         if plan.faults.is_empty() {
             return;
         }

@@ -192,7 +192,8 @@ pub fn summary_json(totals: &Totals, real_s: f64) -> Value {
         .probes
         .iter()
         .map(|(probe, hits)| {
-            let (per_1000, missing) = (totals.per_1000(hits), totals.is_missing(hits));
+            let per_1000 = totals.per_1000(hits);
+            let missing = totals.is_missing(hits);
             let value = json!({ "times": hits.hits, "seeds": hits.seeds, "per_1000": per_1000, "missing": missing });
             (probe.as_str(), value)
         })

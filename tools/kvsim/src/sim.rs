@@ -93,7 +93,8 @@ pub fn run_with(seed: u64, options: &Options, runner: StoreRunner) -> Outcome {
     let sim_exec = exec.clone();
     CURRENT_EXECUTOR.set(Some(exec.clone()));
     let run = Simulation::new(sim_exec, plan, runner, options);
-    let (cluster, faults) = (run.cluster.clone(), run.faults.clone());
+    let cluster = run.cluster.clone();
+    let faults = run.faults.clone();
     let result = catch_unwind(AssertUnwindSafe(move || run.execute()));
     CURRENT_EXECUTOR.set(None);
     match result {
@@ -194,7 +195,8 @@ impl Simulation {
     }
 
     fn execute(self) -> Outcome {
-        let (cluster, exec) = (&self.cluster, &self.cluster.exec);
+        let cluster = &self.cluster;
+        let exec = &self.cluster.exec;
         let plan = &cluster.plan;
         (0..plan.nodes).for_each(|n| cluster.start(n));
         (0..plan.workload.clients).for_each(|n| self.clients.start(n));
@@ -228,7 +230,8 @@ impl Simulation {
     }
 
     fn build_outcome(&self) -> Outcome {
-        let (cluster, plan) = (&self.cluster, &self.cluster.plan);
+        let cluster = &self.cluster;
+        let plan = &self.cluster.plan;
         let [operations, load_operations] = [u64::MAX, plan.load_ns].map(|ns| self.history.count_operations(ns));
         let history = self.history.take();
         let mut violations = cluster.checker.take_violations();
@@ -275,7 +278,8 @@ fn log_status(cluster: &Cluster) {
     for view in cluster.views() {
         let shards = view.shards.iter().map(|s| {
             let leader = s.leader.map_or("-".to_owned(), |leader| leader.to_string());
-            let (commit, last) = (s.commit, s.last_index);
+            let commit = s.commit;
+            let last = s.last_index;
             format!("{} {:?} t{} leader {leader} {}/{commit}/{last}", s.shard, s.role, s.term, s.applied)
         });
         let eventual = view.eventual.replicas.iter().map(|r| {
@@ -283,7 +287,9 @@ fn log_status(cluster: &Cluster) {
         });
         let hints = (view.eventual.hints > 0).then(|| format!("{} hints", view.eventual.hints));
         let shards: Vec<String> = shards.chain(eventual).chain(hints).collect();
-        let (epoch, failed, corrupt) = (view.map.epoch, view.failed, view.awaiting_reset);
+        let epoch = view.map.epoch;
+        let failed = view.failed;
+        let corrupt = view.awaiting_reset;
         tracing::info!(
             target: "kvsim",
             "{}: epoch {epoch} failed {failed} awaiting reset {corrupt} memtables {}: {}",

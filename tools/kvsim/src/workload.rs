@@ -157,7 +157,8 @@ impl Caller {
 
     /// Puts a unique value under each of `keys`, which must be distinct.
     pub async fn put_many(&self, keys: &[String], timeout_ms: u64) {
-        let (mut pairs, mut op_index) = (Vec::new(), Vec::new());
+        let mut pairs = Vec::new();
+        let mut op_index = Vec::new();
         for key in keys {
             let name = self.history.unique_name(self.number);
             pairs.push((Bytes::copy_from_slice(key.as_bytes()), value(&name, 10)));
@@ -188,7 +189,8 @@ impl Caller {
     /// concurrently.
     pub async fn run_workload(self, rng: SimRng, workload: Rc<Workload>, until_ns: u64) {
         let host = self.client.host().clone();
-        let (exec, clients) = (host.exec().clone(), workload.clients as u64);
+        let exec = host.exec().clone();
+        let clients = workload.clients as u64;
         // A call on registers averages 1.2 operations, because 10% of the calls are batches of one to five keys.
         let operations_per_10k = 120 * (100 - workload.mix_percent) + mix::operations_per_100() * workload.mix_percent;
         let gap_ns = SECOND_NS * clients * operations_per_10k / (workload.ops_per_s * 10_000).max(1);
@@ -206,7 +208,9 @@ impl Caller {
             for _ in 0..calls {
                 if in_flight.get() * clients < IN_FLIGHT_MAX {
                     in_flight.set(in_flight.get() + 1);
-                    let (caller, workload, in_flight) = (self.clone(), workload.clone(), in_flight.clone());
+                    let caller = self.clone();
+                    let workload = workload.clone();
+                    let in_flight = in_flight.clone();
                     let call_rng = rng.fork();
                     let timeout_ms = *rng.pick(&timeouts_ms);
                     exec.spawn(host.group(), async move {

@@ -59,7 +59,8 @@ pub fn check_with(history: &[Op], max_steps: u64) -> Report {
 }
 
 fn check_register(key: &str, ops: &[&Op], max_steps: u64) -> Option<Finding> {
-    let (key, roles) = (key.to_owned(), ops.iter().map(|op| Role::of(op)).collect::<Vec<_>>());
+    let key = key.to_owned();
+    let roles = ops.iter().map(|op| Role::of(op)).collect::<Vec<_>>();
     match decide(&build_problem(ops, &roles, false), max_steps) {
         Verdict::Linearizable => None,
         Verdict::Violation => Some(Finding::NotLinearizable { key, window: explain::minimal_window(ops, max_steps) }),

@@ -107,17 +107,20 @@ impl fmt::Display for Finding {
                 write_ops(f, ops.iter())
             }
             Finding::SharedVersion { ops } => {
-                let (key, version) = (&ops[0].key, ops[0].version.unwrap_or(0));
+                let key = &ops[0].key;
+                let version = ops[0].version.unwrap_or(0);
                 writeln!(f, "key {key}: two writes have the same version {version}")?;
                 write_ops(f, ops.iter())
             }
             Finding::AppliedTwice { ops } => {
-                let (key, value) = (&ops[0].key, format_value(&ops[0]));
+                let key = &ops[0].key;
+                let value = format_value(&ops[0]);
                 writeln!(f, "key {key}: {value} was put once and applied twice, with different versions")?;
                 write_ops(f, ops.iter())
             }
             Finding::ConflictingVersion { ops } => {
-                let (key, version) = (&ops[0].key, ops[0].version.unwrap_or(0));
+                let key = &ops[0].key;
+                let version = ops[0].version.unwrap_or(0);
                 writeln!(f, "key {key}: version {version} is reported with two different values")?;
                 write_ops(f, ops.iter())
             }

@@ -177,7 +177,8 @@ pub fn read(reader: impl BufRead) -> Result<Vec<Op>, HistoryError> {
 pub fn read_all(reader: impl BufRead) -> Result<History, HistoryError> {
     let mut history = History::default();
     for (number, line) in reader.lines().enumerate() {
-        let (line, number) = (line?, number + 1);
+        let line = line?;
+        let number = number + 1;
         if line.trim().is_empty() {
             continue;
         }

@@ -120,7 +120,9 @@ type Found = (Anomaly, Vec<usize>);
 /// assert!(!check_lists(&[append, at(5, Step::Read { key: "a".into(), list: vec![] })]).is_ok());
 /// ```
 pub fn check_lists(history: &[Transaction]) -> Report {
-    let (mut lists, mut found, mut orders) = (BTreeMap::new(), Vec::new(), Vec::new());
+    let mut lists = BTreeMap::new();
+    let mut found = Vec::new();
+    let mut orders = Vec::new();
     for (at, transaction) in history.iter().enumerate() {
         add_steps(at, transaction, &mut lists, &mut found);
     }
@@ -149,7 +151,8 @@ fn add_steps<'h>(at: usize, it: &'h Transaction, lists: &mut BTreeMap<&'h str, L
     let mut appended: HashMap<&str, Vec<u64>> = HashMap::new();
     for step in &it.steps {
         let (Step::Append { key, .. } | Step::Read { key, .. }) = step;
-        let (List { appends, reads }, own) = (lists.entry(key).or_default(), appended.entry(key).or_default());
+        let List { appends, reads } = lists.entry(key).or_default();
+        let own = appended.entry(key).or_default();
         match step {
             Step::Append { value, .. } => {
                 let previous = own.last().copied();
@@ -169,7 +172,8 @@ impl<'h> List<'h> {
     /// Returns the longest read, which is the order of the appends, or the first anomaly that needs no other key.
     fn order(&self, key: &str, history: &[Transaction]) -> Result<&'h [u64], Found> {
         let Some(&(longest, order, _)) = self.reads.iter().max_by_key(|read| read.1.len()) else { return Ok(&[]) };
-        let (key, mut positions) = (|| key.to_owned(), HashMap::new());
+        let key = || key.to_owned();
+        let mut positions = HashMap::new();
         for (position, &value) in order.iter().enumerate() {
             let append =
                 self.appends.get(&value).ok_or_else(|| (Anomaly::UnknownValue(key(), value), vec![longest]))?;

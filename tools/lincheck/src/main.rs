@@ -62,7 +62,8 @@ fn read(file: &Path) -> anyhow::Result<History> {
 
 /// Applies each suitable [`Mutation`] to a history and checks that the result is rejected. Returns the exit code.
 fn check_canaries(file: &Path) -> anyhow::Result<u8> {
-    let (name, history) = (file.display(), read(file)?);
+    let name = file.display();
+    let history = read(file)?;
     let mut worst = None;
     let of_ops = |mutation: Mutation| Some((format!("{mutation:?}"), lincheck::check(&mutation.apply(&history.ops)?)));
     let of_lists = lincheck::with_stale_list(&history.transactions).map(|mutated| lincheck::check_lists(&mutated));
@@ -78,8 +79,10 @@ fn check_canaries(file: &Path) -> anyhow::Result<u8> {
 fn check_file(file: &Path, show: usize, json: bool) -> anyhow::Result<u8> {
     let history = read(file)?;
     let started = Instant::now();
-    let (mut report, lists) = (lincheck::check(&history.ops), lincheck::check_lists(&history.transactions));
-    (report.operations, report.keys) = (report.operations + lists.operations, report.keys + lists.keys);
+    let mut report = lincheck::check(&history.ops);
+    let lists = lincheck::check_lists(&history.transactions);
+    report.operations = report.operations + lists.operations;
+    report.keys = report.keys + lists.keys;
     report.findings.extend(lists.findings);
     let (code, verdict) = match (report.is_ok(), report.has_violation()) {
         (true, _) => (0, "ok"),
@@ -88,7 +91,9 @@ fn check_file(file: &Path, show: usize, json: bool) -> anyhow::Result<u8> {
     };
     if json {
         let findings: Vec<String> = report.findings.iter().take(show).map(ToString::to_string).collect();
-        let (file, operations, keys) = (file.display().to_string(), report.operations, report.keys);
+        let file = file.display().to_string();
+        let operations = report.operations;
+        let keys = report.keys;
         let line = serde_json::json!({
             "file": file, "operations": operations, "keys": keys, "verdict": verdict, "findings": findings,
         });
@@ -105,7 +110,8 @@ fn print(line: impl std::fmt::Display) {
 }
 
 fn print_report(name: &str, report: &Report, show: usize, elapsed: Duration) {
-    let (operations, keys) = (report.operations, report.keys);
+    let operations = report.operations;
+    let keys = report.keys;
     if report.is_ok() {
         return print(format_args!(
             "{name}: OK: {operations} operations on {keys} keys are linearizable ({elapsed:.1?})"

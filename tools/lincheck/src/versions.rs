@@ -65,7 +65,8 @@ fn find_applied_twice<'o>(ops: &[&'o Op], gets: impl Iterator<Item = &'o Op>, fi
 
 /// Checks for shared versions across the keys of each shard. Operations without a shard ID are ignored.
 pub(crate) fn check_shards(history: &[Op]) -> Vec<Finding> {
-    let (mut first, mut findings) = (BTreeMap::new(), Vec::new());
+    let mut first = BTreeMap::new();
+    let mut findings = Vec::new();
     for write in history.iter().filter(|op| has_acked_version(op) && op.is_write() && op.shard.is_some()) {
         let other: &Op = first.entry((write.shard, write.version())).or_insert(write);
         let is_one_command = other.client == write.client && other.overlaps(write);

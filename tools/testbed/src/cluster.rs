@@ -235,7 +235,8 @@ impl Cluster {
             node.signal(Signal::TERM);
             node.signal(Signal::CONT);
         }
-        let (start, mut unclean) = (Instant::now(), Vec::new());
+        let start = Instant::now();
+        let mut unclean = Vec::new();
         for node in &mut self.nodes {
             let Some(process) = node.process.as_mut().filter(|process| !process.is_reaped()) else { continue };
             let status = process.exit_status(SHUTDOWN_TIMEOUT.saturating_sub(start.elapsed()));

@@ -71,7 +71,8 @@ mod tests {
         assert_eq!(ports[0].number() + 1, ports[1].number());
         assert!(Port::lock(ports[0].number()).is_err());
 
-        let (tcp, udp) = (TcpListener::bind("127.0.0.1:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+        let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
+        let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
         assert!(Port::lock(tcp.local_addr().unwrap().port()).is_err());
         assert!(Port::lock(udp.local_addr().unwrap().port()).is_err());
         assert!(Port::reserve_block(u16::MAX).is_err());

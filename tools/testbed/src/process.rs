@@ -147,7 +147,8 @@ impl Process {
     /// Returns the user and system time of all threads, to the nanosecond. Fails if the process is gone.
     #[expect(unsafe_code, reason = "rustix cannot read the CPU clock of another process")]
     pub fn cpu_seconds(&self) -> anyhow::Result<f64> {
-        let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
+        let mut clock = 0;
+        let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
         // SAFETY: Each call writes only to the local variable that it is given.
         let is_read = unsafe {
             libc::clock_getcpuclockid(self.pid() as i32, &mut clock) == 0 && libc::clock_gettime(clock, &mut time) == 0

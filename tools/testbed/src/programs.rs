@@ -96,7 +96,8 @@ impl Workspace {
 
     /// Returns the workspace's libraries that the programs of `package` always link.
     fn libraries<'a>(&'a self, package: &'a Package) -> impl Iterator<Item = &'a Target> {
-        let (mut names, mut pending) = (BTreeSet::from([&package.name]), vec![package]);
+        let mut names = BTreeSet::from([&package.name]);
+        let mut pending = vec![package];
         while let Some(package) = pending.pop() {
             for dependency in &package.dependencies {
                 if dependency.kind.is_none() && !dependency.optional && names.insert(&dependency.name) {

@@ -252,7 +252,8 @@ impl Relay {
         inbound.set_nodelay(true)?;
         outbound.set_nodelay(true)?;
         outbound.write_all(&hello).await?;
-        let ((requests, to_sender), (replies, to_node)) = (inbound.split(), outbound.split());
+        let (requests, to_sender) = inbound.split();
+        let (replies, to_node) = outbound.split();
         let copy = async {
             tokio::try_join!(
                 self.copy(from, requests, to_node, || false),
@@ -320,7 +321,8 @@ mod tests {
 
     impl Harness {
         fn new() -> Harness {
-            let (mut relays, (listener, socket)) = (Relays::default(), bind().unwrap());
+            let mut relays = Relays::default();
+            let (listener, socket) = bind().unwrap();
             let nodes = NODES.map(|id| (id, relays.add_in_order(&[listener.local_addr().unwrap()]).unwrap()[0]));
             let infos = nodes.map(|(id, relay)| NodeInfo::new(id, relay.into(), 1));
             relays.identify(&ClusterMap::from_members(ClusterId([1; 16]), &infos, &[], &[]));
@@ -331,7 +333,8 @@ mod tests {
         async fn connect(&self, from: NodeId) -> Option<(TcpStream, TcpStream)> {
             let hello = Hello::client(ClientId([1; 16]), StoreId::new(1, 0));
             let hello = Hello { from: StoreId::new(from.0, 0), ..hello }.encode();
-            let (mut sender, mut received) = (TcpStream::connect(self.relay).await.unwrap(), [0; HELLO_BYTES]);
+            let mut sender = TcpStream::connect(self.relay).await.unwrap();
+            let mut received = [0; HELLO_BYTES];
             sender.write_all(&hello).await.unwrap();
             let mut node = tokio::select! {
                 accepted = self.listener.accept() => accepted.unwrap().0,
@@ -347,7 +350,9 @@ mod tests {
             for &node in senders {
                 let sender =
                     Record { node, boot: 1, version: 0, suspect: false, details: Details::new(self.relay.into()) };
-                let (kind, cluster, records) = (Kind::Ping, ClusterId([1; 16]), Vec::new());
+                let kind = Kind::Ping;
+                let cluster = ClusterId([1; 16]);
+                let records = Vec::new();
                 let datagram = Datagram { kind, cluster, to: ANY_NODE, sequence: 1, epoch: 1, sender, records };
                 self.socket.send_to(&datagram.encode(), self.relay).await.unwrap();
             }
@@ -364,7 +369,8 @@ mod tests {
     #[tokio::test]
     async fn cut_stops_tcp_and_udp_on_one_link_until_it_is_restored() {
         let test = async {
-            let (harness, [one, two, three]) = (Harness::new(), NODES);
+            let harness = Harness::new();
+            let [one, two, three] = NODES;
             let (mut cut_sender, mut cut_node) = harness.connect(two).await.unwrap();
             let (mut sender, mut node) = harness.connect(three).await.unwrap();
             harness.relays.cut(one, two);

@@ -89,7 +89,8 @@ impl RawConn {
 /// Sends the HTTP `request`, and returns the status, the head and the body of the response. The server must then close
 /// the connection.
 pub fn http_exchange(address: impl ToSocketAddrs, request: &str) -> io::Result<(u16, String, String)> {
-    let (mut stream, mut response) = (RawConn::open(address, TIMEOUT)?.stream, String::new());
+    let mut stream = RawConn::open(address, TIMEOUT)?.stream;
+    let mut response = String::new();
     stream.write_all(request.as_bytes())?;
     stream.read_to_string(&mut response)?;
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();
@@ -107,7 +108,9 @@ pub fn http_get(address: impl ToSocketAddrs, target: &str) -> io::Result<String>
 /// sees the bytes of both directions.
 pub fn forward(listener: TcpListener, to: String, observe: impl Fn(&[u8]) + Clone + Send + 'static) {
     let copy = move |source: &TcpStream, sink: &TcpStream| {
-        let (mut source, mut sink, observe) = (source.try_clone()?, sink.try_clone()?, observe.clone());
+        let mut source = source.try_clone()?;
+        let mut sink = sink.try_clone()?;
+        let observe = observe.clone();
         sink.set_nodelay(true)?;
         spawn(move || {
             let mut buffer = [0; 16 << 10];

@@ -14,7 +14,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Repeats `attempt` until it succeeds. Returns its last error after `timeout`.
 pub(crate) fn poll<T, E>(timeout: Duration, mut attempt: impl FnMut() -> Result<T, E>) -> Result<T, E> {
-    let (start, mut pause) = (Instant::now(), PAUSE_MIN);
+    let start = Instant::now();
+    let mut pause = PAUSE_MIN;
     loop {
         let result = attempt();
         if result.is_ok() || start.elapsed() >= timeout {
@@ -95,7 +96,8 @@ pub fn or_skip<T>(what: &str, result: Result<T, impl Display>) -> Option<T> {
 /// execute its last arguments.
 pub fn rerun_test(wrapper: &mut Command) {
     // The test harness names each thread after its test.
-    let (thread, program) = (std::thread::current(), std::env::current_exe().expect("cannot find the test program"));
+    let thread = std::thread::current();
+    let program = std::env::current_exe().expect("cannot find the test program");
     let output = wrapper.arg(program).arg("--exact").args(thread.name()).stderr(Stdio::inherit()).output();
     let output = output.expect("cannot start the test");
     let text = String::from_utf8_lossy(&output.stdout);

@@ -59,7 +59,8 @@ fn non_code_len(rest: &str, previous: Option<char>) -> usize {
 /// Returns the length of the block comment at the start of `rest`. Block comments can nest.
 fn block_comment_len(rest: &str) -> usize {
     let bytes = rest.as_bytes();
-    let (mut depth, mut at) = (0, 0);
+    let mut depth = 0;
+    let mut at = 0;
     while at < bytes.len() {
         match bytes.get(at..at + 2) {
             Some(b"/*") => (depth, at) = (depth + 1, at + 2),

@@ -35,7 +35,8 @@ impl Metrics {
         let assertions = ASSERTION_DIRS.map(|folder| {
             let production =
                 files.iter().filter(|file| file.path.starts_with(folder) && reached.get(&file.path) == Some(&false));
-            let (mut assertions, mut lines) = (0, 0);
+            let mut assertions = 0;
+            let mut lines = 0;
             for file in production {
                 let code = without_tests(file);
                 assertions += ["assert!", "assert_eq!", "assert_ne!"]

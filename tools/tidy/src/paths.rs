@@ -85,7 +85,8 @@ fn join_path(prefix: &str, head: &str) -> String {
 
 /// Splits `tree` at the commas that are outside braces.
 fn branches(tree: &str) -> Vec<&str> {
-    let (mut depth, mut start) = (0, 0);
+    let mut depth = 0;
+    let mut start = 0;
     let mut found = Vec::new();
     for (at, byte) in tree.bytes().enumerate() {
         match byte {

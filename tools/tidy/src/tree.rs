@@ -27,7 +27,8 @@ pub struct File {
 impl File {
     /// Creates a file from its path and contents, and masks it if it is Rust.
     pub fn new(path: impl Into<String>, text: impl Into<String>) -> File {
-        let (path, text) = (path.into(), text.into());
+        let path = path.into();
+        let text = text.into();
         let code = if path.ends_with(".rs") { mask::code(&text) } else { String::new() };
         File { path, text, code }
     }

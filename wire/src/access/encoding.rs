@@ -47,7 +47,8 @@ impl Security {
         let tokens = decode_list(r, "tokens", TOKEN_BYTES_MIN, decode_token)?;
         check_limit("tokens", tokens.len(), TOKENS_MAX)?;
         ensure(tokens.is_sorted_by(|a, b| a.hash < b.hash), "order of tokens", 0)?;
-        let (revision, length) = (r.u64()?, r.u32()? as usize);
+        let revision = r.u64()?;
+        let length = r.u32()? as usize;
         check_limit("trust bytes", length, TRUST_BYTES_MAX)?;
         let trust = Trust { revision, outdated_before: 0, bytes: r.take(length)?.to_vec() };
         let mut security = Security { tokens, trust, rotation: None };

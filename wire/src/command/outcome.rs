@@ -64,7 +64,9 @@ pub fn decode_results(output: Bytes, steps: usize) -> Result<Vec<StepResult>, Wi
             3 => StepResult::Number(r.u64()?.cast_signed()),
             4 => StepResult::Value(None),
             5 => {
-                let (version, ttl_ms, bytes) = (r.u64()?, r.u64()?, r.u32()?);
+                let version = r.u64()?;
+                let ttl_ms = r.u64()?;
+                let bytes = r.u32()?;
                 let ttl = (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms));
                 StepResult::Value(Some(Value { value: r.take(bytes as usize)?, version, ttl }))
             }
@@ -129,7 +131,8 @@ impl Abort {
             5 => AbortReason::RangeChanged,
             got => return Err(WireError::InvalidValue { what: "abort reason", got: u64::from(got) }),
         };
-        let (at, current) = (r.u16()?, r.u64()?);
+        let at = r.u16()?;
+        let current = r.u64()?;
         r.finish()?;
         Ok(Abort { reason, at, current_version: (current > 0).then_some(current), version })
     }

@@ -97,7 +97,8 @@ impl ReplicaState {
     }
 
     fn decode(r: &mut Reader) -> Result<ReplicaState, WireError> {
-        let (actor, got) = (Actor(r.u64()?), r.u8()?);
+        let actor = Actor(r.u64()?);
+        let got = r.u8()?;
         let phases = [Phase::Copying, Phase::CatchingUp, Phase::Established, Phase::Stopped];
         let phase = phases.into_iter().find(|&phase| phase as u8 == got);
         Ok(ReplicaState {
@@ -134,7 +135,8 @@ impl Changes {
         let mut r = Reader::new(body);
         let state = ReplicaState::decode(&mut r)?;
         let changes = varint::get_list(&mut r, ("changes", OPERATIONS_MAX), |r| {
-            let (key, value) = (varint::get_bytes(r)?, Some(varint::get_bytes(r)?).filter(|value| !value.is_empty()));
+            let key = varint::get_bytes(r)?;
+            let value = Some(varint::get_bytes(r)?).filter(|value| !value.is_empty());
             Ok(Change { key, value, hash_change: r.u64()?, is_tombstone: decode_flag(r, "tombstone flag")? })
         })?;
         r.finish()?;

@@ -257,7 +257,8 @@ impl Object {
         let flags = bytes.first().copied().filter(|&byte| byte >= WITH_EXPIRIES).unwrap_or(0);
         let mut r = Reader::new(bytes);
         r.skip((flags != 0).into())?;
-        let (resolve, clock) = (Resolve::decode(&mut r)?, VersionVector::decode(&mut r)?);
+        let resolve = Resolve::decode(&mut r)?;
+        let clock = VersionVector::decode(&mut r)?;
         let limit = (r.remaining() / ITEM_BYTES_MIN).min(*items_left);
         let count = varint::get_count(&mut r, ("items", limit))?;
         *items_left -= count;
@@ -298,7 +299,8 @@ impl Item {
     }
 
     fn decode(r: &mut Reader, resolve: Resolve, clock: &VersionVector) -> Result<Item, WireError> {
-        let (position, age) = (varint::get(r)?, varint::get(r)?);
+        let position = varint::get(r)?;
+        let age = varint::get(r)?;
         let newest = clock.dots().get(position as usize).filter(|newest| age < newest.counter);
         let newest = newest.ok_or(WireError::InvalidValue { what: "dot of an item", got: position })?;
         let timestamp = if resolve == Resolve::Lww { r.u64()? } else { 0 };

@@ -30,7 +30,8 @@ impl PageRequest {
     }
 
     pub(super) fn decode(r: &mut Reader) -> Result<PageRequest, WireError> {
-        let (start, range) = (varint::get_bytes(r)?, KeyRange::decode(r)?);
+        let start = varint::get_bytes(r)?;
+        let range = KeyRange::decode(r)?;
         Ok(PageRequest { start, range, limit: NonZeroU16::new(r.u16()?), owners_version: varint::get(r)? })
     }
 }

@@ -221,7 +221,10 @@ impl Message {
     /// Fails on malformed input, an invalid key or object, or a list above its limit.
     pub fn decode(body: Bytes) -> Result<Message, WireError> {
         let mut r = Reader::new(body);
-        let (shard, from, to, id) = (ShardId(r.u32()?), ReplicaId(r.u64()?), ReplicaId(r.u64()?), r.u64()?);
+        let shard = ShardId(r.u32()?);
+        let from = ReplicaId(r.u64()?);
+        let to = ReplicaId(r.u64()?);
+        let id = r.u64()?;
         let body = Body::decode(&mut r)?;
         r.finish()?;
         Ok(Message { shard, from, to, id, body })

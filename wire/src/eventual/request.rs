@@ -138,7 +138,8 @@ impl Attempts {
     }
 
     fn decode(r: &mut Reader, count: usize, has_stamps: bool) -> Result<Attempts, WireError> {
-        let (sent_ms, expiry_ms) = (varint::get(r)?, varint::get(r)?);
+        let sent_ms = varint::get(r)?;
+        let expiry_ms = varint::get(r)?;
         let mut each = Vec::with_capacity(count);
         for _ in 0..count {
             let id = r.u64()?;
@@ -304,8 +305,11 @@ impl Request {
     /// Fails on malformed input, no operations or too many, or a key or a value of invalid length.
     pub fn decode(body: Bytes) -> Result<Request, WireError> {
         let mut r = Reader::new(body);
-        let (header, keyspace) = (RequestHeader::decode(&mut r)?, KeyspaceId(r.u32()?));
-        let (kind, quorum, is_strict) = (r.u8()?, r.u8()?, decode_flag(&mut r, "strict flag")?);
+        let header = RequestHeader::decode(&mut r)?;
+        let keyspace = KeyspaceId(r.u32()?);
+        let kind = r.u8()?;
+        let quorum = r.u8()?;
+        let is_strict = decode_flag(&mut r, "strict flag")?;
         let operations = match kind {
             1 => Operations::Get(decode_operations(&mut r, decode_key)?),
             2 => Operations::Inspect(decode_operations(&mut r, decode_key)?),
@@ -369,7 +373,9 @@ impl Reply {
         let mut r = Reader::new(body);
         let (header, count) = StatusHeader::decode(&mut r)?;
         check_limit("results", count, OPERATIONS_MAX)?;
-        let (copies, quorum, now_ms) = (r.u8()?, r.u8()?, r.u64()?);
+        let copies = r.u8()?;
+        let quorum = r.u8()?;
+        let now_ms = r.u64()?;
         let mut results = Vec::with_capacity(count);
         for _ in 0..count {
             results.push(match r.u8()? {

@@ -45,7 +45,8 @@ pub(super) fn put_list<T>(items: &[T], out: &mut Vec<u8>, mut put_item: impl FnM
 /// Reads the length of a list of at most `max` items, each of which takes at least one byte.
 #[inline]
 pub(super) fn get_count(r: &mut Reader, (what, max): (&'static str, usize)) -> Result<usize, WireError> {
-    let (count, limit) = (get(r)?, max.min(r.remaining()) as u64);
+    let count = get(r)?;
+    let limit = max.min(r.remaining()) as u64;
     if count > limit { Err(WireError::LimitExceeded { what, got: count, limit }) } else { Ok(count as usize) }
 }
 

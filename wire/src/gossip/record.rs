@@ -115,7 +115,10 @@ impl Record {
     }
 
     pub(super) fn decode(reader: &mut Reader) -> Result<Record, WireError> {
-        let (node, boot, version, state) = (reader.u32()?, reader.u32()?, reader.u32()?, reader.u8()?);
+        let node = reader.u32()?;
+        let boot = reader.u32()?;
+        let version = reader.u32()?;
+        let state = reader.u8()?;
         if node == 0 {
             return Err(invalid("node ID", node));
         }
@@ -123,7 +126,9 @@ impl Record {
             return Err(invalid("node state", state));
         }
         let mut field = || reader.u8().and_then(|len| reader.take(len.into()));
-        let (address, client_address, bitmap) = (field()?, field()?, field()?);
+        let address = field()?;
+        let client_address = field()?;
+        let bitmap = field()?;
         if bitmap.len() > BITMAP_BYTES_MAX || bitmap.last() == Some(&0) {
             return Err(invalid("length of the failed-store bitmap", bitmap.len() as u64));
         }

@@ -70,7 +70,8 @@ impl WriteRequest {
     }
     /// Decodes the 1 to 1,024 parts of a write message. Their bodies are checked only for their length.
     pub fn decode_all(body: Bytes) -> Result<Vec<WriteRequest>, WireError> {
-        let (mut r, mut parts) = (Reader::new(body), Vec::with_capacity(1));
+        let mut r = Reader::new(body);
+        let mut parts = Vec::with_capacity(1);
         while parts.is_empty() || r.remaining() > 0 {
             check_limit("parts", parts.len() + 1, limits::OPERATIONS_MAX)?;
             let header = RequestHeader::decode(&mut r)?;
@@ -126,7 +127,8 @@ impl ReadKeys {
     /// # Panics
     /// If a key is empty or longer than [`limits::KEY_BYTES_MAX`].
     pub fn new<'k>(keys: impl ExactSizeIterator<Item = (KeyspaceId, &'k [u8])>) -> ReadKeys {
-        let (mut bytes, count) = (Vec::new(), keys.len());
+        let mut bytes = Vec::new();
+        let count = keys.len();
         keys.for_each(|key| put_key(key, &mut bytes));
         ReadKeys { bytes: bytes.into(), count }
     }
@@ -190,7 +192,8 @@ impl ReadRequest {
     }
     /// Decodes all parts of a read message. It must have at least one part, and at most 1,024 keys in total.
     pub fn decode_all(mut body: Bytes) -> Result<Vec<ReadRequest>, WireError> {
-        let (mut parts, mut keys) = (Vec::with_capacity(1), 0);
+        let mut parts = Vec::with_capacity(1);
+        let mut keys = 0;
         loop {
             let mut r = Reader::new(body);
             let header = RequestHeader::decode(&mut r)?;
@@ -294,8 +297,14 @@ pub const STATUS_HEADER_BYTES: usize = 48;
 impl StatusHeader {
     /// Returns a header with `status`, no leader hint, and all other fields zero.
     pub fn new(status: Status) -> StatusHeader {
-        let (shard, generation) = (ShardId::default(), Generation::default());
-        let (basis, leader, epoch, log_time_ms, index, store_us) = (ReadBasis::None, None, 0, 0, 0, 0);
+        let shard = ShardId::default();
+        let generation = Generation::default();
+        let basis = ReadBasis::None;
+        let leader = None;
+        let epoch = 0;
+        let log_time_ms = 0;
+        let index = 0;
+        let store_us = 0;
         StatusHeader { shard, generation, status, basis, leader, epoch, log_time_ms, index, store_us }
     }
     /// Appends the header to `out`. `items` is the number of results that follow.
@@ -316,14 +325,19 @@ impl StatusHeader {
     }
     /// Decodes the header and the number of results that follow. An unrecognized status becomes [`Status::Unknown`].
     pub fn decode(r: &mut Reader) -> Result<(StatusHeader, usize), WireError> {
-        let (shard, generation) = (ShardId(r.u32()?), Generation(r.u32()?));
+        let shard = ShardId(r.u32()?);
+        let generation = Generation(r.u32()?);
         let status = Status::from_u8(r.u8()?).unwrap_or(Status::Unknown);
         let basis = r.u8()?;
-        let (store, node) = (r.u16()?, NodeId(r.u32()?));
+        let store = r.u16()?;
+        let node = NodeId(r.u32()?);
         let leader = (store != 0xffff).then_some(StoreId { node, store });
-        let (epoch, time, index) = (r.u64()?, r.u64()?, r.u64()?);
+        let epoch = r.u64()?;
+        let time = r.u64()?;
+        let index = r.u64()?;
         let (basis, log_time_ms) = ReadBasis::from_wire(basis, time)?;
-        let (items, store_us) = (r.u32()? as usize, r.u32()?);
+        let items = r.u32()? as usize;
+        let store_us = r.u32()?;
         Ok((StatusHeader { shard, generation, status, basis, leader, epoch, log_time_ms, index, store_us }, items))
     }
 }
@@ -358,7 +372,8 @@ pub fn encode_write_reply(header: &StatusHeader, results: &[WriteResult], out: &
 /// Decodes a write reply, which covers one or more parts of the request. A rejected part has no results. Also decodes
 /// the rejection of a whole write.
 pub fn decode_write_reply(body: Bytes) -> Result<Vec<(StatusHeader, Vec<WriteResult>)>, WireError> {
-    let (mut r, mut parts) = (Reader::new(body), Vec::new());
+    let mut r = Reader::new(body);
+    let mut parts = Vec::new();
     while parts.is_empty() || r.remaining() > 0 {
         check_limit("parts", parts.len() + 1, limits::OPERATIONS_MAX)?;
         parts.push(decode_write_response(&mut r)?);
@@ -373,7 +388,8 @@ fn decode_write_response(r: &mut Reader) -> Result<(StatusHeader, Vec<WriteResul
     for _ in 0..items {
         let status = Status::from_u8(r.u8()?).unwrap_or(Status::Unknown);
         r.expect_zeros(3)?;
-        let (output_bytes, version) = (r.u32()? as usize, r.u64()?);
+        let output_bytes = r.u32()? as usize;
+        let version = r.u64()?;
         let output = if output_bytes == 0 { Bytes::new() } else { r.take(output_bytes)? };
         results.push(WriteResult { status, version, output });
     }
@@ -487,7 +503,8 @@ fn decode_result_header(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireEr
     let head = bytes.first_chunk::<RESULT_HEADER_BYTES>().ok_or_else(|| short(RESULT_HEADER_BYTES))?;
     let [status, a, b, c, d, e, f, g, version @ ..] = *head;
     check_zeros(&[a, b, c])?;
-    let (value_bytes, version) = (u32::from_le_bytes([d, e, f, g]) as usize, u64::from_le_bytes(version));
+    let value_bytes = u32::from_le_bytes([d, e, f, g]) as usize;
+    let version = u64::from_le_bytes(version);
     let status = match status {
         0 | FOUND_WITH_TTL if bytes.len() - RESULT_HEADER_BYTES < value_bytes => {
             return Err(short(RESULT_HEADER_BYTES + value_bytes));
@@ -512,7 +529,8 @@ fn decode_result_header(bytes: &[u8]) -> Result<(ReadStatus, u64, usize), WireEr
 impl ReadResults {
     /// Validates `count` results at offset `start`. Also returns the offset at which they end.
     fn decode(reply: &Bytes, start: usize, count: usize) -> Result<(ReadResults, usize), WireError> {
-        let (mut at, mut retry_count) = (start, 0);
+        let mut at = start;
+        let mut retry_count = 0;
         for _ in 0..count {
             let (status, _, value_bytes) = decode_result_header(&reply[at..])?;
             retry_count += usize::from(status == ReadStatus::Retry);
@@ -568,7 +586,8 @@ impl ReadResults {
 /// Decodes a read reply, which covers one or more parts of the request. A rejected part has no results. Also decodes
 /// the rejection of a whole read.
 pub fn decode_read_reply(reply: Bytes) -> Result<Vec<(StatusHeader, ReadResults)>, WireError> {
-    let (mut parts, mut all) = (Vec::with_capacity(1), 0);
+    let mut parts = Vec::with_capacity(1);
+    let mut all = 0;
     let mut r = Reader::new(reply.clone());
     loop {
         let (header, items) = StatusHeader::decode(&mut r)?;

@@ -105,7 +105,8 @@ impl History {
     }
 
     fn decode(r: &mut Reader) -> Result<History, WireError> {
-        let (reset_epoch, position) = (r.u64()?, r.u64()?);
+        let reset_epoch = r.u64()?;
+        let position = r.u64()?;
         let boots = decode_list(r, "boots", 12, |r| Ok(Boot { id: r.u32()?, start: r.u64()? }))?;
         crate::entry::check_limit("boots", boots.len(), BOOTS_MAX)?;
         Ok(History { reset_epoch, boots, position })
@@ -141,10 +142,16 @@ impl Greeting {
     /// Fails on a wrong length, a flag above 1, or a history with more than [`BOOTS_MAX`] boots.
     pub fn decode(body: Bytes) -> Result<Greeting, WireError> {
         let mut r = Reader::new(body);
-        let (epoch, address, receiver_address, running_boot) = (r.u64()?, r.u32()?, r.u32()?, r.u32()?);
+        let epoch = r.u64()?;
+        let address = r.u32()?;
+        let receiver_address = r.u32()?;
+        let running_boot = r.u32()?;
         let accepted_boot = r.u32()?;
         let mut flag = || decode_variant(&mut r, "greeting flag", [false, true], u8::from);
-        let (is_listed, is_waiting, awaits_reset, has_rollback) = (flag()?, flag()?, flag()?, flag()?);
+        let is_listed = flag()?;
+        let is_waiting = flag()?;
+        let awaits_reset = flag()?;
+        let has_rollback = flag()?;
         let history = History::decode(&mut r)?;
         let seen =
             decode_list(&mut r, "histories", 26, |r| Ok((StoreId::new(r.u32()?, r.u16()?), History::decode(r)?)))?;

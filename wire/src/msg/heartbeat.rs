@@ -96,14 +96,21 @@ impl StoreHeartbeat {
     pub fn decode(body: Bytes) -> Result<StoreHeartbeat, WireError> {
         use Priority::{Evicted, Fit, LowSpace, Slow, Unable};
         let mut r = Reader::new(body);
-        let (sent_ns, echo_ns, sync_ns, delay_ns) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?);
+        let sent_ns = r.u64()?;
+        let echo_ns = r.u64()?;
+        let sync_ns = r.u64()?;
+        let delay_ns = r.u64()?;
         let priority = decode_variant(&mut r, "priority", [Fit, Slow, Evicted, LowSpace, Unable], |it| it as u8)?;
         let mut flag = || decode_variant(&mut r, "heartbeat flag", [false, true], u8::from);
-        let (is_link_stalled, is_behind) = (flag()?, flag()?);
-        let (is_demoted, is_low_on_space, retains_log) = (flag()?, flag()?, flag()?);
+        let is_link_stalled = flag()?;
+        let is_behind = flag()?;
+        let is_demoted = flag()?;
+        let is_low_on_space = flag()?;
+        let retains_log = flag()?;
         let unable = decode_list(&mut r, "unable shards", 4, |r| r.u32().map(ShardId))?;
         check_limit("unable shards", unable.len(), UNABLE_SHARDS_MAX)?;
-        let (wall_ms, position) = (r.u64()?, r.u64()?);
+        let wall_ms = r.u64()?;
+        let position = r.u64()?;
         let commit_ns = (r.remaining() > 0).then(|| r.u64()).transpose()?;
         r.finish()?;
         let state = StoreState { sync_ns, delay_ns, priority, is_demoted, is_low_on_space, retains_log, unable };

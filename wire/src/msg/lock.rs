@@ -55,7 +55,9 @@ impl TurnRequest {
     /// Decodes a request, which must take up all of `bytes`.
     pub fn decode(bytes: Bytes) -> Result<TurnRequest, WireError> {
         let mut r = Reader::new(bytes);
-        let (place, wait_ms, mut owner) = (r.u64()?, r.u16()?, OwnerId::default());
+        let place = r.u64()?;
+        let wait_ms = r.u16()?;
+        let mut owner = OwnerId::default();
         let kind =
             decode_variant(&mut r, "turn kind", [TurnKind::Lock, TurnKind::Update, TurnKind::EndUpdate], |it| {
                 it as u8
@@ -79,7 +81,8 @@ impl TurnReply {
     /// Decodes a reply, which must take up all of `bytes`.
     pub fn decode(bytes: Bytes) -> Result<TurnReply, WireError> {
         let mut r = Reader::new(bytes);
-        let (place, is_turn) = (r.u64()?, r.u8()?);
+        let place = r.u64()?;
+        let is_turn = r.u8()?;
         check_limit("turn flag", is_turn.into(), 1)?;
         r.finish().map(|()| TurnReply { place, is_turn: is_turn == 1 })
     }

@@ -169,11 +169,16 @@ impl PeerMessage {
     }
 
     fn decode(r: &mut Reader) -> Result<PeerMessage, WireError> {
-        let (shard, generation, term) = (ShardId(r.u32()?), Generation(r.u32()?), r.u64()?);
-        let (kind, flags) = (r.u8()?, r.u8()?);
+        let shard = ShardId(r.u32()?);
+        let generation = Generation(r.u32()?);
+        let term = r.u64()?;
+        let kind = r.u8()?;
+        let flags = r.u8()?;
         r.expect_zeros(2)?;
         let bytes = r.u32()? as usize;
-        let (round, from, to) = (r.u64()?, ReplicaId(r.u64()?), ReplicaId(r.u64()?));
+        let round = r.u64()?;
+        let from = ReplicaId(r.u64()?);
+        let to = ReplicaId(r.u64()?);
         if flags > 1 {
             return Err(WireError::InvalidValue { what: "peer flags", got: u64::from(flags) });
         }
@@ -255,7 +260,9 @@ impl PeerBody {
             3 => PeerBody::Vote { last_index: r.u64()?, last_term: r.u64()?, transfer: flag },
             4 => PeerBody::VoteReply { granted: flag },
             5 => {
-                let (prev_index, prev_term, commit) = (r.u64()?, r.u64()?, r.u64()?);
+                let prev_index = r.u64()?;
+                let prev_term = r.u64()?;
+                let commit = r.u64()?;
                 let count = r.u32()? as usize;
                 r.expect_zeros(4)?;
                 if count > r.remaining() / ENTRY_HEADER_BYTES {

@@ -101,7 +101,8 @@ impl QueryRequest {
     /// Fails on a truncated header, an unknown level or kind, or a nonzero reserved field.
     pub fn decode(body: Bytes) -> Result<QueryRequest, WireError> {
         let mut r = Reader::new(body);
-        let (header, code) = (RequestHeader::decode(&mut r)?, r.u8()?);
+        let header = RequestHeader::decode(&mut r)?;
+        let code = r.u8()?;
         let kind = match r.u8()? {
             1 => QueryKind::Scan,
             2 => QueryKind::Watch,

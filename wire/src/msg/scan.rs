@@ -63,7 +63,9 @@ impl ScanRequest {
     /// Fails if the payload is malformed, has an unknown flag, or asks for 0 rows.
     pub fn decode(payload: Bytes) -> Result<ScanRequest, WireError> {
         let mut reader = Reader::new(payload);
-        let (rows, bytes, flags) = (reader.u32()?, reader.u32()?, reader.u8()?);
+        let rows = reader.u32()?;
+        let bytes = reader.u32()?;
+        let flags = reader.u8()?;
         let range = KeyRange::decode(&mut reader)?;
         reader.finish()?;
         if rows == 0 {
@@ -72,7 +74,8 @@ impl ScanRequest {
         if flags & !(KEYS_ONLY | OVERSIZED_START | REVERSE) != 0 {
             return Err(WireError::InvalidValue { what: "scan flags", got: flags.into() });
         }
-        let (keys_only, oversized_start) = (flags & KEYS_ONLY != 0, flags & OVERSIZED_START != 0);
+        let keys_only = flags & KEYS_ONLY != 0;
+        let oversized_start = flags & OVERSIZED_START != 0;
         Ok(ScanRequest { range, rows, bytes, keys_only, oversized_start, reverse: flags & REVERSE != 0 })
     }
 }
@@ -93,7 +96,8 @@ pub struct ScanRow<B = Bytes> {
 impl<B: AsRef<[u8]>> ScanRow<B> {
     /// Appends the row to the payload of a reply. [`ScanNext::encode_end`] must follow the last row.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let (key, value) = (self.key.as_ref(), self.value.as_ref());
+        let key = self.key.as_ref();
+        let value = self.value.as_ref();
         out.reserve(ROW_HEADER_BYTES + key.len() + value.len());
         out.put_u16(key.len() as u16);
         out.put_u32(value.len() as u32);
@@ -149,14 +153,18 @@ impl ScanReply {
     /// # Errors
     /// Fails if the payload is malformed or exceeds a limit.
     pub fn decode(payload: Bytes) -> Result<ScanReply, WireError> {
-        let (mut reader, mut rows) = (Reader::new(payload), Vec::new());
+        let mut reader = Reader::new(payload);
+        let mut rows = Vec::new();
         while let key_bytes @ 1..=KEY_BYTES_MAX = usize::from(reader.u16()?) {
-            let (value_bytes, version, ttl_ms) = (reader.u32()? as usize, reader.u64()?, reader.u64()?);
+            let value_bytes = reader.u32()? as usize;
+            let version = reader.u64()?;
+            let ttl_ms = reader.u64()?;
             check_limit("value length", value_bytes, VALUE_BYTES_MAX)?;
             check_limit("number of rows", rows.len() + 1, SCAN_ROWS_MAX as usize)?;
             rows.push(ScanRow { key: reader.take(key_bytes)?, value: reader.take(value_bytes)?, version, ttl_ms });
         }
-        let (row_bytes, key_bytes) = (reader.u32()?, reader.u16()?);
+        let row_bytes = reader.u32()?;
+        let key_bytes = reader.u16()?;
         let key = Bytes::copy_from_slice(&reader.take(key_bytes.into())?);
         reader.finish()?;
         if key.is_empty() && row_bytes != 0 {
@@ -176,7 +184,8 @@ mod tests {
         let request = ScanRequest { range, rows: 7, bytes: 9, keys_only: true, oversized_start: false, reverse: true };
         let row = ScanRow { key: Bytes::from("ab"), value: Bytes::from("c"), version: 3, ttl_ms: 4 };
         let reply = ScanReply { rows: vec![row], next: Some(ScanNext { key: "ac".into(), row_bytes: 5 }) };
-        let (asked, answered) = (request.encode(), reply.encode());
+        let asked = request.encode();
+        let answered = reply.encode();
         assert_eq!(answered, &b"\x02\0\x01\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0abc\0\0\x05\0\0\0\x02\0ac"[..]);
         assert!((0..asked.len()).all(|len| ScanRequest::decode(asked.slice(..len)).is_err()));
         assert!((0..answered.len()).all(|len| ScanReply::decode(answered.slice(..len)).is_err()));

@@ -147,14 +147,18 @@ impl SnapshotMessage {
     pub fn decode(body: Bytes) -> Result<SnapshotMessage, WireError> {
         let mut r = Reader::new(body);
         let kind = r.u32()?;
-        let (shard, generation, snapshot) = (ShardId(r.u32()?), Generation(r.u32()?), r.u64()?);
-        let (from, to) = (ReplicaId(r.u64()?), ReplicaId(r.u64()?));
+        let shard = ShardId(r.u32()?);
+        let generation = Generation(r.u32()?);
+        let snapshot = r.u64()?;
+        let from = ReplicaId(r.u64()?);
+        let to = ReplicaId(r.u64()?);
         let message = |body| SnapshotMessage { shard, generation, from, to, snapshot, body };
         let body = match kind {
             1 => decode_offer(&mut r)?,
             2 => SnapshotBody::Fetch { table: r.layout()?, offset: r.u64()?, bytes: r.u32()? },
             3 => {
-                let (table, offset) = (r.layout()?, r.u64()?);
+                let table = r.layout()?;
+                let offset = r.u64()?;
                 let bytes = r.into_remaining();
                 check_limit("snapshot chunk bytes", bytes.len(), CHUNK_BYTES_MAX)?;
                 return Ok(message(SnapshotBody::Chunk { table, offset, bytes }));
@@ -170,8 +174,13 @@ impl SnapshotMessage {
 }
 
 fn decode_offer(r: &mut Reader) -> Result<SnapshotBody, WireError> {
-    let (term, index, index_term, log_time_ms, config_index) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?, r.u64()?);
-    let (dropped, config_bytes) = (r.u32()?, r.u32()? as usize);
+    let term = r.u64()?;
+    let index = r.u64()?;
+    let index_term = r.u64()?;
+    let log_time_ms = r.u64()?;
+    let config_index = r.u64()?;
+    let dropped = r.u32()?;
+    let config_bytes = r.u32()? as usize;
     let config = Configuration::decode(r.take(config_bytes)?)?;
     let count = r.count("tables", 24)?;
     check_limit("tables", count, TABLES_MAX)?;

@@ -130,10 +130,12 @@ impl DueTimers {
     /// Decodes the body of an entry.
     pub fn decode(body: Bytes) -> Result<DueTimers, WireError> {
         let mut r = Reader::new(body);
-        let (keyspace, count) = (KeyspaceId(r.u32()?), r.count("timers", 10)?);
+        let keyspace = KeyspaceId(r.u32()?);
+        let count = r.count("timers", 10)?;
         check_limit("timers", count, OPERATIONS_MAX)?;
         let timers = (0..count).map(|_| {
-            let (expiry_ms, key_bytes) = (r.u64()?, r.u16()?);
+            let expiry_ms = r.u64()?;
+            let key_bytes = r.u16()?;
             Ok(Timer { expiry_ms, key: r.take(key_bytes.into())? })
         });
         let timers = timers.collect::<Result<_, WireError>>()?;
@@ -153,7 +155,9 @@ impl PollRequest {
     /// Decodes a request, which must take up all of `bytes`.
     pub fn decode(bytes: Bytes) -> Result<PollRequest, WireError> {
         let mut r = Reader::new(bytes);
-        let (since_epoch, from, may_wait) = (r.u64()?, r.u64()?, r.u8()?);
+        let since_epoch = r.u64()?;
+        let from = r.u64()?;
+        let may_wait = r.u8()?;
         check_limit("wait flag", may_wait.into(), 1)?;
         let request = PollRequest { since_epoch, from, may_wait: may_wait == 1, range: KeyRange::decode(&mut r)? };
         r.finish().map(|()| request)
@@ -181,7 +185,8 @@ impl PollReply {
         let mut r = Reader::new(bytes);
         let reply = match r.u8()? {
             kind @ (0 | 1) => {
-                let (setting, next) = (WatchSetting::decode(&mut r)?, r.u64()?);
+                let setting = WatchSetting::decode(&mut r)?;
+                let next = r.u64()?;
                 let encoded = r.into_remaining();
                 return Ok(PollReply::Changes(Changes { setting, next, is_partial: kind == 1, encoded }));
             }
@@ -210,7 +215,8 @@ impl<'a> Change<'a> {
         let ttl_ms = Some(u64::from_le_bytes(take_array(bytes)?)).filter(|&ms| ms != 0);
         let ttl_ms = ttl_ms.map(|ms| if ms == TTL_ENDED { 0 } else { ms });
         let length = u32::from_le_bytes(take_array(bytes)?);
-        let (value_bytes, is_expiry) = ((length < EXPIRED).then_some(length), length == EXPIRED);
+        let value_bytes = (length < EXPIRED).then_some(length);
+        let is_expiry = length == EXPIRED;
         let key_bytes = u16::from_le_bytes(take_array(bytes)?);
         Ok(Change { version, ttl_ms, key: take(bytes, key_bytes.into())?, value_bytes, is_expiry })
     }
@@ -242,7 +248,9 @@ impl WatchedKeyspaces {
 
     /// Decodes a list, and checks its epoch and its order.
     pub fn decode(r: &mut Reader) -> Result<WatchedKeyspaces, WireError> {
-        let (epoch, count, flags) = (r.u64()?, r.u16()?, r.u16()?);
+        let epoch = r.u64()?;
+        let count = r.u16()?;
+        let flags = r.u16()?;
         check_limit("flags of watch settings", flags.into(), 1)?;
         let keyspaces = (0..count).map(|_| Ok((KeyspaceId(r.u32()?), WatchSetting::decode(r)?)));
         let keyspaces: Vec<_> = keyspaces.collect::<Result<_, WireError>>()?;

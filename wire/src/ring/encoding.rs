@@ -113,8 +113,11 @@ impl ClusterMap {
         if !(MAP_VERSION_MIN..=VERSION).contains(&version) {
             return Err(WireError::UnsupportedVersion { got: version });
         }
-        let (cluster, epoch, replace_after_ms, move_bytes_per_s, split_bytes) =
-            (ClusterId(r.layout()?), r.u64()?, r.u64()?, r.u64()?, r.u64()?);
+        let cluster = ClusterId(r.layout()?);
+        let epoch = r.u64()?;
+        let replace_after_ms = r.u64()?;
+        let move_bytes_per_s = r.u64()?;
+        let split_bytes = r.u64()?;
         let flags = r.u8()?;
         ensure(flags & !(PAUSED | HAS_BACKUP | HAS_PREDECESSOR) == 0, "map flags", flags.into())?;
         let paused = flags & PAUSED != 0;
@@ -168,7 +171,8 @@ impl ClusterMap {
         let first = self.shards.partition_point(|shard| shard.id.pool() < pool.id);
         let mut ranges = Vec::new();
         for shard in self.shards[first..].iter().take_while(|shard| shard.id.pool() == pool.id) {
-            let (id, range) = (shard.id, shard.id.hash_range(pool.shard_bits));
+            let id = shard.id;
+            let range = shard.id.hash_range(pool.shard_bits);
             ensure(id.is_valid(pool.shard_bits) && shard.start == *range.start(), "range of shard", id.0.into())?;
             let is_split = !shard.is_serving() || id.parent(pool.shard_bits).is_some();
             ensure(!is_split || (pool.id != META_POOL && pool.eventual.is_none()), "split of shard", id.0.into())?;
@@ -293,7 +297,9 @@ pub(crate) fn decode_list<T>(
 fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {
     let states = [NodeState::Active, NodeState::Draining, NodeState::Dead, NodeState::Replaced, NodeState::Evicted];
     let decode_reset = |r: &mut Reader| Ok(StoreReset { store: r.u16()?, epoch: r.u64()?, token: r.u64()? });
-    let (id, incarnation, code) = (NodeId(r.u32()?), Incarnation(r.u64()?), r.u8()?);
+    let id = NodeId(r.u32()?);
+    let incarnation = Incarnation(r.u64()?);
+    let code = r.u8()?;
     let state = states.into_iter().find(|&state| state as u8 == code & !(LEADERS_OFF | HAS_KEY));
     Ok(NodeInfo {
         id,
@@ -313,9 +319,12 @@ fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {
 }
 
 fn decode_keyspace(r: &mut Reader) -> Result<KeyspaceInfo, WireError> {
-    let (id, pool) = (KeyspaceId(r.u32()?), r.u8()?);
-    let (routing, delimiter) = (r.u8()?, r.u8()?);
-    let (is_watched, is_eventual) = (routing & WATCHED != 0, routing & EVENTUAL != 0);
+    let id = KeyspaceId(r.u32()?);
+    let pool = r.u8()?;
+    let routing = r.u8()?;
+    let delimiter = r.u8()?;
+    let is_watched = routing & WATCHED != 0;
+    let is_eventual = routing & EVENTUAL != 0;
     let routing = Routing::from_wire([routing & !(WATCHED | EVENTUAL), delimiter])?;
     let name = decode_text(r, "keyspace name")?;
     let watch = is_watched.then(|| WatchSetting::decode(r)).transpose()?;

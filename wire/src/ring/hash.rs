@@ -130,7 +130,8 @@ fn hash_in_registers(keyspace: KeyspaceId, part: &[u8], hash: impl Fn(u64, &[u8]
 #[inline]
 fn xxh3_9_to_16(first: u64, part: &[u8]) -> Option<u64> {
     let last = u64::from_le_bytes(*part.last_chunk()?);
-    let (low, high) = (first ^ SECRET[3] ^ SECRET[4], last ^ SECRET[5] ^ SECRET[6]);
+    let low = first ^ SECRET[3] ^ SECRET[4];
+    let high = last ^ SECRET[5] ^ SECRET[6];
     let bytes = part.len() as u64 + 4;
     Some(avalanche(bytes.wrapping_add(low.swap_bytes()).wrapping_add(high).wrapping_add(mul_fold64(low, high))))
 }

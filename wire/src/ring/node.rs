@@ -121,8 +121,13 @@ impl NodeInfo {
     /// Returns an active node that is named after its address and has its ID as its incarnation. It has the standard
     /// weight, no rack, no separate client address, and the protocol versions of this build.
     pub fn new(id: NodeId, address: Address, stores: u16) -> NodeInfo {
-        let (name, incarnation, rack) = (address.to_string(), Incarnation(id.0.into()), String::new());
-        let (client_address, weight, versions, key) = (None, 100, SUPPORTED, None);
+        let name = address.to_string();
+        let incarnation = Incarnation(id.0.into());
+        let rack = String::new();
+        let client_address = None;
+        let weight = 100;
+        let versions = SUPPORTED;
+        let key = None;
         let profile = NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions, key };
         NodeInfo::from_profile(id, profile)
     }
@@ -130,7 +135,8 @@ impl NodeInfo {
     /// Returns the entry of a node that has just joined.
     pub fn from_profile(id: NodeId, profile: NodeProfile) -> NodeInfo {
         let NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions, key } = profile;
-        let (state, resets) = (NodeState::Active, Vec::new());
+        let state = NodeState::Active;
+        let resets = Vec::new();
         NodeInfo {
             id,
             name,

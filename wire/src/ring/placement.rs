@@ -31,7 +31,8 @@ impl Ring {
 
     /// Builds the same ring as [`Ring::new`] from the ID and the weight of each node.
     pub fn from_weights(weights: impl ExactSizeIterator<Item = (NodeId, u16)>) -> Ring {
-        let (mut tokens, nodes) = (Vec::new(), weights.len());
+        let mut tokens = Vec::new();
+        let nodes = weights.len();
         for (index, (id, weight)) in weights.enumerate().filter(|(_, (_, weight))| *weight > 0) {
             for i in 0..(limits::VIRTUAL_NODES * u32::from(weight) / 100).max(1) {
                 let hash = key_hash(crate::ids::KeyspaceId(id.0), &i.to_le_bytes());
@@ -183,7 +184,8 @@ pub fn fullness(replicas: usize, total_weight: u32) -> u64 {
 /// 1 once they have `total` replicas. `counts` yields the replicas of each of those stores.
 pub fn is_below_share(count: usize, counts: impl ExactSizeIterator<Item = usize>, total: usize) -> bool {
     // Every store takes `each` replicas, and `extra` stores take one more.
-    let (each, extra) = (total / counts.len().max(1), total % counts.len().max(1));
+    let each = total / counts.len().max(1);
+    let extra = total % counts.len().max(1);
     count < each || (count == each && counts.filter(|&other| other > each).count() < extra)
 }
 
@@ -275,7 +277,8 @@ fn shortest_path(
                 queue.push_back(to);
                 continue;
             }
-            let (mut path, mut at) = (Vec::new(), to);
+            let mut path = Vec::new();
+            let mut at = to;
             while let Some(&(from, range)) = parent.get(&at) {
                 path.push((from, at, range));
                 at = from;

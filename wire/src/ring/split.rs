@@ -18,7 +18,8 @@ impl ShardId {
     }
 
     fn heap_number(self, shard_bits: u8) -> u32 {
-        let (index, shard_bits) = (self.range_index(), shard_bits.min(24));
+        let index = self.range_index();
+        let shard_bits = shard_bits.min(24);
         if index >> shard_bits == 0 { index | 1 << shard_bits } else { index }
     }
 
@@ -124,7 +125,8 @@ mod tests {
             let mut shard = ShardId::new(3, index);
             assert_eq!(shard.parent(shard_bits), None);
             while let Some(children) = shard.children(shard_bits) {
-                let ([low, high], whole) = (children.map(|id| id.hash_range(shard_bits)), shard.hash_range(shard_bits));
+                let [low, high] = children.map(|id| id.hash_range(shard_bits));
+                let whole = shard.hash_range(shard_bits);
                 assert_eq!((low.start(), low.end().0 + 1, high.end()), (whole.start(), high.start().0, whole.end()));
                 assert!(children.iter().all(|id| id.is_valid(shard_bits) && id.parent(shard_bits) == Some(shard)));
                 shard = children[half];

@@ -202,7 +202,9 @@ impl ClusterMap {
         keyspaces: &[KeyspaceInfo],
         pools: &[PoolInfo],
     ) -> ClusterMap {
-        let (mut nodes, mut keyspaces, mut pools) = (members.to_vec(), keyspaces.to_vec(), pools.to_vec());
+        let mut nodes = members.to_vec();
+        let mut keyspaces = keyspaces.to_vec();
+        let mut pools = pools.to_vec();
         nodes.sort_by_key(|n| n.id);
         keyspaces.sort_by_key(|k| k.id);
         pools.sort_by_key(|p| p.id);
@@ -396,7 +398,9 @@ impl ClusterMap {
     /// Returns the number of stores of `node` that can receive a joining replica at the same time. They share the
     /// node's move rate. The senders of Raft shards limit that number, whichever of the replicas lead.
     pub fn receiving_stores(&self, node: NodeId) -> usize {
-        let (mut receivers, mut senders, mut has_eventual) = (BTreeSet::new(), BTreeSet::new(), false);
+        let mut receivers = BTreeSet::new();
+        let mut senders = BTreeSet::new();
+        let mut has_eventual = false;
         for shard in self.shards.iter().filter(|shard| shard.state == ShardState::Moving) {
             for new in shard.replicas.iter().filter(|it| it.role == ReplicaRole::Joining && it.store.node == node) {
                 receivers.insert(new.store);

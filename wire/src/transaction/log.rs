@@ -119,7 +119,8 @@ impl Part {
     }
 
     pub(super) fn decode(r: &mut Reader) -> Result<Part, WireError> {
-        let (home, mut items_left) = (Position(r.u32()?), limits::TRANSACTION_ITEMS_MAX);
+        let home = Position(r.u32()?);
+        let mut items_left = limits::TRANSACTION_ITEMS_MAX;
         let commands = decode_list(r, limits::TRANSACTION_ITEMS_MAX, |r| {
             let routing = Routing::from_wire(r.layout()?)?;
             decode_command(r, &mut items_left).map(|(keyspace, command)| PartCommand { keyspace, routing, command })
@@ -253,7 +254,8 @@ impl Record {
     /// Fails on malformed, truncated or trailing bytes, or a violated limit.
     pub fn decode_entry(body: Bytes) -> Result<Vec<Record>, WireError> {
         let mut r = Reader::new(body);
-        let (growth, records) = (r.u8()?, decode_list(&mut r, limits::OPERATIONS_MAX, Record::decode)?);
+        let growth = r.u8()?;
+        let records = decode_list(&mut r, limits::OPERATIONS_MAX, Record::decode)?;
         if records.is_empty() || growth != Growth::of_records(&records) as u8 {
             return Err(WireError::InvalidValue { what: "growth of an entry", got: growth.into() });
         }
@@ -295,8 +297,10 @@ impl Record {
             1 => RecordKind::Prepare(Part::decode(r)?),
             2 => RecordKind::CheckExpiry { expiry_ms: r.u64()? },
             3 => {
-                let (home, token) = (Position(r.u32()?), Token::decode(r)?);
-                let (token, outcome) = (Token { digest: r.layout()?, ..token }, decode_outcome(r)?);
+                let home = Position(r.u32()?);
+                let token = Token::decode(r)?;
+                let token = Token { digest: r.layout()?, ..token };
+                let outcome = decode_outcome(r)?;
                 RecordKind::Decide(Box::new(Decision { home, token, outcome, writers: Writer::decode_all(r)? }))
             }
             4 => RecordKind::Resolve { commit_index: r.u64()? },

@@ -186,9 +186,12 @@ impl Message {
     /// # Errors
     /// Fails if there is no message, or one is malformed or violates a limit.
     pub fn decode_all(body: Bytes) -> Result<Vec<Message>, WireError> {
-        let (mut r, mut all) = (Reader::new(body), Vec::new());
+        let mut r = Reader::new(body);
+        let mut all = Vec::new();
         while all.is_empty() || r.remaining() > 0 {
-            let (from, to, id) = (ShardId(r.u32()?), ShardId(r.u32()?), AttemptId::decode(&mut r)?);
+            let from = ShardId(r.u32()?);
+            let to = ShardId(r.u32()?);
+            let id = AttemptId::decode(&mut r)?;
             all.push(Message { from, to, id, body: decode_body(&mut r, false)? });
         }
         Ok(all)
@@ -242,9 +245,11 @@ impl PartResult {
     }
 
     fn decode(r: &mut Reader) -> Result<PartResult, WireError> {
-        let (index, expiry_ms) = (r.u64()?, r.u64()?);
+        let index = r.u64()?;
+        let expiry_ms = r.u64()?;
         let commands = decode_list(r, limits::TRANSACTION_ITEMS_MAX, |r| {
-            let (has_failed, output) = (decode_flag(r)?, decode_bytes(r)?);
+            let has_failed = decode_flag(r)?;
+            let output = decode_bytes(r)?;
             Ok(if has_failed { Err(Abort::decode(output, 0)?) } else { Ok(output) })
         })?;
         let ranges = decode_list(r, limits::TRANSACTION_RANGES_MAX, RowDigest::decode)?;

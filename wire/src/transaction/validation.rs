@@ -41,7 +41,9 @@ pub fn encode_request(keys: &[(Bytes, Observation)]) -> Bytes {
 pub fn decode_request(payload: Bytes) -> Result<Vec<(Bytes, Observation)>, WireError> {
     let mut r = Reader::new(payload);
     let keys = decode_list(&mut r, limits::TRANSACTION_ITEMS_MAX, |r| {
-        let (key, is_present, number) = (decode_bytes(r)?, decode_flag(r)?, r.u64()?);
+        let key = decode_bytes(r)?;
+        let is_present = decode_flag(r)?;
+        let number = r.u64()?;
         if !(1..=limits::KEY_BYTES_MAX).contains(&key.len()) {
             return Err(WireError::InvalidValue { what: "key bytes", got: key.len() as u64 });
         }

@@ -182,7 +182,8 @@ pub fn encode_shared(kind: Kind, id: u64, mut body: &mut [Bytes], parts: &mut Ve
     assert!(message_bytes <= limits::MESSAGE_BYTES_MAX, "message too long: {message_bytes} bytes");
     let chunks = message_bytes.div_ceil(FRAME_BODY_BYTES_MAX).max(1);
     for chunk in 0..chunks {
-        let (start, mut room) = (parts.len(), FRAME_BODY_BYTES_MAX);
+        let start = parts.len();
+        let mut room = FRAME_BODY_BYTES_MAX;
         while room > 0 && !body.is_empty() {
             let part = body[0].split_to(body[0].len().min(room));
             room -= part.len();
@@ -237,7 +238,8 @@ fn split_into_chunks(kind: Kind, id: u64, start: usize, out: &mut Vec<u8>) {
     out.resize(out.len() + (chunks - 1) * FRAME_HEADER_BYTES, 0);
     for chunk in (0..chunks).rev() {
         let offset = chunk * FRAME_BODY_BYTES_MAX;
-        let (from, bytes) = (start + FRAME_HEADER_BYTES + offset, FRAME_BODY_BYTES_MAX.min(body_bytes - offset));
+        let from = start + FRAME_HEADER_BYTES + offset;
+        let bytes = FRAME_BODY_BYTES_MAX.min(body_bytes - offset);
         let to = from + chunk * FRAME_HEADER_BYTES;
         out.copy_within(from..from + bytes, to);
         let flags = chunk_flags(chunk == 0, chunk + 1 == chunks);
@@ -284,7 +286,8 @@ struct PartialMessage {
 impl PartialMessage {
     /// Appends a chunk. The capacity doubles, but never exceeds the length of the message.
     fn append(&mut self, chunk: &[u8]) {
-        let (len, wanted) = (self.bytes.len(), self.bytes.len() + chunk.len());
+        let len = self.bytes.len();
+        let wanted = self.bytes.len() + chunk.len();
         if wanted > self.bytes.capacity() {
             let ahead = PREALLOCATED_BYTES_MAX.min(PREALLOCATION_FACTOR * wanted);
             self.bytes.reserve_exact((2 * wanted).max(ahead).min(self.total_bytes) - len);
@@ -432,7 +435,8 @@ impl Decoder {
         room_bytes: usize,
         on_refused: &mut impl FnMut(Kind, u64),
     ) -> Result<bool, WireError> {
-        let (id, is_first) = (header.id.get(), header.flags & FLAG_CONTINUED == 0);
+        let id = header.id.get();
+        let is_first = header.flags & FLAG_CONTINUED == 0;
         let new_bytes = if is_first { header.message_bytes.max(header.body_bytes).get() as usize } else { 0 };
         if new_bytes <= room_bytes && !self.refused.contains(&id) {
             self.awaited_frame = Some(new_bytes);
@@ -484,8 +488,10 @@ impl Decoder {
 
     /// Validates the header of a chunk against its message, and removes the header from the input.
     fn begin_chunk(&mut self, header: &FrameHeader) -> Result<(), WireError> {
-        let (kind, id) = (Kind::from_u8(header.kind)?, header.id.get());
-        let (body_bytes, total_bytes) = (header.body_bytes.get() as usize, header.message_bytes.get() as usize);
+        let kind = Kind::from_u8(header.kind)?;
+        let id = header.id.get();
+        let body_bytes = header.body_bytes.get() as usize;
+        let total_bytes = header.message_bytes.get() as usize;
         let bad_flags = WireError::InvalidValue { what: "chunk flags", got: u64::from(header.flags) };
         if header.flags > FLAG_MORE | FLAG_CONTINUED || body_bytes == 0 {
             return Err(bad_flags);
@@ -506,7 +512,8 @@ impl Decoder {
             return Err(WireError::InvalidValue { what: "message bytes", got: total_bytes as u64 });
         }
         self.open_chunk = Some(OpenChunk { id, range: start..start + body_bytes, crc: header.body_crc.get() });
-        (self.awaited_frame, self.skip_bytes) = (None, FRAME_HEADER_BYTES);
+        self.awaited_frame = None;
+        self.skip_bytes = FRAME_HEADER_BYTES;
         self.skip();
         Ok(())
     }
@@ -556,15 +563,20 @@ mod tests {
 
     #[test]
     fn large_message_is_sent_without_a_copy_and_received_with_one() {
-        let (head, tail) = (Bytes::from_static(b"head"), (0..1 << 20).map(|n| (n % 251) as u8).collect::<Bytes>());
-        let (body, mut parts, mut stream) = ([&head[..], &tail].concat(), Vec::new(), Vec::new());
+        let head = Bytes::from_static(b"head");
+        let tail = (0..1 << 20).map(|n| (n % 251) as u8).collect::<Bytes>();
+        let body = [&head[..], &tail].concat();
+        let mut parts = Vec::new();
+        let mut stream = Vec::new();
         encode_shared(Kind::Peer, 7, &mut [head, tail.clone()], &mut parts);
         encode(Kind::Peer, 7, &body, &mut stream);
         assert!(parts.concat() == stream);
         let shared = parts.iter().filter(|part| tail.as_ptr_range().contains(&part.as_ptr()));
         assert_eq!(shared.map(Bytes::len).sum::<usize>(), tail.len());
 
-        let (mut decoder, mut first_buffer, mut received) = (Decoder::new(2 << 20), None, None);
+        let mut decoder = Decoder::new(2 << 20);
+        let mut first_buffer = None;
+        let mut received = None;
         for input in stream.chunks(32 << 10) {
             decoder.feed(input);
             received = decoder.next().unwrap();

@@ -167,7 +167,8 @@ mod tests {
 
     #[test]
     fn errors_name_the_invalid_part() {
-        let (long_label, long_name) = (format!("{}:1", "a".repeat(64)), format!("{}a:1", "a.".repeat(127)));
+        let long_label = format!("{}:1", "a".repeat(64));
+        let long_name = format!("{}a:1", "a.".repeat(127));
         for (reason, texts) in [
             ("port is missing", &["", "db1", "10.0.0.1", "[::1]"][..]),
             ("1 to 65535", &["db1:", "db1:0", "db1:65536", "db1:http", "10.0.0.1:0", "[::1]:0"]),

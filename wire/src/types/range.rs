@@ -118,7 +118,8 @@ impl Routing {
         if let Some(key) = range.single_key() {
             return Some(self.routing_key(key));
         }
-        let (start, part) = (&range.start[..], self.routing_key(&range.start));
+        let start = &range.start[..];
+        let part = self.routing_key(&range.start);
         // Only a delimiter or a closed tag makes the routing key shorter than the key.
         if part.len() == start.len() {
             return None;

@@ -97,7 +97,8 @@ impl Reader {
     }
     /// Consumes and borrows the next `n` bytes. Unlike [`Reader::take`], this does not update a reference count.
     fn read_slice(&mut self, n: usize) -> Result<&[u8], WireError> {
-        let (from, left) = (self.offset, self.remaining());
+        let from = self.offset;
+        let left = self.remaining();
         let bytes = self.bytes.get(from..from.saturating_add(n)).ok_or(WireError::Truncated { wanted: n, left })?;
         self.offset = from + n;
         Ok(bytes)

@@ -27,7 +27,8 @@ impl Packer {
     /// Returns the concatenation of `parts`.
     #[inline]
     pub fn concat<const N: usize>(&mut self, parts: [&[u8]; N]) -> Bytes {
-        let (bytes, left) = (parts.iter().map(|part| part.len()).sum::<usize>(), self.left);
+        let bytes = parts.iter().map(|part| part.len()).sum::<usize>();
+        let left = self.left;
         self.left = left.saturating_sub(1);
         if bytes > self.buffer.capacity() {
             if left <= 1 || bytes > Packer::SHARED_BYTES_MAX {

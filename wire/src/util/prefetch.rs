@@ -19,7 +19,8 @@ pub fn prefetch<T>(at: Option<&T>) {
 #[inline]
 pub fn prefetch_all_lines<T>(at: Option<&T>) {
     if let Some(at) = at {
-        let (start, last) = (std::ptr::from_ref(at).cast::<u8>(), size_of::<T>().saturating_sub(1));
+        let start = std::ptr::from_ref(at).cast::<u8>();
+        let last = size_of::<T>().saturating_sub(1);
         (0..last).step_by(CACHE_LINE_BYTES).chain([last]).for_each(|byte| prefetch_address(start.wrapping_add(byte)));
     }
 }

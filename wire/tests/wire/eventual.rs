@@ -134,7 +134,8 @@ fn maps_with_inconsistent_modes_are_rejected() {
         ("mode of the meta pool", |map| map.pools[0].id = 0),
     ];
     for (expected, change) in cases {
-        let (mut map, mut bytes) = (map(), Vec::new());
+        let mut map = map();
+        let mut bytes = Vec::new();
         change(&mut map);
         map.encode(&mut bytes);
         let result = ClusterMap::decode(bytes.into());

@@ -87,7 +87,8 @@ fn complete_frames_are_decoded_without_copying() {
 fn encode_with_matches_encode() {
     for bytes in [0, 1, 1000, limits::FRAME_BYTES_MAX - FRAME_HEADER_BYTES, limits::FRAME_BYTES_MAX, 600_000] {
         let body: Vec<u8> = (0..bytes).map(|i| i as u8).collect();
-        let (mut copied, mut in_place) = (b"before".to_vec(), b"before".to_vec());
+        let mut copied = b"before".to_vec();
+        let mut in_place = b"before".to_vec();
         encode(Kind::ReadReply, 7, &body, &mut copied);
         let returned = encode_with(Kind::ReadReply, 7, &mut in_place, |out| {
             out.extend_from_slice(&body);
@@ -100,12 +101,15 @@ fn encode_with_matches_encode() {
 
 #[test]
 fn interleaved_chunks_are_reassembled() {
-    let (long, other) = (vec![1u8; 600_000], vec![2u8; 300_000]);
-    let (mut a, mut b) = (Vec::new(), Vec::new());
+    let long = vec![1u8; 600_000];
+    let other = vec![2u8; 300_000];
+    let mut a = Vec::new();
+    let mut b = Vec::new();
     encode(Kind::Write, 1, &long, &mut a);
     encode(Kind::Write, 2, &other, &mut b);
     let frames = |bytes: &[u8]| bytes.chunks(limits::FRAME_BYTES_MAX).map(<[u8]>::to_vec).collect::<Vec<_>>();
-    let (a, b) = (frames(&a), frames(&b));
+    let a = frames(&a);
+    let b = frames(&b);
     assert_eq!((a.len(), b.len()), (3, 2));
     let messages = feed(&[a[0].clone(), b[0].clone(), a[1].clone(), b[1].clone(), a[2].clone()]).expect("two messages");
     assert_eq!(messages[0], Message { kind: Kind::Write, id: 2, body: other.into() });
@@ -242,7 +246,9 @@ fn refused_messages_are_discarded_and_later_ones_arrive() {
         encode_with(Kind::Write, id as u64, &mut stream, |body| body.extend(vec![id as u8; bytes]));
     }
     for piece_bytes in [7, 4_096, 100_000] {
-        let (mut decoder, mut refused, mut decoded) = (Decoder::new(1 << 20), Vec::new(), Vec::new());
+        let mut decoder = Decoder::new(1 << 20);
+        let mut refused = Vec::new();
+        let mut decoded = Vec::new();
         for piece in stream.chunks(piece_bytes) {
             decoder.feed(piece);
             while let Some(message) = decoder.next_within(5_000, |_, id| refused.push(id)).unwrap() {
@@ -260,7 +266,8 @@ fn splitting_in_place_equals_encoding_a_copy() {
     let chunk_bytes = limits::FRAME_BYTES_MAX - FRAME_HEADER_BYTES;
     for bytes in [chunk_bytes, chunk_bytes + 1, 2 * chunk_bytes, 3 * chunk_bytes + 5] {
         let body: Vec<u8> = (0..bytes).map(|n| (n % 251) as u8).collect();
-        let (mut copied, mut in_place) = (vec![9], vec![9]);
+        let mut copied = vec![9];
+        let mut in_place = vec![9];
         encode(Kind::ReadReply, 4, &body, &mut copied);
         encode_with(Kind::ReadReply, 4, &mut in_place, |out| out.extend(&body));
         assert!(copied == in_place, "a body of {bytes} bytes");

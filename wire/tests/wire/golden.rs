@@ -147,7 +147,8 @@ fn inconsistent_maps_are_rejected() {
         ("duplicate replica on node", |map| map.shards[2].replicas[0].store = StoreId::new(1, 0)),
     ];
     let decode_changed = |change: Change| {
-        let (mut map, mut bytes) = (samples::map(), Vec::new());
+        let mut map = samples::map();
+        let mut bytes = Vec::new();
         change(&mut map);
         map.encode(&mut bytes);
         ClusterMap::decode(bytes.into())
@@ -166,7 +167,9 @@ fn inconsistent_maps_are_rejected() {
 
 #[test]
 fn map_for_a_client_has_its_version_and_no_secret_but_its_own_token() {
-    let (map, mut full, mut copy) = (samples::access::secured_map(), Vec::new(), Vec::new());
+    let map = samples::access::secured_map();
+    let mut full = Vec::new();
+    let mut copy = Vec::new();
     let own = map.security.as_ref().unwrap().tokens[1].clone();
     map.encode(&mut full);
     map.encode_for_client(&full, 10, Some(&own), &mut copy);
@@ -177,7 +180,8 @@ fn map_for_a_client_has_its_version_and_no_secret_but_its_own_token() {
 
 #[test]
 fn map_for_a_client_has_only_the_size_limits_that_its_token_and_its_version_may_see() {
-    let (mut map, mut full) = (samples::access::secured_map(), Vec::new());
+    let mut map = samples::access::secured_map();
+    let mut full = Vec::new();
     let [own, other] = [0, 1].map(|at| map.keyspaces[at].clone());
     map.size_limits.bytes = [(own.name.clone(), 1 << 20), (other.name, 2 << 20)].into();
     map.size_limits.full = [own.id, other.id].into();
@@ -186,7 +190,8 @@ fn map_for_a_client_has_only_the_size_limits_that_its_token_and_its_version_may_
     for (grant, version, visible) in
         [("monitor".into(), 11, 2), (format!("read:{}", own.name), 11, 1), ("admin".into(), 10, 0)]
     {
-        let (mut token, mut copy) = (map.security.as_ref().unwrap().tokens[1].clone(), Vec::new());
+        let mut token = map.security.as_ref().unwrap().tokens[1].clone();
+        let mut copy = Vec::new();
         token.grants = vec![grant.parse().unwrap()];
         map.encode_for_client(&full, version, Some(&token), &mut copy);
         let limits = ClusterMap::decode(copy.into()).unwrap().size_limits;

@@ -107,7 +107,8 @@ fn eventual_commands() -> Vec<(Command, &'static str)> {
 }
 
 fn access_commands() -> Vec<(Command, &'static str)> {
-    let (hash, grants) = (TokenHash([0xab; 32]), vec![Grant::keyspace(Right::Read, "k"), Grant::cluster(Right::Join)]);
+    let hash = TokenHash([0xab; 32]);
+    let grants = vec![Grant::keyspace(Right::Read, "k"), Grant::cluster(Right::Join)];
     vec![
         (
             Command::CreateToken {
@@ -156,7 +157,8 @@ fn admin_requests_match_their_golden_text() {
 
 #[test]
 fn admin_replies_match_their_golden_text() {
-    let (shard, to) = (ShardId::new(1, 2), Some(StoreId::new(4, 1)));
+    let shard = ShardId::new(1, 2);
+    let to = Some(StoreId::new(4, 1));
     let running = vec![MoveReport { shard, from: None, to, reason: "missing".into(), bytes: 9, copied_bytes: 3 }];
     let verified = ShardVerification { shard, keys: 7, differing: to.into_iter().collect(), unchecked: [].into() };
     let token = TokenInfo::new("t".into(), TokenHash([0xab; 32]), vec![Grant::cluster(Right::Join)]);
@@ -242,7 +244,9 @@ fn usage_matches_its_golden_text() {
 #[test]
 fn meta_messages_match_their_golden_text() {
     let shard = ShardId::META;
-    let (settled, sizes, incoming) = (vec![(shard, 8)], vec![(shard, 100)], vec![(shard, 1, 2)]);
+    let settled = vec![(shard, 8)];
+    let sizes = vec![(shard, 100)];
+    let incoming = vec![(shard, 1, 2)];
     let messages = [
         (MetaMessage::Epoch(9), r#"{"epoch":9}"#),
         (

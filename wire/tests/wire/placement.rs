@@ -93,7 +93,8 @@ proptest! {
         // A node holds at most one replica per shard, so shares are exact only if no node's share exceeds that.
         if weights.iter().all(|&w| usize::from(w) * 2 <= total) {
             for (member, weight) in members.iter().zip(&weights) {
-                let (got, fair) = (held[&member.id] * total, 512 * usize::from(*weight));
+                let got = held[&member.id] * total;
+                let fair = 512 * usize::from(*weight);
                 prop_assert!(got.abs_diff(fair) <= total, "{} holds {}: {:?}", member.id, held[&member.id], weights);
             }
         }
@@ -126,7 +127,8 @@ proptest! {
 #[test]
 fn join_or_leave_moves_about_one_nodes_share() {
     for n in [4u32, 5, 8, 16] {
-        let (small, large) = (map_of(&uniform_members(1..=n - 1), 3, 10), map_of(&uniform_members(1..=n), 3, 10));
+        let small = map_of(&uniform_members(1..=n - 1), 3, 10);
+        let large = map_of(&uniform_members(1..=n), 3, 10);
         let share = 3 * 1024 / n as usize;
         for (what, moved) in [("join", small.moved_replicas(&large)), ("leave", large.moved_replicas(&small))] {
             println!("{what} of node {n}: {moved} replicas, share {share}");
@@ -142,7 +144,8 @@ fn removing_any_node_moves_about_its_share() {
     let before = map_of(&all, 3, 10);
     for removed in [1usize, 5, 9] {
         let rest: Vec<NodeInfo> = all.iter().filter(|m| m.id != NodeId(removed as u32)).cloned().collect();
-        let (moved, share) = (before.moved_replicas(&map_of(&rest, 3, 10)), 3 * 1024 / 9);
+        let moved = before.moved_replicas(&map_of(&rest, 3, 10));
+        let share = 3 * 1024 / 9;
         assert!((share..=share * 2).contains(&moved), "node {removed} left: {moved} moved, share {share}");
     }
 }

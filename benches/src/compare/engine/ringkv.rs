@@ -76,7 +76,8 @@ impl KvEngine for Ringkv {
     }
 
     fn close(self: Box<Self>) -> Result<WriteCounters> {
-        let ([flushed, compacted], before) = (self.written(), self.baseline);
+        let [flushed, compacted] = self.written();
+        let before = self.baseline;
         let [flushed_bytes, compacted_bytes] = [flushed - before[0], compacted - before[1]].map(Some);
         Ok(WriteCounters { flushed_bytes, compacted_bytes, wal_bytes: None })
     }

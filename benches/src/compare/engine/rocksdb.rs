@@ -123,7 +123,8 @@ impl KvEngine for Rocksdb {
 ///
 /// RocksDB's statistics have the same numbers, but enabling them would slow down the measured calls.
 fn read_write_counters(dir: &Path, since_micros: u64) -> Result<WriteCounters> {
-    let (mut created, mut compacted) = (0, 0);
+    let mut created = 0;
+    let mut compacted = 0;
     for event in fs::read_to_string(dir.join("LOG"))?.lines().filter_map(|line| line.split_once(EVENT_MARKER)) {
         let event: Value = serde_json::from_str(event.1)?;
         let number = |name: &str| event.get(name).and_then(Value::as_u64).unwrap_or_default();

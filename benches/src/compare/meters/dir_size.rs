@@ -50,7 +50,10 @@ impl DirUsage {
 
     /// Samples the directory and the memory use, and updates the peaks.
     pub fn sample(&mut self) {
-        let (mut total, mut without_wal, lengths, engine) = (0, 0, &mut self.lengths, self.engine);
+        let mut total = 0;
+        let mut without_wal = 0;
+        let lengths = &mut self.lengths;
+        let engine = self.engine;
         for_each_file(&self.dir, &mut |path, metadata| {
             let bytes = metadata.blocks() * 512;
             total += bytes;

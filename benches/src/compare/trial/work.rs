@@ -201,7 +201,8 @@ impl<'a> Runner<'a> {
     }
 
     fn scan(&mut self, first: u64) -> Result<()> {
-        let (mut count, mut is_correct) = (0, true);
+        let mut count = 0;
+        let mut is_correct = true;
         let result = self.db.scan(&present(first), SCAN_ENTRIES as usize, &mut |key, value| {
             is_correct &= key == present(first + count) && value.len() == VALUE_BYTES;
             count += 1;

@@ -52,7 +52,9 @@ impl Admin {
     /// [`AdminError::Denied`] without the right `monitor`, and [`AdminError::Unavailable`] if no node answers.
     pub async fn synchronize(&mut self) -> Result<ClusterClock, AdminError> {
         self.require(Right::Monitor)?;
-        let (admin, mut replies, mut clocks) = (&*self, Replies::new(), Vec::new());
+        let admin = &*self;
+        let mut replies = Replies::new();
+        let mut clocks = Vec::new();
         let nodes = admin.map.nodes.iter().filter(|node| matches!(node.state, NodeState::Active | NodeState::Draining));
         let requests = Vec::from_iter(nodes.map(|node| admin.statuses(&admin.map, vec![StoreId::new(node.id.0, 0)])));
         let mut arrivals = stream::iter(requests).buffer_unordered(REQUESTS_MAX);

@@ -86,7 +86,9 @@ impl Admin {
         if replicas.is_some() || shards.is_some() {
             self.require(Right::Admin)?;
         }
-        let (name, routing, watch_ms) = (redact(name.into()), options.routing(), watch.map(millis));
+        let name = redact(name.into());
+        let routing = options.routing();
+        let watch_ms = watch.map(millis);
         self.change(Command::CreateKeyspace { name, routing, replicas, shards, watch_ms, eventual }).await
     }
 

@@ -97,7 +97,8 @@ pub(crate) fn near_limit<'m>(map: &'m ClusterMap, replies: &Replies) -> Vec<(&'m
     }
     let sizes = sum_sizes(map, replies.values().flatten().flat_map(|status| &status.keyspace_sizes));
     let describe = |info: &'m KeyspaceInfo| {
-        let (limit, bytes) = (map.size_limit(info)?, sizes.get(&info.id)?.bytes);
+        let limit = map.size_limit(info)?;
+        let bytes = sizes.get(&info.id)?.bytes;
         let is_near = map.is_full(info.id) || bytes >= limit / 100 * NEAR_PERCENT;
         is_near.then(|| (info, format!("{} of {}", ByteSize(bytes), ByteSize(limit))))
     };

@@ -162,9 +162,11 @@ fn bytes(survey: &Survey, mut out: Reporter<'_>) {
         }
     }
     for node in &map.nodes {
-        let (mut held, mut needed) = (0u64, 0u64);
+        let mut held = 0u64;
+        let mut needed = 0u64;
         for (shard, bytes) in reports(survey, node).flat_map(replica_sizes) {
-            (held, needed) = (held.saturating_add(bytes), needed.saturating_add(sizes[&shard]));
+            held = held.saturating_add(bytes);
+            needed = needed.saturating_add(sizes[&shard]);
         }
         if exceeds(held, needed) {
             let problem = "A node uses over twice as much space as other nodes use for the same shards.";
@@ -209,7 +211,8 @@ fn racks(map: &ClusterMap, mut out: Reporter<'_>) {
             .on(format!("rack {rack}"), format!("shards {}", names(shards)));
     }
     let has_copy_per_rack = map.pools.iter().any(|p| p.id != META_POOL && usize::from(p.replicas) == weights.len());
-    let (least, most) = (weights.values().min().unwrap_or(&0), weights.values().max().unwrap_or(&0));
+    let least = weights.values().min().unwrap_or(&0);
+    let most = weights.values().max().unwrap_or(&0);
     if has_copy_per_rack && !weights.contains_key("") && *most > least * 2 {
         for (rack, weight) in &weights {
             let problem =

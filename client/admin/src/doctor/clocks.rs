@@ -55,7 +55,8 @@ pub fn check(offsets: &BTreeMap<NodeId, Offset>, findings: &mut Findings) {
         bounds.sort_unstable();
         [bounds[(bounds.len() - 1) / 2], bounds[bounds.len() / 2]]
     };
-    let (lows, highs) = (middle(|offset| offset.low_ms), middle(|offset| offset.high_ms));
+    let lows = middle(|offset| offset.low_ms);
+    let highs = middle(|offset| offset.high_ms);
     // An even number of nodes has two medians. This machine's clock breaks the tie.
     let at = usize::from(lows[1].unsigned_abs() < lows[0].unsigned_abs());
     let median = Offset { low_ms: lows[at], high_ms: highs[at] };

@@ -45,7 +45,8 @@ pub fn machine_count(subjects: &[Subject]) -> usize {
 
 /// Returns the median of a store's histogram of WAL syncs, as the middle of the bucket that holds it.
 fn median_fsync_us(report: &StoreStatus) -> Option<u64> {
-    let (bounds, counts) = (&report.latency.bounds_us, &report.latency.wal_fsync.counts);
+    let bounds = &report.latency.bounds_us;
+    let counts = &report.latency.wal_fsync.counts;
     let total = counts.iter().copied().fold(0, u64::saturating_add);
     let mut seen = 0u64;
     let bucket = counts.iter().position(|&count| {

@@ -105,12 +105,14 @@ pub struct Reporter<'a> {
 impl Reporter<'_> {
     /// Returns the finding with these words, which is new unless another node has the same problem.
     pub fn add(&mut self, severity: Severity, problem: &str, remedy: &str) -> &mut Finding {
-        let (check, all) = (self.check, &mut *self.all);
+        let check = self.check;
+        let all = &mut *self.all;
         let is_same =
             |f: &Finding| (f.check, f.severity, &*f.problem, &*f.remedy) == (check, severity, problem, remedy);
         let at = all.iter().position(is_same).unwrap_or_else(|| {
             let at = all.partition_point(|f| f.severity > severity || (f.severity == severity && f.check <= check));
-            let (problem, remedy) = (problem.to_owned(), remedy.to_owned());
+            let problem = problem.to_owned();
+            let remedy = remedy.to_owned();
             all.insert(at, Finding { check, severity, problem, remedy, evidence: Vec::new() });
             at
         });
@@ -121,7 +123,8 @@ impl Reporter<'_> {
 impl Finding {
     /// Records that `observed` holds on `place`.
     pub(super) fn on(&mut self, place: impl Display, observed: impl Display) {
-        let (place, observed) = (place.to_string(), observed.to_string());
+        let place = place.to_string();
+        let observed = observed.to_string();
         match self.evidence.iter_mut().find(|evidence| evidence.observed == observed) {
             Some(evidence) if evidence.on.contains(&place) => {}
             Some(evidence) => evidence.on.push(place),

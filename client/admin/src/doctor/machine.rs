@@ -186,7 +186,9 @@ fn size_limits(subject: &Subject, mut out: Reporter<'_>) {
 }
 
 fn memory(subject: &Subject, mut out: Reporter<'_>) {
-    let (memory, node, bytes) = (&subject.facts.memory, &subject.facts.node, subject.memory_bytes());
+    let memory = &subject.facts.memory;
+    let node = &subject.facts.node;
+    let bytes = subject.memory_bytes();
     let source = if memory.cgroup_limit_bytes.is_some() { "the cgroup's limit" } else { "the RAM" };
     let size = format!("{source} is {}", ByteSize(bytes));
     // A new node adapts its number of stores to the memory.

@@ -52,7 +52,8 @@ fn each_bad_fact_yields_exactly_its_finding() {
         (Check::Clock, Note, |f| f.clock.is_synchronized = Some(false)),
     ];
     for (number, (check, severity, edit)) in cases.into_iter().enumerate() {
-        let (mut subject, mut findings) = (Subject::this_machine(laptop()), Findings::default());
+        let mut subject = Subject::this_machine(laptop());
+        let mut findings = Findings::default();
         machine::check(&subject, &mut findings);
         assert_eq!(kinds(&findings), []);
         edit(&mut subject.facts);
@@ -67,7 +68,8 @@ fn examine(scene: &Scene, plan: &PlanReport, edit: impl Fn(u32, &mut Facts)) -> 
     for report in survey.replies.values_mut().flatten() {
         report.host.iter_mut().for_each(|facts| edit(report.node.0, facts));
     }
-    let (subjects, mut findings) = (cluster::subjects(&survey), Findings::default());
+    let subjects = cluster::subjects(&survey);
+    let mut findings = Findings::default();
     cluster::check(&survey, &subjects, &mut findings);
     balance::check(&survey, Some(plan), &subjects, &mut findings);
     subjects.iter().for_each(|subject| machine::check(subject, &mut findings));
@@ -120,7 +122,8 @@ fn other_releases_protocols_and_builds_are_reported() {
 #[test]
 fn blocked_gossip_silent_nodes_and_lost_shards_are_reported() {
     let mut scene = Scene::new(3, 3, 0);
-    let (node, address) = (scene.id(2).node, "db:1".parse().unwrap());
+    let node = scene.id(2).node;
+    let address = "db:1".parse().unwrap();
     let seen = GossipMember { node, address, state: GossipState::Down, boot: 1, failed_stores: Vec::new(), phi: None };
     scene.store(0).gossip.get_or_insert_default().nodes.push(seen);
     assert_eq!(found(&scene), [(Reachability, Warning)]);
@@ -135,7 +138,8 @@ fn the_fsync_time_of_a_node_is_the_median_of_its_wal() {
     for (counts, expected) in [([9, 0, 8], vec![]), ([0, 0, 3], vec![]), ([4, 1, 8], vec![(Fsync, Warning)])] {
         let mut scene = Scene::new(3, 3, 0);
         let latency = &mut scene.store(0).latency;
-        (latency.bounds_us, latency.wal_fsync.counts) = (vec![1_000, 100_000], counts.to_vec());
+        latency.bounds_us = vec![1_000, 100_000];
+        latency.wal_fsync.counts = counts.to_vec();
         assert_eq!(found(&scene), expected);
     }
 }
@@ -161,7 +165,10 @@ fn only_a_skew_that_the_round_trips_cannot_explain_is_reported() {
 #[test]
 fn pending_and_blocked_moves_are_reported() {
     let scene = Scene::new(3, 3, 0);
-    let (shard, from, to, reason) = (scene.map.shards[0].id, Some(scene.id(0)), Some(scene.id(1)), "balance".into());
+    let shard = scene.map.shards[0].id;
+    let from = Some(scene.id(0));
+    let to = Some(scene.id(1));
+    let reason = "balance".into();
     let step = MoveReport { shard, from, to, reason, bytes: 0, copied_bytes: 0 };
     let moving = PlanReport { pending: vec![step], ..at_rest() };
     let paused = PlanReport { paused: true, ..moving.clone() };
@@ -174,11 +181,13 @@ fn pending_and_blocked_moves_are_reported() {
 #[test]
 fn a_node_that_leads_everything_is_reported() {
     let mut scene = Scene::new(3, 3, 4);
-    let (leader, views) = (scene.replica(0).clone(), scene.replica(0).followers.clone());
+    let leader = scene.replica(0).clone();
+    let views = scene.replica(0).followers.clone();
     for at in 0..3 {
         for replica in &mut scene.store(at).shards {
             replica.role = if at == 0 { Role::Leader } else { Role::Follower };
-            (replica.leader, replica.followers) = (leader.leader, views.clone());
+            replica.leader = leader.leader;
+            replica.followers = views.clone();
         }
     }
     assert_eq!(found(&scene), [(Leaders, Warning)]);
@@ -248,7 +257,8 @@ fn age_of_the_backup_follows_the_steady_clocks() {
     for (hours, step_hours, expected) in
         [(None, 0, Some(Note)), (Some(30), 0, None), (Some(40), 0, Some(Warning)), (Some(40), 10, None)]
     {
-        let (mut survey, mut findings) = (Scene::new(3, 3, 0).survey(), Findings::default());
+        let mut survey = Scene::new(3, 3, 0).survey();
+        let mut findings = Findings::default();
         survey.map.last_backup_ms = hours.map(|hours: u64| laptop().clock.wall_ms - hours * HOUR_MS);
         survey.replies.values_mut().flatten().for_each(|status| status.clock_step_ms = step_hours * HOUR_MS as i64);
         backup::check(&survey, findings.of(Backup));

@@ -65,10 +65,12 @@ pub(super) fn assess_shard(
     // A move or another replica's problem explains an old agreement.
     let should_agree = is_sound && shard.state != topology::ShardState::Moving;
     for replica in &mut replicas {
-        let (store, status) = (replica.store, replica.eventual.as_ref());
+        let store = replica.store;
+        let status = replica.eventual.as_ref();
         let skew_ms = status.map(|status| status.clock_skew_ms).filter(|&ms| uses_clocks && ms > CLOCK_SKEW_MS_MAX);
         if should_agree && status.and_then(|status| status.agreed_ms).is_some_and(|ms| ms > AGREED_MS_MAX) {
-            (replica.problem, state) = (Some(Cause::OutOfSync), state.max(ShardState::UnderReplicated));
+            replica.problem = Some(Cause::OutOfSync);
+            state = state.max(ShardState::UnderReplicated);
         }
         replica.problem = replica.problem.or(skew_ms.map(|_| Cause::ClockSkew));
         let Some(cause) = replica.problem else { continue };
@@ -99,7 +101,8 @@ fn assess_replica(map: &ClusterMap, shard: ShardId, info: &ReplicaInfo, replies:
         (None, ReplicaRole::Staying) => Some(Cause::Missing),
         _ => None,
     });
-    let (store, role) = (info.store, info.role);
+    let store = info.store;
+    let role = info.role;
     ReplicaHealth { store, role, votes: false, lag_entries: None, eventual: status.cloned(), problem }
 }
 

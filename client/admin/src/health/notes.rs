@@ -12,7 +12,9 @@ pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
     let mut notes = Vec::new();
     // Too few nodes are no fault, because a single node would never be healthy.
     for pool in map.pools.iter().filter(|pool| pool.id != META_POOL) {
-        let (id, asked, wanted) = (pool.id, pool.replicas, map.wanted_replicas(pool));
+        let id = pool.id;
+        let asked = pool.replicas;
+        let wanted = map.wanted_replicas(pool);
         if wanted < asked {
             let copies = if wanted == 1 { "one copy".to_owned() } else { format!("{wanted} copies") };
             notes.push(format!("pool {id} has only {copies} of its data. It grows to {asked} as nodes join."));
@@ -62,7 +64,8 @@ fn undelivered_note(replies: &Replies) -> Option<String> {
 
 /// Describes a node that is draining, or that is down and has no replicas.
 pub fn node_note(map: &ClusterMap, node: &NodeInfo, answers: bool) -> Option<String> {
-    let (id, replicas) = (node.id, map.replica_count(node.id));
+    let id = node.id;
+    let replicas = map.replica_count(node.id);
     let text = match (node.state, replicas) {
         (NodeState::Draining, 0) => format!("is drained. Remove it with `kvctl node remove {id}`."),
         (NodeState::Draining, _) => {

@@ -42,7 +42,8 @@ fn a_dead_follower_leaves_its_shard_under_replicated() {
 
 #[test]
 fn only_the_shards_of_a_dead_store_are_affected() {
-    let (mut scene, dead) = (Scene::new(5, 3, 4), StoreId::new(4, 0));
+    let mut scene = Scene::new(5, 3, 4);
+    let dead = StoreId::new(4, 0);
     scene.kill(dead);
     let health = assess(&scene.map, &scene.replies);
     for (info, shard) in scene.map.shards.iter().zip(&health.shards) {
@@ -102,7 +103,8 @@ fn the_leader_of_the_newest_term_wins_over_a_stale_one() {
     scene.lag(1, 7, 0);
     scene.view(1).silent_ms = 5_000;
     let stale = scene.replica(1);
-    (stale.role, stale.term) = (Role::Leader, TERM - 1);
+    stale.role = Role::Leader;
+    stale.term = TERM - 1;
     let health = scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::StaleLeader]);
     assert_eq!((health.shards[0].leader, lags(&health)), (Some(scene.id(0)), vec![Some(0), Some(7), Some(0)]));
     assert_eq!(health.problems[&Cause::StaleLeader].stores, [scene.id(1)].into());
@@ -265,7 +267,8 @@ fn time_between_the_reports_is_not_lag() {
     // The other follower reported after the leader, which was new and had no reply from it yet.
     scene.view(2).matched = 0;
     let later = scene.replica(2);
-    (later.commit, later.applied) = (COMMIT + 500, COMMIT + 500);
+    later.commit = COMMIT + 500;
+    later.applied = COMMIT + 500;
     assert_eq!(lags(&scene.expect(Available, Verdict::Healthy, &[])), [Some(0); 3]);
 }
 
@@ -312,7 +315,8 @@ fn silent_store_is_explained_by_its_followers_and_by_gossip() {
     scene.kill(scene.id(0));
     let health = scene.expect(Unavailable, Verdict::Failing, &[Cause::NoAnswer, Cause::NoLeader]);
     assert!(health.problems[&Cause::NoLeader].details[0].contains("only from this machine"));
-    let (address, state) = ("db1:7400".parse().unwrap(), GossipState::Alive);
+    let address = "db1:7400".parse().unwrap();
+    let state = GossipState::Alive;
     let member = GossipMember { address, boot: 1, failed_stores: vec![store], node, phi: None, state };
     scene.store(1).gossip = Some(GossipView { counters: Default::default(), nodes: vec![member], stopped: None });
     scene.expect(Unavailable, Verdict::Failing, &[Cause::Failed, Cause::NoLeader]);

@@ -24,7 +24,8 @@ fn moving(mut scene: Scene) -> Scene {
 #[test]
 fn a_minority_can_stop_and_a_majority_cannot() {
     for (replicas, tolerated) in [(2, 0), (3, 1), (4, 1), (5, 2)] {
-        let (scene, all) = (Scene::new(5, replicas, 0), [0, 1, 2]);
+        let scene = Scene::new(5, replicas, 0);
+        let all = [0, 1, 2];
         assert_eq!(dangers(&scene, &all[..tolerated]), []);
         let risk = &stop(&scene, &all[..=tolerated]).risks[0];
         assert_eq!((risk.danger, risk.remedy), (NoMajority, if tolerated == 0 { ADD_REPLICAS } else { STOP_FEWER }));
@@ -122,7 +123,8 @@ fn a_learner_does_not_count_and_a_joint_configuration_needs_both_majorities() {
     assert_eq!([&[0][..], &[2, 3], &[0, 3]].map(|replicas| dangers(&scene, replicas)), [[]; 3]);
     assert_eq!(dangers(&scene, &[0, 2]), [NoMajority]);
 
-    let (old, new) = (scene.ids(&[0, 1, 2]), scene.ids(&[0, 1, 3]));
+    let old = scene.ids(&[0, 1, 2]);
+    let new = scene.ids(&[0, 1, 3]);
     (0..4).for_each(|at| (scene.replica(at).voters, scene.replica(at).outgoing) = (new.clone(), old.clone()));
     assert_eq!([&[0][..], &[2, 3]].map(|replicas| dangers(&scene, replicas)), [[]; 2]);
     assert_eq!([[0, 2], [0, 3]].map(|replicas| dangers(&scene, &replicas)), [[NoMajority]; 2]);
@@ -156,9 +158,11 @@ fn an_election_silence_and_a_newer_map_make_the_answer_no() {
 #[test]
 fn an_eventual_shard_needs_the_largest_r_and_w_of_its_keyspaces() {
     for (r, w, tolerated) in [(None, None, 1), (Some(1), Some(1), 2), (Some(1), Some(3), 0), (Some(3), Some(1), 0)] {
-        let (mut scene, all) = (Scene::eventual(3), [0, 1, 2]);
+        let mut scene = Scene::eventual(3);
+        let all = [0, 1, 2];
         let setting = scene.map.keyspaces[0].eventual.as_mut().unwrap();
-        (setting.read_quorum, setting.write_quorum) = (r, w);
+        setting.read_quorum = r;
+        setting.write_quorum = w;
         assert_eq!(dangers(&scene, &all[..tolerated]), []);
         let risk = &stop(&scene, &all[..=tolerated]).risks[0];
         assert_eq!(risk.remedy, if tolerated == 0 { LOWER_QUORUM } else { STOP_FEWER });

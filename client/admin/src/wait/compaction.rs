@@ -131,7 +131,8 @@ impl Goal for Compaction<'_> {
             return Ok(Step::Done(nodes.iter().all(|node| node.state == CompactionState::Done)));
         }
         let CompactionTotals { replicas, replicas_compacted, bytes_before, bytes_after } = self.totals();
-        let (before, now) = (ByteSize(bytes_before), ByteSize(bytes_after));
+        let before = ByteSize(bytes_before);
+        let now = ByteSize(bytes_after);
         Ok(Step::Pending(format!("{replicas_compacted} of {replicas} replicas compacted; {before} before, {now} now")))
     }
 }
@@ -143,7 +144,8 @@ impl StoreProgress {
 
     /// Starts the compaction `id`, or fetches its progress. Gives up on a store that is silent for a whole timeout.
     async fn ask(&mut self, admin: &Admin, id: u64) {
-        let (map, store) = (&admin.map, self.store);
+        let map = &admin.map;
+        let store = self.store;
         let silent_since = *self.silent_since.get_or_insert_with(Instant::now);
         match admin.ask_store(map, store, |to| compact_store(&admin.dialer, to, map.cluster, store, id)).await {
             Ok(report) => {

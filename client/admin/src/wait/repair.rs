@@ -55,7 +55,8 @@ impl<'a> Repair<'a> {
     /// [`AdminError::Denied`] without the right `admin`.
     pub fn new(admin: &'a Admin, pool: Option<u8>) -> Result<Repair<'a>, AdminError> {
         admin.require(Right::Admin)?;
-        let (map, started) = (admin.map.clone(), Instant::now());
+        let map = admin.map.clone();
+        let started = Instant::now();
         let (replies, answered, asked, unreachable, traffic) = Default::default();
         let progress = RepairProgress::assess(&map, pool, &replies, &unreachable, Duration::ZERO);
         let last_change = ((0, 0), started);
@@ -69,7 +70,8 @@ impl<'a> Repair<'a> {
 
     /// Sends the command to the stores that answer, unless they have it.
     async fn ask(&mut self) {
-        let (admin, map) = (self.admin, &self.map);
+        let admin = self.admin;
+        let map = &self.map;
         let ask = |store| async move {
             let sent =
                 admin.ask_store(map, store, |to| call_store(&admin.dialer, to, map.cluster, store, Command::Repair));
@@ -84,7 +86,8 @@ impl<'a> Repair<'a> {
     /// Fetches the reports, and a newer map if a store has one.
     async fn fetch(&mut self) {
         let stores: BTreeSet<StoreId> = shards_of(&self.map, self.pool).flat_map(|shard| shard.stores()).collect();
-        let (stores, elapsed) = (stores.difference(&self.unreachable).copied().collect(), self.started.elapsed());
+        let stores = stores.difference(&self.unreachable).copied().collect();
+        let elapsed = self.started.elapsed();
         for (store, reply) in self.admin.statuses(&self.map, stores).await {
             let answered = self.answered.entry(store).or_insert(self.started + elapsed);
             if let Ok(status) = &reply {

@@ -44,7 +44,8 @@ impl<'a> Split<'a> {
     /// Returns what the other splits wait for.
     async fn start_next(&mut self, rewriting: &[ShardId]) -> Result<String, AdminError> {
         let map = self.admin.map.clone();
-        let (progress, running) = (self.target.progress(&map), Vec::from_iter(map.splitting_shards()));
+        let progress = self.target.progress(&map);
+        let running = Vec::from_iter(map.splitting_shards());
         let mut obstacle = match (&running[..], rewriting) {
             ([], []) => "the next split is starting".to_owned(),
             ([], _) => format!("the stores of {} are rewriting inherited tables", names(rewriting)),
@@ -52,7 +53,9 @@ impl<'a> Split<'a> {
         };
         let stores = |shard: ShardId| map.shard(shard).into_iter().flat_map(|shard| shard.stores());
         let mut busy: BTreeSet<StoreId> = running.iter().chain(rewriting).flat_map(|&shard| stores(shard)).collect();
-        let (mut unstarted, mut attempts, mut next) = (progress.unstarted, 0, progress.next);
+        let mut unstarted = progress.unstarted;
+        let mut attempts = 0;
+        let mut next = progress.next;
         // A shard that moves cannot split, and must not use up the attempts of the others.
         next.sort_by_key(|&shard| map.shard(shard).map(|shard| shard.state) != Some(ShardState::Settled));
         for shard in next {

@@ -58,7 +58,8 @@ impl<'a> Verification<'a> {
 
     /// Returns the stores of `shard` whose replicas no pass has covered. A leader's pass covers its followers.
     fn awaited(&self, shard: &'a ShardInfo) -> impl Iterator<Item = StoreId> {
-        let (passes, is_eventual) = (self.passes.get(&shard.id), self.admin.map.eventual_pool(shard.id).is_some());
+        let passes = self.passes.get(&shard.id);
+        let is_eventual = self.admin.map.eventual_pool(shard.id).is_some();
         shard.stores().filter(move |store| passes.is_none_or(|passes| is_eventual && !passes.contains_key(store)))
     }
 
@@ -85,7 +86,10 @@ impl Goal for Verification<'_> {
     type Output = bool;
 
     async fn poll(&mut self) -> Result<Step<bool>, AdminError> {
-        let (admin, map, id, before) = (self.admin, &self.admin.map, self.id, self.progress());
+        let admin = self.admin;
+        let map = &self.admin.map;
+        let id = self.id;
+        let before = self.progress();
         let ask = |store| async move {
             let report = admin.ask_store(map, store, |to| verify_store(&admin.dialer, to, map.cluster, store, id));
             report.await.map(|report| (store, report))

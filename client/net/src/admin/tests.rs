@@ -46,7 +46,8 @@ impl Node {
         let is_refused = self.cluster == ClusterId::default() && hello.role != Role::Admin;
         let status = if is_refused { HandshakeStatus::NoCluster } else { HandshakeStatus::Accepted };
         stream.write_all(&Hello { status, cluster: self.cluster, ..hello }.encode()).await.ok()?;
-        let (mut decoder, mut chunk) = (Decoder::new(1 << 20), [0; 1024]);
+        let mut decoder = Decoder::new(1 << 20);
+        let mut chunk = [0; 1024];
         let message = loop {
             let bytes = stream.read(&mut chunk).await.ok().filter(|&bytes| bytes > 0)?;
             decoder.feed(&chunk[..bytes]);
@@ -56,7 +57,8 @@ impl Node {
         };
         let reply = self.replies.get(self.ids().len()).or(self.replies.last())?;
         self.ids.lock().expect("not poisoned").push(AdminRequest::decode(&message.body).expect("a valid request").id);
-        let (reply, mut out) = (reply.as_ref()?, Vec::new());
+        let reply = reply.as_ref()?;
+        let mut out = Vec::new();
         frame::encode_with(Kind::AdminReply, message.id, &mut out, |body| reply.encode(body));
         stream.write_all(&out).await.ok()
     }
@@ -99,16 +101,20 @@ async fn error_tells_whether_the_command_may_be_applied() {
 
 #[tokio::test]
 async fn init_with_an_unknown_outcome_stays_at_its_seed() {
-    let (first, second) = (Node::start(0, &[None, DONE]).await, Node::start(0, &[DONE]).await);
-    let (seeds, init) = ([first.address.clone(), second.address.clone()], Command::Init(InitOptions::default()));
+    let first = Node::start(0, &[None, DONE]).await;
+    let second = Node::start(0, &[DONE]).await;
+    let seeds = [first.address.clone(), second.address.clone()];
+    let init = Command::Init(InitOptions::default());
     assert_eq!(admin::call(&Dialer::new(LONG), &seeds, 7, init, LONG).await.ok(), DONE);
     assert_eq!((first.ids(), second.ids()), (vec![7; 2], vec![]));
 }
 
 #[tokio::test]
 async fn map_request_tells_a_wrong_cluster_from_none() {
-    let (dialer, ours) = (Dialer::new(LONG), ClusterId([1; 16]));
-    let (foreign, waiting) = (Node::start(2, &[]).await.address, Node::start(0, &[]).await.address);
+    let dialer = Dialer::new(LONG);
+    let ours = ClusterId([1; 16]);
+    let foreign = Node::start(2, &[]).await.address;
+    let waiting = Node::start(0, &[]).await.address;
     assert_eq!(admin::fetch_map(&dialer, &foreign, ours).await, Err(AdminError::WrongCluster(foreign)));
     assert_eq!(admin::fetch_map(&dialer, &waiting, ours).await, Err(AdminError::NoCluster(waiting)));
     assert!(matches!(admin::fetch_map(&dialer, &unreachable(), ours).await, Err(AdminError::Unreachable(_))));

@@ -32,10 +32,13 @@ impl Session {
     /// # Errors
     /// Fails if the session has failed or the other node is no longer a member. The caller must close the connection.
     pub fn encrypt(&mut self, queue: &mut VecDeque<Bytes>) -> io::Result<(usize, Bytes)> {
-        let (mut slices, mut count, mut bytes) = ([IoSlice::new(&[]); BATCH_CHUNKS_MAX], 0, 0);
+        let mut slices = [IoSlice::new(&[]); BATCH_CHUNKS_MAX];
+        let mut count = 0;
+        let mut bytes = 0;
         for (slice, chunk) in slices.iter_mut().zip(&*queue) {
             *slice = IoSlice::new(&chunk[..chunk.len().min(BATCH_BYTES_MAX - bytes)]);
-            (count, bytes) = (count + 1, bytes + slice.len());
+            count = count + 1;
+            bytes = bytes + slice.len();
         }
         let records = self.encrypt_all(&slices[..count])?;
         let mut left = bytes;

@@ -235,10 +235,12 @@ mod tests {
 
     #[test]
     fn results_are_returned_in_request_order() {
-        let (mut one, mut other) = (Vec::new(), Vec::new());
+        let mut one = Vec::new();
+        let mut other = Vec::new();
         put_found(7, b"first", None, &mut one);
         put_found(9, b"", None, &mut other);
-        let (one, other) = (Bytes::from(one), Bytes::from(other));
+        let one = Bytes::from(one);
+        let other = Bytes::from(other);
         let mut results = MultiGetResults::new(4);
         let source = ReadSource { store: Default::default(), shard: Default::default(), index: 0, staleness: None };
         results.set_value(0, &other, None, &source);
@@ -247,7 +249,8 @@ mod tests {
         results.set_value(1, &other, Some(0), &source);
         let actual: Vec<_> =
             results.iter().map(|result| result.map(|found| found.map(|f| (f.version, f.value)))).collect();
-        let (first, empty) = (Some((7, &b"first"[..])), Some((9, &b""[..])));
+        let first = Some((7, &b"first"[..]));
+        let empty = Some((9, &b""[..]));
         assert_eq!(actual, [Ok(None), Ok(empty), Ok(first), Err(&Error::KeySize { bytes: 0 })]);
         assert!(results.get(4).is_none() && results.messages.len() == 3);
         assert_eq!([0, 2, 3, 4].map(|at| results.source(at)), [Some(source), Some(source), None, None]);

@@ -55,11 +55,13 @@ impl KeyProgress {
     /// Records an attempt sent to `store`. Returns the number of earlier attempts.
     pub fn begin_attempt(&mut self, store: StoreId) -> u16 {
         let before = self.attempts;
-        (self.last_store, self.attempts) = ((store.node, store.store), before.saturating_add(1));
+        self.last_store = (store.node, store.store);
+        self.attempts = before.saturating_add(1);
         if let Cause::Replied(status) = self.cause {
             self.refusal = Some(status);
         }
-        (self.cause, self.in_flight) = (Cause::NoReply, true);
+        self.cause = Cause::NoReply;
+        self.in_flight = true;
         before
     }
 
@@ -259,7 +261,8 @@ impl CallTable {
     pub fn pending_write(&mut self, call: CallId, at: u32) -> Option<PendingWrite<'_>> {
         let CallState { times, payload, progress, .. } = self.table.get_mut(call.0)?;
         let Payload::Write(ops) = payload else { return None };
-        let (progress, op) = (progress.get_mut(at as usize)?.as_mut()?, ops.get_mut(at as usize)?);
+        let progress = progress.get_mut(at as usize)?.as_mut()?;
+        let op = ops.get_mut(at as usize)?;
         Some(PendingWrite { times: *times, progress, op })
     }
 
@@ -297,7 +300,8 @@ impl CallTable {
     pub fn pending_read(&mut self, call: CallId, at: u32) -> Option<PendingRead<'_>> {
         let CallState { times, payload, progress, .. } = self.table.get_mut(call.0)?;
         let Payload::Read(keyspace, keys, level) = payload else { return None };
-        let (progress, key) = (progress.get_mut(at as usize)?.as_mut()?, keys.get(at as usize)?);
+        let progress = progress.get_mut(at as usize)?.as_mut()?;
+        let key = keys.get(at as usize)?;
         Some(PendingRead { times: *times, progress, keyspace: *keyspace, key, level: *level })
     }
 
@@ -372,7 +376,8 @@ impl CallTable {
     /// Fails a write that was applied, but whose result is not available.
     pub fn fail_applied(&mut self, call: CallId, at: u32) {
         if let Some(mut failure) = self.failure(call, at) {
-            (failure.outcome, failure.cause) = (Outcome::Applied, Cause::Replied(Status::ResultEvicted));
+            failure.outcome = Outcome::Applied;
+            failure.cause = Cause::Replied(Status::ResultEvicted);
             self.fail(call, at, Error::ResultEvicted(failure));
         }
     }

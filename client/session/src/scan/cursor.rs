@@ -30,7 +30,8 @@ pub(super) struct Cursor {
 
 impl Cursor {
     pub fn new(shard: ShardId, start: Bytes) -> Cursor {
-        let (rows, next) = (VecDeque::new(), Some(start));
+        let rows = VecDeque::new();
+        let next = Some(start);
         Cursor { shard, unit: shard, rows, bytes: 0, next, next_row_bytes: 0, boost: 1, replied_in_page: None }
     }
 

@@ -42,7 +42,8 @@ impl Round {
         }
         self.stores.push(store);
         self.pages.push(page);
-        (self.quorum, self.is_waiting) = (self.quorum.max(quorum), false);
+        self.quorum = self.quorum.max(quorum);
+        self.is_waiting = false;
         let moving = self.pages.iter().filter(|page| page.is_moving).count();
         self.pages.len() - moving.saturating_sub(1) >= self.quorum.into()
     }
@@ -75,8 +76,8 @@ impl EventualScan {
         if spec.reverse || spec.page_size == 0 {
             return Err(Error::Scan(if spec.reverse { ScanError::NoKeyOrder } else { ScanError::PageSize }));
         }
-        let (pool, scope) =
-            (find_keyspace(map, keyspace, &spec.range)?.pool, token::scope(map.cluster, keyspace, &spec));
+        let pool = find_keyspace(map, keyspace, &spec.range)?.pool;
+        let scope = token::scope(map.cluster, keyspace, &spec);
         let mut shards: VecDeque<_> = map.shards.iter().map(|shard| shard.id).filter(|id| id.pool() == pool).collect();
         let mut start = Bytes::new();
         if let Some(token) = &spec.resume {
@@ -110,7 +111,8 @@ impl EventualScan {
         }
         let count = wanted.min(self.keys.len());
         let rows: Vec<Row> = self.keys.drain(..count).flatten().collect();
-        (self.spec.limit, self.bytes) = (self.spec.limit - count as u64, self.bytes - memory(&rows));
+        self.spec.limit = self.spec.limit - count as u64;
+        self.bytes = self.bytes - memory(&rows);
         let last = rows.last().filter(|_| !self.shards.is_empty() || !self.keys.is_empty());
         let token = last.map(|last| ScanToken::new(self.scope, ShardId::default(), &last.key));
         EventualStep::Page((count > 0).then_some(Page { rows, token }))
@@ -129,7 +131,8 @@ impl EventualScan {
         let merged = MergedPage::new(&mem::take(&mut self.round).pages);
         for (key, object) in merged.objects.iter().filter(|(_, object)| object.is_live(merged.now_ms)) {
             // The copies keep a few rows from holding many pages of tombstones in memory.
-            let (key, ttl) = (Bytes::copy_from_slice(key.key()), object.ttl(merged.now_ms));
+            let key = Bytes::copy_from_slice(key.key());
+            let ttl = object.ttl(merged.now_ms);
             let row = |value: &Bytes| Row { key: key.clone(), value: Bytes::copy_from_slice(value), version: 0, ttl };
             let rows: Vec<Row> = self.values(object).iter().map(row).collect();
             self.bytes += memory(&rows);

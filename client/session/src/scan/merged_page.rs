@@ -67,7 +67,8 @@ mod tests {
             expiry_ms: None,
         };
         let objects = object.map(|(clock, items)| {
-            let (clock, items) = (clock.iter().map(dot).collect(), items.iter().map(item).collect());
+            let clock = clock.iter().map(dot).collect();
+            let items = items.iter().map(item).collect();
             (ObjectKey::new(KeyspaceId(1), b"key"), Object { resolve: Resolve::Set, clock, items, markers: Vec::new() })
         });
         ObjectPage { seen: seen.iter().map(dot).collect(), objects: Vec::from_iter(objects), ..ObjectPage::default() }

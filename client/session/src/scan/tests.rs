@@ -31,8 +31,8 @@ impl Shards {
             watch: None,
             eventual: None,
         };
-        let (keyspaces, pool) =
-            ([KEYSPACE, KeyspaceId(2)].map(keyspace), PoolInfo { id: 1, replicas: 1, shard_bits, eventual: None });
+        let keyspaces = [KEYSPACE, KeyspaceId(2)].map(keyspace);
+        let pool = PoolInfo { id: 1, replicas: 1, shard_bits, eventual: None };
         let map = ClusterMap::from_members(ClusterId([1; 16]), &[node], &keyspaces, &[pool]);
         let mut shards: BTreeMap<_, _> = map.shards.iter().map(|shard| (shard.id, BTreeMap::new())).collect();
         for (key, value) in data {
@@ -66,7 +66,8 @@ impl Shards {
             return Bytes::new();
         }
         let request = ScanRequest::decode(fetch.request.encode()).unwrap();
-        let (mut reply, mut bytes) = (ScanReply::default(), 0);
+        let mut reply = ScanReply::default();
+        let mut bytes = 0;
         let KeyRange { start, end } = request.range.clone();
         let mut records = self.data[&fetch.shard].range((Included(start), end.map_or(Unbounded, Excluded)));
         let ordered = std::iter::from_fn(|| if request.reverse { records.next_back() } else { records.next() });
@@ -81,7 +82,8 @@ impl Shards {
             }
             reply.rows.extend(value.map(|value| ScanRow { key: key.clone(), value, version: 1, ttl_ms: 0 }));
         }
-        (self.queries, self.fetched_rows) = (self.queries + 1, self.fetched_rows + reply.rows.len());
+        self.queries = self.queries + 1;
+        self.fetched_rows = self.fetched_rows + reply.rows.len();
         reply.encode()
     }
 
@@ -146,7 +148,9 @@ proptest! {
         let expected: Vec<_> = expected.into_iter().filter_map(live).collect();
 
         let spec = ScanSpec { range, page_size, limit, keys_only, unordered, reverse, resume: None };
-        let (mut merge, mut found, mut copies) = (shards.start(spec.clone())?, Vec::new(), copies.into_iter());
+        let mut merge = shards.start(spec.clone())?;
+        let mut found = Vec::new();
+        let mut copies = copies.into_iter();
         while let Some(page) = shards.page_with(&mut merge, || copies.next().unwrap_or(1)) {
             let left = expected.len().min(limit as usize) - found.len();
             prop_assert_eq!(page.rows.len(), page_size.min(left));
@@ -154,7 +158,8 @@ proptest! {
             found.extend(page.rows.iter().map(|row| (row.key.clone(), row.value.slice(..row.value.len().min(1)))));
             prop_assert!(page.resume_token().is_some() || found.len() == expected.len());
             if let Some(token) = page.resume_token().filter(|_| resumes >> (found.len() % 64) & 1 == 1) {
-                let (resume, limit) = (Some(token.to_string().parse()?), limit - found.len() as u64);
+                let resume = Some(token.to_string().parse()?);
+                let limit = limit - found.len() as u64;
                 merge = shards.start(ScanSpec { resume, limit, ..spec.clone() })?;
             }
         }
@@ -170,13 +175,15 @@ fn pages_of_1000_over_16_shards_fetch_at_most_3_rows_per_row() {
         assert_eq!(shards.count(ScanSpec::new(KeyRange::all())), 20_000);
         assert!(shards.fetched_rows == 20_000 && shards.rounds <= 40, "{} rounds", shards.rounds);
         // Each page comes from a new scan, which discards the rows that it has read ahead.
-        let (mut resume, mut most) = (None, 0);
+        let mut resume = None;
+        let mut most = 0;
         for _ in 0..20 {
             let mut merge = shards.start(ScanSpec { resume, reverse, ..ScanSpec::new(KeyRange::all()) }).unwrap();
             shards.fetched_rows = 0;
             let page = shards.page(&mut merge).unwrap();
             assert_eq!(page.rows.len(), 1000);
-            (resume, most) = (page.resume_token(), most.max(shards.fetched_rows));
+            resume = page.resume_token();
+            most = most.max(shards.fetched_rows);
         }
         println!("{prefix}: a page of 1,000 rows fetches at most {most}");
         assert!(most <= 3000 && resume.is_none(), "{most} rows");
@@ -195,7 +202,8 @@ fn readahead_is_bounded_with_many_shards_and_large_values() {
     for (shard_bits, value_bytes) in [(8, 20 << 10), (8, 200 << 10), (4, 2 << 20)] {
         let keys = (40 << 20) / value_bytes;
         let mut shards = Shards::numbered(shard_bits, "key", keys, &vec![7; value_bytes].into());
-        let (mut merge, mut rows) = (shards.start(ScanSpec::new(KeyRange::all())).unwrap(), 0);
+        let mut merge = shards.start(ScanSpec::new(KeyRange::all())).unwrap();
+        let mut rows = 0;
         while let Some(page) = shards.page(&mut merge) {
             rows += page.rows.len();
             assert!(page.rows.iter().map(Row::bytes).sum::<usize>() <= PAGE_BYTES + value_bytes + 9);
@@ -256,9 +264,10 @@ fn reply_that_is_out_of_order_or_makes_no_progress_is_refused() {
 fn scan_and_its_tokens_deliver_each_key_once_across_splits() {
     for [unordered, resumes, is_map_old, reverse] in (0..16).map(|bits| [1, 2, 4, 8].map(|bit| bits & bit > 0)) {
         let mut shards = Shards::numbered(1, "k", 400, &Bytes::new());
-        let (first_map, spec) =
-            (shards.map.clone(), ScanSpec { page_size: 7, unordered, reverse, ..ScanSpec::new(KeyRange::all()) });
-        let (mut merge, mut keys) = (shards.start(spec.clone()).unwrap(), Vec::new());
+        let first_map = shards.map.clone();
+        let spec = ScanSpec { page_size: 7, unordered, reverse, ..ScanSpec::new(KeyRange::all()) };
+        let mut merge = shards.start(spec.clone()).unwrap();
+        let mut keys = Vec::new();
         while let Some(page) = shards.page_with(&mut merge, || 1) {
             keys.extend(page.rows.iter().map(|row| row.key.clone()));
             // The splits alternate between the shard that is being read and any other.

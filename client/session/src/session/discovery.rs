@@ -203,8 +203,10 @@ impl Session {
         {
             let mut body = Vec::new();
             node::encode_map_request(self.map.epoch(), &mut body);
-            (self.map.in_flight, self.map.requested_ns) = (true, now.boot_ns);
-            (self.map.wanted_ns, self.map.announced) = (u64::MAX, None);
+            self.map.in_flight = true;
+            self.map.requested_ns = now.boot_ns;
+            self.map.wanted_ns = u64::MAX;
+            self.map.announced = None;
             self.map.requests += 1;
             self.stats.map_refetches += u64::from(self.map.current.is_some());
             if let Some(store) = self.conns.table.get(&conn).and_then(|c| c.store).filter(|_| self.map.epoch() > 0) {
@@ -234,7 +236,8 @@ impl Session {
 
     /// Schedules a retry after a map request failed.
     pub(super) fn on_map_failure(&mut self, now: Now) {
-        (self.map.in_flight, self.map.wanted_ns) = (false, now.boot_ns);
+        self.map.in_flight = false;
+        self.map.wanted_ns = now.boot_ns;
         self.map.back_off(now, self.rng.next_u64());
         std::mem::take(&mut self.map.incumbents).into_iter().for_each(|key| self.close_conn(now, key, Cause::TimedOut));
     }
@@ -279,7 +282,8 @@ impl Session {
             self.on_map_failure(now);
             return Ok(());
         }
-        (self.map.in_flight, self.map.failures) = (false, 0);
+        self.map.in_flight = false;
+        self.map.failures = 0;
         if self.map.incumbents.is_empty() {
             self.map.answered = self.map.requests;
         }
@@ -380,7 +384,8 @@ impl Session {
         }
         // The store's primary connection may be connecting to an old address, and then cannot fetch the map.
         let has_newer_map = self.map.announced.is_some_and(|(_, announcer)| announcer == key);
-        let (is_idle, is_open) = (conn.requests == 0, conn.open);
+        let is_idle = conn.requests == 0;
+        let is_open = conn.open;
         let is_only_source = self.map.due_ns() < u64::MAX && self.conns.table.values().filter(|c| c.open).count() == 1;
         if is_idle && !(is_open && (has_newer_map || is_only_source)) {
             self.conns.remove(key);

@@ -81,7 +81,8 @@ impl Eventual {
 
 impl Session {
     pub(super) fn submit_eventual(&mut self, request: Box<EventualCall>, times: CallTimes) -> CallId {
-        let (results, bytes) = (Completion::Eventual(Err(Error::PLACEHOLDER)), request.bytes());
+        let results = Completion::Eventual(Err(Error::PLACEHOLDER));
+        let bytes = request.bytes();
         let call = self.calls.open(Payload::Eventual(request), results, bytes, times, self.initial_cause());
         match self.check_capacity(bytes) {
             Ok(()) if self.defer_write(times.start_ns, call, 0, bytes) => {}

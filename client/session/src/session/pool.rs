@@ -41,12 +41,14 @@ impl Session {
     ///
     /// Returns `None` if the shard must wait for a connect or for a reconnect backoff.
     pub(super) fn pick_connection(&mut self, now: Now, s: usize) -> Option<ConnKey> {
-        let (mut earliest_ns, mut connecting) = (u64::MAX, false);
+        let mut earliest_ns = u64::MAX;
+        let mut connecting = false;
         let mut target = self.shards[s].target;
         for _ in 0..self.shards[s].replicas.len().max(1) {
             match self.ensure_connected(now, target) {
                 ConnState::Open(key) => {
-                    (self.shards[s].target, self.shards[s].retry_ns) = (target, 0);
+                    self.shards[s].target = target;
+                    self.shards[s].retry_ns = 0;
                     return Some(key);
                 }
                 // Wait for a connect only if the store has not failed before. Otherwise try the other replicas
@@ -119,8 +121,10 @@ impl Session {
     ///
     /// Returns `None` if the shard's writes must first finish on their previous connection.
     pub(super) fn pick_from_pool(&mut self, now: Now, s: usize, lane: Lane, primary: ConnKey) -> Option<ConnKey> {
-        let (store, write) = (self.shards[s].target_of(lane), lane == Lane::Write);
-        let (reach, conn) = (self.conns.stores.get(&store)?, self.conns.table.get(&primary)?);
+        let store = self.shards[s].target_of(lane);
+        let write = lane == Lane::Write;
+        let reach = self.conns.stores.get(&store)?;
+        let conn = self.conns.table.get(&primary)?;
         if reach.extra.is_empty() && !self.is_saturating(conn.requests, reach.load_bytes(conn)) {
             return Some(primary);
         }
@@ -135,7 +139,8 @@ impl Session {
 
     /// Returns true if the combined load of `conns` would saturate a single connection.
     fn is_saturated<'c>(&self, store: StoreId, conns: impl IntoIterator<Item = (ConnKey, &'c Conn)>) -> bool {
-        let (mut requests, mut bytes) = (0, 0);
+        let mut requests = 0;
+        let mut bytes = 0;
         for (_, conn) in conns {
             requests += conn.requests;
             bytes += self.conns.load_bytes(store, conn);

@@ -112,7 +112,8 @@ impl Session {
         level: ReadLevel,
         times: CallTimes,
     ) -> CallId {
-        let (results, bytes) = (Completion::Query(Err(Error::PLACEHOLDER)), query.payload.len() + KEY_OVERHEAD_BYTES);
+        let results = Completion::Query(Err(Error::PLACEHOLDER));
+        let bytes = query.payload.len() + KEY_OVERHEAD_BYTES;
         let call = self.calls.open(Payload::Other, results, bytes, times, self.initial_cause());
         self.calls.progress(call, 0).into_iter().for_each(|progress| progress.shard = query.shard);
         let level = if query.kind.needs_leader() && level.allows_stale() { ReadLevel::Linearizable } else { level };
@@ -142,7 +143,9 @@ impl Session {
             }
         }
         let Some(map) = self.map.current.as_ref() else { return self.queries.wait(pending, u64::MAX) };
-        let (call, Query { shard, keyspace, .. }, ready_ns) = (pending.call, &pending.query, pending.ready_ns);
+        let call = pending.call;
+        let Query { shard, keyspace, .. } = &pending.query;
+        let ready_ns = pending.ready_ns;
         // A renewal covers all keyspaces of a pin, so it outlasts the one that it names.
         let is_pin = pending.query.kind == QueryKind::Pin;
         if is_pin && pending.stores.is_some() {
@@ -225,7 +228,9 @@ impl Session {
         let Some(RequestKind::Query(s, mut pending)) = self.finish_request(id).map(|request| request.kind) else {
             return;
         };
-        let (call, header, lane) = (pending.call, meta.header, Lane::of_read(pending.level));
+        let call = pending.call;
+        let header = meta.header;
+        let lane = Lane::of_read(pending.level);
         match s {
             Some(s) => self.apply_reply_header(now, s, lane, meta),
             None => _ = self.map.observe_epoch(header.epoch, meta.conn),
@@ -280,7 +285,8 @@ impl Session {
         pending.transaction.iter_mut().for_each(|own| own.maybe_applied = true);
         self.record_attempt(pending.call, 0, cause, pending.transaction.is_some());
         let Some(s) = s else { return self.try_next_store(now, pending) };
-        let (shard, lane) = (&mut self.shards[s], Lane::of_read(pending.level));
+        let shard = &mut self.shards[s];
+        let lane = Lane::of_read(pending.level);
         if lane.is_stale() {
             shard.stale_reads(lane).avoid(now, store);
         } else if sent_ns >= shard.changed_ns {

@@ -62,7 +62,8 @@ impl Session {
                 }
             }
             (RequestKind::Read(_), Kind::ReadReply) => {
-                let (bytes, parts) = (message.body.len(), decode_read_reply(message.body)?);
+                let bytes = message.body.len();
+                let parts = decode_read_reply(message.body)?;
                 let keys: usize = parts.iter().map(|(_, results)| results.len() - results.retry_count()).sum();
                 let bytes_per_key = bytes.checked_div(keys);
                 for (header, results) in parts {
@@ -141,7 +142,8 @@ impl Session {
         self.calls.prefetch(&items);
         self.record_latency(now, meta, items.len(), queued_ns);
         self.apply_reply_header(now, s, lane, meta);
-        let (mut retries, mut worst) = (Vec::new(), None);
+        let mut retries = Vec::new();
+        let mut worst = None;
         let request_result = WriteResult::new(meta.header.status, 0);
         for (at, item) in items.into_iter().enumerate() {
             let result = results.get(at).unwrap_or(&request_result);
@@ -258,9 +260,11 @@ impl Session {
         self.calls.prefetch(&items);
         self.record_latency(now, meta, items.len(), queued_ns);
         self.apply_reply_header(now, s, lane, meta);
-        let (store, index) = (meta.from.unwrap_or_default(), meta.header.index);
+        let store = meta.from.unwrap_or_default();
+        let index = meta.header.index;
         let source = ReadSource { store, shard: self.shards[s].id, index, staleness: meta.header.basis.staleness() };
-        let (mut retries, mut worst) = (Vec::new(), None);
+        let mut retries = Vec::new();
+        let mut worst = None;
         // A follower also answers `Retry` for a key that may have expired, and only the leader can decide that.
         let needs_leader = lane == Lane::Bounded && matches!(meta.header.basis, ReadBasis::Proof { .. });
         let has_results = results.retry_count() < results.len() && !needs_leader;
@@ -302,7 +306,8 @@ impl Session {
     /// Adds the keys of a successful reply to the latency breakdown.
     pub(super) fn record_latency(&mut self, now: Now, meta: &ReplyMeta, keys: usize, queued_ns: u64) {
         if meta.header.status == Status::Ok {
-            let (keys, stages) = (keys as u64, &mut self.stats.stages);
+            let keys = keys as u64;
+            let stages = &mut self.stats.stages;
             let round_trip_ns = now.boot_ns.saturating_sub(meta.sent_ns);
             stages.keys += keys;
             stages.queued_ns += queued_ns;
@@ -314,7 +319,8 @@ impl Session {
     /// Records how a key's last attempt ended.
     pub(super) fn record_attempt(&mut self, call: CallId, at: u32, cause: Cause, maybe_applied: bool) {
         if let Some(progress) = self.calls.progress(call, at) {
-            (progress.in_flight, progress.cause) = (false, cause);
+            progress.in_flight = false;
+            progress.cause = cause;
             progress.maybe_applied |= maybe_applied;
         }
     }
@@ -340,7 +346,8 @@ impl Session {
             self.doubts_wall_clock |= log_time_ms != 0 && log_time_ms.abs_diff(now.wall_ms) > EXPIRY_DEFAULT_MS / 2;
         }
         if meta.header.status == Status::Ok {
-            (shard.failures, shard.redirects) = (0, 0);
+            shard.failures = 0;
+            shard.redirects = 0;
             shard.target = meta.from.unwrap_or(shard.target);
         }
     }

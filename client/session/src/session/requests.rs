@@ -286,7 +286,8 @@ impl Session {
 
     /// Visits each shard that has queued keys. Returns true if any keys were sent or added to a request.
     fn send_active_shards(&mut self, now: Now) -> bool {
-        let (mut active, mut any) = (std::mem::take(&mut self.active_shards), false);
+        let mut active = std::mem::take(&mut self.active_shards);
+        let mut any = false;
         self.coalesce_deadline_ns = u64::MAX;
         // Start at a random shard for fairness, because shards share a connection's window.
         let start = (self.rng.next_u64() % active.len().max(1) as u64) as usize;
@@ -322,7 +323,8 @@ impl Session {
     /// queue must wait.
     fn send_one(&mut self, now: Now, s: usize, lane: Lane) -> bool {
         let key_queue = self.shards[s].key_queue(lane);
-        let (queued, write) = (key_queue.queue.len(), lane == Lane::Write);
+        let queued = key_queue.queue.len();
+        let write = lane == Lane::Write;
         if key_queue.in_flight >= SHARD_WINDOW || key_queue.in_flight_bytes > SHARD_WINDOW_BYTES {
             return false;
         }
@@ -372,7 +374,8 @@ impl Session {
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
         let mut ops: Vec<&Operation> = Vec::with_capacity(items.len());
         ops.extend(items.iter().filter_map(|item| self.calls.operation(item.call, item.index)));
-        let (shard, batch) = (&mut self.shards[s], &mut conn.write_batch);
+        let shard = &mut self.shards[s];
+        let batch = &mut conn.write_batch;
         let start = batch.body.len();
         // The room for the headers keeps a large value from being moved after it was copied.
         let op_bytes: usize = ops.iter().map(|op| OPERATION_HEADER_BYTES + op.key.len() + op.value.len()).sum();
@@ -400,13 +403,18 @@ impl Session {
     fn batch_reads(&mut self, now: Now, s: usize, lane: Lane, key: ConnKey) {
         let epoch = self.map.epoch();
         let Some(conn) = self.conns.table.get_mut(&key) else { return };
-        let (shard, batch) = (&mut self.shards[s], &mut conn.read_batch);
+        let shard = &mut self.shards[s];
+        let batch = &mut conn.read_batch;
         let fitting_keys = REQUEST_BYTES_MAX.checked_div(shard.large_value_bytes).unwrap_or(usize::MAX).max(1);
         let max_keys = fitting_keys.min(limits::OPERATIONS_MAX - batch.keys);
-        let (target, queue) = (shard.target_of(lane), &mut shard.key_queue(lane).queue);
+        let target = shard.target_of(lane);
+        let queue = &mut shard.key_queue(lane).queue;
         self.calls.prefetch(queue.iter().take(max_keys));
         let mut items: Vec<QueuedKey> = Vec::with_capacity(queue.len().min(max_keys));
-        let (mut latest_ns, mut queued_ns, mut attempt, mut level) = (0, 0, 0, None);
+        let mut latest_ns = 0;
+        let mut queued_ns = 0;
+        let mut attempt = 0;
+        let mut level = None;
         let mut part = ReadPartWriter::begin(&mut batch.body);
         while let Some(mut item) = queue.pop_front() {
             let Some(read) = self.calls.pending_read(item.call, item.index) else { continue };
@@ -478,10 +486,14 @@ impl Session {
     /// Returns the writes, their latest deadline (ns) and their total queueing time (ns).
     fn batch_writes(&mut self, now: Now, s: usize) -> (Vec<QueuedKey>, u64, u64) {
         let shard = &mut self.shards[s];
-        let (target, expiry_ms) = (shard.target, shard.first_expiry_ms(now, self.doubts_wall_clock));
+        let target = shard.target;
+        let expiry_ms = shard.first_expiry_ms(now, self.doubts_wall_clock);
         let queue = &mut shard.writes.queue;
         let mut items = Vec::with_capacity(queue.len().min(limits::OPERATIONS_MAX));
-        let (mut latest_ns, mut queued_ns, mut bytes, mut weight) = (0, 0, 0, Weight::default());
+        let mut latest_ns = 0;
+        let mut queued_ns = 0;
+        let mut bytes = 0;
+        let mut weight = Weight::default();
         self.calls.prefetch(queue.iter().take(limits::OPERATIONS_MAX));
         while let Some(mut item) = queue.pop_front() {
             let Some(PendingWrite { times, progress, op }) = self.calls.pending_write(item.call, item.index) else {
@@ -500,7 +512,8 @@ impl Session {
             self.stats.retries += u64::from(item.attempts > 0);
             if item.seq == 0 {
                 item.seq = shard.sequences.allocate();
-                (op.seq, op.expiry_ms) = (item.seq, expiry_ms.min(shard.clock.latest_expiry_ms(&times)));
+                op.seq = item.seq;
+                op.expiry_ms = expiry_ms.min(shard.clock.latest_expiry_ms(&times));
             }
             items.push(item);
         }
@@ -583,7 +596,8 @@ impl Session {
                 self.timeouts.pop_first();
                 continue;
             };
-            let (key, sent_ns) = (request.conn, request.sent_ns);
+            let key = request.conn;
+            let sent_ns = request.sent_ns;
             let conn = self.conns.table.get(&key);
             let receiving = conn.filter(|conn| conn.decoder.has_partial_message());
             let reported_ns = conn.and_then(|conn| conn.progress_ns).map_or(0, |at_ns| at_ns + PROGRESS_NS);

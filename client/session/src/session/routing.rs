@@ -25,12 +25,15 @@ impl Session {
         if self.shards[s].removed && info.is_serving() {
             self.inherit(map, s);
         }
-        let (shard, replicas) = (&mut self.shards[s], likely_leaders(map, info));
-        (shard.generation, shard.removed) = (info.generation, !info.is_serving());
+        let shard = &mut self.shards[s];
+        let replicas = likely_leaders(map, info);
+        shard.generation = info.generation;
+        shard.removed = !info.is_serving();
         shard.seen_index = seen.get(&info.id).cloned().unwrap_or_default();
         shard.is_eventual = map.eventual_pool(info.id).is_some();
         if replicas != shard.replicas {
-            (shard.failures, shard.redirects) = (0, 0);
+            shard.failures = 0;
+            shard.redirects = 0;
         }
         if !replicas.contains(&shard.target) {
             shard.target = replicas.first().copied().unwrap_or_default();
@@ -41,7 +44,8 @@ impl Session {
             shard.stale.iter_mut().for_each(|reads| reads.end_turn());
         }
         // The shard may be waiting to dial a store that it no longer needs, or that has a new address.
-        (shard.replicas, shard.ready_ns) = (replicas, 0);
+        shard.replicas = replicas;
+        shard.ready_ns = 0;
         s
     }
 
@@ -51,9 +55,11 @@ impl Session {
         let ancestors: Vec<usize> = ids.filter_map(|id| self.shard_of_id.get(&id).copied()).collect();
         for &at in ancestors.iter().rev() {
             let ShardState { ref sequences, clock, target, .. } = self.shards[at];
-            let (sequences, shard) = (sequences.clone(), &mut self.shards[s]);
+            let sequences = sequences.clone();
+            let shard = &mut self.shards[s];
             shard.sequences.continue_after(&sequences);
-            (shard.clock, shard.target) = (clock, target);
+            shard.clock = clock;
+            shard.target = target;
         }
         self.shards[s].ancestors = ancestors;
     }
@@ -103,7 +109,8 @@ impl Session {
         overloaded: Option<&Error>,
     ) {
         let has_map = self.map.current.is_some();
-        let (mut rejected, forbidden) = (Vec::new(), self.map.check_right(keyspace, Right::Read).err());
+        let mut rejected = Vec::new();
+        let forbidden = self.map.check_right(keyspace, Right::Read).err();
         for (at, (key, progress)) in self.calls.pending_reads(call).enumerate() {
             let item = QueuedKey::read(call, at as u32, level);
             if let Some(error) = check_key(key).err().or_else(|| forbidden.as_ref().or(overloaded).cloned()) {

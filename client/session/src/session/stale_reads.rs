@@ -66,7 +66,9 @@ pub(crate) struct StaleReads {
 
 impl StaleReads {
     fn begin_turn(&mut self, now: Now, target: StoreId, requests: u32) {
-        (self.target, self.turn_requests_left, self.turn_end_ns) = (target, requests, now.boot_ns + TURN_NS);
+        self.target = target;
+        self.turn_requests_left = requests;
+        self.turn_end_ns = now.boot_ns + TURN_NS;
     }
 
     /// Makes the next request choose its replica anew.
@@ -164,7 +166,8 @@ impl Session {
         decision: RetryDecision,
         meta: &ReplyMeta,
     ) {
-        let (from, header) = (meta.from.unwrap_or_default(), &meta.header);
+        let from = meta.from.unwrap_or_default();
+        let header = &meta.header;
         if decision == RetryDecision::RefreshMap || header.epoch > self.map.epoch() {
             self.map.refresh(Refresh::Urgent);
         }

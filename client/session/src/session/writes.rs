@@ -79,7 +79,9 @@ impl Session {
         ops: impl ExactSizeIterator<Item = Result<Operation, Error>>,
         times: CallTimes,
     ) -> CallId {
-        let (count, mut bytes, mut invalid) = (ops.len() as u32, 0, Vec::new());
+        let count = ops.len() as u32;
+        let mut bytes = 0;
+        let mut invalid = Vec::new();
         let mut valid = SmallVec::with_capacity(ops.len());
         for (at, op) in (0..).zip(ops) {
             let op = op.unwrap_or_else(|error| {
@@ -91,7 +93,8 @@ impl Session {
             valid.push(op);
         }
         let call = self.calls.open(Payload::Write(valid), results, bytes, times, self.initial_cause());
-        let (capacity, mut invalid) = (self.check_capacity(bytes), invalid.into_iter().peekable());
+        let capacity = self.check_capacity(bytes);
+        let mut invalid = invalid.into_iter().peekable();
         for at in 0..count {
             match invalid.next_if(|(index, _)| *index == at).map(|(_, error)| error).or_else(|| capacity.clone().err())
             {

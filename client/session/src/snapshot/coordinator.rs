@@ -49,7 +49,9 @@ pub struct Coordinator {
 impl Coordinator {
     /// Creates a coordinator. `random` must differ from that of any other coordinator.
     pub fn new(spec: PinSpec, random: u64) -> Coordinator {
-        let (state, rng, keyspaces) = (State::BetweenRounds, SplitMix64(random), BTreeMap::new());
+        let state = State::BetweenRounds;
+        let rng = SplitMix64(random);
+        let keyspaces = BTreeMap::new();
         Coordinator {
             spec,
             state,
@@ -112,7 +114,8 @@ impl Coordinator {
         }
         let unpinned = |info: &ShardInfo| {
             let stores = info.replicas.iter().filter(|it| !map.is_lost(it)).map(|it| it.store).collect();
-            let (shard, shard_bits) = (info.id, map.shard_bits(info.id));
+            let shard = info.id;
+            let shard_bits = map.shard_bits(info.id);
             PinnedShard { shard, index: 0, log_time_ms: 0, wall_ms: 0, stores, shard_bits }
         };
         let all = map.serving_shards().filter(|info| self.spec.pools.contains(&info.id.pool())).map(unpinned);
@@ -184,7 +187,8 @@ impl Coordinator {
             return calls;
         }
         let delay_ms = left_ms.min((self.delay_ms / 2 + self.rng.below(self.delay_ms / 2)) as u64);
-        (self.failure, self.delay_ms) = (Some(failure), DELAY_MS.1.min(2 * self.delay_ms));
+        self.failure = Some(failure);
+        self.delay_ms = DELAY_MS.1.min(2 * self.delay_ms);
         calls.extend([Command::Sleep, Command::RefreshMap { min_epoch: 0 }].map(|command| timed(command, delay_ms)));
         calls
     }
@@ -198,7 +202,8 @@ fn timed(command: Command, left_ms: u64) -> Call {
 fn record(handle: &mut SnapshotHandle, step: PinStep, replies: Vec<Completion>) -> Result<(), (ShardId, Error)> {
     let mut replies = replies.into_iter();
     for pinned in &mut handle.shards {
-        let (shard, asked) = (pinned.shard, if step == PinStep::TakeStale { pinned.stores.len() } else { 1 });
+        let shard = pinned.shard;
+        let asked = if step == PinStep::TakeStale { pinned.stores.len() } else { 1 };
         let own = replies.by_ref().take(asked).map(|reply| decode(shard, reply));
         let best = own.max_by_key(|reply| if let Ok(PinReply::Pinned { index, .. }) = reply { *index } else { 0 });
         match best.unwrap_or(Err(Error::SnapshotLost { shard })).map_err(|error| (shard, error))? {
@@ -210,7 +215,9 @@ fn record(handle: &mut SnapshotHandle, step: PinStep, replies: Vec<Completion>) 
                 return Err((shard, Error::PinRefused(Refusal::Interrupted)));
             }
             PinReply::Pinned { store, index, log_time_ms, wall_ms } => {
-                (pinned.index, pinned.log_time_ms, pinned.wall_ms) = (index, log_time_ms, wall_ms);
+                pinned.index = index;
+                pinned.log_time_ms = log_time_ms;
+                pinned.wall_ms = wall_ms;
                 pinned.stores.retain(|&other| other != store);
                 pinned.stores.insert(0, store);
             }

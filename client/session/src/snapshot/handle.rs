@@ -122,11 +122,18 @@ impl SnapshotHandle {
     }
 
     fn decode(mut reader: Reader) -> Result<SnapshotHandle, WireError> {
-        let (cluster, id) = (ClusterId(reader.layout()?), PinId(reader.u64()?));
-        let (keyspace, lease_ms, mut shards) = (KeyspaceId(reader.u32()?), reader.u32()?, Vec::new());
+        let cluster = ClusterId(reader.layout()?);
+        let id = PinId(reader.u64()?);
+        let keyspace = KeyspaceId(reader.u32()?);
+        let lease_ms = reader.u32()?;
+        let mut shards = Vec::new();
         while reader.remaining() > 0 {
-            let (shard, shard_bits, mut stores) = (ShardId(reader.u32()?), reader.u8()?, Vec::new());
-            let (index, log_time_ms, wall_ms) = (reader.u64()?, reader.u64()?, reader.u64()?);
+            let shard = ShardId(reader.u32()?);
+            let shard_bits = reader.u8()?;
+            let mut stores = Vec::new();
+            let index = reader.u64()?;
+            let log_time_ms = reader.u64()?;
+            let wall_ms = reader.u64()?;
             for _ in 0..reader.u8()? {
                 stores.push(StoreId::new(reader.u32()?, reader.u16()?));
             }

@@ -272,7 +272,8 @@ mod tests {
         let unknown = Error::Closed { outcome: Outcome::Unknown };
         let results = vec![Ok(WriteAck { version: 1 }), Err(Error::KeySize { bytes: 0 }), Err(unknown)];
         stats.record(CallKind::PutMany, &Completion::WriteMany(results), 0);
-        let (store, context) = (StoreId::new(1, 0), Context::none());
+        let store = StoreId::new(1, 0);
+        let context = Context::none();
         let reply = EventualReply {
             store,
             attempts: 1,

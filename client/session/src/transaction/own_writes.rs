@@ -59,7 +59,8 @@ impl View {
 fn apply(old: Option<Value>, at: usize, step: &Step) -> Prediction {
     let current_version = old.as_ref().map(|old| old.version).filter(|&version| version > 0);
     let abort = |reason| Abort { reason, at: at as u16, current_version, version: 0 };
-    let (old_bytes, old_ttl) = (old.as_deref().unwrap_or_default(), old.as_ref().and_then(|old| old.ttl));
+    let old_bytes = old.as_deref().unwrap_or_default();
+    let old_ttl = old.as_ref().and_then(|old| old.ttl);
     let ttl = match (step.ttl, old_ttl) {
         (TtlChange::Clear, _) => None,
         (TtlChange::Set(ms), _) | (TtlChange::SetIfNone(ms), None) => Some(Duration::from_millis(ms)),

@@ -142,7 +142,8 @@ fn shards_start_in_the_same_log_and_a_final_error_follows_the_events() {
 
 #[test]
 fn ttl_runs_on_while_an_event_waits_for_the_application() {
-    let (mut watcher, at) = (started(), |ms: u64| Now { boot_ns: ms * 1_000_000, wall_ms: 0 });
+    let mut watcher = started();
+    let at = |ms: u64| Now { boot_ns: ms * 1_000_000, wall_ms: 0 };
     answer(&mut watcher, changes(2, 6, false, &[1, 2]));
     assert_eq!(watcher.next_event(at(500)).unwrap().unwrap().ttl, Some(Duration::from_millis(1_500)));
     assert_eq!(watcher.next_batch(at(9_000)).unwrap().unwrap().events[0].ttl, Some(Duration::ZERO));

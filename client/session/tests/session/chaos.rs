@@ -203,8 +203,8 @@ impl Chaos {
         }
         let rejections =
             [Status::Busy, Status::DiskFull, Status::StoreFailed, Status::Starting, Status::Expired, Status::TooLarge];
-        let (fate, which) =
-            (if faults { self.random_below(100) } else { 99 }, self.random_below(rejections.len() as u64) as usize);
+        let fate = if faults { self.random_below(100) } else { 99 };
+        let which = self.random_below(rejections.len() as u64) as usize;
         match fate {
             0..=4 => self.reject(&request, header.shard, rejections[which], None),
             // The proposal is lost (5 to 8), or commits late with no reply or an `Unknown` reply (9 to 14).

@@ -5,7 +5,8 @@ use ringkv_session::{Call, Command, Error, ReadLevel, SessionConfig};
 use std::time::Duration;
 
 fn pair(change: impl Fn(&mut SessionConfig)) -> (World, World) {
-    let (main, mut reader) = (World::ready_with(&change), World::new(&change));
+    let main = World::ready_with(&change);
+    let mut reader = World::new(&change);
     reader.session.join(reader.now, main.session.group());
     (main, reader)
 }

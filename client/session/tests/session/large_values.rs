@@ -39,7 +39,8 @@ fn small_write_overtakes_large_writes_except_those_of_its_key() {
     let mut w = World::ready();
     let keys = neighbors(&w, "lock", 400);
     let large = put_large(&mut w, &keys);
-    let (renewal, overwrite) = (w.put("lock", "owner"), w.put(&keys[9], "small"));
+    let renewal = w.put("lock", "owner");
+    let overwrite = w.put(&keys[9], "small");
     assert!(serve_until(&mut w, renewal) <= 5);
     assert!(w.done.len() <= 5, "the other large writes wait, and do not fail");
     large[12..].iter().for_each(|&call| w.session.cancel(call));

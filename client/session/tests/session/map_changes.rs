@@ -112,7 +112,8 @@ fn joining_lost_and_dead_replicas_are_not_tried_first() {
     w.auto_map_replies = true;
     let [dead, reset, staying] = w.replicas("key")[..] else { panic!("the shard has 3 replicas") };
     publish(&mut w, |map| {
-        let (epoch, node) = (map.epoch, |store: StoreId| store.node.0 as usize - 1);
+        let epoch = map.epoch;
+        let node = |store: StoreId| store.node.0 as usize - 1;
         map.nodes[node(dead)].state = NodeState::Dead;
         map.nodes[node(reset)].resets.push(StoreReset { store: reset.store, epoch, token: 1 });
         let shard = shard_of_key(map);
@@ -308,7 +309,8 @@ fn refresh_call_waits_for_a_later_request_and_for_its_epoch() {
 fn seed_without_a_cluster_is_retried_and_then_reported() {
     let mut w = World::new(|config| config.seeds.truncate(1));
     let call = w.submit(Command::Map);
-    let (mut actions, mut dials) = (Actions::default(), 0);
+    let mut actions = Actions::default();
+    let mut dials = 0;
     while actions.done.is_empty() {
         w.now.boot_ns = w.session.next_deadline_ns().max(w.now.boot_ns);
         w.session.poll(w.now, dials, &mut actions);

@@ -63,7 +63,8 @@ fn single_key_call_does_not_allocate() {
 #[test]
 fn cancelled_write_frees_its_value_immediately() {
     for is_sent in [false, true] {
-        let (mut world, value) = (World::ready(), Bytes::from(vec![7; 100]));
+        let mut world = World::ready();
+        let value = Bytes::from(vec![7; 100]);
         let put = Command::Put { keyspace: KEYSPACE, key: "key".into(), value: value.clone() };
         let call = world.session.submit(world.now, Call::new(put));
         if is_sent {

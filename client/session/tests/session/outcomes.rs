@@ -220,12 +220,14 @@ fn operations_in_one_reply_get_separate_results() {
 #[test]
 fn pending_bytes_are_bounded() {
     let mut w = World::new(|c| c.pending_bytes_max = 1_000);
-    let (a, b) = (w.put("a", "small"), w.submit(put_large(1_000)));
+    let a = w.put("a", "small");
+    let b = w.submit(put_large(1_000));
     w.poll();
     assert!(matches!(w.write_result(b), Err(Error::Overloaded { limit: 1_000, .. })));
     assert!(!w.done.contains_key(&a));
     // A size error takes precedence over `Overloaded`, because a retry could not fix it.
-    let (large, keys) = (w.submit(put_large((16 << 20) + 1)), [Vec::new(), vec![b'k'; 1_000]].iter().collect());
+    let large = w.submit(put_large((16 << 20) + 1));
+    let keys = [Vec::new(), vec![b'k'; 1_000]].iter().collect();
     let many = w.submit(Command::GetMany { keyspace: KEYSPACE, keys });
     w.poll();
     assert_eq!(w.write_result(large), Err(Error::ValueSize { bytes: (16 << 20) + 1 }));
@@ -254,7 +256,8 @@ fn close_fails_all_pending_calls() {
     let mut w = World::ready();
     let sent = w.put("key", "10");
     w.poll();
-    let (queued, read) = (w.put("key", "11"), w.get("key"));
+    let queued = w.put("key", "11");
+    let read = w.get("key");
     w.session.close();
     w.poll();
     assert_eq!(w.write_result(sent), Err(Error::Closed { outcome: Outcome::Unknown }));

@@ -45,7 +45,8 @@ fn acknowledge(w: &mut World, request: &[SentRequest]) {
 fn small_calls_use_one_connection() {
     let w = &mut world();
     for _ in 0..50 {
-        let (write, read) = (put(w, "key", "v").expect("sent"), get(w, "key"));
+        let write = put(w, "key", "v").expect("sent");
+        let read = get(w, "key");
         w.reply_read(&read, &[found("v", 1)]);
         acknowledge(w, &[write]);
     }
@@ -226,7 +227,8 @@ fn silent_node_costs_one_timeout_however_many_stores_it_has() {
         // Returns the number of gets that took 500 ms or more.
         let slow_gets = |w: &mut World| {
             let is_slow = |key: &usize| {
-                let (call, start_ns) = (w.get(&key.to_string()), w.now.boot_ns);
+                let call = w.get(&key.to_string());
+                let start_ns = w.now.boot_ns;
                 while !w.done.contains_key(&call) {
                     w.poll();
                     match w.requests.pop_front() {

@@ -26,7 +26,8 @@ struct Rebalance {
 impl Rebalance {
     /// Publishes a random change. One node keeps its old map until the next change.
     fn change_map(&mut self) {
-        let (kind, pick) = (self.rng.below(10), self.rng.below(1_000));
+        let kind = self.rng.below(10);
+        let pick = self.rng.below(1_000);
         let w = &mut self.w;
         w.stale_maps = [(w.map.nodes[pick % w.map.nodes.len()].id, w.map.clone())].into();
         let other_keyspace = w.map.keyspaces.get(1 + pick % 3).map(|keyspace| keyspace.id);
@@ -89,7 +90,8 @@ impl Rebalance {
     fn put(&mut self, serial: usize) {
         let map = self.w.session.map().expect("the session has a map").clone();
         let keyspace = map.keyspaces[self.rng.below(map.keyspaces.len())].id;
-        let (key, value) = (bytes(&format!("k{}", self.rng.below(100))), bytes(&format!("v{serial}")));
+        let key = bytes(&format!("k{}", self.rng.below(100)));
+        let value = bytes(&format!("v{serial}"));
         let call = self.w.submit(Command::Put { keyspace, key, value: value.clone() });
         self.waiting.insert(call, (keyspace, value));
     }
@@ -97,7 +99,8 @@ impl Rebalance {
     fn check_results(&mut self, seed: u64) {
         for call in self.w.done.keys().copied().collect::<Vec<_>>() {
             let (keyspace, value) = self.waiting.remove(&call).expect("a call completes only once");
-            let (result, applied) = (self.w.write_result(call), self.applied.get(&value).copied().unwrap_or(0));
+            let result = self.w.write_result(call);
+            let applied = self.applied.get(&value).copied().unwrap_or(0);
             self.counts[usize::from(result.is_err())] += 1;
             match result {
                 Ok(_) => assert_eq!(applied, 1, "seed {seed}: {value:?}"),

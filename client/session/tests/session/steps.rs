@@ -34,7 +34,8 @@ fn a_put_goes_to_the_leader_of_its_shard() {
 #[test]
 fn get_returns_value_or_none() {
     let mut w = World::ready();
-    let (a, b) = (w.get("a"), w.get("b"));
+    let a = w.get("a");
+    let b = w.get("b");
     let c = w.session.submit(w.now, Call { level: Some(ReadLevel::ReadIndex), ..Call::new(get("c")) });
     w.poll();
     for _ in 0..w.requests.len() {
@@ -452,7 +453,8 @@ fn attempt_timeout_is_extended_while_a_reply_arrives() {
         // The reply to this read is queued behind the large reply.
         let next = w.get(&other_key);
         let behind = w.poll_request();
-        let (body, mut bytes) = (w.encode_read_part(&request, &[found(&"v".repeat(4 << 20), 7)]), Vec::new());
+        let body = w.encode_read_part(&request, &[found(&"v".repeat(4 << 20), 7)]);
+        let mut bytes = Vec::new();
         frame::encode(Kind::ReadReply, request.id, &body, &mut bytes);
         for chunk in bytes.chunks(1 << 20).take(if stops { 1 } else { usize::MAX }) {
             w.advance_ms(900);

@@ -41,7 +41,8 @@ use std::collections::BTreeMap;
 ///     let identity = Identity { cluster: ClusterId([7; 16]), node, boot: 1 };
 ///     Gossip::new(identity, Details::new(address), Settings::default())
 /// });
-/// let (mut first, mut second) = (first?, second?);
+/// let mut first = first?;
+/// let mut second = second?;
 /// first.set_members(1, members.clone());
 /// second.set_members(1, members);
 ///
@@ -160,7 +161,10 @@ impl Gossip {
     /// Returns the next datagram, without records of other nodes.
     fn datagram(&mut self, kind: Kind, to: NodeId) -> Datagram {
         self.sequence += 1;
-        let (cluster, sequence, epoch, sender) = (self.cluster, self.sequence, self.epoch, self.members.own().clone());
+        let cluster = self.cluster;
+        let sequence = self.sequence;
+        let epoch = self.epoch;
+        let sender = self.members.own().clone();
         Datagram { kind, cluster, to, sequence, epoch, sender, records: Vec::new() }
     }
 

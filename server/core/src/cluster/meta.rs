@@ -193,7 +193,9 @@ impl Controller {
     /// Reports that the proposed map is committed.
     pub fn on_committed(&mut self, now: Now, map: Arc<ClusterMap>) {
         self.reports.follow(&map, now);
-        (self.map, self.proposing, self.planned) = (map, false, None);
+        self.map = map;
+        self.proposing = false;
+        self.planned = None;
     }
 
     /// Reports that the proposed map was not appended to the log. The sender of its request retries.

@@ -143,7 +143,8 @@ pub fn plan(surveys: &[Survey], cluster: ClusterId) -> Result<Plan, PlanError> {
     let replicas = || surveys.iter().flat_map(|survey| &survey.replicas);
     // No group commits a million entries per second, so the time is above the indexes that only lost nodes have seen.
     let known = replicas().map(|replica| replica.last.1.saturating_add(1)).chain([old.first_index + 1]);
-    let (known, time_us) = (known.max().unwrap_or(0), surveys.iter().map(|survey| survey.time_us).max().unwrap_or(0));
+    let known = known.max().unwrap_or(0);
+    let time_us = surveys.iter().map(|survey| survey.time_us).max().unwrap_or(0);
     // A refusal would block the recovery of a cluster whose clocks were once ahead, because log time never goes back.
     let is_behind = time_us < known || replicas().any(|replica| time_us / 1000 < replica.log_time_ms);
     let first_index = if is_behind { known.saturating_add(INDEX_GAP).max(time_us) } else { time_us };
@@ -353,7 +354,8 @@ impl<'a> Planner<'a> {
             return Fate::Intact;
         }
         let joining = self.listed(shard).min_by_key(|replica| replica.is_corrupt);
-        (shard.state, shard.revision) = (ShardState::Moving, self.map.epoch);
+        shard.state = ShardState::Moving;
+        shard.revision = self.map.epoch;
         self.force(shard, joining);
         joining.map_or(Fate::Lost, |_| Fate::Salvaged { log_time_ms: None })
     }

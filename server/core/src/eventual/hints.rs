@@ -47,7 +47,8 @@ struct Delivery {
 }
 
 fn group_key(owner: MemberId, shard: ShardId) -> Vec<u8> {
-    let (node, store) = (owner.store.node.0.to_be_bytes(), owner.store.store.to_be_bytes());
+    let node = owner.store.node.0.to_be_bytes();
+    let store = owner.store.store.to_be_bytes();
     [&node[..], &store, &owner.replica.0.to_be_bytes(), &shard.0.to_be_bytes()].concat()
 }
 
@@ -134,7 +135,8 @@ impl<T> Hints<T> {
             let version = self.journal.reserve(cx.out);
             let key = [group_key(owner, shard), version.to_be_bytes().into()].concat();
             let state = self.journal.state_mut();
-            (state.objects, state.bytes) = (state.objects + 1, state.bytes + (key.len() + value.len()) as u64);
+            state.objects = state.objects + 1;
+            state.bytes = state.bytes + (key.len() + value.len()) as u64;
             let change = Change { key: key.into(), value: Some(value.into()), hash_change: 0, is_tombstone: false };
             self.journal.push(change, cx.out);
         }
@@ -146,7 +148,8 @@ impl<T> Hints<T> {
         for (key, bytes) in hints {
             self.journal.reserve(cx.out);
             let state = self.journal.state_mut();
-            (state.objects, state.bytes) = (state.objects.saturating_sub(1), state.bytes.saturating_sub(bytes));
+            state.objects = state.objects.saturating_sub(1);
+            state.bytes = state.bytes.saturating_sub(bytes);
             self.cursor = key.clone();
             self.journal.push(Change { key, value: None, hash_change: 0, is_tombstone: false }, cx.out);
         }
@@ -195,9 +198,11 @@ impl<T> Hints<T> {
         }
         let objects = group.filter_map(|(_, value)| get_objects(&mut Reader::new(value.clone())).ok());
         let objects: Objects = objects.flatten().collect();
-        (self.last_id, self.due_ns) = (self.last_id + 1, cx.now.boot_ns + TIMEOUT_NS);
+        self.last_id = self.last_id + 1;
+        self.due_ns = cx.now.boot_ns + TIMEOUT_NS;
         for target in &targets {
-            let (id, body) = (self.last_id, Body::Replicate(objects.clone()));
+            let id = self.last_id;
+            let body = Body::Replicate(objects.clone());
             let message = Message { shard, from: HINT_HOLDER, to: target.replica, id, body };
             cx.out.actions.push(Action::Send(target.store, message));
         }

@@ -33,7 +33,8 @@ pub struct Journal<T> {
 impl<T> Journal<T> {
     /// Continues a log that is durable up to `index`, with the state at that index.
     pub(super) fn new(state: ReplicaState, index: u64) -> Journal<T> {
-        let (open, held) = (Changes { state, changes: Vec::new() }, BTreeMap::new());
+        let open = Changes { state, changes: Vec::new() };
+        let held = BTreeMap::new();
         Journal { open, open_bytes: 0, is_dirty: false, sealed_index: index, durable_index: index, held, held_count: 0 }
     }
 

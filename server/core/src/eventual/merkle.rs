@@ -51,7 +51,8 @@ pub(super) struct MerkleTree {
 impl MerkleTree {
     /// Returns the tree of an empty shard with the inclusive hash range from `first` to `last`.
     pub fn new((first, last): (Position, Position)) -> MerkleTree {
-        let (start, span) = (u64::from(first.0), u64::from(last.0.saturating_sub(first.0)) + 1);
+        let start = u64::from(first.0);
+        let span = u64::from(last.0.saturating_sub(first.0)) + 1;
         MerkleTree { start, span, leaves: vec![0; MERKLE_LEAVES].into(), inner: [0; MERKLE_FANOUT] }
     }
 
@@ -70,7 +71,8 @@ impl MerkleTree {
     /// Returns the key ranges of the ascending `leaves`, from the key `from` on. Adjacent leaves share a range.
     pub fn key_ranges(&self, leaves: &[u16], from: &Bytes) -> Vec<(Bytes, Option<Bytes>)> {
         let range = |run: &[u16]| {
-            let (start, end) = (self.first_key(run[0])?.max(from.clone()), self.first_key(run[run.len() - 1] + 1));
+            let start = self.first_key(run[0])?.max(from.clone());
+            let end = self.first_key(run[run.len() - 1] + 1);
             end.as_ref().is_none_or(|end| start < *end).then_some((start, end))
         };
         leaves.chunk_by(|a, b| a + 1 == *b).filter_map(range).collect()

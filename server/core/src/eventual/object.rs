@@ -42,8 +42,8 @@ pub fn merge(local: Option<&Object>, incoming: &Object, seen: &VersionVector) ->
     if ours.resolve != incoming.resolve {
         return (local.cloned(), 0);
     }
-    let (mut items, mut dropped) =
-        (smallvec::SmallVec::<[Item; 1]>::with_capacity(ours.items.len().max(incoming.items.len())), 0);
+    let mut items = smallvec::SmallVec::<[Item; 1]>::with_capacity(ours.items.len().max(incoming.items.len()));
+    let mut dropped = 0;
     for item in &ours.items {
         match incoming.items.binary_search_by_key(&item.dot, |theirs| theirs.dot) {
             // The items differ only if a replica was restored from an older copy. The replicas must still converge.
@@ -141,7 +141,8 @@ pub fn apply(
         }
         Update::Increment(amount) => {
             let own = object.items.iter().find(|item| item.dot.actor == dot.actor).map_or(0, Item::total);
-            let (before, after) = (object.sum(), object.sum() + i128::from(*amount));
+            let before = object.sum();
+            let after = object.sum() + i128::from(*amount);
             let fits = i64::try_from(after).is_ok() || after.abs() < before.abs();
             let total = own.checked_add(*amount).filter(|_| fits).ok_or(Status::Overflow)?;
             next.items.retain(|item| item.dot.actor != dot.actor);

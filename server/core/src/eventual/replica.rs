@@ -190,7 +190,8 @@ impl<T> Replica<T> {
         (checkpoint, index): (Checkpoint, u64),
         random: u64,
     ) -> Replica<T> {
-        let (mut merkle, mut purge) = (MerkleTree::new(hash_range), Purge::new());
+        let mut merkle = MerkleTree::new(hash_range);
+        let mut purge = Purge::new();
         for (leaf, hash, has_tombstone) in checkpoint.leaves {
             let leaf = leaf % MERKLE_LEAVES as u16;
             merkle.toggle(leaf, hash);
@@ -292,7 +293,8 @@ impl<T> Replica<T> {
         mut message: Message,
         locals: Vec<Local>,
     ) -> Option<Message> {
-        let (from, id) = (MemberId { store, replica: message.from }, message.id);
+        let from = MemberId { store, replica: message.from };
+        let id = message.id;
         match message.body {
             Body::Replicate(ref mut objects) => {
                 return self.on_replicate(cx, (from, id), objects, locals).then_some(message);

@@ -113,7 +113,8 @@ impl SteadyClock {
     /// Takes the system clock's time, if that is about `step_ms` ahead. Returns whether both clocks now agree.
     pub fn accept(&mut self, step_ms: i64) -> bool {
         if self.step_ms.abs_diff(step_ms) <= STEP_MS_MAX {
-            (self.step_ms, self.accepted_until_ns) = (0, self.last.map_or(0, |last| last.boot_ns) + ACCEPTED_NS);
+            self.step_ms = 0;
+            self.accepted_until_ns = self.last.map_or(0, |last| last.boot_ns) + ACCEPTED_NS;
         }
         self.step_ms == 0
     }

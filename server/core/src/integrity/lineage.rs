@@ -117,7 +117,8 @@ impl Lineage {
         self.unheard = self.awaited.clone();
         let peer_nodes = BTreeSet::from_iter(self.awaited.iter().map(|peer| peer.node)).len();
         self.may_lack_hinted_writes = peer_nodes > 0 && peer_nodes + 1 < local.map.nodes.len();
-        (self.started_ns, self.wait_until_ns) = (local.now_ns, local.now_ns + START_WAIT_NS);
+        self.started_ns = local.now_ns;
+        self.wait_until_ns = local.now_ns + START_WAIT_NS;
     }
 
     /// Returns the state that outlasts a restart.
@@ -273,7 +274,8 @@ impl Lineage {
         }
         let seen = self.record.seen.get(&peer).filter(|_| !greeting.awaits_reset)?;
         // A heartbeat on another link may have overtaken the greeting.
-        let (fork, is_behind) = (history.fork(seen), history.is_behind(seen) && history.boot() != seen.boot());
+        let fork = history.fork(seen);
+        let is_behind = history.is_behind(seen) && history.boot() != seen.boot();
         if fork.is_none() && !is_behind {
             return None;
         }
@@ -344,7 +346,8 @@ impl Lineage {
         if self.record.rollback.as_ref().is_some_and(|known| known.position == position) {
             return Some(Verdict::Conflict(self.me));
         }
-        let (map, me) = (local.map, self.me);
+        let map = local.map;
+        let me = self.me;
         // An eventual replica has written under a new actor, so the other owners can merge its writes.
         continued.retain(|(shard, _)| map.eventual_pool(*shard).is_none());
         let epoch = if continued.is_empty() { greeting.epoch.max(map.epoch) } else { map.epoch };
@@ -360,10 +363,12 @@ impl Lineage {
     /// that the copy has replaced may have had that replica.
     pub fn judge_replicas(&mut self, map: &ClusterMap, is_hosted: impl Fn(&ReplicaName) -> bool) {
         let Some((epoch, mut judged)) = self.record.unjudged.take() else { return };
-        let (mut is_complete, before) = (map.epoch >= epoch, judged.len());
+        let mut is_complete = map.epoch >= epoch;
+        let before = judged.len();
         for shard in map.shards_on(self.me) {
             let Some(replica) = map.replica_on(shard, self.me).filter(|it| it.id.0 <= epoch) else { continue };
-            let (name, Record { to_keep, outdated, .. }) = ((shard.id, replica.id), &mut self.record);
+            let name = (shard.id, replica.id);
+            let Record { to_keep, outdated, .. } = &mut self.record;
             is_complete &= is_hosted(&name);
             if is_hosted(&name) && judged.insert(name) {
                 if shard.replicas.len() == 1 { to_keep } else { outdated }.insert(name);
@@ -434,7 +439,8 @@ impl Lineage {
         let known_ns = self.contacts.get(&peer).map_or(0, |contact| contact.running_until_ns);
         let running_until_ns = if greeting.awaits_reset { 0 } else { known_ns.max(asked_ns + RUNNING_NS) };
         if local.map.address(peer).is_some() || self.contacts.len() < usize::from(u16::MAX) {
-            let (history, address) = (greeting.history.clone(), greeting.address);
+            let history = greeting.history.clone();
+            let address = greeting.address;
             self.contacts.insert(peer, Contact { history, address, running_until_ns, heard_ns: local.now_ns });
         }
         Verdict::Accept { is_new_boot }

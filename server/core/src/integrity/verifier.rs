@@ -94,7 +94,8 @@ impl Passes {
 
     fn move_on(&mut self, now_ns: u64, next: Option<Vec<u8>>) {
         if self.cursor.is_empty() {
-            (self.due_ns, self.is_disputed) = (now_ns + PASS_INTERVAL_NS, false);
+            self.due_ns = now_ns + PASS_INTERVAL_NS;
+            self.is_disputed = false;
         }
         self.cursor = next.unwrap_or_default();
     }
@@ -119,7 +120,8 @@ impl Verifier {
         for (shard, members) in shards {
             let passes = self.shards.entry(shard).or_default();
             if passes.members.replace(members) != Some(members) {
-                (passes.due_ns, passes.outvoted_index) = (now_ns + CHANGE_DELAY_NS, None);
+                passes.due_ns = now_ns + CHANGE_DELAY_NS;
+                passes.outvoted_index = None;
                 passes.digests.clear();
             }
         }
@@ -175,7 +177,8 @@ impl Verifier {
             let deadline_ns = now_ns + DIGEST_WAIT_NS + 4 * hashed.elapsed_ns;
             step.hashed = Some((hashed, deadline_ns));
         } else if let Some(passes) = self.shards.get_mut(&shard) {
-            (passes.current, passes.is_repeating) = (None, false);
+            passes.current = None;
+            passes.is_repeating = false;
             passes.move_on(now_ns, hashed.next);
         }
     }
@@ -250,13 +253,17 @@ mod tests {
 
     #[test]
     fn mismatch_lasts_until_a_whole_pass_agrees() {
-        let (shard, stores) = (ShardId::META, [1, 2, 3].map(|node| StoreId { node: NodeId(node), store: 0 }));
-        let (mut verifier, voters, mut index) = (Verifier::new(stores[0]), BTreeSet::from(stores), 0);
+        let shard = ShardId::META;
+        let stores = [1, 2, 3].map(|node| StoreId { node: NodeId(node), store: 0 });
+        let mut verifier = Verifier::new(stores[0]);
+        let voters = BTreeSet::from(stores);
+        let mut index = 0;
         verifier.follow(0, BTreeMap::from([(shard, 0)]));
         // The shard has two ranges.
         let step = |hashes: [u64; 3]| {
             index += 1;
-            let (now_ns, digest) = (index * PASS_INTERVAL_NS, |hash| RangeDigest { shard, index, dropped: 0, hash });
+            let now_ns = index * PASS_INTERVAL_NS;
+            let digest = |hash| RangeDigest { shard, index, dropped: 0, hash };
             let next = verifier.next_step(now_ns, |_, _| true).unwrap().1.is_empty().then(|| vec![1]);
             verifier.on_started(shard, index, voters.clone());
             verifier
@@ -265,7 +272,8 @@ mod tests {
             verifier.poll(now_ns, 1, |_| true);
             verifier.mismatches().count()
         };
-        let (equal, different) = ([1; 3], [1, 2, 3]);
+        let equal = [1; 3];
+        let different = [1, 2, 3];
         assert_eq!([equal, different, different, equal, equal].map(step), [0, 0, 1, 1, 0]);
     }
 }

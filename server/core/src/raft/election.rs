@@ -97,7 +97,8 @@ impl ElectionTimer {
     pub fn reset(&mut self, now_ns: u64, random: u64) {
         let base = self.base_timeout_ns();
         self.deadline_ns = now_ns.saturating_add(base + random % base);
-        (self.deferred, self.awaits_election) = (false, false);
+        self.deferred = false;
+        self.awaits_election = false;
     }
 }
 
@@ -151,7 +152,8 @@ impl Raft {
         self.reset_timer();
         self.votes.clear();
         self.votes.insert(self.me, true);
-        let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
+        let last_index = self.log.last_index();
+        let last_term = self.log.last_term();
         let request = PeerBody::PreVote { last_index, last_term, transfer: false };
         out.send.extend(self.to_voters(self.term + 1, &request));
         self.tally_votes(out);
@@ -171,7 +173,8 @@ impl Raft {
         self.timer.awaits_election = true;
         // The candidate's own vote counts only once it is durable; see `count_own_vote`.
         self.votes.clear();
-        let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
+        let last_index = self.log.last_index();
+        let last_term = self.log.last_term();
         let request = PeerBody::Vote { last_index, last_term, transfer };
         // Send the requests only once the term, the vote and the advertised log are durable. Otherwise the replica
         // could restart with a shorter log, campaign in the same term, and win with votes granted for the longer log.
@@ -276,7 +279,8 @@ impl Raft {
         let is_slow = self.timer.delays.round_trip_ns > ELECTION_TIMEOUT_NS / 3;
         let is_undecided = matches!(self.role, Role::Follower | Role::PreCandidate);
         if granted && is_slow && is_undecided && from < self.me && self.timer.yielded_term < term {
-            (self.role, self.timer.yielded_term) = (Role::Follower, term);
+            self.role = Role::Follower;
+            self.timer.yielded_term = term;
             self.reset_timer();
         }
         // A grant echoes the proposed term and changes no state. A rejection carries the local term, so that a lagging

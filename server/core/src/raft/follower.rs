@@ -30,7 +30,8 @@ impl Raft {
             self.become_follower(term, Some(from), out);
         }
         self.leader = Some(from);
-        (self.timer.leader_contact_ns, self.timer.timeouts) = (Some(self.now.boot_ns), 0);
+        self.timer.leader_contact_ns = Some(self.now.boot_ns);
+        self.timer.timeouts = 0;
         self.reset_timer();
         true
     }
@@ -119,7 +120,8 @@ impl Raft {
             return true;
         };
         let from = entries[first_new].index;
-        let (term, log_time_ms) = (self.log.term_at(from - 1).unwrap_or(0), self.log.log_time_before(from));
+        let term = self.log.term_at(from - 1).unwrap_or(0);
+        let log_time_ms = self.log.log_time_before(from);
         if from <= self.commit || entries[first_new].term < term || entries[first_new].log_time_ms < log_time_ms {
             return false;
         }

@@ -117,7 +117,9 @@ impl Raft {
         let index = self.log.last_index() + 1;
         let stamp = self.log_time.stamp(self.me, &self.configs[self.configs.len() - 1].1, self.now);
         let log_time_ms = stamp.max(self.log.log_time_ms());
-        let (shard, generation, term) = (self.shard, self.generation, self.term);
+        let shard = self.shard;
+        let generation = self.generation;
+        let term = self.term;
         if token != 0 {
             self.leader_state.proposals.push_back((index, token));
         }
@@ -145,7 +147,8 @@ impl Raft {
         let members = quorum::members(&self.active_config().1);
         self.leader_state.peers.retain(|member, _| members.contains(member));
         self.log_time.retain_peers(&members);
-        let (next, now) = (self.log.last_index() + 1, self.now.boot_ns);
+        let next = self.log.last_index() + 1;
+        let now = self.now.boot_ns;
         for member in members.into_iter().filter(|&member| member != self.me) {
             self.leader_state.peers.entry(member).or_insert_with(|| Progress::new(next, now));
         }
@@ -256,7 +259,8 @@ impl Raft {
             }
             peer.on_sent(last.index, bytes);
         }
-        let (round, commit) = (self.leader_state.round, self.commit);
+        let round = self.leader_state.round;
+        let commit = self.commit;
         let body = PeerBody::Append { round, prev_index, prev_term, commit, entries };
         out.send.push((to, Outgoing { term: self.term, body, link: peer.link }));
     }
@@ -385,7 +389,8 @@ impl Raft {
     /// Commits the entries that are durable on a quorum. Only an entry of the current term is committed by counting
     /// replicas (Raft §5.4.2).
     pub(super) fn maybe_commit(&mut self, out: &mut Effects) {
-        let (me, durable) = (self.me, self.unstable.durable_index());
+        let me = self.me;
+        let durable = self.unstable.durable_index();
         let match_index = |member: MemberId| {
             if member == me { durable } else { self.leader_state.peers.get(&member).map_or(0, |peer| peer.matched) }
         };

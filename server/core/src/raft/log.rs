@@ -220,7 +220,8 @@ mod tests {
     }
 
     fn entry(index: u64, term: u64, body_bytes: usize) -> Entry {
-        let (shard, generation) = (ShardId(1), Generation(1));
+        let shard = ShardId(1);
+        let generation = Generation(1);
         let body = vec![0; body_bytes].into();
         Entry { shard, generation, term, index, log_time_ms: index * 10, kind: EntryKind::Empty, body, body_crc: 0 }
     }

@@ -40,7 +40,8 @@ fn is_well_formed(config: &Configuration) -> bool {
 
 /// Returns whether `leader` may follow the committed configuration `current` with `next`.
 fn is_valid_change(current: &Configuration, next: &Configuration, leader: MemberId) -> bool {
-    let (voters, outgoing) = (set_of(&current.voters), set_of(&current.outgoing));
+    let voters = set_of(&current.voters);
+    let outgoing = set_of(&current.outgoing);
     let is_next_step = if next.outgoing.is_empty() {
         // An outgoing voter must not receive the entry that ends its vote. If no other replica stored that entry, the
         // voter would neither campaign nor vote for the shorter logs, whose joint configuration may need its vote.

@@ -50,7 +50,8 @@ impl Raft {
     /// Recomputes the latest round that a quorum has acknowledged. If it advanced, extends the lease, releases reads,
     /// and starts another round for reads that arrived in the meantime.
     fn update_confirmed_round(&mut self, out: &mut Effects) {
-        let (me, state) = (self.me, &self.leader_state);
+        let me = self.me;
+        let state = &self.leader_state;
         let acked = |member: MemberId| {
             if member == me { state.round } else { state.peers.get(&member).map_or(0, |peer| peer.acked_round) }
         };
@@ -155,7 +156,8 @@ impl Raft {
         self.record_peer_clock(from, wall_ms);
         self.on_round_ack(from, round, out);
         self.with_peer(from, |raft, peer| {
-            let (now, last) = (raft.now.boot_ns, raft.log.last_index());
+            let now = raft.now.boot_ns;
+            let last = raft.log.last_index();
             match peer.state {
                 // The follower may still be persisting the last probe.
                 ProgressState::Probe if now < peer.last_progress_ns.saturating_add(HEARTBEAT_NS) => {}

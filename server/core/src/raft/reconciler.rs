@@ -118,7 +118,8 @@ fn next_step(config: &Configuration, target: &Target, leader: MemberId, caught_u
     if target.revision < config.revision {
         return ReconcileStep::FetchMap;
     }
-    let (revision, wanted) = (target.revision, &target.wanted);
+    let revision = target.revision;
+    let wanted = &target.wanted;
     let learners: Vec<_> = wanted.iter().copied().filter(|&member| !is_voter(member)).collect();
     if !is_same_set(&config.learners, &learners) {
         return ReconcileStep::Propose(Configuration { revision, learners, ..config.clone() });
@@ -130,7 +131,8 @@ fn next_step(config: &Configuration, target: &Target, leader: MemberId, caught_u
         {
             return ReconcileStep::Wait;
         }
-        let (voters, outgoing) = (wanted.clone(), config.voters.clone());
+        let voters = wanted.clone();
+        let outgoing = config.voters.clone();
         return ReconcileStep::Propose(Configuration { revision, voters, learners: Vec::new(), outgoing });
     }
     if config.revision < revision {

@@ -126,7 +126,8 @@ impl ChangeLogs {
             let same = self.get(keyspace).filter(|log| log.setting.since_epoch == setting.since_epoch);
             ChangeLog { keyspace, setting, end: same.map_or(0, |log| log.end) }
         };
-        (self.epoch, self.logs) = (watched.epoch, watched.keyspaces.iter().map(log).collect());
+        self.logs = watched.keyspaces.iter().map(log).collect();
+        self.epoch = watched.epoch;
     }
 
     /// Appends the logs to `out`, or nothing if the shard has never had one.

@@ -103,7 +103,8 @@ impl<R> LockQueues<R> {
         let until_ns = now_ns + u64::from(request.wait_ms) * 1_000_000;
         if let Some(waiter) = queue.waiters.iter_mut().find(|waiter| waiter.owner == request.owner) {
             self.replies.extend(waiter.reply(false));
-            (waiter.request, waiter.until_ns) = (Some(reply_to), until_ns);
+            waiter.request = Some(reply_to);
+            waiter.until_ns = until_ns;
             return true;
         }
         if !has_room || queue.waiters.len() >= WAITERS_MAX {

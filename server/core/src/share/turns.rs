@@ -65,8 +65,9 @@ mod tests {
 
     #[test]
     fn heavy_writer_yields_until_the_refused_light_one_has_retried_or_given_up() {
-        let (mut turns, [heavy, light], [one, other]) =
-            (WriteTurns::default(), [3, 5].map(Tenant), [1, 2].map(ShardId));
+        let mut turns = WriteTurns::default();
+        let [heavy, light] = [3, 5].map(Tenant);
+        let [one, other] = [1, 2].map(ShardId);
         assert!(!turns.must_yield(0, (heavy, one), 1 << 20) && !turns.must_yield(0, (light, one), 100));
         turns.on_overload(0, heavy, None);
         assert!(!turns.must_yield(0, (light, one), 100) && !turns.must_yield(0, (heavy, one), 1));

@@ -164,7 +164,8 @@ impl<R> Coordinator<R> {
         out: &mut Output<R>,
     ) {
         let Request { reply_to, token, home, transaction } = request;
-        let (sent_bytes, value_reads) = (transaction.bytes(), transaction.value_reads());
+        let sent_bytes = transaction.bytes();
+        let value_reads = transaction.value_reads();
         let keyspace = transaction.rights().into_keys().next().unwrap_or_default();
         let Some(plan) = Plan::new(map, (out.shard.pool(), home), transaction) else {
             return out.replies.push((reply_to, Err(Status::Moved)));
@@ -177,7 +178,8 @@ impl<R> Coordinator<R> {
         } else if !usage.admits(keyspace, bytes, budget_bytes) {
             return out.replies.push((reply_to, Err(Status::Busy)));
         }
-        let (cluster, number) = (AttemptId::short_cluster_id(map.cluster), self.next_number(now_ns));
+        let cluster = AttemptId::short_cluster_id(map.cluster);
+        let number = self.next_number(now_ns);
         let id = AttemptId { number, shard: out.shard, term: self.term, cluster };
         let mut attempt = Attempt::new(id, map.epoch, plan);
         attempt.start(now_ns, out);
@@ -331,7 +333,9 @@ impl<R> Coordinator<R> {
     }
 
     pub(super) fn tick(&mut self, now_ns: u64, map: &ClusterMap, out: &mut Output<R>) {
-        let (mut ended, backoff, mut is_slow) = (Vec::new(), self.backoff(now_ns), false);
+        let mut ended = Vec::new();
+        let backoff = self.backoff(now_ns);
+        let mut is_slow = false;
         for (&id, running) in self.running.iter_mut().filter(|(_, running)| running.outcome.is_none()) {
             // A wait for locks gets no more time, because the attempt blocks the keys that it has locked already.
             let factor = if running.attempt.awaits_locks() { 1 } else { backoff };

@@ -169,7 +169,8 @@ impl<W> Participant<W> {
         };
         for (&id, part) in &state.parts {
             // The vote has gone with the previous leader. A coordinator that lacks it gives up the attempt.
-            let (stage, bytes) = (Stage::Voted(Vote::Refused(Status::Busy)), OVERHEAD_BYTES + state.bytes_of(id));
+            let stage = Stage::Voted(Vote::Refused(Status::Busy));
+            let bytes = OVERHEAD_BYTES + state.bytes_of(id);
             let holder = Holder::new(now_ns, part.claim.clone(), part.home, stage, bytes);
             participant.usage.add(holder.claim.keyspace(), bytes);
             participant.holders.insert(id, Holder { inquiry_ns: now_ns, ..holder });
@@ -314,7 +315,8 @@ impl<W> Participant<W> {
         out: &mut Output<R>,
     ) {
         self.last_ticket += 1;
-        let (ticket, claim) = (self.last_ticket, Claim::of_part(&part));
+        let ticket = self.last_ticket;
+        let claim = Claim::of_part(&part);
         if self.is_draining() {
             out.send(id.shard, id, Body::Vote(Vote::Refused(Status::Busy)));
         } else if !self.blocks_part(ticket, &claim) {

@@ -64,7 +64,8 @@ impl Routes {
         let known = self.by_shard.get(&message.to).copied();
         let mut guess =
             known.filter(|it| it.asked_ns.is_none_or(|ns| now_ns < ns + SILENCE.ns(commit_time))).or_else(|| {
-                let (failed, relay) = (known.map(|it| it.route.store), known.and_then(|it| it.route.relay));
+                let failed = known.map(|it| it.route.store);
+                let relay = known.and_then(|it| it.route.relay);
                 let later = stores.clone().skip_while(|&store| Some(store) != failed).skip(1);
                 let candidates = hint.filter(|&it| Some(it) != failed).into_iter().chain(later).chain(stores.clone());
                 let store =
@@ -100,7 +101,8 @@ impl Routes {
         let others_of = |shard| {
             map.shard(shard).into_iter().flat_map(|info| info.stores()).filter(move |&it| it != me && it != store)
         };
-        let (followers, is_up) = (others_of(message.to), |relay: &StoreId| health(*relay).is_usable());
+        let followers = others_of(message.to);
+        let is_up = |relay: &StoreId| health(*relay).is_usable();
         // If all followers are reachable and refuse, the store no longer leads, and no other relay can help.
         let are_enough = followers.clone().next().is_some() && followers.clone().all(|it| is_up(&it));
         let own = others_of(message.from).filter(|_| !are_enough);

@@ -122,7 +122,8 @@ impl TransactionState {
             let commands = Vec::with_capacity(part.commands.len());
             PartResult { index, expiry_ms: NEVER_MS, commands, ranges: Vec::new() }
         };
-        let (mut result, mut keys) = (votes.then(new_result), PerKey::with_capacity(claim.keys.len()));
+        let mut result = votes.then(new_result);
+        let mut keys = PerKey::with_capacity(claim.keys.len());
         // The commands and the claim are both sorted by keyspace.
         for (it, locked) in part.commands.iter().zip(claim.keys.chunk_by(|a, b| a.0 == b.0)) {
             let evaluation = evaluate(&it.command, |key| stored(it.keyspace, key), 0, log_time_ms);
@@ -251,9 +252,13 @@ impl PreparedPart {
     }
 
     fn decode(r: &mut Reader) -> Result<PreparedPart, WireError> {
-        let (home, index) = (Position(r.u32()?), r.u64()?);
+        let home = Position(r.u32()?);
+        let index = r.u64()?;
         let keys = decode_list(r, TRANSACTION_ITEMS_MAX, |r| {
-            let (keyspace, key, position, code) = (KeyspaceId(r.u32()?), decode_bytes(r)?, Position(r.u32()?), r.u8()?);
+            let keyspace = KeyspaceId(r.u32()?);
+            let key = decode_bytes(r)?;
+            let position = Position(r.u32()?);
+            let code = r.u8()?;
             if code > 3 || !(1..=KEY_BYTES_MAX).contains(&key.len()) {
                 return Err(WireError::InvalidValue { what: "locked key", got: code.into() });
             }

@@ -51,7 +51,8 @@ fn duplicate_operation_returns_the_recorded_result() {
 
 #[test]
 fn other_operation_with_a_recorded_sequence_is_a_conflict() {
-    let (mut live, first) = (table(), op(1, 61_000));
+    let mut live = table();
+    let first = op(1, 61_000);
     put(&mut live, ALICE, 1, 1, 61_000, 1_000, 7);
     let restored = Sessions::decode(&live.encode(), 1 << 20).expect("an encoded table decodes");
     for mut t in [live, restored] {
@@ -185,7 +186,9 @@ fn full_table_rejects_new_operations_but_serves_duplicates() {
 
 #[test]
 fn charges_end_with_their_results_and_are_not_encoded() {
-    let (mut t, tenant, none) = (Sessions::new(2_000), Tenant::UNKNOWN, Shares::default());
+    let mut t = Sessions::new(2_000);
+    let tenant = Tenant::UNKNOWN;
+    let none = Shares::default();
     (1..=40).for_each(|seq| drop(put(&mut t, ALICE, 1, seq, 50_000, 1_000, seq)));
     let uncharged = t.encode();
     t.charge(ALICE, tenant);
@@ -215,7 +218,8 @@ fn table_with_transactions_of_release_0_2_is_read_and_written_alike() {
     let mut table = Sessions::decode(&golden, 1 << 20).unwrap();
     assert_eq!(table.encode(), golden);
 
-    let (state, keyspace) = (&mut table.transactions, KeyspaceId(1));
+    let state = &mut table.transactions;
+    let keyspace = KeyspaceId(1);
     assert_eq!([b"a", b"b"].map(|key| state.blocks_read(keyspace, key)), [false, true]);
     assert!(state.blocks_write(KeyspaceId(2), b"b") && state.commit_count() == 1);
     let writes = state.resolve(AttemptId { number: 9, shard: ShardId::new(1, 5), term: 3, cluster: 4 }, 8);

@@ -42,7 +42,9 @@ impl SharedFacts {
             is_stopping: false,
             certificates: tls.as_ref().map(Tls::certificates),
         };
-        let (machine, dir, probes) = (Machine::detect(), dir.to_owned(), probes.clone());
+        let machine = Machine::detect();
+        let dir = dir.to_owned();
+        let probes = probes.clone();
         let collect = move || facts::collect(&machine, &dir, &probes);
         let shared = watch::Sender::new(Facts { node: Some(node), ..collect() });
 
@@ -51,7 +53,8 @@ impl SharedFacts {
         let newest = shared.clone();
         let refresh = move || {
             for () in tick_rx {
-                let (fresh, certificates) = (collect(), tls.as_ref().map(Tls::certificates));
+                let fresh = collect();
+                let certificates = tls.as_ref().map(Tls::certificates);
                 let node = |old: Option<Node>| old.map(|old| Node { certificates, ..old });
                 newest.send_modify(|facts| *facts = Facts { node: node(facts.node.take()), ..fresh });
             }

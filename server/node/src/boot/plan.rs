@@ -187,7 +187,8 @@ pub fn check_growth(
     let needed_bytes =
         limits.disk_reserve_bytes.unwrap_or(default_bytes).saturating_add(added * limits.working_disk_bytes());
     if free_bytes < needed_bytes {
-        let (needed, free) = (needed_bytes >> 20, free_bytes >> 20);
+        let needed = needed_bytes >> 20;
+        let free = free_bytes >> 20;
         return refuse(format!(
             "they need {needed} MiB of disk space with the reserve, but {free} are free; add space"
         ));

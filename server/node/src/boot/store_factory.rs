@@ -119,7 +119,9 @@ impl StoreFactory for NodeStoreFactory {
             initialized: store < self.initialized_stores,
             limits: self.limits,
         };
-        let (opened, gossip, context) = (self.opened_tx.clone(), self.context.gossip.clone(), self.context.clone());
+        let opened = self.opened_tx.clone();
+        let gossip = self.context.gossip.clone();
+        let context = self.context.clone();
         handle.on_transition(move |transition| match transition {
             Transition::Opened => {
                 gossip.set_store_failed(store, false);
@@ -150,7 +152,8 @@ impl StoreFactory for NodeStoreFactory {
             }
             Ok(())
         };
-        let (facts, measured) = (self.context.facts.clone(), handle.clone());
+        let facts = self.context.facts.clone();
+        let measured = handle.clone();
         let stop = move || {
             facts.record_shutdown();
             handle.shutdown();

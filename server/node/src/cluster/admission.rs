@@ -25,7 +25,8 @@ const FILE_BYTES_MAX: u64 = 16 << 10;
 
 /// Keeps the node's provisional certificate and its address in the data directory `dir`. Returns only with an error.
 pub(super) async fn offer_founding(config: &Config, dir: &Path, tls: &Tls) -> Result<Infallible, NodeError> {
-    let (folder, mut identity) = (dir.join(FOUNDING_DIR), tls.identity());
+    let folder = dir.join(FOUNDING_DIR);
+    let mut identity = tls.identity();
     let path = folder.join(ADDRESS_FILE);
     loop {
         tls.bundle().write(&folder).map_err(|e| NodeError::Join(e.0))?;

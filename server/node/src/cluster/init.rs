@@ -137,7 +137,8 @@ fn waiting_seeds(probes: &[Probe]) -> BTreeSet<Incarnation> {
 /// # Errors
 /// The reason for a refusal, if too few nodes have come or two of them have the same name or address.
 fn is_complete(nodes: &[NodeProfile], options: &InitOptions, seeds: usize, waited: Duration) -> Result<bool, String> {
-    let (mut names, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut addresses = BTreeSet::new();
     if let Some(twin) = nodes.iter().find(|node| !names.insert(&node.name) || !addresses.insert(&node.address)) {
         // A node that was just wiped is listed twice until its old incarnation expires.
         if waited < WAITING_WINDOW {

@@ -66,8 +66,8 @@ async fn ask_to_join(
     profile: &NodeProfile,
 ) -> Result<Result<ClusterMap, String>, NodeError> {
     // The incarnation makes a repeated join harmless, so each attempt may have its own request ID.
-    let (to, request) =
-        (seed.address(), AdminRequest { id: rand::random(), command: Command::Join(profile.clone()), ticket: None });
+    let to = seed.address();
+    let request = AdminRequest { id: rand::random(), command: Command::Join(profile.clone()), ticket: None };
     Ok(match admin::request(&seeds.dialer, &to, cluster, &request).await {
         Ok(AdminReply::Done { .. }) => match admin::fetch_map(member, &to, cluster).await {
             Ok(map) if Membership::find(&map, profile.incarnation).is_some() && has_secrets(&map) => Ok(map),

@@ -50,7 +50,8 @@ impl Lobby {
     /// Returns the lobby, and the receiver of the first map that an `Init` builds.
     pub fn new(profile: NodeProfile, seeds: Seeds, tls: Option<Tls>) -> (Lobby, mpsc::Receiver<ClusterMap>) {
         let (founded, receiver) = mpsc::channel(1);
-        let (map, connections) = (watch::Sender::new(None), Semaphore::new(CONNECTIONS_MAX as usize));
+        let map = watch::Sender::new(None);
+        let connections = Semaphore::new(CONNECTIONS_MAX as usize);
         let (last_init, waiting) = Default::default();
         (Lobby { profile, seeds, tls, founded, last_init, waiting, map, connections }, receiver)
     }
@@ -95,7 +96,8 @@ impl Lobby {
             None => {}
         }
         let incarnation = ClientId(u128::from(self.profile.incarnation.0).to_le_bytes());
-        let (role, status) = (Role::Store, HandshakeStatus::Accepted);
+        let role = Role::Store;
+        let status = HandshakeStatus::Accepted;
         stream.send(&Hello { role, status, ..Hello::client(incarnation, StoreId::default()) }.encode()).await?;
         let mut decoder = Decoder::new(ADMIN_REQUEST_BYTES_MAX);
         loop {

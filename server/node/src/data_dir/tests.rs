@@ -44,8 +44,10 @@ fn closed_directory_opens_while_a_copy_of_its_lock_descriptor_exists() {
 
 #[test]
 fn saved_map_is_used_only_if_it_is_intact_and_lists_the_node() {
-    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (own, other) = (open(dir.path()).unwrap(), open(other.path()).unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
+    let own = open(dir.path()).unwrap();
+    let other = open(other.path()).unwrap();
     let load = || saved_map::load(dir.path(), own.identity());
     saved_map::write(dir.path(), &map_with(&other)).unwrap();
     assert_eq!(load(), None);

@@ -57,7 +57,8 @@ impl Cipher {
     pub fn decrypt(&mut self, keys: &[[u8; 32]], wall_us: u64, datagram: &[u8]) -> Result<Vec<u8>, Rejection> {
         let (sender, rest) = datagram.split_first_chunk().ok_or(Rejection::Forged)?;
         let (time_us, body) = rest.split_first_chunk().ok_or(Rejection::Forged)?;
-        let (sender, time_us) = (u64::from_le_bytes(*sender), u64::from_le_bytes(*time_us));
+        let sender = u64::from_le_bytes(*sender);
+        let time_us = u64::from_le_bytes(*time_us);
         let open = |key| {
             let mut body = body.to_vec();
             Some(sender_key(key, sender)?.open_in_place(nonce(time_us), Aad::empty(), &mut body).ok()?.to_vec())
@@ -113,7 +114,8 @@ mod tests {
 
     #[test]
     fn replay_is_rejected_also_after_a_restart_of_the_receiver() {
-        let (mut sender, mut receiver) = (Cipher::default(), Cipher::default());
+        let mut sender = Cipher::default();
+        let mut receiver = Cipher::default();
         let datagrams = [(); 2].map(|()| sender.encrypt(&KEYS[0], NOW_US, 7, b"same").unwrap());
         assert_ne!(datagrams[0][HEADER_BYTES..], datagrams[1][HEADER_BYTES..], "a nonce must not repeat");
         let outcomes = [0, 1, 1, 0].map(|at| receiver.decrypt(&KEYS, NOW_US, &datagrams[at]).err());
@@ -123,7 +125,8 @@ mod tests {
 
     #[test]
     fn sender_is_heard_after_its_clock_was_set_back() {
-        let (mut sender, mut receiver) = (Cipher::default(), Cipher::default());
+        let mut sender = Cipher::default();
+        let mut receiver = Cipher::default();
         for (random, wall_us) in [(1, NOW_US + SKEW_MAX_US), (2, NOW_US), (3, NOW_US - 5)] {
             let datagram = sender.encrypt(&KEYS[0], wall_us, random, b"").unwrap();
             assert!(receiver.decrypt(&KEYS, NOW_US, &datagram).is_ok());

@@ -54,8 +54,10 @@ impl Names {
         }
         let entry = self.entries.entry(address.clone()).or_default();
         if !entry.is_resolving && entry.refresh_at_ns <= now.boot_ns {
-            (entry.is_resolving, entry.refresh_at_ns) = (true, now.boot_ns + REFRESH_NS);
-            let (resolver, address) = (self.resolver.clone(), address.clone());
+            entry.is_resolving = true;
+            entry.refresh_at_ns = now.boot_ns + REFRESH_NS;
+            let resolver = self.resolver.clone();
+            let address = address.clone();
             self.lookups.spawn(async move {
                 let answer = resolver.resolve(&address).await;
                 (address, answer)
@@ -118,7 +120,8 @@ mod tests {
 
     #[tokio::test]
     async fn answer_is_cached_and_stays_in_use_until_it_is_replaced() {
-        let (mut names, name) = (names(), "db1:7400".parse().unwrap());
+        let mut names = names();
+        let name = "db1:7400".parse().unwrap();
         assert!(names.targets(at(0), &name, b"first").is_empty() && names.targets(at(0), &name, b"second").is_empty());
         assert_eq!(names.next_resolved().await, Some((port(1), b"second".to_vec())));
         for (now_ns, expected, lookups) in

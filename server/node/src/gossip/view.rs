@@ -73,7 +73,8 @@ mod tests {
     #[test]
     fn stores_see_only_announced_addresses_and_count_failed_nodes_as_down() {
         let node = |node, state, boot, failed_stores: &[u16]| {
-            let (address, failed_stores) = ("db:1".parse().unwrap(), failed_stores.to_vec());
+            let address = "db:1".parse().unwrap();
+            let failed_stores = failed_stores.to_vec();
             GossipMember { node: NodeId(node), state, boot, address, failed_stores, phi: None }
         };
         let nodes = vec![
@@ -82,7 +83,8 @@ mod tests {
             node(3, State::Alive, 1, &[0, 1]),
             node(4, State::Down, 1, &[]),
         ];
-        let (view, ids) = (View(GossipView { nodes, ..GossipView::default() }), [1, 2, 3, 4, 5].map(NodeId));
+        let view = View(GossipView { nodes, ..GossipView::default() });
+        let ids = [1, 2, 3, 4, 5].map(NodeId);
         assert_eq!(ids.map(|id| view.announced_address(id).is_some()), [false, true, true, false, false]);
         assert_eq!(ids.map(|id| view.is_down(id, 2)), [false, false, true, true, false]);
     }

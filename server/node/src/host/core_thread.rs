@@ -231,10 +231,12 @@ pub async fn run<T: StoreFactory>(
     exit_tx: mpsc::UnboundedSender<StoreExit>,
 ) {
     mailbox.progress.thread_id.store(rustix::thread::gettid().as_raw_pid(), Relaxed);
-    let (mut running, mut measures) = (Vec::new(), BTreeMap::new());
+    let mut running = Vec::new();
+    let mut measures = BTreeMap::new();
     for (store, host) in hosts {
         let started = factory.build(host.clone(), store);
-        let (mailbox, task_host) = (mailbox.clone(), host.clone());
+        let mailbox = mailbox.clone();
+        let task_host = host.clone();
         host.spawn(async move {
             let result = started.run.await;
             task_host.shutdown().await;

@@ -46,7 +46,8 @@ impl CoreDialer {
     /// Connects to `to` and exchanges hellos. The dialer logs the cause of a failure.
     pub(super) async fn dial(&self, to: Address, hello: Hello) -> Outcome {
         let (mut waiter, outcome) = oneshot::channel();
-        let (dialer, mailbox) = (self.dialer.clone(), self.mailbox.clone());
+        let dialer = self.dialer.clone();
+        let mailbox = self.mailbox.clone();
         self.runtime.spawn(async move {
             let dialed = tokio::select! {
                 dialed = dialer.dial(&to, hello) => dialed.ok(),

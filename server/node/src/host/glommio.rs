@@ -247,7 +247,8 @@ impl GlommioHost {
         if !self.deferred.borrow().is_empty() {
             self.deferred.take().values().for_each(Conn::resume_reading);
         }
-        let (mut waited, mut done) = (false, false);
+        let mut waited = false;
+        let mut done = false;
         poll_fn(|cx| {
             done = done || self.table.take_ready() || until_boot_ns <= clock::boot_ns();
             if done && waited {

@@ -104,7 +104,8 @@ pub async fn accept_loop(
     let starter = pacer.clone();
     tokio::task::spawn_local(async move { starter.run().await });
     let pending = Rc::new(RefCell::new(PendingHandshakes::default()));
-    let (on_hello, serve_http) = (Rc::new(on_hello), Rc::new(serve_http));
+    let on_hello = Rc::new(on_hello);
+    let serve_http = Rc::new(serve_http);
     loop {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -123,8 +124,11 @@ pub async fn accept_loop(
             displace_oldest(&pending, grace).await;
         }
         let mut list = pending.borrow_mut();
-        let (pending, on_hello, serve_http) = (pending.clone(), on_hello.clone(), serve_http.clone());
-        let (tls, pacer) = (tls.clone(), pacer.clone());
+        let pending = pending.clone();
+        let on_hello = on_hello.clone();
+        let serve_http = serve_http.clone();
+        let tls = tls.clone();
+        let pacer = pacer.clone();
         let serve = move |id| async move {
             let opened = match tls.as_ref().and_then(|tls| tls.workers().pick()) {
                 Some(worker) => worker.await_hello(stream, from.ip(), tls.clone()).await,

@@ -75,7 +75,8 @@ impl Outbox {
         if let Some(tls) = self.tls.as_mut().filter(|_| self.records.is_empty())
             && let Ok((plain_bytes, records)) = tls.encrypt(&mut self.queue)
         {
-            (self.bytes, self.records) = (self.bytes - plain_bytes + records.len(), records);
+            self.bytes = self.bytes - plain_bytes + records.len();
+            self.records = records;
         }
         let plain_chunks = if self.tls.is_some() { 0 } else { self.queue.len() };
         Some(&self.records).filter(|records| !records.is_empty()).into_iter().chain(self.queue.range(..plain_chunks))
@@ -117,7 +118,9 @@ mod tests {
 
     #[test]
     fn small_writes_are_coalesced_in_order() {
-        let (mut outbox, mut expected, mut sent) = (Outbox::default(), Vec::new(), Vec::new());
+        let mut outbox = Outbox::default();
+        let mut expected = Vec::new();
+        let mut sent = Vec::new();
         for i in 0..200usize {
             let chunk = vec![i as u8; if i % 50 == 49 { COPY_BYTES_MAX + i } else { i }];
             expected.extend_from_slice(&chunk);

@@ -70,7 +70,8 @@ impl Budget {
             )));
         }
         let share = (self.bytes - BASE_BYTES - self.headroom_bytes(stores)) / u64::from(stores.max(1));
-        let (share, default) = (usize::try_from(share).unwrap_or(usize::MAX), StoreLimits::default());
+        let share = usize::try_from(share).unwrap_or(usize::MAX);
+        let default = StoreLimits::default();
         // Larger memtables would need a longer WAL, which recovery reads into memory.
         let memtable_bytes = settings.memtable_bytes.unwrap_or((share / 8).min(default.memtable_bytes));
         if memtable_bytes > share / 3 {

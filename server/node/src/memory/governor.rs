@@ -90,7 +90,9 @@ mod tests {
 
     /// Gives the governor a sample in seconds and MiB. Returns the limit in MiB, and whether the node is short.
     fn step(governor: &mut Governor, s: u64, [resident, purged, cache, ceiling]: [u64; 4]) -> (usize, bool) {
-        let (resident_bytes, ceiling_bytes, cache_bytes) = (resident << 20, ceiling << 20, cache << 20);
+        let resident_bytes = resident << 20;
+        let ceiling_bytes = ceiling << 20;
+        let cache_bytes = cache << 20;
         governor
             .update(Sample { now_ns: s * 1_000_000_000, resident_bytes, ceiling_bytes, cache_bytes }, || purged << 20);
         (governor.advice().cache_bytes_max >> 20, governor.advice().is_short)

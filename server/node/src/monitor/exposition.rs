@@ -24,7 +24,8 @@ use std::time::UNIX_EPOCH;
 
 /// Returns the metrics in the Prometheus text format, version 0.0.4.
 pub fn render(snapshot: &Arc<Snapshot>) -> Bytes {
-    let (mut registry, mut body) = (Registry::default(), String::new());
+    let mut registry = Registry::default();
+    let mut body = String::new();
     registry.register_collector(Box::new(Metrics(snapshot.clone())));
     // Writing to a `String` cannot fail.
     let _ = text::encode_registry(&mut body, &registry);

@@ -28,7 +28,8 @@ impl Monitor {
     /// Answers the HTTP request on `stream`, and closes the connection. Takes at most 11 s.
     pub(super) async fn serve(&self, mut stream: Stream, transport: Transport) {
         http::serve(&mut stream, Limits::ONE_REQUEST, &|request| {
-            let (monitor, head) = (self.clone(), request.into_parts().0);
+            let monitor = self.clone();
+            let head = request.into_parts().0;
             Box::pin(async move { monitor.respond(&head, transport).await })
         })
         .await;
@@ -55,7 +56,8 @@ impl Monitor {
         let holder = || {
             let (scheme, token) = head.headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
             let token: Token = token.trim().parse().ok().filter(|_| scheme.eq_ignore_ascii_case("Bearer"))?;
-            let (map, wall_ms) = (map.as_ref()?, crate::sys::clock::now().wall_ms);
+            let map = map.as_ref()?;
+            let wall_ms = crate::sys::clock::now().wall_ms;
             map.security.as_ref()?.authenticate(&token, map.epoch, wall_ms).ok()
         };
         match holder() {
@@ -71,7 +73,8 @@ impl Monitor {
     }
 
     async fn respond(&self, head: &Parts, transport: Transport) -> Response {
-        let (method, path) = (&head.method, head.uri.path());
+        let method = &head.method;
+        let path = head.uri.path();
         let hides_reasons = match self.refusal(head, transport) {
             Some(refusal) if !matches!(path, "/livez" | "/readyz") => return refusal,
             refusal => refusal.is_some() && self.0.member.get().is_some(),

@@ -19,7 +19,8 @@ pub struct Process {
 
 impl Process {
     pub fn read(data_dir: &Path, memory: &NodeMemory) -> Process {
-        let (cpu, disk) = (clock_gettime(ClockId::ProcessCPUTime), rustix::fs::statvfs(data_dir).ok());
+        let cpu = clock_gettime(ClockId::ProcessCPUTime);
+        let disk = rustix::fs::statvfs(data_dir).ok();
         let max_fds = getrlimit(Resource::Nofile).current.unwrap_or(0);
         Process {
             cpu_seconds: cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9,

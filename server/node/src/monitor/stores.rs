@@ -63,7 +63,8 @@ struct Store {
 
 impl Store {
     fn take_answer(&mut self, answer: Answer, totals: &mut Totals) {
-        (self.question, self.is_open) = (None, answer.is_some());
+        self.question = None;
+        self.is_open = answer.is_some();
         let Some(new) = answer else { return };
         if new.opened_ns != self.last.opened_ns {
             self.last.totals = Totals::default();
@@ -132,7 +133,8 @@ impl Stores {
     /// Returns the node's share of each keyspace's size. Forgets the counts of the keyspaces that `map` has dropped.
     pub fn keyspace_bytes(&mut self, map: &ClusterMap) -> BTreeMap<KeyspaceId, u64> {
         self.totals.keyspaces.retain(|&id, _| !map.is_dropped(id));
-        let (open, mut sums) = (self.stores.iter().filter(|store| store.is_open && !store.has_exited), BTreeMap::new());
+        let open = self.stores.iter().filter(|store| store.is_open && !store.has_exited);
+        let mut sums = BTreeMap::new();
         open.flat_map(|store| &store.last.keyspace_bytes)
             .for_each(|(&id, bytes)| *sums.entry(id).or_default() += bytes);
         sums
@@ -178,7 +180,8 @@ mod tests {
 
     #[tokio::test]
     async fn late_or_reset_store_lowers_no_counter_and_gets_one_question() {
-        let (mut stores, mut core) = (Stores::new(1), Mailbox::channel());
+        let mut stores = Stores::new(1);
+        let mut core = Mailbox::channel();
         assert_eq!(stores.states(), [StoreState::Recovering]);
         assert_eq!(gather(&mut stores, &mut core, Some((1, 5))).await, 5);
         assert_eq!(gather(&mut stores, &mut core, Some((1, 7))).await, 7);

@@ -96,8 +96,10 @@ mod tests {
 
     impl Node {
         fn start() -> Node {
-            let (dir, authorities) = (tempfile::tempdir().unwrap(), [(); 2].map(|()| Trust::with_authority(now_s())));
-            let (authorities, mut security) = (authorities.map(Result::unwrap), Security::founding(TokenHash([1; 32])));
+            let dir = tempfile::tempdir().unwrap();
+            let authorities = [(); 2].map(|()| Trust::with_authority(now_s()));
+            let authorities = authorities.map(Result::unwrap);
+            let mut security = Security::founding(TokenHash([1; 32]));
             authorities[0].issue(&[], now_s(), 3600).unwrap().write(dir.path()).unwrap();
             let tls = crate::tls::tests::tls(Flags { tls_dir: Some(dir.path().into()), ..Flags::default() });
             Trust::without_authority().found(&mut security, Some(&tls.bundle()));
@@ -113,7 +115,8 @@ mod tests {
 
         /// Writes a certificate of `issuer` and the `trusted` CAs, and lets the node and its cluster follow.
         fn write(&mut self, issuer: usize, trusted: &[usize]) {
-            let (dir, mut text) = (self.dir.path(), String::new());
+            let dir = self.dir.path();
+            let mut text = String::new();
             for &at in trusted.iter().chain([&issuer]) {
                 self.authorities[at].issue(&[], now_s(), 7200).unwrap().write(dir).unwrap();
                 text += &fs::read_to_string(dir.join("ca.crt")).unwrap();

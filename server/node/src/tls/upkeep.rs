@@ -66,7 +66,8 @@ impl Tls {
     /// Starts the tasks that call [`Tls::adopt`] for each later map, and that propose new secrets through the node's
     /// `own` address when a map asks for them.
     pub fn start_following(&self, runtime: &Handle, map: &SharedMap, own: Address) {
-        let (tls, mut maps) = (self.clone(), map.subscribe());
+        let tls = self.clone();
+        let mut maps = map.subscribe();
         runtime.spawn(async move {
             while maps.changed().await.is_ok() {
                 let map = maps.borrow_and_update().clone();
@@ -80,7 +81,9 @@ impl Tls {
 
     /// Any node may propose. The meta leader accepts one proposal per revision, so the turns only save work.
     async fn propose_changes(self, map: SharedMap, own: Address) {
-        let (dialer, seeds, id) = (Tls::dialer(Some(&self)), [own], map.membership().node);
+        let dialer = Tls::dialer(Some(&self));
+        let seeds = [own];
+        let id = map.membership().node;
         let mut maps = map.subscribe();
         loop {
             if self.next_command(&map.get()).is_some() {

@@ -23,7 +23,8 @@ fn mutation(text: &str, seed: u64) -> Vec<u8> {
             4 => drop(bytes.splice(at..at, *b"99999999999999999999")),
             _ => {
                 let mut lines: Vec<&[u8]> = bytes.split(|byte| *byte == b'\n').collect();
-                let (one, two) = (rng.below(lines.len()), rng.below(lines.len()));
+                let one = rng.below(lines.len());
+                let two = rng.below(lines.len());
                 lines.swap(one, two);
                 bytes = lines.join(&b'\n');
             }
@@ -44,7 +45,8 @@ fn mutated_config_never_panics() {
     let lines = include_str!("../../example.toml").lines().filter_map(|line| line.split('#').next()).map(str::trim);
     let text = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join("\n");
     let original = format!("{:?}", load(text.as_bytes()).unwrap());
-    let (mut changed, mut rejected) = (0, 0);
+    let mut changed = 0;
+    let mut rejected = 0;
     for seed in 0..MUTATIONS {
         match load(&mutation(&text, seed)) {
             Ok(config) => {

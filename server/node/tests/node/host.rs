@@ -50,9 +50,11 @@ impl StoreFactory for TimerStore {
                 host.wait(host.now().boot_ns + 2_000_000).await;
                 counters.opened.fetch_add(1, Ordering::SeqCst);
                 // Spawn a task that only a disk completion can finish.
-                let (file, after) = (file.clone(), host.clone());
+                let file = file.clone();
+                let after = host.clone();
                 let write = async move { after.disk().write_durable(&file, 4096, DiskBuf::zeroed(4096)).await.0 };
-                let (counters, waker) = (counters.clone(), host.clone());
+                let counters = counters.clone();
+                let waker = host.clone();
                 host.spawn(async move {
                     // The last writes may be cancelled when the core shuts down.
                     counters.closed.fetch_add(u64::from(write.await.is_ok()), Ordering::SeqCst);

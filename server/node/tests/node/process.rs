@@ -118,7 +118,8 @@ fn waiting_node_rejects_clients_stops_on_request_and_never_founds_by_itself() {
 fn founder_that_crashed_before_it_recorded_its_id_keeps_its_cluster() {
     let env = NodeEnv::new(1);
     Node::start(&env, &[]).terminate();
-    let (path, dir) = (env.data_dir().join("identity"), env.data_dir());
+    let path = env.data_dir().join("identity");
+    let dir = env.data_dir();
     let identity = read_identity(&dir).unwrap().unwrap();
     for entry in std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
         if entry != path && !entry.ends_with("map") {

@@ -80,7 +80,9 @@ mod tests {
 
     /// Logs 10 records per second for 10 minutes, and returns the output.
     fn flood(level: Level, message: impl Fn(u64) -> String) -> Vec<Record> {
-        let (mut limiter, start, mut output) = (Limiter::default(), Instant::now(), Vec::new());
+        let mut limiter = Limiter::default();
+        let start = Instant::now();
+        let mut output = Vec::new();
         for step in 0..6000 {
             let now = start + Duration::from_millis(100 * step);
             output.extend(limiter.take_summaries(now, false));
@@ -105,7 +107,8 @@ mod tests {
 
     #[test]
     fn other_text_other_site_and_quiet_minute_each_get_a_line() {
-        let (mut limiter, now) = (Limiter::default(), Instant::now());
+        let mut limiter = Limiter::default();
+        let now = Instant::now();
         let mut admits = |now, site, text| limiter.admit(now, site, Record::new(Level::WARN, text)).is_some();
         assert!(admits(now, 1, "db2") && admits(now, 1, "db3") && admits(now, 2, "db2"));
         assert!(!admits(now, 1, "db2") && admits(now + WINDOW, 2, "db2"));

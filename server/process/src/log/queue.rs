@@ -70,7 +70,8 @@ impl Queue {
     pub fn start(style: Style, stream: impl Write + Send + 'static) -> Arc<Queue> {
         let state = Mutex::new(State { fallback: Some(Writer::new(stream)), ..State::default() });
         let queue = Arc::new(Queue { style, state, has_work: Condvar::new(), has_progress: Condvar::new() });
-        let (for_thread, (sender, receiver)) = (queue.clone(), std::sync::mpsc::sync_channel(1));
+        let for_thread = queue.clone();
+        let (sender, receiver) = std::sync::mpsc::sync_channel(1);
         let run = move || receiver.recv().map(|writer| for_thread.run(writer));
         if std::thread::Builder::new().name("log".to_owned()).spawn(run).is_ok() {
             let _ = queue.lock().fallback.take().map(|writer| sender.send(writer));
@@ -110,7 +111,8 @@ impl Queue {
 
     /// Queues the pending summaries, and waits until the writer has nothing left or a timeout expires.
     pub fn flush(&self) {
-        let (start, mut state) = (Instant::now(), self.lock());
+        let start = Instant::now();
+        let mut state = self.lock();
         state.push_summaries(self.style, true);
         state.report_from = None;
         if let Some(mut writer) = state.fallback.take() {
@@ -214,7 +216,10 @@ mod tests {
         queue.push(&Record::new(Level::ERROR, "the cause"));
         let dropped = queue.dropped_lines();
         assert!(dropped > 0);
-        let (mut lines, mut kept, mut reported, mut has_error) = (BufReader::new(reader).lines(), 0, 0, false);
+        let mut lines = BufReader::new(reader).lines();
+        let mut kept = 0;
+        let mut reported = 0;
+        let mut has_error = false;
         while reported < dropped || !has_error {
             let line = lines.next().unwrap().unwrap();
             kept += u64::from(line.ends_with('x'));

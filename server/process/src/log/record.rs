@@ -39,20 +39,24 @@ impl Record {
     pub fn of(event: &Event<'_>) -> Record {
         let mut text = EventText::default();
         event.record(&mut text);
-        let (level, target) = (*event.metadata().level(), event.metadata().target());
+        let level = *event.metadata().level();
+        let target = event.metadata().target();
         Record { target, ..Record::new(level, &(text.message + &text.fields)) }
     }
 
     /// Returns the record that reports `count` suppressed lines, of which this record was the last.
     pub fn into_summary(self, count: u64) -> Record {
-        let (lines, at) = (if count == 1 { "line" } else { "lines" }, rfc3339(self.time));
+        let lines = if count == 1 { "line" } else { "lines" };
+        let at = rfc3339(self.time);
         let message = format!("{} ({count} similar {lines} suppressed, the last at {at})", self.message);
         Record { time: SystemTime::now(), message, suppressed: count, ..self }
     }
 
     /// Returns the line, with its line feed.
     pub fn encode(&self, style: Style) -> String {
-        let (time, level, message) = (rfc3339(self.time), self.level.as_str(), &self.message);
+        let time = rfc3339(self.time);
+        let level = self.level.as_str();
+        let message = &self.message;
         match style {
             Style::Plain => format!("{time} {level:>5} {message}\n"),
             Style::Color => {

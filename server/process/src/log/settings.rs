@@ -59,7 +59,9 @@ impl From<Level> for LevelFilter {
 ///
 /// `EnvFilter` would take a misspelled level for a module, and then silence all other modules.
 pub(super) fn filter(flag: Option<Level>, rust_log: &str, default: Level) -> (Targets, Vec<String>) {
-    let (mut targets, mut level, mut invalid) = (Targets::new(), LevelFilter::from(default), Vec::new());
+    let mut targets = Targets::new();
+    let mut level = LevelFilter::from(default);
+    let mut invalid = Vec::new();
     for part in rust_log.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let (module, word) = part.split_once('=').unwrap_or(("", part));
         let is_module = module.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | ':'));

@@ -86,7 +86,8 @@ impl<H: Host> FlushHandler<'_, H> {
         let limits = &self.env.config.limits;
         let schedule =
             FlushSchedule::new(limits.wal_retention_bytes, limits.segment_bytes, self.shards.trees().count())?;
-        let (end, mut pins) = (self.wal.storage.position(), self.wal.storage.oldest_unflushed());
+        let end = self.wal.storage.position();
+        let mut pins = self.wal.storage.oldest_unflushed();
         // Ignore trees that wait for a quorum or a snapshot. Neither more CPU nor other flushes would release their
         // WAL.
         pins.retain(|pin| {
@@ -110,7 +111,8 @@ impl<H: Host> FlushHandler<'_, H> {
         let Some(state) = self.shards.tree_mut(key) else { return };
         assert!(!state.maintenance.flushing, "a shard may run only one flush at a time");
         state.maintenance.flushing = true;
-        let (at, records) = (state.replica.flush_point(), state.replica.flush_records());
+        let at = state.replica.flush_point();
+        let records = state.replica.flush_records();
         let index = at.index;
         assert!(index <= state.replica.applied(), "a flush point must not exceed the applied index");
         assert!(state.tree.flushed().is_none_or(|last| last.index < index), "flush points must increase");

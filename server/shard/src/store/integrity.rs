@@ -75,7 +75,8 @@ impl Integrity {
         record.begin_boot(config.id, map, last_batch, host.random());
         files.save(&disk, &serde_json::to_vec(&record).unwrap_or_default(), 2).await?;
         let kept = keep::list(&disk, &config.dir).await?;
-        let (lineage, verifier) = (Lineage::new(config.id, &config.profile.address, record), Verifier::new(config.id));
+        let lineage = Lineage::new(config.id, &config.profile.address, record);
+        let verifier = Verifier::new(config.id);
         Ok(Integrity { lineage, verifier, files: Some(files), save_from_ns: (0, 0), kept, keep_from_ns: 0 })
     }
 
@@ -108,7 +109,8 @@ impl<H: Host> IntegrityHandler<'_, H> {
 
     /// Sends the greeting, which follows the hellos on a connection with `peer`.
     pub(super) fn greet(&self, now: Now, conn: ConnId, peer: StoreId) {
-        let (greeting, mut bytes) = (self.integrity.lineage.greeting(local(now, self.env, self.wal), peer), Vec::new());
+        let greeting = self.integrity.lineage.greeting(local(now, self.env, self.wal), peer);
+        let mut bytes = Vec::new();
         frame::encode_with(Kind::Greeting, 0, &mut bytes, |out| greeting.encode(out));
         self.env.host.send(conn, bytes.into());
     }
@@ -121,7 +123,8 @@ impl<H: Host> IntegrityHandler<'_, H> {
         if !self.integrity.lineage.has_served() && !self.integrity.lineage.is_starting() {
             self.record_service(now);
         }
-        let (me, asked_ns) = (self.env.config.id, self.net.began_ns(conn));
+        let me = self.env.config.id;
+        let asked_ns = self.net.began_ns(conn);
         let name = |store: StoreId| self.env.node_name(store.node);
         match self.integrity.lineage.on_greeting(local(now, self.env, self.wal), peer, asked_ns, &greeting) {
             Verdict::Accept { is_new_boot } => {
@@ -226,7 +229,8 @@ impl<H: Host> IntegrityHandler<'_, H> {
         let Some((change, is_urgent)) = lineage.unsaved_change() else { return };
         let is_due = is_urgent || (now.boot_ns >= save_from_ns.1 && !self.wal.is_congested(now));
         let Some(mut files) = files.take_if(|_| is_due && now.boot_ns >= save_from_ns.0) else { return };
-        let (host, bytes) = (self.env.host.clone(), serde_json::to_vec(lineage.record()).unwrap_or_default());
+        let host = self.env.host.clone();
+        let bytes = serde_json::to_vec(lineage.record()).unwrap_or_default();
         self.env.spawn(async move {
             let change = files.save(&host.disk(), &bytes, 1).await.map(|()| change);
             let elapsed_ns = host.boot_ns().saturating_sub(now.boot_ns).min(SAVE_INTERVAL_NS);
@@ -239,7 +243,8 @@ impl<H: Host> IntegrityHandler<'_, H> {
         match task {
             IntegrityTaskResult::Saved { files, change, pause_ns } => {
                 let retry_ns = if change.is_ok() { 0 } else { now.boot_ns + pause_ns };
-                (self.integrity.files, self.integrity.save_from_ns) = (Some(files), (retry_ns, now.boot_ns + pause_ns));
+                self.integrity.files = Some(files);
+                self.integrity.save_from_ns = (retry_ns, now.boot_ns + pause_ns);
                 match change {
                     Ok(change) => self.integrity.lineage.on_saved(change),
                     Err(error) => tracing::warn!(

@@ -69,7 +69,8 @@ pub(super) async fn open<H: Host>(
     handle: &StoreHandle,
     kept: &(Rc<Failures>, Rc<RefCell<SteadyClock>>),
 ) -> Result<Option<Store<H>>, StoreError> {
-    let (first_ns, mut attempts) = (host.boot_ns(), 0);
+    let first_ns = host.boot_ns();
+    let mut attempts = 0;
     loop {
         // The steady clock starts here, because a recovery may take minutes.
         let begun_ns = kept.1.borrow_mut().read(host.now()).boot_ns;
@@ -145,7 +146,8 @@ async fn try_open<H: Host>(
     (failures, clock): (Rc<Failures>, Rc<RefCell<SteadyClock>>),
     is_patient: bool,
 ) -> Result<Store<H>, StoreError> {
-    let (id, disk) = (config.id, host.disk());
+    let id = config.id;
+    let disk = host.disk();
     let storage_error = |source: StorageError| StoreError::Storage { store: id, source };
     let (mut files, stored) = MapFiles::load(&disk, &config.dir, config.wal_identity()).await.map_err(storage_error)?;
     let directory = if config.initialized { DirectoryState::Unknown(host.random()) } else { DirectoryState::Unused };
@@ -328,11 +330,16 @@ async fn recover<H: Host>(
     let flushed = |shard| if trees.contains(&shard) { engine.tree(shard).flushed_index() } else { 0 };
     let (wal, recovered) = Wal::open_after(disk, &format!("{dir}/{WAL_DIR}"), wal_options(config), &flushed).await?;
     let mut counters = StoreCounters::from_recovery(&recovered.report);
-    let (mut states, mut eventual, mut unlisted, mut records) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut states = Vec::new();
+    let mut eventual = Vec::new();
+    let mut unlisted = Vec::new();
+    let mut records = Vec::new();
     for found in recovered.shards {
-        let (shard, replica) = (found.state.shard, found.state.replica);
+        let shard = found.state.shard;
+        let replica = found.state.replica;
         if replica.0 > map.epoch {
-            let (expected, got) = (format!("a map of epoch {} or later", replica.0), format!("epoch {}", map.epoch));
+            let expected = format!("a map of epoch {} or later", replica.0);
+            let got = format!("epoch {}", map.epoch);
             return Err(StorageError::Corruption { path: format!("{}.map.0", config.dir), offset: 0, expected, got });
         }
         if eventual::is_eventual(map, ReplicaKey { shard, id: replica }) {
@@ -358,8 +365,10 @@ async fn recover<H: Host>(
 }
 
 fn engine_options(config: &StoreConfig, seed: u64) -> EngineOptions {
-    let (cache_bytes, table_bytes) = (config.limits.cache_bytes, config.limits.table_bytes);
-    let (memtable_bytes, bottommost_compression) = (config.limits.memtable_bytes_max(), config.limits.compression);
+    let cache_bytes = config.limits.cache_bytes;
+    let table_bytes = config.limits.table_bytes;
+    let memtable_bytes = config.limits.memtable_bytes_max();
+    let bottommost_compression = config.limits.compression;
     let version_bits = ringkv_wire::version::POSITION_BITS;
     EngineOptions {
         cache_bytes,

@@ -21,7 +21,8 @@ async fn spawn(test: impl Future<Output = ()> + Send + 'static) {
 #[tokio::test]
 async fn health_can_stop_and_outcomes_follow_the_loss_of_nodes() {
     spawn(async {
-        let (cluster, [first, second, third]) = (TestCluster::start(3).unwrap(), NODES);
+        let cluster = TestCluster::start(3).unwrap();
+        let [first, second, third] = NODES;
         let mut admin = cluster.admin().await.unwrap();
         let survey = admin.wait_until_can_stop(&[first], TIMEOUT).await.unwrap();
         assert!(survey.can_stop(&[first, second]).unwrap().risks.iter().any(|risk| risk.danger == Danger::NoMajority));

@@ -26,7 +26,8 @@ fn assert_fails<T: std::fmt::Debug>(result: Result<T, Error>, expected: &str) {
 #[test]
 fn acknowledged_writes_survive_kills_stops_and_restarts() {
     let cluster = TestCluster::start(3).unwrap();
-    let (client, is_done) = (patient_client(&cluster), AtomicBool::new(false));
+    let client = patient_client(&cluster);
+    let is_done = AtomicBool::new(false);
     let counted = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let mut counted = 0;
@@ -70,7 +71,8 @@ fn acknowledged_writes_survive_kills_stops_and_restarts() {
 fn one_node_keeps_a_value_of_the_maximum_size_and_explains_misuse() {
     assert_fails(TestCluster::start(0), "1 to 12 nodes, not 0");
     assert_fails(TestCluster::start(usize::MAX), "1 to 12 nodes");
-    let (cluster, node) = (TestCluster::start(1).unwrap(), NodeId(1));
+    let cluster = TestCluster::start(1).unwrap();
+    let node = NodeId(1);
     assert_fails(cluster.stop(NodeId(0)), "has no node 0; its IDs are 1 to 1");
     assert_fails(cluster.restart(NodeId(2)), "has no node 2");
     assert_fails(cluster.create_keyspace("default"), "exists already");
@@ -80,7 +82,8 @@ fn one_node_keeps_a_value_of_the_maximum_size_and_explains_misuse() {
     assert_fails(cluster.leader_in("tags", "key"), "is eventual");
     assert_eq!(cluster.leader("").unwrap(), node);
 
-    let (client, value) = (patient_client(&cluster), vec![7; 16 << 20]);
+    let client = patient_client(&cluster);
+    let value = vec![7; 16 << 20];
     client.put("large", value.clone()).wait().unwrap();
     cluster.kill(node).unwrap();
     assert_fails(cluster.stop(node), "node n1 is stopped already");

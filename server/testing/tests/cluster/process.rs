@@ -27,7 +27,8 @@ fn clusters_leave_nothing_behind() {
 fn run_cycles(cycles: usize) {
     // The first runtime of a process opens descriptors that tokio keeps for good.
     drop(tokio::runtime::Builder::new_current_thread().enable_all().build());
-    let (resources_before, settings_before) = (resources(), settings());
+    let resources_before = resources();
+    let settings_before = settings();
     for cycle in 0..cycles {
         let cluster = TestCluster::start(if cycle.is_multiple_of(6) { 3 } else { 1 }).expect("the cluster starts");
         patient_client(&cluster).put("key", "value").wait().expect("the cluster serves");

@@ -95,7 +95,8 @@ async fn reads_see_own_writes(client: &Client) {
         tx.delete("own/e");
         tx.put("own/bb", 5);
         tx.increment("own/c", 2);
-        let (first, last) = (tx.scan("own/").limit(3).await?, tx.scan("own/").reverse().limit(1).await?);
+        let first = tx.scan("own/").limit(3).await?;
+        let last = tx.scan("own/").reverse().limit(1).await?;
         let sum = tx.get("own/c").await?.ok_or("absent")?;
         Ok((Vec::from_iter(first.into_iter().chain(last).map(|row| (row.key, row.value))), sum.value, sum.version))
     });
@@ -195,7 +196,9 @@ fn transactions_span_the_strong_keyspaces_of_one_pool_within_limits() {
 #[tokio::test]
 async fn transaction_on_two_pools_is_refused_even_if_it_only_reads() {
     let cluster = TestCluster::start(1).unwrap();
-    let (name, routing, shards) = ("apart".into(), Routing::Whole, Some(32));
+    let name = "apart".into();
+    let routing = Routing::Whole;
+    let shards = Some(32);
     let create = Command::CreateKeyspace { name, routing, replicas: None, shards, watch_ms: None, eventual: None };
     let seeds = [cluster.seeds()[0].parse().unwrap()];
     admin::call(&Dialer::new(TIMEOUT), &seeds, unique_id(), create, TIMEOUT).await.unwrap();

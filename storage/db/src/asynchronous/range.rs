@@ -87,7 +87,8 @@ impl AsyncRange {
                 Ok(chunk) => chunk,
                 Err(error) => (VecDeque::from([Err(error)]), None),
             };
-            (self.buffered, self.state) = (entries, rest.map_or(FetchState::Done, FetchState::Idle));
+            self.buffered = entries;
+            self.state = rest.map_or(FetchState::Done, FetchState::Idle);
         }
     }
 
@@ -102,7 +103,8 @@ impl AsyncRange {
 }
 
 fn read_chunk(mut range: Box<Range>, items: usize) -> Chunk {
-    let (mut entries, mut bytes) = (VecDeque::new(), 0);
+    let mut entries = VecDeque::new();
+    let mut bytes = 0;
     while entries.len() < items && bytes < CHUNK_BYTES_MAX {
         let Some(item) = range.next() else { return (entries, None) };
         bytes += item.as_ref().map_or(0, |(key, value)| key.len() + value.len());

@@ -133,7 +133,8 @@ fn full_memtable_does_not_block_the_executor() {
         db.compact().await.expect("compacted");
     });
     let resume = stall(&db.0);
-    let (mut written, value) = (0u32, [7; 1000]);
+    let mut written = 0u32;
+    let value = [7; 1000];
     let mut waiting = loop {
         let key = written.to_be_bytes();
         let tree = tree.clone();
@@ -182,7 +183,8 @@ fn synced_writes_share_syncs_and_return_only_when_durable() {
     let (_dir, db, tree) = open_with_sync(counting_sync(&calls, usize::MAX));
     let before = calls.load(Ordering::SeqCst);
     let put = |n: u32| {
-        let (db, tree) = (&db, &tree);
+        let db = &db;
+        let tree = &tree;
         async move {
             tree.put_synced(&n.to_be_bytes(), b"v").await.expect("synced");
             let core = db.0.core();
@@ -249,7 +251,8 @@ fn panicking_job_fails_only_its_own_future() {
     let queues = &db.0.0.queues;
     let (resume, resume_rx) = channel::<()>();
     let first = queues.writes.run(move || resume_rx.recv().is_err());
-    let (panics, next) = (queues.writes.run(|| panic!("intentional panic")), queues.writes.run(|| 7));
+    let panics = queues.writes.run(|| panic!("intentional panic"));
+    let next = queues.writes.run(|| 7);
     drop(resume);
     assert_eq!((block_on(first), block_on(panics), block_on(next)), (Some(true), None::<()>, Some(7)));
     assert_eq!(block_on(super::pool::run(|| panic!("intentional panic"))), None::<()>);
@@ -265,7 +268,8 @@ fn handles_and_futures_are_send() {
     fn assert_type_is_send<T: Send>() {}
     assert_type_is_send::<(crate::Range, crate::AsyncRange)>();
     let (_dir, db, tree) = open();
-    let (snapshot, mut range) = (db.snapshot(), tree.range(..));
+    let snapshot = db.snapshot();
+    let mut range = tree.range(..);
     assert_send(&AsyncDb::open("path"));
     assert_send(&Db::builder().open_async("path"));
     assert_send(&db.tree("t"));
@@ -283,7 +287,8 @@ fn handles_and_futures_are_send() {
 #[test]
 fn pending_syncs_do_not_starve_reads() {
     let (resume, resume_rx) = channel();
-    let (resume_rx, calls) = (Mutex::new(resume_rx), AtomicUsize::new(0));
+    let resume_rx = Mutex::new(resume_rx);
+    let calls = AtomicUsize::new(0);
     let stalling_sync = Box::new(move |segment: &Segment, range| {
         // Call 0 is the open's sync. Call 1, the first sync for a write, stalls.
         if calls.fetch_add(1, Ordering::SeqCst) == 1 {
@@ -347,7 +352,8 @@ fn first_range_item_reads_few_blocks() {
 fn update_retries_after_a_concurrent_write() {
     let (_dir, _db, tree) = open();
     for bytes in [4, 300 << 10] {
-        let (mut attempts, new_value) = (0, vec![7; bytes]);
+        let mut attempts = 0;
+        let new_value = vec![7; bytes];
         let change = |found: Option<&Value>| {
             attempts += 1;
             if attempts == 1 {

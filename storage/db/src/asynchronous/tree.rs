@@ -36,7 +36,8 @@ impl AsyncTree {
     /// # Errors
     /// As [`Tree::get`].
     pub async fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        let (core, key) = (self.db().core(), LookupKey::new(self.0.keyspace(), key));
+        let core = self.db().core();
+        let key = LookupKey::new(self.0.keyspace(), key);
         let (view, unread) = {
             // Load the sequence number first, so that the super version holds every write up to it.
             let version = core.visible_seq.load(Ordering::Acquire);
@@ -157,7 +158,8 @@ impl AsyncTree {
         mut change: impl FnMut(Option<&Value>) -> Result<Option<NewValue>, Error>,
     ) -> Result<bool, Error> {
         check_key(key)?;
-        let (db, lookup_key) = (self.db(), LookupKey::new(self.0.keyspace(), key));
+        let db = self.db();
+        let lookup_key = LookupKey::new(self.0.keyspace(), key);
         loop {
             let (view, version) = db.core().read_view();
             let found = find(db, &view, lookup_key, version).await?;

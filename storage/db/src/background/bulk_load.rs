@@ -124,7 +124,8 @@ mod tests {
     fn compaction_is_deferred_during_a_bulk_load_without_reads() {
         let (_engine, tree) = tree(64);
         assert_eq!(tree.run_count(), 64);
-        let (now, mut detector) = (Instant::now(), BulkLoadDetector::default());
+        let now = Instant::now();
+        let mut detector = BulkLoadDetector::default();
         let mut defers = |keys: Vec<u32>| {
             detector.sample_memtable(&tree, &memtable(keys.into_iter()));
             detector.should_defer(&tree, now, now)
@@ -148,15 +149,20 @@ mod tests {
     ///
     /// Returns the peak table size, and the bytes compacted.
     fn run_load(write: impl Fn(u64) -> Vec<(u64, Option<usize>, u64)>) -> (u64, u64) {
-        let (compression, bottommost_compression) = (Compression::None, Compression::None);
+        let compression = Compression::None;
+        let bottommost_compression = Compression::None;
         let options = EngineOptions { compression, bottommost_compression, ..EngineOptions::default() };
         let engine = block_on(Engine::open(FaultDisk::new(1), "e", options)).expect("opened");
-        let (tree, now, mut detector) = (engine.tree(ShardId(1)), Instant::now(), BulkLoadDetector::default());
-        let (mut seq, mut peak_bytes) = (0, 0);
+        let tree = engine.tree(ShardId(1));
+        let now = Instant::now();
+        let mut detector = BulkLoadDetector::default();
+        let mut seq = 0;
+        let mut peak_bytes = 0;
         for round in 0..30 {
             let (memtable, mut writer) = ConcurrentMemtable::new(MemtableMemory::new(1 << 20), 7);
             for (number, bytes, expiry_ms) in (round * ROUND..(round + 1) * ROUND).flat_map(&write) {
-                let (key, value) = (mix(number).to_be_bytes(), bytes.map(|bytes| Bytes::from(vec![7; bytes])));
+                let key = mix(number).to_be_bytes();
+                let value = bytes.map(|bytes| Bytes::from(vec![7; bytes]));
                 seq += 1;
                 writer.write(seq, (KEYSPACE, &key), LookupKey::new(KEYSPACE, &key).hash, value.as_deref(), expiry_ms);
                 match value {
@@ -214,7 +220,8 @@ mod tests {
     #[test]
     fn deferral_ends_above_the_run_limit() {
         let (_engine, tree) = tree(65);
-        let (now, mut detector) = (Instant::now(), BulkLoadDetector::default());
+        let now = Instant::now();
+        let mut detector = BulkLoadDetector::default();
         detector.sample_memtable(&tree, &memtable((1..40_000).step_by(2).take(4_000)));
         assert!(detector.is_bulk_load && !detector.should_defer(&tree, now, now));
     }

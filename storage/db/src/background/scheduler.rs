@@ -144,13 +144,25 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
                 return None;
             }
         };
-        let (tree, now) = (engine.tree(TREE), Instant::now());
-        let (reader_disk, queue, last_throttle_update) = (BlockingDisk::new(root.clone()), VecDeque::new(), (now, 0));
-        let (flush, compaction, full_compaction, compaction_waiters, compact_all_waiters) =
-            (None, None, None, Vec::new(), Vec::new());
-        let (flush_retry_at, compaction_retry, idle_since) = (None, None, Some(now));
-        let (pending_drops, dropped) = (VecDeque::new(), Arc::default());
-        let (needs_drop, is_dropping, needs_repin, repin_checked_at) = (false, false, false, None);
+        let tree = engine.tree(TREE);
+        let now = Instant::now();
+        let reader_disk = BlockingDisk::new(root.clone());
+        let queue = VecDeque::new();
+        let last_throttle_update = (now, 0);
+        let flush = None;
+        let compaction = None;
+        let full_compaction = None;
+        let compaction_waiters = Vec::new();
+        let compact_all_waiters = Vec::new();
+        let flush_retry_at = None;
+        let compaction_retry = None;
+        let idle_since = Some(now);
+        let pending_drops = VecDeque::new();
+        let dropped = Arc::default();
+        let needs_drop = false;
+        let is_dropping = false;
+        let needs_repin = false;
+        let repin_checked_at = None;
         let flushed_seq = tree.flushed().map_or(0, |flushed_seq| flushed_seq.index);
         let scheduler = Scheduler {
             engine,
@@ -278,7 +290,8 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         while let Some((_, dropped)) = self.pending_drops.pop_front_if(|(last_seq, _)| *last_seq <= self.flushed_seq) {
             let excluded = dropped.clone();
             self.tree.restrict_keys(move |keyspace, _| !excluded.contains(&keyspace));
-            (self.dropped, self.needs_drop) = (dropped, true);
+            self.dropped = dropped;
+            self.needs_drop = true;
         }
         if self.compaction.is_none() && self.compaction_retry.is_none_or(|(retry, _)| retry <= now) {
             self.start_compaction(core, now);
@@ -292,7 +305,9 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         self.update_idle_cpus();
         self.is_dropping = std::mem::take(&mut self.needs_drop);
         let repin_now = !self.is_dropping && std::mem::take(&mut self.needs_repin);
-        let (tree, dropped, table_writer) = (self.tree.clone(), self.dropped.clone(), self.compaction_writer());
+        let tree = self.tree.clone();
+        let dropped = self.dropped.clone();
+        let table_writer = self.compaction_writer();
         let work: JobFuture = if self.is_dropping {
             Box::pin(async move { tree.drop_keyspaces(&dropped.iter().collect()).await.map(drop) })
         } else if repin_now {
@@ -371,14 +386,17 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
 
     fn flush_future(&self, core: &Arc<Core>, memtable: &Arc<ConcurrentMemtable>, last_seq: u64) -> JobFuture {
         let at = FlushPoint { index: last_seq, log_time_ms: core.options.now_ms(), ..FlushPoint::default() };
-        let (tree, tasks, input) =
-            (self.tree.clone(), self.flusher.tasks().clone(), TableInput::Memtable(memtable.clone()));
+        let tree = self.tree.clone();
+        let tasks = self.flusher.tasks().clone();
+        let input = TableInput::Memtable(memtable.clone());
         Box::pin(async move { tree.flush_with(at, async move |output| tasks.write(input, output).await).await })
     }
 
     /// Returns the table writer for a compaction. It uses one extra thread per CPU that is idle when it starts.
     fn compaction_writer(&self) -> impl CompactionWriter<D> + use<D> {
-        let (engine, root, idle) = (self.engine.clone(), self.root.clone(), self.idle_cpus.clone());
+        let engine = self.engine.clone();
+        let root = self.root.clone();
+        let idle = self.idle_cpus.clone();
         async move |runs: Vec<Arc<Run<D>>>, output: OutputOptions| {
             subcompaction::write(&engine.table_factory(), &root, idle.get(), runs, output).await
         }
@@ -501,7 +519,8 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         self.update_idle_cpus();
         let view = core.super_version.load();
         let memtables = memtable_bytes(&view);
-        let (each_bytes, needs_compaction) = (core.options.memtable_bytes(), self.tree.needs_compaction());
+        let each_bytes = core.options.memtable_bytes();
+        let needs_compaction = self.tree.needs_compaction();
         self.bulk_load.observe_reads(&view.tables, now);
         let deferred = self.is_compaction_deferred(now);
         let runs = self.bulk_load.throttled_runs(self.tree.run_count(), deferred);

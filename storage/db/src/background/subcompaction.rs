@@ -59,7 +59,9 @@ pub(super) async fn write<D: Disk>(
 /// Returns fewer ranges if the samples have too few distinct keys.
 fn split_key_ranges(mut samples: Vec<(Vec<u8>, u64)>, split_offsets: impl Iterator<Item = u64>) -> Vec<KeyRange> {
     samples.sort();
-    let (mut ranges, mut last, mut bytes) = (Vec::new(), KeyRange::all(), 0);
+    let mut ranges = Vec::new();
+    let mut last = KeyRange::all();
+    let mut bytes = 0;
     let mut split_offsets = split_offsets.peekable();
     for (key, sample_bytes) in samples {
         if key > last.start && split_offsets.next_if(|split_offsets| *split_offsets <= bytes).is_some() {

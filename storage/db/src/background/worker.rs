@@ -125,7 +125,8 @@ fn run(
         Err(_) => match PosixDisk::with_root(root) {
             Ok(disk) => {
                 let _ = ready.send(Ok(()));
-                let (last, executor) = (disk.clone(), LocalExecutor::new(None));
+                let last = disk.clone();
+                let executor = LocalExecutor::new(None);
                 worker_loop(&TableFactory::new(disk, context), &executor, queue, stop_flag);
                 // The disk's I/O thread runs requests in order, so this sync is a barrier: all earlier requests finish
                 // before the directory is unlocked.
@@ -170,7 +171,8 @@ async fn write<D: Disk>(
 
 /// Runs `work` on this thread. Returns `None` if `stop_flag` is set first, or if polling for I/O fails.
 fn run_unless_stopped<T>(stop_flag: &AtomicBool, executor: &LocalExecutor, work: impl Future<Output = T>) -> Option<T> {
-    let (mut work, mut cx) = (pin!(work), Context::from_waker(&executor.waker));
+    let mut work = pin!(work);
+    let mut cx = Context::from_waker(&executor.waker);
     while !stop_flag.load(Ordering::Acquire) {
         executor.take_woken();
         if let Poll::Ready(output) = work.as_mut().poll(&mut cx) {

@@ -220,7 +220,8 @@ impl JournalState {
         let appended = self.appended.load(Ordering::Acquire);
         let open: Vec<Arc<Segment>> = lock(&self.segments).live.iter().filter_map(|live| live.open.clone()).collect();
         for segment in open {
-            let (from, to) = (segment.synced.load(Ordering::Relaxed), segment.end.load(Ordering::Acquire));
+            let from = segment.synced.load(Ordering::Relaxed);
+            let to = segment.end.load(Ordering::Acquire);
             if from == to {
                 continue;
             }
@@ -443,7 +444,8 @@ impl JournalState {
 
     /// Records that the writer has moved to `segment`, and wakes the preallocator threads.
     pub(super) fn push_live(&self, segment: &Arc<Segment>, first_seq: u64) {
-        let (path, bytes) = (segment.path.clone(), segment.bytes() as u64);
+        let path = segment.path.clone();
+        let bytes = segment.bytes() as u64;
         let mut segments = lock(&self.segments);
         segments.last().into_iter().for_each(|full| full.close_file());
         segments.taken_bytes += bytes;
@@ -570,7 +572,8 @@ impl JournalState {
 
 /// Returns whether `segment` has had at least one sync per [`FREQUENT_SYNC_BYTES`].
 fn is_synced_often(segment: &Segment) -> bool {
-    let (end, syncs) = (segment.end.load(Ordering::Relaxed), segment.syncs.load(Ordering::Relaxed));
+    let end = segment.end.load(Ordering::Relaxed);
+    let syncs = segment.syncs.load(Ordering::Relaxed);
     end >= segment.bytes() / SAMPLE_DIVISOR && syncs.saturating_mul(FREQUENT_SYNC_BYTES) >= end
 }
 

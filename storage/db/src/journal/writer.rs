@@ -52,7 +52,9 @@ impl JournalWriter {
             Some(tail) if tail.remaining() >= bytes => tail,
             full => full.insert(next_segment(&self.state, first_seq, bytes, is_deletion(ops))?),
         };
-        let (at, salt, synced) = (tail.offset, tail.segment.salt, self.state.synced_seq());
+        let at = tail.offset;
+        let salt = tail.segment.salt;
+        let synced = self.state.synced_seq();
         if synced + 1 == first_seq && bytes <= PWRITE_BYTES_MAX {
             // All earlier records are durable, so this one will probably be synced soon. `pwrite` makes that cheaper.
             self.frame.resize(bytes, 0);

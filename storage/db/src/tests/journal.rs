@@ -34,7 +34,8 @@ pub(super) fn put(tree: &Tree, numbers: std::ops::Range<u32>) {
 /// Copies the files that a process kill would leave now. Retries if a table or the manifest changed during the copy.
 pub(super) fn kill_image(dir: &Path) -> TempDir {
     loop {
-        let (before, copy) = (non_journal_files(dir), tempfile::tempdir().expect("temp dir"));
+        let before = non_journal_files(dir);
+        let copy = tempfile::tempdir().expect("temp dir");
         // The copy leaves out an unused segment that is renamed during preparation or recycling.
         copy_dir(dir, copy.path());
         if non_journal_files(dir) == before {
@@ -84,7 +85,8 @@ const SYNCING_CALLS: [(&str, Call); 8] = [
 #[test]
 fn writes_before_a_syncing_call_survive_power_loss() {
     for (name, call) in SYNCING_CALLS {
-        let (dir, durable) = (tempfile::tempdir().expect("temp dir"), DurableFiles::default());
+        let dir = tempfile::tempdir().expect("temp dir");
+        let durable = DurableFiles::default();
         let db = open_with_sync(dir.path(), recording_sync(dir.path(), &durable));
         let tree = db.tree("t").expect("open tree");
         // These writes span several segments.
@@ -101,7 +103,8 @@ fn writes_before_a_syncing_call_survive_power_loss() {
 #[test]
 fn write_rejected_by_the_journal_is_never_visible() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let (journal, moved) = (dir.path().join("log"), dir.path().join("away"));
+    let journal = dir.path().join("log");
+    let moved = dir.path().join("away");
     let db = open(dir.path());
     let tree = db.tree("t").expect("open tree");
     std::fs::rename(&journal, &moved).expect("renamed");
@@ -137,7 +140,8 @@ fn write_rejected_by_the_journal_is_never_visible() {
 #[test]
 fn journal_is_kept_when_a_flush_fails() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let (tables, moved) = (dir.path().join("tables"), dir.path().join("away"));
+    let tables = dir.path().join("tables");
+    let moved = dir.path().join("away");
     let db = open(dir.path());
     let tree = db.tree("t").expect("open tree");
     put(&tree, 0..100);
@@ -155,7 +159,8 @@ fn journal_is_kept_when_a_flush_fails() {
 #[test]
 fn deletions_are_accepted_while_failing_flushes_block_puts() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let (tables, moved) = (dir.path().join("tables"), dir.path().join("away"));
+    let tables = dir.path().join("tables");
+    let moved = dir.path().join("away");
     let db = Db::builder().memtable_bytes(1 << 20).open(dir.path()).expect("opened");
     let [tree, _] = ["t", "other"].map(|name| db.tree(name).expect("open tree"));
     std::fs::rename(&tables, &moved).expect("renamed");

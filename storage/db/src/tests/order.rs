@@ -111,7 +111,8 @@ fn newest_replayed_write_wins() {
     let dir = tempfile::tempdir().expect("temp dir");
     let db = open(&dir);
     let core = db.core();
-    let (mut replay, tables) = (Replay::new(&core.options), core.super_version.load().tables.clone());
+    let mut replay = Replay::new(&core.options);
+    let tables = core.super_version.load().tables.clone();
     let keyspace = KeyspaceId(16);
     let value = |seq: u64| vec![seq as u8; 1000];
     let last = (1..).find(|&seq| {
@@ -119,7 +120,8 @@ fn newest_replayed_write_wins() {
         replay.apply(seq, &op).expect("applied");
         replay.frozen.len() == 3 && replay.writer.memtable().entries() > 0
     });
-    let (view, last) = (replay.super_version(tables), last.expect("the memtables eventually fill"));
+    let view = replay.super_version(tables);
+    let last = last.expect("the memtables eventually fill");
     for seq in 1..=last {
         let found = view.get(&core.cache, LookupKey::new(keyspace, b"k"), seq).expect("read").expect("written");
         assert!(found.version == seq && found.value[..] == value(seq), "at {seq} of {last}: {}", found.version);

@@ -33,10 +33,12 @@ fn assert_tree_removed(dir: &Path) {
 /// The tree has data in a table, a frozen memtable and the active memtable. The test simulates a crash at each stage.
 #[test]
 fn tree_removal_is_atomic_across_crashes() {
-    let (dir, durable) = (tempfile::tempdir().expect("temp dir"), DurableFiles::default());
+    let dir = tempfile::tempdir().expect("temp dir");
+    let durable = DurableFiles::default();
     let dir = dir.path();
     let db = open_with_sync(dir, recording_sync(dir, &durable));
-    let (tree, other) = (db.tree("t").expect("open tree"), db.tree("other").expect("open tree"));
+    let tree = db.tree("t").expect("open tree");
+    let other = db.tree("other").expect("open tree");
     put(&other, 0..10);
     put(&tree, 0..200);
     db.flush().expect("flushed");

@@ -19,7 +19,8 @@ async fn tasks_do_not_lose_each_others_writes() {
     let dir = tempfile::tempdir().unwrap();
     let (db, tree) = open(&dir).await;
     let run_task = |task: u32| {
-        let (db, tree) = (db.clone(), tree.clone());
+        let db = db.clone();
+        let tree = tree.clone();
         async move {
             for n in 0..1000u32 {
                 let key = (task * 10_000 + n).to_be_bytes();

@@ -40,7 +40,8 @@ fn flushed_and_unflushed_writes_survive_reopening() {
 fn trees_are_isolated() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir.path().join("db"));
-    let (a, b) = (db.tree("a").unwrap(), db.tree("b").unwrap());
+    let a = db.tree("a").unwrap();
+    let b = db.tree("b").unwrap();
     a.put(b"k", b"of a").unwrap();
     assert_eq!(b.get(b"k").unwrap(), None);
     b.put(b"k", b"of b").unwrap();
@@ -181,7 +182,8 @@ fn compare_and_set_and_counters() {
 #[test]
 fn leases_and_counters_expire() {
     let (_dir, _db, tree) = new_db();
-    let (hour, short) = (Duration::from_secs(3600), Duration::from_secs(2));
+    let hour = Duration::from_secs(3600);
+    let short = Duration::from_secs(2);
     assert!(tree.compare_and_set_with_ttl(b"lease", None, b"mine", short).unwrap());
     assert!(!tree.compare_and_set_with_ttl(b"other", Some(b"x"), b"y", hour).unwrap());
     assert!(tree.compare_and_set_with_ttl(b"other", None, b"mine", hour).unwrap());
@@ -197,7 +199,8 @@ fn leases_and_counters_expire() {
 fn checkpoint_is_an_independent_point_in_time_copy() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir.path().join("db"));
-    let (tree, other) = (db.tree("t").unwrap(), db.tree("other").unwrap());
+    let tree = db.tree("t").unwrap();
+    let other = db.tree("other").unwrap();
     for n in 0..3000 {
         tree.put(&number(n), &[1; 200]).unwrap();
     }

@@ -64,7 +64,8 @@ fn metadata_stays_within_budget_and_all_keys_are_found() {
     // share of it in use then depends on the number of tables, but at least one index fits.
     assert!(peak < 2 * METADATA_BUDGET_BYTES, "peak of {peak} bytes, budget {METADATA_BUDGET_BYTES}");
     wait_until_the_budget_is_used(&db);
-    let (all, counted) = (tree.range(..).count(), KEYS as usize);
+    let all = tree.range(..).count();
+    let counted = KEYS as usize;
     assert_eq!(all, counted);
     drop((tree, db));
 

@@ -188,7 +188,8 @@ pub fn is_own_process() -> bool {
 fn child_main() {
     let Ok(task) = std::env::var(TASK_ENV) else { return };
     let [task, dir, counters] = task.split('\n').collect::<Vec<_>>().try_into().expect("expected a task and 2 paths");
-    let (dir, counters) = (Path::new(dir), SharedCounters::open(Path::new(counters)));
+    let dir = Path::new(dir);
+    let counters = SharedCounters::open(Path::new(counters));
     match task {
         "writers" => run_writers(dir, &counters),
         "sequential-puts" => run_sequential_puts(dir, &counters),
@@ -208,7 +209,8 @@ fn run_writers(dir: &Path, counters: &SharedCounters) {
     let trees = trees(&db);
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
-            let (db, trees) = (&db, &trees);
+            let db = &db;
+            let trees = &trees;
             scope.spawn(move || {
                 for n in counters.get(acked_slot(writer)) + 1.. {
                     counters.set(started_slot(writer), n);

@@ -72,7 +72,8 @@ fn database_recovers_when_descriptors_are_free_again() {
     let tree = db.tree("t").unwrap();
     put(&tree, 0..100);
     // A background thread may hold a descriptor for a moment, so take the free ones again before each attempt.
-    let (mut hoard, mut keys) = (Vec::new(), 100);
+    let mut hoard = Vec::new();
+    let mut keys = 100;
     let error = loop {
         hoard.extend(std::iter::from_fn(|| File::open("/dev/null").ok()));
         put(&tree, keys..keys + 1);
@@ -134,11 +135,15 @@ fn wal_has_more_segments_than_descriptors() {
     }
     limit_open_files(24);
     let dir = tempfile::tempdir().unwrap();
-    let (disk, shard, generation) = (PosixDisk::open(dir.path()).unwrap(), ShardId(1), Generation(1));
+    let disk = PosixDisk::open(dir.path()).unwrap();
+    let shard = ShardId(1);
+    let generation = Generation(1);
     let options = WalOptions { segment_bytes: 128 << 10, ..WalOptions::new([7; 16]) };
     let body = Bytes::from(vec![7; 30_000]);
     let entry = |index| {
-        let (kind, body_crc, body) = (EntryKind::Operations, crc32c::crc32c(&body), body.clone());
+        let kind = EntryKind::Operations;
+        let body_crc = crc32c::crc32c(&body);
+        let body = body.clone();
         Record::Entry(Entry { shard, generation, term: 1, index, log_time_ms: index, kind, body_crc, body })
     };
     block_on(async {

@@ -64,7 +64,8 @@ fn old_handle_leaves_a_new_database_at_its_path_alone() {
 #[test]
 fn files_and_checkpoints_are_private_and_an_open_makes_them_private_again() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, checkpoint) = (dir.path().join("db"), dir.path().join("checkpoint"));
+    let path = dir.path().join("db");
+    let checkpoint = dir.path().join("checkpoint");
     let db = open(&path);
     db.tree("t").unwrap().put(b"key", b"value").unwrap();
     db.checkpoint(&checkpoint).unwrap();

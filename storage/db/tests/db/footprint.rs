@@ -19,7 +19,8 @@ fn small_database_takes_little_memory_and_disk_space() {
     // A kernel that uses huge pages everywhere would count 2 MiB for each thread's stack and heap.
     let huge_pages = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
     rustix::thread::disable_transparent_huge_pages(huge_pages.contains("[always]")).unwrap();
-    let (dir, before) = (tempfile::tempdir().unwrap(), anonymous_bytes());
+    let dir = tempfile::tempdir().unwrap();
+    let before = anonymous_bytes();
     for _ in 0..2 {
         let db = Db::open(dir.path()).unwrap();
         let trees: Vec<_> = (0..20).map(|number| db.tree(&format!("tree {number}")).unwrap()).collect();

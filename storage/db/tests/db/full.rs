@@ -14,7 +14,8 @@ fn fill(file: &Path) {
 #[test]
 fn database_opens_without_free_space_and_removes_unfinished_tables() {
     let Some(disk) = Tmpfs::mount(tempfile::tempdir().unwrap(), 8) else { return };
-    let (db_dir, ballast) = (disk.path().join("db"), disk.path().join("ballast"));
+    let db_dir = disk.path().join("db");
+    let ballast = disk.path().join("ballast");
     let open = || Db::open(&db_dir).unwrap();
     let db = open();
     db.tree("t").unwrap().put(b"flushed", b"1").unwrap();
@@ -36,7 +37,8 @@ fn database_opens_without_free_space_and_removes_unfinished_tables() {
 #[test]
 fn full_disk_returns_errors_and_recovers_when_space_is_freed() {
     let Some(disk) = Tmpfs::mount(tempfile::tempdir().unwrap(), 200) else { return };
-    let (db_dir, ballast) = (disk.path().join("db"), disk.path().join("ballast"));
+    let db_dir = disk.path().join("db");
+    let ballast = disk.path().join("ballast");
     let open = || super::harness::open(&db_dir);
     let mut written = 0u32;
     {

@@ -22,9 +22,11 @@ fn newest_segment(dir: &Path) -> u64 {
 #[test]
 fn acknowledged_writes_survive_kill_9() {
     let dir = tempfile::tempdir().unwrap();
-    let (db_dir, counters_path) = (dir.path().join("db"), dir.path().join("counters"));
+    let db_dir = dir.path().join("db");
+    let counters_path = dir.path().join("counters");
     let counters = SharedCounters::open(&counters_path);
-    let (mut writes, mut rotations) = (0, 0);
+    let mut writes = 0;
+    let mut rotations = 0;
     for round in 0..ROUNDS {
         let segments = newest_segment(&db_dir);
         let before: Vec<u64> = (0..WRITERS).map(|writer| counters.get(acked_slot(writer))).collect();
@@ -48,8 +50,9 @@ fn acknowledged_writes_survive_kill_9() {
         rotations += newest_segment(&db_dir).saturating_sub(segments + 2);
         let db = open(&db_dir);
         for (writer, before) in before.iter().enumerate() {
-            let (last, min, max) =
-                (verify_last_write(&db, writer), counters.get(acked_slot(writer)), counters.get(started_slot(writer)));
+            let last = verify_last_write(&db, writer);
+            let min = counters.get(acked_slot(writer));
+            let max = counters.get(started_slot(writer));
             assert!((min..=max.max(min)).contains(&last), "round {round}: last write {last} not in {min}..={max}");
             writes += last - before;
             counters.set(acked_slot(writer), last);
@@ -68,7 +71,8 @@ fn acknowledged_writes_survive_kill_9() {
 fn a_million_puts_survive_kill_9() {
     let count = 1_000_000;
     let dir = tempfile::tempdir().unwrap();
-    let (db_dir, counters_path) = (dir.path().join("db"), dir.path().join("counters"));
+    let db_dir = dir.path().join("db");
+    let counters_path = dir.path().join("counters");
     let counters = SharedCounters::open(&counters_path);
     counters.set(1, count);
     let mut process = ChildProcess::start("sequential-puts", &db_dir, &counters_path);

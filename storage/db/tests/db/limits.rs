@@ -59,7 +59,8 @@ fn reads_accept_any_keys_and_bounds() {
 #[test]
 fn batch_above_the_journal_limit_is_rejected() {
     let (_dir, db, tree) = new_db();
-    let (mut batch, value) = (db.batch(), vec![7; 16 * MIB]);
+    let mut batch = db.batch();
+    let value = vec![7; 16 * MIB];
     for n in 0..64u8 {
         batch.put(&tree, &[n], &value);
     }

@@ -221,7 +221,8 @@ impl Harness {
     }
 
     fn range(&self, tree: usize, from: &[u8], reversed: bool) {
-        let (range, async_range) = (self.trees[tree].blocking().range(from..), self.trees[tree].range(from..));
+        let range = self.trees[tree].blocking().range(from..);
+        let async_range = self.trees[tree].range(from..);
         let mut expected = model_items(&self.model, tree);
         expected.retain(|(key, _)| key[..] >= *from);
         if reversed {
@@ -237,7 +238,8 @@ impl Harness {
             assert_eq!(collect_range(self.trees[tree].blocking().range(..)), items);
             assert_eq!(collect_async(self.trees[tree].range(..)), items);
             for (snapshot, model, trees) in &self.snapshots {
-                let (tree, items) = (&trees[tree], model_items(model, tree));
+                let items = model_items(model, tree);
+                let tree = &trees[tree];
                 assert_eq!(collect_range(snapshot.blocking().range(tree.blocking(), ..)), items);
                 assert_eq!(collect_async(snapshot.range(tree, ..)), items);
                 for (key, value) in items.iter().take(3) {

@@ -93,7 +93,8 @@ impl Drop for LoopDisk {
 /// must be atomic, and the last checkpoint must be complete.
 fn check_synced_writes_survive(mkfs: &[&str]) {
     let Some(disk) = or_skip("a file system on a loop device", LoopDisk::create(mkfs)) else { return };
-    let (db_dir, counters_path) = (disk.mount_point.join("db"), disk.dir.path().join("counters"));
+    let db_dir = disk.mount_point.join("db");
+    let counters_path = disk.dir.path().join("counters");
     let counters = SharedCounters::open(&counters_path);
     let mut lost = 0;
     for round in 0..ROUNDS {
@@ -132,7 +133,8 @@ fn check_synced_writes_survive(mkfs: &[&str]) {
 }
 
 fn assert_checkpoint_complete(disk: &LoopDisk, counters: &SharedCounters) {
-    let (number, min) = (counters.get(CHECKPOINT), counters.get(IN_CHECKPOINT));
+    let number = counters.get(CHECKPOINT);
+    let min = counters.get(IN_CHECKPOINT);
     if number > 0 {
         let last = verify_last_write(&open(&disk.mount_point.join(format!("checkpoint-{number}"))), 0);
         assert!(last >= min, "checkpoint {number} ends at write {last}, before {min}");

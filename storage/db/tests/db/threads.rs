@@ -10,15 +10,20 @@ use std::thread;
 fn readers_see_whole_batches_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(dir.path());
-    let (a, b) = (db.tree("a").unwrap(), db.tree("b").unwrap());
+    let a = db.tree("a").unwrap();
+    let b = db.tree("b").unwrap();
     let done = AtomicBool::new(false);
     let number = |value: Option<bytes::Bytes>| value.map_or(0, |v| u64::from_le_bytes(v[..8].try_into().unwrap()));
     thread::scope(|scope| {
         let readers: Vec<_> = (0..3)
             .map(|reader| {
-                let (db, a, b, done) = (&db, &a, &b, &done);
+                let db = &db;
+                let a = &a;
+                let b = &b;
+                let done = &done;
                 scope.spawn(move || {
-                    let (mut last, mut reads) = (0, 0u64);
+                    let mut last = 0;
+                    let mut reads = 0u64;
                     while !done.load(Ordering::Relaxed) || reads == 0 {
                         reads += 1;
                         let (x, y) = match reader {
@@ -67,7 +72,8 @@ fn writers_do_not_lose_each_others_writes() {
     let (dir, db, tree) = new_db();
     thread::scope(|scope| {
         for writer in 0..4u32 {
-            let (db, tree) = (&db, &tree);
+            let db = &db;
+            let tree = &tree;
             scope.spawn(move || {
                 for n in 0..3000u32 {
                     let key = (writer * 10_000 + n).to_be_bytes();

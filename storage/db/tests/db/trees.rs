@@ -21,7 +21,8 @@ fn removed_tree_is_visible_only_to_earlier_snapshots() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(dir.path());
     assert!(!db.remove_tree("a").unwrap(), "the tree does not exist yet");
-    let (a, b) = (db.tree("a").unwrap(), db.tree("b").unwrap());
+    let a = db.tree("a").unwrap();
+    let b = db.tree("b").unwrap();
     for (round, flushes) in [(0..3000, true), (3000..3500, false)].into_iter().enumerate() {
         put(&a, flushes.0.clone(), round as u8);
         put(&b, flushes.0, round as u8);
@@ -29,7 +30,8 @@ fn removed_tree_is_visible_only_to_earlier_snapshots() {
             db.compact().unwrap();
         }
     }
-    let (before, mut iter) = (db.snapshot(), a.range(..));
+    let before = db.snapshot();
+    let mut iter = a.range(..);
     iter.next().unwrap().unwrap();
     let mut batch = db.batch();
     batch.put(&b, b"k", b"v");
@@ -122,7 +124,8 @@ fn memory_held_by_snapshots_is_counted() {
     put(&tree, 0..200, 1);
     let snapshot = db.snapshot();
     db.flush().unwrap();
-    let (held, all) = (db.stats().retained_bytes, db.stats().memory_bytes());
+    let held = db.stats().retained_bytes;
+    let all = db.stats().memory_bytes();
     assert!((200 * 500..300 * 500).contains(&held), "{held} bytes");
     assert_eq!(count(snapshot.range(&tree, ..)), 200);
     drop(snapshot);

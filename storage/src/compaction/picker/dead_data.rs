@@ -53,7 +53,8 @@ fn should_push_down(upper: &[&TableMeta<'_>], input_bytes: u64, options: &Compac
 ///
 /// A rewrite removes expired values in any level, and tombstones in the last level.
 pub(super) fn rewrite_score(table: &TableMeta<'_>, options: &CompactionOptions) -> Option<u64> {
-    let (expired_bytes, is_last) = (table.expired_bytes(options), table.level == LAST_LEVEL);
+    let expired_bytes = table.expired_bytes(options);
+    let is_last = table.level == LAST_LEVEL;
     let is_due = is_due_for_space(expired_bytes, table.bytes, options)
         || ((is_last || expired_bytes > 0) && is_due_for_scans(table.skip_cost, table.bytes));
     let is_forced = options.full && is_last && (expired_bytes > 0 || table.tombstones > 0);

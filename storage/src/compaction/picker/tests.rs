@@ -9,7 +9,8 @@ const OPTIONS: CompactionOptions =
 
 fn meta<'v>(number: u64, level: u8, run: u64, mib: u64, keys: (&'v [u8], &'v [u8])) -> TableMeta<'v> {
     let key = |key| (KeyspaceId(1), key);
-    let (smallest, largest) = (key(keys.0), key(keys.1));
+    let smallest = key(keys.0);
+    let largest = key(keys.1);
     TableMeta {
         number,
         level,
@@ -77,7 +78,8 @@ fn small_base_is_compacted_every_four_flushes_on_average() {
 /// A store flushes its trees round-robin. If they all compacted in the same round, write latency would spike.
 #[test]
 fn small_trees_flushed_round_robin_do_not_compact_together() {
-    let (mut compactions, mut numbers) = ([0; 100], 0..);
+    let mut compactions = [0; 100];
+    let mut numbers = 0..;
     for _tree in 0..16 {
         let mut round = 0;
         while let Some(count) = compactions.get_mut(round) {
@@ -202,7 +204,8 @@ fn metas(tables: &[(u8, u64, u64, Vec<u8>)]) -> Vec<TableMeta<'_>> {
         .iter()
         .map(|table| {
             let (level, run, number, bytes) = fields(table);
-            let (least, greatest) = (&table.3[..1], &table.3[table.3.len() - 1..]);
+            let least = &table.3[..1];
+            let greatest = &table.3[table.3.len() - 1..];
             TableMeta { bytes, ..self::meta(number, level, run, 0, (least, greatest)) }
         })
         .collect();
@@ -215,7 +218,8 @@ proptest! {
     #[test]
     fn compaction_terminates_and_preserves_level_invariants(flushes in prop::collection::vec(prop::collection::btree_set(any::<u8>(), 1..20), 1..40)) {
         let options = CompactionOptions { runs_max: 3, table_bytes: 3, full: false, log_time_ms: 0, load: Load::Heavy, hold: None };
-        let (mut tables, mut next) = (Vec::new(), 0);
+        let mut tables = Vec::new();
+        let mut next = 0;
         for (run, flush) in (1u64..).zip(&flushes) {
             next += 1;
             tables.push((0, run, next, flush.iter().copied().collect()));
@@ -264,7 +268,8 @@ fn picked_at(load: Load, tables: &[TableMeta<'_>]) -> Option<(Vec<u64>, u8)> {
 
 #[test]
 fn hidden_bytes_must_pay_for_the_rewrite() {
-    let (low, high) = (meta(1, 6, 0, 200, (b"a", b"m")), meta(2, 6, 0, 200, (b"n", b"z")));
+    let low = meta(1, 6, 0, 200, (b"a", b"m"));
+    let high = meta(2, 6, 0, 200, (b"n", b"z"));
     let hiding = |mib| [TableMeta { hidden_bytes: mib * MIB, ..meta(3, 0, 1, 1, (b"b", b"c")) }, low, high];
     assert_eq!(picked_at(Load::Idle, &hiding(1)), None);
     assert_eq!(picked_at(Load::Idle, &hiding(20)), Some((vec![1, 3], 6)));

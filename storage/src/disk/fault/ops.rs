@@ -123,7 +123,8 @@ impl FaultDisk {
     async fn read(&self, kind: OpKind, file: &FaultFile, offset: u64, out: &mut [u8]) -> Result<usize, DiskError> {
         let fault = self.begin_op(kind, file.boot, &file.path).await?;
         let mut state = self.state.borrow_mut();
-        let (random, inside) = (state.random_u64(), state.below(out.len() as u64));
+        let random = state.random_u64();
+        let inside = state.below(out.len() as u64);
         let inode = state.inodes.entry(file.inode).or_default();
         let end = offset + out.len() as u64;
         if overlaps(&inode.bad_range, offset..end) {
@@ -147,7 +148,8 @@ fn overlaps(a: &Range<u64>, b: Range<u64>) -> bool {
 
 /// Picks another aligned offset in a file of `size` bytes. Returns `offset` if the file has fewer than 2 pages.
 fn misdirected_offset(random: u64, offset: u64, size: u64) -> u64 {
-    let (pages, page) = (size / ALIGN as u64, offset / ALIGN as u64);
+    let pages = size / ALIGN as u64;
+    let page = offset / ALIGN as u64;
     if pages < 2 {
         return offset;
     }
@@ -176,12 +178,14 @@ fn apply_with_faults(state: &mut State, kind: OpKind, path: &str, change: Change
         }
         (Some(Fault::ShortWrite), Change::Write { inode, offset, data }) => {
             // Round down, because sectors are atomic.
-            let (wanted, got) = (data.len(), (state.below(data.len() as u64) / SECTOR_BYTES * SECTOR_BYTES) as usize);
+            let wanted = data.len();
+            let got = (state.below(data.len() as u64) / SECTOR_BYTES * SECTOR_BYTES) as usize;
             state.apply(Change::Write { inode, offset, data: data[..got].into() }, path)?;
             Err(DiskError::ShortWrite { path: path.to_owned(), offset, wanted, got })
         }
         (Some(Fault::MisdirectedWrite), Change::Write { inode, offset, data }) => {
-            let (size, random) = (state.inodes.get(&inode).map_or(0, |i| i.visible.size), state.random_u64());
+            let size = state.inodes.get(&inode).map_or(0, |i| i.visible.size);
+            let random = state.random_u64();
             state.apply(Change::Write { inode, offset: misdirected_offset(random, offset, size), data }, path)
         }
         (_, Change::Write { inode, offset, data })

@@ -202,7 +202,8 @@ impl State {
     pub(super) fn heal(&mut self) {
         self.knobs = Knobs::default();
         self.inodes.values_mut().for_each(|inode| inode.bad_range = 0..0);
-        (self.crash_at, self.fail_at) = (None, None);
+        self.crash_at = None;
+        self.fail_at = None;
     }
 
     /// Registers a change as in flight and returns its ID.
@@ -243,7 +244,8 @@ impl State {
     /// Removes and returns a change that is due. Returns `None` and halts the disk if the crash point is reached.
     pub(super) fn take_change(&mut self, change_id: u64) -> Option<Change> {
         if self.crash_at.is_some_and(|at| self.changes >= at) {
-            (self.down, self.crash_at) = (true, None);
+            self.down = true;
+            self.crash_at = None;
             return None;
         }
         self.apply_abandoned();
@@ -399,7 +401,8 @@ impl State {
             self.apply_partially(change);
         }
         self.abandoned.clear();
-        (self.down, self.crash_at) = (false, None);
+        self.down = false;
+        self.crash_at = None;
         self.boot += 1;
         let named: BTreeSet<u64> = self.names.values().chain(self.durable_names.values()).copied().collect();
         self.inodes.retain(|inode, _| named.contains(inode));

@@ -61,7 +61,8 @@ fn power_loss_keeps_or_drops_each_unsynced_sector() {
 
 #[test]
 fn unsynced_names_may_vanish_and_synced_ones_stay() {
-    let (mut lost, mut kept) = (0, 0);
+    let mut lost = 0;
+    let mut kept = 0;
     for seed in 0..100 {
         let (disk, _) = with_file(seed);
         block_on(async {
@@ -157,7 +158,8 @@ fn yields_reorder_concurrent_operations() {
         disk.set_yields(4);
         let mut tasks = testing::Tasks::new();
         for fill in [2, 3] {
-            let (disk, file) = (disk.clone(), file.clone());
+            let disk = disk.clone();
+            let file = file.clone();
             tasks.spawn(async move { disk.write_at(&file, 0, page(fill)).await.0.unwrap() });
         }
         tasks.run();

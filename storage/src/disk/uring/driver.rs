@@ -308,7 +308,8 @@ impl Inner {
     /// `always` is set. Repeats while the backlog refills the queue. Returns the number of entries submitted.
     fn enter(&self, min_complete: u32, always: bool) -> Result<usize, UringError> {
         let mut state = self.state.borrow_mut();
-        let (mut total, mut entered) = (0, false);
+        let mut total = 0;
+        let mut entered = false;
         loop {
             state.refill();
             let (offered, work) = {

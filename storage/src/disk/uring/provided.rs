@@ -86,7 +86,8 @@ impl ProvidedBuffers {
     /// Hands buffer `id` to the kernel.
     fn recycle(&self, id: u16) {
         let tail = self.tail.get();
-        let (slot, at) = (usize::from(tail & (self.count - 1)), usize::from(id) * self.bytes as usize);
+        let slot = usize::from(tail & (self.count - 1));
+        let at = usize::from(id) * self.bytes as usize;
         // SAFETY: `slot` is one of the `count` mapped entries, and the kernel reads it only after the tail advances.
         // The setters do not touch the first entry's reserved field, which holds the tail.
         unsafe {

@@ -68,7 +68,8 @@ impl ConcurrentMemtable {
 
     /// Sorts the records in the arena words `from..to` by key, and keeps only the newest record of each key.
     fn sort_range(&self, from: usize, to: usize) -> Arc<[u32]> {
-        let (mut prefixes, mut sort_keys) = (SortPrefixes::default(), Vec::new());
+        let mut prefixes = SortPrefixes::default();
+        let mut sort_keys = Vec::new();
         self.for_each_record(from, to, |_, stored| prefixes.add(stored.key));
         self.for_each_record(from, to, |offset, stored| {
             sort_keys.push(SortKey::new(stored.key.0, prefixes.sort_prefix(stored.key), offset))

@@ -59,7 +59,8 @@ proptest! {
     #[test]
     fn reads_at_any_version_match_the_model(writes in writes(), from in proptest::collection::vec(0..3u8, 0..3)) {
         let (memtable, mut writer) = ConcurrentMemtable::new(MemtableMemory::new(64 << 10), 5);
-        let (mut model, mut history) = (BTreeMap::new(), vec![BTreeMap::new()]);
+        let mut model = BTreeMap::new();
+        let mut history = vec![BTreeMap::new()];
         for (n, (key, value, expires, sorts)) in writes.iter().enumerate() {
             let expiry_ms = if *expires && value.is_some() { 1000 + n as u64 } else { NEVER_MS };
             write(&mut writer, n as u64 + 1, key, value.as_deref(), expiry_ms);
@@ -89,7 +90,8 @@ proptest! {
 #[test]
 fn fills_to_capacity_and_its_memory_is_reusable() {
     let (memtable, mut writer) = ConcurrentMemtable::new(MemtableMemory::new(8 << 10), 1);
-    let (mut written, each) = (0u64, record_bytes(8, 100, false));
+    let mut written = 0u64;
+    let each = record_bytes(8, 100, false);
     while writer.has_capacity(1, each) {
         written += 1;
         write(&mut writer, written, &written.to_be_bytes(), Some(&[7; 100]), NEVER_MS);

@@ -24,7 +24,9 @@ fn record(version: u64, value: &Option<Vec<u8>>) -> Record<'_> {
 }
 
 fn build_compressed(entries: &Entries, offset: u64, compression: Compression) -> Bytes {
-    let (mut builder, mut out, mut expected) = (BlockBuilder::default(), Vec::new(), 0);
+    let mut builder = BlockBuilder::default();
+    let mut out = Vec::new();
+    let mut expected = 0;
     for ((keyspace, key), (version, value)) in entries {
         let key = (KeyspaceId(*keyspace), key.as_slice());
         expected = builder.estimate_with(key, &record(*version, value)).bytes;

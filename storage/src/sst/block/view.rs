@@ -226,7 +226,8 @@ impl<'b> BlockView<'b> {
 
     /// Returns the position of the first entry whose key is at least `encoded`, or the entry count if there is none.
     pub(crate) fn lower_bound(&self, encoded: &[u8]) -> usize {
-        let (mut low, mut high) = (0, self.count());
+        let mut low = 0;
+        let mut high = self.count();
         while low < high {
             let middle = low + (high - low) / 2;
             let less = self.entry(middle).is_some_and(|entry| self.compare(&entry, encoded) == Ordering::Less);

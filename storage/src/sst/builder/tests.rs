@@ -75,10 +75,12 @@ fn all_keys_are_found_when_filter_build_fails() {
     let entries = (0..300).map(|n| (key(n), (1, Some(vec![n as u8; 50])))).collect();
     let builder =
         TableBuilder { filter: FilterBuilder::failing(), ..TableBuilder::new(scan::ID, 512, Compression::None) };
-    let (table, cache) = (scan::table_from_builder(&FaultDisk::new(1), &entries, builder), BlockCache::new(1 << 20, 1));
+    let table = scan::table_from_builder(&FaultDisk::new(1), &entries, builder);
+    let cache = BlockCache::new(1 << 20, 1);
     assert!(table.lacks_filter() && table.filter().is_none());
     for (keyspace, key) in entries.keys() {
-        let (key, hash) = ((*keyspace, key.as_slice()), key_hash(*keyspace, key));
+        let hash = key_hash(*keyspace, key);
+        let key = (*keyspace, key.as_slice());
         let number = table.locate(key, table.table_ref().id.filter_hash(hash)).expect("a candidate block");
         let block =
             block_on(table.read_block(table.block_handle(number).expect("block exists"), &cache)).expect("valid block");
@@ -93,7 +95,9 @@ fn incremental_output_equals_one_shot_output() {
         (0..2000u32).map(|n| (n.to_be_bytes().to_vec(), big[..(n as usize * 37) % 900].to_vec())).collect();
     let slices: Vec<_> = entries.iter().map(|(key, value)| (key.as_slice(), Some(value.as_slice()))).collect();
     let (whole, _) = table(&slices, 4096);
-    let (mut builder, mut chunks, mut page) = (TableBuilder::new(ID, 4096, Compression::None), Vec::new(), [0; 8192]);
+    let mut builder = TableBuilder::new(ID, 4096, Compression::None);
+    let mut chunks = Vec::new();
+    let mut page = [0; 8192];
     for (key, value) in slices {
         builder.add((KeyspaceId(1), key), &Record::new(5, value));
         while builder.pending_bytes() >= page.len() {

@@ -4,7 +4,8 @@ use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::hash::key_hash;
 
 fn build(hashes: impl Iterator<Item = u64>) -> (Vec<u8>, u32) {
-    let (mut builder, mut section) = (FilterBuilder::default(), Vec::new());
+    let mut builder = FilterBuilder::default();
+    let mut section = Vec::new();
     hashes.for_each(|hash| builder.add(hash));
     while builder.step() {}
     let partitions = builder.finish(&mut section);

@@ -43,7 +43,9 @@ impl InterpolationTable {
         let buckets = (prefixes.len() / BLOCKS_PER_BUCKET).min(BUCKETS_MAX);
         let mut interpolation = InterpolationTable::default();
         // Rank as many leading bytes as the buckets need. `all` is the number of values that the ranks can form.
-        let (mut ranks, mut counts, mut all) = (Vec::new(), Vec::new(), 1);
+        let mut ranks = Vec::new();
+        let mut counts = Vec::new();
+        let mut all = 1;
         for position in 0..size_of::<u64>() {
             if all >= buckets as u64 * VALUES_PER_BUCKET {
                 break;
@@ -129,7 +131,8 @@ impl InterpolationTable {
 fn byte_ranks(prefixes: &[U64], position: usize) -> ([u16; 256], u64) {
     let mut present = [false; 256];
     prefixes.iter().for_each(|prefix| present[usize::from(prefix.get().to_be_bytes()[position])] = true);
-    let (mut ranks, mut count) = ([0; 256], 0);
+    let mut ranks = [0; 256];
+    let mut count = 0;
     for (rank, present) in ranks.iter_mut().zip(present) {
         *rank = if present { count } else { count | ABSENT };
         count += u16::from(present);
@@ -146,7 +149,8 @@ mod tests {
     fn words() -> impl Strategy<Value = u64> {
         const LETTERS: [u8; 5] = [b'0', b'4', b'9', 0, 255];
         any::<(bool, u64, u64)>().prop_map(|(uses_letters, word, choices)| {
-            let (random, choices) = (word.to_be_bytes(), choices.to_be_bytes());
+            let random = word.to_be_bytes();
+            let choices = choices.to_be_bytes();
             let letter =
                 |at: usize| *LETTERS.get(usize::from(choices[at]) % (LETTERS.len() + 1)).unwrap_or(&random[at]);
             if uses_letters { u64::from_be_bytes(std::array::from_fn(letter)) } else { word }

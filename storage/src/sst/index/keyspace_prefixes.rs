@@ -90,7 +90,8 @@ impl KeyspacePrefixes {
         let first_block = if smallest.is_empty() { numbers.start } else { numbers.start.checked_sub(1)? };
         let separator = |number| index.separator(number).map_or(&[][..], |(_, key)| key);
         let rest = first_block + 1..numbers.end;
-        let (lowest, highest) = (separator(rest.clone().next()?), separator(rest.end - 1));
+        let lowest = separator(rest.clone().next()?);
+        let highest = separator(rest.end - 1);
         let shared = lowest.iter().zip(highest).take_while(|(a, b)| a == b).count();
         let own = rest.map(|number| prefix(&separator(number)[shared..], 0));
         let prefixes: Box<[U64]> = std::iter::once(0).chain(own).map(U64::new).collect();

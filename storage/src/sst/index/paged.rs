@@ -100,7 +100,8 @@ impl<D: Disk> Table<D> {
         key: TreeKey<'_>,
     ) -> Result<BlockHandle, StorageError> {
         let mut read: Vec<(usize, Block)> = Vec::new();
-        let (mut full_index, mut waited) = (None, false);
+        let mut full_index = None;
+        let mut waited = false;
         while full_index.is_none() {
             let visit = |page: usize, visit: &mut dyn FnMut(&[u8])| {
                 let known = read.iter().find(|(number, _)| *number == page);
@@ -140,7 +141,8 @@ impl<D: Disk> Table<D> {
             return PagedLookup::NeedsFullIndex;
         };
         let target = self.prefix_of(key);
-        let (page, mut found) = (directory.prefix_page_for(target), None);
+        let page = directory.prefix_page_for(target);
+        let mut found = None;
         if with_page(page, &mut |bytes| found = search_prefix_page(bytes, target)).is_none() {
             return PagedLookup::NeedsPage(page);
         }
@@ -148,7 +150,8 @@ impl<D: Disk> Table<D> {
         let tie_key_bytes =
             is_equal.then(|| key.1.len().saturating_sub(usize::from(self.footer().shared_prefix_bytes)));
         let number = page * PREFIXES_PER_PAGE + at_prefix;
-        let (page, mut handle) = (directory.entry_page_for(number), None);
+        let page = directory.entry_page_for(number);
+        let mut handle = None;
         if with_page(page, &mut |bytes| {
             handle = handle_in_page(bytes, number % ENTRIES_PER_PAGE, number, tie_key_bytes)
         })
@@ -192,7 +195,8 @@ impl<D: Disk> Table<D> {
         }
         let offset = self.footer().index.range.start + range.start as u64;
         let bytes = self.read_raw(offset, range.len()).await?;
-        let (crc, expected) = (crc32c::crc32c(&bytes), directory.checksums.get(page).copied());
+        let crc = crc32c::crc32c(&bytes);
+        let expected = directory.checksums.get(page).copied();
         if expected != Some(crc) {
             let expected = format!("crc {:#010x}", expected.unwrap_or_default());
             return Err(corruption(self.path(), offset, expected, format!("{crc:#010x}")));

@@ -22,9 +22,10 @@ const SEARCH_WINDOW_BYTES: usize = 64 << 10;
 /// Returns `None` if a block is corrupt too, or if the result does not match the checksum in the footer.
 pub(crate) async fn index<D: Disk>(table: &Table<D>) -> Result<Option<Vec<u8>>, StorageError> {
     let footer = table.footer();
-    let (mut index, mut yielder) = (IndexBuilder::default(), YieldBudget::default());
-    let (mut blocks, mut before): (_, Option<(KeyspaceId, Bytes)>) =
-        (BlockFinder { table, offset: 0, buffered: Bytes::new() }, None);
+    let mut index = IndexBuilder::default();
+    let mut yielder = YieldBudget::default();
+    let mut blocks = BlockFinder { table, offset: 0, buffered: Bytes::new() };
+    let mut before: Option<(KeyspaceId, Bytes)> = None;
     while blocks.offset < footer.blocks_bytes {
         let Some((offset, bytes)) = blocks.next(&mut yielder).await? else { return Ok(None) };
         let handle = BlockHandle { number: index.blocks(), offset, bytes: bytes.len() as u32 };
@@ -70,7 +71,8 @@ impl<D: Disk> BlockFinder<'_, D> {
                 let offset = self.offset + start as u64;
                 if let Some(bytes) = find_block_len(&window[start..], &self.table.table_ref().id, offset) {
                     let block = self.buffered.slice(start..start + bytes);
-                    (self.offset, self.buffered) = (offset + bytes as u64, self.buffered.slice(start + bytes..));
+                    self.offset = offset + bytes as u64;
+                    self.buffered = self.buffered.slice(start + bytes..);
                     return Ok(Some((offset, block)));
                 }
             }

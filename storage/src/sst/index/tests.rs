@@ -15,12 +15,14 @@ fn tree_key(key: &(u32, Vec<u8>)) -> TreeKey<'_> {
 ///
 /// Returns the section, the block count and the length of the shared prefix.
 fn section(keys: &[(u32, Vec<u8>)], per_block: usize) -> (Vec<u8>, usize, u16) {
-    let (mut builder, mut before) = (IndexBuilder::default(), None);
+    let mut builder = IndexBuilder::default();
+    let mut before = None;
     for (number, block) in keys.chunks(per_block).enumerate() {
         builder.add(before.map(tree_key), tree_key(&block[0]), number as u64 * 100, 100);
         before = block.last();
     }
-    let (blocks, mut section) = (builder.blocks(), Vec::new());
+    let blocks = builder.blocks();
+    let mut section = Vec::new();
     let skip = shared_prefix_len(tree_key(&keys[0]), tree_key(&keys[keys.len() - 1]));
     builder.finish(skip, &mut section);
     (section, blocks, skip)
@@ -71,7 +73,8 @@ proptest! {
         let (section, blocks, skip) = section(&keys, per_block);
         let unaided = Index::new(&section, blocks, skip).unwrap();
         let aids = SearchAids::new(&unaided);
-        let (bytes, max_bytes) = (aids.bytes(), SearchAids::bytes_max(blocks, others > 0));
+        let bytes = aids.bytes();
+        let max_bytes = SearchAids::bytes_max(blocks, others > 0);
         prop_assert!(bytes <= max_bytes && (others == 0 || bytes + 64 >= 8 * blocks), "{bytes} of {max_bytes}");
         let mut decided = 0;
         for (at, key) in keys.iter().enumerate() {
@@ -128,7 +131,8 @@ fn separators_are_short() {
 
 #[test]
 fn out_of_order_separators_are_rejected() {
-    let (mut builder, mut section) = (IndexBuilder::default(), Vec::new());
+    let mut builder = IndexBuilder::default();
+    let mut section = Vec::new();
     builder.add(None, (KeyspaceId(1), b"b"), 0, 10);
     builder.add(Some((KeyspaceId(1), b"c")), (KeyspaceId(1), b"a"), 10, 10);
     builder.finish(0, &mut section);
@@ -143,7 +147,8 @@ fn out_of_order_separators_are_rejected() {
 /// Regression test: the last block can hold keys of a keyspace that has no separator.
 #[test]
 fn block_spanning_two_keyspaces_is_found_for_the_second() {
-    let (mut builder, mut section) = (IndexBuilder::default(), Vec::new());
+    let mut builder = IndexBuilder::default();
+    let mut section = Vec::new();
     builder.add(None, (KeyspaceId(1), b"b"), 0, 10);
     builder.add(Some((KeyspaceId(1), b"c")), (KeyspaceId(1), b"x"), 10, 10);
     builder.finish(0, &mut section);

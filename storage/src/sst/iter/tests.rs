@@ -52,7 +52,9 @@ pub const ID: TableId = TableId([9; 16]);
 
 /// Writes `entries` with `builder`, which must use [`ID`], and opens the table.
 pub fn table_from_builder(disk: &FaultDisk, entries: &Entries, builder: TableBuilder) -> Arc<Table<FaultDisk>> {
-    let (disk, id, obsolete) = (disk.clone(), ID, ObsoleteFiles::default());
+    let disk = disk.clone();
+    let id = ID;
+    let obsolete = ObsoleteFiles::default();
     block_on(async {
         let spare = (obsolete.clone(), YieldBudget::default());
         let mut writer = TableWriter::create(disk.clone(), "t".into(), 1, id, builder, spare).await?;
@@ -111,9 +113,11 @@ proptest! {
 
     #[test]
     fn lookup_finds_exactly_the_stored_keys(entries in entries(), probes in prop::collection::vec(key(), 1..60)) {
-        let (table, cache) = (table(&entries, Compression::Lz4), BlockCache::new(1 << 20, 1));
+        let table = table(&entries, Compression::Lz4);
+        let cache = BlockCache::new(1 << 20, 1);
         for key in entries.keys().chain(&probes) {
-            let (tree_key, hash) = ((key.0, key.1.as_slice()), key_hash(key.0, &key.1));
+            let tree_key = (key.0, key.1.as_slice());
+            let hash = key_hash(key.0, &key.1);
             let block = table.locate(tree_key, hash).map(|number| {
                 block_on(table.read_block(table.block_handle(number).unwrap(), &cache)).unwrap()
             });
@@ -167,8 +171,8 @@ fn check_fails_only_at_unreadable_block<A: Readahead>(cache: A::Cache) {
     assert!(disk.set_bad_range("t", bad.clone()));
     let page_bytes = ALIGN as u64;
     let readable = |number: usize| {
-        let (from, to) =
-            (handle(number).offset / page_bytes * page_bytes, handle(number).end().next_multiple_of(page_bytes));
+        let from = handle(number).offset / page_bytes * page_bytes;
+        let to = handle(number).end().next_multiple_of(page_bytes);
         to <= bad.start || from >= bad.end
     };
     // Returns the number of keys that a scan yields, and whether the scan ends with an error.
@@ -219,7 +223,8 @@ fn readahead_returns_same_keys_with_same_read_count() {
         let reads = count_reads(disk);
         let mut iter =
             block_on(TableIter::<_, A>::seek_with_cache(table.clone(), &KeyRange::all(), direction, None)).unwrap();
-        let (mut keys, mut pending) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut pending = 0;
         while let Some(current) = iter.current() {
             keys.push((current.key.0, current.key.1.to_vec()));
             pending += usize::from(iter.readahead.is_some());
@@ -247,7 +252,8 @@ fn readahead_returns_same_keys_with_same_read_count() {
 
 #[test]
 fn key_buffer_appends_suffix_to_retained_prefix() {
-    let (mut encoded, bytes) = (KeyBuf::default(), Vec::from_iter(0..=255_u8));
+    let mut encoded = KeyBuf::default();
+    let bytes = Vec::from_iter(0..=255_u8);
     for kept in [0, 4, 20, 100] {
         for part in [40, 0, 1, 7, 8, 9, 15, 16, 17, 200] {
             encoded.set_suffix(0, &bytes[..kept], None);

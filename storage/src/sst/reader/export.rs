@@ -76,7 +76,8 @@ fn copy_overlap(out: &mut [u8], out_at: u64, bytes_at: u64, bytes: &[u8]) {
     let start = out_at.max(bytes_at);
     let end = (out_at + out.len() as u64).min(bytes_at + bytes.len() as u64);
     if start < end {
-        let (to, from) = ((start - out_at) as usize, (start - bytes_at) as usize);
+        let to = (start - out_at) as usize;
+        let from = (start - bytes_at) as usize;
         let count = (end - start) as usize;
         out[to..to + count].copy_from_slice(&bytes[from..from + count]);
     }

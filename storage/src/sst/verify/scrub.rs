@@ -18,7 +18,8 @@ const CHUNK_BYTES: u64 = 128 << 10;
 /// # Errors
 /// Fails if a part cannot be read or verified in 2 attempts. Corruption is also recorded in the table.
 pub async fn scrub_table<D: Disk>(table: &Arc<Table<D>>, offset: u64, bytes: u64) -> Result<Option<u64>, StorageError> {
-    let (mut at, until) = (offset, offset.saturating_add(bytes));
+    let mut at = offset;
+    let until = offset.saturating_add(bytes);
     let blocks_end = table.footer().blocks_bytes;
     let table = &if offset < blocks_end { Arc::new(table.with_index().await?) } else { table.clone() };
     let first = table.index().map_or(0, |index| index.first_block_after(offset));
@@ -61,7 +62,8 @@ pub async fn scrub_table<D: Disk>(table: &Arc<Table<D>>, offset: u64, bytes: u64
 
 /// Compares the bytes on disk with their verified contents, for a range that contains no data blocks.
 async fn check_chunk<D: Disk>(table: &Table<D>, at: u64, bytes: usize) -> Result<(), StorageError> {
-    let (got, expected) = (table.read_raw(at, bytes).await?, table.read_verified(at, bytes).await?);
+    let got = table.read_raw(at, bytes).await?;
+    let expected = table.read_verified(at, bytes).await?;
     match got.iter().zip(&expected).position(|(a, b)| a != b) {
         None => Ok(()),
         Some(n) => Err(corruption(

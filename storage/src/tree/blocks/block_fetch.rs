@@ -100,7 +100,8 @@ mod tests {
 
     #[test]
     fn batch_reads_each_block_once() {
-        let (disk, keyspace) = (FaultDisk::new(9), KeyspaceId(1));
+        let disk = FaultDisk::new(9);
+        let keyspace = KeyspaceId(1);
         // No block cache, and about 8 entries per block.
         let options = EngineOptions { caches_blocks: false, block_bytes: 512, ..EngineOptions::default() };
         let engine = block_on(Engine::open(disk.clone(), "e", options)).expect("opens");
@@ -110,7 +111,8 @@ mod tests {
             keys.for_each(|key| tree.put(run + 1, keyspace, &key.to_be_bytes(), Bytes::from(vec![run as u8; 50])));
             block_on(tree.flush(FlushPoint { index: run + 1, ..FlushPoint::default() }, Vec::new())).expect("flushes");
         }
-        let (version, cache) = (tree.current_version(), &engine.0.cache);
+        let version = tree.current_version();
+        let cache = &engine.0.cache;
         disk.inject(Injection { path: ".sst".into(), skip: 100, fault: Fault::Eio });
         let keys: Vec<[u8; 8]> = (0..400u64).map(|n| (n * 7 % 400).to_be_bytes()).collect();
         let mut unread: Vec<_> = keys

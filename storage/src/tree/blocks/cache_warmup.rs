@@ -81,7 +81,8 @@ impl<D: Disk> Tree<D> {
         let tables: Vec<_> = self.state.version().tables().map(Arc::downgrade).collect();
         let tree = self.clone();
         async move {
-            let (cache, mut bytes) = (&tree.engine.cache, 0);
+            let cache = &tree.engine.cache;
+            let mut bytes = 0;
             for table in tables.iter().filter_map(std::sync::Weak::upgrade) {
                 if table.index().is_some() && !table.is_corrupt() {
                     bytes += warm_table(cache, &table, || tree.has_table(&table)).await;
@@ -103,8 +104,11 @@ impl<D: Disk> Tree<D> {
 
 /// Loads the uncached blocks of `table` while they fit. Returns the number of bytes read.
 async fn warm_table<D: Disk>(cache: &BlockCache, table: &Arc<Table<D>>, is_live: impl Fn() -> bool) -> u64 {
-    let (blocks, slots) = (table.footer().blocks as usize, table.cache_ref().1);
-    let (mut iter, mut yielder, mut bytes) = (None, YieldBudget::default(), 0);
+    let blocks = table.footer().blocks as usize;
+    let slots = table.cache_ref().1;
+    let mut iter = None;
+    let mut yielder = YieldBudget::default();
+    let mut bytes = 0;
     for number in (0..blocks).take_while(|_| cache.fill_bytes_max() > 0) {
         let fits = || table.block_handle(number).is_ok_and(|handle| handle.bytes as usize <= cache.fill_bytes_max());
         if slots.is_cached(number) || !fits() {
@@ -205,7 +209,8 @@ mod tests {
 
     #[test]
     fn warm_up_ends_when_the_data_exceeds_the_cache() {
-        let (disk, cache_bytes) = (FaultDisk::new(5), 256 << 10);
+        let disk = FaultDisk::new(5);
+        let cache_bytes = 256 << 10;
         write_and_flush(&open(&disk, cache_bytes).1, 1);
         let (_engine, tree) = open(&disk, cache_bytes);
         assert!((1..=cache_bytes as u64).contains(&block_on(tree.warm_cache())));

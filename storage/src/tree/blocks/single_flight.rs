@@ -206,7 +206,8 @@ mod tests {
         drop(engine(&disk));
         let options = EngineOptions { cache_bytes: 0, ..EngineOptions::default() };
         let engine = block_on(Engine::open(disk.clone(), "e", options)).expect("opens");
-        let (tree, keys) = (engine.tree(ShardId(1)), (0..KEYS).map(u64::to_be_bytes).collect::<Vec<_>>());
+        let tree = engine.tree(ShardId(1));
+        let keys = (0..KEYS).map(u64::to_be_bytes).collect::<Vec<_>>();
         // Allow reads of the whole index, two index pages, and the blocks.
         disk.inject(Injection { path: ".sst".into(), skip: KEYS / 5 + 3, fault: Fault::Eio });
         let found = block_on(join_all(gets(&tree, &keys)));
@@ -226,7 +227,8 @@ mod tests {
         assert_eq!(block_on(join_all(gets(&tree, &keys))), [Some(0), Some(1), Some(2)], "errors are not cached");
 
         let mut gets = gets(&tree, &keys).into_iter();
-        let (mut first, mut second) = (gets.next().expect("a key"), gets.next().expect("a key"));
+        let mut first = gets.next().expect("a key");
+        let mut second = gets.next().expect("a key");
         block_on(async {
             assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending());
             drop(first);

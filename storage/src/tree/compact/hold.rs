@@ -31,8 +31,10 @@ impl<D: Disk> Tree<D> {
 
     /// Returns the picker options for a regular compaction of this tree.
     pub(in crate::tree) fn compaction_options(&self) -> CompactionOptions {
-        let (hold, dead_data) = (self.state.hold.get(), &self.state.dead_data);
-        let (load, log_time_ms) = (dead_data.load.get(), dead_data.expiry_time_ms.get());
+        let hold = self.state.hold.get();
+        let dead_data = &self.state.dead_data;
+        let load = dead_data.load.get();
+        let log_time_ms = dead_data.expiry_time_ms.get();
         CompactionOptions { hold, load, log_time_ms, ..self.engine.compaction_options() }
     }
 

@@ -67,7 +67,9 @@ impl<D: Disk> Tree<D> {
         let mut yielder = YieldBudget::for_job(&self.engine.shares, JobKind::Compaction);
         let cache = CachedFetcher { cache: &self.engine.cache, fetcher: &self.engine.reads_in_flight };
         let block_bytes = self.engine.options.dense_block_bytes.unwrap_or(self.engine.options.block_bytes);
-        let (mut hidden_bytes, mut hidden_entries, mut matches) = (0, 0, vec![0_u64; older.len()]);
+        let mut hidden_bytes = 0;
+        let mut hidden_entries = 0;
+        let mut matches = vec![0_u64; older.len()];
         while iter.next().await? {
             let Some((keyspace, key)) = iter.key() else { break };
             let key = LookupKey::new(keyspace, key);

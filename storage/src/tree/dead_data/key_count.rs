@@ -17,10 +17,12 @@ impl<D: Disk> Tree<D> {
     /// The estimate is too high while heavy load overwrites flushed keys, and it includes expired values until a
     /// compaction drops them. The call makes up to 128 filter lookups per memtable and run, and changes nothing.
     pub fn estimate_keys(&self) -> u64 {
-        let (version, frozen, log_time_ms) =
-            (self.state.version(), self.state.frozen.borrow(), self.state.log_time_ms());
+        let version = self.state.version();
+        let frozen = self.state.frozen.borrow();
+        let log_time_ms = self.state.log_time_ms();
         let added_by = |memtable: &Memtable, older: &[FrozenMemtable]| {
-            let (mut samples, mut added) = (0, 0);
+            let mut samples = 0;
+            let mut added = 0;
             for (keyspace, key) in memtable.sample_keys().take(SAMPLE_KEYS) {
                 let key = LookupKey::new(keyspace, key);
                 let record = memtable.get(key.tree_key(), key.hash);
@@ -29,7 +31,8 @@ impl<D: Disk> Tree<D> {
                     Some(record) => record.as_of(log_time_ms).value.is_some(),
                     None => version.may_contain(key),
                 };
-                (samples, added) = (samples + 1, added + i64::from(is_live) - i64::from(was_live));
+                samples = samples + 1;
+                added = added + i64::from(is_live) - i64::from(was_live);
             }
             added * memtable.entries() as i64 / samples.max(1)
         };

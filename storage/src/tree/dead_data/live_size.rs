@@ -42,7 +42,8 @@ pub struct LiveSize {
 impl<D: Disk> Tree<D> {
     /// Returns whether `keyspace` may have had a put or a delete after the log index `index`.
     pub fn may_have_changed(&self, keyspace: KeyspaceId, index: u64) -> bool {
-        let (active, frozen) = (self.state.active.borrow(), self.state.frozen.borrow());
+        let active = self.state.active.borrow();
+        let frozen = self.state.frozen.borrow();
         let mut memtables = [&*active].into_iter().chain(frozen.iter().map(|frozen| &*frozen.memtable));
         let newest = memtables.find_map(|memtable| memtable.keyspace_bytes(keyspace));
         newest.map_or_else(|| self.flushed_index(), |it| self.index_of(it.version).max(self.flushed_index())) > index
@@ -54,8 +55,10 @@ impl<D: Disk> Tree<D> {
     /// # Errors
     /// Fails if a block or an index cannot be read.
     pub async fn live_size(&self, keyspace: KeyspaceId, now_ms: u64) -> Result<LiveSize, StorageError> {
-        let (mut size, version) = (self.size_in_memtables(keyspace, now_ms), self.state.version());
-        let (mut extents, mut blocks) = (Vec::new(), 0);
+        let mut size = self.size_in_memtables(keyspace, now_ms);
+        let version = self.state.version();
+        let mut extents = Vec::new();
+        let mut blocks = 0;
         for table in version.tables() {
             if let Some((offsets, count)) = extent(table, keyspace, &mut size).await? {
                 extents.push((table, offsets));
@@ -86,7 +89,8 @@ impl<D: Disk> Tree<D> {
     }
 
     fn size_in_memtables(&self, keyspace: KeyspaceId, now_ms: u64) -> LiveSize {
-        let (active, frozen) = (self.state.active.borrow(), self.state.frozen.borrow());
+        let active = self.state.active.borrow();
+        let frozen = self.state.frozen.borrow();
         let mut size = LiveSize { bytes: 0, next_expiry_ms: NEVER_MS, cost_bytes: LOOKUP_BYTES };
         let mut newer: Vec<&Memtable> = Vec::new();
         for memtable in [&*active].into_iter().chain(frozen.iter().map(|frozen| &*frozen.memtable)) {
@@ -94,12 +98,14 @@ impl<D: Disk> Tree<D> {
                 continue;
             };
             // A read snapshot can leave a memtable frozen for minutes, while its keys are overwritten or deleted.
-            let (mut tested, mut hidden) = (0_u64, 0);
+            let mut tested = 0_u64;
+            let mut hidden = 0;
             if !newer.is_empty() {
                 for key in memtable.sample_keys().filter(|key| key.0 == keyspace).take(MEMTABLE_SAMPLES) {
                     let hash = LookupKey::new(keyspace, key.1).hash;
                     let is_hidden = newer.iter().any(|newer| newer.get(key, hash).is_some());
-                    (tested, hidden) = (tested + 1, hidden + u64::from(is_hidden));
+                    tested = tested + 1;
+                    hidden = hidden + u64::from(is_hidden);
                 }
                 size.cost_bytes += MEMTABLE_SAMPLES as u64 * LOOKUP_BYTES;
             }
@@ -123,8 +129,12 @@ impl<D: Disk> Tree<D> {
         size.cost_bytes += u64::from(handle.bytes);
         YieldBudget::for_job(&self.engine.shares, JobKind::Compaction).yield_now().await;
         let Some(view) = block.view() else { return Ok(0.0) };
-        let (filter, stride) = (self.state.key_filter(), view.count().div_ceil(LOOKUPS_PER_BLOCK).max(1) as u64);
-        let (mut residue, mut all, mut tested, mut live) = (None, 0, 0, 0);
+        let filter = self.state.key_filter();
+        let stride = view.count().div_ceil(LOOKUPS_PER_BLOCK).max(1) as u64;
+        let mut residue = None;
+        let mut all = 0;
+        let mut tested = 0;
+        let mut live = 0;
         for entry in (0..view.count()).filter_map(|at| view.entry(at)) {
             let (Some(value), Some((own, key))) = (entry.record.as_of(now_ms).value, view.key(&entry)) else {
                 continue;
@@ -139,7 +149,8 @@ impl<D: Disk> Tree<D> {
             let remainder = LookupKey::new(own, &key).hash % stride;
             if *residue.get_or_insert(remainder) == remainder {
                 let is_newest = self.get(own, &key).await?.is_some_and(|it| it.version == entry.record.version);
-                (tested, live) = (tested + bytes, live + if is_newest { bytes } else { 0 });
+                tested = tested + bytes;
+                live = live + if is_newest { bytes } else { 0 };
                 size.cost_bytes += LOOKUP_BYTES;
             }
         }

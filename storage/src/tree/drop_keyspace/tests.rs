@@ -121,7 +121,8 @@ fn corrupt_tables_do_not_block_dropping_keyspaces() {
     let (_engine, tree) = open(&disk, 1).expect("opened");
     fill(&tree);
     let paths: Vec<(String, bool)> = {
-        let (version, dropped) = (tree.state.version(), BTreeSet::from(DROPPED));
+        let version = tree.state.version();
+        let dropped = BTreeSet::from(DROPPED);
         version
             .live_tables()
             .map(|m| (tree.engine.table_path(m.entry.file.number), is_fully_dropped(m, &dropped.iter().collect())))

@@ -51,7 +51,8 @@ impl<D: Disk> Tree<D> {
     /// Puts the memtables' new records in key order, and yields regularly. The concurrent calls on one engine share a
     /// slice, because they all run before the store reads its sockets again.
     pub async fn order_memtables(&self) {
-        let (mut written, tasks) = (0, self.engine.ordering_tasks.clone());
+        let mut written = 0;
+        let tasks = self.engine.ordering_tasks.clone();
         loop {
             // Each slice also covers the writes since the previous one, so that the task ends under any load.
             let share = ORDER_SLICE_RECORDS / (std::rc::Rc::strong_count(&tasks) - 1);
@@ -72,7 +73,8 @@ impl<D: Disk> Tree<D> {
 
     /// Calls `visit` with all memtables, newest first.
     fn with_memtables<T>(&self, visit: impl FnOnce(&[&Memtable]) -> T) -> T {
-        let (active, frozen) = (self.state.active.borrow(), self.state.frozen.borrow());
+        let active = self.state.active.borrow();
+        let frozen = self.state.frozen.borrow();
         let memtables: Vec<_> = [&*active].into_iter().chain(frozen.iter().map(|frozen| &*frozen.memtable)).collect();
         visit(&memtables)
     }
@@ -105,9 +107,11 @@ impl<D: Disk> Tree<D> {
         is_used: impl Fn(usize) -> bool,
     ) -> Page<D> {
         let first_key = if limits.reverse { end.and_then(|end| end.strip_suffix(&[0])) } else { Some(start) };
-        let (from, to) = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
+        let from = Bound::Included(start);
+        let to = end.map_or(Bound::Unbounded, Bound::Excluded);
         let whole = KeyRange::of(keyspace, from, to);
-        let (version, log_time_ms) = (self.state.version(), self.state.log_time_ms());
+        let version = self.state.version();
+        let log_time_ms = self.state.log_time_ms();
         let (excerpt, excerpt_end) =
             self.with_memtables(|memtables| Excerpt::copy(memtables, &whole, &limits, log_time_ms));
         let range = Arc::new(match excerpt_end.as_ref().map(|end| Bound::Excluded(&end.next_key[..])) {
@@ -143,8 +147,13 @@ impl<D: Disk> Page<D> {
     /// Fails on a disk error, or if a block or table that the page needs is corrupt or missing. The caller must then
     /// discard the rows. [`Tree::corruption`] reports the damage.
     pub async fn read(mut self, mut on_row: impl FnMut(&[u8], Record<'_>)) -> Result<Option<PageEnd>, StorageError> {
-        let (limits, mut meter, mut budget) = (self.limits, SkipMeter::default(), YieldBudget::default());
-        let (mut rows, mut row_bytes, mut examined, mut examined_bytes) = (0, 0, 0, 0);
+        let limits = self.limits;
+        let mut meter = SkipMeter::default();
+        let mut budget = YieldBudget::default();
+        let mut rows = 0;
+        let mut row_bytes = 0;
+        let mut examined = 0;
+        let mut examined_bytes = 0;
         let mut end = self.excerpt_end;
         while match self.merge.try_next() {
             Some(is_valid) => is_valid,
@@ -164,11 +173,13 @@ impl<D: Disk> Page<D> {
             self.merge.meter_skips(&mut meter, value.is_some(), self.counters.flushed_time_ms);
             if value.is_some() {
                 on_row(key.1, Record { value: if limits.keys_only { Some(&[]) } else { value }, ..record });
-                (rows, row_bytes) = (rows + 1, row_bytes + bytes);
+                rows = rows + 1;
+                row_bytes = row_bytes + bytes;
                 self.counters.record(&mut meter);
             }
             let read_bytes = key.1.len() + record.value.map_or(0, <[u8]>::len);
-            (examined, examined_bytes) = (examined + 1, examined_bytes + read_bytes);
+            examined = examined + 1;
+            examined_bytes = examined_bytes + read_bytes;
             if budget.spend(read_bytes) {
                 budget.yield_now().await;
             }

@@ -18,7 +18,10 @@ pub(super) fn marker_name(shard: ShardId, table: TableRef) -> String {
 /// Parses the name of a marker. Returns `None` for any other name.
 pub(super) fn parse_marker(name: &str) -> Option<(ShardId, TableRef)> {
     let mut fields = name.strip_suffix(SUFFIX)?.split('-').map(|field| u128::from_str_radix(field, 16).ok());
-    let (number, shard, id, bytes) = (fields.next()??, fields.next()??, fields.next()??, fields.next()??);
+    let number = fields.next()??;
+    let shard = fields.next()??;
+    let id = fields.next()??;
+    let bytes = fields.next()??;
     let table = TableRef { id: TableId(id.to_be_bytes()), number: number as u64, bytes: bytes as u64 };
     // The comparison rejects extra fields and values that the casts have truncated.
     Some((ShardId(shard as u32), table)).filter(|(shard, table)| marker_name(*shard, *table) == name)

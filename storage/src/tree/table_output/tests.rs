@@ -35,7 +35,8 @@ pub fn output_options(boundaries: &[Key], min_table_bytes: u64) -> OutputOptions
 
 /// Writes `keys` with values of `value_bytes` (tombstones for `None`). Returns the first and last key of each table.
 fn tables(keys: &[Key], value_bytes: Option<usize>, output: &OutputOptions) -> Vec<(String, String)> {
-    let (block_bytes, compression) = (512, crate::sst::block::compression::Compression::None);
+    let block_bytes = 512;
+    let compression = crate::sst::block::compression::Compression::None;
     let options =
         EngineOptions { block_bytes, compression, bottommost_compression: compression, ..EngineOptions::default() };
     let engine = block_on(Engine::open(FaultDisk::new(1), "", options)).expect("opens");

@@ -51,7 +51,8 @@ impl SpanGroup {
     }
 
     fn span(&self, nth: usize) -> Span {
-        let (Span { first, start, end_batch, .. }, delta) = (self.base, &self.deltas[nth]);
+        let Span { first, start, end_batch, .. } = self.base;
+        let delta = &self.deltas[nth];
         Span {
             first: self.deltas[..nth].last().map_or(first, |before| self.index_of(before) + 1),
             last: self.index_of(delta),
@@ -194,8 +195,10 @@ mod tests {
     proptest! {
         #[test]
         fn spans_match_a_flat_list_model(steps in prop::collection::vec(step(), 1..24)) {
-            let (mut spans, mut all) = (Spans::default(), Vec::<Entry>::new());
-            let (mut next, mut at) = (0, BatchPosition { segment: 1, offset: 0, number: 1 });
+            let mut spans = Spans::default();
+            let mut all = Vec::<Entry>::new();
+            let mut next = 0;
+            let mut at = BatchPosition { segment: 1, offset: 0, number: 1 };
             for step in steps {
                 match step {
                     Step::Write(batches, each, long) => for _ in 0..batches {
@@ -203,7 +206,8 @@ mod tests {
                             spans.push(index, at, at.number + long);
                             all.push((index, at, at.number + long));
                         }
-                        (next, at) = (next + each, BatchPosition { offset: at.offset + 4096, number: at.number + 1, ..at });
+                        next = next + each;
+                        at = BatchPosition { offset: at.offset + 4096, number: at.number + 1, ..at };
                     },
                     Step::Skip([segments, bytes, batches, indexes]) => {
                         at = BatchPosition { segment: at.segment + segments, offset: at.offset + bytes, number: at.number + batches };
@@ -233,7 +237,8 @@ mod tests {
 
     #[test]
     fn batch_that_overflows_a_delta_becomes_two_spans() {
-        let (mut spans, at) = (Spans::default(), BatchPosition { segment: 1, offset: 0, number: 1 });
+        let mut spans = Spans::default();
+        let at = BatchPosition { segment: 1, offset: 0, number: 1 };
         (1..=70_000).for_each(|index| spans.push(index, at, 1));
         let ends: Vec<_> = spans.iter_from(0).map(|span| (span.first, span.last)).collect();
         assert_eq!(ends, [(1, 65_536), (65_537, 70_000)]);
@@ -241,7 +246,8 @@ mod tests {
 
     #[test]
     fn span_takes_less_than_nine_bytes() {
-        let (mut spans, count) = (Spans::default(), 100_000);
+        let mut spans = Spans::default();
+        let count = 100_000;
         for number in 0..count {
             spans.push(number, BatchPosition { segment: number / 5000, offset: number % 5000 * 4096, number }, number);
         }

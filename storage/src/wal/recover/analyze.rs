@@ -43,7 +43,8 @@ pub(super) async fn analyze<D: Disk>(
 ) -> Result<Analysis<D::File>, StorageError> {
     let headers = list_segments::read_headers(source, files).await?;
     let chain = list_segments::live_segments(&headers);
-    let (mut scanner, mut scanned) = (Scanner::new(), Vec::new());
+    let mut scanner = Scanner::new();
+    let mut scanned = Vec::new();
     for (at, (sequence, header)) in chain.iter().enumerate() {
         let mut reader = source.open(*sequence).await?;
         let previous_batch = last_recovery_point(&scanner);
@@ -131,7 +132,8 @@ fn check_oldest_exists<F>(dir: &str, scanner: &Scanner, last: Option<&ScannedSeg
     let Some(last) = last.map(|scanned| scanned.handle.sequence).filter(|last| scanner.oldest > *last) else {
         return Ok(());
     };
-    let (expected, got) = (format!("an oldest needed segment of at most {last}"), scanner.oldest.to_string());
+    let expected = format!("an oldest needed segment of at most {last}");
+    let got = scanner.oldest.to_string();
     Err(StorageError::Corruption { path: dir.to_owned(), offset: 0, expected, got })
 }
 

@@ -71,7 +71,8 @@ pub async fn inspect<D: Disk>(
     let segments: Vec<LiveSegment> = live.collect();
     let is_live = |file: &u64| segments.iter().any(|live| live.sequence == *file);
     let unused_segments = files.iter().copied().filter(|file| !is_live(file)).collect();
-    let (last_batch, synced_batch) = (analysis.scanner.last_batch(), analysis.scanner.synced);
+    let last_batch = analysis.scanner.last_batch();
+    let synced_batch = analysis.scanner.synced;
     let recovered = super::build_recovered(&analysis.scanner.metadata, analysis.scanner.entries, analysis.report);
     Ok(Inspection { recovered, segments, unused_segments, last_batch, synced_batch })
 }

@@ -16,7 +16,11 @@ pub(super) struct SegmentHeader {
 
 /// Reads a segment's header. Returns `None` if the header is incomplete, which means that the segment is uninitialized.
 pub(super) async fn read_header<D: Disk>(reader: &mut SegmentReader<D>) -> Result<Option<SegmentHeader>, StorageError> {
-    let (mut offset, mut previous, mut states, mut recovery_point, mut first_batch) = (0, None, 0, None, 0);
+    let mut offset = 0;
+    let mut previous = None;
+    let mut states = 0;
+    let mut recovery_point = None;
+    let mut first_batch = 0;
     while let Some(batch) = reader.read_batch(offset).await? {
         let expected_flags = if offset == 0 { FLAG_FIRST | FLAG_HEADER } else { FLAG_HEADER };
         let continues = previous.is_none_or(|chained| chained == (batch.number - 1, batch.prev_chain));
@@ -26,7 +30,8 @@ pub(super) async fn read_header<D: Disk>(reader: &mut SegmentReader<D>) -> Resul
         if offset == 0 {
             first_batch = batch.number;
         }
-        let (records, count) = (batch.records.clone(), batch.count);
+        let records = batch.records.clone();
+        let count = batch.count;
         let all = decode_parts(records, count).map_err(|e| reader.corruption(offset, "records", e.to_string()))?;
         for part in all {
             match part {

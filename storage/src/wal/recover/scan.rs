@@ -102,10 +102,8 @@ impl Scanner {
             chain: accepted.chain,
         });
         if let Some(point) = until.filter(|point| Some(*point) != reached) {
-            let (expected, got) = (
-                format!("batch {}, which is known to be synced", point.batch),
-                format!("the end of the WAL after {reached:?}"),
-            );
+            let expected = format!("batch {}, which is known to be synced", point.batch);
+            let got = format!("the end of the WAL after {reached:?}");
             return Err(reader.corruption(offset, expected, got));
         }
         Ok((offset > 0).then_some(offset))
@@ -128,8 +126,8 @@ impl Scanner {
         if batch.prev_chain == last.chain {
             return Ok(true);
         }
-        let (expected, got) =
-            (format!("previous chain checksum {:#010x}", last.chain), format!("{:#010x}", batch.prev_chain));
+        let expected = format!("previous chain checksum {:#010x}", last.chain);
+        let got = format!("{:#010x}", batch.prev_chain);
         Err(reader.corruption(offset, expected, got))
     }
 
@@ -222,7 +220,8 @@ fn hard_state_of(record: &DiskRecord) -> Option<(ShardId, HardState)> {
 
 /// Removes from `entries` those that were truncated or compacted from `log`.
 fn trim(log: &ShardLog, entries: &mut Vec<EntryWithBatch>) {
-    let (first, last) = (log.first_index().unwrap_or(u64::MAX), log.last_index());
+    let first = log.first_index().unwrap_or(u64::MAX);
+    let last = log.last_index();
     entries.retain(|(entry, _)| (first..=last).contains(&entry.index));
 }
 
@@ -253,7 +252,8 @@ pub(super) struct WalEnd {
 pub(super) async fn check_tail<D: Disk>(reader: &SegmentReader<D>, end: WalEnd) -> Result<Tail, StorageError> {
     let mut tail = Tail::default();
     let left = reader.size.saturating_sub(end.offset);
-    let (mut at, mut buf) = (end.offset, DiskBuf::zeroed(left.min(TAIL_CHUNK_BYTES) as usize));
+    let mut at = end.offset;
+    let mut buf = DiskBuf::zeroed(left.min(TAIL_CHUNK_BYTES) as usize);
     loop {
         let (got, returned) = reader.read(at, buf).await?;
         buf = returned;

@@ -29,7 +29,8 @@ impl<D: Disk> SegmentDir<'_, D> {
         let path = format!("{}/{}", self.dir, segment::file_name(sequence));
         let file = self.disk.open(&path, OpenMode::Read).await?;
         let size = self.disk.size(&file).await?;
-        let (disk, seed) = (self.disk.clone(), self.seed);
+        let disk = self.disk.clone();
+        let seed = self.seed;
         Ok(SegmentReader { disk, file, path, sequence, size, bytes: Vec::new(), base: 0, seed })
     }
 }
@@ -88,7 +89,9 @@ impl<D: Disk> SegmentReader<D> {
                 Decoded::Batch(batch) => Ok(Some(batch)),
                 Decoded::Absent | Decoded::NeedMore => Ok(None),
                 Decoded::UnsupportedVersion(got) => {
-                    let (path, got, known) = (self.path.clone(), u32::from(got), u32::from(VERSION));
+                    let path = self.path.clone();
+                    let got = u32::from(got);
+                    let known = u32::from(VERSION);
                     Err(if got < known {
                         StorageError::ObsoleteVersion { path, got, known }
                     } else {

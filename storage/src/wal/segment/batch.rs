@@ -119,7 +119,8 @@ impl BatchBuilder {
         let last = if n == remaining { LAST_FRAGMENT } else { 0 };
         let header = RecordHeader { kind: KIND_ENTRY, flags: first | last, zero: U16::ZERO, bytes: U32::new(n as u32) };
         self.payload.extend_from_slice(header.as_bytes());
-        let (from, to) = (written, written + n);
+        let from = written;
+        let to = written + n;
         if from < ENTRY_HEADER_BYTES {
             self.payload.extend_from_slice(&entry.header()[from..to.min(ENTRY_HEADER_BYTES)]);
         }
@@ -202,7 +203,8 @@ impl BatchStream {
                 let room = &mut all[filled / PAYLOAD_BYTES][filled % PAYLOAD_BYTES..PAYLOAD_BYTES];
                 let (head, rest) = part.split_at(room.len().min(part.len()));
                 room[..head.len()].copy_from_slice(head);
-                (filled, part) = (filled + head.len(), rest);
+                filled = filled + head.len();
+                part = rest;
             }
         });
         for (at, sector) in all.iter_mut().enumerate() {

@@ -209,7 +209,8 @@ fn wal_of_another_store_or_version_is_rejected() {
         assert!(disk.poke(&file, 0, &sector));
         open(&disk).map(|_| ()).unwrap_err()
     };
-    let (older, newer) = (open_as(2), open_as(4));
+    let older = open_as(2);
+    let newer = open_as(4);
     assert!(matches!(older, StorageError::ObsoleteVersion { got: 2, known: 3, .. }), "{older}");
     assert!(matches!(newer, StorageError::UnsupportedVersion { got: 4, known: 3, .. }), "{newer}");
 }

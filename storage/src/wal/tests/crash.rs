@@ -63,7 +63,8 @@ type Pending = (usize, Pin<Box<dyn Future<Output = Result<(), StorageError>>>>);
 /// Polls all pending appends and checks that they complete in order. Returns `false` if an append failed.
 fn poll_pending(pending: &mut Vec<Pending>, history: &mut History) -> Result<bool, String> {
     let mut context = Context::from_waker(Waker::noop());
-    let (mut alive, mut ready) = (true, 0);
+    let mut alive = true;
+    let mut ready = 0;
     pending.retain_mut(|(upto, future)| match future.as_mut().poll(&mut context) {
         Poll::Pending => true,
         Poll::Ready(result) => {

@@ -18,7 +18,8 @@ fn file_contents(disk: &FaultDisk) -> Vec<(String, Option<Vec<u8>>)> {
 
 /// Inspects the WAL and asserts that no file changed.
 fn run_inspect(disk: &FaultDisk) -> (Result<Inspection, StorageError>, VisitedEntries) {
-    let (before, mut entries) = (file_contents(disk), VisitedEntries::new());
+    let before = file_contents(disk);
+    let mut entries = VisitedEntries::new();
     let inspection = block_on(inspect(disk, WAL_DIR, [7; 16], |located| {
         if let DiskRecord::Entry(entry) = located.record {
             entries.push((entry.shard.0, entry.index, located.start.number, located.end_batch));
@@ -70,7 +71,8 @@ fn inspection_reports_corruption_and_the_records_before_it() {
     let (_, intact) = run_inspect(&disk);
     assert!(disk.flip_bit(&file, 30_000, 3));
     let (inspection, visited) = run_inspect(&disk);
-    let (inspection, opened) = (inspection.map(|_| ()).unwrap_err(), open(&disk.fork(1)).map(|_| ()).unwrap_err());
+    let inspection = inspection.map(|_| ()).unwrap_err();
+    let opened = open(&disk.fork(1)).map(|_| ()).unwrap_err();
     assert_eq!(inspection.to_string(), opened.to_string());
     assert!(matches!(inspection, StorageError::Corruption { .. }), "{inspection}");
     assert!(!visited.is_empty() && visited.len() < intact.len() && intact.starts_with(&visited));

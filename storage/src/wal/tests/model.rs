@@ -76,7 +76,8 @@ impl WalModel {
             return Some(format!("shards {actual:?}"));
         }
         recovered.shards.iter().find_map(|actual| {
-            let (id, expected) = (actual.state.shard, self.shards.get(&actual.state.shard)?);
+            let id = actual.state.shard;
+            let expected = self.shards.get(&actual.state.shard)?;
             let compacted = actual.state.compacted_index;
             if actual.state.hard != expected.hard {
                 return Some(format!("{id}: {:?} instead of {:?}", actual.state.hard, expected.hard));
@@ -143,13 +144,16 @@ impl History {
         }
         let mismatches: Option<Vec<String>> = mismatches.into_iter().collect();
         if let Some(mismatches) = mismatches {
-            let (have, tail) = (self.acknowledged, &self.records[self.acknowledged..]);
+            let have = self.acknowledged;
+            let tail = &self.records[self.acknowledged..];
             return Err(format!(
                 "no prefix of {have} or more records matches: {mismatches:#?}, unacknowledged: {tail:#?}"
             ));
         }
         // Recovery has made the recovered state durable.
-        (self.latest, self.base, self.acknowledged) = (model.clone(), model, 0);
+        self.latest = model.clone();
+        self.base = model;
+        self.acknowledged = 0;
         self.records.clear();
         Ok(())
     }

@@ -112,11 +112,13 @@ fn one_failure_fails_all_appends_in_flight() {
     let wal = with_shards(&disk, 1);
     disk.set_yields(6);
     disk.inject(Injection { path: "log".into(), skip: 1, fault: Fault::FailedSync });
-    let (ok, failed) = (RefCell::new(0), RefCell::new(0));
+    let ok = RefCell::new(0);
+    let failed = RefCell::new(0);
     let mut tasks = Tasks::new();
     for index in 1..=20 {
         let append = wal.append(vec![entry_record(1, index, 1, 4000)]);
-        let (ok, failed) = (&ok, &failed);
+        let ok = &ok;
+        let failed = &failed;
         tasks.spawn(async move {
             match append.await {
                 Ok(()) => *ok.borrow_mut() += 1,
@@ -126,7 +128,8 @@ fn one_failure_fails_all_appends_in_flight() {
     }
     tasks.run();
     drop(tasks);
-    let (ok, failed) = (ok.into_inner(), failed.into_inner());
+    let ok = ok.into_inner();
+    let failed = failed.into_inner();
     assert_eq!(ok + failed, 20);
     assert!(ok <= 8 && failed >= 12, "{ok} acknowledged, {failed} failed");
 }

@@ -20,7 +20,8 @@ fn with_old_replica(disk: &FaultDisk) -> Wal<FaultDisk> {
 /// Returns the records that replace the replica by one with a lower term and 2 entries.
 fn replacement() -> Vec<Record> {
     let state = ShardState { replica: ReplicaId(77), ..shard_state(1) };
-    let (first, second) = (entry_record(1, 1, 2, 50), entry_record(1, 2, 2, 50));
+    let first = entry_record(1, 1, 2, 50);
+    let second = entry_record(1, 2, 2, 50);
     vec![Record::ShardRemoved(SHARD), Record::ShardState(state), vote_record(1, 2), first, second]
 }
 
@@ -76,7 +77,8 @@ fn a_read_in_flight_returns_only_entries_of_the_old_replica() {
     let disk = FaultDisk::new(1);
     let wal = with_old_replica(&disk);
     disk.set_yields(3);
-    let (read, mut tasks) = (wal.read_entries(SHARD, 1, 1 << 20), Tasks::new());
+    let read = wal.read_entries(SHARD, 1, 1 << 20);
+    let mut tasks = Tasks::new();
     tasks.spawn(async {
         let entries = read.await.unwrap();
         assert!(entries.iter().zip(1..).all(|(read, index)| *read == entry(1, index, 9, 100)));

@@ -101,7 +101,8 @@ fn next_segment_is_preallocated_in_steps() {
         index += 1;
     }
     let zeros = || segments(&disk).iter().filter_map(|path| Some(disk.peek(path)?.len() as u64)).sum::<u64>();
-    let (mut grown, mut steps) = (zeros(), 0);
+    let mut grown = zeros();
+    let mut steps = 0;
     while wal.stats().prepared < 2 {
         assert!(wal.needs_maintenance() || zeros() == grown);
         fill(&wal, index, 1);
@@ -121,7 +122,8 @@ fn wrapped_wal_hardly_zero_fills_although_flushes_retire_several_segments() {
     let (wal, _) = block_on(Wal::open(FaultDisk::new(1), "store-0000/log", options)).unwrap();
     block_on(wal.append(vec![Record::ShardState(crate::wal::testing::shard_state(1))])).unwrap();
     // Each round fills 6.5 segments, so its flush retires 2 or 3.
-    let (entries, mut wrapped) = (65, wal.stats());
+    let entries = 65;
+    let mut wrapped = wal.stats();
     for round in 0..12 {
         fill(&wal, round * entries + 1, entries);
         wal.set_flushed_index(ShardId(1), (round + 1) * entries);
@@ -164,7 +166,8 @@ fn reader_prevents_recycling_of_its_segment() {
 
 /// Spawns an append and returns whether it completed at once. Otherwise it stays pending in `tasks`.
 fn try_append(wal: &Wal<FaultDisk>, tasks: &mut Tasks<'_>, record: Record) -> bool {
-    let (wal, done) = (wal.clone(), Rc::new(Cell::new(false)));
+    let wal = wal.clone();
+    let done = Rc::new(Cell::new(false));
     let done_flag = done.clone();
     tasks.spawn(async move {
         wal.append(vec![record]).await.unwrap();
@@ -246,7 +249,8 @@ fn append_on_a_full_disk_waits_for_space() {
         let wal = with_shards(&disk, 1);
         fill(&wal, 1, 40);
         disk.set_capacity(Some(disk.used()));
-        let (mut tasks, mut last) = (Tasks::new(), 40);
+        let mut tasks = Tasks::new();
+        let mut last = 40;
         loop {
             block_on(wal.maintain()).unwrap();
             last += 1;
@@ -450,7 +454,8 @@ fn idle_wal_comes_to_rest_and_keeps_no_larger_segment_after_the_flush() {
 
 #[test]
 fn wal_goes_on_with_usual_segments_if_a_larger_one_does_not_fit() {
-    let (disk, stuck) = (FaultDisk::new(1), [(2, 200_000)]);
+    let disk = FaultDisk::new(1);
+    let stuck = [(2, 200_000)];
     let wal = with_stuck_shards(&disk, &stuck);
     fill(&wal, 1, 100);
     // The larger segment has 5 times the usual size.
@@ -512,7 +517,8 @@ fn segment_is_closed_before_it_is_removed() {
     fill(&wal, 1, 100);
     wal.set_flushed_index(ShardId(1), 100);
     let handles: Vec<_> = wal.shared.state.borrow().segments.values().map(|s| Rc::downgrade(&s.handle)).collect();
-    let (observed, removing) = (disk.clone(), Cell::new(false));
+    let observed = disk.clone();
+    let removing = Cell::new(false);
     disk.set_latency_model(Rc::new(move |kind| {
         if removing.replace(kind == OpKind::Remove) {
             for open in handles.iter().filter_map(Weak::upgrade) {

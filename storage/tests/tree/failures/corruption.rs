@@ -67,7 +67,8 @@ fn read_all(disk: &FaultDisk, intact: &Replica) -> Option<StorageError> {
 
 /// Flips a bit in every `step`-th byte of `from..to`, each on a fresh fork. Returns the detected and the total flips.
 fn flip_all(intact: &Replica, path: &str, from: u64, to: u64, step: usize) -> (usize, usize) {
-    let (mut detected, mut flips) = (0, 0);
+    let mut detected = 0;
+    let mut flips = 0;
     for offset in (from..to).step_by(step) {
         let disk = intact.disk.fork(offset);
         assert!(disk.flip_bit(path, offset, (offset % 8) as u8));
@@ -100,7 +101,8 @@ fn bit_flips_in_an_unpinned_table_are_detected_or_harmless() {
     assert!(read_all(&intact.disk.fork(0), &intact).is_none(), "the store must start out intact");
     let path = table_files(&intact.disk).swap_remove(0);
     let footer = read_footer(&intact.disk, &path);
-    let (index, filter) = (footer.index.range, footer.filter.range);
+    let index = footer.index.range;
+    let filter = footer.filter.range;
     let (detected, _) = flip_all(&intact, &path, index.start, index.end, 1);
     assert_eq!(detected, 0, "flips in the index");
     let (detected, _) = flip_all(&intact, &path, filter.start, filter.end, 3);
@@ -268,7 +270,8 @@ fn version_1_table_is_refused_and_kept() {
 #[test]
 fn silent_disk_faults_are_detected_or_harmless() {
     let faults = [Fault::LostWrite, Fault::LostSync, Fault::MisdirectedWrite, Fault::BitFlip, Fault::MisdirectedRead];
-    let (mut corrupt, mut rolled_back) = (0, 0);
+    let mut corrupt = 0;
+    let mut rolled_back = 0;
     for fault in faults {
         for path in ["MANIFEST", "CURRENT", ".sst"] {
             for skip in 0..12 {

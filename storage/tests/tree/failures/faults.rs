@@ -60,7 +60,8 @@ fn corrupt_block_reports_its_offset_and_fails_only_its_keys() {
     let path = table_files(&replica.disk).remove(0);
     replica.disk.flip_bit(&path, 520, 3);
     replica.reopen(replica.disk.live_handle()).unwrap();
-    let (mut corrupt, mut intact) = (0, 0);
+    let mut corrupt = 0;
+    let mut intact = 0;
     for key in 0..50u8 {
         match block_on(replica.tree.get(KeyspaceId(1), &[key, 0])) {
             Err(StorageError::Corruption { path: file, offset, expected, got }) => {
@@ -135,10 +136,8 @@ fn cancelled_flush_or_compaction_loses_nothing() {
         let mut replica = base.fork(polls);
         replica.disk.set_yields(1);
         replica.write(1, b"k", Some(b"v"));
-        let (flush, compaction) = (
-            replica.tree.flush(flush_point(replica.index()), session_records(replica.index())),
-            replica.tree.compact_fully(),
-        );
+        let flush = replica.tree.flush(flush_point(replica.index()), session_records(replica.index()));
+        let compaction = replica.tree.compact_fully();
         let mut jobs: Vec<std::pin::Pin<Box<dyn Future<Output = _>>>> = vec![Box::pin(flush), Box::pin(compaction)];
         for _ in 0..polls {
             jobs.retain_mut(|job| job.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
@@ -199,7 +198,8 @@ fn compaction_flush_gets_and_iterators_run_concurrently() {
         replica.write(1, &[7, 0], None);
         let index = replica.index();
         let expected = replica.expected(200);
-        let (tree, log) = (replica.tree.clone(), replica.log.clone());
+        let tree = replica.tree.clone();
+        let log = replica.log.clone();
         let mut iter = tree.iter();
         let reads = Cell::new(0);
         let mut tasks = Tasks::new();
@@ -213,7 +213,8 @@ fn compaction_flush_gets_and_iterators_run_concurrently() {
                 reads.set(reads.get() + 1);
             }
         });
-        let (iterated, expected) = (Cell::new(0), &expected);
+        let iterated = Cell::new(0);
+        let expected = &expected;
         let iterated_ref = &iterated;
         tasks.spawn(async move {
             let mut left = expected.iter();
@@ -242,7 +243,8 @@ fn flushes_take_effect_in_call_order() {
     let first = replica.tree.flush(flush_point(51), session_records(51));
     replica.write(1, b"k", Some(b"2"));
     let second = replica.tree.flush(flush_point(52), session_records(52));
-    let (mut first, mut second) = (pin!(first), pin!(second));
+    let mut first = pin!(first);
+    let mut second = pin!(second);
     let mut context = Context::from_waker(Waker::noop());
     for _ in 0..50 {
         assert!(second.as_mut().poll(&mut context).is_pending(), "the second flush must wait for the first");

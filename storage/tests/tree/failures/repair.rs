@@ -23,8 +23,8 @@ fn write_round(replica: &mut Replica, round: u8) {
 
 /// Returns 2 replicas with the same log but different tables. They last flushed after 4 and 3 rounds, respectively.
 fn two_replicas() -> (Replica, Replica) {
-    let (mut intact, mut other) =
-        (Replica::new(FaultDisk::new(1)), Replica::with_options(FaultDisk::new(2), options(5000)));
+    let mut intact = Replica::new(FaultDisk::new(1));
+    let mut other = Replica::with_options(FaultDisk::new(2), options(5000));
     for round in 0..5 {
         write_round(&mut intact, round);
         write_round(&mut other, round);
@@ -161,7 +161,8 @@ fn repair_installs_peer_tables_and_replays_the_log() {
 fn repair_is_atomic_under_a_crash_at_every_write() {
     let (intact, other) = two_replicas();
     let victim = table_files(&other.disk).remove(1);
-    let (mut before, mut after) = (0, 0);
+    let mut before = 0;
+    let mut after = 0;
     for writes in 0.. {
         let mut replica = other.fork(writes);
         replica.disk.flip_bit(&victim, footer_offset(&replica.disk, &victim), 1);
@@ -257,9 +258,11 @@ fn scrub(replica: &Replica) -> bool {
 #[test]
 fn scrub_terminates_under_continuous_flushes() {
     let (mut replica, _) = two_replicas();
-    let (mut position, mut steps) = (ScrubCursor::default(), 0);
+    let mut position = ScrubCursor::default();
+    let mut steps = 0;
     while let (Some(next), _) = block_on(replica.tree.scrub(position, 2_000)) {
-        (position, steps) = (next, steps + 1);
+        position = next;
+        steps = steps + 1;
         assert!(steps < 1_000, "the scrub does not terminate");
         replica.write(1, &[steps as u8], Some(&[7; 100]));
         replica.flush().expect("flush failed");
@@ -273,7 +276,8 @@ fn scrub_detects_corruption_at_every_offset() {
     assert!(scrub(&intact) && intact.tree.corruption().is_none(), "the store must start out intact");
     let path = table_files(&intact.disk)[1].clone();
     let footer = read_footer(&intact.disk, &path);
-    let (bytes, index) = (footer.file_bytes, footer.index.range);
+    let bytes = footer.file_bytes;
+    let index = footer.index.range;
     let without_filter = intact.engine.stats().tables_without_filter;
     for offset in (0..bytes).step_by(61) {
         let replica = intact.fork(offset);

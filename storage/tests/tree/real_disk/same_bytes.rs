@@ -40,7 +40,8 @@ async fn write_history<D: Disk>(disk: &D) {
         let engine = Engine::open(disk.clone(), DIR, engine_options(boot)).await.expect("open failed");
         for round in boot * ROUNDS / 2..(boot + 1) * ROUNDS / 2 {
             for shard in 0..SHARDS {
-                let (tree, first) = (engine.tree(ShardId(shard)), round * WRITES + 1);
+                let tree = engine.tree(ShardId(shard));
+                let first = round * WRITES + 1;
                 for n in first..first + WRITES {
                     match write(shard, n) {
                         (keyspace, key, Some(value)) => tree.put(n, keyspace, &key, value),
@@ -121,7 +122,8 @@ fn files_are_identical_for_any_io_order() {
 
 #[test]
 fn files_are_identical_on_the_posix_and_uring_disks() {
-    let (expected, dir) = (expected(), tempfile::tempdir().expect("cannot create a temporary directory"));
+    let expected = expected();
+    let dir = tempfile::tempdir().expect("cannot create a temporary directory");
     let disk = PosixDisk::open(dir.path()).expect("open failed");
     assert_same(&expected, &block_on(produce_files(disk)), "POSIX disk");
     let Some(uring) = or_skip("io_uring", Uring::new(UringOptions { submissions: 16, completions: 64 })) else {

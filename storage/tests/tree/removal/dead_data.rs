@@ -13,7 +13,8 @@ use ringkv_wire::ids::KeyspaceId;
 const LATER_MS: u64 = 1 << 40;
 
 fn new_replica() -> Replica {
-    let (compression, bottommost_compression) = (Compression::None, Compression::None);
+    let compression = Compression::None;
+    let bottommost_compression = Compression::None;
     let options =
         EngineOptions { table_bytes: 1 << 20, compression, bottommost_compression, ..EngineOptions::default() };
     Replica::with_options(FaultDisk::new(1), options)
@@ -81,7 +82,8 @@ fn few_small_writes_that_hide_large_values_free_them() {
 #[test]
 fn single_deletes_never_rewrite_a_large_tree() {
     let mut replica = compacted(|_| (400, NEVER_MS));
-    let (bytes, files) = (replica.tree.table_bytes(), table_files(&replica.disk));
+    let bytes = replica.tree.table_bytes();
+    let files = table_files(&replica.disk);
     for round in 0..30 {
         [round, 19_999 - round].iter().for_each(|number| replica.write(1, &key(*number), None));
         assert!(restart_and_idle(&mut replica) < bytes / 100);

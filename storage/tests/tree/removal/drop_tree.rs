@@ -25,7 +25,8 @@ fn loaded(seed: u64) -> Replica {
 
 fn assert_only_other_tree(engine: &Engine<FaultDisk>, disk: &FaultDisk) {
     assert_eq!(engine.shards(), [OTHER]);
-    let (stats, other) = (engine.stats(), engine.tree(OTHER));
+    let stats = engine.stats();
+    let other = engine.tree(OTHER);
     assert_eq!((stats.memtable_bytes, stats.table_bytes), (0, other.table_bytes()));
     assert_eq!((scan_all(&other).expect("read failed").len(), table_files(disk).len()), (1, 1));
 }

@@ -92,7 +92,8 @@ fn mostly_expired_last_level_table_is_compacted() {
 #[test]
 fn in_place_overwrite_takes_the_new_expiry() {
     let replica = Replica::new(FaultDisk::new(9));
-    let (keyspace, tree) = (KeyspaceId(1), &replica.tree);
+    let keyspace = KeyspaceId(1);
+    let tree = &replica.tree;
     let value = |text: &'static str| Bytes::from_static(text.as_bytes());
     tree.put(1, keyspace, b"k", value("a long value, with room"));
     tree.put_with_expiry(2, keyspace, b"k", value("short"), 100);

@@ -72,7 +72,9 @@ impl View for EventualView<'_> {
 impl EventualView<'_> {
     /// Returns the page at `start` of all owners, or after the grace period of at least one.
     async fn read_owners(&self, keyspace: KeyspaceId, start: &Bytes) -> anyhow::Result<(Vec<ObjectPage>, Option<Gap>)> {
-        let (shard, started, mut may_skip) = (self.shard, Instant::now(), true);
+        let shard = self.shard;
+        let started = Instant::now();
+        let mut may_skip = true;
         loop {
             let map = self.client.map().await?;
             let info = map.shard(shard).context("the keyspace was dropped")?;
@@ -136,7 +138,8 @@ impl EventualView<'_> {
 ///
 /// The two replicas of a move count as one, because the newcomer serves only once it has all writes of the leaver.
 fn count_owners(replies: &Replies) -> (u8, u8) {
-    let (mut staying, mut moving) = ((0, 0), (false, false));
+    let mut staying = (0, 0);
+    let mut moving = (false, false);
     for (owner, reply) in replies {
         match (owner.role, reply) {
             (ReplicaRole::Staying, _) => staying = (staying.0 + u8::from(reply.is_ok()), staying.1 + 1),
@@ -175,7 +178,9 @@ mod tests {
             };
             count_owners(&replies.iter().map(reply).collect())
         };
-        let (ok, copying, stopped) = (Status::Ok, Status::Starting, Status::Moved);
+        let ok = Status::Ok;
+        let copying = Status::Starting;
+        let stopped = Status::Moved;
         assert_eq!(count(&[(Staying, ok), (Staying, Status::Unreadable)]), (1, 2));
         assert_eq!(count(&[(Staying, ok), (Joining, copying)]), (1, 1));
         assert_eq!(count(&[(Staying, ok), (Leaving, ok), (Joining, copying)]), (2, 2));

@@ -34,7 +34,8 @@ pub async fn take_snapshot(
     if pools.is_empty() {
         return Ok((None, None));
     }
-    let (mut left_out, mut cause) = (None, String::new());
+    let mut left_out = None;
+    let mut cause = String::new();
     for holds_max in HOLDS {
         let spec = PinSpec::pools(PinLevel::Snapshot, pools.iter().copied().collect());
         let error =

@@ -63,7 +63,9 @@ impl ClusterSource {
             Some((client, handle)) => Some(client.open_snapshot(handle.parse()?).await?),
             None => None,
         };
-        let (map, clock, started) = (cluster.admin.map.clone(), cluster.clock, Instant::now());
+        let map = cluster.admin.map.clone();
+        let clock = cluster.clock;
+        let started = Instant::now();
         let outage = Outage { wait: cluster.wait, noticed: Mutex::new(None) };
         Ok(ClusterSource { client, map, clock, snapshot, started, outage, absences: Absences::default() })
     }
@@ -82,7 +84,8 @@ impl ClusterSource {
 impl Source for ClusterSource {
     fn open<'a>(&'a self, unit: &'a Unit, level: Level) -> Reply<'a, Box<dyn View + 'a>> {
         Box::pin(async move {
-            let (shard, outage) = (unit.shard, &self.outage);
+            let shard = unit.shard;
+            let outage = &self.outage;
             let client = self.client.as_ref().ok_or(Unavailable("all keyspaces were dropped".into()))?;
             let pins = match level {
                 Level::Eventual => {
@@ -92,7 +95,8 @@ impl Source for ClusterSource {
                 }
                 Level::Snapshot => self.snapshot.clone().ok_or(Unavailable("the plan has no snapshot".into()))?,
                 Level::Shard => {
-                    let (limit, started) = (outage.time_limit(), Instant::now());
+                    let limit = outage.time_limit();
+                    let started = Instant::now();
                     let pinned = client.pin(PinSpec::unit(PinLevel::Shard, shard)).timeout(limit).await;
                     if pinned.is_err() && started.elapsed() >= limit / 2 {
                         outage.notice();

@@ -90,7 +90,8 @@ impl UnitWriter {
     /// Writes the layers of the `planned` unit, and then its file `name`. All slices come from one view, so the unit
     /// starts again from its first key if that is lost.
     pub async fn write(&self, planned: &Unit, name: &str) -> anyhow::Result<()> {
-        let (mut unit, mut lost_pins) = (planned.clone(), 0);
+        let mut unit = planned.clone();
+        let mut lost_pins = 0;
         loop {
             let (error, was_open) = match self.source.open(planned, unit.level).await {
                 Err(error) => (error, false),
@@ -157,10 +158,13 @@ impl UnitWriter {
     async fn write_differences(&self, view: &dyn View, keyspace: &Settings, kept: &[Layer]) -> anyhow::Result<Slice> {
         // Each attempt has its own name, so that a late upload of an abandoned one overwrites nothing.
         let name = format!("{}_{}_{:016x}", self.id, keyspace.id, rand::random::<u64>());
-        let (mut writer, mut base) =
-            (LayerWriter::new(&self.repository, name), Merge::open(&self.repository, kept).await?);
-        let (mut old, mut last_key, mut summary) = (base.next().await?, None, Summary::new());
-        let (mut pages, mut widest_gap) = (view.pages(keyspace), None);
+        let mut writer = LayerWriter::new(&self.repository, name);
+        let mut base = Merge::open(&self.repository, kept).await?;
+        let mut old = base.next().await?;
+        let mut last_key = None;
+        let mut summary = Summary::new();
+        let mut pages = view.pages(keyspace);
+        let mut widest_gap = None;
         while let Some((page, gap)) = pages.try_next().await? {
             widest_gap = gap.into_iter().chain(widest_gap).min_by_key(|gap| gap.reached);
             let bytes = page.iter().map(Record::bytes).sum::<usize>() as u64;

@@ -58,8 +58,10 @@ impl Record {
 
     /// Takes a record from the start of `input`. Returns `None` if it is malformed.
     pub fn decode(input: &mut Bytes) -> Option<Record> {
-        let (key_bytes, value_bytes) = (input.try_get_u16_le().ok()?, input.try_get_u32_le().ok()?);
-        let (version, expiry_ms) = (input.try_get_u64_le().ok()?, input.try_get_u64_le().ok()?);
+        let key_bytes = input.try_get_u16_le().ok()?;
+        let value_bytes = input.try_get_u32_le().ok()?;
+        let version = input.try_get_u64_le().ok()?;
+        let expiry_ms = input.try_get_u64_le().ok()?;
         let key = take(input, key_bytes.into()).filter(|key| !key.is_empty())?;
         let value = if value_bytes == DELETED { None } else { Some(take(input, value_bytes)?) };
         Some(Record { key, value, version, expiry_ms })

@@ -99,7 +99,8 @@ fn is_printable(text: &str) -> bool {
 
 /// Reverses [`write_escaped`]. An unknown escape is an error.
 pub fn unescape(mut text: &[u8]) -> anyhow::Result<Bytes> {
-    let (mut bytes, digit) = (Vec::new(), |byte: &u8| char::from(*byte).to_digit(16));
+    let mut bytes = Vec::new();
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
     loop {
         let (byte, rest) = match text {
             [] => return Ok(bytes.into()),

@@ -48,7 +48,8 @@ impl FromStr for BackupId {
         let parse = || {
             let (time, random) = text.split_once('-')?;
             let part = |from, to| time.get(from..to);
-            let (date, minute) = ([part(0, 4)?, part(4, 6)?, part(6, 11)?].join("-"), part(11, 13)?);
+            let date = [part(0, 4)?, part(4, 6)?, part(6, 11)?].join("-");
+            let minute = part(11, 13)?;
             let time = humantime::parse_rfc3339(&format!("{date}:{minute}:{}", part(13, 20)?)).ok()?;
             let started_ms = time.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64;
             Some(BackupId { started_ms, random: u32::from_str_radix(random, 16).ok()? })

@@ -46,7 +46,8 @@ impl Repository {
     /// Returns the ID of a backup that begins at `now_ms`. It sorts last even if an earlier clock was ahead. Only
     /// intact files count, because creating a file of any name needs no key.
     pub(crate) async fn next_id(&self, now_ms: u64) -> anyhow::Result<BackupId> {
-        let (Catalog { complete, pending }, mut started_ms) = (self.catalog().await?, now_ms);
+        let Catalog { complete, pending } = self.catalog().await?;
+        let mut started_ms = now_ms;
         for id in complete.union(&pending).filter(|id| id.started_ms >= now_ms) {
             for name in [id.pending_file(), id.manifest_file()] {
                 if unless_damaged(self.get(&name).await)?.is_some() {

@@ -32,7 +32,8 @@ pub struct Key {
 impl Key {
     /// Reads a file with 32 random bytes in base64. No error shows the content.
     pub fn from_file(path: &Path) -> anyhow::Result<Key> {
-        let (mut text, name) = (Vec::new(), path.display());
+        let mut text = Vec::new();
+        let name = path.display();
         let read = File::open(path).and_then(|file| file.take(1024).read_to_end(&mut text));
         read.with_context(|| format!("cannot read the key file {name}"))?;
         let key = STANDARD.decode(text.trim_ascii()).ok().and_then(|bytes| Key::new(bytes.try_into().ok()?));
@@ -40,7 +41,8 @@ impl Key {
     }
 
     pub(crate) fn new(bytes: [u8; 32]) -> Option<Key> {
-        let (secret, mut id) = (Salt::new(HKDF_SHA256, b"ringkv backup").extract(&bytes), [0; 32]);
+        let secret = Salt::new(HKDF_SHA256, b"ringkv backup").extract(&bytes);
+        let mut id = [0; 32];
         secret.expand(&[b"key id"], HKDF_SHA256).and_then(|output| output.fill(&mut id)).ok()?;
         Some(Key { secret, id })
     }

@@ -60,7 +60,8 @@ pub fn create_like(settings: &Settings, old_default: u8, map: &ClusterMap) -> Co
         write_quorum: lower(old.write_quorum),
         ..old
     });
-    let (name, old) = (settings.name.clone(), settings.replicas);
+    let name = settings.name.clone();
+    let old = settings.replicas;
     if copies < old {
         errln!("kvctl: keyspace {name} had {old} replicas, and gets {copies}; `kvctl keyspace alter` changes that");
     }

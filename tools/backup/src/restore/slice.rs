@@ -64,7 +64,8 @@ impl SliceLoader {
             }
         };
         let mut records = Merge::open(&self.repository, &slice.layers).await?;
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while let Some(record) = records.next().await? {
             if record.key <= written {
                 self.bar.inc(1);
@@ -78,7 +79,9 @@ impl SliceLoader {
                 self.write_batch(batch, may_repeat).await?;
                 version =
                     Some(save([b"+", &record.key[..]].concat(), version).await.context(CHECKPOINT_FAILED)?.version);
-                (batch, bytes, may_repeat) = (Vec::new(), 0, false);
+                batch = Vec::new();
+                bytes = 0;
+                may_repeat = false;
             }
         }
         self.write_batch(batch, may_repeat).await?;
@@ -88,7 +91,8 @@ impl SliceLoader {
 
     /// Writes all values of `batch` concurrently.
     async fn write_batch(&self, batch: Vec<Record>, may_repeat: bool) -> anyhow::Result<()> {
-        let (keys, mut writes) = (batch.len(), Vec::with_capacity(batch.len()));
+        let keys = batch.len();
+        let mut writes = Vec::with_capacity(batch.len());
         for Record { key, value, expiry_ms, .. } in batch {
             let value = value.unwrap_or_default();
             if let Writer::Strong(_) = self.writer {
@@ -110,7 +114,8 @@ impl SliceLoader {
                 && (error.outcome() == Outcome::NotApplied
                     || !matches!(self.writer, Writer::Counter(_) | Writer::Siblings(_)))
         };
-        let (lock, mut attempts) = (Some(&*self.lock), 0);
+        let lock = Some(&*self.lock);
+        let mut attempts = 0;
         let written = loop {
             let written = match (expiry_ms != 0).then(left) {
                 Some(Duration::ZERO) => {

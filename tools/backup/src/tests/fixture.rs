@@ -25,7 +25,8 @@ fn states() -> [Data; 2] {
         expiry_ms,
     };
     let mut first = Data::with_keys(0);
-    (first.keyspaces[0].0.routing, first.keyspaces[0].0.watch_ms) = (Routing::Prefix(b'/'), Some(60_000));
+    first.keyspaces[0].0.routing = Routing::Prefix(b'/');
+    first.keyspaces[0].0.watch_ms = Some(60_000);
     // The expiries are in 2026 and in 2100.
     for (key, value, expiry_ms) in [
         ("changed", "old", 0),
@@ -65,7 +66,8 @@ fn states() -> [Data; 2] {
 async fn manifest(repository: &Repository, number: u64) -> Value {
     fn clear(value: &mut Value) {
         if value.get("segments").is_some() {
-            (value["name"], value["bytes"]) = (Value::Null, Value::Null);
+            value["name"] = Value::Null;
+            value["bytes"] = Value::Null;
         }
         value.as_array_mut().into_iter().flatten().for_each(clear);
         value.as_object_mut().into_iter().flat_map(|fields| fields.values_mut()).for_each(clear);
@@ -78,7 +80,8 @@ async fn manifest(repository: &Repository, number: u64) -> Value {
 
 #[tokio::test]
 async fn format_1_is_read_and_its_location_takes_new_backups() {
-    let (frozen, copy) = (location::open(&format!("{FIXTURES}-1"), false).unwrap(), Store::default().repository());
+    let frozen = location::open(&format!("{FIXTURES}-1"), false).unwrap();
+    let copy = Store::default().repository();
     let layers = frozen.list("data").await.unwrap().into_iter().map(|layer| format!("data/{layer}/00000000"));
     for name in layers.chain([0, 1].map(|number| id(number).manifest_file())) {
         copy.put(&name, frozen.get(&name).await.unwrap().unwrap().into()).await.unwrap();
@@ -93,7 +96,8 @@ async fn format_1_is_read_and_its_location_takes_new_backups() {
 
 #[tokio::test]
 async fn encrypted_format_2_is_read_and_written_unchanged() {
-    let (mut frozen, fresh) = (location::open(&format!("{FIXTURES}-2"), false).unwrap(), Store::default().repository());
+    let mut frozen = location::open(&format!("{FIXTURES}-2"), false).unwrap();
+    let fresh = Store::default().repository();
     frozen.key = Key::new([7; 32]);
     for (number, mut data) in (0..).zip(states()) {
         data.shard_bits = 1;

@@ -255,7 +255,8 @@ pub async fn prune(repository: &Repository, newest: usize) -> anyhow::Result<u64
 
 /// Verifies a backup, and returns its records in the order of [`Data::records`].
 pub async fn read(repository: &Repository, id: BackupId) -> anyhow::Result<Vec<Record>> {
-    let ((_, manifest), mut records) = (repository.find(Some(id)).await?, Vec::new());
+    let (_, manifest) = repository.find(Some(id)).await?;
+    let mut records = Vec::new();
     verify(repository, &manifest, &jobs()).await?;
     for slice in manifest.slices() {
         let mut merge = Merge::open(repository, &slice.layers).await?;

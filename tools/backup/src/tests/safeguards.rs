@@ -11,7 +11,8 @@ async fn wrong_or_missing_key_changes_nothing() {
         [(true, other(), "another key"), (true, None, "--key-file"), (false, other(), "not encrypted")]
     {
         let (states, store) = history(is_encrypted).await;
-        let (mut repository, before) = (store.repository(), store.state().files.clone());
+        let mut repository = store.repository();
+        let before = store.state().files.clone();
         assert_eq!(before.values().any(|file| file.windows(7).any(|text| text == b"default")), !is_encrypted);
         repository.key = key;
         let created = back_up(&repository, &states[4], 4, true).await;
@@ -65,7 +66,8 @@ async fn forged_file_changes_no_id_and_stops_a_prune_before_any_deletion() {
     for name in [id(99).pending_file(), id(99).manifest_file()] {
         let store = history(true).await.1;
         store.state().files.insert(name, "".into());
-        let (repository, before) = (store.repository(), store.names());
+        let repository = store.repository();
+        let before = store.names();
         assert_eq!(repository.next_id(0).await.unwrap().started_ms, id(3).started_ms + 1);
         assert!(prune(&repository, 1).await.unwrap_err().to_string().contains("nothing was pruned"));
         assert_eq!(store.names(), before);

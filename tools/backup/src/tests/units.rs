@@ -18,8 +18,10 @@ fn sharded() -> Data {
 #[tokio::test]
 async fn unit_that_loses_its_snapshot_starts_again_at_the_best_level() {
     for (unavailable, expected) in [(vec![], (Shard, "lost")), (vec![Shard], (Stale, "no Shard"))] {
-        let (mut data, repository) = (sharded(), Store::default().repository());
-        (data.loses_snapshot, data.unavailable) = (true, unavailable);
+        let mut data = sharded();
+        let repository = Store::default().repository();
+        data.loses_snapshot = true;
+        data.unavailable = unavailable;
         let manifest = back_up(&repository, &data, 0, false).await.unwrap();
         assert_eq!(manifest.level(), (expected.0, Some(&*format!("shard s1.0: {}", expected.1))));
         assert!(manifest.units[1..].iter().all(|unit| unit.level == Snapshot));
@@ -31,7 +33,9 @@ async fn unit_that_loses_its_snapshot_starts_again_at_the_best_level() {
 
 #[tokio::test]
 async fn unit_without_a_replica_keeps_its_previous_layers_or_else_waits_for_a_resume() {
-    let (mut data, mut down, repository) = (sharded(), sharded(), Store::default().repository());
+    let mut data = sharded();
+    let mut down = sharded();
+    let repository = Store::default().repository();
     down.unavailable = vec![Snapshot, Shard, Stale];
     assert_eq!(back_up(&repository, &down, 0, false).await.unwrap_err().to_string(), "1 shard cannot be read");
     assert_eq!(resume(&repository, &data, 0, Part::ALL).await.unwrap().units, 1);
@@ -48,7 +52,9 @@ async fn unit_without_a_replica_keeps_its_previous_layers_or_else_waits_for_a_re
 
 #[tokio::test]
 async fn concurrent_and_repeated_parts_complete_one_backup_after_a_split() {
-    let (mut data, store, mut ties) = (sharded(), Store::default(), 0);
+    let mut data = sharded();
+    let store = Store::default();
+    let mut ties = 0;
     data.shard_bits = 1;
     back_up(&store.repository(), &data, 0, false).await.unwrap();
     data.shard_bits = 2;
@@ -71,7 +77,8 @@ async fn concurrent_and_repeated_parts_complete_one_backup_after_a_split() {
 
 #[tokio::test]
 async fn resume_repeats_a_finished_unit_that_has_lost_a_segment() {
-    let (data, store) = (sharded(), Store::default());
+    let data = sharded();
+    let store = Store::default();
     let repository = store.repository();
     begin(&repository, &data, 0, false).await.unwrap();
     assert_eq!(resume(&repository, &data, 0, "1/2".parse().unwrap()).await.unwrap().units, 2);

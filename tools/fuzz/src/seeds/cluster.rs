@@ -32,10 +32,12 @@ pub fn cluster_map() -> ClusterMap {
     };
     let pools = [0, 1].map(|id| PoolInfo { id, replicas: 3, shard_bits: id, eventual: None });
     let mut map = ClusterMap::from_members(ClusterId([1; 16]), &[1, 2, 3].map(node), &[keyspace], &pools);
-    (map.epoch, map.requests) = (3, vec![7]);
+    map.epoch = 3;
+    map.requests = vec![7];
     let meta = &mut map.shards[0];
     let store = meta.replicas[0].store;
-    (meta.state, meta.replicas[0].role) = (ShardState::Moving, ReplicaRole::Leaving);
+    meta.state = ShardState::Moving;
+    meta.replicas[0].role = ReplicaRole::Leaving;
     meta.replicas.push(ReplicaInfo { store, id: ReplicaId(3), role: ReplicaRole::Joining });
     map.nodes[store.node.0 as usize - 1].resets.push(StoreReset { store: 0, epoch: 2, token: 5 });
     map
@@ -44,13 +46,15 @@ pub fn cluster_map() -> ClusterMap {
 /// Returns the same map, but with an eventual pool and keyspace.
 pub fn eventual_map() -> ClusterMap {
     let mut map = cluster_map();
-    (map.keyspaces[0].routing, map.keyspaces[0].eventual) = (Routing::Whole, Some(EVENTUAL));
+    map.keyspaces[0].routing = Routing::Whole;
+    map.keyspaces[0].eventual = Some(EVENTUAL);
     map.pools[1].eventual = Some(EventualPool { created_epoch: 1, owners: 3 });
     map
 }
 
 fn requests() -> [AdminRequest; 9] {
-    let (name, settings) = (|| "users".to_owned(), SettingsChange { paused: Some(true), ..SettingsChange::default() });
+    let name = || "users".to_owned();
+    let settings = SettingsChange { paused: Some(true), ..SettingsChange::default() };
     let commands = [
         Command::Init(InitOptions { nodes: Some(3), replicas: Some(3), shards: Some(16), settings, admin_token: None }),
         Command::Join(node(4).profile()),
@@ -73,7 +77,8 @@ fn requests() -> [AdminRequest; 9] {
 }
 
 fn replies() -> [AdminReply; 5] {
-    let (shard, to) = (ShardId::META, Some(StoreId::new(4, 0)));
+    let shard = ShardId::META;
+    let to = Some(StoreId::new(4, 0));
     let running = vec![MoveReport { shard, from: None, to, reason: "missing".into(), bytes: 9, copied_bytes: 3 }];
     [
         AdminReply::Done { epoch: 9 },

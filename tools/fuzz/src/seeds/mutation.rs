@@ -8,7 +8,8 @@ const ATTEMPTS_MAX: usize = 5_000;
 
 /// Returns distinct mutations of the `seeds` in turn, the same on every call. None of them equals a seed.
 pub fn mutations(seeds: &[Vec<u8>]) -> impl Iterator<Item = Vec<u8>> {
-    let (mut rng, mut seen) = (SplitMix64(1), BTreeSet::from_iter(seeds.iter().cloned()));
+    let mut rng = SplitMix64(1);
+    let mut seen = BTreeSet::from_iter(seeds.iter().cloned());
     let attempts = seeds.iter().cycle().take(ATTEMPTS_MAX * seeds.len());
     attempts.map(move |seed| mutate(&mut rng, seed)).filter(move |input| seen.insert(input.clone()))
 }

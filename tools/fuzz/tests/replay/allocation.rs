@@ -102,7 +102,8 @@ fn eventual_objects_with_tiny_items_take_at_most_80_mib() {
 
 #[test]
 fn start_of_a_large_message_takes_little_memory() {
-    let (mut frames, mut decoder) = (Vec::new(), Decoder::new(MESSAGE_BYTES_MAX));
+    let mut frames = Vec::new();
+    let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
     frame::encode(Kind::Write, 1, &vec![0; MESSAGE_BYTES_MAX], &mut frames);
     decoder.feed(&frames[..FRAME_HEADER_BYTES + 8]);
     let (message, bytes) = measure(|| decoder.next());

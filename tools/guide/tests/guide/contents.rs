@@ -10,7 +10,8 @@ fn help(program: &str) -> String {
 
 #[track_caller]
 fn assert_mentions(path: &str, texts: impl Iterator<Item = String>) {
-    let (page, texts): (_, Vec<_>) = (read(path), texts.collect());
+    let page = read(path);
+    let texts: Vec<_> = texts.collect();
     assert!(texts.len() > 10, "too little was found to check: {texts:?}");
     let missing: Vec<_> = texts.iter().filter(|text| !page.contains(*text)).collect();
     assert!(missing.is_empty(), "{path} lacks {missing:?}");

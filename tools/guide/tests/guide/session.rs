@@ -27,7 +27,8 @@ fn run(path: &str, text: &str) -> Result<bool, String> {
     if !can_run("namespaces, with unshare, ip and mount", unshare(dir.path()).arg("true")) {
         return Ok(false);
     }
-    let (mut shell, mut values) = (Shell::start(dir.path()), Values::default());
+    let mut shell = Shell::start(dir.path());
+    let mut values = Values::default();
     for step in page::steps(text).iter().filter(|step| step.not_run.is_none()) {
         let command = match step.kind {
             Kind::Rust => format!("guide-example {path}:{}", step.line),
@@ -65,14 +66,16 @@ struct Shell {
 impl Shell {
     fn start(dir: &Path) -> Shell {
         let mut child = unshare(dir).args(["bash", "-e"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (lines, (sender, ended)) = (BufReader::new(child.stdout.take().unwrap()).lines(), channel());
+        let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let (sender, ended) = channel();
         std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|_| sender.send(())));
         Shell { child, ended }
     }
 
     /// Returns whether the command has ended well, and its output. A command whose output is checked `may_fail`.
     fn run(&mut self, dir: &Path, step: &Step, command: &str, may_fail: bool) -> (bool, String) {
-        let (script, output) = (dir.join(format!("{}.sh", step.line)), dir.join(format!("{}.out", step.line)));
+        let script = dir.join(format!("{}.sh", step.line));
+        let output = dir.join(format!("{}.out", step.line));
         std::fs::write(&script, command).unwrap();
         let on_failure = if may_fail { "|| true" } else { "" };
         let line = format!("source {script:?} </dev/null >{output:?} 2>&1 {on_failure}; echo");

@@ -264,7 +264,8 @@ impl fmt::Display for Report {
         let show_tail = self.phases.iter().any(|phase| phase.calls >= TAIL_CALLS_MIN);
         let mut table = Table::new();
         table.load_style(TableStyle::new());
-        let (common, tail) = (["", "keys/s", "calls/s", "p50", "p90", "p99", "p99.9"], ["p99.99", "p99.999"]);
+        let common = ["", "keys/s", "calls/s", "p50", "p90", "p99", "p99.9"];
+        let tail = ["p99.99", "p99.999"];
         let tail = tail.into_iter().filter(|_| show_tail);
         table.set_header(common.into_iter().chain(tail).chain(["max", "errors"]));
         for phase in &self.phases {

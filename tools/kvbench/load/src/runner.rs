@@ -83,7 +83,8 @@ impl Runner<'_> {
 
     async fn run_at_rate(&mut self, phase: &Phase, rate: f64) -> PhaseReport {
         let interval = self.run_interval(phase, Some(rate), phase.kind.name()).await;
-        let (start_delay, unsent) = (interval.open_loop.start_delay.percentiles(), interval.open_loop.unsent);
+        let start_delay = interval.open_loop.start_delay.percentiles();
+        let unsent = interval.open_loop.unsent;
         let report = PhaseReport::new(phase.kind, self.workload.distribution_of(phase.kind), interval);
         PhaseReport { offered_keys_per_s: Some(rate), start_delay_us: Some(start_delay), unsent, ..report }
     }
@@ -91,10 +92,14 @@ impl Runner<'_> {
     /// Runs a knee search. Returns the report of the highest sustained rate, or of the last rate if none was sustained.
     async fn find_knee(&mut self, phase: &Phase, ramp: RateRamp) -> PhaseReport {
         let mut search = KneeSearch::new(ramp);
-        let (mut best, mut last, mut rates, mut errors) = (None, None, Vec::new(), Errors::default());
+        let mut best = None;
+        let mut last = None;
+        let mut rates = Vec::new();
+        let mut errors = Errors::default();
         while let Some(offered) = search.next_rate() {
             let report = self.run_at_rate(phase, offered).await;
-            let (achieved, p99_us) = (report.keys_per_s, report.latency_us.p99);
+            let achieved = report.keys_per_s;
+            let p99_us = report.latency_us.p99;
             // A rate at which writes miss their W is not sustained.
             let missed = report.errors.total() + report.underreplicated;
             let sustained = search.record(Trial { offered, achieved, p99_us, errors: missed });

@@ -96,7 +96,8 @@ impl<'a> KeyChecker<'a> {
     }
 
     fn check_counter(&mut self, read: &Call, value: i64) {
-        let (mut low, mut high) = (0, 0);
+        let mut low = 0;
+        let mut high = 0;
         for call in self.calls {
             if let Op::Increment { amount, write } = call.op {
                 low += i64::from(amount) * i64::from(self.must_reflect(read, (call, write)));
@@ -110,7 +111,9 @@ impl<'a> KeyChecker<'a> {
 
     /// Returns the first violation that concerns `element`.
     fn check_element(&self, element: &String) -> Result<(), String> {
-        let (mut addition, mut removals, mut sightings) = (None, Vec::new(), Vec::new());
+        let mut addition = None;
+        let mut removals = Vec::new();
+        let mut sightings = Vec::new();
         for &call in self.calls {
             match (&call.op, state_of(call)) {
                 (Op::Add { element: added, write }, _) if added == element => addition = Some((call, *write)),
@@ -134,7 +137,8 @@ impl<'a> KeyChecker<'a> {
         let had_arrived = |gone: &Sighting<'_>| present.iter().any(|seen| gone.covers(seen));
         for gone in absent.iter().filter(|gone| !removals.iter().any(|removal| may_reflect(gone.read, *removal))) {
             if self.must_reflect(gone.read, addition) || had_arrived(gone) {
-                let (read, write) = (name(gone.read), describe(addition));
+                let read = name(gone.read);
+                let write = describe(addition);
                 return Err(format!("lost addition: {read} lacks {element}, which {write} has added"));
             }
         }

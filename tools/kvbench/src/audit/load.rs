@@ -79,7 +79,8 @@ pub async fn record(builder: &Builder, load: &Load) -> anyhow::Result<Vec<Call>>
 /// Fails if a replica does not answer.
 pub async fn inspect(client: &Client, history: &[Call]) -> anyhow::Result<Vec<Call>> {
     let keys: BTreeSet<_> = history.iter().map(|call| (&call.keyspace, &call.key)).collect();
-    let (map, mut finals) = (client.refresh_map().await?, Vec::new());
+    let map = client.refresh_map().await?;
+    let mut finals = Vec::new();
     for (keyspace, key) in keys {
         let setting = map.keyspace(keyspace).and_then(|info| info.eventual);
         let resolve = setting.with_context(|| format!("the cluster has no eventual keyspace {keyspace}"))?.resolve;
@@ -138,7 +139,8 @@ struct Caller<'a> {
 
 impl<'a> Caller<'a> {
     async fn take_turn(&mut self) -> anyhow::Result<()> {
-        let (load, age) = (self.load, self.rng.random_range(0..WINDOW_KEYS));
+        let load = self.load;
+        let age = self.rng.random_range(0..WINDOW_KEYS);
         let number = self.now_us() / 1000 / WINDOW_STEP_MS + WINDOW_KEYS - age;
         let key = format!("{}{number}", load.prefix);
         if self.rng.random_ratio(1, 4) {
@@ -159,13 +161,16 @@ impl<'a> Caller<'a> {
         };
         let majority = pool.replicas / 2 + 1;
         let mut quorum = || [1, 1, majority, majority, majority, pool.replicas][self.rng.random_range(0..6)];
-        let (read_quorum, write_quorum, is_strict) = (quorum(), quorum(), self.rng.random());
+        let read_quorum = quorum();
+        let write_quorum = quorum();
+        let is_strict = self.rng.random();
         let via = shard.replicas.choose(&mut self.rng).map(|replica| replica.store.node);
         Ok(Turn { keyspace, key, read_quorum, write_quorum, is_strict, via: via.filter(|_| self.rng.random()) })
     }
 
     async fn use_counter(&mut self, turn: &Turn<'_>) -> anyhow::Result<()> {
-        let (counter, start_us) = (configured!(self.counters, turn), self.now_us());
+        let counter = configured!(self.counters, turn);
+        let start_us = self.now_us();
         if self.rng.random_ratio(2, 3) {
             let amount = self.rng.random_range(1..=9);
             let add = async || counter.add(turn.key.clone(), i64::from(amount)).timeout(CALL_TIMEOUT).await;
@@ -222,7 +227,8 @@ impl<'a> Caller<'a> {
         call: impl AsyncFnOnce() -> Result<Stored, Error>,
         op: impl FnOnce(Write) -> Op,
     ) -> anyhow::Result<()> {
-        let (retries, start_us) = (self.client.stats().await?.retries, self.now_us());
+        let retries = self.client.stats().await?.retries;
+        let start_us = self.now_us();
         let (outcome, copies) = match call().await {
             Ok(stored) => (Outcome::Acknowledged, stored.copies),
             Err(error) if let Some(&Detail::Underreplicated { copies, .. }) = error.detail() => {
@@ -238,7 +244,8 @@ impl<'a> Caller<'a> {
     }
 
     fn push(&mut self, turn: &Turn<'_>, start_us: u64, op: Op) {
-        let (keyspace, key) = (turn.keyspace.to_owned(), turn.key.clone());
+        let keyspace = turn.keyspace.to_owned();
+        let key = turn.key.clone();
         self.calls.push(Call { keyspace, key, start_us, end_us: self.now_us(), op });
     }
 

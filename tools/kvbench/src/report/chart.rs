@@ -115,7 +115,8 @@ impl Axis<'_> {
         if !self.is_logarithmic {
             return (0.0..max.max(1.0) * 1.05, 10);
         }
-        let (start, end) = (min.floor(), max.floor() + 1.0);
+        let start = min.floor();
+        let end = max.floor() + 1.0;
         (start..end, (end - start) as usize + 1)
     }
 }
@@ -130,7 +131,8 @@ fn draw_plot(area: &Area<'_>, x: &Axis<'_>, y: Option<&Axis<'_>>, series: &[Seri
         .x_label_area_size(AXIS_HEIGHT - 14)
         .y_label_area_size(y.map_or(0, |_| 84))
         .build_cartesian_2d(x_range, y_range)?;
-    let (x_tick, y_tick) = (|at: &f64| x.tick(*at), |at: &f64| y.map(|y| y.tick(*at)).unwrap_or_default());
+    let x_tick = |at: &f64| x.tick(*at);
+    let y_tick = |at: &f64| y.map(|y| y.tick(*at)).unwrap_or_default();
     let mut mesh = chart.configure_mesh();
     mesh.x_desc(x.title).x_labels(x_ticks).x_label_formatter(&x_tick);
     mesh.y_desc(y.map_or("", |y| y.title)).y_labels(y_ticks).y_label_formatter(&y_tick);

@@ -64,7 +64,8 @@ pub type Side<'a> = (&'a str, &'a [Report]);
 
 /// Returns a table of medians and ratios for the phases that both sides have, followed by the conditions that differ.
 pub fn compare((old_name, old): Side<'_>, (new_name, new): Side<'_>) -> String {
-    let (before, after) = (phases(old), phases(new));
+    let before = phases(old);
+    let after = phases(new);
     let mut table = Table::new();
     table.load_style(TableStyle::new());
     table.set_header(["", "", old_name, new_name, &format!("{new_name} / {old_name}")]);
@@ -73,7 +74,8 @@ pub fn compare((old_name, old): Side<'_>, (new_name, new): Side<'_>) -> String {
         let mut title = name.clone();
         for (metric, extract, render) in METRICS {
             let median_of = |phases: &[&PhaseReport]| median(phases.iter().map(|phase| extract(phase)));
-            let (then, now) = (median_of(then), median_of(now));
+            let then = median_of(then);
+            let now = median_of(now);
             if then > 0.0 && now > 0.0 {
                 let ratio = format!("{:.2}", now / then);
                 table.add_row([std::mem::take(&mut title), metric.to_owned(), render(then), render(now), ratio]);
@@ -101,7 +103,8 @@ fn differences(old: &[Report], new: &[Report]) -> Vec<(String, String, String)> 
         let conditions = reports.last().and_then(|report| serde_json::to_value(&report.conditions).ok());
         conditions.and_then(|value| value.as_object().cloned()).unwrap_or_default()
     };
-    let (then, now) = (conditions_of(old), conditions_of(new));
+    let then = conditions_of(old);
+    let now = conditions_of(new);
     let both = then.iter().filter_map(|(name, then)| Some((name, then, now.get(name)?)));
     both.filter(|(_, then, now)| then != now).map(|(name, a, b)| (name.clone(), a.to_string(), b.to_string())).collect()
 }

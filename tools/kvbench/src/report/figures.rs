@@ -8,7 +8,8 @@ use super::format::{ABSENT, count, distinct, table};
 pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     let mut values: Vec<f64> = values.into_iter().collect();
     values.sort_by(f64::total_cmp);
-    let (upper, lower) = (values.get(values.len() / 2), values.get(values.len().saturating_sub(1) / 2));
+    let upper = values.get(values.len() / 2);
+    let lower = values.get(values.len().saturating_sub(1) / 2);
     upper.zip(lower).map_or(0.0, |(upper, lower)| (upper + lower) / 2.0)
 }
 

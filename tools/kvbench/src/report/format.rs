@@ -32,7 +32,8 @@ pub fn table(title: &str, header: &[String], lines: impl Iterator<Item = Vec<Str
         cells.resize(header.len(), ABSENT.to_owned());
         format!("| {} |\n", cells.join(" | "))
     };
-    let (body, rule): (String, _) = (lines.map(line).collect(), "|---".repeat(header.len()));
+    let body: String = lines.map(line).collect();
+    let rule = "|---".repeat(header.len());
     (!body.is_empty()).then(|| format!("### {title}\n\n{}{rule}|\n{body}", line(header.to_vec())))
 }
 

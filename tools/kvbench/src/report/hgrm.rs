@@ -15,14 +15,17 @@ pub fn write(latencies: &Latencies, mut to: impl io::Write) -> io::Result<()> {
     let mut count = 0;
     for step in histogram.iter_quantiles(TICKS) {
         count += step.count_since_last_iteration();
-        let (value, quantile) = (ms(step.value_iterated_to() as f64), step.quantile_iterated_to());
+        let value = ms(step.value_iterated_to() as f64);
+        let quantile = step.quantile_iterated_to();
         if quantile < 1.0 {
             writeln!(to, "{value:12.6} {quantile:14.12} {count:10} {:14.2}", 1.0 / (1.0 - quantile))?;
         } else {
             writeln!(to, "{value:12.6} {quantile:14.12} {count:10} {:>14}", "inf")?;
         }
     }
-    let (mean, deviation, max) = (ms(histogram.mean()), ms(histogram.stdev()), ms(histogram.max() as f64));
+    let mean = ms(histogram.mean());
+    let deviation = ms(histogram.stdev());
+    let max = ms(histogram.max() as f64);
     writeln!(to, "#[Mean    = {mean:12.6}, StdDeviation   = {deviation:12.6}]")?;
     writeln!(to, "#[Max     = {max:12.6}, Total count    = {:12}]", histogram.len())?;
     writeln!(to, "#[Buckets = {:12}, SubBuckets     = {:12}]", histogram.buckets(), histogram.distinct_values())

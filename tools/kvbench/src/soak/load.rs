@@ -39,7 +39,8 @@ impl Ledger {
     }
 
     fn check(&self, number: usize, found: Option<&[u8]>) -> anyhow::Result<()> {
-        let (expected, problem) = (self.expected(number), found.map_or("is absent", |_| "has a wrong value"));
+        let expected = self.expected(number);
+        let problem = found.map_or("is absent", |_| "has a wrong value");
         let last = expected.as_ref().map_or("deleted", |_| "put");
         ensure!(found == expected.as_deref(), "key {} {problem} after it was {last}", key(number));
         Ok(())

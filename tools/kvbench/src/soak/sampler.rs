@@ -56,7 +56,8 @@ pub async fn run(
     let mut by_process = BTreeMap::new();
     loop {
         let pids = Vec::from_iter(cluster.borrow().nodes().iter().map(Node::pid));
-        let (survey, mut nodes) = (admin.survey().await?, BTreeMap::new());
+        let survey = admin.survey().await?;
+        let mut nodes = BTreeMap::new();
         cluster.borrow_mut().check_running()?;
         for node in cluster.borrow().running().filter(|node| pids.contains(&node.pid())) {
             if let Some((sample, work)) = measure(node, &survey) {
@@ -75,7 +76,8 @@ pub async fn run(
 }
 
 fn measure(node: &Node, survey: &Survey) -> Option<(NodeSample, Work)> {
-    let (process, info) = (node.process()?, survey.map.nodes.iter().find(|info| info.name == node.name)?);
+    let process = node.process()?;
+    let info = survey.map.nodes.iter().find(|info| info.name == node.name)?;
     let statuses: Vec<_> = info.store_ids().map(|store| survey.status(store)).collect::<Option<_>>()?;
     let engine = |name: &'static str| statuses.iter().filter_map(move |status| status.engine.get(name).copied());
     let sample = NodeSample {

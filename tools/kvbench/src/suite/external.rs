@@ -22,7 +22,8 @@ impl External {
     /// Selects the keyspace of `url`, or else kvbench's own, which is created if it is absent.
     pub async fn connect(url: &str, credential_file: Option<&Path>) -> anyhow::Result<External> {
         let endpoint = Endpoint::choose(Some(url), &[])?;
-        let (builder, chosen) = (endpoint.builder(endpoint.credential(credential_file)?), endpoint.keyspace.as_deref());
+        let builder = endpoint.builder(endpoint.credential(credential_file)?);
+        let chosen = endpoint.keyspace.as_deref();
         let (keyspace, builder, client) = crate::open_keyspace(&endpoint, builder, chosen, CALL_TIMEOUT).await?;
         let map = client.map().await.context("cannot fetch the cluster map")?;
         let pool = map.keyspace(&keyspace).and_then(|info| map.pool(info.pool)).context("the keyspace was dropped")?;
@@ -30,8 +31,9 @@ impl External {
             pool.eventual.is_none(),
             "the suite needs a strong keyspace; measure this one with `kvbench --keyspace {keyspace}`"
         );
-        let (nodes, replicas, tls) =
-            (map.nodes.len(), pool.replicas, if map.security.is_some() { "on" } else { "off" });
+        let nodes = map.nodes.len();
+        let replicas = pool.replicas;
+        let tls = if map.security.is_some() { "on" } else { "off" };
         let description = format!("(members: {nodes}, keyspace: {keyspace}, replicas: {replicas}, TLS: {tls})");
         Ok(External { builder, description })
     }

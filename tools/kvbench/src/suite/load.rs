@@ -130,7 +130,8 @@ pub async fn measure(
     seed: u64,
 ) -> anyhow::Result<Sample> {
     let Case { dataset, load } = *case;
-    let (mut proxy, mut pipeline_address) = (None, None);
+    let mut proxy = None;
+    let mut pipeline_address = None;
     match load.access {
         Access::CachedBlock => {
             servers.kvctl(machine, "compact").await?;
@@ -223,7 +224,8 @@ pub async fn connect(machine: &Machine, servers: &Servers, route: Route<'_>, cli
 
 /// Runs `workload`, and returns the report of its last phase. Fails if any call fails or returns a wrong result.
 pub async fn run(bench: &Bench, workload: &Workload) -> anyhow::Result<PhaseReport> {
-    let (mut phases, mut errors) = (bench.run(workload, &RunOptions::default()).await?.phases, Errors::default());
+    let mut phases = bench.run(workload, &RunOptions::default()).await?.phases;
+    let mut errors = Errors::default();
     phases.iter().for_each(|phase| errors.add(&phase.errors));
     ensure!(errors.absent + errors.wrong == 0, "{} keys were absent, and {} were wrong", errors.absent, errors.wrong);
     let cause = || kvbench::last_error().unwrap_or_else(|| "unknown".to_owned());

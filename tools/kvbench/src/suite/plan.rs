@@ -315,7 +315,8 @@ fn cases(group: Group) -> Vec<Case> {
         ),
         Group::Rates => {
             // These rates are a little above the goals, because a measured rate never quite reaches the offered one.
-            let (gets, puts) = (at_rate(GET.kind, 64, 1_050_000), at_rate(PUT.kind, 1, 105_000));
+            let gets = at_rate(GET.kind, 64, 1_050_000);
+            let puts = at_rate(PUT.kind, 1, 105_000);
             on(BASE, &[at_rate(MIX.kind, 1, 11_000), MIX_AT_55_K, gets, puts, at_rate(MIX.kind, 256, 1_200_000)])
         }
         Group::Targets => {

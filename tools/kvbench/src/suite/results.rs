@@ -29,7 +29,8 @@ pub struct Sample {
 
 impl Sample {
     pub fn new(report: &PhaseReport, server_cpu_s: f64, proxy_cpu_s: Option<f64>) -> Sample {
-        let (mut reads, writes) = (report.latencies.clone(), &report.write_latencies);
+        let mut reads = report.latencies.clone();
+        let writes = &report.write_latencies;
         reads.replace(writes, &Latencies::default());
         let p99 = |latencies: &Latencies| (latencies.count() > 0).then(|| latencies.quantile_us(0.99));
         Sample {

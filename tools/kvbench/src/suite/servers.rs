@@ -194,7 +194,8 @@ impl Servers {
 
     /// Starts a kvproxy for these servers, on their CPU.
     pub async fn start_proxy(&self, machine: &Machine, threads: u8) -> anyhow::Result<(Process, Port)> {
-        let (port, mut command) = (Port::reserve()?, Command::new(machine.own_program("kvproxy")?));
+        let port = Port::reserve()?;
+        let mut command = Command::new(machine.own_program("kvproxy")?);
         let listen = port.address().to_string();
         command.args([if self.system == System::Ringkv { "--seeds" } else { "--redis" }, &self.addresses.join(",")]);
         command.args(["--listen", &listen, "--threads", &threads.to_string()]);
@@ -289,7 +290,8 @@ fn configure_kvrocks(command: &mut Command, dir: &Path, port: u16, dataset: Data
 fn configure_etcd(command: &mut Command, dir: &Path, port: u16, number: usize, peer_ports: &[u16]) {
     let url = |port: u16| format!("http://127.0.0.1:{port}");
     let members: Vec<_> = peer_ports.iter().enumerate().map(|(at, port)| format!("m{at}={}", url(*port))).collect();
-    let (client, peer) = (url(port), url(peer_ports[number]));
+    let client = url(port);
+    let peer = url(peer_ports[number]);
     command
         .args(["--name", &format!("m{number}"), "--initial-cluster", &members.join(","), "--data-dir"])
         .arg(dir.join("data"));

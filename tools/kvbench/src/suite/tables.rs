@@ -112,7 +112,8 @@ fn group(results: &Results, rows: &[Row]) -> Option<String> {
     let line = |Row { case, .. }: &Row| {
         let mut cells = vec![case.dataset.to_string(), case.load.to_string()];
         for &system in &systems {
-            let (outcome, is_own) = (results.outcome(system, case), system == System::Ringkv);
+            let outcome = results.outcome(system, case);
+            let is_own = system == System::Ringkv;
             match outcome.map(|outcome| outcome.as_ref().map(figures)) {
                 Some(Ok(figures)) if is_own => cells.extend(figures),
                 Some(Ok([rate, per_cpu, _, p99])) => cells.push(format!("{rate}, {per_cpu}, {p99}")),

@@ -126,7 +126,8 @@ impl Target for Etcd {
         loop {
             let gets = Txn::new().and_then([TxnOp::get(from, None), TxnOp::get(to, None)]);
             let read = self.client.clone().txn(gets).await.map_err(|error| read_failed(&error))?;
-            let (mut unchanged, mut puts) = (Vec::new(), Vec::new());
+            let mut unchanged = Vec::new();
+            let mut puts = Vec::new();
             for (reply, (key, change)) in read.op_responses().into_iter().zip([(from, -amount), (to, amount)]) {
                 let TxnOpResponse::Get(got) = reply else { return Err(Failure::NotApplied) };
                 let pair = got.kvs().first();

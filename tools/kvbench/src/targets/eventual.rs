@@ -43,7 +43,8 @@ impl EventualConnector {
     /// # Errors
     /// Names the first phase or parameter that does not fit the keyspace's type.
     pub fn check(&self, workload: &Workload) -> anyhow::Result<()> {
-        let (keyspace, is_counter) = (&self.keyspace, self.resolve == Resolve::Counter);
+        let keyspace = &self.keyspace;
+        let is_counter = self.resolve == Resolve::Counter;
         for phase in &workload.phases {
             let reason = match phase.kind {
                 PhaseKind::Cas | PhaseKind::Lock => "an eventual keyspace has no conditional writes",

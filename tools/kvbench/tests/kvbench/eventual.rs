@@ -11,7 +11,8 @@ struct Cluster(ringkv_testbed::Cluster);
 
 impl Cluster {
     fn start() -> Cluster {
-        let (kvnode, dir) = (fresh_program("kvnode", KVBENCH), tempfile::tempdir().unwrap());
+        let kvnode = fresh_program("kvnode", KVBENCH);
+        let dir = tempfile::tempdir().unwrap();
         let mut cluster = Cluster(ringkv_testbed::Cluster::new(kvnode, dir, 2).unwrap());
         cluster.0.set_flag("--io-backend", "epoll");
         cluster.0.start_all().unwrap();

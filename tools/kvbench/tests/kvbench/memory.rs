@@ -49,7 +49,8 @@ impl Target for MemoryTarget {
     }
 
     async fn delete(&self, key: Key) -> Result<u64, Failure> {
-        let (mut map, mut writes) = (self.map.lock().unwrap(), self.writes.lock().unwrap());
+        let mut map = self.map.lock().unwrap();
+        let mut writes = self.writes.lock().unwrap();
         *writes += 1;
         map.remove(&key);
         Ok(*writes)
@@ -247,7 +248,8 @@ async fn threads_insert_distinct_keys_and_share_one_history() {
     let [d, f] = [Ycsb::D, Ycsb::F].map(|ycsb| phase(PhaseKind::Ycsb(ycsb), 3_000));
     let phases = vec![phase(PhaseKind::Load, 500), d, f, phase(PhaseKind::Verify, 500)];
     let workload = Workload { phases, distribution: None, ..workload(2) };
-    let (memory, thread_config) = (MemoryTarget::default(), ThreadConfig { threads: 2, clients: 3, pin: Vec::new() });
+    let memory = MemoryTarget::default();
+    let thread_config = ThreadConfig { threads: 2, clients: 3, pin: Vec::new() };
     let bench = Bench::start(&memory, &thread_config).await.unwrap();
     let recorder = Arc::<Recorder>::default();
     let report = bench.run(&workload, &recording(&recorder)).await.unwrap();
@@ -271,12 +273,14 @@ fn workload_of(keys: u64, is_loaded: bool, kinds: &[PhaseKind]) -> Workload {
 
 #[tokio::test]
 async fn conflicts_are_retried_and_counted() {
-    let (memory, recorder) = (MemoryTarget::default(), Arc::<Recorder>::default());
+    let memory = MemoryTarget::default();
+    let recorder = Arc::<Recorder>::default();
     let workload = workload_of(3, true, &[PhaseKind::Cas, PhaseKind::Ycsb(Ycsb::F)]);
     let report = run(&memory, &workload, &recording(&recorder)).await;
     let ops = recorder.take_ops();
     let count = |kind, outcome| ops.iter().filter(|op| (op.kind, op.outcome) == (kind, outcome)).count() as u64;
-    let (cas, f) = (&report.phases[1], &report.phases[2]);
+    let cas = &report.phases[1];
+    let f = &report.phases[2];
     assert!(cas.conflicts > 0 && f.conflicts > 0 && report.errors() == 0, "{report}");
     assert_eq!(count(lincheck::Kind::Cas, lincheck::Outcome::Mismatch), cas.conflicts + f.conflicts);
     assert_eq!(count(lincheck::Kind::Get, lincheck::Outcome::Ok), 1_000 + f.conflicts, "a retry reads again");
@@ -287,8 +291,8 @@ async fn conflicts_are_retried_and_counted() {
 
 #[tokio::test]
 async fn history_of_counters_is_linearizable() {
-    let (memory, recorder) =
-        (MemoryTarget { fail_every: Some(7), ..MemoryTarget::default() }, Arc::<Recorder>::default());
+    let memory = MemoryTarget { fail_every: Some(7), ..MemoryTarget::default() };
+    let recorder = Arc::<Recorder>::default();
     let workload = workload_of(1, false, &[PhaseKind::Increment, PhaseKind::Get]);
     let report = run(&memory, &workload, &recording(&recorder)).await;
     assert_eq!((report.phases[0].errors.unknown, report.errors()), (142, 142));
@@ -299,10 +303,12 @@ async fn history_of_counters_is_linearizable() {
 
 #[tokio::test]
 async fn scans_count_their_rows_and_notice_a_gap() {
-    let (memory, options) = (MemoryTarget::default(), RunOptions::default());
+    let memory = MemoryTarget::default();
+    let options = RunOptions::default();
     let workload = workload_of(500, true, &[PhaseKind::Ycsb(Ycsb::E), PhaseKind::Scan]);
     let report = run(&memory, &workload, &options).await;
-    let (e, scan) = (&report.phases[1], &report.phases[2]);
+    let e = &report.phases[1];
+    let scan = &report.phases[2];
     assert_eq!((report.errors(), e.calls, scan.calls, scan.scanned_rows), (0, 1_000, 100, 1_000));
     assert!((40_000..55_000).contains(&e.scanned_rows), "expected 950 scans of about 50 rows: {report}");
     assert!((525..580).contains(&memory.map.lock().unwrap().len()), "expected about 50 inserts");
@@ -330,7 +336,8 @@ async fn total_of_the_accounts_reveals_torn_transfers() {
 async fn history_of_lists_reveals_torn_transactions() {
     for tears_transactions in [false, true] {
         let memory = MemoryTarget { tears_transactions, ..MemoryTarget::default() };
-        let (recorder, mut lines) = (Arc::<Recorder>::default(), Vec::new());
+        let recorder = Arc::<Recorder>::default();
+        let mut lines = Vec::new();
         let workload = workload_of(100, false, &[PhaseKind::ListAppend, PhaseKind::Verify]);
         assert_eq!(run(&memory, &workload, &recording(&recorder)).await.errors(), 0);
         recorder.write(&mut lines).unwrap();

@@ -39,7 +39,8 @@ fn a_failing_peer_is_reported_and_the_other_rows_survive() {
         .args(["--seconds", "0.1", "--json", "run.json", "--svg", "run.svg"])
         .output()
         .unwrap();
-    let (text, log) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8_lossy(&output.stdout);
+    let log = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{log}");
     for expected in [
         "- Kvrocks was skipped: `kvrocks` is not on PATH.",
@@ -54,7 +55,8 @@ fn a_failing_peer_is_reported_and_the_other_rows_survive() {
     let own: Vec<_> = json["measurements"].as_array().unwrap().iter().filter(|row| row["system"] == "ringkv").collect();
     assert_eq!(own.len(), 8);
     for row in own {
-        let (sample, kind) = (&row["outcome"]["Ok"], &row["load"]["kind"]);
+        let sample = &row["outcome"]["Ok"];
+        let kind = &row["load"]["kind"];
         assert!(sample["keys_per_s"].is_number(), "{row}");
         assert!(kind != "get" || sample["write_p99_us"].is_null(), "{row}");
         assert!(kind != "put" || sample["read_p99_us"].is_null(), "{row}");

@@ -34,7 +34,9 @@ fn expected(before: &[&str], typed: &str) -> Expected {
     let own = [Command::new("use").arg(Arg::new("keyspace")), Command::new("exit")];
     let mut root = crate::Cli::command().subcommands(own);
     root.build();
-    let (mut command, mut option, mut positionals) = (&root, None, 0);
+    let mut command = &root;
+    let mut option = None;
+    let mut positionals = 0;
     for word in before {
         match command.find_subcommand(word) {
             _ if option.take().is_some() => {}

@@ -97,13 +97,15 @@ impl Contexts {
     /// Applies `change` to the file, under a lock and by an atomic rename.
     fn edit(change: impl FnOnce(&mut Contexts) -> anyhow::Result<()>) -> anyhow::Result<Contexts> {
         let dir = dir()?;
-        let (path, partial) = (dir.join(FILE), dir.join(FILE).with_added_extension("partial"));
+        let path = dir.join(FILE);
+        let partial = dir.join(FILE).with_added_extension("partial");
         let failed = || format!("cannot write {}", path.display());
         let lock = private::create_dir_all(&dir).and_then(|()| File::open(&dir)).with_context(failed)?;
         let _unsupported_on_nfs = lock.lock();
         let mut contexts = Contexts::load()?;
         change(&mut contexts)?;
-        let (text, mut file) = (toml::to_string(&contexts)?, File::create(&partial).with_context(failed)?);
+        let text = toml::to_string(&contexts)?;
+        let mut file = File::create(&partial).with_context(failed)?;
         file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).with_context(failed)?;
         fs::rename(&partial, &path).with_context(failed)?;
         Ok(contexts)

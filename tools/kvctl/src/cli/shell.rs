@@ -47,12 +47,14 @@ struct Shell {
 
 /// Runs `kvctl shell`.
 pub async fn run(args: KeyspaceArgs) -> anyhow::Result<ExitCode> {
-    let (keyspace, mut cluster) = (args.name()?.to_owned(), args.cluster);
+    let keyspace = args.name()?.to_owned();
+    let mut cluster = args.cluster;
     // The shell's timeout is that of the shared client, so that only a command's own timeout needs another client.
     let timeout = cluster.given_timeout();
     cluster.timeout_ms = None;
     if let Some(connection) = cluster.connection.get_mut() {
-        (connection.endpoint.call_timeout, connection.is_in_shell) = (timeout, true);
+        connection.endpoint.call_timeout = timeout;
+        connection.is_in_shell = true;
     }
     let client = cluster.client(&keyspace, None).await?;
     let mut shell = Shell { cluster, keyspace };
@@ -66,7 +68,8 @@ impl Shell {
         let not_saved = |error: &dyn std::fmt::Display| errln!("kvctl: the history is not saved: {error:#}");
         let mut history = load_history(&mut editor).inspect_err(|error| not_saved(error)).ok();
         let endpoint = &self.cluster.connection()?.endpoint;
-        let (seed, source) = (endpoint.seeds()[0].clone(), endpoint.source().unwrap_or("the default seed"));
+        let seed = endpoint.seeds()[0].clone();
+        let source = endpoint.source().unwrap_or("the default seed");
         print_best_effort(format!("Connected by {source}. `help` lists the commands, Tab completes, Ctrl-D exits."));
         loop {
             editor.set_helper(Some(Completion { client: client.clone(), keyspace: self.keyspace.clone() }));

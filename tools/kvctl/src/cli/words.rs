@@ -17,7 +17,8 @@ pub struct Word {
 /// Returns the words of `line`. A quote or a bracket counts only at the start of a word, or after `--option=`.
 /// A `#` at the start of a word begins a comment.
 pub fn split(line: &str) -> Vec<Word> {
-    let (mut words, mut rest) = (Vec::new(), line.trim_start());
+    let mut words = Vec::new();
+    let mut rest = line.trim_start();
     let plain_length = |text: &str| text.find(char::is_whitespace).unwrap_or(text.len());
     while !rest.is_empty() && !rest.starts_with('#') {
         let equals = rest[..plain_length(rest)].find('=').filter(|_| rest.starts_with("--"));
@@ -40,7 +41,9 @@ pub fn split(line: &str) -> Vec<Word> {
 
 /// Returns the length of `text` up to the bracket that closes its first. Those in JSON strings do not count.
 fn bracket_length(text: &str) -> Option<usize> {
-    let (mut bytes, mut depth, mut is_in_string) = (text.bytes().enumerate(), 0usize, false);
+    let mut bytes = text.bytes().enumerate();
+    let mut depth = 0usize;
+    let mut is_in_string = false;
     while let Some((at, byte)) = bytes.next() {
         match byte {
             b'\\' => _ = bytes.next(),

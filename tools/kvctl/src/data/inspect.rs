@@ -37,8 +37,10 @@ const TIME_MS_MAX: u64 = 253_402_300_799_000;
 pub async fn run(KeyArgs { key, mut target }: KeyArgs) -> anyhow::Result<ExitCode> {
     // A replica that is down must not delay the answer for the long default timeout of a key.
     target.cluster.timeout_ms = Some(target.cluster.timeout().as_millis() as u32);
-    let (admin, client) = (target.cluster.connect().await?, target.connect().await?);
-    let (map, name) = (client.map().await?, target.name()?);
+    let admin = target.cluster.connect().await?;
+    let client = target.connect().await?;
+    let map = client.map().await?;
+    let name = target.name()?;
     let found = map.keyspace(name).and_then(|info| Some((info, map.shard_of(info.id, key.as_bytes())?)));
     let (info, shard) = found.ok_or_else(|| ringkv::Error::from(Detail::NoKeyspace(name.into())))?;
     let (mut report, mode) = match info.eventual {
@@ -48,7 +50,8 @@ pub async fn run(KeyArgs { key, mut target }: KeyArgs) -> anyhow::Result<ExitCod
             let hosted = replies.iter().filter_map(|(&store, reply)| Some((store, &reply.as_ref().ok()?.eventual)));
             let actors = hosted.flat_map(|(store, all)| all.replicas.iter().map(move |r| (Actor(r.actor), store)));
             let mut report = View { map: &map, shard, actors: actors.collect(), replicas: replicas? }.report();
-            (report.json["mode"], report.json["resolve"]) = (json!("eventual"), json!(setting.resolve));
+            report.json["mode"] = json!("eventual");
+            report.json["resolve"] = json!(setting.resolve);
             (report, format!("eventual, {}", setting.resolve))
         }
         None => (strong::report(&client, &admin, shard.id, key.as_bytes()).await?, "strong".to_owned()),
@@ -98,7 +101,8 @@ impl View<'_> {
     fn report(&self) -> Report {
         let answers: Vec<_> = self.replicas.iter().flat_map(|replica| &replica.object).map(live_items).collect();
         let are_equal = answers.windows(2).all(|pair| pair[0] == pair[1]);
-        let (answered, all) = (answers.len(), self.replicas.len());
+        let answered = answers.len();
+        let all = self.replicas.len();
         let verdict = match (are_equal, answered) {
             (false, _) => "The replicas differ. Anti-entropy merges them; `kvctl repair` runs it now.".to_owned(),
             (true, _) if answered == all => "All replicas agree.".to_owned(),

@@ -317,7 +317,8 @@ async fn put(args: PutArgs) -> anyhow::Result<ExitCode> {
 
 async fn increment(args: IncrementArgs) -> anyhow::Result<ExitCode> {
     let KeyArgs { key, target } = args.key;
-    let (client, flags) = (target.connect().await?, Flags { write: args.write, via: args.via, ..Flags::default() });
+    let client = target.connect().await?;
+    let flags = Flags { write: args.write, via: args.via, ..Flags::default() };
     if let Some(keyspace) = Keyspace::find(&client, &target, flags, args.ttl.map(|_| "--ttl")).await? {
         return keyspace.increment(&key, args.amount).await;
     }

@@ -51,7 +51,8 @@ impl ValueFormat {
             "`-` does not work in the shell, whose commands are on standard input; give the value itself"
         );
         let limit = VALUE_BYTES_MAX * if let Format::Raw | Format::Json = self.format { 1 } else { 5 };
-        let (mut input, mut bytes) = (io::stdin().lock().take(limit as u64 + 1), Vec::new());
+        let mut input = io::stdin().lock().take(limit as u64 + 1);
+        let mut bytes = Vec::new();
         input.read_to_end(&mut bytes).context("cannot read the value from standard input")?;
         ensure!(bytes.len() <= limit, "standard input is too long; values must be at most {VALUE_BYTES_MAX} bytes");
         self.decode(bytes.into())

@@ -161,7 +161,8 @@ async fn scan(args: ScanArgs) -> anyhow::Result<ExitCode> {
 
 /// Prints the rows of `scan`. The inner error is that of standard output.
 async fn print_rows(args: &ScanArgs, scan: Scan) -> anyhow::Result<io::Result<()>> {
-    let (is_json, mut token) = (args.range.target.cluster.json, args.resume.clone());
+    let is_json = args.range.target.cluster.json;
+    let mut token = args.resume.clone();
     let mut scan = scan.limit(args.limit.unwrap_or(u64::MAX));
     if args.keys_only || args.count {
         scan = scan.keys_only();
@@ -173,7 +174,8 @@ async fn print_rows(args: &ScanArgs, scan: Scan) -> anyhow::Result<io::Result<()
         scan = scan.resume(token);
     }
     let bar = if args.count { progress_bar(None, "{spinner} {human_pos} keys") } else { ProgressBar::hidden() };
-    let (mut out, mut keys) = (BufWriter::new(io::stdout()), 0);
+    let mut out = BufWriter::new(io::stdout());
+    let mut keys = 0;
     let ended = loop {
         let page = match scan.next_page().await {
             Ok(Some(page)) => page,
@@ -185,7 +187,8 @@ async fn print_rows(args: &ScanArgs, scan: Scan) -> anyhow::Result<io::Result<()
                 return Ok(Err(error));
             }
         }
-        (keys, token) = (keys + page.key_count() as u64, page.resume_token());
+        keys = keys + page.key_count() as u64;
+        token = page.resume_token();
         bar.set_position(keys);
     };
     drop(bar);

@@ -74,7 +74,9 @@ impl Kind {
 
     fn describe_loss(self, ledger: &Ledger<Pair>) -> Option<String> {
         let (key, value) = ledger.first_lost.as_ref()?;
-        let (keyspace, key, value) = ([STRONG_KEYSPACE, SET_KEYSPACE][self as usize], escaped(key), escaped(value));
+        let keyspace = [STRONG_KEYSPACE, SET_KEYSPACE][self as usize];
+        let key = escaped(key);
+        let value = escaped(value);
         Some(format!("The key {key} of keyspace {keyspace} lacks the value {value}, whose write was acknowledged."))
     }
 

@@ -56,7 +56,9 @@ impl Demo {
         let target = ClusterArgs { seeds, timeout_ms, credential: None.into(), ..ClusterArgs::default() };
         // A script in the terminal follows the same shards from its start to its end.
         let settings = SettingsChange { auto_split: (!args.ui).then_some(false), ..SettingsChange::default() };
-        let (nodes, replicas, shards) = (Some(args.nodes.into()), Some(args.replicas), setup.shards);
+        let nodes = Some(args.nodes.into());
+        let replicas = Some(args.replicas);
+        let shards = setup.shards;
         let options = InitOptions { nodes, replicas, shards, settings, ..InitOptions::default() };
         let founder =
             crate::manage::cluster::found(&target, options).await.context("cannot found the demo's cluster")?;

@@ -153,8 +153,10 @@ impl Console<'_> {
         let Target { keyspace, shard, ref key, .. } = self.target;
         let hash = key_hash(keyspace.id, keyspace.routing.routing_key(key));
         let fraction = f64::from(position(hash).0) / (f64::from(u32::MAX) + 1.0);
-        (self.report.hash, self.report.position) = (Some(format!("{hash:016x}")), Some(fraction));
-        (self.report.shard, self.report.pool) = (Some(shard.id.to_string()), Some(keyspace.pool));
+        self.report.hash = Some(format!("{hash:016x}"));
+        self.report.position = Some(fraction);
+        self.report.shard = Some(shard.id.to_string());
+        self.report.pool = Some(keyspace.pool);
         let text = format!("The key hashes to {hash:016x}, which is at {:.1}% of the ring.", fraction * 100.0);
         self.step((Kind::Hash, State::Ok, Source::Computed), None, text);
         let nodes: Vec<_> = shard.stores().map(|store| store.node.to_string()).collect();
@@ -165,7 +167,8 @@ impl Console<'_> {
     /// Ends the path with the result.
     fn finish(&mut self, ok: bool, node: Option<NodeId>, message: String) {
         self.step((Kind::Reply, if ok { State::Ok } else { State::Failed }, Source::Reply), node, message.clone());
-        (self.report.ok, self.report.message) = (ok, message);
+        self.report.ok = ok;
+        self.report.message = message;
         self.report.served_by = node.map(|node| node.to_string());
     }
 }

@@ -58,7 +58,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_pause_outlasts_the_reading_time() {
-        let (paused, playing) = (Pace::default(), Pace::default());
+        let paused = Pace::default();
+        let playing = Pace::default();
         paused.control(Control::Pause);
         let mut held = std::pin::pin!(paused.wait_for_reader(0));
         tokio::select! {

@@ -209,7 +209,8 @@ mod tests {
 
     #[tokio::test]
     async fn errors_are_retried_but_a_wrong_answer_fails_at_once() {
-        let (out, attempts) = (Transcript::default(), std::cell::Cell::new(0));
+        let out = Transcript::default();
+        let attempts = std::cell::Cell::new(0);
         let attempt = || async {
             ensure!(attempts.replace(attempts.get() + 1) > 0, "not ready");
             Ok(compare(&[], "value", &["milk"]))

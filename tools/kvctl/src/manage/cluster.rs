@@ -186,7 +186,8 @@ async fn finish(founder: &ClusterArgs, security: &SecurityArgs) -> anyhow::Resul
     let Some((path, credential)) = security.credential_path().zip(founder.credential()?) else {
         return Ok((json, text));
     };
-    let (path, seeds) = (std::path::absolute(path)?.display().to_string(), founder.seeds.join(","));
+    let path = std::path::absolute(path)?.display().to_string();
+    let seeds = founder.seeds.join(",");
     text += &format!(
         "\n\nThe administrator's credential is in {path}. Keep it secret. To use it:\n\n    \
          export RINGKV_SEEDS={seeds} RINGKV_CREDENTIAL_FILE={path}"
@@ -233,7 +234,8 @@ pub async fn found_with(dialer: &Dialer, args: &ClusterArgs, options: InitOption
             // The silent seed may belong to a cluster that the others are about to join.
             Err(error) => bail!("every seed must answer, so start each one or leave it out: {error}"),
             Ok(map) => {
-                let (id, nodes) = (map.cluster, count(map.nodes.len(), "node"));
+                let id = map.cluster;
+                let nodes = count(map.nodes.len(), "node");
                 return Err(refused(format!(
                     "{seed} already belongs to the cluster {id} of {nodes}; a cluster is founded only once, and new \
                      nodes join it by themselves with `kvnode --seeds {seed}`"
@@ -264,7 +266,11 @@ fn describe_founded(map: &ClusterMap) -> (Value, String) {
     let mut nodes = table(["node", "name", "address", "rack", "weight", "stores"]);
     let mut objects = Vec::new();
     for node in &map.nodes {
-        let (name, address, rack, weight, stores) = (&node.name, &node.address, &node.rack, node.weight, node.stores);
+        let name = &node.name;
+        let address = &node.address;
+        let rack = &node.rack;
+        let weight = node.weight;
+        let stores = node.stores;
         let rack_cell = or_dash(Some(rack).filter(|rack| !rack.is_empty()));
         nodes
             .add_row([&node.id as &dyn ToString, name, address, &rack_cell, &weight, &stores].map(ToString::to_string));
@@ -288,7 +294,8 @@ fn describe_founded(map: &ClusterMap) -> (Value, String) {
 
 async fn show_or_change(args: &ClusterArgs, change: SettingsChange) -> anyhow::Result<ExitCode> {
     let admin = args.connect().await?;
-    let (mut epoch, old) = (admin.map.epoch, admin.map.settings);
+    let mut epoch = admin.map.epoch;
+    let old = admin.map.settings;
     if change != SettingsChange::default() {
         epoch = admin.apply(Command::Configure(change)).await?;
     }

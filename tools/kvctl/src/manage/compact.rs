@@ -39,7 +39,8 @@ pub struct CompactArgs {
 pub async fn run(args: CompactArgs) -> anyhow::Result<ExitCode> {
     let admin = args.cluster.connect().await?;
     let chosen = args.nodes.iter().map(|text| Ok(admin.node(text)?.id)).collect::<anyhow::Result<Vec<_>>>()?;
-    let (mut compaction, mut progress) = (Compaction::new(&admin, &chosen)?, Progress::new());
+    let mut compaction = Compaction::new(&admin, &chosen)?;
+    let mut progress = Progress::new();
     let show = move |compaction: &Compaction, text: &str| {
         let totals = compaction.totals();
         progress.show(totals.replicas_compacted, totals.replicas, text);
@@ -51,14 +52,17 @@ pub async fn run(args: CompactArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn print(args: &ClusterArgs, compaction: &Compaction) {
-    let (results, totals) = (compaction.nodes(), compaction.totals());
+    let results = compaction.nodes();
+    let totals = compaction.totals();
     let mut rows = table(["node", "name", "state", "replicas", "before", "after"]);
     for node in &results {
         let replicas = node.bytes_before.map(|_| format!("{} of {}", node.replicas_compacted, node.replicas));
         let [before, after] = [node.bytes_before, node.bytes_after].map(|bytes| or_dash(bytes.map(ByteSize)));
         rows.add_row([node.node.to_string(), node.name.clone(), word(node.state), or_dash(replicas), before, after]);
     }
-    let (compacted, before, after) = (totals.replicas_compacted, totals.bytes_before, totals.bytes_after);
+    let compacted = totals.replicas_compacted;
+    let before = totals.bytes_before;
+    let after = totals.bytes_after;
     let unreachable: Vec<_> =
         results.iter().filter(|node| node.state == CompactionState::Unreachable).map(|node| node.node).collect();
     let json = json!({
@@ -69,7 +73,9 @@ fn print(args: &ClusterArgs, compaction: &Compaction) {
         "unreachable": unreachable,
         "nodes": results,
     });
-    let (replicas, before, after) = (count(compacted, "replica"), ByteSize(before), ByteSize(after));
+    let replicas = count(compacted, "replica");
+    let before = ByteSize(before);
+    let after = ByteSize(after);
     let text =
         format!("{}\nCompacted {replicas}. Tables and WALs took {before}, and now take {after}.", rows.trim_fmt());
     print_result(args, json, text);

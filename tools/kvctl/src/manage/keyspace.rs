@@ -186,7 +186,8 @@ struct Row {
 
 impl Row {
     fn new(map: &ClusterMap, keyspace: &KeyspaceInfo) -> Row {
-        let (pool, setting) = (map.pool(keyspace.pool), keyspace.eventual);
+        let pool = map.pool(keyspace.pool);
+        let setting = keyspace.eventual;
         let majority = pool.and_then(|pool| pool.eventual).map(|pool| pool.majority());
         Row {
             name: keyspace.name.clone(),
@@ -244,7 +245,8 @@ pub async fn run(command: KeyspaceCommand, args: &ClusterArgs) -> anyhow::Result
     match command {
         KeyspaceCommand::List => usage::list(&admin, args).await,
         KeyspaceCommand::Create { name, if_absent, replicas, shards, routing, watch, size_limit, .. } => {
-            let (watch, size_limit) = (watch.0.map(Duration::from_millis), size_limit.and_then(|limit| limit.0));
+            let watch = watch.0.map(Duration::from_millis);
+            let size_limit = size_limit.and_then(|limit| limit.0);
             let options = KeyspaceOptions { replicas, shards, routing, watch, eventual, size_limit };
             let created = match if_absent {
                 true => admin.create_keyspace_if_absent(&name, options).await?,
@@ -306,10 +308,12 @@ async fn alter(
     for command in commands {
         epoch = admin.apply(command).await?;
     }
-    let (mut json, mut parts) = (json!({"epoch": epoch, "keyspaces": [name]}), Vec::new());
+    let mut json = json!({"epoch": epoch, "keyspaces": [name]});
+    let mut parts = Vec::new();
     if let Some(replicas) = replicas {
         let names = [vec![name], others_in_pool(&admin.map, name)].concat();
-        let (copies, list) = (count(replicas.into(), "replica"), names.join(", "));
+        let copies = count(replicas.into(), "replica");
+        let list = names.join(", ");
         parts.push(format!("Set {copies} per shard for: {list}. `kvctl moves` shows the progress."));
         (json["replicas"], json["keyspaces"]) = (json!(replicas), json!(names));
     }

@@ -80,7 +80,8 @@ pub async fn run(args: MovesArgs) -> anyhow::Result<ExitCode> {
 
 /// Returns the number of moves and bytes, in one sentence.
 fn totals(report: &PlanReport) -> String {
-    let (running, pending) = (report.running.len(), report.pending.len());
+    let running = report.running.len();
+    let pending = report.pending.len();
     match running + pending {
         0 if report.is_at_rest() && !report.obstacles.is_empty() => "No move can start.".to_owned(),
         0 if report.is_at_rest() => "No moves: the cluster is at rest.".to_owned(),
@@ -88,7 +89,8 @@ fn totals(report: &PlanReport) -> String {
             format!("No moves, but the cluster is waiting for {} to split or settle.", count(report.unsettled, "shard"))
         }
         moves => {
-            let (moves, left) = (count(moves, "move"), ByteSize(report.bytes_left()));
+            let moves = count(moves, "move");
+            let left = ByteSize(report.bytes_left());
             format!("{moves} ({running} running, {pending} pending), with about {left} to copy.")
         }
     }
@@ -125,7 +127,8 @@ pub fn describe(report: &PlanReport) -> String {
             true => format!("running, {} copied", ByteSize(step.copied_bytes)),
             false => "pending".to_owned(),
         };
-        let (shard, size) = (step.shard.to_string(), ByteSize(step.bytes).to_string());
+        let shard = step.shard.to_string();
+        let size = ByteSize(step.bytes).to_string();
         moves.add_row([shard, or_dash(step.from), or_dash(step.to), step.reason.clone(), size, state]);
     }
     lines.extend((moves.row_count() > 0).then(|| format!("\n{}", moves.trim_fmt())));

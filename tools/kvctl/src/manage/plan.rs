@@ -113,7 +113,8 @@ fn node_changes(map: &ClusterMap, report: &PlanReport) -> Vec<NodeChange> {
 fn changes_table(changes: &[NodeChange]) -> String {
     let mut table = table(["node", "name", "replicas now", "gains", "loses", "replicas after", "receives"]);
     for NodeChange { node, name, replicas, gains, loses, receives_bytes } in changes {
-        let (after, receives) = ((replicas + gains).saturating_sub(*loses), ByteSize(*receives_bytes));
+        let after = (replicas + gains).saturating_sub(*loses);
+        let receives = ByteSize(*receives_bytes);
         let cells = [&NodeId(*node) as &dyn ToString, name, replicas, gains, loses, &after, &receives];
         table.add_row(cells.map(ToString::to_string));
     }

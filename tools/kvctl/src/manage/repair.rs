@@ -69,7 +69,9 @@ pub async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
     }
     let admin = args.cluster.connect().await?;
     let pool = args.keyspace.as_deref().map(|name| eventual_pool(&admin.map, name)).transpose()?;
-    let (mut repair, mut progress, started) = (Repair::new(&admin, pool)?, Progress::new(), Instant::now());
+    let mut repair = Repair::new(&admin, pool)?;
+    let mut progress = Progress::new();
+    let started = Instant::now();
     let show =
         move |repair: &Repair, text: &str| progress.show(repair.progress.repaired, repair.progress.replicas, text);
     let result = wait::start(args.timeout).observe(&mut repair, show).await;
@@ -91,7 +93,8 @@ fn eventual_pool(map: &ClusterMap, name: &str) -> anyhow::Result<u8> {
 
 fn print(args: &ClusterArgs, repair: &Repair, elapsed: Duration) {
     let RepairProgress { shards, shards_repaired, replicas, repaired, ref problems, .. } = repair.progress;
-    let (bytes, seconds) = (repair.bytes_received(), elapsed.as_secs_f64());
+    let bytes = repair.bytes_received();
+    let seconds = elapsed.as_secs_f64();
     let mut objects = Vec::new();
     for ((store, reason), shards) in problems {
         errln!("kvctl: {store} {reason}. Shards: {}", names(shards));

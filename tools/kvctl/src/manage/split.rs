@@ -99,7 +99,8 @@ async fn run(
     if let (SplitTarget::Pool { pool, shards }, 1..) = (target, all) {
         errln!("Splitting pool {pool} into {shards} shards.");
     }
-    let (mut split, mut progress) = (Split::new(&mut admin, target), Progress::new());
+    let mut split = Split::new(&mut admin, target);
+    let mut progress = Progress::new();
     split.ends_at_start = limits.no_wait;
     let show = move |split: &Split, obstacle: &str| {
         let left = split.progress().left();

@@ -35,7 +35,8 @@ pub struct VerifyArgs {
 /// Runs `kvctl verify`.
 pub async fn run(args: VerifyArgs) -> anyhow::Result<ExitCode> {
     let admin = args.cluster.connect().await?;
-    let (mut verification, mut progress) = (Verification::new(&admin)?, Progress::new());
+    let mut verification = Verification::new(&admin)?;
+    let mut progress = Progress::new();
     let show = move |verification: &Verification, text: &str| {
         let (done, all) = verification.progress();
         progress.show(done, all, text);
@@ -47,15 +48,19 @@ pub async fn run(args: VerifyArgs) -> anyhow::Result<ExitCode> {
 
 fn print(args: &ClusterArgs, shards: &[ShardVerification]) {
     let names = |stores: &BTreeSet<StoreId>| Vec::from_iter(stores.iter().map(ToString::to_string));
-    let (mut rows, mut problems) = (table(["shard", "differing replicas", "not checked"]), Vec::new());
+    let mut rows = table(["shard", "differing replicas", "not checked"]);
+    let mut problems = Vec::new();
     for found in shards.iter().filter(|it| !it.differing.is_empty() || !it.unchecked.is_empty()) {
-        let (shard, differing, unchecked) = (found.shard.to_string(), names(&found.differing), names(&found.unchecked));
+        let shard = found.shard.to_string();
+        let differing = names(&found.differing);
+        let unchecked = names(&found.unchecked);
         problems.push(json!({"shard": shard, "differing": differing, "unchecked": unchecked}));
         let [differing, unchecked] = [differing, unchecked].map(|it| or_dash((!it.is_empty()).then(|| it.join(", "))));
         rows.add_row([shard, differing, unchecked]);
     }
     let keys = shards.iter().map(|shard| shard.keys).fold(0, u64::saturating_add);
-    let (all, rows) = (count(shards.len(), "shard"), rows.trim_fmt());
+    let all = count(shards.len(), "shard");
+    let rows = rows.trim_fmt();
     let differing = shards.iter().filter(|shard| !shard.differing.is_empty()).count();
     let agree = (problems.is_empty() || differing > 0).then_some(differing == 0);
     let text = match (differing, problems.len()) {

@@ -62,7 +62,8 @@ pub async fn run(args: DashboardArgs) -> anyhow::Result<ExitCode> {
     }
     let seeds = cluster.seed_addresses()?;
     let listen_for = |kind| signal(kind).context("cannot install the signal handlers");
-    let (mut interrupt, mut terminate) = (listen_for(SignalKind::interrupt())?, listen_for(SignalKind::terminate())?);
+    let mut interrupt = listen_for(SignalKind::interrupt())?;
+    let mut terminate = listen_for(SignalKind::terminate())?;
     let listener = bind(listen).await?;
     let url = url(listener.local_addr().context("cannot read the address of the listener")?);
     let silence = cluster.timeout_ms.map_or(SILENCE, |ms| Duration::from_millis(ms.into()));
@@ -119,7 +120,8 @@ impl Dashboard {
     }
 
     fn spawn(settings: Settings) -> Dashboard {
-        let (shared, mut poller) = (Arc::new(Shared::new()), JoinSet::new());
+        let shared = Arc::new(Shared::new());
+        let mut poller = JoinSet::new();
         poller.spawn(Poller::new(settings, shared.clone()).run());
         Dashboard { shared, _poller: Arc::new(poller) }
     }

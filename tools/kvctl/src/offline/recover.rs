@@ -133,7 +133,9 @@ async fn fork(data_dirs: &[PathBuf], accept_loss: bool, as_json: bool) -> anyhow
 async fn write_survey(data_dir: &Path, out: &Path, verify: bool, as_json: bool) -> anyhow::Result<ExitCode> {
     let survey = SurveyFile::take(&NodeFiles::lock(data_dir, LockMode::Shared)?, verify).await?;
     survey.write(out)?;
-    let (node, replicas, file) = (survey.node, survey.replicas.len(), out.display());
+    let node = survey.node;
+    let replicas = survey.replicas.len();
+    let file = out.display();
     if as_json {
         let corrupt_stores = &survey.corrupt_stores;
         crate::print_best_effort(json!({ "node": node, "replicas": replicas, "corrupt_stores": corrupt_stores }));
@@ -151,7 +153,8 @@ async fn apply(
     as_json: bool,
 ) -> anyhow::Result<ExitCode> {
     let files = NodeFiles::lock(data_dir, if accept_loss { LockMode::Exclusive } else { LockMode::Shared })?;
-    let (node, dir) = (files.node, data_dir.display());
+    let node = files.node;
+    let dir = data_dir.display();
     let own = surveys.iter().find(|survey| survey.node == node);
     let own = own.with_context(|| format!("none of the surveys is that of node {node} in {dir}; add its survey"))?;
     let plan = survey::plan(&surveys, is_fork)?;

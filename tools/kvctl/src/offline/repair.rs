@@ -96,7 +96,8 @@ pub async fn run(store: PathBuf, shards: &[ShardId], accept_loss: bool, as_json:
         if !now.is_some_and(TreeAssessment::is_intact) {
             bail!("tree {} is still corrupt after the rewrite; the original files are in lost+found", tree.shard);
         }
-        let (shard, lost) = (tree.shard.to_string(), tree.records_lost());
+        let shard = tree.shard.to_string();
+        let lost = tree.records_lost();
         let line = json!({ "kind": "repaired", "tree": shard, "records_lost": lost });
         print(
             line,

@@ -188,13 +188,15 @@ async fn stats(args: &SstArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn dump(args: &SstArgs, values: bool, limit: u64) -> anyhow::Result<ExitCode> {
-    let (mut tables, mut remaining) = (Tables::find(args).await?, limit);
+    let mut tables = Tables::find(args).await?;
+    let mut remaining = limit;
     for at in 0..tables.files.len() {
         if remaining == 0 {
             break;
         }
         let Some(table) = tables.open(at).await? else { continue };
-        let (file, mut blocks) = (tables.files[at].display_path(), table.blocks());
+        let file = tables.files[at].display_path();
+        let mut blocks = table.blocks();
         if !args.json {
             crate::print_or_exit(format_args!("{file}"));
         }
@@ -213,8 +215,10 @@ async fn dump(args: &SstArgs, values: bool, limit: u64) -> anyhow::Result<ExitCo
 }
 
 fn format_record(record: &Record, file: &str, values: bool, as_json: bool) -> String {
-    let (key, Record { version, value, .. }) = (display_key(record.tree_key()), record);
-    let (kind, bytes) = (if value.is_some() { "value" } else { "tombstone" }, value.as_ref().map_or(0, |v| v.len()));
+    let key = display_key(record.tree_key());
+    let Record { version, value, .. } = record;
+    let kind = if value.is_some() { "value" } else { "tombstone" };
+    let bytes = value.as_ref().map_or(0, |v| v.len());
     let content = value.as_ref().filter(|_| values).map(|value| value.escape_ascii().to_string());
     let details = super::objects::record_details(record);
     if as_json {
@@ -251,7 +255,8 @@ async fn verify(args: &SstArgs) -> anyhow::Result<ExitCode> {
             .transpose()?;
         tables.corruptions.extend(corrupt.into_iter().map(|(_, corruption)| corruption).chain(table_level));
     }
-    let (count, corrupt) = (tables.files.len(), tables.corruptions.len());
+    let count = tables.files.len();
+    let corrupt = tables.corruptions.len();
     if args.json {
         crate::print_or_exit(
             json!({ "kind": "verified", "tables": count, "entries": entries, "corruptions": corrupt }),
@@ -277,7 +282,8 @@ pub(super) fn table_corruption(file: &TableFile, error: StorageError) -> anyhow:
 
 /// Returns the number and report of each unreadable block of a table.
 pub(super) async fn corrupt_blocks(file: &TableFile, table: &OpenTable) -> anyhow::Result<Vec<(usize, Corruption)>> {
-    let (mut corrupt, mut blocks) = (Vec::new(), table.blocks());
+    let mut corrupt = Vec::new();
+    let mut blocks = table.blocks();
     while let Some((number, records)) = blocks.next().await {
         if let Err(error) = records {
             corrupt.push((number, block_corruption(file, table, number, error)?));

@@ -136,7 +136,8 @@ pub async fn list_store_tables(store: &Path) -> anyhow::Result<StoreTables> {
     }
     all.extend(unlisted);
     let file = |(number, listed)| {
-        let (root, disk) = (store.to_owned(), disk.clone());
+        let root = store.to_owned();
+        let disk = disk.clone();
         TableFile { root, disk, path: format!("{TABLES_DIR}/{}", table_name(number)), listed }
     };
     let trees = trees.into_iter().map(|(shard, tree)| (shard, tree.flush_point)).collect();
@@ -186,7 +187,8 @@ impl TableFile {
         let bytes = self.disk.size(&file).await?;
         let last = bytes.checked_sub(ALIGN as u64).filter(|last| last.is_multiple_of(ALIGN as u64));
         let Some(last) = last else {
-            let (expected, got) = ("a nonzero multiple of the page size".to_owned(), format!("{bytes} bytes"));
+            let expected = "a nonzero multiple of the page size".to_owned();
+            let got = format!("{bytes} bytes");
             return Err(StorageError::Corruption { path: self.path.clone(), offset: bytes, expected, got });
         };
         let (read, page) = self.disk.read_at(&file, last, DiskBuf::zeroed(ALIGN)).await;
@@ -198,10 +200,12 @@ impl TableFile {
 impl OpenTable {
     /// Returns the table's counts, sizes and key range as a JSON object.
     pub fn stats(&self) -> serde_json::Value {
-        let (properties, footer) = (self.table.properties(), &self.footer);
+        let properties = self.table.properties();
+        let footer = &self.footer;
         let bytes_of = |range: &std::ops::Range<u64>| range.end - range.start;
         let per_key = |bytes: f64| (bytes / properties.entries as f64 * 100.0).round() / 100.0;
-        let (index, filter) = (bytes_of(&footer.index.range), bytes_of(&footer.filter.range));
+        let index = bytes_of(&footer.index.range);
+        let filter = bytes_of(&footer.filter.range);
         let data = properties.key_bytes + properties.value_bytes;
         serde_json::json!({
             "id": footer.id.to_string(), "format": footer.version, "bytes": footer.file_bytes, "blocks": footer.blocks,
@@ -230,7 +234,8 @@ impl OpenTable {
 
     /// Reads every block. Returns the counts per codec, and the number and error of each unreadable block.
     pub async fn compression_counts(&self) -> (CompressionCounts, Vec<(usize, StorageError)>) {
-        let (mut counts, mut unreadable) = (CompressionCounts::default(), Vec::new());
+        let mut counts = CompressionCounts::default();
+        let mut unreadable = Vec::new();
         let handles = self.table.index().map(|index| (0..).map_while(move |number| index.handle(number)));
         for handle in handles.into_iter().flatten() {
             match self.table.compression_of(handle).await {

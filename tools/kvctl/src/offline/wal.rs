@@ -94,7 +94,8 @@ async fn dump(args: &StoreArgs, shard: Option<ShardId>, from: u64, limit: u64, j
 
 async fn verify(args: &StoreArgs, json: bool) -> anyhow::Result<ExitCode> {
     let dir = StoreDir::find(args, LockMode::Shared)?;
-    let (mut batch, mut records) = (None, 0_u64);
+    let mut batch = None;
+    let mut records = 0_u64;
     let count = |located: LocatedRecord<'_>| {
         batch = Some(located.start);
         records += 1;
@@ -162,7 +163,8 @@ fn describe_tail(inspected: &Inspection) -> String {
     match inspected.recovered.report.truncated_at {
         None => "no torn tail".to_owned(),
         Some((segment, sector)) => {
-            let (file, offset) = (segment_name(segment), sector * 512);
+            let file = segment_name(segment);
+            let offset = sector * 512;
             format!("torn tail at offset {offset} of {file}; it was never acknowledged, and recovery truncates it")
         }
     }
@@ -183,7 +185,9 @@ fn describe_wal(dir: &StoreDir, inspected: &Inspection) -> String {
         (Some(first), Some(last)) => format!("{} to {}", first.sequence, last.sequence),
         _ => "none".to_owned(),
     };
-    let (others, batches, entries) = (inspected.unused_segments.len(), report.batches, report.entries);
+    let others = inspected.unused_segments.len();
+    let batches = report.batches;
+    let entries = report.entries;
     [
         format!("WAL of {}", dir.id),
         format!("segments  {} ({range}), {others} unused files", report.segments),

@@ -189,7 +189,9 @@ async fn current_authority(admin: &Admin, credential: &Credential) -> anyhow::Re
 
 async fn status(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let (admin, credential) = connect(args).await?;
-    let (mut rows, mut objects, mut errors) = (table(["node", "name", "expires", "CA", "CA expires"]), vec![], vec![]);
+    let mut rows = table(["node", "name", "expires", "CA", "CA expires"]);
+    let mut objects = vec![];
+    let mut errors = vec![];
     let date = |it: &Summary| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(it.expiry_s));
     let greetings = greet_all(&credential, &admin.map).await;
     let answering = greetings.iter().filter(|(_, result)| result.is_ok());
@@ -199,7 +201,8 @@ async fn status(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
         let refusal = facts.and_then(|facts| facts.node.as_ref()?.certificates.as_ref()?.refusal.as_ref());
         errors.extend(refusal.map(|refusal| format!("\n{} keeps its earlier certificate: {refusal}", node.id)));
         let summaries = result.and_then(|(stream, _)| {
-            let (chain, authority) = (stream.peer_certificates(), authority_of(&stream)?);
+            let chain = stream.peer_certificates();
+            let authority = authority_of(&stream)?;
             let expiry_s = expiry_of(chain, &[pin(authority)], now_s());
             Ok((Summary { expiry_s, ..Summary::of(&chain[0])? }, Summary::of(authority)?))
         });
@@ -230,7 +233,8 @@ fn generate(args: &ClusterArgs, dir: &Path, credential_out: &Path) -> anyhow::Re
     trust.issue(&[], now_s(), u64::MAX)?.write(dir)?;
     let credential = Credential::new(Vec::from_iter(trust.pin()), Token::generate(rand::random()).to_bytes());
     credential.write_new(credential_out).with_context(|| format!("cannot write {}", credential_out.display()))?;
-    let (dir, file) = (dir.display().to_string(), credential_out.display().to_string());
+    let dir = dir.display().to_string();
+    let file = credential_out.display().to_string();
     let text = format!(
         "Wrote ca.crt, tls.crt and tls.key to {dir}, and the administrator's credential to {file}.\n\
          Start the nodes with `--tls-dir {dir} --seeds ..`, and then run:\n\n    \

@@ -115,7 +115,8 @@ async fn create(
     apply: impl AsyncFnOnce(Command) -> anyhow::Result<u64>,
 ) -> anyhow::Result<()> {
     check_name(&name)?;
-    let (token, file) = (Token::generate(rand::random()), options.credential_out.as_deref());
+    let token = Token::generate(rand::random());
+    let file = options.credential_out.as_deref();
     // The file comes first, so that no token exists whose secret is lost.
     if let Some(file) = file {
         let written = pins.with_token(token.to_bytes()).write_new(file);
@@ -154,10 +155,13 @@ async fn create(
 
 async fn list(args: &ClusterArgs) -> anyhow::Result<()> {
     let mut admin = args.connect().await?;
-    let (tokens, now_ms) = (admin.tokens().await?, admin.synchronize().await?.now_ms());
-    let (mut rows, mut objects) = (table(["token", "grants", "created", "expires", "notes"]), Vec::new());
+    let tokens = admin.tokens().await?;
+    let now_ms = admin.synchronize().await?.now_ms();
+    let mut rows = table(["token", "grants", "created", "expires", "notes"]);
+    let mut objects = Vec::new();
     for token @ TokenInfo { name, grants, created_ms, expires_ms, joins_left, origin, .. } in &tokens {
-        let (expired, created_ms) = (token.has_expired(now_ms), Some(*created_ms).filter(|&ms| ms > 0));
+        let expired = token.has_expired(now_ms);
+        let created_ms = Some(*created_ms).filter(|&ms| ms > 0);
         let expires = expires_ms.map_or("never".into(), |ms| time_text(ms) + if expired { " (expired)" } else { "" });
         let texts: Vec<String> = grants.iter().map(Grant::to_string).collect();
         let notes =

@@ -50,9 +50,11 @@ fn check_counters(cluster: &Cluster, name: &str, keys: i64) {
 
 #[test]
 fn restore_refuses_damage_and_existing_data_and_loads_the_frozen_format() {
-    let (cluster, dir) = (Cluster::founded(1, ""), tempfile::tempdir().unwrap());
+    let cluster = Cluster::founded(1, "");
+    let dir = tempfile::tempdir().unwrap();
     let state = || (cluster.json("keyspace list")["epoch"].take(), cluster.keyspaces());
-    let (restore, untouched) = (format!("backup restore {FIXTURE}"), state());
+    let restore = format!("backup restore {FIXTURE}");
+    let untouched = state();
     // The last file that a restore reads is truncated.
     copy_dir(Path::new(FIXTURE), dir.path());
     let last = dir.path().join("data/20260101T000000.000Z-abcd0000_5_full/00000000");
@@ -135,7 +137,8 @@ fn run_one_round_trip(client: &Child, cluster: &Cluster) {
 #[test]
 fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
     const KEYS: i64 = 12_000;
-    let (old, dir) = (Cluster::founded(1, "--shards 1"), tempfile::tempdir().unwrap());
+    let old = Cluster::founded(1, "--shards 1");
+    let dir = tempfile::tempdir().unwrap();
     let location = dir.path().display();
     let keys = || (0..KEYS).map(|key| (format!("{key:05}"), "value"));
     old.client().put_many(keys()).wait().unwrap();
@@ -145,7 +148,8 @@ fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
     let second = old.json(&format!("backup create {location}"))["id"].as_str().unwrap().to_owned();
     drop(old);
 
-    let (mut new, restore) = (Cluster::founded(1, ""), format!("backup restore {location} --backup {first} --jobs 1"));
+    let mut new = Cluster::founded(1, "");
+    let restore = format!("backup restore {location} --backup {first} --jobs 1");
     for keyspace in ["default", "likes"] {
         let mut running = new.command(&restore).stdout(Stdio::null()).spawn().unwrap();
         let step = || run_one_round_trip(&running, &new);
@@ -195,7 +199,8 @@ fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
 
 #[test]
 fn eventual_backup_merges_owners_that_differ_and_follows_moves() {
-    let (mut cluster, dir) = (Cluster::founded(2, "--replicas 2"), tempfile::tempdir().unwrap());
+    let mut cluster = Cluster::founded(2, "--replicas 2");
+    let dir = tempfile::tempdir().unwrap();
     let create = format!("backup create {}", dir.path().display());
     cluster.ok("keyspace drop default --yes");
     cluster.ok("keyspace create carts --mode eventual --resolve siblings --shards 2 -r 1 -w 1");
@@ -239,9 +244,11 @@ fn eventual_backup_merges_owners_that_differ_and_follows_moves() {
 
 #[test]
 fn secured_backup_needs_the_right_to_read_and_keeps_tokens_and_the_largest_key_and_value() {
-    let (mut old, dir) = (Cluster::secured(1, |address| address), tempfile::tempdir().unwrap());
+    let mut old = Cluster::secured(1, |address| address);
+    let dir = tempfile::tempdir().unwrap();
     let [create, restore] = ["create", "restore"].map(|command| format!("backup {command} {}", dir.path().display()));
-    let (key, value) = (vec![0xff; 65_535], vec![7; 16 << 20]);
+    let key = vec![0xff; 65_535];
+    let value = vec![7; 16 << 20];
     old.client().put(key.clone(), value.clone()).wait().unwrap();
     fill_counters(&old, "likes", 3);
     let [strong, eventual, all] = ["read:default", "read:likes", "read"].map(|grant| create_token(&old, grant));
@@ -257,7 +264,8 @@ fn secured_backup_needs_the_right_to_read_and_keeps_tokens_and_the_largest_key_a
     assert_eq!(old.json(&create)["keys"], 4);
     old.fails(&format!("{restore} --keyspace likes --as copy"), 9, &["grant admin"]);
 
-    let (mut new, restore) = (Cluster::secured(1, |address| address), format!("{restore} --tokens"));
+    let mut new = Cluster::secured(1, |address| address);
+    let restore = format!("{restore} --tokens");
     new.fails(&restore, 1, &["has no tokens"]);
     old.credential = admin;
     old.ok(&create);

@@ -53,7 +53,8 @@ fn keyspace_is_created_once(cluster: &Cluster) {
 }
 
 fn option_overrides_variables_and_context(cluster: &Cluster) {
-    let (seeds, url) = (cluster.seeds(), format!("ringkv://{}/shop", cluster.seeds()));
+    let seeds = cluster.seeds();
+    let url = format!("ringkv://{}/shop", cluster.seeds());
     cluster.ok("put where default");
     cluster.ok(&format!("--url {url} put where shop"));
     cluster.ok(&format!("context set prod {url}"));

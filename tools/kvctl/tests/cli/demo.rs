@@ -32,7 +32,8 @@ fn assert_nothing_is_left(group: Pid, dir: &Path) {
 fn cart_demo_passes_and_cleans_up_also_after_ctrl_c() {
     let dir = tempfile::tempdir().unwrap();
     let child = demo(dir.path()).args(["--json", "-"]).stderr(Stdio::piped()).spawn().unwrap();
-    let (group, output) = (Pid::from_child(&child), child.wait_with_output().unwrap());
+    let group = Pid::from_child(&child);
+    let output = child.wait_with_output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     assert_nothing_is_left(group, dir.path());
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();

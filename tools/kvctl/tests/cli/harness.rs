@@ -50,7 +50,8 @@ pub struct Output {
 impl Output {
     /// Runs `command` to its end.
     pub fn of(command: &mut Command) -> Output {
-        let (output, text) = (command.output().unwrap(), |bytes| String::from_utf8(bytes).unwrap());
+        let output = command.output().unwrap();
+        let text = |bytes| String::from_utf8(bytes).unwrap();
         Output { code: output.status.code().unwrap(), stdout: text(output.stdout), stderr: text(output.stderr) }
     }
 

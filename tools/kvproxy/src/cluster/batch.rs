@@ -98,7 +98,9 @@ pub fn next(jobs: &[Queued], rules: Rules) -> (Batch<'_>, &[Queued]) {
     let readers_left = rules.window_values.min(values_max).max(1);
     let mut batch = Batch { is_read_only: jobs.iter().all(is_read), readers_left, ..Batch::default() };
     batch.accesses.reserve(jobs.len().min(KEYS_PER_CALL_MAX) * usize::from(batch.is_read_only));
-    let (mut waiting, mut passed_keys, mut count) = (HashSet::<&Bytes, RandomState>::default(), 0, 0);
+    let mut waiting = HashSet::<&Bytes, RandomState>::default();
+    let mut passed_keys = 0;
+    let mut count = 0;
     for (at, next) in jobs.iter().enumerate().filter(|(_, next)| next.stage.get() != Stage::Answered) {
         let is_free = waiting.is_empty() || !next.job.keys().any(|key| waiting.contains(key));
         if is_free && batch.try_add(&next.job, rules.multi_key, values_max) {
@@ -262,7 +264,8 @@ impl<'a> Batch<'a> {
         );
         let reply_bytes = progress.iter().flatten().map(Progress::reply_bytes).sum();
         let _charge = (reply_bytes > SMALL_BYTES).then(|| Charge::new(caller.outbox, reply_bytes));
-        let (blocks, places) = (self.blocks.into_iter().zip(progress).collect(), self.places.into_iter());
+        let blocks = self.blocks.into_iter().zip(progress).collect();
+        let places = self.places.into_iter();
         (reader, WriteResults { accesses: self.accesses, written, removed, blocks, places, _charge })
     }
 }

@@ -113,7 +113,8 @@ impl Block<'_> {
     /// Runs the block without reading first, if the steps of a ringkv command can express it.
     async fn run_planned(&self, caller: Caller<'_>, database: &Database) -> Result<Progress, Failure> {
         let Some(watched) = self.watch_conditions(caller, database) else { return Ok(Progress::Done(None)) };
-        let (mut hints, mut proven) = (Existence::new(), None);
+        let mut hints = Existence::new();
+        let mut proven = None;
         for _ in 0..GUESSES_MAX {
             let Some(Plan { conditions, steps, answers }) = plan(&self.ops, &hints, now_ms()) else { break };
             let done = |results: &[StepResult]| {
@@ -156,7 +157,8 @@ impl Block<'_> {
     /// If a call fails, the block exceeds a limit, or every attempt until the timeout meets a conflict.
     pub async fn run_with_values(&self, caller: Caller<'_>, database: &Database) -> Result<Replies, Failure> {
         let Some(watched) = self.watch_conditions(caller, database) else { return Ok(None) };
-        let (keys, Cluster { coordination, settings, .. }) = (self.distinct_keys(), &**caller.cluster);
+        let keys = self.distinct_keys();
+        let Cluster { coordination, settings, .. } = &**caller.cluster;
         if keys.len() + watched.len() > TRANSACTION_ITEMS_MAX {
             return Err(TOO_MANY_KEYS.into());
         }

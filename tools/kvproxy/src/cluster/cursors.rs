@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn table_is_bounded_and_evicts_used_cursors_first() {
-        let (mut cursors, key) = (Cursors::default(), [7; 60_000]);
+        let mut cursors = Cursors::default();
+        let key = [7; 60_000];
         assert!(cursors.insert(1, 3, b"idle") && !cursors.insert(1, 3, b"again"));
         for cursor in 2..1000 {
             cursors.insert(cursor, 0, &key);

@@ -187,7 +187,8 @@ impl Databases {
     /// # Errors
     /// If the cluster does not answer, or one of the keyspaces is eventual.
     pub async fn existing(&self) -> Result<Vec<Client>, Failure> {
-        let (map, mut clients) = (self.client.refresh_map().await?, Vec::new());
+        let map = self.client.refresh_map().await?;
+        let mut clients = Vec::new();
         for info in (0..DATABASES).filter_map(|number| map.keyspace(&self.name(number))) {
             if let Some(setting) = info.eventual {
                 return Err(eventual::refusal(&info.name, setting.resolve));

@@ -54,7 +54,9 @@ pub fn check(job: &Job, name: &str, resolve: Resolve) -> Result<(), Failure> {
 /// [`Detail::ResultLimit`].
 pub async fn get_many(lww: &Lww, keys: &[&Bytes], max_bytes: usize) -> Vec<Result<Option<Value>, Error>> {
     let mut replies = stream::iter(keys).map(|key| lww.get(Bytes::clone(key))).buffered(GETS_MAX);
-    let (mut results, mut bytes, mut rest) = (Vec::with_capacity(keys.len()), 0, Error::from(Detail::ResultLimit));
+    let mut results = Vec::with_capacity(keys.len());
+    let mut bytes = 0;
+    let mut rest = Error::from(Detail::ResultLimit);
     while bytes <= max_bytes
         && let Some(reply) = replies.next().await
     {

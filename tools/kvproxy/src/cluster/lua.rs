@@ -62,7 +62,8 @@ pub async fn run_short(cluster: &Cluster, call: &Call, workspace: &mut Workspace
 pub async fn run_long(cluster: &Cluster, call: &Arc<Call>, workspace: &mut Workspace) -> Result<Vec<u8>, Failure> {
     let permit = cluster.coordination.long_runs.clone().acquire_owned();
     let permit = tokio::time::timeout(cluster.settings.timeout, permit).await.map_err(|_| BUSY)?;
-    let (own_call, fork) = (call.clone(), workspace.fork(&call.keys));
+    let own_call = call.clone();
+    let fork = workspace.fork(&call.keys);
     let outcome = tokio::task::spawn_blocking(move || {
         // The thread keeps the permit, because it goes on if the client leaves.
         let _permit = permit;

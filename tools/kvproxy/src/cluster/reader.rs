@@ -94,8 +94,10 @@ pub struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// Creates a reader whose values count against the limits of `outbox`.
     pub fn new(database: &'a Database, outbox: &'a Outbox, reads: Reads<'a>) -> Reader<'a> {
-        let (results, charge) = (vec![None; reads.keys.len()], Charge::new(outbox, 0));
-        let (window, validation) = (Vec::new(), Validation::new(&reads));
+        let results = vec![None; reads.keys.len()];
+        let charge = Charge::new(outbox, 0);
+        let window = Vec::new();
+        let validation = Validation::new(&reads);
         Reader { database, outbox, reads, next: 0, results, window, credit_bytes: 0, fetched_ms: 0, charge, validation }
     }
 
@@ -213,16 +215,19 @@ impl<'a> Reader<'a> {
         mut observed: Option<&mut Vec<Observed>>,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
-        let (version, max_bytes) = (caller.version, caller.cluster.settings.max_reply_bytes);
+        let version = caller.version;
+        let max_bytes = caller.cluster.settings.max_reply_bytes;
         let end = self.next + op.read_keys().len();
-        let (mut found, mut bytes) = (0, 0);
+        let mut found = 0;
+        let mut bytes = 0;
         if let Op::Mget(keys) = op {
             write::array(out, keys.len());
         }
         while self.next < end {
             self.fill(out.len()).await;
             observed.iter_mut().for_each(|observed| observed.extend(self.observed_at(self.next)));
-            let (context, value) = (Context { version, now_ms: self.fetched_ms }, self.take());
+            let context = Context { version, now_ms: self.fetched_ms };
+            let value = self.take();
             found += i64::from(matches!(value, Ok(Some(_))));
             bytes += value.ok().flatten().map_or(0, |value| value.len());
             let error = match (op, value) {

@@ -90,7 +90,8 @@ impl Session {
     /// Records that a command was refused with the error `text`, which aborts an open transaction. Returns `text`.
     pub fn refuse(&mut self, text: String) -> String {
         if self.is_in_transaction() {
-            (self.phase, self.transaction) = (Phase::Aborted, Transaction::default());
+            self.phase = Phase::Aborted;
+            self.transaction = Transaction::default();
         }
         text
     }
@@ -217,7 +218,8 @@ impl Session {
     }
 
     fn end_transaction(&mut self) -> Transaction {
-        (self.phase, self.lacks_watch) = (Phase::Immediate, false);
+        self.phase = Phase::Immediate;
+        self.lacks_watch = false;
         std::mem::take(&mut self.transaction)
     }
 }

@@ -32,7 +32,8 @@ const UNKNOWN_CURSOR: &str =
 /// # Errors
 /// If a call fails, a cursor is unknown, or the reply to `KEYS` is too large.
 pub async fn run(sweep: &Sweep, caller: Caller<'_>) -> Result<Vec<u8>, Failure> {
-    let (databases, mut out) = (&caller.cluster.databases, Vec::new());
+    let databases = &caller.cluster.databases;
+    let mut out = Vec::new();
     wait_for_room(caller.outbox, true).await;
     let permits = &caller.cluster.coordination.sweeps[usize::from(matches!(sweep, Sweep::Scan { .. }))];
     let _permit = tokio::time::timeout(caller.cluster.settings.timeout, permits.acquire()).await.map_err(|_| BUSY)?;
@@ -44,7 +45,8 @@ pub async fn run(sweep: &Sweep, caller: Caller<'_>) -> Result<Vec<u8>, Failure> 
                     lock(&caller.cluster.coordination.cursors).get(*cursor, caller.database).ok_or(UNKNOWN_CURSOR)?;
                 range.start = range.start.max(start);
             }
-            let (mut keys, limit) = (KeyList::default(), Some(SCAN_COUNT_MAX.min(*count)));
+            let mut keys = KeyList::default();
+            let limit = Some(SCAN_COUNT_MAX.min(*count));
             if !wants_other_type && !range.is_inverted() {
                 keys = databases
                     .with(caller.database, async |db| list(caller, &db.client, &range, pattern, limit).await)
@@ -111,7 +113,9 @@ async fn list(
         Some(limit) => scan.page_size(KEYS_PER_CALL_MAX.min(limit + 1)).limit(limit as u64 + 1),
         None => scan.unordered(),
     };
-    let (mut keys, mut examined, mut steps) = (KeyList::default(), 0, 0);
+    let mut keys = KeyList::default();
+    let mut examined = 0;
+    let mut steps = 0;
     let mut charge = Charge::new(caller.outbox, 0);
     while let Some(page) = scan.next_page().await? {
         for row in &page.rows {
@@ -123,7 +127,8 @@ async fn list(
                 keys.count += 1;
                 write::bulk(&mut keys.encoded, &row.key);
             }
-            (examined, steps) = (examined + 1, steps + pattern.cost(&row.key));
+            examined = examined + 1;
+            steps = steps + pattern.cost(&row.key);
             if steps > MATCH_STEPS_MAX {
                 steps = 0;
                 tokio::task::yield_now().await;
@@ -142,7 +147,8 @@ async fn list(
 }
 
 async fn count(client: &Client) -> Result<i64, Failure> {
-    let (mut scan, mut keys) = (client.scan(KeyRange::all()).keys_only().unordered(), 0);
+    let mut scan = client.scan(KeyRange::all()).keys_only().unordered();
+    let mut keys = 0;
     while let Some(page) = scan.next_page().await? {
         keys += page.rows.len() as i64;
     }

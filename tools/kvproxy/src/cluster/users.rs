@@ -44,7 +44,8 @@ pub struct Users {
 impl Users {
     /// `builder` has the settings of the proxy's own client, which uses `credential`.
     pub fn new(builder: Builder, credential: Credential, allows_anonymous: bool) -> Users {
-        let (builder, checks) = (builder.connect_timeout(CHECK_TIMEOUT), Semaphore::new(CHECKS_MAX));
+        let builder = builder.connect_timeout(CHECK_TIMEOUT);
+        let checks = Semaphore::new(CHECKS_MAX);
         Users {
             builder,
             credential,

@@ -16,7 +16,8 @@ const DECIMALS_SCALE: u128 = 10u128.pow(17);
 /// # Errors
 /// Redis' error text, if an operand is not a number or the sum is not finite.
 pub fn add(left: &[u8], right: &[u8]) -> Result<String, &'static str> {
-    let (left, right) = (parse(left).ok_or(NOT_A_FLOAT)?, parse(right).ok_or(NOT_A_FLOAT)?);
+    let left = parse(left).ok_or(NOT_A_FLOAT)?;
+    let right = parse(right).ok_or(NOT_A_FLOAT)?;
     let sum = left.plus(right);
     if [left, right, sum].iter().all(|number| number.exponent <= *EXPONENTS.end()) {
         Ok(sum.format())
@@ -47,7 +48,8 @@ fn parse(text: &[u8]) -> Option<Extended> {
     }
     let (digits, power) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
     let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-    let (mut number, power) = (Natural::default(), power.parse::<i32>().ok()?.checked_sub(fraction.len() as i32)?);
+    let mut number = Natural::default();
+    let power = power.parse::<i32>().ok()?.checked_sub(fraction.len() as i32)?;
     for digit in whole.chars().chain(fraction.chars()) {
         number.multiply_add(10, digit.to_digit(10)?.into());
     }
@@ -78,7 +80,8 @@ fn parse(text: &[u8]) -> Option<Extended> {
 /// Divides `number` by 2^`bits`, and rounds to the nearest integer, with ties to even.
 fn shift_rounded(number: u128, bits: u32) -> u128 {
     let Some(quotient) = number.checked_shr(bits) else { return 0 };
-    let (remainder, half) = (number - (quotient << bits), 1 << bits >> 1);
+    let remainder = number - (quotient << bits);
+    let half = 1 << bits >> 1;
     quotient + u128::from(bits > 0 && (remainder > half || (remainder == half && quotient % 2 == 1)))
 }
 
@@ -89,7 +92,8 @@ impl Extended {
             return ZERO;
         }
         let shift = wide.leading_zeros();
-        let (significand, exponent) = (shift_rounded(wide << shift, 64), exponent + 64 - shift as i32);
+        let significand = shift_rounded(wide << shift, 64);
+        let exponent = exponent + 64 - shift as i32;
         match u64::try_from(significand) {
             Ok(significand) => Extended { is_negative, significand, exponent },
             Err(_) => Extended { is_negative, significand: 1 << 63, exponent: exponent + 1 },
@@ -133,7 +137,8 @@ impl Natural {
     fn multiply_add(&mut self, factor: u64, mut carry: u64) {
         for limb in &mut self.0 {
             let wide = u128::from(*limb) * u128::from(factor) + u128::from(carry);
-            (*limb, carry) = (wide as u64, (wide >> 64) as u64);
+            *limb = wide as u64;
+            carry = (wide >> 64) as u64;
         }
         self.0.extend((carry != 0).then_some(carry));
     }
@@ -143,7 +148,8 @@ impl Natural {
         let mut remainder = 0;
         for limb in self.0.iter_mut().rev() {
             let wide = u128::from(remainder) << 64 | u128::from(*limb);
-            (*limb, remainder) = ((wide / u128::from(divisor)) as u64, (wide % u128::from(divisor)) as u64);
+            *limb = (wide / u128::from(divisor)) as u64;
+            remainder = (wide % u128::from(divisor)) as u64;
         }
         self.0.pop_if(|limb| *limb == 0);
         remainder

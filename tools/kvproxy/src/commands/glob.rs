@@ -50,7 +50,8 @@ impl Pattern {
     /// Returns whether `key` matches. Only the latest `*` needs backtracking, so the time is never exponential.
     pub fn matches(&self, key: &[u8]) -> bool {
         let Some(mut key) = key.strip_prefix(&self.prefix[..]) else { return false };
-        let (mut pattern, mut retry) = (&self.rest[..], None);
+        let mut pattern = &self.rest[..];
+        let mut retry = None;
         while let [byte, key_rest @ ..] = key {
             match (pattern, retry) {
                 ([b'*'], _) => return true,
@@ -58,7 +59,9 @@ impl Pattern {
                 _ => match (match_byte(pattern, *byte), retry) {
                     (Some(rest), _) => (pattern, key) = (rest, key_rest),
                     (None, Some((after_star, [_, later @ ..]))) => {
-                        (pattern, key, retry) = (after_star, later, Some((after_star, later)));
+                        pattern = after_star;
+                        key = later;
+                        retry = Some((after_star, later));
                     }
                     (None, _) => return false,
                 },

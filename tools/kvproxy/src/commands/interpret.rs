@@ -197,7 +197,8 @@ impl Entry {
 
     fn remove(&mut self) -> Option<Bytes> {
         let value = self.value.take()?;
-        (self.ttl, self.written) = (None, Some(TtlChange::Clear));
+        self.ttl = None;
+        self.written = Some(TtlChange::Clear);
         Some(value)
     }
 

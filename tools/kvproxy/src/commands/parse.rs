@@ -173,7 +173,8 @@ struct Options<'a> {
 impl<'a> Options<'a> {
     /// An option may be repeated, but must not contradict another.
     fn parse(words: &[&'a [u8]], is_set: bool) -> Result<Options<'a>, String> {
-        let (mut options, mut words) = (Options::default(), words.iter());
+        let mut options = Options::default();
+        let mut words = words.iter();
         while let Some(word) = words.next() {
             let mut timed = |unit| match (words.next(), options.timed, options.untimed) {
                 (Some(time), earlier, None) if earlier.is_none_or(|(used, _)| used == unit) => Ok(Some((unit, *time))),
@@ -244,7 +245,9 @@ fn parse_sweep(name: &[u8], args: &[&[u8]]) -> Parsed<Sweep> {
 
 fn parse_scan(cursor: &[u8], options: &[&[u8]]) -> Result<Sweep, String> {
     let cursor = std::str::from_utf8(cursor).ok().and_then(|text| text.parse().ok()).ok_or("ERR invalid cursor")?;
-    let (mut pattern, mut count, mut wants_other_type) = (&b"*"[..], 10, false);
+    let mut pattern = &b"*"[..];
+    let mut count = 10;
+    let mut wants_other_type = false;
     for option in options.chunks(2) {
         let [name, value] = option else { return Err(SYNTAX_ERROR.into()) };
         match &*keyword(name) {

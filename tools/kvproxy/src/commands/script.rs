@@ -79,7 +79,8 @@ pub fn is_script_command(name: &[u8]) -> bool {
 impl Script {
     /// Creates the script with this `text` and `digest`. Fails with the text of the reply if its `#!` line is invalid.
     pub(crate) fn new(text: &[u8], digest: String) -> Result<Script, String> {
-        let (mut source, mut has_no_writes) = (text, false);
+        let mut source = text;
+        let mut has_no_writes = false;
         if text.starts_with(b"#!") {
             let line;
             (line, source) = text.split_at(memchr::memchr(b'\n', text).ok_or("ERR Invalid script shebang")?);

@@ -104,7 +104,9 @@ impl<P: Fn(String)> Import<P> {
 
     /// Sends `commands`, and returns at least `count` replies. The only errors among them are `WRONGTYPE`.
     async fn exchange(&mut self, commands: &[u8], count: usize) -> anyhow::Result<Vec<Vec<u8>>> {
-        let (mut decoder, mut found, mut chunk) = (ReplyDecoder::default(), Vec::new(), vec![0; READ_BYTES]);
+        let mut decoder = ReplyDecoder::default();
+        let mut found = Vec::new();
+        let mut chunk = vec![0; READ_BYTES];
         let exchange = async {
             self.stream.write_all(commands).await?;
             while found.len() < count {
@@ -183,7 +185,9 @@ impl<P: Fn(String)> Import<P> {
 
     /// Copies the strings among `keys`, in groups whose values fit into memory.
     async fn copy_page(&mut self, client: &Client, keys: &[&[u8]]) -> anyhow::Result<()> {
-        let (replies, mut group, mut group_bytes) = (self.ask_each(["TYPE", "STRLEN"], keys).await?, Vec::new(), 0);
+        let replies = self.ask_each(["TYPE", "STRLEN"], keys).await?;
+        let mut group = Vec::new();
+        let mut group_bytes = 0;
         for (key, [kind, length]) in keys.iter().zip(replies.as_chunks().0) {
             let bytes = replies::integer(length).map_or(0, |bytes| bytes as usize);
             match kind.get(1..).unwrap_or_default().trim_ascii_end() {
@@ -205,7 +209,8 @@ impl<P: Fn(String)> Import<P> {
     }
 
     async fn copy_strings(&mut self, client: &Client, keys: &[&[u8]]) -> anyhow::Result<()> {
-        let (replies, mut puts) = (self.ask_each(["GET", "PTTL"], keys).await?, Vec::new());
+        let replies = self.ask_each(["GET", "PTTL"], keys).await?;
+        let mut puts = Vec::new();
         for (key, [value, ttl]) in keys.iter().zip(replies.as_chunks().0) {
             let put = |value| client.put(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
             match (bulk(value), replies::integer(ttl).unwrap_or(0)) {

@@ -47,7 +47,8 @@ impl Seats {
     /// Adds a new connection. If there is no room, it displaces the oldest one without a login of the source that has
     /// the most.
     pub fn take(self: &Arc<Seats>, from: IpAddr) -> Arc<Seat> {
-        let (mut tables, displaced) = (lock(&self.tables), Arc::new(Notify::new()));
+        let mut tables = lock(&self.tables);
+        let displaced = Arc::new(Notify::new());
         if tables.strangers.count() + tables.users.count() >= self.limit.saturating_add(LOGINS_RESERVED)
             && let Some((slot, _)) = tables.strangers.next_to_go()
         {
@@ -62,7 +63,8 @@ impl Seat {
     /// Counts the connection for `token`. At the limit, it displaces one of the token that has the most. Returns false
     /// if that would not be fairer; the connection then keeps its earlier place.
     pub fn log_in(&self, token: TokenHash) -> bool {
-        let (mut tables, mut user) = (lock(&self.seats.tables), lock(&self.user));
+        let mut tables = lock(&self.seats.tables);
+        let mut user = lock(&self.user);
         user.take().and_then(|slot| tables.users.remove(slot));
         if tables.users.count() >= self.seats.limit {
             let Some(other) = tables.users.displace_for(token) else { return false };

@@ -126,7 +126,8 @@ impl ConnState {
         if seat.is_some_and(|seat| !seat.log_in(token.hash())) {
             return Err("ERR max number of clients reached".into());
         }
-        (self.auth.backend, self.auth.is_locked) = (Some(backend), false);
+        self.auth.backend = Some(backend);
+        self.auth.is_locked = false;
         match hello {
             Some(args) => self.hello(&args.iter().map(Vec::as_slice).collect::<Vec<_>>(), out),
             None => super::ok(out),

@@ -28,9 +28,10 @@ fn resident_bytes() -> usize {
 
 /// Returns all sections of the reply.
 pub fn text(shared: &Shared) -> String {
-    let (Shared { metrics, identity, .. }, bytes) = (shared, resident_bytes());
-    let (uptime_s, [hits, misses]) =
-        (identity.started.elapsed().as_secs(), metrics.lookups.each_ref().map(|n| n.get()));
+    let Shared { metrics, identity, .. } = shared;
+    let bytes = resident_bytes();
+    let uptime_s = identity.started.elapsed().as_secs();
+    let [hits, misses] = metrics.lookups.each_ref().map(|n| n.get());
     // The Redis servers of a ring have their own settings and counters.
     let (mode, eviction, lookups, servers) = match &shared.backend {
         Backend::Cluster(_) => (

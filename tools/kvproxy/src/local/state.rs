@@ -152,7 +152,8 @@ impl ConnState {
     /// Returns the text of the error reply for a command on keys, or `None` if such a command may run.
     pub(super) fn refusal(&self) -> Option<String> {
         let mode = self.refused.first()?;
-        let (reason, remedy) = (mode.reason(), mode.remedy());
+        let reason = mode.reason();
+        let remedy = mode.remedy();
         Some(format!("{UNSUPPORTED} command not run after an earlier error ({reason}); send {remedy} first"))
     }
 }

@@ -185,7 +185,10 @@ mod tests {
 
     /// Scans `stream` in chunks of `chunk_bytes`. Returns the message lengths, and the error that ended the scan.
     fn lengths(mut framer: Framer, stream: &[u8], chunk_bytes: usize) -> (Vec<usize>, Option<ProtocolError>) {
-        let (mut found, mut start, mut consumed, mut received) = (Vec::new(), 0, 0, 0);
+        let mut found = Vec::new();
+        let mut start = 0;
+        let mut consumed = 0;
+        let mut received = 0;
         while received < stream.len() {
             received = (received + chunk_bytes).min(stream.len());
             loop {

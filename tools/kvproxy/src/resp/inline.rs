@@ -20,7 +20,8 @@ pub fn as_array(line: &[u8]) -> Result<Option<Vec<u8>>, ProtocolError> {
 }
 
 fn words(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> {
-    let (mut words, mut bytes) = (Vec::new(), line.iter().copied().peekable());
+    let mut words = Vec::new();
+    let mut bytes = line.iter().copied().peekable();
     loop {
         while bytes.next_if(u8::is_ascii_whitespace).is_some() {}
         if bytes.peek().is_none() {

@@ -87,7 +87,8 @@ impl ReplyDecoder {
 pub fn elements(reply: &[u8]) -> Option<Vec<&[u8]>> {
     let mut framer = Framer::replies();
     let header_len = memchr::memchr(b'\n', reply)? + 1;
-    let (count, mut at) = (reply.get(1..header_len)?.trim_ascii(), header_len);
+    let count = reply.get(1..header_len)?.trim_ascii();
+    let mut at = header_len;
     let count: usize = std::str::from_utf8(count).ok().filter(|_| reply.first() == Some(&b'*'))?.parse().ok()?;
     let mut found = Vec::new();
     for _ in 0..count {
@@ -120,7 +121,8 @@ mod tests {
         let stream = b"+OK\r\n$3\r\na\r\n\r\n>2\r\n+invalidate\r\n*0\r\n*2\r\n:1\r\n$-1\r\n:5\r\n";
         let expected = ["+OK\r\n", "$3\r\na\r\n\r\n", "*2\r\n:1\r\n$-1\r\n", ":5\r\n"];
         for chunk_bytes in [1, 3, 10, 100] {
-            let (mut replies, mut found) = (ReplyDecoder::default(), Vec::new());
+            let mut replies = ReplyDecoder::default();
+            let mut found = Vec::new();
             for part in stream.chunks(chunk_bytes) {
                 let on_reply = |reply: Reply<'_>| match reply {
                     Reply::Complete(bytes) => found.push(String::from_utf8(bytes.to_vec()).unwrap()),
@@ -135,7 +137,8 @@ mod tests {
 
     #[test]
     fn oversized_reply_is_discarded_without_affecting_others() {
-        let (mut replies, mut found) = (ReplyDecoder::default(), Vec::new());
+        let mut replies = ReplyDecoder::default();
+        let mut found = Vec::new();
         let long = REPLY_BYTES_MAX + (1 << 20);
         let mut record = |reply: Reply<'_>| found.push(reply == Reply::TooLong);
         replies.feed(format!("+OK\r\n${long}\r\n").as_bytes(), &mut record).unwrap();

@@ -93,7 +93,8 @@ impl RequestDecoder {
 
     fn clear(&mut self) {
         self.bytes = Vec::new();
-        (self.start, self.scanned) = (0, 0);
+        self.start = 0;
+        self.scanned = 0;
     }
 
     /// Calls `on_command` with the next complete command. Returns false if there is none.
@@ -183,7 +184,8 @@ mod tests {
     use super::*;
 
     fn commands(stream: &[u8], chunk_bytes: usize) -> Result<Vec<Vec<String>>, ProtocolError> {
-        let (mut requests, mut found) = (RequestDecoder::default(), Vec::new());
+        let mut requests = RequestDecoder::default();
+        let mut found = Vec::new();
         for part in stream.chunks(chunk_bytes) {
             requests.push(part);
             while requests.next(|command| {

@@ -106,7 +106,9 @@ pub fn line(out: &mut Vec<u8>, kind: u8, text: &[u8]) {
 fn header(out: &mut Vec<u8>, kind: u8, number: usize) {
     out.push(kind);
     // Format on the stack to avoid an allocation: every value has a header.
-    let (mut digits, mut at, mut rest) = ([0; 20], 20, number);
+    let mut digits = [0; 20];
+    let mut at = 20;
+    let mut rest = number;
     loop {
         at -= 1;
         digits[at] = b'0' + (rest % 10) as u8;

@@ -108,7 +108,9 @@ pub async fn request(stream: &mut TcpStream, words: &[&[u8]]) -> Result<Vec<u8>,
     // A server that turns the connection away sends its reason and closes. After a failed write, the read below
     // returns that reason or fails too.
     let _ = stream.write_all(&write::command(words)).await;
-    let (mut decoder, mut replies, mut chunk) = (ReplyDecoder::default(), Vec::new(), [0; 512]);
+    let mut decoder = ReplyDecoder::default();
+    let mut replies = Vec::new();
+    let mut chunk = [0; 512];
     while replies.is_empty() && decoder.partial_bytes() <= LINE_BYTES_MAX {
         let bytes = match stream.read(&mut chunk).await? {
             0 => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),

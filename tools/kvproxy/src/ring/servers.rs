@@ -218,7 +218,8 @@ mod tests {
 
     #[test]
     fn removing_a_server_moves_only_its_keys() {
-        let (before, after) = (owners("a:1,b:1,c:1"), owners("a:1,c:1"));
+        let before = owners("a:1,b:1,c:1");
+        let after = owners("a:1,c:1");
         for (before, after) in before.iter().zip(&after).filter(|(before, _)| *before != "b:1") {
             assert_eq!(before, after);
         }

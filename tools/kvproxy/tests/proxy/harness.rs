@@ -12,7 +12,8 @@ use tempfile::NamedTempFile;
 
 /// Starts `kvproxy` after the shell commands `setup`. Returns it with its log file, which must outlive it.
 pub fn spawn(setup: &str, args: &[&str], variables: &[(&str, &str)]) -> (NamedTempFile, Process) {
-    let (log, mut command) = (NamedTempFile::new().unwrap(), in_shell(setup, env!("CARGO_BIN_EXE_kvproxy")));
+    let log = NamedTempFile::new().unwrap();
+    let mut command = in_shell(setup, env!("CARGO_BIN_EXE_kvproxy"));
     command.args(args).envs(variables.iter().copied()).env_remove("RUST_LOG");
     let process = Process::spawn(command, &log).unwrap();
     (log, process)
@@ -153,7 +154,8 @@ impl Client {
 
     /// Reads one line, without its CRLF.
     pub fn read_line(&mut self) -> String {
-        let (mut line, mut byte) = (Vec::new(), [0]);
+        let mut line = Vec::new();
+        let mut byte = [0];
         while !line.ends_with(b"\r\n") {
             self.0.read_exact(&mut byte).unwrap();
             line.push(byte[0]);

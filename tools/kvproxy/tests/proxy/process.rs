@@ -25,7 +25,8 @@ fn full_streams_block_neither_clients_nor_the_shutdown() {
     let (_reader, mut pipe) = std::io::pipe().unwrap();
     fcntl_setfl(&pipe, OFlags::NONBLOCK).unwrap();
     while pipe.write(&[b'\n'; 4096]).is_ok() {}
-    let (redis, port) = (FakeRedis::start(), Port::reserve().unwrap());
+    let redis = FakeRedis::start();
+    let port = Port::reserve().unwrap();
     // The shell opens the pipe anew, so the proxy's writes block.
     let (_log, mut process) =
         start(&redis, &port, &format!(">/proc/{}/fd/{} 2>&1", std::process::id(), pipe.as_raw_fd()));
@@ -35,7 +36,8 @@ fn full_streams_block_neither_clients_nor_the_shutdown() {
 
 #[test]
 fn hangup_is_logged_as_json_and_survived() {
-    let (redis, port) = (FakeRedis::start(), Port::reserve().unwrap());
+    let redis = FakeRedis::start();
+    let port = Port::reserve().unwrap();
     let (_log, mut process) = start(&redis, &port, ">/dev/null");
     process.signal(Signal::HUP);
     process.wait_for_log("ignored SIGHUP");
@@ -47,7 +49,8 @@ fn hangup_is_logged_as_json_and_survived() {
 
 #[test]
 fn dropped_log_lines_are_a_metric() {
-    let (redis, port) = (FakeRedis::start(), Port::reserve().unwrap());
+    let redis = FakeRedis::start();
+    let port = Port::reserve().unwrap();
     let metrics = port.address().to_string();
     let args = ["--listen", "127.0.0.1:0", "--metrics", &metrics, "--redis", &redis.address.to_string()];
     let (_log, process) = spawn("exec 2>/dev/full", &args, &[]);

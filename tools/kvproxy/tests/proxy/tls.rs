@@ -32,17 +32,20 @@ async fn exchange(mut stream: Stream, request: &str) -> String {
 
 #[test]
 fn listener_serves_only_tls_and_follows_its_files() {
-    let (cluster, dir) = (Cluster::shared(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::shared();
+    let dir = tempfile::tempdir().unwrap();
     let first = install(dir.path());
     cluster.client().create_keyspace("tls").wait().unwrap();
     cluster.wait_for_keyspace("tls");
-    let (seeds, tls_dir) = (cluster.seeds.join(","), dir.path().to_str().unwrap());
+    let seeds = cluster.seeds.join(",");
+    let tls_dir = dir.path().to_str().unwrap();
     let proxy = Proxy::start(&["--seeds", &seeds, "--keyspace", "tls", "--tls-dir", tls_dir]);
     let test = async {
         let mut stalled = TcpStream::connect(proxy.address).await.unwrap();
         stalled.write_all(&[0x16, 3, 1]).await.unwrap();
         assert!(!exchange(TcpStream::connect(proxy.address).await.unwrap().into(), "PING\r\n").await.contains("PONG"));
-        let (old, value) = (connect(&proxy, &first).await.unwrap(), "v".repeat(300_000));
+        let old = connect(&proxy, &first).await.unwrap();
+        let value = "v".repeat(300_000);
 
         let second = install(dir.path());
         while connect(&proxy, &second).await.is_err() {

@@ -110,7 +110,8 @@ mod tests {
             commit_records: 0,
             is_corrupt: false,
         };
-        let (id, queues) = (StoreId::new(1, 0), StoreQueues::default());
+        let id = StoreId::new(1, 0);
+        let queues = StoreQueues::default();
         let map = ClusterMap::from_members(ClusterId::default(), &[], &[], &[]).into();
         StoreView {
             has_diverged: false,

@@ -48,7 +48,8 @@ impl MapHistory {
 
     /// Checks the protocol version of a `map` that is not recorded yet.
     fn check_version(&self, map: &ClusterMap) -> Option<String> {
-        let (epoch, version) = (map.epoch, map.version);
+        let epoch = map.epoch;
+        let version = map.version;
         let before = self.by_epoch.range(..epoch).next_back()?.1.version;
         let lacks_it = |id: &NodeId| self.highest_versions.get(id).is_some_and(|&highest| highest < version);
         if version < before {
@@ -65,7 +66,8 @@ impl MapHistory {
     /// Records that `store` is about to act on `map`.
     pub fn on_map(&mut self, store: StoreId, map: &ClusterMap) -> Vec<String> {
         let (current, highest) = self.epochs.entry(store).or_default();
-        (*current, *highest) = (map.epoch, map.epoch.max(*highest));
+        *current = map.epoch;
+        *highest = map.epoch.max(*highest);
         let fell = self.check_epoch(store).filter(|_| !self.damaged.contains(&store));
         fell.into_iter().chain(self.record(store, map)).collect()
     }

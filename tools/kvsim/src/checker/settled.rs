@@ -15,7 +15,8 @@ use std::rc::Rc;
 
 /// Describes the first difference between the newest map and the cluster. Stores that are down are not examined.
 pub fn find_unsettled(cluster: &Cluster) -> Option<String> {
-    let (map, views) = (cluster.map(), cluster.views());
+    let map = cluster.map();
+    let views = cluster.views();
     let stores = || {
         let members = cluster.nodes.iter().filter(|node| node.is_up());
         let members = members.filter_map(|node| Some((node, map.node(node.id()?)?)));
@@ -32,7 +33,10 @@ fn check_shard(cluster: &Cluster, map: &ClusterMap, shard: &ShardInfo) -> Option
     let nodes: BTreeSet<_> = usable.filter(|id| map.node(*id).is_some_and(|n| n.state == NodeState::Active)).collect();
     if shard.state != ShardState::Settled || nodes.len() != wanted || shard.replicas.len() != wanted {
         let replicas: Vec<String> = shard.replicas.iter().map(|r| format!("{} {:?}", r.member(), r.role)).collect();
-        let (id, state, active, replicas) = (shard.id, shard.state, nodes.len(), replicas.join(", "));
+        let id = shard.id;
+        let state = shard.state;
+        let active = nodes.len();
+        let replicas = replicas.join(", ");
         return Some(format!("{id} is {state:?} on {active} active nodes and wants {wanted} replicas: {replicas}"));
     }
     if map.eventual_pool(shard.id).is_some() {
@@ -73,7 +77,8 @@ fn check_node(node: &Node, map: &ClusterMap, store: StoreId) -> Option<String> {
     if map.node(store.node).is_some_and(|info| info.stores < node.store_count()) {
         return Some(format!("the map lacks the added stores of {}", store.node));
     }
-    let (prefix, dir) = (store_dir(store.store, 0), store_dir(store.store, map.reset_epoch(store)));
+    let prefix = store_dir(store.store, 0);
+    let dir = store_dir(store.store, map.reset_epoch(store));
     let paths = node.disk().paths();
     let is_expected = |path: &str| {
         [format!("{dir}/"), format!("{prefix}.map."), format!("{prefix}.ballast")].iter().any(|it| path.starts_with(it))

@@ -209,7 +209,8 @@ mod tests {
     fn coverage_table_flags_missing_probes() {
         let mut totals = Totals::default();
         let counters = [("flushes".to_owned(), 3)].into_iter().collect();
-        let (operations, load_ns) = ((100, 90), 1_000_000_000);
+        let operations = (100, 90);
+        let load_ns = 1_000_000_000;
         totals.add(
             0,
             &Outcome { operations, load_operations: operations, load_ns, counters, ..Outcome::default() },

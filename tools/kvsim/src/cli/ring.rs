@@ -75,7 +75,8 @@ struct Row {
 
 /// Prints the report. Each change starts from the initial placement.
 pub fn ring(args: &RingArgs) -> anyhow::Result<ExitCode> {
-    let (rows, shards) = (rows(args)?, args.shards());
+    let rows = rows(args)?;
+    let shards = args.shards();
     let RingArgs { nodes, stores, racks, replicas, .. } = args;
     if args.json {
         let events: Vec<Value> = rows.iter().map(row_json).collect();
@@ -100,7 +101,9 @@ fn rows(args: &RingArgs) -> anyhow::Result<Vec<Row>> {
     let pool =
         Pool::place(&infos, &PoolInfo { id: 1, replicas, shard_bits: args.shards().ilog2() as u8, eventual: None });
     let initial = Cluster { nodes: infos.iter().map(Node::from).collect(), pools: vec![pool] };
-    let (mut joined, mut drained, mut dead) = (initial.clone(), initial.clone(), initial.clone());
+    let mut joined = initial.clone();
+    let mut drained = initial.clone();
+    let mut dead = initial.clone();
     joined.nodes.push(Node::from(&args.node(nodes + 1)));
     drained.nodes[0].state = NodeState::Draining;
     dead.nodes[0].state = NodeState::Evacuating;

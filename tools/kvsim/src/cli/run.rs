@@ -31,7 +31,8 @@ pub struct RunArgs {
 
 /// Runs a seed and prints the outcome. Returns exit code 1 if there are violations.
 pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
-    let (seed, options) = (args.seed_args.seed, args.seed_args.options());
+    let seed = args.seed_args.seed;
+    let options = args.seed_args.options();
     if args.verbose {
         eprintln!("{:#?}", Plan::new(seed, &options));
     }

@@ -24,7 +24,8 @@ pub struct ShrinkArgs {
 /// and 0 if it passes.
 pub fn shrink(args: &ShrinkArgs) -> ExitCode {
     silence_panics();
-    let (seed, options) = (args.seed_args.seed, args.seed_args.options());
+    let seed = args.seed_args.seed;
+    let options = args.seed_args.options();
     let on_progress = |shrunk: &ShrinkResult| {
         let faults = shrunk.outcome.faults.len();
         eprintln!(

@@ -5,7 +5,9 @@ use super::{Fault, MS};
 impl Fault {
     /// Restarts two nodes, or all of them, with rotated IP addresses. A name may lead to another node for a while.
     pub(super) async fn swap_addresses(&self) {
-        let (cluster, count, first) = (self.cluster(), self.nodes().len(), self.random_node());
+        let cluster = self.cluster();
+        let count = self.nodes().len();
+        let first = self.random_node();
         let moving = if self.rng.ratio(1, 2) { count } else { count.min(2) };
         let moving: Vec<usize> = (first..first + moving).map(|n| n % count).collect();
         let power_loss = self.rng.ratio(1, 2);
@@ -38,7 +40,8 @@ impl Fault {
 
     /// Makes the lookups of one name, or of all names, fail. Open connections need no lookup, so the node may restart.
     pub(super) async fn fail_lookups(&self) {
-        let (cluster, n) = (self.cluster(), self.random_node());
+        let cluster = self.cluster();
+        let n = self.random_node();
         let names = if self.rng.ratio(1, 4) { 0..self.nodes().len() } else { n..n + 1 };
         let after_ns = *self.rng.pick(&[MS, 100 * MS, 3_000 * MS]);
         names.clone().for_each(|n| cluster.set_lookup_failure(n, Some(after_ns)));

@@ -12,7 +12,8 @@ const DRIFT_PPM: u64 = 90_000;
 
 impl Fault {
     pub(super) async fn inject_clock_fault(&self) {
-        let (n, now) = (self.random_node(), self.cluster().exec.now_ns());
+        let n = self.random_node();
+        let now = self.cluster().exec.now_ns();
         self.cluster().checker.on_clock_fault();
         if self.kind.is_beyond_fault_model() {
             self.cluster().checker.mark_clocks_wrong();

@@ -38,7 +38,8 @@ impl Fault {
                 } else {
                     node.disk().set_capacity(limit)
                 }
-                let (checker, sequence) = (&self.cluster().checker, self.cluster().checker.model().sequence());
+                let checker = &self.cluster().checker;
+                let sequence = self.cluster().checker.model().sequence();
                 self.sleep_between_ms(500, 10_000).await;
                 node.disk().set_size(None);
                 if free == 0 && node.id().is_some_and(|id| checker.had_parts_since(id, sequence)) {

@@ -33,7 +33,8 @@ impl Fault {
 
     /// Sets the replica count of an eventual pool. A count of 1 is temporary, because it rules out permanent faults.
     pub(super) async fn alter_eventual_replicas(&self) {
-        let (cluster, name) = (self.cluster(), self.rng.pick(&Resolve::ALL).to_string());
+        let cluster = self.cluster();
+        let name = self.rng.pick(&Resolve::ALL).to_string();
         let replicas_max = cluster.plan.eventual.as_ref().map_or(1, |plan| plan.replicas_max);
         let Some(pool) = cluster.map().keyspace(&name).map(|keyspace| keyspace.pool) else { return };
         if !self.operator().claim(Resource::Pool(pool)) {

@@ -22,7 +22,8 @@ impl IdSet {
     pub fn all_except(kept: &[u32]) -> IdSet {
         let mut kept = kept.to_vec();
         kept.sort_unstable();
-        let (mut ranges, mut low) = (Vec::new(), 0u32);
+        let mut ranges = Vec::new();
+        let mut low = 0u32;
         for n in kept {
             if n > low {
                 ranges.push((low, n - 1));

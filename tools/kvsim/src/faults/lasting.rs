@@ -103,7 +103,8 @@ impl LastingFault {
 
     /// Gives node `n` this fault until the virtual time `until_ns`.
     pub async fn inject(self, cluster: Rc<Cluster>, n: usize, until_ns: u64) {
-        let (exec, node) = (&cluster.exec, &cluster.nodes[n]);
+        let exec = &cluster.exec;
+        let node = &cluster.nodes[n];
         self.set(&cluster, n, true);
         match self {
             LastingFault::HungDisk => node.latency.hang_until(until_ns),
@@ -130,7 +131,8 @@ impl LastingFault {
     }
 
     fn set(self, cluster: &Cluster, n: usize, is_on: bool) {
-        let (net, node) = (&cluster.net, &cluster.nodes[n]);
+        let net = &cluster.net;
+        let node = &cluster.nodes[n];
         let links = |direction| {
             let is_affected = |&other: &usize| other != n && self.peer().is_none_or(|peer| peer == other);
             let others = (0..cluster.nodes.len()).filter(is_affected).map(|other| cluster.nodes[other].machine);

@@ -27,7 +27,8 @@ impl Fault {
         if self.kind == FaultKind::Drain && self.unclaimed(true).len() <= self.needed_nodes() {
             self.join().await;
         }
-        let (cluster, members) = (self.cluster(), self.unclaimed(true));
+        let cluster = self.cluster();
+        let members = self.unclaimed(true);
         if members.len() < 2 || cluster.exec.now_ns() >= self.until_ns {
             return;
         }
@@ -126,7 +127,8 @@ impl Fault {
 
     /// Runs the removed node `n` until it learns of its removal, and then makes its machine a spare.
     async fn retire(&self, n: usize) {
-        let (cluster, node) = (self.cluster(), &self.nodes()[n]);
+        let cluster = self.cluster();
+        let node = &self.nodes()[n];
         node.enabled.set(true);
         cluster.start(n);
         self.wait_until(|| cluster.knows_its_removal(n)).await;

@@ -68,7 +68,8 @@ impl Fault {
 
     fn hold_requests(&self) {
         let delay_ns = self.rng.between(1, *self.rng.pick(&[2_000, 15_000, 15_000, 120_000])) * MS;
-        let (node, until_ns) = (self.nodes()[self.random_node()].machine, self.cluster().exec.now_ns() + delay_ns);
+        let node = self.nodes()[self.random_node()].machine;
+        let until_ns = self.cluster().exec.now_ns() + delay_ns;
         for client in self.injector.clients.machines() {
             self.net().hold_next(client, node, Some(Hold { from_bytes: b"", until_ns }));
         }
@@ -99,7 +100,8 @@ impl Fault {
     async fn partition(&self) {
         let mut sides = [Vec::new(), Vec::new()];
         let machines = self.machines();
-        let (count, first) = (machines.len(), self.rng.below(machines.len() as u64) as usize);
+        let count = machines.len();
+        let first = self.rng.below(machines.len() as u64) as usize;
         for (n, machine) in machines.into_iter().enumerate() {
             // Fix one node on each side so that neither group is empty.
             let side = if n == first {
@@ -131,7 +133,8 @@ impl Fault {
     }
 
     async fn flap(&self) {
-        let ((a, b), both) = (self.random_pair(), self.rng.ratio(1, 2));
+        let (a, b) = self.random_pair();
+        let both = self.rng.ratio(1, 2);
         for _ in 0..self.rng.between(2, 12) {
             self.net().set_cut(a, b, true);
             self.net().set_cut(b, a, both);

@@ -9,7 +9,8 @@ use std::task::Poll;
 
 impl Fault {
     pub(super) async fn inject_node_fault(&self) {
-        let (cluster, n) = (self.cluster(), self.random_node());
+        let cluster = self.cluster();
+        let n = self.random_node();
         match self.kind {
             FaultKind::KillProcess | FaultKind::PowerLoss => {
                 cluster.kill(n, self.kind == FaultKind::PowerLoss);
@@ -61,9 +62,11 @@ impl Fault {
     }
 
     async fn kill_at_step(&self, n: usize) {
-        let (cluster, power_loss, dead) =
-            (self.injector.cluster.clone(), self.rng.ratio(1, 2), Rc::new(Cell::new(false)));
-        let (exec, until_ns) = (cluster.exec.clone(), self.until_ns);
+        let cluster = self.injector.cluster.clone();
+        let power_loss = self.rng.ratio(1, 2);
+        let dead = Rc::new(Cell::new(false));
+        let exec = cluster.exec.clone();
+        let until_ns = self.until_ns;
         let killed = dead.clone();
         exec.after_polls(self.rng.below(5_000), move || {
             // Skip the kill if the fault phase has ended, because nothing would restart the node.
@@ -81,9 +84,11 @@ impl Fault {
 
     /// Waits until a leader proposes a configuration, and kills one of the nodes involved shortly afterward.
     async fn crash_in_move(&self) {
-        let (cluster, proposal) = (self.cluster(), Rc::new(Cell::new(None)));
+        let cluster = self.cluster();
+        let proposal = Rc::new(Cell::new(None));
         let waker = std::future::poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-        let (seen, wants_joint) = (proposal.clone(), self.rng.ratio(1, 2));
+        let seen = proposal.clone();
+        let wants_joint = self.rng.ratio(1, 2);
         cluster.checker.watch_configs(Box::new(move |leader, config| {
             let is_wanted = !wants_joint || !config.outgoing.is_empty();
             let added = config.voters.iter().find(|voter| !config.outgoing.contains(voter));
@@ -108,8 +113,9 @@ impl Fault {
         self.cluster().kill(n, self.rng.ratio(1, 2));
         for _ in 0..self.rng.between(1, 3) {
             self.sleep_between_ms(5, 200).await;
-            let (cluster, power_loss, dead) =
-                (self.injector.cluster.clone(), self.rng.ratio(1, 2), Rc::new(Cell::new(false)));
+            let cluster = self.injector.cluster.clone();
+            let power_loss = self.rng.ratio(1, 2);
+            let dead = Rc::new(Cell::new(false));
             let killed = dead.clone();
             self.nodes()[n].latency.set_trigger(self.rng.below(60), move || {
                 cluster.kill(n, power_loss);

@@ -46,7 +46,8 @@ pub(super) struct Operator {
 
 impl Operator {
     pub fn new(cluster: &Cluster) -> Operator {
-        let (machine, group) = (cluster.net.add_machine(), cluster.exec.new_group());
+        let machine = cluster.net.add_machine();
+        let group = cluster.exec.new_group();
         let needed_nodes = Cell::new(cluster.plan.replicas.max(3).into());
         Operator { machine, group, claimed: RefCell::default(), needed_nodes, running: RefCell::default() }
     }

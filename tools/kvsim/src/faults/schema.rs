@@ -32,7 +32,8 @@ impl Fault {
 
     /// Sets the replica count of the default pool. A count below 3 is temporary, because it rules out permanent faults.
     pub(super) async fn alter_replicas(&self) {
-        let (operator, replicas) = (self.operator(), *self.rng.pick(&[1, 2, 3, 3, 4, 4, 5]));
+        let operator = self.operator();
+        let replicas = *self.rng.pick(&[1, 2, 3, 3, 4, 4, 5]);
         if usize::from(replicas).max(3) > self.unclaimed(true).len() || !operator.claim(Resource::ReplicaCount) {
             return;
         }

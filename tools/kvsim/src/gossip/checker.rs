@@ -59,7 +59,8 @@ pub fn view_error(nodes: &[Node], observer: usize, now: Now) -> Option<String> {
             _ if view.boot != node.boot => "outdated boot count",
             _ => return None,
         };
-        let (observer, address) = (node_id(observer), &view.details.address);
+        let observer = node_id(observer);
+        let address = &view.details.address;
         Some(format!("{error}: {observer} sees {} as {:?}, boot {}, at {address}", view.node, view.state, view.boot))
     })
 }

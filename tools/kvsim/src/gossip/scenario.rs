@@ -78,7 +78,8 @@ impl Simulation {
     /// Runs one scenario. `progress` is called often with the scenario's virtual time so far, in ms.
     pub fn run(&mut self, scenario: Scenario, progress: &mut dyn FnMut(u64)) -> Report {
         let cluster = &mut self.0;
-        let (started_ns, bytes_before) = (cluster.now_ns, cluster.bytes_sent);
+        let started_ns = cluster.now_ns;
+        let bytes_before = cluster.bytes_sent;
         let mut run = Run { cluster, started_ns, progress };
         let converged_ms = run.play(scenario);
         // Suspicions that are still open belong to this scenario.

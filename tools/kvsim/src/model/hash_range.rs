@@ -36,7 +36,8 @@ impl Location {
 impl HashRange {
     /// Returns the range of `shard`, or `None` if `map` lacks its pool. The map need not list the shard.
     pub fn of(map: &ClusterMap, shard: ShardId) -> Option<HashRange> {
-        let (pool, initial_shards) = (shard.pool(), 1 << map.pool(shard.pool())?.shard_bits);
+        let pool = shard.pool();
+        let initial_shards = 1 << map.pool(shard.pool())?.shard_bits;
         let index = u64::from(shard.range_index());
         let number = if index < initial_shards { initial_shards + index } else { index };
         Some(HashRange { pool, initial_shards, number })

@@ -34,7 +34,8 @@ impl Interpreter<'_> {
                 return Err(self.abort(AbortReason::ConditionFailed, at, &condition.key));
             }
         }
-        let (mut results, mut changes) = (Vec::new(), Changes::new());
+        let mut results = Vec::new();
+        let mut changes = Changes::new();
         for (at, step) in command.steps.iter().enumerate() {
             let old = changes.get(&step.key).cloned().unwrap_or_else(|| (self.before)(&step.key));
             results.push(self.step(step, old, &mut changes).map_err(|reason| self.abort(reason, at, &step.key))?);

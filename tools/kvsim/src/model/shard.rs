@@ -180,7 +180,9 @@ impl ShardModel {
     pub(super) fn append(&mut self, entry: &Entry, now_ns: u64, sequence: u64) -> Result<(), WireError> {
         assert_eq!(entry.index, self.last_index() + 1, "the model must get the entries in order");
         let Entry { term, log_time_ms, .. } = *entry;
-        let (applied_ns, results, open_transactions) = (now_ns, Vec::new(), self.count_transactions());
+        let applied_ns = now_ns;
+        let results = Vec::new();
+        let open_transactions = self.count_transactions();
         self.entries.push(AppliedEntry { term, log_time_ms, applied_ns, sequence, results, open_transactions });
         if entry.kind == EntryKind::Transactions {
             for (position, record) in log::Record::decode_entry(entry.body.clone())?.into_iter().enumerate() {
@@ -246,7 +248,8 @@ impl ShardModel {
     }
 
     fn execute(&mut self, op: &Operation, version: u64) -> Result<WriteResult, WireError> {
-        let (index, mut result) = (self.last_index(), WriteResult::new(Status::Ok, version));
+        let index = self.last_index();
+        let mut result = WriteResult::new(Status::Ok, version);
         let mut changes = Changes::new();
         if op.kind == OpKind::Command {
             let command = Command::decode(&op.key, op.value.clone())?;

@@ -20,9 +20,12 @@ fn create(seq: u64, key: &'static str, ttl: TtlChange) -> Operation {
 
 /// Appends an entry that is applied at 1,000 ns per index, and returns the status of each operation.
 fn append(shard: &mut ShardModel, log_time_ms: u64, ops: Vec<Operation>) -> Vec<Status> {
-    let (index, mut body) = (shard.last_index() + 1, Vec::new());
+    let index = shard.last_index() + 1;
+    let mut body = Vec::new();
     Operations { client: ClientId([1; 16]), first_open_seq: 1, ops }.encode(&mut body);
-    let (generation, kind, body) = (Generation(1), EntryKind::Operations, Bytes::from(body));
+    let generation = Generation(1);
+    let kind = EntryKind::Operations;
+    let body = Bytes::from(body);
     let entry = Entry { shard: ShardId(1), generation, term: 1, index, log_time_ms, kind, body, body_crc: 0 };
     assert_eq!(shard.append(&entry, index * 1_000, index), Ok(()));
     shard.results(index).iter().map(|result| result.status).collect()
@@ -31,7 +34,8 @@ fn append(shard: &mut ShardModel, log_time_ms: u64, ops: Vec<Operation>) -> Vec<
 #[test]
 fn contents_are_known_at_every_index_and_a_failure_stays_recorded() {
     let mut shard = ShardModel::default();
-    let (first, second) = (create(1, "b", TtlChange::Set(50)), create(2, "b", TtlChange::Clear));
+    let first = create(1, "b", TtlChange::Set(50));
+    let second = create(2, "b", TtlChange::Clear);
     assert_eq!(append(&mut shard, 100, vec![first, second.clone()]), [Status::Ok, Status::Aborted]);
     assert_eq!(append(&mut shard, 149, vec![create(3, "a", TtlChange::Clear)]), [Status::Ok]);
     // The key has expired, so the condition of the retry would hold now.

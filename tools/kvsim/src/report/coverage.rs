@@ -335,7 +335,8 @@ mod tests {
 
     fn outcome(attempted: usize, acknowledged: usize, counters: &[(&str, u64)]) -> Outcome {
         let counters = counters.iter().map(|(name, n)| ((*name).to_owned(), *n)).collect();
-        let (operations, load_ns) = ((attempted, acknowledged), 2_000_000_000);
+        let operations = (attempted, acknowledged);
+        let load_ns = 2_000_000_000;
         Outcome { operations, load_operations: operations, load_ns, counters, ..Outcome::default() }
     }
 

@@ -77,8 +77,11 @@ impl Accident {
 impl Simulation {
     /// Runs one accident.
     pub(super) fn check_accident(&self) -> bool {
-        let (cluster, map, finished) = (self.cluster.clone(), self.cluster.map(), Rc::new(Cell::new(false)));
-        let (rng, done) = (SimRng::new(cluster.plan.seed, Stream::Plan, 64), finished.clone());
+        let cluster = self.cluster.clone();
+        let map = self.cluster.map();
+        let finished = Rc::new(Cell::new(false));
+        let rng = SimRng::new(cluster.plan.seed, Stream::Plan, 64);
+        let done = finished.clone();
         // A shard with fewer than 3 replicas has no majority without the copied node, and needs a recovery.
         let first = if map.shards.iter().all(|shard| map.tolerates_loss(shard)) { 0 } else { 4 };
         let (accident, counter) = *rng.pick(&Accident::ALL[first..]);
@@ -116,7 +119,8 @@ fn admin(cluster: &Cluster) -> AdminClient {
 /// # Errors
 /// Describes the problem that remains after 90 s.
 pub async fn settle(cluster: &Cluster, expected: impl Fn(&Health) -> bool) -> Result<Health, String> {
-    let (admin, deadline_ns) = (admin(cluster), cluster.exec.now_ns() + REPAIR_S * 1_000 * MS);
+    let admin = admin(cluster);
+    let deadline_ns = cluster.exec.now_ns() + REPAIR_S * 1_000 * MS;
     loop {
         cluster.exec.sleep(1_000 * MS).await;
         let map = cluster.map();
@@ -141,7 +145,9 @@ fn is_healthy(health: &Health) -> bool {
 }
 
 async fn find_difference(cluster: &Cluster) -> Option<String> {
-    let (map, mut first, mut digests) = (cluster.map(), BTreeMap::new(), Vec::new());
+    let map = cluster.map();
+    let mut first = BTreeMap::new();
+    let mut digests = Vec::new();
     let mut differs = |shard, hash| *first.entry(shard).or_insert(hash) != hash;
     for view in cluster.views() {
         if view.map != map {
@@ -202,7 +208,8 @@ impl Scene {
     }
 
     async fn create(&self, name: &str, replicas: Option<u8>, shards: Option<u32>) -> Result<(), String> {
-        let (name, routing) = (name.into(), Routing::Whole);
+        let name = name.into();
+        let routing = Routing::Whole;
         let command = Command::CreateKeyspace { name, routing, replicas, shards, watch_ms: None, eventual: None };
         admin(&self.cluster).call(command).await
     }
@@ -225,7 +232,9 @@ impl Scene {
     }
 
     async fn copies(&self, is_partitioned: bool) -> Result<usize, String> {
-        let (cluster, staging, before) = (&self.cluster, &self.staging, self.cluster.map());
+        let cluster = &self.cluster;
+        let staging = &self.staging;
+        let before = self.cluster.map();
         // A cluster of copies keeps dialing the original of a node that it lacks.
         let fewest = if is_partitioned { self.members.len() - 1 } else { 1 };
         let copied = &self.members[..if self.rng.ratio(1, 2) { self.members.len() } else { fewest }];
@@ -265,7 +274,8 @@ impl Scene {
     }
 
     async fn rollback(&self) -> Result<usize, String> {
-        let (n, others) = (self.members[0], &self.members[1..]);
+        let n = self.members[0];
+        let others = &self.members[1..];
         // A store that has the only replica of a shard is not reset, and reports that shard.
         let has_cache = self.rng.ratio(1, 3);
         if has_cache {
@@ -292,10 +302,12 @@ impl Scene {
     }
 
     async fn unwitnessed_rollback(&self) -> Result<usize, String> {
-        let (cluster, (pair, witnesses)) = (&self.cluster, self.members.split_at(2));
+        let cluster = &self.cluster;
+        let (pair, witnesses) = self.members.split_at(2);
         self.kill(&pair[1..]);
         self.ledger.prepare_parts().await;
-        let (image, first_round) = (cluster.image(pair[0]), self.ledger.rounds());
+        let image = cluster.image(pair[0]);
+        let first_round = self.ledger.rounds();
         if self.rng.ratio(1, 2) {
             self.create("undone", None, None).await?;
         }

@@ -21,7 +21,8 @@ const POLL_NS: u64 = 250 * MS;
 impl Simulation {
     /// Checks that the owners converge without any read, that no write is lost, and that all owners then serve.
     pub(super) fn check_eventual(&self) -> bool {
-        let (cluster, exec) = (self.cluster.clone(), &self.cluster.exec);
+        let cluster = self.cluster.clone();
+        let exec = &self.cluster.exec;
         let Some(plan) = &self.cluster.plan.eventual else { return true };
         // A client that is still waiting or retrying would write during the audit.
         (0..cluster.plan.workload.clients).for_each(|n| self.clients.kill(n));
@@ -34,7 +35,8 @@ impl Simulation {
             return false;
         }
         let caller = self.clients.new_caller(cluster.net.add_machine(), Some(LONG_ATTEMPT_TIMEOUT_MS));
-        let (finished, keys) = (Rc::new(Cell::new(false)), plan.keys);
+        let finished = Rc::new(Cell::new(false));
+        let keys = plan.keys;
         let done = finished.clone();
         exec.spawn(self.harness_group, async move {
             audit(cluster.clone()).await;

@@ -67,9 +67,12 @@ struct Phase {
 impl Simulation {
     /// Runs the phase on a settled cluster. Returns whether the run may go on.
     pub(super) fn check_lasting_faults(&self) -> bool {
-        let (cluster, exec) = (&self.cluster, &self.cluster.exec);
+        let cluster = &self.cluster;
+        let exec = &self.cluster.exec;
         let rng = SimRng::new(cluster.plan.seed, Stream::Plan, 8);
-        let (machine, is_uniform, start_ns) = (cluster.net.add_machine(), rng.ratio(1, 5), exec.now_ns());
+        let machine = cluster.net.add_machine();
+        let is_uniform = rng.ratio(1, 5);
+        let start_ns = exec.now_ns();
         let admin = AdminClient::new(cluster.tool_host(machine, self.harness_group), cluster.seeds());
         let faults = choose_faults(cluster, &rng, is_uniform);
         let is_slow = is_uniform || faults.values().any(|fault| matches!(fault, LastingFault::SlowLink(..)));
@@ -130,17 +133,22 @@ impl Simulation {
 
     /// Starts the workload of transactions, and a probe for each shard.
     fn start_transactions(&self, phase: &Rc<Phase>, caller: &Caller, rng: &SimRng) {
-        let (exec, map, end_ns) = (&self.cluster.exec, self.cluster.map(), phase.end_ns);
+        let exec = &self.cluster.exec;
+        let map = self.cluster.map();
+        let end_ns = phase.end_ns;
         let workload = Rc::new(Workload { clients: 1, ..self.cluster.plan.workload.clone() });
         let client = self.clients.new_caller(self.cluster.net.add_machine(), None);
         exec.spawn(self.harness_group, client.run_transactions(rng.fork(), workload.clone(), end_ns));
         let others = key_per_shard(&map, "participant").into_values().collect::<Vec<_>>().into_iter().cycle().skip(1);
         for ((shard, own), other) in key_per_shard(&map, "coordinator").into_iter().zip(others) {
-            let (phase, caller, workload) = (phase.clone(), caller.clone(), workload.clone());
+            let phase = phase.clone();
+            let caller = caller.clone();
+            let workload = workload.clone();
             let turn = Turn { caller, rng: rng.fork(), workload, timeout_ms: phase.progress_ns / MS / 2 };
             phase.committed_ns.borrow_mut().insert(shard, phase.start_ns);
             exec.spawn(self.harness_group, async move {
-                let (exec, keys) = (&phase.cluster.exec, [(KEYSPACE, own), (KEYSPACE, other)]);
+                let exec = &phase.cluster.exec;
+                let keys = [(KEYSPACE, own), (KEYSPACE, other)];
                 while exec.now_ns() < end_ns {
                     if transactions::put_all(&turn, &keys).await {
                         phase.committed_ns.borrow_mut().insert(shard, exec.now_ns());
@@ -161,7 +169,8 @@ fn choose_faults(cluster: &Cluster, rng: &SimRng, is_uniform: bool) -> BTreeMap<
         let fault = LastingFault::for_all(rng);
         return members.into_iter().map(|(n, _)| (n, fault)).collect();
     }
-    let (mut faults, mut faulty) = (BTreeMap::new(), Vec::new());
+    let mut faults = BTreeMap::new();
+    let mut faulty = Vec::new();
     let link_rng = SimRng::new(cluster.plan.seed, Stream::Plan, 21);
     while !members.is_empty() {
         let (n, id) = members.swap_remove(rng.below(members.len() as u64) as usize);
@@ -236,9 +245,11 @@ impl Phase {
     }
 
     async fn check(&self) -> Result<(), String> {
-        let (exec, steady_ns) = (&self.cluster.exec, self.start_ns + ADAPT_NS);
+        let exec = &self.cluster.exec;
+        let steady_ns = self.start_ns + ADAPT_NS;
         self.observe_until(steady_ns).await?;
-        let (before, faulty) = (self.terms(), Vec::from_iter(self.nodes_to_name()));
+        let before = self.terms();
+        let faulty = Vec::from_iter(self.nodes_to_name());
         let named = self.observe_until(self.end_ns).await?;
         // Leader balancing may cost each shard one term, and a move may cost more.
         for (shard, term) in self.terms() {
@@ -274,9 +285,11 @@ impl Phase {
 
     /// Compares the status with the outages once per second. Returns the nodes that it has named.
     async fn observe_until(&self, until_ns: u64) -> Result<BTreeSet<NodeId>, String> {
-        let (exec, mut named) = (&self.cluster.exec, BTreeSet::new());
+        let exec = &self.cluster.exec;
+        let mut named = BTreeSet::new();
         while exec.now_ns() < until_ns {
-            let (asked_ns, health) = (exec.now_ns(), self.health().await);
+            let asked_ns = exec.now_ns();
+            let health = self.health().await;
             named.extend(health.problems.values().flat_map(|problem| &problem.stores).map(|store| store.node));
             let overdue = |times: &RefCell<BTreeMap<ShardId, u64>>, bound_ns: u64| {
                 times.borrow().iter().find(|(_, at_ns)| *at_ns + bound_ns < asked_ns).map(|(shard, _)| *shard)
@@ -300,7 +313,8 @@ impl Phase {
 
     /// Returns the highest term of each settled shard, by its ID and revision.
     fn terms(&self) -> BTreeMap<(ShardId, u64), u64> {
-        let (map, views) = (self.cluster.map(), self.cluster.views());
+        let map = self.cluster.map();
+        let views = self.cluster.views();
         let term = |id| views.iter().flat_map(|view| &view.shards).filter(|it| it.shard == id).map(|it| it.term).max();
         let settled = map.shards.iter().filter(|shard| shard.state == ShardState::Settled);
         settled.filter_map(|shard| Some(((shard.id, shard.revision), term(shard.id)?))).collect()
@@ -309,7 +323,8 @@ impl Phase {
     /// Returns the faulty nodes that host a probed shard. A filter that no data has met yet has impaired nothing.
     fn nodes_to_name(&self) -> impl Iterator<Item = NodeId> {
         let map = self.cluster.map();
-        let (net, nodes) = (&self.cluster.net, &self.cluster.nodes);
+        let net = &self.cluster.net;
+        let nodes = &self.cluster.nodes;
         let has_dropped = move |n: usize| {
             let mut sound =
                 (0..nodes.len()).filter(|other| !self.faults.contains_key(other)).map(|it| nodes[it].machine);

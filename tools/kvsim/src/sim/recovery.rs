@@ -44,8 +44,10 @@ const AUDIT_BATCH_KEYS: usize = 50;
 impl Simulation {
     /// Runs the checks of the second phase, until one of them fails.
     pub(super) fn check_recovery(&self) {
-        let (cluster, exec) = (&self.cluster, &self.cluster.exec);
-        let (settle_by_ns, epoch) = (exec.now_ns() + SETTLE_TIMEOUT_NS, cluster.map().epoch);
+        let cluster = &self.cluster;
+        let exec = &self.cluster.exec;
+        let settle_by_ns = exec.now_ns() + SETTLE_TIMEOUT_NS;
+        let epoch = cluster.map().epoch;
         let has_later_transactions = cluster.plan.lasting_faults && cluster.plan.workload.has_transactions;
         let _passed = self.check_availability()
             && (cluster.plan.static_map || self.check_settling(settle_by_ns))
@@ -64,7 +66,8 @@ impl Simulation {
 
     /// Adds a read of every key to the history. Outside the fault model a shard need not answer, but it must be right.
     pub(super) fn read_surviving_keys(&self) {
-        let (cluster, exec) = (&self.cluster, &self.cluster.exec);
+        let cluster = &self.cluster;
+        let exec = &self.cluster.exec;
         let caller = self.clients.new_caller(cluster.net.add_machine(), Some(LONG_ATTEMPT_TIMEOUT_MS));
         let keys: Vec<String> = (0..cluster.plan.workload.keys).map(|n| format!("k{n}")).collect();
         exec.spawn(self.harness_group, async move {
@@ -76,7 +79,9 @@ impl Simulation {
     /// Runs until `find_problem` returns `None`, calling it every `poll_ns`. Reports the problem that remains at
     /// `deadline_ns`. Returns whether the run may go on.
     pub(super) fn expect_by(&self, deadline_ns: u64, poll_ns: u64, find_problem: impl Fn() -> Option<String>) -> bool {
-        let (exec, checker, next_ns) = (&self.cluster.exec, &self.cluster.checker, Cell::new(0));
+        let exec = &self.cluster.exec;
+        let checker = &self.cluster.checker;
+        let next_ns = Cell::new(0);
         let is_done = || {
             let is_due = exec.now_ns() >= next_ns.get();
             if is_due {
@@ -93,7 +98,8 @@ impl Simulation {
     /// Checks that every shard accepts writes and every key is readable. The reads enter the history, where they expose
     /// any lost write.
     fn check_availability(&self) -> bool {
-        let (cluster, exec) = (self.cluster.clone(), &self.cluster.exec);
+        let cluster = self.cluster.clone();
+        let exec = &self.cluster.exec;
         let caller = self.clients.new_caller(cluster.net.add_machine(), Some(LONG_ATTEMPT_TIMEOUT_MS));
         let finished = Rc::new(Cell::new(false));
         let done = finished.clone();
@@ -145,10 +151,12 @@ impl Simulation {
 
     /// Checks that the operator's procedures complete, and that the cluster then matches a map that no longer changes.
     fn check_settling(&self, deadline_ns: u64) -> bool {
-        let (cluster, last_change) = (&self.cluster, Cell::new((0, 0)));
+        let cluster = &self.cluster;
+        let last_change = Cell::new((0, 0));
         self.expect_by(deadline_ns, SETTLE_POLL_NS, || {
-            let (epoch, now_ns, procedures) =
-                (cluster.map().epoch, cluster.exec.now_ns(), self.faults.running_procedures());
+            let epoch = cluster.map().epoch;
+            let now_ns = cluster.exec.now_ns();
+            let procedures = self.faults.running_procedures();
             if last_change.get().0 != epoch {
                 last_change.set((epoch, now_ns));
             }
@@ -163,7 +171,9 @@ impl Simulation {
 
     /// Checks that every subscriber catches up, and that it then gets a new write.
     fn check_watches(&self) -> bool {
-        let (cluster, exec, subscribers) = (&self.cluster, &self.cluster.exec, &self.clients.subscribers);
+        let cluster = &self.cluster;
+        let exec = &self.cluster.exec;
+        let subscribers = &self.clients.subscribers;
         if subscribers.is_empty() {
             return true;
         }
@@ -217,13 +227,16 @@ impl Simulation {
     /// During the fault phase `repair_deadline_ns` is `None`, and errors are ignored. Otherwise a failed digest is
     /// retried until the deadline, because its tree may be under repair. An error after the deadline is a violation.
     pub(super) fn start_digests(&self, repair_deadline_ns: Option<u64>) -> Rc<Cell<usize>> {
-        let (views, remaining) = (self.cluster.views(), Rc::new(Cell::new(0)));
+        let views = self.cluster.views();
+        let remaining = Rc::new(Cell::new(0));
         for (store, shard) in views.iter().flat_map(|view| view.shards.iter().map(|shard| (view.id, shard.shard))) {
             let Some((mut map, digesting)) = self.cluster.digest(store, shard) else { continue };
-            let (cluster, remaining) = (self.cluster.clone(), remaining.clone());
+            let cluster = self.cluster.clone();
+            let remaining = remaining.clone();
             remaining.set(remaining.get() + 1);
             self.cluster.exec.spawn(self.harness_group, async move {
-                let (exec, checker) = (&cluster.exec, &cluster.checker);
+                let exec = &cluster.exec;
+                let checker = &cluster.checker;
                 let mut digest = digesting.await;
                 while digest.is_err() && repair_deadline_ns.is_some_and(|deadline_ns| exec.now_ns() < deadline_ns) {
                     exec.sleep(REPAIR_POLL_NS).await;
@@ -245,7 +258,8 @@ impl Simulation {
 
     /// Describes the first Raft shard whose replicas are not all open and at the same applied index.
     fn divergence(&self) -> Option<String> {
-        let (views, map) = (self.cluster.views(), self.cluster.map());
+        let views = self.cluster.views();
+        let map = self.cluster.map();
         for shard in map.shards.iter().filter(|shard| map.eventual_pool(shard.id).is_none()) {
             let of = views.iter().flat_map(|view| view.shards.iter().map(move |s| (view.id, s)));
             let replicas: Vec<_> = of.filter(|(_, s)| s.shard == shard.id).collect();

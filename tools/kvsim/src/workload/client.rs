@@ -131,8 +131,11 @@ impl Client {
     }
 
     async fn drive(&self) {
-        let (host, session) = (&self.0.host, &self.0.session);
-        let (mut conns, mut events, mut actions) = (ConnMap::default(), Vec::new(), Actions::default());
+        let host = &self.0.host;
+        let session = &self.0.session;
+        let mut conns = ConnMap::default();
+        let mut events = Vec::new();
+        let mut actions = Actions::default();
         loop {
             let until = session.borrow().next_deadline_ns();
             host.wait(until).await;

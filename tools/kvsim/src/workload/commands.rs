@@ -50,7 +50,8 @@ impl Group<'_> {
     }
 
     fn value(&self) -> Bytes {
-        let (turn, rng) = (self.turn, &self.turn.rng);
+        let turn = self.turn;
+        let rng = &self.turn.rng;
         match rng.below(10) {
             0..=2 => (*rng.pick(&NUMBERS)).into(),
             // A get of this value has an output that the session table just keeps, or just drops.
@@ -67,7 +68,8 @@ impl Group<'_> {
 
     /// Returns a condition that usually holds, unless another call changes the key first.
     fn condition(&self) -> Condition {
-        let (rng, key) = (&self.turn.rng, self.key());
+        let rng = &self.turn.rng;
+        let key = self.key();
         let known = self.turn.peek(&if rng.ratio(7, 8) { key.clone() } else { self.key() });
         let check = match (known, rng.below(8)) {
             (None, 0) => Check::Version(0),
@@ -139,7 +141,9 @@ pub(super) async fn plain_call_on_hot_keys(turn: &Turn) {
 }
 
 async fn call_on(group: Group<'_>) {
-    let (turn, keyspace, key) = (group.turn, KEYSPACE, group.key());
+    let turn = group.turn;
+    let keyspace = KEYSPACE;
+    let key = group.key();
     let (command, ttl_ms) = match turn.rng.below(10) {
         0..=3 => (SessionCommand::Get { keyspace, key }, None),
         4..=7 => (SessionCommand::Put { keyspace, key, value: group.value() }, None),
@@ -151,7 +155,8 @@ async fn call_on(group: Group<'_>) {
 
 /// Uses a value whose length is within 1 byte of the most that a step may read.
 pub(super) async fn at_read_limit(turn: &Turn) {
-    let (rng, key) = (&turn.rng, Bytes::from_static(b"{hot0}long"));
+    let rng = &turn.rng;
+    let key = Bytes::from_static(b"{hot0}long");
     let known = turn.peek(&key);
     if known.is_none() || rng.ratio(1, 8) {
         let value = turn.unique_value(READ_VALUE_BYTES_MAX - 1 + rng.below(3) as usize);

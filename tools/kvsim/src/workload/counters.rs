@@ -34,7 +34,8 @@ pub(crate) async fn audit(turn: &Turn) {
 }
 
 async fn add(turn: &Turn, counter: usize, delta: i64) {
-    let (sums, key) = (&turn.caller.history.ledgers.sums, Bytes::from(format!("counter{counter}")));
+    let sums = &turn.caller.history.ledgers.sums;
+    let key = Bytes::from(format!("counter{counter}"));
     let lowest = sums.borrow().applied[counter] + delta;
     sums.borrow_mut().possible[counter] += delta;
     let result =
@@ -60,7 +61,8 @@ async fn add(turn: &Turn, counter: usize, delta: i64) {
 /// all accounts, whose balances must add up to 0.
 pub(super) async fn transfer(turn: &Turn) {
     let account = |n: usize| Bytes::from(format!("{{bank}}{}", n % ACCOUNTS));
-    let (first, amount) = (turn.rng.below(ACCOUNTS as u64) as usize, turn.rng.between(1, 1_000).cast_signed());
+    let first = turn.rng.below(ACCOUNTS as u64) as usize;
+    let amount = turn.rng.between(1, 1_000).cast_signed();
     for _ in 0..TRANSFER_ATTEMPTS {
         let mut command = Command::default();
         for (key, change) in [(account(first), -amount), (account(first + 1), amount)] {

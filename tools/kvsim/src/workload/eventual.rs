@@ -93,15 +93,20 @@ pub fn create_keyspace(name: &str, resolve: Resolve, replicas: u8, shards: u32) 
 }
 
 fn create_with(name: &str, setting: EventualSetting, replicas: u8, shards: u32) -> Command {
-    let (name, replicas, shards, eventual) = (name.to_owned(), Some(replicas), Some(shards), Some(setting));
+    let name = name.to_owned();
+    let replicas = Some(replicas);
+    let shards = Some(shards);
+    let eventual = Some(setting);
     Command::CreateKeyspace { name, routing: Routing::Whole, replicas, shards, watch_ms: None, eventual }
 }
 
 impl Caller {
     /// Starts random turns on all eventual keyspaces, at this client's share of the rate, until the workload ends.
     pub(super) async fn run_eventual(self, cluster: Rc<Cluster>, plan: EventualPlan, rng: SimRng) {
-        let (exec, workload) = (&cluster.exec, &cluster.plan.workload);
-        let (clients, in_flight) = (workload.clients as u64, Rc::new(Cell::new(0)));
+        let exec = &cluster.exec;
+        let workload = &cluster.plan.workload;
+        let clients = workload.clients as u64;
+        let in_flight = Rc::new(Cell::new(0));
         let timeouts_ms = workload.timeouts_ms[(self.number % workload.timeouts_ms.len() as u64) as usize];
         loop {
             // The calls of a burst share requests and log entries.
@@ -129,7 +134,8 @@ impl Caller {
         let keyspaces: Vec<&KeyspaceInfo> = map.keyspaces.iter().filter(|it| it.eventual.is_some()).collect();
         let now_ns = self.client.host().exec().now_ns();
         let draws = (0..DRAWS_MAX).filter(|_| !keyspaces.is_empty()).map(|_| {
-            let (keyspace, n) = (*rng.pick(&keyspaces), rng.below(plan.keys));
+            let keyspace = *rng.pick(&keyspaces);
+            let n = rng.below(plan.keys);
             (keyspace, n, plan.progress(keyspace, n, now_ns))
         });
         let (keyspace, n, progress) = draws.reduce(|first, next| if first.2 < PERIOD_ENDS.1 { first } else { next })?;
@@ -210,13 +216,15 @@ impl Turn {
     }
 
     fn value(&self) -> Bytes {
-        let (caller, bytes_max) = (&self.key.caller, *self.rng.pick(&[8, 8, 8, 100, 100, 2_000]));
+        let caller = &self.key.caller;
+        let bytes_max = *self.rng.pick(&[8, 8, 8, 100, 100, 2_000]);
         value(&caller.history.unique_name(caller.number), self.rng.below(bytes_max) as usize)
     }
 
     /// Returns the key with a random quorum, strictness and coordinator.
     fn with_options(&self) -> EventualKey {
-        let (rng, mut key) = (&self.rng, self.key.clone());
+        let rng = &self.rng;
+        let mut key = self.key.clone();
         if rng.ratio(1, 2) {
             let quorum = if rng.ratio(1, 2) { 1 } else { rng.between(1, self.replicas.into()) as u8 };
             key = key.r(quorum).w(quorum);

@@ -65,7 +65,8 @@ impl History {
     /// Records the start of an operation and returns its index. Its outcome is unknown until it ends.
     pub(crate) fn begin(&self, client: u64, key: &str, kind: Kind, value: Option<String>) -> usize {
         let shard = self.shard_at(key, u64::MAX);
-        let (key, call) = (key.to_owned(), self.timestamp());
+        let key = key.to_owned();
+        let call = self.timestamp();
         let outcome = Outcome::Unknown;
         let op = Op { client, key, kind, value, call, outcome, shard, ..Op::default() };
         self.ops.borrow_mut().push(op);
@@ -77,7 +78,9 @@ impl History {
         let ret = self.timestamp();
         let mut ops = self.ops.borrow_mut();
         let op = &mut ops[op_index];
-        (op.outcome, op.version, op.ret) = (outcome, version, Some(ret));
+        op.outcome = outcome;
+        op.version = version;
+        op.ret = Some(ret);
         op.shard = self.shard_at(&op.key, version.map_or(u64::MAX, index_of));
         tracing::info!(target: "kvsim", "{}", crate::report::format_operation(op));
         self.exec.add_to_trace(ret ^ version.unwrap_or(0));
@@ -127,7 +130,8 @@ impl History {
 
     /// Returns the numbers of attempted and of acknowledged operations, of those that began before `until_ns`.
     pub fn count_operations(&self, until_ns: u64) -> (usize, usize) {
-        let (ops, others) = (self.ops.borrow(), self.others.borrow());
+        let ops = self.ops.borrow();
+        let others = self.others.borrow();
         let all = ops.iter().map(|op| (op.call, op.outcome == Outcome::Ok)).chain(others.iter().copied());
         all.filter(|&(call_ns, _)| call_ns < until_ns)
             .fold((0, 0), |(n, ok), (_, is_ok)| (n + 1, ok + usize::from(is_ok)))

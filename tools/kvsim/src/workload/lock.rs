@@ -50,7 +50,8 @@ pub(super) async fn contend(turn: &Turn) {
 
 /// Tries to take the lock, renews it and writes under it a few times, and usually releases it.
 async fn hold(turn: &Turn) {
-    let (rng, ttl_ms) = (&turn.rng, *turn.rng.pick(&[50, 200, 400]));
+    let rng = &turn.rng;
+    let ttl_ms = *turn.rng.pick(&[50, 200, 400]);
     let Some((recipe, token)) = acquire(turn, ttl_ms).await else { return };
     for _ in 0..rng.between(1, 3) {
         let stalls = rng.ratio(1, 3);
@@ -73,7 +74,8 @@ async fn hold(turn: &Turn) {
 /// Returns the recipe and the fencing token, or `None` if the lock stays held or the cluster does not answer.
 async fn acquire(turn: &Turn, ttl_ms: u64) -> Option<(LockRecipe, u64)> {
     let recipe = LockRecipe::new(LOCK, ttl_ms, u128::from(turn.rng.next_u64()) << 64 | u128::from(turn.rng.next_u64()));
-    let (queues, mut place) = (turn.rng.ratio(2, 3), Place::default());
+    let queues = turn.rng.ratio(2, 3);
+    let mut place = Place::default();
     for _ in 0..ACQUIRE_ATTEMPTS {
         match if queues { wait_for_turn(turn, &recipe, &mut place).await } else { Some(true) } {
             Some(true) => {}
@@ -102,14 +104,17 @@ async fn acquire(turn: &Turn, ttl_ms: u64) -> Option<(LockRecipe, u64)> {
 
 /// Sends one query, and checks its reply against the other waiters. Returns `None` if it has no answer.
 async fn wait_for_turn(turn: &Turn, recipe: &LockRecipe, place: &mut Place) -> Option<bool> {
-    let (checker, exec) = (turn.checker(), turn.caller.client.host().exec());
+    let checker = turn.checker();
+    let exec = turn.caller.client.host().exec();
     let query = place.query(&checker.newest_map(), KEYSPACE, recipe, WAIT_MS).expect("the lock is valid");
-    let (shard, sent_ns) = (query.shard, exec.now_ns());
+    let shard = query.shard;
+    let sent_ns = exec.now_ns();
     let Completion::Query(Ok(reply)) = turn.submit(turn.new_call(SessionCommand::Query(query))).await else {
         return None;
     };
     let is_turn = place.on_reply(shard, reply.payload).expect("the store must send a valid reply")?;
-    let (leader, now_ns) = ((shard, checker.model().shard(shard).term(reply.header.index)?), exec.now_ns());
+    let leader = (shard, checker.model().shard(shard).term(reply.header.index)?);
+    let now_ns = exec.now_ns();
     let mut waiters = turn.caller.history.ledgers.waiters.borrow_mut();
     // The leader's clock may run 9% fast.
     waiters.retain(|owner, other| owner != recipe.owner() && now_ns < other.sent_ns + GRACE_NS / 10 * 9);

@@ -63,7 +63,8 @@ pub(super) fn random_range(rng: &SimRng, registers: u64) -> KeyRange {
         2 => format!("{{cold{}}}{}", rng.below(80), rng.below(3)),
         _ => format!("{{hot{}}}{}", rng.below(3), rng.below(3)),
     };
-    let (first, second) = (key(), key());
+    let first = key();
+    let second = key();
     match rng.below(10) {
         0 => KeyRange::all(),
         1 => KeyRange::key(first),
@@ -87,8 +88,11 @@ pub(super) async fn fetch_page(turn: &Turn, fetch: &Fetch, level: ReadLevel) -> 
 impl Scan<'_> {
     /// Runs the scan. Returns whether it has reached the end of its range, or the problem that a check has found.
     async fn run(&mut self) -> Result<bool, String> {
-        let (rng, checker) = (&self.turn.rng, self.turn.checker());
-        let (mut merge, mut queries, mut failures) = (self.new_merge()?, 0, 0);
+        let rng = &self.turn.rng;
+        let checker = self.turn.checker();
+        let mut merge = self.new_merge()?;
+        let mut queries = 0;
+        let mut failures = 0;
         loop {
             match merge.step() {
                 ScanStep::Done => return Ok(self.spec.limit > 0),
@@ -105,7 +109,8 @@ impl Scan<'_> {
                     let Some(token) = page.resume_token() else { return Ok(true) };
                     if rng.ratio(1, 4) {
                         let parsed = token.to_string().parse().map_err(|error| format!("got a bad token: {error}"))?;
-                        (self.spec.resume, self.spec.page_size) = (Some(parsed), *rng.pick(&[1, 4, 50]));
+                        self.spec.resume = Some(parsed);
+                        self.spec.page_size = *rng.pick(&[1, 4, 50]);
                         merge = self.new_merge()?;
                         checker.count("scans_resumed");
                     }
@@ -123,7 +128,8 @@ impl Scan<'_> {
 
     /// Runs the queries of one step at the same time. Returns whether all were answered.
     async fn fetch_all(&self, merge: &mut ScanMerge, mut fetches: Vec<Fetch>) -> Result<bool, String> {
-        let (turn, level) = (self.turn, self.level);
+        let turn = self.turn;
+        let level = self.level;
         fetches.iter_mut().for_each(|fetch| fetch.request.bytes = fetch.request.bytes.min(self.bytes_max));
         let replies = join_all(fetches.iter().map(|fetch| fetch_page(turn, fetch, level))).await;
         let is_answered = replies.iter().all(Result::is_ok);
@@ -134,7 +140,8 @@ impl Scan<'_> {
     }
 
     fn check_rows(&mut self, page: &Page) -> Result<(), String> {
-        let (rows, rows_max) = (page.rows.len() as u64, self.spec.limit.min(self.spec.page_size as u64));
+        let rows = page.rows.len() as u64;
+        let rows_max = self.spec.limit.min(self.spec.page_size as u64);
         // Only large values can end a page early.
         let may_be_short = page.resume_token().is_none() || self.turn.workload.large_values;
         if rows == 0 || rows > rows_max || (rows < rows_max && !may_be_short) {

@@ -51,7 +51,9 @@ impl SnapshotReader {
 
     /// Takes a snapshot every few seconds until the virtual time `until_ns`, and reads it while faults happen.
     pub(super) async fn run(self, workload: Rc<Workload>, until_ns: u64) {
-        let (rng, exec, checker) = (&self.rng, self.caller.client.host().exec(), self.caller.history.checker());
+        let rng = &self.rng;
+        let exec = self.caller.client.host().exec();
+        let checker = self.caller.history.checker();
         loop {
             exec.sleep(rng.below(3_000 * workload.clients as u64) * MS).await;
             if exec.now_ns() >= until_ns {
@@ -76,7 +78,9 @@ impl SnapshotReader {
             while exec.now_ns() < until_ns {
                 self.run_all(handle.renewals()).await;
                 exec.sleep(*rng.pick(&[0, 300, 3_000, 3_000]) * MS).await;
-                let (page_size, unordered, reverse) = (*rng.pick(&[30, 1_000]), rng.ratio(1, 3), rng.ratio(1, 3));
+                let page_size = *rng.pick(&[30, 1_000]);
+                let unordered = rng.ratio(1, 3);
+                let reverse = rng.ratio(1, 3);
                 let spec =
                     ScanSpec { page_size, unordered, reverse, ..ScanSpec::new(random_range(rng, workload.keys)) };
                 self.count_read(&handle, &self.scan(&handle, spec).await);
@@ -114,9 +118,11 @@ impl SnapshotReader {
 
     /// Takes and checks the pins of all shards. Each call of the coordinator first waits for `delay`.
     pub async fn take(&self, level: PinLevel, delay: impl AsyncFn(&Call)) -> Result<SnapshotHandle, Error> {
-        let (client, exec) = (&self.caller.client, self.caller.client.host().exec());
+        let client = &self.caller.client;
+        let exec = self.caller.client.host().exec();
         let spec = PinSpec { lease: LEASE, ..PinSpec::pools(level, vec![DEFAULT_POOL]) };
-        let (mut coordinator, mut replies) = (Coordinator::new(spec, self.rng.below(u64::MAX)), Vec::new());
+        let mut coordinator = Coordinator::new(spec, self.rng.below(u64::MAX));
+        let mut replies = Vec::new();
         let submit = async |call: Call| {
             delay(&call).await;
             client.submit(call).await

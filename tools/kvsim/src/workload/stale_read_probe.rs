@@ -69,7 +69,8 @@ pub struct StaleReadProbe {
 impl StaleReadProbe {
     /// Starts the probe on a new machine and subscribes it to the checker's election callback.
     pub fn start(cluster: &Cluster, clients: &Clients, history: Rc<History>) {
-        let (map, number) = (cluster.map(), clients.allocate_number());
+        let map = cluster.map();
+        let number = clients.allocate_number();
         let id = ClientId([number as u8 + 1; 16]);
         let host = cluster.tool_host(cluster.net.add_machine(), cluster.exec.new_group());
         let probe = Rc::new(StaleReadProbe {
@@ -121,7 +122,8 @@ impl StaleReadProbe {
 
     fn header(&self, shard: ShardId) -> RequestHeader {
         let initial = self.map.shard(self.range(shard).root().shard()).expect("the first map has the initial shards");
-        let (generation, epoch) = (initial.generation, self.map.epoch);
+        let generation = initial.generation;
+        let epoch = self.map.epoch;
         RequestHeader { shard, generation, epoch, deadline_ms: DEADLINE_MS, attempt: 0 }
     }
 
@@ -129,7 +131,8 @@ impl StaleReadProbe {
         if !self.conns.borrow().is_connected(leader) {
             return;
         }
-        let (name, key) = (self.history.unique_name(self.number), self.key(shard));
+        let name = self.history.unique_name(self.number);
+        let key = self.key(shard);
         let value = value(&name, 1);
         let op_index = self.history.begin(self.number, &key_string(&key), Kind::Put, Some(name));
         let call = Call::new(Command::Put { keyspace: KEYSPACE, key: key.clone(), value: value.clone() });
@@ -182,7 +185,8 @@ impl StaleReadProbe {
             status::Outcome::NotApplied => self.history.end(op_index, Outcome::Failed, None),
             status::Outcome::Unknown => {}
         }
-        let (maps, key) = (self.checker.maps(), self.key(shard));
+        let maps = self.checker.maps();
+        let key = self.key(shard);
         for asked in std::iter::once(shard).chain(self.range(shard).parent().map(HashRange::shard)) {
             // A deposed leader may already be missing from the newest map.
             let recent = maps.iter().rev().take(RECENT_MAPS).filter_map(|map| map.shard(asked));

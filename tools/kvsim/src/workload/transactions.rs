@@ -33,7 +33,8 @@ const RUNS_MAX: u32 = 4;
 impl Caller {
     /// Starts bursts of turns until the virtual time `until_ns`.
     pub(crate) async fn run_transactions(self, rng: SimRng, workload: Rc<Workload>, until_ns: u64) {
-        let (exec, group) = (self.client.host().exec(), self.client.host().group());
+        let exec = self.client.host().exec();
+        let group = self.client.host().group();
         let timeouts_ms = workload.timeouts_ms[self.number as usize % workload.timeouts_ms.len()];
         loop {
             exec.sleep(rng.below(2 * BURST_GAP_NS * workload.clients as u64)).await;
@@ -113,9 +114,11 @@ async fn write_under_lease(turn: &Turn) {
 
 /// Stores the number of rows in a range that other workloads change, and in which keys expire.
 async fn summarize_range(turn: &Turn) {
-    let (rng, key) = (&turn.rng, Bytes::from(format!("{PREFIX}summary")));
+    let rng = &turn.rng;
+    let key = Bytes::from(format!("{PREFIX}summary"));
     let range = KeyRange::prefix(rng.pick(&["{hot1}", "{hot2}", "ttl1", "k1/lease", "{cold1"]));
-    let (limit, reverse) = (*rng.pick(&[1, 2, 20]), rng.ratio(1, 2));
+    let limit = *rng.pick(&[1, 2, 20]);
+    let reverse = rng.ratio(1, 2);
     let body = async |closure: &mut Closure| {
         let rows = closure.scan(range.clone(), limit, reverse).await?;
         closure.write(&key, Action::Put(rows.len().to_string().into()));
@@ -153,7 +156,8 @@ impl Closure<'_> {
     }
 
     async fn scan(&mut self, range: KeyRange, limit: u64, reverse: bool) -> Result<Vec<Row>, Error> {
-        let (spec, level) = (self.run.scan_spec(KEYSPACE, range, limit, reverse), self.run.level());
+        let spec = self.run.scan_spec(KEYSPACE, range, limit, reverse);
+        let level = self.run.level();
         let mut merge = ScanMerge::new(&self.turn.checker().newest_map(), KEYSPACE, spec.clone())?;
         let mut rows = Vec::new();
         loop {

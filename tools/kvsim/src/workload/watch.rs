@@ -56,7 +56,8 @@ impl WatchPlan {
             return WatchPlan::default();
         }
         let retention = || Some(*rng.pick(&[1_000, 2_500, 10_000, 10_000, 20_000, 3_600_000]));
-        let (mut retentions_ms, at) = (vec![(0, retention())], rng.between(20, 80));
+        let mut retentions_ms = vec![(0, retention())];
+        let at = rng.between(20, 80);
         match rng.below(6) {
             0 => retentions_ms.extend([(at, None), (at + *rng.pick(&[0, 1, 10]), retention())]),
             1 => retentions_ms.push((at, retention())),
@@ -169,7 +170,8 @@ impl Subscription<'_> {
 
     /// Resumes from the saved cursor, or starts a new watch as soon as the keyspace is watched.
     async fn open(&self) -> Result<(Watcher, WatchLedger), String> {
-        let (checker, range) = (self.checker(), self.subscriber.plan.range.clone());
+        let checker = self.checker();
+        let range = self.subscriber.plan.range.clone();
         let failed = |error: Error| format!("cannot open its watch: {error}");
         if let Some((cursor, mut ledger)) = self.subscriber.saved.borrow().clone() {
             checker.count("watches_resumed");
@@ -192,7 +194,9 @@ impl Subscription<'_> {
     }
 
     async fn read(&self, mut watcher: Watcher, mut ledger: WatchLedger, polls: &mut Polls) -> Result<(), String> {
-        let (checker, host, saved) = (self.checker(), self.caller.client.host(), &self.subscriber.saved);
+        let checker = self.checker();
+        let host = self.caller.client.host();
+        let saved = &self.subscriber.saved;
         let mut has_failed = false;
         loop {
             self.submit_polls(&mut watcher, &ledger, polls);
@@ -223,7 +227,8 @@ impl Subscription<'_> {
                     self.sleep_ms(RETRY_MS).await;
                 }
                 Some(Ok((events, cursor))) => {
-                    let (number, count) = (self.caller.number, events.len());
+                    let number = self.caller.number;
+                    let count = events.len();
                     tracing::info!(target: "kvsim", "client {number} has {count} events up to {cursor}");
                     match takes_one {
                         true => ledger.on_event(checker, &events[0])?,
@@ -248,9 +253,11 @@ impl Subscription<'_> {
 
     fn submit_polls(&self, watcher: &mut Watcher, ledger: &WatchLedger, polls: &Polls) {
         while let Some((shard, call)) = watcher.next_poll() {
-            let (client, timeout_ms) = (self.caller.client.clone(), *self.rng.pick(&[2_500, 10_000]));
+            let client = self.caller.client.clone();
+            let timeout_ms = *self.rng.pick(&[2_500, 10_000]);
             let call = Call { timeout_ms: Some(timeout_ms), level: Some(self.level), ..call };
-            let (times, sent_ns) = (ledger.polls.clone(), client.host().exec().now_ns());
+            let times = ledger.polls.clone();
+            let sent_ns = client.host().exec().now_ns();
             polls.push(Box::pin(async move {
                 let Completion::Query(result) = client.submit(call).await else {
                     unreachable!("a query must complete with its own result")

@@ -107,7 +107,8 @@ impl AdminClient {
 
     async fn exchange(&self, (to, store): (&Address, StoreId), kind: Kind, body: &[u8]) -> Option<Message> {
         let hello = Hello { role: Role::Admin, ..Hello::client(ClientId::default(), store) };
-        let (conn, mut request) = (self.host.connect(to, hello), Vec::new());
+        let conn = self.host.connect(to, hello);
+        let mut request = Vec::new();
         frame::encode(kind, 1, body, &mut request);
         let reply = self.await_reply(conn, request.into()).await;
         self.host.close(conn);
@@ -115,7 +116,8 @@ impl AdminClient {
     }
 
     async fn await_reply(&self, own: ConnId, request: Bytes) -> Option<Message> {
-        let (mut decoder, mut events) = (Decoder::new(MESSAGE_BYTES_MAX), Vec::new());
+        let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
+        let mut events = Vec::new();
         let mut deadline_ns = self.host.now().boot_ns + CONNECT_TIMEOUT_NS;
         while self.host.now().boot_ns < deadline_ns {
             self.host.wait(deadline_ns).await;

@@ -123,7 +123,8 @@ impl Cluster {
         let rng = SimRng::new(plan.seed, Stream::Plan, 1);
         let nodes: Vec<Node> =
             (0..plan.nodes + plan.spares).map(|n| Node::new(&exec, &net, &plan, &rng, first + n)).collect();
-        let (map, events) = (Arc::new(first_map(&plan, &nodes[..plan.nodes])), Rc::new(Events::new(exec.clone())));
+        let map = Arc::new(first_map(&plan, &nodes[..plan.nodes]));
+        let events = Rc::new(Events::new(exec.clone()));
         let cluster = Rc::new_cyclic(|this| Cluster {
             checker: Rc::new(Checker::new(exec.clone(), events.clone(), &map, plan.ignored_violations)),
             incarnations: SimRng::new(plan.seed, Stream::Incarnation, 0),
@@ -173,7 +174,9 @@ impl Cluster {
 
     /// Creates a host with accurate clocks for a tool that runs on `machine`.
     pub fn tool_host(&self, machine: Machine, group: TaskGroup) -> VirtualHost {
-        let (exec, net, clock) = (self.exec.clone(), self.net.clone(), Rc::new(MachineClock::new(0, 0, 0)));
+        let exec = self.exec.clone();
+        let net = self.net.clone();
+        let clock = Rc::new(MachineClock::new(0, 0, 0));
         VirtualHost::new(HostParts { exec, net, machine, group, clock, disk: FaultDisk::new(0), rng: self.tool_rng() })
     }
 
@@ -217,7 +220,8 @@ impl Cluster {
         self.views().into_iter().find_map(|view| {
             let parts: usize = view.shards.iter().map(|shard| shard.prepared_parts).sum();
             let records: usize = view.shards.iter().map(|shard| shard.commit_records).sum();
-            let (id, queued) = (view.id, view.queues.transactions);
+            let id = view.id;
+            let queued = view.queues.transactions;
             (parts + records + queued > 0).then(|| {
                 format!("Transaction: {id} still has {parts} parts, {records} commit records and {queued} queued items")
             })
@@ -233,7 +237,8 @@ impl Cluster {
         self.nodes.iter().find_map(|node| {
             node.stores.borrow().iter().find_map(|RunningStore { run: (store, _), .. }| {
                 let dir = store_dir(store.store, self.map().reset_epoch(*store));
-                let (disk, prefix) = (node.disk(), format!("{dir}/log/"));
+                let disk = node.disk();
+                let prefix = format!("{dir}/log/");
                 let segments = disk.paths().into_iter().filter(|path| path.starts_with(&prefix));
                 self.checker.check_idle_wal(
                     *store,

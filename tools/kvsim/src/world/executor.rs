@@ -380,7 +380,8 @@ mod tests {
         let exec = Executor::new(1);
         let (log, write) = log();
         for ns in [30, 10, 20] {
-            let (exec2, write) = (exec.clone(), write.clone());
+            let exec2 = exec.clone();
+            let write = write.clone();
             exec.spawn(exec.new_group(), async move {
                 exec2.sleep(ns).await;
                 write(exec2.now_ns());
@@ -397,10 +398,13 @@ mod tests {
     fn killed_group_drops_its_tasks_and_frees_their_slots() {
         let exec = Executor::new(1);
         let (log, write) = log();
-        let (dead, other) = (exec.new_group(), exec.new_group());
+        let dead = exec.new_group();
+        let other = exec.new_group();
         let held = Rc::new(());
         for group in [dead, other] {
-            let (exec2, write, held) = (exec.clone(), write.clone(), held.clone());
+            let exec2 = exec.clone();
+            let write = write.clone();
+            let held = held.clone();
             exec.spawn(group, async move {
                 exec2.sleep(10).await;
                 write(group.0 as u64);
@@ -442,7 +446,8 @@ mod tests {
             let exec = Executor::new(seed);
             let (log, write) = log();
             for n in 0..50 {
-                let (write, exec2) = (write.clone(), exec.clone());
+                let write = write.clone();
+                let exec2 = exec.clone();
                 exec.spawn(exec.new_group(), async move {
                     exec2.sleep(5).await;
                     write(n);

@@ -190,7 +190,8 @@ impl Host for VirtualHost {
     }
 
     async fn wait(&self, until_boot_ns: u64) {
-        let (inner, exec) = (&self.0, &self.0.parts.exec);
+        let inner = &self.0;
+        let exec = &self.0.parts.exec;
         let until_ns = inner.parts.clock.virtual_ns(until_boot_ns);
         let mut waited = false;
         std::future::poll_fn(|context| {

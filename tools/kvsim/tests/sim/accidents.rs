@@ -111,7 +111,8 @@ fn copies_that_have_evacuated_the_missing_node_do_not_pass_their_map_to_it() {
             Scene::start(cluster.clone(), SimRng::new(1, Stream::Plan, 100)).await.unwrap();
             // Only the copy of an idle store continues the history that the peers know.
             cluster.exec.sleep(30_000_000_000).await;
-            let (staging, before) = (cluster.staging(true), cluster.map());
+            let staging = cluster.staging(true);
+            let before = cluster.map();
             let set_cut = |is_cut| cluster.set_cut_from(staging.nodes.iter().map(|node| node.machine), is_cut);
             set_cut(true);
             (1..4).for_each(|n| staging.restore(n, cluster.image(n)));
@@ -138,7 +139,8 @@ fn node_that_a_cluster_of_copies_has_removed_keeps_running() {
     let cluster = harness.cluster.clone();
     let outcome = harness.run(async move {
         Scene::start(cluster.clone(), SimRng::new(1, Stream::Plan, 100)).await?;
-        let (staging, tool) = (cluster.staging(true), cluster.net.add_machine());
+        let staging = cluster.staging(true);
+        let tool = cluster.net.add_machine();
         cluster.set_cut_from(staging.nodes.iter().map(|node| node.machine).chain([tool]), true);
         (1..4).for_each(|n| staging.restore(n, cluster.image(n)));
         (1..4).for_each(|n| staging.start(n));
@@ -198,7 +200,8 @@ fn eventual_writes_before_and_after_the_rollback_of_a_lone_node_are_all_kept() {
 /// Rolls back an owner that has made hinted writes while it was cut off from its only peer.
 fn roll_back_hinted_writes(does_peer_restart: bool) {
     let harness = Setup { nodes: 9, ..Setup::default() }.start();
-    let (name, routing) = ("lww".into(), Routing::Whole);
+    let name = "lww".into();
+    let routing = Routing::Whole;
     let eventual = Some(EventualSetting { resolve: Resolve::Lww, read_quorum: None, write_quorum: None });
     harness.admin(Command::CreateKeyspace {
         name,
@@ -209,7 +212,8 @@ fn roll_back_hinted_writes(does_peer_restart: bool) {
         eventual,
     });
     harness.settle();
-    let (cluster, map) = (harness.cluster.clone(), harness.cluster.map());
+    let cluster = harness.cluster.clone();
+    let map = harness.cluster.map();
     let pairs = map.shards.iter().filter(|shard| shard.replicas.len() == 2);
     let mut pairs = pairs.flat_map(|shard| [[0, 1], [1, 0]].map(|order| order.map(|at| shard.replicas[at].store)));
     let pair = pairs.find(|pair| map.shards_on(pair[0]).count() == 1).expect("an owner has no other shard");
@@ -305,7 +309,8 @@ fn change_value(harness: &Harness, n: usize, is_eventual: bool) {
 }
 
 fn lost_writes(harness: &Harness, scene: &Rc<Scene>) -> usize {
-    let (cluster, scene) = (harness.cluster.clone(), scene.clone());
+    let cluster = harness.cluster.clone();
+    let scene = scene.clone();
     harness.run(async move { scene.ledger.lost_in(&cluster).await }).expect("the reads must succeed").len()
 }
 

@@ -20,15 +20,16 @@ fn start(nodes: usize) -> Harness {
 }
 
 fn put(harness: &Harness, key: &'static str, ttl_ms: u64) {
-    let (client, put) =
-        (harness.caller.client.clone(), Command::Put { keyspace: KEYSPACE, key: key.into(), value: "v".into() });
+    let client = harness.caller.client.clone();
+    let put = Command::Put { keyspace: KEYSPACE, key: key.into(), value: "v".into() };
     let call = Call { ttl_ms: Some(ttl_ms), timeout_ms: Some(CALL_MS), ..Call::new(put) };
     let result = harness.run(async move { client.submit(call).await });
     assert!(matches!(result, Completion::Write(Ok(_))), "{result:?}");
 }
 
 fn exists(harness: &Harness, key: &'static str) -> bool {
-    let (client, get) = (harness.caller.client.clone(), Command::Get { keyspace: KEYSPACE, key: key.into() });
+    let client = harness.caller.client.clone();
+    let get = Command::Get { keyspace: KEYSPACE, key: key.into() };
     let Completion::Get(Ok(found)) = harness.run(async move { client.call(get, CALL_MS, None).await }) else {
         panic!("the get failed")
     };
@@ -62,7 +63,8 @@ fn assert_ttl_keeps_its_length(harness: &Harness) {
 /// Sends the confirmation of a step to each store, and returns whether all have accepted it.
 fn accept(harness: &Harness, step_ms: i64) -> bool {
     harness.cluster.map().nodes.iter().all(|node| {
-        let (own, node) = (harness.caller.client.host(), node.clone());
+        let own = harness.caller.client.host();
+        let node = node.clone();
         let admin = AdminClient::new(harness.cluster.tool_host(own.machine(), own.group()), Vec::new());
         let request = AdminRequest { id: 1, command: admin::Command::AcceptClock { step_ms }, ticket: None };
         harness.sleep(2_000);

@@ -106,7 +106,8 @@ fn canary_a_restart_continues_the_old_boot() {
     assert_caught(Scenario::Restart, "outdated boot count", |datagram| {
         datagram.records.retain(|record| record.boot != 2);
         if datagram.sender.boot == 2 {
-            (datagram.sender.boot, datagram.sender.version) = (1, 100);
+            datagram.sender.boot = 1;
+            datagram.sender.version = 100;
             datagram.sequence += 1 << 20;
         }
         true

@@ -103,7 +103,8 @@ impl Setup {
 
     /// Returns a cluster with an eventual keyspace that keeps siblings.
     pub fn eventual() -> Setup {
-        let (memtable_bytes, segment_bytes) = (1 << 20, 1 << 20);
+        let memtable_bytes = 1 << 20;
+        let segment_bytes = 1 << 20;
         let limits = StoreLimits { memtable_bytes, segment_bytes, scrub_bytes_per_s: 0, ..StoreLimits::default() };
         Setup { resolve: Some(Resolve::Siblings), limits, ..Setup::default() }
     }
@@ -175,8 +176,10 @@ impl Harness {
     /// Runs until `done` returns true, for at most `ms` virtual milliseconds. Returns whether it did. Panics on a
     /// violation.
     pub fn run_until(&self, ms: u64, done: impl Fn() -> bool) -> bool {
-        let (exec, checker) = (&self.cluster.exec, &self.cluster.checker);
-        let (until_ns, mut next_check_ns) = (exec.now_ns() + ms * MS, exec.now_ns() + 100 * MS);
+        let exec = &self.cluster.exec;
+        let checker = &self.cluster.checker;
+        let until_ns = exec.now_ns() + ms * MS;
+        let mut next_check_ns = exec.now_ns() + 100 * MS;
         loop {
             exec.run_ready();
             self.cluster.net.transmit_all();
@@ -239,13 +242,15 @@ impl Harness {
 
     /// Returns whether a put is acknowledged within `timeout_ms`.
     pub fn put_with_timeout(&self, key: &str, bytes: usize, timeout_ms: u64) -> bool {
-        let (caller, key) = (self.caller.clone(), key.to_owned());
+        let caller = self.caller.clone();
+        let key = key.to_owned();
         self.run(async move { caller.put(&key, bytes, timeout_ms).await })
     }
 
     /// Returns whether a delete is acknowledged.
     pub fn delete(&self, key: &str) -> bool {
-        let (caller, key) = (self.caller.clone(), key.to_owned());
+        let caller = self.caller.clone();
+        let key = key.to_owned();
         self.run(async move { caller.delete(&key, CALL_MS).await })
     }
 

@@ -135,7 +135,8 @@ fn slow_cluster_keeps_its_leaders_and_can_elect_new_ones() {
         // A sudden delay deposes leaders before it is measured. Their return for balance is no repeated election.
         wait_for_balance(&harness);
         harness.sleep(5_000);
-        let (elections, lost) = (harness.cluster.checker.elections(), harness.caller.client.stats().lost);
+        let elections = harness.cluster.checker.elections();
+        let lost = harness.caller.client.stats().lost;
         keep_writing(&harness, 10, 20_000);
         assert_eq!((harness.cluster.checker.elections(), harness.caller.client.stats().lost), (elections, lost));
         harness.admin(Command::WatchKeyspace { name: "default".into(), retention_ms: Some(60_000) });
@@ -256,7 +257,8 @@ fn replicas_leave_a_disk_that_stays_full_or_hung() {
 #[test]
 fn client_with_round_trips_above_its_attempt_timeout_is_served() {
     let harness = start(setup());
-    let (net, machine) = (&harness.cluster.net, harness.cluster.net.add_machine());
+    let net = &harness.cluster.net;
+    let machine = harness.cluster.net.add_machine();
     let slow = Some(LinkQuality { delay_ns: (550 * MS, 600 * MS), ..harness.cluster.plan.lan });
     for node in &harness.cluster.nodes {
         net.set_quality(machine, node.machine, slow);
@@ -319,7 +321,8 @@ fn election_on_a_slow_network_has_no_split_vote() {
     (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowNetwork(300), 200_000));
     harness.sleep(60_000);
     let terms = || harness.view(1).unwrap().shards.iter().map(|replica| replica.term as usize).sum::<usize>();
-    let (before, orphans) = (terms(), leaders(&harness, 0));
+    let before = terms();
+    let orphans = leaders(&harness, 0);
     harness.cluster.kill(0, false);
     harness.wait_until("all shards have a leader", || leaders(&harness, 1) + leaders(&harness, 2) == 65);
     assert!(orphans > 10 && terms() == before + orphans, "{} terms for {orphans} shards", terms() - before);
@@ -409,7 +412,8 @@ fn leader_cannot_stop_once_its_followers_have_not_heard_each_other_for_2_s() {
 #[test]
 fn store_whose_reports_do_not_reach_the_meta_leader_is_reported() {
     let harness = Setup { nodes: 8, ..Setup::default() }.start();
-    let (map, meta) = (harness.cluster.map(), harness.leader(ringkv_wire::ids::ShardId::META));
+    let map = harness.cluster.map();
+    let meta = harness.leader(ringkv_wire::ids::ShardId::META);
     let has_no_replica = |&n: &usize| map.shards.iter().all(|shard| harness.shard_view(n, shard.id).is_none());
     let idle = (0..8).find(has_no_replica).expect("a node has no replica");
     let [idle, leader] = [idle, meta].map(|n| harness.cluster.nodes[n].machine);

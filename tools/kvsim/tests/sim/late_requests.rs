@@ -52,8 +52,10 @@ pub fn coordinator(harness: &Harness, caller: &Caller, resolve: Resolve) -> Node
 
 /// Delays the next request from `caller` to `node` that contains "old". With `resets`, its connection breaks at once.
 fn hold(harness: &Harness, caller: &Caller, node: NodeId, ms: u64, resets: bool) {
-    let (net, now_ns) = (harness.cluster.net.clone(), harness.cluster.exec.now_ns());
-    let (from, to) = (caller.client.host().machine(), harness.cluster.nodes[harness.machine(node)].machine);
+    let net = harness.cluster.net.clone();
+    let now_ns = harness.cluster.exec.now_ns();
+    let from = caller.client.host().machine();
+    let to = harness.cluster.nodes[harness.machine(node)].machine;
     net.hold_next(from, to, Some(Hold { from_bytes: b"old", until_ns: now_ns + ms * MS }));
     if resets {
         harness.cluster.exec.run_at(now_ns + 20 * MS, move || (0..20).for_each(|_| net.reset_one(from, to)));
@@ -64,8 +66,10 @@ fn hold(harness: &Harness, caller: &Caller, node: NodeId, ms: u64, resets: bool)
 pub fn retry_behind_a_partition(harness: &Harness, resolve: Resolve) -> NodeId {
     let node = coordinator(harness, &harness.caller, resolve);
     harness.isolate(node);
-    let (from, to) = (harness.cluster.nodes[harness.machine(node)].machine, harness.caller.client.host().machine());
-    let (net, exec) = (harness.cluster.net.clone(), &harness.cluster.exec);
+    let from = harness.cluster.nodes[harness.machine(node)].machine;
+    let to = harness.caller.client.host().machine();
+    let net = harness.cluster.net.clone();
+    let exec = &harness.cluster.exec;
     exec.run_at(exec.now_ns() + 20 * MS, move || net.set_cut(from, to, true));
     harness.update(&harness.key("key"), put(resolve, "old"));
     harness.cluster.net.set_cut(from, to, false);
@@ -138,8 +142,11 @@ fn two_late_attempts_do_not_replace_the_retries_of_each_other() {
     }
     for (n, first, second) in routes {
         hold(&harness, &callers[n], first, 800, true);
-        let (exec, net, host) = (&harness.cluster.exec, harness.cluster.net.clone(), callers[n].client.host());
-        let (from, to) = (host.machine(), harness.cluster.nodes[harness.machine(first)].machine);
+        let exec = &harness.cluster.exec;
+        let net = harness.cluster.net.clone();
+        let host = callers[n].client.host();
+        let from = host.machine();
+        let to = harness.cluster.nodes[harness.machine(first)].machine;
         exec.run_at(exec.now_ns() + 19 * MS, move || net.set_cut(from, to, true));
         let abandoned = key(n, first).timeout_ms(1_000);
         exec.spawn(host.group(), async move { drop(abandoned.update(put(Resolve::Lww, "old")).await) });
@@ -173,8 +180,11 @@ fn late_drop_spares_a_new_keyspace_of_the_same_name() {
         let create = || harness.admin(create_keyspace("orders", Resolve::Lww, 3, 1));
         let command = || Command::DropKeyspace { name: "orders".into(), id: None };
         create();
-        let (cluster, leader) = (&harness.cluster, harness.leader(ringkv_wire::ids::ShardId::META));
-        let (machine, group, n) = (cluster.net.add_machine(), cluster.exec.new_group(), (leader + 1) % 3);
+        let cluster = &harness.cluster;
+        let leader = harness.leader(ringkv_wire::ids::ShardId::META);
+        let machine = cluster.net.add_machine();
+        let group = cluster.exec.new_group();
+        let n = (leader + 1) % 3;
         let hold = Hold { from_bytes: from_bytes.as_bytes(), until_ns: cluster.exec.now_ns() + ms * MS };
         cluster.net.hold_next(machine, cluster.nodes[n].machine, Some(hold));
         let admin = AdminClient::new(cluster.tool_host(machine, group), vec![cluster.seeds()[n].clone()]);

@@ -42,7 +42,9 @@ impl Harness {
     /// Takes pins, and renews them until the end of the test.
     fn pin(&self, level: PinLevel) -> SnapshotHandle {
         let handle = self.try_pin(level).expect("the cluster must take the pins");
-        let (reader, exec, renewals) = (self.snapshot_reader(), self.cluster.exec.clone(), handle.renewals());
+        let reader = self.snapshot_reader();
+        let exec = self.cluster.exec.clone();
+        let renewals = handle.renewals();
         self.cluster.exec.spawn(self.caller.client.host().group(), async move {
             loop {
                 reader.run_all(renewals.clone()).await;
@@ -60,7 +62,8 @@ impl Harness {
     }
 
     fn pinned_rows(&self, handle: &SnapshotHandle) -> Result<u64, Error> {
-        let (reader, handle) = (self.snapshot_reader(), handle.clone());
+        let reader = self.snapshot_reader();
+        let handle = handle.clone();
         self.run(async move { Ok(reader.scan(&handle, ScanSpec::new(KeyRange::prefix("k"))).await?.len() as u64) })
     }
 
@@ -126,7 +129,8 @@ fn snapshot_survives_a_killed_leader_a_move_and_a_split() {
     let harness = setup(2).start();
     harness.replace_tables();
     harness.write_all();
-    let (handle, leader) = (harness.pin(PinLevel::Snapshot), harness.leader(SHARD));
+    let handle = harness.pin(PinLevel::Snapshot);
+    let leader = harness.leader(SHARD);
     harness.cluster.kill(leader, true);
     assert_eq!(harness.pinned_rows(&handle), Ok(KEYS));
     harness.cluster.start(leader);
@@ -154,7 +158,8 @@ fn abandoned_snapshot_frees_its_memory_and_its_tables() {
     let harness = setup(1).start();
     harness.replace_tables();
     harness.write_all();
-    let (handle, tables) = (harness.try_pin(PinLevel::Snapshot).unwrap(), harness.tables(0));
+    let handle = harness.try_pin(PinLevel::Snapshot).unwrap();
+    let tables = harness.tables(0);
     harness.replace_tables();
     let kept = harness.pin_use();
     assert!(kept.iter().all(|it| it.count == 1 && it.memory_bytes > 40_000 && it.disk_bytes > 0), "{kept:?}");
@@ -198,7 +203,8 @@ fn pin_is_lost_once_all_its_stores_have_restarted() {
 #[test]
 fn client_that_dies_during_a_hold_blocks_no_write_for_1_s() {
     let harness = setup(1).start();
-    let (cluster, reader) = (&harness.cluster, harness.snapshot_reader());
+    let cluster = &harness.cluster;
+    let reader = harness.snapshot_reader();
     let group = cluster.exec.new_group();
     cluster.exec.spawn(group, async move { _ = reader.take(PinLevel::Snapshot, async |_| ()).await });
     assert!(harness.run_until(CALL_MS, || harness.counter("holds") == 1));
@@ -220,8 +226,9 @@ fn client_that_dies_during_a_hold_blocks_no_write_for_1_s() {
 /// The hold of one shard expires. A put goes to that shard, and then one to the other shard, which is cut last.
 fn write_between_the_cuts(setup: Setup) {
     let harness = setup.start();
-    let (reader, caller, keys) =
-        (harness.snapshot_reader(), harness.caller.clone(), key_per_shard(&harness.cluster.map(), "p"));
+    let reader = harness.snapshot_reader();
+    let caller = harness.caller.clone();
+    let keys = key_per_shard(&harness.cluster.map(), "p");
     let is_first = Cell::new(true);
     let delay = async move |call: &Call| {
         if is_step(call, OTHER, PinStep::Hold) && is_first.take() {
@@ -308,7 +315,8 @@ fn shard_pin_takes_only_tables_while_snapshots_fill_the_memory() {
 #[test]
 fn stale_pin_reads_the_most_advanced_replica_without_a_leader() {
     let harness = setup(1).start();
-    let (leader, behind) = (harness.leader(SHARD), harness.follower());
+    let leader = harness.leader(SHARD);
+    let behind = harness.follower();
     harness.cut(harness.cluster.nodes[behind].machine, 0..3, true);
     assert!(harness.put("k-new", 10));
     harness.sleep(1_000);

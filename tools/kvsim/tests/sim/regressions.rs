@@ -48,7 +48,8 @@ fn idle_store_reports_a_poisoned_wal_immediately() {
 #[test]
 fn purge_may_rely_on_the_report_of_an_owner_that_has_lost_its_checkpoint_since() {
     assert_passes(Setup::eventual(), |stage| {
-        let ([purger, late, forgetful], cart) = (stage.owners(), stage.key("alice"));
+        let [purger, late, forgetful] = stage.owners();
+        let cart = stage.key("alice");
         stage.add_sibling(&cart.via(purger).w(3), "milk");
         stage.lose(move |route, message| route == (late, purger) && matches!(message.body, Body::Summary(_)));
         stage.replace(&cart.via(purger).w(3), None);
@@ -56,7 +57,8 @@ fn purge_may_rely_on_the_report_of_an_owner_that_has_lost_its_checkpoint_since()
 
         // The isolated owner cannot report its damage, so it stays an owner. After the flush, it has no log to replay.
         stage.isolate(forgetful);
-        let (n, actor) = (stage.machine(forgetful), stage.replica(forgetful).unwrap().actor);
+        let n = stage.machine(forgetful);
+        let actor = stage.replica(forgetful).unwrap().actor;
         let admin = stage.admin_of(n);
         assert_eq!(stage.run(async move { admin.call(Command::Compact).await }), Ok(()));
         stage.sleep(5_000);
@@ -81,7 +83,8 @@ fn purge_may_rely_on_the_report_of_an_owner_that_has_lost_its_checkpoint_since()
 #[test]
 fn shard_whose_only_current_replica_had_a_read_error_recovers() {
     let harness = Setup { limits: Setup::default().limits, ..Setup::static_map() }.start();
-    let (cluster, [current, lagging, destroyed]) = (&harness.cluster, [0, 1, 2]);
+    let cluster = &harness.cluster;
+    let [current, lagging, destroyed] = [0, 1, 2];
     cluster.kill(lagging, false);
     harness.fill(5_000);
     harness.sleep(2_000);

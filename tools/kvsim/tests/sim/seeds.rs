@@ -106,7 +106,8 @@ fn skipping_a_fault_leaves_the_others_unchanged() {
 #[test]
 fn cluster_survives_address_faults() {
     let options = Options { seconds: Some(10), faults: Some(FaultKind::ADDRESS.to_vec()), ..Options::default() };
-    let (mut failed_lookups, mut wrong_nodes) = (0, 0);
+    let mut failed_lookups = 0;
+    let mut wrong_nodes = 0;
     for seed in (0..).filter(has_frequent_faults).take(4) {
         let outcome = run(seed, &options);
         assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");

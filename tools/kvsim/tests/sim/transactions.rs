@@ -175,7 +175,8 @@ impl Script {
     }
 
     fn write(&self, key: &str, value: &str, ttl_ms: Option<u64>) {
-        let (client, call) = (self.caller.client.clone(), Call { ttl_ms, ..Call::new(put(key, value)) });
+        let client = self.caller.client.clone();
+        let call = Call { ttl_ms, ..Call::new(put(key, value)) };
         let written = self.run(async move { client.submit(call).await });
         assert!(matches!(written, Completion::Write(Ok(_))), "{written:?}");
     }

@@ -28,7 +28,8 @@ impl<'h> Graph<'h> {
         let returned = history.iter().enumerate().filter(|(_, it)| it.outcome == Outcome::Ok);
         let mut returns = Vec::from_iter(returned.filter_map(|(at, it)| Some((it.ret?.max(it.call), at))));
         returns.sort_unstable();
-        let (first, mut graph) = (history.len(), Graph { history, edges: Vec::new() });
+        let first = history.len();
+        let mut graph = Graph { history, edges: Vec::new() };
         graph.edges.resize(first + returns.len() + 1, Vec::new());
         for (rank, &(_, at)) in returns.iter().enumerate() {
             [at, first + rank].into_iter().for_each(|from| graph.add(from, first + rank + 1, REAL_TIME));
@@ -46,7 +47,8 @@ impl<'h> Graph<'h> {
 
     /// Makes each of `sources` precede each of `targets` but itself.
     pub fn add_all(&mut self, sources: &[(usize, Label<'h>)], targets: &BTreeSet<usize>) {
-        let (hub, mut first_of_both) = (self.edges.len(), None);
+        let hub = self.edges.len();
+        let mut first_of_both = None;
         self.edges.push(targets.iter().map(|&to| (to, REAL_TIME)).collect());
         for &(from, label) in sources {
             match first_of_both {
@@ -87,7 +89,8 @@ impl<'h> Graph<'h> {
         for from in (0..incoming.len()).filter(|&node| incoming[node] > 0) {
             self.edges[from].iter().for_each(|&(to, _)| predecessors[to] = Some(from));
         }
-        let (mut node, mut path) = (incoming.iter().position(|&count| count > 0)?, Vec::new());
+        let mut node = incoming.iter().position(|&count| count > 0)?;
+        let mut path = Vec::new();
         while let Some(predecessor) = predecessors[node].take() {
             path.push(std::mem::replace(&mut node, predecessor));
         }
@@ -96,7 +99,8 @@ impl<'h> Graph<'h> {
 
     /// Returns the cycle through `start` with the fewest transactions. Auxiliary nodes do not count.
     fn shortest_cycle_through(&self, start: usize) -> Option<Vec<(usize, Label<'h>)>> {
-        let (mut reached_by, mut queue) = (vec![None; self.edges.len()], VecDeque::from([start]));
+        let mut reached_by = vec![None; self.edges.len()];
+        let mut queue = VecDeque::from([start]);
         while reached_by[start].is_none() {
             let from = queue.pop_front()?;
             for &(to, label) in &self.edges[from] {

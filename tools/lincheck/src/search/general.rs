@@ -91,7 +91,8 @@ impl<'h> Search<'h> {
     fn new(ops: &[&'h Op]) -> Search<'h> {
         let mut ops = ops.to_vec();
         ops.sort_by_key(|op| op.call);
-        let (mut required, mut groups) = (Vec::new(), BTreeMap::<Action<'h>, Vec<&Op>>::new());
+        let mut required = Vec::new();
+        let mut groups = BTreeMap::<Action<'h>, Vec<&Op>>::new();
         for op in ops {
             match Role::of(op) {
                 Role::Required => required.push((Action::of(op), op)),
@@ -119,7 +120,8 @@ impl<'h> Search<'h> {
     }
 
     fn run(&mut self, max_steps: u64) -> Verdict {
-        let (mut stack, mut state) = (Vec::new(), State::default());
+        let mut stack = Vec::new();
+        let mut state = State::default();
         for _ in 0..max_steps {
             self.take_matching_reads(state);
             if self.timeline.remaining() == 0 {

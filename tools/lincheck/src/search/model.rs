@@ -57,7 +57,8 @@ pub(super) struct Action<'h> {
 
 impl<'h> Action<'h> {
     pub fn of(op: &'h Op) -> Action<'h> {
-        let (value, is_known) = (Value::of(op.value.as_deref()), op.outcome != Outcome::Unknown);
+        let value = Value::of(op.value.as_deref());
+        let is_known = op.outcome != Outcome::Unknown;
         let expected = op.expect.as_ref().map(|expect| match expect {
             Expect::Absent => Test::Value(Value::Absent),
             Expect::Value(text) => Test::Value(Value::of(Some(text))),

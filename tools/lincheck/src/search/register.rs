@@ -93,7 +93,8 @@ impl<'p> Search<'p> {
     fn new(problem: &'p Problem) -> Search<'p> {
         let timeline = Timeline::new(problem.required.iter().map(|op| (op.call, op.ret)));
         // The 2 extra slots are for `unread_value` and `any_value`.
-        let (mut readers, mut writers) = (vec![0; problem.value_count + 2], vec![0; problem.value_count + 2]);
+        let mut readers = vec![0; problem.value_count + 2];
+        let mut writers = vec![0; problem.value_count + 2];
         for item in &problem.required {
             match item.action {
                 Action::Write(v) => writers[v as usize] += 1,
@@ -106,7 +107,8 @@ impl<'p> Search<'p> {
             optional[v as usize].0.push(call);
         }
         optional.iter_mut().for_each(|(calls, _)| calls.sort_unstable());
-        let (trail, visited) = (Vec::new(), HashSet::new());
+        let trail = Vec::new();
+        let visited = HashSet::new();
         Search { problem, timeline, readers, writers, optional, trail, visited }
     }
 

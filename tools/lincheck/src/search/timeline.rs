@@ -15,7 +15,8 @@ pub(super) struct Timeline {
 impl Timeline {
     /// Creates the timeline of operations with these (call, return) times.
     pub fn new(spans: impl Iterator<Item = (u64, u64)>) -> Timeline {
-        let (mut events, mut returns) = (Vec::new(), Vec::new());
+        let mut events = Vec::new();
+        let mut returns = Vec::new();
         for (i, (call, ret)) in spans.enumerate() {
             assert!(call <= ret, "an operation returns before its call");
             events.push((call, false, 2 * i as u32 + 1));
@@ -26,7 +27,8 @@ impl Timeline {
         events.sort_unstable();
         let n = returns.len();
         let end = 2 * n as u32 + 1;
-        let (mut next, mut prev) = (vec![end; 2 * n + 2], vec![0; 2 * n + 2]);
+        let mut next = vec![end; 2 * n + 2];
+        let mut prev = vec![0; 2 * n + 2];
         let mut last = 0;
         for &(_, _, node) in &events {
             next[last as usize] = node;
@@ -67,7 +69,8 @@ impl Timeline {
     /// Marks operation `i` as linearized.
     pub fn remove(&mut self, i: usize) {
         for node in [2 * i + 1, 2 * i + 2] {
-            let (p, n) = (self.prev[node], self.next[node]);
+            let p = self.prev[node];
+            let n = self.next[node];
             self.next[p as usize] = n;
             self.prev[n as usize] = p;
         }
@@ -78,7 +81,8 @@ impl Timeline {
     /// Undoes the latest [`Timeline::remove`] that is still in effect, which must be that of operation `i`.
     pub fn restore(&mut self, i: usize) {
         for node in [2 * i + 2, 2 * i + 1] {
-            let (p, n) = (self.prev[node], self.next[node]);
+            let p = self.prev[node];
+            let n = self.next[node];
             self.next[p as usize] = node as u32;
             self.prev[n as usize] = node as u32;
         }

@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 /// Parses steps like `a+1 b=12`, where each digit of a read is one value.
 fn transaction(call: u64, ret: u64, outcome: Outcome, steps: &str) -> Transaction {
     let steps = steps.split(' ').map(|step| {
-        let (key, list) = (step[..1].to_owned(), Vec::from_iter(step[2..].bytes().map(|it| u64::from(it - b'0'))));
+        let key = step[..1].to_owned();
+        let list = Vec::from_iter(step[2..].bytes().map(|it| u64::from(it - b'0')));
         if &step[1..2] == "+" { Step::Append { key, value: list[0] } } else { Step::Read { key, list } }
     });
     Transaction { client: 1, steps: steps.collect(), call, ret: Some(ret), outcome }
@@ -69,7 +70,8 @@ fn anomalies_of_one_list_are_named() {
 
 #[test]
 fn cycles_are_named_by_their_dependencies() {
-    let (a, b) = (|| "a".to_owned(), || "b".to_owned());
+    let a = || "a".to_owned();
+    let b = || "b".to_owned();
     assert_cycle(&concurrent(&["a+1 b+1", "a+2 b+2", "a=12", "b=21"]), &[WriteWrite(a()), WriteWrite(b())]);
     assert_cycle(&concurrent(&["a+1 b=1", "b+1 a=1"]), &[WriteRead(a()), WriteRead(b())]);
     // A torn read, write skew, and a lost update that no read shows.

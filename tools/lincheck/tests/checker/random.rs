@@ -71,7 +71,8 @@ fn valid_history(rng: &mut TestRng, kinds: &[Kind], operations: usize, keys: u64
         }
         free[client as usize] = ret + 1;
         let value = (kind == Kind::Put || (kind == Kind::Cas && rng.below(5) > 0)).then(|| format!("v{n}"));
-        let (expect, delta) = ((kind == Kind::Cas).then_some(Expect::Absent), (kind == Kind::Increment).then_some(1));
+        let expect = (kind == Kind::Cas).then_some(Expect::Absent);
+        let delta = (kind == Kind::Increment).then_some(1);
         let key = format!("k{}", rng.below(keys));
         history.push(Op { client, key, kind, value, expect, delta, call, ret: Some(ret), outcome, ..Op::default() });
         if outcome == Outcome::Ok || (outcome == Outcome::Unknown && rng.below(2) == 0) {
@@ -88,7 +89,8 @@ fn valid_history(rng: &mut TestRng, kinds: &[Kind], operations: usize, keys: u64
         }
         let done = execute(&history[n], stored, version);
         if done.is_write() {
-            let (kind, call) = (Kind::Event, at + 1_000);
+            let kind = Kind::Event;
+            let call = at + 1_000;
             history.push(Op { client: 99, kind, call, ret: Some(call), expect: None, delta: None, ..done.clone() });
         }
         if history[n].outcome == Outcome::Ok {
@@ -178,7 +180,8 @@ fn brute_force(remaining: &[Op], stored: &Stored, highest: u64) -> bool {
 
 /// Generates an operation with an arbitrary result.
 fn arbitrary_op(rng: &mut TestRng, kinds: &[Kind], with_versions: bool) -> Op {
-    let (call, kind) = (rng.below(12), rng.pick(kinds));
+    let call = rng.below(12);
+    let kind = rng.pick(kinds);
     let [value, expected] = [0, 0].map(|_| rng.pick(&["1", "1", "2", "x"]).to_owned());
     let [version, expected_version] = [0, 0].map(|_| (1 + rng.below(NAMED_VERSIONS / 2) + call / 4) * VERSION_STEP);
     let conditions = [Expect::Absent, Expect::Value(expected), Expect::Version(expected_version)];
@@ -206,7 +209,8 @@ fn arbitrary_op(rng: &mut TestRng, kinds: &[Kind], with_versions: bool) -> Op {
 #[test]
 fn searches_agree_with_brute_force() {
     for (kinds, with_versions) in [(REGISTER, false), (EVERYTHING, false), (EVERYTHING, true)] {
-        let (mut good, mut bad) = (0, 0);
+        let mut good = 0;
+        let mut bad = 0;
         for seed in 0..4_000 {
             let mut rng = TestRng(seed);
             let operations = 3 + rng.below(if with_versions { 4 } else { 6 });

@@ -68,7 +68,8 @@ fn check_file(tree: &Tree, file: &File, findings: &mut Vec<Finding>) {
 ///
 /// `open_span` is the number of backticks that opened the current span. Only a run of the same length closes it.
 fn split_code_spans(line: &str, open_span: &mut Option<usize>) -> (String, String) {
-    let (mut prose, mut code) = (String::new(), String::new());
+    let mut prose = String::new();
+    let mut code = String::new();
     let mut rest = line;
     while !rest.is_empty() {
         let (text, tail) = rest.split_at(rest.find('`').unwrap_or(rest.len()));

@@ -28,7 +28,8 @@ fn check_limits(tree: &Tree, impl_files: &str, methods_max: usize) -> Vec<Findin
     for file in tree.rust_files() {
         let Some(path) = file.path.strip_prefix(CRATE) else { continue };
         let is_type = |&(at, word): &(usize, &str)| {
-            let (before, after) = (&file.code[..at], &file.code[at + word.len()..]);
+            let before = &file.code[..at];
+            let after = &file.code[at + word.len()..];
             !is_word_byte(before.bytes().last()) && !is_word_byte(after.bytes().next()) && !before.ends_with("Role::")
         };
         let is_listed = impl_files.split(' ').any(|entry| path.starts_with(entry));

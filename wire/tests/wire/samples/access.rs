@@ -9,8 +9,8 @@ use ringkv_wire::ring::topology::ClusterMap;
 
 pub fn secured_map() -> ClusterMap {
     let mut security = Security::founding(TokenHash([0x11; 32]));
-    let (hash, grants) =
-        (TokenHash([0x22; 32]), vec![Grant::keyspace(Right::Write, "p"), Grant::cluster(Right::Monitor)]);
+    let hash = TokenHash([0x22; 32]);
+    let grants = vec![Grant::keyspace(Right::Write, "p"), Grant::cluster(Right::Monitor)];
     security.tokens.push(TokenInfo {
         created_ms: 5,
         expires_ms: Some(6),

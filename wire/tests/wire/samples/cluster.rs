@@ -31,7 +31,8 @@ fn heartbeat(number: usize) -> Sample {
         retains_log: number == 4,
         unable: vec![SHARD],
     };
-    let (is_link_stalled, is_behind) = (number == 0, number == 1);
+    let is_link_stalled = number == 0;
+    let is_behind = number == 1;
     let heartbeat = StoreHeartbeat {
         sent_ns: 1,
         echo_ns: 2,
@@ -89,14 +90,20 @@ fn hello() -> Sample {
 /// Returns the secured map with every field that release 0.1 lacks.
 fn map() -> Sample {
     let mut map = access::secured_map();
-    (map.last_backup_ms, map.predecessor) = (Some(11), Some(ClusterId(series(0x30))));
+    map.last_backup_ms = Some(11);
+    map.predecessor = Some(ClusterId(series(0x30)));
     map.nodes[0].leaders_evicted = true;
-    (map.nodes[1].state, map.nodes[1].key) = (NodeState::Evicted, Some(NodeKey([0x33; 32])));
-    (map.size_limits.bytes, map.size_limits.full) = ([("p".into(), 1 << 20)].into(), [KeyspaceId(2)].into());
+    map.nodes[1].state = NodeState::Evicted;
+    map.nodes[1].key = Some(NodeKey([0x33; 32]));
+    map.size_limits.bytes = [("p".into(), 1 << 20)].into();
+    map.size_limits.full = [KeyspaceId(2)].into();
     let mut security = Security::clone(map.security.as_ref().expect("the map is secured"));
-    (security.trust.outdated_before, security.rotation) = (3, Some(Rotation { eviction_epoch: 8 }));
+    security.trust.outdated_before = 3;
+    security.rotation = Some(Rotation { eviction_epoch: 8 });
     let token = &mut security.tokens[1];
-    (token.joins_left, token.origin, token.pinned_revision) = (Some(2), Some(NodeId(1)), 6);
+    token.joins_left = Some(2);
+    token.origin = Some(NodeId(1));
+    token.pinned_revision = 6;
     map.security = Some(security.into());
 
     let topology = (bytes::MAP.strip_suffix("00").expect("the map is not secured"))

@@ -199,7 +199,8 @@ fn reply() -> Sample {
 }
 
 fn page() -> Sample {
-    let (objects, next) = (vec![(key(), siblings())], Some("ab".into()));
+    let objects = vec![(key(), siblings())];
+    let next = Some("ab".into());
     let page = ObjectPage { seen: clock(), objects, next, now_ms: 300, owners_version: 9, is_moving: true };
     let round_trip: RoundTrip = |b| Ok(ObjectPage::decode(b)?.to_bytes().into());
     sample("object page", "CLOCK OBJECTS 02 6162 ac02 09 01", page.to_bytes().into(), round_trip)

@@ -330,7 +330,8 @@ fn reads() -> Vec<Sample> {
         let keys = ReadKeys::new(keys.iter().copied());
         encoded(|out| ReadRequest { header, level, min_index: 77, keys }.encode(out))
     };
-    let (other, bounded) = (ShardId(SHARD.0 + 1), ReadLevel::Bounded(std::time::Duration::from_millis(200)));
+    let other = ShardId(SHARD.0 + 1);
+    let bounded = ReadLevel::Bounded(std::time::Duration::from_millis(200));
     let reads = [
         read(header(0), ReadLevel::ReadIndex, &[(KeyspaceId(1), b"key"), (KeyspaceId(2), b"k")]),
         read(RequestHeader { shard: other, ..header(0) }, ReadLevel::Linearizable, &[(KeyspaceId(1), b"a")]),
@@ -364,8 +365,9 @@ fn reads() -> Vec<Sample> {
 /// Returns the stand-ins for refused operations in a log entry, and the result of a read of a locked key.
 fn refusals() -> [Sample; 2] {
     let mut refused = operations();
-    (refused.ops[0].kind, refused.ops[0].value, refused.ops[1].kind) =
-        (OpKind::Locked, Bytes::new(), OpKind::OverLimit);
+    refused.ops[0].kind = OpKind::Locked;
+    refused.ops[0].value = Bytes::new();
+    refused.ops[1].kind = OpKind::OverLimit;
     let entry = "
         a0a1a2a3a4a5a6a7a8a9aaabacadaeaf 0600000000000000 02000000 00000000
         0700000000000000 60ea000000000000 01000000 04 00 0300 00000000 00000000 6b6579
@@ -406,7 +408,9 @@ fn peer() -> Vec<Sample> {
         body: Bytes::new(),
         body_crc: 0,
     };
-    let (last_index, last_term, wall_ms) = (9, 2, 1_700_000_000_000);
+    let last_index = 9;
+    let last_term = 2;
+    let wall_ms = 1_700_000_000_000;
     let messages = [
         ("pre-vote", bytes::PRE_VOTE, PeerBody::PreVote { last_index, last_term, transfer: true }),
         ("pre-vote reply", bytes::PRE_VOTE_REPLY, PeerBody::PreVoteReply { granted: true }),

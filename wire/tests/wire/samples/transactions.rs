@@ -83,7 +83,8 @@ fn queries() -> [Sample; 3] {
 }
 
 fn entries() -> impl Iterator<Item = Sample> {
-    let ((part, part_golden), (token, _)) = (part(), decode_request(request().into()).expect("a valid request"));
+    let (part, part_golden) = part();
+    let (token, _) = decode_request(request().into()).expect("a valid request");
     let writers = vec![Writer { shard: OTHER_SHARD, index: 8 }];
     let decide = RecordKind::Decide(Box::new(Decision { home: part.home, token, outcome: outcome(), writers }));
     let decide_golden = format!("03 00000080 {TOKEN} {DIGEST} {OUTCOME} 01000000 06000001 0800000000000000");
@@ -105,7 +106,8 @@ fn entries() -> impl Iterator<Item = Sample> {
 }
 
 fn messages() -> Vec<Sample> {
-    let ((part, part_golden), store) = (part(), StoreId::new(2, 1));
+    let (part, part_golden) = part();
+    let store = StoreId::new(2, 1);
     let abort = Abort { reason: AbortReason::ConditionFailed, at: 2, current_version: Some(7), version: 0 };
     let commands = vec![Ok(vec![2].into()), Err(abort)];
     let result = PartResult { index: 8, expiry_ms: 4, commands, ranges: vec![range().rows] };

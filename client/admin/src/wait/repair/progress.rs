@@ -46,7 +46,9 @@ impl RepairProgress {
     ) -> RepairProgress {
         let mut progress = RepairProgress::default();
         for shard in shards_of(map, pool) {
-            let (mut obstacles, mut pending, mut roots) = (Vec::new(), Vec::new(), BTreeSet::new());
+            let mut obstacles = Vec::new();
+            let mut pending = Vec::new();
+            let mut roots = BTreeSet::new();
             for info in &shard.replicas {
                 let status = replica_status(replies, shard.id, info);
                 // A replica that has stopped pulls nothing. The others still pull from it.
@@ -153,7 +155,8 @@ mod tests {
     use crate::scene::Scene;
 
     fn assess(scene: &Scene, unreachable: &[StoreId], elapsed_ms: u64) -> (usize, usize, bool) {
-        let (unreachable, elapsed) = (unreachable.iter().copied().collect(), Duration::from_millis(elapsed_ms));
+        let unreachable = unreachable.iter().copied().collect();
+        let elapsed = Duration::from_millis(elapsed_ms);
         let progress = RepairProgress::assess(&scene.map, None, &scene.replies, &unreachable, elapsed);
         (progress.repaired, progress.waiting, progress.is_complete())
     }

@@ -127,7 +127,8 @@ pub(super) struct Subject {
 impl Subject {
     /// Returns `None` for a read or an increment. `key` is the hash of the call's key.
     pub fn of(call: &EventualCall, key: u64) -> Option<Subject> {
-        let (update, hash) = (call.update()?, |bytes: &[u8]| key_hash(call.keyspace, bytes));
+        let update = call.update()?;
+        let hash = |bytes: &[u8]| key_hash(call.keyspace, bytes);
         let combine = |a: u64, b: u64| hash([a, b].map(u64::to_le_bytes).as_flattened());
         let (hash, sibling) = match update {
             Update::Increment(_) => return None,

@@ -109,7 +109,8 @@ impl Session {
             return Choice::Send(store, key);
         }
         let ranked = self.map.current.as_ref().map(|map| owners.rank(now, map, shard, route)).unwrap_or_default();
-        let (mut wake_ns, mut should_wait) = (u64::MAX, matches!(route, Route::Any | Route::Others(_)));
+        let mut wake_ns = u64::MAX;
+        let mut should_wait = matches!(route, Route::Any | Route::Others(_));
         for store in ranked {
             let state = self.ensure_connected(now, store);
             let is_promising = state == ConnState::Connecting && !self.has_failed_lately(now, store.node);

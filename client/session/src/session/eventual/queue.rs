@@ -81,8 +81,11 @@ impl QueuedOp {
             EventualOp::Update(Update::Increment(_)) => OpKind::Increment,
             EventualOp::Update(_) => OpKind::Update,
         };
-        let (keyspace, quorum, is_strict) = (request.keyspace, request.quorum, request.is_strict && kind.is_write());
-        let (settings, bytes) = (Settings { keyspace, kind, quorum, is_strict }, request.bytes());
+        let keyspace = request.keyspace;
+        let quorum = request.quorum;
+        let is_strict = request.is_strict && kind.is_write();
+        let settings = Settings { keyspace, kind, quorum, is_strict };
+        let bytes = request.bytes();
         let hash = (kind == OpKind::Update).then(|| key_hash(keyspace, &request.key));
         let bit = hash.map(|hash| hash as u16 % (64 * KEY_SET_WORDS) as u16);
         let subject = hash.and_then(|hash| Subject::of(request, hash));
@@ -105,7 +108,8 @@ impl KeySet {
     fn set(&mut self, op: &QueuedOp, is_member: bool) {
         if let Some(bit) = op.bit {
             let words = self.0.get_or_insert_with(|| Box::new([0; KEY_SET_WORDS]));
-            let (word, mask) = (&mut words[usize::from(bit / 64)], 1 << (bit % 64));
+            let word = &mut words[usize::from(bit / 64)];
+            let mask = 1 << (bit % 64);
             *word = if is_member { *word | mask } else { *word & !mask };
         }
     }
@@ -158,8 +162,11 @@ impl Queue {
 
     /// Removes the first operation whose kind `is_ready`, and the later ones that can share its request.
     pub fn take_batch(&mut self, mut is_ready: impl FnMut(OpKind) -> bool) -> Vec<QueuedOp> {
-        let (mut batch, mut bytes) = (Vec::<QueuedOp>::new(), 0);
-        let (mut overtaken_keys, mut overtaken, mut visited) = (None::<KeySet>, 0, 0);
+        let mut batch = Vec::<QueuedOp>::new();
+        let mut bytes = 0;
+        let mut overtaken_keys = None::<KeySet>;
+        let mut overtaken = 0;
+        let mut visited = 0;
         while let Some(mut op) = self.ops.get(visited).copied().filter(|_| overtaken < OVERTAKEN_MAX) {
             let matches = batch.first().map_or_else(
                 || is_ready(op.settings.kind),
@@ -214,7 +221,8 @@ impl Queue {
             self.unused_polls = 0;
             return true;
         }
-        (self.backoff, self.unused_polls) = (Default::default(), self.unused_polls + 1);
+        self.backoff = Default::default();
+        self.unused_polls = self.unused_polls + 1;
         self.unused_polls < UNUSED_POLLS_MAX && self.ops.capacity() <= BATCH_OPS_MAX
     }
 }

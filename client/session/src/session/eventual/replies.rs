@@ -41,16 +41,21 @@ fn decode(message: Message, batch: &EventualBatch, store: StoreId) -> Result<(Re
             Reply { header, copies: 0, quorum: 0, now_ms: 0, results: Vec::new(), timestamp: None }
         }
     };
-    let (status, results) = (reply.header.status, std::mem::take(&mut reply.results));
+    let status = reply.header.status;
+    let results = std::mem::take(&mut reply.results);
     if status.outcome() != Outcome::Applied {
         return Ok((reply, vec![Err(status); batch.ops.len()]));
     }
     if results.len() != batch.ops.len() {
         return Err(WireError::InvalidValue { what: "result count", got: results.len() as u64 });
     }
-    let (&Reply { copies, quorum, now_ms, .. }, mut decoded) = (&reply, Vec::with_capacity(results.len()));
+    let &Reply { copies, quorum, now_ms, .. } = &reply;
+    let mut decoded = Vec::with_capacity(results.len());
     for result in results {
-        let (object, dot, page, context) = (None, None, None, Context::none());
+        let object = None;
+        let dot = None;
+        let page = None;
+        let context = Context::none();
         let mut served =
             Box::new(EventualReply { store, attempts: 0, copies, quorum, object, context, dot, page, now_ms });
         match (result, batch.is_write()) {
@@ -73,7 +78,8 @@ fn decode(message: Message, batch: &EventualBatch, store: StoreId) -> Result<(Re
 
 impl Session {
     pub(in crate::session) fn on_eventual_reply(&mut self, now: Now, message: Message) -> Result<(), WireError> {
-        let (id, reply_bytes) = (message.id, message.body.len());
+        let id = message.id;
+        let reply_bytes = message.body.len();
         let Some(Request { kind: RequestKind::Eventual(batch), store, .. }) = self.requests.get(id) else {
             return Ok(());
         };
@@ -189,7 +195,8 @@ impl Session {
     /// the cause lies with the owner, and not with the operation.
     fn retry_eventual(&mut self, op: QueuedOp, route: &Route, store: StoreId, cause: Cause) -> bool {
         let refusal = if let Cause::Replied(status) = cause { Some(status) } else { None };
-        let (kind, decision) = (op.settings.kind, refusal.map_or(Failover::NextOwner, failover));
+        let kind = op.settings.kind;
+        let decision = refusal.map_or(Failover::NextOwner, failover);
         let maybe_applied = kind.is_write() && refusal.is_none_or(|status| status == Status::Unknown);
         self.record_attempt(op.call, 0, cause, maybe_applied);
         let next_route = match (decision, route, refusal) {
@@ -221,7 +228,8 @@ impl Session {
         reply: &Reply,
         bytes_per_key: usize,
     ) {
-        let ((shard, route), owners) = (&batch.queue, &mut self.eventual.owners);
+        let (shard, route) = &batch.queue;
+        let owners = &mut self.eventual.owners;
         if let Some(queue) = self.eventual.queues.get_mut(&batch.queue) {
             queue.backoff(batch.settings.kind).failures = 0;
             if batch.settings.kind == OpKind::Get {
@@ -256,7 +264,8 @@ impl Session {
         if sent_ns < backoff.failed_ns {
             return;
         }
-        (backoff.failures, backoff.failed_ns) = (backoff.failures.saturating_add(1), now.boot_ns);
+        backoff.failures = backoff.failures.saturating_add(1);
+        backoff.failed_ns = now.boot_ns;
         let listed = self.map.current.as_ref().and_then(|map| map.shard(*shard)).map_or(1, |info| info.replicas.len());
         let owners = if *route == Route::Any { listed as u32 } else { 1 };
         if let Some(rounds) = backoff.failures.checked_sub(owners) {

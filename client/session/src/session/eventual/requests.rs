@@ -111,9 +111,11 @@ impl Session {
             coalescer.delay_until_ns(now.boot_ns, queue.ops.len()).unwrap_or(0).max(queue.backoff(kind).ready_ns)
         });
         let is_idle = conn.last_received_ns + IDLE_MAX_NS < now.boot_ns;
-        let (mut wake_ns, mut needs_probe) = (u64::MAX, false);
+        let mut wake_ns = u64::MAX;
+        let mut needs_probe = false;
         let ops = queue.take_batch(|kind| {
-            let (ready_ns, is_unsafe) = (ready_ns[kind as usize], kind == OpKind::Increment && is_idle);
+            let ready_ns = ready_ns[kind as usize];
+            let is_unsafe = kind == OpKind::Increment && is_idle;
             needs_probe |= is_unsafe;
             if ready_ns > now.boot_ns {
                 wake_ns = wake_ns.min(ready_ns);
@@ -135,13 +137,18 @@ impl Session {
         mut ops: Vec<QueuedOp>,
         (store, key): (StoreId, ConnKey),
     ) -> Option<()> {
-        let (settings, generation) = (ops.first()?.settings, self.map.current.as_ref()?.shard(id.0)?.generation);
-        let (mut latest_ns, mut queued_ns, mut attempt, mut page) = (0, 0, 0, None);
+        let settings = ops.first()?.settings;
+        let generation = self.map.current.as_ref()?.shard(id.0)?.generation;
+        let mut latest_ns = 0;
+        let mut queued_ns = 0;
+        let mut attempt = 0;
+        let mut page = None;
         ops.retain(|op| {
             let Some((times, progress, call)) = self.calls.pending_eventual(op.call) else { return false };
             let earlier_attempts = progress.begin_attempt(store);
             self.stats.retries += u64::from(earlier_attempts > 0);
-            (latest_ns, attempt) = (latest_ns.max(times.deadline_ns), attempt.max(earlier_attempts));
+            latest_ns = latest_ns.max(times.deadline_ns);
+            attempt = attempt.max(earlier_attempts);
             queued_ns += now.boot_ns - times.start_ns;
             if let EventualOp::Scan(read) = &call.op {
                 page = Some(Box::new(read.request.clone()));
@@ -150,7 +157,8 @@ impl Session {
         });
         ops.first()?;
         // The coordinator waits for other replicas during half of the request's time, which is one attempt timeout.
-        let (attempt_ms, left_ms) = (self.config.attempt_timeout_ms, latest_ns.saturating_sub(now.boot_ns) / 1_000_000);
+        let attempt_ms = self.config.attempt_timeout_ms;
+        let left_ms = latest_ns.saturating_sub(now.boot_ns) / 1_000_000;
         let deadline_ms = left_ms.min(2 * attempt_ms).max(1) as u32;
         let header = RequestHeader { shard: id.0, generation, epoch: self.map.epoch(), deadline_ms, attempt };
         let (operations, wait_ms) = match settings.kind {
@@ -167,7 +175,8 @@ impl Session {
             OpKind::Update => (attempt_ms.max(conn.timeout_ns / 1_000_000) << attempt.min(8)).min(ATTEMPT_MS_MAX),
             _ => INCREMENT_WAIT_MAX_MS,
         };
-        let (salt, expiry_ns) = (self.rng.next_u64(), now.boot_ns + valid_ms * 1_250_000);
+        let salt = self.rng.next_u64();
+        let expiry_ns = now.boot_ns + valid_ms * 1_250_000;
         let each = ops.iter_mut().map(|op| self.eventual.begin_attempt(now, op, &conn.clock, salt));
         let attempts =
             settings.kind.is_write().then(|| conn.clock.validity(now, valid_ms.min(left_ms + 1), each.collect()));

@@ -16,7 +16,9 @@ use ringkv_wire::status::Status;
 impl Session {
     /// Sends a query to the first of its stores that is reachable.
     pub(super) fn send_to_stores(&mut self, now: Now, mut pending: PendingQuery) {
-        let (call, ready_ns, stores) = (pending.call, pending.ready_ns, pending.stores.get_or_insert_default());
+        let call = pending.call;
+        let ready_ns = pending.ready_ns;
+        let stores = pending.stores.get_or_insert_default();
         stores.retain(|store| self.map.current.as_ref().is_none_or(|map| !map.is_expelled(store.node)));
         let Some(&first) = stores.first() else {
             return self.calls.fail(call, 0, Error::SnapshotLost { shard: pending.query.shard });
@@ -46,7 +48,8 @@ impl Session {
         }
         let attempt = self.calls.progress(pending.call, 0).map_or(0, |progress| progress.begin_attempt(store));
         self.stats.retries += u64::from(attempt > 0);
-        let (shard, deadline_ms) = (pending.query.shard, self.config.remaining_ms(now, pending.deadline_ns));
+        let shard = pending.query.shard;
+        let deadline_ms = self.config.remaining_ms(now, pending.deadline_ns);
         let generation = self.shard_of_id.get(&shard).map(|&s| self.shards[s].generation).unwrap_or_default();
         let header = RequestHeader { shard, generation, epoch: self.map.epoch(), deadline_ms, attempt };
         let mut body = Vec::new();
@@ -56,7 +59,8 @@ impl Session {
 
     /// Handles the rejection of a query by the first of its stores.
     pub(super) fn on_store_refusal(&mut self, now: Now, mut pending: PendingQuery, status: Status) {
-        let (stores, decision) = (pending.stores.get_or_insert_default(), retry_decision(status));
+        let stores = pending.stores.get_or_insert_default();
+        let decision = retry_decision(status);
         if status == Status::PinLost {
             stores.remove(0);
             return self.retry_query(now, pending, true);

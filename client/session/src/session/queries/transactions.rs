@@ -69,7 +69,9 @@ impl Session {
             return self.submit_writes(results, [Ok(op)].into_iter(), times);
         }
         // The call table needs only to know that the call writes.
-        let (keyspace, key, value) = (transaction.home_keyspace(), Bytes::new(), Bytes::new());
+        let keyspace = transaction.home_keyspace();
+        let key = Bytes::new();
+        let value = Bytes::new();
         let op = Operation { seq: 0, expiry_ms: 0, keyspace, kind: OpKind::Command, key, value };
         let bytes = transaction.bytes() + transaction.keys().count() * KEY_OVERHEAD_BYTES;
         let call = self.calls.open(Payload::Write([op].into()), results, bytes, times, self.initial_cause());
@@ -86,7 +88,8 @@ impl Session {
             return self.calls.fail(call, 0, invalid.into());
         }
         let Some(times) = self.calls.pending_write(call, 0).map(|write| write.times) else { return };
-        let (keyspace, kind) = (transaction.home_keyspace(), QueryKind::Transaction);
+        let keyspace = transaction.home_keyspace();
+        let kind = QueryKind::Transaction;
         let query = Query { shard: ShardId::META, keyspace, kind, payload: Bytes::new() };
         let own = PendingTransaction { transaction, times, identity: None, expiry_ms: None, maybe_applied: false };
         let pending = PendingQuery::new(call, query, ReadLevel::Linearizable, times.deadline_ns);
@@ -129,7 +132,8 @@ impl Session {
         own: &mut PendingTransaction,
     ) -> Bytes {
         let Some(map) = &self.map.current else { return Bytes::new() };
-        let (shard, OpenTransactions { last_seq, open }) = (&self.shards[s], &mut self.queries.transactions);
+        let shard = &self.shards[s];
+        let OpenTransactions { last_seq, open } = &mut self.queries.transactions;
         let (client, seq) = *own.identity.get_or_insert_with(|| {
             *last_seq += 1;
             open.extend(home_of(map, &own.transaction).map(|(pool, position)| (*last_seq, (call, pool, position))));
@@ -138,7 +142,8 @@ impl Session {
         let expiry_ms = *own.expiry_ms.get_or_insert_with(|| {
             shard.first_expiry_ms(now, self.doubts_wall_clock).min(shard.clock.latest_expiry_ms(&own.times))
         });
-        let (positions, mut ended) = (map.hash_range(shard.id), Vec::new());
+        let positions = map.hash_range(shard.id);
+        let mut ended = Vec::new();
         let first_open = open.iter().find(|&(&seq, &(call, pool, position))| {
             let has_ended = self.calls.progress(call, 0).is_none();
             ended.extend(has_ended.then_some(seq));

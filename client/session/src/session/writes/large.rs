@@ -128,7 +128,8 @@ impl Session {
                 request.update().map(|_| (request.keyspace, &request.key, request.value_bytes(), true))?
             }
         };
-        let (bytes, large) = (key.len() + value_bytes, &mut self.large_writes);
+        let bytes = key.len() + value_bytes;
+        let large = &mut self.large_writes;
         if bytes <= SMALL_BYTES_MAX && (large.keys.is_empty() || !large.keys.contains_key(&key_hash(keyspace, key))) {
             return None;
         }

@@ -10,8 +10,8 @@ fn sent_keys(w: &mut World) -> Vec<Vec<bytes::Bytes>> {
 #[test]
 fn operations_with_equal_settings_share_a_request() {
     let (mut w, _) = world();
-    let (w1, strict) =
-        (EventualCall { quorum: Some(1), ..put("e", "") }, EventualCall { is_strict: true, ..put("f", "") });
+    let w1 = EventualCall { quorum: Some(1), ..put("e", "") };
+    let strict = EventualCall { is_strict: true, ..put("f", "") };
     for call in [get("a"), put("b", ""), get("c"), put("d", ""), w1, strict, increment("g")] {
         w.queue(call);
     }
@@ -93,9 +93,11 @@ fn cancelled_calls_are_not_sent_and_leave_the_queue() {
 
 #[test]
 fn small_update_overtakes_large_updates_except_those_of_its_key() {
-    let ((mut w, _), large) = (world(), "v".repeat(600_000));
+    let (mut w, _) = world();
+    let large = "v".repeat(600_000);
     (0..20).for_each(|n| _ = w.queue(put(&format!("k{n}"), &large)));
-    let (last, _) = (w.queue(put("k19", "small")), w.start(put("other", "small")));
+    let last = w.queue(put("k19", "small"));
+    let _ = w.start(put("other", "small"));
     let mut sent = Vec::new();
     while !w.done.contains_key(&last) {
         let request = w.next_request();

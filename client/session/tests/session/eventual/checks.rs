@@ -11,7 +11,8 @@ fn invalid_calls_fail_without_a_request() {
     let (mut w, _) = world();
     let context = Context::new(w.map.cluster, SIBLINGS, b"a", [DOT].into_iter().collect());
     let wrong_mode = |name: &str, resolve| Error::WrongMode { keyspace: name.into(), resolve };
-    let (long_key, long_value) = ("k".repeat(EVENTUAL_KEY_BYTES_MAX + 1), "v".repeat(OBJECT_BYTES_MAX + 1));
+    let long_key = "k".repeat(EVENTUAL_KEY_BYTES_MAX + 1);
+    let long_value = "v".repeat(OBJECT_BYTES_MAX + 1);
     let shard = w.eventual_shard().id;
     let cases = [
         (EventualCall { quorum: Some(0), ..get("a") }, Error::BadQuorum { wanted: 0, replicas: 3 }),
@@ -41,7 +42,9 @@ fn strong_calls_name_the_right_call_and_send_nothing() {
     assert!(expected.to_string().contains(r#"client.lww("my-lww")"#));
     let step = |key| Step { key: bytes(key), action: Action::Increment(1), ttl: TtlChange::Keep };
     let two_keys = ringkv_wire::command::Command { conditions: Vec::new(), steps: vec![step("a"), step("b")] };
-    let (keyspace, key, value) = (LWW, bytes("a"), bytes("v"));
+    let keyspace = LWW;
+    let key = bytes("a");
+    let value = bytes("v");
     let commands = [
         Command::Get { keyspace, key: key.clone() },
         Command::GetMany { keyspace, keys: key.clone().into() },

@@ -24,8 +24,10 @@ fn handle(w: &mut World, request: &SentRequest, random: &mut SplitMix64, applied
 #[test]
 fn outcomes_are_true_and_no_increment_counts_twice() {
     for seed in 0..30 {
-        let (mut w, mut random) = (unpolled_world(2), SplitMix64(seed));
-        let (mut calls, mut applied) = (Vec::new(), BTreeMap::new());
+        let mut w = unpolled_world(2);
+        let mut random = SplitMix64(seed);
+        let mut calls = Vec::new();
+        let mut applied = BTreeMap::new();
         for step in 0..600 {
             if step < 300 {
                 let key = step.to_string();

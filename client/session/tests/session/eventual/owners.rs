@@ -37,7 +37,8 @@ fn via_never_fails_over() {
 #[test]
 fn silent_owner_is_found_by_a_probe_and_not_used_again() {
     let (mut w, [a, b, _]) = world();
-    let (read, increment) = (w.start(get("k")), w.start(increment("k")));
+    let read = w.start(get("k"));
+    let increment = w.start(increment("k"));
     w.auto_map_replies = false;
     w.advance_ms(1_100);
     let kinds: Vec<_> = w.requests.drain(..).map(|request| (request.store, request.kind)).collect();

@@ -35,7 +35,8 @@ fn only_an_increment_ends_after_an_attempt_of_unknown_outcome() {
         ];
         for call in repeatable.into_iter().chain([increment("k")]) {
             let (mut w, [a, b, _]) = world();
-            let (is_increment, call) = (call.keyspace == COUNTER, w.start(call));
+            let is_increment = call.keyspace == COUNTER;
+            let call = w.start(call);
             let request = w.request_at(a);
             lose(&mut w, &request);
             w.poll();
@@ -54,7 +55,8 @@ fn only_an_increment_ends_after_an_attempt_of_unknown_outcome() {
 #[test]
 fn increment_waits_for_a_slow_owner_and_a_put_moves_on() {
     let (mut w, [a, b, _]) = world();
-    let (slow, moved) = (w.start(increment("k")), w.start(put("k", "v")));
+    let slow = w.start(increment("k"));
+    let moved = w.start(put("k", "v"));
     let request = w.request_at(a);
     w.request_at(a);
     w.advance_ms(2_500);
@@ -130,7 +132,8 @@ fn final_refusal_reports_the_outcome_of_all_attempts() {
         let lost = w.start(put("k", "v"));
         let request = w.request_at(a);
         w.disconnect(request.conn);
-        let (fresh, accepted) = (w.queue(put("l", "v")), w.start(put("m", "v")));
+        let fresh = w.queue(put("l", "v"));
+        let accepted = w.start(put("m", "v"));
         let request = w.request_at(b);
         w.answer(&request, (2, 2), vec![OpResult::Failed(status), OpResult::Failed(status), OpResult::Written(DOT)]);
         assert_eq!(w.failure(lost), (Some(status), Outcome::Unknown));
@@ -142,7 +145,8 @@ fn final_refusal_reports_the_outcome_of_all_attempts() {
 #[test]
 fn owners_that_keep_refusing_are_tried_with_a_backoff_until_the_deadline() {
     let (mut w, _) = world();
-    let (call, mut attempts) = (w.start(increment("k")), 0);
+    let call = w.start(increment("k"));
+    let mut attempts = 0;
     while !w.done.contains_key(&call) {
         while let Some(request) = w.requests.pop_front() {
             attempts += 1;

@@ -52,11 +52,15 @@ impl Monitor {
             }
             self.samples.push_back(silence);
         }
-        (self.since_ns, self.measuring, self.suspicions, self.quiet_until_ns) = (now_ns, true, 0, 0);
+        self.since_ns = now_ns;
+        self.measuring = true;
+        self.suspicions = 0;
+        self.quiet_until_ns = 0;
     }
 
     pub fn discard_interval(&mut self, now_ns: u64) {
-        (self.since_ns, self.measuring) = (now_ns, false);
+        self.since_ns = now_ns;
+        self.measuring = false;
     }
 
     pub fn is_late(&self, now_ns: u64) -> bool {

@@ -78,7 +78,8 @@ impl Gossip {
     }
 
     fn advance_suspicions(&mut self, out: &mut Output) {
-        let (mut to_ping, mut down) = (Vec::new(), Vec::new());
+        let mut to_ping = Vec::new();
+        let mut down = Vec::new();
         for (&node, suspicion) in &mut self.members.suspects {
             suspicion.rounds = suspicion.rounds.saturating_add(1);
             if suspicion.pings == SUSPICION_PINGS {

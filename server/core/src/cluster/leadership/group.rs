@@ -89,7 +89,8 @@ pub struct Group {
 impl Group {
     /// Updates [`Group::view`]. `is_impaired` tells whether the replica's tree is corrupt or is being replaced.
     pub fn tick(&mut self, now_ns: u64, monitor: &Monitor, raft: &Raft, applied: u64, is_impaired: bool) {
-        let (me, config) = (raft.id(), &raft.config().1);
+        let me = raft.id();
+        let config = &raft.config().1;
         let peer = |member: MemberId| monitor.peers.get(&member.store).filter(|_| member != me);
         let state = |member: MemberId| if member == me { Some(monitor.state()) } else { peer(member)?.state() };
         let voters = || config.voters.iter().chain(&config.outgoing).copied();
@@ -133,7 +134,8 @@ impl Group {
             let new = Follower { goal, current_ns: now_ns, matched: 0, is_current: false };
             let follower = self.followers.entry(peer.member).or_insert(new);
             if let Some((_, at_ns)) = [goal, follower.goal].into_iter().find(|(index, _)| peer.matched >= *index) {
-                (follower.current_ns, follower.goal) = (at_ns, goal);
+                follower.current_ns = at_ns;
+                follower.goal = goal;
             }
             let lag_ns = now_ns.saturating_sub(follower.current_ns);
             let replies = now_ns < peer.last_contact_ns + current_ns;
@@ -191,7 +193,9 @@ impl Group {
         // On slow disks, a problem must last longer than the election would.
         let patience_ns = (10 * self.view.delays.sync_ns.saturating_sub(SLOW_SYNC_NS)).min(PATIENCE_NS_MAX);
         if raft.role() != Role::Leader || own == Priority::Fit {
-            (self.attempts, self.fit_ns, self.next_attempt_ns) = (0, now_ns, now_ns + patience_ns);
+            self.attempts = 0;
+            self.fit_ns = now_ns;
+            self.next_attempt_ns = now_ns + patience_ns;
             return None;
         }
         // The wait ends sooner if the disks recover.

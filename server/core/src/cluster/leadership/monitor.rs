@@ -107,7 +107,8 @@ fn index_of(link: Link) -> usize {
 /// use ringkv_core::leadership::{Local, Monitor, Priority};
 /// use ringkv_wire::ids::StoreId;
 ///
-/// let (peer, mut monitor) = (StoreId::new(2, 0), Monitor::new(0));
+/// let peer = StoreId::new(2, 0);
+/// let mut monitor = Monitor::new(0);
 /// monitor.tick(1, &[peer].into(), Local::default());
 /// monitor.on_heartbeat(2, peer, Default::default());
 /// monitor.tick(3, &[peer].into(), Local { waiting_ns: 2_000_000_000, ..Local::default() });
@@ -192,7 +193,8 @@ impl Monitor {
             };
             self.demotion = (length_ns, now_ns + length_ns);
         }
-        (self.state.priority, self.state.is_low_on_space) = (priority.max(local.priority), local.is_low_on_space);
+        self.state.priority = priority.max(local.priority);
+        self.state.is_low_on_space = local.is_low_on_space;
         self.state.is_demoted = now_ns < self.demotion.1;
         let mut heard = self.peers.values().filter_map(|peer| peer.state().and(peer.last.as_ref()));
         let is_behind = heard.any(|(last, _)| last.is_behind && last.state.priority < Priority::LowSpace);
@@ -200,7 +202,8 @@ impl Monitor {
         let is_impaired = (is_behind && self.state.priority >= Priority::LowSpace)
             || (self.is_disk_stalled && self.impaired_since_ns.is_some());
         self.impaired_since_ns = is_impaired.then(|| self.impaired_since_ns.unwrap_or(now_ns));
-        (self.ticked_ns, self.ticks) = (now_ns, self.ticks.wrapping_add(1));
+        self.ticked_ns = now_ns;
+        self.ticks = self.ticks.wrapping_add(1);
     }
 
     /// Compares the store's present delays with the recent maximums of its peers, so that noise demotes no store.
@@ -256,8 +259,11 @@ impl Monitor {
         behind: &BTreeSet<StoreId>,
     ) -> impl Iterator<Item = (StoreId, StoreHeartbeat, Option<Probe>)> {
         unable.truncate(if self.state.priority == Priority::Unable { 0 } else { UNABLE_SHARDS_MAX });
-        (self.state.unable, self.state.retains_log) = (unable, !behind.is_empty());
-        let (ticked_ns, ticks, state) = (self.ticked_ns, self.ticks, &self.state);
+        self.state.unable = unable;
+        self.state.retains_log = !behind.is_empty();
+        let ticked_ns = self.ticked_ns;
+        let ticks = self.ticks;
+        let state = &self.state;
         let commit_ns = Some(self.measured_commit_ns());
         self.peers.iter().map(move |(&store, peer)| {
             let held =

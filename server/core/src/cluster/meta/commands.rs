@@ -41,7 +41,8 @@ pub fn found(cluster: ClusterId, nodes: &[NodeProfile], options: &InitOptions) -
     if nodes.len() > NODES_MAX || nodes.iter().all(|node| node.weight == 0) {
         return refuse(format!("a cluster needs 1 to {NODES_MAX} nodes, of which one must have a weight above 0"));
     }
-    let (mut names, mut incarnations) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut incarnations = BTreeSet::new();
     if let Some(node) = nodes.iter().find(|node| !names.insert(&node.name) || !incarnations.insert(node.incarnation)) {
         let name = &node.name;
         return refuse(format!("two nodes have the name or the data directory of {name:?}; give each node its own"));
@@ -50,7 +51,8 @@ pub fn found(cluster: ClusterId, nodes: &[NodeProfile], options: &InitOptions) -
     let pool = keyspaces::new_pool(&nodes, DEFAULT_POOL, options.replicas.unwrap_or(REPLICAS_DEFAULT), options.shards)?;
     check_shard_count(&nodes, &[pool]).or_else(refuse)?;
     let meta = PoolInfo { id: META_POOL, replicas: moves::meta_replicas(&nodes), shard_bits: 0, eventual: None };
-    let (id, name) = (KeyspaceId(1), DEFAULT_KEYSPACE.into());
+    let id = KeyspaceId(1);
+    let name = DEFAULT_KEYSPACE.into();
     let keyspace =
         KeyspaceInfo { id, name, pool: DEFAULT_POOL, routing: Routing::HashTag, watch: None, eventual: None };
     let defaults = ClusterSettings { move_bytes_per_s: ClusterSettings::MOVE_RATE_AUTO, ..ClusterSettings::default() };
@@ -101,7 +103,9 @@ pub(super) fn apply(
         }
         Command::EnsureKeyspace { name, .. } if map.keyspace(name).is_some() => Ok(format!("keyspace {name:?} exists")),
         &Command::EnsureKeyspace { ref name, routing, eventual } => {
-            let (name, replicas, shards) = (name.clone(), None, None);
+            let name = name.clone();
+            let replicas = None;
+            let shards = None;
             let create = Command::CreateKeyspace { name, routing, replicas, shards, watch_ms: None, eventual };
             apply(map, (&create, sender), health, reports, wall_ms)
         }
@@ -141,7 +145,8 @@ pub(super) fn require_feature(map: &ClusterMap, feature: Feature, action: &str) 
     if map.has_feature(feature) {
         return Ok(());
     }
-    let (needed, active) = (feature.version(), map.version);
+    let needed = feature.version();
+    let active = map.version;
     refuse(format!(
         "{action} needs protocol version {needed}, but the cluster uses {active}; upgrade the nodes that `kvctl node \
          list` shows with a lower version"

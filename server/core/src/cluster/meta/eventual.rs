@@ -42,7 +42,8 @@ pub(super) fn advance(map: &mut ClusterMap, health: &Health, reports: &Reports, 
 /// Unlists the replicas of `shard` that are not among `kept`, in the map of `epoch`.
 pub(crate) fn keep_owners(shard: &mut ShardInfo, kept: Vec<ReplicaInfo>, epoch: u64) {
     if kept.len() < shard.replicas.len() {
-        (shard.replicas, shard.revision) = (kept, epoch);
+        shard.replicas = kept;
+        shard.revision = epoch;
         // Without a successor, the shard needs its leaving replica again. The planner removes any surplus later.
         if with_role(shard, ReplicaRole::Joining).is_none() {
             shard.replicas.iter_mut().for_each(|replica| replica.role = ReplicaRole::Staying);

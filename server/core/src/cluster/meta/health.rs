@@ -145,7 +145,9 @@ impl Reports {
         if now.boot_ns > node.heard_ns + self.timeout_ns {
             node.up_since_ns = now.boot_ns;
         }
-        (node.heard_ns, node.epoch, node.profile) = (now.boot_ns, node.epoch.max(report.epoch), report.profile.take());
+        node.heard_ns = now.boot_ns;
+        node.epoch = node.epoch.max(report.epoch);
+        node.profile = report.profile.take();
         self.sizes.extend(report.sizes.drain(..).filter(|&(shard, _)| map.shard(shard).is_some()));
         let is_current = |&(shard, revision): &(ShardId, u64)| map.shard(shard).is_some_and(|s| s.revision == revision);
         report.settled.retain(is_current);
@@ -161,7 +163,8 @@ impl Reports {
             store.reset_requested_ns = now.boot_ns;
         }
         store.waiting_since_ns = report.awaits_redundancy.then(|| store.waiting_since_ns.unwrap_or(now.boot_ns));
-        (store.heard_ns, store.report) = (now.boot_ns, report);
+        store.heard_ns = now.boot_ns;
+        store.report = report;
     }
 
     pub fn sizes(&self) -> &BTreeMap<ShardId, u64> {

@@ -117,7 +117,8 @@ pub(super) fn create(
     if map.keyspace(name).is_some() {
         return refuse(format!("keyspace {name:?} exists already; choose another name, or drop it first"));
     }
-    let (id, watch) = (map.next_keyspace, watch_setting(map.epoch, watch_ms)?);
+    let id = map.next_keyspace;
+    let watch = watch_setting(map.epoch, watch_ms)?;
     if id >= KeyspaceId::CHANGE_LOGS || map.keyspaces.len() >= KEYSPACES_MAX {
         return refuse(format!("the cluster has its maximum of {KEYSPACES_MAX} keyspaces; drop one first"));
     }
@@ -208,7 +209,8 @@ pub(super) fn raise_versions(map: &mut ClusterMap, first_index: u64, health: &He
 }
 
 pub(super) fn alter(map: &mut ClusterMap, name: &str, replicas: u8, whole_pool: bool) -> Result<String, Refusal> {
-    let (keyspace, hosts) = (find(map, name)?, hosts(map));
+    let keyspace = find(map, name)?;
+    let hosts = hosts(map);
     let Some(at) = map.pools.iter().position(|pool| pool.id == keyspace.pool) else {
         return refuse(format!("keyspace {name:?} has no pool"));
     };
@@ -216,7 +218,8 @@ pub(super) fn alter(map: &mut ClusterMap, name: &str, replicas: u8, whole_pool: 
     let new = PoolInfo { eventual: old.eventual, ..new_pool(&hosts, old.id, replicas, Some(1 << old.shard_bits))? };
     for other in map.keyspaces.iter().filter(|other| other.pool == old.id) {
         if let Some((what, quorum)) = other.eventual.iter().flat_map(explicit_quorums).find(|(_, n)| *n > replicas) {
-            let (name, flag) = (&other.name, what.to_ascii_lowercase());
+            let name = &other.name;
+            let flag = what.to_ascii_lowercase();
             return refuse(format!(
                 "keyspace {name:?} has {what} = {quorum}, which is above the replica count {replicas}; run `kvctl \
                  keyspace alter {name} -{flag} {replicas}` first"
@@ -250,7 +253,8 @@ pub(super) fn set_quorums(
         return refuse(format!("keyspace {name:?} is strong; only an eventual keyspace has R and W"));
     };
     let new = EventualSetting { read_quorum, write_quorum, ..old };
-    let (replicas, hosts) = (map.pool(pool).map_or(0, |pool| pool.replicas), hosts(map));
+    let replicas = map.pool(pool).map_or(0, |pool| pool.replicas);
+    let hosts = hosts(map);
     // A value that stays is not checked again, so that the operator can lower the other one while a node is dead.
     let mut changed = explicit_quorums(&new).filter(|quorum| explicit_quorums(&old).all(|kept| kept != *quorum));
     changed.try_for_each(|quorum| check_quorum(quorum, replicas, &hosts))?;

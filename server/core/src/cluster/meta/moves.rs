@@ -80,7 +80,8 @@ pub(super) fn start(
     events: &mut Vec<String>,
 ) -> (bool, Vec<ShardId>) {
     let plan = plan(map, health, reports.sizes());
-    let (mut is_waiting, mut room) = (false, Room::new(reports));
+    let mut is_waiting = false;
+    let mut room = Room::new(reports);
     for step in plan.batch.iter().filter(|_| !map.settings.paused) {
         let Some(at) = map.shards.binary_search_by_key(&step.shard, |shard| shard.id).ok() else { continue };
         let shard = &mut map.shards[at];
@@ -107,7 +108,8 @@ pub(super) fn start(
             is_waiting = true;
             continue;
         }
-        (shard.state, shard.revision) = (ShardState::Moving, map.epoch);
+        shard.state = ShardState::Moving;
+        shard.revision = map.epoch;
         if let Some(old) = shard.replicas.iter_mut().find(|replica| Some(replica.store) == step.from) {
             old.role = ReplicaRole::Leaving;
         }
@@ -220,7 +222,8 @@ pub(super) fn report(map: &mut ClusterMap, health: &Health, reports: &Reports) -
 }
 
 fn running_move(map: &ClusterMap, health: &Health, reports: &Reports, shard: &ShardInfo) -> MoveReport {
-    let (from, to) = (with_role(shard, ReplicaRole::Leaving), with_role(shard, ReplicaRole::Joining));
+    let from = with_role(shard, ReplicaRole::Leaving);
+    let to = with_role(shard, ReplicaRole::Joining);
     let reason = match (from, to) {
         (_, Some(to)) if to.id.0 != shard.revision && map.eventual_pool(shard.id).is_none() => Reason::Cancel,
         (Some(from), _) if has_failed(map, health, from) => Reason::Lost,
@@ -233,6 +236,7 @@ fn running_move(map: &ClusterMap, health: &Health, reports: &Reports, shard: &Sh
     let size = to.and(reports.sizes().get(&shard.id)).copied().unwrap_or(0);
     let progress = incoming.and_then(|all| all.iter().find(|(id, ..)| *id == shard.id));
     let (copied_bytes, bytes) = progress.map_or((0, size), |&(_, copied, total)| (copied.min(total), total));
-    let (from, to) = (from.map(|from| from.store), to.map(|to| to.store));
+    let from = from.map(|from| from.store);
+    let to = to.map(|to| to.store);
     MoveReport { shard: shard.id, from, to, reason: reason_name(reason), bytes, copied_bytes }
 }

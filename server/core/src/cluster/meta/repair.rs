@@ -12,7 +12,8 @@ use ringkv_wire::ring::topology::{
 /// Updates the state and the profile of each node in `map`, whose epoch is the one being built.
 pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Health, events: &mut Vec<String>) {
     for node in &mut map.nodes {
-        let (id, name) = (node.id, &node.name);
+        let id = node.id;
+        let name = &node.name;
         // A delayed report of a process that is gone has an old epoch.
         let has_returned = !health.silent.contains(&id) && reports.epoch_of(id) >= map.epoch - 1;
         if node.state == NodeState::Active && health.dead.contains(&id) {
@@ -134,7 +135,8 @@ pub(super) fn empty_full_stores(map: &mut ClusterMap, reports: &Reports, health:
         }
         let ids = Vec::from_iter(shards.iter().map(|shard| shard.id));
         for shard in map.shards.iter_mut().filter(|shard| ids.contains(&shard.id)) {
-            (shard.state, shard.revision) = (ShardState::Moving, epoch);
+            shard.state = ShardState::Moving;
+            shard.revision = epoch;
             shard.replicas.iter_mut().filter(|it| it.store == store).for_each(|it| it.role = ReplicaRole::Leaving);
         }
         events.push(format!("store {store} is too full to catch up; its outdated replicas are deleted and rebuilt"));
@@ -160,7 +162,8 @@ pub(super) fn remove_diverged(
         let leaver = shard.replicas.iter().position(|replica| replica.member() == member);
         let Some(leaver) = leaver.filter(|_| may_leave && !map.settings.paused) else { continue };
         let shard = &mut map.shards[at];
-        (shard.state, shard.revision) = (ShardState::Moving, map.epoch);
+        shard.state = ShardState::Moving;
+        shard.revision = map.epoch;
         shard.replicas[leaver].role = ReplicaRole::Leaving;
         events.push(format!("the diverged replica of shard {id} on {} leaves", member.store));
     }

@@ -79,7 +79,8 @@ impl<'a> Splits<'a> {
 
     /// Checks that `shard` can split now, and returns its children. Lasting obstacles come before passing ones.
     fn check(&self, map: &ClusterMap, shard: &ShardInfo) -> Result<[ShardId; 2], Refusal> {
-        let (id, size) = (shard.id, self.size(shard.id));
+        let id = shard.id;
+        let size = self.size(shard.id);
         let not_yet = |reason: &str| Err(Refusal::NotYet(format!("shard {id} cannot split yet: {reason}")));
         let Some(children) = map.children_of(id) else {
             return refuse(format!("shard {id} cannot split, because it has the smallest possible range"));
@@ -109,7 +110,9 @@ impl<'a> Splits<'a> {
             let free = self.reports.stores.get(&store).and_then(|record| record.report.free_bytes).unwrap_or(u64::MAX);
             let needed = size.saturating_add(RESERVE_BYTES);
             if free < needed {
-                let (node, needed, free) = (store.node, needed.div_ceil(1 << 20), free >> 20);
+                let node = store.node;
+                let needed = needed.div_ceil(1 << 20);
+                let free = free >> 20;
                 return refuse(format!(
                     "shard {id} cannot split: rewriting it needs {needed} MiB of disk space on node {node}, which has \
                      {free} MiB to spare; free space there, or add nodes"
@@ -171,7 +174,8 @@ impl<'a> Splits<'a> {
 
     /// Returns the number of automatic splits that will start, and the first reason for which another cannot.
     pub fn pending(&self, map: &ClusterMap) -> (usize, Option<String>) {
-        let (mut count, mut obstacle) = (0, None);
+        let mut count = 0;
+        let mut obstacle = None;
         for at in self.due(map) {
             match self.check(map, &map.shards[at]) {
                 Err(Refusal::Invalid(reason)) => obstacle = obstacle.or(Some(reason)),

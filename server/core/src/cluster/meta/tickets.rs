@@ -51,7 +51,8 @@ impl Tickets {
         let is_unused = ticket.term == self.term && (self.used_ns + 1..=self.issued_ns).contains(&ticket.issued_ns);
         let is_current = is_unused && now_ns.saturating_sub(ticket.issued_ns) < LIFETIME_NS;
         if is_current {
-            (self.used_ns, self.held) = (ticket.issued_ns, None);
+            self.used_ns = ticket.issued_ns;
+            self.held = None;
         }
         is_current
     }

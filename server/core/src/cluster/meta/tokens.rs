@@ -103,7 +103,8 @@ pub(super) fn create(
     }
     tokens.retain(stays);
     let expires_ms = ttl_ms.map(|ms| wall_ms.saturating_add(ms));
-    let (joins_left, pinned_revision) = (may_join.then_some(joins.unwrap_or(1)), trust.revision);
+    let joins_left = may_join.then_some(joins.unwrap_or(1));
+    let pinned_revision = trust.revision;
     let token = TokenInfo::new(name.into(), hash, grants.to_vec());
     tokens.push(TokenInfo { created_ms: wall_ms, expires_ms, joins_left, origin, pinned_revision, ..token });
     tokens.sort_by_key(|token| token.hash);

@@ -95,11 +95,13 @@ impl<'a> Search<'a> {
     /// records its level in `bounds`.
     fn run(mut self, hops: Hops, goal: Level, bounds: &mut [Level]) -> Vec<Hop> {
         let target = self.target;
-        let (mut free, mut paid) = (VecDeque::from([self.source]), VecDeque::from([self.source]));
+        let mut free = VecDeque::from([self.source]);
+        let mut paid = VecDeque::from([self.source]);
         loop {
             let next_paid = || paid.pop_front().filter(|_| hops == Hops::All).map(|node| (node, Hops::All));
             let Some((from, kind)) = free.pop_front().map(|node| (node, Hops::Free)).or_else(next_paid) else { break };
-            let (known, path) = (self.reached.len(), self.path_to(from));
+            let known = self.reached.len();
+            let path = self.path_to(from);
             for &shard in target.held[from].values().flatten().filter(|&&shard| target.shards[shard].movable) {
                 self.expand(shard, from, kind, &path);
             }
@@ -121,7 +123,8 @@ impl<'a> Search<'a> {
 
     /// Reaches the nodes to which `from` can pass `shard`, after the hops of `path`.
     fn expand(&mut self, shard: usize, from: usize, hops: Hops, path: &[Hop]) {
-        let (target, entry) = (self.target, &self.target.shards[shard]);
+        let target = self.target;
+        let entry = &self.target.shards[shard];
         let after_path =
             |&node: &usize| path.iter().find(|hop| hop.shard == shard && hop.from == node).map_or(node, |hop| hop.to);
         let others: Members = entry.members.iter().filter(|&&node| node != from).map(after_path).collect();

@@ -103,7 +103,8 @@ impl Cluster {
         for step in moves {
             let Some(shard) = shards.get_mut(&step.shard) else { continue };
             // A shard's next move starts only after the move in progress has finished or was cancelled.
-            let (earlier, this) = (shard.moving.take(), Moving::from(step));
+            let earlier = shard.moving.take();
+            let this = Moving::from(step);
             if step.reason != Reason::Cancel {
                 earlier.filter(|earlier| *earlier != this).inspect(|earlier| earlier.finish(&mut shard.replicas));
                 this.finish(&mut shard.replicas);
@@ -119,7 +120,8 @@ impl Cluster {
 impl Node {
     /// Returns a healthy, active node with `stores` stores, weight 100 and no rack.
     pub fn new(id: NodeId, stores: u16) -> Node {
-        let (rack, failed_stores) = (String::new(), BTreeSet::new());
+        let rack = String::new();
+        let failed_stores = BTreeSet::new();
         Node {
             id,
             rack,

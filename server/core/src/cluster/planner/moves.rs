@@ -22,8 +22,11 @@ pub fn list(
     obstacles: &mut Vec<Obstacle>,
 ) -> Vec<(Rank, Move)> {
     let mut stores = Stores::new(target, store_totals);
-    let (mut moves, mut no_quorum, mut no_spare) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut no_space, mut placed) = (Vec::new(), Vec::new());
+    let mut moves = Vec::new();
+    let mut no_quorum = Vec::new();
+    let mut no_spare = Vec::new();
+    let mut no_space = Vec::new();
+    let mut placed = Vec::new();
     for entry in &target.shards {
         let shard = entry.input.id;
         let live_replicas = entry.replicas.iter().filter(|replica| target.nodes.is_live(replica)).count();
@@ -120,7 +123,8 @@ impl<'a> Diff<'a> {
 
     /// Returns the most urgent step that is possible.
     fn next_step(&self) -> Option<Step> {
-        let (nodes, wanted) = (self.target.nodes, usize::from(self.target.pool.replicas));
+        let nodes = self.target.nodes;
+        let wanted = usize::from(self.target.pool.replicas);
         if self.size() > wanted {
             // Removing the replicas that cannot vote first keeps the majority alive.
             let order = |(_, replica): &(usize, &Replica)| (nodes.is_live(replica), self.reason_to_leave(replica));

@@ -35,7 +35,8 @@ impl<'a> Nodes<'a> {
     /// Returns the node of `replica`, or `None` if the replica has to be rebuilt.
     pub fn host(&self, replica: &Replica) -> Option<usize> {
         let index = self.index(replica.store.node)?;
-        let (node, store) = (self.list[index], replica.store.store);
+        let node = self.list[index];
+        let store = replica.store.store;
         let store_works = store < node.stores && !node.failed_stores.contains(&store);
         (!replica.lost && store_works && node.state != NodeState::Evacuating).then_some(index)
     }

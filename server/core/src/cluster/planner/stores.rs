@@ -78,7 +78,8 @@ impl<'a> Stores<'a> {
     /// Returns the moves after which the stores of each node differ by at most 1 replica. Like the balancing of nodes,
     /// they wait while a node is down.
     pub fn balance(&mut self, shards: &mut [Placed]) -> Vec<(Rank, Move)> {
-        let (target, mut moves) = (self.target, Vec::new());
+        let target = self.target;
+        let mut moves = Vec::new();
         if target.nodes.open != target.nodes.eligible {
             return moves;
         }
@@ -94,12 +95,15 @@ impl<'a> Stores<'a> {
         }
         for node in uneven {
             while let Some((at, from, to)) = self.next_move(node, shards, &held) {
-                let (from, to) = (self.count(node, from, -1), self.count(node, to, 1));
+                let from = self.count(node, from, -1);
+                let to = self.count(node, to, 1);
                 held.entry(from).or_default().retain(|&other| other != at);
                 held.entry(to).or_default().push(at);
                 let Placed { shard, rank, replicas } = &mut shards[at];
                 replicas.iter_mut().filter(|replica| replica.store == from).for_each(|replica| replica.store = to);
-                let (from, to, reason) = (Some(from), Some(to), Reason::Balance);
+                let from = Some(from);
+                let to = Some(to);
+                let reason = Reason::Balance;
                 moves.push((*rank, Move { shard: shard.id, from, to, reason, bytes: shard.bytes }));
             }
         }
@@ -113,7 +117,8 @@ impl<'a> Stores<'a> {
         shards: &[Placed],
         held: &BTreeMap<StoreId, Vec<usize>>,
     ) -> Option<(usize, u16, u16)> {
-        let (counts, emptiest) = (&self.counts[node], self.emptiest(node)?);
+        let counts = &self.counts[node];
+        let emptiest = self.emptiest(node)?;
         let sources = counts.keys().filter_map(|&store| Some((store, held.get(&self.id(node, store))?)));
         let (from, candidates) = sources.filter(|(_, held)| !held.is_empty()).max_by_key(|(store, _)| counts[store])?;
         let is_gain = |to: &u16| counts[to] + 1 < counts[&from];

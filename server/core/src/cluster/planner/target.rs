@@ -129,7 +129,8 @@ impl<'a> Target<'a> {
     }
 
     fn push(&mut self, input: &'a Shard) {
-        let (nodes, shard) = (self.nodes, self.shards.len());
+        let nodes = self.nodes;
+        let shard = self.shards.len();
         let replicas = nodes.expected_replicas(input);
         let movable = nodes.has_quorum(self.pool, &input.replicas) && nodes.has_quorum(self.pool, &replicas);
         let hosts = replicas.iter().filter_map(|replica| Some((nodes.host(replica)?, replica.store.store)));

@@ -10,7 +10,9 @@ const NOW_US: u64 = 1_800_000_000_000_000;
 /// Returns a map with one settled shard that has a replica on each of `nodes` nodes.
 fn map(nodes: u8) -> ClusterMap {
     let node = |n: u32| NodeInfo::new(NodeId(n), format!("db{n}:7400").parse().expect("a valid address"), 1);
-    let (id, name, routing) = (KeyspaceId(1), "default".into(), Routing::Whole);
+    let id = KeyspaceId(1);
+    let name = "default".into();
+    let routing = Routing::Whole;
     let keyspace = KeyspaceInfo { id, name, pool: 1, routing, watch: None, eventual: None };
     let pool = PoolInfo { id: 1, replicas: nodes, shard_bits: 0, eventual: None };
     let nodes: Vec<_> = (1..=nodes.into()).map(node).collect();
@@ -29,7 +31,8 @@ fn members(nodes: &[u32]) -> Vec<(StoreId, ReplicaId)> {
 
 fn survey(map: &ClusterMap, node: u32, last: (u64, u64)) -> Survey {
     let voters = vec![members(&Vec::from_iter(1..=map.nodes.len() as u32))];
-    let (store, id) = (StoreId::new(node, 0), ReplicaId(1));
+    let store = StoreId::new(node, 0);
+    let id = ReplicaId(1);
     let replicas = vec![Replica { shard: SHARD, store, id, last, log_time_ms: 5, voters, ..Replica::default() }];
     Survey {
         is_outdated: false,
@@ -59,7 +62,8 @@ fn surviving_majority_needs_no_recovery() {
 fn log_with_the_later_term_wins_whatever_the_order_of_the_surveys() {
     let map = map(5);
     let surveys = [survey(&map, 1, (2, 900)), survey(&map, 4, (3, 800))];
-    let (first, second) = (plan(&surveys).unwrap(), plan(&[surveys[1].clone(), surveys[0].clone()]).unwrap());
+    let first = plan(&surveys).unwrap();
+    let second = plan(&[surveys[1].clone(), surveys[0].clone()]).unwrap();
     assert_eq!(first.map, second.map);
     assert_eq!(outline(&first), [(ShardState::Moving, vec![4], ReplicaRole::Survivor)]);
     assert_eq!((first.map.nodes.len(), first.map.first_index), (2, NOW_US));
@@ -116,7 +120,8 @@ fn seal_that_the_map_does_not_show_starts_a_split() {
 
 #[test]
 fn surveys_of_two_clusters_or_of_one_node_twice_are_refused() {
-    let (map, other) = (map(3), ClusterMap { cluster: ClusterId([8; 16]), ..map(3) });
+    let other = ClusterMap { cluster: ClusterId([8; 16]), ..map(3) };
+    let map = map(3);
     for (second, words) in [(survey(&other, 2, (1, 1)), "two clusters"), (survey(&map, 1, (1, 1)), "two surveys")] {
         assert!(plan(&[survey(&map, 1, (1, 1)), second]).is_err_and(|error| error.to_string().contains(words)));
     }

@@ -82,7 +82,9 @@ impl<T> Replica<T> {
     pub fn restart_salvaged(&mut self, actor: Actor) {
         let mut state = ReplicaState { objects: 0, tombstones: 0, bytes: 0, ..self.state().clone() };
         if state.actor != actor {
-            (state.actor, state.seen, state.phase) = (actor, VersionVector::EMPTY, Phase::Established);
+            state.actor = actor;
+            state.seen = VersionVector::EMPTY;
+            state.phase = Phase::Established;
         }
         self.journal = Journal::new(ReplicaState { has_lost_data: false, ..state }, self.journal.last_index());
         (0..MERKLE_LEAVES as u16).for_each(|leaf| self.merkle.toggle(leaf, self.merkle.leaf(leaf)));
@@ -99,7 +101,8 @@ impl<T> Replica<T> {
             state.keyspaces.insert(at, name.keyspace());
         }
         self.schedule_expiry(&name, &stored.object);
-        let (hash_change, is_tombstone) = (name.hash_with(&stored.bytes), stored.awaits_purge());
+        let hash_change = name.hash_with(&stored.bytes);
+        let is_tombstone = stored.awaits_purge();
         self.index_change(&Change { key, value: None, hash_change, is_tombstone });
     }
 }

@@ -67,7 +67,8 @@ impl<T> Replica<T> {
     /// Adopts the map of the step. Call this after recovery and after each change of the map.
     pub fn follow_map(&mut self, cx: &mut Step<'_, T>) {
         let Some(info) = cx.map.shard(self.shard) else { return };
-        let (me, membership) = (self.me, &mut self.membership);
+        let me = self.me;
+        let membership = &mut self.membership;
         let is_new_revision = std::mem::replace(&mut membership.revision, info.revision) != info.revision;
         let others = info.replicas.iter().filter(|info| info.member() != me);
         // The end of a move keeps the revision. The reports from before it may lack the writes of the leaver.
@@ -76,7 +77,8 @@ impl<T> Replica<T> {
         let owner = |info: &ReplicaInfo| match known.iter().position(|owner| owner.member == info.member()) {
             Some(at) => Owner { role: info.role, ..known.swap_remove(at) },
             None => {
-                let (member, differences) = (info.member(), BTreeMap::new());
+                let member = info.member();
+                let differences = BTreeMap::new();
                 Owner {
                     member,
                     role: info.role,

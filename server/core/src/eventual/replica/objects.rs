@@ -151,7 +151,8 @@ impl<T> Replica<T> {
         locals: Vec<Local>,
         origin: Origin,
     ) -> bool {
-        let (mut written, mut is_complete) = (Written::new(locals.len()), true);
+        let mut written = Written::new(locals.len());
+        let mut is_complete = true;
         for ((key, mut incoming), local) in objects.drain(..locals.len().min(objects.len())).zip(locals) {
             // A keyspace that the map does not know *yet* is merged, or `seen` could cover what the replica lacks.
             if cx.map.is_dropped(key.keyspace()) || self.merkle.leaf_of(key.as_bytes()).is_none() {

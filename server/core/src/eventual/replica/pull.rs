@@ -146,7 +146,9 @@ impl<T> Replica<T> {
         if let Some(owner) = self.membership.owner_mut(source) {
             owner.pull_due_ns = jitter(cx, owners * INTERVAL_NS);
         }
-        let (revision, root, seen) = (self.membership.revision, self.merkle.root(), self.state().seen.clone());
+        let revision = self.membership.revision;
+        let root = self.merkle.root();
+        let seen = self.state().seen.clone();
         self.puller.number = self.puller.number.wrapping_add(1);
         self.puller.current = Some(Pull {
             source,
@@ -190,7 +192,8 @@ impl<T> Replica<T> {
         self.puller.due_ns = cx.now.boot_ns + (TIMEOUT_NS << pull.attempts);
         pull.attempts += 1;
         // The request contains `seen`, and with it the newest own dot.
-        let (to, request) = ((pull.source, pull.id), pull.request.clone());
+        let to = (pull.source, pull.id);
+        let request = pull.request.clone();
         self.send_after_sync(cx, to, request);
     }
 
@@ -301,7 +304,8 @@ impl<T> Replica<T> {
             (leaves, _) => (leaves, self.state().seen.clone()),
         };
         let leaves = leaves[..leaves.len().min(FETCH_LEAVES_MAX)].to_vec();
-        let (revision, is_salvage) = (self.membership.revision, pull.summary.as_ref().is_some_and(|it| it.is_damaged));
+        let revision = self.membership.revision;
+        let is_salvage = pull.summary.as_ref().is_some_and(|it| it.is_damaged);
         self.request_next(cx, pull, Body::Fetch { revision, leaves, start, seen, is_salvage }, pause_ns);
     }
 
@@ -375,7 +379,8 @@ impl<T> Replica<T> {
             }
             let is_leaver = self.leaver_to_relieve() == Some(source);
             if let Some(owner) = self.membership.owner_mut(source) {
-                (owner.report, owner.report_wall_ms) = (Some((summary.seen, began_ns)), summary.wall_ms);
+                owner.report = Some((summary.seen, began_ns));
+                owner.report_wall_ms = summary.wall_ms;
                 let cost = read_bytes.saturating_mul(cx.replicas as u64);
                 let pause_ns = cost.saturating_mul(1_000_000_000 / ROUTINE_BYTES_PER_S).min(INTERVAL_MAX_NS);
                 let is_urgent = owner.pull_due_ns == 0 || (is_leaver && !hand_over);

@@ -102,7 +102,8 @@ impl Purge {
     }
 
     fn mark_all(&mut self) {
-        (self.marked, self.searched_with) = (LeafSet::ALL, None);
+        self.marked = LeafSet::ALL;
+        self.searched_with = None;
     }
 
     pub fn on_change(&mut self, leaf: u16, is_tombstone: bool) {
@@ -174,14 +175,16 @@ impl<T> Replica<T> {
         let is_outdated =
             !pass.start.is_empty() && (pass.remains.is_outdated || self.purge.changed.contains(pass.leaf));
         self.purge.pass = Some(Pass { remains: Remains { is_outdated, ..pass.remains }, ..pass });
-        (self.purge.due_ns, self.purge.changed) = (u64::MAX, LeafSet::EMPTY);
+        self.purge.due_ns = u64::MAX;
+        self.purge.changed = LeafSet::EMPTY;
     }
 
     /// Returns a new pass, unless it could remove nothing more than the last one.
     fn begin_pass(&mut self, cx: &Step<'_, T>) -> Option<Pass> {
         self.mark_expired_leaves(cx);
         let dropped: Vec<_> = self.state().keyspaces.iter().copied().filter(|&id| cx.map.is_dropped(id)).collect();
-        let (seen_by_all, has_lost_data) = (self.seen_by_all(), self.state().has_lost_data);
+        let seen_by_all = self.seen_by_all();
+        let has_lost_data = self.state().has_lost_data;
         if has_lost_data && self.purge.unverified.is_none() {
             self.purge.unverified = Some(LeafSet::ALL);
             self.purge.mark_all();
@@ -213,7 +216,8 @@ impl<T> Replica<T> {
             return self.purge.searched_with = None;
         };
         // The owners may have changed during the scan.
-        let (seen_by_all, changed) = (self.seen_by_all(), self.purge.changed.clone());
+        let seen_by_all = self.seen_by_all();
+        let changed = self.purge.changed.clone();
         // With a new owner, this pass leaves tombstones that the same `seen` covers once that owner has reported.
         self.purge.searched_with.take_if(|began| seen_by_all.as_ref().is_none_or(|now| !now.covers_all(began)));
         let next_leaf = next.as_ref().and_then(|next| self.merkle.leaf_of(next));
@@ -230,7 +234,8 @@ impl<T> Replica<T> {
         }
         pass.leaf = next_leaf.unwrap_or(leaves.last().map_or(u16::MAX, |last| last + 1));
         pass.start = next.unwrap_or_default();
-        (self.purge.pass, self.purge.changed) = (Some(pass), LeafSet::EMPTY);
+        self.purge.pass = Some(pass);
+        self.purge.changed = LeafSet::EMPTY;
         self.purge.due_ns = cx.now.boot_ns + (read_bytes * cx.replicas) as u64 * (1_000_000_000 / BYTES_PER_S);
     }
 
@@ -249,7 +254,8 @@ impl<T> Replica<T> {
                 stored = new;
             }
         }
-        let (awaits_purge, has_markers) = (stored.awaits_purge(), !stored.object.markers.is_empty());
+        let awaits_purge = stored.awaits_purge();
+        let has_markers = !stored.object.markers.is_empty();
         // An expired value is a tombstone that still holds a value, so its deletion is repeated too.
         let has_expired = self.check_expiry(cx, &key, &stored.object);
         let is_due = (stored.object.is_tombstone() || has_expired)

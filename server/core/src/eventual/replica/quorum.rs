@@ -45,7 +45,8 @@ impl Target {
 
 /// Counts the replicas with these roles. The two replicas of a move count as one, because only one of them remains.
 pub(super) fn count(roles: impl Iterator<Item = ReplicaRole>) -> u8 {
-    let (mut staying, mut has_moving) = (0u8, false);
+    let mut staying = 0u8;
+    let mut has_moving = false;
     for role in roles {
         staying = staying.saturating_add((role == ReplicaRole::Staying).into());
         has_moving |= role != ReplicaRole::Staying;
@@ -66,7 +67,8 @@ impl<T> Replica<T> {
 
     /// Validates a request. Returns the type of its keyspace, and its R or W.
     pub(super) fn admit(&self, cx: &Step<'_, T>, client: &ClientRequest<T>) -> Result<(Resolve, u8), Status> {
-        let (request, map) = (&client.request, cx.map);
+        let request = &client.request;
+        let map = cx.map;
         let Some(keyspace) = map.keyspaces.iter().find(|info| info.id == request.keyspace) else {
             // `UnknownKeyspace` is final, so a store that has not heard of a new keyspace yet asks for a retry.
             let is_behind = request.header.epoch > map.epoch && request.keyspace >= map.next_keyspace;

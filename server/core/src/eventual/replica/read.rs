@@ -61,7 +61,8 @@ impl<T> Replica<T> {
         locals: Vec<Local>,
         (resolve, quorum): (Resolve, u8),
     ) {
-        let (index, compared) = (newest_index(&locals), locals.len());
+        let index = newest_index(&locals);
+        let compared = locals.len();
         let result = |local| match local {
             Local::Absent => OpResult::Absent,
             Local::Found(bytes, _) => OpResult::Found(bytes),
@@ -76,13 +77,15 @@ impl<T> Replica<T> {
             let answer = Answer { status: Status::Ok, copies: 1, quorum, results, timestamp: None };
             return self.journal.after(index, Action::Reply(token, Ok(answer)), cx.out);
         }
-        let ((role, mut targets), id) = (self.targets(), self.new_id());
+        let (role, mut targets) = self.targets();
+        let id = self.new_id();
         let shift = id as usize % targets.len().max(1);
         targets.rotate_left(shift);
         targets.sort_by_key(|target| (!cx.is_live(target.member.store), target.role != ReplicaRole::Staying));
         let spare = targets.iter_mut().skip(usize::from(quorum) - 1);
         spare.for_each(|target| target.due_ns = cx.now.boot_ns + HEDGE_NS);
-        let (seen, differences) = (self.state().seen.clone(), BTreeMap::new());
+        let seen = self.state().seen.clone();
+        let differences = BTreeMap::new();
         let read = PendingRead {
             token,
             resolve,
@@ -139,7 +142,9 @@ impl<T> Replica<T> {
         if self.check_serving().is_err() {
             return self.refuse(cx, from);
         }
-        let (mut objects, mut index, compared) = (Vec::new(), 0, locals.len() as u16);
+        let mut objects = Vec::new();
+        let mut index = 0;
+        let compared = locals.len() as u16;
         for (position, ((key, hash), local)) in (0..).zip(keys.iter().zip(locals)) {
             match local {
                 Local::Absent => objects.extend((*hash != 0).then_some((position, None))),
@@ -164,7 +169,8 @@ impl<T> Replica<T> {
     ) {
         let Some(mut read) = self.reads.remove(&id) else { return };
         if let Some(target) = read.targets.iter_mut().find(|target| target.member == from && !target.has_counted) {
-            (target.has_counted, read.compared) = (true, read.compared.min(compared.into()));
+            target.has_counted = true;
+            read.compared = read.compared.min(compared.into());
             for (position, object) in objects {
                 object.iter().flat_map(|object| &object.items).for_each(|item| self.check_own_dot(cx, item.dot));
                 read.differences.entry(position.into()).or_default().push((from, object));
@@ -190,7 +196,8 @@ impl<T> Replica<T> {
         if self.has_untrusted_state() {
             return cx.out.actions.push(Action::Reply(read.token, Err(Status::Starting)));
         }
-        let (mut repairs, mut reply_bytes) = (BTreeMap::<MemberId, Objects>::new(), 0);
+        let mut repairs = BTreeMap::<MemberId, Objects>::new();
+        let mut reply_bytes = 0;
         let answered = read.targets.iter().filter(|target| target.has_counted).map(|target| target.member);
         let replicas: Vec<MemberId> = answered.chain([self.me]).collect();
         for (&position, others) in &read.differences {

@@ -50,9 +50,11 @@ impl<T> Replica<T> {
         if !running.admits(keyspace, PAGES_MAX) || owners_version < request.owners_version {
             return cx.out.actions.push(Action::Reply(token, Err(Status::Busy)));
         }
-        let (seen, is_moving) = (self.state().seen.clone(), self.membership.role != Some(ReplicaRole::Staying));
+        let seen = self.state().seen.clone();
+        let is_moving = self.membership.role != Some(ReplicaRole::Staying);
         let page = ObjectPage { seen, now_ms: cx.now.wall_ms, owners_version, is_moving, ..ObjectPage::default() };
-        let (id, ranges) = (self.new_id(), vec![(request.start.clone(), None)]);
+        let id = self.new_id();
+        let ranges = vec![(request.start.clone(), None)];
         self.pages.insert(id, PendingPage { token, keyspace, quorum, request, page });
         cx.out.actions.push(Action::Scan(Scan { ranges, is_salvage: false, purpose: ScanPurpose::Client(id) }));
     }

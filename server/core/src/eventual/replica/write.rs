@@ -84,15 +84,17 @@ impl<T> Replica<T> {
         }
         let has_stamps = resolve == Resolve::Lww && request.attempts.as_ref().is_some_and(Attempts::has_stamps);
         let mut attempts = request.attempts.unwrap_or_default().each.into_iter();
-        let (mut written, mut logged_bytes, mut results) =
-            (Written::new(keys.len()), 0, Vec::with_capacity(keys.len()));
+        let mut written = Written::new(keys.len());
+        let mut logged_bytes = 0;
+        let mut results = Vec::with_capacity(keys.len());
         let count = keys.len();
         for ((key, (_, update)), local) in keys.into_iter().zip(updates).zip(locals) {
             if logged_bytes >= REQUEST_BYTES {
                 break;
             }
             self.merkle.prefetch(key.as_bytes());
-            let (old, attempt) = (written.current(&key, local), attempts.next().unwrap_or_default());
+            let old = written.current(&key, local);
+            let attempt = attempts.next().unwrap_or_default();
             results.push(
                 match old.and_then(|old| self.write(cx, &key, old, (update, attempt, resolve), &mut written.packer)) {
                     Ok((dot, new)) => {
@@ -112,7 +114,8 @@ impl<T> Replica<T> {
             let answer = Answer { status: Status::Ok, copies: 0, quorum, results, timestamp: None };
             return cx.out.actions.push(Action::Reply(token, Ok(answer)));
         }
-        let ((role, targets), id) = (self.targets(), self.new_id());
+        let (role, targets) = self.targets();
+        let id = self.new_id();
         let write = PendingWrite {
             token,
             results,
@@ -185,7 +188,9 @@ impl<T> Replica<T> {
         self.store(cx, key, old.as_ref(), Some(&new));
         self.journal.state_mut().seen.add(dot);
         if let Some(coordinated) = &mut cx.out.coordinated {
-            let (key, before, after) = (key.clone(), old.map(|old| old.object), new.object.clone());
+            let key = key.clone();
+            let before = old.map(|old| old.object);
+            let after = new.object.clone();
             coordinated.push(Coordinated { key, update, attempt, dot, before, after, now_ms: cx.now.wall_ms });
         }
         Ok((dot, new))
@@ -212,7 +217,8 @@ impl<T> Replica<T> {
         let Some(durable_ns) = self.writes.get(&id).and_then(|write| write.durable_ns) else { return };
         let Some(mut write) = self.writes.remove(&id) else { return };
         assert!(write.index <= self.journal.durable_index(), "a dot must be durable before it leaves the store");
-        let (now_ns, copies) = (cx.now.boot_ns, write.copies());
+        let now_ns = cx.now.boot_ns;
+        let copies = write.copies();
         let is_late = copies < write.quorum && now_ns >= durable_ns + HINT_AFTER.ns(cx.commit_time);
         // A write that has its quorum needs no further replies.
         let reply_id = if copies < write.quorum { id } else { 0 };
@@ -251,7 +257,8 @@ impl<T> Replica<T> {
                 || write.hints.iter().any(|hint| hint.holder.node == node)
         };
         // Each shard starts at another node and store, so that the hints for one node spread over the cluster.
-        let (nodes, offset) = (&cx.map.nodes, self.shard.range_index() as usize);
+        let nodes = &cx.map.nodes;
+        let offset = self.shard.range_index() as usize;
         let nodes = nodes.iter().cycle().skip(offset % nodes.len().max(1)).take(nodes.len());
         let candidates = nodes.filter(|node| node.state == NodeState::Active && node.weight > 0 && !is_taken(node.id));
         let stores = candidates.filter_map(|node| node.store_ids().nth(offset % usize::from(node.stores.max(1))));

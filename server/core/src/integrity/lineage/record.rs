@@ -61,7 +61,8 @@ impl Record {
         // The WAL may be older than this record, if the directory was copied while it was in use.
         self.served.values_mut().for_each(|position| *position = last_batch.min(*position));
         let History { reset_epoch, boots, position } = &mut self.history;
-        (*reset_epoch, *position) = (map.reset_epoch(store), last_batch + 1);
+        *reset_epoch = map.reset_epoch(store);
+        *position = last_batch + 1;
         boots.retain(|boot| boot.start <= last_batch);
         boots.push(Boot { id: (random as u32).max(1), start: *position });
         boots.drain(..boots.len().saturating_sub(BOOTS_MAX));

@@ -54,7 +54,8 @@ impl World {
         let mut logs = pair.map(|n| self.dirs[n].log.clone());
         logs.sort_by_key(Vec::len);
         for (at, store) in stores.iter_mut().enumerate() {
-            let (other, position) = (pair[1 - at], self.dirs[pair[1 - at]].position);
+            let other = pair[1 - at];
+            let position = self.dirs[pair[1 - at]].position;
             let dir = &mut self.dirs[pair[at]];
             if is_linked {
                 assert!(logs[1].starts_with(&logs[0]), "conflicting logs must never meet");
@@ -111,7 +112,8 @@ fn store_without_replicas_moves_only_after_its_reports_have_ended() {
 
 #[test]
 fn conflicting_logs_never_meet_and_a_majority_remains() {
-    let (map, mut verdicts) = (founded(), Vec::new());
+    let map = founded();
+    let mut verdicts = Vec::new();
     World::default().search(&map, 8, &mut verdicts);
     for verdict in [Verdict::RolledBack, Verdict::Resolved(id(0)), Verdict::Conflict(id(0))] {
         assert!(verdicts.contains(&verdict), "{verdict:?}");

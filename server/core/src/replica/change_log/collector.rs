@@ -37,7 +37,8 @@ struct Point {
 impl Collector {
     /// Starts at the record `from`, which must not be above `log.end`. TTLs are reported as of log time `now_ms`.
     pub fn new(log: ChangeLog, range: KeyRange, from: u64, now_ms: u64) -> Collector {
-        let (read, encoded) = (Point { next: from, encoded_bytes: 0 }, Vec::new());
+        let read = Point { next: from, encoded_bytes: 0 };
+        let encoded = Vec::new();
         Collector {
             log,
             range,
@@ -111,7 +112,8 @@ impl Collector {
             return PollReply::Compacted;
         }
         self.encoded.truncate(end.encoded_bytes);
-        let (setting, encoded) = (self.log.setting, self.encoded.into());
+        let setting = self.log.setting;
+        let encoded = self.encoded.into();
         PollReply::Changes(Changes { setting, next: end.next, is_partial, encoded })
     }
 }
@@ -124,10 +126,12 @@ pub fn changed_keys(record: &[u8], mut on_key: impl FnMut(&[u8])) -> bool {
 /// Passes each change to `on_change`, with its TTL as of `now_ms`, and with its value if the record has that. Returns
 /// the flags, unless the record is malformed.
 fn for_each_change(record: &[u8], now_ms: u64, mut on_change: impl FnMut(Change<'_>, &[u8])) -> Option<u8> {
-    let ((&flags, mut rest), mut age_ms) = (record.split_first()?, 0);
+    let (&flags, mut rest) = record.split_first()?;
+    let mut age_ms = 0;
     if flags & HAS_TIME != 0 {
         let (written_ms, changes) = rest.split_first_chunk()?;
-        (age_ms, rest) = (now_ms.saturating_sub(u64::from_le_bytes(*written_ms)), changes);
+        age_ms = now_ms.saturating_sub(u64::from_le_bytes(*written_ms));
+        rest = changes;
     }
     while !rest.is_empty() {
         let change = Change::decode(&mut rest).ok()?;

@@ -49,7 +49,8 @@ impl Shard {
     /// Returns the next record, whether the reply is partial, and the value length and version of each change.
     fn changes(&self, range: KeyRange, from: u64) -> (u64, bool, Vec<(Option<usize>, u64)>) {
         let PollReply::Changes(Changes { next, is_partial, encoded, .. }) = self.poll(range, from) else { panic!() };
-        let (mut rest, mut changes) = (&encoded[..], Vec::new());
+        let mut rest = &encoded[..];
+        let mut changes = Vec::new();
         while !rest.is_empty() {
             let change = Change::decode(&mut rest).unwrap();
             changes.push((change.take_value(&mut rest).unwrap().map(<[u8]>::len), change.version));
@@ -60,7 +61,8 @@ impl Shard {
 
 #[test]
 fn poll_returns_only_the_changes_of_its_range() {
-    let (mut shard, long_key) = (Shard::new(), vec![b'b'; KEY_BYTES_MAX]);
+    let mut shard = Shard::new();
+    let long_key = vec![b'b'; KEY_BYTES_MAX];
     shard.apply(&[(b"a", Some(0), 1), (b"b", None, 2), (&long_key, Some(VALUE_BYTES_MAX), 3), (b"a", Some(3), 4)]);
     assert_eq!(shard.changes(KeyRange::key("a"), 0), (2, false, vec![(Some(0), 1), (Some(3), 4)]));
     assert_eq!(shard.changes(KeyRange::prefix("b"), 0), (1, false, vec![(None, 2), (Some(VALUE_BYTES_MAX), 3)]));
@@ -69,7 +71,8 @@ fn poll_returns_only_the_changes_of_its_range() {
 
 #[test]
 fn reply_ends_inside_a_command_only_if_it_began_there() {
-    let (mut shard, large) = (Shard::new(), Some(200 << 10));
+    let mut shard = Shard::new();
+    let large = Some(200 << 10);
     shard.apply(&[(b"a", Some(1), 1)]);
     shard.apply(&[(b"a", large, 2), (b"b", large, 2), (b"c", large, 2)]);
     assert_eq!(shard.changes(KeyRange::all(), 0), (1, false, vec![(Some(1), 1)]));
@@ -107,7 +110,8 @@ fn log_continues_only_under_the_same_since_epoch_and_ignores_older_maps() {
 
 #[test]
 fn log_of_an_earlier_build_keeps_its_format_until_an_entry_adds_timers() {
-    let (mut logs, body) = (ChangeLogs::default(), Bytes::new());
+    let mut logs = ChangeLogs::default();
+    let body = Bytes::new();
     logs.apply(&WatchedKeyspaces { has_timers: false, ..watched(2, 2) });
     let flags = |logs: &mut ChangeLogs| {
         let mut recorder = Recorder::new(logs, &body, 0);

@@ -121,10 +121,14 @@ impl Outcome {
     }
 
     fn decode(r: &mut Reader) -> Result<Outcome, WireError> {
-        let (seq, expiry_ms, version, status) = (r.u64()?, r.u64()?, r.u64()?, r.u8()?);
+        let seq = r.u64()?;
+        let expiry_ms = r.u64()?;
+        let version = r.u64()?;
+        let status = r.u8()?;
         let known = Status::from_u8(status);
         let status = known.ok_or(WireError::InvalidValue { what: "session outcome status", got: u64::from(status) })?;
-        let (checksum, output_bytes) = (r.u64()?, r.u16()?);
+        let checksum = r.u64()?;
+        let output_bytes = r.u16()?;
         Ok(Outcome { seq, expiry_ms, checksum, status, version, output: r.take(output_bytes.into())?[..].into() })
     }
 }
@@ -132,7 +136,8 @@ impl Outcome {
 fn decode_record(r: &mut Reader, log_time_ms: u64) -> Result<(ClientId, Record), WireError> {
     let mut client = ClientId::default();
     client.0.copy_from_slice(&r.take(16)?);
-    let (first_open_seq, highest) = (r.u64()?, r.u64()?);
+    let first_open_seq = r.u64()?;
+    let highest = r.u64()?;
     let mut record = Record::new(first_open_seq, highest);
     if highest <= log_time_ms {
         return Err(WireError::InvalidValue { what: "highest expiry of a session", got: highest });

@@ -86,7 +86,8 @@ impl Attempt {
     pub fn restart<R>(&mut self, now_ns: u64, id: AttemptId, out: &mut Output<R>) {
         self.resolve(&[], out);
         self.progress.iter_mut().for_each(|it| *it = Progress { waits: it.waits, ..Progress::default() });
-        (self.id, self.has_conflict) = (id, false);
+        self.id = id;
+        self.has_conflict = false;
         self.start(now_ns, out);
     }
 
@@ -111,13 +112,15 @@ impl Attempt {
 
     fn ask<R>(&mut self, now_ns: u64, at: usize, asked: Asked, out: &mut Output<R>) {
         let progress = &mut self.progress[at];
-        (progress.asked, progress.heard_ns) = (Some(asked), now_ns);
+        progress.asked = Some(asked);
+        progress.heard_ns = now_ns;
         progress.is_prepared |= asked == Asked::Prepare;
         self.send(now_ns, at, out);
     }
 
     fn send<R>(&mut self, now_ns: u64, at: usize, out: &mut Output<R>) {
-        let (share, progress) = (&self.plan.shares[at], &mut self.progress[at]);
+        let share = &self.plan.shares[at];
+        let progress = &mut self.progress[at];
         let body = match (progress.asked, &progress.result) {
             (Some(Asked::Prepare), _) => {
                 // A new leader may lack a granted part. A wait there could form a cycle with the later shards.
@@ -164,7 +167,8 @@ impl Attempt {
             (Asked::CheckExpiry, Body::ExpiryChecked { has_expired: false }) => progress.is_expiry_checked = true,
             _ => return None,
         }
-        (progress.asked, progress.is_granted) = (None, false);
+        progress.asked = None;
+        progress.is_granted = false;
         self.advance(now_ns, out)
     }
 
@@ -234,7 +238,8 @@ impl Attempt {
     ) -> Option<End> {
         let mut end = None;
         for at in 0..self.progress.len() {
-            let (share, progress) = (&self.plan.shares[at], &self.progress[at]);
+            let share = &self.plan.shares[at];
+            let progress = &self.progress[at];
             // Otherwise each attempt in the queue of a healthy key would lock it for a whole timeout.
             if progress.result.is_none() && silent.contains_key(&share.shard) {
                 end = Some(End::Abandon(Status::ParticipantDown));

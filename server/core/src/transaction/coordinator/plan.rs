@@ -49,7 +49,8 @@ impl Plan {
         let routing_of = |keyspace| map.keyspaces_in(pool).find(|info| info.id == keyspace).map(|info| info.routing);
         let owner = |position| map.shard_at(pool, position).map(|info| (info.start, info.id));
         let mut builders: BTreeMap<(Position, ShardId), Builder> = BTreeMap::new();
-        let (mut conditions, mut steps) = (0, 0);
+        let mut conditions = 0;
+        let mut steps = 0;
         for (keyspace, command) in transaction.commands {
             let routing = routing_of(keyspace)?;
             let new = || (routing, Command::default(), Numbers::default());
@@ -88,7 +89,8 @@ impl Plan {
     /// Joins one result per share, none of which has a failed condition. Returns the encoded step results, or else the
     /// first changed range or failed step. Returns `None` if a result does not fit its part.
     pub fn join<'r>(&self, results: impl Iterator<Item = &'r PartResult>) -> Option<Result<Bytes, Abort>> {
-        let (mut steps, mut rows) = (vec![StepResult::Done; self.steps], vec![RowDigest::default(); self.ranges.len()]);
+        let mut steps = vec![StepResult::Done; self.steps];
+        let mut rows = vec![RowDigest::default(); self.ranges.len()];
         let mut failures = Vec::new();
         for (share, result) in self.shares.iter().zip(results) {
             if result.commands.len() != share.numbers.len() || result.ranges.len() != share.range_numbers.len() {

@@ -62,7 +62,9 @@ impl Generator {
     }
 
     fn object(&mut self) -> (ObjectKey, Object) {
-        let (clock, timestamp, value) = (self.clock(), self.number(), self.pick(&[None, Some(Bytes::new())]));
+        let clock = self.clock();
+        let timestamp = self.number();
+        let value = self.pick(&[None, Some(Bytes::new())]);
         let items = clock
             .dots()
             .iter()
@@ -77,7 +79,9 @@ impl Generator {
     }
 
     fn body(&mut self, map: &ClusterMap) -> Body {
-        let (objects, flag, seen) = (self.list(&[0, 1, 3], Generator::object), self.0.random(), self.clock());
+        let objects = self.list(&[0, 1, 3], Generator::object);
+        let flag = self.0.random();
+        let seen = self.clock();
         match self.0.random_range(0..14) {
             0 => Body::Replicate(objects),
             1 => Body::Hint { owner: map.shards[0].replicas[1].member(), objects },
@@ -90,8 +94,9 @@ impl Generator {
             }
             6 => Body::Begin { revision: 1, root: 0, seen, hand_over: flag },
             7 => {
-                let (timestamp, wall_ms, inner) =
-                    (self.number(), self.number(), self.list(&[0, 3, 64], Generator::number));
+                let timestamp = self.number();
+                let wall_ms = self.number();
+                let inner = self.list(&[0, 3, 64], Generator::number);
                 Body::Summary(Summary { seen, timestamp, wall_ms, is_damaged: flag, inner })
             }
             8 => Body::GetLeaves { revision: 1, inner: self.number() },
@@ -104,7 +109,8 @@ impl Generator {
     }
 
     fn request(&mut self, map: &ClusterMap) -> Request {
-        let (shard, generation) = (map.shards[0].id, map.shards[0].generation);
+        let shard = map.shards[0].id;
+        let generation = map.shards[0].generation;
         let header = RequestHeader { shard, generation, epoch: 1, deadline_ms: self.pick(&[1, u32::MAX]), attempt: 0 };
         let updates = vec![("a".into(), Update::Assign(None)), ("a".into(), Update::Increment(1))];
         let operations = self.pick(&[Operations::Get(vec!["a".into(), "b".into()]), Operations::Update(updates)]);
@@ -120,9 +126,12 @@ impl Generator {
 }
 
 fn run(seed: u64, map: &ClusterMap) {
-    let (mut random, shard, out) =
-        (Generator(ChaCha8Rng::seed_from_u64(seed)), &map.shards[0], &mut Effects::default());
-    let (me, mut tree, mut asked) = (shard.replicas[0].member(), BTreeMap::<Bytes, Local>::new(), Vec::new());
+    let mut random = Generator(ChaCha8Rng::seed_from_u64(seed));
+    let shard = &map.shards[0];
+    let out = &mut Effects::default();
+    let me = shard.replicas[0].member();
+    let mut tree = BTreeMap::<Bytes, Local>::new();
+    let mut asked = Vec::new();
     let checkpoint = (Replica::<()>::first_checkpoint(Actor(random.pick(&[1, 7, 7, 7])), !seed.is_multiple_of(4)), 0);
     let mut replica = Replica::recover((shard.id, me), (Position(0), Position(u32::MAX)), checkpoint, seed);
     let mut hints = Hints::recover(me.store.node, ReplicaState::default(), 0, seed);

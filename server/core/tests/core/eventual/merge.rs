@@ -47,7 +47,8 @@ impl State {
     /// Writes with the context of a read from `reader`.
     fn write(&mut self, reader: &State, dot: Dot, choice: u8) {
         let context = Context::new(ClusterId([1; 16]), KeyspaceId(1), b"key", reader.object.clock.clone());
-        let (value, adds) = (bytes::Bytes::from(vec![choice % 3]), !choice.is_multiple_of(4));
+        let value = bytes::Bytes::from(vec![choice % 3]);
+        let adds = !choice.is_multiple_of(4);
         let with_value = |state: &State| -> BTreeSet<Dot> {
             state.object.items.iter().filter(|item| item.value.as_ref() == Some(&value)).map(|item| item.dot).collect()
         };
@@ -83,9 +84,11 @@ fn check(merge: Merge, resolve: Resolve, events: &[Event]) -> Result<(), TestCas
         replaced: BTreeSet::new(),
         cancelled: BTreeSet::new(),
     };
-    let (mut replicas, mut objects) = ([empty.clone(), empty.clone(), empty], Vec::new());
+    let mut replicas = [empty.clone(), empty.clone(), empty];
+    let mut objects = Vec::new();
     for (counter, &(at, other, choice)) in (1..).zip(events) {
-        let (other, state) = (replicas[other].clone(), &mut replicas[at]);
+        let other = replicas[other].clone();
+        let state = &mut replicas[at];
         if choice < 100 {
             state.object = merge(&state.object, &other.object);
             state.added.extend(other.added);

@@ -49,7 +49,8 @@ fn size_limit_allows_one_full_value_and_any_removal() {
     let full = |actor| {
         write(&Object::new(Resolve::Set), Update::Add(vec![actor; OBJECT_BYTES_MAX].into()), dot(actor.into(), 1))
     };
-    let (a, b) = (full(1).unwrap(), full(2).unwrap());
+    let a = full(1).unwrap();
+    let b = full(2).unwrap();
     assert_eq!(write(&a, Update::Add("".into()), dot(1, 2)), Err(Status::ObjectFull));
     let merged = merge(Some(&a), &b, NONE).0.unwrap();
     let remove = Update::Remove(b.values().remove(0), context([dot(2, 1)]));
@@ -58,7 +59,8 @@ fn size_limit_allows_one_full_value_and_any_removal() {
 
 #[test]
 fn removal_needs_the_additions_that_its_context_covers() {
-    let (set, remove) = (Object::new(Resolve::Set), Update::Remove("x".into(), context([dot(2, 5)])));
+    let set = Object::new(Resolve::Set);
+    let remove = Update::Remove("x".into(), context([dot(2, 5)]));
     assert_eq!(write(&set, remove.clone(), dot(1, 1)), Err(Status::ContextAhead));
     let removed =
         apply(&set, (&remove, &Default::default()), dot(1, 1), Default::default(), &[dot(2, 5)].into_iter().collect())

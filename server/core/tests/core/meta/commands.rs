@@ -157,7 +157,8 @@ fn paused_cluster_starts_no_move() {
 
 #[test]
 fn raising_versions_replaces_the_shards_only_of_a_cluster_without_keyspaces() {
-    let (mut model, raise) = (Model::new(3, 1, 4), |first_index| Command::RaiseVersions { first_index });
+    let mut model = Model::new(3, 1, 4);
+    let raise = |first_index| Command::RaiseVersions { first_index };
     model.run(5);
     assert!(matches!(model.command(raise(900)), AdminReply::Refused(reason) if reason.contains("default")));
     model.apply(Command::DropKeyspace { name: "default".into(), id: None });

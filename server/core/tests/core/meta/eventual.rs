@@ -14,7 +14,8 @@ const SHARD: ShardId = ShardId::new(2, 0);
 
 pub fn create_eventual(name: &str, replicas: Option<u8>, shards: u32, (r, w): (Option<u8>, Option<u8>)) -> Command {
     let eventual = Some(EventualSetting { resolve: Resolve::Set, read_quorum: r, write_quorum: w });
-    let (name, shards) = (name.into(), Some(shards));
+    let name = name.into();
+    let shards = Some(shards);
     Command::CreateKeyspace { name, routing: Routing::Whole, replicas, shards, watch_ms: None, eventual }
 }
 
@@ -187,7 +188,8 @@ fn leaving_replica_stays_if_the_replica_that_should_take_over_fails() {
     model.stalled.extend([1, 2, 3].map(NodeId));
     model.apply(alter("carts", 1, false));
     model.run(2);
-    let (staying, leaving) = (nodes_in(&model, Staying), nodes_in(&model, Leaving));
+    let staying = nodes_in(&model, Staying);
+    let leaving = nodes_in(&model, Leaving);
     model.kill(staying[0]);
     model.run(REPLACE_AFTER_S + 2);
     assert_eq!((nodes_in(&model, Staying), shard(&model).replicas.len()), (leaving, 1));
@@ -276,7 +278,8 @@ fn damaged_replicas_are_rebuilt_on_their_stores_from_an_intact_one() {
 #[test]
 fn shard_without_an_intact_replica_does_not_move() {
     let mut model = with_one_shard(4, 1);
-    let (before, node) = (shard(&model), nodes_in(&model, Staying)[0]);
+    let before = shard(&model);
+    let node = nodes_in(&model, Staying)[0];
     damage(&mut model, node);
     model.apply(alter("carts", 2, false));
     model.apply(Command::Drain(NodeId(node)));

@@ -181,13 +181,16 @@ impl Model {
         }
         for store in map.nodes.iter().flat_map(NodeInfo::store_ids).filter(|store| !self.stopped.contains(&store.node))
         {
-            let (reset_token, mut settled) = (self.corrupt.get(&store).copied(), std::mem::take(&mut settled));
+            let reset_token = self.corrupt.get(&store).copied();
+            let mut settled = std::mem::take(&mut settled);
             settled.extend(completed.iter().filter(|done| done.0 == store).map(|done| (done.1, done.2)));
             let damaged = self.damaged.iter().filter(|(_, member)| member.store == store);
             let damaged = damaged.map(|&(shard, member)| (shard, member.replica)).collect();
-            let (epoch, has_undelivered) = (map.epoch, self.undelivered.contains(&store.node));
+            let epoch = map.epoch;
+            let has_undelivered = self.undelivered.contains(&store.node);
             let report = StoreReport { epoch, reset_token, settled, damaged, has_undelivered, ..Default::default() };
-            let (sizes, rewriting) = (std::mem::take(&mut sizes), self.rewriting.clone());
+            let sizes = std::mem::take(&mut sizes);
+            let rewriting = self.rewriting.clone();
             let report = StoreReport { sizes, rewriting, free_bytes: self.free_bytes, ..report };
             self.controller.on_report(self.now, store, report);
         }

@@ -55,7 +55,8 @@ fn wiped_node_replaces_its_predecessor_once_that_is_silent() {
 #[test]
 fn corrupt_store_is_reset_only_while_its_shards_have_a_majority_elsewhere() {
     let mut model = Model::new(3, 1, 16);
-    let (first, second) = (StoreId::new(1, 0), StoreId::new(2, 0));
+    let first = StoreId::new(1, 0);
+    let second = StoreId::new(2, 0);
     model.corrupt.extend([(first, 11), (second, 22)]);
     let epoch = model.map.epoch;
     model.run(3 * REPLACE_AFTER_S);

@@ -31,7 +31,8 @@ fn command_replaces_a_shard_by_its_children_once() {
 #[test]
 fn split_without_disk_space_is_refused_and_changes_nothing() {
     let mut model = Model::new(3, 1, 2);
-    (model.sizes, model.free_bytes) = ([(shard(0), 70 * GIB)].into(), Some(69 * GIB));
+    model.sizes = [(shard(0), 70 * GIB)].into();
+    model.free_bytes = Some(69 * GIB);
     model.run(2);
     let epoch = model.map.epoch;
     let reply = model.command(Command::Split(shard(0)));

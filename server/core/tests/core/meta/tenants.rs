@@ -71,7 +71,8 @@ impl Meta {
 
 #[test]
 fn keyspace_is_full_from_its_limit_until_it_is_clearly_below_it() {
-    let (mut meta, limit) = (Meta::new(), |bytes| Command::LimitKeyspace { name: "default".into(), bytes });
+    let mut meta = Meta::new();
+    let limit = |bytes| Command::LimitKeyspace { name: "default".into(), bytes };
     assert!(!meta.send(0, &limit(Some(1000))) && meta.send(0, &limit(Some(LIMIT))));
     let verdicts = [[50, 49], [50, 50], [50, 45], [50, 44], [50, 49], [0, 200]].map(|it| meta.is_full_with(&it));
     assert_eq!(verdicts, [false, true, true, false, false, true]);
@@ -87,7 +88,8 @@ fn keyspace_is_full_from_its_limit_until_it_is_clearly_below_it() {
 
 #[test]
 fn deletes_cannot_grow_the_change_log_of_a_full_keyspace_without_bound() {
-    let (mut meta, name) = (Meta::new(), "default".to_owned());
+    let mut meta = Meta::new();
+    let name = "default".to_owned();
     let watch = Command::WatchKeyspace { name: name.clone(), retention_ms: Some(3_600_000) };
     assert!(meta.send(0, &watch) && meta.send(0, &Command::LimitKeyspace { name, bytes: Some(LIMIT) }));
     // The writes that were on their way may exceed the limit by far.
@@ -100,7 +102,8 @@ fn deletes_cannot_grow_the_change_log_of_a_full_keyspace_without_bound() {
 fn administrator_of_one_keyspace_cannot_flood_the_cluster_with_maps() {
     let mut meta = Meta::new();
     for number in [1, 2] {
-        let (name, grants) = (format!("t{number}"), vec!["admin:default".parse().unwrap()]);
+        let name = format!("t{number}");
+        let grants = vec!["admin:default".parse().unwrap()];
         assert!(meta.send(
             0,
             &Command::CreateToken { name, hash: hash(number), grants, ttl_ms: None, joins: None, origin: None }

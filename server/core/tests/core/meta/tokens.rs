@@ -80,7 +80,8 @@ impl Meta {
 
     #[track_caller]
     fn refuse(&mut self, sender: Option<&str>, command: Command, expected: &str) {
-        let (before, reply) = (self.map.clone(), self.send(sender, command));
+        let before = self.map.clone();
+        let reply = self.send(sender, command);
         assert!(matches!(&reply, AdminReply::Refused(reason) if reason.contains(expected)), "{reply:?}");
         assert_eq!(self.map, before);
     }
@@ -147,7 +148,8 @@ fn invalid_tokens_are_refused_and_expired_ones_make_room() {
         meta.refuse(None, create(name, "read", None), "name must have");
     }
     [0, u64::MAX].into_iter().for_each(|ms| meta.refuse(None, create("app", "read", Some(ms)), "lifetime"));
-    let (name, hash) = ("app".to_owned(), token("admin").hash());
+    let name = "app".to_owned();
+    let hash = token("admin").hash();
     meta.refuse(
         None,
         Command::CreateToken { name: name.clone(), hash, grants: Vec::new(), ttl_ms: None, joins: None, origin: None },
@@ -190,7 +192,8 @@ fn unsecured_cluster_has_no_tokens() {
 #[test]
 fn ticket_does_not_expire_while_its_command_waits_for_the_previous_map() {
     let Meta { map, mut now, .. } = Meta::secured();
-    let (mut controller, from) = (Controller::new(map, 1, now), StoreId::new(1, 0));
+    let mut controller = Controller::new(map, 1, now);
+    let from = StoreId::new(1, 0);
     let request = |id, ticket| AdminRequest { id, command: Command::Configure(Default::default()), ticket };
     [1, 2].into_iter().for_each(|id| controller.on_request(from, request(id, None), None));
     for (_, id, reply) in controller.poll(now, &|_| false).replies {

@@ -71,7 +71,8 @@ fn arbitrary_cluster() -> impl Strategy<Value = Cluster> {
 /// Returns whether a later move takes a replica back to the node that an earlier move took it from.
 fn reverses(later: &Move, earlier: &Move) -> bool {
     let nodes = |step: &Move| (step.from.map(|store| store.node), step.to.map(|store| store.node));
-    let ((from, to), (later_from, later_to)) = (nodes(earlier), nodes(later));
+    let (from, to) = nodes(earlier);
+    let (later_from, later_to) = nodes(later);
     later.shard == earlier.shard && from != to && (later_from, later_to) == (to, from)
 }
 
@@ -138,7 +139,8 @@ proptest! {
     fn join_of_equal_nodes_moves_the_minimum(nodes in 3..30usize, joins in 1..4usize, shard_bits in 0..9u8) {
         let mut cluster = equal(nodes, 3, shard_bits);
         (0..joins).for_each(|_| _ = join(&mut cluster, "", 100));
-        let (before, share) = (node_counts(&cluster), (3usize << shard_bits) / (nodes + joins));
+        let before = node_counts(&cluster);
+        let share = (3usize << shard_bits) / (nodes + joins);
         let excess: usize = before.iter().map(|count| count.saturating_sub(share + 1)).sum();
         let changes_node = |step: &&Move| step.from.map(|store| store.node) != step.to.map(|store| store.node);
         prop_assert_eq!(settle_in_batches(&mut cluster).iter().filter(changes_node).count(), excess.max(share * joins));

@@ -345,7 +345,8 @@ fn stores_of_three_equal_nodes_have_two_peers() {
 fn added_stores_are_filled_although_every_node_has_every_shard() {
     for (before, after) in [(1, 4), (2, 16), (4, 6)] {
         for is_rolling in [true, false] {
-            let (mut cluster, mut moves) = (equal(3, before, 6), Vec::new());
+            let mut cluster = equal(3, before, 6);
+            let mut moves = Vec::new();
             for node in 0..3 {
                 cluster.nodes[node].stores = after;
                 moves.extend(if is_rolling || node == 2 { settle_in_batches(&mut cluster) } else { Vec::new() });

@@ -148,7 +148,8 @@ impl World {
             ["log", _] => self.log(at(1)),
             ["time", _] => {
                 let raft = self.nodes[at(1)].raft.as_ref().expect("the replica is running");
-                let (log_time, wall) = (raft.log_time_now(self.now(at(1))), self.now(at(1)).wall_ms);
+                let log_time = raft.log_time_now(self.now(at(1)));
+                let wall = self.now(at(1)).wall_ms;
                 self.lines.push(format!("log time {log_time}, own wall clock {wall}"));
             }
             _ => panic!("unknown command: {command}"),
@@ -196,7 +197,8 @@ impl World {
     }
 
     fn step(&mut self, i: usize, input: Input) {
-        let (now, node) = (self.now(i), &mut self.nodes[i]);
+        let now = self.now(i);
+        let node = &mut self.nodes[i];
         let Some(raft) = &mut node.raft else { return };
         let before = show::role(raft);
         let mut out = Effects::default();
@@ -248,7 +250,8 @@ impl World {
     }
 
     fn deliver(&mut self, on: Option<(u32, u32)>) {
-        let (cuts, paused) = (self.cut_links.clone(), self.paused.clone());
+        let cuts = self.cut_links.clone();
+        let paused = self.paused.clone();
         let chosen = |from: &MemberId, to: &MemberId| {
             on.is_none_or(|on| on == (from.store.node.0, to.store.node.0))
                 && !paused.contains(&(to.store.node.0 as usize - 1))
@@ -331,10 +334,12 @@ impl World {
 
     /// Installs the leader's snapshot on the follower, and reports the result to the leader.
     fn transfer_snapshot(&mut self, (from, to): (u32, u32)) {
-        let (leader, i) = (from as usize - 1, to as usize - 1);
+        let leader = from as usize - 1;
+        let i = to as usize - 1;
         self.nodes[leader].flush_tree();
         let disk = &self.nodes[leader].disk;
-        let (at, config) = (disk.flushed, disk.config.clone());
+        let at = disk.flushed;
+        let config = disk.config.clone();
         let now = self.now(i);
         match self.nodes[i].install(now, 0, at, config) {
             Some(_) => self.lines.push(format!("{to} installed {}@{}", at.0, at.1)),
@@ -351,14 +356,20 @@ impl World {
             };
             let s = raft.status();
             let lease = if raft.has_lease(Now { boot_ns: self.now_ns, wall_ms: 0 }) { ", lease" } else { "" };
-            let (last, durable, commit) = (s.last_index, s.durable_index, s.commit);
-            let (me, vote) = (show::node(node.me), show::optional_node(raft.hard_state().1));
+            let last = s.last_index;
+            let durable = s.durable_index;
+            let commit = s.commit;
+            let me = show::node(node.me);
+            let vote = show::optional_node(raft.hard_state().1);
             self.lines.push(format!(
                 "{me} {} vote {vote} last {last} durable {durable} commit {commit}{lease}",
                 show::role(raft)
             ));
             for peer in &s.peers {
-                let (to, state, matched, next) = (show::node(peer.member), peer.state, peer.matched, peer.next);
+                let to = show::node(peer.member);
+                let state = peer.state;
+                let matched = peer.matched;
+                let next = peer.next;
                 self.lines.push(format!("  {to}: {state:?} matched {matched} next {next}"));
             }
         }
@@ -367,7 +378,8 @@ impl World {
     fn log(&mut self, i: usize) {
         let node = &self.nodes[i];
         let logical: Vec<_> = node.logical.entries.iter().map(show::entry).collect();
-        let (compacted, durable) = (node.logical.compacted, node.disk.last_index());
+        let compacted = node.logical.compacted;
+        let durable = node.disk.last_index();
         self.lines.push(format!("after {}@{}: {}; durable to {durable}", compacted.0, compacted.1, logical.join(", ")));
     }
 }

@@ -139,7 +139,9 @@ proptest! {
         let voters: Vec<_> = if single_voter { vec![member(1)] } else { vec![member(1), member(2), member(3)] };
         let mut boot_ns = 1_000_000_000;
         let mut raft = Raft::new(initial_state(&voters), Now { boot_ns, wall_ms: 0 }, 0);
-        let (mut applied, mut term, mut log_time_ms) = (0, 0, Some(0));
+        let mut applied = 0;
+        let mut term = 0;
+        let mut log_time_ms = Some(0);
         for (input, ms, random) in inputs {
             boot_ns += ms * 1_000_000;
             let installed = if let Input::SnapshotInstalled { index, .. } = &input { *index } else { 0 };
@@ -169,7 +171,8 @@ proptest! {
 fn snapshot_of_a_later_term_ends_a_candidacy() {
     let voters = [member(1), member(2), member(3)];
     let mut now = Now { boot_ns: 1_000_000_000, wall_ms: 0 };
-    let (mut raft, mut out) = (Raft::new(initial_state(&voters), now, 0), Effects::default());
+    let mut raft = Raft::new(initial_state(&voters), now, 0);
+    let mut out = Effects::default();
     let installed = |index, term| Input::SnapshotInstalled {
         index,
         term,
@@ -196,8 +199,8 @@ fn snapshot_of_a_later_term_ends_a_candidacy() {
 #[test]
 fn round_of_an_older_term_is_not_acknowledged() {
     let now = Now { boot_ns: 1_000_000_000, wall_ms: 0 };
-    let (mut raft, mut out) =
-        (Raft::new(initial_state(&[member(1), member(2), member(3)]), now, 0), Effects::default());
+    let mut raft = Raft::new(initial_state(&[member(1), member(2), member(3)]), now, 0);
+    let mut out = Effects::default();
     let from_second = |term, body| Input::Message { from: member(2), to: ReplicaId::INITIAL, term, body };
     raft.step(now, 0, from_second(3, PeerBody::Heartbeat { round: 1, commit: 0 }), &mut out);
     out.send.clear();
@@ -212,8 +215,8 @@ fn round_of_an_older_term_is_not_acknowledged() {
 #[test]
 fn append_with_decreasing_log_time_is_rejected() {
     let now = Now { boot_ns: 1_000_000_000, wall_ms: 0 };
-    let (mut raft, mut out) =
-        (Raft::new(initial_state(&[member(1), member(2), member(3)]), now, 0), Effects::default());
+    let mut raft = Raft::new(initial_state(&[member(1), member(2), member(3)]), now, 0);
+    let mut out = Effects::default();
     for (index, log_time_ms, last) in [(1, 10, 1), (2, 9, 1), (2, 10, 2)] {
         let entries = vec![entry(index, 1, log_time_ms, EntryKind::Empty, Bytes::new())];
         let prev_term = u64::from(index > 1);
@@ -227,7 +230,8 @@ fn append_with_decreasing_log_time_is_rejected() {
 /// timeout. The timeout must back off until an election completes.
 #[test]
 fn slow_disks_eventually_elect_a_leader() {
-    let (mut now, voters) = (Now { boot_ns: 1_000_000_000, wall_ms: 0 }, [member(1), member(2), member(3)]);
+    let mut now = Now { boot_ns: 1_000_000_000, wall_ms: 0 };
+    let voters = [member(1), member(2), member(3)];
     let mut raft = Raft::new(initial_state(&voters), now, 0);
     let mut scheduled: Vec<(u64, Input)> = Vec::new();
     for _ in 0..500 {

@@ -19,7 +19,9 @@ fn config() -> Configuration {
 }
 
 fn entry(index: u64, term: u64) -> Entry {
-    let (generation, kind, body) = (Generation(1), EntryKind::Operations, Bytes::new());
+    let generation = Generation(1);
+    let kind = EntryKind::Operations;
+    let body = Bytes::new();
     Entry { shard: SHARD, generation, term, index, log_time_ms: index, kind, body, body_crc: 0 }
 }
 
@@ -119,7 +121,9 @@ fn replica_with_inconsistent_initial_state_never_votes() {
 #[test]
 fn unapplied_entries_stay_in_memory() {
     for (applied, first_kept) in [(10, 11), (25, 25)] {
-        let (mut raft, mut out, now) = (follower(), Effects::default(), Now { boot_ns: 2, wall_ms: 2 });
+        let mut raft = follower();
+        let mut out = Effects::default();
+        let now = Now { boot_ns: 2, wall_ms: 2 };
         raft.set_applied(applied);
         let entries = (6..=25).map(|index| Entry { body: vec![0; 100 << 10].into(), ..entry(index, 2) }).collect();
         let body = PeerBody::Append { round: 1, prev_index: 5, prev_term: 1, commit: 25, entries };

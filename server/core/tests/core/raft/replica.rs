@@ -103,7 +103,8 @@ pub struct Replica {
 impl Replica {
     pub fn new(me: MemberId, config: Configuration) -> Replica {
         let config = (0, config);
-        let (compacted, flushed) = ((0, 0), (0, 0, 0));
+        let compacted = (0, 0);
+        let flushed = (0, 0, 0);
         let disk = Disk { term: 0, vote: None, compacted, entries: Vec::new(), flushed, config: config.clone() };
         let logical = disk.clone();
         let queue = VecDeque::new();

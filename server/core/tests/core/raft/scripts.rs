@@ -28,7 +28,8 @@ fn scripts_match_their_golden_output() {
             continue;
         }
         let line = actual.lines().zip(golden.lines()).position(|(a, b)| a != b).unwrap_or(0);
-        let (got, expected) = (actual.lines().nth(line), golden.lines().nth(line));
+        let got = actual.lines().nth(line);
+        let expected = golden.lines().nth(line);
         mismatches.push(format!("{}:{}: expected {expected:?}, got {got:?}", path.display(), line + 1));
     }
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));

@@ -193,7 +193,8 @@ impl World {
         if !self.nodes[i].hosted {
             return Ok(());
         }
-        let (now, random) = (self.now(i), self.rng.next_u64());
+        let now = self.now(i);
+        let random = self.rng.next_u64();
         self.nodes[i].boot(now, random);
         self.check_recovered_config(i)
     }
@@ -229,7 +230,8 @@ impl World {
         let paused = self.now_ns < self.clocks[i].paused_until_ns;
         for _ in 0..if paused { 0 } else { self.below(4) } {
             self.token += 1;
-            let (token, body) = (self.token, Bytes::from(self.token.to_le_bytes().to_vec()));
+            let token = self.token;
+            let body = Bytes::from(self.token.to_le_bytes().to_vec());
             self.proposed.insert(token, i);
             self.step(i, Input::Propose { kind: EntryKind::Operations, body, body_crc: 0, token })?;
         }
@@ -239,14 +241,16 @@ impl World {
             if running && self.below(3) == 0 {
                 self.check_lease_read(i)?;
                 self.token += 1;
-                let (token, read_index) = (self.token, self.token.is_multiple_of(3));
+                let token = self.token;
+                let read_index = self.token.is_multiple_of(3);
                 self.reads.insert(token, PendingRead { node: i, min_index: self.known_committed() });
                 self.step(i, Input::Read { token, read_index })?;
             }
         }
         if self.below(40) == 0 {
             self.flush_tree(i);
-            let (index, kept) = (self.nodes[i].disk.flushed.0, self.below(6));
+            let index = self.nodes[i].disk.flushed.0;
+            let kept = self.below(6);
             if let Some(index) = index.checked_sub(kept).filter(|_| self.below(2) == 0) {
                 self.compact_log(i, index)?;
             }
@@ -260,7 +264,8 @@ impl World {
     /// Checks that any state from which the lease allows an immediate read, even one that lags by a few entries,
     /// contains all writes acknowledged by other leaders. A leader applies its own writes before it acknowledges them.
     fn check_lease_read(&mut self, i: usize) -> CheckResult {
-        let (now, newest) = (self.now(i), self.nodes[i].applied.0);
+        let now = self.now(i);
+        let newest = self.nodes[i].applied.0;
         let Some(raft) = &mut self.nodes[i].raft else { return Ok(()) };
         for applied in newest.saturating_sub(5)..=newest {
             let by_others = |(_, term): &(&u64, &u64)| **term != raft.term();
@@ -282,7 +287,8 @@ impl World {
 
     fn compact_log(&mut self, i: usize, index: u64) -> CheckResult {
         let node = &mut self.nodes[i];
-        let (durable, logical) = (node.disk.get(index), node.logical.get(index));
+        let durable = node.disk.get(index);
+        let logical = node.logical.get(index);
         if durable.is_none() || durable != logical || node.raft.is_none() {
             return Ok(());
         }
@@ -303,7 +309,8 @@ impl World {
             self.crash(i);
         }
         if self.one_in(40 * interval) {
-            let (until, side) = (self.now_ns + self.below(1_000) * 1_000_000, self.below(4));
+            let until = self.now_ns + self.below(1_000) * 1_000_000;
+            let side = self.below(4);
             if side != 0 {
                 self.clocks[i].drop_outbound_until_ns = until;
             }
@@ -313,9 +320,11 @@ impl World {
         }
         if self.one_in(40 * interval) {
             let length_ns = self.below(600) * 1_000_000;
-            let (now, clock) = (self.now_ns, &mut self.clocks[i]);
+            let now = self.now_ns;
+            let clock = &mut self.clocks[i];
             if now >= clock.paused_until_ns {
-                (clock.paused_since_ns, clock.paused_until_ns) = (now, now + length_ns);
+                clock.paused_since_ns = now;
+                clock.paused_until_ns = now + length_ns;
             }
         }
         if self.one_in(200) {
@@ -396,7 +405,8 @@ impl World {
             let i = to.store.node.0 as usize - 1;
             let lost = self.one_in(4) || self.nodes[i].raft.is_none() || self.nodes[i].me != to;
             if !lost {
-                let (time, random) = (self.now(i), self.rng.next_u64());
+                let time = self.now(i);
+                let random = self.rng.next_u64();
                 let changed = config.0 > self.nodes[i].config.0;
                 if let Some(out) = self.nodes[i].install(time, random, at, config) {
                     self.count("snapshots with a newer configuration", changed);
@@ -413,7 +423,8 @@ impl World {
         if self.nodes[i].raft.is_none() {
             return Ok(());
         }
-        let (now, random) = (self.now(i), self.rng.next_u64());
+        let now = self.now(i);
+        let random = self.rng.next_u64();
         let mut out = Effects::default();
         let raft = self.nodes[i].raft.as_mut().expect("the replica is running");
         let config_index = raft.config().0;
@@ -457,7 +468,8 @@ impl World {
                 self.reads_confirmed += 1;
                 self.reads_by_lease += usize::from(at.lease);
                 if at.index < read.min_index {
-                    let (min_index, lease) = (read.min_index, at.lease);
+                    let min_index = read.min_index;
+                    let lease = at.lease;
                     return Err(format!(
                         "stale read: index {}, but {min_index} was committed (lease: {lease})",
                         at.index
@@ -477,7 +489,8 @@ impl World {
             self.flush_tree(i);
             let due_ns = self.now_ns + self.below(60) * 1_000_000;
             let disk = &self.nodes[i].disk;
-            let (at, config) = (disk.flushed, disk.config.clone());
+            let at = disk.flushed;
+            let config = disk.config.clone();
             self.snapshot_transfers.push(SnapshotTransfer { due_ns, leader: i, to, at, config });
         }
         self.send(i, out.send);
@@ -495,7 +508,8 @@ impl World {
         for record in &out.persist {
             let Persist::Entry(entry) = record else { continue };
             let node = &self.nodes[i].logical;
-            let (index, term) = (entry.index, entry.term);
+            let index = entry.index;
+            let term = entry.term;
             let on_disk = || match node.get(index - 1) {
                 Some(prev) => (prev.term, prev.log_time_ms),
                 None => (node.compacted.1, 0),
@@ -515,7 +529,8 @@ impl World {
 
     /// Checks State Machine Safety (Raft figure 3), and that every applied entry is durable on a quorum.
     fn check_applied(&mut self, i: usize, entry: &Entry) -> CheckResult {
-        let (index, term) = (entry.index, entry.term);
+        let index = entry.index;
+        let term = entry.term;
         self.trace.push(format!("{} apply {i} {index} {term} {}", self.now_ns, entry.log_time_ms));
         if let Some(known) = self.applied.get(&index) {
             if known != entry {
@@ -564,7 +579,9 @@ impl World {
         self.faults = false;
         for i in 0..self.nodes.len() {
             let clock = &mut self.clocks[i];
-            (clock.paused_until_ns, clock.drop_outbound_until_ns, clock.drop_inbound_until_ns) = (0, 0, 0);
+            clock.paused_until_ns = 0;
+            clock.drop_outbound_until_ns = 0;
+            clock.drop_inbound_until_ns = 0;
             if self.nodes[i].raft.is_none() {
                 self.boot(i)?;
             }

@@ -47,7 +47,9 @@ pub(in crate::host) struct Conn {
 
 impl Conn {
     pub fn new(id: ConnId, is_client: bool) -> Conn {
-        let (state, out, task) = (Cell::new(State::Open), RefCell::default(), RefCell::default());
+        let state = Cell::new(State::Open);
+        let out = RefCell::default();
+        let task = RefCell::default();
         Conn { id, is_client, state, out, task, delivered: Cell::default(), is_input_paused: Cell::new(false) }
     }
 

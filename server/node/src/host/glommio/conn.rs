@@ -282,7 +282,8 @@ impl Conn {
                 drop(inbox);
                 return self.kill();
             }
-            let (limit, all) = (self.host.table.limits.received_bytes_pause, self.host.received_bytes.get());
+            let limit = self.host.table.limits.received_bytes_pause;
+            let all = self.host.received_bytes.get();
             // Bytes in the inboxes of other, backlogged connections must not pause a connection with an empty inbox.
             let store_lagging = self.host.table.event_bytes() >= limit || (all >= limit && inbox.bytes > 0);
             let pause = store_lagging || inbox.eof || inbox.bytes >= INBOX_BYTES_PAUSE || self.is_backlogged();
@@ -309,7 +310,8 @@ impl Conn {
     fn deliver(&self) {
         let mut inbox = self.inbox.borrow_mut();
         if inbox.drain_count != self.host.table.drain_count() {
-            (inbox.drain_count, inbox.delivered_bytes) = (self.host.table.drain_count(), 0);
+            inbox.drain_count = self.host.table.drain_count();
+            inbox.delivered_bytes = 0;
         }
         let quota = if self.is_client { READ_QUOTA_BYTES } else { usize::MAX };
         while inbox.delivered_bytes < quota && !self.is_input_paused.get() && !self.is_backlogged() {

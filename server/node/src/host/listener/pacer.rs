@@ -60,7 +60,8 @@ mod tests {
 
     #[tokio::test]
     async fn newest_node_and_newest_client_take_turns_and_abandoned_handshakes_are_forgotten() {
-        let (pacer, order) = (&Pacer::default(), &RefCell::new(Vec::new()));
+        let pacer = &Pacer::default();
+        let order = &RefCell::new(Vec::new());
         (0..100).for_each(|_| assert!(pacer.turn(false).now_or_never().is_none()));
         assert_eq!(pacer.waiting(false).len(), 1);
         let handshakes = (1..=6).map(|number| pacer.turn(number <= 2).map(move |()| order.borrow_mut().push(number)));

@@ -17,9 +17,11 @@ fn hello() -> Hello {
 /// A node that is short of CPU must finish a late handshake, because a retry would be just as late.
 #[tokio::test]
 async fn link_opens_although_its_handshake_waits_longer_than_a_hello_may() {
-    let ((tls, listener, address), pacer) = (secured_port().await, Arc::new(Pacer::default()));
+    let (tls, listener, address) = secured_port().await;
+    let pacer = Arc::new(Pacer::default());
     let accept = async {
-        let ((socket, from), starter) = (listener.accept().await.unwrap(), pacer.clone());
+        let (socket, from) = listener.accept().await.unwrap();
+        let starter = pacer.clone();
         tokio::spawn(async move {
             tokio::time::sleep(HELLO_TIMEOUT + Duration::from_millis(50)).await;
             starter.run().await
@@ -51,7 +53,8 @@ async fn worker_runs_the_handshake_without_the_main_thread() {
     assert!(tls.workers().start(7).is_ok() && tls.workers().pick().is_none());
     tls.workers().start(8).unwrap();
     let client = TcpStream::connect(address.to_string()).await.unwrap();
-    let ((socket, from), identity) = (listener.accept().await.unwrap(), tls.identity().borrow().clone());
+    let (socket, from) = listener.accept().await.unwrap();
+    let identity = tls.identity().borrow().clone();
     let mut accepted = Box::pin(tls.workers().pick().unwrap().await_hello(socket, from.ip(), Some(tls.clone())));
     assert!((&mut accepted).now_or_never().is_none());
     let mut stream = identity.connect(client).await.unwrap();

@@ -56,7 +56,8 @@ impl Workers {
 impl Worker {
     fn start(number: u16) -> io::Result<Worker> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build()?;
-        let (pacer, (_stop, stopped)) = (Arc::new(Pacer::default()), oneshot::channel());
+        let pacer = Arc::new(Pacer::default());
+        let (_stop, stopped) = oneshot::channel();
         let worker = Worker { runtime: runtime.handle().clone(), pacer: pacer.clone(), _stop };
         runtime.spawn(async move { pacer.run().await });
         std::thread::Builder::new().name(format!("handshake-{number}")).spawn(move || runtime.block_on(stopped))?;
@@ -70,7 +71,9 @@ impl Worker {
         from: IpAddr,
         tls: Option<Tls>,
     ) -> io::Result<(Stream, Transport, Option<Hello>)> {
-        let (socket, pacer, mut task) = (socket.into_std()?, self.pacer.clone(), JoinSet::new());
+        let socket = socket.into_std()?;
+        let pacer = self.pacer.clone();
+        let mut task = JoinSet::new();
         let handshake = async move { await_hello(TcpStream::from_std(socket)?, from, tls.as_ref(), &pacer).await };
         task.spawn_on(handshake, &self.runtime);
         task.join_next().await.ok_or(io::ErrorKind::Interrupted)??

@@ -46,7 +46,9 @@ mod tests {
     fn keyspaces_beyond_the_first_100_share_a_label_unless_they_have_a_limit() {
         let mut map = ClusterMap::from_members(ClusterId([1; 16]), &[], &[], &[]);
         map.keyspaces.extend((1..=1024).map(|id| {
-            let (id, name, routing) = (KeyspaceId(id), format!("k{id}"), Default::default());
+            let name = format!("k{id}");
+            let id = KeyspaceId(id);
+            let routing = Default::default();
             KeyspaceInfo { id, name, pool: 1, routing, watch: None, eventual: None }
         }));
         map.size_limits.bytes.insert("k1000".into(), 1 << 30);

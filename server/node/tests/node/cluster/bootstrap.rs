@@ -77,7 +77,8 @@ fn waiting_nodes_with_equal_names_are_refused() {
 #[test]
 fn foreign_seeds_change_nothing() {
     let single = || Cluster::start(ClusterSpec { nodes: 1, ..ClusterSpec::default() });
-    let (mut ours, theirs) = (single(), single());
+    let mut ours = single();
+    let theirs = single();
     put_keys(&ours.client(), "k");
     ours.seeds.extend(theirs.seeds.clone());
     ours.boot(2);

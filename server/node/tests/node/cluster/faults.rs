@@ -35,7 +35,8 @@ fn check_no_stale_read_after_pause(io_backend: &'static str) {
         let leader = raw_client.leader(key, None);
         let mut waiting = raw_client.connect(leader).unwrap();
         cluster.node(leader.node.0).signal(Signal::STOP);
-        let (body, without) = (raw_client.read_body(key), Some(leader.node.0));
+        let body = raw_client.read_body(key);
+        let without = Some(leader.node.0);
         let start = std::time::Instant::now();
         raw_client.put(key, b"new", without);
         // This read starts after "new" was acknowledged, and waits in the paused leader's socket until it resumes.

@@ -32,7 +32,8 @@ fn record(cluster: &Cluster, node: u32, boot: u32) -> Record {
 
 /// Returns the first heartbeat of node 2 to node 1.
 fn heartbeat(cluster: &Cluster, boot: u32) -> Datagram {
-    let (kind, sender) = (gossip::Kind::Heartbeat, record(cluster, 2, boot));
+    let kind = gossip::Kind::Heartbeat;
+    let sender = record(cluster, 2, boot);
     Datagram { kind, cluster: cluster.map().cluster, to: NodeId(1), sequence: 1, epoch: 1, sender, records: Vec::new() }
 }
 

@@ -99,7 +99,8 @@ fn node_serves_more_tables_than_it_has_descriptors() {
     cluster.limit_open_files(OPEN_FILES);
     cluster.boot(1);
     cluster.init();
-    let (client, mut count) = (cluster.client(), 0);
+    let client = cluster.client();
+    let mut count = 0;
     let value = |n: usize| format!("{n:08}").repeat(500).into_bytes();
     while tables(&cluster.data_dir(1)).len() <= OPEN_FILES as usize {
         let results = per_key(client.put_many((count..count + 50).map(|n| (format!("k{n}"), value(n)))).wait());
@@ -121,7 +122,9 @@ fn node_serves_more_tables_than_it_has_descriptors() {
 fn corrupt_table_returns_errors_never_wrong_data() {
     let mut cluster = one_node("memtable_mib = 1");
     let value = |n: usize| incompressible(n, 2_000);
-    let (client, count, damaged) = (cluster.client(), 2_000, 54);
+    let client = cluster.client();
+    let count = 2_000;
+    let damaged = 54;
     for first in (0..count).step_by(100) {
         let results = per_key(client.put_many((first..first + 100).map(|n| (format!("k{n}"), value(n)))).wait());
         assert!(results.iter().all(Result::is_ok), "{results:?}");
@@ -131,7 +134,8 @@ fn corrupt_table_returns_errors_never_wrong_data() {
     // A stopped node runs no compaction, and has no cached copy of the block after its restart.
     cluster.kill(1);
     for path in tables(&cluster.data_dir(1)) {
-        let (mut bytes, pattern) = (std::fs::read(&path).unwrap(), value(damaged));
+        let mut bytes = std::fs::read(&path).unwrap();
+        let pattern = value(damaged);
         if let Some(at) = bytes.windows(32).position(|window| window == &pattern[..32]) {
             bytes[at] ^= 0x10;
             std::fs::write(&path, bytes).unwrap();
@@ -140,7 +144,8 @@ fn corrupt_table_returns_errors_never_wrong_data() {
     cluster.boot(1);
     let mut raw_client = eventually(|| cluster.status(1).map(|_| RawClient::new(&cluster)).ok_or("no status"));
     raw_client.put(b"open", b"again", None);
-    let (mut unreadable, mut correct) = (0, 0);
+    let mut unreadable = 0;
+    let mut correct = 0;
     for n in (0..count).rev().step_by(5) {
         let body = raw_client.read_body(format!("k{n}").as_bytes());
         let message = raw_client.request_to(STORE, Kind::Read, &body).unwrap();

@@ -30,7 +30,8 @@ pub fn assert_serves_without(cluster: &mut Cluster, node: u32) {
 #[test]
 fn fourth_node_receives_a_quarter_of_the_replicas_and_nothing_else_moves() {
     let mut cluster = filled(ClusterSpec { shards: 16, ..ClusterSpec::default() });
-    let (before, client) = (cluster.settle(|_| true), cluster.client());
+    let before = cluster.settle(|_| true);
+    let client = cluster.client();
     cluster.boot(4);
     cluster.wait_for_map(|map| replicas_on(map, 4) > 0);
     put_keys(&client, "during");
@@ -128,7 +129,8 @@ fn data_is_served_and_nodes_restart_without_a_meta_quorum() {
     cluster.seeds.clear();
     let down = &voters[..2];
     (1..=4).filter(|node| !down.contains(node)).for_each(|node| cluster.boot(node));
-    let (client, keyspace) = (cluster.client(), map.keyspaces[0].id);
+    let client = cluster.client();
+    let keyspace = map.keyspaces[0].id;
     let is_up =
         |key: &String| map.shard_of(keyspace, key.as_bytes()).unwrap().stores().all(|s| !down.contains(&s.node.0));
     let keys: Vec<String> = (0..100).map(|n| format!("k{n}")).filter(is_up).collect();

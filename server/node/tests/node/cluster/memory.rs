@@ -48,7 +48,8 @@ fn node_stays_within_its_budget_under_more_data_and_the_largest_values() {
     let value = incompressible(0, VALUE_BYTES_MAX);
     std::thread::scope(|scope| {
         for key in (0..4).map(|n| format!("large{n}")) {
-            let (client, value) = (cluster.client(), &value);
+            let client = cluster.client();
+            let value = &value;
             scope.spawn(move || {
                 eventually(|| client.put(key.clone(), value.clone()).wait());
                 assert!(eventually(|| client.get(key.clone()).wait()).is_some_and(|found| found[..] == value[..]));
@@ -56,7 +57,8 @@ fn node_stays_within_its_budget_under_more_data_and_the_largest_values() {
         }
     });
     let memory = status(&cluster, 1).node_memory.unwrap();
-    let (budget, peak) = (memory.budget_bytes, memory.peak_resident_bytes.unwrap());
+    let budget = memory.budget_bytes;
+    let peak = memory.peak_resident_bytes.unwrap();
     assert_eq!(budget, 256 * MIB);
     // The margin allows for a busy machine, on which the node notices its growth late.
     assert!(peak <= budget / 100 * 140, "the node used {} MiB", peak / MIB);
@@ -65,7 +67,8 @@ fn node_stays_within_its_budget_under_more_data_and_the_largest_values() {
 #[test]
 fn stalled_sender_does_not_block_large_writes_for_good() {
     let cluster = small_node("128MiB");
-    let (mut message, value) = (Vec::new(), vec![7; 1 << 20]);
+    let mut message = Vec::new();
+    let value = vec![7; 1 << 20];
     frame::encode(Kind::Write, 1, &vec![0; VALUE_BYTES_MAX], &mut message);
     let mut stalled = eventually(|| RawClient::new(&cluster).connect(StoreId::new(1, 0)));
     stalled.stream.write_all(&message[..2 * FRAME_BYTES_MAX]).unwrap();
@@ -87,8 +90,11 @@ fn watcher_that_never_reads_gets_few_replies() {
     }
 
     // This connection asks for 2 GiB, and reads nothing.
-    let (raw, keyspace) = (RawClient::new(&cluster), cluster.map().keyspaces.remove(0));
-    let (header, mut payload, mut body) = (raw.header(b"key"), Vec::new(), Vec::new());
+    let raw = RawClient::new(&cluster);
+    let keyspace = cluster.map().keyspaces.remove(0);
+    let header = raw.header(b"key");
+    let mut payload = Vec::new();
+    let mut body = Vec::new();
     let since_epoch = keyspace.watch.unwrap().since_epoch;
     PollRequest { since_epoch, from: 0, may_wait: true, range: KeyRange::all() }.encode(&mut payload);
     let query = Query { shard: header.shard, keyspace: keyspace.id, kind: QueryKind::Watch, payload: payload.into() };
@@ -116,7 +122,8 @@ fn too_small_a_budget_is_refused() {
 
 #[test]
 fn gets_need_no_disk_after_a_load_a_failover_and_a_restart() {
-    let (keys, value_bytes) = (3_000, 1_300);
+    let keys = 3_000;
+    let value_bytes = 1_300;
     let mut cluster =
         Cluster::start(ClusterSpec { store: "memtable_mib = 1\nsegment_mib = 4", ..ClusterSpec::default() });
     let client = cluster.client();

@@ -40,7 +40,9 @@ pub struct ClusterSpec {
 
 impl Default for ClusterSpec {
     fn default() -> ClusterSpec {
-        let (io_backend, memory, store) = ("auto", "", "segment_mib = 4");
+        let io_backend = "auto";
+        let memory = "";
+        let store = "segment_mib = 4";
         ClusterSpec { nodes: 3, replicas: 3, stores: 1, shards: 2, replace_after_ms: None, io_backend, memory, store }
     }
 }
@@ -70,7 +72,8 @@ impl DerefMut for Cluster {
 impl Cluster {
     /// Chooses the directories and addresses, but starts no node.
     pub fn plan(spec: ClusterSpec) -> Cluster {
-        let (kvnode, dir) = (env!("CARGO_BIN_EXE_kvnode"), tempfile::tempdir().unwrap());
+        let kvnode = env!("CARGO_BIN_EXE_kvnode");
+        let dir = tempfile::tempdir().unwrap();
         let mut processes = ringkv_testbed::Cluster::new(kvnode, dir, NODES_MAX).unwrap();
         processes.set_config(&format!("[gossip]\ninterval_ms = 100\nfanout = 2\n[store]\n{}", spec.store)).unwrap();
         processes.set_flag("--stores", spec.stores.to_string());

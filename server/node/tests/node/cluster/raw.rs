@@ -48,13 +48,15 @@ pub fn wall_ms() -> u64 {
 impl RawClient {
     /// Creates a client with a unique ID. Waits until a node returns the cluster map.
     pub fn new(cluster: &Cluster) -> RawClient {
-        let (map, client) = (cluster.map(), ClientId(rand::random()));
+        let map = cluster.map();
+        let client = ClientId(rand::random());
         RawClient { map, client, conns: BTreeMap::new(), seqs: BTreeMap::new() }
     }
 
     pub fn header(&self, key: &[u8]) -> RequestHeader {
         let shard = self.map.shard_of(KEYSPACE, key).unwrap();
-        let (generation, epoch) = (shard.generation, self.map.epoch);
+        let generation = shard.generation;
+        let epoch = self.map.epoch;
         RequestHeader { shard: shard.id, generation, epoch, deadline_ms: 5_000, attempt: 0 }
     }
 

@@ -60,7 +60,8 @@ pub fn with_file<H: Host>(
     work: impl AsyncFnOnce(H, <H::Disk as Disk>::File, Rc<Cell<bool>>) + 'static,
 ) -> RunningStore {
     let stopped = Rc::new(Cell::new(false));
-    let (stop, waker) = (stopped.clone(), host.clone());
+    let stop = stopped.clone();
+    let waker = host.clone();
     let run = async move {
         let disk = host.disk();
         let file = disk.open(&format!("file-{store}"), OpenMode::Create).await.map_err(|e| e.to_string())?;
@@ -219,7 +220,8 @@ fn start_listeners(
     let (stop, stopped) = tokio::sync::oneshot::channel();
     let serve = async move {
         for (store, listener) in listeners {
-            let (listener, mailbox) = (tokio::net::TcpListener::from_std(listener).unwrap(), mailbox.clone());
+            let listener = tokio::net::TcpListener::from_std(listener).unwrap();
+            let mailbox = mailbox.clone();
             tokio::task::spawn_local(accept_loop(
                 listener,
                 limits.handshakes_max,

@@ -23,7 +23,9 @@ fn administration_gets_in_when_clients_and_idle_sockets_have_used_up_the_connect
     });
     let _idle: Vec<_> = (0..100).filter_map(|_| TcpStream::connect(env.address()).ok()).collect();
 
-    let (dialer, address, any) = (Dialer::new(TIMEOUT), env.address().into(), ClusterId::default());
+    let dialer = Dialer::new(TIMEOUT);
+    let address = env.address().into();
+    let any = ClusterId::default();
     eventually(|| block_on(admin::fetch_map(&dialer, &address, any)));
     eventually(|| block_on(admin::fetch_status(&dialer, &address, any, STORE)));
     block_on(admin::call(&dialer, &[address], 1, Command::Plan(Vec::new()), TIMEOUT)).unwrap();

@@ -120,7 +120,8 @@ fn files_are_private_whatever_the_umask_and_become_private_again() {
 #[test]
 fn node_waits_for_a_certificate_that_is_valid_now() {
     let env = NodeEnv::new(1);
-    let (dir, now_s) = (env.data_dir().with_file_name("tls"), ringkv_pki::now_s());
+    let dir = env.data_dir().with_file_name("tls");
+    let now_s = ringkv_pki::now_s();
     let trust = ringkv_pki::Trust::with_authority(now_s).unwrap();
     let issue = |from_s| trust.issue(&[], from_s, 86_400).unwrap();
     issue(now_s + 30 * 86_400).write(&dir).unwrap();

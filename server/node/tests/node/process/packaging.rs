@@ -15,7 +15,8 @@ fn spawn(env: &NodeEnv, args: &[&str]) -> (Node, UnixDatagram) {
 
 /// Returns the reports up to and including the first one that starts with `last`.
 fn reports_until(socket: &UnixDatagram, last: &str) -> Vec<String> {
-    let (mut reports, mut buffer) = (Vec::<String>::new(), [0; 256]);
+    let mut reports = Vec::<String>::new();
+    let mut buffer = [0; 256];
     while !reports.last().is_some_and(|report| report.starts_with(last)) {
         let bytes = socket.recv(&mut buffer).unwrap();
         reports.push(String::from_utf8_lossy(&buffer[..bytes]).into_owned());

@@ -69,7 +69,9 @@ fn record() {
         client.create_keyspace(&resolve.to_string()).eventual(resolve).wait().unwrap();
     }
     write_keys(&client, PREFIXES[0]);
-    let (dialer, to, store) = (ringkv_net::Dialer::new(TIMEOUT), env.address().into(), StoreId::new(1, 0));
+    let dialer = ringkv_net::Dialer::new(TIMEOUT);
+    let to = env.address().into();
+    let store = StoreId::new(1, 0);
     let compact = || block_on(ringkv_net::admin::compact_store(&dialer, &to, Default::default(), store, 1));
     wait_until("the store has compacted its replicas", || compact().unwrap().done);
     write_keys(&client, PREFIXES[1]);
@@ -91,7 +93,8 @@ fn release_0_1() -> NodeEnv {
 
 #[test]
 fn data_directory_of_release_0_1_is_served_and_its_files_are_written_alike() {
-    let (env, copy) = (release_0_1(), tempfile::tempdir().unwrap());
+    let env = release_0_1();
+    let copy = tempfile::tempdir().unwrap();
     let identity = read_identity(&env.data_dir()).unwrap().unwrap();
     write_identity(copy.path(), &identity).unwrap();
     let map = saved_map::load(&env.data_dir(), &identity).unwrap();
@@ -115,10 +118,12 @@ fn data_directory_of_release_0_1_is_served_and_its_files_are_written_alike() {
 
 #[test]
 fn directory_of_release_0_1_is_not_upgraded_while_a_peer_runs_that_release() {
-    let (env, peer) = (release_0_1(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let env = release_0_1();
+    let peer = TcpListener::bind("127.0.0.1:0").unwrap();
     let maps =
         || ["map", "store-0000.map.0", "store-0000.map.1"].map(|it| std::fs::read(env.data_dir().join(it)).unwrap());
-    let (before, seed) = (maps(), peer.local_addr().unwrap().to_string());
+    let before = maps();
+    let seed = peer.local_addr().unwrap().to_string();
     let node = Node::spawn(&env, &["--seeds", &seed]);
     let (mut socket, _) = peer.accept().unwrap();
     let hello = Hello { versions: (8, 9), ..Hello::client(Default::default(), StoreId::new(0, 0)) };
@@ -129,7 +134,8 @@ fn directory_of_release_0_1_is_not_upgraded_while_a_peer_runs_that_release() {
 
 #[test]
 fn limit_holds_the_version_back_and_cannot_lower_it_again() {
-    let (env, old) = (NodeEnv::new(1), VERSION_MIN.to_string());
+    let env = NodeEnv::new(1);
+    let old = VERSION_MIN.to_string();
     let limited = ["--max-protocol-version", &old];
     let node = Node::start(&env, &limited);
     assert_eq!(env.client().map().wait().unwrap().version, VERSION_MIN);
@@ -176,7 +182,8 @@ fn trust_state_of_release_0_2_is_read_and_written_alike() {
 fn secrets_of_release_0_1_are_read_and_written_alike() {
     let generation =
         |key: &str, authority| format!(r#"{{"gossip_key":[{}],"authority":{authority}}}"#, [key; 32].join(","));
-    let (current, previous) = (generation("1", r#"{"certificate":"c","key":"k"}"#), generation("2", "null"));
+    let current = generation("1", r#"{"certificate":"c","key":"k"}"#);
+    let previous = generation("2", "null");
     let former = r#"[{"certificate":"f","cross_certificate":"x"}]"#;
     let text = format!(r#"{{"current":{current},"previous":{previous},"former":{former}}}"#);
     let trust = ringkv_pki::Trust::decode(text.as_bytes()).unwrap();

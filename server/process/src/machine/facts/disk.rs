@@ -40,7 +40,8 @@ pub(super) fn collect(dir: &Path, direct_io: bool) -> Disk {
     match rustix::fs::statvfs(dir) {
         Ok(stats) => {
             let bytes = |blocks: u64| (stats.f_blocks > 0).then(|| blocks.saturating_mul(stats.f_frsize));
-            (disk.total_bytes, disk.free_bytes) = (bytes(stats.f_blocks), bytes(stats.f_bavail));
+            disk.total_bytes = bytes(stats.f_blocks);
+            disk.free_bytes = bytes(stats.f_bavail);
             disk.free_inodes = (stats.f_files > 0).then_some(stats.f_favail);
         }
         Err(error) => disk.error = Some(error.to_string()),
@@ -69,7 +70,8 @@ fn median_fsync_time(dir: &Path) -> io::Result<Duration> {
     };
     // The first write allocates the block. The later ones overwrite it, as in a preallocated WAL segment.
     write(0)?;
-    let (start, mut times) = (Instant::now(), vec![write(1)?]);
+    let start = Instant::now();
+    let mut times = vec![write(1)?];
     while times.len() < FSYNC_SAMPLES && start.elapsed() < FSYNC_TIME_MAX {
         times.push(write(times.len() + 1)?);
     }

@@ -64,7 +64,8 @@ impl<H: Host> BackgroundHandler<'_, H> {
             free.filter_map(|state| Some((state.key(), state.tree.due_compaction()?, urgency(state)))).collect();
         for (key, slot) in fill_slots(&busy, &due).into_iter().flatten() {
             let Some(state) = self.shards.tree_mut(key) else { continue };
-            (state.maintenance.compacting, state.maintenance.compacting_fully) = (Some(slot), false);
+            state.maintenance.compacting = Some(slot);
+            state.maintenance.compacting_fully = false;
             let tree = state.tree.clone();
             self.spawn_job(async move {
                 let compacted = tree.compact().await.map(|()| true);
@@ -88,7 +89,8 @@ impl<H: Host> BackgroundHandler<'_, H> {
             return self.start_measurement(now);
         };
         let Some(state) = self.shards.tree_mut(key) else { return };
-        (state.maintenance.compacting, state.maintenance.compacting_fully) = (Some(Deep), requested.is_none());
+        state.maintenance.compacting = Some(Deep);
+        state.maintenance.compacting_fully = requested.is_none();
         let tree = state.tree.clone();
         self.spawn_job(async move {
             // Run a single step, then pick again: another tree may have become more urgent.
@@ -101,7 +103,8 @@ impl<H: Host> BackgroundHandler<'_, H> {
         let due = self.shards.trees().find(|state| self.may_compact(now, state) && state.tree.needs_measurement());
         let Some(state) = due.map(ShardState::key).and_then(|key| self.shards.tree_mut(key)) else { return };
         state.maintenance.compacting = Some(Deep);
-        let (key, measurement) = (state.key(), state.tree.measure_hidden_bytes());
+        let key = state.key();
+        let measurement = state.tree.measure_hidden_bytes();
         self.spawn_job(async move {
             measurement.await;
             TaskResult::Compacted { key, compacted: Ok(false) }
@@ -114,18 +117,22 @@ impl<H: Host> BackgroundHandler<'_, H> {
         let due = self.shards.trees().filter(is_free).find(|state| state.tree.has_inherited_tables());
         let Some(state) = due.map(ShardState::key).and_then(|key| self.shards.tree_mut(key)) else { return false };
         state.maintenance.compacting = Some(Deep);
-        let (key, tree) = (state.key(), state.tree.clone());
+        let key = state.key();
+        let tree = state.tree.clone();
         self.counters.inherited_table_rewrites += 1;
         self.spawn_job(async move { TaskResult::Compacted { key, compacted: tree.rewrite_inherited_table().await } });
         true
     }
 
     fn start_purge(&mut self, key: ReplicaKey) {
-        let (round, dropped) = (self.purge_round(), self.background.dropped.ids.clone());
+        let round = self.purge_round();
+        let dropped = self.background.dropped.ids.clone();
         let Some(state) = self.shards.tree_mut(key) else { return };
-        (state.maintenance.compacting, state.maintenance.purged_round) = (Some(Deep), round);
+        state.maintenance.compacting = Some(Deep);
+        state.maintenance.purged_round = round;
         let tree = state.tree.clone();
-        let (disk, [_, ballast]) = (self.env.host.disk(), ballast_paths(&self.env.config));
+        let disk = self.env.host.disk();
+        let [_, ballast] = ballast_paths(&self.env.config);
         self.spawn_job(async move {
             let mut compacted = tree.drop_keyspaces(&dropped).await;
             if compacted.as_ref().is_err_and(lacks_space) && disk.remove(&ballast).await.is_ok() {
@@ -172,7 +179,8 @@ impl<H: Host> BackgroundHandler<'_, H> {
                 self.counters.compactions += u64::from(any);
             }
             Err(error) => {
-                (maintenance.compacting_fully, maintenance.purged_round) = (false, 0);
+                maintenance.compacting_fully = false;
+                maintenance.purged_round = 0;
                 maintenance.compact_from_ns =
                     now.boot_ns + if lacks_space(&error) { NO_SPACE_RETRY_NS } else { COMPACTION_RETRY_NS };
                 self.skip_manual_compaction(key, &format!("the compaction failed: {error}"));

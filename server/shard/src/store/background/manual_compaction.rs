@@ -75,17 +75,20 @@ impl<H: Host> BackgroundHandler<'_, H> {
     }
 
     fn start_manual_compaction(&mut self, id: u64, bytes: u64) {
-        let (replicas, manual) = (self.shards.trees().count(), &mut self.background.manual);
+        let replicas = self.shards.trees().count();
+        let manual = &mut self.background.manual;
         manual.requests.truncate(REQUESTS_MAX - 1);
         manual.requests.push_front((id, bytes));
-        (manual.phase, manual.replicas, manual.skipped) = (Phase::Trees, replicas, Vec::new());
+        manual.phase = Phase::Trees;
+        manual.replicas = replicas;
+        manual.skipped = Vec::new();
         let now = self.env.timing.iteration_start();
         let time_ms = now.wall_ms.saturating_sub(TIME_SLACK_MS);
         let until_ns = now.boot_ns + TIME_WAIT.ns(self.env.commit_time);
         self.events.push(Event::CompactionRequested);
         for ShardState { maintenance, .. } in self.shards.trees_mut() {
-            (maintenance.manual, maintenance.compact_from_ns) =
-                (Some(ManualStep::AdvanceTime { time_ms, until_ns }), 0);
+            maintenance.manual = Some(ManualStep::AdvanceTime { time_ms, until_ns });
+            maintenance.compact_from_ns = 0;
         }
         self.wal.request_maintenance();
     }

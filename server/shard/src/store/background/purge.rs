@@ -31,16 +31,19 @@ impl DroppedKeyspaces {
 
 impl<H: Host> BackgroundHandler<'_, H> {
     pub(crate) fn follow_dropped_keyspaces(&mut self) {
-        let (map, mut from) = (&self.env.map, 1);
+        let map = &self.env.map;
+        let mut from = 1;
         let gaps = map.keyspaces.iter().map(|it| it.id).chain([map.next_keyspace]).flat_map(|id| {
             let end = id.min(KeyspaceId::CHANGE_LOGS).0;
-            let (first, last) = (std::mem::replace(&mut from, end + 1), end.saturating_sub(1));
+            let first = std::mem::replace(&mut from, end + 1);
+            let last = end.saturating_sub(1);
             [0, KeyspaceId::CHANGE_LOGS.0].map(|offset| first.saturating_add(offset)..=last + offset)
         });
         let ids = KeyspaceSet::from_iter(gaps);
         let dropped = &mut self.background.dropped;
         if ids != *dropped.ids {
-            (dropped.ids, dropped.changes) = (Arc::new(ids), dropped.changes + 1);
+            dropped.ids = Arc::new(ids);
+            dropped.changes = dropped.changes + 1;
             self.shards.iter().for_each(|state| dropped.restrict(&state.tree));
         }
     }

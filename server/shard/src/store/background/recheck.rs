@@ -16,7 +16,8 @@ impl<H: Host> BackgroundHandler<'_, H> {
     /// Starts to read each corrupt tree that is due.
     pub(crate) fn recheck_tick(&mut self, now: Now) {
         for state in self.shards.trees_mut() {
-            let (key, had_corrupt_table) = (state.key(), state.tree.corruption().is_some());
+            let key = state.key();
+            let had_corrupt_table = state.tree.corruption().is_some();
             if !had_corrupt_table && !state.replica.is_corrupt() {
                 state.maintenance.recheck = None;
                 continue;
@@ -24,7 +25,8 @@ impl<H: Host> BackgroundHandler<'_, H> {
             let first = Recheck { since_ns: now.boot_ns, next_ns: now.boot_ns + INTERVAL_NS, had_corrupt_table };
             let recheck = state.maintenance.recheck.get_or_insert(first);
             if now.boot_ns >= recheck.next_ns && !self.snapshots.is_receiving(key) {
-                (recheck.next_ns, recheck.had_corrupt_table) = (u64::MAX, had_corrupt_table);
+                recheck.next_ns = u64::MAX;
+                recheck.had_corrupt_table = had_corrupt_table;
                 let read = state.tree.recheck();
                 let job = async move { TaskResult::Rechecked { key, result: read.await } };
                 self.env.host.spawn(self.throttle.cpu.throttled(self.env, job));
@@ -38,7 +40,8 @@ impl<H: Host> BackgroundHandler<'_, H> {
         let Some(state) = self.shards.tree_mut(key) else { return };
         let Some(recheck) = &mut state.maintenance.recheck else { return };
         recheck.next_ns = now.boot_ns + ((now.boot_ns - recheck.since_ns) / 4).clamp(INTERVAL_NS, READ_PATIENCE_NS);
-        let (had_corrupt_table, remaining) = (recheck.had_corrupt_table, state.tree.corruption());
+        let had_corrupt_table = recheck.had_corrupt_table;
+        let remaining = state.tree.corruption();
         let replica = self.shards.slot_of(key).map(|slot| &mut self.shards[slot].replica);
         if result.is_err() || self.snapshots.is_receiving(key) || replica.as_ref().is_some_and(|it| it.is_busy()) {
             return;

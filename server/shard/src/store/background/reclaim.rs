@@ -79,10 +79,13 @@ mod tests {
 
     #[test]
     fn wal_is_idle_under_a_trickle_but_not_under_load() {
-        let (mut activity, mut second, mut written_bytes) = (WalActivity::default(), 0, 0);
+        let mut activity = WalActivity::default();
+        let mut second = 0;
+        let mut written_bytes = 0;
         let mut is_idle_after = |seconds: u64, bytes_per_s: u64| {
             for _ in 0..seconds {
-                (second, written_bytes) = (second + 1, written_bytes + bytes_per_s);
+                second = second + 1;
+                written_bytes = written_bytes + bytes_per_s;
                 activity.observe(second * 1_000_000_000, written_bytes, 32 << 20);
             }
             activity.is_idle

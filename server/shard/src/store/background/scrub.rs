@@ -41,7 +41,8 @@ impl Scrub {
         let tick_bytes = (bytes_per_s / 2) as i64;
         self.credit_bytes = self.credit_bytes.min(0) + tick_bytes;
         if self.replicas.is_empty() && now.boot_ns >= self.next_pass_ns {
-            (self.replicas, self.next_pass_ns) = (replicas.collect(), now.boot_ns + SCRUB_INTERVAL_NS);
+            self.replicas = replicas.collect();
+            self.next_pass_ns = now.boot_ns + SCRUB_INTERVAL_NS;
             // With a fixed order, a node that restarts every few days would never reach the last trees.
             self.replicas.rotate_left(mix(now.wall_ms) as usize % self.replicas.len().max(1));
         }
@@ -71,7 +72,8 @@ impl Scrub {
 impl<H: Host> BackgroundHandler<'_, H> {
     /// Refills the credit, and continues the current pass or starts a new one if it is due.
     pub(crate) fn scrub_tick(&mut self, now: Now) {
-        let (config, table_bytes) = (&self.env.config, self.shards.trees().map(|state| state.tree.table_bytes()).sum());
+        let config = &self.env.config;
+        let table_bytes = self.shards.trees().map(|state| state.tree.table_bytes()).sum();
         let rate = bytes_per_s(config.limits.scrub_bytes_per_s, config.profile.stores, table_bytes);
         self.background.scrub.refill(now, rate, self.shards.trees().map(|state| state.key()));
         self.continue_scrub();
@@ -110,7 +112,8 @@ mod tests {
     #[test]
     fn stores_share_the_rate_of_their_node_unless_a_pass_would_take_over_a_week() {
         let node_mib_per_s = |rate, stores: u16, node_bytes: u64| {
-            let (mut scrub, mut read_mib) = (Scrub::default(), 0);
+            let mut scrub = Scrub::default();
+            let mut read_mib = 0;
             for _tick in 0..2_000 {
                 scrub.refill(Now::default(), bytes_per_s(rate, stores, node_bytes / u64::from(stores)), [].into_iter());
                 while let Some(position) = scrub.begin_step() {

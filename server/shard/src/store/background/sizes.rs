@@ -100,7 +100,10 @@ impl<H: Host> BackgroundHandler<'_, H> {
     }
 
     fn start_samples(&mut self, now: Now) {
-        let (map, schedule, mut due, mut searched) = (&self.env.map, &mut self.background.sizes, Vec::new(), 0);
+        let map = &self.env.map;
+        let schedule = &mut self.background.sizes;
+        let mut due = Vec::new();
+        let mut searched = 0;
         for slot in self.shards.slots() {
             let state = &mut self.shards[slot];
             let leads = state.replica.is_leader() && state.replica.allows_compaction();
@@ -121,7 +124,9 @@ impl<H: Host> BackgroundHandler<'_, H> {
         }
         due.sort_by_key(|(last_ns, ..)| *last_ns);
         self.spawn_job(async move {
-            let (mut samples, mut cost_bytes, mut budget) = (Vec::new(), 0, YieldBudget::default());
+            let mut samples = Vec::new();
+            let mut cost_bytes = 0;
+            let mut budget = YieldBudget::default();
             for (_, (tree, now_ms), (key, id, sample)) in due {
                 let size = sample_keyspace(&tree, id, now_ms).await.ok();
                 samples.push((key, id, Sample { size, ..sample }));
@@ -136,7 +141,8 @@ impl<H: Host> BackgroundHandler<'_, H> {
     }
 
     fn start_size_scan(&mut self) {
-        let (map, schedule) = (&self.env.map, &mut self.background.sizes);
+        let map = &self.env.map;
+        let schedule = &mut self.background.sizes;
         let is_due = |state: &&mut ShardState<_, Leaderless>| {
             state.meter.sizes.recovered.is_none() && schedule.wanted(map, state.shard).next().is_some()
         };
@@ -163,9 +169,11 @@ impl<H: Host> BackgroundHandler<'_, H> {
     pub(crate) fn on_measured(&mut self, now: Now, measured: Measured) {
         match measured {
             Measured::Samples(samples) => {
-                let (mut started_ns, mut cost_bytes) = (0, 0);
+                let mut started_ns = 0;
+                let mut cost_bytes = 0;
                 for (key, id, sample) in samples {
-                    (started_ns, cost_bytes) = (sample.at_ns, cost_bytes + sample.size.map_or(0, |it| it.cost_bytes));
+                    started_ns = sample.at_ns;
+                    cost_bytes = cost_bytes + sample.size.map_or(0, |it| it.cost_bytes);
                     self.shards.tree_mut(key).map(|state| state.meter.sizes.samples.insert(id, sample));
                 }
                 self.background.sizes.sample_ns = started_ns + cost_bytes * (1_000_000_000 / BYTES_PER_S);
@@ -183,7 +191,8 @@ impl<H: Host> BackgroundHandler<'_, H> {
 
 /// Measures a keyspace together with its change log, which its administrator could otherwise fill without a limit.
 async fn sample_keyspace<D: Disk>(tree: &Tree<D>, id: KeyspaceId, now_ms: u64) -> Result<LiveSize, StorageError> {
-    let (keys, log) = (tree.live_size(id, now_ms).await?, tree.live_size(id.change_log(), now_ms).await?);
+    let keys = tree.live_size(id, now_ms).await?;
+    let log = tree.live_size(id.change_log(), now_ms).await?;
     let next_expiry_ms = keys.next_expiry_ms.min(log.next_expiry_ms);
     Ok(LiveSize { bytes: keys.bytes + log.bytes, next_expiry_ms, cost_bytes: keys.cost_bytes + log.cost_bytes })
 }
@@ -210,7 +219,8 @@ impl<D: Disk> ShardState<D, Leaderless> {
 impl<D: Disk> Shards<D> {
     /// Returns the sizes of the `selected` keyspaces, without their loads.
     pub(crate) fn usage(&self, map: &ClusterMap, selected: impl Fn(&KeyspaceInfo) -> bool) -> Usage {
-        let (mut usage, keyspaces) = (Usage::default(), Vec::from_iter(map.keyspaces.iter().filter(|it| selected(it))));
+        let mut usage = Usage::default();
+        let keyspaces = Vec::from_iter(map.keyspaces.iter().filter(|it| selected(it)));
         let in_pool = |shard: ShardId| keyspaces.iter().filter(move |it| it.pool == shard.pool()).map(|it| it.id);
         let is_serving = |shard| map.shard(shard).is_some_and(|info| info.is_serving());
         for state in self.iter().filter(|state| state.replica.is_leader() && is_serving(state.shard)) {

@@ -15,7 +15,8 @@ impl<H: Host> BackgroundHandler<'_, H> {
         let leads = |shard| self.shards.slot(shard).is_some_and(|slot| self.shards[slot].replica.is_leader());
         let cold = self.shards.trees().filter(|state| state.tree.needs_warming());
         let Some(state) = cold.min_by_key(|state| !leads(state.shard)) else { return };
-        let (key, warm) = (state.key(), state.tree.warm_cache());
+        let key = state.key();
+        let warm = state.tree.warm_cache();
         self.background.is_warming = true;
         self.env.spawn(async move { TaskResult::Warmed { key, bytes: warm.await } });
     }

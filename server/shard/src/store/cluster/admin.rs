@@ -134,7 +134,8 @@ impl<H: Host> ClusterHandler<'_, H> {
             Command::ReplaceTrust { .. } => "\"replace_trust\"".to_owned(),
             command => serde_json::to_string(command).unwrap_or_default(),
         };
-        let (from, id) = (self.env.remote_name(reply_to.conn), logged_id(request));
+        let from = self.env.remote_name(reply_to.conn);
+        let id = logged_id(request);
         tracing::info!(target: "audit", "audit: {sender} at {from} sends request {id:08x}: {command}");
     }
 
@@ -155,7 +156,8 @@ impl<H: Host> ClusterHandler<'_, H> {
 
     /// Answers a request that needs no meta leader. The founders of a cluster join before there is one.
     fn answer_locally(&self, reply_to: ReplyTo, request: &AdminRequest) -> Option<AdminReply> {
-        let (map, me) = (&self.env.map, self.env.config.id);
+        let map = &self.env.map;
+        let me = self.env.config.id;
         let done = AdminReply::Done { epoch: map.epoch };
         let waiting = Shares::from_iter(self.cluster.forwards.waiting.iter().map(|it| (it.reply_to.tenant, it.bytes)));
         Some(match &request.command {

@@ -173,12 +173,14 @@ impl<H: Host> HealthHandler<'_, H> {
     fn send_heartbeats(&mut self, now: Now) {
         let unable = self.shards.iter().filter(|state| state.replica.group_view().priority == Priority::Unable);
         let behind = self.shards.iter().flat_map(|state| &state.replica.group_view().behind).map(|it| it.0).collect();
-        let (durable, announced) = (self.wal.storage.durable_batch(), &mut self.health.announced);
+        let durable = self.wal.storage.durable_batch();
+        let announced = &mut self.health.announced;
         if durable > announced.0 + announced.1 {
             *announced = (durable, 0);
         }
         let position = if self.integrity.lineage.has_served() { announced.0 } else { 0 };
-        let (links, mut body) = (&mut self.net.links, Vec::new());
+        let links = &mut self.net.links;
+        let mut body = Vec::new();
         for (peer, heartbeat, probe) in
             self.health.monitor.heartbeats(now.wall_ms, unable.map(|it| it.shard).collect(), &behind)
         {
@@ -201,7 +203,8 @@ impl<H: Host> HealthHandler<'_, H> {
 
     /// Returns whether each replica that the cluster counts on is current. It does not count on a joining one yet.
     fn has_caught_up(&self) -> bool {
-        let (map, me) = (&self.env.map, self.env.config.id);
+        let map = &self.env.map;
+        let me = self.env.config.id;
         let mut staying =
             map.shards_on(me).filter(|it| map.replica_on(it, me).is_some_and(|it| it.role == ReplicaRole::Staying));
         staying.all(|shard| match self.shards.slot(shard.id) {
@@ -252,11 +255,13 @@ impl<H: Host> HealthHandler<'_, H> {
         let id = self.env.config.id;
         let subject = |it: &Condition| it.peer.map(|peer| format!(" for {}", self.env.node_name(peer.node)));
         for condition in begun {
-            let (explanation, subject) = (condition.cause.explain(), subject(condition).unwrap_or_default());
+            let explanation = condition.cause.explain();
+            let subject = subject(condition).unwrap_or_default();
             tracing::warn!("store {id} reports `{}`{subject}: {}", explanation.label, explanation.brief());
         }
         for condition in ended {
-            let (label, subject) = (condition.cause.explain().label, subject(condition).unwrap_or_default());
+            let label = condition.cause.explain().label;
+            let subject = subject(condition).unwrap_or_default();
             tracing::info!("store {id} no longer reports `{label}`{subject}, after {} s", condition.age_ms / 1_000);
         }
     }

@@ -66,8 +66,8 @@ impl<H: Host> ClusterHandler<'_, H> {
         let token = self.env.host.random();
         self.env.reset_token = Some(token);
         // The map is saved again, so that a restart does not trust the directory either.
-        (self.cluster.maps.directory, self.env.pending_map) =
-            (DirectoryState::Outdated(token), Some(self.env.newest_map()));
+        self.cluster.maps.directory = DirectoryState::Outdated(token);
+        self.env.pending_map = Some(self.env.newest_map());
         self.cluster.wake();
     }
 
@@ -84,7 +84,8 @@ impl<H: Host> ClusterHandler<'_, H> {
             _ if reset != self.env.map.last_reset(self.env.config.id) => DirectoryState::Unused,
             unchanged => unchanged,
         };
-        let (stored, disk) = (StoredMap { map, directory }, self.env.host.disk());
+        let stored = StoredMap { map, directory };
+        let disk = self.env.host.disk();
         self.env.spawn(async move {
             let result = files.save(&disk, &stored).await.map(|()| stored);
             TaskResult::MapSaved { files, result }

@@ -171,7 +171,8 @@ impl<H: Host> ReconcileHandler<'_, H> {
         if !self.env.is_serving() {
             return;
         }
-        let (key, map) = (ReplicaKey { shard: record.shard, id: record.replica }, self.env.map.clone());
+        let key = ReplicaKey { shard: record.shard, id: record.replica };
+        let map = self.env.map.clone();
         if eventual::is_eventual(&map, key) {
             self.counters.replicas_created += u64::from(key.shard != ShardId::HINTS);
             return self.eventual().create_eventual(now, &record);
@@ -198,7 +199,8 @@ impl<H: Host> ReconcileHandler<'_, H> {
     /// Deletes the tables that a reader has kept after their tree was dropped. Also deletes the directories of earlier
     /// resets, once they are no longer needed.
     pub(crate) fn delete_unused_files(&mut self) {
-        let (me, changes) = (self.env.config.id, &self.cluster.changes);
+        let me = self.env.config.id;
+        let changes = &self.cluster.changes;
         let old_dirs = !changes.old_dirs_deleted
             && !self.env.is_awaiting_reset()
             && may_delete_old_dirs(&self.env.map, me, self.wal.lacks_space(self.env));
@@ -206,8 +208,10 @@ impl<H: Host> ReconcileHandler<'_, H> {
             return;
         }
         self.cluster.changes.deleting_files = true;
-        let (base, current) = (self.env.config.dir.clone(), self.env.map.reset_epoch(me));
-        let (engine, disk) = (self.env.engine.clone(), self.env.host.disk());
+        let base = self.env.config.dir.clone();
+        let current = self.env.map.reset_epoch(me);
+        let engine = self.env.engine.clone();
+        let disk = self.env.host.disk();
         self.env.spawn(async move {
             engine.purge_obsolete_files().await;
             let old_dirs = old_dirs && delete_old_dirs(&disk, &base, current).await.is_ok();

@@ -77,7 +77,8 @@ impl<H: Host> ClusterHandler<'_, H> {
         let is_searching = reporter.leader.is_none() || reporter.misses > 0;
         let leader = reporter.leader;
         if is_due {
-            (reporter.next_report_ns, reporter.misses) = (now.boot_ns + RETRY_NS, reporter.misses + 1);
+            reporter.next_report_ns = now.boot_ns + RETRY_NS;
+            reporter.misses = reporter.misses + 1;
         }
         let candidate = if is_searching && is_due { self.next_candidate() } else { None };
         let report = self.build_report();
@@ -90,7 +91,8 @@ impl<H: Host> ClusterHandler<'_, H> {
     /// Returns a store that may be the meta leader or know it. The map may be so old that all of its meta replicas are
     /// gone, so every second candidate is a random node.
     fn next_candidate(&mut self) -> Option<StoreId> {
-        let (meta, misses) = (self.env.map.shard(ShardId::META)?, self.cluster.reporter.misses);
+        let meta = self.env.map.shard(ShardId::META)?;
+        let misses = self.cluster.reporter.misses;
         self.cluster.reporter.hint.take().or_else(|| {
             if misses % 2 == 1 {
                 return meta.stores().nth(misses / 2 % meta.replicas.len().max(1));
@@ -175,6 +177,7 @@ impl<H: Host> ClusterHandler<'_, H> {
             self.cluster.next_tick_ns = 0;
         }
         reporter.named = None;
-        (reporter.misses, reporter.next_report_ns) = (0, now.boot_ns + report_interval_ns(&self.env.map));
+        reporter.misses = 0;
+        reporter.next_report_ns = now.boot_ns + report_interval_ns(&self.env.map);
     }
 }

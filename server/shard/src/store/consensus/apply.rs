@@ -173,7 +173,8 @@ impl<H: Host> ApplyHandler<'_, H> {
     #[cold]
     fn skip_after_seal(&mut self, slot: Slot, entry: &Entry, token: u64) {
         let replica = &mut self.shards[slot].replica;
-        (replica.applied, replica.applied_term) = (entry.index, entry.term);
+        replica.applied = entry.index;
+        replica.applied_term = entry.term;
         self.report_applied(slot, entry, &[]);
         self.writes().fail_write(slot, token, Status::Moved);
     }
@@ -211,7 +212,8 @@ impl<H: Host> ApplyHandler<'_, H> {
 
     /// Measures the keys of a batch. A command counts as one write to its first key.
     fn count_writes(&mut self, slot: Slot, batch: &Batch<'_>) {
-        let (ShardState { shard, meter, .. }, ops) = (&mut self.shards[slot], &batch.operations.ops);
+        let ShardState { shard, meter, .. } = &mut self.shards[slot];
+        let ops = &batch.operations.ops;
         self.meter.count_keys(Operation::Write, ops.len() - batch.commands.len());
         self.meter.count_keys(Operation::Command, batch.commands.len());
         let keys = ops.iter().map(|op| (op.keyspace, op.key));

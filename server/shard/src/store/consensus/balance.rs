@@ -31,7 +31,8 @@ impl<H: Host> HealthHandler<'_, H> {
         // A first entry that does not fit would block the votes behind it in the WAL.
         let may_campaign = self.wal.has_room(&self.env.config.limits, 0, true);
         for slot in self.shards.slots() {
-            let (monitor, info) = (&self.health.monitor, self.env.map.shard(self.shards[slot].shard));
+            let monitor = &self.health.monitor;
+            let info = self.env.map.shard(self.shards[slot].shard);
             let replica = &mut self.shards[slot].replica;
             let is_impaired = replica.repair.is_corrupt() || replica.is_rebuilding();
             replica.group.tick(now.boot_ns, monitor, &replica.raft, replica.applied, is_impaired);
@@ -113,7 +114,8 @@ impl<H: Host> RaftHandler<'_, H> {
     pub(crate) fn propose_time_advances(&mut self, now: Now) {
         for slot in self.shards.slots() {
             let state = &mut self.shards[slot];
-            let (replica, tree) = (&mut state.replica, &state.tree);
+            let replica = &mut state.replica;
+            let tree = &state.tree;
             // An entry before the flush would restart the wait for that flush.
             let has_expired = || {
                 tree.flushed_index() == replica.raft.last_index()

@@ -16,7 +16,8 @@ impl<H: Host> RaftHandler<'_, H> {
             return;
         };
         state.replica.repair.reported = true;
-        let (shard, has_peers) = (state.shard, state.replica.has_peers());
+        let shard = state.shard;
+        let has_peers = state.replica.has_peers();
         let remedy =
             if has_peers { "another replica repairs it" } else { "stop the node and run `kvctl repair --store DIR`" };
         tracing::error!(

@@ -35,7 +35,8 @@ impl<H: Host> ReplicationHandler<'_, H> {
     }
 
     fn drain_replica_effects(&mut self, now: Now, slot: Slot, effects: &mut Effects) {
-        let (key, generation) = (self.shards[slot].key(), self.shards[slot].generation);
+        let key = self.shards[slot].key();
+        let generation = self.shards[slot].generation;
         let shard = key.shard;
         let wrap = |(to, Outgoing { term, body, .. }): (MemberId, Outgoing)| {
             (to.store, PeerMessage { shard, generation, from: key.id, to: to.replica, term, body })
@@ -93,7 +94,8 @@ impl<H: Host> ReplicationHandler<'_, H> {
     /// Spawns a task that reads entries from the WAL for a follower, because Raft no longer has them in memory.
     fn fetch_entries(&self, key: ReplicaKey, fetch: Fetch) {
         let entries = self.wal.storage.read_entries(key.shard, fetch.from, fetch.max_bytes);
-        let (id, mailbox) = (self.env.config.id, self.env.mailbox.clone());
+        let id = self.env.config.id;
+        let mailbox = self.env.mailbox.clone();
         self.env.host.spawn(async move {
             match entries.await {
                 Ok(entries) => mailbox.post(TaskResult::Fetched { key, to: fetch.to, entries }),

@@ -64,7 +64,8 @@ impl<H: Host> RaftHandler<'_, H> {
             return false;
         }
         let last_index = self.shards[slot].replica.raft.last_index();
-        let (body_crc, token) = (ringkv_wire::checksum(&body), self.consensus.new_token());
+        let body_crc = ringkv_wire::checksum(&body);
+        let token = self.consensus.new_token();
         self.step(slot, now, Input::Propose { kind, body, body_crc, token });
         self.shards[slot].replica.raft.last_index() > last_index
     }

@@ -15,7 +15,8 @@ use ringkv_wire::status::Status;
 impl<H: Host> MembershipHandler<'_, H> {
     /// Takes the next step in each group that this store leads. Returns whether a shard of this store is not settled.
     pub(crate) fn reconcile_groups(&mut self, now: Now) -> bool {
-        let (map, mut is_changing) = (self.env.map.clone(), false);
+        let map = self.env.map.clone();
+        let mut is_changing = false;
         for slot in self.shards.slots() {
             // These steps run on every replica, because a group that lacks its first state cannot elect a leader.
             self.advance_split(now, slot);

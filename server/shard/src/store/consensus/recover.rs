@@ -34,7 +34,8 @@ pub(crate) struct ReplicaBuilder<'a> {
 impl<'a> ReplicaBuilder<'a> {
     /// Returns `None` unless `map` wants this store to host a replica of `shard`.
     pub(crate) fn new(config: &StoreConfig, map: &'a ClusterMap, shard: ShardId) -> Option<ReplicaBuilder<'a>> {
-        let (info, session_bytes) = (map.shard(shard)?, config.limits.session_bytes);
+        let info = map.shard(shard)?;
+        let session_bytes = config.limits.session_bytes;
         Some(ReplicaBuilder { me: map.replica_on(info, config.id)?.member(), info, map, session_bytes })
     }
 
@@ -87,14 +88,17 @@ impl<'a> ReplicaBuilder<'a> {
         if ahead {
             // The store crashed between installing a snapshot and recording it in the WAL. The tables take precedence.
             (omitted, entries) = Default::default();
-            (state.compacted_index, state.compacted_term) = (at.index, at.term);
+            state.compacted_index = at.index;
+            state.compacted_term = at.term;
         }
         // The WAL records a configuration only when the replica is created or installs a snapshot. A later one is an
         // entry, which log compaction discards once the flush point has it.
         if ahead || at.config_index > state.config_index {
-            (state.config_index, state.config) = (at.config_index, at.config.clone());
+            state.config_index = at.config_index;
+            state.config = at.config.clone();
         } else {
-            (at.config_index, at.config) = (state.config_index, state.config.clone());
+            at.config_index = state.config_index;
+            at.config = state.config.clone();
         }
         state.flushed_index = at.index;
         if ahead {
@@ -132,7 +136,8 @@ impl<'a> ReplicaBuilder<'a> {
         let positions = self.map.hash_range(self.info.id);
         let mut replica =
             RaftReplica::new(Raft::new(initial, now, random), (at, positions.clone()), sessions, sessions_error);
-        (replica.recovered_commit, replica.recorded_commit) = (state.committed_index, state.committed_index);
+        replica.recovered_commit = state.committed_index;
+        replica.recorded_commit = state.committed_index;
         restrict_to_range(&tree, self.map);
         Ok(ShardState::new((self.info.id, self.info.generation), positions.into_inner(), tree, replica))
     }

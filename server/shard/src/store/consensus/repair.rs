@@ -59,10 +59,12 @@ impl<H: Host> SnapshotHandler<'_, H> {
         let peers: Vec<MemberId> = leader.into_iter().chain(others).collect();
         let Some(&to) = peers.get(state.replica.repair.attempts as usize % peers.len().max(1)) else { return false };
         let snapshot = self.env.host.random();
-        let (key, index) = (state.key(), state.replica.wal_flushed_index);
+        let key = state.key();
+        let index = state.replica.wal_flushed_index;
         let repair = &mut self.shards[slot].replica.repair;
         repair.attempts += 1;
-        (repair.request_id, repair.requested_ns) = (snapshot, now.boot_ns);
+        repair.request_id = snapshot;
+        repair.requested_ns = now.boot_ns;
         repair.next_request_ns = now.boot_ns + (REQUEST_TIMEOUT_NS << (repair.attempts as usize / peers.len()).min(1));
         self.send_snapshot_message(key, to, snapshot, SnapshotBody::RepairRequest { index });
         true

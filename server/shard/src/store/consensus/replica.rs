@@ -200,7 +200,8 @@ impl RaftReplica {
 
     /// Returns whether the Raft group has other voters. A replica that does not know its voters yet has some.
     pub(crate) fn has_peers(&self) -> bool {
-        let (config, me) = (&self.raft.config().1, self.raft.id());
+        let config = &self.raft.config().1;
+        let me = self.raft.id();
         config.voters.is_empty() || config.voters.iter().chain(&config.outgoing).any(|&voter| voter != me)
     }
 
@@ -279,7 +280,9 @@ impl RaftReplica {
         if let Some(error) = self.repair.corruption.clone().filter(|_| self.repair.state_lost) {
             return Err(error);
         }
-        (self.repair.corruption, self.repair.reported, self.repair.attempts) = (None, false, 0);
+        self.repair.corruption = None;
+        self.repair.reported = false;
+        self.repair.attempts = 0;
         Ok(())
     }
 
@@ -352,7 +355,9 @@ impl RaftReplica {
         self.sessions.transactions.restrict(&self.positions);
         self.removals = Removals::after(at.index);
         self.expiries = Expiries::default();
-        (self.applied, self.applied_term, self.log_time_ms) = (at.index, at.term, at.log_time_ms);
+        self.applied = at.index;
+        self.applied_term = at.term;
+        self.log_time_ms = at.log_time_ms;
         self.applied_config = (at.config_index, at.config.clone());
         self.max_applied = self.max_applied.max(at.index);
     }
@@ -453,7 +458,8 @@ impl Repair {
     /// Records that the replay cannot read an entry. Only tables that include the entry can restore the replica.
     pub(super) fn mark_state_lost(&mut self, error: StorageError) {
         self.state_lost = true;
-        (self.corruption, self.reported) = (Some(error), false);
+        self.corruption = Some(error);
+        self.reported = false;
     }
 
     pub(super) fn is_corrupt(&self) -> bool {

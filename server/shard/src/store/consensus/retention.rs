@@ -46,7 +46,8 @@ impl<H: Host> RaftHandler<'_, H> {
     /// other shards write in the meantime.
     pub(crate) fn rewrite_unapplied_entries(&self, shard: ShardId, index: u64) {
         let Some(replica) = self.shards.slot(shard).map(|slot| &self.shards[slot].replica) else { return };
-        let (last, raft) = (replica.raft.last_index(), &replica.raft);
+        let last = replica.raft.last_index();
+        let raft = &replica.raft;
         let unapplied = TreeWriter::applied(replica) + 1..=last;
         if let Some(term) =
             raft.term_at(last).filter(|_| unapplied.contains(&index) && raft.entry(*unapplied.start()).is_some())

@@ -154,8 +154,10 @@ pub(crate) enum SnapshotTaskResult {
 impl<H: Host> SnapshotHandler<'_, H> {
     /// Returns whether a move is adding the replica and it does not vote yet. Only then are its transfers limited.
     fn is_joining(&self, slot: Slot) -> bool {
-        let (shard, raft) = (self.shards[slot].shard, &self.shards[slot].replica.raft);
-        let (me, config) = (raft.id(), &raft.config().1);
+        let shard = self.shards[slot].shard;
+        let raft = &self.shards[slot].replica.raft;
+        let me = raft.id();
+        let config = &raft.config().1;
         let listed =
             self.env.map.shard(shard).and_then(|info| info.replicas.iter().find(|replica| replica.member() == me));
         listed.is_some_and(|replica| replica.role == ReplicaRole::Joining)
@@ -169,7 +171,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
 
     /// Returns this store's share of the node's rate limit, or `None` if there is no limit.
     fn move_bytes_per_s(&self) -> Option<u64> {
-        let (map, config) = (&self.env.map, &self.env.config);
+        let map = &self.env.map;
+        let config = &self.env.config;
         map.settings.move_share(config.profile.stores, map.receiving_stores(config.id.node))
     }
 
@@ -183,14 +186,17 @@ impl<H: Host> SnapshotHandler<'_, H> {
 
     fn encode_snapshot_message(&self, slot: Slot, to: MemberId, snapshot: u64, body: SnapshotBody) -> Vec<u8> {
         let state = &self.shards[slot];
-        let (shard, generation, from) = (state.shard, state.generation, state.replica.id());
+        let shard = state.shard;
+        let generation = state.generation;
+        let from = state.replica.id();
         let mut bytes = Vec::new();
         SnapshotMessage { shard, generation, from, to: to.replica, snapshot, body }.encode(&mut bytes);
         bytes
     }
 
     pub(crate) fn on_snapshot_message(&mut self, now: Now, from: StoreId, message: SnapshotMessage) {
-        let (key, snapshot) = (ReplicaKey { shard: message.shard, id: message.to }, message.snapshot);
+        let key = ReplicaKey { shard: message.shard, id: message.to };
+        let snapshot = message.snapshot;
         let from = MemberId { store: from, replica: message.from };
         let Some(slot) = self.shards.slot_of(key) else { return };
         if self.shards[slot].replica.is_stopped() || self.shards[slot].generation != message.generation {

@@ -83,7 +83,8 @@ impl<H: Host> MembershipHandler<'_, H> {
         let Some(parent) = self.shards.local_parent(&self.env.map, slot).map(|parent| &self.shards[parent]) else {
             return;
         };
-        let (tables, seal) = (parent.tree.tables(), parent.replica.seal());
+        let tables = parent.tree.tables();
+        let seal = parent.replica.seal();
         let at = tables.flush_point();
         let is_ready = seal.is_some_and(|seal| seal.index == at.index) && !parent.replica.is_busy();
         let is_free = !replica.is_busy() && !replica.is_stopped() && !self.shards[slot].maintenance.is_busy();

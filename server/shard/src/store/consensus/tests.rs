@@ -71,7 +71,8 @@ fn messages_for_another_replica_are_ignored() {
         let mut harness = Harness::new();
         harness.deliver(&PeerMessage { to, ..harness.next_append(EntryKind::Empty, Vec::new(), true) });
         assert_eq!(harness.shard().replica.raft.last_index(), accepted);
-        let (config, tables) = (initial(), vec![OfferedTable { id: [1; 16], bytes: 4096 }]);
+        let config = initial();
+        let tables = vec![OfferedTable { id: [1; 16], bytes: 4096 }];
         let body = SnapshotBody::Offer {
             term: 1,
             index: 9,
@@ -82,7 +83,9 @@ fn messages_for_another_replica_are_ignored() {
             config,
             tables,
         };
-        let (generation, from, now) = (Generation(1), ReplicaId::INITIAL, harness.store.env.host.now());
+        let generation = Generation(1);
+        let from = ReplicaId::INITIAL;
+        let now = harness.store.env.host.now();
         let message = SnapshotMessage { shard: SHARD, generation, from, to, snapshot: 1, body };
         harness.store.snapshots().on_snapshot_message(now, STORES[1], message);
         assert_eq!(harness.store.snapshots.len() as u64, accepted);
@@ -92,7 +95,8 @@ fn messages_for_another_replica_are_ignored() {
 #[test]
 fn io_completions_of_another_replica_are_ignored() {
     let mut harness = Harness::new();
-    let (key, now) = (ReplicaKey { shard: SHARD, id: OTHER }, harness.store.env.host.now());
+    let key = ReplicaKey { shard: SHARD, id: OTHER };
+    let now = harness.store.env.host.now();
     harness.store.on_peer_messages(now, STORES[1], vec![harness.next_append(EntryKind::Empty, Vec::new(), false)]);
     harness.store.release_writes(now);
     harness.store.raft().on_persisted(now, key, 1);

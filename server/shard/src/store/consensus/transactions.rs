@@ -160,7 +160,8 @@ impl<H: Host> RaftHandler<'_, H> {
 
     #[cold]
     fn take_over_locks(&mut self, now: Now, slot: Slot) -> Result<(), Status> {
-        let (shard, replica) = (self.shards[slot].shard, &mut self.shards[slot].replica);
+        let shard = self.shards[slot].shard;
+        let replica = &mut self.shards[slot].replica;
         let mut unapplied = (replica.applied + 1..=replica.raft.last_index()).map(|index| replica.raft.entry(index));
         if unapplied.any(|entry| entry.is_none_or(|entry| entry.kind == EntryKind::Transactions)) {
             return Err(Status::Busy);
@@ -177,7 +178,8 @@ impl<H: Host> RaftHandler<'_, H> {
     /// Like [`Self::check_locks_known`], and returns the leader's state, which it creates if necessary.
     pub(super) fn transaction_leader(&mut self, now: Now, slot: Slot) -> Result<&mut Leader, Status> {
         self.check_locks_known(now, slot)?;
-        let (key, replica) = (self.shards[slot].key(), &self.shards[slot].replica);
+        let key = self.shards[slot].key();
+        let replica = &self.shards[slot].replica;
         let Transactions { leaders, touched, .. } = &mut self.consensus.transactions;
         touched.insert(key.shard);
         let leader = leaders.entry(key.shard).or_insert_with(|| {
@@ -254,7 +256,8 @@ impl<H: Host> TransactionHandler<'_, H> {
             Body::Relayed { from, body } => (Route { store: from, relay: Some(peer) }, *body),
             body => (Route { store: peer, relay: None }, body),
         };
-        let (message, routes) = (Message { body, ..message }, &mut self.consensus.transactions.routes);
+        let message = Message { body, ..message };
+        let routes = &mut self.consensus.transactions.routes;
         match message.body {
             Body::Redirect { leader } => routes.on_redirect(message.from, back.store, leader),
             // A leader that steps down still aborts its attempts.
@@ -317,14 +320,16 @@ impl<H: Host> TransactionHandler<'_, H> {
 
     /// Proposes one entry of queued records. Returns whether it did.
     fn propose_records(&mut self, now: Now, slot: Slot) -> bool {
-        let (shard, applied) = (self.shards[slot].shard, self.shards[slot].replica.applied);
+        let shard = self.shards[slot].shard;
+        let applied = self.shards[slot].replica.applied;
         let Some(leader) = self.consensus.transactions.leaders.get_mut(&shard) else { return false };
         let may_propose = applied >= leader.proposed[0] && now.boot_ns >= leader.next_proposal_ns;
         let records = if may_propose { leader.core.next_entry() } else { &[] };
         if records.is_empty() {
             return false;
         }
-        let (count, body) = (records.len(), Record::encode_entry(records));
+        let count = records.len();
+        let body = Record::encode_entry(records);
         let bytes = body.len();
         // A write that was checked before a part took its locks must precede that part in the log.
         self.writes().propose_open_entry(now, slot);
@@ -379,9 +384,11 @@ impl<H: Host> TransactionHandler<'_, H> {
 
     /// Sends `message` to the presumed leader of its shard.
     fn send(&mut self, now: Now, message: Message) {
-        let (me, links) = (self.env.config.id, &self.net.links);
+        let me = self.env.config.id;
+        let links = &self.net.links;
         let hint = self.shards.slot(message.to).and_then(|slot| self.shards[slot].replica.leader_hint());
-        let (routes, health) = (&mut self.consensus.transactions.routes, |store| links.health(store));
+        let routes = &mut self.consensus.transactions.routes;
+        let health = |store| links.health(store);
         let own = (hint == Some(me)).then_some(Route { store: me, relay: None });
         let route =
             own.or_else(|| routes.pick(now.boot_ns, self.env.commit_time, &self.env.map, &message, (me, hint), health));
@@ -437,7 +444,8 @@ struct PendingOutput {
 impl From<&mut Leader> for PendingOutput {
     fn from(leader: &mut Leader) -> PendingOutput {
         let out = &mut leader.out;
-        let (messages, replies) = (std::mem::take(&mut out.messages), std::mem::take(&mut out.replies));
+        let messages = std::mem::take(&mut out.messages);
+        let replies = std::mem::take(&mut out.replies);
         PendingOutput { messages, replies, counts: std::mem::take(&mut out.counts) }
     }
 }

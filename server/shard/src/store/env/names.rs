@@ -22,7 +22,8 @@ impl<H: Host> Env<H> {
 
     /// Logs why this store rejects `hello` with `status`.
     pub(crate) fn log_rejected_hello(&self, conn: ConnId, hello: &Hello, status: HandshakeStatus) {
-        let (sender, own) = (if hello.role == Role::Store { "a node" } else { "a client" }, self.config.id);
+        let sender = if hello.role == Role::Store { "a node" } else { "a client" };
+        let own = self.config.id;
         let cause = match status {
             HandshakeStatus::WrongCluster => format!(
                 "it belongs to cluster {}, but this node belongs to cluster {}; correct the seeds or the DNS records \

@@ -106,7 +106,8 @@ impl<H: Host> Store<H> {
     }
 
     fn on_message(&mut self, now: Now, Inbound { kind, body, reply_to, peer, link }: Inbound) -> bool {
-        let (conn, bytes) = (reply_to.conn, body.len());
+        let conn = reply_to.conn;
+        let bytes = body.len();
         match kind {
             Kind::Write | Kind::Read | Kind::Query | Kind::Eventual if self.integrity.lineage.is_starting() => {
                 self.replies().reject(reply_to, Status::Starting);

@@ -14,7 +14,8 @@ const RESULTS_NS_MAX: u64 = 250_000;
 impl<H: Host> Store<H> {
     pub(super) fn on_task_results(&mut self, now: Now) {
         // The results that are already there are all taken, so that the mailbox cannot fall behind.
-        let (mut earlier, until_ns) = (0..self.env.mailbox.len(), now.boot_ns + RESULTS_NS_MAX);
+        let mut earlier = 0..self.env.mailbox.len();
+        let until_ns = now.boot_ns + RESULTS_NS_MAX;
         while (earlier.next().is_some() || self.env.host.boot_ns() < until_ns)
             && let Some(task) = self.env.mailbox.pop()
         {

@@ -53,10 +53,14 @@ impl<H: Host> EventualHandler<'_, H> {
         let eventual = &mut self.eventual;
         let replicas = self.shards.eventual.len();
         let state = self.shards.eventual.get_mut(&shard).filter(|_| !eventual.is_stopped)?;
-        let (key, leaderless) = (state.key(), &mut state.replica);
+        let key = state.key();
+        let leaderless = &mut state.replica;
         let peers = PeerView { links: &self.net.links, context: self.env.context.as_deref() };
-        let (random, transfers, out) = (self.env.host.random(), eventual.transfers, &mut eventual.effects);
-        let (map, is_confirmed) = (&*self.env.map, self.integrity.lineage.is_confirmed());
+        let random = self.env.host.random();
+        let transfers = eventual.transfers;
+        let out = &mut eventual.effects;
+        let map = &*self.env.map;
+        let is_confirmed = self.integrity.lineage.is_confirmed();
         let commit_time = self.env.commit_time;
         let mut cx =
             Step { now, random, map, peers: &peers, commit_time, replicas, transfers, has_room, is_confirmed, out };
@@ -92,7 +96,8 @@ impl<H: Host> EventualHandler<'_, H> {
     }
 
     fn write_tree(&mut self, key: ReplicaKey) {
-        let (effects, mut bytes) = (&mut self.eventual.effects, 0);
+        let effects = &mut self.eventual.effects;
+        let mut bytes = 0;
         if let (Some(observer), Some(coordinated)) = (&self.env.observer, &mut effects.coordinated) {
             coordinated.drain(..).for_each(|write| observer.on_eventual_write(key.shard, key.id, &write));
         }
@@ -112,9 +117,11 @@ impl<H: Host> EventualHandler<'_, H> {
     }
 
     fn queue_entries(&mut self, key: ReplicaKey) {
-        let (shard, generation) = (key.shard, self.shards.eventual[&key.shard].generation);
+        let shard = key.shard;
+        let generation = self.shards.eventual[&key.shard].generation;
         for (index, body) in self.eventual.effects.entries.drain(..) {
-            let (kind, body_crc) = (EntryKind::Objects, ringkv_wire::checksum(&body));
+            let kind = EntryKind::Objects;
+            let body_crc = ringkv_wire::checksum(&body);
             let entry = Entry { shard, generation, term: TERM, index, log_time_ms: 0, kind, body, body_crc };
             if let Some(observer) = &self.env.observer {
                 observer.on_eventual_entry(key.id, &entry);

@@ -92,9 +92,11 @@ impl<H: Host> EventualHandler<'_, H> {
     pub(crate) fn on_eventual_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
         let bytes = body.len() + JOB_OVERHEAD_BYTES;
         let Ok(request) = Request::decode(body) else { return self.replies().reject(reply_to, Status::Malformed) };
-        let (op, reply_to) = (self.count_eventual_request(&request), self.net.charge(reply_to, bytes));
+        let op = self.count_eventual_request(&request);
+        let reply_to = self.net.charge(reply_to, bytes);
         let writes = if let Operations::Update(updates) = &request.operations { updates.len() } else { 0 };
-        let (header, token) = (request.header, Token { reply_to: ReplyTo { op, ..reply_to }, bytes, writes });
+        let header = request.header;
+        let token = Token { reply_to: ReplyTo { op, ..reply_to }, bytes, writes };
         self.eventual.open_writes += writes;
         self.wal.writes.count_writes(writes);
         self.eventual.request_bytes.add(reply_to.tenant, bytes);
@@ -106,7 +108,8 @@ impl<H: Host> EventualHandler<'_, H> {
             Some(state) => {
                 let opened_ns = self.net.conns.opened_ns(reply_to.conn);
                 let request = ClientRequest::new(token, request, now, opened_ns, self.env.commit_time);
-                let (key, input) = (state.key(), Input::Client(request));
+                let key = state.key();
+                let input = Input::Client(request);
                 return self.queue_job(Job { key, input, bytes });
             }
             None if self.shards.slot(header.shard).is_some() => Status::WrongMode,
@@ -147,7 +150,9 @@ impl<H: Host> EventualHandler<'_, H> {
     }
 
     fn queue_job(&mut self, job: Job) {
-        let (lane, tenant, is_client) = (job.lane(), job.tenant(), matches!(job.input, Input::Client(_)));
+        let lane = job.lane();
+        let tenant = job.tenant();
+        let is_client = matches!(job.input, Input::Client(_));
         let is_full =
             !self.eventual.queues.bytes.admits(tenant, self.env.buffer_bytes() / if is_client { 8 } else { 2 });
         if self.eventual.is_stopped {
@@ -167,7 +172,8 @@ impl<H: Host> EventualHandler<'_, H> {
 
     /// Returns whether the memtables have room for a client's write, and no other tenant has the turn.
     fn admit_client_write(&mut self, job: &Job) -> bool {
-        let (now_ns, turns) = (self.env.timing.iteration_start().boot_ns, &mut self.wal.turns);
+        let now_ns = self.env.timing.iteration_start().boot_ns;
+        let turns = &mut self.wal.turns;
         if turns.must_yield(now_ns, (job.tenant(), job.key.shard), job.bytes) {
             return false;
         }
@@ -237,7 +243,8 @@ impl<H: Host> EventualHandler<'_, H> {
         let is_abandoned =
             matches!(&job.input, Input::Client(client) if !self.net.conns.is_open(client.token.reply_to.conn));
         // A small request can make its replica hold large objects until other nodes have answered.
-        let (tenant, limit) = (job.tenant(), self.eventual.queues.bytes.total() + self.env.buffer_bytes() / 4);
+        let tenant = job.tenant();
+        let limit = self.eventual.queues.bytes.total() + self.env.buffer_bytes() / 4;
         let lacks_memory = matches!(job.input, Input::Client(_)) && !self.eventual.request_bytes.admits(tenant, limit);
         let state = self.shards.eventual.get(&job.key.shard).filter(|state| state.key() == job.key);
         let state = match state.filter(|state| !state.replica.is_retiring) {
@@ -251,7 +258,8 @@ impl<H: Host> EventualHandler<'_, H> {
         let locals = match state.map(|state| (state, look_up(&state.tree, &job.input, loaded))) {
             Ok((_, Some(locals))) => locals,
             Ok((state, None)) => {
-                let (tree, index) = (state.tree.clone(), state.replica.journal().sealed_index());
+                let tree = state.tree.clone();
+                let index = state.replica.journal().sealed_index();
                 self.eventual.queues.loads[job.lane() as usize] += 1;
                 return self.env.spawn(async move {
                     let locals = load(&tree, &job.input).await;
@@ -306,8 +314,10 @@ fn size(local: &Local) -> usize {
 /// Returns the objects of the input's first keys, or `None` if a key is neither in memory nor in `loaded`.
 fn look_up<D: Disk>(tree: &Tree<D>, input: &Input<Token>, loaded: Vec<Local>) -> Option<Vec<Local>> {
     let count = if loaded.is_empty() { usize::MAX } else { loaded.len() };
-    let (mut locals, mut loaded, mut bytes, mut needs_disk) =
-        (Vec::with_capacity(LOOKUP_KEYS), loaded.into_iter(), 0, false);
+    let mut locals = Vec::with_capacity(LOOKUP_KEYS);
+    let mut loaded = loaded.into_iter();
+    let mut bytes = 0;
+    let mut needs_disk = false;
     while bytes < STEP_BYTES && !needs_disk && locals.len() < count && input.key(locals.len()).is_some() {
         let keys = (locals.len()..count.min(locals.len() + LOOKUP_KEYS)).map_while(|position| input.key(position));
         let mut packer = Packer::new(keys.clone().count());
@@ -332,7 +342,9 @@ fn look_up<D: Disk>(tree: &Tree<D>, input: &Input<Token>, loaded: Vec<Local>) ->
 /// Reads the objects of the input's first keys.
 async fn load<D: Disk>(tree: &Tree<D>, input: &Input<Token>) -> Vec<Local> {
     let gets = (0..).map_while(|position| input.key(position)).map(|key| tree.get(OBJECTS, key.as_bytes()));
-    let (mut results, mut locals, mut bytes) = (stream::iter(gets).buffered(LOOKUP_KEYS), Vec::new(), 0);
+    let mut results = stream::iter(gets).buffered(LOOKUP_KEYS);
+    let mut locals = Vec::new();
+    let mut bytes = 0;
     while bytes < STEP_BYTES
         && let Some(result) = results.next().await
     {

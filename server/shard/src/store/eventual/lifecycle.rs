@@ -33,7 +33,8 @@ pub(crate) fn first_record(map: &ClusterMap, store: StoreId, shard: ShardId) -> 
         None if shard == ShardId::HINTS => (Generation(1), ReplicaId(map.epoch)),
         info => info.and_then(|info| Some((info.generation, map.replica_on(info, store)?.id)))?,
     };
-    let (hard, record) = (HardState { term: TERM, vote: None }, ShardRecord::new_voter(shard, generation));
+    let hard = HardState { term: TERM, vote: None };
+    let record = ShardRecord::new_voter(shard, generation);
     is_eventual(map, ReplicaKey { shard, id: replica }).then_some(ShardRecord { replica, hard, ..record })
 }
 
@@ -53,7 +54,9 @@ fn build<D: Disk>(
     (checkpoint, index): (Checkpoint, u64),
     random: u64,
 ) -> ShardState<D, Leaderless> {
-    let (shard, id, range) = (record.shard, record.replica, hash_range(map, record.shard));
+    let shard = record.shard;
+    let id = record.replica;
+    let range = hash_range(map, record.shard);
     let machine = if shard == ShardId::HINTS {
         Machine::Hints(Hints::recover(store.node, checkpoint.state, index, random))
     } else {
@@ -74,8 +77,10 @@ pub(crate) async fn recover<D: Disk>(
     is_patient: bool,
     random: impl Fn() -> u64,
 ) -> Result<ShardState<D, Leaderless>, StorageError> {
-    let (last, RecoveredShard { state: record, entries, .. }) = (log.last_index(), log);
-    let (shard, flushed) = (record.shard, tree.flushed_index());
+    let last = log.last_index();
+    let RecoveredShard { state: record, entries, .. } = log;
+    let shard = record.shard;
+    let flushed = tree.flushed_index();
     let corrupt = |expected: &str, got: String| StorageError::Corruption {
         path: format!("shard {shard}"),
         offset: 0,
@@ -110,7 +115,8 @@ pub(crate) async fn recover<D: Disk>(
             Machine::Hints(hints) => *hints = Hints::recover(store.node, after, entry.index, random()),
         }
         for (position, change) in changes.into_iter().enumerate() {
-            let (version, key) = (version::new(entry.index, position), &change.key);
+            let version = version::new(entry.index, position);
+            let key = &change.key;
             match change.value {
                 value if key.len() > KEY_BYTES_MAX || value.as_ref().is_some_and(|it| it.len() > VALUE_BYTES_MAX) => {
                     return Err(corrupt("a change within the size limits", format!("a larger one at {version}")));
@@ -182,7 +188,8 @@ impl<H: Host> EventualHandler<'_, H> {
 
     /// Removes the replicas that can be deleted now, and returns them. Also returns whether others must go later.
     pub(crate) fn take_obsolete_eventual(&mut self, now: Now) -> (Vec<ReplicaKey>, bool) {
-        let (mut obsolete, mut is_waiting) = (Vec::new(), false);
+        let mut obsolete = Vec::new();
+        let mut is_waiting = false;
         for shard in self.eventual_shards() {
             if self.shards.eventual[&shard].replica.replica().is_some_and(|replica| !replica.is_listed()) {
                 is_waiting = true;

@@ -36,7 +36,8 @@ impl<D: Disk> Shards<D> {
     /// Starts to read all objects of the replica of `shard`. An object that cannot be decoded is left out.
     pub(crate) fn objects(&self, shard: ShardId) -> Option<ObjectsFuture> {
         let state = self.eventual.get(&shard).filter(|_| shard != ShardId::HINTS)?;
-        let (held, mut iter) = (state.replica.journal().state().clone(), state.tree.iter());
+        let held = state.replica.journal().state().clone();
+        let mut iter = state.tree.iter();
         Some(Box::pin(async move {
             let mut objects = Vec::new();
             while let Some((keyspace, key, found)) = iter.next().await? {

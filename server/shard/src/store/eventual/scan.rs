@@ -51,7 +51,8 @@ async fn scan<D: Disk>(tree: &Tree<D>, ranges: &[Range], is_salvage: bool) -> Re
         if tree.needs_ordering() {
             tree.order_memtables().await;
         }
-        let (before, room) = (found.rows.len(), limits(ROWS_MAX - found.rows.len(), BYTES_MAX - found.read_bytes));
+        let before = found.rows.len();
+        let room = limits(ROWS_MAX - found.rows.len(), BYTES_MAX - found.read_bytes);
         found.next = match read(tree.page(OBJECTS, start, end.as_deref(), room), &mut found.rows).await {
             Err(error) if is_salvage && error.is_corruption() => {
                 found.rows.truncate(before);
@@ -84,7 +85,8 @@ async fn salvage<D: Disk>(
     (start, end): &Range,
     rows: &mut Vec<(Bytes, Bytes)>,
 ) -> Result<Option<Bytes>, StorageError> {
-    let (sources, mut next) = (tree.run_count() + 1, None);
+    let sources = tree.run_count() + 1;
+    let mut next = None;
     for page in tree.pages_by_source(OBJECTS, start, end.as_deref(), limits(ROWS_MAX / sources, BYTES_MAX / sources)) {
         match read(page, rows).await {
             Ok(end) => next = next.into_iter().chain(end).min(),

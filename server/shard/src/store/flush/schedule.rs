@@ -24,7 +24,8 @@ impl FlushSchedule {
     pub(super) fn new(retention_bytes: u64, segment_bytes: u64, trees: usize) -> Option<FlushSchedule> {
         // The WAL retains whole segments only.
         let max_age_bytes = retention_bytes - retention_bytes % segment_bytes.max(1);
-        let (min_age_bytes, target_age_bytes) = (max_age_bytes / 2, max_age_bytes / 8 * 7);
+        let min_age_bytes = max_age_bytes / 2;
+        let target_age_bytes = max_age_bytes / 8 * 7;
         (max_age_bytes > 0).then_some(FlushSchedule {
             min_age_bytes,
             target_age_bytes,
@@ -78,16 +79,21 @@ mod tests {
     /// All trees receive writes continuously. At a share of 1, the WAL grows by `work_bytes` during one flush.
     fn simulate_flushes(retention: u64, work_bytes: u64) -> (Vec<u64>, f64) {
         let schedule = FlushSchedule::new(retention, SEGMENT, TREES).expect("the retention is at least one segment");
-        let (mut pins, mut starts, mut left, mut max_share) = (VecDeque::from([0; TREES]), vec![0], 0.0, 0.0_f64);
+        let mut pins = VecDeque::from([0; TREES]);
+        let mut starts = vec![0];
+        let mut left = 0.0;
+        let mut max_share = 0.0_f64;
         for wal_end in (0..10 * retention).step_by(STEP as usize) {
             assert!(
                 pins[0] / SEGMENT + retention / SEGMENT >= wal_end / SEGMENT,
                 "a tree pins a segment at WAL position {wal_end} with retention {retention}"
             );
-            let (ages, last) = (pins.iter().map(|pin| wal_end - pin).collect::<Vec<_>>(), starts[starts.len() - 1]);
+            let ages = pins.iter().map(|pin| wal_end - pin).collect::<Vec<_>>();
+            let last = starts[starts.len() - 1];
             if left > 0.0 {
                 let share = background_cpu_share(0.0, 0.0, schedule.flush_lag(&ages));
-                (left, max_share) = (left - share * STEP as f64, max_share.max(share));
+                left = left - share * STEP as f64;
+                max_share = max_share.max(share);
                 if left <= 0.0 {
                     pins.pop_front();
                     pins.push_back(last);

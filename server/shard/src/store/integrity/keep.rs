@@ -45,7 +45,9 @@ impl<H: Host> IntegrityHandler<'_, H> {
             return;
         }
         self.integrity.keep_from_ns = u64::MAX;
-        let (disk, wal, dir) = (self.env.host.disk(), self.wal.storage.clone(), self.env.config.dir.clone());
+        let disk = self.env.host.disk();
+        let wal = self.wal.storage.clone();
+        let dir = self.env.config.dir.clone();
         let from = after_reset(&dir, self.env.map.reset_epoch(self.env.config.id));
         let tables = name.and_then(|(shard, _)| self.shards.tree(shard)).map(|state| state.tree.tables());
         let map = self.env.map.clone();
@@ -108,7 +110,8 @@ async fn write_log<D: Disk>(
     // The tables have only the IDs, which the cluster may use again if a rollback has undone this map.
     let keyspaces = map.keyspaces.iter().filter(|keyspace| keyspace.pool == shard.pool());
     let lines = keyspaces.map(|it| format!("{}\n", json!({"kind": "keyspace", "keyspace": it.name, "id": it.id.0})));
-    let (mut text, mut offset) = (String::from_iter(lines), 0);
+    let mut text = String::from_iter(lines);
+    let mut offset = 0;
     loop {
         let entries = match wal.read_entries(shard, index, BATCH_BYTES).await {
             Err(error) if error.is_corruption() => Vec::new(),

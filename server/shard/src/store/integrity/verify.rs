@@ -37,7 +37,9 @@ fn spawn_hashing<H: Host>(
     state: &mut TreeState<H::Disk>,
     hash: impl Future<Output = Result<Hashed, StorageError>> + 'static,
 ) {
-    let (host, key, began_ns) = (env.host.clone(), state.key(), env.timing.iteration_start().boot_ns);
+    let host = env.host.clone();
+    let key = state.key();
+    let began_ns = env.timing.iteration_start().boot_ns;
     state.maintenance.is_hashing = true;
     env.host.spawn(throttle.cpu.throttled(env, async move {
         let result = hash.await.map(|it| Hashed { elapsed_ns: host.boot_ns().saturating_sub(began_ns), ..it });
@@ -48,7 +50,8 @@ fn spawn_hashing<H: Host>(
 impl<H: Host> ApplyHandler<'_, H> {
     /// Starts to hash the range that the `Verify` entry names, which the replica has just applied.
     pub(crate) fn hash_range(&mut self, slot: Slot, entry: &Entry) {
-        let (map, state) = (self.env.map.clone(), &mut self.shards[slot]);
+        let map = self.env.map.clone();
+        let state = &mut self.shards[slot];
         // No leader waits for the digest of an entry that is replayed.
         let replica = &state.replica;
         let is_current = entry.term == replica.term() && replica.leader_hint().is_some() && !replica.is_rebuilding();
@@ -59,7 +62,9 @@ impl<H: Host> ApplyHandler<'_, H> {
         let mut digest = RangeDigest { shard: state.shard, index: entry.index, dropped, hash: 0 };
         let mut rows = state.tree.range(KeyRange { start: entry.body.to_vec(), end: None }, Direction::Forward);
         spawn_hashing((self.env, self.throttle), state, async move {
-            let (mut keys, mut bytes, mut next) = (0, 0, None);
+            let mut keys = 0;
+            let mut bytes = 0;
+            let mut next = None;
             while let Some((keyspace, key, value)) = rows.next().await? {
                 // These keys depend on when the replica has flushed and purged.
                 if keyspace == INTERNAL_KEYSPACE || map.is_dropped(KeyspaceId(keyspace.0 & !KeyspaceId::CHANGE_LOGS.0))
@@ -134,9 +139,11 @@ impl<H: Host> IntegrityHandler<'_, H> {
         let (end, expected) = state.replica.replica()?.expected_hash(start, STEP_BYTES);
         let range =
             KeyRange::of(OBJECTS, Bound::Included(start), end.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
-        let (index, mut rows) = (state.replica.applied(), state.tree.range(range, Direction::Forward));
+        let index = state.replica.applied();
+        let mut rows = state.tree.range(range, Direction::Forward);
         spawn_hashing((self.env, self.throttle), state, async move {
-            let (mut keys, mut digest) = (0, RangeDigest { shard, index, dropped: 0, hash: 0 });
+            let mut keys = 0;
+            let mut digest = RangeDigest { shard, index, dropped: 0, hash: 0 };
             while let Some((_, key, found)) = rows.next().await? {
                 digest.hash ^= ObjectKey::from_bytes(key).map_or(0, |key| key.hash_with(&found.value));
                 keys += 1;
@@ -152,7 +159,9 @@ impl<H: Host> IntegrityHandler<'_, H> {
         let Ok(hashed) = result else { return self.raft().check_tree(key) };
         self.counters.ranges_verified += 1;
         self.counters.verification_us += hashed.elapsed_ns / 1_000;
-        let (me, digest, mut body) = (self.env.config.id, hashed.digest, Vec::new());
+        let me = self.env.config.id;
+        let digest = hashed.digest;
+        let mut body = Vec::new();
         self.integrity.verifier.on_hashed(now.boot_ns, hashed);
         MetaMessage::Digest(digest).encode(&mut body);
         for peer in voters(self.shards, me, key.shard).into_iter().filter(|&store| store != me) {

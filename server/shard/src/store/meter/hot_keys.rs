@@ -80,7 +80,8 @@ pub(super) struct HotKeys {
 
 impl HotKeys {
     pub(super) fn new(now_ns: u64) -> HotKeys {
-        let ((sets, period), keyspaces) = (Default::default(), KeyspaceLoads::new(now_ns));
+        let (sets, period) = Default::default();
+        let keyspaces = KeyspaceLoads::new(now_ns);
         HotKeys { skip: 0, stride: 1, random: 0, sets, period_start_ns: now_ns, period, window_s: 0.0, keyspaces }
     }
 
@@ -166,7 +167,9 @@ impl HotKeys {
             });
         }
         self.stride = (self.period.1 / PERIOD_SAMPLES).max(1);
-        (self.window_s, self.period_start_ns, self.period) = (window_s * factor, now_ns, (0, 0));
+        self.window_s = window_s * factor;
+        self.period_start_ns = now_ns;
+        self.period = (0, 0);
         self.draw_skip();
     }
 
@@ -257,7 +260,8 @@ mod tests {
 
     #[test]
     fn long_keys_are_cut_but_stay_distinct() {
-        let (mut hot, keys) = (HotKeys::new(0), [[7; 300], [7; 300]].map(Vec::from));
+        let mut hot = HotKeys::new(0);
+        let keys = [[7; 300], [7; 300]].map(Vec::from);
         let keys = [&keys[0][..], &keys[1][..299]].map(|key| (KeyspaceId(1), key));
         hot.record(ShardId::new(1, 0), Access::Write, 2, keys.into_iter());
         let summarize = |key: &HotKey| (key.key_hex.len(), key.key_bytes, key.writes_per_s);

@@ -55,7 +55,9 @@ impl<H: Host> Store<H> {
     }
 
     pub(crate) fn metrics(&self) -> StoreMetrics {
-        let (now_ns, engine, wal) = (self.env.host.boot_ns(), self.env.engine.stats(), self.wal.storage.stats());
+        let now_ns = self.env.host.boot_ns();
+        let engine = self.env.engine.stats();
+        let wal = self.wal.storage.stats();
         let mut counters = self.all_counters();
         self.background.sizes.want_all();
         counters.extend([
@@ -100,7 +102,8 @@ impl<H: Host> Store<H> {
     }
 
     fn raft_gauges(&self, state: &ShardState<H::Disk>, now_ns: u64) -> Gauges {
-        let (status, is_leader) = (state.replica.status(), state.replica.is_leader());
+        let status = state.replica.status();
+        let is_leader = state.replica.is_leader();
         let mut voters = state.replica.followers();
         voters.retain(|peer| Self::votes(state, peer.member));
         let is_missing = voters.iter().any(|peer| {

@@ -94,7 +94,8 @@ impl<H: Host> Store<H> {
             self.env.now().wall_ms.to_string()
         } else if request == StatusRequest::Usage.body() {
             let Some(sender) = self.net.conns.principal(reply_to.conn) else { return };
-            let (map, is_visible) = (&self.env.map, |info: &KeyspaceInfo| may_see_usage(sender.token(), &info.name));
+            let map = &self.env.map;
+            let is_visible = |info: &KeyspaceInfo| may_see_usage(sender.token(), &info.name);
             self.background.sizes.want_all();
             let loads = self.meter.keyspace_loads().rates(self.env.host.boot_ns());
             let loads = loads.filter(|load| map.keyspace_by_id(load.keyspace).is_some_and(is_visible)).collect();
@@ -126,7 +127,8 @@ impl<H: Host> Store<H> {
             needs_snapshot: peer.state == ProgressState::Snapshot,
         };
         let shards = self.shards.iter().map(|state| {
-            let (status, config) = (state.replica.status(), state.replica.config());
+            let status = state.replica.status();
+            let config = state.replica.config();
             ShardStatus {
                 shard: state.shard,
                 replica: state.replica.id(),
@@ -151,7 +153,8 @@ impl<H: Host> Store<H> {
                 oldest_lock: self.lock_status(now_ns, state.shard).filter(|_| state.replica.is_leader()),
             }
         });
-        let (engine, eventual) = (self.env.engine.stats(), self.shards.eventual_status(self.env.host.now()));
+        let engine = self.env.engine.stats();
+        let eventual = self.shards.eventual_status(self.env.host.now());
         StoreStatus {
             store: self.env.config.id,
             node: self.env.config.id.node,

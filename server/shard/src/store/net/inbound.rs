@@ -362,7 +362,8 @@ impl<H: Host> NetHandler<'_, H> {
         }
         self.net.conns.update_partial_bytes(conn);
         for id in std::mem::take(&mut self.net.conns.discarded) {
-            let (tenant, op) = (self.net.conns.client_tenant(conn).unwrap_or_default(), Operation::Other);
+            let tenant = self.net.conns.client_tenant(conn).unwrap_or_default();
+            let op = Operation::Other;
             self.refuse_for_memory(ReplyTo { conn, tenant, charge: 0, id, part: None, received_ns: now.boot_ns, op });
         }
         None
@@ -389,7 +390,8 @@ impl<H: Host> NetHandler<'_, H> {
         // Raft's flow control limits the messages of peers, so they do not count as in flight.
         if message.kind.is_between_stores() {
             if open.is_accepted == (message.kind == Kind::Greeting) {
-                let (peer, got) = (open.peer, message.kind as u64);
+                let peer = open.peer;
+                let got = message.kind as u64;
                 self.close_malformed(conn, peer, "greeting", WireError::InvalidValue { what: "message kind", got });
                 return None;
             }

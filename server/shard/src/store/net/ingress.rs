@@ -81,7 +81,8 @@ impl Net {
     /// Queues a client's event. Returns a handshake, or an event of a peer or a closed connection, which never waits.
     pub(crate) fn defer_client_event(&mut self, env: &Env<impl Host>, event: NetEvent) -> Option<NetEvent> {
         let (NetEvent::Received { conn, .. } | NetEvent::Closed { conn }) = event else { return Some(event) };
-        let (ingress, is_closed) = (&mut self.ingress, matches!(event, NetEvent::Closed { .. }));
+        let ingress = &mut self.ingress;
+        let is_closed = matches!(event, NetEvent::Closed { .. });
         if is_closed && ingress.paused.remove(&conn) {
             ingress.resume_order.values_mut().for_each(|conns| conns.retain(|paused| *paused != conn));
         }
@@ -97,7 +98,8 @@ impl Net {
 
     /// Returns the next deferred event, while the iteration has budget or the backlog exceeds its maximum.
     pub(crate) fn next_deferred(&mut self, env: &Env<impl Host>) -> Option<NetEvent> {
-        let (budget_bytes, Ingress { deferred, taken, .. }) = (env.config.limits.ingress_bytes, &mut self.ingress);
+        let budget_bytes = env.config.limits.ingress_bytes;
+        let Ingress { deferred, taken, .. } = &mut self.ingress;
         let now_ns = if self.windows.is_shared() { env.host.boot_ns() } else { 0 };
         taken.1 = if taken.0 == 0 { now_ns } else { taken.1 };
         let event = if deferred.costs().total() > (budget_bytes * BACKLOG_ITERATIONS_MAX).min(env.buffer_bytes() / 4) {

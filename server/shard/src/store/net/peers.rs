@@ -225,7 +225,9 @@ impl PeerLinks {
             return;
         }
         self.next_connect_ns = u64::MAX;
-        let (me, local, versions) = (config.id, &config.local_address, config.profile.versions);
+        let me = config.id;
+        let local = &config.local_address;
+        let versions = config.profile.versions;
         for (&(peer, link), peer_link) in &mut self.by_peer {
             let retry_ns = match peer_link.state {
                 LinkState::New => 0,
@@ -242,10 +244,13 @@ impl PeerLinks {
             let untried = peer_link.announced.as_ref().filter(|&address| Some(address) != peer_link.address.as_ref());
             let address = if peer.node == me.node { Some(local) } else { untried.or(self.map.address(peer)) };
             let Some(address) = address.cloned() else { continue };
-            let (cluster, epoch, to_peer) = (self.map.cluster, self.map.epoch, Hello::client(Default::default(), peer));
+            let cluster = self.map.cluster;
+            let epoch = self.map.epoch;
+            let to_peer = Hello::client(Default::default(), peer);
             let hello = Hello { versions, cluster, role: Role::Store, link, from: me, epoch, ..to_peer };
             peer_link.state = LinkState::Opening { conn: host.connect(&address, hello) };
-            (peer_link.address, peer_link.dialed_ns) = (Some(address), now.boot_ns);
+            peer_link.address = Some(address);
+            peer_link.dialed_ns = now.boot_ns;
         }
     }
 
@@ -271,7 +276,8 @@ impl PeerLinks {
     pub(crate) fn establish_next(&mut self) -> Option<(StoreId, u64)> {
         let (conn, epoch) = self.accepted.pop_first()?;
         let (peer, peer_link) = self.find_by_conn(conn)?;
-        (peer_link.state, peer_link.failures) = (LinkState::Up { conn }, 0);
+        peer_link.state = LinkState::Up { conn };
+        peer_link.failures = 0;
         self.replies.insert(conn, (peer, Decoder::new(0)));
         self.retry_now(peer);
         Some((peer, epoch))
@@ -319,7 +325,8 @@ impl PeerLinks {
         peer_link.has_failed_probe = peer_link.suspicion.is_some();
         // A failed dial explains the break: the peer was down or unreachable.
         peer_link.suspicion = matches!(peer_link.state, LinkState::Up { .. }).then_some(Suspicion::Broken);
-        (peer_link.output, peer_link.sent_epoch) = (LinkOutput::default(), 0);
+        peer_link.output = LinkOutput::default();
+        peer_link.sent_epoch = 0;
         let retry_ns = now.boot_ns + wait / 2 + random % (wait / 2);
         peer_link.state = LinkState::Down { retry_ns };
         self.next_connect_ns = self.next_connect_ns.min(retry_ns);
@@ -329,7 +336,8 @@ impl PeerLinks {
     pub(super) fn retry_now(&mut self, peer: StoreId) {
         for link in LINKS {
             if let Some(PeerLink { state: LinkState::Down { retry_ns }, .. }) = self.by_peer.get_mut(&(peer, link)) {
-                (*retry_ns, self.next_connect_ns) = (0, 0);
+                *retry_ns = 0;
+                self.next_connect_ns = 0;
             }
         }
     }
@@ -406,7 +414,8 @@ impl PeerLinks {
 impl<H: Host> NetHandler<'_, H> {
     /// Connects the links that are due.
     pub(crate) fn connect_links(&mut self, now: Now) {
-        let (config, context) = (&self.env.config, &self.env.context);
+        let config = &self.env.config;
+        let context = &self.env.context;
         let announced = |peer: StoreId| context.as_ref()?.announced_address(peer.node);
         self.net.links.tick(now, &self.env.host, config, announced);
     }
@@ -416,7 +425,8 @@ impl<H: Host> NetHandler<'_, H> {
     /// because it could take seconds to time out.
     pub(crate) fn close_outdated_links(&self, now: Now) {
         for (&(peer, _), peer_link) in &self.net.links.by_peer {
-            let (announced, address) = (|| self.env.context.as_ref()?.announced_address(peer.node), &peer_link.address);
+            let announced = || self.env.context.as_ref()?.announced_address(peer.node);
+            let address = &peer_link.address;
             let (conn, may_be_outdated) = match peer_link.state {
                 LinkState::Up { conn } => (conn, address.as_ref() != self.env.map.address(peer)),
                 LinkState::Opening { conn } => (conn, announced().is_some_and(|new| Some(new) != peer_link.announced)),
@@ -440,7 +450,8 @@ impl<H: Host> NetHandler<'_, H> {
             self.net.links.greetings.insert(conn, (peer, Decoder::new(GREETING_BYTES_MAX)));
             return Some(peer);
         }
-        let (failures, is_listed) = (peer_link.failures, peer_link.address.as_ref() == self.env.map.address(peer));
+        let failures = peer_link.failures;
+        let is_listed = peer_link.address.as_ref() == self.env.map.address(peer);
         // Gossip may have led to a copy of the cluster. A node that is really excluded loses its other links too.
         let is_binding = hello.cluster == self.env.map.cluster
             && (is_listed || (failures > 0 && !self.net.links.has_listed_peer(self.env.config.id)));

@@ -57,7 +57,8 @@ impl SharedFrames {
 
     /// Like [`frame::finish`] for a message that includes `insertions`, but takes over all of `out` without a copy.
     pub(super) fn finish(&mut self, (kind, id): (Kind, u64), start: usize, out: &mut Vec<u8>, insertions: Insertions) {
-        let (buffer, known) = (Bytes::from(std::mem::take(out)), self.parts.len());
+        let buffer = Bytes::from(std::mem::take(out));
+        let known = self.parts.len();
         self.parts.push(buffer.slice(..start));
         frame::encode_shared(
             kind,

@@ -27,7 +27,8 @@ impl Windows {
     #[inline]
     pub(super) fn tick(&mut self, now_ns: u64) {
         if self.is_shared() && now_ns >= self.period_start_ns + PERIOD_NS {
-            (self.period_start_ns, self.charged) = (now_ns, Shares::default());
+            self.period_start_ns = now_ns;
+            self.charged = Shares::default();
             self.shared_until_ns = if now_ns < self.shared_until_ns { self.shared_until_ns } else { 0 };
         }
     }
@@ -79,7 +80,9 @@ mod tests {
 
     #[test]
     fn window_closes_only_in_a_shared_store_and_until_a_reply_or_the_next_period() {
-        let (mut windows, hog, other) = (Windows::default(), Tenant::UNKNOWN, Tenant::CLUSTER);
+        let mut windows = Windows::default();
+        let hog = Tenant::UNKNOWN;
+        let other = Tenant::CLUSTER;
         windows.observe(0, hog);
         assert!(windows.charge(hog, usize::MAX) == 0 && windows.has_room(hog));
         windows.observe(0, other);

@@ -131,7 +131,8 @@ impl<D: Disk> Pins<D> {
         let last = if shard == ALL_SHARDS { ShardId(u32::MAX) } else { shard };
         let ended = self.0.extract_if((shard, id)..=(last, id), |_, pin| {
             if pin.at.id == id {
-                (pin.renewed_ns, pin.lease_ms) = (now.boot_ns, lease_ms);
+                pin.renewed_ns = now.boot_ns;
+                pin.lease_ms = lease_ms;
             }
             pin.lease_ms == 0
         });

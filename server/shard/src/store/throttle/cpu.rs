@@ -92,7 +92,8 @@ impl CpuThrottle {
         env: &Env<H>,
         job: J,
     ) -> impl Future<Output = ()> + use<H, J> {
-        let (clock, host) = (env.host.clone(), env.host.clone());
+        let clock = env.host.clone();
+        let host = env.host.clone();
         self.wrap(env.mailbox.report(job), move || clock.boot_ns(), move || host.wake())
     }
 
@@ -113,9 +114,12 @@ impl CpuThrottle {
     {
         let shared = self.shared.clone();
         async move {
-            let (mut job, mut worked_ns, mut until_ns) = (pin!(job), 0, 0);
+            let mut job = pin!(job);
+            let mut worked_ns = 0;
+            let mut until_ns = 0;
             poll_fn(|cx| {
-                let (began_ns, factor) = (now_ns(), shared.sleep_factor.get());
+                let began_ns = now_ns();
+                let factor = shared.sleep_factor.get();
                 if began_ns < until_ns && factor > 0.0 {
                     shared.sleepers.borrow_mut().push((until_ns, cx.waker().clone()));
                     on_sleep();
@@ -160,7 +164,9 @@ mod tests {
     /// The simulated store runs an iteration when the job goes to sleep and when it is due. `share` maps the time in ms
     /// to the CPU share; `None` drops the throttle.
     fn finish_time_ms(step_us: u64, share: impl Fn(u64) -> Option<f64>) -> u64 {
-        let (clock, notified, mut steps) = (Cell::new(0), Cell::new(false), 0);
+        let clock = Cell::new(0);
+        let notified = Cell::new(false);
+        let mut steps = 0;
         let job = poll_fn(|cx| {
             clock.set(clock.get() + step_us * 1_000);
             steps += 1;

@@ -157,7 +157,8 @@ impl<D: Disk> WalState<D> {
 
     /// Removes the oldest batch if it has finished. Returns its follow-up actions if it is durable.
     pub(crate) fn pop_finished(&mut self) -> Option<Result<AfterSync, StorageError>> {
-        let (result, (_, batch)) = (self.batches.results.pop_front()?, self.batches.pending.pop_front()?);
+        let result = self.batches.results.pop_front()?;
+        let (_, batch) = self.batches.pending.pop_front()?;
         self.batches.pending_bytes -= batch.bytes;
         self.request_maintenance();
         Some(result.map(|()| batch))

@@ -49,7 +49,8 @@ impl<D: Disk> WalState<D> {
             return false;
         }
         if self.storage.needs_maintenance() {
-            (self.maintaining, self.next_maintain_ns) = (true, u64::MAX);
+            self.maintaining = true;
+            self.next_maintain_ns = u64::MAX;
             let maintenance = self.storage.maintain();
             env.spawn(async move { TaskResult::WalMaintained { result: maintenance.await } });
             return false;

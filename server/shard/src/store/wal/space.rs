@@ -108,14 +108,17 @@ impl<D: Disk> WalState<D> {
     /// Refreshes the disk-full flag. This runs in every iteration, because entries accepted after the disk has filled
     /// up must fit into the WAL's remaining space.
     pub(crate) fn update_disk_full(&mut self, counters: &mut StoreCounters) {
-        let (is_full, was_full) = (self.storage.is_full(), self.space.is_wal_full);
+        let is_full = self.storage.is_full();
+        let was_full = self.space.is_wal_full;
         counters.disk_full += u64::from(is_full && !was_full);
         counters.disk_full_cleared += u64::from(!is_full && was_full);
         self.space.is_wal_full = is_full;
     }
 
     fn current_space(&self, env: &Env<impl Host>) -> Option<Space> {
-        let (disk, limits, stores) = (env.host.disk(), &env.config.limits, u64::from(env.config.profile.stores.max(1)));
+        let disk = env.host.disk();
+        let limits = &env.config.limits;
+        let stores = u64::from(env.config.profile.stores.max(1));
         let working_bytes = stores * limits.working_disk_bytes();
         let default_bytes = || Some(default_reserve_bytes(disk.total_bytes()?, working_bytes));
         let reserve_bytes = limits.disk_reserve_bytes.or_else(default_bytes).unwrap_or(0);
@@ -135,7 +138,9 @@ impl<D: Disk> WalState<D> {
     pub(crate) fn measure_space(&mut self, env: &Env<impl Host>, now: Now) {
         self.space.measured = self.current_space(env);
         let is_congested = self.is_congested(now);
-        let (disk, limits, space) = (env.host.disk(), &env.config.limits, &mut self.space);
+        let disk = env.host.disk();
+        let limits = &env.config.limits;
+        let space = &mut self.space;
         space.level = space.measured.map_or(Level::Enough, |measured| measured.level(space.level));
         space.overdrawn_bytes *= u64::from(space.level == Level::Exhausted);
         let is_needed = now.boot_ns < space.no_space_until_ns;
@@ -166,7 +171,8 @@ impl<D: Disk> WalState<D> {
     }
 
     pub(crate) fn on_ballast_changed(&mut self, now: Now, bytes: Option<u64>) {
-        (self.space.ballast_bytes, self.space.change_ballast_ns) = (bytes, now.boot_ns + BALLAST_RETRY_NS);
+        self.space.ballast_bytes = bytes;
+        self.space.change_ballast_ns = now.boot_ns + BALLAST_RETRY_NS;
     }
 
     /// Lets the WAL retire all segments whose entries are flushed.

@@ -54,7 +54,8 @@ impl CommitWindow {
             // The average keeps a closed loop from oscillating. Each idle period halves the window.
             let average_ns = (self.window_ns + self.wanted_ns) / 2;
             self.window_ns = average_ns.min(WINDOW_MAX_NS) >> (period - self.period - 1).min(63);
-            (self.period, self.wanted_ns) = (period, 0);
+            self.period = period;
+            self.wanted_ns = 0;
         }
         if load.open_writes >= CONCURRENT_WRITES_MIN {
             self.wanted_ns += load.writes as u64 * WRITE_NS + load.reads * READ_NS;

@@ -139,7 +139,10 @@ impl WriteQueue {
         }
         counters.group_commits_delayed += u64::from(self.has_waited);
         self.window.on_release(now.boot_ns);
-        (self.bytes, self.operations, self.is_urgent, self.has_waited) = (0, 0, false, false);
+        self.bytes = 0;
+        self.operations = 0;
+        self.is_urgent = false;
+        self.has_waited = false;
         true
     }
 }

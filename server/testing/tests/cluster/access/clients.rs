@@ -21,7 +21,8 @@ fn new_token_works_at_once_on_every_node_and_only_within_its_grants() {
         let builder = ringkv::Client::builder().seeds([seed]).credential(Some(secured.credential(token)));
         builder.connect_timeout(TIMEOUT).connect_blocking().unwrap();
     }
-    let (orders, default) = (secured.client(token, "orders").unwrap(), secured.client(token, "default").unwrap());
+    let orders = secured.client(token, "orders").unwrap();
+    let default = secured.client(token, "default").unwrap();
     let forbidden = |right, name| Some(Detail::Forbidden(Box::new(Grant::keyspace(right, name))).into());
     assert_eq!(default.get("key").wait().err(), forbidden(Right::Read, "default"));
     assert_eq!(default.scan(KeyRange::all()).next().and_then(Result::err), forbidden(Right::Read, "default"));
@@ -55,7 +56,8 @@ fn new_token_works_at_once_on_every_node_and_only_within_its_grants() {
 #[test]
 fn refused_credential_is_reported_at_once_and_without_its_secret() {
     let secured = Secured::start(1);
-    let (wrong, expired) = (Token::generate(rand::random()), secured.expired_token("old", "read"));
+    let wrong = Token::generate(rand::random());
+    let expired = secured.expired_token("old", "read");
     for (token, reason) in [(wrong, HandshakeStatus::BadToken), (expired, HandshakeStatus::ExpiredToken)] {
         let error = secured.client(token, "orders").unwrap_err();
         assert_eq!(error, unauthenticated(reason));

@@ -47,7 +47,8 @@ impl Tenants {
         let secured = Secured::start(1);
         let hog = secured.create_token("hog", "admin:orders,monitor", None);
         let victim = secured.create_token("victim", "write:default,read:orders", None);
-        let (dialer, address) = (Secured::dialer(&secured.admin), secured.address());
+        let dialer = Secured::dialer(&secured.admin);
+        let address = secured.address();
         let map = secured
             .runtime
             .block_on(admin::fetch_map(&dialer, &address, Default::default()))
@@ -75,17 +76,21 @@ impl Tenants {
 
     fn route(&self, keyspace: &str, key: &str) -> (KeyspaceId, RequestHeader) {
         let id = self.map.keyspace(keyspace).expect("the keyspace exists").id;
-        let (shard, epoch) = (self.map.shard_of(id, key.as_bytes()).expect("each key has a shard"), self.map.epoch);
+        let shard = self.map.shard_of(id, key.as_bytes()).expect("each key has a shard");
+        let epoch = self.map.epoch;
         (id, RequestHeader { shard: shard.id, generation: shard.generation, epoch, deadline_ms: 10_000, attempt: 0 })
     }
 
     /// Returns one part of a write with `count` puts of a new client, which never acknowledges their results.
     fn puts(&self, keyspace: &str, key: &str, count: usize, value_bytes: usize) -> Vec<u8> {
-        let ((keyspace, header), expiry_ms) = (self.route(keyspace, key), (ringkv_pki::now_s() + 110) * 1000);
-        let (key, value) = (Bytes::from(key.to_owned()), Bytes::from(vec![7; value_bytes]));
+        let (keyspace, header) = self.route(keyspace, key);
+        let expiry_ms = (ringkv_pki::now_s() + 110) * 1000;
+        let key = Bytes::from(key.to_owned());
+        let value = Bytes::from(vec![7; value_bytes]);
         let put =
             |seq| Operation { seq, expiry_ms, keyspace, kind: OpKind::Put, key: key.clone(), value: value.clone() };
-        let (client, ops) = (ClientId(rand::random()), (1..).take(count).map(put).collect());
+        let client = ClientId(rand::random());
+        let ops = (1..).take(count).map(put).collect();
         encoded(|out| WriteRequest::encode(&header, &Operations { client, first_open_seq: 1, ops }, out))
     }
 
@@ -235,7 +240,8 @@ fn plans_of_one_token_do_not_keep_an_administrator_from_revoking_it() {
                 hog.send(Kind::Admin, &encoded(|out| request(Command::Plan(Vec::new())).encode(out))).await;
             }
         }
-        let (dialer, address) = (Secured::dialer(&tenants.secured.admin), tenants.secured.address());
+        let dialer = Secured::dialer(&tenants.secured.admin);
+        let address = tenants.secured.address();
         let revocation = request(Command::RevokeToken { name: "hog".into(), force: false });
         admin::request(&dialer, &address, Default::default(), &revocation).await
     });
@@ -246,7 +252,8 @@ fn plans_of_one_token_do_not_keep_an_administrator_from_revoking_it() {
 fn unfinished_request_of_one_token_leaves_room_for_a_large_write_of_another() {
     let tenants = Tenants::start();
     tenants.run(async {
-        let (mut hog, mut victim) = (tenants.connect(tenants.hog).await, tenants.connect(tenants.victim).await);
+        let mut hog = tenants.connect(tenants.hog).await;
+        let mut victim = tenants.connect(tenants.victim).await;
         let frames = encoded(|out| frame::encode(Kind::Write, 1, &vec![0; MESSAGE_BYTES_MAX], out));
         hog.stream.send(&frames[..FRAME_BYTES_MAX]).await.unwrap();
         hog.catch_up().await;
@@ -264,8 +271,10 @@ fn unread_replies_of_one_token_leave_room_for_a_large_read_of_another() {
     let tenants = Tenants::start();
     tenants.secured.client(tenants.hog, "orders").unwrap().put("key", vec![7; 1 << 20]).wait().unwrap();
     tenants.run(async {
-        let (mut probe, mut victim) = (tenants.connect(tenants.hog).await, tenants.connect(tenants.victim).await);
-        let (get, mut unread) = (tenants.get("orders", "key"), Vec::new());
+        let mut probe = tenants.connect(tenants.hog).await;
+        let mut victim = tenants.connect(tenants.victim).await;
+        let get = tenants.get("orders", "key");
+        let mut unread = Vec::new();
         while probe.request(Kind::Read, &get).await.0 != Status::Busy {
             let mut hog = tenants.connect(tenants.hog).await;
             hog.stream.send(&encoded(|out| frame::encode(Kind::Read, 1, &get, out)).repeat(16)).await.unwrap();
@@ -280,7 +289,8 @@ fn watches_of_one_token_leave_room_for_those_of_another() {
     let tenants = Tenants::start();
     let poll = |request: &PollRequest| tenants.query(QueryKind::Watch, encoded(|out| request.encode(out)).into());
     tenants.run(async {
-        let (mut hog, mut victim) = (tenants.connect(tenants.hog).await, tenants.connect(tenants.victim).await);
+        let mut hog = tenants.connect(tenants.hog).await;
+        let mut victim = tenants.connect(tenants.victim).await;
         let first = PollRequest { since_epoch: 0, from: 0, may_wait: false, range: KeyRange::all() };
         let reply = PollReply::decode(hog.request(Kind::Query, &poll(&first)).await.1);
         let Ok(PollReply::Changes(end)) = reply else { panic!("{reply:?}") };

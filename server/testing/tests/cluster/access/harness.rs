@@ -66,7 +66,8 @@ impl Secured {
 
     /// Sends `command` as the administrator, and requires it to succeed.
     pub fn command(&self, command: Command) -> AdminReply {
-        let (dialer, seeds) = (Secured::dialer(&self.admin), [self.address()]);
+        let dialer = Secured::dialer(&self.admin);
+        let seeds = [self.address()];
         self.runtime.block_on(admin::call(&dialer, &seeds, unique_id(), command, TIMEOUT)).expect("a valid command")
     }
 
@@ -119,9 +120,11 @@ impl Secured {
 
     /// Returns the identity of the first node: its key, and a certificate that no longer matters.
     pub fn member(&self) -> Identity {
-        let (dir, node) = (self.cluster.data_dir(NodeId(1)).expect("a first node"), NodeId(1));
+        let dir = self.cluster.data_dir(NodeId(1)).expect("a first node");
+        let node = NodeId(1);
         let stored = kvnode::data_dir::read_identity(dir).ok().flatten().expect("the node has an identity");
-        let (member, map) = (Member::new(false), kvnode::data_dir::saved_map::load(dir, &stored));
+        let member = Member::new(false);
+        let map = kvnode::data_dir::saved_map::load(dir, &stored);
         let member = member.expect("a new key");
         assert_eq!(member.load(dir, stored.incarnation, Some(node)), Ok(true));
         member.follow(&map.expect("the node has a map"), node);
@@ -161,7 +164,8 @@ impl Secured {
         messages: impl IntoIterator<Item = &'m [u8]>,
     ) -> Vec<Answer> {
         let exchange = async |frames: &[u8]| {
-            let (mut stream, mut answer) = (self.open(via).await, [0; HELLO_BYTES]);
+            let mut stream = self.open(via).await;
+            let mut answer = [0; HELLO_BYTES];
             let _may_be_closed = stream.send(&[&hello.encode(), frames].concat()).await;
             match stream.read_exact(&mut answer).await {
                 Ok(_) => (Some(Hello::decode(&answer).expect("a valid hello").status), next_message(&mut stream).await),
@@ -175,7 +179,8 @@ impl Secured {
 
 /// Returns the first message on `stream`, or `None` if the connection closes first.
 pub async fn next_message(stream: &mut Stream) -> Option<Message> {
-    let (mut decoder, mut chunk) = (Decoder::new(MESSAGE_BYTES_MAX), [0; 4096]);
+    let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
+    let mut chunk = [0; 4096];
     loop {
         if let Some(message) = decoder.next().expect("a valid frame") {
             return Some(message);

@@ -30,7 +30,8 @@ fn client_certificate(secured: &Secured) -> Result<Identity, Box<dyn std::error:
     let trust: serde_json::Value = serde_json::from_slice(&secured.trust.encode())?;
     let [ca, ca_key] = ["certificate", "key"].map(|field| trust["current"]["authority"][field].as_str().unwrap_or(""));
     let issuer = rcgen::Issuer::from_ca_cert_pem(ca, rcgen::KeyPair::from_pem(ca_key)?)?;
-    let (mut params, key) = (rcgen::CertificateParams::new(["app.example".to_owned()])?, rcgen::KeyPair::generate()?);
+    let mut params = rcgen::CertificateParams::new(["app.example".to_owned()])?;
+    let key = rcgen::KeyPair::generate()?;
     params.extended_key_usages =
         vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth, rcgen::ExtendedKeyUsagePurpose::ServerAuth];
     let dir = tempfile::tempdir()?;
@@ -41,7 +42,8 @@ fn client_certificate(secured: &Secured) -> Result<Identity, Box<dyn std::error:
 
 fn intruders(secured: &Secured) -> Vec<Intruder> {
     use HandshakeStatus::{BadToken, ExpiredToken, NewToken, NoToken};
-    let (revoked, wrong) = (secured.create_token("revoked", "admin,join", None), Token::generate(rand::random()));
+    let revoked = secured.create_token("revoked", "admin,join", None);
+    let wrong = Token::generate(rand::random());
     secured.revoke("revoked");
     let foreign = secured.identity(&Trust::with_authority(now_s()).expect("a new CA"));
     let client = client_certificate(secured).expect("the CA must sign");
@@ -119,7 +121,8 @@ fn state(secured: &Secured) -> String {
 }
 
 fn with_ticket(frames: &[u8], ticket: Ticket) -> Vec<u8> {
-    let (mut decoder, mut renewed) = (Decoder::new(frames.len()), Vec::new());
+    let mut decoder = Decoder::new(frames.len());
+    let mut renewed = Vec::new();
     decoder.feed(frames);
     let message = decoder.next().ok().flatten().expect("the sample is a message");
     let request = AdminRequest::decode(&message.body).expect("the sample is valid");
@@ -137,8 +140,10 @@ fn is_forbidden(reply: &Message) -> bool {
 #[test]
 fn every_message_without_a_valid_credential_is_refused_and_changes_nothing() {
     let secured = start();
-    let (intruders, map) = (intruders(&secured), secured.full_map());
-    let (before, samples) = (state(&secured), requests::all(&map));
+    let intruders = intruders(&secured);
+    let map = secured.full_map();
+    let before = state(&secured);
+    let samples = requests::all(&map);
     for Intruder { name, via, token, status } in &intruders {
         for role in [Role::Client, Role::Admin, Role::Store] {
             let expected = if role == Role::Store { HandshakeStatus::NotANode } else { *status };
@@ -170,8 +175,10 @@ fn every_message_without_a_valid_credential_is_refused_and_changes_nothing() {
 #[test]
 fn every_message_needs_its_grant_and_changes_nothing_without_it() {
     let secured = start();
-    let (tokens, map) = (tokens(&secured), secured.full_map());
-    let (before, samples) = (state(&secured), requests::all(&map));
+    let tokens = tokens(&secured);
+    let map = secured.full_map();
+    let before = state(&secured);
+    let samples = requests::all(&map);
     for &(grant, token) in &tokens {
         let forged = &samples.iter().find(|sample| sample.kind == Kind::Meta).unwrap().frames;
         let (status, reply) = secured.attempt(&Transport::Tls, hello(&map, Role::Store, Some(token)), forged);
@@ -226,7 +233,8 @@ fn every_admin_command_has_a_sample() {
 #[test]
 fn replies_contain_no_secret_and_no_key_beyond_the_grants() {
     let secured = start();
-    let (tokens, map) = (tokens(&secured), secured.full_map());
+    let tokens = tokens(&secured);
+    let map = secured.full_map();
     let samples = requests::all(&map);
     let ask = |kind, token| {
         let sample = samples.iter().find(|sample| sample.kind == kind).unwrap();
@@ -241,7 +249,8 @@ fn replies_contain_no_secret_and_no_key_beyond_the_grants() {
         let token = tokens.iter().find(|(grant, _)| *grant == name).unwrap().1;
         decode_status_reply(ask(Kind::Status, token)).unwrap().1.contains("key_hex")
     };
-    let (client, since) = (secured.client(secured.admin_token(), "orders").unwrap(), std::time::Instant::now());
+    let client = secured.client(secured.admin_token(), "orders").unwrap();
+    let since = std::time::Instant::now();
     while !hot_keys("read") {
         assert!(since.elapsed() < TIMEOUT, "the key must become hot");
         (0..20).for_each(|_| drop(client.get(KEY).wait()));
@@ -266,7 +275,8 @@ fn http(secured: &Secured, via: &Transport, request: &str, token: Option<Token>)
 #[test]
 fn every_http_route_but_the_probes_needs_a_token_that_may_monitor() {
     let secured = start();
-    let (intruders, tokens) = (intruders(&secured), tokens(&secured));
+    let intruders = intruders(&secured);
+    let tokens = tokens(&secured);
     // The index lists every route, so a new one is tried too.
     let (_, index) = http(&secured, &Transport::Tls, "GET /", Some(secured.admin_token()));
     let listed = index.lines().filter(|line| line.starts_with('/')).filter_map(|line| line.split(' ').next());
@@ -298,7 +308,8 @@ fn every_http_route_but_the_probes_needs_a_token_that_may_monitor() {
 #[test]
 fn handshake_settles_on_a_common_version_and_refuses_an_outdated_store() {
     let secured = start();
-    let (map, node) = (secured.full_map(), Transport::Certificate(secured.member()));
+    let map = secured.full_map();
+    let node = Transport::Certificate(secured.member());
     let request = requests::all(&map).into_iter().find(|sample| sample.kind == Kind::Map).unwrap().frames;
     let with = |role, versions| Hello { versions, ..hello(&map, role, Some(secured.admin_token())) };
     for (role, versions, expected) in [

@@ -103,7 +103,8 @@ fn reads(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
         let keys = keyspaces.iter().map(|keyspace| (id(map, keyspace), KEY.as_bytes()));
         encoded(|out| ReadRequest::encode_from_iter(&header(map, "orders"), level, keys, out))
     };
-    let (own, everything) = (part(ReadLevel::Linearizable, &["orders"]), "read write admin");
+    let own = part(ReadLevel::Linearizable, &["orders"]);
+    let everything = "read write admin";
     vec![
         ("get".into(), own.clone(), READ_ORDERS),
         ("get from any replica".into(), part(ReadLevel::Any, &["orders"]), READ_ORDERS),
@@ -116,7 +117,8 @@ fn writes(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
     let expiry_ms = (ringkv_pki::now_s() + 110) * 1000;
     let part = |ops: &[(&str, OpKind, &Bytes)]| {
         let op = |(seq, &(keyspace, kind, value)): (u64, &(&str, OpKind, &Bytes))| {
-            let (key, value) = (KEY.into(), value.clone());
+            let key = KEY.into();
+            let value = value.clone();
             Operation { seq, expiry_ms, keyspace: id(map, keyspace), kind, key, value }
         };
         let ops =
@@ -124,8 +126,10 @@ fn writes(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
         encoded(|out| WriteRequest::encode(&header(map, "orders"), &ops, out))
     };
     let steps = vec![Step { key: KEY.into(), action: Action::Append("!".into()), ttl: TtlChange::Keep }];
-    let (append, value) = (command::Command { conditions: Vec::new(), steps }.encode().1, Bytes::from("changed"));
-    let (put, foreign) = (("orders", OpKind::Put, &value), ("default", OpKind::Put, &value));
+    let append = command::Command { conditions: Vec::new(), steps }.encode().1;
+    let value = Bytes::from("changed");
+    let put = ("orders", OpKind::Put, &value);
+    let foreign = ("default", OpKind::Put, &value);
     vec![
         ("delete".into(), part(&[("orders", OpKind::Delete, &Bytes::new())]), WRITE_ORDERS),
         ("put".into(), part(&[put]), WRITE_ORDERS),
@@ -185,7 +189,8 @@ fn transaction(map: &ClusterMap, parts: &[(&str, Action)]) -> Bytes {
         let steps = vec![Step { key: KEY.into(), action: action.clone(), ttl: TtlChange::Keep }];
         (id(map, keyspace), command::Command { conditions: Vec::new(), steps })
     };
-    let (client, expiry_ms) = (ClientId(rand::random()), (ringkv_pki::now_s() + 110) * 1000);
+    let client = ClientId(rand::random());
+    let expiry_ms = (ringkv_pki::now_s() + 110) * 1000;
     let mut out = Vec::new();
     transaction::Token { client, first_open_seq: 1, seq: 1, expiry_ms, digest: [0; 8] }.encode(&mut out);
     transaction::Transaction { commands: parts.iter().map(command).collect(), ranges: Vec::new() }.encode(&mut out);
@@ -195,7 +200,9 @@ fn transaction(map: &ClusterMap, parts: &[(&str, Action)]) -> Bytes {
 /// Returns transactions that write. [`queries`] has one that only reads.
 fn transactions(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
     let sample = |name: &str, parts: &[(&str, Action)], allowed| {
-        let (header, kind, payload) = (header(map, "orders"), QueryKind::Transaction, transaction(map, parts));
+        let header = header(map, "orders");
+        let kind = QueryKind::Transaction;
+        let payload = transaction(map, parts);
         let query = Query { shard: header.shard, keyspace: id(map, "orders"), kind, payload };
         let request = QueryRequest { header, level: ReadLevel::Linearizable, min_index: 0, query };
         (name.to_owned(), encoded(|out| request.encode(out)), allowed)
@@ -217,7 +224,8 @@ fn eventual(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
             Scan(_) => ("eventual scan", READ_CARTS),
             Update(_) => ("eventual update", "write:carts admin:carts write admin"),
         };
-        let (header, keyspace) = (header(map, "carts"), id(map, "carts"));
+        let header = header(map, "carts");
+        let keyspace = id(map, "carts");
         let request = request::Request { header, keyspace, quorum: None, is_strict: false, operations, attempts: None };
         (name.into(), encoded(|out| request.encode(out)), allowed)
     };
@@ -228,7 +236,10 @@ fn eventual(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
 
 /// Returns the messages of `kind` with which a store could take over or damage the cluster.
 fn between_stores(map: &ClusterMap, kind: Kind) -> Vec<(String, Vec<u8>, &'static str)> {
-    let (shard, generation, from, to) = (ShardId::META, Generation(1), ReplicaId::INITIAL, ReplicaId::INITIAL);
+    let shard = ShardId::META;
+    let generation = Generation(1);
+    let from = ReplicaId::INITIAL;
+    let to = ReplicaId::INITIAL;
     let bodies = match kind {
         Kind::Peer => {
             let body = PeerBody::Heartbeat { round: 1, commit: 0 };
@@ -273,9 +284,15 @@ fn admin_request((command, allowed): (Command, &'static str)) -> (String, Vec<u8
 
 /// Returns all admin commands, in an order in which the cluster survives them.
 pub fn commands(map: &ClusterMap) -> Vec<(Command, &'static str)> {
-    let (orders, node) = (|| "orders".to_owned(), NodeId(1));
-    let (routing, replicas, shards, watch_ms, eventual) = (Routing::Whole, None, None, None, None);
-    let (hash, grants) = (Token::generate([6; 32]).hash(), vec![Grant::cluster(Right::Admin)]);
+    let orders = || "orders".to_owned();
+    let node = NodeId(1);
+    let routing = Routing::Whole;
+    let replicas = None;
+    let shards = None;
+    let watch_ms = None;
+    let eventual = None;
+    let hash = Token::generate([6; 32]).hash();
+    let grants = vec![Grant::cluster(Right::Admin)];
     let trust = map.security.as_ref().expect("the map of a node").trust.clone();
     let joiner = NodeInfo::new(NodeId(99), "127.0.0.1:1".parse().expect("a valid address"), 1).profile();
     let of_cluster = [

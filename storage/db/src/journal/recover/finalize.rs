@@ -22,14 +22,17 @@ pub(super) fn finalize(root: &Root, listing: &SegmentListing, scanned: &ScanResu
         match scanned.end_offsets.get(at) {
             Some(&end) if end > HEADER_BYTES => {
                 let bytes = make_durable(root, segment, end, scanned.synced)?;
-                let (path, first_seq) = (segment.path.clone(), segment.activation.first_seq);
+                let path = segment.path.clone();
+                let first_seq = segment.activation.first_seq;
                 segments.live.push_back(LiveSegment { path, first_seq, bytes, open: None });
             }
             // Keep an empty segment: until the next one is durable, it may have the only active header. Sync that
             // header, because its writer may have crashed before the sync.
             Some(_) => {
                 sync_header(&root.open_file(&segment.path, OpenMode::Write)?)?;
-                let (path, first_seq, bytes) = (segment.path.clone(), segment.activation.first_seq, segment.bytes);
+                let path = segment.path.clone();
+                let first_seq = segment.activation.first_seq;
+                let bytes = segment.bytes;
                 segments.live.push_back(LiveSegment { path, first_seq, bytes, open: None });
             }
             // This segment follows a torn tail. Remove it before a new segment reuses its sequence numbers.

@@ -72,7 +72,8 @@ fn chain_segments(
     found: Vec<SegmentFile>,
     flushed_seq: u64,
 ) -> Result<(Vec<ActiveSegment>, Vec<SegmentFile>), StorageError> {
-    let (mut segments, mut obsolete) = (Vec::new(), Vec::new());
+    let mut segments = Vec::new();
+    let mut obsolete = Vec::new();
     let mut end_seq = None;
     for found in found.into_iter().rev() {
         let Some(activation) = found.header.activation else {

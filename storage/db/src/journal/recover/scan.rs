@@ -82,7 +82,8 @@ pub(super) fn scan(
 
 /// Reads `file` in chunks and returns the first read error, if any.
 fn find_read_error(file: &OpenFile) -> Result<Option<DiskError>, DiskError> {
-    let (bytes, mut chunk) = (file.size()?, vec![0; 64 << 10]);
+    let bytes = file.size()?;
+    let mut chunk = vec![0; 64 << 10];
     let read = |at: u64| file.read_at(at, &mut chunk).err();
     Ok((0..bytes).step_by(64 << 10).find_map(read))
 }

@@ -36,7 +36,8 @@ fn records_are_replayed_with_their_sequence_numbers() {
 fn segments_rotate_and_are_released() {
     let (dir, mut journal) = TestJournal::create();
     for seq in 1..=100 {
-        let (before, fits) = (journal.state.bytes(), journal.writer.has_capacity(&[numbered_put(seq, 1000).op()]));
+        let before = journal.state.bytes();
+        let fits = journal.writer.has_capacity(&[numbered_put(seq, 1000).op()]);
         journal.put(1000);
         assert_eq!(journal.state.bytes() == before, fits, "the writer rotates exactly when the segment is full");
         if seq % 30 == 0 {

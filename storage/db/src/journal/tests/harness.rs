@@ -27,12 +27,14 @@ impl OwnedOp {
     }
 
     pub fn from_op(op: &Op<'_>) -> OwnedOp {
-        let (keyspace, expiry_ms) = (op.keyspace.0, op.expiry_ms);
+        let keyspace = op.keyspace.0;
+        let expiry_ms = op.expiry_ms;
         OwnedOp { keyspace, key: op.key.to_vec(), value: op.value.map(<[u8]>::to_vec), expiry_ms }
     }
 
     pub fn op(&self) -> Op<'_> {
-        let (keyspace, expiry_ms) = (KeyspaceId(self.keyspace), self.expiry_ms);
+        let keyspace = KeyspaceId(self.keyspace);
+        let expiry_ms = self.expiry_ms;
         Op { keyspace, key: &self.key, value: self.value.as_deref(), expiry_ms }
     }
 }

@@ -21,7 +21,8 @@ fn noise(rng: &mut ChaCha8Rng, bytes: usize) -> Vec<u8> {
 /// Writes a header with valid checksums over the start of `frame`.
 fn write_frame_header(frame: &mut [u8], offset: usize, salt: u32, ops: u32, first_seq: u64, synced: u64) {
     let body = &frame[FRAME_HEADER_BYTES..];
-    let (crc, bytes) = (crc32c::crc32c_append(salt, body), body.len() as u32);
+    let crc = crc32c::crc32c_append(salt, body);
+    let bytes = body.len() as u32;
     frame[4..8].copy_from_slice(&crc.to_le_bytes());
     frame[8..12].copy_from_slice(&bytes.to_le_bytes());
     frame[12..16].copy_from_slice(&ops.to_le_bytes());
@@ -95,7 +96,9 @@ fn valid_checksums_with_invalid_fields_are_corruption() {
     for _ in 0..300 {
         let length = FRAME_HEADER_BYTES + (rng.next_u64() % 60) as usize;
         let mut frame = noise(&mut rng, length);
-        let (ops, first_seq, synced) = (word(&mut rng) as u32, word(&mut rng), word(&mut rng));
+        let ops = word(&mut rng) as u32;
+        let first_seq = word(&mut rng);
+        let synced = word(&mut rng);
         write_frame_header(&mut frame, HEADER_BYTES, header.salt, ops, first_seq, synced);
         match recover_one_frame(header, &frame) {
             Ok(last) => assert!(last == u64::from(ops) && ops < 8 || first_seq == 0, "{ops} {first_seq} {last}"),
@@ -130,7 +133,8 @@ fn randomly_spliced_segments_yield_only_written_records() {
         let files = segment_files(copy.path());
         let pick = |rng: &mut ChaCha8Rng| &files[(rng.next_u64() % files.len() as u64) as usize];
         for _ in 0..1 + rng.next_u64() % 3 {
-            let (from, to) = (pick(&mut rng), pick(&mut rng));
+            let from = pick(&mut rng);
+            let to = pick(&mut rng);
             let source = std::fs::read(from).expect("read");
             let mut bytes = std::fs::read(to).expect("read");
             let length = (rng.next_u64() % 2000) as usize & !7;

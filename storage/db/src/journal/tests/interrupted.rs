@@ -95,7 +95,9 @@ fn recovery_is_idempotent() {
 fn replay_error_leaves_the_files_unchanged() {
     let mut machine = Machine::new();
     (0..40).for_each(|fill| machine.append(&[OwnedOp::put(b"key", &[fill; 1000])]));
-    let (before, flushed_seq, records) = (read_segments(machine.dir.path()), 0, 40_usize);
+    let before = read_segments(machine.dir.path());
+    let flushed_seq = 0;
+    let records = 40_usize;
     for accepted in [0, 1, records - 1] {
         let dir = image_of(&before);
         let root = Root::open(dir.path()).expect("temp dir");

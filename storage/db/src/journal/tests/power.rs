@@ -40,7 +40,8 @@ pub fn one_in(rng: &mut ChaCha8Rng, n: u64) -> bool {
 
 /// Returns a sync hook that copies the synced pages to `durable`.
 pub fn recording_sync(dir: &Path, durable: &DurableFiles) -> SyncPages {
-    let (dir, durable) = (dir.to_owned(), Arc::clone(durable));
+    let dir = dir.to_owned();
+    let durable = Arc::clone(durable);
     Box::new(move |segment: &Segment, range: std::ops::Range<usize>| {
         let current = std::fs::read(dir.join(&segment.path))?;
         let name = segment.path.rsplit('/').next().expect("file name").to_owned();
@@ -77,7 +78,8 @@ impl Machine {
 
     /// Adds new files to the model as fully durable, because segment creation syncs them.
     fn mark_new_files_durable(&self) {
-        let (mut durable, mut known) = (self.durable.lock().expect("no panic"), self.names_by_inode.borrow_mut());
+        let mut durable = self.durable.lock().expect("no panic");
+        let mut known = self.names_by_inode.borrow_mut();
         let current: Vec<_> = segment_files(self.dir.path());
         let names: Vec<String> = current.iter().map(|path| file_name(path)).collect();
         for (path, name) in current.iter().zip(&names) {

@@ -98,7 +98,9 @@ impl Uring {
         returns_fd: bool,
         build: impl FnOnce(&mut T) -> Entry,
     ) -> Op<T> {
-        let (resources, result, waker) = (UnsafeCell::new(Some(resources)), Cell::new(None), Cell::new(None));
+        let resources = UnsafeCell::new(Some(resources));
+        let result = Cell::new(None);
+        let waker = Cell::new(None);
         let shared = Rc::new(Shared { resources, result, waker, returns_fd });
         // SAFETY: Nothing else refers to the cell yet.
         let entry = build(unsafe { (*shared.resources.get()).as_mut() }.expect("the resources were stored above"));

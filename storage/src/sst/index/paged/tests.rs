@@ -31,7 +31,8 @@ proptest! {
     #[test]
     fn paged_lookup_matches_pinned_index(entries in entries(), more in prop::collection::vec(key(), 1..60), kept in any::<bool>()) {
         let pinned = table(&entries, Compression::Lz4);
-        let (paged, cache) = (unpinned(&pinned), BlockCache::new(if kept { 1 << 20 } else { 0 }, 1));
+        let paged = unpinned(&pinned);
+        let cache = BlockCache::new(if kept { 1 << 20 } else { 0 }, 1);
         for (keyspace, key) in probes(&entries).iter().chain(&more) {
             let key = (*keyspace, key.as_slice());
             if pinned.properties().covers(key) {
@@ -46,9 +47,12 @@ proptest! {
 
 #[test]
 fn multi_page_index_is_read_and_cached_per_page() {
-    let (entries, disk) = (multi_page_entries(), FaultDisk::new(1));
+    let entries = multi_page_entries();
+    let disk = FaultDisk::new(1);
     let pinned = table_on(&disk, &entries, Compression::Lz4);
-    let (paged, cache, none) = (unpinned(&pinned), BlockCache::new(8 << 20, 1), BlockCache::new(0, 1));
+    let paged = unpinned(&pinned);
+    let cache = BlockCache::new(8 << 20, 1);
+    let none = BlockCache::new(0, 1);
     assert!(
         paged
             .page_directory()
@@ -68,13 +72,15 @@ fn multi_page_index_is_read_and_cached_per_page() {
 
 #[test]
 fn index_page_corrupted_after_verification_is_rebuilt() {
-    let (entries, cache) = (multi_page_entries(), BlockCache::new(0, 1));
+    let entries = multi_page_entries();
+    let cache = BlockCache::new(0, 1);
     let pinned = table(&entries, Compression::Lz4);
     let first = pinned.footer().index.range.start;
     // Case 1 corrupts a prefix. Case 2 corrupts an entry and also a data block, which prevents a rebuild.
     for (at, block) in [17, 1200 * PREFIX_BYTES as u64 + 24 * 700 + 3].into_iter().zip([None, Some(40_000)]) {
         let disk = FaultDisk::new(1);
-        let (table, mut detected) = (unpinned(&table_on(&disk, &entries, Compression::Lz4)), 0);
+        let table = unpinned(&table_on(&disk, &entries, Compression::Lz4));
+        let mut detected = 0;
         block.into_iter().chain([first + at]).for_each(|at| assert!(disk.flip_bit("t", at, 3)));
         for (keyspace, key) in entries.keys() {
             let key = (*keyspace, key.as_slice());
@@ -91,7 +97,8 @@ fn index_page_corrupted_after_verification_is_rebuilt() {
 
 #[test]
 fn index_corrupted_before_first_read_is_rebuilt() {
-    let (entries, disk) = (multi_page_entries(), FaultDisk::new(1));
+    let entries = multi_page_entries();
+    let disk = FaultDisk::new(1);
     drop(table_on(&disk, &entries, Compression::Lz4));
     let bytes = disk.peek("t").expect("file exists");
     let footer =

@@ -86,7 +86,8 @@ fn flip(
 fn gaps(regions: &Regions, bytes: usize) -> Vec<Range<usize>> {
     let mut sorted: Vec<_> = regions.list.iter().map(|(_, range)| range.clone()).collect();
     sorted.sort_by_key(|range| range.start);
-    let (mut gaps, mut end) = (Vec::new(), 0);
+    let mut gaps = Vec::new();
+    let mut end = 0;
     for range in sorted.into_iter().chain(std::iter::once(bytes..bytes)) {
         assert!(range.start >= end, "fields overlap");
         gaps.push(end..range.start);
@@ -97,7 +98,8 @@ fn gaps(regions: &Regions, bytes: usize) -> Vec<Range<usize>> {
 }
 
 fn check_every_table_field(compression: Compression, kinds: usize) {
-    let (intact, mut offsets) = (store(compression), OffsetsByField::new());
+    let intact = store(compression);
+    let mut offsets = OffsetsByField::new();
     assert!(read_all(&intact.disk.fork(0), &intact).is_none(), "the store must start out intact");
     let files = table_files(&intact.disk);
     for (file, path) in files.iter().enumerate() {
@@ -133,17 +135,20 @@ fn bit_flips_in_every_field_of_zstd_tables_are_detected() {
 
 #[test]
 fn bit_flips_in_every_manifest_and_current_field_are_detected() {
-    let (intact, mut offsets) = (store(Compression::Lz4), OffsetsByField::new());
+    let intact = store(Compression::Lz4);
+    let mut offsets = OffsetsByField::new();
     let manifest = intact.disk.paths().into_iter().find(|path| path.contains("/MANIFEST-")).expect("must exist");
     let files = [manifest, format!("{DIR}/CURRENT")];
     let bytes = intact.disk.peek(&files[0]).expect("must exist");
-    let (mut at, mut edits) = (0, 0);
+    let mut at = 0;
+    let mut edits = 0;
     while bytes[at..at + 4] == *b"RKME" {
         let (regions, end) = of_edit(&bytes, at);
         let inside = gaps(&regions, end).into_iter().find(|gap| gap.end > at && gap.start >= at);
         assert_eq!(inside, None, "every byte of an edit must belong to a field");
         add(&mut offsets, 0, &regions);
-        (at, edits) = (end, edits + 1);
+        at = end;
+        edits = edits + 1;
     }
     assert!(edits > 6, "{edits} edits");
     offsets.entry("after the last edit").or_default().extend((at..bytes.len()).map(|at| (0, at)));

@@ -95,7 +95,8 @@ const FOOTER: [(&str, usize); 20] = [
 
 /// Returns the fields of a version 2 table. Bytes outside all fields are zero padding.
 pub fn of_table(bytes: &[u8]) -> Regions {
-    let (footer, mut regions) = (footer_of(bytes), Regions::default());
+    let footer = footer_of(bytes);
+    let mut regions = Regions::default();
     let section = |range: &Range<u64>| range.start as usize..range.end as usize;
     let index_range = section(&footer.index.range);
     let index = Index::new(&bytes[index_range.clone()], footer.blocks as usize, footer.shared_prefix_bytes)
@@ -126,7 +127,8 @@ fn block(bytes: &[u8], range: Range<usize>, regions: &mut Regions) {
     regions.seek(range.start);
     match bytes[trailer + 16] {
         0 => {
-            let (count, prefix) = (read_le(bytes, trailer + 12, 2), read_le(bytes, trailer + 14, 2));
+            let count = read_le(bytes, trailer + 12, 2);
+            let prefix = read_le(bytes, trailer + 14, 2);
             let parts = [("block: prefix", prefix), ("block: offsets", 2 * count), ("block: tags", count)];
             regions.fields(&parts);
             regions.fields(&[("block: entries", trailer - regions.offset)]);

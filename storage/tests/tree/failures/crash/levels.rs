@@ -89,7 +89,8 @@ fn fork_with_crash(base: &Replica, seed: u64, writes: u64) -> Replica {
 
 #[test]
 fn script_covers_every_kind_of_compaction() {
-    let (mut replica, mut coverage) = (base().fork(1), Coverage::default());
+    let mut replica = base().fork(1);
+    let mut coverage = Coverage::default();
     script(&mut replica, |replica| coverage.compact(replica)).expect("the script must succeed without faults");
     replica.check();
     assert!(
@@ -122,7 +123,8 @@ fn recovers_from_a_crash_at_every_write() {
 
 #[test]
 fn recovers_from_a_crash_at_every_write_of_recovery() {
-    let (base, mut crashes) = (base(), 0);
+    let base = base();
+    let mut crashes = 0;
     for first in (5..300).step_by(37) {
         for writes in 0.. {
             let power = (first + writes) % 2 == 0;

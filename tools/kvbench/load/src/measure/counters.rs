@@ -148,13 +148,15 @@ mod tests {
     #[test]
     fn stall_time_is_subtracted_from_affected_calls() {
         let ms = Duration::from_millis;
-        let (mut counters, mut other) = (Counters::default(), Counters::default());
+        let mut counters = Counters::default();
+        let mut other = Counters::default();
         (0..98).for_each(|_| counters.record_latency(ms(2), ms(0)));
         assert_eq!(counters.unstalled(), counters.latencies);
         counters.record_latency(ms(52), ms(50));
         other.record_latency(ms(80), ms(78));
         counters.merge(&other);
-        let (all, unstalled) = (counters.latencies.percentiles(), counters.unstalled().percentiles());
+        let all = counters.latencies.percentiles();
+        let unstalled = counters.unstalled().percentiles();
         assert!(all.max > 79_000.0 && unstalled.max < 2_100.0, "{all:?} {unstalled:?}");
         assert_eq!(counters.unstalled().count(), 100);
     }

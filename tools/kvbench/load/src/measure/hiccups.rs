@@ -69,14 +69,17 @@ impl NoiseMonitor {
     /// Starts the meters, and the probe if `probe_dir` is given. The probe syncs 20 times per second if the phase
     /// `writes`, otherwise once per second.
     pub fn start(probe_dir: Option<&Path>, writes: bool) -> NoiseMonitor {
-        let (stop, stalls) = (Arc::new(AtomicBool::new(false)), Arc::<Stalls>::default());
+        let stop = Arc::new(AtomicBool::new(false));
+        let stalls = Arc::<Stalls>::default();
         let meters = metered_cpus().into_iter().map(|cpu| {
-            let (stop, stalls) = (stop.clone(), stalls.clone());
+            let stop = stop.clone();
+            let stalls = stalls.clone();
             thread::spawn(move || run_hiccup_meter(cpu, &stop, &stalls))
         });
         let meters = meters.collect();
         let probe = probe_dir.map(|dir| {
-            let (stop, dir) = (stop.clone(), dir.to_owned());
+            let stop = stop.clone();
+            let dir = dir.to_owned();
             let interval = if writes { PROBE_INTERVAL } else { PROBE_INTERVAL_READ_ONLY };
             thread::spawn(move || probe(&dir, interval, &stop))
         });
@@ -92,7 +95,9 @@ impl NoiseMonitor {
     pub fn stop(self) -> NoiseReport {
         self.stop.store(true, Ordering::Relaxed);
         self.probe.iter().for_each(|probe| probe.thread().unpark());
-        let (mut late, mut all_realtime, mut meter_cpu) = (Latencies::default(), true, Duration::ZERO);
+        let mut late = Latencies::default();
+        let mut all_realtime = true;
+        let mut meter_cpu = Duration::ZERO;
         for meter in self.meters {
             let Ok((own, realtime, cpu)) = meter.join() else { continue };
             late.merge(&own);
@@ -135,7 +140,8 @@ fn run_hiccup_meter(cpu: usize, stop: &AtomicBool, stalls: &Stalls) -> (Latencie
         Some(set_realtime_priority()).filter(|realtime| *realtime).and_then(|_| RunQueueDelay::for_current_thread());
     let mut all = Latencies::default();
     while !stop.load(Ordering::Relaxed) {
-        let (due, waited) = (Instant::now() + METER_INTERVAL, run_queue.as_ref().map(RunQueueDelay::total));
+        let due = Instant::now() + METER_INTERVAL;
+        let waited = run_queue.as_ref().map(RunQueueDelay::total);
         thread::sleep(METER_INTERVAL);
         let woke = Instant::now();
         let late = woke.saturating_duration_since(due);
@@ -226,7 +232,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut monitor = NoiseMonitor::start(Some(dir.path()), false);
         thread::sleep(Duration::from_millis(400));
-        let (started, probe) = (monitor.started, monitor.probe.take().unwrap());
+        let started = monitor.started;
+        let probe = monitor.probe.take().unwrap();
         monitor.stop();
         probe.thread().unpark();
         let syncs = probe.join().unwrap().unwrap().count();

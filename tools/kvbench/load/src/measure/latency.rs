@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn short_latencies_keep_the_histogram_small() {
-        let (mut latencies, mut short) = (Latencies::default(), Latencies::default());
+        let mut latencies = Latencies::default();
+        let mut short = Latencies::default();
         short.record(Duration::from_millis(1));
         assert!(short.histogram().distinct_values() < 12_000, "{}", short.histogram().distinct_values());
         latencies.record(Duration::from_secs(5));

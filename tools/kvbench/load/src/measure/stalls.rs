@@ -40,14 +40,16 @@ impl Stalls {
 
     /// Records a stall. Overlapping intervals are merged, so a stall seen on several CPUs counts once.
     pub fn record(&self, from: Instant, to: Instant) {
-        let (mut from, mut to) = (self.ns(from), self.ns(to));
+        let mut from = self.ns(from);
+        let mut to = self.ns(to);
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
         let mut known_ns = 0;
         history.recent.retain(|&(begin, end)| {
             let disjoint = end < from || to < begin;
             if !disjoint {
                 known_ns += end - begin;
-                (from, to) = (from.min(begin), to.max(end));
+                from = from.min(begin);
+                to = to.max(end);
             }
             disjoint
         });

@@ -41,7 +41,8 @@ impl Worker {
     pub fn connect(builder: ringkv::Builder, threads: usize) -> anyhow::Result<(WorkerHandle, Worker)> {
         let mut settings = if threads > 1 { Builder::new_multi_thread() } else { Builder::new_current_thread() };
         let runtime = settings.worker_threads(threads.max(1)).enable_all().build()?;
-        let (client, (sender, commands)) = (runtime.block_on(builder.connect())?, mpsc::unbounded_channel());
+        let client = runtime.block_on(builder.connect())?;
+        let (sender, commands) = mpsc::unbounded_channel();
         Ok((WorkerHandle { commands: sender, keys_completed: Arc::default() }, Worker { client, runtime, commands }))
     }
 
@@ -54,8 +55,8 @@ impl Worker {
 
     async fn execute(&self, command: WorkerCommand) {
         let Workload { keys, seed, value_bytes, tasks, .. } = *command.workload;
-        let (distribution, stride) =
-            (command.workload.distribution_of(command.phase.kind), InsertStride { offset: 0, step: 1 });
+        let distribution = command.workload.distribution_of(command.phase.kind);
+        let stride = InsertStride { offset: 0, step: 1 };
         let stripe = |number| {
             let chooser = KeyChooser::new(distribution, keys, seed, command.interval_id << 16 | number, stride);
             Mutex::new(Stripe { chooser, values: Values::new(value_bytes), counters: Counters::default() })
@@ -104,7 +105,8 @@ impl Interval {
                 let is_put = phase.kind.pick_op(0, || chooser.percent()) == WorkloadOp::Put;
                 (number, is_put.then(|| values.for_key(number)))
             };
-            let (key, is_put) = (self.formatter.key(number), value.is_some());
+            let key = self.formatter.key(number);
+            let is_put = value.is_some();
             let reply = match value {
                 Some(value) => Target::put(&client, key, value).await.map(|_| None),
                 None => Target::get(&client, key).await,

@@ -51,7 +51,8 @@ impl Bench {
         let mut starting = Vec::new();
         for number in 0..thread_config.threads.max(1) {
             let (ready_tx, ready_rx) = oneshot::channel();
-            let (connector, thread_config) = (connector.clone(), thread_config.clone());
+            let connector = connector.clone();
+            let thread_config = thread_config.clone();
             let named = thread::Builder::new().name(format!("kvbench-{number}"));
             let thread = named
                 .spawn(move || worker_main(number, &connector, &thread_config, ready_tx))
@@ -73,7 +74,9 @@ impl Bench {
     /// # Errors
     /// As [`Bench::start`].
     pub async fn start_shared(builder: &ringkv::Builder, threads: usize, cpus: &[usize]) -> anyhow::Result<Bench> {
-        let ((ready_tx, ready_rx), builder, cpus) = (oneshot::channel(), builder.clone(), cpus.to_vec());
+        let (ready_tx, ready_rx) = oneshot::channel();
+        let builder = builder.clone();
+        let cpus = cpus.to_vec();
         let main = move || match pin(&cpus).and_then(|()| shared_client::Worker::connect(builder, threads)) {
             Ok((handle, worker)) => {
                 drop(ready_tx.send(Ok(handle)));

@@ -110,7 +110,8 @@ impl<T: Target> Worker<T> {
     }
 
     async fn execute(&self, command: WorkerCommand) {
-        let (report_tx, started) = (command.report_tx.clone(), command.started);
+        let report_tx = command.report_tx.clone();
+        let started = command.started;
         let before = self.stats().await;
         let state = Rc::new(PhaseState::new(command, (self.index, self.worker_count), self.keys_completed.clone()));
         let mut callers = JoinSet::new();

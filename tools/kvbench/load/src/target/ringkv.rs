@@ -108,7 +108,8 @@ impl Target for Client {
 
     async fn scan(&self, start: Key, end: Key, limit: u64) -> Result<Rows, Failure> {
         let range = KeyRange::new(start, end);
-        let (mut scan, mut rows) = (Client::scan(self, range).page_size(limit as usize).limit(limit), Rows::new());
+        let mut scan = Client::scan(self, range).page_size(limit as usize).limit(limit);
+        let mut rows = Rows::new();
         while let Some(page) = scan.next_page().await.map_err(|error| Failure::from(&error))? {
             let page = page.rows.into_iter();
             rows.extend(page.map(|row| (row.key, VersionedValue { bytes: row.value, version: row.version })));
@@ -122,11 +123,13 @@ impl Target for Client {
             Err(error) if error.kind() != ErrorKind::LockLost => return Err(Failure::from(&error)),
             _ => return Ok(None),
         };
-        let (token, acquired) = (lock.token(), Instant::now());
+        let token = lock.token();
+        let acquired = Instant::now();
         // The hash tag gives the protected key the routed part of the lock's key.
         let protected = [b"{", &key[..], b"}"].concat();
         let write = self.atomic().if_held(&lock).put(protected, token.to_string());
-        let (write, written) = (cas_result(write.await.map(|commit| commit.version.unwrap_or(0))), Instant::now());
+        let write = cas_result(write.await.map(|commit| commit.version.unwrap_or(0)));
+        let written = Instant::now();
         let release = match lock.release().await {
             Ok(()) => Ok(Ok(0)),
             Err(error) if error.kind() == ErrorKind::LockLost => Ok(Err(None)),

@@ -65,7 +65,8 @@ impl Values {
         if self.buffer.get(offset..offset + compared) == value.get(..compared) {
             return true;
         }
-        let (key, tag) = (key(), value.iter().position(|byte| *byte == b' '));
+        let key = key();
+        let tag = value.iter().position(|byte| *byte == b' ');
         let Some((head, rest)) = tag.and_then(|tag| value.split_at_checked(tag + 1 + key.len())) else { return false };
         head.ends_with(&key) && self.filler(head).starts_with(rest)
     }
@@ -96,7 +97,8 @@ mod tests {
 
     #[test]
     fn value_matches_only_its_own_key() {
-        let (values, longer) = (Values::new(100), Values::new(1_000));
+        let values = Values::new(100);
+        let longer = Values::new(1_000);
         let key = |number: u64| KeyFormatter::new("k").key(number);
         for number in 0..1_000 {
             assert_eq!(values.for_key(number).len(), 100);

@@ -157,7 +157,8 @@ impl Suite<'_> {
         dataset: Dataset,
         round: u64,
     ) -> anyhow::Result<Vec<(&'static str, f64, &'static str)>> {
-        let (Variant { servers, route, load, has_scans, .. }, seconds) = (*variant, self.results.seconds);
+        let Variant { servers, route, load, has_scans, .. } = *variant;
+        let seconds = self.results.seconds;
         let bench = load::connect(self.machine, servers, route, load.clients).await?;
         let scanner = if has_scans { Some(load::connect(self.machine, servers, route, 1).await?) } else { None };
         let scan = async {
@@ -169,7 +170,8 @@ impl Suite<'_> {
         load::run(&bench, &load::workload(dataset, load, seconds * WARMUP_SHARE, 2 * round)).await?;
 
         let workload = load::workload(dataset, load, seconds, 2 * round + 1);
-        let (servers_before, own_before) = (servers.cpu_seconds()?, process_cpu());
+        let servers_before = servers.cpu_seconds()?;
+        let own_before = process_cpu();
         let (report, scans) = tokio::try_join!(load::run(&bench, &workload), scan)?;
         let server_cpu_s = servers.cpu_seconds()? - servers_before;
         let own_cpu = process_cpu().saturating_sub(own_before + report.noise.meter_cpu + scans.noise.meter_cpu);

@@ -86,7 +86,9 @@ impl Totals {
     /// Adds a profile whose events begin with `Ir sysCount`.
     fn add(&mut self, profile: &str) {
         let number = |text: &str, at| text.split(' ').nth(at).and_then(|word| word.parse::<u64>().ok()).unwrap_or(0);
-        let (mut lines, mut function, mut callee) = (profile.lines(), "", "");
+        let mut lines = profile.lines();
+        let mut function = "";
+        let mut callee = "";
         while let Some(line) = lines.next() {
             match line.split_once('=') {
                 Some(("fn", name)) => function = name,

@@ -75,7 +75,8 @@ impl Suite<'_> {
             (nodes, None) => format!("{nodes} nodes"),
             (nodes, Some(_)) => format!("{nodes} nodes, 1 shard"),
         };
-        let (mut runs, seconds) = (Vec::new(), if self.results.quick { self.results.seconds } else { RUN_SECONDS });
+        let mut runs = Vec::new();
+        let seconds = if self.results.quick { self.results.seconds } else { RUN_SECONDS };
         for _ in 0..self.results.runs {
             runs.push(
                 Run::count(servers, under_callgrind, sleep(Duration::from_secs_f64(seconds)).map(|()| Ok(0))).await?,

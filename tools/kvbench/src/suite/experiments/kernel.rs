@@ -19,11 +19,15 @@ type Counters = BTreeMap<String, u64>;
 /// Returns the counts of all nodes during `work`, and the seconds that they cover.
 pub async fn count(servers: &Servers, work: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<(Counts, f64)> {
     // A request for metrics causes work itself, so the other readings lie between the two requests.
-    let (syncs, segments) = (servers.metric(SYNCS_METRIC).await?, read_segments(servers).await?);
-    let (wakeups, cpu_s, started) = (read_wakeups(servers)?, servers.cpu_seconds()?, Instant::now());
+    let syncs = servers.metric(SYNCS_METRIC).await?;
+    let segments = read_segments(servers).await?;
+    let wakeups = read_wakeups(servers)?;
+    let cpu_s = servers.cpu_seconds()?;
+    let started = Instant::now();
     work.await?;
     tokio::time::sleep(TRAILING_TIME).await;
-    let (cpu_s, seconds) = (servers.cpu_seconds()? - cpu_s, started.elapsed().as_secs_f64());
+    let cpu_s = servers.cpu_seconds()? - cpu_s;
+    let seconds = started.elapsed().as_secs_f64();
     let counts = vec![
         ("Wake-ups", growth(&wakeups, &read_wakeups(servers)?)),
         ("TCP segments", growth(&segments, &read_segments(servers).await?)),

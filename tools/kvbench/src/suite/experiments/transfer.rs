@@ -32,7 +32,8 @@ impl Suite<'_> {
 
     /// Measures the effect of a joining node on a mixed load at half of its peak rate.
     async fn join_under_load(&mut self, servers: &mut Servers, dataset: Dataset) -> anyhow::Result<()> {
-        let (bench, seconds) = (load::connect(self.machine, servers, Route::Usual, 1).await?, self.results.seconds);
+        let bench = load::connect(self.machine, servers, Route::Usual, 1).await?;
+        let seconds = self.results.seconds;
         let peak = load::run(&bench, &load::workload(dataset, Load { callers: 256, ..MIX_95 }, seconds, 0)).await?;
         let stop_file = servers.cluster.dir().join("stop");
         let open_loop = |seconds, seed| Workload {
@@ -70,7 +71,8 @@ impl Suite<'_> {
         let moved = Instant::now();
         // A running node could delete a table during the copy.
         servers.cluster.kill(node);
-        let (tables, copying) = (servers.cluster.node(node).data_dir.join("store-0000/tables"), Instant::now());
+        let tables = servers.cluster.node(node).data_dir.join("store-0000/tables");
+        let copying = Instant::now();
         let megabytes = copy_by_tcp(&tables, servers.cluster.dir()).context("cannot copy the tables")? as f64 / 1e6;
         self.record(table, "Plain TCP copy with fsync", megabytes / copying.elapsed().as_secs_f64(), "MB/s");
         self.record(table, "Unthrottled move", megabytes / (moved - started).as_secs_f64(), "MB/s");
@@ -88,7 +90,8 @@ impl Suite<'_> {
         // The hashes of the first keys spread them over all shards and Merkle leaves.
         let changed = Dataset { keys: dataset.keys / 100, ..dataset };
         load::write_all(self.machine, &servers, Route::Eventual { write_quorum: 2 }, changed).await?;
-        let (before, restarted) = (statuses(&mut admin).await?, Instant::now());
+        let before = statuses(&mut admin).await?;
+        let restarted = Instant::now();
         ensure!(before.len() == 2, "a running node has not reported its counters");
         servers.cluster.start(ABSENT_NODE)?;
         let after = wait_for_agreement(&mut admin).await?;
@@ -113,7 +116,8 @@ impl Suite<'_> {
 
 /// Starts one more node, and waits until moves to it are planned. Returns its number.
 async fn add_node(servers: &mut Servers) -> anyhow::Result<u32> {
-    let (node, mut admin) = (servers.cluster.add()?, servers.admin().await?);
+    let node = servers.cluster.add()?;
+    let mut admin = servers.admin().await?;
     servers.cluster.start(node)?;
     wait_for("a move is planned", TRANSFER_TIMEOUT, async || {
         servers.check_running()?;
@@ -129,7 +133,8 @@ fn copy_by_tcp(from: &Path, to: &Path) -> io::Result<u64> {
     let files = fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()?;
     let paths: Vec<_> = files.iter().map(fs::DirEntry::path).collect();
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    let (mut sender, (receiver, _)) = (TcpStream::connect(listener.local_addr()?)?, listener.accept()?);
+    let mut sender = TcpStream::connect(listener.local_addr()?)?;
+    let (receiver, _) = listener.accept()?;
     let send = move |path| io::copy(&mut File::open(path)?, &mut sender).map(drop);
     let sending = std::thread::spawn(move || paths.into_iter().try_for_each(send));
     let mut bytes = 0;

@@ -19,11 +19,13 @@ pub(super) async fn report(client: &Client, admin: &Admin, shard: ShardId, key: 
     let Survey { map, replies, health } = Survey::take(admin).await;
     let written = read.as_ref().ok().and_then(Option::as_ref).map(|v| ringkv_wire::version::index_of(v.version));
     let mut rows = table(["store", "node", "move", "role", "applied index", "has the value", "problem"]);
-    let (mut objects, mut agree) = (Vec::new(), read.is_ok());
+    let mut objects = Vec::new();
+    let mut agree = read.is_ok();
     for replica in health.shards.iter().filter(|health| health.id == shard).flat_map(|health| &health.replicas) {
         let mut hosted = replies.get(&replica.store).into_iter().flatten().flat_map(|store| &store.shards);
         let status = hosted.find(|status| status.shard == shard);
-        let (role, applied) = (status.map(|status| &status.role), status.map(|status| status.applied));
+        let role = status.map(|status| &status.role);
+        let applied = status.map(|status| status.applied);
         let has_value = applied.zip(written).map(|(applied, written)| applied >= written);
         agree &= replica.problem.is_none() && has_value != Some(false);
         rows.add_row([
@@ -42,13 +44,15 @@ pub(super) async fn report(client: &Client, admin: &Admin, shard: ShardId, key: 
     }
     let (mut json, value) = match &read {
         Ok(Some(value)) => {
-            let (version, index) = (value.version, written.unwrap_or_default());
+            let version = value.version;
+            let index = written.unwrap_or_default();
             (value_json(value), format!("The value is {}, with version {version}, at index {index}.", shorten(value)))
         }
         Ok(None) => (json!({ "value": null }), "The key is absent.".to_owned()),
         Err(error) => (json!({ "error": error.to_string() }), format!("The key cannot be read: {error}")),
     };
-    (json["mode"], json["replicas"]) = (json!("strong"), Value::from(objects));
+    json["mode"] = json!("strong");
+    json["replicas"] = Value::from(objects);
     let verdict = if agree { "All replicas agree." } else { "Some replicas are behind or down; see `kvctl status`." };
     Ok(Report { agree, json, text: format!("{}\n\n{value}\n{verdict}", rows.trim_fmt()) })
 }

@@ -89,7 +89,8 @@ pub async fn commit(client: &Client, command: &Command, cluster: &ClusterArgs) -
 }
 
 fn parse(words: &[String]) -> anyhow::Result<Command> {
-    let (mut command, mut words) = (Command { conditions: Vec::new(), steps: Vec::new() }, words.iter());
+    let mut command = Command { conditions: Vec::new(), steps: Vec::new() };
+    let mut words = words.iter();
     while let Some(name) = words.next() {
         let mut next = |what: &str| words.next().with_context(|| format!("`{name}` lacks its {what}"));
         let invalid = |text: &str, error: String| anyhow!("invalid value '{text}' after `{name}`: {error}");

@@ -64,7 +64,8 @@ pub async fn run(args: DeleteArgs) -> anyhow::Result<ExitCode> {
     for bytes in keys.iter().map(|key| key.as_bytes().len()) {
         ensure!((1..=KEY_BYTES_MAX).contains(&bytes), ringkv::Error::from(Detail::KeySize { bytes }));
     }
-    let (client, cluster) = (target.connect().await?, &target.cluster);
+    let client = target.connect().await?;
+    let cluster = &target.cluster;
     let eventual = Keyspace::find(&client, &target, flags, conditions.any()).await?;
     match (&keys[..], eventual) {
         ([], eventual) => {
@@ -116,7 +117,8 @@ pub fn report_absent(key: &Key) -> ExitCode {
 
 async fn delete_keys(client: &Client, keys: &[Key], deleted: &ProgressBar) -> ringkv::Result<()> {
     let deletes = stream::iter(keys).map(async |key| (key, client.command(command(key, Vec::new())).await));
-    let (mut deletes, mut errors) = (deletes.buffer_unordered(DELETES_MAX), Vec::new());
+    let mut deletes = deletes.buffer_unordered(DELETES_MAX);
+    let mut errors = Vec::new();
     while let Some((key, result)) = deletes.next().await {
         match result {
             Ok(commit) if has_deleted(&commit) => deleted.inc(1),

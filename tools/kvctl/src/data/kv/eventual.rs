@@ -167,7 +167,8 @@ impl<'a> Keyspace<'a> {
         flags: Flags,
         strong_flag: Option<&str>,
     ) -> anyhow::Result<Option<Keyspace<'a>>> {
-        let (map, name) = (client.map().await?, target.name()?);
+        let map = client.map().await?;
+        let name = target.name()?;
         let Some((setting, pool)) = map.keyspace(name).and_then(|info| info.eventual.zip(map.pool(info.pool))) else {
             return flags.any().map_or(Ok(None), |flag| Err(needs_eventual(flag, name, "siblings|lww|set|counter")));
         };
@@ -289,14 +290,16 @@ impl ElementArgs {
 
     /// Runs `kvctl add`.
     pub async fn add(self, flags: Flags) -> anyhow::Result<ExitCode> {
-        let (elements, KeyArgs { key, target }) = (self.read_elements()?, &self.key);
+        let elements = self.read_elements()?;
+        let KeyArgs { key, target } = &self.key;
         let client = target.connect().await?;
         Keyspace::of_sets(&client, target, flags, "`kvctl add`").await?.add(key, elements).await
     }
 
     /// Runs `kvctl remove`.
     pub async fn remove(self, flags: Flags) -> anyhow::Result<ExitCode> {
-        let (elements, KeyArgs { key, target }) = (self.read_elements()?, &self.key);
+        let elements = self.read_elements()?;
+        let KeyArgs { key, target } = &self.key;
         let client = target.connect().await?;
         Keyspace::of_sets(&client, target, flags, "`kvctl remove`").await?.remove(key, elements).await
     }

@@ -41,7 +41,8 @@ pub(super) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
     {
         return keyspace.get(&key).await;
     }
-    let (map, level) = (client.map().await?, level.unwrap_or_default());
+    let map = client.map().await?;
+    let level = level.unwrap_or_default();
     if let Some(rack) = rack.filter(|rack| map.nodes.iter().all(|node| node.rack != *rack)) {
         ringkv_process::errln!("kvctl: no node is in rack {rack:?}, so --rack has no effect; see `kvctl node list`");
     }

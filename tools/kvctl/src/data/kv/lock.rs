@@ -95,7 +95,8 @@ struct Program {
 impl Program {
     fn start(words: &[OsString], lock: &Lock) -> io::Result<Program> {
         let (program, arguments) = words.split_first().ok_or(io::ErrorKind::NotFound)?;
-        let (mut command, has_own_group) = (Command::new(program), !io::stdin().is_terminal());
+        let mut command = Command::new(program);
+        let has_own_group = !io::stdin().is_terminal();
         command.args(arguments).env("RINGKV_LOCK_TOKEN", lock.token().to_string());
         command.env("RINGKV_LOCK_OWNER", &*String::from_utf8_lossy(lock.owner()));
         if has_own_group {
@@ -130,7 +131,8 @@ fn pid(child: &Child) -> Option<Pid> {
 }
 
 pub async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
-    let (client, key) = (args.key.target.connect_strong("lock").await?, &args.key.key);
+    let client = args.key.target.connect_strong("lock").await?;
+    let key = &args.key.key;
     let lock = match acquire(&client, &args).await {
         Ok(lock) => lock,
         Err(error) if error.kind() == ErrorKind::LockLost => {

@@ -118,7 +118,8 @@ async fn replace_file(scan: Scan, path: &Path, bar: ProgressBar) -> anyhow::Resu
 }
 
 async fn export(mut scan: Scan, out: impl Write, bar: ProgressBar) -> anyhow::Result<Totals> {
-    let (mut out, mut totals) = (BufWriter::with_capacity(256 << 10, out), Totals { keys: 0, bytes: 0 });
+    let mut out = BufWriter::with_capacity(256 << 10, out);
+    let mut totals = Totals { keys: 0, bytes: 0 };
     while let Some(page) = scan.next_page().await? {
         for row in &page.rows {
             Line::new(row, false).write(&mut out)?;

@@ -42,7 +42,9 @@ impl Probes {
 
     /// Writes a new value to the key of `shard`, and reads it back. Only one call per shard may run at a time.
     pub async fn probe(&self, client: &Client, shard: ShardId) {
-        let (key, value, sent) = (&self.keys[&shard], rand::random::<u64>().to_string(), Instant::now());
+        let key = &self.keys[&shard];
+        let value = rand::random::<u64>().to_string();
+        let sent = Instant::now();
         if client.put(key.clone(), value.clone()).await.is_ok() {
             self.acknowledge(shard, sent, Instant::now());
             if client.get(key.clone()).await.is_ok_and(|found| found.is_none_or(|found| found.value != value)) {
@@ -79,7 +81,9 @@ mod tests {
 
     #[test]
     fn failover_time_ignores_writes_sent_before_the_kill_or_acknowledged_after_the_restart() {
-        let (probes, shard, start) = (Probes::default(), ShardId::META, Instant::now());
+        let probes = Probes::default();
+        let shard = ShardId::META;
+        let start = Instant::now();
         let t = |ms| start + Duration::from_millis(ms);
         probes.begin_outage(t(10));
         for (sent, acknowledged) in [(8, 11), (16, 260), (265, 266)] {

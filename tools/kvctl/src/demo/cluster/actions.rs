@@ -120,7 +120,8 @@ impl Demo {
     pub async fn remove_drained(&self) {
         loop {
             sleep(POLL_INTERVAL * 5).await;
-            let (survey, draining) = (self.survey(), self.processes().draining.clone());
+            let survey = self.survey();
+            let draining = self.processes().draining.clone();
             for node in draining.into_iter().filter_map(|id| survey.map.node(id)) {
                 // The cluster refuses the removal until the node has delivered its eventual writes.
                 if node.state == NodeState::Draining

@@ -109,7 +109,8 @@ impl Processes {
             let (_, status) = exits.iter().find(|(number, _)| *number == node.number)?;
             // A node exits by itself when it is removed.
             let is_expected = self.id(node).is_some_and(|id| self.draining.contains(&id));
-            let (name, log) = (node.name.clone(), node.log_path());
+            let name = node.name.clone();
+            let log = node.log_path();
             (!is_expected).then(|| format!("The process of {name} has ended ({status}). Its log is {}.", log.display()))
         };
         self.cluster.nodes().iter().filter_map(describe).collect()
@@ -187,7 +188,8 @@ impl Processes {
 
     pub fn restart(&mut self, text: &str) -> anyhow::Result<Done> {
         let node = self.find(text)?;
-        let (number, name) = (node.number, node.name.clone());
+        let number = node.number;
+        let name = node.name.clone();
         ensure!(node.pid().is_none(), "{name} is {}. Only a stopped node can be restarted.", state(node));
         ensure!(!self.is_stopped, "The demo has ended.");
         self.cluster.start(number)?;
@@ -196,7 +198,8 @@ impl Processes {
 
     /// Pauses or resumes a node.
     pub fn set_paused(&self, text: &str, is_paused: bool) -> anyhow::Result<Done> {
-        let ((_, pid, name), node) = (self.started(text)?, self.find(text)?);
+        let (_, pid, name) = self.started(text)?;
+        let node = self.find(text)?;
         ensure!(node.is_paused() != is_paused, "{name} is already {}.", state(node));
         let (signal, flag, verb) =
             if is_paused { (Signal::STOP, "STOP", "Paused") } else { (Signal::CONT, "CONT", "Resumed") };
@@ -229,7 +232,8 @@ impl Processes {
 
     /// Cuts a node off from all others, or reconnects it.
     pub fn set_isolated(&self, text: &str, is_isolated: bool) -> anyhow::Result<Done> {
-        let ((id, name), was_isolated) = (self.member(text)?, |id| self.relays.is_isolated(id));
+        let (id, name) = self.member(text)?;
+        let was_isolated = |id| self.relays.is_isolated(id);
         if is_isolated {
             ensure!(!was_isolated(id), "{name} is already isolated.");
             let command = self.change_links(Some(id), |relays| relays.isolate(id));
@@ -243,7 +247,8 @@ impl Processes {
 
     /// Cuts or restores the link between two nodes.
     pub fn set_cut(&self, node: &str, peer: &str, is_cut: bool) -> anyhow::Result<Done> {
-        let ((a, a_name), (b, b_name)) = (self.member(node)?, self.member(peer)?);
+        let (a, a_name) = self.member(node)?;
+        let (b, b_name) = self.member(peer)?;
         ensure!(a != b, "A link needs two different nodes.");
         let command = self.change_links(Some(a), |relays| if is_cut { relays.cut(a, b) } else { relays.restore(a, b) });
         let (verb, state) = if is_cut { ("Cut", "cut") } else { ("Restored", "intact") };

@@ -121,13 +121,17 @@ impl<'m> Target<'m> {
 
     fn encode(&self, call: &Call, limit: Duration) -> Vec<u8> {
         let Target { map, shard, client, expiry_ms, .. } = *self;
-        let (keyspace, generation, deadline_ms) = (self.keyspace.id, shard.generation, limit.as_millis() as u32);
+        let keyspace = self.keyspace.id;
+        let generation = shard.generation;
+        let deadline_ms = limit.as_millis() as u32;
         let header = RequestHeader { shard: shard.id, generation, epoch: map.epoch, deadline_ms, attempt: 0 };
-        let (mut body, mut request) = (Vec::new(), Vec::new());
+        let mut body = Vec::new();
+        let mut request = Vec::new();
         let kind = match call.clone() {
             Call::Write(value) => {
                 let kind = if value.is_some() { OpKind::Put } else { OpKind::Delete };
-                let (key, value) = (self.key.clone(), value.unwrap_or_default());
+                let key = self.key.clone();
+                let value = value.unwrap_or_default();
                 let ops = vec![Operation { seq: 1, expiry_ms, keyspace, kind, key, value }];
                 WriteRequest::encode(&header, &Operations { client, first_open_seq: 1, ops }, &mut body);
                 Kind::Write
@@ -149,7 +153,8 @@ impl<'m> Target<'m> {
 
 async fn exchange(mut socket: TcpStream, request: Vec<u8>) -> anyhow::Result<Message> {
     socket.write_all(&request).await?;
-    let (mut decoder, mut buffer) = (Decoder::new(MESSAGE_BYTES_MAX), vec![0; 16 << 10]);
+    let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
+    let mut buffer = vec![0; 16 << 10];
     loop {
         match decoder.next()? {
             Some(message) if message.kind == Kind::Progress => {}
@@ -169,7 +174,8 @@ fn decode(Message { kind, body, .. }: Message) -> anyhow::Result<Reply> {
     match kind {
         Kind::WriteReply => {
             if let Some(result) = decode_write_reply(body)?.first().and_then(|(_, results)| results.first()) {
-                (reply.header.status, reply.version) = (result.status, result.version);
+                reply.header.status = result.status;
+                reply.version = result.version;
             }
         }
         Kind::ReadReply => match decode_read_reply(body)?.first().and_then(|(_, results)| results.iter().next()) {
@@ -180,7 +186,8 @@ fn decode(Message { kind, body, .. }: Message) -> anyhow::Result<Reply> {
         },
         Kind::EventualReply => {
             let eventual::Reply { copies, quorum, results, now_ms, .. } = eventual::Reply::decode(body)?;
-            (reply.copies, reply.quorum) = (copies, quorum);
+            reply.copies = copies;
+            reply.quorum = quorum;
             for result in results {
                 match result {
                     eventual::OpResult::Absent => {}

@@ -35,9 +35,13 @@ fn values(object: Option<&Object>) -> Vec<Bytes> {
 impl Console<'_> {
     /// Fails only if the request is invalid.
     pub(super) async fn run_eventual(&mut self, resolve: Resolve) -> anyhow::Result<()> {
-        let (request, key, value) = (self.request, self.target.key.clone(), self.request.value());
+        let request = self.request;
+        let key = self.target.key.clone();
+        let value = self.request.value();
         ensure!(request.level.is_none(), "a level applies only to strong keyspaces; choose R instead");
-        let (r, w, context) = (self.quorum(request.r)?, self.quorum(request.w)?, self.given_context()?);
+        let r = self.quorum(request.r)?;
+        let w = self.quorum(request.w)?;
+        let context = self.given_context()?;
         let read = Call::Eventual(Operations::Get(vec![key.clone()]), r);
         let update = match (request.op, resolve, context.clone()) {
             (Op::Put, Resolve::Siblings, context) => {
@@ -103,10 +107,12 @@ impl Console<'_> {
         resolve: Resolve,
         context: Option<Context>,
     ) -> anyhow::Result<Vec<Update>> {
-        let (node, found) = (store.node, values(read.object.as_ref()));
+        let node = store.node;
+        let found = values(read.object.as_ref());
         let text = format!("A delete removes only what a read has seen. {node} reads {}.", count(found.len(), "value"));
         self.step((Kind::Coordinator, State::Ok, Source::Reply), Some(store.node), text);
-        let (context, element) = (context.unwrap_or_else(|| self.context_of(read)), self.request.value());
+        let context = context.unwrap_or_else(|| self.context_of(read));
+        let element = self.request.value();
         if resolve == Resolve::Siblings {
             return Ok(vec![Update::Replace(None, context)]);
         }
@@ -116,7 +122,8 @@ impl Console<'_> {
     }
 
     async fn explain_get(&mut self, store: StoreId, reply: &Reply, resolve: Resolve) {
-        let (node, replicas) = (store.node, count(reply.copies.into(), "replica"));
+        let node = store.node;
+        let replicas = count(reply.copies.into(), "replica");
         let text = format!("{node} coordinates the read, and merges {replicas} (R = {}).", reply.quorum);
         self.step((Kind::Coordinator, State::Ok, Source::Reply), Some(store.node), text);
         let found = values(reply.object.as_ref());
@@ -144,7 +151,9 @@ impl Console<'_> {
     }
 
     async fn explain_update(&mut self, store: StoreId, reply: &Reply) {
-        let (node, nodes, w) = (store.node, count(reply.copies.into(), "node"), reply.quorum);
+        let node = store.node;
+        let nodes = count(reply.copies.into(), "node");
+        let w = reply.quorum;
         let text = format!("{node} coordinates the write, and waits for W = {w}.");
         self.step((Kind::Coordinator, State::Ok, Source::Reply), Some(store.node), text);
         let is_delete = self.request.op == Op::Delete;
@@ -167,7 +176,8 @@ impl Console<'_> {
 
     /// Asks each replica what it holds now, and adds the step that `judge` describes. Returns the number that are ok.
     async fn inspect(&mut self, judge: impl Fn(Option<&Object>) -> (State, String)) -> usize {
-        let (call, mut good) = (Call::Eventual(Operations::Inspect(vec![self.target.key.clone()]), None), 0);
+        let call = Call::Eventual(Operations::Inspect(vec![self.target.key.clone()]), None);
+        let mut good = 0;
         let stores: Vec<StoreId> = self.target.shard.stores().collect();
         let asked: Vec<_> = stores.iter().map(|&store| self.target.send(store, &call, INSPECT_TIMEOUT)).collect();
         for (reply, store) in join_all(asked).await.into_iter().zip(stores) {

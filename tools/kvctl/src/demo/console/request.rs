@@ -72,7 +72,8 @@ impl Request {
 
     /// Returns the equivalent shell command. It has only the options that apply to the operation.
     pub(super) fn command(&self, target: &Target, via: Option<NodeId>) -> String {
-        let (resolve, value) = (target.keyspace.eventual.map(|setting| setting.resolve), self.value());
+        let resolve = target.keyspace.eventual.map(|setting| setting.resolve);
+        let value = self.value();
         let (verb, value) = match (self.op, resolve) {
             (Op::Get, Some(Resolve::Set)) => ("members", None),
             (Op::Get, _) => ("get", None),
@@ -82,7 +83,8 @@ impl Request {
             (Op::Delete, Some(Resolve::Set)) if !value.is_empty() => ("remove", Some(value)),
             (Op::Delete, _) => ("del", None),
         };
-        let (is_get, is_eventual) = (self.op == Op::Get, resolve.is_some());
+        let is_get = self.op == Op::Get;
+        let is_eventual = resolve.is_some();
         let takes_context =
             matches!((verb, resolve), ("put" | "del" | "remove", Some(Resolve::Siblings | Resolve::Set)));
         let level = self.level().ok().filter(|level| is_get && !is_eventual && *level != ReadLevel::default());
@@ -116,7 +118,8 @@ impl Request {
 
 /// Replaces `\xNN` by that byte, and `\\` by a backslash. Any other backslash stays.
 fn unescape(text: &str) -> Bytes {
-    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
+    let mut bytes = Vec::new();
+    let mut rest = text.as_bytes();
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
     while let Some(&first) = rest.first() {
         let (byte, length) = match rest {

@@ -38,8 +38,11 @@ impl Console<'_> {
 
     /// The error has the outcome of all attempts, and the sentence about the last one.
     async fn attempt_all(&mut self, call: &Call, deadline: Instant) -> Result<(StoreId, Reply), (Outcome, String)> {
-        let (stores, is_eventual) = (self.candidates(call), matches!(call, Call::Eventual(..)));
-        let (mut outcome, mut hint, mut turns) = (Outcome::NotApplied, None, 0);
+        let stores = self.candidates(call);
+        let is_eventual = matches!(call, Call::Eventual(..));
+        let mut outcome = Outcome::NotApplied;
+        let mut hint = None;
+        let mut turns = 0;
         loop {
             let store = hint.take().unwrap_or_else(|| {
                 turns += 1;

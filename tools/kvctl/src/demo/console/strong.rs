@@ -36,7 +36,8 @@ impl Console<'_> {
     }
 
     fn explain_read(&mut self, store: StoreId, reply: &Reply) {
-        let (node, index) = (store.node, reply.header.index);
+        let node = store.node;
+        let index = reply.header.index;
         let (kind, how) = match reply.header.basis {
             ReadBasis::Lease => {
                 (Kind::Leader, "leads the shard and holds its lease, so it asks no other replica".into())
@@ -55,7 +56,8 @@ impl Console<'_> {
 
     /// A reply does not name the followers that made the majority. The leader's next report tells who has the entry.
     async fn explain_write(&mut self, store: StoreId, reply: &Reply) {
-        let (node, index) = (store.node, ringkv_wire::version::index_of(reply.version));
+        let node = store.node;
+        let index = ringkv_wire::version::index_of(reply.version);
         let text = format!("{node} leads the shard, and has the write in its log at index {index}.");
         self.step((Kind::Leader, State::Ok, Source::Reply), Some(store.node), text);
         let followers = self.shard_status(store).await.map(|status| status.followers).unwrap_or_default();
@@ -76,7 +78,8 @@ impl Console<'_> {
     }
 
     async fn shard_status(&self, store: StoreId) -> Option<ShardStatus> {
-        let (map, dialer) = (&self.survey.map, ringkv_net::Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT));
+        let map = &self.survey.map;
+        let dialer = ringkv_net::Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT);
         let fetch = ringkv_net::admin::fetch_status(&dialer, map.client_address(store)?, map.cluster, store);
         let status = ringkv_admin::parse_status(&timeout(STATUS_TIMEOUT, fetch).await.ok()?.ok()?).ok()?;
         status.shards.into_iter().find(|status| status.shard == self.target.shard.id)

@@ -56,7 +56,8 @@ impl Bank<'_> {
     }
 
     async fn kill_nodes(&self) -> anyhow::Result<()> {
-        let (run, [from, to, ..]) = (self.run, &self.accounts);
+        let run = self.run;
+        let [from, to, ..] = &self.accounts;
         let text = "Two clients keep moving money between random accounts. Each transfer is one transaction.";
         run.say(text, Some(format!("kvctl atomic increment {from} -5 increment {to} 5"))).await;
         self.show_total("A third client keeps reading all accounts in one transaction.").await?;
@@ -81,7 +82,9 @@ impl Bank<'_> {
         self.run.wait("transfers", |_| (self.transfers.get() >= transfers).then_some(())).await?;
         let audits = self.audits.get();
         self.run.wait("a read of all accounts", |_| (self.audits.get() > audits).then_some(())).await?;
-        let (sum, transfers, audits) = (sum_text(self.balances.get()), self.transfers.get(), self.audits.get());
+        let sum = sum_text(self.balances.get());
+        let transfers = self.transfers.get();
+        let audits = self.audits.get();
         let text = format!("{text} After {transfers} transfers: {sum}. All {audits} reads so far had this total.");
         let gets: String = self.accounts.iter().map(|key| format!(" get {key}")).collect();
         self.run.say(text, Some(format!("kvctl atomic{gets}"))).await;
@@ -91,7 +94,8 @@ impl Bank<'_> {
     /// Moves random amounts. A failed call is not repeated, because the total holds whether or not it was applied.
     async fn keep_transferring(&self) -> Infallible {
         loop {
-            let (from, amount) = (rand::random_range(0..ACCOUNTS), rand::random_range(1..10));
+            let from = rand::random_range(0..ACCOUNTS);
+            let amount = rand::random_range(1..10);
             let to = (from + rand::random_range(1..ACCOUNTS)) % ACCOUNTS;
             let debit = self.run.demo.client.atomic().increment(self.accounts[from].clone(), -amount);
             let is_acknowledged = debit.increment(self.accounts[to].clone(), amount).await.is_ok();

@@ -38,7 +38,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 pub async fn run(run: &Runner<'_>) -> anyhow::Result<Ending> {
     run.out.set_status("waiting for the cluster");
     let result = conflict(run).await;
-    let (passed, seconds) = (run.out.has_passed(), run.out.elapsed_secs());
+    let passed = run.out.has_passed();
+    let seconds = run.out.elapsed_secs();
     let verdict = match result {
         Ok(_) => format!("PASSED in {seconds:.1} s: no acknowledged write was lost."),
         Err(error) if passed => return Err(error),
@@ -51,8 +52,9 @@ pub async fn run(run: &Runner<'_>) -> anyhow::Result<Ending> {
 /// Runs the steps, up to the first one that fails. Returns the conclusion.
 pub async fn conflict(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     let cart = Cart { run, replicas: run.replicas("carts")?, compares: run.out.is_for_terminal() };
-    let (alone, other, nodes) =
-        (cart.replicas[0].to_string(), cart.replicas[1].to_string(), run.demo.processes().count());
+    let alone = cart.replicas[0].to_string();
+    let other = cart.replicas[1].to_string();
+    let nodes = run.demo.processes().count();
     if cart.compares {
         cart.introduce().await?;
     }
@@ -153,7 +155,8 @@ impl Cart<'_> {
     /// Waits until n1, n2 and n3 each hold one value of the cart, and it is the `expected` one.
     async fn inspect(&self, expected: [&str; 3]) -> anyhow::Result<()> {
         let inspect = || async {
-            let (mut lines, mut passed) = (Vec::new(), true);
+            let mut lines = Vec::new();
+            let mut passed = true;
             for (&node, expected) in self.replicas.iter().zip(expected) {
                 let reply =
                     self.ask(node, "carts", Call::Eventual(Operations::Inspect(vec![KEY.into()]), None)).await?;

@@ -73,7 +73,8 @@ async fn minority_leader(run: &Runner<'_>) -> anyhow::Result<&'static str> {
     let old = run.leader(None).await?;
     let node = old.to_string();
     let text = format!("{old} leads the key's shard, and is cut off from the other nodes.");
-    let (cut, put) = (run.demo.act(Action::Isolate { node: node.clone() }).await?, only_at(old, run.put("cancelled")));
+    let cut = run.demo.act(Action::Isolate { node: node.clone() }).await?;
+    let put = only_at(old, run.put("cancelled"));
     // The write follows the cut at once, before the leader has noticed it.
     let ((), report) = tokio::join!(run.say(text, cut.command), run.send(&put));
     let text = format!("A client that reaches only {old} tries to write. Without a majority, nothing commits.");

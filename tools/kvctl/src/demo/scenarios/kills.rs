@@ -49,7 +49,9 @@ impl FailoverReport {
             let rank = (sorted.len() as f64 * share).ceil() as usize;
             sorted.get(rank.saturating_sub(1)).copied().unwrap_or_default()
         };
-        (self.median_ms, self.p90_ms, self.max_ms) = (rank(0.5), rank(0.9), rank(1.0));
+        self.median_ms = rank(0.5);
+        self.p90_ms = rank(0.9);
+        self.max_ms = rank(1.0);
     }
 }
 

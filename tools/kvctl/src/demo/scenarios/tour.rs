@@ -92,18 +92,22 @@ pub struct Tour<'a> {
 impl<'a> Tour<'a> {
     /// Waits until every shard has accepted a write. The summary describes the cluster.
     pub async fn start(run: &'a Runner<'a>, args: &DemoArgs) -> anyhow::Result<(Tour<'a>, Summary)> {
-        let (demo, nodes, replicas) = (run.demo, args.nodes, args.replicas);
+        let demo = run.demo;
+        let nodes = args.nodes;
+        let replicas = args.replicas;
         run.out.line(&format!("\n  ringkv: {nodes} nodes on this machine, {replicas} replicas per shard\n"));
         let probes = Probes::new(&demo.survey().map)?;
         for reply in per_key(demo.client.put_many(probes.keys.values().map(|key| (key.clone(), "0"))).await) {
             reply.context("the first write to a shard failed")?;
         }
         let cluster = &demo.processes().cluster;
-        let (first, last) = (cluster.node(1).address.port(), cluster.node(nodes.into()).address.port());
+        let first = cluster.node(1).address.port();
+        let last = cluster.node(nodes.into()).address.port();
         // A node names the backend that it has selected in its startup log line.
         let log = cluster.log(1);
         let word = log.split("; I/O backend ").nth(1).and_then(|rest| rest.split([' ', '\n', ';']).next());
-        let (io_backend, shards) = (word.unwrap_or("unknown").to_owned(), probes.keys.len());
+        let io_backend = word.unwrap_or("unknown").to_owned();
+        let shards = probes.keys.len();
         let message = format!(
             "n1 to n{nodes} on ports {first}-{last}, with {}; all {shards} shards have a leader after {:.1} s",
             io_backend.replace("glommio", "io_uring"),
@@ -145,14 +149,16 @@ impl<'a> Tour<'a> {
     /// Writes the input and the marker `key=10`, then reads them back.
     async fn load(&self, input: &Input, summary: &mut Summary) -> anyhow::Result<()> {
         self.run.out.set_status("loading");
-        let (started, marker) = (Instant::now(), [(Bytes::from("key"), Bytes::from("10"))]);
+        let started = Instant::now();
+        let marker = [(Bytes::from("key"), Bytes::from("10"))];
         for pairs in input.pairs.chunks(BATCH).chain([&marker[..]]) {
             if let Some((_, error)) = self.checker.write(Kind::Strong, pairs.to_vec()).await.pop() {
                 return Err(error).context("cannot load the input");
             }
         }
         summary.input_keys = input.pairs.len() as u64;
-        let (keys, elapsed) = (thousands(summary.input_keys as f64), started.elapsed().as_secs_f64());
+        let keys = thousands(summary.input_keys as f64);
+        let elapsed = started.elapsed().as_secs_f64();
         self.run.out.result(true, "loaded", &format!("{keys} keys in {elapsed:.2} s: {}", input.title));
 
         let (mismatches, elapsed) = self.read_back().await;
@@ -219,7 +225,9 @@ impl<'a> Tour<'a> {
 
     /// Kills a leader while writes are in flight, and measures the failover of its shards. Returns the node.
     async fn kill(&self, summary: &mut Summary) -> anyhow::Result<NodeId> {
-        let (out, started, before) = (self.run.out, Instant::now(), self.checker.verdict().acknowledged);
+        let out = self.run.out;
+        let started = Instant::now();
+        let before = self.checker.verdict().acknowledged;
         out.set_status("writing");
         sleep(WRITE_DURATION).await;
         let rate = thousands((self.checker.verdict().acknowledged - before) as f64 / started.elapsed().as_secs_f64());
@@ -246,7 +254,8 @@ impl<'a> Tour<'a> {
         };
         out.result(unrecovered.is_empty(), "failover", &message);
         for (shard, time) in times.into_iter().filter(|(shard, _)| led.contains(shard)) {
-            let (shard, ms) = (shard.to_string(), millis(time));
+            let shard = shard.to_string();
+            let ms = millis(time);
             let width = (ms / max.max(1.0) * 30.0).round() as usize;
             out.details(&format!("shard {shard:<6} {} {ms:.0} ms", "\u{2588}".repeat(width.max(1))));
         }
@@ -256,7 +265,8 @@ impl<'a> Tour<'a> {
     /// Kills the node that leads the most shards, with ties broken by write count, or with `of_marker` the leader of
     /// `key`. Returns the node, and the shards that it led.
     pub async fn kill_leader(&self, of_marker: bool) -> anyhow::Result<(NodeId, Vec<ShardId>)> {
-        let (statuses, survey) = (self.statuses().await?, self.run.demo.survey());
+        let statuses = self.statuses().await?;
+        let survey = self.run.demo.survey();
         let marker_shard = Target::new(&survey.map, "default", "key".into())?.shard.id;
         let leads =
             |status: &StoreStatus, id: ShardId| status.shards.iter().any(|s| s.role == Role::Leader && s.shard == id);
@@ -286,7 +296,8 @@ impl<'a> Tour<'a> {
 
     /// Returns the number of entries that are committed on some replica, but not yet applied on that of `node`.
     async fn apply_lag(&self, node: NodeId) -> anyhow::Result<u64> {
-        let (statuses, mut lag) = (self.statuses().await?, 0);
+        let statuses = self.statuses().await?;
+        let mut lag = 0;
         for own in statuses.iter().filter(|status| status.node == node).flat_map(|status| &status.shards) {
             let replicas = statuses.iter().flat_map(|status| &status.shards).filter(|other| other.shard == own.shard);
             lag += replicas.map(|replica| replica.commit).max().unwrap_or_default().saturating_sub(own.applied);
@@ -339,10 +350,14 @@ impl<'a> Tour<'a> {
     }
 
     async fn grow(&self, summary: &mut Summary) -> anyhow::Result<NodeId> {
-        let (started, before) = (Instant::now(), self.checker.verdict().acknowledged);
+        let started = Instant::now();
+        let before = self.checker.verdict().acknowledged;
         let added = self.run.join().await?;
-        let (moved, elapsed) = (data_replicas(&self.run.demo.survey().map, added), started.elapsed());
-        (summary.added_node, summary.moved_replicas, summary.grow_ms) = (added.0, moved, millis(elapsed));
+        let moved = data_replicas(&self.run.demo.survey().map, added);
+        let elapsed = started.elapsed();
+        summary.added_node = added.0;
+        summary.moved_replicas = moved;
+        summary.grow_ms = millis(elapsed);
         let message = format!(
             "node {added} joined and received {moved} of {} replicas in {:.1} s, while {} keys were written",
             summary.shards * usize::from(summary.replicas),
@@ -355,7 +370,8 @@ impl<'a> Tour<'a> {
 
     /// Destroys the fullest node other than `added`, and waits until the cluster has rebuilt its replicas.
     async fn destroy_and_heal(&self, added: NodeId, summary: &mut Summary) -> anyhow::Result<()> {
-        let (run, admin) = (self.run, self.run.demo.admin());
+        let run = self.run;
+        let admin = self.run.demo.admin();
         let change = SettingsChange { replace_after_ms: Some(REPLACE_AFTER.as_millis() as u64), ..Default::default() };
         admin.apply(Command::Configure(change)).await.context("cannot shorten the replacement delay")?;
         let others = admin.map.nodes.iter().map(|node| node.id).filter(|&node| node != added);
@@ -363,7 +379,8 @@ impl<'a> Tour<'a> {
         let (replicas, victim) = fullest.context("no node to destroy")?;
         let destroyed = Instant::now();
         run.demo.processes().destroy(&victim.to_string())?;
-        (summary.destroyed_node, summary.rebuilt_replicas) = (victim.0, replicas);
+        summary.destroyed_node = victim.0;
+        summary.rebuilt_replicas = replicas;
         let message = format!("node {victim} and its disk, with {replicas} replicas; it will not come back");
         run.out.result(true, "destroyed", &message);
 

@@ -30,7 +30,8 @@ pub async fn run(client: &Client) {
 
 /// Reads and writes one key of an eventual keyspace. The keyspaces take turns.
 async fn use_eventual(client: &Client, round: u64) -> Result<(), Error> {
-    let (product, customer) = (format!("product/{}", popular()), format!("customer/{}", popular()));
+    let product = format!("product/{}", popular());
+    let customer = format!("customer/{}", popular());
     match round % 4 {
         0 => {
             let carts = client.siblings("carts").await?;

@@ -92,7 +92,8 @@ impl Scenarios {
 
     /// Runs each scenario that is started. Never returns.
     pub async fn run(&self, demo: &Arc<Demo>) {
-        let (mut wanted, mut runs) = (self.wanted.subscribe(), 0);
+        let mut wanted = self.wanted.subscribe();
+        let mut runs = 0;
         loop {
             // The run is taken from `latest`, because it must be ended even if it was cancelled before it began.
             let Some(Run { id, state: State::Running, steps }) = lock(&self.latest).clone() else {

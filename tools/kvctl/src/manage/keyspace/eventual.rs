@@ -92,7 +92,8 @@ impl QuorumArgs {
 impl ModeArgs {
     /// Returns the settings of an eventual keyspace, or `None` for a strong one. The cluster checks R and W against N.
     pub fn setting(&self) -> anyhow::Result<Option<EventualSetting>> {
-        let (resolve, (read_quorum, write_quorum)) = (self.resolve.unwrap_or(Resolve::Siblings), self.quorums.or(None));
+        let resolve = self.resolve.unwrap_or(Resolve::Siblings);
+        let (read_quorum, write_quorum) = self.quorums.or(None);
         match self.mode {
             Mode::Eventual => Ok(Some(EventualSetting { resolve, read_quorum, write_quorum })),
             Mode::Strong if self.resolve.is_some() => {

@@ -57,7 +57,8 @@ impl<'a> Listed<'a> {
 
 /// Runs `kvctl keyspace list`.
 pub async fn list(admin: &Admin, args: &ClusterArgs) {
-    let (map, usage) = (&admin.map, admin.keyspace_usage().await);
+    let map = &admin.map;
+    let usage = admin.keyspace_usage().await;
     let rows: Vec<Row> = map.keyspaces.iter().map(|keyspace| Row::new(map, keyspace)).collect();
     let listed = |(info, row): (&KeyspaceInfo, _)| Listed::new(row, usage.get(&info.id), map.is_full(info.id));
     let listed = Vec::from_iter(map.keyspaces.iter().zip(&rows).map(listed));

@@ -81,7 +81,8 @@ impl Display {
             if self.area.is_hidden() {
                 ringkv_process::errln!("{totals}");
             }
-            (self.last_totals, self.last_line) = (totals, Some(Instant::now()));
+            self.last_totals = totals;
+            self.last_line = Some(Instant::now());
         }
 
         let template = "{bar:16} {msg:30} {binary_bytes} of {binary_total_bytes}";

@@ -53,7 +53,8 @@ fn views(replies: &Replies) -> BTreeMap<NodeId, GossipView> {
 }
 
 fn row(map: &ClusterMap, health: &Health, info: &NodeInfo, all_views: &BTreeMap<NodeId, GossipView>) -> Row {
-    let (node, is_alone) = (info.id, map.nodes.len() == 1);
+    let node = info.id;
+    let is_alone = map.nodes.len() == 1;
     let own = all_views.get(&node);
     let seen = || all_views.iter().filter_map(|(&by, view)| Some((by, view.nodes.iter().find(|s| s.node == node)?)));
     // A node always sees itself as alive, so its own view says nothing about its state.

@@ -107,9 +107,11 @@ struct Server {
 /// Accepts and serves connections until the future is dropped.
 pub async fn serve(listener: TcpListener, shared: Arc<Shared>, controls: Option<Arc<dyn Controls>>) -> Infallible {
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
-    let (controls, posts) = (controls.filter(|_| is_loopback), Arc::new(Semaphore::new(POSTS_MAX)));
+    let controls = controls.filter(|_| is_loopback);
+    let posts = Arc::new(Semaphore::new(POSTS_MAX));
     let server = Arc::new(Server { shared, controls, is_loopback, posts });
-    let (mut tasks, mut open) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
+    let mut tasks = JoinSet::new();
+    let mut open = VecDeque::<AbortHandle>::new();
     loop {
         let Ok((socket, _)) = listener.accept().await else {
             sleep(ACCEPT_PAUSE).await;

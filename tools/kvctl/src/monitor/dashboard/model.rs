@@ -81,7 +81,8 @@ impl Model {
             Some(state) if state.map.cluster == map.cluster || is_reachable => return None,
             _ => {
                 let (replies, traffic, sizes, nodes, leaders, moves) = Default::default();
-                let (ahead, is_shown) = (None, false);
+                let ahead = None;
+                let is_shown = false;
                 self.cluster =
                     Some(ClusterState { map, replies, ahead, is_shown, traffic, sizes, nodes, leaders, moves });
                 self.was_reachable = None;

@@ -95,7 +95,8 @@ impl Shared {
 
     /// Returns the newest snapshot to a browser. If the poller was idle or has just started, it waits for a new one.
     pub async fn fresh_snapshot(&self) -> Arc<Snapshot> {
-        let (mut published, was_idle) = (self.published.subscribe(), self.is_idle());
+        let mut published = self.published.subscribe();
+        let was_idle = self.is_idle();
         self.asked_ms.store(self.now_ms(), Ordering::Relaxed);
         if was_idle {
             self.wake.notify_one();
@@ -126,7 +127,9 @@ pub struct Poller {
 
 impl Poller {
     pub fn new(settings: Settings, shared: Arc<Shared>) -> Poller {
-        let (links, replies, map_requests) = (BTreeMap::new(), mpsc::channel(NEW_STORES_PER_ROUND), JoinSet::new());
+        let links = BTreeMap::new();
+        let replies = mpsc::channel(NEW_STORES_PER_ROUND);
+        let map_requests = JoinSet::new();
         Poller { dialer: settings.dialer.clone(), settings, shared, links, replies, map_requests, round: 0 }
     }
 
@@ -155,7 +158,8 @@ impl Poller {
         tokio::select! {
             Some(Reply { target, report }) = self.replies.1.recv() => {
                 if let Some(link) = self.links.get_mut(&target.store).filter(|link| link.target == target) {
-                    (link.asked_at, link.is_new) = (None, false);
+                    link.asked_at = None;
+                    link.is_new = false;
                     self.shared.model().record(self.shared.now_ms(), target.store, report);
                 }
             }
@@ -181,7 +185,8 @@ impl Poller {
             None => self.settings.seeds.iter().map(|seed| (seed.clone(), None)).collect(),
         };
         for (from, store) in sources {
-            let (dialer, limit) = (self.dialer.clone(), self.request_timeout());
+            let dialer = self.dialer.clone();
+            let limit = self.request_timeout();
             self.map_requests.spawn(async move {
                 let result = match store {
                     Some((cluster, store)) => timeout(limit, fetch_store_map(&dialer, &from, cluster, store)).await,
@@ -225,7 +230,9 @@ impl Poller {
     }
 
     fn publish(&mut self) {
-        let (mut model, now_ms, silence) = (self.shared.model(), self.shared.now_ms(), self.settings.silence);
+        let mut model = self.shared.model();
+        let now_ms = self.shared.now_ms();
+        let silence = self.settings.silence;
         for (&store, link) in &mut self.links {
             if link.asked_at.is_some_and(|at| at.elapsed() >= silence) {
                 link.is_new = false;

@@ -67,7 +67,8 @@ fn machines_table(subjects: &[Subject]) -> Table {
     let columns = "node,name,release,kernel,I/O,CPUs,memory,open files,file system,free,fsync";
     let mut table = table(columns.split(','));
     for subject in subjects.iter().take(MACHINES_MAX) {
-        let (facts, node) = (&subject.facts, subject.facts.node.as_ref());
+        let facts = &subject.facts;
+        let node = subject.facts.node.as_ref();
         let uses_epoll = node.map_or(facts.io_uring_error.is_some(), |node| node.io_backend == "epoll");
         let cells = [
             subject.to_string(),
@@ -91,7 +92,8 @@ fn machines_table(subjects: &[Subject]) -> Table {
 }
 
 fn describe(finding: &Finding) -> String {
-    let (severity, check) = (word(finding.severity).to_uppercase(), word(finding.check));
+    let severity = word(finding.severity).to_uppercase();
+    let check = word(finding.check);
     let mut lines = vec![format!("{severity} {check}: {}", finding.problem)];
     // Paths and error messages come from other machines, and must not control the terminal.
     let evidence = finding.evidence.iter().map(|seen| format!("  {}: {}", names(&seen.on), seen.observed));
@@ -124,14 +126,16 @@ mod tests {
 
     #[test]
     fn the_same_problem_of_many_nodes_is_one_finding_and_the_text_is_safe() {
-        let (mut survey, mut report) = (Scene::new(40, 3, 6).survey(), Report::default());
+        let mut survey = Scene::new(40, 3, 6).survey();
+        let mut report = Report::default();
         for status in survey.replies.values_mut().flatten() {
             let kernel = if status.node.0 == 7 { "4.19\x1b[2J" } else { "5.4" };
             status.host.as_mut().unwrap().kernel = Some(kernel.to_owned());
         }
         survey.map.last_backup_ms = Some(crate::scene::laptop().clock.wall_ms);
         report.check_cluster(&survey, None);
-        let (text, json) = (text(&report), json(&report));
+        let text = text(&report);
+        let json = json(&report);
         assert!(
             text.starts_with("WARNING: 1 warning. Checked 40 nodes on 1 machine.") && !text.contains('\x1b'),
             "{text}"

@@ -50,7 +50,8 @@ fn outer_node(ring: &PoolRing, shard: &ShardRange) -> Option<u32> {
 
 /// Returns the character at a row and column, both counted from the center.
 fn cell(ring: &PoolRing, row: i32, column: i32, color: bool) -> String {
-    let (right, up) = (f64::from(column) / 2.0, f64::from(-row));
+    let right = f64::from(column) / 2.0;
+    let up = f64::from(-row);
     let position = (right.atan2(up).rem_euclid(TAU) / TAU * POSITIONS as f64) as u32;
     let Some(shard) = ring.shards.get(ring.shards.partition_point(|shard| shard.end < position)) else {
         return " ".to_owned();
@@ -83,7 +84,8 @@ mod tests {
     fn positions_run_clockwise_from_the_top_with_leaders_outside() {
         let mut ring = ring(&Scene::new(4, 3, 2));
         for (shard, leader) in ring.shards.iter_mut().zip([Some(1), Some(2), Some(3), None]) {
-            (shard.leader, shard.nodes) = (leader, vec![1, 2, 3]);
+            shard.leader = leader;
+            shard.nodes = vec![1, 2, 3];
         }
         let quadrants = [(-8, 15), (8, 15), (8, -15), (-8, -15)];
         assert_eq!(quadrants.map(|(row, column)| cell(&ring, row, column, false)).concat(), "123?");

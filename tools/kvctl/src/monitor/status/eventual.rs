@@ -74,7 +74,8 @@ pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> Vec<Stri
             (Some(ago), shards) => format!("at most {ago}; {shards} not yet compared"),
         };
         let [objects, tombstones] = [(objects, "object"), (tombstones, "tombstone")].map(|(n, s)| count(n as usize, s));
-        let (keyspaces, shards) = (names(&pool.keyspaces), count(pool.shards, "shard"));
+        let keyspaces = names(&pool.keyspaces);
+        let shards = count(pool.shards, "shard");
         lines.push(format!("\n  eventual pool {id} ({keyspaces}): {shards}, {objects}, {tombstones}"));
         lines.push(format!("    replicas last agreed: {agreed}; clock skew {clock_skew_ms} ms"));
     }

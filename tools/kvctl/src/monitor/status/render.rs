@@ -49,11 +49,13 @@ pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> String {
     let mut lines = vec![verdict.to_owned(), String::new()];
     for state in STATES {
         let affected = names(health.shards_in(state).filter(|_| state != ShardState::Available));
-        let (count, all) = (health.shards_in(state).count(), health.shards.len());
+        let count = health.shards_in(state).count();
+        let all = health.shards.len();
         lines.push(format!("  {:<16} {count:>5} of {all} shards  {affected}", state_label(state)).trim_end().into());
     }
     if let Some(meta) = &health.meta {
-        let (state, stores) = (state_label(meta.state), names(meta.replicas.iter().map(|replica| replica.store)));
+        let state = state_label(meta.state);
+        let stores = names(meta.replicas.iter().map(|replica| replica.store));
         let leader = meta.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"));
         lines.push(format!("\n  meta group: {state}, {leader}, replicas {stores}, map epoch {}", map.epoch));
     }
@@ -125,8 +127,10 @@ fn shard_json(shard: &ShardHealth) -> Value {
             "problem": replica.problem,
         });
         if let Some(status) = &replica.eventual {
-            (object["phase"], object["agreed_ms"]) = (json!(status.phase), json!(status.agreed_ms));
-            (object["objects"], object["tombstones"]) = (json!(status.objects), json!(status.tombstones));
+            object["phase"] = json!(status.phase);
+            object["agreed_ms"] = json!(status.agreed_ms);
+            object["objects"] = json!(status.objects);
+            object["tombstones"] = json!(status.tombstones);
         }
         object
     });
@@ -165,7 +169,8 @@ pub fn stores_table(map: &ClusterMap, health: &Health, replies: &Replies) -> Tab
     let shows_hints = health.shards.iter().any(|shard| shard.is_eventual);
     let mut table = table(header.into_iter().chain(shows_hints.then_some("hints")));
     for (store, reply) in replies {
-        let (totals, status) = (totals.remove(store).unwrap_or_default(), reply.as_ref().ok());
+        let totals = totals.remove(store).unwrap_or_default();
+        let status = reply.as_ref().ok();
         let problem = store_problem(map, *store, replies).or(totals.problems.first().copied());
         let row = [
             store.to_string(),

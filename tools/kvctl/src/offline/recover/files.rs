@@ -59,12 +59,14 @@ impl NodeFiles {
     /// be repeated.
     pub async fn apply(&self, plan: &Plan) -> anyhow::Result<()> {
         // The new files are private to their owner, so the node could not read those of another user, such as root.
-        let (path, owner) = (self.path.display(), fs::metadata(&self.path)?.uid());
+        let path = self.path.display();
+        let owner = fs::metadata(&self.path)?.uid();
         ensure!(
             owner == rustix::process::geteuid().as_raw(),
             "{path} belongs to user {owner}; run the command as that user (`sudo -u '#{owner}'`)"
         );
-        let (disk, map) = (PosixDisk::open(&self.path)?, Arc::new(plan.map.clone()));
+        let disk = PosixDisk::open(&self.path)?;
+        let map = Arc::new(plan.map.clone());
         for store in self.stores() {
             install_map(&disk, store, self.load_map(&disk, store).await?, map.clone()).await?;
         }

@@ -48,8 +48,11 @@ pub struct SurveyFile {
 impl SurveyFile {
     /// Reads the node's files without changing them. With `verify`, that includes every block of every table.
     pub async fn take(files: &NodeFiles, verify: bool) -> anyhow::Result<SurveyFile> {
-        let (disk, dir) = (PosixDisk::with_root(Root::read_only(&files.path)?)?, files.path.display());
-        let (mut maps, mut corrupt_stores, mut replicas) = (Vec::new(), Vec::new(), Vec::new());
+        let disk = PosixDisk::with_root(Root::read_only(&files.path)?)?;
+        let dir = files.path.display();
+        let mut maps = Vec::new();
+        let mut corrupt_stores = Vec::new();
+        let mut replicas = Vec::new();
         let mut is_outdated = false;
         for store in files.stores() {
             let stored = files.load_map(&disk, store).await?.1;

@@ -234,8 +234,8 @@ impl TreeAssessment {
             if as_json {
                 let mut object = corruption.to_json();
                 object["tree"] = json!(name);
-                (object["version_min"], object["version_max"]) =
-                    (json!(versions.map(|v| v.0)), json!(versions.map(|v| v.1)));
+                object["version_min"] = json!(versions.map(|v| v.0));
+                object["version_max"] = json!(versions.map(|v| v.1));
                 crate::print_best_effort(object);
             } else {
                 let any = if corruption.key_range.is_some() { "any version" } else { "any key" };
@@ -243,7 +243,8 @@ impl TreeAssessment {
                 crate::print_best_effort(format_args!("{corruption}; {of}"));
             }
         }
-        let (lost, older) = (self.records_lost(), self.may_expose_older());
+        let lost = self.records_lost();
+        let older = self.may_expose_older();
         if as_json {
             let mut object = json!({ "kind": "tree", "tree": name, "records_lost": lost, "may_show_older": older });
             object["refused"] = json!(self.refusal);

@@ -117,7 +117,8 @@ async fn copy_readable_blocks(
 ) -> anyhow::Result<bool> {
     let path = SCRATCH_PATH.to_owned();
     let mut writer = TableWriter::create(disk.clone(), path, 0, id, builder, Default::default()).await?;
-    let (mut blocks, mut any) = (table.blocks(), false);
+    let mut blocks = table.blocks();
+    let mut any = false;
     while let Some((number, records)) = blocks.next().await {
         // Skip unreadable blocks. A block that failed during the assessment is not trusted even if it is readable now.
         let Ok(records) = records else { continue };
@@ -141,7 +142,8 @@ async fn ingest(receiver: &SnapshotReceiver<PosixDisk>, id: TableId, path: &Path
     let display = || path.display().to_string();
     let mut file = File::open(path).with_context(display)?;
     let total = file.metadata().with_context(display)?.len();
-    let (mut offset, mut chunk) = (0, vec![0; CHUNK_BYTES]);
+    let mut offset = 0;
+    let mut chunk = vec![0; CHUNK_BYTES];
     while offset < total {
         let got = file.read(&mut chunk).with_context(display)?;
         anyhow::ensure!(got > 0, "{}: unexpected end of file at byte {offset} of {total}", path.display());

@@ -44,7 +44,9 @@ impl Row {
             _ => (None, None),
         };
         let details = record_details(record).as_object().cloned().unwrap_or_default();
-        let (segment, batch, offset) = (start.segment, start.number, start.offset);
+        let segment = start.segment;
+        let batch = start.number;
+        let offset = start.offset;
         Row { segment, batch, end_batch, offset, kind: kind(record), shard: shard_of(record), term, index, details }
     }
 
@@ -72,8 +74,11 @@ impl std::fmt::Display for Row {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let number = |n: Option<u64>| n.map_or_else(String::new, |n| n.to_string());
         let shard = self.shard.map_or_else(String::new, |shard| shard.to_string());
-        let (segment, batch, kind) = (self.segment, self.batch, self.kind);
-        let (term, index) = (number(self.term), number(self.index));
+        let segment = self.segment;
+        let batch = self.batch;
+        let kind = self.kind;
+        let term = number(self.term);
+        let index = number(self.index);
         write!(f, "{segment:>8} {batch:>10} {kind:<14} {shard:<8} {term:>6} {index:>12} ")?;
         if self.end_batch != self.batch {
             write!(f, " ends_in_batch={}", self.end_batch)?;

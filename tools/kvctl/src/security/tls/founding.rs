@@ -93,12 +93,14 @@ fn node_dialer(identity: Identity) -> Dialer {
 
 /// Waits until a node that runs in `data_dir` waits for a cluster. Returns its provisional certificate and its address.
 pub(super) async fn await_waiting_node(data_dir: &Path, args: &ClusterArgs) -> anyhow::Result<(Identity, Address)> {
-    let (folder, dir) = (data_dir.join(FOUNDING_DIR), data_dir.display());
+    let folder = data_dir.join(FOUNDING_DIR);
+    let dir = data_dir.display();
     // A node that is starting replaces the files, so each attempt reads them again.
     let attempt = async || {
         let path = folder.join(ADDRESS_FILE);
         let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        let (identity, address): (_, Address) = (load(&folder)?, text.parse()?);
+        let identity = load(&folder)?;
+        let address: Address = text.parse()?;
         match fetch_map(&node_dialer(identity.clone()), &address, Default::default()).await {
             Err(AdminError::NoCluster(_)) => Ok((identity, address)),
             Err(error) => Err(anyhow!(error)),

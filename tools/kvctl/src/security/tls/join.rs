@@ -42,8 +42,10 @@ pub async fn create(
 ) -> anyhow::Result<Value> {
     out.map_or(Ok(()), check_replaceable)?;
     let chains = Chains::fetch(own, &admin.map).await?;
-    let (pins, token) = (chains.pins_for_credential(own), Token::generate(rand::random()));
-    let (hash, grants) = (token.hash(), vec![Grant::cluster(Right::Join)]);
+    let pins = chains.pins_for_credential(own);
+    let token = Token::generate(rand::random());
+    let hash = token.hash();
+    let grants = vec![Grant::cluster(Right::Join)];
     let name = format!("join-{:08x}", rand::random::<u32>());
     let ttl_ms = Some(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
     let epoch = admin
@@ -85,7 +87,8 @@ pub async fn print_token(args: &ClusterArgs, limits: (Duration, u32), out: Optio
 /// Runs `kvctl node join`.
 pub async fn hand_over(args: &ClusterArgs, data_dir: &Path) -> anyhow::Result<ExitCode> {
     await_waiting_node(data_dir, args).await?;
-    let (input, mut line) = (std::io::stdin(), String::new());
+    let input = std::io::stdin();
+    let mut line = String::new();
     if input.is_terminal() {
         errln!("Paste the join token, and press Enter:");
     }

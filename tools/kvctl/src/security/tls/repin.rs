@@ -136,7 +136,8 @@ impl Cluster {
         if !added.is_empty() {
             self.await_report(&added).await?;
         }
-        let (is_agreed, is_covered) = (self.await_agreement(pins).await?, self.chains.are_covered_by(pins));
+        let is_agreed = self.await_agreement(pins).await?;
+        let is_covered = self.chains.are_covered_by(pins);
         record(&self.admin, hashes, if is_covered && is_agreed { revision_of(&self.admin) } else { 0 }).await?;
         anyhow::ensure!(is_covered, "a node has a CA that they do not pin");
         anyhow::ensure!(is_agreed, DISAGREEMENT);
@@ -147,7 +148,8 @@ impl Cluster {
     async fn await_agreement(&mut self, pins: &[Pin]) -> anyhow::Result<bool> {
         if !self.chains.agree_on(pins) {
             let is_done = |chains: &anyhow::Result<Chains>| chains.as_ref().map_or(true, |it| it.agree_on(pins));
-            let (own, map) = (&self.own, &self.admin.map);
+            let own = &self.own;
+            let map = &self.admin.map;
             self.chains = repeat(REPORT_TIMEOUT, POLL_INTERVAL, || Chains::fetch(own, map), is_done).await?;
         }
         Ok(self.chains.agree_on(pins))

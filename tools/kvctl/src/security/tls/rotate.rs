@@ -58,9 +58,11 @@ pub async fn evict(args: &ClusterArgs, options: &EvictArgs) -> anyhow::Result<Ex
         Ok(node) => (node.id, node.label()),
         Err(error) => removed.map(|id| (id, id.to_string())).ok_or(error)?,
     };
-    let (others, credential) = (admin.avoiding(id), args.credential()?);
+    let others = admin.avoiding(id);
+    let credential = args.credential()?;
     let pins = async |admin: &Admin| current_pins(credential.as_ref()?, &admin.map).await.ok();
-    let (is_secured, old_pins) = (admin.map.security.is_some(), pins(&others).await);
+    let is_secured = admin.map.security.is_some();
+    let old_pins = pins(&others).await;
     let before = if is_secured { others.tokens().await? } else { Vec::new() };
     let epoch = admin.evict(id, EvictOptions { force: options.force, keep_tokens: options.keep_tokens }).await?;
     let behind = await_nodes(&admin, epoch, options.timeout).await;

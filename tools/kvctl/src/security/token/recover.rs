@@ -39,7 +39,8 @@ pub struct RecoverArgs {
 pub async fn run(recover: RecoverArgs, args: &ClusterArgs) -> anyhow::Result<()> {
     let map = read_map(&recover.data_dir)?;
     let bundle = node_certificate(recover.tls_dir.as_deref(), &map)?;
-    let (identity, member) = (bundle.load(now_s())?.identity, load_member(&recover.data_dir, &map)?);
+    let identity = bundle.load(now_s())?.identity;
+    let member = load_member(&recover.data_dir, &map)?;
     let pins = identity.pins.to_vec();
     let identity = Identity { membership: Some(Arc::new(member)), ..identity };
     let dialer = Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT).with_identity(watch::channel(identity).1);
@@ -69,7 +70,8 @@ fn node_certificate(tls_dir: Option<&Path>, map: &ClusterMap) -> anyhow::Result<
 fn load_member(data_dir: &Path, map: &ClusterMap) -> anyhow::Result<Member> {
     let path = data_dir.join(IDENTITY_FILE);
     let text = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    let (identity, member) = (data_dir::Identity::decode(&text)?, Member::new(false)?);
+    let identity = data_dir::Identity::decode(&text)?;
+    let member = Member::new(false)?;
     let id = identity.membership.context("the node has not joined a cluster yet")?.node;
     member.load(data_dir, identity.incarnation, Some(id))?;
     member.follow(map, id);

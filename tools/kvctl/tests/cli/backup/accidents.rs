@@ -26,7 +26,8 @@ fn keyspace_returns_from_an_encrypted_backup_while_the_cluster_runs() {
     cluster.ok("put a 2");
     cluster.ok("keyspace create empty");
 
-    let (restore, before) = (format!("backup restore {dir} --key-file {key} --keyspace"), cluster.keyspaces());
+    let restore = format!("backup restore {dir} --key-file {key} --keyspace");
+    let before = cluster.keyspaces();
     cluster.fails(&format!("{restore} default"), 1, &["has keys in", "nothing was restored"]);
     cluster.fails(&format!("{restore} likes"), 1, &["has keys in"]);
     cluster.fails(&format!("{restore} likes --as empty"), 1, &["another type"]);
@@ -57,7 +58,9 @@ fn keyspace_returns_from_an_encrypted_backup_while_the_cluster_runs() {
 
 #[test]
 fn replacement_cluster_and_wrong_clocks_cost_no_backup_and_no_key() {
-    let (old, new, library) = (Cluster::founded(1, "--shards 1"), Cluster::founded(1, "--shards 1"), libfaketime());
+    let old = Cluster::founded(1, "--shards 1");
+    let new = Cluster::founded(1, "--shards 1");
+    let library = libfaketime();
     let location = Location::under(old.dir());
     let shifted = |offset: &str, cluster: &Cluster, line: &str| {
         let mut command = location.command(cluster, line);
@@ -96,7 +99,8 @@ fn replacement_cluster_and_wrong_clocks_cost_no_backup_and_no_key() {
 #[test]
 fn half_restored_keyspace_is_reported_and_displaces_no_backup() {
     let cluster = Cluster::founded(1, "--shards 1");
-    let (location, progress) = (Location::under(cluster.dir()), format!("{PROGRESS}.default"));
+    let location = Location::under(cluster.dir());
+    let progress = format!("{PROGRESS}.default");
     let restore = format!("backup restore {} --keyspace default", location.dir.display());
     cluster.client().put_many([("a", "old"), ("b", "old")]).wait().unwrap();
     let good = location.json(&cluster, "create")["id"].as_str().unwrap().to_owned();
@@ -154,7 +158,8 @@ fn paused_restore_adds_nothing_after_another_has_taken_over() {
     const KEYS: i64 = 12_000;
     let cluster = Cluster::founded(1, "--shards 1");
     fill_counters(&cluster, "likes", KEYS);
-    let (location, client) = (Location::under(cluster.dir()), cluster.client());
+    let location = Location::under(cluster.dir());
+    let client = cluster.client();
     location.json(&cluster, "create");
     let restore = |name| format!("restore --keyspace likes --as {name}");
     let paused = ["a", "b", "c", "d"].map(|name| {

@@ -30,8 +30,10 @@ fn bank(nodes: u32, flags: &str) -> Cluster {
 
 /// Runs `test` while the writers work. It gets the number of acknowledged increments.
 fn under_load(cluster: &mut Cluster, test: impl FnOnce(&mut Cluster, &AtomicI64)) {
-    let (client, steps, transfers, is_over) =
-        (&cluster.client(), AtomicI64::new(0), AtomicI64::new(0), AtomicBool::new(false));
+    let client = &cluster.client();
+    let steps = AtomicI64::new(0);
+    let transfers = AtomicI64::new(0);
+    let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for tag in TAGS.iter().cycle().take_while(|_| !is_over.load(SeqCst)) {
@@ -93,17 +95,21 @@ fn backup_and_export_under_load_are_states_that_existed() {
                 has_overlapped
             });
         }
-        let (acknowledged, lines) = (steps.load(SeqCst), json_lines(&cluster.ok("export --require-snapshot")));
+        let acknowledged = steps.load(SeqCst);
+        let lines = json_lines(&cluster.ok("export --require-snapshot"));
         let rows = lines.iter().map(|line| ["key", "value"].map(|field| line[field].as_str().unwrap().to_owned()));
         check(rows, &"snapshot".into(), acknowledged);
     });
 }
 
 fn kills_and_splits(location: &Location) {
-    let (target, mut snapshots, mut overlaps) = (Cluster::founded(1, "--shards 1"), 0, 0);
+    let target = Cluster::founded(1, "--shards 1");
+    let mut snapshots = 0;
+    let mut overlaps = 0;
     under_load(&mut bank(3, "--shards 16"), |cluster, steps| {
         for round in 0..rounds() {
-            let (acknowledged, node) = (steps.load(SeqCst), round % 3 + 1);
+            let acknowledged = steps.load(SeqCst);
+            let node = round % 3 + 1;
             let mut backup = location.command(cluster, "create --jobs 1").spawn().unwrap();
             std::thread::sleep(Duration::from_millis(rand::random_range(0..100)));
             if round % 2 == 0 {
@@ -144,9 +150,11 @@ fn backup_during_a_rolling_restart_falls_back_to_shard_pins() {
     let [spanning, strict, brief] = ["a", "b", "c"].map(|name| Location::under(&target.dir().join(name)));
     under_load(&mut bank(3, ""), |cluster, steps| {
         let acknowledged = steps.load(SeqCst);
-        let (create, required) = (spanning.begin(cluster, ""), strict.begin(cluster, "--require-snapshot"));
+        let create = spanning.begin(cluster, "");
+        let required = strict.begin(cluster, "--require-snapshot");
         for node in 1..=3 {
-            let (before, line) = (steps.load(SeqCst), format!("{create} --part {node}/4"));
+            let before = steps.load(SeqCst);
+            let line = format!("{create} --part {node}/4");
             let running = [spanning.command(cluster, &line), brief.command(cluster, "create --no-snapshot --jobs 1")];
             let running = running.map(|mut command| command.spawn().unwrap());
             assert_eq!(cluster.stop(node), Some(0));
@@ -175,7 +183,8 @@ fn backup_during_a_rolling_restart_falls_back_to_shard_pins() {
 #[test]
 #[ignore = "waits for shards that are down"]
 fn backup_with_shards_down_is_stale_and_displaces_no_better_one() {
-    let (mut cluster, target) = (bank(3, "--shards 2"), Cluster::founded(1, "--shards 1"));
+    let mut cluster = bank(3, "--shards 2");
+    let target = Cluster::founded(1, "--shards 1");
     let [location, fresh] = ["a", "b"].map(|name| Location::under(&target.dir().join(name)));
     cluster.ok("keyspace create single --replicas 1 --shards 4");
     cluster.client().keyspace("single").wait().unwrap().put_many((0..100).map(|key| ((key,), "1"))).wait().unwrap();
@@ -184,7 +193,8 @@ fn backup_with_shards_down_is_stale_and_displaces_no_better_one() {
         good = location.json(cluster, "create");
         // A shard of `single` has no replica left, and the other pool still gets its snapshot.
         cluster.kill(3);
-        let (acknowledged, backup) = (steps.load(SeqCst), location.exits(cluster, "create --wait 12s", 8));
+        let acknowledged = steps.load(SeqCst);
+        let backup = location.exits(cluster, "create --wait 12s", 8);
         assert!(backup["keys"] == good["keys"] && backup["cause"].to_string().contains("previous backup"), "{backup}");
         assert_eq!(restore_and_check(&location, &target, acknowledged), "snapshot");
         fresh.exits(cluster, "create --wait 1s --require-snapshot", 2);

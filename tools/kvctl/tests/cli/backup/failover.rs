@@ -74,7 +74,8 @@ fn fill(cluster: &Cluster, size: Size) {
     for (name, resolve) in [("carts", "siblings"), ("pages", "lww"), ("tags", "set")] {
         cluster.ok(&format!("keyspace create {name} --mode eventual --resolve {resolve}"));
     }
-    let (carts, pages) = (client.siblings("carts").wait().unwrap(), client.lww("pages").wait().unwrap());
+    let carts = client.siblings("carts").wait().unwrap();
+    let pages = client.lww("pages").wait().unwrap();
     let tags = client.set("tags").wait().unwrap();
     for value in ["a", "b", "c"] {
         carts.put("alice", value, &Context::none()).wait().unwrap();
@@ -92,7 +93,8 @@ fn back_up_with_faults(cluster: &mut Cluster, location: &Location) -> Value {
     let create = location.begin(cluster, "");
     let [mut first, mut second] =
         [1, 2].map(|part| location.command(cluster, &format!("{create} --jobs 1 --part {part}/2")));
-    let (backup, start) = (first.spawn().unwrap(), Instant::now());
+    let backup = first.spawn().unwrap();
+    let start = Instant::now();
     while !location.dir.join("data").exists() {
         assert!(start.elapsed() < TIMEOUT, "the backup has written nothing");
         std::thread::sleep(Duration::from_millis(1));
@@ -111,7 +113,8 @@ fn back_up_with_faults(cluster: &mut Cluster, location: &Location) -> Value {
 
 fn issue(cluster: &Cluster) -> Issued {
     let client = cluster.client();
-    let (sessions, carts) = (client.keyspace("sessions").wait().unwrap(), client.siblings("carts").wait().unwrap());
+    let sessions = client.keyspace("sessions").wait().unwrap();
+    let carts = client.siblings("carts").wait().unwrap();
     let acks = per_key(client.put_many((0..HOT_KEYS).map(|key| (format!("late{key}"), "1"))).wait());
     let token = client.lock("leader", HOUR).wait().unwrap().token();
     Issued {
@@ -124,7 +127,8 @@ fn issue(cluster: &Cluster) -> Issued {
 
 /// Compares the restored cluster with the old one. `rounds` are those that the load may have written last.
 fn check(cluster: &Cluster, size: Size, rounds: std::ops::RangeInclusive<u64>, old: Issued) {
-    let (client, mut keys) = (cluster.client(), 0);
+    let client = cluster.client();
+    let mut keys = 0;
     for (key, row) in client.scan(KeyRange::all()).map(Result::unwrap).enumerate() {
         let round = u64::from_le_bytes(row.value[..8].try_into().unwrap());
         assert!(if size.is_hot(key) { rounds.contains(&round) } else { round == 0 }, "key {key} has round {round}");
@@ -134,7 +138,8 @@ fn check(cluster: &Cluster, size: Size, rounds: std::ops::RangeInclusive<u64>, o
     }
     assert_eq!(keys, size.0);
     check_counters(cluster, "likes", COUNTERS);
-    let (carts, pages) = (client.siblings("carts").wait().unwrap(), client.lww("pages").wait().unwrap());
+    let carts = client.siblings("carts").wait().unwrap();
+    let pages = client.lww("pages").wait().unwrap();
     assert_eq!(carts.get("alice").wait().unwrap().values, ["a", "b", "c"]);
     assert_eq!((pages.get("home").wait(), pages.get("a").wait()), (Ok(Some(Bytes::from("c"))), Ok(None)));
     assert_eq!(client.set("tags").wait().unwrap().members("post").wait().unwrap().values, ["a", "c"]);
@@ -154,7 +159,9 @@ fn check(cluster: &Cluster, size: Size, rounds: std::ops::RangeInclusive<u64>, o
 fn back_up_and_restore(size: Size, location: &Location) {
     let mut old = Cluster::founded(3, "");
     fill(&old, size);
-    let (client, written, is_over) = (old.client(), AtomicU64::new(0), AtomicBool::new(false));
+    let client = old.client();
+    let written = AtomicU64::new(0);
+    let is_over = AtomicBool::new(false);
     let sessions = client.keyspace("sessions").wait().unwrap();
     sessions.put("ada", "1").ttl(HOUR).wait().unwrap();
     let expiry = Instant::now() + HOUR;
@@ -219,7 +226,8 @@ fn from_directory(size: Size) {
 
 fn from_s3(size: Size) {
     let Some(minio) = Minio::start() else { return };
-    let (location, no_cluster) = (Location::on(&minio), Cluster::new(1, 1));
+    let location = Location::on(&minio);
+    let no_cluster = Cluster::new(1, 1);
     for wrong in ["AWS_SECRET_ACCESS_KEY", "AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN"] {
         for value in ["hunter2", "hunter2\n"] {
             let output = location.command(&no_cluster, "list").env(wrong, value).output().unwrap();

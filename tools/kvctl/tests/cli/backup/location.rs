@@ -24,8 +24,10 @@ impl Location {
     }
 
     pub fn on(minio: &Minio) -> Location {
-        let (url, dir) = ("s3://bucket/a/b".to_owned(), minio.bucket_dir().join("a/b"));
-        let (location, no_cluster) = (Location { url, dir, environment: minio.environment() }, Cluster::new(1, 1));
+        let url = "s3://bucket/a/b".to_owned();
+        let dir = minio.bucket_dir().join("a/b");
+        let location = Location { url, dir, environment: minio.environment() };
+        let no_cluster = Cluster::new(1, 1);
         wait_until("MinIO serves", || location.command(&no_cluster, "list").output().unwrap().status.success());
         location
     }

@@ -21,7 +21,8 @@ impl Minio {
         if !can_run("minio", Command::new("minio").arg("--version")) {
             return None;
         }
-        let (dir, port) = (tempfile::tempdir().unwrap(), Port::reserve().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let port = Port::reserve().unwrap();
         let mut command = Command::new("minio");
         command.args(["server", "--quiet", "--address", &port.address().to_string()]).arg(dir.path().join("data"));
         command.env("MINIO_ROOT_USER", ACCESS_KEY).env("MINIO_ROOT_PASSWORD", SECRET_KEY).env("HOME", dir.path());

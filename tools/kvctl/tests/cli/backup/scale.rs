@@ -56,10 +56,13 @@ fn backup_of_1024_shards_needs_four_requests_for_each() {
         serde_json::from_str::<serde_json::Value>(&status).unwrap()["counters"][name].as_u64().unwrap()
     };
     let count = || ["requests", "holds"].map(|name| (0..4).map(|store| of_store(store, name)).sum::<u64>());
-    let (location, mut requests) = (Location::under(cluster.dir()), 0);
+    let location = Location::under(cluster.dir());
+    let mut requests = 0;
     // On a loaded machine a hold can expire, and the next round repeats the snapshot's requests.
     wait_until("a backup has taken its snapshot in one round", || {
-        let (before, backup, after) = (count(), location.json(&cluster, "create --full"), count());
+        let before = count();
+        let backup = location.json(&cluster, "create --full");
+        let after = count();
         assert_eq!(backup["keys"], 300_000);
         requests = after[0] - before[0];
         backup["level"] == "snapshot" && after[1] - before[1] == 1024

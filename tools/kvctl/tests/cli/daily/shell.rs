@@ -44,7 +44,8 @@ struct Terminal {
 
 impl Terminal {
     fn start(cluster: &Cluster) -> Terminal {
-        let (mut script, screen) = (Command::new("script"), cluster.path("screen"));
+        let mut script = Command::new("script");
+        let screen = cluster.path("screen");
         script.args(["-qec", r#"echo $$ >pid; exec "$KVCTL" shell --seeds "$SEEDS""#, "/dev/null"]);
         script.envs([("KVCTL", env!("CARGO_BIN_EXE_kvctl")), ("TERM", "xterm"), ("SHELL", "/bin/sh")]);
         script.env("SEEDS", cluster.seeds()).env("XDG_STATE_HOME", cluster.dir()).current_dir(cluster.dir());

@@ -13,7 +13,8 @@ fn followers_serve_their_rack_and_outlast_the_majority() {
     cluster.ok("cluster init --nodes 3 --shards 1");
     cluster.ok("put key value");
     let builder = ringkv::Client::builder().seeds([cluster.address(3)]).rack("r3");
-    let (client, any) = (builder.clone().connect_blocking().unwrap(), ReadLevel::Any);
+    let client = builder.clone().connect_blocking().unwrap();
+    let any = ReadLevel::Any;
     let map = client.map().wait().unwrap();
     for node in &map.nodes {
         let is_local = |got: &Value| got["store"] == format!("{}/0", node.id) && got["staleness_ms"].is_u64();

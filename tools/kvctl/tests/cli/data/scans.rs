@@ -47,7 +47,8 @@ fn import_and_export(cluster: &Cluster) {
     all.extend((0..KEYS).map(|number| json!({"key": key(number), "value": number.to_string()})));
     all.push(json!({"key_base64": "/wA=", "value_base64": "gA==", "ttl_ms": 3_600_000}));
     let text: String = all.iter().map(|line| format!("{line}\r\n")).collect();
-    let (input, output) = (cluster.data_dir(1).with_file_name("in"), cluster.data_dir(1).with_file_name("out"));
+    let input = cluster.data_dir(1).with_file_name("in");
+    let output = cluster.data_dir(1).with_file_name("out");
     std::fs::write(&input, format!("{}\n\n{text}", json!({"key": "empty", "value": "replaced"}))).unwrap();
     assert_eq!(cluster.json(&format!("import {} --timeout-ms 60000", input.display()))["keys"], all.len() + 1);
     assert_eq!(cluster.json(&format!("export {}", output.display()))["keys"], all.len());
@@ -64,7 +65,8 @@ fn import_and_export(cluster: &Cluster) {
 }
 
 fn bad_imports(cluster: &Cluster) {
-    let (input, good) = (cluster.data_dir(1).with_file_name("in"), r#"{"key":"new","value":"1"}"#);
+    let input = cluster.data_dir(1).with_file_name("in");
+    let good = r#"{"key":"new","value":"1"}"#;
     for (bad, word) in [
         (r#"{"key":"b","value":"#, "EOF"),
         (r#"["b",null,"c",null,null,null]"#, "object"),
@@ -147,7 +149,8 @@ async fn dropped_keyspace(client: &Client) {
 
 /// One scan is cancelled, loses its quorum and changes leaders, and mixes pages with single rows.
 async fn interruptions(cluster: &mut Cluster, client: &Client) {
-    let (mut scan, mut rows) = (client.scan(KeyRange::prefix("key")).page_size(100), Vec::<Row>::new());
+    let mut scan = client.scan(KeyRange::prefix("key")).page_size(100);
+    let mut rows = Vec::<Row>::new();
     while rows.len() < 500 {
         rows.extend(scan.next_page().now_or_never().into_iter().flat_map(|page| page.unwrap().unwrap().rows));
         tokio::time::sleep(Duration::from_millis(1)).await;

@@ -17,7 +17,8 @@ use crate::harness::{Cluster, column, json_lines};
 async fn take(watch: &mut Watch, count: usize) -> Vec<Event> {
     let mut events = Vec::new();
     while events.len() < count {
-        let (before, batch) = (watch.cursor(), watch.next_batch().timeout(TIMEOUT).await.unwrap());
+        let before = watch.cursor();
+        let batch = watch.next_batch().timeout(TIMEOUT).await.unwrap();
         assert!(!batch.events.is_empty() || batch.cursor != before, "events are missing");
         events.extend(batch.events);
     }
@@ -26,7 +27,8 @@ async fn take(watch: &mut Watch, count: usize) -> Vec<Event> {
 
 /// Overwrites 20 keys 5 times, and checks that `watch` reports exactly these writes, in order for each key.
 async fn write_and_check(client: &Client, watch: &mut Watch) {
-    let (mut written, mut seen) = (BTreeMap::<Bytes, Vec<u64>>::new(), BTreeMap::<Bytes, Vec<u64>>::new());
+    let mut written = BTreeMap::<Bytes, Vec<u64>>::new();
+    let mut seen = BTreeMap::<Bytes, Vec<u64>>::new();
     for round in 0..5 {
         let keys = (0..20).map(|n| Bytes::from(format!("k{n}")));
         let acks = per_key(client.put_many(keys.clone().map(|key| (key, round.to_string()))).await);
@@ -124,7 +126,8 @@ fn check_commands_and_large_writes(client: &ringkv::blocking::Client) {
     let count = events.iter().find(|event| event.key == "{t}count").unwrap();
     assert!(count.value == Some("7".into()) && count.ttl.is_some_and(|ttl| ttl <= TIMEOUT));
 
-    let (key, value) = (Bytes::from(vec![b'k'; KEY_BYTES_MAX]), Bytes::from(vec![7; VALUE_BYTES_MAX]));
+    let key = Bytes::from(vec![b'k'; KEY_BYTES_MAX]);
+    let value = Bytes::from(vec![7; VALUE_BYTES_MAX]);
     client.put(key.clone(), value.clone()).wait().unwrap();
     let event = watch.next().unwrap().unwrap();
     assert!(event.key == key && event.value == Some(value));

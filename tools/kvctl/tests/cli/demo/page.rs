@@ -25,7 +25,8 @@ fn reports(process: &Process) -> Vec<Value> {
 impl Page {
     /// Starts a demo of 3 nodes.
     pub fn start() -> Page {
-        let (dir, mut command) = (tempfile::tempdir().unwrap(), Command::new(kvctl_with_fresh_kvnode()));
+        let dir = tempfile::tempdir().unwrap();
+        let mut command = Command::new(kvctl_with_fresh_kvnode());
         command.args("demo --ui --port 0 --nodes 3 --io-backend epoll --json --data-dir".split(' '));
         command.arg(dir.path().join("demo"));
         let mut process = Process::spawn(command, dir.path().join("log")).unwrap();
@@ -40,7 +41,8 @@ impl Page {
 
     /// Sends one request, and returns the status and the JSON body of the response.
     pub fn http(&self, start: &str, headers: &str, body: &str) -> (u16, Value) {
-        let (host, length) = (&self.host, body.len());
+        let host = &self.host;
+        let length = body.len();
         let head = format!("Host: {host}\r\nConnection: close\r\nContent-Type: application/json\r\n{headers}");
         let request = format!("{start} HTTP/1.1\r\n{head}Content-Length: {length}\r\n\r\n{body}");
         let (status, _, body) = http_exchange(host, &request).unwrap();

@@ -48,7 +48,8 @@ fn page_controls_a_cluster_and_its_checker_catches_a_canary() {
 }
 
 fn foreign_requests_change_nothing(page: &Page) {
-    let (origin, token) = (format!("Origin: http://{}\r\n", page.host), format!("X-Ringkv-Token: {}\r\n", page.token));
+    let origin = format!("Origin: http://{}\r\n", page.host);
+    let token = format!("X-Ringkv-Token: {}\r\n", page.token);
     let wrong = format!("{origin}X-Ringkv-Token: {}\r\n", "0".repeat(page.token.len()));
     let body = json!({"action": "kill", "node": "n1", "id": "cart", "op": "put", "keyspace": "default", "key": "evil"});
     for headers in [format!("Origin: http://evil.example\r\n{token}"), origin, wrong, token] {
@@ -123,7 +124,8 @@ fn console_works_on_each_eventual_type(page: &Page) {
 
 fn strong_key_survives_its_leader(page: &Page) {
     let request = |op, key, value| page.request(json!({"op": op, "keyspace": "default", "key": key, "value": value}));
-    let (key, html) = ("<img src=x onerror=alert(1)>", "</script><b>\"é\"</b>");
+    let key = "<img src=x onerror=alert(1)>";
+    let html = "</script><b>\"é\"</b>";
     let command = request("put", r"\x00\xff", r"\xfe<\x1b")["command"].take();
     assert!(command.as_str().unwrap().ends_with(r"kvctl put '\x00\xff' -"), "{command}");
     let binary = json!([{"text": r"\xfe<\x1b", "is_binary": true, "bytes": 3}]);

@@ -10,10 +10,12 @@ use crate::harness::{Cluster, column};
 fn jumped(is_secured: bool) -> Option<Cluster> {
     let library = libfaketime()?;
     let mut cluster = Cluster::new(3, 1);
-    let (file, next) = (cluster.path("offset"), cluster.path("next"));
+    let file = cluster.path("offset");
+    let next = cluster.path("next");
     let set_offset = |text| fs::write(&next, text).and_then(|()| fs::rename(&next, &file)).expect("writable");
     set_offset("+0");
-    let (preload, source) = (format!("LD_PRELOAD={library}"), format!("FAKETIME_TIMESTAMP_FILE={file}"));
+    let preload = format!("LD_PRELOAD={library}");
+    let source = format!("FAKETIME_TIMESTAMP_FILE={file}");
     let wrapper = [&preload, &source, "FAKETIME_NO_CACHE=1", "FAKETIME_DONT_FAKE_MONOTONIC=1"];
     let flags = ["--seeds", &cluster.seeds(), "--tls", "--join-token-file", &cluster.path("token")];
     let flags = if is_secured { &flags[..] } else { &flags[..2] };

@@ -31,7 +31,8 @@ fn init_waits_for_starting_nodes_and_works_only_once() {
 
     cluster.fails("cluster init", 1, &["already belongs", founded["cluster"].as_str().unwrap()]);
     // The first seed has no cluster, but the second has.
-    let (waiting, member) = (cluster.address(4), cluster.address(2));
+    let waiting = cluster.address(4);
+    let member = cluster.address(2);
     cluster.start_with(4, &["--seeds", &cluster.address(5)]);
     cluster.fails(&format!("cluster init --seeds {waiting},{member}"), 1, &[&member, "already belongs"]);
     cluster.fails(&format!("status --seeds {waiting}"), 2, &["no cluster"]);
@@ -56,7 +57,8 @@ fn bad_settings_are_refused_and_good_ones_are_kept() {
 /// drops the connection of the first command, and refuses the others.
 fn forgetful_node() -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (address, commands) = (listener.local_addr().unwrap().to_string(), Arc::new(AtomicUsize::new(0)));
+    let address = listener.local_addr().unwrap().to_string();
+    let commands = Arc::new(AtomicUsize::new(0));
     let counter = commands.clone();
     std::thread::spawn(move || {
         for mut socket in listener.incoming().flatten() {
@@ -77,7 +79,8 @@ fn forgetful_node() -> (String, Arc<AtomicUsize>) {
 
 #[test]
 fn init_with_an_unknown_outcome_is_repeated_only_to_the_same_node() {
-    let ((first, to_first), (second, to_second)) = (forgetful_node(), forgetful_node());
+    let (first, to_first) = forgetful_node();
+    let (second, to_second) = forgetful_node();
     Cluster::new(1, 1).fails(&format!("cluster init --seeds {first},{second}"), 1, &[]);
     assert_eq!((to_first.load(Ordering::SeqCst), to_second.load(Ordering::SeqCst)), (2, 0));
 }

@@ -19,7 +19,8 @@ fn drop_that_waited_at_a_paused_node_spares_the_next_keyspace_of_its_name() {
         let (mut socket, _) = Dialer::new(ringkv_testbed::TIMEOUT).dial(&address, hello).await.unwrap();
         cluster.node(3).signal(Signal::STOP);
         wait_until("the node is paused", || cluster.node(3).is_paused());
-        let (command, mut bytes) = (Command::DropKeyspace { name: "orders".into(), id: None }, Vec::new());
+        let command = Command::DropKeyspace { name: "orders".into(), id: None };
+        let mut bytes = Vec::new();
         frame::encode_with(Kind::Admin, 1, &mut bytes, |out| AdminRequest { id: 1, command, ticket: None }.encode(out));
         socket.send(&bytes).await.unwrap();
 

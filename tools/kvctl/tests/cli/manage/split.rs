@@ -68,7 +68,8 @@ fn keys_scans_watches_and_ttls_survive_splits_under_load_and_a_restart() {
     assert!(scan.eq((1..KEYS).map(key)));
     let mut seen = BTreeMap::<Bytes, Vec<u64>>::new();
     while seen.values().map(Vec::len).sum::<usize>() < KEYS * (round + 1) {
-        let (before, batch) = (watch.cursor(), watch.next_batch().timeout(TIMEOUT).wait().unwrap());
+        let before = watch.cursor();
+        let batch = watch.next_batch().timeout(TIMEOUT).wait().unwrap();
         assert!(!batch.events.is_empty() || batch.cursor != before, "events are missing");
         batch.events.into_iter().for_each(|event| seen.entry(event.key).or_default().push(event.version));
     }

@@ -130,7 +130,8 @@ fn full_keyspaces_refuse_new_data_until_keys_are_deleted() {
 
 #[test]
 fn restore_of_a_cluster_brings_its_limits_and_that_of_a_keyspace_obeys_them() {
-    let (old, new) = (Cluster::founded(1, "--shards 1"), Cluster::founded(1, "--shards 1"));
+    let old = Cluster::founded(1, "--shards 1");
+    let new = Cluster::founded(1, "--shards 1");
     old.client().put_many(pairs("key")).wait().unwrap();
     ["default", "later"].iter().for_each(|name| drop(old.ok(&format!("keyspace alter {name} --size-limit 1MiB"))));
     let dir = old.path("backups");

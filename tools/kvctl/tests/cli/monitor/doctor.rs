@@ -86,7 +86,8 @@ fn replace_file(path: &str, text: &str) -> String {
 
 #[test]
 fn without_a_cluster_this_machine_is_checked() {
-    let (cluster, dir) = (Cluster::new(1, 1), tempfile::tempdir().unwrap());
+    let cluster = Cluster::new(1, 1);
+    let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("file"), "").unwrap();
     let output = cluster.run(&format!("doctor --timeout-ms 100 --data-dir {}/file/data", dir.path().display()));
     assert_eq!(output.code, 2);

@@ -68,7 +68,8 @@ fn check_guide(metrics: &str) {
         }
     }
 
-    let (rules, tests) = (shipped("alerts.yml"), shipped("alerts.test.yml"));
+    let rules = shipped("alerts.yml");
+    let tests = shipped("alerts.test.yml");
     let after = |text: &str, key| -> Vec<String> {
         text.lines().filter_map(|line| Some(line.split_once(key)?.1.to_owned())).collect()
     };
@@ -111,7 +112,8 @@ fn dashboard_queries() -> Vec<String> {
 
 /// Waits until Prometheus has evaluated every rule, and returns the rules' selectors, such as `name{label="value"}`.
 fn rule_selectors(server: &Prometheus) -> Vec<String> {
-    let (mut rules, count) = (Vec::new(), shipped("alerts.yml").matches("- alert: ").count());
+    let mut rules = Vec::new();
+    let count = shipped("alerts.yml").matches("- alert: ").count();
     wait_until("every rule is evaluated without an error", || {
         let groups = server.api("rules")["groups"].as_array().cloned().unwrap_or_default();
         rules = groups.iter().flat_map(|group| group["rules"].as_array().unwrap().clone()).collect();

@@ -280,6 +280,7 @@ fn entry(shard: ShardId, index: u64) -> Record {
     Operations { client: ClientId([7; 16]), first_open_seq: 1, ops }.encode(&mut body);
     let body = Bytes::from(body);
     let body_crc = ringkv_wire::checksum(&body);
-    let (generation, kind) = (Generation(1), EntryKind::Operations);
+    let generation = Generation(1);
+    let kind = EntryKind::Operations;
     Record::Entry(Entry { shard, generation, term: 1, index, log_time_ms: 1, kind, body_crc, body })
 }

@@ -15,7 +15,8 @@ const ME: StoreId = StoreId::new(3, 0);
 /// Returns the tree's keys and the log indexes of their versions, as read by the engine.
 fn content(fixture: &Fixture) -> BTreeMap<String, u64> {
     block_on(async {
-        let (tree, mut content) = (fixture.tree().await, BTreeMap::new());
+        let tree = fixture.tree().await;
+        let mut content = BTreeMap::new();
         let mut iter = tree.iter();
         while let Some((keyspace, key, value)) = iter.next().await.unwrap() {
             content.insert(format!("{}:{}", keyspace.0, key.escape_ascii()), version::index_of(value.version));
@@ -37,7 +38,8 @@ fn dry_run_reports_the_loss_and_changes_nothing() {
     let fixture = corrupt_fixture();
     let output = fixture.json(REPAIR);
     assert_eq!(output.code, 4, "{output:?}");
-    let (tree, corruptions) = (&output.of_kind("tree")[0], output.of_kind("corruption"));
+    let tree = &output.of_kind("tree")[0];
+    let corruptions = output.of_kind("corruption");
     assert_eq!((corruptions.len(), &tree["tree"], tree["refused"].is_null()), (2, &"s1.7".into(), true));
     assert_eq!(tree["may_show_older"], false, "the corrupt blocks are in the oldest table");
     assert_eq!(
@@ -59,7 +61,8 @@ fn accept_loss_drops_exactly_the_reported_keys() {
     let output = fixture.json(REPAIR);
     let corruptions = output.of_kind("corruption");
     let lost = |key: &str| corruptions.iter().any(|corruption| covers(corruption, key));
-    let (file, corrupt_bytes) = (fixture.tables()[0].clone(), fs::read(&fixture.tables()[0]).unwrap());
+    let file = fixture.tables()[0].clone();
+    let corrupt_bytes = fs::read(&fixture.tables()[0]).unwrap();
     let repaired = fixture.repair(ACCEPT);
     assert_eq!(repaired.code, 0, "{repaired:?}");
     assert_eq!(repaired.of_kind("repaired")[0]["records_lost"], output.of_kind("tree")[0]["records_lost"]);
@@ -116,11 +119,13 @@ fn missing_last_level_table_loses_only_its_own_keys() {
     let fixture = run_over_last_level();
     let original = content(&fixture);
     // The last file is the newest run, which `sst stats` lists first.
-    let (files, runs) = (fixture.tables(), stats(&fixture, "newer_runs"));
+    let files = fixture.tables();
+    let runs = stats(&fixture, "newer_runs");
     assert!(runs.len() > 4 && runs[0] == 0 && runs[1..].iter().all(|newer| *newer == 1), "{runs:?}");
     fs::remove_file(&files[2]).unwrap();
     let output = fixture.json(REPAIR);
-    let (tree, corruption) = (&output.of_kind("tree")[0], &output.of_kind("corruption")[0]);
+    let tree = &output.of_kind("tree")[0];
+    let corruption = &output.of_kind("corruption")[0];
     assert_eq!((output.code, &tree["refused"], &tree["records_lost"]), (4, &Value::Null, &Value::Null));
     assert_eq!(tree["may_show_older"], false, "no run is older than the last level");
     let [from, to] = ["keys_from", "keys_to"].map(|name| corruption[name].as_str().unwrap());
@@ -140,11 +145,14 @@ fn missing_last_level_table_loses_only_its_own_keys() {
 #[test]
 fn rewritten_tables_keep_their_position_and_compression() {
     let fixture = run_over_last_level();
-    let (original, files) = (content(&fixture), fixture.tables());
-    let (second, last) = (&files[1], &files[files.len() - 2]);
+    let original = content(&fixture);
+    let files = fixture.tables();
+    let second = &files[1];
+    let last = &files[files.len() - 2];
     [second, last].iter().for_each(|file| flip_bit(file, 100));
     let output = fixture.json(REPAIR);
-    let (tree, corruptions) = (&output.of_kind("tree")[0], output.of_kind("corruption"));
+    let tree = &output.of_kind("tree")[0];
+    let corruptions = output.of_kind("corruption");
     assert_eq!((corruptions.len(), &tree["refused"], &tree["may_show_older"]), (2, &Value::Null, &false.into()));
     assert_eq!(fixture.repair(ACCEPT).code, 0);
     let lost = |key: &str| corruptions.iter().any(|corruption| covers(corruption, key));
@@ -153,7 +161,8 @@ fn rewritten_tables_keep_their_position_and_compression() {
     assert!(expected.len() < original.len() - 2);
     assert_eq!(content(&fixture), expected);
     let tables = fixture.json(&["sst", "stats"]).of_kind("table");
-    let (first, last) = (&tables[0]["compression"], &tables[tables.len() - 1]["compression"]);
+    let first = &tables[0]["compression"];
+    let last = &tables[tables.len() - 1]["compression"];
     assert_eq!((&first["lz4"], &last["uncompressed"]), (&0.into(), &0.into()), "{first} {last}");
 }
 
@@ -209,7 +218,8 @@ fn corrupt_index_or_filter_loses_no_records() {
     // Offsets of the footer fields that locate the index and the filter (`storage/FORMAT.md` §2.5).
     for field in [40, 64] {
         let fixture = Fixture::with_voters(&[ME]);
-        let (original, file) = (content(&fixture), fixture.tables()[0].clone());
+        let original = content(&fixture);
+        let file = fixture.tables()[0].clone();
         let bytes = fs::read(&file).unwrap();
         let start = &bytes[bytes.len() - 128 + field..][..8];
         flip_bit(&file, u64::from_le_bytes(start.try_into().unwrap()) + 20);
@@ -228,7 +238,8 @@ fn corrupt_index_or_filter_loses_no_records() {
 #[test]
 fn repair_preserves_level_order() {
     let fixture = Fixture::leveled(&[ME]);
-    let (original, levels) = (content(&fixture), stats(&fixture, "level"));
+    let original = content(&fixture);
+    let levels = stats(&fixture, "level");
     assert!(levels.is_sorted() && [4, 5, 6].iter().all(|level| levels.contains(level)), "{levels:?}");
     let middle = levels.iter().rposition(|level| *level == 5).unwrap();
     let files = fixture.json(&["sst", "stats"]).of_kind("table");
@@ -237,12 +248,14 @@ fn repair_preserves_level_order() {
     assert_eq!(fixture.json(REPAIR).of_kind("tree")[0]["may_show_older"], false);
     corruption(middle);
     let output = fixture.json(REPAIR);
-    let (tree, corruptions) = (&output.of_kind("tree")[0], output.of_kind("corruption"));
+    let tree = &output.of_kind("tree")[0];
+    let corruptions = output.of_kind("corruption");
     assert_eq!((corruptions.len(), &tree["refused"], &tree["may_show_older"]), (2, &Value::Null, &true.into()));
     assert_eq!(fixture.repair(ACCEPT).code, 0);
     // The upper bound is inclusive for a table's last block.
     let hit = |corruption: &Value, key: &str| covers(corruption, key) || corruption["keys_to"] == key;
-    let (now, lost) = (content(&fixture), |key: &str| corruptions.iter().any(|corruption| hit(corruption, key)));
+    let now = content(&fixture);
+    let lost = |key: &str| corruptions.iter().any(|corruption| hit(corruption, key));
     assert!(original.iter().all(|(key, version)| lost(key) || now.get(key) == Some(version)));
     assert!(now.iter().all(|(key, version)| *version <= original[key]) && now.len() < original.len());
 }

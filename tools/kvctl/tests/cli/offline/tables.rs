@@ -23,7 +23,8 @@ fn stats_match_the_manifest_and_the_tables() {
     };
     assert_eq!(of(0), ["\"s1.7\"", "0", "101", "1", "1025024", "2048000"]);
     assert_eq!(of(1), ["\"s1.7\"", "1", "1000", "0", "1024", "1024000"]);
-    let (older, file) = (&tables[1], &fixture.tables()[0]);
+    let older = &tables[1];
+    let file = &fixture.tables()[0];
     assert_eq!(older["file"].as_str(), file.to_str());
     assert_eq!(
         (older["smallest_key"].as_str(), older["largest_key"].as_str()),
@@ -60,7 +61,8 @@ fn file_not_in_the_manifest_belongs_to_no_tree() {
 #[test]
 fn dump_lists_all_records_in_order() {
     let fixture = Fixture::with_tables();
-    let (older, newer) = (fixture.tables()[0].clone(), fixture.tables()[1].clone());
+    let older = fixture.tables()[0].clone();
+    let newer = fixture.tables()[1].clone();
     let output = fixture.inspect_path(DUMP, &older, &["--json"]);
     let records = output.objects();
     assert_eq!((output.code, records.len()), (0, 1000));
@@ -127,7 +129,8 @@ fn stats_list_a_run_in_key_order_with_level_and_compression() {
         let of = |name: &str| table["compression"][name].as_u64().unwrap();
         assert_eq!(of("uncompressed") + of("lz4") + of("zstd"), table["blocks"]);
     }
-    let (first, last) = (&tables[0], &tables[tables.len() - 1]);
+    let first = &tables[0];
+    let last = &tables[tables.len() - 1];
     assert_eq!(
         (&first["compression"]["lz4"], &last["compression"]["uncompressed"]),
         (&0.into(), &0.into()),
@@ -143,7 +146,8 @@ fn stats_list_a_run_in_key_order_with_level_and_compression() {
     let original = fixture.inspect_path(DUMP, &table, &["--json"]).objects();
     flip_bit(&table, 4096 + 100);
     let output = fixture.inspect_path(DUMP, &table, &["--json"]);
-    let (corruption, remaining) = (output.of_kind("corruption").remove(0), output.of_kind("value"));
+    let corruption = output.of_kind("corruption").remove(0);
+    let remaining = output.of_kind("value");
     let lost: Vec<&str> = keys(&original).into_iter().filter(|key| !keys(&remaining).contains(key)).collect();
     assert!(lost.len() > 1 && lost.len() + remaining.len() == original.len());
     assert_eq!(

@@ -85,7 +85,8 @@ fn bit_flip_is_located_and_earlier_records_are_dumped() {
 
     let text = fixture.inspect(VERIFY, &[]);
     assert_eq!(text.code, 4);
-    let (shown, sector) = (file.display().to_string(), (offset + 1000) / 512 * 512);
+    let shown = file.display().to_string();
+    let sector = (offset + 1000) / 512 * 512;
     assert!(text.stdout.contains(&format!("CORRUPT {shown} at offset {sector}: expected")), "{}", text.stdout);
     let dumped = fixture.inspect(DUMP, &["--json", "--shard", "s1.0"]);
     assert_eq!((dumped.code, dumped.of_kind("corruption").len()), (4, 1));

@@ -10,7 +10,8 @@ use crate::harness::{Cluster, column, json_lines};
 
 #[test]
 fn copies_of_running_nodes_are_refused_until_they_are_forked() {
-    let (mut production, mut staging) = (Cluster::founded(3, ""), Cluster::new(3, 1));
+    let mut production = Cluster::founded(3, "");
+    let mut staging = Cluster::new(3, 1);
     production.put_keys();
     (1..=3).for_each(|node| production.kill(node));
     for node in 1..=3 {
@@ -39,7 +40,8 @@ fn copies_of_running_nodes_are_refused_until_they_are_forked() {
 
 /// Returns a stopped cluster with some keys, and stopped copies of its nodes with other addresses.
 fn stopped_with_copies() -> (Cluster, Cluster) {
-    let (mut production, staging) = (Cluster::founded(3, ""), Cluster::new(3, 1));
+    let mut production = Cluster::founded(3, "");
+    let staging = Cluster::new(3, 1);
     production.put_keys();
     (1..=3).for_each(|node| production.kill(node));
     (1..=3).for_each(|node| copy_dir(&production.data_dir(node), &staging.data_dir(node)));
@@ -150,7 +152,8 @@ fn majority_of_older_copies_stops_and_is_recovered_without_loss() {
         cluster.ok(&format!("recover survey --data-dir {} --out {out}", cluster.data_dir(node).display()));
     }
     for node in 1..=3 {
-        let (dir, surveys) = (cluster.data_dir(node), surveys.join(" "));
+        let dir = cluster.data_dir(node);
+        let surveys = surveys.join(" ");
         cluster.ok(&format!("recover apply --data-dir {} --accept-loss {surveys}", dir.display()));
         cluster.start(node);
     }
@@ -161,7 +164,8 @@ fn majority_of_older_copies_stops_and_is_recovered_without_loss() {
 
 #[test]
 fn only_replicas_on_an_older_copy_keep_their_keys_and_report_the_loss() {
-    let (mut cluster, copies) = (Cluster::founded(3, ""), Cluster::new(3, 1));
+    let mut cluster = Cluster::founded(3, "");
+    let copies = Cluster::new(3, 1);
     cluster.ok("keyspace create cache --replicas 1 --shards 4");
     (0..16).for_each(|key| _ = cluster.ok(&format!("put {key} old --keyspace cache")));
     cluster.kill(3);

@@ -32,9 +32,10 @@ const REVOCATIONS: usize = 15;
 
 fn create_token(cluster: &Cluster, name: &str, grants: &[&str]) -> Credential {
     let own = Credential::from_file(cluster.credential.as_ref().unwrap()).unwrap();
-    let (token, grants) = (Token::generate(rand::random()), grants.iter().map(|it| it.parse().unwrap()).collect());
-    let (dialer, seeds) =
-        (Dialer::new(TIMEOUT).with_credential(Some(own.clone())), [cluster.address(1).parse().unwrap()]);
+    let token = Token::generate(rand::random());
+    let grants = grants.iter().map(|it| it.parse().unwrap()).collect();
+    let dialer = Dialer::new(TIMEOUT).with_credential(Some(own.clone()));
+    let seeds = [cluster.address(1).parse().unwrap()];
     let command =
         Command::CreateToken { name: name.into(), hash: token.hash(), grants, ttl_ms: None, joins: None, origin: None };
     block_on(admin::call(&dialer, &seeds, unique_id(), command, TIMEOUT)).unwrap();
@@ -44,13 +45,17 @@ fn create_token(cluster: &Cluster, name: &str, grants: &[&str]) -> Credential {
 /// Appends one request of the connection `number`. No write is ever acknowledged.
 fn encode_request(number: usize, (header, keyspace): (RequestHeader, KeyspaceId), key: &str, out: &mut Vec<u8>) {
     let puts = |count, value_bytes, out: &mut Vec<u8>| {
-        let (expiry_ms, value) = ((ringkv_pki::now_s() + 110) * 1000, vec![7; value_bytes]);
-        let (kind, key) = (OpKind::Put, key.to_owned());
+        let expiry_ms = (ringkv_pki::now_s() + 110) * 1000;
+        let value = vec![7; value_bytes];
+        let kind = OpKind::Put;
+        let key = key.to_owned();
         let put = Operation { seq: 0, expiry_ms, keyspace, kind, key: key.into(), value: value.into() };
         let ops = (1..=count).map(|seq| Operation { seq, ..put.clone() }).collect();
         WriteRequest::encode(&header, &Operations { client: ClientId(rand::random()), first_open_seq: 1, ops }, out);
     };
-    let (range, rows, bytes) = (KeyRange::all(), 1000, 256 << 10);
+    let range = KeyRange::all();
+    let rows = 1000;
+    let bytes = 256 << 10;
     let scan = ScanRequest { range, rows, bytes, keys_only: false, oversized_start: true, reverse: false };
     let query = Query { shard: header.shard, keyspace, kind: QueryKind::Scan, payload: scan.encode() };
     let kind = [Kind::Write, Kind::Write, Kind::Query, Kind::Admin][number % 4];
@@ -64,14 +69,18 @@ fn encode_request(number: usize, (header, keyspace): (RequestHeader, KeyspaceId)
 
 /// Sends requests without a backoff, until the connection fails.
 async fn flood(number: usize, dialer: &Dialer, map: &ClusterMap, replies: &AtomicUsize) -> Option<()> {
-    let (keyspace, key) = (map.keyspace("flooded")?.id, (number / 4).to_string());
+    let keyspace = map.keyspace("flooded")?.id;
+    let key = (number / 4).to_string();
     let shard = map.shard_of(keyspace, key.as_bytes())?;
-    let (store, epoch) = (shard.stores().next()?, map.epoch);
+    let store = shard.stores().next()?;
+    let epoch = map.epoch;
     let header = RequestHeader { shard: shard.id, generation: shard.generation, epoch, deadline_ms: 9999, attempt: 0 };
     let (mut stream, _) = dialer.dial(map.address(store)?, Hello::client(ClientId([1; 16]), store)).await.ok()?;
-    let (mut decoder, mut chunk) = (Decoder::new(MESSAGE_BYTES_MAX), vec![0; 64 << 10]);
+    let mut decoder = Decoder::new(MESSAGE_BYTES_MAX);
+    let mut chunk = vec![0; 64 << 10];
     loop {
-        let (mut frames, mut left) = (Vec::new(), PIPELINE);
+        let mut frames = Vec::new();
+        let mut left = PIPELINE;
         (0..PIPELINE).for_each(|_| encode_request(number, (header, keyspace), &key, &mut frames));
         stream.send(&frames).await.ok()?;
         while left > 0 {
@@ -91,11 +100,14 @@ async fn flood(number: usize, dialer: &Dialer, map: &ClusterMap, replies: &Atomi
 /// Revokes tokens beside the light load. Prints the times, and returns the light tenant's errors.
 fn measure(cluster: &Cluster, light: &ringkv::blocking::Client, phase: &str) -> Vec<String> {
     let is_done = AtomicBool::new(false);
-    let (mut calls, mut errors, mut revocations) = (Vec::new(), Vec::new(), Vec::new());
+    let mut calls = Vec::new();
+    let mut errors = Vec::new();
+    let mut revocations = Vec::new();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for n in (0..).take_while(|_| !is_done.load(Relaxed)) {
-                let (key, start) = ((n % 64).to_string(), Instant::now());
+                let key = (n % 64).to_string();
+                let start = Instant::now();
                 errors.extend(match n % 3 {
                     0 => light.put(key, "value").wait().err(),
                     1 => light.get(key).wait().err(),
@@ -134,10 +146,12 @@ fn light_tenant_and_administrator_beside_a_flood() {
     let light =
         builder.credential(Some(create_token(&cluster, "light", &["write:default"]))).connect_blocking().unwrap();
     let hog = Some(create_token(&cluster, "hog", &["admin:flooded", "monitor"]));
-    let (dialer, map) = (Dialer::new(TIMEOUT).with_credential(hog), light.refresh_map().wait().unwrap());
+    let dialer = Dialer::new(TIMEOUT).with_credential(hog);
+    let map = light.refresh_map().wait().unwrap();
     assert_eq!(measure(&cluster, &light, "idle"), [""; 0]);
 
-    let (replies, (stop, stopped)) = (AtomicUsize::new(0), tokio::sync::oneshot::channel::<()>());
+    let replies = AtomicUsize::new(0);
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let connection = async |number| {
         while flood(number, &dialer, &map, &replies).await.is_none() {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -147,7 +161,8 @@ fn light_tenant_and_administrator_beside_a_flood() {
         let _stop = stop;
         scope.spawn(|| drop(block_on(select(stopped, join_all((0..CONNECTIONS).map(&connection))))));
         wait_until("the flood runs", || replies.load(Relaxed) > 2 * CONNECTIONS * PIPELINE);
-        let (start, before) = (Instant::now(), replies.load(Relaxed));
+        let start = Instant::now();
+        let before = replies.load(Relaxed);
         let errors = measure(&cluster, &light, "flood");
         println!("the flood got {} replies in {:.0?}", replies.load(Relaxed) - before, start.elapsed());
         errors

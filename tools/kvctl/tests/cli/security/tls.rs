@@ -40,7 +40,8 @@ impl Cluster {
     pub fn secured(nodes: u32, mut advertise: impl FnMut(String) -> String) -> Cluster {
         let mut cluster = Cluster::new(nodes, 1);
         for node in 1..=nodes {
-            let (address, token) = (advertise(cluster.address(node)), cluster.path("token"));
+            let address = advertise(cluster.address(node));
+            let token = cluster.path("token");
             cluster.start_secured(node, &["--advertise", &address, "--join-token-file", &token]);
         }
         cluster.init_secured();
@@ -70,7 +71,8 @@ impl Cluster {
     /// Returns the response of `node` to a GET over TLS, with `bearer` as its token.
     fn https(&self, node: u32, path: &str, bearer: &str) -> String {
         block_on(async {
-            let (mut stream, mut response) = (self.connect_tls(node).await, String::new());
+            let mut stream = self.connect_tls(node).await;
+            let mut response = String::new();
             let request = format!("GET {path} HTTP/1.1\r\nHost: db\r\nAuthorization: Bearer {bearer}\r\n\r\n");
             stream.send(request.as_bytes()).await.unwrap();
             stream.read_to_string(&mut response).await.unwrap();

@@ -32,7 +32,9 @@ fn tokens_are_created_listed_and_revoked_and_the_log_has_names_but_no_secrets() 
     let list = cluster.json("token list");
     let names: Vec<_> = column(&list["tokens"], "name").into_iter().filter(|name| name.as_str() < Some("j")).collect();
     assert_eq!(names, ["admin", "app"]);
-    let (grants, created, expires) = (&list["tokens"][1]["grants"], "created_ms", "expires_ms");
+    let grants = &list["tokens"][1]["grants"];
+    let created = "created_ms";
+    let expires = "expires_ms";
     let lifetime_ms = list["tokens"][1][expires].as_u64().unwrap() - list["tokens"][1][created].as_u64().unwrap();
     assert_eq!((grants[0].as_str(), lifetime_ms), (Some("write:default"), 30 * 86_400_000));
 
@@ -75,7 +77,8 @@ fn tokens_are_created_listed_and_revoked_and_the_log_has_names_but_no_secrets() 
 fn last_administrator_is_protected_and_a_lost_credential_is_replaced_from_the_files_of_a_node() {
     let mut cluster = secured();
     cluster.fails("token revoke admin --force", 1, &["the last one that can administer"]);
-    let (dir, new) = (cluster.path("db1"), cluster.path("new"));
+    let dir = cluster.path("db1");
+    let new = cluster.path("new");
     fs::remove_file(cluster.credential.take().unwrap()).unwrap();
     assert_ne!(cluster.run("token list").code, 0);
     cluster.fails(&format!("token recover --data-dir {dir}.missing"), 2, &["cannot read"]);

@@ -189,7 +189,8 @@ fn commands_on_several_keys_are_atomic_within_the_limits() {
 #[test]
 fn only_small_atomic_msets_of_the_same_keys_share_a_block() {
     let mset = |key: &str, value: &str| Op::Set(vec![(b("a"), b(value)), (b(key), b(value))]);
-    let (small, large) = (mset("b", "1"), mset("b", &"x".repeat(SMALL_BYTES)));
+    let small = mset("b", "1");
+    let large = mset("b", &"x".repeat(SMALL_BYTES));
     assert_eq!(batch_sizes(&[small.clone(), get("c"), small.clone(), mset("c", "2"), large, small]), [3, 1, 1, 1]);
     let jobs = jobs(&[mset("b", "1"), Op::Set(vec![(b("c"), b("1")), (b("d"), b("1"))])]);
     assert_eq!(first(&jobs, MultiKey::Atomic).0.blocks.len(), 2);

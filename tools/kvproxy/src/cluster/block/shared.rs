@@ -100,9 +100,11 @@ pub async fn run(block: &Block<'_>, caller: Caller<'_>, database: &Rc<Database>)
     if block.ops.len() > OPS_MAX || bytes.sum::<usize>() > SMALL_BYTES {
         return Ok(Progress::NeedsValues);
     }
-    let (cluster, (result, received)) = (caller.cluster, oneshot::channel());
+    let cluster = caller.cluster;
+    let (result, received) = oneshot::channel();
     let id = GroupId { owner: cluster.owner, keyspace: database.id, keys: block.distinct_keys() };
-    let (state, deadline) = (Arc::new(Mutex::new(State::Waiting)), Instant::now() + cluster.settings.timeout);
+    let state = Arc::new(Mutex::new(State::Waiting));
+    let deadline = Instant::now() + cluster.settings.timeout;
     let ops = block.ops.iter().map(|&op| op.clone()).collect();
     let member = Member { ops, version: caller.version, deadline, state: state.clone(), result, replies: Vec::new() };
     match lock(&cluster.coordination.groups.0).entry(id) {
@@ -131,7 +133,8 @@ struct Group {
 impl Group {
     /// Commits one round of blocks after another, until none waits.
     async fn run(self) {
-        let (Cluster { coordination, settings, .. }, mut round) = (&*self.cluster, Vec::new());
+        let Cluster { coordination, settings, .. } = &*self.cluster;
+        let mut round = Vec::new();
         while !round.is_empty() || self.continues() {
             let mut attempts = Attempts::new(&coordination.turns, self.id.keyspace, &self.id.keys, settings.timeout);
             // Each block has its own deadline, so the round goes on after the timeout of `attempts`.

@@ -113,7 +113,8 @@ pub struct Attempts<'a> {
 impl<'a> Attempts<'a> {
     /// Prepares attempts on `keys`, which may go on for `timeout`.
     pub fn new(turns: &'a Turns, keyspace: KeyspaceId, keys: &'a [Bytes], timeout: Duration) -> Attempts<'a> {
-        let (backoff, turn) = (Backoff::start(timeout), (Instant::now(), 0));
+        let backoff = Backoff::start(timeout);
+        let turn = (Instant::now(), 0);
         Attempts { turns, keyspace, keys, backoff, conflicts: 0, places: Vec::new(), turn }
     }
 
@@ -139,7 +140,8 @@ impl<'a> Attempts<'a> {
     /// # Errors
     /// If the timeout has passed.
     pub async fn conflict(&mut self) -> Result<(), Failure> {
-        (self.conflicts, self.turn.1) = (self.conflicts + 1, self.turn.1 + 1);
+        self.conflicts = self.conflicts + 1;
+        self.turn.1 = self.turn.1 + 1;
         if self.turn.1 < TURN_ATTEMPTS_MAX && Instant::now() < self.backoff.deadline {
             return Ok(());
         }

@@ -122,7 +122,8 @@ impl Budget {
 
     /// Like [`Budget::charge`], and names `limit` as the reason.
     pub fn charge_as(&self, limit: Limit, steps: usize) -> mlua::Result<()> {
-        let ((started, cpu_before), time_max) = (self.started.get(), self.limits.cpu_time);
+        let (started, cpu_before) = self.started.get();
+        let time_max = self.limits.cpu_time;
         // The CPU clock needs a system call, and cannot be ahead of the other one.
         let is_late = started.elapsed() > time_max && cpu_time().saturating_sub(cpu_before) > time_max;
         let left = self.steps_left.get().checked_sub(steps).filter(|_| !is_late && self.stop.borrow().is_none());

@@ -94,10 +94,12 @@ impl Encoder<'_> {
 
     /// A table is an array if all of its keys are positive integers. Its holes become nulls.
     fn write_table(&mut self, table: &Table, depth: usize) -> Result<()> {
-        let (mut count, mut length) = (0, Some(0));
+        let mut count = 0;
+        let mut length = Some(0);
         table.for_each(|key: Value, _: Value| {
             let index = key.as_integer().filter(|index| *index > 0);
-            (count, length) = (count + 1, length.zip(index).map(|(length, index)| index.max(length)));
+            count = count + 1;
+            length = length.zip(index).map(|(length, index)| index.max(length));
             self.budget.charge(10)
         })?;
         let length = length.filter(|length| *length > 0);

@@ -64,7 +64,8 @@ impl Host {
 
     /// Runs the command `args`, and returns its reply in RESP2.
     fn command(&self, lua: &Lua, args: MultiValue) -> Result<Vec<u8>> {
-        let (mut words, mut bytes) = (Vec::with_capacity(args.len()), 0);
+        let mut words = Vec::with_capacity(args.len());
+        let mut bytes = 0;
         for arg in args {
             let word = match arg {
                 Value::String(text) => text.as_bytes().to_vec(),
@@ -78,7 +79,8 @@ impl Host {
             words.push(word);
         }
         self.budget.charge(COMMAND_STEPS + words.len() + bytes / BYTES_PER_STEP)?;
-        let (words, mut workspace) = (Vec::from_iter(words.iter().map(Vec::as_slice)), self.workspace.borrow_mut());
+        let words = Vec::from_iter(words.iter().map(Vec::as_slice));
+        let mut workspace = self.workspace.borrow_mut();
         let (Some(name), Some(workspace)) = (words.first(), workspace.as_mut()) else {
             return Ok(write::error_reply("ERR Please specify at least one argument for this redis lib call"));
         };
@@ -113,7 +115,8 @@ impl Host {
 
     /// Answers a command that the parser has refused with `text`.
     fn other_command(&self, words: &[&[u8]], text: &str, now_ms: i64) -> Result<Vec<u8>> {
-        let (name, mut out) = (words[0].to_ascii_uppercase(), Vec::new());
+        let name = words[0].to_ascii_uppercase();
+        let mut out = Vec::new();
         match (&name[..], &words[1..]) {
             (b"PING", []) => write::simple(&mut out, "PONG"),
             (b"PING" | b"ECHO", [text]) => write::bulk(&mut out, text),
@@ -176,7 +179,9 @@ impl Host {
         else {
             return Ok(start);
         };
-        let (text, pattern, budget) = (text.as_bytes(), pattern.as_bytes(), &self.budget);
+        let text = text.as_bytes();
+        let pattern = pattern.as_bytes();
+        let budget = &self.budget;
         let position = if number.trunc() < 0.0 { number.trunc() + text.len() as f64 + 1.0 } else { number };
         let start = (position as usize).saturating_sub(1).min(text.len());
         budget.charge(pattern.len() / BYTES_PER_STEP)?;
@@ -255,7 +260,8 @@ fn redis(lua: &Lua, host: &Rc<Host>) -> Result<Table> {
     let table = lua.create_table_from([("REDIS_VERSION", REDIS_VERSION)])?;
     let number = REDIS_VERSION.split('.').fold(0, |number, part| number << 8 | part.parse().unwrap_or(0));
     table.raw_set("REDIS_VERSION_NUM", number)?;
-    let (to, fail) = ((lua, host, &table), |text: &str| Error::external(ErrorReply(text.into())));
+    let to = (lua, host, &table);
+    let fail = |text: &str| Error::external(ErrorReply(text.into()));
     add(to, "call", move |lua, host, args| match &host.command(lua, args)?[..] {
         [b'-', text @ .., b'\r', b'\n'] => Err(fail(&String::from_utf8_lossy(text))),
         reply => values::read_reply(lua, host, &mut { reply }),
@@ -280,7 +286,8 @@ fn redis(lua: &Lua, host: &Rc<Host>) -> Result<Table> {
 fn bit(lua: &Lua, host: &Rc<Host>) -> Result<Table> {
     type Operation = fn(i32, i32) -> i32;
     type Shift = fn(i32, u32) -> i32;
-    let (table, bits) = (lua.create_table()?, |number: f64| number.round_ties_even() as i64 as i32);
+    let table = lua.create_table()?;
+    let bits = |number: f64| number.round_ties_even() as i64 as i32;
     let to = (lua, host, &table);
     for (name, unary) in [("tobit", (|a| a) as fn(i32) -> i32), ("bnot", |a| !a), ("bswap", i32::swap_bytes)] {
         add(to, name, move |_, _, number| Ok(unary(bits(number))))?;
@@ -301,7 +308,8 @@ fn bit(lua: &Lua, host: &Rc<Host>) -> Result<Table> {
         add(to, name, move |_, _, (number, by)| Ok(shift(bits(number), bits(by) as u32)))?;
     }
     add(to, "tohex", move |_, _, (number, digits): (f64, Option<f64>)| {
-        let (number, digits) = (bits(number), digits.map_or(8, bits));
+        let number = bits(number);
+        let digits = digits.map_or(8, bits);
         let text = if digits < 0 { format!("{number:08X}") } else { format!("{number:08x}") };
         Ok(text[8 - digits.unsigned_abs().min(8) as usize..].to_owned())
     })?;

@@ -47,7 +47,9 @@ struct Matcher<'a> {
 pub fn measure(budget: &Budget, text: &[u8], pattern: &[u8], start: usize, search: Search) -> Result<usize> {
     let pattern = until_zero(pattern);
     let anchored = pattern.strip_prefix(b"^").filter(|_| search != Search::Iterate);
-    let (mut matcher, mut at, mut matches) = (Matcher { text, captures: Vec::new(), budget, comparisons: 0 }, start, 0);
+    let mut matcher = Matcher { text, captures: Vec::new(), budget, comparisons: 0 };
+    let mut at = start;
+    let mut matches = 0;
     while at <= text.len() {
         matcher.captures.clear();
         let end = matcher.end_of_match(at, anchored.unwrap_or(pattern), 0)?;
@@ -294,7 +296,9 @@ mod tests {
     /// The bound holds only if both matchers take the same path.
     #[test]
     fn matches_and_errors_are_those_of_lua() {
-        let (lua, mut random, mut counts) = (mlua::Lua::new(), StdRng::seed_from_u64(1), [0; 3]);
+        let lua = mlua::Lua::new();
+        let mut random = StdRng::seed_from_u64(1);
+        let mut counts = [0; 3];
         let gsub = lua.load("return function(text, pattern) return select(2, text:gsub(pattern, '')) end");
         let gsub: mlua::Function = gsub.eval().unwrap();
         let items =
@@ -304,7 +308,8 @@ mod tests {
             let mut join = |items: &[&str], count_max| {
                 (0..random.random_range(0..=count_max)).map(|_| *items.choose(&mut random).unwrap()).collect::<String>()
             };
-            let (text, pattern) = (join(&["a", "a", "b", " ", "]", "^", "%", "-", "\0"], 8), join(&items, 6));
+            let text = join(&["a", "a", "b", " ", "]", "^", "%", "-", "\0"], 8);
+            let pattern = join(&items, 6);
             let found = measure(&Budget::new(Limits::LONG), text.as_bytes(), pattern.as_bytes(), 0, Search::Replace);
             match (found, gsub.call::<usize>((&*text, &*pattern))) {
                 (Ok(found), Ok(expected)) if found == expected => counts[found.min(1)] += 1,

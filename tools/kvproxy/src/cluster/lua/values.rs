@@ -53,7 +53,8 @@ pub struct ReplyWriter<'a> {
 impl ReplyWriter<'_> {
     /// Appends `value`, which is inside `depth` tables.
     pub fn write(&mut self, value: &Value, depth: usize) -> Result<()> {
-        let (budget, has_booleans) = (&self.host.budget, self.host.version.get() == Version::Three);
+        let budget = &self.host.budget;
+        let has_booleans = self.host.version.get() == Version::Three;
         budget.charge(if value.is_table() { 100 } else { 10 })?;
         match value {
             Value::String(text) => write::bulk(self.out, &text.as_bytes()),

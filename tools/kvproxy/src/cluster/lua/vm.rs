@@ -53,7 +53,8 @@ impl Vm {
         let host = Rc::new(Host::new(Budget::new(limits)));
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
         let (environment, run) = prelude.call(library::functions(&lua, &host)?)?;
-        let (hooked, interval) = (host.clone(), limits.check_interval);
+        let hooked = host.clone();
+        let interval = limits.check_interval;
         lua.set_global_hook(HookTriggers::new().every_nth_instruction(interval), move |_, _| {
             hooked.budget.charge(interval as usize).map(|()| VmState::Continue)
         })?;
@@ -63,7 +64,8 @@ impl Vm {
     /// Returns the encoded reply, and whether the state is as it was before.
     fn evaluate(&mut self, call: &Call, version: crate::resp::Version) -> mlua::Result<(Vec<u8>, bool)> {
         self.lua.set_memory_limit(self.lua.used_memory() + self.host.budget.limits.memory_bytes)?;
-        let (function, mut out) = (self.compile(&call.script)?, Vec::new());
+        let function = self.compile(&call.script)?;
+        let mut out = Vec::new();
         if call.mode == Mode::Load {
             write::bulk(&mut out, call.script.digest.as_bytes());
             return Ok((out, true));

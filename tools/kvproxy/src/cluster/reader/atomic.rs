@@ -56,7 +56,8 @@ impl Reader<'_> {
     pub(super) fn observed_at(&self, position: usize) -> Option<Observed> {
         let at = *self.reads.uses.get(position)?;
         let found = self.results.get(at)?.as_ref()?.as_ref().ok()?.as_ref();
-        let (version, has_ttl) = (found.map(|value| value.version), found.is_some_and(|value| value.ttl.is_some()));
+        let version = found.map(|value| value.version);
+        let has_ttl = found.is_some_and(|value| value.ttl.is_some());
         let read = Read { version, has_ttl, source: (*self.validation.sources.get(at)?)? };
         Some(Observed { at, read, value_bytes: found.map_or(0, |value| value.len()) })
     }
@@ -77,7 +78,8 @@ impl Reader<'_> {
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
         // The timeout starts at the first conflict, because the first attempt may wait for a slow client.
-        let (mut backoff, mut conflicts) = (None, 0);
+        let mut backoff = None;
+        let mut conflicts = 0;
         loop {
             let mut observed = Vec::with_capacity(uses.len());
             self.write_values(op, caller, Some(&mut observed), out).await?;
@@ -88,7 +90,8 @@ impl Reader<'_> {
             }
             // Later commands must not return older values than this one will.
             self.drop_window();
-            (self.next, self.validation.is_contended) = (uses.start, true);
+            self.next = uses.start;
+            self.validation.is_contended = true;
             out.clear();
             conflicts += 1;
             let Some(backoff) = &mut backoff else {
@@ -116,7 +119,8 @@ impl Reader<'_> {
             observed.extend(reads);
             end = later.end;
         }
-        let (mut run, Database { client, id, .. }) = (Run::new(ReadLevel::Linearizable), self.database);
+        let mut run = Run::new(ReadLevel::Linearizable);
+        let Database { client, id, .. } = self.database;
         let holds = observed.iter().all(|it| run.observe(*id, self.reads.keys[it.at].clone(), it.read))
             && validate_reads(client, &run, conflicts).await.map_err(|error| error_text(&error))?;
         self.validation.confirmed_end = if holds { end } else { 0 };

@@ -118,10 +118,13 @@ impl Connection {
 
     /// Writes commands and reads replies until the connection is finished or fails.
     async fn drive(&self, stream: TcpStream) -> Result<(), ServerError> {
-        let (mut replies, mut scratch) = (ReplyDecoder::default(), vec![0; READ_BYTES]);
-        let (mut write_buf, mut sent) = (Vec::new(), 0);
+        let mut replies = ReplyDecoder::default();
+        let mut scratch = vec![0; READ_BYTES];
+        let mut write_buf = Vec::new();
+        let mut sent = 0;
         // The time spent in `Wait::ForMemory`, and in the current wait of either kind.
-        let (mut memory_waited, mut waited) = (Duration::ZERO, Duration::ZERO);
+        let mut memory_waited = Duration::ZERO;
+        let mut waited = Duration::ZERO;
         while !self.is_finished() {
             self.abort_error.take().map_or(Ok(()), Err)?;
             // Take all queued commands as the next write. From now on, they count as possibly applied.
@@ -130,7 +133,8 @@ impl Connection {
                 write_buf.shrink_to(16 * READ_BYTES);
                 let mut queue = self.queue.borrow_mut();
                 std::mem::swap(&mut queue.out, &mut write_buf);
-                (sent, queue.unsent) = (0, 0);
+                sent = 0;
+                queue.unsent = 0;
             }
             let wait = match self.wait_before_read(replies.partial_bytes()) {
                 Some(Wait::ForMemory) if memory_waited >= LINK_WAIT_MAX => {

@@ -82,13 +82,16 @@ fn check_concurrent_updates(proxies: [&Proxy; 2]) {
 
 /// Each call of `SCAN` uses another connection, as it may in a client's pool.
 fn check_cursors(proxy: &Proxy) {
-    let (mut cursor, mut found, mut calls) = (0, Vec::new(), 0);
+    let mut cursor = 0;
+    let mut found = Vec::new();
+    let mut calls = 0;
     while cursor != 0 || calls == 0 {
         let mut scan = redis::cmd("SCAN");
         scan.arg(cursor).arg(&["MATCH", "warm:1?5", "COUNT", "30"]);
         let (next, keys): (u64, Vec<String>) = scan.query(&mut proxy.connect_library()).unwrap();
         found.extend(keys);
-        (cursor, calls) = (next, calls + 1);
+        cursor = next;
+        calls = calls + 1;
     }
     assert_eq!(found, (0..10).map(|digit| format!("warm:1{digit}5")).collect::<Vec<_>>());
     assert_eq!(calls, 4, "only the 110 keys with the prefix are examined");

@@ -19,7 +19,8 @@ fn command(cluster: &TestCluster, command: Command) {
 
 /// Creates a token, and returns its credential.
 fn create_token(cluster: &TestCluster, name: &str, grant: &str) -> String {
-    let (token, grants) = (Token::generate(rand::random()), vec![grant.parse().unwrap()]);
+    let token = Token::generate(rand::random());
+    let grants = vec![grant.parse().unwrap()];
     command(
         cluster,
         Command::CreateToken { name: name.into(), hash: token.hash(), grants, ttl_ms: None, joins: None, origin: None },
@@ -47,7 +48,8 @@ fn each_client_has_the_rights_of_its_own_token_and_none_without_one() {
         [("writer", "write:default"), ("reader", "read")].map(|it| create_token(&cluster, it.0, it.1));
     // Even a proxy that runs as the administrator lends its rights to nobody.
     let proxy = proxy(&cluster, &cluster.credential().unwrap().expose(), &[]);
-    let (as_writer, as_reader) = (&*format!("AUTH {writer}"), &*format!("AUTH anybody {reader}"));
+    let as_writer = &*format!("AUTH {writer}");
+    let as_reader = &*format!("AUTH anybody {reader}");
     let wrong = &*format!("AUTH {}", Token::generate(rand::random()).expose());
     for (commands, expected) in [
         (&["SET k 0", "GET k", "PING", "INFO", "HELLO 3", "MULTI", "FLUSHALL"][..], &*["-NOAUTH"; 7].join(" ")),
@@ -171,7 +173,8 @@ fn absolute_expiries_follow_the_clocks_of_the_nodes_with_any_token() {
             ("RINGKV_CREDENTIAL", &credential),
         ];
         let proxy = Proxy::start_with_env(&["--seeds", &cluster.seeds()[0], "--allow-anonymous"], &variables);
-        let (mut client, expiry) = (proxy.connect(), std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 3600);
+        let mut client = proxy.connect();
+        let expiry = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 3600;
         wait_until("the proxy has the cluster's time", || {
             assert_eq!(client.request(&format!("SET key 1 EXAT {expiry}")), "+OK");
             (3000..3700).contains(&client.request("TTL key")[1..].parse::<i64>().unwrap())
@@ -184,7 +187,8 @@ fn read_only_token_runs_transactions_and_scripts_that_only_read() {
     let cluster = TestCluster::start_secured(1).unwrap();
     let [writer, reader] = [("writer", "write"), ("reader", "read")].map(|it| create_token(&cluster, it.0, it.1));
     let proxy = proxy(&cluster, &reader, &[]);
-    let (as_writer, as_reader) = (&*format!("AUTH {writer}"), &*format!("AUTH {reader}"));
+    let as_writer = &*format!("AUTH {writer}");
+    let as_reader = &*format!("AUTH {reader}");
     assert_eq!(pipeline(&proxy, &[as_writer, "MSET {t}a 1 {t}b 2"]), "+OK +OK");
     for (commands, expected) in [
         ("MULTI\r\nGET {t}a\r\nEXEC", "+OK +QUEUED *1 $1 1"),
@@ -210,7 +214,8 @@ fn tokens_share_no_scripts_and_no_commits() {
     let proxy = proxy(&cluster, &logins[1], &[]);
     let [as_writer, as_reader] = &logins.map(|credential| format!("AUTH {credential}"));
     let digest = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
-    let (exists, run) = (&*format!("SCRIPT EXISTS {digest}"), &*format!("EVALSHA {digest} 0"));
+    let exists = &*format!("SCRIPT EXISTS {digest}");
+    let run = &*format!("EVALSHA {digest} 0");
     assert_eq!(pipeline(&proxy, &[as_writer, "EVAL 'return 1' 0", exists]), "+OK :1 *1 :1");
     assert_eq!(pipeline(&proxy, &[as_reader, exists, run, "SCRIPT FLUSH"]), "+OK *1 :0 -NOSCRIPT +OK");
     assert_eq!(pipeline(&proxy, &[as_writer, run]), "+OK :1");

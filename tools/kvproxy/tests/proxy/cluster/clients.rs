@@ -84,7 +84,8 @@ fn caches_locks_and_limiters_count_exactly_while_leaders_are_killed() {
     let cluster = Cluster::start();
     let proxy = cluster.proxy(&["--timeout-ms", "60000"]);
     let wait_for_rounds = || {
-        let (mut connection, checks) = (proxy.connect_library(), COUNTING.iter().map(|script| script.3).sum::<usize>());
+        let mut connection = proxy.connect_library();
+        let checks = COUNTING.iter().map(|script| script.3).sum::<usize>();
         let mut keys = || redis::cmd("KEYS").arg("rounds:*").query::<Vec<String>>(&mut connection).unwrap();
         keys().iter().for_each(|key| drop(proxy.connect().request(&format!("DEL {key}"))));
         wait_until("each check has ended a round", || keys().len() == checks);

@@ -69,7 +69,8 @@ fn command_with_an_invalid_argument_changes_nothing() {
     let proxy = cluster.proxy_for_new_keyspace("invalid", &[]);
     let mut client = proxy.connect();
     client.assert_reply("SET k old", "+OK\r\n");
-    let (long_key, long_value) = ("k".repeat(65_536), "v".repeat((16 << 20) + 1));
+    let long_key = "k".repeat(65_536);
+    let long_value = "v".repeat((16 << 20) + 1);
     for (words, error) in [
         (&["MSET", "k", "new", "", "x"][..], "-ERR key is 0 bytes"),
         (&["MSET", "k", "new", &long_key, "x"], "-ERR key is 65536 bytes"),
@@ -124,7 +125,8 @@ fn info_has_the_fields_that_tools_read() {
     let proxy = cluster.proxy_for_new_keyspace("info", &[]);
     let mut client = proxy.connect();
     client.assert_reply("GET warm:1\r\nGET a\r\nGET b", "$1\r\nx\r\n$-1\r\n$-1\r\n");
-    let (info, port) = (client.request_and_quit("INFO"), format!("tcp_port:{}\r", proxy.address.port()));
+    let info = client.request_and_quit("INFO");
+    let port = format!("tcp_port:{}\r", proxy.address.port());
     for field in ["keyspace_hits:1\r", "keyspace_misses:2\r", "maxmemory_policy:noeviction\r", &port, "run_id:"] {
         assert!(info.contains(&format!("\n{field}")), "{field} is not in {info}");
     }
@@ -135,7 +137,8 @@ fn info_has_the_fields_that_tools_read() {
 fn command_may_have_100_000_keys() {
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("many-keys", &[]);
-    let (mut client, keys) = (proxy.connect(), Vec::from_iter((0..100_000).map(|at| format!("warm:{}", at % 300))));
+    let mut client = proxy.connect();
+    let keys = Vec::from_iter((0..100_000).map(|at| format!("warm:{}", at % 300)));
     client.send(command(&Vec::from_iter(["DEL"].into_iter().chain(keys.iter().map(String::as_str)))).as_bytes());
     assert_eq!(client.read_line(), ":200");
 }
@@ -173,7 +176,8 @@ fn check_connection_commands(client: &mut Client) {
 
 /// Checks that pipelined commands on the same key get the same replies as if they were sent one at a time.
 fn check_pipelines(client: &mut Client) {
-    let (mut requests, mut replies) = (String::new(), String::new());
+    let mut requests = String::new();
+    let mut replies = String::new();
     for n in 0..200 {
         requests += &format!(
             "SET p{n} {n}\r\nGET p{n}\r\nPING\r\nSET p{n} again\r\nMGET p{n} none\r\nDEL p{n}\r\nDEL p{n}\r\n"

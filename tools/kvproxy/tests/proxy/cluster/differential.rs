@@ -74,7 +74,8 @@ impl Pair {
         for side in &mut self.0 {
             side.get_mut().write_all((commands.join("\r\n") + "\r\n").as_bytes()).unwrap();
         }
-        let (mut queued, mut differences) = (Vec::new(), Vec::new());
+        let mut queued = Vec::new();
+        let mut differences = Vec::new();
         for (at, command) in commands.iter().enumerate() {
             let [mut proxy, mut redis] = self.0.each_mut().map(read_reply);
             if !agree(command, &queued, [&mut proxy, &mut redis]) {
@@ -203,7 +204,8 @@ fn replies_equal_those_of_redis() {
     let lines = TABLE.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
     pair.check(&lines.flat_map(|line| line.split(';')).collect::<Vec<_>>());
     let rounds = std::env::var("KVPROXY_DIFFERENTIAL_ROUNDS").map_or(10, |rounds| rounds.parse().unwrap());
-    let (random, serial) = (&mut StdRng::seed_from_u64(rounds as u64), &mut 0);
+    let random = &mut StdRng::seed_from_u64(rounds as u64);
+    let serial = &mut 0;
     for hello in ["HELLO 3", "HELLO 2"] {
         pair.check(&[hello, "WATCH w", "SET w 1", "MULTI", "EXEC"]);
         let scripts = SCRIPTS.lines().filter(|line| !line.is_empty() && !line.starts_with("--"));

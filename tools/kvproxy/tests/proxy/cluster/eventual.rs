@@ -82,7 +82,8 @@ fn pipeline_keeps_its_order(client: &mut Client) {
 }
 
 fn large_values_are_read_in_several_calls(client: &mut Client) {
-    let (value, keys) = ("v".repeat(1 << 20), Vec::from_iter((0..10).map(|number| format!("large{number}"))));
+    let value = "v".repeat(1 << 20);
+    let keys = Vec::from_iter((0..10).map(|number| format!("large{number}")));
     for key in &keys {
         write(client, command(&["SET", key, &value]).trim_end());
     }

@@ -25,7 +25,8 @@ struct Progress {
 ///
 /// Returns the state of each key, and the numbers of `NOTAPPLIED` and `UNKNOWN` errors.
 fn write(mut connection: Connection, writer: usize, progress: &Progress) -> (BTreeMap<String, KeyState>, [usize; 2]) {
-    let (mut known, mut errors) = (BTreeMap::<String, KeyState>::new(), [0; 2]);
+    let mut known = BTreeMap::<String, KeyState>::new();
+    let mut errors = [0; 2];
     for number in 1.. {
         if progress.is_done.load(SeqCst) {
             break;
@@ -57,7 +58,8 @@ fn no_acknowledged_write_is_lost_when_a_node_is_killed() {
     let proxy = Proxy::for_cluster(&[cluster.node(1).address.to_string()], &["--timeout-ms", "400"]);
     let progress = Arc::new(Progress::default());
     let spawn_writer = |writer| {
-        let (connection, progress) = (proxy.connect_library(), progress.clone());
+        let connection = proxy.connect_library();
+        let progress = progress.clone();
         std::thread::spawn(move || write(connection, writer, &progress))
     };
     let writers: Vec<_> = (0..8).map(spawn_writer).collect();

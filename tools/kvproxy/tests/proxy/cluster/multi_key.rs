@@ -21,7 +21,8 @@ fn start(cluster: &Cluster, keyspace: &str, args: &[&str]) -> (Proxy, Vec<String
 
 /// Runs `work` on 3 connections at a time, each with its number, and returns the results.
 fn concurrently<T: Send>(proxy: &Proxy, work: impl Fn(usize, Connection) -> T + Sync) -> Vec<T> {
-    let (work, connections) = (&work, [(); 3].map(|()| proxy.connect_library()));
+    let work = &work;
+    let connections = [(); 3].map(|()| proxy.connect_library());
     std::thread::scope(|scope| {
         let workers = Vec::from_iter((0..).zip(connections).map(|(at, own)| scope.spawn(move || work(at, own))));
         workers.into_iter().map(|worker| worker.join().unwrap()).collect()
@@ -46,7 +47,9 @@ pub fn sees_part_of_a_write(
             }
         }
     };
-    let (mut last, mut changes, mut is_torn) = (None, 0, false);
+    let mut last = None;
+    let mut changes = 0;
+    let mut is_torn = false;
     let mut read = |connection: &mut Connection| {
         let (first, count, second): (Vec<Option<String>>, usize, Vec<Option<String>>) =
             redis::pipe().mget(keys).exists(keys).mget(keys).query(connection).unwrap();
@@ -56,7 +59,8 @@ pub fn sees_part_of_a_write(
     };
     wait_until("the reader has seen enough changes", || {
         std::thread::scope(|scope| {
-            let (writers, mut is_done) = ([(); 2].map(|()| scope.spawn(write)), false);
+            let writers = [(); 2].map(|()| scope.spawn(write));
+            let mut is_done = false;
             while !writers.iter().all(|writer| writer.is_finished()) {
                 // The proxy fetches only 4 values at a time for a new connection, and later all of them together.
                 let mut connection = reader();
@@ -105,7 +109,8 @@ fn watched_transfers_keep_the_total() {
         let pair = [&keys[at], &keys[(at + 1) % 3]];
         for _ in 0..10 {
             let () = redis::transaction(&mut connection, &pair, |connection, transfer| {
-                let (from, to): (usize, usize) = (connection.get(pair[0])?, connection.get(pair[1])?);
+                let from: usize = connection.get(pair[0])?;
+                let to: usize = connection.get(pair[1])?;
                 transfer.set(pair[0], from - (at + 1)).ignore().set(pair[1], to + at + 1).ignore().query(connection)
             })
             .unwrap();
@@ -150,7 +155,8 @@ fn renames_keep_each_value_once_and_msetnx_has_one_winner() {
         let () = redis::pipe().del(&keys).mset(&Vec::from_iter(keys.iter().zip(values))).query(&mut first).unwrap();
         let moves = concurrently(&proxy, |at, mut connection| {
             let rename = |round: &usize| {
-                let (from, to) = (&keys[(at + round) % 3], &keys[(at + round + 1) % 3]);
+                let from = &keys[(at + round) % 3];
+                let to = &keys[(at + round + 1) % 3];
                 let reply = redis::cmd(name).arg(from).arg(to).query::<bool>(&mut connection);
                 assert!(reply.as_ref().err().is_none_or(|error| error.detail() == Some("no such key")), "{reply:?}");
                 let mut found =

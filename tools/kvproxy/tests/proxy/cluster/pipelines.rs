@@ -47,7 +47,8 @@ fn interleaved_commands_on_distinct_keys_share_commits() {
 fn large_replies_that_pass_earlier_commands_are_bounded() {
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("passing", &["--output-buffer-mib", "2"]);
-    let (mut client, value) = (proxy.connect(), "\0".repeat((1 << 20) - 1) + "x");
+    let mut client = proxy.connect();
+    let value = "\0".repeat((1 << 20) - 1) + "x";
     client.assert_reply("SETRANGE large 1048575 x", ":1048576\r\n");
     let before_kib = proxy.peak_memory_kib();
     client.send(for_each_number("INCR n\r\nGET n\r\nGET large", 100).as_bytes());
@@ -110,7 +111,8 @@ fn shard_that_is_down_fails_only_its_own_keys_of_a_pipeline() {
     let mut client = proxy.connect();
     client.send(for_each_number("SET k# 1\r\nINCR k#", 60).as_bytes());
     let is_down = |number: &usize| {
-        let (replies, is_down) = ([client.read_line(), client.read_line()], node_of(format!("k{number}")) == lost.id);
+        let replies = [client.read_line(), client.read_line()];
+        let is_down = node_of(format!("k{number}")) == lost.id;
         assert!(if is_down { replies[1].starts_with(NOT_SENT) } else { replies == ["+OK", ":2"] }, "{replies:?}");
         is_down
     };
@@ -139,7 +141,8 @@ fn updates_of_a_hot_key_share_commits_and_each_counts_once() {
     let mut clients = Vec::from_iter((0..50).map(|_| proxy.connect()));
     for line in ["INCRBYFLOAT hot 1".to_owned(), format!("{INCREMENT} hot")] {
         clients[0].assert_reply("SET hot 0", "+OK\r\n");
-        let (first, mut counts) = (cluster.last_entry("default", "hot"), Vec::new());
+        let first = cluster.last_entry("default", "hot");
+        let mut counts = Vec::new();
         for round in 0..6 {
             clients.iter_mut().for_each(|client| client.send(format!("{line}\r\n").as_bytes()));
             counts.extend(clients.iter_mut().map(read_number).inspect(|count| assert!(*count > 50 * round)));
@@ -156,7 +159,8 @@ fn writes_that_need_no_read_do_not_starve_those_that_do() {
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("starved", &[]);
     // The writers end when `running` is dropped, also by a panic.
-    let (running, mut client) = (Arc::new(()), proxy.connect());
+    let running = Arc::new(());
+    let mut client = proxy.connect();
     let watcher = Arc::downgrade(&running);
     let count_up = || {
         let mut client = proxy.connect();

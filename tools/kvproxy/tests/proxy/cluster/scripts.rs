@@ -44,7 +44,8 @@ fn script_beyond_a_limit_gets_an_error_and_writes_nothing() {
     assert_eq!(eval(&mut client, long), ":1004", "the run that was too long for the worker has had no effect");
 
     // The proxy has one worker, and these loops take many seconds together.
-    let (mut hostile, commands) = (proxy.connect(), proxy.metric("kvproxy_commands_total "));
+    let mut hostile = proxy.connect();
+    let commands = proxy.metric("kvproxy_commands_total ");
     hostile.send(command(&["EVAL", "while true do end", "1", "k"]).repeat(60).as_bytes());
     wait_until("the proxy has read the loops", || proxy.metric("kvproxy_commands_total ") == commands + 60.0);
     for count in (1005..1025).step_by(2) {
@@ -75,7 +76,8 @@ fn script_is_applied_at_most_once_and_its_error_tells_the_outcome() {
     let cluster = Cluster::start();
     let proxy = cluster.proxy(&["--timeout-ms", "250"]);
     // The writers end when `running` is dropped, also by a panic.
-    let (running, [applied, unknown, not_applied]) = (Arc::new(()), [0; 3].map(AtomicU64::new));
+    let running = Arc::new(());
+    let [applied, unknown, not_applied] = [0; 3].map(AtomicU64::new);
     let watcher = Arc::downgrade(&running);
     let count_up = || {
         let mut client = proxy.connect();

@@ -24,12 +24,14 @@ pub struct FakeRedis {
 impl FakeRedis {
     pub fn start() -> FakeRedis {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let (address, (out, links)) = (listener.local_addr().unwrap(), channel());
+        let address = listener.local_addr().unwrap();
+        let (out, links) = channel();
         let probe_reply = ProbeReply::new(Mutex::new(Some("+PONG")));
         let shared_reply = probe_reply.clone();
         spawn(move || {
             for stream in listener.incoming() {
-                let (out, shared_reply) = (out.clone(), shared_reply.clone());
+                let out = out.clone();
+                let shared_reply = shared_reply.clone();
                 spawn(move || drop(serve(stream.unwrap(), &out, &shared_reply)));
             }
         });

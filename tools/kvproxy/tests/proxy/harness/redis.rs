@@ -22,7 +22,8 @@ impl Redis {
 
     pub fn start_with(extra_args: &[&str]) -> Option<Redis> {
         can_run("redis-server", Command::new("redis-server").arg("--version")).then(|| {
-            let (port, log) = (Port::reserve().unwrap(), NamedTempFile::new().unwrap());
+            let port = Port::reserve().unwrap();
+            let log = NamedTempFile::new().unwrap();
             Redis { process: Redis::spawn(&port, &log, extra_args), address: port.address(), port, log }
         })
     }

@@ -67,7 +67,8 @@ fn proxy_survives_random_bytes() {
 #[test]
 fn trickled_bytes_do_not_reset_the_idle_timeout() {
     let proxy = proxy(&["--idle-timeout-s", "2"]);
-    let (mut slow, mut active) = (proxy.connect(), proxy.connect());
+    let mut slow = proxy.connect();
+    let mut active = proxy.connect();
     let started = Instant::now();
     for byte in b"*2\r\n$4\r\nECHO\r\n$1000\r\n".iter().chain(std::iter::repeat(&b'x')) {
         active.assert_reply("PING", "+PONG\r\n");
@@ -103,7 +104,8 @@ fn partial_command_allocates_only_the_bytes_received() {
     proxy.connect().assert_reply("PING", "+PONG\r\n");
     let before = proxy.memory_kib();
     let mut clients: Vec<Client> = (0..200).map(|_| proxy.connect()).collect();
-    let (read, half) = (proxy.metric(BYTES_IN), b"*65536\r\n$3\r\nSET\r\n$33554432\r\nabc");
+    let read = proxy.metric(BYTES_IN);
+    let half = b"*65536\r\n$3\r\nSET\r\n$33554432\r\nabc";
     clients.iter_mut().for_each(|client| client.send(half));
     wait_until("the proxy has read all input", || proxy.metric(BYTES_IN) >= read + (200 * half.len()) as f64);
     let grown = proxy.memory_kib().saturating_sub(before);

@@ -10,7 +10,8 @@ use std::net::TcpStream;
 #[test]
 fn sigterm_drains_pending_replies() {
     let mut proxy = Proxy::start(&["--redis", "127.0.0.1:1", "--metrics", "127.0.0.1:0"]);
-    let (mut busy, mut idle) = (proxy.connect(), proxy.connect());
+    let mut busy = proxy.connect();
+    let mut idle = proxy.connect();
     idle.assert_reply("PING", "+PONG\r\n");
     let text = "x".repeat(1 << 20);
     for _ in 0..8 {

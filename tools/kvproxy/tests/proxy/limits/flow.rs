@@ -32,7 +32,8 @@ fn open_window(client: &mut Client) {
 }
 
 fn check_large_pipelines(proxy: &Proxy) {
-    let (mut client, mut other) = (proxy.connect(), proxy.connect());
+    let mut client = proxy.connect();
+    let mut other = proxy.connect();
     let reply = load(&mut client, 100, 100_000);
     // The client is slow: it reads only after the proxy has reached its limit and served another client.
     client.send(gets(700, 100).as_bytes());
@@ -109,7 +110,8 @@ fn many_clients_that_repeat_a_key_and_do_not_read_stay_within_the_budget() {
 #[test]
 fn client_may_write_its_whole_pipeline_before_it_reads() {
     let proxy = Proxy::start(&["--redis", "127.0.0.1:1", "--output-buffer-mib", "40"]);
-    let (mut client, text) = (proxy.connect(), "x".repeat(100_000));
+    let mut client = proxy.connect();
+    let text = "x".repeat(100_000);
     client.send(command(&["ECHO", &text]).repeat(750).as_bytes());
     client.expect_repeated(&bulk(&text), 750);
 }
@@ -117,7 +119,9 @@ fn client_may_write_its_whole_pipeline_before_it_reads() {
 /// Makes a client request 64 replies of 512 KiB that the proxy expects to be small, and a second client queue one
 /// command behind them. Returns both clients, the server's side of their connection, and the large reply.
 fn queue_behind_unexpected_replies(fake: &FakeRedis, proxy: &Proxy) -> (Client, Client, Client, String) {
-    let (mut slow, mut other, get) = (proxy.connect(), proxy.connect(), command(&["GET", "a"]));
+    let mut slow = proxy.connect();
+    let mut other = proxy.connect();
+    let get = command(&["GET", "a"]);
     slow.send(get.repeat(40 + 64).as_bytes());
     let mut link = fake.accept_link();
     for _ in 0..40 {
@@ -168,7 +172,8 @@ fn slow_client_cannot_hold_up_others_when_the_budget_is_short() {
         }
         String::from_utf8(received).unwrap() + &slow.request_and_quit("PING")
     });
-    let (values, dropped) = (received.matches("$524288\r\n").count(), received.matches("-UNKNOWN ").count());
+    let values = received.matches("$524288\r\n").count();
+    let dropped = received.matches("-UNKNOWN ").count();
     assert!(values + dropped == 64 && dropped > 0, "{values} values, {dropped} errors");
     assert!(received.ends_with("+PONG\r\n+OK\r\n"), "a client that reads keeps its connection");
     proxy.process.wait_for_log("replaced a large reply by an error");

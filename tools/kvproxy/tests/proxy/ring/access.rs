@@ -13,7 +13,8 @@ fn protected_redis() -> Option<Redis> {
 #[test]
 fn credentials_come_from_a_url_a_variable_or_a_file() {
     let Some(server) = protected_redis() else { return };
-    let (address, file) = (server.address.to_string(), tempfile::NamedTempFile::new().unwrap());
+    let address = server.address.to_string();
+    let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "s3cret,2\n").unwrap();
     let url = format!("redis://app:s3cret%2C2@{address}");
     let from_file =

@@ -28,9 +28,11 @@ fn split_commands_return_one_combined_reply() {
 fn pipeline_replies_keep_their_order_across_servers() {
     let Some((_servers, proxy)) = start_ring(&[]) else { return };
     let mut client = proxy.connect();
-    let (mut requests, mut replies) = (String::new(), String::new());
+    let mut requests = String::new();
+    let mut replies = String::new();
     for n in 0..3000 {
-        let (key, value) = (format!("key:{n}"), format!("value {n}"));
+        let key = format!("key:{n}");
+        let value = format!("value {n}");
         requests += &format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${}\r\n{value}\r\n", key.len(), value.len());
         requests += &format!("GET {key}\r\nMGET {key} other{n}\r\nECHO {n}\r\n");
         let bulk = format!("${}\r\n{value}\r\n", value.len());
@@ -70,7 +72,8 @@ fn keyed_commands_are_forwarded_and_unroutable_ones_rejected() {
 #[test]
 fn scripts_are_loaded_everywhere_and_run_on_the_server_of_their_keys() {
     let Some((servers, proxy)) = start_ring(&[]) else { return };
-    let (mut client, script) = (proxy.connect(), "\"return redis.call('incr', KEYS[1])\"");
+    let mut client = proxy.connect();
+    let script = "\"return redis.call('incr', KEYS[1])\"";
     assert_eq!(client.request(&format!("SCRIPT LOAD {script}")), "$40");
     let hash = client.read_line();
     for key in 0..40 {
@@ -90,7 +93,8 @@ fn scripts_are_loaded_everywhere_and_run_on_the_server_of_their_keys() {
 #[test]
 fn resp2_and_resp3_clients_work_concurrently() {
     let Some((_servers, proxy)) = start_ring(&[]) else { return };
-    let (mut two, mut three) = (proxy.connect(), proxy.connect());
+    let mut two = proxy.connect();
+    let mut three = proxy.connect();
     assert_eq!(three.request("HELLO 3"), "%7");
     (0..25).for_each(|_| drop(three.read_line()));
     three.assert_reply("PING", "+PONG\r\n");

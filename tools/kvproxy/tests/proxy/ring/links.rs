@@ -55,7 +55,8 @@ fn in_flight_commands_fail_as_unknown_and_are_not_resent() {
 #[test]
 fn client_disconnect_does_not_affect_replies_to_others() {
     let (fake, proxy) = start_fake();
-    let (mut leaves, mut stays) = (proxy.connect(), proxy.connect());
+    let mut leaves = proxy.connect();
+    let mut stays = proxy.connect();
     leaves.send(b"GET a\r\nGET b\r\n*2\r\n$3\r\nGET\r\n$100\r\nhalf");
     let mut link = fake.accept_link();
     expect_command(&mut link, "GET a");
@@ -205,7 +206,8 @@ fn malformed_reply_closes_only_the_server_connection() {
 
 /// Returns the reply to split command `line` when one server sends `reply` and the other's connection is lost.
 fn reply_with_one_part_lost(line: &str, reply: &str) -> String {
-    let (one, two) = (FakeRedis::start(), FakeRedis::start());
+    let one = FakeRedis::start();
+    let two = FakeRedis::start();
     let proxy = Proxy::start(&["--redis", &format!("{},{}", one.address, two.address)]);
     let mut client = proxy.connect();
     client.send(format!("{line}\r\nPING\r\n").as_bytes());

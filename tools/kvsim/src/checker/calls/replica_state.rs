@@ -22,7 +22,9 @@ impl Checker {
         entry: &Entry,
         results: &[WriteResult],
     ) {
-        let (mut model, index, now_ns) = (self.model.borrow_mut(), entry.index, self.exec.now_ns());
+        let mut model = self.model.borrow_mut();
+        let index = entry.index;
+        let now_ns = self.exec.now_ns();
         let report = |problem: String| {
             self.report_violation(format!("{VIOLATION} {store} applied {} index {index}{problem}", entry.shard));
         };
@@ -86,13 +88,15 @@ fn contents(shard: &ShardModel, index: u64, map: &ClusterMap) -> (u64, u64) {
         let mixed = (hash.rotate_left(23) ^ part).wrapping_mul(0xff51_afd7_ed55_8ccd);
         (mixed ^ (mixed >> 33)).wrapping_mul(0xc4ce_b9fe_1a85_ec53)
     };
-    let (mut keys, mut hash) = (0, 0);
+    let mut keys = 0;
+    let mut hash = 0;
     for keyspace in shard.keyspaces().filter(|&keyspace| !map.is_dropped(keyspace)) {
         for (key, Record { value, version, expiry_ms }) in shard.range(keyspace, &KeyRange::all(), index) {
             let name = u64::from(keyspace.0) << 32 | u64::from(checksum(key));
             let content = (key.len() as u64) << 32 | u64::from(checksum(value));
             let parts = [name, content, value.len() as u64, *version, expiry_ms.unwrap_or(NEVER_MS)];
-            (keys, hash) = (keys + 1, parts.into_iter().fold(hash, mix));
+            keys = keys + 1;
+            hash = parts.into_iter().fold(hash, mix);
         }
     }
     (keys, hash)

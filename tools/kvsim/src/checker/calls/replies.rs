@@ -176,7 +176,8 @@ impl Checker {
         let Some((keyspace, requests)) = requests(call) else {
             return PendingCall { keys: Vec::new(), eventual: self.begin_eventual_call(call), transaction: None };
         };
-        let (model, now_ns) = (self.model(), self.exec.now_ns());
+        let model = self.model();
+        let now_ns = self.exec.now_ns();
         let is_linearizable = matches!(call.level, None | Some(ReadLevel::Linearizable | ReadLevel::ReadIndex));
         let bound = match call.level {
             Some(ReadLevel::Any) => None,
@@ -226,7 +227,8 @@ impl Checker {
                 Completion::Get(Ok(found)) => self.check_read(pending, found.as_ref(), pending.bound),
                 Completion::GetMany(results) => match results.get(at) {
                     Some(Ok(found)) => {
-                        let (source, found) = (results.source(at), found.map(|found| found.to_value()));
+                        let source = results.source(at);
+                        let found = found.map(|found| found.to_value());
                         let checked = self.check_read(pending, found.as_ref(), source.and_then(|it| it.staleness));
                         checked.and_then(|()| source.map_or(Ok(()), |it| self.check_index(pending, found, it.index)))
                     }
@@ -238,14 +240,16 @@ impl Checker {
                 _ => Ok(()),
             };
             if let Err(problem) = checked {
-                let (shard, key) = (self.model().owner(pending.location).shard(), pending.key.escape_ascii());
+                let shard = self.model().owner(pending.location).shard();
+                let key = pending.key.escape_ascii();
                 self.report_violation(format!("{VIOLATION} {shard}: the call on {key} {problem}"));
             }
         }
     }
 
     fn check_write(&self, pending: &PendingKey, result: Result<WriteResult, &Error>) -> Result<(), String> {
-        let (mut model, mut replies) = (self.model.borrow_mut(), self.replies.borrow_mut());
+        let mut model = self.model.borrow_mut();
+        let mut replies = self.replies.borrow_mut();
         let result = match result {
             Ok(result) => result,
             Err(error) if error.outcome() == Outcome::NotApplied && !replies.settle(pending.fingerprint) => {
@@ -253,7 +257,8 @@ impl Checker {
             }
             Err(_) => return Ok(()),
         };
-        let (version, index) = (result.version, index_of(result.version));
+        let version = result.version;
+        let index = index_of(result.version);
         let id = model.owner_at(pending.location, index).shard();
         let shard = model.shard(id);
         let execution = shard.execution(version).filter(|execution| execution.fingerprint == pending.fingerprint);

@@ -57,7 +57,8 @@ impl Checker {
         if reply.payload.is_empty() && is_split() {
             return self.count("scans_across_splits");
         }
-        let (mut model, index) = (self.model.borrow_mut(), reply.header.index);
+        let mut model = self.model.borrow_mut();
+        let index = reply.header.index;
         if self.replies.borrow().has_wrong_clocks {
             oldest.time_ms = 0;
         }
@@ -73,7 +74,8 @@ impl Checker {
 }
 
 fn compare_page(shard: &ShardModel, fetch: &Fetch, oldest: Freshness, reply: &QueryReply) -> Result<(), String> {
-    let (index, request) = (reply.header.index, &fetch.request);
+    let index = reply.header.index;
+    let request = &fetch.request;
     if !(oldest.index..=shard.last_index()).contains(&index) {
         return Err(format!("is outside the indexes {} to {} of its call", oldest.index, shard.last_index()));
     }
@@ -105,8 +107,8 @@ fn compare_page(shard: &ShardModel, fetch: &Fetch, oldest: Freshness, reply: &Qu
         let is_overdue = record.expiry_ms.is_some_and(|ms| ms.saturating_sub(row.ttl_ms) < oldest.time_ms);
         if is_overdue || !expected.matches(&found, shard.log_time_ms(index)) {
             let got = (row.version, row.value.len(), ttl);
-            let (expected, time_ms) =
-                ((record.version, record.value.len(), record.expiry_ms), shard.log_time_ms(index));
+            let expected = (record.version, record.value.len(), record.expiry_ms);
+            let time_ms = shard.log_time_ms(index);
             return Err(format!(
                 "has (version, bytes, TTL) {got:?} for {key:?}, but the model has (version, bytes, expiry) \
                  {expected:?} at log time {time_ms}, and the read must be at {} or later",

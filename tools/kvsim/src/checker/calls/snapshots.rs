@@ -19,7 +19,8 @@ pub fn check_pins(model: &Model, handle: &SnapshotHandle, level: PinLevel, start
         PinLevel::Stale => 0,
     };
     for pinned in &handle.shards {
-        let (history, end_ns) = (model.shard(pinned.shard), current_ns(pinned).end);
+        let history = model.shard(pinned.shard);
+        let end_ns = current_ns(pinned).end;
         let entry_ms = history.log_time_ms(pinned.index);
         let is_on_time = pinned.log_time_ms == entry_ms || (level == PinLevel::Shard && pinned.log_time_ms > entry_ms);
         if pinned.index > history.last_index() || !is_on_time {

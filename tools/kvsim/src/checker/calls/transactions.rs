@@ -71,7 +71,9 @@ pub(super) struct PendingTransaction {
 
 impl Request {
     fn new(map: Arc<ClusterMap>, transaction: Transaction) -> Request {
-        let (mut keys, mut conditions, mut steps) = (BTreeMap::<_, KeyCommand>::new(), 0, 0);
+        let mut keys = BTreeMap::<_, KeyCommand>::new();
+        let mut conditions = 0;
+        let mut steps = 0;
         for (keyspace, command) in transaction.commands {
             for condition in command.conditions {
                 let own = keys.entry((keyspace, condition.key.clone())).or_default();
@@ -110,11 +112,14 @@ impl Request {
 
     /// Checks the commit of `parts` in the model's newest entry, and returns the encoded results of the steps.
     fn check_commit(&self, model: &Model, parts: &[PreparedPart]) -> Result<Bytes, String> {
-        let (mut results, mut expiries, mut writes) = (vec![StepResult::Done; self.steps], Vec::new(), 0);
+        let mut results = vec![StepResult::Done; self.steps];
+        let mut expiries = Vec::new();
+        let mut writes = 0;
         for (name @ (keyspace, key), own) in &self.keys {
             let part = parts.iter().find(|part| part.keys.contains_key(name));
             let part = part.ok_or_else(|| format!("no part locks {key:?}"))?;
-            let (shard, index) = (self.history(model, name), part.origin.index);
+            let shard = self.history(model, name);
+            let index = part.origin.index;
             if model.owner_at(self.locate(*keyspace, key), index).shard() != part.origin.shard {
                 return Err(format!("{} has locked {key:?}, which it does not own", part.origin.shard));
             }
@@ -182,7 +187,8 @@ impl Request {
 impl Checker {
     /// Records the start of a call that the session sends as `transaction`. Returns `None` if no shard can accept it.
     pub(super) fn begin_transaction(&self, transaction: Transaction) -> Option<PendingTransaction> {
-        let (map, mut payload) = (self.newest_map(), Vec::new());
+        let map = self.newest_map();
+        let mut payload = Vec::new();
         transaction.validate().ok()?;
         transaction.rights().into_keys().try_for_each(|keyspace| Location::of(&map, keyspace, b"").map(drop))?;
         let token = Token { client: ClientId([0; 16]), first_open_seq: 1, seq: 1, expiry_ms: 0, digest: [0; 8] };
@@ -233,7 +239,9 @@ impl Checker {
 
     /// Checks the `events` of an entry that the model has just interpreted.
     pub(super) fn follow_transactions(&self, entry: &Entry, events: Vec<(AttemptId, Event)>) {
-        let (model, shard, index) = (self.model(), entry.shard, entry.index);
+        let model = self.model();
+        let shard = entry.shard;
+        let index = entry.index;
         let history = model.shard(shard);
         if history.open_transactions(index - 1).0 > 0 {
             match entry.kind {
@@ -262,7 +270,8 @@ impl Checker {
             Event::Repeated => self.count("decisions_repeated"),
             Event::Decided(decision, version) => {
                 let Decision { token, mut outcome, writers, .. } = *decision;
-                let (fingerprint, is_commit) = (token_fingerprint(&token), outcome.status != Status::Aborted);
+                let fingerprint = token_fingerprint(&token);
+                let is_commit = outcome.status != Status::Aborted;
                 attempt.writers = if is_commit { writers } else { Vec::new() };
                 if (id.shard, id.term) != (entry.shard, entry.term) {
                     return Err("is decided by another leader".to_owned());
@@ -277,7 +286,8 @@ impl Checker {
                     if outcome.status == Status::Ok && outcome.output != output {
                         return Err(format!("commits with wrong results: {:.300}", describe(&outcome)));
                     }
-                    (outcome.status, outcome.output) = (Status::Ok, output);
+                    outcome.status = Status::Ok;
+                    outcome.output = output;
                 }
                 outcomes.entry(fingerprint).or_default().push((model.sequence(), WriteResult { version, ..outcome }));
             }
@@ -315,7 +325,8 @@ impl Checker {
 
     /// Returns whether a shard with a replica on `node` has had a prepared part since the entry `sequence`.
     pub(crate) fn had_parts_since(&self, node: NodeId, sequence: u64) -> bool {
-        let (map, model) = (self.newest_map(), self.model());
+        let map = self.newest_map();
+        let model = self.model();
         let hosted = map.shards.iter().filter(|shard| shard.stores().any(|store| store.node == node));
         hosted.map(|shard| model.shard(shard.id)).any(|shard| shard.had_parts_since(shard.index_by_sequence(sequence)))
     }
@@ -324,9 +335,11 @@ impl Checker {
     pub(in crate::checker) fn check_open_transactions(&self, view: &StoreView) {
         let model = self.model();
         for replica in &view.shards {
-            let (id, shard) = (replica.shard, model.shard(replica.shard));
+            let id = replica.shard;
+            let shard = model.shard(replica.shard);
             let index = replica.state_index.min(shard.last_index());
-            let (found, expected) = ((replica.prepared_parts, replica.commit_records), shard.open_transactions(index));
+            let found = (replica.prepared_parts, replica.commit_records);
+            let expected = shard.open_transactions(index);
             if replica.is_corrupt {
                 if shard.had_parts_since(index) {
                     self.count("parts_across_repairs");

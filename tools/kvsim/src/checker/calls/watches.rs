@@ -116,7 +116,8 @@ impl WatchLedger {
     /// Checks that `event` is the next write of its key's current shard.
     pub fn on_event(&mut self, checker: &Checker, event: &Event) -> Result<(), String> {
         let model = &*checker.model();
-        let (id, location) = (event.shard, self.locate(&event.key));
+        let id = event.shard;
+        let location = self.locate(&event.key);
         if !HashRange::of(&self.map, id).is_some_and(|range| range.contains(location)) {
             return Err(format!("got an event of {:?} from the foreign shard {id}", event.key));
         }
@@ -124,8 +125,10 @@ impl WatchLedger {
         if !self.shards.contains_key(&owner) {
             self.shards = self.current_shards(model);
         }
-        let (shard, mut progress) = (model.shard(owner.shard()), self.shards[&owner].clone());
-        let (writes, got) = (shard.writes(KEYSPACE), || format!("{:?} at version {}", event.key, event.version));
+        let shard = model.shard(owner.shard());
+        let mut progress = self.shards[&owner].clone();
+        let writes = shard.writes(KEYSPACE);
+        let got = || format!("{:?} at version {}", event.key, event.version);
         if progress.rest_of_command.is_empty() {
             let is_reported = |&at: &usize| self.is_reported(owner, &writes[at]);
             let is_due =
@@ -134,7 +137,8 @@ impl WatchLedger {
             let first = first.ok_or_else(|| format!("got {} of {id}, but no further write is due", got()))?;
             let end = first + writes[first..].iter().take_while(|write| write.version == writes[first].version).count();
             progress.rest_of_command = (first..end).filter(is_reported).collect();
-            (progress.next, progress.optional_end) = (end, 0);
+            progress.next = end;
+            progress.optional_end = 0;
         }
         let rest = &mut progress.rest_of_command;
         let is_same = |&at: &usize| (&writes[at].key, writes[at].version) == (&event.key, event.version);
@@ -169,7 +173,8 @@ impl WatchLedger {
             let owner = model.owner(self.locate(&event.key));
             let progress = self.shards.get_mut(&owner).expect("the event was checked");
             if let Some(&at) = progress.rest_of_command.first() {
-                let (id, write) = (event.shard, &model.shard(owner.shard()).writes(KEYSPACE)[at]);
+                let id = event.shard;
+                let write = &model.shard(owner.shard()).writes(KEYSPACE)[at];
                 return Err(format!("got a batch that ends inside a command, before {} of {id}", describe(write)));
             }
             progress.first_needed = progress.next;
@@ -187,8 +192,8 @@ impl WatchLedger {
     pub fn has_expired(&self, model: &Model, id: ShardId) -> bool {
         let shards = self.current_shards(model);
         HashRange::of(&self.map, id).into_iter().flat_map(|range| model.owners(range)).any(|owner| {
-            let (shard, first) =
-                (model.shard(owner.shard()), shards.get(&owner).map_or(usize::MAX, |it| it.first_needed));
+            let shard = model.shard(owner.shard());
+            let first = shards.get(&owner).map_or(usize::MAX, |it| it.first_needed);
             let now_ms = shard.log_time_ms(shard.last_index());
             let is_expired =
                 |index| shard.retention_ms(KEYSPACE, index).is_some_and(|ms| shard.log_time_ms(index) + ms <= now_ms);
@@ -198,7 +203,8 @@ impl WatchLedger {
 
     /// Describes a write or an expiry that the watch must still report.
     pub fn find_unreported(&self, checker: &Checker) -> Option<String> {
-        let (model, now_ms) = (&*checker.model(), checker.steady_times_ms().map_or(0, |times| *times.start()));
+        let model = &*checker.model();
+        let now_ms = checker.steady_times_ms().map_or(0, |times| *times.start());
         let shards = self.current_shards(model);
         let due = shards.iter().flat_map(|(&owner, progress)| {
             let writes = model.shard(owner.shard()).writes(KEYSPACE);

@@ -24,7 +24,8 @@ const EXPIRY_HORIZON_MS: u64 = 3_000;
 /// They have converged if every owner is established, all owners have equal objects and Merkle roots, no store has
 /// hints or an unlisted replica, and every tombstone that can be purged is gone.
 pub fn find_divergence(cluster: &Cluster) -> Option<String> {
-    let (eventual, views) = (cluster.checker.eventual.borrow(), cluster.views());
+    let eventual = cluster.checker.eventual.borrow();
+    let views = cluster.views();
     for view in &views {
         let unlisted = view.eventual.replicas.iter().find(|replica| !replica.is_listed);
         if let Some(ReplicaStatus { shard, phase, .. }) = unlisted {
@@ -42,7 +43,8 @@ pub fn find_divergence(cluster: &Cluster) -> Option<String> {
 /// Reads the trees of all owners, compares them with their logs and Merkle roots, and checks that no write is lost.
 /// Reports the violations to the cluster's checker. Call it once [`find_divergence`] returns `None`.
 pub async fn audit(cluster: Rc<Cluster>) {
-    let (map, checker) = (cluster.map(), &cluster.checker);
+    let map = cluster.map();
+    let checker = &cluster.checker;
     for (shard, member) in eventual_shards(&map).flat_map(|shard| owners(&map, shard).map(move |it| (shard, it))) {
         let (Some(reading), Some(status)) =
             (cluster.objects(member.store, shard), find_status(&cluster.views(), (shard, member)).cloned())
@@ -150,7 +152,8 @@ impl Eventual {
     /// Returns the writes of `key` that the owners must reflect: all that were acknowledged or durable, except those
     /// whose remaining copies were all hit by faults.
     fn owed_writes(&self, key: &ObjectKey, history: &KeyHistory) -> WriteSet {
-        let (mut intact, mut damaged) = (WriteSet::default(), WriteSet::default());
+        let mut intact = WriteSet::default();
+        let mut damaged = WriteSet::default();
         let mut durable = history.select(|write| write.ack.is_some());
         for (_, log) in self.replicas_of(history.shard) {
             let reflected = log.durably_reflected(key, history);
@@ -170,13 +173,16 @@ impl Eventual {
 
     /// Checks the final object of `key` against all its writes and calls.
     fn account_for(&self, key: &ObjectKey, history: &KeyHistory) -> Option<String> {
-        let (shard, owed) = (history.shard, self.owed_writes(key, history));
+        let shard = history.shard;
+        let owed = self.owed_writes(key, history);
         let log = self.replicas.get(&(shard, owners(&self.map, shard).next()?))?;
-        let (reflected, object) = (log.reflected(key, history, LATEST), log.object(key));
+        let reflected = log.reflected(key, history, LATEST);
+        let object = log.object(key);
         let held = log.version(key, LATEST).map(|version| version.held.clone()).unwrap_or_default();
         let unreflected = owed.clone().without(&reflected).without(&history.purged).first();
         if let Some(n) = unreflected.or_else(|| history.find_dropped(&reflected, &held)) {
-            let (write, object) = (history.describe(n), describe_object(object));
+            let write = history.describe(n);
+            let object = describe_object(object);
             return Some(format!("Lost write: {shard} {} ends as {object}, without {write}", name(key)));
         }
         if let Some(superseded) = history.find_superseded(&reflected, &held) {

@@ -39,7 +39,9 @@ impl Eventual {
         if let EventualOp::Update(update) = &call.op {
             history.calls_with(update).admitted += 1;
         }
-        let (op, is_strict, purged) = (call.op.clone(), call.is_strict, history.purged.clone());
+        let op = call.op.clone();
+        let is_strict = call.is_strict;
+        let purged = history.purged.clone();
         let epochs = self.store_maps.iter().map(|(store, map)| (*store, map.epoch)).collect();
         Some(PendingEventual { key, op, is_strict, started_at: self.now, started_ms: self.wall_ms, epochs, purged })
     }
@@ -55,7 +57,8 @@ impl Eventual {
             _ => Ok(()),
         };
         if let Err((property, problem)) = checked {
-            let (shard, key) = (self.keys[&call.key].shard, name(&call.key));
+            let shard = self.keys[&call.key].shard;
+            let key = name(&call.key);
             let coordinator = result.map(|reply| format!(" at {}", reply.store)).unwrap_or_default();
             self.violations.push(format!("{property}: {shard}: a call on {key}{coordinator} {problem}"));
         }

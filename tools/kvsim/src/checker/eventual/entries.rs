@@ -17,13 +17,15 @@ impl Eventual {
     /// Records and checks an entry that goes to the WAL.
     pub(super) fn on_entry(&mut self, replica: ReplicaKey, index: u64, entry: Changes) {
         let Some(log) = self.replicas.get_mut(&replica) else { return };
-        let (previous, old) = (log.last_index(), log.state(LATEST).clone());
+        let previous = log.last_index();
+        let old = log.state(LATEST).clone();
         let actor = entry.state.actor;
         let has_seen_more = !foreign(&old.seen, actor).eq(foreign(&entry.state.seen, actor));
         let phases = (old.phase, entry.state.phase);
         let has_new_loss = entry.state.has_lost_data && !old.has_lost_data;
         log.push_state(index, entry.state);
-        let (mut findings, mut keys) = (Vec::new(), Vec::new());
+        let mut findings = Vec::new();
+        let mut keys = Vec::new();
         for change in &entry.changes {
             match self.on_change(replica, index, change) {
                 Ok(key) => keys.extend(key),
@@ -62,7 +64,8 @@ impl Eventual {
         let is_dropped = self.map.is_dropped(key.keyspace());
         self.keys.entry(key.clone()).or_insert_with(|| KeyHistory::new(replica.0));
         let purge = if object.is_none() && !is_dropped { self.on_purge(replica, &key) } else { Ok(()) };
-        let (history, log) = (&self.keys[&key], self.replicas.get_mut(&replica).expect("the replica is open"));
+        let history = &self.keys[&key];
+        let log = self.replicas.get_mut(&replica).expect("the replica is open");
         let mut covered = log.version(&key, LATEST).map(|version| version.covered.clone()).unwrap_or_default();
         object.iter().for_each(|object| covered.add(&history.covered(&object.clock)));
         let held = object.as_ref().map_or(Ok(WriteSet::default()), |object| history.held(object));
@@ -73,7 +76,8 @@ impl Eventual {
 
     /// Checks that the object of `key` is a tombstone, and that the durable `seen` of every other owner covers it.
     fn on_purge(&mut self, replica: ReplicaKey, key: &ObjectKey) -> Result<(), Finding> {
-        let ((shard, member), log) = (replica, &self.replicas[&replica]);
+        let (shard, member) = replica;
+        let log = &self.replicas[&replica];
         let Some(object) = log.object(key) else { return Ok(()) };
         if !is_tombstone(object) {
             return Err(("Dropped write", format!("removes {}, which has a value", name(key))));
@@ -105,7 +109,9 @@ impl Eventual {
     /// Checks the newest version of `key` against the writes that the replica reflects, and against its version after
     /// the entry at `previous`.
     fn check_key(&self, replica: ReplicaKey, key: &ObjectKey, previous: u64) -> Option<Finding> {
-        let (log, history, absent) = (&self.replicas[&replica], &self.keys[key], Version::default());
+        let log = &self.replicas[&replica];
+        let history = &self.keys[key];
+        let absent = Version::default();
         let Version { covered, held, .. } = log.version(key, LATEST).unwrap_or(&absent);
         if log.state(LATEST).has_lost_data {
             return None;

@@ -73,7 +73,8 @@ impl Eventual {
             objects.retain(|hinted| hinted.index <= log.durable);
             objects.iter_mut().for_each(|hinted| hinted.index = 0);
         }
-        (log.id, log.durable) = (None, 0);
+        log.id = None;
+        log.durable = 0;
         if !std::mem::take(&mut log.keys).is_empty() && !log.fate.is_damaged {
             self.violations.push(format!("Undelivered hint: {store} deletes all its hints"));
         }
@@ -89,7 +90,8 @@ impl Eventual {
             };
             for (key, object) in get_objects(&mut Reader::new(value)).unwrap_or_default() {
                 let covered = self.keys.get(&key).map(|history| history.covered(&object.clock)).unwrap_or_default();
-                let (log, tree_key) = (self.hint_log(dir), change.key.clone());
+                let log = self.hint_log(dir);
+                let tree_key = change.key.clone();
                 log.keys.entry(tree_key.clone()).or_default().push(key.clone());
                 log.objects.entry(key).or_default().push(Hinted { index, tree_key, covered, is_discharged: false });
             }
@@ -105,7 +107,8 @@ impl Eventual {
             if let Some(history) = history
                 && let Some(n) = self.find_undelivered((dir.0, tree_key), (&key, history), &covered)
             {
-                let (store, write) = (dir.0, history.describe(n));
+                let store = dir.0;
+                let write = history.describe(n);
                 self.violations
                     .push(format!("Undelivered hint: {store} removes a hint with {write} of {}", name(&key)));
                 continue;

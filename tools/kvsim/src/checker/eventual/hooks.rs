@@ -20,7 +20,8 @@ impl Checker {
     /// Runs `action` as one event, and then collects its violations and counts.
     pub(super) fn with_eventual<T>(&self, action: impl FnOnce(&mut Eventual) -> T) -> T {
         let mut eventual = self.eventual.borrow_mut();
-        (eventual.now, eventual.now_ns) = (eventual.now + 1, self.exec.now_ns());
+        eventual.now = eventual.now + 1;
+        eventual.now_ns = self.exec.now_ns();
         eventual.wall_ms = self.steady_times_ms().map(|times| times.into_inner());
         let result = action(&mut eventual);
         eventual.counted.drain(..).for_each(|name| self.count(name));
@@ -30,7 +31,8 @@ impl Checker {
 
     /// Returns the object that the newest replica of the key's shard on `store` has logged for `key`.
     pub fn stored_object(&self, store: StoreId, keyspace: KeyspaceId, key: &[u8]) -> Option<Object> {
-        let (eventual, key) = (self.eventual.borrow(), ObjectKey::new(keyspace, key));
+        let eventual = self.eventual.borrow();
+        let key = ObjectKey::new(keyspace, key);
         let replicas = eventual.replicas_of(eventual.keys.get(&key)?.shard);
         let (_, log) = replicas.filter(|(member, _)| member.store == store).last()?;
         log.object(&key).filter(|_| log.fate.ended_at.is_none()).cloned()
@@ -74,7 +76,8 @@ impl Checker {
 
     /// Advances the durable index of the replicas and the hints in `dir` to what its disk has synced.
     pub(in crate::checker) fn follow_disk(&self, dir: Dir) {
-        let (mut state, eventual) = (self.state.borrow_mut(), &mut *self.eventual.borrow_mut());
+        let mut state = self.state.borrow_mut();
+        let eventual = &mut *self.eventual.borrow_mut();
         let disk = state.disk_states.dir(dir.0, dir.1);
         for ((shard, member), log) in eventual.replicas.iter_mut().filter(|(_, log)| log.dir == dir) {
             let synced = disk.durable_state(*shard, member.replica).map_or(0, DurableLog::last_index);
@@ -116,7 +119,8 @@ impl Checker {
     }
 
     pub(in crate::checker) fn on_eventual_entry(&self, member: MemberId, entry: &Entry) {
-        let (shard, index) = (entry.shard, entry.index);
+        let shard = entry.shard;
+        let index = entry.index;
         self.exec.add_to_trace(index << 32 | u64::from(entry.body_crc));
         let changes = Changes::decode(entry.body.clone()).expect("a store must log valid entries");
         tracing::debug!(target: "kvsim", "{member} {shard} logs {index}: {}", super::entries::describe(shard, &changes));

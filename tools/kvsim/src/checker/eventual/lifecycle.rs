@@ -74,10 +74,12 @@ impl Eventual {
 
     /// Checks a replica that its store has created, or has recovered up to `index`.
     pub(super) fn on_open(&mut self, replica: ReplicaKey, index: u64, state: &ReplicaState, is_corrupt: bool) {
-        let (dir, mut findings) = (self.dir_of(replica.1.store), Vec::new());
+        let dir = self.dir_of(replica.1.store);
+        let mut findings = Vec::new();
         let fate = Fate { is_damaged: self.unreliable.contains(&dir.0), ended_at: None };
         let log = self.replicas.entry(replica).or_insert_with(|| ReplicaLog::new(dir, state.clone(), fate));
-        let (durable, logged) = (log.durable, log.state(index).clone());
+        let durable = log.durable;
+        let logged = log.state(index).clone();
         let essence = |state: &ReplicaState| (state.actor, state.phase, state.seen.clone(), state.timestamp);
         if (index < durable && is_corrupt) || (state.has_lost_data && log.fate.is_damaged) {
             log.fate.is_damaged = true;
@@ -90,7 +92,8 @@ impl Eventual {
             *log = ReplicaLog::new(dir, state.clone(), log.fate);
         }
         log.truncate_after(index);
-        (log.durable, log.was_opened_corrupt) = (index, is_corrupt);
+        log.durable = index;
+        log.was_opened_corrupt = is_corrupt;
         if state.has_lost_data {
             log.push_state(index, state.clone());
         }
@@ -145,7 +148,8 @@ impl Eventual {
         // A newer map may have let the leaver resume.
         let is_current = self.map.shard(shard).is_some_and(|newest| newest.revision == info.revision);
         let leaver = info.replicas.iter().find(|it| is_current && it.role == ReplicaRole::Leaving)?.member();
-        let (own, source) = (&self.replicas[&replica], self.replicas.get(&(shard, leaver))?);
+        let own = &self.replicas[&replica];
+        let source = self.replicas.get(&(shard, leaver))?;
         if source.state(source.durable).phase != Phase::Stopped {
             return Some(("Early hand-over", format!("serves before {leaver} has stopped")));
         }

@@ -78,7 +78,8 @@ impl Eventual {
             let Some(author) = self.actors.get(&dot.actor).filter(|it| it.replica.1.store == store) else { continue };
             let Some((key, n)) = author.writes.get(&dot.counter) else { continue };
             let write = &mut self.keys.get_mut(key).expect("the key has a history").writes[*n];
-            let (replica, durable) = (author.replica, self.replicas[&author.replica].durable);
+            let replica = author.replica;
+            let durable = self.replicas[&author.replica].durable;
             if !std::mem::replace(&mut write.is_sent, true) && index_of(dot.counter) > durable {
                 let problem = format!("sends {dot} of entry {}, but its disk ends at {durable}", index_of(dot.counter));
                 self.report(replica, [("Dot before sync", problem)]);
@@ -101,7 +102,8 @@ impl Eventual {
         let stores = replicas.map(|(member, _)| member.store).chain(hints.map(|(dir, _)| dir.0));
         let nodes: BTreeSet<NodeId> = stores.map(|store| store.node).collect();
         if nodes.len() < copies.into() {
-            let (write, nodes) = (history.describe(n), Vec::from_iter(nodes.iter().map(NodeId::to_string)).join(", "));
+            let write = history.describe(n);
+            let nodes = Vec::from_iter(nodes.iter().map(NodeId::to_string)).join(", ");
             let claim = format!("{store} acknowledges {write} of {} with {copies} copies", name(key));
             self.violations.push(format!("Missing copies: {claim}, but only [{nodes}] have it on disk"));
         }

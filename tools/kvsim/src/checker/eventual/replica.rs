@@ -53,7 +53,8 @@ pub struct ReplicaLog {
 
 impl ReplicaLog {
     pub fn new(dir: Dir, state: ReplicaState, fate: Fate) -> ReplicaLog {
-        let (states, versions) = (vec![(0, state)], BTreeMap::new());
+        let states = vec![(0, state)];
+        let versions = BTreeMap::new();
         ReplicaLog {
             dir,
             states,

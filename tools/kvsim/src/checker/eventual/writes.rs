@@ -29,7 +29,8 @@ fn is_repeated_deletion(made: &Coordinated) -> bool {
 impl Eventual {
     /// Records a write that is not durable yet.
     pub(super) fn on_write(&mut self, replica: ReplicaKey, made: &Coordinated) {
-        let (&Coordinated { ref key, ref update, dot, .. }, (shard, member)) = (made, replica);
+        let &Coordinated { ref key, ref update, dot, .. } = made;
+        let (shard, member) = replica;
         let epoch = self.map_of(member.store).epoch;
         let history = self.keys.entry(key.clone()).or_insert_with(|| KeyHistory::new(shard));
         let mut report = |property: &str, problem: String| {
@@ -160,7 +161,8 @@ fn check_result(history: &KeyHistory, write: &Write, made: &Coordinated) -> Resu
     expected.sort();
     if !expected.iter().copied().eq(&made.after.items) {
         let dots = |items: Vec<&Item>| items.iter().map(|item| item.dot.to_string()).collect::<Vec<_>>().join(", ");
-        let (found, expected) = (dots(made.after.items.iter().collect()), dots(expected));
+        let found = dots(made.after.items.iter().collect());
+        let expected = dots(expected);
         return Err(format!("leaves the items [{found}] instead of [{expected}], or gives them other values"));
     }
     if !covers(&made.after.clock, write.dot) {

@@ -42,10 +42,13 @@ impl AppliedLog {
         if self.entries.len() <= at {
             self.entries.resize(at + 1, None);
         }
-        let (term, log_time_ms, body_crc) = (entry.term, entry.log_time_ms, entry.body_crc);
+        let term = entry.term;
+        let log_time_ms = entry.log_time_ms;
+        let body_crc = entry.body_crc;
         let applied = AppliedEntry { term, log_time_ms, body_crc, results_crc: results_crc(results) };
         if let Some(first) = self.entries[at] {
-            let (shard, index) = (entry.shard, entry.index);
+            let shard = entry.shard;
+            let index = entry.index;
             let mismatch =
                 format!("State Machine Safety: {shard} index {index} was applied as {first:?} and as {applied:?}");
             return if first == applied { Vec::new() } else { vec![mismatch] };
@@ -57,7 +60,8 @@ impl AppliedLog {
     }
 
     fn check_monotonic(&self, at: usize, shard: ShardId) -> Option<String> {
-        let (now, before) = (self.entries[at]?, self.entries[at.checked_sub(1)?]?);
+        let now = self.entries[at]?;
+        let before = self.entries[at.checked_sub(1)?]?;
         let regressed = before.term > now.term || before.log_time_ms > now.log_time_ms;
         regressed.then(|| format!("{shard}: term or log time decreased from {before:?} to {now:?}"))
     }
@@ -69,7 +73,10 @@ impl AppliedLog {
         for (client, op, result) in executed_operations(entry, results) {
             let first = *self.applied_at.entry((client, op.seq)).or_insert(result.version);
             if first != result.version {
-                let (shard, seq, first, index) = (entry.shard, op.seq, version::index_of(first), entry.index);
+                let shard = entry.shard;
+                let seq = op.seq;
+                let first = version::index_of(first);
+                let index = entry.index;
                 violations.push(format!(
                     "Exactly-once: {shard}: {client:?} {seq} took effect at index {first} and at {index}"
                 ));

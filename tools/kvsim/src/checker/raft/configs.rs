@@ -63,7 +63,8 @@ impl RaftGroup {
 
     /// Checks that a replica's active configuration is the last one in its log or in the prefix that it has compacted.
     pub fn check_config(&mut self, view: &dyn ReplicaView) -> Option<String> {
-        let (compacted, active) = (view.summary().compacted.0, view.config());
+        let compacted = view.summary().compacted.0;
+        let active = view.config();
         let term_at = |index| if index <= compacted { self.committed_term(index) } else { view.term_at(index) };
         let last = self.configs.appended.keys().rev().find(|(index, term)| term_at(*index) == Some(*term)).copied();
         let expected = match last {

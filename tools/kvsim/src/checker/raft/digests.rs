@@ -27,7 +27,8 @@ mod tests {
 
     #[test]
     fn different_digests_at_one_index_are_reported() {
-        let (mut digests, shard) = (Digests::default(), ShardId(1));
+        let mut digests = Digests::default();
+        let shard = ShardId(1);
         let first = Digest { index: 7, log_time_ms: 1, keys: 2, tree: 3, changes: 0, sessions: 4 };
         assert_eq!(digests.check(StoreId::new(1, 0), shard, 0, first), None);
         assert_eq!(digests.check(StoreId::new(2, 0), shard, 0, first), None);

@@ -156,7 +156,8 @@ impl DiskState {
         {
             violations.extend(find_lost_state(before, &recovered, committed));
         }
-        let (flushed, commit) = (self.flushed.get(&(shard, replica)).copied().unwrap_or(0), view.summary().commit);
+        let flushed = self.flushed.get(&(shard, replica)).copied().unwrap_or(0);
+        let commit = view.summary().commit;
         if commit < flushed && !self.corrupt {
             violations.push(format!("tables were flushed up to index {flushed}, but the commit index is {commit}"));
         }
@@ -231,7 +232,8 @@ mod tests {
             durable_log.hard.vote = Some(MemberId::initial(StoreId::new(n, 0)));
             durable_log
         };
-        let (voted, other) = (by(2), by(1));
+        let voted = by(2);
+        let other = by(1);
         let violations = [
             (&before, state_with(2, (2, 1), &[1, 1, 3]), "but recovery found"),
             (&voted, before.clone(), "but recovery found"),

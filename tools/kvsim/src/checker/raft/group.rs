@@ -65,7 +65,8 @@ impl RaftGroup {
     /// Records `run` as the leader of `term` and checks Election Safety (Raft §5.2).
     pub fn check_single_leader(&mut self, run: ReplicaRun, term: u64) -> Option<String> {
         let first = *self.leaders.entry(term).or_insert(run);
-        let (a, b) = (first.0, run.0);
+        let a = first.0;
+        let b = run.0;
         (first != run).then(|| format!("Election Safety: {}: two leaders of term {term}: {a} and {b}", self.shard))
     }
 
@@ -113,7 +114,8 @@ impl RaftGroup {
     /// Log Matching is checked separately, so it is enough to look for the last such entry.
     pub fn check_leader_completeness(&self, term: u64, log: &DurableLog) -> Option<String> {
         let at = self.committed.iter().rposition(|(_, leader_term)| *leader_term < term)?;
-        let (index, entry_term) = (at as u64 + 1, self.committed[at].0);
+        let index = at as u64 + 1;
+        let entry_term = self.committed[at].0;
         let has = log.compacted.0 >= index || log.term_at(index) == Some(entry_term);
         (!has).then(|| {
             let found = log.term_at(index);

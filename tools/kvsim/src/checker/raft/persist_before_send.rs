@@ -76,8 +76,8 @@ pub fn check_persisted(
     let durable_log = disk_state.durable_state(message.shard, message.from).unwrap_or(&empty);
     let term = message.term;
     let HardState { term: durable, vote } = durable_log.hard;
-    let (sender, receiver) =
-        (MemberId { store: me, replica: message.from }, MemberId { store: to, replica: message.to });
+    let sender = MemberId { store: me, replica: message.from };
+    let receiver = MemberId { store: to, replica: message.to };
     let action = match &message.body {
         PeerBody::VoteReply { granted: true } if durable < term || (durable == term && vote != Some(receiver)) => {
             format!("sent a vote for {to} in term {term}")
@@ -106,7 +106,8 @@ pub fn check_persisted(
         }
         _ => return None,
     };
-    let (last, last_term) = (durable_log.last_index(), durable_log.last_term());
+    let last = durable_log.last_index();
+    let last_term = durable_log.last_term();
     Some(format!(
         "Persist before send: {me} {}: {action} to {to}, but its disk holds term {durable}, vote {vote:?} \
          and last entry {last} of term {last_term}",

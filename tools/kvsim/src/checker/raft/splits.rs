@@ -40,7 +40,9 @@ pub type SplitWatcher = Box<dyn Fn(ShardId, StoreId, SplitStage) -> bool>;
 impl State {
     /// Checks that the shard of `entry` owns the keys that the entry has written.
     pub(in crate::checker) fn check_owner(&self, entry: &Entry, results: &[WriteResult]) -> Option<String> {
-        let (shard, index, range) = (entry.shard, entry.index, self.maps.range_of(entry.shard)?);
+        let shard = entry.shard;
+        let index = entry.index;
+        let range = self.maps.range_of(entry.shard)?;
         if let Some(sealed) = self.seals.get(&shard).filter(|&&sealed| sealed < index && !results.is_empty()) {
             return Some(format!("Single owner: {shard} accepted writes at index {index}, after its seal at {sealed}"));
         }
@@ -59,7 +61,8 @@ impl State {
 
     /// Starts the histories of both children, if `entry` is the first `Split` entry that its shard applies.
     pub(in crate::checker) fn follow_split(&mut self, entry: &Entry) -> Option<String> {
-        let (shard, index) = (entry.shard, entry.index);
+        let shard = entry.shard;
+        let index = entry.index;
         if entry.kind != EntryKind::Split || self.seals.contains_key(&shard) {
             return None;
         }
@@ -74,7 +77,8 @@ impl State {
         for child in children {
             self.applied.insert(child, applied.clone());
             let group = self.group(child).0;
-            (group.committed, group.configs) = (committed.clone(), configs.clone());
+            group.committed = committed.clone();
+            group.configs = configs.clone();
         }
         let is_listed = self.maps.all().any(|map| children.iter().all(|child| map.shard(*child).is_some()));
         (!is_listed)

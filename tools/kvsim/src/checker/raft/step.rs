@@ -17,7 +17,8 @@ impl RaftGroup {
         let Some(replica) = self.replicas.get_mut(&run.0).filter(|replica| replica.run == run) else {
             return vec![format!("{} took a step before it was opened", run.0)];
         };
-        let (old, new) = (replica.state, view.summary());
+        let old = replica.state;
+        let new = view.summary();
         if old == new {
             return Vec::new();
         }
@@ -112,7 +113,8 @@ impl RaftGroup {
         let mut violations = Vec::new();
         let max_committed = self.committed.len() as u64;
         for index in old.commit.max(new.compacted.0) + 1..=new.commit.min(max_committed) {
-            let (term, committed) = (view.term_at(index), self.committed_term(index));
+            let term = view.term_at(index);
+            let committed = self.committed_term(index);
             if term != committed {
                 violations.push(format!(
                     "replica commits conflicting entry {index} of term {term:?}; the committed term is {committed:?}"
@@ -132,7 +134,8 @@ impl RaftGroup {
 /// Checks that the term, commit index and compacted index never decrease within a process lifetime, that a vote never
 /// changes within a term, and that the indexes are ordered.
 fn check_monotonic(old: &ReplicaSummary, new: &ReplicaSummary) -> Option<String> {
-    let ((old_term, old_vote), (term, vote)) = (old.hard_state, new.hard_state);
+    let (old_term, old_vote) = old.hard_state;
+    let (term, vote) = new.hard_state;
     if term < old_term {
         return Some(format!("term decreased from {old_term} to {term}"));
     }
@@ -145,7 +148,9 @@ fn check_monotonic(old: &ReplicaSummary, new: &ReplicaSummary) -> Option<String>
     if new.compacted.0 < old.compacted.0 {
         return Some(format!("compacted index decreased from {} to {}", old.compacted.0, new.compacted.0));
     }
-    let (compacted, commit, last) = (new.compacted.0, new.commit, new.last.0);
+    let compacted = new.compacted.0;
+    let commit = new.commit;
+    let last = new.last.0;
     (compacted > commit || commit > last)
         .then(|| format!("compacted {compacted} <= commit {commit} <= last {last} does not hold"))
 }

@@ -15,7 +15,9 @@ impl State {
                 let group = self.groups.entry(shard.shard).or_insert_with(|| RaftGroup::new(shard.shard));
                 violations.extend(group.check_single_leader((member, run.1), shard.term));
             }
-            let (applied, commit, last) = (shard.applied, shard.commit, shard.last_index);
+            let applied = shard.applied;
+            let commit = shard.commit;
+            let last = shard.last_index;
             if applied > commit || commit > last {
                 let name = format!("{} {}", run.0, shard.shard);
                 violations.push(format!("{name}: applied {applied} <= commit {commit} <= last {last} does not hold"));

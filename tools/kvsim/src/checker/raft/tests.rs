@@ -141,7 +141,8 @@ impl Harness {
             term,
             body,
         };
-        let (disk_state, group) = (self.0.disk_states.of(Harness::run(n).0).unwrap(), &self.0.groups[&SHARD]);
+        let disk_state = self.0.disk_states.of(Harness::run(n).0).unwrap();
+        let group = &self.0.groups[&SHARD];
         persist_before_send::check_persisted(store(n), store(to), &message, disk_state, group)
     }
 }
@@ -297,7 +298,8 @@ fn votes_and_acks_are_extracted_from_frames() {
     let mut body = Vec::new();
     message(PeerBody::Heartbeat { round: 3, commit: 9 }).encode(&mut body);
     vote.encode(&mut body);
-    let (mut frames, mut second_frame) = (Vec::new(), Vec::new());
+    let mut frames = Vec::new();
+    let mut second_frame = Vec::new();
     encode(Kind::Snapshot, 0, &[3; 100], &mut frames);
     encode(Kind::Peer, 0, &body, &mut frames);
     encode(Kind::Peer, 0, &body, &mut second_frame);
@@ -319,7 +321,8 @@ fn entry(index: u64, term: u64, seq: u64) -> Entry {
     let mut body = Vec::new();
     Operations { client: ClientId([5; 16]), first_open_seq: 0, ops: vec![op] }.encode(&mut body);
     let body_crc = ringkv_wire::checksum(&body);
-    let (generation, kind) = (Generation(1), EntryKind::Operations);
+    let generation = Generation(1);
+    let kind = EntryKind::Operations;
     Entry { shard: SHARD, generation, term, index, log_time_ms: 100 + term, kind, body: body.into(), body_crc }
 }
 
@@ -359,7 +362,8 @@ fn each_key_has_one_owner_and_each_write_applies_once_across_a_split() {
     // The production runner would compile the whole store into the unit tests, which takes over a minute.
     let runner: StoreRunner = std::rc::Rc::new(|_, _, _| unreachable!("the test starts no node"));
     let mut map = ClusterMap::clone(&Cluster::new(Executor::new(1), plan, runner).map());
-    let (parent, [lower, upper]) = (map.shard(SHARD).unwrap().clone(), map.children_of(SHARD).unwrap());
+    let parent = map.shard(SHARD).unwrap().clone();
+    let [lower, upper] = map.children_of(SHARD).unwrap();
     map.shards.extend([lower, upper].map(|id| ShardInfo { id, ..parent.clone() }));
     let key = Location::of(&map, KeyspaceId(1), b"k").unwrap();
     let is_lower = HashRange::of(&map, lower).unwrap().contains(key);
@@ -373,7 +377,8 @@ fn each_key_has_one_owner_and_each_write_applies_once_across_a_split() {
         ("Exactly-once", true, owner, 1),
     ];
     for (expected, is_sealed, shard, seq) in cases {
-        let (mut state, kind) = (State::default(), if is_sealed { EntryKind::Split } else { EntryKind::AdvanceTime });
+        let mut state = State::default();
+        let kind = if is_sealed { EntryKind::Split } else { EntryKind::AdvanceTime };
         state.maps.record(store(1), &map);
         let mut violations = state.on_apply(store(1), &entry(1, 1, 1), &ok_result(1));
         violations.extend(state.on_apply(store(1), &Entry { kind, ..entry(2, 1, 0) }, &[]));
@@ -430,7 +435,8 @@ fn quorum_of_a_joint_configuration_needs_both_voter_sets() {
 
 #[test]
 fn voter_must_not_be_deleted_and_deleted_replica_must_not_act() {
-    let (mut harness, fake) = (Harness::new(), FakeReplica::new(Role::Follower, 1, 0, 0, &[(1, 11)]));
+    let mut harness = Harness::new();
+    let fake = FakeReplica::new(Role::Follower, 1, 0, 0, &[(1, 11)]);
     assert!(harness.0.on_delete(SHARD, Harness::run(3).0).is_some_and(|w| w.contains("Premature deletion")));
     assert_eq!(harness.0.on_delete(SHARD, Harness::run(4).0), None);
     for violations in [harness.step(3, &fake), harness.open(3, &fake)] {

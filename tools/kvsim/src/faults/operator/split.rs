@@ -35,9 +35,12 @@ impl Fault {
     /// Starts a split, and waits until a store reaches a random stage of any split. Then it crashes that store's node,
     /// the meta leader's node or all nodes, at once or during one of the next disk operations.
     pub(in crate::faults) async fn crash_in_split(&self) {
-        let (injector, rng, until_ns) = (self.injector.clone(), self.rng.fork(), self.until_ns);
+        let injector = self.injector.clone();
+        let rng = self.rng.fork();
+        let until_ns = self.until_ns;
         Fault { injector, kind: FaultKind::Split, rng, until_ns }.start_procedure();
-        let (cluster, stage) = (self.injector.cluster.clone(), *self.rng.pick(&SplitStage::ALL));
+        let cluster = self.injector.cluster.clone();
+        let stage = *self.rng.pick(&SplitStage::ALL);
         let store = self.await_stage(stage).await;
         let Some(n) = cluster.index_of(store.node) else { return };
         let meta_leader = cluster.checker.last_leader(ShardId::META).and_then(|store| cluster.index_of(store.node));
@@ -46,7 +49,8 @@ impl Fault {
             1 => vec![meta_leader.unwrap_or(n)],
             _ => vec![n],
         };
-        let (power_loss, targets) = (self.rng.ratio(1, 2), victims.clone());
+        let power_loss = self.rng.ratio(1, 2);
+        let targets = victims.clone();
         let crash = move || targets.iter().for_each(|&n| cluster.kill(n, power_loss));
         // The operations that follow a stage flush the parent, link its tables, or rewrite them.
         match *self.rng.pick(&[0, 10, 60]) {
@@ -71,9 +75,10 @@ impl Fault {
 
     /// Returns one of the next three stores that reach `stage`. The first one is usually the parent's leader.
     async fn await_stage(&self, stage: SplitStage) -> StoreId {
-        let (reached, skipped) = (Rc::new(Cell::new(None)), Cell::new(self.rng.below(3)));
-        let (waker, seen) =
-            (std::future::poll_fn(|context| Poll::Ready(context.waker().clone())).await, reached.clone());
+        let reached = Rc::new(Cell::new(None));
+        let skipped = Cell::new(self.rng.below(3));
+        let waker = std::future::poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+        let seen = reached.clone();
         self.cluster().checker.watch_splits(Box::new(move |_, store, at| {
             let is_due = at == stage && skipped.replace(skipped.get().saturating_sub(1)) == 0;
             if is_due {

@@ -28,9 +28,11 @@ impl Fault {
     /// Starts a burst on `keyspace`, and returns when it is under way. Each transaction has a key in `shard`, if that
     /// is one of the default pool.
     pub(in crate::faults) async fn start_transactions(&self, keyspace: KeyspaceId, shard: Option<ShardId>) {
-        let (cluster, map) = (self.injector.cluster.clone(), self.cluster().map());
+        let cluster = self.injector.cluster.clone();
+        let map = self.cluster().map();
         let caller = self.injector.clients.new_caller(self.operator().machine, None);
-        let (group, until_ns) = (caller.client.host().group(), cluster.exec.now_ns() + BURST_NS);
+        let group = caller.client.host().group();
+        let until_ns = cluster.exec.now_ns() + BURST_NS;
         let home = if map.keyspaces_in(DEFAULT_POOL).any(|it| it.id == keyspace) { KEYSPACE } else { keyspace };
         let workload = Rc::new(cluster.plan.workload.clone());
         let runs = Vec::from_iter((0..CONCURRENCY).map(|n| {
@@ -56,7 +58,8 @@ impl Fault {
 
     /// Waits until a store finds a corrupt replica, and runs a burst on its shard during the repair.
     pub(in crate::faults) async fn aim_at_repair(&self) {
-        let (cluster, exec) = (self.cluster(), &self.cluster().exec);
+        let cluster = self.cluster();
+        let exec = &self.cluster().exec;
         let find_corrupt =
             || cluster.views().iter().flat_map(|it| &it.shards).find(|it| it.is_corrupt).map(|it| it.shard);
         let deadline_ns = exec.now_ns() + DETECTION_NS;

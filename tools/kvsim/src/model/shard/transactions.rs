@@ -173,7 +173,9 @@ impl ShardModel {
 
     fn prepare(&mut self, shard: ShardId, id: AttemptId, part: &Part) {
         self.end_part(id, 0, 0);
-        let (index, mut keys, mut changes) = (self.last_index(), BTreeMap::new(), BTreeMap::new());
+        let index = self.last_index();
+        let mut keys = BTreeMap::new();
+        let mut changes = BTreeMap::new();
         for (keyspace, command) in part.commands() {
             accesses(keyspace, command).for_each(|(name, writes)| *keys.entry(name).or_default() |= writes);
             let written = self.evaluate(keyspace, command, index).map(|(_, written)| written).unwrap_or_default();
@@ -196,9 +198,12 @@ impl ShardModel {
     }
 
     fn decide(&mut self, shard: ShardId, id: AttemptId, decision: Box<Decision>, version: u64) -> WriteResult {
-        let (token, now_ms) = (decision.token, self.log_time_ms(self.last_index()));
-        let (keyspace, value) = (KeyspaceId(0), Bytes::copy_from_slice(&token.digest));
-        let (seq, expiry_ms) = (token.seq, token.expiry_ms);
+        let token = decision.token;
+        let now_ms = self.log_time_ms(self.last_index());
+        let keyspace = KeyspaceId(0);
+        let value = Bytes::copy_from_slice(&token.digest);
+        let seq = token.seq;
+        let expiry_ms = token.expiry_ms;
         let op = Operation { seq, expiry_ms, keyspace, kind: OpKind::Command, key: Bytes::new(), value };
         let history = self.clients.entry(token.client).or_default();
         history.begin_entry(token.first_open_seq, now_ms);
@@ -224,7 +229,8 @@ impl ShardModel {
     /// Ends the part of `id`, if there is one. Its writes get `version` if the entry at `commit_index` has prepared it.
     fn end_part(&mut self, id: AttemptId, commit_index: u64, version: u64) {
         let Some(part) = self.transactions.parts.remove(&id) else { return };
-        let (index, is_applied) = (self.last_index(), part.origin.index == commit_index);
+        let index = self.last_index();
+        let is_applied = part.origin.index == commit_index;
         for ((keyspace, key), _) in part.keys.iter().filter(|(_, is_exclusive)| **is_exclusive) {
             let locks = self.transactions.write_locks.get_mut(keyspace).and_then(|keys| keys.get_mut(key));
             locks.and_then(|locks| locks.last_mut()).into_iter().for_each(|lock| lock.end = index);

@@ -79,7 +79,8 @@ impl Ledger {
 
     /// Makes one round of writes, and describes those that have failed.
     pub async fn write_some(&self, timeout_ms: u64) -> Vec<String> {
-        let (map, round) = (self.cluster.map(), self.rounds.replace(self.rounds() + 1));
+        let map = self.cluster.map();
+        let round = self.rounds.replace(self.rounds() + 1);
         let lww = map.keyspaces.iter().find(|it| it.eventual.is_some_and(|it| it.resolve == Resolve::Lww));
         let keys =
             lww.map(|it| it.id).into_iter().chain([KEYSPACE]).flat_map(|id| (0..ROUND_KEYS).map(move |n| (id, n)));
@@ -113,9 +114,12 @@ impl Ledger {
         if self.pairs_per_round() == 0 {
             return;
         }
-        let (exec, round) = (&self.cluster.exec, self.rounds());
+        let exec = &self.cluster.exec;
+        let round = self.rounds();
         for n in 0..ROUND_PAIRS {
-            let (cluster, client, pairs) = (self.cluster.clone(), self.client.clone(), self.pairs.clone());
+            let cluster = self.cluster.clone();
+            let client = self.client.clone();
+            let pairs = self.pairs.clone();
             exec.spawn(client.host().group(), async move {
                 pairs.write(&cluster, &client, round, CALL_MS).await;
             });
@@ -136,7 +140,8 @@ impl Ledger {
     /// Describes a read that has failed.
     pub async fn lost_in(&self, cluster: &Cluster) -> Result<Vec<Write>, String> {
         let reader = client(cluster, cluster.seeds()[..cluster.nodes.len()].to_vec());
-        let (writes, mut lost) = (self.acknowledged.borrow().clone(), Vec::new());
+        let writes = self.acknowledged.borrow().clone();
+        let mut lost = Vec::new();
         for write in writes {
             let command = match write.keyspace {
                 KEYSPACE => Command::Get { keyspace: KEYSPACE, key: write.key.clone() },

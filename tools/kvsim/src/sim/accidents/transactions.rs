@@ -35,7 +35,8 @@ pub(super) struct Pairs {
 impl Pairs {
     /// Runs one transaction, and describes it if it fails.
     pub async fn write(&self, cluster: &Cluster, client: &Client, round: usize, timeout_ms: u64) -> Option<String> {
-        let (map, at) = (cluster.map(), self.all.borrow().len());
+        let map = cluster.map();
+        let at = self.all.borrow().len();
         let keys = [0, 1].map(|n| Bytes::from(format!("accident-pair-{at}-{n}")));
         let shards = keys.iter().filter_map(|key| Some(map.shard_of(KEYSPACE, key)?.id)).collect();
         let steps = keys.iter().map(|key| step(key, Action::Put(key.clone()))).collect();
@@ -65,8 +66,8 @@ impl Pairs {
             }
             cluster.exec.sleep(100 * MS).await;
         }
-        let (reader, pairs) =
-            (client(cluster, cluster.seeds()[..cluster.nodes.len()].to_vec()), self.all.borrow().clone());
+        let reader = client(cluster, cluster.seeds()[..cluster.nodes.len()].to_vec());
+        let pairs = self.all.borrow().clone();
         for pair in pairs {
             let mut found = 0;
             for key in &pair.keys {

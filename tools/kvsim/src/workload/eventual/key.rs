@@ -49,7 +49,8 @@ pub struct Written {
 impl Caller {
     /// Returns a handle for calls on `key`, with the keyspace's quorums and a timeout of 10 s.
     pub fn eventual(&self, keyspace: KeyspaceId, key: &str) -> EventualKey {
-        let (caller, key) = (self.clone(), Bytes::copy_from_slice(key.as_bytes()));
+        let caller = self.clone();
+        let key = Bytes::copy_from_slice(key.as_bytes());
         let (read_quorum, write_quorum, is_strict, via) = Default::default();
         EventualKey { caller, keyspace, key, read_quorum, write_quorum, is_strict, via, timeout_ms: TIMEOUT_MS }
     }
@@ -83,7 +84,8 @@ impl EventualKey {
 
     /// Reads the key.
     pub async fn get(&self) -> Result<Read, Error> {
-        let (checker, reply) = (self.caller.history.checker(), self.call(EventualOp::Get, self.read_quorum).await?);
+        let checker = self.caller.history.checker();
+        let reply = self.call(EventualOp::Get, self.read_quorum).await?;
         let object = reply.object.unwrap_or_else(|| {
             let setting =
                 checker.newest_map().keyspaces.iter().find(|it| it.id == self.keyspace).and_then(|it| it.eventual);
@@ -103,7 +105,8 @@ impl EventualKey {
     }
 
     pub(super) async fn call(&self, op: EventualOp, quorum: Option<u8>) -> Result<EventualReply, Error> {
-        let (history, &EventualKey { keyspace, is_strict, via, .. }) = (&self.caller.history, self);
+        let history = &self.caller.history;
+        let &EventualKey { keyspace, is_strict, via, .. } = self;
         let call = EventualCall { keyspace, key: self.key.clone(), op, quorum, is_strict, via };
         let op_index = history.begin_other();
         let Completion::Eventual(result) =

@@ -41,16 +41,20 @@ impl EventualKey {
     /// Scans the keyspace with this handle's options, and checks the keys `k0` to before `k{keys}`. Returns their rows,
     /// or `None` if the scan was abandoned.
     pub async fn scan(&self, keys: u64, mut spec: ScanSpec, rng: &SimRng) -> Option<Vec<Row>> {
-        let (checker, keyspace) = (self.caller.history.checker(), self.keyspace);
+        let checker = self.caller.history.checker();
+        let keyspace = self.keyspace;
         let map = checker.newest_map();
         let begin = |key: Bytes| {
             let get = Command::Eventual(Box::new(EventualCall::new(keyspace, key.clone(), EventualOp::Get)));
-            let (shard, call) = (map.shard_of(keyspace, &key)?.id, checker.begin_eventual_call(&Call::new(get))?);
+            let shard = map.shard_of(keyspace, &key)?.id;
+            let call = checker.begin_eventual_call(&Call::new(get))?;
             Some((ObjectKey::new(keyspace, &key), KeyRead { shard, call, rows: None }))
         };
         let names = (0..keys).map(|n| Bytes::from(format!("k{n}"))).filter(|key| spec.range.contains(key));
         let mut reads: BTreeMap<_, _> = names.map(begin).collect::<Option<_>>()?;
-        let (mut scan, mut rows, mut failures) = (EventualScan::new(&map, keyspace, spec.clone()).ok()?, Vec::new(), 0);
+        let mut scan = EventualScan::new(&map, keyspace, spec.clone()).ok()?;
+        let mut rows = Vec::new();
+        let mut failures = 0;
         let mut stores = BTreeSet::new();
         while failures < FAILURES_MAX {
             match scan.step() {
@@ -70,7 +74,8 @@ impl EventualKey {
                     }
                 }
                 EventualStep::Page(Some(page)) => {
-                    (spec.limit, spec.resume) = (spec.limit - page.key_count() as u64, page.resume_token());
+                    spec.limit = spec.limit - page.key_count() as u64;
+                    spec.resume = page.resume_token();
                     rows.extend(page.rows);
                     if spec.resume.is_some() && rng.ratio(1, 4) {
                         scan = EventualScan::new(&map, keyspace, spec.clone()).expect("the token must be valid");

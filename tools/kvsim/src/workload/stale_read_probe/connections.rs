@@ -46,7 +46,8 @@ impl Connections {
         }
         for node in &map.nodes {
             for store in node.store_ids() {
-                let (address, decoder) = (node.address.clone(), Decoder::new(MESSAGE_BYTES_MAX));
+                let address = node.address.clone();
+                let decoder = Decoder::new(MESSAGE_BYTES_MAX);
                 let link = Connection { address, conn: None, open: false, reconnect_at_ns: 0, decoder };
                 self.conns.entry(store).or_insert(link).address = node.address.clone();
             }
@@ -59,7 +60,8 @@ impl Connections {
         if map.epoch != self.epoch {
             self.follow(map);
         }
-        let (now_ns, mut next_ns) = (self.host.now().boot_ns, u64::MAX);
+        let now_ns = self.host.now().boot_ns;
+        let mut next_ns = u64::MAX;
         for (&store, link) in self.conns.iter_mut().filter(|(_, link)| link.conn.is_none()) {
             if link.reconnect_at_ns <= now_ns {
                 link.conn = Some(self.host.connect(&link.address, Hello::client(self.client_id, store)));
@@ -84,7 +86,8 @@ impl Connections {
                 }
             }
             NetEvent::Closed { .. } => {
-                (link.conn, link.open) = (None, false);
+                link.conn = None;
+                link.open = false;
                 link.reconnect_at_ns = self.host.now().boot_ns + RECONNECT_DELAY_NS;
                 link.decoder = Decoder::new(MESSAGE_BYTES_MAX);
             }

@@ -52,7 +52,8 @@ async fn get_rows(closure: &mut Closure<'_>, keys: impl Iterator<Item = Bytes>) 
 
 /// Moves an amount between two accounts, or checks the total.
 pub(super) async fn play_bank(turn: &Turn) {
-    let (rng, first) = (&turn.rng, turn.rng.below(ACCOUNTS));
+    let rng = &turn.rng;
+    let first = turn.rng.below(ACCOUNTS);
     let amount = rng.between(1, 1_000).cast_signed();
     let changes = [(account(first), -amount), (account(first + rng.between(1, ACCOUNTS - 1)), amount)];
     let transfer = async |closure: &mut Closure| {
@@ -89,7 +90,8 @@ pub(super) fn check_bank(caller: &Caller, rows: &[Row]) {
 
 /// Moves a user, or checks the index.
 pub(super) async fn play_index(turn: &Turn) {
-    let (rng, number) = (&turn.rng, turn.rng.below(USERS));
+    let rng = &turn.rng;
+    let number = turn.rng.below(USERS);
     let target = rng.ratio(4, 5).then(|| rng.pick(&CITIES).as_bytes());
     let relocate = async |closure: &mut Closure| {
         if let Some(old) = closure.get(KEYSPACE, &user(number)).await? {

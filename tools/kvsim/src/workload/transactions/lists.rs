@@ -86,7 +86,8 @@ async fn record(
     steps: &[ListStep],
     run: impl Future<Output = Result<Option<Vec<Option<Bytes>>>, Error>>,
 ) -> Result<bool, Error> {
-    let (history, client) = (&turn.caller.history, turn.caller.number);
+    let history = &turn.caller.history;
+    let client = turn.caller.number;
     let appends = steps.iter().filter(|it| it.value.is_some()).map(|it| it.recorded(None)).collect();
     let started = lincheck::Transaction {
         client,
@@ -135,7 +136,8 @@ async fn run_at_once(turn: &Turn, steps: &[ListStep]) -> Result<Option<Vec<Optio
 
 /// Runs the steps as one run of a closure.
 async fn run_closure(turn: &Turn, steps: &[ListStep], conflicts: u32) -> Result<Option<Vec<Option<Bytes>>>, Error> {
-    let (mut closure, mut values) = (Closure::new(turn), Vec::new());
+    let mut closure = Closure::new(turn);
+    let mut values = Vec::new();
     if turn.rng.ratio(1, 3) {
         let reads = steps.iter().filter(|it| it.value.is_none() && it.keyspace == KEYSPACE);
         closure.fetch(KEYSPACE, &Vec::from_iter(reads.map(|it| it.key.clone()))).await?;
@@ -185,6 +187,8 @@ pub(super) fn record_snapshot(caller: &Caller, taken: Range<u64>, rows: &[Row]) 
     let mut lists = caller.history.ledgers.lists.borrow_mut();
     let found = |it: ListStep| it.recorded(rows.iter().find(|row| row.key == it.key).map(|row| &row.value[..]));
     let steps = lists.active().map(|list| found(ListStep::read(KEYSPACE, list))).collect();
-    let (client, call, ret) = (caller.number, taken.start, Some(taken.end));
+    let client = caller.number;
+    let call = taken.start;
+    let ret = Some(taken.end);
     lists.history.push(lincheck::Transaction { client, steps, call, ret, outcome: Outcome::Ok });
 }

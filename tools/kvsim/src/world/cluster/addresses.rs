@@ -22,7 +22,8 @@ impl Cluster {
 
     /// Gives the stopped node `n` an advertised name and an IP address that were never used. The old ones stop working.
     pub fn change_address(&self, n: usize) {
-        let (node, number) = (&self.nodes[n], self.address_changes.get() + 1);
+        let node = &self.nodes[n];
+        let number = self.address_changes.get() + 1;
         assert!(!node.is_up(), "a running node cannot change its address");
         self.address_changes.set(number);
         let [high, low] = number.to_be_bytes();

@@ -85,7 +85,8 @@ impl SimContext {
         loop {
             let deadline_ns = self.gossip.borrow().next_deadline_ns();
             self.host.wait(deadline_ns).await;
-            let (mut gossip, now) = (self.gossip.borrow_mut(), self.host.now());
+            let mut gossip = self.gossip.borrow_mut();
+            let now = self.host.now();
             self.socket.take().iter().for_each(|bytes| gossip.receive(now, bytes, &mut out));
             if now.boot_ns >= gossip.next_deadline_ns() {
                 gossip.tick(now, self.host.random(), &mut out);

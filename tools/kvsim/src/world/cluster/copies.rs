@@ -44,8 +44,10 @@ impl Cluster {
 
     /// Takes a snapshot of node `n`, which may be running.
     pub fn image(&self, n: usize) -> Image {
-        let (node, seed) = (&self.nodes[n], self.incarnations.next_u64());
-        let (data_dir, incarnation) = (node.data_dir.borrow().clone(), node.profile.borrow().incarnation);
+        let node = &self.nodes[n];
+        let seed = self.incarnations.next_u64();
+        let data_dir = node.data_dir.borrow().clone();
+        let incarnation = node.profile.borrow().incarnation;
         Image { disk: node.disk().fork(seed).crash_power(), data_dir, incarnation, stores: node.store_count() }
     }
 
@@ -87,10 +89,14 @@ impl Cluster {
     /// # Errors
     /// Describes why the surveys cannot be taken, or allow no plan.
     pub async fn recover(&self, survivors: &[usize], is_fork: bool) -> Result<recovery::Plan, String> {
-        let (mut surveys, mut stores) = (Vec::new(), Vec::new());
+        let mut surveys = Vec::new();
+        let mut stores = Vec::new();
         for &n in survivors {
             let (node, map) = self.nodes[n].data_dir.borrow().membership.clone().ok_or("a survivor has no ID")?;
-            let (time_us, map, corrupt_stores, replicas) = (self.exec.now_ns() / 1_000, (*map).clone(), vec![], vec![]);
+            let time_us = self.exec.now_ns() / 1_000;
+            let map = (*map).clone();
+            let corrupt_stores = vec![];
+            let replicas = vec![];
             let mut survey = Survey { node, time_us, map, corrupt_stores, is_outdated: is_fork, replicas };
             for store in (0..self.nodes[n].store_count()).map(|store| StoreId { node, store }) {
                 let disk = FlawedDisk::correct(self.nodes[n].disk());

@@ -149,7 +149,8 @@ impl Cluster {
         let node = &self.nodes[n];
         let Some(id) = node.id() else { return };
         self.kill(n, false);
-        let (disk, dir) = (node.disk(), store_dir(store, self.map().reset_epoch(StoreId { node: id, store })));
+        let disk = node.disk();
+        let dir = store_dir(store, self.map().reset_epoch(StoreId { node: id, store }));
         let files = [0, 1].map(|copy| format!("{}.map.{copy}", store_dir(store, 0)));
         let files = if map_files { &files[..] } else { &[] };
         self.mark_corrupt(n, &format!("{dir}/"));

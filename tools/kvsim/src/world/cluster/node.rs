@@ -61,7 +61,8 @@ pub struct Node {
 impl Node {
     pub(super) fn new(exec: &Executor, net: &Net, plan: &Plan, rng: &SimRng, n: usize) -> Node {
         let drift = rng.between(0, plan.drift_ppm) as i64 * if rng.ratio(1, 2) { 1 } else { -1 };
-        let (uptime_ns, offset_ms) = (rng.between(0, 1 << 50), rng.between(0, 2 * NODE_OFFSET_MS_MAX));
+        let uptime_ns = rng.between(0, 1 << 50);
+        let offset_ms = rng.between(0, 2 * NODE_OFFSET_MS_MAX);
         let clock = MachineClock::new(uptime_ns, drift, offset_ms as i64 - NODE_OFFSET_MS_MAX as i64);
         let latency = Rc::new(DiskLatency::new(exec.clone(), SimRng::new(plan.seed, Stream::Disk, 2 * n as u64)));
         let disk = FaultDisk::new(SimRng::new(plan.seed, Stream::Disk, 2 * n as u64 + 1).next_u64());
@@ -78,7 +79,8 @@ impl Node {
             versions: (ringkv_wire::limits::VERSION_MIN, plan.protocol_version),
             key: None,
         };
-        let (machine, listen) = (net.add_machine(), SocketAddr::from(([10, 0, 0, n as u8 + 1], PORT)));
+        let machine = net.add_machine();
+        let listen = SocketAddr::from(([10, 0, 0, n as u8 + 1], PORT));
         net.assign(listen, machine);
         Node {
             machine,

@@ -85,8 +85,12 @@ impl Cluster {
     }
 
     pub(super) fn node_host(&self, n: usize, group: TaskGroup, rng: SimRng) -> VirtualHost {
-        let (exec, net, node) = (self.exec.clone(), self.net.clone(), &self.nodes[n]);
-        let (machine, clock, disk) = (node.machine, node.clock.clone(), node.disk());
+        let exec = self.exec.clone();
+        let net = self.net.clone();
+        let node = &self.nodes[n];
+        let machine = node.machine;
+        let clock = node.clock.clone();
+        let disk = node.disk();
         VirtualHost::new(HostParts { exec, net, machine, group, clock, disk, rng })
     }
 
@@ -95,7 +99,8 @@ impl Cluster {
         if node.clock.is_wrong() && self.is_observed() {
             self.checker.mark_clocks_wrong();
         }
-        let (context, profile) = (SimContext::start(self, n, group, id, map), node.profile.borrow().clone());
+        let context = SimContext::start(self, n, group, id, map);
+        let profile = node.profile.borrow().clone();
         let mut ports = Vec::new();
         for store in 0..profile.stores {
             let stream = ((n as u64 + 1) << 8 | u64::from(store)) << 20 | u64::from(node.starts.get());
@@ -117,9 +122,11 @@ impl Cluster {
     }
 
     fn run_store(&self, n: usize, host: VirtualHost, config: StoreConfig, context: Rc<SimContext>) -> RunningStore {
-        let (store, cluster) = (config.id, self.shared());
+        let store = config.id;
+        let cluster = self.shared();
         let run = (store, self.nodes[n].starts.get());
-        let (handle, settings) = (StoreHandle::new(), config.clone());
+        let handle = StoreHandle::new();
+        let settings = config.clone();
         handle.set_context(context.clone());
         if self.is_observed() {
             let checker = self.checker.clone();
@@ -136,7 +143,8 @@ impl Cluster {
             Transition::Reopening => drop(cluster.checker.on_store_start(run, &settings)),
         });
         let running = RunningStore { run, handle: handle.clone(), result: Rc::default() };
-        let (cluster, ended) = (self.shared(), running.result.clone());
+        let cluster = self.shared();
+        let ended = running.result.clone();
         let future = (self.runner)(host.clone(), config, handle);
         host.spawn(async move {
             let result = future.await;

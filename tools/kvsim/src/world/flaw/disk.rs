@@ -73,7 +73,9 @@ impl Disk for FlawedDisk {
         };
         let (result, buf) = self.inner.write_at(&file.inner, offset, buf).await;
         if file.path.contains("/log/") && result.is_ok() {
-            let (disk, file, exec) = (self.inner.clone(), file.inner.clone(), host.exec().clone());
+            let disk = self.inner.clone();
+            let file = file.inner.clone();
+            let exec = host.exec().clone();
             host.spawn(async move {
                 exec.sleep(ns).await;
                 drop(disk.sync(&file).await);

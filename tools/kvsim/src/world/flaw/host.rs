@@ -38,7 +38,8 @@ pub fn run_store(
     config: StoreConfig,
     handle: StoreHandle,
 ) -> StoreFuture {
-    let (edits_frames, flaw) = (flaw.is_some(), flaw.unwrap_or_else(|| Rc::new(NoFlaw)));
+    let edits_frames = flaw.is_some();
+    let flaw = flaw.unwrap_or_else(|| Rc::new(NoFlaw));
     let disk = FlawedDisk::new(host.clone(), &*flaw);
     let inner = Inner { host, disk, flaw, edits_frames, conns: RefCell::default(), deferred: RefCell::default() };
     Box::pin(ringkv_shard::store::run(FlawedHost(Rc::new(inner)), config, handle))
@@ -187,7 +188,8 @@ impl Inner {
             }
             NetEvent::Received { conn, bytes } => {
                 let Some(state) = conns.get_mut(&conn) else { return Some(NetEvent::Received { conn, bytes }) };
-                let (peer, mut out) = (state.peer, Vec::new());
+                let peer = state.peer;
+                let mut out = Vec::new();
                 let (messages, is_valid) = decode_messages(&mut state.incoming, &bytes);
                 messages.into_iter().for_each(|message| self.on_receive(peer, message, &mut out));
                 // Pass a corruption on, so that the store closes the connection itself.

@@ -248,7 +248,8 @@ impl Net {
 
     /// Queues bytes for the next [`Net::transmit_all`]. Does nothing if the connection is closed.
     pub fn send(&self, conn: ConnId, bytes: Bytes) {
-        let (id, side) = (conn.0 / 2, (conn.0 % 2) as usize);
+        let id = conn.0 / 2;
+        let side = (conn.0 % 2) as usize;
         let mut state = self.0.state.borrow_mut();
         let end = state.conns.get_mut(&id).and_then(|conn| conn.ends[side].as_mut());
         let Some(end) = end.filter(|end| end.sink.is_some() && !end.fin_pending) else { return };
@@ -271,7 +272,8 @@ impl Net {
 
     /// Closes the connection gracefully: the queued bytes are sent first.
     pub fn close(&self, conn: ConnId) {
-        let (id, side) = (conn.0 / 2, (conn.0 % 2) as usize);
+        let id = conn.0 / 2;
+        let side = (conn.0 % 2) as usize;
         self.queue_fin(id, side);
         if let Some(conn) = self.0.state.borrow_mut().conns.get_mut(&id)
             && (side == 1 || conn.hello.role == Role::Store)
@@ -290,7 +292,8 @@ impl Net {
     /// Drops all connections and listeners, which breaks the `Rc` cycles that they hold.
     pub fn clear(&self) {
         let mut state = self.0.state.borrow_mut();
-        let (conns, listeners) = (std::mem::take(&mut state.conns), std::mem::take(&mut state.listeners));
+        let conns = std::mem::take(&mut state.conns);
+        let listeners = std::mem::take(&mut state.listeners);
         let sockets = std::mem::take(&mut state.sockets);
         drop(state);
         drop((conns, listeners, sockets));

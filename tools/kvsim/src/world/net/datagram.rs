@@ -26,7 +26,8 @@ impl Net {
         let state = self.0.state.borrow();
         let Ok(at) = state.dns.peek(to) else { return };
         let Some(&to) = state.machine_by_addr.get(&at) else { return };
-        let (quality, rng) = (state.quality(from, to), &self.0.rng);
+        let quality = state.quality(from, to);
+        let rng = &self.0.rng;
         if !state.carries(Transport::Udp, from, to) || rng.ratio(quality.stalls_per_10k, 10_000) {
             return;
         }

@@ -54,13 +54,15 @@ impl Net {
         if (end.queued.is_empty() && !end.fin_pending) || end.unacked.awaits_retransmit() {
             return;
         }
-        let (from, to) = (end.machine, other.machine);
+        let from = end.machine;
+        let to = other.machine;
         let is_filtered = state.filters.get(&(from, to)).is_some_and(|filter| match *filter {
             PacketFilter::Above(bytes) => end.queued_bytes > bytes,
             PacketFilter::Of(link) => side == 0 && state.conns[&id].hello.link == link,
         });
         state.filtered.extend(is_filtered.then_some((from, to)));
-        let (quality, reachable) = (state.quality(from, to), state.is_reachable(from, to) && !is_filtered);
+        let quality = state.quality(from, to);
+        let reachable = state.is_reachable(from, to) && !is_filtered;
         let State { conns, interfaces, .. } = &mut *state;
         let Some(end) = conns.get_mut(&id).and_then(|conn| conn.ends[side].as_mut()) else { return };
         if end.sending_until_ns > self.0.exec.now_ns() {
@@ -74,7 +76,8 @@ impl Net {
         let mut bytes = take_queued(&mut end.queued, interfaces.segment_bytes());
         end.queued_bytes -= bytes.len();
         end.in_flight_bytes += bytes.len();
-        let (fin, last) = (end.queued.is_empty() && std::mem::take(&mut end.fin_pending), end.last_arrival_ns);
+        let fin = end.queued.is_empty() && std::mem::take(&mut end.fin_pending);
+        let last = end.last_arrival_ns;
         let now = self.0.exec.now_ns();
         end.sending_until_ns = interfaces.pass(now, from, to, bytes.len());
         let sending = end.sending_until_ns - now + transmission_ns(&quality, bytes.len());

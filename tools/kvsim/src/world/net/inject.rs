@@ -59,7 +59,8 @@ impl Net {
         for (&id, conn) in state.conns.iter_mut() {
             for end in conn.ends.iter_mut().flatten().filter(|end| end.machine == machine) {
                 end.drop_queue();
-                (end.fin_pending, end.linger_until_ns) = (false, 0);
+                end.fin_pending = false;
+                end.linger_until_ns = 0;
                 affected.push(id);
             }
         }
@@ -146,7 +147,8 @@ impl Net {
     /// no response for `silent_ns`, as if a NAT gateway had lost its state.
     pub fn half_open(&self, a: Machine, b: Machine, silent_ns: u64) {
         let Some(id) = self.random_conn_between(a, b) else { return };
-        let (side, until) = (self.0.rng.below(2) as usize, self.0.exec.now_ns() + silent_ns);
+        let side = self.0.rng.below(2) as usize;
+        let until = self.0.exec.now_ns() + silent_ns;
         let established = {
             let mut state = self.0.state.borrow_mut();
             let Some(conn) = state.conns.get_mut(&id) else { return };

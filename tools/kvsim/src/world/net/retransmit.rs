@@ -84,7 +84,8 @@ impl Unacked {
 
 /// Returns the first retransmission time after `now_ns` for data first sent at `first_ns`.
 fn next_retransmit_ns(first_ns: u64, now_ns: u64) -> u64 {
-    let (mut at_ns, mut wait_ns) = (first_ns + INITIAL_RTO_NS, INITIAL_RTO_NS);
+    let mut at_ns = first_ns + INITIAL_RTO_NS;
+    let mut wait_ns = INITIAL_RTO_NS;
     while at_ns <= now_ns {
         wait_ns *= 2;
         at_ns += wait_ns;
@@ -147,7 +148,8 @@ impl Net {
     pub(super) fn acknowledge(&self, id: u64, side: usize) {
         let mut state = self.0.state.borrow_mut();
         let Some((sender, receiver)) = state.conns.get(&id).and_then(|conn| conn.both_ends(side)) else { return };
-        let (sender, receiver) = (sender.machine, receiver.machine);
+        let sender = sender.machine;
+        let receiver = receiver.machine;
         let reachable = state.is_reachable(receiver, sender);
         let ack_delay_ns = state.quality(receiver, sender).delay_ns.0;
         let Some(end) = state.conns.get_mut(&id).and_then(|conn| conn.ends[side].as_mut()) else { return };
@@ -187,8 +189,8 @@ impl Net {
     fn retransmit(&self, id: u64, side: usize) {
         let mut state = self.0.state.borrow_mut();
         let Some((end, other)) = state.conns.get(&id).and_then(|conn| conn.both_ends(side)) else { return };
-        let (forward, reverse) =
-            (state.is_reachable(end.machine, other.machine), state.is_reachable(other.machine, end.machine));
+        let forward = state.is_reachable(end.machine, other.machine);
+        let reverse = state.is_reachable(other.machine, end.machine);
         if !forward || !end.unacked.has_unacked() {
             return;
         }
@@ -226,7 +228,8 @@ impl Net {
             let state = self.0.state.borrow();
             let Some((end, other)) = state.conns.get(&id).and_then(|conn| conn.both_ends(side)) else { return };
             let now_ns = self.0.exec.now_ns();
-            let (a, b) = (end.machine, other.machine);
+            let a = end.machine;
+            let b = other.machine;
             let responds = state.is_reachable(a, b) && state.is_reachable(b, a) && other.silent_until_ns <= now_ns;
             if responds { 0 } else { end.virtual_duration_ns(USER_TIMEOUT_NS) }
         };

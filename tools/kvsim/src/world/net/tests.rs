@@ -34,7 +34,8 @@ impl TestNet {
     fn new(seed: u64) -> TestNet {
         let exec = Executor::new(seed);
         let net = Net::new(exec.clone(), seed, LinkQuality::LAN);
-        let (server, client) = (net.add_machine(), net.add_machine());
+        let server = net.add_machine();
+        let client = net.add_machine();
         TestNet { exec, net, seed, server, client }
     }
 
@@ -99,7 +100,9 @@ impl TestNet {
 fn take_observed(host: &VirtualHost) -> (bool, Vec<u8>, bool) {
     let mut events = Vec::new();
     host.take_events(&mut events);
-    let (mut opened, mut received, mut closed) = (false, Vec::new(), false);
+    let mut opened = false;
+    let mut received = Vec::new();
+    let mut closed = false;
     for event in events {
         match event {
             NetEvent::Opened { inbound, .. } => opened = !inbound,
@@ -181,7 +184,8 @@ fn wait_returns_on_deadline_wake_or_event() {
     let world = TestNet::new(4);
     let host = world.host(world.server);
     let log = Rc::new(RefCell::new(Vec::new()));
-    let (task_host, wakeups) = (host.clone(), log.clone());
+    let task_host = host.clone();
+    let wakeups = log.clone();
     host.spawn(async move {
         for until_ms in [10, 1_000, 2_000] {
             task_host.wait(until_ms * MS).await;

@@ -48,7 +48,8 @@ pub struct Canary {
 impl Canary {
     /// Returns the options of a run of `seconds` virtual seconds, in which all checkers report.
     pub fn options(&self, seconds: u64) -> Options {
-        let (registers_only, transactions) = (self.scope == Scope::Registers, self.scope == Scope::Lists);
+        let registers_only = self.scope == Scope::Registers;
+        let transactions = self.scope == Scope::Lists;
         let no_snapshots = !matches!(self.scope, Scope::Snapshots | Scope::Lists);
         Options { seconds: Some(seconds), registers_only, no_snapshots, transactions, ..Options::default() }
     }

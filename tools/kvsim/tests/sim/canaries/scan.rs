@@ -63,8 +63,11 @@ fn selected_canaries() -> impl Iterator<Item = &'static Canary> {
 }
 
 fn scan(canary: &Canary, seeds: u64, seconds: u64, enough: usize) {
-    let (mut by_pattern, mut caught, mut tried) = (BTreeMap::<&str, u64>::new(), Vec::new(), 0);
-    let (started, mut first) = (Instant::now(), String::new());
+    let mut by_pattern = BTreeMap::<&str, u64>::new();
+    let mut caught = Vec::new();
+    let mut tried = 0;
+    let started = Instant::now();
+    let mut first = String::new();
     while tried < seeds && caught.len() < enough {
         let violations = run_canary(canary, tried, seconds).violations;
         let other = violations.first().map(|other| first_line(other).to_owned()).unwrap_or_default();
@@ -79,8 +82,10 @@ fn scan(canary: &Canary, seeds: u64, seconds: u64, enough: usize) {
         }
         tried += 1;
     }
-    let (took, share) = (started.elapsed().as_secs(), 100 * caught.len() as u64 / tried.max(1));
-    let (name, at) = (canary.name, caught.first());
+    let took = started.elapsed().as_secs();
+    let share = 100 * caught.len() as u64 / tried.max(1);
+    let name = canary.name;
+    let at = caught.first();
     println!("{name:36} first {at:?}, {} of {tried} seeds ({share}%) {by_pattern:?} {took} s: {first}", caught.len());
 }
 
@@ -89,7 +94,8 @@ fn scan(canary: &Canary, seeds: u64, seconds: u64, enough: usize) {
 #[ignore = "takes minutes to hours; see the module documentation in canaries.rs"]
 fn scan_all() {
     silence_panics();
-    let (seeds, seconds) = (env_number("SEEDS", SEEDS), env_number("SECONDS", SECONDS));
+    let seeds = env_number("SEEDS", SEEDS);
+    let seconds = env_number("SECONDS", SECONDS);
     selected_canaries().for_each(|canary| scan(canary, seeds, seconds, env_number("ENOUGH", 10) as usize));
 }
 
@@ -115,7 +121,8 @@ fn flawless_wrapper_leaves_the_trace_unchanged() {
     // would split the input differently.
     let large_ingress = |seed: &u64| Plan::new(*seed, &options).limits.ingress_bytes >= 256 << 10;
     for seed in (0..).filter(large_ingress).take(3) {
-        let (production, wrapped) = (kvsim::sim::run(seed, &options), run_canary(&BENIGN[0], seed, 5));
+        let production = kvsim::sim::run(seed, &options);
+        let wrapped = run_canary(&BENIGN[0], seed, 5);
         assert_eq!(wrapped.violations, Vec::<String>::new(), "seed {seed}");
         assert_eq!(wrapped.trace, production.trace, "seed {seed}");
     }

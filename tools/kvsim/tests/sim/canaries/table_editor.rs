@@ -35,7 +35,8 @@ fn is_valid_block(block: &[u8], id: &TableId, offset: usize) -> bool {
 
 /// Reads a varint at `*at` and advances `at` past it.
 fn varint(bytes: &[u8], at: &mut usize) -> usize {
-    let (mut number, mut shift) = (0, 0);
+    let mut number = 0;
+    let mut shift = 0;
     loop {
         let byte = usize::from(bytes[*at]);
         *at += 1;
@@ -54,8 +55,10 @@ fn edit_block(block: &mut [u8], edit: &mut dyn FnMut(BlockEntry) -> bool) -> boo
     if block[trailer + 16] != 0 {
         return false;
     }
-    let (count, offsets) = (read_le::<2>(block, trailer + 12), read_le::<2>(block, trailer + 14));
-    let (entries, prefix) = (offsets + 3 * count, block[..offsets].to_vec());
+    let count = read_le::<2>(block, trailer + 12);
+    let offsets = read_le::<2>(block, trailer + 14);
+    let entries = offsets + 3 * count;
+    let prefix = block[..offsets].to_vec();
     let mut changed = false;
     for entry in 0..count {
         let mut at = entries + read_le::<2>(block, offsets + 2 * entry);
@@ -92,9 +95,11 @@ pub fn edit_dir(disk: &FaultDisk, dir: &str, mut edit: impl FnMut(BlockEntry) ->
             continue; // A crash left the table without a footer.
         }
         let id = TableId(footer[8..24].try_into().expect("sixteen bytes"));
-        let (index, blocks) = (read_le::<8>(&footer, 40), read_le::<4>(&footer, 56));
+        let index = read_le::<8>(&footer, 40);
+        let blocks = read_le::<4>(&footer, 56);
         for at in (index + 8 * blocks..).step_by(24).take(blocks) {
-            let (offset, length) = (read_le::<8>(&bytes, at), read_le::<4>(&bytes, at + 8));
+            let offset = read_le::<8>(&bytes, at);
+            let length = read_le::<4>(&bytes, at + 8);
             let Some(block) = bytes.get_mut(offset..offset + length).filter(|block| is_valid_block(block, &id, offset))
             else {
                 continue; // A torn block, in an orphan table that the manifest does not list.

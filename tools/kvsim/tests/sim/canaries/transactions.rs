@@ -92,7 +92,8 @@ struct ReadsIgnoreLocks;
 
 impl Flaw for ReadsIgnoreLocks {
     fn on_request(&self, request: &mut frame::Message) {
-        let (level, mut body) = (ReadLevel::Any, Vec::new());
+        let level = ReadLevel::Any;
+        let mut body = Vec::new();
         match request.kind {
             Kind::Read => {
                 let parts = ReadRequest::decode_all(request.body.clone()).expect("the client must send a valid read");
@@ -221,7 +222,8 @@ fn removals_lost_in_a_snapshot_transfer() {
 #[test]
 #[should_panic(expected = "loses its commit record before")]
 fn record_dropped_before_the_second_child_has_resolved() {
-    let (mut skipped, mut acknowledges) = (None, false);
+    let mut skipped = None;
+    let mut acknowledges = false;
     script::split_both_shards_before_the_resolve(Rc::new(Edits(RefCell::new(move |_, message: &mut Message| {
         if message.body == Body::Inquire
             && message.from != OTHER

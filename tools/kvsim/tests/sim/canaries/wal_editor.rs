@@ -90,7 +90,8 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 }
 
 fn crc_seed(ctx: &StoreContext) -> u32 {
-    let (id, incarnation) = (ctx.config.id, ctx.config.profile.incarnation);
+    let id = ctx.config.id;
+    let incarnation = ctx.config.profile.incarnation;
     let seed = crc32c::crc32c(&incarnation.0.to_le_bytes());
     let seed = crc32c::crc32c_append(seed, &id.node.0.to_le_bytes());
     let seed = crc32c::crc32c_append(seed, &id.store.to_le_bytes());
@@ -122,7 +123,8 @@ fn read_batch(path: &str, bytes: &[u8], offset: usize, seed: u32) -> Option<Batc
     let payload: Vec<u8> = all.chunks(SECTOR_BYTES).flat_map(|sector| &sector[..PAYLOAD_BYTES]).copied().collect();
     let mut header = [0; HEADER_BYTES];
     header.copy_from_slice(&payload[..HEADER_BYTES]);
-    let (mut records, mut at) = (Vec::new(), HEADER_BYTES);
+    let mut records = Vec::new();
+    let mut at = HEADER_BYTES;
     for _ in 0..u32_at(&header, 40) {
         let end = at + 8 + u32_at(&payload, at + 4) as usize;
         records.push(Record { kind: payload[at], flags: payload[at + 1], bytes: payload[at + 8..end].to_vec() });
@@ -144,7 +146,8 @@ impl Batch {
     /// Rewrites the batch if its records or its predecessor's chain checksum changed. `chains` maps the old chain
     /// checksums of rewritten batches to their new values.
     fn write_back(&mut self, disk: &FaultDisk, seed: u32, chains: &mut BTreeMap<u32, u32>) {
-        let (before, old_chain) = (u32_at(&self.header, 44), u32_at(&self.header, 48));
+        let before = u32_at(&self.header, 44);
+        let old_chain = u32_at(&self.header, 48);
         for cut in self.records.iter_mut().filter(|record| record.kind == CUT) {
             if let Some(now) = chains.get(&cut.u32_at(16)) {
                 cut.bytes[16..20].copy_from_slice(&now.to_le_bytes());
@@ -205,7 +208,8 @@ fn read_batches(disk: &FaultDisk, dir: &str, seed: u32) -> Vec<Batch> {
 
 /// Passes all batches of the store's WAL to `edit`, oldest first, and writes the changes back with valid checksums.
 pub fn edit(ctx: &StoreContext, edit: impl FnOnce(&mut [Batch])) {
-    let (disk, seed) = (ctx.host.disk(), crc_seed(ctx));
+    let disk = ctx.host.disk();
+    let seed = crc_seed(ctx);
     let mut all = read_batches(&disk, &format!("{}/log/segment-", ctx.config.dir), seed);
     edit(&mut all);
     let mut chains = BTreeMap::new();

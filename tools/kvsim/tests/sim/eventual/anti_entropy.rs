@@ -62,7 +62,8 @@ fn write(harness: &Harness, coordinator: NodeId, numbers: &[usize], version: &st
 fn record_traffic(harness: &Harness, hosts: &Hosts) -> Traffic {
     let traffic = Traffic::default();
     for (from, host) in hosts.take() {
-        let (checker, traffic) = (harness.cluster.checker.clone(), traffic.clone());
+        let checker = harness.cluster.checker.clone();
+        let traffic = traffic.clone();
         host.set_send_hook(Rc::new(move |to, frames| {
             checker.on_send(from, to, frames);
             let Some(to) = to else { return };
@@ -70,8 +71,8 @@ fn record_traffic(harness: &Harness, hosts: &Hosts) -> Traffic {
             decoder.feed(frames);
             while let Some(message) = decoder.next().expect("valid frames") {
                 if message.kind == Kind::Replication {
-                    let (bytes, body) =
-                        (message.body.len(), Message::decode(message.body).expect("a valid message").body);
+                    let bytes = message.body.len();
+                    let body = Message::decode(message.body).expect("a valid message").body;
                     traffic.borrow_mut().push((to.node, bytes, body));
                 }
             }
@@ -90,10 +91,12 @@ fn pull_between_equal_replicas_is_two_messages_and_reads_no_block() {
     harness.settle();
     assert!(harness.cluster.nodes[..3].iter().all(|node| node.disk().used_by_prefix("store-0000/tables/") > 50_000));
     let reads = || harness.cluster.nodes.iter().map(|node| node.latency.reads()).sum::<u64>();
-    let (traffic, reads_before, pulls_before) =
-        (record_traffic(&harness, &hosts), reads(), harness.counter("pulls_completed"));
+    let traffic = record_traffic(&harness, &hosts);
+    let reads_before = reads();
+    let pulls_before = harness.counter("pulls_completed");
     harness.sleep(10_000);
-    let (messages, pulls) = (traffic.take(), (harness.counter("pulls_completed") - pulls_before) as usize);
+    let messages = traffic.take();
+    let pulls = (harness.counter("pulls_completed") - pulls_before) as usize;
     assert!(messages.iter().all(|(.., body)| matches!(body, Body::Begin { .. } | Body::Summary(_))), "{messages:?}");
     // A pull of each replica may be in progress at the start or at the end.
     assert!(pulls >= 10 && messages.len().abs_diff(2 * pulls) <= 6, "{} messages, {pulls} pulls", messages.len());
@@ -108,7 +111,8 @@ fn assert_repair_is_proportional(keys: usize, memtable_bytes: usize) {
     let [a, _, lagging] = harness.owners();
     harness.isolate(lagging);
     let changed = write(&harness, a, &Vec::from_iter((0..keys).step_by(100)), "new");
-    let (traffic, reads) = (record_traffic(&harness, &hosts), harness.counter("eventual_reads"));
+    let traffic = record_traffic(&harness, &hosts);
+    let reads = harness.counter("eventual_reads");
     harness.set_isolated(lagging, false);
     let root = |node| harness.replica(node).expect("a replica").root;
     assert!(root(a) != root(lagging) && harness.poll(30_000, || root(a) == root(lagging)));

@@ -11,7 +11,8 @@ use ringkv_wire::status::Status;
 
 /// Writes "milk" and "eggs" on the two sides of a partition, heals it, and returns the context of a read of both.
 fn fill_cart(harness: &Harness, add: fn(&str) -> Update) -> Context {
-    let ([a, b, _], cart) = (harness.owners(), harness.key("alice"));
+    let [a, b, _] = harness.owners();
+    let cart = harness.key("alice");
     harness.isolate(a);
     assert_eq!(harness.update(&cart.via(b), add("milk")), 2);
     assert_eq!(harness.update(&cart.via(a).w(1), add("eggs")), 1);
@@ -39,7 +40,8 @@ fn cart_has_both_siblings_after_a_partition() {
 fn cart_in_a_set_has_both_elements_and_an_addition_wins_over_a_removal() {
     let harness = Setup { resolve: Some(Resolve::Set), ..Setup::eventual() }.start();
     let context = fill_cart(&harness, |element| Update::Add(element.to_owned().into()));
-    let ([a, b, _], cart) = (harness.owners(), harness.key("alice"));
+    let [a, b, _] = harness.owners();
+    let cart = harness.key("alice");
     harness.converge();
     harness.isolate(a);
     harness.update(&cart.via(a).w(1), Update::Add("milk".into()));
@@ -58,7 +60,8 @@ fn cart_in_a_set_has_both_elements_and_an_addition_wins_over_a_removal() {
 #[test]
 fn isolated_node_serves_with_a_quorum_of_one_also_after_a_restart() {
     let harness = Setup::eventual().start();
-    let ([a, ..], machine) = (harness.owners::<3>(), harness.cluster.net.add_machine());
+    let [a, ..] = harness.owners::<3>();
+    let machine = harness.cluster.net.add_machine();
     harness.isolate(a);
     assert_eq!(harness.add_sibling(&harness.key("alice").via(a).w(1), "before"), 1);
     harness.power_cycle(a);
@@ -101,7 +104,8 @@ fn majority_serves_while_any_node_is_down_and_that_node_catches_up_without_reads
 /// Lets `clients` clients in turn replace one key, and restarts a node after every tenth.
 fn assert_clock_stays_small(clients: usize) {
     let harness = Setup::eventual().start();
-    let (owners, cluster) = (harness.owners::<3>(), &harness.cluster);
+    let owners = harness.owners::<3>();
+    let cluster = &harness.cluster;
     let machine = cluster.net.add_machine();
     for n in 0..clients {
         let caller = harness.new_caller(machine);
@@ -130,15 +134,18 @@ fn clock_has_one_entry_per_owner_after_1000_clients_and_100_restarts() {
 #[test]
 fn two_alternating_writers_leave_at_most_two_siblings() {
     let harness = Setup::eventual().start();
-    let (owners, cart) = (harness.owners::<3>(), harness.key("alice"));
-    let (mut contexts, mut most) = ([Context::none(), Context::none()], 0);
+    let owners = harness.owners::<3>();
+    let cart = harness.key("alice");
+    let mut contexts = [Context::none(), Context::none()];
+    let mut most = 0;
     for turn in 0..120 {
         // Each writer's context predates the other's last write. One coordinator comes first, because version vectors
         // without dots would gain a sibling with each of those writes.
         let cart = cart.via(owners[if turn < 60 { 0 } else { turn % 3 }]);
         harness.update(&cart, Update::Replace(Some(turn.to_string().into()), contexts[turn % 2].clone()));
         let read = harness.read(&cart);
-        (contexts[turn % 2], most) = (read.context, most.max(read.object.items.len()));
+        contexts[turn % 2] = read.context;
+        most = most.max(read.object.items.len());
     }
     assert_eq!(most, 2);
     harness.verify();

@@ -23,7 +23,9 @@ fn objects(harness: &Harness) -> [Option<u64>; 3] {
 #[test]
 fn expired_value_hides_an_older_put_loses_to_a_newer_one_and_is_purged() {
     assert_passes(setup(), |stage| {
-        let ([a, b, _], hidden, renewed) = (stage.owners(), stage.key("k0").w(1), stage.key("k1").w(1));
+        let [a, b, _] = stage.owners();
+        let hidden = stage.key("k0").w(1);
+        let renewed = stage.key("k1").w(1);
         stage.lose(|_, _| true);
         stage.update(&hidden.via(a), Update::Assign(Some("older".into())));
         stage.update(&renewed.via(b), put(2_000));
@@ -75,7 +77,8 @@ fn jump_of_all_clocks_expires_nothing_even_across_a_restart() {
 fn owner_that_has_taken_a_wrong_time_deletes_nothing() {
     // Neither of two nodes has a majority that could correct its clock.
     let harness = Setup { nodes: 2, owners: 2, ..setup() }.start();
-    let ([wrong, _], key) = (harness.owners(), harness.key("k0"));
+    let [wrong, _] = harness.owners();
+    let key = harness.key("k0");
     harness.update(&key, put(DAY_MS));
     harness.kill(wrong);
     harness.cluster.nodes[harness.machine(wrong)].clock.set_wall_offset(2 * DAY_MS as i64);

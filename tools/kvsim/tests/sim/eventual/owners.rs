@@ -24,7 +24,8 @@ fn assert_filled<const N: usize>(harness: &Harness) {
 #[test]
 fn node_that_is_evacuated_while_cut_off_delivers_its_writes_before_it_deletes_them() {
     let harness = Setup { nodes: 4, replace_after_ms: 3_000, ..Setup::eventual() }.start();
-    let ([a, ..], machine) = (harness.owners::<3>(), harness.cluster.net.add_machine());
+    let [a, ..] = harness.owners::<3>();
+    let machine = harness.cluster.net.add_machine();
     fill(&harness);
     let cart = harness.new_caller(machine).eventual(harness.keyspace, "alice").via(a).w(1);
     harness.set_cut(machine, a, true);
@@ -72,8 +73,10 @@ fn noise(name: &str) -> String {
 
 /// Flips a bit of the value of the key `name` in the tables of `node`.
 fn corrupt(harness: &Harness, node: NodeId, name: &str) {
-    let (n, value) = (harness.machine(node), noise(name));
-    let (disk, part) = (harness.cluster.nodes[n].disk(), &value.as_bytes()[..12]);
+    let n = harness.machine(node);
+    let value = noise(name);
+    let disk = harness.cluster.nodes[n].disk();
+    let part = &value.as_bytes()[..12];
     for path in disk.paths().into_iter().filter(|path| path.ends_with(".sst")) {
         if let Some(at) = disk.peek(&path).expect("a listed file").windows(part.len()).position(|bytes| bytes == part) {
             harness.cluster.mark_corrupt(n, &path);

@@ -12,7 +12,8 @@ const KEYS: usize = 30;
 #[test]
 fn tombstones_stay_while_an_owner_is_away_and_all_go_after_its_return() {
     let harness = Setup::eventual().start();
-    let ([a, b, away], keys) = (harness.owners(), harness.keys("k", KEYS));
+    let [a, b, away] = harness.owners();
+    let keys = harness.keys("k", KEYS);
     let registers = harness.create("registers", Resolve::Lww, 3);
     let registers = || (0..KEYS).map(|n| harness.caller.eventual(registers, &format!("k{n}")));
     harness.update_all(keys.iter().map(|key| (key.w(3), blind_put("value"))));
@@ -37,7 +38,8 @@ fn tombstones_stay_while_an_owner_is_away_and_all_go_after_its_return() {
 #[test]
 fn deletion_that_wins_against_a_concurrent_put_is_purged_with_it() {
     let harness = Setup { resolve: Some(Resolve::Lww), ..Setup::eventual() }.start();
-    let ([a, b, c], page) = (harness.owners(), harness.key("page"));
+    let [a, b, c] = harness.owners();
+    let page = harness.key("page");
     harness.isolate(a);
     harness.update(&page.via(a).w(1), Update::Assign(Some("old".into())));
     harness.sleep(DETECTION_MS);
@@ -51,7 +53,9 @@ fn deletion_that_wins_against_a_concurrent_put_is_purged_with_it() {
 #[test]
 fn hints_count_as_copies_survive_a_power_loss_and_reach_the_returning_owners() {
     let harness = Setup { nodes: 5, ..Setup::eventual() }.start();
-    let ([a, b, c], holders, keys) = (harness.owners(), harness.other_nodes(), harness.keys("k", KEYS));
+    let [a, b, c] = harness.owners();
+    let holders = harness.other_nodes();
+    let keys = harness.keys("k", KEYS);
     [b, c].into_iter().for_each(|node| harness.kill(node));
     harness.sleep(DETECTION_MS);
     assert_eq!(harness.update_all(keys.iter().map(|key| (key.via(a).w(3), blind_put("value")))), 3);
@@ -70,7 +74,9 @@ fn hints_count_as_copies_survive_a_power_loss_and_reach_the_returning_owners() {
 #[test]
 fn hint_that_is_held_for_a_day_resurrects_nothing() {
     let harness = Setup { nodes: 4, ..Setup::eventual() }.start();
-    let ([a, b, c], holder, cart) = (harness.owners(), harness.other_nodes()[0], harness.key("alice"));
+    let [a, b, c] = harness.owners();
+    let holder = harness.other_nodes()[0];
+    let cart = harness.key("alice");
     harness.kill(c);
     assert_eq!(harness.add_sibling(&cart.via(a).w(3), "milk"), 3);
     harness.kill(holder);
@@ -94,7 +100,8 @@ fn hint_that_is_held_for_a_day_resurrects_nothing() {
 #[test]
 fn dropped_keyspace_leaves_no_objects_and_no_hints() {
     let harness = Setup { nodes: 4, ..Setup::eventual() }.start();
-    let ([a, b, away], holder) = (harness.owners(), harness.other_nodes()[0]);
+    let [a, b, away] = harness.owners();
+    let holder = harness.other_nodes()[0];
     let scratch = harness.create("scratch", Resolve::Siblings, 3);
     let fill = |keyspace, value| {
         let key = |n| harness.caller.eventual(keyspace, &format!("k{n}")).via(a).w(3);

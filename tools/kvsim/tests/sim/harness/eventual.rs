@@ -41,7 +41,8 @@ impl Harness {
 
     /// Waits until `caller` has the newest map.
     pub fn refresh_map(&self, caller: &Caller) {
-        let (client, min_epoch) = (caller.client.clone(), self.cluster.map().epoch);
+        let client = caller.client.clone();
+        let min_epoch = self.cluster.map().epoch;
         self.run(async move { client.call(Call::RefreshMap { min_epoch }, TIMEOUT_MS / 2, None).await });
     }
 
@@ -75,7 +76,8 @@ impl Harness {
 
     /// Scans the keys `k0` to `k99` with the options of `key`. Returns their values, or `None` if the scan fails.
     pub fn scan(&self, key: &EventualKey) -> Option<Vec<Bytes>> {
-        let (key, spec) = (key.clone(), ScanSpec { page_size: 7, ..ScanSpec::new(KeyRange::all()) });
+        let key = key.clone();
+        let spec = ScanSpec { page_size: 7, ..ScanSpec::new(KeyRange::all()) };
         let rows = self.run(async move { key.scan(100, spec, &SimRng::new(1, Stream::Eventual, 0)).await })?;
         Some(rows.into_iter().map(|row| row.value).collect())
     }

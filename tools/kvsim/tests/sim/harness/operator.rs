@@ -28,7 +28,8 @@ impl Harness {
 
     /// Returns what `kvctl status` would find.
     pub fn survey(&self) -> ringkv_admin::Survey {
-        let (admin, map) = (self.admin_of(0), self.cluster.map());
+        let admin = self.admin_of(0);
+        let map = self.cluster.map();
         self.run(async move { admin.survey(&map).await })
     }
 
@@ -63,9 +64,11 @@ impl Harness {
 
     /// Runs until the cluster matches a map that no longer changes, or until `interrupt` returns true.
     pub fn settle_unless(&self, interrupt: impl Fn() -> bool) {
-        let (cluster, state) = (&self.cluster, Cell::new((0, 0)));
+        let cluster = &self.cluster;
+        let state = Cell::new((0, 0));
         let is_settled = || {
-            let (epoch, now_ns) = (cluster.map().epoch, cluster.exec.now_ns());
+            let epoch = cluster.map().epoch;
+            let now_ns = cluster.exec.now_ns();
             let (seen, check_ns) = state.get();
             if seen != epoch || now_ns >= check_ns {
                 state.set((epoch, now_ns + QUIET_NS));

@@ -18,7 +18,8 @@ struct BlankHeartbeats {
 
 impl Flaw for BlankHeartbeats {
     fn on_heartbeat(&self, heartbeat: &mut StoreHeartbeat) {
-        (heartbeat.is_link_stalled, heartbeat.state) = (false, StoreState::default());
+        heartbeat.is_link_stalled = false;
+        heartbeat.state = StoreState::default();
     }
 
     fn on_reply(&self, reply: &mut Message) {
@@ -55,7 +56,8 @@ impl Flaw for RandomHeartbeats {
         let bits = self.0.random();
         heartbeat.state.unable.clear();
         heartbeat.state.priority = [Priority::Fit, Priority::Slow, Priority::Unable][(bits % 3) as usize];
-        (heartbeat.is_link_stalled, heartbeat.state.sync_ns) = (bits & 0xf00 > 0, bits >> 38);
+        heartbeat.is_link_stalled = bits & 0xf00 > 0;
+        heartbeat.state.sync_ns = bits >> 38;
         heartbeat.echo_ns = heartbeat.echo_ns.saturating_sub(bits >> 36);
     }
 }
@@ -68,7 +70,8 @@ fn random_heartbeats_leave_reads_linearizable() {
         let _may_fail = (harness.put_with_timeout(&format!("k{n}"), 10, 500), harness.get(n, 500));
         harness.sleep(50);
     }
-    let (yields, reads) = (harness.counter("leaders_yielded"), harness.counter("reads"));
+    let yields = harness.counter("leaders_yielded");
+    let reads = harness.counter("reads");
     assert!(yields > 10 && reads > 100, "{yields} yields, {reads} reads");
     harness.check_history();
 }

@@ -8,7 +8,8 @@ use ringkv_wire::msg::admin::Command;
 /// Lets node `n` crash after `writes` more disk writes, runs `action`, and restarts the node. Returns whether the node
 /// has crashed before the cluster settled.
 fn crash_during(harness: &Harness, n: usize, writes: u64, action: impl FnOnce()) -> bool {
-    let (cluster, disk) = (&harness.cluster, harness.cluster.nodes[n].disk());
+    let cluster = &harness.cluster;
+    let disk = harness.cluster.nodes[n].disk();
     cluster.disk_errors_expected.set(true);
     disk.crash_after_writes(writes);
     action();
@@ -64,7 +65,8 @@ fn reset_survives_a_crash_at_every_write() {
 fn split_survives_a_crash_at_every_write() {
     let crashed = |writes: &u64| {
         let harness = Setup { replace_after_ms: 60_000, ..Setup::default() }.start();
-        let (shard, n) = (harness.serving_shards()[0], *writes as usize % 3);
+        let shard = harness.serving_shards()[0];
+        let n = *writes as usize % 3;
         let has_crashed = crash_during(&harness, n, *writes, || harness.admin(Command::Split(shard)));
         assert_eq!(harness.serving_shards().len(), 2);
         harness.check_digests();

@@ -19,8 +19,10 @@ fn dropped_keyspaces_leave_no_keys_and_free_their_space() {
         let client = harness.caller.client.clone();
         harness.run(async move { client.call(call, TIMEOUT_MS / 2, None).await })
     };
-    let (name, keys): (_, Vec<Bytes>) = (String::from("scratch"), (0..50).map(|n| format!("k{n}").into()).collect());
-    let (baseline, mut peak) = (table_bytes(&harness), 0);
+    let name = String::from("scratch");
+    let keys: Vec<Bytes> = (0..50).map(|n| format!("k{n}").into()).collect();
+    let baseline = table_bytes(&harness);
+    let mut peak = 0;
     for cycle in 0..100u32 {
         // Every fourth keyspace has a pool of its own.
         let shards = (cycle % 4 == 1).then_some(1);
@@ -61,7 +63,9 @@ fn dropped_keyspaces_leave_no_keys_and_free_their_space() {
 fn store_takes_purged_tables_only_once_its_map_has_the_drop() {
     let harness = Setup::default().start();
     harness.cluster.disk_errors_expected.set(true);
-    let (name, routing, late) = ("other".into(), Routing::Whole, harness.follower());
+    let name = "other".into();
+    let routing = Routing::Whole;
+    let late = harness.follower();
     harness.admin(Command::CreateKeyspace {
         name,
         routing,

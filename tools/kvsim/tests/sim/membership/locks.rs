@@ -13,9 +13,12 @@ type Holders = Rc<RefCell<Vec<u128>>>;
 
 /// Starts a contender that dies once it has the lock, or after it has sent `queries`.
 fn contend(harness: &Harness, holders: &Holders, number: u128, ttl_ms: u64, queries: usize) {
-    let (client, cluster, holders) = (harness.caller.client.clone(), harness.cluster.clone(), holders.clone());
+    let client = harness.caller.client.clone();
+    let cluster = harness.cluster.clone();
+    let holders = holders.clone();
     harness.cluster.exec.spawn(client.host().group(), async move {
-        let (recipe, mut place) = (LockRecipe::new("{lock}".into(), ttl_ms, number), Place::default());
+        let recipe = LockRecipe::new("{lock}".into(), ttl_ms, number);
+        let mut place = Place::default();
         for _ in 0..queries {
             let query = place.query(&cluster.map(), KEYSPACE, &recipe, u64::MAX).expect("a valid lock");
             let Completion::Query(Ok(reply)) = client.call(Command::Query(query), CALL_MS, None).await else {
@@ -34,7 +37,8 @@ fn contend(harness: &Harness, holders: &Holders, number: u128, ttl_ms: u64, quer
 
 #[test]
 fn waiters_keep_their_order_across_a_failover_and_a_split_without_polling() {
-    let (harness, holders) = (Setup::default().start(), Holders::default());
+    let harness = Setup::default().start();
+    let holders = Holders::default();
     contend(&harness, &holders, 0, 3_600_000, 1);
     (1..=5).for_each(|number| contend(&harness, &holders, number, 100, usize::MAX));
     let counts = || ["lock_waits", "commands", "reads"].map(|name| harness.counter(name));
@@ -49,8 +53,8 @@ fn waiters_keep_their_order_across_a_failover_and_a_split_without_polling() {
     contend(&harness, &holders, 7, 100, usize::MAX);
     harness.sleep(3_000);
     // A plain delete breaks the lock. Each later holder dies, and its TTL passes the lock on.
-    let (client, delete) =
-        (harness.caller.client.clone(), Command::Delete { keyspace: KEYSPACE, key: "{lock}".into() });
+    let client = harness.caller.client.clone();
+    let delete = Command::Delete { keyspace: KEYSPACE, key: "{lock}".into() };
     harness.run(async move { client.call(delete, CALL_MS, None).await });
     harness.sleep(1_000);
     assert_eq!(*holders.borrow(), [0, 1, 2, 3, 4, 5, 6, 7]);
@@ -59,7 +63,8 @@ fn waiters_keep_their_order_across_a_failover_and_a_split_without_polling() {
 
 #[test]
 fn dead_waiters_together_delay_the_next_one_for_a_bounded_time() {
-    let (harness, holders) = (Setup::static_map().start(), Holders::default());
+    let harness = Setup::static_map().start();
+    let holders = Holders::default();
     contend(&harness, &holders, 0, 3_000, 1);
     (1..=10).for_each(|number| contend(&harness, &holders, number, 100, 2));
     contend(&harness, &holders, 11, 100, usize::MAX);

@@ -35,10 +35,12 @@ fn leader_with_a_full_disk_can_be_drained() {
     for shard in [ShardId::META, ShardId::new(1, 0)] {
         let harness = Setup { nodes: 4, shards: 8, replace_after_ms: 60_000, ..Setup::default() }.start();
         let n = harness.leader(shard);
-        let (disk, node) = (harness.cluster.nodes[n].disk(), NodeId(n as u32 + 1));
+        let disk = harness.cluster.nodes[n].disk();
+        let node = NodeId(n as u32 + 1);
         disk.set_capacity(Some(0));
         let is_written = |key: &u64| {
-            let (caller, key) = (harness.caller.clone(), format!("k{key}"));
+            let caller = harness.caller.clone();
+            let key = format!("k{key}");
             harness.run(async move { caller.put(&key, 700, 2_000).await })
         };
         assert!((0..200).all(|key| is_written(&key)), "one full disk must not stop the writes");
@@ -55,7 +57,8 @@ fn leader_with_a_full_disk_can_be_drained() {
 #[test]
 fn cluster_recovers_when_all_advertised_addresses_change() {
     let harness = Setup { shards: 4, replace_after_ms: 60_000, ..Setup::default() }.start();
-    let (cluster, before) = (&harness.cluster, harness.cluster.map());
+    let cluster = &harness.cluster;
+    let before = harness.cluster.map();
     for n in 0..3 {
         cluster.kill(n, true);
         cluster.change_address(n);

@@ -74,9 +74,11 @@ impl Reader<'_> {
 #[test]
 fn replicas_share_the_reads_and_the_rack_is_preferred() {
     let harness = Setup::default().start();
-    let (leader, follower) = (harness.leader(SHARD), harness.follower());
+    let leader = harness.leader(SHARD);
+    let follower = harness.follower();
     for level in [BOUNDED, ReadLevel::Any] {
-        let (reader, mut shares) = (harness.reader(None), [0; 3]);
+        let reader = harness.reader(None);
+        let mut shares = [0; 3];
         (0..300).for_each(|_| shares[reader.get("k1", level).1] += 1);
         assert!(shares.iter().all(|share| *share >= 60), "{level}: {shares:?}");
         let reader = harness.reader(Some(follower));
@@ -97,7 +99,8 @@ fn replicas_share_the_reads_and_the_rack_is_preferred() {
 #[test]
 fn client_reads_its_own_writes_from_a_follower() {
     let harness = Setup::default().start();
-    let (follower, hour) = (harness.follower(), ReadLevel::Bounded(Duration::from_secs(3_600)));
+    let follower = harness.follower();
+    let hour = ReadLevel::Bounded(Duration::from_secs(3_600));
     let reader = harness.reader(Some(follower));
     for n in 0..50 {
         reader.put("own", n.to_string(), None);
@@ -117,7 +120,9 @@ fn partitioned_replica_stops_serving_bounded_reads_and_goes_on_serving_any() {
     for is_leader in [false, true] {
         let harness = Setup::default().start();
         let n = if is_leader { harness.leader(SHARD) } else { harness.follower() };
-        let (writer, inside, outside) = (harness.reader(None), harness.reader(Some(n)), harness.reader(Some(n)));
+        let writer = harness.reader(None);
+        let inside = harness.reader(Some(n));
+        let outside = harness.reader(Some(n));
         writer.put("key", "old", None);
         harness.sleep(100);
         assert_eq!([inside.get("key", BOUNDED), outside.get("key", BOUNDED)], [("old".into(), n), ("old".into(), n)]);
@@ -157,7 +162,8 @@ fn any_needs_no_quorum_and_survives_restarts() {
         harness.cluster.start(n);
         // Bounded reads that no replica can serve must not delay the others.
         for _ in 0..50 {
-            let (client, get) = (reader.client.clone(), Command::Get { keyspace: KEYSPACE, key: "k1".into() });
+            let client = reader.client.clone();
+            let get = Command::Get { keyspace: KEYSPACE, key: "k1".into() };
             harness.cluster.exec.spawn(client.host().group(), async move {
                 assert!(matches!(client.call(get, 1_000, Some(BOUNDED)).await, Completion::Get(Err(_))));
             });
@@ -174,7 +180,8 @@ fn any_needs_no_quorum_and_survives_restarts() {
 #[test]
 fn follower_leaves_expiry_to_the_leader() {
     let harness = Setup::default().start();
-    let (leader, follower) = (harness.leader(SHARD), harness.follower());
+    let leader = harness.leader(SHARD);
+    let follower = harness.follower();
     let reader = harness.reader(Some(follower));
     reader.put("brief", "value", Some(2_000));
     harness.sleep(1_000);

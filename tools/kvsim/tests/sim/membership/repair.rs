@@ -64,7 +64,8 @@ fn wiped_node_replaces_its_predecessor_without_waiting() {
 fn evicted_node_is_shut_out_and_removed_with_or_without_a_spare() {
     for (nodes, distance, is_cut_off) in [(3, 0, false), (3, 1, true), (4, 1, false)] {
         let harness = Setup { nodes, shards: 4, ..Setup::default() }.start();
-        let (cluster, n) = (&harness.cluster, (harness.leader(ShardId::META) + distance) % nodes);
+        let cluster = &harness.cluster;
+        let n = (harness.leader(ShardId::META) + distance) % nodes;
         let node = NodeId(n as u32 + 1);
         cluster.set_blocked(n, Transport::Tcp, is_cut_off);
         harness.admin(Command::Evict { node, force: false, keep_tokens: false });
@@ -123,7 +124,10 @@ fn shards_with_few_replicas_do_not_block_a_reset_and_keep_the_old_directory() {
     let lww = EventualSetting { resolve: Resolve::Lww, read_quorum: None, write_quorum: None };
     for (replicas, eventual) in [(1, None), (2, None), (1, Some(lww))] {
         let harness = Setup { shards: 4, ..Setup::default() }.start();
-        let (name, replicas, shards, routing) = ("few".to_owned(), Some(replicas), Some(4), Routing::Whole);
+        let name = "few".to_owned();
+        let replicas = Some(replicas);
+        let shards = Some(4);
+        let routing = Routing::Whole;
         harness.admin(Command::CreateKeyspace { name, routing, replicas, shards, watch_ms: None, eventual });
         harness.settle();
         toggle_damage(&harness, &[0]);

@@ -46,7 +46,8 @@ fn only_the_added_store_waits_for_the_meta_group() {
 #[test]
 fn store_that_is_added_again_to_an_older_directory_is_reset() {
     let harness = Setup { shards: 2, ..Setup::default() }.start();
-    let (cluster, image) = (&harness.cluster, harness.cluster.image(0));
+    let cluster = &harness.cluster;
+    let image = harness.cluster.image(0);
     harness.restart_with_another_store(0);
     harness.settle();
     harness.write_all();

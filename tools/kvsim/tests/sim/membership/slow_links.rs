@@ -37,7 +37,8 @@ impl Slow {
         harness.sleep(15_000);
         harness.write_all();
         net.set_bandwidth(Some(SLOW_BYTES_PER_S));
-        let (elections, (running, failed, value_bytes)) = (harness.cluster.checker.elections(), Default::default());
+        let elections = harness.cluster.checker.elections();
+        let (running, failed, value_bytes) = Default::default();
         Slow { harness, elections, running, failed, value_bytes }
     }
 
@@ -46,7 +47,9 @@ impl Slow {
     }
 
     fn start_put(&self, caller: &Caller, key: String, bytes: usize, timeout_ms: u64) {
-        let (caller, running, failed) = (caller.clone(), self.running.clone(), self.failed.clone());
+        let caller = caller.clone();
+        let running = self.running.clone();
+        let failed = self.failed.clone();
         running.set(running.get() + 1);
         self.value_bytes.set(self.value_bytes.get() + bytes);
         self.harness.cluster.exec.spawn(caller.client.host().group(), async move {
@@ -127,7 +130,8 @@ fn clients_that_share_a_link_do_not_repeat_their_uploads() {
 #[test]
 fn small_writes_to_other_shards_overtake_a_large_one() {
     let slow = Slow::new(8, LinkQuality::LAN.delay_ns, StoreLimits::default());
-    let (harness, map) = (&slow.harness, slow.harness.cluster.map());
+    let harness = &slow.harness;
+    let map = slow.harness.cluster.map();
     let other = slow.new_caller(harness.cluster.net.add_machine());
     slow.start_put(&harness.caller, "large".into(), LARGEST_BYTES, DEFAULT_TIMEOUT_MS);
     let keys = (0..).map(|n| format!("small{n}")).filter(|key| shard_of(&map, key) != shard_of(&map, "large"));
@@ -143,7 +147,8 @@ fn small_writes_to_other_shards_overtake_a_large_one() {
 #[test]
 fn leader_that_is_blocked_by_a_large_value_stays_the_leader() {
     let slow = Slow::new(1, LinkQuality::LAN.delay_ns, StoreLimits::default());
-    let (harness, map) = (&slow.harness, slow.harness.cluster.map());
+    let harness = &slow.harness;
+    let map = slow.harness.cluster.map();
     let leader = harness.leader(map.shards[shard_of(&map, "large")].id);
     slow.start_put(&harness.caller, "large".into(), LARGEST_BYTES, DEFAULT_TIMEOUT_MS);
     assert!(harness.run_until(TIMEOUT_MS, || harness.cluster.net.sent_bytes() > LARGEST_BYTES as u64));
@@ -157,7 +162,8 @@ fn leader_that_is_blocked_by_a_large_value_stays_the_leader() {
 #[test]
 fn follower_catches_up_on_large_values_without_an_election() {
     let slow = Slow::new(1, WAN_DELAY_NS, StoreLimits::default());
-    let (harness, map) = (&slow.harness, slow.harness.cluster.map());
+    let harness = &slow.harness;
+    let map = slow.harness.cluster.map();
     let leader = harness.leader(map.shards[shard_of(&map, "large")].id);
     let leads = |n: &usize| map.shards.iter().any(|shard| shard.replicas[0].store.node.0 as usize == n + 1);
     let follower = (0..3).find(|n| *n != leader && !leads(n)).expect("2 groups have at most 2 leaders");
@@ -174,7 +180,8 @@ fn follower_catches_up_on_large_values_without_an_election() {
 fn snapshot_that_shares_its_link_with_large_values_is_sent_once() {
     let limits = StoreLimits { memtable_bytes: 4 * MIB, compression: Compression::None, ..StoreLimits::default() };
     let slow = Slow::new(4, WAN_DELAY_NS, limits);
-    let (harness, cluster) = (&slow.harness, &slow.harness.cluster);
+    let harness = &slow.harness;
+    let cluster = &slow.harness.cluster;
     (0..200).for_each(|n| slow.start_put(&harness.caller, format!("medium{n}"), 100_000, 60_000));
     slow.assert_efficient();
     let before_bytes = cluster.net.sent_bytes();

@@ -37,11 +37,13 @@ fn record_stage(harness: &Harness, stage: SplitStage) -> Rc<RefCell<Vec<usize>>>
 /// Returns a cluster with one shard, which holds `kib` values of 1 KiB that do not compress.
 fn loaded_harness(kib: usize) -> Harness {
     let limits = StoreLimits { memtable_bytes: 128 << 10, table_bytes: 128 << 10, ..StoreLimits::default() };
-    let (harness, rng) = (Setup { limits, ..Setup::default() }.start(), SimRng::new(1, Stream::Client, 0));
+    let harness = Setup { limits, ..Setup::default() }.start();
+    let rng = SimRng::new(1, Stream::Client, 0);
     for first in (0..kib).step_by(50) {
         let value = || (0..128).flat_map(|_| rng.next_u64().to_le_bytes()).collect::<Bytes>();
         let pairs = (first..first + 50).map(|n| (format!("bulk{n}").into(), value())).collect();
-        let (client, call) = (harness.caller.client.clone(), Call::PutMany { keyspace: KEYSPACE, pairs });
+        let client = harness.caller.client.clone();
+        let call = Call::PutMany { keyspace: KEYSPACE, pairs };
         let written = harness.run(async move { client.call(call, TIMEOUT_MS / 2, None).await });
         assert!(matches!(&written, Completion::WriteMany(results) if results.iter().all(Result::is_ok)), "{written:?}");
     }
@@ -53,7 +55,8 @@ fn split_without_faults_fails_no_call_and_sends_no_snapshot() {
     let harness = Setup { shards: 2, replace_after_ms: 60_000, ..Setup::default() }.start();
     let rounds = Rc::new(Cell::new(0));
     for client in 0..4 {
-        let (caller, rounds) = (new_caller(&harness), rounds.clone());
+        let caller = new_caller(&harness);
+        let rounds = rounds.clone();
         harness.cluster.exec.spawn(caller.client.host().group(), async move {
             for key in (0..60).cycle().skip(15 * client).map(|n| format!("k{n}")) {
                 assert!(caller.put(&key, 300, 1_000).await, "each put must be applied within 1 s");
@@ -96,7 +99,9 @@ fn replica_that_missed_two_splits_catches_up() {
 fn split_survives_a_crash_after_each_stage() {
     let harness = Setup { replace_after_ms: 60_000, ..Setup::default() }.start();
     for (stage, kills_all) in SplitStage::ALL.into_iter().flat_map(|stage| [(stage, false), (stage, true)]) {
-        let (cluster, reached, shard) = (&harness.cluster, record_stage(&harness, stage), harness.serving_shards()[0]);
+        let cluster = &harness.cluster;
+        let reached = record_stage(&harness, stage);
+        let shard = harness.serving_shards()[0];
         let admin = harness.admin_of(0);
         cluster.exec.spawn(cluster.exec.new_group(), async move { drop(admin.call(Command::Split(shard)).await) });
         assert!(harness.run_until(TIMEOUT_MS, || !reached.borrow().is_empty()), "no store has reached {stage:?}");
@@ -115,7 +120,8 @@ fn split_survives_a_crash_after_each_stage() {
 #[test]
 fn split_without_disk_space_is_refused_and_changes_nothing() {
     let harness = Setup { replace_after_ms: 60_000, ..Setup::default() }.start();
-    let (disk, map) = (harness.cluster.nodes[1].disk(), harness.cluster.map());
+    let disk = harness.cluster.nodes[1].disk();
+    let map = harness.cluster.map();
     disk.set_capacity(Some(disk.used() + (4 << 20)));
     harness.sleep(5_000);
     let reason = harness.try_admin(Command::Split(SHARD)).unwrap_err();
@@ -160,11 +166,13 @@ fn rewritten_children_take_no_more_space_than_a_compacted_parent() {
         harness.sleep(5_000);
         harness.cluster.nodes[0].disk().used_by_prefix("store-0000/tables/")
     };
-    let (whole, split) = (loaded_harness(2_000), loaded_harness(2_000));
+    let whole = loaded_harness(2_000);
+    let split = loaded_harness(2_000);
     let admin = whole.admin_of(0);
     assert_eq!(whole.run(async move { admin.call(Command::Compact).await }), Ok(()));
     (0..2).for_each(|_| split_all(&split));
-    let (whole_bytes, split_bytes) = (table_bytes(&whole), table_bytes(&split));
+    let whole_bytes = table_bytes(&whole);
+    let split_bytes = table_bytes(&split);
     assert!(whole_bytes > 2_000 << 10 && split_bytes * 10 <= whole_bytes * 11, "{split_bytes} and {whole_bytes} bytes");
     split.check_digests();
     [whole, split].iter().for_each(Harness::verify);
@@ -174,10 +182,12 @@ fn rewritten_children_take_no_more_space_than_a_compacted_parent() {
 fn parent_leader_that_waits_for_its_disk_serves_no_stale_read() {
     let limits = StoreLimits { memtable_bytes: 16 << 10, cache_bytes: 16 << 10, ..StoreLimits::default() };
     let harness = Setup { limits, ..Setup::default() }.start();
-    let (cluster, leader, sealed) =
-        (&harness.cluster, harness.leader(SHARD), record_stage(&harness, SplitStage::Sealed));
+    let cluster = &harness.cluster;
+    let leader = harness.leader(SHARD);
+    let sealed = record_stage(&harness, SplitStage::Sealed);
     // The reader learns the parent's leader now, and hears nothing of the split. The key stays in the memtable.
-    let (reader, writer) = (new_caller(&harness), new_caller(&harness));
+    let reader = new_caller(&harness);
+    let writer = new_caller(&harness);
     let own = reader.clone();
     assert!(harness.run(async move { own.put("hot", 10, 20_000).await }));
     cluster.nodes[leader].latency.set_slow_reads(100, 20_000 * MS);
@@ -189,7 +199,8 @@ fn parent_leader_that_waits_for_its_disk_serves_no_stale_read() {
     }
     harness.sleep(50);
     harness.admin(Command::Split(SHARD));
-    let (client, min_epoch) = (writer.client.clone(), cluster.map().epoch);
+    let client = writer.client.clone();
+    let min_epoch = cluster.map().epoch;
     harness.run(async move { client.call(Call::RefreshMap { min_epoch }, 20_000, None).await });
     assert!(harness.run(async move { writer.put("hot", 10, 20_000).await }));
     assert!(!sealed.borrow().contains(&leader) && harness.leader(SHARD) == leader, "the leader must still be waiting");
@@ -205,7 +216,8 @@ fn scan_of_a_child_omits_the_keys_that_its_sibling_has_deleted() {
     // Slow reads delay the rewrite, so that the scan reads inherited tables.
     harness.cluster.nodes.iter().for_each(|node| node.latency.set_slow_reads(100, 500 * MS));
     harness.admin(Command::Split(SHARD));
-    let (caller, map) = (harness.caller.clone(), harness.cluster.map());
+    let caller = harness.caller.clone();
+    let map = harness.cluster.map();
     let rows = harness.run(async move {
         for n in (990..1_000).filter(|n| n % 5 != 0) {
             let delete = Call::Delete { keyspace: KEYSPACE, key: format!("bulk{n}").into() };

@@ -28,12 +28,14 @@ fn limits(wal_retention_bytes: u64) -> StoreLimits {
 impl Harness {
     /// Writes the large value number `n`. Consecutive numbers are far apart in key order.
     fn put_large(&self, n: u64) {
-        let (caller, key) = (self.caller.clone(), format!("large{}", n * 7919 % 10_007));
+        let caller = self.caller.clone();
+        let key = format!("large{}", n * 7919 % 10_007);
         assert!(self.run(async move { caller.put(&key, VALUE_BYTES as usize, 20_000).await }));
     }
 
     fn configure(&self, move_bytes_per_s: u64, paused: bool) {
-        let (move_bytes_per_s, paused) = (Some(move_bytes_per_s), Some(paused));
+        let move_bytes_per_s = Some(move_bytes_per_s);
+        let paused = Some(paused);
         self.admin(Command::Configure(SettingsChange { move_bytes_per_s, paused, ..SettingsChange::default() }));
     }
 
@@ -62,7 +64,8 @@ impl Move {
         let values = bytes / VALUE_BYTES;
         (0..values).for_each(|n| harness.put_large(n));
         harness.configure(bytes_per_s, false);
-        let (source, id) = (harness.leader(SHARD), |n: usize| NodeId(n as u32 + 1));
+        let source = harness.leader(SHARD);
+        let id = |n: usize| NodeId(n as u32 + 1);
         let target = (0..4).find(|n| harness.shards_on(id(*n)).is_empty()).expect("a node has no replica");
         let drained = id((0..4).find(|n| ![source, target].contains(n)).expect("the shard has a follower"));
         Move { harness, source, target, drained, values: Cell::new(values) }
@@ -93,7 +96,8 @@ impl Move {
     /// Asserts that the move ends, and that the bytes sent are at most `percent` of the shard's data.
     fn verify(&self, percent: u64) {
         assert!(self.harness.run_until(TIMEOUT_MS, || self.is_done()), "the move must end");
-        let (sent, data) = (self.harness.counter("snapshot_bytes_sent"), self.values.get() * VALUE_BYTES);
+        let sent = self.harness.counter("snapshot_bytes_sent");
+        let data = self.values.get() * VALUE_BYTES;
         println!("sent {sent} bytes for {data} in {} rounds", self.harness.counter("snapshots_installed"));
         assert!((data / 2..=data * percent / 100).contains(&sent), "sent {sent} bytes for {data}");
         self.harness.verify();
@@ -105,7 +109,8 @@ impl Move {
 #[test]
 fn up_to_eight_chunks_are_in_flight() {
     let scene = Move::prepare(4 * MIB, 0, 0);
-    let (harness, nodes) = (&scene.harness, &scene.harness.cluster.nodes);
+    let harness = &scene.harness;
+    let nodes = &scene.harness.cluster.nodes;
     let distant = LinkQuality { delay_ns: (30_000_000, 30_000_000), stalls_per_10k: 0, ..LinkQuality::LAN };
     harness.cluster.net.set_quality(nodes[scene.source].machine, nodes[scene.target].machine, Some(distant));
     harness.admin(Command::Drain(scene.drained));
@@ -155,7 +160,8 @@ fn move_converges_under_continuous_writes() {
 fn received_tables_survive_a_restart_of_either_side() {
     for restarts_target in [true, false] {
         let scene = Move::start(4 * MIB, 0, 512 * KIB);
-        let (harness, n) = (&scene.harness, if restarts_target { scene.target } else { scene.source });
+        let harness = &scene.harness;
+        let n = if restarts_target { scene.target } else { scene.source };
         harness.await_received(3 * MIB);
         harness.cluster.kill(n, true);
         harness.cluster.start(n);
@@ -199,7 +205,8 @@ fn transfers_take_turns_and_paused_moves_do_not_block_a_voter() {
     // The WAL keeps as much for an absent voter as the tables hold.
     (200..400).cycle().take(1_000).for_each(|n| harness.put_large(n));
     harness.cluster.start(0);
-    let (shards, most) = (harness.shards_on(NodeId(1)), Cell::new(0));
+    let shards = harness.shards_on(NodeId(1));
+    let most = Cell::new(0);
     let has_caught_up = || {
         for view in harness.cluster.views().iter().filter(|view| [NodeId(1), joined].contains(&view.id.node)) {
             most.set(most.get().max(view.queues.snapshots));

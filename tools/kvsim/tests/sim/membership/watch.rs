@@ -53,7 +53,8 @@ pub fn start(harness: &Harness) -> Cursor {
 
 /// Returns a future of the first batch after `cursor`.
 fn resume(harness: &Harness, cursor: &Cursor) -> impl Future<Output = Result<Batch, Error>> + use<> {
-    let (client, map) = (harness.caller.client.clone(), harness.cluster.map());
+    let client = harness.caller.client.clone();
+    let map = harness.cluster.map();
     let watcher = Watcher::resume(&map, KEYSPACE, KeyRange::key(KEY), cursor);
     async move { next_batch(&client, &mut watcher?).await }
 }
@@ -76,7 +77,8 @@ fn polling_keeps_a_cursor_fresh_and_an_absent_watcher_is_told_of_its_gap() {
         }
     };
     harness.cluster.exec.spawn(harness.caller.client.host().group(), others);
-    let (mut saved, polls) = (first.clone(), harness.cluster.running_counter("watch_polls"));
+    let mut saved = first.clone();
+    let polls = harness.cluster.running_counter("watch_polls");
     for _ in 0..15 {
         let batch = harness.run(resume(&harness, &saved)).expect("the saved cursor must stay valid");
         assert!(batch.events.is_empty());
@@ -100,8 +102,11 @@ fn thousands_of_polls_do_not_delay_other_calls_and_wake_promptly() {
     const WATCHERS: usize = 5_000;
     let harness = Setup { replace_after_ms: 60_000, ..Setup::default() }.start();
     set_retention(&harness, Some(60_000));
-    let (cursor, events, busy) = (start(&harness), Rc::new(Cell::new(0)), harness.cluster.running_counter("busy"));
-    let (batches, seen) = (join_all((0..WATCHERS).map(|_| resume(&harness, &cursor))), events.clone());
+    let cursor = start(&harness);
+    let events = Rc::new(Cell::new(0));
+    let busy = harness.cluster.running_counter("busy");
+    let batches = join_all((0..WATCHERS).map(|_| resume(&harness, &cursor)));
+    let seen = events.clone();
     harness.cluster.exec.spawn(harness.caller.client.host().group(), async move {
         seen.set(batches.await.into_iter().map(|batch| batch.expect("the watch must go on").events.len()).sum());
     });
@@ -209,7 +214,8 @@ pub fn next_events(harness: &Harness, cursor: &mut Cursor) -> Vec<Event> {
 fn idle_shard_reports_an_expiry_once_after_a_failover_a_restart_a_split_or_a_clock_jump() {
     let harness = Setup::default().start();
     set_retention(&harness, Some(3_600_000));
-    let (mut cursor, nodes) = (start(&harness), &harness.cluster.nodes);
+    let mut cursor = start(&harness);
+    let nodes = &harness.cluster.nodes;
     let disruptions: [&dyn Fn(); 5] = [
         &|| (),
         &|| harness.restart(harness.leader(SHARD), true),
@@ -223,7 +229,8 @@ fn idle_shard_reports_an_expiry_once_after_a_failover_a_restart_a_split_or_a_clo
     ];
     for disrupt in disruptions {
         put_with_ttl(&harness, [KEY], 15_000);
-        let (mut late, start_ns) = (cursor.clone(), harness.cluster.exec.now_ns());
+        let mut late = cursor.clone();
+        let start_ns = harness.cluster.exec.now_ns();
         let elapsed_ms = || (harness.cluster.exec.now_ns() - start_ns) / 1_000_000;
         assert!(next_events(&harness, &mut cursor)[0].ttl > Some(Duration::from_secs(14)));
         disrupt();

@@ -132,7 +132,8 @@ impl Transfer {
 
     /// Poisons the follower's WAL after the installation has begun, and waits until that has replaced the tree.
     fn fail_during_install(&self) {
-        let (harness, follower) = (&self.harness, self.follower);
+        let harness = &self.harness;
+        let follower = self.follower;
         self.start_slowly(follower);
         harness.wait_until("the installation begins", || !self.has_digest());
         harness.cluster.disk_errors_expected.set(true);

@@ -37,7 +37,8 @@ fn acknowledged_writes_of_cloned_clients_are_stored() {
     let harness = Setup::static_map().start();
     let clones = [(); 3].map(|()| start_clone(&harness));
     let put_and_get = |clone: usize, n: usize| {
-        let (keyspace, key) = (KEYSPACE, Bytes::from(format!("clone {clone}, key {n}")));
+        let keyspace = KEYSPACE;
+        let key = Bytes::from(format!("clone {clone}, key {n}"));
         let command = Command::Put { keyspace, key: key.clone(), value: key.clone() };
         let put = match call(&harness, &clones[clone], command.clone()) {
             // The conflict has followed an attempt that an election left without a definite reply.

@@ -13,7 +13,8 @@ fn read_does_not_return_a_key_that_expired_while_its_entry_waited_for_the_disks(
         let command = Command::Put { keyspace: KEYSPACE, key: "lease".into(), value: "holder".into() };
         Call { ttl_ms: Some(5), timeout_ms: Some(CALL_MS), ..Call::new(command) }
     };
-    let (client, cluster) = (harness.caller.client.clone(), harness.cluster.clone());
+    let client = harness.caller.client.clone();
+    let cluster = harness.cluster.clone();
     let (written, read) = harness.run(async move {
         let exec = &cluster.exec;
         client.submit(put()).await;

@@ -68,6 +68,7 @@ fn light_writes_rarely_survey_idle_replicas() {
     let counts = || (harness.cluster.running_counter("replicas_surveyed") / (3 * 16), harness.cluster.exec.now_ns());
     let before = counts();
     (0..300).for_each(|_| assert!(harness.put("k0", 10)));
-    let (surveys, virtual_ms) = (counts().0 - before.0, (counts().1 - before.1) / 1_000_000);
+    let surveys = counts().0 - before.0;
+    let virtual_ms = (counts().1 - before.1) / 1_000_000;
     assert!((1..=virtual_ms / 50 + 1).contains(&surveys), "{surveys} surveys per store in {virtual_ms} ms");
 }

@@ -67,7 +67,8 @@ fn trickle_of_writes_does_not_keep_deleted_values() {
 #[test]
 fn idle_leader_keeps_the_entries_that_a_stopped_follower_needs() {
     let harness = loaded();
-    let (leader, follower) = (harness.leader(SHARD), harness.follower());
+    let leader = harness.leader(SHARD);
+    let follower = harness.follower();
     harness.cluster.kill(follower, false);
     (0..40).for_each(|n| assert!(harness.put(&format!("large{n}"), 100_000)));
     let wal_bytes = || harness.disk(leader).used_by_prefix("store-0000/log");

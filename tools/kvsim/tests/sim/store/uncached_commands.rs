@@ -99,7 +99,8 @@ fn uncached_compare_and_sets_finish_in_200_ms_without_an_election() {
         ..StoreLimits::default()
     };
     let harness = Setup { limits, ..Setup::static_map() }.start();
-    let (cluster, names) = (&harness.cluster, |name, count| (0..count).map(move |n| Bytes::from(format!("{name}{n}"))));
+    let cluster = &harness.cluster;
+    let names = |name, count| (0..count).map(move |n| Bytes::from(format!("{name}{n}")));
     let keys: Vec<Bytes> = names("cold", KEYS).collect();
     let versions = put_blocks(&harness, &keys);
     // These writes push the keys out of the memtables.
@@ -108,7 +109,9 @@ fn uncached_compare_and_sets_finish_in_200_ms_without_an_election() {
     cluster.nodes.iter().for_each(|node| node.latency.set_slow_reads(100, MS));
 
     let reads = || cluster.nodes.iter().map(|node| node.latency.reads()).collect::<Vec<_>>();
-    let (started_ns, elections, reads_before) = (cluster.exec.now_ns(), cluster.checker.elections(), reads());
+    let started_ns = cluster.exec.now_ns();
+    let elections = cluster.checker.elections();
+    let reads_before = reads();
     let completions = call_all(&harness, keys.into_iter().zip(versions).map(compare_and_set).collect());
     let took_ms = (cluster.exec.now_ns() - started_ns) / MS;
     assert!(completions.iter().all(|completion| matches!(completion, Completion::Atomic(Ok(_)))));
@@ -129,7 +132,8 @@ fn deposed_leader_does_not_return_an_expired_key_to_a_read_that_waited_for_a_com
     let keys: Vec<Bytes> = (0..400).map(|n| Bytes::from(format!("key{n}"))).collect();
     let versions = put_blocks(&harness, &keys);
     harness.sleep(2_000);
-    let (leader, cluster) = (harness.leader(SHARD), harness.cluster.clone());
+    let leader = harness.leader(SHARD);
+    let cluster = harness.cluster.clone();
     let client = harness.clients.new_caller(cluster.net.add_machine(), Some(10_000)).client;
     let swap = compare_and_set((keys[100].clone(), versions[100]));
     let (_, read) = harness.run(async move {
@@ -162,7 +166,8 @@ fn read_with_a_zero_bound_does_not_go_back_behind_a_follower_read() {
     let keys: Vec<Bytes> = (0..400).map(|n| Bytes::from(format!("key{n}"))).collect();
     let versions = put_blocks(&harness, &keys);
     harness.sleep(2_000);
-    let (leader, cluster) = (harness.leader(SHARD), harness.cluster.clone());
+    let leader = harness.leader(SHARD);
+    let cluster = harness.cluster.clone();
     let client = harness.clients.new_caller(cluster.net.add_machine(), Some(10_000)).client;
     let swap = compare_and_set((keys[100].clone(), versions[100]));
     let readers = [(); 8].map(|()| harness.clients.new_caller(cluster.net.add_machine(), Some(10_000)).client);

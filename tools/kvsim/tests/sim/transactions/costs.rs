@@ -34,8 +34,10 @@ fn random_transfer(rng: &SimRng, accounts: u64) -> Transaction {
 impl Script {
     /// Starts `callers` loops that commit `next(caller)` for `ms`. No commit may fail. The output is their number.
     fn start_load(&self, callers: u64, ms: u64, next: impl Fn(u64) -> Transaction + 'static) -> Task<u64> {
-        let (client, exec) = (self.caller.client.clone(), self.cluster.exec.clone());
-        let (until_ns, commits) = (exec.now_ns() + ms * MS, Cell::new(0));
+        let client = self.caller.client.clone();
+        let exec = self.cluster.exec.clone();
+        let until_ns = exec.now_ns() + ms * MS;
+        let commits = Cell::new(0);
         self.spawn(async move {
             let run = async |caller| {
                 while exec.now_ns() < until_ns {
@@ -53,7 +55,8 @@ impl Script {
         let mut longest_ms = 0;
         while task.borrow().is_none() {
             for command in keys.iter().flat_map(|key| [get(key), put(key, "0")]) {
-                let (start_ms, done) = (self.now_ms(), self.call(command));
+                let start_ms = self.now_ms();
+                let done = self.call(command);
                 assert!(matches!(done, Completion::Get(Ok(_)) | Completion::Write(Ok(_))), "{done:?}");
                 longest_ms = longest_ms.max(self.now_ms() - start_ms);
             }
@@ -108,7 +111,8 @@ fn commit_takes_as_long_as_two_puts() {
 
 #[test]
 fn concurrent_transfers_share_their_entries() {
-    let (script, rng) = (Script::new(roomy(3, 16)), SimRng::new(1, Stream::Client, 0));
+    let script = Script::new(roomy(3, 16));
+    let rng = SimRng::new(1, Stream::Client, 0);
     let before = script.entries();
     let commits = script.wait_for(script.start_load(256, 100, move |_| random_transfer(&rng, 100_000)));
     script.drain();
@@ -127,9 +131,12 @@ fn contended_keys_need_two_attempts_and_starve_no_plain_call() {
         let orders = [increments([&script.a, &script.b]), increments([&script.b, &script.a])];
         script.start_load(callers, 1_000, move |caller| orders[caller as usize % 2].clone())
     };
-    let (alone, start_ms) = (script.wait_for(start(1)), script.now_ms());
-    let (retries, commits) = (script.caller.client.stats().retries, script.wait_for(start(64)));
-    let (rate, conflicts) = (commits * 1_000 / (script.now_ms() - start_ms), script.counter("transaction_conflicts"));
+    let alone = script.wait_for(start(1));
+    let start_ms = script.now_ms();
+    let retries = script.caller.client.stats().retries;
+    let commits = script.wait_for(start(64));
+    let rate = commits * 1_000 / (script.now_ms() - start_ms);
+    let conflicts = script.counter("transaction_conflicts");
     let retries = script.caller.client.stats().retries - retries;
     let longest_ms = script.call_plainly(&[&script.a, &script.b], &start(64));
     println!("{alone}/s alone, {rate}/s by 64, {conflicts} conflicts in {commits}, plain calls up to {longest_ms} ms");
@@ -145,12 +152,14 @@ fn contention_on_many_shards_fails_no_transaction() {
     let script = Script::new(roomy(3, 16));
     script.cluster.nodes.iter().for_each(|node| node.latency.set_slow((5 * MS, 5 * MS)));
     let rate = |callers| {
-        let (rng, start_ms) = (SimRng::new(1, Stream::Client, 0), script.now_ms());
+        let rng = SimRng::new(1, Stream::Client, 0);
+        let start_ms = script.now_ms();
         let key = move |tenth: u64| format!("m{}", 100 * tenth + rng.below(100));
         let next = move |_| increments((0..10).map(&key));
         script.wait_for(script.start_load(callers, 2_000, next)) * 1_000 / (script.now_ms() - start_ms)
     };
-    let (alone, contended) = (rate(1), rate(160));
+    let alone = rate(1);
+    let contended = rate(160);
     let [conflicts, abandoned] = ["transaction_conflicts", "transactions_abandoned"].map(|name| script.counter(name));
     println!("{alone}/s alone, {contended}/s by 160, {conflicts} conflicts, {abandoned} abandoned");
     assert!(conflicts >= 160 && 50 * abandoned <= conflicts && contended >= 4 * alone);
@@ -183,8 +192,10 @@ fn put_does_not_starve_behind_a_long_queue_of_transactions() {
 
 fn commit_10_000_keys_with_a_hot_one(nodes: usize, shards: usize) {
     let script = Script::new(roomy(nodes, shards));
-    let (elections, keys) = (script.cluster.checker.elections(), Vec::from_iter((0..10_000).map(|n| format!("w{n}"))));
-    let (small, start_ms) = (increments([&keys[5_000], &script.a]), script.now_ms());
+    let elections = script.cluster.checker.elections();
+    let keys = Vec::from_iter((0..10_000).map(|n| format!("w{n}")));
+    let small = increments([&keys[5_000], &script.a]);
+    let start_ms = script.now_ms();
     let load = script.start_load(4, 500, move |_| small.clone());
     script.sleep(50);
     let task = script.start_commit(transaction(keys.iter().map(|key| step(key, Action::Put("1".into())))));
@@ -213,7 +224,8 @@ fn read_only_keys_take_two_requests_per_shard_and_no_entry() {
     script.write(&script.a, "present", None);
     // The client finds the other leader.
     script.call(get(&script.b));
-    let (entries, requests) = (script.entries(), script.network.requests.borrow().len());
+    let entries = script.entries();
+    let requests = script.network.requests.borrow().len();
     let keys = [(HOME, &script.a), (OTHER, &script.b)];
     let read = script.call(Command::GetMany { keyspace: KEYSPACE, keys: keys.iter().map(|it| it.1).collect() });
     let Completion::GetMany(results) = read else { panic!("{read:?}") };
@@ -231,7 +243,8 @@ fn read_only_keys_take_two_requests_per_shard_and_no_entry() {
 
 #[test]
 fn snapshots_under_transfers_have_the_exact_total() {
-    let (script, rng) = (Script::new(roomy(4, 4)), SimRng::new(1, Stream::Client, 0));
+    let script = Script::new(roomy(4, 4));
+    let rng = SimRng::new(1, Stream::Client, 0);
     let load = script.start_load(8, 2_000, move |_| random_transfer(&rng, 40));
     for (round, level) in [PinLevel::Snapshot, PinLevel::Shard].repeat(4).into_iter().enumerate() {
         script.sleep(100);

@@ -53,11 +53,14 @@ fn locks_of_a_killed_coordinator_end_within_1_s_of_the_election() {
 fn conflicting_transactions_commit_although_all_nodes_are_slow() {
     for fault in [LastingFault::SlowDisk(1_000), LastingFault::SlowNetwork(400)] {
         let script = Script::new(two_groups());
-        let (exec, client, keys) = (&script.cluster.exec, script.caller.client.clone(), [&script.a, &script.b]);
+        let exec = &script.cluster.exec;
+        let client = script.caller.client.clone();
+        let keys = [&script.a, &script.b];
         let end_ns = exec.now_ns() + 90_000 * MS;
         (0..6).for_each(|n| exec.spawn(exec.new_group(), fault.inject(script.cluster.clone(), n, end_ns)));
         script.sleep(15_000);
-        let (all, start_ms) = ([keys, [keys[1], keys[0]], keys].map(increments), script.now_ms());
+        let all = [keys, [keys[1], keys[0]], keys].map(increments);
+        let start_ms = script.now_ms();
         let commits = script.run(async move { join_all(all.map(|it| commit(&client, it, 60_000))).await });
         assert!(commits.iter().all(Result::is_ok), "{fault:?}: {commits:?}");
         assert!(script.now_ms() - start_ms > 2_000, "{fault:?} must slow the commits down");
@@ -76,7 +79,8 @@ fn coordinator_without_a_quorum_blocks_only_its_locked_keys() {
     let keys = [script.b.clone(), script.key(OTHER, "free")];
     // The first round waits for the lock. The second finds it stuck.
     for timeout_ms in [600, 100] {
-        let (client, keys) = (script.caller.client.clone(), keys.clone());
+        let client = script.caller.client.clone();
+        let keys = keys.clone();
         let pairs = keys.iter().map(|key| (key.clone().into(), "0".into())).collect();
         let get = Command::GetMany { keyspace: KEYSPACE, keys: keys.iter().collect() };
         let calls = [get, Command::PutMany { keyspace: KEYSPACE, pairs }];
@@ -162,7 +166,8 @@ fn values_of_an_ended_part_do_not_stay_on_disk() {
 fn retries_for_a_participant_without_a_quorum_lock_no_healthy_key() {
     let script = Script::new(two_groups());
     let killed = kill_quorum(&script, OTHER);
-    let (client, own) = (script.caller.client.clone(), increments([&script.a, &script.b]));
+    let client = script.caller.client.clone();
+    let own = increments([&script.a, &script.b]);
     let task = script.spawn(async move { join_all((0..8).map(|_| commit(&client, own.clone(), 6_000))).await });
     let exec = script.cluster.exec.clone();
     let longest_ms = script.call_plainly(&[&script.a], &script.spawn(async move { exec.sleep(2_500 * MS).await }));
@@ -188,10 +193,15 @@ fn retries_for_a_participant_without_a_quorum_lock_no_healthy_key() {
 #[test]
 fn dropped_keyspace_loses_no_committed_write_of_another() {
     let script = Script::new(two_groups());
-    let (name, routing) = (String::from("scratch"), Routing::Whole);
-    let (replicas, shards, watch_ms, eventual) = (None, None, None, None);
+    let name = String::from("scratch");
+    let routing = Routing::Whole;
+    let replicas = None;
+    let shards = None;
+    let watch_ms = None;
+    let eventual = None;
     script.admin(AdminCommand::CreateKeyspace { name: name.clone(), routing, replicas, shards, watch_ms, eventual });
-    let (map, mut both) = (script.cluster.map(), increments([&script.a, &script.b]));
+    let map = script.cluster.map();
+    let mut both = increments([&script.a, &script.b]);
     script.call(Command::RefreshMap { min_epoch: map.epoch });
     let scratch = increments((0..16).map(|n| n.to_string())).commands.remove(0).1;
     both.commands.push((map.keyspace(&name).expect("the keyspace must exist").id, scratch));
@@ -217,7 +227,8 @@ fn full_disks_complete_a_commit_and_allow_deletes_across_shards() {
     script.sleep(3_000);
     script.heal();
     script.drain();
-    let (client, own) = (script.caller.client.clone(), increments([&script.a, &script.b]));
+    let client = script.caller.client.clone();
+    let own = increments([&script.a, &script.b]);
     let error = script.run(async move { commit(&client, own, 1_000).await }).expect_err("the disks are full");
     assert!(is_refused(&error, Status::DiskFull), "{error:?}");
     script.assert_values([&script.a, &script.b], "1");
@@ -258,7 +269,8 @@ fn replay_after_a_repair_prepares_and_resolves_a_part_again() {
     script.fill(30_000);
     script.sleep(1_000);
     let follower = (0..3).find(|&n| n != script.leader(HOME) && n != script.leader(OTHER)).expect("3 nodes run");
-    let (map, counter) = (script.cluster.map(), script.key(OTHER, "counter"));
+    let map = script.cluster.map();
+    let counter = script.key(OTHER, "counter");
     let is_other = |key: &String| map.hash_range(OTHER).contains(&Routing::Whole.position(KEYSPACE, key.as_bytes()));
     let keys = Vec::from_iter((0..KEYS).map(|n| format!("k{n}")).filter(is_other));
     let read_and_count = |keys: &[String]| {

@@ -63,7 +63,8 @@ pub fn repeat_a_prepare_after_its_resolve(bug: Rc<dyn Flaw>) {
     script.lose(|message| message.body == Body::Resolved);
     script.commit(increments([&script.a, &script.b])).expect("the transaction must commit");
     script.reach("the part is resolved", || script.count(|body| *body == Body::Resolved) > 0);
-    let (before, prepare) = (votes(&script), script.network.messages.borrow()[0].1.body.clone());
+    let before = votes(&script);
+    let prepare = script.network.messages.borrow()[0].1.body.clone();
     assert!(matches!(prepare, Body::Prepare { .. }));
     script.network.rule.replace(Some(Box::new(move |_, message| {
         if let Body::Resolve { .. } = message.body {
@@ -121,7 +122,9 @@ pub fn get_at_a_new_leader(bug: Rc<dyn Flaw>) {
 }
 
 fn start_page(script: &Script, shard: ShardId, range: KeyRange) -> Task<Completion> {
-    let (keys_only, oversized_start, reverse) = (false, true, false);
+    let keys_only = false;
+    let oversized_start = true;
+    let reverse = false;
     let payload = ScanRequest { range, rows: 100, bytes: 1 << 20, keys_only, oversized_start, reverse }.encode();
     script.start_call(Command::Query(Query { shard, keyspace: KEYSPACE, kind: QueryKind::Scan, payload }))
 }
@@ -185,9 +188,11 @@ pub const AFTER_LAST_ROW: &str = "row2";
 /// A row appears between the last row of its shard and the last row of the merged scan. It may replace a deleted one.
 pub fn insert_a_phantom(bug: Rc<dyn Flaw>, replaces_a_row: bool) {
     let script = Script::with_bug(two_groups(), bug);
-    let (first, last) = (script.key(OTHER, "row1-"), script.key(HOME, "row3-"));
+    let first = script.key(OTHER, "row1-");
+    let last = script.key(HOME, "row3-");
     [&first, &last].into_iter().for_each(|key| script.write(key, "row", None));
-    let (range, mut rows) = (KeyRange::new("row", format!("{last}\0")), RowDigest::default());
+    let range = KeyRange::new("row", format!("{last}\0"));
+    let mut rows = RowDigest::default();
     for shard in [HOME, OTHER] {
         let page = rows_of(&script, start_page(&script, shard, range.clone()));
         page.iter().for_each(|row| rows.add(&row.key, row.version));
@@ -223,7 +228,8 @@ pub fn skip_the_life_of_a_key(bug: Rc<dyn Flaw>) {
         let Completion::Query(Ok(reply)) = script.call(Command::Query(query)) else { panic!("no validation") };
         reply.payload
     };
-    let (late, absent) = (script.follower(), observe());
+    let late = script.follower();
+    let absent = observe();
     script.cluster.kill(late, false);
     assert!(script.put("brief", 10) && script.delete("brief"));
     (0..8).for_each(|_| script.fill(2_000));
@@ -263,10 +269,11 @@ fn put_and_prepare_in_one_iteration_both_take_effect() {
     script.drain();
     let arrived =
         || (script.count(|body| matches!(body, Body::Prepare { .. })), script.requests_to_leader(OTHER, Kind::Write));
-    let (leader, before) = (script.leader(OTHER), arrived());
+    let leader = script.leader(OTHER);
+    let before = arrived();
     script.cluster.pause(leader, true);
-    let (task, written) =
-        (script.start_commit(increments([&script.a, &script.b])), script.start_call(put(&script.b, "100")));
+    let task = script.start_commit(increments([&script.a, &script.b]));
+    let written = script.start_call(put(&script.b, "100"));
     script.sleep(10);
     script.cluster.pause(leader, false);
     script.reach("the leader has resumed", || arrived() != before);

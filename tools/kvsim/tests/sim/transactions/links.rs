@@ -33,7 +33,8 @@ fn assert_commits(script: &Script, paths: &[(usize, usize)], (filter, bytes): (P
     let steps = keys.iter().flat_map(|key| [step(key, Action::Get), step(key, Action::Put(vec![1; bytes].into()))]);
     let swap = transaction(steps);
     let attempt = || {
-        let (client, swap) = (script.caller.client.clone(), swap.clone());
+        let client = script.caller.client.clone();
+        let swap = swap.clone();
         script.run(async move { commit(&client, swap, 1_000).await })
     };
     attempt().expect("no fault has begun");
@@ -42,7 +43,8 @@ fn assert_commits(script: &Script, paths: &[(usize, usize)], (filter, bytes): (P
     let start_ms = script.now_ms();
     // The time covers several reconnects of each link.
     while script.now_ms() < start_ms + recovery_ms + 20_000 {
-        let (began_ms, result) = (script.now_ms() - start_ms, attempt());
+        let began_ms = script.now_ms() - start_ms;
+        let result = attempt();
         assert!(began_ms < recovery_ms || result.is_ok(), "{filter:?} on {paths:?}, after {began_ms} ms: {result:?}");
         script.sleep(1_000);
     }
@@ -76,7 +78,8 @@ fn relay_with_a_stalled_link_is_bypassed() {
     for [from, to] in [[HOME, OTHER], [OTHER, HOME]] {
         for spared in 0..2 {
             let script = start(6);
-            let (sender, leader) = (script.leader(from), script.leader(to));
+            let sender = script.leader(from);
+            let leader = script.leader(to);
             let mut followers = (0..6).filter(|&n| n != leader && script.shard_view(n, to).is_some());
             let relay = followers.nth(1 - spared).expect("two followers run");
             assert_commits(&script, &[(sender, leader), (relay, leader)], STALLS[0], 12_000);
@@ -117,7 +120,8 @@ fn reset_of_all_connections_stops_no_transaction_and_relaying_ends() {
     let is_relay = |body: &super::Body| matches!(body, super::Body::Relay { .. });
     let commit_for = |seconds: u64| {
         for _ in 0..seconds {
-            let (client, own) = (script.caller.client.clone(), increments([&script.a, &script.b]));
+            let client = script.caller.client.clone();
+            let own = increments([&script.a, &script.b]);
             script.run(async move { commit(&client, own, 1_000).await }).expect("the transaction must commit");
             script.sleep(1_000);
         }
@@ -162,7 +166,8 @@ fn cut_link_between_the_leaders_stops_no_transaction() {
 fn paused_relay_is_replaced() {
     for ([from, to], paused) in [[HOME, OTHER], [OTHER, HOME]].into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
         let script = start(6);
-        let (sender, leader) = (script.leader(from), script.leader(to));
+        let sender = script.leader(from);
+        let leader = script.leader(to);
         assert_commits(&script, &[(sender, leader)], STALLS[2], 8_000);
         let [sender, leader_machine] = [sender, leader].map(|n| script.cluster.nodes[n].machine);
         script.cluster.net.set_filter(sender, leader_machine, Some(STALLS[2].0));
@@ -170,7 +175,8 @@ fn paused_relay_is_replaced() {
         let follower = followers.nth(paused).expect("two followers run");
         script.cluster.pause(follower, true);
         for _ in 0..20 {
-            let (client, own) = (script.caller.client.clone(), increments([&script.a, &script.b]));
+            let client = script.caller.client.clone();
+            let own = increments([&script.a, &script.b]);
             script.run(async move { commit(&client, own, 2_000).await }).expect("the other follower can relay");
             script.sleep(500);
         }

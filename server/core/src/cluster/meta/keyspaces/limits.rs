@@ -25,7 +25,8 @@ const SETTLE_NS: u64 = 10_000_000_000;
 pub fn set(map: &mut ClusterMap, name: &str, bytes: Option<u64>) -> Result<String, Refusal> {
     require_feature(map, Feature::SizeLimits, "a size limit")?;
     check_name(name)?;
-    let (id, limits) = (map.keyspace(name).map(|info| info.id), &mut map.size_limits);
+    let id = map.keyspace(name).map(|info| info.id);
+    let limits = &mut map.size_limits;
     let old = limits.bytes.get(name).copied();
     match bytes {
         Some(bytes @ ..SIZE_LIMIT_BYTES_MIN) => {
@@ -71,7 +72,8 @@ impl Sizes {
         self.next_decision_ns = now.boot_ns + INTERVAL_NS;
         let is_limited = |id| map.keyspace_by_id(id).is_some_and(|info| map.size_limit(info).is_some());
         self.bytes.retain(|&(id, shard), _| is_limited(id) && map.shard(shard).is_some_and(|it| it.is_serving()));
-        let (mut full, mut shards) = (BTreeSet::new(), BTreeMap::new());
+        let mut full = BTreeSet::new();
+        let mut shards = BTreeMap::new();
         let mut overgrown = Vec::new();
         let unknown_since_ns = std::mem::take(&mut self.unknown_since_ns);
         for (info, limit) in map.keyspaces.iter().filter_map(|info| Some((info, map.size_limit(info)?))) {

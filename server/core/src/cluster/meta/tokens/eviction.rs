@@ -74,7 +74,8 @@ pub fn rotate(map: &mut ClusterMap, force: bool, sender: Sender) -> Result<Strin
 
 fn request_rotation(security: &mut Security, rotation: Rotation) {
     // The new revision refuses the secrets that are on their way, which an evicted node may have created.
-    (security.rotation, security.trust.revision) = (Some(rotation), security.trust.revision.wrapping_add(1));
+    security.rotation = Some(rotation);
+    security.trust.revision = security.trust.revision.wrapping_add(1);
 }
 
 /// Returns the members of a secured cluster that have not reported a key since release 0.1.
@@ -177,6 +178,7 @@ pub fn replace_trust(
     }
     // The evicted node may have a certificate of any CA that is in use now.
     authorities.iter().filter(|_| eviction_epoch == 0).for_each(|&authority| security.admit(authority));
-    (security.trust, security.rotation) = (Trust { revision: new.revision.wrapping_add(1), ..new.clone() }, None);
+    security.trust = Trust { revision: new.revision.wrapping_add(1), ..new.clone() };
+    security.rotation = None;
     Ok(format!("the trust state has revision {}", security.trust.revision))
 }

@@ -109,7 +109,8 @@ impl World {
                 continue;
             }
             // Every third store learns maps slowly, so that some leaders have an older map than their predecessors.
-            let (known, latest) = (self.membership.known[i], self.membership.maps.len() - 1);
+            let known = self.membership.known[i];
+            let latest = self.membership.maps.len() - 1;
             if known < latest && self.below(if i % 3 == 0 { 120 } else { 8 }) == 0 {
                 self.membership.known[i] += 1 + self.below((latest - known) as u64) as usize;
                 self.reconcile_store(i)?;
@@ -186,7 +187,9 @@ impl World {
             ReconcileStep::FetchMap => self.count("steps fenced by the revision", true),
             ReconcileStep::Propose(config) => {
                 self.token += 1;
-                let (token, kind, body) = (self.token, EntryKind::Configuration, encode(&config));
+                let token = self.token;
+                let kind = EntryKind::Configuration;
+                let body = encode(&config);
                 self.proposed.insert(token, i);
                 self.step(i, Input::Propose { kind, body, body_crc: 0, token })?;
             }
@@ -230,13 +233,15 @@ impl World {
     pub(super) fn check_committed_config(&mut self, entry: &Entry) -> CheckResult {
         let Some(next) = decode(entry) else { return Ok(()) };
         let before = self.membership.committed.last_key_value().expect("the initial one").1.clone();
-        let (old, new) = (set_of(&before.voters), set_of(&next.voters));
+        let old = set_of(&before.voters);
+        let new = set_of(&next.voters);
         let joint = !next.outgoing.is_empty();
         let valid = if joint { before.outgoing.is_empty() && set_of(&next.outgoing) == old } else { new == old };
         if !valid {
             return Err(format!("voters changed without a joint configuration: {before:?} to {next:?}"));
         }
-        let (added, removed) = (new.difference(&old).count(), old.difference(&new).count());
+        let added = new.difference(&old).count();
+        let removed = old.difference(&new).count();
         self.count("changes that add a learner", !set_of(&next.learners).is_subset(&set_of(&before.learners)));
         self.count("changes that promote a learner", added > 0);
         self.count("changes that remove a voter", removed > 0);

@@ -38,7 +38,8 @@ pub(in crate::store::consensus) fn record_changes<'w, D: Disk>(
     entry: &Entry,
     writes: impl Iterator<Item = Write<'w>>,
 ) {
-    let (mut recorder, mut last_version) = (Recorder::new(logs, &entry.body, entry.log_time_ms), 0);
+    let mut recorder = Recorder::new(logs, &entry.body, entry.log_time_ms);
+    let mut last_version = 0;
     for Write { key, value, version, expiry_ms } in writes {
         last_version = version;
         // The TTL of a transaction's write may end before the entry that resolves it.

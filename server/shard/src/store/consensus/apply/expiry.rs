@@ -76,7 +76,8 @@ impl Expiries {
     ) {
         for Write { key: LookupKey { keyspace, key, .. }, version, expiry_ms, .. } in writes {
             let Some(log) = logs.get(keyspace).filter(|_| logs.has_timers()) else { continue };
-            let (rows, current) = (keyspace.change_log(), timers::current_key(key));
+            let rows = keyspace.change_log();
+            let current = timers::current_key(key);
             if expiry_ms != NEVER_MS {
                 tree.put(version, rows, &timers::timer_key(key, expiry_ms), Bytes::copy_from_slice(key));
                 tree.put(version, rows, &current, timers::current_value(log, expiry_ms));
@@ -123,11 +124,14 @@ impl<H: Host> RaftHandler<'_, H> {
         if !leads || is_full || replica.is_rebuilding() || replica.applied < awaited_index {
             return;
         }
-        let (tree, has_peers, expiries) = (tree.clone(), replica.has_peers(), &mut replica.expiries);
+        let tree = tree.clone();
+        let has_peers = replica.has_peers();
+        let expiries = &mut replica.expiries;
         let due = expiries.from_ms.iter().filter(|(_, from_ms)| **from_ms <= until_ms);
         let Some((&keyspace, &from_ms)) = due.min_by_key(|(keyspace, _)| **keyspace <= last_keyspace) else { return };
         expiries.from_ms.remove(&keyspace);
-        (expiries.last_keyspace, expiries.awaited_index) = (keyspace, u64::MAX);
+        expiries.last_keyspace = keyspace;
+        expiries.awaited_index = u64::MAX;
         self.env.spawn(async move {
             let mut due = DueTimers { keyspace, timers: Vec::new() };
             let next_ms = read_timers(&tree, &mut due, (from_ms, until_ms), has_peers).await;
@@ -171,7 +175,9 @@ async fn read_timers<D: Disk>(
     (from_ms, until_ms): (u64, u64),
     has_peers: bool,
 ) -> Result<u64, StorageError> {
-    let (rows, mut start, mut next_ms) = (due.keyspace.change_log(), timers::timers_from(from_ms), from_ms);
+    let rows = due.keyspace.change_log();
+    let mut start = timers::timers_from(from_ms);
+    let mut next_ms = from_ms;
     while due.timers.is_empty() && next_ms <= until_ms && !start.is_empty() {
         tree.order_memtables().await;
         let mut first_later_ms = None;
@@ -193,7 +199,8 @@ async fn read_timers<D: Disk>(
 
 /// Lists the rows that a replica reads to apply `due`.
 pub(super) fn current_timers(due: &DueTimers) -> Vec<Wanted> {
-    let (keyspace, bytes) = (due.keyspace.change_log(), timers::CURRENT_BYTES);
+    let keyspace = due.keyspace.change_log();
+    let bytes = timers::CURRENT_BYTES;
     let keys = due.timers.iter().map(|timer| Bytes::copy_from_slice(&timers::current_key(&timer.key)));
     let mut wanted = keys.map(|key| Wanted { keyspace, key, bytes }).collect();
     sort_and_merge(&mut wanted);
@@ -207,7 +214,8 @@ impl<H: Host> ApplyHandler<'_, H> {
         let inputs = self.gather_keys(slot, current_timers(&due)).ok_or(Blocked::NeedsIo)?;
         self.advance_applied(slot, entry);
         let ShardState { tree, replica, .. } = &mut self.shards[slot];
-        let (rows, log) = (due.keyspace.change_log(), replica.change_logs().get(due.keyspace));
+        let rows = due.keyspace.change_log();
+        let log = replica.change_logs().get(due.keyspace);
         let mut recorder = Recorder::new(&mut replica.sessions.change_logs, &entry.body, entry.log_time_ms);
         let mut version = 0;
         for (position, timer) in due.timers.iter().enumerate() {

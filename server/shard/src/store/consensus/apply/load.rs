@@ -131,7 +131,8 @@ impl<H: Host> ApplyHandler<'_, H> {
     pub(super) fn gather_keys(&self, slot: Slot, keys: Vec<Wanted>) -> Option<Inputs> {
         let ShardState { tree, replica, .. } = &self.shards[slot];
         let flushed = tree.flushed_index();
-        let (mut states, mut is_complete) = (Vec::with_capacity(keys.len()), true);
+        let mut states = Vec::with_capacity(keys.len());
+        let mut is_complete = true;
         tree.multi_get_cached(keys.iter().map(Wanted::lookup_key), |found| {
             let wanted = &keys[states.len()];
             states.push(match found {
@@ -152,9 +153,11 @@ impl<H: Host> ApplyHandler<'_, H> {
     /// Spawns a task that reads those of the `wanted` keys that neither memory nor an earlier task provides. Forgets
     /// all other loaded keys, which bounds their memory. Returns the task's token.
     pub(super) fn start_load(&mut self, slot: Slot, wanted: Vec<Wanted>) -> u64 {
-        let (token, key) = (self.consensus.new_token(), self.shards[slot].key());
+        let token = self.consensus.new_token();
+        let key = self.shards[slot].key();
         let ShardState { tree, replica, .. } = &mut self.shards[slot];
-        let (applied, flushed) = (replica.applied, tree.flushed_index());
+        let applied = replica.applied;
+        let flushed = tree.flushed_index();
         let mut earlier = std::mem::take(&mut replica.apply_queue.loaded);
         // A key that is cached now keeps its result too. Otherwise evictions could keep an entry from ever applying.
         let (kept, missing): (Vec<_>, Vec<_>) =

@@ -30,7 +30,8 @@ impl<H: Host> ApplyHandler<'_, H> {
         inputs: Inputs,
     ) -> (Vec<WriteResult>, usize) {
         let ShardState { shard, tree, replica, generation, .. } = &mut self.shards[slot];
-        let (requests, ops) = (&batch.operations.requests[..], &batch.operations.ops);
+        let requests = &batch.operations.requests[..];
+        let ops = &batch.operations.ops;
         if entry.generation != *generation {
             return (vec![WriteResult::new(Status::Moved, 0); ops.len()], 0);
         }
@@ -57,7 +58,8 @@ impl<H: Host> ApplyHandler<'_, H> {
             // The iterator is lazy: `write_batch` drives it, which also fills the results.
             let writes = ops.iter().filter_map(|op| {
                 let version = admission.admit(op)?;
-                let (key, value) = (LookupKey::new(op.keyspace, op.key), (op.kind == OpKind::Put).then_some(op.value));
+                let key = LookupKey::new(op.keyspace, op.key);
+                let value = (op.kind == OpKind::Put).then_some(op.value);
                 if value.is_none() {
                     replica.removals.record(key.hash, entry.index);
                 }
@@ -94,7 +96,8 @@ impl<H: Host> ApplyHandler<'_, H> {
         batch: Option<&Batch<'_>>,
     ) -> usize {
         let ShardState { shard, tree, replica, generation, .. } = &mut self.shards[slot];
-        let (writes, mut written_bytes) = (state.writes.iter().map(OwnedWrite::borrowed), 0);
+        let writes = state.writes.iter().map(OwnedWrite::borrowed);
+        let mut written_bytes = 0;
         let counted = writes.clone().inspect(|write| {
             written_bytes += write.value.map_or(0, <[u8]>::len);
             if write.value.is_none() || write.expiry_ms != NEVER_MS {
@@ -133,7 +136,8 @@ impl Admission<'_> {
         if let [next, later @ ..] = self.requests
             && next.positions.start == position
         {
-            (self.client, self.requests) = (next.client, later);
+            self.client = next.client;
+            self.requests = later;
             self.sessions.begin_entry(next.client, next.first_open_seq, self.entry.log_time_ms);
         }
         if let Some(status) = op.kind.refusal() {

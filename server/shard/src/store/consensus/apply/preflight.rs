@@ -80,7 +80,8 @@ impl<H: Host> WriteHandler<'_, H> {
 
     fn read_waiting_keys(&self, slot: Slot) {
         let state = &self.shards[slot];
-        let (mut wanted, mut requests) = (Vec::new(), 0);
+        let mut wanted = Vec::new();
+        let mut requests = 0;
         for (_, request) in &state.replica.proposals.preflight.waiting {
             wanted.extend(Batch::decode(&request.body).iter().flat_map(|batch| wanted_keys(batch.commands())));
             requests += 1;
@@ -89,7 +90,8 @@ impl<H: Host> WriteHandler<'_, H> {
             }
         }
         sort_and_merge(&mut wanted);
-        let (key, unreadable) = (state.key(), try_keys(state.tree.clone(), uncached(&state.tree, wanted)));
+        let key = state.key();
+        let unreadable = try_keys(state.tree.clone(), uncached(&state.tree, wanted));
         self.env.spawn(async move {
             TaskResult::Preflight { key, result: PreflightResult { requests, unreadable: unreadable.await } }
         });

@@ -90,7 +90,8 @@ impl<H: Host> ApplyHandler<'_, H> {
         if let Blocked::Undecodable(error) = blocked {
             return self.on_undecodable(slot, replica.applied + 1, error);
         }
-        let (mut wanted, mut bytes) = (Vec::new(), 0);
+        let mut wanted = Vec::new();
+        let mut bytes = 0;
         let entries = replica.apply_queue.entries.iter().take(LOOKAHEAD_KEYS).map(|(entry, _)| entry);
         for entry in entries {
             let keys = match entry.kind {

@@ -32,7 +32,8 @@ impl<H: Host> ApplyHandler<'_, H> {
             return; // `on_loaded` resumes the replay.
         }
         replica.repair.task_running = true;
-        let (key, is_corrupt) = (state.key(), state.replica.repair.is_corrupt());
+        let key = state.key();
+        let is_corrupt = state.replica.repair.is_corrupt();
         if self.env.is_write_stalled() && !is_corrupt {
             // `repair_tick` resumes the replay after a flush has freed memory.
             self.shards[slot].replica.repair.task_running = false;
@@ -56,7 +57,8 @@ impl<H: Host> ApplyHandler<'_, H> {
         let Some(slot) = self.shards.slot_of(key) else { return };
         let state = &mut self.shards[slot];
         state.replica.repair.task_running = false;
-        let (shard, next) = (state.shard, state.replica.applied + 1);
+        let shard = state.shard;
+        let next = state.replica.applied + 1;
         if self.env.failed.is_some() {
             return;
         }

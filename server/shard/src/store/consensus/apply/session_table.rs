@@ -60,7 +60,9 @@ fn chunk_records(name: &'static str, bytes: &Bytes, bytes_max: usize) -> Vec<(Ke
 
 /// Returns pseudorandom bytes, from the linear congruential generator in Numerical Recipes.
 const fn incompressible_bytes<const N: usize>() -> [u8; N] {
-    let (mut bytes, mut state, mut at) = ([0; N], 1u32, 0);
+    let mut bytes = [0; N];
+    let mut state = 1u32;
+    let mut at = 0;
     while at < N {
         state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         bytes[at] = (state >> 24) as u8;
@@ -97,7 +99,8 @@ async fn load_sessions_at_key<D: Disk>(
     let Some(count) = tree.get(INTERNAL_KEYSPACE, name.as_bytes()).await? else { return Ok(None) };
     // Reject a stale table. One becomes visible if an offline repair dropped the newer one, or if the second copy dates
     // from before the replica had peers.
-    let (last, written_at) = (tree.flushed().map_or(0, |at| at.index), version::index_of(count.version));
+    let last = tree.flushed().map_or(0, |at| at.index);
+    let written_at = version::index_of(count.version);
     if written_at != last {
         return Err(corrupt(format!("a table from index {written_at} instead of {last}")));
     }

@@ -27,7 +27,8 @@ impl<H: Host> ApplyHandler<'_, H> {
         let records = Record::decode_entry(entry.body.clone()).map_err(Blocked::Undecodable)?;
         let inputs = self.gather_keys(slot, wanted_keys(prepared_commands(&records))).ok_or(Blocked::NeedsIo)?;
         self.advance_applied(slot, entry);
-        let (mut state, mut results) = (EntryState::new(inputs, records.len()), Vec::with_capacity(records.len()));
+        let mut state = EntryState::new(inputs, records.len());
+        let mut results = Vec::with_capacity(records.len());
         for (position, record) in records.iter().enumerate() {
             let version = version::new(entry.index, position);
             results.push(self.apply_record(slot, entry, (record, version), &mut state));
@@ -72,9 +73,11 @@ impl<H: Host> ApplyHandler<'_, H> {
     }
 
     fn apply_prepare(&mut self, slot: Slot, entry: &Entry, (id, part): (AttemptId, &Part), state: &EntryState) {
-        let (key, now_ns) = (self.shards[slot].key(), self.env.timing.iteration_start().boot_ns);
+        let key = self.shards[slot].key();
+        let now_ns = self.env.timing.iteration_start().boot_ns;
         let applied = &mut self.shards[slot].replica.sessions.transactions;
-        let (leader, at) = (self.consensus.transactions.leader_mut(key, entry.term), (entry.index, entry.log_time_ms));
+        let leader = self.consensus.transactions.leader_mut(key, entry.term);
+        let at = (entry.index, entry.log_time_ms);
         let result = applied.prepare(id, part, at, leader.is_some(), |keyspace, key| state.get(keyspace, key));
         self.counters.parts_prepared += 1;
         let Some((leader, result)) = leader.zip(result) else { return };
@@ -95,7 +98,8 @@ impl<H: Host> ApplyHandler<'_, H> {
         (id, decision, version): (AttemptId, &Decision, u64),
         state: &mut EntryState,
     ) -> WriteResult {
-        let (key, token) = (self.shards[slot].key(), &decision.token);
+        let key = self.shards[slot].key();
+        let token = &decision.token;
         let sessions = &mut self.shards[slot].replica.sessions;
         let is_local =
             decision.outcome.status != Status::Aborted && decision.writers.iter().all(|it| it.shard == key.shard);

@@ -13,7 +13,8 @@ impl<H: Host> ReplicationHandler<'_, H> {
     /// Queues the commit indexes that have risen. Nothing waits for these records.
     pub(crate) fn queue_commit_records(&mut self) {
         for slot in self.shards.slots() {
-            let (shard, replica) = (self.shards[slot].shard, &mut self.shards[slot].replica);
+            let shard = self.shards[slot].shard;
+            let replica = &mut self.shards[slot].replica;
             // The entries that Raft has delivered are already queued for the WAL, so the record follows them.
             let index = replica.last_delivered;
             let is_new = index > replica.recorded_commit.max(replica.wal_flushed_index);

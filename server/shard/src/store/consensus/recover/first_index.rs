@@ -37,19 +37,22 @@ impl<H: Host> MembershipHandler<'_, H> {
     /// Installs the first snapshot, if the replica in `slot` is an empty founder that needs it. A founder that misses
     /// the time while its shard is new takes the leader's snapshot instead.
     pub(in crate::store::consensus) fn install_first_snapshot(&mut self, now: Now, slot: Slot) {
-        let (map, state) = (self.env.map.clone(), &self.shards[slot]);
+        let map = self.env.map.clone();
+        let state = &self.shards[slot];
         if !starts_from_snapshot(&map, state.shard) || state.replica.applied > 0 {
             return;
         }
         let Some(info) = map.shard(state.shard).filter(|info| info.state == ShardState::New) else { return };
-        let (replica, index) = (&state.replica, map.first_index);
+        let replica = &state.replica;
+        let index = map.first_index;
         let is_founder = info.wanted().any(|founder| founder.member() == replica.raft.id());
         let is_free = !replica.is_busy() && !replica.is_stopped() && !state.maintenance.is_busy();
         if !is_founder || !is_free || now.boot_ns < replica.split.inherit_from_ns {
             return;
         }
         let at = FlushPoint { index, term: 1, log_time_ms: 0, config_index: index, config: founders(info) };
-        let (tree, sessions) = (state.tree.clone(), Sessions::new(self.env.config.limits.session_bytes));
+        let tree = state.tree.clone();
+        let sessions = Sessions::new(self.env.config.limits.session_bytes);
         let key = self.shards[slot].key();
         self.snapshots().abort_snapshot(now, key);
         self.shards[slot].replica.split.inherit_from_ns = now.boot_ns + RETRY_NS;
@@ -61,8 +64,11 @@ impl<H: Host> MembershipHandler<'_, H> {
     /// Takes the next step if the replica in `slot` is a survivor below the first index: it applies its whole log, and
     /// then flushes at that index with itself as the only voter.
     pub(in crate::store::consensus) fn restart_survivor(&mut self, now: Now, slot: Slot) {
-        let (map, state) = (self.env.map.clone(), &self.shards[slot]);
-        let (replica, me, index) = (&state.replica, state.replica.raft.id(), map.first_index);
+        let map = self.env.map.clone();
+        let state = &self.shards[slot];
+        let replica = &state.replica;
+        let me = state.replica.raft.id();
+        let index = map.first_index;
         let is_me = |listed: &ReplicaInfo| listed.role == ReplicaRole::Survivor && listed.member() == me;
         let Some(info) = map.shard(state.shard).filter(|info| info.replicas.iter().any(is_me)) else { return };
         if replica.applied >= index || replica.is_leader() || replica.is_stopped() || replica.is_busy() {
@@ -82,7 +88,8 @@ impl<H: Host> MembershipHandler<'_, H> {
         let Ok(sessions) = Sessions::decode(&replica.sessions.encode(), budget) else { return };
         let mut config = Vec::new();
         Configuration { revision: info.revision, ..Configuration::from_voters(&[me]) }.encode(&mut config);
-        let (term, log_time_ms) = (replica.raft.term().max(replica.applied_term) + 1, replica.log_time_ms);
+        let term = replica.raft.term().max(replica.applied_term) + 1;
+        let log_time_ms = replica.log_time_ms;
         let at = FlushPoint { index, term, log_time_ms, config_index: index, config: config.into() };
         let flush = state.tree.flush(at.clone(), session_records(&sessions, true));
         self.shards[slot].replica.split.inherit_from_ns = now.boot_ns + RETRY_NS;

@@ -53,11 +53,14 @@ impl<H: Host> SnapshotHandler<'_, H> {
         if state.replica.is_leader() || state.replica.last_delivered < incoming.flush_point.index || replaying {
             return Some(incoming);
         }
-        let (at, from, snapshot) = (incoming.flush_point, incoming.from, incoming.snapshot);
+        let at = incoming.flush_point;
+        let from = incoming.from;
+        let snapshot = incoming.snapshot;
         let ids: Vec<_> = incoming.tables.iter().map(|t| t.id).collect();
         let receiver = Rc::into_inner(incoming.receiver)?;
         state.replica.repair.task_running = true;
-        let (key, tree) = (state.key(), state.tree.clone());
+        let key = state.key();
+        let tree = state.tree.clone();
         self.apply().pause_applying(slot);
         let budget = self.env.config.limits.session_bytes;
         let replace = async move {
@@ -98,7 +101,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
         result: Result<Sessions, StorageError>,
     ) {
         let state = &mut self.shards[slot];
-        let (key, shard) = (state.key(), state.shard);
+        let key = state.key();
+        let shard = state.shard;
         state.replica.repair.task_running = false;
         if self.env.failed.is_some() {
             return; // The store acknowledges nothing now. Recovery will replay the missing entries.
@@ -112,7 +116,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
                 state.replica.reset_applied(at, sessions);
                 state.replica.repair = Repair::replaying();
                 self.counters.corruptions_repaired += 1;
-                let (id, index) = (self.env.config.id, at.index);
+                let id = self.env.config.id;
+                let index = at.index;
                 tracing::info!(
                     "store {id} has repaired shard {shard} with the tables of {}",
                     self.env.node_name(from.store.node)

@@ -106,7 +106,9 @@ pub(crate) enum OnLocked {
 
 impl PendingRead {
     pub(crate) fn new(reply_to: ReplyTo, header: &RequestHeader, target: ReadTarget) -> PendingRead {
-        let (basis, on_expired, on_locked) = (ReadBasis::None, OnExpired::Await, OnLocked::Wait);
+        let basis = ReadBasis::None;
+        let on_expired = OnExpired::Await;
+        let on_locked = OnLocked::Wait;
         PendingRead { reply_to, target, epoch: header.epoch, basis, on_expired, on_locked, waited_from_ms: 0 }
     }
 
@@ -191,7 +193,8 @@ impl<H: Host> ReadHandler<'_, H> {
             }
             CachedRead::NeedsIo(reply) => reply,
         };
-        let (tenant, all) = (read.reply_to.tenant, self.disk_reads.bytes.clone());
+        let tenant = read.reply_to.tenant;
+        let all = self.disk_reads.bytes.clone();
         let mut held = HeldBytes { all, all_max: self.env.buffer_bytes() / 2, tenant, own: 0 };
         if !self.disk_reads.tasks.admits(tenant, DISK_READS_MAX) || !held.try_add(reply.bytes) {
             header.status = Status::Busy;
@@ -232,16 +235,22 @@ impl<H: Host> ReadHandler<'_, H> {
         read: &PendingRead,
         (keys, locked): (&ReadKeys, &[usize]),
     ) -> CachedRead {
-        let (now_ms, mut expired_ms) = (self.shards.read_time_ms(slot, header), 0);
+        let now_ms = self.shards.read_time_ms(slot, header);
+        let mut expired_ms = 0;
         let expired_until_ms = read.expired_until_ms(now_ms);
-        let (state, map, max_bytes) =
-            (&self.shards[slot], &self.env.map, self.net.conns.max_reply_bytes(read.reply_to.conn));
+        let state = &self.shards[slot];
+        let map = &self.env.map;
+        let max_bytes = self.net.conns.max_reply_bytes(read.reply_to.conn);
         let Some(out) = self.net.conns.read_reply_buffer(read.reply_to.conn, read.reply_to.id) else {
             return CachedRead::Replied;
         };
-        let (start, mut rejected, mut shared) = (out.len(), None, Insertions::default());
+        let start = out.len();
+        let mut rejected = None;
+        let mut shared = Insertions::default();
         // `bytes` includes the values that are not copied because the read will be rejected.
-        let (mut misses, mut looked_up, mut bytes) = (Vec::new(), 0, STATUS_HEADER_BYTES);
+        let mut misses = Vec::new();
+        let mut looked_up = 0;
+        let mut bytes = STATUS_HEADER_BYTES;
         header.encode(keys.len() as u32, out);
         let results_start = out.len();
         let keys = keys.iter().map(|(keyspace, key)| {
@@ -307,7 +316,8 @@ impl<H: Host> ReadHandler<'_, H> {
         self.disk_reads.tasks.add(read.reply_to.tenant, 1);
         let measured_ns = self.disk_reads.measured.0;
         let tree = self.shards[slot].tree.clone();
-        let (id, has_peers) = (self.env.config.id, self.shards[slot].replica.has_peers());
+        let id = self.env.config.id;
+        let has_peers = self.shards[slot].replica.has_peers();
         let mut misses = reply.misses.iter().map(|miss| miss.position).enumerate().peekable();
         let get = |(position, (keyspace, key))| {
             let (miss, _) = misses.next_if(|&(_, missing)| missing == position)?;
@@ -317,7 +327,8 @@ impl<H: Host> ReadHandler<'_, H> {
         let gets: Vec<_> = keys.iter().enumerate().filter_map(get).collect();
         self.counters.lookups_repeated += gets.len() as u64;
         held.add(size_of_val(&gets[..]));
-        let (key, now_ms) = (self.shards[slot].key(), self.shards.read_time_ms(slot, &header));
+        let key = self.shards[slot].key();
+        let now_ms = self.shards.read_time_ms(slot, &header);
         self.env.spawn(async move {
             let expired_ms = Cell::new(0);
             let result = |got: Result<Option<Value>, StorageError>| match got {
@@ -449,7 +460,8 @@ impl DiskReadResults {
     ) -> DiskReadResults {
         let mut awaits_first_key = reply.misses.first().is_some_and(|miss| miss.position == 0);
         let mut results = DiskReadResults { has_progress: !reply.hits.is_empty(), reply, unreadable: 0, held };
-        let (mut gets, mut is_full) = (gets.into_iter().collect::<FuturesUnordered<_>>(), false);
+        let mut gets = gets.into_iter().collect::<FuturesUnordered<_>>();
+        let mut is_full = false;
         while (awaits_first_key || !is_full)
             && let Some((miss, got)) = gets.next().await
         {
@@ -474,7 +486,8 @@ impl DiskReadResults {
             self.reply.keep_only_first_key();
         }
         self.reply.bytes += RESULT_HEADER_BYTES + value_bytes;
-        (self.reply.misses[miss].result, self.has_progress) = (result, true);
+        self.reply.misses[miss].result = result;
+        self.has_progress = true;
         fits
     }
 }

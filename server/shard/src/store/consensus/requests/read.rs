@@ -157,7 +157,8 @@ impl<H: Host> ReadHandler<'_, H> {
             }
             return;
         }
-        let (applied, now) = (replica.applied, self.env.now());
+        let applied = replica.applied;
+        let now = self.env.now();
         let waiting = std::mem::take(&mut replica.reads.awaiting_apply);
         for (mut index, mut reads) in waiting {
             let replica = &self.shards[slot].replica;
@@ -173,7 +174,8 @@ impl<H: Host> ReadHandler<'_, H> {
                 && read.on_expired == OnExpired::Serve
                 && now.boot_ns > read.reply_to.received_ns + EXPIRY_WAIT.ns(self.env.commit_time)
             {
-                (index, read.on_expired) = (applied, OnExpired::Retry);
+                index = applied;
+                read.on_expired = OnExpired::Retry;
             }
             if index > applied {
                 self.shards[slot].replica.reads.awaiting_apply.push((index, reads));

@@ -140,8 +140,9 @@ impl<H: Host> ReadHandler<'_, H> {
         if replica.reads.stale.held.is_empty() {
             return;
         }
-        let (refusal, applied, has_leader) =
-            (replica.stale_read_refusal(), replica.applied, replica.remote_leader().is_some());
+        let refusal = replica.stale_read_refusal();
+        let applied = replica.applied;
+        let has_leader = replica.remote_leader().is_some();
         let proof = replica.reads.stale.freshness.proof(applied);
         let hold_ns = HOLD.ns(self.env.commit_time);
         let mut newest_ns = None;
@@ -239,8 +240,10 @@ impl<H: Host> ReadHandler<'_, H> {
 
     fn send_to_member(&mut self, slot: Slot, to: MemberId, body: PeerBody) {
         let state = &self.shards[slot];
-        let (shard, generation, from, term) =
-            (state.shard, state.generation, state.replica.id(), state.replica.raft.term());
+        let shard = state.shard;
+        let generation = state.generation;
+        let from = state.replica.id();
+        let term = state.replica.raft.term();
         self.net.links.send(
             to.store,
             Link::Control,

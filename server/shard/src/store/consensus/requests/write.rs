@@ -86,12 +86,14 @@ impl<H: Host> WriteHandler<'_, H> {
         let Some(batch) = Batch::decode(&request.body).ok().filter(is_valid) else {
             return self.replies().reject(reply_to, Status::Malformed);
         };
-        let (ops, has_commands) = (&batch.operations, batch.commands().next().is_some());
+        let ops = &batch.operations;
+        let has_commands = batch.commands().next().is_some();
         let reply_to = if has_commands { ReplyTo { op: Operation::Command, ..reply_to } } else { reply_to };
         if header.deadline_ms == 0 {
             return self.replies().reject_for(Some(slot), reply_to, Status::Expired);
         }
-        let (state, map) = (&self.shards[slot], &self.env.map);
+        let state = &self.shards[slot];
+        let map = &self.env.map;
         let keys = ops.ops.iter().map(|op| LookupKey::new(op.keyspace, op.key));
         if let Some(status) = keys.filter_map(|key| state.check_ownership(map, header.epoch, key)).next() {
             return self.replies().reject_for(Some(slot), reply_to, status);
@@ -144,8 +146,10 @@ impl<H: Host> WriteHandler<'_, H> {
         body: &Bytes,
         batch: &Batch<'_>,
     ) -> Option<Option<Bytes>> {
-        let (replica, ops) = (&self.shards[slot].replica, &batch.operations);
-        let (EntryRequest { client, first_open_seq, .. }, log_time_ms) = (&ops.requests[0], replica.log_time_now(now));
+        let replica = &self.shards[slot].replica;
+        let ops = &batch.operations;
+        let EntryRequest { client, first_open_seq, .. } = &ops.requests[0];
+        let log_time_ms = replica.log_time_now(now);
         let is_refused = |&at: &usize| {
             let check = || replica.sessions.check(*client, *first_open_seq, &ops.ops[at], log_time_ms);
             self.env.map.is_full(ops.ops[at].keyspace) && !matches!(check(), ProposeDecision::Duplicate(_))
@@ -223,7 +227,8 @@ impl<H: Host> WriteHandler<'_, H> {
         reply_to: ReplyTo,
         ops: &EntryOperations<'_>,
     ) -> Result<(), Vec<WriteResult>> {
-        let (replica, has_room) = (&self.shards[slot].replica, self.has_session_room(slot, reply_to));
+        let replica = &self.shards[slot].replica;
+        let has_room = self.has_session_room(slot, reply_to);
         let log_time_ms = replica.raft.log_time_now(now);
         let mut results = Vec::new();
         let EntryRequest { client, first_open_seq, .. } = ops.requests[0];
@@ -289,7 +294,8 @@ impl<H: Host> WriteHandler<'_, H> {
         let replica = &mut self.shards[slot].replica;
         replica.proposals.session_bytes.add(reply_to.tenant, operations * OUTCOME_BYTES);
         let open = &mut replica.proposals.open_entry;
-        (open.weight, open.bytes) = (sum, open.bytes + body.len());
+        open.weight = sum;
+        open.bytes = open.bytes + body.len();
         open.bodies.push(body);
         open.requests.push(AcceptedWrite { reply_to, operations, copy_bytes });
         if open.bytes >= SHARED_ENTRY_BYTES_MAX {
@@ -318,7 +324,8 @@ impl<H: Host> WriteHandler<'_, H> {
         };
         bodies.clear();
         replica.proposals.open_entry.bodies = bodies;
-        let (token, body_crc) = (self.consensus.new_token(), ringkv_wire::checksum(&body));
+        let token = self.consensus.new_token();
+        let body_crc = ringkv_wire::checksum(&body);
         replica.proposals.pending.insert(token, requests);
         self.counters.write_entries += 1;
         self.raft().step(slot, now, Input::Propose { kind: EntryKind::Operations, body, body_crc, token });

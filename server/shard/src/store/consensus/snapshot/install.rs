@@ -43,7 +43,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
             return;
         }
         let Some(incoming) = self.snapshots.incoming.remove(&key) else { return };
-        let (index, term) = (incoming.flush_point.index, incoming.flush_point.term);
+        let index = incoming.flush_point.index;
+        let term = incoming.flush_point.term;
         let needed = replica.raft.needs_snapshot(index, term);
         if !needed && self.can_repair_from(slot, index, term) {
             if let Some(pending) = self.replace_tree(slot, incoming) {
@@ -56,7 +57,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
         if !needed {
             return self.send_not_needed(slot, incoming.from, incoming.snapshot, index);
         }
-        let (tree, at) = (self.shards[slot].tree.clone(), incoming.flush_point);
+        let tree = self.shards[slot].tree.clone();
+        let at = incoming.flush_point;
         let source = Source { from: incoming.from, snapshot: incoming.snapshot, round: incoming.round };
         let ids: Vec<_> = incoming.tables.iter().map(|t| t.id).collect();
         let Some(receiver) = Rc::into_inner(incoming.receiver) else { return };
@@ -119,7 +121,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
         debug_assert!(at.index > state.replica.applied, "a snapshot must advance the applied index");
         let (term, vote) = state.replica.raft.hard_state();
         state.replica.reset_applied(&at, sessions);
-        (state.replica.last_delivered, state.replica.wal_flushed_index) = (at.index, at.index);
+        state.replica.last_delivered = at.index;
+        state.replica.wal_flushed_index = at.index;
         self.counters.corruptions_repaired += u64::from(state.replica.repair.is_corrupt());
         state.replica.repair = Repair::default();
         let record = ShardRecord {
@@ -138,7 +141,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
         // The tables are already durable. After a crash before this record, recovery finds them ahead of the WAL.
         self.wal.queue_records([Record::ShardState(record)]);
         self.apply().clear_apply_queue(slot);
-        let (index, config) = (at.index, (at.config_index, config));
+        let index = at.index;
+        let config = (at.config_index, config);
         let input = Input::SnapshotInstalled { index, term: at.term, log_time_ms: at.log_time_ms, config };
         self.raft().step(slot, now, input);
         self.wal.storage.set_flushed_index(key.shard, index);

@@ -24,7 +24,8 @@ impl TokenBucket {
     /// # Errors
     /// Otherwise returns the time at which to try again, boot ns.
     pub(super) fn take(&mut self, now_ns: u64, bytes_per_s: u64, bytes: f64) -> Result<(), u64> {
-        let (rate, elapsed_ns) = (bytes_per_s as f64, now_ns.saturating_sub(self.refilled_ns));
+        let rate = bytes_per_s as f64;
+        let elapsed_ns = now_ns.saturating_sub(self.refilled_ns);
         self.balance_bytes = (self.balance_bytes + rate * elapsed_ns as f64 / 1e9).min(rate * BURST_S);
         self.refilled_ns = now_ns;
         if self.balance_bytes < 0.0 {
@@ -67,8 +68,10 @@ mod tests {
     #[test]
     fn bucket_grants_the_rate_and_saves_no_idle_time() {
         for rate in [1 << 10, 64 << 10, 64 << 20] {
-            let (mut bucket, chunk) = (TokenBucket::default(), chunk_bytes(rate));
-            let (mut now_ns, mut taken) = (3_600_000_000_000, 0);
+            let mut bucket = TokenBucket::default();
+            let chunk = chunk_bytes(rate);
+            let mut now_ns = 3_600_000_000_000;
+            let mut taken = 0;
             while now_ns < 3_700_000_000_000 {
                 match bucket.take(now_ns, rate, chunk as f64) {
                     Ok(()) => taken += chunk,

@@ -99,7 +99,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
         else {
             return;
         };
-        let (key, replica) = (self.shards[slot].key(), &self.shards[slot].replica);
+        let key = self.shards[slot].key();
+        let replica = &self.shards[slot].replica;
         let running = self.snapshots.incoming.get(&key);
         if replica.is_busy() || running.is_some_and(|running| (running.from, running.snapshot) == (from, snapshot)) {
             return;
@@ -218,8 +219,10 @@ impl<H: Host> SnapshotHandler<'_, H> {
         source: Option<MemberId>,
         installed: Option<Round>,
     ) {
-        let (key, tree) = (self.shards[slot].key(), &self.shards[slot].tree);
-        let (flushed_index, until_ns) = (tree.flushed().map_or(0, |at| at.index), now.boot_ns + KEEP_NS);
+        let key = self.shards[slot].key();
+        let tree = &self.shards[slot].tree;
+        let flushed_index = tree.flushed().map_or(0, |at| at.index);
+        let until_ns = now.boot_ns + KEEP_NS;
         let kept = Kept {
             receiver,
             _hold: tree.hold_compactions(),
@@ -277,12 +280,14 @@ impl<H: Host> SnapshotHandler<'_, H> {
             return self.install_snapshot(slot, key);
         }
         // A compaction that was running at the time of the offer has removed a table that was skipped.
-        (incoming.window, incoming.complete_ns) = (Window::default(), None);
+        incoming.window = Window::default();
+        incoming.complete_ns = None;
         self.request_chunks(now, key);
     }
 
     fn write_chunks(&mut self, key: ReplicaKey) {
-        let (disk, dir) = (self.env.host.disk(), self.env.config.dir.clone());
+        let disk = self.env.host.disk();
+        let dir = self.env.config.dir.clone();
         let floor_bytes = self.wal.floor_bytes().filter(|_| key.shard != ShardId::META);
         let incoming = self.snapshots.incoming.get_mut(&key);
         let Some(incoming) = incoming.filter(|incoming| !incoming.is_writing()) else { return };
@@ -290,7 +295,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
         if chunks.is_empty() {
             return;
         }
-        let (receiver, snapshot) = (incoming.receiver.clone(), incoming.snapshot);
+        let receiver = incoming.receiver.clone();
+        let snapshot = incoming.snapshot;
         let write = async move {
             for chunk in chunks {
                 // A fast transfer could fill the disk between two measurements.
@@ -316,7 +322,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
         if self.snapshots.incoming.get(&key).is_some_and(|it| !self.has_space_for_tables(key, it.is_move)) {
             return;
         }
-        let (is_paused, limit) = (self.are_moves_paused(), self.move_bytes_per_s());
+        let is_paused = self.are_moves_paused();
+        let limit = self.move_bytes_per_s();
         loop {
             let snapshots = &mut self.snapshots;
             let Some(incoming) = snapshots.incoming.get_mut(&key).filter(|i| !(i.is_move && is_paused)) else { return };
@@ -334,7 +341,9 @@ impl<H: Host> SnapshotHandler<'_, H> {
                 incoming.resend_ns = now.boot_ns + RESEND_NS;
             }
             incoming.requested_ns = now.boot_ns;
-            let (to, snapshot, fetch) = (incoming.from, incoming.snapshot, window.request(tables, bytes));
+            let to = incoming.from;
+            let snapshot = incoming.snapshot;
+            let fetch = window.request(tables, bytes);
             self.send_snapshot_message(key, to, snapshot, fetch);
         }
     }
@@ -364,11 +373,14 @@ impl<H: Host> SnapshotHandler<'_, H> {
     }
 
     fn tick_transfer(&mut self, now: Now, slot: Slot, key: ReplicaKey) {
-        let (is_move, state) = (self.is_joining(slot), &self.shards[slot]);
+        let is_move = self.is_joining(slot);
+        let state = &self.shards[slot];
         let has_space = self.has_space_for_tables(key, is_move);
         let Some(incoming) = self.snapshots.incoming.get_mut(&key) else { return };
         incoming.is_move = is_move;
-        let (from, snapshot, at) = (incoming.from, incoming.snapshot, &incoming.flush_point);
+        let from = incoming.from;
+        let snapshot = incoming.snapshot;
+        let at = &incoming.flush_point;
         if !state.replica.raft.needs_snapshot(at.index, at.term) && !state.replica.repair.is_corrupt() {
             let index = at.index;
             self.snapshots.incoming.remove(&key);

@@ -109,7 +109,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
     pub(in crate::store::consensus) fn offer_on_request(&mut self, now: Now, slot: Slot, to: MemberId) -> bool {
         let route = (self.shards[slot].key(), to);
         let outgoing = self.outgoing_to(now, slot, to);
-        let (is_running, is_move) = (outgoing.is_running(), outgoing.is_move);
+        let is_running = outgoing.is_running();
+        let is_move = outgoing.is_move;
         // The peer may have sent its request before it saw an offer that it is fetching now.
         let is_fetched = matches!(outgoing.phase, Phase::Offered(Offer { resend_ns: None, .. }));
         is_fetched || ((is_running || self.can_send(is_move)) && self.offer_tables(now, slot, route))
@@ -175,7 +176,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
     }
 
     fn tick_route(&mut self, now: Now, slot: Slot, route: Route) {
-        let (peer, is_leader) = (self.lagging_peer(now, slot, route.1), self.shards[slot].replica.is_leader());
+        let peer = self.lagging_peer(now, slot, route.1);
+        let is_leader = self.shards[slot].replica.is_leader();
         let is_lagging = peer.is_some();
         // Raft probes a waiting follower from time to time.
         let waiting = peer.filter(|peer| peer.state != ProgressState::Fetch);
@@ -250,7 +252,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
         let state = &self.shards[slot];
         let flushed = state.tree.flushed().map_or(0, |at| at.index);
         let wanted = self.snapshots.outgoing.get(&route).and_then(|outgoing| outgoing.flush_index);
-        let (is_useful, is_recent) = (flushed > matched, Some(flushed) >= wanted);
+        let is_useful = flushed > matched;
+        let is_recent = Some(flushed) >= wanted;
         let is_ready = is_useful && (is_overdue || (is_recent && !state.maintenance.is_compacting()));
         if is_ready || is_overdue {
             if !is_ready || !self.offer_tables(now, slot, route) {
@@ -265,9 +268,11 @@ impl<H: Host> SnapshotHandler<'_, H> {
     /// entries. Returns `false` if the tables are unusable.
     fn offer_tables(&mut self, now: Now, slot: Slot, route: Route) -> bool {
         self.raft().check_corruption(slot);
-        let ((key, to), state) = (route, &self.shards[slot]);
+        let (key, to) = route;
+        let state = &self.shards[slot];
         let tables = state.tree.tables();
-        let (at, list) = (tables.flush_point(), tables.list());
+        let at = tables.flush_point();
+        let list = tables.list();
         let usable = !state.replica.repair.is_corrupt() && at.index >= state.replica.raft.compacted().0 && at.index > 0;
         let (Ok(config), true) = (Configuration::decode(at.config.clone()), usable) else {
             tracing::error!(
@@ -278,7 +283,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
             );
             return false;
         };
-        let (snapshot, table_bytes) = (self.env.host.random(), list.iter().map(|table| table.bytes).sum());
+        let snapshot = self.env.host.random();
+        let table_bytes = list.iter().map(|table| table.bytes).sum();
         let body = SnapshotBody::Offer {
             term: state.replica.raft.term(),
             index: at.index,
@@ -292,8 +298,10 @@ impl<H: Host> SnapshotHandler<'_, H> {
         let message = self.encode_snapshot_message(slot, to, snapshot, body);
         self.net.links.send_snapshot(to.store, &message);
         let Some(outgoing) = self.snapshots.outgoing.get_mut(&route) else { return false };
-        (outgoing.hold, outgoing.table_bytes) = (Some(state.tree.hold_compactions()), table_bytes);
-        let (resend_ns, heard_ns) = (Some(now.boot_ns + REOFFER_NS), now.boot_ns);
+        outgoing.hold = Some(state.tree.hold_compactions());
+        outgoing.table_bytes = table_bytes;
+        let resend_ns = Some(now.boot_ns + REOFFER_NS);
+        let heard_ns = now.boot_ns;
         outgoing.phase =
             Phase::Offered(Offer { snapshot, tables, message, resend_ns, heard_ns, reading: BTreeSet::new() });
         tracing::debug!(store = %self.env.config.id, shard = %key.shard, %to, index = at.index, "snapshot offered");
@@ -331,7 +339,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
 
     /// Starts reading a requested chunk. A request for 0 bytes is a keepalive.
     pub(super) fn on_fetch(&mut self, now: Now, route: Route, snapshot: u64, at: ([u8; 16], u64), bytes: u32) {
-        let ((key, to), (table, offset)) = (route, at);
+        let (key, to) = route;
+        let (table, offset) = at;
         let Some(offer) = self.offer_of(route, snapshot) else {
             return self.send_snapshot_message(key, to, snapshot, SnapshotBody::Unavailable);
         };

@@ -124,8 +124,11 @@ impl Harness {
     /// Returns an append of one entry in term 1. With `committed`, the append also commits the entry.
     pub fn next_append(&self, kind: EntryKind, body: Vec<u8>, committed: bool) -> PeerMessage {
         let prev_index = self.shard().replica.raft.last_index();
-        let (shard, generation, index) = (SHARD, Generation(1), prev_index + 1);
-        let (body_crc, body) = (ringkv_wire::checksum(&body), Bytes::from(body));
+        let shard = SHARD;
+        let generation = Generation(1);
+        let index = prev_index + 1;
+        let body_crc = ringkv_wire::checksum(&body);
+        let body = Bytes::from(body);
         let entries = vec![Entry { shard, generation, term: 1, index, log_time_ms: 0, kind, body, body_crc }];
         let commit = if committed { index } else { prev_index };
         let body = PeerBody::Append { round: 1, prev_index, prev_term: prev_index.min(1), commit, entries };

@@ -61,7 +61,9 @@ impl super::Transactions {
         (keyspace, bytes): (KeyspaceId, usize),
         task: T,
     ) -> impl Future<Output = TaskResult> + use<D, T> {
-        let (key, term, charge) = (state.key(), state.replica.term(), (keyspace, TASK_BYTES + bytes));
+        let key = state.key();
+        let term = state.replica.term();
+        let charge = (keyspace, TASK_BYTES + bytes);
         self.task_bytes.add(charge.0, charge.1);
         Box::pin(async move {
             TaskResult::Transaction(Box::new(TransactionTaskResult { key, term, charge, kind: task.await }))
@@ -85,7 +87,8 @@ impl<H: Host> TransactionHandler<'_, H> {
         if let Err(status) = self.admit_part(now, slot, *epoch, part) {
             return self.send(now, prepare.reply(Body::Vote(Vote::Refused(status))));
         }
-        let (state, transactions) = (&self.shards[slot], &mut self.consensus.transactions);
+        let state = &self.shards[slot];
+        let transactions = &mut self.consensus.transactions;
         // Like the preflight of commands, this keeps a sole replica from committing an entry that it could never apply.
         if !has_passed_preflight
             && !state.replica.has_peers()
@@ -107,7 +110,8 @@ impl<H: Host> TransactionHandler<'_, H> {
     fn admit_part(&mut self, now: Now, slot: Slot, epoch: u64, part: &Part) -> Result<(), Status> {
         let state = &self.shards[slot];
         part.keyspaces().try_for_each(|keyspace| state.check_keyspace(&self.env.map, epoch, keyspace).map(drop))?;
-        let (keyspace, memory_bytes) = (lowest_keyspace(part), ringkv_core::transaction::part_bytes(part));
+        let keyspace = lowest_keyspace(part);
+        let memory_bytes = ringkv_core::transaction::part_bytes(part);
         let usage = self.consensus.transactions.participant_usage();
         let is_busy = !state.replica.raft.is_log_time_current(now)
             || self.consensus.holds.id_of(state.shard).is_some()
@@ -132,7 +136,8 @@ impl<H: Host> TransactionHandler<'_, H> {
     /// Spawns a task that reads the `ranges` of an applied part. Its locks keep all pages in one state.
     pub(super) fn start_scan(&mut self, now: Now, shard: ShardId, part: (AttemptId, u64), ranges: Vec<RangeCondition>) {
         let Some(state) = self.shards.slot(shard).map(|slot| &self.shards[slot]) else { return };
-        let (tree, host) = (state.tree.clone(), self.env.host.clone());
+        let tree = state.tree.clone();
+        let host = self.env.host.clone();
         let keyspace = ranges.iter().map(|range| range.keyspace).min().unwrap_or_default();
         let task = async move {
             let rows = digest_ranges(&tree, &ranges, || host.boot_ns() > now.boot_ns + SCAN_NS_MAX).await;
@@ -179,7 +184,8 @@ impl<H: Host> TransactionHandler<'_, H> {
         if error.is_corruption() && self.shards.slot_of(key).is_none_or(|slot| self.shards[slot].replica.has_peers()) {
             return Status::Busy;
         }
-        let (id, shard) = (self.env.config.id, key.shard);
+        let id = self.env.config.id;
+        let shard = key.shard;
         tracing::error!(
             "store {id} cannot read shard {shard} for a transaction: {error}; check the disk and `kvctl status`"
         );
@@ -221,9 +227,11 @@ async fn digest_ranges<D: Disk>(
     ranges: &[RangeCondition],
     is_late: impl Fn() -> bool,
 ) -> Result<Option<(Vec<RowDigest>, u64)>, StorageError> {
-    let (mut digests, mut expiry_ms) = (Vec::with_capacity(ranges.len()), NEVER_MS);
+    let mut digests = Vec::with_capacity(ranges.len());
+    let mut expiry_ms = NEVER_MS;
     for RangeCondition { keyspace, range, rows: expected } in ranges {
-        let (mut rows, mut next) = (RowDigest::default(), Some(range.start.to_vec()));
+        let mut rows = RowDigest::default();
+        let mut next = Some(range.start.to_vec());
         while let Some(start) = next.filter(|_| rows.count <= expected.count) {
             if is_late() {
                 return Ok(None);

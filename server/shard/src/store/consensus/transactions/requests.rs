@@ -69,7 +69,8 @@ impl<H: Host> WriteHandler<'_, H> {
             }
         }
         let memory = (self.consensus.transactions.coordinator_usage(), self.env.buffer_bytes() / 4);
-        let (map, mut raft) = (self.env.map.clone(), self.raft());
+        let map = self.env.map.clone();
+        let mut raft = self.raft();
         let leader = raft.transaction_leader(now, slot)?;
         match leader.coordinator.join(&token, reply_to, &mut leader.out) {
             None => {}
@@ -85,7 +86,8 @@ impl<H: Host> WriteHandler<'_, H> {
 
     /// Returns the position of a transaction, if this shard owns it and its pool has all keyspaces.
     fn check_home(&self, slot: Slot, epoch: u64, transaction: &Transaction) -> Result<Position, Status> {
-        let (state, map) = (&self.shards[slot], &self.env.map);
+        let state = &self.shards[slot];
+        let map = &self.env.map;
         let home = transaction.home(state.check_keyspace(map, epoch, transaction.home_keyspace())?.routing);
         if !map.hash_range(state.shard).contains(&home) {
             return Err(Status::Moved);

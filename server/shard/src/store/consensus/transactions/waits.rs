@@ -107,7 +107,8 @@ impl<H: Host> WriteHandler<'_, H> {
         for (at, ..) in
             batch.locks().filter(|&(_, keyspace, key, mode)| leader.participant.is_locked(keyspace, key, mode))
         {
-            (operations.ops[at].kind, operations.ops[at].value) = (OpKind::Locked, Bytes::new());
+            operations.ops[at].kind = OpKind::Locked;
+            operations.ops[at].value = Bytes::new();
         }
         let locked = operations.ops.iter().filter(|op| op.kind == OpKind::Locked).count();
         self.counters.keys_refused_as_locked += locked as u64;
@@ -127,7 +128,8 @@ impl<H: Host> WriteHandler<'_, H> {
 impl<H: Host> TransactionHandler<'_, H> {
     /// Handles the requests that need not, or may not, wait any longer.
     pub(super) fn release_waiters(&mut self, now: Now, slot: Slot) {
-        let (shard, mut ticket) = (self.shards[slot].shard, 0);
+        let shard = self.shards[slot].shard;
+        let mut ticket = 0;
         while let Some(leader) = self.consensus.transactions.leaders.get_mut(&shard)
             && let applied = &self.shards[slot].replica.sessions.transactions
             && let Some((waiting, is_ready)) = leader.core.participant.pop_request(now.boot_ns, applied, &mut ticket)

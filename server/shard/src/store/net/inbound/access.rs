@@ -85,7 +85,8 @@ impl<H: Host> NetHandler<'_, H> {
         transport: Transport,
         hello: &Hello,
     ) -> Result<(Principal, u16), HandshakeStatus> {
-        let (me, map) = (self.env.config.id, self.env.newest_map());
+        let me = self.env.config.id;
+        let map = self.env.newest_map();
         let version = negotiate(self.env.config.profile.versions, hello.versions);
         let version = version.ok_or(HandshakeStatus::UnsupportedVersion)?;
         // A client may leave the cluster id and the target unset. A store must name the cluster.
@@ -111,7 +112,8 @@ impl<H: Host> NetHandler<'_, H> {
     /// Responds to a message of `kind` that the store does not handle.
     #[cold]
     pub(super) fn deny(&mut self, reply_to: ReplyTo, kind: Kind, denial: Denial) {
-        let (conn, from) = (reply_to.conn, self.env.remote_name(reply_to.conn));
+        let conn = reply_to.conn;
+        let from = self.env.remote_name(reply_to.conn);
         let status = match denial {
             Denial::Undecided(status) => status,
             Denial::Lacks(grant) => {

@@ -126,7 +126,8 @@ impl Conns {
         }
         let mut stalled = Vec::new();
         for (&conn, open) in self.open.iter_mut().filter(|(_, open)| open.role != Role::Store) {
-            let (backlog_bytes, progress) = (host.backlog_bytes(conn), &mut open.progress);
+            let backlog_bytes = host.backlog_bytes(conn);
+            let progress = &mut open.progress;
             let holds_input = lacks_input_room && open.partial_bytes > SMALL_REQUEST_BYTES;
             let holds_output = lacks_output_room && backlog_bytes > BACKLOG_OVERLOADED_BYTES;
             let sent_bytes = progress.queued_bytes.saturating_sub(backlog_bytes as u64);

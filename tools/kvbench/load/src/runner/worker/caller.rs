@@ -138,7 +138,8 @@ impl<T: Target> Caller<T> {
             self.check_read(number, self.span(invoked, completed), &result);
             return completed;
         }
-        let (mut unanswered, keys) = (self.key_numbers.iter(), self.key_numbers.iter().map(|number| self.key(*number)));
+        let mut unanswered = self.key_numbers.iter();
+        let keys = self.key_numbers.iter().map(|number| self.key(*number));
         let on_result = |completed: Instant, reply: ReadResult<'_>| {
             let number = unanswered.next();
             number.into_iter().for_each(|number| self.check_read(*number, self.span(invoked, completed), &reply));
@@ -175,7 +176,8 @@ impl<T: Target> Caller<T> {
     async fn put_recorded(&mut self, invoked: Instant) -> Instant {
         let mut pairs = Vec::new();
         for number in self.key_numbers.clone() {
-            let (key, tag) = (self.key(number), self.next_tag());
+            let key = self.key(number);
+            let tag = self.next_tag();
             pairs.push((key, self.state.values.tagged(&tag, &key)));
         }
         let replies: Vec<_> = match pairs.as_slice() {

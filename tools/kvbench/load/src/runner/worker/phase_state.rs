@@ -53,8 +53,10 @@ impl PhaseState {
         (number, workers): (usize, usize),
         shared_progress: Arc<AtomicU64>,
     ) -> PhaseState {
-        let (workload, kind) = (command.workload, command.phase.kind);
-        let (number, workers) = (number as u64, workers as u64);
+        let workload = command.workload;
+        let kind = command.phase.kind;
+        let number = number as u64;
+        let workers = workers as u64;
         let batch = if kind.uses_batches() { workload.batch as u64 } else { 1 };
         let quota = Quota::new(command.first_key, command.keys, batch, command.deadline);
         let schedule = match command.rate {

@@ -84,7 +84,8 @@ impl RateSchedule {
     /// Schedules the calls of `quota` `interval_ns` apart, the first at `started`.
     pub fn new(quota: Quota, started: Instant, interval_ns: f64) -> RateSchedule {
         assert!(interval_ns > 0.0, "the interval between calls must be positive");
-        let (due, taken) = (Cell::new(0), Cell::new(0));
+        let due = Cell::new(0);
+        let taken = Cell::new(0);
         RateSchedule { quota, started, interval_ns, due, taken, closed: Cell::new(false), waiters: RefCell::default() }
     }
 

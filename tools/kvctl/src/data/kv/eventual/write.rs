@@ -137,7 +137,10 @@ impl Keyspace<'_> {
 
     /// Prints the lowest number of copies among the writes, and returns the exit code.
     fn report(&self, verb: &str, results: Vec<Result<Stored, Error>>) -> anyhow::Result<ExitCode> {
-        let (all, mut stored, mut shortfall, mut errors) = (results.len(), Vec::new(), None, Vec::new());
+        let all = results.len();
+        let mut stored = Vec::new();
+        let mut shortfall = None;
+        let mut errors = Vec::new();
         for result in results {
             match result {
                 Ok(Stored { copies, .. }) => stored.push(copies),

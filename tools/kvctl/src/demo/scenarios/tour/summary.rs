@@ -83,7 +83,8 @@ pub fn bench_table(report: &kvload::Report) -> String {
     let mut table = crate::output::table(["", "keys/s", "median call", "99% of calls within", "errors"]);
     for phase in &report.phases {
         let [median, p99] = [phase.latency_us.p50, phase.latency_us.p99].map(kvload::micros);
-        let (rate, errors) = (kvload::thousands(phase.keys_per_s), phase.errors.total().to_string());
+        let rate = kvload::thousands(phase.keys_per_s);
+        let errors = phase.errors.total().to_string();
         table.add_row([phase.phase.clone(), rate, median, p99, errors]);
     }
     table.column_iter_mut().skip(1).for_each(|column| column.set_cell_alignment(comfy_table::CellAlignment::Right));

@@ -28,7 +28,8 @@ const POST: &str = "POST /api/action HTTP/1.1\r\nHost: localhost:1\r\nOrigin: ht
     X-Ringkv-Token: secret\r\nContent-Type: application/json; charset=utf-8\r\nContent-Length: 2\r\n\r\n{}";
 
 async fn start() -> (SocketAddr, Arc<Counter>) {
-    let (listener, counter) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::new(Counter::default()));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let counter = Arc::new(Counter::default());
     let address = listener.local_addr().unwrap();
     tokio::spawn(serve(listener, Arc::new(Shared::new()), Some(counter.clone())));
     (address, counter)
@@ -36,7 +37,8 @@ async fn start() -> (SocketAddr, Arc<Counter>) {
 
 /// Returns the response, which may be cut short if the server has not read the whole request.
 async fn send(to: SocketAddr, request: &str) -> String {
-    let (mut socket, mut response) = (TcpStream::connect(to).await.unwrap(), Vec::new());
+    let mut socket = TcpStream::connect(to).await.unwrap();
+    let mut response = Vec::new();
     let _may_be_reset = socket.write_all(request.as_bytes()).await;
     let _may_be_reset = socket.shutdown().await;
     let _may_be_reset = socket.read_to_end(&mut response).await;
@@ -85,7 +87,8 @@ async fn a_body_of_unknown_length_is_limited() {
 #[tokio::test]
 async fn stalled_connections_do_not_keep_a_browser_out() {
     ringkv_process::raise_open_files_limit();
-    let ((address, _), mut stalled) = (start().await, Vec::new());
+    let (address, _) = start().await;
+    let mut stalled = Vec::new();
     for _ in 0..CONNECTIONS_MAX {
         stalled.push(TcpStream::connect(address).await.unwrap());
     }

@@ -29,7 +29,8 @@ impl EventLog {
         shards: &[ShardId],
     ) {
         let id = self.0.back().map_or(1, |last| last.id + 1);
-        let (node, shards) = (node.map(|node| node.to_string()), shards.iter().map(ToString::to_string).collect());
+        let node = node.map(|node| node.to_string());
+        let shards = shards.iter().map(ToString::to_string).collect();
         if self.0.len() == EVENTS_MAX {
             self.0.pop_front();
         }
@@ -73,10 +74,12 @@ impl NodeTracker {
     }
 
     pub fn update(&mut self, now_ms: u64, survey: &Survey, events: &mut EventLog) {
-        let (is_first, mut before) = (self.known.is_empty(), std::mem::take(&mut self.known));
+        let is_first = self.known.is_empty();
+        let mut before = std::mem::take(&mut self.known);
         self.up_ms.retain(|_, up_ms| now_ms.saturating_sub(*up_ms) < RETURN_MS);
         for node in &survey.map.nodes {
-            let (id, is_up) = (node.id, answers(node, &survey.replies));
+            let id = node.id;
+            let is_up = answers(node, &survey.replies);
             let mut add = |class, text: &str| events.add(now_ms, class, format!("{id} {text}"), Some(id), &[]);
             let (state, was_up) = before.remove(&id).unwrap_or_else(|| {
                 if !is_first {

@@ -46,7 +46,8 @@ pub fn replica_status<'a>(survey: &'a Survey, shard: ShardId, replica: &ReplicaI
 
 /// Returns the leader's node and term. A leader's report is outdated once any replica knows of a later leader.
 fn current_leader(survey: &Survey, shard: &ShardHealth) -> Option<(NodeId, u64)> {
-    let (leader, replicas) = (shard.leader?, &survey.map.shard(shard.id)?.replicas);
+    let leader = shard.leader?;
+    let replicas = &survey.map.shard(shard.id)?.replicas;
     let reports =
         || replicas.iter().filter_map(|replica| Some((replica.store, replica_status(survey, shard.id, replica)?)));
     let term = reports().find(|(store, _)| *store == leader)?.1.term;
@@ -55,7 +56,8 @@ fn current_leader(survey: &Survey, shard: &ShardHealth) -> Option<(NodeId, u64)>
 
 impl LeaderTracker {
     pub fn update(&mut self, now_ms: u64, survey: &Survey, events: &mut EventLog) {
-        let (is_first, before) = (self.0.is_empty(), std::mem::take(&mut self.0));
+        let is_first = self.0.is_empty();
+        let before = std::mem::take(&mut self.0);
         let mut elected: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
         let mut lost: BTreeMap<Option<NodeId>, Vec<ShardId>> = BTreeMap::new();
         for shard in survey.health.groups().filter(|shard| !shard.is_eventual) {

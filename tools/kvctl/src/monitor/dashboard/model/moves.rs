@@ -31,7 +31,8 @@ fn differences(old: &[ReplicaInfo], new: &[ReplicaInfo]) -> Vec<Ends> {
         let missing = these.iter().filter(|replica| others.iter().all(|other| other.member() != replica.member()));
         missing.map(|replica| replica.store.node).collect()
     };
-    let (from, to) = (only_in(old, new), only_in(new, old));
+    let from = only_in(old, new);
+    let to = only_in(new, old);
     (0..from.len().max(to.len())).map(|at| (from.get(at).copied(), to.get(at).copied())).collect()
 }
 
@@ -69,7 +70,8 @@ impl MoveTracker {
             let mut note = |stage, (from, to): Ends| {
                 changes.entry((stage, to.or(from), to.is_some())).or_default().push(shard.id);
             };
-            let (now, previous) = (running(shard), shard.previous().copied().collect());
+            let now = running(shard);
+            let previous = shard.previous().copied().collect();
             let (mut settled, old) = before.remove(&shard.id).unwrap_or_else(|| (previous, now.clone()));
             now.iter().filter(|ends| !old.contains(ends)).for_each(|&ends| note(Stage::Started, ends));
             if shard.replicas.iter().all(|replica| replica.role == ReplicaRole::Staying) {
@@ -83,7 +85,8 @@ impl MoveTracker {
             self.shards.insert(shard.id, (settled, now));
         }
         for ((stage, node, is_destination), shards) in changes {
-            let (name, what) = (node.map(|node| node.to_string()).unwrap_or_default(), describe_shards(&shards));
+            let name = node.map(|node| node.to_string()).unwrap_or_default();
+            let what = describe_shards(&shards);
             let (kind, text) = match (stage, is_destination) {
                 (Stage::Started, true) => (EventKind::MoveStarted, format!("{name} is receiving a replica of {what}.")),
                 (Stage::Started, false) => {

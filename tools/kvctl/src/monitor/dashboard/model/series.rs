@@ -30,13 +30,15 @@ impl Histogram {
 
     /// Estimates a quantile by linear interpolation within its bucket, like Prometheus's `histogram_quantile`.
     fn quantile_us(&self, quantile: f64) -> Option<u64> {
-        let (mut rank, mut lower_us) = (quantile * self.0.values().sum::<f64>(), 0);
+        let mut rank = quantile * self.0.values().sum::<f64>();
+        let mut lower_us = 0;
         for (&upper_us, &count) in &self.0 {
             if count > 0.0 && rank <= count {
                 let width_us = if upper_us == u64::MAX { 0 } else { upper_us - lower_us };
                 return Some(lower_us.saturating_add((width_us as f64 * rank / count).round() as u64));
             }
-            (rank, lower_us) = (rank - count, upper_us);
+            rank = rank - count;
+            lower_us = upper_us;
         }
         None
     }

@@ -28,7 +28,8 @@ struct Harness {
 impl Harness {
     fn new(scene: Scene) -> Harness {
         let last = Step { snapshot: Arc::default(), survey: None, urgent: BTreeSet::new() };
-        let (model, now_ms) = (Model::new(START_MS), START_MS);
+        let model = Model::new(START_MS);
+        let now_ms = START_MS;
         let mut harness = Harness { scene, model, now_ms, unasked: Vec::new(), last, seen_events: 0 };
         assert_eq!(harness.step(0), [Cluster]);
         harness
@@ -57,7 +58,8 @@ impl Harness {
             let view = |id: &StoreId| FollowerStatus { store: *id, matched, silent_ms: 0, needs_snapshot: false };
             replica.followers = stores.iter().filter(|other| *id == winner && *other != id).map(view).collect();
             replica.role = if *id == winner { Role::Leader } else { Role::Follower };
-            (replica.term, replica.leader) = (replica.term + 1, Some(winner));
+            replica.term = replica.term + 1;
+            replica.leader = Some(winner);
         }
     }
 
@@ -89,7 +91,8 @@ fn keyspace(id: u32, name: &str, pool: u8) -> KeyspaceInfo {
 
 fn one_shard() -> (Harness, ShardId, [StoreId; 3]) {
     let scene = Scene::new(3, 3, 0);
-    let (shard, stores) = (scene.map.shards[0].id, [0, 1, 2].map(|at| scene.id(at)));
+    let shard = scene.map.shards[0].id;
+    let stores = [0, 1, 2].map(|at| scene.id(at));
     (Harness::new(scene), shard, stores)
 }
 
@@ -249,7 +252,8 @@ fn hot_keys_are_merged_and_odd_reports_are_harmless() {
     let mut scene = Scene::new(3, 3, 0);
     scene.map.keyspaces.push(keyspace(1, "default", 1));
     let key = |keyspace, hex: &str, reads_per_s| {
-        let (keyspace, shard) = (KeyspaceId(keyspace), ShardId::new(1, 0));
+        let keyspace = KeyspaceId(keyspace);
+        let shard = ShardId::new(1, 0);
         HotKey { keyspace, shard, key_hex: hex.to_owned(), key_bytes: 2, reads_per_s, writes_per_s: 0.0 }
     };
     scene.store(0).hot_keys = vec![key(1, "6162", 3.0), key(1, "ff00", 2.0), key(9, "€z", 9.0)];

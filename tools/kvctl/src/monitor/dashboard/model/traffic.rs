@@ -46,8 +46,10 @@ impl Traffic {
             let window = (Measured::default(), opened_ms);
             *store = StoreTraffic { last_ms: opened_ms, window, ..StoreTraffic::default() };
         }
-        let (old, totals) = (&store.last, &mut self.totals);
-        let (reads, writes) = (new.reads.saturating_sub(old.reads), new.writes.saturating_sub(old.writes));
+        let old = &store.last;
+        let totals = &mut self.totals;
+        let reads = new.reads.saturating_sub(old.reads);
+        let writes = new.writes.saturating_sub(old.writes);
         totals.reads = totals.reads.saturating_add(reads);
         totals.writes = totals.writes.saturating_add(writes);
         totals.elections = totals.elections.saturating_add(new.elections.saturating_sub(old.elections));
@@ -60,7 +62,9 @@ impl Traffic {
             let requests = Requests { reads: reads as f64, writes: writes as f64, read_latency, write_latency };
             self.series.add(store.last_ms, now_ms, &requests);
         }
-        (store.last, store.last_ms, store.is_silent) = (new, now_ms, false);
+        store.last = new;
+        store.last_ms = now_ms;
+        store.is_silent = false;
         store.update_rates();
         has_restarted
     }
@@ -107,7 +111,8 @@ impl StoreTraffic {
     }
 
     fn update_rates(&mut self) {
-        let ((old, old_ms), new) = (&self.window, &self.last);
+        let (old, old_ms) = &self.window;
+        let new = &self.last;
         let elapsed_ms = self.last_ms.saturating_sub(*old_ms);
         if elapsed_ms < RATE_WINDOW_MS {
             return;

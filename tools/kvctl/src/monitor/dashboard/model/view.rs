@@ -56,7 +56,8 @@ impl View<'_> {
         snapshot.totals = Totals { keys: sum(data_shards().map(|shard| shard.keys)), ..self.traffic.totals };
         let at_best = if health.problems.is_empty() { Health::Healthy } else { Health::Degraded };
         let health = data_shards().map(|shard| shard.health).fold(at_best, Health::max);
-        let (id, findings) = (map.cluster.to_string(), self.findings());
+        let id = map.cluster.to_string();
+        let findings = self.findings();
         snapshot.cluster = Some(Cluster { id, epoch: map.epoch, health, findings });
     }
 
@@ -109,7 +110,8 @@ impl View<'_> {
     }
 
     fn shard(&self, assessed: &ShardHealth, sizes: &mut Sizes) -> Option<Shard> {
-        let (map, id) = (&self.survey.map, assessed.id);
+        let map = &self.survey.map;
+        let id = assessed.id;
         let info = map.shard(assessed.id)?;
         let leader = self.leader(assessed);
         let describe = |(info, health): (&ReplicaInfo, _)| replica(health, replica_status(self.survey, id, info));

@@ -63,7 +63,8 @@ impl Drop for Link {
 }
 
 async fn run(target: Target, dialer: Dialer, limit: Duration, asked: Arc<Notify>, replies: mpsc::Sender<Reply>) {
-    let (mut connection, mut was_asked) = (None::<StatusConnection>, true);
+    let mut connection = None::<StatusConnection>;
+    let mut was_asked = true;
     loop {
         // A closed connection reveals a killed node before its turn. The task then dials again, but only once per
         // request, in case the peer closes every connection.

@@ -94,7 +94,8 @@ pub fn bad_input_gets_a_typed_error_and_writes_nothing(client: &Client) {
     };
     let write = || client.atomic().put(new, "1");
 
-    let (not_a_number, overflow) = (AbortReason::NotANumber, AbortReason::Overflow);
+    let not_a_number = AbortReason::NotANumber;
+    let overflow = AbortReason::Overflow;
     for (key, amount, reason) in [(text, 1, not_a_number), (max, 1, overflow), (min, -1, overflow)] {
         let error = refused(write().increment(key, amount).wait().unwrap_err());
         assert!(

@@ -44,7 +44,9 @@ pub fn increments_and_ttls_survive_a_failover_and_a_restart(cluster: &mut Cluste
         }
     };
 
-    let (sums, is_done, victim) = (Mutex::new(Vec::new()), AtomicBool::new(false), leader(cluster, &client));
+    let sums = Mutex::new(Vec::new());
+    let is_done = AtomicBool::new(false);
+    let victim = leader(cluster, &client);
     let count = || sums.lock().unwrap().len();
     std::thread::scope(|scope| {
         let increment_until_done = || {

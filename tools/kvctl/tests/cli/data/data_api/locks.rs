@@ -11,7 +11,8 @@ use ringkv_testbed::wait_until;
 use super::{HOUR, MOMENT};
 
 pub async fn holders_exclude_each_other(client: &Client) {
-    let (is_held, tokens) = (Cell::new(false), RefCell::new(Vec::new()));
+    let is_held = Cell::new(false);
+    let tokens = RefCell::new(Vec::new());
     let holder = async |_| {
         let lock = client.lock("{mutex}lock", HOUR).await.unwrap();
         assert!(!is_held.replace(true));

@@ -90,7 +90,8 @@ pub fn check(cluster: &Cluster) {
 fn raw_frames(raw: &mut Raw, context: Context, damaged: Context) {
     let update = |key: &'static str, update| Operations::Update(vec![(key.into(), update)]);
     let put = |key, context: &Context| update(key, Update::Replace(Some("raw".into()), context.clone()));
-    let (get, none) = (Operations::Get(vec!["k".into()]), Context::none());
+    let get = Operations::Get(vec!["k".into()]);
+    let none = Context::none();
     for (keyspace, quorum, operations, status) in [
         ("carts", Some(0), put("k", &none), Status::BadQuorum),
         ("carts", Some(4), put("k", &none), Status::BadQuorum),
@@ -112,11 +113,13 @@ fn raw_frames(raw: &mut Raw, context: Context, damaged: Context) {
         assert_eq!(raw.eventual(keyspace, quorum, operations), status, "{case}");
     }
 
-    let ((keyspace, header), mut body) = (raw.route("cache", b"k"), Vec::new());
+    let (keyspace, header) = raw.route("cache", b"k");
+    let mut body = Vec::new();
     let op = Operation { seq: 1, expiry_ms: 1, keyspace, kind: OpKind::Put, key: "k".into(), value: "raw".into() };
     WriteRequest::encode(&header, &entry::Operations { client: Raw::ID, first_open_seq: 1, ops: vec![op] }, &mut body);
     assert_eq!(raw.send(Kind::Write, &body), Status::WrongMode);
-    let (keys, mut body) = (ReadKeys::new([(keyspace, &b"k"[..])].into_iter()), Vec::new());
+    let keys = ReadKeys::new([(keyspace, &b"k"[..])].into_iter());
+    let mut body = Vec::new();
     ReadRequest { header, level: ReadLevel::Linearizable, min_index: 0, keys }.encode(&mut body);
     assert_eq!(raw.send(Kind::Read, &body), Status::WrongMode);
 }
@@ -137,7 +140,8 @@ impl Raw {
 
     fn route(&self, keyspace: &str, key: &[u8]) -> (KeyspaceId, RequestHeader) {
         let id = self.map.keyspace(keyspace).unwrap().id;
-        let (shard, epoch) = (self.map.shard_of(id, key).unwrap(), self.map.epoch);
+        let shard = self.map.shard_of(id, key).unwrap();
+        let epoch = self.map.epoch;
         (id, RequestHeader { shard: shard.id, generation: shard.generation, epoch, deadline_ms: 60_000, attempt: 0 })
     }
 
@@ -147,7 +151,8 @@ impl Raw {
             Operations::Update(updates) => &updates[0].0,
             Operations::Scan(page) => &page.start,
         };
-        let ((keyspace, header), mut body) = (self.route(keyspace, key), Vec::new());
+        let (keyspace, header) = self.route(keyspace, key);
+        let mut body = Vec::new();
         Request { header, keyspace, quorum, is_strict: false, operations, attempts: None }.encode(&mut body);
         self.send(Kind::Eventual, &body)
     }

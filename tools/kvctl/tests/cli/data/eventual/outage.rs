@@ -31,7 +31,8 @@ fn one_node_down(cluster: &mut Cluster) {
         let client = cluster.client_builder().connect().await.unwrap();
         let cache = client.lww("cache").await.unwrap().r(2).w(2);
         let write_and_read = async |number: u64| {
-            let (key, value) = (format!("key{number}"), number.to_string());
+            let key = format!("key{number}");
+            let value = number.to_string();
             assert_eq!(cache.put(&key, &value).await?.copies, 2);
             assert_eq!(cache.get(&key).await?.unwrap(), value);
             Ok::<(), Error>(())

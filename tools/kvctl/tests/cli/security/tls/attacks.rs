@@ -32,10 +32,12 @@ impl Capture {
     fn relay(&self, node: String) -> String {
         let port = Port::reserve().unwrap();
         let address = port.address().to_string();
-        let (listener, udp) = (TcpListener::bind(&address).unwrap(), UdpSocket::bind(&address).unwrap());
+        let listener = TcpListener::bind(&address).unwrap();
+        let udp = UdpSocket::bind(&address).unwrap();
         let streams = self.streams.clone();
         forward(listener, node.clone(), move |bytes| streams.lock().unwrap().extend_from_slice(bytes));
-        let (datagrams, mut buffer) = (self.datagrams.clone(), [0; 2048]);
+        let datagrams = self.datagrams.clone();
+        let mut buffer = [0; 2048];
         spawn(move || {
             while let Ok(bytes) = udp.recv(&mut buffer) {
                 let _may_be_lost = udp.send_to(&buffer[..bytes], &node);
@@ -55,7 +57,8 @@ impl Capture {
         wait_until("the nodes gossip", || self.datagrams.lock().unwrap().len() >= 10);
         let has = |bytes: &[u8], part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
         let id = client.map().wait().unwrap().cluster.0;
-        let (streams, datagrams) = (self.streams.lock().unwrap(), self.datagrams.lock().unwrap());
+        let streams = self.streams.lock().unwrap();
+        let datagrams = self.datagrams.lock().unwrap();
         assert!(cluster.credential.is_none() || !has(&streams, &cluster.admin().token()[..16]));
         [has(&streams, b"secret-key"), has(&streams, b"secret-value"), datagrams.iter().any(|(_, it)| has(it, &id))]
     }
@@ -67,7 +70,8 @@ fn capture_of_a_secured_cluster_has_no_key_or_value() {
     assert_eq!(capture.findings(&Cluster::secured(3, |node| capture.relay(node))), [false; 3]);
 
     // The canary: the same search finds everything in an unsecured cluster.
-    let (capture, mut cluster) = (Capture::default(), Cluster::new(2, 1));
+    let capture = Capture::default();
+    let mut cluster = Cluster::new(2, 1);
     for node in 1..=2 {
         cluster.start_with(node, &["--seeds", &cluster.seeds(), "--advertise", &capture.relay(cluster.address(node))]);
     }
@@ -85,11 +89,14 @@ fn forged_and_replayed_gossip_is_ignored() {
         let details = Details::new("127.0.0.1:1".parse().unwrap());
         Record { node: NodeId(node), boot, version: 0, suspect: false, details }
     };
-    let (id, kind) = (cluster.client().map().wait().unwrap().cluster, gossip::Kind::Heartbeat);
-    let (sender, records) = (record(2, 99), vec![record(1, 99)]);
+    let id = cluster.client().map().wait().unwrap().cluster;
+    let kind = gossip::Kind::Heartbeat;
+    let sender = record(2, 99);
+    let records = vec![record(1, 99)];
     let forged = Datagram { kind, cluster: id, to: NodeId(1), sequence: 1, epoch: 1, sender, records }.encode();
     let recorded = capture.datagrams.lock().unwrap().iter().rfind(|(to, _)| *to == cluster.address(1)).cloned();
-    let (socket, replayed) = (UdpSocket::bind("127.0.0.1:0").unwrap(), recorded.unwrap().1);
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let replayed = recorded.unwrap().1;
     for datagram in [&forged, &replayed, &replayed[1..].to_vec()] {
         let before = cluster.metric(1, REJECTED);
         socket.send_to(datagram, cluster.address(1)).unwrap();
@@ -100,7 +107,8 @@ fn forged_and_replayed_gossip_is_ignored() {
 
 /// Sends `bytes` without TLS, and returns all that the node replies before it closes the connection.
 fn exchange_plain(cluster: &Cluster, node: u32, bytes: &[u8]) -> Vec<u8> {
-    let (mut socket, mut reply) = (TcpStream::connect(cluster.address(node)).unwrap(), Vec::new());
+    let mut socket = TcpStream::connect(cluster.address(node)).unwrap();
+    let mut reply = Vec::new();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.write_all(bytes).unwrap();
     let ended = socket.read_to_end(&mut reply);
@@ -113,7 +121,9 @@ async fn pipeline_and_forge(cluster: &Cluster, node: u32) {
     let token = Some(Token::from_bytes(cluster.admin().token()));
     let mut bytes = Hello { token, ..Hello::client(Default::default(), StoreId::new(0, 0)) }.encode().to_vec();
     frame::encode(Kind::Status, 1, &[], &mut bytes);
-    let (mut stream, mut decoder, mut buffer) = (cluster.connect_tls(node).await, Decoder::new(1 << 20), [0; 4096]);
+    let mut stream = cluster.connect_tls(node).await;
+    let mut decoder = Decoder::new(1 << 20);
+    let mut buffer = [0; 4096];
     stream.send(&bytes).await.unwrap();
     assert_eq!(ringkv_net::read_hello(&mut stream).await.unwrap().status, HandshakeStatus::Accepted);
     while decoder.next().unwrap().is_none() {
@@ -162,7 +172,8 @@ fn stalled_handshakes_and_junk_cost_only_their_own_connection() {
 fn only_the_probes_answer_without_tls_and_a_token() {
     let cluster = Cluster::secured(1, |address| address);
     let status = |response: &str| response[9..12].parse::<u16>().unwrap();
-    let (admin, joiner) = (cluster.admin().expose(), cluster.ok("node token").split('@').next().unwrap().to_owned());
+    let admin = cluster.admin().expose();
+    let joiner = cluster.ok("node token").split('@').next().unwrap().to_owned();
     for (path, expected) in
         [("/livez", [200; 4]), ("/readyz", [200; 4]), ("/metrics", [403, 401, 403, 200]), ("/", [403, 401, 403, 200])]
     {

@@ -20,10 +20,13 @@ use crate::harness::{Cluster, column};
 
 #[test]
 fn certificate_alone_gives_no_rights_of_a_node() {
-    let (mut cluster, ours, theirs) = (Cluster::new(2, 1), authority("ours"), authority("theirs"));
+    let mut cluster = Cluster::new(2, 1);
+    let ours = authority("ours");
+    let theirs = authority("theirs");
     install(&cluster.path("tls"), NODE_NAME, &ours, &[&ours]);
     found_with_files(&mut cluster, 2);
-    let (dir, pins) = (cluster.path("attacker"), cluster.admin().pins().to_vec());
+    let dir = cluster.path("attacker");
+    let pins = cluster.admin().pins().to_vec();
     for (name, issuer, may_join) in [
         ("*.ringkv.internal", &ours, false),
         ("shop.example", &ours, false),
@@ -35,8 +38,8 @@ fn certificate_alone_gives_no_rights_of_a_node() {
         key.cert.push(ours.der().clone());
         let identity = Identity { key: Arc::new(key), pins: pins.clone().into(), membership: None };
         let dialer = Dialer::new(TIMEOUT).with_identity(tokio::sync::watch::channel(identity.clone()).1);
-        let (seeds, drop) =
-            ([cluster.address(1).parse().unwrap()], Command::DropKeyspace { name: "default".into(), id: None });
+        let seeds = [cluster.address(1).parse().unwrap()];
+        let drop = Command::DropKeyspace { name: "default".into(), id: None };
         let dropped = block_on(admin::call(&dialer, &seeds, 1, drop, TIMEOUT));
         assert!(matches!(dropped, Err(AdminError::Denied(_))), "{name}: {dropped:?}");
         let map = block_on(admin::fetch_map(&dialer, &seeds[0], Default::default()));
@@ -49,7 +52,8 @@ fn certificate_alone_gives_no_rights_of_a_node() {
 
 #[test]
 fn certificate_of_an_evicted_node_admits_no_node_but_a_token_does() {
-    let (mut cluster, ca) = (Cluster::new(3, 1), authority("ca"));
+    let mut cluster = Cluster::new(3, 1);
+    let ca = authority("ca");
     let [dir, token] = ["tls", "token"].map(|name| cluster.path(name));
     install(&dir, NODE_NAME, &ca, &[&ca]);
     found_with_files(&mut cluster, 3);
@@ -81,7 +85,9 @@ fn wait_for_new_ca(cluster: &Cluster) {
 
 #[test]
 fn certificate_of_another_ca_waits_until_every_credential_is_repinned() {
-    let (mut cluster, old, new) = (Cluster::new(3, 1), authority("old"), authority("new"));
+    let mut cluster = Cluster::new(3, 1);
+    let old = authority("old");
+    let new = authority("new");
     let [dir, admin, shop, late] = ["tls", "admin", "shop", "late"].map(|name| cluster.path(name));
     install(&dir, NODE_NAME, &old, &[&old]);
     found_with_files(&mut cluster, 3);
@@ -113,7 +119,9 @@ fn certificate_of_another_ca_waits_until_every_credential_is_repinned() {
 
 #[test]
 fn change_of_the_ca_after_an_eviction_can_be_confirmed_without_a_restart() {
-    let (mut cluster, old, new) = (Cluster::new(3, 1), authority("old"), authority("new"));
+    let mut cluster = Cluster::new(3, 1);
+    let old = authority("old");
+    let new = authority("new");
     let [dir, admin, shop] = ["tls", "admin", "shop"].map(|name| cluster.path(name));
     install(&dir, NODE_NAME, &old, &[&old]);
     found_with_files(&mut cluster, 3);
@@ -135,7 +143,9 @@ fn change_of_the_ca_after_an_eviction_can_be_confirmed_without_a_restart() {
 
 #[test]
 fn repinning_counts_only_once_all_nodes_have_the_new_ca() {
-    let (mut cluster, old, new) = (Cluster::new(2, 1), authority("old"), authority("new"));
+    let mut cluster = Cluster::new(2, 1);
+    let old = authority("old");
+    let new = authority("new");
     let [dir, second, admin] = ["tls", "second", "admin"].map(|name| cluster.path(name));
     [&dir, &second].into_iter().for_each(|dir| install(dir, NODE_NAME, &old, &[&old]));
     found_with_files(&mut cluster, 2);
@@ -154,7 +164,8 @@ fn repinning_counts_only_once_all_nodes_have_the_new_ca() {
 
 #[test]
 fn chain_keeps_the_root_that_credentials_pin_instead_of_the_intermediate_ca() {
-    let (mut cluster, root) = (Cluster::new(1, 1), authority("root"));
+    let mut cluster = Cluster::new(1, 1);
+    let root = authority("root");
     let issuer = CertifiedIssuer::signed_by(expiring("issuer", 1 << 30), KeyPair::generate().unwrap(), &root).unwrap();
     let [dir, shop] = ["tls", "shop"].map(|name| cluster.path(name));
     install(&dir, NODE_NAME, &issuer, &[&issuer]);
@@ -178,7 +189,8 @@ fn expiring(name: &str, lifetime_s: u64) -> CertificateParams {
 
 #[test]
 fn renewal_of_the_ca_with_the_same_key_fails_no_call_and_keeps_old_credentials() {
-    let (mut cluster, key) = (Cluster::new(3, 1), KeyPair::generate().unwrap().serialize_pem());
+    let mut cluster = Cluster::new(3, 1);
+    let key = KeyPair::generate().unwrap().serialize_pem();
     let [old, new] = [86_400, 1 << 30].map(|lifetime_s| {
         CertifiedIssuer::self_signed(expiring("ca", lifetime_s), KeyPair::from_pem(&key).unwrap()).unwrap()
     });
@@ -187,8 +199,8 @@ fn renewal_of_the_ca_with_the_same_key_fails_no_call_and_keeps_old_credentials()
     found_with_files(&mut cluster, 3);
     // Release 0.1 has pinned the whole certificate.
     let whole = ring::digest::digest(&ring::digest::SHA256, old.der()).as_ref().try_into().unwrap();
-    let (load, credentials) =
-        (Load::start(&cluster), [cluster.admin(), Credential::new(vec![whole], cluster.admin().token())]);
+    let load = Load::start(&cluster);
+    let credentials = [cluster.admin(), Credential::new(vec![whole], cluster.admin().token())];
     let before = cluster.run("doctor").stdout;
     install(&dir, NODE_NAME, &new, &[&new]);
     (1..=3).for_each(|node| cluster.wait_for_log(node, "new connections use a new certificate"));
@@ -206,7 +218,8 @@ fn renewal_of_the_ca_with_the_same_key_fails_no_call_and_keeps_old_credentials()
 
 #[test]
 fn expiry_of_an_intermediate_certificate_or_a_token_is_reported_in_time() {
-    let (mut cluster, root) = (Cluster::new(1, 1), authority("root"));
+    let mut cluster = Cluster::new(1, 1);
+    let root = authority("root");
     let dir = cluster.path("tls");
     let replace = |lifetime_s| {
         let issuer = CertifiedIssuer::signed_by(expiring("issuer", lifetime_s), KeyPair::generate().unwrap(), &root);

@@ -78,7 +78,8 @@ fn directory_of_a_removed_node_creates_no_administrator() {
 #[test]
 fn directory_of_a_fork_has_no_rights_in_the_original() {
     let mut cluster = Cluster::secured(1, |address| address);
-    let (copy, seed) = (cluster.path("db2"), cluster.address(1));
+    let copy = cluster.path("db2");
+    let seed = cluster.address(1);
     cluster.stop(1);
     copy_dir(&cluster.data_dir(1), copy.as_ref());
     cluster.start_secured(1, &[]);
@@ -109,10 +110,11 @@ fn used_join_token_gets_no_secret_and_admits_no_further_node() {
 #[test]
 fn eviction_needs_no_spare_fails_no_call_and_makes_the_stolen_directory_worthless() {
     let mut cluster = Cluster::secured(3, |address| address);
-    let ([stolen, backdoor, child, shop], old) =
-        (["stolen", "backdoor", "child", "shop"].map(|name| cluster.path(name)), cluster.admin());
+    let [stolen, backdoor, child, shop] = ["stolen", "backdoor", "child", "shop"].map(|name| cluster.path(name));
+    let old = cluster.admin();
     cluster.ok(&format!("token create shop --grant write --credential-out {shop}"));
-    let (unused, load): (JoinToken, _) = (cluster.ok("node token").parse().unwrap(), Load::start(&cluster));
+    let unused: JoinToken = cluster.ok("node token").parse().unwrap();
+    let load = Load::start(&cluster);
     fs::create_dir(&stolen).unwrap();
     for name in [MAP_FILE, IDENTITY_FILE, ringkv_pki::KEY_FILE] {
         fs::copy(cluster.data_dir(3).join(name), Path::new(&stolen).join(name)).unwrap();

@@ -69,7 +69,8 @@ fn three_nodes_form_a_secured_cluster_that_all_tools_can_use() {
 fn expired_and_wrong_join_tokens_are_refused() {
     let mut cluster = Cluster::secured(1, |address| address);
     let token = |flags| cluster.ok(&format!("node token {flags}")).parse::<JoinToken>().unwrap();
-    let (good, expired) = (token(""), token("--ttl 1s"));
+    let good = token("");
+    let expired = token("--ttl 1s");
     let with = |credential| JoinToken { credential, seeds: good.seeds.clone() };
     let unknown = with(good.credential.with_token(Token::generate([7; 32]).to_bytes()));
     let foreign = with(Credential::new(vec![[7; 32]], good.credential.token()));
@@ -101,7 +102,8 @@ fn nobody_on_the_network_can_found_or_capture_a_waiting_node() {
     let pins = pins_of(&fs::read_to_string(cluster.path("db1/founding/ca.crt")).unwrap(), "").unwrap();
     let own = Trust::with_authority(now_s()).unwrap().issue(&[], now_s(), 99).unwrap().load(now_s()).unwrap().identity;
     let impostor = tokio::sync::watch::channel(tls::Identity { pins: pins.clone().into(), ..own }).1;
-    let (plain, address) = (Dialer::new(TIMEOUT), cluster.address(1).parse().unwrap());
+    let plain = Dialer::new(TIMEOUT);
+    let address = cluster.address(1).parse().unwrap();
     let init = |dialer: Dialer| {
         let admin_token = Some(Token::generate([7; 32]).hash());
         let request = AdminRequest {

@@ -27,14 +27,17 @@ pub(super) struct Load {
 
 impl Load {
     pub(super) fn start(cluster: &Cluster) -> Load {
-        let (calls, is_stopped) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let (client, count, stop) = (cluster.client(), calls.clone(), is_stopped.clone());
+        let calls = Arc::new(AtomicU64::new(0));
+        let is_stopped = Arc::new(AtomicBool::new(false));
+        let client = cluster.client();
+        let count = calls.clone();
+        let stop = is_stopped.clone();
         let thread = spawn(move || {
             while !stop.load(Relaxed) {
                 let number = count.fetch_add(1, Relaxed);
                 // A large value spans several batches of TLS records.
-                let (key, value) =
-                    (format!("key{}", number % 16), vec![number as u8; if number % 50 == 0 { 300_000 } else { 9 }]);
+                let key = format!("key{}", number % 16);
+                let value = vec![number as u8; if number % 50 == 0 { 300_000 } else { 9 }];
                 client.put(&key, value.clone()).wait().unwrap();
                 assert!(client.get(&key).wait().unwrap().unwrap().value == value);
                 std::thread::sleep(std::time::Duration::from_millis(2));
@@ -59,8 +62,8 @@ impl Load {
 /// Sends a hello with `role` and the certificate of `identity` to `node`, and returns the connection and the answer.
 pub(super) async fn greet(cluster: &Cluster, node: u32, identity: &Identity, role: Role) -> (Stream, HandshakeStatus) {
     let dialer = Dialer::new(TIMEOUT).with_identity(tokio::sync::watch::channel(identity.clone()).1);
-    let (address, admin) =
-        (cluster.address(node).parse().unwrap(), dialer.clone().with_credential(Some(cluster.admin())));
+    let address = cluster.address(node).parse().unwrap();
+    let admin = dialer.clone().with_credential(Some(cluster.admin()));
     let map = ringkv_net::admin::fetch_map(&admin, &address, Default::default()).await.unwrap();
     let [from, target] = [node % 2 + 1, node].map(|node| StoreId {
         node: map.nodes.iter().find(|info| info.name == format!("db{node}")).unwrap().id,
@@ -80,7 +83,9 @@ fn authorities(cluster: &Cluster) -> Vec<serde_json::Value> {
 #[test]
 fn ca_rotation_and_rolling_restart_under_load_fail_no_call() {
     let mut cluster = Cluster::secured(3, |address| address);
-    let (load, first, old_credential) = (Load::start(&cluster), authorities(&cluster), cluster.admin());
+    let load = Load::start(&cluster);
+    let first = authorities(&cluster);
+    let old_credential = cluster.admin();
     cluster.ok("tls rotate");
     let second = authorities(&cluster);
     assert!(first.len() == 1 && second.len() == 1 && first != second, "{first:?}, {second:?}");
@@ -175,7 +180,9 @@ pub(super) fn found_with_files(cluster: &mut Cluster, nodes: u32) {
 
 #[test]
 fn own_certificates_and_their_ca_rotate_without_a_restart() {
-    let (mut cluster, old, new) = (Cluster::new(3, 1), authority("old"), authority("new"));
+    let mut cluster = Cluster::new(3, 1);
+    let old = authority("old");
+    let new = authority("new");
     let dir = cluster.path("tls");
     install(&dir, NODE_NAME, &old, &[&old]);
     found_with_files(&mut cluster, 3);

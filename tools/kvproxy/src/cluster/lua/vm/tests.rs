@@ -72,7 +72,8 @@ fn script_has_no_bytecode_files_or_system() {
 fn script_leaves_nothing_for_the_next_one() {
     let probe = "return {pcall(function() return x end) or rawget(_G, 1) or rawget(string, 1) or string.x or redis.x \
         or ('').x or KEYS.x or getmetatable('')[1] or false, ('a'):upper(), type(redis.call('get', 'k'))}";
-    let (vm, mut reuses) = (&mut None, 0);
+    let vm = &mut None;
+    let mut reuses = 0;
     for script in [
         "x = 1",
         "_G.x = 1",

@@ -174,7 +174,8 @@ fn only_stores_detect_dead_idle_peers_by_keepalive() {
 
 #[test]
 fn half_open_connection_is_silent_then_closes() {
-    let (mut client_closed, mut reset) = (0, 0);
+    let mut client_closed = 0;
+    let mut reset = 0;
     for seed in 0..40 {
         let (world, _, host, conn) = connected(seed);
         let silent_ms = if seed % 2 == 0 { 2_000 } else { 9_000 };

@@ -110,7 +110,8 @@ impl Flaw for ReadsLiveData {
     fn on_request(&self, message: &mut Message) {
         edit_query(message, QueryKind::PinnedScan, |query| {
             let scan = PinnedScan::decode(query.payload.clone()).expect("the client must send a valid scan");
-            (query.kind, query.payload) = (QueryKind::Scan, scan.request.encode());
+            query.kind = QueryKind::Scan;
+            query.payload = scan.request.encode();
         });
     }
 }
@@ -139,7 +140,9 @@ pub fn move_resume_key(request: &ScanRequest, page: &mut ScanReply) {
 /// Removes the writes of the last operation from a reply that also has an earlier one.
 pub fn drop_record(_: &PollRequest, reply: &mut PollReply) {
     let PollReply::Changes(Changes { encoded, .. }) = reply else { return };
-    let (mut rest, mut last_version, mut kept_bytes) = (&encoded[..], 0, 0);
+    let mut rest = &encoded[..];
+    let mut last_version = 0;
+    let mut kept_bytes = 0;
     while !rest.is_empty() {
         let offset = encoded.len() - rest.len();
         let change = Change::decode(&mut rest).expect("the store must send valid changes");
@@ -156,8 +159,8 @@ pub fn drop_record(_: &PollRequest, reply: &mut PollReply) {
 /// Answers `Compacted` with no changes, and moves the position on by `RECORDS`.
 pub fn hide_compacted<const RECORDS: u64>(request: &PollRequest, reply: &mut PollReply) {
     if *reply == PollReply::Compacted {
-        let (setting, next) =
-            (WatchSetting { since_epoch: request.since_epoch, retention_ms: 1_000 }, request.from + RECORDS);
+        let setting = WatchSetting { since_epoch: request.since_epoch, retention_ms: 1_000 };
+        let next = request.from + RECORDS;
         *reply = PollReply::Changes(Changes { setting, next, is_partial: false, encoded: Bytes::new() });
     }
 }
@@ -173,7 +176,8 @@ pub fn lose_record(request: &PollRequest, reply: &mut PollReply) {
 /// Edits the changes of a reply, and removes those for which `keep` returns false.
 fn retain_changes(reply: &mut PollReply, keep: fn(&mut Change<'_>) -> bool) {
     let PollReply::Changes(Changes { encoded, .. }) = reply else { return };
-    let (mut rest, mut kept) = (&encoded[..], Vec::new());
+    let mut rest = &encoded[..];
+    let mut kept = Vec::new();
     while let Ok(mut change) = Change::decode(&mut rest) {
         let value = change.take_value(&mut rest).expect("the store must send whole values");
         if keep(&mut change) {

@@ -59,7 +59,8 @@ fn actor_kept_after_a_wipe() {
     assert_caught("Dot reused", setup, |stage| {
         let [old, ..] = stage.owners::<3>();
         stage.add_sibling(&stage.key("alice").via(old).w(3), "milk");
-        let (actor, n) = (Actor(stage.replica(old).unwrap().actor), stage.machine(old));
+        let actor = Actor(stage.replica(old).unwrap().actor);
+        let n = stage.machine(old);
         stage.cluster.wipe(n);
         stage.cluster.start(n);
         let new = || stage.cluster.nodes[n].id().filter(|&new| stage.phase(new) == Some(Phase::Established));
@@ -93,7 +94,8 @@ fn evacuated_replica_deleted_on_its_return() {
 
 /// Restarts a leaver without its stop, after its successor has begun to serve. The leaver then gets a write.
 fn erase_stop(stage: &Stage) {
-    let ([leaver, ..], machine) = (stage.owners::<3>(), stage.cluster.net.add_machine());
+    let [leaver, ..] = stage.owners::<3>();
+    let machine = stage.cluster.net.add_machine();
     let cart = stage.new_caller(machine).eventual(stage.keyspace, "alice").via(leaver).w(1).timeout_ms(3_000);
     stage.set_cut(machine, leaver, true);
     let newcomer = stage.drain(leaver);

@@ -19,7 +19,8 @@ const PURGE_MS: u64 = 10_000;
 #[test]
 fn report_raised() {
     assert_caught("Premature purge", Setup::eventual, |stage| {
-        let ([a, _, lagging], cart) = (stage.owners(), stage.key("alice"));
+        let [a, _, lagging] = stage.owners();
+        let cart = stage.key("alice");
         stage.add_sibling(&cart.via(a).w(3), "milk");
         // The lagging owner only answers pulls.
         stage.lose(move |(_, to), message| {
@@ -41,7 +42,9 @@ fn report_raised() {
 fn seen_erased_before_an_old_hint_arrives() {
     let setup = || Setup { nodes: 4, ignored_violations: &["Durability after restart"], ..Setup::eventual() };
     assert_caught("Resurrection", setup, |stage| {
-        let ([a, _, c], holder, cart) = (stage.owners(), stage.other_nodes()[0], stage.key("alice"));
+        let [a, _, c] = stage.owners();
+        let holder = stage.other_nodes()[0];
+        let cart = stage.key("alice");
         stage.kill(c);
         assert_eq!(stage.add_sibling(&cart.via(a).w(3), "milk"), 3);
         stage.kill(holder);
@@ -62,7 +65,8 @@ fn late_put_does_not_survive_on_the_one_owner_that_has_purged() {
     assert_passes(
         Setup { nodes: 4, resolve: Some(Resolve::Lww), replace_after_ms: 3_000, ..Setup::eventual() },
         |stage| {
-            let ([evacuated, ..], machine) = (stage.owners::<3>(), stage.cluster.net.add_machine());
+            let [evacuated, ..] = stage.owners::<3>();
+            let machine = stage.cluster.net.add_machine();
             let cut_off = stage.new_caller(machine).eventual(stage.keyspace, "page").via(evacuated).w(1);
             stage.set_cut(machine, evacuated, true);
             stage.set_isolated(evacuated, true);
@@ -91,7 +95,8 @@ fn late_put_does_not_survive_on_the_one_owner_that_has_purged() {
 
 /// Writes a key, deletes it, and waits for the purge. Returns the objects that have replicated the value.
 fn write_and_purge(stage: &Stage) -> Objects {
-    let (cart, recorded) = (stage.key("alice").w(3), Rc::new(RefCell::new(Vec::new())));
+    let cart = stage.key("alice").w(3);
+    let recorded = Rc::new(RefCell::new(Vec::new()));
     let recorder = recorded.clone();
     stage.intercept(move |_, message| {
         if let Body::Replicate(objects) = &message.body {
@@ -110,13 +115,16 @@ fn write_and_purge(stage: &Stage) -> Objects {
 fn replicate_accepted_during_the_copy() {
     let setup = || Setup { nodes: 4, ..Setup::eventual() };
     assert_caught("Seen ahead", setup, |stage| {
-        let ([leaver, ..], newcomer, delayed) = (stage.owners::<3>(), stage.other_nodes()[0], write_and_purge(stage));
+        let [leaver, ..] = stage.owners::<3>();
+        let newcomer = stage.other_nodes()[0];
+        let delayed = write_and_purge(stage);
         stage.add_sibling(&stage.key("bob").w(3), "eggs");
         // In both runs the old message arrives during the copy, in place of one that is lost. The newcomer refuses it.
         let mut once = Some(delayed.clone());
         stage.intercept(move |(_, to), message| {
             if to == newcomer && matches!(message.body, Body::Leaves(_)) && once.is_some() {
-                (message.id, message.body) = (0, Body::Replicate(once.take().unwrap()));
+                message.id = 0;
+                message.body = Body::Replicate(once.take().unwrap());
             }
             true
         });
@@ -149,11 +157,14 @@ fn grow_without_telling(stage: &Stage, node: NodeId) -> impl Fn() {
 fn report_from_an_older_revision() {
     let setup = || Setup { owners: 2, ..Setup::eventual() };
     assert_caught("Seen ahead", setup, |stage| {
-        let (mut owners, newcomer, cart) = (stage.owners(), stage.other_nodes()[0], stage.key("alice"));
+        let mut owners = stage.owners();
+        let newcomer = stage.other_nodes()[0];
+        let cart = stage.key("alice");
         owners.sort_by_key(|&node| stage.machine(node) == stage.leader(ShardId::META));
         let [outdated, current] = owners;
         stage.add_sibling(&cart.via(outdated), "milk");
-        let (old, tell) = (stage.shard().revision, grow_without_telling(stage, outdated));
+        let old = stage.shard().revision;
+        let tell = grow_without_telling(stage, outdated);
         stage.wait_until("the newcomer has its copy", || stage.phase(newcomer) == Some(Phase::CatchingUp));
         stage.lose(move |(_, to), _| to == newcomer);
         // The two owners serve each other's pulls although their revisions differ. The outdated one then has the

@@ -169,7 +169,8 @@ impl Stage {
         self.plant_in_wal(node, move |batches| {
             for record in batches.iter_mut().flat_map(|batch| &mut batch.records) {
                 let Some(entry) = record.entry().filter(|entry| entry.shard == shard) else { continue };
-                let (mut changes, mut body) = (Changes::decode(entry.body.clone()).expect("a valid entry"), Vec::new());
+                let mut changes = Changes::decode(entry.body.clone()).expect("a valid entry");
+                let mut body = Vec::new();
                 edit(&mut changes);
                 changes.encode(&mut body);
                 record.set_entry(&Entry { body_crc: crc32c::crc32c(&body), body: body.into(), ..entry });

@@ -24,7 +24,8 @@ fn sync_acknowledged_early() {
 
 /// Removes an acknowledged write from the end of its coordinator's log, and lets that coordinator write again.
 fn cut_log_tail(stage: &Stage) {
-    let ([a, ..], shard) = (stage.owners::<3>(), stage.shard().id);
+    let [a, ..] = stage.owners::<3>();
+    let shard = stage.shard().id;
     stage.lose(|_, message| message.body.is_bulk());
     stage.add_sibling(&stage.key("alice").via(a), "milk");
     stage.plant_in_wal(a, move |batches| {
@@ -73,7 +74,8 @@ fn context_enlarged() {
             if message.kind != Kind::Eventual {
                 return;
             }
-            let (mut request, mut body) = (Request::decode(message.body.clone()).unwrap(), Vec::new());
+            let mut request = Request::decode(message.body.clone()).unwrap();
+            let mut body = Vec::new();
             if let Operations::Update(updates) = &mut request.operations
                 && let [(_, Update::Replace(_, context))] = &mut updates[..]
             {
@@ -108,7 +110,8 @@ fn increment_resent() {
             if message.kind == Kind::EventualReply && std::mem::take(&mut is_first) {
                 let mut body = Vec::new();
                 StatusHeader::new(Status::Busy).encode(0, &mut body);
-                (message.kind, message.body) = (Kind::Refused, body.into());
+                message.kind = Kind::Refused;
+                message.body = body.into();
             }
         });
         stage.update(&stage.key("likes"), Update::Increment(1));
@@ -118,7 +121,8 @@ fn increment_resent() {
 #[test]
 fn difference_hidden_from_a_read() {
     assert_caught("Quorum overlap", Setup::eventual, |stage| {
-        let ([a, _, c], cart) = (stage.owners(), stage.key("alice"));
+        let [a, _, c] = stage.owners();
+        let cart = stage.key("alice");
         stage.lose(move |(_, to), message| to == c && !matches!(message.body, Body::Differences { .. }));
         stage.add_sibling(&cart.via(a).strict(), "milk");
         stage.plant(|_, message| {

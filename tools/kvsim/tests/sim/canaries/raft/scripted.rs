@@ -41,7 +41,8 @@ impl Flaw for DelaysMessages {
 
 #[test]
 fn store_of_a_cancelled_move_is_added_again_despite_delayed_messages() {
-    let (is_holding, released) = (Rc::new(Cell::new(true)), Rc::new(Cell::new(0)));
+    let is_holding = Rc::new(Cell::new(true));
+    let released = Rc::new(Cell::new(0));
     let shared = (is_holding.clone(), released.clone());
     let runner = flawed_runner(Box::new(move |ctx| {
         let (is_holding, released) = shared.clone();
@@ -110,7 +111,9 @@ fn split_needs_no_meta_group_once_the_children_are_listed() {
         ..Setup::default()
     }
     .start();
-    let (cluster, parent, flag) = (&harness.cluster, harness.serving_shards()[0], is_dropping.clone());
+    let cluster = &harness.cluster;
+    let parent = harness.serving_shards()[0];
+    let flag = is_dropping.clone();
     cluster.checker.watch_splits(Box::new(move |_, _, _| !flag.replace(true)));
     harness.admin(Command::Split(parent));
     let epoch = cluster.map().epoch;

@@ -70,9 +70,11 @@ impl Flaw for ForgetsSessions {
 
 /// Loses the reply to an increment, and lets its client back only after the parent is deleted.
 fn lose_reply_before_the_seal(harness: &Harness) {
-    let (cluster, machine) = (&harness.cluster, harness.cluster.net.add_machine());
+    let cluster = &harness.cluster;
+    let machine = harness.cluster.net.add_machine();
     let caller = harness.clients.new_caller(machine, Some(1_000));
-    let (client, result) = (caller.client.clone(), Rc::new(RefCell::new(None)));
+    let client = caller.client.clone();
+    let result = Rc::new(RefCell::new(None));
     assert!(harness.run(async move { caller.put("k0", 10, 20_000).await }));
     let set_cut = |replies, requests| {
         for node in &cluster.nodes {

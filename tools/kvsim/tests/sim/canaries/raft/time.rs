@@ -61,7 +61,8 @@ impl Flaw for LateReplies {
     }
 
     fn take_forged(&self) -> Vec<(StoreId, PeerMessage)> {
-        let (now_ns, mut out) = (self.ctx.host.exec().now_ns(), Vec::new());
+        let now_ns = self.ctx.host.exec().now_ns();
+        let mut out = Vec::new();
         let mut waiting = self.delayed.borrow_mut();
         while let Some((_, from, mut message)) = waiting.pop_front_if(|(due_ns, ..)| *due_ns <= now_ns) {
             let newest = self.latest_round.borrow().get(&(message.shard, message.term)).copied();

@@ -17,13 +17,15 @@ const WAITERS_MAX: usize = 32_768;
 impl<H: Host> QueryHandler<'_, H> {
     /// Accepts a confirmed request, or returns the status for its rejection.
     pub(super) fn queue_waiter(&mut self, slot: Slot, read: &PendingRead, query: Query) -> Result<(), Status> {
-        let (state, request) = (&self.shards[slot], TurnRequest::decode(query.payload).map_err(|_| Status::Malformed)?);
+        let state = &self.shards[slot];
+        let request = TurnRequest::decode(query.payload).map_err(|_| Status::Malformed)?;
         let key = LookupKey::new(query.keyspace, &request.key);
         state.check_ownership(&self.env.map, read.epoch, key).map_or(Ok(()), Err)?;
         let waiters = Shares::from_iter(self.consensus.lock_queues.values().flat_map(|it| it.waiters().iter()));
         let has_room = waiters.admits(query.keyspace, WAITERS_MAX);
         let queues = self.consensus.lock_queues.entry((state.shard, state.generation)).or_default();
-        let (reply_to, applied) = (read.reply_to, state.replica.applied());
+        let reply_to = read.reply_to;
+        let applied = state.replica.applied();
         if !queues.wait(reply_to.received_ns, (query.keyspace, &request), reply_to, applied, has_room) {
             return Err(Status::Busy);
         }

@@ -119,7 +119,8 @@ impl<H: Host> QueryHandler<'_, H> {
 
     /// Answers a step that need not wait any longer.
     pub(in crate::store::consensus) fn serve_pin_request(&mut self, slot: Slot, reply_to: ReplyTo, query: Query) {
-        let (now, term) = (self.env.timing.iteration_start(), self.shards[slot].replica.term());
+        let now = self.env.timing.iteration_start();
+        let term = self.shards[slot].replica.term();
         let request = PinRequest::decode(query.payload).map_err(|_| Status::Malformed);
         let reply = request.and_then(|PinRequest { id, step }| match step {
             PinStep::Probe => self.probe(now, slot, reply_to.tenant),
@@ -136,7 +137,8 @@ impl<H: Host> QueryHandler<'_, H> {
     /// Checks whether the leader would accept a hold.
     fn probe(&mut self, now: Now, slot: Slot, tenant: Tenant) -> Result<PinReply, Status> {
         self.raft().check_locks_known(now, slot)?;
-        let (shard, replica) = (self.shards[slot].shard, &self.shards[slot].replica);
+        let shard = self.shards[slot].shard;
+        let replica = &self.shards[slot].replica;
         if !self.env.map.has_feature(Feature::ReadSnapshots) || !replica.raft.is_log_time_current(now) {
             return Err(Status::Busy);
         }
@@ -160,7 +162,8 @@ impl<H: Host> QueryHandler<'_, H> {
         (id, tenant): (PinId, Tenant),
         is_stale: bool,
     ) -> Result<PinReply, Status> {
-        let (state, replica) = (&self.shards[slot], &self.shards[slot].replica);
+        let state = &self.shards[slot];
+        let replica = &self.shards[slot].replica;
         if self.pins.find(state.shard, id).is_none() {
             let awaits_repair = replica.repair.is_corrupt() && replica.has_peers();
             if replica.applied == 0 || replica.is_rebuilding() || awaits_repair {

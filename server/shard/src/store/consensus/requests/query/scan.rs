@@ -84,7 +84,9 @@ impl<H: Host> QueryHandler<'_, H> {
         let Ok(request) = ScanRequest::decode(query.payload) else {
             return self.replies().reject_with(read.reply_to, StatusHeader { status: Status::Malformed, ..header });
         };
-        let (replica, keyspace, now) = (self.shards[slot].key(), query.keyspace, self.env.timing.iteration_start());
+        let replica = self.shards[slot].key();
+        let keyspace = query.keyspace;
+        let now = self.env.timing.iteration_start();
         self.queue_page(
             now,
             PendingPage { replica, pin: None, read, header, keyspace, request, bytes, queued_ns: now.boot_ns },
@@ -94,7 +96,8 @@ impl<H: Host> QueryHandler<'_, H> {
     /// Queues the page of a pin, or rejects it.
     pub(in crate::store::consensus) fn serve_pinned_scan(&mut self, read: PendingRead, query: Query) {
         let Query { shard, keyspace, payload, .. } = query;
-        let (bytes, now) = (payload.len() + WAITING_OVERHEAD_BYTES, self.env.timing.iteration_start());
+        let bytes = payload.len() + WAITING_OVERHEAD_BYTES;
+        let now = self.env.timing.iteration_start();
         let Ok(PinnedScan { at, request }) = PinnedScan::decode(payload) else {
             return self.replies().reject(read.reply_to, Status::Malformed);
         };
@@ -104,7 +107,8 @@ impl<H: Host> QueryHandler<'_, H> {
             return self.replies().reject(read.reply_to, if is_behind { Status::Starting } else { Status::PinLost });
         };
         let header = StatusHeader { shard, index: at.index, ..self.replies().status_header(None, Status::Ok) };
-        let (pin, queued_ns) = (Some(at), now.boot_ns);
+        let pin = Some(at);
+        let queued_ns = now.boot_ns;
         self.queue_page(now, PendingPage { replica, pin, read, header, keyspace, request, bytes, queued_ns });
     }
 
@@ -150,7 +154,8 @@ impl<H: Host> QueryHandler<'_, H> {
             Ok(slot) => slot,
             Err(status) => return self.reject_page(&pending, status),
         };
-        let (state, ScanRequest { range, reverse, .. }) = (&self.shards[slot], &pending.request);
+        let state = &self.shards[slot];
+        let ScanRequest { range, reverse, .. } = &pending.request;
         // The page ends before the first key that a transaction may write, and waits only if it starts there.
         let locked = state.replica.transactions().first_blocked_key(pending.keyspace, range, *reverse);
         let locked = locked.filter(|_| pending.read.on_locked != OnLocked::Ignore);
@@ -166,7 +171,8 @@ impl<H: Host> QueryHandler<'_, H> {
             });
         }
         pending.header.index = state.replica.applied();
-        let (mut range, limits) = (pending.request.range.clone(), page_limits(&pending.request));
+        let mut range = pending.request.range.clone();
+        let limits = page_limits(&pending.request);
         match &locked {
             Some(key) if limits.reverse => range.start = [key, &[0][..]].concat().into(),
             Some(key) => range.end = Some(key.clone()),
@@ -183,7 +189,8 @@ impl<H: Host> QueryHandler<'_, H> {
 
     #[cold]
     fn await_unlock(&mut self, slot: Slot, pending: &PendingPage, key: Bytes) {
-        let (waiting, claim) = (Waiting::Read(pending.read.clone()), Claim::of_keys([(pending.keyspace, key, false)]));
+        let waiting = Waiting::Read(pending.read.clone());
+        let claim = Claim::of_keys([(pending.keyspace, key, false)]);
         let waits = match pending.read.on_locked {
             OnLocked::Report => Err(Status::Locked),
             _ => self.raft().wait_for_transactions(slot, (waiting, pending.bytes), Wait::Read(claim)),
@@ -205,7 +212,8 @@ impl<H: Host> QueryHandler<'_, H> {
         }
         self.queries.scans.running += 1;
         self.env.spawn(async move {
-            let (range, limits) = (&pending.request.range, page_limits(&pending.request));
+            let range = &pending.request.range;
+            let limits = page_limits(&pending.request);
             let page = view.page(pending.keyspace, &range.start, range.end.as_deref(), limits).await;
             TaskResult::Scan(ScanTaskResult::Read(pending, encode(page, at.log_time_ms, None).await))
         });
@@ -260,7 +268,8 @@ impl<H: Host> QueryHandler<'_, H> {
         if error.is_corruption() && self.shards[slot].replica.has_peers() {
             return self.reject_page(pending, Status::Starting);
         }
-        let (id, shard) = (self.env.config.id, pending.header.shard);
+        let id = self.env.config.id;
+        let shard = pending.header.shard;
         tracing::error!("store {id} cannot scan shard {shard}: {error}; check the disk and `kvctl status`");
         self.reject_page(pending, Status::Unreadable);
     }
@@ -273,7 +282,8 @@ impl<H: Host> QueryHandler<'_, H> {
 
 fn page_limits(request: &ScanRequest) -> PageLimits {
     let ScanRequest { rows, bytes, keys_only, oversized_start, reverse, .. } = *request;
-    let (rows, bytes) = (rows.min(SCAN_ROWS_MAX) as usize, bytes.min(SCAN_BYTES_MAX) as usize);
+    let rows = rows.min(SCAN_ROWS_MAX) as usize;
+    let bytes = bytes.min(SCAN_BYTES_MAX) as usize;
     PageLimits { rows, bytes, records: RECORDS_MAX, keys_only, oversized_start, reverse }
 }
 

@@ -25,11 +25,13 @@ fn is_unchanged(observation: Observation, found: Option<(u64, u64)>, now_ms: u64
 impl<H: Host> QueryHandler<'_, H> {
     /// Serves a confirmed query. All its lookups see the tree as of this call.
     pub(super) fn serve_validation(&mut self, slot: Slot, read: (ReplyTo, u64), header: StatusHeader, query: Query) {
-        let ((reply_to, epoch), bytes) = (read, query.payload.len());
+        let (reply_to, epoch) = read;
+        let bytes = query.payload.len();
         let Ok(keys) = decode_request(query.payload) else {
             return self.answer_validation(reply_to, header, Err(Status::Malformed));
         };
-        let (state, now_ms) = (&self.shards[slot], self.shards.read_time_ms(slot, &header));
+        let state = &self.shards[slot];
+        let now_ms = self.shards.read_time_ms(slot, &header);
         let lookups = Vec::from_iter(keys.iter().map(|(key, _)| LookupKey::new(query.keyspace, key)));
         if let Some(status) = lookups.iter().find_map(|&key| state.check_ownership(&self.env.map, epoch, key)) {
             return self.answer_validation(reply_to, header, Err(status));
@@ -40,7 +42,8 @@ impl<H: Host> QueryHandler<'_, H> {
             !state.replica.sessions.transactions.blocks_read(key.keyspace, key.key)
                 && !matches!(*observation, Observation::AbsentAt(index) if may_have_existed(index))
         });
-        let (mut observed, mut uncached) = (keys.iter(), Vec::new());
+        let mut observed = keys.iter();
+        let mut uncached = Vec::new();
         state.tree.multi_get_cached(lookups.iter().copied(), |found| match (found, observed.next()) {
             (Lookup::Found { version, expiry_ms, .. }, Some(it)) => {
                 holds &= is_unchanged(it.1, Some((version, expiry_ms)), now_ms)

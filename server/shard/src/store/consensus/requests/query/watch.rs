@@ -96,7 +96,8 @@ impl Watches {
 impl<H: Host> QueryHandler<'_, H> {
     /// Accepts a confirmed poll. It runs at the end of the iteration.
     pub(super) fn serve_watch(&mut self, slot: Slot, read: PendingRead, header: StatusHeader, query: Query) {
-        let (reply_to, bytes) = (read.reply_to, POLL_BYTES + query.payload.len());
+        let reply_to = read.reply_to;
+        let bytes = POLL_BYTES + query.payload.len();
         if !self.queries.watches.held_bytes.admits(reply_to.tenant, HELD_BYTES_MAX) {
             return self.replies().reject_with(reply_to, StatusHeader { status: Status::Busy, ..header });
         }
@@ -104,10 +105,12 @@ impl<H: Host> QueryHandler<'_, H> {
         let Ok(request) = PollRequest::decode(Bytes::copy_from_slice(&query.payload)) else {
             return self.replies().reject_with(reply_to, StatusHeader { status: Status::Malformed, ..header });
         };
-        let (state, Query { shard, keyspace, .. }) = (&self.shards[slot], query);
+        let state = &self.shards[slot];
+        let Query { shard, keyspace, .. } = query;
         let retention_ms = state.replica.change_logs().get(keyspace).map_or(u64::MAX, |log| log.setting.retention_ms);
         let deadline_ns = reply_to.received_ns + POLL_WAIT_MS.min(retention_ms / WAITS_PER_RETENTION) * 1_000_000;
-        let (generation, epoch) = (state.generation, read.epoch);
+        let generation = state.generation;
+        let epoch = read.epoch;
         let poll = Poll { reply_to, shard, generation, keyspace, epoch, request, deadline_ns, bytes };
         poll.make_ready(&mut self.queries.watches.ready);
         self.queries.watches.held_bytes.add(reply_to.tenant, bytes);
@@ -140,7 +143,8 @@ impl<H: Host> QueryHandler<'_, H> {
             .shards
             .leader_slot(self.env, poll.shard, poll.generation)
             .map_err(|(_, status)| Obstacle::Rejected(status))?;
-        let (state, PollRequest { since_epoch, from, .. }) = (&self.shards[slot], &poll.request);
+        let state = &self.shards[slot];
+        let PollRequest { since_epoch, from, .. } = &poll.request;
         state.check_keyspace(&self.env.map, poll.epoch, poll.keyspace).map_err(Obstacle::Rejected)?;
         let logs = state.replica.change_logs();
         let log = logs.get(poll.keyspace);

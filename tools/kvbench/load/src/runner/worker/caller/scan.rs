@@ -15,14 +15,17 @@ impl<T: Target> Caller<T> {
         let Ok(rows) = reply else { return completed };
         // The loaded keys have consecutive numbers, so the scan must return those of this range.
         let loaded = first..(first + limit).min(self.state.workload.keys);
-        let (mut next, mut found, mut misplaced) = (first, 0, 0);
+        let mut next = first;
+        let mut found = 0;
+        let mut misplaced = 0;
         for (key, value) in &rows {
             let number = formatter.number(key);
             if number < next {
                 misplaced += 1;
                 continue;
             }
-            (next, found) = (number.saturating_add(1), found + u64::from(loaded.contains(&number)));
+            next = number.saturating_add(1);
+            found = found + u64::from(loaded.contains(&number));
             // A row has a value that its key had during the scan, so a history can treat it as a get.
             self.check_read(number, self.span(invoked, completed), &Ok(Some(value.borrowed())));
         }

@@ -36,7 +36,8 @@ impl<T: Target> Caller<T> {
 
     /// Reads all accounts, counts a sum other than 0 as wrong, and returns the completion time.
     pub(super) async fn check_total(&mut self) -> Instant {
-        let (accounts, mut total) = (self.state.workload.keys, Some(0));
+        let accounts = self.state.workload.keys;
+        let mut total = Some(0);
         for first in (0..accounts).step_by(ACCOUNTS_PER_READ as usize) {
             let keys = (first..accounts.min(first + ACCOUNTS_PER_READ)).map(|number| self.key(number));
             let reply = self.target.get_atomically(keys.collect()).await;
@@ -56,7 +57,8 @@ impl<T: Target> Caller<T> {
 
     /// Appends to and reads some lists of the current window, and returns the completion time.
     pub(super) async fn use_lists(&mut self, invoked: Instant) -> Instant {
-        let (window, mut steps) = (self.state.keys_completed() / CALLS_PER_KEY, Vec::new());
+        let window = self.state.keys_completed() / CALLS_PER_KEY;
+        let mut steps = Vec::new();
         for _ in 0..=self.draw(LIST_STEPS_MAX) {
             let number = (window + self.draw(WINDOW_KEYS)) % self.state.workload.keys;
             self.writes += 1;

@@ -64,9 +64,11 @@ fn measure(h: &mut Harness, work: u64, slow: u64, has_gossip: bool) {
         store.latency.read.counts = vec![work * 30, work * 55, work * 14, work, slow, 0, 0, 0, 0];
         store.latency.write.counts = vec![0, 0, 0, work * 20, work * 65, work * 14, work, slow * 3, 0];
         let hot = shards.iter().filter(|shard| weight(shard) == 900).map(|&shard| {
-            let (key, keyspace) = (format!("user:{}", shard.range_index()), KeyspaceId(shard.pool().max(1).into()));
+            let key = format!("user:{}", shard.range_index());
+            let keyspace = KeyspaceId(shard.pool().max(1).into());
             let key_hex = key.bytes().map(|byte| format!("{byte:02x}")).collect();
-            let (reads_per_s, writes_per_s) = ((300 + id.node.0 * 3).into(), id.node.0.into());
+            let reads_per_s = (300 + id.node.0 * 3).into();
+            let writes_per_s = id.node.0.into();
             HotKey { keyspace, shard, key_hex, key_bytes: key.len(), reads_per_s, writes_per_s }
         });
         let seen = (1..=100).filter(|_| has_gossip && id.store == 0).map(|node| {
@@ -77,7 +79,8 @@ fn measure(h: &mut Harness, work: u64, slow: u64, has_gossip: bool) {
             let address = h.scene.map.nodes[node as usize - 1].address.clone();
             GossipMember { node: NodeId(node), address, state, phi, boot: 1, failed_stores: Vec::new() }
         });
-        (store.uptime_ms, store.hot_keys) = (uptime_ms, hot.collect());
+        store.uptime_ms = uptime_ms;
+        store.hot_keys = hot.collect();
         store.gossip.get_or_insert_default().nodes = seen.collect();
     }
 }
@@ -108,7 +111,9 @@ fn evacuate(map: &mut ClusterMap, node: u32) {
 #[test]
 fn a_snapshot_of_100_nodes_is_complete_and_small() {
     let file = std::env::var_os("RINGKV_SNAPSHOT_FILE");
-    let (steps, mut work, mut slow) = (if file.is_some() { 100 } else { 1 }, 0, 0);
+    let steps = if file.is_some() { 100 } else { 1 };
+    let mut work = 0;
+    let mut slow = 0;
     let mut h = Harness::new(scene());
     for step in 1..=steps {
         let victims = DOWN.into_iter().zip([30, 60, 85]).filter(|(_, at)| step == steps.min(*at));
