@@ -24,7 +24,7 @@ use serde_json::json;
 
 use crate::harness::{Cluster, column};
 
-const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../backup/tests/backup-format-1");
+const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../client/backup/tests/backup-format-1");
 const PROGRESS: &str = "restore-in-progress";
 const CALLS_MAX: usize = 256;
 

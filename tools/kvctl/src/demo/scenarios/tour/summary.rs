@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn benchmark_has_one_row_per_phase() {
-        let report = include_str!("../../../../../kvbench/src/report/stored-report.json");
+        let report = include_str!("../../../../../../benches/kvbench/src/report/stored-report.json");
         let report: kvload::Report = serde_json::from_str(report).unwrap();
         assert!(report.to_string().contains("hiccups"));
         assert_eq!(bench_table(&report).lines().count(), 1 + report.phases.len());

@@ -1,4 +1,4 @@
-//! Freezes the formats. The files in `tools/backup/tests` must never change.
+//! Freezes the formats. The files in `client/backup/tests` must never change.
 
 use std::collections::BTreeMap;
 
