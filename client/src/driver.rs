@@ -206,8 +206,8 @@ impl Driver {
         while (keys < SLICE_KEYS || calls < min_calls)
             && let Some((call, slot_id, submitted_ns)) = events.calls.pop_front()
         {
-            calls = calls + 1;
-            keys = keys + call.command.key_count();
+            calls += 1;
+            keys += call.command.key_count();
             // A call's timeout includes its wait for the driver.
             let boot_ns = now.boot_ns.saturating_sub(coarse_ns.saturating_sub(submitted_ns));
             let id = self.session.submit(Now { boot_ns, ..now }, call);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group};
 use ringkv_shard::config::{StoreConfig, StoreLimits};
 use ringkv_shard::handle::StoreHandle;
-use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_shard::host::{ConnId, Host, NetEvent, StoreDisk, Task, Wait};
 use ringkv_shard::store;
 use ringkv_storage::disk::fault::FaultDisk;
 use ringkv_wire::address::Address;
@@ -22,7 +22,6 @@ use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo};
 use ringkv_wire::status::Status;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -36,14 +35,12 @@ const CONN: ConnId = ConnId(1);
 const CLIENT: ClientId = ClientId([3; 16]);
 const SHARD_BITS: u8 = 4;
 
-type Task = Pin<Box<dyn Future<Output = ()>>>;
-
 /// An in-memory `Host` that exchanges bytes with the benchmark.
 #[derive(Clone)]
 struct BenchHost(Rc<Inner>);
 
 struct Inner {
-    disk: FaultDisk,
+    disk: StoreDisk,
     started: Instant,
     rng: Cell<u64>,
     events: RefCell<Vec<NetEvent>>,
@@ -59,14 +56,20 @@ impl BenchHost {
         let tasks = RefCell::default();
         let rng = Cell::new(1);
         let woken = Cell::new(false);
-        BenchHost(Rc::new(Inner { disk: FaultDisk::new(1), started: Instant::now(), rng, events, sent, tasks, woken }))
+        BenchHost(Rc::new(Inner {
+            disk: StoreDisk::boxed(FaultDisk::new(1)),
+            started: Instant::now(),
+            rng,
+            events,
+            sent,
+            tasks,
+            woken,
+        }))
     }
 }
 
 impl Host for BenchHost {
-    type Disk = FaultDisk;
-
-    fn disk(&self) -> FaultDisk {
+    fn disk(&self) -> StoreDisk {
         self.0.disk.clone()
     }
     fn now(&self) -> Now {
@@ -77,8 +80,8 @@ impl Host for BenchHost {
         self.0.rng.set(self.0.rng.get().wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1));
         self.0.rng.get()
     }
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.0.tasks.borrow_mut().push(Box::pin(task));
+    fn spawn_boxed(&self, task: Task) {
+        self.0.tasks.borrow_mut().push(task);
     }
     fn connect(&self, _: &Address, _: Hello) -> ConnId {
         ConnId(u64::MAX)
@@ -93,13 +96,9 @@ impl Host for BenchHost {
     fn wake(&self) {
         self.0.woken.set(true);
     }
-    async fn wait(&self, until_boot_ns: u64) {
-        poll_fn(|_| {
-            let ready =
-                self.0.woken.take() || !self.0.events.borrow().is_empty() || self.now().boot_ns >= until_boot_ns;
-            if ready { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
+    fn poll_wait(&self, _: &mut Context<'_>, wait: &mut Wait) -> Poll<()> {
+        let has_work = self.0.woken.take() || !self.0.events.borrow().is_empty();
+        if has_work || self.now().boot_ns >= wait.until_boot_ns { Poll::Ready(()) } else { Poll::Pending }
     }
     fn take_events(&self, out: &mut Vec<NetEvent>) {
         out.append(&mut self.0.events.borrow_mut());
@@ -137,7 +136,7 @@ impl Harness {
             initialized: false,
             limits: StoreLimits { memtable_bytes: 1 << 30, wal_retention_bytes: 1 << 30, ..StoreLimits::default() },
         };
-        let run = store::run(host.clone(), config, StoreHandle::default());
+        let run = store::run(Rc::new(host.clone()), config, StoreHandle::default());
         let run = Box::pin(async move { run.await.expect("the store failed") });
         let mut harness = Harness { host, map, run };
         let hello = Hello::client(CLIENT, StoreId::new(1, 0));

@@ -95,7 +95,7 @@ impl Survey {
                 // The newer map may have removed a node, or may have a new address for one that did not answer.
                 replies.retain(|&store, _| newer.client_address(store) == map.client_address(store));
                 map = newer;
-                maps_left = maps_left - 1;
+                maps_left -= 1;
                 continue;
             }
             let health = assess(&map, &replies);
@@ -103,7 +103,7 @@ impl Survey {
                 return Survey { map, replies, health };
             }
             earlier = Some(health);
-            repeats_left = repeats_left - 1;
+            repeats_left -= 1;
             tokio::time::sleep(CONFIRM_DELAY).await;
         }
     }

@@ -103,7 +103,7 @@ impl Import {
             let has_more = loop {
                 match lines.next() {
                     Ok(Some(put)) => {
-                        puts = puts + 1;
+                        puts += 1;
                         bytes = bytes + put.key.len() + put.value.len();
                         last_line = lines.number;
                         batch.insert((put.key.clone(), keeps_all.then(|| put.value.clone())), (lines.number, put));
@@ -115,7 +115,7 @@ impl Import {
                 }
             };
             self.write_batch(&writer, batch.into_values()).await?;
-            self.written = self.written + puts;
+            self.written += puts;
             self.last_line = last_line;
             if !has_more? {
                 return Ok(());

@@ -288,7 +288,7 @@ impl ScanMerge {
         let Some(last) = self.rows.last() else { return ScanStep::Done };
         let token = (!self.cursors.is_empty()).then(|| ScanToken::new(self.scope, self.last_unit, &last.key));
         self.rows_left -= self.rows.len() as u64;
-        self.pages = self.pages + 1;
+        self.pages += 1;
         self.page_bytes = 0;
         ScanStep::Page(Page { rows: std::mem::take(&mut self.rows), token })
     }

@@ -266,8 +266,8 @@ impl Run {
         if self.bytes + bytes > limits::COMMAND_BYTES_MAX {
             return Err(TOO_MANY_BYTES);
         }
-        self.items = self.items + 1;
-        self.bytes = self.bytes + bytes;
+        self.items += 1;
+        self.bytes += bytes;
         Ok(())
     }
 

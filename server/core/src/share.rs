@@ -112,8 +112,8 @@ impl<K: Copy + Ord> Shares<K> {
         debug_assert!(amount <= self.of(owner), "an owner can release only what it holds");
         let Ok(at) = self.find(owner) else { return };
         let amount = amount.min(self.held[at].1);
-        self.total = self.total - amount;
-        self.held[at].1 = self.held[at].1 - amount;
+        self.total -= amount;
+        self.held[at].1 -= amount;
         if self.held[at].1 == 0 {
             self.held.remove(at);
         }

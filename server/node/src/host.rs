@@ -1,11 +1,9 @@
 //! [`NodeHost`], the [`Host`] of a node's stores, and its two I/O backends: [`epoll`] and [`glommio`] (io_uring).
 //!
-//! The backend is selected at boot. The host and its [`NodeDisk`] are enums and not type parameters, so that the store
-//! and the engine are compiled once. A call costs one predictable branch. Both backends share the other modules here.
+//! The backend is selected at boot. Both backends share the other modules here.
 
 pub mod core_thread;
 pub mod dial;
-mod disk;
 pub mod epoll;
 pub mod glommio;
 pub mod handover;
@@ -14,18 +12,17 @@ mod outbox;
 mod socket;
 mod table;
 
-pub use disk::NodeDisk;
-
 use crate::host::core_thread::{CoreConfig, StoreExit, StoreFactory};
 use crate::host::handover::Handover;
 use bytes::Bytes;
-use ringkv_shard::host::{ConnId, Host, NetEvent, Transport};
+use ringkv_shard::host::{ConnId, Host, NetEvent, StoreDisk, Task, Transport, Wait};
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::Now;
 use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
+use std::task::{Context, Poll};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
@@ -128,9 +125,7 @@ impl NodeHost {
 }
 
 impl Host for NodeHost {
-    type Disk = NodeDisk;
-
-    fn disk(&self) -> NodeDisk {
+    fn disk(&self) -> StoreDisk {
         with_backend!(self, |backend| backend.disk.clone())
     }
 
@@ -146,7 +141,7 @@ impl Host for NodeHost {
         rand::random()
     }
 
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+    fn spawn_boxed(&self, task: Task) {
         with_backend!(self, |backend| backend.spawn(task));
     }
 
@@ -189,8 +184,8 @@ impl Host for NodeHost {
         with_backend!(self, |backend| backend.table.wake());
     }
 
-    async fn wait(&self, until_boot_ns: u64) {
-        with_backend!(self, |backend| backend.wait(until_boot_ns).await);
+    fn poll_wait(&self, cx: &mut Context<'_>, wait: &mut Wait) -> Poll<()> {
+        with_backend!(self, |backend| backend.poll_wait(cx, wait))
     }
 
     fn take_events(&self, out: &mut Vec<NetEvent>) {

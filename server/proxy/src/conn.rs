@@ -338,7 +338,7 @@ impl Conn {
             let begins_command = self.may_idle();
             self.requests.push(input);
             self.has_input = true;
-            self.trickled_bytes = self.trickled_bytes + input.len();
+            self.trickled_bytes += input.len();
             if self.trickled_bytes >= SMALL_BYTES || self.requests.waiting_bytes() <= SMALL_BYTES {
                 self.trickled_bytes = 0;
                 self.last_read = Instant::now();

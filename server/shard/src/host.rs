@@ -1,12 +1,17 @@
 //! The [`Host`] trait: a store's only access to the network, the disk, the clock, randomness and task scheduling.
 
+mod disk;
+
+pub use disk::{StoreDisk, StoreFile};
 pub use ringkv_core::access::Transport;
 
 use bytes::Bytes;
-use ringkv_storage::disk::Disk;
+use futures_util::future::LocalBoxFuture;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::Now;
+use std::rc::Rc;
+use std::task::{Context, Poll};
 
 /// The id of a connection. A host never reuses an id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -46,18 +51,31 @@ pub enum NetEvent {
     },
 }
 
-/// The runtime environment of one store on one core. A `Host` is a handle that is cheap to clone.
+/// A store's handle to its host. It is a trait object, so that the store is compiled once for all hosts.
+pub type SharedHost = Rc<dyn Host>;
+
+/// A task that a host runs on the store's core.
+pub type Task = LocalBoxFuture<'static, ()>;
+
+/// The state of one [`HostExt::wait`]. The caller holds it, so that a wait allocates nothing.
+#[derive(Debug)]
+pub struct Wait {
+    /// The deadline, on the boot clock.
+    pub until_boot_ns: u64,
+    /// Whether the host sees this wait for the first time.
+    pub is_first_poll: bool,
+    /// The host sets this if it has only yielded to its other tasks. The wait then ends without another poll.
+    pub is_over: bool,
+}
+
+/// The runtime environment of one store on one core.
 ///
 /// `server/node` implements it with glommio (io_uring) and with epoll, and `tools/kvsim` with a simulated world. The
 /// node has one listener for all its stores. It reads a connection's hello within 2 s, and then passes the connection
 /// to the host of the requested store.
-#[expect(async_fn_in_trait, reason = "a host runs on one thread, so its futures need not be Send")]
-pub trait Host: Clone + 'static {
-    /// The disk that holds the store's files.
-    type Disk: Disk;
-
+pub trait Host: 'static {
     /// Returns the disk, rooted at the data directory.
-    fn disk(&self) -> Self::Disk;
+    fn disk(&self) -> StoreDisk;
     /// Returns the current time. The call is cheap. An iteration reads the time after [`Host::take_events`].
     fn now(&self) -> Now;
     /// Returns the boot clock of [`Host::now`] alone.
@@ -67,7 +85,7 @@ pub trait Host: Clone + 'static {
     /// Returns 64 random bits.
     fn random(&self) -> u64;
     /// Spawns a task on this core. It runs interleaved with the store's event loop.
-    fn spawn(&self, task: impl Future<Output = ()> + 'static);
+    fn spawn_boxed(&self, task: Task);
     /// Opens a connection and sends `hello`. The outcome arrives later, as [`NetEvent::Opened`] or
     /// [`NetEvent::Closed`]. The host resolves a name anew for each call, without blocking the store.
     fn connect(&self, to: &Address, hello: Hello) -> ConnId;
@@ -96,11 +114,34 @@ pub trait Host: Clone + 'static {
     }
     /// Closes the connection once its queued bytes are sent or cannot be sent. [`NetEvent::Closed`] follows.
     fn close(&self, conn: ConnId);
-    /// Makes the current or the next [`Host::wait`] return.
+    /// Makes the current or the next [`HostExt::wait`] return.
     fn wake(&self);
-    /// Waits until there are events, [`Host::wake`] is called, or the boot clock reaches `until_boot_ns`. The store may
-    /// drop the future before that.
-    async fn wait(&self, until_boot_ns: u64);
+    /// Polls a [`HostExt::wait`]. The host must run its other tasks and poll its sockets before the wait ends.
+    fn poll_wait(&self, cx: &mut Context<'_>, wait: &mut Wait) -> Poll<()>;
     /// Moves all pending events into `out`, oldest first.
     fn take_events(&self, out: &mut Vec<NetEvent>);
 }
+
+/// The generic methods of every [`Host`], which a trait object cannot have.
+pub trait HostExt: Host {
+    /// Boxes `task`, and passes it to [`Host::spawn_boxed`].
+    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.spawn_boxed(Box::pin(task));
+    }
+
+    /// Waits until there are events, [`Host::wake`] is called, or the boot clock reaches `until_boot_ns`. The store may
+    /// drop the future before that.
+    fn wait(&self, until_boot_ns: u64) -> impl Future<Output = ()> {
+        let mut wait = Wait { until_boot_ns, is_first_poll: true, is_over: false };
+        std::future::poll_fn(move |cx| {
+            if wait.is_over {
+                return Poll::Ready(());
+            }
+            let poll = self.poll_wait(cx, &mut wait);
+            wait.is_first_poll = false;
+            poll
+        })
+    }
+}
+
+impl<H: Host + ?Sized> HostExt for H {}

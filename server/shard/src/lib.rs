@@ -1,4 +1,4 @@
-//! The event loop of one ringkv store, generic over the host that it runs on.
+//! The event loop of one ringkv store.
 //!
 //! A *store* is a single-threaded unit with one write-ahead log (WAL), one storage engine, and replicas of many shards.
 //! Each replica belongs to a Raft group or to an eventual shard, and keeps its data in an LSM tree. In each iteration,

@@ -56,7 +56,8 @@ use self::wal::WalState;
 use crate::config::{StoreConfig, StoreError};
 use crate::counters::StoreCounters;
 use crate::handle::{StoreHandle, StoreView, Transition};
-use crate::host::Host;
+use crate::host::{HostExt, SharedHost};
+use futures_util::future::LocalBoxFuture;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::pin;
@@ -66,17 +67,17 @@ use std::task::Poll;
 /// One store: a WAL, a storage engine, and the shard replicas that share them.
 ///
 /// Only the event loop and the reports are methods of `Store`. New state gets its own type, and new work a handler.
-struct Store<H: Host> {
-    env: Env<H>,
+struct Store {
+    env: Env,
     handle: StoreHandle,
-    shards: Shards<H::Disk>,
-    wal: WalState<H::Disk>,
+    shards: Shards,
+    wal: WalState,
     net: Net,
     throttle: Throttle,
     consensus: Consensus,
-    snapshots: SnapshotTransfers<H::Disk>,
+    snapshots: SnapshotTransfers,
     queries: Queries,
-    pins: Pins<H::Disk>,
+    pins: Pins,
     disk_reads: DiskReads,
     eventual: Eventual,
     background: Background,
@@ -102,7 +103,16 @@ struct Store<H: Host> {
 /// [`StoreError::Removed`] if the node was removed from the cluster. [`StoreError::Storage`] if the store's files are
 /// deleted, renamed or replaced while it runs. [`StoreError::Version`] if the node does not support the cluster's
 /// protocol version. Another [`StoreError`] if the files are corrupt or of another release.
-pub async fn run<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) -> Result<(), StoreError> {
+pub fn run(
+    host: SharedHost,
+    config: StoreConfig,
+    handle: StoreHandle,
+) -> LocalBoxFuture<'static, Result<(), StoreError>> {
+    // The code of a future is generated in the crate that polls or boxes it. The box keeps it in this crate.
+    Box::pin(open_and_serve(host, config, handle))
+}
+
+async fn open_and_serve(host: SharedHost, config: StoreConfig, handle: StoreHandle) -> Result<(), StoreError> {
     let Some(config) = open::await_listing(&host, config, &handle).await else { return Ok(()) };
     let kept = (Rc::new(Failures::default()), Rc::default());
     while let Some(store) = open::open(&host, &config, &handle, &kept).await? {
@@ -119,7 +129,7 @@ pub async fn run<H: Host>(host: H, config: StoreConfig, handle: StoreHandle) -> 
 }
 
 /// Runs the event loop of an open store. Returns `None` after a requested shutdown.
-async fn serve<H: Host>(host: &H, store: Store<H>, handle: &StoreHandle) -> Option<Exit> {
+async fn serve(host: &SharedHost, store: Store, handle: &StoreHandle) -> Option<Exit> {
     let store = Rc::new(RefCell::new(store));
     let view = {
         let store = store.clone();

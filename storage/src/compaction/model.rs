@@ -96,8 +96,8 @@ impl Tree {
         for (range, share) in ranges {
             while keys.end < range.end {
                 let taken = (((table_bytes as f64 - bytes) / share) as u64).clamp(1, range.end - keys.end);
-                keys.end = keys.end + taken;
-                bytes = bytes + taken as f64 * share;
+                keys.end += taken;
+                bytes += taken as f64 * share;
                 if bytes >= table_bytes as f64 {
                     self.add(place, keys.clone(), std::mem::take(&mut bytes));
                     keys.start = keys.end;
@@ -226,8 +226,8 @@ impl Scenario {
                 let runs = trees.iter().map(|tree| tree.backlog.runs).max().unwrap_or(0);
                 let (rate, share) = self.rates(sizes, runs, slots.iter().flatten().count() as f64);
                 let step_ns = slots.iter().flatten().map(|job| job.left_ns / share).fold(left_bytes / rate, f64::min);
-                left_bytes = left_bytes - rate * step_ns;
-                half.elapsed_ns = half.elapsed_ns + step_ns;
+                left_bytes -= rate * step_ns;
+                half.elapsed_ns += step_ns;
                 half.last_debt = sizes.debt;
                 half.debt_max = half.debt_max.max(sizes.debt);
                 slots.iter_mut().flatten().for_each(|job| job.left_ns -= share * step_ns);
@@ -237,7 +237,7 @@ impl Scenario {
             }
             let tree = &mut trees[(flush % self.trees) as usize];
             tree.flush(bytes);
-            half.flushed_bytes = half.flushed_bytes + bytes;
+            half.flushed_bytes += bytes;
             half.runs_max = half.runs_max.max(tree.runs);
         }
         halves

@@ -219,7 +219,7 @@ fn pick_small_tables(tables: &[TableMeta<'_>], options: &CompactionOptions) -> O
         let mut bytes = 0;
         let mut largest = 0;
         for (start, table) in last[..end].iter().enumerate().rev() {
-            bytes = bytes + table.bytes;
+            bytes += table.bytes;
             largest = largest.max(table.bytes);
             if bytes > target || !table.readable {
                 break;

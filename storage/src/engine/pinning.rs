@@ -69,7 +69,7 @@ fn plan_pinning(candidates: &[PinCandidate], budget_bytes: usize) -> Vec<Pinning
                     candidate.is_low_priority(target) == is_last && (candidate.pinning >= target) == is_pinned;
                 if is_eligible && *planned == below && bytes <= left {
                     *planned = target;
-                    left = left - bytes;
+                    left -= bytes;
                 }
             }
         }

@@ -250,7 +250,7 @@ impl Arena {
             if word + record_words(0, 0) <= taken && self.at(offset).header.kind != 0 {
                 return Some(offset);
             }
-            chunk = chunk + 1;
+            chunk += 1;
             word = 0;
         }
     }

@@ -69,7 +69,7 @@ impl Memtable {
             if stored.header.kind() != RecordKind::Superseded {
                 order.insert(&self.arena, offset);
             }
-            order.records = order.records + 1;
+            order.records += 1;
             order.last = Some(offset);
             units = units.saturating_sub(1 + stored.key().1.len() / KEY_BYTES_PER_UNIT);
         }

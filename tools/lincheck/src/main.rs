@@ -81,8 +81,8 @@ fn check_file(file: &Path, show: usize, json: bool) -> anyhow::Result<u8> {
     let started = Instant::now();
     let mut report = lincheck::check(&history.ops);
     let lists = lincheck::check_lists(&history.transactions);
-    report.operations = report.operations + lists.operations;
-    report.keys = report.keys + lists.keys;
+    report.operations += lists.operations;
+    report.keys += lists.keys;
     report.findings.extend(lists.findings);
     let (code, verdict) = match (report.is_ok(), report.has_violation()) {
         (true, _) => (0, "ok"),

@@ -37,8 +37,8 @@ impl Session {
         let mut bytes = 0;
         for (slice, chunk) in slices.iter_mut().zip(&*queue) {
             *slice = IoSlice::new(&chunk[..chunk.len().min(BATCH_BYTES_MAX - bytes)]);
-            count = count + 1;
-            bytes = bytes + slice.len();
+            count += 1;
+            bytes += slice.len();
         }
         let records = self.encrypt_all(&slices[..count])?;
         let mut left = bytes;

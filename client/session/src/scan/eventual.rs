@@ -111,8 +111,8 @@ impl EventualScan {
         }
         let count = wanted.min(self.keys.len());
         let rows: Vec<Row> = self.keys.drain(..count).flatten().collect();
-        self.spec.limit = self.spec.limit - count as u64;
-        self.bytes = self.bytes - memory(&rows);
+        self.spec.limit -= count as u64;
+        self.bytes -= memory(&rows);
         let last = rows.last().filter(|_| !self.shards.is_empty() || !self.keys.is_empty());
         let token = last.map(|last| ScanToken::new(self.scope, ShardId::default(), &last.key));
         EventualStep::Page((count > 0).then_some(Page { rows, token }))

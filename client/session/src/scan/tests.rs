@@ -82,8 +82,8 @@ impl Shards {
             }
             reply.rows.extend(value.map(|value| ScanRow { key: key.clone(), value, version: 1, ttl_ms: 0 }));
         }
-        self.queries = self.queries + 1;
-        self.fetched_rows = self.fetched_rows + reply.rows.len();
+        self.queries += 1;
+        self.fetched_rows += reply.rows.len();
         reply.encode()
     }
 

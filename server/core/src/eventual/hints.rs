@@ -135,8 +135,8 @@ impl<T> Hints<T> {
             let version = self.journal.reserve(cx.out);
             let key = [group_key(owner, shard), version.to_be_bytes().into()].concat();
             let state = self.journal.state_mut();
-            state.objects = state.objects + 1;
-            state.bytes = state.bytes + (key.len() + value.len()) as u64;
+            state.objects += 1;
+            state.bytes += (key.len() + value.len()) as u64;
             let change = Change { key: key.into(), value: Some(value.into()), hash_change: 0, is_tombstone: false };
             self.journal.push(change, cx.out);
         }
@@ -198,7 +198,7 @@ impl<T> Hints<T> {
         }
         let objects = group.filter_map(|(_, value)| get_objects(&mut Reader::new(value.clone())).ok());
         let objects: Objects = objects.flatten().collect();
-        self.last_id = self.last_id + 1;
+        self.last_id += 1;
         self.due_ns = cx.now.boot_ns + TIMEOUT_NS;
         for target in &targets {
             let id = self.last_id;

@@ -132,7 +132,7 @@ impl StoreFactory for NodeStoreFactory {
             Transition::Reopening => {}
         });
         handle.set_context(Rc::new(self.context.clone()));
-        let task = ringkv_shard::store::run(host, config, handle.clone());
+        let task = ringkv_shard::store::run(Rc::new(host), config, handle.clone());
         let detach = DetachOnDrop(handle.clone());
         let run = async move {
             let _detach = detach;

@@ -3,7 +3,7 @@
 use crate::host::NodeHost;
 use crate::host::dial::{CoreDialer, Dialed};
 use crate::host::handover::Handover;
-use ringkv_shard::host::Host;
+use ringkv_shard::host::HostExt;
 use ringkv_shard::metrics::StoreMetrics;
 use ringkv_wire::hello::{Hello, Role};
 use std::collections::BTreeMap;

@@ -11,31 +11,36 @@ use crate::host::dial::CoreDialer;
 use crate::host::epoll::conn::Conn;
 use crate::host::handover::Handover;
 use crate::host::table::ConnTable;
-use crate::host::{Backend, NodeDisk, NodeHost};
+use crate::host::{Backend, NodeHost};
 use crate::sys::clock;
 use bytes::BytesMut;
-use ringkv_shard::host::{ConnId, NetEvent};
+use ringkv_shard::host::{ConnId, NetEvent, StoreDisk, Wait};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::io;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::{LocalSet, spawn_local};
+use tokio::time::{Instant, Sleep};
 
 /// The epoll backend of one store's [`NodeHost`].
 pub(super) struct EpollHost {
     pub table: ConnTable<Conn>,
-    pub disk: NodeDisk,
+    pub disk: StoreDisk,
     dialer: CoreDialer,
     spin: Duration,
+    /// When the current wait of the store stops busy-polling.
+    spin_until: Cell<Instant>,
+    /// Ends the current wait at its deadline.
+    timer: RefCell<Pin<Box<Sleep>>>,
     /// Readers paused by backpressure. They recheck their limits after the next `take_events`.
     paused: RefCell<BTreeMap<ConnId, Waker>>,
     /// The read buffer. All sockets share it, so an idle connection holds no buffer.
@@ -80,9 +85,11 @@ impl EpollHost {
     fn new(core: &CoreConfig, disk: PosixDisk) -> Rc<EpollHost> {
         Rc::new(EpollHost {
             table: ConnTable::new(core.limits),
-            disk: NodeDisk::Posix(disk),
+            disk: StoreDisk::posix(disk),
             dialer: core.dialer.clone(),
             spin: core.spin,
+            spin_until: Cell::new(Instant::now()),
+            timer: RefCell::new(Box::pin(tokio::time::sleep(Duration::ZERO))),
             paused: RefCell::default(),
             scratch: RefCell::default(),
         })
@@ -122,30 +129,25 @@ impl EpollHost {
         tokio::time::sleep(duration).await;
     }
 
-    pub async fn wait(&self, until_boot_ns: u64) {
-        // Sockets must be polled between any two store iterations. `yield_now` returns only after tokio has polled
-        // epoll.
-        let spin_until = (!self.spin.is_zero()).then(|| Instant::now() + self.spin);
-        let left = Duration::from_nanos(until_boot_ns.saturating_sub(clock::boot_ns()));
-        loop {
-            if self.table.take_ready() || left.is_zero() {
-                tokio::task::yield_now().await;
-                return;
-            }
-            if spin_until.is_none_or(|end| Instant::now() >= end) {
-                break;
-            }
-            tokio::task::yield_now().await;
+    pub fn poll_wait(&self, cx: &mut Context<'_>, wait: &mut Wait) -> Poll<()> {
+        let now = Instant::now();
+        if wait.is_first_poll {
+            self.spin_until.set(now + self.spin);
         }
-        let ready = poll_fn(|cx| {
-            if self.table.take_ready() {
-                return Poll::Ready(());
-            }
-            self.table.set_waiter(cx.waker());
-            Poll::Pending
-        });
-        // Reaching the deadline is a normal reason to return.
-        let _ = tokio::time::timeout(left, ready).await;
+        let left = Duration::from_nanos(wait.until_boot_ns.saturating_sub(clock::boot_ns()));
+        wait.is_over = self.table.take_ready() || left.is_zero();
+        if wait.is_over && !wait.is_first_poll {
+            return Poll::Ready(());
+        }
+        if wait.is_over || now < self.spin_until.get() {
+            // Sockets must be polled between any two store iterations. `yield_now` wakes the task only after tokio has
+            // polled epoll.
+            return pin!(tokio::task::yield_now()).poll(cx);
+        }
+        self.table.set_waiter(cx.waker());
+        let mut timer = self.timer.borrow_mut();
+        timer.as_mut().reset(now + left);
+        timer.as_mut().poll(cx)
     }
 
     pub fn take_events(&self, out: &mut Vec<NetEvent>) {

@@ -19,10 +19,10 @@ use crate::host::glommio::reactor::Reactor;
 use crate::host::glommio::remote_waker::RemoteWaker;
 use crate::host::handover::Handover;
 use crate::host::table::ConnTable;
-use crate::host::{Backend, NodeDisk, NodeHost};
+use crate::host::{Backend, NodeHost};
 use crate::sys::clock;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
-use ringkv_shard::host::{ConnId, NetEvent};
+use ringkv_shard::host::{ConnId, NetEvent, StoreDisk, Wait};
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::uring::UringDisk;
 use ringkv_storage::disk::uring::driver::{Uring, UringError, UringOptions};
@@ -31,11 +31,10 @@ use ringkv_wire::address::Address;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
 use std::sync::mpsc::sync_channel;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedSender;
@@ -50,8 +49,6 @@ const EXECUTOR_URINGS: usize = 3;
 /// Bounds on the executor's I/O memory. It needs little, because data goes through the raw io_uring instance.
 const EXECUTOR_BYTES_MIN: usize = 64 << 10;
 const EXECUTOR_BYTES_MAX: usize = 1 << 20;
-/// glommio boxes a future of 2 KiB, and the wrapper that tracks a task has twice the task's size.
-const LARGE_TASK_BYTES: usize = 1 << 10;
 /// A century, which turns preemption off. If a preemption arrives before the executor's first task of a round, glommio
 /// concludes that it is idle, and sleeps although tasks are ready. Any pause of the thread can cause that.
 const PREEMPT_INTERVAL: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -66,7 +63,7 @@ fn executor_bytes(budget_bytes: usize) -> usize {
 pub(super) struct GlommioHost {
     reactor: Rc<Reactor>,
     pub table: ConnTable<Conn>,
-    pub disk: NodeDisk,
+    pub disk: StoreDisk,
     dialer: CoreDialer,
     /// Bytes received but not yet taken by the store, both in the table's events and in the connections' inboxes.
     received_bytes: Cell<usize>,
@@ -170,7 +167,7 @@ impl GlommioHost {
         let host = Rc::new(GlommioHost {
             reactor: reactor.clone(),
             table: ConnTable::new(core.limits),
-            disk: NodeDisk::Uring(UringDisk::with_root(root.clone(), reactor.uring.clone())),
+            disk: StoreDisk::uring(UringDisk::with_root(root.clone(), reactor.uring.clone())),
             dialer: core.dialer.clone(),
             received_bytes: Cell::new(0),
             deadline_ns: Cell::new(u64::MAX),
@@ -224,16 +221,7 @@ impl GlommioHost {
         due
     }
 
-    pub fn spawn<F: Future<Output = ()> + 'static>(&self, task: F) {
-        // The executor would box a large task anyway. As trait objects, all such tasks share one copy of its code.
-        if const { size_of::<F>() >= LARGE_TASK_BYTES } {
-            self.spawn_tracked(futures_util::FutureExt::boxed_local(task));
-        } else {
-            self.spawn_tracked(task);
-        }
-    }
-
-    fn spawn_tracked(&self, task: impl Future<Output = ()> + 'static) {
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         glommio::spawn_local(self.reactor.clone().track(task)).detach();
     }
 
@@ -241,31 +229,25 @@ impl GlommioHost {
         self.reactor.uring.sleep(duration).await;
     }
 
-    pub async fn wait(&self, until_boot_ns: u64) {
+    pub fn poll_wait(&self, cx: &mut Context<'_>, wait: &mut Wait) -> Poll<()> {
         // The store has now queued its replies to the events that it took, so the backlogs show which connections may
         // deliver more.
-        if !self.deferred.borrow().is_empty() {
+        if wait.is_first_poll && !self.deferred.borrow().is_empty() {
             self.deferred.take().values().for_each(Conn::resume_reading);
         }
-        let mut waited = false;
-        let mut done = false;
-        poll_fn(|cx| {
-            done = done || self.table.take_ready() || until_boot_ns <= clock::boot_ns();
-            if done && waited {
-                return Poll::Ready(());
-            }
-            if done {
-                // Yield once even if work is ready, so that io_uring is polled between any two store iterations.
-                cx.waker().wake_by_ref();
-            } else {
-                self.table.set_waiter(cx.waker());
-                self.deadline_ns.set(until_boot_ns);
-            }
-            waited = true;
-            Poll::Pending
-        })
-        .await;
+        wait.is_over = self.table.take_ready() || wait.until_boot_ns <= clock::boot_ns();
+        if !wait.is_over {
+            self.table.set_waiter(cx.waker());
+            self.deadline_ns.set(wait.until_boot_ns);
+            return Poll::Pending;
+        }
         self.deadline_ns.set(u64::MAX);
+        if wait.is_first_poll {
+            // Yield once even if work is ready, so that io_uring is polled between any two store iterations.
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        Poll::Ready(())
     }
 
     pub fn take_events(&self, out: &mut Vec<NetEvent>) {

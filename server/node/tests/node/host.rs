@@ -5,7 +5,7 @@ mod harness;
 use harness::{Client, Counters, TestCore, available_hosts, hello, with_file};
 use kvnode::host::HostKind;
 use kvnode::host::core_thread::{ConnLimits, CoreMessage, RunningStore, StoreFactory};
-use ringkv_shard::host::{Host, NetEvent};
+use ringkv_shard::host::{Host, HostExt, NetEvent};
 use ringkv_storage::disk::{Disk, DiskBuf};
 use ringkv_storage::throttle::yield_budget::yield_now;
 use ringkv_testbed::wait_until;

@@ -127,8 +127,8 @@ async fn list(
                 keys.count += 1;
                 write::bulk(&mut keys.encoded, &row.key);
             }
-            examined = examined + 1;
-            steps = steps + pattern.cost(&row.key);
+            examined += 1;
+            steps += pattern.cost(&row.key);
             if steps > MATCH_STEPS_MAX {
                 steps = 0;
                 tokio::task::yield_now().await;

@@ -19,7 +19,7 @@ use self::purge::DroppedKeyspaces;
 use self::reclaim::WalActivity;
 use self::scrub::Scrub;
 use self::sizes::SizeSchedule;
-use crate::host::Host;
+use crate::host::HostExt;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::BackgroundHandler;
 
@@ -42,7 +42,7 @@ impl Background {
     }
 }
 
-impl<H: Host> BackgroundHandler<'_, H> {
+impl BackgroundHandler<'_> {
     /// Spawns `job` under the CPU throttle.
     fn spawn_job(&self, job: impl Future<Output = TaskResult> + 'static) {
         self.env.host.spawn(self.throttle.cpu.throttled(self.env, job));

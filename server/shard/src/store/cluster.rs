@@ -24,7 +24,6 @@ use self::maps::Maps;
 use self::meta_leader::MetaLeader;
 use self::replicas::ReplicaChanges;
 use self::reporter::Reporter;
-use crate::host::Host;
 use crate::map_file::{DirectoryState, MapFiles};
 use crate::store::handlers::ClusterHandler;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
@@ -84,7 +83,7 @@ impl Cluster {
     }
 }
 
-impl<H: Host> ClusterHandler<'_, H> {
+impl ClusterHandler<'_> {
     /// Does the work that is due on each periodic tick.
     pub(super) fn cluster_periodic_tick(&mut self, now: Now) {
         self.cluster.wake();

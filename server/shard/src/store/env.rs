@@ -17,7 +17,7 @@ use self::loop_timing::LoopTiming;
 use self::mailbox::{Mailbox, TaskResult};
 use self::memory::Memory;
 use crate::config::StoreConfig;
-use crate::host::Host;
+use crate::host::{HostExt, SharedHost, StoreDisk};
 use crate::node_context::NodeContext;
 use crate::observer::StoreObserver;
 use ringkv_core::clock::SteadyClock;
@@ -31,8 +31,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 /// The state that every handler may read. Only the event loop and the cluster handler change it.
-pub(super) struct Env<H: Host> {
-    pub(super) host: H,
+pub(super) struct Env {
+    pub(super) host: SharedHost,
     pub(super) config: StoreConfig,
     /// The newest cluster map that is durable on this store.
     pub(super) map: Arc<ClusterMap>,
@@ -40,8 +40,8 @@ pub(super) struct Env<H: Host> {
     pub(super) pending_map: Option<Arc<ClusterMap>>,
     pub(super) context: Option<Rc<dyn NodeContext>>,
     pub(super) observer: Option<Rc<dyn StoreObserver>>,
-    pub(super) mailbox: Mailbox<H>,
-    pub(super) engine: Engine<H::Disk>,
+    pub(super) mailbox: Mailbox,
+    pub(super) engine: Engine<StoreDisk>,
     pub(super) timing: LoopTiming,
     /// The commit time as of the last health tick.
     pub(super) commit_time: CommitTime,
@@ -57,8 +57,8 @@ pub(super) struct Env<H: Host> {
     pub(super) stop_by_ns: Option<u64>,
 }
 
-impl<H: Host> Env<H> {
-    /// Returns the boot clock and the steady clock. The wall clock of [`Host::now`] may jump.
+impl Env {
+    /// Returns the boot clock and the steady clock. The wall clock of the host may jump.
     pub(super) fn now(&self) -> Now {
         self.clock.borrow_mut().read(self.host.now())
     }

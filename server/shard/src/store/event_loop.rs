@@ -8,14 +8,13 @@ mod input;
 mod tasks;
 
 use crate::handle::Transition;
-use crate::host::Host;
 use crate::store::Store;
 use crate::store::handlers::event::{Event, Exit};
 use crate::store::wal::Submission;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::Now;
 
-impl<H: Host> Store<H> {
+impl Store {
     /// Runs one iteration of the event loop. Returns the time at which the next one is due, boot ns.
     pub(super) fn run_once(&mut self) -> u64 {
         // Read the clock after taking the events, so that `now` is not earlier than any request. Leases rely on this.

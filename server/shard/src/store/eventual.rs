@@ -15,7 +15,6 @@ mod scan;
 pub(super) use self::lifecycle::{first_record, is_eventual, recover};
 
 use self::input::{Job, Queues};
-use crate::host::Host;
 use crate::store::handlers::EventualHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::{INTERNAL_KEYSPACE, ReplicaKey, TreeWriter};
@@ -169,7 +168,7 @@ impl Eventual {
     }
 }
 
-impl<H: Host> EventualHandler<'_, H> {
+impl EventualHandler<'_> {
     /// Runs the queued jobs and the timers that are due.
     pub(super) fn run_eventual(&mut self, now: Now) {
         if now.boot_ns >= self.eventual.next_tick_ns {

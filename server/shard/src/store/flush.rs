@@ -7,11 +7,9 @@
 mod schedule;
 
 use self::schedule::FlushSchedule;
-use crate::host::Host;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::FlushHandler;
 use crate::store::shard_state::{ReplicaKey, ShardState, Slot, TreeState};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::{Now, ShardId};
 
@@ -22,7 +20,7 @@ const FROZEN_MAX: usize = 4;
 /// Delay before a tree's failed flush is retried, ns.
 const FLUSH_RETRY_NS: u64 = 1_000_000_000;
 
-impl<H: Host> FlushHandler<'_, H> {
+impl FlushHandler<'_> {
     /// Picks the largest memtable if the memtables together exceed their budget.
     pub(super) fn pick_for_memory(&self, now: Now) -> Option<ReplicaKey> {
         if self.env.engine.memtable_bytes() <= self.env.config.limits.memtable_bytes || !self.can_start_flush() {
@@ -42,7 +40,7 @@ impl<H: Host> FlushHandler<'_, H> {
         if self.shards.trees().any(|state| state.maintenance.flushing) {
             return None;
         }
-        let is_due = |state: &&TreeState<_>| {
+        let is_due = |state: &&TreeState| {
             let ShardState { tree, maintenance, replica, .. } = state;
             let is_requested = maintenance.manual.is_some_and(|step| step.wants_flush(replica.applied()));
             let is_useful =
@@ -148,13 +146,13 @@ impl<H: Host> FlushHandler<'_, H> {
 }
 
 /// Returns whether the shard has unflushed entries and may start a flush now.
-fn is_flushable<D: Disk>(now: Now, ShardState { tree, maintenance, replica, .. }: &TreeState<D>) -> bool {
+fn is_flushable(now: Now, ShardState { tree, maintenance, replica, .. }: &TreeState) -> bool {
     let has_unflushed = tree.flushed().is_none_or(|at| at.index < replica.applied());
     !maintenance.flushing && replica.allows_flush() && has_unflushed && now.boot_ns >= maintenance.flush_from_ns
 }
 
 /// Returns whether the tree can be flushed now, and the flush would release the WAL entry at `index`.
-fn would_release<D: Disk>(now: Now, state: &TreeState<D>, index: u64) -> bool {
+fn would_release(now: Now, state: &TreeState, index: u64) -> bool {
     // During a repair, the WAL keeps entries that are already flushed. Flushing again would release nothing.
     let holds = state.replica.applied() >= index && state.tree.flushed().is_none_or(|at| at.index < index);
     holds && is_flushable(now, state)

@@ -9,7 +9,6 @@
 pub(super) mod event;
 
 use crate::counters::StoreCounters;
-use crate::host::Host;
 use crate::store::Store;
 use crate::store::background::Background;
 use crate::store::cluster::Cluster;
@@ -32,14 +31,14 @@ use crate::store::wal::WalState;
 /// Maps the name of a field of [`Store`] to its type.
 #[rustfmt::skip]
 macro_rules! part {
-    (env) => { Env<H> };
-    (shards) => { Shards<H::Disk> };
-    (pins) => { Pins<H::Disk> };
-    (wal) => { WalState<H::Disk> };
+    (env) => { Env };
+    (shards) => { Shards };
+    (pins) => { Pins };
+    (wal) => { WalState };
     (net) => { Net };
     (throttle) => { Throttle };
     (consensus) => { Consensus };
-    (snapshots) => { SnapshotTransfers<H::Disk> };
+    (snapshots) => { SnapshotTransfers };
     (queries) => { Queries };
     (disk_reads) => { DiskReads };
     (eventual) => { Eventual };
@@ -60,24 +59,24 @@ macro_rules! handlers {
         enum Rank { $($handler),* }
         $(
             handlers!(@struct #[$doc] $handler $parts);
-            handlers!(@method Store<H>, $method $handler $parts);
+            handlers!(@method Store, $method $handler $parts);
             $(
-                handlers!(@method $caller<'_, H>, $method $handler $parts);
+                handlers!(@method $caller<'_>, $method $handler $parts);
                 const _: () = assert!(Rank::$caller as u8 > Rank::$handler as u8, "a caller must follow its callee");
             )*
         )*
     };
     (@struct #[$doc:meta] $handler:ident { reads $($read:ident),*; changes $($changed:ident),*; }) => {
         #[$doc]
-        pub(super) struct $handler<'a, H: Host> {
+        pub(super) struct $handler<'a> {
             $(pub(super) $read: &'a part!($read),)*
             $(pub(super) $changed: &'a mut part!($changed),)*
         }
     };
     (@method $caller:ty, $method:ident $handler:ident { reads $($read:ident),*; changes $($changed:ident),*; }) => {
-        impl<H: Host> $caller {
+        impl $caller {
             #[inline]
-            pub(super) fn $method(&mut self) -> $handler<'_, H> {
+            pub(super) fn $method(&mut self) -> $handler<'_> {
                 $handler { $($read: &self.$read,)* $($changed: &mut self.$changed,)* }
             }
         }

@@ -8,7 +8,7 @@ mod verify;
 
 use crate::config::StoreConfig;
 use crate::file_pair::FilePair;
-use crate::host::{ConnId, Host};
+use crate::host::{ConnId, SharedHost};
 use crate::store::env::Env;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::IntegrityHandler;
@@ -64,8 +64,8 @@ pub(crate) async fn load_record<D: Disk>(
 
 impl Integrity {
     /// Durably records a new boot in `dir`, whose WAL has ended at `last_batch`.
-    pub(super) async fn open<H: Host>(
-        host: &H,
+    pub(super) async fn open(
+        host: &SharedHost,
         config: &StoreConfig,
         (dir, map): (&str, &ClusterMap),
         last_batch: u64,
@@ -91,7 +91,7 @@ impl Integrity {
     }
 }
 
-fn local<'a, H: Host>(now: Now, env: &'a Env<H>, wal: &WalState<H::Disk>) -> Local<'a> {
+fn local<'a>(now: Now, env: &'a Env, wal: &WalState) -> Local<'a> {
     Local {
         now_ns: now.boot_ns,
         map: &env.map,
@@ -100,7 +100,7 @@ fn local<'a, H: Host>(now: Now, env: &'a Env<H>, wal: &WalState<H::Disk>) -> Loc
     }
 }
 
-impl<H: Host> IntegrityHandler<'_, H> {
+impl IntegrityHandler<'_> {
     /// Begins the wait for the peers, and stops the replicas that must not run.
     pub(super) fn start_lineage(&mut self, now: Now) {
         self.integrity.lineage.start(local(now, self.env, self.wal));

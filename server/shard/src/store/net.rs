@@ -22,7 +22,7 @@ pub(super) use self::shared_frames::Insertions;
 use self::inbound::Conns;
 use self::ingress::Ingress;
 use self::windows::Windows;
-use crate::host::{ConnId, Host};
+use crate::host::{ConnId, SharedHost};
 use crate::metrics::Operation;
 use ringkv_core::share::Tenant;
 use ringkv_wire::hello::Link;
@@ -61,7 +61,7 @@ impl Net {
 
     /// Follows a new map, in which `peers` share a shard with this store. Closes the connections of removed nodes,
     /// whose next handshake then tells them that they were removed.
-    pub(super) fn set_map<H: Host>(&mut self, host: &H, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
+    pub(super) fn set_map(&mut self, host: &SharedHost, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
         self.conns.close_peers(host, |peer| map.is_expelled(peer.node));
         self.map_message.clear();
         MetaMessage::Map(map.clone()).encode(&mut self.map_message);
@@ -108,7 +108,7 @@ impl Net {
     }
 
     /// Closes all connections.
-    pub(super) fn close<H: Host>(&mut self, host: &H) {
+    pub(super) fn close(&mut self, host: &SharedHost) {
         self.conns.close_all(host);
         self.links.close_where(host, |_, _| true);
     }

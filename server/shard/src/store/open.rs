@@ -7,7 +7,7 @@ use crate::config::{StoreConfig, StoreError, StoreLimits};
 use crate::counters::StoreCounters;
 use crate::data_dir::{SCRATCH_SUFFIX, WAL_DIR, after_reset};
 use crate::handle::{StoreHandle, Transition};
-use crate::host::{Host, NetEvent};
+use crate::host::{HostExt, NetEvent, SharedHost, StoreDisk};
 use crate::map_file::{DirectoryState, MapFiles, StoredMap};
 use crate::store::Store;
 use crate::store::cluster::health::Health;
@@ -45,8 +45,8 @@ const STOP_POLL_NS: u64 = 100_000_000;
 /// Returns `config` with a map that lists the store, or `None` if a shutdown is requested first.
 ///
 /// A store that was added at a restart is listed once its siblings have reported the new count to the meta leader.
-pub(super) async fn await_listing<H: Host>(
-    host: &H,
+pub(super) async fn await_listing(
+    host: &SharedHost,
     mut config: StoreConfig,
     handle: &StoreHandle,
 ) -> Option<StoreConfig> {
@@ -63,12 +63,12 @@ pub(super) async fn await_listing<H: Host>(
 }
 
 /// Opens the store, and tries again after each I/O error. Returns `None` if a shutdown is requested first.
-pub(super) async fn open<H: Host>(
-    host: &H,
+pub(super) async fn open(
+    host: &SharedHost,
     config: &StoreConfig,
     handle: &StoreHandle,
     kept: &(Rc<Failures>, Rc<RefCell<SteadyClock>>),
-) -> Result<Option<Store<H>>, StoreError> {
+) -> Result<Option<Store>, StoreError> {
     let first_ns = host.boot_ns();
     let mut attempts = 0;
     loop {
@@ -106,7 +106,7 @@ fn may_pass(error: &StorageError) -> bool {
 }
 
 /// Waits, and closes new connections meanwhile, so that their initiators try another store.
-async fn close_connections_until<H: Host>(host: &H, handle: &StoreHandle, until_ns: u64) {
+async fn close_connections_until(host: &SharedHost, handle: &StoreHandle, until_ns: u64) {
     let mut events = Vec::new();
     while host.boot_ns() < until_ns && !handle.is_stopping() {
         host.wait(until_ns.min(host.boot_ns() + STOP_POLL_NS)).await;
@@ -125,11 +125,11 @@ fn data_dir(config: &StoreConfig, map: &ClusterMap) -> String {
 }
 
 /// The recovered contents of a directory.
-struct Contents<D: Disk> {
-    engine: Engine<D>,
-    wal: Wal<D>,
-    states: Vec<ShardState<D>>,
-    eventual: Vec<ShardState<D, Leaderless>>,
+struct Contents {
+    engine: Engine<StoreDisk>,
+    wal: Wal<StoreDisk>,
+    states: Vec<ShardState>,
+    eventual: Vec<ShardState<Leaderless>>,
     /// The replicas that the WAL holds and that the map no longer lists.
     unlisted: Vec<(ShardId, ReplicaId)>,
     counters: StoreCounters,
@@ -139,13 +139,13 @@ struct Contents<D: Disk> {
 /// Makes one attempt to open the store. The store neither serves nor votes before this returns.
 ///
 /// While it `is_patient`, a read error that would cost an eventual replica its writes fails the attempt instead.
-async fn try_open<H: Host>(
-    host: H,
+async fn try_open(
+    host: SharedHost,
     config: StoreConfig,
     handle: StoreHandle,
     (failures, clock): (Rc<Failures>, Rc<RefCell<SteadyClock>>),
     is_patient: bool,
-) -> Result<Store<H>, StoreError> {
+) -> Result<Store, StoreError> {
     let id = config.id;
     let disk = host.disk();
     let storage_error = |source: StorageError| StoreError::Storage { store: id, source };
@@ -211,15 +211,15 @@ async fn try_open<H: Host>(
     Ok(store)
 }
 
-impl<H: Host> Store<H> {
+impl Store {
     fn new(
-        env: Env<H>,
+        env: Env,
         handle: StoreHandle,
-        shards: Shards<H::Disk>,
-        wal: Wal<H::Disk>,
+        shards: Shards,
+        wal: Wal<StoreDisk>,
         cluster: Cluster,
         integrity: Integrity,
-    ) -> Store<H> {
+    ) -> Store {
         let now = env.timing.iteration_start();
         Store {
             wal: WalState::new(wal, now),
@@ -264,12 +264,12 @@ fn check_map(config: &StoreConfig, map: &ClusterMap) -> Result<(), StoreError> {
 }
 
 /// Recovers the store's directory. Corruption counts only if it is found twice, because one read may have gone wrong.
-async fn recover_twice<H: Host>(
-    host: &H,
+async fn recover_twice(
+    host: &SharedHost,
     config: &StoreConfig,
     stored: &StoredMap,
     is_patient: bool,
-) -> Result<Contents<H::Disk>, StorageError> {
+) -> Result<Contents, StorageError> {
     let dir = data_dir(config, &stored.map);
     check_nothing_is_lost(&host.disk(), config, &dir, stored.directory).await?;
     match recover(host, config, &dir, &stored.map, is_patient).await {
@@ -287,8 +287,8 @@ async fn recover_twice<H: Host>(
 
 /// Fails if the store has lost its WAL or its map. It must not start empty, because it may have voted or acknowledged
 /// entries.
-async fn check_nothing_is_lost<D: Disk>(
-    disk: &D,
+async fn check_nothing_is_lost(
+    disk: &StoreDisk,
     config: &StoreConfig,
     dir: &str,
     state: DirectoryState,
@@ -308,7 +308,7 @@ async fn check_nothing_is_lost<D: Disk>(
     }
 }
 
-async fn open_scratch<H: Host>(host: &H, config: &StoreConfig) -> Result<Contents<H::Disk>, StorageError> {
+async fn open_scratch(host: &SharedHost, config: &StoreConfig) -> Result<Contents, StorageError> {
     let dir = format!("{}{SCRATCH_SUFFIX}", config.dir);
     remove_dir_all(&host.disk(), &dir).await?;
     let limits = StoreLimits { segment_bytes: SCRATCH_SEGMENT_BYTES, ..config.limits };
@@ -316,13 +316,13 @@ async fn open_scratch<H: Host>(host: &H, config: &StoreConfig) -> Result<Content
 }
 
 /// Opens the storage engine and the WAL in `dir`, and builds the replicas that `map` lists.
-async fn recover<H: Host>(
-    host: &H,
+async fn recover(
+    host: &SharedHost,
     config: &StoreConfig,
     dir: &str,
     map: &ClusterMap,
     is_patient: bool,
-) -> Result<Contents<H::Disk>, StorageError> {
+) -> Result<Contents, StorageError> {
     let disk = host.disk();
     disk.create_dir(dir).await?;
     let engine = Engine::open(disk.clone(), dir, engine_options(config, host.random())).await?;

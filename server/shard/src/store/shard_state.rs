@@ -14,11 +14,11 @@ pub(super) use self::maintenance::{Maintenance, ManualStep, Recheck};
 pub(super) use self::slot::{ReplicaKey, Slot};
 
 use self::timers::TickTimers;
+use crate::host::StoreDisk;
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::eventual::Leaderless;
 use crate::store::meter::ReplicaMeter;
 use bytes::Bytes;
-use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{FlushPoint, LookupKey, Tree};
 use ringkv_wire::ids::{Generation, KeyspaceId, Position, ReplicaId, ShardId};
 use ringkv_wire::msg::client::StatusHeader;
@@ -59,15 +59,15 @@ pub(super) trait TreeWriter {
 }
 
 /// A shard of either kind.
-pub(super) type TreeState<D> = ShardState<D, dyn TreeWriter>;
+pub(super) type TreeState = ShardState<dyn TreeWriter>;
 
 /// One shard on this store.
-pub(super) struct ShardState<D: Disk, R: ?Sized = RaftReplica> {
+pub(super) struct ShardState<R: ?Sized = RaftReplica> {
     pub(super) shard: ShardId,
     pub(super) generation: Generation,
     /// First and last position of the shard on the hash ring, both inclusive.
     hash_range: (Position, Position),
-    pub(super) tree: Tree<D>,
+    pub(super) tree: Tree<StoreDisk>,
     /// Whether the shard is in the dirty list of [`Shards`].
     dirty: bool,
     pub(super) maintenance: Maintenance,
@@ -75,11 +75,11 @@ pub(super) struct ShardState<D: Disk, R: ?Sized = RaftReplica> {
     pub(super) replica: R,
 }
 
-impl<D: Disk, R> ShardState<D, R> {
+impl<R> ShardState<R> {
     pub(super) fn new(
         (shard, generation): (ShardId, Generation),
         hash_range: (Position, Position),
-        tree: Tree<D>,
+        tree: Tree<StoreDisk>,
         replica: R,
     ) -> Self {
         let (maintenance, meter) = Default::default();
@@ -87,13 +87,13 @@ impl<D: Disk, R> ShardState<D, R> {
     }
 }
 
-impl<D: Disk, R: TreeWriter + ?Sized> ShardState<D, R> {
+impl<R: TreeWriter + ?Sized> ShardState<R> {
     pub(super) fn key(&self) -> ReplicaKey {
         ReplicaKey { shard: self.shard, id: self.replica.id() }
     }
 }
 
-impl<D: Disk> ShardState<D> {
+impl ShardState {
     /// Returns `None` if `key` belongs to this shard, otherwise the status for rejecting it. `epoch` is that of the
     /// client's map.
     pub(super) fn check_ownership(&self, map: &ClusterMap, epoch: u64, key: LookupKey<'_>) -> Option<Status> {
@@ -140,22 +140,19 @@ pub(super) fn check_keyspace(
 }
 
 /// All shards of a store. Only the methods that return a [`TreeState`] cover the eventual shards too.
-pub(super) struct Shards<D: Disk> {
+pub(super) struct Shards {
     /// The Raft shards, in the order of their IDs.
-    states: Vec<ShardState<D>>,
+    states: Vec<ShardState>,
     /// The eventual replicas and the hints.
-    pub(super) eventual: BTreeMap<ShardId, ShardState<D, Leaderless>>,
+    pub(super) eventual: BTreeMap<ShardId, ShardState<Leaderless>>,
     by_shard: crate::host::IdMap<ShardId, Slot>,
     timers: TickTimers,
     /// Shards with effects or new reads to process in this iteration, each listed once.
     dirty: Vec<Slot>,
 }
 
-impl<D: Disk> Shards<D> {
-    pub(super) fn new(
-        mut states: Vec<ShardState<D>>,
-        eventual: BTreeMap<ShardId, ShardState<D, Leaderless>>,
-    ) -> Shards<D> {
+impl Shards {
+    pub(super) fn new(mut states: Vec<ShardState>, eventual: BTreeMap<ShardId, ShardState<Leaderless>>) -> Shards {
         states.sort_by_key(|state| state.shard);
         let slots = || (0..).map(Slot::new).zip(&states);
         Shards {
@@ -168,7 +165,7 @@ impl<D: Disk> Shards<D> {
     }
 
     /// Adds a replica. This invalidates all slots.
-    pub(super) fn insert(&mut self, state: ShardState<D>) {
+    pub(super) fn insert(&mut self, state: ShardState) {
         assert!(self.slot(state.shard).is_none(), "a store hosts at most one replica of a shard");
         self.states.push(state);
         *self = Shards::new(std::mem::take(&mut self.states), std::mem::take(&mut self.eventual));
@@ -194,16 +191,16 @@ impl<D: Disk> Shards<D> {
         self.slot(key.shard).filter(|&slot| self[slot].replica.id() == key.id)
     }
 
-    pub(super) fn get(&self, slot: Slot) -> Option<&ShardState<D>> {
+    pub(super) fn get(&self, slot: Slot) -> Option<&ShardState> {
         self.states.get(slot.index())
     }
 
     /// Iterates over all slots in order, without borrowing `self`.
-    pub(super) fn slots(&self) -> impl Iterator<Item = Slot> + use<D> {
+    pub(super) fn slots(&self) -> impl Iterator<Item = Slot> + use<> {
         (0..self.states.len()).map(Slot::new)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &ShardState<D>> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &ShardState> {
         self.states.iter()
     }
 
@@ -263,26 +260,26 @@ impl<D: Disk> Shards<D> {
     }
 
     /// Iterates over the Raft shards, and then over the eventual shards and the hints.
-    pub(super) fn trees(&self) -> impl Iterator<Item = &TreeState<D>> {
-        let eventual = self.eventual.values().map(|state| state as &TreeState<_>);
-        self.states.iter().map(|state| state as &TreeState<_>).chain(eventual)
+    pub(super) fn trees(&self) -> impl Iterator<Item = &TreeState> {
+        let eventual = self.eventual.values().map(|state| state as &TreeState);
+        self.states.iter().map(|state| state as &TreeState).chain(eventual)
     }
 
-    pub(super) fn trees_mut(&mut self) -> impl Iterator<Item = &mut TreeState<D>> {
-        let eventual = self.eventual.values_mut().map(|state| state as &mut TreeState<_>);
-        self.states.iter_mut().map(|state| state as &mut TreeState<_>).chain(eventual)
+    pub(super) fn trees_mut(&mut self) -> impl Iterator<Item = &mut TreeState> {
+        let eventual = self.eventual.values_mut().map(|state| state as &mut TreeState);
+        self.states.iter_mut().map(|state| state as &mut TreeState).chain(eventual)
     }
 
-    pub(super) fn tree(&self, shard: ShardId) -> Option<&TreeState<D>> {
+    pub(super) fn tree(&self, shard: ShardId) -> Option<&TreeState> {
         match self.slot(shard) {
             Some(slot) => Some(&self[slot]),
-            None => self.eventual.get(&shard).map(|state| state as &TreeState<_>),
+            None => self.eventual.get(&shard).map(|state| state as &TreeState),
         }
     }
 
     /// Returns the shard of the replica `key`, or `None` if the store has no replica of the shard or a different one.
-    pub(super) fn tree_mut(&mut self, key: ReplicaKey) -> Option<&mut TreeState<D>> {
-        let state: &mut TreeState<_> = match self.slot(key.shard) {
+    pub(super) fn tree_mut(&mut self, key: ReplicaKey) -> Option<&mut TreeState> {
+        let state: &mut TreeState = match self.slot(key.shard) {
             Some(slot) => &mut self[slot],
             None => self.eventual.get_mut(&key.shard)?,
         };
@@ -300,16 +297,16 @@ impl<D: Disk> Shards<D> {
     }
 }
 
-impl<D: Disk> Index<Slot> for Shards<D> {
-    type Output = ShardState<D>;
+impl Index<Slot> for Shards {
+    type Output = ShardState;
 
-    fn index(&self, slot: Slot) -> &ShardState<D> {
+    fn index(&self, slot: Slot) -> &ShardState {
         &self.states[slot.index()]
     }
 }
 
-impl<D: Disk> IndexMut<Slot> for Shards<D> {
-    fn index_mut(&mut self, slot: Slot) -> &mut ShardState<D> {
+impl IndexMut<Slot> for Shards {
+    fn index_mut(&mut self, slot: Slot) -> &mut ShardState {
         &mut self.states[slot.index()]
     }
 }

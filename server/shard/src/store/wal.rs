@@ -18,8 +18,8 @@ use self::group_commit::WalBatches;
 use self::space::DiskSpace;
 use self::write_queue::WriteQueue;
 use crate::config::StoreLimits;
+use crate::host::StoreDisk;
 use ringkv_core::share::WriteTurns;
-use ringkv_storage::disk::Disk;
 use ringkv_storage::wal::Wal;
 use ringkv_wire::ids::Now;
 
@@ -29,10 +29,10 @@ const DEFERRAL_NS: u64 = 120_000_000_000;
 const EXEMPT_NS: u64 = 2_000_000_000;
 
 /// The store's WAL, its batches in flight, and its maintenance schedule.
-pub(super) struct WalState<D: Disk> {
+pub(super) struct WalState {
     /// The WAL itself. Raft's records must be queued with `queue_records` instead of being appended directly.
-    pub(super) storage: Wal<D>,
-    batches: WalBatches<D>,
+    pub(super) storage: Wal<StoreDisk>,
+    batches: WalBatches,
     pub(super) writes: WriteQueue,
     /// The tenants that write first after an overload.
     pub(super) turns: WriteTurns,
@@ -55,8 +55,8 @@ pub(super) struct WalState<D: Disk> {
     last_survey: (u64, u64),
 }
 
-impl<D: Disk> WalState<D> {
-    pub(super) fn new(storage: Wal<D>, now: Now) -> WalState<D> {
+impl WalState {
+    pub(super) fn new(storage: Wal<StoreDisk>, now: Now) -> WalState {
         WalState {
             storage,
             batches: WalBatches::new(),

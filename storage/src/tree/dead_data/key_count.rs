@@ -31,7 +31,7 @@ impl<D: Disk> Tree<D> {
                     Some(record) => record.as_of(log_time_ms).value.is_some(),
                     None => version.may_contain(key),
                 };
-                samples = samples + 1;
+                samples += 1;
                 added = added + i64::from(is_live) - i64::from(was_live);
             }
             added * memtable.entries() as i64 / samples.max(1)

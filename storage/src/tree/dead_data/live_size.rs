@@ -104,8 +104,8 @@ impl<D: Disk> Tree<D> {
                 for key in memtable.sample_keys().filter(|key| key.0 == keyspace).take(MEMTABLE_SAMPLES) {
                     let hash = LookupKey::new(keyspace, key.1).hash;
                     let is_hidden = newer.iter().any(|newer| newer.get(key, hash).is_some());
-                    tested = tested + 1;
-                    hidden = hidden + u64::from(is_hidden);
+                    tested += 1;
+                    hidden += u64::from(is_hidden);
                 }
                 size.cost_bytes += MEMTABLE_SAMPLES as u64 * LOOKUP_BYTES;
             }
@@ -149,8 +149,8 @@ impl<D: Disk> Tree<D> {
             let remainder = LookupKey::new(own, &key).hash % stride;
             if *residue.get_or_insert(remainder) == remainder {
                 let is_newest = self.get(own, &key).await?.is_some_and(|it| it.version == entry.record.version);
-                tested = tested + bytes;
-                live = live + if is_newest { bytes } else { 0 };
+                tested += bytes;
+                live += if is_newest { bytes } else { 0 };
                 size.cost_bytes += LOOKUP_BYTES;
             }
         }

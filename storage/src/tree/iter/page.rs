@@ -173,13 +173,13 @@ impl<D: Disk> Page<D> {
             self.merge.meter_skips(&mut meter, value.is_some(), self.counters.flushed_time_ms);
             if value.is_some() {
                 on_row(key.1, Record { value: if limits.keys_only { Some(&[]) } else { value }, ..record });
-                rows = rows + 1;
-                row_bytes = row_bytes + bytes;
+                rows += 1;
+                row_bytes += bytes;
                 self.counters.record(&mut meter);
             }
             let read_bytes = key.1.len() + record.value.map_or(0, <[u8]>::len);
-            examined = examined + 1;
-            examined_bytes = examined_bytes + read_bytes;
+            examined += 1;
+            examined_bytes += read_bytes;
             if budget.spend(read_bytes) {
                 budget.yield_now().await;
             }

@@ -206,7 +206,7 @@ mod tests {
                             spans.push(index, at, at.number + long);
                             all.push((index, at, at.number + long));
                         }
-                        next = next + each;
+                        next += each;
                         at = BatchPosition { offset: at.offset + 4096, number: at.number + 1, ..at };
                     },
                     Step::Skip([segments, bytes, batches, indexes]) => {

@@ -203,7 +203,7 @@ impl BatchStream {
                 let room = &mut all[filled / PAYLOAD_BYTES][filled % PAYLOAD_BYTES..PAYLOAD_BYTES];
                 let (head, rest) = part.split_at(room.len().min(part.len()));
                 room[..head.len()].copy_from_slice(head);
-                filled = filled + head.len();
+                filled += head.len();
                 part = rest;
             }
         });

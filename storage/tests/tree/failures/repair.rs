@@ -262,7 +262,7 @@ fn scrub_terminates_under_continuous_flushes() {
     let mut steps = 0;
     while let (Some(next), _) = block_on(replica.tree.scrub(position, 2_000)) {
         position = next;
-        steps = steps + 1;
+        steps += 1;
         assert!(steps < 1_000, "the scrub does not terminate");
         replica.write(1, &[steps as u8], Some(&[7; 100]));
         replica.flush().expect("flush failed");

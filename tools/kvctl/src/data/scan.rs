@@ -187,7 +187,7 @@ async fn print_rows(args: &ScanArgs, scan: Scan) -> anyhow::Result<io::Result<()
                 return Ok(Err(error));
             }
         }
-        keys = keys + page.key_count() as u64;
+        keys += page.key_count() as u64;
         token = page.resume_token();
         bar.set_position(keys);
     };

@@ -4,8 +4,8 @@
 //! the files on the disks must be exactly those of the map.
 
 use crate::world::cluster::{Cluster, Node, store_dir};
-use crate::world::flaw::FlawedDisk;
 use ringkv_shard::handle::StoreView;
+use ringkv_shard::host::StoreDisk;
 use ringkv_storage::disk::fault::block_on;
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_wire::ids::{MemberId, ReplicaId, ShardId, StoreId};
@@ -94,7 +94,7 @@ fn check_node(node: &Node, map: &ClusterMap, store: StoreId) -> Option<String> {
     copy.heal();
     copy.set_latency_model(Rc::new(|_| Box::pin(std::future::ready(()))));
     let trees = block_on(async {
-        let engine = Engine::open(FlawedDisk::correct(copy.clone()), &dir, EngineOptions::default()).await.ok()?;
+        let engine = Engine::open(StoreDisk::boxed(copy.clone()), &dir, EngineOptions::default()).await.ok()?;
         engine.purge_obsolete_files().await;
         Some(engine.shards())
     });

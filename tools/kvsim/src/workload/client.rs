@@ -9,7 +9,7 @@ use ringkv_session::{
     Actions, Address, Call, CallId, ClientId, Command, Completion, ConnKey, QueueDepths, ReadLevel, Session,
     SessionConfig, SessionStats,
 };
-use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_shard::host::{ConnId, Host, HostExt, NetEvent};
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use connections::Connections;
 use lincheck::{Kind, Outcome};
 use ringkv_session::{Call, Command, Completion, WriteAck};
-use ringkv_shard::host::Host;
+use ringkv_shard::host::{Host, HostExt};
 use ringkv_wire::entry::{OpKind, Operation, Operations};
 use ringkv_wire::frame::{self, Message};
 use ringkv_wire::ids::{ClientId, ShardId, StoreId};

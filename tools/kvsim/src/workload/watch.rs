@@ -15,7 +15,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use ringkv_session::watch::{Cursor, Watcher};
 use ringkv_session::{Call, Command, Completion, Error, QueryReply, ReadLevel};
-use ringkv_shard::host::Host;
+use ringkv_shard::host::{Host, HostExt};
 use ringkv_wire::command::{self, Action, Step, TtlChange};
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::msg::admin;

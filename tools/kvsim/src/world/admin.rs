@@ -3,7 +3,7 @@
 use crate::world::host::VirtualHost;
 use bytes::Bytes;
 use ringkv_admin::{Replies, Survey, parse_status};
-use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_shard::host::{ConnId, Host, HostExt, NetEvent};
 use ringkv_wire::address::Address;
 use ringkv_wire::codec::Reader;
 use ringkv_wire::frame::{self, Decoder, Kind, Message};

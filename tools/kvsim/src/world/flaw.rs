@@ -6,7 +6,6 @@
 mod disk;
 mod host;
 
-pub use disk::FlawedDisk;
 pub use host::flawed_runner;
 pub(super) use host::run_store;
 

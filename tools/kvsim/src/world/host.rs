@@ -7,7 +7,7 @@ use crate::world::executor::{Executor, TaskGroup};
 use crate::world::net::{EventSink, Machine, Net};
 use crate::world::rng::SimRng;
 use bytes::Bytes;
-use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_shard::host::{ConnId, Host, NetEvent, StoreDisk, Task, Wait};
 use ringkv_storage::disk::fault::FaultDisk;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{Hello, Role};
@@ -15,7 +15,7 @@ use ringkv_wire::ids::{Now, StoreId};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::task::{Poll, Waker};
+use std::task::{Context, Poll, Waker};
 
 /// The components of a [`VirtualHost`].
 pub struct HostParts {
@@ -45,6 +45,8 @@ struct Inner {
     waiter: RefCell<Option<Waker>>,
     /// The virtual time of the earliest armed timer.
     armed_ns: Cell<u64>,
+    /// The virtual time at which the current wait ends.
+    until_ns: Cell<u64>,
     /// Observes the bytes that the host sends.
     send_hook: RefCell<Option<SendHook>>,
     /// The destination of each outgoing connection to another store.
@@ -69,6 +71,7 @@ impl VirtualHost {
             woken: Cell::new(false),
             waiter: RefCell::default(),
             armed_ns: Cell::new(u64::MAX),
+            until_ns: Cell::new(u64::MAX),
             send_hook: RefCell::default(),
             stores: RefCell::default(),
         }))
@@ -82,6 +85,11 @@ impl VirtualHost {
     /// Returns the host as a sink for network events.
     pub fn port(&self) -> Rc<dyn EventSink> {
         Rc::new(self.clone())
+    }
+
+    /// Returns the machine's disk, with its means to inject faults.
+    pub fn fault_disk(&self) -> FaultDisk {
+        self.0.parts.disk.clone()
     }
 
     /// Returns the host's executor.
@@ -136,10 +144,8 @@ impl EventSink for VirtualHost {
 }
 
 impl Host for VirtualHost {
-    type Disk = FaultDisk;
-
-    fn disk(&self) -> FaultDisk {
-        self.0.parts.disk.clone()
+    fn disk(&self) -> StoreDisk {
+        StoreDisk::boxed(self.fault_disk())
     }
 
     fn now(&self) -> Now {
@@ -150,7 +156,7 @@ impl Host for VirtualHost {
         self.0.parts.rng.next_u64()
     }
 
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+    fn spawn_boxed(&self, task: Task) {
         self.0.parts.exec.spawn(self.0.parts.group, task);
     }
 
@@ -189,36 +195,33 @@ impl Host for VirtualHost {
         self.0.wake_waiter();
     }
 
-    async fn wait(&self, until_boot_ns: u64) {
+    fn poll_wait(&self, cx: &mut Context<'_>, wait: &mut Wait) -> Poll<()> {
         let inner = &self.0;
-        let exec = &self.0.parts.exec;
-        let until_ns = inner.parts.clock.virtual_ns(until_boot_ns);
-        let mut waited = false;
-        std::future::poll_fn(|context| {
-            if inner.woken.get() || exec.now_ns() >= until_ns {
-                // Always yield once, so that the executor can detect a loop that never sleeps.
-                if !std::mem::replace(&mut waited, true) {
-                    context.waker().wake_by_ref();
-                    return Poll::Pending;
+        if wait.is_first_poll {
+            inner.until_ns.set(inner.parts.clock.virtual_ns(wait.until_boot_ns));
+        }
+        let until_ns = inner.until_ns.get();
+        if inner.woken.get() || self.exec().now_ns() >= until_ns {
+            // Always yield once, so that the executor can detect a loop that never sleeps.
+            if wait.is_first_poll {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            inner.woken.set(false);
+            inner.waiter.borrow_mut().take();
+            return Poll::Ready(());
+        }
+        *inner.waiter.borrow_mut() = Some(cx.waker().clone());
+        if until_ns < inner.armed_ns.get() {
+            inner.armed_ns.set(until_ns);
+            self.run_at(until_ns, move |inner| {
+                if inner.armed_ns.get() == until_ns {
+                    inner.armed_ns.set(u64::MAX);
                 }
-                inner.woken.set(false);
-                inner.waiter.borrow_mut().take();
-                return Poll::Ready(());
-            }
-            waited = true;
-            *inner.waiter.borrow_mut() = Some(context.waker().clone());
-            if until_ns < inner.armed_ns.get() {
-                inner.armed_ns.set(until_ns);
-                self.run_at(until_ns, move |inner| {
-                    if inner.armed_ns.get() == until_ns {
-                        inner.armed_ns.set(u64::MAX);
-                    }
-                    inner.wake_waiter();
-                });
-            }
-            Poll::Pending
-        })
-        .await;
+                inner.wake_waiter();
+            });
+        }
+        Poll::Pending
     }
 
     fn take_events(&self, out: &mut Vec<NetEvent>) {

@@ -222,7 +222,7 @@ impl Queue {
             return true;
         }
         self.backoff = Default::default();
-        self.unused_polls = self.unused_polls + 1;
+        self.unused_polls += 1;
         self.unused_polls < UNUSED_POLLS_MAX && self.ops.capacity() <= BATCH_OPS_MAX
     }
 }

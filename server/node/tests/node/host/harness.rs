@@ -6,7 +6,7 @@ use kvnode::host::dial::CoreDialer;
 use kvnode::host::listener::{HELLO_TIMEOUT, accept_loop};
 use kvnode::host::{self, HostKind};
 use ringkv_net::Dialer;
-use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_shard::host::{ConnId, Host, HostExt, NetEvent, StoreFile};
 use ringkv_storage::disk::{Disk, OpenMode};
 use ringkv_testbed::{RawConn, or_skip, wait_until};
 use ringkv_wire::frame::{self, Decoder, Kind, Message};
@@ -54,10 +54,10 @@ impl StoreFactory for Echo {
 }
 
 /// Builds a store that creates a file and then runs `work`, which must return once the stop flag is set.
-pub fn with_file<H: Host>(
+pub fn with_file<H: Host + Clone>(
     host: H,
     store: u16,
-    work: impl AsyncFnOnce(H, <H::Disk as Disk>::File, Rc<Cell<bool>>) + 'static,
+    work: impl AsyncFnOnce(H, StoreFile, Rc<Cell<bool>>) + 'static,
 ) -> RunningStore {
     let stopped = Rc::new(Cell::new(false));
     let stop = stopped.clone();

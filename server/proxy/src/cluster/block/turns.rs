@@ -140,8 +140,8 @@ impl<'a> Attempts<'a> {
     /// # Errors
     /// If the timeout has passed.
     pub async fn conflict(&mut self) -> Result<(), Failure> {
-        self.conflicts = self.conflicts + 1;
-        self.turn.1 = self.turn.1 + 1;
+        self.conflicts += 1;
+        self.turn.1 += 1;
         if self.turn.1 < TURN_ATTEMPTS_MAX && Instant::now() < self.backoff.deadline {
             return Ok(());
         }

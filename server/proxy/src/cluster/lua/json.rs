@@ -98,7 +98,7 @@ impl Encoder<'_> {
         let mut length = Some(0);
         table.for_each(|key: Value, _: Value| {
             let index = key.as_integer().filter(|index| *index > 0);
-            count = count + 1;
+            count += 1;
             length = length.zip(index).map(|(length, index)| index.max(length));
             self.budget.charge(10)
         })?;

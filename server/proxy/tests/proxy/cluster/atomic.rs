@@ -91,7 +91,7 @@ fn check_cursors(proxy: &Proxy) {
         let (next, keys): (u64, Vec<String>) = scan.query(&mut proxy.connect_library()).unwrap();
         found.extend(keys);
         cursor = next;
-        calls = calls + 1;
+        calls += 1;
     }
     assert_eq!(found, (0..10).map(|digit| format!("warm:1{digit}5")).collect::<Vec<_>>());
     assert_eq!(calls, 4, "only the 110 keys with the prefix are examined");

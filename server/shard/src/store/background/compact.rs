@@ -6,7 +6,6 @@
 //! If no compaction is due or running, the store purges a tree of dropped keyspaces, runs a full compaction for an
 //! operator or for an idle tree, or measures a tree's dead data. The tree itself chooses the input tables.
 
-use crate::host::Host;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::BackgroundHandler;
 use crate::store::shard_state::{ReplicaKey, ShardState, TreeState};
@@ -39,7 +38,7 @@ fn fill_slots<T: Copy, U: Ord + Copy>(
     })
 }
 
-impl<H: Host> BackgroundHandler<'_, H> {
+impl BackgroundHandler<'_> {
     /// Starts the most urgent compaction for each free slot. On a full disk, only those that free space run.
     pub(crate) fn start_compaction(&mut self, now: Now) {
         let busy: Vec<_> = self.shards.trees().filter_map(|state| state.maintenance.compacting).collect();
@@ -50,7 +49,7 @@ impl<H: Host> BackgroundHandler<'_, H> {
             };
         }
         // Slower writes do not help a tree that cannot be compacted.
-        let is_able = |state: &&TreeState<_>| {
+        let is_able = |state: &&TreeState| {
             state.maintenance.is_compacting() || (self.may_compact(now, state) && self.has_space_for(state, 0))
         };
         let behind = self.shards.trees().filter(|state| state.tree.due_runs() > 0).filter(is_able);
@@ -59,7 +58,7 @@ impl<H: Host> BackgroundHandler<'_, H> {
             self.shards.trees().filter(|state| !state.maintenance.is_compacting() && self.may_compact(now, state));
         let free = free.filter(|state| self.has_space_for(state, busy.len()));
         // The tree with the most sorted runs comes first. A fixed order would starve the others under sustained writes.
-        let urgency = |state: &TreeState<H::Disk>| (state.tree.run_count(), Reverse(state.shard));
+        let urgency = |state: &TreeState| (state.tree.run_count(), Reverse(state.shard));
         let due: Vec<_> =
             free.filter_map(|state| Some((state.key(), state.tree.due_compaction()?, urgency(state)))).collect();
         for (key, slot) in fill_slots(&busy, &due).into_iter().flatten() {
@@ -113,7 +112,7 @@ impl<H: Host> BackgroundHandler<'_, H> {
 
     /// Starts to rewrite one table that a split has left with the keys of two shards. Returns whether there was one.
     fn start_rewrite(&mut self, now: Now) -> bool {
-        let is_free = |state: &&TreeState<_>| !state.maintenance.is_compacting() && self.may_compact(now, state);
+        let is_free = |state: &&TreeState| !state.maintenance.is_compacting() && self.may_compact(now, state);
         let due = self.shards.trees().filter(is_free).find(|state| state.tree.has_inherited_tables());
         let Some(state) = due.map(ShardState::key).and_then(|key| self.shards.tree_mut(key)) else { return false };
         state.maintenance.compacting = Some(Deep);
@@ -144,7 +143,7 @@ impl<H: Host> BackgroundHandler<'_, H> {
 
     /// Picks the first idle tree that needs a full compaction or is in the middle of one.
     fn pick_full_compaction(&self, now: Now) -> Option<ReplicaKey> {
-        let is_due = |state: &&TreeState<_>| {
+        let is_due = |state: &&TreeState| {
             let ShardState { tree, maintenance, .. } = state;
             let is_idle = maintenance.activity.load() != Load::Heavy && !self.wal.is_congested(now);
             is_idle
@@ -157,11 +156,11 @@ impl<H: Host> BackgroundHandler<'_, H> {
 
     /// Returns whether the tree's due compaction fits beside `running` others. One that fills the disk would fail, and
     /// make the store give up its ballast.
-    fn has_space_for(&self, state: &TreeState<H::Disk>, running: usize) -> bool {
+    fn has_space_for(&self, state: &TreeState, running: usize) -> bool {
         state.tree.due_compaction_bytes() <= self.wal.compaction_bytes() / (1 + running as u64)
     }
 
-    pub(super) fn may_compact(&self, now: Now, state: &TreeState<H::Disk>) -> bool {
+    pub(super) fn may_compact(&self, now: Now, state: &TreeState) -> bool {
         // An incoming snapshot reuses the tables that this tree already has, so a compaction must not remove them.
         !self.snapshots.is_receiving(state.key())
             && state.replica.allows_compaction()

@@ -4,7 +4,6 @@
 //! compactions keep their priority. The state is not durable: after a restart, the operator's next poll starts the work
 //! again.
 
-use crate::host::Host;
 use crate::store::handlers::BackgroundHandler;
 use crate::store::handlers::event::Event;
 use crate::store::shard_state::{ManualStep, ReplicaKey, ShardState};
@@ -51,7 +50,7 @@ impl ManualCompaction {
     }
 }
 
-impl<H: Host> BackgroundHandler<'_, H> {
+impl BackgroundHandler<'_> {
     /// Starts the work unless the request `id` is known, and returns the progress.
     pub(crate) fn on_compact_request(&mut self, id: u64) -> AdminReply {
         if let Some(error) = &self.env.failed {

@@ -3,10 +3,9 @@
 //! A filter keeps their keys out of every later flush and compaction. A *purge* then rewrites the tables that still
 //! hold such keys. It runs in place of a compaction.
 
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::handlers::BackgroundHandler;
 use crate::store::shard_state::ReplicaKey;
-use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{KeyspaceSet, Tree};
 use ringkv_wire::ids::{KeyspaceId, Now};
 use std::sync::Arc;
@@ -21,7 +20,7 @@ pub(crate) struct DroppedKeyspaces {
 
 impl DroppedKeyspaces {
     /// Sets the filter of `tree`. A cluster that never dropped a keyspace pays nothing for it.
-    pub(crate) fn restrict<D: Disk>(&self, tree: &Tree<D>) {
+    pub(crate) fn restrict(&self, tree: &Tree<StoreDisk>) {
         if !self.ids.is_empty() {
             let ids = self.ids.clone();
             tree.restrict_keys(move |keyspace, _| !ids.contains(keyspace));
@@ -29,7 +28,7 @@ impl DroppedKeyspaces {
     }
 }
 
-impl<H: Host> BackgroundHandler<'_, H> {
+impl BackgroundHandler<'_> {
     pub(crate) fn follow_dropped_keyspaces(&mut self) {
         let map = &self.env.map;
         let mut from = 1;
@@ -43,7 +42,7 @@ impl<H: Host> BackgroundHandler<'_, H> {
         let dropped = &mut self.background.dropped;
         if ids != *dropped.ids {
             dropped.ids = Arc::new(ids);
-            dropped.changes = dropped.changes + 1;
+            dropped.changes += 1;
             self.shards.iter().for_each(|state| dropped.restrict(&state.tree));
         }
     }

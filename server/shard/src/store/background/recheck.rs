@@ -1,6 +1,6 @@
 //! Reads corrupt trees again, because a read error may pass. Repair from a peer goes on meanwhile.
 
-use crate::host::Host;
+use crate::host::HostExt;
 use crate::store::env::failures::READ_PATIENCE_NS;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::BackgroundHandler;
@@ -12,7 +12,7 @@ use ringkv_wire::ids::Now;
 /// The shortest interval between two reads of a corrupt tree, ns. It grows to a quarter of the corruption's age.
 const INTERVAL_NS: u64 = 1_000_000_000;
 
-impl<H: Host> BackgroundHandler<'_, H> {
+impl BackgroundHandler<'_> {
     /// Starts to read each corrupt tree that is due.
     pub(crate) fn recheck_tick(&mut self, now: Now) {
         for state in self.shards.trees_mut() {

@@ -3,7 +3,6 @@
 //! Each replica decides for itself, whether it leads or follows. The policy for trees is in
 //! [`ringkv_storage::compaction::activity`].
 
-use crate::host::Host;
 use crate::store::handlers::BackgroundHandler;
 use crate::store::shard_state::ShardState;
 use ringkv_core::raft::PeerStatus;
@@ -43,7 +42,7 @@ impl WalActivity {
     }
 }
 
-impl<H: Host> BackgroundHandler<'_, H> {
+impl BackgroundHandler<'_> {
     /// Extends the WAL's retention while a follower may need it, and otherwise lets the WAL shrink if it hardly grows.
     pub(crate) fn update_wal_retention(&mut self, now: Now) {
         let activity = &mut self.background.wal_activity;
@@ -84,8 +83,8 @@ mod tests {
         let mut written_bytes = 0;
         let mut is_idle_after = |seconds: u64, bytes_per_s: u64| {
             for _ in 0..seconds {
-                second = second + 1;
-                written_bytes = written_bytes + bytes_per_s;
+                second += 1;
+                written_bytes += bytes_per_s;
                 activity.observe(second * 1_000_000_000, written_bytes, 32 << 20);
             }
             activity.is_idle

@@ -2,7 +2,6 @@
 //!
 //! It scans one tree after another. Each periodic tick (500 ms) grants it the bytes of that time as credit.
 
-use crate::host::Host;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::BackgroundHandler;
 use crate::store::shard_state::ReplicaKey;
@@ -69,7 +68,7 @@ impl Scrub {
     }
 }
 
-impl<H: Host> BackgroundHandler<'_, H> {
+impl BackgroundHandler<'_> {
     /// Refills the credit, and continues the current pass or starts a new one if it is due.
     pub(crate) fn scrub_tick(&mut self, now: Now) {
         let config = &self.env.config;

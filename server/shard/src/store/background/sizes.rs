@@ -4,12 +4,11 @@
 //! keyspaces, so a sample would miss the small ones. Its replica counts their growth instead, and a scan adds their
 //! sizes once after each recovery.
 
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::eventual::Leaderless;
 use crate::store::handlers::BackgroundHandler;
 use crate::store::shard_state::{ReplicaKey, ShardState, Shards, TreeWriter};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::throttle::yield_budget::YieldBudget;
 use ringkv_storage::tree::{Direction, KeyRange, LiveSize, Tree, TreeIter};
@@ -80,7 +79,7 @@ impl SizeSchedule {
 }
 
 impl Sample {
-    fn is_due<D: Disk>(&self, now: Now, state: &ShardState<D>, id: KeyspaceId, has_limit: bool) -> bool {
+    fn is_due(&self, now: Now, state: &ShardState, id: KeyspaceId, has_limit: bool) -> bool {
         let Some(size) = self.size else { return now.boot_ns >= self.at_ns + RETRY_NS };
         now.boot_ns >= self.at_ns + if has_limit { INTERVAL_NS.0 } else { INTERVAL_NS.1 }
             && (state.replica.log_time_now(now) >= size.next_expiry_ms
@@ -88,7 +87,7 @@ impl Sample {
     }
 }
 
-impl<H: Host> BackgroundHandler<'_, H> {
+impl BackgroundHandler<'_> {
     /// Starts the measurements that are due.
     pub(crate) fn measure_sizes(&mut self, now: Now) {
         if now.boot_ns >= self.background.sizes.sample_ns {
@@ -143,7 +142,7 @@ impl<H: Host> BackgroundHandler<'_, H> {
     fn start_size_scan(&mut self) {
         let map = &self.env.map;
         let schedule = &mut self.background.sizes;
-        let is_due = |state: &&mut ShardState<_, Leaderless>| {
+        let is_due = |state: &&mut ShardState<Leaderless>| {
             state.meter.sizes.recovered.is_none() && schedule.wanted(map, state.shard).next().is_some()
         };
         let mut next = None;
@@ -173,7 +172,7 @@ impl<H: Host> BackgroundHandler<'_, H> {
                 let mut cost_bytes = 0;
                 for (key, id, sample) in samples {
                     started_ns = sample.at_ns;
-                    cost_bytes = cost_bytes + sample.size.map_or(0, |it| it.cost_bytes);
+                    cost_bytes += sample.size.map_or(0, |it| it.cost_bytes);
                     self.shards.tree_mut(key).map(|state| state.meter.sizes.samples.insert(id, sample));
                 }
                 self.background.sizes.sample_ns = started_ns + cost_bytes * (1_000_000_000 / BYTES_PER_S);
@@ -190,16 +189,16 @@ impl<H: Host> BackgroundHandler<'_, H> {
 }
 
 /// Measures a keyspace together with its change log, which its administrator could otherwise fill without a limit.
-async fn sample_keyspace<D: Disk>(tree: &Tree<D>, id: KeyspaceId, now_ms: u64) -> Result<LiveSize, StorageError> {
+async fn sample_keyspace(tree: &Tree<StoreDisk>, id: KeyspaceId, now_ms: u64) -> Result<LiveSize, StorageError> {
     let keys = tree.live_size(id, now_ms).await?;
     let log = tree.live_size(id.change_log(), now_ms).await?;
     let next_expiry_ms = keys.next_expiry_ms.min(log.next_expiry_ms);
     Ok(LiveSize { bytes: keys.bytes + log.bytes, next_expiry_ms, cost_bytes: keys.cost_bytes + log.cost_bytes })
 }
 
-async fn add_objects<D: Disk>(
+async fn add_objects(
     mut sizes: BTreeMap<KeyspaceId, i64>,
-    mut objects: TreeIter<D>,
+    mut objects: TreeIter<StoreDisk>,
 ) -> Result<BTreeMap<KeyspaceId, i64>, StorageError> {
     let mut budget = YieldBudget::default();
     while let Some((_, key, found)) = objects.next().await? {
@@ -210,13 +209,13 @@ async fn add_objects<D: Disk>(
     Ok(sizes)
 }
 
-impl<D: Disk> ShardState<D, Leaderless> {
+impl ShardState<Leaderless> {
     fn reports_sizes(&self) -> bool {
         self.replica.replica().is_some_and(|it| it.is_listed() && it.journal().state().phase == Phase::Established)
     }
 }
 
-impl<D: Disk> Shards<D> {
+impl Shards {
     /// Returns the sizes of the `selected` keyspaces, without their loads.
     pub(crate) fn usage(&self, map: &ClusterMap, selected: impl Fn(&KeyspaceInfo) -> bool) -> Usage {
         let mut usage = Usage::default();

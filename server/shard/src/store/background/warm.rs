@@ -1,10 +1,9 @@
 //! Cache warm-up: fills the free part of the block cache, one tree at a time.
 
-use crate::host::Host;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::BackgroundHandler;
 
-impl<H: Host> BackgroundHandler<'_, H> {
+impl BackgroundHandler<'_> {
     /// Starts to load a tree into the free part of the block cache, unless a task is doing so. Leaders come first.
     ///
     /// The CPU throttle does not apply: the cache misses that the task prevents would cost more than the task.

@@ -3,7 +3,6 @@
 //! In a secured cluster, the store that receives a command also writes the audit log: one line before it passes the
 //! command on, so that a crash cannot hide it, and one with the outcome.
 
-use crate::host::Host;
 use crate::store::handlers::ClusterHandler;
 use crate::store::net::ReplyTo;
 use ringkv_core::access::Principal;
@@ -75,7 +74,7 @@ fn may_receive(command: &Command, reply: &AdminReply) -> bool {
     !matches!(reply, AdminReply::Tokens(_)) || *command == Command::ListTokens
 }
 
-impl<H: Host> ClusterHandler<'_, H> {
+impl ClusterHandler<'_> {
     /// Answers or forwards a request. Returns a command for this store instead, which the caller runs and answers.
     pub(crate) fn on_admin_request(&mut self, reply_to: ReplyTo, body: &[u8]) -> Option<StoreCommand> {
         let mut request = match AdminRequest::decode(body) {

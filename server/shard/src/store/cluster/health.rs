@@ -2,7 +2,6 @@
 //!
 //! The policies are in [`ringkv_core::leadership`] and [`ringkv_core::conditions`].
 
-use crate::host::Host;
 use crate::store::handlers::HealthHandler;
 use crate::store::integrity::Integrity;
 use crate::store::shard_state::TreeWriter;
@@ -72,7 +71,7 @@ impl Health {
     }
 }
 
-impl<H: Host> HealthHandler<'_, H> {
+impl HealthHandler<'_> {
     /// Handles a heartbeat, or the probe of another link than the control link. Returns whether the sender may stay
     /// connected.
     pub(in crate::store) fn on_heartbeat(

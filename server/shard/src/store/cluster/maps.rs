@@ -1,6 +1,5 @@
 //! Receives newer cluster maps, makes them durable before the store acts on them, and passes them on to peers.
 
-use crate::host::Host;
 use crate::map_file::{DirectoryState, MapFiles, StoredMap};
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::ClusterHandler;
@@ -34,7 +33,7 @@ impl Maps {
     }
 }
 
-impl<H: Host> ClusterHandler<'_, H> {
+impl ClusterHandler<'_> {
     /// Accepts a committed map, unless the store knows one that is at least as new.
     pub(crate) fn offer_map(&mut self, map: Arc<ClusterMap>) {
         self.cluster.wake();

@@ -3,7 +3,6 @@
 //! Each entry holds a whole cluster map, and applying it writes one key. A new leader reads that key and then starts
 //! the controller, so the map needs no code of its own in recovery, snapshots or repair.
 
-use crate::host::Host;
 use crate::store::consensus::apply::MAP_KEY;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::ClusterHandler;
@@ -35,7 +34,7 @@ pub(crate) enum MetaLeader {
     Active(u64, Box<Controller>),
 }
 
-impl<H: Host> ClusterHandler<'_, H> {
+impl ClusterHandler<'_> {
     /// Returns the slot and the term of the meta replica if it leads.
     fn meta_leadership(&self) -> Option<(Slot, u64)> {
         let slot = self.shards.slot(ShardId::META).filter(|&slot| self.shards[slot].replica.is_leader())?;

@@ -5,7 +5,7 @@
 //! only after the tree of the previous one is gone.
 
 use crate::file_pair::split_path;
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::consensus::recover::ReplicaBuilder;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::eventual;
@@ -54,7 +54,7 @@ pub(crate) enum ReplicaTaskResult {
     FilesDeleted { old_dirs: bool },
 }
 
-impl<H: Host> ReconcileHandler<'_, H> {
+impl ReconcileHandler<'_> {
     /// Takes the next step toward the map's replicas. Returns whether work remains.
     pub(crate) fn reconcile_replicas(&mut self, now: Now) -> bool {
         if self.cluster.changes.reconciled_epoch == self.env.map.epoch || self.env.is_awaiting_reset() {
@@ -229,7 +229,7 @@ pub(crate) fn may_delete_old_dirs(map: &ClusterMap, store: StoreId, lacks_space:
 
 /// Deletes the scratch directory of the store whose first directory is `base`, and its directories from before the
 /// reset of the epoch `current`.
-pub(crate) async fn delete_old_dirs<D: Disk>(disk: &D, base: &str, current: u64) -> Result<(), DiskError> {
+pub(crate) async fn delete_old_dirs(disk: &StoreDisk, base: &str, current: u64) -> Result<(), DiskError> {
     let (parent, base_name) = split_path(base);
     for name in disk.list(parent).await? {
         let Some(suffix) = name.strip_prefix(base_name) else { continue };

@@ -3,7 +3,6 @@
 //! Every report is answered with the meta leader, as far as the receiver knows it. A store whose report the leader has
 //! not confirmed tries other stores. A new leader also announces itself.
 
-use crate::host::Host;
 use crate::store::handlers::ClusterHandler;
 use ringkv_core::meta::report_interval_ns;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
@@ -65,7 +64,7 @@ impl Reporter {
     }
 }
 
-impl<H: Host> ClusterHandler<'_, H> {
+impl ClusterHandler<'_> {
     /// Sends a report if one is due. Returns the time of the next one, boot ns.
     pub(super) fn report_tick(&mut self, now: Now) -> u64 {
         let reporter = &mut self.cluster.reporter;
@@ -78,7 +77,7 @@ impl<H: Host> ClusterHandler<'_, H> {
         let leader = reporter.leader;
         if is_due {
             reporter.next_report_ns = now.boot_ns + RETRY_NS;
-            reporter.misses = reporter.misses + 1;
+            reporter.misses += 1;
         }
         let candidate = if is_searching && is_due { self.next_candidate() } else { None };
         let report = self.build_report();

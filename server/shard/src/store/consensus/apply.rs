@@ -30,7 +30,6 @@ pub(super) use preflight::{Preflight, unreadable_keys};
 pub(super) use queue::ApplyQueue;
 
 use self::session_table::corruption_error;
-use crate::host::Host;
 use crate::metrics::Operation;
 use crate::store::handlers::ApplyHandler;
 use crate::store::handlers::event::Event;
@@ -110,7 +109,7 @@ enum Blocked {
     Undecodable(WireError),
 }
 
-impl<H: Host> ApplyHandler<'_, H> {
+impl ApplyHandler<'_> {
     /// Applies or queues a committed entry. While a repair has paused applying, the entry is left for the replay.
     pub(super) fn apply(&mut self, slot: Slot, committed: Committed) {
         let Committed { entry, token } = committed;

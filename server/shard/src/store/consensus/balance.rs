@@ -3,7 +3,6 @@
 //! The cluster map lists each shard's preferred leader first. Returning leadership to that store keeps the load evenly
 //! spread after a restart or an election.
 
-use crate::host::Host;
 use crate::store::consensus::requests::lookup::{OnExpired, PendingRead};
 use crate::store::handlers::{HealthHandler, RaftHandler};
 use crate::store::shard_state::Slot;
@@ -25,7 +24,7 @@ const TIME_ADVANCE_INTERVAL_NS: u64 = 100_000_000;
 /// The log time that a change of leader may lose, while log time is far ahead of the clocks.
 const UNRECORDED_MS_MAX: u64 = 2_000;
 
-impl<H: Host> HealthHandler<'_, H> {
+impl HealthHandler<'_> {
     /// Updates the priority and the timeouts of each replica, and lets a leader yield to a better voter.
     pub(crate) fn follow_priorities(&mut self, now: Now) {
         // A first entry that does not fit would block the votes behind it in the WAL.
@@ -101,7 +100,7 @@ impl<H: Host> HealthHandler<'_, H> {
     }
 }
 
-impl<H: Host> RaftHandler<'_, H> {
+impl RaftHandler<'_> {
     /// Proposes an `AdvanceTime` entry if this replica leads and has space for it.
     pub(crate) fn advance_log_time(&mut self, now: Now, slot: Slot) {
         if self.shards[slot].replica.is_leader() {

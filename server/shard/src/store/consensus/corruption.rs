@@ -1,10 +1,9 @@
 //! Notices a corrupt tree. Its replica then has the worst priority, and gives up leadership.
 
-use crate::host::Host;
 use crate::store::handlers::RaftHandler;
 use crate::store::shard_state::{ReplicaKey, Slot};
 
-impl<H: Host> RaftHandler<'_, H> {
+impl RaftHandler<'_> {
     /// Checks whether the tree has found corruption. If the corruption is new, logs and counts it. Call this after
     /// a failed read.
     pub(crate) fn check_corruption(&mut self, slot: Slot) {

@@ -4,7 +4,7 @@
 //! such as votes and acknowledgments, wait for the WAL sync. All other messages are sent in the same iteration, so a
 //! leader replicates an entry in parallel with its own WAL write (Raft dissertation §10.2.1).
 
-use crate::host::Host;
+use crate::host::HostExt;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::ReplicationHandler;
 use crate::store::shard_state::{ReplicaKey, Slot};
@@ -15,7 +15,7 @@ use ringkv_wire::ids::{MemberId, Now};
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::status::Status;
 
-impl<H: Host> ReplicationHandler<'_, H> {
+impl ReplicationHandler<'_> {
     /// Carries out the effects of all dirty replicas.
     pub(crate) fn drain_effects(&mut self, now: Now) {
         let dirty = self.shards.take_dirty();

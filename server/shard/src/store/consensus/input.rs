@@ -2,7 +2,6 @@
 //!
 //! Every input passes through [`RaftHandler::step`].
 
-use crate::host::Host;
 use crate::store::handlers::RaftHandler;
 use crate::store::shard_state::{ReplicaKey, Slot};
 use bytes::Bytes;
@@ -10,7 +9,7 @@ use ringkv_core::raft::Input;
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::{MemberId, Now};
 
-impl<H: Host> RaftHandler<'_, H> {
+impl RaftHandler<'_> {
     /// Steps one replica and marks it dirty. Its effects accumulate until `ReplicationHandler::drain_effects`.
     pub(super) fn step(&mut self, slot: Slot, now: Now, input: Input) {
         let random = self.env.host.random();

@@ -2,7 +2,6 @@
 //!
 //! See `docs/design/raft-membership.md` for the steps of a membership change.
 
-use crate::host::Host;
 use crate::store::handlers::MembershipHandler;
 use crate::store::handlers::event::Event;
 use crate::store::shard_state::Slot;
@@ -12,7 +11,7 @@ use ringkv_wire::ids::Now;
 use ringkv_wire::ring::topology::{ReplicaInfo, ShardState};
 use ringkv_wire::status::Status;
 
-impl<H: Host> MembershipHandler<'_, H> {
+impl MembershipHandler<'_> {
     /// Takes the next step in each group that this store leads. Returns whether a shard of this store is not settled.
     pub(crate) fn reconcile_groups(&mut self, now: Now) -> bool {
         let map = self.env.map.clone();

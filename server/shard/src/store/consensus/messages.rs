@@ -2,7 +2,6 @@
 //!
 //! A follower applies backpressure by dropping messages, which is safe because Raft tolerates message loss.
 
-use crate::host::Host;
 use crate::store::consensus::apply::Batch;
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::handlers::ReplicationHandler;
@@ -22,7 +21,7 @@ fn adds_data(entry: &Entry) -> bool {
     }
 }
 
-impl<H: Host> ReplicationHandler<'_, H> {
+impl ReplicationHandler<'_> {
     /// Handles a message that has just arrived from the peer `from`. An append waits for the next group commit.
     pub(crate) fn receive_peer_message(&mut self, now: Now, from: StoreId, message: PeerMessage) {
         if !matches!(message.body, PeerBody::Append { .. }) {

@@ -9,13 +9,13 @@ pub(super) mod first_index;
 
 use self::first_index::{founders, starts_from_snapshot};
 use crate::config::StoreConfig;
+use crate::host::StoreDisk;
 use crate::store::consensus::apply::session_table::{corruption_error, load_sessions};
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::consensus::split::restrict_to_range;
 use crate::store::shard_state::ShardState;
 use ringkv_core::raft::{InitialState, Raft};
 use ringkv_core::sessions::Sessions;
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{FlushPoint, Tree};
 use ringkv_storage::wal::{Record, RecoveredShard, ShardState as ShardRecord, Wal};
@@ -54,12 +54,12 @@ impl<'a> ReplicaBuilder<'a> {
     }
 
     /// Builds a new replica, whose [first record](ReplicaBuilder::first_record) is durable, on an empty tree.
-    pub(crate) fn create<D: Disk>(
+    pub(crate) fn create(
         self,
         record: ShardRecord,
-        tree: Tree<D>,
+        tree: Tree<StoreDisk>,
         seed: (Now, u64),
-    ) -> Result<ShardState<D>, StorageError> {
+    ) -> Result<ShardState, StorageError> {
         let at = FlushPoint { config: record.config.clone(), ..FlushPoint::default() };
         let sessions = (Sessions::new(self.session_bytes), None);
         self.assemble(
@@ -73,14 +73,14 @@ impl<'a> ReplicaBuilder<'a> {
 
     /// Builds a replica from its files. The caller must make the records added to `records` durable before the store
     /// serves. `seed` is the time and 64 random bits.
-    pub(crate) async fn recover<D: Disk>(
+    pub(crate) async fn recover(
         self,
         log: RecoveredShard,
-        tree: Tree<D>,
-        wal: &Wal<D>,
+        tree: Tree<StoreDisk>,
+        wal: &Wal<StoreDisk>,
         records: &mut Vec<Record>,
         seed: (Now, u64),
-    ) -> Result<ShardState<D>, StorageError> {
+    ) -> Result<ShardState, StorageError> {
         let mut at = tree.flushed().unwrap_or_default();
         check_flushed_index(&log.state, &at)?;
         let ahead = at.index > log.state.compacted_index && log.term_at(at.index) != Some(at.term);
@@ -109,14 +109,14 @@ impl<'a> ReplicaBuilder<'a> {
         self.assemble(RecoveredShard { state, omitted, entries }, &at, tree, sessions, seed)
     }
 
-    fn assemble<D: Disk>(
+    fn assemble(
         self,
         RecoveredShard { state, omitted, entries }: RecoveredShard,
         at: &FlushPoint,
-        tree: Tree<D>,
+        tree: Tree<StoreDisk>,
         (sessions, sessions_error): (Sessions, Option<StorageError>),
         (now, random): (Now, u64),
-    ) -> Result<ShardState<D>, StorageError> {
+    ) -> Result<ShardState, StorageError> {
         let config = Configuration::decode(state.config.clone())
             .map_err(|e| corruption_error(state.shard, "a valid Raft configuration", e.to_string()))?;
         let initial = InitialState {
@@ -145,8 +145,8 @@ impl<'a> ReplicaBuilder<'a> {
 
 /// Loads the session table, or returns an empty one with the corruption error. Without its session table, a replica
 /// still votes and appends, but applies nothing until it is repaired from a peer.
-async fn load_sessions_or_corruption<D: Disk>(
-    tree: &Tree<D>,
+async fn load_sessions_or_corruption(
+    tree: &Tree<StoreDisk>,
     budget: usize,
 ) -> Result<(Sessions, Option<StorageError>), StorageError> {
     match load_sessions(tree, budget).await {

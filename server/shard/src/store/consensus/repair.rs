@@ -6,7 +6,6 @@
 
 mod replace;
 
-use crate::host::Host;
 use crate::store::consensus::replica::Repair;
 use crate::store::handlers::SnapshotHandler;
 use crate::store::shard_state::Slot;
@@ -22,7 +21,7 @@ const REQUEST_TIMEOUT_NS: u64 = 1_000_000_000;
 /// flushing the needed tables. It doubles with each attempt, up to 3 times.
 const REQUEST_RETRY_NS: u64 = 200_000_000;
 
-impl<H: Host> SnapshotHandler<'_, H> {
+impl SnapshotHandler<'_> {
     /// Advances all repairs: detects corruption, resumes paused replays, and requests tables from peers.
     pub(crate) fn repair_tick(&mut self, now: Now) {
         let awaits_reply =

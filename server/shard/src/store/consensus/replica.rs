@@ -3,7 +3,6 @@
 //! The fields are visible only inside `consensus`. The rest of the store uses the accessors.
 
 use crate::digest::DigestMeta;
-use crate::host::Host;
 use crate::observer::StoreObserver;
 use crate::store::consensus::apply::session_table::session_records;
 use crate::store::consensus::apply::{ApplyQueue, Expiries, Preflight};
@@ -21,7 +20,6 @@ use ringkv_core::raft::{PeerStatus, Raft, RaftCounters, Role};
 use ringkv_core::sessions::Sessions;
 use ringkv_core::share::Shares;
 use ringkv_core::transaction::{Removals, TransactionState};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::ids::{Generation, KeyspaceId, Now, Position, ReplicaId, ShardId, StoreId};
@@ -467,12 +465,12 @@ impl Repair {
     }
 }
 
-impl<D: Disk> Shards<D> {
+impl Shards {
     /// Returns the slot of `shard` if this store is in service and has a replica of it. Otherwise returns the status
     /// for the rejection, with the slot if there is one.
     pub(super) fn replica_slot(
         &self,
-        env: &Env<impl Host>,
+        env: &Env,
         shard: ShardId,
         generation: Generation,
     ) -> Result<Slot, (Option<Slot>, Status)> {
@@ -495,7 +493,7 @@ impl<D: Disk> Shards<D> {
     /// Like [`Shards::replica_slot`], but the replica must also lead the shard and be able to serve it.
     pub(super) fn leader_slot(
         &self,
-        env: &Env<impl Host>,
+        env: &Env,
         shard: ShardId,
         generation: Generation,
     ) -> Result<Slot, (Option<Slot>, Status)> {

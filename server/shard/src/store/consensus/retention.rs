@@ -3,13 +3,12 @@
 //! A flush lets the WAL discard a shard's entries. The WAL recycles whole segments later, and each Raft log is then
 //! compacted to match. Until then, the entries remain available to lagging followers.
 
-use crate::host::Host;
 use crate::store::handlers::{RaftHandler, SnapshotHandler};
 use crate::store::shard_state::{Slot, TreeWriter};
 use ringkv_core::raft::Input;
 use ringkv_wire::ids::{Now, ShardId};
 
-impl<H: Host> SnapshotHandler<'_, H> {
+impl SnapshotHandler<'_> {
     /// Reports the tree's flushed index to the WAL. The report is deferred while tables for a repair are being fetched
     /// or installed, because the replay needs the entries after those tables.
     pub(crate) fn update_flushed_index(&mut self, slot: Slot) {
@@ -27,7 +26,7 @@ impl<H: Host> SnapshotHandler<'_, H> {
     }
 }
 
-impl<H: Host> RaftHandler<'_, H> {
+impl RaftHandler<'_> {
     /// Compacts each Raft log up to the first entry that the WAL still holds.
     pub(crate) fn compact_raft_logs(&mut self, now: Now) {
         for slot in self.shards.slots() {

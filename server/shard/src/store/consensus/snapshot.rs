@@ -13,7 +13,6 @@ mod window;
 
 pub(super) use receiver::IncomingSnapshot;
 
-use crate::host::Host;
 use crate::store::handlers::SnapshotHandler;
 use crate::store::shard_state::{ReplicaKey, Slot};
 use bytes::Bytes;
@@ -21,7 +20,6 @@ use install::Installation;
 use rate::TokenBucket;
 use receiver::Kept;
 use ringkv_core::sessions::Sessions;
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::ids::{MemberId, Now, StoreId};
@@ -44,10 +42,11 @@ fn has_free_slot(running: impl Iterator<Item = bool>, is_move: bool) -> bool {
 }
 
 /// The snapshot transfers of a store.
-pub(crate) struct SnapshotTransfers<D: Disk> {
-    outgoing: BTreeMap<Route, Outgoing<D>>,
-    pub(super) incoming: BTreeMap<ReplicaKey, IncomingSnapshot<D>>,
-    kept: BTreeMap<ReplicaKey, Kept<D>>,
+#[derive(Default)]
+pub(crate) struct SnapshotTransfers {
+    outgoing: BTreeMap<Route, Outgoing>,
+    pub(super) incoming: BTreeMap<ReplicaKey, IncomingSnapshot>,
+    kept: BTreeMap<ReplicaKey, Kept>,
     bucket: TokenBucket,
     /// Time of the next [`SnapshotHandler::snapshot_tick`], boot ns.
     next_tick_ns: u64,
@@ -57,21 +56,7 @@ pub(crate) struct SnapshotTransfers<D: Disk> {
     pub(crate) awaits_job: bool,
 }
 
-impl<D: Disk> Default for SnapshotTransfers<D> {
-    fn default() -> SnapshotTransfers<D> {
-        SnapshotTransfers {
-            outgoing: BTreeMap::new(),
-            incoming: BTreeMap::new(),
-            kept: BTreeMap::new(),
-            bucket: TokenBucket::default(),
-            next_tick_ns: 0,
-            is_resumed: false,
-            awaits_job: false,
-        }
-    }
-}
-
-impl<D: Disk> SnapshotTransfers<D> {
+impl SnapshotTransfers {
     /// Returns the number of running transfers in both directions.
     pub(crate) fn len(&self) -> usize {
         self.outgoing.values().filter(|outgoing| outgoing.is_running()).count() + self.incoming.len()
@@ -151,7 +136,7 @@ pub(crate) enum SnapshotTaskResult {
     },
 }
 
-impl<H: Host> SnapshotHandler<'_, H> {
+impl SnapshotHandler<'_> {
     /// Returns whether a move is adding the replica and it does not vote yet. Only then are its transfers limited.
     fn is_joining(&self, slot: Slot) -> bool {
         let shard = self.shards[slot].shard;

@@ -3,14 +3,13 @@
 //! The `Split` entry at index S *seals* a replica: its state stays that of S, and it refuses all requests. Each child
 //! is created as an ordinary empty replica. It then installs the parent's tables at S as a Raft snapshot.
 
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::env::Env;
 use crate::store::handlers::{MembershipHandler, SnapshotHandler};
 use crate::store::shard_state::{ShardState as State, Shards, Slot};
 use bytes::Bytes;
 use ringkv_core::sessions::{Seal, Sessions};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::Tree;
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
@@ -53,7 +52,7 @@ impl RaftReplica {
 ///
 /// A client that knows a keyspace which is newer than the split also knows the children. Inherited tables therefore
 /// hold only keyspaces that `map` lists or has dropped, besides the internal one and the change logs, which stay whole.
-pub(super) fn restrict_to_range<D: Disk>(tree: &Tree<D>, map: &ClusterMap) {
+pub(super) fn restrict_to_range(tree: &Tree<StoreDisk>, map: &ClusterMap) {
     if map.parent_of(tree.shard()).is_some() {
         let range = map.hash_range(tree.shard());
         let routings: BTreeMap<KeyspaceId, _> = map.keyspaces.iter().map(|info| (info.id, info.routing)).collect();
@@ -64,7 +63,7 @@ pub(super) fn restrict_to_range<D: Disk>(tree: &Tree<D>, map: &ClusterMap) {
     }
 }
 
-impl<H: Host> MembershipHandler<'_, H> {
+impl MembershipHandler<'_> {
     /// Proposes the seal, once per term. The replica must lead a group that has settled.
     pub(super) fn propose_seal(&mut self, now: Now, slot: Slot) {
         // A sealed shard serves nothing until a majority has flushed it.
@@ -116,7 +115,7 @@ impl<H: Host> MembershipHandler<'_, H> {
     }
 }
 
-impl<D: Disk> Shards<D> {
+impl Shards {
     /// Returns the parent of the replica in `slot`, if that replica is empty and the same split has listed both.
     pub(super) fn local_parent(&self, map: &ClusterMap, slot: Slot) -> Option<Slot> {
         let child = Some(&self[slot]).filter(|child| child.replica.applied == 0)?;
@@ -125,7 +124,7 @@ impl<D: Disk> Shards<D> {
     }
 
     /// Returns the shards whose replicas wait for their parent's tables, or have not rewritten them yet.
-    pub(crate) fn rewriting_shards(&self, env: &Env<impl Host>) -> Vec<ShardId> {
+    pub(crate) fn rewriting_shards(&self, env: &Env) -> Vec<ShardId> {
         let forming = env.map.shards_on(env.config.id).filter(|info| info.state == ShardState::Forming);
         let inherited = self.iter().filter(|state| state.tree.has_inherited_tables());
         let mut shards: Vec<_> = forming.map(|info| info.id).chain(inherited.map(|state| state.shard)).collect();
@@ -135,7 +134,7 @@ impl<D: Disk> Shards<D> {
     }
 }
 
-impl<H: Host> SnapshotHandler<'_, H> {
+impl SnapshotHandler<'_> {
     /// Returns whether the replica should refuse a peer's snapshot, because its parent is about to fill it for free.
     pub(super) fn awaits_parent(&mut self, now: Now, slot: Slot) -> bool {
         self.shards.local_parent(&self.env.map, slot).is_some()

@@ -2,7 +2,6 @@
 
 mod harness;
 
-use crate::host::Host;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::shard_state::ReplicaKey;
 use harness::{Harness, SHARD, STORES, member};

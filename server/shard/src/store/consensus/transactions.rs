@@ -12,7 +12,6 @@ pub(super) use parts::TaskKind;
 pub(crate) use parts::TransactionTaskResult;
 pub(super) use waits::Waiting;
 
-use crate::host::Host;
 use crate::store::handlers::{RaftHandler, TransactionHandler};
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::{ReplicaKey, Slot};
@@ -147,7 +146,7 @@ impl Transactions {
     }
 }
 
-impl<H: Host> RaftHandler<'_, H> {
+impl RaftHandler<'_> {
     /// Checks that the leader in `slot` knows all locks of its log. The replica must be able to serve.
     ///
     /// # Errors
@@ -201,7 +200,7 @@ impl<H: Host> RaftHandler<'_, H> {
     }
 }
 
-impl<H: Host> TransactionHandler<'_, H> {
+impl TransactionHandler<'_> {
     /// Handles the messages, the applied records and the timeouts of transactions.
     #[inline]
     pub(crate) fn run_transactions(&mut self, now: Now) {

@@ -1,6 +1,6 @@
 //! The mailbox through which spawned tasks report their results to the event loop.
 
-use crate::host::Host;
+use crate::host::SharedHost;
 use crate::map_file::{MapFiles, StoredMap};
 use crate::store::cluster::ReplicaTaskResult;
 use crate::store::consensus::apply::{LoadResult, PreflightResult, TimersRead};
@@ -51,19 +51,14 @@ pub(crate) enum TaskResult {
 }
 
 /// The queue through which spawned tasks report to the event loop. Posting a result wakes the loop.
-pub(crate) struct Mailbox<H: Host> {
-    host: H,
+#[derive(Clone)]
+pub(crate) struct Mailbox {
+    host: SharedHost,
     queue: Rc<RefCell<VecDeque<TaskResult>>>,
 }
 
-impl<H: Host> Clone for Mailbox<H> {
-    fn clone(&self) -> Self {
-        Mailbox { host: self.host.clone(), queue: self.queue.clone() }
-    }
-}
-
-impl<H: Host> Mailbox<H> {
-    pub(crate) fn new(host: H) -> Mailbox<H> {
+impl Mailbox {
+    pub(crate) fn new(host: SharedHost) -> Mailbox {
         Mailbox { host, queue: Rc::default() }
     }
 
@@ -73,7 +68,7 @@ impl<H: Host> Mailbox<H> {
     }
 
     /// Wraps `task` so that it posts its result.
-    pub(crate) fn report<T: Future<Output = TaskResult>>(&self, task: T) -> impl Future<Output = ()> + use<H, T> {
+    pub(crate) fn report<T: Future<Output = TaskResult>>(&self, task: T) -> impl Future<Output = ()> + use<T> {
         let mailbox = self.clone();
         task.map(move |result| mailbox.post(result))
     }

@@ -2,7 +2,6 @@
 //!
 //! The node's [`MemoryAdvice`] limits the block cache, the memtables and the buffers.
 
-use crate::host::Host;
 use crate::node_context::MemoryAdvice;
 use crate::store::env::Env;
 use ringkv_wire::ids::Now;
@@ -19,7 +18,7 @@ pub(crate) struct Memory {
     next_advice_ns: u64,
 }
 
-impl<H: Host> Env<H> {
+impl Env {
     /// Asks the node for advice if that is due, and resizes the block cache.
     pub(crate) fn follow_memory_advice(&mut self, now: Now) {
         if now.boot_ns < self.memory.next_advice_ns {

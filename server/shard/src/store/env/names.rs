@@ -1,11 +1,11 @@
 //! The words with which a store's log names peers and clients, and explains a failed handshake.
 
-use crate::host::{ConnId, Host};
+use crate::host::ConnId;
 use crate::store::env::Env;
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{NodeId, StoreId};
 
-impl<H: Host> Env<H> {
+impl Env {
     /// Returns `node n2 (db2 at 10.0.0.2:7400)`, with the parts that the map has.
     pub(crate) fn node_name(&self, id: NodeId) -> String {
         match self.map.node(id) {

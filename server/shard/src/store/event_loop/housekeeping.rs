@@ -1,6 +1,5 @@
 //! Starts the work that is due by time or by the state of the WAL and the memtables.
 
-use crate::host::Host;
 use crate::store::Store;
 use crate::store::handlers::event::Exit;
 use crate::store::shard_state::ReplicaKey;
@@ -12,7 +11,7 @@ const HANDOVER: Timeout = Timeout { min_ms: 1_000, commits: 4 };
 /// The node waits 10 s for its stores.
 const HANDOVER_NS_MAX: u64 = 5_000_000_000;
 
-impl<H: Host> Store<H> {
+impl Store {
     /// Starts the background and periodic work that is due, and advances a requested shutdown.
     pub(super) fn housekeeping(&mut self, now: Now) {
         self.cluster().check_credentials(now);

@@ -1,6 +1,6 @@
 //! Dispatches network input: the events of connections, decoded messages, and the writes that leave the write queue.
 
-use crate::host::{ConnId, Host, NetEvent};
+use crate::host::{ConnId, NetEvent};
 use crate::store::Store;
 use crate::store::cluster::StoreCommand;
 use crate::store::consensus::requests::write::Passed;
@@ -18,7 +18,7 @@ use ringkv_wire::msg::snapshot::SnapshotMessage;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction;
 
-impl<H: Host> Store<H> {
+impl Store {
     /// Processes all peer events, and as many client events as the ingress budget allows. Returns whether the input
     /// consisted of reads that need no timer, as do the two functions that handle an event and a message.
     pub(super) fn process_net_events(&mut self, now: Now, mut events: Vec<NetEvent>) -> bool {

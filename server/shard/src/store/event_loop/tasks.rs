@@ -1,6 +1,6 @@
 //! Dispatches the results of spawned tasks.
 
-use crate::host::Host;
+use crate::host::HostExt;
 use crate::store::Store;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::shard_state::ReplicaKey;
@@ -11,7 +11,7 @@ use ringkv_wire::ids::Now;
 /// `spawn`, so one result can cause the next, and a queue of scans would keep the store from its sockets.
 const RESULTS_NS_MAX: u64 = 250_000;
 
-impl<H: Host> Store<H> {
+impl Store {
     pub(super) fn on_task_results(&mut self, now: Now) {
         // The results that are already there are all taken, so that the mailbox cannot fall behind.
         let mut earlier = 0..self.env.mailbox.len();

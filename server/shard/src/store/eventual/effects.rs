@@ -1,7 +1,6 @@
 //! Runs one step of an eventual replica or of the hints, and carries out its output.
 
 use super::{Machine, Token};
-use crate::host::Host;
 use crate::node_context::NodeContext;
 use crate::store::handlers::EventualHandler;
 use crate::store::handlers::event::Event;
@@ -41,7 +40,7 @@ impl Peers for PeerView<'_> {
     }
 }
 
-impl<H: Host> EventualHandler<'_, H> {
+impl EventualHandler<'_> {
     /// Runs `step` on the state machine of `shard`. Returns `None` if there is none, or the store has stopped.
     pub(super) fn step_machine<R>(
         &mut self,

@@ -4,7 +4,7 @@
 //! does not hold up its shard.
 
 use super::{EventualTaskResult, Machine, Token};
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::metrics::Operation;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::EventualHandler;
@@ -15,7 +15,6 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use ringkv_core::eventual::{ClientRequest, Input, Local};
 use ringkv_core::share::{FairQueue, Shares, Tenant};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{Lookup, LookupKey, Tree};
 use ringkv_wire::eventual::log::OBJECTS;
 use ringkv_wire::eventual::peer::{Body, HINT_HOLDER, Message};
@@ -88,7 +87,7 @@ impl Default for Queues {
     }
 }
 
-impl<H: Host> EventualHandler<'_, H> {
+impl EventualHandler<'_> {
     pub(crate) fn on_eventual_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
         let bytes = body.len() + JOB_OVERHEAD_BYTES;
         let Ok(request) = Request::decode(body) else { return self.replies().reject(reply_to, Status::Malformed) };
@@ -312,7 +311,7 @@ fn size(local: &Local) -> usize {
 }
 
 /// Returns the objects of the input's first keys, or `None` if a key is neither in memory nor in `loaded`.
-fn look_up<D: Disk>(tree: &Tree<D>, input: &Input<Token>, loaded: Vec<Local>) -> Option<Vec<Local>> {
+fn look_up(tree: &Tree<StoreDisk>, input: &Input<Token>, loaded: Vec<Local>) -> Option<Vec<Local>> {
     let count = if loaded.is_empty() { usize::MAX } else { loaded.len() };
     let mut locals = Vec::with_capacity(LOOKUP_KEYS);
     let mut loaded = loaded.into_iter();
@@ -340,7 +339,7 @@ fn look_up<D: Disk>(tree: &Tree<D>, input: &Input<Token>, loaded: Vec<Local>) ->
 }
 
 /// Reads the objects of the input's first keys.
-async fn load<D: Disk>(tree: &Tree<D>, input: &Input<Token>) -> Vec<Local> {
+async fn load(tree: &Tree<StoreDisk>, input: &Input<Token>) -> Vec<Local> {
     let gets = (0..).map_while(|position| input.key(position)).map(|key| tree.get(OBJECTS, key.as_bytes()));
     let mut results = stream::iter(gets).buffered(LOOKUP_KEYS);
     let mut locals = Vec::new();

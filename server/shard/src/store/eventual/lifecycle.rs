@@ -1,13 +1,12 @@
 //! Recovers, creates and deletes eventual replicas and the hint tree, and notices their damage.
 
 use super::{Leaderless, Machine};
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::env::failures::READ_PATIENCE_NS;
 use crate::store::handlers::EventualHandler;
 use crate::store::handlers::event::Event;
 use crate::store::shard_state::{INTERNAL_KEYSPACE, Maintenance, ReplicaKey, ShardState, TreeWriter};
 use ringkv_core::eventual::{Hints, Replica};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::key::{Direction, KeyRange};
 use ringkv_storage::tree::Tree;
@@ -47,13 +46,13 @@ fn first_checkpoint(map: &ClusterMap, record: &ShardRecord, random: u64) -> Chec
     Replica::<()>::first_checkpoint(Actor(random), is_founder)
 }
 
-fn build<D: Disk>(
+fn build(
     (map, store): (&ClusterMap, StoreId),
     record: &ShardRecord,
-    tree: Tree<D>,
+    tree: Tree<StoreDisk>,
     (checkpoint, index): (Checkpoint, u64),
     random: u64,
-) -> ShardState<D, Leaderless> {
+) -> ShardState<Leaderless> {
     let shard = record.shard;
     let id = record.replica;
     let range = hash_range(map, record.shard);
@@ -70,13 +69,13 @@ fn build<D: Disk>(
 /// Builds a replica, or the hints, from its tree and its log. `random` supplies 64 random bits.
 ///
 /// A checkpoint that the device cannot read is an error if the caller `is_patient`, and otherwise counts as lost.
-pub(crate) async fn recover<D: Disk>(
+pub(crate) async fn recover(
     (map, store): (&ClusterMap, StoreId),
     log: RecoveredShard,
-    (tree, wal): (Tree<D>, &Wal<D>),
+    (tree, wal): (Tree<StoreDisk>, &Wal<StoreDisk>),
     is_patient: bool,
     random: impl Fn() -> u64,
-) -> Result<ShardState<D, Leaderless>, StorageError> {
+) -> Result<ShardState<Leaderless>, StorageError> {
     let last = log.last_index();
     let RecoveredShard { state: record, entries, .. } = log;
     let shard = record.shard;
@@ -141,7 +140,7 @@ pub(crate) async fn recover<D: Disk>(
     Ok(state)
 }
 
-impl<H: Host> EventualHandler<'_, H> {
+impl EventualHandler<'_> {
     /// Starts a replica, or the hints, whose first record is durable.
     pub(crate) fn create_eventual(&mut self, now: Now, record: &ShardRecord) {
         let checkpoint = (first_checkpoint(&self.env.map, record, self.env.host.random()), 0);
@@ -256,7 +255,7 @@ impl<H: Host> EventualHandler<'_, H> {
     }
 }
 
-impl<D: Disk> ShardState<D, Leaderless> {
+impl ShardState<Leaderless> {
     /// Returns the reason why the replica should be replaced.
     pub(super) fn damage(&self) -> Option<String> {
         let lost = "its checkpoint is unreadable, its objects have changed, or an owner has run from an older copy";

@@ -2,14 +2,13 @@
 
 use crate::handle::ObjectsFuture;
 use crate::store::shard_state::Shards;
-use ringkv_storage::disk::Disk;
 use ringkv_wire::eventual::log::{OBJECTS, Phase};
 use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::eventual::status::{EventualStatus, ReplicaStatus};
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::meta::StoreReport;
 
-impl<D: Disk> Shards<D> {
+impl Shards {
     pub(crate) fn add_eventual_to_report(&self, report: &mut StoreReport) {
         for (&shard, state) in &self.eventual {
             let held = state.replica.journal().state();

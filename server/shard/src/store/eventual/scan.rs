@@ -1,13 +1,12 @@
 //! Reads key ranges of an eventual tree in a task, for a pull, a purge, a hint delivery or a client's scan.
 
 use super::EventualTaskResult;
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::EventualHandler;
 use crate::store::shard_state::ReplicaKey;
 use bytes::Bytes;
 use ringkv_core::eventual::{Rows, Scan};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Page, PageLimits, Tree};
 use ringkv_wire::eventual::log::OBJECTS;
@@ -20,7 +19,7 @@ const RANGE_BYTES: usize = 1 << 10;
 
 type Range = (Bytes, Option<Bytes>);
 
-impl<H: Host> EventualHandler<'_, H> {
+impl EventualHandler<'_> {
     pub(super) fn start_scan(&mut self, key: ReplicaKey, Scan { ranges, is_salvage, purpose }: Scan) {
         let tree = self.shards.eventual[&key.shard].tree.clone();
         self.env.spawn(async move {
@@ -41,7 +40,7 @@ fn limits(rows: usize, bytes: usize) -> PageLimits {
     }
 }
 
-async fn scan<D: Disk>(tree: &Tree<D>, ranges: &[Range], is_salvage: bool) -> Result<Rows, StorageError> {
+async fn scan(tree: &Tree<StoreDisk>, ranges: &[Range], is_salvage: bool) -> Result<Rows, StorageError> {
     let mut found = Rows::default();
     for range @ (start, end) in ranges {
         if found.rows.len() >= ROWS_MAX || found.read_bytes >= BYTES_MAX {
@@ -70,7 +69,7 @@ async fn scan<D: Disk>(tree: &Tree<D>, ranges: &[Range], is_salvage: bool) -> Re
 }
 
 /// Appends the rows of `page`, and returns the key at which the next page starts.
-async fn read<D: Disk>(page: Page<D>, rows: &mut Vec<(Bytes, Bytes)>) -> Result<Option<Bytes>, StorageError> {
+async fn read(page: Page<StoreDisk>, rows: &mut Vec<(Bytes, Bytes)>) -> Result<Option<Bytes>, StorageError> {
     let end = page.read(|key, record| {
         let row = Bytes::from([key, record.value.unwrap_or_default()].concat());
         rows.push((row.slice(..key.len()), row.slice(key.len()..)));
@@ -80,8 +79,8 @@ async fn read<D: Disk>(page: Page<D>, rows: &mut Vec<(Bytes, Bytes)>) -> Result<
 
 /// Reads the memtables and each sorted run apart, so that a corrupt table does not hide the newer writes to its range.
 /// Older states of a key do no harm, because merging them changes nothing.
-async fn salvage<D: Disk>(
-    tree: &Tree<D>,
+async fn salvage(
+    tree: &Tree<StoreDisk>,
     (start, end): &Range,
     rows: &mut Vec<(Bytes, Bytes)>,
 ) -> Result<Option<Bytes>, StorageError> {

@@ -92,7 +92,7 @@ mod tests {
             let last = starts[starts.len() - 1];
             if left > 0.0 {
                 let share = background_cpu_share(0.0, 0.0, schedule.flush_lag(&ages));
-                left = left - share * STEP as f64;
+                left -= share * STEP as f64;
                 max_share = max_share.max(share);
                 if left <= 0.0 {
                     pins.pop_front();

@@ -4,7 +4,7 @@
 use super::IntegrityTaskResult;
 use crate::data_dir::{DIVERGED_SUFFIX, after_reset};
 use crate::file_pair::split_path;
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::IntegrityHandler;
 use base64::Engine;
@@ -30,14 +30,14 @@ const INTERVAL_NS: u64 = 1_000_000_000;
 const BATCH_BYTES: usize = 1 << 20;
 
 /// Returns the shards of which the store with the first directory `dir` has kept files.
-pub(super) async fn list<D: Disk>(disk: &D, dir: &str) -> Result<Vec<ShardId>, DiskError> {
+pub(super) async fn list(disk: &StoreDisk, dir: &str) -> Result<Vec<ShardId>, DiskError> {
     match disk.list(&format!("{dir}{DIVERGED_SUFFIX}")).await {
         Err(DiskError::NotFound { .. }) => Ok(Vec::new()),
         names => Ok(names?.iter().filter_map(|name| name.split_once('-')?.0.parse().ok()).collect()),
     }
 }
 
-impl<H: Host> IntegrityHandler<'_, H> {
+impl IntegrityHandler<'_> {
     /// Starts to keep the files of the next replica, or to list those that are kept.
     pub(super) fn keep_files(&mut self, now: Now) {
         let name = self.integrity.lineage.record().to_keep.first().copied();
@@ -85,7 +85,7 @@ impl<H: Host> IntegrityHandler<'_, H> {
     }
 }
 
-async fn link_tables<D: Disk>(disk: &D, tables: &TableSet<D>, from: &str, to: &str) -> Result<(), DiskError> {
+async fn link_tables(disk: &StoreDisk, tables: &TableSet<StoreDisk>, from: &str, to: &str) -> Result<(), DiskError> {
     // An earlier attempt may have been interrupted.
     remove_dir_all(disk, to).await?;
     disk.create_dir(to).await?;
@@ -99,9 +99,9 @@ async fn link_tables<D: Disk>(disk: &D, tables: &TableSet<D>, from: &str, to: &s
 }
 
 /// Writes the entries of `shard` from `index` on, as far as they are readable.
-async fn write_log<D: Disk>(
-    disk: &D,
-    wal: &Wal<D>,
+async fn write_log(
+    disk: &StoreDisk,
+    wal: &Wal<StoreDisk>,
     map: &ClusterMap,
     (shard, mut index): (ShardId, u64),
     to: &str,

@@ -2,14 +2,13 @@
 
 use super::IntegrityTaskResult;
 use crate::digest::{mix, mix_row};
-use crate::host::Host;
+use crate::host::HostExt;
 use crate::store::env::Env;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::{ApplyHandler, IntegrityHandler};
 use crate::store::shard_state::{INTERNAL_KEYSPACE, ReplicaKey, Shards, Slot, TreeState, TreeWriter};
 use crate::store::throttle::Throttle;
 use ringkv_core::verifier::Hashed;
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::key::{Direction, KeyRange};
 use ringkv_wire::entry::{Entry, EntryKind};
@@ -27,14 +26,14 @@ const STEP_BYTES: u64 = 32 << 20;
 const KEY_OVERHEAD_BYTES: u64 = 64;
 
 /// Returns the stores whose digests of `shard` count.
-fn voters<D: Disk>(shards: &Shards<D>, me: StoreId, shard: ShardId) -> BTreeSet<StoreId> {
+fn voters(shards: &Shards, me: StoreId, shard: ShardId) -> BTreeSet<StoreId> {
     let of_raft = |slot: Slot| shards[slot].replica.config().voters.iter().map(|voter| voter.store).collect();
     shards.slot(shard).map_or_else(|| BTreeSet::from([me]), of_raft)
 }
 
-fn spawn_hashing<H: Host>(
-    (env, throttle): (&Env<H>, &Throttle),
-    state: &mut TreeState<H::Disk>,
+fn spawn_hashing(
+    (env, throttle): (&Env, &Throttle),
+    state: &mut TreeState,
     hash: impl Future<Output = Result<Hashed, StorageError>> + 'static,
 ) {
     let host = env.host.clone();
@@ -47,7 +46,7 @@ fn spawn_hashing<H: Host>(
     }));
 }
 
-impl<H: Host> ApplyHandler<'_, H> {
+impl ApplyHandler<'_> {
     /// Starts to hash the range that the `Verify` entry names, which the replica has just applied.
     pub(crate) fn hash_range(&mut self, slot: Slot, entry: &Entry) {
         let map = self.env.map.clone();
@@ -84,7 +83,7 @@ impl<H: Host> ApplyHandler<'_, H> {
     }
 }
 
-impl<H: Host> IntegrityHandler<'_, H> {
+impl IntegrityHandler<'_> {
     pub(super) fn follow_replicas(&mut self, now: Now) {
         let listed = self.shards.trees().filter_map(|state| self.env.map.shard(state.shard));
         let members = listed.filter(|info| info.id != ShardId::META && info.is_serving()).map(|info| {

@@ -1,7 +1,6 @@
 //! Reports a store's measurements: to its node as [`StoreMetrics`], and to clients in the status reply.
 
 use super::{Access, ReplicaMeter};
-use crate::host::Host;
 use crate::metrics::{BOUNDS_US, Gauges, Histogram, Operation, SILENCE_NS, StoreMetrics, Totals};
 use crate::store::Store;
 use crate::store::shard_state::ShardState;
@@ -33,12 +32,12 @@ fn latency(totals: &Totals) -> Latency {
     }
 }
 
-impl<H: Host> Store<H> {
+impl Store {
     /// Returns a status with only `eventual` and the measurements (`wire/PROTOCOL.md` §6.3).
     ///
     /// `shows_keys` tells whether the recipient may read all keyspaces, and may therefore learn the hot keys.
     pub(crate) fn measured_status(&self, now_ns: u64, eventual: EventualStatus, shows_keys: bool) -> StoreStatus {
-        let of_raft = |state: &ShardState<_>| load(state.shard, &state.meter, Self::live_keys(state, now_ns));
+        let of_raft = |state: &ShardState| load(state.shard, &state.meter, Self::live_keys(state, now_ns));
         let of_eventual = |replica: &ReplicaStatus| {
             let keys = replica.objects.saturating_sub(replica.tombstones);
             Some(load(replica.shard, &self.shards.tree(replica.shard)?.meter, keys))
@@ -101,7 +100,7 @@ impl<H: Host> Store<H> {
         }
     }
 
-    fn raft_gauges(&self, state: &ShardState<H::Disk>, now_ns: u64) -> Gauges {
+    fn raft_gauges(&self, state: &ShardState, now_ns: u64) -> Gauges {
         let status = state.replica.status();
         let is_leader = state.replica.is_leader();
         let mut voters = state.replica.followers();
@@ -164,17 +163,17 @@ impl<H: Host> Store<H> {
         }
     }
 
-    fn is_voter(&self, state: &ShardState<H::Disk>) -> bool {
+    fn is_voter(&self, state: &ShardState) -> bool {
         Self::votes(state, MemberId { store: self.env.config.id, replica: state.replica.id() })
     }
 
-    fn votes(state: &ShardState<H::Disk>, member: MemberId) -> bool {
+    fn votes(state: &ShardState, member: MemberId) -> bool {
         let config = state.replica.config();
         config.voters.contains(&member) || config.outgoing.contains(&member)
     }
 
     /// Estimates the keys that clients have stored in a Raft replica.
-    fn live_keys(state: &ShardState<H::Disk>, now_ns: u64) -> u64 {
+    fn live_keys(state: &ShardState, now_ns: u64) -> u64 {
         let recent = state.meter.keys.get().filter(|&(_, at_ns)| now_ns < at_ns + KEYS_REUSE_NS);
         let (keys, at_ns) = recent.unwrap_or_else(|| {
             let own = if state.tree.flushed_index() > 0 { state.replica.session_record_count() } else { 0 };

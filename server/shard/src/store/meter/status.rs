@@ -4,7 +4,6 @@
 use crate::counters::{self, CounterMap};
 use crate::digest::{self, DigestFuture};
 use crate::handle::{ShardView, StoreQueues, StoreView};
-use crate::host::Host;
 use crate::store::Store;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::INTERNAL_KEYSPACE;
@@ -18,7 +17,7 @@ use ringkv_wire::ring::topology::KeyspaceInfo;
 use ringkv_wire::status::Status;
 use ringkv_wire::store_status::{FollowerStatus, LockStatus, ShardStatus, StoreStatus, Usage, named_counters};
 
-impl<H: Host> Store<H> {
+impl Store {
     pub(in crate::store) fn view(&self) -> StoreView {
         let shards = self.shards.iter().map(|state| {
             let status = state.replica.status();

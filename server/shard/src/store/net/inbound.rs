@@ -8,7 +8,7 @@ mod access;
 mod buffers;
 mod replies;
 
-use crate::host::{ConnId, Host, IdMap};
+use crate::host::{ConnId, IdMap, SharedHost};
 use crate::metrics::Operation;
 use crate::store::handlers::NetHandler;
 use crate::store::net::ReplyTo;
@@ -198,7 +198,7 @@ impl Conns {
     }
 
     /// Passes this iteration's output to the host. The host closes connections whose remote side stops reading.
-    pub(crate) fn send_buffered<H: Host>(&mut self, host: &H) {
+    pub(crate) fn send_buffered(&mut self, host: &SharedHost) {
         self.iteration_reply_bytes = 0;
         for conn in self.unsent.drain(..) {
             let Some(open) = self.open.get_mut(&conn) else { continue };
@@ -219,7 +219,7 @@ impl Conns {
     }
 
     /// Returns the reply bytes of `conn` that are buffered here or in the host.
-    pub(crate) fn unsent_bytes<H: Host>(&self, host: &H, conn: ConnId) -> usize {
+    pub(crate) fn unsent_bytes(&self, host: &SharedHost, conn: ConnId) -> usize {
         host.backlog_bytes(conn) + self.open.get(&conn).map_or(0, Conn::buffered_bytes)
     }
 
@@ -284,19 +284,19 @@ impl Conns {
     }
 
     /// Returns the largest number of unanswered requests, and of unsent bytes, on any connection.
-    pub(crate) fn max_queue_depths<H: Host>(&self, host: &H) -> (usize, usize) {
+    pub(crate) fn max_queue_depths(&self, host: &SharedHost) -> (usize, usize) {
         let each =
             self.open.iter().map(|(conn, open)| (open.in_flight, host.backlog_bytes(*conn) + open.buffered_bytes()));
         each.fold((0, 0), |max, each| (max.0.max(each.0), max.1.max(each.1)))
     }
 
     /// Closes the connections of the stores for which `should_close` is true.
-    pub(super) fn close_peers<H: Host>(&self, host: &H, should_close: impl Fn(StoreId) -> bool) {
+    pub(super) fn close_peers(&self, host: &SharedHost, should_close: impl Fn(StoreId) -> bool) {
         let peers = self.open.iter().filter(|(_, open)| open.role == Role::Store && should_close(open.peer));
         peers.for_each(|(&conn, _)| host.close(conn));
     }
 
-    pub(super) fn close_all<H: Host>(&self, host: &H) {
+    pub(super) fn close_all(&self, host: &SharedHost) {
         self.open.keys().for_each(|&conn| host.close(conn));
     }
 
@@ -309,7 +309,7 @@ impl Conns {
     }
 }
 
-impl<H: Host> NetHandler<'_, H> {
+impl NetHandler<'_> {
     /// Passes `bytes` to the connection's decoder. The caller then takes all messages from [`Self::next_message`].
     pub(crate) fn on_received(&mut self, now: Now, conn: ConnId, bytes: Bytes) {
         let Some(open) = self.net.conns.open.get_mut(&conn) else {

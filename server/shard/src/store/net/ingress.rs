@@ -7,7 +7,7 @@
 //! In a store that several tenants use, input also waits for room in its tenant's window. An iteration then
 //! spends only about 1 ms on it, because a small request can be costly.
 
-use crate::host::{ConnId, Host, NetEvent};
+use crate::host::{ConnId, NetEvent, SharedHost};
 use crate::store::env::Env;
 use crate::store::net::Net;
 use ringkv_core::share::{FairQueue, Tenant};
@@ -39,7 +39,7 @@ pub(super) struct Ingress {
 
 impl Ingress {
     /// Resumes as many connections of each tenant as its deferred input has room for.
-    fn resume(&mut self, host: &impl Host, pause_bytes: usize) {
+    fn resume(&mut self, host: &SharedHost, pause_bytes: usize) {
         self.resume_order.retain(|&tenant, conns| {
             let count = pause_bytes.saturating_sub(self.deferred.costs().of(tenant)).div_ceil(TURN_BYTES);
             for conn in conns.drain(..count.min(conns.len())) {
@@ -58,7 +58,7 @@ fn event_cost(event: &NetEvent) -> usize {
 
 impl Net {
     /// Takes all pending events from the host. Return the emptied vector with [`Net::recycle_events`].
-    pub(crate) fn take_events<H: Host>(&mut self, host: &H) -> Vec<NetEvent> {
+    pub(crate) fn take_events(&mut self, host: &SharedHost) -> Vec<NetEvent> {
         let mut events = std::mem::take(&mut self.ingress.scratch);
         host.take_events(&mut events);
         events
@@ -70,7 +70,7 @@ impl Net {
 
     /// Starts an iteration. Returns whether it may process all `events` in their order, without
     /// [`Net::defer_client_event`].
-    pub(crate) fn begin_input(&mut self, env: &Env<impl Host>, now: Now, events: &[NetEvent]) -> bool {
+    pub(crate) fn begin_input(&mut self, env: &Env, now: Now, events: &[NetEvent]) -> bool {
         self.windows.tick(now.boot_ns);
         self.ingress.taken.0 = 0;
         let budget_bytes = if self.windows.is_shared() { TURN_BYTES } else { env.config.limits.ingress_bytes };
@@ -79,7 +79,7 @@ impl Net {
     }
 
     /// Queues a client's event. Returns a handshake, or an event of a peer or a closed connection, which never waits.
-    pub(crate) fn defer_client_event(&mut self, env: &Env<impl Host>, event: NetEvent) -> Option<NetEvent> {
+    pub(crate) fn defer_client_event(&mut self, env: &Env, event: NetEvent) -> Option<NetEvent> {
         let (NetEvent::Received { conn, .. } | NetEvent::Closed { conn }) = event else { return Some(event) };
         let ingress = &mut self.ingress;
         let is_closed = matches!(event, NetEvent::Closed { .. });
@@ -97,7 +97,7 @@ impl Net {
     }
 
     /// Returns the next deferred event, while the iteration has budget or the backlog exceeds its maximum.
-    pub(crate) fn next_deferred(&mut self, env: &Env<impl Host>) -> Option<NetEvent> {
+    pub(crate) fn next_deferred(&mut self, env: &Env) -> Option<NetEvent> {
         let budget_bytes = env.config.limits.ingress_bytes;
         let Ingress { deferred, taken, .. } = &mut self.ingress;
         let now_ns = if self.windows.is_shared() { env.host.boot_ns() } else { 0 };

@@ -4,7 +4,7 @@
 //! its entries with the Raft log. Raft's window per follower usually keeps that queue short. Dropping an append instead
 //! would make the follower reject all later ones, which would then cross the slow link twice.
 
-use crate::host::{ConnId, Host};
+use crate::host::{ConnId, SharedHost};
 use crate::store::net::shared_frames::{Insertions, SharedFrames};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::limits;
@@ -141,7 +141,7 @@ impl LinkOutput {
     }
 
     /// Passes this iteration's frames to the host, followed by as much of the queue as the host's backlog allows.
-    pub(super) fn send<H: Host>(&mut self, host: &H, conn: ConnId) {
+    pub(super) fn send(&mut self, host: &SharedHost, conn: ConnId) {
         if self.backlog_bytes > 0 {
             self.backlog_bytes = host.backlog_bytes(conn);
         }

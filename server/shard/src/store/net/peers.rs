@@ -11,7 +11,7 @@ mod health;
 
 use self::health::Suspicion;
 use crate::config::StoreConfig;
-use crate::host::{ConnId, Host, IdMap};
+use crate::host::{ConnId, IdMap, SharedHost};
 use crate::store::handlers::NetHandler;
 use crate::store::handlers::event::{Event, Exit};
 use crate::store::net::link_output::LinkOutput;
@@ -127,7 +127,7 @@ impl PeerLinks {
     }
 
     /// Opens the links to `peers`, and closes those to the stores that `map` does not list.
-    pub(super) fn set_map<H: Host>(&mut self, host: &H, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
+    pub(super) fn set_map(&mut self, host: &SharedHost, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
         self.close_where(host, |peer, _| map.address(peer).is_none() || map.is_expelled(peer.node));
         self.map = map;
         for (&peer, link) in peers.iter().flat_map(|peer| LINKS.map(|link| (peer, link))) {
@@ -151,7 +151,7 @@ impl PeerLinks {
     }
 
     /// Closes and forgets each link for which `should_close`, given its peer and whether it was used, is true.
-    pub(super) fn close_where<H: Host>(&mut self, host: &H, should_close: impl Fn(StoreId, bool) -> bool) {
+    pub(super) fn close_where(&mut self, host: &SharedHost, should_close: impl Fn(StoreId, bool) -> bool) {
         self.by_peer.retain(|&(peer, _), peer_link| {
             let is_closed = should_close(peer, peer_link.is_used);
             if let (true, LinkState::Opening { conn } | LinkState::Up { conn }) = (is_closed, &peer_link.state) {
@@ -163,7 +163,7 @@ impl PeerLinks {
     }
 
     /// Closes the idle links to the stores that share no shard with this one.
-    pub(crate) fn close_idle<H: Host>(&mut self, now: Now, host: &H) {
+    pub(crate) fn close_idle(&mut self, now: Now, host: &SharedHost) {
         if now.boot_ns >= self.idle_check_ns {
             self.idle_check_ns = now.boot_ns + IDLE_NS;
             let peers = self.peers.clone();
@@ -183,7 +183,7 @@ impl PeerLinks {
     }
 
     /// Closes an established link, which then connects anew.
-    pub(crate) fn reconnect<H: Host>(&mut self, now: Now, host: &H, peer: StoreId, link: Link) {
+    pub(crate) fn reconnect(&mut self, now: Now, host: &SharedHost, peer: StoreId, link: Link) {
         if let Some(&PeerLink { state: LinkState::Up { conn }, .. }) = self.by_peer.get(&(peer, link)) {
             host.close(conn);
             self.on_closed(now, conn, host.random());
@@ -214,10 +214,10 @@ impl PeerLinks {
     /// Connects the links that are down and whose backoff has ended.
     ///
     /// `announced` returns a peer's address from gossip.
-    fn tick<H: Host>(
+    fn tick(
         &mut self,
         now: Now,
-        host: &H,
+        host: &SharedHost,
         config: &StoreConfig,
         announced: impl Fn(StoreId) -> Option<Address>,
     ) {
@@ -399,7 +399,7 @@ impl PeerLinks {
     }
 
     /// Passes this iteration's output to the host.
-    pub(crate) fn send_buffered<H: Host>(&mut self, now: Now, host: &H) {
+    pub(crate) fn send_buffered(&mut self, now: Now, host: &SharedHost) {
         self.next_send_ns = u64::MAX;
         for peer_link in self.by_peer.values_mut().filter(|peer_link| !peer_link.output.is_idle()) {
             let LinkState::Up { conn } = peer_link.state else { continue };
@@ -411,7 +411,7 @@ impl PeerLinks {
     }
 }
 
-impl<H: Host> NetHandler<'_, H> {
+impl NetHandler<'_> {
     /// Connects the links that are due.
     pub(crate) fn connect_links(&mut self, now: Now) {
         let config = &self.env.config;

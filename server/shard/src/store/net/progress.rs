@@ -4,7 +4,6 @@
 //! - A peer lengthens its election timeouts. An event loop copies a large value several times without yielding, and
 //!   sends no heartbeat meanwhile.
 
-use crate::host::Host;
 use crate::store::handlers::NetHandler;
 use crate::store::handlers::event::Event;
 use ringkv_core::commit_time::CommitTime;
@@ -19,7 +18,7 @@ const LARGE_BYTES: usize = 3 << 20;
 /// Minimum interval between two announcements to the peers, ns. The loop lag halves every 500 ms.
 const ANNOUNCE_INTERVAL_NS: u64 = 200_000_000;
 
-impl<H: Host> NetHandler<'_, H> {
+impl NetHandler<'_> {
     /// Reports progress to the clients that are uploading a large request, or whose requests may wait for the
     /// replication of one or for a slow majority. With `has_slow_request`, all clients that await a reply get a report.
     pub(crate) fn report_progress(&mut self, now: Now, has_slow_request: bool) {

@@ -1,6 +1,6 @@
 //! Output that is sent with a vectored write, so that framing does not copy a large message.
 
-use crate::host::{ConnId, Host};
+use crate::host::{ConnId, SharedHost};
 use bytes::Bytes;
 use ringkv_wire::frame::{self, Kind};
 
@@ -70,7 +70,7 @@ impl SharedFrames {
     }
 
     /// Passes these frames and then `out` to the host, and leaves both empty.
-    pub(super) fn send<H: Host>(&mut self, host: &H, conn: ConnId, out: &mut Vec<u8>) {
+    pub(super) fn send(&mut self, host: &SharedHost, conn: ConnId, out: &mut Vec<u8>) {
         if self.bytes > 0 {
             host.send_parts(conn, std::mem::take(self).parts);
         }

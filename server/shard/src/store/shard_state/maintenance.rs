@@ -2,7 +2,6 @@
 
 use crate::store::shard_state::{ShardState, TreeState};
 use ringkv_storage::compaction::activity::{Activity, Progress};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{CompactionKind, FullCompaction};
 use ringkv_wire::ids::Now;
 
@@ -80,7 +79,7 @@ impl ManualStep {
     }
 }
 
-impl<D: Disk> TreeState<D> {
+impl TreeState {
     /// Records the progress of a tree's writes and flushes, and tells the tree its load.
     pub(crate) fn observe_activity(&mut self, now: Now) {
         let ShardState { tree, replica, maintenance, .. } = self;

@@ -3,11 +3,10 @@
 //! A pin belongs to the store and not to a replica, so it outlives moves and splits, and serves without a leader.
 
 use crate::counters::StoreCounters;
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::env::Env;
 use crate::store::shard_state::{ReplicaKey, ShardState};
 use ringkv_core::share::{Shares, Tenant};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::TreeView;
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::pin::{ALL_SHARDS, FIRST_LEASE_MS, PinId, PinPoint, Refusal};
@@ -21,8 +20,8 @@ const PINS_MAX: usize = 8;
 const ABANDONED_NS: u64 = 30_000_000_000;
 
 /// One replica's state at one index.
-pub(in crate::store) struct Pin<D: Disk> {
-    pub(in crate::store) view: TreeView<D>,
+pub(in crate::store) struct Pin {
+    pub(in crate::store) view: TreeView<StoreDisk>,
     pub(in crate::store) replica: ReplicaKey,
     pub(in crate::store) at: PinPoint,
     pub(in crate::store) taken: Now,
@@ -36,15 +35,15 @@ pub(in crate::store) struct Pin<D: Disk> {
     lease_ms: u32,
 }
 
-impl<D: Disk> Pin<D> {
+impl Pin {
     /// Pins the applied state of a replica, with the TTLs as of `log_time_ms`.
     pub(in crate::store) fn new(
         now: Now,
-        state: &ShardState<D>,
+        state: &ShardState,
         (id, tenant): (PinId, Tenant),
         log_time_ms: u64,
         cut_term: Option<u64>,
-    ) -> Pin<D> {
+    ) -> Pin {
         Pin {
             view: state.tree.view(log_time_ms),
             replica: state.key(),
@@ -59,20 +58,20 @@ impl<D: Disk> Pin<D> {
     }
 
     /// Lets the first lease outlast a hold of `hold_ns`, and the client's next two steps.
-    pub(in crate::store) fn outlasting(self, hold_ns: u64) -> Pin<D> {
+    pub(in crate::store) fn outlasting(self, hold_ns: u64) -> Pin {
         Pin { lease_ms: self.lease_ms.max((2 * hold_ns / 1_000_000) as u32), ..self }
     }
 }
 
 /// All pins of a store.
-pub(in crate::store) struct Pins<D: Disk>(BTreeMap<(ShardId, PinId), Pin<D>>);
+pub(in crate::store) struct Pins(BTreeMap<(ShardId, PinId), Pin>);
 
 fn of_shard(shard: ShardId) -> RangeInclusive<(ShardId, PinId)> {
     (shard, PinId(0))..=(shard, PinId(u64::MAX))
 }
 
-impl<D: Disk> Pins<D> {
-    pub(in crate::store) fn new() -> Pins<D> {
+impl Pins {
+    pub(in crate::store) fn new() -> Pins {
         Pins(BTreeMap::new())
     }
 
@@ -80,23 +79,23 @@ impl<D: Disk> Pins<D> {
         self.0.len()
     }
 
-    pub(in crate::store) fn find(&mut self, shard: ShardId, id: PinId) -> Option<&mut Pin<D>> {
+    pub(in crate::store) fn find(&mut self, shard: ShardId, id: PinId) -> Option<&mut Pin> {
         self.0.get_mut(&(shard, id))
     }
 
     /// Adds a pin, after [`Pins::make_room`].
-    pub(in crate::store) fn insert(&mut self, pin: Pin<D>, counters: &mut StoreCounters) {
+    pub(in crate::store) fn insert(&mut self, pin: Pin, counters: &mut StoreCounters) {
         counters.pins_taken += 1;
         self.0.insert((pin.replica.shard, pin.at.id), pin);
     }
 
     /// Drops the pins for which `is_due` is true, and returns their number.
-    pub(in crate::store) fn remove_if(&mut self, is_due: impl Fn(&Pin<D>) -> bool) -> u64 {
+    pub(in crate::store) fn remove_if(&mut self, is_due: impl Fn(&Pin) -> bool) -> u64 {
         self.0.extract_if(.., |_, pin| is_due(pin)).count() as u64
     }
 
     /// Drops the longest unrenewed pin among those that `may_go`. Returns whether there was one.
-    fn evict(&mut self, counters: &mut StoreCounters, may_go: impl Fn(&Pin<D>) -> bool) -> bool {
+    fn evict(&mut self, counters: &mut StoreCounters, may_go: impl Fn(&Pin) -> bool) -> bool {
         let oldest = self.0.iter().filter(|(_, pin)| may_go(pin)).min_by_key(|(_, pin)| pin.renewed_ns);
         let Some((&key, _)) = oldest else { return false };
         counters.pins_evicted += 1;
@@ -106,13 +105,13 @@ impl<D: Disk> Pins<D> {
     /// Checks the limits for another pin of `shard`, and drops abandoned pins as far as that helps.
     pub(in crate::store) fn make_room(
         &mut self,
-        env: &Env<impl Host>,
+        env: &Env,
         (shard, tenant): (ShardId, Tenant),
         is_cut: bool,
         counters: &mut StoreCounters,
     ) -> Result<(), Refusal> {
-        let is_abandoned = |pin: &Pin<D>| env.timing.iteration_start().boot_ns >= pin.renewed_ns + ABANDONED_NS;
-        let is_alike = |pin: &Pin<D>| pin.replica.shard == shard && pin.cut_term.is_some() == is_cut;
+        let is_abandoned = |pin: &Pin| env.timing.iteration_start().boot_ns >= pin.renewed_ns + ABANDONED_NS;
+        let is_alike = |pin: &Pin| pin.replica.shard == shard && pin.cut_term.is_some() == is_cut;
         let alike = self.0.range(of_shard(shard)).filter(|(_, pin)| is_alike(pin));
         let is_full = !Shares::from_iter(alike.map(|(_, pin)| (pin.tenant, 1))).admits(tenant, PINS_MAX);
         if is_full && !self.evict(counters, |pin| is_alike(pin) && is_abandoned(pin)) {
@@ -145,7 +144,7 @@ impl<D: Disk> Pins<D> {
     }
 
     /// Drops the pins whose lease has ended, and those whose memory or disk space the store needs.
-    pub(in crate::store) fn tick(&mut self, env: &Env<impl Host>, lacks_space: bool, counters: &mut StoreCounters) {
+    pub(in crate::store) fn tick(&mut self, env: &Env, lacks_space: bool, counters: &mut StoreCounters) {
         let now_ns = env.timing.iteration_start().boot_ns;
         counters.pins_expired += self.remove_if(|pin| now_ns >= pin.renewed_ns + u64::from(pin.lease_ms) * 1_000_000);
         let before = self.len();
@@ -163,7 +162,7 @@ impl<D: Disk> Pins<D> {
         }
     }
 
-    pub(in crate::store) fn usage(&self, env: &Env<impl Host>) -> PinUse {
+    pub(in crate::store) fn usage(&self, env: &Env) -> PinUse {
         let tables: BTreeMap<u64, u64> = self.0.values().flat_map(|pin| pin.view.kept_tables()).collect();
         let memory_bytes = env.engine.kept_memtable_bytes() as u64;
         PinUse { count: self.len() as u64, memory_bytes, disk_bytes: tables.values().sum() }

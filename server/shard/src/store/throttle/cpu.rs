@@ -6,7 +6,6 @@
 //! Yielding alone is not enough. A job that is always ready takes half of a busy core, and all replicas of a shard run
 //! the same job at about the same time. A store with more than 50% load would fall behind during every compaction.
 
-use crate::host::Host;
 use crate::store::env::Env;
 use crate::store::env::mailbox::TaskResult;
 use ringkv_wire::ids::Now;
@@ -71,7 +70,7 @@ impl CpuThrottle {
 
     /// Sets the CPU share at the end of an iteration, in which the store's counter of keys read has reached `reads`.
     /// Jobs run unthrottled if other work `awaits_job`, or if the store is idle or is stopping.
-    pub(crate) fn update_share(&mut self, env: &Env<impl Host>, reads: u64, awaits_job: bool) {
+    pub(crate) fn update_share(&mut self, env: &Env, reads: u64, awaits_job: bool) {
         let now = env.timing.iteration_start();
         if std::mem::replace(&mut self.reads_seen, reads) != reads {
             self.mark_active(now);
@@ -87,11 +86,11 @@ impl CpuThrottle {
     }
 
     /// Returns a task that runs `job` under this throttle and posts its result.
-    pub(crate) fn throttled<H: Host, J: Future<Output = TaskResult>>(
+    pub(crate) fn throttled<J: Future<Output = TaskResult>>(
         &self,
-        env: &Env<H>,
+        env: &Env,
         job: J,
-    ) -> impl Future<Output = ()> + use<H, J> {
+    ) -> impl Future<Output = ()> + use<J> {
         let clock = env.host.clone();
         let host = env.host.clone();
         self.wrap(env.mailbox.report(job), move || clock.boot_ns(), move || host.wake())

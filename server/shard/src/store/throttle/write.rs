@@ -3,7 +3,6 @@
 //! Clients limit their requests in flight, so later replies slow them to a rate that the background jobs can sustain.
 //! The write itself is not delayed: it is committed and applied before its reply is held back.
 
-use crate::host::Host;
 use crate::store::env::Env;
 use crate::store::net::ReplyTo;
 use ringkv_storage::throttle::WriteLimiter;
@@ -45,7 +44,7 @@ impl WriteThrottle {
     }
 
     /// Samples the write delay from the engine. Called once at the start of each iteration.
-    pub(crate) fn update_delay(&mut self, env: &Env<impl Host>) {
+    pub(crate) fn update_delay(&mut self, env: &Env) {
         let now_ns = env.timing.iteration_start().boot_ns;
         self.ns_per_byte = env.engine.write_delay_ns_per_byte(now_ns, env.config.limits.memtable_bytes);
         if !env.engine.admits_writes() && now_ns >= self.next_warning_ns {

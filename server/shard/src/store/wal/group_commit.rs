@@ -4,13 +4,12 @@
 //! actions are released in submission order. This enforces Raft's rule that state is persisted before it is promised to
 //! a peer.
 
-use crate::host::Host;
+use crate::host::{HostExt, SharedHost, StoreDisk};
 use crate::store::env::Env;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::shard_state::ReplicaKey;
 use crate::store::wal::WalState;
 use futures_util::FutureExt;
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::wal::{AppendFuture, Record};
 use ringkv_wire::ids::StoreId;
@@ -46,9 +45,9 @@ pub(crate) enum Submission {
 }
 
 /// The batch being built and the batches in flight.
-pub(super) struct WalBatches<D: Disk> {
+pub(super) struct WalBatches {
     /// Batches in flight, oldest first.
-    pending: VecDeque<(AppendFuture<D>, AfterSync)>,
+    pending: VecDeque<(AppendFuture<StoreDisk>, AfterSync)>,
     /// The results of the first batches in `pending`.
     results: VecDeque<Result<(), StorageError>>,
     /// Size of the entries in those batches.
@@ -58,14 +57,14 @@ pub(super) struct WalBatches<D: Disk> {
     current: AfterSync,
 }
 
-impl<D: Disk> WalBatches<D> {
-    pub(super) fn new() -> WalBatches<D> {
+impl WalBatches {
+    pub(super) fn new() -> WalBatches {
         let (pending, results, records, current) = Default::default();
         WalBatches { pending, results, pending_bytes: 0, records, current }
     }
 }
 
-impl<D: Disk> WalState<D> {
+impl WalState {
     pub(crate) fn batches_in_flight(&self) -> usize {
         self.batches.pending.len()
     }
@@ -101,7 +100,7 @@ impl<D: Disk> WalState<D> {
     }
 
     /// Spawns `task` once all batches submitted so far are durable. Records that are only queued are not awaited.
-    pub(crate) fn spawn_after_sync(&mut self, host: &impl Host, task: impl Future<Output = ()> + 'static) {
+    pub(crate) fn spawn_after_sync(&mut self, host: &SharedHost, task: impl Future<Output = ()> + 'static) {
         match self.batches.pending.back_mut() {
             Some((_, batch)) => batch.tasks.push(Box::pin(task)),
             None => host.spawn(task),
@@ -110,7 +109,7 @@ impl<D: Disk> WalState<D> {
 
     /// Submits the queued records as one batch. If there are none, the queued messages wait for the newest batch in
     /// flight. A failed store discards both.
-    pub(crate) fn submit(&mut self, env: &Env<impl Host>) -> Submission {
+    pub(crate) fn submit(&mut self, env: &Env) -> Submission {
         let bytes = std::mem::take(&mut self.unsubmitted_bytes);
         let mut current = AfterSync { bytes, ..std::mem::take(&mut self.batches.current) };
         let records = std::mem::take(&mut self.batches.records);
@@ -165,7 +164,7 @@ impl<D: Disk> WalState<D> {
     }
 
     /// Ends all writing, because the store has failed. The follow-up actions of the batches in flight are dropped.
-    pub(crate) fn close(&mut self, env: &Env<impl Host>) {
+    pub(crate) fn close(&mut self, env: &Env) {
         self.batches.pending.clear();
         self.batches.results.clear();
         env.spawn(self.storage.close().map(|()| TaskResult::WalClosed));

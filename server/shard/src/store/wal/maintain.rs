@@ -3,11 +3,9 @@
 //! After some rounds, the event loop *surveys* all replicas for the work that depends on the state of the WAL: flushes
 //! that release old segments, compactions, and Raft log compaction.
 
-use crate::host::Host;
 use crate::store::env::Env;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::wal::WalState;
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::Now;
 
@@ -22,7 +20,7 @@ const SURVEY_NS: u64 = 100_000_000;
 /// A survey is due earlier once the WAL has grown by this fraction of a segment, because flushes follow its growth.
 const SURVEY_GROWTH_DIVISOR: u64 = 32;
 
-impl<D: Disk> WalState<D> {
+impl WalState {
     /// Returns the time of the next maintenance round, boot ns.
     pub(crate) fn next_maintenance_ns(&self) -> u64 {
         self.next_maintain_ns
@@ -44,7 +42,7 @@ impl<D: Disk> WalState<D> {
 
     /// Starts a round if one is due. A task is spawned only if the WAL has segments to prepare or recycle. Returns
     /// whether the caller must survey the replicas now. With `wants_survey`, every round ends with a survey.
-    pub(crate) fn maintain(&mut self, env: &Env<impl Host>, now: Now, wants_survey: bool) -> bool {
+    pub(crate) fn maintain(&mut self, env: &Env, now: Now, wants_survey: bool) -> bool {
         if self.maintaining || now.boot_ns < self.next_maintain_ns {
             return false;
         }
@@ -74,7 +72,7 @@ impl<D: Disk> WalState<D> {
     /// until its next append.
     pub(crate) fn on_maintained(
         &mut self,
-        env: &Env<impl Host>,
+        env: &Env,
         now: Now,
         result: Result<(), StorageError>,
     ) -> Result<(), StorageError> {

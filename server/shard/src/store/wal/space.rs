@@ -5,7 +5,7 @@
 
 use crate::config::{StoreConfig, StoreLimits};
 use crate::counters::StoreCounters;
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::env::Env;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::wal::WalState;
@@ -47,7 +47,7 @@ pub(crate) struct DiskSpace {
     change_ballast_ns: u64,
 }
 
-impl<D: Disk> WalState<D> {
+impl WalState {
     /// Returns whether the WAL could not allocate its next segment.
     pub(crate) fn is_disk_full(&self) -> bool {
         self.space.is_wal_full
@@ -59,7 +59,7 @@ impl<D: Disk> WalState<D> {
     }
 
     /// Returns whether the store is low on space, or a table did not fit, as under a quota.
-    pub(crate) fn lacks_space(&self, env: &Env<impl Host>) -> bool {
+    pub(crate) fn lacks_space(&self, env: &Env) -> bool {
         self.is_low_on_space() || env.timing.iteration_start().boot_ns < self.space.no_space_until_ns
     }
 
@@ -72,7 +72,7 @@ impl<D: Disk> WalState<D> {
 
     /// Returns the space for new replicas and splits, if it is known. It measures anew, because a report combines the
     /// result with the progress of the transfers.
-    pub(crate) fn spare_bytes(&self, env: &Env<impl Host>) -> Option<u64> {
+    pub(crate) fn spare_bytes(&self, env: &Env) -> Option<u64> {
         Some(self.current_space(env)?.spare_bytes(env.config.limits.wal_retention_bytes))
     }
 
@@ -115,7 +115,7 @@ impl<D: Disk> WalState<D> {
         self.space.is_wal_full = is_full;
     }
 
-    fn current_space(&self, env: &Env<impl Host>) -> Option<Space> {
+    fn current_space(&self, env: &Env) -> Option<Space> {
         let disk = env.host.disk();
         let limits = &env.config.limits;
         let stores = u64::from(env.config.profile.stores.max(1));
@@ -135,7 +135,7 @@ impl<D: Disk> WalState<D> {
     }
 
     /// Measures the file system, and creates or deletes the ballast if that is due.
-    pub(crate) fn measure_space(&mut self, env: &Env<impl Host>, now: Now) {
+    pub(crate) fn measure_space(&mut self, env: &Env, now: Now) {
         self.space.measured = self.current_space(env);
         let is_congested = self.is_congested(now);
         let disk = env.host.disk();
@@ -182,7 +182,7 @@ impl<D: Disk> WalState<D> {
     }
 
     /// Lets the WAL keep `extension_bytes` beyond its usual retention, as far as the free space allows.
-    pub(crate) fn set_retention(&mut self, env: &Env<impl Host>, extension_bytes: u64) {
+    pub(crate) fn set_retention(&mut self, env: &Env, extension_bytes: u64) {
         let unlimited =
             Space { free_bytes: u64::MAX, reserve_bytes: 0, stores: 1, retained_bytes: 0, ballast_bytes: 0 };
         let space = self.space.measured.unwrap_or(unlimited);
@@ -192,7 +192,7 @@ impl<D: Disk> WalState<D> {
 }
 
 /// Grows a ballast file to at least `bytes`, or deletes it if that is 0. Returns its size.
-async fn set_ballast<D: Disk>(disk: &D, path: &str, bytes: u64) -> Result<u64, DiskError> {
+async fn set_ballast(disk: &StoreDisk, path: &str, bytes: u64) -> Result<u64, DiskError> {
     if bytes == 0 {
         return match disk.remove(path).await {
             Ok(()) | Err(DiskError::NotFound { .. }) => Ok(0),

@@ -9,12 +9,10 @@
 //! Heartbeats and votes never pass through this queue.
 
 use crate::counters::StoreCounters;
-use crate::host::Host;
 use crate::store::env::Env;
 use crate::store::net::ReplyTo;
 use crate::store::wal::WalState;
 use crate::store::wal::window::{CommitWindow, Load};
-use ringkv_storage::disk::Disk;
 use ringkv_wire::entry::{Entry, EntryKind, Operations};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::WriteRequest;
@@ -147,10 +145,10 @@ impl WriteQueue {
     }
 }
 
-impl<D: Disk> WalState<D> {
+impl WalState {
     /// Returns the next released input that need not wait. Inputs leave one at a time, because each adds to the backlog
     /// that decides about the next.
-    pub(crate) fn next_released(&mut self, env: &Env<impl Host>, now: Now) -> Option<WriteInput> {
+    pub(crate) fn next_released(&mut self, env: &Env, now: Now) -> Option<WriteInput> {
         loop {
             let input = self.writes.appends.pop_front().or_else(|| self.writes.requests.pop_front())?;
             let bytes = input.bytes();
@@ -163,7 +161,7 @@ impl<D: Disk> WalState<D> {
     }
 
     /// Returns the oldest waiting input if the WAL has room for it, or if it exceeds the bounds on time or memory.
-    pub(crate) fn next_waiting(&mut self, env: &Env<impl Host>, now: Now) -> Option<WriteInput> {
+    pub(crate) fn next_waiting(&mut self, env: &Env, now: Now) -> Option<WriteInput> {
         let may_pass = !self.is_behind(env) || self.writes.waiting_bytes > env.buffer_bytes() / 2;
         let (_, input) = self.writes.waiting.pop_front_if(|(until_ns, _)| may_pass || *until_ns <= now.boot_ns)?;
         self.writes.waiting_bytes -= input.bytes();
@@ -171,7 +169,7 @@ impl<D: Disk> WalState<D> {
     }
 
     /// Returns whether the WAL has a backlog that it is working off.
-    fn is_behind(&self, env: &Env<impl Host>) -> bool {
+    fn is_behind(&self, env: &Env) -> bool {
         self.is_backlogged(&env.config.limits) && !self.is_disk_full() && env.failed.is_none()
     }
 }

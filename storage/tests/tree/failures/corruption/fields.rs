@@ -148,7 +148,7 @@ fn bit_flips_in_every_manifest_and_current_field_are_detected() {
         assert_eq!(inside, None, "every byte of an edit must belong to a field");
         add(&mut offsets, 0, &regions);
         at = end;
-        edits = edits + 1;
+        edits += 1;
     }
     assert!(edits > 6, "{edits} edits");
     offsets.entry("after the last edit").or_default().extend((at..bytes.len()).map(|at| (0, at)));

@@ -95,7 +95,7 @@ fn contents(shard: &ShardModel, index: u64, map: &ClusterMap) -> (u64, u64) {
             let name = u64::from(keyspace.0) << 32 | u64::from(checksum(key));
             let content = (key.len() as u64) << 32 | u64::from(checksum(value));
             let parts = [name, content, value.len() as u64, *version, expiry_ms.unwrap_or(NEVER_MS)];
-            keys = keys + 1;
+            keys += 1;
             hash = parts.into_iter().fold(hash, mix);
         }
     }

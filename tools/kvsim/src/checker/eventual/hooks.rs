@@ -20,7 +20,7 @@ impl Checker {
     /// Runs `action` as one event, and then collects its violations and counts.
     pub(super) fn with_eventual<T>(&self, action: impl FnOnce(&mut Eventual) -> T) -> T {
         let mut eventual = self.eventual.borrow_mut();
-        eventual.now = eventual.now + 1;
+        eventual.now += 1;
         eventual.now_ns = self.exec.now_ns();
         eventual.wall_ms = self.steady_times_ms().map(|times| times.into_inner());
         let result = action(&mut eventual);

@@ -74,7 +74,7 @@ impl EventualKey {
                     }
                 }
                 EventualStep::Page(Some(page)) => {
-                    spec.limit = spec.limit - page.key_count() as u64;
+                    spec.limit -= page.key_count() as u64;
                     spec.resume = page.resume_token();
                     rows.extend(page.rows);
                     if spec.resume.is_some() && rng.ratio(1, 4) {

@@ -7,7 +7,7 @@ use crate::world::host::VirtualHost;
 use crate::world::net::{EventSink, Net};
 use bytes::Bytes;
 use ringkv_core::gossip::{Event, Gossip, Identity, Output, Settings, State};
-use ringkv_shard::host::Host;
+use ringkv_shard::host::{Host, HostExt};
 use ringkv_shard::node_context::NodeContext;
 use ringkv_wire::address::Address;
 use ringkv_wire::gossip::{Details, StoreSet};

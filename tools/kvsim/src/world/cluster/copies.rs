@@ -3,10 +3,10 @@
 use super::node::DataDir;
 use super::{Cluster, store_dir};
 use crate::plan::Plan;
-use crate::world::flaw::FlawedDisk;
 use crate::world::net::Machine;
 use ringkv_core::recovery::{self, Replica, Survey};
 use ringkv_shard::data_dir::WAL_DIR;
+use ringkv_shard::host::StoreDisk;
 use ringkv_shard::map_file::{DirectoryState, MapFiles, StoredMap};
 use ringkv_shard::offline::{describe_replicas, install_map};
 use ringkv_storage::disk::fault::FaultDisk;
@@ -99,7 +99,7 @@ impl Cluster {
             let replicas = vec![];
             let mut survey = Survey { node, time_us, map, corrupt_stores, is_outdated: is_fork, replicas };
             for store in (0..self.nodes[n].store_count()).map(|store| StoreId { node, store }) {
-                let disk = FlawedDisk::correct(self.nodes[n].disk());
+                let disk = StoreDisk::boxed(self.nodes[n].disk());
                 let identity = store_identity(store, self.nodes[n].profile.borrow().incarnation);
                 let loaded =
                     MapFiles::load(&disk, &store_dir(store.store, 0), identity).await.map_err(|it| it.to_string())?;
@@ -125,7 +125,7 @@ impl Cluster {
 
     async fn survey_store(&self, n: usize, (store, dir, identity): (StoreId, &str, [u8; 16])) -> Option<Vec<Replica>> {
         // Opening changes the files.
-        let disk = FlawedDisk::correct(self.nodes[n].disk().fork(1));
+        let disk = StoreDisk::boxed(self.nodes[n].disk().fork(1));
         let engine = Engine::open(disk.clone(), dir, EngineOptions::default()).await.ok()?;
         let options = WalOptions { segment_bytes: self.plan.limits.segment_bytes, ..WalOptions::new(identity) };
         let (_, log) = Wal::open(disk.clone(), &format!("{dir}/{WAL_DIR}"), options).await.ok()?;

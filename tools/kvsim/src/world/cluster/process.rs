@@ -11,7 +11,7 @@ use crate::world::host::{HostParts, VirtualHost};
 use crate::world::rng::{SimRng, Stream};
 use ringkv_shard::config::{StoreConfig, StoreError};
 use ringkv_shard::handle::{StoreHandle, Transition};
-use ringkv_shard::host::Host;
+use ringkv_shard::host::HostExt;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::topology::ClusterMap;

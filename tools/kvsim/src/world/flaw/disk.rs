@@ -2,7 +2,7 @@
 
 use super::SyncMode;
 use crate::world::host::VirtualHost;
-use ringkv_shard::host::Host;
+use ringkv_shard::host::HostExt;
 use ringkv_storage::disk::fault::{FaultDisk, FaultFile};
 use ringkv_storage::disk::{Disk, DiskBuf, Mapped, OpenMode};
 use ringkv_storage::error::DiskError;
@@ -14,7 +14,7 @@ use std::rc::Rc;
 pub struct FlawedDisk {
     inner: FaultDisk,
     /// The host that runs the delayed syncs.
-    host: Option<VirtualHost>,
+    host: VirtualHost,
     sync_mode: SyncMode,
     overstated_bytes: u64,
 }
@@ -30,16 +30,11 @@ impl FlawedDisk {
     /// Wraps the disk of `host`.
     pub(super) fn new(host: VirtualHost, flaw: &dyn super::Flaw) -> FlawedDisk {
         FlawedDisk {
-            inner: host.disk(),
-            host: Some(host),
+            inner: host.fault_disk(),
+            host,
             sync_mode: flaw.sync_mode(),
             overstated_bytes: flaw.overstated_bytes(),
         }
-    }
-
-    /// Wraps `disk` without a flaw.
-    pub fn correct(disk: FaultDisk) -> FlawedDisk {
-        FlawedDisk { inner: disk, host: None, sync_mode: SyncMode::Correct, overstated_bytes: 0 }
     }
 
     fn filter_error(&self, result: Result<(), DiskError>) -> Result<(), DiskError> {
@@ -67,7 +62,7 @@ impl Disk for FlawedDisk {
     }
 
     async fn write_durable(&self, file: &FlawedFile, offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf) {
-        let (SyncMode::Delayed(ns), Some(host)) = (self.sync_mode, &self.host) else {
+        let SyncMode::Delayed(ns) = self.sync_mode else {
             let (result, buf) = self.inner.write_durable(&file.inner, offset, buf).await;
             return (self.filter_error(result), buf);
         };
@@ -75,8 +70,8 @@ impl Disk for FlawedDisk {
         if file.path.contains("/log/") && result.is_ok() {
             let disk = self.inner.clone();
             let file = file.inner.clone();
-            let exec = host.exec().clone();
-            host.spawn(async move {
+            let exec = self.host.exec().clone();
+            self.host.spawn(async move {
                 exec.sleep(ns).await;
                 drop(disk.sync(&file).await);
             });

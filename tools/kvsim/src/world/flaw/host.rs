@@ -8,7 +8,7 @@ use crate::world::host::VirtualHost;
 use bytes::Bytes;
 use ringkv_shard::config::StoreConfig;
 use ringkv_shard::handle::StoreHandle;
-use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_shard::host::{ConnId, Host, NetEvent, StoreDisk, Task, Wait};
 use ringkv_wire::address::Address;
 use ringkv_wire::eventual::peer;
 use ringkv_wire::frame::{Decoder, Kind, Message, encode};
@@ -22,6 +22,7 @@ use ringkv_wire::transaction;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::task::{Context, Poll};
 
 /// Returns a runner for the production store on a host with the flaws that `factory` creates.
 pub fn flawed_runner(factory: FlawFactory) -> StoreRunner {
@@ -40,9 +41,9 @@ pub fn run_store(
 ) -> StoreFuture {
     let edits_frames = flaw.is_some();
     let flaw = flaw.unwrap_or_else(|| Rc::new(NoFlaw));
-    let disk = FlawedDisk::new(host.clone(), &*flaw);
+    let disk = StoreDisk::boxed(FlawedDisk::new(host.clone(), &*flaw));
     let inner = Inner { host, disk, flaw, edits_frames, conns: RefCell::default(), deferred: RefCell::default() };
-    Box::pin(ringkv_shard::store::run(FlawedHost(Rc::new(inner)), config, handle))
+    ringkv_shard::store::run(Rc::new(FlawedHost(Rc::new(inner))), config, handle)
 }
 
 /// The decoding state of one connection.
@@ -71,7 +72,7 @@ const INVALID_FRAME: [u8; 64] = [0xff; 64];
 
 struct Inner {
     host: VirtualHost,
-    disk: FlawedDisk,
+    disk: StoreDisk,
     flaw: Rc<dyn Flaw>,
     edits_frames: bool,
     conns: RefCell<BTreeMap<ConnId, ConnState>>,
@@ -217,9 +218,7 @@ impl Inner {
 }
 
 impl Host for FlawedHost {
-    type Disk = FlawedDisk;
-
-    fn disk(&self) -> FlawedDisk {
+    fn disk(&self) -> StoreDisk {
         self.0.disk.clone()
     }
 
@@ -231,8 +230,8 @@ impl Host for FlawedHost {
         self.0.host.random()
     }
 
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.0.host.spawn(task);
+    fn spawn_boxed(&self, task: Task) {
+        self.0.host.spawn_boxed(task);
     }
 
     fn connect(&self, to: &Address, hello: Hello) -> ConnId {
@@ -274,8 +273,11 @@ impl Host for FlawedHost {
         self.0.host.wake();
     }
 
-    async fn wait(&self, until_boot_ns: u64) {
-        self.0.host.wait(self.0.flaw.real_deadline_ns(until_boot_ns)).await;
+    fn poll_wait(&self, cx: &mut Context<'_>, wait: &mut Wait) -> Poll<()> {
+        if wait.is_first_poll {
+            wait.until_boot_ns = self.0.flaw.real_deadline_ns(wait.until_boot_ns);
+        }
+        self.0.host.poll_wait(cx, wait)
     }
 
     fn take_events(&self, out: &mut Vec<NetEvent>) {

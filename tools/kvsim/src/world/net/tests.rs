@@ -6,7 +6,7 @@ use crate::world::executor::{Executor, TaskGroup};
 use crate::world::host::{HostParts, VirtualHost};
 use crate::world::rng::{SimRng, Stream};
 use bytes::Bytes;
-use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_shard::host::{ConnId, Host, HostExt, NetEvent};
 use ringkv_storage::disk::fault::FaultDisk;
 use ringkv_wire::hello::{ANY_STORE, Hello};
 use ringkv_wire::ids::{ClientId, StoreId};

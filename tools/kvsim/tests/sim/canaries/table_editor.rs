@@ -3,7 +3,6 @@
 //! The parser is independent of the storage engine's, and follows `storage/FORMAT.md` §2.
 
 use kvsim::world::flaw::StoreContext;
-use ringkv_shard::host::Host;
 use ringkv_storage::disk::fault::FaultDisk;
 use ringkv_storage::sst::TableId;
 
@@ -82,7 +81,7 @@ fn edit_block(block: &mut [u8], edit: &mut dyn FnMut(BlockEntry) -> bool) -> boo
 
 /// Calls `edit` on every uncompressed entry in the store's tables. `edit` returns whether it changed the entry.
 pub fn edit(ctx: &StoreContext, edit: impl FnMut(BlockEntry) -> bool) {
-    edit_dir(&ctx.host.disk(), &ctx.config.dir, edit);
+    edit_dir(&ctx.host.fault_disk(), &ctx.config.dir, edit);
 }
 
 /// Like [`edit`], for the store in `dir`.

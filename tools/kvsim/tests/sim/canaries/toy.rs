@@ -10,7 +10,7 @@ use kvsim::world::host::VirtualHost;
 use ringkv_core::raft::Role;
 use ringkv_shard::config::StoreConfig;
 use ringkv_shard::handle::{ShardView, StoreHandle, StoreView};
-use ringkv_shard::host::{ConnId, Host, NetEvent};
+use ringkv_shard::host::{ConnId, Host, HostExt, NetEvent};
 use ringkv_wire::entry::{OpKind, Operations};
 use ringkv_wire::frame::{Decoder, Kind, Message, encode};
 use ringkv_wire::hello::{HandshakeStatus, Hello};

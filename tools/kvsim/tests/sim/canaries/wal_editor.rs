@@ -5,7 +5,6 @@
 
 use bytes::Bytes;
 use kvsim::world::flaw::StoreContext;
-use ringkv_shard::host::Host;
 use ringkv_storage::disk::fault::FaultDisk;
 use ringkv_wire::codec::Reader;
 use ringkv_wire::entry::Entry;
@@ -208,7 +207,7 @@ fn read_batches(disk: &FaultDisk, dir: &str, seed: u32) -> Vec<Batch> {
 
 /// Passes all batches of the store's WAL to `edit`, oldest first, and writes the changes back with valid checksums.
 pub fn edit(ctx: &StoreContext, edit: impl FnOnce(&mut [Batch])) {
-    let disk = ctx.host.disk();
+    let disk = ctx.host.fault_disk();
     let seed = crc_seed(ctx);
     let mut all = read_batches(&disk, &format!("{}/log/segment-", ctx.config.dir), seed);
     edit(&mut all);

@@ -1,7 +1,7 @@
 //! Inspection and corruption of the nodes' files.
 
 use super::{CALL_MS, Harness};
-use kvsim::world::flaw::FlawedDisk;
+use ringkv_shard::host::StoreDisk;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::error::StorageError;
@@ -54,15 +54,15 @@ impl Harness {
     }
 
     /// Opens the engine on a copy of node `n`'s disk.
-    pub fn open_copy(&self, n: usize) -> Result<Engine<FlawedDisk>, StorageError> {
+    pub fn open_copy(&self, n: usize) -> Result<Engine<StoreDisk>, StorageError> {
         let disk = self.disk(n).fork(1);
         disk.set_latency_model(Rc::new(|_| Box::pin(std::future::ready(()))));
-        block_on(Engine::open(FlawedDisk::correct(disk.live_handle()), "store-0000", EngineOptions::default()))
+        block_on(Engine::open(StoreDisk::boxed(disk.live_handle()), "store-0000", EngineOptions::default()))
     }
 
     /// Scans a copy of node `n`'s live tables and returns the first error, if any.
     pub fn find_corruption(&self, n: usize) -> Option<StorageError> {
-        let scan = |engine: Engine<FlawedDisk>| {
+        let scan = |engine: Engine<StoreDisk>| {
             for shard in engine.shards() {
                 let mut iter = engine.tree(shard).iter();
                 while block_on(iter.next())?.is_some() {}

@@ -1,10 +1,9 @@
 //! Keeps a shard's change logs in step with the cluster map, and writes their records at apply.
 
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::handlers::RaftHandler;
 use crate::store::shard_state::Slot;
 use ringkv_core::change_log::{ChangeLogs, Recorder, StoredRecord};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::{Tree, Write};
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::Now;
@@ -13,7 +12,7 @@ use ringkv_wire::value::NEVER_MS;
 /// Minimum interval between two proposals of new settings for one shard, ns. It gives the first time to be applied.
 const PROPOSAL_INTERVAL_NS: u64 = 100_000_000;
 
-impl<H: Host> RaftHandler<'_, H> {
+impl RaftHandler<'_> {
     /// Proposes the map's watch settings if this store leads the shard, and the shard does not have them.
     pub(crate) fn propose_watch_settings(&mut self, now: Now, slot: Slot) {
         let state = &mut self.shards[slot];
@@ -32,8 +31,8 @@ impl<H: Host> RaftHandler<'_, H> {
 }
 
 /// Writes the change records of `writes`, which are all writes of `entry` in version order.
-pub(in crate::store::consensus) fn record_changes<'w, D: Disk>(
-    tree: &Tree<D>,
+pub(in crate::store::consensus) fn record_changes<'w>(
+    tree: &Tree<StoreDisk>,
     logs: &mut ChangeLogs,
     entry: &Entry,
     writes: impl Iterator<Item = Write<'w>>,
@@ -49,7 +48,7 @@ pub(in crate::store::consensus) fn record_changes<'w, D: Disk>(
     write_records(tree, recorder, last_version);
 }
 
-pub(super) fn write_records<D: Disk>(tree: &Tree<D>, recorder: Recorder<'_>, last_version: u64) {
+pub(super) fn write_records(tree: &Tree<StoreDisk>, recorder: Recorder<'_>, last_version: u64) {
     for StoredRecord { keyspace, key, value, expiry_ms } in recorder.finish() {
         tree.put_with_expiry(last_version, keyspace, &key, value, expiry_ms);
     }

@@ -6,13 +6,12 @@
 use super::Blocked;
 use super::change_logs::write_records;
 use super::load::{Wanted, sort_and_merge};
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::{ApplyHandler, RaftHandler};
 use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
 use bytes::Bytes;
 use ringkv_core::change_log::{ChangeLogs, Recorder, timers};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, PageLimits, Tree, Write};
 use ringkv_wire::entry::{Entry, EntryKind};
@@ -68,9 +67,9 @@ impl Expiries {
     }
 
     /// Updates the timers for the `writes` of an entry.
-    pub(super) fn set_timers<'w, D: Disk>(
+    pub(super) fn set_timers<'w>(
         &mut self,
-        tree: &Tree<D>,
+        tree: &Tree<StoreDisk>,
         logs: &ChangeLogs,
         writes: impl Iterator<Item = Write<'w>>,
     ) {
@@ -94,7 +93,7 @@ impl Expiries {
     }
 }
 
-impl<H: Host> RaftHandler<'_, H> {
+impl RaftHandler<'_> {
     /// Starts to propose the timers that are due at `now`, if this store leads the shard.
     pub(crate) fn read_due_timers(&mut self, now: Now, slot: Slot) {
         let ShardState { shard, replica, .. } = &mut self.shards[slot];
@@ -169,8 +168,8 @@ impl<H: Host> RaftHandler<'_, H> {
 }
 
 /// Adds the first page of the timers between two log times to `due`. Returns a lower bound of the later timers.
-async fn read_timers<D: Disk>(
-    tree: &Tree<D>,
+async fn read_timers(
+    tree: &Tree<StoreDisk>,
     due: &mut DueTimers,
     (from_ms, until_ms): (u64, u64),
     has_peers: bool,
@@ -207,7 +206,7 @@ pub(super) fn current_timers(due: &DueTimers) -> Vec<Wanted> {
     wanted
 }
 
-impl<H: Host> ApplyHandler<'_, H> {
+impl ApplyHandler<'_> {
     /// Deletes the timers of an `Expire` entry, and records an expiry for each that is still current.
     pub(super) fn try_apply_timers(&mut self, slot: Slot, entry: &Entry) -> Result<(), Blocked> {
         let due = DueTimers::decode(entry.body.clone()).map_err(Blocked::Undecodable)?;

@@ -5,14 +5,13 @@
 //! write to the key is in a memtable, where the lookup finds it first.
 
 use super::Batch;
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::ApplyHandler;
 use crate::store::shard_state::{ShardState, Slot};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use ringkv_core::command::{Stored, reads};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, Tree};
 use ringkv_wire::command::Command;
@@ -109,7 +108,7 @@ impl Wanted {
 }
 
 /// Returns the `wanted` keys that memory does not have.
-pub(super) fn uncached<D: Disk>(tree: &Tree<D>, mut wanted: Vec<Wanted>) -> Vec<Wanted> {
+pub(super) fn uncached(tree: &Tree<StoreDisk>, mut wanted: Vec<Wanted>) -> Vec<Wanted> {
     let mut needs_io = Vec::with_capacity(wanted.len());
     tree.multi_get_cached(wanted.iter().map(Wanted::lookup_key), |found| needs_io.push(found == Lookup::NeedsIo));
     let mut needs_io = needs_io.into_iter();
@@ -117,7 +116,7 @@ pub(super) fn uncached<D: Disk>(tree: &Tree<D>, mut wanted: Vec<Wanted>) -> Vec<
     wanted
 }
 
-impl<H: Host> ApplyHandler<'_, H> {
+impl ApplyHandler<'_> {
     /// Returns the state of all keys that the commands of `batch` read, or `None` if one of them needs a disk read.
     #[inline]
     pub(super) fn gather_inputs(&self, slot: Slot, batch: &Batch<'_>) -> Option<Inputs> {

@@ -2,7 +2,6 @@
 
 use super::Batch;
 use super::load::Inputs;
-use crate::host::Host;
 use crate::store::consensus::apply::change_logs::record_changes;
 use crate::store::handlers::ApplyHandler;
 use crate::store::shard_state::{ShardState, Slot};
@@ -19,7 +18,7 @@ use ringkv_wire::status::Status;
 use ringkv_wire::value::NEVER_MS;
 use ringkv_wire::version;
 
-impl<H: Host> ApplyHandler<'_, H> {
+impl ApplyHandler<'_> {
     /// Executes the operations that the session table accepts. `inputs` has the state of all keys that the commands
     /// read. Returns one result per operation, and the bytes of values that an entry with commands has written.
     pub(super) fn apply_operations(

@@ -6,7 +6,7 @@
 
 use super::Batch;
 use super::load::{CONCURRENT_GETS_MAX, Wanted, sort_and_merge, uncached, wanted_keys};
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::consensus::requests::write::Passed;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::WriteHandler;
@@ -16,7 +16,6 @@ use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use futures_util::stream::{self, StreamExt};
 use ringkv_core::command::reads;
-use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::Tree;
 use ringkv_wire::command::Command;
 use ringkv_wire::entry::OpKind;
@@ -49,7 +48,7 @@ pub(crate) struct PreflightResult {
     unreadable: BTreeSet<(KeyspaceId, Bytes)>,
 }
 
-impl<H: Host> WriteHandler<'_, H> {
+impl WriteHandler<'_> {
     /// Returns whether a request must pass [`WriteHandler::start_preflight`] before it is proposed.
     #[inline]
     pub(in crate::store::consensus) fn needs_preflight(&self, slot: Slot, batch: &Batch<'_>) -> bool {
@@ -119,14 +118,14 @@ impl<H: Host> WriteHandler<'_, H> {
 }
 
 /// Reads the `wanted` keys, and returns those that fail.
-async fn try_keys<D: Disk>(tree: Tree<D>, wanted: Vec<Wanted>) -> BTreeSet<(KeyspaceId, Bytes)> {
+async fn try_keys(tree: Tree<StoreDisk>, wanted: Vec<Wanted>) -> BTreeSet<(KeyspaceId, Bytes)> {
     let gets = stream::iter(wanted).map(async |it| tree.get(it.keyspace, &it.key).await.is_err().then(|| it.name()));
     gets.buffer_unordered(CONCURRENT_GETS_MAX).filter_map(std::future::ready).collect().await
 }
 
 /// Returns a task that finds the unreadable keys of `commands`, or `None` if all their keys are in memory.
-pub(in crate::store::consensus) fn unreadable_keys<'c, D: Disk>(
-    tree: &Tree<D>,
+pub(in crate::store::consensus) fn unreadable_keys<'c>(
+    tree: &Tree<StoreDisk>,
     commands: impl Iterator<Item = (KeyspaceId, &'c Command)>,
 ) -> Option<LocalBoxFuture<'static, BTreeSet<(KeyspaceId, Bytes)>>> {
     let wanted = uncached(tree, wanted_keys(commands));

@@ -6,7 +6,6 @@ use super::expiry::current_timers;
 use super::load::{LoadResult, LoadedKeys, sort_and_merge, wanted_keys};
 use super::transactions::prepared_commands;
 use super::{Batch, Blocked};
-use crate::host::Host;
 use crate::store::handlers::ApplyHandler;
 use crate::store::shard_state::{ReplicaKey, Slot};
 use ringkv_storage::error::StorageError;
@@ -50,7 +49,7 @@ impl ApplyQueue {
     }
 }
 
-impl<H: Host> ApplyHandler<'_, H> {
+impl ApplyHandler<'_> {
     /// Applies the entry that follows the applied and the queued ones, or adds it to the queue.
     pub(super) fn apply_or_queue(&mut self, slot: Slot, entry: Entry, token: u64) {
         let is_first = self.shards[slot].replica.apply_queue.entries.is_empty();

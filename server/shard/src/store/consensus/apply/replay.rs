@@ -1,6 +1,5 @@
 //! The replay after a repair: applies the entries that follow the repaired tables, from the local log.
 
-use crate::host::Host;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::ApplyHandler;
 use crate::store::shard_state::{ReplicaKey, Slot};
@@ -10,7 +9,7 @@ use ringkv_wire::entry::Entry;
 /// Encoded bytes of entries read from the WAL per replay step.
 const REPLAY_BATCH_BYTES: usize = 1 << 20;
 
-impl<H: Host> ApplyHandler<'_, H> {
+impl ApplyHandler<'_> {
     /// Replays the entries that were held back, from memory or else from the WAL in batches. Resumes normal applying
     /// once the replay has caught up.
     pub(in crate::store::consensus) fn catch_up(&mut self, slot: Slot) {

@@ -4,11 +4,11 @@
 //! a snapshot includes it. A sole replica writes a second copy, because no peer could repair the first.
 
 use crate::data_dir::session_keys::{SESSIONS_COPY_KEY, SESSIONS_KEY, sessions_chunk_key};
+use crate::host::StoreDisk;
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::shard_state::INTERNAL_KEYSPACE;
 use bytes::Bytes;
 use ringkv_core::sessions::Sessions;
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::Tree;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
@@ -73,8 +73,8 @@ const fn incompressible_bytes<const N: usize>() -> [u8; N] {
 
 /// Loads the session table of the tree's last flush, or its second copy if the first is corrupt. A tree without one
 /// yields an empty table.
-pub(in crate::store::consensus) async fn load_sessions<D: Disk>(
-    tree: &Tree<D>,
+pub(in crate::store::consensus) async fn load_sessions(
+    tree: &Tree<StoreDisk>,
     budget: usize,
 ) -> Result<Sessions, StorageError> {
     let mut corruption = None;
@@ -90,8 +90,8 @@ pub(in crate::store::consensus) async fn load_sessions<D: Disk>(
 }
 
 /// Loads the copy `name`. Returns `None` if the tree has no such copy.
-async fn load_sessions_at_key<D: Disk>(
-    tree: &Tree<D>,
+async fn load_sessions_at_key(
+    tree: &Tree<StoreDisk>,
     name: &str,
     budget: usize,
 ) -> Result<Option<Sessions>, StorageError> {

@@ -3,7 +3,6 @@
 use super::Blocked;
 use super::load::wanted_keys;
 use super::operations::EntryState;
-use crate::host::Host;
 use crate::store::handlers::ApplyHandler;
 use crate::store::shard_state::Slot;
 use ringkv_core::command::Stored;
@@ -22,7 +21,7 @@ pub(super) fn prepared_commands(records: &[Record]) -> impl Iterator<Item = (Key
     records.iter().filter_map(Record::part).flat_map(Part::commands)
 }
 
-impl<H: Host> ApplyHandler<'_, H> {
+impl ApplyHandler<'_> {
     pub(super) fn try_apply_records(&mut self, slot: Slot, entry: &Entry) -> Result<(), Blocked> {
         let records = Record::decode_entry(entry.body.clone()).map_err(Blocked::Undecodable)?;
         let inputs = self.gather_keys(slot, wanted_keys(prepared_commands(&records))).ok_or(Blocked::NeedsIo)?;

@@ -3,13 +3,12 @@
 //! Raft does not need this (dissertation §3.8). Without it, however, a restarted replica applies nothing after its last
 //! flush until it has a leader, and reads of any age would miss those keys for as long as an outage lasts.
 
-use crate::host::Host;
 use crate::store::handlers::ReplicationHandler;
 use ringkv_core::raft::Input;
 use ringkv_storage::wal::Record;
 use ringkv_wire::ids::{Now, ShardId};
 
-impl<H: Host> ReplicationHandler<'_, H> {
+impl ReplicationHandler<'_> {
     /// Queues the commit indexes that have risen. Nothing waits for these records.
     pub(crate) fn queue_commit_records(&mut self) {
         for slot in self.shards.slots() {

@@ -5,7 +5,6 @@
 //!
 //! The survivor of a recovery installs its own tables in the same way. See `docs/design/recovery.md`.
 
-use crate::host::Host;
 use crate::store::consensus::apply::session_table::session_records;
 use crate::store::handlers::MembershipHandler;
 use crate::store::shard_state::Slot;
@@ -33,7 +32,7 @@ pub(in crate::store::consensus) fn founders(info: &ShardInfo) -> Bytes {
     config.into()
 }
 
-impl<H: Host> MembershipHandler<'_, H> {
+impl MembershipHandler<'_> {
     /// Installs the first snapshot, if the replica in `slot` is an empty founder that needs it. A founder that misses
     /// the time while its shard is new takes the leader's snapshot instead.
     pub(in crate::store::consensus) fn install_first_snapshot(&mut self, now: Now, slot: Slot) {

@@ -3,7 +3,6 @@
 //! Applying is paused from the start of the replacement until the replay reaches the last committed entry. A crash
 //! leaves either the old tree or the new one.
 
-use crate::host::Host;
 use crate::store::consensus::apply::session_table::load_sessions;
 use crate::store::consensus::replica::Repair;
 use crate::store::consensus::snapshot::{IncomingSnapshot, SnapshotTaskResult};
@@ -18,7 +17,7 @@ use ringkv_wire::msg::snapshot::SnapshotBody;
 use ringkv_wire::status::Status;
 use std::rc::Rc;
 
-impl<H: Host> SnapshotHandler<'_, H> {
+impl SnapshotHandler<'_> {
     /// Returns whether this tree is corrupt and tables flushed at (`index`, `term`) can replace it. The local log must
     /// hold all later entries.
     pub(in crate::store::consensus) fn can_repair_from(&self, slot: Slot, index: u64, term: u64) -> bool {
@@ -43,8 +42,8 @@ impl<H: Host> SnapshotHandler<'_, H> {
     pub(in crate::store::consensus) fn replace_tree(
         &mut self,
         slot: Slot,
-        incoming: IncomingSnapshot<H::Disk>,
-    ) -> Option<IncomingSnapshot<H::Disk>> {
+        incoming: IncomingSnapshot,
+    ) -> Option<IncomingSnapshot> {
         let state = &mut self.shards[slot];
         if self.env.failed.is_some() {
             return None; // The tables' entries may never become durable in the WAL.

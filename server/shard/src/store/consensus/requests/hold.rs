@@ -2,7 +2,6 @@
 //!
 //! A hold only makes a snapshot likely to succeed. Its correctness rests on the check that the log has not grown.
 
-use crate::host::Host;
 use crate::store::consensus::replica::LeaderTimers;
 use crate::store::consensus::requests::write::Passed;
 use crate::store::handlers::WriteHandler;
@@ -123,7 +122,7 @@ fn memory_bytes(request: &WriteRequest) -> usize {
     size_of::<(ReplyTo, WriteRequest)>() + request.body.len()
 }
 
-impl<H: Host> WriteHandler<'_, H> {
+impl WriteHandler<'_> {
     /// Keeps a request until the hold of its shard ends, or rejects it as busy.
     #[cold]
     pub(super) fn hold_write(&mut self, slot: Slot, reply_to: ReplyTo, mut request: WriteRequest) {

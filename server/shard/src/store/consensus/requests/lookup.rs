@@ -4,7 +4,6 @@
 //! needs a disk read, the results so far are set aside, and a task reads only the missing keys. Its lookups start in
 //! the same iteration and pin the tree's tables, so all results show the same state of the tree.
 
-use crate::host::Host;
 use crate::metrics::Operation;
 use crate::store::consensus::transactions::Waiting;
 use crate::store::env::mailbox::TaskResult;
@@ -149,7 +148,7 @@ struct Miss {
     result: ReadResult,
 }
 
-impl<H: Host> ReadHandler<'_, H> {
+impl ReadHandler<'_> {
     /// Serves `read` from memory or starts a disk read. `store_us` is the time that the request has spent in the store.
     pub(in crate::store::consensus) fn serve_read(&mut self, slot: Slot, read: PendingRead, store_us: u32) {
         let mut header = self.replies().status_header(Some(slot), Status::Ok);

@@ -6,7 +6,6 @@ pub(crate) mod scan;
 mod validate;
 pub(crate) mod watch;
 
-use crate::host::Host;
 use crate::store::consensus::requests::lookup::{PendingRead, ReadTarget};
 use crate::store::handlers::QueryHandler;
 use crate::store::shard_state::Slot;
@@ -20,7 +19,7 @@ pub(crate) struct Queries {
     pub(crate) watches: watch::Watches,
 }
 
-impl<H: Host> QueryHandler<'_, H> {
+impl QueryHandler<'_> {
     /// Serves the query in `read`. `header` is the header of a successful reply.
     pub(super) fn serve_query(&mut self, slot: Slot, read: PendingRead, header: StatusHeader) {
         let ReadTarget::Query(query) = read.target.clone() else { return };

@@ -3,7 +3,6 @@
 //! A leader with a valid lease serves a read immediately. Other reads are batched per shard and iteration, and wait
 //! first for Raft's confirmation and then for the applied index. The `lookup` module then reads the keys.
 
-use crate::host::Host;
 use crate::metrics::Operation;
 use crate::store::consensus::requests::lookup::{OnExpired, OnLocked, PendingRead, ReadTarget};
 use crate::store::handlers::ReadHandler;
@@ -24,7 +23,7 @@ const EXPIRY_WAIT: Timeout = Timeout { min_ms: 300, commits: 4 };
 /// The cost of a scan page in its tenant's window.
 const PAGE_COST_BYTES: usize = 32 << 10;
 
-impl<H: Host> ReadHandler<'_, H> {
+impl ReadHandler<'_> {
     /// Handles a read request, which has one part per shard. Returns `false` if a part may wait for a timer.
     pub(crate) fn on_read_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) -> bool {
         let Ok(parts) = ReadRequest::decode_all(body) else {

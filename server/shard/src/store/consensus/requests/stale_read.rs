@@ -3,7 +3,6 @@
 //! A follower asks the leader for read indexes while such reads arrive, and [`Freshness`] turns the replies into a
 //! proof. A bounded read that finds no sufficient proof is held for the next one. See `docs/design/read-levels.md`.
 
-use crate::host::Host;
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::consensus::requests::lookup::{OnExpired, PendingRead, ReadTarget};
 use crate::store::handlers::ReadHandler;
@@ -88,7 +87,7 @@ impl StaleReads {
     }
 }
 
-impl<H: Host> ReadHandler<'_, H> {
+impl ReadHandler<'_> {
     /// Returns the slot of the replica that handles a stale read here. Returns `None` if the read should take the path
     /// of a linearizable read, because this store leads the shard or cannot serve it at all.
     pub(super) fn stale_read_slot(&mut self, now: Now, header: &RequestHeader, level: ReadLevel) -> Option<Slot> {

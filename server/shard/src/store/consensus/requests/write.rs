@@ -3,7 +3,6 @@
 //! A write that is rejected here was not proposed, so the client may safely retry it. The reply to a proposed write is
 //! sent when its entry is applied. Requests for one shard that are handled together share an entry.
 
-use crate::host::Host;
 use crate::metrics::Operation;
 use crate::store::consensus::apply::Batch;
 use crate::store::handlers::WriteHandler;
@@ -54,7 +53,7 @@ pub(in crate::store::consensus) struct OpenEntry {
     weight: Weight,
 }
 
-impl<H: Host> WriteHandler<'_, H> {
+impl WriteHandler<'_> {
     /// Holds the parts of a write request, one per shard, for the next group commit.
     pub(crate) fn on_write_request(&mut self, reply_to: ReplyTo, body: Bytes) {
         let message_bytes = body.len();
@@ -295,7 +294,7 @@ impl<H: Host> WriteHandler<'_, H> {
         replica.proposals.session_bytes.add(reply_to.tenant, operations * OUTCOME_BYTES);
         let open = &mut replica.proposals.open_entry;
         open.weight = sum;
-        open.bytes = open.bytes + body.len();
+        open.bytes += body.len();
         open.bodies.push(body);
         open.requests.push(AcceptedWrite { reply_to, operations, copy_bytes });
         if open.bytes >= SHARED_ENTRY_BYTES_MAX {

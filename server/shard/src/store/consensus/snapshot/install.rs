@@ -2,7 +2,6 @@
 
 use super::SnapshotTaskResult;
 use super::rate::Round;
-use crate::host::Host;
 use crate::store::consensus::apply::session_table::load_sessions;
 use crate::store::consensus::replica::Repair;
 use crate::store::env::mailbox::TaskResult;
@@ -34,7 +33,7 @@ pub(in crate::store::consensus) struct Source {
     round: Round,
 }
 
-impl<H: Host> SnapshotHandler<'_, H> {
+impl SnapshotHandler<'_> {
     /// Installs a completely received snapshot, as a Raft snapshot or as a repair. If another task is using the tree,
     /// [`SnapshotHandler::snapshot_tick`] retries later.
     pub(super) fn install_snapshot(&mut self, slot: Slot, key: ReplicaKey) {

@@ -3,7 +3,7 @@
 use super::rate::{Round, chunk_bytes};
 use super::window::Window;
 use super::{SILENCE_NS, SnapshotTaskResult, has_free_slot};
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::SnapshotHandler;
 use crate::store::shard_state::{ReplicaKey, Slot};
@@ -31,13 +31,13 @@ const KEEP_NS: u64 = 60_000_000_000;
 const ASK_SOURCE_NS: u64 = 5_000_000_000;
 
 /// A snapshot that is being fetched.
-pub(in crate::store::consensus) struct IncomingSnapshot<D: Disk> {
+pub(in crate::store::consensus) struct IncomingSnapshot {
     pub(in crate::store::consensus) from: MemberId,
     pub(in crate::store::consensus) snapshot: u64,
     pub(in crate::store::consensus) flush_point: FlushPoint,
     pub(in crate::store::consensus) tables: Vec<OfferedTable>,
     /// The task that writes chunks holds a second reference.
-    pub(in crate::store::consensus) receiver: Rc<SnapshotReceiver<D>>,
+    pub(in crate::store::consensus) receiver: Rc<SnapshotReceiver<StoreDisk>>,
     /// Whether the rate limit and the pause apply.
     pub(super) is_move: bool,
     pub(super) round: Round,
@@ -55,11 +55,11 @@ pub(in crate::store::consensus) struct IncomingSnapshot<D: Disk> {
 }
 
 /// The state that a replica keeps between two snapshots, so that it need not fetch the same tables again.
-pub(super) struct Kept<D: Disk> {
+pub(super) struct Kept {
     /// The tables of an interrupted snapshot.
-    receiver: Option<Rc<SnapshotReceiver<D>>>,
+    receiver: Option<Rc<SnapshotReceiver<StoreDisk>>>,
     /// Keeps the tables of the installed snapshot in the tree.
-    _hold: CompactionHold<D>,
+    _hold: CompactionHold<StoreDisk>,
     /// The replica whose tables these are. The tables of other replicas have other IDs.
     source: Option<MemberId>,
     /// Time of the first request to `source` for another offer.
@@ -72,15 +72,15 @@ pub(super) struct Kept<D: Disk> {
 }
 
 /// Returns the length of the prefix of `table` that need not be fetched.
-fn stored_bytes<D: Disk>(receiver: &SnapshotReceiver<D>, table: &OfferedTable) -> u64 {
+fn stored_bytes(receiver: &SnapshotReceiver<StoreDisk>, table: &OfferedTable) -> u64 {
     if receiver.has(table.id) { table.bytes } else { receiver.received(table.id).min(table.bytes) }
 }
 
-fn missing_bytes<D: Disk>(receiver: &SnapshotReceiver<D>, tables: &[OfferedTable]) -> u64 {
+fn missing_bytes(receiver: &SnapshotReceiver<StoreDisk>, tables: &[OfferedTable]) -> u64 {
     tables.iter().map(|table| table.bytes - stored_bytes(receiver, table)).fold(0, u64::saturating_add)
 }
 
-impl<D: Disk> IncomingSnapshot<D> {
+impl IncomingSnapshot {
     /// Returns the bytes that the replica has of the snapshot, and the snapshot's size.
     pub(super) fn progress(&self) -> (u64, u64) {
         let total = self.tables.iter().map(|table| table.bytes).fold(0, u64::saturating_add);
@@ -92,7 +92,7 @@ impl<D: Disk> IncomingSnapshot<D> {
     }
 }
 
-impl<H: Host> SnapshotHandler<'_, H> {
+impl SnapshotHandler<'_> {
     /// Starts fetching an offered snapshot if Raft or a repair needs it, and the store can take it now.
     pub(super) fn on_offer(&mut self, now: Now, slot: Slot, from: MemberId, snapshot: u64, body: SnapshotBody) {
         let SnapshotBody::Offer { index, index_term, log_time_ms, config_index, dropped, config, tables, .. } = body
@@ -215,7 +215,7 @@ impl<H: Host> SnapshotHandler<'_, H> {
         &mut self,
         now: Now,
         slot: Slot,
-        receiver: Option<Rc<SnapshotReceiver<H::Disk>>>,
+        receiver: Option<Rc<SnapshotReceiver<StoreDisk>>>,
         source: Option<MemberId>,
         installed: Option<Round>,
     ) {

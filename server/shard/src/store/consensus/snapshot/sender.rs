@@ -1,14 +1,13 @@
 //! The sending side of a snapshot transfer: queues the peers that need tables, offers the tables, and serves chunks.
 
 use super::{SILENCE_NS, SnapshotTaskResult, has_free_slot};
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::consensus::snapshot::window::WINDOW_CHUNKS;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::SnapshotHandler;
 use crate::store::shard_state::{ReplicaKey, Slot, TreeWriter};
 use bytes::Bytes;
 use ringkv_core::raft::{Input, PeerStatus, ProgressState};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{CompactionHold, TableSet};
 use ringkv_wire::ids::{MemberId, Now};
@@ -31,12 +30,12 @@ const LINGER_NS: u64 = 30_000_000_000;
 pub(super) type Route = (ReplicaKey, MemberId);
 
 /// The sender's state of one peer's catch-up, which may take several rounds.
-pub(super) struct Outgoing<D: Disk> {
-    phase: Phase<D>,
+pub(super) struct Outgoing {
+    phase: Phase,
     /// Whether the peer is a learner.
     is_move: bool,
     /// Keeps the tables that the peer has fetched in the tree, so that the next round offers them again.
-    hold: Option<CompactionHold<D>>,
+    hold: Option<CompactionHold<StoreDisk>>,
     /// Whether the peer has accepted any offer.
     was_accepted: bool,
     /// The index up to which this round flushes the tree first. Repeated offers do not flush again.
@@ -45,7 +44,7 @@ pub(super) struct Outgoing<D: Disk> {
     pub(super) table_bytes: u64,
 }
 
-enum Phase<D: Disk> {
+enum Phase {
     /// Waits for `from_ns` and for a free slot.
     Queued {
         from_ns: u64,
@@ -54,16 +53,16 @@ enum Phase<D: Disk> {
     Preparing {
         until_ns: u64,
     },
-    Offered(Offer<D>),
+    Offered(Offer),
     /// A round has ended, and the peer may need another.
     Idle {
         until_ns: u64,
     },
 }
 
-struct Offer<D: Disk> {
+struct Offer {
     snapshot: u64,
-    tables: TableSet<D>,
+    tables: TableSet<StoreDisk>,
     /// The encoded offer.
     message: Vec<u8>,
     /// Time at which to send the offer again, or `None` once the peer has fetched.
@@ -73,7 +72,7 @@ struct Offer<D: Disk> {
     reading: BTreeSet<([u8; 16], u64)>,
 }
 
-impl<D: Disk> Outgoing<D> {
+impl Outgoing {
     /// Whether the transfer takes one of the store's slots.
     pub(super) fn is_running(&self) -> bool {
         matches!(self.phase, Phase::Preparing { .. } | Phase::Offered(_))
@@ -95,7 +94,7 @@ impl<D: Disk> Outgoing<D> {
     }
 }
 
-impl<H: Host> SnapshotHandler<'_, H> {
+impl SnapshotHandler<'_> {
     /// Queues a snapshot for a follower that Raft cannot catch up from the log. Raft repeats this request every 10 s.
     pub(in crate::store::consensus) fn queue_snapshot(&mut self, now: Now, slot: Slot, to: MemberId) {
         let outgoing = self.outgoing_to(now, slot, to);
@@ -116,7 +115,7 @@ impl<H: Host> SnapshotHandler<'_, H> {
         is_fetched || ((is_running || self.can_send(is_move)) && self.offer_tables(now, slot, route))
     }
 
-    fn outgoing_to(&mut self, now: Now, slot: Slot, to: MemberId) -> &mut Outgoing<H::Disk> {
+    fn outgoing_to(&mut self, now: Now, slot: Slot, to: MemberId) -> &mut Outgoing {
         let state = &self.shards[slot];
         let is_move = state.replica.raft.config().1.learners.contains(&to);
         self.snapshots.tick_by(now.boot_ns);
@@ -137,7 +136,7 @@ impl<H: Host> SnapshotHandler<'_, H> {
         has_free_slot(running.map(|outgoing| outgoing.is_move), is_move)
     }
 
-    fn set_phase(&mut self, route: Route, phase: Phase<H::Disk>) {
+    fn set_phase(&mut self, route: Route, phase: Phase) {
         let Some(outgoing) = self.snapshots.outgoing.get_mut(&route) else { return };
         outgoing.phase = phase;
         // A peer may lack space for a long time, and deletes must free the space of this tree meanwhile.
@@ -148,7 +147,7 @@ impl<H: Host> SnapshotHandler<'_, H> {
         }
     }
 
-    fn offer_of(&mut self, route: Route, snapshot: u64) -> Option<&mut Offer<H::Disk>> {
+    fn offer_of(&mut self, route: Route, snapshot: u64) -> Option<&mut Offer> {
         match &mut self.snapshots.outgoing.get_mut(&route)?.phase {
             Phase::Offered(offer) if offer.snapshot == snapshot => Some(offer),
             _ => None,
@@ -163,8 +162,7 @@ impl<H: Host> SnapshotHandler<'_, H> {
 
     /// Advances all outgoing transfers. The one that has been queued longest gets the next free slot.
     pub(super) fn tick_outgoing(&mut self, now: Now) {
-        let queued_ns =
-            |outgoing: &Outgoing<_>| if let Phase::Queued { from_ns } = outgoing.phase { from_ns } else { 0 };
+        let queued_ns = |outgoing: &Outgoing| if let Phase::Queued { from_ns } = outgoing.phase { from_ns } else { 0 };
         let mut routes: Vec<_> = self.snapshots.outgoing.iter().map(|(r, o)| (queued_ns(o), *r)).collect();
         routes.sort();
         for (_, route) in routes {
@@ -225,7 +223,7 @@ impl<H: Host> SnapshotHandler<'_, H> {
     /// Frees a slot for the peer `waiting`, by ending one offer to another store that has stopped answering. Otherwise
     /// one failed node could hold all slots, while a shard needs `waiting` for its majority.
     fn end_unanswered_round(&mut self, now: Now, waiting: MemberId) {
-        let is_unanswered = |(route, outgoing): &(&Route, &Outgoing<H::Disk>)| {
+        let is_unanswered = |(route, outgoing): &(&Route, &Outgoing)| {
             let Phase::Offered(offer) = &outgoing.phase else { return false };
             let is_fetching = offer.resend_ns.is_none() && self.net.links.is_up(route.1.store);
             route.1.store != waiting.store && !is_fetching && now.boot_ns >= offer.heard_ns + UNANSWERED_NS

@@ -54,7 +54,7 @@ impl Window {
             if self.offset < table.bytes {
                 return Some((table.bytes - self.offset).min(chunk_bytes) as u32);
             }
-            self.table = self.table + 1;
+            self.table += 1;
             self.offset = 0;
         }
         None

@@ -2,7 +2,7 @@
 
 use crate::config::{StoreConfig, StoreLimits};
 use crate::handle::StoreHandle;
-use crate::host::{ConnId, Host, NetEvent};
+use crate::host::{ConnId, Host, NetEvent, SharedHost, StoreDisk, Task, Wait};
 use crate::store::shard_state::{ShardState, Slot};
 use crate::store::{Store, open};
 use bytes::Bytes;
@@ -15,10 +15,9 @@ use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, PoolInfo, ShardInfo};
 use std::cell::{Cell, RefCell};
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Waker};
+use std::task::{Context, Poll, Waker};
 
 pub const SHARD: ShardId = ShardId::new(1, 0);
 /// The shard's replicas. The first is the store under test, and the test sends the messages of the second.
@@ -28,8 +27,6 @@ pub const fn member(node: u32) -> MemberId {
     MemberId::initial(StoreId::new(node, 0))
 }
 
-type Task = Pin<Box<dyn Future<Output = ()>>>;
-
 #[derive(Clone)]
 pub struct ManualHost {
     disk: FaultDisk,
@@ -38,10 +35,8 @@ pub struct ManualHost {
 }
 
 impl Host for ManualHost {
-    type Disk = FaultDisk;
-
-    fn disk(&self) -> FaultDisk {
-        self.disk.clone()
+    fn disk(&self) -> StoreDisk {
+        StoreDisk::boxed(self.disk.clone())
     }
     fn now(&self) -> Now {
         Now { boot_ns: self.now_ns.get(), wall_ms: 0 }
@@ -49,8 +44,8 @@ impl Host for ManualHost {
     fn random(&self) -> u64 {
         self.now_ns.get()
     }
-    fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        self.tasks.borrow_mut().push(Box::pin(task));
+    fn spawn_boxed(&self, task: Task) {
+        self.tasks.borrow_mut().push(task);
     }
     fn connect(&self, _: &Address, _: Hello) -> ConnId {
         ConnId(0)
@@ -61,12 +56,15 @@ impl Host for ManualHost {
     }
     fn close(&self, _: ConnId) {}
     fn wake(&self) {}
-    async fn wait(&self, _: u64) {}
+    fn poll_wait(&self, _: &mut Context<'_>, _: &mut Wait) -> Poll<()> {
+        Poll::Ready(())
+    }
     fn take_events(&self, _: &mut Vec<NetEvent>) {}
 }
 
 pub struct Harness {
-    pub store: Store<ManualHost>,
+    pub store: Store,
+    host: ManualHost,
 }
 
 impl Harness {
@@ -90,27 +88,28 @@ impl Harness {
             limits: StoreLimits { segment_bytes: 256 << 10, wal_retention_bytes: 0, ..StoreLimits::default() },
         };
         let host = ManualHost { disk, now_ns: Rc::new(Cell::new(1_000_000_000)), tasks: Rc::default() };
-        let opened = block_on(open::open(&host, &config, &StoreHandle::new(), &Default::default()));
-        let mut harness = Harness { store: opened.expect("the store opens").expect("no shutdown was requested") };
+        let shared: SharedHost = Rc::new(host.clone());
+        let opened = block_on(open::open(&shared, &config, &StoreHandle::new(), &Default::default()));
+        let mut harness = Harness { host, store: opened.expect("the store opens").expect("no shutdown was requested") };
         harness.run();
         harness
     }
 
     /// Cuts the power, and opens the store again.
     pub fn restart(self) -> Harness {
-        let host = self.store.env.host.clone();
+        let host = self.host.clone();
         let disk = host.disk.crash_power();
         drop((host.tasks.take(), self));
         Harness::open(disk)
     }
 
-    pub fn shard(&self) -> &ShardState<FaultDisk> {
+    pub fn shard(&self) -> &ShardState {
         &self.store.shards[Slot::FIRST]
     }
 
     /// Runs the event loop and the spawned tasks for 50 ms of the host's time.
     pub fn run(&mut self) {
-        let host = self.store.env.host.clone();
+        let host = self.host.clone();
         for _ in 0..50 {
             host.now_ns.set(host.now_ns.get() + 1_000_000);
             self.store.run_once();

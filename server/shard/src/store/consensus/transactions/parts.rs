@@ -1,13 +1,12 @@
 //! Admits the parts that coordinators send, and reads the keys and ranges that a part needs from the leader alone.
 
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::consensus::apply::unreadable_keys;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::TransactionHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
 use bytes::Bytes;
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, PageLimits, Tree};
 use ringkv_wire::command::{Abort, AbortReason, Check};
@@ -55,12 +54,12 @@ fn lowest_keyspace(part: &Part) -> KeyspaceId {
 
 impl super::Transactions {
     /// Counts a task of the replica `state` that holds `bytes` of keys in `keyspace`, and wraps it for the mailbox.
-    pub(in crate::store::consensus) fn task<D: Disk, T: Future<Output = TaskKind>>(
+    pub(in crate::store::consensus) fn task<T: Future<Output = TaskKind>>(
         &mut self,
-        state: &ShardState<D>,
+        state: &ShardState,
         (keyspace, bytes): (KeyspaceId, usize),
         task: T,
-    ) -> impl Future<Output = TaskResult> + use<D, T> {
+    ) -> impl Future<Output = TaskResult> + use<T> {
         let key = state.key();
         let term = state.replica.term();
         let charge = (keyspace, TASK_BYTES + bytes);
@@ -71,7 +70,7 @@ impl super::Transactions {
     }
 }
 
-impl<H: Host> TransactionHandler<'_, H> {
+impl TransactionHandler<'_> {
     /// Handles a `Prepare` for a leader that knows its locks.
     pub(super) fn on_prepare(&mut self, now: Now, slot: Slot, prepare: Message, has_passed_preflight: bool) {
         let Body::Prepare { epoch, part, .. } = &prepare.body else { return };
@@ -195,7 +194,7 @@ impl<H: Host> TransactionHandler<'_, H> {
 
 /// Returns the failure of a part that requires an outdated version of a key in memory. Versions only rise, so the part
 /// cannot succeed, and need not take a turn at a hot key.
-fn early_failure<D: Disk>(now: Now, state: &ShardState<D>, part: &Part) -> Option<PartResult> {
+fn early_failure(now: Now, state: &ShardState, part: &Part) -> Option<PartResult> {
     // The failure names the current version, which needs the same proof as a get.
     let replica = &state.replica;
     if !replica.has_lease(now) || replica.applied < replica.raft.commit() {
@@ -222,8 +221,8 @@ fn early_failure<D: Disk>(now: Now, state: &ShardState<D>, part: &Part) -> Optio
 }
 
 /// Returns the rows of each range and their earliest expiry, or `None` once `is_late` is true.
-async fn digest_ranges<D: Disk>(
-    tree: &Tree<D>,
+async fn digest_ranges(
+    tree: &Tree<StoreDisk>,
     ranges: &[RangeCondition],
     is_late: impl Fn() -> bool,
 ) -> Result<Option<(Vec<RowDigest>, u64)>, StorageError> {

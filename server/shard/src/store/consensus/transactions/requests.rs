@@ -1,6 +1,5 @@
 //! Admits a client's transaction at the leader that coordinates it.
 
-use crate::host::Host;
 use crate::store::handlers::WriteHandler;
 use crate::store::meter::Access;
 use crate::store::net::ReplyTo;
@@ -15,7 +14,7 @@ use ringkv_wire::protocol::Feature;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction::{Transaction, decode_request};
 
-impl<H: Host> WriteHandler<'_, H> {
+impl WriteHandler<'_> {
     /// Answers a transaction from the session table, rejects it, or passes it to the shard's coordinator.
     pub(in crate::store::consensus) fn on_transaction_request(
         &mut self,

@@ -3,7 +3,6 @@
 //! A request waits at the leader, and then passes its other checks again. After its time, or at a lock that is stuck,
 //! only its locked keys are refused.
 
-use crate::host::Host;
 use crate::store::consensus::apply::Batch;
 use crate::store::consensus::requests::lookup::{OnLocked, PendingRead};
 use crate::store::consensus::requests::write::Passed;
@@ -40,7 +39,7 @@ impl Waiting {
     }
 }
 
-impl<H: Host> RaftHandler<'_, H> {
+impl RaftHandler<'_> {
     /// Lets a request of `bytes` wait at the leader in `slot`.
     ///
     /// # Errors
@@ -64,7 +63,7 @@ impl<H: Host> RaftHandler<'_, H> {
     }
 }
 
-impl<H: Host> WriteHandler<'_, H> {
+impl WriteHandler<'_> {
     /// Returns whether the locks of transactions have made a request wait, or have rejected it.
     #[inline]
     pub(in crate::store::consensus) fn defer_to_locks(
@@ -125,7 +124,7 @@ impl<H: Host> WriteHandler<'_, H> {
     }
 }
 
-impl<H: Host> TransactionHandler<'_, H> {
+impl TransactionHandler<'_> {
     /// Handles the requests that need not, or may not, wait any longer.
     pub(super) fn release_waiters(&mut self, now: Now, slot: Slot) {
         let shard = self.shards[slot].shard;

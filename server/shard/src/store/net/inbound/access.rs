@@ -1,7 +1,7 @@
 //! Accepts or rejects handshakes, and carries out the decisions of [`ringkv_core::access`].
 
 use super::{Conn, PARTIAL_BYTES_MAX};
-use crate::host::{ConnId, Host, Transport};
+use crate::host::{ConnId, Transport};
 use crate::store::handlers::NetHandler;
 use crate::store::net::ReplyTo;
 use crate::store::net::shared_frames::SharedFrames;
@@ -18,7 +18,7 @@ use ringkv_wire::status::Status;
 /// Interval at which a store looks for idle connections whose token has expired, ns.
 const CREDENTIAL_CHECK_NS: u64 = 500_000_000;
 
-impl<H: Host> NetHandler<'_, H> {
+impl NetHandler<'_> {
     /// Answers the hello of an inbound connection. Returns the remote store if it has accepted one.
     pub(crate) fn on_handshake(&mut self, now: Now, conn: ConnId, hello: &Hello) -> Option<StoreId> {
         // A client that asks several seeds at once closes the slower connections.

@@ -5,7 +5,7 @@
 //! progress.
 
 use super::{BACKLOG_BUSY_BYTES, Conns};
-use crate::host::{ConnId, Host};
+use crate::host::{ConnId, SharedHost};
 use crate::store::handlers::NetHandler;
 use crate::store::net::ReplyTo;
 use ringkv_core::share::{Shares, Tenant};
@@ -91,7 +91,7 @@ impl Conns {
     }
 
     /// Returns whether `conn` has too much unsent output to be served another read.
-    pub(crate) fn is_backlogged<H: Host>(&self, host: &H, conn: ConnId) -> bool {
+    pub(crate) fn is_backlogged(&self, host: &SharedHost, conn: ConnId) -> bool {
         self.unsent_bytes(host, conn) > self.max_reply_bytes(conn).min(BACKLOG_BUSY_BYTES)
     }
 
@@ -118,7 +118,7 @@ impl Conns {
     }
 
     /// Closes the client connections that have kept others waiting for memory for 5 s. Returns their number.
-    pub(crate) fn close_stalled<H: Host>(&mut self, host: &H, now: Now) -> u64 {
+    pub(crate) fn close_stalled(&mut self, host: &SharedHost, now: Now) -> u64 {
         let lacks_input_room = self.client_partial_bytes.total() > self.buffer_bytes / 2;
         let lacks_output_room = self.is_overloaded();
         if !lacks_input_room && !lacks_output_room {
@@ -150,7 +150,7 @@ impl Conns {
     }
 }
 
-impl<H: Host> NetHandler<'_, H> {
+impl NetHandler<'_> {
     /// Answers a discarded request with `Busy`: later if large requests are in its way, and otherwise now.
     pub(super) fn refuse_for_memory(&mut self, reply_to: ReplyTo) {
         let conns = &mut self.net.conns;

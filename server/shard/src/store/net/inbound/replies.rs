@@ -1,7 +1,6 @@
 //! Encodes replies and rejections into the buffers of their connections, and counts them.
 
 use super::Conn;
-use crate::host::Host;
 use crate::metrics::Operation;
 use crate::store::handlers::ReplyHandler;
 use crate::store::net::ReplyTo;
@@ -15,7 +14,7 @@ use ringkv_wire::msg::client::{STATUS_HEADER_BYTES, StatusHeader, WriteResult, e
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction::encode_outcome;
 
-impl<H: Host> ReplyHandler<'_, H> {
+impl ReplyHandler<'_> {
     /// Replies to one part of a write, with one result per operation. The reply never waits for the other parts.
     pub(crate) fn send_write_reply(&mut self, slot: Option<Slot>, reply_to: ReplyTo, results: &[WriteResult]) {
         self.counters.writes += results.len() as u64;

@@ -37,7 +37,7 @@ impl Histogram {
                 let width_us = if upper_us == u64::MAX { 0 } else { upper_us - lower_us };
                 return Some(lower_us.saturating_add((width_us as f64 * rank / count).round() as u64));
             }
-            rank = rank - count;
+            rank -= count;
             lower_us = upper_us;
         }
         None

@@ -58,7 +58,7 @@ impl Harness {
             let view = |id: &StoreId| FollowerStatus { store: *id, matched, silent_ms: 0, needs_snapshot: false };
             replica.followers = stores.iter().filter(|other| *id == winner && *other != id).map(view).collect();
             replica.role = if *id == winner { Role::Leader } else { Role::Follower };
-            replica.term = replica.term + 1;
+            replica.term += 1;
             replica.leader = Some(winner);
         }
     }

@@ -2,7 +2,6 @@
 
 use crate::canaries::wal_editor::{self, SHARD_STATE};
 use kvsim::world::flaw::{Flaw, FlawFactory, NoFlaw, StoreContext};
-use ringkv_shard::host::Host;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::snapshot::{SnapshotBody, SnapshotMessage};
@@ -16,9 +15,9 @@ pub fn restores_old_map_files() -> FlawFactory {
     let saved = RefCell::new(BTreeMap::new());
     Box::new(move |ctx| {
         for path in [0, 1].map(|copy| format!("{}.map.{copy}", ctx.config.dir)) {
-            let Some(bytes) = ctx.host.disk().peek(&path) else { continue };
+            let Some(bytes) = ctx.host.fault_disk().peek(&path) else { continue };
             if let Some(old) = saved.borrow_mut().insert((ctx.config.id, path.clone()), bytes) {
-                ctx.host.disk().poke(&path, 0, &old);
+                ctx.host.fault_disk().poke(&path, 0, &old);
             }
         }
         Rc::new(NoFlaw)

@@ -25,7 +25,7 @@ impl<T: Target> Caller<T> {
                 continue;
             }
             next = number.saturating_add(1);
-            found = found + u64::from(loaded.contains(&number));
+            found += u64::from(loaded.contains(&number));
             // A row has a value that its key had during the scan, so a history can treat it as a get.
             self.check_read(number, self.span(invoked, completed), &Ok(Some(value.borrowed())));
         }

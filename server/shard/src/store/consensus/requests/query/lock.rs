@@ -1,6 +1,5 @@
 //! Holds the requests of lock waiters in the [queues](ringkv_core::lock_queue) of the shards that the store leads.
 
-use crate::host::Host;
 use crate::store::consensus::requests::lookup::PendingRead;
 use crate::store::handlers::QueryHandler;
 use crate::store::shard_state::Slot;
@@ -14,7 +13,7 @@ use ringkv_wire::status::Status;
 /// Maximum number of waiters in a store. Further ones are rejected as busy.
 const WAITERS_MAX: usize = 32_768;
 
-impl<H: Host> QueryHandler<'_, H> {
+impl QueryHandler<'_> {
     /// Accepts a confirmed request, or returns the status for its rejection.
     pub(super) fn queue_waiter(&mut self, slot: Slot, read: &PendingRead, query: Query) -> Result<(), Status> {
         let state = &self.shards[slot];

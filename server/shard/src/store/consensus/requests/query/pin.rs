@@ -3,7 +3,6 @@
 //! A step acts when it arrives, may then wait for ReadIndex or for its entry, and is answered from the store's pins.
 //! The session retries a step that gets a [`Status`]. A [`Refusal`] ends the client's round.
 
-use crate::host::Host;
 use crate::store::consensus::requests::lookup::PendingRead;
 use crate::store::consensus::transactions::Waiting;
 use crate::store::handlers::QueryHandler;
@@ -20,7 +19,7 @@ use ringkv_wire::msg::query::Query;
 use ringkv_wire::protocol::Feature;
 use ringkv_wire::status::Status;
 
-impl<H: Host> QueryHandler<'_, H> {
+impl QueryHandler<'_> {
     /// Handles the arrival of a step. Returns `read` if the caller must confirm it by ReadIndex.
     pub(in crate::store::consensus) fn on_pin_request(
         &mut self,
@@ -190,7 +189,7 @@ impl<H: Host> QueryHandler<'_, H> {
         Ok(self.describe_pin(slot, id, |_| true))
     }
 
-    fn describe_pin(&mut self, slot: Slot, id: PinId, is_valid: impl Fn(&Pin<H::Disk>) -> bool) -> PinReply {
+    fn describe_pin(&mut self, slot: Slot, id: PinId, is_valid: impl Fn(&Pin) -> bool) -> PinReply {
         let pin = self.pins.find(self.shards[slot].shard, id).filter(|pin| is_valid(pin));
         pin.map_or(PinReply::Refused(Refusal::Interrupted), |Pin { at, taken, .. }| PinReply::Pinned {
             store: self.env.config.id,

@@ -5,7 +5,7 @@
 //!
 //! The page of a pin shares the queue. It needs no confirmation and no replica.
 
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::metrics::Operation;
 use crate::store::consensus::requests::lookup::{OnExpired, OnLocked, PendingRead};
 use crate::store::consensus::transactions::Waiting;
@@ -16,7 +16,6 @@ use crate::store::shard_state::{ReplicaKey, Slot, check_keyspace};
 use bytes::Bytes;
 use ringkv_core::share::FairQueue;
 use ringkv_core::transaction::{Claim, Wait};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Page, PageLimits};
 use ringkv_wire::ids::{KeyspaceId, Now};
@@ -77,7 +76,7 @@ pub(crate) struct EncodedPage {
     overdue_at_ms: Option<u64>,
 }
 
-impl<H: Host> QueryHandler<'_, H> {
+impl QueryHandler<'_> {
     /// Queues a confirmed page, or rejects it as busy.
     pub(super) fn serve_scan(&mut self, slot: Slot, read: PendingRead, header: StatusHeader, query: Query) {
         let bytes = query.payload.len() + WAITING_OVERHEAD_BYTES;
@@ -289,7 +288,7 @@ fn page_limits(request: &ScanRequest) -> PageLimits {
 
 /// Reads a page, and returns the payload of its reply with the TTLs that remain at log time `now_ms`. The page's
 /// range ends before the key `locked`, if there is one.
-async fn encode<D: Disk>(page: Page<D>, now_ms: u64, locked: Option<Bytes>) -> Result<EncodedPage, StorageError> {
+async fn encode(page: Page<StoreDisk>, now_ms: u64, locked: Option<Bytes>) -> Result<EncodedPage, StorageError> {
     let mut encoded = EncodedPage { payload: Vec::with_capacity(2048), rows: 0, overdue_at_ms: None };
     let read = page.read(|key, record| {
         let ttl_ms = ttl_left(record.expiry_ms, now_ms).map_or(0, |ttl| ttl.as_millis() as u64);

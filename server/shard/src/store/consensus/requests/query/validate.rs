@@ -1,6 +1,5 @@
 //! Confirms for a read-only transaction that its keys are unchanged. See `docs/design/transactions.md`.
 
-use crate::host::Host;
 use crate::store::consensus::apply::CONCURRENT_GETS_MAX;
 use crate::store::consensus::transactions::TaskKind;
 use crate::store::handlers::QueryHandler;
@@ -22,7 +21,7 @@ fn is_unchanged(observation: Observation, found: Option<(u64, u64)>, now_ms: u64
     }
 }
 
-impl<H: Host> QueryHandler<'_, H> {
+impl QueryHandler<'_> {
     /// Serves a confirmed query. All its lookups see the tree as of this call.
     pub(super) fn serve_validation(&mut self, slot: Slot, read: (ReplyTo, u64), header: StatusHeader, query: Query) {
         let (reply_to, epoch) = read;

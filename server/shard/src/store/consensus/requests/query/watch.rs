@@ -6,7 +6,7 @@
 mod parked;
 
 use self::parked::Parked;
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::consensus::requests::lookup::PendingRead;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::QueryHandler;
@@ -15,7 +15,6 @@ use crate::store::shard_state::Slot;
 use bytes::Bytes;
 use ringkv_core::change_log::{ChangeLog, Collector, RecordKey};
 use ringkv_core::share::{FairQueue, Shares};
-use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, Tree};
 use ringkv_wire::ids::{Generation, KeyspaceId, Now, ShardId};
@@ -93,7 +92,7 @@ impl Watches {
     }
 }
 
-impl<H: Host> QueryHandler<'_, H> {
+impl QueryHandler<'_> {
     /// Accepts a confirmed poll. It runs at the end of the iteration.
     pub(super) fn serve_watch(&mut self, slot: Slot, read: PendingRead, header: StatusHeader, query: Query) {
         let reply_to = read.reply_to;
@@ -211,7 +210,7 @@ impl<H: Host> QueryHandler<'_, H> {
         cost_bytes
     }
 
-    fn collect_from_disk(&mut self, tree: Tree<H::Disk>, poll: Poll, mut collector: Collector) {
+    fn collect_from_disk(&mut self, tree: Tree<StoreDisk>, poll: Poll, mut collector: Collector) {
         self.queries.watches.disk_tasks += 1;
         self.counters.watch_disk_reads += 1;
         let keyspace = poll.keyspace.change_log();
@@ -299,8 +298,8 @@ impl Poll {
 }
 
 /// Passes the value of `key` in the change log of `keyspace` to `on_value`. Returns `false` if that needs the disk.
-fn get_cached<D: Disk>(
-    tree: &Tree<D>,
+fn get_cached(
+    tree: &Tree<StoreDisk>,
     keyspace: KeyspaceId,
     key: &RecordKey,
     mut on_value: impl FnMut(Option<&[u8]>),

@@ -3,11 +3,10 @@
 //! The store reads the keys of new records once for all these polls, and wakes only those whose range has one.
 
 use super::{Poll, get_cached};
-use crate::host::Host;
+use crate::host::StoreDisk;
 use crate::store::handlers::QueryHandler;
 use ringkv_core::change_log::{ChangeLog, changed_keys};
 use ringkv_core::share::FairQueue;
-use ringkv_storage::disk::Disk;
 use ringkv_storage::tree::Tree;
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::range::KeyRange;
@@ -39,7 +38,7 @@ impl Parked {
     }
 }
 
-impl<H: Host> QueryHandler<'_, H> {
+impl QueryHandler<'_> {
     /// Parks a poll that is at the end of `log`, or answers it if it may not wait. [`Self::wake_parked_polls`] must
     /// have run since the last entry was applied.
     pub(super) fn park_poll(&mut self, now: Now, log: ChangeLog, poll: Poll) {
@@ -84,7 +83,7 @@ impl<H: Host> QueryHandler<'_, H> {
 }
 
 /// Returns the keys that the records of `log` from `from` on change, or `None` unless memory has all these records.
-fn sorted_keys<D: Disk>(tree: &Tree<D>, log: ChangeLog, from: u64) -> Option<Vec<Box<[u8]>>> {
+fn sorted_keys(tree: &Tree<StoreDisk>, log: ChangeLog, from: u64) -> Option<Vec<Box<[u8]>>> {
     let mut keys = Vec::new();
     for number in from..log.end {
         let mut is_read = false;
