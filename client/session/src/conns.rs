@@ -9,6 +9,7 @@ pub(crate) mod diagnosis;
 use crate::call::queued_key::ShardBatch;
 use crate::conns::coalesce::Coalescer;
 use crate::conns::diagnosis::Endpoint;
+use crate::session::Actions;
 use crate::session::eventual::ConnClock;
 use ringkv_wire::frame::Decoder;
 use ringkv_wire::hello::Hello;
@@ -150,6 +151,8 @@ pub(crate) struct Conns {
     /// The connects for the map that have timed out under the present timeout.
     expired_seeds: usize,
     last_key: u64,
+    /// The connects, sends and closes that the next poll passes to the driver.
+    pub actions: Actions,
 }
 
 impl Conns {

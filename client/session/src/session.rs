@@ -1,56 +1,73 @@
 //! The [`Session`] state machine and its driver interface.
 //!
-//! The submodules implement its parts: `discovery` fetches the cluster map, `pool` manages connections, `routing`
-//! queues keys at their shards, `requests` turns queued keys into requests, and `replies` handles replies and failures.
-//! `stale_reads` chooses replicas for the reads that a follower may serve.
-//! `writes` turns write calls into operations, and `queries` carries scan pages, watch polls and transactions.
-//! `locked` delays the keys that a transaction has locked.
-//! `eventual` carries the calls to eventual keyspaces.
+//! The session's state is divided into *parts*, and each part has the methods that concern it:
+//!
+//! - `CallTable`: the pending calls and their results.
+//! - `MapState` and `Member`: the cluster map with its refresh, and what the sessions of a group share.
+//! - `Conns` and `Requests`: the connections with their output, and the requests in flight on them.
+//! - `Shards`, `Queries`, `Eventual`, `LargeWrites` and `StatusCalls`: what waits to be sent, by the kind of call.
+//!
+//! Work that needs several parts belongs to a *handler*, a short-lived struct that borrows only those parts. `handlers`
+//! lists what each may change, and who may call it. `Session` itself has only the public API and the dispatch of calls,
+//! replies and timers. New state belongs in a part, and new work in a handler.
+//!
+//! From the bottom up, the modules are:
+//!
+//! - `retry`: the retry policy.
+//! - `requests` and `pool`: track the requests in flight, and open and close connections.
+//! - `strong`: routes, batches and retries the reads and writes of strong keyspaces.
+//! - `queries`: carries scan pages, watch polls and transactions.
+//! - `eventual`: carries the calls to eventual keyspaces.
+//! - `status`: carries status calls.
+//! - `writes` and `submit`: check new calls, and admit them to the queues.
+//! - `failures`: handles timeouts and lost connections.
+//! - `discovery`: fetches the cluster map, and switches the other parts to it.
 
 mod discovery;
 pub(crate) mod eventual;
-mod locked;
+mod failures;
+mod handlers;
 mod pool;
 mod queries;
-mod replies;
 mod requests;
 mod retry;
-mod routing;
-mod sequence;
-mod stale_reads;
+mod status;
+mod strong;
+mod submit;
 mod writes;
 
-use crate::call::keys::Keys;
 use crate::call::multi_get::MultiGetResults;
-use crate::call::queued_key::QueuedKey;
 use crate::call::table::{CallTable, CallTimes, Payload};
-use crate::call::{Call, CallId, Command, Completion, KEY_OVERHEAD_BYTES, SMALL_BYTES_MAX};
+use crate::call::{Call, CallId, Command, Completion};
 use crate::config::SessionConfig;
-use crate::conns::{CONNECT_FACTOR_MAX, ConnKey, Conns};
+use crate::conns::{Conn, ConnKey, Conns};
 use crate::error::{Cause, ConnectionError, Error};
 use crate::group::{Member, SessionGroup};
-use crate::session::retry::RetryBudget;
-use crate::slab::Slab;
 use crate::stats::SessionStats;
 use crate::stats::calls::CallKind;
+use crate::stats::queue_depths::QueueDepths;
 use bytes::Bytes;
-use discovery::{MapCall, MapState, Refresh};
+use discovery::{MapState, Refresh};
 use eventual::Eventual;
-use locked::LockedKeys;
 use queries::Queries;
-use requests::{Request, ShardState};
+use requests::{ReplyMeta, RequestKind, Requests};
+use retry::RetryBudget;
 use ringkv_wire::address::Address;
+use ringkv_wire::codec::WireError;
 use ringkv_wire::entry::OpKind;
+use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
-use ringkv_wire::ids::{KeyspaceId, Now, ShardId, StoreId};
+use ringkv_wire::ids::Now;
 use ringkv_wire::limits;
-use ringkv_wire::msg::client::ReadLevel;
-use ringkv_wire::ring::topology::{ClusterMap, ShardLocator};
+use ringkv_wire::msg::client::{ReadLevel, decode_read_reply};
+use ringkv_wire::msg::query::QueryReply;
+use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::splitmix::SplitMix64;
 use ringkv_wire::transaction::Transaction;
-use std::collections::{BTreeMap, BTreeSet};
+use status::StatusCalls;
 use std::iter::repeat_with;
 use std::sync::Arc;
+use strong::Shards;
 use writes::large::LargeWrites;
 
 /// Minimum interval between purges of the queued keys of cancelled or expired calls.
@@ -59,10 +76,6 @@ const PURGE_INTERVAL_NS: u64 = 100_000_000;
 const ATTEMPT_MAX_MS: u64 = 3_600_000;
 /// Upper bound on the configured number of connections per store.
 const CONNECTIONS_MAX: usize = 16;
-/// A connection keeps an output buffer of up to this size between polls.
-const OUTPUT_RETAINED_BYTES: usize = 16 << 10;
-/// The memory limit of large calls, as a multiple of that of small calls.
-const LARGE_LIMIT_FACTOR: usize = 4;
 
 /// The output of [`Session::poll`]. The driver carries out the lists in field order and empties them.
 #[derive(Debug, Default)]
@@ -85,42 +98,19 @@ pub struct Session {
     map: MapState,
     member: Member,
     conns: Conns,
-    requests: Slab<Request>,
-    /// Attempt timeouts as (deadline in ns, request ID), earliest first.
-    timeouts: BTreeSet<(u64, u64)>,
-    /// Every shard that any map has listed. An index stays valid across maps, unlike a position in the map's list. A
-    /// removed shard keeps its sequence numbers, so they never repeat if a later pool has the same ID.
-    shards: Vec<ShardState>,
-    shard_of_id: BTreeMap<ShardId, usize>,
-    /// Maps an index in the cluster map's shard list to an index in `shards`.
-    shard_slots: Vec<usize>,
-    finder: ShardLocator,
-    /// Indexes of the shards that have queued keys.
-    active_shards: Vec<usize>,
-    /// Connections for which the current poll is assembling a request, each with `true` for a write.
-    batch_conns: Vec<(ConnKey, bool)>,
-    /// The earliest time at which keys held for coalescing must be sent, or `u64::MAX`.
-    coalesce_deadline_ns: u64,
-    /// Keys waiting for the first cluster map.
-    unrouted: Vec<QueuedKey>,
-    /// Status calls that are waiting to be sent.
-    status_calls: Vec<(StoreId, CallId, ringkv_wire::msg::client::StatusRequest)>,
-    map_calls: Vec<MapCall>,
+    requests: Requests,
+    shards: Shards,
+    status_calls: StatusCalls,
     queries: Queries,
     eventual: Eventual,
     large_writes: LargeWrites,
-    locked: LockedKeys,
     /// True if the queues may hold keys of cancelled or expired calls.
     needs_purge: bool,
     next_purge_ns: u64,
-    /// Whether a shard's log time has been far from the wall clock, which is then no estimate for other shards.
-    doubts_wall_clock: bool,
     retry_budget: RetryBudget,
     /// Seeded by the driver, so that simulations are deterministic.
     rng: SplitMix64,
     stats: SessionStats,
-    out: Actions,
-    scratch: Vec<u8>,
 }
 
 impl Session {
@@ -137,30 +127,17 @@ impl Session {
             map: MapState::new(now, random),
             member: Member::default(),
             conns: Conns::new(attempt_timeout_ms * 1_000_000),
-            requests: Slab::new(),
-            timeouts: BTreeSet::new(),
-            shards: Vec::new(),
-            shard_of_id: BTreeMap::new(),
-            shard_slots: Vec::new(),
-            finder: ShardLocator::default(),
-            active_shards: Vec::new(),
-            batch_conns: Vec::new(),
-            coalesce_deadline_ns: u64::MAX,
-            unrouted: Vec::new(),
-            status_calls: Vec::new(),
-            map_calls: Vec::new(),
+            requests: Requests::new(),
+            shards: Shards::new(),
+            status_calls: StatusCalls::default(),
             queries: Queries::default(),
             eventual: Eventual::default(),
             large_writes: LargeWrites::default(),
-            locked: LockedKeys::default(),
             needs_purge: false,
-            doubts_wall_clock: false,
             next_purge_ns: 0,
             retry_budget: RetryBudget::new(config.retries_per_s),
             rng: SplitMix64(random),
             stats: SessionStats::default(),
-            out: Actions::default(),
-            scratch: Vec::new(),
             config,
         }
     }
@@ -179,6 +156,15 @@ impl Session {
         self.follow_group(now);
     }
 
+    /// Switches to the map of the session's group, if that is newer. The driver of a session that shares its group must
+    /// call this after it has taken new calls, and before it submits them.
+    #[inline]
+    pub fn follow_group(&mut self, now: Now) {
+        if let Some(map) = self.member.map_after(self.map.epoch()) {
+            self.maps().adopt_group_map(now, map);
+        }
+    }
+
     /// Returns the cluster map, or `None` until a seed has provided one.
     pub fn map(&self) -> Option<&Arc<ClusterMap>> {
         self.map.current.as_ref()
@@ -191,23 +177,19 @@ impl Session {
         SessionStats { calls, queues, unknown: self.calls.unknown_outcomes(), ..self.stats }
     }
 
-    /// Returns the number of pending calls and the number of their keys that have no result yet.
-    pub(crate) fn pending_counts(&self) -> (usize, usize) {
-        self.calls.pending_counts()
-    }
-
-    pub(crate) fn pending_bytes(&self) -> usize {
-        self.calls.pending_bytes().iter().sum()
-    }
-
-    pub(crate) fn queued_keys(&self) -> usize {
-        let queues = self.shards.iter().map(ShardState::queued_keys);
-        let delayed = self.large_writes.waiting_count() + self.locked.len();
-        self.unrouted.len() + self.eventual.queued_ops() + delayed + queues.sum::<usize>()
-    }
-
-    pub(crate) fn connections(&self) -> impl Iterator<Item = &crate::conns::Conn> {
-        self.conns.table.values()
+    /// Returns the current queue depths. Takes time linear in the number of calls, shards and connections.
+    pub fn queue_depths(&self) -> QueueDepths {
+        let (calls, waiting_keys) = self.calls.pending_counts();
+        let max_over_conns = |of: fn(&Conn) -> usize| self.conns.table.values().map(of).max().unwrap_or(0);
+        QueueDepths {
+            calls,
+            bytes: self.calls.pending_bytes().iter().sum(),
+            waiting_keys,
+            queued_keys: self.shards.queued_keys() + self.eventual.queued_ops() + self.large_writes.waiting_count(),
+            conns: self.conns.table.len(),
+            requests: max_over_conns(|conn| conn.requests),
+            request_bytes: max_over_conns(|conn| conn.bytes),
+        }
     }
 
     /// Queues a call and returns its ID. Nothing is sent until the next [`Session::poll`].
@@ -224,44 +206,48 @@ impl Session {
         let level = if level.allows_stale() { level.normalized() } else { level };
         match call.command {
             Command::Get { keyspace, key } => {
-                if let Some(s) = self.shard_of_valid_get(keyspace, &key) {
-                    return self.submit_get(s, keyspace, key, level, times);
+                if let Some(s) = self.shards.shard_of_valid_get(&self.map, keyspace, &key) {
+                    return self.submissions().submit_get(s, keyspace, key, level, times);
                 }
-                self.submit_read(keyspace, key.into(), Completion::Get(Ok(None)), level, times)
+                self.submissions().submit_read(keyspace, key.into(), Completion::Get(Ok(None)), level, times)
             }
             Command::GetMany { keyspace, keys } => {
                 let results = MultiGetResults::new(keys.len()).with_limit(call.max_result_bytes);
-                self.submit_read(keyspace, keys, Completion::GetMany(results), level, times)
+                self.submissions().submit_read(keyspace, keys, Completion::GetMany(results), level, times)
             }
             Command::Put { keyspace, key, value } => {
                 let ops = [writes::put(keyspace, key, value, call.ttl_ms)];
-                self.submit_writes(Completion::Write(Err(Error::PLACEHOLDER)), ops.into_iter(), times)
+                self.submissions().submit_writes(Completion::Write(Err(Error::PLACEHOLDER)), ops.into_iter(), times)
             }
             Command::PutMany { keyspace, pairs } => {
                 let results = repeat_with(|| Err(Error::PLACEHOLDER)).take(pairs.len()).collect();
                 let ops = pairs.into_iter().map(|(key, value)| writes::put(keyspace, key, value, call.ttl_ms));
-                self.submit_writes(Completion::WriteMany(results), ops, times)
+                self.submissions().submit_writes(Completion::WriteMany(results), ops, times)
             }
             Command::Delete { keyspace, key } => {
                 let ops = [writes::plain(keyspace, OpKind::Delete, key, Bytes::new())];
-                self.submit_writes(Completion::Write(Err(Error::PLACEHOLDER)), ops.into_iter(), times)
+                self.submissions().submit_writes(Completion::Write(Err(Error::PLACEHOLDER)), ops.into_iter(), times)
             }
             Command::Atomic { keyspace, command } => {
                 if command.keys().count() > limits::OPERATIONS_MAX {
                     let transaction = Transaction { commands: vec![(keyspace, command)], ranges: Vec::new() };
-                    return self.submit_transaction(transaction, call.ttl_ms, times);
+                    return self.submissions().submit_transaction(transaction, call.ttl_ms, times);
                 }
                 let ops = [writes::atomic(keyspace, command, call.ttl_ms)];
-                self.submit_writes(Completion::Atomic(Err(Error::PLACEHOLDER)), ops.into_iter(), times)
+                self.submissions().submit_writes(Completion::Atomic(Err(Error::PLACEHOLDER)), ops.into_iter(), times)
             }
-            Command::Transaction(transaction) => self.submit_transaction(*transaction, call.ttl_ms, times),
-            Command::Eventual(request) => self.submit_eventual(request, times),
-            Command::Query(query) => self.submit_query(query, None, level, times),
-            Command::StoreQuery(call) => self.submit_query(call.query, Some(call.stores), ReadLevel::Any, times),
-            Command::Map => self.submit_map_call(0, 0, times),
+            Command::Transaction(transaction) => {
+                self.submissions().submit_transaction(*transaction, call.ttl_ms, times)
+            }
+            Command::Eventual(request) => self.submissions().submit_eventual(request, times),
+            Command::Query(query) => self.submissions().submit_query(query, None, level, times),
+            Command::StoreQuery(call) => {
+                self.submissions().submit_query(call.query, Some(call.stores), ReadLevel::Any, times)
+            }
+            Command::Map => self.map.submit_call(&mut self.calls, 0, 0, times),
             Command::RefreshMap { min_epoch } => {
                 let request = self.map.refresh_for_call();
-                self.submit_map_call(request, min_epoch, times)
+                self.map.submit_call(&mut self.calls, request, min_epoch, times)
             }
             Command::Sleep => {
                 self.calls.open(Payload::Other, Completion::Map(Err(Error::PLACEHOLDER)), 0, times, Cause::NotSent)
@@ -270,68 +256,12 @@ impl Session {
                 // The snapshot comes first, so that it does not count this call as pending.
                 let stats = Box::new(self.stats());
                 let pending = Completion::Stats(Err(Error::PLACEHOLDER));
-                let id = self.calls.open(Payload::Other, pending, 0, times, self.initial_cause());
+                let id = self.calls.open(Payload::Other, pending, 0, times, self.map.initial_cause());
                 self.calls.complete(id, Completion::Stats(Ok(stats)));
                 id
             }
-            Command::Status { store, request } => {
-                let pending = Completion::Status(Err(Error::PLACEHOLDER));
-                let id = self.calls.open(Payload::Other, pending, 0, times, self.initial_cause());
-                self.calls.progress(id, 0).into_iter().for_each(|progress| progress.set_store(store));
-                self.status_calls.push((store, id, request));
-                id
-            }
+            Command::Status { store, request } => self.status().submit(store, request, times),
         }
-    }
-
-    fn submit_map_call(&mut self, request: u64, min_epoch: u64, times: CallTimes) -> CallId {
-        let call = self.calls.open(Payload::Other, Completion::Map(Err(Error::PLACEHOLDER)), 0, times, Cause::NoMap);
-        match self.map.current.as_ref().filter(|_| request == 0) {
-            Some(map) => self.calls.complete(call, Completion::Map(Ok(map.clone()))),
-            None => self.map_calls.push(MapCall { call, request, min_epoch }),
-        }
-        call
-    }
-
-    fn initial_cause(&self) -> Cause {
-        if self.map.current.is_some() { Cause::NotSent } else { Cause::NoMap }
-    }
-
-    /// Like [`Session::submit_read`] for one key of shard `s`, without the bookkeeping for keys that fail one by one.
-    #[inline]
-    fn submit_get(&mut self, s: usize, keyspace: KeyspaceId, key: Bytes, level: ReadLevel, times: CallTimes) -> CallId {
-        let bytes = key.len() + KEY_OVERHEAD_BYTES;
-        let payload = Payload::Read(keyspace, key.into(), level);
-        let call = self.calls.open(payload, Completion::Get(Ok(None)), bytes, times, Cause::NotSent);
-        match self.check_capacity(bytes) {
-            Ok(()) => self.enqueue(s, QueuedKey::read(call, 0, level)),
-            Err(error) => self.calls.fail(call, 0, error),
-        }
-        call
-    }
-
-    fn submit_read(
-        &mut self,
-        keyspace: KeyspaceId,
-        keys: Keys,
-        results: Completion,
-        level: ReadLevel,
-        times: CallTimes,
-    ) -> CallId {
-        let bytes = keys.bytes() + keys.len() * KEY_OVERHEAD_BYTES;
-        let call = self.calls.open(Payload::Read(keyspace, keys, level), results, bytes, times, self.initial_cause());
-        let overloaded = self.check_capacity(bytes).err();
-        self.route_read(call, keyspace, level, overloaded.as_ref());
-        call
-    }
-
-    /// Checks the memory limit after a call of `bytes` bytes was added. A call that is the only one of its size class
-    /// always passes, because a retry could never succeed otherwise.
-    fn check_capacity(&self, bytes: usize) -> Result<(), Error> {
-        let is_large = bytes > SMALL_BYTES_MAX;
-        let held = self.calls.pending_bytes()[usize::from(is_large)] + self.member.others_bytes(is_large);
-        let limit = self.config.pending_bytes_max.saturating_mul(if is_large { LARGE_LIMIT_FACTOR } else { 1 });
-        if held <= limit || held == bytes { Ok(()) } else { Err(Error::Overloaded { held, limit }) }
     }
 
     /// Cancels a call. It produces no completion and is not retried, but writes already sent may still be applied.
@@ -349,82 +279,38 @@ impl Session {
         }
     }
 
-    /// Fails all pending calls, because every store would refuse the credential as one has just done.
-    fn fail_unauthenticated(&mut self, reason: HandshakeStatus) {
-        for call in self.calls.all() {
-            self.calls.abort(call, |failure| Error::Unauthenticated { reason, outcome: failure.outcome });
-        }
-        self.needs_purge = true;
-    }
-
     /// Reports that a connection is established and that the peer replied with `hello`.
     ///
     /// The session closes the connection if the peer rejected the handshake, has an incompatible protocol version, is
     /// not the requested store, or belongs to another cluster. There, the same IDs would refer to different stores.
     pub fn opened(&mut self, now: Now, key: ConnKey, hello: &Hello) {
-        let Some(conn) = self.conns.table.get_mut(&key) else { return };
-        let status = match hello.status {
-            _ if !hello.is_version_compatible() => HandshakeStatus::UnsupportedVersion,
-            HandshakeStatus::Accepted if self.map.current.as_ref().is_some_and(|map| map.cluster != hello.cluster) => {
-                HandshakeStatus::WrongCluster
-            }
-            HandshakeStatus::Accepted if conn.store.is_some_and(|store| store != hello.from) => {
-                HandshakeStatus::WrongStore
-            }
-            status => status,
-        };
+        let Some(status) = self.pool().handshake_status(key, hello) else { return };
         if status != HandshakeStatus::Accepted {
             if hello.status == HandshakeStatus::WrongStore {
                 self.map.refresh(Refresh::Urgent);
             }
-            self.record_conn_error(key, ConnectionError::Rejected(status));
-            self.close_conn(now, key, Cause::Disconnected);
+            self.conns.record_error(&mut self.calls, key, ConnectionError::Rejected(status));
+            self.failures().close_conn(now, key, Cause::Disconnected);
             if status.is_denial() {
                 self.fail_unauthenticated(status);
             }
             return;
         }
         self.queries.on_connection_change(now);
-        self.calls.diagnosis.on_open(&conn.dialed);
-        conn.open = true;
-        conn.last_received_ns = now.boot_ns;
-        conn.hello = Some(Box::new(*hello));
-        conn.clock = eventual::ConnClock::new(now, conn.dialed_ns, hello.time_ms);
-        let handshake_ns = now.boot_ns.saturating_sub(conn.dialed_ns);
-        conn.timeout_ns =
-            handshake_ns.saturating_mul(2).min(CONNECT_FACTOR_MAX * self.config.attempt_timeout_ms * 1_000_000);
-        if conn.is_seed && hello.from.node.0 != 0 {
-            conn.store = Some(hello.from);
-        }
-        if let Some(reach) = conn.store.and_then(|store| self.conns.stores.get_mut(&store)) {
-            self.stats.reconnects += u64::from(reach.failures > 0);
-            reach.failures = 0;
-            reach.retry_ns = 0;
-        }
-        let has_newer_map = self.map.observe_epoch(hello.epoch, key);
-        let is_seed = conn.is_seed;
-        self.conns.end_connect(key);
-        self.conns.measure_connect(handshake_ns);
-        if is_seed && self.map.current.is_some() {
-            if has_newer_map {
-                self.map.refresh(Refresh::Urgent);
-            }
-            self.keep_or_close_seed(key);
-        }
-        self.map.end_backoff();
+        self.pool().on_accepted(now, key, hello);
     }
 
     /// Reports that a connection was lost or could not be established, for an unknown reason.
     pub fn closed(&mut self, now: Now, key: ConnKey) {
-        self.queries.on_connection_change(now);
         self.failed(now, key, ConnectionError::Io("the connection was closed".into()));
     }
 
     /// Like [`Session::closed`], with the reason. The calls that fail for lack of the connection report it.
     pub fn failed(&mut self, now: Now, key: ConnKey, error: ConnectionError) {
+        self.queries.on_connection_change(now);
         self.calls.now_ns = now.boot_ns;
-        self.record_conn_error(key, error);
-        self.on_conn_lost(now, key, Cause::Disconnected);
+        self.conns.record_error(&mut self.calls, key, error);
+        self.failures().on_conn_lost(now, key, Cause::Disconnected);
     }
 
     /// Processes bytes received on a connection. A protocol violation closes the connection.
@@ -441,8 +327,9 @@ impl Session {
                 Err(error) => Err(error),
             };
             if let Err(error) = result {
-                self.record_conn_error(key, ConnectionError::Io(format!("invalid reply: {error}").into()));
-                self.close_conn(now, key, Cause::Disconnected);
+                let error = ConnectionError::Io(format!("invalid reply: {error}").into());
+                self.conns.record_error(&mut self.calls, key, error);
+                self.failures().close_conn(now, key, Cause::Disconnected);
             }
         }
     }
@@ -459,30 +346,37 @@ impl Session {
             self.needs_purge = false;
             self.next_purge_ns = now.boot_ns + PURGE_INTERVAL_NS;
         }
-        self.expire_attempts(now);
-        self.expire_connects(now);
-        self.shrink_pool(now);
-        self.poll_map_refresh(now);
-        self.send_status_calls(now);
-        self.admit_large_writes(now.boot_ns);
-        self.release_locked_keys(now);
-        self.send_queued(now);
-        self.send_queries(now);
-        self.send_eventual(now);
-        self.close_idle_conns(now);
-        self.conns.with_output.sort_unstable();
-        for key in self.conns.with_output.drain(..) {
-            let Some(conn) = self.conns.table.get_mut(&key) else { continue };
-            // A copy costs less than growing a new buffer frame by frame in each poll.
-            let is_reused = conn.out.capacity() <= OUTPUT_RETAINED_BYTES;
-            let bytes =
-                if is_reused { Bytes::copy_from_slice(&conn.out) } else { std::mem::take(&mut conn.out).into() };
-            conn.out.clear();
-            self.out.send.push((key, bytes));
+        // Most polls have work for few handlers. The conditions save the cost of creating the others.
+        if self.requests.due_ns() <= now.boot_ns {
+            self.failures().expire_attempts(now);
         }
-        out.connect.append(&mut self.out.connect);
-        out.send.append(&mut self.out.send);
-        out.close.append(&mut self.out.close);
+        if self.conns.expired_connect(now).is_some() {
+            self.failures().expire_connects(now);
+        }
+        self.conns.expire_dial_limit(now);
+        self.conns.shrink_pool(now);
+        if self.map.due_ns() <= now.boot_ns {
+            self.refresh().request_map(now);
+        }
+        if !self.status_calls.is_empty() {
+            self.status().send_waiting(now);
+        }
+        if !self.large_writes.is_empty() {
+            self.admission().admit_large_writes(now.boot_ns);
+        }
+        if self.shards.locked.due_ns() <= now.boot_ns {
+            self.routes().release_locked_keys();
+        }
+        self.batches().send_queued(now);
+        self.queries.release(now.boot_ns);
+        if self.queries.has_waiting() {
+            self.queries().send_queries(now);
+        }
+        if !self.eventual.is_idle() {
+            self.eventual_batches().send_queued(now);
+        }
+        self.conns.close_idle(&self.member, &self.requests, now);
+        self.conns.drain_actions(out);
         self.calls.drain_completions(&mut out.done);
         self.member.report(self.calls.pending_bytes());
     }
@@ -496,27 +390,88 @@ impl Session {
 
     /// Returns the boot time (ns) by which [`Session::poll`] must be called if no input arrives, or `u64::MAX`.
     pub fn next_deadline_ns(&self) -> u64 {
-        let attempts = self.timeouts.first().map_or(u64::MAX, |t| t.0);
-        let queued = self.active_shards.iter().filter_map(|&s| self.shards.get(s)).map(|s| s.due_ns()).min();
-        let reaches = self.status_calls.iter().filter_map(|(store, ..)| self.conns.stores.get(store));
-        let status_retry_ns = reaches.filter(|r| r.primary.is_none()).map(|r| r.retry_ns).min();
-        let status_retry_ns = status_retry_ns.map(|at_ns| at_ns.max(self.conns.dial_from_ns));
         [
-            attempts,
+            self.requests.due_ns(),
             self.queries.due_ns(),
             self.eventual.due_ns(),
             self.large_writes.due_ns.unwrap_or(u64::MAX),
-            self.locked.due_ns(),
-            self.coalesce_deadline_ns,
             self.calls.next_deadline_ns(),
             self.conns.next_deadline_ns(),
             self.map.due_ns(),
-            queued.unwrap_or(u64::MAX),
-            status_retry_ns.unwrap_or(u64::MAX),
+            self.shards.due_ns(),
+            self.status_calls.due_ns(&self.conns),
         ]
         .into_iter()
         .min()
         .unwrap_or(u64::MAX)
+    }
+
+    /// Handles one message from a store. On an error, the caller closes the connection.
+    fn on_reply(&mut self, now: Now, key: ConnKey, message: Message) -> Result<(), WireError> {
+        if message.kind == Kind::Progress {
+            self.conns.table.entry(key).and_modify(|conn| conn.progress_ns = Some(now.boot_ns));
+            return Ok(());
+        }
+        // A late reply to a request that already timed out is not an error. That to a withdrawn probe is normal.
+        let Some(request) = self.requests.table.get(message.id) else {
+            self.stats.late_replies += u64::from(message.kind != Kind::MapReply);
+            return Ok(());
+        };
+        let unexpected = WireError::InvalidValue { what: "reply kind", got: message.kind as u64 };
+        if request.conn != key {
+            return Err(unexpected);
+        }
+        let sent_ns = request.sent_ns;
+        let from = self.conns.table.get(&key).and_then(|c| c.store);
+        match (&request.kind, message.kind) {
+            (RequestKind::Write(_), Kind::WriteReply) => {
+                self.replies().on_write_message(now, key, from, sent_ns, message)?
+            }
+            (RequestKind::Read(_), Kind::ReadReply) => {
+                self.replies().on_read_message(now, key, from, sent_ns, message)?
+            }
+            (RequestKind::Read(_) | RequestKind::Write(_), Kind::Refused) => {
+                let (header, results) = decode_read_reply(message.body)?.swap_remove(0);
+                let meta = ReplyMeta { header, conn: key, from, sent_ns };
+                self.replies().on_refused(now, message.id, &meta, &results)?;
+            }
+            (RequestKind::Query(..), Kind::QueryReply | Kind::Refused) => {
+                let QueryReply { header, payload } = QueryReply::decode(message.body)?;
+                let meta = ReplyMeta { header, conn: key, from, sent_ns };
+                self.query_replies().on_query_reply(now, message.id, &meta, payload);
+            }
+            (RequestKind::Eventual(_), Kind::EventualReply | Kind::Refused) => {
+                self.eventual_replies().on_reply(now, message)?
+            }
+            (RequestKind::Probe, Kind::MapReply | Kind::Refused) => {
+                if let Some(probe) = self.requests.finish(&mut self.conns, message.id) {
+                    self.eventual.on_probe_end(&mut self.conns, now, &probe, None);
+                }
+            }
+            (RequestKind::Map, Kind::MapReply | Kind::Refused) => self.maps().on_map_message(now, key, message)?,
+            (RequestKind::Status(_, call, _), Kind::StatusReply | Kind::Refused) => {
+                let call = *call;
+                self.status().on_reply(message.id, call, message.body)?;
+            }
+            _ => return Err(unexpected),
+        }
+        Ok(())
+    }
+
+    /// Drops the queued keys of cancelled and expired calls.
+    fn purge_abandoned_keys(&mut self) {
+        self.eventual.purge(&mut self.calls);
+        self.large_writes.purge(&mut self.calls);
+        self.map.purge(&mut self.calls);
+        self.shards.purge(&mut self.calls);
+    }
+
+    /// Fails all pending calls, because every store would refuse the credential as one has just done.
+    fn fail_unauthenticated(&mut self, reason: HandshakeStatus) {
+        for call in self.calls.all() {
+            self.calls.abort(call, |failure| Error::Unauthenticated { reason, outcome: failure.outcome });
+        }
+        self.needs_purge = true;
     }
 }
 

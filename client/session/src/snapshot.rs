@@ -1,4 +1,4 @@
-//! The client's side of read snapshots, as pure state machines. See `docs/design/read-snapshots.md`.
+//! The client's side of read snapshots, as pure state machines. See `docs/design/requests.md`.
 //!
 //! A [`Coordinator`] takes the pins and returns a [`SnapshotHandle`]. The handle builds the calls that read, renew and
 //! release them.

@@ -502,6 +502,15 @@ impl CallTable {
             self.remove(id);
         }
     }
+
+    /// Records how a key's last attempt ended.
+    pub fn record_attempt(&mut self, call: CallId, at: u32, cause: Cause, maybe_applied: bool) {
+        if let Some(progress) = self.progress(call, at) {
+            progress.in_flight = false;
+            progress.cause = cause;
+            progress.maybe_applied |= maybe_applied;
+        }
+    }
 }
 
 #[cfg(test)]

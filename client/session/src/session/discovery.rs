@@ -9,17 +9,18 @@
 //! The order of replies never decides between two clusters, or two copies of one. The first map must agree with all
 //! seeds that answer, and a later one with all stores that still answer.
 
-use super::Session;
+use super::handlers::{MapHandler, RefreshHandler};
 use super::requests::{Request, RequestKind};
+use super::retry::connect_backoff_ns;
+use crate::call::table::{CallTable, CallTimes, Payload};
 use crate::call::{CallId, Completion};
-use crate::conns::ConnKey;
 use crate::conns::diagnosis::Endpoint;
+use crate::conns::{ConnKey, Conns};
 use crate::error::{Cause, ConnectionError, Error};
-use crate::session::retry::connect_backoff_ns;
 use ringkv_wire::access::{Grant, Right};
 use ringkv_wire::address::Address;
 use ringkv_wire::codec::WireError;
-use ringkv_wire::frame::Kind;
+use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::hello::{ANY_STORE, Hello};
 use ringkv_wire::ids::{KeyspaceId, NodeId, Now, StoreId};
 use ringkv_wire::msg::node;
@@ -50,11 +51,11 @@ pub(crate) enum Refresh {
 }
 
 /// A call that waits for a map.
-pub(crate) struct MapCall {
-    pub call: CallId,
+struct MapCall {
+    call: CallId,
     /// The number of the first map request whose reply completes the call, or 0 if the cached map does.
-    pub request: u64,
-    pub min_epoch: u64,
+    request: u64,
+    min_epoch: u64,
 }
 
 /// The current cluster map and the state of its refresh.
@@ -78,6 +79,7 @@ pub(crate) struct MapState {
     next_probe_ns: u64,
     /// Counts the dials, to rotate over the seeds and the nodes.
     dials: usize,
+    waiting_calls: Vec<MapCall>,
 }
 
 impl MapState {
@@ -95,6 +97,7 @@ impl MapState {
             failures: 0,
             next_probe_ns: 0,
             dials: random as u32 as usize,
+            waiting_calls: Vec::new(),
         }
     }
 
@@ -179,14 +182,76 @@ impl MapState {
             }
         }
     }
+
+    /// Schedules a retry after a map request failed. Returns the connections that the request should have tested.
+    pub fn on_request_failed(&mut self, now: Now, random: u64) -> Vec<ConnKey> {
+        self.in_flight = false;
+        self.wanted_ns = now.boot_ns;
+        self.back_off(now, random);
+        std::mem::take(&mut self.incumbents)
+    }
+
+    #[inline]
+    pub fn initial_cause(&self) -> Cause {
+        if self.current.is_some() { Cause::NotSent } else { Cause::NoMap }
+    }
+
+    pub fn submit_call(&mut self, calls: &mut CallTable, request: u64, min_epoch: u64, times: CallTimes) -> CallId {
+        let call = calls.open(Payload::Other, Completion::Map(Err(Error::PLACEHOLDER)), 0, times, Cause::NoMap);
+        match self.current.as_ref().filter(|_| request == 0) {
+            Some(map) => calls.complete(call, Completion::Map(Ok(map.clone()))),
+            None => self.waiting_calls.push(MapCall { call, request, min_epoch }),
+        }
+        call
+    }
+
+    /// Completes the map calls that the current map satisfies, and schedules a refresh for the others.
+    fn complete_calls(&mut self, calls: &mut CallTable) {
+        let Some(map) = self.current.clone() else { return };
+        for waiting in std::mem::take(&mut self.waiting_calls) {
+            if waiting.request <= self.answered && waiting.min_epoch <= map.epoch {
+                calls.complete(waiting.call, Completion::Map(Ok(map.clone())));
+            } else if calls.progress(waiting.call, 0).is_some() {
+                self.refresh(Refresh::Urgent);
+                self.waiting_calls.push(waiting);
+            }
+        }
+    }
+
+    /// Drops the map calls that were cancelled or have expired.
+    pub fn purge(&mut self, calls: &mut CallTable) {
+        self.waiting_calls.retain(|waiting| calls.progress(waiting.call, 0).is_some());
+    }
+
+    /// Makes a seed connection the primary connection of its store if possible. Otherwise closes it, unless it has a
+    /// request in flight or a pending refresh may need it.
+    pub fn keep_or_close_seed(&self, conns: &mut Conns, key: ConnKey) {
+        let Some(map) = &self.current else { return };
+        let Some(conn) = conns.table.get_mut(&key) else { return };
+        let is_ours = conn.hello.as_ref().is_some_and(|it| it.cluster == map.cluster && !it.is_elsewhere_than(map));
+        let known = conn.store.filter(|&store| is_ours && map.address(store).is_some());
+        if let Some(store) = known {
+            let reach = conns.stores.entry(store).or_default();
+            if reach.primary.is_none() || reach.primary == Some(key) {
+                reach.primary = Some(key);
+                conn.is_seed = false;
+                return;
+            }
+        }
+        // The store's primary connection may be connecting to an old address, and then cannot fetch the map.
+        let has_newer_map = self.announced.is_some_and(|(_, announcer)| announcer == key);
+        let is_idle = conn.requests == 0;
+        let is_open = conn.open;
+        let is_only_source = self.due_ns() < u64::MAX && conns.table.values().filter(|c| c.open).count() == 1;
+        if is_idle && !(is_open && (has_newer_map || is_only_source)) {
+            conns.close(key);
+        }
+    }
 }
 
-impl Session {
-    /// Requests the map if a refresh is due. Dials first if no connection is open.
-    pub(super) fn poll_map_refresh(&mut self, now: Now) {
-        if self.map.due_ns() > now.boot_ns {
-            return;
-        }
+impl RefreshHandler<'_> {
+    /// Requests the map, because a refresh is due. Dials first if no connection is open.
+    pub(super) fn request_map(&mut self, now: Now) {
         let conns = || self.conns.table.values();
         if self.map.current.is_none()
             && conns().any(|conn| !conn.open)
@@ -210,11 +275,12 @@ impl Session {
             self.map.requests += 1;
             self.stats.map_refetches += u64::from(self.map.current.is_some());
             if let Some(store) = self.conns.table.get(&conn).and_then(|c| c.store).filter(|_| self.map.epoch() > 0) {
-                for waiting in &self.map_calls {
+                for waiting in &self.map.waiting_calls {
                     self.calls.progress(waiting.call, 0).into_iter().for_each(|progress| progress.set_store(store));
                 }
             }
-            self.send_request(now, Request::new(conn, now, RequestKind::Map), Kind::Map, &body);
+            let request = Request::new(conn, now, RequestKind::Map);
+            self.requests.send(self.config, self.conns, now, request, Kind::Map, &body);
             return;
         }
         let in_flight = self.conns.table.values().filter(|c| c.is_seed).count();
@@ -231,15 +297,65 @@ impl Session {
         let cluster = self.map.current.as_ref().map_or(self.config.cluster, |map| map.cluster);
         let any = StoreId { node: NodeId(0), store: ANY_STORE };
         let hello = Hello { cluster, ..Hello::client(self.config.client, any) };
-        self.dial(now, Endpoint { store: None, address }, hello);
+        self.pool().dial(now, Endpoint { store: None, address }, hello);
+    }
+}
+
+impl MapHandler<'_> {
+    /// Finishes a map request with its reply.
+    pub(super) fn on_map_message(&mut self, now: Now, key: ConnKey, message: Message) -> Result<(), WireError> {
+        self.requests.finish(self.conns, message.id);
+        let result = self.on_map_reply(now, key, message.body);
+        if result.is_err() {
+            self.failures().on_map_failure(now);
+        }
+        // Close a seed that has no map, so that the next seed is tried.
+        if self.map.current.is_none() {
+            self.failures().close_conn(now, key, Cause::Disconnected);
+        }
+        result
     }
 
-    /// Schedules a retry after a map request failed.
-    pub(super) fn on_map_failure(&mut self, now: Now) {
+    /// Handles a map reply. Installs the map if it is the first one, or a newer map of the same cluster.
+    fn on_map_reply(&mut self, now: Now, key: ConnKey, body: bytes::Bytes) -> Result<(), WireError> {
+        let (header, map) = node::decode_map_reply(body)?;
+        if header.status != Status::Ok || (map.is_none() && self.map.current.is_none()) {
+            if self.map.current.is_none() {
+                self.conns.record_error(self.calls, key, ConnectionError::Refused(header.status));
+            }
+            self.failures().on_map_failure(now);
+            return Ok(());
+        }
+        self.map.incumbents.clear();
+        let current = self.map.current.as_ref();
+        let newer = map.filter(|map| current.is_none_or(|old| map.cluster == old.cluster && map.epoch > old.epoch));
+        let newer = newer.filter(|map| self.check_identity(now, key, map));
+        if newer.is_none() && self.map.current.is_none() {
+            self.failures().on_map_failure(now);
+            return Ok(());
+        }
         self.map.in_flight = false;
-        self.map.wanted_ns = now.boot_ns;
-        self.map.back_off(now, self.rng.next_u64());
-        std::mem::take(&mut self.map.incumbents).into_iter().for_each(|key| self.close_conn(now, key, Cause::TimedOut));
+        self.map.failures = 0;
+        if self.map.incumbents.is_empty() {
+            self.map.answered = self.map.requests;
+        }
+        let is_new = newer.is_some();
+        if let Some(map) = newer {
+            self.install_map(now, Arc::new(map));
+        }
+        self.map.complete_calls(self.calls);
+        // A seed that is still connecting may yet bring the newer map.
+        let seeds = self.conns.table.iter().filter(|(_, conn)| conn.is_seed && (conn.open || is_new));
+        seeds
+            .map(|(&key, _)| key)
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|key| self.map.keep_or_close_seed(self.conns, key));
+        if !is_new && now.boot_ns >= self.map.next_probe_ns {
+            self.map.next_probe_ns = now.boot_ns + PROBE_INTERVAL_NS;
+            self.refresh().dial_seed(now);
+        }
+        Ok(())
     }
 
     /// Returns whether `map`, which has arrived on `source`, agrees with the stores on the other connections.
@@ -258,61 +374,19 @@ impl Session {
         let conflict =
             ConnectionError::Unusable(hello.describe_conflict(&dialed.address, map, &from.dialed.address).into());
         for key in Vec::from_iter(self.conns.table.keys().copied()) {
-            self.record_conn_error(key, conflict.clone());
-            self.close_conn(now, key, Cause::Disconnected);
+            self.conns.record_error(self.calls, key, conflict.clone());
+            self.failures().close_conn(now, key, Cause::Disconnected);
         }
         false
     }
 
-    /// Handles a map reply. Installs the map if it is the first one, or a newer map of the same cluster.
-    pub(super) fn on_map_reply(&mut self, now: Now, key: ConnKey, body: bytes::Bytes) -> Result<(), WireError> {
-        let (header, map) = node::decode_map_reply(body)?;
-        if header.status != Status::Ok || (map.is_none() && self.map.current.is_none()) {
-            if self.map.current.is_none() {
-                self.record_conn_error(key, ConnectionError::Refused(header.status));
-            }
-            self.on_map_failure(now);
-            return Ok(());
+    /// Switches to a map that another session of the group has fetched.
+    pub(super) fn adopt_group_map(&mut self, now: Now, map: Arc<ClusterMap>) {
+        if self.map.current.is_none() {
+            self.map.wanted_ns = u64::MAX;
         }
-        self.map.incumbents.clear();
-        let current = self.map.current.as_ref();
-        let newer = map.filter(|map| current.is_none_or(|old| map.cluster == old.cluster && map.epoch > old.epoch));
-        let newer = newer.filter(|map| self.check_identity(now, key, map));
-        if newer.is_none() && self.map.current.is_none() {
-            self.on_map_failure(now);
-            return Ok(());
-        }
-        self.map.in_flight = false;
-        self.map.failures = 0;
-        if self.map.incumbents.is_empty() {
-            self.map.answered = self.map.requests;
-        }
-        let is_new = newer.is_some();
-        if let Some(map) = newer {
-            self.install_map(now, Arc::new(map));
-        }
-        self.complete_map_calls();
-        // A seed that is still connecting may yet bring the newer map.
-        let seeds = self.conns.table.iter().filter(|(_, conn)| conn.is_seed && (conn.open || is_new));
-        seeds.map(|(&key, _)| key).collect::<Vec<_>>().into_iter().for_each(|key| self.keep_or_close_seed(key));
-        if !is_new && now.boot_ns >= self.map.next_probe_ns {
-            self.map.next_probe_ns = now.boot_ns + PROBE_INTERVAL_NS;
-            self.dial_seed(now);
-        }
-        Ok(())
-    }
-
-    /// Switches to the map of the session's group, if that is newer. The driver of a session that shares its group must
-    /// call this after it has taken new calls, and before it submits them.
-    #[inline]
-    pub fn follow_group(&mut self, now: Now) {
-        if let Some(map) = self.member.map_after(self.map.epoch()) {
-            if self.map.current.is_none() {
-                self.map.wanted_ns = u64::MAX;
-            }
-            self.install_map(now, map);
-            self.complete_map_calls();
-        }
+        self.install_map(now, map);
+        self.map.complete_calls(self.calls);
     }
 
     /// Switches to a new map, updates connections, shards and queued keys to match, and routes the keys that waited.
@@ -323,21 +397,18 @@ impl Session {
         if let Some(previous) = &previous {
             self.disconnect_moved_stores(now, previous, &map);
         }
-        self.shard_slots = map.shards.iter().map(|shard| self.shard_for(&map, shard, &seen)).collect();
-        self.finder = map.shard_locator();
+        self.shards.follow_map(self.config, &map, &seen);
         self.map.announced.take_if(|(epoch, _)| *epoch <= map.epoch);
         let has_drops = previous.is_some_and(|previous| previous.keyspaces.iter().any(|old| map.is_dropped(old.id)));
         self.calls.diagnosis.set_map(map.clone());
         self.map.current = Some(map);
-        self.reroute_removed_shards();
+        self.routes().reroute_removed_shards();
         if has_drops {
             // Such keys would make stores reject the requests that they share with other keys.
-            self.requeue_all();
+            self.routes().requeue_all();
         }
-        for item in std::mem::take(&mut self.unrouted) {
-            self.route(item);
-        }
-        self.reroute_eventual();
+        self.routes().route_unrouted();
+        self.eventual_routes().reroute_all();
         self.queries.release(u64::MAX);
     }
 
@@ -348,48 +419,9 @@ impl Session {
         let keys: Vec<ConnKey> = pools.flat_map(|(_, reach)| reach.all()).collect();
         // These losses are no reason for another refresh.
         let wanted_ns = self.map.wanted_ns;
-        keys.into_iter().for_each(|key| self.close_conn(now, key, Cause::Disconnected));
+        keys.into_iter().for_each(|key| self.failures().close_conn(now, key, Cause::Disconnected));
         self.map.wanted_ns = wanted_ns;
         // Failures at the old address say nothing about the new one.
         self.conns.stores.retain(|store, _| !has_moved(*store));
-    }
-
-    /// Completes the map calls that the current map satisfies, and schedules a refresh for the others.
-    pub(super) fn complete_map_calls(&mut self) {
-        let Some(map) = self.map.current.clone() else { return };
-        for waiting in std::mem::take(&mut self.map_calls) {
-            if waiting.request <= self.map.answered && waiting.min_epoch <= map.epoch {
-                self.calls.complete(waiting.call, Completion::Map(Ok(map.clone())));
-            } else if self.calls.progress(waiting.call, 0).is_some() {
-                self.map.refresh(Refresh::Urgent);
-                self.map_calls.push(waiting);
-            }
-        }
-    }
-
-    /// Makes a seed connection the primary connection of its store if possible. Otherwise closes it, unless it has a
-    /// request in flight or a pending refresh may need it.
-    pub(super) fn keep_or_close_seed(&mut self, key: ConnKey) {
-        let Some(map) = &self.map.current else { return };
-        let Some(conn) = self.conns.table.get_mut(&key) else { return };
-        let is_ours = conn.hello.as_ref().is_some_and(|it| it.cluster == map.cluster && !it.is_elsewhere_than(map));
-        let known = conn.store.filter(|&store| is_ours && map.address(store).is_some());
-        if let Some(store) = known {
-            let reach = self.conns.stores.entry(store).or_default();
-            if reach.primary.is_none() || reach.primary == Some(key) {
-                reach.primary = Some(key);
-                conn.is_seed = false;
-                return;
-            }
-        }
-        // The store's primary connection may be connecting to an old address, and then cannot fetch the map.
-        let has_newer_map = self.map.announced.is_some_and(|(_, announcer)| announcer == key);
-        let is_idle = conn.requests == 0;
-        let is_open = conn.open;
-        let is_only_source = self.map.due_ns() < u64::MAX && self.conns.table.values().filter(|c| c.open).count() == 1;
-        if is_idle && !(is_open && (has_newer_map || is_only_source)) {
-            self.conns.remove(key);
-            self.out.close.push(key);
-        }
     }
 }

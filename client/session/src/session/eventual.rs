@@ -11,12 +11,12 @@ mod queue;
 mod replies;
 mod requests;
 
-use super::Session;
 use super::discovery::Refresh;
-use super::routing::unknown_keyspace;
-use crate::call::eventual::{EventualCall, EventualOp};
-use crate::call::table::{CallTable, CallTimes, Payload};
-use crate::call::{CallId, Completion};
+use super::handlers::EventualRouteHandler;
+use super::strong::routing::unknown_keyspace;
+use crate::call::CallId;
+use crate::call::eventual::EventualOp;
+use crate::call::table::CallTable;
 use crate::error::{Cause, Error};
 pub(crate) use attempts::ConnClock;
 use attempts::{StampClock, Unanswered};
@@ -77,23 +77,16 @@ impl Eventual {
     fn wake_at(&mut self, at_ns: u64) {
         self.send_ns = Some(self.send_ns.map_or(at_ns, |before_ns| before_ns.min(at_ns)));
     }
+
+    /// Returns whether there is no queue and no timer, so that a poll has nothing to do.
+    pub fn is_idle(&self) -> bool {
+        self.queues.is_empty() && self.send_ns.is_none() && self.probe_ns.is_none()
+    }
 }
 
-impl Session {
-    pub(super) fn submit_eventual(&mut self, request: Box<EventualCall>, times: CallTimes) -> CallId {
-        let results = Completion::Eventual(Err(Error::PLACEHOLDER));
-        let bytes = request.bytes();
-        let call = self.calls.open(Payload::Eventual(request), results, bytes, times, self.initial_cause());
-        match self.check_capacity(bytes) {
-            Ok(()) if self.defer_write(times.start_ns, call, 0, bytes) => {}
-            Ok(()) => self.start_eventual(call),
-            Err(error) => self.calls.fail(call, 0, error),
-        }
-        call
-    }
-
+impl EventualRouteHandler<'_> {
     /// Gives a new call its place in the order of submission, and routes it.
-    pub(super) fn start_eventual(&mut self, call: CallId) {
+    pub(super) fn start(&mut self, call: CallId) {
         let Some((.., request)) = self.calls.pending_eventual(call) else { return };
         let route = match (&request.op, request.via) {
             (EventualOp::Inspect(store), _) => Route::Store(*store),
@@ -106,21 +99,21 @@ impl Session {
         };
         self.eventual.submitted += 1;
         let op = QueuedOp::new(call, request, self.eventual.submitted);
-        self.route_eventual(op, route);
+        self.route(op, route);
     }
 
     /// Checks a new or retried operation against the current map, and queues it at its shard.
-    fn route_eventual(&mut self, op: QueuedOp, route: Route) {
+    fn route(&mut self, op: QueuedOp, route: Route) {
         let Some(map) = &self.map.current else { return self.eventual.unrouted.push((op, route)) };
         let Some((_, progress, request)) = self.calls.pending_eventual(op.call) else { return };
         let info = map.keyspaces.iter().find(|info| info.id == request.keyspace);
         let shard = match &request.op {
             EventualOp::Scan(read) => map.shard(read.shard),
-            _ => self.finder.find(request.keyspace, &request.key).and_then(|at| map.shards.get(at)),
+            _ => self.shards.finder.find(request.keyspace, &request.key).and_then(|at| map.shards.get(at)),
         };
         let Some((info, shard)) = info.zip(shard) else {
-            let error = unknown_keyspace(&mut self.map, request.keyspace);
-            return self.fail_eventual(op.call, error);
+            let error = unknown_keyspace(self.map, request.keyspace);
+            return self.fail(op.call, error);
         };
         let right = if matches!(request.op, EventualOp::Update(_)) { Right::Write } else { Right::Read };
         if let Err(error) = self.map.check_right(info.id, right).and_then(|()| request.check(map, info)) {
@@ -128,7 +121,7 @@ impl Session {
                 // The keyspace may have more replicas by now.
                 self.map.refresh(Refresh::Urgent);
             }
-            return self.fail_eventual(op.call, error);
+            return self.fail(op.call, error);
         }
         progress.shard = shard.id;
         if progress.cause == Cause::NoMap {
@@ -142,7 +135,7 @@ impl Session {
     }
 
     /// Fails a call with an `error` whose outcome is "not applied", unless an earlier attempt may have been applied.
-    fn fail_eventual(&mut self, call: CallId, error: Error) {
+    fn fail(&mut self, call: CallId, error: Error) {
         let maybe_applied = self.calls.progress(call, 0).is_some_and(|progress| progress.maybe_applied);
         match error {
             error if !maybe_applied => self.calls.fail(call, 0, error),
@@ -154,13 +147,13 @@ impl Session {
     }
 
     /// Checks and routes all waiting operations again, because the session has a new map.
-    pub(super) fn reroute_eventual(&mut self) {
+    pub(super) fn reroute_all(&mut self) {
         let Some(map) = &self.map.current else { return };
         self.eventual.owners.retain_listed(map);
         let mut waiting = std::mem::take(&mut self.eventual.unrouted);
         for ((_, route), queue) in &mut self.eventual.queues {
             waiting.extend(queue.ops.drain(..).map(|op| (op, route.clone())));
         }
-        waiting.into_iter().for_each(|(op, route)| self.route_eventual(op, route));
+        waiting.into_iter().for_each(|(op, route)| self.route(op, route));
     }
 }

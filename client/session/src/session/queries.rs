@@ -8,22 +8,22 @@
 mod to_stores;
 mod transactions;
 
-use super::Session;
 use super::discovery::Refresh;
-use super::replies::ReplyMeta;
-use super::requests::{Request, RequestKind};
-use super::routing::not_strong;
+use super::handlers::{QueryHandler, QueryReplyHandler, SubmitHandler};
+use super::requests::{ReplyMeta, Request, RequestKind};
+use super::retry::{RetryDecision, backoff_ns, retry_decision};
+use super::strong::routing::not_strong;
 use crate::call::queued_key::Lane;
 use crate::call::table::{CallTimes, Payload};
 use crate::call::{CallId, Completion, KEY_OVERHEAD_BYTES, QueryReply};
 use crate::error::{Cause, Error};
-use crate::session::retry::{RetryDecision, backoff_ns, retry_decision};
 use bytes::Bytes;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::{ReadLevel, StatusHeader};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
 use ringkv_wire::protocol::Feature;
+use ringkv_wire::splitmix::SplitMix64;
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 use transactions::{OpenTransactions, PendingTransaction};
@@ -98,13 +98,30 @@ impl Queries {
             self.waiting.extend(entry.remove());
         }
     }
+
+    /// Returns whether the next poll has queries to try.
+    pub fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    fn retry(&mut self, rng: &mut SplitMix64, now: Now, mut pending: PendingQuery, is_immediate: bool) {
+        pending.failures += 1;
+        let ready_ns = now.boot_ns + if is_immediate { 0 } else { backoff_ns(pending.failures, rng.next_u64()) };
+        self.wait(PendingQuery { ready_ns, ..pending }, ready_ns);
+    }
+
+    /// Retries a query that has been sent, and that therefore has a store.
+    fn try_next_store(&mut self, rng: &mut SplitMix64, now: Now, mut pending: PendingQuery) {
+        pending.stores.iter_mut().for_each(|stores| stores.rotate_left(1));
+        self.retry(rng, now, pending, false);
+    }
 }
 
 fn next_check_ns(now: Now) -> u64 {
     (now.boot_ns + 1).next_multiple_of(RECONNECT_CHECK_NS)
 }
 
-impl Session {
+impl SubmitHandler<'_> {
     pub(super) fn submit_query(
         &mut self,
         query: Query,
@@ -114,7 +131,7 @@ impl Session {
     ) -> CallId {
         let results = Completion::Query(Err(Error::PLACEHOLDER));
         let bytes = query.payload.len() + KEY_OVERHEAD_BYTES;
-        let call = self.calls.open(Payload::Other, results, bytes, times, self.initial_cause());
+        let call = self.calls.open(Payload::Other, results, bytes, times, self.map.initial_cause());
         self.calls.progress(call, 0).into_iter().for_each(|progress| progress.shard = query.shard);
         let level = if query.kind.needs_leader() && level.allows_stale() { ReadLevel::Linearizable } else { level };
         let pending = PendingQuery { stores, ..PendingQuery::new(call, query, level, times.deadline_ns) };
@@ -124,10 +141,11 @@ impl Session {
         }
         call
     }
+}
 
+impl QueryHandler<'_> {
     /// Sends the waiting queries, as far as connections, windows and backoffs allow.
     pub(super) fn send_queries(&mut self, now: Now) {
-        self.queries.release(now.boot_ns);
         for pending in std::mem::take(&mut self.queries.waiting) {
             if self.calls.progress(pending.call, 0).is_some() {
                 self.send_query(now, pending);
@@ -137,7 +155,7 @@ impl Session {
 
     fn send_query(&mut self, now: Now, mut pending: PendingQuery) {
         if let Some(own) = &pending.transaction {
-            match self.coordinator_of(own) {
+            match own.coordinator(self.map) {
                 Ok(shard) => pending.query.shard = shard,
                 Err(error) => return self.calls.fail(pending.call, 0, error),
             }
@@ -152,7 +170,7 @@ impl Session {
             return self.send_to_stores(now, pending);
         }
         if !map.keyspaces.iter().any(|info| info.id == *keyspace && info.eventual.is_none()) {
-            return self.calls.fail(call, 0, not_strong(&mut self.map, *keyspace));
+            return self.calls.fail(call, 0, not_strong(self.map, *keyspace));
         }
         if pending.query.kind == QueryKind::Validate && !map.has_feature(Feature::Transactions) {
             self.map.refresh(Refresh::Urgent);
@@ -165,7 +183,7 @@ impl Session {
         if pending.stores.is_some() {
             return self.send_to_stores(now, pending);
         }
-        let Some(s) = self.shard_of_id.get(shard).copied().filter(|&s| !self.shards[s].removed) else {
+        let Some(s) = self.shards.index_of(*shard).filter(|&s| !self.shards[s].removed) else {
             return self.on_shard_missing(now, pending);
         };
         let lane = Lane::of_read(pending.level);
@@ -173,8 +191,7 @@ impl Session {
         if ready_ns > now.boot_ns {
             return self.queries.wait(pending, ready_ns);
         }
-        let primary = if lane.is_stale() { self.pick_replica(now, s, lane) } else { self.pick_connection(now, s) };
-        let Some(key) = primary else {
+        let Some(key) = self.targets().pick_primary(now, s, lane) else {
             return self.queries.wait_for_connection(pending, now);
         };
         if self.conns.table.get(&key).is_none_or(|conn| conn.queries >= CONN_WINDOW && pending.wait_ms() == 0) {
@@ -194,14 +211,14 @@ impl Session {
         });
         self.stats.retries += u64::from(attempt > 0);
         let header = shard.header(self.map.epoch(), self.config.remaining_ms(now, pending.deadline_ns), attempt);
-        let mut body = std::mem::take(&mut self.scratch);
+        let mut body = std::mem::take(&mut self.requests.scratch);
         body.clear();
         let (level, min_index) = shard.seen_index.constrain(now, pending.level);
         QueryRequest { header, level, min_index, query }.encode(&mut body);
         let request = Request::new(key, now, RequestKind::Query(Some(s), Box::new(pending)));
-        self.send_request(now, request, Kind::Query, &body);
+        self.requests.send(self.config, self.conns, now, request, Kind::Query, &body);
         if body.capacity() <= ringkv_wire::limits::FRAME_BYTES_MAX {
-            self.scratch = body;
+            self.requests.scratch = body;
         }
     }
 
@@ -214,25 +231,50 @@ impl Session {
             let reply = QueryReply { header, payload: Bytes::new(), received_ns: now.boot_ns };
             return self.calls.complete(call, Completion::Query(Ok(Box::new(reply))));
         }
-        self.record_attempt(call, 0, Cause::Replied(Status::Moved), false);
+        self.calls.record_attempt(call, 0, Cause::Replied(Status::Moved), false);
         if !is_valid || map.parent_of(shard).is_none() {
             return self.calls.fail_with(call, 0, Error::Rejected);
         }
         // A token or a cursor names a child that is newer than the map.
         self.map.refresh(Refresh::Urgent);
-        self.retry_query(now, pending, false);
+        self.queries.retry(self.rng, now, pending, false);
     }
 
+    /// Retries a query whose request timed out or lost its connection, at the shard's next replica.
+    pub(super) fn fail_query(
+        &mut self,
+        now: Now,
+        s: Option<usize>,
+        mut pending: PendingQuery,
+        (sent_ns, store): (u64, StoreId),
+        cause: Cause,
+    ) {
+        pending.transaction.iter_mut().for_each(|own| own.maybe_applied = true);
+        self.calls.record_attempt(pending.call, 0, cause, pending.transaction.is_some());
+        let Some(s) = s else { return self.queries.try_next_store(self.rng, now, pending) };
+        let shard = &mut self.shards[s];
+        let lane = Lane::of_read(pending.level);
+        if lane.is_stale() {
+            shard.stale_reads(lane).avoid(now, store);
+        } else if sent_ns >= shard.changed_ns {
+            (shard.changed_ns, shard.target) = (now.boot_ns, shard.next_replica(shard.target));
+        }
+        self.queries.retry(self.rng, now, pending, false);
+    }
+}
+
+impl QueryReplyHandler<'_> {
     /// Completes, fails or retries the query of request `id`.
     pub(super) fn on_query_reply(&mut self, now: Now, id: u64, meta: &ReplyMeta, payload: Bytes) {
-        let Some(RequestKind::Query(s, mut pending)) = self.finish_request(id).map(|request| request.kind) else {
+        let Some(RequestKind::Query(s, mut pending)) = self.requests.finish(self.conns, id).map(|request| request.kind)
+        else {
             return;
         };
         let call = pending.call;
         let header = meta.header;
         let lane = Lane::of_read(pending.level);
         match s {
-            Some(s) => self.apply_reply_header(now, s, lane, meta),
+            Some(s) => self.shards.apply_reply_header(self.map, self.stats, now, s, lane, meta),
             None => _ = self.map.observe_epoch(header.epoch, meta.conn),
         }
         if header.status == Status::Ok {
@@ -246,16 +288,16 @@ impl Session {
             Some(own) => self.on_transaction_refused(now, (call, own), &header),
             None => retry_decision(header.status),
         };
-        self.record_attempt(call, 0, Cause::Replied(header.status), header.status == Status::Unknown);
+        self.calls.record_attempt(call, 0, Cause::Replied(header.status), header.status == Status::Unknown);
         let Some(s) = s else { return self.on_store_refusal(now, *pending, header.status) };
         let exhausted = header.status == Status::Unreadable && pending.failures + 1 >= UNREADABLE_ATTEMPTS;
         if exhausted || decision == RetryDecision::GiveUp {
             return self.calls.fail_with(call, 0, Error::Rejected);
         }
         if lane.is_stale() {
-            self.on_stale_read_refused(now, s, lane, decision, meta);
+            self.retries().on_stale_read_refused(now, s, lane, decision, meta);
             // The lane has its own backoff, for the case that all replicas refuse.
-            return self.retry_query(now, *pending, true);
+            return self.queries.retry(self.rng, now, *pending, true);
         }
         let mut has_hint = false;
         if decision >= RetryDecision::RefreshMap {
@@ -270,34 +312,6 @@ impl Session {
             }
         }
         let is_immediate = has_hint && pending.failures == 0;
-        self.retry_query(now, *pending, is_immediate);
-    }
-
-    /// Retries a query whose request timed out or lost its connection, at the shard's next replica.
-    pub(super) fn fail_query(
-        &mut self,
-        now: Now,
-        s: Option<usize>,
-        mut pending: PendingQuery,
-        (sent_ns, store): (u64, StoreId),
-        cause: Cause,
-    ) {
-        pending.transaction.iter_mut().for_each(|own| own.maybe_applied = true);
-        self.record_attempt(pending.call, 0, cause, pending.transaction.is_some());
-        let Some(s) = s else { return self.try_next_store(now, pending) };
-        let shard = &mut self.shards[s];
-        let lane = Lane::of_read(pending.level);
-        if lane.is_stale() {
-            shard.stale_reads(lane).avoid(now, store);
-        } else if sent_ns >= shard.changed_ns {
-            (shard.changed_ns, shard.target) = (now.boot_ns, shard.next_replica(shard.target));
-        }
-        self.retry_query(now, pending, false);
-    }
-
-    fn retry_query(&mut self, now: Now, mut pending: PendingQuery, is_immediate: bool) {
-        pending.failures += 1;
-        let ready_ns = now.boot_ns + if is_immediate { 0 } else { backoff_ns(pending.failures, self.rng.next_u64()) };
-        self.queries.wait(PendingQuery { ready_ns, ..pending }, ready_ns);
+        self.queries.retry(self.rng, now, *pending, is_immediate);
     }
 }

@@ -2,10 +2,7 @@
 
 pub(super) mod large;
 
-use super::{Session, check_key};
-use crate::call::queued_key::QueuedKey;
-use crate::call::table::{CallTimes, Payload};
-use crate::call::{CallId, Completion, KEY_OVERHEAD_BYTES};
+use super::check_key;
 use crate::error::Error;
 use bytes::Bytes;
 use ringkv_wire::command::{Action, Command, Step, TtlChange};
@@ -14,7 +11,6 @@ use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::transaction::Transaction;
-use smallvec::SmallVec;
 
 /// Returns a put or a delete without a token.
 #[inline]
@@ -69,40 +65,4 @@ pub(super) fn as_transaction(map: &ClusterMap, op: &Operation) -> Option<Transac
     let command = Command::decode(&op.key, op.value.clone()).ok()?;
     command.foreign_key(info.routing)?;
     Some(Transaction { commands: vec![(op.keyspace, command)], ranges: Vec::new() })
-}
-
-impl Session {
-    /// Opens a call with one slot in `results` per item of `ops`. An item that is an error fails at once.
-    pub(super) fn submit_writes(
-        &mut self,
-        results: Completion,
-        ops: impl ExactSizeIterator<Item = Result<Operation, Error>>,
-        times: CallTimes,
-    ) -> CallId {
-        let count = ops.len() as u32;
-        let mut bytes = 0;
-        let mut invalid = Vec::new();
-        let mut valid = SmallVec::with_capacity(ops.len());
-        for (at, op) in (0..).zip(ops) {
-            let op = op.unwrap_or_else(|error| {
-                invalid.push((at, error));
-                let (keyspace, key, value) = Default::default();
-                Operation { seq: 0, expiry_ms: 0, keyspace, kind: OpKind::Delete, key, value }
-            });
-            bytes += op.key.len() + op.value.len() + KEY_OVERHEAD_BYTES;
-            valid.push(op);
-        }
-        let call = self.calls.open(Payload::Write(valid), results, bytes, times, self.initial_cause());
-        let capacity = self.check_capacity(bytes);
-        let mut invalid = invalid.into_iter().peekable();
-        for at in 0..count {
-            match invalid.next_if(|(index, _)| *index == at).map(|(_, error)| error).or_else(|| capacity.clone().err())
-            {
-                None if self.defer_write(times.start_ns, call, at, bytes) => {}
-                None => self.route(QueuedKey::write(call, at)),
-                Some(error) => self.calls.fail(call, at, error),
-            }
-        }
-        call
-    }
 }

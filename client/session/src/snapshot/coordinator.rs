@@ -15,7 +15,8 @@ use std::ops::ControlFlow::{self, Break, Continue};
 const STEP_TIMEOUT_MS: u64 = 3_000;
 const BACKOFF_MAX: u64 = 64;
 /// The range of the ceiling of the random delay between rounds, which doubles with each round, ms.
-const DELAY_MS: (usize, usize) = (32, 1_024);
+const DELAY_MS_MIN: usize = 32;
+const DELAY_MS_MAX: usize = 1_024;
 
 /// Either the calls that the driver must run at the same time, or the result.
 type Next = ControlFlow<Result<SnapshotHandle, Error>, Vec<Call>>;
@@ -58,7 +59,7 @@ impl Coordinator {
             rng,
             keyspaces,
             holds: 0,
-            delay_ms: DELAY_MS.0,
+            delay_ms: DELAY_MS_MIN,
             backoff: 1,
             has_refreshed: false,
             failure: None,
@@ -188,7 +189,7 @@ impl Coordinator {
         }
         let delay_ms = left_ms.min((self.delay_ms / 2 + self.rng.below(self.delay_ms / 2)) as u64);
         self.failure = Some(failure);
-        self.delay_ms = DELAY_MS.1.min(2 * self.delay_ms);
+        self.delay_ms = DELAY_MS_MAX.min(2 * self.delay_ms);
         calls.extend([Command::Sleep, Command::RefreshMap { min_epoch: 0 }].map(|command| timed(command, delay_ms)));
         calls
     }

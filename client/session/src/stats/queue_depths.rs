@@ -1,7 +1,5 @@
 //! Gauges for the session's queues, all of which are bounded.
 
-use crate::session::Session;
-
 /// A snapshot of a session's queue depths between two polls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueDepths {
@@ -19,21 +17,4 @@ pub struct QueueDepths {
     pub requests: usize,
     /// Request bytes in flight on the busiest connection: at most `window_bytes`, plus one request.
     pub request_bytes: usize,
-}
-
-impl Session {
-    /// Returns the current queue depths. Takes time linear in the number of calls, shards and connections.
-    pub fn queue_depths(&self) -> QueueDepths {
-        let (calls, waiting_keys) = self.pending_counts();
-        let max_over_conns = |of: fn(&crate::conns::Conn) -> usize| self.connections().map(of).max().unwrap_or(0);
-        QueueDepths {
-            calls,
-            bytes: self.pending_bytes(),
-            waiting_keys,
-            queued_keys: self.queued_keys(),
-            conns: self.connections().count(),
-            requests: max_over_conns(|conn| conn.requests),
-            request_bytes: max_over_conns(|conn| conn.bytes),
-        }
-    }
 }

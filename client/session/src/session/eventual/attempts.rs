@@ -1,4 +1,4 @@
-//! Keeps an attempt that got no reply from undoing a later update. See `docs/design/late-requests.md`.
+//! Keeps an attempt that got no reply from undoing a later update. See `docs/design/accidents.md`.
 //!
 //! Each request expires on its connection's clock. An attempt may also have been applied in time, on a replica that is
 //! cut off. The session therefore remembers it, and the updates that repeat or replace it cancel it. A retry also

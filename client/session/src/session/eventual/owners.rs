@@ -5,7 +5,7 @@
 //! for a while: the session uses it only if no other is connected.
 
 use crate::conns::{ConnKey, ConnState};
-use crate::session::Session;
+use crate::session::handlers::EventualBatchHandler;
 use ringkv_wire::ids::{NodeId, Now, ShardId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaInfo, ReplicaRole};
 use ringkv_wire::status::Status;
@@ -98,7 +98,7 @@ impl Owners {
     }
 }
 
-impl Session {
+impl EventualBatchHandler<'_> {
     /// Returns the best owner that is connected, and dials the better ones.
     pub(super) fn choose_owner(&mut self, now: Now, shard: ShardId, route: &Route) -> Choice {
         let owners = &self.eventual.owners;
@@ -112,7 +112,7 @@ impl Session {
         let mut wake_ns = u64::MAX;
         let mut should_wait = matches!(route, Route::Any | Route::Others(_));
         for store in ranked {
-            let state = self.ensure_connected(now, store);
+            let state = self.pool().ensure_connected(now, store);
             let is_promising = state == ConnState::Connecting && !self.has_failed_lately(now, store.node);
             match state {
                 ConnState::Open(key) => {

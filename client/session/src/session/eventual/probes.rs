@@ -3,9 +3,11 @@
 //! An eventual request has a long timeout, so that a slow replica does not make it fail. A probe is a map request,
 //! which a store answers at once. If nothing arrives within its attempt timeout, the session closes the connection.
 
-use crate::conns::ConnKey;
+use super::Eventual;
+use crate::config::SessionConfig;
+use crate::conns::{ConnKey, Conns};
 use crate::error::Cause;
-use crate::session::Session;
+use crate::session::handlers::{EventualBatchHandler, EventualReplyHandler};
 use crate::session::requests::{Request, RequestKind};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::Now;
@@ -14,29 +16,47 @@ use ringkv_wire::msg::node;
 /// The session probes a connection after it has waited in silence for the attempt timeout divided by this.
 const SILENCE_DIVISOR: u64 = 8;
 
-impl Session {
-    fn silence_max_ns(&self) -> u64 {
-        self.config.attempt_timeout_ms.max(1) * 1_000_000 / SILENCE_DIVISOR
-    }
+fn silence_max_ns(config: &SessionConfig) -> u64 {
+    config.attempt_timeout_ms.max(1) * 1_000_000 / SILENCE_DIVISOR
+}
 
+impl Eventual {
     /// Schedules a search for silent connections, because an eventual request is in flight.
-    pub(super) fn schedule_probes(&mut self, now: Now) {
-        let at_ns = now.boot_ns + self.silence_max_ns();
-        self.eventual.probe_ns.get_or_insert(at_ns);
+    pub(super) fn schedule_probes(&mut self, config: &SessionConfig, now: Now) {
+        let at_ns = now.boot_ns + silence_max_ns(config);
+        self.probe_ns.get_or_insert(at_ns);
     }
 
+    /// Handles the end of a probe. `failure` is `None` if it got a reply.
+    pub(in crate::session) fn on_probe_end(
+        &mut self,
+        conns: &mut Conns,
+        now: Now,
+        probe: &Request,
+        failure: Option<Cause>,
+    ) {
+        match conns.table.get_mut(&probe.conn) {
+            Some(conn) => conn.has_probe = false,
+            None if failure == Some(Cause::TimedOut) => self.owners.avoid_node(now, probe.store.node),
+            None => {}
+        }
+    }
+}
+
+impl EventualBatchHandler<'_> {
     /// Probes the silent connections on which eventual requests wait, if a search is due.
     pub(super) fn probe_silent_connections(&mut self, now: Now) {
         if self.eventual.probe_ns.take_if(|at_ns| *at_ns <= now.boot_ns).is_none() {
             return;
         }
-        let waiting = self.requests.iter().filter(|(_, request)| matches!(request.kind, RequestKind::Eventual(_)));
+        let waiting =
+            self.requests.table.iter().filter(|(_, request)| matches!(request.kind, RequestKind::Eventual(_)));
         for (key, sent_ns) in waiting.map(|(_, request)| (request.conn, request.sent_ns)).collect::<Vec<_>>() {
             let received_ns = self.conns.table.get(&key).map_or(0, |conn| conn.last_received_ns);
-            if sent_ns.max(received_ns) + self.silence_max_ns() <= now.boot_ns {
+            if sent_ns.max(received_ns) + silence_max_ns(self.config) <= now.boot_ns {
                 self.probe(now, key);
             }
-            self.schedule_probes(now);
+            self.eventual.schedule_probes(self.config, now);
         }
     }
 
@@ -45,26 +65,20 @@ impl Session {
         if self.conns.table.get_mut(&key).is_some_and(|conn| !std::mem::replace(&mut conn.has_probe, true)) {
             let mut body = Vec::new();
             node::encode_map_request(self.map.epoch(), &mut body);
-            self.send_request(now, Request::new(key, now, RequestKind::Probe), Kind::Map, &body);
+            let request = Request::new(key, now, RequestKind::Probe);
+            self.requests.send(self.config, self.conns, now, request, Kind::Map, &body);
         }
     }
+}
 
+impl EventualReplyHandler<'_> {
     /// Withdraws the probe of a connection on which a reply has arrived. The blocking client does no I/O between calls,
     /// so a probe that outlived its call would time out at the start of the next one.
     pub(super) fn cancel_probe(&mut self, key: ConnKey) {
         if self.conns.table.get_mut(&key).is_some_and(|conn| std::mem::take(&mut conn.has_probe)) {
             let is_probe = |request: &Request| request.conn == key && matches!(request.kind, RequestKind::Probe);
-            let probe = self.requests.iter().find(|(_, request)| is_probe(request)).map(|(id, _)| id);
-            probe.and_then(|id| self.finish_request(id));
-        }
-    }
-
-    /// Handles the end of a probe. `failure` is `None` if it got a reply.
-    pub(in crate::session) fn on_probe_end(&mut self, now: Now, probe: &Request, failure: Option<Cause>) {
-        match self.conns.table.get_mut(&probe.conn) {
-            Some(conn) => conn.has_probe = false,
-            None if failure == Some(Cause::TimedOut) => self.eventual.owners.avoid_node(now, probe.store.node),
-            None => {}
+            let probe = self.requests.table.iter().find(|(_, request)| is_probe(request)).map(|(id, _)| id);
+            probe.and_then(|id| self.requests.finish(self.conns, id));
         }
     }
 }

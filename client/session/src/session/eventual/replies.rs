@@ -3,16 +3,17 @@
 //! Eventual shards have no session table, so a retry is a new write that cancels the unanswered one. An increment
 //! cannot be cancelled, and is therefore sent again only after a definite refusal.
 
+use super::Eventual;
 use super::owners::Route;
 use super::queue::{OpKind, QueuedOp};
 use super::requests::EventualBatch;
 use crate::call::Completion;
 use crate::call::eventual::EventualReply;
+use crate::conns::Conns;
 use crate::error::{Cause, Error};
-use crate::session::Session;
 use crate::session::discovery::Refresh;
-use crate::session::replies::ReplyMeta;
-use crate::session::requests::{Request, RequestKind};
+use crate::session::handlers::EventualReplyHandler;
+use crate::session::requests::{ReplyMeta, Request, RequestKind};
 use crate::session::retry::{Failover, backoff_ns, failover};
 use ringkv_wire::codec::{Reader, WireError};
 use ringkv_wire::eventual::Resolve;
@@ -76,28 +77,61 @@ fn decode(message: Message, batch: &EventualBatch, store: StoreId) -> Result<(Re
     Ok((reply, decoded))
 }
 
-impl Session {
-    pub(in crate::session) fn on_eventual_reply(&mut self, now: Now, message: Message) -> Result<(), WireError> {
+impl Eventual {
+    /// Takes the times in `reply`. A refusal has only that of the connection's clock.
+    fn follow_clocks(&mut self, conns: &mut Conns, now: Now, meta: &ReplyMeta, reply: &Reply) {
+        reply.timestamp.into_iter().for_each(|timestamp| self.stamps.observe(timestamp, reply.now_ms));
+        let Some(conn) = conns.table.get_mut(&meta.conn) else { return };
+        if reply.header.log_time_ms > 0 {
+            conn.clock.store_ms = reply.header.log_time_ms;
+            conn.clock.received_ns = now.boot_ns;
+        }
+        if reply.now_ms > 0 {
+            if !conn.clock.takes_stamps {
+                // Such a store does not return the timestamps that it has assigned.
+                self.stamps.observe(timestamp_at(reply.now_ms.saturating_add(1)), reply.now_ms);
+            }
+            conn.clock.on_steady_time(now, meta.sent_ns, reply.now_ms);
+        }
+    }
+
+    fn remember_unanswered(&mut self, now: Now, batch: &EventualBatch, op: &mut QueuedOp) {
+        op.first.is_unanswered = true;
+        if let Some(subject) = op.subject {
+            self.unanswered.insert(subject, op.number, batch.salt, batch.expiry_ns.max(now.boot_ns));
+        }
+    }
+
+    fn release_batch(&mut self, batch: &EventualBatch) {
+        if let Some(queue) = self.queues.get_mut(&batch.queue) {
+            queue.on_finished(&batch.ops);
+        }
+    }
+}
+
+impl EventualReplyHandler<'_> {
+    pub(in crate::session) fn on_reply(&mut self, now: Now, message: Message) -> Result<(), WireError> {
         let id = message.id;
         let reply_bytes = message.body.len();
-        let Some(Request { kind: RequestKind::Eventual(batch), store, .. }) = self.requests.get(id) else {
+        let Some(Request { kind: RequestKind::Eventual(batch), store, .. }) = self.requests.table.get(id) else {
             return Ok(());
         };
         let (reply, results) = decode(message, batch, *store)?;
-        let Some(Request { kind: RequestKind::Eventual(batch), conn, store, sent_ns, .. }) = self.finish_request(id)
+        let Some(Request { kind: RequestKind::Eventual(batch), conn, store, sent_ns, .. }) =
+            self.requests.finish(self.conns, id)
         else {
             return Ok(());
         };
         let meta = ReplyMeta { header: reply.header, conn, from: Some(store), sent_ns };
-        self.record_latency(now, &meta, batch.ops.len(), batch.queued_ns);
+        meta.record_latency(self.stats, now, batch.ops.len(), batch.queued_ns);
         self.map.observe_epoch(reply.header.epoch, conn);
         self.cancel_probe(conn);
-        self.follow_clocks(now, &meta, &reply);
-        self.release_batch(&batch);
+        self.eventual.follow_clocks(self.conns, now, &meta, &reply);
+        self.eventual.release_batch(&batch);
         if let served @ 1.. = results.iter().flatten().count() {
             self.on_batch_served(now, &batch, store, &reply, reply_bytes / served);
             if batch.settings.kind == OpKind::Get {
-                self.record_read_reply(now, store, reply_bytes, served);
+                self.pool().record_read_reply(now, store, reply_bytes, served);
             }
         }
         let is_partial = results.iter().any(|result| *result != Err(Status::Busy));
@@ -105,20 +139,20 @@ impl Session {
         for (mut op, result) in batch.ops.iter().copied().zip(results) {
             match (&result, op.subject) {
                 (Ok(_), Some(subject)) => self.eventual.unanswered.on_acknowledged(subject, sent_ns),
-                (Err(Status::Unknown), _) => self.remember_unanswered(now, &batch, &mut op),
+                (Err(Status::Unknown), _) => self.eventual.remember_unanswered(now, &batch, &mut op),
                 _ => {}
             }
             match result {
-                Ok(result) => self.complete_eventual(op, result),
+                Ok(result) => self.complete(op, result),
                 // The reply was full. The request made progress, so the rest goes to the same owner at once.
                 Err(Status::Busy) if is_partial => {
-                    self.record_attempt(op.call, 0, Cause::NotSent, false);
-                    self.route_eventual(op, batch.queue.1.clone());
+                    self.calls.record_attempt(op.call, 0, Cause::NotSent, false);
+                    self.eventual_routes().route(op, batch.queue.1.clone());
                 }
                 Err(Status::OverLimit) if self.map.request_epoch(reply.header.epoch) => {
-                    has_failed |= self.retry_eventual(op, &batch.queue.1, store, Cause::Replied(Status::Busy))
+                    has_failed |= self.retry(op, &batch.queue.1, store, Cause::Replied(Status::Busy))
                 }
-                Err(status) => has_failed |= self.retry_eventual(op, &batch.queue.1, store, Cause::Replied(status)),
+                Err(status) => has_failed |= self.retry(op, &batch.queue.1, store, Cause::Replied(status)),
             }
         }
         if matches!(reply.header.status, Status::Moved | Status::UnknownKeyspace | Status::BadQuorum) {
@@ -130,53 +164,23 @@ impl Session {
         Ok(())
     }
 
-    /// Takes the times in `reply`. A refusal has only that of the connection's clock.
-    fn follow_clocks(&mut self, now: Now, meta: &ReplyMeta, reply: &Reply) {
-        reply.timestamp.into_iter().for_each(|timestamp| self.eventual.stamps.observe(timestamp, reply.now_ms));
-        let Some(conn) = self.conns.table.get_mut(&meta.conn) else { return };
-        if reply.header.log_time_ms > 0 {
-            conn.clock.store_ms = reply.header.log_time_ms;
-            conn.clock.received_ns = now.boot_ns;
-        }
-        if reply.now_ms > 0 {
-            if !conn.clock.takes_stamps {
-                // Such a store does not return the timestamps that it has assigned.
-                self.eventual.stamps.observe(timestamp_at(reply.now_ms.saturating_add(1)), reply.now_ms);
-            }
-            conn.clock.on_steady_time(now, meta.sent_ns, reply.now_ms);
-        }
-    }
-
     /// Handles a request that timed out or lost its connection.
-    pub(in crate::session) fn fail_eventual_batch(
+    pub(in crate::session) fn fail_batch(
         &mut self,
         now: Now,
         batch: &EventualBatch,
         (sent_ns, store): (u64, StoreId),
         cause: Cause,
     ) {
-        self.release_batch(batch);
+        self.eventual.release_batch(batch);
         for mut op in batch.ops.iter().copied() {
-            self.remember_unanswered(now, batch, &mut op);
-            self.retry_eventual(op, &batch.queue.1, store, cause);
+            self.eventual.remember_unanswered(now, batch, &mut op);
+            self.retry(op, &batch.queue.1, store, cause);
         }
         self.on_owner_failed(now, batch, (sent_ns, store), false);
     }
 
-    fn remember_unanswered(&mut self, now: Now, batch: &EventualBatch, op: &mut QueuedOp) {
-        op.first.is_unanswered = true;
-        if let Some(subject) = op.subject {
-            self.eventual.unanswered.insert(subject, op.number, batch.salt, batch.expiry_ns.max(now.boot_ns));
-        }
-    }
-
-    fn release_batch(&mut self, batch: &EventualBatch) {
-        if let Some(queue) = self.eventual.queues.get_mut(&batch.queue) {
-            queue.on_finished(&batch.ops);
-        }
-    }
-
-    fn complete_eventual(&mut self, op: QueuedOp, mut reply: Box<EventualReply>) {
+    fn complete(&mut self, op: QueuedOp, mut reply: Box<EventualReply>) {
         let (Some(map), Some((_, progress, call))) = (&self.map.current, self.calls.pending_eventual(op.call)) else {
             return;
         };
@@ -193,12 +197,12 @@ impl Session {
 
     /// Queues an operation again after its attempt at `store` has ended with `cause`, or else fails it. Returns whether
     /// the cause lies with the owner, and not with the operation.
-    fn retry_eventual(&mut self, op: QueuedOp, route: &Route, store: StoreId, cause: Cause) -> bool {
+    fn retry(&mut self, op: QueuedOp, route: &Route, store: StoreId, cause: Cause) -> bool {
         let refusal = if let Cause::Replied(status) = cause { Some(status) } else { None };
         let kind = op.settings.kind;
         let decision = refusal.map_or(Failover::NextOwner, failover);
         let maybe_applied = kind.is_write() && refusal.is_none_or(|status| status == Status::Unknown);
-        self.record_attempt(op.call, 0, cause, maybe_applied);
+        self.calls.record_attempt(op.call, 0, cause, maybe_applied);
         let next_route = match (decision, route, refusal) {
             _ if maybe_applied && kind == OpKind::Increment => None,
             (Failover::GiveUp, ..) => None,
@@ -213,7 +217,7 @@ impl Session {
             (Failover::NextOwner, ..) => Some(route.clone()),
         };
         match next_route {
-            Some(route) => self.route_eventual(op, route),
+            Some(route) => self.eventual_routes().route(op, route),
             None => self.calls.fail_with(op.call, 0, Error::Rejected),
         }
         decision == Failover::NextOwner

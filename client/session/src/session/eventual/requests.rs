@@ -5,8 +5,8 @@ use super::queue::{OpKind, Queue, QueuedOp, Settings};
 use crate::call::eventual::EventualOp;
 use crate::conns::ConnKey;
 use crate::error::{Cause, Error};
-use crate::session::Session;
 use crate::session::discovery::Refresh;
+use crate::session::handlers::EventualBatchHandler;
 use crate::session::requests::{Request, RequestKind};
 use ringkv_wire::eventual::request::{self, Operations};
 use ringkv_wire::frame::Kind;
@@ -49,8 +49,8 @@ impl EventualBatch {
     }
 }
 
-impl Session {
-    pub(in crate::session) fn send_eventual(&mut self, now: Now) {
+impl EventualBatchHandler<'_> {
+    pub(in crate::session) fn send_queued(&mut self, now: Now) {
         self.probe_silent_connections(now);
         self.eventual.send_ns = None;
         if self.eventual.queues.is_empty() {
@@ -181,7 +181,7 @@ impl Session {
         let attempts =
             settings.kind.is_write().then(|| conn.clock.validity(now, valid_ms.min(left_ms + 1), each.collect()));
         let Settings { keyspace, quorum, is_strict, .. } = settings;
-        let mut body = std::mem::take(&mut self.scratch);
+        let mut body = std::mem::take(&mut self.requests.scratch);
         body.clear();
         let borrow =
             |op: &QueuedOp| self.calls.eventual(op.call).map(|it| (&it.key[..], it.update())).unwrap_or_default();
@@ -189,9 +189,10 @@ impl Session {
         request.encode_with(ops.iter().map(borrow), &mut body);
         queue.on_sent(&ops);
         let batch = Box::new(EventualBatch { queue: id.clone(), settings, ops, queued_ns, wait_ms, salt, expiry_ns });
-        self.send_request(now, Request::new(key, now, RequestKind::Eventual(batch)), Kind::Eventual, &body);
-        self.scratch = body;
-        self.schedule_probes(now);
+        let request = Request::new(key, now, RequestKind::Eventual(batch));
+        self.requests.send(self.config, self.conns, now, request, Kind::Eventual, &body);
+        self.requests.scratch = body;
+        self.eventual.schedule_probes(self.config, now);
         Some(())
     }
 
@@ -202,7 +203,7 @@ impl Session {
             Route::Any | Route::Others(_) => {}
             &Route::Node(node) => {
                 self.map.refresh(Refresh::Urgent);
-                return self.fail_eventual(op.call, Error::NoReplica { node, shard: *shard });
+                return self.eventual_routes().fail(op.call, Error::NoReplica { node, shard: *shard });
             }
             &Route::Store(store) => {
                 progress.set_store(store);

@@ -3,8 +3,8 @@
 use super::{CONN_WINDOW, PendingQuery, UNREADABLE_ATTEMPTS};
 use crate::conns::{ConnKey, ConnState};
 use crate::error::Error;
-use crate::session::Session;
 use crate::session::discovery::Refresh;
+use crate::session::handlers::{QueryHandler, QueryReplyHandler};
 use crate::session::requests::{Request, RequestKind};
 use crate::session::retry::{RetryDecision, retry_decision};
 use ringkv_wire::frame::Kind;
@@ -13,7 +13,7 @@ use ringkv_wire::msg::client::RequestHeader;
 use ringkv_wire::msg::query::{QueryKind, QueryRequest};
 use ringkv_wire::status::Status;
 
-impl Session {
+impl QueryHandler<'_> {
     /// Sends a query to the first of its stores that is reachable.
     pub(super) fn send_to_stores(&mut self, now: Now, mut pending: PendingQuery) {
         let call = pending.call;
@@ -29,7 +29,7 @@ impl Session {
         self.calls.progress(call, 0).into_iter().for_each(|progress| progress.set_store(first));
         for _ in 0..stores.len() {
             let store = stores[0];
-            match self.ensure_connected(now, store) {
+            match self.pool().ensure_connected(now, store) {
                 ConnState::Open(key) => return self.send_to_store(now, pending, store, key),
                 ConnState::Connecting if !self.conns.is_failing(store) => break,
                 // The caller asks all stores at once, and does without those that are down.
@@ -50,20 +50,23 @@ impl Session {
         self.stats.retries += u64::from(attempt > 0);
         let shard = pending.query.shard;
         let deadline_ms = self.config.remaining_ms(now, pending.deadline_ns);
-        let generation = self.shard_of_id.get(&shard).map(|&s| self.shards[s].generation).unwrap_or_default();
+        let generation = self.shards.index_of(shard).map(|s| self.shards[s].generation).unwrap_or_default();
         let header = RequestHeader { shard, generation, epoch: self.map.epoch(), deadline_ms, attempt };
         let mut body = Vec::new();
         QueryRequest { header, level: pending.level, min_index: 0, query: pending.query.clone() }.encode(&mut body);
-        self.send_request(now, Request::new(key, now, RequestKind::Query(None, Box::new(pending))), Kind::Query, &body);
+        let request = Request::new(key, now, RequestKind::Query(None, Box::new(pending)));
+        self.requests.send(self.config, self.conns, now, request, Kind::Query, &body);
     }
+}
 
+impl QueryReplyHandler<'_> {
     /// Handles the rejection of a query by the first of its stores.
     pub(super) fn on_store_refusal(&mut self, now: Now, mut pending: PendingQuery, status: Status) {
         let stores = pending.stores.get_or_insert_default();
         let decision = retry_decision(status);
         if status == Status::PinLost {
             stores.remove(0);
-            return self.retry_query(now, pending, true);
+            return self.queries.retry(self.rng, now, pending, true);
         }
         let attempts_max = UNREADABLE_ATTEMPTS as usize * stores.len();
         let is_exhausted = status == Status::Unreadable && pending.failures as usize + 1 >= attempts_max;
@@ -73,12 +76,6 @@ impl Session {
         if decision == RetryDecision::RefreshMap {
             self.map.refresh(Refresh::Urgent);
         }
-        self.try_next_store(now, pending);
-    }
-
-    /// Retries a query that has been sent, and that therefore has a store.
-    pub(super) fn try_next_store(&mut self, now: Now, mut pending: PendingQuery) {
-        pending.stores.iter_mut().for_each(|stores| stores.rotate_left(1));
-        self.retry_query(now, pending, false);
+        self.queries.try_next_store(self.rng, now, pending);
     }
 }

@@ -4,13 +4,14 @@
 //! its own client ID and sequence numbers for the same reason. The numbers are unique across shards, so a token stays
 //! valid when its shard splits.
 
-use super::PendingQuery;
-use crate::call::table::{CallTimes, Payload};
+use super::{PendingQuery, Queries};
+use crate::call::table::{CallTable, CallTimes, Payload};
 use crate::call::{CallId, Commit, Completion, KEY_OVERHEAD_BYTES};
 use crate::error::{Cause, Error};
-use crate::session::Session;
-use crate::session::retry::{RetryDecision, retry_decision};
-use crate::session::routing::not_strong;
+use crate::session::discovery::{MapState, Refresh};
+use crate::session::handlers::{QueryHandler, QueryReplyHandler, SubmitHandler};
+use crate::session::retry::{RetryDecision, on_expiry_refused, retry_decision};
+use crate::session::strong::routing::not_strong;
 use crate::session::writes;
 use bytes::Bytes;
 use ringkv_wire::codec::Reader;
@@ -23,7 +24,7 @@ use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::{Outcome, Status};
 use ringkv_wire::transaction::{Token, Transaction, decode_outcome};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 #[derive(Debug)]
 pub(in crate::session) struct PendingTransaction {
@@ -50,7 +51,57 @@ fn home_of(map: &ClusterMap, transaction: &Transaction) -> Option<(u8, Position)
     Some((info.pool, transaction.home(info.routing)))
 }
 
-impl Session {
+impl PendingTransaction {
+    /// Returns the shard that coordinates the transaction according to the session's map.
+    pub(super) fn coordinator(&self, state: &mut MapState) -> Result<ShardId, Error> {
+        let Some(map) = state.current.clone() else { return Ok(ShardId::META) };
+        let mut first = None;
+        for (keyspace, right) in self.transaction.rights() {
+            let Some(info) = map.keyspaces.iter().find(|info| info.id == keyspace && info.eventual.is_none()) else {
+                return Err(match not_strong(state, keyspace) {
+                    Error::KeyspaceDropped { keyspace, .. } if self.maybe_applied => {
+                        Error::KeyspaceDropped { keyspace, outcome: Outcome::Unknown }
+                    }
+                    error => error,
+                });
+            };
+            state.check_right(keyspace, right)?;
+            let first = *first.get_or_insert(info);
+            if first.pool != info.pool {
+                return Err(Error::CrossPool(Box::new([first.name.clone(), info.name.clone()])));
+            }
+        }
+        if !map.has_feature(Feature::Transactions) && self.identity.is_none() {
+            state.refresh(Refresh::Urgent);
+            return Err(Error::TransactionsInactive);
+        }
+        let shard = home_of(&map, &self.transaction).and_then(|(pool, position)| map.shard_at(pool, position));
+        Ok(shard.map_or(ShardId::META, |shard| shard.id))
+    }
+}
+
+impl Queries {
+    /// Makes a pending write call go on as `transaction`.
+    pub(in crate::session) fn queue_transaction(
+        &mut self,
+        calls: &mut CallTable,
+        call: CallId,
+        transaction: Transaction,
+    ) {
+        if let Err(invalid) = transaction.validate() {
+            return calls.fail(call, 0, invalid.into());
+        }
+        let Some(times) = calls.pending_write(call, 0).map(|write| write.times) else { return };
+        let keyspace = transaction.home_keyspace();
+        let kind = QueryKind::Transaction;
+        let query = Query { shard: ShardId::META, keyspace, kind, payload: Bytes::new() };
+        let own = PendingTransaction { transaction, times, identity: None, expiry_ms: None, maybe_applied: false };
+        let pending = PendingQuery::new(call, query, ReadLevel::Linearizable, times.deadline_ns);
+        self.waiting.push(PendingQuery { transaction: Some(Box::new(own)), ..pending });
+    }
+}
+
+impl SubmitHandler<'_> {
     /// Opens the call of a transaction. One that fits a plain command is sent as that, if its keys share a routing key.
     pub(in crate::session) fn submit_transaction(
         &mut self,
@@ -74,55 +125,16 @@ impl Session {
         let value = Bytes::new();
         let op = Operation { seq: 0, expiry_ms: 0, keyspace, kind: OpKind::Command, key, value };
         let bytes = transaction.bytes() + transaction.keys().count() * KEY_OVERHEAD_BYTES;
-        let call = self.calls.open(Payload::Write([op].into()), results, bytes, times, self.initial_cause());
+        let call = self.calls.open(Payload::Write([op].into()), results, bytes, times, self.map.initial_cause());
         match self.check_capacity(bytes) {
-            Ok(()) => self.queue_transaction(call, transaction),
+            Ok(()) => self.queries.queue_transaction(self.calls, call, transaction),
             Err(error) => self.calls.fail(call, 0, error),
         }
         call
     }
+}
 
-    /// Makes a pending write call go on as `transaction`.
-    pub(in crate::session) fn queue_transaction(&mut self, call: CallId, transaction: Transaction) {
-        if let Err(invalid) = transaction.validate() {
-            return self.calls.fail(call, 0, invalid.into());
-        }
-        let Some(times) = self.calls.pending_write(call, 0).map(|write| write.times) else { return };
-        let keyspace = transaction.home_keyspace();
-        let kind = QueryKind::Transaction;
-        let query = Query { shard: ShardId::META, keyspace, kind, payload: Bytes::new() };
-        let own = PendingTransaction { transaction, times, identity: None, expiry_ms: None, maybe_applied: false };
-        let pending = PendingQuery::new(call, query, ReadLevel::Linearizable, times.deadline_ns);
-        self.queries.waiting.push(PendingQuery { transaction: Some(Box::new(own)), ..pending });
-    }
-
-    /// Returns the shard that coordinates a transaction according to the session's map.
-    pub(super) fn coordinator_of(&mut self, own: &PendingTransaction) -> Result<ShardId, Error> {
-        let Some(map) = self.map.current.clone() else { return Ok(ShardId::META) };
-        let mut first = None;
-        for (keyspace, right) in own.transaction.rights() {
-            let Some(info) = map.keyspaces.iter().find(|info| info.id == keyspace && info.eventual.is_none()) else {
-                return Err(match not_strong(&mut self.map, keyspace) {
-                    Error::KeyspaceDropped { keyspace, .. } if own.maybe_applied => {
-                        Error::KeyspaceDropped { keyspace, outcome: Outcome::Unknown }
-                    }
-                    error => error,
-                });
-            };
-            self.map.check_right(keyspace, right)?;
-            let first = *first.get_or_insert(info);
-            if first.pool != info.pool {
-                return Err(Error::CrossPool(Box::new([first.name.clone(), info.name.clone()])));
-            }
-        }
-        if !map.has_feature(Feature::Transactions) && own.identity.is_none() {
-            self.map.refresh(super::Refresh::Urgent);
-            return Err(Error::TransactionsInactive);
-        }
-        let shard = home_of(&map, &own.transaction).and_then(|(pool, position)| map.shard_at(pool, position));
-        Ok(shard.map_or(ShardId::META, |shard| shard.id))
-    }
-
+impl QueryHandler<'_> {
     /// Returns the payload of the next attempt at shard `s`. The first attempt assigns the token.
     pub(super) fn encode_transaction(
         &mut self,
@@ -140,7 +152,7 @@ impl Session {
             (ClientId(self.config.client.0.map(|byte| !byte)), *last_seq)
         });
         let expiry_ms = *own.expiry_ms.get_or_insert_with(|| {
-            shard.first_expiry_ms(now, self.doubts_wall_clock).min(shard.clock.latest_expiry_ms(&own.times))
+            shard.first_expiry_ms(now, self.shards.doubts_wall_clock).min(shard.clock.latest_expiry_ms(&own.times))
         });
         let positions = map.hash_range(shard.id);
         let mut ended = Vec::new();
@@ -156,11 +168,13 @@ impl Session {
         own.transaction.encode(&mut payload);
         payload.into()
     }
+}
 
+impl QueryReplyHandler<'_> {
     /// Completes a transaction with the outcome in `payload`.
     pub(super) fn complete_transaction(&mut self, now: Now, call: CallId, own: &PendingTransaction, payload: Bytes) {
         own.identity.into_iter().for_each(|(_, seq)| _ = self.queries.transactions.open.remove(&seq));
-        self.note_transaction(now, &own.transaction);
+        self.shards.note_transaction(now, &own.transaction);
         match decode_outcome(&mut Reader::new(payload)).map(|outcome| (outcome.status, outcome.version, outcome.output))
         {
             Ok((Status::Aborted, _, output)) if let Ok(abort) = Abort::decode(output.clone(), 0) => {
@@ -173,18 +187,9 @@ impl Session {
             }
             Ok((Status::Ok | Status::ResultEvicted, ..)) => self.calls.fail_applied(call, 0),
             _ => {
-                self.record_attempt(call, 0, Cause::Replied(Status::Malformed), true);
+                self.calls.record_attempt(call, 0, Cause::Replied(Status::Malformed), true);
                 self.calls.fail_with(call, 0, Error::Rejected);
             }
-        }
-    }
-
-    /// Makes the bounded reads of the transaction's shards include it. The reply has no index for them.
-    fn note_transaction(&mut self, now: Now, transaction: &Transaction) {
-        let slots =
-            BTreeSet::from_iter(transaction.keys().filter_map(|(keyspace, key)| self.finder.find(keyspace, key)));
-        for &s in slots.into_iter().filter_map(|at| self.shard_slots.get(at)) {
-            self.shards[s].seen_index.on_transaction(now);
         }
     }
 
@@ -197,11 +202,9 @@ impl Session {
     ) -> RetryDecision {
         own.maybe_applied |= header.status == Status::Unknown;
         let decision = match header.status {
-            Status::ExpiryWindow => crate::session::retry::on_expiry_refused(
-                own.expiry_ms.unwrap_or(0),
-                header.log_time_ms,
-                &mut own.maybe_applied,
-            ),
+            Status::ExpiryWindow => {
+                on_expiry_refused(own.expiry_ms.unwrap_or(0), header.log_time_ms, &mut own.maybe_applied)
+            }
             Status::OverLimit if self.map.request_epoch(header.epoch) => RetryDecision::Backoff,
             Status::OverLimit => {
                 // The error names the keyspace of the call's operation.
@@ -221,7 +224,7 @@ impl Session {
                 let Some((client, seq)) = own.identity.take() else { return decision };
                 self.queries.transactions.open.remove(&seq);
                 if client.0 == self.config.client.0.map(|byte| !byte) {
-                    self.take_new_identity(now);
+                    self.identity().take_new_identity(now);
                 }
                 if own.maybe_applied {
                     return RetryDecision::GiveUp;

@@ -7,7 +7,7 @@
 use crate::call::queued_key::QueuedKey;
 use crate::call::table::CallTable;
 use crate::call::{CallId, SMALL_BYTES_MAX};
-use crate::session::Session;
+use crate::session::handlers::{AdmissionHandler, SubmitHandler};
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::ring::hash::key_hash;
 use std::collections::btree_map::Entry;
@@ -100,6 +100,11 @@ impl LargeWrites {
         self.window_bytes += write.bytes;
         self.last_shard = id;
     }
+
+    /// Returns whether no write waits or counts in a window.
+    pub fn is_empty(&self) -> bool {
+        self.shards.is_empty()
+    }
 }
 
 fn release_key(keys: &mut WaitingKeys, key: Option<u64>) {
@@ -111,15 +116,17 @@ fn release_key(keys: &mut WaitingKeys, key: Option<u64>) {
     }
 }
 
-impl Session {
+impl SubmitHandler<'_> {
     /// Returns whether admission control has taken a new write, whose call holds `call_bytes`. If not, the caller
     /// routes the write.
     #[inline]
     pub(in crate::session) fn defer_write(&mut self, now_ns: u64, call: CallId, index: u32, call_bytes: usize) -> bool {
         (call_bytes > SMALL_BYTES_MAX || !self.large_writes.keys.is_empty())
-            && self.queue_for_admission(now_ns, call, index).is_some()
+            && self.admission().queue_for_admission(now_ns, call, index).is_some()
     }
+}
 
+impl AdmissionHandler<'_> {
     fn queue_for_admission(&mut self, now_ns: u64, call: CallId, index: u32) -> Option<()> {
         let (keyspace, key, value_bytes, is_ordered) = match self.calls.operation(call, index) {
             Some(op) => (op.keyspace, &op.key, op.value.len(), op.weight().keys == 1),
@@ -129,12 +136,12 @@ impl Session {
             }
         };
         let bytes = key.len() + value_bytes;
-        let large = &mut self.large_writes;
+        let large = &mut *self.large_writes;
         if bytes <= SMALL_BYTES_MAX && (large.keys.is_empty() || !large.keys.contains_key(&key_hash(keyspace, key))) {
             return None;
         }
         let hash = key_hash(keyspace, key);
-        let listed = || Some(self.map.current.as_ref()?.shards.get(self.finder.find(keyspace, key)?)?.id);
+        let listed = || Some(self.map.current.as_ref()?.shards.get(self.shards.finder.find(keyspace, key)?)?.id);
         let shard = large.keys.get(&hash).map_or_else(listed, |&(shard, _)| shard);
         if is_ordered {
             large.keys.entry(hash).or_insert((shard, 0)).1 += 1;
@@ -155,8 +162,8 @@ impl Session {
             return false;
         };
         match self.calls.operation(call, index) {
-            Some(_) => self.route(QueuedKey::write(call, index)),
-            None => self.start_eventual(call),
+            Some(_) => self.routes().route(QueuedKey::write(call, index)),
+            None => self.eventual_routes().start(call),
         }
         if self.calls.progress(call, index).is_some() {
             self.large_writes.on_admitted(now_ns, shard, write);
@@ -166,11 +173,8 @@ impl Session {
 
     /// Routes the waiting writes for which the windows have room.
     pub(in crate::session) fn admit_large_writes(&mut self, now_ns: u64) {
-        let large = &mut self.large_writes;
-        if large.shards.is_empty() {
-            return;
-        }
-        large.recount(now_ns, &mut self.calls);
+        let large = &mut *self.large_writes;
+        large.recount(now_ns, self.calls);
         let waiting = large.shards.iter().filter(|(_, shard)| !shard.waiting.is_empty());
         let mut turns = Vec::from_iter(waiting.map(|(&id, _)| id));
         large.due_ns = (!turns.is_empty()).then_some(now_ns + UNSENT_NS_MAX);

@@ -8,12 +8,12 @@
 //! A turn lasts for several requests: a bounded read must not return an older state than the session has seen, so a
 //! follower may have to catch up first whenever the target changes.
 
-use super::Session;
-use super::discovery::Refresh;
-use super::replies::ReplyMeta;
-use super::requests::KeyQueue;
+use super::KeyQueue;
 use crate::call::queued_key::Lane;
 use crate::conns::{ConnKey, ConnState};
+use crate::session::discovery::Refresh;
+use crate::session::handlers::{RetryHandler, TargetHandler};
+use crate::session::requests::ReplyMeta;
 use crate::session::retry::{RetryDecision, backoff_ns};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::ReadBasis;
@@ -99,7 +99,7 @@ impl StaleReads {
     }
 }
 
-impl Session {
+impl TargetHandler<'_> {
     /// Returns the primary connection to the replica whose turn it is, which becomes the queue's target.
     ///
     /// Returns `None` if the queue must wait for a connect or a backoff.
@@ -107,7 +107,7 @@ impl Session {
         let reads = self.shards[s].stale_reads(lane);
         let target = reads.target;
         if reads.turn_requests_left > 0 && now.boot_ns < reads.turn_end_ns {
-            match self.ensure_connected(now, target) {
+            match self.pool().ensure_connected(now, target) {
                 ConnState::Open(key) => return Some(key),
                 ConnState::Connecting if !self.conns.is_failing(target) => return None,
                 ConnState::Connecting | ConnState::Down(_) => {}
@@ -119,7 +119,7 @@ impl Session {
             if awaited.is_some_and(|awaited| awaited < preference) {
                 break;
             }
-            match self.ensure_connected(now, store) {
+            match self.pool().ensure_connected(now, store) {
                 ConnState::Open(key) => {
                     self.shards[s].stale_reads(lane).begin_turn(now, store, TURN_REQUESTS);
                     return Some(key);
@@ -156,9 +156,11 @@ impl Session {
             reads.keys.ready_ns = reads.keys.ready_ns.max(self.retry_budget.take(now.boot_ns));
         }
     }
+}
 
+impl RetryHandler<'_> {
     /// Moves a queue away from a replica that has refused a read.
-    pub(super) fn on_stale_read_refused(
+    pub(in crate::session) fn on_stale_read_refused(
         &mut self,
         now: Now,
         s: usize,

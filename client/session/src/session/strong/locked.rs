@@ -1,7 +1,7 @@
 //! Delays the keys that a transaction has locked, so that the other keys of their shard need no backoff.
 
-use super::Session;
 use crate::call::queued_key::QueuedKey;
+use crate::session::handlers::RouteHandler;
 use ringkv_wire::ids::Now;
 
 /// The longest delay. The store has already let the key wait, unless the lock is stuck.
@@ -9,7 +9,7 @@ const DELAY_NS: u64 = 50_000_000;
 
 /// The delayed keys, each with the index of its shard. They return together, so that few requests contain them.
 #[derive(Debug, Default)]
-pub(super) struct LockedKeys {
+pub(in crate::session) struct LockedKeys {
     keys: Vec<(usize, QueuedKey)>,
     due_ns: u64,
 }
@@ -31,14 +31,11 @@ impl LockedKeys {
     }
 }
 
-impl Session {
-    /// Returns the delayed keys to their queues, if they are due.
-    #[inline]
-    pub(super) fn release_locked_keys(&mut self, now: Now) {
-        if now.boot_ns >= self.locked.due_ns() {
-            for (s, item) in std::mem::take(&mut self.locked.keys).into_iter().rev() {
-                self.requeue(s, vec![item]);
-            }
+impl RouteHandler<'_> {
+    /// Returns the delayed keys to their queues.
+    pub(in crate::session) fn release_locked_keys(&mut self) {
+        for (s, item) in std::mem::take(&mut self.shards.locked.keys).into_iter().rev() {
+            self.requeue(s, vec![item]);
         }
     }
 }

@@ -1,25 +1,22 @@
 //! Reply handling: completing keys, following redirects, and retrying rejected or lost requests.
 
-use super::Session;
-use super::discovery::Refresh;
-use super::requests::{Request, RequestKind};
 use crate::call::queued_key::{Lane, QueuedKey, ShardBatch};
-use crate::call::{CallId, Completion, ReadSource, SMALL_BYTES_MAX};
+use crate::call::{ReadSource, SMALL_BYTES_MAX};
 use crate::conns::ConnKey;
 use crate::error::{Cause, Error};
+use crate::session::discovery::Refresh;
+use crate::session::handlers::{IdentityHandler, ReplyHandler, RetryHandler};
+use crate::session::requests::{ReplyMeta, Request, RequestKind};
 use crate::session::retry::{RetryDecision, backoff_ns, on_expiry_refused, retry_decision};
-use bytes::Bytes;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::command::Abort;
-use ringkv_wire::frame::{Kind, Message};
+use ringkv_wire::frame::Message;
 use ringkv_wire::ids::{Now, StoreId};
-use ringkv_wire::limits::EXPIRY_DEFAULT_MS;
 use ringkv_wire::msg::client::{
     ReadBasis, ReadResults, ReadStatus, StatusHeader, WriteResult, decode_read_reply, decode_write_reply,
 };
-use ringkv_wire::msg::node;
-use ringkv_wire::msg::query::QueryReply;
 use ringkv_wire::status::Status;
+use std::collections::VecDeque;
 
 /// Maximum number of consecutive redirects that are followed without a backoff.
 const REDIRECTS_MAX: u32 = 4;
@@ -28,109 +25,69 @@ const UNREADABLE_ATTEMPTS: u16 = 3;
 /// A write gets a new expiry time without a backoff only if it had fewer earlier attempts than this.
 const EXPIRIES_MAX: u16 = 2;
 
-/// A reply's header, its sender, and the send time of its request.
-pub(super) struct ReplyMeta {
-    pub header: StatusHeader,
-    pub conn: ConnKey,
-    pub from: Option<StoreId>,
-    pub sent_ns: u64,
-}
-
-impl Session {
-    /// Handles one message from a store. On an error, the caller closes the connection.
-    pub(super) fn on_reply(&mut self, now: Now, key: ConnKey, message: Message) -> Result<(), WireError> {
-        if message.kind == Kind::Progress {
-            self.conns.table.entry(key).and_modify(|conn| conn.progress_ns = Some(now.boot_ns));
-            return Ok(());
-        }
-        // A late reply to a request that already timed out is not an error. That to a withdrawn probe is normal.
-        let Some(request) = self.requests.get(message.id) else {
-            self.stats.late_replies += u64::from(message.kind != Kind::MapReply);
-            return Ok(());
-        };
-        let unexpected = WireError::InvalidValue { what: "reply kind", got: message.kind as u64 };
-        if request.conn != key {
-            return Err(unexpected);
-        }
-        let sent_ns = request.sent_ns;
-        let from = self.conns.table.get(&key).and_then(|c| c.store);
-        match (&request.kind, message.kind) {
-            (RequestKind::Write(_), Kind::WriteReply) => {
-                for (header, results) in decode_write_reply(message.body)? {
-                    let part = self.take_replied_part(message.id, &header, results.len())?;
-                    self.on_write_reply(now, part, &ReplyMeta { header, conn: key, from, sent_ns }, &results);
-                }
-            }
-            (RequestKind::Read(_), Kind::ReadReply) => {
-                let bytes = message.body.len();
-                let parts = decode_read_reply(message.body)?;
-                let keys: usize = parts.iter().map(|(_, results)| results.len() - results.retry_count()).sum();
-                let bytes_per_key = bytes.checked_div(keys);
-                for (header, results) in parts {
-                    let part = self.take_replied_part(message.id, &header, results.len())?;
-                    if let Some(bytes) = bytes_per_key {
-                        self.shards[part.shard].large_value_bytes = if bytes > SMALL_BYTES_MAX { bytes } else { 0 };
-                    }
-                    self.on_read_reply(now, part, &ReplyMeta { header, conn: key, from, sent_ns }, &results);
-                }
-                if let Some(store) = from {
-                    self.record_read_reply(now, store, bytes, keys);
-                }
-            }
-            (RequestKind::Read(_) | RequestKind::Write(_), Kind::Refused) => {
-                let (header, results) = decode_read_reply(message.body)?.swap_remove(0);
-                self.on_refused(now, message.id, &ReplyMeta { header, conn: key, from, sent_ns }, &results)?;
-            }
-            (RequestKind::Query(..), Kind::QueryReply | Kind::Refused) => {
-                let QueryReply { header, payload } = QueryReply::decode(message.body)?;
-                self.on_query_reply(now, message.id, &ReplyMeta { header, conn: key, from, sent_ns }, payload);
-            }
-            (RequestKind::Eventual(_), Kind::EventualReply | Kind::Refused) => self.on_eventual_reply(now, message)?,
-            (RequestKind::Probe, Kind::MapReply | Kind::Refused) => {
-                self.finish_request(message.id).into_iter().for_each(|probe| self.on_probe_end(now, &probe, None))
-            }
-            (RequestKind::Map, Kind::MapReply | Kind::Refused) => {
-                self.finish_request(message.id);
-                let result = self.on_map_reply(now, key, message.body);
-                if result.is_err() {
-                    self.on_map_failure(now);
-                }
-                // Close a seed that has no map, so that the next seed is tried.
-                if self.map.current.is_none() {
-                    self.close_conn(now, key, Cause::Disconnected);
-                }
-                return result;
-            }
-            (RequestKind::Status(_, call, _), Kind::StatusReply | Kind::Refused) => {
-                return self.on_status_reply(message.id, *call, message.body);
-            }
-            _ => return Err(unexpected),
+impl ReplyHandler<'_> {
+    /// Handles a reply to a write request, which answers some or all of its parts.
+    pub(in crate::session) fn on_write_message(
+        &mut self,
+        now: Now,
+        key: ConnKey,
+        from: Option<StoreId>,
+        sent_ns: u64,
+        message: Message,
+    ) -> Result<(), WireError> {
+        for (header, results) in decode_write_reply(message.body)? {
+            let part = self.take_replied_part(message.id, &header, results.len())?;
+            self.on_write_reply(now, part, &ReplyMeta { header, conn: key, from, sent_ns }, &results);
         }
         Ok(())
     }
 
-    fn on_status_reply(&mut self, id: u64, call: CallId, body: Bytes) -> Result<(), WireError> {
-        let (header, text) = node::decode_status_reply(body)?;
-        self.finish_request(id);
-        if header.status == Status::Ok {
-            self.calls.complete(call, Completion::Status(Ok(text)));
-        } else {
-            self.record_attempt(call, 0, Cause::Replied(header.status), false);
-            self.calls.fail_with(call, 0, Error::Rejected);
+    /// Handles a reply to a read request, which answers some or all of its parts.
+    pub(in crate::session) fn on_read_message(
+        &mut self,
+        now: Now,
+        key: ConnKey,
+        from: Option<StoreId>,
+        sent_ns: u64,
+        message: Message,
+    ) -> Result<(), WireError> {
+        let bytes = message.body.len();
+        let parts = decode_read_reply(message.body)?;
+        let keys: usize = parts.iter().map(|(_, results)| results.len() - results.retry_count()).sum();
+        let bytes_per_key = bytes.checked_div(keys);
+        for (header, results) in parts {
+            let part = self.take_replied_part(message.id, &header, results.len())?;
+            if let Some(bytes) = bytes_per_key {
+                self.shards[part.shard].large_value_bytes = if bytes > SMALL_BYTES_MAX { bytes } else { 0 };
+            }
+            self.on_read_reply(now, part, &ReplyMeta { header, conn: key, from, sent_ns }, &results);
+        }
+        if let Some(store) = from {
+            self.pool().record_read_reply(now, store, bytes, keys);
         }
         Ok(())
     }
 
     /// Applies the rejection of a whole read or write to each of its parts.
-    fn on_refused(&mut self, now: Now, id: u64, meta: &ReplyMeta, results: &ReadResults) -> Result<(), WireError> {
+    pub(in crate::session) fn on_refused(
+        &mut self,
+        now: Now,
+        id: u64,
+        meta: &ReplyMeta,
+        results: &ReadResults,
+    ) -> Result<(), WireError> {
         // Every part has a key, so this also rejects the status `Ok`.
         check_count(&meta.header, 0, 1)?;
         check_count(&meta.header, results.len(), 0)?;
-        match self.finish_request(id).map(|request| request.kind) {
+        match self.requests.finish(self.conns, id).map(|request| request.kind) {
             Some(RequestKind::Read(parts)) => {
+                self.shards.on_finished(&parts);
                 parts.into_iter().for_each(|it| self.on_read_reply(now, it, meta, results))
             }
-            Some(RequestKind::Write(parts)) => parts.into_iter().for_each(|it| self.on_write_reply(now, it, meta, &[])),
+            Some(RequestKind::Write(parts)) => {
+                self.shards.on_finished(&parts);
+                parts.into_iter().for_each(|it| self.on_write_reply(now, it, meta, &[]))
+            }
             _ => {}
         }
         Ok(())
@@ -140,8 +97,8 @@ impl Session {
     fn on_write_reply(&mut self, now: Now, part: ShardBatch, meta: &ReplyMeta, results: &[WriteResult]) {
         let ShardBatch { shard: s, lane, items, queued_ns, .. } = part;
         self.calls.prefetch(&items);
-        self.record_latency(now, meta, items.len(), queued_ns);
-        self.apply_reply_header(now, s, lane, meta);
+        meta.record_latency(self.stats, now, items.len(), queued_ns);
+        self.shards.apply_reply_header(self.map, self.stats, now, s, lane, meta);
         let mut retries = Vec::new();
         let mut worst = None;
         let request_result = WriteResult::new(meta.header.status, 0);
@@ -152,7 +109,9 @@ impl Session {
                 retries.push(item);
             }
         }
-        self.schedule_retry(now, s, retries, worst, meta);
+        if !retries.is_empty() {
+            self.retries().schedule_retry(now, s, retries, worst, meta);
+        }
     }
 
     /// Completes or fails a write. If it must be retried instead, returns it with the retry decision.
@@ -187,8 +146,8 @@ impl Session {
                 on_expiry_refused(expiry_ms, header.log_time_ms, &mut item.maybe_applied)
             }
             Status::Locked => {
-                self.record_attempt(item.call, item.index, cause, false);
-                self.locked.push(now, s, item);
+                self.calls.record_attempt(item.call, item.index, cause, false);
+                self.shards.locked.push(now, s, item);
                 return None;
             }
             Status::OverLimit if self.map.request_epoch(header.epoch) => RetryDecision::Backoff,
@@ -196,9 +155,9 @@ impl Session {
             status => retry_decision(status),
         };
         item.maybe_applied |= result.status == Status::Unknown;
-        self.record_attempt(item.call, item.index, cause, item.maybe_applied);
+        self.calls.record_attempt(item.call, item.index, cause, item.maybe_applied);
         if decision == RetryDecision::NewIdentity && !self.shards[s].sequences.is_retired(item.seq) {
-            self.take_new_identity(now);
+            self.identity().take_new_identity(now);
         }
         if decision == RetryDecision::GiveUp {
             self.shards[s].sequences.finish(item.seq);
@@ -217,24 +176,11 @@ impl Session {
         Some((item, decision))
     }
 
-    /// Replaces the client ID, which a copy of this session also uses. [`Session::requeue`] settles the writes that
-    /// have a token of the old ID.
-    #[cold]
-    pub(super) fn take_new_identity(&mut self, now: Now) {
-        // The copy may draw the same random numbers, but hardly at the same nanosecond.
-        self.rng.add_entropy(now.boot_ns);
-        let bits = u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64());
-        self.config.client.0 = (u128::from_le_bytes(self.config.client.0) ^ bits).to_le_bytes();
-        self.stats.new_identities += 1;
-        self.shards.iter_mut().for_each(|shard| shard.sequences.retire_all());
-        self.requeue_all();
-    }
-
     /// Removes from request `id` the part for the shard that `header` names. The last part finishes the request.
     fn take_replied_part(&mut self, id: u64, header: &StatusHeader, results: usize) -> Result<ShardBatch, WireError> {
         let unknown_shard = || WireError::InvalidValue { what: "reply shard", got: u64::from(header.shard.0) };
         let Some(Request { conn, kind: RequestKind::Read(parts) | RequestKind::Write(parts), .. }) =
-            self.requests.get_mut(id)
+            self.requests.table.get_mut(id)
         else {
             return Err(unknown_shard());
         };
@@ -249,7 +195,7 @@ impl Session {
             coalescer.on_finished(id, part.items.len());
         }
         if last {
-            self.finish_request(id);
+            self.requests.finish(self.conns, id);
         }
         Ok(part)
     }
@@ -258,8 +204,8 @@ impl Session {
     fn on_read_reply(&mut self, now: Now, part: ShardBatch, meta: &ReplyMeta, results: &ReadResults) {
         let ShardBatch { shard: s, lane, items, queued_ns, .. } = part;
         self.calls.prefetch(&items);
-        self.record_latency(now, meta, items.len(), queued_ns);
-        self.apply_reply_header(now, s, lane, meta);
+        meta.record_latency(self.stats, now, items.len(), queued_ns);
+        self.shards.apply_reply_header(self.map, self.stats, now, s, lane, meta);
         let store = meta.from.unwrap_or_default();
         let index = meta.header.index;
         let source = ReadSource { store, shard: self.shards[s].id, index, staleness: meta.header.basis.staleness() };
@@ -278,20 +224,20 @@ impl Session {
                 }
                 // The reply was full. The read made progress, so request the remaining keys without a backoff.
                 Some((ReadStatus::Retry, _)) if has_results => {
-                    self.record_attempt(item.call, item.index, Cause::NotSent, false);
+                    self.calls.record_attempt(item.call, item.index, Cause::NotSent, false);
                     retries.push(item);
                     continue;
                 }
                 Some((ReadStatus::Locked, _)) => {
-                    self.record_attempt(item.call, item.index, Cause::Replied(Status::Locked), false);
-                    self.locked.push(now, s, item);
+                    self.calls.record_attempt(item.call, item.index, Cause::Replied(Status::Locked), false);
+                    self.shards.locked.push(now, s, item);
                     continue;
                 }
                 Some((ReadStatus::Retry, _)) => Status::Busy,
                 Some((ReadStatus::Unreadable, _)) => Status::Unreadable,
                 None => meta.header.status,
             };
-            self.record_attempt(item.call, item.index, Cause::Replied(status), false);
+            self.calls.record_attempt(item.call, item.index, Cause::Replied(status), false);
             let exhausted = status == Status::Unreadable && item.attempts.saturating_add(1) >= UNREADABLE_ATTEMPTS;
             if exhausted || retry_decision(status) == RetryDecision::GiveUp {
                 self.calls.fail_with(item.call, item.index, Error::Rejected);
@@ -300,58 +246,28 @@ impl Session {
             worst = worst.max(Some(retry_decision(status)));
             retries.push(item);
         }
-        self.schedule_retry(now, s, retries, worst, meta);
-    }
-
-    /// Adds the keys of a successful reply to the latency breakdown.
-    pub(super) fn record_latency(&mut self, now: Now, meta: &ReplyMeta, keys: usize, queued_ns: u64) {
-        if meta.header.status == Status::Ok {
-            let keys = keys as u64;
-            let stages = &mut self.stats.stages;
-            let round_trip_ns = now.boot_ns.saturating_sub(meta.sent_ns);
-            stages.keys += keys;
-            stages.queued_ns += queued_ns;
-            stages.round_trip_ns += keys * round_trip_ns;
-            stages.store_ns += keys * round_trip_ns.min(u64::from(meta.header.store_us) * 1_000);
+        if !retries.is_empty() {
+            self.retries().schedule_retry(now, s, retries, worst, meta);
         }
     }
+}
 
-    /// Records how a key's last attempt ended.
-    pub(super) fn record_attempt(&mut self, call: CallId, at: u32, cause: Cause, maybe_applied: bool) {
-        if let Some(progress) = self.calls.progress(call, at) {
-            progress.in_flight = false;
-            progress.cause = cause;
-            progress.maybe_applied |= maybe_applied;
-        }
+impl IdentityHandler<'_> {
+    /// Replaces the client ID, which a copy of this session also uses. `RouteHandler::requeue` settles the writes that
+    /// have a token of the old ID.
+    #[cold]
+    pub(in crate::session) fn take_new_identity(&mut self, now: Now) {
+        // The copy may draw the same random numbers, but hardly at the same nanosecond.
+        self.rng.add_entropy(now.boot_ns);
+        let bits = u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64());
+        self.config.client.0 = (u128::from_le_bytes(self.config.client.0) ^ bits).to_le_bytes();
+        self.stats.new_identities += 1;
+        self.shards.states.iter_mut().for_each(|shard| shard.sequences.retire_all());
+        self.routes().requeue_all();
     }
+}
 
-    /// Updates the session from a reply header: the map epoch, and the shard's index, log time and current leader.
-    pub(super) fn apply_reply_header(&mut self, now: Now, s: usize, lane: Lane, meta: &ReplyMeta) {
-        self.stats.redirects += u64::from(meta.header.status == Status::NotLeader);
-        self.map.observe_epoch(meta.header.epoch, meta.conn);
-        let shard = &mut self.shards[s];
-        if meta.header.status == Status::Ok {
-            shard.seen_index.raise(meta.header.index);
-        }
-        if lane.is_stale() {
-            if meta.header.status == Status::Ok {
-                shard.stale_reads(lane).on_success();
-            }
-            return;
-        }
-        // Only the leader's log time is current. A follower reports the time of its last entry, which may be old.
-        if !matches!(meta.header.status, Status::NotLeader | Status::Moved | Status::UnknownKeyspace) {
-            let log_time_ms = meta.header.log_time_ms;
-            shard.clock.observe(log_time_ms, now);
-            self.doubts_wall_clock |= log_time_ms != 0 && log_time_ms.abs_diff(now.wall_ms) > EXPIRY_DEFAULT_MS / 2;
-        }
-        if meta.header.status == Status::Ok {
-            shard.failures = 0;
-            shard.redirects = 0;
-            shard.target = meta.from.unwrap_or(shard.target);
-        }
-    }
-
+impl RetryHandler<'_> {
     /// Requeues `items` and applies `worst`, the greatest of their retry decisions, to the shard's target and backoff.
     fn schedule_retry(
         &mut self,
@@ -361,11 +277,8 @@ impl Session {
         worst: Option<RetryDecision>,
         meta: &ReplyMeta,
     ) {
-        if items.is_empty() {
-            return;
-        }
-        let lane = items[0].lane;
-        self.requeue(s, items);
+        let Some(lane) = items.first().map(|item| item.lane) else { return };
+        self.routes().requeue(s, items);
         if lane.is_stale() {
             return worst.into_iter().for_each(|decision| self.on_stale_read_refused(now, s, lane, decision, meta));
         }
@@ -413,28 +326,16 @@ impl Session {
         (now.boot_ns + wait_ns).max(self.retry_budget.take(now.boot_ns))
     }
 
-    /// Handles a request that timed out or lost its connection. Its keys are retried, and writes keep their tokens.
-    pub(super) fn fail_request(&mut self, now: Now, id: u64, cause: Cause) {
-        let Some(request) = self.finish_request(id) else { return };
-        match request.kind {
-            RequestKind::Map => return self.on_map_failure(now),
-            RequestKind::Probe => return self.on_probe_end(now, &request, Some(cause)),
-            RequestKind::Eventual(batch) => {
-                self.fail_eventual_batch(now, &batch, (request.sent_ns, request.store), cause)
-            }
-            RequestKind::Status(store, call, part) => {
-                self.record_attempt(call, 0, cause, false);
-                self.status_calls.push((store, call, part));
-                return;
-            }
-            RequestKind::Query(s, pending) => {
-                self.fail_query(now, s, *pending, (request.sent_ns, request.store), cause)
-            }
-            RequestKind::Read(parts) | RequestKind::Write(parts) => {
-                parts.into_iter().for_each(|part| self.fail_part(now, part, (request.sent_ns, request.store), cause))
-            }
-        }
-        self.stats.lost += 1;
+    /// Retries the unanswered parts of a read or a write that timed out or lost its connection.
+    pub(in crate::session) fn fail_parts(
+        &mut self,
+        now: Now,
+        parts: VecDeque<ShardBatch>,
+        (sent_ns, store): (u64, StoreId),
+        cause: Cause,
+    ) {
+        self.shards.on_finished(&parts);
+        parts.into_iter().for_each(|part| self.fail_part(now, part, (sent_ns, store), cause));
     }
 
     /// Requeues one shard's keys of a lost request, and moves the shard to its next replica after a backoff.
@@ -442,9 +343,9 @@ impl Session {
         let ShardBatch { shard: s, lane, mut items, .. } = part;
         for item in &mut items {
             item.maybe_applied = item.is_write();
-            self.record_attempt(item.call, item.index, cause, item.maybe_applied);
+            self.calls.record_attempt(item.call, item.index, cause, item.maybe_applied);
         }
-        self.requeue(s, items);
+        self.routes().requeue(s, items);
         let shard = &mut self.shards[s];
         if lane.is_stale() {
             shard.stale_reads(lane).avoid(now, store);

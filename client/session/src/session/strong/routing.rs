@@ -1,31 +1,40 @@
 //! Routing: queueing each key at its shard, and keeping the shards' state in step with the cluster map.
 
-use super::discovery::{MapState, Refresh};
-use super::requests::ShardState;
 use super::stale_reads::rank_replicas;
-use super::writes::as_transaction;
-use super::{Session, check_key};
+use super::{ShardState, Shards};
 use crate::call::CallId;
 use crate::call::queued_key::{Lane, QueuedKey};
+use crate::call::table::CallTable;
+use crate::config::SessionConfig;
 use crate::error::{Cause, Error};
 use crate::group::SeenIndexes;
+use crate::session::check_key;
+use crate::session::discovery::{MapState, Refresh};
+use crate::session::handlers::RouteHandler;
+use crate::session::writes::as_transaction;
 use ringkv_wire::access::Right;
 use ringkv_wire::ids::{KeyspaceId, StoreId};
 use ringkv_wire::msg::client::ReadLevel;
 use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
 use ringkv_wire::status::Outcome;
 
-impl Session {
-    /// Creates or updates the state of the shard that `info` describes. Returns its index in `shards`.
-    pub(super) fn shard_for(&mut self, map: &ClusterMap, info: &ShardInfo, seen: &SeenIndexes) -> usize {
-        let s = *self.shard_of_id.entry(info.id).or_insert_with(|| {
-            self.shards.push(ShardState::new(info.id));
-            self.shards.len() - 1
+impl Shards {
+    /// Creates or updates the state of each shard that `map` lists.
+    pub(in crate::session) fn follow_map(&mut self, config: &SessionConfig, map: &ClusterMap, seen: &SeenIndexes) {
+        self.slots = map.shards.iter().map(|shard| self.shard_for(config, map, shard, seen)).collect();
+        self.finder = map.shard_locator();
+    }
+
+    /// Creates or updates the state of the shard that `info` describes. Returns its index.
+    fn shard_for(&mut self, config: &SessionConfig, map: &ClusterMap, info: &ShardInfo, seen: &SeenIndexes) -> usize {
+        let s = *self.index_of_id.entry(info.id).or_insert_with(|| {
+            self.states.push(ShardState::new(info.id));
+            self.states.len() - 1
         });
-        if self.shards[s].removed && info.is_serving() {
+        if self.states[s].removed && info.is_serving() {
             self.inherit(map, s);
         }
-        let shard = &mut self.shards[s];
+        let shard = &mut self.states[s];
         let replicas = likely_leaders(map, info);
         shard.generation = info.generation;
         shard.removed = !info.is_serving();
@@ -38,7 +47,7 @@ impl Session {
         if !replicas.contains(&shard.target) {
             shard.target = replicas.first().copied().unwrap_or_default();
         }
-        let ranked = rank_replicas(map, info, &self.config.rack);
+        let ranked = rank_replicas(map, info, &config.rack);
         if ranked != shard.ranked_replicas {
             shard.ranked_replicas = ranked;
             shard.stale.iter_mut().for_each(|reads| reads.end_turn());
@@ -51,35 +60,56 @@ impl Session {
 
     /// Lets the new shard `s` go on from the state of its ancestors.
     fn inherit(&mut self, map: &ClusterMap, s: usize) {
-        let ids = self.shards[s].id.ancestors(map.shard_bits(self.shards[s].id));
-        let ancestors: Vec<usize> = ids.filter_map(|id| self.shard_of_id.get(&id).copied()).collect();
+        let ids = self.states[s].id.ancestors(map.shard_bits(self.states[s].id));
+        let ancestors: Vec<usize> = ids.filter_map(|id| self.index_of_id.get(&id).copied()).collect();
         for &at in ancestors.iter().rev() {
-            let ShardState { ref sequences, clock, target, .. } = self.shards[at];
+            let ShardState { ref sequences, clock, target, .. } = self.states[at];
             let sequences = sequences.clone();
-            let shard = &mut self.shards[s];
+            let shard = &mut self.states[s];
             shard.sequences.continue_after(&sequences);
             shard.clock = clock;
             shard.target = target;
         }
-        self.shards[s].ancestors = ancestors;
-    }
-
-    /// Returns the sequence number below which shard `s` may forget the session's results.
-    pub(super) fn first_open_seq(&self, s: usize) -> u64 {
-        let inherited = self.shards[s].ancestors.iter().filter_map(|&at| self.shards[at].sequences.lowest_open_seq());
-        inherited.fold(self.shards[s].sequences.first_open_seq(), u64::min)
+        self.states[s].ancestors = ancestors;
     }
 
     /// Returns the descendant of shard `s` that now owns the key of the write `item`, if there is one.
-    fn descendant_for(&self, s: usize, item: &QueuedKey) -> Option<usize> {
-        let op = self.calls.operation(item.call, item.index)?;
-        let owner = *self.shard_slots.get(self.finder.find(op.keyspace, &op.key)?)?;
-        self.shards[owner].ancestors.contains(&s).then_some(owner)
+    fn descendant_for(&self, calls: &CallTable, s: usize, item: &QueuedKey) -> Option<usize> {
+        let op = calls.operation(item.call, item.index)?;
+        let owner = *self.slots.get(self.finder.find(op.keyspace, &op.key)?)?;
+        self.states[owner].ancestors.contains(&s).then_some(owner)
     }
 
-    /// Passes all queued keys through [`Session::requeue`], after a keyspace was dropped or the client ID has changed.
-    pub(super) fn requeue_all(&mut self) {
-        for s in self.active_shards.clone() {
+    /// Returns the shard of `key`, unless a read of it must fail or wait for the map.
+    #[inline]
+    pub(in crate::session) fn shard_of_valid_get(
+        &self,
+        map: &MapState,
+        keyspace: KeyspaceId,
+        key: &[u8],
+    ) -> Option<usize> {
+        check_key(key).and_then(|()| map.check_right(keyspace, Right::Read)).ok()?;
+        self.slots.get(self.finder.find(keyspace, key)?).copied().filter(|&s| !self.states[s].is_eventual)
+    }
+
+    #[inline]
+    pub(in crate::session) fn enqueue(&mut self, calls: &mut CallTable, s: usize, item: QueuedKey) {
+        let shard = &mut self.states[s];
+        if let Some(progress) = calls.progress(item.call, item.index) {
+            progress.shard = shard.id;
+            if progress.cause == Cause::NoMap {
+                progress.cause = Cause::NotSent;
+            }
+        }
+        shard.key_queue(item.lane).queue.push_back(item);
+        shard.mark_active(s, &mut self.active);
+    }
+}
+
+impl RouteHandler<'_> {
+    /// Passes all queued keys through [`Self::requeue`], after a keyspace was dropped or the client ID has changed.
+    pub(in crate::session) fn requeue_all(&mut self) {
+        for s in self.shards.active.clone() {
             for lane in Lane::ALL {
                 let queue = std::mem::take(&mut self.shards[s].key_queue(lane).queue);
                 self.requeue(s, queue.into());
@@ -88,10 +118,10 @@ impl Session {
     }
 
     /// Marks the shards that have split or that the new map no longer lists, and reroutes their queued keys.
-    pub(super) fn reroute_removed_shards(&mut self) {
+    pub(in crate::session) fn reroute_removed_shards(&mut self) {
         let live: std::collections::BTreeSet<usize> =
-            self.shard_slots.iter().copied().filter(|&s| !self.shards[s].removed).collect();
-        for s in (0..self.shards.len()).filter(|s| !live.contains(s)) {
+            self.shards.slots.iter().copied().filter(|&s| !self.shards[s].removed).collect();
+        for s in (0..self.shards.states.len()).filter(|s| !live.contains(s)) {
             self.shards[s].removed = true;
             for lane in Lane::ALL {
                 let queue = std::mem::take(&mut self.shards[s].key_queue(lane).queue);
@@ -100,8 +130,15 @@ impl Session {
         }
     }
 
+    /// Routes the keys that have waited for the first map.
+    pub(in crate::session) fn route_unrouted(&mut self) {
+        for item in std::mem::take(&mut self.shards.unrouted) {
+            self.route(item);
+        }
+    }
+
     /// Validates the keys of a new read and queues each at its shard. If `overloaded` is set, valid keys fail with it.
-    pub(super) fn route_read(
+    pub(in crate::session) fn route_read(
         &mut self,
         call: CallId,
         keyspace: KeyspaceId,
@@ -116,29 +153,29 @@ impl Session {
             if let Some(error) = check_key(key).err().or_else(|| forbidden.as_ref().or(overloaded).cloned()) {
                 rejected.push((at, error));
             } else if !has_map {
-                self.unrouted.push(item);
-            } else if let Some(&s) = self.finder.find(keyspace, key).and_then(|at| self.shard_slots.get(at))
+                self.shards.unrouted.push(item);
+            } else if let Some(&s) = self.shards.finder.find(keyspace, key).and_then(|at| self.shards.slots.get(at))
                 && !self.shards[s].is_eventual
             {
-                let shard = &mut self.shards[s];
+                let shard = &mut self.shards.states[s];
                 progress.shard = shard.id;
                 shard.key_queue(item.lane).queue.push_back(item);
-                shard.mark_active(s, &mut self.active_shards);
+                shard.mark_active(s, &mut self.shards.active);
             } else {
-                rejected.push((at, not_strong(&mut self.map, keyspace)));
+                rejected.push((at, not_strong(self.map, keyspace)));
             }
         }
         rejected.into_iter().for_each(|(at, error)| self.calls.fail(call, at as u32, error));
     }
 
     /// Queues a key at its shard, or in `unrouted` if there is no map yet.
-    pub(super) fn route(&mut self, item: QueuedKey) {
-        let Some(map) = &self.map.current else { return self.unrouted.push(item) };
+    pub(in crate::session) fn route(&mut self, item: QueuedKey) {
+        let Some(map) = &self.map.current else { return self.shards.unrouted.push(item) };
         let found = match item.is_write() {
             true => {
                 let Some(op) = self.calls.operation(item.call, item.index) else { return };
                 if let Some(transaction) = as_transaction(map, op) {
-                    return self.queue_transaction(item.call, transaction);
+                    return self.queries.queue_transaction(self.calls, item.call, transaction);
                 }
                 Some((op.keyspace, &op.key[..]))
             }
@@ -148,31 +185,11 @@ impl Session {
         if let Err(error) = self.map.check_right(keyspace, if item.is_write() { Right::Write } else { Right::Read }) {
             return self.calls.fail(item.call, item.index, error);
         }
-        let slot = self.finder.find(keyspace, key).and_then(|at| self.shard_slots.get(at));
+        let slot = self.shards.finder.find(keyspace, key).and_then(|at| self.shards.slots.get(at));
         let Some(&s) = slot.filter(|&&s| !self.shards[s].is_eventual) else {
-            return self.calls.fail(item.call, item.index, not_strong(&mut self.map, keyspace));
+            return self.calls.fail(item.call, item.index, not_strong(self.map, keyspace));
         };
-        self.enqueue(s, item);
-    }
-
-    /// Returns the shard of `key`, unless a read of it must fail or wait for the map.
-    #[inline]
-    pub(super) fn shard_of_valid_get(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<usize> {
-        check_key(key).and_then(|()| self.map.check_right(keyspace, Right::Read)).ok()?;
-        self.shard_slots.get(self.finder.find(keyspace, key)?).copied().filter(|&s| !self.shards[s].is_eventual)
-    }
-
-    #[inline]
-    pub(super) fn enqueue(&mut self, s: usize, item: QueuedKey) {
-        let shard = &mut self.shards[s];
-        if let Some(progress) = self.calls.progress(item.call, item.index) {
-            progress.shard = shard.id;
-            if progress.cause == Cause::NoMap {
-                progress.cause = Cause::NotSent;
-            }
-        }
-        shard.key_queue(item.lane).queue.push_back(item);
-        shard.mark_active(s, &mut self.active_shards);
+        self.shards.enqueue(self.calls, s, item);
     }
 
     /// Returns keys to the front of the queue of shard `s`, in order. Drops keys that are no longer pending, fails
@@ -187,7 +204,7 @@ impl Session {
             let has_token = item.seq != 0 && !self.shards[s].sequences.is_retired(item.seq);
             if self.shards[s].removed
                 && has_token
-                && let Some(child) = self.descendant_for(s, &item)
+                && let Some(child) = self.shards.descendant_for(self.calls, s, &item)
             {
                 self.shards[s].sequences.finish(item.seq);
                 self.shards[child].sequences.adopt(item.seq);
@@ -195,7 +212,7 @@ impl Session {
                 self.requeue(child, vec![item]);
                 continue;
             }
-            let shard = &mut self.shards[s];
+            let shard = &mut self.shards.states[s];
             // A token is valid only in its shard and that shard's descendants, and under its client ID. A write may get
             // a new one only if it was definitely not applied.
             if shard.removed || shard.sequences.is_retired(item.seq) {
@@ -217,7 +234,7 @@ impl Session {
             let position =
                 if item.lane.is_stale() { queue.len() } else { queue.partition_point(|i| (1..seq).contains(&i.seq)) };
             queue.insert(position, item);
-            shard.mark_active(s, &mut self.active_shards);
+            shard.mark_active(s, &mut self.shards.active);
         }
     }
 
@@ -233,14 +250,14 @@ impl Session {
 
 /// Returns the error for a strong call whose keyspace is eventual or unknown.
 #[cold]
-pub(super) fn not_strong(map: &mut MapState, keyspace: KeyspaceId) -> Error {
+pub(in crate::session) fn not_strong(map: &mut MapState, keyspace: KeyspaceId) -> Error {
     let info = map.current.as_ref().and_then(|map| map.keyspaces.iter().find(|info| info.id == keyspace));
     info.map(Error::wrong_mode).unwrap_or_else(|| unknown_keyspace(map, keyspace))
 }
 
 /// Returns the error for a new key whose keyspace the map does not list. Schedules a refresh if the ID may be new.
 #[cold]
-pub(super) fn unknown_keyspace(map: &mut MapState, keyspace: KeyspaceId) -> Error {
+pub(in crate::session) fn unknown_keyspace(map: &mut MapState, keyspace: KeyspaceId) -> Error {
     if map.current.as_ref().is_some_and(|map| map.is_dropped(keyspace)) {
         return Error::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied };
     }

@@ -1,0 +1,341 @@
+//! Reads and writes of strong keyspaces, and the session's state for each shard.
+//!
+//! `routing` queues each key at its shard, `targets` chooses the replica and the connection, `requests` batches the
+//! queued keys, and `replies` completes or retries them. `stale_reads` chooses replicas for the reads that a follower
+//! may serve, `sequence` numbers the writes, and `locked` delays the keys that a transaction has locked.
+
+mod locked;
+mod replies;
+mod requests;
+pub(super) mod routing;
+mod sequence;
+mod stale_reads;
+mod targets;
+
+use super::discovery::MapState;
+use super::requests::ReplyMeta;
+use crate::call::queued_key::{Lane, QueuedKey, ShardBatch};
+use crate::call::table::CallTable;
+use crate::conns::ConnKey;
+use crate::group::SeenIndex;
+use crate::stats::SessionStats;
+use locked::LockedKeys;
+use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
+use ringkv_wire::limits::EXPIRY_DEFAULT_MS;
+use ringkv_wire::msg::client::RequestHeader;
+use ringkv_wire::ring::topology::ShardLocator;
+use ringkv_wire::status::Status;
+use ringkv_wire::transaction::Transaction;
+use sequence::{LogClock, Sequences};
+use stale_reads::{Preference, StaleReads};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::{Index, IndexMut};
+
+/// An empty queue keeps its buffer if it has at most this number of slots.
+const QUEUE_RETAINED_CAPACITY: usize = 256;
+
+/// One shard's queue of either reads or writes.
+#[derive(Debug, Default)]
+pub(crate) struct KeyQueue {
+    pub queue: VecDeque<QueuedKey>,
+    pub in_flight: usize,
+    /// Size of the write requests in flight. Always 0 for reads.
+    in_flight_bytes: usize,
+    /// Backoff for this queue: nothing is sent before this time. 0 means no backoff.
+    pub ready_ns: u64,
+}
+
+impl KeyQueue {
+    /// Releases the share of the windows that `part` holds.
+    pub fn on_finished(&mut self, part: &ShardBatch) {
+        self.in_flight -= 1;
+        self.in_flight_bytes -= part.write_bytes;
+    }
+
+    /// Returns the time at which the backoff of the queued keys ends, or `u64::MAX` if there is none.
+    fn due_ns(&self) -> u64 {
+        if self.ready_ns > 0 && !self.queue.is_empty() { self.ready_ns } else { u64::MAX }
+    }
+
+    /// Frees the buffer of an empty queue that grew large during a burst.
+    fn shrink(&mut self) {
+        if self.queue.is_empty() && self.queue.capacity() > QUEUE_RETAINED_CAPACITY {
+            self.queue = VecDeque::new();
+        }
+    }
+}
+
+/// The session's routing, queueing and retry state for one shard.
+#[derive(Debug)]
+pub(crate) struct ShardState {
+    pub id: ShardId,
+    pub generation: Generation,
+    /// The stores that host a replica, the most likely leader first.
+    pub replicas: Vec<StoreId>,
+    /// The presumed leader: the store that last replied successfully or was named in a redirect.
+    pub target: StoreId,
+    pub reads: KeyQueue,
+    pub writes: KeyQueue,
+    /// The queues of bounded reads and of reads of any age. The shard's target and backoff do not apply to them.
+    pub stale: [StaleReads; 2],
+    /// The replicas, each with its suitability for stale reads.
+    pub ranked_replicas: Vec<(Preference, StoreId)>,
+    /// A bounded read must not return an older state than this index.
+    pub seen_index: SeenIndex,
+    /// The size per key of the shard's last read reply if that size was large, and otherwise 0.
+    pub large_value_bytes: usize,
+    /// The connection assigned to the shard's writes.
+    pub writes_conn: Option<ConnKey>,
+    pub sequences: Sequences,
+    pub clock: LogClock,
+    /// Failures since the last success. Determines the backoff.
+    pub failures: u32,
+    /// Redirects followed without a backoff since the last success.
+    pub redirects: u32,
+    /// Backoff for the whole shard: nothing is sent before this time. 0 means no backoff.
+    pub ready_ns: u64,
+    /// While a reconnect to a failing replica is in progress, the time at which another replica may be tried. Else 0.
+    pub retry_ns: u64,
+    /// The time at which the target or backoff last changed. Failures of older requests do not change them again.
+    pub changed_ns: u64,
+    /// The shard's ancestors that the session has known. Their writes in flight may still come to this shard.
+    pub ancestors: Vec<usize>,
+    /// True if the current map no longer lists the shard, or if the shard has split.
+    pub removed: bool,
+    /// True if the shard belongs to an eventual pool. The rest of this state is then unused.
+    pub is_eventual: bool,
+    /// True if the shard is in `Shards::active`.
+    active: bool,
+}
+
+impl ShardState {
+    /// Returns the state of a shard whose replicas are not known yet.
+    pub fn new(id: ShardId) -> ShardState {
+        ShardState {
+            id,
+            generation: Generation::default(),
+            replicas: Vec::new(),
+            target: StoreId::default(),
+            reads: KeyQueue::default(),
+            writes: KeyQueue::default(),
+            stale: Default::default(),
+            ranked_replicas: Vec::new(),
+            seen_index: SeenIndex::default(),
+            large_value_bytes: 0,
+            writes_conn: None,
+            sequences: Sequences::new(),
+            clock: LogClock::default(),
+            failures: 0,
+            redirects: 0,
+            ready_ns: 0,
+            retry_ns: 0,
+            changed_ns: 0,
+            ancestors: Vec::new(),
+            removed: true,
+            is_eventual: false,
+            active: false,
+        }
+    }
+
+    /// Adds this shard, whose index is `s`, to the `active` list unless it is already there.
+    pub fn mark_active(&mut self, s: usize, active: &mut Vec<usize>) {
+        if !std::mem::replace(&mut self.active, true) {
+            active.push(s);
+        }
+    }
+
+    pub fn key_queue(&mut self, lane: Lane) -> &mut KeyQueue {
+        match lane {
+            Lane::Write => &mut self.writes,
+            Lane::Linearizable => &mut self.reads,
+            Lane::Bounded | Lane::Any => &mut self.stale_reads(lane).keys,
+        }
+    }
+
+    /// Returns the state of a lane that followers may serve.
+    pub fn stale_reads(&mut self, lane: Lane) -> &mut StaleReads {
+        &mut self.stale[usize::from(lane == Lane::Any)]
+    }
+
+    /// Returns the store to which the lane's requests go.
+    pub fn target_of(&self, lane: Lane) -> StoreId {
+        if lane.is_stale() { self.stale[usize::from(lane == Lane::Any)].target } else { self.target }
+    }
+
+    pub fn queued_keys(&self) -> usize {
+        self.reads.queue.len()
+            + self.writes.queue.len()
+            + self.stale[0].keys.queue.len()
+            + self.stale[1].keys.queue.len()
+    }
+
+    /// Returns the time at which a backoff ends and queued keys may be sent, or `u64::MAX` if there is no backoff.
+    pub fn due_ns(&self) -> u64 {
+        let retry_ns = if self.retry_ns > 0 { self.retry_ns } else { u64::MAX };
+        let leader_ns = match self.ready_ns {
+            0 => self.reads.due_ns().min(self.writes.due_ns()).min(retry_ns),
+            ready_ns => ready_ns,
+        };
+        leader_ns.min(self.stale[0].keys.due_ns()).min(self.stale[1].keys.due_ns())
+    }
+
+    /// Returns the expiry for a write that is first sent now. The expiry 0 only fetches the log time: a wrong guess
+    /// whose reply is lost would leave the outcome unknown.
+    pub fn first_expiry_ms(&self, now: Now, doubts_wall_clock: bool) -> u64 {
+        if self.clock.is_known() || !doubts_wall_clock { self.clock.expiry_ms(now) } else { 0 }
+    }
+
+    /// Builds a request header for this shard.
+    pub fn header(&self, epoch: u64, deadline_ms: u32, attempt: u16) -> RequestHeader {
+        RequestHeader { shard: self.id, generation: self.generation, epoch, deadline_ms, attempt }
+    }
+
+    /// Returns the replica after `store` in round-robin order.
+    pub fn next_replica(&self, store: StoreId) -> StoreId {
+        let at = self.replicas.iter().position(|&r| r == store).map_or(0, |at| at + 1);
+        self.replicas.get(at % self.replicas.len().max(1)).copied().unwrap_or(store)
+    }
+}
+
+/// The state of all shards, with the keys that wait to be sent. `shards[s]` is the shard with the index `s`.
+pub(super) struct Shards {
+    /// Every shard that any map has listed. An index stays valid across maps, unlike a position in the map's list. A
+    /// removed shard keeps its sequence numbers, so they never repeat if a later pool has the same ID.
+    states: Vec<ShardState>,
+    index_of_id: BTreeMap<ShardId, usize>,
+    /// Maps an index in the cluster map's shard list to an index in `states`.
+    slots: Vec<usize>,
+    pub finder: ShardLocator,
+    /// Indexes of the shards that have queued keys.
+    active: Vec<usize>,
+    /// Connections for which the current poll is assembling a request, each with `true` for a write.
+    batch_conns: Vec<(ConnKey, bool)>,
+    /// The earliest time at which keys held for coalescing must be sent, or `u64::MAX`.
+    coalesce_deadline_ns: u64,
+    /// Keys waiting for the first cluster map.
+    unrouted: Vec<QueuedKey>,
+    pub locked: LockedKeys,
+    /// Whether a shard's log time has been far from the wall clock, which is then no estimate for other shards.
+    pub doubts_wall_clock: bool,
+}
+
+impl Shards {
+    pub fn new() -> Shards {
+        Shards {
+            states: Vec::new(),
+            index_of_id: BTreeMap::new(),
+            slots: Vec::new(),
+            finder: ShardLocator::default(),
+            active: Vec::new(),
+            batch_conns: Vec::new(),
+            coalesce_deadline_ns: u64::MAX,
+            unrouted: Vec::new(),
+            locked: LockedKeys::default(),
+            doubts_wall_clock: false,
+        }
+    }
+
+    /// Returns the index of shard `id`, if any map has listed it.
+    pub fn index_of(&self, id: ShardId) -> Option<usize> {
+        self.index_of_id.get(&id).copied()
+    }
+
+    pub fn queued_keys(&self) -> usize {
+        self.unrouted.len() + self.locked.len() + self.states.iter().map(ShardState::queued_keys).sum::<usize>()
+    }
+
+    /// Returns the earliest time at which a backoff or a delay of waiting keys ends, or `u64::MAX`.
+    pub fn due_ns(&self) -> u64 {
+        let backoffs = self.active.iter().filter_map(|&s| self.states.get(s)).map(ShardState::due_ns);
+        backoffs.fold(self.locked.due_ns().min(self.coalesce_deadline_ns), u64::min)
+    }
+
+    /// Releases the share of the shards' windows that the `parts` of a finished request hold.
+    fn on_finished(&mut self, parts: &VecDeque<ShardBatch>) {
+        parts.iter().for_each(|part| self.states[part.shard].key_queue(part.lane).on_finished(part));
+    }
+
+    /// Drops the queued keys of cancelled and expired calls.
+    pub fn purge(&mut self, calls: &mut CallTable) {
+        self.unrouted.retain(|item| calls.progress(item.call, item.index).is_some());
+        for &s in &self.active {
+            let shard = &mut self.states[s];
+            let stale = shard.stale.iter_mut().map(|reads| &mut reads.keys);
+            for key_queue in [&mut shard.reads, &mut shard.writes].into_iter().chain(stale) {
+                key_queue.queue.retain(|item| {
+                    let pending = calls.progress(item.call, item.index).is_some();
+                    if !pending {
+                        shard.sequences.finish(item.seq);
+                    }
+                    pending
+                });
+            }
+        }
+    }
+
+    /// Returns the sequence number below which shard `s` may forget the session's results.
+    fn first_open_seq(&self, s: usize) -> u64 {
+        let inherited = self.states[s].ancestors.iter().filter_map(|&at| self.states[at].sequences.lowest_open_seq());
+        inherited.fold(self.states[s].sequences.first_open_seq(), u64::min)
+    }
+
+    /// Makes the bounded reads of the transaction's shards include it. The reply has no index for them.
+    pub fn note_transaction(&self, now: Now, transaction: &Transaction) {
+        let slots =
+            BTreeSet::from_iter(transaction.keys().filter_map(|(keyspace, key)| self.finder.find(keyspace, key)));
+        for &s in slots.into_iter().filter_map(|at| self.slots.get(at)) {
+            self.states[s].seen_index.on_transaction(now);
+        }
+    }
+
+    /// Updates the session from a reply header: the map epoch, and the shard's index, log time and current leader.
+    pub fn apply_reply_header(
+        &mut self,
+        map: &mut MapState,
+        stats: &mut SessionStats,
+        now: Now,
+        s: usize,
+        lane: Lane,
+        meta: &ReplyMeta,
+    ) {
+        stats.redirects += u64::from(meta.header.status == Status::NotLeader);
+        map.observe_epoch(meta.header.epoch, meta.conn);
+        let shard = &mut self.states[s];
+        if meta.header.status == Status::Ok {
+            shard.seen_index.raise(meta.header.index);
+        }
+        if lane.is_stale() {
+            if meta.header.status == Status::Ok {
+                shard.stale_reads(lane).on_success();
+            }
+            return;
+        }
+        // Only the leader's log time is current. A follower reports the time of its last entry, which may be old.
+        if !matches!(meta.header.status, Status::NotLeader | Status::Moved | Status::UnknownKeyspace) {
+            let log_time_ms = meta.header.log_time_ms;
+            shard.clock.observe(log_time_ms, now);
+            self.doubts_wall_clock |= log_time_ms != 0 && log_time_ms.abs_diff(now.wall_ms) > EXPIRY_DEFAULT_MS / 2;
+        }
+        if meta.header.status == Status::Ok {
+            shard.failures = 0;
+            shard.redirects = 0;
+            shard.target = meta.from.unwrap_or(shard.target);
+        }
+    }
+}
+
+impl Index<usize> for Shards {
+    type Output = ShardState;
+
+    #[inline]
+    fn index(&self, s: usize) -> &ShardState {
+        &self.states[s]
+    }
+}
+
+impl IndexMut<usize> for Shards {
+    #[inline]
+    fn index_mut(&mut self, s: usize) -> &mut ShardState {
+        &mut self.states[s]
+    }
+}
