@@ -1,4 +1,4 @@
-//! The policy of access control: who may connect, and which messages they may send. See `docs/design/access.md`.
+//! The policy of access control: who may connect, and which messages they may send. See `docs/design/security.md`.
 //!
 //! A store calls [`authenticate`] for each hello and [`authorize`] for each message, and nothing else checks rights.
 //! The matches in this module have no wildcard arms, so a new kind of message or command does not compile without a

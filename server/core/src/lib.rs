@@ -2,6 +2,7 @@
 //!
 //! - [`raft`] implements one replica of a Raft group, including log time, the replicated clock of a shard.
 //! - [`effects`] defines the work that a Raft step asks its caller to perform.
+//! - [`admission`] decides whether a write may enter a shard's log.
 //! - [`sessions`] deduplicates retried writes.
 //! - [`transaction`] commits transactions across shards, and keeps their locks.
 //! - [`change_log`] records the writes to watched keyspaces.
@@ -41,4 +42,4 @@ pub mod transaction;
 
 pub use cluster::{gossip, leadership, meta, planner, recovery};
 pub use integrity::{clock, lineage, verifier};
-pub use replica::{change_log, command, freshness, lock_queue, sessions};
+pub use replica::{admission, change_log, command, freshness, lock_queue, sessions};

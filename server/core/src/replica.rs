@@ -1,5 +1,6 @@
-//! The state that a replica keeps beside its Raft log, and the evaluation of its commands.
+//! The state that a replica keeps beside its Raft log, the admission of its writes, and the evaluation of its commands.
 
+pub mod admission;
 pub mod change_log;
 pub mod command;
 pub mod freshness;

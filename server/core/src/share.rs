@@ -1,4 +1,4 @@
-//! Fair use of bounded resources. `docs/design/sharing.md` lists the resources, each with its rule.
+//! Fair use of bounded resources. `docs/design/load.md` gives the reason for each rule.
 //!
 //! - [`Shares`] admits a small holder to a resource that a large one has filled.
 //! - [`FairQueue`] serves the tenants in turn.

@@ -1,4 +1,4 @@
-//! Divides the free disk space of a node among the kinds of work. See `docs/design/disk-space.md`.
+//! Divides the free disk space of a node among the kinds of work. See `docs/design/load.md`.
 //!
 //! New replicas and a long WAL leave twice the *reserve* free, and writes that add data leave the reserve. Everything
 //! that a full cluster needs in order to recover may use it: deletes, elections, commands, flushes and compactions.

@@ -15,13 +15,13 @@ mod routes;
 mod state;
 mod usage;
 
-pub use coordinator::{Coordinator, Request};
-pub use locks::Claim;
-pub use participant::{OldestLock, Participant, Wait, part_bytes};
+pub use coordinator::{AppliedDecision, Coordinator, Request};
+pub use locks::{Claim, KeyLock};
+pub use participant::{AppliedPrepare, OldestLock, Participant, Released, Scan, ScannedRows, Wait, part_bytes};
 pub use removals::Removals;
-pub use routes::{Route, Routes};
-pub use state::{PreparedWrite, PreparedWrites, TransactionState};
-pub use usage::Usage;
+pub use routes::{Origin, Route, Routes};
+pub use state::{KeyWrite, PreparedWrite, PreparedWrites, TransactionState};
+pub use usage::{Charge, Usage};
 
 use crate::commit_time::CommitTime;
 use ringkv_wire::command::Weight;
@@ -30,7 +30,6 @@ use ringkv_wire::limits::OPERATIONS_MAX;
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
-use ringkv_wire::transaction::RangeCondition;
 use ringkv_wire::transaction::log::{AttemptId, Record, RecordKind};
 use ringkv_wire::transaction::peer::{Body, Message};
 use std::collections::VecDeque;
@@ -53,12 +52,21 @@ pub struct Output<R> {
     pub messages: Vec<Message>,
     /// The records that are not proposed yet. They must enter the log in this order.
     records: VecDeque<Record>,
-    /// The outcomes of transactions, or the statuses that reject their requests.
-    pub replies: Vec<(R, Result<WriteResult, Status>)>,
-    /// The ranges that the caller must read for [`Participant::on_scanned`], with the index of their part.
-    pub scans: Vec<(AttemptId, u64, Vec<RangeCondition>)>,
+    /// The replies to clients.
+    pub replies: Vec<Reply<R>>,
+    /// The ranges that the caller must read for [`Participant::on_scanned`].
+    pub scans: Vec<Scan>,
     /// Counts of events. The caller resets them.
     pub counts: Counts,
+}
+
+/// The reply to a client's transaction.
+#[derive(Debug)]
+pub struct Reply<R> {
+    /// The caller's handle of the request.
+    pub reply_to: R,
+    /// The outcome of the transaction, or the status that rejects the request.
+    pub result: Result<WriteResult, Status>,
 }
 
 /// Counts of a coordinator's events.
@@ -75,11 +83,30 @@ pub struct Counts {
 }
 
 impl<R> Output<R> {
+    fn new(shard: ShardId) -> Output<R> {
+        Output {
+            shard,
+            messages: Vec::new(),
+            records: VecDeque::new(),
+            replies: Vec::new(),
+            scans: Vec::new(),
+            counts: Counts::default(),
+        }
+    }
+
+    fn reject(&mut self, reply_to: R, status: Status) {
+        self.replies.push(Reply { reply_to, result: Err(status) });
+    }
+
     fn send(&mut self, to: ShardId, id: AttemptId, body: Body) {
         self.messages.push(Message { from: self.shard, to, id, body });
     }
 
     fn append(&mut self, id: AttemptId, kind: RecordKind) {
+        debug_assert!(
+            id.shard == self.shard || !matches!(kind, RecordKind::Decide(_)),
+            "only the coordinating shard may decide an attempt"
+        );
         self.records.push_back(Record { id, kind });
     }
 }
@@ -104,11 +131,10 @@ pub struct Leader<R, W> {
 impl<R, W> Leader<R, W> {
     /// Creates the leader of `shard` in `term`, which takes over the parts and commit records of `state`.
     pub fn new(now_ns: u64, shard: ShardId, term: u64, state: &TransactionState) -> Leader<R, W> {
-        let (messages, records, replies, scans, counts) = Default::default();
         Leader {
             coordinator: Coordinator::new(term, state),
             participant: Participant::new(now_ns, state),
-            out: Output { shard, messages, records, replies, scans, counts },
+            out: Output::new(shard),
             next_tick_ns: now_ns,
             busy_ns: now_ns,
         }
@@ -121,9 +147,11 @@ impl<R, W> Leader<R, W> {
         &mut self,
         now_ns: u64,
         map: &ClusterMap,
-        (state, is_current): (&TransactionState, bool),
+        state: &TransactionState,
+        is_current: bool,
         message: Message,
     ) {
+        debug_assert_eq!(message.to, self.out.shard, "a leader must get only the messages for its shard");
         let Message { from, id, body, .. } = message;
         let out = &mut self.out;
         match body {
@@ -135,6 +163,7 @@ impl<R, W> Leader<R, W> {
             Body::Inquire | Body::Prepare { .. } | Body::Relay { .. } | Body::Relayed { .. } => {}
             Body::NoLink { .. } => {}
             body => {
+                // `Pending` answers both the participant's inquiries and the coordinator's requests.
                 if body == Body::Pending {
                     self.participant.on_pending(now_ns, id);
                 }
@@ -180,6 +209,7 @@ impl<R, W> Leader<R, W> {
             let own = record.part().map_or(Weight::PLAIN, |part| part.weight());
             weight.add_and_check(own) && bytes <= SHARED_ENTRY_BYTES_MAX
         });
+        // A record that exceeds the limits by itself gets its own entry.
         let count = fitting.count().max(1).min(records.len());
         &records[..count]
     }
@@ -187,6 +217,7 @@ impl<R, W> Leader<R, W> {
     /// Reports that the first `count` records are in the log. A later entry sees their effects, so the parts that they
     /// end no longer block writes.
     pub fn on_proposed(&mut self, count: usize) {
+        debug_assert!((1..=OPERATIONS_MAX).contains(&count), "followers must be able to decode the entry");
         for Record { id, kind } in self.out.records.drain(..count) {
             if matches!(kind, RecordKind::Resolve { .. } | RecordKind::Decide(_)) {
                 self.participant.unlock(id);

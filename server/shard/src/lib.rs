@@ -8,7 +8,7 @@
 //! [`store::run`] runs a store with a [`config::StoreConfig`], and a [`handle::StoreHandle`] stops and inspects it. All
 //! I/O, time and randomness come from a [`host::Host`], so the simulator runs this code unchanged.
 //!
-//! See `docs/design/event-loop.md` and `docs/design/flow-control.md` for the design.
+//! See `docs/design/event-loop.md` and `docs/design/load.md` for the design.
 
 pub mod config;
 pub mod counters;

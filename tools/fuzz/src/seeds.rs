@@ -7,6 +7,7 @@ use crate::edits::encode_edit;
 use bytes::Bytes;
 use cluster::cluster_map;
 use ringkv_core::sessions::{Seal, Sessions};
+use ringkv_core::transaction::TransactionState;
 use ringkv_shard::data_dir::{Identity, Membership};
 use ringkv_storage::key::{NEVER_MS, Record};
 use ringkv_storage::sst::TableId;
@@ -251,7 +252,7 @@ fn sessions(seal: Option<Seal>) -> Vec<u8> {
         let _runs = table.apply_one(client, &op, 1_000, 10 + seq);
     }
     table.seal = seal;
-    table.encode()
+    table.encode_with(&TransactionState::default())
 }
 
 pub fn identities() -> Vec<Vec<u8>> {

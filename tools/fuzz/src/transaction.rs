@@ -3,7 +3,7 @@
 use crate::seeds::encoded;
 use crate::wire::assert_round_trip;
 use bytes::Bytes;
-use ringkv_core::sessions::Sessions;
+use ringkv_core::sessions::StoredState;
 use ringkv_wire::command::{Abort, AbortReason, Action, Check, Command, Condition, Step, TtlChange};
 use ringkv_wire::ids::{ClientId, KeyspaceId, Position, ShardId, StoreId};
 use ringkv_wire::msg::client::WriteResult;
@@ -27,7 +27,7 @@ pub fn transaction(bytes: &[u8]) -> bool {
     let messages = Message::decode_all(body.clone()).map(|all| encoded(|out| all.iter().for_each(|it| it.encode(out))));
     let entry = Record::decode_entry(body).map(|records| {
         if let Some(table) = records.iter().find_map(Record::part).map(table_with) {
-            assert_eq!(Sessions::decode(&table, 1 << 20).map(|decoded| decoded.encode()), Ok(table));
+            assert_eq!(StoredState::decode(&table, 1 << 20).map(|decoded| decoded.encode()), Ok(table));
         }
         Record::encode_entry(&records).to_vec()
     });
@@ -43,8 +43,8 @@ fn request(token: &Token, transaction: &Transaction) -> Vec<u8> {
 
 /// Returns an encoded session table that has prepared `part`, and has a commit record.
 fn table_with(part: &Part) -> Vec<u8> {
-    let mut table = Sessions::new(1 << 20);
-    table.transactions.prepare(ID, part, (8, 1_000), true, |_, _| None);
+    let mut table = StoredState::new(1 << 20);
+    table.transactions.prepare(ID, part, 8, 1_000, true, |_, _| None);
     table.transactions.commit(SHARD, AttemptId { number: 4, ..ID }, &decision());
     table.encode()
 }

@@ -3,7 +3,7 @@
 use crate::seeds::encoded;
 use bytes::Bytes;
 use ringkv_core::command::{Stored, evaluate};
-use ringkv_core::sessions::Sessions;
+use ringkv_core::sessions::StoredState;
 use ringkv_shard::data_dir::Identity;
 use ringkv_wire::codec::{Reader, WireError};
 use ringkv_wire::command::{Command, decode_results, encode_results};
@@ -271,9 +271,9 @@ pub fn operations(bytes: &[u8]) -> bool {
 
 /// Decodes a shard's session table.
 pub fn sessions(bytes: &[u8]) -> bool {
-    let Ok(mut table) = Sessions::decode(bytes, BUDGET_BYTES) else { return false };
+    let Ok(mut table) = StoredState::decode(bytes, BUDGET_BYTES) else { return false };
     assert!(table.encode() == bytes, "round trip changed the bytes");
-    table.set_log_time(u64::MAX);
+    table.sessions.set_log_time(u64::MAX);
     true
 }
 

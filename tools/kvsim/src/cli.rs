@@ -3,7 +3,6 @@
 pub mod fuzz;
 pub mod gossip;
 pub mod replay;
-pub mod ring;
 pub mod run;
 pub mod shrink;
 

@@ -3,7 +3,7 @@
 mod cli;
 
 use clap::{Parser, Subcommand};
-use cli::{fuzz, gossip, replay, ring, run, shrink};
+use cli::{fuzz, gossip, replay, run, shrink};
 use std::process::ExitCode;
 
 /// The simulator allocates heavily, and mimalloc is faster than the system allocator.
@@ -29,8 +29,6 @@ enum Command {
     Replay(replay::ReplayArgs),
     /// Minimize a failing seed by using fewer faults, a shorter duration and fewer clients.
     Shrink(shrink::ShrinkArgs),
-    /// Report replica placement: the balance, and the moves that a join, a drain and a death would cause.
-    Ring(ring::RingArgs),
     /// Simulate gossip and failure detection alone, with up to 1,000 nodes, and report detection times and traffic.
     Gossip(gossip::GossipArgs),
 }
@@ -41,7 +39,6 @@ fn main() -> anyhow::Result<ExitCode> {
         Command::Fuzz(args) => Ok(fuzz::fuzz(&args)),
         Command::Replay(args) => replay::replay(&args),
         Command::Shrink(args) => Ok(shrink::shrink(&args)),
-        Command::Ring(args) => ring::ring(&args),
         Command::Gossip(args) => Ok(gossip::gossip(&args)),
     }
 }
@@ -63,11 +60,6 @@ mod tests {
             "run --seed 1 --skip-faults x",
             "fuzz --seconds 1 --jobs 0",
             "replay --seed 1 --until never",
-            "ring --nodes 0",
-            "ring --nodes 1001",
-            "ring --stores 0",
-            "ring --shards 48",
-            "ring --shards 32768",
             "gossip --scenarios no-such-scenario",
         ] {
             assert!(parsed(bad).is_err(), "{bad}");
@@ -83,7 +75,6 @@ mod tests {
             "replay --seed 1 --until 37.5s --from-time 30s -v",
             "replay --seed 1 --json",
             "shrink --seed 1 --runs 50",
-            "ring --nodes 1000 --stores 8 --racks 10 --shards 16384 --replicas 5 --json",
             "gossip --nodes 10,1000 --scenarios death,bad-link --loss-percent 0 --interval-ms 200 --fanout 2 --json",
         ] {
             assert!(parsed(good).is_ok(), "{good}: {:?}", parsed(good).err());

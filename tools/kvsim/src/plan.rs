@@ -16,7 +16,7 @@ const MS: u64 = 1_000_000;
 /// The bandwidth of a slow network interface: 100 Mbit/s.
 pub const SLOW_BYTES_PER_S: u64 = 12_500_000;
 /// The range of one-way delays on a network with a round-trip time of 50 ms, in nanoseconds.
-pub const WAN_DELAY_NS: (u64, u64) = (24 * MS, 26 * MS);
+pub const WAN_DELAY_NS: std::ops::RangeInclusive<u64> = 24 * MS..=26 * MS;
 
 /// Overrides for a run's parameters. The seed determines every parameter that is not set here.
 #[derive(Clone, Debug, Default)]
@@ -206,7 +206,7 @@ impl Plan {
             plan.faults.extend(vec![FaultKind::AddStores; 1 + plan.faults.len() / 6]);
         }
         if options.slow_links && SimRng::new(seed, Stream::Plan, 5).ratio(1, 2) {
-            plan.lan.delay_ns = WAN_DELAY_NS;
+            plan.lan.delay_ns = WAN_DELAY_NS.into_inner();
         }
         plan
     }

@@ -5,7 +5,7 @@
 //! higher version (Das et al., "SWIM", 2002, §4.1 and §4.2). Range digests repair what gossip missed (anti-entropy;
 //! Demers et al., 1987). The members come from the cluster map: gossip never adds or removes one.
 //!
-//! `docs/design/gossip.md` explains the design, and `wire/PROTOCOL.md` §9 specifies the datagrams.
+//! `docs/design/failures.md` explains the design, and `wire/PROTOCOL.md` §9 specifies the datagrams.
 
 mod config;
 mod members;

@@ -2,7 +2,7 @@
 //!
 //! For each pool, the planner computes a *target*: the nodes that should host each shard. It then lists the moves that
 //! lead from the current replicas to the target. It keeps no state between calls, so the caller starts the
-//! [next batch](Plan::batch) and plans again when something changes. `docs/design/placement.md` explains the rules.
+//! [next batch](Plan::batch) and plans again when something changes. `docs/design/cluster.md` explains the rules.
 
 mod balance;
 mod cluster;

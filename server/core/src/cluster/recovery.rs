@@ -1,5 +1,5 @@
 //! Plans the recovery from a lost majority: computes the map of the recovered cluster from the surveys of the
-//! surviving nodes. See `docs/design/recovery.md`.
+//! surviving nodes. See `docs/design/accidents.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

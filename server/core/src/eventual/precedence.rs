@@ -1,4 +1,4 @@
-//! The order of an update among the other writes of its key. See `docs/design/late-requests.md`.
+//! The order of an update among the other writes of its key. See `docs/design/accidents.md`.
 //!
 //! A first attempt wins against all that its coordinator holds, whatever the clocks say. A retry must not do that: its
 //! first attempt may have been visible, and another client may have overwritten it since. All attempts therefore carry

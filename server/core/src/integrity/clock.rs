@@ -1,6 +1,13 @@
-//! The steady clock: a store's wall clock without its large steps. See `docs/design/time.md`.
+//! The steady clock: a store's wall clock without its large steps. See `docs/design/accidents.md`.
 //!
 //! Log time, write timestamps and the expiry of tokens use this clock, so a jump of the system clock expires nothing.
+//!
+//! An expired key cannot be brought back, so a store does not trust a jump. The boot clock never jumps, and any
+//! difference in the progress of the two clocks is a *step*. A large step is subtracted from all later readings, until
+//! it is undone or the operator accepts it. The steady clock keeps the rate of the system clock, so it does not drift.
+//!
+//! A process cannot see a step from before its start. It learns of one from the majority of its peers, or from the
+//! [`Jump`] that its predecessor has saved.
 
 use ringkv_wire::ids::{NodeId, Now};
 use serde::{Deserialize, Serialize};
@@ -16,6 +23,8 @@ const ACCEPTED_NS: u64 = 30_000 * NS_PER_MS;
 
 /// The smallest jump that outlasts a restart. A shorter one is too easy to confuse with downtime.
 const JUMP_MS_MIN: u64 = 600_000;
+/// The precision of the reading in a [`Jump`]. Each new value costs a save.
+const JUMP_READING_MS: u64 = 60_000;
 
 /// A forward jump of the system clock that a store is ignoring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +32,15 @@ pub struct Jump {
     step_ms: u64,
     /// A recent reading of the system clock, rounded down to a minute.
     system_ms: u64,
+}
+
+/// A reading of the steady clock of another node.
+#[derive(Debug)]
+struct Reading {
+    /// How far that clock was ahead of this one.
+    lead_ms: i64,
+    /// The boot time of the reading.
+    at_ns: u64,
 }
 
 /// The system clock, less the steps that it has made against the boot clock.
@@ -41,14 +59,17 @@ pub struct SteadyClock {
     /// The last reading of the boot clock and the system clock.
     last: Option<Now>,
     step_ms: i64,
-    /// How far the steady clock of each other node was ahead of this one, and the boot time of that reading.
-    peers: BTreeMap<NodeId, (i64, u64)>,
+    peers: BTreeMap<NodeId, Reading>,
     /// The boot time before which the peers are ignored.
     accepted_until_ns: u64,
 }
 
 fn difference(a: u64, b: u64) -> i64 {
     a.wrapping_sub(b).cast_signed()
+}
+
+fn is_large(step_ms: i64) -> bool {
+    step_ms.unsigned_abs() > STEP_MS_MAX
 }
 
 impl SteadyClock {
@@ -59,10 +80,12 @@ impl SteadyClock {
         let elapsed_ms = system.boot_ns.saturating_sub(last.boot_ns) / NS_PER_MS;
         let new_ms = difference(system.wall_ms, last.wall_ms.wrapping_add(elapsed_ms));
         let total_ms = self.step_ms.saturating_add(new_ms);
-        if total_ms.unsigned_abs() <= STEP_MS_MAX {
+        // The allowance covers the drift of the boot clock during a pause.
+        let has_jumped = new_ms.unsigned_abs() > STEP_MS_MAX + elapsed_ms / 8;
+        if !is_large(total_ms) {
+            // The step is small, or has undone the earlier ones.
             self.step_ms = 0;
-        } else if new_ms.unsigned_abs() > STEP_MS_MAX + elapsed_ms / 8 {
-            // The allowance covers the drift of the boot clock during a pause.
+        } else if has_jumped {
             self.step_ms = total_ms;
         }
         Now { wall_ms: system.wall_ms.saturating_add_signed(self.step_ms.saturating_neg()), ..system }
@@ -76,13 +99,18 @@ impl SteadyClock {
     /// Returns the jump that the store should save for [`SteadyClock::resume`].
     pub fn jump(&self) -> Option<Jump> {
         let step_ms = u64::try_from(self.step_ms).ok().filter(|ms| *ms >= JUMP_MS_MIN)?;
-        Some(Jump { step_ms, system_ms: self.last?.wall_ms / 60_000 * 60_000 })
+        Some(Jump { step_ms, system_ms: self.last?.wall_ms / JUMP_READING_MS * JUMP_READING_MS })
     }
 
     /// Goes on ignoring the `jump` of an earlier process, if the system clock has continued from there.
+    ///
+    /// This protects shards with one replica, and a restart of all nodes, where no peer has the right time.
     pub fn resume(&mut self, jump: Jump) {
+        // A clock that was corrected is about one jump away from the saved reading, so the limit is halfway.
         let has_continued = self.last.is_some_and(|last| last.wall_ms.abs_diff(jump.system_ms) < jump.step_ms / 2);
-        if has_continued && self.step_ms == 0 && self.accepted_until_ns == 0 {
+        // A step that this process has seen or accepted is newer than the saved one.
+        let knows_later_step = self.step_ms != 0 || self.accepted_until_ns != 0;
+        if has_continued && !knows_later_step {
             self.step_ms = jump.step_ms.cast_signed();
         }
     }
@@ -90,28 +118,37 @@ impl SteadyClock {
     /// Records the steady time of another node. `echo_ns` is the local boot time at which the round trip began, or 0.
     pub fn on_peer_time(&mut self, now: Now, node: NodeId, wall_ms: u64, echo_ns: u64) {
         // A reading that has waited in a socket looks like a clock that is behind.
-        if echo_ns > 0 && now.boot_ns.abs_diff(echo_ns) < READING_NS {
+        let is_prompt = echo_ns > 0 && now.boot_ns.abs_diff(echo_ns) < READING_NS;
+        if is_prompt {
             let transit_ms = now.boot_ns.saturating_sub(echo_ns) / 2 / NS_PER_MS;
-            self.peers.insert(node, (difference(wall_ms.saturating_add(transit_ms), now.wall_ms), now.boot_ns));
+            let lead_ms = difference(wall_ms.saturating_add(transit_ms), now.wall_ms);
+            self.peers.insert(node, Reading { lead_ms, at_ns: now.boot_ns });
         }
     }
 
     /// Takes the time of a majority that agrees, if that differs from this clock. `nodes` includes the own node.
+    ///
+    /// A node that restarts during a jump begins with the wrong time, while the others still ignore the jump. With this
+    /// rule, all nodes can restart in turn.
     pub fn follow_majority(&mut self, now_ns: u64, nodes: usize) {
-        self.peers.retain(|_, (_, at_ns)| now_ns < *at_ns + READING_NS && *at_ns >= self.accepted_until_ns);
-        let mut leads: Vec<i64> =
-            self.peers.values().map(|it| it.0).filter(|ms| ms.unsigned_abs() > STEP_MS_MAX).collect();
-        leads.sort_unstable();
+        self.peers.retain(|_, reading| now_ns < reading.at_ns + READING_NS && reading.at_ns >= self.accepted_until_ns);
+        let mut leads_ms = Vec::from_iter(self.peers.values().map(|it| it.lead_ms).filter(|&ms| is_large(ms)));
+        leads_ms.sort_unstable();
+        // A node that has just ceased to be a peer may still have a reading.
         let majority = nodes.max(self.peers.len() + 1) / 2 + 1;
-        if let Some(group) = leads.windows(majority).find(|it| it[0].abs_diff(it[majority - 1]) <= STEP_MS_MAX) {
-            let step_ms = self.step_ms.saturating_sub(group[(majority - 1) / 2]);
-            self.step_ms = if step_ms.unsigned_abs() > STEP_MS_MAX { step_ms } else { 0 };
-            self.peers.clear();
-        }
+        let agrees = |group: &&[i64]| group[0].abs_diff(group[majority - 1]) <= STEP_MS_MAX;
+        let Some(group) = leads_ms.windows(majority).find(agrees) else { return };
+        debug_assert!(group.len() >= 2, "a single peer must not set the clock");
+        let median_ms = group[(majority - 1) / 2];
+        let step_ms = self.step_ms.saturating_sub(median_ms);
+        self.step_ms = if is_large(step_ms) { step_ms } else { 0 };
+        // The readings are relative to the time before this correction.
+        self.peers.clear();
     }
 
     /// Takes the system clock's time, if that is about `step_ms` ahead. Returns whether both clocks now agree.
     pub fn accept(&mut self, step_ms: i64) -> bool {
+        // The command names its step, so that a late copy of it cannot confirm another one.
         if self.step_ms.abs_diff(step_ms) <= STEP_MS_MAX {
             self.step_ms = 0;
             self.accepted_until_ns = self.last.map_or(0, |last| last.boot_ns) + ACCEPTED_NS;

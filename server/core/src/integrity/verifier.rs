@@ -1,8 +1,16 @@
-//! Compares the replicas of each shard by digest, in the background and on request. See `docs/design/copies.md`.
+//! Compares the replicas of each shard by digest, in the background and on request. See `docs/design/accidents.md`.
 //!
 //! A *pass* covers a shard in *steps*. The leader starts a step with a log entry. Each replica hashes the same range at
 //! that index, and sends its digest to all others, so that a leader can be outvoted too. An eventual replica makes its
 //! passes alone, and compares its objects with its Merkle tree.
+//!
+//! A step that finds a difference is repeated, because a read may have gone wrong. Only the second finding counts:
+//!
+//! | Finding | Consequence |
+//! |---|---|
+//! | A majority of the voters contradicts a replica | The replica has diverged. It stops, and is replaced. |
+//! | The replicas differ, and no majority agrees | The leader reports a *mismatch*. Nothing is deleted. |
+//! | The objects of an eventual replica do not match its Merkle tree | The replica is damaged. |
 
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::admin::{ShardVerification, VerificationReport};
@@ -39,6 +47,30 @@ pub struct Hashed {
     pub elapsed_ns: u64,
 }
 
+/// A step that the store should start.
+#[derive(Debug)]
+pub struct DueStep {
+    /// The shard.
+    pub shard: ShardId,
+    /// The start of the range. It is empty at the start of a pass.
+    pub start: Vec<u8>,
+}
+
+/// A pass that this store has led from its start.
+#[derive(Debug)]
+struct Pass {
+    began_ns: u64,
+    found: ShardVerification,
+}
+
+/// An operator's request for one pass over each shard, without pauses.
+#[derive(Debug)]
+struct Request {
+    id: u64,
+    /// The first arrival, boot ns. Only a pass that has begun since then answers the request.
+    since_ns: u64,
+}
+
 /// The passes over one shard. Times are in boot ns.
 #[derive(Debug, Default)]
 struct Passes {
@@ -47,9 +79,9 @@ struct Passes {
     due_ns: u64,
     /// The start of the next step. A follower tracks it too, so that a pass survives a change of leader.
     cursor: Vec<u8>,
-    /// The start and the findings of the current pass, if this store has led all of it.
-    current: Option<(u64, ShardVerification)>,
-    last: Option<(u64, ShardVerification)>,
+    /// The current pass, if this store has led all of it.
+    current: Option<Pass>,
+    last: Option<Pass>,
     /// Whether the next step repeats one that has found a difference.
     is_repeating: bool,
     /// The latest digest of each replica, including the own one.
@@ -68,8 +100,15 @@ struct Step {
     shard: ShardId,
     index: u64,
     voters: BTreeSet<StoreId>,
-    /// The own result, and the end of the wait for the others.
-    hashed: Option<(Hashed, u64)>,
+    own: Option<OwnResult>,
+}
+
+/// This store's result of the step that it has started.
+#[derive(Debug)]
+struct OwnResult {
+    hashed: Hashed,
+    /// The end of the wait for the other digests, boot ns.
+    deadline_ns: u64,
 }
 
 /// The verification of one store's replicas. The store starts one step at a time.
@@ -80,19 +119,62 @@ pub struct Verifier {
     step: Option<Step>,
     /// The earliest time of the next background step, boot ns.
     next_step_ns: u64,
-    /// The IDs of the latest requests, each with its first arrival.
-    requests: VecDeque<(u64, u64)>,
+    /// The latest requests, oldest first.
+    requests: VecDeque<Request>,
     requested_until_ns: u64,
 }
 
 impl Passes {
     /// Returns the hashes of the `voters` that can be compared with `own`.
     fn hashes(&self, own: &RangeDigest, voters: &BTreeSet<StoreId>) -> BTreeMap<StoreId, u64> {
-        let digests = self.digests.iter().filter(|(_, it)| (it.index, it.dropped) == (own.index, own.dropped));
+        // A hash omits the dropped keyspaces, and the replicas learn of a drop at different times.
+        let digests = self.digests.iter().filter(|(_, it)| it.index == own.index && it.dropped == own.dropped);
         digests.filter(|(store, _)| voters.contains(store)).map(|(&store, it)| (store, it.hash)).collect()
     }
 
+    /// Compares the digests of a step that the store `me` has led. Returns whether its own replica is wrong.
+    fn end_step(&mut self, now_ns: u64, me: StoreId, own: Hashed, voters: &BTreeSet<StoreId>) -> bool {
+        let hashes = self.hashes(&own.digest, voters);
+        // If too few voters have answered for a majority, those that agree are no mismatch.
+        let is_unanimous = hashes.values().all(|hash| *hash == own.digest.hash);
+        let right = own.expected.or(majority(&hashes, voters.len())).or(is_unanimous.then_some(own.digest.hash));
+        let differing = Vec::from_iter(hashes.keys().copied().filter(|store| Some(hashes[store]) != right));
+
+        // The cursor stays after a first difference, so that the next step hashes the same range.
+        self.is_repeating = !differing.is_empty() && !self.is_repeating;
+        if self.is_repeating {
+            return false;
+        }
+        if right.is_none() {
+            debug_assert!(!differing.is_empty(), "a mismatch must name the replicas that differ");
+            self.has_mismatch = true;
+        }
+        if let Some(Pass { found, .. }) = &mut self.current {
+            debug_assert_eq!(found.shard, own.digest.shard, "a step must count for the pass over its own shard");
+            found.keys += own.keys;
+            found.differing.extend(&differing);
+            found.unchecked.extend(voters.iter().filter(|voter| !hashes.contains_key(voter)));
+        }
+
+        // A wrong replica stops, so its pass ends here.
+        let is_wrong = right.is_some() && differing.contains(&me);
+        let ends_pass = own.next.is_none() || is_wrong;
+        if ends_pass && let Some(pass) = self.current.take() {
+            // A voter that has not answered may be the one that differs.
+            let is_clean = pass.found.differing.is_empty() && pass.found.unchecked.is_empty();
+            if is_clean {
+                self.has_mismatch = false;
+            }
+            self.last = Some(pass);
+        }
+        self.move_on(now_ns, own.next);
+        self.is_disputed |= !differing.is_empty();
+        is_wrong
+    }
+
+    /// Moves the cursor past a step. The first step of a pass also schedules the next pass.
     fn move_on(&mut self, now_ns: u64, next: Option<Vec<u8>>) {
+        debug_assert!(!self.is_repeating, "a repeated step must cover the same range");
         if self.cursor.is_empty() {
             self.due_ns = now_ns + PASS_INTERVAL_NS;
             self.is_disputed = false;
@@ -103,14 +185,21 @@ impl Passes {
 
 /// Returns the hash on which more than half of `voters` replicas agree.
 fn majority(hashes: &BTreeMap<StoreId, u64>, voters: usize) -> Option<u64> {
+    debug_assert!(hashes.len() <= voters, "only voters may count towards a majority");
     hashes.values().copied().find(|hash| 2 * hashes.values().filter(|other| *other == hash).count() > voters)
 }
 
 impl Verifier {
     /// Creates the verifier of the store `me`.
     pub fn new(me: StoreId) -> Verifier {
-        let (shards, requests) = Default::default();
-        Verifier { me, shards, step: None, next_step_ns: 0, requests, requested_until_ns: 0 }
+        Verifier {
+            me,
+            shards: BTreeMap::new(),
+            step: None,
+            next_step_ns: 0,
+            requests: VecDeque::new(),
+            requested_until_ns: 0,
+        }
     }
 
     /// Takes the store's shards, each with a number that changes when a replica restarts or is replaced.
@@ -119,7 +208,9 @@ impl Verifier {
         self.shards.retain(|shard, _| shards.contains_key(shard) || now_ns < self.requested_until_ns);
         for (shard, members) in shards {
             let passes = self.shards.entry(shard).or_default();
-            if passes.members.replace(members) != Some(members) {
+            // A replica may have returned with other data, so a pass follows soon, and the old digests no longer count.
+            let has_changed = passes.members.replace(members) != Some(members);
+            if has_changed {
                 passes.due_ns = now_ns + CHANGE_DELAY_NS;
                 passes.outvoted_index = None;
                 passes.digests.clear();
@@ -129,43 +220,57 @@ impl Verifier {
 
     /// Starts or prolongs the request `id`, and returns its progress.
     pub fn on_request(&mut self, now_ns: u64, id: u64) -> VerificationReport {
-        let since_ns = self.requests.iter().find(|request| request.0 == id).map(|request| request.1);
-        self.requests.extend(since_ns.is_none().then_some((id, now_ns)));
+        let known = self.requests.iter().find(|request| request.id == id);
+        let since_ns = known.map_or(now_ns, |request| request.since_ns);
+        if known.is_none() {
+            self.requests.push_back(Request { id, since_ns });
+        }
         self.requests.drain(..self.requests.len().saturating_sub(REQUESTS_MAX));
         self.requested_until_ns = now_ns + REQUEST_NS;
         let passes = self.shards.values().filter_map(|passes| passes.last.as_ref());
-        let shards = passes.filter(|(began_ns, _)| *began_ns >= since_ns.unwrap_or(now_ns)).map(|it| it.1.clone());
+        let shards = passes.filter(|pass| pass.began_ns >= since_ns).map(|pass| pass.found.clone());
         VerificationReport { is_running: self.step.is_some(), shards: shards.collect() }
     }
 
-    /// Returns the shard and the start of the step that is due. `may_start` takes a shard, and whether the step is
-    /// requested. The caller then calls [`Verifier::on_started`], unless it fails.
-    pub fn next_step(&mut self, now_ns: u64, may_start: impl Fn(ShardId, bool) -> bool) -> Option<(ShardId, Vec<u8>)> {
-        let requested_ns = self.requests.back().filter(|_| now_ns < self.requested_until_ns).map(|request| request.1);
-        let is_older = |pass: &Option<(u64, _)>| pass.as_ref().map(|it| it.0) < requested_ns;
-        let is_due = |passes: &Passes| match requested_ns {
-            Some(_) => is_older(&passes.last),
-            None => now_ns >= self.next_step_ns && (now_ns >= passes.due_ns || !passes.cursor.is_empty()),
-        };
-        let shards = self.shards.iter_mut().take_while(|_| self.step.is_none());
-        let due =
-            shards.filter(|(shard, it)| (it.is_repeating || is_due(it)) && may_start(**shard, requested_ns.is_some()));
-        let (&shard, passes) = due.min_by_key(|(_, it)| (!it.is_repeating, it.cursor.is_empty(), it.due_ns))?;
-        if !passes.is_repeating && (passes.cursor.is_empty() || is_older(&passes.current)) {
-            passes.cursor.clear();
-            passes.current = Some((now_ns, ShardVerification { shard, ..Default::default() }));
+    /// Returns the step that is due. `may_start` takes a shard, and whether the step is requested. The caller then
+    /// calls [`Verifier::on_started`], unless it fails.
+    pub fn next_step(&mut self, now_ns: u64, may_start: impl Fn(ShardId, bool) -> bool) -> Option<DueStep> {
+        if self.step.is_some() {
+            return None;
         }
-        Some((shard, passes.cursor.clone()))
+        let request = self.requests.back().filter(|_| now_ns < self.requested_until_ns);
+        let misses_request = |pass: &Option<Pass>| {
+            request.is_some_and(|request| pass.as_ref().is_none_or(|pass| pass.began_ns < request.since_ns))
+        };
+        let is_pause_over = now_ns >= self.next_step_ns;
+        let is_due = |passes: &Passes| match request {
+            _ if passes.is_repeating => true,
+            Some(_) => misses_request(&passes.last),
+            None => is_pause_over && (now_ns >= passes.due_ns || !passes.cursor.is_empty()),
+        };
+        let due = self.shards.iter_mut().filter(|(shard, it)| is_due(it) && may_start(**shard, request.is_some()));
+        // A repetition comes first, then a pass that has begun, then the pass that has waited longest.
+        let (&shard, passes) = due.min_by_key(|(_, it)| (!it.is_repeating, it.cursor.is_empty(), it.due_ns))?;
+        // A request restarts an older pass, because the ranges behind the cursor may have changed since.
+        let needs_new_pass = passes.cursor.is_empty() || misses_request(&passes.current);
+        if needs_new_pass && !passes.is_repeating {
+            passes.cursor.clear();
+            passes.current = Some(Pass { began_ns: now_ns, found: ShardVerification { shard, ..Default::default() } });
+        }
+        Some(DueStep { shard, start: passes.cursor.clone() })
     }
 
     /// Records that `voters` will hash the next range of `shard` at the log index `index`.
     pub fn on_started(&mut self, shard: ShardId, index: u64, voters: BTreeSet<StoreId>) {
-        self.step = Some(Step { shard, index, voters, hashed: None });
+        debug_assert!(self.step.is_none(), "a store leads one step at a time");
+        self.step = Some(Step { shard, index, voters, own: None });
     }
 
     /// Gives up the current step, unless its own result has arrived or `is_pending` for its shard and index.
     pub fn abandon_unless(&mut self, now_ns: u64, is_pending: impl Fn(ShardId, u64) -> bool) {
-        if self.step.take_if(|step| step.hashed.is_none() && !is_pending(step.shard, step.index)).is_some() {
+        let is_lost = self.step.as_ref().is_some_and(|step| step.own.is_none() && !is_pending(step.shard, step.index));
+        if is_lost {
+            self.step = None;
             self.next_step_ns = now_ns + CHANGE_DELAY_NS;
         }
     }
@@ -173,10 +278,11 @@ impl Verifier {
     /// Takes the own result of a step, whichever store has started it.
     pub fn on_hashed(&mut self, now_ns: u64, hashed: Hashed) {
         let RangeDigest { shard, index, .. } = hashed.digest;
-        if let Some(step) = self.step.as_mut().filter(|step| (step.shard, step.index) == (shard, index)) {
+        if let Some(step) = self.step.as_mut().filter(|step| step.shard == shard && step.index == index) {
             let deadline_ns = now_ns + DIGEST_WAIT_NS + 4 * hashed.elapsed_ns;
-            step.hashed = Some((hashed, deadline_ns));
+            step.own = Some(OwnResult { hashed, deadline_ns });
         } else if let Some(passes) = self.shards.get_mut(&shard) {
+            // This store does not lead the step, so its own findings no longer cover the whole pass.
             passes.current = None;
             passes.is_repeating = false;
             passes.move_on(now_ns, hashed.next);
@@ -190,54 +296,49 @@ impl Verifier {
         passes.digests.insert(from, digest);
         let hashes = passes.hashes(&digest, voters);
         passes.is_disputed |= hashes.values().any(|hash| *hash != digest.hash);
-        let Some((&own, agreed)) = hashes.get(&self.me).zip(majority(&hashes, voters.len())) else { return false };
+        let Some(&own) = hashes.get(&self.me) else { return false };
+        let Some(agreed) = majority(&hashes, voters.len()) else { return false };
         if own == agreed {
             // A former leader drops its finding at the end of another leader's clean pass.
             let is_leading = self.step.as_ref().is_some_and(|step| step.shard == digest.shard);
-            passes.has_mismatch &= is_leading || passes.is_disputed || !passes.cursor.is_empty();
+            let ends_clean_pass = passes.cursor.is_empty() && !passes.is_disputed;
+            if ends_clean_pass && !is_leading {
+                passes.has_mismatch = false;
+            }
             passes.outvoted_index = None;
             return false;
         }
-        *passes.outvoted_index.get_or_insert(digest.index) != digest.index
+        debug_assert!(voters.len() >= 3, "a single voter must not outvote another");
+        // A further digest of the same step is no second finding.
+        let first_index = *passes.outvoted_index.get_or_insert(digest.index);
+        first_index != digest.index
     }
 
     /// Ends the current step if each voter that `is_reachable` has answered, or the wait is over. Returns the shard of
     /// an eventual replica that has differed from its Merkle tree twice.
     pub fn poll(&mut self, now_ns: u64, node_stores: u16, is_reachable: impl Fn(StoreId) -> bool) -> Option<ShardId> {
-        let Step { shard, voters, hashed, .. } = self.step.take_if(|step| {
-            let Some(((own, deadline_ns), passes)) = step.hashed.as_ref().zip(self.shards.get(&step.shard)) else {
-                return step.hashed.is_some();
-            };
-            let hashes = passes.hashes(&own.digest, &step.voters);
-            now_ns >= *deadline_ns || step.voters.iter().all(|it| hashes.contains_key(it) || !is_reachable(*it))
-        })?;
-        let ((own, _), passes) = hashed.zip(self.shards.get_mut(&shard))?;
+        if !self.is_step_over(now_ns, is_reachable) {
+            return None;
+        }
+        let Step { shard, voters, own, .. } = self.step.take()?;
+        let own = own?.hashed;
+        let passes = self.shards.get_mut(&shard)?;
         let factor = PAUSE_FACTOR * voters.len() as u64 * u64::from(node_stores);
         let pause_ns = factor.saturating_mul(own.elapsed_ns).clamp(SECOND_NS, PASS_INTERVAL_NS);
         self.next_step_ns = now_ns + pause_ns;
-        let hashes = passes.hashes(&own.digest, &voters);
-        let is_unanimous = hashes.values().all(|hash| *hash == own.digest.hash);
-        let right = own.expected.or(majority(&hashes, voters.len())).or(is_unanimous.then_some(own.digest.hash));
-        let differing = Vec::from_iter(hashes.iter().filter(|(_, hash)| Some(**hash) != right).map(|it| *it.0));
-        passes.is_repeating = !differing.is_empty() && !passes.is_repeating;
-        if passes.is_repeating {
-            return None;
-        }
-        passes.has_mismatch |= right.is_none();
-        if let Some((_, found)) = &mut passes.current {
-            found.keys += own.keys;
-            found.differing.extend(&differing);
-            found.unchecked.extend(voters.iter().filter(|voter| !hashes.contains_key(voter)));
-        }
-        // A wrong replica stops, so its pass ends here.
-        let is_wrong = right.is_some() && differing.contains(&self.me);
-        if let Some(pass) = passes.current.take_if(|_| own.next.is_none() || is_wrong) {
-            passes.has_mismatch &= !pass.1.differing.is_empty() || !pass.1.unchecked.is_empty();
-            passes.last = Some(pass);
-        }
-        passes.move_on(now_ns, own.next);
-        passes.is_disputed |= !differing.is_empty();
-        (own.expected.is_some() && is_wrong).then_some(shard)
+        // A Raft replica learns from `on_digest` that it is wrong, whether it leads or follows.
+        let is_eventual = own.expected.is_some();
+        let is_wrong = passes.end_step(now_ns, self.me, own, &voters);
+        (is_eventual && is_wrong).then_some(shard)
+    }
+
+    fn is_step_over(&self, now_ns: u64, is_reachable: impl Fn(StoreId) -> bool) -> bool {
+        let Some(Step { shard, voters, own: Some(own), .. }) = &self.step else { return false };
+        // No digest counts for a shard that has left the store.
+        let Some(passes) = self.shards.get(shard) else { return true };
+        let hashes = passes.hashes(&own.hashed.digest, voters);
+        let is_awaited = |voter: &StoreId| !hashes.contains_key(voter) && is_reachable(*voter);
+        now_ns >= own.deadline_ns || !voters.iter().any(is_awaited)
     }
 
     /// Returns the shards whose replicas differ without a majority.
@@ -264,7 +365,7 @@ mod tests {
             index += 1;
             let now_ns = index * PASS_INTERVAL_NS;
             let digest = |hash| RangeDigest { shard, index, dropped: 0, hash };
-            let next = verifier.next_step(now_ns, |_, _| true).unwrap().1.is_empty().then(|| vec![1]);
+            let next = verifier.next_step(now_ns, |_, _| true).unwrap().start.is_empty().then(|| vec![1]);
             verifier.on_started(shard, index, voters.clone());
             verifier
                 .on_hashed(now_ns, Hashed { digest: digest(hashes[0]), expected: None, keys: 1, next, elapsed_ns: 0 });

@@ -1,6 +1,6 @@
 //! The rules for changing a group's configuration by joint consensus (Raft §6; dissertation §4.3).
 //!
-//! `docs/design/raft-membership.md` gives the reason for each rule.
+//! `docs/design/cluster.md` explains their part in a replica move.
 
 use super::{Raft, Role};
 use bytes::Bytes;

@@ -3,7 +3,7 @@
 //!
 //! The reconciler keeps no state. A new leader continues a change by calling it again, and a new target cancels a
 //! change. New replicas catch up as learners (dissertation §4.2.1) and are promoted by joint consensus (Raft §6). See
-//! `docs/design/raft-membership.md`.
+//! `docs/design/cluster.md`.
 
 use super::{MS, ProgressState, Raft};
 use ringkv_wire::ids::{MemberId, Now};

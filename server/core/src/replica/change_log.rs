@@ -1,4 +1,4 @@
-//! The change logs of a shard, from which watches are served (`storage/FORMAT.md` §5.1; `docs/design/watch.md`).
+//! The change logs of a shard, from which watches are served (`storage/FORMAT.md` §5.1; `docs/design/requests.md`).
 //!
 //! Each watched keyspace has one log of *change records*, numbered from 0 without gaps. A record lists writes of one
 //! Raft entry. It is stored in the shard's tree, in a keyspace of its own, and expires after the retention. The logs

@@ -1,4 +1,4 @@
-//! The FIFO queues in which a shard's leader keeps the waiters of locks (`docs/design/commands.md`).
+//! The FIFO queues in which a shard's leader keeps the waiters of locks (`docs/design/requests.md`).
 //!
 //! A queue only tells a waiter when to send its put-if-absent, so mutual exclusion does not depend on it. It is not
 //! replicated and reads no key: it takes a lock for free until an applied entry shows otherwise. Times are boot ns.

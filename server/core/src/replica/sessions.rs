@@ -15,9 +15,10 @@
 mod codec;
 mod record;
 
+pub use codec::StoredState;
+
 use crate::change_log::ChangeLogs;
 use crate::share::{Shares, Tenant};
-use crate::transaction::TransactionState;
 use record::{Outcome, Record};
 use ringkv_wire::entry::Operation;
 use ringkv_wire::ids::{ClientId, ShardId};
@@ -70,8 +71,6 @@ pub struct Sessions {
     pub change_logs: ChangeLogs,
     /// The latest split in the shard's history. It is stored with the table for the same reason.
     pub seal: Option<Seal>,
-    /// The shard's prepared parts and commit records, for the same reason. They do not count toward the budget.
-    pub transactions: TransactionState,
     /// The largest size that an encoding has had since the table was decoded, including the decoded one.
     encoded_bytes_max: Cell<usize>,
 }
@@ -90,18 +89,16 @@ pub struct Seal {
 impl Sessions {
     /// Creates an empty table. `budget_bytes` is the limit for [`Sessions::has_room`].
     pub fn new(budget_bytes: usize) -> Sessions {
-        let (clients, expiry_buckets, change_logs, seal, transactions, encoded_bytes_max) = Default::default();
         Sessions {
             budget_bytes,
             bytes: 0,
             charged: Shares::default(),
             log_time_ms: 0,
-            clients,
-            expiry_buckets,
-            change_logs,
-            seal,
-            transactions,
-            encoded_bytes_max,
+            clients: BTreeMap::new(),
+            expiry_buckets: BTreeMap::new(),
+            change_logs: ChangeLogs::default(),
+            seal: None,
+            encoded_bytes_max: Cell::new(0),
         }
     }
 

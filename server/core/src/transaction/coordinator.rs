@@ -8,12 +8,12 @@ mod attempt;
 mod plan;
 
 use super::state::TransactionState;
-use super::{MS, Output, RESEND_NS, Usage};
+use super::{Charge, MS, Output, RESEND_NS, Reply, Usage};
 use crate::commit_time::{CommitTime, Timeout};
 use crate::sessions::ApplyDecision;
 use attempt::{Attempt, BYTE_NS, End};
 use plan::Plan;
-use ringkv_wire::ids::{ClientId, KeyspaceId, Position, ShardId};
+use ringkv_wire::ids::{ClientId, Position, ShardId};
 use ringkv_wire::limits::{READ_VALUE_BYTES_MAX, RECORDED_OUTPUT_BYTES_MAX};
 use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -34,6 +34,8 @@ const BACKOFF_MAX: u64 = 4;
 const BACKOFF_NS: u64 = 60_000 * MS;
 /// The time for which a silent shard is probed after the last transaction that has needed it.
 const PROBING_NS: u64 = 10_000 * MS;
+/// The attempt number of all probes. No attempt has it.
+const PROBE_NUMBER: u64 = 0;
 /// Approximate memory of each part of an attempt, without its keys and values.
 const SHARE_BYTES: usize = 1024;
 
@@ -50,19 +52,71 @@ pub struct Request<R> {
     pub transaction: Transaction,
 }
 
+/// A `Decide` record that the shard has applied.
+#[derive(Debug)]
+pub struct AppliedDecision<'a> {
+    /// The attempt.
+    pub id: AttemptId,
+    /// The content of the record.
+    pub decision: &'a Decision,
+    /// The session table's verdict on the token.
+    pub verdict: ApplyDecision,
+    /// The version of the writes if this shard has made them all, or else 0.
+    pub version: u64,
+}
+
+/// The fields of a [`Token`] by which a retry finds its running transaction.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TokenKey {
+    client: ClientId,
+    seq: u64,
+}
+
+impl TokenKey {
+    fn of(token: &Token) -> TokenKey {
+        TokenKey { client: token.client, seq: token.seq }
+    }
+}
+
+/// A temporary factor of the timeouts, other than those for locks.
+#[derive(Debug)]
+struct Backoff {
+    factor: u64,
+    until_ns: u64,
+}
+
+impl Backoff {
+    fn factor_at(&self, now_ns: u64) -> u64 {
+        if now_ns < self.until_ns { self.factor } else { 1 }
+    }
+
+    /// Doubles the timeouts, because an attempt was given up although its participant works. The commit time
+    /// omits the stores that share no shard with this one.
+    fn raise(&mut self, now_ns: u64) {
+        self.factor = (2 * self.factor_at(now_ns)).min(BACKOFF_MAX);
+        self.until_ns = now_ns + BACKOFF_NS;
+    }
+}
+
 #[derive(Debug)]
 struct Running<R> {
     reply_to: R,
     token: Token,
     home: Position,
     attempt: Attempt,
-    /// The keyspace and the bytes with which the transaction counts toward [`Usage`].
-    charge: (KeyspaceId, usize),
+    charge: Charge,
     started_ns: u64,
     /// The time from which [`REQUEST`] counts.
     timed_from_ns: u64,
     /// The whole outcome, once the `Decide` record is queued.
     outcome: Option<WriteResult>,
+}
+
+impl<R> Running<R> {
+    /// Returns whether the `Decide` record is not queued yet, so that the coordinator may still give up the attempt.
+    fn is_undecided(&self) -> bool {
+        self.outcome.is_none()
+    }
 }
 
 /// A commit record whose writers have not all acknowledged.
@@ -77,15 +131,14 @@ struct Commit {
 pub struct Coordinator<R> {
     term: u64,
     running: BTreeMap<AttemptId, Running<R>>,
-    by_token: BTreeMap<(ClientId, u64), AttemptId>,
+    by_token: BTreeMap<TokenKey, AttemptId>,
     commits: BTreeMap<AttemptId, Commit>,
     /// The number of `Forget` records that are not applied yet.
     forgetting: usize,
     /// The shards whose last request has timed out, each with the time at which a transaction last needed it.
     silent: BTreeMap<ShardId, u64>,
     next_probe_ns: u64,
-    /// The factor of the timeouts other than those for locks, and the time until which it applies.
-    backoff: (u64, u64),
+    backoff: Backoff,
     /// The highest number of any attempt.
     last_number: u64,
     usage: Usage,
@@ -95,16 +148,15 @@ pub struct Coordinator<R> {
 impl<R> Coordinator<R> {
     pub(super) fn new(term: u64, state: &TransactionState) -> Coordinator<R> {
         let commits = state.commits.iter().map(|(&id, it)| (id, Commit { writers: it.writers.to_vec(), resend_ns: 0 }));
-        let (running, by_token, silent) = Default::default();
         Coordinator {
             term,
-            running,
-            by_token,
+            running: BTreeMap::new(),
+            by_token: BTreeMap::new(),
             commits: commits.collect(),
             forgetting: 0,
-            silent,
+            silent: BTreeMap::new(),
             next_probe_ns: 0,
-            backoff: (1, 0),
+            backoff: Backoff { factor: 1, until_ns: 0 },
             last_number: 0,
             usage: Usage::default(),
             commit_time: CommitTime::default(),
@@ -133,7 +185,7 @@ impl<R> Coordinator<R> {
 
     /// Returns whether this leader runs the attempt `id`, and has not queued its decision.
     pub fn is_undecided(&self, id: AttemptId) -> bool {
-        self.running.get(&id).is_some_and(|running| running.outcome.is_none())
+        self.running.get(&id).is_some_and(|running| running.is_undecided())
     }
 
     /// Returns the handle of the request for which this leader runs the attempt `id`.
@@ -143,13 +195,16 @@ impl<R> Coordinator<R> {
 
     /// Lets a retry take over the running transaction with the same token. Returns `reply_to` if there is none.
     pub fn join(&mut self, token: &Token, reply_to: R, out: &mut Output<R>) -> Option<R> {
-        let id = self.by_token.get(&(token.client, token.seq));
+        let id = self.by_token.get(&TokenKey::of(token));
         let Some(running) = id.and_then(|id| self.running.get_mut(id)) else { return Some(reply_to) };
-        out.replies.push(match running.token.operation() == token.operation() {
-            true => (std::mem::replace(&mut running.reply_to, reply_to), Err(Status::Unknown)),
+        if running.token.operation() == token.operation() {
+            // The client now waits for the retry. The earlier request still needs a reply, and may yet take effect.
+            let earlier = std::mem::replace(&mut running.reply_to, reply_to);
+            out.reject(earlier, Status::Unknown);
+        } else {
             // The session table decides between the two, once the first has ended.
-            false => (reply_to, Err(Status::Busy)),
-        });
+            out.reject(reply_to, Status::Busy);
+        }
         None
     }
 
@@ -160,31 +215,34 @@ impl<R> Coordinator<R> {
         now_ns: u64,
         map: &ClusterMap,
         request: Request<R>,
-        (usage, budget_bytes): (Usage, usize),
+        usage: Usage,
+        budget_bytes: usize,
         out: &mut Output<R>,
     ) {
         let Request { reply_to, token, home, transaction } = request;
         let sent_bytes = transaction.bytes();
         let value_reads = transaction.value_reads();
         let keyspace = transaction.rights().into_keys().next().unwrap_or_default();
-        let Some(plan) = Plan::new(map, (out.shard.pool(), home), transaction) else {
-            return out.replies.push((reply_to, Err(Status::Moved)));
+        let Some(plan) = Plan::new(map, out.shard.pool(), home, transaction) else {
+            return out.reject(reply_to, Status::Moved);
         };
         let bytes = 4 * sent_bytes + value_reads * READ_VALUE_BYTES_MAX + plan.shares.len() * SHARE_BYTES;
         if let Some(share) = plan.shares.iter().find(|share| self.silent.contains_key(&share.shard)) {
             self.silent.insert(share.shard, now_ns);
             out.counts.abandoned += 1;
-            return out.replies.push((reply_to, Err(Status::ParticipantDown)));
-        } else if !usage.admits(keyspace, bytes, budget_bytes) {
-            return out.replies.push((reply_to, Err(Status::Busy)));
+            return out.reject(reply_to, Status::ParticipantDown);
+        }
+        if !usage.admits(keyspace, bytes, budget_bytes) {
+            return out.reject(reply_to, Status::Busy);
         }
         let cluster = AttemptId::short_cluster_id(map.cluster);
         let number = self.next_number(now_ns);
         let id = AttemptId { number, shard: out.shard, term: self.term, cluster };
         let mut attempt = Attempt::new(id, map.epoch, plan);
         attempt.start(now_ns, out);
+        // A large request gets more time, because its bytes must reach all replicas of its shards.
         let timed_from_ns = now_ns + 4 * sent_bytes as u64 * BYTE_NS;
-        let charge = (keyspace, bytes);
+        let charge = Charge { keyspace, bytes };
         self.insert(Running {
             reply_to,
             token,
@@ -203,43 +261,46 @@ impl<R> Coordinator<R> {
         self.last_number
     }
 
-    fn backoff(&self, now_ns: u64) -> u64 {
-        if now_ns < self.backoff.1 { self.backoff.0 } else { 1 }
-    }
-
-    /// Doubles the timeouts, because an attempt was given up although its participant works. The commit time
-    /// omits the stores that share no shard with this one.
-    fn raise_backoff(&mut self, now_ns: u64) {
-        self.backoff = ((2 * self.backoff(now_ns)).min(BACKOFF_MAX), now_ns + BACKOFF_NS);
-    }
-
     fn insert(&mut self, running: Running<R>) {
-        self.usage.add(running.charge.0, running.charge.1);
-        self.by_token.insert((running.token.client, running.token.seq), running.attempt.id);
-        self.running.insert(running.attempt.id, running);
+        let id = running.attempt.id;
+        assert_eq!(id.term, self.term, "a leader may run only the attempts of its own term");
+        self.usage.add(running.charge.keyspace, running.charge.bytes);
+        let same_token = self.by_token.insert(TokenKey::of(&running.token), id);
+        debug_assert!(same_token.is_none(), "a token has at most one running attempt");
+        let same_id = self.running.insert(id, running);
+        assert!(same_id.is_none(), "two attempts must not share an ID");
     }
 
     fn remove(&mut self, id: AttemptId) -> Option<Running<R>> {
         let running = self.running.remove(&id)?;
-        self.usage.remove(running.charge.0, running.charge.1);
-        self.by_token.remove(&(running.token.client, running.token.seq));
+        self.usage.remove(running.charge.keyspace, running.charge.bytes);
+        let of_token = self.by_token.remove(&TokenKey::of(&running.token));
+        debug_assert_eq!(of_token, Some(id), "a retry must be able to find the running attempt");
+        debug_assert!(!self.running.is_empty() || self.usage.total_bytes() == 0, "an attempt must release its memory");
         Some(running)
     }
 
     pub(super) fn on_reply(&mut self, now_ns: u64, from: ShardId, id: AttemptId, body: Body, out: &mut Output<R>) {
+        // A redirect does not show that the shard has a leader.
         let is_redirect = matches!(body, Body::Redirect { .. });
-        // A probe has the number 0. Any other reply of a silent shard was only late.
-        if !is_redirect && self.silent.remove(&from).is_some() && id.number != 0 {
-            self.raise_backoff(now_ns);
+        let ends_silence = !is_redirect && self.silent.remove(&from).is_some();
+        // A silent shard that answers anything but a probe was only late.
+        if ends_silence && id.number != PROBE_NUMBER {
+            self.backoff.raise(now_ns);
         }
         if let Some(commit) = self.commits.get_mut(&id) {
-            commit.writers.retain(|writer| writer.shard != from || body != Body::Resolved);
-            commit.resend_ns = if is_redirect { now_ns } else { commit.resend_ns };
-        } else if let Some(running) = self.running.get_mut(&id).filter(|running| running.outcome.is_none()) {
-            // Under overload, the locks would otherwise go to the requests that are about to be given up.
+            if body == Body::Resolved {
+                commit.writers.retain(|writer| writer.shard != from);
+            } else if is_redirect {
+                commit.resend_ns = now_ns;
+            }
+        } else if let Some(running) = self.running.get_mut(&id).filter(|running| running.is_undecided()) {
+            // A grant restarts the request's time. Under overload, the locks would otherwise go to the requests that
+            // are about to be given up.
             if body == Body::Granted {
                 let extension_ns = EXTENDED_REQUEST.ns(self.commit_time) - REQUEST.ns(self.commit_time);
-                running.timed_from_ns = running.timed_from_ns.max(now_ns.min(running.started_ns + extension_ns));
+                let restart_ns = now_ns.min(running.started_ns + extension_ns);
+                running.timed_from_ns = running.timed_from_ns.max(restart_ns);
             }
             if let Some(end) = running.attempt.on_reply(now_ns, from, body, out) {
                 self.end(now_ns, id, end, out);
@@ -249,7 +310,7 @@ impl<R> Coordinator<R> {
 
     fn end(&mut self, now_ns: u64, id: AttemptId, end: End, out: &mut Output<R>) {
         let Some(mut running) = self.remove(id) else { return };
-        debug_assert!(running.outcome.is_none(), "only the log can end an attempt whose decision is queued");
+        debug_assert!(running.is_undecided(), "only the log can end an attempt whose decision is queued");
         match end {
             End::Restart => {
                 out.counts.conflicts += 1;
@@ -257,15 +318,19 @@ impl<R> Coordinator<R> {
             }
             End::Abandon(status) => {
                 out.counts.abandoned += 1;
-                running.attempt.resolve(&[], out);
-                return out.replies.push((running.reply_to, Err(status)));
+                running.attempt.abort(out);
+                return out.reject(running.reply_to, status);
             }
             // A failure needs the record too: a retry may have failed because of its own earlier commit.
             End::Decide(outcome) => {
-                let writers = if outcome.status == Status::Ok { running.attempt.writers() } else { Vec::new() };
-                if outcome.status != Status::Ok {
-                    running.attempt.resolve(&[], out);
-                }
+                let writers = if outcome.status == Status::Ok {
+                    running.attempt.writers()
+                } else {
+                    // This attempt writes nothing under any verdict, so its locks need not wait for the record.
+                    running.attempt.abort(out);
+                    Vec::new()
+                };
+                // The session table keeps no large output. The client gets it from this leader's memory.
                 let is_kept = outcome.output.len() <= RECORDED_OUTPUT_BYTES_MAX;
                 let recorded = if is_kept { outcome.clone() } else { WriteResult::new(Status::ResultEvicted, 0) };
                 let decision = Decision { home: running.home, token: running.token, outcome: recorded, writers };
@@ -276,31 +341,30 @@ impl<R> Coordinator<R> {
         self.insert(running);
     }
 
-    /// Reports an applied `Decide` record: the session table's verdict on its token, and the version of the writes if
-    /// this shard has made them all, or else 0.
-    pub fn on_decided(
-        &mut self,
-        now_ns: u64,
-        (id, decision): (AttemptId, &Decision),
-        (verdict, version): (ApplyDecision, u64),
-        out: &mut Output<R>,
-    ) {
+    /// Reports an applied `Decide` record. The participants and the client then learn the outcome.
+    pub fn on_decided(&mut self, now_ns: u64, applied: AppliedDecision<'_>, out: &mut Output<R>) {
+        let AppliedDecision { id, decision, verdict, version } = applied;
         let Some(Running { reply_to, mut attempt, outcome: Some(outcome), .. }) = self.remove(id) else { return };
+        // The attempt aborts unless the session table has admitted its token, so a transaction commits at most once.
         let writers = if verdict == ApplyDecision::Execute { &decision.writers[..] } else { &[] };
         attempt.resolve(writers, out);
+        // The record itself has ended this shard's own part.
         let others = Vec::from_iter(writers.iter().copied().filter(|writer| writer.shard != out.shard));
         if !others.is_empty() {
             self.commits.entry(id).or_insert(Commit { writers: others, resend_ns: 0 }).send(now_ns, id, out);
         }
-        let reply = match verdict {
+        let result = match verdict {
             ApplyDecision::Execute => {
-                *if outcome.status == Status::Ok { &mut out.counts.committed } else { &mut out.counts.failed } += 1;
+                match outcome.status {
+                    Status::Ok => out.counts.committed += 1,
+                    _ => out.counts.failed += 1,
+                }
                 Ok(WriteResult { version, ..outcome })
             }
             ApplyDecision::Duplicate(recorded) => Ok(recorded),
             ApplyDecision::Reject(status) => Err(status),
         };
-        out.replies.push((reply_to, reply));
+        out.replies.push(Reply { reply_to, result });
     }
 
     /// Reports an applied `Forget` record.
@@ -318,48 +382,73 @@ impl<R> Coordinator<R> {
         out: &mut Output<R>,
     ) {
         let lineage = |shard: ShardId| [shard].into_iter().chain(shard.ancestors(map.shard_bits(shard)));
+        // Only the leader that an attempt names can decide it. If that is this leader, an earlier one, or one of an
+        // ancestor shard, `state` has each decision that can ever commit, apart from those of the running attempts.
         let is_past = match id.shard == out.shard {
             true => id.term <= self.term,
             false => lineage(out.shard).any(|shard| shard == id.shard),
         };
+        // A recovery gives the cluster a new ID, and no leader from before it can decide anything.
+        let precedes_recovery = id.cluster != AttemptId::short_cluster_id(map.cluster);
         if let Some(record) = state.commits.get(&id) {
+            // The participant may have inherited its part in a split. A part that only reads is discarded.
             let own = record.writers.iter().find(|writer| lineage(from).any(|shard| shard == writer.shard));
             out.send(from, id, Body::Resolve { commit_index: own.map_or(0, |writer| writer.index) });
         } else if self.running.contains_key(&id) {
             out.send(from, id, Body::Pending);
-        } else if is_past || id.cluster != AttemptId::short_cluster_id(map.cluster) {
+        } else if is_past || precedes_recovery {
+            // Presumed abort: a commit record stays until all writers have resolved their parts.
             out.send(from, id, Body::Resolve { commit_index: 0 });
         }
     }
 
     pub(super) fn tick(&mut self, now_ns: u64, map: &ClusterMap, out: &mut Output<R>) {
+        self.tick_attempts(now_ns, map, out);
+        if now_ns >= self.next_probe_ns {
+            self.probe_silent_shards(now_ns, map, out);
+        }
+        self.tick_commits(now_ns, map, out);
+    }
+
+    /// Repeats the requests of the undecided attempts, and gives up those that cannot succeed in time.
+    fn tick_attempts(&mut self, now_ns: u64, map: &ClusterMap, out: &mut Output<R>) {
         let mut ended = Vec::new();
-        let backoff = self.backoff(now_ns);
+        let backoff = self.backoff.factor_at(now_ns);
         let mut is_slow = false;
-        for (&id, running) in self.running.iter_mut().filter(|(_, running)| running.outcome.is_none()) {
+        for (&id, running) in self.running.iter_mut().filter(|(_, running)| running.is_undecided()) {
+            let attempt = &mut running.attempt;
             // A wait for locks gets no more time, because the attempt blocks the keys that it has locked already.
-            let factor = if running.attempt.awaits_locks() { 1 } else { backoff };
-            let end = if now_ns >= running.timed_from_ns + factor * REQUEST.ns(self.commit_time) {
-                is_slow |= !running.attempt.awaits_locks();
+            let factor = if attempt.awaits_locks() { 1 } else { backoff };
+            let has_timed_out = now_ns >= running.timed_from_ns + factor * REQUEST.ns(self.commit_time);
+            // A shard that has split never votes. The client's retry gets a plan with its children.
+            let is_plan_outdated = attempt.epoch != map.epoch && attempt.shards().any(|shard| map.has_split(shard));
+            let end = if has_timed_out {
+                is_slow |= !attempt.awaits_locks();
                 Some(End::Abandon(Status::Locked))
-            } else if running.attempt.epoch != map.epoch && running.attempt.shards().any(|shard| map.has_split(shard)) {
+            } else if is_plan_outdated {
                 Some(End::Abandon(Status::Busy))
             } else {
-                running.attempt.tick(now_ns, backoff * SILENCE.ns(self.commit_time), &mut self.silent, out)
+                attempt.tick(now_ns, backoff * SILENCE.ns(self.commit_time), &mut self.silent, out)
             };
             ended.extend(end.map(|end| (id, end)));
         }
         ended.into_iter().for_each(|(id, end)| self.end(now_ns, id, end, out));
         if is_slow {
-            self.raise_backoff(now_ns);
+            self.backoff.raise(now_ns);
         }
-        if now_ns >= self.next_probe_ns {
-            self.next_probe_ns = now_ns + RESEND_NS;
-            self.silent.retain(|&shard, needed_ns| now_ns < *needed_ns + PROBING_NS && !map.has_split(shard));
-            let cluster = AttemptId::short_cluster_id(map.cluster);
-            let id = AttemptId { number: 0, shard: out.shard, term: self.term, cluster };
-            self.silent.keys().for_each(|&shard| out.send(shard, id, Body::Probe));
-        }
+    }
+
+    /// No attempt goes to a silent shard, so only a probe can show that it works again.
+    fn probe_silent_shards(&mut self, now_ns: u64, map: &ClusterMap, out: &mut Output<R>) {
+        self.next_probe_ns = now_ns + RESEND_NS;
+        self.silent.retain(|&shard, needed_ns| now_ns < *needed_ns + PROBING_NS && !map.has_split(shard));
+        let cluster = AttemptId::short_cluster_id(map.cluster);
+        let id = AttemptId { number: PROBE_NUMBER, shard: out.shard, term: self.term, cluster };
+        self.silent.keys().for_each(|&shard| out.send(shard, id, Body::Probe));
+    }
+
+    /// Forgets the commits that all writers have acknowledged, and repeats the others.
+    fn tick_commits(&mut self, now_ns: u64, map: &ClusterMap, out: &mut Output<R>) {
         for (id, _) in self.commits.extract_if(.., |_, commit| commit.writers.is_empty()) {
             self.forgetting += 1;
             out.append(id, RecordKind::Forget);
@@ -377,11 +466,13 @@ impl<R> Coordinator<R> {
 
     pub(super) fn step_down(&mut self, out: &mut Output<R>) {
         for mut running in std::mem::take(&mut self.running).into_values() {
-            if running.outcome.is_none() {
-                running.attempt.resolve(&[], out);
+            if running.is_undecided() {
+                running.attempt.abort(out);
+                out.reject(running.reply_to, Status::NotLeader);
+            } else {
+                // The next leader may still commit the decision, so the parts must keep their locks.
+                out.reject(running.reply_to, Status::Unknown);
             }
-            let status = if running.outcome.is_some() { Status::Unknown } else { Status::NotLeader };
-            out.replies.push((running.reply_to, Err(status)));
         }
     }
 }

@@ -59,6 +59,57 @@ pub struct OldestLock {
     pub is_stuck: bool,
 }
 
+/// A plain request whose wait has ended.
+#[derive(Debug)]
+pub struct Released<W> {
+    /// The request.
+    pub request: W,
+    /// Whether its event has occurred. Otherwise it has timed out, or has met a stuck lock.
+    pub is_ready: bool,
+}
+
+/// A `Prepare` record that the shard has applied.
+#[derive(Debug)]
+pub struct AppliedPrepare<'a> {
+    /// The attempt.
+    pub id: AttemptId,
+    /// The result of the part's commands, or the status that refuses the part.
+    pub result: Result<PartResult, Status>,
+    /// The part's ranges, which are not read yet.
+    pub ranges: &'a [RangeCondition],
+    /// The memory that the part now takes in the shard's state.
+    pub stored_bytes: usize,
+    /// The earliest time of the vote, boot ns.
+    pub vote_ns: u64,
+}
+
+/// The ranges that the caller must read before a part can vote.
+#[derive(Debug)]
+pub struct Scan {
+    /// The attempt.
+    pub id: AttemptId,
+    /// The index of the entry that has prepared the part.
+    pub index: u64,
+    /// The part's ranges.
+    pub ranges: Vec<RangeCondition>,
+}
+
+/// The result of a [`Scan`].
+#[derive(Debug)]
+pub struct ScannedRows {
+    /// The rows of each range.
+    pub digests: Vec<RowDigest>,
+    /// The earliest expiry among all rows, in ms of log time.
+    pub expiry_ms: u64,
+}
+
+/// A vote that the write throttle holds back. The earliest sorts first.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct DelayedVote {
+    due_ns: u64,
+    id: AttemptId,
+}
+
 #[derive(Debug)]
 enum Stage {
     /// The `Prepare` record is not applied yet.
@@ -129,12 +180,17 @@ pub struct Participant<W> {
     resolving: BTreeMap<AttemptId, Option<ShardId>>,
     /// The attempts whose `CheckExpiry` record is not applied yet.
     checking: BTreeSet<AttemptId>,
-    delayed_votes: BTreeSet<(u64, AttemptId)>,
+    delayed_votes: BTreeSet<DelayedVote>,
+    /// The parts that wait, by ticket.
     parts: BTreeMap<u64, WaitingPart>,
+    /// The ticket of each of those parts.
     tickets: BTreeMap<AttemptId, u64>,
+    /// The plain requests that wait, by ticket.
     requests: BTreeMap<u64, WaitingRequest<W>>,
+    /// The claims of all that wait.
     awaited: LockTable<Waiter>,
     last_ticket: u64,
+    /// The number of requests with [`Wait::Drain`].
     drains: usize,
     /// Whether a waiter may be able to go on.
     has_changed: bool,
@@ -150,17 +206,16 @@ pub fn part_bytes(part: &Part) -> usize {
 
 impl<W> Participant<W> {
     pub(super) fn new(now_ns: u64, state: &TransactionState) -> Participant<W> {
-        let (holders, resolving, checking, delayed_votes, parts, tickets, requests, awaited) = Default::default();
         let mut participant = Participant {
-            holders,
+            holders: BTreeMap::new(),
             held: state.locks.clone(),
-            resolving,
-            checking,
-            delayed_votes,
-            parts,
-            tickets,
-            requests,
-            awaited,
+            resolving: BTreeMap::new(),
+            checking: BTreeSet::new(),
+            delayed_votes: BTreeSet::new(),
+            parts: BTreeMap::new(),
+            tickets: BTreeMap::new(),
+            requests: BTreeMap::new(),
+            awaited: LockTable::default(),
             last_ticket: 0,
             drains: 0,
             has_changed: false,
@@ -230,9 +285,8 @@ impl<W> Participant<W> {
     }
 
     fn meets_stuck_lock(&self, now_ns: u64, claim: &Claim) -> bool {
-        self.held
-            .conflicts(claim)
-            .any(|id| self.holders.get(&id).is_some_and(|holder| holder.is_stuck(now_ns, self.commit_time)))
+        let mut holders = self.held.conflicts(claim).filter_map(|id| self.holders.get(&id));
+        holders.any(|holder| holder.is_stuck(now_ns, self.commit_time))
     }
 
     /// Queues a plain request of `bytes` that arrived at `received_ns`. [`Participant::pop_request`] returns it.
@@ -249,40 +303,51 @@ impl<W> Participant<W> {
         self.requests.insert(self.last_ticket, WaitingRequest { request, wait, bytes, received_ns });
     }
 
-    /// Removes the first request after `ticket` that need not wait any longer, and advances `ticket` to it. The flag is
-    /// false if the request has timed out or has met a stuck lock.
+    /// Removes the first request after `ticket` that need not wait any longer, and advances `ticket` to it.
     ///
     /// The caller starts with the ticket 0, and handles each request at once. It then calls [`Participant::grant`].
-    pub fn pop_request(&mut self, now_ns: u64, state: &TransactionState, ticket: &mut u64) -> Option<(W, bool)> {
+    pub fn pop_request(&mut self, now_ns: u64, state: &TransactionState, ticket: &mut u64) -> Option<Released<W>> {
         if !self.has_changed {
             return None;
         }
         let (found, is_ready) = self.requests.range(*ticket + 1..).find_map(|(&own, waiting)| {
-            let is_ready = match &waiting.wait {
-                Wait::Write(claim) => {
-                    self.held.conflicts(claim).next().is_none()
-                        && !self.awaited.conflicts(claim).any(|it| matches!(it, Waiter::Write(other) if other < own))
-                }
-                Wait::Read(claim) => state.locks.conflicts(claim).next().is_none(),
-                Wait::PartsUpTo(index) => state.parts.values().all(|part| part.index > *index),
-                Wait::Drain => self.held.is_empty(),
-            };
-            let gives_up = || match waiting.wait.claim(own) {
-                Some((_, claim)) => {
-                    now_ns >= waiting.received_ns + KEY_WAIT.ns(self.commit_time)
-                        || self.meets_stuck_lock(now_ns, claim)
-                }
-                // No new part lengthens this wait, and each present one ends or becomes stuck.
-                None => self.oldest_lock(now_ns).is_some_and(|lock| lock.is_stuck),
-            };
-            (is_ready || gives_up()).then_some((own, is_ready))
+            let is_ready = self.is_ready(state, own, &waiting.wait);
+            (is_ready || self.gives_up(now_ns, waiting)).then_some((own, is_ready))
         })?;
         let WaitingRequest { request, wait, bytes, .. } = self.requests.remove(&found)?;
         wait.claim(found).into_iter().for_each(|(waiter, claim)| self.awaited.remove(waiter, claim));
         self.drains -= usize::from(matches!(wait, Wait::Drain));
         self.usage.remove(wait.keyspace(), bytes);
         *ticket = found;
-        Some((request, is_ready))
+        Some(Released { request, is_ready })
+    }
+
+    /// Returns whether the event has occurred for which the request with `ticket` waits.
+    fn is_ready(&self, state: &TransactionState, ticket: u64, wait: &Wait) -> bool {
+        match wait {
+            Wait::Write(claim) => {
+                let is_unlocked = self.held.conflicts(claim).next().is_none();
+                // The writes of one key keep their order of arrival.
+                let is_earlier_write = |waiter| matches!(waiter, Waiter::Write(other) if other < ticket);
+                is_unlocked && !self.awaited.conflicts(claim).any(is_earlier_write)
+            }
+            // A read sees only applied writes, so it is not enough that the end of a part is in the log.
+            Wait::Read(claim) => state.locks.conflicts(claim).next().is_none(),
+            Wait::PartsUpTo(index) => state.parts.values().all(|part| part.index > *index),
+            Wait::Drain => self.held.is_empty(),
+        }
+    }
+
+    fn gives_up(&self, now_ns: u64, waiting: &WaitingRequest<W>) -> bool {
+        match &waiting.wait {
+            // The request's other keys must not depend for long on the coordinator of a locked one.
+            Wait::Write(claim) | Wait::Read(claim) => {
+                let has_timed_out = now_ns >= waiting.received_ns + KEY_WAIT.ns(self.commit_time);
+                has_timed_out || self.meets_stuck_lock(now_ns, claim)
+            }
+            // No new part lengthens this wait, and each present one ends or becomes stuck.
+            Wait::PartsUpTo(_) | Wait::Drain => self.oldest_lock(now_ns).is_some_and(|lock| lock.is_stuck),
+        }
     }
 
     /// Answers the repetition of a `Prepare`. Returns false if the participant does not know the attempt.
@@ -310,20 +375,28 @@ impl<W> Participant<W> {
     pub fn on_prepare<R>(
         &mut self,
         now_ns: u64,
-        (id, part, waits): (AttemptId, Part, bool),
+        id: AttemptId,
+        part: Part,
+        waits: bool,
         early_failure: impl Fn(&Part) -> Option<PartResult>,
         out: &mut Output<R>,
     ) {
+        debug_assert!(!self.tickets.contains_key(&id), "a repeated part must keep its place in the queue");
+        debug_assert!(!self.resolving.contains_key(&id), "a part must not be prepared while its end is unapplied");
         self.last_ticket += 1;
         let ticket = self.last_ticket;
         let claim = Claim::of_part(&part);
         if self.is_draining() {
+            // A steady flow of new parts would never let the drain end.
             out.send(id.shard, id, Body::Vote(Vote::Refused(Status::Busy)));
         } else if !self.blocks_part(ticket, &claim) {
-            if self.lock(now_ns, WaitingPart { id, part, claim, heard_ns: now_ns }, &early_failure, out) && waits {
+            let is_locked = self.lock(now_ns, WaitingPart { id, part, claim, heard_ns: now_ns }, &early_failure, out);
+            // Only a coordinator that locks its shards one by one needs the grant.
+            if is_locked && waits {
                 out.send(id.shard, id, Body::Granted);
             }
         } else if self.meets_stuck_lock(now_ns, &claim) {
+            // A long wait here would keep the keys of the attempt locked in its other shards.
             out.send(id.shard, id, Body::Vote(Vote::Refused(Status::Locked)));
         } else if waits {
             self.usage.add(claim.keyspace(), part_bytes(&part));
@@ -338,14 +411,15 @@ impl<W> Participant<W> {
     /// A part passes no earlier part and no plain request, which could time out behind a long queue of parts. It need
     /// not wait for a holder whose `Resolve` is queued, because its own record follows that one.
     fn blocks_part(&self, ticket: u64, claim: &Claim) -> bool {
-        self.held.conflicts(claim).any(|id| !self.resolving.contains_key(&id))
-            || self.awaited.conflicts(claim).any(|waiter| match waiter {
-                Waiter::Part(other) => other < ticket,
-                Waiter::Write(_) | Waiter::Read(_) => true,
-            })
+        let is_held = self.held.conflicts(claim).any(|id| !self.resolving.contains_key(&id));
+        let goes_first = |waiter| match waiter {
+            Waiter::Part(other) => other < ticket,
+            Waiter::Write(_) | Waiter::Read(_) => true,
+        };
+        is_held || self.awaited.conflicts(claim).any(goes_first)
     }
 
-    /// Returns false if the part has failed without a lock.
+    /// Gives a part its locks, and queues its `Prepare` record. Returns false if it has failed without a lock.
     fn lock<R>(
         &mut self,
         now_ns: u64,
@@ -353,6 +427,12 @@ impl<W> Participant<W> {
         early_failure: &impl Fn(&Part) -> Option<PartResult>,
         out: &mut Output<R>,
     ) -> bool {
+        debug_assert!(!self.is_draining(), "no part may take locks during a drain");
+        debug_assert!(!self.holders.contains_key(&id), "an attempt has at most one part in a shard");
+        debug_assert!(
+            self.held.conflicts(&claim).all(|other| self.resolving.contains_key(&other)),
+            "the end of each conflicting part must precede this part in the log"
+        );
         if let Some(result) = early_failure(&part) {
             out.send(id.shard, id, Body::Vote(Vote::Evaluated(result)));
             return false;
@@ -373,11 +453,11 @@ impl<W> Participant<W> {
         let mut next = 0;
         while let Some((&ticket, waiting)) = self.parts.range(next..).next() {
             next = ticket + 1;
+            let is_abandoned = now_ns >= waiting.heard_ns + UNREPEATED_NS;
             // A part that waited during a drain could block its other shards, which the same snapshot drains.
-            let is_refused = self.is_draining() || now_ns >= waiting.heard_ns + UNREPEATED_NS;
-            if (is_refused || !self.blocks_part(ticket, &waiting.claim))
-                && let Some(waiting) = self.remove_waiting(waiting.id)
-            {
+            let is_refused = self.is_draining() || is_abandoned;
+            let leaves_queue = is_refused || !self.blocks_part(ticket, &waiting.claim);
+            if leaves_queue && let Some(waiting) = self.remove_waiting(waiting.id) {
                 let id = waiting.id;
                 if is_refused {
                     out.send(id.shard, id, Body::Vote(Vote::Refused(Status::Busy)));
@@ -396,17 +476,11 @@ impl<W> Participant<W> {
         Some(waiting)
     }
 
-    /// Reports the applied `Prepare` of a part with `ranges`, which now takes `stored_bytes` in the shard's state. Its
-    /// vote leaves no earlier than `vote_ns`.
-    pub fn on_prepared<R>(
-        &mut self,
-        (now_ns, vote_ns): (u64, u64),
-        (id, stored_bytes): (AttemptId, usize),
-        result: Result<PartResult, Status>,
-        ranges: &[RangeCondition],
-        out: &mut Output<R>,
-    ) {
+    /// Reports an applied `Prepare` record. The part votes, unless its ranges must be read first.
+    pub fn on_prepared<R>(&mut self, now_ns: u64, applied: AppliedPrepare<'_>, out: &mut Output<R>) {
+        let AppliedPrepare { id, result, ranges, stored_bytes, vote_ns } = applied;
         let Some(holder) = self.holders.get_mut(&id) else { return };
+        // The part was charged for the largest values that it could read. Now their sizes are known.
         let outputs = result.iter().flat_map(|result| result.commands.iter().flatten());
         self.usage.remove(holder.claim.keyspace(), holder.bytes);
         holder.bytes = OVERHEAD_BYTES + stored_bytes + outputs.map(|output| output.len()).sum::<usize>();
@@ -414,36 +488,32 @@ impl<W> Participant<W> {
         holder.vote_ns = vote_ns;
         match result {
             Ok(result) if !ranges.is_empty() => {
-                out.scans.push((id, result.index, ranges.to_vec()));
+                out.scans.push(Scan { id, index: result.index, ranges: ranges.to_vec() });
                 holder.stage = Stage::Scanning(result);
             }
             result => self.vote(now_ns, id, result, out),
         }
     }
 
-    /// Reports the rows of each range of the part at `index`, with the earliest expiry among them.
-    pub fn on_scanned<R>(
-        &mut self,
-        now_ns: u64,
-        (id, index): (AttemptId, u64),
-        scanned: Result<(Vec<RowDigest>, u64), Status>,
-        out: &mut Output<R>,
-    ) {
-        if let Some(Holder { stage: Stage::Scanning(result), .. }) = self.holders.get(&id)
-            && result.index == index
-        {
-            let result = result.clone();
-            let joined =
-                scanned.map(|(ranges, ms)| PartResult { ranges, expiry_ms: result.expiry_ms.min(ms), ..result });
-            self.vote(now_ns, id, joined, out);
+    /// Reports the result of a scan from [`Output::scans`].
+    pub fn on_scanned<R>(&mut self, now_ns: u64, scan: &Scan, rows: Result<ScannedRows, Status>, out: &mut Output<R>) {
+        let Some(Holder { stage: Stage::Scanning(result), .. }) = self.holders.get(&scan.id) else { return };
+        // The part may have ended and been prepared again during the scan. Its ranges had no locks in between.
+        if result.index != scan.index {
+            return;
         }
+        let joined = rows.map(|rows| {
+            debug_assert_eq!(rows.digests.len(), scan.ranges.len(), "a vote needs the rows of each range");
+            PartResult { ranges: rows.digests, expiry_ms: result.expiry_ms.min(rows.expiry_ms), ..result.clone() }
+        });
+        self.vote(now_ns, scan.id, joined, out);
     }
 
     fn vote<R>(&mut self, now_ns: u64, id: AttemptId, result: Result<PartResult, Status>, out: &mut Output<R>) {
         let Some(holder) = self.holders.get_mut(&id) else { return };
         let vote = result.map_or_else(Vote::Refused, Vote::Evaluated);
         if holder.vote_ns > now_ns {
-            self.delayed_votes.insert((holder.vote_ns, id));
+            self.delayed_votes.insert(DelayedVote { due_ns: holder.vote_ns, id });
         } else {
             out.send(id.shard, id, Body::Vote(vote.clone()));
         }
@@ -451,13 +521,14 @@ impl<W> Participant<W> {
     }
 
     pub(super) fn next_vote_ns(&self) -> u64 {
-        self.delayed_votes.first().map_or(u64::MAX, |(due_ns, _)| *due_ns)
+        self.delayed_votes.first().map_or(u64::MAX, |vote| vote.due_ns)
     }
 
     pub(super) fn on_check_expiry<R>(&mut self, id: AttemptId, expiry_ms: u64, out: &mut Output<R>) {
         if !self.holders.contains_key(&id) {
             return;
         }
+        // A repeated request needs no second record.
         match self.checking.insert(id) {
             true => out.append(id, RecordKind::CheckExpiry { expiry_ms }),
             false => out.send(id.shard, id, Body::Pending),
@@ -470,11 +541,14 @@ impl<W> Participant<W> {
         out.send(id.shard, id, Body::ExpiryChecked { has_expired });
     }
 
-    /// A leader that lacks the part may be outdated, so it too commits a record before it acknowledges a commit.
     pub(super) fn on_resolve<R>(&mut self, from: ShardId, id: AttemptId, commit_index: u64, out: &mut Output<R>) {
         self.has_changed |= self.remove_waiting(id).is_some();
-        if (commit_index > 0 || self.holders.contains_key(&id)) && !self.resolving.contains_key(&id) {
-            self.resolving.insert(id, (commit_index > 0).then_some(from));
+        let is_commit = commit_index > 0;
+        // A leader that lacks the part may be outdated, so it too commits a record before it acknowledges a commit.
+        let needs_record = is_commit || self.holders.contains_key(&id);
+        if needs_record && !self.resolving.contains_key(&id) {
+            // The coordinator keeps no record of an abort, so it awaits no acknowledgment of one.
+            self.resolving.insert(id, is_commit.then_some(from));
             self.has_changed = true;
             out.append(id, RecordKind::Resolve { commit_index });
         }
@@ -491,7 +565,9 @@ impl<W> Participant<W> {
     /// Reports an applied `Resolve` record.
     pub fn on_resolved<R>(&mut self, id: AttemptId, out: &mut Output<R>) {
         self.on_ended(id);
-        self.resolving.remove(&id).flatten().into_iter().for_each(|home| out.send(home, id, Body::Resolved));
+        if let Some(home) = self.resolving.remove(&id).flatten() {
+            out.send(home, id, Body::Resolved);
+        }
     }
 
     /// Reports an applied `Decide` record, which ends the coordinator's own part.
@@ -507,9 +583,11 @@ impl<W> Participant<W> {
     }
 
     pub(super) fn tick<R>(&mut self, now_ns: u64, map: &ClusterMap, out: &mut Output<R>) {
+        self.debug_assert_accounting();
+        // A waiter may have timed out.
         self.has_changed = true;
         while self.next_vote_ns() <= now_ns
-            && let Some((_, id)) = self.delayed_votes.pop_first()
+            && let Some(DelayedVote { id, .. }) = self.delayed_votes.pop_first()
         {
             if let Some(Holder { stage: Stage::Voted(vote), .. }) = self.holders.get(&id) {
                 out.send(id.shard, id, Body::Vote(vote.clone()));
@@ -517,7 +595,25 @@ impl<W> Participant<W> {
         }
         for (&id, holder) in self.holders.iter_mut().filter(|(_, holder)| now_ns >= holder.inquiry_ns) {
             holder.inquiry_ns = now_ns + RESEND_NS;
-            map.shard_at(id.shard.pool(), holder.home).into_iter().for_each(|it| out.send(it.id, id, Body::Inquire));
+            // The coordinating shard may have split. The child that owns its position has the commit record.
+            if let Some(home) = map.shard_at(id.shard.pool(), holder.home) {
+                out.send(home.id, id, Body::Inquire);
+            }
+        }
+    }
+
+    /// Checks in debug builds that the indexes and the counts match the holders and the waiters.
+    fn debug_assert_accounting(&self) {
+        if cfg!(debug_assertions) {
+            assert_eq!(self.tickets.len(), self.parts.len(), "each waiting part must have one ticket");
+            let has_waiters = !self.parts.is_empty() || !self.requests.is_empty();
+            assert!(has_waiters || self.awaited.is_empty(), "a claim must leave with its waiter");
+            let drains = self.requests.values().filter(|waiting| matches!(waiting.wait, Wait::Drain));
+            assert_eq!(self.drains, drains.count(), "a drain must end with its request");
+            let of_holders: usize = self.holders.values().map(|holder| holder.bytes).sum();
+            let of_parts: usize = self.parts.values().map(|waiting| part_bytes(&waiting.part)).sum();
+            let of_requests: usize = self.requests.values().map(|waiting| waiting.bytes).sum();
+            assert_eq!(self.usage.total_bytes(), of_holders + of_parts + of_requests, "the usage must match its items");
         }
     }
 

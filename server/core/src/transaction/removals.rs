@@ -26,6 +26,8 @@ impl Removals {
 
     /// Returns whether an entry after `index` may have removed the key with `hash`.
     pub fn may_be_removed_after(&self, hash: u64, index: u64) -> bool {
-        *self.by_hash.get(hash as usize % BUCKETS).unwrap_or(&self.since_index) > index
+        // The replica has not seen the entries up to `since_index`, so each of them may have removed any key.
+        let last_removal = self.by_hash.get(hash as usize % BUCKETS).unwrap_or(&self.since_index);
+        *last_removal > index
     }
 }

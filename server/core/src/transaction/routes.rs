@@ -22,6 +22,22 @@ pub struct Route {
     pub relay: Option<StoreId>,
 }
 
+impl Route {
+    /// Returns the route to `store` without a relay.
+    pub fn direct(store: StoreId) -> Route {
+        Route { store, relay: None }
+    }
+}
+
+/// The store that sends a message.
+#[derive(Clone, Copy, Debug)]
+pub struct Origin {
+    /// Its ID.
+    pub store: StoreId,
+    /// The leader that its own replica of the receiving shard follows, if it has such a replica.
+    pub leader_hint: Option<StoreId>,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Guess {
     /// Its relay is a store that has had a link to the leader. It is used only while the direct link fails.
@@ -33,6 +49,38 @@ struct Guess {
     /// Whether the next message takes the relay even if the direct link works. The other leader has reached this store
     /// through a new relay, and may have tried a further one since. It thus learns which one works.
     confirms_relay: bool,
+}
+
+impl Guess {
+    fn is_silent(&self, now_ns: u64, commit_time: CommitTime) -> bool {
+        self.asked_ns.is_some_and(|asked_ns| now_ns >= asked_ns + SILENCE.ns(commit_time))
+    }
+
+    /// Returns the first guess among the `stores` of a shard, or the one that replaces a `silent` guess.
+    fn next(
+        silent: Option<Guess>,
+        stores: impl Iterator<Item = StoreId> + Clone,
+        origin: Origin,
+        health: impl Fn(StoreId) -> LinkHealth,
+    ) -> Option<Guess> {
+        let failed = silent.map(|guess| guess.route.store);
+        // The hint is the most likely leader. After it the replicas take turns, so that each is tried in the end.
+        let hint = origin.leader_hint.filter(|&store| Some(store) != failed);
+        let after_failed = stores.clone().skip_while(|&store| Some(store) != failed).skip(1);
+        let candidates = hint.into_iter().chain(after_failed).chain(stores);
+        // A store whose link is down comes last, but a relay may still reach it.
+        let is_down = |&store: &StoreId| store != origin.store && health(store) == LinkHealth::Down;
+        // If the map does not list the shard, the silent store is the only known one.
+        let store = candidates.min_by_key(is_down).or(failed)?;
+        // The relay may have caused the silence. It is kept only so that the turn passes to the next one.
+        let relay = silent.and_then(|guess| guess.route.relay);
+        Some(Guess { route: Route { store, relay }, asked_ns: None, doubts_relay: true, confirms_relay: false })
+    }
+}
+
+/// Iterates over the stores with a replica of `shard`.
+fn stores_of(map: &ClusterMap, shard: ShardId) -> impl Iterator<Item = StoreId> + Clone {
+    map.shard(shard).into_iter().flat_map(|info| info.stores())
 }
 
 /// The presumed leaders. A wrong guess costs only time.
@@ -47,46 +95,45 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// Returns the route from the store `me` for `message`, or `None` if the map does not list the receiving shard and
+    /// Returns the route from `origin` for `message`, or `None` if the map does not list the receiving shard and
     /// it has sent nothing.
     ///
-    /// `hint` is the leader that this store's own replica follows. `health` returns the state of the links to a store.
+    /// `health` returns the state of the links to a store.
     pub fn pick(
         &mut self,
         now_ns: u64,
         commit_time: CommitTime,
         map: &ClusterMap,
         message: &Message,
-        (me, hint): (StoreId, Option<StoreId>),
+        origin: Origin,
         health: impl Fn(StoreId) -> LinkHealth,
     ) -> Option<Route> {
-        let stores = map.shard(message.to).into_iter().flat_map(|info| info.stores());
-        let known = self.by_shard.get(&message.to).copied();
-        let mut guess =
-            known.filter(|it| it.asked_ns.is_none_or(|ns| now_ns < ns + SILENCE.ns(commit_time))).or_else(|| {
-                let failed = known.map(|it| it.route.store);
-                let relay = known.and_then(|it| it.route.relay);
-                let later = stores.clone().skip_while(|&store| Some(store) != failed).skip(1);
-                let candidates = hint.filter(|&it| Some(it) != failed).into_iter().chain(later).chain(stores.clone());
-                let store =
-                    candidates.min_by_key(|&store| store != me && health(store) == LinkHealth::Down).or(failed)?;
-                Some(Guess { route: Route { store, relay }, asked_ns: None, doubts_relay: true, confirms_relay: false })
-            })?;
-        guess.asked_ns = guess.asked_ns.or(message.body.awaits_reply().then_some(now_ns));
+        let mut guess = match self.by_shard.get(&message.to).copied() {
+            Some(known) if !known.is_silent(now_ns, commit_time) => known,
+            silent => Guess::next(silent, stores_of(map, message.to), origin, &health)?,
+        };
+        // Silence counts from the oldest unanswered message, or a steady flow of messages would hide it.
+        if message.body.awaits_reply() {
+            guess.asked_ns.get_or_insert(now_ns);
+        }
         let store = guess.route.store;
-        let needs_relay = store != me && !health(store).is_usable();
-        let confirms_relay =
-            std::mem::take(&mut guess.confirms_relay) && guess.route.relay.is_some_and(|it| health(it).is_usable());
+        let needs_relay = store != origin.store && !health(store).is_usable();
+        // One message is enough to show the other leader that its relay works.
+        let owes_confirmation = std::mem::take(&mut guess.confirms_relay);
+        let confirms_relay = owes_confirmation && guess.route.relay.is_some_and(|relay| health(relay).is_usable());
         if needs_relay {
             self.refusals.retain(|_, until_ns| now_ns < *until_ns);
-            guess.route.relay = self.pick_relay(map, message, me, guess, health);
+            guess.route.relay = self.pick_relay(map, message, origin.store, guess, health);
             guess.doubts_relay = false;
+            debug_assert_ne!(guess.route.relay, Some(origin.store), "a store without a link cannot be its own relay");
+            debug_assert_ne!(guess.route.relay, Some(store), "an unreachable store cannot be the relay to itself");
         }
         self.by_shard.insert(message.to, guess);
+        // Shards leave the map after splits. Their guesses are dropped in bulk, so that few messages pay for it.
         if self.by_shard.len() > 2 * map.shards.len() {
             self.by_shard.retain(|&shard, _| map.shard(shard).is_some());
         }
-        Some(Route { store, relay: guess.route.relay.filter(|_| needs_relay || confirms_relay) })
+        Some(if needs_relay || confirms_relay { guess.route } else { Route::direct(store) })
     }
 
     /// Returns the relay to the store of `guess`, or `None` if its suspect link is the best chance.
@@ -95,21 +142,23 @@ impl Routes {
         map: &ClusterMap,
         message: &Message,
         me: StoreId,
-        Guess { route: Route { store, relay: last }, doubts_relay, .. }: Guess,
+        guess: Guess,
         health: impl Fn(StoreId) -> LinkHealth,
     ) -> Option<StoreId> {
-        let others_of = |shard| {
-            map.shard(shard).into_iter().flat_map(|info| info.stores()).filter(move |&it| it != me && it != store)
-        };
+        let Route { store, relay: last } = guess.route;
+        let others_of = |shard| stores_of(map, shard).filter(move |&it| it != me && it != store);
         let followers = others_of(message.to);
         let is_up = |relay: &StoreId| health(*relay).is_usable();
         // If all followers are reachable and refuse, the store no longer leads, and no other relay can help.
-        let are_enough = followers.clone().next().is_some() && followers.clone().all(|it| is_up(&it));
-        let own = others_of(message.from).filter(|_| !are_enough);
-        let all = last.filter(|&it| it != me).into_iter().chain(followers.clone()).chain(own);
-        let mut relays = all.filter(|it| is_up(it) && !self.refusals.contains_key(&Route { store, relay: Some(*it) }));
+        let reaches_all_followers = followers.clone().next().is_some() && followers.clone().all(|it| is_up(&it));
+        let own_followers = others_of(message.from).filter(|_| !reaches_all_followers);
+        // The last relay comes first, so that a route stays as long as it works.
+        let candidates = last.filter(|&it| it != me).into_iter().chain(followers.clone()).chain(own_followers);
+        let has_refused = |relay| self.refusals.contains_key(&Route { store, relay: Some(relay) });
+        let mut relays = candidates.filter(|it| is_up(it) && !has_refused(*it));
         // After a doubt, the relays take turns in the order of their IDs.
-        let relay = if doubts_relay { relays.min_by_key(|&it| (Some(it) <= last, it)) } else { relays.next() };
+        let had_turn = |relay| Some(relay) <= last;
+        let relay = if guess.doubts_relay { relays.min_by_key(|&it| (had_turn(it), it)) } else { relays.next() };
         // A follower that cannot forward still names the next leader.
         let is_down = |store| health(store) == LinkHealth::Down;
         relay.or_else(|| followers.clone().find(|&it| is_down(store) && !is_down(it)))
@@ -125,11 +174,13 @@ impl Routes {
     pub fn on_heard(&mut self, shard: ShardId, route: Route, body: &Body) {
         // Replies have no timeout. Only the other leader notices their loss, and then sends probes.
         let doubts_relay = *body == Body::Probe;
-        let last = self.by_shard.get(&shard).and_then(|guess| guess.route.relay);
+        let known = self.by_shard.get(&shard);
+        let last = known.and_then(|guess| guess.route.relay);
+        // A doubted relay is kept, so that the turn passes to the next one.
         let relay = if doubts_relay { last.or(route.relay) } else { route.relay.or(last) };
-        let confirms_relay = relay != last || self.by_shard.get(&shard).is_some_and(|guess| guess.confirms_relay);
-        self.by_shard
-            .insert(shard, Guess { route: Route { relay, ..route }, asked_ns: None, doubts_relay, confirms_relay });
+        let confirms_relay = relay != last || known.is_some_and(|guess| guess.confirms_relay);
+        let route = Route { relay, ..route };
+        self.by_shard.insert(shard, Guess { route, asked_ns: None, doubts_relay, confirms_relay });
     }
 
     /// Records an abort that has arrived on `route`. The route works, but its store may no longer lead.
@@ -145,9 +196,11 @@ impl Routes {
         let Some(guess) = self.by_shard.get_mut(&shard) else { return };
         match leader.filter(|&leader| leader != store) {
             Some(leader) => {
+                // The store reaches both this one and the leader, so it is the first choice for a relay.
                 let route = Route { store: leader, relay: Some(store) };
                 *guess = Guess { route, asked_ns: None, doubts_relay: false, confirms_relay: false };
             }
+            // The guess counts as silent at once, so the next message tries another replica.
             None if guess.route.store == store => guess.asked_ns = Some(0),
             None => {}
         }

@@ -1,6 +1,6 @@
 //! The replicated state of a shard's transactions (`storage/FORMAT.md` §5). It is stored with the session table.
 
-use super::locks::{Claim, LockTable, PerKey};
+use super::locks::{Claim, KeyLock, LockTable, PerKey, RangeLock};
 use crate::command::{Stored, evaluate, reads};
 use bytes::Bytes;
 use ringkv_wire::codec::{Put, Reader, WireError};
@@ -16,6 +16,12 @@ use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
+// The codes of a locked key in the stored state. A key with a write has an exclusive lock.
+const SHARED: u8 = 0;
+const EXCLUSIVE: u8 = 1;
+const DELETE: u8 = 2;
+const PUT: u8 = 3;
+
 /// The write of a prepared part to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PreparedWrite {
@@ -30,8 +36,36 @@ pub enum PreparedWrite {
     },
 }
 
+impl PreparedWrite {
+    /// Returns the write that leaves a key in the state `new`.
+    fn of(new: Option<Stored>) -> PreparedWrite {
+        match new {
+            Some(new) => PreparedWrite::Put { value: new.value.unwrap_or_default(), expiry_ms: new.expiry_ms },
+            None => PreparedWrite::Delete,
+        }
+    }
+}
+
+/// A [`PreparedWrite`] with its key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyWrite {
+    /// The keyspace of the key.
+    pub keyspace: KeyspaceId,
+    /// The key.
+    pub key: Bytes,
+    /// The write.
+    pub write: PreparedWrite,
+}
+
 /// The writes of a part that has committed, in key order.
-pub type PreparedWrites = PerKey<(KeyspaceId, Bytes, PreparedWrite)>;
+pub type PreparedWrites = PerKey<KeyWrite>;
+
+#[derive(Clone, Debug)]
+struct PreparedKey {
+    /// The ring position, which decides the child that inherits the key in a split.
+    position: Position,
+    write: Option<PreparedWrite>,
+}
 
 #[derive(Clone, Debug)]
 pub(super) struct PreparedPart {
@@ -39,8 +73,8 @@ pub(super) struct PreparedPart {
     /// The index of the entry that has prepared the part.
     pub index: u64,
     pub claim: Claim,
-    /// For each key of the claim, its ring position and its write.
-    keys: PerKey<(Position, Option<PreparedWrite>)>,
+    /// One item for each key of the claim, in the same order.
+    keys: PerKey<PreparedKey>,
 }
 
 /// The proof that an attempt has committed. It stays until all `writers` have resolved their parts.
@@ -74,7 +108,7 @@ impl TransactionState {
     /// Returns the approximate memory of the locks and the writes of the part `id`, in bytes.
     pub fn bytes_of(&self, id: AttemptId) -> usize {
         let Some(part) = self.parts.get(&id) else { return 0 };
-        let values = part.keys.iter().map(|(_, write)| match write {
+        let values = part.keys.iter().map(|key| match &key.write {
             Some(PreparedWrite::Put { value, .. }) => value.len(),
             _ => 0,
         });
@@ -112,7 +146,8 @@ impl TransactionState {
         &mut self,
         id: AttemptId,
         part: &Part,
-        (index, log_time_ms): (u64, u64),
+        index: u64,
+        log_time_ms: u64,
         votes: bool,
         stored: impl Fn(KeyspaceId, &Bytes) -> Option<&'s Stored>,
     ) -> Option<PartResult> {
@@ -125,33 +160,39 @@ impl TransactionState {
         let mut result = votes.then(new_result);
         let mut keys = PerKey::with_capacity(claim.keys.len());
         // The commands and the claim are both sorted by keyspace.
-        for (it, locked) in part.commands.iter().zip(claim.keys.chunk_by(|a, b| a.0 == b.0)) {
+        for (it, locked) in part.commands.iter().zip(claim.keys.chunk_by(|a, b| a.keyspace == b.keyspace)) {
+            debug_assert_eq!(locked[0].keyspace, it.keyspace, "each command must be paired with its own locks");
             let evaluation = evaluate(&it.command, |key| stored(it.keyspace, key), 0, log_time_ms);
             if let Some(result) = &mut result {
                 let expiries = reads(&it.command).filter_map(|(key, _)| Some(stored(it.keyspace, key)?.expiry_ms));
+                // A key that has expired already was read as absent, and stays so.
                 result.expiry_ms = expiries.filter(|&ms| ms > log_time_ms).fold(result.expiry_ms, u64::min);
                 result.commands.push(evaluation.as_ref().map(|it| encode_results(&it.results)).map_err(|abort| *abort));
             }
             let mut writes = evaluation.map(|it| it.writes).unwrap_or_default();
-            keys.extend(locked.iter().map(|(keyspace, key, _)| {
-                let put =
-                    |it: Stored| PreparedWrite::Put { value: it.value.unwrap_or_default(), expiry_ms: it.expiry_ms };
-                let write = writes.remove(key).map(|new| new.map_or(PreparedWrite::Delete, put));
-                (it.routing.position(*keyspace, key), write)
-            }));
+            for lock in locked {
+                let write = writes.remove(&lock.key).map(PreparedWrite::of);
+                debug_assert!(write.is_none() || lock.is_exclusive, "a write needs an exclusive lock");
+                keys.push(PreparedKey { position: it.routing.position(lock.keyspace, &lock.key), write });
+            }
+            debug_assert!(writes.is_empty(), "a part must lock each key that it writes");
         }
         self.insert(id, Box::new(PreparedPart { home: part.home, index, claim, keys }));
         result
     }
 
     fn insert(&mut self, id: AttemptId, part: Box<PreparedPart>) {
+        debug_assert_eq!(part.keys.len(), part.claim.keys.len(), "each locked key must have its position and write");
         self.remove(id);
         self.locks.insert(id, &part.claim);
         self.parts.insert(id, part);
     }
 
     fn remove(&mut self, id: AttemptId) -> Option<Box<PreparedPart>> {
-        self.parts.remove(&id).inspect(|part| self.locks.remove(id, &part.claim))
+        let part = self.parts.remove(&id)?;
+        self.locks.remove(id, &part.claim);
+        debug_assert!(!self.parts.is_empty() || self.locks.is_empty(), "a lock must end with its part");
+        Some(part)
     }
 
     /// Ends the part of `id`. Returns its writes, in key order, if the entry at `commit_index` has prepared it. A part
@@ -159,13 +200,15 @@ impl TransactionState {
     pub fn resolve(&mut self, id: AttemptId, commit_index: u64) -> PreparedWrites {
         let Some(part) = self.remove(id).filter(|part| part.index == commit_index) else { return PerKey::new() };
         let keys = part.claim.keys.into_iter().zip(part.keys);
-        keys.filter_map(|((keyspace, key, _), (_, write))| Some((keyspace, key, write?))).collect()
+        keys.filter_map(|(lock, it)| Some(KeyWrite { keyspace: lock.keyspace, key: lock.key, write: it.write? }))
+            .collect()
     }
 
     /// Commits an attempt that `shard` coordinates. Returns the writes of that shard's own part.
     pub fn commit(&mut self, shard: ShardId, id: AttemptId, decision: &Decision) -> PreparedWrites {
         let own = decision.writers.iter().find(|it| it.shard == shard);
         let writers = SmallVec::<[_; 1]>::from_iter(decision.writers.iter().copied().filter(|it| it.shard != shard));
+        // Only another shard that writes needs to learn of the commit. For one that reads, an abort is the same.
         if !writers.is_empty() {
             self.commits.insert(id, CommitRecord { home: decision.home, writers });
         }
@@ -189,7 +232,7 @@ impl TransactionState {
         self.locks = LockTable::default();
         for (id, mut part) in std::mem::take(&mut self.parts) {
             let keys = part.claim.keys.into_iter().zip(part.keys);
-            (part.claim.keys, part.keys) = keys.filter(|(_, (position, _))| positions.contains(position)).unzip();
+            (part.claim.keys, part.keys) = keys.filter(|(_, key)| positions.contains(&key.position)).unzip();
             if !part.claim.is_empty() {
                 self.insert(id, part);
             }
@@ -197,6 +240,7 @@ impl TransactionState {
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        debug_assert!(!self.is_empty(), "an empty state must be omitted, because it would not decode");
         encode_list(&Vec::from_iter(&self.parts), out, |(id, part), out| {
             id.encode(out);
             part.encode(out);
@@ -211,13 +255,14 @@ impl TransactionState {
     pub(crate) fn decode(r: &mut Reader) -> Result<TransactionState, WireError> {
         let parts = decode_list(r, usize::MAX, |r| Ok((AttemptId::decode(r)?, Box::new(PreparedPart::decode(r)?))))?;
         let commits = decode_list(r, usize::MAX, |r| {
-            Ok((
-                AttemptId::decode(r)?,
-                CommitRecord { home: Position(r.u32()?), writers: Writer::decode_all(r)?.into() },
-            ))
+            let id = AttemptId::decode(r)?;
+            let home = Position(r.u32()?);
+            Ok((id, CommitRecord { home, writers: Writer::decode_all(r)?.into() }))
         })?;
-        let is_sorted = parts.is_sorted_by(|a, b| a.0 < b.0) && commits.is_sorted_by(|a, b| a.0 < b.0);
-        if !is_sorted || (parts.is_empty() && commits.is_empty()) {
+        // Replicas compare their encodings, so each state has only one. An empty state is not stored at all.
+        let is_sorted = parts.is_sorted_by(|(a, _), (b, _)| a < b) && commits.is_sorted_by(|(a, _), (b, _)| a < b);
+        let is_empty = parts.is_empty() && commits.is_empty();
+        if !is_sorted || is_empty {
             return Err(WireError::InvalidValue { what: "list of transactions", got: parts.len() as u64 });
         }
         let mut state = TransactionState { commits: commits.into_iter().collect(), ..TransactionState::default() };
@@ -231,21 +276,21 @@ impl PreparedPart {
         out.put_u32(self.home.0);
         out.put_u64(self.index);
         let keys = Vec::from_iter(self.claim.keys.iter().zip(&self.keys));
-        encode_list(&keys, out, |((keyspace, key, is_exclusive), (position, write)), out| {
+        encode_list(&keys, out, |(KeyLock { keyspace, key, is_exclusive }, PreparedKey { position, write }), out| {
             out.put_u32(keyspace.0);
             encode_bytes(key, out);
             out.put_u32(position.0);
             match write {
-                None => out.put_u8(u8::from(*is_exclusive)),
-                Some(PreparedWrite::Delete) => out.put_u8(2),
+                None => out.put_u8(if *is_exclusive { EXCLUSIVE } else { SHARED }),
+                Some(PreparedWrite::Delete) => out.put_u8(DELETE),
                 Some(PreparedWrite::Put { value, expiry_ms }) => {
-                    out.put_u8(3);
+                    out.put_u8(PUT);
                     out.put_u64(*expiry_ms);
                     encode_bytes(value, out);
                 }
             }
         });
-        encode_list(&self.claim.ranges, out, |(keyspace, range), out| {
+        encode_list(&self.claim.ranges, out, |RangeLock { keyspace, range }, out| {
             out.put_u32(keyspace.0);
             range.encode(out);
         });
@@ -259,17 +304,19 @@ impl PreparedPart {
             let key = decode_bytes(r)?;
             let position = Position(r.u32()?);
             let code = r.u8()?;
-            if code > 3 || !(1..=KEY_BYTES_MAX).contains(&key.len()) {
+            if code > PUT || !(1..=KEY_BYTES_MAX).contains(&key.len()) {
                 return Err(WireError::InvalidValue { what: "locked key", got: code.into() });
             }
             let write = match code {
-                2 => Some(PreparedWrite::Delete),
-                3 => Some(PreparedWrite::Put { expiry_ms: r.u64()?, value: decode_bytes(r)? }),
+                DELETE => Some(PreparedWrite::Delete),
+                PUT => Some(PreparedWrite::Put { expiry_ms: r.u64()?, value: decode_bytes(r)? }),
                 _ => None,
             };
-            Ok(((keyspace, key, code > 0), (position, write)))
+            Ok((KeyLock { keyspace, key, is_exclusive: code != SHARED }, PreparedKey { position, write }))
         })?;
-        let ranges = decode_list(r, TRANSACTION_RANGES_MAX, |r| Ok((KeyspaceId(r.u32()?), KeyRange::decode(r)?)))?;
+        let ranges = decode_list(r, TRANSACTION_RANGES_MAX, |r| {
+            Ok(RangeLock { keyspace: KeyspaceId(r.u32()?), range: KeyRange::decode(r)? })
+        })?;
         let (locked, keys) = keys.into_iter().unzip();
         Ok(PreparedPart { home, index, claim: Claim { keys: locked, ranges }, keys })
     }

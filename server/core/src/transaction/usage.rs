@@ -6,6 +6,15 @@ use ringkv_wire::ids::KeyspaceId;
 /// The size above which an item counts toward the budget for large ones. A step that reads a value counts as 64 KiB.
 const SMALL_BYTES_MAX: usize = 256 << 10;
 
+/// The memory of one item, kept so that the same amount is released later.
+#[derive(Clone, Copy, Debug)]
+pub struct Charge {
+    /// The keyspace toward whose share the item counts.
+    pub keyspace: KeyspaceId,
+    /// The approximate size of the item.
+    pub bytes: usize,
+}
+
 /// Approximate memory in bytes. Small items have their own budget, because a single large one may fill the other for as
 /// long as its coordinator is unavailable.
 ///
@@ -17,18 +26,22 @@ pub struct Usage {
 }
 
 impl Usage {
-    fn of(&mut self, bytes: usize) -> &mut Shares<KeyspaceId> {
+    fn class_of(&mut self, bytes: usize) -> &mut Shares<KeyspaceId> {
         if bytes <= SMALL_BYTES_MAX { &mut self.small } else { &mut self.large }
+    }
+
+    pub(super) fn total_bytes(&self) -> usize {
+        self.small.total() + self.large.total()
     }
 
     /// Counts one item of `bytes`.
     pub fn add(&mut self, keyspace: KeyspaceId, bytes: usize) {
-        self.of(bytes).add(keyspace, bytes);
+        self.class_of(bytes).add(keyspace, bytes);
     }
 
     /// Removes one item that was added with the same arguments.
     pub fn remove(&mut self, keyspace: KeyspaceId, bytes: usize) {
-        self.of(bytes).remove(keyspace, bytes);
+        self.class_of(bytes).remove(keyspace, bytes);
     }
 
     /// Counts `bytes` of no particular keyspace toward both budgets.
@@ -40,7 +53,7 @@ impl Usage {
 
     /// Returns whether the class of an item of `bytes` [admits](Shares::admits) one of `keyspace`.
     pub fn admits(mut self, keyspace: KeyspaceId, bytes: usize, budget_bytes: usize) -> bool {
-        self.of(bytes).admits(keyspace, budget_bytes)
+        self.class_of(bytes).admits(keyspace, budget_bytes)
     }
 }
 

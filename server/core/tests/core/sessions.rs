@@ -1,9 +1,9 @@
 //! Session table tests: the rules of `wire/PROTOCOL.md` §8, canonical encoding, and decoding of corrupt input.
 
 use proptest::prelude::*;
-use ringkv_core::sessions::{ApplyDecision, ProposeDecision, Sessions};
+use ringkv_core::sessions::{ApplyDecision, ProposeDecision, Sessions, StoredState};
 use ringkv_core::share::{Shares, Tenant};
-use ringkv_core::transaction::PreparedWrite;
+use ringkv_core::transaction::{KeyWrite, PreparedWrite, TransactionState};
 use ringkv_wire::entry::{OpKind, Operation};
 use ringkv_wire::ids::{ClientId, KeyspaceId, ShardId};
 use ringkv_wire::msg::client::WriteResult;
@@ -15,6 +15,14 @@ const BOB: ClientId = ClientId([2; 16]);
 
 fn table() -> Sessions {
     Sessions::new(1 << 20)
+}
+
+fn encode(table: &Sessions) -> Vec<u8> {
+    table.encode_with(&TransactionState::default())
+}
+
+fn round_trip(table: &Sessions) -> Sessions {
+    StoredState::decode(&encode(table), 1 << 20).expect("an encoded table decodes").sessions
 }
 
 fn op(seq: u64, expiry_ms: u64) -> Operation<&'static str> {
@@ -54,9 +62,9 @@ fn other_operation_with_a_recorded_sequence_is_a_conflict() {
     let mut live = table();
     let first = op(1, 61_000);
     put(&mut live, ALICE, 1, 1, 61_000, 1_000, 7);
-    let restored = Sessions::decode(&live.encode(), 1 << 20).expect("an encoded table decodes");
+    let restored = round_trip(&live);
     for mut t in [live, restored] {
-        let before = t.encode();
+        let before = encode(&t);
         for other in [
             Operation { key: "kez", ..first },
             Operation { value: "v", ..first },
@@ -68,7 +76,7 @@ fn other_operation_with_a_recorded_sequence_is_a_conflict() {
             assert_eq!(t.check(ALICE, 1, &other, 1_000), ProposeDecision::Reject(Status::IdentityConflict));
             assert_eq!(t.apply_one(ALICE, &other, 1_000, 8), ApplyDecision::Reject(Status::IdentityConflict));
         }
-        assert_eq!(t.encode(), before, "a conflict must change nothing");
+        assert_eq!(encode(&t), before, "a conflict must change nothing");
         assert_eq!(t.apply_one(ALICE, &first, 1_000, 9), ApplyDecision::Duplicate(ok(7)));
     }
 }
@@ -86,7 +94,7 @@ fn retry_gets_the_recorded_abort_or_output_unless_the_output_is_large() {
         let without_output = live.bytes();
         live.set_result(ALICE, 1, &first);
         assert_eq!(live.bytes(), without_output + repeated.output.len());
-        let restored = Sessions::decode(&live.encode(), 1 << 20).expect("an encoded table decodes");
+        let restored = round_trip(&live);
         for mut t in [live, restored] {
             assert_eq!(put(&mut t, ALICE, 1, 1, 61_000, 2_000, 8), ApplyDecision::Duplicate(repeated.clone()));
             put(&mut t, ALICE, 2, 2, 61_000, 2_000, 9);
@@ -145,10 +153,10 @@ fn outcomes_expire_individually_and_the_record_with_the_last() {
     );
     assert_eq!(t.check(ALICE, 0, &op(2, 100_000), 90_000), ProposeDecision::Propose, "the record has expired");
     t.set_log_time(90_000);
-    assert_eq!(t.encode(), {
+    assert_eq!(encode(&t), {
         let mut empty = table();
         empty.set_log_time(90_000);
-        empty.encode()
+        encode(&empty)
     });
     t.set_log_time(100_000);
     assert_eq!(t.bytes(), 0, "the expired record must be freed");
@@ -160,7 +168,7 @@ fn rejected_operation_leaves_no_record() {
     assert_eq!(put(&mut t, ALICE, 1, 1, u64::MAX, 1_000, 1), ApplyDecision::Reject(Status::ExpiryWindow));
     let mut other = table();
     other.set_log_time(1_000);
-    assert_eq!(t.encode(), other.encode());
+    assert_eq!(encode(&t), encode(&other));
     t.set_log_time(20_000);
     assert_eq!(t.bytes(), 0);
 }
@@ -190,9 +198,9 @@ fn charges_end_with_their_results_and_are_not_encoded() {
     let tenant = Tenant::UNKNOWN;
     let none = Shares::default();
     (1..=40).for_each(|seq| drop(put(&mut t, ALICE, 1, seq, 50_000, 1_000, seq)));
-    let uncharged = t.encode();
+    let uncharged = encode(&t);
     t.charge(ALICE, tenant);
-    assert!(!t.has_room(tenant, &none) && t.has_room(Tenant::CLUSTER, &none) && t.encode() == uncharged);
+    assert!(!t.has_room(tenant, &none) && t.has_room(Tenant::CLUSTER, &none) && encode(&t) == uncharged);
     (1..=40).for_each(|seq| drop(put(&mut t, BOB, 1, seq, 90_000, 60_000, 40 + seq)));
     assert!(t.has_room(tenant, &none) && !t.has_room(Tenant::CLUSTER, &none));
     assert!(!t.has_room(tenant, &Shares::from_iter([(tenant, 250)])), "proposed operations count");
@@ -215,7 +223,7 @@ fn table_with_transactions_of_release_0_2_is_read_and_written_alike() {
     let digits = String::from_iter(golden.split_whitespace());
     let byte = |at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap();
     let golden = Vec::from_iter((0..digits.len()).step_by(2).map(byte));
-    let mut table = Sessions::decode(&golden, 1 << 20).unwrap();
+    let mut table = StoredState::decode(&golden, 1 << 20).unwrap();
     assert_eq!(table.encode(), golden);
 
     let state = &mut table.transactions;
@@ -224,7 +232,8 @@ fn table_with_transactions_of_release_0_2_is_read_and_written_alike() {
     assert!(state.blocks_write(KeyspaceId(2), b"b") && state.commit_count() == 1);
     let writes = state.resolve(AttemptId { number: 9, shard: ShardId::new(1, 5), term: 3, cluster: 4 }, 8);
     let put = PreparedWrite::Put { value: "v".into(), expiry_ms: 7 };
-    assert_eq!(writes[..], [(keyspace, "c".into(), PreparedWrite::Delete), (keyspace, "d".into(), put)]);
+    let write = |key: &'static str, write| KeyWrite { keyspace, key: key.into(), write };
+    assert_eq!(writes[..], [write("c", PreparedWrite::Delete), write("d", put)]);
 }
 
 #[test]
@@ -261,12 +270,12 @@ proptest! {
     fn decoded_table_behaves_like_the_original(before in steps(), after in steps()) {
         let mut original = table();
         let (_, now) = run(&mut original, &before, 0, 1, false);
-        let mut restored = Sessions::decode(&original.encode(), 1 << 20).expect("an encoded table decodes");
-        prop_assert_eq!(restored.encode(), original.encode());
+        let mut restored = round_trip(&original);
+        prop_assert_eq!(encode(&restored), encode(&original));
         let (a, _) = run(&mut original, &after, now, 1_000, false);
         let (b, _) = run(&mut restored, &after, now, 1_000, true);
         prop_assert_eq!(a, b);
-        prop_assert_eq!(restored.encode(), original.encode());
+        prop_assert_eq!(encode(&restored), encode(&original));
         original.set_log_time(u64::MAX);
         restored.set_log_time(u64::MAX);
         prop_assert_eq!((original.bytes(), restored.bytes()), (0, 0));
@@ -291,19 +300,19 @@ proptest! {
     fn corrupt_encoding_never_panics(all in steps(), at in any::<usize>(), with in any::<u8>(), cut in any::<usize>()) {
         let mut t = table();
         run(&mut t, &all, 0, 1, false);
-        let mut bytes = t.encode();
+        let mut bytes = encode(&t);
         let at = at % bytes.len();
         bytes[at] ^= with;
-        if let Ok(mut read) = Sessions::decode(&bytes, 1 << 20) {
+        if let Ok(mut read) = StoredState::decode(&bytes, 1 << 20) {
             prop_assert!(bytes[0] == 1 || read.encode() == bytes, "accepted input must re-encode to the same bytes");
-            read.set_log_time(u64::MAX);
+            read.sessions.set_log_time(u64::MAX);
         }
         bytes.truncate(cut % (bytes.len() + 1));
-        let _ = Sessions::decode(&bytes, 1 << 20);
+        let _ = StoredState::decode(&bytes, 1 << 20);
     }
 
     #[test]
     fn random_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-        let _ = Sessions::decode(&bytes, 1 << 20);
+        let _ = StoredState::decode(&bytes, 1 << 20);
     }
 }

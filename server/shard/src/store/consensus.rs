@@ -30,9 +30,6 @@ pub(super) mod snapshot;
 mod split;
 pub(super) mod transactions;
 
-#[cfg(test)]
-mod tests;
-
 use self::requests::hold::Holds;
 use self::transactions::Transactions;
 use crate::store::net::ReplyTo;

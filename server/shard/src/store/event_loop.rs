@@ -218,7 +218,7 @@ impl Store {
         let busy = self.shards.trees().any(|s| s.maintenance.is_busy())
             || self.shards.iter().any(|s| s.replica.is_busy())
             || self.disk_reads.tasks.total() > 0
-            || self.integrity.lineage.unsaved_change().is_some_and(|(_, is_urgent)| is_urgent)
+            || self.integrity.lineage.unsaved_change().is_some_and(|change| change.is_urgent)
             || self.eventual.has_requests();
         let idle = self.wal.is_idle() && !leads && !busy && !self.throttle.write.has_delayed_replies();
         idle || self.env.failed.is_some() || self.env.host.boot_ns() >= deadline

@@ -118,7 +118,7 @@ handlers! {
     writes() -> WriteHandler {
         reads env;
         changes shards, wal, net, consensus, counters, meter;
-    } callers [ApplyHandler, ReadHandler, TransactionHandler, MembershipHandler, ReplicationHandler]
+    } callers [ApplyHandler, TransactionHandler, MembershipHandler, ReplicationHandler]
 
     /// Applies committed entries to the trees, and answers their writes.
     apply() -> ApplyHandler {
@@ -138,7 +138,7 @@ handlers! {
         changes shards, pins, wal, net, throttle, consensus, queries, disk_reads, counters, meter;
     } callers [TransactionHandler, ReplicationHandler]
 
-    /// Runs two-phase commit, and releases the requests that have waited for its locks.
+    /// Admits transactions, runs two-phase commit, and releases the requests that have waited for its locks.
     transactions() -> TransactionHandler {
         reads env;
         changes shards, pins, wal, net, throttle, consensus, queries, disk_reads, counters, meter;

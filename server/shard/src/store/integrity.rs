@@ -1,4 +1,4 @@
-//! Keeps copied and changed data out of the cluster. See `docs/design/copies.md`.
+//! Keeps copied and changed data out of the cluster. See `docs/design/accidents.md`.
 //!
 //! This module runs [`ringkv_core::lineage`]: it exchanges the greetings, saves the record, and stops the replicas that
 //! the record lists. `keep` preserves their files, and `verify` compares replicas by digest.
@@ -16,7 +16,7 @@ use crate::store::handlers::event::{Event, Exit};
 use crate::store::shard_state::ReplicaKey;
 use crate::store::wal::WalState;
 use bytes::Bytes;
-use ringkv_core::lineage::{Lineage, Local, Record, ReplicaName, Verdict};
+use ringkv_core::lineage::{Lineage, LiveReplica, Local, Record, ReplicaName, Verdict};
 use ringkv_core::verifier::{Hashed, Verifier};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::{DiskError, StorageError};
@@ -27,29 +27,34 @@ use ringkv_wire::ring::topology::ClusterMap;
 
 /// The magic number of the lineage files, which includes the format version.
 const MAGIC: [u8; 8] = *b"RKVLIN01";
-/// The shortest interval between two saves of new positions, ns.
+/// The shortest interval between two saves of new positions, ns. After a crash, this store is no witness of the
+/// positions that it has not saved.
 const SAVE_INTERVAL_NS: u64 = 250_000_000;
-/// That interval is also at least this many times the duration of a save, and this long for each byte.
-const SAVE_PAUSE: (u64, u64) = (50, 10_000);
+/// That interval is also at least this many times the duration of a save, which leaves a slow disk to the WAL.
+const SAVE_PAUSE_FACTOR: u64 = 50;
+/// It is also at least this long for each byte, which limits the saves of a store with many peers to 100 KB/s.
+const SAVE_PAUSE_NS_PER_BYTE: u64 = 10_000;
 
 pub(super) struct Integrity {
     pub(super) lineage: Lineage,
     pub(super) verifier: Verifier,
     /// `None` while a task is saving the record.
     files: Option<FilePair>,
-    /// The earliest times of an urgent save and of any other, boot ns.
-    save_from_ns: (u64, u64),
+    /// The earliest time of any save after one has failed, boot ns.
+    retry_from_ns: u64,
+    /// The earliest time of a save that is not urgent, boot ns.
+    save_from_ns: u64,
     /// The shards of which the store has kept a diverged replica's files.
     pub(super) kept: Vec<ShardId>,
-    /// The earliest time of the next work on those files, boot ns. It is `u64::MAX` while a task runs.
-    keep_from_ns: u64,
+    /// The earliest time of the next work on those files, boot ns. It is `None` while a task runs.
+    keep_from_ns: Option<u64>,
 }
 
 /// The result of a task of this module.
 pub(super) enum IntegrityTaskResult {
     Saved { files: FilePair, change: Result<u64, DiskError>, pause_ns: u64 },
-    Kept(Option<ReplicaName>, Result<Vec<ShardId>, StorageError>),
-    Hashed(ReplicaKey, Result<Hashed, StorageError>),
+    Kept { name: Option<ReplicaName>, result: Result<Vec<ShardId>, StorageError> },
+    Hashed { key: ReplicaKey, result: Result<Hashed, StorageError> },
 }
 
 /// Reads the lineage record in the store directory `dir`. A lost record only weakens the checks, so it counts as empty.
@@ -67,17 +72,27 @@ impl Integrity {
     pub(super) async fn open(
         host: &SharedHost,
         config: &StoreConfig,
-        (dir, map): (&str, &ClusterMap),
+        dir: &str,
+        map: &ClusterMap,
         last_batch: u64,
     ) -> Result<Integrity, DiskError> {
         let disk = host.disk();
         let (mut files, mut record) = load_record(&disk, dir, config.wal_identity()).await?;
         record.begin_boot(config.id, map, last_batch, host.random());
+        // Both copies get the boot, so that the loss of one does not remove it from the history.
         files.save(&disk, &serde_json::to_vec(&record).unwrap_or_default(), 2).await?;
         let kept = keep::list(&disk, &config.dir).await?;
         let lineage = Lineage::new(config.id, &config.profile.address, record);
         let verifier = Verifier::new(config.id);
-        Ok(Integrity { lineage, verifier, files: Some(files), save_from_ns: (0, 0), kept, keep_from_ns: 0 })
+        Ok(Integrity {
+            lineage,
+            verifier,
+            files: Some(files),
+            retry_from_ns: 0,
+            save_from_ns: 0,
+            kept,
+            keep_from_ns: Some(0),
+        })
     }
 
     /// Returns whether the store must stay with its map, because a newer one could delete a replica with lost writes.
@@ -119,8 +134,9 @@ impl IntegrityHandler<'_> {
     pub(super) fn on_greeting(&mut self, now: Now, conn: ConnId, peer: StoreId, body: Bytes) -> Option<u64> {
         let greeting =
             Greeting::decode(body).map_err(|it| self.net().close_malformed(conn, peer, "greeting", it)).ok()?;
-        // A reset would discard the writes since the last tick.
-        if !self.integrity.lineage.has_served() && !self.integrity.lineage.is_starting() {
+        // The verdict must know of the writes since the last tick, or it could choose a reset that discards them.
+        let may_have_unrecorded_writes = !self.integrity.lineage.has_served() && !self.integrity.lineage.is_starting();
+        if may_have_unrecorded_writes {
             self.record_service(now);
         }
         let me = self.env.config.id;
@@ -128,6 +144,7 @@ impl IntegrityHandler<'_> {
         let name = |store: StoreId| self.env.node_name(store.node);
         match self.integrity.lineage.on_greeting(local(now, self.env, self.wal), peer, asked_ns, &greeting) {
             Verdict::Accept { is_new_boot } => {
+                // Late messages of the earlier boot must not count for the new one.
                 if is_new_boot {
                     self.net().disconnect(now, peer);
                 }
@@ -180,12 +197,15 @@ impl IntegrityHandler<'_> {
 
     /// Tells the lineage which replicas may have accepted writes.
     fn record_service(&mut self, now: Now) {
-        let led =
-            self.shards.iter().filter(|state| state.replica.leader_hint().is_some() && !state.replica.is_stopped());
-        let eventual =
-            self.shards.eventual.values().filter_map(|it| Some((it.key(), it.replica.replica()?.has_written())));
-        let replicas = led.map(|state| (state.key(), true)).chain(eventual).filter(|_| self.env.is_serving());
-        let replicas = replicas.map(|(key, has_written)| ((key.shard, key.id), has_written));
+        let live = |key: ReplicaKey, has_written| LiveReplica { name: (key.shard, key.id), has_written };
+        // A Raft replica that knows a leader may acknowledge an entry at any time, so it counts as having written.
+        let led = self.shards.iter().filter(|it| it.replica.leader_hint().is_some() && !it.replica.is_stopped());
+        let raft = led.map(|state| live(state.key(), true));
+        let eventual = self.shards.eventual.values().filter_map(|state| {
+            let has_written = state.replica.replica()?.has_written();
+            Some(live(state.key(), has_written))
+        });
+        let replicas = raft.chain(eventual).filter(|_| self.env.is_serving());
         self.integrity.lineage.tick(local(now, self.env, self.wal), replicas);
     }
 
@@ -211,8 +231,9 @@ impl IntegrityHandler<'_> {
         for (shard, id) in Vec::from_iter(self.integrity.lineage.record().stopped()) {
             let key = ReplicaKey { shard, id };
             match self.shards.slot_of(key) {
-                // Raft must learn the outcome of a snapshot installation.
-                Some(slot) if self.shards[slot].replica.is_stopped() || self.shards[slot].replica.is_busy() => {}
+                Some(slot) if self.shards[slot].replica.is_stopped() => {}
+                // Raft must learn the outcome of a snapshot installation. A later tick stops the replica.
+                Some(slot) if self.shards[slot].replica.is_busy() => {}
                 Some(slot) => {
                     self.counters.replicas_diverged += 1;
                     self.raft().stop_replica(now, slot);
@@ -224,17 +245,28 @@ impl IntegrityHandler<'_> {
         }
     }
 
+    /// Starts to save the record, if that is due and no other save is running.
+    ///
+    /// Positions change with every heartbeat, and losing some only weakens the checks, so their saves are paced. New
+    /// links and the store's heartbeats may be waiting for an urgent change, so only a failed save delays that.
     fn save_record(&mut self, now: Now) {
-        let Integrity { lineage, files, save_from_ns, .. } = &mut *self.integrity;
-        let Some((change, is_urgent)) = lineage.unsaved_change() else { return };
-        let is_due = is_urgent || (now.boot_ns >= save_from_ns.1 && !self.wal.is_congested(now));
-        let Some(mut files) = files.take_if(|_| is_due && now.boot_ns >= save_from_ns.0) else { return };
+        let Integrity { lineage, files, retry_from_ns, save_from_ns, .. } = &mut *self.integrity;
+        let Some(unsaved) = lineage.unsaved_change() else { return };
+        let may_save_positions = now.boot_ns >= *save_from_ns && !self.wal.is_congested(now);
+        let is_due = unsaved.is_urgent || may_save_positions;
+        if !is_due || now.boot_ns < *retry_from_ns {
+            return;
+        }
+        let Some(mut files) = files.take() else { return };
         let host = self.env.host.clone();
         let bytes = serde_json::to_vec(lineage.record()).unwrap_or_default();
         self.env.spawn(async move {
-            let change = files.save(&host.disk(), &bytes, 1).await.map(|()| change);
+            let change = files.save(&host.disk(), &bytes, 1).await.map(|()| unsaved.number);
+            // One save that hangs must not postpone the next for minutes.
             let elapsed_ns = host.boot_ns().saturating_sub(now.boot_ns).min(SAVE_INTERVAL_NS);
-            let pause_ns = SAVE_INTERVAL_NS.max(SAVE_PAUSE.0 * elapsed_ns).max(SAVE_PAUSE.1 * bytes.len() as u64);
+            let pause_for_time_ns = SAVE_PAUSE_FACTOR * elapsed_ns;
+            let pause_for_size_ns = SAVE_PAUSE_NS_PER_BYTE * bytes.len() as u64;
+            let pause_ns = SAVE_INTERVAL_NS.max(pause_for_time_ns).max(pause_for_size_ns);
             TaskResult::Integrity(Box::new(IntegrityTaskResult::Saved { files, change, pause_ns }))
         });
     }
@@ -242,9 +274,10 @@ impl IntegrityHandler<'_> {
     pub(super) fn on_integrity_task_result(&mut self, now: Now, task: IntegrityTaskResult) {
         match task {
             IntegrityTaskResult::Saved { files, change, pause_ns } => {
-                let retry_ns = if change.is_ok() { 0 } else { now.boot_ns + pause_ns };
+                debug_assert!(self.integrity.files.is_none(), "only one task may save the record at a time");
                 self.integrity.files = Some(files);
-                self.integrity.save_from_ns = (retry_ns, now.boot_ns + pause_ns);
+                self.integrity.save_from_ns = now.boot_ns + pause_ns;
+                self.integrity.retry_from_ns = if change.is_ok() { 0 } else { self.integrity.save_from_ns };
                 match change {
                     Ok(change) => self.integrity.lineage.on_saved(change),
                     Err(error) => tracing::warn!(
@@ -254,8 +287,8 @@ impl IntegrityHandler<'_> {
                     ),
                 }
             }
-            IntegrityTaskResult::Kept(name, result) => self.on_kept(now, name, result),
-            IntegrityTaskResult::Hashed(key, result) => self.on_hashed(now, key, result),
+            IntegrityTaskResult::Kept { name, result } => self.on_kept(now, name, result),
+            IntegrityTaskResult::Hashed { key, result } => self.on_hashed(now, key, result),
         }
     }
 }

@@ -360,7 +360,7 @@ async fn recover(
     if !records.is_empty() {
         wal.append(records).await?;
     }
-    let integrity = Integrity::open(host, config, (dir, map), recovered.last_batch).await?;
+    let integrity = Integrity::open(host, config, dir, map, recovered.last_batch).await?;
     Ok(Contents { engine, wal, states, eventual, unlisted, counters, integrity })
 }
 

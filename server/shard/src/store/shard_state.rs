@@ -310,3 +310,52 @@ impl IndexMut<Slot> for Shards {
         &mut self.states[slot.index()]
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{StoreConfig, StoreLimits};
+    use crate::store::consensus::recover::ReplicaBuilder;
+    use ringkv_storage::disk::Disk;
+    use ringkv_storage::disk::fault::{FaultDisk, block_on};
+    use ringkv_storage::engine::{Engine, EngineOptions};
+    use ringkv_wire::address::Address;
+    use ringkv_wire::ids::{ClusterId, Now, StoreId};
+    use ringkv_wire::ring::topology::{NodeInfo, PoolInfo, ShardInfo};
+
+    fn first_replica(shard: ShardId) -> ShardState {
+        let id = StoreId::new(1, 0);
+        let address: Address = "127.0.0.1:7400".parse().unwrap();
+        let nodes = [NodeInfo::new(id.node, address, 1)];
+        let pool = PoolInfo { id: 1, replicas: 1, shard_bits: 0, eventual: None };
+        let shards = vec![ShardInfo::new(shard, Position(0), 1, [id])];
+        let config = StoreConfig {
+            id,
+            profile: nodes[0].profile(),
+            local_address: nodes[0].address.clone(),
+            map: ClusterMap { shards, ..ClusterMap::from_members(ClusterId([7; 16]), &nodes, &[], &[pool]) }.into(),
+            dir: "store".into(),
+            initialized: false,
+            limits: StoreLimits::default(),
+        };
+        let disk = StoreDisk::boxed(FaultDisk::new(1));
+        block_on(disk.create_dir(&config.dir)).unwrap();
+        let engine = block_on(Engine::open(disk, &config.dir, EngineOptions::default())).unwrap();
+        let builder = ReplicaBuilder::new(&config, &config.map, shard).unwrap();
+        let record = builder.first_record();
+        builder.create(record, engine.tree(shard), (Now { boot_ns: 1, wall_ms: 0 }, 0)).unwrap()
+    }
+
+    /// A completion names its replica by a key, and its handler returns if one of these lookups finds nothing.
+    #[test]
+    fn io_completions_of_another_replica_are_ignored() {
+        let shard = ShardId::new(1, 0);
+        let mut shards = Shards::new(vec![first_replica(shard)], BTreeMap::new());
+        for (id, is_hosted) in [(ReplicaId::INITIAL, true), (ReplicaId(0), false), (ReplicaId(7), false)] {
+            let key = ReplicaKey { shard, id };
+            assert_eq!(shards.slot_of(key).is_some(), is_hosted, "WAL writes and reads of {key:?}");
+            assert_eq!(shards.contains(key), is_hosted, "flushes and compactions of {key:?}");
+            assert_eq!(shards.tree_mut(key).is_some(), is_hosted, "the tree of {key:?}");
+        }
+    }
+}

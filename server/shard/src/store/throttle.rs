@@ -6,7 +6,7 @@
 //! - `write` delays write replies, so that clients write no faster than the jobs can process the data.
 //! - `cpu` limits each job's CPU share, so that requests stay fast while there is little background debt.
 //!
-//! The policy is in [`ringkv_storage::throttle`], and this module enforces it. See `docs/design/flow-control.md`.
+//! The policy is in [`ringkv_storage::throttle`], and this module enforces it. See `docs/design/load.md`.
 
 mod cpu;
 mod write;

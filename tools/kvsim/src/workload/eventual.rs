@@ -29,8 +29,10 @@ use std::sync::Arc;
 const MS: u64 = 1_000_000;
 /// The turns per virtual second across all clients. A turn averages 1.3 calls.
 const TURNS_PER_S: u64 = 40;
-/// The ends of the periods of writes and of deletes, as a percentage of a key's cycle.
-const PERIOD_ENDS: (u64, u64) = (30, 38);
+/// The end of the period of writes, as a percentage of a key's cycle.
+const WRITES_END: u64 = 30;
+/// The end of the period of deletes that follows, in the same unit.
+const DELETES_END: u64 = 38;
 /// The number of keys that a turn draws to find one that is not quiet. It reads the last one in any case.
 const DRAWS_MAX: usize = 4;
 /// The elements of a set that are added again and again. The others are added once.
@@ -138,7 +140,7 @@ impl Caller {
             let n = rng.below(plan.keys);
             (keyspace, n, plan.progress(keyspace, n, now_ns))
         });
-        let (keyspace, n, progress) = draws.reduce(|first, next| if first.2 < PERIOD_ENDS.1 { first } else { next })?;
+        let (keyspace, n, progress) = draws.reduce(|first, next| if first.2 < DELETES_END { first } else { next })?;
         let name = format!("k{n}");
         Some(Turn {
             key: self.eventual(keyspace.id, &name).timeout_ms(timeout_ms),
@@ -172,10 +174,10 @@ impl Turn {
         if rng.ratio(1, 25) {
             return drop(self.with_options().scan(self.keys, scan::random_spec(rng), rng).await);
         }
-        if self.progress >= PERIOD_ENDS.1 || rng.ratio(1, 5) {
+        if self.progress >= DELETES_END || rng.ratio(1, 5) {
             return drop(self.with_options().get().await);
         }
-        let deletes = self.progress >= PERIOD_ENDS.0 || rng.ratio(1, 4);
+        let deletes = self.progress >= WRITES_END || rng.ratio(1, 4);
         let updates = match self.resolve {
             Resolve::Siblings if !deletes && rng.ratio(1, 4) => {
                 vec![Update::Replace(Some(self.value()), Context::none())]
@@ -192,8 +194,7 @@ impl Turn {
             Resolve::Lww => vec![Update::Assign((!deletes).then(|| self.value()))],
             Resolve::Set if deletes => {
                 let Some(Read { object, context }) = self.read_and_wait().await else { return };
-                let elements =
-                    object.values().into_iter().filter(|_| self.progress >= PERIOD_ENDS.0 || rng.ratio(1, 2));
+                let elements = object.values().into_iter().filter(|_| self.progress >= WRITES_END || rng.ratio(1, 2));
                 elements.map(|element| Update::Remove(element, context.clone())).collect()
             }
             Resolve::Set if rng.ratio(1, 8) => vec![Update::Add(self.value())],

@@ -9,7 +9,6 @@
 //! seeds. `scan_quick` finds new values for `known_seed` after a change to the simulator has altered the runs.
 //!
 //! ```text
-//! cargo test --profile sim -p kvsim --test sim -- --include-ignored canaries:: --skip scan::scan_
 //! cargo test --profile sim -p kvsim --test sim -- --ignored --nocapture scan_all
 //! cargo test --profile sim -p kvsim --test sim -- --ignored --nocapture scan_quick
 //! ```

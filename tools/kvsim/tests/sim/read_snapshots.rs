@@ -106,7 +106,7 @@ fn snapshot_costs_one_entry_per_shard_and_no_flush() {
 }
 
 #[test]
-#[ignore = "long simulation: .ci/long runs it"]
+#[ignore = "run by .ci/long scripts"]
 fn snapshot_of_1024_shards_costs_one_entry_per_shard_and_no_flush() {
     assert_one_entry_per_shard(16, 1_024);
 }

@@ -156,7 +156,7 @@ fn full_disk_recovers_without_a_restart() {
 
 /// Runs each fault kind alone, including those outside the fault model.
 #[test]
-#[ignore = "long simulation: .ci/long runs it"]
+#[ignore = "run by .ci/long scripts"]
 fn each_fault_kind_passes_in_isolation() {
     let seed = (300..).find(has_frequent_faults).unwrap_or_default();
     for &kind in FaultKind::value_variants() {

@@ -7,6 +7,7 @@ mod corrupt_commands;
 mod corruption;
 mod expiry;
 mod flush_schedule;
+mod follower;
 mod group_commit;
 mod idle;
 mod lagging_follower;

@@ -1,15 +1,26 @@
 //! Follows the progress of one Raft replica, and decides when a leader yields.
+//!
+//! - A leader transfers to the best current voter, if that is better than itself.
+//! - An unable leader that cannot transfer steps down, if the better voters are a majority. Otherwise it stays, and
+//!   serves reads.
+//! - A replica that knows a better voter campaigns later. It always votes, and wins if only it has the newest log.
+//!
+//! A stalled commit is reported, but lowers no priority. If the leader is the cause, another rule finds it. If the
+//! followers are, a successor could not commit its first entry, and reads would stop too.
 
-use super::monitor::{Peer, SLOW_SYNC_NS};
-use super::{MS, Monitor, Priority};
+use super::peer::Peer;
+use super::{MS, Monitor, Priority, SLOW_SYNC_NS};
 use crate::raft::{Delays, Input, ProgressState, Raft, Role, quorum};
 use ringkv_wire::ids::{MemberId, StoreId};
+use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::heartbeat::StoreState;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// The least and the most time without progress after which a commit, an apply or a follower has stalled.
-const STALL_NS: (u64, u64) = (3_000 * MS, 6_000 * MS);
+/// The least time without progress after which a commit, an apply or a follower has stalled.
+const STALL_NS_MIN: u64 = 3_000 * MS;
+/// The group's delays and its uncommitted bytes lengthen that time up to this limit, so an outage always shows soon.
+const STALL_NS_MAX: u64 = 6_000 * MS;
 /// The time that replication may take per byte. It corresponds to 5 MB/s.
 const NETWORK_NS_PER_BYTE: u64 = 200;
 /// A follower is current if it has all that was committed this long ago, plus the group's delays.
@@ -19,10 +30,13 @@ const CAMPAIGN_DELAY_NS: u64 = 1_000 * MS;
 /// The time for which a leader with stalled links waits for its peers to report the same. If all have stalled, no
 /// successor could commit its first entry, and so none could serve reads.
 const LINK_PATIENCE_NS: u64 = 800 * MS;
+/// The wait before the first attempt to yield, as a multiple of the WAL write time above [`SLOW_SYNC_NS`].
+const PATIENCE_FACTOR: u64 = 10;
 /// The longest wait before the first attempt to yield.
 const PATIENCE_NS_MAX: u64 = 15_000 * MS;
-/// The time between two attempts to yield. Each attempt pauses the shard's writes, so it doubles up to 4 times.
+/// The time between two attempts to yield. Each attempt pauses the shard's writes, so the time doubles.
 const RETRY_NS: u64 = 1_000 * MS;
+const RETRY_DOUBLINGS_MAX: u32 = 4;
 
 /// The state of a replica at the last tick.
 #[derive(Clone, Debug, Default)]
@@ -39,8 +53,71 @@ pub struct GroupView {
     pub is_commit_stalled: bool,
     /// The replica does not apply its committed entries.
     pub is_apply_stalled: bool,
-    /// The voters that are not current, each with whether it replies and has been behind for seconds.
-    pub behind: Vec<(StoreId, bool)>,
+    /// The voters that are not current.
+    pub behind: Vec<Behind>,
+}
+
+/// A voter that is not current with its leader.
+#[derive(Clone, Copy, Debug)]
+pub struct Behind {
+    /// The voter's store.
+    pub store: StoreId,
+    /// Whether the voter replies, but has been behind for seconds.
+    pub is_stalled: bool,
+}
+
+/// A voter that could take over from its leader.
+#[derive(Clone, Copy, Debug)]
+pub struct Successor {
+    /// The voter.
+    pub member: MemberId,
+    /// Its priority for the shard.
+    pub priority: Priority,
+}
+
+/// The order of successors. The fields are compared from the top, and the least rank is the best.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    priority: Priority,
+    is_demoted: bool,
+    /// The voter with the longest log takes over soonest.
+    matched: Reverse<u64>,
+    /// A hash that spreads the shards of one leader over equal successors.
+    spread: u32,
+    member: MemberId,
+}
+
+/// The members of a group, as the store's monitor sees them.
+struct Members<'a> {
+    me: MemberId,
+    config: &'a Configuration,
+    monitor: &'a Monitor,
+}
+
+impl Members<'_> {
+    fn voters(&self) -> impl Iterator<Item = MemberId> {
+        self.config.voters.iter().chain(&self.config.outgoing).copied()
+    }
+
+    fn peer(&self, member: MemberId) -> Option<&Peer> {
+        self.monitor.peers.get(&member.store).filter(|_| member != self.me)
+    }
+
+    /// Returns the state of the member's store, if that responds.
+    fn state(&self, member: MemberId) -> Option<&StoreState> {
+        if member == self.me { Some(self.monitor.state()) } else { self.peer(member)?.state() }
+    }
+
+    /// Returns the least delay that a majority stays within, or 0 if no majority responds.
+    fn majority_ns(&self, delay_ns: impl Fn(MemberId, &StoreState) -> u64) -> u64 {
+        // `quorum_value` finds the highest value that a majority reaches. The complement reverses the order, and makes
+        // 0 the longest delay.
+        let complement = |member| self.state(member).map_or(0, |state| !delay_ns(member, state));
+        match quorum::quorum_value(self.config, complement) {
+            0 => 0,
+            value => !value,
+        }
+    }
 }
 
 /// An index, and the time since which it has not been passed.
@@ -59,11 +136,20 @@ impl Mark {
     }
 }
 
+/// The leader's commit index at one time.
+#[derive(Clone, Copy, Debug)]
+struct Goal {
+    index: u64,
+    at_ns: u64,
+}
+
 /// A leader's record of one voter.
+///
+/// Under load, a healthy follower always lacks the newest entries, so its lag is measured in time. The leader notes its
+/// commit index as a goal, and sets the next goal when the follower has reached that one.
 #[derive(Debug)]
 struct Follower {
-    /// A commit index that the follower has yet to reach, and the time at which it was the leader's.
-    goal: (u64, u64),
+    goal: Goal,
     /// The follower has all that was committed at this time.
     current_ns: u64,
     matched: u64,
@@ -82,6 +168,7 @@ pub struct Group {
     linked_ns: u64,
     /// The last time at which the replica had no reason to yield.
     fit_ns: u64,
+    /// The attempts to yield since then.
     attempts: u32,
     next_attempt_ns: u64,
 }
@@ -89,60 +176,74 @@ pub struct Group {
 impl Group {
     /// Updates [`Group::view`]. `is_impaired` tells whether the replica's tree is corrupt or is being replaced.
     pub fn tick(&mut self, now_ns: u64, monitor: &Monitor, raft: &Raft, applied: u64, is_impaired: bool) {
-        let me = raft.id();
-        let config = &raft.config().1;
-        let peer = |member: MemberId| monitor.peers.get(&member.store).filter(|_| member != me);
-        let state = |member: MemberId| if member == me { Some(monitor.state()) } else { peer(member)?.state() };
-        let voters = || config.voters.iter().chain(&config.outgoing).copied();
-        // The least value that a majority stays within, or 0 if no majority responds.
-        let of_majority = |value: &dyn Fn(MemberId, &StoreState) -> u64| {
-            let inverted = quorum::quorum_value(config, |member| state(member).map_or(0, |it| !value(member, it)));
-            if inverted == 0 { 0 } else { !inverted }
-        };
-        let round_trip_ns = of_majority(&|member, _| peer(member).map_or(0, |peer| peer.round_trip_ns));
-        let sync_ns = of_majority(&|_, state| state.sync_ns);
-        let allowance_ns = (3 * (round_trip_ns + sync_ns)).min(STALL_NS.1);
-        let stall_ns =
-            (STALL_NS.0 + allowance_ns + raft.uncommitted_bytes() as u64 * NETWORK_NS_PER_BYTE).min(STALL_NS.1);
+        let (_, config) = raft.config();
+        let members = Members { me: raft.id(), config, monitor };
+
+        // A commit waits only for the fastest majority, so one slow voter lengthens no limit.
+        let round_trip_ns = members.majority_ns(|member, _| members.peer(member).map_or(0, |peer| peer.round_trip_ns));
+        let sync_ns = members.majority_ns(|_, state| state.sync_ns);
+        let allowance_ns = (3 * (round_trip_ns + sync_ns)).min(STALL_NS_MAX);
+        let sending_ns = raft.uncommitted_bytes() as u64 * NETWORK_NS_PER_BYTE;
+        let stall_ns = (STALL_NS_MIN + allowance_ns + sending_ns).min(STALL_NS_MAX);
 
         let view = &mut self.view;
-        let proposed = if raft.role() == Role::Leader { raft.last_index() } else { 0 };
-        view.is_commit_stalled = self.commit.standstill_ns(now_ns, raft.commit(), proposed) > stall_ns;
-        view.is_apply_stalled = self.apply.standstill_ns(now_ns, applied, raft.commit()) > stall_ns && !is_impaired;
-        let is_low = |member: &MemberId| state(*member).is_some_and(|it| it.is_low_on_space);
-        view.low_on_space = voters().chain(config.learners.iter().copied()).filter(is_low).map(|it| it.store).collect();
-        view.lacks_space = voters().any(|member| is_low(&member))
-            && !quorum::has_majority(config, |member| state(member).is_some_and(|it| !it.is_low_on_space));
-        let is_linked = quorum::has_majority(config, |member| !peer(member).is_some_and(Peer::is_stalled));
-        self.linked_ns = if is_linked { now_ns } else { self.linked_ns };
+        let is_leader = raft.role() == Role::Leader;
+        let proposed = if is_leader { raft.last_index() } else { 0 };
+        let commit_standstill_ns = self.commit.standstill_ns(now_ns, raft.commit(), proposed);
+        let apply_standstill_ns = self.apply.standstill_ns(now_ns, applied, raft.commit());
+        view.is_commit_stalled = commit_standstill_ns > stall_ns;
+        debug_assert!(is_leader || !view.is_commit_stalled, "only a leader may report a stalled commit");
+        // An impaired replica is not expected to apply.
+        view.is_apply_stalled = apply_standstill_ns > stall_ns && !is_impaired;
+
+        let is_low = |member| members.state(member).is_some_and(|state| state.is_low_on_space);
+        let has_space = |member| members.state(member).is_some_and(|state| !state.is_low_on_space);
+        let all = members.voters().chain(config.learners.iter().copied());
+        view.low_on_space = all.filter(|&member| is_low(member)).map(|member| member.store).collect();
+        // A majority that is only unreachable must not look like a lack of space.
+        view.lacks_space = members.voters().any(is_low) && !quorum::has_majority(config, has_space);
+
+        let is_linked = quorum::has_majority(config, |member| !members.peer(member).is_some_and(Peer::is_stalled));
+        if is_linked {
+            self.linked_ns = now_ns;
+        }
         let is_unable = is_impaired || view.is_apply_stalled || !is_linked;
         view.priority = if is_unable { Priority::Unable } else { monitor.state().priority };
-        let mut others = voters().filter_map(peer).filter_map(Peer::last_state);
-        let has_better = others.any(|it| it.priority_of(raft.shard()) < view.priority);
+
+        // A better voter should win the next election. An old heartbeat counts too, because the fault may be here.
+        let mut heartbeats = members.voters().filter_map(|member| members.peer(member)?.last_heartbeat());
+        let has_better = heartbeats.any(|heartbeat| heartbeat.state.priority_of(raft.shard()) < view.priority);
         let campaign_ns = if has_better { CAMPAIGN_DELAY_NS + allowance_ns } else { 0 };
+        debug_assert!(view.priority != Priority::Fit || campaign_ns == 0, "a fit replica must not delay a failover");
         view.delays = Delays { round_trip_ns, sync_ns, campaign_ns };
         self.track_followers(now_ns, raft, CURRENT_NS + allowance_ns, stall_ns);
     }
 
-    fn track_followers(&mut self, now_ns: u64, raft: &Raft, current_ns: u64, stall_ns: u64) {
+    /// Finds the voters that are behind by `lag_ns_max` or more, and those of them that have stalled.
+    fn track_followers(&mut self, now_ns: u64, raft: &Raft, lag_ns_max: u64, stall_ns: u64) {
+        let (_, config) = raft.config();
         let mut voters = raft.status().peers;
-        voters.retain(|peer| quorum::is_voter(&raft.config().1, peer.member));
+        voters.retain(|peer| quorum::is_voter(config, peer.member));
         self.followers.retain(|member, _| voters.iter().any(|peer| peer.member == *member));
         self.view.behind.clear();
+        let newest = Goal { index: raft.commit(), at_ns: now_ns };
         for peer in voters {
-            let goal = (raft.commit(), now_ns);
-            let new = Follower { goal, current_ns: now_ns, matched: 0, is_current: false };
+            let new = Follower { goal: newest, current_ns: now_ns, matched: 0, is_current: false };
             let follower = self.followers.entry(peer.member).or_insert(new);
-            if let Some((_, at_ns)) = [goal, follower.goal].into_iter().find(|(index, _)| peer.matched >= *index) {
-                follower.current_ns = at_ns;
-                follower.goal = goal;
+            if let Some(reached) = [newest, follower.goal].into_iter().find(|goal| peer.matched >= goal.index) {
+                follower.current_ns = reached.at_ns;
+                follower.goal = newest;
             }
             let lag_ns = now_ns.saturating_sub(follower.current_ns);
-            let replies = now_ns < peer.last_contact_ns + current_ns;
-            follower.is_current = replies && lag_ns < current_ns && peer.state == ProgressState::Replicate;
+            // In an idle shard, even a dead follower has all entries.
+            let replies = now_ns < peer.last_contact_ns + lag_ns_max;
+            follower.is_current = replies && lag_ns < lag_ns_max && peer.state == ProgressState::Replicate;
             follower.matched = peer.matched;
-            let is_stalled = replies && lag_ns > stall_ns && peer.state != ProgressState::Snapshot;
-            self.view.behind.extend((!follower.is_current).then_some((peer.member.store, is_stalled)));
+            if !follower.is_current {
+                // A voter that is down or receives a snapshot is behind for a known reason.
+                let is_stalled = replies && lag_ns > stall_ns && peer.state != ProgressState::Snapshot;
+                self.view.behind.push(Behind { store: peer.member.store, is_stalled });
+            }
         }
     }
 
@@ -157,25 +258,30 @@ impl Group {
         monitor: &Monitor,
         raft: &Raft,
         is_allowed: impl Fn(MemberId) -> bool,
-    ) -> Option<(Priority, MemberId)> {
+    ) -> Option<Successor> {
+        let shard_hash = ringkv_wire::checksum(&raft.shard().0.to_le_bytes());
         let current = self.followers.iter().filter(|(member, it)| it.is_current && is_allowed(**member));
         let ranked = current.filter_map(|(&member, follower)| {
             let state = Group::reachable(monitor, member)?;
-            // The last term spreads the shards of one leader over equal successors.
-            let spread =
-                ringkv_wire::checksum(&raft.shard().0.to_le_bytes()).wrapping_mul(member.store.node.0 << 1 | 1);
-            Some((state.priority_of(raft.shard()), state.is_demoted, Reverse(follower.matched), spread, member))
+            Some(Rank {
+                priority: state.priority_of(raft.shard()),
+                is_demoted: state.is_demoted,
+                matched: Reverse(follower.matched),
+                spread: shard_hash.wrapping_mul(member.store.node.0 << 1 | 1),
+                member,
+            })
         });
-        ranked.min().map(|(priority, .., member)| (priority, member))
+        ranked.min().map(|best| Successor { member: best.member, priority: best.priority })
     }
 
     /// Returns whether leadership may return to `member` for balance: it would lead no worse, it is not demoted, and
     /// the election would be short.
     pub fn may_return_to(&self, monitor: &Monitor, raft: &Raft, member: MemberId) -> bool {
-        let worst = self.view.priority.min(Priority::LowSpace);
-        let is_quick = |it: &&StoreState| it.sync_ns.max(self.view.delays.sync_ns) < SLOW_SYNC_NS;
-        let state = Group::reachable(monitor, member).filter(is_quick);
-        state.is_some_and(|it| !it.is_demoted && it.priority_of(raft.shard()) <= worst)
+        let Some(state) = Group::reachable(monitor, member) else { return false };
+        // An unable voter never qualifies, even if this replica is unable too.
+        let leads_no_worse = state.priority_of(raft.shard()) <= self.view.priority.min(Priority::LowSpace);
+        let is_election_short = state.sync_ns.max(self.view.delays.sync_ns) < SLOW_SYNC_NS;
+        leads_no_worse && !state.is_demoted && is_election_short
     }
 
     /// Returns the input with which a leader should yield now, if another voter would do better.
@@ -191,7 +297,8 @@ impl Group {
     ) -> Option<Input> {
         let own = self.view.priority;
         // On slow disks, a problem must last longer than the election would.
-        let patience_ns = (10 * self.view.delays.sync_ns.saturating_sub(SLOW_SYNC_NS)).min(PATIENCE_NS_MAX);
+        let excess_ns = self.view.delays.sync_ns.saturating_sub(SLOW_SYNC_NS);
+        let patience_ns = (PATIENCE_FACTOR * excess_ns).min(PATIENCE_NS_MAX);
         if raft.role() != Role::Leader || own == Priority::Fit {
             self.attempts = 0;
             self.fit_ns = now_ns;
@@ -202,20 +309,39 @@ impl Group {
         if self.attempts == 0 {
             self.next_attempt_ns = self.next_attempt_ns.min(self.fit_ns + patience_ns);
         }
-        if now_ns < self.next_attempt_ns || (1..LINK_PATIENCE_NS).contains(&now_ns.saturating_sub(self.linked_ns)) {
+        let unlinked_ns = now_ns.saturating_sub(self.linked_ns);
+        let awaits_link_reports = (1..LINK_PATIENCE_NS).contains(&unlinked_ns);
+        if now_ns < self.next_attempt_ns || awaits_link_reports {
             return None;
         }
-        let is_better = |member: MemberId| {
-            monitor.peers.get(&member.store).and_then(Peer::state).is_some_and(|it| it.priority_of(raft.shard()) < own)
-        };
-        let may_step_down = own == Priority::Unable && quorum::has_majority(&raft.config().1, is_better);
-        let successor = self.successor(monitor, raft, |member| own == Priority::Unable || is_staying(member));
-        let input = match successor.filter(|(priority, _)| *priority < own) {
-            Some((_, to)) if self.attempts == 0 || !may_step_down => Input::TransferLeader { to: Some(to) },
-            _ => may_step_down.then_some(Input::StepDown)?,
-        };
-        self.next_attempt_ns = now_ns + (RETRY_NS << self.attempts.min(4)) + self.view.delays.campaign_ns / 2;
+        let input = self.choose_yield(monitor, raft, is_staying)?;
+        let retry_ns = RETRY_NS << self.attempts.min(RETRY_DOUBLINGS_MAX);
+        self.next_attempt_ns = now_ns + retry_ns + self.view.delays.campaign_ns / 2;
         self.attempts += 1;
         Some(input)
+    }
+
+    /// Chooses between a transfer, stepping down, and staying.
+    ///
+    /// A transfer is quicker than an election, so it comes first. But it needs work from the leader, which may be what
+    /// has failed. Stepping down needs none, and helps only if the others can elect a better leader.
+    fn choose_yield(&self, monitor: &Monitor, raft: &Raft, is_staying: impl Fn(MemberId) -> bool) -> Option<Input> {
+        let own = self.view.priority;
+        debug_assert!(raft.role() == Role::Leader && own != Priority::Fit, "only a leader with a problem may yield");
+        let is_unable = own == Priority::Unable;
+        let is_better = |member: MemberId| {
+            let state = monitor.peers.get(&member.store).and_then(Peer::state);
+            state.is_some_and(|state| state.priority_of(raft.shard()) < own)
+        };
+        let (_, config) = raft.config();
+        let may_step_down = is_unable && quorum::has_majority(config, is_better);
+        let prefers_transfer = self.attempts == 0 || !may_step_down;
+        match self.successor(monitor, raft, |member| is_unable || is_staying(member)) {
+            // Between equal voters, leadership would move back and forth.
+            Some(best) if best.priority < own && prefers_transfer => {
+                Some(Input::TransferLeader { to: Some(best.member) })
+            }
+            _ => may_step_down.then_some(Input::StepDown),
+        }
     }
 }

@@ -1,41 +1,20 @@
 //! Measures a store and its links, and compares the store with its peers.
 
+use super::peer::{Peer, Probe};
+use super::speed::{SLOW_NS, Speed, disk_probe_interval_ns};
 use super::{MS, Priority};
 use crate::commit_time::CommitTime;
+use crate::conditions::Subject;
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::heartbeat::{StoreHeartbeat, StoreState, UNABLE_SHARDS_MAX};
 use ringkv_wire::store_status::Cause;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A link that delivers nothing for this many ticks has stalled. A paused store counts no ticks, so it blames no peer.
-const SILENT_TICKS: u32 = 12;
-/// The ticks between two probes of the append and bulk links.
-const PROBE_TICKS: u32 = 4;
-/// The ticks after which a stalled link is opened anew. TCP does not close a connection that is still acknowledged.
-const RECONNECT_TICKS: u32 = 64;
-/// The cap on one measurement, so that a pause does not lengthen the timeouts for long.
-const SAMPLE_NS_MAX: u64 = 3_000 * MS;
-/// A store is slow or stalled above this multiple of its peers' value, plus one of the margins below.
-const FACTOR: u64 = 4;
-const SLOW_MARGIN_NS: u64 = 50 * MS;
-const STALL_MARGIN_NS: u64 = 500 * MS;
-/// A request may read many blocks, and reads queue behind each other.
-const READ_MARGIN_NS: u64 = 2_500 * MS;
-/// The longest time without a WAL write. A disk that hangs is then reported within 10 s.
-const DISK_PROBE_NS: u64 = 5_000 * MS;
-/// A read or write of this age is reported, whatever the peers' disks do.
-const DISK_STALL_NS: u64 = 2_500 * MS;
-/// With slower WAL writes, a change of leader stops a shard for about a second or more.
-pub(super) const SLOW_SYNC_NS: u64 = 200 * MS;
-/// The time that a WAL write may take per byte. It corresponds to 20 MB/s.
-const DISK_NS_PER_BYTE: u64 = 50;
-/// A store counts as slow once it has been above the limit for this much longer than below it.
-const SLOW_NS: u64 = 10_000 * MS;
-/// The first and the longest demotion. A repetition within the longest doubles it.
-const DEMOTION_NS: (u64, u64) = (10_000 * MS, 600_000 * MS);
-/// A write waits for its leader's event loop when it arrives, when it is durable, and when a follower replies.
-const ITERATIONS_PER_WRITE: u64 = 3;
+/// The length of a first demotion.
+const DEMOTION_NS_MIN: u64 = 10_000 * MS;
+/// The longest demotion. A store that stays fit for this long after a demotion starts again from the shortest.
+const DEMOTION_NS_MAX: u64 = 600_000 * MS;
 
 /// What a store knows about itself at one tick.
 #[derive(Clone, Copy, Debug, Default)]
@@ -56,49 +35,37 @@ pub struct Local {
     pub is_low_on_space: bool,
 }
 
-/// What to do with the append and bulk links to a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Probe {
-    /// Send an empty probe. It does not arrive if earlier data is stuck.
-    Empty,
-    /// Send a padded probe, which proves that the link works again.
-    Padded,
-    /// Open the links anew.
-    Reconnect,
+/// What a store sends to one peer at a tick.
+#[derive(Debug)]
+pub struct Outgoing {
+    /// The receiver.
+    pub peer: StoreId,
+    /// The heartbeat for the control link. The caller fills in its position.
+    pub heartbeat: StoreHeartbeat,
+    /// The probe for the other links, if one is due.
+    pub probe: Option<Probe>,
 }
 
+/// The time after a slow or stalled period in which no leader returns to the store.
+///
+/// A store often recovers only because its leaders have left, and would be slow again with them. Each repetition
+/// therefore doubles the time, so that the leaders move back and forth ever more rarely.
 #[derive(Debug, Default)]
-pub(super) struct Peer {
-    /// The last heartbeat, and the time of its arrival.
-    last: Option<(StoreHeartbeat, u64)>,
-    pub round_trip_ns: u64,
-    /// The ticks since the control, the append and the bulk link from the peer delivered anything.
-    silent_ticks: [u32; 3],
-    /// Whether each of them has yet to deliver a heartbeat or a padded probe after a stall.
-    is_unproven: [bool; 3],
-    /// The ticks for which the peer has reported a stalled link.
-    stalled_ticks: u32,
+struct Demotion {
+    length_ns: u64,
+    end_ns: u64,
 }
 
-impl Peer {
-    /// Returns the last state of the peer, however old it is.
-    pub fn last_state(&self) -> Option<&StoreState> {
-        self.last.as_ref().map(|(heartbeat, _)| &heartbeat.state)
+impl Demotion {
+    /// Records that the store is slow or stalled now.
+    fn renew(&mut self, now_ns: u64) {
+        if now_ns >= self.end_ns {
+            let is_repetition = now_ns - self.end_ns < DEMOTION_NS_MAX;
+            let length_ns = if is_repetition { 2 * self.length_ns } else { DEMOTION_NS_MIN };
+            self.length_ns = length_ns.clamp(DEMOTION_NS_MIN, DEMOTION_NS_MAX);
+        }
+        self.end_ns = now_ns + self.length_ns;
     }
-
-    /// Returns the state of the peer if its heartbeats arrive.
-    pub fn state(&self) -> Option<&StoreState> {
-        self.last_state().filter(|_| self.silent_ticks[0] < SILENT_TICKS)
-    }
-
-    /// Returns whether any link has stalled, in either direction.
-    pub fn is_stalled(&self) -> bool {
-        self.is_unproven.contains(&true) || self.stalled_ticks > 0
-    }
-}
-
-fn index_of(link: Link) -> usize {
-    [Link::Control, Link::Append, Link::Bulk].iter().position(|it| *it == link).unwrap_or(0)
 }
 
 /// One store's view of itself and of the stores that share a shard with it. All times are boot times.
@@ -121,18 +88,8 @@ pub struct Monitor {
     started_ns: u64,
     ticked_ns: u64,
     ticks: u32,
-    /// The duration of the last WAL write, and the time of its end.
-    last_sync: (u64, u64),
-    /// The decaying maximum of those durations.
-    peak_sync_ns: u64,
-    /// The moving average of the loop lag.
-    lag_ns: u64,
-    /// The time above the limit less the time below it, from 0 to [`SLOW_NS`].
-    slow_ns: u64,
-    slowness: Option<Cause>,
-    is_disk_stalled: bool,
-    /// The length and the end of the last demotion.
-    demotion: (u64, u64),
+    speed: Speed,
+    demotion: Demotion,
     /// The time since which the disk has kept the replicas behind their leaders.
     impaired_since_ns: Option<u64>,
 }
@@ -150,24 +107,16 @@ impl Monitor {
     }
 
     /// Records a heartbeat. One from a store that is no peer is ignored.
-    pub fn on_heartbeat(&mut self, now_ns: u64, from: StoreId, mut heartbeat: StoreHeartbeat) {
-        let Some(peer) = self.peers.get_mut(&from) else { return };
-        // Clock drift can put an echo a little into the future. Any other one is from before a restart.
-        if (self.started_ns + 1..now_ns + SAMPLE_NS_MAX).contains(&heartbeat.echo_ns) {
-            let sample_ns = now_ns.saturating_sub(heartbeat.echo_ns).min(SAMPLE_NS_MAX);
-            peer.round_trip_ns = (3 * peer.round_trip_ns + sample_ns) / 4;
+    pub fn on_heartbeat(&mut self, now_ns: u64, from: StoreId, heartbeat: StoreHeartbeat) {
+        if let Some(peer) = self.peers.get_mut(&from) {
+            peer.on_heartbeat(now_ns, self.started_ns, heartbeat);
         }
-        let StoreState { sync_ns, delay_ns, .. } = &mut heartbeat.state;
-        [sync_ns, delay_ns].into_iter().for_each(|ns| *ns = (*ns).min(u64::MAX >> 8));
-        peer.last = Some((heartbeat, now_ns));
-        self.on_link_data(from, Link::Control, true);
     }
 
     /// Records that `link` has delivered bytes. `is_proof` tells whether they complete a padded probe.
     pub fn on_link_data(&mut self, from: StoreId, link: Link, is_proof: bool) {
         if let Some(peer) = self.peers.get_mut(&from) {
-            peer.silent_ticks[index_of(link)] = 0;
-            peer.is_unproven[index_of(link)] &= !is_proof;
+            peer.on_link_data(link, is_proof);
         }
     }
 
@@ -175,79 +124,59 @@ impl Monitor {
     pub fn tick(&mut self, now_ns: u64, peers: &BTreeSet<StoreId>, local: Local) {
         self.peers.retain(|store, _| peers.contains(store));
         for &store in peers {
-            let peer = self.peers.entry(store).or_default();
-            peer.silent_ticks = peer.silent_ticks.map(|ticks| ticks.saturating_add(1));
-            if peer.silent_ticks.iter().any(|&ticks| ticks >= SILENT_TICKS) {
-                peer.is_unproven = [true; 3];
-            }
-            let is_reported = peer.state().and(peer.last.as_ref()).is_some_and(|(last, _)| last.is_link_stalled);
-            peer.stalled_ticks = if is_reported { peer.stalled_ticks.saturating_add(1) } else { 0 };
+            self.peers.entry(store).or_default().tick();
         }
-        let priority = self.judge_speed(now_ns, &local);
-        if priority != Priority::Fit {
-            let (length_ns, end_ns) = self.demotion;
-            let length_ns = match now_ns.checked_sub(end_ns) {
-                None => length_ns,
-                Some(since_ns) if since_ns < DEMOTION_NS.1 => (2 * length_ns).clamp(DEMOTION_NS.0, DEMOTION_NS.1),
-                Some(_) => DEMOTION_NS.0,
-            };
-            self.demotion = (length_ns, now_ns + length_ns);
+        let by_speed = self.judge_speed(now_ns, &local);
+        if by_speed != Priority::Fit {
+            self.demotion.renew(now_ns);
         }
-        self.state.priority = priority.max(local.priority);
+        self.state.priority = by_speed.max(local.priority);
         self.state.is_low_on_space = local.is_low_on_space;
-        self.state.is_demoted = now_ns < self.demotion.1;
-        let mut heard = self.peers.values().filter_map(|peer| peer.state().and(peer.last.as_ref()));
-        let is_behind = heard.any(|(last, _)| last.is_behind && last.state.priority < Priority::LowSpace);
-        // No replica is behind once all have left, but none must return to a disk that still hangs.
-        let is_impaired = (is_behind && self.state.priority >= Priority::LowSpace)
-            || (self.is_disk_stalled && self.impaired_since_ns.is_some());
-        self.impaired_since_ns = is_impaired.then(|| self.impaired_since_ns.unwrap_or(now_ns));
+        self.state.is_demoted = now_ns < self.demotion.end_ns;
+        debug_assert!(by_speed == Priority::Fit || self.state.is_demoted, "no leader may return to a slow store");
+        self.track_impairment(now_ns);
         self.ticked_ns = now_ns;
         self.ticks = self.ticks.wrapping_add(1);
     }
 
-    /// Compares the store's present delays with the recent maximums of its peers, so that noise demotes no store.
+    /// Updates the delays that the store reports, and returns the priority that follows from its speed alone.
     fn judge_speed(&mut self, now_ns: u64, local: &Local) -> Priority {
-        self.last_sync = local.synced_ns.map_or(self.last_sync, |ns| (ns.min(SAMPLE_NS_MAX), now_ns));
-        self.peak_sync_ns = (self.peak_sync_ns / 16 * 15).max(self.last_sync.0);
-        self.lag_ns = (7 * self.lag_ns + local.lag_ns.min(SAMPLE_NS_MAX)) / 8;
-        let heard = || self.peers.values().filter(|peer| peer.state().is_some());
-        // A peer with a stalled link may send no echoes, so its round trip is the last choice.
-        let network_ns = heard().map(|peer| (peer.is_stalled(), peer.round_trip_ns)).min().map_or(0, |it| it.1);
-        let cpu_ns = ITERATIONS_PER_WRITE * self.lag_ns;
-        self.state.sync_ns = self.peak_sync_ns.max(local.waiting_ns);
-        let reading_ns = local.reading_ns.saturating_sub(local.lag_ns);
-        self.state.delay_ns = self.state.sync_ns.max(reading_ns) + cpu_ns + network_ns;
-        let limit_ns = |value: fn(&StoreState) -> u64, margin_ns: u64| {
-            let mut values: Vec<u64> = heard().filter_map(Peer::state).map(value).collect();
-            values.sort_unstable();
-            // The slower the peers, the more their delays vary, and the longer a change of leader stops all reads.
-            let factor = |median: u64| FACTOR + (median / SLOW_MARGIN_NS).min(4 * FACTOR);
-            values.get(values.len() / 2).map_or(u64::MAX, |&median| factor(median) * median + margin_ns)
-        };
+        let heard = self.peers.values().filter(|peer| peer.state().is_some());
+        // The nearest peer shows the delay of this store's own network. A peer with a stalled link may send no echoes,
+        // so its round trip is the last choice.
+        let nearest = heard.min_by_key(|peer| (peer.is_stalled(), peer.round_trip_ns));
+        let network_ns = nearest.map_or(0, |peer| peer.round_trip_ns);
+        let sample = self.speed.measure(now_ns, local, network_ns);
+        self.state.sync_ns = sample.reported_sync_ns;
+        self.state.delay_ns = sample.reported_delay_ns();
 
-        let waiting_ns = local.waiting_ns.saturating_sub(local.lag_ns + local.waiting_bytes * DISK_NS_PER_BYTE);
-        // The peers write the same entries. Without any, they first need the time to probe their own disks.
-        let margin_ns = if local.waiting_bytes > 0 { STALL_MARGIN_NS } else { 3 * STALL_MARGIN_NS };
-        let is_stalled = waiting_ns > limit_ns(|state| state.sync_ns, margin_ns)
-            || reading_ns > limit_ns(|state| state.sync_ns, READ_MARGIN_NS);
-        // A disk that was slow before gets the time that an idle one needs for its next probe.
-        let is_usual =
-            waiting_ns < 2 * FACTOR * self.peak_sync_ns && now_ns < self.last_sync.1 + DISK_PROBE_NS + DISK_STALL_NS;
-        self.is_disk_stalled = is_stalled || reading_ns > DISK_STALL_NS || (waiting_ns > DISK_STALL_NS && !is_usual);
+        let peers = Vec::from_iter(self.peers.values().filter_map(Peer::state));
+        let elapsed_ns = now_ns.saturating_sub(self.ticked_ns);
+        let is_stalled = self.speed.judge_stall(now_ns, &sample, &peers);
+        let is_slow = self.speed.judge_slowness(elapsed_ns, &sample, &peers);
+        if is_stalled {
+            Priority::Unable
+        } else if is_slow {
+            Priority::Slow
+        } else {
+            Priority::Fit
+        }
+    }
 
-        // An idle store measures rarely, and must not become slow through one write.
-        let synced_ns = if now_ns < self.last_sync.1 + DISK_PROBE_NS / 9 * 4 { self.last_sync.0 } else { 0 };
-        let disk_ns = synced_ns.max(waiting_ns).max(reading_ns);
-        let elapsed_ns = now_ns.saturating_sub(self.ticked_ns).min(SAMPLE_NS_MAX);
-        self.slow_ns = match disk_ns + cpu_ns + network_ns > limit_ns(|state| state.delay_ns, SLOW_MARGIN_NS) {
-            true => (self.slow_ns + elapsed_ns).min(SLOW_NS),
-            false => self.slow_ns.saturating_sub(elapsed_ns),
-        };
-        // A lack of CPU time also lengthens the other two measurements.
-        let worst = (2 * cpu_ns, Cause::SlowCpu).max((disk_ns, Cause::SlowDisk)).max((network_ns, Cause::SlowNetwork));
-        self.slowness = self.slowness.or((self.slow_ns == SLOW_NS).then_some(worst.1)).filter(|_| self.slow_ns > 0);
-        if is_stalled { Priority::Unable } else { self.slowness.map_or(Priority::Fit, |_| Priority::Slow) }
+    /// Tracks for how long a full or hung disk has left the store's shards with one current copy less.
+    fn track_impairment(&mut self, now_ns: u64) {
+        // A leader that cannot write may itself be the reason why its follower is behind.
+        let can_write = |state: &StoreState| state.priority < Priority::LowSpace;
+        let mut heartbeats = self.peers.values().filter_map(Peer::heartbeat);
+        let is_behind = heartbeats.any(|heartbeat| heartbeat.is_behind && can_write(&heartbeat.state));
+        let keeps_replicas_behind = is_behind && !can_write(&self.state);
+        // No replica is behind once all have left, but none must return to a disk that still hangs.
+        let still_hangs = self.speed.is_disk_stalled && self.impaired_since_ns.is_some();
+        if keeps_replicas_behind || still_hangs {
+            self.impaired_since_ns.get_or_insert(now_ns);
+        } else {
+            self.impaired_since_ns = None;
+        }
     }
 
     /// Returns the heartbeat and the probe for each peer. `unable` are the shards that the store cannot lead, and
@@ -257,7 +186,8 @@ impl Monitor {
         wall_ms: u64,
         mut unable: Vec<ShardId>,
         behind: &BTreeSet<StoreId>,
-    ) -> impl Iterator<Item = (StoreId, StoreHeartbeat, Option<Probe>)> {
+    ) -> impl Iterator<Item = Outgoing> {
+        // The priority of an unable store covers all of its shards.
         unable.truncate(if self.state.priority == Priority::Unable { 0 } else { UNABLE_SHARDS_MAX });
         self.state.unable = unable;
         self.state.retains_log = !behind.is_empty();
@@ -266,24 +196,17 @@ impl Monitor {
         let state = &self.state;
         let commit_ns = Some(self.measured_commit_ns());
         self.peers.iter().map(move |(&store, peer)| {
-            let held =
-                |(last, at_ns): &(StoreHeartbeat, u64)| last.sent_ns.wrapping_add(ticked_ns.saturating_sub(*at_ns));
             let heartbeat = StoreHeartbeat {
                 sent_ns: ticked_ns,
                 wall_ms,
                 position: 0,
-                echo_ns: peer.last.as_ref().filter(|_| peer.silent_ticks[0] == 1).map_or(0, held),
-                is_link_stalled: peer.is_unproven.contains(&true),
+                echo_ns: peer.echo_ns(ticked_ns),
+                is_link_stalled: peer.is_inbound_stalled(),
                 is_behind: behind.contains(&store),
                 state: state.clone(),
                 commit_ns,
             };
-            let probe = match peer.stalled_ticks {
-                0 => ticks.is_multiple_of(PROBE_TICKS).then_some(Probe::Empty),
-                ticks if ticks.is_multiple_of(RECONNECT_TICKS) => Some(Probe::Reconnect),
-                ticks => (ticks % PROBE_TICKS == 1).then_some(Probe::Padded),
-            };
-            (store, heartbeat, probe)
+            Outgoing { peer: store, heartbeat, probe: peer.probe(ticks) }
         })
     }
 
@@ -297,7 +220,7 @@ impl Monitor {
     ///
     /// The measurements of those peers count too, because work here may wait for a slow link between two of them.
     pub fn commit_time(&self) -> CommitTime {
-        let reported = self.fit_peers().filter_map(|peer| peer.last.as_ref()?.0.commit_ns);
+        let reported = self.fit_peers().filter_map(|peer| peer.last_heartbeat()?.commit_ns);
         CommitTime::from_ns(reported.fold(self.measured_commit_ns(), u64::max))
     }
 
@@ -315,11 +238,9 @@ impl Monitor {
 
     /// Returns whether the store should write to its WAL, only to measure its disk.
     pub fn is_disk_probe_due(&self) -> bool {
-        // A peer must not hand its leaders to this store on the evidence of an old measurement.
-        let is_much_slower = |state: &StoreState| state.sync_ns > FACTOR * self.state.sync_ns + SLOW_SYNC_NS;
-        let is_compared = self.peers.values().filter_map(Peer::state).any(is_much_slower);
-        self.ticked_ns
-            > self.last_sync.1.max(self.started_ns) + if is_compared { STALL_MARGIN_NS } else { DISK_PROBE_NS }
+        let peers = self.peers.values().filter_map(Peer::state);
+        let measured_ns = self.speed.synced_at_ns.max(self.started_ns);
+        self.ticked_ns > measured_ns + disk_probe_interval_ns(&self.state, peers)
     }
 
     /// Returns whether a full or hung disk has kept the replicas behind for `after_ms`, and for at least 10 s.
@@ -329,15 +250,12 @@ impl Monitor {
     }
 
     /// Returns the problems of the store's speed and of its links. A peer that sends nothing at all is none of them.
-    pub fn problems(&self) -> impl Iterator<Item = (Cause, Option<StoreId>)> {
-        let is_heard = |peer: &Peer| peer.state().is_some() || peer.silent_ticks[index_of(Link::Bulk)] < SILENT_TICKS;
-        let stalled = self.peers.iter().filter(move |(_, peer)| peer.is_stalled() && is_heard(peer));
-        let is_intended = |cause: &Cause| *cause == Cause::SlowNetwork && self.state.priority == Priority::Evicted;
-        let own = self
-            .slowness
-            .filter(|it| !is_intended(it))
-            .into_iter()
-            .chain(self.is_disk_stalled.then_some(Cause::DiskStalled));
+    pub fn problems(&self) -> impl Iterator<Item = Subject> {
+        let stalled = self.peers.iter().filter(|(_, peer)| peer.is_stalled() && peer.is_alive());
+        // A distant node is no problem once the operator has turned off its leaders.
+        let is_intended = self.speed.slowness == Some(Cause::SlowNetwork) && self.state.priority == Priority::Evicted;
+        let slowness = self.speed.slowness.filter(|_| !is_intended);
+        let own = slowness.into_iter().chain(self.speed.is_disk_stalled.then_some(Cause::DiskStalled));
         own.map(|cause| (cause, None)).chain(stalled.map(|(&store, _)| (Cause::LinkStalled, Some(store))))
     }
 
@@ -354,6 +272,6 @@ impl Monitor {
     /// Returns whether `leader` reports that all of its followers on this store are current.
     pub fn is_current_with(&self, leader: StoreId) -> bool {
         let peer = self.peers.get(&leader).filter(|peer| !peer.is_stalled());
-        peer.and_then(|peer| peer.last.as_ref()).is_some_and(|(last, _)| !last.is_behind)
+        peer.and_then(Peer::last_heartbeat).is_some_and(|heartbeat| !heartbeat.is_behind)
     }
 }

@@ -1,4 +1,4 @@
-//! Starts and finishes shard splits in the map. See `docs/design/split.md`.
+//! Starts and finishes shard splits in the map. See `docs/design/cluster.md`.
 
 use super::health::{Health, Reports};
 use super::refusal::{Refusal, refuse};

@@ -1,4 +1,4 @@
-//! Refuses late updates, and decides when a cancellation marker can go. See `docs/design/late-requests.md`.
+//! Refuses late updates, and decides when a cancellation marker can go. See `docs/design/accidents.md`.
 
 use crate::eventual::precedence::GRACE_MS_MIN;
 use crate::eventual::step::Local;

@@ -7,8 +7,34 @@ use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A replica of one store.
+/// A replica of one store, in the form that greetings and reports use.
 pub type ReplicaName = (ShardId, ReplicaId);
+
+/// The replicas that have lost writes in a rollback, and have yet to be given up.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredUnjudged", into = "StoredUnjudged")]
+pub(super) struct Unjudged {
+    /// The epoch of the last map that may have created such a replica.
+    pub epoch: u64,
+    /// The replicas that have gone on, or are judged already.
+    pub except: BTreeSet<ReplicaName>,
+}
+
+/// The file has an array instead of an object.
+type StoredUnjudged = (u64, BTreeSet<ReplicaName>);
+
+impl From<StoredUnjudged> for Unjudged {
+    fn from(stored: StoredUnjudged) -> Unjudged {
+        let (epoch, except) = stored;
+        Unjudged { epoch, except }
+    }
+}
+
+impl From<Unjudged> for StoredUnjudged {
+    fn from(unjudged: Unjudged) -> StoredUnjudged {
+        (unjudged.epoch, unjudged.except)
+    }
+}
 
 /// What a store remembers of its own history and of its peers. The default belongs to a new directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,9 +48,10 @@ pub struct Record {
     /// The last position at which each replica may have accepted a write.
     #[serde(with = "pairs")]
     pub(super) served: BTreeMap<ReplicaName, u64>,
+    /// The last rollback that this store has admitted.
     pub(super) rollback: Option<Rollback>,
-    /// Until the store has all replicas of the witness's map: that map's epoch, and the replicas that are judged.
-    pub(super) unjudged: Option<(u64, BTreeSet<ReplicaName>)>,
+    /// Set from that admission until the store has all replicas of the witness's map.
+    pub(super) unjudged: Option<Unjudged>,
     /// The jump of the system clock that the next boot should ignore too.
     pub clock_jump: Option<Jump>,
     /// The replicas that differ from the majority of their shard. They must not run.
@@ -48,24 +75,50 @@ pub struct Record {
 impl Record {
     /// Adds a boot of `store`, whose WAL has ended at `last_batch`. The record must be saved before any greeting.
     pub fn begin_boot(&mut self, store: StoreId, map: &ClusterMap, last_batch: u64, random: u64) {
-        self.follows_recovery = ![[0; 16], map.cluster.0].contains(&self.cluster);
-        self.complete_boot = self.shutdown_position.take().filter(|it| *it <= last_batch).map(|_| self.history.boot());
-        // An offline recovery has chosen among the histories.
-        if std::mem::replace(&mut self.cluster, map.cluster.0) != map.cluster.0 {
-            (self.seen, self.served, self.rollback, self.unjudged, self.doubted_epoch) = Default::default();
-            let role = |shard| map.replica_on(map.shard(shard)?, store).map(|replica| replica.role);
-            for stopped in [&mut self.diverged, &mut self.outdated] {
-                stopped.retain(|name| role(name.0) != Some(ReplicaRole::Survivor));
-            }
+        // Only an offline recovery changes the cluster ID of a directory. A new record has none.
+        let has_new_cluster = self.cluster != map.cluster.0;
+        self.follows_recovery = has_new_cluster && self.cluster != [0; 16];
+        self.cluster = map.cluster.0;
+        if has_new_cluster {
+            self.forget_old_cluster(store, map);
         }
+        let reaches_shutdown = self.shutdown_position.take().is_some_and(|position| position <= last_batch);
+        self.complete_boot = reaches_shutdown.then(|| self.history.boot());
         // The WAL may be older than this record, if the directory was copied while it was in use.
         self.served.values_mut().for_each(|position| *position = last_batch.min(*position));
         let History { reset_epoch, boots, position } = &mut self.history;
         *reset_epoch = map.reset_epoch(store);
         *position = last_batch + 1;
+        // A boot that has left no batch in this WAL is no part of its history.
         boots.retain(|boot| boot.start <= last_batch);
+        // In a greeting, the ID 0 means that there is no boot.
         boots.push(Boot { id: (random as u32).max(1), start: *position });
         boots.drain(..boots.len().saturating_sub(BOOTS_MAX));
+        debug_assert!(self.served_since(self.boot_start()).is_empty(), "a new boot must not count as having served");
+    }
+
+    /// Drops what the store knows of other histories, because an offline recovery has chosen among them.
+    fn forget_old_cluster(&mut self, store: StoreId, map: &ClusterMap) {
+        self.seen.clear();
+        self.served.clear();
+        self.rollback = None;
+        self.unjudged = None;
+        self.doubted_epoch = 0;
+        // A stopped replica runs again if the recovery has chosen it.
+        let role = |shard| map.replica_on(map.shard(shard)?, store).map(|replica| replica.role);
+        for stopped in [&mut self.diverged, &mut self.outdated] {
+            stopped.retain(|&(shard, _)| role(shard) != Some(ReplicaRole::Survivor));
+        }
+    }
+
+    /// Returns the first position of the current boot.
+    pub(super) fn boot_start(&self) -> u64 {
+        self.history.boots.last().map_or(0, |boot| boot.start)
+    }
+
+    /// Returns the replicas that may have accepted a write at `position` or later.
+    pub(super) fn served_since(&self, position: u64) -> Vec<ReplicaName> {
+        self.served.iter().filter(|(_, last)| **last >= position).map(|(&name, _)| name).collect()
     }
 
     /// Returns the replicas that must not run, and that the cluster should replace.

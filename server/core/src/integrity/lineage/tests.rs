@@ -1,8 +1,9 @@
 //! An exhaustive search over the restarts, rollbacks and contacts of three stores that share one shard.
 
 use super::*;
-use ringkv_wire::ids::{ClusterId, NodeId, ReplicaId};
+use ringkv_wire::ids::{ClusterId, NodeId, ReplicaId, ShardId};
 use ringkv_wire::msg::admin::InitOptions;
+use ringkv_wire::msg::greeting::Greeting;
 use ringkv_wire::ring::topology::NodeInfo;
 
 const REPLICA: ReplicaName = (ShardId::META, ReplicaId::INITIAL);
@@ -60,7 +61,7 @@ impl World {
             if is_linked {
                 assert!(logs[1].starts_with(&logs[0]), "conflicting logs must never meet");
                 dir.log = [&logs[1][..], &[self.counter]].concat();
-                store.tick(local(dir), [(REPLICA, true)].into_iter());
+                store.tick(local(dir), [LiveReplica { name: REPLICA, has_written: true }].into_iter());
                 assert!(store.on_heartbeat(2, id(other), 0, position));
             }
             dir.record = store.record().clone();

@@ -1,4 +1,4 @@
-//! Serialization of the session table (`storage/FORMAT.md` §5).
+//! Serialization of the session table and of the state of transactions (`storage/FORMAT.md` §5).
 //!
 //! The encoded table is written to the LSM tree with every flush, so it is part of every snapshot. The encoding is
 //! canonical: it omits expired data that is still in memory, so logically equal tables have equal bytes.
@@ -22,16 +22,73 @@ const CLIENT_BYTES: usize = 16 + 8 + 8 + 4;
 /// Minimum encoded size of an outcome: sequence, expiry, version, status, checksum, output length.
 const OUTCOME_BYTES_MIN: usize = 8 + 8 + 8 + 1 + 8 + 2;
 
-impl Sessions {
-    /// Serializes the table. Logically equal tables produce equal bytes.
+/// The replicated state of a shard apart from its keys. It has one encoding, because all of it must match the flushed
+/// index exactly.
+#[derive(Debug)]
+pub struct StoredState {
+    /// The session table.
+    pub sessions: Sessions,
+    /// The prepared parts and the commit records.
+    pub transactions: TransactionState,
+}
+
+impl StoredState {
+    /// Creates the state of a new shard, whose session table has a memory budget of `budget_bytes`.
+    pub fn new(budget_bytes: usize) -> StoredState {
+        StoredState { sessions: Sessions::new(budget_bytes), transactions: TransactionState::default() }
+    }
+
+    /// Serializes the state. See [`Sessions::encode_with`].
     pub fn encode(&self) -> Vec<u8> {
+        self.sessions.encode_with(&self.transactions)
+    }
+
+    /// Deserializes the state, and gives its session table a memory budget of `budget_bytes`.
+    ///
+    /// # Errors
+    /// Returns a [`WireError`] for any input that [`StoredState::encode`] cannot produce: an unknown version, unsorted
+    /// or expired items, truncated input, or trailing bytes.
+    pub fn decode(bytes: &[u8], budget_bytes: usize) -> Result<StoredState, WireError> {
+        let mut r = Reader::new(Bytes::copy_from_slice(bytes));
+        let version = r.u32()?;
+        let Some(flags) = version.checked_sub(VERSION).filter(|&flags| flags <= SEALED + HAS_TRANSACTIONS) else {
+            return Err(WireError::InvalidValue { what: "session table version", got: u64::from(version) });
+        };
+        let mut table = Sessions::new(budget_bytes);
+        table.encoded_bytes_max.set(bytes.len());
+        if flags & SEALED != 0 {
+            table.seal = Some(Seal { shard: ShardId(r.u32()?), index: r.u64()?, term: r.u64()? });
+        }
+        let has_transactions = flags & HAS_TRANSACTIONS != 0;
+        let transactions =
+            if has_transactions { TransactionState::decode(&mut r)? } else { TransactionState::default() };
+        table.log_time_ms = r.u64()?;
+        for _ in 0..r.count("session table client count", CLIENT_BYTES)? {
+            let (client, record) = decode_record(&mut r, table.log_time_ms)?;
+            if table.clients.last_key_value().is_some_and(|(last, _)| *last >= client) {
+                return Err(WireError::InvalidValue {
+                    what: "session table client order",
+                    got: table.clients.len() as u64,
+                });
+            }
+            table.insert_decoded(client, record);
+        }
+        table.change_logs = ChangeLogs::decode(&mut r)?;
+        r.finish()?;
+        Ok(StoredState { sessions: table, transactions })
+    }
+}
+
+impl Sessions {
+    /// Serializes the table and `transactions` as a [`StoredState`]. Logically equal states produce equal bytes.
+    pub fn encode_with(&self, transactions: &TransactionState) -> Vec<u8> {
         debug_assert_eq!(
             self.bytes,
             self.clients.values().map(Record::bytes).sum::<usize>(),
             "the size must match the records"
         );
         let mut out = Vec::with_capacity(self.clients.len() * CLIENT_BYTES + 16);
-        let has_transactions = !self.transactions.is_empty();
+        let has_transactions = !transactions.is_empty();
         out.put_u32(VERSION + u32::from(self.seal.is_some()) * SEALED + u32::from(has_transactions) * HAS_TRANSACTIONS);
         if let Some(Seal { shard, index, term }) = self.seal {
             out.put_u32(shard.0);
@@ -39,7 +96,7 @@ impl Sessions {
             out.put_u64(term);
         }
         if has_transactions {
-            self.transactions.encode(&mut out);
+            transactions.encode(&mut out);
         }
         out.put_u64(self.log_time_ms);
         out.put_u32(self.live_records().count() as u32);
@@ -59,41 +116,6 @@ impl Sessions {
     /// Returns the size of the largest encoding that the table has had, in bytes. The caller may still store that much.
     pub fn encoded_bytes_max(&self) -> usize {
         self.encoded_bytes_max.get()
-    }
-
-    /// Deserializes a table and gives it a memory budget of `budget_bytes`.
-    ///
-    /// # Errors
-    /// Returns a [`WireError`] for any input that [`Sessions::encode`] cannot produce: an unknown version, unsorted
-    /// or expired items, truncated input, or trailing bytes.
-    pub fn decode(bytes: &[u8], budget_bytes: usize) -> Result<Sessions, WireError> {
-        let mut r = Reader::new(Bytes::copy_from_slice(bytes));
-        let version = r.u32()?;
-        let Some(flags) = version.checked_sub(VERSION).filter(|&flags| flags <= SEALED + HAS_TRANSACTIONS) else {
-            return Err(WireError::InvalidValue { what: "session table version", got: u64::from(version) });
-        };
-        let mut table = Sessions::new(budget_bytes);
-        table.encoded_bytes_max.set(bytes.len());
-        if flags & SEALED != 0 {
-            table.seal = Some(Seal { shard: ShardId(r.u32()?), index: r.u64()?, term: r.u64()? });
-        }
-        if flags & HAS_TRANSACTIONS != 0 {
-            table.transactions = TransactionState::decode(&mut r)?;
-        }
-        table.log_time_ms = r.u64()?;
-        for _ in 0..r.count("session table client count", CLIENT_BYTES)? {
-            let (client, record) = decode_record(&mut r, table.log_time_ms)?;
-            if table.clients.last_key_value().is_some_and(|(last, _)| *last >= client) {
-                return Err(WireError::InvalidValue {
-                    what: "session table client order",
-                    got: table.clients.len() as u64,
-                });
-            }
-            table.insert_decoded(client, record);
-        }
-        table.change_logs = ChangeLogs::decode(&mut r)?;
-        r.finish()?;
-        Ok(table)
     }
 
     /// Adds a decoded record, and lists it in every bucket in which some part of it expires.

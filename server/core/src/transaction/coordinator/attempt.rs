@@ -45,6 +45,18 @@ struct Progress {
     waits: bool,
 }
 
+impl Progress {
+    /// Returns whether the next round must wait for a reply of this shard. A grant is enough for it to begin.
+    fn blocks_next_round(&self) -> bool {
+        self.asked.is_some() && !self.is_granted
+    }
+
+    /// Returns whether the part has read a key with a TTL, and the shard has not confirmed that the key still exists.
+    fn has_unchecked_expiry(&self) -> bool {
+        !self.is_expiry_checked && self.result.as_ref().is_some_and(|result| result.expiry_ms != NEVER_MS)
+    }
+}
+
 /// The reason for which an attempt cannot go on as it is.
 #[derive(Debug)]
 pub(super) enum End {
@@ -84,11 +96,17 @@ impl Attempt {
 
     /// Aborts this attempt, and starts the one with `id`.
     pub fn restart<R>(&mut self, now_ns: u64, id: AttemptId, out: &mut Output<R>) {
-        self.resolve(&[], out);
+        assert!(id.number > self.id.number, "a new attempt needs a new ID, or it would count the old votes");
+        self.abort(out);
         self.progress.iter_mut().for_each(|it| *it = Progress { waits: it.waits, ..Progress::default() });
         self.id = id;
         self.has_conflict = false;
         self.start(now_ns, out);
+    }
+
+    /// Tells each prepared shard to discard its part.
+    pub fn abort<R>(&mut self, out: &mut Output<R>) {
+        self.resolve(&[], out);
     }
 
     /// Tells each prepared shard that is not among the `writers` to discard its part.
@@ -96,7 +114,8 @@ impl Attempt {
         let mut writers = SmallVec::<[ShardId; 4]>::from_iter(writers.iter().map(|writer| writer.shard));
         writers.sort_unstable();
         for (share, progress) in self.plan.shares.iter().zip(&mut self.progress) {
-            if std::mem::take(&mut progress.is_prepared) && writers.binary_search(&share.shard).is_err() {
+            let was_prepared = std::mem::take(&mut progress.is_prepared);
+            if was_prepared && writers.binary_search(&share.shard).is_err() {
                 out.send(share.shard, self.id, Body::Resolve { commit_index: 0 });
             }
         }
@@ -104,6 +123,7 @@ impl Attempt {
 
     /// Returns the shards whose parts may write. All shards must have voted.
     pub fn writers(&self) -> Vec<Writer> {
+        debug_assert!(self.progress.iter().all(|it| it.is_prepared), "an attempt must not commit after an abort");
         let writing = self.plan.shares.iter().zip(&self.progress).filter(|(share, _)| share.part.may_write());
         writing
             .filter_map(|(share, it)| Some(Writer { shard: share.shard, index: it.result.as_ref()?.index }))
@@ -112,6 +132,8 @@ impl Attempt {
 
     fn ask<R>(&mut self, now_ns: u64, at: usize, asked: Asked, out: &mut Output<R>) {
         let progress = &mut self.progress[at];
+        debug_assert!(progress.asked.is_none(), "a shard owes at most one reply");
+        debug_assert_eq!(progress.result.is_some(), asked == Asked::CheckExpiry, "only an expiry check follows a vote");
         progress.asked = Some(asked);
         progress.heard_ns = now_ns;
         progress.is_prepared |= asked == Asked::Prepare;
@@ -139,6 +161,7 @@ impl Attempt {
         let at = self.shards().position(|shard| shard == from)?;
         let is_small = self.progress.len() <= ORDERED_SHARDS_MAX;
         let progress = &mut self.progress[at];
+        // A redirect does not show that the shard has a leader, so the silence goes on.
         if let Body::Redirect { .. } = body {
             progress.resend_ns = now_ns;
             return None;
@@ -161,10 +184,14 @@ impl Attempt {
                 return Some(End::Restart);
             }
             // The other votes show further shards for which the next attempt should wait.
-            (Asked::Prepare, Body::Vote(Vote::Conflict)) => (progress.waits, self.has_conflict) = (true, true),
+            (Asked::Prepare, Body::Vote(Vote::Conflict)) => {
+                progress.waits = true;
+                self.has_conflict = true;
+            }
             (Asked::Prepare, Body::Vote(Vote::Refused(status))) => return Some(End::Abandon(status)),
             (Asked::CheckExpiry, Body::ExpiryChecked { has_expired: true }) => return Some(End::Restart),
             (Asked::CheckExpiry, Body::ExpiryChecked { has_expired: false }) => progress.is_expiry_checked = true,
+            // `Pending`, or the late reply to an earlier request, shows only that the shard works.
             _ => return None,
         }
         progress.asked = None;
@@ -174,28 +201,34 @@ impl Attempt {
 
     /// Begins the next round of requests, once the previous one is answered or has its locks.
     fn advance<R>(&mut self, now_ns: u64, out: &mut Output<R>) -> Option<End> {
-        if self.progress.iter().any(|it| it.asked.is_some() && !it.is_granted) {
+        if self.progress.iter().any(Progress::blocks_next_round) {
             return None;
         }
         if self.has_conflict {
             return Some(End::Restart);
         }
+        // The parts that may wait go first, one at a time.
         if let Some(at) = self.progress.iter().position(|it| it.waits && !it.is_prepared) {
+            debug_assert!(
+                self.progress[at..].iter().all(|it| !it.is_prepared),
+                "a part must not wait while a later shard holds locks, or waits could form a cycle"
+            );
             self.ask(now_ns, at, Asked::Prepare, out);
             return None;
         }
+        // The other parts cannot deadlock, so they go in parallel.
+        if self.ask_all(now_ns, Asked::Prepare, |it| !it.is_prepared, out) {
+            return None;
+        }
+        let awaits_vote = self.progress.iter().any(|it| it.is_granted);
+        if awaits_vote {
+            return None;
+        }
+        debug_assert!(self.progress.iter().all(|it| it.result.is_some()), "a commit needs the vote of each shard");
         // No lock stops an expiry, so the keys that were read must outlast the last vote. A lone part without ranges
         // has read all its keys in one entry, and takes effect there.
         let is_instant = matches!(&self.plan.shares[..], [only] if only.part.ranges.is_empty());
-        let may_expire = |it: &Progress| {
-            !is_instant
-                && !it.is_expiry_checked
-                && it.result.as_ref().is_some_and(|result| result.expiry_ms != NEVER_MS)
-        };
-        if self.ask_all(now_ns, Asked::Prepare, |it| !it.is_prepared, out)
-            || self.progress.iter().any(|it| it.is_granted)
-            || self.ask_all(now_ns, Asked::CheckExpiry, may_expire, out)
-        {
+        if !is_instant && self.ask_all(now_ns, Asked::CheckExpiry, Progress::has_unchecked_expiry, out) {
             return None;
         }
         Some(match self.plan.join(self.progress.iter().filter_map(|it| it.result.as_ref())) {
@@ -240,14 +273,17 @@ impl Attempt {
         for at in 0..self.progress.len() {
             let share = &self.plan.shares[at];
             let progress = &self.progress[at];
-            // Otherwise each attempt in the queue of a healthy key would lock it for a whole timeout.
+            // The silence that another attempt has found ends this one too. Otherwise each attempt in the queue of a
+            // healthy key would lock it for a whole timeout.
             if progress.result.is_none() && silent.contains_key(&share.shard) {
                 end = Some(End::Abandon(Status::ParticipantDown));
             }
             if progress.asked.is_none() || now_ns < progress.resend_ns {
                 continue;
             }
-            if now_ns < progress.heard_ns + silence_ns + 2 * share.part.bytes() as u64 * BYTE_NS {
+            // A shard cannot answer while a large part is still on its way.
+            let transfer_ns = 2 * share.part.bytes() as u64 * BYTE_NS;
+            if now_ns < progress.heard_ns + silence_ns + transfer_ns {
                 self.send(now_ns, at, out);
             } else {
                 silent.insert(share.shard, now_ns);

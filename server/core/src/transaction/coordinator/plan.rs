@@ -4,10 +4,10 @@ use bytes::Bytes;
 use ringkv_wire::command::{Abort, AbortReason, Command, StepResult, decode_results, encode_results};
 use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
 use ringkv_wire::transaction::log::{Part, PartCommand};
 use ringkv_wire::transaction::peer::PartResult;
-use ringkv_wire::transaction::{RowDigest, Transaction};
+use ringkv_wire::transaction::{RangeCondition, RowDigest, Transaction};
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
@@ -37,33 +37,71 @@ pub(super) struct Plan {
     ranges: Vec<RowDigest>,
 }
 
+/// A shard, ordered by its place on the ring. All coordinators must wait for locks in this one order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Owner {
+    start: Position,
+    shard: ShardId,
+}
+
+impl Owner {
+    fn of(info: &ShardInfo) -> Owner {
+        Owner { start: info.start, shard: info.id }
+    }
+}
+
+/// The conditions and steps of one shard in one keyspace.
+struct CommandBuilder {
+    routing: Routing,
+    command: Command,
+    numbers: Numbers,
+}
+
 #[derive(Default)]
-struct Builder {
-    commands: BTreeMap<KeyspaceId, (Routing, Command, Numbers)>,
+struct ShareBuilder {
+    commands: BTreeMap<KeyspaceId, CommandBuilder>,
     range_numbers: Vec<usize>,
+}
+
+impl ShareBuilder {
+    fn command_in(&mut self, keyspace: KeyspaceId, routing: Routing) -> &mut CommandBuilder {
+        let new = || CommandBuilder { routing, command: Command::default(), numbers: Numbers::default() };
+        self.commands.entry(keyspace).or_insert_with(new)
+    }
+
+    /// `ranges` has all ranges of the transaction.
+    fn build(self, shard: ShardId, home: Position, ranges: &[RangeCondition]) -> Share {
+        let mut commands = Vec::with_capacity(self.commands.len());
+        let mut numbers = Vec::with_capacity(self.commands.len());
+        for (keyspace, builder) in self.commands {
+            commands.push(PartCommand { keyspace, routing: builder.routing, command: builder.command });
+            numbers.push(builder.numbers);
+        }
+        let ranges = self.range_numbers.iter().map(|&number| ranges[number].clone()).collect();
+        Share { shard, part: Part { home, commands, ranges }, numbers, range_numbers: self.range_numbers }
+    }
 }
 
 impl Plan {
     /// Divides a valid transaction among the serving shards of `pool`. Returns `None` if `map` lacks a keyspace.
-    pub fn new(map: &ClusterMap, (pool, home): (u8, Position), transaction: Transaction) -> Option<Plan> {
+    pub fn new(map: &ClusterMap, pool: u8, home: Position, transaction: Transaction) -> Option<Plan> {
         let routing_of = |keyspace| map.keyspaces_in(pool).find(|info| info.id == keyspace).map(|info| info.routing);
-        let owner = |position| map.shard_at(pool, position).map(|info| (info.start, info.id));
-        let mut builders: BTreeMap<(Position, ShardId), Builder> = BTreeMap::new();
+        let owner = |position| map.shard_at(pool, position).map(Owner::of);
+        let mut builders: BTreeMap<Owner, ShareBuilder> = BTreeMap::new();
         let mut conditions = 0;
         let mut steps = 0;
         for (keyspace, command) in transaction.commands {
             let routing = routing_of(keyspace)?;
-            let new = || (routing, Command::default(), Numbers::default());
             for condition in command.conditions {
                 let builder = builders.entry(owner(routing.position(keyspace, &condition.key))?).or_default();
-                let (_, command, numbers) = builder.commands.entry(keyspace).or_insert_with(new);
+                let CommandBuilder { command, numbers, .. } = builder.command_in(keyspace, routing);
                 command.conditions.push(condition);
                 numbers.conditions.push(conditions);
                 conditions += 1;
             }
             for step in command.steps {
                 let builder = builders.entry(owner(routing.position(keyspace, &step.key))?).or_default();
-                let (_, command, numbers) = builder.commands.entry(keyspace).or_insert_with(new);
+                let CommandBuilder { command, numbers, .. } = builder.command_in(keyspace, routing);
                 command.steps.push(step);
                 numbers.steps.push(steps);
                 steps += 1;
@@ -72,18 +110,20 @@ impl Plan {
         for (number, range) in transaction.ranges.iter().enumerate() {
             let owners = match range.position(routing_of(range.keyspace)?) {
                 Some(position) => vec![owner(position)?],
-                None => map.serving_shards().filter(|it| it.id.pool() == pool).map(|it| (it.start, it.id)).collect(),
+                // Keys without a common routing key are hashed to all shards.
+                None => map.serving_shards().filter(|it| it.id.pool() == pool).map(Owner::of).collect(),
             };
             owners.into_iter().for_each(|owner| builders.entry(owner).or_default().range_numbers.push(number));
         }
-        let shares = builders.into_iter().map(|((_, shard), Builder { commands, range_numbers })| {
-            let split = |(keyspace, (routing, command, numbers))| (PartCommand { keyspace, routing, command }, numbers);
-            let (commands, numbers) = commands.into_iter().map(split).unzip();
-            let ranges = range_numbers.iter().map(|&number| transaction.ranges[number].clone()).collect();
-            Share { shard, part: Part { home, commands, ranges }, numbers, range_numbers }
-        });
+        let shares = builders.into_iter().map(|(owner, builder)| builder.build(owner.shard, home, &transaction.ranges));
+        let shares = Vec::from_iter(shares);
+        debug_assert_eq!(
+            shares.iter().flat_map(|share| share.part.commands()).map(|(_, it)| it.steps.len()).sum::<usize>(),
+            usize::from(steps),
+            "each step must belong to exactly one part"
+        );
         let ranges = transaction.ranges.iter().map(|range| range.rows).collect();
-        Some(Plan { shares: shares.collect(), steps: steps.into(), ranges })
+        Some(Plan { shares, steps: steps.into(), ranges })
     }
 
     /// Joins one result per share, none of which has a failed condition. Returns the encoded step results, or else the
@@ -93,7 +133,10 @@ impl Plan {
         let mut rows = vec![RowDigest::default(); self.ranges.len()];
         let mut failures = Vec::new();
         for (share, result) in self.shares.iter().zip(results) {
-            if result.commands.len() != share.numbers.len() || result.ranges.len() != share.range_numbers.len() {
+            // The result comes from a peer, so a mismatch is an error and no broken invariant.
+            let fits_part =
+                result.commands.len() == share.numbers.len() && result.ranges.len() == share.range_numbers.len();
+            if !fits_part {
                 return None;
             }
             share.range_numbers.iter().zip(&result.ranges).for_each(|(&number, found)| rows[number].merge(*found));
@@ -114,6 +157,7 @@ impl Plan {
             current_version: None,
             version: 0,
         });
+        // A range is a condition, and conditions come before all steps.
         let failure = changed.or(failures.into_iter().min_by_key(|abort| abort.at));
         Some(failure.map_or_else(|| Ok(encode_results(&steps)), Err))
     }

@@ -44,7 +44,7 @@ fn default_shard_count_gives_each_store_8_to_16_replicas_and_at_most_32_peers() 
 }
 
 #[test]
-#[ignore = "simulates 8,192 stores"]
+#[ignore = "run by .ci/long scripts"]
 fn largest_cluster_rebuilds_a_dead_node_in_one_batch_and_fills_a_new_one() {
     let mut model = Model::new(256, 32, 32_768);
     model.run(6);

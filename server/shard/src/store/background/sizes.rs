@@ -1,4 +1,4 @@
-//! Measures the size of each keyspace in each shard, for size limits and for reports. See `docs/design/access.md`.
+//! Measures the size of each keyspace in each shard, for size limits and for reports. See `docs/design/security.md`.
 //!
 //! The leader of a strong shard samples its tree after a keyspace has changed. An eventual tree interleaves its
 //! keyspaces, so a sample would miss the small ones. Its replica counts their growth instead, and a scan adds their
@@ -20,8 +20,10 @@ use ringkv_wire::store_status::{KeyspaceSize, Usage};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-/// The shortest time between two samples of a keyspace with a limit, and of one without, ns.
-const INTERVAL_NS: (u64, u64) = (400_000_000, 1_900_000_000);
+/// The shortest time between two samples of a keyspace with a limit, ns.
+const LIMITED_INTERVAL_NS: u64 = 400_000_000;
+/// The same for a keyspace without a limit, ns.
+const UNLIMITED_INTERVAL_NS: u64 = 1_900_000_000;
 /// The rate at which a store reads for its samples.
 const BYTES_PER_S: u64 = 8 << 20;
 /// The cost after which a task leaves further keyspaces to the next one.
@@ -81,7 +83,7 @@ impl SizeSchedule {
 impl Sample {
     fn is_due(&self, now: Now, state: &ShardState, id: KeyspaceId, has_limit: bool) -> bool {
         let Some(size) = self.size else { return now.boot_ns >= self.at_ns + RETRY_NS };
-        now.boot_ns >= self.at_ns + if has_limit { INTERVAL_NS.0 } else { INTERVAL_NS.1 }
+        now.boot_ns >= self.at_ns + if has_limit { LIMITED_INTERVAL_NS } else { UNLIMITED_INTERVAL_NS }
             && (state.replica.log_time_now(now) >= size.next_expiry_ms
                 || [id, id.change_log()].into_iter().any(|id| state.tree.may_have_changed(id, self.index)))
     }

@@ -8,7 +8,7 @@ use crate::store::shard_state::TreeWriter;
 use bytes::Bytes;
 use ringkv_core::commit_time::CommitTime;
 use ringkv_core::conditions::{Conditions, Problems};
-use ringkv_core::leadership::{Local, Monitor, Priority, Probe};
+use ringkv_core::leadership::{Local, Monitor, Outgoing, Priority, Probe};
 use ringkv_storage::wal::Record;
 use ringkv_wire::codec::WireError;
 use ringkv_wire::hello::Link;
@@ -23,8 +23,28 @@ use std::collections::BTreeSet;
 const RETAIN_NS: u64 = 2_000_000_000;
 /// The time for which the memtables may be full before the flushes count as stalled, ns.
 const FLUSH_STALL_NS: u64 = 3_000_000_000;
-/// The age of a WAL write from which the disk is congested, and the time for which optional work then waits, ns.
-const CONGESTED_NS: (u64, u64) = (400_000_000, 15_000_000_000);
+/// The age of a WAL write from which the disk is congested, ns.
+const CONGESTED_AFTER_NS: u64 = 400_000_000;
+/// The time for which optional work then waits, such as flushing idle trees and shrinking the WAL, ns.
+const CONGESTED_FOR_NS: u64 = 15_000_000_000;
+
+/// The position that the heartbeats carry. Disk probes alone do not advance it, or idle peers would keep saving it.
+#[derive(Default)]
+struct Announced {
+    position: u64,
+    /// The number of disk probes since that position. Each adds one WAL batch.
+    probes: u64,
+}
+
+impl Announced {
+    /// Takes the number of the last durable WAL batch.
+    fn advance(&mut self, durable_batch: u64) {
+        let has_other_batches = durable_batch > self.position + self.probes;
+        if has_other_batches {
+            *self = Announced { position: durable_batch, probes: 0 };
+        }
+    }
+}
 
 pub(in crate::store) struct Health {
     pub(in crate::store) monitor: Monitor,
@@ -39,11 +59,11 @@ pub(in crate::store) struct Health {
     ticked_ns: u64,
     /// The last tick at which a voter may have lacked entries.
     log_needed_ns: u64,
-    /// The last tick at which the memtables had room or a flush had ended, and the number of flushes until then.
-    flushed: (u64, u64),
-    /// The position in the heartbeats, and the number of disk probes since. Probes alone do not advance it, or idle
-    /// peers would keep saving it.
-    announced: (u64, u64),
+    /// The last tick at which the memtables had room or a flush had ended.
+    flushed_ns: u64,
+    /// The number of flushes until then.
+    flushes: u64,
+    announced: Announced,
 }
 
 impl Health {
@@ -56,8 +76,9 @@ impl Health {
             next_tick_ns: now.boot_ns,
             ticked_ns: now.boot_ns,
             log_needed_ns: now.boot_ns,
-            flushed: (now.boot_ns, 0),
-            announced: (0, 0),
+            flushed_ns: now.boot_ns,
+            flushes: 0,
+            announced: Announced::default(),
         }
     }
 
@@ -67,7 +88,7 @@ impl Health {
     }
 
     fn is_flush_stalled(&self) -> bool {
-        self.ticked_ns > self.flushed.0 + FLUSH_STALL_NS
+        self.ticked_ns > self.flushed_ns + FLUSH_STALL_NS
     }
 }
 
@@ -86,6 +107,7 @@ impl HealthHandler<'_> {
             return Ok(true);
         }
         let heartbeat = StoreHeartbeat::decode(body)?;
+        // The stores of this node have the same system clock, so they cannot confirm it.
         if from.node != self.env.config.id.node {
             self.env.clock.borrow_mut().on_peer_time(now, from.node, heartbeat.wall_ms, heartbeat.echo_ns);
         }
@@ -97,15 +119,50 @@ impl HealthHandler<'_> {
     /// Runs about 8 times per second, also in a failed store. `lag_ns` is the longest loop lag since the last tick.
     pub(in crate::store) fn health_tick(&mut self, now: Now, lag_ns: u64) {
         self.health.next_tick_ns = Monitor::next_tick_ns(now.boot_ns, self.env.host.random());
-        for (peer, link) in self.net.conns.active_links(std::mem::replace(&mut self.health.ticked_ns, now.boot_ns)) {
+        let previous_tick_ns = std::mem::replace(&mut self.health.ticked_ns, now.boot_ns);
+        // A probe may wait behind a large message, so any byte shows that a link works.
+        for (peer, link) in self.net.conns.active_links(previous_tick_ns) {
             self.health.monitor.on_link_data(peer, link, false);
         }
+        let local = self.measure_store(now, lag_ns);
+        // The groups need the store's new priority, and the heartbeats need theirs.
+        self.health.monitor.tick(now.boot_ns, self.net.links.peers(), local);
+        let stalled = self.health.monitor.stalled_peers().chain(self.cluster.reporter.unreachable_leader());
+        self.net.links.update_health(now, stalled.collect());
+        self.follow_priorities(now);
+        self.probe_idle_disk();
+        self.send_heartbeats(now);
+
+        let nodes = BTreeSet::from_iter(self.net.links.peers().iter().chain([&self.env.config.id]).map(|it| it.node));
+        self.env.clock.borrow_mut().follow_majority(now.boot_ns, nodes.len());
+        self.env.context.iter().for_each(|context| context.on_steady_time(now.wall_ms));
+
+        // Without a leader, no store can tell which voters lack entries.
+        let lacks_leader = self.shards.iter().any(|state| state.replica.leader_hint().is_none());
+        if self.health.monitor.should_retain_log() || lacks_leader {
+            self.health.log_needed_ns = now.boot_ns;
+        }
+        // A rolling restart stops the next node once this one is ready. The meta leader must confirm the redundancy,
+        // because the map still lists a destroyed machine as active if its successor has another name.
+        if !self.health.is_ready {
+            self.health.is_ready = self.cluster.reporter.is_redundant && self.has_caught_up();
+        }
+        let problems = self.problems();
+        let [begun, ended] = self.health.conditions.update(now.boot_ns, problems);
+        self.log_conditions(&begun, &ended);
+    }
+
+    /// Measures the store's space, flushes and disk for the monitor, and marks the WAL if it is congested.
+    fn measure_store(&mut self, now: Now, lag_ns: u64) -> Local {
         if self.env.failed.is_none() {
             self.wal.space.table_bytes = self.shards.trees().map(|state| state.tree.table_bytes()).sum();
             self.wal.measure_space(self.env, now);
         }
-        if !self.env.is_write_stalled() || self.counters.flushes > self.health.flushed.1 {
-            self.health.flushed = (now.boot_ns, self.counters.flushes);
+        // Under heavy load the memtables can stay full although flushes end, which is no stall.
+        let has_flushed = self.counters.flushes > self.health.flushes;
+        if !self.env.is_write_stalled() || has_flushed {
+            self.health.flushed_ns = now.boot_ns;
+            self.health.flushes = self.counters.flushes;
         }
         let local = Local {
             synced_ns: self.health.synced_ns.take(),
@@ -116,26 +173,12 @@ impl HealthHandler<'_> {
             priority: self.store_priority(),
             is_low_on_space: self.wal.is_low_on_space(),
         };
-        if local.waiting_bytes > 0 && local.waiting_ns > CONGESTED_NS.0 && !self.wal.lacks_space(self.env) {
-            self.wal.mark_congested(now, CONGESTED_NS.1);
+        // The optional work also frees space, so it must not wait on a full disk.
+        let are_entries_delayed = local.waiting_bytes > 0 && local.waiting_ns > CONGESTED_AFTER_NS;
+        if are_entries_delayed && !self.wal.lacks_space(self.env) {
+            self.wal.mark_congested(now, CONGESTED_FOR_NS);
         }
-        // The groups need the store's new priority, and the heartbeats need theirs.
-        self.health.monitor.tick(now.boot_ns, self.net.links.peers(), local);
-        let stalled = self.health.monitor.stalled_peers().chain(self.cluster.reporter.unreachable_leader());
-        self.net.links.update_health(now, stalled.collect());
-        self.follow_priorities(now);
-        self.probe_idle_disk();
-        self.send_heartbeats(now);
-        let nodes = BTreeSet::from_iter(self.net.links.peers().iter().chain([&self.env.config.id]).map(|it| it.node));
-        self.env.clock.borrow_mut().follow_majority(now.boot_ns, nodes.len());
-        self.env.context.iter().for_each(|context| context.on_steady_time(now.wall_ms));
-        if self.health.monitor.should_retain_log() || self.shards.iter().any(|it| it.replica.leader_hint().is_none()) {
-            self.health.log_needed_ns = now.boot_ns;
-        }
-        self.health.is_ready = self.health.is_ready || (self.cluster.reporter.is_redundant && self.has_caught_up());
-        let problems = self.problems();
-        let [begun, ended] = self.health.conditions.update(now.boot_ns, problems);
-        self.log_conditions(&begun, &ended);
+        local
     }
 
     /// Returns the commit time for the store's timeouts. A slow store counts if a group needs it for its majority.
@@ -147,9 +190,10 @@ impl HealthHandler<'_> {
 
     /// Writes a record without effect, so that a disk that hangs or fails is found before a client needs it.
     fn probe_idle_disk(&mut self) {
-        if self.health.monitor.is_disk_probe_due() && self.wal.is_idle() && !self.wal.is_disk_full() {
+        let may_probe = self.wal.is_idle() && !self.wal.is_disk_full();
+        if may_probe && self.health.monitor.is_disk_probe_due() {
             let state = self.shards.iter().find(|state| !state.replica.is_stopped());
-            self.health.announced.1 += u64::from(state.is_some());
+            self.health.announced.probes += u64::from(state.is_some());
             self.wal.queue_records(state.map(|state| Record::Committed { shard: state.shard, index: 0 }));
         }
     }
@@ -158,31 +202,35 @@ impl HealthHandler<'_> {
         self.env.context.as_ref().is_some_and(|node| node.lacks_descriptors())
     }
 
+    /// Returns the worst priority that follows from the store's state. The monitor adds its speed.
     fn store_priority(&self) -> Priority {
         let can_write = self.wal.has_room(&self.env.config.limits, 0, true) && !self.health.is_flush_stalled();
-        match self.env.map.node(self.env.config.id.node) {
-            _ if !self.env.is_serving() || self.env.stop_by_ns.is_some() || !can_write => Priority::Unable,
-            _ if self.lacks_descriptors() => Priority::Unable,
-            _ if self.wal.lacks_space(self.env) => Priority::LowSpace,
-            Some(node) if node.leaders_evicted => Priority::Evicted,
-            _ => Priority::Fit,
+        let keeps_serving = self.env.is_serving() && self.env.stop_by_ns.is_none();
+        let is_evicted = self.env.map.node(self.env.config.id.node).is_some_and(|node| node.leaders_evicted);
+        if !keeps_serving || !can_write || self.lacks_descriptors() {
+            Priority::Unable
+        } else if self.wal.lacks_space(self.env) {
+            Priority::LowSpace
+        } else if is_evicted {
+            Priority::Evicted
+        } else {
+            Priority::Fit
         }
     }
 
     fn send_heartbeats(&mut self, now: Now) {
         let unable = self.shards.iter().filter(|state| state.replica.group_view().priority == Priority::Unable);
-        let behind = self.shards.iter().flat_map(|state| &state.replica.group_view().behind).map(|it| it.0).collect();
-        let durable = self.wal.storage.durable_batch();
-        let announced = &mut self.health.announced;
-        if durable > announced.0 + announced.1 {
-            *announced = (durable, 0);
-        }
-        let position = if self.integrity.lineage.has_served() { announced.0 } else { 0 };
+        let unable = unable.map(|state| state.shard).collect();
+        let behind = self.shards.iter().flat_map(|state| &state.replica.group_view().behind);
+        let behind = behind.map(|voter| voter.store).collect();
+        let durable_batch = self.wal.storage.durable_batch();
+        self.health.announced.advance(durable_batch);
+        // The peers must not remember a boot that could still choose a reset.
+        let position = if self.integrity.lineage.has_served() { self.health.announced.position } else { 0 };
+        debug_assert!(position <= durable_batch, "a crash must not undo a position that the peers have seen");
         let links = &mut self.net.links;
         let mut body = Vec::new();
-        for (peer, heartbeat, probe) in
-            self.health.monitor.heartbeats(now.wall_ms, unable.map(|it| it.shard).collect(), &behind)
-        {
+        for Outgoing { peer, heartbeat, probe } in self.health.monitor.heartbeats(now.wall_ms, unable, &behind) {
             body.clear();
             let commit_ns = heartbeat.commit_ns.filter(|_| self.env.map.has_feature(Feature::CommitTimes));
             StoreHeartbeat { position, commit_ns, ..heartbeat }.encode(&mut body);
@@ -238,8 +286,14 @@ impl HealthHandler<'_> {
                 (Cause::ApplyStalled, view.is_apply_stalled),
                 (Cause::CommitStalled, view.is_commit_stalled),
             ];
-            of_replica.into_iter().filter(|it| it.1).for_each(|(cause, _)| add(cause, None, state.shard));
-            view.behind.iter().filter(|it| it.1).for_each(|&(peer, _)| add(Cause::Behind, Some(peer), state.shard));
+            for (cause, holds) in of_replica {
+                if holds {
+                    add(cause, None, state.shard);
+                }
+            }
+            for voter in view.behind.iter().filter(|voter| voter.is_stalled) {
+                add(Cause::Behind, Some(voter.store), state.shard);
+            }
         }
         let damaged = self.shards.eventual.values().filter(|state| state.maintenance.recheck.is_some());
         damaged.for_each(|state| add(Cause::Damaged, None, state.shard));

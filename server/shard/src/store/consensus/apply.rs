@@ -56,6 +56,16 @@ use std::sync::Arc;
 /// The key of the map in the meta shard's internal keyspace. Until the first entry, the founders' map is the state.
 pub(crate) const MAP_KEY: &[u8] = b"map";
 
+/// A key that an operation of a [`Batch`] reads or writes.
+pub(super) struct KeyAccess<'b> {
+    /// The position of the operation.
+    pub(super) at: usize,
+    pub(super) keyspace: KeyspaceId,
+    pub(super) key: &'b [u8],
+    /// Whether the operation may write the key.
+    pub(super) writes: bool,
+}
+
 /// The decoded body of an entry of client writes.
 pub(super) struct Batch<'e> {
     pub(super) operations: EntryOperations<'e>,
@@ -83,15 +93,14 @@ impl Batch<'_> {
         })
     }
 
-    /// Iterates over the keys that the operations read or write. Each comes with the position of its operation, and
-    /// with whether that may write it.
-    pub(super) fn locks(&self) -> impl Iterator<Item = (usize, KeyspaceId, &[u8], bool)> {
+    /// Iterates over the keys that the operations read or write.
+    pub(super) fn locks(&self) -> impl Iterator<Item = KeyAccess<'_>> {
         let mut commands = self.commands.iter();
         self.operations.ops.iter().enumerate().flat_map(move |(at, op)| {
             let command = if op.kind == OpKind::Command { commands.next() } else { None };
             let plain = matches!(op.kind, OpKind::Put | OpKind::Delete).then_some((op.key, true));
             let keys = command.into_iter().flat_map(Command::accesses).map(|(key, writes)| (&key[..], writes));
-            plain.into_iter().chain(keys).map(move |(key, writes)| (at, op.keyspace, key, writes))
+            plain.into_iter().chain(keys).map(move |(key, writes)| KeyAccess { at, keyspace: op.keyspace, key, writes })
         })
     }
 

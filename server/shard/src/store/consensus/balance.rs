@@ -94,7 +94,7 @@ impl HealthHandler<'_> {
             if replica.is_leader() {
                 let best =
                     replica.group.successor(&self.health.monitor, &replica.raft, |it| self.net.links.is_up(it.store));
-                self.raft().step(slot, now, Input::TransferLeader { to: best.map(|(_, member)| member) });
+                self.raft().step(slot, now, Input::TransferLeader { to: best.map(|best| best.member) });
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Runs the group reconciler for the shards that this store leads, and stops the replicas that it deletes.
 //!
-//! See `docs/design/raft-membership.md` for the steps of a membership change.
+//! See `docs/design/cluster.md` for the steps of a membership change.
 
 use crate::store::handlers::MembershipHandler;
 use crate::store::handlers::event::Event;

@@ -10,12 +10,12 @@ pub(super) mod first_index;
 use self::first_index::{founders, starts_from_snapshot};
 use crate::config::StoreConfig;
 use crate::host::StoreDisk;
-use crate::store::consensus::apply::session_table::{corruption_error, load_sessions};
+use crate::store::consensus::apply::session_table::{corruption_error, load_stored_state};
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::consensus::split::restrict_to_range;
 use crate::store::shard_state::ShardState;
 use ringkv_core::raft::{InitialState, Raft};
-use ringkv_core::sessions::Sessions;
+use ringkv_core::sessions::StoredState;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{FlushPoint, Tree};
 use ringkv_storage::wal::{Record, RecoveredShard, ShardState as ShardRecord, Wal};
@@ -61,12 +61,12 @@ impl<'a> ReplicaBuilder<'a> {
         seed: (Now, u64),
     ) -> Result<ShardState, StorageError> {
         let at = FlushPoint { config: record.config.clone(), ..FlushPoint::default() };
-        let sessions = (Sessions::new(self.session_bytes), None);
+        let stored = (StoredState::new(self.session_bytes), None);
         self.assemble(
             RecoveredShard { state: record, omitted: Vec::new(), entries: Vec::new() },
             &at,
             tree,
-            sessions,
+            stored,
             seed,
         )
     }
@@ -105,8 +105,8 @@ impl<'a> ReplicaBuilder<'a> {
             records.push(Record::ShardState(state.clone()));
         }
         wal.set_flushed_index(self.info.id, at.index);
-        let sessions = load_sessions_or_corruption(&tree, self.session_bytes).await?;
-        self.assemble(RecoveredShard { state, omitted, entries }, &at, tree, sessions, seed)
+        let stored = load_stored_state_or_corruption(&tree, self.session_bytes).await?;
+        self.assemble(RecoveredShard { state, omitted, entries }, &at, tree, stored, seed)
     }
 
     fn assemble(
@@ -114,7 +114,7 @@ impl<'a> ReplicaBuilder<'a> {
         RecoveredShard { state, omitted, entries }: RecoveredShard,
         at: &FlushPoint,
         tree: Tree<StoreDisk>,
-        (sessions, sessions_error): (Sessions, Option<StorageError>),
+        (stored, sessions_error): (StoredState, Option<StorageError>),
         (now, random): (Now, u64),
     ) -> Result<ShardState, StorageError> {
         let config = Configuration::decode(state.config.clone())
@@ -135,7 +135,7 @@ impl<'a> ReplicaBuilder<'a> {
         };
         let positions = self.map.hash_range(self.info.id);
         let mut replica =
-            RaftReplica::new(Raft::new(initial, now, random), (at, positions.clone()), sessions, sessions_error);
+            RaftReplica::new(Raft::new(initial, now, random), (at, positions.clone()), stored, sessions_error);
         replica.recovered_commit = state.committed_index;
         replica.recorded_commit = state.committed_index;
         restrict_to_range(&tree, self.map);
@@ -145,13 +145,13 @@ impl<'a> ReplicaBuilder<'a> {
 
 /// Loads the session table, or returns an empty one with the corruption error. Without its session table, a replica
 /// still votes and appends, but applies nothing until it is repaired from a peer.
-async fn load_sessions_or_corruption(
+async fn load_stored_state_or_corruption(
     tree: &Tree<StoreDisk>,
     budget: usize,
-) -> Result<(Sessions, Option<StorageError>), StorageError> {
-    match load_sessions(tree, budget).await {
-        Ok(sessions) => Ok((sessions, None)),
-        Err(error) if error.is_corruption() => Ok((Sessions::new(budget), Some(error))),
+) -> Result<(StoredState, Option<StorageError>), StorageError> {
+    match load_stored_state(tree, budget).await {
+        Ok(stored) => Ok((stored, None)),
+        Err(error) if error.is_corruption() => Ok((StoredState::new(budget), Some(error))),
         Err(error) => Err(error),
     }
 }

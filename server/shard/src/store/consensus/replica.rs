@@ -17,7 +17,7 @@ use ringkv_core::change_log::ChangeLogs;
 use ringkv_core::effects::Effects;
 use ringkv_core::leadership::{Group, GroupView, Monitor};
 use ringkv_core::raft::{PeerStatus, Raft, RaftCounters, Role};
-use ringkv_core::sessions::Sessions;
+use ringkv_core::sessions::{Sessions, StoredState};
 use ringkv_core::share::Shares;
 use ringkv_core::transaction::{Removals, TransactionState};
 use ringkv_storage::error::StorageError;
@@ -38,6 +38,8 @@ pub(crate) struct RaftReplica {
     /// Effects of this iteration's steps, not yet carried out.
     pub(super) effects: Effects,
     pub(super) sessions: Sessions,
+    /// The prepared parts and the commit records as of `applied`.
+    pub(super) transactions: TransactionState,
     /// Index of the last entry applied to the tree.
     pub(super) applied: u64,
     pub(super) applied_term: u64,
@@ -142,15 +144,17 @@ impl RaftReplica {
     pub(super) fn new(
         raft: Raft,
         (at, positions): (&FlushPoint, RangeInclusive<Position>),
-        mut sessions: Sessions,
+        stored: StoredState,
         sessions_error: Option<StorageError>,
     ) -> RaftReplica {
-        sessions.transactions.restrict(&positions);
+        let StoredState { sessions, mut transactions } = stored;
+        transactions.restrict(&positions);
         RaftReplica {
             raft,
             group: Group::default(),
             effects: Effects::default(),
             sessions,
+            transactions,
             applied: at.index,
             applied_term: at.term,
             log_time_ms: at.log_time_ms,
@@ -225,7 +229,17 @@ impl RaftReplica {
 
     /// Returns the prepared parts and the commit records as of the applied index.
     pub(crate) fn transactions(&self) -> &TransactionState {
-        &self.sessions.transactions
+        &self.transactions
+    }
+
+    /// Returns the encoded [`StoredState`] as of the applied index.
+    pub(super) fn encode_stored_state(&self) -> Vec<u8> {
+        self.sessions.encode_with(&self.transactions)
+    }
+
+    /// Returns whether the replica has taken over the locks of its log, as the leader of the current term.
+    pub(super) fn knows_locks(&self) -> bool {
+        self.locks_term == self.term()
     }
 
     /// Returns the log time that a leader would give a new entry at `now`, ms.
@@ -333,7 +347,7 @@ impl RaftReplica {
         (!self.installing && !self.repair.apply_paused).then(|| DigestMeta {
             index: self.applied,
             log_time_ms: self.log_time_ms,
-            sessions: ringkv_wire::checksum(&self.sessions.encode()),
+            sessions: ringkv_wire::checksum(&self.encode_stored_state()),
         })
     }
 
@@ -348,9 +362,10 @@ impl RaftReplica {
     }
 
     /// Resets the applied state to match a tree whose tables were replaced with tables flushed at `at`.
-    pub(super) fn reset_applied(&mut self, at: &FlushPoint, sessions: Sessions) {
-        self.sessions = sessions;
-        self.sessions.transactions.restrict(&self.positions);
+    pub(super) fn reset_applied(&mut self, at: &FlushPoint, stored: StoredState) {
+        self.sessions = stored.sessions;
+        self.transactions = stored.transactions;
+        self.transactions.restrict(&self.positions);
         self.removals = Removals::after(at.index);
         self.expiries = Expiries::default();
         self.applied = at.index;
@@ -401,7 +416,7 @@ impl TreeWriter for RaftReplica {
     }
 
     fn flush_records(&self) -> Vec<(KeyspaceId, Bytes, Bytes)> {
-        session_records(&self.sessions, !self.has_peers())
+        session_records(&self.sessions, &self.transactions, !self.has_peers())
     }
 
     fn applied_log_time_ms(&self) -> u64 {

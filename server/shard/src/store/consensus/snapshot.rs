@@ -3,7 +3,7 @@
 //! A snapshot is the set of a tree's tables. The [`sender`] pins its tables and sends an `Offer`. The [`receiver`]
 //! pulls the tables that it lacks through a [`window`] of `Fetch` and `Chunk` messages, within the [`rate`] limit. It
 //! then runs the [`install`] and replies `Installed`. Offers and fetches are resent after a timeout, so a lost message
-//! costs only a retry. See `docs/design/transfer.md`.
+//! costs only a retry. See `docs/design/cluster.md`.
 
 mod install;
 mod rate;
@@ -19,7 +19,7 @@ use bytes::Bytes;
 use install::Installation;
 use rate::TokenBucket;
 use receiver::Kept;
-use ringkv_core::sessions::Sessions;
+use ringkv_core::sessions::StoredState;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::ids::{MemberId, Now, StoreId};
@@ -125,14 +125,14 @@ pub(crate) enum SnapshotTaskResult {
     },
     Installed {
         installation: Installation,
-        result: Result<Sessions, StorageError>,
+        result: Result<StoredState, StorageError>,
     },
     Replaced {
         key: ReplicaKey,
         at: FlushPoint,
         source: (MemberId, u64),
         new: bool,
-        result: Result<Sessions, StorageError>,
+        result: Result<StoredState, StorageError>,
     },
 }
 

@@ -1,4 +1,4 @@
-//! A store's part in a shard split: seals the parent, and starts the children from it. See `docs/design/split.md`.
+//! A store's part in a shard split: seals the parent, and starts the children from it. See `docs/design/cluster.md`.
 //!
 //! The `Split` entry at index S *seals* a replica: its state stays that of S, and it refuses all requests. Each child
 //! is created as an ordinary empty replica. It then installs the parent's tables at S as a Raft snapshot.
@@ -9,7 +9,7 @@ use crate::store::env::Env;
 use crate::store::handlers::{MembershipHandler, SnapshotHandler};
 use crate::store::shard_state::{ShardState as State, Shards, Slot};
 use bytes::Bytes;
-use ringkv_core::sessions::{Seal, Sessions};
+use ringkv_core::sessions::{Seal, StoredState};
 use ringkv_storage::tree::Tree;
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
@@ -93,17 +93,12 @@ impl MembershipHandler<'_> {
         }
         // The copy in memory is intact even if a table is corrupt, and needs no disk read.
         let budget = self.env.config.limits.session_bytes;
-        let Ok(sessions) = Sessions::decode(&parent.replica.sessions.encode(), budget) else { return };
+        let Ok(stored) = StoredState::decode(&parent.replica.encode_stored_state(), budget) else { return };
         let tree = tree.clone();
         let key = self.shards[slot].key();
         self.snapshots().abort_snapshot(now, key);
         self.shards[slot].replica.split.inherit_from_ns = now.boot_ns + INHERIT_RETRY_NS;
-        self.snapshots().start_installation(
-            slot,
-            at,
-            None,
-            async move { tree.inherit(tables).await.map(|()| sessions) },
-        );
+        self.snapshots().start_installation(slot, at, None, async move { tree.inherit(tables).await.map(|()| stored) });
     }
 
     /// Returns whether the leader of a child should put off its report that the child has settled. The report ends the

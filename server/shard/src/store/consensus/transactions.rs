@@ -16,12 +16,11 @@ use crate::store::handlers::{RaftHandler, TransactionHandler};
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::{ReplicaKey, Slot};
 use ringkv_core::share::Shares;
-use ringkv_core::transaction::{Counts, OldestLock, Route, Routes, Usage};
+use ringkv_core::transaction::{Counts, OldestLock, Origin, Reply, Route, Routes, Usage};
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId, StoreId};
-use ringkv_wire::msg::client::WriteResult;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction::log::Record;
@@ -44,9 +43,28 @@ struct ShardLeader {
     key: ReplicaKey,
     term: u64,
     core: Leader,
-    /// The indexes of the last two entries. Further records wait for the older one, and then share an entry.
-    proposed: [u64; 2],
+    /// The index of the last entry that this leader has proposed, or 0.
+    last_index: u64,
+    /// The index of its entry before that one, or 0.
+    previous_index: u64,
     next_proposal_ns: u64,
+}
+
+impl ShardLeader {
+    fn belongs_to(&self, key: ReplicaKey, term: u64) -> bool {
+        self.key == key && self.term == term
+    }
+
+    /// While two entries are unapplied, further records wait for the older one, and then share an entry.
+    fn may_propose(&self, now: Now, applied: u64) -> bool {
+        applied >= self.previous_index && now.boot_ns >= self.next_proposal_ns
+    }
+}
+
+/// A message with the store that has delivered it, which may be a relay or this store itself.
+struct Received {
+    peer: StoreId,
+    message: Message,
 }
 
 /// The transactions of a store.
@@ -58,8 +76,8 @@ pub(crate) struct Transactions {
     ended: Vec<ShardLeader>,
     /// The shards whose leaders may have work.
     touched: BTreeSet<ShardId>,
-    /// The messages of this iteration, each with its sender.
-    inbox: VecDeque<(StoreId, Message)>,
+    /// The messages of this iteration.
+    inbox: VecDeque<Received>,
     /// The encoded messages of this iteration, by receiver.
     outbox: BTreeMap<StoreId, Vec<u8>>,
     routes: Routes,
@@ -85,7 +103,7 @@ impl Transactions {
 
     /// Queues the messages of a frame from `peer`.
     pub(crate) fn receive(&mut self, peer: StoreId, messages: Vec<Message>) {
-        self.inbox.extend(messages.into_iter().map(|message| (peer, message)));
+        self.inbox.extend(messages.into_iter().map(|message| Received { peer, message }));
     }
 
     #[inline]
@@ -95,7 +113,7 @@ impl Transactions {
 
     /// Returns the leader that the replica `key` has in `term`, and schedules the handling of its output.
     pub(super) fn leader_mut(&mut self, key: ReplicaKey, term: u64) -> Option<&mut Leader> {
-        let leader = self.leaders.get_mut(&key.shard).filter(|leader| (leader.key, leader.term) == (key, term))?;
+        let leader = self.leaders.get_mut(&key.shard).filter(|leader| leader.belongs_to(key, term))?;
         self.touched.insert(key.shard);
         Some(&mut leader.core)
     }
@@ -153,8 +171,7 @@ impl RaftHandler<'_> {
     /// `Busy` while the log has an unapplied entry of an earlier leader that may take or release locks.
     #[inline]
     pub(super) fn check_locks_known(&mut self, now: Now, slot: Slot) -> Result<(), Status> {
-        let replica = &self.shards[slot].replica;
-        if replica.locks_term == replica.term() { Ok(()) } else { self.take_over_locks(now, slot) }
+        if self.shards[slot].replica.knows_locks() { Ok(()) } else { self.take_over_locks(now, slot) }
     }
 
     #[cold]
@@ -162,13 +179,15 @@ impl RaftHandler<'_> {
         let shard = self.shards[slot].shard;
         let replica = &mut self.shards[slot].replica;
         let mut unapplied = (replica.applied + 1..=replica.raft.last_index()).map(|index| replica.raft.entry(index));
-        if unapplied.any(|entry| entry.is_none_or(|entry| entry.kind == EntryKind::Transactions)) {
+        // An entry that is not in memory may be of any kind.
+        let may_change_locks = unapplied.any(|entry| entry.is_none_or(|entry| entry.kind == EntryKind::Transactions));
+        if may_change_locks {
             return Err(Status::Busy);
         }
         replica.locks_term = replica.term();
         let transactions = &mut self.consensus.transactions;
         transactions.ended.extend(transactions.leaders.remove(&shard));
-        if !replica.sessions.transactions.is_empty() {
+        if !replica.transactions.is_empty() {
             self.transaction_leader(now, slot)?;
         }
         Ok(())
@@ -182,9 +201,10 @@ impl RaftHandler<'_> {
         let Transactions { leaders, touched, .. } = &mut self.consensus.transactions;
         touched.insert(key.shard);
         let leader = leaders.entry(key.shard).or_insert_with(|| {
-            let core = Leader::new(now.boot_ns, key.shard, replica.term(), &replica.sessions.transactions);
-            ShardLeader { key, term: replica.term(), core, proposed: [0; 2], next_proposal_ns: 0 }
+            let core = Leader::new(now.boot_ns, key.shard, replica.term(), &replica.transactions);
+            ShardLeader { key, term: replica.term(), core, last_index: 0, previous_index: 0, next_proposal_ns: 0 }
         });
+        debug_assert_eq!(leader.term, replica.term(), "the locks of an earlier term must not be used");
         Ok(&mut leader.core)
     }
 
@@ -192,9 +212,8 @@ impl RaftHandler<'_> {
     #[inline]
     pub(super) fn resume_transactions(&mut self, now: Now, slot: Slot) {
         let state = &self.shards[slot];
-        if !state.replica.sessions.transactions.is_empty()
-            && self.shards.leader_slot(self.env, state.shard, state.generation).is_ok()
-        {
+        let has_open_transactions = !state.replica.transactions.is_empty();
+        if has_open_transactions && self.shards.leader_slot(self.env, state.shard, state.generation).is_ok() {
             _ = self.check_locks_known(now, slot);
         }
     }
@@ -220,13 +239,14 @@ impl TransactionHandler<'_> {
             // All messages come first, so that their records share entries.
             if let Some(leader) = self.consensus.transactions.ended.pop() {
                 self.end_leader(now, leader);
-            } else if let Some((peer, message)) = self.consensus.transactions.inbox.pop_front() {
-                self.on_message(now, peer, message);
+            } else if let Some(Received { peer, message }) = self.consensus.transactions.inbox.pop_front() {
+                self.on_received(now, peer, message);
             } else if let Some(shard) = self.consensus.transactions.touched.pop_first() {
                 self.advance(now, shard);
             }
         }
         for (peer, body) in std::mem::take(&mut self.consensus.transactions.outbox) {
+            debug_assert!((1..FRAME_BYTES).contains(&body.len()), "the outbox must keep no empty or full frame");
             self.net.links.send_encoded(peer, Link::Append, Kind::Transaction, &body);
         }
     }
@@ -236,26 +256,35 @@ impl TransactionHandler<'_> {
         self.shards.leader_slot(self.env, shard, self.shards[self.shards.slot(shard)?].generation).ok()
     }
 
-    fn on_message(&mut self, now: Now, peer: StoreId, message: Message) {
-        let (back, body) = match message.body {
+    /// Handles the messages that concern relays, and passes on the others with the route back to their sender.
+    fn on_received(&mut self, now: Now, peer: StoreId, message: Message) {
+        match message.body {
             Body::NoLink { to } => {
                 let route = Route { store: to, relay: Some(peer) };
-                return self.consensus.transactions.routes.on_no_link(now.boot_ns, route);
+                self.consensus.transactions.routes.on_no_link(now.boot_ns, route);
             }
-            Body::Relay { to, body } if self.serving_slot(message.to).is_none() => {
-                if self.net.links.health(to).is_usable() {
-                    return self.send_to(to, Message { body: Body::Relayed { from: peer, body }, ..message });
+            Body::Relay { to, body } => {
+                // The sender only guesses the leader, which may be the relay itself.
+                if self.serving_slot(message.to).is_none() {
+                    if self.net.links.health(to).is_usable() {
+                        return self.send_to(to, Message { body: Body::Relayed { from: peer, body }, ..message });
+                    }
+                    self.net.links.keep_probing(to);
+                    let Message { from, to: shard, id, .. } = message;
+                    self.send_to(peer, Message { from: shard, to: from, id, body: Body::NoLink { to } });
                 }
-                self.net.links.keep_probing(to);
-                let Message { from, to: shard, id, .. } = message;
-                self.send_to(peer, Message { from: shard, to: from, id, body: Body::NoLink { to } });
-                (Route { store: peer, relay: None }, *body)
+                // A relay that cannot forward the message still answers it with the leader that it knows.
+                self.on_message(now, Route::direct(peer), Message { body: *body, ..message });
             }
-            Body::Relay { body, .. } => (Route { store: peer, relay: None }, *body),
-            Body::Relayed { from, body } => (Route { store: from, relay: Some(peer) }, *body),
-            body => (Route { store: peer, relay: None }, body),
-        };
-        let message = Message { body, ..message };
+            Body::Relayed { from, body } => {
+                let back = Route { store: from, relay: Some(peer) };
+                self.on_message(now, back, Message { body: *body, ..message });
+            }
+            _ => self.on_message(now, Route::direct(peer), message),
+        }
+    }
+
+    fn on_message(&mut self, now: Now, back: Route, message: Message) {
         let routes = &mut self.consensus.transactions.routes;
         match message.body {
             Body::Redirect { leader } => routes.on_redirect(message.from, back.store, leader),
@@ -263,6 +292,7 @@ impl TransactionHandler<'_> {
             Body::Resolve { commit_index: 0 } => routes.on_abort(message.from, back),
             _ => routes.on_heard(message.from, back, &message.body),
         }
+        // A leader that does not know its locks may not know a decision either, so it answers like a follower.
         let serving = self.serving_slot(message.to);
         let Some(slot) = serving.filter(|&slot| self.raft().check_locks_known(now, slot).is_ok()) else {
             if message.body.awaits_reply() {
@@ -277,8 +307,8 @@ impl TransactionHandler<'_> {
         _ = self.raft().transaction_leader(now, slot);
         let replica = &self.shards[slot].replica;
         if let Some(leader) = self.consensus.transactions.leaders.get_mut(&message.to) {
-            let applied = (&replica.sessions.transactions, replica.applied_term == replica.term());
-            leader.core.on_message(now.boot_ns, &self.env.map, applied, message);
+            let is_current = replica.applied_term == replica.term();
+            leader.core.on_message(now.boot_ns, &self.env.map, &replica.transactions, is_current, message);
         }
     }
 
@@ -287,9 +317,9 @@ impl TransactionHandler<'_> {
         let slot = self.serving_slot(shard);
         let Transactions { leaders, ended, .. } = &mut self.consensus.transactions;
         let Some(leader) = leaders.get_mut(&shard) else { return };
-        let leads =
-            |&slot: &Slot| (self.shards[slot].key(), self.shards[slot].replica.term()) == (leader.key, leader.term);
+        let leads = |&slot: &Slot| leader.belongs_to(self.shards[slot].key(), self.shards[slot].replica.term());
         let Some(slot) = slot.filter(leads) else {
+            // The replica may serve again in the same term, and must then take over its locks anew.
             if let Some(slot) = self.shards.slot(shard) {
                 self.shards[slot].replica.locks_term = 0;
             }
@@ -302,6 +332,7 @@ impl TransactionHandler<'_> {
             self.consensus.transactions.touched.insert(shard);
             return;
         }
+        // Each proposed entry may release locks, so the waiters get another look after it.
         loop {
             self.release_waiters(now, slot);
             self.grant_locks(now, slot);
@@ -313,7 +344,8 @@ impl TransactionHandler<'_> {
         let Transactions { leaders, due_ns, .. } = &mut self.consensus.transactions;
         match leaders.get(&shard) {
             Some(leader) if leader.core.has_ended(now.boot_ns) => _ = leaders.remove(&shard),
-            leader => *due_ns = leader.map_or(*due_ns, |leader| leader.core.next_deadline_ns().min(*due_ns)),
+            Some(leader) => *due_ns = leader.core.next_deadline_ns().min(*due_ns),
+            None => {}
         }
     }
 
@@ -322,8 +354,7 @@ impl TransactionHandler<'_> {
         let shard = self.shards[slot].shard;
         let applied = self.shards[slot].replica.applied;
         let Some(leader) = self.consensus.transactions.leaders.get_mut(&shard) else { return false };
-        let may_propose = applied >= leader.proposed[0] && now.boot_ns >= leader.next_proposal_ns;
-        let records = if may_propose { leader.core.next_entry() } else { &[] };
+        let records = if leader.may_propose(now, applied) { leader.core.next_entry() } else { &[] };
         if records.is_empty() {
             return false;
         }
@@ -336,7 +367,9 @@ impl TransactionHandler<'_> {
         let Some(leader) = self.consensus.transactions.leaders.get_mut(&shard) else { return false };
         if is_proposed {
             leader.core.on_proposed(count);
-            leader.proposed = [leader.proposed[1], self.shards[slot].replica.raft.last_index()];
+            leader.previous_index = leader.last_index;
+            leader.last_index = self.shards[slot].replica.raft.last_index();
+            debug_assert!(leader.last_index > leader.previous_index, "records must enter the log in their order");
             self.consensus.proposed_bytes += bytes;
             self.wal.add_unsubmitted(bytes);
             self.counters.transaction_entries += 1;
@@ -350,8 +383,8 @@ impl TransactionHandler<'_> {
     fn carry_out(&mut self, now: Now, shard: ShardId) {
         if let Some(leader) = self.consensus.transactions.leaders.get_mut(&shard) {
             let output = PendingOutput::from(&mut leader.core);
-            for (id, index, ranges) in std::mem::take(&mut leader.core.out.scans) {
-                self.start_scan(now, shard, (id, index), ranges);
+            for scan in std::mem::take(&mut leader.core.out.scans) {
+                self.start_scan(now, shard, scan);
             }
             self.send_output(now, shard, output);
         }
@@ -373,8 +406,8 @@ impl TransactionHandler<'_> {
         self.counters.transactions_abandoned += counts.abandoned;
         messages.into_iter().for_each(|message| self.send(now, message));
         let slot = self.shards.slot(shard);
-        for (reply_to, reply) in replies {
-            match reply {
+        for Reply { reply_to, result } in replies {
+            match result {
                 Ok(outcome) => self.replies().send_outcome(slot, reply_to, &outcome),
                 Err(status) => self.replies().reject_for(slot, reply_to, status),
             }
@@ -385,21 +418,25 @@ impl TransactionHandler<'_> {
     fn send(&mut self, now: Now, message: Message) {
         let me = self.env.config.id;
         let links = &self.net.links;
-        let hint = self.shards.slot(message.to).and_then(|slot| self.shards[slot].replica.leader_hint());
+        let leader_hint = self.shards.slot(message.to).and_then(|slot| self.shards[slot].replica.leader_hint());
         let routes = &mut self.consensus.transactions.routes;
         let health = |store| links.health(store);
-        let own = (hint == Some(me)).then_some(Route { store: me, relay: None });
-        let route =
-            own.or_else(|| routes.pick(now.boot_ns, self.env.commit_time, &self.env.map, &message, (me, hint), health));
+        let route = if leader_hint == Some(me) {
+            Some(Route::direct(me))
+        } else {
+            let origin = Origin { store: me, leader_hint };
+            routes.pick(now.boot_ns, self.env.commit_time, &self.env.map, &message, origin, health)
+        };
         self.counters.transaction_messages += u64::from(message.from != message.to);
-        if let Some(route) = route {
-            if route.store != me && !self.net.links.health(route.store).is_usable() {
-                // The links to the other replicas may be suspect too, and a relay needs one of them.
-                let replicas = self.env.map.shard(message.to).into_iter().flat_map(|info| info.stores());
-                replicas.chain([route.store]).for_each(|store| self.net.links.keep_probing(store));
-            }
-            self.send_on(route, message);
+        // The protocol tolerates the loss of any message.
+        let Some(route) = route else { return };
+        let lacks_link = route.store != me && !self.net.links.health(route.store).is_usable();
+        if lacks_link {
+            // The links to the other replicas may be suspect too, and a relay needs one of them.
+            let replicas = self.env.map.shard(message.to).into_iter().flat_map(|info| info.stores());
+            replicas.chain([route.store]).for_each(|store| self.net.links.keep_probing(store));
         }
+        self.send_on(route, message);
     }
 
     fn send_on(&mut self, Route { store: to, relay }: Route, message: Message) {
@@ -414,11 +451,12 @@ impl TransactionHandler<'_> {
     fn send_to(&mut self, peer: StoreId, message: Message) {
         let Transactions { inbox, outbox, .. } = &mut self.consensus.transactions;
         if peer == self.env.config.id {
-            return inbox.push_back((peer, message));
+            return inbox.push_back(Received { peer, message });
         }
         let body = outbox.entry(peer).or_default();
         let start = body.len();
         message.encode(body);
+        // A large message must not delay the Raft entries on the append link.
         if body.len() - start >= FRAME_BYTES {
             self.net.links.send_encoded(peer, Link::Bulk, Kind::Transaction, &body[start..]);
             body.truncate(start);
@@ -436,7 +474,7 @@ impl TransactionHandler<'_> {
 /// The output of a leader that needs no leadership.
 struct PendingOutput {
     messages: Vec<Message>,
-    replies: Vec<(ReplyTo, Result<WriteResult, Status>)>,
+    replies: Vec<Reply<ReplyTo>>,
     counts: Counts,
 }
 

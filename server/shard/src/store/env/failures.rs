@@ -1,9 +1,11 @@
-//! The recent storage errors of a store, which outlive its reopening. See `docs/design/io-errors.md`.
+//! The recent storage errors of a store, which outlive its reopening. See `docs/design/failures.md`.
 
 use std::cell::Cell;
 
-/// The first and the longest wait before a failed store opens again, ns. A longer one would outlast short faults.
-const BACKOFF_NS: (u64, u64) = (1_000_000_000, 4_000_000_000);
+/// The first wait before a failed store opens again, ns.
+const BACKOFF_NS_MIN: u64 = 1_000_000_000;
+/// The longest such wait, ns. A longer one would outlast short faults.
+const BACKOFF_NS_MAX: u64 = 4_000_000_000;
 /// The least time for which a read error may last before unreplicated data counts as lost, ns.
 pub(crate) const READ_PATIENCE_NS: u64 = 60_000_000_000;
 
@@ -34,5 +36,5 @@ impl Failures {
 
 /// Returns the wait after an error that follows this number of `earlier` ones, ns.
 pub(crate) fn backoff_ns(earlier: u32) -> u64 {
-    (BACKOFF_NS.0 << earlier.min(8)).min(BACKOFF_NS.1)
+    (BACKOFF_NS_MIN << earlier.min(8)).min(BACKOFF_NS_MAX)
 }

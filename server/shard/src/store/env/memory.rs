@@ -1,4 +1,4 @@
-//! The store's part in its node's memory budget. See `docs/design/memory.md`.
+//! The store's part in its node's memory budget. See `docs/design/load.md`.
 //!
 //! The node's [`MemoryAdvice`] limits the block cache, the memtables and the buffers.
 

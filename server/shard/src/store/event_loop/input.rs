@@ -14,6 +14,7 @@ use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::admin::AdminReply;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::PeerMessage;
+use ringkv_wire::msg::query::{QueryKind, QueryRequest};
 use ringkv_wire::msg::snapshot::SnapshotMessage;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction;
@@ -115,7 +116,14 @@ impl Store {
             Kind::Greeting => self.on_greeting(now, conn, peer, body),
             Kind::Write => self.writes().on_write_request(reply_to, body),
             Kind::Read => return self.reads().on_read_request(now, reply_to, body),
-            Kind::Query => self.reads().on_query_request(now, reply_to, body),
+            Kind::Query => match QueryRequest::decode(body) {
+                // A client's transaction has the wire format of a query.
+                Ok(request) if request.query.kind == QueryKind::Transaction => {
+                    self.transactions().on_transaction_request(now, reply_to, &request.header, request.query.payload);
+                }
+                Ok(request) => self.reads().on_query_request(now, reply_to, request),
+                Err(_) => self.replies().reject(reply_to, Status::Malformed),
+            },
             Kind::Eventual => self.eventual().on_eventual_request(now, reply_to, body),
             Kind::Map => self.replies().on_map_request(reply_to, body),
             Kind::Admin => self.run_admin_request(now, reply_to, &body),
@@ -158,7 +166,7 @@ impl Store {
         false
     }
 
-    pub(crate) fn on_peer_messages(&mut self, now: Now, from: StoreId, messages: Vec<PeerMessage>) {
+    fn on_peer_messages(&mut self, now: Now, from: StoreId, messages: Vec<PeerMessage>) {
         for message in messages {
             self.replication().receive_peer_message(now, from, message);
             // A store that has found a rollback must not grant a vote that follows in the same frame.
@@ -180,7 +188,7 @@ impl Store {
     }
 
     /// Passes the writes that may leave the write queue to their replicas. Requests that leave together share entries.
-    pub(crate) fn release_writes(&mut self, now: Now) {
+    pub(super) fn release_writes(&mut self, now: Now) {
         let keys_read = self.counters.reads + self.eventual.keys_read;
         let open_writes = self.consensus.pending_operations() + self.eventual.open_writes;
         self.wal.writes.observe_load(now, keys_read, open_writes, self.wal.batches_in_flight() > 0);

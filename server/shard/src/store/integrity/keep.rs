@@ -1,5 +1,9 @@
 //! Keeps the files of a diverged replica for the operator (FORMAT.md §4.5): its tables as hard links, and the later
 //! writes in its log as text.
+//!
+//! The replica may hold acknowledged writes that its shard has lost. Hard links preserve them without a copy, so the
+//! cluster can replace the replica at once. Until they are durable, the store adopts no map, which could delete the
+//! replica. It then reports the loss until the operator removes the files.
 
 use super::IntegrityTaskResult;
 use crate::data_dir::{DIVERGED_SUFFIX, after_reset};
@@ -17,7 +21,7 @@ use ringkv_storage::tree::TableSet;
 use ringkv_storage::wal::Wal;
 use ringkv_wire::command::{Action, Command, Step};
 use ringkv_wire::entry::{Entry, EntryKind, OpKind, Operations};
-use ringkv_wire::eventual::log::{Change, Changes};
+use ringkv_wire::eventual::log::Changes;
 use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
 use ringkv_wire::ring::topology::ClusterMap;
@@ -41,10 +45,12 @@ impl IntegrityHandler<'_> {
     /// Starts to keep the files of the next replica, or to list those that are kept.
     pub(super) fn keep_files(&mut self, now: Now) {
         let name = self.integrity.lineage.record().to_keep.first().copied();
-        if now.boot_ns < self.integrity.keep_from_ns || (name.is_none() && self.integrity.kept.is_empty()) {
+        let is_due = self.integrity.keep_from_ns.is_some_and(|from_ns| now.boot_ns >= from_ns);
+        let has_work = name.is_some() || !self.integrity.kept.is_empty();
+        if !is_due || !has_work {
             return;
         }
-        self.integrity.keep_from_ns = u64::MAX;
+        self.integrity.keep_from_ns = None;
         let disk = self.env.host.disk();
         let wal = self.wal.storage.clone();
         let dir = self.env.config.dir.clone();
@@ -52,21 +58,30 @@ impl IntegrityHandler<'_> {
         let tables = name.and_then(|(shard, _)| self.shards.tree(shard)).map(|state| state.tree.tables());
         let map = self.env.map.clone();
         let task = async move {
-            if let Some(((shard, id), tables)) = name.zip(tables) {
+            if let Some((shard, id)) = name
+                && let Some(tables) = tables
+            {
                 let to = format!("{dir}{DIVERGED_SUFFIX}/{shard}-{}", id.0);
                 link_tables(&disk, &tables, &from, &to).await?;
-                write_log(&disk, &wal, &map, (shard, tables.flush_point().index + 1), &to).await?;
-                for folder in [&to, split_path(&to).0, split_path(&dir).0] {
+                write_log(&disk, &wal, &map, shard, tables.flush_point().index + 1, &to).await?;
+                // Both folders may be new, and a name is durable only once its parent is synced.
+                let (kept_dir, _) = split_path(&to);
+                let (data_dir, _) = split_path(&dir);
+                for folder in [&to, kept_dir, data_dir] {
                     disk.sync_dir(folder).await?;
                 }
             }
             Ok(list(&disk, &dir).await?)
         };
-        self.env.spawn(async move { TaskResult::Integrity(Box::new(IntegrityTaskResult::Kept(name, task.await))) });
+        self.env.spawn(async move {
+            let result = task.await;
+            TaskResult::Integrity(Box::new(IntegrityTaskResult::Kept { name, result }))
+        });
     }
 
     pub(super) fn on_kept(&mut self, now: Now, name: Option<ReplicaName>, result: Result<Vec<ShardId>, StorageError>) {
-        self.integrity.keep_from_ns = now.boot_ns + INTERVAL_NS;
+        debug_assert!(self.integrity.keep_from_ns.is_none(), "only one task may work on the kept files at a time");
+        self.integrity.keep_from_ns = Some(now.boot_ns + INTERVAL_NS);
         match result {
             Ok(kept) => self.integrity.kept = kept,
             Err(error) => {
@@ -78,7 +93,9 @@ impl IntegrityHandler<'_> {
             }
         }
         if let Some(name) = name {
-            self.integrity.keep_from_ns = 0;
+            debug_assert!(self.integrity.holds_map(), "the store must stay with its map until the files are kept");
+            // The next replica follows without a pause, because the map waits for all of them.
+            self.integrity.keep_from_ns = Some(0);
             self.integrity.lineage.on_kept(name);
             self.follow_record(now);
         }
@@ -103,7 +120,8 @@ async fn write_log(
     disk: &StoreDisk,
     wal: &Wal<StoreDisk>,
     map: &ClusterMap,
-    (shard, mut index): (ShardId, u64),
+    shard: ShardId,
+    mut index: u64,
     to: &str,
 ) -> Result<(), StorageError> {
     let file = disk.open(&format!("{to}/writes.jsonl"), OpenMode::Create).await?;
@@ -119,19 +137,41 @@ async fn write_log(
         };
         index += entries.len() as u64;
         entries.iter().for_each(|entry| describe(map, entry, &mut text));
-        if text.len() >= BATCH_BYTES || (entries.is_empty() && !text.is_empty()) {
-            // Direct I/O writes whole pages, so spaces lengthen the last line.
-            let mut buf = DiskBuf::zeroed(text.len());
-            let length = buf.len();
-            buf.fill(b' ');
-            buf[..text.len()].copy_from_slice(text.as_bytes());
-            buf.swap(std::mem::take(&mut text).len() - 1, length - 1);
+        let is_at_end = entries.is_empty();
+        let is_batch_complete = is_at_end || text.len() >= BATCH_BYTES;
+        if is_batch_complete && !text.is_empty() {
+            let buf = pad_to_pages(&std::mem::take(&mut text));
+            let length = buf.len() as u64;
             disk.write_at(&file, offset, buf).await.0?;
-            offset += length as u64;
+            offset += length;
         }
-        if entries.is_empty() {
+        if is_at_end {
             return Ok(disk.sync(&file).await?);
         }
+    }
+}
+
+/// Lengthens the last of the `lines` with spaces, because direct I/O writes whole pages.
+fn pad_to_pages(lines: &str) -> DiskBuf {
+    debug_assert!(lines.ends_with('\n'), "a batch must consist of whole lines");
+    let mut buf = DiskBuf::zeroed(lines.len());
+    let length = buf.len();
+    buf.fill(b' ');
+    buf[..lines.len()].copy_from_slice(lines.as_bytes());
+    buf.swap(lines.len() - 1, length - 1);
+    buf
+}
+
+/// One write, as the kept log shows it.
+struct Write {
+    kind: &'static str,
+    row: Value,
+}
+
+impl Write {
+    /// Describes a write without a TTL.
+    fn new(kind: &'static str, key: &[u8], value: Option<&[u8]>) -> Write {
+        Write { kind, row: row(key, value, None) }
     }
 }
 
@@ -145,8 +185,8 @@ fn row(key: &[u8], value: Option<&[u8]>, ttl_ms: Option<u64>) -> Value {
     optional.into_iter().flatten().chain([field("key", key)]).collect()
 }
 
-/// Returns the kind and the row of a command's step, unless that only reads.
-fn describe_step(step: &Step) -> Option<(&'static str, Value)> {
+/// Returns the write of a command's step, unless that only reads.
+fn describe_step(step: &Step) -> Option<Write> {
     let (kind, value) = match &step.action {
         Action::Get => return None,
         Action::Put(value) => ("put", Some(value.clone())),
@@ -155,24 +195,27 @@ fn describe_step(step: &Step) -> Option<(&'static str, Value)> {
         Action::Append(suffix) => ("append", Some(suffix.clone())),
         Action::Touch => ("expire", None),
     };
-    Some((kind, row(&step.key, value.as_deref(), step.ttl.ttl_ms())))
+    Some(Write { kind, row: row(&step.key, value.as_deref(), step.ttl.ttl_ms()) })
 }
 
 /// Appends one line for each write in `entry`, except for those to dropped keyspaces.
 fn describe(map: &ClusterMap, entry: &Entry, text: &mut String) {
-    let mut add = |id: KeyspaceId, (kind, row): (&str, Value), is_conditional: bool| {
+    let mut add = |id: KeyspaceId, write: Write, is_conditional: bool| {
+        if map.is_dropped(id) {
+            return;
+        }
         let name = map.keyspaces.iter().find(|keyspace| keyspace.id == id).map(|keyspace| &keyspace.name);
         let line = json!({
-            "index": entry.index, "time_ms": entry.log_time_ms, "kind": kind, "keyspace": name, "row": row,
+            "index": entry.index, "time_ms": entry.log_time_ms, "kind": write.kind, "keyspace": name, "row": write.row,
             "conditional": is_conditional,
         });
-        text.extend((!map.is_dropped(id)).then(|| format!("{line}\n")));
+        text.push_str(&format!("{line}\n"));
     };
     if entry.kind == EntryKind::Operations {
         for op in Operations::decode_all(&entry.body).into_iter().flatten().flat_map(|request| request.ops) {
             match op.kind {
-                OpKind::Put => add(op.keyspace, ("put", row(&op.key, Some(&op.value), None)), false),
-                OpKind::Delete => add(op.keyspace, ("delete", row(&op.key, None, None)), false),
+                OpKind::Put => add(op.keyspace, Write::new("put", &op.key, Some(&op.value)), false),
+                OpKind::Delete => add(op.keyspace, Write::new("delete", &op.key, None), false),
                 OpKind::Locked | OpKind::OverLimit => {}
                 OpKind::Command => {
                     let Ok(command) = Command::decode(&op.key, op.value) else { continue };
@@ -190,18 +233,15 @@ fn describe(map: &ClusterMap, entry: &Entry, text: &mut String) {
         }
     } else if entry.kind == EntryKind::Objects {
         for change in Changes::decode(entry.body.clone()).into_iter().flat_map(|changes| changes.changes) {
-            let Some((key, object)) = decode_object(change) else { continue };
+            let Ok(key) = ObjectKey::from_bytes(change.key) else { continue };
+            let Some(Ok(object)) = change.value.map(Object::decode) else { continue };
             if object.is_tombstone() {
-                add(key.keyspace(), ("delete", row(key.key(), None, None)), false);
+                add(key.keyspace(), Write::new("delete", key.key(), None), false);
                 continue;
             }
             for value in object.values() {
-                add(key.keyspace(), ("item", row(key.key(), Some(&value), None)), false);
+                add(key.keyspace(), Write::new("item", key.key(), Some(&value)), false);
             }
         }
     }
-}
-
-fn decode_object(change: Change) -> Option<(ObjectKey, Object)> {
-    ObjectKey::from_bytes(change.key).ok().zip(Object::decode(change.value?).ok())
 }

@@ -8,7 +8,7 @@ use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::{ApplyHandler, IntegrityHandler};
 use crate::store::shard_state::{INTERNAL_KEYSPACE, ReplicaKey, Shards, Slot, TreeState, TreeWriter};
 use crate::store::throttle::Throttle;
-use ringkv_core::verifier::Hashed;
+use ringkv_core::verifier::{DueStep, Hashed};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::key::{Direction, KeyRange};
 use ringkv_wire::entry::{Entry, EntryKind};
@@ -32,17 +32,19 @@ fn voters(shards: &Shards, me: StoreId, shard: ShardId) -> BTreeSet<StoreId> {
 }
 
 fn spawn_hashing(
-    (env, throttle): (&Env, &Throttle),
+    env: &Env,
+    throttle: &Throttle,
     state: &mut TreeState,
     hash: impl Future<Output = Result<Hashed, StorageError>> + 'static,
 ) {
     let host = env.host.clone();
     let key = state.key();
     let began_ns = env.timing.iteration_start().boot_ns;
+    debug_assert!(!state.maintenance.is_hashing, "a replica hashes one range at a time");
     state.maintenance.is_hashing = true;
     env.host.spawn(throttle.cpu.throttled(env, async move {
         let result = hash.await.map(|it| Hashed { elapsed_ns: host.boot_ns().saturating_sub(began_ns), ..it });
-        TaskResult::Integrity(Box::new(IntegrityTaskResult::Hashed(key, result)))
+        TaskResult::Integrity(Box::new(IntegrityTaskResult::Hashed { key, result }))
     }));
 }
 
@@ -60,14 +62,14 @@ impl ApplyHandler<'_> {
         let dropped = map.dropped_count();
         let mut digest = RangeDigest { shard: state.shard, index: entry.index, dropped, hash: 0 };
         let mut rows = state.tree.range(KeyRange { start: entry.body.to_vec(), end: None }, Direction::Forward);
-        spawn_hashing((self.env, self.throttle), state, async move {
+        spawn_hashing(self.env, self.throttle, state, async move {
             let mut keys = 0;
             let mut bytes = 0;
             let mut next = None;
             while let Some((keyspace, key, value)) = rows.next().await? {
                 // These keys depend on when the replica has flushed and purged.
-                if keyspace == INTERNAL_KEYSPACE || map.is_dropped(KeyspaceId(keyspace.0 & !KeyspaceId::CHANGE_LOGS.0))
-                {
+                let owner = KeyspaceId(keyspace.0 & !KeyspaceId::CHANGE_LOGS.0);
+                if keyspace == INTERNAL_KEYSPACE || map.is_dropped(owner) {
                     continue;
                 }
                 if bytes >= STEP_BYTES {
@@ -75,6 +77,7 @@ impl ApplyHandler<'_> {
                     break;
                 }
                 digest.hash = mix_row(digest.hash, keyspace, &key, &value);
+                // Change logs are compared too, but the report counts only the keys of users.
                 keys += u64::from(keyspace < KeyspaceId::CHANGE_LOGS);
                 bytes += KEY_OVERHEAD_BYTES + (key.len() + value.value.len()) as u64;
             }
@@ -84,8 +87,10 @@ impl ApplyHandler<'_> {
 }
 
 impl IntegrityHandler<'_> {
+    /// Tells the verifier which shards to compare, and which boots hold their replicas.
     pub(super) fn follow_replicas(&mut self, now: Now) {
         let listed = self.shards.trees().filter_map(|state| self.env.map.shard(state.shard));
+        // The meta shard is left out, because each store has its only value in the map files.
         let members = listed.filter(|info| info.id != ShardId::META && info.is_serving()).map(|info| {
             let boots = info.replicas.iter().map(|it| mix(it.id.0, self.integrity.lineage.boot_of(it.store).into()));
             (info.id, boots.fold(0, u64::wrapping_add))
@@ -103,6 +108,7 @@ impl IntegrityHandler<'_> {
         let leader = |shard| shards.slot(shard).map(|slot| &shards[slot].replica).filter(|it| it.is_leader());
         let is_hashing = |shard| shards.tree(shard).is_some_and(|state| state.maintenance.is_hashing);
         let verifier = &mut self.integrity.verifier;
+        // A step can still get a result while its range is being hashed, or its leader has yet to apply its entry.
         verifier.abandon_unless(now.boot_ns, |shard, index| {
             is_hashing(shard) || leader(shard).is_some_and(|replica| replica.applied() < index)
         });
@@ -110,16 +116,19 @@ impl IntegrityHandler<'_> {
         if let Some(damaged) = verifier.poll(now.boot_ns, node_stores, |store| self.net.links.is_up(store)) {
             return self.eventual().give_up_eventual(now, damaged);
         }
-        let has_resources =
-            self.env.config.limits.scrub_bytes_per_s > 0 && !self.wal.is_congested(now) && !self.wal.is_low_on_space();
+        // Background steps are optional work, and are turned off together with scrubbing. Requested steps are neither.
+        let is_scrubbing_on = self.env.config.limits.scrub_bytes_per_s > 0;
+        let has_resources = is_scrubbing_on && !self.wal.is_congested(now) && !self.wal.is_low_on_space();
         let may_start = |shard, is_requested| {
             let is_ready = match shards.eventual.get(&shard) {
                 Some(state) => state.replica.replica().is_some_and(|replica| !replica.is_damaged()),
+                // The only replica of a shard has nothing to compare with, but a request must get its answer.
                 None => leader(shard).is_some_and(|it| !it.is_corrupt() && (is_requested || it.has_peers())),
             };
-            is_ready && !is_hashing(shard) && self.env.is_serving() && (is_requested || has_resources)
+            let is_allowed = self.env.is_serving() && (is_requested || has_resources);
+            is_ready && is_allowed && !is_hashing(shard)
         };
-        let Some((shard, start)) = verifier.next_step(now.boot_ns, may_start) else { return };
+        let Some(DueStep { shard, start }) = verifier.next_step(now.boot_ns, may_start) else { return };
         let index = match self.shards.slot(shard) {
             Some(slot) => {
                 let is_proposed = self.raft().propose_internal(now, slot, EntryKind::Verify, start.into());
@@ -140,7 +149,7 @@ impl IntegrityHandler<'_> {
             KeyRange::of(OBJECTS, Bound::Included(start), end.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
         let index = state.replica.applied();
         let mut rows = state.tree.range(range, Direction::Forward);
-        spawn_hashing((self.env, self.throttle), state, async move {
+        spawn_hashing(self.env, self.throttle, state, async move {
             let mut keys = 0;
             let mut digest = RangeDigest { shard, index, dropped: 0, hash: 0 };
             while let Some((_, key, found)) = rows.next().await? {
@@ -163,6 +172,7 @@ impl IntegrityHandler<'_> {
         let mut body = Vec::new();
         self.integrity.verifier.on_hashed(now.boot_ns, hashed);
         MetaMessage::Digest(digest).encode(&mut body);
+        // Each voter judges its own replica, because that of the leader may be the wrong one.
         for peer in voters(self.shards, me, key.shard).into_iter().filter(|&store| store != me) {
             self.net.links.send_meta(peer, &body);
         }
@@ -172,7 +182,7 @@ impl IntegrityHandler<'_> {
     pub(crate) fn on_digest(&mut self, now: Now, from: StoreId, digest: RangeDigest) {
         let voters = voters(self.shards, self.env.config.id, digest.shard);
         let is_outvoted = self.integrity.verifier.on_digest(from, digest, &voters);
-        if let Some(slot) = self.shards.slot(digest.shard).filter(|_| is_outvoted) {
+        if is_outvoted && let Some(slot) = self.shards.slot(digest.shard) {
             self.on_diverged(now, self.shards[slot].key(), "its digest differs from that of the majority");
         }
         self.verify_tick(now);

@@ -1,4 +1,4 @@
-//! Per-tenant windows of requests in progress. See `docs/design/sharing.md`.
+//! Per-tenant windows of requests in progress. See `docs/design/load.md`.
 //!
 //! The WAL, the links to peers and the Raft logs are FIFO queues that all tenants and the meta group pass. They stay
 //! short only if a flood waits in front of them. A store that serves a single tenant has no windows.

@@ -1,4 +1,4 @@
-//! The pins of a store, with their leases and limits. See `docs/design/read-snapshots.md`.
+//! The pins of a store, with their leases and limits. See `docs/design/requests.md`.
 //!
 //! A pin belongs to the store and not to a replica, so it outlives moves and splits, and serves without a leader.
 

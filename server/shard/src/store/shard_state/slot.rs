@@ -17,9 +17,6 @@ pub(crate) struct ReplicaKey {
 pub(crate) struct Slot(usize);
 
 impl Slot {
-    #[cfg(test)]
-    pub(crate) const FIRST: Slot = Slot(0);
-
     pub(crate) fn new(index: usize) -> Slot {
         Slot(index)
     }

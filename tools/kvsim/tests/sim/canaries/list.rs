@@ -37,7 +37,7 @@ pub struct Canary {
     pub name: &'static str,
     /// The workload and the checkers.
     pub scope: Scope,
-    /// The seed and workload duration in seconds that the test tries first. `scan_quick` finds these values.
+    /// The seed and workload duration in seconds that catch the canary. `scan_quick` finds these values.
     pub known_seed: (u64, u64),
     /// Substrings of the violations that count as catching this canary. Other violations do not count.
     pub expected: &'static [&'static str],
@@ -148,7 +148,7 @@ canaries! {
     [Registers]
     vote_not_persisted, "vote not persisted", (0, 8), &[LOST_ON_RESTART],
         || edit_on_restart(data_at_rest::erase_votes);
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     two_votes_in_one_term, "two votes in one term", (2, 120), &[NOT_PERSISTED],
         || always(VotesTwice::default);
     vote_for_an_outdated_log, "vote for an outdated log", (0, 6), &["Leader Completeness"],
@@ -157,30 +157,30 @@ canaries! {
         || always(|| SyncFlaw(SyncMode::Delayed(SYNC_DELAY_NS)));
     failed_fsync_ignored, "failed fsync ignored", (0, 17), &[NOT_PERSISTED, NO_MAJORITY, LOST_ON_RESTART],
         || always(|| SyncFlaw(SyncMode::IgnoreErrors));
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     directory_never_synced, "directory never synced", (27, 120), &[LOST_ON_RESTART, NEEDLESS_RESET],
         || always(|| SyncFlaw(SyncMode::SkipDirSync));
     commit_without_a_majority, "commit without a majority", (0, 2), &[NO_MAJORITY],
         || with_context(ForgesAcks::new);
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     commit_beyond_match_index, "commit beyond match index", (43, 120), &["commits conflicting entry"],
         || always(CommitsUnmatched::default);
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     lease_measured_from_the_reply, "lease measured from the reply", (2, 120), STALE_READ,
         || with_context(|ctx| LateReplies::new(ctx, LeaseStart::AtReply));
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     lease_never_expires, "lease never expires", (0, 120), STALE_READ,
         || with_context(EndlessLease::new);
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     stale_read_after_a_pause, "stale read after a pause", (11, 120), STALE_READ,
         || always(|| ClientsFirst::new(true));
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     clock_drift_beyond_the_bound, "clock drift beyond the bound", (5, 120), STALE_READ,
         || with_context(|ctx| SlowClock::new(&ctx, 4));
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     retry_not_deduplicated, "retry not deduplicated", (0, 120), &["applied twice", "Exactly-once"],
         || with_context(|ctx| TreatsRetryAsNew::new(&ctx));
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     session_table_lost, "session table lost", (0, 30), &["replicas differ", "Exactly-once"],
         || edit_on_restart(data_at_rest::scramble_session_ids);
     wal_tail_lost, "WAL tail lost", (0, 9), &[LOST_ON_RESTART],
@@ -189,10 +189,10 @@ canaries! {
         || edit_on_restart(data_at_rest::drop_middle_entry);
     compacted_index_lost, "compacted index lost", (0, 26), &[NEEDLESS_RESET],
         || edit_on_restart(data_at_rest::erase_compacted_index);
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     snapshot_omits_a_table, "snapshot omits a table", (0, 120), &["replicas differ", "State Machine Safety"],
         || always(|| OmitsSnapshotTable);
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     stored_values_corrupted, "stored values corrupted", (0, 30), &["replicas differ", "was never written"],
         || edit_on_restart(data_at_rest::corrupt_values);
     entries_reordered, "entries reordered", (2, 5), &["Log Matching"],
@@ -213,13 +213,13 @@ canaries! {
         || always(|| SyncFlaw(SyncMode::KeepTables));
 
     [Workloads]
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     renewal_without_its_condition, "renewal without its condition", (0, 120), &["Fencing"],
         || always(|| StripsConditions(commands::is_renewal));
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     transfer_without_its_conditions, "transfer without its conditions", (8, 120), &["Exact sum"],
         || always(|| StripsConditions(|_| true));
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     turn_given_to_a_new_waiter, "turn given to a new waiter", (2, 120), &["Lock order"],
         || edit_queries(Edit::Turn(|request, reply| reply.is_turn |= request.place == 0));
     resume_key_moved_on, "resume key moved on", (0, 5), &["which existed throughout"],
@@ -234,7 +234,7 @@ canaries! {
         || edit_queries(Edit::Poll(queries::halve_ttls));
     compacted_turned_into_an_empty_reply, "compacted turned into an empty reply", (2, 10), &["skipped the write"],
         || edit_queries(Edit::Poll(queries::hide_compacted::<1>));
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     watch_stuck_at_a_compacted_record, "watch stuck at a compacted record", (2, 10), &["lacks the write"],
         || edit_queries(Edit::Poll(queries::hide_compacted::<0>));
     compacted_within_the_retention, "compacted within the retention", (0, 5), &["without a cause"],
@@ -243,7 +243,7 @@ canaries! {
     [Model]
     row_dropped_from_a_page, "row dropped from a page", (0, 5), &["lacks the key"],
         || edit_queries(Edit::Page(queries::drop_row));
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     descending_page_started_too_low, "descending page started too low", (0, 120), &["lacks the key"],
         || edit_queries(Edit::Page(queries::drop_highest_row));
     version_of_another_write, "version of another write", (0, 2), WRONG_VERSION,
@@ -256,15 +256,15 @@ canaries! {
         || edit_on_restart(commands::remove_keys);
     expiry_altered_in_a_table, "expiry altered in a table", (1, 5), DIFFERS_FROM_MODEL,
         || edit_on_restart(commands::alter_expiries);
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     read_index_forged, "read index forged", (6, 120), &["had at no index"],
         || always(|| ForgesReadIndex);
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     stale_read_against_the_model, "stale read against the model", (13, 120), &["had at no index"],
         || with_context(EndlessLease::new);
 
     [Snapshots]
-    #[ignore = "long simulation: .ci/long runs it"]
+    #[ignore = "run by .ci/long canaries"]
     expired_hold_ignored, "expired hold ignored", (9, 120), &["of no single instant"],
         || always(|| IgnoresExpiredHolds);
     snapshot_reads_live_data, "snapshot reads live data", (0, 15), &["has the row"],

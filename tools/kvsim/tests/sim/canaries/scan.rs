@@ -1,4 +1,4 @@
-//! Runs canaries, either until they are caught or over many seeds to measure their detection rate.
+//! Runs canaries, either with their known seeds, or over many seeds to maintain their list.
 
 use crate::canaries::list::{BENIGN, CANARIES, Canary, Scope};
 use crate::harness::env_number;
@@ -12,6 +12,9 @@ use std::time::Instant;
 /// A canary must be caught within `SEEDS` seeds of `SECONDS` virtual seconds each.
 const SEEDS: u64 = 300;
 const SECONDS: u64 = 120;
+/// The number of seeds that a search tries at each duration below `SECONDS`.
+const SHORT_SEEDS: u64 = 30;
+const SEARCH_COMMAND: &str = "cargo test --workspace --test sim -- --ignored --nocapture scan_quick";
 
 /// Runs one seed with the canary's flaw.
 pub fn run_canary(canary: &Canary, seed: u64, seconds: u64) -> Outcome {
@@ -43,18 +46,17 @@ fn first_line(finding: &str) -> &str {
     finding.lines().next().unwrap_or_default()
 }
 
-/// Asserts that some seed catches the canary, and that the same seed passes without the flaw.
-///
-/// The known seed is tried first. If a change to the simulator has altered that run, the search continues from seed 0.
+/// Asserts that the known seed catches the canary, and that the same seed passes without the flaw.
 pub fn assert_caught(canary: &Canary) {
-    let seeds = std::iter::once(canary.known_seed).chain((0..SEEDS).map(|seed| (seed, SECONDS)));
-    let caught = seeds.into_iter().find(|&(seed, seconds)| run_and_match(canary, seed, seconds).is_some());
-    let Some((seed, seconds)) = caught else { panic!("{}: not caught by {SEEDS} seeds", canary.name) };
+    let name = canary.name;
+    let (seed, seconds) = canary.known_seed;
+    assert!(
+        run_and_match(canary, seed, seconds).is_some(),
+        "seed {seed} no longer catches the canary `{name}`: a checker is broken, or a change has altered the run; \
+         to search for another seed, run: ONLY='{name}' {SEARCH_COMMAND}"
+    );
     let control = run_with(seed, &canary.options(seconds), flawed_runner((BENIGN[0].factory)()));
     assert_eq!(control.violations, Vec::<String>::new(), "seed {seed} also fails without the flaw");
-    if (seed, seconds) != canary.known_seed {
-        println!("{}: caught by seed {seed}, {seconds} s; known seed {:?} is outdated", canary.name, canary.known_seed);
-    }
 }
 
 fn selected_canaries() -> impl Iterator<Item = &'static Canary> {
@@ -91,7 +93,7 @@ fn scan(canary: &Canary, seeds: u64, seconds: u64, enough: usize) {
 
 /// Measures every canary's detection rate from seed 0, without using the known seeds.
 #[test]
-#[ignore = "takes minutes to hours; see the module documentation in canaries.rs"]
+#[ignore = "run by hand"]
 fn scan_all() {
     silence_panics();
     let seeds = env_number("SEEDS", SEEDS);
@@ -99,18 +101,23 @@ fn scan_all() {
     selected_canaries().for_each(|canary| scan(canary, seeds, seconds, env_number("ENOUGH", 10) as usize));
 }
 
-/// Finds the shortest run that catches each canary, for its `known_seed`.
+/// Prints a new `known_seed` for each canary that its present one does not catch. Short runs are tried first.
 #[test]
-#[ignore = "takes minutes; see the module documentation in canaries.rs"]
+#[ignore = "run by hand"]
 fn scan_quick() {
     silence_panics();
     for canary in selected_canaries().skip_while(|canary| canary.known_seed == (0, 0)) {
-        let tries = [5, 10, 20, 40, 80, 120]
-            .into_iter()
-            .flat_map(|seconds| (0..env_number("SEEDS", 30)).map(move |s| (s, seconds)));
-        let at = tries.into_iter().find(|&(seed, seconds)| run_and_match(canary, seed, seconds).is_some());
-        let message = at.and_then(|(seed, seconds)| run_and_match(canary, seed, seconds)).unwrap_or_default();
-        println!("{:36} {at:?} {}", canary.name, first_line(&message));
+        let name = canary.name;
+        let catches = |&(seed, seconds): &(u64, u64)| run_and_match(canary, seed, seconds).is_some();
+        if catches(&canary.known_seed) {
+            continue;
+        }
+        let (_, known_seconds) = canary.known_seed;
+        let durations = [5, 10, 20, 40].into_iter().filter(|&seconds| seconds >= known_seconds);
+        let short_runs = durations.flat_map(|seconds| (0..SHORT_SEEDS).map(move |seed| (seed, seconds)));
+        let long_runs = (0..env_number("SEEDS", SEEDS)).map(|seed| (seed, SECONDS));
+        let Some(found) = short_runs.chain(long_runs).find(catches) else { panic!("no seed catches `{name}`") };
+        println!("{name}: replace {:?} by {found:?} in list.rs", canary.known_seed);
     }
 }
 

@@ -5,7 +5,7 @@ use kvsim::sim::run;
 
 /// Combines tiny memtables, the least WAL retention and frequent crashes.
 #[test]
-#[ignore = "long simulation: .ci/long runs it"]
+#[ignore = "run by .ci/long scripts"]
 fn thousands_of_flushes_compactions_snapshots_and_replays_pass() {
     let options = Options {
         shards: Some(64),

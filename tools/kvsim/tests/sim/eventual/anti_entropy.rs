@@ -138,7 +138,7 @@ fn repair_of_1_percent_of_4000_keys_transfers_little_more_than_the_changes() {
 }
 
 #[test]
-#[ignore = "long simulation: .ci/long runs it"]
+#[ignore = "run by .ci/long scripts"]
 fn repair_of_1_percent_of_100000_keys_transfers_little_more_than_the_changes() {
     assert_repair_is_proportional(100_000, 4 << 20);
 }

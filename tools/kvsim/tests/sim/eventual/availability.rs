@@ -126,7 +126,7 @@ fn clock_has_one_entry_per_owner_after_100_clients_and_10_restarts() {
 }
 
 #[test]
-#[ignore = "long simulation: .ci/long runs it"]
+#[ignore = "run by .ci/long scripts"]
 fn clock_has_one_entry_per_owner_after_1000_clients_and_100_restarts() {
     assert_clock_stays_small(1_000);
 }

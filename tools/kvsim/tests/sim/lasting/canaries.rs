@@ -1,7 +1,7 @@
 //! Planted bugs that the checks of lasting faults must catch, and one that must do no harm.
 
 use super::{disk_space, io_errors, wait_for_status};
-use crate::harness::{KEYS, Setup};
+use crate::harness::{KEYS, Setup, env_number};
 use kvsim::plan::Options;
 use kvsim::world::flaw::{Flaw, flawed_runner};
 use kvsim::world::host::VirtualHost;
@@ -45,7 +45,11 @@ fn heartbeats_that_always_say_fit_and_a_status_that_hides_conditions_are_caught(
             println!("seed {seed}: {violations:?}");
             violations.iter().any(|it| it.contains(expected))
         };
-        assert!((known_seed..200).any(is_caught), "{expected}");
+        let mut seeds = known_seed..known_seed + env_number("SEEDS", 1);
+        assert!(
+            seeds.any(is_caught),
+            "seed {known_seed} no longer finds `{expected}`; search with SEEDS=200 and --nocapture"
+        );
     }
 }
 

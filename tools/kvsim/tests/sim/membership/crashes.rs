@@ -45,7 +45,7 @@ fn creation_and_deletion_survive_a_crash_at_every_write() {
 }
 
 #[test]
-#[ignore = "long simulation: .ci/long runs it"]
+#[ignore = "run by .ci/long scripts"]
 fn reset_survives_a_crash_at_every_write() {
     for map_files in [false, true] {
         let harness = Setup { replace_after_ms: 1_000, ..Setup::default() }.start();
@@ -61,7 +61,7 @@ fn reset_survives_a_crash_at_every_write() {
 }
 
 #[test]
-#[ignore = "long simulation: .ci/long runs it"]
+#[ignore = "run by .ci/long scripts"]
 fn split_survives_a_crash_at_every_write() {
     let crashed = |writes: &u64| {
         let harness = Setup { replace_after_ms: 60_000, ..Setup::default() }.start();

@@ -78,7 +78,7 @@ fn shard_of(map: &ClusterMap, key: &str) -> usize {
 
 #[test]
 fn large_value_is_sent_once_per_replica_and_causes_no_election() {
-    for delay_ns in [LinkQuality::LAN.delay_ns, WAN_DELAY_NS] {
+    for delay_ns in [LinkQuality::LAN.delay_ns, WAN_DELAY_NS.into_inner()] {
         for bytes in [4 * MIB, LARGEST_BYTES] {
             let slow = Slow::new(4, delay_ns, StoreLimits::default());
             let caller = slow.harness.caller.clone();
@@ -95,7 +95,7 @@ fn large_value_is_sent_once_per_replica_and_causes_no_election() {
 #[test]
 fn concurrent_values_of_any_size_are_sent_once_per_replica() {
     for (count, bytes) in [(6, 4 * MIB), (40, 600_000), (2_000, 10_000)] {
-        let slow = Slow::new(4, WAN_DELAY_NS, StoreLimits::default());
+        let slow = Slow::new(4, WAN_DELAY_NS.into_inner(), StoreLimits::default());
         (0..count).for_each(|n| slow.start_put(&slow.harness.caller, format!("large{n}"), bytes, 60_000));
         slow.assert_efficient();
         slow.harness.verify();
@@ -161,7 +161,7 @@ fn leader_that_is_blocked_by_a_large_value_stays_the_leader() {
 
 #[test]
 fn follower_catches_up_on_large_values_without_an_election() {
-    let slow = Slow::new(1, WAN_DELAY_NS, StoreLimits::default());
+    let slow = Slow::new(1, WAN_DELAY_NS.into_inner(), StoreLimits::default());
     let harness = &slow.harness;
     let map = slow.harness.cluster.map();
     let leader = harness.leader(map.shards[shard_of(&map, "large")].id);
@@ -179,7 +179,7 @@ fn follower_catches_up_on_large_values_without_an_election() {
 #[test]
 fn snapshot_that_shares_its_link_with_large_values_is_sent_once() {
     let limits = StoreLimits { memtable_bytes: 4 * MIB, compression: Compression::None, ..StoreLimits::default() };
-    let slow = Slow::new(4, WAN_DELAY_NS, limits);
+    let slow = Slow::new(4, WAN_DELAY_NS.into_inner(), limits);
     let harness = &slow.harness;
     let cluster = &slow.harness.cluster;
     (0..200).for_each(|n| slow.start_put(&harness.caller, format!("medium{n}"), 100_000, 60_000));

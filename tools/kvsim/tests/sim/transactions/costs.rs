@@ -213,7 +213,7 @@ fn large_transaction_with_a_hot_key_commits_on_1_shard() {
 }
 
 #[test]
-#[ignore = "long simulation: .ci/long runs it"]
+#[ignore = "run by .ci/long scripts"]
 fn large_transaction_with_a_hot_key_commits_on_256_shards() {
     commit_10_000_keys_with_a_hot_one(8, 256);
 }

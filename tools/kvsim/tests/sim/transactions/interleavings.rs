@@ -296,7 +296,7 @@ fn part_and_record_outlast_a_cut() {
 }
 
 #[test]
-#[ignore = "long simulation: .ci/long runs it"]
+#[ignore = "run by .ci/long scripts"]
 fn part_and_record_outlast_a_cut_of_an_hour() {
     cut_off_after_the_vote(Rc::new(NoFlaw), 3_600_000);
 }

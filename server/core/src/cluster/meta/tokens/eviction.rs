@@ -1,4 +1,4 @@
-//! Expels nodes, and orders the replacement of the secrets that they knew. See `docs/design/tls.md`.
+//! Expels nodes, and orders the replacement of the secrets that they knew. See `docs/design/security.md`.
 //!
 //! The controller has neither keys nor randomness. It only records that a [`Rotation`] is due, and a node then sends
 //! the new secrets.

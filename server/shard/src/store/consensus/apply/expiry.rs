@@ -1,4 +1,4 @@
-//! Reports the end of TTLs to the change logs (`docs/design/watch.md`).
+//! Reports the end of TTLs to the change logs (`docs/design/requests.md`).
 //!
 //! Every replica keeps the [timers] of its watched keyspaces in its tree. The leader
 //! reads those that are due, and lists them in an `Expire` entry. That entry changes no key of a user.
@@ -152,7 +152,7 @@ impl RaftHandler<'_> {
             self.check_corruption(slot);
         }
         let replica = &mut self.shards[slot].replica;
-        let is_locked = |timer: &mut Timer| replica.sessions.transactions.blocks_read(due.keyspace, &timer.key);
+        let is_locked = |timer: &mut Timer| replica.transactions.blocks_read(due.keyspace, &timer.key);
         let locked_ms = due.timers.extract_if(.., is_locked).map(|timer| timer.expiry_ms).min();
         replica.expiries.locked_ms.extend(locked_ms.map(|expiry_ms| (due.keyspace, expiry_ms)));
         let propose =
@@ -221,9 +221,7 @@ impl ApplyHandler<'_> {
             version = version::new(entry.index, position);
             // The leader's estimate of log time can fall between the read and the proposal. A transaction that has
             // locked the key may have renewed it in time.
-            if timer.expiry_ms > entry.log_time_ms
-                || replica.sessions.transactions.blocks_read(due.keyspace, &timer.key)
-            {
+            if timer.expiry_ms > entry.log_time_ms || replica.transactions.blocks_read(due.keyspace, &timer.key) {
                 replica.expiries.add(due.keyspace, timer.expiry_ms);
                 replica.expiries.until_ms = entry.log_time_ms;
                 continue;

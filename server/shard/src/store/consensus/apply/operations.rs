@@ -34,11 +34,11 @@ impl ApplyHandler<'_> {
         if entry.generation != *generation {
             return (vec![WriteResult::new(Status::Moved, 0); ops.len()], 0);
         }
-        let locks = &replica.sessions.transactions;
+        let locks = &replica.transactions;
         debug_assert!(
-            batch.locks().all(|(_, keyspace, key, writes)| match writes {
-                true => !locks.blocks_write(keyspace, key),
-                false => !locks.blocks_read(keyspace, key),
+            batch.locks().all(|it| match it.writes {
+                true => !locks.blocks_write(it.keyspace, it.key),
+                false => !locks.blocks_read(it.keyspace, it.key),
             }),
             "a write must not conflict with a prepared part"
         );

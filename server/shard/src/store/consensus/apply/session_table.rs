@@ -1,4 +1,4 @@
-//! Stores a shard's session table in the internal keyspace of its tree.
+//! Stores a shard's session table, together with the state of its transactions, in the internal keyspace of its tree.
 //!
 //! Every flush writes the whole session table at the flush's index. Replay therefore starts from a matching table, and
 //! a snapshot includes it. A sole replica writes a second copy, because no peer could repair the first.
@@ -8,7 +8,8 @@ use crate::host::StoreDisk;
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::shard_state::INTERNAL_KEYSPACE;
 use bytes::Bytes;
-use ringkv_core::sessions::Sessions;
+use ringkv_core::sessions::{Sessions, StoredState};
+use ringkv_core::transaction::TransactionState;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::Tree;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
@@ -16,23 +17,25 @@ use ringkv_wire::version;
 
 /// A record that sorts between the two copies and is longer than a block even when compressed. One bad sector therefore
 /// cannot corrupt both copies.
-static SESSIONS_PADDING: (&[u8], [u8; 4 << 10]) = (b"between", incompressible_bytes());
+static SESSIONS_PADDING: [u8; 4 << 10] = incompressible_bytes();
+const SESSIONS_PADDING_KEY: &[u8] = b"between";
 /// Size of one chunk. Each chunk is one record, well below the maximum value size.
 const SESSIONS_CHUNK_BYTES: usize = 4 << 20;
 
-/// Encodes the session table as records for a flush, twice for a sole replica.
+/// Encodes the session table and `transactions` as records for a flush, twice for a sole replica.
 pub(in crate::store::consensus) fn session_records(
     sessions: &Sessions,
+    transactions: &TransactionState,
     is_sole_replica: bool,
 ) -> Vec<(KeyspaceId, Bytes, Bytes)> {
-    let bytes = Bytes::from(sessions.encode());
+    let bytes = Bytes::from(sessions.encode_with(transactions));
     let mut records = chunk_records(SESSIONS_KEY, &bytes, sessions.encoded_bytes_max());
     if is_sole_replica {
         records.extend(chunk_records(SESSIONS_COPY_KEY, &bytes, sessions.encoded_bytes_max()));
         records.push((
             INTERNAL_KEYSPACE,
-            Bytes::from_static(SESSIONS_PADDING.0),
-            Bytes::from_static(&SESSIONS_PADDING.1),
+            Bytes::from_static(SESSIONS_PADDING_KEY),
+            Bytes::from_static(&SESSIONS_PADDING),
         ));
     }
     records
@@ -73,28 +76,24 @@ const fn incompressible_bytes<const N: usize>() -> [u8; N] {
 
 /// Loads the session table of the tree's last flush, or its second copy if the first is corrupt. A tree without one
 /// yields an empty table.
-pub(in crate::store::consensus) async fn load_sessions(
+pub(in crate::store::consensus) async fn load_stored_state(
     tree: &Tree<StoreDisk>,
     budget: usize,
-) -> Result<Sessions, StorageError> {
+) -> Result<StoredState, StorageError> {
     let mut corruption = None;
     for name in [SESSIONS_KEY, SESSIONS_COPY_KEY] {
-        match load_sessions_at_key(tree, name, budget).await {
-            Ok(Some(sessions)) => return Ok(sessions),
+        match load_copy(tree, name, budget).await {
+            Ok(Some(stored)) => return Ok(stored),
             Ok(None) => {}
             Err(error) if error.is_corruption() => corruption = corruption.or(Some(error)),
             Err(error) => return Err(error),
         }
     }
-    corruption.map_or_else(|| Ok(Sessions::new(budget)), Err)
+    corruption.map_or_else(|| Ok(StoredState::new(budget)), Err)
 }
 
 /// Loads the copy `name`. Returns `None` if the tree has no such copy.
-async fn load_sessions_at_key(
-    tree: &Tree<StoreDisk>,
-    name: &str,
-    budget: usize,
-) -> Result<Option<Sessions>, StorageError> {
+async fn load_copy(tree: &Tree<StoreDisk>, name: &str, budget: usize) -> Result<Option<StoredState>, StorageError> {
     let corrupt = |got: String| corruption_error(tree.shard(), "a session table", got);
     let Some(count) = tree.get(INTERNAL_KEYSPACE, name.as_bytes()).await? else { return Ok(None) };
     // Reject a stale table. One becomes visible if an offline repair dropped the newer one, or if the second copy dates
@@ -114,7 +113,7 @@ async fn load_sessions_at_key(
         let stored = stored.ok_or_else(|| corrupt(format!("no chunk {chunk}")))?;
         bytes.extend_from_slice(&stored.value);
     }
-    Sessions::decode(&bytes, budget).map(Some).map_err(|e| corrupt(e.to_string()))
+    StoredState::decode(&bytes, budget).map(Some).map_err(|e| corrupt(e.to_string()))
 }
 
 pub(in crate::store::consensus) fn corruption_error(shard: ShardId, expected: &str, got: String) -> StorageError {

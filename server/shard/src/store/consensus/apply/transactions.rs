@@ -3,11 +3,12 @@
 use super::Blocked;
 use super::load::wanted_keys;
 use super::operations::EntryState;
+use crate::store::consensus::replica::RaftReplica;
 use crate::store::handlers::ApplyHandler;
 use crate::store::shard_state::Slot;
 use ringkv_core::command::Stored;
 use ringkv_core::sessions::ApplyDecision;
-use ringkv_core::transaction::{PreparedWrite, PreparedWrites};
+use ringkv_core::transaction::{AppliedDecision, AppliedPrepare, KeyWrite, PreparedWrite, PreparedWrites};
 use ringkv_wire::command::Command;
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::KeyspaceId;
@@ -30,7 +31,7 @@ impl ApplyHandler<'_> {
         let mut results = Vec::with_capacity(records.len());
         for (position, record) in records.iter().enumerate() {
             let version = version::new(entry.index, position);
-            results.push(self.apply_record(slot, entry, (record, version), &mut state));
+            results.push(self.apply_record(slot, entry, record, version, &mut state));
         }
         self.write_to_tree(slot, entry, &state, None);
         self.report_applied(slot, entry, &results);
@@ -42,17 +43,20 @@ impl ApplyHandler<'_> {
         &mut self,
         slot: Slot,
         entry: &Entry,
-        (&Record { id, ref kind }, version): (&Record, u64),
+        record: &Record,
+        version: u64,
         state: &mut EntryState,
     ) -> WriteResult {
         let key = self.shards[slot].key();
-        let applied = &mut self.shards[slot].replica.sessions.transactions;
-        match kind {
-            RecordKind::Prepare(part) => self.apply_prepare(slot, entry, (id, part), state),
-            RecordKind::Decide(decision) => return self.apply_decision(slot, entry, (id, decision, version), state),
+        let applied = &mut self.shards[slot].replica.transactions;
+        let id = record.id;
+        match &record.kind {
+            RecordKind::Prepare(part) => self.apply_prepare(slot, entry, id, part, state),
+            RecordKind::Decide(decision) => return self.apply_decision(slot, entry, id, decision, version, state),
             RecordKind::CheckExpiry { expiry_ms } => {
                 if let Some(leader) = self.consensus.transactions.leader_mut(key, entry.term) {
-                    leader.participant.on_expiry_checked(id, *expiry_ms <= entry.log_time_ms, &mut leader.out);
+                    let has_expired = *expiry_ms <= entry.log_time_ms;
+                    leader.participant.on_expiry_checked(id, has_expired, &mut leader.out);
                 }
             }
             RecordKind::Resolve { commit_index } => {
@@ -71,22 +75,27 @@ impl ApplyHandler<'_> {
         WriteResult::new(Status::Ok, version)
     }
 
-    fn apply_prepare(&mut self, slot: Slot, entry: &Entry, (id, part): (AttemptId, &Part), state: &EntryState) {
+    fn apply_prepare(&mut self, slot: Slot, entry: &Entry, id: AttemptId, part: &Part, state: &EntryState) {
         let key = self.shards[slot].key();
         let now_ns = self.env.timing.iteration_start().boot_ns;
-        let applied = &mut self.shards[slot].replica.sessions.transactions;
+        let applied = &mut self.shards[slot].replica.transactions;
         let leader = self.consensus.transactions.leader_mut(key, entry.term);
-        let at = (entry.index, entry.log_time_ms);
-        let result = applied.prepare(id, part, at, leader.is_some(), |keyspace, key| state.get(keyspace, key));
+        // Every replica stores the writes, but only the leader that has proposed the part needs its results.
+        let votes = leader.is_some();
+        let result =
+            applied.prepare(id, part, entry.index, entry.log_time_ms, votes, |keyspace, key| state.get(keyspace, key));
+        debug_assert_eq!(result.is_some(), votes, "a leader must get a result for its vote");
         self.counters.parts_prepared += 1;
         let Some((leader, result)) = leader.zip(result) else { return };
         // Each replica purges a dropped keyspace in its own time, so the part may have seen only some of the data.
         let is_dropped = part.keyspaces().any(|keyspace| self.env.map.is_dropped(keyspace));
         let result = if is_dropped { Err(Status::UnknownKeyspace) } else { Ok(result) };
+        // The write throttle delays the vote, because the reply to the client may come from another store.
         let vote_ns = part.may_write().then(|| self.throttle.write.charge(now_ns, part.bytes())).flatten();
         self.counters.writes_throttled += u64::from(vote_ns.is_some());
-        let stored = (id, applied.bytes_of(id));
-        leader.participant.on_prepared((now_ns, vote_ns.unwrap_or(0)), stored, result, &part.ranges, &mut leader.out);
+        let stored_bytes = applied.bytes_of(id);
+        let prepared = AppliedPrepare { id, result, ranges: &part.ranges, stored_bytes, vote_ns: vote_ns.unwrap_or(0) };
+        leader.participant.on_prepared(now_ns, prepared, &mut leader.out);
     }
 
     /// Passes the token through the session table. Unless that admits it, the attempt aborts.
@@ -94,39 +103,46 @@ impl ApplyHandler<'_> {
         &mut self,
         slot: Slot,
         entry: &Entry,
-        (id, decision, version): (AttemptId, &Decision, u64),
+        id: AttemptId,
+        decision: &Decision,
+        version: u64,
         state: &mut EntryState,
     ) -> WriteResult {
         let key = self.shards[slot].key();
         let token = &decision.token;
-        let sessions = &mut self.shards[slot].replica.sessions;
-        let is_local =
-            decision.outcome.status != Status::Aborted && decision.writers.iter().all(|it| it.shard == key.shard);
+        let RaftReplica { sessions, transactions, .. } = &mut self.shards[slot].replica;
+        // The writes of other shards get their versions later, so only a local commit can report one.
+        let is_commit = decision.outcome.status != Status::Aborted;
+        let is_local = is_commit && decision.writers.iter().all(|it| it.shard == key.shard);
         let outcome = WriteResult { version: if is_local { version } else { 0 }, ..decision.outcome.clone() };
         sessions.begin_entry(token.client, token.first_open_seq, entry.log_time_ms);
         let verdict = sessions.apply_one(token.client, &token.operation(), entry.log_time_ms, outcome.version);
         let result = match &verdict {
             ApplyDecision::Execute => {
                 sessions.set_result(token.client, token.seq, &outcome);
-                write_all(state, version, sessions.transactions.commit(key.shard, id, decision));
+                write_all(state, version, transactions.commit(key.shard, id, decision));
                 outcome
             }
             ApplyDecision::Duplicate(recorded) => recorded.clone(),
             ApplyDecision::Reject(status) => WriteResult::new(*status, 0),
         };
-        sessions.transactions.resolve(id, 0);
+        // The record ends the shard's own part under any verdict. This discards the part unless it has just committed.
+        transactions.resolve(id, 0);
         if let Some(leader) = self.consensus.transactions.leader_mut(key, entry.term) {
             let now_ns = self.env.timing.iteration_start().boot_ns;
-            leader.coordinator.reply_to(id).into_iter().for_each(|it| sessions.charge(token.client, it.tenant));
+            if let Some(reply_to) = leader.coordinator.reply_to(id) {
+                sessions.charge(token.client, reply_to.tenant);
+            }
             leader.participant.on_ended(id);
-            leader.coordinator.on_decided(now_ns, (id, decision), (verdict, result.version), &mut leader.out);
+            let applied = AppliedDecision { id, decision, verdict, version: result.version };
+            leader.coordinator.on_decided(now_ns, applied, &mut leader.out);
         }
         result
     }
 }
 
 fn write_all(state: &mut EntryState, version: u64, writes: PreparedWrites) {
-    for (keyspace, key, write) in writes {
+    for KeyWrite { keyspace, key, write } in writes {
         let stored = match write {
             PreparedWrite::Put { value, expiry_ms } => Some(Stored::new(version, expiry_ms, value)),
             PreparedWrite::Delete => None,

@@ -3,14 +3,14 @@
 //! Each founder is created as an empty replica, and then installs the same snapshot, which has no tables. This is the
 //! path of every snapshot, so it needs no recovery code of its own. See `docs/design/backup.md`.
 //!
-//! The survivor of a recovery installs its own tables in the same way. See `docs/design/recovery.md`.
+//! The survivor of a recovery installs its own tables in the same way. See `docs/design/accidents.md`.
 
 use crate::store::consensus::apply::session_table::session_records;
 use crate::store::handlers::MembershipHandler;
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
 use ringkv_core::raft::Input;
-use ringkv_core::sessions::Sessions;
+use ringkv_core::sessions::StoredState;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::config::Configuration;
@@ -51,12 +51,12 @@ impl MembershipHandler<'_> {
         }
         let at = FlushPoint { index, term: 1, log_time_ms: 0, config_index: index, config: founders(info) };
         let tree = state.tree.clone();
-        let sessions = Sessions::new(self.env.config.limits.session_bytes);
+        let stored = StoredState::new(self.env.config.limits.session_bytes);
         let key = self.shards[slot].key();
         self.snapshots().abort_snapshot(now, key);
         self.shards[slot].replica.split.inherit_from_ns = now.boot_ns + RETRY_NS;
         self.snapshots().start_installation(slot, at.clone(), None, async move {
-            tree.receive().install(at, &[]).await.map(|()| sessions)
+            tree.receive().install(at, &[]).await.map(|()| stored)
         });
     }
 
@@ -84,14 +84,14 @@ impl MembershipHandler<'_> {
             return;
         }
         let budget = self.env.config.limits.session_bytes;
-        let Ok(sessions) = Sessions::decode(&replica.sessions.encode(), budget) else { return };
+        let Ok(stored) = StoredState::decode(&replica.encode_stored_state(), budget) else { return };
         let mut config = Vec::new();
         Configuration { revision: info.revision, ..Configuration::from_voters(&[me]) }.encode(&mut config);
         let term = replica.raft.term().max(replica.applied_term) + 1;
         let log_time_ms = replica.log_time_ms;
         let at = FlushPoint { index, term, log_time_ms, config_index: index, config: config.into() };
-        let flush = state.tree.flush(at.clone(), session_records(&sessions, true));
+        let flush = state.tree.flush(at.clone(), session_records(&stored.sessions, &stored.transactions, true));
         self.shards[slot].replica.split.inherit_from_ns = now.boot_ns + RETRY_NS;
-        self.snapshots().start_installation(slot, at, None, async move { flush.await.map(|()| sessions) });
+        self.snapshots().start_installation(slot, at, None, async move { flush.await.map(|()| stored) });
     }
 }

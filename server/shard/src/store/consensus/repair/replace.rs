@@ -3,13 +3,13 @@
 //! Applying is paused from the start of the replacement until the replay reaches the last committed entry. A crash
 //! leaves either the old tree or the new one.
 
-use crate::store::consensus::apply::session_table::load_sessions;
+use crate::store::consensus::apply::session_table::load_stored_state;
 use crate::store::consensus::replica::Repair;
 use crate::store::consensus::snapshot::{IncomingSnapshot, SnapshotTaskResult};
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::SnapshotHandler;
 use crate::store::shard_state::Slot;
-use ringkv_core::sessions::Sessions;
+use ringkv_core::sessions::StoredState;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::ids::MemberId;
@@ -66,7 +66,7 @@ impl SnapshotHandler<'_> {
             let installed = receiver.install(at.clone(), &ids).await;
             let installed_new = installed.is_ok();
             let result = match installed {
-                Ok(()) => load_sessions(&tree, budget).await,
+                Ok(()) => load_stored_state(&tree, budget).await,
                 Err(error) => Err(error),
             };
             TaskResult::Snapshot(SnapshotTaskResult::Replaced {
@@ -97,7 +97,7 @@ impl SnapshotHandler<'_> {
         at: &FlushPoint,
         (from, snapshot): (MemberId, u64),
         installed_new: bool,
-        result: Result<Sessions, StorageError>,
+        result: Result<StoredState, StorageError>,
     ) {
         let state = &mut self.shards[slot];
         let key = state.key();
@@ -107,12 +107,12 @@ impl SnapshotHandler<'_> {
             return; // The store acknowledges nothing now. Recovery will replay the missing entries.
         }
         match result {
-            Ok(sessions) => {
+            Ok(stored) => {
                 debug_assert!(
                     at.index <= state.replica.last_delivered,
                     "repair installed tables with undelivered entries"
                 );
-                state.replica.reset_applied(at, sessions);
+                state.replica.reset_applied(at, stored);
                 state.replica.repair = Repair::replaying();
                 self.counters.corruptions_repaired += 1;
                 let id = self.env.config.id;

@@ -14,7 +14,7 @@ use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringkv_core::share::{Shares, Tenant};
-use ringkv_core::transaction::{Claim, Wait};
+use ringkv_core::transaction::{Claim, KeyLock, Wait};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, Value};
 use ringkv_wire::limits;
@@ -207,9 +207,10 @@ impl ReadHandler<'_> {
     fn await_unlock(&mut self, slot: Slot, read: &PendingRead, keys: &ReadKeys, locked: &[usize]) {
         let is_awaited = |at: &usize| read.on_locked == OnLocked::WaitForAll || locked.binary_search(at).is_ok();
         let awaited = keys.iter().enumerate().filter(|(at, _)| is_awaited(at));
-        let claim = Claim::of_keys(awaited.map(|(_, (keyspace, key))| (keyspace, Bytes::copy_from_slice(key), false)));
-        let waiting = (Waiting::Read(read.clone()), keys.iter().map(|(_, key)| key.len()).sum());
-        if let Err(status) = self.raft().wait_for_transactions(slot, waiting, Wait::Read(claim)) {
+        let locks = awaited.map(|(_, (keyspace, key))| KeyLock::shared(keyspace, Bytes::copy_from_slice(key)));
+        let wait = Wait::Read(Claim::of_keys(locks));
+        let bytes = keys.iter().map(|(_, key)| key.len()).sum();
+        if let Err(status) = self.raft().wait_for_transactions(slot, Waiting::Read(read.clone()), bytes, wait) {
             self.replies().reject_for(Some(slot), read.reply_to, status);
         }
     }

@@ -42,16 +42,10 @@ impl ReadHandler<'_> {
         !may_wait
     }
 
-    /// Handles a query.
-    pub(crate) fn on_query_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
-        let Ok(QueryRequest { header, level, min_index, query }) = QueryRequest::decode(body) else {
-            return self.replies().reject(reply_to, Status::Malformed);
-        };
+    /// Handles a query that is not a transaction.
+    pub(crate) fn on_query_request(&mut self, now: Now, reply_to: ReplyTo, request: QueryRequest) {
+        let QueryRequest { header, level, min_index, query } = request;
         let store_us = reply_to.elapsed_us(self.env.host.boot_ns());
-        if query.kind == QueryKind::Transaction {
-            let reply_to = ReplyTo { op: Operation::Command, ..self.net.charge(reply_to, query.payload.len()) };
-            return self.writes().on_transaction_request(now, reply_to, &header, query.payload);
-        }
         let level = if query.kind.needs_leader() && level.allows_stale() { ReadLevel::Linearizable } else { level };
         let op = if matches!(query.kind, QueryKind::Scan | QueryKind::PinnedScan) {
             Operation::Scan

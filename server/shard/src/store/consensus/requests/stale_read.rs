@@ -1,7 +1,7 @@
 //! Reads that a follower may serve: with a bound on their staleness, or of any age.
 //!
 //! A follower asks the leader for read indexes while such reads arrive, and [`Freshness`] turns the replies into a
-//! proof. A bounded read that finds no sufficient proof is held for the next one. See `docs/design/read-levels.md`.
+//! proof. A bounded read that finds no sufficient proof is held for the next one. See `docs/design/requests.md`.
 
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::consensus::requests::lookup::{OnExpired, PendingRead, ReadTarget};

@@ -5,13 +5,15 @@
 
 use crate::metrics::Operation;
 use crate::store::consensus::apply::Batch;
+use crate::store::consensus::requests::admission::{Candidate, Content};
 use crate::store::handlers::WriteHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
+use ringkv_core::admission::Obstacle;
 use ringkv_core::raft::Input;
 use ringkv_core::sessions::ProposeDecision;
-use ringkv_core::share::{Shares, Tenant};
+use ringkv_core::share::Shares;
 use ringkv_storage::tree::LookupKey;
 use ringkv_wire::command::Weight;
 use ringkv_wire::entry::{EntryKind, EntryOperations, EntryRequest, OpKind, Operations};
@@ -103,48 +105,33 @@ impl WriteHandler<'_> {
             results.iter().for_each(|result| self.count_unexecuted(result));
             return self.replies().send_write_reply(Some(slot), reply_to, &results);
         }
-        if !self.env.map.size_limits.full.is_empty()
-            && let Some(rest) = self.without_writes_over_limit(now, slot, &request.body, &batch)
-        {
-            return match rest {
-                Some(body) => self.handle_write(now, reply_to, WriteRequest { header, body }, passed),
-                None => self.replies().reject_for(Some(slot), reply_to, Status::OverLimit),
-            };
-        }
-        if self.lacks_space_for(slot, request.body.len(), || batch.adds_data()) {
-            return self.replies().reject_for(Some(slot), reply_to, Status::DiskFull);
-        }
-        // Commands and change records depend on log time, which a new leader knows only after its first round trip.
-        let replica = &self.shards[slot].replica;
-        let needs_time = has_commands || !replica.change_logs().is_empty();
-        let is_early = needs_time && !replica.raft.is_log_time_current(now);
+        let has_full_keyspace = !self.env.map.size_limits.full.is_empty();
+        let over_limit = if has_full_keyspace { self.operations_over_limit(now, slot, &batch) } else { Vec::new() };
         let mut weight = Weight::default();
         ops.ops.iter().for_each(|op| _ = weight.add_and_check(op.weight()));
-        let has_own_room = replica.sessions.has_room(reply_to.tenant, &replica.proposals.session_bytes)
-            && !self.may_copy_too_much(reply_to, weight.value_reads);
-        if is_early || !has_own_room || !self.admit_tenant(now, slot, reply_to.tenant, request.body.len()) {
-            return self.replies().reject_for(Some(slot), reply_to, Status::Busy);
-        }
-        if passed == Passed::Nothing && self.needs_preflight(slot, &batch) {
-            return self.start_preflight(slot, reply_to, request);
-        }
-        if self.consensus.holds.id_of(header.shard).is_some() {
-            return self.hold_write(slot, reply_to, request);
-        }
-        if passed == Passed::Locks || !self.defer_to_locks(now, slot, (reply_to, &request), &batch) {
-            self.add_to_open_entry(now, slot, reply_to, request.body.clone(), (weight, ops.ops.len()));
+        let reads_values = weight.value_reads > 0;
+        let is_over_limit = !over_limit.is_empty();
+        let content = Content::Plain { batch: &batch, has_commands, reads_values, is_over_limit, passed };
+        match self.admit(now, &Candidate { slot, client: Some(&reply_to), bytes: request.body.len(), content }) {
+            Ok(()) => {
+                if passed == Passed::Locks || !self.defer_to_locks(now, slot, reply_to, &request, &batch) {
+                    self.add_to_open_entry(now, slot, reply_to, request.body.clone(), weight, ops.ops.len());
+                }
+            }
+            // A full keyspace must not stop the operations on others that the client has batched with it.
+            Err(Obstacle::SizeLimit) => match without_operations_over_limit(&request.body, &over_limit) {
+                Some(body) => self.handle_write(now, reply_to, WriteRequest { header, body }, passed),
+                None => self.replies().reject_for(Some(slot), reply_to, Status::OverLimit),
+            },
+            Err(Obstacle::Preflight) => self.start_preflight(slot, reply_to, request),
+            Err(Obstacle::Hold) => self.hold_write(slot, reply_to, request),
+            Err(obstacle) => self.replies().reject_for(Some(slot), reply_to, obstacle.status()),
         }
     }
 
-    /// Returns `None` unless an operation adds data to a full keyspace. Otherwise returns the `body` with placeholders
-    /// for those operations, or `Some(None)` if no other remains. A retry of an applied write keeps its result.
-    fn without_writes_over_limit(
-        &self,
-        now: Now,
-        slot: Slot,
-        body: &Bytes,
-        batch: &Batch<'_>,
-    ) -> Option<Option<Bytes>> {
+    /// Returns the positions of the operations that add data to a full keyspace. A retry of an applied write is not
+    /// among them, and keeps its result.
+    fn operations_over_limit(&self, now: Now, slot: Slot, batch: &Batch<'_>) -> Vec<usize> {
         let replica = &self.shards[slot].replica;
         let ops = &batch.operations;
         let EntryRequest { client, first_open_seq, .. } = &ops.requests[0];
@@ -153,34 +140,7 @@ impl WriteHandler<'_> {
             let check = || replica.sessions.check(*client, *first_open_seq, &ops.ops[at], log_time_ms);
             self.env.map.is_full(ops.ops[at].keyspace) && !matches!(check(), ProposeDecision::Duplicate(_))
         };
-        let refused = Vec::from_iter(batch.growing().filter(is_refused));
-        (!refused.is_empty()).then(|| {
-            let mut rest = Operations::decode(body.clone()).ok().filter(|it| it.ops.len() > refused.len())?;
-            refused.iter().for_each(|&at| (rest.ops[at].kind, rest.ops[at].value) = (OpKind::OverLimit, Bytes::new()));
-            let mut body = Vec::new();
-            rest.encode(&mut body);
-            Some(body.into())
-        })
-    }
-
-    /// Returns whether the disks of the shard refuse a write of `bytes`. Deletes go on while the WAL has room.
-    #[inline]
-    pub(in crate::store::consensus) fn lacks_space_for(
-        &self,
-        slot: Slot,
-        bytes: usize,
-        adds_data: impl FnOnce() -> bool,
-    ) -> bool {
-        (self.wal.is_low_on_space() || self.shards[slot].replica.group.view.lacks_space)
-            && (adds_data() || !self.wal.has_room(&self.env.config.limits, bytes, false))
-    }
-
-    /// Returns whether a request with this number of `value_reads` must wait. Such a step is a few bytes long, but may
-    /// copy 64 KiB into the reply or into the memtables of all replicas.
-    fn may_copy_too_much(&self, reply_to: ReplyTo, value_reads: usize) -> bool {
-        value_reads > 0
-            && (!self.consensus.pending_copy_bytes.admits(reply_to.tenant, self.env.buffer_bytes() + 1)
-                || self.net.conns.is_backlogged(&self.env.host, reply_to.conn))
+        batch.growing().filter(is_refused).collect()
     }
 
     /// Returns whether a command has keys with different routing keys. Otherwise all its keys belong to the shard of
@@ -190,29 +150,6 @@ impl WriteHandler<'_> {
             let info = self.env.map.keyspaces.iter().find(|info| info.id == keyspace);
             info.is_some_and(|info| command.foreign_key(info.routing).is_some())
         })
-    }
-
-    /// Returns whether the memtables, the WAL or the uncommitted entries of the store have no room for a write.
-    pub(in crate::store::consensus) fn is_overloaded(&mut self, request_bytes: usize) -> bool {
-        self.has_too_many_proposals()
-            || !self.env.admit_write(request_bytes)
-            || self.wal.is_backlogged(&self.env.config.limits)
-    }
-
-    /// Returns whether the store and the shard have room for a write of `bytes`, and no other tenant has the turn.
-    #[inline]
-    fn admit_tenant(&mut self, now: Now, slot: Slot, tenant: Tenant, bytes: usize) -> bool {
-        let shard = self.shards[slot].shard;
-        if self.wal.turns.must_yield(now.boot_ns, (tenant, shard), bytes) {
-            return false;
-        }
-        let overloaded = match self.is_overloaded(bytes) {
-            true => None,
-            false if self.shards[slot].replica.apply_queue.is_full() => Some(shard),
-            false => return true,
-        };
-        self.wal.turns.on_overload(now.boot_ns, tenant, overloaded);
-        false
     }
 
     /// Returns `Ok` if any operation is new, or `Err` with all results if the session table can answer the whole
@@ -276,7 +213,8 @@ impl WriteHandler<'_> {
         slot: Slot,
         reply_to: ReplyTo,
         body: Bytes,
-        (weight, operations): (Weight, usize),
+        weight: Weight,
+        operations: usize,
     ) {
         let open = &self.shards[slot].replica.proposals.open_entry;
         let mut sum = open.weight;
@@ -342,19 +280,21 @@ impl WriteHandler<'_> {
         requests
     }
 
-    /// Returns whether too many bytes wait for a quorum. Only leaders count: a leader without a quorum steps down, so
-    /// its entries do not block the other shards for long.
-    fn has_too_many_proposals(&mut self) -> bool {
-        if self.consensus.proposed_bytes > self.env.buffer_bytes() {
-            let leaders = self.shards.iter().filter(|state| state.replica.is_leader());
-            self.consensus.proposed_bytes = leaders.map(|state| state.replica.uncommitted_bytes()).sum();
-        }
-        self.consensus.proposed_bytes > self.env.buffer_bytes()
-    }
-
     pub(in crate::store::consensus) fn fail_write(&mut self, slot: Slot, token: u64, status: Status) {
         for AcceptedWrite { reply_to, .. } in self.take_writes(slot, token) {
             self.replies().reject_for(Some(slot), reply_to, status);
         }
     }
+}
+
+/// Returns `body` with placeholders for the operations at the positions `refused`, or `None` if no other remains.
+fn without_operations_over_limit(body: &Bytes, refused: &[usize]) -> Option<Bytes> {
+    let mut rest = Operations::decode(body.clone()).ok().filter(|it| it.ops.len() > refused.len())?;
+    for &at in refused {
+        rest.ops[at].kind = OpKind::OverLimit;
+        rest.ops[at].value = Bytes::new();
+    }
+    let mut body = Vec::new();
+    rest.encode(&mut body);
+    Some(body.into())
 }

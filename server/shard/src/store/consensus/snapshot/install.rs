@@ -2,14 +2,14 @@
 
 use super::SnapshotTaskResult;
 use super::rate::Round;
-use crate::store::consensus::apply::session_table::load_sessions;
+use crate::store::consensus::apply::session_table::load_stored_state;
 use crate::store::consensus::replica::Repair;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::SnapshotHandler;
 use crate::store::handlers::event::Event;
 use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
 use ringkv_core::raft::Input;
-use ringkv_core::sessions::Sessions;
+use ringkv_core::sessions::StoredState;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_storage::wal::{HardState, Record, ReplicaState, ShardState as ShardRecord};
@@ -64,7 +64,7 @@ impl SnapshotHandler<'_> {
         let budget = self.env.config.limits.session_bytes;
         self.start_installation(slot, at.clone(), Some(source), async move {
             receiver.install(at, &ids).await?;
-            load_sessions(&tree, budget).await
+            load_stored_state(&tree, budget).await
         });
     }
 
@@ -74,7 +74,7 @@ impl SnapshotHandler<'_> {
         slot: Slot,
         at: FlushPoint,
         source: Option<Source>,
-        install: impl Future<Output = Result<Sessions, StorageError>> + 'static,
+        install: impl Future<Output = Result<StoredState, StorageError>> + 'static,
     ) {
         self.shards[slot].replica.installing = true;
         let installation = Installation { key: self.shards[slot].key(), at, source };
@@ -89,7 +89,7 @@ impl SnapshotHandler<'_> {
         &mut self,
         now: Now,
         installation: Installation,
-        result: Result<Sessions, StorageError>,
+        result: Result<StoredState, StorageError>,
     ) {
         let Installation { key, at, source } = installation;
         let Some(slot) = self.shards.slot_of(key) else { return };
@@ -99,8 +99,8 @@ impl SnapshotHandler<'_> {
         if self.env.failed.is_some() {
             return; // The store acknowledges nothing now. Recovery will find the tables ahead of the WAL.
         }
-        let sessions = match result {
-            Ok(sessions) => sessions,
+        let stored = match result {
+            Ok(stored) => stored,
             // The tables were replaced, but the state in memory cannot be made to match them.
             Err(error) if state.tree.flushed().is_some_and(|f| f.index == at.index) => {
                 return self.events.push(Event::Failed(error));
@@ -119,7 +119,7 @@ impl SnapshotHandler<'_> {
         let Ok(config) = Configuration::decode(at.config.clone()) else { return };
         debug_assert!(at.index > state.replica.applied, "a snapshot must advance the applied index");
         let (term, vote) = state.replica.raft.hard_state();
-        state.replica.reset_applied(&at, sessions);
+        state.replica.reset_applied(&at, stored);
         state.replica.last_delivered = at.index;
         state.replica.wal_flushed_index = at.index;
         self.counters.corruptions_repaired += u64::from(state.replica.repair.is_corrupt());

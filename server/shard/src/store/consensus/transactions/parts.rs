@@ -2,18 +2,21 @@
 
 use crate::host::StoreDisk;
 use crate::store::consensus::apply::unreadable_keys;
+use crate::store::consensus::requests::admission::{Candidate, Content};
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::TransactionHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
 use bytes::Bytes;
+use ringkv_core::admission::Obstacle;
+use ringkv_core::transaction::{Charge, Scan, ScannedRows, part_bytes};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, PageLimits, Tree};
-use ringkv_wire::command::{Abort, AbortReason, Check};
+use ringkv_wire::command::{Abort, AbortReason, Check, Condition};
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::status::Status;
-use ringkv_wire::transaction::log::{AttemptId, Part};
+use ringkv_wire::transaction::log::Part;
 use ringkv_wire::transaction::peer::{Body, Message, PartResult, Vote};
 use ringkv_wire::transaction::{RangeCondition, RowDigest};
 use ringkv_wire::value::NEVER_MS;
@@ -30,19 +33,15 @@ pub(crate) struct TransactionTaskResult {
     key: ReplicaKey,
     term: u64,
     /// The task's share of `Transactions::task_bytes`.
-    charge: (KeyspaceId, usize),
+    charge: Charge,
     kind: TaskKind,
 }
 
 pub(in crate::store::consensus) enum TaskKind {
     /// A sole replica has tried to read the keys of the `Prepare`.
     Preflight { prepare: Message, is_readable: bool },
-    /// The rows of each range of a part and their earliest expiry, or `None` after a timeout.
-    Scan {
-        part: (AttemptId, u64),
-        ranges: Vec<RangeCondition>,
-        rows: Result<Option<(Vec<RowDigest>, u64)>, StorageError>,
-    },
+    /// The rows in the ranges of a part, or `None` after a timeout.
+    Scan { scan: Scan, rows: Result<Option<ScannedRows>, StorageError> },
     /// Whether the keys of a `Validate` query that were not in memory are unchanged.
     Validation { reply_to: ReplyTo, header: StatusHeader, is_unchanged: Result<bool, StorageError> },
 }
@@ -53,17 +52,23 @@ fn lowest_keyspace(part: &Part) -> KeyspaceId {
 }
 
 impl super::Transactions {
+    /// Returns whether the participants of the store have the memory for `part`.
+    pub(in crate::store::consensus) fn has_room_for(&self, part: &Part, budget_bytes: usize) -> bool {
+        self.participant_usage().admits(lowest_keyspace(part), part_bytes(part), budget_bytes)
+    }
+
     /// Counts a task of the replica `state` that holds `bytes` of keys in `keyspace`, and wraps it for the mailbox.
     pub(in crate::store::consensus) fn task<T: Future<Output = TaskKind>>(
         &mut self,
         state: &ShardState,
-        (keyspace, bytes): (KeyspaceId, usize),
+        keyspace: KeyspaceId,
+        bytes: usize,
         task: T,
     ) -> impl Future<Output = TaskResult> + use<T> {
         let key = state.key();
         let term = state.replica.term();
-        let charge = (keyspace, TASK_BYTES + bytes);
-        self.task_bytes.add(charge.0, charge.1);
+        let charge = Charge { keyspace, bytes: TASK_BYTES + bytes };
+        self.task_bytes.add(charge.keyspace, charge.bytes);
         Box::pin(async move {
             TaskResult::Transaction(Box::new(TransactionTaskResult { key, term, charge, kind: task.await }))
         })
@@ -77,9 +82,11 @@ impl TransactionHandler<'_> {
         let mut raft = self.raft();
         let Ok(leader) = raft.transaction_leader(now, slot) else { return };
         // The shard's own part must precede its decision in the log, but a preflight may end after that is queued.
-        if prepare.id.shard == prepare.to && !leader.coordinator.is_undecided(prepare.id) {
+        let is_own_part = prepare.id.shard == prepare.to;
+        if is_own_part && !leader.coordinator.is_undecided(prepare.id) {
             return;
         }
+        // A known part skips admission, because it adds no work, and may hold its locks already.
         if leader.participant.on_repeated_prepare(now.boot_ns, prepare.id, &mut leader.out) {
             return;
         }
@@ -89,40 +96,24 @@ impl TransactionHandler<'_> {
         let state = &self.shards[slot];
         let transactions = &mut self.consensus.transactions;
         // Like the preflight of commands, this keeps a sole replica from committing an entry that it could never apply.
-        if !has_passed_preflight
-            && !state.replica.has_peers()
-            && let Some(unreadable) = unreadable_keys(&state.tree, part.commands())
-        {
-            let charge = (lowest_keyspace(part), part.bytes());
+        let needs_preflight = !has_passed_preflight && !state.replica.has_peers();
+        if needs_preflight && let Some(unreadable) = unreadable_keys(&state.tree, part.commands()) {
+            let keyspace = lowest_keyspace(part);
+            let bytes = part.bytes();
             let task = async move { TaskKind::Preflight { prepare, is_readable: unreadable.await.is_empty() } };
-            return self.env.spawn(transactions.task(state, charge, task));
+            return self.env.spawn(transactions.task(state, keyspace, bytes, task));
         }
-        if let (Some(leader), Body::Prepare { waits, part, .. }) =
-            (transactions.leaders.get_mut(&state.shard), prepare.body)
-        {
-            let core = &mut leader.core;
-            let early_failure = |part: &Part| early_failure(now, state, part);
-            core.participant.on_prepare(now.boot_ns, (prepare.id, part, waits), early_failure, &mut core.out);
-        }
+        let Some(leader) = transactions.leaders.get_mut(&state.shard) else { return };
+        let Body::Prepare { waits, part, .. } = prepare.body else { return };
+        let early_failure = |part: &Part| early_failure(now, state, part);
+        leader.core.participant.on_prepare(now.boot_ns, prepare.id, part, waits, early_failure, &mut leader.core.out);
     }
 
     fn admit_part(&mut self, now: Now, slot: Slot, epoch: u64, part: &Part) -> Result<(), Status> {
         let state = &self.shards[slot];
         part.keyspaces().try_for_each(|keyspace| state.check_keyspace(&self.env.map, epoch, keyspace).map(drop))?;
-        let keyspace = lowest_keyspace(part);
-        let memory_bytes = ringkv_core::transaction::part_bytes(part);
-        let usage = self.consensus.transactions.participant_usage();
-        let is_busy = !state.replica.raft.is_log_time_current(now)
-            || self.consensus.holds.id_of(state.shard).is_some()
-            || state.replica.apply_queue.is_full()
-            || !usage.admits(keyspace, memory_bytes, self.env.buffer_bytes() / 4);
-        if self.writes().lacks_space_for(slot, part.bytes(), || part.adds_data()) {
-            Err(Status::DiskFull)
-        } else if is_busy || self.writes().is_overloaded(part.bytes()) {
-            Err(Status::Busy)
-        } else {
-            Ok(())
-        }
+        let candidate = Candidate { slot, client: None, bytes: part.bytes(), content: Content::Part(part) };
+        self.writes().admit(now, &candidate).map_err(Obstacle::status)
     }
 
     pub(super) fn grant_locks(&mut self, now: Now, slot: Slot) {
@@ -132,40 +123,42 @@ impl TransactionHandler<'_> {
         }
     }
 
-    /// Spawns a task that reads the `ranges` of an applied part. Its locks keep all pages in one state.
-    pub(super) fn start_scan(&mut self, now: Now, shard: ShardId, part: (AttemptId, u64), ranges: Vec<RangeCondition>) {
+    /// Spawns a task that reads the ranges of an applied part. Its locks keep all pages in one state.
+    pub(super) fn start_scan(&mut self, now: Now, shard: ShardId, scan: Scan) {
         let Some(state) = self.shards.slot(shard).map(|slot| &self.shards[slot]) else { return };
         let tree = state.tree.clone();
         let host = self.env.host.clone();
-        let keyspace = ranges.iter().map(|range| range.keyspace).min().unwrap_or_default();
+        let keyspace = scan.ranges.iter().map(|range| range.keyspace).min().unwrap_or_default();
         let task = async move {
-            let rows = digest_ranges(&tree, &ranges, || host.boot_ns() > now.boot_ns + SCAN_NS_MAX).await;
-            TaskKind::Scan { part, ranges, rows }
+            let rows = digest_ranges(&tree, &scan.ranges, || host.boot_ns() > now.boot_ns + SCAN_NS_MAX).await;
+            TaskKind::Scan { scan, rows }
         };
-        self.env.spawn(self.consensus.transactions.task(state, (keyspace, 0), task));
+        self.env.spawn(self.consensus.transactions.task(state, keyspace, 0, task));
     }
 
     pub(crate) fn on_transaction_task_result(&mut self, now: Now, result: TransactionTaskResult) {
         let TransactionTaskResult { key, term, charge, kind } = result;
-        self.consensus.transactions.task_bytes.remove(charge.0, charge.1);
+        self.consensus.transactions.task_bytes.remove(charge.keyspace, charge.bytes);
         match kind {
             TaskKind::Preflight { prepare, is_readable: false } => {
                 self.raft().check_tree(key);
+                // The outbox is sent only in an iteration in which some leader has work.
                 self.consensus.transactions.touched.insert(key.shard);
                 self.send(now, prepare.reply(Body::Vote(Vote::Refused(Status::Unreadable))));
             }
             TaskKind::Preflight { prepare, is_readable: true } => {
-                self.serving_slot(key.shard)
-                    .into_iter()
-                    .for_each(|slot| self.on_prepare(now, slot, prepare.clone(), true));
+                // The part passes all other checks again, because their results may have changed during the read.
+                if let Some(slot) = self.serving_slot(key.shard) {
+                    self.on_prepare(now, slot, prepare, true);
+                }
             }
-            TaskKind::Scan { part, ranges, rows } => {
+            TaskKind::Scan { scan, rows } => {
                 let rows = rows.map_err(|error| self.read_failure(key, &error)).and_then(|it| it.ok_or(Status::Busy));
                 // A purge may have removed some of the rows.
-                let is_dropped = ranges.iter().any(|range| self.env.map.is_dropped(range.keyspace));
+                let is_dropped = scan.ranges.iter().any(|range| self.env.map.is_dropped(range.keyspace));
                 let rows = if is_dropped { Err(Status::UnknownKeyspace) } else { rows };
                 if let Some(leader) = self.consensus.transactions.leader_mut(key, term) {
-                    leader.participant.on_scanned(now.boot_ns, part, rows, &mut leader.out);
+                    leader.participant.on_scanned(now.boot_ns, &scan, rows, &mut leader.out);
                 }
             }
             TaskKind::Validation { reply_to, header, is_unchanged } => {
@@ -180,7 +173,8 @@ impl TransactionHandler<'_> {
         self.counters.unreadable += 1;
         self.raft().check_tree(key);
         // The client retries at the next leader or after the repair. `check_tree` logs the error once.
-        if error.is_corruption() && self.shards.slot_of(key).is_none_or(|slot| self.shards[slot].replica.has_peers()) {
+        let is_repairable = self.shards.slot_of(key).is_none_or(|slot| self.shards[slot].replica.has_peers());
+        if error.is_corruption() && is_repairable {
             return Status::Busy;
         }
         let id = self.env.config.id;
@@ -197,27 +191,36 @@ impl TransactionHandler<'_> {
 fn early_failure(now: Now, state: &ShardState, part: &Part) -> Option<PartResult> {
     // The failure names the current version, which needs the same proof as a get.
     let replica = &state.replica;
-    if !replica.has_lease(now) || replica.applied < replica.raft.commit() {
+    let may_read = replica.has_lease(now) && replica.applied >= replica.raft.commit();
+    if !may_read {
         return None;
     }
-    let (number, abort) = part.commands().enumerate().find_map(|(number, (keyspace, command))| {
-        command.conditions.iter().enumerate().find_map(|(at, condition)| {
-            let Check::Version(expected) = condition.check else { return None };
-            let mut current = None;
-            state.tree.multi_get_cached([LookupKey::new(keyspace, &condition.key)], |found| {
-                if let Lookup::Found { version, expiry_ms, .. } = found {
-                    current = (version > expected && expiry_ms > replica.log_time_now(now)).then_some(version);
-                }
-            });
-            current.filter(|_| !replica.sessions.transactions.blocks_read(keyspace, &condition.key))?;
-            Some((
-                number,
-                Abort { reason: AbortReason::ConditionFailed, at: at as u16, current_version: current, version: 0 },
-            ))
-        })
-    })?;
-    let commands = std::iter::repeat_n(Ok(Bytes::new()), number).chain([Err(abort)]).collect();
-    Some(PartResult { index: 0, expiry_ms: NEVER_MS, commands, ranges: Vec::new() })
+    for (number, (keyspace, command)) in part.commands().enumerate() {
+        for (at, condition) in command.conditions.iter().enumerate() {
+            let current_version = newer_version(now, state, keyspace, condition);
+            if current_version.is_some() {
+                let abort = Abort { reason: AbortReason::ConditionFailed, at: at as u16, current_version, version: 0 };
+                // The coordinator reads only the failure, so the earlier commands need no results.
+                let commands = std::iter::repeat_n(Ok(Bytes::new()), number).chain([Err(abort)]).collect();
+                return Some(PartResult { index: 0, expiry_ms: NEVER_MS, commands, ranges: Vec::new() });
+            }
+        }
+    }
+    None
+}
+
+/// Returns the current version of the key of `condition`, if it is in memory and above the required version.
+fn newer_version(now: Now, state: &ShardState, keyspace: KeyspaceId, condition: &Condition) -> Option<u64> {
+    let Check::Version(expected) = condition.check else { return None };
+    let mut current = None;
+    state.tree.multi_get_cached([LookupKey::new(keyspace, &condition.key)], |found| {
+        if let Lookup::Found { version, expiry_ms, .. } = found {
+            let is_newer_and_live = version > expected && expiry_ms > state.replica.log_time_now(now);
+            current = is_newer_and_live.then_some(version);
+        }
+    });
+    // A part that locks the key may have committed already, and the stored version is then outdated too.
+    current.filter(|_| !state.replica.transactions.blocks_read(keyspace, &condition.key))
 }
 
 /// Returns the rows of each range and their earliest expiry, or `None` once `is_late` is true.
@@ -225,12 +228,13 @@ async fn digest_ranges(
     tree: &Tree<StoreDisk>,
     ranges: &[RangeCondition],
     is_late: impl Fn() -> bool,
-) -> Result<Option<(Vec<RowDigest>, u64)>, StorageError> {
+) -> Result<Option<ScannedRows>, StorageError> {
     let mut digests = Vec::with_capacity(ranges.len());
     let mut expiry_ms = NEVER_MS;
     for RangeCondition { keyspace, range, rows: expected } in ranges {
         let mut rows = RowDigest::default();
         let mut next = Some(range.start.to_vec());
+        // One row more than expected proves a change, so the rest of the range is not read.
         while let Some(start) = next.filter(|_| rows.count <= expected.count) {
             if is_late() {
                 return Ok(None);
@@ -245,5 +249,5 @@ async fn digest_ranges(
         }
         digests.push(rows);
     }
-    Ok(Some((digests, expiry_ms)))
+    Ok(Some(ScannedRows { digests, expiry_ms }))
 }

@@ -1,32 +1,37 @@
 //! Admits a client's transaction at the leader that coordinates it.
 
-use crate::store::handlers::WriteHandler;
+use crate::metrics::Operation;
+use crate::store::consensus::requests::admission::{Candidate, Content};
+use crate::store::handlers::TransactionHandler;
 use crate::store::meter::Access;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
+use ringkv_core::admission::Obstacle;
 use ringkv_core::sessions::ProposeDecision;
 use ringkv_core::transaction::Request;
 use ringkv_wire::ids::{Now, Position};
 use ringkv_wire::limits::FRAME_BYTES_MAX;
 use ringkv_wire::msg::client::RequestHeader;
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction::{Transaction, decode_request};
 
-impl WriteHandler<'_> {
+impl TransactionHandler<'_> {
     /// Answers a transaction from the session table, rejects it, or passes it to the shard's coordinator.
-    pub(in crate::store::consensus) fn on_transaction_request(
+    pub(crate) fn on_transaction_request(
         &mut self,
         now: Now,
         reply_to: ReplyTo,
         header: &RequestHeader,
         payload: Bytes,
     ) {
-        let slot = self.shards.leader_slot(self.env, header.shard, header.generation);
-        let begin = |slot| self.begin(now, slot, reply_to, header, payload).map_err(|status| (Some(slot), status));
-        if let Err((slot, status)) = slot.and_then(begin) {
-            self.replies().reject_for(slot, reply_to, status);
+        let reply_to = ReplyTo { op: Operation::Command, ..self.net.charge(reply_to, payload.len()) };
+        let slot = match self.shards.leader_slot(self.env, header.shard, header.generation) {
+            Ok(slot) => slot,
+            Err((slot, status)) => return self.replies().reject_for(slot, reply_to, status),
+        };
+        if let Err(status) = self.begin(now, slot, reply_to, header, payload) {
+            self.replies().reject_for(Some(slot), reply_to, status);
         }
     }
 
@@ -47,40 +52,41 @@ impl WriteHandler<'_> {
         let log_time_ms = replica.log_time_now(now);
         // A retry learns its outcome even from an overloaded store.
         match replica.sessions.check(token.client, token.first_open_seq, &token.operation(), log_time_ms) {
-            ProposeDecision::Propose if self.has_session_room(slot, reply_to) => {}
+            ProposeDecision::Propose if self.writes().has_session_room(slot, reply_to) => {}
             ProposeDecision::Propose => return Err(Status::Busy),
             ProposeDecision::Duplicate(outcome) => {
-                self.count_unexecuted(&outcome);
+                self.writes().count_unexecuted(&outcome);
                 self.replies().send_outcome(Some(slot), reply_to, &outcome);
                 return Ok(());
             }
             ProposeDecision::Reject(status) => return Err(status),
         }
-        let is_busy = !self.env.map.has_feature(Feature::Transactions)
-            || !replica.raft.is_log_time_current(now)
-            || self.consensus.holds.id_of(header.shard).is_some()
-            || self.net.conns.is_backlogged(&self.env.host, reply_to.conn)
-            || self.wal.turns.must_yield(now.boot_ns, (reply_to.tenant, header.shard), bytes);
-        let is_over_limit = transaction.growing_keyspaces().any(|keyspace| self.env.map.is_full(keyspace));
-        for (keyspace, command) in transaction.commands.iter().filter(|_| !is_busy && !is_over_limit) {
+        let candidate = Candidate { slot, client: Some(&reply_to), bytes, content: Content::Transaction(&transaction) };
+        let admission = self.writes().admit(now, &candidate);
+        if matches!(admission, Ok(()) | Err(Obstacle::Drain)) {
+            self.count_accesses(&transaction);
+        }
+        let usage = self.consensus.transactions.coordinator_usage();
+        let budget_bytes = self.env.buffer_bytes() / 4;
+        let map = self.env.map.clone();
+        let mut raft = self.raft();
+        let leader = raft.transaction_leader(now, slot)?;
+        // The retry of a running transaction adds no work, so it joins that whatever obstacle it has met.
+        let Some(reply_to) = leader.coordinator.join(&token, reply_to, &mut leader.out) else { return Ok(()) };
+        admission.map_err(Obstacle::status)?;
+        debug_assert!(!leader.participant.is_draining(), "no transaction may begin during a drain");
+        let request = Request { reply_to, token, home, transaction };
+        leader.coordinator.begin(now.boot_ns, &map, request, usage, budget_bytes, &mut leader.out);
+        Ok(())
+    }
+
+    /// Counts the keys of `transaction` toward the load of their keyspaces.
+    fn count_accesses(&mut self, transaction: &Transaction) {
+        for (keyspace, command) in &transaction.commands {
             for (_, writes) in command.accesses() {
                 self.meter.count_in_keyspace(*keyspace, if writes { Access::Write } else { Access::Read }, 1);
             }
         }
-        let memory = (self.consensus.transactions.coordinator_usage(), self.env.buffer_bytes() / 4);
-        let map = self.env.map.clone();
-        let mut raft = self.raft();
-        let leader = raft.transaction_leader(now, slot)?;
-        match leader.coordinator.join(&token, reply_to, &mut leader.out) {
-            None => {}
-            Some(_) if is_over_limit => return Err(Status::OverLimit),
-            Some(_) if is_busy || leader.participant.is_draining() => return Err(Status::Busy),
-            Some(reply_to) => {
-                let request = Request { reply_to, token, home, transaction };
-                leader.coordinator.begin(now.boot_ns, &map, request, memory, &mut leader.out);
-            }
-        }
-        Ok(())
     }
 
     /// Returns the position of a transaction, if this shard owns it and its pool has all keyspaces.

@@ -10,7 +10,7 @@ use crate::store::handlers::{RaftHandler, TransactionHandler, WriteHandler};
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
-use ringkv_core::transaction::{Claim, Wait};
+use ringkv_core::transaction::{Claim, KeyLock, Released, Wait};
 use ringkv_wire::entry::{OpKind, Operations};
 use ringkv_wire::ids::Now;
 use ringkv_wire::limits::FRAME_BYTES_MAX;
@@ -21,20 +21,21 @@ use ringkv_wire::status::Status;
 
 /// A plain request that waits for transactions.
 pub(crate) enum Waiting {
-    Write(ReplyTo, WriteRequest),
+    /// A write that has passed admission.
+    Write { reply_to: ReplyTo, request: WriteRequest },
     /// A confirmed get or scan page.
     Read(PendingRead),
     /// The hold of a read snapshot.
-    Hold(PendingRead, PinId),
+    Hold { read: PendingRead, id: PinId },
     /// A confirmed request for a pin of this shard alone.
-    Pin(ReplyTo, Query),
+    Pin { reply_to: ReplyTo, query: Query },
 }
 
 impl Waiting {
     pub(super) fn reply_to(&self) -> ReplyTo {
         match self {
-            Waiting::Write(reply_to, _) | Waiting::Pin(reply_to, _) => *reply_to,
-            Waiting::Read(read) | Waiting::Hold(read, _) => read.reply_to,
+            Waiting::Write { reply_to, .. } | Waiting::Pin { reply_to, .. } => *reply_to,
+            Waiting::Read(read) | Waiting::Hold { read, .. } => read.reply_to,
         }
     }
 }
@@ -47,13 +48,14 @@ impl RaftHandler<'_> {
     pub(in crate::store::consensus) fn wait_for_transactions(
         &mut self,
         slot: Slot,
-        (waiting, bytes): (Waiting, usize),
+        waiting: Waiting,
+        bytes: usize,
         wait: Wait,
     ) -> Result<(), Status> {
         let state = &self.shards[slot];
         self.shards.leader_slot(self.env, state.shard, state.generation).map_err(|(_, status)| status)?;
-        if !self.consensus.transactions.participant_usage().admits(wait.keyspace(), bytes, self.env.buffer_bytes() / 2)
-        {
+        let usage = self.consensus.transactions.participant_usage();
+        if !usage.admits(wait.keyspace(), bytes, self.env.buffer_bytes() / 2) {
             return Err(Status::Busy);
         }
         self.counters.transaction_lock_waits += 1;
@@ -70,17 +72,22 @@ impl WriteHandler<'_> {
         &mut self,
         now: Now,
         slot: Slot,
-        (reply_to, request): (ReplyTo, &WriteRequest),
+        reply_to: ReplyTo,
+        request: &WriteRequest,
         batch: &Batch<'_>,
     ) -> bool {
         let deferred = self.raft().check_locks_known(now, slot).and_then(|()| {
             let Some(leader) = self.consensus.transactions.leader(request.header.shard) else { return Ok(false) };
-            if !batch.locks().any(|(_, keyspace, key, mode)| leader.participant.blocks_write(keyspace, key, mode)) {
+            let is_blocked = batch.locks().any(|it| leader.participant.blocks_write(it.keyspace, it.key, it.writes));
+            if !is_blocked {
                 return Ok(false);
             }
             self.wait_for_locks(slot, reply_to, request.clone()).map(|()| true)
         });
-        deferred.inspect_err(|&status| self.replies().reject_for(Some(slot), reply_to, status)).unwrap_or(true)
+        deferred.unwrap_or_else(|status| {
+            self.replies().reject_for(Some(slot), reply_to, status);
+            true
+        })
     }
 
     #[cold]
@@ -91,32 +98,38 @@ impl WriteHandler<'_> {
         }
         let body = request.body.clone();
         let batch = Batch::decode(&body).map_err(|_| Status::Malformed)?;
-        let claim = Claim::of_keys(batch.locks().map(|(_, keyspace, key, mode)| (keyspace, body.slice_ref(key), mode)));
-        self.raft().wait_for_transactions(slot, (Waiting::Write(reply_to, request), body.len()), Wait::Write(claim))
+        let locks = batch.locks().map(|it| KeyLock {
+            keyspace: it.keyspace,
+            key: body.slice_ref(it.key),
+            is_exclusive: it.writes,
+        });
+        let wait = Wait::Write(Claim::of_keys(locks));
+        self.raft().wait_for_transactions(slot, Waiting::Write { reply_to, request }, body.len(), wait)
+    }
+
+    /// Returns the operations of `request`, with a placeholder for each that meets a lock. The reply thus still has one
+    /// result per operation.
+    fn without_locked_operations(&self, request: &WriteRequest) -> Option<Operations> {
+        let leader = self.consensus.transactions.leader(request.header.shard)?;
+        let batch = Batch::decode(&request.body).ok()?;
+        let mut operations = Operations::decode(request.body.clone()).ok()?;
+        for locked in batch.locks().filter(|it| leader.participant.is_locked(it.keyspace, it.key, it.writes)) {
+            operations.ops[locked.at].kind = OpKind::Locked;
+            operations.ops[locked.at].value = Bytes::new();
+        }
+        Some(operations)
     }
 
     /// Goes on with the operations of a request that meet no lock. The others get the result `Locked`.
     fn refuse_locked(&mut self, now: Now, slot: Slot, reply_to: ReplyTo, request: WriteRequest) {
-        let leader = self.consensus.transactions.leader(request.header.shard);
-        let (Ok(batch), Ok(mut operations), Some(leader)) =
-            (Batch::decode(&request.body), Operations::decode(request.body.clone()), leader)
-        else {
+        let Some(operations) = self.without_locked_operations(&request) else {
             return self.replies().reject_for(Some(slot), reply_to, Status::Busy);
         };
-        for (at, ..) in
-            batch.locks().filter(|&(_, keyspace, key, mode)| leader.participant.is_locked(keyspace, key, mode))
-        {
-            operations.ops[at].kind = OpKind::Locked;
-            operations.ops[at].value = Bytes::new();
-        }
         let locked = operations.ops.iter().filter(|op| op.kind == OpKind::Locked).count();
         self.counters.keys_refused_as_locked += locked as u64;
         if locked == operations.ops.len() {
-            return self.replies().send_write_reply(
-                Some(slot),
-                reply_to,
-                &vec![WriteResult::new(Status::Locked, 0); locked],
-            );
+            let results = vec![WriteResult::new(Status::Locked, 0); locked];
+            return self.replies().send_write_reply(Some(slot), reply_to, &results);
         }
         let mut body = Vec::new();
         operations.encode(&mut body);
@@ -130,30 +143,34 @@ impl TransactionHandler<'_> {
         let shard = self.shards[slot].shard;
         let mut ticket = 0;
         while let Some(leader) = self.consensus.transactions.leaders.get_mut(&shard)
-            && let applied = &self.shards[slot].replica.sessions.transactions
-            && let Some((waiting, is_ready)) = leader.core.participant.pop_request(now.boot_ns, applied, &mut ticket)
+            && let applied = &self.shards[slot].replica.transactions
+            && let Some(released) = leader.core.participant.pop_request(now.boot_ns, applied, &mut ticket)
         {
-            match (waiting, is_ready) {
-                (Waiting::Write(reply_to, request), true) => {
+            let Released { request: waiting, is_ready } = released;
+            match waiting {
+                Waiting::Write { reply_to, request } if is_ready => {
                     self.writes().handle_write(now, reply_to, request, Passed::Locks)
                 }
-                (Waiting::Write(reply_to, request), false) => self.writes().refuse_locked(now, slot, reply_to, request),
-                (Waiting::Read(read), _) => {
+                Waiting::Write { reply_to, request } => self.writes().refuse_locked(now, slot, reply_to, request),
+                Waiting::Read(read) => {
+                    // A read that meets further locks next reserves all its keys, so that it cannot starve.
                     let on_locked = if is_ready { OnLocked::WaitForAll } else { OnLocked::Report };
                     let store_us = read.reply_to.elapsed_us(now.boot_ns);
                     self.reads().serve_read(slot, PendingRead { on_locked, ..read }, store_us);
                 }
-                (Waiting::Hold(read, id), true) => {
+                Waiting::Hold { read, id } if is_ready => {
+                    // The writes that were just released must precede the cut, after which the log must not grow.
                     self.writes().propose_open_entry(now, slot);
                     self.queries().start_hold(now, slot, read, id);
                 }
-                (Waiting::Hold(read, _), false) => {
+                Waiting::Hold { read, .. } => {
+                    // The failed drain has paused transactions as a hold does, so the same gap follows it.
                     let timers = &mut self.shards[slot].replica.leader_timers;
                     timers.space_out_holds(now, read.reply_to.received_ns, self.env.commit_time);
                     self.queries().answer_step(Some(slot), read.reply_to, Ok(PinReply::Refused(Refusal::Locked)));
                 }
-                (Waiting::Pin(reply_to, query), true) => self.queries().serve_pin_request(slot, reply_to, query),
-                (Waiting::Pin(reply_to, _), false) => self.replies().reject_for(Some(slot), reply_to, Status::Locked),
+                Waiting::Pin { reply_to, query } if is_ready => self.queries().serve_pin_request(slot, reply_to, query),
+                Waiting::Pin { reply_to, .. } => self.replies().reject_for(Some(slot), reply_to, Status::Locked),
             }
         }
         self.writes().propose_open_entry(now, slot);

@@ -1,4 +1,4 @@
-//! Serves the steps with which a client takes and keeps pins. See `docs/design/read-snapshots.md`.
+//! Serves the steps with which a client takes and keeps pins. See `docs/design/requests.md`.
 //!
 //! A step acts when it arrives, may then wait for ReadIndex or for its entry, and is answered from the store's pins.
 //! The session retries a step that gets a [`Status`]. A [`Refusal`] ends the client's round.
@@ -90,7 +90,7 @@ impl QueryHandler<'_> {
             }
             if self.consensus.transactions.leader(shard).is_some_and(|leader| leader.participant.has_locks()) {
                 let reply_to = read.reply_to;
-                let waits = self.raft().wait_for_transactions(slot, (Waiting::Hold(read, id), 0), Wait::Drain);
+                let waits = self.raft().wait_for_transactions(slot, Waiting::Hold { read, id }, 0, Wait::Drain);
                 return waits.unwrap_or_else(|status| self.answer_step(Some(slot), reply_to, Err(status)));
             }
             if !self.raft().propose_internal(now, slot, EntryKind::Cut, id.encode()) {
@@ -112,7 +112,7 @@ impl QueryHandler<'_> {
             return self.serve_pin_request(slot, reply_to, query);
         }
         let wait = Wait::PartsUpTo(replica.applied);
-        let waits = self.raft().wait_for_transactions(slot, (Waiting::Pin(reply_to, query), 0), wait);
+        let waits = self.raft().wait_for_transactions(slot, Waiting::Pin { reply_to, query }, 0, wait);
         waits.unwrap_or_else(|status| self.answer_step(Some(slot), reply_to, Err(status)));
     }
 

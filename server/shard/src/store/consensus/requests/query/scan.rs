@@ -1,4 +1,4 @@
-//! Serves the pages of scans. See `docs/design/scans.md`.
+//! Serves the pages of scans. See `docs/design/requests.md`.
 //!
 //! A confirmed page waits for its turn in a queue, and then for the key order of the memtables if that lags. The event
 //! loop fixes the page's view of the tree, and a task reads it. A state later than the confirmed one is equally valid.
@@ -15,7 +15,7 @@ use crate::store::meter::Access;
 use crate::store::shard_state::{ReplicaKey, Slot, check_keyspace};
 use bytes::Bytes;
 use ringkv_core::share::FairQueue;
-use ringkv_core::transaction::{Claim, Wait};
+use ringkv_core::transaction::{Claim, KeyLock, Wait};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Page, PageLimits};
 use ringkv_wire::ids::{KeyspaceId, Now};
@@ -189,10 +189,10 @@ impl QueryHandler<'_> {
     #[cold]
     fn await_unlock(&mut self, slot: Slot, pending: &PendingPage, key: Bytes) {
         let waiting = Waiting::Read(pending.read.clone());
-        let claim = Claim::of_keys([(pending.keyspace, key, false)]);
+        let claim = Claim::of_keys([KeyLock::shared(pending.keyspace, key)]);
         let waits = match pending.read.on_locked {
             OnLocked::Report => Err(Status::Locked),
-            _ => self.raft().wait_for_transactions(slot, (waiting, pending.bytes), Wait::Read(claim)),
+            _ => self.raft().wait_for_transactions(slot, waiting, pending.bytes, Wait::Read(claim)),
         };
         waits.unwrap_or_else(|status| self.reject_page(pending, status));
     }

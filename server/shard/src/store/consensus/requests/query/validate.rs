@@ -38,7 +38,7 @@ impl QueryHandler<'_> {
         // A locked key may have changed already, and an absent one may have come and gone.
         let mut holds = lookups.iter().zip(&keys).all(|(key, (_, observation))| {
             let may_have_existed = |index| state.replica.removals.may_be_removed_after(key.hash, index);
-            !state.replica.sessions.transactions.blocks_read(key.keyspace, key.key)
+            !state.replica.transactions.blocks_read(key.keyspace, key.key)
                 && !matches!(*observation, Observation::AbsentAt(index) if may_have_existed(index))
         });
         let mut observed = keys.iter();
@@ -65,7 +65,7 @@ impl QueryHandler<'_> {
             let is_unchanged = gets.buffer_unordered(CONCURRENT_GETS_MAX).try_all(std::future::ready).await;
             TaskKind::Validation { reply_to, header, is_unchanged }
         };
-        self.env.spawn(self.consensus.transactions.task(state, (query.keyspace, bytes), task));
+        self.env.spawn(self.consensus.transactions.task(state, query.keyspace, bytes, task));
     }
 
     pub(in crate::store::consensus) fn answer_validation(

@@ -1,4 +1,4 @@
-//! Serves the long polls of watches from the change logs (`docs/design/watch.md`).
+//! Serves the long polls of watches from the change logs (`docs/design/requests.md`).
 //!
 //! A confirmed poll is in one of four places until it gets its reply: *ready* to run, reading the disk in a task,
 //! *delayed* by an obstacle that soon passes, or *parked* at the end of its log. Each run checks the poll again.
