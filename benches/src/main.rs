@@ -1,18 +1,17 @@
 //! The `enginebench` command: measures the storage engine without a server. `benches/README.md` describes the method.
 //!
-//! [`tree`] drives one shard's tree as a store does. [`compare`] runs the embedded database beside other engines. Keys,
-//! values, histograms, the noise meter, tables and charts come from `kvbench`.
+//! [`compare`] runs the embedded database beside other engines. Keys, values, histograms, the noise meter, tables and
+//! charts come from `kvbench`.
 
 mod cleanup;
 mod compare;
 mod data;
 mod report;
-mod tree;
 
 use clap::{Parser, Subcommand};
 use cleanup::ScratchDir;
 use report::Report;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// Benchmarks ringkv's storage engine, and prints the results as Markdown tables.
 #[derive(Parser)]
@@ -21,7 +20,7 @@ struct Args {
     /// Parent directory for the data. A temporary subdirectory is created there and removed on exit.
     #[arg(long, default_value = ".", global = true)]
     dir: PathBuf,
-    /// Appends one JSON line per result row or trial to this file.
+    /// Appends one JSON line per trial to this file.
     #[arg(long, value_name = "FILE", global = true)]
     json: Option<PathBuf>,
     #[command(subcommand)]
@@ -30,7 +29,6 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    Tree(tree::Args),
     Compare(compare::Args),
     /// Runs one workload on one engine, as a child process of `compare`.
     #[command(hide = true)]
@@ -46,13 +44,12 @@ enum Command {
 
 fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    let measure = |run: &dyn Fn(&Path, Report) -> anyhow::Result<()>| {
-        let scratch = ScratchDir::new(&args.dir)?;
-        run(scratch.path(), Report::open(args.json.as_deref(), scratch.path())?)
-    };
     match &args.command {
-        Command::Tree(args) => measure(&|dir, report| tree::run(args, dir, report)),
-        Command::Compare(args) => measure(&|dir, report| compare::run(args, dir, report)),
+        Command::Compare(compare_args) => {
+            let scratch = ScratchDir::new(&args.dir)?;
+            let report = Report::open(args.json.as_deref(), scratch.path())?;
+            compare::run(compare_args, scratch.path(), report)
+        }
         Command::Trial { parameters } => compare::run_as_child(parameters),
         Command::Cleanup { scratch } => cleanup::wait_and_remove(scratch),
     }

@@ -2,7 +2,7 @@
 //!
 //! The engine spawns no tasks and has no WAL of its own. Its owner decides when to flush and compact each [`Tree`], and
 //! polls the resulting futures. The engine tracks the memory and the compaction debt of all trees, which are inputs of
-//! the [throttle](crate::throttle). See `docs/design/storage-engine.md`.
+//! the [throttle](crate::throttle). See `docs/design/engine.md`.
 
 mod cache_size;
 mod drop_tree;

@@ -28,7 +28,7 @@
 //! 9. The **engine** ([`engine`]) manages all trees of a store. They share one manifest, one block cache and one table
 //!    directory.
 //!
-//! `storage/FORMAT.md` specifies the on-disk formats, and `docs/design/storage-engine.md` explains the design.
+//! `storage/FORMAT.md` specifies the on-disk formats, and `docs/design/engine.md` explains the design.
 
 mod cache;
 pub mod compaction;

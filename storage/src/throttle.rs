@@ -19,9 +19,9 @@
 //!
 //! The CPU share rises first: background jobs get the whole thread before the write delay becomes significant.
 //!
-//! The policy is pure and reads no clock. The store enforces it in `server/shard/src/store/background/`, and jobs yield
+//! The policy is pure and reads no clock. The store enforces it in `server/shard/src/store/throttle`, and jobs yield
 //! through [`yield_budget`]. The embedded database has background threads, so it uses only a write delay,
-//! [`threaded_delay_ns_per_byte`]. See `docs/design/flow-control.md`.
+//! [`threaded_delay_ns_per_byte`]. See `docs/design/load.md`.
 //!
 //! Two constants are calibration: `BACKGROUND_NS_PER_BYTE` and `THREADED_NS_PER_BYTE` reflect the CPU speed of the
 //! benchmark machine. The delay still rises with the backlog on other hardware, but balances at another pressure.

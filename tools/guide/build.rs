@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         if steps.iter().any(|step| step.not_run.is_none()) {
             let file_name = page.rsplit('/').next().unwrap_or_default();
             let name = file_name.trim_end_matches(".md").replace('-', "_").to_lowercase();
-            let ignore = if QUICK_PAGES.contains(&&*page) { "" } else { "#[ignore = \"runs in .ci/long\"]" };
+            let ignore = if QUICK_PAGES.contains(&&*page) { "" } else { "#[ignore = \"run by .ci/long guide\"]" };
             tests += &format!("#[test] {ignore} fn {name}() {{ crate::session::run_page({page:?}) }}\n");
         }
     }

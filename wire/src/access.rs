@@ -1,7 +1,7 @@
 //! Access control: tokens, their rights, and the part of the cluster map that only nodes receive (PROTOCOL.md §12).
 //!
 //! A client proves its identity with a [`Token`] in its hello. The map stores only the token's SHA-256 hash, in a
-//! [`TokenInfo`]. `docs/design/access.md` explains the design.
+//! [`TokenInfo`]. `docs/design/security.md` explains the design.
 
 mod encoding;
 mod grant;

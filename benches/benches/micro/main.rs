@@ -2,7 +2,6 @@
 //!
 //! Run them with `cargo bench -p ringkv-benches --features micro -- [FILTER]`.
 
-mod baseline;
 mod raft;
 mod requests;
 mod session;
@@ -46,7 +45,6 @@ fn scattered(count: u64) -> impl Iterator<Item = u64> {
 }
 
 criterion::criterion_main!(
-    baseline::benches,
     raft::benches,
     requests::benches,
     session::benches,

@@ -6,10 +6,42 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvload::{
-    CallSpan, CasResult, Expected, Failure, HeldLock, History, HistorySummary, ListStep, ReadResult, TransactionResult,
-};
 use lincheck::{Expect, Kind, Op, Outcome, Step, Transaction};
+use serde::{Deserialize, Serialize};
+
+use crate::{CasResult, Expected, Failure, HeldLock, ListStep, ReadResult, TransactionResult};
+
+/// The client that made a call, and the call's start and end times.
+#[derive(Debug, Clone, Copy)]
+pub struct CallSpan {
+    /// Client number. A client batches the calls of all its callers, so a history identifies the client, not the
+    /// caller.
+    pub client: u64,
+    /// Time at which the call started.
+    pub invoked: Instant,
+    /// Time at which the reply arrived.
+    pub completed: Instant,
+}
+
+/// Operation counts and the longest unavailable periods of a history.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct HistorySummary {
+    /// Number of operations. A batch counts once per key.
+    pub operations: u64,
+    /// Operations that succeeded, or whose condition did not hold.
+    pub acknowledged: u64,
+    /// Operations that were definitely not applied.
+    pub failed: u64,
+    /// Operations with an unknown outcome.
+    pub unknown: u64,
+    /// Number of events that the watcher received. They do not count as operations.
+    #[serde(default)]
+    pub events: u64,
+    /// Longest time between two consecutive successful replies, in ms.
+    pub longest_gap_ms: f64,
+    /// Longest such gap within any one shard, in ms; 0 if shards were not recorded.
+    pub longest_shard_gap_ms: f64,
+}
 
 /// Collects the operations of all worker threads into one history.
 #[derive(Debug)]
@@ -97,10 +129,9 @@ impl Recorder {
     fn elapsed_ns(&self, when: Instant) -> u64 {
         u64::try_from(when.duration_since(self.started).as_nanos()).unwrap_or(u64::MAX)
     }
-}
 
-impl History for Recorder {
-    fn record_get(&self, key: &[u8], span: CallSpan, reply: &ReadResult<'_>) {
+    /// Records a get and its result.
+    pub(crate) fn record_get(&self, key: &[u8], span: CallSpan, reply: &ReadResult<'_>) {
         let mut op = self.op(key, Kind::Get, span);
         match reply {
             Ok(Some(value)) => {
@@ -113,18 +144,28 @@ impl History for Recorder {
         self.ops().push(op);
     }
 
-    fn record_put(&self, key: &[u8], value: &[u8], span: CallSpan, reply: &Result<u64, Failure>) {
+    /// Records a put and its version.
+    pub(crate) fn record_put(&self, key: &[u8], value: &[u8], span: CallSpan, reply: &Result<u64, Failure>) {
         let mut op = self.op(key, Kind::Put, span);
         op.value = Some(tag_of(value));
         self.ops().push(with_outcome(op, reply));
     }
 
-    fn record_delete(&self, key: &[u8], span: CallSpan, reply: &Result<u64, Failure>) {
+    /// Records a delete and its version.
+    pub(crate) fn record_delete(&self, key: &[u8], span: CallSpan, reply: &Result<u64, Failure>) {
         let op = self.op(key, Kind::Delete, span);
         self.ops().push(with_outcome(op, reply));
     }
 
-    fn record_cas(&self, key: &[u8], expected: &Expected, tag: Option<String>, span: CallSpan, reply: &CasResult) {
+    /// Records a compare-and-set that writes the value with `tag`, or that deletes the key if there is no tag.
+    pub(crate) fn record_cas(
+        &self,
+        key: &[u8],
+        expected: &Expected,
+        tag: Option<String>,
+        span: CallSpan,
+        reply: &CasResult,
+    ) {
         let expect = Some(match expected {
             Expected::Absent => Expect::Absent,
             Expected::Version(version) => Expect::Version(*version),
@@ -138,13 +179,15 @@ impl History for Recorder {
         });
     }
 
-    fn record_increment(&self, key: &[u8], span: CallSpan, reply: &Result<(i64, u64), Failure>) {
+    /// Records an increment by 1, with its sum and version.
+    pub(crate) fn record_increment(&self, key: &[u8], span: CallSpan, reply: &Result<(i64, u64), Failure>) {
         let value = reply.ok().map(|(sum, _)| sum.to_string());
         let op = Op { value, delta: Some(1), ..self.op(key, Kind::Increment, span) };
         self.ops().push(with_outcome(op, &reply.map(|(_, version)| version)));
     }
 
-    fn record_transaction(&self, steps: &[ListStep], span: CallSpan, reply: &TransactionResult) {
+    /// Records a transaction on lists. A plain get or append of a list is a transaction with one step.
+    pub(crate) fn record_transaction(&self, steps: &[ListStep], span: CallSpan, reply: &TransactionResult) {
         // An element that is no number counts as 0, which no caller appends.
         let parse = |list: &Bytes| {
             String::from_utf8_lossy(list).split_whitespace().map(|element| element.parse().unwrap_or(0)).collect()
@@ -168,7 +211,8 @@ impl History for Recorder {
     ///
     /// The protected key is in the lock's shard, so its write can stand for a rewrite of the owner. `lincheck` then
     /// requires its version to lie between this holder's token and the next holder's.
-    fn record_lock(&self, key: &[u8], owner: &str, ttl: Duration, span: CallSpan, lock: &HeldLock) {
+    /// Records what the holder of a lock did. `owner` is unique to this acquisition.
+    pub(crate) fn record_lock(&self, key: &[u8], owner: &str, ttl: Duration, span: CallSpan, lock: &HeldLock) {
         let during = |invoked, completed| CallSpan { invoked, completed, ..span };
         let is_held = Expected::Value(Bytes::from(owner.to_owned()));
         let tag = || Some(owner.to_owned());
@@ -230,7 +274,7 @@ fn longest_gap_ms(mut times: Vec<u64>) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvload::VersionedValue;
+    use crate::VersionedValue;
 
     #[test]
     fn lincheck_reads_the_recorded_history() {

@@ -282,7 +282,7 @@ async fn run_with(bench: Bench, spec: &RunSpec<'_>) -> anyhow::Result<Report> {
         Box::new(print_second) as kvbench::SecondCallback
     });
     let probe_dir = Some(spec.args.probe_dir.clone());
-    let history = spec.recorder.clone().map(|recorder| recorder as Arc<dyn kvbench::History>);
+    let history = spec.recorder.clone();
     let options = RunOptions { probe_dir, progress: Some(bar), on_second, history };
     let report = bench.run(&spec.workload, &options).await;
     bench.shutdown();

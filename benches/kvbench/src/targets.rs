@@ -1,7 +1,8 @@
-//! The targets other than a strong keyspace of ringkv.
+//! The implementations of [`Target`](crate::Target).
 
 #[cfg(feature = "etcd")]
 pub mod etcd;
 pub mod eventual;
 pub mod null;
 pub mod redis;
+mod ringkv;

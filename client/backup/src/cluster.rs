@@ -15,13 +15,13 @@ use ringkv::internal::{ClientExt, SnapshotExt};
 use ringkv::snapshot::Snapshot;
 use ringkv_admin::restores::{PROGRESS, restored_keyspace};
 use ringkv_admin::{Admin, AdminError, ClusterClock, ClusterMap};
-use ringkv_process::errln;
 use ringkv_wire::access::{Grant, Right, TokenInfo};
 use ringkv_wire::msg::admin::{Command, SettingsChange};
 use ringkv_wire::ring::topology::KeyspaceInfo;
 
 use crate::create::{self, Part, Plan, Unavailable, Written};
 use crate::manifest::{BackupId, FORMAT, Level, Manifest, Settings, Unit};
+use crate::reporter::Reporter;
 use crate::repository::{Repository, unless_damaged};
 use crate::{Jobs, Work, refused};
 use source::ClusterSource;
@@ -129,34 +129,37 @@ impl Cluster {
         repository: &Repository,
         usage: SnapshotUse,
         is_full: bool,
+        reporter: &dyn Reporter,
     ) -> anyhow::Result<BackupId> {
         self.check_not_restoring()?;
         self.require(Right::Read, None)?;
         let mut draft = describe(&self.admin.map, self.clock.now_ms());
-        repository.claim(&draft.cluster).await?;
+        repository.claim(&draft.cluster, reporter).await?;
         let id = repository.next_id(draft.started_ms).await?;
         if id.started_ms - draft.started_ms > CLOCK_LAG_MS_MAX {
-            errln!(
-                "kvctl: the cluster's time is {} s before that of an earlier backup. If the nodes' clocks are behind, \
+            reporter.warn(&format!(
+                "the cluster's time is {} s before that of an earlier backup. If the nodes' clocks are behind, \
                  this backup's keys expire too early; correct the clocks, and run a new backup",
                 (id.started_ms - draft.started_ms) / 1000
-            );
+            ));
         }
         if self.own_token().is_some_and(|token| token.allows(Right::Admin, None)) {
-            draft.tokens =
-                self.admin.tokens().await.inspect_err(|it| errln!("kvctl: the backup has no tokens: {it}")).ok();
+            match self.admin.tokens().await {
+                Ok(tokens) => draft.tokens = Some(tokens),
+                Err(error) => reporter.warn(&format!("the backup has no tokens: {error}")),
+            }
         }
         let (snapshot, cause) = match self.any_client().await?.filter(|_| usage != SnapshotUse::Never) {
             Some(client) => pins::take_snapshot(&client, &draft.keyspaces, usage, self.wait / 2).await?,
             None => (None, Some("no snapshot was requested".to_owned())),
         };
         if let Some(cause) = cause.as_ref().filter(|_| usage != SnapshotUse::Never) {
-            errln!("kvctl: the backup falls back to a lower level: {cause}");
+            reporter.warn(&format!("the backup falls back to a lower level: {cause}"));
         }
         let handle = snapshot.as_ref().map(|snapshot| snapshot.handle().to_string());
         draft.units = units(&self.admin.map, &draft.keyspaces, snapshot.as_ref(), cause);
         let plan = Plan { draft, snapshot: handle, requires_snapshot: usage == SnapshotUse::Required };
-        let begun = create::begin(repository, id, &plan, is_full).await;
+        let begun = create::begin(repository, id, &plan, is_full, reporter).await;
         match snapshot {
             Some(snapshot) if begun.is_ok() => snapshot.keep_on_drop(),
             Some(snapshot) => drop(snapshot.release().await),
@@ -179,7 +182,7 @@ impl Cluster {
     ) -> Work<'a, Written> {
         Box::pin(async move {
             let cluster = self.admin.map.cluster.to_string();
-            repository.claim(&cluster).await?;
+            repository.claim(&cluster, &*jobs.reporter).await?;
             let plan = create::read_plan(repository, id).await;
             if let manifest @ Some(_) = repository.manifest(id).await? {
                 return Ok(Written { units: 0, manifest });
@@ -205,7 +208,8 @@ impl Cluster {
                 match self.admin.apply(Command::RecordBackup).await {
                     Ok(_) | Err(AdminError::Refused(_)) => {}
                     Err(error) => {
-                        errln!("kvctl: the backup is complete, but the cluster may not know its age: {error}")
+                        let warning = format!("the backup is complete, but the cluster may not know its age: {error}");
+                        jobs.reporter.warn(&warning);
                     }
                 }
             }

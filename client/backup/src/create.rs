@@ -11,14 +11,13 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use anyhow::{bail, ensure};
-use indicatif::ProgressBar;
 use ringkv_admin::text::count;
-use ringkv_process::errln;
 use serde::{Deserialize, Serialize};
 
 use crate::layer::{DATA, verify_slice};
 use crate::manifest::{BackupId, FORMAT, Layer, Manifest, Unit};
 use crate::prune::is_abandoned;
+use crate::reporter::{Phase, Reporter, Silent};
 use crate::repository::{Damaged, Repository, unless_damaged};
 use crate::{Jobs, refused};
 use unit::UnitWriter;
@@ -69,7 +68,13 @@ pub struct Written {
 }
 
 /// Writes the pending file. Unless `is_full`, the backup builds on the newest one, if that is of the same cluster.
-pub(crate) async fn begin(repository: &Repository, id: BackupId, plan: &Plan, is_full: bool) -> anyhow::Result<()> {
+pub(crate) async fn begin(
+    repository: &Repository,
+    id: BackupId,
+    plan: &Plan,
+    is_full: bool,
+    reporter: &dyn Reporter,
+) -> anyhow::Result<()> {
     if let Some(newest) = repository.catalog().await?.complete.pop_last().filter(|_| !is_full) {
         match repository.manifest(newest).await {
             Ok(Some(base)) if base.format == FORMAT && base.cluster == plan.draft.cluster => {
@@ -87,7 +92,7 @@ pub(crate) async fn begin(repository: &Repository, id: BackupId, plan: &Plan, is
             }
             Ok(_) => {}
             Err(error) if error.is::<Damaged>() => {
-                errln!("kvctl: the previous backup is damaged: {error}; writing a full backup");
+                reporter.warn(&format!("the previous backup is damaged: {error}; writing a full backup"));
             }
             Err(error) => return Err(error),
         }
@@ -108,17 +113,17 @@ pub(crate) async fn write(
     source: Arc<dyn Source>,
     (part, jobs): (Part, &Jobs),
 ) -> anyhow::Result<Written> {
-    let writer = Arc::new(UnitWriter::new(repository, (id, plan), source, &jobs.bar));
+    let writer = Arc::new(UnitWriter::new(repository, (id, plan), source, jobs.reporter.clone()));
     let draft = &writer.plan.draft;
     let own = draft.units.iter().skip(part.index).step_by(part.count);
-    jobs.start_phase("backing up", own.len() as u64, "shards");
+    jobs.reporter.start_phase(Phase::Backup, own.len() as u64);
     let writes = own.cloned().map(|planned| {
         let writer = writer.clone();
         let repository = repository.clone();
-        let bar = jobs.bar.clone();
+        let reporter = jobs.reporter.clone();
         async move {
             let name = unit_file(id, &planned);
-            let is_new = !is_intact(&repository, &name).await?;
+            let is_new = !is_intact(&repository, &name, &*reporter).await?;
             if is_new {
                 match writer.write(&planned, &name).await {
                     // The other units go on, so that a resumed backup has only this one left.
@@ -126,7 +131,7 @@ pub(crate) async fn write(
                     written => written?,
                 }
             }
-            bar.inc(1);
+            reporter.advance(1);
             Ok(Ok(is_new))
         }
     });
@@ -140,9 +145,9 @@ pub(crate) async fn write(
         ensure!(part.count > 1, "files of the running backup were deleted; run a new backup");
         return Ok(Written { units, manifest: None });
     };
-    let manifest = assemble(id, draft, finished);
+    let manifest = assemble(id, draft, finished, &*jobs.reporter);
     ensure!(manifest.is_valid(), "the units do not cover the ring; run a new backup");
-    commit(repository, id, &manifest).await?;
+    commit(repository, id, &manifest, &*jobs.reporter).await?;
     Ok(Written { units, manifest: Some(manifest) })
 }
 
@@ -156,12 +161,12 @@ async fn finished_unit(repository: Repository, name: String) -> anyhow::Result<O
 }
 
 /// Returns whether an earlier process has finished the unit with the file `name`, and its data is still intact.
-async fn is_intact(repository: &Repository, name: &str) -> anyhow::Result<bool> {
+async fn is_intact(repository: &Repository, name: &str, reporter: &dyn Reporter) -> anyhow::Result<bool> {
     let Some(unit) = finished_unit(repository.clone(), name.to_owned()).await? else { return Ok(false) };
     for slice in &unit.slices {
-        match verify_slice(repository, slice, &ProgressBar::hidden()).await {
+        match verify_slice(repository, slice, &Silent).await {
             Err(damage) if damage.is::<Damaged>() => {
-                errln!("kvctl: {damage}; reading shard {} again", unit.shard);
+                reporter.warn(&format!("{damage}; reading shard {} again", unit.shard));
                 return repository.delete(name).await.map(|()| false);
             }
             verified => verified?,
@@ -170,13 +175,13 @@ async fn is_intact(repository: &Repository, name: &str) -> anyhow::Result<bool> 
     Ok(true)
 }
 
-fn assemble(id: BackupId, draft: &Manifest, mut units: Vec<Unit>) -> Manifest {
+fn assemble(id: BackupId, draft: &Manifest, mut units: Vec<Unit>, reporter: &dyn Reporter) -> Manifest {
     units.sort_by_key(|unit| (unit.shard.pool(), unit.range));
     let mut manifest = Manifest { units: units.clone(), ..draft.clone() };
     manifest.retain_keyspaces(|keyspace| {
         let is_whole = units.iter().all(|unit| unit.shard.pool() != keyspace.pool || unit.slice(keyspace.id).is_some());
         if !is_whole {
-            errln!("kvctl: keyspace {} was dropped during the backup, and is left out", keyspace.name);
+            reporter.warn(&format!("keyspace {} was dropped during the backup, and is left out", keyspace.name));
         }
         is_whole
     });
@@ -185,8 +190,13 @@ fn assemble(id: BackupId, draft: &Manifest, mut units: Vec<Unit>) -> Manifest {
 }
 
 /// Publishes the manifest, unless another process has. After an error the pending file stays.
-async fn commit(repository: &Repository, id: BackupId, manifest: &Manifest) -> anyhow::Result<()> {
-    repository.claim(&manifest.cluster).await?;
+async fn commit(
+    repository: &Repository,
+    id: BackupId,
+    manifest: &Manifest,
+    reporter: &dyn Reporter,
+) -> anyhow::Result<()> {
+    repository.claim(&manifest.cluster, reporter).await?;
     let before = repository.catalog().await?;
     if before.complete.contains(&id) {
         return Ok(());

@@ -6,7 +6,6 @@ use std::io::{BufRead, BufReader, Read};
 
 use anyhow::{Context, anyhow, ensure};
 use futures_util::{StreamExt, stream};
-use indicatif::ProgressBar;
 use ringkv::eventual::Resolve;
 use ringkv::internal::Detail;
 use ringkv::{Advice, Bytes, Client, Error, Outcome};
@@ -14,6 +13,7 @@ use ringkv_wire::limits::{EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX};
 
 use crate::Work;
 use crate::line::{self, LINE_BYTES_MAX, Put};
+use crate::reporter::Reporter;
 use crate::restore::writer::{BATCH_BYTES, BATCH_KEYS, Writer, Written};
 
 /// Reads the writes of an input, and skips its blank lines.
@@ -21,15 +21,15 @@ pub struct Lines<'f> {
     input: BufReader<&'f File>,
     /// The number of the last line that was read, starting at 1.
     number: u64,
-    bar: ProgressBar,
+    reporter: Box<dyn Reporter>,
     resolve: Option<Resolve>,
 }
 
 impl<'f> Lines<'f> {
-    /// Reads `file` from its current position, and counts its bytes in `bar`. The lines must fit an eventual keyspace
-    /// of the type `resolve`, or else a strong one.
-    pub fn new(file: &'f File, resolve: Option<Resolve>, bar: ProgressBar) -> Lines<'f> {
-        Lines { input: BufReader::new(file), number: 0, bar, resolve }
+    /// Reads `file` from its current position, and reports the bytes that it has read. The lines must fit an eventual
+    /// keyspace of the type `resolve`, or else a strong one.
+    pub fn new(file: &'f File, resolve: Option<Resolve>, reporter: Box<dyn Reporter>) -> Lines<'f> {
+        Lines { input: BufReader::new(file), number: 0, reporter, resolve }
     }
 
     /// Reads all lines, and returns the error of the first bad one.
@@ -47,7 +47,7 @@ impl<'f> Lines<'f> {
                 return Ok(None);
             }
             self.number += 1;
-            self.bar.inc(text.len() as u64);
+            self.reporter.advance(text.len() as u64);
         }
         let fit = |put| if let Some(resolve) = self.resolve { check_eventual(put, resolve) } else { Ok(put) };
         line::parse(&text).and_then(fit).map(Some).with_context(|| format!("line {}", self.number))

@@ -7,11 +7,11 @@ pub mod record;
 use std::io::Read;
 
 use bytes::Bytes;
-use indicatif::ProgressBar;
 use tokio::task::JoinHandle;
 
 use crate::layer::record::{Record, Summary};
 use crate::manifest::{Layer, Manifest, Slice};
+use crate::reporter::{Phase, Reporter};
 use crate::repository::{FILE_BYTES_MAX, Repository, damaged};
 use crate::{Jobs, Work};
 
@@ -151,21 +151,25 @@ impl Merge {
 
 /// Reads all of a backup, and checks that it yields exactly the records that the cluster returned.
 pub fn verify<'a>(repository: &'a Repository, manifest: &'a Manifest, jobs: &'a Jobs) -> Work<'a, ()> {
-    jobs.start_phase("verifying", manifest.keys(), "keys");
+    jobs.reporter.start_phase(Phase::Verify, manifest.keys());
     let checks = manifest.slices().cloned().map(|slice| {
         let repository = repository.clone();
-        let bar = jobs.bar.clone();
-        async move { verify_slice(&repository, &slice, &bar).await }
+        let reporter = jobs.reporter.clone();
+        async move { verify_slice(&repository, &slice, &*reporter).await }
     });
     Box::pin(async move { jobs.run(checks).await.map(drop) })
 }
 
-pub(crate) async fn verify_slice(repository: &Repository, slice: &Slice, bar: &ProgressBar) -> anyhow::Result<()> {
+pub(crate) async fn verify_slice(
+    repository: &Repository,
+    slice: &Slice,
+    reporter: &dyn Reporter,
+) -> anyhow::Result<()> {
     let mut records = Merge::open(repository, &slice.layers).await?;
     let mut summary = Summary::new();
     while let Some(record) = records.next().await? {
         summary.add(&record);
-        bar.inc(1);
+        reporter.advance(1);
     }
     if summary.finish() != slice.content {
         return Err(damaged(&format!("keyspace {}", slice.keyspace), "does not match its manifest"));

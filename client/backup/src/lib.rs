@@ -8,8 +8,7 @@
 //!
 //! No module reads this machine's date. All times are those of a cluster.
 //!
-//! The `release` profile optimizes this crate, but not `kvctl`. Generic and `async` functions are compiled in the crate
-//! that calls them, so the public calls that loop over keys take trait objects and return boxed futures.
+//! No module prints. A command reports its warnings and its progress to the caller's [`Reporter`].
 
 pub mod cluster;
 pub mod create;
@@ -19,34 +18,32 @@ pub mod line;
 pub mod location;
 pub mod manifest;
 pub mod prune;
+pub mod reporter;
 pub mod repository;
 pub mod restore;
 
 #[cfg(test)]
 mod tests;
 
-use indicatif::ProgressBar;
+use std::sync::Arc;
+
 use tokio::task::JoinSet;
+
+use reporter::Reporter;
 
 /// A boxed future that may fail.
 pub type Work<'a, T> = futures_util::future::LocalBoxFuture<'a, anyhow::Result<T>>;
 
-/// The parallelism of a command, and its progress bar.
+/// The parallelism of a command, and its reporter.
 #[derive(Clone)]
 pub struct Jobs {
     /// The most units in progress. Each is a task of the tokio runtime, and holds up to about 100 MiB.
     pub limit: usize,
-    /// The command sets the bar's length and position, a verb as its prefix, and the counted noun as its message.
-    pub bar: ProgressBar,
+    /// Receives the warnings and the progress.
+    pub reporter: Arc<dyn Reporter>,
 }
 
 impl Jobs {
-    fn start_phase(&self, verb: &'static str, length: u64, noun: &'static str) {
-        // Unlike the setters, these two calls draw no frame with only a part of the labels.
-        self.bar.clone().with_prefix(verb).with_message(noun).set_length(length);
-        self.bar.reset();
-    }
-
     /// Runs `jobs`, and returns their results in any order. The first error cancels the other jobs.
     async fn run<T: Send + 'static>(
         &self,

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
-use ringkv_process::errln;
 use serde::Deserialize;
 
 use crate::layer::{DATA, verify};
@@ -114,7 +113,7 @@ async fn last_intact(
         match verify(repository, &manifest, jobs).await {
             // Another prune has deleted the backup meanwhile.
             Err(_) if !repository.catalog().await?.complete.contains(&id) => {}
-            Err(error) if error.is::<Damaged>() => errln!("kvctl: backup {id} is damaged: {error}"),
+            Err(error) if error.is::<Damaged>() => jobs.reporter.warn(&format!("backup {id} is damaged: {error}")),
             verified => return verified.map(|()| id),
         }
     }

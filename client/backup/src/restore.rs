@@ -17,7 +17,6 @@ use ringkv::{Client, KeyRange, Lock};
 use ringkv_admin::restores::{PROGRESS, check_unreserved};
 use ringkv_admin::text::names;
 use ringkv_admin::wait::repeat;
-use ringkv_process::errln;
 use ringkv_wire::access::{Grant, Right};
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::ids::ClusterId;
@@ -28,6 +27,7 @@ use ringkv_wire::ring::topology::{DEFAULT_KEYSPACE, KeyspaceInfo, ShardState};
 use crate::cluster::Cluster;
 use crate::layer::verify;
 use crate::manifest::{BackupId, Manifest, Settings};
+use crate::reporter::Phase;
 use crate::repository::Repository;
 use crate::{Jobs, Work, refused};
 use commands::{create_like, create_plain, create_token, drop_keyspace, raise_versions};
@@ -293,7 +293,7 @@ impl Restore {
     }
 
     async fn restore_all(&mut self, progress: &Client, lock: &Arc<Lock>) -> anyhow::Result<Totals> {
-        self.jobs.start_phase("restoring", self.manifest.keys(), "keys");
+        self.jobs.reporter.start_phase(Phase::Restore, self.manifest.keys());
         let mut totals = Totals::default();
         for settings in self.manifest.keyspaces.clone() {
             let restored = self.restore_keyspace(&settings, (progress, lock), &mut totals).await;
@@ -311,7 +311,7 @@ impl Restore {
             }
         }
         if self.manifest.settings.paused == Some(true) {
-            errln!("kvctl: replica moves are paused, as in the old cluster; see `kvctl cluster settings`");
+            self.jobs.reporter.warn("replica moves are paused, as in the old cluster; see `kvctl cluster settings`");
         }
         if self.cluster.admin.map.has_feature(Feature::BackupTime)
             && let Ok(source) = u128::from_str_radix(&self.manifest.cluster, 16)
@@ -322,7 +322,8 @@ impl Restore {
         if let Some(tokens) = self.manifest.tokens.clone().filter(|_| has_tokens) {
             let present = self.cluster.admin.tokens().await?;
             let clock = self.cluster.clock;
-            for command in tokens.iter().filter_map(|token| create_token(token, &present, clock.now_ms())) {
+            let reporter = self.jobs.reporter.clone();
+            for command in tokens.iter().filter_map(|token| create_token(token, &present, clock.now_ms(), &*reporter)) {
                 let hashes = if let Command::CreateToken { hash, .. } = command { vec![hash] } else { Vec::new() };
                 self.apply(command).await?;
                 // A new token counts as pinning this cluster's CAs, but its credential has those of the old cluster.
@@ -344,7 +345,9 @@ impl Restore {
         let map = &self.cluster.admin.map;
         match map.keyspace(name) {
             Some(info) => self.check_keyspace(info, settings, Some(progress)).await?,
-            None => self.apply(create_like(settings, self.manifest.default_replicas, map)).await?,
+            None => {
+                self.apply(create_like(settings, self.manifest.default_replicas, map, &*self.jobs.reporter)).await?
+            }
         }
         let info = self.cluster.admin.map.keyspace(name).context("another client has dropped it")?;
         progress.put(claim_key(info), name.clone()).await?;
@@ -358,7 +361,7 @@ impl Restore {
             progress: progress.clone(),
             lock: lock.clone(),
             clock: self.cluster.clock,
-            bar: self.jobs.bar.clone(),
+            reporter: self.jobs.reporter.clone(),
             expired: totals.expired.into(),
             omitted: totals.omitted.into(),
         });

@@ -1,6 +1,6 @@
 //! Opens connections to ringkv nodes on tokio: name resolution, TCP connect, TLS and the handshake.
 //!
-//! The client and the server both use the [`Dialer`]. `docs/design/addresses.md` explains the design.
+//! The client and the server both use the [`Dialer`]. `docs/design/security.md` explains the design.
 //! The [`admin`] module sends commands that change the cluster.
 
 pub mod admin;

@@ -1,8 +1,8 @@
 //! TLS 1.3 for connections to nodes: the verification of a node's certificate, and the configurations of both sides.
 //!
 //! A node sends its certificate together with those of its certificate authorities (CAs). The other side holds only
-//! [`Pin`]s, and takes the pinned certificates from that chain as its trust anchors. `docs/design/tls.md` explains the
-//! design.
+//! [`Pin`]s, and takes the pinned certificates from that chain as its trust anchors. `docs/design/security.md` explains
+//! the design.
 
 mod membership;
 mod session;

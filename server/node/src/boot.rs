@@ -108,6 +108,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     // This step cannot be undone, so it follows every check that can refuse the start.
     dir.grow(stores)?;
     log_startup_summary(&config, membership, &dir, &probes, &host, &cores);
+    warn_if_unoptimized();
     let gossip = crate::gossip::start(runtime.handle(), &config, map.clone(), dir.count_boot(), tls.clone());
     cluster::start_upkeep(runtime.handle(), &config, &dir, &map, tls.as_ref());
     let facts = SharedFacts::start(runtime.handle(), dir.path(), &probes, &host, &cores, tls.clone());
@@ -302,6 +303,15 @@ fn listen(address: SocketAddr, timeout: Duration) -> Result<TcpListener, NodeErr
             }
             other => return other.map_err(|source| NodeError::Listen { address, source }),
         }
+    }
+}
+
+/// Warns of the demo's build, which could pass for a release. Tests have debug assertions, and need no warning.
+fn warn_if_unoptimized() {
+    if !ringkv_process::build::IS_OPTIMIZED && !cfg!(debug_assertions) {
+        tracing::warn!(
+            "this kvnode was built without optimization; for measurements and production, use `cargo build --release`"
+        );
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The task follows the members of the node's newest map. The stores add to its set of failed stores, and read its
 //! [`View`]. Serving does not depend on the task, so a failure of gossip is only logged.
-//! `docs/design/gossip.md` explains the design.
+//! `docs/design/failures.md` explains the design.
 
 mod cipher;
 mod names;

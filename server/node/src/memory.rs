@@ -1,4 +1,4 @@
-//! The node's memory budget, and its enforcement at run time. See `docs/design/memory.md`.
+//! The node's memory budget, and its enforcement at run time. See `docs/design/load.md`.
 //!
 //! [`Budget`] fixes each store's limits at startup. [`NodeMemory`] measures the process while it runs, and tells the
 //! stores to shrink their block caches when the node or the machine runs low.

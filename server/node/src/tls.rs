@@ -2,7 +2,7 @@
 //!
 //! With the cluster's own CA, the node issues its certificate to itself and keeps it only in memory. Until it is a
 //! member, it uses a provisional [`Trust`] that no other node knows. Founding makes that the trust of the new cluster,
-//! and joining replaces it. `docs/design/tls.md` explains the design.
+//! and joining replaces it. `docs/design/security.md` explains the design.
 
 mod lockout;
 mod upkeep;

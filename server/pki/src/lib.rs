@@ -3,7 +3,7 @@
 //! A [`Bundle`] is a node's certificate, key and CAs as PEM text. An operator supplies it as files, or a node issues it
 //! to itself from the cluster's [`Trust`]. Clients rely on that certificate, and nodes on each
 //! other's [`Member`] key. A [`JoinToken`] lets a new node join. All times are seconds since the Unix epoch.
-//! `docs/design/tls.md` explains the design.
+//! `docs/design/security.md` explains the design.
 
 mod bundle;
 mod certificate;

@@ -2,7 +2,7 @@
 //!
 //! The cluster map lists the key of each member. A node with an old map lacks the keys of later members. So a member
 //! *endorses* each node that joins through it, and a node proves itself by a chain of endorsements that ends at a key
-//! which the old map lists. `docs/design/tls.md` explains the design, and `wire/PROTOCOL.md` §12 has the formats.
+//! which the old map lists. `docs/design/security.md` explains the design, and `wire/PROTOCOL.md` §12 has the formats.
 
 use crate::Error;
 use crate::bundle::replace;

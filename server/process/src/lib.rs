@@ -1,11 +1,12 @@
 //! The parts of a process that the ringkv programs share: [`arguments`], the [`log`], [`signals`], the streams,
-//! the [`http`] handler and the facts about the [`machine`].
+//! the [`http`] handler and the facts about the [`machine`] and the [`build`].
 //!
 //! A write to a standard stream blocks for as long as its reader wants, and `println!` panics on a closed pipe. A
 //! server therefore writes only through the [`log`] and [`stream::print_detached`]. A command-line tool may block, and
 //! uses [`errln!`] in place of `eprintln!`.
 
 pub mod arguments;
+pub mod build;
 pub mod http;
 pub mod log;
 pub mod machine;

@@ -290,22 +290,3 @@ fn release_segments(journal: &journal::JournalState, flushed: u64) {
 pub(crate) fn unix_time_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
-
-/// Joins the thread `handle`, then runs `cleanup`.
-///
-/// A caller's waker can drop the last database handle on the background thread itself. A thread cannot join itself, so
-/// both steps then run on a new thread.
-pub(crate) fn join_then(handle: JoinHandle<()>, cleanup: impl FnOnce() + Send + 'static) {
-    let is_current = handle.thread().id() == thread::current().id();
-    let finish = move || {
-        // The thread logs its own errors.
-        let _ = handle.join();
-        cleanup();
-    };
-    if is_current {
-        // If the spawn fails, the background thread still exits, but shortly after the directory is unlocked.
-        let _ = thread::Builder::new().name("ringkv-db-close".to_owned()).spawn(finish);
-    } else {
-        finish();
-    }
-}

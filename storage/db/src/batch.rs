@@ -69,31 +69,15 @@ impl Batch {
         self.entries.is_empty()
     }
 
-    /// Creates a batch of one operation, whose sizes the caller has already checked.
-    pub(crate) fn single(db: &Db, op: Op<'_>) -> Batch {
-        let mut batch = Batch::new(db.clone());
-        batch.push(op);
-        batch
-    }
-
     fn add(&mut self, tree: &Tree, key: &[u8], value: Option<&[u8]>, expiry_ms: u64) {
         assert!(tree.belongs_to(&self.db), "a batch can only write to trees of its own database");
         let error = check_key(key).and_then(|()| check_value(value.unwrap_or(&[]))).err();
         self.first_error = self.first_error.take().or(error);
-        self.push(Op { keyspace: tree.keyspace(), key, value, expiry_ms });
-    }
-
-    fn push(&mut self, op: Op<'_>) {
         let from = self.bytes.len();
-        self.bytes.extend_from_slice(op.key);
-        self.bytes.extend_from_slice(op.value.unwrap_or(&[]));
-        let offsets = [from, from + op.key.len(), self.bytes.len()];
-        self.entries.push(BatchOp {
-            keyspace: op.keyspace,
-            offsets,
-            is_delete: op.value.is_none(),
-            expiry_ms: op.expiry_ms,
-        });
+        self.bytes.extend_from_slice(key);
+        self.bytes.extend_from_slice(value.unwrap_or(&[]));
+        let offsets = [from, from + key.len(), self.bytes.len()];
+        self.entries.push(BatchOp { keyspace: tree.keyspace(), offsets, is_delete: value.is_none(), expiry_ms });
     }
 
     pub(crate) fn write_to(self, db: &Db, durability: Durability) -> Result<(), Error> {
@@ -101,11 +85,11 @@ impl Batch {
         if ops.is_empty() {
             return if durability == Durability::Synced { db.sync() } else { Ok(()) };
         }
-        db.core().write_blocking(&ops, durability, None).map(drop)
+        db.core().write(&ops, durability, None).map(drop)
     }
 
     /// Checks the size limits and returns the writes as journal operations.
-    pub(crate) fn ops(&self, db: &Db) -> Result<Vec<Op<'_>>, Error> {
+    fn ops(&self, db: &Db) -> Result<Vec<Op<'_>>, Error> {
         assert!(std::sync::Arc::ptr_eq(&self.db.0, &db.0), "a batch can only be written to its own database");
         if let Some(error) = &self.first_error {
             return Err(error.clone());

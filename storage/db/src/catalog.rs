@@ -82,7 +82,7 @@ impl Db {
         for id in dropped.clone().into_iter().filter(|id| Some(*id) != last && is_empty(*id)) {
             let key = id.0.to_be_bytes();
             let op = Op { keyspace: DROPPED_KEYSPACE, key: &key, value: None, expiry_ms: NEVER_MS };
-            if self.core().try_write(&[op], None)?.is_some() {
+            if self.core().try_write(&[op])? {
                 dropped.remove(&id);
             }
         }
@@ -146,7 +146,7 @@ impl Db {
             Op { keyspace: DROPPED_KEYSPACE, key: &key, value: Some(&[]), expiry_ms: never },
         ];
         // Sync the removal first, because dropping table data cannot be undone.
-        self.core().write_blocking(&ops, Durability::Synced, None)?;
+        self.core().write(&ops, Durability::Synced, None)?;
         self.free_spare_space();
         lock(&catalog.keyspaces).remove(name.as_bytes());
         let view = self.core().super_version.load();

@@ -22,8 +22,8 @@
 //! A [`Db`] holds named [`Tree`]s, which are similar to RocksDB's column families. A tree maps byte-string keys to
 //! byte-string values in key order. Handles are cheap to clone and can be used from any thread.
 //!
-//! The programs in `storage/db/examples` show a cache, an event log, a secondary index and an async program.
-//! `storage/db/docs/choosing.md` compares this engine with others. `docs/design/embedded-db.md` explains the design.
+//! The programs in `storage/db/examples` show a cache, an event log and a secondary index.
+//! `storage/db/docs/choosing.md` compares this engine with others. `docs/design/engine.md` explains the design.
 //!
 //! # Durability
 //! | Write | Survives `kill -9` | Survives a power loss |
@@ -51,47 +51,9 @@
 //! | [`Db::wait_for_compaction`], [`Db::compact`] | also compactions; the latter compacts all data |
 //! | [`Builder::open`] | replaying the journal records that are not in tables yet; a flush or compaction if many short sessions have left many files |
 //!
-//! The methods of [`Db`], [`Tree`], [`Snapshot`] and [`Range`] block the calling thread.
-//!
-//! # Async API
-//! [`Db::asynchronous`] and [`AsyncDb::open`] return a handle whose methods are futures. It works on any executor and
-//! depends on none.
-//!
-//! ```
-//! use ringkv_db::AsyncDb;
-//!
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> Result<(), ringkv_db::Error> {
-//! # let dir = tempfile::tempdir().unwrap();
-//! # let path = dir.path().join("db");
-//! let db = AsyncDb::open(&path).await?;
-//! let users = db.tree("users").await?;
-//! users.put_synced(b"ada", b"1815").await?; // Concurrent synced writes share one disk sync.
-//! let mut all = users.range(..);
-//! while let Some(item) = all.next().await {
-//!     let (name, born) = item?;
-//!     println!("{name:?} {born:?}");
-//! }
-//! # Ok(())
-//! # }
-//! ```
-//!
-//! No async call blocks the executor's thread. A call that needs only memory completes in its first poll. This covers a
-//! key in a memtable or in a cached block, and a key that the filters rule out. It also covers a buffered write of up
-//! to 256 KiB, if no other write is running and the memtable and journal have space.
-//!
-//! Everything that blocks runs on a thread pool. Reads run there in parallel, but each database runs only one write and
-//! one sync at a time. Blocked writes therefore cannot starve reads, and any number of waiting synced writes become
-//! durable within two disk syncs.
-//!
-//! - **Ordering.** A write that completed before another one started is ordered first. Writes that are polled
-//!   concurrently have no defined order.
-//! - **Cancellation.** A future that is dropped before its first poll has no effect. A write that is dropped later may
-//!   or may not be applied, possibly after a short delay. A dropped read is discarded. A dropped [`AsyncRange::next`]
-//!   loses no item: the next call resumes it. A future that is kept but not polled does not delay other calls.
-//! - **Closing.** A job on the pool keeps the database open, so after a cancellation the database may close shortly
-//!   after its last handle is dropped. Dropping the last handle blocks until the background threads have exited;
-//!   [`AsyncDb::close`] does this on the pool instead.
+//! The methods of [`Db`], [`Tree`], [`Snapshot`] and [`Range`] block the calling thread. So does dropping the last
+//! handle, which waits for the background threads. An async program makes these calls on threads that may block, for
+//! example with tokio's `spawn_blocking`.
 //!
 //! # Threads and processes
 //! | Thread | Number | Work |
@@ -101,12 +63,10 @@
 //! | `ringkv-prealloc` | 1 per database | prefaults memory |
 //! | `ringkv-journal` | 1 per database | prepares and releases journal segments |
 //! | `ringkv-compact` | up to 3 per database | runs part of a large compaction on an idle CPU |
-//! | `ringkv-db-pool` | up to 32 per process | runs blocking work for the async API; exits after 5 s without work |
 //!
 //! Flush and compaction use io_uring. Where io_uring is unavailable, each of their threads starts one more thread for
 //! blocking system calls. A database's threads exit when its last handle is dropped: a [`Db`], [`Tree`], [`Batch`],
-//! [`Snapshot`], [`Range`] or one of their async counterparts. A database can be open only once at a time; a second
-//! open fails with [`Error::InUse`].
+//! [`Snapshot`] or [`Range`]. A database can be open only once at a time; a second open fails with [`Error::InUse`].
 //!
 //! # Memory and journal size
 //! [`Builder::memtable_bytes`] and [`Builder::cache_bytes`] bound nearly all memory use. Filters and indexes take about
@@ -185,7 +145,6 @@
 //! [`Stats`] shows whether the settings fit: cache hits and misses, compaction debt, and bytes flushed compared with
 //! bytes compacted.
 
-mod asynchronous;
 mod background;
 mod batch;
 mod blocking_disk;
@@ -202,7 +161,6 @@ mod super_version;
 mod tests;
 mod tree;
 
-pub use asynchronous::{AsyncDb, AsyncRange, AsyncSnapshot, AsyncTree};
 pub use batch::Batch;
 pub use error::Error;
 pub use options::Builder;
@@ -214,7 +172,6 @@ pub use snapshot::Snapshot;
 pub use tree::Tree;
 
 use arc_swap::ArcSwap;
-use asynchronous::SerialQueues;
 use background::{Job, StartedThread, job_result};
 use catalog::Catalog;
 use journal::{Op, SyncPages};
@@ -254,8 +211,6 @@ struct DbInner {
     core: Arc<Core>,
     catalog: Catalog,
     thread: Option<JoinHandle<()>>,
-    /// Queues for the blocking writes and syncs of the async API.
-    queues: SerialQueues,
     /// The directory lock, held while the database is open.
     lock: Option<options::DirLock>,
 }
@@ -264,13 +219,11 @@ impl Drop for DbInner {
     fn drop(&mut self) {
         self.core.job_sender.send(Job::Stop);
         if let Some(thread) = self.thread.take() {
-            let core = self.core.clone();
-            let lock = self.lock.take();
-            background::join_then(thread, move || {
-                core.writer().journal.close();
-                drop(lock);
-            });
+            // The thread logs its own errors.
+            let _ = thread.join();
         }
+        self.core.writer().journal.close();
+        drop(self.lock.take());
     }
 }
 
@@ -282,11 +235,6 @@ impl Db {
     /// [`Error::InUse`] if the database is already open. [`Error::Storage`] on an I/O error or corruption.
     pub fn open(path: impl AsRef<Path>) -> Result<Db, Error> {
         Db::builder().open(path)
-    }
-
-    /// Returns an async handle to the same database. It works on any executor.
-    pub fn asynchronous(&self) -> AsyncDb {
-        AsyncDb::new(self.clone())
     }
 
     /// Returns a builder for opening a database with custom settings.
@@ -341,7 +289,6 @@ impl Db {
             core: core.clone(),
             catalog: Catalog::default(),
             thread: Some(thread),
-            queues: SerialQueues::default(),
             lock: Some(lock),
         }));
         db.load_catalog()?;

@@ -1,8 +1,8 @@
 //! Database settings and the directory lock.
 
+use crate::Db;
 use crate::error::Error;
 use crate::journal::{self, Segment, SyncPages};
-use crate::{AsyncDb, Db};
 use rand::RngExt;
 use ringkv_storage::disk::file_cache::with_free_descriptor;
 use ringkv_storage::disk::files::Root;
@@ -26,8 +26,10 @@ const MEMTABLE_BYTES_MAX: usize = 64 << 30;
 /// Maximum cache budget.
 const CACHE_BYTES_MAX: usize = 1 << 40;
 
-/// Minimum and maximum size of a journal segment.
-const SEGMENT_BYTES: (usize, usize) = (2 << 20, 16 << 20);
+/// Minimum size of a journal segment.
+const SEGMENT_BYTES_MIN: usize = 2 << 20;
+/// Maximum size of a journal segment.
+const SEGMENT_BYTES_MAX: usize = 16 << 20;
 
 /// Settings for opening a database. They are not persisted and may differ between opens.
 #[derive(Clone, Debug)]
@@ -132,14 +134,6 @@ impl Builder {
         self.open_with_sync(path.as_ref(), Box::new(Segment::sync_pages))
     }
 
-    /// Async version of [`Builder::open`].
-    ///
-    /// # Errors
-    /// As [`Builder::open`].
-    pub async fn open_async(self, path: impl AsRef<Path>) -> Result<AsyncDb, Error> {
-        AsyncDb::open_with(self, path.as_ref().to_path_buf()).await
-    }
-
     /// Like [`Builder::open`], but syncs the journal with `sync_pages`.
     pub(crate) fn open_with_sync(self, path: &Path, sync_pages: SyncPages) -> Result<Db, Error> {
         let limits = [
@@ -219,7 +213,7 @@ impl DbOptions {
 
 /// Returns the journal segment size. Small memtables flush often, and small segments can be released as often.
 fn segment_bytes(memtable_bytes: usize) -> u64 {
-    (memtable_bytes / 4).clamp(SEGMENT_BYTES.0, SEGMENT_BYTES.1).next_multiple_of(4096) as u64
+    (memtable_bytes / 4).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX).next_multiple_of(4096) as u64
 }
 
 /// Returns whether a database creates an entry called `name` in its directory.

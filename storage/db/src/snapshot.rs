@@ -24,12 +24,8 @@ impl Snapshot {
         Snapshot { db, view, version }
     }
 
-    pub(crate) fn parts(&self) -> (&Db, &Arc<SuperVersion>, u64) {
-        (&self.db, &self.view, self.version)
-    }
-
     /// Returns the keyspace of `tree`. Panics for another database's tree, whose ID could name a different tree here.
-    pub(crate) fn keyspace_of(&self, tree: &Tree) -> KeyspaceId {
+    fn keyspace_of(&self, tree: &Tree) -> KeyspaceId {
         assert!(tree.belongs_to(&self.db), "a snapshot can only read trees of its own database");
         tree.keyspace()
     }

@@ -29,8 +29,6 @@ const DELAY_MIN_NS: u64 = 200_000;
 const DELAY_MAX_NS: u64 = 20_000_000;
 /// The error for work that cannot finish because a background thread has exited.
 pub(crate) const THREAD_EXITED: StorageError = StorageError::Interrupted { what: "the database's background work" };
-/// Largest write that the async API runs inline. Copying it takes less time than a round trip to a pool thread.
-const INLINE_WRITE_BYTES_MAX: usize = 256 << 10;
 /// Number of writes in a batch whose memtable slots are prefetched together.
 const PREFETCH_BATCH: usize = 16;
 /// How often a writer that waits for memory rechecks for a flush error.
@@ -84,14 +82,6 @@ impl Writer {
         }
         ops.iter().zip(keys).for_each(|(op, lookup_key)| self.apply(op, lookup_key));
     }
-}
-
-/// A write that is visible to readers. The caller still has to sync it, if requested, and serve its delay.
-#[derive(Debug)]
-pub(crate) struct AppliedWrite {
-    pub position: Position,
-    /// The throttling delay that lets flush and compaction keep up.
-    pub delay_ns: u64,
 }
 
 /// The state that a read-modify-write observed.
@@ -258,57 +248,16 @@ impl Core {
         }
     }
 
-    /// Runs [`Core::write`], syncs if requested, and serves the throttling delay. Returns false if `precondition`
-    /// fails.
-    pub fn write_blocking(
+    /// Applies `ops` atomically, syncs if requested, and serves the throttling delay. Returns false, and writes
+    /// nothing, if `precondition` fails.
+    pub fn write(
         &self,
         ops: &[Op<'_>],
         durability: Durability,
         precondition: Option<Precondition>,
     ) -> Result<bool, Error> {
-        let Some(written) = self.write(ops, precondition)? else { return Ok(false) };
-        if durability == Durability::Synced {
-            self.journal.sync_to(written.position)?;
-        }
-        if written.delay_ns > 0 {
-            sleep(Duration::from_nanos(written.delay_ns));
-        }
-        Ok(true)
-    }
-
-    /// Applies `ops` atomically. Returns `None`, and writes nothing, if `precondition` fails.
-    pub fn write(&self, ops: &[Op<'_>], precondition: Option<Precondition>) -> Result<Option<AppliedWrite>, Error> {
         let bytes = ops.iter().map(op_record_bytes).sum();
-        self.write_locked(&mut self.writer(), ops, bytes, precondition)
-    }
-
-    /// Non-blocking version of [`Core::write`], whose result it wraps in `Some`.
-    ///
-    /// Returns `None`, and changes nothing, if the writer lock is held, the memtable or the journal segment is full, or
-    /// the write exceeds [`INLINE_WRITE_BYTES_MAX`].
-    pub fn try_write(
-        &self,
-        ops: &[Op<'_>],
-        precondition: Option<Precondition>,
-    ) -> Result<Option<Option<AppliedWrite>>, Error> {
-        let bytes = ops.iter().map(op_record_bytes).sum();
-        if bytes > INLINE_WRITE_BYTES_MAX {
-            return Ok(None);
-        }
-        let Some(mut writer) = self.try_writer() else { return Ok(None) };
-        if !self.has_capacity(&writer, ops, bytes) || !writer.journal.has_capacity(ops) {
-            return Ok(None);
-        }
-        self.write_locked(&mut writer, ops, bytes, precondition).map(Some)
-    }
-
-    fn write_locked(
-        &self,
-        writer: &mut Writer,
-        ops: &[Op<'_>],
-        bytes: usize,
-        precondition: Option<Precondition>,
-    ) -> Result<Option<AppliedWrite>, Error> {
+        let mut writer = self.writer();
         if writer.dropped.as_ref().is_some_and(|dropped| ops.iter().any(|op| dropped.contains(&op.keyspace))) {
             return Err(Error::TreeRemoved);
         }
@@ -316,10 +265,32 @@ impl Core {
             self.is_expired(precondition.expiry_ms)
                 || !self.super_version.load().is_unchanged(ops, precondition.version)
         }) {
-            return Ok(None);
+            return Ok(false);
         }
-        let position = self.append(writer, ops, bytes)?;
-        Ok(Some(AppliedWrite { position, delay_ns: self.write_delay_ns(writer, bytes) }))
+        let position = self.append(&mut writer, ops, bytes)?;
+        let delay_ns = self.write_delay_ns(&mut writer, bytes);
+        // Other writers must not wait for the sync or the delay.
+        drop(writer);
+        if durability == Durability::Synced {
+            self.journal.sync_to(position)?;
+        }
+        if delay_ns > 0 {
+            sleep(Duration::from_nanos(delay_ns));
+        }
+        Ok(true)
+    }
+
+    /// Applies `ops`, which change the catalog, unless that could block. The write is buffered and not throttled.
+    ///
+    /// Returns false, and changes nothing, if the writer lock is held, or the memtable or the journal segment is full.
+    pub fn try_write(&self, ops: &[Op<'_>]) -> Result<bool, Error> {
+        let bytes = ops.iter().map(op_record_bytes).sum();
+        let Some(mut writer) = self.try_writer() else { return Ok(false) };
+        if !self.has_capacity(&writer, ops, bytes) || !writer.journal.has_capacity(ops) {
+            return Ok(false);
+        }
+        self.append(&mut writer, ops, bytes)?;
+        Ok(true)
     }
 
     /// Returns whether the memtable can take `ops`, whose records have a total size of `bytes`.

@@ -3,7 +3,7 @@
 use crate::error::Error;
 use crate::journal::Op;
 use crate::state::{Core, Precondition};
-use crate::super_version::{CachedLookup, SuperVersion};
+use crate::super_version::CachedLookup;
 use crate::{Db, Durability, Range};
 use bytes::Bytes;
 use ringkv_storage::internals::{CachedFetcher, RecentBlocks};
@@ -28,10 +28,6 @@ pub struct Tree {
 impl Tree {
     pub(crate) fn new(db: Db, id: KeyspaceId) -> Tree {
         Tree { db, id }
-    }
-
-    pub(crate) fn db(&self) -> &Db {
-        &self.db
     }
 
     pub(crate) fn keyspace(&self) -> KeyspaceId {
@@ -66,25 +62,11 @@ impl Tree {
     /// # Errors
     /// The first error of any lookup; see [`Tree::get`].
     pub fn get_many(&self, keys: &[impl AsRef<[u8]>]) -> Result<Vec<Option<Bytes>>, Error> {
-        let (view, version) = self.db.core().read_view();
-        let mut values = Vec::with_capacity(keys.len());
-        self.find_many((&view, version), keys, &mut values, true)?;
-        Ok(values)
-    }
-
-    /// Looks up the keys from index `values.len()` on, and appends their values.
-    ///
-    /// If `allow_io` is false, stops at the first key that needs a disk read and returns false.
-    pub(crate) fn find_many(
-        &self,
-        (view, version): (&SuperVersion, u64),
-        keys: &[impl AsRef<[u8]>],
-        values: &mut Vec<Option<Bytes>>,
-        allow_io: bool,
-    ) -> Result<bool, Error> {
         let core = self.db.core();
+        let (view, version) = core.read_view();
+        let mut values = Vec::with_capacity(keys.len());
         let mut misses = Vec::new();
-        for keys in keys[values.len()..].chunks(PREFETCH_BATCH) {
+        for keys in keys.chunks(PREFETCH_BATCH) {
             let mut lookup_key = [LookupKey::default(); PREFETCH_BATCH];
             for (key, lookup_key) in keys.iter().zip(&mut lookup_key) {
                 *lookup_key = LookupKey::new(self.id, key.as_ref());
@@ -95,11 +77,10 @@ impl Tree {
             for key in lookup_key {
                 let found = match view.get_cached(&core.cache, *key, version)? {
                     CachedLookup::Resolved(found) => found,
-                    CachedLookup::NeedsIo(miss) if allow_io => {
+                    CachedLookup::NeedsIo(miss) => {
                         misses.push((miss, values.len()));
                         None
                     }
-                    CachedLookup::NeedsIo(_) => return Ok(false),
                 };
                 values.push(core.unexpired(found).map(|value| value.value));
             }
@@ -111,7 +92,7 @@ impl Tree {
             let found = view.read_from_disk(&fetcher, LookupKey::new(self.id, keys[position].as_ref()), miss)?;
             values[position] = core.unexpired(found).map(|value| value.value);
         }
-        Ok(true)
+        Ok(values)
     }
 
     /// Sets `key` to `value` with [`Durability::Buffered`]. Keys are 1 to 65,535 bytes, and values at most 16 MiB.
@@ -150,11 +131,11 @@ impl Tree {
     }
 
     fn write(&self, key: &[u8], value: Option<&[u8]>, expiry_ms: u64, durability: Durability) -> Result<(), Error> {
-        self.db.core().write_blocking(&[self.op(key, value, expiry_ms)?], durability, None).map(drop)
+        self.db.core().write(&[self.op(key, value, expiry_ms)?], durability, None).map(drop)
     }
 
     /// Checks the key and value sizes and returns the journal operation.
-    pub(crate) fn op<'o>(&self, key: &'o [u8], value: Option<&'o [u8]>, expiry_ms: u64) -> Result<Op<'o>, Error> {
+    fn op<'o>(&self, key: &'o [u8], value: Option<&'o [u8]>, expiry_ms: u64) -> Result<Op<'o>, Error> {
         check_key(key)?;
         check_value(value.unwrap_or(&[]))?;
         Ok(Op { keyspace: self.id, key, value, expiry_ms })
@@ -220,7 +201,7 @@ impl Tree {
             let found = core.unexpired(view.get(&core.cache, LookupKey::new(self.id, key), version)?);
             let Some(new) = change(found.as_ref())? else { return Ok(false) };
             let op = self.op(key, new.value.as_deref(), new.expiry_ms)?;
-            if core.write_blocking(&[op], Durability::Buffered, Some(Precondition::new(version, found.as_ref())))? {
+            if core.write(&[op], Durability::Buffered, Some(Precondition::new(version, found.as_ref())))? {
                 return Ok(true);
             }
         }
@@ -256,7 +237,7 @@ impl NewValue {
 }
 
 /// Returns the [`Tree::update`] callback of a compare-and-set.
-pub(crate) fn cas_update(
+fn cas_update(
     expected: Option<&[u8]>,
     value: Option<&[u8]>,
     expiry_ms: u64,
@@ -268,7 +249,7 @@ pub(crate) fn cas_update(
 }
 
 /// Returns the counter in `found` plus `delta`.
-pub(crate) fn counter_sum(found: Option<&Value>, delta: i64) -> Result<i64, Error> {
+fn counter_sum(found: Option<&Value>, delta: i64) -> Result<i64, Error> {
     let before = found.map_or(Ok([0; 8]), |found| <[u8; 8]>::try_from(&found.value[..]));
     let before = before.map_err(|_| Error::NotACounter { reason: "the value is not 8 bytes long" })?;
     let added = i64::from_le_bytes(before).checked_add(delta);

@@ -3,7 +3,6 @@
 #![expect(clippy::unwrap_used, reason = "tests may panic")]
 
 mod db {
-    mod asynchronous;
     mod basics;
     mod budget;
     mod child;

@@ -1,7 +1,7 @@
 //! A model of one store under uniformly random overwrites. It drives the real picker and throttle without a disk.
 //!
 //! A table is a key range that holds a share of the range's keys. Time advances from one flush or finished compaction
-//! to the next. `docs/design/capacity.md` compares the results with a real store.
+//! to the next. See `docs/design/load.md`.
 
 use super::activity::Load;
 use super::picker::{self, Backlog, Compaction, CompactionOptions, TableMeta};
@@ -271,7 +271,7 @@ fn admission_alone_bounds_the_runs_on_a_slow_disk() {
 }
 
 #[test]
-#[ignore = "takes minutes; .ci/long runs it"]
+#[ignore = "run by .ci/long scripts"]
 fn runs_and_debt_level_off_in_12_trees_of_up_to_32_gib() {
     for tree_bytes in [GIB, 4 * GIB, 32 * GIB] {
         Scenario { tree_bytes, ..Scenario::DEFAULT }.check();

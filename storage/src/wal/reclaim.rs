@@ -16,8 +16,10 @@ use std::borrow;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-/// Initial and maximum number of attempts to skip after a failed preallocation. The number doubles with each failure.
-const BACKOFF_CALLS: (u32, u32) = (4, 256);
+/// Number of attempts to skip after the first failed preallocation.
+const BACKOFF_CALLS_MIN: u32 = 4;
+/// That number doubles with each failure, up to this limit.
+const BACKOFF_CALLS_MAX: u32 = 256;
 
 /// Retired segments, the partly preallocated segment, and the backoff state for preallocation.
 pub(crate) struct SegmentPool<F> {
@@ -37,7 +39,7 @@ impl<F> Default for SegmentPool<F> {
             retired: VecDeque::new(),
             partial: None,
             skip_calls: 0,
-            backoff_calls: BACKOFF_CALLS.0,
+            backoff_calls: BACKOFF_CALLS_MIN,
             has_large_failed: false,
             read_only_below: 0,
         }
@@ -362,7 +364,7 @@ fn add_prepared<D: Disk>(wal: &Wal<D>, handle: SegmentFile<D::File>) {
     state.prepared.push_back(Rc::new(handle));
     let mut pool = wal.shared.retired.borrow_mut();
     pool.skip_calls = 0;
-    pool.backoff_calls = BACKOFF_CALLS.0;
+    pool.backoff_calls = BACKOFF_CALLS_MIN;
     pool.has_large_failed = false;
 }
 
@@ -447,7 +449,7 @@ async fn preallocate<D: Disk>(wal: &Wal<D>, target_bytes: u64) -> Result<bool, S
             wal.shared.state.borrow_mut().prepare_error = Some(error.clone());
             let mut pool = wal.shared.retired.borrow_mut();
             pool.skip_calls = pool.backoff_calls;
-            pool.backoff_calls = (pool.backoff_calls * 2).min(BACKOFF_CALLS.1);
+            pool.backoff_calls = (pool.backoff_calls * 2).min(BACKOFF_CALLS_MAX);
             if no_space { Ok(false) } else { Err(error.into()) }
         }
     }

@@ -1,14 +1,18 @@
 //! `kvctl backup`: calls [`ringkv_backup`], and prints its results. See `docs/design/backup.md`.
 
 mod arguments;
+mod reporter;
 
 pub use arguments::{BackupCommand, HELP};
+pub use reporter::TerminalReporter;
 
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use bytesize::ByteSize;
+use indicatif::ProgressBar;
 use ringkv_backup::cluster::{Cluster, SnapshotUse};
 use ringkv_backup::create::{Part, Written};
 use ringkv_backup::manifest::{BackupId, Manifest};
@@ -64,9 +68,16 @@ impl Location {
 impl Transfer {
     /// The progress bar disappears when the result is dropped.
     fn jobs(&self) -> Jobs {
-        let bar = progress_bar(None, "{prefix} {bar:24} {human_pos} of {human_len} {msg}, {eta} left");
-        Jobs { limit: self.jobs.into(), bar }
+        self.jobs_with_bar(transfer_bar())
     }
+
+    fn jobs_with_bar(&self, bar: ProgressBar) -> Jobs {
+        Jobs { limit: self.jobs.into(), reporter: Arc::new(TerminalReporter(bar)) }
+    }
+}
+
+fn transfer_bar() -> ProgressBar {
+    progress_bar(None, "{prefix} {bar:24} {human_pos} of {human_len} {msg}, {eta} left")
 }
 
 async fn connect(args: &ClusterArgs) -> anyhow::Result<Cluster> {
@@ -94,7 +105,7 @@ async fn run_create(create: CreateArgs, args: &ClusterArgs) -> anyhow::Result<Ex
             unfinished.inspect(|id| errln!("kvctl: starting a new backup; --resume would have continued {id}"));
             let spinner = progress_bar(None, "{spinner} preparing the backup");
             spinner.enable_steady_tick(Duration::from_millis(100));
-            cluster.begin_backup(&repository, usage, create.full).await?
+            cluster.begin_backup(&repository, usage, create.full, &TerminalReporter::without_bar()).await?
         }
     };
     if create.begin_only {
@@ -158,13 +169,14 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
         None => Scope::Cluster { has_tokens: tokens },
     };
     let repository = transfer.location.open(false)?;
-    let jobs = transfer.jobs();
-    let mut restore = Restore::check(connect(args).await?, repository, (backup, scope), jobs.clone()).await?;
-    jobs.bar.suspend(|| warn(&restore.manifest));
+    let bar = transfer_bar();
+    let jobs = transfer.jobs_with_bar(bar.clone());
+    let mut restore = Restore::check(connect(args).await?, repository, (backup, scope), jobs).await?;
+    bar.suspend(|| warn(&restore.manifest));
     let restored = restore.run().await;
     let id = restore.id;
     let manifest = &restore.manifest;
-    jobs.bar.finish_and_clear();
+    bar.finish_and_clear();
     let Totals { expired, omitted } = match restored {
         Ok(totals) => totals,
         Err(error) => {

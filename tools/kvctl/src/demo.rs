@@ -1,4 +1,4 @@
-//! `kvctl demo`: runs a local cluster through a load, a benchmark, a leader failure, growth and the loss of a node.
+//! `kvctl demo`: runs a local cluster through a load, a leader failure, growth and the loss of a node.
 //!
 //! Every variant has the same parts. A script in `scenarios` uses the `runner` to act on the `cluster` of child
 //! processes, and to send requests through the `console`. The `transcript` renders its steps for the terminal, for
@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum};
+use ringkv_process::build;
 use ringkv_storage::disk::private;
 use ringkv_testbed::{Cluster, Node};
 use rustix::fs::{FlockOperation, flock};
@@ -146,6 +147,9 @@ pub async fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     let kvnode = cluster::kvnode_path()?;
     let (dir, _lock) = data_dir(&args)?;
     let out = Transcript::for_terminal(args.json.as_deref() == Some(Path::new("-")));
+    if let Some(note) = build_note() {
+        out.line(&format!("\n  {note}"));
+    }
     let processes = Arc::new(Mutex::new(Processes::start(&args, kvnode, &dir)?));
     let result = run_variant(variant, &args, &processes, &out, stop).await;
     out.remove_spinner();
@@ -201,6 +205,11 @@ async fn run_variant(
         // The page outlasts the exit of a node, and a signal is its regular end.
         Variant::Page(listener) => ui::run(demo.clone(), args, listener, out, stop).await.map(Some),
     }
+}
+
+/// Returns a warning if this build is slow. The demo runs the `kvnode` beside this program, which is of the same build.
+fn build_note() -> Option<&'static str> {
+    (!build::SUITS_MEASUREMENTS).then_some("This build is not for measurements; `cargo build --release` is.")
 }
 
 /// Locks `mutex`, even after a panic in another task.

@@ -79,10 +79,10 @@ struct Cli {
 enum Command {
     /// Run a local cluster through a leader failure, growth and the loss of a node, in less than a minute.
     ///
-    /// Starts nodes on loopback, loads a text and runs a short benchmark. During writes, it then kills and restarts the
-    /// busiest leader, adds a node, and destroys another for good. It waits until the cluster has rebuilt the lost
-    /// replicas, and verifies every acknowledged write. Exit code: 0 if all checks pass, 1 if one fails, 2 if the demo
-    /// cannot run.
+    /// Starts nodes on loopback, and loads a text. During writes, it then kills and restarts the busiest leader, adds a
+    /// node, and destroys another for good. It waits until the cluster has rebuilt the lost replicas, and verifies
+    /// every acknowledged write. Exit code: 0 if all checks pass, 1 if one fails, 2 if the demo cannot run. To measure
+    /// throughput and latency, use `kvbench`.
     ///
     /// `kvctl demo cart` shows eventual keyspaces during a network partition instead, in a few seconds.
     ///

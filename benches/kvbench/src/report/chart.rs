@@ -14,9 +14,10 @@ const PLOT_HEIGHT: u32 = 320;
 const ROW_HEIGHT: u32 = 20;
 const ROW_LABEL_WIDTH: u32 = 520;
 const MARGIN: i32 = 24;
-/// The approximate width of a character of [`TEXT`].
+/// The approximate width of a character at [`FONT_SIZE`].
 const CHAR_WIDTH: i32 = 8;
-const TEXT: (&str, u32) = ("sans-serif", 15);
+const FONT: &str = "sans-serif";
+const FONT_SIZE: u32 = 15;
 const GRID: RGBColor = RGBColor(0xde, 0xde, 0xde);
 /// The colorblind-safe palette of Okabe and Ito (2008), without yellow, which is too light.
 const COLORS: [u32; 7] = [0x0072b2, 0xd55e00, 0x009e73, 0xcc79a7, 0x56b4e9, 0xe69f00, 0x444444];
@@ -73,13 +74,13 @@ fn draw_page(svg: &mut String, heading: &str, subtitle: &str, charts: &[(String,
     let page_height = HEADER_HEIGHT + charts.iter().map(|(_, plot)| height(plot)).sum::<u32>();
     let page = SVGBackend::with_string(svg, (WIDTH, page_height)).into_drawing_area();
     page.fill(&WHITE)?;
-    page.draw(&Text::new(heading, (MARGIN, 16), (TEXT.0, 26, FontStyle::Bold)))?;
-    page.draw(&Text::new(subtitle, (MARGIN, 44), TEXT))?;
+    page.draw(&Text::new(heading, (MARGIN, 16), (FONT, 26, FontStyle::Bold)))?;
+    page.draw(&Text::new(subtitle, (MARGIN, 44), (FONT, FONT_SIZE)))?;
     let mut top = HEADER_HEIGHT;
     for (title, plot) in charts {
         let (head, body) = page.clone().shrink((0, top), (WIDTH, height(plot))).split_vertically(TITLE_HEIGHT);
         top += height(plot);
-        head.draw(&Text::new(title.as_str(), (MARGIN, 8), (TEXT.0, 18, FontStyle::Bold)))?;
+        head.draw(&Text::new(title.as_str(), (MARGIN, 8), (FONT, 18, FontStyle::Bold)))?;
         match plot {
             Plot::Lines(x, y, series) => {
                 draw_legend(&head, series)?;
@@ -89,7 +90,7 @@ fn draw_page(svg: &mut String, heading: &str, subtitle: &str, charts: &[(String,
                 draw_legend(&head, panels.first().map_or(&[], |(_, series)| series))?;
                 for (row, y) in rows.iter().zip((0..).step_by(ROW_HEIGHT as usize)) {
                     body.draw(&PathElement::new([(MARGIN, y), (WIDTH as i32 - MARGIN, y)], GRID))?;
-                    body.draw(&Text::new(row.as_str(), (MARGIN, y + 5), TEXT))?;
+                    body.draw(&Text::new(row.as_str(), (MARGIN, y + 5), (FONT, FONT_SIZE)))?;
                 }
                 let areas = body.margin(0, 0, ROW_LABEL_WIDTH, 0).split_evenly((1, panels.len()));
                 areas.iter().zip(panels).try_for_each(|(area, (x, series))| draw_plot(area, x, None, series))?;
@@ -136,7 +137,7 @@ fn draw_plot(area: &Area<'_>, x: &Axis<'_>, y: Option<&Axis<'_>>, series: &[Seri
     let mut mesh = chart.configure_mesh();
     mesh.x_desc(x.title).x_labels(x_ticks).x_label_formatter(&x_tick);
     mesh.y_desc(y.map_or("", |y| y.title)).y_labels(y_ticks).y_label_formatter(&y_tick);
-    mesh.label_style(TEXT).bold_line_style(GRID).max_light_lines(0).draw()?;
+    mesh.label_style((FONT, FONT_SIZE)).bold_line_style(GRID).max_light_lines(0).draw()?;
     // The first series is drawn last, so that no other hides it.
     for series in series.iter().rev() {
         let position = |point: &(f64, f64)| (x.position(point.0), y.map_or(point.1, |y| y.position(point.1)));
@@ -154,7 +155,8 @@ fn draw_legend(area: &Area<'_>, series: &[Series]) -> Drawn {
     let mut x = WIDTH as i32;
     for series in series.iter().rev().filter(|series| !series.points.is_empty()) {
         x -= series.name.chars().count() as i32 * CHAR_WIDTH + MARGIN + 10;
-        area.draw(&(EmptyElement::at((x, 14)) + series.marker() + Text::new(series.name.clone(), (10, -5), TEXT)))?;
+        let label = Text::new(series.name.clone(), (10, -5), (FONT, FONT_SIZE));
+        area.draw(&(EmptyElement::at((x, 14)) + series.marker() + label))?;
     }
     Ok(())
 }

@@ -19,8 +19,6 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
 pub enum Goal {
     /// An inclusive lower bound.
     AtLeast(f64),
-    /// An inclusive upper bound.
-    AtMost(f64),
 }
 
 /// One measured value. Figures that differ only in their values are repetitions.
@@ -79,12 +77,9 @@ fn cells(figures: &[&Figure], columns: &[String]) -> Option<Vec<String>> {
     }
     let mut cells = vec![row.clone(), (*unit).to_owned()];
     cells.extend(results.iter().map(|values| median_and_range(values)));
-    if let (Some(goal), Some(last)) = (*goal, results.pop().filter(|last| !last.is_empty())) {
-        let (relation, bound, is_met) = match goal {
-            Goal::AtLeast(min) => ("at least", min, median(last) >= min),
-            Goal::AtMost(max) => ("at most", max, median(last) <= max),
-        };
-        cells.push(format!("{relation} {}: {}", count(bound), if is_met { "met" } else { "**missed**" }));
+    if let (Some(Goal::AtLeast(min)), Some(last)) = (*goal, results.pop().filter(|last| !last.is_empty())) {
+        let verdict = if median(last) >= min { "met" } else { "**missed**" };
+        cells.push(format!("at least {}: {verdict}", count(min)));
     }
     Some(cells)
 }

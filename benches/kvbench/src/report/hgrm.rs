@@ -2,7 +2,7 @@
 
 use std::io;
 
-use kvload::Latencies;
+use crate::Latencies;
 
 /// Output lines per halving of the distance to 100%.
 const TICKS: u32 = 5;

@@ -1,7 +1,5 @@
 //! The groups that run only when they are named. Each starts its own servers, and reports figures instead of rows.
 
-use kvbench::report::figures::Figure;
-
 use super::Suite;
 use super::plan::{Dataset, Group};
 
@@ -10,7 +8,6 @@ mod budgets;
 pub mod callgrind;
 mod costs;
 mod kernel;
-mod transfer;
 
 impl Suite<'_> {
     /// Runs `group` if it is an experiment. The figures that precede a failure stay in the results.
@@ -25,15 +22,8 @@ impl Suite<'_> {
             Group::Transactions => self.compare_transfers(dataset).await,
             Group::Eventual => self.compare_modes(dataset).await,
             Group::Pipelines => self.compare_proxies(dataset).await,
-            Group::Moves => self.move_replicas(dataset).await,
-            Group::Repair => self.repair_replica(dataset).await,
             _ => Ok(()),
         }
-    }
-
-    /// Adds a figure to a table with one column.
-    fn record(&mut self, table: &str, row: &str, value: f64, unit: &'static str) {
-        self.results.figures.push(Figure::new(table, row, "Result", value, unit));
     }
 }
 

@@ -70,10 +70,6 @@ pub enum Group {
     Eventual,
     /// Experiment: both modes of kvproxy against direct access to Valkey
     Pipelines,
-    /// Experiment: a join under load, and the speed of a move
-    Moves,
-    /// Experiment: anti-entropy after a node has missed changes
-    Repair,
 }
 
 impl Group {
@@ -96,8 +92,6 @@ impl Group {
             Group::Transactions => "Transactions",
             Group::Eventual => "Eventual keyspaces",
             Group::Pipelines => "Redis pipelines",
-            Group::Moves => "Replica moves",
-            Group::Repair => "Anti-entropy",
         }
     }
 
@@ -108,8 +102,7 @@ impl Group {
             Group::Costs => dataset(1_000, 100),
             Group::Commands => dataset(20_000, 100),
             Group::Transactions => dataset(100_000, 1),
-            Group::Pipelines | Group::Repair => BASE,
-            Group::Moves => dataset(500_000, 1_000),
+            Group::Pipelines => BASE,
             _ => return None,
         };
         Some(dataset.scaled(quick))
@@ -301,7 +294,7 @@ const MIX_BATCHED: Load = Load { batch: 256, callers: 32, ..MIX };
 const MIX_AT_55_K: Load = at_rate(MIX_10_TO_1, 1, 55_000);
 const GET_MEDIUM: Load = Load { callers: 128, ..GET };
 const GET_LARGE: Load = Load { callers: 8, ..GET };
-pub const MIX_95: Load = load(PhaseKind::Mixed { reads_percent: 95 }, 512);
+const MIX_95: Load = load(PhaseKind::Mixed { reads_percent: 95 }, 512);
 const FROM_MEMTABLE: Load = Load { access: Access::Memtable, ..GET_MANY };
 const FROM_BLOCK: Load = Load { access: Access::CachedBlock, ..GET_MANY };
 

@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use kvbench::RedisConnector;
-use ringkv_admin::Admin;
-use ringkv_testbed::{Cluster, Port, Process, Signal};
+use ringkv_testbed::{Cluster, Port, Process};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -168,14 +167,6 @@ impl Servers {
         Ok(())
     }
 
-    /// Stops a node cleanly.
-    pub fn stop_node(&mut self, number: u32) -> anyhow::Result<()> {
-        self.cluster.node(number).signal(Signal::TERM);
-        let status = self.cluster.process(number).exit_status(STEP_TIMEOUT);
-        ensure!(status.is_some_and(|status| status.success()), "node {number} did not stop cleanly");
-        Ok(())
-    }
-
     /// Runs `kvctl` with the words of `line` on this cluster.
     pub async fn kvctl(&self, machine: &Machine, line: &str) -> anyhow::Result<()> {
         self.kvctl_with(machine, &line.split(' ').collect::<Vec<_>>()).await
@@ -185,11 +176,6 @@ impl Servers {
         let seeds = self.addresses.join(",");
         let args = [args, &["--seeds", &seeds, "--timeout-ms", "60000"]].concat();
         run_to_end(&machine.own_program("kvctl")?, &args).await.map(drop)
-    }
-
-    /// Connects to this cluster as an administrator.
-    pub async fn admin(&self) -> anyhow::Result<Admin> {
-        Ok(Admin::builder().seeds(&self.addresses).timeout(STEP_TIMEOUT).connect().await?)
     }
 
     /// Starts a kvproxy for these servers, on their CPU.

@@ -46,7 +46,7 @@ fn conditions(results: &Results) -> String {
         (!results.figures.is_empty(), "A cell with a range is the median of alternating runs."),
         (results.costs.iter().any(Cost::is_imprecise), "**The machine was too busy for precise counts.**"),
         (results.quick, "**Quick mode: these figures only check the set-up.**"),
-        (cfg!(debug_assertions), "**kvbench is a debug build.**"),
+        (!ringkv_process::build::SUITS_MEASUREMENTS, "**kvbench is a debug build.**"),
         (results.interrupted, "**The run was interrupted, so rows are missing.**"),
     ];
     lines.extend(warnings.iter().filter(|(applies, _)| *applies).map(|(_, text)| (*text).to_owned()));

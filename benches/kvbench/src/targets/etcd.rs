@@ -10,7 +10,8 @@ use bytes::Bytes;
 use etcd_client::{
     Client, Compare, CompareOp, ConnectOptions, Error, GetOptions, KeyValue, KvClient, Txn, TxnOp, TxnOpResponse,
 };
-use kvload::{CasResult, Connector, Expected, Failure, Key, PhaseKind, ReadResult, Rows, Target, VersionedValue};
+
+use crate::{CasResult, Connector, Expected, Failure, Key, PhaseKind, ReadResult, Rows, Target, VersionedValue};
 
 /// etcd's default limit on the operations in one transaction (`--max-txn-ops`).
 const TXN_OPS_MAX: usize = 128;
@@ -22,13 +23,13 @@ pub struct Etcd {
 }
 
 fn read_failed(error: &Error) -> Failure {
-    kvload::record_error(error);
+    crate::record_error(error);
     Failure::NotApplied
 }
 
 /// Classifies a failed write. Its outcome is always treated as unknown.
 fn write_failed(error: &Error) -> Failure {
-    kvload::record_error(error);
+    crate::record_error(error);
     Failure::Unknown
 }
 

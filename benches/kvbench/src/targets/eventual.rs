@@ -12,13 +12,14 @@ use std::time::Instant;
 use anyhow::{bail, ensure};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use kvload::{
-    CasResult, Connector, Expected, Failure, Key, PhaseKind, ReadResult, Target, VersionedValue, Workload, Ycsb,
-};
 use ringkv::eventual::{Counter, Lww, Resolve, Set, Siblings, Stored};
 use ringkv::stats::SessionStats;
 use ringkv::{Builder, Client, Error};
 use ringkv_wire::limits::OBJECT_BYTES_MAX;
+
+use crate::{
+    CasResult, Connector, Expected, Failure, Key, PhaseKind, ReadResult, Target, VersionedValue, Workload, Ycsb,
+};
 
 /// Creates clients of an eventual keyspace.
 #[derive(Clone, Debug)]
@@ -161,7 +162,7 @@ impl Target for Eventual {
             Handle::Siblings(siblings) => version(Box::pin(replace(siblings, key, None)).await),
             Handle::Lww(lww) => version(lww.delete(key).await),
             Handle::Set(set) => Box::pin(clear(set, key)).await,
-            Handle::Counter(_) => kvload::unsupported("deletes").await,
+            Handle::Counter(_) => crate::unsupported("deletes").await,
         }
     }
 

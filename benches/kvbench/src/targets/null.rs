@@ -4,11 +4,12 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvload::{
+use tokio::task::yield_now;
+
+use crate::{
     CasResult, Connector, Expected, Failure, HeldLock, Key, KeyFormatter, PhaseKind, ReadResult, Rows, Target, Values,
     VersionedValue,
 };
-use tokio::task::yield_now;
 
 /// A target that discards writes and returns the expected value for every key.
 ///

@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use bytes::Bytes;
-use kvload::{Connector, Failure, Key, PhaseKind, ReadResult, Target, VersionedValue, Ycsb};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Pipeline, RedisError, cmd};
+
+use crate::{Connector, Failure, Key, PhaseKind, ReadResult, Target, VersionedValue, Ycsb};
 
 /// Capacity of the connection's command queue. The default of 50 would block most callers.
 const PIPELINE_CAPACITY: usize = 4_096;
@@ -29,7 +30,7 @@ pub struct Redis {
 
 /// Classifies a failed write. A server error means not applied, and a network error or timeout means unknown.
 fn write_failed(error: &RedisError) -> Failure {
-    kvload::record_error(error);
+    crate::record_error(error);
     if error.is_io_error() || error.is_timeout() || error.is_connection_dropped() {
         Failure::Unknown
     } else {
@@ -107,7 +108,7 @@ impl Target for Redis {
 }
 
 fn read_failed(error: &RedisError) -> Failure {
-    kvload::record_error(error);
+    crate::record_error(error);
     Failure::NotApplied
 }
 

@@ -96,7 +96,7 @@ fn suite_measures_a_running_cluster(cluster: &Cluster) {
     let text = cluster.run(&format!("{suite} --groups rates,layout --seconds 0.01"), 0);
     assert!(text.contains("(members: 2, keyspace: kvbench, replicas: ") && !text.contains("Data layout"), "{text}");
     assert_eq!(text.matches("| ringkv: ").count(), 5, "{text}");
-    assert!(cluster.run(&format!("{suite} --groups moves"), 2).contains("omit --url"));
+    assert!(cluster.run(&format!("{suite} --groups tls"), 2).contains("omit --url"));
 }
 
 fn flags_that_do_not_fit_are_refused(cluster: &Cluster) {

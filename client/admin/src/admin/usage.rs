@@ -16,8 +16,10 @@ use tokio::time::{Instant, sleep};
 use crate::survey::CONNECTIONS_MAX;
 use crate::{Admin, AdminError, ClusterMap, Replies, StoreId};
 
-/// The longest wait for a store's first measurement, and the pause between two requests for it.
-const MEASURING: (Duration, Duration) = (Duration::from_secs(3), Duration::from_millis(100));
+/// The longest wait for a store's first measurement.
+const MEASURING_TIMEOUT: Duration = Duration::from_secs(3);
+/// The pause between two requests for it.
+const MEASURING_PAUSE: Duration = Duration::from_millis(100);
 /// The share of its limit from which a keyspace is reported as nearly full.
 const NEAR_PERCENT: u64 = 90;
 
@@ -55,7 +57,7 @@ impl Admin {
     }
 
     async fn store_usage(&self, store: StoreId) -> Option<Usage> {
-        let until = Instant::now() + MEASURING.0;
+        let until = Instant::now() + MEASURING_TIMEOUT;
         loop {
             let deadline = Instant::now() + self.store_timeout;
             let fetch = |to| async move {
@@ -66,7 +68,7 @@ impl Admin {
             if !usage.is_measuring || Instant::now() >= until {
                 return Some(usage);
             }
-            sleep(MEASURING.1).await;
+            sleep(MEASURING_PAUSE).await;
         }
     }
 }

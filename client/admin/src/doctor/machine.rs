@@ -16,7 +16,8 @@ const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
 /// The first kernel whose io_uring has the features that a node needs.
-const KERNEL_MIN: (u32, u32) = (6, 1);
+const KERNEL_MAJOR: u32 = 6;
+const KERNEL_MINOR: u32 = 1;
 /// A node should have this many descriptors, and this many per store. A store then accepts about 450 clients.
 const OPEN_FILES_MIN: u64 = 4_096;
 const OPEN_FILES_PER_STORE_MIN: u64 = 1_024;
@@ -110,7 +111,7 @@ pub fn check(subject: &Subject, findings: &mut Findings) {
 fn kernel(subject: &Subject, mut out: Reporter<'_>) {
     let Some(release) = &subject.facts.kernel else { return };
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse().ok());
-    if numbers.next().zip(numbers.next()).is_some_and(|version| version < KERNEL_MIN) {
+    if numbers.next().zip(numbers.next()).is_some_and(|version| version < (KERNEL_MAJOR, KERNEL_MINOR)) {
         let problem = "The kernel is older than Linux 6.1, which a node needs for io_uring.";
         out.add(Warning, problem, "Upgrade the kernel. Until then a node uses epoll, which is safe but slower.")
             .on(subject, format!("Linux {release}"));

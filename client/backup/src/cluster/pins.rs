@@ -7,10 +7,10 @@ use anyhow::{Context, bail};
 use ringkv::internal::{ClientExt, Detail, ErrorExt, PinLevel, PinSpec};
 use ringkv::snapshot::Snapshot;
 use ringkv::{Client, Error, ErrorKind};
-use ringkv_process::errln;
 
 use super::SnapshotUse;
 use crate::manifest::{Level, Settings};
+use crate::reporter::Reporter;
 
 /// The time for which the snapshot of a killed backup waits for a resume.
 const LEASE: Duration = Duration::from_secs(3600);
@@ -62,12 +62,18 @@ pub async fn take_snapshot(
 
 /// Pins the strong keyspace `name`, to which `client` is bound: at [`Level::Snapshot`], or after a warning at
 /// [`Level::Shard`]. Returns `None` for an eventual keyspace.
-pub async fn pin_for_export(client: &Client, name: &str) -> anyhow::Result<Option<(Snapshot, Level)>> {
+pub async fn pin_for_export(
+    client: &Client,
+    name: &str,
+    reporter: &dyn Reporter,
+) -> anyhow::Result<Option<(Snapshot, Level)>> {
     let map = client.map().await?;
     let Some(info) = map.keyspace(name).filter(|info| info.eventual.is_none()) else { return Ok(None) };
     let pinned = match client.snapshot().await {
         Err(error) if allows_fallback(&error) => {
-            errln!("kvctl: each shard is exported at an instant of its own, which may tear a transaction: {error}");
+            reporter.warn(&format!(
+                "each shard is exported at an instant of its own, which may tear a transaction: {error}"
+            ));
             let spec = PinSpec { keyspace: Some(info.id), ..PinSpec::pools(PinLevel::Shard, vec![info.pool]) };
             client.pin(spec).await.map(|pins| (pins, Level::Shard))
         }

@@ -8,14 +8,13 @@ use anyhow::ensure;
 use futures_util::TryStreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use indicatif::{HumanBytes, ProgressBar};
-use ringkv_process::errln;
 
 use super::Plan;
 use crate::layer::record::{Record, Summary};
 use crate::layer::{LayerWriter, Merge, verify_slice};
 use crate::location::Reply;
 use crate::manifest::{BackupId, Gap, LAYERS_MAX, Layer, Level, Settings, Slice, Unit};
+use crate::reporter::{Reporter, Silent};
 use crate::repository::{Damaged, Repository};
 
 /// A unit that has lost this many pins of one level goes on with the next. A rolling restart costs up to 9.
@@ -73,7 +72,7 @@ pub struct UnitWriter {
     id: BackupId,
     repository: Repository,
     source: Arc<dyn Source>,
-    bar: ProgressBar,
+    reporter: Arc<dyn Reporter>,
     read_bytes: AtomicU64,
 }
 
@@ -82,9 +81,9 @@ impl UnitWriter {
         repository: &Repository,
         (id, plan): (BackupId, Plan),
         source: Arc<dyn Source>,
-        bar: &ProgressBar,
+        reporter: Arc<dyn Reporter>,
     ) -> Self {
-        UnitWriter { plan, id, repository: repository.clone(), source, bar: bar.clone(), read_bytes: AtomicU64::new(0) }
+        UnitWriter { plan, id, repository: repository.clone(), source, reporter, read_bytes: AtomicU64::new(0) }
     }
 
     /// Writes the layers of the `planned` unit, and then its file `name`. All slices come from one view, so the unit
@@ -129,9 +128,7 @@ impl UnitWriter {
             }
             let written = match (view, planned.slice(keyspace.id)) {
                 (Ok(view), old) => self.write_slice(view, keyspace, old).await,
-                (Err(_), Some(old)) => {
-                    verify_slice(&self.repository, old, &ProgressBar::hidden()).await.map(|()| old.clone())
-                }
+                (Err(_), Some(old)) => verify_slice(&self.repository, old, &Silent).await.map(|()| old.clone()),
                 (Err(cause), None) => Err(Unavailable(cause.to_owned()).into()),
             };
             match written {
@@ -147,7 +144,7 @@ impl UnitWriter {
         let kept = old.map_or(&[][..], |old| layers_to_keep(&old.layers));
         match self.write_differences(view, keyspace, kept).await {
             Err(damage) if damage.is::<Damaged>() => {
-                errln!("kvctl: the previous backup is damaged: {damage}; writing its keys again");
+                self.reporter.warn(&format!("the previous backup is damaged: {damage}; writing its keys again"));
                 self.write_differences(view, keyspace, &[]).await
             }
             written => written,
@@ -168,8 +165,8 @@ impl UnitWriter {
         while let Some((page, gap)) = pages.try_next().await? {
             widest_gap = gap.into_iter().chain(widest_gap).min_by_key(|gap| gap.reached);
             let bytes = page.iter().map(Record::bytes).sum::<usize>() as u64;
-            let total = HumanBytes(self.read_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes);
-            self.bar.set_message(format!("shards, {total} read"));
+            let total = self.read_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+            self.reporter.set_read_bytes(total);
             for record in page {
                 let is_ascending = last_key.replace(record.key.clone()).is_none_or(|last| last < record.key);
                 ensure!(is_ascending, "the cluster returned keys out of order; use the kvctl of the nodes' release");

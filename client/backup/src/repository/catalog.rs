@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, anyhow, bail};
-use ringkv_process::errln;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{Damaged, Repository, damaged, unless_damaged};
 use crate::manifest::{BACKUPS, BackupId, FORMAT, Manifest, format_1};
 use crate::refused;
+use crate::reporter::Reporter;
 
 /// The file that names the only cluster which may add backups.
 const OWNER: &str = "backups/owner";
@@ -116,12 +116,12 @@ impl Repository {
     }
 
     /// Makes `cluster` the owner of an unused location, and refuses one that another cluster owns.
-    pub(crate) async fn claim(&self, cluster: &str) -> anyhow::Result<()> {
+    pub(crate) async fn claim(&self, cluster: &str, reporter: &dyn Reporter) -> anyhow::Result<()> {
         match self.owner().await? {
             None => self.set_owner(cluster).await,
             Some(owner) if owner == cluster => match self.get(OWNER).await {
                 Err(damage) if damage.is::<Damaged>() => {
-                    errln!("kvctl: {damage}; writing it again");
+                    reporter.warn(&format!("{damage}; writing it again"));
                     self.set_owner(cluster).await
                 }
                 read => read.map(drop),

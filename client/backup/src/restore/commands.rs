@@ -1,6 +1,5 @@
 //! The admin commands of a restore, as pure functions of the backup and the target cluster.
 
-use ringkv_process::errln;
 use ringkv_wire::access::{Right, TokenInfo};
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::limits::TTL_MS_MAX;
@@ -10,6 +9,7 @@ use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeState};
 use ringkv_wire::version;
 
 use crate::manifest::{Manifest, Settings};
+use crate::reporter::Reporter;
 
 /// Starts the logs at an index that the old cluster has not reached, also after the backup: the Unix time in µs.
 ///
@@ -21,14 +21,14 @@ pub fn raise_versions(manifest: &Manifest, now_ms: u64) -> Command {
 }
 
 /// Returns the command that creates `token`, unless it has expired or one of the `present` tokens takes its place.
-pub fn create_token(token: &TokenInfo, present: &[TokenInfo], now_ms: u64) -> Option<Command> {
+pub fn create_token(token: &TokenInfo, present: &[TokenInfo], now_ms: u64, reporter: &dyn Reporter) -> Option<Command> {
     let TokenInfo { name, hash, grants, expires_ms, joins_left: joins, .. } = token.clone();
     // A join token is for the old cluster's nodes, and an eviction since the backup would have revoked it.
     if token.has_expired(now_ms) || token.only_joins() || present.iter().any(|other| other.hash == hash) {
         return None;
     }
     if present.iter().any(|other| other.name == name) {
-        errln!("kvctl: token {name} is not restored, because the cluster has another token of that name");
+        reporter.warn(&format!("token {name} is not restored, because the cluster has another token of that name"));
         return None;
     }
     let ttl_ms = expires_ms.map(|ms| (ms - now_ms).min(TTL_MS_MAX));
@@ -46,7 +46,7 @@ pub fn drop_keyspace(info: &KeyspaceInfo) -> Command {
 }
 
 /// Returns the command that creates a keyspace with `settings`, as far as the cluster of `map` can offer them.
-pub fn create_like(settings: &Settings, old_default: u8, map: &ClusterMap) -> Command {
+pub fn create_like(settings: &Settings, old_default: u8, map: &ClusterMap, reporter: &dyn Reporter) -> Command {
     let hosts = map.nodes.iter().filter(|node| node.state == NodeState::Active && node.weight > 0).count();
     let hosts = u8::try_from(hosts).unwrap_or(u8::MAX);
     let token = map.security.as_ref().and_then(|security| security.tokens.first());
@@ -63,10 +63,13 @@ pub fn create_like(settings: &Settings, old_default: u8, map: &ClusterMap) -> Co
     let name = settings.name.clone();
     let old = settings.replicas;
     if copies < old {
-        errln!("kvctl: keyspace {name} had {old} replicas, and gets {copies}; `kvctl keyspace alter` changes that");
+        reporter.warn(&format!(
+            "keyspace {name} had {old} replicas, and gets {copies}; `kvctl keyspace alter` changes that"
+        ));
     }
     if eventual != settings.eventual {
-        errln!("kvctl: keyspace {name} gets a lower R or W in this cluster; `kvctl keyspace alter` changes that");
+        reporter
+            .warn(&format!("keyspace {name} gets a lower R or W in this cluster; `kvctl keyspace alter` changes that"));
     }
     Command::CreateKeyspace { name, routing: settings.routing, replicas, shards: None, watch_ms: None, eventual }
 }

@@ -7,10 +7,8 @@ use std::time::Duration;
 use anyhow::Context;
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
-use indicatif::ProgressBar;
 use ringkv::{Client, Error, ErrorKind, Lock, Outcome};
 use ringkv_admin::ClusterClock;
-use ringkv_process::errln;
 use ringkv_wire::limits::TTL_MS_MAX;
 
 use super::writer::{BATCH_BYTES, BATCH_KEYS, Writer, Written};
@@ -18,12 +16,13 @@ use crate::layer::Merge;
 use crate::layer::record::{POSITION_BYTES, Record, unpack};
 use crate::line::escaped;
 use crate::manifest::Slice;
+use crate::reporter::Reporter;
 use crate::repository::Repository;
 
 /// The checkpoint of a finished slice. That of a begun one is `+` and the last key that is known to be written.
 const DONE: &[u8] = b"done";
 const CHECKPOINT_FAILED: &str = "cannot save a checkpoint";
-/// The number of omitted values whose keys are printed.
+/// The number of omitted values whose keys are reported.
 const WARNINGS_MAX: u64 = 100;
 /// The attempts of a write. Each ends with the lock's TTL, which is too short for a store that throttles writes.
 const ATTEMPTS_MAX: u32 = 6;
@@ -38,7 +37,7 @@ pub struct SliceLoader {
     pub progress: Client,
     pub lock: Arc<Lock>,
     pub clock: ClusterClock,
-    pub bar: ProgressBar,
+    pub reporter: Arc<dyn Reporter>,
     pub expired: AtomicU64,
     pub omitted: AtomicU64,
 }
@@ -54,7 +53,7 @@ impl SliceLoader {
         // An earlier run may have written any part of the batch after its checkpoint.
         let (written, mut may_repeat) = match state.map(|found| found.value) {
             Some(state) if state == DONE => {
-                self.bar.inc(slice.content.keys);
+                self.reporter.advance(slice.content.keys);
                 return Ok(());
             }
             Some(state) => (state.slice(state.len().min(1)..), true),
@@ -68,7 +67,7 @@ impl SliceLoader {
         let mut bytes = 0;
         while let Some(record) = records.next().await? {
             if record.key <= written {
-                self.bar.inc(1);
+                self.reporter.advance(1);
                 continue;
             }
             bytes += record.bytes();
@@ -103,7 +102,7 @@ impl SliceLoader {
             }
         }
         stream::iter(writes).try_for_each_concurrent(self.writes_max, |write| self.write(write, may_repeat)).await?;
-        self.bar.inc(keys as u64);
+        self.reporter.advance(keys as u64);
         Ok(())
     }
 
@@ -133,7 +132,8 @@ impl SliceLoader {
         if let Written::Omitted = written.with_context(|| format!("cannot write the key {}", escaped(&key)))?
             && self.omitted.fetch_add(1, Relaxed) < WARNINGS_MAX
         {
-            errln!("kvctl: a value of the key {} exceeds the key's limits, and is left out", escaped(&key));
+            self.reporter
+                .warn(&format!("a value of the key {} exceeds the key's limits, and is left out", escaped(&key)));
         }
         Ok(())
     }

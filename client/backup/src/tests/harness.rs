@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
-use indicatif::ProgressBar;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use ringkv_wire::ids::ShardId;
@@ -19,6 +18,7 @@ use crate::layer::{Merge, verify};
 use crate::location::{Entry, Location, Reply};
 use crate::manifest::{BackupId, FORMAT, Gap, Level, Manifest, Settings, Unit};
 use crate::prune::{self, Retention};
+use crate::reporter::Silent;
 use crate::repository::{Key, Repository};
 
 /// The keyspaces of a cluster, with their records.
@@ -216,7 +216,7 @@ pub fn id(number: u64) -> BackupId {
 }
 
 pub fn jobs() -> Jobs {
-    Jobs { limit: 2, bar: ProgressBar::hidden() }
+    Jobs { limit: 2, reporter: Arc::new(Silent) }
 }
 
 pub async fn begin(repository: &Repository, data: &Data, number: u64, is_full: bool) -> anyhow::Result<()> {
@@ -233,9 +233,9 @@ pub async fn begin(repository: &Repository, data: &Data, number: u64, is_full: b
         units: units.collect(),
         ..Manifest::default()
     };
-    repository.claim(&draft.cluster).await?;
+    repository.claim(&draft.cluster, &Silent).await?;
     let plan = Plan { draft, snapshot: None, requires_snapshot: data.requires_snapshot };
-    create::begin(repository, id(number), &plan, is_full).await
+    create::begin(repository, id(number), &plan, is_full, &Silent).await
 }
 
 pub async fn resume(repository: &Repository, data: &Data, number: u64, part: Part) -> anyhow::Result<Written> {

@@ -2,6 +2,7 @@
 
 use super::harness::{Store, back_up, id, prune, read};
 use super::history;
+use crate::reporter::Silent;
 use crate::repository::Key;
 
 #[tokio::test]
@@ -30,11 +31,11 @@ async fn location_keeps_its_owner_without_the_owner_file() {
     repository.set_owner("other").await.unwrap();
     assert!(back_up(&repository, &states[4], 4, false).await.unwrap_err().to_string().contains("backup adopt"));
     store.state().files.insert("backups/owner".into(), "x".into());
-    assert!(repository.claim("other").await.is_err());
-    repository.claim(&"c1".repeat(16)).await.unwrap();
+    assert!(repository.claim("other", &Silent).await.is_err());
+    repository.claim(&"c1".repeat(16), &Silent).await.unwrap();
     assert!(repository.get("backups/owner").await.is_ok());
     store.state().files.remove("backups/owner");
-    assert!(repository.claim("other").await.is_err());
+    assert!(repository.claim("other", &Silent).await.is_err());
     back_up(&repository, &states[4], 4, false).await.unwrap();
 }
 

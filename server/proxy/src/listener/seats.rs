@@ -1,4 +1,4 @@
-//! The connection limit of a proxy that requires `AUTH`. See `docs/design/sharing.md`.
+//! The connection limit of a proxy that requires `AUTH`. See `docs/design/load.md`.
 //!
 //! The proxy learns whose a connection is only from its login. It therefore accepts every connection, and makes room by
 //! closing one that has not logged in. The limit itself applies at the login.

@@ -211,7 +211,7 @@ async fn transaction_on_two_pools_is_refused_even_if_it_only_reads() {
 }
 
 #[test]
-#[ignore = "writes 10,000 keys and 16 MiB"]
+#[ignore = "run by .ci/long processes"]
 fn largest_transactions_commit_and_reach_a_watch() {
     let cluster = TestCluster::start(3).unwrap();
     let client = cluster.blocking_client().unwrap();

@@ -192,7 +192,7 @@ impl JournalState {
     ///
     /// # Errors
     /// As [`JournalState::sync_to`].
-    pub fn is_synced(&self, position: Position) -> Result<bool, StorageError> {
+    fn is_synced(&self, position: Position) -> Result<bool, StorageError> {
         self.check_poison()?;
         Ok(self.synced_seq() >= position.0)
     }

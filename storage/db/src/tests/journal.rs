@@ -6,7 +6,6 @@ use crate::journal::tests::harness::{segment_files, write_segments};
 use crate::journal::tests::power::{DurableFiles, recording_sync};
 use crate::journal::{Segment, SyncPages};
 use crate::{Db, Durability, Error, Tree};
-use ringkv_storage::disk::blocking_thread::block_on;
 use ringkv_testbed::{copy_dir, files_under};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -71,15 +70,11 @@ fn batch(db: &Db, tree: &Tree) -> crate::Batch {
 }
 
 /// All calls that promise to make earlier writes durable.
-const SYNCING_CALLS: [(&str, Call); 8] = [
+const SYNCING_CALLS: [(&str, Call); 4] = [
     ("sync", |db, _| db.sync()),
     ("put_synced", |_, tree| tree.put_synced(b"k2", b"v")),
     ("batch", |db, tree| db.write(batch(db, tree), Durability::Synced)),
     ("empty batch", |db, _| db.write(db.batch(), Durability::Synced)),
-    ("async sync", |db, _| block_on(db.asynchronous().sync())),
-    ("async put_synced", |db, _| block_on(async { db.asynchronous().tree("t").await?.put_synced(b"k2", b"v").await })),
-    ("async batch", |db, tree| block_on(db.asynchronous().write(batch(db, tree), Durability::Synced))),
-    ("async empty batch", |db, _| block_on(db.asynchronous().write(db.batch(), Durability::Synced))),
 ];
 
 #[test]

@@ -6,7 +6,6 @@ use crate::background::{Job, job_result};
 use crate::journal::Segment;
 use crate::journal::tests::power::{DurableFiles, recording_sync};
 use crate::{Db, Error, Tree};
-use ringkv_storage::disk::blocking_thread::block_on;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::KeyspaceId;
 use std::path::Path;
@@ -127,25 +126,6 @@ fn drop_markers_are_pruned_when_empty_except_the_highest() {
         db.wait_for_compaction().expect("compacted");
     }
     assert_eq!(open(image.path()).tree("a").expect("open tree").keyspace(), KeyspaceId(19));
-}
-
-#[test]
-fn async_calls_fail_on_a_removed_tree() {
-    let dir = tempfile::tempdir().expect("temp dir");
-    block_on(async {
-        let db = Db::open(dir.path()).expect("opened").asynchronous();
-        let tree = db.tree("t").await.expect("open tree");
-        tree.put(b"k", b"v").await.expect("written");
-        let before = db.snapshot();
-        assert!(db.remove_tree("t").await.expect("removed") && !db.remove_tree("t").await.expect("no such tree"));
-        assert!(matches!(tree.get(b"k").await, Err(Error::TreeRemoved)));
-        assert!(matches!(tree.get_many(&[b"k"]).await, Err(Error::TreeRemoved)));
-        assert!(matches!(tree.put(b"k", b"v").await, Err(Error::TreeRemoved)));
-        assert!(matches!(tree.increment(b"k", 1).await, Err(Error::TreeRemoved)));
-        assert!(matches!(tree.range(..).next().await, Some(Err(Error::TreeRemoved))));
-        assert_eq!(before.get(&tree, b"k").await.expect("read").as_deref(), Some(&b"v"[..]));
-        assert_eq!(db.tree("t").await.expect("open tree").get(b"k").await.expect("read"), None);
-    });
 }
 
 /// One thread holds the writer lock, and another waits for it while creating a tree.

@@ -1,11 +1,9 @@
-//! Model-based tests of both APIs: random operations, including reopening, are checked against a `BTreeMap`.
+//! Model-based tests: random operations, including reopening, are checked against a `BTreeMap`.
 
 use super::harness::small;
 use proptest::prelude::*;
-use ringkv_db::{AsyncDb, AsyncRange, AsyncSnapshot, AsyncTree, Durability, Error};
-use ringkv_storage::disk::blocking_thread::block_on;
+use ringkv_db::{Db, Durability, Error, Snapshot, Tree};
 use std::collections::BTreeMap;
-use std::task::{Context, Waker};
 
 /// Tree index, key and new value. `None` deletes the key.
 type Change = (usize, Vec<u8>, Option<Vec<u8>>);
@@ -14,8 +12,6 @@ type Map = BTreeMap<(usize, Vec<u8>), Vec<u8>>;
 #[derive(Clone, Debug)]
 enum Step {
     Put(usize, Vec<u8>, Vec<u8>, bool),
-    /// A synced put whose future is polled the given number of times and then dropped.
-    Abandon(usize, Vec<u8>, Vec<u8>, usize),
     Delete(usize, Vec<u8>),
     Batch(Vec<Change>, bool),
     Get(usize, Vec<u8>),
@@ -49,7 +45,6 @@ fn step() -> impl Strategy<Value = Step> {
     let tree = 0..3usize;
     prop_oneof![
         20 => (tree.clone(), key(), value(), any::<bool>()).prop_map(|(t, k, v, synced)| Step::Put(t, k, v, synced)),
-        3 => (tree.clone(), key(), value(), 0..3usize).prop_map(|(t, k, v, polls)| Step::Abandon(t, k, v, polls)),
         6 => (tree.clone(), key()).prop_map(|(t, k)| Step::Delete(t, k)),
         5 => (proptest::collection::vec((tree.clone(), key(), proptest::option::of(value())), 0..20), any::<bool>())
             .prop_map(|(ops, synced)| Step::Batch(ops, synced)),
@@ -66,26 +61,18 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Calls the async method of `handle`, or its blocking counterpart.
-macro_rules! call {
-    ($harness:ident, $handle:expr, $($method:tt)*) => {
-        if $harness.is_async { block_on($handle.$($method)*) } else { $handle.blocking().$($method)* }
-    };
-}
-
 struct Harness {
-    is_async: bool,
     dir: tempfile::TempDir,
-    db: AsyncDb,
-    trees: Vec<AsyncTree>,
+    db: Db,
+    trees: Vec<Tree>,
     model: Map,
     /// Each snapshot with the model and the tree handles from the time it was taken.
-    snapshots: Vec<(AsyncSnapshot, Map, Vec<AsyncTree>)>,
+    snapshots: Vec<(Snapshot, Map, Vec<Tree>)>,
 }
 
-fn open(dir: &tempfile::TempDir) -> (AsyncDb, Vec<AsyncTree>) {
-    let db = block_on(small().open_async(dir.path())).unwrap();
-    let trees = (0..3).map(|n| block_on(db.tree(&format!("tree {n}"))).unwrap()).collect();
+fn open(dir: &tempfile::TempDir) -> (Db, Vec<Tree>) {
+    let db = small().open(dir.path()).unwrap();
+    let trees = (0..3).map(|n| db.tree(&format!("tree {n}")).unwrap()).collect();
     (db, trees)
 }
 
@@ -114,18 +101,11 @@ fn collect_range(mut range: ringkv_db::Range) -> Vec<(Vec<u8>, Vec<u8>)> {
     all
 }
 
-fn collect_async(mut range: AsyncRange) -> Vec<(Vec<u8>, Vec<u8>)> {
-    let items = std::iter::from_fn(|| block_on(range.next())).map(Result::unwrap);
-    let all = items.map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
-    assert!(block_on(range.next()).is_none(), "an exhausted range must stay exhausted");
-    all
-}
-
 impl Harness {
-    fn run(is_async: bool, steps: &[Step]) {
+    fn run(steps: &[Step]) {
         let dir = tempfile::tempdir().unwrap();
         let (db, trees) = open(&dir);
-        let mut harness = Harness { is_async, dir, db, trees, model: Map::new(), snapshots: Vec::new() };
+        let mut harness = Harness { dir, db, trees, model: Map::new(), snapshots: Vec::new() };
         steps.iter().for_each(|step| harness.apply(step));
         harness.reopen();
     }
@@ -141,23 +121,22 @@ impl Harness {
         match step {
             Step::Put(tree, key, value, synced) => {
                 match synced {
-                    true => call!(self, self.trees[*tree], put_synced(key, value)).unwrap(),
-                    false => call!(self, self.trees[*tree], put(key, value)).unwrap(),
+                    true => self.trees[*tree].put_synced(key, value).unwrap(),
+                    false => self.trees[*tree].put(key, value).unwrap(),
                 }
                 self.write(*tree, key, Some(value.clone()));
             }
-            Step::Abandon(tree, key, value, polls) => self.abandon(*tree, key, value, *polls),
             Step::Delete(tree, key) => {
-                call!(self, self.trees[*tree], delete(key)).unwrap();
+                self.trees[*tree].delete(key).unwrap();
                 self.write(*tree, key, None);
             }
             Step::Batch(ops, synced) => self.batch(ops, *synced),
             Step::Get(tree, key) => {
-                let found = call!(self, self.trees[*tree], get(key)).unwrap();
+                let found = self.trees[*tree].get(key).unwrap();
                 assert_eq!(found.as_deref(), self.model.get(&(*tree, key.clone())).map(|value| &value[..]));
             }
             Step::GetMany(tree, keys) => {
-                let found = call!(self, self.trees[*tree], get_many(keys)).unwrap();
+                let found = self.trees[*tree].get_many(keys).unwrap();
                 assert_eq!(found.len(), keys.len());
                 for (key, found) in keys.iter().zip(found) {
                     assert_eq!(found.as_deref(), self.model.get(&(*tree, key.clone())).map(|value| &value[..]));
@@ -167,16 +146,13 @@ impl Harness {
             Step::Increment(tree, key, delta) => self.increment(*tree, key, *delta),
             Step::CompareAndSet(tree, key, value) => {
                 let current = self.model.get(&(*tree, key.clone())).cloned();
-                assert!(
-                    !call!(self, self.trees[*tree], compare_and_set(key, Some(b"\x01surely not"), Some(value)))
-                        .unwrap()
-                );
-                assert!(call!(self, self.trees[*tree], compare_and_set(key, current.as_deref(), Some(value))).unwrap());
+                assert!(!self.trees[*tree].compare_and_set(key, Some(b"\x01surely not"), Some(value)).unwrap());
+                assert!(self.trees[*tree].compare_and_set(key, current.as_deref(), Some(value)).unwrap());
                 self.write(*tree, key, Some(value.clone()));
             }
             Step::Snapshot => self.snapshots.push((self.db.snapshot(), self.model.clone(), self.trees.clone())),
-            Step::Flush => call!(self, self.db, flush()).unwrap(),
-            Step::Compact => call!(self, self.db, compact()).unwrap(),
+            Step::Flush => self.db.flush().unwrap(),
+            Step::Compact => self.db.compact().unwrap(),
             Step::Remove(tree) => self.remove(*tree),
             Step::Reopen => self.reopen(),
         }
@@ -186,25 +162,13 @@ impl Harness {
         let mut batch = self.db.batch();
         for (tree, key, value) in ops {
             match value {
-                Some(value) => batch.put(self.trees[*tree].blocking(), key, value),
-                None => batch.delete(self.trees[*tree].blocking(), key),
+                Some(value) => batch.put(&self.trees[*tree], key, value),
+                None => batch.delete(&self.trees[*tree], key),
             }
             self.write(*tree, key, value.clone());
         }
         let durability = if synced { Durability::Synced } else { Durability::Buffered };
-        call!(self, self.db, write(batch, durability)).unwrap();
-    }
-
-    /// Drops a put before it completes. The put may or may not be applied; a read after the next flush decides which.
-    fn abandon(&mut self, tree: usize, key: &[u8], value: &[u8], polls: usize) {
-        let mut put = Box::pin(self.trees[tree].put_synced(key, value));
-        let _ = (0..polls).any(|_| put.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready());
-        drop(put);
-        block_on(self.db.flush()).unwrap();
-        let found = block_on(self.trees[tree].get(key)).unwrap().map(|found| found.to_vec());
-        let is_applied = polls > 0 && found.as_deref() == Some(value);
-        assert!(is_applied || found.as_ref() == self.model.get(&(tree, key.to_vec())));
-        self.write(tree, key, found);
+        self.db.write(batch, durability).unwrap();
     }
 
     fn increment(&mut self, tree: usize, key: &[u8], delta: i64) {
@@ -213,37 +177,33 @@ impl Harness {
             current.as_ref().map_or(Some(0), |current| <[u8; 8]>::try_from(&current[..]).ok().map(i64::from_le_bytes));
         match before.and_then(|before| before.checked_add(delta)) {
             Some(sum) => {
-                assert_eq!(call!(self, self.trees[tree], increment(key, delta)).unwrap(), sum);
+                assert_eq!(self.trees[tree].increment(key, delta).unwrap(), sum);
                 self.write(tree, key, Some(sum.to_le_bytes().to_vec()));
             }
-            None => assert!(call!(self, self.trees[tree], increment(key, delta)).is_err()),
+            None => assert!(self.trees[tree].increment(key, delta).is_err()),
         }
     }
 
     fn range(&self, tree: usize, from: &[u8], reversed: bool) {
-        let range = self.trees[tree].blocking().range(from..);
-        let async_range = self.trees[tree].range(from..);
+        let range = self.trees[tree].range(from..);
         let mut expected = model_items(&self.model, tree);
         expected.retain(|(key, _)| key[..] >= *from);
         if reversed {
             expected.reverse();
         }
         assert_eq!(collect_range(if reversed { range.reverse() } else { range }), expected);
-        assert_eq!(collect_async(if reversed { async_range.reverse() } else { async_range }), expected);
     }
 
     fn check_all(&self) {
         for tree in 0..3 {
             let items = model_items(&self.model, tree);
-            assert_eq!(collect_range(self.trees[tree].blocking().range(..)), items);
-            assert_eq!(collect_async(self.trees[tree].range(..)), items);
+            assert_eq!(collect_range(self.trees[tree].range(..)), items);
             for (snapshot, model, trees) in &self.snapshots {
                 let items = model_items(model, tree);
                 let tree = &trees[tree];
-                assert_eq!(collect_range(snapshot.blocking().range(tree.blocking(), ..)), items);
-                assert_eq!(collect_async(snapshot.range(tree, ..)), items);
+                assert_eq!(collect_range(snapshot.range(tree, ..)), items);
                 for (key, value) in items.iter().take(3) {
-                    assert_eq!(block_on(snapshot.get(tree, key)).unwrap().as_deref(), Some(&value[..]));
+                    assert_eq!(snapshot.get(tree, key).unwrap().as_deref(), Some(&value[..]));
                 }
             }
         }
@@ -252,11 +212,9 @@ impl Harness {
     /// Removes and recreates a tree. The new tree is empty even if handles to the old one still exist.
     fn remove(&mut self, tree: usize) {
         let name = format!("tree {tree}");
-        assert!(
-            call!(self, self.db, remove_tree(&name)).unwrap() && !call!(self, self.db, remove_tree(&name)).unwrap()
-        );
-        assert!(matches!(call!(self, self.trees[tree], put(b"k", b"v")), Err(Error::TreeRemoved)));
-        self.trees[tree] = block_on(self.db.tree(&name)).unwrap();
+        assert!(self.db.remove_tree(&name).unwrap() && !self.db.remove_tree(&name).unwrap());
+        assert!(matches!(self.trees[tree].put(b"k", b"v"), Err(Error::TreeRemoved)));
+        self.trees[tree] = self.db.tree(&name).unwrap();
         self.model.retain(|(owner, _), _| *owner != tree);
     }
 
@@ -266,12 +224,7 @@ impl Harness {
         self.trees.clear();
         let other = tempfile::tempdir().unwrap();
         // Replace the handle to close the database before its directory is reopened.
-        let old = std::mem::replace(&mut self.db, block_on(AsyncDb::open(other.path())).unwrap());
-        if self.is_async {
-            block_on(old.close())
-        } else {
-            drop(old)
-        }
+        self.db = Db::open(other.path()).unwrap();
         (self.db, self.trees) = open(&self.dir);
         self.check_all();
     }
@@ -281,11 +234,6 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, max_shrink_iters: 200, ..ProptestConfig::default() })]
     #[test]
     fn behaves_like_an_ordered_map(steps in proptest::collection::vec(step(), 1..150)) {
-        Harness::run(false, &steps);
-    }
-
-    #[test]
-    fn behaves_like_an_ordered_map_without_a_runtime(steps in proptest::collection::vec(step(), 1..120)) {
-        Harness::run(true, &steps);
+        Harness::run(&steps);
     }
 }

@@ -15,8 +15,10 @@ use crate::tree::{LookupKey, Tree};
 use ringkv_wire::ids::KeyspaceId;
 use std::ops::Range;
 
-/// The number of sampled blocks. It is lower if the blocks would exceed [`SAMPLE_BYTES`].
-const SAMPLES: (u64, u64) = (4, 32);
+/// The least number of sampled blocks, however large they are.
+const SAMPLES_MIN: u64 = 4;
+/// The usual number of sampled blocks. It is lower if the blocks would exceed [`SAMPLE_BYTES`].
+const SAMPLES_MAX: u64 = 32;
 const SAMPLE_BYTES: u64 = 2 << 20;
 /// The approximate number of entries of one block that are looked up. With half of the data dead, the estimate of
 /// small values then has a standard error of about 4%.
@@ -66,7 +68,7 @@ impl<D: Disk> Tree<D> {
             }
         }
         let total: u64 = extents.iter().map(|(_, offsets)| offsets.end - offsets.start).sum();
-        let samples = (SAMPLE_BYTES * blocks / total.max(1)).clamp(SAMPLES.0, SAMPLES.1);
+        let samples = (SAMPLE_BYTES * blocks / total.max(1)).clamp(SAMPLES_MIN, SAMPLES_MAX);
         // The samples are evenly spaced over the bytes of all extents, and each stands for one step.
         let step = total.div_ceil(samples).max(1);
         let mut skip = step / 2;

@@ -1,7 +1,7 @@
 //! Scan pages: bounded reads of a key range, each from one state of the tree.
 //!
 //! A page copies its part of the memtables and pins the current tables in one call. It freezes no memtable, and holds
-//! nothing once it has been read. `docs/design/scans.md` gives the reasons.
+//! nothing once it has been read. `docs/design/requests.md` gives the reasons.
 
 use crate::cache::{BlockSlots, BlockSource, IterCache};
 use crate::disk::Disk;

@@ -6,8 +6,9 @@ use crate::wal::segment;
 use crate::wal::segment::batch::{self, Batch, Decoded, PAGE_BYTES, VERSION};
 use crate::wal::segment::sector::Seed;
 
-/// Minimum and maximum read size. Reads grow with the offset, so reading only a segment header stays cheap.
-const READ_BYTES: (usize, usize) = (64 << 10, 1 << 20);
+/// Size of the first read. Reads grow with the offset, so reading only a segment header stays cheap.
+const READ_BYTES_MIN: u64 = 64 << 10;
+const READ_BYTES_MAX: u64 = 1 << 20;
 
 /// A directory of segments.
 pub(super) struct SegmentDir<'a, D: Disk> {
@@ -63,8 +64,7 @@ impl<D: Disk> SegmentReader<D> {
     /// Buffers the next chunk and discards the bytes before `offset`. Returns `false` at the end of the file.
     async fn read_next_chunk(&mut self, offset: u64) -> Result<bool, DiskError> {
         let at = self.base + self.bytes.len() as u64;
-        let (min, max) = READ_BYTES;
-        let wanted = self.size.saturating_sub(at).min(at.clamp(min as u64, max as u64));
+        let wanted = self.size.saturating_sub(at).min(at.clamp(READ_BYTES_MIN, READ_BYTES_MAX));
         let (got, buf) = self.read(at, DiskBuf::zeroed(wanted as usize)).await?;
         let consumed = self.bytes.len().min((offset - self.base) as usize);
         self.bytes.drain(..consumed);

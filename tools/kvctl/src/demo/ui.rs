@@ -22,7 +22,7 @@ use super::checker::{self, Checker};
 use super::cluster::{Action, Demo, Done, NODES_MAX, Setup};
 use super::runner::repeat;
 use super::transcript::Transcript;
-use super::{DemoArgs, Ending, console, write_json};
+use super::{DemoArgs, Ending, build_note, console, write_json};
 use crate::monitor::dashboard::{self, Controls, Refusal, Route};
 use scenarios::Scenarios;
 
@@ -132,6 +132,7 @@ impl Controls for Page {
         json!({
             "nodes": nodes, "nodes_max": NODES_MAX, "cut_links": cut_links, "keyspaces": Value::from_iter(keyspaces),
             "verdict": self.checker.verdict(), "scenarios": scenarios::catalog(), "scenario": self.scenarios.latest(),
+            "build_note": build_note(),
         })
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Each stopped survivor describes its replicas in a *survey*. The plan is a pure function of all surveys, so every
 //! survivor computes the same new cluster map, and writes it to its own files. The stores do the rest when they start.
-//! See `docs/design/recovery.md`.
+//! See `docs/design/accidents.md`.
 
 mod files;
 mod report;

@@ -70,7 +70,7 @@ fn stalled_core_is_reported_and_stays_live() {
 }
 
 #[test]
-#[ignore = "waits for the watchdog: .ci/long runs it"]
+#[ignore = "run by .ci/long processes"]
 fn hung_core_fails_livez_and_the_watchdog_of_systemd_until_it_runs_again() {
     let env = NodeEnv::new(1);
     let path = env.data_dir().with_file_name("notify");

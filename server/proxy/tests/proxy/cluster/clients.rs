@@ -76,7 +76,7 @@ fn caches_locks_and_limiters_count_exactly() {
 }
 
 #[test]
-#[ignore = "takes 30 s; .ci/long runs it"]
+#[ignore = "run by .ci/long processes"]
 fn caches_locks_and_limiters_count_exactly_while_leaders_are_killed() {
     if !has_counting_libraries() {
         return;

@@ -14,7 +14,8 @@ export function renderNotices() {
   const ageMs = state?.cluster ? state.age_ms + Date.now() - app.receivedMs : null;
   const tagline = state?.demo ? 'Real nodes on this machine. Break them, and see what happens to the data.'
     : state?.cluster && `Cluster ${state.cluster.id}, epoch ${state.cluster.epoch}. This page is read-only.`;
-  patch(byId('tagline'), tagline);
+  const buildNote = state?.demo?.build_note;
+  patch(byId('tagline'), tagline, buildNote ? prose(` ${buildNote}`) : null);
   patch(byId('freshness'), ageMs != null && (isOld() ? h('b.old', `${duration(ageMs)} old`) : h('b.live', 'Live')));
   patch(byId('notice'), notice(state));
   patch(byId('toast'), toast && h('div', icon(toast.ok ? 'good' : 'bad'),

@@ -18,6 +18,7 @@ use ringkv_process::errln;
 use serde_json::json;
 
 use super::{RangeArgs, progress_bar};
+use crate::backup::TerminalReporter;
 use crate::output::{count, print_result};
 
 /// The arguments of `kvctl export`.
@@ -50,7 +51,10 @@ pub async fn run(args: ExportArgs) -> anyhow::Result<ExitCode> {
         false if args.require_snapshot => {
             Some((require_snapshot(&range.target.connect().await?, range.target.name()?).await?, Level::Snapshot))
         }
-        false => pin_for_export(&range.target.connect().await?, range.target.name()?).await?,
+        false => {
+            pin_for_export(&range.target.connect().await?, range.target.name()?, &TerminalReporter::without_bar())
+                .await?
+        }
     };
     let Some((snapshot, level)) = pinned else { return write(&args, range.start_scan().await?, Level::Scan).await };
     let scan = snapshot.scan(range.bounds.range());

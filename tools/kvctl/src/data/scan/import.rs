@@ -14,6 +14,7 @@ use ringkv_process::errln;
 use serde_json::json;
 
 use super::progress_bar;
+use crate::backup::TerminalReporter;
 use crate::data::kv::KeyspaceArgs;
 use crate::output::{count, print_result};
 
@@ -85,5 +86,6 @@ fn check(mut file: &File, resolve: Option<Resolve>) -> anyhow::Result<Option<u64
 
 fn lines<'f>(file: &'f File, resolve: Option<Resolve>, verb: &str, bytes: Option<u64>) -> Lines<'f> {
     let shape = if bytes.is_some() { "{bar:24} {bytes} of {total_bytes}, {eta} left" } else { "{spinner} {bytes}" };
-    Lines::new(file, resolve, progress_bar(bytes, &format!("{verb} {shape}")))
+    let bar = progress_bar(bytes, &format!("{verb} {shape}"));
+    Lines::new(file, resolve, Box::new(TerminalReporter(bar)))
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use kvload::{NoiseMonitor, NoiseReport};
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -30,9 +29,6 @@ struct FailoverReport {
     stale_reads: u64,
     /// The ports of the nodes that did not exit cleanly on SIGTERM.
     unclean_exits: Vec<u16>,
-    /// Scheduling and fsync latency of the machine during the measurement.
-    #[serde(flatten)]
-    noise: NoiseReport,
     seconds: f64,
 }
 
@@ -58,7 +54,6 @@ impl FailoverReport {
 /// Runs the measurement. It passes if every failover completed, no read was stale, and all nodes exited cleanly.
 pub async fn run(run: &Runner<'_>, args: &DemoArgs, kills: u32) -> anyhow::Result<Ending> {
     let (tour, summary) = Tour::start(run, args).await?;
-    let noise = NoiseMonitor::start(Some(run.demo.processes().cluster.dir()), true);
     let measure = async {
         let mut failover_ms = Vec::new();
         for number in 1..=kills {
@@ -79,7 +74,6 @@ pub async fn run(run: &Runner<'_>, args: &DemoArgs, kills: u32) -> anyhow::Resul
         io_backend: summary.io_backend,
         failover_ms,
         stale_reads: tour.probes.stale_reads.get(),
-        noise: noise.stop(),
         unclean_exits: run.demo.processes().stop(),
         seconds: run.out.elapsed_secs(),
         ..FailoverReport::default()
@@ -90,23 +84,13 @@ pub async fn run(run: &Runner<'_>, args: &DemoArgs, kills: u32) -> anyhow::Resul
 }
 
 fn format_summary(report: &FailoverReport) -> String {
-    let ms = |us: f64| us / 1_000.0;
-    let hiccup = &report.noise.hiccup_us;
-    let fsync = report.noise.fdatasync_us.unwrap_or_default();
     format!(
         "{} kills: time until all shards accepted writes: median {:.0} ms, p90 {:.0} ms, max {:.0} ms\n  \
-         host noise: scheduling delay p99 {:.1} ms, max {:.1} ms; \
-         fdatasync p50 {:.1} ms, p99 {:.1} ms, max {:.1} ms\n  \
          {}Total time: {:.0} s.",
         report.failover_ms.len(),
         report.median_ms,
         report.p90_ms,
         report.max_ms,
-        ms(hiccup.p99),
-        ms(hiccup.max),
-        ms(fsync.p50),
-        ms(fsync.p99),
-        ms(fsync.max),
         if report.passed() { "" } else { "FAILED. " },
         report.seconds,
     )

@@ -1,5 +1,5 @@
-//! The default scenario: load, benchmark, and then during writes kill and restart a leader, add a node, and destroy
-//! another. The checker verifies the writes after the kill and at the end.
+//! The default scenario: load keys, and then during writes kill and restart a leader, add a node, and destroy another.
+//! The checker verifies the writes after the kill and at the end.
 
 mod input;
 mod summary;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use futures_util::future::join_all;
-use kvload::{Distribution, Phase, PhaseKind, RunOptions, Workload, thousands};
+use indicatif::HumanCount;
 use ringkv::Outcome;
 use ringkv::internal::per_key;
 use ringkv_admin::health::Verdict;
@@ -36,10 +36,6 @@ pub const SETUP: Setup = Setup { shards: None, keyspaces: &[], call_timeout: Non
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Duration of the writes before the kill, and again after the failover.
 const WRITE_DURATION: Duration = Duration::from_millis(1_500);
-/// Duration of each benchmark phase.
-const BENCH_SECONDS: f64 = 2.0;
-/// Number of keys that the benchmark loads.
-const BENCH_KEYS: u64 = 20_000;
 /// Keys per batched call.
 const BATCH: usize = 64;
 /// The number of concurrent writers during the faults, and the keys in each of their calls.
@@ -60,7 +56,6 @@ const REPLACE_AFTER: Duration = Duration::from_secs(2);
 pub async fn run(run: &Runner<'_>, args: &DemoArgs, input: &Input) -> anyhow::Result<Ending> {
     let (tour, mut summary) = Tour::start(run, args).await?;
     tour.load(input, &mut summary).await?;
-    tour.measure(&mut summary).await?;
     let victim = tour.under_load(WRITERS, Duration::ZERO, tour.kill(&mut summary)).await?;
     tour.verify(&mut summary).await;
     run.out.set_status("restarting the node");
@@ -76,6 +71,7 @@ pub async fn run(run: &Runner<'_>, args: &DemoArgs, input: &Input) -> anyhow::Re
     if !args.keep {
         summary.unclean_exits = run.demo.processes().stop();
     }
+    run.out.line("\n  To measure throughput and latency, use `kvbench`.");
     summary.seconds = run.out.elapsed_secs();
     Ok(Ending { passed: summary.passed(), verdict: summary.verdict(), json: serde_json::to_string_pretty(&summary)? })
 }
@@ -157,7 +153,7 @@ impl<'a> Tour<'a> {
             }
         }
         summary.input_keys = input.pairs.len() as u64;
-        let keys = thousands(summary.input_keys as f64);
+        let keys = HumanCount(summary.input_keys);
         let elapsed = started.elapsed().as_secs_f64();
         self.run.out.result(true, "loaded", &format!("{keys} keys in {elapsed:.2} s: {}", input.title));
 
@@ -180,49 +176,6 @@ impl<'a> Tour<'a> {
         (verdict.acknowledged - verdict.verified, started.elapsed().as_secs_f64())
     }
 
-    /// Runs a short benchmark with load, put and get phases.
-    async fn measure(&self, summary: &mut Summary) -> anyhow::Result<()> {
-        self.run.out.set_status("benchmarking");
-        let phase = |kind, keys| Phase { kind, keys, seconds: Some(BENCH_SECONDS) };
-        let load = Workload {
-            keys: BENCH_KEYS,
-            prefix: "bench/".to_owned(),
-            value_bytes: 100,
-            batch: BATCH,
-            tasks: 16,
-            distribution: Some(Distribution::Zipfian { theta: 0.99 }),
-            phases: vec![phase(PhaseKind::Load, BENCH_KEYS)],
-            ..Workload::default()
-        };
-        let probe_dir = Some(self.run.demo.processes().cluster.dir().to_owned());
-        let options = RunOptions { probe_dir, ..RunOptions::default() };
-        let loaded = kvload::run(&self.run.demo.client, &load, &options).await?;
-        // A slow machine may not load all keys in time. The later phases use only the keys that were loaded.
-        let keys = loaded.phases.iter().map(|phase| phase.keys).sum::<u64>().max(1);
-        let phases = vec![phase(PhaseKind::Put, u64::MAX / 2), phase(PhaseKind::Get, u64::MAX / 2)];
-        let mut report = kvload::run(&self.run.demo.client, &Workload { keys, phases, ..load }, &options).await?;
-        report.phases.splice(0..0, loaded.phases);
-        // If the load had errors, some keys may be absent legitimately.
-        let load_failed = report.phases.first().is_some_and(|load| load.errors.total() > 0);
-        let wrong_values: u64 = report.phases.iter().map(|phase| phase.errors.wrong).sum();
-        let absent: u64 = report.phases.iter().map(|phase| phase.errors.absent).sum();
-        summary.bench_mismatches = if load_failed { wrong_values } else { wrong_values + absent };
-        let conditions = [
-            ("servers", format!("{} nodes on the same CPUs, not pinned, spin 0", summary.nodes)),
-            ("io_backend", summary.io_backend.clone()),
-            ("shards", summary.shards.to_string()),
-        ];
-        report.conditions.extra.extend(conditions.map(|(name, text)| (name.to_owned(), serde_json::Value::from(text))));
-        self.run.out.result(
-            true,
-            "measured",
-            &format!("{BATCH} keys per call, 100-byte values, all nodes and the client on one machine:"),
-        );
-        self.run.out.details(&summary::bench_table(&report));
-        summary.bench = Some(report);
-        Ok(())
-    }
-
     /// Kills a leader while writes are in flight, and measures the failover of its shards. Returns the node.
     async fn kill(&self, summary: &mut Summary) -> anyhow::Result<NodeId> {
         let out = self.run.out;
@@ -230,7 +183,8 @@ impl<'a> Tour<'a> {
         let before = self.checker.verdict().acknowledged;
         out.set_status("writing");
         sleep(WRITE_DURATION).await;
-        let rate = thousands((self.checker.verdict().acknowledged - before) as f64 / started.elapsed().as_secs_f64());
+        let written = self.checker.verdict().acknowledged - before;
+        let rate = HumanCount((written as f64 / started.elapsed().as_secs_f64()).round() as u64);
         let (victim, led) = self.kill_leader(summary.replicas > 3).await?;
         let share = format!("{} of {} shards", led.len(), summary.shards);
         let message =
@@ -324,7 +278,7 @@ impl<'a> Tour<'a> {
         summary.acknowledged = self.checker.verdict().acknowledged;
         summary.unknown = unknown;
         summary.stale_reads = self.probes.stale_reads.get();
-        let keys = format!("{} acknowledged keys", thousands(summary.acknowledged as f64));
+        let keys = format!("{} acknowledged keys", HumanCount(summary.acknowledged));
         let message = match (lost, unknown + rejected) {
             (0, 0) => format!("{keys} in {elapsed:.2} s: none lost; every write was acknowledged"),
             (0, _) => format!(
@@ -362,7 +316,7 @@ impl<'a> Tour<'a> {
             "node {added} joined and received {moved} of {} replicas in {:.1} s, while {} keys were written",
             summary.shards * usize::from(summary.replicas),
             elapsed.as_secs_f64(),
-            thousands((self.checker.verdict().acknowledged - before) as f64),
+            HumanCount(self.checker.verdict().acknowledged - before),
         );
         self.run.out.result(true, "added", &message);
         Ok(added)

@@ -153,7 +153,7 @@ fn old_backup_is_not_recorded_and_one_from_the_future_causes_a_warning() {
 }
 
 #[test]
-#[ignore = "waits for the TTL of the restore's lock"]
+#[ignore = "run by .ci/long backups"]
 fn paused_restore_adds_nothing_after_another_has_taken_over() {
     const KEYS: i64 = 12_000;
     let cluster = Cluster::founded(1, "--shards 1");

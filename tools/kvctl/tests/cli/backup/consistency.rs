@@ -132,19 +132,19 @@ fn kills_and_splits(location: &Location) {
 }
 
 #[test]
-#[ignore = "takes minutes; BACKUP_ROUNDS sets the number of backups"]
+#[ignore = "run by .ci/long backups"]
 fn backups_to_a_directory_survive_kills_and_splits() {
     kills_and_splits(&Location::under(tempfile::tempdir().unwrap().path()));
 }
 
 #[test]
-#[ignore = "takes minutes; BACKUP_ROUNDS sets the number of backups"]
+#[ignore = "run by .ci/long backups"]
 fn backups_to_s3_survive_kills_and_splits() {
     Minio::start().inspect(|minio| kills_and_splits(&Location::on(minio)));
 }
 
 #[test]
-#[ignore = "restarts three nodes"]
+#[ignore = "run by .ci/long backups"]
 fn backup_during_a_rolling_restart_falls_back_to_shard_pins() {
     let target = Cluster::founded(1, "--shards 1");
     let [spanning, strict, brief] = ["a", "b", "c"].map(|name| Location::under(&target.dir().join(name)));
@@ -181,7 +181,7 @@ fn backup_during_a_rolling_restart_falls_back_to_shard_pins() {
 }
 
 #[test]
-#[ignore = "waits for shards that are down"]
+#[ignore = "run by .ci/long backups"]
 fn backup_with_shards_down_is_stale_and_displaces_no_better_one() {
     let mut cluster = bank(3, "--shards 2");
     let target = Cluster::founded(1, "--shards 1");

@@ -250,13 +250,13 @@ fn three_nodes_restore_into_five_from_s3() {
 }
 
 #[test]
-#[ignore = "needs a release build"]
+#[ignore = "run by .ci/long backups"]
 fn million_keys_restore_from_a_directory() {
     from_directory(Size::LARGE);
 }
 
 #[test]
-#[ignore = "needs a release build"]
+#[ignore = "run by .ci/long backups"]
 fn million_keys_restore_from_s3() {
     from_s3(Size::LARGE);
 }

@@ -43,7 +43,7 @@ fn killed_part_resumes_on_its_snapshot_across_a_split() {
 }
 
 #[test]
-#[ignore = "founds 1,024 shards"]
+#[ignore = "run by .ci/long backups"]
 fn backup_of_1024_shards_needs_four_requests_for_each() {
     let mut cluster = Cluster::new(1, 4);
     cluster.start(1);

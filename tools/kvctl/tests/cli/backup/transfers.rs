@@ -50,7 +50,7 @@ fn backup_of_a_slow_cluster_gets_its_snapshot() {
 }
 
 #[test]
-#[ignore = "takes minutes: .ci/long runs it"]
+#[ignore = "run by .ci/long backups"]
 fn ten_backups_in_a_row_get_their_snapshots() {
     for delay_ms in [2, 100] {
         back_up_beside_transfers(delay_ms, 10);

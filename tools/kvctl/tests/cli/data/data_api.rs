@@ -83,7 +83,7 @@ fn compact_frees_expired_values() {
 }
 
 #[test]
-#[ignore = "takes more than a minute; .ci/long runs it"]
+#[ignore = "run by .ci/long processes"]
 fn idle_store_frees_expired_values() {
     let cluster = node_with_expired_tables();
     wait_until("the tables are deleted", || table_bytes(&cluster.data_dir(1)) < 200_000);

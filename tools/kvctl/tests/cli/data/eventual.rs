@@ -30,7 +30,7 @@ fn eventual_data_survives_a_join_hints_and_a_drain_until_it_is_dropped() {
 }
 
 #[test]
-#[ignore = "the salvage of a corrupt table takes a minute on a busy machine; .ci/long runs it"]
+#[ignore = "run by .ci/long processes"]
 fn corrupt_eventual_replica_is_rebuilt() {
     membership::check_rebuild(&mut founded());
 }

@@ -162,7 +162,7 @@ fn links_are_cut_and_restored(page: &Page) {
 }
 
 #[test]
-#[ignore = "kills and restarts two nodes, which takes about 10 s"]
+#[ignore = "run by .ci/long processes"]
 fn bank_scenario_shows_the_same_total_after_each_kill() {
     let page = Page::start();
     assert_eq!(page.post("scenario", &json!({"id": "bank"}))["ok"], true);
@@ -185,7 +185,7 @@ fn bank_scenario_shows_the_same_total_after_each_kill() {
 }
 
 #[test]
-#[ignore = "runs all scenarios, which takes up to a minute"]
+#[ignore = "run by .ci/long processes"]
 fn scenarios_and_membership_changes_lose_nothing() {
     let mut page = Page::start();
     // A node joins although every node has a cut link, and the isolated node stays isolated.

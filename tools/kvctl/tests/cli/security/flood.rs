@@ -135,7 +135,7 @@ fn measure(cluster: &Cluster, light: &ringkv::blocking::Client, phase: &str) -> 
 }
 
 #[test]
-#[ignore = "a measurement that loads all cores; run it with --nocapture"]
+#[ignore = "run by .ci/long processes"]
 fn light_tenant_and_administrator_beside_a_flood() {
     let cluster = Cluster::secured(3, |address| address);
     cluster.ok("keyspace create flooded");

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use indicatif::HumanCount;
 use serde::Serialize;
 
 /// Results of one demo run.
@@ -52,10 +53,6 @@ pub struct Summary {
     pub heal_ms: f64,
     /// The ports of the nodes that did not exit cleanly on SIGTERM.
     pub unclean_exits: Vec<u16>,
-    /// Benchmark reads that found a loaded key absent, or found another key's value.
-    pub bench_mismatches: u64,
-    /// Throughput and latency from the short benchmark.
-    pub bench: Option<kvload::Report>,
     /// Duration of the whole demo.
     pub seconds: f64,
 }
@@ -76,19 +73,6 @@ pub struct FailoverTimes {
 /// Converts a duration to milliseconds, with one decimal.
 pub fn millis(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 10_000.0).round() / 10.0
-}
-
-/// Returns the benchmark's throughput and latency. Its probes of the machine are only in the JSON.
-pub fn bench_table(report: &kvload::Report) -> String {
-    let mut table = crate::output::table(["", "keys/s", "median call", "99% of calls within", "errors"]);
-    for phase in &report.phases {
-        let [median, p99] = [phase.latency_us.p50, phase.latency_us.p99].map(kvload::micros);
-        let rate = kvload::thousands(phase.keys_per_s);
-        let errors = phase.errors.total().to_string();
-        table.add_row([phase.phase.clone(), rate, median, p99, errors]);
-    }
-    table.column_iter_mut().skip(1).for_each(|column| column.set_cell_alignment(comfy_table::CellAlignment::Right));
-    table.trim_fmt()
 }
 
 impl FailoverTimes {
@@ -120,11 +104,10 @@ impl Summary {
     }
 
     /// Returns the counts that must be zero, each with its description.
-    fn error_counts(&self) -> [(u64, &'static str); 5] {
+    fn error_counts(&self) -> [(u64, &'static str); 4] {
         [
             (self.lost, "acknowledged keys were LOST"),
             (self.input_mismatches, "keys did not read back as they were written"),
-            (self.bench_mismatches, "benchmark reads found a missing or wrong value"),
             (self.rejected_applied, "rejected writes took effect"),
             (self.stale_reads, "reads were stale"),
         ]
@@ -134,7 +117,7 @@ impl Summary {
     pub fn verdict(&self) -> String {
         let seconds = self.seconds;
         if self.passed() {
-            let acknowledged = kvload::thousands(self.acknowledged as f64);
+            let acknowledged = HumanCount(self.acknowledged);
             return format!("{acknowledged} keys acknowledged, none lost. Total time: {seconds:.1} s.");
         }
         let mut problems = Vec::new();
@@ -169,7 +152,6 @@ mod tests {
         let failures = [
             Summary { lost: 1, ..passing() },
             Summary { input_mismatches: 1, ..passing() },
-            Summary { bench_mismatches: 1, ..passing() },
             Summary { rejected_applied: 1, ..passing() },
             Summary { stale_reads: 1, ..passing() },
             Summary { key: Some("9".into()), ..passing() },
@@ -184,14 +166,6 @@ mod tests {
             assert!(!failure.passed(), "{failure:?}");
             assert!(failure.verdict().contains("FAILED"), "{failure:?}");
         }
-    }
-
-    #[test]
-    fn benchmark_has_one_row_per_phase() {
-        let report = include_str!("../../../../../../benches/kvbench/src/report/stored-report.json");
-        let report: kvload::Report = serde_json::from_str(report).unwrap();
-        assert!(report.to_string().contains("hiccups"));
-        assert_eq!(bench_table(&report).lines().count(), 1 + report.phases.len());
     }
 
     #[test]

@@ -37,7 +37,7 @@ impl Load {
                 let number = count.fetch_add(1, Relaxed);
                 // A large value spans several batches of TLS records.
                 let key = format!("key{}", number % 16);
-                let value = vec![number as u8; if number % 50 == 0 { 300_000 } else { 9 }];
+                let value = vec![number as u8; if number.is_multiple_of(50) { 300_000 } else { 9 }];
                 client.put(&key, value.clone()).wait().unwrap();
                 assert!(client.get(&key).wait().unwrap().unwrap().value == value);
                 std::thread::sleep(std::time::Duration::from_millis(2));

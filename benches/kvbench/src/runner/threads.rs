@@ -39,10 +39,6 @@ pub struct Bench {
 }
 
 impl Bench {
-    pub(crate) fn from_workers(workers: Vec<WorkerHandle>, clients: usize) -> Bench {
-        Bench { workers, clients, threads: Vec::new(), sharing_threads: None }
-    }
-
     /// Starts the threads and connects their clients.
     ///
     /// # Errors
@@ -60,7 +56,7 @@ impl Bench {
             starting.push((thread, ready_rx));
         }
         let clients = thread_config.clients.max(thread_config.threads);
-        let mut bench = Bench::from_workers(Vec::new(), clients);
+        let mut bench = Bench { workers: Vec::new(), clients, threads: Vec::new(), sharing_threads: None };
         for (thread, ready_rx) in starting {
             bench.workers.push(ready_rx.await.context("a worker thread exited during startup")??);
             bench.threads.push(thread);

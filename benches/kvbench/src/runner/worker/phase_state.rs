@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::schedule::{Quota, RateSchedule, Schedule};
 use super::{OpenLoopStats, WorkerCommand};
-use crate::history::History;
+use crate::history::Recorder;
 use crate::measure::counters::Counters;
 use crate::measure::latency::Latencies;
 use crate::measure::stalls::Stalls;
@@ -26,7 +26,7 @@ pub struct PhaseState {
     pub formatter: KeyFormatter,
     pub values: Values,
     pub counters: RefCell<Counters>,
-    pub history: Option<Arc<dyn History>>,
+    pub history: Option<Arc<Recorder>>,
     stalls: Arc<Stalls>,
     /// Whether a read may find its key absent without counting as an error.
     pub allow_absent: bool,

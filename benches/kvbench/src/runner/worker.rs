@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_local};
 use tokio::time::sleep_until;
 
-use crate::history::History;
+use crate::history::Recorder;
 use crate::measure::counters::Counters;
 use crate::measure::latency::Latencies;
 use crate::measure::stalls::Stalls;
@@ -37,7 +37,7 @@ pub(crate) struct WorkerCommand {
     pub deadline: Option<Instant>,
     /// Open loop only: the total rate of all workers, in keys/s.
     pub rate: Option<f64>,
-    pub history: Option<Arc<dyn History>>,
+    pub history: Option<Arc<Recorder>>,
     pub stalls: Arc<Stalls>,
     /// Unique per interval, which keeps the values in a history unique.
     pub interval_id: u64,

@@ -9,7 +9,7 @@ use ringkv::stats::SessionStats;
 use ringkv::{Client, Error, ErrorKind, KeyRange, Outcome, WriteAck};
 use ringkv_wire::command::StepResult;
 
-use super::{
+use crate::target::{
     CasResult, Connector, Expected, Failure, HeldLock, ListStep, ReadResult, Rows, Target, TransactionResult,
     VersionedValue,
 };
@@ -20,7 +20,7 @@ impl From<&Error> for Failure {
         if matches!(error.detail(), Some(Detail::Underreplicated { .. })) {
             return Failure::Underreplicated;
         }
-        super::record_error(error);
+        crate::target::record_error(error);
         match error.outcome() {
             Outcome::NotApplied => Failure::NotApplied,
             Outcome::Applied => Failure::Applied,

@@ -5,13 +5,11 @@ use std::future::Future;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use ::ringkv::stats::SessionStats;
 use bytes::Bytes;
+use ringkv::stats::SessionStats;
 
 use crate::workload::PhaseKind;
 use crate::workload::keys::Key;
-
-mod ringkv;
 
 /// The message of the last call that failed, on any thread.
 static LAST_ERROR: Mutex<String> = Mutex::new(String::new());
