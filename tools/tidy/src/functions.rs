@@ -9,8 +9,8 @@ pub struct Function {
     pub name: String,
     /// Byte offset of the `fn` keyword.
     pub offset: usize,
-    /// Number of lines from `fn` to the closing brace, inclusive.
-    pub lines: usize,
+    /// Number of tokens from `fn` to the closing brace, outside assertions.
+    pub tokens: usize,
 }
 
 /// Returns the functions of a Rust file, including nested ones.
@@ -27,8 +27,7 @@ pub fn functions(file: &File) -> Vec<Function> {
             continue;
         }
         if let Some(end) = body_end(after) {
-            let body = after.get(..end).unwrap_or_default();
-            found.push(Function { name, offset, lines: body.matches('\n').count() + 1 });
+            found.push(Function { name, offset, tokens: file.tokens.count_in(offset..offset + 3 + end) });
         }
     }
     found
@@ -82,6 +81,6 @@ mod tests {
     #[test]
     fn function_length_spans_fn_to_closing_brace() {
         let file = File::new("a.rs", "trait T {\n  fn a();\n  fn b(x: [u8; 2]) -> u8\n  {\n  1 }\n}\nlet f: fn(u8);\n");
-        assert_eq!(functions(&file), vec![Function { name: "b".into(), offset: 22, lines: 3 }]);
+        assert_eq!(functions(&file), vec![Function { name: "b".into(), offset: 22, tokens: 17 }]);
     }
 }

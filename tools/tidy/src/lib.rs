@@ -2,8 +2,10 @@
 //!
 //! It reads the source tree as text and reports:
 //!
+//! - crates and documents that exceed their budgets in `budgets.txt`;
 //! - files, functions, comment lines and Markdown lines that are too long;
-//! - too many crates in the README's build, and too many methods or files of `Store`;
+//! - too many crates in the README's build, and too many methods or files of `Store` or `Session`;
+//! - packed bindings, such as `let (a, b) = (x, y);`;
 //! - placeholder macros, `allow` attributes and reminder markers;
 //! - imports that cross a crate or module boundary;
 //! - Rust files that no `mod` declaration reaches;
@@ -11,8 +13,8 @@
 //! - repository paths in Markdown files, and pages of `docs` in other files, that do not exist;
 //! - paths and registry hosts that are specific to one machine.
 //!
-//! `cargo test -p tidy` checks the tree. `cargo run -p tidy` also prints size metrics. Each rule has a canary test: a
-//! known-bad input that the rule must report.
+//! `cargo test -p tidy` checks the tree. `cargo run -p tidy` also prints size metrics, and with `-- --budgets` only the
+//! sizes and their budgets. Each rule has a canary test: a known-bad input that the rule must report.
 
 mod functions;
 mod markdown;
@@ -21,9 +23,11 @@ mod metrics;
 mod modules;
 mod paths;
 mod rules;
+mod tokens;
 mod tree;
 
 pub use metrics::Metrics;
+pub use rules::budgets::budget_table;
 pub use tree::{File, Tree};
 
 use std::fmt;

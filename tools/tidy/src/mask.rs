@@ -1,59 +1,74 @@
 //! A minimal Rust lexer that masks comments and literals, so that rules can search the code as plain text.
 //!
-//! Masking preserves byte offsets and newlines.
+//! Masking preserves byte offsets and newlines. The same pass finds the tokens by which sizes are measured.
 
-/// Returns `text` with every byte of a comment, string or character literal replaced by a space, except newlines.
-pub fn code(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(first) = rest.chars().next() {
-        let previous = out.chars().next_back();
-        let blank = non_code_len(rest, previous);
-        if blank > 0 {
-            let (masked, after) = rest.split_at(blank);
-            out.extend(masked.bytes().map(|byte| if byte == b'\n' { '\n' } else { ' ' }));
-            rest = after;
-        } else {
-            out.push(first);
-            rest = rest.get(first.len_utf8()..).unwrap_or_default();
-        }
-    }
-    assert_eq!(out.len(), text.len(), "masking must preserve byte offsets");
-    out
+use std::ops::Range;
+
+/// The result of lexing a Rust file.
+#[derive(Default)]
+pub struct Lexed {
+    /// The text with every byte of a comment, string or character literal replaced by a space, except newlines.
+    pub code: String,
+    /// The byte ranges of the comments.
+    pub comments: Vec<Range<usize>>,
+    /// The byte offset of each word, literal and punctuation character.
+    pub tokens: Vec<usize>,
 }
 
-/// Returns the byte ranges of the comments in `text`. Comment markers inside literals are ignored.
-pub fn comments(text: &str) -> Vec<std::ops::Range<usize>> {
-    let mut ranges = Vec::new();
+/// Lexes `text`. A comma before a closing bracket is no token, because rustfmt adds it when it wraps a line.
+pub fn lex(text: &str) -> Lexed {
+    let bytes = text.as_bytes();
+    let mut code = bytes.to_vec();
+    let mut comments = Vec::new();
+    let mut tokens = Vec::new();
     let mut at = 0;
-    while let Some(first) = text[at..].chars().next() {
-        let len = non_code_len(&text[at..], text[..at].chars().next_back());
-        if len > 0 && first == '/' {
-            ranges.push(at..at + len);
+    while at < bytes.len() {
+        let masked_len = match bytes[at] {
+            b' ' | b'\t' | b'\r' | b'\n' => {
+                at += 1;
+                continue;
+            }
+            b'/' => comment_len(&text[at..]),
+            b'"' => string_len(&text[at..]),
+            b'\'' => char_literal_len(&text[at..]),
+            b'r' | b'b' | b'c' => raw_string_len(&text[at..]),
+            _ => 0,
+        };
+        match bytes[at] {
+            b'/' if masked_len > 0 => comments.push(at..at + masked_len),
+            b')' | b']' | b'}' => {
+                tokens.pop_if(|last| bytes[*last] == b',');
+                tokens.push(at);
+            }
+            _ => tokens.push(at),
         }
-        at += len.max(first.len_utf8());
+        if masked_len == 0 {
+            at = word_end(bytes, at).max(at + 1);
+        } else {
+            code[at..at + masked_len].iter_mut().filter(|byte| **byte != b'\n').for_each(|byte| *byte = b' ');
+            at += masked_len;
+        }
     }
-    ranges
+    let code = String::from_utf8(code).expect("masking replaces whole characters");
+    Lexed { code, comments, tokens }
 }
 
-/// Returns the length of the comment or literal at the start of `rest`, or 0 if `rest` starts with code.
-///
-/// `previous` is the preceding character. It distinguishes a raw string prefix from the end of an identifier.
-fn non_code_len(rest: &str, previous: Option<char>) -> usize {
-    if rest.starts_with("//") {
-        return rest.find('\n').unwrap_or(rest.len());
+/// Returns the end of the identifier, keyword or number at `start`, or `start` if there is none.
+pub fn word_end(bytes: &[u8], start: usize) -> usize {
+    let mut end = start;
+    while end < bytes.len() && matches!(bytes[end], b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | 0x80..) {
+        end += 1;
     }
-    if rest.starts_with("/*") {
-        return block_comment_len(rest);
+    end
+}
+
+/// Returns the length of the comment at the start of `rest`, or 0 if there is none.
+fn comment_len(rest: &str) -> usize {
+    match rest.as_bytes() {
+        [b'/', b'/', ..] => rest.find('\n').unwrap_or(rest.len()),
+        [b'/', b'*', ..] => block_comment_len(rest),
+        _ => 0,
     }
-    if rest.starts_with('"') {
-        return string_len(rest);
-    }
-    if rest.starts_with('\'') {
-        return char_literal_len(rest);
-    }
-    let in_word = previous.is_some_and(|c| c.is_alphanumeric() || c == '_');
-    if !in_word { raw_string_len(rest) } else { 0 }
 }
 
 /// Returns the length of the block comment at the start of `rest`. Block comments can nest.
@@ -103,12 +118,10 @@ fn char_literal_len(rest: &str) -> usize {
 
 /// Returns the length of the raw string (such as `r"` or `br#"`) at the start of `rest`, or 0 if there is none.
 fn raw_string_len(rest: &str) -> usize {
-    let prefix = if rest.starts_with('r') {
-        1
-    } else if rest.starts_with("br") || rest.starts_with("cr") {
-        2
-    } else {
-        return 0;
+    let prefix = match rest.as_bytes() {
+        [b'r', ..] => 1,
+        [b'b' | b'c', b'r', ..] => 2,
+        _ => return 0,
     };
     let hashes = rest.bytes().skip(prefix).take_while(|byte| *byte == b'#').count();
     let open = prefix + hashes;
@@ -121,7 +134,9 @@ fn raw_string_len(rest: &str) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use super::code;
+    fn code(text: &str) -> String {
+        super::lex(text).code
+    }
 
     #[test]
     fn comments_and_literals_are_blanked_in_place() {

@@ -16,12 +16,10 @@ pub struct Metrics {
     pub files: usize,
     /// Total number of lines in those files.
     pub lines: usize,
-    /// Median file length, in lines.
-    pub file_lines_median: usize,
-    /// Path and line count of the longest file.
-    pub longest_file: (String, usize),
-    /// Median function length, in lines.
-    pub function_lines_median: usize,
+    /// Median file size, in tokens.
+    pub file_tokens_median: usize,
+    /// Median function size, in tokens.
+    pub function_tokens_median: usize,
     /// For each measured crate: its directory, its number of assertions and its lines of code, excluding tests.
     pub assertions: Vec<(String, usize, usize)>,
 }
@@ -30,7 +28,6 @@ impl Metrics {
     /// Computes the metrics of `tree`.
     pub fn of(tree: &Tree) -> Metrics {
         let files: Vec<&File> = tree.rust_files().collect();
-        let longest = files.iter().max_by_key(|file| file.lines());
         let reached = reachable_files(tree);
         let assertions = ASSERTION_DIRS.map(|folder| {
             let production =
@@ -50,9 +47,8 @@ impl Metrics {
         Metrics {
             files: files.len(),
             lines: files.iter().map(|file| file.lines()).sum(),
-            file_lines_median: median(files.iter().map(|file| file.lines()).collect()),
-            longest_file: longest.map(|file| (file.path.clone(), file.lines())).unwrap_or_default(),
-            function_lines_median: median(files.iter().flat_map(|file| functions(file)).map(|f| f.lines).collect()),
+            file_tokens_median: median(files.iter().map(|file| file.tokens.count()).collect()),
+            function_tokens_median: median(files.iter().flat_map(|file| functions(file)).map(|f| f.tokens).collect()),
             assertions: assertions.to_vec(),
         }
     }
@@ -72,11 +68,10 @@ fn median(mut values: Vec<usize>) -> usize {
 
 impl fmt::Display for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (path, lines) = &self.longest_file;
         writeln!(
             f,
-            "{} Rust files, {} lines; median file {} lines, longest {lines} ({path}); median function {} lines",
-            self.files, self.lines, self.file_lines_median, self.function_lines_median
+            "{} Rust files, {} lines; median file {} tokens, median function {} tokens",
+            self.files, self.lines, self.file_tokens_median, self.function_tokens_median
         )?;
         for (folder, assertions, lines) in &self.assertions {
             let per_thousand = (assertions * 1_000).checked_div(*lines).unwrap_or_default();

@@ -2,6 +2,7 @@
 //! ones.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use crate::functions::{closing_brace, is_word_byte};
 use crate::tree::{File, Tree, resolve};
@@ -129,16 +130,20 @@ fn path_attribute(attributes: &str) -> Option<String> {
     rest.split_once('"').map(|(path, _)| path.to_owned())
 }
 
-/// Returns the byte ranges of the `#[cfg(test)]` items in `file` that have a body.
-pub fn test_ranges(file: &File) -> Vec<std::ops::Range<usize>> {
-    let mut ranges = Vec::new();
-    for (offset, _) in file.code.match_indices("#[cfg(test)]") {
-        let rest = file.code.get(offset..).unwrap_or_default();
-        if let Some(open) = rest.find(['{', ';']).filter(|at| rest.as_bytes().get(*at) == Some(&b'{'))
-            && let Some(end) = closing_brace(&file.code, offset + open)
-        {
-            ranges.push(offset..end);
+/// Returns the byte ranges of the `#[cfg(test)]` items in `file`. They do not overlap.
+pub fn test_ranges(file: &File) -> Vec<Range<usize>> {
+    let mut ranges: Vec<Range<usize>> = Vec::new();
+    for (start, _) in file.code.match_indices("#[cfg(test)]") {
+        if ranges.last().is_some_and(|outer| outer.contains(&start)) {
+            continue;
         }
+        // A field or a variant has no end of its own, and must not hide the item after its type.
+        let end = match file.code[start..].match_indices(['{', ';', '}']).next() {
+            Some((at, "{")) => closing_brace(&file.code, start + at),
+            Some((at, ";")) => Some(start + at + 1),
+            _ => None,
+        };
+        ranges.extend(end.map(|end| start..end));
     }
     ranges
 }

@@ -1,6 +1,6 @@
 //! Extracts Rust paths from masked code: flattened `use` trees, and inline paths such as `a::b::c`.
 
-use crate::functions::is_word_byte;
+use crate::mask::word_end;
 
 /// An occurrence of a Rust path.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,9 +52,15 @@ pub fn paths(code: &str) -> Vec<PathRef> {
 /// Returns the byte range of the first word at or after `from`.
 fn next_word(code: &str, from: usize) -> Option<std::ops::Range<usize>> {
     let bytes = code.as_bytes();
-    let start = (from..bytes.len()).find(|at| is_word_byte(bytes.get(*at).copied()))?;
-    let end = (start..bytes.len()).find(|at| !is_word_byte(bytes.get(*at).copied())).unwrap_or(bytes.len());
-    Some(start..end)
+    let mut start = from;
+    while start < bytes.len() {
+        let end = word_end(bytes, start);
+        if end > start {
+            return Some(start..end);
+        }
+        start += 1;
+    }
+    None
 }
 
 /// Flattens a `use` tree: for `a::{b, c::d as e}`, calls `found` with `a::b` and `a::c::d`.

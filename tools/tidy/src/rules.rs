@@ -1,5 +1,7 @@
 //! The rules. Each one is a function from the source tree to its findings.
 
+pub mod budgets;
+mod central_types;
 mod crate_count;
 mod dead;
 mod documents;
@@ -7,14 +9,14 @@ mod imports;
 mod line_width;
 mod local_paths;
 mod markdown_paths;
+mod packing;
 mod size;
-mod store;
 mod words;
 
 use crate::{Finding, Tree};
 
 /// All rules.
-pub const ALL: [fn(&Tree) -> Vec<Finding>; 10] = [
+pub const ALL: [fn(&Tree) -> Vec<Finding>; 12] = [
     size::check,
     words::check,
     imports::check,
@@ -24,5 +26,7 @@ pub const ALL: [fn(&Tree) -> Vec<Finding>; 10] = [
     line_width::check,
     markdown_paths::check,
     crate_count::check,
-    store::check,
+    central_types::check,
+    budgets::check,
+    packing::check,
 ];

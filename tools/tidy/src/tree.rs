@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use crate::mask;
+use crate::mask::{Lexed, lex};
+use crate::tokens::Tokens;
 
 /// Names of directories that are skipped at any depth.
 const SKIPPED_DIRS: [&str; 2] = ["target", ".git"];
@@ -22,6 +24,10 @@ pub struct File {
     /// For a Rust file, `text` with comments, strings and character literals replaced by spaces. Offsets and line
     /// numbers match those of `text`. Empty for other files.
     pub code: String,
+    /// The byte ranges of a Rust file's comments.
+    pub(crate) comments: Vec<Range<usize>>,
+    /// The tokens that count toward a Rust file's size.
+    pub(crate) tokens: Tokens,
 }
 
 impl File {
@@ -29,8 +35,9 @@ impl File {
     pub fn new(path: impl Into<String>, text: impl Into<String>) -> File {
         let path = path.into();
         let text = text.into();
-        let code = if path.ends_with(".rs") { mask::code(&text) } else { String::new() };
-        File { path, text, code }
+        let Lexed { code, comments, tokens } = if path.ends_with(".rs") { lex(&text) } else { Lexed::default() };
+        let tokens = Tokens::without_assertions(&code, tokens);
+        File { path, text, code, comments, tokens }
     }
 
     /// Returns whether this is a Rust source file.

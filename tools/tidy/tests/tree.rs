@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use tidy::{Metrics, Tree};
+use tidy::Tree;
 
 #[test]
 fn source_tree_has_no_findings() {
@@ -11,7 +11,6 @@ fn source_tree_has_no_findings() {
     assert!(tree.rust_files().count() > 10, "too few Rust files: {} is not the repository root", root.display());
     assert!(tree.get(".ci/run").is_some(), "the CI scripts were not read");
     let findings = tidy::check(&tree);
-    print!("{}", Metrics::of(&tree));
     let messages: Vec<String> = findings.iter().map(ToString::to_string).collect();
     assert!(findings.is_empty(), "{} findings:\n{}", messages.len(), messages.join("\n"));
 }

@@ -10,7 +10,7 @@ use crate::{Finding, Tree};
 
 /// For each product crate: its directory, its name in code, its allowed dependencies, and the additional ones for
 /// tests.
-const CRATES: [(&str, &str, &[&str], &[&str]); 13] = [
+const CRATES: [(&str, &str, &[&str], &[&str]); 15] = [
     ("wire", "ringkv_wire", &[], &[]),
     ("client/net", "ringkv_net", &["ringkv_wire"], &[]),
     ("storage", "ringkv_storage", &["ringkv_wire"], &[]),
@@ -34,25 +34,16 @@ const CRATES: [(&str, &str, &[&str], &[&str]); 13] = [
         &["ringkv_wire", "ringkv_admin", "ringkv_pki", "ringkv", "kvnode"],
         &["ringkv_net"],
     ),
+    ("client/backup", "ringkv_backup", &["ringkv_wire", "ringkv_session", "ringkv_admin", "ringkv"], &[]),
+    (
+        "server/proxy",
+        "kvproxy",
+        &["ringkv_wire", "ringkv_net", "ringkv_core", "ringkv_process", "ringkv_pki", "ringkv_session", "ringkv"],
+        &["ringkv_testing", "ringkv_testbed"],
+    ),
 ];
-/// The workspace crates whose use is checked. Tools and benchmarks may import all of them except `kvnode`, and
-/// `ringkv_testing` only in tests.
-const WORKSPACE_CRATES: [&str; 14] = [
-    "ringkv_wire",
-    "ringkv_net",
-    "ringkv_storage",
-    "ringkv_db",
-    "ringkv_core",
-    "ringkv_shard",
-    "ringkv_process",
-    "ringkv_pki",
-    "ringkv_session",
-    "ringkv_admin",
-    "ringkv",
-    "kvnode",
-    "ringkv_testing",
-    "kvsim",
-];
+/// The tools and benchmarks that no product may import.
+const DEVELOPER_CRATES: [&str; 2] = ["kvsim", "kvbench"];
 
 /// A ban on naming certain Rust paths outside tests.
 struct ImportBan {
@@ -63,6 +54,13 @@ struct ImportBan {
     /// The banned Rust paths. Items inside them are banned too.
     banned: &'static [&'static str],
     reason: &'static str,
+}
+
+impl ImportBan {
+    fn applies_to(&self, path: &str) -> bool {
+        let is_exempt = self.except.iter().any(|prefix| path.starts_with(prefix));
+        !is_exempt && self.folders.iter().any(|folder| is_in(path, folder))
+    }
 }
 
 const SANS_IO_CRATES: &[&str] = &["wire", "storage", "server/core", "server/shard", "client/session"];
@@ -128,10 +126,10 @@ const IMPORT_BANS: [ImportBan; 9] = [
         reason: "the rules of health, can-stop and the doctor must be pure functions of a survey",
     },
     ImportBan {
-        folders: &["client", "tools", "benches"],
+        folders: &["client", "server/proxy", "tools", "benches"],
         except: &[],
         banned: &["io_uring"],
-        reason: "only storage and the server may use io_uring",
+        reason: "only storage and the node may use io_uring",
     },
     ImportBan {
         folders: &["server/shard/src"],
@@ -163,22 +161,22 @@ fn check_file(file: &File, test_file: bool, findings: &mut Vec<Finding>) {
     let tests = test_ranges(file);
     // Cargo builds examples with the dev-dependencies.
     let is_example = file.path.contains("/examples/");
+    let bans: Vec<&ImportBan> = IMPORT_BANS.iter().filter(|ban| ban.applies_to(&file.path)).collect();
     for path_ref in paths(&file.code) {
         let test = test_file || tests.iter().any(|range| range.contains(&path_ref.offset));
-        let first = path_ref.path.split("::").next().unwrap_or_default();
-        if file.code.contains(&format!("mod {first}")) {
-            continue; // The path refers to a local module of the same name.
+        let first = path_ref.path.split(':').next().unwrap_or_default();
+        let mut report = |message| {
+            // The path may refer to a local module of the same name. This search is too slow to run for every path.
+            if !file.code.contains(&format!("mod {first}")) {
+                findings.push(Finding::new(file, path_ref.offset, message));
+            }
+        };
+        if !may_import(&file.path, first, test || is_example) {
+            report(format!("`{first}` must not be imported here; see ARCHITECTURE.md"));
         }
-        if WORKSPACE_CRATES.contains(&first) && !may_import(&file.path, first, test || is_example) {
-            let message = format!("`{first}` must not be imported here; see ARCHITECTURE.md");
-            findings.push(Finding::new(file, path_ref.offset, message));
-        }
-        for rule in IMPORT_BANS {
-            let applies = rule.folders.iter().any(|folder| is_in(&file.path, folder));
-            let excepted = rule.except.iter().any(|except| file.path.starts_with(except));
-            let hit = rule.banned.iter().find(|path| path_ref.is_under(path));
-            if let Some(path) = hit.filter(|_| applies && !excepted && !test) {
-                findings.push(Finding::new(file, path_ref.offset, format!("`{path}`: {}", rule.reason)));
+        for ban in bans.iter().filter(|_| !test) {
+            if let Some(path) = ban.banned.iter().find(|path| path_ref.is_under(path)) {
+                report(format!("`{path}`: {}", ban.reason));
             }
         }
     }
@@ -197,7 +195,7 @@ fn check_manifest(file: &File, findings: &mut Vec<Finding>) {
             continue;
         }
         let name = line.split(['.', ' ', '=']).next().unwrap_or_default().replace('-', "_");
-        if WORKSPACE_CRATES.contains(&name.as_str()) && !may_import(&file.path, &name, test) {
+        if !may_import(&file.path, &name, test) {
             let message = format!("this crate must not depend on `{name}`; see ARCHITECTURE.md");
             findings.push(Finding::for_file(&file.path, message));
         }
@@ -207,7 +205,13 @@ fn check_manifest(file: &File, findings: &mut Vec<Finding>) {
     }
 }
 
+/// Returns whether the file at `path` may use the crate `name`. Tools and benchmarks may use every crate except
+/// `kvnode`, and `ringkv_testing` only in tests.
 fn may_import(path: &str, name: &str, test: bool) -> bool {
+    let is_restricted = DEVELOPER_CRATES.contains(&name) || CRATES.iter().any(|(_, product, ..)| *product == name);
+    if !is_restricted {
+        return true;
+    }
     // `client/session` is inside `client`, so use the longest matching directory.
     let owner = CRATES.iter().filter(|(folder, ..)| is_in(path, folder)).max_by_key(|(folder, ..)| folder.len());
     match owner {
@@ -241,6 +245,16 @@ mod tests {
         assert_eq!(count_findings("storage/src/lib.rs", "use ringkv_wire::ids;"), 0);
         assert_eq!(count_findings("server/node/src/main.rs", "use ringkv::Client;"), 1);
         assert_eq!(count_findings("server/node/src/main.rs", "#[cfg(test)]\nmod tests { use ringkv::Client; }"), 0);
+    }
+
+    #[test]
+    fn canary_proxy_backup_and_benchmark_imports() {
+        assert_eq!(count_findings("server/proxy/src/lib.rs", "use {ringkv::Client, ringkv_process::log};"), 0);
+        assert_eq!(count_findings("server/proxy/src/lib.rs", "use {ringkv_shard::store, io_uring::IoUring};"), 2);
+        assert_eq!(count_findings("client/backup/src/lib.rs", "use {ringkv::Client, ringkv_admin::Admin};"), 0);
+        assert_eq!(count_findings("client/backup/src/lib.rs", "use {ringkv_process::errln, kvproxy::Proxy};"), 2);
+        assert_eq!(count_findings("client/src/lib.rs", "use {ringkv_backup::create, kvbench::load};"), 2);
+        assert_eq!(count_findings("benches/kvbench/src/main.rs", "use {kvbench::load, ringkv_process::log};"), 0);
     }
 
     #[test]

@@ -5,7 +5,7 @@
 
 use crate::markdown::{Fences, lines, unfenced_lines};
 use crate::tree::File;
-use crate::{Finding, Tree, mask};
+use crate::{Finding, Tree};
 
 const COLUMNS_MAX: usize = 120;
 
@@ -24,7 +24,7 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
 
 /// Checks every line that contains a comment, including comments that follow code.
 fn check_comments(file: &File, findings: &mut Vec<Finding>) {
-    let mut comments = mask::comments(&file.text).into_iter().peekable();
+    let mut comments = file.comments.iter().peekable();
     let mut fences = Fences::default();
     for (offset, line) in lines(&file.text) {
         while comments.next_if(|comment| comment.end <= offset).is_some() {}

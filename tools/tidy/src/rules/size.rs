@@ -1,19 +1,17 @@
-//! Limits files to 1,000 lines, functions to 70 lines, and `ARCHITECTURE.md` to 20 KB.
+//! Limits the [tokens](crate::tokens) of files and functions, and the bytes of `ARCHITECTURE.md`.
 
 use crate::functions::functions;
+use crate::tokens::outside_tests;
 use crate::{Finding, Tree};
 
-const FILE_LINES_MAX: usize = 1_000;
-const FUNCTION_LINES_MAX: usize = 70;
+/// The limit for any Rust file. Its `#[cfg(test)]` items may have as many tokens again.
+const FILE_TOKENS_MAX: usize = 6_000;
+const FUNCTION_TOKENS_MAX: usize = 1_200;
 const ARCHITECTURE: &str = "ARCHITECTURE.md";
 const ARCHITECTURE_BYTES_MAX: usize = 20_000;
 
 pub fn check(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for file in tree.rust_files().filter(|file| file.lines() > FILE_LINES_MAX) {
-        let message = format!("file has {} lines, the limit is {FILE_LINES_MAX}; split it into modules", file.lines());
-        findings.push(Finding::for_file(&file.path, message));
-    }
     let bytes = tree.get(ARCHITECTURE).map_or(0, |page| page.text.len());
     if bytes > ARCHITECTURE_BYTES_MAX {
         let message =
@@ -21,9 +19,18 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
         findings.push(Finding::for_file(ARCHITECTURE, message));
     }
     for file in tree.rust_files() {
-        for function in functions(file).into_iter().filter(|function| function.lines > FUNCTION_LINES_MAX) {
-            let message =
-                format!("`{}` has {} lines but may have at most {FUNCTION_LINES_MAX}", function.name, function.lines);
+        let code_tokens = outside_tests(file);
+        for (part, tokens) in [("file has", code_tokens), ("inline tests have", file.tokens.count() - code_tokens)] {
+            if tokens > FILE_TOKENS_MAX {
+                let message = format!("{part} {tokens} tokens, the limit is {FILE_TOKENS_MAX}; split the module");
+                findings.push(Finding::for_file(&file.path, message));
+            }
+        }
+        for function in functions(file).into_iter().filter(|function| function.tokens > FUNCTION_TOKENS_MAX) {
+            let message = format!(
+                "`{}` has {} tokens, the limit is {FUNCTION_TOKENS_MAX}; split it",
+                function.name, function.tokens
+            );
             findings.push(Finding::new(file, function.offset, message));
         }
     }
@@ -34,14 +41,23 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
 mod tests {
     use super::*;
 
-    fn long(lines: usize) -> String {
-        format!("fn long() {{{}}}", "\n".repeat(lines - 1))
+    fn count_findings(path: &str, text: &str) -> usize {
+        check(&Tree::from_files(&[("Cargo.toml", ""), (path, text)])).len()
     }
 
     #[test]
     fn canary_long_file() {
-        assert_eq!(check(&Tree::from_files(&[("a.rs", &"\n".repeat(1_001))])).len(), 1);
-        assert_eq!(check(&Tree::from_files(&[("a.rs", &"\n".repeat(1_000))])), vec![]);
+        for path in ["src/lib.rs", "tests/a.rs"] {
+            assert_eq!(count_findings(path, &"a ".repeat(FILE_TOKENS_MAX + 1)), 1);
+            assert_eq!(count_findings(path, &"long_name // Why.\n".repeat(FILE_TOKENS_MAX)), 0);
+        }
+    }
+
+    #[test]
+    fn inline_tests_have_a_limit_of_their_own() {
+        let full = "a ".repeat(FILE_TOKENS_MAX);
+        assert_eq!(count_findings("a.rs", &format!("{full} #[cfg(test)] mod tests {{ a }}")), 0);
+        assert_eq!(count_findings("a.rs", &format!("#[cfg(test)] mod tests {{ {full} }}")), 1);
     }
 
     #[test]
@@ -52,7 +68,9 @@ mod tests {
 
     #[test]
     fn canary_long_function() {
-        assert_eq!(check(&Tree::from_files(&[("a.rs", &long(71))])).len(), 1);
-        assert_eq!(check(&Tree::from_files(&[("a.rs", &long(70))])), vec![]);
+        // The signature and the braces have 6 tokens.
+        let function = |step: &str, tokens: usize| format!("fn f() {{ {} }}", step.repeat(tokens - 6));
+        assert_eq!(count_findings("a.rs", &function("a ", FUNCTION_TOKENS_MAX + 1)), 1);
+        assert_eq!(count_findings("a.rs", &function("long_name // Why.\nassert!(a);\n", FUNCTION_TOKENS_MAX)), 0);
     }
 }
