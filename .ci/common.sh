@@ -2,8 +2,8 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 exec </dev/null
-# A panic names its line even without debug information, which would lengthen the build of the tests.
-export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=false
+# A single build gains nothing from incremental compilation, which lengthens it.
+export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 PATH=$PATH:/usr/sbin:/sbin
 out=$(mktemp -d)
 
@@ -87,6 +87,18 @@ install_peers() {
         echo "cannot install the clients in target/peers/$folder; their tests will be skipped"
 }
 
+# use_test_programs: provides the servers and clients that some tests use. Without them, those tests skip themselves.
+use_test_programs() {
+    apt_install strace util-linux iproute2 redis-server redis-tools python3-redis python3-hiredis \
+        python3-pip prometheus chromium libfaketime
+    step "installing the clients and servers that the tests use"
+    # The subshell waits only for its own jobs.
+    (install_clients && wait) &
+    local installation=$!
+    use_conda minio minio-server || echo "skipped: the backup tests for S3 need minio, or micromamba to install it"
+    wait "$installation"
+}
+
 # install_clients: installs the Node.js and Python packages of the tests in the background. The caller must `wait`.
 install_clients() {
     [ -d target/peers/node_modules/rate-limiter-flexible ] || install_peers node_modules \
@@ -104,16 +116,34 @@ use_conda() {
         timeout 120 micromamba create -q -y -p "$PWD/target/peers/$1" -c conda-forge "$2" >/dev/null 2>&1
 }
 
-# use_minio: puts MinIO on the PATH for the backup tests.
-use_minio() {
-    use_conda minio minio-server || echo "skipped: the backup tests for S3 need minio, or micromamba to install it"
+# run_tests ARGUMENT..: runs `cargo test`, and prints the failures and the counts. Fails if no test ran, because a filter
+# that matches nothing would otherwise pass unnoticed.
+run_tests() {
+    local status=0
+    cargo test --locked --no-fail-fast "$@" 2>&1 | tee "$out/tests" |
+        grep -vE '^( +Compiling|test .* \.\.\. (ok$|ignored)|running [0-9]+ tests?$|test result: ok\. 0 |$)' || status=$?
+    awk '/^test result:/ { passed += $4; failed += $6 }
+         END { printf "tests: %d passed, %d failed\n", passed, failed; exit passed == 0 }' "$out/tests" || return
+    return "$status"
 }
 
-# quiet_test ARGUMENT..: runs `cargo test` and prints its full output only on failure. Fails if no test ran, because a
-# filter that matches nothing would otherwise pass unnoticed.
-quiet_test() {
-    cargo test -q --locked "$@" >"$out/test" 2>&1 || { cat "$out/test"; return 1; }
-    grep '^test result: ok\. [1-9]' "$out/test" || { echo "no test matched: $*"; return 1; }
+# list_ignored CARGO_ARGUMENT..: prints the name of each ignored test, and the reason in its attribute.
+list_ignored() {
+    local names
+    names=$(cargo test -q --locked "$@" -- --list --ignored | sed -n 's/: test$//p') || return
+    [ -n "$names" ] || return 0
+    # A listing has no reasons. A run that selects only ignored tests prints them, and runs nothing.
+    cargo test --locked "$@" -- --exact $names 2>/dev/null |
+        sed -nE 's/^test ([^ ]+) .*\.\.\. ignored,? ?/\1 /p'
+}
+
+# run_ignored SCRIPT CARGO_ARGUMENT..: runs the tests that have the attribute `#[ignore = "run by SCRIPT"]`.
+run_ignored() {
+    local script=$1 names
+    shift
+    names=$(list_ignored "$@" | sed -n "s| run by $script\$||p") || return
+    [ -n "$names" ] || { echo "no test is marked to be run by $script"; return 1; }
+    run_tests "$@" -- --ignored --exact $names
 }
 
 # may_skip WHAT COMMAND..: runs a test that exits with 3 if the machine does not allow WHAT.

@@ -16,15 +16,30 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
+  # A change gets .ci/run. A nightly or manual run gets .ci/analysis, and one job for each part of .ci/long.
+  select:
+    runs-on: ubuntu-24.04
+    outputs:
+      scripts: ${{ steps.select.outputs.scripts }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - id: select
+        run: |
+          case "$GITHUB_EVENT_NAME" in
+            push | pull_request) scripts='["run"]' ;;
+            *) scripts=$(.ci/long --list | jq -Rnc '[inputs | "long " + split(" ")[0]] + ["analysis"]') ;;
+          esac
+          echo "scripts=$scripts" >>"$GITHUB_OUTPUT"
+
   check:
+    needs: select
     name: .ci/${{ matrix.script }}
     strategy:
       fail-fast: false
       matrix:
-        # A change gets .ci/run. A nightly or manual run gets the other two scripts.
-        script: >-
-          ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request')
-          && '["run"]' || '["long", "analysis"]') }}
+        script: ${{ fromJSON(needs.select.outputs.scripts) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The scripts install Debian's packages. The tests need io_uring, namespaces and loop devices, and an init process
@@ -36,8 +51,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          # .ci/long builds the previous release from the history. A depth of 0 fetches all of it.
-          fetch-depth: ${{ matrix.script == 'long' && '0' || '1' }}
+          # The upgrade builds the previous release from the history. A depth of 0 fetches all of it.
+          fetch-depth: ${{ matrix.script == 'long upgrade' && '0' || '1' }}
       - name: Install the toolchain and Node.js
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
