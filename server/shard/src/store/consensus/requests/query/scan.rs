@@ -179,11 +179,10 @@ impl QueryHandler<'_> {
         }
         let page = state.tree.page(pending.keyspace, &range.start, range.end.as_deref(), limits);
         let now_ms = self.shards.read_time_ms(slot, &pending.header);
-        // The future has several KiB, which each wrapper of a task would copy.
-        self.env.spawn(Box::pin(async move {
+        self.env.spawn(async move {
             let encoded = encode(page, now_ms, locked).await;
             TaskResult::Scan(ScanTaskResult::Read(pending, encoded))
-        }));
+        });
     }
 
     #[cold]
