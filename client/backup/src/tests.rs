@@ -228,6 +228,7 @@ async fn prune_that_is_interrupted_anywhere_damages_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "run by .ci/slow"]
 async fn concurrent_backups_and_prunes_leave_only_intact_backups() {
     let (states, store) = history(false).await;
     let mut lengths = BTreeSet::new();

@@ -290,6 +290,7 @@ fn tree_matches_the_model() {
 
 /// Starts from a tree that has just grown large enough for an intermediate level.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn multi_level_tree_matches_the_model() {
     let base = base();
     let coverage = run_histories(64, 150, |seed| base.fork(seed), crate::levels::KEYS);

@@ -51,6 +51,7 @@ fn parse_dictionary(text: &str) -> Vec<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn every_target_accepts_mutated_seeds() {
     for Target { name, run, seeds } in TARGETS {
         let seeds = seeds();

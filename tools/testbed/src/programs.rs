@@ -177,6 +177,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "run by .ci/slow"]
     fn program_is_refused_exactly_until_its_changed_sources_are_built() {
         let dir = tempfile::tempdir().unwrap();
         let [root, target, build] = ["the sources", "target", "build"].map(|name| dir.path().join(name));

@@ -46,6 +46,7 @@ fn run_kvbench(args: &[&str]) -> (Option<i32>, String, serde_json::Value) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn every_phase_kind_succeeds_on_the_null_target() {
     let kinds = [
         "load", "get", "put", "delete", "mixed", "cas", "scan", "ycsb-a", "ycsb-b", "ycsb-c", "ycsb-d", "ycsb-f",

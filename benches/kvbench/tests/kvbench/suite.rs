@@ -31,6 +31,7 @@ fn assert_nothing_is_left(dir: &Path) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn a_failing_peer_is_reported_and_the_other_rows_survive() {
     let dir = tempfile::tempdir().unwrap();
     // kvbench has a version, but refuses the arguments of a Valkey server.
@@ -66,6 +67,7 @@ fn a_failing_peer_is_reported_and_the_other_rows_survive() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn a_failing_experiment_is_reported_and_the_next_one_runs() {
     let dir = tempfile::tempdir().unwrap();
     let args = ["--baseline-kvnode", "./absent-kvnode", "--seconds", "0.1"];

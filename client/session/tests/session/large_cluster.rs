@@ -5,6 +5,7 @@ use ringkv_session::{Actions, NodeId};
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, PoolInfo};
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn reads_reach_their_leaders_over_connections_that_open_in_turn_and_close_when_idle() {
     let w = &mut World::new(|_| {});
     let nodes: Vec<_> = (1..=256).map(|id| NodeInfo::new(NodeId(id), address(&format!("db{id}:7000")), 32)).collect();

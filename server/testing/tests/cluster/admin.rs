@@ -19,6 +19,7 @@ async fn spawn(test: impl Future<Output = ()> + Send + 'static) {
 }
 
 #[tokio::test]
+#[ignore = "run by .ci/slow"]
 async fn health_can_stop_and_outcomes_follow_the_loss_of_nodes() {
     spawn(async {
         let cluster = TestCluster::start(3).unwrap();

@@ -47,6 +47,7 @@ fn wait_until_the_budget_is_used(db: &Db) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn metadata_stays_within_budget_and_all_keys_are_found() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir, CACHE_BYTES);

@@ -39,6 +39,7 @@ fn wait_until(db: &Db, mut is_done: impl FnMut() -> bool) {
 
 /// The databases are idle at the same time, because each needs 20 s to notice.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn idle_database_returns_its_space() {
     let prepare = |case: usize| {
         let dir = tempfile::tempdir().unwrap();

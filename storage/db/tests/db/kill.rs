@@ -68,6 +68,7 @@ fn acknowledged_writes_survive_kill_9() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn a_million_puts_survive_kill_9() {
     let count = 1_000_000;
     let dir = tempfile::tempdir().unwrap();

@@ -7,6 +7,7 @@ use std::thread;
 
 /// Readers see each batch atomically, and their reads are monotonic.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn readers_see_whole_batches_in_order() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(dir.path());

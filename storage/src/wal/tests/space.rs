@@ -475,6 +475,7 @@ fn crash_at_any_write_loses_no_rewritten_entry() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn crash_at_any_write_loses_no_entry_of_a_larger_segment() {
     assert!(crash_while_rewriting(20_000, 90) >= 3);
 }

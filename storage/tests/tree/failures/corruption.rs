@@ -79,6 +79,7 @@ fn flip_all(intact: &Replica, path: &str, from: u64, to: u64, step: usize) -> (u
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn bit_flips_in_a_table_are_detected_or_harmless() {
     let intact = store();
     assert!(read_all(&intact.disk.fork(0), &intact).is_none(), "the store must start out intact");

@@ -107,6 +107,7 @@ fn expected() -> Files {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn files_are_identical_for_any_io_order() {
     let expected = expected();
     for seed in [2, 3] {
@@ -121,6 +122,7 @@ fn files_are_identical_for_any_io_order() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn files_are_identical_on_the_posix_and_uring_disks() {
     let expected = expected();
     let dir = tempfile::tempdir().expect("cannot create a temporary directory");

@@ -144,6 +144,7 @@ fn first_key(replica: &mut Replica, direction: Direction) -> (Vec<u8>, u64) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn queue_pop_skips_a_bounded_number_of_entries() {
     for direction in [Direction::Forward, Direction::Reverse] {
         // The other keyspaces surround the queue, so that its keys fall into the range of an old table.

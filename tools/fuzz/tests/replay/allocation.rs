@@ -53,6 +53,7 @@ fn measure<T>(run: impl FnOnce() -> T) -> (T, usize) {
 
 /// Puts large counts and lengths at each offset of each seed, alone and in front of 4 KiB of plausible items.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn announced_counts_and_lengths_cause_no_large_allocation() {
     let numbers: [&[u8]; 4] = [&[0xff, 0xff], &[0, 0, 0x10, 0], &[0xff, 0xff, 0xff, 0x7f], &[0x80, 0x08]];
     let mut inputs = 0;

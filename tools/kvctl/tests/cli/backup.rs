@@ -49,6 +49,7 @@ fn check_counters(cluster: &Cluster, name: &str, keys: i64) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn restore_refuses_damage_and_existing_data_and_loads_the_frozen_format() {
     let cluster = Cluster::founded(1, "");
     let dir = tempfile::tempdir().unwrap();
@@ -135,6 +136,7 @@ fn run_one_round_trip(client: &Child, cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
     const KEYS: i64 = 12_000;
     let old = Cluster::founded(1, "--shards 1");
@@ -198,6 +200,7 @@ fn killed_restore_resumes_and_the_cluster_then_grows_splits_and_restarts() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn eventual_backup_merges_owners_that_differ_and_follows_moves() {
     let mut cluster = Cluster::founded(2, "--replicas 2");
     let dir = tempfile::tempdir().unwrap();

@@ -27,6 +27,7 @@ macro_rules! release_tests {
             use super::*;
 
             #[test]
+            #[ignore = "run by .ci/slow"]
             fn cluster_serves_its_data_to_its_credentials_and_accepts_writes() {
                 check_cluster($release);
             }

@@ -105,6 +105,7 @@ fn last_of_three_nodes_serves_with_higher_versions_and_grows_back() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn two_of_five_nodes_keep_intact_shards_salvage_others_and_report_the_lost_ones() {
     let mut cluster = Cluster::founded(5, "");
     cluster.ok("keyspace create single --replicas 1 --shards 8");
@@ -165,6 +166,7 @@ fn absent_keys(cluster: &Cluster) -> usize {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn corrupt_survivor_is_reported_and_can_be_repaired_before_its_start() {
     let mut cluster = corrupt_survivor();
     assert!(cluster.run(&repair_line(&cluster)).stdout.contains("repair refused: it has other replicas"));
@@ -176,6 +178,7 @@ fn corrupt_survivor_is_reported_and_can_be_repaired_before_its_start() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn sole_replica_whose_move_finds_corruption_can_be_repaired_once_the_move_is_cancelled() {
     let mut cluster = corrupt_survivor();
     cluster.ok(&format!("{} --no-verify", survey_line(&cluster, 1)));
@@ -199,6 +202,7 @@ fn sole_replica_whose_move_finds_corruption_can_be_repaired_once_the_move_is_can
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn split_that_has_lost_its_majority_completes() {
     let mut cluster = Cluster::founded(3, "--shards 2");
     cluster.put_keys();

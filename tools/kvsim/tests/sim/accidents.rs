@@ -40,26 +40,31 @@ fn losses(accident: Accident) -> usize {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn copies_are_refused_and_the_originals_keep_serving() {
     assert_eq!(losses(Accident::Copies), 0);
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn copies_that_have_formed_a_cluster_attract_neither_nodes_nor_clients() {
     assert_eq!(losses(Accident::PartitionedCopies), 0);
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn older_copy_loses_nothing_if_a_witness_answers() {
     assert_eq!(losses(Accident::Rollback), 0);
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn writes_lost_to_an_older_copy_are_reported_and_the_replicas_converge() {
     assert!(losses(Accident::UnwitnessedRollback) > 0);
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn recovery_loses_only_what_its_plan_admits() {
     assert!(losses(Accident::Recovery) > 0);
 }
@@ -72,11 +77,13 @@ fn attempts_of_a_recovered_cluster_differ_from_those_of_the_original() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn copies_from_different_moments_become_a_healthy_cluster() {
     assert_eq!(losses(Accident::Fork), 0);
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn copy_of_a_node_without_replicas_does_not_displace_it() {
     for variant in 0..4 {
         let harness = Setup { nodes: 9, ..Setup::default() }.start();
@@ -87,6 +94,7 @@ fn copy_of_a_node_without_replicas_does_not_displace_it() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn cluster_of_copies_does_not_pass_its_map_to_the_node_that_it_lacks() {
     for variant in [0, 4, 6] {
         assert_eq!(run(Setup { nodes: 6, ..Setup::default() }, Accident::PartitionedCopies, variant), Ok(0));
@@ -95,6 +103,7 @@ fn cluster_of_copies_does_not_pass_its_map_to_the_node_that_it_lacks() {
 
 /// Stores that share no shard have seen no history of each other, but they exchange the messages of transactions.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn cluster_of_copies_takes_no_part_in_a_transaction() {
     for (stores, shards, variant) in [(4, 8, 2), (4, 8, 3), (3, 4, 4)] {
         let setup = Setup { nodes: 4, stores, shards, has_transactions: true, ..Setup::default() };
@@ -103,6 +112,7 @@ fn cluster_of_copies_takes_no_part_in_a_transaction() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn copies_that_have_evacuated_the_missing_node_do_not_pass_their_map_to_it() {
     for killed in 1..4 {
         let harness = Setup { nodes: 4, shards: 4, replace_after_ms: 3_000, ..Setup::default() }.start();
@@ -134,6 +144,7 @@ fn copies_that_have_evacuated_the_missing_node_do_not_pass_their_map_to_it() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn node_that_a_cluster_of_copies_has_removed_keeps_running() {
     let harness = Setup { nodes: 4, shards: 4, ..Setup::default() }.start();
     let cluster = harness.cluster.clone();
@@ -254,11 +265,13 @@ fn roll_back_hinted_writes(does_peer_restart: bool) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn hinted_writes_outlast_a_rollback_that_no_owner_has_witnessed() {
     roll_back_hinted_writes(true);
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn hinted_writes_outlast_a_rollback_while_the_other_owner_was_cut_off() {
     roll_back_hinted_writes(false);
 }
@@ -272,6 +285,7 @@ impl Flaw for ZeroPositions {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn canary_without_positions_is_caught() {
     let flawed = || Setup { runner: flawed_runner(always(|| ZeroPositions)), ..setup(3) };
     assert!((0..3).any(|variant| run(flawed(), Accident::UnwitnessedRollback, variant).is_err()));
@@ -315,6 +329,7 @@ fn lost_writes(harness: &Harness, scene: &Rc<Scene>) -> usize {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn changed_value_on_a_leader_or_a_follower_is_found_and_repaired() {
     for role in [Role::Leader, Role::Follower] {
         let (harness, scene) = start_flushed(None);
@@ -344,6 +359,7 @@ fn replicas_that_all_differ_are_reported_and_kept() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn changed_eventual_value_does_not_spread_and_is_repaired() {
     for n in 0..3 {
         let (harness, scene) = start_flushed(Some(Resolve::Lww));

@@ -102,6 +102,7 @@ fn nodes_that_restart_in_turn_during_a_jump_take_the_time_of_the_others() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn ttls_and_new_keys_are_right_after_a_wrong_time_was_confirmed_and_corrected() {
     let harness = start(3);
     harness.cluster.checker.mark_clocks_wrong();

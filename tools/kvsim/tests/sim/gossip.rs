@@ -30,6 +30,7 @@ fn a_death_becomes_known_everywhere() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn five_percent_loss_causes_no_false_death() {
     assert_passes(&[Scenario::Steady]);
 }
@@ -40,11 +41,13 @@ fn heavy_loss_and_pauses_cause_no_false_death() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn one_bad_link_causes_no_false_death_and_few_suspicions() {
     assert_passes(&[Scenario::BadLink]);
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn two_halves_merge_after_a_long_partition() {
     assert_passes(&[Scenario::Partition]);
 }
@@ -55,6 +58,7 @@ fn restarts_and_address_changes_spread() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn extreme_settings_work() {
     for settings in [Settings { interval_ms: 50, fanout: 16 }, Settings { interval_ms: 10_000, fanout: 1 }] {
         let options = Options { nodes: 10, settings, ..Options::default() };
@@ -63,6 +67,7 @@ fn extreme_settings_work() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn a_run_depends_only_on_its_options() {
     let reports = |seed| run(Options { seed, nodes: 10, ..Options::default() }, Scenario::value_variants());
     assert_eq!(reports(1), reports(1));
@@ -95,6 +100,7 @@ fn canary_refutations_keep_the_version() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn canary_down_nodes_and_seeds_are_not_contacted() {
     assert_caught(Scenario::Partition, "undetected live node", |datagram| {
         datagram.to != ANY_NODE && !(datagram.kind == Kind::Ping && datagram.records.iter().any(|r| r.suspect))

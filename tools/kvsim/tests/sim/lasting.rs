@@ -92,41 +92,49 @@ fn assert_leaders_leave(fault: LastingFault, label: &str) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn leaders_leave_a_node_that_loses_large_packets() {
     assert_leaders_leave(LARGE_PACKETS, "link stalled");
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn leaders_leave_a_node_whose_appends_are_lost() {
     assert_leaders_leave(LastingFault::Filter(Direction::Out, PacketFilter::Of(Link::Append)), "link stalled");
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn leaders_leave_a_full_disk() {
     assert_leaders_leave(LastingFault::FullDisk, "disk full");
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn leaders_leave_a_hung_disk() {
     assert_leaders_leave(LastingFault::HungDisk, "disk stalled");
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn leaders_leave_a_slow_disk() {
     assert_leaders_leave(LastingFault::SlowDisk(120), "slow disk");
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn leaders_leave_a_node_that_runs_12_percent_of_the_time() {
     assert_leaders_leave(LastingFault::StarvedCpu(100), "slow CPU");
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn leaders_leave_a_slow_network() {
     assert_leaders_leave(LastingFault::SlowNetwork(50), "slow network");
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn slow_cluster_keeps_its_leaders_and_can_elect_new_ones() {
     for fault in [LastingFault::SlowDisk(1_000), LastingFault::SlowNetwork(400)] {
         let harness = start(setup());
@@ -148,6 +156,7 @@ fn slow_cluster_keeps_its_leaders_and_can_elect_new_ones() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn shards_that_cannot_commit_serve_reads_and_are_reported_as_failing() {
     for fault in [LARGE_PACKETS, LastingFault::HungDisk] {
         let harness = start(setup());
@@ -183,6 +192,7 @@ fn evicted_node_leads_only_if_no_other_can() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn replacing_each_machine_once_the_previous_is_ready_loses_nothing() {
     for has_new_name in [false, true] {
         let harness = start(Setup { replace_after_ms: 20_000, ..setup() });
@@ -216,6 +226,7 @@ fn restarted_node_is_ready_once_it_has_caught_up_and_then_stays_ready() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn hung_disk_of_an_idle_cluster_is_reported() {
     let harness = start(setup());
     harness.sleep(120_000);
@@ -225,6 +236,7 @@ fn hung_disk_of_an_idle_cluster_is_reported() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn leaders_leave_a_disk_whose_reads_hang() {
     let limits = StoreLimits { cache_bytes: 16 << 10, memtable_bytes: 64 << 10, ..setup().limits };
     let harness = start(Setup { limits, ..setup() });
@@ -239,6 +251,7 @@ fn leaders_leave_a_disk_whose_reads_hang() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn replicas_leave_a_disk_that_stays_full_or_hung() {
     for fault in [LastingFault::FullDisk, LastingFault::HungDisk] {
         let harness = start(Setup { nodes: 4, replace_after_ms: 20_000, ..setup() });
@@ -278,6 +291,7 @@ fn slow_node_is_named_although_another_sends_no_echoes() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn slow_disks_whose_queues_stall_in_turn_keep_their_leaders() {
     let harness = start(setup());
     let elections = harness.cluster.checker.elections();
@@ -292,6 +306,7 @@ fn slow_disks_whose_queues_stall_in_turn_keep_their_leaders() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn idle_cluster_whose_disks_all_hang_keeps_its_leaders_and_is_reported_as_failing() {
     let harness = start(setup());
     // The probes of the disks drift apart.
@@ -305,6 +320,7 @@ fn idle_cluster_whose_disks_all_hang_keeps_its_leaders_and_is_reported_as_failin
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn leaders_leave_a_disk_whose_reads_are_slow() {
     let limits = StoreLimits { cache_bytes: 16 << 10, memtable_bytes: 64 << 10, ..setup().limits };
     let harness = start(Setup { limits, ..setup() });
@@ -316,6 +332,7 @@ fn leaders_leave_a_disk_whose_reads_are_slow() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn election_on_a_slow_network_has_no_split_vote() {
     let harness = start(Setup { shards: 64, ..setup() });
     (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowNetwork(300), 200_000));
@@ -329,6 +346,7 @@ fn election_on_a_slow_network_has_no_split_vote() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn slow_disks_write_only_their_wal_while_clients_wait() {
     let limits = StoreLimits { segment_bytes: 32 << 20, ..setup().limits };
     let harness = start(Setup { limits, ..setup() });
@@ -358,6 +376,7 @@ fn slow_disks_with_a_longer_queue_are_not_reported_as_failing() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn follower_that_lags_briefly_does_not_make_an_idle_wal_write_a_spare_segment() {
     let harness = start(Setup { limits: StoreLimits { segment_bytes: 32 << 20, ..setup().limits }, ..setup() });
     (0..4).for_each(|_| harness.fill(20_000));
@@ -410,6 +429,7 @@ fn leader_cannot_stop_once_its_followers_have_not_heard_each_other_for_2_s() {
 
 /// Bug: only stores that share a shard watched their links, so the status stayed healthy.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn store_whose_reports_do_not_reach_the_meta_leader_is_reported() {
     let harness = Setup { nodes: 8, ..Setup::default() }.start();
     let map = harness.cluster.map();

@@ -78,6 +78,7 @@ pub fn retry_behind_a_partition(harness: &Harness, resolve: Resolve) -> NodeId {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn late_attempt_does_not_replace_the_next_put() {
     for (ms, resets) in [(700, true), (3_000, false), (100_000, false)] {
         let harness = start(Resolve::Lww);
@@ -93,6 +94,7 @@ fn late_attempt_does_not_replace_the_next_put() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn late_attempt_does_not_bring_back_a_key_whose_tombstone_is_purged() {
     for resolve in [Resolve::Lww, Resolve::Set, Resolve::Siblings] {
         let harness = start(resolve);
@@ -109,6 +111,7 @@ fn late_attempt_does_not_bring_back_a_key_whose_tombstone_is_purged() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn attempt_on_a_cut_off_replica_does_not_outlive_the_deletion_of_its_retry_by_another_client() {
     for (resolve, replace_after_ms) in
         [(Resolve::Set, 3_600_000), (Resolve::Siblings, 3_600_000), (Resolve::Set, 15_000)]

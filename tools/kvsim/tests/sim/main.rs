@@ -15,3 +15,7 @@ mod seeds;
 mod shrink;
 mod store;
 mod transactions;
+
+/// The simulator allocates heavily, and mimalloc is faster than the system allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -27,16 +27,19 @@ fn assert_seeds_pass(seeds: std::ops::Range<u64>, options: &Options) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn three_nodes_survive_faults() {
     assert_seeds_pass(0..4, &Options { nodes: Some(3), seconds: Some(5), ..Options::default() });
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn slow_links_and_large_values_survive_faults() {
     assert_seeds_pass(0..3, &Options { slow_links: true, seconds: Some(8), ..Options::default() });
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn random_cluster_shapes_survive_faults() {
     assert_seeds_pass(100..104, &Options { seconds: Some(4), ..Options::default() });
 }
@@ -47,6 +50,7 @@ fn single_node_survives_faults() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn eventual_keyspaces_survive_faults() {
     let options = Options { eventual: true, seconds: Some(12), ..Options::default() };
     let outcomes = [0, 1, 2, 3].map(|seed| run(seed, &options));
@@ -60,6 +64,7 @@ fn eventual_keyspaces_survive_faults() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn splits_survive_faults() {
     let options = Options { splits: true, seconds: Some(12), ..Options::default() };
     let outcomes = [0, 1, 2, 3].map(|seed| run(seed, &options));
@@ -73,6 +78,7 @@ fn splits_survive_faults() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn transactions_survive_faults_and_splits() {
     let options = Options { transactions: true, splits: true, seconds: Some(12), ..Options::default() };
     let outcomes = [0, 1, 2, 3].map(|seed| run(seed, &options));
@@ -92,6 +98,7 @@ fn has_frequent_faults(seed: &u64) -> bool {
 
 /// Skipping a fault must not change the times or kinds of the other faults.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn skipping_a_fault_leaves_the_others_unchanged() {
     let seed = (7..).find(has_frequent_faults).unwrap_or_default();
     let all = run(seed, &Options { seconds: Some(8), ..Options::default() });
@@ -104,6 +111,7 @@ fn skipping_a_fault_leaves_the_others_unchanged() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn cluster_survives_address_faults() {
     let options = Options { seconds: Some(10), faults: Some(FaultKind::ADDRESS.to_vec()), ..Options::default() };
     let mut failed_lookups = 0;
@@ -119,6 +127,7 @@ fn cluster_survives_address_faults() {
 
 /// Tiny limits must make flushes and compactions frequent.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn tiny_limits_cause_many_flushes_and_compactions() {
     let outcome = run(
         400,
@@ -137,6 +146,7 @@ fn tiny_limits_cause_many_flushes_and_compactions() {
 
 /// A store must not fail because of a full disk. The fault never restarts the node.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn full_disk_recovers_without_a_restart() {
     // The runs must be long enough to fill half a segment, because only then does the WAL allocate the next one.
     let options = Options {

@@ -21,6 +21,7 @@ fn fails_on_restart() -> StoreRunner {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn planted_failure_shrinks_to_one_fault() {
     let kinds = vec![FaultKind::Reset, FaultKind::SlowDisk, FaultKind::KillProcess, FaultKind::ClockJump];
     let options = Options {

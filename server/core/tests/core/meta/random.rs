@@ -63,6 +63,7 @@ fn act_on_eventual_pools(model: &mut Model, rng: &mut ChaCha8Rng) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn cluster_comes_to_rest_after_any_commands_and_outages() {
     run_seeds(false);
 }

@@ -53,6 +53,7 @@ fn join_drain_and_death_move_the_minimum_at_every_size() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn doubling_to_1000_nodes_in_unequal_racks_fills_only_the_new_nodes() {
     let rack = |node: usize| ["a", "a", "a", "b", "b", "c"][node % 6];
     let mut cluster = cluster_of(&(0..500).map(|node| (rack(node), 100)).collect::<Vec<_>>(), 4, 14, 3);

@@ -32,6 +32,7 @@ fn three_and_five_replicas_are_safe_and_live() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn membership_changes_are_safe_and_live() {
     let mut coverage = BTreeMap::<_, usize>::new();
     for seed in seeds(0..160) {

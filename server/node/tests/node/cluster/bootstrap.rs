@@ -63,6 +63,7 @@ fn init_on_a_node_that_is_no_seed_works_while_a_seed_is_missing() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn waiting_nodes_with_equal_names_are_refused() {
     let mut cluster = waiting(ClusterSpec { nodes: 1, ..ClusterSpec::default() });
     cluster.boot_with(2, &["--name", "n1"]);

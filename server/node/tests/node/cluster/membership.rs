@@ -82,6 +82,7 @@ fn node_that_was_removed_while_down_exits_when_it_returns() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn wiped_nodes_rejoin_under_new_ids_even_the_founder() {
     let mut cluster = filled(ClusterSpec::default());
     let id = cluster.map().cluster;
@@ -97,6 +98,7 @@ fn wiped_nodes_rejoin_under_new_ids_even_the_founder() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn dead_node_is_replaced_and_becomes_active_when_it_returns() {
     let spec = ClusterSpec { nodes: 4, shards: 4, replace_after_ms: Some(2_000), ..ClusterSpec::default() };
     let mut cluster = filled(spec);

@@ -42,6 +42,7 @@ fn small_node(memory: &'static str) -> Cluster {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn node_stays_within_its_budget_under_more_data_and_the_largest_values() {
     let cluster = small_node("256MiB");
     load(&cluster.client(), 6_000, 32 << 10);
@@ -65,6 +66,7 @@ fn node_stays_within_its_budget_under_more_data_and_the_largest_values() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn stalled_sender_does_not_block_large_writes_for_good() {
     let cluster = small_node("128MiB");
     let mut message = Vec::new();

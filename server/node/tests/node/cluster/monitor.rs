@@ -86,6 +86,7 @@ fn check_measurements(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn metrics_and_health_follow_a_cluster_through_its_life() {
     let mut cluster = Cluster::plan(ClusterSpec::default());
     (1..=3).for_each(|node| cluster.boot(node));

@@ -52,6 +52,7 @@ impl Pausable {
 
 /// Bug: after such pauses, the executor slept although tasks were ready.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn core_runs_again_after_pauses_at_its_system_calls() {
     for backend in IO_BACKENDS {
         let node = Pausable::start(NodeEnv::new(1), backend, "");

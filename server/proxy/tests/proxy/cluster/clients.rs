@@ -112,6 +112,7 @@ fn works_with_connect_redis() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn works_with_redis_cli_and_redis_benchmark() {
     if !["redis-cli", "redis-benchmark"].iter().all(|tool| can_run(tool, Command::new(tool).arg("--version"))) {
         return;

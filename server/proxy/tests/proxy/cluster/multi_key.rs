@@ -81,6 +81,7 @@ fn tagged_keys() -> Vec<String> {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn no_reader_sees_part_of_an_mset_or_a_del() {
     let cluster = Cluster::shared();
     let (proxy, keys) = start(&cluster, "whole", &[]);
@@ -185,6 +186,7 @@ fn renames_keep_each_value_once_and_msetnx_has_one_winner() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn beyond_the_limits_transactions_fail_whole_and_other_commands_run_per_key() {
     let cluster = Cluster::shared();
     let (proxy, _) = start(&cluster, "limits", &[]);

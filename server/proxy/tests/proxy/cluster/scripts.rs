@@ -12,6 +12,7 @@ fn eval(client: &mut Client, script: &str) -> String {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn script_beyond_a_limit_gets_an_error_and_writes_nothing() {
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("hostile", &["--threads", "1", "--metrics", "127.0.0.1:0"]);

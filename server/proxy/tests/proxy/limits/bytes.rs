@@ -122,6 +122,7 @@ fn client_that_trickles_a_large_command_cannot_keep_the_budget() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn client_that_only_writes_is_disconnected_when_both_buffers_are_full() {
     let proxy = proxy(&["--output-buffer-mib", "2"]);
     let mut client = proxy.connect();
@@ -157,11 +158,13 @@ fn check_stalled_clients_are_evicted(input: &[u8]) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn clients_that_do_not_read_are_evicted_when_the_budget_is_short() {
     check_stalled_clients_are_evicted(&echo(16 << 20));
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn idle_scraper_does_not_block_the_next_scrape() {
     let proxy = proxy(&[]);
     let _silent = Client::connect(proxy.metrics.unwrap());
@@ -171,6 +174,7 @@ fn idle_scraper_does_not_block_the_next_scrape() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn clients_with_incomplete_commands_are_evicted_when_the_budget_is_short() {
     check_stalled_clients_are_evicted(&echo(20 << 20)[..16 << 20]);
 }

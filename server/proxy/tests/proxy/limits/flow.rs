@@ -155,6 +155,7 @@ fn slow_client_is_left_alone_on_its_server_connection() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn slow_client_cannot_hold_up_others_when_the_budget_is_short() {
     let fake = FakeRedis::start();
     let proxy = Proxy::start(&["--redis", &fake.address.to_string(), "--total-buffer-mib", "16"]);

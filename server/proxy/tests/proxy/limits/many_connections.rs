@@ -8,6 +8,7 @@ const CONNECTIONS: u64 = 10_000;
 const SPARE_FILES: u64 = 2_000;
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn ten_thousand_connections_are_served_and_the_next_is_rejected() {
     let limit = getrlimit(Resource::Nofile);
     let max = limit.maximum.unwrap_or(u64::MAX);

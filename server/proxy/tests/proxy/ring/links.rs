@@ -143,6 +143,7 @@ fn stalled_connection_to_a_healthy_server_is_dropped() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn slow_reply_is_not_treated_as_a_stall() {
     let (fake, proxy) = start_fake();
     let mut client = proxy.connect();

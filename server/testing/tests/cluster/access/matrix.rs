@@ -138,6 +138,7 @@ fn is_forbidden(reply: &Message) -> bool {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn every_message_without_a_valid_credential_is_refused_and_changes_nothing() {
     let secured = start();
     let intruders = intruders(&secured);
@@ -173,6 +174,7 @@ fn every_message_without_a_valid_credential_is_refused_and_changes_nothing() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn every_message_needs_its_grant_and_changes_nothing_without_it() {
     let secured = start();
     let tokens = tokens(&secured);

@@ -46,6 +46,7 @@ fn is_prefix_or_corruption(result: &Recovered, synced: u64) -> bool {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn bit_flip_is_detected_or_loses_only_unsynced_records() {
     let dir = write_journal(100, 110);
     let files = segment_files(dir.path());
@@ -65,6 +66,7 @@ fn bit_flip_is_detected_or_loses_only_unsynced_records() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn truncation_loses_only_the_truncated_frames() {
     let dir = write_journal(20, 23);
     let file = &segment_files(dir.path())[0];

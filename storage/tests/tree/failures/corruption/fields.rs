@@ -124,11 +124,13 @@ fn check_every_table_field(compression: Compression, kinds: usize) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn bit_flips_in_every_field_of_lz4_tables_are_detected() {
     check_every_table_field(Compression::Lz4, 56);
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn bit_flips_in_every_field_of_zstd_tables_are_detected() {
     check_every_table_field(Compression::Zstd, 56);
 }

@@ -104,6 +104,7 @@ fn script_covers_every_kind_of_compaction() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn recovers_from_a_crash_at_every_write() {
     let base = base();
     for power in [false, true] {
@@ -122,6 +123,7 @@ fn recovers_from_a_crash_at_every_write() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn recovers_from_a_crash_at_every_write_of_recovery() {
     let base = base();
     let mut crashes = 0;

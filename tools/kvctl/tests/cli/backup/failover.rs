@@ -240,11 +240,13 @@ fn from_s3(size: Size) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn three_nodes_restore_into_five_from_a_directory() {
     from_directory(Size::SMALL);
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn three_nodes_restore_into_five_from_s3() {
     from_s3(Size::SMALL);
 }

@@ -45,6 +45,7 @@ fn back_up_beside_transfers(delay_ms: u64, count: usize) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn backup_of_a_slow_cluster_gets_its_snapshot() {
     back_up_beside_transfers(100, 1);
 }

@@ -17,6 +17,7 @@ const KEYSPACES: [(&str, &str); 4] = [("carts", "siblings"), ("cache", "lww"), (
 const ATTEMPTS: usize = 10;
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn eventual_keyspaces_serve_all_types_refuse_bad_input_and_outlast_outages() {
     let mut cluster = founded();
     types::check(&cluster);

@@ -49,6 +49,7 @@ fn jumped(is_secured: bool) -> Option<Cluster> {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn secured_cluster_accepts_new_connections_during_a_jump() {
     jumped(true).inspect(|cluster| cluster.put_keys());
 }

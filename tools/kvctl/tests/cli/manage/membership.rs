@@ -60,6 +60,7 @@ fn a_stuck_drain_says_why_and_survives_ctrl_c_until_it_is_cancelled() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn a_dead_node_is_a_fault_only_until_its_replicas_are_rebuilt() {
     let mut cluster = Cluster::founded(4, "");
     cluster.put_keys();
@@ -73,6 +74,7 @@ fn a_dead_node_is_a_fault_only_until_its_replicas_are_rebuilt() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn a_node_that_took_a_shard_of_the_first_pool_with_it_is_removed_after_a_drop() {
     let mut cluster = Cluster::founded(3, "--replicas 1");
     cluster.put_keys();
@@ -90,6 +92,7 @@ fn a_node_that_took_a_shard_of_the_first_pool_with_it_is_removed_after_a_drop() 
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn eventual_keyspace_is_altered_and_its_nodes_are_removed_only_after_delivery() {
     let mut cluster = Cluster::founded(4, "");
     let settings = |keyspace: &Value| ["replicas", "read_quorum", "write_quorum"].map(|field| keyspace[field].clone());

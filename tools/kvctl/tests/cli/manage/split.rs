@@ -33,6 +33,7 @@ fn check_keys(client: &Client, round: usize) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn keys_scans_watches_and_ttls_survive_splits_under_load_and_a_restart() {
     let mut cluster = Cluster::founded(3, "--shards 2");
     cluster.ok("keyspace alter default --watch 1h");

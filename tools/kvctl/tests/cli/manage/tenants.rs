@@ -129,6 +129,7 @@ fn full_keyspaces_refuse_new_data_until_keys_are_deleted() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn restore_of_a_cluster_brings_its_limits_and_that_of_a_keyspace_obeys_them() {
     let old = Cluster::founded(1, "--shards 1");
     let new = Cluster::founded(1, "--shards 1");

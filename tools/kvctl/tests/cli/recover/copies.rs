@@ -104,6 +104,7 @@ fn no_client_or_tool_picks_one_of_two_running_copies_of_a_cluster() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn writes_lost_to_an_older_copy_are_reported_and_kept() {
     let (mut cluster, copies) = stopped_with_copies();
     serve(&mut cluster, &[1, 3], "undone");
@@ -135,6 +136,7 @@ fn writes_lost_to_an_older_copy_are_reported_and_kept() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn majority_of_older_copies_stops_and_is_recovered_without_loss() {
     let (mut cluster, copies) = stopped_with_copies();
     serve(&mut cluster, &[1, 2, 3], "newer");
@@ -163,6 +165,7 @@ fn majority_of_older_copies_stops_and_is_recovered_without_loss() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn only_replicas_on_an_older_copy_keep_their_keys_and_report_the_loss() {
     let mut cluster = Cluster::founded(3, "");
     let copies = Cluster::new(3, 1);

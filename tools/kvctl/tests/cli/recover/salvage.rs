@@ -46,6 +46,7 @@ fn salvage(flags: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn eventual_shard_keeps_each_key_that_any_owner_can_read() {
     assert_eq!(salvage("--mode eventual --resolve lww"), KEYS);
 }

@@ -74,6 +74,7 @@ fn tokens_are_created_listed_and_revoked_and_the_log_has_names_but_no_secrets() 
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn last_administrator_is_protected_and_a_lost_credential_is_replaced_from_the_files_of_a_node() {
     let mut cluster = secured();
     cluster.fails("token revoke admin --force", 1, &["the last one that can administer"]);

@@ -155,6 +155,7 @@ canaries! {
         || always(|| VotesForAnyLog);
     acknowledged_before_fsync, "acknowledged before fsync", (0, 2), &[NOT_PERSISTED],
         || always(|| SyncFlaw(SyncMode::Delayed(SYNC_DELAY_NS)));
+    #[ignore = "run by .ci/slow"]
     failed_fsync_ignored, "failed fsync ignored", (0, 17), &[NOT_PERSISTED, NO_MAJORITY, LOST_ON_RESTART],
         || always(|| SyncFlaw(SyncMode::IgnoreErrors));
     #[ignore = "run by .ci/long canaries"]
@@ -187,6 +188,7 @@ canaries! {
         || edit_on_restart(data_at_rest::truncate_tail);
     wal_gap_undetected, "WAL gap undetected", (0, 9), &[LOST_ON_RESTART],
         || edit_on_restart(data_at_rest::drop_middle_entry);
+    #[ignore = "run by .ci/slow"]
     compacted_index_lost, "compacted index lost", (0, 26), &[NEEDLESS_RESET],
         || edit_on_restart(data_at_rest::erase_compacted_index);
     #[ignore = "run by .ci/long canaries"]
@@ -195,20 +197,28 @@ canaries! {
     #[ignore = "run by .ci/long canaries"]
     stored_values_corrupted, "stored values corrupted", (0, 30), &["replicas differ", "was never written"],
         || edit_on_restart(data_at_rest::corrupt_values);
+    #[ignore = "run by .ci/slow"]
     entries_reordered, "entries reordered", (2, 5), &["Log Matching"],
         || on_node_1(SwapsAdjacentEntries);
+    #[ignore = "run by .ci/slow"]
     map_not_persisted, "map not persisted", (1, 20), &["fell from"],
         membership::restores_old_map_files;
+    #[ignore = "run by .ci/slow"]
     two_maps_in_one_epoch, "two maps in one epoch", (1, 10), &["second map"],
         || always(|| AltersMaps);
+    #[ignore = "run by .ci/slow"]
     move_settled_early, "move settled early", (2, 25), &["Premature deletion"],
         || with_context(SettlesEarly);
+    #[ignore = "run by .ci/slow"]
     old_configuration_recovered, "old configuration recovered", (1, 20), &["Stale configuration"],
         || edit_on_restart(membership::prefer_first_config);
+    #[ignore = "run by .ci/slow"]
     snapshot_with_an_old_configuration, "snapshot with an old configuration", (1, 60), &["Stale configuration"],
         || always(|| OffersOldConfig);
+    #[ignore = "run by .ci/slow"]
     move_never_settles, "move never settles", (1, 25), &["did not settle"],
         || always(|| NeverSettles);
+    #[ignore = "run by .ci/slow"]
     tables_never_deleted, "tables never deleted", (1, 20), &["stray file"],
         || always(|| SyncFlaw(SyncMode::KeepTables));
 
@@ -232,6 +242,7 @@ canaries! {
         || edit_queries(Edit::Poll(queries::restart_ended_ttls));
     ttl_halved, "TTL halved", (0, 5), &["ms were left"],
         || edit_queries(Edit::Poll(queries::halve_ttls));
+    #[ignore = "run by .ci/slow"]
     compacted_turned_into_an_empty_reply, "compacted turned into an empty reply", (2, 10), &["skipped the write"],
         || edit_queries(Edit::Poll(queries::hide_compacted::<1>));
     #[ignore = "run by .ci/long canaries"]
@@ -250,10 +261,13 @@ canaries! {
         || always(|| SharesVersions);
     condition_stripped, "condition stripped", (0, 2), WRONG_VERSION,
         || always(|| StripsConditions(|_| true));
+    #[ignore = "run by .ci/slow"]
     retry_under_a_new_client_id, "retry under a new client ID", (0, 20), &["repeats a call"],
         || with_context(|ctx| TreatsRetryAsNew::new(&ctx));
+    #[ignore = "run by .ci/slow"]
     key_removed_from_a_table, "key removed from a table", (1, 5), DIFFERS_FROM_MODEL,
         || edit_on_restart(commands::remove_keys);
+    #[ignore = "run by .ci/slow"]
     expiry_altered_in_a_table, "expiry altered in a table", (1, 5), DIFFERS_FROM_MODEL,
         || edit_on_restart(commands::alter_expiries);
     #[ignore = "run by .ci/long canaries"]
@@ -265,12 +279,14 @@ canaries! {
 
     [Snapshots]
     #[ignore = "run by .ci/long canaries"]
-    expired_hold_ignored, "expired hold ignored", (9, 120), &["of no single instant"],
+    expired_hold_ignored, "expired hold ignored", (12, 120), &["of no single instant"],
         || always(|| IgnoresExpiredHolds);
+    #[ignore = "run by .ci/slow"]
     snapshot_reads_live_data, "snapshot reads live data", (0, 15), &["has the row"],
         || always(|| queries::ReadsLiveData);
 
     [Lists]
+    #[ignore = "run by .ci/slow"]
     committed_part_discarded, "committed part discarded", (2, 10), &["the acknowledged append of"],
         || always(|| DiscardsCommittedParts);
 }

@@ -246,6 +246,7 @@ fn run_toy(seed: u64, flaw: Flaw, no_faults: bool) -> Outcome {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn correct_store_passes_without_faults() {
     for seed in 0..10 {
         let outcome = run_toy(seed, Flaw::None, true);
@@ -263,6 +264,7 @@ fn count_detections(flaw: Flaw, no_faults: bool, expected: &str) -> usize {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn data_loss_on_restart_is_caught() {
     let options = Options { faults: Some(vec![FaultKind::KillProcess]), ..toy_options() };
     let loses_data = |&seed: &u64| {

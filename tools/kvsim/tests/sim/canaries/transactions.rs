@@ -173,6 +173,7 @@ fn get_ignores_an_unapplied_prepare() {
 
 #[test]
 #[should_panic(expected = "the row has vanished")]
+#[ignore = "run by .ci/slow"]
 fn queued_page_ignores_a_lock() {
     script::renew_the_row_of_a_queued_page(Rc::new(ReadsIgnoreLocks));
 }
@@ -214,6 +215,7 @@ fn range_ended_at_the_last_row_of_its_shard() {
 
 #[test]
 #[should_panic(expected = "torn read")]
+#[ignore = "run by .ci/slow"]
 fn removals_lost_in_a_snapshot_transfer() {
     script::skip_the_life_of_a_key(Rc::new(ForgetsRemovals));
 }

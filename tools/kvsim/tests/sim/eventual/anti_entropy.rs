@@ -82,6 +82,7 @@ fn record_traffic(harness: &Harness, hosts: &Hosts) -> Traffic {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn pull_between_equal_replicas_is_two_messages_and_reads_no_block() {
     let (harness, hosts) = start_filled(1_000, 64 << 10);
     // An idle store flushes and compacts after a while, which reads blocks too.
@@ -133,6 +134,7 @@ fn assert_repair_is_proportional(keys: usize, memtable_bytes: usize) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn repair_of_1_percent_of_4000_keys_transfers_little_more_than_the_changes() {
     assert_repair_is_proportional(4_000, 256 << 10);
 }

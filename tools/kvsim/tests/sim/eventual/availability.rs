@@ -80,6 +80,7 @@ fn isolated_node_serves_with_a_quorum_of_one_also_after_a_restart() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn majority_serves_while_any_node_is_down_and_that_node_catches_up_without_reads() {
     let harness = Setup::eventual().start();
     for (down, value) in harness.owners::<3>().into_iter().zip(["first", "second", "third"]) {

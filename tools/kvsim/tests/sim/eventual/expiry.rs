@@ -90,6 +90,7 @@ fn owner_that_has_taken_a_wrong_time_deletes_nothing() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn canary_expired_value_that_is_never_purged_is_caught() {
     assert_caught("Tombstone kept", setup, |stage| {
         stage.plant(|_, message| {

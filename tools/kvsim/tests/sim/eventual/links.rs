@@ -30,6 +30,7 @@ fn write_does_not_wait_for_an_owner_behind_a_stalled_link() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn calls_reach_their_quorums_without_hints_while_all_nodes_are_slow() {
     for fault in [LastingFault::SlowDisk(900), LastingFault::SlowNetwork(600)] {
         let harness = Setup { nodes: 4, ..Setup::eventual() }.start();

@@ -47,6 +47,7 @@ fn node_that_is_evacuated_while_cut_off_delivers_its_writes_before_it_deletes_th
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn move_whose_newcomer_dies_loses_nothing_and_goes_to_another_node() {
     for phases in [(Phase::Established, Phase::Copying), (Phase::Stopped, Phase::CatchingUp)] {
         let harness = Setup { nodes: 5, replace_after_ms: 3_000, ..Setup::eventual() }.start();
@@ -87,6 +88,7 @@ fn corrupt(harness: &Harness, node: NodeId, name: &str) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn corrupt_replica_is_rebuilt_and_keeps_its_readable_unreplicated_writes() {
     const UNREPLICATED: usize = 400;
     let limits = StoreLimits { memtable_bytes: 64 << 10, ..Setup::eventual().limits };

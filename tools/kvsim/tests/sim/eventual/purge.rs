@@ -10,6 +10,7 @@ use ringkv_wire::msg::admin::Command;
 const KEYS: usize = 30;
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn tombstones_stay_while_an_owner_is_away_and_all_go_after_its_return() {
     let harness = Setup::eventual().start();
     let [a, b, away] = harness.owners();

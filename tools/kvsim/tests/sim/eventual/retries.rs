@@ -61,6 +61,7 @@ impl Harness {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn retry_does_not_undo_a_later_write_of_another_client() {
     let with_ttl = Update::AssignWithTtl("first".into(), 3_600_000);
     for (first, later) in [(put("first"), DELETE), (with_ttl, put("later")), (DELETE, put("later"))] {
@@ -80,6 +81,7 @@ fn retry_does_not_undo_a_later_write_of_another_client() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn retry_after_the_purge_of_a_later_delete_has_an_unknown_outcome() {
     let harness = start(Resolve::Lww);
     let delete = || {
@@ -216,6 +218,7 @@ fn late_first_attempt_does_not_destroy_a_write_that_followed_its_retry() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn delete_under_a_wrong_clock_makes_no_put_of_another_key_lose() {
     let harness = start(Resolve::Lww);
     let [wrong, right, _] = harness.owners();

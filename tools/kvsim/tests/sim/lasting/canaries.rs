@@ -34,6 +34,7 @@ impl Flaw for BlankHeartbeats {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn heartbeats_that_always_say_fit_and_a_status_that_hides_conditions_are_caught() {
     let cases = [(false, 17, "does not serve although"), (true, 33, "is healthy during an outage")];
     for (hides_conditions, known_seed, expected) in cases {
@@ -67,6 +68,7 @@ impl Flaw for RandomHeartbeats {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn random_heartbeats_leave_reads_linearizable() {
     let runner = flawed_runner(Box::new(|ctx| Rc::new(RandomHeartbeats(ctx.host.clone()))));
     let harness = Setup { runner, shards: 4, ..Setup::static_map() }.start();
@@ -90,6 +92,7 @@ impl Flaw for OverstatedSpace {
 
 #[test]
 #[should_panic(expected = "the cluster has exhausted a disk")]
+#[ignore = "run by .ci/slow"]
 fn disk_that_overstates_its_free_space_is_caught() {
     disk_space::fill_disks(Setup {
         runner: flawed_runner(Box::new(|_| Rc::new(OverstatedSpace))),
@@ -99,6 +102,7 @@ fn disk_that_overstates_its_free_space_is_caught() {
 
 #[test]
 #[should_panic(expected = "the status lacks `healthy`")]
+#[ignore = "run by .ci/slow"]
 fn read_error_that_outlives_its_fault_is_caught() {
     let harness = io_errors::start(Setup::default());
     io_errors::break_tables(&harness);

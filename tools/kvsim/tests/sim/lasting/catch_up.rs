@@ -4,6 +4,7 @@ use super::disk_space::{VALUE_BYTES, setup};
 use super::wait_for_status;
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn stopped_node_catches_up_from_the_log_although_the_others_restarted_and_idled() {
     let harness = setup().start();
     (0..400).for_each(|n| assert!(harness.put(&format!("large{n}"), VALUE_BYTES)));

@@ -44,6 +44,7 @@ fn stores_reopen_after_all_disks_failed_every_write() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn read_errors_on_all_replicas_pass() {
     for (nodes, at_start) in [(1, false), (1, true), (3, false), (3, true)] {
         let harness = start(Setup { nodes, ..Setup::default() });
@@ -71,6 +72,7 @@ fn read_errors_cost_no_eventual_replica() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn store_that_keeps_failing_is_evacuated() {
     let harness = start(Setup { nodes: 4, shards: 4, ..Setup::default() });
     let node = harness.view(0).unwrap().id.node;

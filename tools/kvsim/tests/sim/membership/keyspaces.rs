@@ -13,6 +13,7 @@ fn table_bytes(harness: &Harness) -> u64 {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn dropped_keyspaces_leave_no_keys_and_free_their_space() {
     let harness = Setup { shards: 2, replace_after_ms: 60_000, ..Setup::default() }.start();
     let call = |call: Call| {

@@ -5,6 +5,7 @@ use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::msg::admin::Command;
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn fourth_node_receives_exactly_its_share() {
     let harness = Setup { shards: 64, replace_after_ms: 60_000, ..Setup::default() }.start();
     let node = harness.join();
@@ -31,6 +32,7 @@ fn drained_node_is_removed_and_exits_when_it_returns() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn leader_with_a_full_disk_can_be_drained() {
     for shard in [ShardId::META, ShardId::new(1, 0)] {
         let harness = Setup { nodes: 4, shards: 8, replace_after_ms: 60_000, ..Setup::default() }.start();

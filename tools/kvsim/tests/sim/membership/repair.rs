@@ -10,6 +10,7 @@ use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::NodeState;
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn partial_or_short_failure_moves_nothing() {
     const REPLACE_AFTER_MS: u64 = 30_000;
     let harness = Setup { nodes: 4, shards: 4, replace_after_ms: REPLACE_AFTER_MS, ..Setup::default() }.start();
@@ -34,6 +35,7 @@ fn partial_or_short_failure_moves_nothing() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn exactly_the_replicas_of_a_lost_node_are_rebuilt() {
     let harness = Setup { nodes: 5, shards: 16, replace_after_ms: 5_000, ..Setup::default() }.start();
     let n = harness.leader(ShardId::META);
@@ -99,6 +101,7 @@ fn corrupt_store_is_reset_and_rebuilt() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn two_of_three_damaged_stores_are_not_reset() {
     // With five nodes, the meta group keeps its majority, so the controller must refuse the resets.
     for nodes in [3, 5] {
@@ -120,6 +123,7 @@ fn two_of_three_damaged_stores_are_not_reset() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn shards_with_few_replicas_do_not_block_a_reset_and_keep_the_old_directory() {
     let lww = EventualSetting { resolve: Resolve::Lww, read_quorum: None, write_quorum: None };
     for (replicas, eventual) in [(1, None), (2, None), (1, Some(lww))] {

@@ -77,6 +77,7 @@ fn shard_of(map: &ClusterMap, key: &str) -> usize {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn large_value_is_sent_once_per_replica_and_causes_no_election() {
     for delay_ns in [LinkQuality::LAN.delay_ns, WAN_DELAY_NS.into_inner()] {
         for bytes in [4 * MIB, LARGEST_BYTES] {
@@ -93,6 +94,7 @@ fn large_value_is_sent_once_per_replica_and_causes_no_election() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn concurrent_values_of_any_size_are_sent_once_per_replica() {
     for (count, bytes) in [(6, 4 * MIB), (40, 600_000), (2_000, 10_000)] {
         let slow = Slow::new(4, WAN_DELAY_NS.into_inner(), StoreLimits::default());
@@ -103,6 +105,7 @@ fn concurrent_values_of_any_size_are_sent_once_per_replica() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn concurrent_puts_of_1_mib_on_a_fast_network_are_neither_refused_nor_sent_again() {
     let slow = Slow::new(16, LinkQuality::LAN.delay_ns, StoreLimits::default());
     // The network is faster than the disks, so that the WALs fall behind.
@@ -116,6 +119,7 @@ fn concurrent_puts_of_1_mib_on_a_fast_network_are_neither_refused_nor_sent_again
 
 /// Each upload takes much longer than the attempt timeout allows for its size.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn clients_that_share_a_link_do_not_repeat_their_uploads() {
     let slow = Slow::new(16, LinkQuality::LAN.delay_ns, StoreLimits::default());
     let machine = slow.harness.caller.client.host().machine();
@@ -128,6 +132,7 @@ fn clients_that_share_a_link_do_not_repeat_their_uploads() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn small_writes_to_other_shards_overtake_a_large_one() {
     let slow = Slow::new(8, LinkQuality::LAN.delay_ns, StoreLimits::default());
     let harness = &slow.harness;
@@ -177,6 +182,7 @@ fn follower_catches_up_on_large_values_without_an_election() {
 
 /// A shard's last entry is also too large for Raft's cache, so the new replica receives it from the WAL.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn snapshot_that_shares_its_link_with_large_values_is_sent_once() {
     let limits = StoreLimits { memtable_bytes: 4 * MIB, compression: Compression::None, ..StoreLimits::default() };
     let slow = Slow::new(4, WAN_DELAY_NS.into_inner(), limits);

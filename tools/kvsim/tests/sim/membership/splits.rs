@@ -51,6 +51,7 @@ fn loaded_harness(kib: usize) -> Harness {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn split_without_faults_fails_no_call_and_sends_no_snapshot() {
     let harness = Setup { shards: 2, replace_after_ms: 60_000, ..Setup::default() }.start();
     let rounds = Rc::new(Cell::new(0));
@@ -96,6 +97,7 @@ fn replica_that_missed_two_splits_catches_up() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn split_survives_a_crash_after_each_stage() {
     let harness = Setup { replace_after_ms: 60_000, ..Setup::default() }.start();
     for (stage, kills_all) in SplitStage::ALL.into_iter().flat_map(|stage| [(stage, false), (stage, true)]) {
@@ -135,6 +137,7 @@ fn split_without_disk_space_is_refused_and_changes_nothing() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn pool_splits_by_itself_after_stores_are_added() {
     // Six stores have 8 of the 48 replicas each, and seven have fewer.
     let harness = Setup { nodes: 6, shards: 16, replace_after_ms: 60_000, ..Setup::default() }.start();
@@ -148,6 +151,7 @@ fn pool_splits_by_itself_after_stores_are_added() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn shard_splits_by_itself_above_the_split_size() {
     let harness = loaded_harness(3_000);
     let configure = |auto_split| {
@@ -161,6 +165,7 @@ fn shard_splits_by_itself_above_the_split_size() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn rewritten_children_take_no_more_space_than_a_compacted_parent() {
     let table_bytes = |harness: &Harness| {
         harness.sleep(5_000);

@@ -107,6 +107,7 @@ impl Move {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn up_to_eight_chunks_are_in_flight() {
     let scene = Move::prepare(4 * MIB, 0, 0);
     let harness = &scene.harness;
@@ -126,6 +127,7 @@ fn up_to_eight_chunks_are_in_flight() {
 
 /// The leader's WAL still has the whole log, which would reach the new replica without any limit.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn low_rate_and_long_pause_interrupt_nothing() {
     let scene = Move::start(2 * MIB, 16 * MIB, 64 * KIB);
     let harness = &scene.harness;
@@ -147,6 +149,7 @@ fn low_rate_and_long_pause_interrupt_nothing() {
 
 /// The WAL keeps at most 640 KiB. Clients write at about a third of the rate limit, and then faster than the limit.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn move_converges_under_continuous_writes() {
     for interval_ms in [90, 20] {
         let scene = Move::start(4 * MIB, 128 * KIB, 512 * KIB);
@@ -157,6 +160,7 @@ fn move_converges_under_continuous_writes() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn received_tables_survive_a_restart_of_either_side() {
     for restarts_target in [true, false] {
         let scene = Move::start(4 * MIB, 0, 512 * KIB);
@@ -170,6 +174,7 @@ fn received_tables_survive_a_restart_of_either_side() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn move_keeps_its_source_across_a_leader_change() {
     let scene = Move::start(4 * MIB, 128 * KIB, 512 * KIB);
     let harness = &scene.harness;
@@ -183,6 +188,7 @@ fn move_keeps_its_source_across_a_leader_change() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn move_starts_again_if_its_source_stays_down() {
     let scene = Move::start(2 * MIB, 0, 512 * KIB);
     scene.harness.await_received(MIB);
@@ -194,6 +200,7 @@ fn move_starts_again_if_its_source_stays_down() {
 
 /// A restarted node needs a snapshot of all 8 shards, while 2 moves to a new node are paused.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn transfers_take_turns_and_paused_moves_do_not_block_a_voter() {
     let harness = Setup { shards: 8, limits: limits(0), ..Setup::default() }.start();
     (0..200).for_each(|n| harness.put_large(n));
@@ -222,6 +229,7 @@ fn transfers_take_turns_and_paused_moves_do_not_block_a_voter() {
 
 /// Two of five voters need snapshots of all shards. The first one to return takes the leaders' slots, and then dies.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn offers_to_a_failed_node_give_their_slots_to_another_voter() {
     let harness = Setup { nodes: 5, shards: 16, limits: limits(0), ..Setup::default() }.start();
     let name = harness.cluster.map().keyspaces[0].name.clone();
@@ -244,6 +252,7 @@ fn offers_to_a_failed_node_give_their_slots_to_another_voter() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn receiving_stores_share_the_whole_rate_of_their_node() {
     const RATE: u64 = 256 * KIB;
     for shards in [1, 8] {

@@ -22,6 +22,7 @@ fn same_client_continues_after_all_nodes_swap_addresses() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn one_name_that_fails_for_60_s_does_not_stop_writes() {
     for after_ns in [MS, 5_000 * MS] {
         let harness = Setup::static_map().start();

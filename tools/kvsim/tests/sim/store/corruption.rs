@@ -55,6 +55,7 @@ fn scrub_detects_corruption_in_unread_data() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn unopenable_table_is_repaired_even_if_it_holds_sessions() {
     for newest in [false, true] {
         let harness = Setup::static_map().start();
@@ -139,6 +140,7 @@ fn single_node_reads_a_corrupt_session_table_from_its_copy() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn repair_survives_a_crash_at_every_write() {
     let harness = Setup::static_map().start();
     harness.fill_tables(2);

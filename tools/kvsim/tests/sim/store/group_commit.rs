@@ -37,6 +37,7 @@ fn run(clients: usize, callers: Vec<Calls>) -> (f64, f64, u64) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn lone_writer_is_never_delayed_even_among_readers() {
     let callers = [vec![(100, 1)], vec![(150, usize::MAX); 200]].concat();
     let (per_entry, _, delayed) = run(2, callers);
@@ -44,18 +45,21 @@ fn lone_writer_is_never_delayed_even_among_readers() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn writes_of_many_clients_share_entries() {
     let (per_entry, _, delayed) = run(128, vec![(20, 1); 1_024]);
     assert!(per_entry > 4.0 && delayed > 0, "{per_entry} puts per entry, {delayed} delayed commits");
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn writes_of_one_client_share_entries() {
     let (per_entry, ..) = run(1, vec![(20, 1); 1_024]);
     assert!(per_entry > 10.0, "{per_entry} puts per entry");
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn reads_do_not_turn_batching_off() {
     let (_, per_batch, delayed) = run(1, vec![(100, 20); 512]);
     assert!(per_batch > 20.0 && delayed > 0, "{per_batch} puts per WAL batch, {delayed} delayed commits");

@@ -31,6 +31,7 @@ fn used_bytes(harness: &Harness) -> [u64; 3] {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn idle_stores_return_the_space_of_deleted_values_and_become_quiet() {
     for restarts in [false, true] {
         let harness = loaded();
@@ -52,6 +53,7 @@ fn idle_stores_return_the_space_of_deleted_values_and_become_quiet() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn trickle_of_writes_does_not_keep_deleted_values() {
     let harness = loaded();
     delete_all(&harness);
@@ -65,6 +67,7 @@ fn trickle_of_writes_does_not_keep_deleted_values() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn idle_leader_keeps_the_entries_that_a_stopped_follower_needs() {
     let harness = loaded();
     let leader = harness.leader(SHARD);

@@ -6,12 +6,14 @@ use ringkv_core::raft::Role;
 /// Segments are 2 MiB. Allow for the active one, two spares, one being recycled, and one whose live entries are being
 /// rewritten.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn shard_without_quorum_does_not_pin_the_wal() {
     write_beside_a_shard_without_quorum(5_000, 500, 6 * (2 << 20));
 }
 
 /// The value needs a segment of 4 MiB, and must first pin that much. The other shards write 60 MB.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn large_value_without_quorum_does_not_pin_the_wal() {
     write_beside_a_shard_without_quorum(1 << 20, 1_000, 12 * (2 << 20));
 }

@@ -110,6 +110,7 @@ fn commit_takes_as_long_as_two_puts() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn concurrent_transfers_share_their_entries() {
     let script = Script::new(roomy(3, 16));
     let rng = SimRng::new(1, Stream::Client, 0);
@@ -123,6 +124,7 @@ fn concurrent_transfers_share_their_entries() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn contended_keys_need_two_attempts_and_starve_no_plain_call() {
     let script = Script::new(Setup { limits: roomy(6, 2).limits, ..two_groups() });
     // The client finds both leaders.
@@ -148,6 +150,7 @@ fn contended_keys_need_two_attempts_and_starve_no_plain_call() {
 
 /// Each transaction conflicts with about 15 others, and waits for most of its shards in turn.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn contention_on_many_shards_fails_no_transaction() {
     let script = Script::new(roomy(3, 16));
     script.cluster.nodes.iter().for_each(|node| node.latency.set_slow((5 * MS, 5 * MS)));
@@ -168,6 +171,7 @@ fn contention_on_many_shards_fails_no_transaction() {
 
 /// The round trips to the shards add up to more than the time for one request.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn conflicting_transactions_commit_over_distant_links() {
     let script = Script::new(roomy(3, 8));
     let keys = Vec::from_iter(key_per_shard(&script.cluster.map(), "far").into_values());
@@ -181,6 +185,7 @@ fn conflicting_transactions_commit_over_distant_links() {
 
 /// All transactions queue in a shard that does not coordinate them, for longer than a plain write may wait.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn put_does_not_starve_behind_a_long_queue_of_transactions() {
     let script = Script::new(Setup { limits: roomy(6, 2).limits, ..two_groups() });
     script.cluster.nodes.iter().for_each(|node| node.latency.set_slow((2 * MS, 2 * MS)));
@@ -242,6 +247,7 @@ fn read_only_keys_take_two_requests_per_shard_and_no_entry() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn snapshots_under_transfers_have_the_exact_total() {
     let script = Script::new(roomy(4, 4));
     let rng = SimRng::new(1, Stream::Client, 0);

@@ -50,6 +50,7 @@ fn locks_of_a_killed_coordinator_end_within_1_s_of_the_election() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn conflicting_transactions_commit_although_all_nodes_are_slow() {
     for fault in [LastingFault::SlowDisk(1_000), LastingFault::SlowNetwork(400)] {
         let script = Script::new(two_groups());
@@ -119,6 +120,7 @@ fn stuck_lock_is_logged_once_and_so_is_its_end() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn large_stuck_part_stops_no_other_transaction() {
     let gets = |script: &Script, prefix: &str, count: usize| {
         Vec::from_iter((0..count).map(|n| step(&script.key(OTHER, &format!("{prefix}{n}-")), Action::Get)))
@@ -142,6 +144,7 @@ fn large_stuck_part_stops_no_other_transaction() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn values_of_an_ended_part_do_not_stay_on_disk() {
     let script = Script::new(Setup { limits: StoreLimits::default(), ..two_groups() });
     let rng = SimRng::new(1, Stream::Client, 0);
@@ -163,6 +166,7 @@ fn values_of_an_ended_part_do_not_stay_on_disk() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn retries_for_a_participant_without_a_quorum_lock_no_healthy_key() {
     let script = Script::new(two_groups());
     let killed = kill_quorum(&script, OTHER);
@@ -329,6 +333,7 @@ fn resolve_a_renewal_late(script: &Script, ttl_ms: u64) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn write_that_is_resolved_after_its_expiry_has_no_ttl_left() {
     let script = Script::new(two_groups());
     watch::set_retention(&script, Some(60_000));

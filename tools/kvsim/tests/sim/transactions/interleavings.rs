@@ -291,6 +291,7 @@ fn new_leader_answers_no_inquiry_before_it_has_applied_the_decision() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn part_and_record_outlast_a_cut() {
     cut_off_after_the_vote(Rc::new(NoFlaw), 30_000);
 }
@@ -332,6 +333,7 @@ fn phantom_fails_its_range() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn absence_does_not_hold_across_a_snapshot_transfer() {
     skip_the_life_of_a_key(Rc::new(NoFlaw));
 }

@@ -63,17 +63,20 @@ fn stall_between_the_leaders(nodes: usize, recovery_ms: u64) {
 
 /// Bug: a link counted as working whenever it was connected.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn stalled_link_between_leaders_that_share_a_shard_is_bypassed() {
     stall_between_the_leaders(3, 3_000);
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn stalled_link_between_leaders_that_share_no_shard_is_bypassed() {
     stall_between_the_leaders(6, 8_000);
 }
 
 /// Neither the direct link nor the first relay works, and no leader has a reason to yield.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn relay_with_a_stalled_link_is_bypassed() {
     for [from, to] in [[HOME, OTHER], [OTHER, HOME]] {
         for spared in 0..2 {
@@ -91,6 +94,7 @@ fn relay_with_a_stalled_link_is_bypassed() {
 
 /// The Raft messages to a leader are small, so its own group notices the fault only once it relays.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn leader_that_receives_no_large_packet_stops_no_transaction() {
     for shard in [HOME, OTHER] {
         let script = start(6);
@@ -102,6 +106,7 @@ fn leader_that_receives_no_large_packet_stops_no_transaction() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn leader_without_links_to_the_other_shard_sends_through_its_own_followers() {
     for [from, to] in [[HOME, OTHER], [OTHER, HOME]] {
         let script = start(6);
@@ -163,6 +168,7 @@ fn cut_link_between_the_leaders_stops_no_transaction() {
 
 /// A paused process still acknowledges data, and the replies that it should forward have no timeout.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn paused_relay_is_replaced() {
     for ([from, to], paused) in [[HOME, OTHER], [OTHER, HOME]].into_iter().flat_map(|it| [(it, 0), (it, 1)]) {
         let script = start(6);

@@ -45,23 +45,27 @@ fn snapshots_beside_transactions(faults: &[LastingFault], timeout_ms: u64) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn snapshots_and_transactions_succeed_with_100_ms_between_the_nodes() {
     snapshots_beside_transactions(&[LastingFault::SlowNetwork(100)], 10_000);
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn snapshots_and_transactions_succeed_with_slow_disks_or_cpus() {
     snapshots_beside_transactions(&[LastingFault::SlowDisk(200)], 15_000);
     snapshots_beside_transactions(&[LastingFault::StarvedCpu(100)], 10_000);
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn snapshots_and_transactions_succeed_with_commits_of_2_s() {
     snapshots_beside_transactions(&[LastingFault::SlowNetwork(600), LastingFault::SlowDisk(800)], 100_000);
 }
 
 /// Bug: the third node measured only fast links, so its holds ended before the other shards had paused.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn snapshots_and_transactions_succeed_with_one_slow_link() {
     snapshots_beside_transactions(&[LastingFault::SlowLink(1, 900)], 100_000);
 }

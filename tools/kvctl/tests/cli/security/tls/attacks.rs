@@ -136,6 +136,7 @@ async fn pipeline_and_forge(cluster: &Cluster, node: u32) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn stalled_handshakes_and_junk_cost_only_their_own_connection() {
     let cluster = Cluster::secured(2, |address| address);
     let client = cluster.client();

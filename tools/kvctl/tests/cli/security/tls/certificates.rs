@@ -51,6 +51,7 @@ fn certificate_alone_gives_no_rights_of_a_node() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn certificate_of_an_evicted_node_admits_no_node_but_a_token_does() {
     let mut cluster = Cluster::new(3, 1);
     let ca = authority("ca");
@@ -84,6 +85,7 @@ fn wait_for_new_ca(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn certificate_of_another_ca_waits_until_every_credential_is_repinned() {
     let mut cluster = Cluster::new(3, 1);
     let old = authority("old");
@@ -118,6 +120,7 @@ fn certificate_of_another_ca_waits_until_every_credential_is_repinned() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn change_of_the_ca_after_an_eviction_can_be_confirmed_without_a_restart() {
     let mut cluster = Cluster::new(3, 1);
     let old = authority("old");
@@ -142,6 +145,7 @@ fn change_of_the_ca_after_an_eviction_can_be_confirmed_without_a_restart() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn repinning_counts_only_once_all_nodes_have_the_new_ca() {
     let mut cluster = Cluster::new(2, 1);
     let old = authority("old");
@@ -188,6 +192,7 @@ fn expiring(name: &str, lifetime_s: u64) -> CertificateParams {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn renewal_of_the_ca_with_the_same_key_fails_no_call_and_keeps_old_credentials() {
     let mut cluster = Cluster::new(3, 1);
     let key = KeyPair::generate().unwrap().serialize_pem();
@@ -217,6 +222,7 @@ fn renewal_of_the_ca_with_the_same_key_fails_no_call_and_keeps_old_credentials()
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn expiry_of_an_intermediate_certificate_or_a_token_is_reported_in_time() {
     let mut cluster = Cluster::new(1, 1);
     let root = authority("root");

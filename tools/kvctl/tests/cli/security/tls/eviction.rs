@@ -108,6 +108,7 @@ fn used_join_token_gets_no_secret_and_admits_no_further_node() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn eviction_needs_no_spare_fails_no_call_and_makes_the_stolen_directory_worthless() {
     let mut cluster = Cluster::secured(3, |address| address);
     let [stolen, backdoor, child, shop] = ["stolen", "backdoor", "child", "shop"].map(|name| cluster.path(name));
@@ -163,6 +164,7 @@ fn eviction_needs_no_spare_fails_no_call_and_makes_the_stolen_directory_worthles
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn member_whose_map_lists_none_of_the_current_nodes_catches_up() {
     let mut cluster = founder_and_spare();
     cluster.stop(2);

@@ -81,6 +81,7 @@ fn authorities(cluster: &Cluster) -> Vec<serde_json::Value> {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn ca_rotation_and_rolling_restart_under_load_fail_no_call() {
     let mut cluster = Cluster::secured(3, |address| address);
     let load = Load::start(&cluster);
@@ -179,6 +180,7 @@ pub(super) fn found_with_files(cluster: &mut Cluster, nodes: u32) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn own_certificates_and_their_ca_rotate_without_a_restart() {
     let mut cluster = Cluster::new(3, 1);
     let old = authority("old");

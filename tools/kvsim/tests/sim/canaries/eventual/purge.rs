@@ -61,6 +61,7 @@ fn seen_erased_before_an_old_hint_arrives() {
 
 /// One owner has purged a deletion when an older put arrives from an evacuated node. The put wins only there.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn late_put_does_not_survive_on_the_one_owner_that_has_purged() {
     assert_passes(
         Setup { nodes: 4, resolve: Some(Resolve::Lww), replace_after_ms: 3_000, ..Setup::eventual() },

@@ -163,6 +163,7 @@ fn hint_acknowledged_and_discarded() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn hint_deleted_without_a_delivery() {
     assert_caught("Undelivered hint", five_nodes, |stage| {
         rely_on_hints(stage, || {
@@ -176,6 +177,7 @@ fn hint_deleted_without_a_delivery() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn retry_cancels_nothing() {
     assert_caught("Late attempt", Setup::eventual, |stage| {
         stage.plant_for_clients(|message| {

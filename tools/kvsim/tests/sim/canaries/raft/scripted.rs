@@ -76,6 +76,7 @@ impl Flaw for DropsMetaTraffic {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn data_is_served_without_the_meta_group() {
     let is_dropping = Rc::new(Cell::new(false));
     let flag = is_dropping.clone();
