@@ -3,7 +3,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 exec </dev/null
 # A single build gains nothing from incremental compilation, which lengthens it.
-export CARGO_TERM_COLOR=never CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+export CARGO_TERM_COLOR=never CARGO_TERM_QUIET=false CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 PATH=$PATH:/usr/sbin:/sbin
 out=$(mktemp -d)
 
@@ -122,8 +122,8 @@ run_tests() {
     local status=0
     cargo test --locked --no-fail-fast "$@" 2>&1 | tee "$out/tests" |
         grep -vE '^( +Compiling|test .* \.\.\. (ok$|ignored)|running [0-9]+ tests?$|test result: ok\. 0 |$)' || status=$?
-    awk '/^test result:/ { passed += $4; failed += $6 }
-         END { printf "tests: %d passed, %d failed\n", passed, failed; exit passed == 0 }' "$out/tests" || return
+    awk -v least="${tests_min:-1}" '/^test result:/ { passed += $4; failed += $6 }
+         END { printf "tests: %d passed, %d failed\n", passed, failed; exit (passed < least) }' "$out/tests" || return
     return "$status"
 }
 
@@ -133,8 +133,8 @@ list_ignored() {
     names=$(cargo test -q --locked "$@" -- --list --ignored | sed -n 's/: test$//p') || return
     [ -n "$names" ] || return 0
     # A listing has no reasons. A run that selects only ignored tests prints them, and runs nothing.
-    cargo test --locked "$@" -- --exact $names 2>/dev/null |
-        sed -nE 's/^test ([^ ]+) .*\.\.\. ignored,? ?/\1 /p'
+    cargo test --locked "$@" -- --exact $names >"$out/reasons" 2>&1 || { cat "$out/reasons" >&2; return 1; }
+    sed -nE 's/^test ([^ ]+) .*\.\.\. ignored,? ?/\1 /p' "$out/reasons"
 }
 
 # run_ignored SCRIPT CARGO_ARGUMENT..: runs the tests that have the attribute `#[ignore = "run by SCRIPT"]`.
@@ -143,7 +143,8 @@ run_ignored() {
     shift
     names=$(list_ignored "$@" | sed -n "s| run by $script\$||p") || return
     [ -n "$names" ] || { echo "no test is marked to be run by $script"; return 1; }
-    run_tests "$@" -- --ignored --exact $names
+    # A test that exits its process would hide the others.
+    tests_min=$(wc -w <<<"$names") run_tests "$@" -- --ignored --exact $names
 }
 
 # may_skip WHAT COMMAND..: runs a test that exits with 3 if the machine does not allow WHAT.

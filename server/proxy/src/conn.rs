@@ -321,7 +321,8 @@ impl Conn {
         let mut scratch = shared.scratch.borrow_mut();
         let bytes = match self.stream.try_read(&mut scratch) {
             Ok(0) => {
-                (self.closing, self.has_left_early) = (Some(CloseReason::Done), self.awaits_backend());
+                self.has_left_early = self.awaits_backend();
+                self.closing = Some(CloseReason::Done);
                 return Ok(0);
             }
             read => zero_if_would_block(read)?,

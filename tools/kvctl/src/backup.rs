@@ -186,7 +186,8 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
     };
     let mut json = manifest_json(id, manifest);
     let mut text = format!("restored {}", describe(id, manifest));
-    (json["expired_keys"], json["omitted_values"]) = (json!(expired), json!(omitted));
+    json["expired_keys"] = json!(expired);
+    json["omitted_values"] = json!(omitted);
     for (number, noun, fate) in [(expired, "key", "had expired"), (omitted, "value", "did not fit")] {
         text.extend((number > 0).then(|| format!("; {} {fate}", count(number as usize, noun))));
     }

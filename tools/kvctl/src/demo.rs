@@ -209,7 +209,7 @@ async fn run_variant(
 
 /// Returns a warning if this build is slow. The demo runs the `kvnode` beside this program, which is of the same build.
 fn build_note() -> Option<&'static str> {
-    (!build::SUITS_MEASUREMENTS).then_some("This build is not for measurements; `cargo build --release` is.")
+    (!build::SUITS_MEASUREMENTS).then_some("This build is not for measurements; use `cargo build --release`.")
 }
 
 /// Locks `mutex`, even after a panic in another task.

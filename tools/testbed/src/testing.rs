@@ -98,7 +98,8 @@ pub fn rerun_test(wrapper: &mut Command) {
     // The test harness names each thread after its test.
     let thread = std::thread::current();
     let program = std::env::current_exe().expect("cannot find the test program");
-    let output = wrapper.arg(program).arg("--exact").args(thread.name()).stderr(Stdio::inherit()).output();
+    wrapper.arg(program).args(["--include-ignored", "--exact"]).args(thread.name());
+    let output = wrapper.stderr(Stdio::inherit()).output();
     let output = output.expect("cannot start the test");
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && text.contains("1 passed"), "{text}");

@@ -103,7 +103,9 @@ fn collect(file: &File, from: usize, to: usize, outer: &str, test_only: bool, fo
         let name_end = at + name.len();
         let next = code.get(name_end..to).unwrap_or_default();
         let attributes = attributes_before(file, offset);
-        let test_only = test_only || attributes.contains("cfg(test)") || attributes.contains("cfg(all(test");
+        // A comment may mention the attribute, so search the masked code.
+        let masked = &code[offset - attributes.len()..offset];
+        let test_only = test_only || masked.contains("cfg(test)") || masked.contains("cfg(all(test");
         let path = join(outer, &name);
         match next.trim_start().chars().next() {
             Some(';') => found.push(ModDecl { path, override_path: path_attribute(attributes), test_only }),
@@ -137,8 +139,9 @@ pub fn test_ranges(file: &File) -> Vec<Range<usize>> {
         if ranges.last().is_some_and(|outer| outer.contains(&start)) {
             continue;
         }
-        // A field or a variant has no end of its own, and must not hide the item after its type.
+        // A field, a variant or a match arm has no end of its own, and must not hide the code after it.
         let end = match file.code[start..].match_indices(['{', ';', '}']).next() {
+            Some((at, _)) if file.code[start..start + at].contains("=>") => None,
             Some((at, "{")) => closing_brace(&file.code, start + at),
             Some((at, ";")) => Some(start + at + 1),
             _ => None,
@@ -157,7 +160,7 @@ mod tests {
         let tree = Tree::from_files(&[
             ("a/Cargo.toml", ""),
             ("a/src/lib.rs", "mod b;\nmod inner { mod c; }\n#[cfg(test)]\nmod t;\n#[path = \"odd.rs\"]\nmod d;"),
-            ("a/src/b.rs", "pub mod deep;"),
+            ("a/src/b.rs", "// Not under cfg(test).\npub mod deep;"),
             ("a/src/b/deep.rs", ""),
             ("a/src/inner/c.rs", ""),
             ("a/src/t.rs", "mod deeper;"),

@@ -43,8 +43,8 @@ impl DirUsage {
             anonymous_bytes: 0,
         };
         usage.sample();
-        (usage.tables_before, usage.wal_before) =
-            (usage.total_bytes(FileKind::Table), usage.total_bytes(FileKind::Wal));
+        usage.tables_before = usage.total_bytes(FileKind::Table);
+        usage.wal_before = usage.total_bytes(FileKind::Wal);
         usage
     }
 

@@ -180,12 +180,15 @@ fn every_stage_of_a_move_is_healthy() {
     scene.expect(Available, Verdict::Healthy, &[]);
     scene.host_joining(3);
     scene.replica(0).learners = scene.ids(&[3]);
-    (scene.view(3).needs_snapshot, scene.replica(3).rebuilding) = (true, true);
+    scene.view(3).needs_snapshot = true;
+    scene.replica(3).rebuilding = true;
     scene.expect(Available, Verdict::Healthy, &[]);
 
-    (scene.view(3).needs_snapshot, scene.replica(3).rebuilding) = (false, false);
+    scene.view(3).needs_snapshot = false;
+    scene.replica(3).rebuilding = false;
     scene.replica(0).learners.clear();
-    (scene.replica(0).voters, scene.replica(0).outgoing) = (scene.ids(&[0, 1, 3]), scene.ids(&[0, 1, 2]));
+    scene.replica(0).voters = scene.ids(&[0, 1, 3]);
+    scene.replica(0).outgoing = scene.ids(&[0, 1, 2]);
     scene.expect(Available, Verdict::Healthy, &[]);
     scene.replica(0).outgoing.clear();
     scene.view(2).silent_ms = 60_000;
@@ -202,7 +205,8 @@ fn a_joint_configuration_needs_both_majorities_and_a_learner_is_in_neither() {
     [1, 2].into_iter().for_each(|at| scene.kill(scene.id(at)));
     scene.expect(Unavailable, Verdict::Failing, &[Cause::NoAnswer, Cause::NoQuorum]);
     scene.replica(0).learners.clear();
-    (scene.replica(0).voters, scene.replica(0).outgoing) = (scene.ids(&[0, 1, 3]), scene.ids(&[0, 1, 2]));
+    scene.replica(0).voters = scene.ids(&[0, 1, 3]);
+    scene.replica(0).outgoing = scene.ids(&[0, 1, 2]);
     scene.expect(Unavailable, Verdict::Failing, &[Cause::NoAnswer, Cause::NoQuorum]);
 }
 
@@ -244,7 +248,8 @@ fn lag_is_measured_against_the_leader() {
     let health = scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::Behind]);
     assert_eq!(lags(&health), [Some(0), Some(0), Some(50_000)]);
     // Entries that are received but not applied count too.
-    (scene.view(2).matched, scene.replica(2).commit) = (COMMIT, COMMIT);
+    scene.view(2).matched = COMMIT;
+    scene.replica(2).commit = COMMIT;
     assert_eq!(lags(&scene.expect(UnderReplicated, Verdict::Degraded, &[Cause::Behind]))[2], Some(50_000));
 }
 

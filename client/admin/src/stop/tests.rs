@@ -195,7 +195,8 @@ fn two_replicas_without_a_link_count_as_one() {
 #[test]
 fn undelivered_writes_are_notes() {
     let mut scene = Scene::eventual(3);
-    (scene.store(0).eventual.hints, scene.owner(1).agreed_ms) = (5, None);
+    scene.store(0).eventual.hints = 5;
+    scene.owner(1).agreed_ms = None;
     let Answer { risks, notes } = stop(&scene, &[0]);
     assert!(risks.is_empty() && notes[0].contains("holds 5 hints") && notes[1].contains("kvctl repair"), "{notes:?}");
 }

@@ -257,7 +257,8 @@ impl QueryHandler<'_> {
         if lane.is_stale() {
             shard.stale_reads(lane).avoid(now, store);
         } else if sent_ns >= shard.changed_ns {
-            (shard.changed_ns, shard.target) = (now.boot_ns, shard.next_replica(shard.target));
+            shard.target = shard.next_replica(shard.target);
+            shard.changed_ns = now.boot_ns;
         }
         self.queries.retry(self.rng, now, pending, false);
     }

@@ -41,7 +41,8 @@ impl Rebalance {
                 let replicas = &mut map.shards[at].replicas;
                 match kind % 2 {
                     0 => {
-                        (replicas[0].store.store, replicas[0].id) = (replicas[0].store.store ^ 1, ReplicaId(map.epoch))
+                        replicas[0].store.store ^= 1;
+                        replicas[0].id = ReplicaId(map.epoch);
                     }
                     _ => replicas.rotate_left(1),
                 }

@@ -204,7 +204,8 @@ impl Sessions {
         let mut outcome = Outcome::new(seq, expiry_ms, checksum, result.version);
         match result.output.len() {
             0..=RECORDED_OUTPUT_BYTES_MAX => {
-                (outcome.status, outcome.output) = (result.status, result.output[..].into())
+                outcome.status = result.status;
+                outcome.output = result.output[..].into();
             }
             _ => outcome.status = Status::ResultEvicted,
         }

@@ -143,7 +143,9 @@ mod tests {
 
     #[test]
     fn partially_applied_write_is_reported_as_unknown() {
-        let [done, not_applied, lost] = ["+OK\r\n", "-NOTAPPLIED a\r\n", "-UNKNOWN b\r\n"];
+        let done = "+OK\r\n";
+        let not_applied = "-NOTAPPLIED a\r\n";
+        let lost = "-UNKNOWN b\r\n";
         let reply = |parts: &[&str], writes| gather_all(Gather::new(Combine::Ok, parts.len(), writes), parts);
         assert_eq!(reply(&[not_applied, not_applied], true), not_applied);
         assert!(reply(&[done, not_applied], true).starts_with("-UNKNOWN applied on 1 of 2 servers: NOTAPPLIED a"));

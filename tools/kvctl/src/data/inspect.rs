@@ -57,7 +57,9 @@ pub async fn run(KeyArgs { key, mut target }: KeyArgs) -> anyhow::Result<ExitCod
         None => (strong::report(&client, &admin, shard.id, key.as_bytes()).await?, "strong".to_owned()),
     };
     let json = &mut report.json;
-    (json["key"], json["keyspace"], json["shard"]) = (json!(key.to_string()), json!(name), json!(shard.id.to_string()));
+    json["key"] = json!(key.to_string());
+    json["keyspace"] = json!(name);
+    json["shard"] = json!(shard.id.to_string());
     json["agree"] = json!(report.agree);
     let title = format!("Key {} of keyspace {name} ({mode}), in shard {}", shorten(key.as_bytes()), shard.id);
     print_result(&target.cluster, report.json, format_args!("{title}\n\n{}", report.text));

@@ -315,7 +315,8 @@ async fn alter(
         let copies = count(replicas.into(), "replica");
         let list = names.join(", ");
         parts.push(format!("Set {copies} per shard for: {list}. `kvctl moves` shows the progress."));
-        (json["replicas"], json["keyspaces"]) = (json!(replicas), json!(names));
+        json["replicas"] = json!(replicas);
+        json["keyspaces"] = json!(names);
     }
     if has_quorums {
         // The change is applied, so a failure to describe it must not fail the command.

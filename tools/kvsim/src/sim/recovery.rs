@@ -241,7 +241,8 @@ impl Simulation {
                 while digest.is_err() && repair_deadline_ns.is_some_and(|deadline_ns| exec.now_ns() < deadline_ns) {
                     exec.sleep(REPAIR_POLL_NS).await;
                     let Some((newer_map, digesting)) = cluster.digest(store, shard) else { continue };
-                    (map, digest) = (newer_map, digesting.await);
+                    map = newer_map;
+                    digest = digesting.await;
                 }
                 match digest {
                     Ok(digest) => checker.on_digest(store, shard, &map, digest),

@@ -84,7 +84,9 @@ fn purge_may_rely_on_the_report_of_an_owner_that_has_lost_its_checkpoint_since()
 fn shard_whose_only_current_replica_had_a_read_error_recovers() {
     let harness = Setup { limits: Setup::default().limits, ..Setup::static_map() }.start();
     let cluster = &harness.cluster;
-    let [current, lagging, destroyed] = [0, 1, 2];
+    let current = 0;
+    let lagging = 1;
+    let destroyed = 2;
     cluster.kill(lagging, false);
     harness.fill(5_000);
     harness.sleep(2_000);

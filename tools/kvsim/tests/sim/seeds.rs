@@ -1,4 +1,4 @@
-//! Short simulations that run in every `cargo test`. Use `kvsim fuzz` for many more seeds.
+//! Short simulations, mostly in the slow tier. Use `kvsim fuzz` for many more seeds.
 
 use clap::ValueEnum;
 use kvsim::plan::{FaultKind, Options, Plan};

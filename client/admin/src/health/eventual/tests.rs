@@ -28,9 +28,11 @@ fn damage_an_old_agreement_and_clock_skew_degrade_the_cluster() {
     scene.owner(1).damage = Some("a leaf differs".to_owned());
     let health = scene.expect(UnderReplicated, Degraded, &[Cause::Damaged]);
     assert!(health.problems[&Cause::Damaged].details[0].ends_with("s1.0: a leaf differs"));
-    (scene.owner(1).damage, scene.owner(1).agreed_ms) = (None, Some(AGREED_MS_MAX + 1));
+    scene.owner(1).damage = None;
+    scene.owner(1).agreed_ms = Some(AGREED_MS_MAX + 1);
     assert_eq!(scene.expect(UnderReplicated, Degraded, &[Cause::OutOfSync]).shards[0].agreed_ms(), Some(60_001));
-    (scene.owner(1).agreed_ms, scene.owner(1).clock_skew_ms) = (None, CLOCK_SKEW_MS_MAX + 1);
+    scene.owner(1).agreed_ms = None;
+    scene.owner(1).clock_skew_ms = CLOCK_SKEW_MS_MAX + 1;
     assert_eq!(scene.expect(Available, Degraded, &[Cause::ClockSkew]).shards[0].agreed_ms(), None);
     scene.map.keyspaces[0].eventual.as_mut().unwrap().resolve = Resolve::Set;
     scene.expect(Available, Healthy, &[]);
@@ -47,7 +49,9 @@ fn a_move_hints_and_an_unlisted_replica_are_reported_but_are_no_faults() {
     scene.owner(0).phase = Phase::Stopped;
     scene.expect(Available, Healthy, &[]);
 
-    (scene.owner(0).is_listed, scene.owner(3).phase, scene.owner(3).tombstones) = (false, Phase::Established, 2);
+    scene.owner(0).is_listed = false;
+    scene.owner(3).phase = Phase::Established;
+    scene.owner(3).tombstones = 2;
     scene.store(0).eventual.hints = 5;
     scene.map.shards[0].replicas.remove(0);
     scene.expect(Available, Healthy, &[]);

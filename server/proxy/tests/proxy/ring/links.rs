@@ -212,7 +212,8 @@ fn reply_with_one_part_lost(line: &str, reply: &str) -> String {
     let proxy = Proxy::start(&["--redis", &format!("{},{}", one.address, two.address)]);
     let mut client = proxy.connect();
     client.send(format!("{line}\r\nPING\r\n").as_bytes());
-    let [mut surviving, dies] = [one.accept_link(), two.accept_link()];
+    let mut surviving = one.accept_link();
+    let dies = two.accept_link();
     surviving.send(reply.as_bytes());
     drop(dies);
     let received = client.read_line();

@@ -260,7 +260,9 @@ mod tests {
     #[test]
     fn output_describes_eventual_pools_hints_and_unlisted_replicas() {
         let mut scene = Scene::eventual(3);
-        (scene.owner(0).is_listed, scene.owner(1).tombstones, scene.store(0).eventual.hints) = (false, 2, 5);
+        scene.owner(0).is_listed = false;
+        scene.owner(1).tombstones = 2;
+        scene.store(0).eventual.hints = 5;
         let health = scene.survey().health;
         let text = summary(&scene.map, &health, &scene.replies);
         for part in

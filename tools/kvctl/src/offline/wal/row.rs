@@ -197,7 +197,8 @@ fn entry_details(entry: &Entry) -> Value {
                 let of = |kind| ops.iter().filter(|op| op.kind == kind).count();
                 let key = |op: &Operation| (op.keyspace, op.key.clone());
                 let display = |op: &Operation| format!("{}:{}", op.keyspace.0, op.key.escape_ascii());
-                let [smallest, largest] = [ops.iter().min_by_key(|op| key(op)), ops.iter().max_by_key(|op| key(op))];
+                let smallest = ops.iter().min_by_key(|op| key(op));
+                let largest = ops.iter().max_by_key(|op| key(op));
                 json!({
                     "entry": "operations", "bytes": bytes, "puts": of(OpKind::Put), "deletes": of(OpKind::Delete),
                     "commands": of(OpKind::Command),

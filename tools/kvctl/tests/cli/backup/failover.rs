@@ -240,6 +240,18 @@ fn from_s3(size: Size) {
 }
 
 #[test]
+fn one_node_restores_from_s3() {
+    let Some(minio) = Minio::start() else { return };
+    let location = Location::on(&minio);
+    let old = Cluster::founded(1, "");
+    old.ok("put greeting hello");
+    let backup = location.json(&old, "create");
+    let new = Cluster::founded(1, "");
+    assert_eq!(location.json(&new, "restore")["id"], backup["id"]);
+    assert_eq!(new.client().get("greeting").wait().unwrap().unwrap().value, "hello");
+}
+
+#[test]
 #[ignore = "run by .ci/slow"]
 fn three_nodes_restore_into_five_from_a_directory() {
     from_directory(Size::SMALL);

@@ -292,7 +292,8 @@ impl Host for FlawedHost {
         inner.flaw.now(inner.host.now());
         if inner.flaw.delay_peers() {
             let (deferred, now) = events.into_iter().partition(|event| !inner.is_client_event(event));
-            (*inner.deferred.borrow_mut(), events) = (deferred, now);
+            *inner.deferred.borrow_mut() = deferred;
+            events = now;
             inner.host.wake();
         }
         out.extend(events.into_iter().filter_map(|event| self.0.rewrite_event(event)));

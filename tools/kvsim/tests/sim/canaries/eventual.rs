@@ -1,7 +1,7 @@
 //! Canaries of eventual keyspaces. Each is a short script that plants a bug at the moment at which it does harm.
 //!
 //! A script runs twice. Without its bug it must pass all checks, and with it the checker must report the expected
-//! violation. No seed has to be lucky, so these canaries run in every `cargo test`.
+//! violation. These canaries need no known seed.
 
 mod anti_entropy;
 mod owners;
