@@ -97,7 +97,7 @@ impl Record {
         debug_assert!(self.served_since(self.boot_start()).is_empty(), "a new boot must not count as having served");
     }
 
-    /// Drops what the store knows of other histories, because an offline recovery has chosen among them.
+    /// Drops the records of other histories, because an offline recovery has chosen one history.
     fn forget_old_cluster(&mut self, store: StoreId, map: &ClusterMap) {
         self.seen.clear();
         self.served.clear();
