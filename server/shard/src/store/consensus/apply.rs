@@ -278,7 +278,6 @@ impl ApplyHandler<'_> {
         {
             let now = self.env.timing.iteration_start();
             let pin = Pin::new(now, state, (id, tenant), entry.log_time_ms, Some(entry.term));
-            let pin = pin.outlasting(self.consensus.holds.limit_ns(now, self.env.commit_time));
             self.pins.insert(pin, self.counters);
         }
     }

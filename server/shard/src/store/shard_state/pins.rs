@@ -32,7 +32,8 @@ pub(in crate::store) struct Pin {
     tenant: Tenant,
     /// The start of the lease, boot ns.
     renewed_ns: u64,
-    lease_ms: u32,
+    /// `None` until the client has renewed the pin.
+    lease_ms: Option<u32>,
 }
 
 impl Pin {
@@ -53,13 +54,8 @@ impl Pin {
             was_last: false,
             tenant,
             renewed_ns: now.boot_ns,
-            lease_ms: FIRST_LEASE_MS,
+            lease_ms: None,
         }
-    }
-
-    /// Lets the first lease outlast a hold of `hold_ns`, and the client's next two steps.
-    pub(in crate::store) fn outlasting(self, hold_ns: u64) -> Pin {
-        Pin { lease_ms: self.lease_ms.max((2 * hold_ns / 1_000_000) as u32), ..self }
     }
 }
 
@@ -131,9 +127,9 @@ impl Pins {
         let ended = self.0.extract_if((shard, id)..=(last, id), |_, pin| {
             if pin.at.id == id {
                 pin.renewed_ns = now.boot_ns;
-                pin.lease_ms = lease_ms;
+                pin.lease_ms = Some(lease_ms);
             }
-            pin.lease_ms == 0
+            pin.lease_ms == Some(0)
         });
         ended.for_each(drop);
     }
@@ -144,9 +140,14 @@ impl Pins {
     }
 
     /// Drops the pins whose lease has ended, and those whose memory or disk space the store needs.
-    pub(in crate::store) fn tick(&mut self, env: &Env, lacks_space: bool, counters: &mut StoreCounters) {
+    ///
+    /// The first lease outlasts a hold of `hold_ns` and the client's next two steps. It follows the present limit of a
+    /// hold, or a store whose disk has hung would keep the pins of long finished snapshots for minutes.
+    pub(in crate::store) fn tick(&mut self, env: &Env, hold_ns: u64, lacks_space: bool, counters: &mut StoreCounters) {
         let now_ns = env.timing.iteration_start().boot_ns;
-        counters.pins_expired += self.remove_if(|pin| now_ns >= pin.renewed_ns + u64::from(pin.lease_ms) * 1_000_000);
+        let first_lease_ns = (u64::from(FIRST_LEASE_MS) * 1_000_000).max(2 * hold_ns);
+        let lease_ns = |pin: &Pin| pin.lease_ms.map_or(first_lease_ns, |ms| u64::from(ms) * 1_000_000);
+        counters.pins_expired += self.remove_if(|pin| now_ns >= pin.renewed_ns + lease_ns(pin));
         let before = self.len();
         counters.pins_evicted += self.remove_if(|pin| lacks_space && !pin.view.kept_tables().is_empty());
         while env.engine.kept_memtable_bytes() > env.pinned_bytes_max()

@@ -183,8 +183,7 @@ impl QueryHandler<'_> {
                 Err(refusal) => return Ok(PinReply::Refused(refusal)),
             }
             let pin = Pin::new(now, &self.shards[slot], (id, tenant), log_time_ms, None);
-            let hold_ns = self.consensus.holds.limit_ns(now, self.env.commit_time);
-            self.pins.insert(pin.outlasting(hold_ns), self.counters);
+            self.pins.insert(pin, self.counters);
         }
         Ok(self.describe_pin(slot, id, |_| true))
     }
