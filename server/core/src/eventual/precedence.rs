@@ -9,6 +9,7 @@ use ringkv_wire::eventual::object::{Item, Object, ms_of, timestamp_at};
 use ringkv_wire::eventual::request::{Attempt, Stamp};
 use ringkv_wire::limits::{ATTEMPT_MS_MAX, CLOCK_SKEW_MS_MAX};
 use ringkv_wire::status::Status;
+use smallvec::SmallVec;
 use std::cmp::Reverse;
 
 /// The most by which a stamp may lead its coordinator's clock, ms. It follows the fastest clock that its client has
@@ -20,9 +21,11 @@ pub const LEAD_MS_MAX: u64 = STAMP_LEAD_MS_MAX + CLOCK_SKEW_MS_MAX;
 const RETRY_AGE_MS_MAX: u64 = 10_000;
 /// The age that a last-writer-wins tombstone must have before it is purged, ms.
 pub const GRACE_MS_MIN: u64 = RETRY_AGE_MS_MAX + CLOCK_SKEW_MS_MAX;
-/// The number of later writes that a retry leaves in place: the winner, and the one that wins if that is cancelled. It
-/// bounds the size of an object.
-const KEPT_BY_RETRY_MAX: usize = 2;
+/// The number of later writes that a retry leaves in place at least: the winner, and the one that wins if that is
+/// cancelled.
+const KEPT_BY_RETRY_MIN: usize = 2;
+/// The most writes that a late first attempt leaves in place. It bounds the size of an object.
+const KEPT_BY_FIRST_MAX: usize = 8;
 
 /// The place of one attempt among the writes of its key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,6 +45,7 @@ impl Precedence {
     ///
     /// # Errors
     /// [`Status::Expired`] if the stamp of a first attempt is too far ahead. The reply corrects the client's estimate.
+    /// Also if the attempt is so late that it would have to keep more than 8 later writes.
     /// [`Status::RetryUnsafe`] if a retry meets a write from a wrong clock, which may precede or follow its first
     /// attempt.
     pub fn of_assignment(object: Option<&Object>, attempt: &Attempt, now_ms: u64) -> Result<Precedence, Status> {
@@ -58,9 +62,7 @@ impl Precedence {
             let inherited = items().filter(is_own).map(|item| item.timestamp).max().unwrap_or(0);
             let timestamp = plausible_timestamp(stamp, now_ms).max(inherited);
             let start_ms = now_ms.saturating_sub(stamp.age_ms);
-            let mut later = Vec::from_iter(items().filter(is_of_others).filter(|item| item.timestamp > timestamp));
-            later.sort_by_key(|item| Reverse((item.timestamp, item.dot)));
-            later.truncate(KEPT_BY_RETRY_MAX);
+            let later = to_keep(items().filter(is_of_others), timestamp, KEPT_BY_RETRY_MIN);
             if later.first().is_some_and(|winner| is_from_wrong_clock(winner.timestamp)) {
                 return Err(Status::RetryUnsafe);
             }
@@ -76,10 +78,13 @@ impl Precedence {
         if ms_of(stamp.timestamp) > now_ms.saturating_add(STAMP_LEAD_MS_MAX) {
             return Err(Status::Expired);
         }
-        // This attempt may be late, and cancelled already. The newest write since its stamp must then win again.
-        let newest_of_others = items().filter(is_of_others).map(|item| item.timestamp).max();
-        let keeps_from = newest_of_others
-            .filter(|&newest| newest > plausible_timestamp(stamp, now_ms) && !is_from_wrong_clock(newest));
+        // This attempt may be late, and cancelled already. The writes since its stamp must then count again.
+        let later = to_keep(items().filter(is_of_others), plausible_timestamp(stamp, now_ms), 1);
+        let has_wrong_clock = later.first().is_some_and(|winner| is_from_wrong_clock(winner.timestamp));
+        if later.len() > KEPT_BY_FIRST_MAX && !has_wrong_clock {
+            return Err(Status::Expired);
+        }
+        let keeps_from = later.last().filter(|_| !has_wrong_clock).map(|item| item.timestamp);
         Ok(Precedence { timestamp: above_all.max(stamp.timestamp), keeps_from, ..replacing_all })
     }
 
@@ -90,6 +95,16 @@ impl Precedence {
     }
 }
 
+/// Returns the `items` above `timestamp` that an attempt leaves in place, the newest first: at least `count_min`, and
+/// all that are later by more than the clock skew. Any of the newer ones may be a late attempt that gets cancelled.
+fn to_keep<'a>(items: impl Iterator<Item = &'a Item>, timestamp: u64, count_min: usize) -> SmallVec<[&'a Item; 4]> {
+    let mut later: SmallVec<[&Item; 4]> = items.filter(|item| item.timestamp > timestamp).collect();
+    later.sort_by_key(|item| Reverse((item.timestamp, item.dot)));
+    let beyond_skew = later.partition_point(|item| ms_of(item.timestamp) > ms_of(timestamp) + CLOCK_SKEW_MS_MAX);
+    later.truncate(beyond_skew.max(count_min));
+    later
+}
+
 /// Returns the timestamp of `stamp`, or the coordinator's own estimate of it if one of the two clocks is wrong.
 fn plausible_timestamp(stamp: Stamp, now_ms: u64) -> u64 {
     let estimate_ms = now_ms.saturating_sub(stamp.age_ms);
@@ -98,4 +113,36 @@ fn plausible_timestamp(stamp: Stamp, now_ms: u64) -> u64 {
     let latest_ms = estimate_ms.saturating_add(LEAD_MS_MAX);
     let is_plausible = (earliest_ms..=latest_ms).contains(&ms_of(stamp.timestamp));
     if is_plausible { stamp.timestamp } else { timestamp_at(estimate_ms) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::eventual::apply;
+    use ringkv_wire::eventual::Resolve;
+    use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
+    use ringkv_wire::eventual::request::Update;
+
+    const NOW_MS: u64 = 1_000_000;
+
+    /// Applies the first attempt `id`, which its client has sent `delay_ms` ago.
+    fn put(object: &Object, id: u64, delay_ms: u64) -> Result<Object, Status> {
+        let stamp = Stamp { timestamp: timestamp_at(NOW_MS - delay_ms), ..Stamp::default() };
+        let attempt = Attempt { id, stamp: Some(stamp), ..Attempt::default() };
+        let precedence = Precedence::of_assignment(Some(object), &attempt, NOW_MS)?;
+        let dot = Dot { actor: Actor(1), counter: id };
+        apply(object, (&Update::Assign(Some("v".into())), &attempt), dot, precedence, &VersionVector::EMPTY)
+    }
+
+    #[test]
+    fn late_attempts_do_not_replace_a_later_write() {
+        let late_ms = 3 * CLOCK_SKEW_MS_MAX;
+        let mut object = put(&Object::new(Resolve::Lww), 1, 0).unwrap();
+        for id in 2..10 {
+            object = put(&object, id, late_ms).unwrap();
+            assert!(object.items.iter().any(|item| item.attempt == 1), "attempt {id} has replaced the write");
+        }
+        assert_eq!(put(&object, 10, late_ms), Err(Status::Expired));
+        assert_eq!(put(&object, 10, 0).unwrap().items.len(), 2);
+    }
 }
