@@ -27,6 +27,7 @@ pub(crate) mod run;
 mod scrub;
 pub mod snapshot;
 pub mod table_output;
+mod trim;
 pub(crate) mod version;
 pub(crate) mod view;
 
@@ -38,9 +39,11 @@ pub use compact::hold::CompactionHold;
 pub use compact::{CompactionKind, FullCompaction};
 pub use dead_data::live_size::LiveSize;
 pub use drop_keyspace::KeyspaceSet;
+pub use inherit::SharedTables;
 pub use iter::page::Page;
 pub use scrub::ScrubCursor;
 pub use snapshot::{SnapshotReceiver, TableSet};
+pub use trim::TrimBudget;
 pub use view::TreeView;
 
 use crate::compaction::picker::dead_data::dead_bytes;
@@ -578,7 +581,7 @@ impl<D: Disk> Tree<D> {
         self.due_step().map(|(kind, _)| kind)
     }
 
-    /// Returns the free bytes that the due compaction needs, or 0 if its inputs have dead data and it may free space.
+    /// Returns the free bytes that the due compaction may need before it frees any.
     pub fn due_compaction_bytes(&self) -> u64 {
         self.due_step().map_or(0, |(_, bytes)| bytes)
     }
@@ -590,13 +593,7 @@ impl<D: Disk> Tree<D> {
             Some((cached, due)) if cached == scores => due,
             _ => {
                 let due = version.pick_compaction(&self.compaction_options());
-                let due = due.map(|compaction| {
-                    let mut inputs =
-                        version.table_metas().into_iter().filter(|it| compaction.inputs.contains(&it.number));
-                    let may_free = inputs.any(|it| it.tombstones + it.hidden_bytes > 0 || it.expiring.is_some());
-                    let bytes = if may_free || compaction.trivial_move { 0 } else { compaction.input_bytes };
-                    (CompactionKind::of(&compaction, &version), bytes)
-                });
+                let due = due.map(|it| (CompactionKind::of(&it, &version), it.output_bytes_max()));
                 self.state.compaction_due.set(Some((scores, due)));
                 due
             }

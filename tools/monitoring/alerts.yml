@@ -139,7 +139,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The disk of {{ $labels.instance }} is full, and the node rejects writes.
-          remedy: Free space or enlarge the file system. The node needs no restart.
+          remedy: Run `kvctl disk`, which names the largest item and its remedy.
 
       - alert: RingkvDiskNearlyFull
         expr: ringkv_disk_available_bytes / ringkv_disk_capacity_bytes < 0.15
@@ -147,7 +147,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Only {{ $value | humanizePercentage }} of the disk of {{ $labels.instance }} is free.
-          remedy: Enlarge the file system or add a node. Compactions need free space too.
+          remedy: Free the largest item of `kvctl disk`, or enlarge the file system.
 
       - alert: RingkvFsyncSlow
         expr: histogram_quantile(0.99, rate(ringkv_wal_fsync_duration_seconds_bucket[5m])) > 0.1

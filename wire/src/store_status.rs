@@ -5,6 +5,7 @@
 //! check. The only exceptions are the fields that a store omits unless they are set.
 
 mod cause;
+mod disk;
 pub mod host;
 mod measurements;
 mod node;
@@ -12,6 +13,7 @@ mod text;
 mod usage;
 
 pub use cause::{Cause, Explanation};
+pub use disk::{DiskItem, DiskUse, ReplicaSize};
 pub use measurements::{HotKey, Latency, LatencyCounts, ReplicaLoad};
 pub use node::{GossipMember, GossipState, GossipView, MemoryUse};
 pub use usage::{KeyspaceLoad, KeyspaceSize, Usage};
@@ -64,6 +66,9 @@ pub struct StoreStatus {
     /// The space that new replicas may take on the node's file system, if it is known.
     #[serde(deserialize_with = "nullable")]
     pub spare_bytes: Option<u64>,
+    /// What the store holds on that file system. It is `None` if the size is unknown, and in release 0.2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<DiskUse>,
     /// Whatever the store has refused or waited for during at least 2 s.
     pub conditions: Vec<Condition>,
     /// How far the system clock is ahead of the time that the store uses, or 0 if the store follows it.

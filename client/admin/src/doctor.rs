@@ -1,7 +1,7 @@
 //! The checks of `kvctl doctor`: kernels, limits, disks, clocks, versions, balance, backups and health.
 //!
 //! Only [`Admin::diagnose`] does I/O. The checks are pure functions: `machine` checks one machine, whether it runs a
-//! node or not, `cluster`, `clocks` and `balance` compare the nodes, and `shards` judges the shard counts.
+//! node or not, `cluster`, `clocks`, `balance` and `space` compare the nodes, and `shards` judges the shard counts.
 
 mod backup;
 mod balance;
@@ -11,6 +11,7 @@ mod finding;
 mod machine;
 mod security;
 mod shards;
+mod space;
 
 use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
@@ -64,6 +65,7 @@ impl Report {
         balance::check(survey, plan, &subjects, findings);
         shards::check(&survey.map, findings.of(Check::Shards));
         backup::check(survey, findings.of(Check::Backup));
+        space::check(survey, findings.of(Check::DiskSpace));
         check_size_limits(survey, findings);
         subjects.iter().for_each(|subject| machine::check(subject, findings));
         self.subjects.extend(subjects);

@@ -8,6 +8,7 @@
 //! A shard that is splitting is assessed as its two children, to which clients already send their requests.
 
 mod conditions;
+mod disks;
 pub(crate) mod eventual;
 mod locks;
 mod notes;
@@ -116,9 +117,16 @@ pub struct Problem {
     pub shards: BTreeSet<ShardId>,
     /// The stores' own error messages.
     pub details: Vec<String>,
+    /// The sentences that replace the general remedy of the cause.
+    remedies: Vec<String>,
 }
 
 impl Problem {
+    /// Returns what the operator can do about this problem, whose cause is `cause`.
+    pub fn remedy(&self, cause: Cause) -> String {
+        if self.remedies.is_empty() { cause.explain().remedy.to_owned() } else { self.remedies.join(" ") }
+    }
+
     /// Names the first few affected stores or, if there are none, shards.
     pub fn places(&self) -> String {
         if self.stores.is_empty() { names(&self.shards) } else { names(&self.stores) }
@@ -210,6 +218,7 @@ pub(crate) fn assess(map: &ClusterMap, replies: &Replies) -> Health {
             shard.state = ShardState::Unavailable;
         }
     }
+    disks::add(map, replies, &mut health);
     partitions::add(replies, &mut health);
     locks::add(replies, &mut health);
     health

@@ -24,6 +24,7 @@
 
 mod admin;
 mod builder;
+pub mod disk;
 pub mod doctor;
 pub mod health;
 pub mod restores;

@@ -24,4 +24,4 @@ pub use journal::Journal;
 pub use object::{apply, merge};
 pub use precedence::Precedence;
 pub use replica::{ClientRequest, Input, Replica};
-pub use step::{Action, Answer, Coordinated, Counters, Effects, Local, Peers, Rows, Scan, ScanPurpose, Step};
+pub use step::{Action, Answer, Coordinated, Counters, DiskRoom, Effects, Local, Peers, Rows, Scan, ScanPurpose, Step};

@@ -1,4 +1,4 @@
-//! Divides the free disk space of a node among the kinds of work. See `docs/design/load.md`.
+//! Divides the free disk space of a node among the kinds of work. See `docs/design/space.md`.
 //!
 //! New replicas and a long WAL leave twice the *reserve* free, and writes that add data leave the reserve. Everything
 //! that a full cluster needs in order to recover may use it: deletes, elections, commands, flushes and compactions.
@@ -18,6 +18,28 @@ pub enum Level {
     Critical,
     /// Three quarters are gone. The store fetches no tables, even if its shard needs it for a majority.
     Exhausted,
+}
+
+/// The levels of disk use that guide the placement of replicas, from the emptiest to the fullest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Watermark {
+    /// A node receives a replica only if it then stays below this level, or if the replica is urgent.
+    Low,
+    /// Above this level, replicas leave the node.
+    High,
+    /// Above this level, a node that has reached its reserve goes on refusing writes.
+    Reserve,
+}
+
+impl Watermark {
+    /// Returns the usable space that is left at this level.
+    pub fn free_bytes(self, reserve_bytes: u64) -> u64 {
+        reserve_bytes.saturating_add(match self {
+            Watermark::Low => reserve_bytes,
+            Watermark::High => reserve_bytes / 2,
+            Watermark::Reserve => reserve_bytes / 8,
+        })
+    }
 }
 
 /// Returns the default reserve of a file system: 5% of it or `working_bytes`, whichever is more, but at most 25%.
@@ -61,16 +83,27 @@ impl Space {
     }
 
     /// Returns the size of the ballast for a store with `data_bytes`, whose flushes and compactions need up to
-    /// `working_bytes` before they free any space.
-    pub fn wanted_ballast_bytes(&self, data_bytes: u64, working_bytes: u64) -> u64 {
-        working_bytes.min(data_bytes / 2).min(self.reserve_bytes / 2 / self.stores)
+    /// `working_bytes` before they free any space. It covers a flush of all memtables, `flush_bytes`, which lets the
+    /// WAL recycle its segments and a split end.
+    pub fn wanted_ballast_bytes(&self, data_bytes: u64, flush_bytes: u64, working_bytes: u64) -> u64 {
+        flush_bytes.max(data_bytes / 2).min(working_bytes).min(self.ballast_bytes_max())
     }
 
-    /// Returns the space for new replicas and splits. It includes the WAL beyond `usual_retention_bytes`, which shrinks
-    /// as they grow.
-    pub fn spare_bytes(&self, usual_retention_bytes: u64) -> u64 {
-        let extension_bytes = self.retained_bytes.saturating_sub(usual_retention_bytes);
-        self.free_bytes.saturating_add(extension_bytes).saturating_sub(2 * self.reserve_bytes)
+    /// Returns the largest size of a store's ballast.
+    pub fn ballast_bytes_max(&self) -> u64 {
+        self.reserve_bytes / 2 / self.stores
+    }
+
+    /// Returns the space of this store that counts as usable although it is not free: the old WAL segments, which
+    /// shrink as the data grows, and the ballast, which is a part of the reserve.
+    pub fn reclaimable_bytes(&self) -> u64 {
+        self.retained_bytes.saturating_add(self.ballast_bytes)
+    }
+
+    /// Returns the room below the low watermark, as far as this store can tell.
+    pub fn spare_bytes(&self) -> u64 {
+        let usable_bytes = self.free_bytes.saturating_add(self.reclaimable_bytes());
+        usable_bytes.saturating_sub(Watermark::Low.free_bytes(self.reserve_bytes))
     }
 
     /// Returns how much of `usual_bytes` plus `extension_bytes` the WAL may retain. It is down to 0 before the level

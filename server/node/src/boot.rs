@@ -123,7 +123,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
             initialized_stores: dir.identity().initialized_stores,
             limits: store_limits,
             opened_tx,
-            context: StoreContext { gossip: gossip.clone(), map: map.clone(), memory, facts },
+            context: StoreContext { disk_use: Arc::default(), gossip: gossip.clone(), map: map.clone(), memory, facts },
         },
         data_dir: dir.path(),
         host,

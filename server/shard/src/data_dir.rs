@@ -22,6 +22,8 @@ pub const STORE_PREFIX: &str = "store-";
 pub const SCRATCH_SUFFIX: &str = ".reset";
 /// The end of the name of the folder in which a store keeps the files of its diverged replicas.
 pub const DIVERGED_SUFFIX: &str = ".diverged";
+/// The folder in which an offline repair keeps the corrupt files, within a store's directory.
+pub const LOST_AND_FOUND: &str = "lost+found";
 /// The directory of the WAL, within a store's directory.
 pub const WAL_DIR: &str = "log";
 /// The keyspace of a tree that holds the store's own records, such as the session table. Clients cannot access it.
@@ -43,6 +45,11 @@ pub fn store_dir(store: u16, reset_epoch: u64) -> String {
 /// Like [`store_dir`], for the store whose first directory is `first`.
 pub(crate) fn after_reset(first: &str, reset_epoch: u64) -> String {
     if reset_epoch == 0 { first.to_owned() } else { format!("{first}.{reset_epoch}") }
+}
+
+/// Returns the reset epoch for which [`after_reset`] appends `suffix`, if there is one.
+pub(crate) fn reset_epoch_of(suffix: &str) -> Option<u64> {
+    if suffix.is_empty() { Some(0) } else { suffix.strip_prefix('.')?.parse().ok() }
 }
 
 /// Returns the store number and the reset epoch of a name from [`store_dir`], or `None` for another kind of name.

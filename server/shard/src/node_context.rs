@@ -4,7 +4,7 @@ use ringkv_wire::address::Address;
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::store_status::host::Facts;
-use ringkv_wire::store_status::{GossipView, MemoryUse};
+use ringkv_wire::store_status::{DiskUse, GossipView, MemoryUse};
 use std::sync::Arc;
 
 /// What a store must do to keep its node within the memory budget.
@@ -67,6 +67,11 @@ pub trait NodeContext {
     /// store calls this every 5 ms.
     fn advise_memory(&self, _store: u16, _cache_bytes: usize) -> MemoryAdvice {
         MemoryAdvice::default()
+    }
+
+    /// Takes the disk items of `store`, and returns the latest ones of each other store of the node.
+    fn share_disk_use(&self, _store: u16, _own: &DiskUse) -> Vec<DiskUse> {
+        Vec::new()
     }
 
     /// Returns the `node_memory` field of the store's status reply.

@@ -147,6 +147,13 @@ pub struct Compaction {
     pub input_bytes: u64,
 }
 
+impl Compaction {
+    /// Returns the disk space that the output may take. Dead data counts too, because its size is only an estimate.
+    pub(crate) fn output_bytes_max(&self) -> u64 {
+        if self.trivial_move { 0 } else { self.input_bytes }
+    }
+}
+
 /// Returns the target size of a last-level table for a tree of `tree_bytes`.
 ///
 /// The target is 1/16 of the tree, at most 256 MiB, and never less than `options.table_bytes`.

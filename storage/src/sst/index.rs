@@ -215,6 +215,11 @@ impl<'m> Index<'m> {
         first..self.entries.partition_point(|entry| entry.keyspace.get() <= keyspace.0)
     }
 
+    /// Returns the keyspace in which block `number` begins.
+    pub(crate) fn keyspace_of(&self, number: usize) -> Option<KeyspaceId> {
+        self.entries.get(number).map(|entry| KeyspaceId(entry.keyspace.get()))
+    }
+
     /// Returns the keyspace of all separators, or `None` if there are several keyspaces or fewer than 2 separators.
     pub(super) fn keyspace(&self) -> Option<KeyspaceId> {
         match self.entries {

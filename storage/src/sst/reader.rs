@@ -105,13 +105,27 @@ struct SharedState {
 #[derive(Default)]
 pub(crate) struct DeadData {
     /// Bytes of older tables that this table's entries delete or overwrite, once they are measured.
-    pub hidden_bytes: OnceLock<u64>,
+    pub hidden_bytes: Measurement,
     /// The number of this table's keys that an older table has too, from the same measurement.
-    pub hidden_entries: OnceLock<u64>,
+    pub hidden_entries: Measurement,
     /// Cost of the dead entries that scans have skipped at keys whose newest record is in this table.
     pub skip_cost: AtomicU64,
     /// The skip cost of the tables from which this one was compacted within its level.
     pub inherited_skip_cost: AtomicU64,
+}
+
+/// A number that may not be measured yet. It is stored plus 1.
+#[derive(Debug, Default)]
+pub(crate) struct Measurement(AtomicU64);
+
+impl Measurement {
+    pub(crate) fn get(&self) -> Option<u64> {
+        self.0.load(Ordering::Relaxed).checked_sub(1)
+    }
+
+    pub(crate) fn set(&self, value: Option<u64>) {
+        self.0.store(value.map_or(0, |value| value.saturating_add(1)), Ordering::Relaxed);
+    }
 }
 
 /// An open table without a file handle, which can be sent to another thread.

@@ -151,6 +151,12 @@ impl<D: Disk> Tree<D> {
         self.state.version().pick_compaction(&self.compaction_options().for_full_compaction()).is_some()
     }
 
+    /// Returns the free bytes that the next [`Tree::compact_fully_step`] may need before it frees any.
+    pub fn full_step_bytes(&self) -> u64 {
+        let step = self.state.version().pick_compaction(&self.compaction_options().for_full_compaction());
+        step.map_or(0, |step| step.output_bytes_max())
+    }
+
     /// Picks and runs one compaction. Returns false if none was due.
     fn pick_and_compact(
         &self,

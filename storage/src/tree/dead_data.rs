@@ -6,6 +6,7 @@
 
 mod hidden;
 mod key_count;
+mod keyspace_shares;
 pub(super) mod live_size;
 pub(crate) mod skips;
 
@@ -17,9 +18,11 @@ use crate::manifest::TableEntry;
 use crate::sst::reader::TableState;
 use crate::tree::Tree;
 use crate::tree::run::LiveTable;
+use crate::tree::trim::Skipped;
 use crate::tree::version::Version;
 use ringkv_wire::ring::hash::key_hash;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -33,6 +36,8 @@ pub(super) struct DeadDataState {
     pub memtable_skip_cost: Rc<Cell<u64>>,
     /// Estimated size of the dead values in the tables, in bytes.
     pub dead_bytes: Cell<u64>,
+    /// The tables that a trim has read and left unchanged, by file number.
+    pub untrimmed: RefCell<BTreeMap<u64, Skipped>>,
 }
 
 impl<D: Disk> Tree<D> {

@@ -6,6 +6,7 @@ use crate::error::StorageError;
 use crate::key::{Direction, KeyRange};
 use crate::throttle::yield_budget::JobKind;
 use crate::tree::Tree;
+use crate::tree::compact::CompactionWriter;
 use crate::tree::run::{LiveTable, Run, RunIter};
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeSet;
@@ -95,7 +96,7 @@ impl<D: Disk> Tree<D> {
         };
         for live in mixed {
             if holds_dropped(&live, dropped).await? {
-                self.rewrite_table(&live).await?;
+                self.rewrite_table(&live, &self.local_writer()).await?;
                 changed = true;
             }
         }
@@ -118,7 +119,11 @@ impl<D: Disk> Tree<D> {
     }
 
     /// Rewrites a table within its level and run, without the keys that the tree no longer owns.
-    pub(super) async fn rewrite_table(&self, live: &LiveTable<D>) -> Result<(), StorageError> {
+    pub(super) async fn rewrite_table(
+        &self,
+        live: &LiveTable<D>,
+        write: &impl CompactionWriter<D>,
+    ) -> Result<(), StorageError> {
         let entry = &live.entry;
         let compaction = Compaction {
             inputs: BTreeSet::from([entry.file.number]),
@@ -130,7 +135,7 @@ impl<D: Disk> Tree<D> {
             input_bytes: entry.file.bytes,
         };
         let version = self.state.version();
-        self.run_compaction(&version, compaction, &self.local_writer()).await
+        self.run_compaction(&version, compaction, write).await
     }
 }
 

@@ -13,7 +13,11 @@ use crate::sst::writer::TempFile;
 use crate::throttle::yield_budget::{JobKind, yield_now};
 use crate::tree::run::LiveTable;
 use ringkv_wire::ids::KeyspaceId;
+use std::collections::BTreeSet;
 use std::sync::Arc;
+
+/// The IDs of the tables that a tree's parent or sibling links too. Rewriting such a table frees no space yet.
+pub type SharedTables = BTreeSet<[u8; 16]>;
 
 impl<D: Disk> TreeState<D> {
     pub(super) fn is_inherited_id(&self, id: TableId) -> bool {
@@ -72,25 +76,42 @@ impl<D: Disk> Tree<D> {
         Ok(())
     }
 
-    fn next_inherited_table(&self) -> Option<LiveTable<D>> {
+    pub(super) fn is_last_link(&self, live: &LiveTable<D>, shared: &SharedTables) -> bool {
+        self.state.is_inherited(live) && !shared.contains(&live.entry.file.id.0)
+    }
+
+    fn next_inherited_table(&self, shared: &SharedTables) -> Option<LiveTable<D>> {
         self.state.inherited_filter.borrow().as_ref()?;
-        self.state.version().live_tables().find(|live| live.is_readable() && self.state.is_inherited(live)).cloned()
+        let version = self.state.version();
+        let inherited = version.live_tables().filter(|live| live.is_readable() && self.state.is_inherited(live));
+        inherited.min_by_key(|live| !self.is_last_link(live, shared)).cloned()
+    }
+
+    /// Whether the tree has an inherited table that is not `shared`, so that its rewrite frees the file.
+    pub fn has_last_link(&self, shared: &SharedTables) -> bool {
+        self.next_inherited_table(shared).is_some_and(|live| self.is_last_link(&live, shared))
+    }
+
+    /// Returns the size of the table that [`Tree::rewrite_inherited_table`] would rewrite, or 0.
+    pub fn inherited_table_bytes(&self, shared: &SharedTables) -> u64 {
+        self.next_inherited_table(shared).map_or(0, |live| live.entry.file.bytes)
     }
 
     /// Whether [`Tree::rewrite_inherited_table`] has work to do. A corrupt table cannot be rewritten.
     pub fn has_inherited_tables(&self) -> bool {
-        self.next_inherited_table().is_some()
+        self.next_inherited_table(&SharedTables::new()).is_some()
     }
 
-    /// Rewrites one inherited table without the keys of the sibling. Returns false if none was left.
+    /// Rewrites one inherited table without the keys of the sibling, the `shared` ones last. Returns false if none was
+    /// left.
     ///
     /// # Errors
     /// Fails on a disk error or on newly found corruption. Retrying is safe.
-    pub async fn rewrite_inherited_table(&self) -> Result<bool, StorageError> {
+    pub async fn rewrite_inherited_table(&self, shared: &SharedTables) -> Result<bool, StorageError> {
         let _guard = self.state.compaction_lock.lock().await;
-        let Some(live) = self.next_inherited_table() else { return Ok(false) };
+        let Some(live) = self.next_inherited_table(shared) else { return Ok(false) };
         let running = self.engine.shares.begin(JobKind::Compaction);
-        let result = self.rewrite_table(&live).await;
+        let result = self.rewrite_table(&live, &self.local_writer()).await;
         drop((running, live));
         self.engine.purge_and_repin().await;
         result.map(|()| true)

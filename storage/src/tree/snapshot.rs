@@ -226,6 +226,11 @@ impl<D: Disk> SnapshotReceiver<D> {
         self.incoming.borrow().is_empty()
     }
 
+    /// Returns the number of bytes received of all tables, except one that is being written.
+    pub fn received_bytes(&self) -> u64 {
+        self.incoming.borrow().values().map(|incoming| incoming.received).sum()
+    }
+
     /// Returns the number of bytes received of `table`, which is the offset of its next chunk.
     pub fn received(&self, table: [u8; 16]) -> u64 {
         self.incoming.borrow().get(&table).map_or(0, |incoming| incoming.received)

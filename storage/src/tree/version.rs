@@ -176,7 +176,7 @@ impl<D: Disk> Version<D> {
                     tombstones: properties.map_or(0, |properties| properties.tombstones),
                     reclaimable_bytes: properties.map_or(0, |properties| properties.surplus_tombstones() * entry_bytes),
                     hidden_bytes: dead_data
-                        .and_then(|dead| dead.hidden_bytes.get().copied())
+                        .and_then(|dead| dead.hidden_bytes.get())
                         .filter(|_| entry.level < LAST_LEVEL)
                         .unwrap_or(0),
                     expiring: properties.ok().and_then(|properties| properties.expiring.as_ref()),

@@ -35,8 +35,14 @@ scenario_replace() {
 }
 
 # try_evict HOST: succeeds if the node is evicted, also by an earlier attempt, and whether or not all nodes know of it.
+# Of the risks that a refusal names, it accepts only the loss of undelivered writes.
 try_evict() {
-    try_command node evict "h$1" --timeout 1s || grep -qE '^Evicted|is not the ID, name or address' "$dir/unsettled.txt"
+    local out=$dir/unsettled.txt
+    try_command node evict "h$1" --timeout 1s && return
+    if grep -q 'may hold writes to eventual' "$out" && ! grep -q '; also ' "$out"; then
+        try_command node evict "h$1" --timeout 1s --force && return
+    fi
+    grep -qE '^Evicted|is not the ID, name or address' "$out"
 }
 
 # A running node is evicted, in half of the rounds the meta leader. Only then does another node join.

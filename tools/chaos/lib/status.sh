@@ -29,12 +29,14 @@ meta_leader() { find_host 'host(.meta.leader)' "$1"; }
 
 # placement_problems FILE: prints what keeps the status in FILE from being the final state of a membership change.
 #
-# The map must list exactly the members, all active. Each shard must exist on exactly as many nodes as it should have
-# replicas, and every replica must name exactly those stores as its voters. The check reads the stores' own Raft
-# configurations, so it does not rely on kvctl's assessment.
+# The map must list exactly the members, all active. With eventual keyspaces, replaced nodes without replicas stay too.
+# Each shard must exist on exactly as many nodes as it should have replicas, and every replica must name exactly those
+# stores as its voters. The check reads the stores' own Raft configurations, so it does not rely on kvctl's assessment.
 placement_problems() {
     jq -r --argjson replicas "$replicas" --argjson shards "$shards" --arg members "$(members | xargs)" '
         ($members | split(" ") | map("h\(.) active")) as $wanted
+        | (.eventual.pools | length > 0) as $keeps_replaced
+        | del(.nodes[] | select($keeps_replaced and .map_state == "replaced" and .replicas == 0))
         | ([.nodes[] | "\(.name) \(.map_state)"] | sort | select(. != $wanted) | "the nodes are \(.)"),
           (.moving[] | "\(.) is moving"),
           ([.stores[] | {store} + .shards[]] | group_by(.shard)

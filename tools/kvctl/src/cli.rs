@@ -34,6 +34,7 @@ Keys:
 
 Monitor:
   status, doctor         Check the health of the cluster and of its machines
+  disk                   Show what holds the disk space of each node
   dashboard, ring        Show the cluster in a browser, or draw its hash ring
   inspect, verify        Compare the replicas of one key, or of all shards
 

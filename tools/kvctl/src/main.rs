@@ -34,7 +34,7 @@ use cli::{context, shell};
 use cluster_args::ClusterArgs;
 use data::{inspect, kv, scan, watch};
 use manage::{cluster, compact, keyspace, moves, node, plan, repair, split, verify};
-use monitor::{dashboard, doctor, ring, status};
+use monitor::{dashboard, disk, doctor, ring, status};
 use security::{tls, token};
 
 /// Exit code of a command that the cluster or kvctl refused. Nothing has changed.
@@ -130,6 +130,11 @@ enum Command {
     /// changes nothing, apart from temporary files in the data directory of this machine.
     #[command(after_long_help = doctor::EXIT_CODES)]
     Doctor(doctor::DoctorArgs),
+    /// Show how full each node's disk is, what holds its space, and how to free the largest item.
+    ///
+    /// The usable space includes the retained WAL and the ballast. With less of it than the low watermark, a node
+    /// receives no replicas. With less than the high watermark, replicas leave. At the reserve, writes fail.
+    Disk(ClusterArgs),
     /// Print the writes to a key, a prefix or a range as JSON lines, until Ctrl-C.
     ///
     /// A line has the type `put`, `delete`, `expire` or `cursor`. Pass the last cursor to --cursor to resume without a
@@ -223,6 +228,7 @@ impl Command {
             }) => None,
             Command::Key(command) => Some(&command.target().cluster),
             Command::Status { cluster, .. }
+            | Command::Disk(cluster)
             | Command::Ring(cluster)
             | Command::Cluster(Group { cluster, .. })
             | Command::Tls(Group { cluster, .. })
@@ -313,6 +319,7 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Status { cluster, sections } => status::show(&cluster, &sections).await,
         Command::Dashboard(args) => dashboard::run(args).await,
         Command::Doctor(args) => doctor::run(args).await,
+        Command::Disk(cluster) => disk::show(&cluster).await,
         Command::Ring(cluster) => ring::show(&cluster).await,
         Command::Cluster(Group { command, cluster }) => cluster::run(command, &cluster).await,
         Command::Tls(Group { command, cluster }) => tls::run(command, &cluster).await,

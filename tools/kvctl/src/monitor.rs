@@ -1,6 +1,7 @@
 //! The subcommands that show the state of a cluster, and change nothing.
 
 pub mod dashboard;
+pub mod disk;
 pub mod doctor;
 pub mod ring;
 pub mod status;

@@ -52,6 +52,11 @@ pub struct SimArgs {
     /// shard must serve meanwhile, and the status must be true.
     #[arg(long, conflicts_with = "beyond_fault_model")]
     lasting_faults: bool,
+    /// Instead of the random faults, use small disks of unequal sizes, growing hash tags and an expiring cache. Every
+    /// shard that fits somewhere must accept writes, and the moves must end.
+    #[arg(long, conflicts_with_all = ["beyond_fault_model", "faults", "splits", "add_stores"])]
+    #[arg(conflicts_with_all = ["slow_links", "tiny_limits", "lasting_faults"])]
+    disk_space: bool,
     /// Omit the transactions from the workload.
     #[arg(long)]
     no_transactions: bool,
@@ -94,6 +99,7 @@ impl SimArgs {
             transactions: !self.no_transactions,
             splits: self.splits,
             lasting_faults: self.lasting_faults,
+            disk_space: self.disk_space,
             tiny_limits: self.tiny_limits,
             slow_links: self.slow_links,
             faults: self.faults.clone(),

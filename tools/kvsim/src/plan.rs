@@ -5,6 +5,7 @@
 
 use crate::faults::id_set::IdSet;
 pub use crate::faults::kind::FaultKind;
+use crate::sim::disk_space::DiskSpacePlan;
 use crate::workload::Workload;
 use crate::workload::eventual::EventualPlan;
 use crate::world::net::LinkQuality;
@@ -59,6 +60,8 @@ pub struct Options {
     pub splits: bool,
     /// Adds a phase in which faults last, and the cluster must serve meanwhile.
     pub lasting_faults: bool,
+    /// Replaces the random faults by a phase with [small disks](crate::sim::disk_space).
+    pub disk_space: bool,
     /// Substrings of violations to discard, so that a canary can reach the checker that it tests.
     pub ignored_violations: &'static [&'static str],
     /// Also enables faults outside the fault model. Errors and unavailability are then allowed; incorrect results are
@@ -119,6 +122,8 @@ pub struct Plan {
     pub split_faults: Vec<FaultKind>,
     /// Whether the run has the phase with lasting faults.
     pub lasting_faults: bool,
+    /// The phase with small disks, if the run has it.
+    pub disk_space: Option<DiskSpacePlan>,
     /// The size from which the cluster splits a shard by itself. `None` means the default, which no run reaches.
     pub split_bytes: Option<u64>,
     /// The time after which the cluster replaces a node that is down, in milliseconds.
@@ -150,6 +155,9 @@ pub struct Plan {
 impl Plan {
     /// Derives the plan for `seed`, applying the overrides in `options`.
     pub fn new(seed: u64, options: &Options) -> Plan {
+        if options.disk_space {
+            return Plan::with_small_disks(seed, options);
+        }
         let rng = SimRng::new(seed, Stream::Plan, 0);
         // Hints need a node that is no owner.
         let node_counts = if options.eventual { [3, 4, 4, 5, 5] } else { [3, 3, 3, 4, 5] };
@@ -178,6 +186,7 @@ impl Plan {
             membership_faults: Vec::new(),
             split_faults: Vec::new(),
             lasting_faults: options.lasting_faults,
+            disk_space: None,
             split_bytes: None,
             replace_after_ms: 60_000,
             move_bytes_per_s: None,

@@ -5,6 +5,7 @@
 //! and linearizability. A violation ends the first two phases early.
 
 pub mod accidents;
+pub mod disk_space;
 mod eventual;
 mod lasting;
 mod recovery;
@@ -52,6 +53,8 @@ pub struct Outcome {
     pub load_operations: (usize, usize),
     /// Whether the run had eventual keyspaces.
     pub is_eventual: bool,
+    /// Whether the run had the phase with small disks.
+    pub has_small_disks: bool,
     /// Whether the run had split faults.
     pub has_splits: bool,
     /// Whether the workload had transactions.
@@ -112,6 +115,7 @@ pub fn run_with(seed: u64, options: &Options, runner: StoreRunner) -> Outcome {
                 faults: faults.injected(),
                 load_ns: cluster.plan.load_ns,
                 is_eventual: cluster.plan.eventual.is_some(),
+                has_small_disks: cluster.plan.disk_space.is_some(),
                 has_splits: !cluster.plan.split_faults.is_empty(),
                 has_transactions: cluster.plan.workload.has_transactions,
                 clients: cluster.plan.workload.clients,
@@ -251,6 +255,7 @@ impl Simulation {
             load_ns: plan.load_ns,
             load_operations,
             is_eventual: plan.eventual.is_some(),
+            has_small_disks: plan.disk_space.is_some(),
             has_splits: !plan.split_faults.is_empty(),
             has_transactions: plan.workload.has_transactions,
             clients: plan.workload.clients,

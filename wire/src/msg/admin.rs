@@ -350,7 +350,7 @@ pub struct MoveReport {
     pub from: Option<StoreId>,
     /// The store that receives a replica, if any.
     pub to: Option<StoreId>,
-    /// Why the replica moves: `cancel`, `lost`, `missing`, `surplus`, `drain`, `rack` or `balance`.
+    /// Why the replica moves: `cancel`, `lost`, `missing`, `surplus`, `space`, `drain`, `rack` or `balance`.
     pub reason: String,
     /// The estimated number of bytes to copy.
     pub bytes: u64,

@@ -35,6 +35,8 @@ pub enum MetaMessage {
     Reply(u64, AdminReply),
     /// The reply to [`StoreReport::awaits_redundancy`]: no shard lacks a replica that another node could take.
     Redundant,
+    /// The meta leader asks for a report at once.
+    RollCall,
     /// The sender's result for an [`EntryKind::Verify`](crate::entry::EntryKind::Verify) entry.
     Digest(RangeDigest),
 }
@@ -80,6 +82,9 @@ pub struct StoreReport {
     /// The bytes that new replicas and splits may take on the store's file system, if its free space is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub free_bytes: Option<u64>,
+    /// The state of that file system. Stores of version 0.2 send only `free_bytes`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub space: Option<SpaceReport>,
     /// The shards whose replicas wait for the tables of their parent, or have not rewritten them yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rewriting: Vec<ShardId>,
@@ -98,6 +103,19 @@ pub struct StoreReport {
     /// Whether such a history may exist, and may have used the next keyspace IDs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub doubts_ids: bool,
+}
+
+/// One store's view of the file system that the stores of its node share.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SpaceReport {
+    /// The free space, less what the next flushes and WAL segments will take.
+    pub free_bytes: u64,
+    /// The size of this store's old WAL segments and ballast.
+    pub reclaimable_bytes: u64,
+    /// The node's reserve.
+    pub reserve_bytes: u64,
+    /// Whether the store lacks space for writes that add data.
+    pub is_full: bool,
 }
 
 impl MetaMessage {

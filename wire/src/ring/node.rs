@@ -48,14 +48,15 @@ pub enum NodeState {
     Draining = 2,
     /// The node has been down for so long that its replicas are rebuilt elsewhere. It becomes active if it returns.
     Dead = 3,
-    /// A new node has taken this node's name or address. The cluster removes this node once it has no replicas.
+    /// A new node has taken this node's name. The cluster removes this node once it has no replicas, unless it may hold
+    /// undelivered writes to eventual keyspaces. It becomes active if it returns before that.
     Replaced = 4,
     /// The operator has expelled the node. No member talks to it, and the cluster removes it once it has no replicas.
     Evicted = 5,
 }
 
 impl NodeState {
-    /// Returns whether the cluster removes the node by itself once it has no replicas.
+    /// Returns whether the cluster removes the node by itself once it has no replicas and can deliver no writes.
     pub fn is_obsolete(self) -> bool {
         matches!(self, NodeState::Replaced | NodeState::Evicted)
     }

@@ -385,9 +385,20 @@ impl ClusterMap {
         self.node(store.node).filter(|node| store.store < node.stores)
     }
 
-    /// Returns the stores of all nodes.
+    /// Returns whether `node` is *superseded*: it was replaced and has no replicas. The map lists it only so that it
+    /// can deliver its writes to eventual keyspaces if it returns. Nothing waits for it.
+    pub fn is_superseded(&self, node: NodeId) -> bool {
+        self.node(node).is_some_and(|info| info.state == NodeState::Replaced) && self.replica_count(node) == 0
+    }
+
+    /// Returns the nodes that are not [superseded](ClusterMap::is_superseded).
+    pub fn expected_nodes(&self) -> impl Iterator<Item = &NodeInfo> {
+        self.nodes.iter().filter(|node| !self.is_superseded(node.id))
+    }
+
+    /// Returns the stores of the [expected nodes](ClusterMap::expected_nodes).
     pub fn stores(&self) -> impl Iterator<Item = StoreId> {
-        self.nodes.iter().flat_map(NodeInfo::store_ids)
+        self.expected_nodes().flat_map(NodeInfo::store_ids)
     }
 
     /// Returns the number of replicas that the map lists on `node`, including that of the meta group.

@@ -132,9 +132,9 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
     (
         Cause::Replaced,
         "replaced",
-        "A node that still has replicas was evicted, or a new node has taken its name or address.",
-        "Wait for `kvctl moves`. The cluster rebuilds each replica whose shard has a majority, and then removes the \
-         old node. For the other shards, run `kvctl recover`, or drop their keyspaces.",
+        "A node that still has replicas was evicted, or a new node has taken its name.",
+        "Wait for `kvctl moves`. The cluster rebuilds each replica whose shard has a majority. For the other shards, \
+         run `kvctl recover`, or drop their keyspaces.",
     ),
     (
         Cause::Failed,
@@ -169,8 +169,8 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         "disk full",
         "A store's disk is down to its reserve (5% to 25%, or `store.disk_reserve_mib`), or takes no new files. A \
          shard takes new data only if most of its replicas have space.",
-        "Delete keys, drop a keyspace, free space on the disk, or add a node. If the disk has space, check its inodes, \
-         its quota and the node's log. No restart is needed.",
+        "Free the largest item of `kvctl disk`, or enlarge the disk. If the disk has space, check its inodes, its \
+         quota and the node's log. No restart is needed.",
     ),
     (
         Cause::DiskStalled,
@@ -317,7 +317,7 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         Cause::NoSpace,
         "no space to rebuild",
         "Replicas cannot be rebuilt or moved, because that would fill the disks of the other nodes.",
-        "Add a node, enlarge the disks, or delete data. The moves then start by themselves.",
+        "Add a node, enlarge the disks, or free the largest items of `kvctl disk`. The moves then start by themselves.",
     ),
     (
         Cause::NoMetaQuorum,

@@ -67,13 +67,15 @@ pub enum Feature {
     UpdateStamps,
     /// The commit time in store heartbeats.
     CommitTimes,
+    /// The meta message that asks a store for a report.
+    RollCall,
 }
 
 impl Feature {
     /// Returns the active version from which the cluster uses the feature.
     pub const fn version(self) -> u16 {
         match self {
-            Feature::UpdateStamps | Feature::CommitTimes => 12,
+            Feature::UpdateStamps | Feature::CommitTimes | Feature::RollCall => 12,
             Feature::SizeLimits => 11,
             Feature::BackupTime | Feature::LeaderEviction | Feature::ReadSnapshots | Feature::Transactions => 11,
         }

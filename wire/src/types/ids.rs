@@ -105,6 +105,11 @@ impl KeyspaceId {
     pub const fn change_log(self) -> KeyspaceId {
         KeyspaceId(self.0 | KeyspaceId::CHANGE_LOGS.0)
     }
+
+    /// Returns the keyspace whose change log this is, or this keyspace if it is no change log.
+    pub const fn owner(self) -> KeyspaceId {
+        KeyspaceId(self.0 & !KeyspaceId::CHANGE_LOGS.0)
+    }
 }
 
 impl StoreId {

@@ -167,7 +167,7 @@ impl fmt::Display for Status {
             Status::StaleSequence | Status::IdentityConflict => {
                 "another client uses this client's ID, as after a process or virtual machine is cloned"
             }
-            Status::DiskFull => "disk full; delete data, free space on the nodes, or add a node",
+            Status::DiskFull => "disk full; `kvctl status` names what holds the space, and how to free it",
             Status::StoreFailed => "the store has stopped after a storage error; check it with `kvctl status`",
             Status::Unknown => "the leader stepped down before the write was committed",
             Status::Malformed => "the store found the request malformed; run the same ringkv release on both sides",

@@ -223,6 +223,7 @@ fn meta_messages_of_release_0_2() -> [(MetaMessage, &'static str); 4] {
             MetaMessage::Request(request, None),
             r#"{"request":[{"id":7,"command":"record_backup","ticket":{"term":2,"issued_ns":5}},null]}"#,
         ),
+        (MetaMessage::RollCall, r#""roll_call""#),
         (MetaMessage::Redundant, r#""redundant""#),
         (
             MetaMessage::Digest(RangeDigest { shard: ShardId::META, index: 8, dropped: 1, hash: 2 }),

@@ -10,7 +10,7 @@ use ringkv_wire::msg::admin::Command;
 use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::size_limits::SIZE_LIMIT_BYTES_MIN;
-use ringkv_wire::ring::topology::NodeInfo;
+use ringkv_wire::ring::topology::{NodeInfo, NodeState};
 
 use crate::{Admin, AdminError, ClusterMap, NodeId};
 
@@ -217,7 +217,11 @@ pub fn find_node<'m>(map: &'m ClusterMap, text: &str) -> Result<&'m NodeInfo, Ad
     let address = text.parse::<Address>().ok();
     let has_address =
         |node: &NodeInfo| address.iter().any(|a| *a == node.address || Some(a) == node.client_address.as_ref());
-    let found: Vec<_> = map.nodes.iter().filter(|n| Some(n.id) == id || n.name == text || has_address(n)).collect();
+    let mut found: Vec<_> = map.nodes.iter().filter(|n| Some(n.id) == id || n.name == text || has_address(n)).collect();
+    // The name and the address of a replaced node mean its successor.
+    if found.iter().any(|node| node.state != NodeState::Replaced) {
+        found.retain(|node| Some(node.id) == id || node.state != NodeState::Replaced);
+    }
     let (problem, listed) = match found[..] {
         [node] => return Ok(node),
         [] if id.is_some_and(|id| map.is_removed(id)) => ("was removed; the nodes are", map.nodes.iter().collect()),

@@ -23,7 +23,8 @@ pub struct EvictOptions {
 
 impl Admin {
     /// Expels `node` at once, whether it runs, is down or was removed, and without a spare. The cluster rebuilds its
-    /// replicas where it can, and then removes it. Writes to eventual keyspaces that only this node holds are lost.
+    /// replicas where it can, and then removes it. Writes to eventual keyspaces that only this node holds are lost,
+    /// so a cluster with such keyspaces needs [`EvictOptions::force`] unless the node is drained.
     ///
     /// A secured cluster also revokes all join tokens and the tokens that stem from the node, and replaces its shared
     /// secrets. The handle stops using the node's addresses. Returns the epoch of the eviction.

@@ -30,7 +30,7 @@ pub fn check(survey: &Survey, plan: Option<&PlanReport>, subjects: &[Subject], f
         survey.map.shards.iter().all(|shard| !matches!(shard.state, ShardState::Moving | ShardState::Splitting));
     if survey.health.verdict() == Verdict::Healthy && is_settled {
         leaders(survey, subjects, findings.of(Check::Leaders));
-        spare_space(survey, subjects, findings.of(Check::DiskSpace));
+        super::space::rebuild_room(survey, findings.of(Check::DiskSpace));
         // Inherited tables also hold the keys of the sibling.
         if plan.is_none_or(|plan| plan.rewriting.is_empty()) {
             bytes(survey, findings.of(Check::Bytes));
@@ -49,27 +49,6 @@ fn sorted_runs(survey: &Survey, mut out: Reporter<'_>) {
             let remedy = "Check the node's log, its free space and the speed of its disk, or lower the write rate.";
             out.add(Warning, "Compaction is far behind, so reads and writes are slow.", remedy)
                 .on(status.store, format!("{runs} sorted runs, and a debt of {}", ByteSize(debt_bytes)));
-        }
-    }
-}
-
-/// Warns if the other nodes could not take the replicas of a node that dies. A rebuild leaves twice the reserve free.
-fn spare_space(survey: &Survey, subjects: &[Subject], mut out: Reporter<'_>) {
-    let map = &survey.map;
-    let spare_bytes =
-        |subject: &Subject| map.node(subject.node?)?.store_ids().find_map(|id| survey.status(id)?.spare_bytes);
-    let Some(total_bytes) = subjects.iter().map(spare_bytes).try_fold(0, |sum: u64, it| Some(sum.saturating_add(it?)))
-    else {
-        return;
-    };
-    let has_spare_node = map.pools.iter().any(|it| it.id != META_POOL && usize::from(it.replicas) < subjects.len());
-    for subject in subjects.iter().filter(|_| has_spare_node) {
-        let others_bytes = total_bytes - spare_bytes(subject).unwrap_or(0);
-        if others_bytes < subject.data_bytes {
-            let problem = "If a node dies, the others lack the disk space to rebuild its replicas.";
-            let observed =
-                format!("has {}, and the others can take {}", ByteSize(subject.data_bytes), ByteSize(others_bytes));
-            out.add(Warning, problem, "Add a node, enlarge the disks, or delete data.").on(subject, observed);
         }
     }
 }

@@ -169,10 +169,10 @@ fn health(survey: &Survey, findings: &mut Findings) {
         let (description, remedy) = match cause {
             // The check of reachability names the nodes, and a cause of its own names the shards without a quorum.
             Cause::NoAnswer if problem.shards.is_empty() => continue,
-            Cause::NoAnswer => ("Shards have replicas that do not answer.", "Bring their nodes back."),
-            _ => (cause.explain().description, cause.explain().remedy),
+            Cause::NoAnswer => ("Shards have replicas that do not answer.", "Bring their nodes back.".to_owned()),
+            _ => (cause.explain().description, problem.remedy(cause)),
         };
-        let finding = out.add(severity, description, remedy);
+        let finding = out.add(severity, description, &remedy);
         for (noun, list) in [("stores", names(&problem.stores)), ("shards", names(&problem.shards))] {
             if !list.is_empty() {
                 finding.on("cluster", format!("{noun} {list}"));

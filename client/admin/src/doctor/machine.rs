@@ -250,7 +250,7 @@ fn data_dir(subject: &Subject, mut out: Reporter<'_>) {
 
 fn disk_space(subject: &Subject, mut out: Reporter<'_>) {
     let disk = &subject.facts.disk;
-    let remedy = "Free some space, enlarge the disk, or add nodes. `kvctl compact` returns the space of deleted data.";
+    let remedy = "Free some space, or enlarge the disk. `kvctl disk` shows what holds the space of a node.";
     if let Some((free, total)) = disk.free_bytes.zip(disk.total_bytes) {
         let observed = format!("{} of {} free", ByteSize(free), ByteSize(total));
         // A tenth of a large disk is plenty for a node with little data.

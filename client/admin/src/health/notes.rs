@@ -62,7 +62,7 @@ fn undelivered_note(replies: &Replies) -> Option<String> {
     (!replicas.is_empty()).then(|| format!("former replicas hold undelivered writes: {replicas}. {advice}"))
 }
 
-/// Describes a node that is draining, or that is down and has no replicas.
+/// Describes a node that is draining, or that is down and has lost its replicas or its address.
 pub fn node_note(map: &ClusterMap, node: &NodeInfo, answers: bool) -> Option<String> {
     let id = node.id;
     let replicas = map.replica_count(node.id);
@@ -71,6 +71,17 @@ pub fn node_note(map: &ClusterMap, node: &NodeInfo, answers: bool) -> Option<Str
         (NodeState::Draining, _) => {
             let left = count(replicas, "replica");
             format!("is draining, and has {left} left. `kvctl node drain --cancel {id}` keeps the node.")
+        }
+        (NodeState::Replaced, 0) if map.has_eventual_pool() => format!(
+            "was replaced, and stays listed in case it returns with writes to eventual keyspaces. If its data is gone, \
+             run `kvctl node remove --force {id}`."
+        ),
+        (NodeState::Active, 1..) if !answers => {
+            let other = map.expected_nodes().find(|other| other.id > id && other.address == node.address)?.id;
+            format!(
+                "is down, and {other} has its address. Start it at another address or, if its data is gone, run `kvctl \
+                 node drain {id}`."
+            )
         }
         (NodeState::Replaced, 0) => "was replaced by a new node. The cluster removes it by itself.".to_owned(),
         (NodeState::Evicted, _) => "was evicted. The cluster removes it once its replicas are gone.".to_owned(),

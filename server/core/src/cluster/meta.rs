@@ -8,9 +8,10 @@
 //! - `tokens` has the commands for the tokens of a secured cluster, and `tokens::eviction` those that replace secrets.
 //! - `tickets` refuses the late attempts of commands.
 //! - `health` judges nodes and stores by their reports.
+//! - `roll_call` finds the stores that have just stopped, before a keyspace is created.
 //! - `repair` marks nodes as dead, raises the protocol version and resets corrupt stores.
 //! - `moves` starts, reverses and finishes replica moves, with the [`planner`](crate::planner).
-//! - `room` keeps moves from filling a disk.
+//! - `room` derives the disk space of each node.
 //! - `splits` starts and finishes shard splits.
 //! - `eventual` finishes the moves of eventual shards, and unlists their lost, damaged and failed replicas.
 //! - `refusal` and `replicas` have what these modules share, and `invariants` checks each proposed map.
@@ -24,6 +25,7 @@ mod moves;
 mod refusal;
 mod repair;
 mod replicas;
+mod roll_call;
 mod room;
 mod splits;
 mod tickets;
@@ -41,6 +43,7 @@ use ringkv_wire::access::TokenHash;
 use ringkv_wire::ids::{NodeId, Now, ShardId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
 use ringkv_wire::msg::meta::StoreReport;
+use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::ClusterMap;
 use splits::Splits;
 use std::collections::VecDeque;
@@ -79,6 +82,8 @@ pub struct Output {
     pub moves: Vec<String>,
     /// The stores to which the caller sends [`MetaMessage::Redundant`](ringkv_wire::msg::meta::MetaMessage::Redundant).
     pub redundant: Vec<StoreId>,
+    /// The stores to which the caller sends [`MetaMessage::RollCall`](ringkv_wire::msg::meta::MetaMessage::RollCall).
+    pub roll_call: Vec<StoreId>,
 }
 
 /// A request that waits for its turn.
@@ -249,11 +254,14 @@ impl Controller {
             self.proposing = true;
             return;
         }
-        let shortages = room::Room::new(&self.reports).shortages(self.reports.sizes());
-        let health = Health { shortages, ..self.reports.health(&self.map, now, is_down) };
+        let mut health = self.reports.health(&self.map, now, is_down);
+        self.reports.measure_space(&self.map, now, &mut health);
         out.redundant = self.reports.confirm_redundancy(&self.map, &health);
         let mut next = ClusterMap { epoch: self.map.epoch + 1, ..ClusterMap::clone(&self.map) };
-        let has_command = self.apply_next_request(now, &health, &mut next, out);
+        self.reports.roll_call.tick(&self.map, now.boot_ns);
+        let mut deferred = Vec::new();
+        let has_command = self.apply_next_request(now, &health, &mut next, &mut deferred, out);
+        self.await_roll_call(now, &health, deferred, out);
         self.reports.settle(&mut next);
         splits::finish(&mut next, &mut out.moves);
         self.keyspace_sizes.decide(&mut next, now, has_command, &mut out.events);
@@ -297,10 +305,39 @@ impl Controller {
         of_administrator.or_else(|| self.queue.pop_among(|tenant| holder.is_none_or(|holder| holder == tenant)))
     }
 
+    /// Returns whether `queued` must wait for a roll call. A ticket of this term shows that it has had one.
+    fn needs_roll_call(&self, queued: &Queued) -> bool {
+        keyspaces::needs_shards(&self.map, &queued.request.command)
+            && !queued.request.ticket.is_some_and(|ticket| self.tickets.is_of_this_term(ticket))
+            && !self.reports.roll_call.has_completed(queued.arrived_ns)
+    }
+
+    /// Starts a roll call for the `deferred` requests, and returns them to their places in the queue.
+    fn await_roll_call(&mut self, now: Now, health: &Health, deferred: Vec<Queued>, out: &mut Output) {
+        for queued in deferred.into_iter().rev() {
+            let stores = self.reports.roll_call.start(&self.map, health, now.boot_ns);
+            // In a cluster of an older version, the regular reports answer the call.
+            out.roll_call.extend(stores.into_iter().filter(|_| self.map.has_feature(Feature::RollCall)));
+            self.queue.push_front(queued.tenant, 1, queued);
+        }
+    }
+
     /// Handles queued requests up to the first one that changes `next`, and returns whether there was one. A later
     /// request could otherwise be refused because of a change that never commits.
-    fn apply_next_request(&mut self, now: Now, health: &Health, next: &mut ClusterMap, out: &mut Output) -> bool {
-        while let Some(Queued { from, request, token, tenant, arrived_ns }) = self.next_request(now) {
+    fn apply_next_request(
+        &mut self,
+        now: Now,
+        health: &Health,
+        next: &mut ClusterMap,
+        deferred: &mut Vec<Queued>,
+        out: &mut Output,
+    ) -> bool {
+        while let Some(queued) = self.next_request(now) {
+            if self.needs_roll_call(&queued) {
+                deferred.push(queued);
+                continue;
+            }
+            let Queued { from, request, token, tenant, arrived_ns } = queued;
             let AdminRequest { id, command, ticket } = request;
             let accept = |epoch| Accepted { from, id, epoch, accepted_ns: now.boot_ns };
             let sender = token.map(|hash| tokens::check_sender(&self.map, &hash, &command, now.wall_ms)).transpose();

@@ -6,13 +6,17 @@
 
 mod balance;
 mod cluster;
+mod disks;
 mod moves;
 mod nodes;
+mod space;
 mod stores;
 mod target;
 
-pub use cluster::{Cluster, Moving, Node, NodeState, Pool, Replica, Shard};
+pub use cluster::{Cluster, Disk, Moving, Node, NodeState, Pool, Replica, Shard};
 
+use crate::space::Watermark;
+use disks::Disks;
 use nodes::Nodes;
 use ringkv_wire::ids::{NodeId, ShardId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +36,8 @@ pub enum Reason {
     Missing,
     /// The shard has more replicas than its pool requires.
     Surplus,
+    /// The replica's node is above the high watermark, or must make room for a larger replica.
+    Space,
     /// The replica's node is draining or has weight 0.
     Drain,
     /// Too many replicas of the shard share a rack or a node.
@@ -75,12 +81,23 @@ pub enum Obstacle {
         shards: Vec<ShardId>,
     },
     /// Shards need a new replica, and the nodes that could take it lack disk space.
-    #[error("no node has disk space for {} shards of pool {pool}; add a node, enlarge the disks, or delete data", shards.len())]
+    #[error("no node has disk space for {} shards of pool {pool}; add a node, or see `kvctl disk`", shards.len())]
     NoSpace {
         /// The pool ID.
         pool: u8,
         /// The shards, in ring order.
         shards: Vec<ShardId>,
+    },
+    /// Nodes stay above the high watermark, because their replicas fit nowhere else.
+    #[error(
+        "the disks of {} nodes, such as {}, are above the high watermark, and no other node can take their replicas; \
+         add a node, enlarge the disks, or see `kvctl disk` for what fills them",
+        nodes.len(),
+        nodes[0]
+    )]
+    AboveWatermark {
+        /// The nodes, at least one.
+        nodes: Vec<NodeId>,
     },
     /// Shards have no [quorum](Pool::quorum) of live replicas, or would lose it in their next move.
     #[error(
@@ -109,7 +126,8 @@ pub struct Plan {
     /// run in this order.
     pub moves: Vec<Move>,
     /// The moves that may start now: at most one per shard, none for a shard that is moving (except a cancellation),
-    /// and at most [`INCOMING_PER_STORE_MAX`] per destination store, including the moves in progress.
+    /// and at most [`INCOMING_PER_STORE_MAX`] per destination store, including the moves in progress. Their
+    /// destinations have the disk space now.
     pub batch: Vec<Move>,
     /// The work that the moves leave undone.
     pub obstacles: Vec<Obstacle>,
@@ -119,7 +137,9 @@ pub struct Plan {
 ///
 /// The result does not depend on the order of the nodes, pools or shards, provided that their IDs are unique. No move
 /// ends with two replicas of a shard on a node, or leaves a shard without a live [quorum](Pool::quorum). Once all moves
-/// are applied, the next plan has none. Every input is accepted: a replica on an unknown node or store counts as lost.
+/// are applied, the next plan has none, unless they have freed the space for more.
+///
+/// Every input is accepted: a replica on an unknown node or store counts as lost.
 ///
 /// ```
 /// use ringkv_core::planner::{self, Cluster, Node, NodeState, Pool, Reason, Shard};
@@ -140,6 +160,15 @@ pub struct Plan {
 /// # Ok::<(), planner::DrainError>(())
 /// ```
 pub fn plan(cluster: &Cluster) -> Plan {
+    let plan = plan_within(cluster, space::EXAMINED_MAX);
+    let is_freeing_space = cluster.nodes.iter().any(|node| node.disk.is_some_and(|disk| disk.leaving_bytes > 0));
+    let is_idle = plan.batch.is_empty() && !is_freeing_space && cluster.shards().all(|shard| shard.moving.is_none());
+    // A move for which others make room waits for them. Rarely, those wait for it in turn.
+    if is_idle && !plan.moves.is_empty() { plan_within(cluster, 0) } else { plan }
+}
+
+/// Plans, and examines at most `budget` replicas in order to make room for larger ones.
+fn plan_within(cluster: &Cluster, budget: usize) -> Plan {
     let mut plan = Plan::default();
     let nodes = Nodes::new(&cluster.nodes);
     if let Some(obstacle) = too_many_down(cluster, &nodes) {
@@ -152,20 +181,27 @@ pub fn plan(cluster: &Cluster) -> Plan {
     }
     let mut pools: Vec<&Pool> = cluster.pools.iter().collect();
     pools.sort_by_key(|pool| (!pool.meta, pool.id));
-    let mut ranked = Vec::new();
+    let mut targets = Vec::new();
     for pool in pools {
         if pool.replicas == 0 {
             plan.obstacles.push(Obstacle::ZeroReplicas { pool: pool.id });
             continue;
         }
-        let mut target = Target::new(&nodes, pool);
-        balance::balance(&mut target);
-        ranked.extend(moves::list(&target, &mut store_totals, &mut plan.obstacles));
+        targets.push(Target::new(&nodes, pool));
     }
+    space::respect_watermarks(&nodes, &mut targets, budget);
+    let mut ranked = Vec::new();
+    for target in &mut targets {
+        balance::balance(target);
+        ranked.extend(moves::list(target, &mut store_totals, &mut plan.obstacles));
+    }
+    let has_data = |&node: &usize| targets.iter().any(|target| !target.pool.meta && target.load[node] > 0);
+    let crowded = Vec::from_iter(nodes.crowded().filter(has_data).map(|node| nodes.list[node].id));
+    plan.obstacles.extend((!crowded.is_empty()).then_some(Obstacle::AboveWatermark { nodes: crowded }));
     // The sort is stable, so it keeps the ring order of the shards and the order of each shard's moves.
     ranked.sort_by_key(|(rank, _)| *rank);
     plan.moves = ranked.into_iter().map(|(_, step)| step).collect();
-    plan.batch = next_batch(cluster, &plan.moves);
+    plan.batch = next_batch(cluster, &nodes, &plan.moves);
     plan
 }
 
@@ -179,7 +215,9 @@ fn too_many_down(cluster: &Cluster, nodes: &Nodes) -> Option<Obstacle> {
     (down > (nodes / 3).max(1)).then_some(Obstacle::TooManyDown { down, nodes })
 }
 
-fn next_batch(cluster: &Cluster, moves: &[Move]) -> Vec<Move> {
+fn next_batch(cluster: &Cluster, nodes: &Nodes, moves: &[Move]) -> Vec<Move> {
+    let disks = Disks::new(&nodes.list);
+    let meta_pool = cluster.pools.iter().find(|pool| pool.meta).map(|pool| pool.id);
     let mut busy = BTreeSet::new();
     let mut incoming: BTreeMap<StoreId, usize> = BTreeMap::new();
     for shard in cluster.shards() {
@@ -189,16 +227,26 @@ fn next_batch(cluster: &Cluster, moves: &[Move]) -> Vec<Move> {
             *incoming.entry(to.store).or_default() += 1;
         }
     }
+    let urgent = BTreeSet::from_iter(moves.iter().filter(|step| step.reason <= Reason::Space).map(|step| step.shard));
     let may_start = |step: &Move| {
         // A move that has to wait also marks its shard as busy, because the shard's later moves depend on it.
         if !busy.insert(step.shard) {
             return step.reason == Reason::Cancel;
         }
-        step.to.is_none_or(|to| {
-            let count = incoming.entry(to).or_default();
+        let Some(to) = step.to else { return true };
+        let Some(node) = nodes.index(to.node) else { return false };
+        let count = incoming.entry(to).or_default();
+        // Any of a shard's moves may lead to a node that the plan fills up to the high watermark.
+        let limit = if urgent.contains(&step.shard) { Watermark::High } else { Watermark::Low };
+        let promised_bytes = nodes.list[node].disk.map_or(0, |disk| disk.promised_bytes);
+        let is_meta = Some(step.shard.pool()) == meta_pool;
+        let has_room = is_meta || disks.room(node, limit) > step.bytes.saturating_add(promised_bytes).into();
+        let starts = has_room && *count < INCOMING_PER_STORE_MAX;
+        if starts {
             *count += 1;
-            *count <= INCOMING_PER_STORE_MAX
-        })
+            disks.add(node, step.bytes.into());
+        }
+        starts
     };
     moves.iter().copied().filter(may_start).collect()
 }

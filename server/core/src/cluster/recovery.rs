@@ -194,11 +194,8 @@ fn newest_map(surveys: &[&Survey]) -> Result<ClusterMap, PlanError> {
 /// Marks a lost node for removal, and resets the corrupt stores of a survivor.
 fn update_node(node: &mut NodeInfo, survivors: &BTreeSet<NodeId>, corrupt_stores: &BTreeSet<StoreId>, epoch: u64) {
     // The cluster needs even a survivor that it was draining or had given up.
-    node.state = match node.state {
-        _ if survivors.contains(&node.id) => NodeState::Active,
-        NodeState::Evicted => NodeState::Evicted,
-        _ => NodeState::Replaced,
-    };
+    // A lost node cannot enter the new cluster, so its removal must not wait for undelivered writes.
+    node.state = if survivors.contains(&node.id) { NodeState::Active } else { NodeState::Evicted };
     for StoreId { store, .. } in node.store_ids().filter(|store| corrupt_stores.contains(store)) {
         node.resets.retain(|reset| reset.store != store);
         node.resets.push(StoreReset { store, epoch, token: 0 });

@@ -1,8 +1,12 @@
 //! Hinted handoff (Dynamo §4.6): a store keeps writes for replicas that were unreachable, and delivers them later.
 //!
 //! The hints of a store share one tree, sorted by owner and shard. A hint never expires, because the owner's `seen`
-//! makes an old one harmless. The holder makes no dots and serves no reads.
+//! makes an old one harmless. The holder makes no dots and serves no reads. In the pauses between the deliveries,
+//! `sweep` removes the values that the other owners have dropped.
 
+mod sweep;
+
+use self::sweep::Sweep;
 use super::journal::Journal;
 use super::step::{Action, Rows, Scan, ScanPurpose, Step};
 use bytes::Bytes;
@@ -34,6 +38,7 @@ pub struct Hints<T> {
     /// Time of the next scan or timeout, boot ns. It is `u64::MAX` while a scan runs.
     due_ns: u64,
     delivery: Option<Delivery>,
+    sweep: Sweep,
     last_id: u64,
 }
 
@@ -70,7 +75,15 @@ impl<T> Hints<T> {
     /// Continues the hints of a store on `node`, with the state at their last log index.
     pub fn recover(node: NodeId, state: ReplicaState, index: u64, random: u64) -> Hints<T> {
         let journal = Journal::new(state, index);
-        Hints { node, journal, cursor: Bytes::new(), due_ns: 0, delivery: None, last_id: random >> 1 }
+        Hints {
+            node,
+            journal,
+            cursor: Bytes::new(),
+            due_ns: 0,
+            delivery: None,
+            sweep: Sweep::default(),
+            last_id: random >> 1,
+        }
     }
 
     /// Returns the log, whose state has the number and the size of the hints.
@@ -112,6 +125,9 @@ impl<T> Hints<T> {
                 }
             }
             (Body::Refused, Some(_)) => self.due_ns = 0,
+            (Body::Differences { compared, objects }, _) if id == self.last_id => {
+                self.on_differences(cx, sender, compared, objects);
+            }
             _ => {}
         }
     }
@@ -127,31 +143,35 @@ impl<T> Hints<T> {
             value
         };
         let values: Vec<Vec<u8>> = objects.chunks(1).map(encode).collect();
-        let fits = self.journal.state().bytes < BYTES_MAX && values.iter().all(|value| value.len() <= VALUE_BYTES_MAX);
+        // The spare space shrinks as the hints grow, so they leave half of it to the rebuild of their owner's replicas.
+        let bytes_max = BYTES_MAX.min(cx.disk.spare_bytes);
+        let fits = self.journal.state().bytes < bytes_max && values.iter().all(|value| value.len() <= VALUE_BYTES_MAX);
         if !is_known || !is_active || !fits {
             return false;
         }
         for value in values {
             let version = self.journal.reserve(cx.out);
             let key = [group_key(owner, shard), version.to_be_bytes().into()].concat();
-            let state = self.journal.state_mut();
-            state.objects += 1;
-            state.bytes += (key.len() + value.len()) as u64;
-            let change = Change { key: key.into(), value: Some(value.into()), hash_change: 0, is_tombstone: false };
-            self.journal.push(change, cx.out);
+            self.replace(cx, key.into(), None, Some(value.into()));
         }
         cx.out.counters.hints_stored += objects.len() as u64;
         true
     }
 
+    /// Replaces the hint at `key`, which has `old_bytes` with its key, by `value`. `None` stands for no hint.
+    fn replace(&mut self, cx: &mut Step<'_, T>, key: Bytes, old_bytes: Option<u64>, value: Option<Bytes>) {
+        self.journal.reserve(cx.out);
+        let new_bytes = value.as_ref().map_or(0, |value| (key.len() + value.len()) as u64);
+        let state = self.journal.state_mut();
+        state.objects = (state.objects + u64::from(value.is_some())).saturating_sub(old_bytes.is_some().into());
+        state.bytes = (state.bytes + new_bytes).saturating_sub(old_bytes.unwrap_or(0));
+        self.journal.push(Change { key, value, hash_change: 0, is_tombstone: false }, cx.out);
+    }
+
     fn delete(&mut self, cx: &mut Step<'_, T>, hints: Vec<(Bytes, u64)>) {
         for (key, bytes) in hints {
-            self.journal.reserve(cx.out);
-            let state = self.journal.state_mut();
-            state.objects = state.objects.saturating_sub(1);
-            state.bytes = state.bytes.saturating_sub(bytes);
             self.cursor = key.clone();
-            self.journal.push(Change { key, value: None, hash_change: 0, is_tombstone: false }, cx.out);
+            self.replace(cx, key, Some(bytes), None);
         }
         self.due_ns = 0;
     }
@@ -170,9 +190,10 @@ impl<T> Hints<T> {
             // An owner that refuses may still take other shards. A store that is silent would time out on each.
             self.cursor = key_after(key, if self.due_ns == 0 { GROUP_BYTES } else { STORE_BYTES });
         }
+        self.sweep.tick(cx.now.boot_ns);
         self.due_ns = if cx.has_room { u64::MAX } else { cx.now.boot_ns + INTERVAL_NS };
         if cx.has_room {
-            let ranges = vec![(self.cursor.clone(), None)];
+            let ranges = vec![(self.sweep.cursor().unwrap_or(&self.cursor).clone(), None)];
             cx.out.actions.push(Action::Scan(Scan { ranges, is_salvage: false, purpose: ScanPurpose::Hints }));
         }
     }
@@ -180,8 +201,14 @@ impl<T> Hints<T> {
     /// Delivers the first group of hints in `rows`. `None` means that the scan failed.
     pub fn on_scanned(&mut self, cx: &mut Step<'_, T>, rows: Option<Rows>) {
         let Rows { rows, next, .. } = rows.unwrap_or_default();
+        if self.sweep.cursor().is_some() {
+            return self.sweep_rows(cx, &rows, next);
+        }
         let Some((first, _)) = rows.first() else {
-            self.due_ns = if next.is_some() { 0 } else { cx.now.boot_ns + INTERVAL_NS };
+            self.due_ns = 0;
+            if next.is_none() {
+                self.sweep.until_ns = Some(cx.now.boot_ns + INTERVAL_NS);
+            }
             return self.cursor = next.unwrap_or_default();
         };
         let group = rows.iter().take_while(|(key, _)| key.get(..GROUP_BYTES) == first.get(..GROUP_BYTES));

@@ -12,6 +12,12 @@ const _: () = assert!(MERKLE_FANOUT == u64::BITS as usize && MERKLE_LEAVES == ME
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct LeafSet([u64; MERKLE_FANOUT]);
 
+impl Default for LeafSet {
+    fn default() -> LeafSet {
+        LeafSet::EMPTY
+    }
+}
+
 impl LeafSet {
     pub const EMPTY: LeafSet = LeafSet([0; MERKLE_FANOUT]);
     pub const ALL: LeafSet = LeafSet([u64::MAX; MERKLE_FANOUT]);

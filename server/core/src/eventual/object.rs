@@ -165,7 +165,11 @@ pub fn apply(
     if has_too_many || is_too_large { Err(Status::ObjectFull) } else { Ok(next) }
 }
 
+/// Returns the size of all values of `object`, including those that have lost or expired.
+pub(super) fn value_bytes(object: &Object) -> usize {
+    object.items.iter().map(|item| item.value.as_ref().map_or(0, Bytes::len)).sum()
+}
+
 fn size(object: &Object) -> usize {
-    let values: usize = object.items.iter().map(|item| item.value.as_ref().map_or(0, Bytes::len)).sum();
-    values + ITEM_OVERHEAD_BYTES * object.items.len().saturating_sub(1)
+    value_bytes(object) + ITEM_OVERHEAD_BYTES * object.items.len().saturating_sub(1)
 }

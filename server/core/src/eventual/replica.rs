@@ -8,7 +8,7 @@
 //! - `damage` finds and records lost data, and salvages what is left.
 //! - `pull` is anti-entropy, and `source` is its other side.
 //! - `membership` follows the cluster map, and takes a replica through a move.
-//! - `purge` removes tombstones and the objects of dropped keyspaces, and `expiry` tells it when values expire.
+//! - `purge` removes tombstones and the objects of dropped keyspaces, and `expiry` tells it when values may go.
 
 mod damage;
 mod expiry;
@@ -114,18 +114,12 @@ impl<T> Input<T> {
         }
     }
 
-    /// Returns whether the step may store a value. Deletes and their tombstones do not, so a full disk can take them.
+    /// Returns whether a client wants to store a value, which a full disk refuses. For the objects of a peer, only the
+    /// merge can tell whether they add data.
     pub fn adds_data(&self) -> bool {
-        match self {
-            Input::Client(client) => matches!(&client.request.operations, Operations::Update(updates)
-                if updates.iter().any(|(_, update)| update.adds_data())),
-            Input::Peer(_, message) => match &message.body {
-                Body::Replicate(objects) | Body::Page { objects, .. } => {
-                    objects.iter().any(|(_, it)| !it.is_tombstone())
-                }
-                _ => self.adds_objects(),
-            },
-        }
+        let Input::Client(client) = self else { return false };
+        let Operations::Update(updates) = &client.request.operations else { return false };
+        updates.iter().any(|(_, update)| update.adds_data())
     }
 
     /// Returns whether the step may add objects to the log. Such a step should wait while the store is overloaded.

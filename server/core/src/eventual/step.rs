@@ -2,6 +2,7 @@
 
 use crate::commit_time::CommitTime;
 use crate::link_health::LinkHealth;
+use crate::space::Level;
 use bytes::Bytes;
 use ringkv_wire::eventual::clock::{Dot, VersionVector};
 use ringkv_wire::eventual::object::{Object, ObjectKey};
@@ -20,10 +21,28 @@ pub trait Peers {
     fn is_suspected(&self, node: NodeId) -> bool;
 }
 
+/// What the store's disk can still take.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskRoom {
+    /// The free space. From [`Level::Low`] on, a merge adds no values.
+    pub level: Level,
+    /// The bytes that pulls may add nevertheless, until the level is [`Level::Enough`] again.
+    pub overdraft_bytes: u64,
+    /// The store's share of the space below the low watermark.
+    pub spare_bytes: u64,
+}
+
+impl DiskRoom {
+    /// A disk without a known limit.
+    pub const UNLIMITED: DiskRoom = DiskRoom { level: Level::Enough, overdraft_bytes: 0, spare_bytes: u64::MAX };
+}
+
 /// The surroundings of one step. `T` identifies a client's request.
 pub struct Step<'a, T> {
     /// The current time.
     pub now: Now,
+    /// The [time of the other nodes](crate::clock::SteadyClock::peer_time_ms).
+    pub peer_time_ms: Option<u64>,
     /// 64 random bits.
     pub random: u64,
     /// The store's durable map.
@@ -36,8 +55,10 @@ pub struct Step<'a, T> {
     pub replicas: usize,
     /// The number of those that are transferring objects in a pull.
     pub transfers: usize,
-    /// Whether the store has the disk space and the memory for more writes.
+    /// Whether the WAL and the memtables can take more writes, at least those that free space.
     pub has_room: bool,
+    /// The disk space for writes that add data.
+    pub disk: DiskRoom,
     /// Whether the store's directory [is known to be no older copy](crate::lineage::Lineage::is_confirmed).
     pub is_confirmed: bool,
     /// The output.
@@ -73,6 +94,8 @@ pub struct Effects<T> {
     pub actions: Vec<Action<T>>,
     /// If set, each write that a replica coordinates is added, for an observer.
     pub coordinated: Option<Vec<Coordinated>>,
+    /// The part of [`DiskRoom::overdraft_bytes`] that is used. The caller resets it when the disk has space.
+    pub overdrawn_bytes: u64,
     /// Event counts.
     pub counters: Counters,
 }
@@ -80,7 +103,7 @@ pub struct Effects<T> {
 impl<T> Default for Effects<T> {
     fn default() -> Effects<T> {
         let (writes, entries, actions, coordinated, counters) = Default::default();
-        Effects { writes, entries, actions, coordinated, counters }
+        Effects { writes, entries, actions, coordinated, overdrawn_bytes: 0, counters }
     }
 }
 
@@ -127,7 +150,7 @@ pub enum ScanPurpose {
     Purge(Vec<u16>),
     /// The page for the client's request with this ID.
     Client(u64),
-    /// The next hints to deliver.
+    /// The next hints to deliver or to sweep.
     Hints,
 }
 

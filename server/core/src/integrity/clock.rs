@@ -39,6 +39,8 @@ pub struct Jump {
 struct Reading {
     /// How far that clock was ahead of this one.
     lead_ms: i64,
+    /// The time that the clock showed, Unix ms.
+    wall_ms: u64,
     /// The boot time of the reading.
     at_ns: u64,
 }
@@ -62,6 +64,8 @@ pub struct SteadyClock {
     peers: BTreeMap<NodeId, Reading>,
     /// The boot time before which the peers are ignored.
     accepted_until_ns: u64,
+    /// The time of the other nodes, with the boot time of its last update.
+    peer_time: Option<Now>,
 }
 
 fn difference(a: u64, b: u64) -> i64 {
@@ -122,8 +126,27 @@ impl SteadyClock {
         if is_prompt {
             let transit_ms = now.boot_ns.saturating_sub(echo_ns) / 2 / NS_PER_MS;
             let lead_ms = difference(wall_ms.saturating_add(transit_ms), now.wall_ms);
-            self.peers.insert(node, Reading { lead_ms, at_ns: now.boot_ns });
+            self.peers.insert(node, Reading { lead_ms, wall_ms, at_ns: now.boot_ns });
         }
+    }
+
+    /// Returns a time that other nodes have reached in Unix ms, or `None` if this process has never heard from one.
+    ///
+    /// It does not depend on the own system clock. While no peer answers, the boot clock advances it.
+    pub fn peer_time_ms(&self) -> Option<u64> {
+        self.peer_time.map(|time| time.wall_ms)
+    }
+
+    fn update_peer_time(&mut self, now_ns: u64) {
+        let mut times_ms = Vec::from_iter(self.peers.values().map(|reading| reading.wall_ms));
+        times_ms.sort_unstable();
+        let median_ms = times_ms.get(times_ms.len() / 2).copied();
+        let extrapolated_ms = self.peer_time.map(|last| {
+            let elapsed_ms = (now_ns / NS_PER_MS).saturating_sub(last.boot_ns / NS_PER_MS);
+            // A faulty machine may let both of its clocks jump.
+            last.wall_ms.saturating_add(elapsed_ms.min(STEP_MS_MAX))
+        });
+        self.peer_time = median_ms.or(extrapolated_ms).map(|wall_ms| Now { boot_ns: now_ns, wall_ms });
     }
 
     /// Takes the time of a majority that agrees, if that differs from this clock. `nodes` includes the own node.
@@ -132,6 +155,7 @@ impl SteadyClock {
     /// rule, all nodes can restart in turn.
     pub fn follow_majority(&mut self, now_ns: u64, nodes: usize) {
         self.peers.retain(|_, reading| now_ns < reading.at_ns + READING_NS && reading.at_ns >= self.accepted_until_ns);
+        self.update_peer_time(now_ns);
         let mut leads_ms = Vec::from_iter(self.peers.values().map(|it| it.lead_ms).filter(|&ms| is_large(ms)));
         leads_ms.sort_unstable();
         // A node that has just ceased to be a peer may still have a reading.

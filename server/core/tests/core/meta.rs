@@ -1,8 +1,10 @@
 //! Tests of the controller against a model of the stores and their Raft groups.
 
 mod commands;
+mod creation;
 mod eventual;
 mod fairness;
+mod identity;
 mod model;
 mod random;
 mod repair;

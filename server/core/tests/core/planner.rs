@@ -4,3 +4,4 @@ mod checker;
 mod harness;
 mod properties;
 mod scenarios;
+mod space;

@@ -15,9 +15,10 @@ use ringkv_wire::address::Address;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
 use ringkv_wire::store_status::host::Facts;
-use ringkv_wire::store_status::{GossipView, MemoryUse};
+use ringkv_wire::store_status::{DiskUse, GossipView, MemoryUse};
+use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::mpsc::UnboundedSender;
 
 /// The settings shared by all stores of a node.
@@ -39,7 +40,7 @@ pub struct NodeStoreFactory {
     pub context: StoreContext,
 }
 
-/// The production [`NodeContext`]. Each call holds a lock only to clone or replace a pointer.
+/// The production [`NodeContext`]. Each call holds a lock only to clone or replace small values.
 #[derive(Clone, Debug)]
 pub struct StoreContext {
     /// Announces failed stores, and provides the node's view of the other nodes.
@@ -50,6 +51,8 @@ pub struct StoreContext {
     pub memory: Arc<NodeMemory>,
     /// The facts about the node's machine.
     pub facts: SharedFacts,
+    /// The latest disk items of each store.
+    pub disk_use: Arc<Mutex<BTreeMap<u16, DiskUse>>>,
 }
 
 impl NodeContext for StoreContext {
@@ -91,6 +94,12 @@ impl NodeContext for StoreContext {
 
     fn advise_memory(&self, store: u16, cache_bytes: usize) -> MemoryAdvice {
         self.memory.advise(store, cache_bytes)
+    }
+
+    fn share_disk_use(&self, store: u16, own: &DiskUse) -> Vec<DiskUse> {
+        let mut all = self.disk_use.lock().unwrap_or_else(PoisonError::into_inner);
+        all.insert(store, DiskUse { items: own.items.clone(), ..DiskUse::default() });
+        all.iter().filter(|(other, _)| **other != store).map(|(_, disk)| disk.clone()).collect()
     }
 
     fn memory_status(&self) -> Option<MemoryUse> {

@@ -35,7 +35,8 @@ pub struct Flags {
     /// Nodes through which this node joins and finds its cluster. Without seeds, a new node founds its own cluster
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',')]
     pub seeds: Vec<String>,
-    /// Unique name of this node. A new node replaces a silent node of the same name [default: --advertise]
+    /// Unique name of this node. A new node replaces a silent node of the same name, unless that is an IP:PORT
+    /// [default: --advertise]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     /// Rack or zone of this node. A shard's replicas go to distinct racks where possible [default: none]

@@ -29,9 +29,9 @@ impl View {
         self.node(node).is_some_and(|view| view.state == State::Down || all_failed(view))
     }
 
-    /// Returns the number of members in `state`.
-    pub fn count(&self, state: State) -> usize {
-        self.0.nodes.iter().filter(|view| view.state == state).count()
+    /// Returns the members in `state`.
+    pub fn members_in(&self, state: State) -> impl Iterator<Item = NodeId> {
+        self.0.nodes.iter().filter(move |view| view.state == state).map(|view| view.node)
     }
 
     /// Returns the highest phi of the members that this node monitors, or 0 if there are none.

@@ -414,11 +414,14 @@ fn membership(page: &mut Page<'_>, node: &Snapshot) -> Result {
     )?;
     let states =
         [("alive", State::Alive), ("suspect", State::Suspect), ("down", State::Down), ("unknown", State::Unknown)];
+    // A superseded node would raise an alert until an operator removes it.
+    let is_expected = |node| map.is_none_or(|map| !map.is_superseded(node));
+    let members = |state| gossip.map_or(0, |view| view.members_in(state).filter(|&node| is_expected(node)).count());
     page.family(
         "ringkv_gossip_members",
         "Members in this node's gossip view, including itself.",
         "state",
-        states.map(|(name, state)| (name, gossip.map_or(0, |view| view.count(state)))),
+        states.map(|(name, state)| (name, members(state))),
     )?;
     page.value(
         "ringkv_gossip_phi_max",

@@ -8,6 +8,7 @@ mod manual_compaction;
 mod purge;
 mod recheck;
 mod reclaim;
+mod rewrite;
 mod scrub;
 mod sizes;
 mod warm;

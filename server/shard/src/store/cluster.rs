@@ -121,6 +121,10 @@ impl ClusterHandler<'_> {
             }
             // The event loop passes digests to the verifier.
             MetaMessage::Digest(_) => {}
+            MetaMessage::RollCall => {
+                self.cluster.reporter.report_now();
+                self.cluster.wake();
+            }
             MetaMessage::Redundant => self.cluster.reporter.is_redundant = true,
             MetaMessage::Reply(id, reply) => self.on_admin_reply(id, &reply),
         }

@@ -4,6 +4,7 @@
 //! - `input` queues requests and messages, and reads their keys before the step.
 //! - `effects` runs a step, and carries out its output.
 //! - `scan` reads key ranges for pulls, purges and hint deliveries.
+//! - `space` makes the trees return the space of removed values.
 //! - `lifecycle` recovers, creates and deletes the replicas, and `report` describes them.
 
 mod effects;
@@ -11,6 +12,7 @@ mod input;
 mod lifecycle;
 mod report;
 mod scan;
+mod space;
 
 pub(super) use self::lifecycle::{first_record, is_eventual, recover};
 
@@ -25,6 +27,9 @@ use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::eventual::log::{CHECKPOINT_KEY, Checkpoint, TERM};
 use ringkv_wire::ids::{KeyspaceId, Now, ReplicaId, ShardId, StoreId};
 use std::collections::BTreeSet;
+
+/// An estimate of a tombstone's size in the WAL, without its key.
+const TOMBSTONE_BYTES: usize = 128;
 
 /// Identifies a client's request inside a replica.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +59,7 @@ pub(super) struct Leaderless {
 }
 
 impl Leaderless {
-    fn journal(&self) -> &Journal<Token> {
+    pub(crate) fn journal(&self) -> &Journal<Token> {
         match &self.machine {
             Machine::Replica(replica) => replica.journal(),
             Machine::Hints(hints) => hints.journal(),
@@ -219,6 +224,7 @@ impl EventualHandler<'_> {
         match task {
             EventualTaskResult::Loaded(job, index, locals) => self.on_job_loaded(now, job, index, locals),
             EventualTaskResult::Scanned(key, purpose, rows) if self.has_replica(key) => {
+                let rows = rows.filter(|rows| self.has_room_for_removals(&purpose, rows));
                 self.step_machine(now, key.shard, |machine, cx| match machine {
                     Machine::Replica(replica) => replica.on_scanned(cx, purpose, rows),
                     Machine::Hints(hints) => hints.on_scanned(cx, rows),

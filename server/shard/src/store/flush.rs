@@ -23,7 +23,8 @@ const FLUSH_RETRY_NS: u64 = 1_000_000_000;
 impl FlushHandler<'_> {
     /// Picks the largest memtable if the memtables together exceed their budget.
     pub(super) fn pick_for_memory(&self, now: Now) -> Option<ReplicaKey> {
-        if self.env.engine.memtable_bytes() <= self.env.config.limits.memtable_bytes || !self.can_start_flush() {
+        let limit_bytes = self.wal.memtable_limit_bytes(&self.env.config.limits);
+        if self.env.engine.memtable_bytes() as u64 <= limit_bytes || !self.can_start_flush() {
             return None;
         }
         let largest = self
@@ -37,14 +38,16 @@ impl FlushHandler<'_> {
     /// Picks a tree whose flush lets compaction remove dead data: the tree is idle, scans skip many of its entries, or
     /// an operator has asked. Only one such flush runs at a time, because trees tend to become idle together.
     pub(super) fn pick_for_dead_data(&self, now: Now) -> Option<ReplicaKey> {
-        if self.shards.trees().any(|state| state.maintenance.flushing) {
+        if self.shards.trees().any(|state| state.maintenance.flushing) || self.wal.is_space_claimed(self.env) {
             return None;
         }
         let is_due = |state: &&TreeState| {
             let ShardState { tree, maintenance, replica, .. } = state;
             let is_requested = maintenance.manual.is_some_and(|step| step.wants_flush(replica.applied()));
-            let is_useful =
-                maintenance.activity.is_flush_due() || tree.needs_flush_for_scans() || tree.frozen_count() > FROZEN_MAX;
+            let is_useful = maintenance.activity.is_flush_due()
+                || maintenance.removals.wants_flush
+                || tree.needs_flush_for_scans()
+                || tree.frozen_count() > FROZEN_MAX;
             (is_requested || (is_useful && !self.wal.is_congested(now))) && is_flushable(now, state)
         };
         self.shards.trees().find(is_due).map(ShardState::key)
@@ -55,6 +58,14 @@ impl FlushHandler<'_> {
     pub(super) fn flush_for_peer(&mut self, now: Now, slot: Slot) {
         self.throttle.cpu.boost(self.env.timing.iteration_start());
         self.try_flush(now, slot);
+    }
+
+    /// Flushes the sealed parent of a split. It waits for no other flush, because its keys are unavailable meanwhile.
+    pub(super) fn flush_sealed(&mut self, now: Now, slot: Slot) {
+        self.throttle.cpu.boost(self.env.timing.iteration_start());
+        if is_flushable(now, &self.shards[slot]) {
+            self.start_flush(self.shards[slot].key());
+        }
     }
 
     /// Starts a flush at the applied index if that is possible now. Returns whether it was.
@@ -68,6 +79,7 @@ impl FlushHandler<'_> {
 
     fn can_start_flush(&self) -> bool {
         self.shards.trees().filter(|state| state.maintenance.flushing).count() < FLUSHES_MAX
+            && !self.wal.is_space_claimed(self.env)
     }
 
     /// Picks `shard` if it can be flushed now, and the flush releases the WAL entry at `index`.
@@ -109,6 +121,8 @@ impl FlushHandler<'_> {
         let Some(state) = self.shards.tree_mut(key) else { return };
         assert!(!state.maintenance.flushing, "a shard may run only one flush at a time");
         state.maintenance.flushing = true;
+        state.maintenance.removals.peak_bytes = 0;
+        state.maintenance.removals.wants_flush = false;
         let at = state.replica.flush_point();
         let records = state.replica.flush_records();
         let index = at.index;
@@ -121,6 +135,7 @@ impl FlushHandler<'_> {
 
     /// Records the end of a flush. A failed flush is repeated after a delay.
     pub(super) fn finish_flush(&mut self, now: Now, key: ReplicaKey, index: u64, result: &Result<(), StorageError>) {
+        let is_sealed = self.shards.slot_of(key).is_some_and(|slot| self.shards[slot].replica.seal().is_some());
         let Some(state) = self.shards.tree_mut(key) else { return };
         assert!(state.maintenance.flushing, "a flush finished without being started");
         debug_assert!(index <= state.replica.applied(), "the applied index moved backward during a flush");
@@ -135,6 +150,11 @@ impl FlushHandler<'_> {
             Err(error) => {
                 state.maintenance.flush_from_ns = now.boot_ns + FLUSH_RETRY_NS;
                 self.wal.on_table_error(now, error);
+                if is_sealed {
+                    let needed_bytes = state.tree.memtable_bytes() as u64;
+                    let retry_ns = self.wal.on_split_error(self.env, now, error, needed_bytes);
+                    state.maintenance.flush_from_ns = retry_ns;
+                }
                 tracing::warn!(
                     "store {} cannot flush shard {}, and will try again: {error}; if this lasts, check the disk",
                     self.env.config.id,

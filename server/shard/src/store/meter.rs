@@ -4,13 +4,16 @@
 //! iteration with the clock read that follows the iteration anyway. Nothing here influences what the store does.
 //! `report` turns the measurements into [`StoreMetrics`](crate::metrics::StoreMetrics) and status fields.
 
+mod disk;
 mod hot_keys;
 mod keyspace_load;
 mod report;
 mod status;
 
+pub(super) use self::disk::Leftovers;
 pub(super) use self::hot_keys::Access;
 
+use self::disk::DiskMeter;
 use self::hot_keys::HotKeys;
 use self::keyspace_load::KeyspaceLoads;
 use crate::counters::CounterMap;
@@ -44,13 +47,19 @@ pub(super) struct Meter {
     hot_keys: HotKeys,
     /// The last periodic tick at which a voter knew a leader or the store had no voter, boot ns.
     leader_seen_ns: Option<u64>,
+    pub(super) disk: DiskMeter,
 }
 
 impl Meter {
     pub(super) fn new(now: Now) -> Meter {
-        let (totals, replies, leader_seen_ns) = Default::default();
-        let mut meter =
-            Meter { opened_ns: now.boot_ns, totals, replies, hot_keys: HotKeys::new(now.boot_ns), leader_seen_ns };
+        let mut meter = Meter {
+            opened_ns: now.boot_ns,
+            totals: Totals::default(),
+            replies: Vec::new(),
+            hot_keys: HotKeys::new(now.boot_ns),
+            leader_seen_ns: None,
+            disk: DiskMeter::default(),
+        };
         // A store without replicas then has the same counters as any other.
         meter.keep_raft_counters(RaftCounters::default());
         meter

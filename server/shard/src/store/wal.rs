@@ -3,10 +3,12 @@
 //! - `group_commit` writes one batch for all shards, and releases the actions that wait for its sync.
 //! - `write_queue` holds writes for larger batches and for backpressure, and `window` decides for how long.
 //! - `maintain` prepares and recycles segments, and `space` measures the free disk space.
+//! - `split_space` keeps the last space for a running split.
 
 mod group_commit;
 mod maintain;
 mod space;
+mod split_space;
 mod window;
 mod write_queue;
 

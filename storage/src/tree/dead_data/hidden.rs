@@ -28,8 +28,8 @@ impl<D: Disk> Tree<D> {
 
     /// Measures the bytes that one table hides in older tables, which may make a compaction due.
     ///
-    /// Each table is measured once per opening of the engine. A table that cannot be read counts as hiding nothing, and
-    /// [`Tree::corruption`] reports any corruption.
+    /// Each table is measured once per opening of the engine, and again after a trim below it. A table that cannot be
+    /// read counts as hiding nothing, and [`Tree::corruption`] reports any corruption.
     pub fn measure_hidden_bytes(&self) -> impl Future<Output = ()> + 'static {
         let tree = self.clone();
         async move {
@@ -37,8 +37,8 @@ impl<D: Disk> Tree<D> {
             let Some((run, live)) = tree.unmeasured_table(&version) else { return };
             let (bytes, entries) = tree.hidden_by(live, &version.runs[run + 1..]).await.unwrap_or((0, 0));
             if let Ok(table) = &live.table {
-                table.dead_data().hidden_bytes.get_or_init(|| bytes);
-                table.dead_data().hidden_entries.get_or_init(|| entries);
+                table.dead_data().hidden_bytes.set(Some(bytes));
+                table.dead_data().hidden_entries.set(Some(entries));
             }
             if !tree.state.is_retired.get() {
                 tree.update_compaction_inputs();

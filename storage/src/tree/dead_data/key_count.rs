@@ -42,7 +42,7 @@ impl<D: Disk> Tree<D> {
         }
         for table in version.tables() {
             let properties = table.properties();
-            let hidden = table.dead_data().hidden_entries.get().map_or(properties.tombstones, |hidden| *hidden);
+            let hidden = table.dead_data().hidden_entries.get().unwrap_or(properties.tombstones);
             // About half of the keys of an inherited table belong to the sibling.
             let is_shared = self.state.is_inherited_id(table.table_ref().id);
             let added = (properties.entries.saturating_sub(properties.tombstones) as i64).saturating_sub(hidden as i64);

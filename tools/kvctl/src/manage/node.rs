@@ -23,7 +23,7 @@ pub enum NodeCommand {
     /// List the nodes with their state in the cluster map, their replicas, and their gossip state and phi.
     ///
     /// The state is `active`, `draining`, `dead` (down for so long that its replicas are rebuilt elsewhere),
-    /// `replaced` (a new node has its name or address) or `evicted`. The counts leave out the meta group, which has its
+    /// `replaced` (a new node has its name) or `evicted`. The counts leave out the meta group, which has its
     /// own column.
     ///
     /// Exit code: 0 if every node answers, has no failed store and is alive in every view, 1 if not, 2 if the cluster

@@ -125,7 +125,7 @@ async fn greet_all<'m>(
     map: &'m ClusterMap,
 ) -> Vec<(&'m NodeInfo, anyhow::Result<(Stream, Hello)>)> {
     let ask = async |node: &'m NodeInfo| (node, greet(credential, node.address_for_clients()).await);
-    join_all(map.nodes.iter().filter(|node| !map.is_expelled(node.id)).map(ask)).await
+    join_all(map.expected_nodes().filter(|node| !map.is_expelled(node.id)).map(ask)).await
 }
 
 /// Returns the certificate of the CA that has issued the certificate of the remote side.

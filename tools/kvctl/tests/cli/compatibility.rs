@@ -79,7 +79,9 @@ fn check_cluster(release: Release) {
     check_writes(&cluster);
 
     // The nodes have reported their keys, and the old credentials outlast an eviction.
-    cluster.ok("node evict db3");
+    let refusal = cluster.run("node evict db3").stderr;
+    assert!(refusal.contains("eventual keyspaces") && !refusal.contains("; also "), "{refusal}");
+    cluster.ok("node evict db3 --force");
     cluster.ok(&format!("get wal/5 --credential-file {}", cluster.path("shop.credential")));
 }
 

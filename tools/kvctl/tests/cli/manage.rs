@@ -6,5 +6,6 @@ pub mod founding;
 pub mod keyspaces;
 mod late_requests;
 pub mod membership;
+mod small_disks;
 pub mod split;
 mod tenants;

@@ -1,7 +1,8 @@
 //! Tests of the commands, metrics and pages that show the state of a cluster.
 
 pub mod dashboard;
-pub mod doctor;
+pub mod disk;
+mod doctor;
 pub mod health;
 pub mod monitoring;
 pub mod page;

@@ -73,7 +73,7 @@ if since 0.2; then
     start_node 4 --join-token-file spare.token --weight 0
     until kvctl node list --json | jq -e '.nodes | length == 4'; do sleep 1; done
     # The eviction replaces the CA. The old CA's signature of the new one ends, so no credential may depend on it.
-    kvctl node evict db4
+    kvctl node evict db4 --force
     wait $! || true
     kvctl tls repin admin.credential
 fi

@@ -26,7 +26,7 @@
 //! | `Wrong expiry` | every write and read | A TTL starts, is judged and leads to a deletion by the true time, unless a node has taken a wrong one. |
 //! | `Eventual scan` | every scan | Each key passes the checks of a read, and the rows are exactly the live values of those reads. |
 //! | `Premature purge` | every purge | The durable `seen` of every owner covers the tombstone. |
-//! | `Undelivered hint` | every removal of a hint | The owner durably reflects the hint, or another replica does if the owner has left. |
+//! | `Undelivered hint` | every removal of a hint | The owner durably reflects the hint, or another replica does if the owner has left or later writes have replaced all its values. |
 //! | `Stopped replica`, `Early hand-over` | every log entry | Only an established replica coordinates. A newcomer serves only after the leaver has stopped, and with all its writes. |
 //! | `Premature deletion`, `Deleted replica` | every deletion and write | A deleted replica is unlisted, another established replica has its writes, and it writes no more. |
 //! | `Durability after restart`, `Data loss` | every restart and log entry | A replica recovers its durable log and state, and finds damage only after a fault. |

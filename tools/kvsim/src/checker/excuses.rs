@@ -73,6 +73,11 @@
 //!   own time (`checker/raft/digests.rs`, `checker/eventual.rs`).
 //! - Resource bounds are sampled once per second, with slack for the work in flight. A WAL is bounded only when idle,
 //!   because it grows for lagging followers (`checker/bounds.rs`, `world/cluster.rs`).
+//! - On small disks, a shard must accept writes only if a greedy search, which respects the racks, fits the live data
+//!   into 75% of the space below the low watermarks. Tables also hold dead data (`sim/disk_space/placement.rs`).
+//! - While a node is down, the moves of its shards may wait for it. A shard without a placement may then also refuse
+//!   deletes, because a replica that does not fit is no part of a majority (`sim/disk_space/rest.rs`,
+//!   `sim/disk_space/data.rs`).
 //! - Gap: a graceful shutdown need not end. The node is killed after 3 s (`world/cluster.rs`).
 //! - The checker does not follow an accident, because it knows only one history. Only the status, the digests and the
 //!   writes with a full quorum are checked (`sim/accidents.rs`, `sim/accidents/ledger.rs`).
@@ -116,6 +121,8 @@
 //!   one, and only this phase has packet filters and CPU starvation (`sim/lasting.rs`).
 //! - Gap: if all nodes are slow, then only in one way: up to 400 ms per link, 600 ms per disk operation, or 12% of the
 //!   CPU. The probes then write 1 byte, to spare the small memtables (`faults/lasting.rs`, `sim/lasting.rs`).
+//! - A small disk grows with its manifests, whose bound of 1 MiB no limit scales down (`sim/disk_space.rs`).
+//! - Gap: small disks meet one outage, restart or join, and no random fault or split (`sim/disk_space/script.rs`).
 //! - A run has one accident, on a healthy cluster, so that each loss has one cause. If a shard cannot lose a replica,
 //!   it is a recovery or a fork. Gap: a rollback comes at least 1 s after the writes that it undoes, and never on slow
 //!   disks (`sim/accidents.rs`).

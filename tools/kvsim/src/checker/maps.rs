@@ -52,9 +52,11 @@ impl MapHistory {
         let version = map.version;
         let before = self.by_epoch.range(..epoch).next_back()?.1.version;
         let lacks_it = |id: &NodeId| self.highest_versions.get(id).is_some_and(|&highest| highest < version);
+        // A superseded node has no replicas, and may never run again. The handshake refuses it until it is upgraded.
+        let outdated = map.expected_nodes().map(|node| node.id).find(lacks_it);
         if version < before {
             Some(format!("Protocol version: it fell from {before} to {version} in epoch {epoch}"))
-        } else if let Some(node) = map.nodes.iter().map(|node| node.id).find(lacks_it).filter(|_| version > before) {
+        } else if let Some(node) = outdated.filter(|_| version > before) {
             Some(format!("Protocol version: epoch {epoch} activates {version}, which node {node} does not support"))
         } else if !map.has_feature(Feature::LeaderEviction) && map.nodes.iter().any(|node| node.leaders_evicted) {
             Some(format!("Protocol version: leaders are evicted in epoch {epoch}, which has version {version}"))

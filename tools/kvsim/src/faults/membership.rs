@@ -47,7 +47,7 @@ impl Fault {
         }
         self.operator().release(Resource::Machine(n));
         match self.kind {
-            FaultKind::Wipe => self.wait_until(|| cluster.map().is_removed(id)).await,
+            FaultKind::Wipe => self.wait_until(|| cluster.map().expected_nodes().all(|node| node.id != id)).await,
             FaultKind::Destroy => self.remove_destroyed(id).await,
             _ => {}
         }

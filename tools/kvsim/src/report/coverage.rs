@@ -188,6 +188,18 @@ const TRANSACTION_PROBES: &[Probe] = &[
 /// The additional probe of a run with both.
 const SPLIT_TRANSACTION_PROBES: &[Probe] = &[("part prepared at a split", "parts_across_splits", 10)];
 
+/// The only probes of a run with small disks, which has no random faults and little other workload.
+const DISK_SPACE_PROBES: &[Probe] = &[
+    ("data outgrew its nodes and fitted on others", "space_placements_needed", 5),
+    ("tag outgrew the disks", "space_tags_refused", 20),
+    ("other shards served beside a refusing one", "space_tags_isolated", 5),
+    ("cache wrote a disk's size with a node down", "space_caches_during_outages", 5),
+    ("move settled", "map_moves_settled", 50),
+    ("eventual replica handed over", "eventual_handovers", 30),
+    ("node joined", "map_nodes_joined", 5),
+    ("node declared dead", "map_nodes_dead", 10),
+];
+
 fn counter_probes(is_eventual: bool, has_splits: bool, has_transactions: bool) -> impl Iterator<Item = Probe> {
     let lists = [
         (if is_eventual { EVENTUAL_PROBES } else { PROBES }, true),
@@ -207,6 +219,9 @@ fn probed_faults(has_splits: bool, adds_stores: bool) -> impl Iterator<Item = Fa
 
 /// Returns each probe of runs with `options`, and the percentage of the seeds that can be expected to hit it.
 fn expected_percentages(options: &Options) -> Vec<(String, u8)> {
+    if options.disk_space {
+        return DISK_SPACE_PROBES.iter().map(|&(probe, _, percent)| (probe.to_owned(), percent)).collect();
+    }
     let counters = counter_probes(options.eventual, options.splits, Plan::new(0, options).workload.has_transactions)
         .filter(|(_, counter, _)| !options.beyond_fault_model || !CLOCK_COUNTERS.contains(counter))
         .map(|(probe, _, percent)| (probe.to_owned(), percent));
@@ -220,6 +235,9 @@ fn expected_percentages(options: &Options) -> Vec<(String, u8)> {
 
 /// Returns the number of hits of every probe in one run, including one probe per fault kind.
 pub fn probe_hits(outcome: &Outcome) -> BTreeMap<String, u64> {
+    if outcome.has_small_disks {
+        return DISK_SPACE_PROBES.iter().map(|&(probe, name, _)| (probe.to_owned(), outcome.counter(name))).collect();
+    }
     let probes = counter_probes(outcome.is_eventual, outcome.has_splits, outcome.has_transactions);
     let mut all: BTreeMap<_, _> = probes.map(|(probe, name, _)| (probe.to_owned(), outcome.counter(name))).collect();
     all.extend(probed_faults(outcome.has_splits, false).map(|kind| (fault_probe(kind), 0)));
@@ -234,8 +252,11 @@ fn fault_probe(kind: FaultKind) -> String {
 }
 
 /// Returns whether a run counts toward coverage. During its workload it must attempt at least 50 operations per virtual
-/// second, and at least 30% of them must be acknowledged.
+/// second, and at least 30% of them must be acknowledged. A run with small disks always counts.
 pub fn is_eligible(outcome: &Outcome) -> bool {
+    if outcome.has_small_disks {
+        return true;
+    }
     let (attempted, acknowledged) = outcome.load_operations;
     let required = MIN_OPERATIONS_PER_S * outcome.load_ns / 1_000_000_000;
     outcome.load_ns > 0

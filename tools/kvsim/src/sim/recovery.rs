@@ -18,7 +18,7 @@ const LIVENESS_TIMEOUT_MS: u64 = 10_000;
 /// Timeout of each put that tests this, in milliseconds.
 const PROBE_TIMEOUT_MS: u64 = 2_500;
 /// Time after the last fault within which the operator must finish and the cluster must match its map.
-const SETTLE_TIMEOUT_NS: u64 = 120_000 * MS;
+pub(super) const SETTLE_TIMEOUT_NS: u64 = 120_000 * MS;
 /// Time for which the map of a settled cluster must not change. A shorter pause could be that between two moves.
 const QUIET_NS: u64 = 2_500 * MS;
 /// Interval between checks for a settled cluster.
@@ -53,6 +53,7 @@ impl Simulation {
             && (cluster.plan.static_map || self.check_settling(settle_by_ns))
             && (!cluster.plan.lasting_faults
                 || (self.check_lasting_faults() && self.check_settling(exec.now_ns() + SETTLE_TIMEOUT_NS)))
+            && cluster.plan.disk_space.as_ref().is_none_or(|plan| self.check_disk_space(plan))
             // The moves and the transactions since the first reads must not have lost a write either.
             && ((cluster.map().epoch == epoch && !has_later_transactions) || self.check_availability())
             && self.check_watches()
@@ -150,7 +151,7 @@ impl Simulation {
     }
 
     /// Checks that the operator's procedures complete, and that the cluster then matches a map that no longer changes.
-    fn check_settling(&self, deadline_ns: u64) -> bool {
+    pub(super) fn check_settling(&self, deadline_ns: u64) -> bool {
         let cluster = &self.cluster;
         let last_change = Cell::new((0, 0));
         self.expect_by(deadline_ns, SETTLE_POLL_NS, || {

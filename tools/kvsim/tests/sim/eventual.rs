@@ -2,6 +2,7 @@
 
 mod anti_entropy;
 mod availability;
+mod dead_data;
 mod expiry;
 mod links;
 mod owners;

@@ -2,8 +2,13 @@
 
 mod canaries;
 mod catch_up;
-mod disk_space;
+pub mod disk_advice;
+mod disk_items;
+pub mod disk_space;
+mod full_shards;
 mod io_errors;
+mod space_seeds;
+mod watermarks;
 
 use crate::harness::{Harness, KEYS, MS, SHARD, Setup};
 use futures_util::future::join_all;
@@ -258,7 +263,8 @@ fn replicas_leave_a_disk_that_stays_full_or_hung() {
         let node = harness.view(0).unwrap().id.node;
         inject(&harness, 0, fault, 90_000);
         keep_writing(&harness, 3_000, 15_000);
-        assert_eq!(harness.counter("map_moves_settled"), 0, "{fault:?}");
+        // A full disk is above the high watermark, so its replicas do not wait for the replacement delay.
+        assert_eq!(harness.counter("map_moves_settled") > 0, matches!(fault, LastingFault::FullDisk), "{fault:?}");
         keep_writing(&harness, 3_000, 60_000);
         assert_eq!(harness.shards_on(node), [], "{fault:?}");
         harness.wait_until("replicas return", || !harness.shards_on(node).is_empty());

@@ -2,6 +2,8 @@
 //! links. The tests that edit messages are in [`crate::canaries`].
 
 mod crashes;
+mod creation;
+mod identity;
 mod keyspaces;
 mod locks;
 mod moves;

@@ -1,6 +1,7 @@
 //! Applies admin commands to a cluster map. A command that is refused leaves the map unchanged.
 
 use super::health::{Health, Reports};
+use super::keyspaces::availability::Availability;
 use super::refusal::{Refusal, refuse};
 use super::replicas::replicas_on;
 use super::tokens::eviction;
@@ -17,6 +18,7 @@ use ringkv_wire::ring::topology::{
     NodeState, PoolInfo, REPLICAS_DEFAULT,
 };
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
 /// Maximum number of nodes in the map.
@@ -94,12 +96,13 @@ pub(super) fn apply(
             eviction::evict(map, node, (force, keep_tokens), (sender, wall_ms), health)
         }
         Command::CreateKeyspace { name, routing, replicas, shards, watch_ms, eventual } => {
-            let before = (map.next_keyspace, map.last_pool);
-            if reports.stores.values().any(|store| store.report.doubts_ids) {
-                keyspaces::skip_ids(map, wall_ms);
-            }
-            keyspaces::create(map, name, (*routing, *watch_ms, *eventual), (*replicas, *shards), health)
-                .inspect_err(|_| (map.next_keyspace, map.last_pool) = before)
+            let availability = Availability::new(map, health, reports);
+            all_or_nothing(map, |map| {
+                if reports.stores.values().any(|store| store.report.doubts_ids) {
+                    keyspaces::skip_ids(map, wall_ms);
+                }
+                keyspaces::create(map, name, (*routing, *watch_ms, *eventual), (*replicas, *shards), &availability)
+            })
         }
         Command::EnsureKeyspace { name, .. } if map.keyspace(name).is_some() => Ok(format!("keyspace {name:?} exists")),
         &Command::EnsureKeyspace { ref name, routing, eventual } => {
@@ -116,7 +119,10 @@ pub(super) fn apply(
         Command::AlterKeyspace { name, replicas, whole_pool } => keyspaces::alter(map, name, *replicas, *whole_pool),
         Command::LimitKeyspace { name, bytes } => keyspaces::limits::set(map, name, *bytes),
         Command::DropKeyspace { name, id } => keyspaces::drop(map, name, *id),
-        Command::RaiseVersions { first_index } => keyspaces::raise_versions(map, *first_index, health),
+        Command::RaiseVersions { first_index } => {
+            let availability = Availability::new(map, health, reports);
+            all_or_nothing(map, |map| keyspaces::raise_versions(map, *first_index, &availability))
+        }
         Command::RecordBackup => record_backup(map, wall_ms),
         Command::RecordRestore(source) => record_restore(map, *source),
         Command::Split(shard) => splits::command(map, *shard, health, reports),
@@ -139,6 +145,15 @@ pub(super) fn apply(
         Command::Plan(_) => refuse("a plan cannot assume another plan"),
         Command::Compact => refuse("a plan cannot assume a compaction, which moves no replicas"),
     }
+}
+
+/// Runs `change` on a copy of `map`, and keeps that copy unless the change is refused.
+fn all_or_nothing(
+    map: &mut ClusterMap,
+    change: impl FnOnce(&mut ClusterMap) -> Result<String, Refusal>,
+) -> Result<String, Refusal> {
+    let mut copy = map.clone();
+    change(&mut copy).inspect(|_| *map = copy)
 }
 
 pub(super) fn require_feature(map: &ClusterMap, feature: Feature, action: &str) -> Result<(), Refusal> {
@@ -205,18 +220,9 @@ fn join(
     else {
         return refuse(format!("the cluster has its maximum of {NODES_MAX} nodes; remove one first"));
     };
-    let candidates = || (0..map.nodes.len()).filter(|&at| !map.nodes[at].state.is_obsolete());
-    let by_name = candidates().find(|&at| map.nodes[at].name == profile.name);
+    let predecessor = find_predecessor(map, profile, health)?;
     let mut event = format!("node {id} ({}) has joined at {}", profile.name, profile.address);
-    if let Some(at) = by_name.or_else(|| candidates().find(|&at| map.nodes[at].address == profile.address)) {
-        let old = &mut map.nodes[at];
-        if !health.silent.contains(&old.id) {
-            return Err(Refusal::NotYet(format!(
-                "node {} ({} at {}) has the same name or address and was running a moment ago; stop that node, or \
-                 give this one another --name and address",
-                old.id, old.name, old.address
-            )));
-        }
+    if let Some(old) = map.nodes.iter_mut().find(|node| Some(node.id) == predecessor) {
         old.state = NodeState::Replaced;
         event += &format!(" and replaces node {}", old.id);
     }
@@ -224,6 +230,27 @@ fn join(
     map.next_node = NodeId(next_id);
     map.nodes.push(NodeInfo::from_profile(id, profile.clone()));
     Ok(event)
+}
+
+/// Returns the silent node of the same name, which the node of `profile` replaces.
+///
+/// Another machine can get the IP address of a node that only reboots. So an address replaces no node, not even as the
+/// default name.
+fn find_predecessor(map: &ClusterMap, profile: &NodeProfile, health: &Health) -> Result<Option<NodeId>, Refusal> {
+    let is_named = profile.name.parse::<SocketAddr>().is_err();
+    let is_namesake = |node: &NodeInfo| is_named && node.name == profile.name;
+    let is_silent = |node: &NodeInfo| health.silent.contains(&node.id);
+    let members = || map.nodes.iter().filter(|node| !node.state.is_obsolete());
+    if let Some(old) = members().rfind(|node| is_namesake(node) && is_silent(node)) {
+        return Ok(Some(old.id));
+    }
+    match members().find(|node| !is_silent(node) && (is_namesake(node) || node.address == profile.address)) {
+        Some(NodeInfo { id, name, address, .. }) => Err(Refusal::NotYet(format!(
+            "node {id} ({name} at {address}) has the same name or address and was running a moment ago; stop that \
+             node, or give this one another --name and address"
+        ))),
+        None => Ok(None),
+    }
 }
 
 fn node_index(map: &ClusterMap, id: NodeId) -> Result<usize, Refusal> {
@@ -280,21 +307,18 @@ fn remove(map: &mut ClusterMap, id: NodeId, health: Option<&Health>) -> Result<S
             "cannot remove node {id}: it still has {replicas} replicas; run `kvctl node drain {id}` and wait for it"
         ));
     }
-    if let Some(health) = health.filter(|_| map.pools.iter().any(|pool| pool.eventual.is_some())) {
-        check_delivered(&map.nodes[at], health)?;
+    if let Some(health) = health.filter(|health| health.may_have_undelivered(map, id)) {
+        return refuse_undelivered(&map.nodes[at], health);
     }
     map.nodes.remove(at);
     Ok(format!("node {id} was removed"))
 }
 
-/// Checks that `node`, which has no replicas, holds no eventual write that the owners lack. A removed node is shut out,
-/// so it could never deliver such a write.
-fn check_delivered(node: &NodeInfo, health: &Health) -> Result<(), Refusal> {
+/// Refuses the removal of `node`, which has no replicas but may hold eventual writes that the owners lack.
+fn refuse_undelivered(node: &NodeInfo, health: &Health) -> Result<String, Refusal> {
     let id = node.id;
     let force = format!("run `kvctl node remove --force {id}`, which loses them");
-    if node.state.is_obsolete() || health.delivered.contains(&id) {
-        Ok(())
-    } else if health.silent.contains(&id) || node.store_ids().any(|store| health.failed.contains(&store)) {
+    if health.silent.contains(&id) || node.store_ids().any(|store| health.failed.contains(&store)) {
         refuse(format!(
             "cannot remove node {id}: it is down or has a failed store, and may hold writes to eventual keyspaces that \
              no other node has; restart it so that it delivers them, or {force}"

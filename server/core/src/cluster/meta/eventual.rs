@@ -59,6 +59,9 @@ fn fault(map: &ClusterMap, health: &Health, shard: &ShardInfo, replica: &Replica
     if health.is_damaged(shard, replica) {
         return Some("damaged");
     }
+    if replica.role == ReplicaRole::Joining && health.full.contains(&replica.store.node) {
+        return Some("incomplete");
+    }
     // A move would wait for a failed replica forever. In a settled shard, such a replica blocks nothing and may return.
     let is_gone = || has_failed(map, health, replica) || health.abandoned.contains(&replica.store.node);
     (shard.state == ShardState::Moving && is_gone()).then_some("failed")

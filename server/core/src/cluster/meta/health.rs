@@ -1,7 +1,9 @@
 //! The stores' latest reports, and the health of the nodes that follows from them.
 
+use super::roll_call::RollCall;
+use super::room::Room;
 use ringkv_wire::ids::{MemberId, NodeId, Now, ShardId, StoreId};
-use ringkv_wire::msg::meta::StoreReport;
+use ringkv_wire::msg::meta::{SpaceReport, StoreReport};
 use ringkv_wire::ring::topology::{
     ClusterMap, NodeInfo, NodeProfile, NodeState, ReplicaInfo, ReplicaRole, ShardInfo, ShardState,
 };
@@ -21,7 +23,7 @@ pub fn report_interval_ns(map: &ClusterMap) -> u64 {
 pub(super) struct Health {
     /// Whether every store has either reported to this leader or had the time to do so, also after a reset.
     pub is_complete: bool,
-    /// The nodes with a store that does not serve now and has not failed yet.
+    /// The nodes with a store that does not serve now and has not failed yet, except for superseded nodes.
     pub down: BTreeSet<NodeId>,
     /// The nodes whose stores are all silent.
     pub silent: BTreeSet<NodeId>,
@@ -36,11 +38,21 @@ pub(super) struct Health {
     pub damaged: BTreeSet<(ShardId, MemberId)>,
     /// The nodes that hold no undelivered eventual writes, and can receive none.
     pub delivered: BTreeSet<NodeId>,
-    /// Each node with each pool for whose replicas it lacks disk space.
-    pub shortages: BTreeSet<(NodeId, u8)>,
+    /// The nodes whose disks are above the high watermark.
+    pub crowded: BTreeSet<NodeId>,
+    /// The nodes that have lacked the space for writes for some seconds.
+    pub full: BTreeSet<NodeId>,
+    /// A number that rises regularly while a node lacks room for some replica. A plan then depends on every size.
+    pub space_period: Option<u64>,
 }
 
 impl Health {
+    /// Returns whether `node` may hold an eventual write that no other node has, and that it can still deliver. A node
+    /// that is removed or evicted is shut out, so only an operator's `--force` may do either in that case.
+    pub fn may_have_undelivered(&self, map: &ClusterMap, node: NodeId) -> bool {
+        map.has_eventual_pool() && !map.is_expelled(node) && !self.delivered.contains(&node)
+    }
+
     pub fn is_damaged(&self, shard: &ShardInfo, replica: &ReplicaInfo) -> bool {
         self.damaged.contains(&(shard.id, replica.member()))
     }
@@ -80,10 +92,12 @@ pub(super) struct StoreRecord {
     pub report: StoreReport,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Reports {
     nodes: BTreeMap<NodeId, NodeRecord>,
     pub stores: BTreeMap<StoreId, StoreRecord>,
+    pub room: Room,
+    pub roll_call: RollCall,
     /// The size of each shard, bytes.
     sizes: BTreeMap<ShardId, u64>,
     /// The highest revision that each Raft group is known to have reached.
@@ -96,8 +110,7 @@ pub(super) struct Reports {
 
 impl Reports {
     pub fn new(map: &ClusterMap, now: Now) -> Reports {
-        let (nodes, stores, sizes, settled) = Default::default();
-        let mut reports = Reports { nodes, stores, sizes, settled, joining: BTreeMap::new(), timeout_ns: 0 };
+        let mut reports = Reports::default();
         reports.follow(map, now);
         reports
     }
@@ -145,6 +158,7 @@ impl Reports {
         if now.boot_ns > node.heard_ns + self.timeout_ns {
             node.up_since_ns = now.boot_ns;
         }
+        self.roll_call.on_report(from);
         node.heard_ns = now.boot_ns;
         node.epoch = node.epoch.max(report.epoch);
         node.profile = report.profile.take();
@@ -171,12 +185,21 @@ impl Reports {
         &self.sizes
     }
 
-    /// Returns the space for new replicas according to each store that is in touch whenever its node is.
-    pub fn spare_bytes(&self) -> impl Iterator<Item = (StoreId, u64)> {
+    /// Returns the disk space according to each store that is in touch whenever its node is, in the order of the IDs.
+    pub fn spaces(&self) -> impl Iterator<Item = (StoreId, SpaceReport)> {
         self.stores.iter().filter_map(|(&store, record)| {
             let is_recent = record.heard_ns + self.timeout_ns >= self.nodes.get(&store.node)?.heard_ns;
-            Some((store, record.report.free_bytes.filter(|_| is_recent)?))
+            // A store of version 0.2 tells only its room below the low watermark.
+            let older = record.report.free_bytes.map(|free_bytes| SpaceReport { free_bytes, ..SpaceReport::default() });
+            Some((store, record.report.space.or(older).filter(|_| is_recent)?))
         })
+    }
+
+    /// Updates [`Reports::room`], and the fields of `health` that follow from it.
+    pub fn measure_space(&mut self, map: &ClusterMap, now: Now, health: &mut Health) {
+        let mut room = std::mem::take(&mut self.room);
+        room.update(map, self, now, health);
+        self.room = room;
     }
 
     /// Returns the new replicas whose tables the last report of their store may not count yet.
@@ -264,8 +287,8 @@ impl Reports {
 
     /// Returns an epoch that all reporting stores have reached.
     pub fn lowest_live_epoch(&self, now: Now) -> u64 {
-        let live = self.stores.values().filter(|store| self.is_reporting(store, now));
-        live.map(|store| store.report.epoch).min().unwrap_or(0)
+        let live = self.stores.iter().filter(|(id, it)| self.is_reporting(it, now) && !self.roll_call.is_missing(**id));
+        live.map(|(_, store)| store.report.epoch).min().unwrap_or(0)
     }
 
     pub fn health(&self, map: &ClusterMap, now: Now, is_down: &dyn Fn(NodeId) -> bool) -> Health {
@@ -279,6 +302,12 @@ impl Reports {
         }
         for (info, node) in map.nodes.iter().filter_map(|info| Some((info, self.nodes.get(&info.id)?))) {
             health.delivered.extend(self.has_delivered(info, node).then_some(info.id));
+            let is_superseded = info.state == NodeState::Replaced && node.retired_epoch.is_some();
+            if is_superseded {
+                let has_returned = node.epoch > 0 && elapsed(node.heard_ns) <= self.timeout_ns;
+                health.silent.extend((!has_returned).then_some(info.id));
+                continue;
+            }
             if elapsed(node.heard_ns) > self.timeout_ns || info.state == NodeState::Evicted {
                 health.silent.insert(info.id);
                 health.down.insert(info.id);
@@ -302,6 +331,9 @@ impl Reports {
                 }
             }
         }
+        // No replica must move to a node that has missed a roll call. It either reports or is silent within seconds.
+        let is_late = |store: StoreId| self.roll_call.is_missing(store) && self.is_serving(store, now, 0);
+        health.is_complete &= !self.stores.keys().copied().any(is_late);
         health
     }
 

@@ -1,14 +1,17 @@
 //! The commands that create, alter and drop keyspaces, and with them pools.
 
+pub(super) mod availability;
 pub(super) mod limits;
 pub(super) mod pacing;
 
 use super::health::Health;
 use super::refusal::{Refusal, refuse};
 use super::replicas::{has_failed, has_majority};
+use availability::Availability;
 use ringkv_wire::eventual::{EventualPool, EventualSetting};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits::{NAME_BYTES_MAX, REPLICAS_MAX};
+use ringkv_wire::msg::admin::Command;
 use ringkv_wire::msg::watch::RETENTION_MS;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::shard_count::{SHARD_BITS_MAX, check_shard_count, default_shard_bits};
@@ -39,11 +42,10 @@ fn hosts(map: &ClusterMap) -> Vec<NodeInfo> {
     map.nodes.iter().filter(|node| node.state == NodeState::Active && node.weight > 0).cloned().collect()
 }
 
-fn check_node_count(hosts: &[NodeInfo], replicas: u8) -> Result<(), Refusal> {
-    if hosts.len() >= usize::from(replicas) {
+fn check_node_count(nodes: usize, replicas: u8) -> Result<(), Refusal> {
+    if nodes >= usize::from(replicas) {
         return Ok(());
     }
-    let nodes = hosts.len();
     refuse(format!("{replicas} replicas need {replicas} active nodes, but the cluster has {nodes}; add nodes first"))
 }
 
@@ -106,12 +108,21 @@ pub(super) fn skip_ids(map: &mut ClusterMap, wall_ms: u64) {
     map.last_pool = map.last_pool.wrapping_add(16 + (seconds % 223) as u8);
 }
 
+/// Returns whether `command` chooses shards for new data, and so must know which nodes work.
+pub(super) fn needs_shards(map: &ClusterMap, command: &Command) -> bool {
+    match command {
+        Command::CreateKeyspace { name, .. } | Command::EnsureKeyspace { name, .. } => map.keyspace(name).is_none(),
+        _ => matches!(command, Command::RaiseVersions { .. }),
+    }
+}
+
+/// Creates a keyspace whose shards can serve it. After a refusal, the caller must discard `map`.
 pub(super) fn create(
     map: &mut ClusterMap,
     name: &str,
     (routing, watch_ms, eventual): (Routing, Option<u64>, Option<EventualSetting>),
     (replicas, shards): (Option<u8>, Option<u32>),
-    health: &Health,
+    availability: &Availability<'_>,
 ) -> Result<String, Refusal> {
     check_name(name)?;
     if map.keyspace(name).is_some() {
@@ -131,7 +142,10 @@ pub(super) fn create(
     let hosts = hosts(map);
     let count = replicas.unwrap_or(map.default_replicas());
     let mut wanted = new_pool(&hosts, 0, count, shards)?;
-    check_node_count(&hosts, replicas.unwrap_or(1))?;
+    // A minority of the replicas may wait for the return of dead nodes.
+    let dead = map.nodes.iter().filter(|node| node.state == NodeState::Dead && node.weight > 0).count();
+    let awaited = dead.min(hosts.len().saturating_sub(1));
+    check_node_count(hosts.len() + awaited, replicas.unwrap_or(1))?;
     eventual.iter().flat_map(explicit_quorums).try_for_each(|quorum| check_quorum(quorum, count, &hosts))?;
     // The controller raises `owners` to the number of placed replicas in the same epoch.
     wanted.eventual = eventual.map(|_| EventualPool { created_epoch: map.epoch, owners: 1 });
@@ -142,43 +156,32 @@ pub(super) fn create(
     };
     let pool = match map.pools.iter().find(fits) {
         Some(pool) => pool.id,
-        None => add_pool(map, &hosts, wanted, health)?,
+        None => add_pool(map, wanted, availability)?,
     };
+    // Another pool is no silent substitute, because transactions and snapshots cannot span pools.
+    availability.check(map, pool, eventual)?;
     map.next_keyspace = KeyspaceId(id.0 + 1);
     map.keyspaces.push(KeyspaceInfo { id, name: name.into(), pool, routing, watch, eventual });
     Ok(format!("keyspace {name} was created in pool {pool}"))
 }
 
 /// Adds a pool with the mode and the counts of `wanted`, and returns its ID.
-fn add_pool(map: &mut ClusterMap, hosts: &[NodeInfo], wanted: PoolInfo, health: &Health) -> Result<u8, Refusal> {
+fn add_pool(map: &mut ClusterMap, wanted: PoolInfo, availability: &Availability<'_>) -> Result<u8, Refusal> {
     // The ID of a deleted pool returns as late as possible. Its new replicas have higher IDs in any case.
     let mut ids = (1..=u8::MAX).map(|step| map.last_pool.wrapping_add(step));
     let Some(id) = ids.find(|&id| id > DEFAULT_POOL && map.pool(id).is_none()) else {
         return refuse("the cluster has its maximum of 255 pools; use the counts of an existing keyspace");
     };
-    place_pool(map, hosts, PoolInfo { id, ..wanted }, health)?;
+    place_pool(map, PoolInfo { id, ..wanted }, availability)?;
     map.last_pool = id;
     Ok(id)
 }
 
 /// Lists `pool` with new, empty shards. They replace those of a pool with the same ID.
-fn place_pool(map: &mut ClusterMap, hosts: &[NodeInfo], pool: PoolInfo, health: &Health) -> Result<(), Refusal> {
-    check_capacity(map, hosts, pool)?;
-    // A new Raft shard cannot move before it has elected a leader, so all its replicas start on nodes that are up.
-    let has_failed_store = |node: &NodeInfo| node.store_ids().any(|store| health.failed.contains(&store));
-    let up: Vec<NodeInfo> =
-        hosts.iter().filter(|node| !health.down.contains(&node.id) && !has_failed_store(node)).cloned().collect();
-    let copies = hosts.len().min(pool.replicas.into());
-    let mut shards = if up.len() >= copies {
-        pool.place(&up, map.epoch)
-    } else if pool.eventual.is_some() && hosts.len() - up.len() < copies {
-        // Each shard gets a replica that is up, which is all that an eventual shard needs.
-        pool.place(hosts, map.epoch)
-    } else {
-        let replicas = pool.replicas;
-        let reason = format!("a new pool with {replicas} replicas cannot start while stores are down; restart them");
-        return Err(Refusal::NotYet(reason));
-    };
+fn place_pool(map: &mut ClusterMap, pool: PoolInfo, availability: &Availability<'_>) -> Result<(), Refusal> {
+    let hosts = hosts(map);
+    check_capacity(map, &hosts, pool)?;
+    let mut shards = pool.place(&availability.choose(&hosts, pool.replicas), map.epoch);
     if pool.eventual.is_some() {
         shards.iter_mut().for_each(|shard| shard.state = ShardState::Settled);
     }
@@ -191,8 +194,12 @@ fn place_pool(map: &mut ClusterMap, hosts: &[NodeInfo], pool: PoolInfo, health: 
     Ok(())
 }
 
-/// Starts all strong shards anew, with logs that begin after `first_index`.
-pub(super) fn raise_versions(map: &mut ClusterMap, first_index: u64, health: &Health) -> Result<String, Refusal> {
+/// Starts all strong shards anew, with logs that begin after `first_index`. After a refusal, discard `map`.
+pub(super) fn raise_versions(
+    map: &mut ClusterMap,
+    first_index: u64,
+    availability: &Availability<'_>,
+) -> Result<String, Refusal> {
     if !(1..=FIRST_INDEX_MAX).contains(&first_index) {
         return refuse(format!("the first log index must be 1 to 2^52, not {first_index}; check the clock"));
     }
@@ -201,7 +208,8 @@ pub(super) fn raise_versions(map: &mut ClusterMap, first_index: u64, health: &He
     }
     // Only the default pool outlives its last keyspace.
     if let Some(&pool) = map.pool(DEFAULT_POOL) {
-        place_pool(map, &hosts(map), after_splits(map, pool), health)?;
+        place_pool(map, after_splits(map, pool), availability)?;
+        availability.check(map, DEFAULT_POOL, None)?;
     }
     map.first_index = map.first_index.max(first_index);
     map.predecessor = None;
@@ -227,7 +235,7 @@ pub(super) fn alter(map: &mut ClusterMap, name: &str, replicas: u8, whole_pool: 
         }
     }
     if replicas > old.replicas {
-        check_node_count(&hosts, replicas)?;
+        check_node_count(hosts.len(), replicas)?;
         check_capacity(map, &hosts, new)?;
     }
     let shares_pool = |other: &&KeyspaceInfo| other.pool == keyspace.pool && other.id != keyspace.id;

@@ -3,7 +3,6 @@
 use super::eventual::damage_obstacle;
 use super::health::{Health, Reports};
 use super::replicas::{has_failed, has_majority, state_of, with_role};
-use super::room::Room;
 use super::splits::Splits;
 use crate::planner::{self, Move, Obstacle, Reason};
 use ringkv_wire::ids::{ReplicaId, ShardId, StoreId};
@@ -33,7 +32,6 @@ pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<
             .filter(|id| info.state.is_obsolete() || health.failed.contains(id))
             .map(|id| id.store)
             .collect(),
-        full_pools: health.shortages.range((info.id, 0)..=(info.id, u8::MAX)).map(|(_, pool)| *pool).collect(),
         ..planner::Node::from(info)
     };
     // No replica copies from a damaged one.
@@ -62,11 +60,16 @@ pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<
 }
 
 /// Sizes the meta group for the current nodes, and plans the moves.
-fn plan(map: &mut ClusterMap, health: &Health, sizes: &BTreeMap<ShardId, u64>) -> planner::Plan {
+fn plan(map: &mut ClusterMap, health: &Health, reports: &Reports, splits: &Splits<'_>) -> planner::Plan {
     if let Some(meta) = map.pools.first_mut().filter(|pool| pool.id == META_POOL) {
         meta.replicas = meta_replicas(&map.nodes);
     }
-    planner::plan(&planner_input(map, health, sizes))
+    let mut cluster = planner_input(map, health, reports.sizes());
+    for node in &mut cluster.nodes {
+        let promised_bytes = splits.promised_bytes(node.id);
+        node.disk = reports.room.disks.get(&node.id).map(|&disk| planner::Disk { promised_bytes, ..disk });
+    }
+    planner::plan(&cluster)
 }
 
 /// Starts the planner's next batch in `map`, whose epoch is the one being built. A pool that needs no move gets its
@@ -79,9 +82,9 @@ pub(super) fn start(
     splits: &Splits<'_>,
     events: &mut Vec<String>,
 ) -> (bool, Vec<ShardId>) {
-    let plan = plan(map, health, reports.sizes());
-    let mut is_waiting = false;
-    let mut room = Room::new(reports);
+    let plan = plan(map, health, reports, splits);
+    // The end of a rewrite frees space without a change of the map.
+    let mut is_waiting = plan.batch.is_empty() && !plan.moves.is_empty() && !splits.active_pools.is_empty();
     for step in plan.batch.iter().filter(|_| !map.settings.paused) {
         let Some(at) = map.shards.binary_search_by_key(&step.shard, |shard| shard.id).ok() else { continue };
         let shard = &mut map.shards[at];
@@ -100,11 +103,7 @@ pub(super) fn start(
             let has_map = reports.stores.get(&store).is_some_and(|record| record.report.epoch >= map.epoch - 1);
             has_map || Some(store) == step.from || health.down.contains(&store.node) || health.failed.contains(&store)
         };
-        let may_start = match step.to {
-            Some(to) => room.take(to.node, step.shard, step.bytes, splits.promised_bytes(to.node)),
-            None => shard.stores().all(is_confirmed),
-        };
-        if !may_start {
+        if step.to.is_none() && !shard.stores().all(is_confirmed) {
             is_waiting = true;
             continue;
         }
@@ -162,11 +161,12 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
             continue;
         }
         let is_usable = |it: &ReplicaInfo| !has_failed(map, health, it) && !health.is_damaged(shard, it);
-        // Draining the destination is the operator's way to end a move that is stuck, for example on a full disk. A
-        // move that was reversed once returns to the source, which is often draining itself.
+        // Draining the destination is the operator's way to end a move that is stuck. A move that was reversed once
+        // returns to the source, which is often draining or full itself.
         let is_unwanted = |joining: &ReplicaInfo| {
-            !is_usable(joining)
-                || (joining.id.0 == shard.revision && state_of(map, joining) == Some(NodeState::Draining))
+            let is_full = shard.id != ShardId::META && health.full.contains(&joining.store.node);
+            let is_closed = is_full || state_of(map, joining) == Some(NodeState::Draining);
+            !is_usable(joining) || (joining.id.0 == shard.revision && is_closed)
         };
         let is_stuck = with_role(shard, ReplicaRole::Joining).is_some_and(is_unwanted);
         if !is_stuck && has_majority(shard.wanted(), is_usable) {
@@ -190,7 +190,8 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
 
 /// Describes the moves of `map`, which is a copy that the caller discards.
 pub(super) fn report(map: &mut ClusterMap, health: &Health, reports: &Reports) -> PlanReport {
-    let plan = plan(map, health, reports.sizes());
+    let splits = Splits::new(map, health, reports);
+    let plan = plan(map, health, reports, &splits);
     let pending = |&Move { shard, from, to, reason, bytes }: &Move| {
         let reason = reason_name(reason);
         MoveReport { shard, from, to, reason, bytes, copied_bytes: 0 }
@@ -202,7 +203,6 @@ pub(super) fn report(map: &mut ClusterMap, health: &Health, reports: &Reports) -
              drop the keyspaces that have lost their majority"
         )
     });
-    let splits = Splits::new(map, health, reports);
     let (due_splits, split_obstacle) = splits.pending(map);
     let moving = map.shards.iter().filter(|shard| shard.state == ShardState::Moving);
     PlanReport {
@@ -230,6 +230,7 @@ fn running_move(map: &ClusterMap, health: &Health, reports: &Reports, shard: &Sh
         (Some(from), _) if state_of(map, from) == Some(NodeState::Draining) => Reason::Drain,
         (None, _) => Reason::Missing,
         (_, None) => Reason::Surplus,
+        (Some(from), _) if reports.room.disks.get(&from.store.node).is_some_and(|it| it.was_crowded) => Reason::Space,
         _ => Reason::Balance,
     };
     let incoming = to.and_then(|to| reports.stores.get(&to.store)).map(|record| &record.report.incoming);

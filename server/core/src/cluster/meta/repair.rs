@@ -40,7 +40,9 @@ pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Hea
             events.push(format!("node {id} ({}) has new settings; its address is {}", node.name, node.address));
         }
     }
-    let is_obsolete = |node: &NodeInfo| node.state.is_obsolete() && replicas_on(map, node.id) == 0;
+    let is_obsolete = |node: &NodeInfo| {
+        node.state.is_obsolete() && !health.may_have_undelivered(map, node.id) && replicas_on(map, node.id) == 0
+    };
     if let Some(at) = map.nodes.iter().position(is_obsolete) {
         let NodeInfo { id, state, .. } = map.nodes.remove(at);
         events.push(format!("node {id} was {state} and is now removed"));
@@ -50,13 +52,15 @@ pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Hea
 /// Raises the active version of `map` to the highest one that all nodes support. Call it before [`update_nodes`].
 ///
 /// Every node must be up and have confirmed its entry in the last map, because it may have been downgraded since.
+/// A superseded node that is silent does not count. It keeps its data, and must be upgraded before it can return.
 pub(super) fn raise_version(map: &mut ClusterMap, reports: &Reports, health: &Health, events: &mut Vec<String>) {
-    let common = map.nodes.iter().map(|node| node.versions.1).fold(VERSION, u16::min);
+    let nodes = || map.nodes.iter().filter(|node| !map.is_superseded(node.id) || !health.silent.contains(&node.id));
+    let common = nodes().map(|node| node.versions.1).fold(VERSION, u16::min);
     let has_confirmed = |node: &NodeInfo| {
         reports.epoch_of(node.id) >= map.epoch - 1
             && reports.profile(node.id).is_none_or(|new| new.versions.1 >= common)
     };
-    if common > map.version && health.is_complete && health.down.is_empty() && map.nodes.iter().all(has_confirmed) {
+    if common > map.version && health.is_complete && health.down.is_empty() && nodes().all(has_confirmed) {
         map.version = common;
         events.push(format!("all nodes support protocol version {common}, and the cluster now uses it"));
     }
@@ -127,9 +131,8 @@ pub(super) fn empty_full_stores(map: &mut ClusterMap, reports: &Reports, health:
         let is_sound = |it: &&ShardInfo| {
             it.state == ShardState::Settled && it.replicas.iter().all(|it| it.store == store || works(it))
         };
-        let sizes = || shards.iter().map(|shard| reports.sizes().get(&shard.id).copied().unwrap_or(u64::MAX));
-        // The planner wants room for the largest shard before it places any.
-        let fits = sizes().max().is_some_and(|largest| sizes().fold(largest, u64::saturating_add) <= room_bytes);
+        let sizes = shards.iter().map(|shard| reports.sizes().get(&shard.id).copied().unwrap_or(u64::MAX));
+        let fits = sizes.reduce(u64::saturating_add).is_some_and(|bytes| bytes < room_bytes);
         if !fits || !shards.iter().all(is_sound) || map.settings.paused {
             continue;
         }

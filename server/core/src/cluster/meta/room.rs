@@ -1,42 +1,128 @@
-//! The disk space that each node has for new replicas.
+//! The disk space of each node, from the reports of its stores and the moves in progress.
 
-use super::health::Reports;
-use ringkv_wire::ids::{NodeId, ShardId};
-use ringkv_wire::ring::topology::META_POOL;
+use super::health::{Health, Reports};
+use super::report_interval_ns;
+use crate::planner::Disk;
+use crate::space::Watermark;
+use ringkv_wire::ids::{NodeId, Now, ShardId, StoreId};
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The spare bytes of each node that reports them, less what its running moves will still write.
-pub(super) struct Room(BTreeMap<NodeId, u64>);
+/// The time for which a store must lack space before its node counts as full, ns. Dropping old WAL segments is quicker.
+const FULL_AFTER_NS: u64 = 5_000_000_000;
+/// The time after a move in which its source deletes the replica and reports that, in report intervals.
+const DELETION_REPORTS: u64 = 4;
+/// The time for which a node gets no balancing moves after it was above the high watermark, ns.
+const PAUSE_NS_MIN: u64 = 60_000_000_000;
+/// The limit up to which that pause doubles if the node rises above the watermark again, ns.
+const PAUSE_NS_MAX: u64 = 86_400_000_000_000;
+/// The time that each shard adds to the interval between two plans while space is short, ns.
+const REPLAN_NS_PER_SHARD: u64 = 1_000_000;
+
+/// The pause in the balancing moves to one node. A disk whose use rises and falls by more than the gap between the
+/// watermarks would otherwise give away and receive replicas forever.
+#[derive(Clone, Copy, Debug)]
+struct Pause {
+    /// The last time at which the node was above the high watermark, boot ns.
+    crowded_ns: u64,
+    length_ns: u64,
+}
+
+impl Pause {
+    fn is_over(self, now: Now) -> bool {
+        now.boot_ns >= self.crowded_ns + self.length_ns
+    }
+}
+
+/// What the controller knows about disk space. Times are in boot ns.
+#[derive(Debug, Default)]
+pub(super) struct Room {
+    /// The space of each node that reports it, as of the last update.
+    pub disks: BTreeMap<NodeId, Disk>,
+    /// The time since which each node has had a store that lacks space.
+    full_since_ns: BTreeMap<NodeId, u64>,
+    pauses: BTreeMap<NodeId, Pause>,
+    /// The last time at which each recent source of a move was still listed.
+    leaving_ns: BTreeMap<(StoreId, ShardId), u64>,
+}
 
 impl Room {
-    pub fn new(reports: &Reports) -> Room {
-        let mut room = Room(BTreeMap::new());
-        for (store, bytes) in reports.spare_bytes() {
-            room.0.entry(store.node).and_modify(|least| *least = bytes.min(*least)).or_insert(bytes);
+    /// Measures all nodes, and fills in the fields of `health` that concern disk space.
+    pub fn update(&mut self, map: &ClusterMap, reports: &Reports, now: Now, health: &mut Health) {
+        self.add_up_stores(reports, now);
+        self.pauses.retain(|_, pause| now.boot_ns < pause.crowded_ns + 2 * PAUSE_NS_MAX);
+        for (&node, disk) in &mut self.disks {
+            // A quota, or a lack of inodes, does not show in the free space.
+            if self.full_since_ns.get(&node).is_some_and(|since_ns| now.boot_ns >= since_ns + FULL_AFTER_NS) {
+                disk.usable_bytes = disk.usable_bytes.min(disk.reserve_bytes);
+                health.full.insert(node);
+            } else if self.full_since_ns.contains_key(&node) {
+                // The node receives no replica meanwhile, because it might have to give that away again.
+                disk.usable_bytes = disk.usable_bytes.min(Watermark::High.free_bytes(disk.reserve_bytes));
+            }
+            if disk.usable_bytes < Watermark::High.free_bytes(disk.reserve_bytes) {
+                let longer = |old: &Pause| (old.length_ns << u32::from(old.is_over(now))).min(PAUSE_NS_MAX);
+                let length_ns = self.pauses.get(&node).map_or(PAUSE_NS_MIN, longer);
+                self.pauses.insert(node, Pause { crowded_ns: now.boot_ns, length_ns });
+                health.crowded.insert(node);
+            }
+            disk.was_crowded = self.pauses.get(&node).is_some_and(|pause| !pause.is_over(now));
         }
+        self.count_moves(map, reports, now);
+        let largest_bytes = reports.sizes().values().copied().max().unwrap_or(0);
+        let is_short =
+            self.disks.iter().any(|(&node, disk)| disk.was_crowded || self.spare_bytes(node) <= largest_bytes);
+        let interval_ns = report_interval_ns(map) / 2 + map.shards.len() as u64 * REPLAN_NS_PER_SHARD;
+        health.space_period = is_short.then_some(now.boot_ns / interval_ns);
+    }
+
+    /// Returns the room of `node` below the low watermark.
+    pub fn spare_bytes(&self, node: NodeId) -> u64 {
+        let spare = |disk: &Disk| disk.usable_bytes.saturating_sub(Watermark::Low.free_bytes(disk.reserve_bytes));
+        self.disks.get(&node).map_or(u64::MAX, spare)
+    }
+
+    /// Sets the usable space of each node: the free space that its stores share, and what each of them can reclaim.
+    fn add_up_stores(&mut self, reports: &Reports, now: Now) {
+        let spaces = Vec::from_iter(reports.spaces());
+        let mut full = BTreeSet::new();
+        self.disks.clear();
+        for stores in spaces.chunk_by(|a, b| a.0.node == b.0.node) {
+            let (StoreId { node, .. }, first) = stores[0];
+            let spaces = || stores.iter().map(|(_, space)| space);
+            let free_bytes = spaces().map(|space| space.free_bytes).fold(u64::MAX, u64::min);
+            let usable_bytes = spaces().map(|space| space.reclaimable_bytes).fold(free_bytes, u64::saturating_add);
+            self.disks.insert(node, Disk { usable_bytes, reserve_bytes: first.reserve_bytes, ..Disk::default() });
+            full.extend(spaces().any(|space| space.is_full).then_some(node));
+        }
+        let since = |node| (node, self.full_since_ns.get(&node).copied().unwrap_or(now.boot_ns));
+        self.full_since_ns = full.into_iter().map(since).collect();
+    }
+
+    /// Counts what the moves in progress will still write and free.
+    fn count_moves(&mut self, map: &ClusterMap, reports: &Reports, now: Now) {
+        let size = |shard| reports.sizes().get(&shard).copied().unwrap_or(0);
         for (store, shard) in reports.arrivals() {
+            let Some(disk) = self.disks.get_mut(&store.node) else { continue };
             let incoming = reports.stores.get(&store).and_then(|it| it.report.incoming.iter().find(|it| it.0 == shard));
-            let bytes = reports.sizes().get(&shard).unwrap_or(&0).saturating_sub(incoming.map_or(0, |it| it.1));
-            room.0.entry(store.node).and_modify(|left| *left = left.saturating_sub(bytes));
+            let copied_bytes = incoming.map_or(0, |&(_, copied, total)| {
+                // An eventual replica counts its bytes before their compression.
+                let share = u128::from(size(shard)) * u128::from(copied.min(total)) / u128::from(total.max(1));
+                copied.min(share as u64)
+            });
+            // The report may already count the new tables, so this estimate alone must not make replicas leave.
+            let least_bytes = disk.usable_bytes.min(Watermark::High.free_bytes(disk.reserve_bytes));
+            disk.usable_bytes = disk.usable_bytes.saturating_sub(size(shard) - copied_bytes).max(least_bytes);
         }
-        room
-    }
-
-    /// Takes `bytes` for a replica of `shard` on `node`, if `margin_bytes` then remain. The meta group always fits.
-    pub fn take(&mut self, node: NodeId, shard: ShardId, bytes: u64, margin_bytes: u64) -> bool {
-        let Some(left) = self.0.get_mut(&node).filter(|_| shard != ShardId::META) else { return true };
-        let fits = *left >= bytes.saturating_add(margin_bytes);
-        *left -= if fits { bytes } else { 0 };
-        fits
-    }
-
-    /// Returns each node with each data pool whose largest shard does not fit on it.
-    pub fn shortages(&self, sizes: &BTreeMap<ShardId, u64>) -> BTreeSet<(NodeId, u8)> {
-        let mut largest: BTreeMap<u8, u64> = BTreeMap::new();
-        for (shard, &bytes) in sizes.iter().filter(|(shard, _)| shard.pool() != META_POOL) {
-            largest.entry(shard.pool()).and_modify(|most| *most = bytes.max(*most)).or_insert(bytes);
+        let deletion_ns = DELETION_REPORTS * report_interval_ns(map);
+        self.leaving_ns.retain(|_, listed_ns| now.boot_ns < *listed_ns + deletion_ns);
+        for shard in &map.shards {
+            let leaving = shard.replicas.iter().filter(|it| it.role == ReplicaRole::Leaving && !map.is_lost(it));
+            self.leaving_ns.extend(leaving.map(|replica| ((replica.store, shard.id), now.boot_ns)));
         }
-        let pairs = self.0.iter().flat_map(|node| largest.iter().map(move |pool| (node, pool)));
-        pairs.filter(|((_, left), (_, bytes))| left <= bytes).map(|((&node, _), (&pool, _))| (node, pool)).collect()
+        for &(store, shard) in self.leaving_ns.keys() {
+            let Some(disk) = self.disks.get_mut(&store.node) else { continue };
+            disk.leaving_bytes = disk.leaving_bytes.saturating_add(size(shard));
+        }
     }
 }

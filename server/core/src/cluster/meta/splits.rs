@@ -9,8 +9,8 @@ use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeState, PoolInfo, Re
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The space that a split must leave free on each node, bytes. Flushes and the WAL need it meanwhile.
-const RESERVE_BYTES: u64 = 16 << 20;
+/// The space that a split must leave on a node without a reserve, bytes. Flushes and the WAL need it meanwhile.
+const MARGIN_BYTES: u64 = 16 << 20;
 /// A shard with this many times the size of its sibling does not split for its size. Its keys share a routing key, so
 /// further splits would only rewrite them again and again.
 const SKEW_MAX: u64 = 16;
@@ -107,8 +107,9 @@ impl<'a> Splits<'a> {
             return not_yet("the meta leader is waiting for the reports of its stores");
         }
         for store in shard.replicas.iter().filter(|replica| self.is_up(map, replica)).map(|replica| replica.store) {
-            let free = self.reports.stores.get(&store).and_then(|record| record.report.free_bytes).unwrap_or(u64::MAX);
-            let needed = size.saturating_add(RESERVE_BYTES);
+            let free = self.reports.room.spare_bytes(store.node);
+            let has_reserve = self.reports.room.disks.get(&store.node).is_some_and(|disk| disk.reserve_bytes > 0);
+            let needed = size.saturating_add(if has_reserve { 1 } else { MARGIN_BYTES });
             if free < needed {
                 let node = store.node;
                 let needed = needed.div_ceil(1 << 20);

@@ -46,6 +46,10 @@ impl Tickets {
         self.held.filter(|&(_, until_ns)| now_ns < until_ns).map(|(tenant, _)| tenant)
     }
 
+    pub fn is_of_this_term(&self, ticket: Ticket) -> bool {
+        ticket.term == self.term
+    }
+
     /// Returns whether `ticket` is current, and then invalidates it and all earlier ones.
     pub fn redeem(&mut self, ticket: Ticket, now_ns: u64) -> bool {
         let is_unused = ticket.term == self.term && (self.used_ns + 1..=self.issued_ns).contains(&ticket.issued_ns);

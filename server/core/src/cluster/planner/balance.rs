@@ -66,7 +66,8 @@ fn direct_hop(target: &Target, from: usize, goal: Level, cursor: usize) -> Optio
     stores.sort_by_key(|(store, shards)| (store.is_some(), Reverse(shards.len())));
     let shards = stores.into_iter().flat_map(|(_, shards)| shards.range(cursor..).chain(shards.range(..cursor)));
     shards.filter(|&&shard| target.shards[shard].movable).find_map(|&shard| {
-        let allowed = |to| target.racks.allows(&target.shards[shard].members, Some(from), to);
+        let allowed =
+            |to| target.racks.allows(&target.shards[shard].members, Some(from), to) && target.may_balance_to(shard, to);
         Some(Hop { shard, from, to: target.next_on_ring(shard, goal, allowed)? })
     })
 }
@@ -131,7 +132,7 @@ impl<'a> Search<'a> {
         // Returns whether `to` has been reached, by this hop or an earlier one.
         let mut reach = |to: usize| {
             let is_new = to != self.source && self.last_hop[to].is_none();
-            if is_new && !target.racks.allows(&others, None, to) {
+            if is_new && !(target.racks.allows(&others, None, to) && target.may_balance_to(shard, to)) {
                 return false;
             }
             if is_new {

@@ -32,8 +32,23 @@ pub struct Node {
     pub state: NodeState,
     /// Whether the node is unreachable now. An active node that is down keeps its replicas and receives none.
     pub down: bool,
-    /// The pools of which the node receives no replicas, because it lacks disk space.
-    pub full_pools: BTreeSet<u8>,
+    /// The node's disk space. `None` counts as unlimited.
+    pub disk: Option<Disk>,
+}
+
+/// The disk space of a node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Disk {
+    /// The space that is free or that the node frees on demand, less what the moves in progress will still write.
+    pub usable_bytes: u64,
+    /// The reserve, from which the [watermarks](crate::space::Watermark) follow.
+    pub reserve_bytes: u64,
+    /// The space that the moves in progress will free.
+    pub leaving_bytes: u64,
+    /// The space that the splits in progress may need for a while. It delays moves, and causes none.
+    pub promised_bytes: u64,
+    /// Whether the node has recently been above the high watermark. It then receives no replicas for the balance.
+    pub was_crowded: bool,
 }
 
 /// Whether a node should host replicas.
@@ -69,7 +84,7 @@ pub struct Shard {
     pub id: ShardId,
     /// First position of the shard's hash range.
     pub start: Position,
-    /// The size of one replica. It is reported in [`Move::bytes`] and does not affect placement.
+    /// The size of one replica.
     pub bytes: u64,
     /// The replicas, as they were before the move in progress.
     pub replicas: Vec<Replica>,
@@ -122,16 +137,7 @@ impl Node {
     pub fn new(id: NodeId, stores: u16) -> Node {
         let rack = String::new();
         let failed_stores = BTreeSet::new();
-        Node {
-            id,
-            rack,
-            weight: 100,
-            stores,
-            failed_stores,
-            state: NodeState::Active,
-            down: false,
-            full_pools: BTreeSet::new(),
-        }
+        Node { id, rack, weight: 100, stores, failed_stores, state: NodeState::Active, down: false, disk: None }
     }
 
     pub(super) fn total_weight(&self) -> u32 {

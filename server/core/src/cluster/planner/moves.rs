@@ -3,6 +3,7 @@
 use super::stores::{Placed, Stores};
 use super::target::{Members, ShardTarget, Target};
 use super::{Move, Obstacle, Reason, Replica};
+use crate::space::Watermark;
 use ringkv_wire::ids::StoreId;
 use std::collections::BTreeMap;
 
@@ -27,7 +28,7 @@ pub fn list(
     let mut no_spare = Vec::new();
     let mut no_space = Vec::new();
     let mut placed = Vec::new();
-    for entry in &target.shards {
+    for (at, entry) in target.shards.iter().enumerate() {
         let shard = entry.input.id;
         let live_replicas = entry.replicas.iter().filter(|replica| target.nodes.is_live(replica)).count();
         let mut rank = Rank { is_data_pool: !target.pool.meta, reason: Reason::Cancel, live_replicas };
@@ -48,8 +49,9 @@ pub fn list(
         if !has_quorum {
             no_quorum.push(shard);
         } else if !diff.leaving.is_empty() || diff.size() < usize::from(target.pool.replicas) {
-            let is_full =
-                |node: usize| target.nodes.open[node] && !target.has_space(node) && !entry.members.contains(&node);
+            let is_full = |node: usize| {
+                target.nodes.open[node] && !target.fits(at, node, Watermark::Low) && !entry.members.contains(&node)
+            };
             if (0..target.nodes.list.len()).any(is_full) { no_space.push(shard) } else { no_spare.push(shard) }
         }
         if has_quorum && diff.leaving.is_empty() && diff.staying.iter().all(|replica| target.nodes.is_live(replica)) {
@@ -72,6 +74,8 @@ struct Diff<'a> {
     leaving: Vec<Replica>,
     /// The nodes that still have to receive a replica.
     joining: Members,
+    /// The nodes that the shard leaves for their disk space.
+    evicted: Members,
 }
 
 /// A move before its store is chosen.
@@ -90,7 +94,7 @@ impl<'a> Diff<'a> {
             let host = target.nodes.host(replica).filter(|&node| entry.store_on(node) == Some(replica.store.store));
             joining.iter().position(|&node| Some(node) == host).map(|at| joining.remove(at)).is_some()
         });
-        Diff { target, staying, leaving, joining }
+        Diff { target, staying, leaving, joining, evicted: entry.evicted.clone() }
     }
 
     fn size(&self) -> usize {
@@ -114,6 +118,8 @@ impl<'a> Diff<'a> {
         let in_rack = self.replicas().filter(|other| self.rack(other) == self.rack(replica)).count();
         if !self.target.nodes.eligible[node] {
             Reason::Drain
+        } else if self.evicted.contains(&node) {
+            Reason::Space
         } else if in_rack > self.target.racks.max_per_rack() || self.on_node(node) > 1 {
             Reason::Rack
         } else {

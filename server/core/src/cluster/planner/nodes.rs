@@ -1,6 +1,8 @@
 //! The nodes of a cluster, indexed for planning. The planner identifies a node by its index in ID order.
 
+use super::disks::Disks;
 use super::{Node, NodeState, Pool, Replica, Shard};
+use crate::space::Watermark;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::ring::placement::Ring;
 
@@ -15,6 +17,7 @@ pub struct Nodes<'a> {
     /// Whether each node can receive a replica now: it is eligible and up.
     pub open: Vec<bool>,
     pub ring: Ring,
+    pub disks: Disks,
 }
 
 impl<'a> Nodes<'a> {
@@ -25,7 +28,12 @@ impl<'a> Nodes<'a> {
         let eligible = list.iter().map(|node| node.is_eligible()).collect();
         let open = list.iter().map(|node| node.is_eligible() && node.is_up()).collect();
         let ring = Ring::from_weights(list.iter().map(|node| (node.id, node.weight.min(RING_WEIGHT_MAX))));
-        Nodes { list, eligible, open, ring }
+        Nodes { disks: Disks::new(&list), list, eligible, open, ring }
+    }
+
+    /// Returns the open nodes that the moves planned so far leave above the high watermark.
+    pub fn crowded(&self) -> impl Iterator<Item = usize> {
+        (0..self.list.len()).filter(|&node| self.open[node] && self.disks.final_room(node, Watermark::High) < 0)
     }
 
     pub fn index(&self, id: NodeId) -> Option<usize> {

@@ -6,6 +6,7 @@
 use super::moves::Rank;
 use super::target::Target;
 use super::{Move, Reason, Replica, Shard};
+use crate::space::Watermark;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::ring::placement::is_below_share;
 use std::cmp::Reverse;
@@ -87,7 +88,7 @@ impl<'a> Stores<'a> {
             let counts = || self.counts[node].values();
             counts().max().zip(counts().min()).is_some_and(|(most, least)| most - least > 1)
         };
-        let open = (0..self.counts.len()).filter(|&node| target.nodes.open[node] && target.has_space(node));
+        let open = (0..self.counts.len()).filter(|&node| target.nodes.open[node]);
         let uneven = Vec::from_iter(open.filter(|&node| is_uneven(node)));
         let mut held = BTreeMap::<StoreId, Vec<usize>>::new();
         for (at, placed) in shards.iter().enumerate().filter(|_| !uneven.is_empty()) {
@@ -126,7 +127,9 @@ impl<'a> Stores<'a> {
         let matches =
             |at: usize, store| self.numbers_elsewhere(node, &shards[at].replicas).filter(|it| *it == store).count();
         let order = |&(at, to): &(usize, u16)| (Reverse(matches(at, to)), matches(at, from), at);
-        let (at, to) = candidates.iter().map(|&at| (at, destination(at))).min_by_key(order)?;
+        // The node holds both copies until the move ends.
+        let fits = |&&at: &&usize| self.target.has_room(node, shards[at].shard.bytes.into(), Watermark::Low);
+        let (at, to) = candidates.iter().filter(fits).map(|&at| (at, destination(at))).min_by_key(order)?;
         is_gain(&to).then_some((at, from, to))
     }
 }

@@ -5,6 +5,7 @@
 
 use super::nodes::Nodes;
 use super::{Pool, Replica, Shard};
+use crate::space::Watermark;
 use ringkv_wire::ring::placement::{Racks, fullness};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +23,8 @@ pub struct ShardTarget<'a> {
     /// (node, store number) of each replica that may stay. Such a node can be a member without copying data.
     pub intact: SmallVec<[(usize, u16); 5]>,
     pub members: Members,
+    /// The nodes that the shard leaves for their disk space.
+    pub evicted: Members,
     /// Whether the shard has the live quorum that a change of its replicas needs.
     pub movable: bool,
 }
@@ -43,7 +46,7 @@ pub struct Target<'a> {
     pub held: Vec<BTreeMap<Option<u16>, BTreeSet<usize>>>,
     /// The number of shards of each node.
     pub load: Vec<usize>,
-    /// The open nodes, the emptiest first.
+    /// The open nodes with any disk space to spare, the emptiest first.
     pub by_level: BTreeSet<(Level, usize)>,
 }
 
@@ -66,18 +69,49 @@ impl<'a> Target<'a> {
         shards.into_iter().for_each(|shard| target.push(shard));
         // Sorting the nodes only now saves an update of the order for each replica.
         target.by_level = (0..count)
-            .filter(|&node| nodes.open[node] && target.has_space(node))
+            .filter(|&node| nodes.open[node] && (pool.meta || nodes.disks.room(node, Watermark::High) > 0))
             .map(|node| (target.level(node), node))
             .collect();
         let movable: Vec<usize> = (0..target.shards.len()).filter(|&shard| target.shards[shard].movable).collect();
         movable.iter().for_each(|&shard| target.trim(shard));
-        movable.iter().for_each(|&shard| target.fill(shard));
+        movable.iter().for_each(|&shard| target.fill(shard, Watermark::Low));
+        movable.iter().for_each(|&shard| target.count_unreplaced(shard));
         target
     }
 
-    /// Returns whether `node` has disk space for a replica of the pool. A node without it can still give replicas away.
-    pub fn has_space(&self, node: usize) -> bool {
-        !self.nodes.list[node].full_pools.contains(&self.pool.id)
+    /// Counts the space of the dropped replicas of a shard that lacks members. They stay until they have successors.
+    fn count_unreplaced(&self, shard: usize) {
+        let entry = &self.shards[shard];
+        if entry.members.len() < usize::from(self.pool.replicas) {
+            let dropped = entry.intact.iter().filter(|(node, _)| !entry.members.contains(node));
+            dropped.for_each(|&(node, _)| self.nodes.disks.remove(node, -self.bytes(shard)));
+        }
+    }
+
+    /// Returns the space that a replica of `shard` takes. The meta group may use the reserve, so it does not count.
+    pub fn bytes(&self, shard: usize) -> i128 {
+        if self.pool.meta { 0 } else { self.shards[shard].input.bytes.into() }
+    }
+
+    /// Returns whether `node` stays below `limit` if it receives a copy of `bytes`.
+    pub fn has_room(&self, node: usize, bytes: i128, limit: Watermark) -> bool {
+        self.pool.meta || self.nodes.disks.room(node, limit) > bytes
+    }
+
+    /// Returns whether the disk space of `node` lets it become a member of `shard`.
+    pub fn fits(&self, shard: usize, node: usize, limit: Watermark) -> bool {
+        let entry = &self.shards[shard];
+        let has_room = match entry.store_on(node) {
+            Some(_) => self.has_room(node, 0, Watermark::High),
+            None => self.has_room(node, self.bytes(shard), limit),
+        };
+        has_room && !entry.evicted.contains(&node)
+    }
+
+    /// Returns whether `node` may become a member of `shard` only to improve the balance.
+    pub fn may_balance_to(&self, shard: usize, node: usize) -> bool {
+        let was_crowded = self.nodes.list[node].disk.is_some_and(|disk| disk.was_crowded);
+        self.pool.meta || (!was_crowded && self.fits(shard, node, Watermark::Low))
     }
 
     /// Returns the level of `node`. The node with the lowest level deserves the next replica.
@@ -103,8 +137,7 @@ impl<'a> Target<'a> {
         if candidates.next().is_none() {
             return Some(first);
         }
-        let is_candidate =
-            |node| self.nodes.open[node] && self.has_space(node) && self.level(node) == level && accept(node);
+        let is_candidate = |node| self.nodes.open[node] && self.level(node) == level && accept(node);
         self.nodes.ring.first_successor(self.shards[shard].input.start, is_candidate)
     }
 
@@ -112,12 +145,34 @@ impl<'a> Target<'a> {
         self.shards[shard].members.push(node);
         self.held[node].entry(self.shards[shard].store_on(node)).or_default().insert(shard);
         self.set_load(node, self.load[node] + 1);
+        self.count_bytes(shard, node, self.bytes(shard));
     }
 
     pub fn remove(&mut self, shard: usize, node: usize) {
         self.shards[shard].members.retain(|member| *member != node);
         self.held[node].entry(self.shards[shard].store_on(node)).or_default().remove(&shard);
         self.set_load(node, self.load[node] - 1);
+        self.count_bytes(shard, node, -self.bytes(shard));
+    }
+
+    /// Moves `shard` for the disk space of `from`. The balancing will not move it back.
+    pub fn evict(&mut self, shard: usize, from: usize, to: usize) {
+        self.remove(shard, from);
+        self.add(shard, to);
+        self.shards[shard].evicted.push(from);
+    }
+
+    pub fn undo_eviction(&mut self, shard: usize, from: usize, to: usize) {
+        self.remove(shard, to);
+        self.add(shard, from);
+        self.shards[shard].evicted.retain(|node| *node != from);
+    }
+
+    fn count_bytes(&self, shard: usize, node: usize, change: i128) {
+        match self.shards[shard].store_on(node) {
+            Some(_) => self.nodes.disks.remove(node, -change),
+            None => self.nodes.disks.add(node, change),
+        }
     }
 
     fn set_load(&mut self, node: usize, load: usize) {
@@ -137,12 +192,17 @@ impl<'a> Target<'a> {
         let mut intact: SmallVec<[(usize, u16); 5]> = hosts.filter(|&(node, _)| nodes.eligible[node]).collect();
         intact.sort_unstable();
         intact.dedup_by_key(|(node, _)| *node);
-        self.shards.push(ShardTarget { input, replicas, intact: intact.clone(), members: Members::new(), movable });
-        intact.into_iter().for_each(|(node, _)| self.add(shard, node));
+        let (members, evicted) = Default::default();
+        self.shards.push(ShardTarget { input, replicas, intact: intact.clone(), members, evicted, movable });
+        for (node, _) in intact {
+            // An intact replica counts as removed as long as it is no member.
+            nodes.disks.remove(node, self.bytes(shard));
+            self.add(shard, node);
+        }
     }
 
-    /// Drops members until the shard obeys the rack limit and the replica count. A member that is down goes first, and
-    /// then the member on the fullest store.
+    /// Drops members until the shard obeys the rack limit and the replica count. A member that is down goes first, then
+    /// one that lacks disk space, and then the member on the fullest store.
     fn trim(&mut self, shard: usize) {
         loop {
             let entry = &self.shards[shard];
@@ -153,7 +213,8 @@ impl<'a> Target<'a> {
                 let info = self.nodes.list[node];
                 let on_store = entry.store_on(node).map_or(0, |store| self.store_load(node, store));
                 let store_level = fullness(on_store * usize::from(info.stores), info.total_weight());
-                (crowded(node), info.down, store_level, self.level(node))
+                let lacks_space = !self.has_room(node, 0, Watermark::High);
+                (crowded(node), info.down, lacks_space, store_level, self.level(node))
             };
             let candidates = entry.members.iter().copied().filter(|&node| surplus || crowded(node));
             let Some(node) = candidates.max_by_key(urgency) else { return };
@@ -161,24 +222,35 @@ impl<'a> Target<'a> {
         }
     }
 
+    /// Returns whether `shard` would have too few copies. A draining replica still counts as a copy.
+    fn lacks_copies(&self, shard: usize) -> bool {
+        let entry = &self.shards[shard];
+        let stays = |node: &usize| !entry.evicted.contains(node);
+        let copies = entry.replicas.iter().filter_map(|replica| self.nodes.host(replica)).filter(stays).count();
+        let new_copies = entry.members.iter().filter(|&&node| entry.store_on(node).is_none()).count();
+        copies + new_copies < usize::from(self.pool.replicas)
+    }
+
     /// Adds the emptiest allowed nodes until the shard has its replica count or no node is left.
-    fn fill(&mut self, shard: usize) {
-        let wanted = usize::from(self.pool.replicas);
-        while self.shards[shard].members.len() < wanted {
+    ///
+    /// Only a shard that lacks copies may break the rack rule, or use a `limit` above the low watermark.
+    pub fn fill(&mut self, shard: usize, limit: Watermark) {
+        while self.shards[shard].members.len() < usize::from(self.pool.replicas) {
             let entry = &self.shards[shard];
-            // A shard that is short of copies may break the rack rule. A draining replica still counts as a copy.
-            let is_short = || {
-                let copies = entry.replicas.iter().filter(|replica| self.nodes.host(replica).is_some()).count();
-                copies + entry.members.iter().filter(|&&node| entry.store_on(node).is_none()).count() < wanted
-            };
+            let lacks_copies = self.lacks_copies(shard);
+            let limit = if lacks_copies { limit } else { Watermark::Low };
             let in_any_rack = |node| !entry.members.contains(&node) && entry.store_on(node).is_none();
-            let found = self.emptiest(shard, |node| self.racks.allows(&entry.members, None, node));
-            let Some(node) = found.or_else(|| is_short().then(|| self.emptiest(shard, in_any_rack))?) else { return };
+            let found = self.emptiest(shard, limit, |node| self.racks.allows(&entry.members, None, node));
+            let Some(node) = found.or_else(|| lacks_copies.then(|| self.emptiest(shard, limit, in_any_rack))?) else {
+                return;
+            };
             self.add(shard, node);
         }
     }
 
-    fn emptiest(&self, shard: usize, accept: impl Fn(usize) -> bool) -> Option<usize> {
+    /// Returns the node with the lowest level that satisfies `accept`, and stays below `limit` with `shard`.
+    pub fn emptiest(&self, shard: usize, limit: Watermark, accept: impl Fn(usize) -> bool) -> Option<usize> {
+        let accept = |node| accept(node) && self.fits(shard, node, limit);
         let &(level, _) = self.by_level.iter().find(|(_, node)| accept(*node))?;
         self.next_on_ring(shard, level, accept)
     }

@@ -30,6 +30,7 @@ impl<T> Replica<T> {
         let counter = self.journal.reserve(cx.out);
         if self.first_actor.is_none() {
             self.first_actor = Some(self.state().actor);
+            self.expiries.first_counter = Some(counter);
             if !cx.is_confirmed && !self.membership.owners.is_empty() {
                 self.journal.state_mut().actor.0 = cx.random;
             }

@@ -1,11 +1,12 @@
 //! Stores objects in the tree, and merges those of other replicas.
 
 use super::Replica;
-use crate::eventual::object::merge;
+use crate::eventual::object::{merge, value_bytes};
 use crate::eventual::step::{Local, Step};
+use crate::space::Level;
 use bytes::Bytes;
 use ringkv_wire::eventual::log::{Change, Phase};
-use ringkv_wire::eventual::object::{Object, ObjectKey};
+use ringkv_wire::eventual::object::{Item, Object, ObjectKey};
 use ringkv_wire::eventual::peer::{Body, Objects};
 use ringkv_wire::ids::{MemberId, Position};
 use ringkv_wire::limits::VALUE_BYTES_MAX;
@@ -19,8 +20,20 @@ pub(super) enum Origin {
     Replication,
     /// A pull from an intact replica.
     Pull,
+    /// The rest of such a pull, after an object did not fit on the disk. It only serves to free space.
+    PartialPull,
     /// A pull from a damaged replica. An object that `seen` covers is not merged, but must be readable here.
     Salvage,
+}
+
+/// The outcome of a merge of several objects, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Merged {
+    All,
+    /// The disk had no space for some objects.
+    Partly,
+    /// Some objects could not be merged for another reason.
+    Failed,
 }
 
 /// An object with its encoding.
@@ -90,6 +103,39 @@ impl Written {
     }
 }
 
+/// Returns whether replacing `old` by `new` adds no value, or at least halves the size of the values.
+fn frees_space(old: &Object, new: &Object) -> bool {
+    let is_new_value = |item: &Item| item.value.is_some() && !old.clock.covers(item.dot);
+    !new.items.iter().any(is_new_value) || 2 * value_bytes(new) < value_bytes(old)
+}
+
+/// Returns whether a disk that is low on space takes the result of a merge.
+fn admit_to_full_disk<T>(
+    cx: &mut Step<'_, T>,
+    key: &ObjectKey,
+    old: Option<&Object>,
+    new: &Stored,
+    origin: Origin,
+) -> bool {
+    if old.is_some_and(|old| frees_space(old, &new.object)) {
+        return true;
+    }
+    match origin {
+        Origin::Replication => new.object.is_tombstone(),
+        Origin::PartialPull => false,
+        _ if new.object.items.iter().all(|item| item.value.is_none()) => cx.disk.level == Level::Low,
+        // Disks that fill together differ by their last writes, and no tombstone goes without complete pulls.
+        Origin::Pull | Origin::Salvage => {
+            let overdrawn_bytes = cx.out.overdrawn_bytes + (key.as_bytes().len() + new.bytes.len()) as u64;
+            let fits = cx.disk.level == Level::Low && overdrawn_bytes <= cx.disk.overdraft_bytes;
+            if fits {
+                cx.out.overdrawn_bytes = overdrawn_bytes;
+            }
+            fits
+        }
+    }
+}
+
 impl<T> Replica<T> {
     /// Replaces the object of `key`. `None` stands for no object.
     pub(super) fn store(&mut self, cx: &mut Step<'_, T>, key: &ObjectKey, old: Option<&Stored>, new: Option<&Stored>) {
@@ -122,6 +168,7 @@ impl<T> Replica<T> {
             is_tombstone: new.is_some_and(Stored::awaits_purge),
         };
         self.index_change(&change);
+        self.purge.on_write(key);
         new.iter().filter(|_| change.is_tombstone).for_each(|new| self.purge.on_tombstone(&new.object.clock));
         let expires = new.is_some_and(|new| self.schedule_expiry(key, &new.object));
         self.journal.push(Change { is_tombstone: change.is_tombstone || expires, ..change }, cx.out);
@@ -140,7 +187,7 @@ impl<T> Replica<T> {
         }
     }
 
-    /// Takes one object out of `objects` for each of `locals`, and merges it. Returns whether all could be merged.
+    /// Takes one object out of `objects` for each of `locals`, and merges it.
     ///
     /// Only a pull may change the value of a known dot. A read repair could otherwise spread a corrupt value, whereas
     /// such a value leaves its Merkle leaf unchanged and is not pulled.
@@ -150,9 +197,9 @@ impl<T> Replica<T> {
         objects: &mut Objects,
         locals: Vec<Local>,
         origin: Origin,
-    ) -> bool {
+    ) -> Merged {
         let mut written = Written::new(locals.len());
-        let mut is_complete = true;
+        let mut outcome = Merged::All;
         for ((key, mut incoming), local) in objects.drain(..locals.len().min(objects.len())).zip(locals) {
             // A keyspace that the map does not know *yet* is merged, or `seen` could cover what the replica lacks.
             if cx.map.is_dropped(key.keyspace()) || self.merkle.leaf_of(key.as_bytes()).is_none() {
@@ -161,7 +208,7 @@ impl<T> Replica<T> {
             self.merkle.prefetch(key.as_bytes());
             incoming.items.iter().for_each(|item| self.check_own_dot(cx, item.dot));
             let (Ok(old), false) = (written.current(&key, local), self.has_untrusted_state()) else {
-                is_complete = false;
+                outcome = Merged::Failed;
                 continue;
             };
             if origin == Origin::Salvage && self.state().seen.covers_all(&incoming.clock) {
@@ -179,7 +226,11 @@ impl<T> Replica<T> {
             let new = Stored::new_in(self.without_settled_markers(merged), &mut written.packer);
             // A table cannot hold more. It takes the concurrent full objects of 16 actors to get here.
             if new.bytes.len() > VALUE_BYTES_MAX {
-                is_complete = false;
+                outcome = Merged::Failed;
+                continue;
+            }
+            if cx.disk.level >= Level::Low && !admit_to_full_disk(cx, &key, old_object, &new, origin) {
+                outcome = outcome.max(Merged::Partly);
                 continue;
             }
             debug_assert_ne!(self.state().phase, Phase::Stopped, "the owners may have pulled from a stopped replica");
@@ -187,7 +238,7 @@ impl<T> Replica<T> {
             self.store(cx, &key, old.as_ref(), Some(&new));
             written.insert(key, new.object);
         }
-        is_complete
+        outcome
     }
 
     /// Merges the objects of a write, a read repair or a hint. Returns whether some need another step.
@@ -200,7 +251,7 @@ impl<T> Replica<T> {
     ) -> bool {
         // During the copy `seen` is empty, so the replica would keep an old value whose tombstone is purged.
         let accepts = matches!(self.state().phase, Phase::CatchingUp | Phase::Established);
-        if !accepts || !self.merge_objects(cx, objects, locals, Origin::Replication) {
+        if !accepts || self.merge_objects(cx, objects, locals, Origin::Replication) != Merged::All {
             self.refuse(cx, from);
             return false;
         }

@@ -6,16 +6,18 @@
 //! 3. The puller then reflects S, and adds it to its `seen`. It also keeps S as the source's *report*, for the purge.
 //!
 //! One pass suffices under continuous writes, because S is fixed before the comparison. An interrupted pull keeps the
-//! objects that it has merged, and leaves `seen` alone.
+//! objects that it has merged, and leaves `seen` alone. So does a *partial* pull, in which a full disk takes only the
+//! objects that free space.
 
 use super::Replica;
-use super::objects::Origin;
+use super::objects::{Merged, Origin};
 use crate::eventual::merkle::leaves_below;
 use crate::eventual::step::{Local, Step};
+use crate::space::Level;
 use bytes::Bytes;
 use ringkv_wire::eventual::clock::VersionVector;
 use ringkv_wire::eventual::log::Phase;
-use ringkv_wire::eventual::peer::{Body, Message, Summary};
+use ringkv_wire::eventual::peer::{Body, Message, Objects, Summary};
 use ringkv_wire::ids::{MemberId, StoreId};
 use ringkv_wire::limits::MERKLE_LEAVES;
 use ringkv_wire::ring::topology::ReplicaRole;
@@ -72,6 +74,8 @@ impl Puller {
 struct Pull {
     source: MemberId,
     hand_over: bool,
+    /// Whether the disk had no space for an object.
+    is_partial: bool,
     began_ns: u64,
     /// The current request, its ID, and the number of times that it was sent.
     request: Body,
@@ -153,6 +157,7 @@ impl<T> Replica<T> {
         self.puller.current = Some(Pull {
             source,
             hand_over,
+            is_partial: false,
             began_ns: cx.now.boot_ns,
             request: Body::Begin { revision, root, seen, hand_over },
             id: u64::from(self.puller.number) << 32 | 1,
@@ -169,7 +174,8 @@ impl<T> Replica<T> {
     /// Returns the replica to pull from now, and whether it must have stopped.
     fn pick_source(&mut self, cx: &Step<'_, T>) -> Option<(MemberId, bool)> {
         let phase = self.state().phase;
-        if !self.is_listed() || phase == Phase::Stopped || !cx.has_room || self.has_untrusted_state() {
+        let has_room = cx.has_room && (phase != Phase::Copying || cx.disk.level == Level::Enough);
+        if !self.is_listed() || phase == Phase::Stopped || !has_room || self.has_untrusted_state() {
             return None;
         }
         let may_take_offer = phase == Phase::Established && !std::mem::take(&mut self.puller.took_offer);
@@ -329,9 +335,8 @@ impl<T> Replica<T> {
             },
             _ => None,
         };
-        let origin = if pull.summary.as_ref().is_some_and(|it| it.is_damaged) { Origin::Salvage } else { Origin::Pull };
-        let is_merged = self.state().phase != Phase::Stopped && self.merge_objects(cx, objects, locals, origin);
-        let Some(fetched) = fetched.filter(|_| is_merged) else {
+        let may_go_on = self.state().phase != Phase::Stopped && self.merge_page(cx, &mut pull, objects, locals);
+        let Some(fetched) = fetched.filter(|_| may_go_on) else {
             self.fail_pull(cx, pull);
             return None;
         };
@@ -348,6 +353,19 @@ impl<T> Replica<T> {
         None
     }
 
+    /// Merges the first objects of a page. Returns whether the rest of the pull is still of use.
+    fn merge_page(&mut self, cx: &mut Step<'_, T>, pull: &mut Pull, objects: &mut Objects, locals: Vec<Local>) -> bool {
+        let origin = match &pull.summary {
+            Some(summary) if summary.is_damaged => Origin::Salvage,
+            _ if pull.is_partial => Origin::PartialPull,
+            _ => Origin::Pull,
+        };
+        let merged = self.merge_objects(cx, objects, locals, origin);
+        pull.is_partial |= merged == Merged::Partly;
+        let needs_all = pull.hand_over || self.state().phase == Phase::Copying;
+        merged == Merged::All || (merged == Merged::Partly && !needs_all)
+    }
+
     /// Returns the time that `bytes` take at this pull's share of the node's rate for moves.
     fn pause_ns(&self, cx: &Step<'_, T>, bytes: u64) -> u64 {
         let stores = cx.map.node(self.me.store.node).map_or(1, |node| node.stores);
@@ -359,10 +377,20 @@ impl<T> Replica<T> {
     }
 
     fn complete_pull(&mut self, cx: &mut Step<'_, T>, pull: Pull) {
-        let Pull { source, hand_over, began_ns, summary: Some(summary), read_bytes, .. } = pull else { return };
+        let Pull { source, hand_over, is_partial, began_ns, summary: Some(summary), read_bytes, .. } = pull else {
+            return;
+        };
         self.puller.due_ns = 0;
         if self.is_damaged() || self.state().phase == Phase::Stopped {
             return;
+        }
+        let cost = read_bytes.saturating_mul(cx.replicas as u64);
+        let pause_ns = cost.saturating_mul(1_000_000_000 / ROUTINE_BYTES_PER_S).min(INTERVAL_MAX_NS);
+        if is_partial {
+            cx.out.counters.pulls_interrupted += 1;
+            // The next pull transfers the skipped objects again.
+            let due_ns = cx.now.boot_ns + (READ_DISCOUNT * pause_ns).clamp(INTERVAL_NS, INTERVAL_MAX_NS);
+            return self.membership.owner_mut(source).into_iter().for_each(|owner| owner.pull_due_ns = due_ns);
         }
         if !summary.is_damaged {
             cx.out.counters.pulls_completed += 1;
@@ -381,8 +409,6 @@ impl<T> Replica<T> {
             if let Some(owner) = self.membership.owner_mut(source) {
                 owner.report = Some((summary.seen, began_ns));
                 owner.report_wall_ms = summary.wall_ms;
-                let cost = read_bytes.saturating_mul(cx.replicas as u64);
-                let pause_ns = cost.saturating_mul(1_000_000_000 / ROUTINE_BYTES_PER_S).min(INTERVAL_MAX_NS);
                 let is_urgent = owner.pull_due_ns == 0 || (is_leaver && !hand_over);
                 owner.pull_due_ns = if is_urgent { 0 } else { owner.pull_due_ns.max(cx.now.boot_ns + pause_ns) };
             }

@@ -2,7 +2,7 @@
 //!
 //! A tombstone goes once the own `seen` and the report of every other owner cover its clock. No owner holds the old
 //! value then, and `seen` rejects any copy of it that is still in transit. An owner that is away only delays the
-//! purge. A pass also compares each leaf's hash with its objects.
+//! purge. A pass also replaces dead values by deletions, and compares each leaf's hash with its objects.
 //!
 //! A last-writer-wins tombstone also stays for a grace period, in which it beats the retries of earlier puts. One that
 //! still holds a losing value, or comes from a wrong clock, needs a further step: see [`Replica::repeat_deletion`].
@@ -18,16 +18,18 @@ use ringkv_wire::eventual::clock::VersionVector;
 use ringkv_wire::eventual::log::Phase;
 use ringkv_wire::eventual::object::{Object, ObjectKey, timestamp_at};
 use ringkv_wire::eventual::request::{Attempt, Update};
-use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::ids::{KeyspaceId, Position};
 use ringkv_wire::packer::Packer;
 use ringkv_wire::ring::topology::NodeState;
 
 /// Pause between two passes, ns.
 const INTERVAL_NS: u64 = 1_000_000_000;
-/// The rate at which all replicas of a store together read for their passes.
+/// The rate at which all replicas of a store together read for their passes, apart from what they remove.
 const BYTES_PER_S: u64 = 16 << 20;
 /// Maximum number of leaves in one scan.
 const SCAN_LEAVES_MAX: usize = 256;
+/// The number of writes during one scan from which its rows are discarded.
+const WRITTEN_MAX: usize = 1 << 16;
 
 #[derive(Debug)]
 pub(super) struct Purge {
@@ -37,6 +39,8 @@ pub(super) struct Purge {
     marked: LeafSet,
     /// The leaves that have changed since the scan began. Its rows for them may be outdated.
     changed: LeafSet,
+    /// The positions of the keys that have changed during the scan. All other rows are current.
+    written: Vec<Position>,
     /// What the owners had all seen when the last pass began, unless that pass may have missed something.
     searched_with: Option<VersionVector>,
     /// The leaves that were not compared with their objects since the replica has lost data.
@@ -44,7 +48,7 @@ pub(super) struct Purge {
     /// Whether a pass has left markers or tombstones that may go as they age.
     awaits_aging: bool,
     /// The ages for the grace period. A wrong clock on one owner must not keep the tombstones of all keys.
-    ages: Ages,
+    pub ages: Ages,
     pass: Option<Pass>,
 }
 
@@ -57,6 +61,8 @@ struct Pass {
     remains: Remains,
     /// The keyspaces that were dropped before the pass began.
     dropped: Vec<KeyspaceId>,
+    /// The leaves to visit if they are marked.
+    scope: LeafSet,
 }
 
 #[derive(Debug, Default)]
@@ -66,12 +72,13 @@ struct Remains {
     is_outdated: bool,
 }
 
-/// The next step for a tombstone or an expired value that every owner has merged.
+/// The next step for a dead value, or for a tombstone that every owner has merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RemovalStep {
-    /// A new deletion with this timestamp must replace it.
+    /// A new deletion with this timestamp and attempt ID must replace it.
     Repeat {
         timestamp: u64,
+        attempt: u64,
     },
     /// Its grace period has not ended.
     Wait,
@@ -84,6 +91,7 @@ impl Purge {
             due_ns: 0,
             marked: LeafSet::EMPTY,
             changed: LeafSet::EMPTY,
+            written: Vec::new(),
             searched_with: None,
             unverified: None,
             awaits_aging: false,
@@ -96,11 +104,6 @@ impl Purge {
         self.marked.contains(leaf)
     }
 
-    pub fn mark(&mut self, leaf: u16) {
-        self.marked.insert(leaf);
-        self.searched_with = None;
-    }
-
     fn mark_all(&mut self) {
         self.marked = LeafSet::ALL;
         self.searched_with = None;
@@ -110,6 +113,13 @@ impl Purge {
         self.changed.insert(leaf);
         if is_tombstone {
             self.marked.insert(leaf);
+        }
+    }
+
+    /// Records that the running scan, if there is one, may have an outdated row for `key`.
+    pub fn on_write(&mut self, key: &ObjectKey) {
+        if self.due_ns == u64::MAX && self.written.len() < WRITTEN_MAX {
+            self.written.push(key.position());
         }
     }
 
@@ -166,7 +176,8 @@ impl<T> Replica<T> {
             self.journal.state_mut().timestamp = timestamp_at(cx.now.wall_ms);
         }
         let Some(pass) = self.purge.pass.take().or_else(|| self.begin_pass(cx)) else { return };
-        let leaves: Vec<u16> = self.purge.marked.iter_from(pass.leaf).take(SCAN_LEAVES_MAX).collect();
+        let leaves = self.purge.marked.iter_from(pass.leaf).filter(|&leaf| pass.scope.contains(leaf));
+        let leaves: Vec<u16> = leaves.take(SCAN_LEAVES_MAX).collect();
         if leaves.is_empty() {
             return self.end_pass(&pass);
         }
@@ -181,20 +192,25 @@ impl<T> Replica<T> {
 
     /// Returns a new pass, unless it could remove nothing more than the last one.
     fn begin_pass(&mut self, cx: &Step<'_, T>) -> Option<Pass> {
-        self.mark_expired_leaves(cx);
+        let due = self.take_due_leaves(cx);
+        let has_due_leaves = due != LeafSet::EMPTY;
+        if has_due_leaves {
+            due.iter_from(0).for_each(|leaf| self.purge.marked.insert(leaf));
+        }
         let dropped: Vec<_> = self.state().keyspaces.iter().copied().filter(|&id| cx.map.is_dropped(id)).collect();
-        let seen_by_all = self.seen_by_all();
+        let seen_by_all = self.seen_by_all().unwrap_or_default();
         let has_lost_data = self.state().has_lost_data;
         if has_lost_data && self.purge.unverified.is_none() {
             self.purge.unverified = Some(LeafSet::ALL);
             self.purge.mark_all();
         } else if !dropped.is_empty() {
             self.purge.mark_all();
-        } else if !has_lost_data && (seen_by_all.is_none() || seen_by_all == self.purge.searched_with) {
-            return None;
+        } else if !has_lost_data && self.purge.searched_with.as_ref() == Some(&seen_by_all) {
+            // The tombstones in the other leaves still wait for an owner.
+            return has_due_leaves.then(|| Pass { scope: due, ..Pass::default() });
         }
-        self.purge.searched_with = seen_by_all;
-        Some(Pass { dropped, ..Pass::default() })
+        self.purge.searched_with = Some(seen_by_all);
+        Some(Pass { dropped, scope: LeafSet::ALL, ..Pass::default() })
     }
 
     fn end_pass(&mut self, pass: &Pass) {
@@ -211,22 +227,32 @@ impl<T> Replica<T> {
     /// Handles the rows of a scan of `leaves`.
     pub(super) fn purge_rows(&mut self, cx: &mut Step<'_, T>, leaves: &[u16], rows: Option<Rows>) {
         self.purge.due_ns = cx.now.boot_ns + INTERVAL_NS;
-        let rows = rows.filter(|_| self.may_purge());
+        let mut written = std::mem::take(&mut self.purge.written);
+        written.sort_unstable();
+        let rows = rows.filter(|_| self.may_purge() && written.len() < WRITTEN_MAX);
         let (Some(mut pass), Some(Rows { rows, next, read_bytes })) = (self.purge.pass.take(), rows) else {
             return self.purge.searched_with = None;
         };
         // The owners may have changed during the scan.
-        let seen_by_all = self.seen_by_all();
+        let seen_by_all = self.seen_by_all().unwrap_or_default();
+        let bytes_before = self.state().bytes;
         let changed = self.purge.changed.clone();
         // With a new owner, this pass leaves tombstones that the same `seen` covers once that owner has reported.
-        self.purge.searched_with.take_if(|began| seen_by_all.as_ref().is_none_or(|now| !now.covers_all(began)));
+        self.purge.searched_with.take_if(|began| !seen_by_all.covers_all(began));
         let next_leaf = next.as_ref().and_then(|next| self.merkle.leaf_of(next));
         let mut rows = rows.into_iter().peekable();
         for &leaf in leaves.iter().take_while(|&&leaf| next_leaf.is_none_or(|next_leaf| leaf <= next_leaf)) {
             pass.remains.is_outdated |= changed.contains(leaf);
-            let seen_by_all = seen_by_all.as_ref().filter(|_| !changed.contains(leaf));
-            while let Some(row) = rows.next_if(|(key, _)| self.merkle.leaf_of(key) == Some(leaf)) {
-                self.purge_row(cx, row, seen_by_all, &mut pass);
+            while let Some((key, value)) = rows.next_if(|(key, _)| self.merkle.leaf_of(key) == Some(leaf)) {
+                let (Ok(key), Ok(stored)) = (ObjectKey::from_bytes(key), Stored::decode(value)) else { continue };
+                if pass.dropped.contains(&key.keyspace()) {
+                    // The keys of these keyspaces have not changed since before the scan.
+                    self.store(cx, &key, Some(&stored), None);
+                } else if written.binary_search(&key.position()).is_ok() {
+                    self.skip_row(&key, &stored);
+                } else {
+                    self.purge_row(cx, &key, stored, &seen_by_all, &mut pass.remains);
+                }
             }
             if next_leaf != Some(leaf) {
                 self.finish_leaf(cx, leaf, &std::mem::take(&mut pass.remains));
@@ -236,45 +262,59 @@ impl<T> Replica<T> {
         pass.start = next.unwrap_or_default();
         self.purge.pass = Some(pass);
         self.purge.changed = LeafSet::EMPTY;
-        self.purge.due_ns = cx.now.boot_ns + (read_bytes * cx.replicas) as u64 * (1_000_000_000 / BYTES_PER_S);
+        // Only the bytes that stay count, so that the passes keep up with any rate of expiring writes.
+        let freed_bytes = bytes_before.saturating_sub(self.state().bytes);
+        let cost_bytes = (read_bytes as u64).saturating_sub(freed_bytes) * cx.replicas as u64;
+        self.purge.due_ns = cx.now.boot_ns + cost_bytes * (1_000_000_000 / BYTES_PER_S);
+    }
+
+    /// Leaves a row that may be outdated to a later pass.
+    fn skip_row(&mut self, key: &ObjectKey, stored: &Stored) {
+        self.schedule_expiry(key, &stored.object);
+        if stored.awaits_purge() {
+            self.purge.on_tombstone(&stored.object.clock);
+        }
     }
 
     fn purge_row(
         &mut self,
         cx: &mut Step<'_, T>,
-        (key, value): (Bytes, Bytes),
-        seen_by_all: Option<&VersionVector>,
-        Pass { remains, dropped, .. }: &mut Pass,
+        key: &ObjectKey,
+        mut stored: Stored,
+        seen_by_all: &VersionVector,
+        remains: &mut Remains,
     ) {
-        let (Ok(key), Ok(mut stored)) = (ObjectKey::from_bytes(key), Stored::decode(value)) else { return };
-        if seen_by_all.is_some() && !stored.object.markers.is_empty() && !cx.map.is_dropped(key.keyspace()) {
+        if !stored.object.markers.is_empty() && !cx.map.is_dropped(key.keyspace()) {
             let new = Stored::new(self.without_settled_markers(stored.object.clone()));
             if new.bytes != stored.bytes {
-                self.store(cx, &key, Some(&stored), Some(&new));
+                self.store(cx, key, Some(&stored), Some(&new));
                 stored = new;
             }
         }
-        let awaits_purge = stored.awaits_purge();
-        let has_markers = !stored.object.markers.is_empty();
-        // An expired value is a tombstone that still holds a value, so its deletion is repeated too.
-        let has_expired = self.check_expiry(cx, &key, &stored.object);
-        let is_due = (stored.object.is_tombstone() || has_expired)
-            && !has_markers
-            && seen_by_all.is_some_and(|seen| seen.covers_all(&stored.object.clock));
-        let removal = is_due.then(|| self.next_removal_step(cx, &stored.object));
-        let is_purged = removal == Some(RemovalStep::Purge);
-        self.purge.awaits_aging |= has_markers || removal == Some(RemovalStep::Wait);
-        // The keys of these keyspaces have not changed since before the scan, even if their leaf has.
-        if is_purged || dropped.contains(&key.keyspace()) {
-            cx.out.counters.tombstones_purged += u64::from(is_purged);
-            return self.store(cx, &key, Some(&stored), None);
-        }
-        let repeated = match removal {
-            Some(RemovalStep::Repeat { timestamp }) => self.repeat_deletion(cx, &key, &stored, timestamp),
-            _ => None,
+        let object = &stored.object;
+        // A forged object may have an empty clock, which is covered even without a report.
+        let has_reports = self.membership.owners.iter().all(|owner| owner.report.is_some());
+        let is_settled = has_reports && object.markers.is_empty() && seen_by_all.covers_all(&object.clock);
+        let removal = if self.check_dead_values(cx, key, object, is_settled) {
+            // The deletion stands for the winner, so a cancellation that an absent owner holds must remove it too.
+            object.winner().map(|winner| RemovalStep::Repeat { timestamp: winner.timestamp, attempt: winner.attempt })
+        } else {
+            (is_settled && object.is_tombstone()).then(|| self.next_removal_step(cx, object))
         };
+        let has_aging_marker = object.markers.iter().any(|marker| seen_by_all.covers(marker.dot));
+        self.purge.awaits_aging |= has_aging_marker || removal == Some(RemovalStep::Wait);
+        let repeated = match removal {
+            Some(RemovalStep::Purge) => {
+                cx.out.counters.tombstones_purged += 1;
+                return self.store(cx, key, Some(&stored), None);
+            }
+            Some(RemovalStep::Repeat { timestamp, attempt }) => {
+                self.repeat_deletion(cx, key, &stored, timestamp, attempt)
+            }
+            Some(RemovalStep::Wait) | None => None,
+        };
+        remains.has_tombstone |= stored.awaits_purge() || removal.is_some();
         remains.hash ^= key.hash_with(&repeated.unwrap_or(stored).bytes);
-        remains.has_tombstone |= awaits_purge || has_expired;
     }
 
     fn next_removal_step(&self, cx: &Step<'_, T>, tombstone: &Object) -> RemovalStep {
@@ -282,21 +322,19 @@ impl<T> Replica<T> {
         let Some(winner) = tombstone.winner() else { return RemovalStep::Purge };
         // Each write that this replica has not pulled yet has a higher timestamp.
         let past = timestamp_at(self.time_of_all_ms(cx)).saturating_sub(1);
-        if tombstone.items.iter().any(|item| item.value.is_some()) {
-            RemovalStep::Repeat { timestamp: winner.timestamp }
-        } else if !self.purge.ages.old.covers_all(&tombstone.clock) {
+        if !self.purge.ages.old.covers_all(&tombstone.clock) {
             RemovalStep::Wait
         } else if winner.timestamp > past {
             // A clock is or was wrong. A put after the purge would lose against the copies on the other owners.
-            RemovalStep::Repeat { timestamp: past }
+            RemovalStep::Repeat { timestamp: past, attempt: 0 }
         } else {
             RemovalStep::Purge
         }
     }
 
-    /// Replaces a last-writer-wins tombstone that holds a losing value by a new deletion, and returns that.
+    /// Replaces a last-writer-wins tombstone or expired value by a new deletion, and returns that.
     ///
-    /// An owner may have purged the deletion before the value arrived from an evacuated node. The value is the winner
+    /// An owner may have purged the deletion before a loser arrived from an evacuated node. The value is the winner
     /// there, although that owner's `seen` covers both writes. The new dot makes every owner merge the outcome before
     /// any of them purges it. The timestamp never rises, so that the deletion wins against no further write.
     fn repeat_deletion(
@@ -305,18 +343,20 @@ impl<T> Replica<T> {
         key: &ObjectKey,
         tombstone: &Stored,
         timestamp: u64,
+        attempt: u64,
     ) -> Option<Stored> {
         if self.check_serving().is_err() {
             self.purge.searched_with = None;
             return None;
         }
-        let deletion = (Update::Assign(None), Attempt::default(), Precedence { timestamp, ..Precedence::default() });
+        let attempt = Attempt { id: attempt, ..Attempt::default() };
+        let deletion = (Update::Assign(None), attempt, Precedence { timestamp, ..Precedence::default() });
         self.log_write(cx, key, Some(tombstone.clone()), deletion, &mut Packer::new(1)).ok().map(|(_, stored)| stored)
     }
 
     fn finish_leaf(&mut self, cx: &mut Step<'_, T>, leaf: u16, remains: &Remains) {
         if remains.is_outdated {
-            return self.purge.searched_with = None;
+            return;
         }
         self.purge.unverified.iter_mut().for_each(|leaves| leaves.remove(leaf));
         let error = self.merkle.leaf(leaf) ^ remains.hash;

@@ -146,6 +146,8 @@ fn run(seed: u64, map: &ClusterMap) {
             replicas: 1,
             transfers: 0,
             has_room: true,
+            peer_time_ms: Some(now.wall_ms),
+            disk: ringkv_core::eventual::DiskRoom::UNLIMITED,
             is_confirmed: true,
             out,
         };

@@ -3,7 +3,7 @@
 use crate::meta::commands::{alter, create, pause};
 use crate::meta::model::{Model, REPLACE_AFTER_S, profile};
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
-use ringkv_wire::ids::{Incarnation, NodeId, ShardId, StoreId};
+use ringkv_wire::ids::{NodeId, ShardId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, Command};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::ReplicaRole::{self, Joining, Leaving, Staying};
@@ -24,7 +24,7 @@ fn set_quorums(name: &str, read_quorum: Option<u8>, write_quorum: Option<u8>) ->
 }
 
 /// Returns a cluster with one store per node, whose keyspace `carts` has only [`SHARD`].
-fn with_one_shard(nodes: u32, replicas: u8) -> Model {
+pub fn with_one_shard(nodes: u32, replicas: u8) -> Model {
     let mut model = Model::new(nodes, 1, 4);
     model.apply(create_eventual("carts", Some(replicas), 1, (None, None)));
     model
@@ -61,7 +61,7 @@ fn start_stalled_move(model: &mut Model) -> (u32, u32) {
 }
 
 #[track_caller]
-fn assert_refused(model: &mut Model, command: Command, cause: &str) {
+pub fn assert_refused(model: &mut Model, command: Command, cause: &str) {
     let before = model.map.clone();
     let reply = model.command(command.clone());
     assert!(matches!(&reply, AdminReply::Refused(reason) if reason.contains(cause)), "{command:?}: {reply:?}");
@@ -365,15 +365,4 @@ fn evacuated_node_is_removed_only_by_force_or_after_it_has_returned() {
             model.apply(Command::Remove(NodeId(1)));
         }
     }
-}
-
-#[test]
-fn wiped_node_is_replaced_and_removed_without_force() {
-    let mut model = with_one_shard(3, 3);
-    model.stopped.insert(NodeId(2));
-    model.run(4);
-    model.apply(Command::Join(NodeProfile { incarnation: Incarnation(99), ..profile(2, 1) }));
-    model.run(15);
-    model.assert_at_rest();
-    assert!(model.map.is_removed(NodeId(2)));
 }

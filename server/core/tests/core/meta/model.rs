@@ -4,7 +4,7 @@
 use ringkv_core::meta::{self, Controller};
 use ringkv_wire::ids::{ClusterId, MemberId, NodeId, Now, ShardId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions, PlanReport, SettingsChange};
-use ringkv_wire::msg::meta::StoreReport;
+use ringkv_wire::msg::meta::{SpaceReport, StoreReport};
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeProfile, ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,6 +32,8 @@ pub struct Model {
     pub stalled: BTreeSet<NodeId>,
     /// The nodes that report undelivered writes.
     pub undelivered: BTreeSet<NodeId>,
+    /// The nodes that lack the space for writes.
+    pub full: BTreeSet<NodeId>,
     /// The size of each shard, and the free space of each store, bytes.
     pub sizes: BTreeMap<ShardId, u64>,
     pub free_bytes: Option<u64>,
@@ -73,6 +75,7 @@ impl Model {
             damaged,
             stalled,
             undelivered,
+            full: BTreeSet::new(),
             sizes: BTreeMap::new(),
             free_bytes: None,
             rewriting: Vec::new(),
@@ -192,7 +195,8 @@ impl Model {
             let sizes = std::mem::take(&mut sizes);
             let rewriting = self.rewriting.clone();
             let report = StoreReport { sizes, rewriting, free_bytes: self.free_bytes, ..report };
-            self.controller.on_report(self.now, store, report);
+            let full = self.full.contains(&store.node).then(|| SpaceReport { is_full: true, ..Default::default() });
+            self.controller.on_report(self.now, store, StoreReport { space: full.or(report.space), ..report });
         }
         let out = self.controller.poll(self.now, &|node| self.gossip_down.contains(&node));
         self.replies.extend(out.replies.into_iter().map(|(_, id, reply)| (id, reply)));

@@ -369,7 +369,7 @@ fn moves_within_a_node_wait_for_all_nodes_and_for_disk_space() {
         checked_plan(&cluster).moves.len()
     };
     assert_eq!(
-        [moves(|_| {}), moves(|c| c.nodes[1].down = true), moves(|c| _ = c.nodes[0].full_pools.insert(1))],
+        [moves(|_| {}), moves(|c| c.nodes[1].down = true), moves(|c| c.nodes[0].disk = Some(Default::default()))],
         [4, 0, 0]
     );
 }

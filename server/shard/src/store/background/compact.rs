@@ -4,7 +4,8 @@
 //! therefore does not let level 0 of the other trees grow until writers are throttled. A tree uses one slot at a time.
 //!
 //! If no compaction is due or running, the store purges a tree of dropped keyspaces, runs a full compaction for an
-//! operator or for an idle tree, or measures a tree's dead data. The tree itself chooses the input tables.
+//! operator or for an idle tree, trims a tree whose compaction does not fit, or measures a tree's dead data. The tree
+//! itself chooses the input tables.
 
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::BackgroundHandler;
@@ -41,6 +42,9 @@ fn fill_slots<T: Copy, U: Ord + Copy>(
 impl BackgroundHandler<'_> {
     /// Starts the most urgent compaction for each free slot. On a full disk, only those that free space run.
     pub(crate) fn start_compaction(&mut self, now: Now) {
+        if self.wal.is_space_claimed(self.env) {
+            return self.env.engine.set_due_runs(0);
+        }
         let busy: Vec<_> = self.shards.trees().filter_map(|state| state.maintenance.compacting).collect();
         if self.wal.is_disk_full() || (self.wal.lacks_space(self.env) && self.pick_purge(now).is_some()) {
             self.env.engine.set_due_runs(0);
@@ -78,14 +82,16 @@ impl BackgroundHandler<'_> {
         }
     }
 
-    /// Starts a purge, a step of a full compaction or a measurement. No compaction may be running.
+    /// Starts a purge, a step of a full compaction, a trim or a measurement. No compaction may be running.
     fn start_optional_compaction(&mut self, now: Now) {
         if let Some(key) = self.pick_purge(now) {
             return self.start_purge(key);
         }
         let requested = self.pick_manual_compaction(now);
         let Some(key) = requested.or_else(|| self.pick_full_compaction(now)) else {
-            return self.start_measurement(now);
+            return if !self.start_trim(now) {
+                self.start_measurement(now)
+            };
         };
         let Some(state) = self.shards.tree_mut(key) else { return };
         state.maintenance.compacting = Some(Deep);
@@ -108,19 +114,6 @@ impl BackgroundHandler<'_> {
             measurement.await;
             TaskResult::Compacted { key, compacted: Ok(false) }
         });
-    }
-
-    /// Starts to rewrite one table that a split has left with the keys of two shards. Returns whether there was one.
-    fn start_rewrite(&mut self, now: Now) -> bool {
-        let is_free = |state: &&TreeState| !state.maintenance.is_compacting() && self.may_compact(now, state);
-        let due = self.shards.trees().filter(is_free).find(|state| state.tree.has_inherited_tables());
-        let Some(state) = due.map(ShardState::key).and_then(|key| self.shards.tree_mut(key)) else { return false };
-        state.maintenance.compacting = Some(Deep);
-        let key = state.key();
-        let tree = state.tree.clone();
-        self.counters.inherited_table_rewrites += 1;
-        self.spawn_job(async move { TaskResult::Compacted { key, compacted: tree.rewrite_inherited_table().await } });
-        true
     }
 
     fn start_purge(&mut self, key: ReplicaKey) {
@@ -149,7 +142,7 @@ impl BackgroundHandler<'_> {
             is_idle
                 && self.may_compact(now, state)
                 && (maintenance.compacting_fully || tree.needs_full_compaction())
-                && self.has_space_for(state, 0)
+                && tree.full_step_bytes() <= self.wal.compaction_bytes()
         };
         self.shards.trees().find(is_due).map(ShardState::key)
     }

@@ -160,12 +160,36 @@ impl BackgroundHandler<'_> {
     pub(super) fn pick_manual_compaction(&mut self, now: Now) -> Option<ReplicaKey> {
         self.awaiting_manual_compaction().into_iter().find(|&key| {
             self.advance_manual_step(now, key);
+            if self.is_trimmed_instead(key) {
+                return false;
+            }
             let Some(ShardState { tree, maintenance, .. }) = self.shards.tree_mut(key) else { return false };
             let Some(ManualStep::Compact(steps)) = &mut maintenance.manual else { return false };
             let continues = steps.should_continue(tree);
             maintenance.manual = maintenance.manual.filter(|_| continues);
             continues
         })
+    }
+
+    /// Returns whether the next step of the replica's full compaction does not fit on the disk. The replica is then
+    /// finished once no trim is left.
+    fn is_trimmed_instead(&mut self, key: ReplicaKey) -> bool {
+        let Some(state) = self.shards.tree(key.shard) else { return false };
+        let is_compacting = matches!(state.maintenance.manual, Some(ManualStep::Compact(_)));
+        if !is_compacting || state.tree.full_step_bytes() <= self.wal.compaction_bytes() {
+            return false;
+        }
+        if state.tree.can_trim(&self.trim_budget(state)) {
+            return true;
+        }
+        if let Some(bytes) = state.tree.trim_needed_bytes() {
+            let mib = bytes.div_ceil(1 << 20);
+            let cause = format!("rewriting a table needs {mib} MiB of free disk space; free that, or delete more keys");
+            self.skip_manual_compaction(key, &cause);
+        } else if let Some(state) = self.shards.tree_mut(key) {
+            state.maintenance.manual = None;
+        }
+        true
     }
 
     /// Gives up the requested compaction of a replica, if it has one, and records the `cause` for the operator.

@@ -45,17 +45,31 @@ impl WalActivity {
 impl BackgroundHandler<'_> {
     /// Extends the WAL's retention while a follower may need it, and otherwise lets the WAL shrink if it hardly grows.
     pub(crate) fn update_wal_retention(&mut self, now: Now) {
+        if !self.health.retains_log() {
+            self.wal.space.eventual_bytes = 0;
+        }
+        let prefers_snapshots = self.prefers_snapshots();
         let activity = &mut self.background.wal_activity;
         activity.observe(now.boot_ns, self.wal.storage.stats().written_bytes, self.env.config.limits.segment_bytes);
-        let is_extended = self.health.retains_log() && !self.background.manual.is_running();
+        let is_extended = self.health.retains_log() && !prefers_snapshots && !self.background.manual.is_running();
         // Followers do not count here. Each brief lag would create the spare segment, and its end would remove it.
         self.wal.storage.set_idle(activity.is_idle);
-        if activity.is_idle && !is_extended && !self.wal.is_congested(now) && !self.may_have_lagging_followers(now) {
+        let may_shrink = activity.is_idle && !is_extended && !self.wal.is_congested(now);
+        if may_shrink && (prefers_snapshots || !self.may_have_lagging_followers(now)) {
             return self.wal.end_retention();
         }
         // Beyond the size of the tables, a snapshot is cheaper than the log.
         let table_bytes = self.shards.iter().filter(|_| is_extended).map(|state| state.tree.table_bytes()).sum();
         self.wal.set_retention(self.env, self.snapshots.outgoing_bytes().max(table_bytes));
+    }
+
+    /// Whether the log that an absent voter needs lies between so many eventual entries that it is not worth keeping.
+    fn prefers_snapshots(&self) -> bool {
+        let limits = &self.env.config.limits;
+        let usual_bytes = if self.background.wal_activity.is_idle { 0 } else { limits.wal_retention_bytes };
+        let excess_bytes = self.wal.space.eventual_bytes.saturating_sub(usual_bytes.max(limits.segment_bytes));
+        let sizes = self.shards.iter().map(|state| state.tree.table_bytes() + state.tree.memtable_bytes() as u64);
+        excess_bytes > 0 && excess_bytes > sizes.sum::<u64>() && self.snapshots.outgoing_bytes() == 0
     }
 
     /// Whether a follower may need entries that are flushed here. Without them, it would need a snapshot transfer.

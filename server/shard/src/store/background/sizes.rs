@@ -212,6 +212,16 @@ async fn add_objects(
 }
 
 impl ShardState<Leaderless> {
+    /// Returns the size of the keys and objects of `keyspace`, if it is known.
+    pub(crate) fn keyspace_bytes(&self, keyspace: KeyspaceId) -> Option<u64> {
+        let replica = self.replica.replica()?;
+        let held = replica.journal().state();
+        match &self.meter.sizes.recovered {
+            Some(sizes) => Some((sizes.get(&keyspace).unwrap_or(&0) + replica.growth(keyspace)).max(0) as u64),
+            None => (held.keyspaces == [keyspace]).then_some(held.bytes),
+        }
+    }
+
     fn reports_sizes(&self) -> bool {
         self.replica.replica().is_some_and(|it| it.is_listed() && it.journal().state().phase == Phase::Established)
     }
@@ -233,10 +243,9 @@ impl Shards {
         }
         for (&shard, state) in self.eventual.iter().filter(|(_, state)| state.reports_sizes()) {
             for keyspace in in_pool(shard) {
-                let known = state.meter.sizes.recovered.as_ref().zip(state.replica.replica());
-                let bytes = known.map(|(sizes, it)| sizes.get(&keyspace).unwrap_or(&0) + it.growth(keyspace));
+                let bytes = state.keyspace_bytes(keyspace);
                 usage.is_measuring |= bytes.is_none();
-                usage.sizes.extend(bytes.map(|bytes| KeyspaceSize { keyspace, shard, bytes: bytes.max(0) as u64 }));
+                usage.sizes.extend(bytes.map(|bytes| KeyspaceSize { keyspace, shard, bytes }));
             }
         }
         usage

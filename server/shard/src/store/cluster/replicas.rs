@@ -92,7 +92,11 @@ impl ReconcileHandler<'_> {
             let must_wait = changes.running.contains(&shard) || changes.orphans.contains_key(&shard);
             let of_raft = || ReplicaBuilder::new(&self.env.config, &map, shard).map(|builder| builder.first_record());
             let record = eventual::first_record(&map, self.env.config.id, shard).or_else(of_raft);
-            let Some(record) = record.filter(|_| !must_wait && !self.wal.is_disk_full()) else { continue };
+            // The child of a split adds no data, and its keys are unavailable until it runs.
+            let is_child = map.parent_of(shard).is_some_and(|parent| self.shards.slot(parent).is_some());
+            let has_room =
+                !self.wal.is_disk_full() || (is_child && self.wal.has_room(&self.env.config.limits, 0, true));
+            let Some(record) = record.filter(|_| !must_wait && has_room) else { continue };
             let append = self.wal.storage.append(vec![Record::ShardState(record.clone())]);
             self.spawn_change(shard, async move { ReplicaTaskResult::Recorded(record, append.await) });
         }
@@ -233,7 +237,7 @@ pub(crate) async fn delete_old_dirs(disk: &StoreDisk, base: &str, current: u64) 
     let (parent, base_name) = split_path(base);
     for name in disk.list(parent).await? {
         let Some(suffix) = name.strip_prefix(base_name) else { continue };
-        let epoch = if suffix.is_empty() { Some(0) } else { suffix.strip_prefix('.').and_then(|n| n.parse().ok()) };
+        let epoch = crate::data_dir::reset_epoch_of(suffix);
         if suffix == crate::data_dir::SCRATCH_SUFFIX || epoch.is_some_and(|epoch: u64| epoch < current) {
             remove_dir_all(disk, &format!("{base}{suffix}")).await?;
         }

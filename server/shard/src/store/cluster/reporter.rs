@@ -131,10 +131,11 @@ impl ClusterHandler<'_> {
             doubts_ids: self.integrity.lineage.doubts_ids(),
             has_undelivered: false,
             free_bytes: self.wal.spare_bytes(self.env),
+            space: self.wal.space_report(self.env),
             awaits_redundancy: !self.cluster.reporter.is_redundant,
             is_unreliable: self.env.is_unreliable()
                 || self.health.monitor.needs_replacement(map.settings.replace_after_ms),
-            rewriting: self.shards.rewriting_shards(self.env),
+            rewriting: self.shards.rewriting_shards(self.env, self.wal.lacks_space(self.env)),
         };
         if self.env.is_serving() {
             self.shards.add_eventual_to_report(&mut report);

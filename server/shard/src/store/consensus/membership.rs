@@ -16,6 +16,7 @@ impl MembershipHandler<'_> {
     pub(crate) fn reconcile_groups(&mut self, now: Now) -> bool {
         let map = self.env.map.clone();
         let mut is_changing = false;
+        self.wal.set_split_steps(now, self.shards.split_steps_left(&map));
         for slot in self.shards.slots() {
             // These steps run on every replica, because a group that lacks its first state cannot elect a leader.
             self.advance_split(now, slot);

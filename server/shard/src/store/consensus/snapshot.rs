@@ -67,6 +67,12 @@ impl SnapshotTransfers {
         self.outgoing.values().map(|outgoing| outgoing.table_bytes).sum()
     }
 
+    /// Returns the size of the received tables that are not installed yet.
+    pub(crate) fn received_bytes(&self) -> u64 {
+        let kept = self.kept.values().filter_map(|kept| kept.receiver.as_ref());
+        self.incoming.values().map(|incoming| &incoming.receiver).chain(kept).map(|it| it.received_bytes()).sum()
+    }
+
     /// Returns the number of incoming transfers that are not moves.
     pub(super) fn incoming_for_voters(&self) -> usize {
         self.incoming.values().filter(|incoming| !incoming.is_move).count()

@@ -66,8 +66,8 @@ pub(super) fn restrict_to_range(tree: &Tree<StoreDisk>, map: &ClusterMap) {
 impl MembershipHandler<'_> {
     /// Proposes the seal, once per term. The replica must lead a group that has settled.
     pub(super) fn propose_seal(&mut self, now: Now, slot: Slot) {
-        // A sealed shard serves nothing until a majority has flushed it.
-        if !self.wal.is_disk_full() && self.raft().propose_internal(now, slot, EntryKind::Split, Bytes::new()) {
+        // Waiting for disk space would not help, because clients already route to the children.
+        if self.raft().propose_internal(now, slot, EntryKind::Split, Bytes::new()) {
             let replica = &mut self.shards[slot].replica;
             replica.split.proposed_term = Some(replica.raft.term());
         }
@@ -77,7 +77,7 @@ impl MembershipHandler<'_> {
     pub(super) fn advance_split(&mut self, now: Now, slot: Slot) {
         let State { tree, replica, .. } = &self.shards[slot];
         if replica.seal().is_some_and(|seal| tree.flushed_index() < seal.index) {
-            return self.flushes().flush_for_peer(now, slot);
+            return self.flushes().flush_sealed(now, slot);
         }
         let Some(parent) = self.shards.local_parent(&self.env.map, slot).map(|parent| &self.shards[parent]) else {
             return;
@@ -118,10 +118,21 @@ impl Shards {
         (self[parent].replica.id() == child.replica.id()).then_some(parent)
     }
 
-    /// Returns the shards whose replicas wait for their parent's tables, or have not rewritten them yet.
-    pub(crate) fn rewriting_shards(&self, env: &Env) -> Vec<ShardId> {
+    /// Counts the seals, flushes and links for which the empty children on this store wait.
+    pub(super) fn split_steps_left(&self, map: &ClusterMap) -> usize {
+        let steps_left = |parent: Slot| match self[parent].replica.seal() {
+            None => 3,
+            Some(seal) if self[parent].tree.flushed_index() < seal.index => 2,
+            Some(_) => 1,
+        };
+        self.slots().filter_map(|slot| self.local_parent(map, slot)).map(steps_left).sum()
+    }
+
+    /// Returns the shards whose replicas wait for their parent's tables, or have not rewritten them yet. Balancing
+    /// waits for those shards, so a store that `lacks_space` leaves out the rewrites, which may never fit.
+    pub(crate) fn rewriting_shards(&self, env: &Env, lacks_space: bool) -> Vec<ShardId> {
         let forming = env.map.shards_on(env.config.id).filter(|info| info.state == ShardState::Forming);
-        let inherited = self.iter().filter(|state| state.tree.has_inherited_tables());
+        let inherited = self.iter().filter(|state| !lacks_space && state.tree.has_inherited_tables());
         let mut shards: Vec<_> = forming.map(|info| info.id).chain(inherited.map(|state| state.shard)).collect();
         shards.sort_unstable();
         shards.dedup();

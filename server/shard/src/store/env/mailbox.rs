@@ -46,6 +46,7 @@ pub(crate) enum TaskResult {
     Integrity(Box<IntegrityTaskResult>),
     WalClosed,
     Measured(crate::store::background::Measured),
+    Leftovers(Option<crate::store::meter::Leftovers>),
     Warmed { key: ReplicaKey, bytes: u64 },
     ReplayRead { key: ReplicaKey, result: Result<Vec<Entry>, StorageError> },
 }

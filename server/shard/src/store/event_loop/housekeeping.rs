@@ -76,11 +76,13 @@ impl Store {
         self.net().report_progress(now, has_slow_request);
         self.consensus.transactions.log_stuck_locks(now, self.env.config.id, &self.env.map);
         self.note_leader_contact(now);
+        self.eventual().find_removed_values();
         self.shards.trees_mut().for_each(|state| state.observe_activity(now));
         self.eventual().check_eventual_damage(now);
         self.background().scrub_tick(now);
         self.background().recheck_tick(now);
         self.background().start_warming();
+        self.disk_use_tick(now);
         self.background().measure_sizes(now);
         self.meter.keyspace_loads().tick(now.boot_ns, &self.env.map);
         self.counters.stalled_clients_closed += self.net.conns.close_stalled(&self.env.host, now);

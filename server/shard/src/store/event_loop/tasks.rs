@@ -20,7 +20,9 @@ impl Store {
             && let Some(task) = self.env.mailbox.pop()
         {
             // A fast disk could use up a small reserve between two health ticks.
-            if matches!(task, TaskResult::Flushed { .. } | TaskResult::Snapshot(_)) && self.env.failed.is_none() {
+            let has_written =
+                matches!(task, TaskResult::Flushed { .. } | TaskResult::Compacted { .. } | TaskResult::Snapshot(_));
+            if has_written && self.env.failed.is_none() {
                 self.wal.measure_space(&self.env, now);
             }
             match task {
@@ -66,6 +68,7 @@ impl Store {
                 TaskResult::Integrity(task) => self.integrity().on_integrity_task_result(now, *task),
                 TaskResult::WalClosed => {}
                 TaskResult::Measured(measured) => self.background().on_measured(now, measured),
+                TaskResult::Leftovers(leftovers) => self.meter.disk.on_leftovers(now, leftovers),
                 TaskResult::ReplayRead { key, result } => self.apply().on_replay_read(key, result),
             }
             // The next result must see a failure that this one has caused.

@@ -48,7 +48,12 @@ impl EventualHandler<'_> {
         shard: ShardId,
         step: impl FnOnce(&mut Machine, &mut Step<'_, Token>) -> R,
     ) -> Option<R> {
-        let has_room = !self.wal.is_low_on_space() && !self.env.is_write_stalled();
+        let has_room = self.wal.has_room(&self.env.config.limits, 0, false) && !self.env.is_write_stalled();
+        let disk = self.wal.disk_room();
+        if !self.wal.is_low_on_space() {
+            self.eventual.effects.overdrawn_bytes = 0;
+        }
+        let peer_time_ms = self.env.clock.borrow().peer_time_ms();
         let eventual = &mut self.eventual;
         let replicas = self.shards.eventual.len();
         let state = self.shards.eventual.get_mut(&shard).filter(|_| !eventual.is_stopped)?;
@@ -61,8 +66,20 @@ impl EventualHandler<'_> {
         let map = &*self.env.map;
         let is_confirmed = self.integrity.lineage.is_confirmed();
         let commit_time = self.env.commit_time;
-        let mut cx =
-            Step { now, random, map, peers: &peers, commit_time, replicas, transfers, has_room, is_confirmed, out };
+        let mut cx = Step {
+            now,
+            peer_time_ms,
+            random,
+            map,
+            peers: &peers,
+            commit_time,
+            replicas,
+            transfers,
+            has_room,
+            disk,
+            is_confirmed,
+            out,
+        };
         eventual.transfers -= usize::from(leaderless.replica().is_some_and(Replica::is_transferring));
         let result = step(&mut leaderless.machine, &mut cx);
         eventual.transfers += usize::from(leaderless.replica().is_some_and(Replica::is_transferring));
@@ -119,6 +136,7 @@ impl EventualHandler<'_> {
         let shard = key.shard;
         let generation = self.shards.eventual[&key.shard].generation;
         for (index, body) in self.eventual.effects.entries.drain(..) {
+            self.wal.space.eventual_bytes += body.len() as u64;
             let kind = EntryKind::Objects;
             let body_crc = ringkv_wire::checksum(&body);
             let entry = Entry { shard, generation, term: TERM, index, log_time_ms: 0, kind, body, body_crc };

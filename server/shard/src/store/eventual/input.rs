@@ -3,7 +3,7 @@
 //! Every write and every merge reads its keys first. Jobs wait for the disk independently of each other, so a slow key
 //! does not hold up its shard.
 
-use super::{EventualTaskResult, Machine, Token};
+use super::{EventualTaskResult, Machine, TOMBSTONE_BYTES, Token};
 use crate::host::StoreDisk;
 use crate::metrics::Operation;
 use crate::store::env::mailbox::TaskResult;
@@ -248,7 +248,6 @@ impl EventualHandler<'_> {
         let state = self.shards.eventual.get(&job.key.shard).filter(|state| state.key() == job.key);
         let state = match state.filter(|state| !state.replica.is_retiring) {
             _ if self.eventual.is_stopped => Err(Status::StoreFailed),
-            _ if job.input.adds_objects() && self.wal.is_disk_full() => Err(Status::DiskFull),
             _ if self.wal.is_low_on_space() && job.input.adds_data() => Err(Status::DiskFull),
             _ if is_abandoned => Err(Status::Expired),
             _ if lacks_memory => Err(Status::Busy),
@@ -270,6 +269,10 @@ impl EventualHandler<'_> {
                 return self.refuse_job(job, status);
             }
         };
+        if self.wal.is_disk_full() && job.input.adds_objects() && !self.fits_into_full_wal(&job, &locals) {
+            self.eventual.queues.bytes.remove(tenant, job.bytes);
+            return self.refuse_job(job, Status::DiskFull);
+        }
         if let Input::Client(client) = &mut job.input {
             let read_bytes: usize = locals.iter().map(size).sum();
             client.token.bytes += read_bytes;
@@ -292,6 +295,13 @@ impl EventualHandler<'_> {
             }
             None => queues.bytes.remove(tenant, bytes),
         }
+    }
+
+    /// Returns whether the last segment of the WAL and the memtables can take what `job` may write. A removal logs the
+    /// rest of its object again.
+    fn fits_into_full_wal(&self, job: &Job, locals: &[Local]) -> bool {
+        let bytes = job.bytes + locals.iter().map(|local| TOMBSTONE_BYTES + size(local)).sum::<usize>();
+        self.wal.has_room(&self.env.config.limits, bytes, false) && !self.env.is_write_stalled()
     }
 
     /// Continues a job whose keys reflect its replica's log at least up to `index`.

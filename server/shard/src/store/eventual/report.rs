@@ -18,7 +18,8 @@ impl Shards {
             };
             report.damaged.extend(replica.is_damaged().then_some((shard, state.replica.id)));
             report.incoming.extend(replica.copy_progress().map(|(copied, total)| (shard, copied, total)));
-            report.sizes.extend((held.phase == Phase::Established).then_some((shard, held.bytes)));
+            let bytes = state.tree.table_bytes() + state.tree.memtable_bytes() as u64;
+            report.sizes.extend((held.phase == Phase::Established).then_some((shard, bytes)));
         }
     }
 

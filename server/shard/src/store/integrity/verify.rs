@@ -68,8 +68,7 @@ impl ApplyHandler<'_> {
             let mut next = None;
             while let Some((keyspace, key, value)) = rows.next().await? {
                 // These keys depend on when the replica has flushed and purged.
-                let owner = KeyspaceId(keyspace.0 & !KeyspaceId::CHANGE_LOGS.0);
-                if keyspace == INTERNAL_KEYSPACE || map.is_dropped(owner) {
+                if keyspace == INTERNAL_KEYSPACE || map.is_dropped(keyspace.owner()) {
                     continue;
                 }
                 if bytes >= STEP_BYTES {

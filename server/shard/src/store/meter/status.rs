@@ -162,6 +162,7 @@ impl Store {
             failed: self.env.failed.as_ref().map(|e| e.to_string()),
             disk_full: self.wal.lacks_space(&self.env),
             spare_bytes: self.wal.spare_bytes(&self.env),
+            disk: self.disk_use(),
             clock_step_ms: self.env.clock.borrow().step_ms(),
             conditions: self.health.conditions.standing().to_vec(),
             connections: self.net.conns.len(),

@@ -1,7 +1,7 @@
 //! The progress of the flushes and compactions of one tree.
 
 use crate::store::shard_state::{ShardState, TreeState};
-use ringkv_storage::compaction::activity::{Activity, Progress};
+use ringkv_storage::compaction::activity::{Activity, Load, Progress};
 use ringkv_storage::tree::{CompactionKind, FullCompaction};
 use ringkv_wire::ids::Now;
 
@@ -28,6 +28,17 @@ pub(crate) struct Maintenance {
     pub(crate) compact_from_ns: u64,
     /// The round in which the last purge of dropped keyspaces started, or 0 if that purge failed.
     pub(crate) purged_round: u64,
+    pub(crate) removals: Removals,
+}
+
+/// The work that the removed values of an eventual tree call for.
+#[derive(Default)]
+pub(crate) struct Removals {
+    /// The largest size of the objects since the last flush began.
+    pub(crate) peak_bytes: u64,
+    pub(crate) wants_flush: bool,
+    /// The tree looks for dead data even under a heavy load.
+    pub(crate) wants_compaction: bool,
 }
 
 /// The schedule on which a corrupt tree is read again, boot ns.
@@ -86,6 +97,9 @@ impl TreeState {
         let tree_bytes = tree.table_bytes() + tree.memtable_bytes() as u64;
         let progress = Progress { written: replica.applied(), flushed: tree.flushed_index(), tree_bytes };
         maintenance.activity.observe(now.boot_ns / 1_000_000, progress);
-        tree.set_load(maintenance.activity.load());
+        tree.set_load(match maintenance.activity.load() {
+            Load::Heavy if maintenance.removals.wants_compaction => Load::Light,
+            load => load,
+        });
     }
 }

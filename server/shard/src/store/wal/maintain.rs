@@ -46,7 +46,7 @@ impl WalState {
         if self.maintaining || now.boot_ns < self.next_maintain_ns {
             return false;
         }
-        if self.storage.needs_maintenance() {
+        if self.storage.needs_maintenance() && now.boot_ns >= self.space.split.wal_paused_until_ns {
             self.maintaining = true;
             self.next_maintain_ns = u64::MAX;
             let maintenance = self.storage.maintain();

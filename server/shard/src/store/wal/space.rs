@@ -9,10 +9,14 @@ use crate::host::StoreDisk;
 use crate::store::env::Env;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::wal::WalState;
-use ringkv_core::space::{Level, Space, default_reserve_bytes};
+use crate::store::wal::split_space::SplitClaim;
+use ringkv_core::eventual::DiskRoom;
+use ringkv_core::space::{Level, Space, Watermark, default_reserve_bytes};
 use ringkv_storage::disk::{ALIGN, Disk, OpenMode};
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_wire::ids::Now;
+use ringkv_wire::msg::meta::SpaceReport;
+use ringkv_wire::store_status::{DiskItem, DiskUse};
 
 /// Time for which the disk counts as full after a table did not fit, ns. Flushes and transfers are retried sooner.
 const NO_SPACE_NS: u64 = 12_000_000_000;
@@ -20,9 +24,14 @@ const NO_SPACE_NS: u64 = 12_000_000_000;
 const BALLAST_RETRY_NS: u64 = 1_000_000_000;
 
 /// Returns the paths of the store's ballast files. The first is for any work that finds no space. The second is only
-/// for a restart and for the purge of a dropped keyspace, because a flush would use it up and free nothing.
+/// for a restart, a split and the purge of a dropped keyspace, because a flush would use it up and free nothing.
 pub(crate) fn ballast_paths(config: &StoreConfig) -> [String; 2] {
     ["ballast", "ballast.last"].map(|suffix| format!("{}.{suffix}", config.dir))
+}
+
+/// Returns the size by which the first ballast file grows, which is also the size of the second.
+fn ballast_step_bytes(limits: &StoreLimits) -> u64 {
+    (limits.segment_bytes / 8).next_multiple_of(ALIGN as u64)
 }
 
 /// The state of the store's file system.
@@ -38,13 +47,20 @@ pub(crate) struct DiskSpace {
     /// The time until which the disk counts as full, because a table could not be written, boot ns.
     no_space_until_ns: u64,
     /// The size of the first ballast file, if that is known.
-    ballast_bytes: Option<u64>,
+    pub(crate) ballast_bytes: Option<u64>,
+    /// The ballast of the node's other stores, once all of them have told it.
+    pub(crate) other_ballast_bytes: Option<u64>,
     /// The size of the store's tables at the last health tick.
     pub(crate) table_bytes: u64,
     /// The size of the entries that leaders have sent since the reserve was exhausted.
     pub(crate) overdrawn_bytes: u64,
+    /// The size of the eventual entries since a voter began to need a longer WAL.
+    pub(crate) eventual_bytes: u64,
     /// The earliest time of the next change to the ballast, boot ns.
-    change_ballast_ns: u64,
+    pub(super) change_ballast_ns: u64,
+    /// The most that the memtables have held since the WAL was idle.
+    memtable_peak_bytes: u64,
+    pub(super) split: SplitClaim,
 }
 
 impl WalState {
@@ -73,7 +89,53 @@ impl WalState {
     /// Returns the space for new replicas and splits, if it is known. It measures anew, because a report combines the
     /// result with the progress of the transfers.
     pub(crate) fn spare_bytes(&self, env: &Env) -> Option<u64> {
-        Some(self.current_space(env)?.spare_bytes(env.config.limits.wal_retention_bytes))
+        Some(self.current_space(env)?.spare_bytes())
+    }
+
+    /// Describes the file system to an operator, with the WAL and the ballast as its only items.
+    pub(crate) fn disk_use(&self, env: &Env) -> Option<DiskUse> {
+        let space = self.current_space(env)?;
+        let free_bytes = env.host.disk().free_bytes()?;
+        let mut disk = DiskUse {
+            total_bytes: env.host.disk().total_bytes()?,
+            free_bytes,
+            pending_bytes: free_bytes.saturating_sub(space.free_bytes),
+            reclaimable_bytes: space.reclaimable_bytes(),
+            reserve_bytes: space.reserve_bytes,
+            low_watermark_bytes: Watermark::Low.free_bytes(space.reserve_bytes),
+            high_watermark_bytes: Watermark::High.free_bytes(space.reserve_bytes),
+            ..DiskUse::default()
+        };
+        let wal_bytes = self.storage.stats().bytes;
+        disk.add(DiskItem::RetainedWal, space.retained_bytes.min(wal_bytes));
+        disk.add(DiskItem::PreallocatedWal, wal_bytes.saturating_sub(space.retained_bytes));
+        // The second file is created before the first, and deleted after it.
+        if space.ballast_bytes > 0 {
+            disk.add(DiskItem::Ballast, space.ballast_bytes + ballast_step_bytes(&env.config.limits));
+        }
+        Some(disk)
+    }
+
+    /// Describes the file system to the meta leader. It measures anew, like [`WalState::spare_bytes`].
+    pub(crate) fn space_report(&self, env: &Env) -> Option<SpaceReport> {
+        let space = self.current_space(env)?;
+        Some(SpaceReport {
+            free_bytes: space.free_bytes,
+            reclaimable_bytes: space.reclaimable_bytes(),
+            reserve_bytes: space.reserve_bytes,
+            is_full: self.lacks_space(env),
+        })
+    }
+
+    /// Returns the space for eventual replicas and hints. The pulls of a node may take an eighth of its reserve.
+    #[inline]
+    pub(crate) fn disk_room(&self) -> DiskRoom {
+        let level = if self.space.is_wal_full { Level::Exhausted } else { self.space.level };
+        let share = |bytes: fn(Space) -> u64| self.space.measured.map(|it| bytes(it) / it.stores);
+        if level == Level::Enough {
+            return DiskRoom { spare_bytes: share(|it| it.spare_bytes()).unwrap_or(u64::MAX), ..DiskRoom::UNLIMITED };
+        }
+        DiskRoom { level, overdraft_bytes: share(|it| it.reserve_bytes / 8).unwrap_or(0), spare_bytes: 0 }
     }
 
     /// Returns the quarter of the reserve that compactions and transfers leave to the WAL and to flushes.
@@ -81,7 +143,15 @@ impl WalState {
         self.space.measured.map(|it| it.reserve_bytes / 4)
     }
 
-    /// Returns the space for compactions that free none.
+    /// Returns the size of the memtables above which the store flushes. On a small disk, it is less than their budget,
+    /// so that they fit into the ballast.
+    pub(crate) fn memtable_limit_bytes(&self, limits: &StoreLimits) -> u64 {
+        let space = self.space.measured.filter(|it| it.reserve_bytes > 0);
+        let ballast_bytes = space.map_or(u64::MAX, |it| it.ballast_bytes_max());
+        ballast_bytes.max(limits.segment_bytes).min(limits.memtable_bytes as u64)
+    }
+
+    /// Returns the space for the output of compactions.
     pub(crate) fn compaction_bytes(&self) -> u64 {
         self.space.measured.zip(self.floor_bytes()).map_or(u64::MAX, |(it, floor)| it.free_bytes.saturating_sub(floor))
     }
@@ -91,7 +161,7 @@ impl WalState {
         // Deleting tables cures no other cause of a failed write, such as a lack of inodes.
         let space = self.space.measured.filter(|_| self.space.level >= Level::Low)?;
         let free_bytes = space.free_bytes.saturating_add(table_bytes.saturating_mul(space.stores));
-        Some(Space { free_bytes, ..space }.spare_bytes(u64::MAX) / space.stores)
+        Some(Space { free_bytes, ..space }.spare_bytes() / space.stores)
     }
 
     /// Records that a table or a map could not be written to the WAL's disk.
@@ -141,16 +211,26 @@ impl WalState {
         let disk = env.host.disk();
         let limits = &env.config.limits;
         let space = &mut self.space;
-        space.level = space.measured.map_or(Level::Enough, |measured| measured.level(space.level));
+        // A store with little data has little ballast, and would otherwise refuse writes before the node's reserve.
+        let of_node = |own: Space| match space.other_ballast_bytes {
+            Some(other_bytes) => Space { ballast_bytes: (own.ballast_bytes + other_bytes) / own.stores, ..own },
+            None => own,
+        };
+        space.level = space.measured.map_or(Level::Enough, |measured| of_node(measured).level(space.level));
         space.overdrawn_bytes *= u64::from(space.level == Level::Exhausted);
         let is_needed = now.boot_ns < space.no_space_until_ns;
         let measured = space.measured.filter(|it| it.reserve_bytes > 0 && space.level == Level::Enough && !is_needed);
-        let step_bytes = (limits.segment_bytes / 8).next_multiple_of(ALIGN as u64);
+        let step_bytes = ballast_step_bytes(limits);
         let data_bytes = space.table_bytes + env.engine.memtable_bytes() as u64;
         let working_bytes = limits.memtable_bytes as u64 + limits.segment_bytes;
-        let wanted_bytes = measured.map(|it| it.wanted_ballast_bytes(data_bytes, working_bytes).max(step_bytes));
+        space.memtable_peak_bytes = space.memtable_peak_bytes.max(env.engine.memtable_bytes() as u64);
+        let flush_bytes = space.memtable_peak_bytes.next_multiple_of(step_bytes);
+        let wanted_bytes =
+            measured.map(|it| it.wanted_ballast_bytes(data_bytes, flush_bytes, working_bytes).max(step_bytes));
         // The file grows in steps, because the WAL would otherwise wait behind the zeros.
         let bytes = match (space.ballast_bytes, wanted_bytes) {
+            // A split deletes the file when it needs the space.
+            _ if is_needed && now.boot_ns < space.split.until_ns => return,
             (present, _) if is_needed && present != Some(0) => 0,
             (Some(present), Some(wanted)) if present > 2 * wanted => 0,
             (present, Some(wanted)) if present.unwrap_or(0) + step_bytes <= wanted => present.unwrap_or(0) + step_bytes,
@@ -172,12 +252,14 @@ impl WalState {
 
     pub(crate) fn on_ballast_changed(&mut self, now: Now, bytes: Option<u64>) {
         self.space.ballast_bytes = bytes;
-        self.space.change_ballast_ns = now.boot_ns + BALLAST_RETRY_NS;
+        let is_behind = bytes.is_some_and(|bytes| (1..self.space.memtable_peak_bytes).contains(&bytes));
+        self.space.change_ballast_ns = now.boot_ns + if is_behind { 0 } else { BALLAST_RETRY_NS };
     }
 
     /// Lets the WAL retire all segments whose entries are flushed.
     pub(crate) fn end_retention(&mut self) {
         self.space.retention_bytes = 0;
+        self.space.memtable_peak_bytes = 0;
         self.storage.set_retention(0);
     }
 

@@ -148,8 +148,8 @@ fn counters_table(rows: &[Row]) -> Table {
 
 /// States the active protocol version, and what keeps it from rising.
 fn version_remark(map: &ClusterMap) -> String {
-    let highest = map.nodes.iter().map(|node| node.versions.1).fold(map.version, u16::max);
-    let behind: Vec<NodeId> = map.nodes.iter().filter(|node| node.versions.1 < highest).map(|node| node.id).collect();
+    let highest = map.expected_nodes().map(|node| node.versions.1).fold(map.version, u16::max);
+    let behind = Vec::from_iter(map.expected_nodes().filter(|node| node.versions.1 < highest).map(|node| node.id));
     let active = format!("The cluster uses protocol version {}.", map.version);
     match behind.is_empty() {
         _ if highest == map.version => active,

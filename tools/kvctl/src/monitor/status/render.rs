@@ -68,7 +68,7 @@ pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> String {
         let omitted = problem.details.len().saturating_sub(DETAILS_MAX);
         let details = problem.details.iter().take(DETAILS_MAX).map(|detail| ("error", detail.clone()));
         let details = details.chain((omitted > 0).then(|| ("", format!("and {omitted} more; --json has all"))));
-        let fields = fields.into_iter().chain(details).chain([("remedy", cause.explain().remedy.to_owned())]);
+        let fields = fields.into_iter().chain(details).chain([("remedy", problem.remedy(*cause))]);
         lines.extend(fields.filter(|(_, text)| !text.is_empty()).map(|(name, text)| format!("  {name:<7} {text}")));
     }
     lines.extend(notes(map, replies).iter().map(|note| format!("\nNote: {note}")));
@@ -85,7 +85,7 @@ pub fn json(map: &ClusterMap, health: &Health, replies: &Replies) -> Value {
         json!({
             "cause": cause,
             "description": cause.explain().description,
-            "remedy": cause.explain().remedy,
+            "remedy": problem.remedy(*cause),
             "stores": strings(&problem.stores),
             "shards": strings(&problem.shards),
             "errors": problem.details,

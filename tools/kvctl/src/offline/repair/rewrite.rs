@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::Context;
+use ringkv_shard::data_dir::LOST_AND_FOUND;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::limits::LAST_LEVEL;
@@ -19,8 +20,6 @@ use super::assess::{TableHealth, TreeAssessment};
 use crate::offline::data_dir::StoreDir;
 use crate::offline::tables::OpenTable;
 
-/// Directory in which corrupt files are preserved.
-const LOST_AND_FOUND: &str = "lost+found";
 /// Temporary file in which a replacement table is built.
 const SCRATCH_PATH: &str = "lost+found/rewritten.sst";
 /// Size of the chunks in which a table is passed to the engine.

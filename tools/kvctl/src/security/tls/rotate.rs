@@ -18,7 +18,8 @@ use crate::{ClusterArgs, EXIT_UNFINISHED};
 pub struct EvictArgs {
     /// The node's ID (4 or n4), name or address. A node that is no longer listed needs its ID.
     node: String,
-    /// Go on although shards lose their majority, or old credentials may be locked out. The refusal names them.
+    /// Go on although shards lose their majority, eventual writes may be lost, or old credentials may be locked out.
+    /// The refusal names them.
     #[arg(long)]
     force: bool,
     /// Keep the tokens that stem from `kvctl token recover` on this node, because you have run that yourself.

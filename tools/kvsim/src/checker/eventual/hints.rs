@@ -1,4 +1,4 @@
-//! Follows the hints of each store, and checks that a store removes a hint only after its delivery.
+//! Follows the hints of each store, and checks that a store removes a hint only if it is delivered or overwritten.
 
 use super::history::KeyHistory;
 use super::replica::Fate;
@@ -20,6 +20,8 @@ pub struct Hinted {
     tree_key: Bytes,
     /// The writes that the object's clock covers.
     pub covered: WriteSet,
+    /// The writes whose values the object holds.
+    values: WriteSet,
     /// Whether the hint has been removed after its delivery. It then answers for no write.
     pub is_discharged: bool,
 }
@@ -90,10 +92,18 @@ impl Eventual {
             };
             for (key, object) in get_objects(&mut Reader::new(value)).unwrap_or_default() {
                 let covered = self.keys.get(&key).map(|history| history.covered(&object.clock)).unwrap_or_default();
+                let has_value = |dot| object.items.iter().any(|item| item.dot == dot && item.value.is_some());
+                let values = self.keys.get(&key).map(|it| it.select(|write| has_value(write.dot))).unwrap_or_default();
                 let log = self.hint_log(dir);
                 let tree_key = change.key.clone();
                 log.keys.entry(tree_key.clone()).or_default().push(key.clone());
-                log.objects.entry(key).or_default().push(Hinted { index, tree_key, covered, is_discharged: false });
+                log.objects.entry(key).or_default().push(Hinted {
+                    index,
+                    tree_key,
+                    covered,
+                    values,
+                    is_discharged: false,
+                });
             }
         }
     }
@@ -102,10 +112,12 @@ impl Eventual {
         for key in self.hint_log(dir).keys.remove(tree_key).unwrap_or_default() {
             let is_removed = |hinted: &Hinted| hinted.tree_key == *tree_key;
             let hinted = self.hints[&dir].objects[&key].iter().filter(|hinted| is_removed(hinted));
+            let values = hinted.clone().next_back().map(|hinted| hinted.values.clone()).unwrap_or_default();
             let covered = hinted.fold(WriteSet::default(), |all, hinted| all.union(&hinted.covered));
             let history = self.keys.get(&key).filter(|_| !self.map.is_dropped(key.keyspace()));
             if let Some(history) = history
                 && let Some(n) = self.find_undelivered((dir.0, tree_key), (&key, history), &covered)
+                && !self.is_overwritten((&key, history), &covered, &values)
             {
                 let store = dir.0;
                 let write = history.describe(n);
@@ -116,6 +128,18 @@ impl Eventual {
             let hinted = self.hint_log(dir).objects.entry(key).or_default().iter_mut();
             hinted.filter(|hinted| is_removed(hinted)).for_each(|hinted| hinted.is_discharged = true);
         }
+    }
+
+    /// Returns whether a replica durably reflects the writes `covered` of a hint, writes that replace all its `values`,
+    /// and a further put. A hint that only deletes, or that only a delete has replaced, must reach its owner.
+    fn is_overwritten(&self, (key, history): (&ObjectKey, &KeyHistory), covered: &WriteSet, values: &WriteSet) -> bool {
+        let replaces = |reflected: WriteSet| {
+            let gone = history.superseded_by(&reflected).union(&history.cancelled_by(&reflected));
+            let has_put = reflected.iter().any(|n| !covered.contains(n) && history.writes[n].update.value().is_some());
+            has_put && covered.clone().without(&reflected).is_empty() && values.clone().without(&gone).is_empty()
+        };
+        !values.is_empty()
+            && self.replicas_of(history.shard).any(|(_, log)| replaces(log.durably_reflected(key, history)))
     }
 
     /// Returns a write of `covered` that the hint's owner lacks. If the map of the `holder` no longer lists that owner,

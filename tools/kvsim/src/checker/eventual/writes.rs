@@ -15,15 +15,18 @@ use std::collections::BTreeMap;
 
 /// Returns whether the write only repeats a deletion that has won against a value, with the same timestamp. The purge
 /// makes such a write without a call, also in place of an expired value, or to lower a timestamp that some clock has
-/// not reached.
+/// not reached. A deletion that drops a value must have the attempt ID of the winner, so that both are cancelled.
 fn is_repeated_deletion(made: &Coordinated) -> bool {
     let timestamp = |object: &Object| object.items.iter().map(|item| item.timestamp).max().unwrap_or(0);
     let repeats = |before: &Object| {
         let drops_value = has_value(before) && timestamp(before) == timestamp(&made.after);
         let corrects_time = !has_value(before) && timestamp(&made.after) < timestamp(before).min(made.now_ms << 16);
-        (is_tombstone(before) || expiry_ms(before).is_some()) && (drops_value || corrects_time)
+        let winner = before.items.iter().max_by_key(|item| (item.timestamp, item.dot));
+        let id = winner.filter(|_| drops_value).map_or(0, |item| item.attempt);
+        let is_dead = is_tombstone(before) || expiry_ms(before).is_some();
+        is_dead && (drops_value || corrects_time) && made.attempt.id == id
     };
-    made.update == Update::Assign(None) && made.attempt.id == 0 && made.before.as_ref().is_some_and(repeats)
+    made.update == Update::Assign(None) && made.attempt.stamp.is_none() && made.before.as_ref().is_some_and(repeats)
 }
 
 impl Eventual {

@@ -41,6 +41,22 @@ impl Cluster {
         self.nodes[n].profile.borrow_mut().name = format!("node{}-{}", n + 1, self.address_changes.get());
     }
 
+    /// Swaps the advertised addresses and the IP addresses of the stopped nodes `a` and `b`.
+    pub fn swap_addresses(&self, a: usize, b: usize) {
+        self.rotate_addresses(&[a, b]);
+        let [first, second] = [a, b].map(|n| &self.nodes[n].profile);
+        std::mem::swap(&mut first.borrow_mut().address, &mut second.borrow_mut().address);
+        for n in [a, b] {
+            self.net.assign(self.nodes[n].listen.get(), self.nodes[n].machine);
+            self.update_record(n);
+        }
+    }
+
+    /// Gives the stopped node `to` the operator's name for node `from`.
+    pub fn copy_name(&self, from: usize, to: usize) {
+        self.nodes[to].profile.borrow_mut().name = self.nodes[from].profile.borrow().name.clone();
+    }
+
     /// Makes node `n`'s names resolve to its current IP address.
     pub fn update_record(&self, n: usize) {
         let node = &self.nodes[n];

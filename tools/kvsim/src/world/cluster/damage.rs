@@ -40,7 +40,7 @@ impl Node {
     pub(super) fn clear_repaired_damage(&self, map: &ClusterMap, views: &[StoreView]) {
         let mut damage = self.damage.borrow_mut();
         let replicas = || map.shards.iter().flat_map(|shard| &shard.replicas);
-        damage.wiped_ids.retain(|id| !map.is_removed(*id));
+        damage.wiped_ids.retain(|id| !map.is_removed(*id) && !map.is_superseded(*id));
         let Some(node) = self.id() else { return };
         damage.stores.retain(|&store, epoch| {
             let store = StoreId { node, store };

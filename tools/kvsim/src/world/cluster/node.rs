@@ -68,13 +68,14 @@ impl Node {
         let disk = FaultDisk::new(SimRng::new(plan.seed, Stream::Disk, 2 * n as u64 + 1).next_u64());
         disk.set_latency_model(latency.latency_model());
         let name = format!("node{}", n + 1);
+        let rack = plan.disk_space.as_ref().and_then(|it| it.racks).map_or(n, |racks| n % racks);
         let profile = NodeProfile {
             incarnation: Incarnation(rng.next_u64() | 1),
             address: address(&name),
             name,
             client_address: None,
             weight: 100,
-            rack: format!("rack{}", n + 1),
+            rack: format!("rack{}", rack + 1),
             stores: plan.stores as u16,
             versions: (ringkv_wire::limits::VERSION_MIN, plan.protocol_version),
             key: None,

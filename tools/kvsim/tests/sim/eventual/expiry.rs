@@ -95,10 +95,17 @@ fn canary_expired_value_that_is_never_purged_is_caught() {
     assert_caught("Tombstone kept", setup, |stage| {
         stage.plant(|_, message| {
             if let Body::Summary(summary) = &mut message.body {
-                summary.wall_ms = 0;
+                summary.seen = Default::default();
             }
         });
-        stage.update(&stage.key("k0"), put(1_000));
+        // Without reports, an expired value stays only if it hides a concurrent one.
+        let [a, b, _] = stage.owners();
+        stage.isolate(a);
+        stage.update(&stage.key("k0").via(a).w(1), Update::Assign(Some("older".into())));
+        stage.sleep(1_000);
+        stage.update(&stage.key("k0").via(b), put(15_000));
+        stage.set_isolated(a, false);
+        stage.sleep(15_000);
         stage.converge();
     });
 }

@@ -7,7 +7,7 @@ use ringkv_admin::health::{ShardState, Verdict};
 use ringkv_shard::config::StoreLimits;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::sst::block::compression::Compression;
-use ringkv_wire::msg::admin::Command;
+use ringkv_wire::msg::admin::{Command, SettingsChange};
 use std::cell::Cell;
 
 pub const VALUE_BYTES: usize = 20_000;
@@ -204,6 +204,9 @@ fn replicas_leave_a_store_whose_wal_has_no_room_for_a_record() {
     let harness = Setup { nodes: 4, ..setup() }.start();
     harness.disk(0).set_size(Some(4 * DISK_BYTES));
     (0..400).for_each(|n| assert!(harness.put(&format!("large{n}"), VALUE_BYTES)));
+    // The replicas would otherwise leave before the WAL is full.
+    let pause = |paused| Command::Configure(SettingsChange { paused: Some(paused), ..SettingsChange::default() });
+    harness.admin(pause(true));
     // The votes of many elections use up the last segment.
     for n in 0..40 {
         harness.disk(0).set_size(Some(harness.disk(0).used()));
@@ -212,6 +215,7 @@ fn replicas_leave_a_store_whose_wal_has_no_room_for_a_record() {
     }
     assert!(harness.counter("disk_full") > 0);
     harness.admin(Command::Drain(harness.cluster.nodes[0].id().unwrap()));
+    harness.admin(pause(false));
     harness.wait_until("the tables are deleted", || harness.disk(0).used_by_prefix("store-0000/tables") == 0);
     harness.check_history();
 }

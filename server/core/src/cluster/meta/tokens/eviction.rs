@@ -36,6 +36,12 @@ pub fn evict(
     if !keyless.is_empty() {
         risks.push(format!("{} has not run since the upgrade, and would be evicted too; start it", list(&keyless)));
     }
+    if health.may_have_undelivered(map, id) {
+        risks.push(format!(
+            "{id} may hold writes to eventual keyspaces that no other node has, which would be lost; drain it first if \
+             you still trust it"
+        ));
+    }
     let is_revoked = |token: &TokenInfo| token.allows(Right::Join, None) || (token.origin == Some(id) && !keep_tokens);
     if let Some(security) = &map.security {
         if sender.0.and_then(|hash| security.token(&hash)).is_some_and(is_revoked) {

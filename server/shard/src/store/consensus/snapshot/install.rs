@@ -107,6 +107,10 @@ impl SnapshotHandler<'_> {
             }
             Err(error) => {
                 self.counters.snapshots_interrupted += 1;
+                self.wal.on_table_error(now, &error);
+                if source.is_none() && self.env.map.parent_of(key.shard).is_some() {
+                    state.replica.split.inherit_from_ns = self.wal.on_split_error(self.env, now, &error, 0);
+                }
                 tracing::warn!(
                     "store {} cannot install the tables of shard {}, and will try again: {error}; if this lasts, \
                      check the disk",

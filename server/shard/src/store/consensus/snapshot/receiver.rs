@@ -57,7 +57,7 @@ pub(in crate::store::consensus) struct IncomingSnapshot {
 /// The state that a replica keeps between two snapshots, so that it need not fetch the same tables again.
 pub(super) struct Kept {
     /// The tables of an interrupted snapshot.
-    receiver: Option<Rc<SnapshotReceiver<StoreDisk>>>,
+    pub(super) receiver: Option<Rc<SnapshotReceiver<StoreDisk>>>,
     /// Keeps the tables of the installed snapshot in the tree.
     _hold: CompactionHold<StoreDisk>,
     /// The replica whose tables these are. The tables of other replicas have other IDs.
@@ -362,7 +362,7 @@ impl SnapshotHandler<'_> {
         let mut kept = std::mem::take(&mut self.snapshots.kept);
         kept.retain(|key, kept| {
             let Some(slot) = self.shards.slot_of(*key) else { return false };
-            if self.are_moves_paused() && self.is_joining(slot) {
+            if self.are_moves_paused() && self.is_joining(slot) && !self.wal.lacks_space(self.env) {
                 kept.until_ns = now.boot_ns + KEEP_NS;
             }
             let state = &self.shards[slot];

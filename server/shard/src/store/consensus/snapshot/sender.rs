@@ -179,14 +179,20 @@ impl SnapshotHandler<'_> {
         let is_lagging = peer.is_some();
         // Raft probes a waiting follower from time to time.
         let waiting = peer.filter(|peer| peer.state != ProgressState::Fetch);
+        let lacks_space = self.wal.lacks_space(self.env);
+        let are_moves_paused = self.are_moves_paused();
         let Some(outgoing) = self.snapshots.outgoing.get_mut(&route) else { return };
         let is_move = outgoing.is_move;
+        let is_paused = is_move && are_moves_paused;
+        // A transfer may stand still for any time, and must not keep dead data on a full disk meanwhile.
+        if lacks_space && !outgoing.is_running() {
+            outgoing.hold = None;
+        }
         match (&mut outgoing.phase, waiting) {
             (Phase::Queued { .. } | Phase::Preparing { .. }, None) => {
                 self.set_phase(route, Phase::Idle { until_ns: now.boot_ns + LINGER_NS });
             }
             (&mut Phase::Queued { from_ns }, Some(peer)) => {
-                let is_paused = is_move && self.are_moves_paused();
                 let is_due = now.boot_ns >= from_ns && !is_paused && self.net.links.is_up(route.1.store);
                 if is_due && !self.can_send(is_move) {
                     self.end_unanswered_round(now, route.1);
@@ -199,7 +205,7 @@ impl SnapshotHandler<'_> {
             (&mut Phase::Preparing { until_ns }, Some(peer)) => {
                 self.prepare_offer(now, slot, route, peer.matched, now.boot_ns >= until_ns);
             }
-            (Phase::Offered(offer), _) if now.boot_ns >= offer.heard_ns + SILENCE_NS => {
+            (Phase::Offered(offer), _) if now.boot_ns >= offer.heard_ns + SILENCE_NS || (is_paused && lacks_space) => {
                 self.end_round(now, slot, route, 0);
             }
             (Phase::Offered(offer), _) => {
@@ -252,6 +258,8 @@ impl SnapshotHandler<'_> {
         let wanted = self.snapshots.outgoing.get(&route).and_then(|outgoing| outgoing.flush_index);
         let is_useful = flushed > matched;
         let is_recent = Some(flushed) >= wanted;
+        let cannot_flush = now.boot_ns < state.maintenance.flush_from_ns && self.wal.lacks_space(self.env);
+        let is_overdue = is_overdue || (cannot_flush && is_useful);
         let is_ready = is_useful && (is_overdue || (is_recent && !state.maintenance.is_compacting()));
         if is_ready || is_overdue {
             if !is_ready || !self.offer_tables(now, slot, route) {

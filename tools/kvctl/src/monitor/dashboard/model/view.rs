@@ -71,7 +71,7 @@ impl View<'_> {
         let problems = health.worst_first().map(|(cause, problem)| {
             let words = cause.explain();
             let affected = problem.places();
-            format!("{} ({affected}). {}", words.description.trim_end_matches('.'), words.remedy)
+            format!("{} ({affected}). {}", words.description.trim_end_matches('.'), problem.remedy(*cause))
         });
         problems.chain(notes(map, replies).into_iter().map(|note| format!("Note: {note}"))).collect()
     }

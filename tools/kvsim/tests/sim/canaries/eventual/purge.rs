@@ -83,13 +83,23 @@ fn late_put_does_not_survive_on_the_one_owner_that_has_purged() {
             });
             stage.update(&stage.key("page").via(early).w(3), Update::Assign(None));
             stage.wait_until("one owner has purged", || objects() == [0, 1, 1]);
-            stage.set_isolated(evacuated, false);
-            stage.wait_until("the put has arrived everywhere", || {
-                owners.iter().all(|&node| stage.stored(node, "page") == ["old"])
+            // The other owners soon drop a losing put, so they get it through this one, which learns nothing from them.
+            stage.lose(move |(from, to), message| match message.body {
+                Body::Offer => to != early,
+                Body::Summary(_) => from != evacuated && to == early,
+                _ => false,
             });
+            let root = |node| stage.replica(node).unwrap().root;
+            let before = root(owners[1]);
+            stage.set_isolated(evacuated, false);
+            stage.wait_until("the put has lost on the other owners", || {
+                owners[1..].iter().all(|&node| root(node) != before && stage.stored(node, "page").is_empty())
+            });
+            assert_eq!(stage.stored(early, "page"), ["old"]);
             stage.clear_rules();
             stage.settle();
             stage.converge();
+            assert_eq!(objects(), [0; 3]);
         },
     );
 }

@@ -1,0 +1,145 @@
+//! Takes replicas off the nodes that are above the high watermark, and makes room for large replicas.
+//!
+//! A node gives replicas away above the high watermark, and receives them only below the low one. The gap keeps a
+//! replica from moving back and forth. Finding the best placement would be bin packing, so the choices are greedy.
+
+use super::nodes::Nodes;
+use super::target::{ShardTarget, Target};
+use crate::space::Watermark;
+use std::cmp::Reverse;
+
+/// The number of replicas that one plan examines in order to make room. It bounds the time for a full cluster.
+pub const EXAMINED_MAX: usize = 20_000;
+
+/// A shard, by its indexes in the targets.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Item {
+    bytes: i128,
+    pool: usize,
+    shard: usize,
+}
+
+struct Packer<'t, 'a> {
+    nodes: &'a Nodes<'a>,
+    targets: &'t mut [Target<'a>],
+    /// The number of replicas that may still be examined in order to make room.
+    budget: usize,
+}
+
+/// Changes the targets of all pools, after their repairs and before their balancing.
+pub fn respect_watermarks<'a>(nodes: &'a Nodes<'a>, targets: &mut [Target<'a>], budget: usize) {
+    let mut packer = Packer { nodes, targets, budget };
+    packer.place_missing();
+    let mut crowded = Vec::from_iter(nodes.crowded());
+    crowded.sort_by_key(|&node| nodes.disks.final_room(node, Watermark::High));
+    for &node in &crowded {
+        packer.unload(node, Watermark::Low, |packer, item| packer.destination(item, node, Watermark::Low));
+    }
+    for &node in &crowded {
+        packer.unload(node, Watermark::High, |packer, item| packer.make_room(item, Some(node)));
+    }
+    // Refused writes are worse than a destination that may soon have to give a replica away itself.
+    for &node in &crowded {
+        packer.unload(node, Watermark::Reserve, |packer, item| packer.destination(item, node, Watermark::High));
+    }
+}
+
+impl Packer<'_, '_> {
+    fn item(&self, pool: usize, shard: usize) -> Item {
+        Item { bytes: self.targets[pool].bytes(shard), pool, shard }
+    }
+
+    /// Returns the data shards that can leave `node`, the largest first. Those need the fewest moves.
+    fn movable_on(&self, node: usize) -> Vec<Item> {
+        let mut items = Vec::new();
+        for (pool, target) in self.targets.iter().enumerate().filter(|(_, target)| !target.pool.meta) {
+            let held = target.held[node].values().flatten().filter(|&&shard| target.shards[shard].movable);
+            items.extend(held.map(|&shard| self.item(pool, shard)));
+        }
+        items.sort_by_key(|&item| Reverse(item));
+        items
+    }
+
+    /// Finds room for the replicas that a repair or a drain could not place. The smallest come first, so that as many
+    /// shards as possible get their copies.
+    fn place_missing(&mut self) {
+        let mut missing = Vec::new();
+        for (pool, target) in self.targets.iter().enumerate() {
+            let is_short = |entry: &ShardTarget| entry.movable && entry.members.len() < target.pool.replicas.into();
+            let short = (0..target.shards.len()).filter(|&shard| is_short(&target.shards[shard]));
+            missing.extend(short.map(|shard| self.item(pool, shard)));
+        }
+        missing.sort_unstable();
+        // The space between the watermarks is for the growth of the data. Only a small replica is worth a part of it.
+        let disks = self.nodes.list.iter().filter_map(|node| node.disk);
+        let small_bytes = disks.map(|disk| disk.reserve_bytes / 8).max().unwrap_or(0);
+        for item in missing {
+            match self.make_room(item, None) {
+                Some(node) => self.targets[item.pool].add(item.shard, node),
+                None if item.bytes <= small_bytes.into() => self.targets[item.pool].fill(item.shard, Watermark::High),
+                None => {}
+            }
+        }
+    }
+
+    /// Moves replicas to the nodes that `find` returns, until `node` is below `goal`.
+    ///
+    /// If a large replica has to stay, all others leave, however small they are. Only its shard then refuses writes.
+    fn unload(&mut self, node: usize, goal: Watermark, find: impl Fn(&mut Self, Item) -> Option<usize>) {
+        for item in self.movable_on(node) {
+            if self.nodes.disks.final_room(node, goal) >= 0 {
+                return;
+            }
+            if let Some(to) = find(self, item) {
+                self.targets[item.pool].evict(item.shard, node, to);
+            }
+        }
+    }
+
+    /// Returns the node with the fewest replicas that can take `item` in place of `from`, and stays below `limit`.
+    fn destination(&self, Item { pool, shard, .. }: Item, from: usize, limit: Watermark) -> Option<usize> {
+        let target = &self.targets[pool];
+        let entry = &target.shards[shard];
+        // Keeping a replica that waits for its successor would only make the one on `from` wait instead.
+        let is_allowed = |to| entry.store_on(to).is_none() && target.racks.allows(&entry.members, Some(from), to);
+        target.emptiest(shard, limit, is_allowed)
+    }
+
+    /// Returns a node that can take `item` in place of `from`, after it has planned the moves that make room there.
+    fn make_room(&mut self, item: Item, from: Option<usize>) -> Option<usize> {
+        if self.budget == 0 {
+            return None;
+        }
+        let target = &self.targets[item.pool];
+        let entry = &target.shards[item.shard];
+        let is_allowed = |&node: &usize| {
+            self.nodes.open[node] && entry.store_on(node).is_none() && target.racks.allows(&entry.members, from, node)
+        };
+        let mut candidates = Vec::from_iter((0..self.nodes.list.len()).filter(is_allowed));
+        // A node from which replicas are already leaving thus remains the choice of the next plan.
+        candidates.sort_by_key(|&node| Reverse(self.nodes.disks.final_room(node, Watermark::Low)));
+        candidates.into_iter().find(|&node| self.budget > 0 && self.clear(node, item.bytes))
+    }
+
+    /// Moves smaller replicas off `node` until `bytes` fit there. If that is impossible, it changes nothing.
+    fn clear(&mut self, node: usize, bytes: i128) -> bool {
+        let disks = &self.nodes.disks;
+        let has_room = || disks.final_room(node, Watermark::Low) > bytes;
+        let mut items = self.movable_on(node);
+        self.budget = self.budget.saturating_sub(items.len() + 1);
+        // Replicas of about the same size could displace each other in turn.
+        items.retain(|item| item.bytes > 0 && item.bytes < bytes / 4 * 3);
+        let mut moved = Vec::new();
+        for item in items.into_iter().take_while(|_| !has_room()) {
+            if let Some(to) = self.destination(item, node, Watermark::Low) {
+                self.targets[item.pool].evict(item.shard, node, to);
+                moved.push((item, to));
+            }
+        }
+        let is_cleared = has_room();
+        for (item, to) in moved.into_iter().filter(|_| !is_cleared) {
+            self.targets[item.pool].undo_eviction(item.shard, node, to);
+        }
+        is_cleared
+    }
+}
