@@ -112,6 +112,8 @@ pub struct SpaceReport {
     pub free_bytes: u64,
     /// The size of this store's old WAL segments and ballast.
     pub reclaimable_bytes: u64,
+    /// The size of the replicas that the store's map no longer lists, and that the store will delete.
+    pub unlisted_bytes: u64,
     /// The node's reserve.
     pub reserve_bytes: u64,
     /// Whether the store lacks space for writes that add data.

@@ -286,7 +286,10 @@ impl Controller {
         let should_plan = is_known && (!is_balanced || differs(&next));
         let mut is_waiting = false;
         if should_plan {
-            (is_waiting, self.unplaced) = moves::start(&mut next, &health, &self.reports, &splits, &mut out.moves);
+            let started = moves::start(&mut next, &health, &self.reports, &splits, &mut out.moves);
+            started.short_of_space.iter().for_each(|&node| self.reports.room.pause_balancing(node, now));
+            is_waiting = started.is_waiting;
+            self.unplaced = started.unplaced;
         }
         self.proposing = differs(&next);
         if self.proposing {

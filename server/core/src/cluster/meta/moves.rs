@@ -5,7 +5,7 @@ use super::health::{Health, Reports};
 use super::replicas::{has_failed, has_majority, state_of, with_role};
 use super::splits::Splits;
 use crate::planner::{self, Move, Obstacle, Reason};
-use ringkv_wire::ids::{ReplicaId, ShardId, StoreId};
+use ringkv_wire::ids::{NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::admin::{MoveReport, PlanReport};
 use ringkv_wire::ring::placement::balance_leaders;
 use ringkv_wire::ring::topology::{
@@ -72,16 +72,25 @@ fn plan(map: &mut ClusterMap, health: &Health, reports: &Reports, splits: &Split
     planner::plan(&cluster)
 }
 
+/// The outcome of [`start`].
+pub(super) struct Started {
+    /// Whether a move waits for a store's report or for a split.
+    pub is_waiting: bool,
+    /// The shards that no node has space for.
+    pub unplaced: Vec<ShardId>,
+    /// The nodes that replicas leave for their disk space.
+    pub short_of_space: Vec<NodeId>,
+}
+
 /// Starts the planner's next batch in `map`, whose epoch is the one being built. A pool that needs no move gets its
-/// preferred leaders balanced. Returns whether a move waits for a store's report, a split or space, and the
-/// shards that no node has space for.
+/// preferred leaders balanced.
 pub(super) fn start(
     map: &mut ClusterMap,
     health: &Health,
     reports: &Reports,
     splits: &Splits<'_>,
     events: &mut Vec<String>,
-) -> (bool, Vec<ShardId>) {
+) -> Started {
     let plan = plan(map, health, reports, splits);
     // The end of a rewrite frees space without a change of the map.
     let mut is_waiting = plan.batch.is_empty() && !plan.moves.is_empty() && !splits.active_pools.is_empty();
@@ -122,7 +131,12 @@ pub(super) fn start(
         }
     }
     let unplaced = |obstacle| if let Obstacle::NoSpace { shards, .. } = obstacle { shards } else { Vec::new() };
-    (is_waiting, plan.obstacles.into_iter().flat_map(unplaced).collect())
+    let evictions = plan.batch.iter().filter(|step| step.reason == Reason::Space);
+    Started {
+        is_waiting,
+        short_of_space: evictions.filter_map(|step| Some(step.from?.node)).collect(),
+        unplaced: plan.obstacles.into_iter().flat_map(unplaced).collect(),
+    }
 }
 
 fn describe(step: &Move) -> String {

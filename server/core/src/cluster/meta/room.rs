@@ -10,8 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The time for which a store must lack space before its node counts as full, ns. Dropping old WAL segments is quicker.
 const FULL_AFTER_NS: u64 = 5_000_000_000;
-/// The time after a move in which its source deletes the replica and reports that, in report intervals.
-const DELETION_REPORTS: u64 = 4;
 /// The time for which a node gets no balancing moves after it was above the high watermark, ns.
 const PAUSE_NS_MIN: u64 = 60_000_000_000;
 /// The limit up to which that pause doubles if the node rises above the watermark again, ns.
@@ -42,8 +40,8 @@ pub(super) struct Room {
     /// The time since which each node has had a store that lacks space.
     full_since_ns: BTreeMap<NodeId, u64>,
     pauses: BTreeMap<NodeId, Pause>,
-    /// The last time at which each recent source of a move was still listed.
-    leaving_ns: BTreeMap<(StoreId, ShardId), u64>,
+    /// The last epoch in which each recent source of a move was still listed.
+    leaving: BTreeMap<(StoreId, ShardId), u64>,
 }
 
 impl Room {
@@ -61,19 +59,26 @@ impl Room {
                 disk.usable_bytes = disk.usable_bytes.min(Watermark::High.free_bytes(disk.reserve_bytes));
             }
             if disk.usable_bytes < Watermark::High.free_bytes(disk.reserve_bytes) {
-                let longer = |old: &Pause| (old.length_ns << u32::from(old.is_over(now))).min(PAUSE_NS_MAX);
-                let length_ns = self.pauses.get(&node).map_or(PAUSE_NS_MIN, longer);
-                self.pauses.insert(node, Pause { crowded_ns: now.boot_ns, length_ns });
                 health.crowded.insert(node);
             }
-            disk.was_crowded = self.pauses.get(&node).is_some_and(|pause| !pause.is_over(now));
         }
-        self.count_moves(map, reports, now);
+        health.crowded.iter().for_each(|&node| self.pause_balancing(node, now));
+        for (node, disk) in &mut self.disks {
+            disk.was_crowded = self.pauses.get(node).is_some_and(|pause| !pause.is_over(now));
+        }
+        self.count_moves(map, reports);
         let largest_bytes = reports.sizes().values().copied().max().unwrap_or(0);
         let is_short =
             self.disks.iter().any(|(&node, disk)| disk.was_crowded || self.spare_bytes(node) <= largest_bytes);
         let interval_ns = report_interval_ns(map) / 2 + map.shards.len() as u64 * REPLAN_NS_PER_SHARD;
         health.space_period = is_short.then_some(now.boot_ns / interval_ns);
+    }
+
+    /// Starts or prolongs the pause of a node that is above the high watermark, or makes room for a large replica.
+    pub fn pause_balancing(&mut self, node: NodeId, now: Now) {
+        let longer = |old: &Pause| (old.length_ns << u32::from(old.is_over(now))).min(PAUSE_NS_MAX);
+        let length_ns = self.pauses.get(&node).map_or(PAUSE_NS_MIN, longer);
+        self.pauses.insert(node, Pause { crowded_ns: now.boot_ns, length_ns });
     }
 
     /// Returns the room of `node` below the low watermark.
@@ -92,7 +97,11 @@ impl Room {
             let spaces = || stores.iter().map(|(_, space)| space);
             let free_bytes = spaces().map(|space| space.free_bytes).fold(u64::MAX, u64::min);
             let usable_bytes = spaces().map(|space| space.reclaimable_bytes).fold(free_bytes, u64::saturating_add);
-            self.disks.insert(node, Disk { usable_bytes, reserve_bytes: first.reserve_bytes, ..Disk::default() });
+            let leaving_bytes = spaces().map(|space| space.unlisted_bytes).fold(0, u64::saturating_add);
+            self.disks.insert(
+                node,
+                Disk { usable_bytes, leaving_bytes, reserve_bytes: first.reserve_bytes, ..Disk::default() },
+            );
             full.extend(spaces().any(|space| space.is_full).then_some(node));
         }
         let since = |node| (node, self.full_since_ns.get(&node).copied().unwrap_or(now.boot_ns));
@@ -100,7 +109,7 @@ impl Room {
     }
 
     /// Counts what the moves in progress will still write and free.
-    fn count_moves(&mut self, map: &ClusterMap, reports: &Reports, now: Now) {
+    fn count_moves(&mut self, map: &ClusterMap, reports: &Reports) {
         let size = |shard| reports.sizes().get(&shard).copied().unwrap_or(0);
         for (store, shard) in reports.arrivals() {
             let Some(disk) = self.disks.get_mut(&store.node) else { continue };
@@ -114,13 +123,13 @@ impl Room {
             let least_bytes = disk.usable_bytes.min(Watermark::High.free_bytes(disk.reserve_bytes));
             disk.usable_bytes = disk.usable_bytes.saturating_sub(size(shard) - copied_bytes).max(least_bytes);
         }
-        let deletion_ns = DELETION_REPORTS * report_interval_ns(map);
-        self.leaving_ns.retain(|_, listed_ns| now.boot_ns < *listed_ns + deletion_ns);
+        // A store that knows of the end of a move reports the replica's size itself, until it has deleted it.
+        self.leaving.retain(|(store, _), epoch| reports.stores.get(store).is_some_and(|it| it.report.epoch <= *epoch));
         for shard in &map.shards {
             let leaving = shard.replicas.iter().filter(|it| it.role == ReplicaRole::Leaving && !map.is_lost(it));
-            self.leaving_ns.extend(leaving.map(|replica| ((replica.store, shard.id), now.boot_ns)));
+            self.leaving.extend(leaving.map(|replica| ((replica.store, shard.id), map.epoch)));
         }
-        for &(store, shard) in self.leaving_ns.keys() {
+        for &(store, shard) in self.leaving.keys() {
             let Some(disk) = self.disks.get_mut(&store.node) else { continue };
             disk.leaving_bytes = disk.leaving_bytes.saturating_add(size(shard));
         }

@@ -47,7 +47,7 @@ pub struct Disk {
     pub leaving_bytes: u64,
     /// The space that the splits in progress may need for a while. It delays moves, and causes none.
     pub promised_bytes: u64,
-    /// Whether the node has recently been above the high watermark. It then receives no replicas for the balance.
+    /// Whether the node has recently been short of space. It then receives no replicas for the balance.
     pub was_crowded: bool,
 }
 

@@ -101,6 +101,14 @@ impl ClusterHandler<'_> {
         })
     }
 
+    /// Returns the size of the tables that belong neither to a listed replica nor to the hints.
+    fn unlisted_bytes(&self) -> u64 {
+        let map = &self.env.map;
+        let is_listed = |shard| map.shard(shard).is_some_and(|info| map.replica_on(info, self.env.config.id).is_some());
+        let kept = self.shards.trees().filter(|state| state.shard == ShardId::HINTS || is_listed(state.shard));
+        self.env.engine.stats().table_bytes.saturating_sub(kept.map(|state| state.tree.table_bytes()).sum())
+    }
+
     fn build_report(&mut self) -> StoreReport {
         let map = &self.env.map;
         self.cluster.reporter.settled.retain(|&shard, &mut revision| {
@@ -131,7 +139,7 @@ impl ClusterHandler<'_> {
             doubts_ids: self.integrity.lineage.doubts_ids(),
             has_undelivered: false,
             free_bytes: self.wal.spare_bytes(self.env),
-            space: self.wal.space_report(self.env),
+            space: self.wal.space_report(self.env, self.unlisted_bytes()),
             awaits_redundancy: !self.cluster.reporter.is_redundant,
             is_unreliable: self.env.is_unreliable()
                 || self.health.monitor.needs_replacement(map.settings.replace_after_ms),

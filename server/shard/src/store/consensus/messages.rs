@@ -6,12 +6,16 @@ use crate::store::consensus::apply::Batch;
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::handlers::ReplicationHandler;
 use crate::store::handlers::event::Event;
+use ringkv_core::commit_time::Timeout;
 use ringkv_core::raft::Input;
 use ringkv_core::space::Level;
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::{MemberId, Now, StoreId};
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::transaction::log::Growth;
+
+/// The time in which the store heartbeats tell a leader that this store is low on space.
+const NOTICE: Timeout = Timeout { min_ms: 500, commits: 2 };
 
 /// Returns whether an entry of client writes or of transactions may store a value.
 fn adds_data(entry: &Entry) -> bool {
@@ -35,8 +39,9 @@ impl ReplicationHandler<'_> {
         }
     }
 
-    /// Returns whether `replica` has the memory and the disk space for `entries`.
-    fn can_append(&self, replica: &RaftReplica, entries: &[Entry]) -> bool {
+    /// Returns whether `replica` has the memory and the disk space for `entries`. Their leader has committed the
+    /// entries up to `commit`.
+    fn can_append(&self, now: Now, replica: &RaftReplica, entries: &[Entry], commit: u64) -> bool {
         let limits = &self.env.config.limits;
         let mut writes = entries.iter().filter(|entry| match entry.kind {
             EntryKind::Transactions => Growth::of_entry(&entry.body) > Growth::None,
@@ -52,9 +57,14 @@ impl ReplicationHandler<'_> {
         if self.wal.space.level < Level::Critical && !self.wal.is_disk_full() {
             return true;
         }
-        // If the shard lacks space, its backlog no longer grows, and deletes commit only after this replica has caught
-        // up. Without any reserve, it takes only a small backlog.
-        let may_add = replica.group.view.lacks_space && self.wal.space.overdrawn_bytes < limits.segment_bytes / 8;
+        // Once the leader knows that the shard lacks space, the backlog no longer grows. Deletes and moves then commit
+        // only after this replica has caught up.
+        let notice_ns = NOTICE.ns(self.env.commit_time);
+        let is_known = self.wal.space.low_since_ns.is_some_and(|since_ns| now.boot_ns >= since_ns + notice_ns);
+        // Without any reserve, the replica takes only a small backlog, and the entries whose commit waits for it.
+        let is_awaited = entries.last().is_some_and(|entry| entry.index > commit);
+        let is_small = self.wal.space.overdrawn_bytes < limits.segment_bytes / 8;
+        let may_add = replica.group.view.lacks_space && is_known && (is_awaited || is_small);
         self.wal.has_room(limits, entries.iter().map(Entry::encoded_bytes).sum(), is_internal)
             && (may_add || !writes.any(adds_data))
     }
@@ -66,9 +76,9 @@ impl ReplicationHandler<'_> {
         }
         let Some(slot) = self.shards.slot(message.shard) else { return };
         let replica = &self.shards[slot].replica;
-        if let PeerBody::Append { entries, .. } = &message.body
+        if let PeerBody::Append { entries, commit, .. } = &message.body
             && !entries.is_empty()
-            && !self.can_append(replica, entries)
+            && !self.can_append(now, replica, entries, *commit)
         {
             self.counters.appends_dropped += 1;
             return; // Backpressure: the leader will resend the entries.

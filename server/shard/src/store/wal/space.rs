@@ -40,6 +40,8 @@ pub(crate) struct DiskSpace {
     /// The last measurement, or `None` if the file system does not tell its free space.
     measured: Option<Space>,
     pub(crate) level: Level,
+    /// The time since which the store has been low on space, boot ns.
+    pub(crate) low_since_ns: Option<u64>,
     /// The WAL's present retention.
     pub(crate) retention_bytes: u64,
     /// The WAL could not allocate its next segment.
@@ -117,12 +119,13 @@ impl WalState {
     }
 
     /// Describes the file system to the meta leader. It measures anew, like [`WalState::spare_bytes`].
-    pub(crate) fn space_report(&self, env: &Env) -> Option<SpaceReport> {
+    pub(crate) fn space_report(&self, env: &Env, unlisted_bytes: u64) -> Option<SpaceReport> {
         let space = self.current_space(env)?;
         Some(SpaceReport {
             free_bytes: space.free_bytes,
             reclaimable_bytes: space.reclaimable_bytes(),
             reserve_bytes: space.reserve_bytes,
+            unlisted_bytes,
             is_full: self.lacks_space(env),
         })
     }
@@ -217,6 +220,8 @@ impl WalState {
             None => own,
         };
         space.level = space.measured.map_or(Level::Enough, |measured| of_node(measured).level(space.level));
+        let is_low = space.is_wal_full || space.level >= Level::Low;
+        space.low_since_ns = is_low.then(|| space.low_since_ns.unwrap_or(now.boot_ns));
         space.overdrawn_bytes *= u64::from(space.level == Level::Exhausted);
         let is_needed = now.boot_ns < space.no_space_until_ns;
         let measured = space.measured.filter(|it| it.reserve_bytes > 0 && space.level == Level::Enough && !is_needed);

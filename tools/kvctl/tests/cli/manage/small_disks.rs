@@ -146,7 +146,9 @@ fn tag_that_fills_three_of_six_nodes_stops_no_other_shard() {
         let moves = nodes.cluster.run("moves --json").json();
         moves["moves"] == 0 && column(&moves["running"], "shard").is_empty()
     });
-    eventually(|| nodes.put_all(&keys));
+    let replicas = column(&nodes.cluster.json("node list")["nodes"], "replicas");
+    assert_eq!(replicas.iter().filter(|count| **count == 1).count(), 3, "{}", nodes.describe());
+    nodes.put_all(&keys).unwrap();
     assert!(nodes.client.get("{large}0").wait().unwrap().is_some());
 }
 
