@@ -175,7 +175,7 @@ impl Driver {
             if events.has_network_events() {
                 // Deliver results before sending, because a caller that gets a result often calls again at once.
                 self.handle_network_events(clock::now(), &mut events);
-                self.session.drain_completions(&mut self.actions.done);
+                self.session.drain_completions(events.calls.len(), &mut self.actions.done);
                 self.receiver.complete(&mut self.actions.done);
             }
             // Let ready tasks submit their calls, so that they join this batch. A yield wakes another worker thread,
@@ -204,14 +204,11 @@ impl Driver {
         let mut keys = 0;
         let coarse_ns = clock::coarse_ns().saturating_sub(clock::COARSE_STEP_NS);
         while (keys < SLICE_KEYS || calls < min_calls)
-            && let Some((call, slot_id, submitted_ns)) = events.calls.pop_front()
+            && let Some(call) = events.calls.submit_next(&mut self.session, now, coarse_ns)
         {
             calls += 1;
-            keys += call.command.key_count();
-            // A call's timeout includes its wait for the driver.
-            let boot_ns = now.boot_ns.saturating_sub(coarse_ns.saturating_sub(submitted_ns));
-            let id = self.session.submit(Now { boot_ns, ..now }, call);
-            self.receiver.register(id, slot_id);
+            keys += call.keys;
+            self.receiver.register(call.id, call.slot);
         }
     }
 

@@ -160,10 +160,9 @@ fn stored(reply: Reply) -> Result<Stored> {
 }
 
 /// Returns the last writer's value and its TTL, unless the key is absent, deleted or expired.
+#[inline]
 fn last_write(reply: Reply) -> Result<Option<(Bytes, Option<Duration>)>> {
-    let reply = results::eventual(reply, false)?;
-    let object = reply.object.as_ref().filter(|it| it.is_live(reply.now_ms));
-    Ok(object.and_then(|it| Some((it.winner()?.value.clone()?, it.ttl(reply.now_ms)))))
+    Ok(results::get(reply)?.map(|found| (found.value, found.ttl)))
 }
 
 impl<M: Mode> Client<M> {

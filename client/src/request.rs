@@ -16,11 +16,11 @@ pub use single::{Delete, Get, Put};
 pub(crate) use task::Options;
 pub use task::{Batch, Create, DeleteRange, Plain, Read, Rows, Subscribe, Task, Write};
 
-use crate::driver::call_queue::{CallSender, CallSlot, Interrupted, Reason, Reply};
+use crate::driver::call_queue::{CallSender, CallSlot, Interrupted, NewCall, Reason, Reply};
 use crate::{Client, Error, Result};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use ringkv_session::{Call, KeyspaceId};
+use ringkv_session::{Call, GetCall, KeyspaceId};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -47,9 +47,15 @@ pub(crate) mod sealed {
     }
 
     /// The arguments and options of a [`Request`].
-    pub trait Operation: Unpin {
+    pub trait Operation: Sized + Unpin {
         /// Returns the call for the session, without a timeout.
         fn into_call(self, keyspace: KeyspaceId) -> Call;
+
+        /// Returns the compact form of the same call if it is a single get, and otherwise the operation itself.
+        #[inline]
+        fn into_get(self, _: KeyspaceId) -> Result<GetCall, Self> {
+            Err(self)
+        }
     }
 }
 
@@ -109,6 +115,7 @@ impl<T, O, M> Request<'_, T, O, M> {
 }
 
 impl<'a, T, O: sealed::Operation, M: Mode> Request<'a, T, O, M> {
+    #[inline]
     pub(crate) fn new(client: &'a Client<M>, operation: O, finish: fn(Reply) -> Result<T>) -> Self {
         Request { client, state: State::New(operation, Limit::Timeout(None)), finish }
     }
@@ -147,21 +154,29 @@ impl<'a, T, O: sealed::Operation, M: Mode> Request<'a, T, O, M> {
     }
 
     #[inline]
+    fn start(&mut self, call: impl NewCall, cx: &mut Context<'_>) -> Poll<Result<T>> {
+        let mut slot = self.client.mode.calls()?.slot(&call);
+        let refusal = slot.start(call, cx);
+        self.state = State::Submitted(slot);
+        refusal.map(|interrupted| (self.finish)(Err(interrupted)))
+    }
+
+    #[inline]
     fn poll_result(&mut self, cx: &mut Context<'_>) -> Poll<Result<T>> {
         if let State::Submitted(slot) = &mut self.state {
             return slot.poll(cx).map(self.finish);
         }
         match mem::replace(&mut self.state, State::Done) {
-            State::New(operation, limit) => {
-                let mut call = operation.into_call(self.client.keyspace);
-                match limit {
-                    Limit::Timeout(timeout) => call.timeout_ms = timeout.map(to_ms),
-                    Limit::ExpiryNs(boot_ns) => call.expiry_ns = std::num::NonZeroU64::new(boot_ns),
+            State::New(operation, Limit::Timeout(timeout)) => {
+                let timeout_ms = timeout.map(to_ms);
+                match operation.into_get(self.client.keyspace) {
+                    Ok(get) => self.start(GetCall { timeout_ms, ..get }, cx),
+                    Err(other) => self.start(Call { timeout_ms, ..other.into_call(self.client.keyspace) }, cx),
                 }
-                let mut slot = self.client.mode.calls()?.slot(&call.command);
-                let refusal = slot.start(call, cx);
-                self.state = State::Submitted(slot);
-                refusal.map(|interrupted| (self.finish)(Err(interrupted)))
+            }
+            State::New(operation, Limit::ExpiryNs(boot_ns)) => {
+                let expiry_ns = std::num::NonZeroU64::new(boot_ns);
+                self.start(Call { expiry_ns, ..operation.into_call(self.client.keyspace) }, cx)
             }
             State::Invalid(error) => Poll::Ready(Err(error)),
             _ => Poll::Ready((self.finish)(Err(Interrupted { reason: Reason::Closed, maybe_sent: false }))),

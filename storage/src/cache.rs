@@ -377,6 +377,10 @@ pub trait IterCache {
     fn get_block(&self, table: (u64, &BlockSlots), number: usize) -> Option<Block>;
     /// Offers a block to the cache, like [`BlockSource::insert`].
     fn put_block(&self, table: (u64, &Arc<BlockSlots>), number: usize, block: &Block);
+    /// Fails if the iterator must not read an index or an uncached block from the disk. The iterator then fails too.
+    fn permit_disk_read(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
 }
 
 /// The block cache that all tables of a store share. It is not `Sync`.

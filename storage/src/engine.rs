@@ -28,7 +28,6 @@ use crate::tree::blocks::single_flight::InflightReads;
 use crate::tree::snapshot::ReceivedTables;
 use crate::tree::view::KeptMemtables;
 use crate::tree::{Tree, TreeState};
-use crate::util::pages::PagePool;
 use cache_size::CacheSize;
 use pinning::RepinState;
 use ringkv_wire::ids::ShardId;
@@ -57,9 +56,6 @@ pub struct EngineOptions {
     pub cache_bytes: usize,
     /// Whether the engine has a block cache. The embedded database turns it off and uses its own.
     pub caches_blocks: bool,
-    /// Memory budget of all memtables, including those being flushed, in bytes. The unused part of the budget keeps the
-    /// memory of flushed memtables for reuse.
-    pub memtable_bytes: usize,
     /// Target size of an uncompressed block, from 512 to 32,768 bytes.
     pub block_bytes: usize,
     /// Replaces `block_bytes` in new tables below level 0, while all indexes together exceed a third of `cache_bytes`.
@@ -100,7 +96,6 @@ impl Default for EngineOptions {
         EngineOptions {
             cache_bytes: 64 << 20,
             caches_blocks: true,
-            memtable_bytes: 160 << 20,
             block_bytes: 4096,
             dense_block_bytes: None,
             runs_max: 8,
@@ -130,7 +125,7 @@ pub struct EngineStats {
     pub tables_without_filter: usize,
     /// Memory used by the memtables of all trees, in bytes.
     pub memtable_bytes: usize,
-    /// Memory of flushed memtables that is kept for reuse, in bytes.
+    /// Memory of flushed memtables that is kept for reuse, in bytes. Embedded database only.
     pub spare_bytes: usize,
     /// Memory of flushed memtables that snapshots or iterators still hold, in bytes. Embedded database only.
     pub retained_bytes: usize,
@@ -220,8 +215,6 @@ pub(crate) struct EngineState<D: Disk> {
     pub(crate) cache: BlockCache,
     cache_size: CacheSize,
     pub(crate) reads_in_flight: InflightReads,
-    /// Memory of flushed memtables, kept for reuse.
-    pub(crate) pool: Rc<PagePool>,
     pub(crate) manifest: Manifest<D>,
     pub(crate) memtable_bytes: Cell<usize>,
     pub(crate) kept_memtables: KeptMemtables,
@@ -284,7 +277,6 @@ impl<D: Disk> Engine<D> {
             budget: MemoryBudget::new(metadata_budget_bytes(options.cache_bytes)),
         };
         let ids = IdAllocator::new(highest + 1, id_rng(options.seed, manifest.number(), 2));
-        let pool = Rc::new(PagePool::new(options.memtable_bytes));
         let state = Rc::new(EngineState {
             ordering_tasks: Rc::default(),
             disk,
@@ -293,7 +285,6 @@ impl<D: Disk> Engine<D> {
             cache,
             cache_size: CacheSize::default(),
             reads_in_flight: InflightReads::default(),
-            pool,
             manifest,
             memtable_bytes: Cell::new(0),
             kept_memtables: KeptMemtables::default(),
@@ -431,7 +422,6 @@ impl<D: Disk> Engine<D> {
         let mut stats = EngineStats {
             trees: state.trees.borrow().len(),
             memtable_bytes: self.memtable_bytes(),
-            spare_bytes: state.pool.spare_bytes(),
             cache_bytes: state.cache.bytes(),
             cache_hits,
             cache_misses,
@@ -604,7 +594,6 @@ impl<D: Disk> EngineState<D> {
         self.memtable_bytes.set(
             self.memtable_bytes.get().checked_add_signed(grown).expect("released memtable bytes were counted before"),
         );
-        self.pool.trim(self.memtable_bytes.get());
     }
 }
 

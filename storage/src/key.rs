@@ -140,6 +140,16 @@ impl KeyRange {
         KeyRange { start, end }
     }
 
+    /// Sets the range to the keys of `keyspace` from `start` to before `end`, and reuses its allocations.
+    pub(crate) fn assign(&mut self, keyspace: KeyspaceId, start: &[u8], end: Option<&[u8]>) {
+        self.start.clear();
+        encode_key((keyspace, start), &mut self.start);
+        let mut encoded = self.end.take().unwrap_or_default();
+        encoded.clear();
+        encode_key((keyspace, end.unwrap_or_default()), &mut encoded);
+        self.end = if end.is_some() { Some(encoded) } else { successor(encoded) };
+    }
+
     /// Returns the range of keys in `keyspace` that start with `prefix`.
     pub fn prefix(keyspace: KeyspaceId, prefix: &[u8]) -> KeyRange {
         let mut start = Vec::new();
@@ -223,6 +233,11 @@ pub struct PageLimits {
 impl PageLimits {
     pub(crate) fn direction(&self) -> Direction {
         if self.reverse { Direction::Reverse } else { Direction::Forward }
+    }
+
+    /// Returns the first key from `start` to before `end` in the order of the page, if the bound names one.
+    pub(crate) fn first_key<'k>(&self, start: &'k [u8], end: Option<&'k [u8]>) -> Option<&'k [u8]> {
+        if self.reverse { end?.strip_suffix(&[0]) } else { Some(start) }
     }
 
     /// Returns the bytes that a key counts toward [`PageLimits::bytes`]: 0 if it has no value.

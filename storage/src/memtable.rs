@@ -15,10 +15,10 @@ mod sort_prefix;
 
 pub(crate) use excerpt::Excerpt;
 pub(crate) use iter::MemtableIter;
+pub(crate) use key_order::MemtableCursor;
 
 use crate::key::{NEVER_MS, Record, TreeKey};
 use crate::throttle::yield_budget::YieldBudget;
-use crate::util::pages::PagePool;
 use arena::{Arena, Payload, RecordKind, record_bytes};
 use bytes::Bytes;
 use index::HashIndex;
@@ -81,17 +81,16 @@ pub struct Memtable {
 }
 
 impl Memtable {
-    /// Creates an empty memtable. `tree` staggers the chunk sizes (see [`Arena::new`]), and `seed` is the store's
-    /// secret for the hash index.
-    pub fn new(tree: u32, seed: u64, pool: &Rc<PagePool>) -> Memtable {
-        Memtable { arena: Arena::new(tree, pool.clone()), index: HashIndex::new(seed), ..Memtable::default() }
+    /// Creates an empty memtable. `seed` is the store's secret for the hash index.
+    pub fn new(seed: u64) -> Memtable {
+        Memtable { index: HashIndex::new(seed), ..Memtable::default() }
     }
 
     /// Like [`Memtable::new`], with an index sized for `keys` entries. Growing the index later stalls one write while
     /// all entries are rehashed.
-    pub fn with_capacity(tree: u32, seed: u64, pool: &Rc<PagePool>, keys: usize) -> Memtable {
-        let mut memtable = Memtable::new(tree, seed, pool);
-        memtable.index.reserve(keys, pool);
+    pub fn with_capacity(seed: u64, keys: usize) -> Memtable {
+        let mut memtable = Memtable::new(seed);
+        memtable.index.reserve(keys);
         memtable
     }
 
@@ -242,13 +241,12 @@ impl Memtable {
         Record { version: stored.header.version.get(), value, expiry_ms: stored.expiry_ms() }
     }
 
-    /// Returns the memory to the pool, yielding regularly. `used_bytes` is the memory that other memtables use.
-    pub async fn free(self, used_bytes: usize) {
+    /// Frees the memory, yielding regularly.
+    pub async fn free(self) {
         let mut budget = YieldBudget::default();
-        let (chunks, pool) = self.arena.into_chunks();
-        // Recycle the index first, because it is the largest allocation.
-        for pages in [self.index.into_pages()].into_iter().chain(chunks) {
-            pool.recycle(pages, used_bytes, &mut budget).await;
+        for pages in [self.index.into_pages()].into_iter().chain(self.arena.into_chunks()) {
+            drop(pages);
+            budget.yield_now().await;
         }
         for value in self.large {
             budget.consume(value.len()).await;

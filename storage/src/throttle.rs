@@ -26,6 +26,7 @@
 //! Two constants are calibration: `BACKGROUND_NS_PER_BYTE` and `THREADED_NS_PER_BYTE` reflect the CPU speed of the
 //! benchmark machine. The delay still rises with the backlog on other hardware, but balances at another pressure.
 
+pub mod scheduler;
 pub mod yield_budget;
 
 /// Calibration: the time that one thread of the benchmark machine needs to write, flush and compact one byte, in

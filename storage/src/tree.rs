@@ -40,7 +40,7 @@ pub use compact::{CompactionKind, FullCompaction};
 pub use dead_data::live_size::LiveSize;
 pub use drop_keyspace::KeyspaceSet;
 pub use inherit::SharedTables;
-pub use iter::page::Page;
+pub use iter::page::{InPlaceReader, NeedsTask, Page};
 pub use scrub::ScrubCursor;
 pub use snapshot::{SnapshotReceiver, TableSet};
 pub use trim::TrimBudget;
@@ -60,7 +60,6 @@ use crate::tree::blocks::block_fetch::CachedFetcher;
 use crate::tree::dead_data::DeadDataState;
 use crate::tree::iter::{MergeIter, SkipCounters};
 use crate::util::async_mutex::AsyncMutex;
-use crate::util::pages::PagePool;
 use bytes::Bytes;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::ring::hash::key_hash;
@@ -168,7 +167,6 @@ pub(crate) struct TreeState<D: Disk> {
     shard: ShardId,
     /// The store's secret seed for memtable hash indexes.
     seed: u64,
-    pool: Rc<PagePool>,
     active: RefCell<Memtable>,
     /// Newest first.
     frozen: RefCell<Vec<FrozenMemtable>>,
@@ -223,12 +221,10 @@ impl<D: Disk> TreeState<D> {
     /// Returns a state whose tables the engine's accounts do not include.
     fn uncounted(engine: &EngineState<D>, shard: ShardId, version: Rc<Version<D>>) -> TreeState<D> {
         let seed = engine.options.seed;
-        let pool = engine.pool.clone();
         TreeState {
             shard,
             seed,
-            active: Memtable::new(shard.0, seed, &pool).into(),
-            pool,
+            active: Memtable::new(seed).into(),
             frozen: RefCell::default(),
             next_frozen: Cell::new(1),
             log_time_ms: Cell::new(version.flush_point.as_ref().map_or(0, |at| at.log_time_ms)),
@@ -277,7 +273,7 @@ impl<D: Disk> TreeState<D> {
             let number = self.next_frozen.get();
             self.next_frozen.set(number + 1);
             // The next memtable will probably receive a similar number of keys.
-            let next = Memtable::with_capacity(self.shard.0, self.seed, &self.pool, active.entries());
+            let next = Memtable::with_capacity(self.seed, active.entries());
             let memtable = Rc::new(std::mem::replace(&mut *active, next));
             self.frozen.borrow_mut().insert(0, FrozenMemtable { number, memtable });
         }

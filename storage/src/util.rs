@@ -2,5 +2,6 @@
 
 pub mod async_mutex;
 pub(crate) mod atomic_words;
+pub mod page_pool;
 pub(crate) mod pages;
 pub(crate) mod varint;

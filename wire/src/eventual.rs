@@ -3,6 +3,7 @@
 //! - [`clock`] has dots and version vectors, and [`object`] the replicated state of one key.
 //! - [`context`] is the token with which a write names the values that it replaces.
 //! - [`request`] has the messages between a client and a replica, and [`peer`] those between replicas.
+//! - [`in_place`] reads gets and objects without decoding them in full.
 //! - [`page`] is one replica's part of a scan.
 //! - [`log`] is the body of a replica's log entries, and [`status`] its part of a status reply.
 //!
@@ -11,6 +12,7 @@
 
 pub mod clock;
 pub mod context;
+pub mod in_place;
 pub mod log;
 pub mod object;
 pub mod page;

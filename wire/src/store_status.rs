@@ -9,6 +9,7 @@ mod disk;
 pub mod host;
 mod measurements;
 mod node;
+mod stalls;
 mod text;
 mod usage;
 
@@ -16,6 +17,7 @@ pub use cause::{Cause, Explanation};
 pub use disk::{DiskItem, DiskUse, ReplicaSize};
 pub use measurements::{HotKey, Latency, LatencyCounts, ReplicaLoad};
 pub use node::{GossipMember, GossipState, GossipView, MemoryUse};
+pub use stalls::{CauseStalls, RecentStalls, Stalls};
 pub use usage::{KeyspaceLoad, KeyspaceSize, Usage};
 
 use crate::eventual::status::EventualStatus;
@@ -101,6 +103,9 @@ pub struct StoreStatus {
     pub uptime_ms: u64,
     /// The latency of requests and of WAL writes.
     pub latency: Latency,
+    /// The time between two polls of the sockets. It is `None` in the simulator, and in release 0.2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stalls: Option<Stalls>,
     /// The load of each Raft or eventual replica.
     pub load: Vec<ReplicaLoad>,
     /// Those of [`Usage::sizes`] whose keyspaces have a size limit.

@@ -8,6 +8,7 @@ use clap::{Parser, ValueEnum};
 use kvbench::{Distribution, LoadMode, Phase, PhaseKind, RateRamp, ThreadConfig, Workload, Ycsb};
 
 use crate::audit_command::AuditCommand;
+use crate::help::EXAMPLES;
 use crate::soak::SoakArgs;
 use crate::suite::SuiteArgs;
 
@@ -160,6 +161,9 @@ pub struct Args {
     /// Prints the mean latency per key by stage: client queue, network and store. Also prints the client's CPU time.
     #[arg(long, help_heading = "Output")]
     pub breakdown: bool,
+    /// Prints this machine's stalls, scheduling delays and fdatasync times, even if they do not explain the p99.
+    #[arg(long, help_heading = "Output")]
+    pub diagnostics: bool,
     /// Writes the results and the run's conditions to this file as JSON; `-` is standard output.
     #[arg(long, value_name = "FILE", help_heading = "Output")]
     pub json: Option<PathBuf>,
@@ -199,17 +203,6 @@ pub enum Command {
     #[command(flatten)]
     Audit(AuditCommand),
 }
-
-const EXAMPLES: &str = "Examples:
-  kvbench suite --svg suite.svg                       start servers, and run the standard benchmarks on them
-  kvbench soak --svg soak.svg                         start a cluster, and overwrite 4 GiB in it for 30 minutes
-  kvbench                                             load 100,000 keys into a local node, then read them for 10 s
-  kvbench --seeds 10.0.0.1:7400 load get --batch 64   use another cluster, and batches of 64 keys
-  kvbench ycsb-a --rate 50k --per-second              run YCSB A at 50,000 keys/s
-  kvbench get --find-knee                             find the highest rate with a p99 within 10 ms
-  kvbench --keyspace cache load ycsb-b -r 1 -w 2      use an eventual keyspace, with R = 1 and W = 2
-  kvbench --target redis://127.0.0.1:6379 load get    run the same workload on Redis
-  kvbench --compare old.json --with new.json          compare two earlier runs";
 
 /// Command-line name of a [`PhaseKind`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

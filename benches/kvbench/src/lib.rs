@@ -32,7 +32,7 @@ pub use measure::stalls::Stalls;
 pub use measure::{process_cpu, thread_cpu};
 pub use report::environment::{Environment, HostInfo};
 pub use report::{PhaseReport, RateStep, Report, SecondReport, TAIL_CALLS_MIN, full_seconds, micros, thousands};
-pub use runner::threads::{Bench, ThreadConfig};
+pub use runner::threads::{Bench, ThreadConfig, pin};
 pub use target::{
     CasResult, Connector, Expected, Failure, HeldLock, ListStep, ReadResult, Rows, Target, TransactionResult,
     VersionedValue, last_error, record_error, unsupported,
@@ -42,6 +42,7 @@ pub use targets::etcd::{Etcd, EtcdConnector};
 pub use targets::eventual::{Eventual, EventualConnector};
 pub use targets::null::{NullConnector, NullTarget};
 pub use targets::redis::{Redis, RedisConnector};
+pub use targets::sharded::Sharded;
 pub use watch::Watcher;
 pub use workload::distribution::{Distribution, InsertStride, KeyChooser};
 pub use workload::keys::{KEY_BYTES, Key, KeyFormatter};

@@ -22,6 +22,7 @@ use serde_json::Value;
 
 mod args;
 mod audit_command;
+mod help;
 mod output;
 mod quorums;
 mod soak;
@@ -46,6 +47,9 @@ fn main() -> ExitCode {
     // latency.
     // SAFETY: no other thread exists yet, so nothing reads the option concurrently.
     unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, -1) };
+    if help::is_summary_requested() {
+        return output::print(help::SUMMARY).map_or(ExitCode::from(2), |()| ExitCode::SUCCESS);
+    }
     let _flush_on_exit = log::start(log::Settings::default(), log::Settings::default(), log::Level::Warn);
     ringkv_process::raise_open_files_limit();
     match run_command(&ringkv_process::arguments::parse()) {

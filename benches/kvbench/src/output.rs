@@ -50,7 +50,7 @@ pub fn write_results(
     recorder: Option<&Recorder>,
     old: Option<NamedReports>,
 ) -> anyhow::Result<()> {
-    let mut text = format!("{report}\n");
+    let mut text = if args.diagnostics { format!("{report:#}\n") } else { format!("{report}\n") };
     let breakdowns = report.phases.iter().filter_map(|phase| Some(phase.breakdown_us?.line(&phase.phase)));
     for line in breakdowns.filter(|_| args.breakdown) {
         text.push_str(&format!("{line}\n"));

@@ -11,10 +11,8 @@ pub mod figures;
 pub mod format;
 pub mod hgrm;
 pub mod svg;
+mod terminal;
 
-use std::fmt;
-
-use comfy_table::{CellAlignment, Table, TableStyle};
 use ringkv::stats::LatencyBreakdown;
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +25,7 @@ use crate::runner::IntervalResult;
 use crate::workload::PhaseKind;
 use crate::workload::distribution::Distribution;
 
-/// The results of a run.
+/// The results of a run. The format `{:#}` shows the machine's diagnostics even if they explain nothing.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     /// Results per phase, in execution order.
@@ -165,6 +163,9 @@ pub struct SecondReport {
     pub p50_us: f64,
     /// 99th percentile latency, in microseconds.
     pub p99_us: f64,
+    /// The same for the reads alone, or 0 if there were none.
+    #[serde(default)]
+    pub read_p99_us: f64,
     /// Maximum latency, in microseconds.
     pub max_us: f64,
     /// Number of failed keys.
@@ -179,6 +180,7 @@ impl SecondReport {
             keys_per_s: counters.keys as f64 / width,
             p50_us: counters.latencies.quantile_us(0.5),
             p99_us: counters.latencies.quantile_us(0.99),
+            read_p99_us: counters.latencies.without(&counters.write_latencies).quantile_us(0.99),
             max_us: counters.latencies.quantile_us(1.0),
             errors: counters.errors.total(),
         }
@@ -225,6 +227,16 @@ impl RateStep {
 }
 
 impl PhaseReport {
+    /// Returns the latencies of the reads. Calls that an open loop never sent have no kind, and count as reads.
+    pub fn read_latencies(&self) -> Latencies {
+        self.latencies.without(&self.write_latencies)
+    }
+
+    /// Returns the share of the completed calls that were writes, from 0 to 1.
+    pub fn write_share(&self) -> f64 {
+        self.write_latencies.count() as f64 / self.calls.max(1) as f64
+    }
+
     /// Computes the rates and percentiles of an interval. The caller fills in the noise and open-loop fields.
     pub(crate) fn new(kind: PhaseKind, distribution: Distribution, interval: IntervalResult) -> PhaseReport {
         let seconds = interval.elapsed.as_secs_f64();
@@ -266,97 +278,6 @@ impl Report {
 
 /// Minimum number of calls for p99.99 and higher percentiles to be meaningful.
 pub const TAIL_CALLS_MIN: u64 = 100_000;
-
-impl fmt::Display for Report {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let show_tail = self.phases.iter().any(|phase| phase.calls >= TAIL_CALLS_MIN);
-        let mut table = Table::new();
-        table.load_style(TableStyle::new());
-        let common = ["", "keys/s", "calls/s", "p50", "p90", "p99", "p99.9"];
-        let tail = ["p99.99", "p99.999"];
-        let tail = tail.into_iter().filter(|_| show_tail);
-        table.set_header(common.into_iter().chain(tail).chain(["max", "errors"]));
-        for phase in &self.phases {
-            let mut row = vec![phase.phase.clone(), thousands(phase.keys_per_s), thousands(phase.ops_per_s)];
-            row.extend(percentile_cells(&phase.latency_us, show_tail));
-            row.push(phase.errors.total().to_string());
-            table.add_row(row);
-            if let (Some(percent), Some(unstalled)) = (phase.noise.stalled_percent, phase.unstalled_us) {
-                let name = format!("  minus host stalls ({percent:.1}%)");
-                table.add_row(
-                    [name, String::new(), String::new()].into_iter().chain(percentile_cells(&unstalled, show_tail)),
-                );
-            }
-            if let Some(offered) = phase.offered_keys_per_s {
-                let mut row = vec!["  offered, start delay".to_owned(), thousands(offered), String::new()];
-                row.extend(percentile_cells(&phase.start_delay_us.unwrap_or_default(), show_tail));
-                table.add_row(row);
-            }
-            for (name, noise) in [("hiccups", Some(phase.noise.hiccup_us)), ("fdatasync", phase.noise.fdatasync_us)] {
-                let Some(noise) = noise else { continue };
-                let mut row = vec![format!("  {name}"), String::new(), String::new()];
-                row.extend(percentile_cells(&noise, show_tail));
-                table.add_row(row);
-            }
-        }
-        for column in table.column_iter_mut().skip(1) {
-            column.set_cell_alignment(CellAlignment::Right);
-        }
-        write!(f, "{table}")?;
-        for phase in &self.phases {
-            let counts = [
-                (phase.conflicts, "conflicts"),
-                (phase.scanned_rows, "scanned rows"),
-                (phase.underreplicated, "underreplicated writes"),
-            ];
-            for (count, name) in counts {
-                if count > 0 {
-                    let [count, calls] = [count, phase.calls].map(|number| thousands(number as f64));
-                    write!(f, "\n{}: {count} {name} in {calls} calls", phase.phase)?;
-                }
-            }
-        }
-        self.phases.iter().filter(|phase| !phase.rates.is_empty()).try_for_each(|phase| fmt_knee_table(phase, f))
-    }
-}
-
-/// Formats the latency cells of one table row.
-fn percentile_cells(percentiles: &Percentiles, show_tail: bool) -> Vec<String> {
-    let common = [percentiles.p50, percentiles.p90, percentiles.p99, percentiles.p999];
-    let tail = [percentiles.p9999, percentiles.p99999].into_iter().filter(|_| show_tail);
-    common.into_iter().chain(tail).chain([percentiles.max]).map(micros).collect()
-}
-
-/// Writes the table of the rates that a knee search tried.
-fn fmt_knee_table(phase: &PhaseReport, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    let mut table = Table::new();
-    table.load_style(TableStyle::new());
-    table.set_header([phase.phase.as_str(), "offered/s", "achieved/s", "p50", "p99", "p99.9", "max", "unsent", ""]);
-    for step in &phase.rates {
-        let [p50, p99, p999, max] =
-            [step.latency_us.p50, step.latency_us.p99, step.latency_us.p999, step.latency_us.max].map(micros);
-        let is_knee = phase.knee_keys_per_s == Some(step.offered_keys_per_s);
-        let verdict = if is_knee {
-            "knee"
-        } else if step.sustained {
-            ""
-        } else {
-            "overloaded"
-        };
-        let [offered, achieved] = [step.offered_keys_per_s, step.keys_per_s].map(thousands);
-        let cells =
-            [String::new(), offered, achieved, p50, p99, p999, max, step.unsent.to_string(), verdict.to_owned()];
-        table.add_row(cells);
-    }
-    for column in table.column_iter_mut().skip(1).take(7) {
-        column.set_cell_alignment(CellAlignment::Right);
-    }
-    write!(f, "\n\n{table}")?;
-    match phase.knee_keys_per_s {
-        Some(rate) => write!(f, "\nknee of {}: {} keys/s", phase.phase, thousands(rate)),
-        None => write!(f, "\n{}: no rate was sustained", phase.phase),
-    }
-}
 
 /// Rounds a number and adds thousands separators: `1234567.8` becomes `1,234,568`.
 pub fn thousands(number: f64) -> String {

@@ -26,9 +26,10 @@ mod results;
 mod servers;
 mod tables;
 
+use experiments::targets::TargetRow;
 use external::External;
 use machine::Machine;
-use plan::{Access, Case, Dataset, Group, Stage, System};
+use plan::{Case, Dataset, Group, Stage, System};
 use results::{Results, Sample};
 pub use servers::wait_for_listener;
 use servers::{Servers, Setup};
@@ -44,11 +45,14 @@ pub struct SuiteArgs {
     /// Groups to run, separated by commas [default: all except the experiments].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "GROUP")]
     groups: Vec<Group>,
+    /// Rows of the group `targets`, separated by commas [default: all].
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "ROW")]
+    rows: Vec<TargetRow>,
     /// Systems to measure, separated by commas [default: all].
     #[arg(long, value_enum, value_delimiter = ',', value_name = "SYSTEM")]
     systems: Vec<System>,
     /// Measures this running cluster, such as `ringkv://db1,db2`, instead of local nodes. The run overwrites keys in
-    /// the URL's keyspace, or else in `kvbench`. The default groups are then goals, rates, targets and ycsb, and a peer
+    /// the URL's keyspace, or else in `kvbench`. The default groups are then goals, rates and ycsb, and a peer
     /// runs only if --systems names it.
     #[arg(long)]
     url: Option<String>,
@@ -70,7 +74,8 @@ pub struct SuiteArgs {
     /// Directory of kvnode, kvctl and kvproxy [default: that of kvbench].
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
-    /// The other kvnode of the group `cpu` [default: the same program, which shows the noise].
+    /// The other kvnode of the group `cpu` [default: the same program, which shows the noise]. The row `client-cpu`
+    /// of the group `targets` uses the kvbench beside it.
     #[arg(long, value_name = "FILE")]
     baseline_kvnode: Option<PathBuf>,
     /// Fails the group `costs` if instructions or allocations exceed their budgets in this file by more than 10%.
@@ -150,7 +155,10 @@ fn choose_groups(args: &SuiteArgs) -> anyhow::Result<(Vec<Group>, Vec<Group>)> {
         or_all(if args.url.is_some() && args.groups.is_empty() { &external::GROUPS } else { &args.groups });
     groups.retain(|group| !is_experiment(group) || args.groups.contains(group));
     let experiments: Vec<_> = groups.iter().copied().filter(is_experiment).collect();
-    ensure!(args.baseline_kvnode.is_none() || groups.contains(&Group::Cpu), "--baseline-kvnode needs --groups cpu");
+    let has_targets = groups.contains(&Group::Targets);
+    let uses_baseline = has_targets || groups.contains(&Group::Cpu);
+    ensure!(args.baseline_kvnode.is_none() || uses_baseline, "--baseline-kvnode needs --groups cpu or targets");
+    ensure!(args.rows.is_empty() || has_targets, "--rows needs --groups targets");
     ensure!(args.budgets.is_none() || groups.contains(&Group::Costs), "--budgets needs --groups costs");
     ensure!(args.url.is_none() || experiments.is_empty(), "an experiment starts its own nodes; omit --url");
     Ok((groups, experiments))
@@ -206,7 +214,8 @@ impl Suite<'_> {
         let mut started = Vec::new();
         for &system in &stage.systems {
             self.begin_step(format!("{system}: loading {}", stage.dataset));
-            started.push(self.prepare(system, stage).await.map_err(|error| format!("{error:#}")));
+            let servers = self.start_and_load(Setup::Usual(system), stage.dataset).await;
+            started.push(servers.map_err(|error| format!("{error:#}")));
         }
         for (row, case) in stage.cases.iter().enumerate() {
             self.begin_step(format!("{}; {}", stage.dataset, case.load));
@@ -229,14 +238,6 @@ impl Suite<'_> {
                 self.results.add_run(system, *case, outcome);
             }
         }
-    }
-
-    async fn prepare(&self, system: System, stage: &Stage) -> anyhow::Result<Servers> {
-        let servers = self.start_and_load(Setup::Usual(system), stage.dataset).await?;
-        if stage.cases.iter().any(|case| case.load.access == Access::Eventual && case.applies_to(system)) {
-            load::fill_eventual(self.machine, &servers, stage.dataset).await?;
-        }
-        Ok(servers)
     }
 
     /// Advances the progress bar. Without a terminal, prints a line instead.

@@ -6,3 +6,4 @@ pub mod eventual;
 pub mod null;
 pub mod redis;
 mod ringkv;
+pub(crate) mod sharded;

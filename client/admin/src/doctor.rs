@@ -12,6 +12,7 @@ mod machine;
 mod security;
 mod shards;
 mod space;
+mod stalls;
 
 use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
@@ -66,6 +67,7 @@ impl Report {
         shards::check(&survey.map, findings.of(Check::Shards));
         backup::check(survey, findings.of(Check::Backup));
         space::check(survey, findings.of(Check::DiskSpace));
+        stalls::check(survey, findings);
         check_size_limits(survey, findings);
         subjects.iter().for_each(|subject| machine::check(subject, findings));
         self.subjects.extend(subjects);

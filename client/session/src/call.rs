@@ -1,7 +1,9 @@
 //! Calls that a session accepts, and their results.
 
 pub(crate) mod arena;
+mod deadlines;
 pub(crate) mod eventual;
+pub(crate) mod get;
 pub(crate) mod keys;
 pub(crate) mod multi_get;
 pub(crate) mod queued_key;

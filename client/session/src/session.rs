@@ -36,6 +36,7 @@ mod strong;
 mod submit;
 mod writes;
 
+use crate::call::get::GetCall;
 use crate::call::multi_get::MultiGetResults;
 use crate::call::table::{CallTable, CallTimes, Payload};
 use crate::call::{Call, CallId, Command, Completion};
@@ -202,15 +203,9 @@ impl Session {
         let (deadline_ns, expires) =
             call.expiry_ns.map_or((deadline_ns, false), |ns| (deadline_ns.min(ns.get()), true));
         let times = CallTimes { start_ns: now.boot_ns, deadline_ns, expires, kind: CallKind::of(&call.command) };
-        let level = call.level.unwrap_or(self.config.read_level);
-        let level = if level.allows_stale() { level.normalized() } else { level };
+        let level = self.read_level(call.level);
         match call.command {
-            Command::Get { keyspace, key } => {
-                if let Some(s) = self.shards.shard_of_valid_get(&self.map, keyspace, &key) {
-                    return self.submissions().submit_get(s, keyspace, key, level, times);
-                }
-                self.submissions().submit_read(keyspace, key.into(), Completion::Get(Ok(None)), level, times)
-            }
+            Command::Get { keyspace, key } => self.submissions().submit_get(keyspace, key.into(), level, times),
             Command::GetMany { keyspace, keys } => {
                 let results = MultiGetResults::new(keys.len()).with_limit(call.max_result_bytes);
                 self.submissions().submit_read(keyspace, keys, Completion::GetMany(results), level, times)
@@ -262,6 +257,21 @@ impl Session {
             }
             Command::Status { store, request } => self.status().submit(store, request, times),
         }
+    }
+
+    /// Like [`Session::submit`] with a [`Command::Get`], but cheaper.
+    pub fn submit_get(&mut self, now: Now, get: GetCall) -> CallId {
+        let timeout_ms = get.timeout_ms.unwrap_or(self.config.call_timeout_ms);
+        let deadline_ns = now.boot_ns.saturating_add(timeout_ms.saturating_mul(1_000_000));
+        let times = CallTimes { start_ns: now.boot_ns, deadline_ns, expires: false, kind: Some(CallKind::Get) };
+        let level = self.read_level(get.level);
+        self.submissions().submit_get(get.keyspace, get.key, level, times)
+    }
+
+    #[inline]
+    fn read_level(&self, wanted: Option<ReadLevel>) -> ReadLevel {
+        let level = wanted.unwrap_or(self.config.read_level);
+        if level.allows_stale() { level.normalized() } else { level }
     }
 
     /// Cancels a call. It produces no completion and is not retried, but writes already sent may still be applied.
@@ -381,11 +391,12 @@ impl Session {
         self.member.report(self.calls.pending_bytes());
     }
 
-    /// Appends the completed calls to `done` without sending anything.
+    /// Appends completed calls to `done` without sending anything. The driver has `new_calls` still to submit.
     ///
-    /// A driver can use this to wake callers before it polls, so that their next calls join the same batch.
-    pub fn drain_completions(&mut self, done: &mut Vec<(CallId, Completion)>) {
-        self.calls.drain_completions(done);
+    /// A driver can use this to wake callers before it polls, so that their next calls join the same batch. Of many
+    /// gets, some are left for that poll, so that their callers run while the stores work.
+    pub fn drain_completions(&mut self, new_calls: usize, done: &mut Vec<(CallId, Completion)>) {
+        self.calls.drain_early_completions(new_calls, done);
     }
 
     /// Returns the boot time (ns) by which [`Session::poll`] must be called if no input arrives, or `u64::MAX`.
@@ -475,6 +486,7 @@ impl Session {
     }
 }
 
+#[inline]
 fn check_key(key: &[u8]) -> Result<(), Error> {
     let fits = (1..=limits::KEY_BYTES_MAX).contains(&key.len());
     if fits { Ok(()) } else { Err(Error::KeySize { bytes: key.len() }) }

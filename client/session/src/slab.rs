@@ -20,7 +20,7 @@ impl<T> Slab<T> {
     }
 
     /// Like [`Slab::insert`], but lets the compiler build a large value in its slot.
-    #[inline]
+    #[inline(always)]
     pub fn insert_with(&mut self, value: impl FnOnce() -> T) -> u64 {
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push((0, None));
@@ -28,7 +28,10 @@ impl<T> Slab<T> {
         });
         let slot = &mut self.slots[index as usize];
         slot.0 = slot.0.wrapping_add(1).max(1);
-        slot.1.get_or_insert_with(value);
+        // A free slot is empty. The test tells that to the compiler, which then has no old value to drop.
+        if slot.1.is_none() {
+            slot.1 = Some(value());
+        }
         u64::from(slot.0) << 32 | u64::from(index)
     }
 
@@ -45,6 +48,7 @@ impl<T> Slab<T> {
     }
 
     /// Prefetches a value into the CPU cache.
+    #[inline]
     pub fn prefetch(&self, id: u64) {
         prefetch_all_lines(self.slots.get(id as u32 as usize));
     }
@@ -64,6 +68,7 @@ impl<T> Slab<T> {
     }
 
     /// Frees a slot for reuse. Call this exactly once after [`Slab::clear`].
+    #[inline]
     pub fn release(&mut self, id: u64) {
         self.free.push(id as u32);
     }

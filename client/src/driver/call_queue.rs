@@ -4,6 +4,7 @@
 //! it twice (to submit and to collect), and the driver locks it once per batch. The lock is held briefly and never
 //! across an `await`. Slots are reused, so a call does not allocate.
 
+mod queued;
 mod span;
 pub(crate) mod watchdog;
 
@@ -11,13 +12,14 @@ use crate::client::Admission;
 use crate::driver::clock;
 use crate::driver::readers::Readers;
 use crate::fork::{Process, ProcessLocal};
+pub(crate) use queued::NewCall;
+use queued::QueuedCalls;
 use ringkv_net::{Credential, DialError, Stream};
 use ringkv_session::{Call, CallId, Command, Completion, ConnKey, Error, Outcome, SessionConfig};
 use ringkv_wire::hello::Hello;
-use ringkv_wire::prefetch::{prefetch, prefetch_all_lines};
+use ringkv_wire::prefetch::prefetch_all_lines;
 use span::CallSpan;
 pub(crate) use span::KeyspaceNames;
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -97,19 +99,20 @@ impl CallQueue {
     }
 
     /// Queues a call and wakes the driver. Returns the call's slot. Fails if the driver has exited.
-    fn submit(self: &Arc<Self>, call: Call, waker: Waker) -> Result<usize, Reason> {
+    #[inline]
+    fn submit(self: &Arc<Self>, call: impl NewCall, waker: Waker) -> Result<usize, Reason> {
         let now_ns = clock::coarse_ns();
-        let deadline_ns = now_ns.saturating_add(self.config.timeout_ms(&call).saturating_mul(1_000_000));
+        let deadline_ns = now_ns.saturating_add(call.timeout_ms(&self.config).saturating_mul(1_000_000));
         let mut inner = self.lock();
         if let Some(reason) = inner.closed {
             return Err(reason);
         }
-        if inner.is_closing && !matches!(call.command, Command::Sleep) {
+        if inner.is_closing && !matches!(call.command(), Some(Command::Sleep)) {
             return Err(Reason::Closed);
         }
-        let delays_close = !matches!(call.command, Command::Sleep | Command::Query(_));
+        let delays_close = !matches!(call.command(), Some(Command::Sleep | Command::Query(_)));
         let slot = inner.allocate_slot(SlotState::Waiting { waker, deadline_ns, delays_close });
-        inner.events.calls.push_back((call, SlotId(slot), now_ns));
+        call.push_to(&mut inner.events.calls, SlotId(slot), now_ns);
         let driver = inner.driver.take();
         let was_watched = mem::replace(&mut inner.is_watched, true);
         drop(inner);
@@ -121,7 +124,6 @@ impl CallQueue {
     }
 
     /// Ends the caller's use of a slot, and returns the slot's state. The driver cancels a call that it still has.
-    #[inline]
     fn release(&self, mut inner: MutexGuard<'_, QueueState>, slot: usize) -> SlotState {
         let is_settled = matches!(
             inner.slots[slot],
@@ -160,8 +162,7 @@ pub(crate) type ConnectResult = Result<(Hello, Stream), DialError>;
 /// Events that the driver has not processed yet.
 #[derive(Default)]
 pub(crate) struct Events {
-    /// The calls, each with its submission time on the coarse clock.
-    pub calls: VecDeque<(Call, SlotId, u64)>,
+    pub calls: QueuedCalls,
     /// Finished connection attempts.
     pub connected: Vec<(ConnKey, ConnectResult)>,
     /// Sockets that may be readable or writable. A socket appears at most twice, once per direction.
@@ -181,11 +182,7 @@ impl Events {
     }
 
     fn append(&mut self, more: &mut Events) {
-        if self.calls.is_empty() {
-            mem::swap(&mut self.calls, &mut more.calls);
-        } else {
-            self.calls.append(&mut more.calls);
-        }
+        self.calls.append(&mut more.calls);
         self.connected.append(&mut more.connected);
         self.sockets.append(&mut more.sockets);
     }
@@ -272,6 +269,7 @@ impl QueueState {
     }
 
     /// Stores a completion and returns the caller's waker. If the call was abandoned, frees the slot instead.
+    #[inline]
     fn complete(&mut self, slot: usize, completion: Completion) -> Option<Waker> {
         if matches!(self.slots[slot], SlotState::Abandoned) {
             self.abandoned.retain(|abandoned| *abandoned != slot);
@@ -288,7 +286,7 @@ impl QueueState {
 impl CallSender {
     /// Returns a future that submits `call` to the driver. Dropping the future cancels the call.
     pub(crate) fn submit(&self, call: Call) -> impl Future<Output = Reply> {
-        let mut slot = self.slot(&call.command);
+        let mut slot = self.slot(&call);
         let mut call = Some(call);
         poll_fn(move |cx| {
             if let Some(call) = call.take() {
@@ -298,10 +296,10 @@ impl CallSender {
         })
     }
 
-    /// Returns a slot at the driver that should run `command`.
+    /// Returns a slot at the driver that should run `call`.
     #[inline]
-    pub(crate) fn slot(&self, command: &Command) -> CallSlot<'_> {
-        let driver = self.readers().and_then(|readers| readers.pick(command)).unwrap_or(self);
+    pub(crate) fn slot(&self, call: &impl NewCall) -> CallSlot<'_> {
+        let driver = self.readers().and_then(|readers| readers.pick(call.command())).unwrap_or(self);
         CallSlot { queue: &driver.0.0, slot: None, span: None }
     }
 
@@ -366,11 +364,13 @@ pub(crate) struct CallSlot<'a> {
 impl CallSlot<'_> {
     /// Submits `call`. Returns `Ready` only if the queue refuses it.
     #[inline]
-    pub fn start(&mut self, call: Call, cx: &mut Context<'_>) -> Poll<Interrupted> {
+    pub fn start(&mut self, call: impl NewCall, cx: &mut Context<'_>) -> Poll<Interrupted> {
         if !self.queue.process.is_current() {
             return Poll::Ready(Interrupted { reason: Reason::Forked, maybe_sent: false });
         }
-        self.span = CallSpan::open(&call.command, &self.queue.names);
+        if tracing::level_enabled!(tracing::Level::DEBUG) {
+            self.span = call.open_span(&self.queue.names);
+        }
         match self.queue.submit(call, cx.waker().clone()) {
             Ok(slot) => {
                 self.slot = Some(slot);
@@ -402,6 +402,12 @@ impl CallSlot<'_> {
             return Poll::Pending;
         }
         self.slot = None;
+        // The frequent results need neither a span nor a look at their content, which saves several moves of them.
+        let is_plain = matches!(inner.slots[slot], SlotState::Done(Completion::Get(_) | Completion::Write(_)));
+        if is_plain && self.span.is_none() {
+            let SlotState::Done(completion) = inner.free_slot(slot) else { return Poll::Ready(Err(ended)) };
+            return Poll::Ready(Ok(completion));
+        }
         let reply = match self.queue.release(inner, slot) {
             SlotState::Done(completion) => Ok(completion),
             SlotState::Interrupted(interrupted) => Err(interrupted),
@@ -416,6 +422,7 @@ impl CallSlot<'_> {
 }
 
 impl Drop for CallSlot<'_> {
+    #[inline]
     fn drop(&mut self) {
         if let Some(span) = &self.span {
             span.cancel();
@@ -557,16 +564,17 @@ impl CallReceiver {
     pub fn complete(&mut self, done: &mut Vec<(CallId, Completion)>) {
         let mut done = done.drain(..);
         while done.len() > 0 {
-            // Prefetch both tables for this chunk: with thousands of pending calls, the entries are rarely cached.
+            // Prefetch the slots of this chunk: with thousands of pending calls, they are rarely cached.
             let next = done.as_slice().iter().take(COMPLETIONS_PER_LOCK).map(|(call, _)| self.waiting.get(call.slot()));
-            next.clone().for_each(prefetch);
             let mut inner = self.queue.lock();
             next.flatten().flatten().for_each(|(_, SlotId(slot))| prefetch_all_lines(inner.slots.get(*slot)));
             for (call, completion) in done.by_ref().take(COMPLETIONS_PER_LOCK) {
                 let waiter =
                     self.waiting.get_mut(call.slot()).and_then(|waiter| waiter.take_if(|(waiter, _)| *waiter == call));
                 let waker = waiter.and_then(|(_, SlotId(slot))| inner.complete(slot, completion));
-                self.wakers.extend(waker);
+                if let Some(waker) = waker {
+                    self.wakers.push(waker);
+                }
             }
             drop(inner);
             self.wakers.drain(..).for_each(Waker::wake);
@@ -607,7 +615,7 @@ impl Drop for CallReceiver {
         let interrupt =
             |slot: &mut SlotState, maybe_sent| slot.interrupt(Interrupted { reason: self.exit_reason, maybe_sent });
         let mut wakers: Vec<Waker> =
-            events.calls.iter().filter_map(|(_, SlotId(slot), _)| interrupt(&mut inner.slots[*slot], false)).collect();
+            events.calls.slots().filter_map(|SlotId(slot)| interrupt(&mut inner.slots[slot], false)).collect();
         wakers.extend(inner.slots.iter_mut().filter_map(|slot| interrupt(slot, true)));
         drop(inner);
         drop(events);
@@ -641,12 +649,8 @@ pub(crate) mod tests {
     fn submit_queued(receiver: &mut CallReceiver, session: &mut Session) -> Vec<CallId> {
         let mut events = Events::default();
         receiver.try_recv(&mut events);
-        let id = |(call, slot_id, _)| {
-            let id = session.submit(clock::now(), call);
-            receiver.register(id, slot_id);
-            id
-        };
-        events.calls.into_iter().map(id).collect()
+        let calls = std::iter::from_fn(|| events.calls.submit_next(session, clock::now(), 0));
+        calls.inspect(|call| receiver.register(call.id, call.slot)).map(|call| call.id).collect()
     }
 
     #[test]

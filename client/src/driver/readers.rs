@@ -82,13 +82,13 @@ impl Readers {
     }
 
     /// Returns the read driver for `command`, or `None` for the main driver. A thread keeps to one driver, so few
-    /// threads contend for each call queue.
-    pub fn pick(&self, command: &Command) -> Option<&CallSender> {
+    /// threads contend for each call queue. A single get has no `command`.
+    pub fn pick(&self, command: Option<&Command>) -> Option<&CallSender> {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local! {
             static THREAD: usize = THREADS.fetch_add(1, Relaxed);
         }
-        let count = Some(self.load.readers.load(Relaxed)).filter(|&count| count > 0 && is_read(command))?;
+        let count = Some(self.load.readers.load(Relaxed)).filter(|&count| count > 0 && command.is_none_or(is_read))?;
         self.drivers.get(THREAD.try_with(|thread| thread % count).ok()?)?.get_or_init(|| Some((self.start)())).as_ref()
     }
 
@@ -106,7 +106,7 @@ fn is_read(command: &Command) -> bool {
     match command {
         Command::Get { .. } | Command::GetMany { .. } | Command::Map => true,
         Command::Query(query) => query.kind == QueryKind::Scan,
-        Command::Eventual(call) => matches!(call.op, EventualOp::Get),
+        Command::Eventual(call) => matches!(call.op, EventualOp::Get | EventualOp::LastWrite),
         _ => false,
     }
 }

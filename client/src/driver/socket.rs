@@ -155,7 +155,8 @@ impl Socket {
             self.read.reserve(READ_BYTES);
             return Poll::Ready(tls.decrypt(&[]));
         }
-        if self.read.capacity() - self.read.len() < READ_BYTES_MIN {
+        // The start of the buffer is still in the CPU caches, and a reply that is not split there needs no copy.
+        if !self.read.try_reclaim(READ_BYTES) && self.read.capacity() - self.read.len() < READ_BYTES_MIN {
             self.read.reserve(READ_BYTES);
         }
         let reading = pin!(stream.read_buf(&mut self.read));

@@ -1,7 +1,6 @@
 //! One handle for each data type of eventual keyspaces.
 
 use super::{Assign, Context, Eventual, Handle, Stored, Versioned, last_write, stored};
-use crate::bytes::detach;
 use crate::client::results;
 use crate::request::{Async, Mode, Plain, Request, Task};
 use crate::{Bytes, IntoBytes, Ttl};
@@ -140,13 +139,13 @@ impl<M: Mode> Lww<M> {
     /// # Errors
     /// The errors of [`Siblings::get`].
     pub fn get(&self, key: impl IntoBytes) -> Request<'_, Option<Bytes>, Eventual, M> {
-        self.0.call(key, EventualOp::Get, |reply| Ok(last_write(reply)?.map(|(value, _)| detach(value))))
+        self.0.call(key, EventualOp::LastWrite, |reply| Ok(last_write(reply)?.map(|(value, _)| value)))
     }
 
     /// Returns the value of `key` and its TTL from one read, for kvctl.
     #[doc(hidden)]
     pub fn get_with_ttl(&self, key: impl IntoBytes) -> Request<'_, Option<(Bytes, Option<Duration>)>, Eventual, M> {
-        self.0.call(key, EventualOp::Get, last_write)
+        self.0.call(key, EventualOp::LastWrite, last_write)
     }
 
     /// Returns the time until `key` expires. The call costs as much as [`Lww::get`], and has its errors.
@@ -160,7 +159,7 @@ impl<M: Mode> Lww<M> {
     /// # Ok(()) });
     /// ```
     pub fn ttl(&self, key: impl IntoBytes) -> Request<'_, Ttl, Eventual, M> {
-        self.0.call(key, EventualOp::Get, |reply| {
+        self.0.call(key, EventualOp::LastWrite, |reply| {
             Ok(last_write(reply)?.map_or(Ttl::Absent, |(_, ttl)| ttl.map_or(Ttl::Never, Ttl::Remaining)))
         })
     }

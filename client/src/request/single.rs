@@ -6,14 +6,14 @@ use crate::client::results;
 use crate::{Bytes, Client, IntoBytes, ReadLevel, Value, WriteAck};
 #[cfg(doc)]
 use crate::{Error, ErrorKind};
-use ringkv_session::{Action, Call, Check, Command, Condition, KeyspaceId, Step, TtlChange};
+use ringkv_session::{Action, Call, Check, Command, Condition, GetCall, KeyspaceId, ReadKey, Step, TtlChange};
 use ringkv_wire::value::ttl_to_ms;
 use std::time::Duration;
 
 /// The operation of [`Client::get`].
 #[derive(Debug)]
 pub struct Get {
-    key: Bytes,
+    key: ReadKey,
     level: Option<ReadLevel>,
     wants_source: bool,
 }
@@ -58,8 +58,10 @@ impl<M: Mode> Client<M> {
     /// - [`ErrorKind::NoKeyspace`] if the keyspace was dropped.
     /// - [`ErrorKind::AccessDenied`] if the credential is refused or lacks a grant.
     /// - [`ErrorKind::Closed`] after [`Client::close`] or the end of the client's runtime, and in a forked child.
+    #[inline]
     pub fn get(&self, key: impl IntoBytes) -> Request<'_, Option<Value>, Get, M> {
-        Request::new(self, Get { key: key.into_bytes(), level: None, wants_source: false }, results::get)
+        let key = key.borrowed_bytes().and_then(ReadKey::inline).unwrap_or_else(|| key.into_bytes().into());
+        Request::new(self, Get { key, level: None, wants_source: false }, results::get)
     }
 
     /// Sets `key` to `value` and returns the version of the write.
@@ -192,10 +194,18 @@ impl Operation for Get {
     #[inline]
     fn into_call(self, keyspace: KeyspaceId) -> Call {
         let command = match self.wants_source {
-            false => Command::Get { keyspace, key: self.key },
+            false => Command::Get { keyspace, key: Bytes::copy_from_slice(&self.key) },
             true => Command::GetMany { keyspace, keys: self.key.into() },
         };
         Call { level: self.level, ..Call::new(command) }
+    }
+
+    #[inline]
+    fn into_get(self, keyspace: KeyspaceId) -> Result<GetCall, Get> {
+        match self.wants_source {
+            false => Ok(GetCall { keyspace, key: self.key, level: self.level, timeout_ms: None }),
+            true => Err(self),
+        }
     }
 }
 

@@ -23,5 +23,5 @@ pub use hints::Hints;
 pub use journal::Journal;
 pub use object::{apply, merge};
 pub use precedence::Precedence;
-pub use replica::{ClientRequest, Input, Replica};
+pub use replica::{ClientRequest, Input, Replica, SoleRead};
 pub use step::{Action, Answer, Coordinated, Counters, DiskRoom, Effects, Local, Peers, Rows, Scan, ScanPurpose, Step};

@@ -9,6 +9,7 @@ pub mod glommio;
 pub mod handover;
 pub mod listener;
 mod outbox;
+mod scheduler;
 mod socket;
 mod table;
 
@@ -19,6 +20,7 @@ use ringkv_shard::host::{ConnId, Host, NetEvent, StoreDisk, Task, Transport, Wai
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::Now;
+use ringkv_wire::store_status::Stalls;
 use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -142,7 +144,7 @@ impl Host for NodeHost {
     }
 
     fn spawn_boxed(&self, task: Task) {
-        with_backend!(self, |backend| backend.spawn(task));
+        with_backend!(self, |backend| backend.spawn(backend.scheduler.clone().measured(task)));
     }
 
     fn connect(&self, to: &Address, hello: Hello) -> ConnId {
@@ -155,6 +157,10 @@ impl Host for NodeHost {
 
     fn send_copy(&self, id: ConnId, bytes: &[u8]) {
         self.queue(id, |outbox| outbox.push_copy(bytes));
+    }
+
+    fn submit(&self) {
+        with_backend!(self, |backend| backend.scheduler.submit());
     }
 
     fn backlog_bytes(&self, id: ConnId) -> usize {
@@ -190,5 +196,9 @@ impl Host for NodeHost {
 
     fn take_events(&self, out: &mut Vec<NetEvent>) {
         with_backend!(self, |backend| backend.take_events(out));
+    }
+
+    fn stalls(&self) -> Option<Stalls> {
+        Some(with_backend!(self, |backend| backend.scheduler.stalls()))
     }
 }

@@ -13,6 +13,7 @@ pub use budget::Budget;
 use governor::{Governor, Sample};
 use ringkv_process::machine::Machine;
 use ringkv_shard::node_context::MemoryAdvice;
+use ringkv_storage::util::page_pool::PAGE_POOL;
 use ringkv_wire::store_status::MemoryUse;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -26,6 +27,11 @@ use tokio::runtime::Handle;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(4);
 /// Interval at which the main thread reads how much memory the machine and the cgroups have left.
 const MACHINE_INTERVAL: Duration = Duration::from_millis(200);
+/// The page pool releases its memory after one such interval without an allocation.
+const PAGE_POOL_IDLE_INTERVAL: Duration = Duration::from_secs(20);
+/// The niceness of the page pool's thread, relative to the stores. A store on the same CPU should run first, but a busy
+/// one must leave the thread enough time to keep up.
+const PAGE_POOL_NICENESS: i32 = 5;
 
 /// The memory state that the stores of a node share.
 ///
@@ -33,6 +39,7 @@ const MACHINE_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub struct NodeMemory {
     budget: Budget,
+    page_pool_bytes_max: u64,
     started: Instant,
     /// `/proc/self/statm`. It stays open, so that a sample needs no free file descriptor.
     statm: Option<File>,
@@ -50,11 +57,12 @@ impl NodeMemory {
     /// Creates the state for `stores` stores, and starts a task on `runtime` that watches `machine`.
     ///
     /// An embedded node passes no machine. The resident size and the allocator then belong to another program, so the
-    /// node neither measures nor purges, and only the stores' fixed limits apply.
+    /// node neither measures nor purges, it has no page pool, and only the stores' fixed limits apply.
     pub fn start(runtime: &Handle, budget: Budget, stores: u16, machine: Option<Machine>) -> Arc<NodeMemory> {
         let governor = Governor::new(budget.bytes, budget.headroom_bytes(stores), stores);
         let memory = Arc::new(NodeMemory {
             budget,
+            page_pool_bytes_max: budget.page_pool_bytes(stores),
             started: Instant::now(),
             statm: machine.as_ref().and_then(|_| File::open("/proc/self/statm").ok()),
             governor: Mutex::new((governor, Duration::ZERO)),
@@ -65,6 +73,8 @@ impl NodeMemory {
         });
         if let Some(machine) = machine {
             runtime.spawn(memory.clone().watch(machine));
+            memory.limit_page_pool(u64::MAX);
+            start_page_pool(runtime);
         }
         memory
     }
@@ -100,7 +110,9 @@ impl NodeMemory {
                 ceiling_bytes: self.ceiling_bytes.load(Relaxed),
                 cache_bytes: self.cache_bytes.iter().map(|bytes| bytes.load(Relaxed)).max().unwrap_or(0),
             };
+            self.limit_page_pool(governor.page_pool_bytes(sample, PAGE_POOL.bytes() as u64));
             governor.update(sample, || {
+                PAGE_POOL.purge();
                 purge_allocator();
                 self.resident_bytes()
             });
@@ -109,6 +121,10 @@ impl NodeMemory {
             self.is_short.store(governor.advice().is_short, Relaxed);
         }
         MemoryAdvice { cache_bytes_max: self.cache_bytes_max.load(Relaxed), is_short: self.is_short.load(Relaxed) }
+    }
+
+    fn limit_page_pool(&self, limit_bytes: u64) {
+        PAGE_POOL.set_limit(usize::try_from(limit_bytes.min(self.page_pool_bytes_max)).unwrap_or(usize::MAX));
     }
 
     /// Returns the budget and its use, for the status reply.
@@ -141,6 +157,25 @@ impl NodeMemory {
         let pages = str::from_utf8(&text[..bytes]).ok().and_then(|text| text.split(' ').nth(1)?.parse::<u64>().ok());
         pages.unwrap_or(0) * rustix::param::page_size() as u64
     }
+}
+
+/// Starts the page pool's thread. It inherits the affinity of the unpinned main thread, so it can use any idle CPU.
+fn start_page_pool(runtime: &Handle) {
+    let started = std::thread::Builder::new().name("page-pool".into()).spawn(|| {
+        // On Linux, niceness belongs to a thread. A refusal only costs latency.
+        let _ = rustix::process::nice(PAGE_POOL_NICENESS);
+        PAGE_POOL.serve();
+    });
+    if let Err(e) = started {
+        tracing::warn!("requests may wait for page faults, because a thread cannot start: {e}; raise the thread limit");
+        return;
+    }
+    runtime.spawn(async {
+        loop {
+            tokio::time::sleep(PAGE_POOL_IDLE_INTERVAL).await;
+            PAGE_POOL.release_if_idle();
+        }
+    });
 }
 
 /// Returns the memory that the allocator holds for reuse to the kernel.

@@ -29,7 +29,7 @@ use ringkv_shard::host::Transport;
 use ringkv_shard::metrics::{Gauges, Totals};
 use ringkv_wire::ids::{KeyspaceId, NodeId};
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
-use ringkv_wire::store_status::Cause;
+use ringkv_wire::store_status::{Cause, Stalls};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
@@ -103,6 +103,7 @@ struct Snapshot {
     gauges: Gauges,
     keyspace_bytes: BTreeMap<KeyspaceId, u64>,
     conditions: Vec<Cause>,
+    stalls: Vec<Stalls>,
     process: Process,
     tls: Option<tls::Report>,
     /// The body of `/metrics`, which the first request for it renders.
@@ -206,6 +207,7 @@ impl Monitor {
             totals: cache.stores.totals().clone(),
             gauges,
             conditions: cache.stores.conditions(),
+            stalls: cache.stores.stalls(),
             process,
             tls,
             page: OnceLock::new(),

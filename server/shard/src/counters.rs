@@ -85,6 +85,8 @@ counters! {
     scan_pages,
     /// Rows in `scan_pages`.
     scan_rows,
+    /// Scan pages that the event loop read from memory, without a task.
+    scan_pages_in_place,
     /// Watch polls that were answered.
     watch_polls,
     /// The part of `watch_polls` whose changes were no longer kept.

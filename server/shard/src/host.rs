@@ -10,6 +10,7 @@ use futures_util::future::LocalBoxFuture;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::Hello;
 use ringkv_wire::ids::Now;
+use ringkv_wire::store_status::Stalls;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
@@ -100,6 +101,8 @@ pub trait Host: 'static {
     fn send_parts(&self, conn: ConnId, parts: Vec<Bytes>) {
         parts.into_iter().for_each(|part| self.send(conn, part));
     }
+    /// Starts to send the queued bytes now, at the cost of a system call. By default, they leave when the store waits.
+    fn submit(&self) {}
     /// Returns the number of queued bytes that the kernel has not accepted yet.
     fn backlog_bytes(&self, conn: ConnId) -> usize;
     /// Stops or resumes the input of a client. A few events may still follow. The default does nothing.
@@ -120,6 +123,10 @@ pub trait Host: 'static {
     fn poll_wait(&self, cx: &mut Context<'_>, wait: &mut Wait) -> Poll<()>;
     /// Moves all pending events into `out`, oldest first.
     fn take_events(&self, out: &mut Vec<NetEvent>);
+    /// Returns how long the thread has run between its polls of the sockets. The default is `None`.
+    fn stalls(&self) -> Option<Stalls> {
+        None
+    }
 }
 
 /// The generic methods of every [`Host`], which a trait object cannot have.

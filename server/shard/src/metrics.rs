@@ -149,7 +149,7 @@ gauges! {
     rebuilding: max,
     /// 1 if the disk lacks space.
     disk_full: max,
-    /// Memory of the memtables, including the part that is kept for reuse.
+    /// Memory of the memtables.
     memtable_bytes: saturating_add,
     /// Pins of read snapshots.
     pins: saturating_add,
@@ -221,6 +221,8 @@ pub struct StoreMetrics {
     pub totals: Totals,
     /// The present state.
     pub gauges: Gauges,
+    /// The stretches of the store's thread. Unlike `totals`, they outlast a reset.
+    pub stalls: Option<ringkv_wire::store_status::Stalls>,
     /// The store's share of each keyspace's size. The shares of all stores add up to the size.
     pub keyspace_bytes: BTreeMap<KeyspaceId, u64>,
 }

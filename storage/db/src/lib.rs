@@ -70,7 +70,7 @@
 //!
 //! # Memory and journal size
 //! [`Builder::memtable_bytes`] and [`Builder::cache_bytes`] bound nearly all memory use. Filters and indexes take about
-//! 2.4 bytes per key and may use 87.5% of `cache_bytes`; any excess is read from disk. These items are outside both
+//! 2.6 bytes per key and may use 87.5% of `cache_bytes`; any excess is read from disk. These items are outside both
 //! budgets:
 //!
 //! - the memtables' indexes, up to 25% of the memtables' size;
@@ -132,7 +132,7 @@
 //! By default, the database keeps its own budgets small, and reads tables through the kernel's page cache. That cache
 //! grows and shrinks with the free memory of the machine or the container. Tune in this order:
 //!
-//! - **`cache_bytes`**: filters and indexes have priority, at about 2.4 bytes per key, and the block cache gets the
+//! - **`cache_bytes`**: filters and indexes have priority, at about 2.6 bytes per key, and the block cache gets the
 //!   remainder. A hit saves a system call, a checksum and the decompression of a block.
 //! - **`direct_io`**: together with a large `cache_bytes`, it avoids caching a block twice, and keeps compactions from
 //!   evicting the files of other programs.

@@ -72,7 +72,7 @@ impl Builder {
 
     /// Sets the memory budget for table indexes, filters and the block cache: 1 MiB to 1 TiB, 64 MiB by default.
     ///
-    /// Indexes and filters take about 2.4 bytes per key. The block cache gets the remainder, and at least 12.5%.
+    /// Indexes and filters take about 2.6 bytes per key. The block cache gets the remainder, and at least 12.5%.
     /// Lookups read from disk any index or filter that does not fit.
     pub fn cache_bytes(mut self, bytes: usize) -> Builder {
         self.cache_bytes = bytes;
@@ -186,12 +186,11 @@ impl DbOptions {
         self.builder.cpus
     }
 
-    /// Returns the engine's options. Its block cache and memtables are disabled, because the database has its own.
+    /// Returns the engine's options. Its block cache is disabled, because the database has its own.
     pub fn engine_options(&self) -> EngineOptions {
         EngineOptions {
             cache_bytes: self.builder.cache_bytes,
             caches_blocks: false,
-            memtable_bytes: 0,
             block_bytes: self.builder.block_bytes,
             compression: self.builder.compression,
             bottommost_compression: self.builder.bottommost_compression,

@@ -3,12 +3,11 @@
 //! A write from such a buffer is one DMA segment instead of one per 4 KiB page, so the device completes it sooner.
 
 use super::{ALIGN, HUGE_BUF_BYTES, Page};
+use crate::util::page_pool::{HUGE_PAGE_BYTES, PAGE_POOL};
 use memmap2::{Advice, MmapMut};
 use std::sync::{Mutex, PoisonError};
 use zerocopy::FromBytes;
 
-/// Huge page size on x86-64, and on AArch64 with 4 KiB pages.
-const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// Maximum number of huge pages in the pool. If no buffer is free, the caller uses the heap instead of waiting.
 const HUGE_PAGES_MAX: usize = 32;
 #[cfg(test)]
@@ -25,8 +24,8 @@ static POOL: Mutex<Pool> = Mutex::new(Pool { free: Vec::new(), pages: 0 });
 
 /// Takes a buffer of [`HUGE_BUF_BYTES`] with arbitrary contents, if one is available.
 ///
-/// With `may_grow`, an empty pool allocates another huge page. The first access to that page can take up to 9 ms, which
-/// is acceptable for a table write but not for a WAL append.
+/// With `may_grow`, an empty pool allocates another huge page. Unless the page pool has one ready, its first
+/// access can take milliseconds, which is acceptable for a table write but not for a WAL append.
 pub(super) fn take(may_grow: bool) -> Option<HugeBuf> {
     let mut pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
     if may_grow && pool.free.is_empty() && pool.pages < HUGE_PAGES_MAX && !cfg!(miri) {
@@ -45,6 +44,11 @@ pub(super) fn release(buf: HugeBuf) {
 
 /// Maps one huge page, which is never freed. The kernel uses normal pages if it has no huge page.
 fn allocate_huge_page() -> Option<HugeBuf> {
+    // Kernels before Linux 6.7 do not align the page pool's chunks.
+    let is_aligned = |map: &MmapMut| map.as_ptr().addr().is_multiple_of(HUGE_PAGE_BYTES);
+    if let Some(map) = PAGE_POOL.take_ready(HUGE_PAGE_BYTES).filter(is_aligned) {
+        return <[Page]>::mut_from_bytes(&mut Box::leak(Box::new(map))[..]).ok();
+    }
     // Map twice the size, so that the mapping contains an aligned huge page. The untouched rest uses no memory.
     let map = Box::leak(Box::new(MmapMut::map_anon(2 * HUGE_PAGE_BYTES).ok()?));
     let padding = map.as_ptr().addr().wrapping_neg() % HUGE_PAGE_BYTES;

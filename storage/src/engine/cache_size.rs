@@ -3,7 +3,8 @@
 use crate::disk::Disk;
 use crate::engine::{CACHE_RESIZE_STEPS, Engine, EngineState, block_cache_bytes};
 use crate::sst::reader::Table;
-use crate::throttle::yield_budget::yield_now;
+use crate::throttle::scheduler::Activity;
+use crate::throttle::yield_budget::YieldBudget;
 use crate::tree::blocks::cache_warmup::block_slices;
 use std::cell::{Cell, RefCell};
 
@@ -66,11 +67,14 @@ impl<D: Disk> EngineState<D> {
 
     /// Removes the blocks of replaced tables, so that their room is free for the tables that replace them.
     pub(super) async fn uncache_replaced_tables(&self) {
+        let job = Activity::CacheEvict.enter();
+        let mut budget = YieldBudget::default();
         for (table, blocks) in self.cache_size.replaced.take() {
             for blocks in block_slices(blocks) {
                 self.cache.remove(table, blocks);
-                yield_now().await;
+                budget.consume_long_step().await;
             }
         }
+        job.enter();
     }
 }

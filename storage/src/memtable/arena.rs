@@ -5,10 +5,9 @@
 //! memtable. Offset 0 is never used, so it can mean "no record".
 
 use crate::key::{NEVER_MS, TreeKey};
-use crate::util::pages::{PagePool, Pages};
+use crate::util::pages::Pages;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::prefetch::prefetch;
-use std::rc::Rc;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -144,9 +143,6 @@ pub(super) struct Arena {
     /// Words used in the last chunk.
     used: usize,
     records: usize,
-    /// Words by which the fully grown first chunk is shorter than the others.
-    stagger_words: usize,
-    pool: Rc<PagePool>,
 }
 
 fn record_words(key_bytes: usize, capacity: usize) -> usize {
@@ -159,16 +155,6 @@ pub(super) fn record_bytes(key_bytes: usize, capacity: usize) -> usize {
 }
 
 impl Arena {
-    /// Creates an empty arena for the tree with this `number`.
-    ///
-    /// The kernel zeroes a huge page on first touch, which can take milliseconds, and the trees of a store grow at
-    /// similar rates. The size of the first chunk therefore depends on `number`, so that the trees do not all start a
-    /// new chunk in the same event-loop iteration.
-    pub fn new(number: u32, pool: Rc<PagePool>) -> Arena {
-        let stagger = number.wrapping_mul(0x9e37_79b9) >> (33 - CHUNK_BITS);
-        Arena { stagger_words: stagger as usize, pool, ..Arena::default() }
-    }
-
     /// Appends a record and returns its offset, which is never 0. `large_index` is the buffer index of a large value.
     pub fn push(&mut self, kind: RecordKind, key: TreeKey<'_>, payload: &Payload<'_>, large_index: Option<u32>) -> u32 {
         let Payload { version, value, .. } = *payload;
@@ -219,6 +205,7 @@ impl Arena {
     }
 
     /// Returns the record at an offset that [`Arena::push`] returned.
+    #[inline]
     pub fn at(&self, offset: u32) -> StoredRecord<'_> {
         let (chunk, word) = split_offset(offset);
         let (header, rest) =
@@ -260,9 +247,9 @@ impl Arena {
         self.records
     }
 
-    /// Returns the chunks and their pool, so that the caller can free them one at a time.
-    pub fn into_chunks(self) -> (Vec<Pages>, Rc<PagePool>) {
-        (self.chunks, self.pool)
+    /// Returns the chunks, so that the caller can free them one at a time.
+    pub fn into_chunks(self) -> Vec<Pages> {
+        self.chunks
     }
 
     fn tail_mut(&mut self, offset: u32) -> &mut [u8] {
@@ -282,16 +269,14 @@ impl Arena {
         let size = self.chunks[last].words().len();
         if self.used + words > size {
             let wanted = (self.used + words).next_power_of_two().max(2 * size);
-            let first_words = (1 << CHUNK_BITS) - self.stagger_words;
             // Only the first chunk grows by copying. Offsets are relative to the chunk, so they stay valid.
-            if last == 0 && size < first_words && self.used + words <= first_words {
-                let wanted = wanted.min(first_words);
-                let mut grown = self.pool.take(wanted);
+            if last == 0 && wanted <= 1 << CHUNK_BITS {
+                let mut grown = Pages::zeroed(wanted);
                 grown.words_mut()[..self.used].copy_from_slice(&self.chunks[0].words()[..self.used]);
                 self.chunks[0] = grown;
             } else {
                 assert!(last + 1 < 1 << (32 - CHUNK_BITS), "memtable of {last} chunks exceeds 32-bit offsets");
-                self.chunks.push(self.pool.take(1 << CHUNK_BITS));
+                self.chunks.push(Pages::zeroed(1 << CHUNK_BITS));
                 self.used = 0;
             }
         }

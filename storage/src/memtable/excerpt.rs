@@ -51,26 +51,27 @@ impl Excerpt {
         limits: &PageLimits,
         log_time_ms: u64,
     ) -> (Excerpt, Option<PageEnd>) {
+        let mut cursors = Vec::with_capacity(memtables.len());
         for memtable in memtables {
             memtable.extend_order(usize::MAX);
+            let mut cursor = memtable.cursor(range, limits.direction());
+            cursor.advance();
+            cursors.push(cursor);
         }
-        let orders: Vec<_> = memtables.iter().map(|memtable| memtable.order.borrow()).collect();
-        let mut cursors: Vec<_> = memtables
-            .iter()
-            .zip(&orders)
-            .map(|(memtable, order)| memtable.ordered(order, range, limits.direction()).peekable())
-            .collect();
         let mut excerpt = Excerpt::default();
         let mut rows = 0;
         let mut row_bytes = 0;
         let mut dead_bytes = 0;
         loop {
-            // Among equal keys, the lowest number belongs to the newest memtable.
-            let heads = cursors.iter_mut().enumerate();
-            let heads = heads.filter_map(|(number, cursor)| cursor.peek().map(|&(key, offset)| (key, number, offset)));
-            let first = if limits.reverse { heads.min_by_key(|head| Reverse(head.0)) } else { heads.min() };
-            let Some((key, number, offset)) = first else { return (excerpt, None) };
-            let record = memtables[number].record_at(offset).as_of(log_time_ms);
+            // Among equal keys, `min_by_key` returns the first, which belongs to the newest memtable.
+            let heads = cursors.iter().filter_map(|cursor| Some((cursor.entry()?, cursor)));
+            let first = match limits.reverse {
+                true => heads.min_by_key(|(entry, _)| Reverse(entry.key)),
+                false => heads.min_by_key(|(entry, _)| entry.key),
+            };
+            let first = first.filter(|(entry, _)| range.continues_at(entry.key, limits.direction()));
+            let Some((CurrentEntry { key, record }, cursor)) = first else { return (excerpt, None) };
+            let record = record.as_of(log_time_ms);
             let bytes = limits.row_bytes(key.1, record.value);
             let is_full = rows >= limits.rows || row_bytes >= limits.bytes || dead_bytes >= DEAD_KEY_BYTES_MAX;
             if !excerpt.records.is_empty() && (is_full || excerpt.records.len() >= limits.records) {
@@ -84,7 +85,7 @@ impl Excerpt {
             let value = match record.value {
                 None => CopiedValue::Dead,
                 Some(_) if limits.keys_only => CopiedValue::Small(0..0),
-                Some(value) => match memtables[number].large_value_at(offset) {
+                Some(value) => match cursor.large_value() {
                     Some(large) => CopiedValue::Large(large.clone()),
                     None => CopiedValue::Small(excerpt.append(value)),
                 },
@@ -93,8 +94,8 @@ impl Excerpt {
             rows += usize::from(record.value.is_some());
             row_bytes += bytes;
             dead_bytes += if record.value.is_some() { 0 } else { key.1.len() };
-            for cursor in &mut cursors {
-                cursor.next_if(|(other, _)| *other == key);
+            for cursor in cursors.iter_mut().filter(|cursor| cursor.entry().is_some_and(|entry| entry.key == key)) {
+                cursor.advance();
             }
         }
     }
@@ -137,7 +138,7 @@ impl Memtable {
     }
 
     /// Returns the value of the record at `offset`, if it is stored outside the arena.
-    fn large_value_at(&self, offset: u32) -> Option<&Bytes> {
+    pub(super) fn large_value_at(&self, offset: u32) -> Option<&Bytes> {
         let header = self.arena.at(offset).header;
         self.large.get(header.value.get() as usize).filter(|_| header.kind() == RecordKind::Large)
     }

@@ -6,7 +6,7 @@
 //! The upper bits of the tag select the *home slot*, where probing starts. The entries are therefore roughly sorted by
 //! tag at every table size, and doubling the table is one nearly sequential pass over the old and the new slots.
 
-use crate::util::pages::{PagePool, Pages};
+use crate::util::pages::Pages;
 use ringkv_wire::prefetch::prefetch;
 use ringkv_wire::splitmix::mix;
 
@@ -102,13 +102,13 @@ impl HashIndex {
     }
 
     /// Allocates slots for `keys` entries. The index must be empty.
-    pub fn reserve(&mut self, keys: usize, pool: &PagePool) {
+    pub fn reserve(&mut self, keys: usize) {
         assert_eq!(self.occupied, 0, "reserve requires an empty index");
         self.bits = (2 * keys).next_power_of_two().trailing_zeros().clamp(INITIAL_BITS, RESERVE_BITS_MAX);
-        self.slots = pool.take(1 << self.bits);
+        self.slots = Pages::zeroed(1 << self.bits);
     }
 
-    /// Returns the slot memory for reuse.
+    /// Returns the slot memory.
     pub fn into_pages(self) -> Pages {
         self.slots
     }

@@ -7,6 +7,7 @@ use super::Memtable;
 use super::arena::RecordKind;
 use super::sort_prefix::SortPrefixes;
 use crate::key::{CurrentEntry, Direction, KeyRange};
+use crate::throttle::scheduler::Activity;
 use crate::throttle::yield_budget::YieldBudget;
 use ringkv_wire::ids::KeyspaceId;
 use std::cmp::Ordering;
@@ -15,7 +16,7 @@ use std::rc::Rc;
 /// Number of records by which prefetching runs ahead of the iterator.
 const PREFETCH_DISTANCE: usize = 8;
 /// Number of records sorted without yielding. The resulting runs are then merged.
-const SORT_RUN_RECORDS: usize = 2048;
+const SORT_RUN_RECORDS: usize = 1024;
 
 /// Iterator over a memtable that accepts no more writes.
 pub struct MemtableIter {
@@ -102,7 +103,9 @@ impl Memtable {
         if let Some(order) = self.sorted.get() {
             return order.clone();
         }
+        let job = Activity::Sort.enter();
         let order: Rc<[u32]> = order(self).await.into();
+        job.enter();
         self.sorted.get_or_init(|| order).clone()
     }
 
@@ -142,7 +145,7 @@ async fn order(memtable: &Memtable) -> Vec<u32> {
     }
     for run in sort_keys.chunks_mut(SORT_RUN_RECORDS) {
         run.sort_unstable_by(|a, b| memtable.compare(*a, *b));
-        budget.yield_now().await;
+        budget.consume_long_step().await;
     }
     // Alternate between two buffers. A new buffer per pass would cost one page fault per 256 records.
     let mut from = sort_keys;
@@ -153,7 +156,13 @@ async fn order(memtable: &Memtable) -> Vec<u32> {
         std::mem::swap(&mut from, &mut merged);
         run *= 2;
     }
-    from.into_iter().map(|sort_key| sort_key.offset).collect()
+    drop(merged);
+    let mut offsets = Vec::with_capacity(from.len());
+    for chunk in from.chunks(SORT_RUN_RECORDS) {
+        offsets.extend(chunk.iter().map(|sort_key| sort_key.offset));
+        budget.consume(chunk.len()).await;
+    }
+    offsets
 }
 
 /// Merges each pair of adjacent sorted runs of length `run` into `merged`.
@@ -178,7 +187,10 @@ async fn merge_pairs(
             }
             budget.consume(0).await;
         }
-        merged.extend_from_slice(left);
-        merged.extend_from_slice(right);
+        // After writes in key order, a whole run is left.
+        for rest in left.chunks(SORT_RUN_RECORDS).chain(right.chunks(SORT_RUN_RECORDS)) {
+            merged.extend_from_slice(rest);
+            budget.consume(rest.len()).await;
+        }
     }
 }

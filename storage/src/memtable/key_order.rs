@@ -5,7 +5,9 @@
 
 use super::Memtable;
 use super::arena::{Arena, RecordKind};
-use crate::key::{Direction, KeyRange, TreeKey};
+use crate::key::{CurrentEntry, Direction, KeyRange, decode_key};
+use bytes::Bytes;
+use std::cell::Ref;
 
 /// A leaf is split when it has this many offsets. An insertion moves half a leaf on average.
 const LEAF_OFFSETS_MAX: usize = 256;
@@ -40,16 +42,37 @@ impl KeyOrder {
         }
     }
 
-    /// Returns the offsets from the first key for which `is_before` is false. With `reverse`, returns those before that
-    /// key, in descending order.
-    fn offsets_from(&self, is_before: impl Fn(&u32) -> bool, reverse: bool) -> impl Iterator<Item = u32> + Clone {
-        let number = self.leaves.partition_point(|leaf| is_before(&leaf[0])).saturating_sub(1);
-        let leaf = self.leaves.get(number).map_or(&[][..], Vec::as_slice);
-        let (lower, upper) = leaf.split_at(leaf.partition_point(is_before));
-        let mut before = self.leaves[..number].iter().flatten().chain(lower);
-        let mut after = upper.iter().chain(self.leaves.get(number + 1..).unwrap_or_default().iter().flatten());
-        std::iter::from_fn(move || if reverse { before.next_back() } else { after.next() }).copied()
+    /// Returns the position before the first key for which `is_before` is false.
+    fn seek(&self, is_before: impl Fn(&u32) -> bool) -> Position {
+        let leaf = self.leaves.partition_point(|leaf| is_before(&leaf[0])).saturating_sub(1);
+        Position { leaf, at: self.leaves.get(leaf).map_or(0, |leaf| leaf.partition_point(is_before)) }
     }
+
+    /// Moves `position` over one key, and returns the offset of its record.
+    #[inline]
+    fn step(&self, position: &mut Position, direction: Direction) -> Option<u32> {
+        if direction == Direction::Reverse {
+            if position.at == 0 {
+                position.leaf = position.leaf.checked_sub(1)?;
+                position.at = self.leaves[position.leaf].len();
+            }
+            position.at -= 1;
+            return Some(self.leaves[position.leaf][position.at]);
+        }
+        if position.at == self.leaves.get(position.leaf)?.len() {
+            *position = Position { leaf: position.leaf + 1, at: 0 };
+        }
+        let offset = self.leaves.get(position.leaf)?[position.at];
+        position.at += 1;
+        Some(offset)
+    }
+}
+
+/// A place between two keys of a [`KeyOrder`]: after the first `at` keys of leaf number `leaf`.
+#[derive(Clone, Copy)]
+struct Position {
+    leaf: usize,
+    at: usize,
 }
 
 impl Memtable {
@@ -76,25 +99,66 @@ impl Memtable {
         units
     }
 
-    /// Returns the keys of `range` in `direction`, each with the offset of its record. `order` must be this
-    /// memtable's, and complete.
-    pub(super) fn ordered<'m>(
-        &'m self,
-        order: &'m KeyOrder,
-        range: &'m KeyRange,
-        direction: Direction,
-    ) -> impl Iterator<Item = (TreeKey<'m>, u32)> {
-        let is_before = move |offset: &u32| match direction {
-            Direction::Forward => range.starts_after(self.arena.at(*offset).key()),
-            Direction::Reverse => range.is_below_end(self.arena.at(*offset).key()),
+    /// Returns a cursor before the first key of `range` in `direction`. The key order must be complete. The cursor
+    /// continues past the far end of `range`, so the caller must check that bound.
+    pub(crate) fn cursor(&self, range: &KeyRange, direction: Direction) -> MemtableCursor<'_> {
+        debug_assert_eq!(self.unordered_records(), 0, "the key order must be complete");
+        let order = self.order.borrow();
+        let is_reverse = direction == Direction::Reverse;
+        let bound = if is_reverse { range.end.as_deref().map(decode_key) } else { Some(decode_key(&range.start)) };
+        let position = match bound {
+            Some(Some(bound)) => order.seek(|offset| self.arena.at(*offset).key() < bound),
+            // An empty bound precedes all keys, and an absent one follows them.
+            _ => order.seek(|_| bound.is_none()),
         };
-        let offsets = order.offsets_from(is_before, direction == Direction::Reverse);
-        let mut ahead = offsets.clone();
-        ahead.by_ref().take(PREFETCH_DISTANCE).for_each(|upcoming| self.arena.prefetch(upcoming));
-        let with_key = move |offset| {
-            ahead.next().into_iter().for_each(|upcoming| self.arena.prefetch(upcoming));
-            (self.arena.at(offset).key(), offset)
+        let mut cursor =
+            MemtableCursor { memtable: self, order, direction, position, prefetched: position, offset: 0, entry: None };
+        (0..PREFETCH_DISTANCE).for_each(|_| cursor.prefetch_next());
+        cursor
+    }
+}
+
+/// Borrows the newest record of each key of a memtable, in key order. The memtable cannot be written meanwhile.
+pub(crate) struct MemtableCursor<'m> {
+    memtable: &'m Memtable,
+    order: Ref<'m, KeyOrder>,
+    direction: Direction,
+    position: Position,
+    prefetched: Position,
+    /// The offset of the record in `entry`.
+    offset: u32,
+    entry: Option<CurrentEntry<'m>>,
+}
+
+impl<'m> MemtableCursor<'m> {
+    /// Moves to the next record. Returns false at the end.
+    pub fn advance(&mut self) -> bool {
+        let Some(offset) = self.order.step(&mut self.position, self.direction) else {
+            self.entry = None;
+            return false;
         };
-        offsets.map(with_key).take_while(move |(key, _)| range.continues_at(*key, direction))
+        self.prefetch_next();
+        let key = self.memtable.arena.at(offset).key();
+        self.entry = Some(CurrentEntry { key, record: self.memtable.record_at(offset) });
+        self.offset = offset;
+        true
+    }
+
+    #[inline]
+    fn prefetch_next(&mut self) {
+        if let Some(upcoming) = self.order.step(&mut self.prefetched, self.direction) {
+            self.memtable.arena.prefetch(upcoming);
+        }
+    }
+
+    /// Returns the current entry, or `None` before the first step and at the end.
+    #[inline]
+    pub fn entry(&self) -> Option<CurrentEntry<'m>> {
+        self.entry
+    }
+
+    /// Returns the current value, if it is stored outside the arena.
+    pub(super) fn large_value(&self) -> Option<&'m Bytes> {
+        self.entry.and_then(|_| self.memtable.large_value_at(self.offset))
     }
 }

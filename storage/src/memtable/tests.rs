@@ -126,7 +126,7 @@ proptest! {
     fn behaves_like_an_ordered_map(
         writes in prop::collection::vec((0u32..3, key(), prop::option::of(0usize..200)), 0..300), probe in key(),
     ) {
-        let mut memtable = Memtable::new(7, 11, &Rc::default());
+        let mut memtable = Memtable::new(11);
         let mut model = BTreeMap::new();
         let mut bytes = 0;
         for (version, (keyspace, key, value)) in (1u64..).zip(writes) {

@@ -12,8 +12,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// Target number of keys per partition.
 ///
-/// Smaller partitions need more bits per key (10.4 at 4,096 keys, 9.8 at 32,768). Larger ones take longer to build.
-pub const PARTITION_KEYS: u64 = 8_192;
+/// Smaller partitions need more bits per key (about 11 at 2,048 keys, 9.8 at 32,768). Larger ones delay requests,
+/// because the construction of a partition cannot yield.
+pub const PARTITION_KEYS: u64 = 2_048;
 /// Number of hashes that one build step distributes to the partitions.
 const CHUNK_KEYS: usize = 16_384;
 /// Size of a partition's descriptor in bytes.
@@ -114,7 +115,7 @@ impl FilterBuilder {
             let count: usize = self.hashes.iter().map(Vec::len).sum();
             let partitions = (count as u64).div_ceil(PARTITION_KEYS).clamp(1, 1 << 20) as usize;
             let capacity = count / partitions;
-            self.partitions.resize_with(partitions, || Vec::with_capacity(capacity + capacity / 32));
+            self.partitions.resize_with(partitions, || Vec::with_capacity(capacity + capacity / 16));
         }
         let Some(chunk) = self.hashes.pop_front() else { return self.build_partition() };
         let count = self.partitions.len() as u32;

@@ -123,6 +123,9 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         direction: Direction,
         cache: Option<A::Cache>,
     ) -> Result<TableIter<D, A>, StorageError> {
+        if let Some(cache) = cache.as_ref().filter(|_| table.index().is_none()) {
+            cache.permit_disk_read()?;
+        }
         let table = with_index(table).await?;
         let cache = cache.map(|cache| (cache, CACHED_BLOCKS_MAX));
         let mut iter = TableIter { direction, cache, ..TableIter::from_block(table, 0) };
@@ -310,6 +313,9 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
     }
 
     async fn fetch_block(&mut self, handle: BlockHandle) -> Result<Block, StorageError> {
+        if let Some((cache, _)) = &self.cache {
+            cache.permit_disk_read()?;
+        }
         let max_bytes = if self.cache.is_some() { SHORT_READAHEAD_BYTES } else { READAHEAD_BYTES };
         let block = match self.read(handle, max_bytes).await {
             Ok(block) => block,

@@ -11,6 +11,7 @@ use crate::sst::TableId;
 use crate::sst::builder::TableBuilder;
 use crate::sst::context::ObsoleteFiles;
 use crate::sst::reader::TableRef;
+use crate::throttle::scheduler::Activity;
 use crate::throttle::yield_budget::YieldBudget;
 
 /// Maximum size of one write in bytes.
@@ -150,10 +151,13 @@ impl<D: Disk> TableWriter<D> {
     /// # Panics
     /// If no record was added.
     pub async fn finish(mut self) -> Result<SyncingTable, StorageError> {
+        let job = Activity::Filter.enter();
         while self.builder.step() {
             self.yielder.yield_now().await;
         }
+        Activity::TableFinish.enter();
         let footer = self.builder.finish();
+        self.yielder.consume_long_step().await;
         while self.builder.pending_bytes() > 0 {
             self.start_write().await?;
         }
@@ -163,6 +167,7 @@ impl<D: Disk> TableWriter<D> {
         let file = self.file;
         let syncing = EagerFuture::start(async move { disk.sync(&file).await }).await;
         let table_ref = TableRef { id: self.id, number: self.number, bytes: footer.file_bytes };
+        job.enter();
         Ok(SyncingTable { table_ref, syncing, temp_file: self.temp_file })
     }
 }

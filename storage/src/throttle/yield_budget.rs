@@ -2,24 +2,17 @@
 //!
 //! A job charges its work to a [`YieldBudget`] and yields after about 64 KiB, so that requests on the same thread wait
 //! only briefly. While a flush and a compaction both run, [`JobShares`] makes one of them yield extra times. That
-//! enforces the throttle's [`yield_ratio`](super::yield_ratio).
+//! enforces the throttle's [`yield_ratio`](super::yield_ratio). The thread's [`scheduler`] may end a slice earlier.
 
+use crate::throttle::scheduler;
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::task::Poll;
 
 /// Yields to the executor once, so that other tasks on this thread can run.
 pub async fn yield_now() {
-    let mut yielded = false;
-    poll_fn(|cx| {
-        if std::mem::replace(&mut yielded, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
+    let mut is_first_poll = true;
+    poll_fn(|cx| scheduler::poll_yield(cx, std::mem::take(&mut is_first_poll))).await;
 }
 
 /// Divides a long job into time slices of a fraction of a millisecond, by counting the bytes processed.
@@ -95,8 +88,10 @@ impl Drop for JobGuard {
 }
 
 impl YieldBudget {
-    /// Bytes of work between two yields.
+    /// Maximum bytes of work between two yields.
     const SLICE_BYTES: usize = 64 << 10;
+    /// Bytes of work between two questions to the scheduler. Each slice therefore makes at least this progress.
+    const CHECK_BYTES: usize = 8 << 10;
     /// Fixed cost of a step, in bytes.
     const STEP_BYTES: usize = 128;
 
@@ -112,11 +107,20 @@ impl YieldBudget {
         }
     }
 
+    /// Like [`YieldBudget::consume`], for a step of up to about 0.1 ms whose cost does not depend on bytes.
+    pub async fn consume_long_step(&mut self) {
+        self.consume(YieldBudget::SLICE_BYTES / 5).await;
+    }
+
     /// Charges a step without yielding. Returns true if the time slice is used up, and the caller should then call
     /// [`YieldBudget::yield_now`].
     #[inline]
     pub fn spend(&mut self, bytes: usize) -> bool {
+        let checks = self.spent_bytes / YieldBudget::CHECK_BYTES;
         self.spent_bytes += bytes + YieldBudget::STEP_BYTES;
+        if self.spent_bytes / YieldBudget::CHECK_BYTES > checks && scheduler::should_yield() {
+            self.spent_bytes = YieldBudget::SLICE_BYTES;
+        }
         self.spent_bytes >= YieldBudget::SLICE_BYTES
     }
 
@@ -144,6 +148,25 @@ impl YieldBudget {
 mod tests {
     use super::*;
     use crate::disk::fault::block_on;
+
+    struct Fixed(bool);
+
+    impl scheduler::Scheduler for Fixed {
+        fn should_yield(&self) -> bool {
+            self.0
+        }
+    }
+
+    #[test]
+    fn scheduler_shortens_a_slice_but_neither_empties_nor_lengthens_it() {
+        let records_per_slice = |should_yield| {
+            let _installed = scheduler::install(Rc::new(Fixed(should_yield)));
+            let mut budget = YieldBudget::default();
+            (1..1_000).find(|_| budget.spend(128))
+        };
+        assert_eq!([false, true].map(records_per_slice), [Some(256), Some(32)]);
+        assert!(!scheduler::should_yield(), "the guard must remove the scheduler");
+    }
 
     #[test]
     fn budget_yields_when_spent() {

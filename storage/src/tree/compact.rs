@@ -10,7 +10,8 @@ use crate::key::{Direction, KeyRange};
 use crate::limits::LAST_LEVEL;
 use crate::manifest::TableEntry;
 use crate::throttle::LevelSizes;
-use crate::throttle::yield_budget::JobKind;
+use crate::throttle::scheduler::Activity;
+use crate::throttle::yield_budget::{JobKind, YieldBudget};
 use crate::tree::Tree;
 use crate::tree::iter::MergeIter;
 use crate::tree::run::{LiveTable, Run};
@@ -167,15 +168,24 @@ impl<D: Disk> Tree<D> {
         let lock = self.state.compaction_lock.lock();
         async move {
             let _guard = lock.await;
+            Activity::Picker.enter();
             let version = tree.state.version();
             let Some(compaction) = version.pick_compaction(&options) else { return Ok(false) };
+            let mut inputs: Vec<_> = version.tables().cloned().collect();
+            inputs.retain(|table| compaction.inputs.contains(&table.table_ref().number));
             let running = tree.engine.shares.begin(JobKind::Compaction);
             let result = tree.run_compaction(&version, compaction, &*write).await;
             drop(running);
-            // Release the input tables, so that the purge below can delete their files.
+            Activity::TableClose.enter();
             drop(version);
             let counter = if result.is_ok() { &tree.engine.compactions } else { &tree.engine.failures };
             counter.set(counter.get() + 1);
+            // Release the input tables, so that the purge can delete their files. Each takes several system calls.
+            let mut budget = YieldBudget::default();
+            for table in inputs {
+                budget.consume_long_step().await;
+                drop(table);
+            }
             tree.engine.purge_and_repin().await;
             result.map(|()| true)
         }
@@ -188,6 +198,7 @@ impl<D: Disk> Tree<D> {
         compaction: Compaction,
         write: &impl CompactionWriter<D>,
     ) -> Result<(), StorageError> {
+        Activity::Compaction.enter();
         let inputs: Vec<Arc<Run<D>>> =
             before.runs.iter().filter_map(|run| run.subset(&compaction.inputs).map(Arc::new)).collect();
         let removed: Vec<u64> = compaction.inputs.iter().copied().collect();
@@ -220,6 +231,7 @@ impl<D: Disk> Tree<D> {
             };
             Some(OpenedTables::open(&self.engine, write(inputs.clone(), output).await?).await?)
         };
+        Activity::Manifest.enter();
         let edit = self.engine.manifest.edit().await;
         let current = self.state.version();
         // A snapshot install may have replaced the inputs meanwhile. Flushes are harmless: they only add newer tables.

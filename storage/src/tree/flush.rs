@@ -6,6 +6,7 @@ use crate::error::StorageError;
 use crate::key::{Direction, KeyRange, encode_key};
 use crate::manifest::FlushPoint;
 use crate::memtable::Memtable;
+use crate::throttle::scheduler::Activity;
 use crate::throttle::yield_budget::JobKind;
 use crate::tree::iter::MergeIter;
 use crate::tree::table_output::{OpenedTables, OutputOptions, UninstalledTables, write_and_cache_tables};
@@ -42,11 +43,13 @@ impl<D: Disk> Tree<D> {
         let lock = self.state.flush_lock.lock();
         async move {
             let guard = lock.await;
+            Activity::Flush.enter();
             let running = tree.engine.shares.begin(JobKind::Flush);
             let flushed = tree.flush_up_to(newest, at, extra_records, &guard).await;
             drop(running);
             let counter = if flushed.is_ok() { &tree.engine.flushes } else { &tree.engine.failures };
             counter.set(counter.get() + 1);
+            Activity::TableClose.enter();
             tree.engine.purge_and_repin().await;
             flushed
         }
@@ -77,6 +80,7 @@ impl<D: Disk> Tree<D> {
         let write =
             async move |output| write_and_cache_tables(&factory, records, &output, Some(&self.engine.cache)).await;
         self.write_and_install(at, write).await?;
+        Activity::MemtableFree.enter();
         drop(memtables);
         self.drop_frozen(newest).await;
         Ok(())
@@ -108,6 +112,7 @@ impl<D: Disk> Tree<D> {
         let run = self.state.version().next_run();
         let written = write(self.flush_output_options(run, at.log_time_ms)).await?;
         let opened = OpenedTables::open(&self.engine, written).await?;
+        Activity::Manifest.enter();
         let edit = self.engine.manifest.edit().await;
         let version = self.state.version().with_edit(Some(at), &[], opened.live_tables());
         edit.apply(self.state.shard, version.to_record()).await?;
@@ -129,7 +134,7 @@ impl<D: Disk> Tree<D> {
         for frozen in dropped {
             self.engine.kept_memtables.add_if_shared(&frozen.memtable);
             if let Ok(memtable) = Rc::try_unwrap(frozen.memtable) {
-                memtable.free(self.engine.memtable_bytes.get()).await;
+                memtable.free().await;
             }
         }
     }

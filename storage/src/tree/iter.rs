@@ -383,14 +383,19 @@ impl<D: Disk, M: LocalIter> MergeIter<D, M> {
             Some(Source::Run(run)) if is_live || !run.current().is_some_and(awaits_flush) => run.table(),
             _ => None,
         };
-        let versions = 1 + self.queue.iter().skip(1).take_while(|queued| queued.same_key).count();
-        for queued in self.queue.iter().take(versions).skip(usize::from(is_live)) {
+        for queued in self.queue.iter().take(self.current_versions()).skip(usize::from(is_live)) {
             let read_bytes = match &self.sources[queued.source] {
                 Source::Run(run) => run.current().and_then(|entry| entry.record.value).map_or(0, <[u8]>::len),
                 _ => 0,
             };
             meter.skip(table.map(|table| table.dead_data()), read_bytes);
         }
+    }
+
+    /// Returns the number of sources that are at the current key.
+    #[inline]
+    fn current_versions(&self) -> usize {
+        1 + self.queue.iter().skip(1).take_while(|queued| queued.same_key).count()
     }
 
     /// Returns the current value as owned bytes: a copy from a memtable, or a shared slice of a table's read buffer.

@@ -13,6 +13,7 @@ use crate::manifest::{Bounds, TableEntry};
 use crate::sst::reader::TableRef;
 use crate::sst::reader::pinned::Pinning;
 use crate::sst::writer::{SyncingTable, TableWriter, TempFile};
+use crate::throttle::scheduler::Activity;
 use crate::throttle::yield_budget::{JobKind, YieldBudget};
 use crate::tree::blocks::cache_warmup::OutputCache;
 use crate::tree::iter::MergeIter;
@@ -78,6 +79,7 @@ impl<D: Disk> OpenedTables<D> {
         let UninstalledTables { level, run, tables, cached } = written;
         let mut opened = OpenedTables { tables: Vec::with_capacity(tables.len()) };
         for (file, temp_file) in tables {
+            Activity::TableOpen.enter();
             let table = engine.open_table(file).await?;
             if table.pinning() < Pinning::All {
                 // The install discards the inputs, so verify the index and filter now, even if they cannot stay pinned.
@@ -174,7 +176,7 @@ pub(crate) async fn write_and_cache_tables<D: Disk>(
             PutOutcome::NeedsYield => splitter.yielder.yield_now().await,
             PutOutcome::NeedsWrite => {
                 if let Some(writer) = &mut writer {
-                    cached.take_blocks(cache, writer);
+                    Activity::CacheFill.run(|| cached.take_blocks(cache, writer));
                     writer.write_and_yield().await?;
                 }
             }

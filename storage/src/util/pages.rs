@@ -1,32 +1,36 @@
-//! Large zeroed allocations backed by huge pages, a pool that reuses them, and a non-temporal copy.
+//! Large zeroed allocations backed by huge pages, and a non-temporal copy.
 
 #![cfg_attr(
     all(target_arch = "x86_64", not(miri)),
     expect(unsafe_code, reason = "non-temporal stores are CPU intrinsics")
 )]
 
-use crate::throttle::yield_budget::YieldBudget;
-use memmap2::{Advice, MmapMut};
-use std::cell::{Cell, RefCell};
+use super::page_pool::{Chunk, HUGE_PAGE_BYTES, PAGE_POOL, map_with_advice};
+use memmap2::Advice;
 use std::ops::Range;
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Allocations of at least this size get their own memory mapping. It is the usual huge page size.
-const MAP_BYTES_MIN: usize = 2 << 20;
-
-/// Number of bytes that [`PagePool::recycle`] zeroes between yields.
-const CLEAR_CHUNK_BYTES: usize = 512 << 10;
-
 /// A fixed-size, initially zeroed allocation: on the heap if small, and an anonymous mapping if large.
+#[derive(Debug, Default)]
+pub(crate) struct Pages(Backing);
+
 #[derive(Debug)]
-pub(crate) enum Pages {
+enum Backing {
     Heap(Vec<u64>),
-    Mapped(MmapMut),
+    Mapped(Chunk),
 }
 
-impl Default for Pages {
-    fn default() -> Pages {
-        Pages::Heap(Vec::new())
+impl Default for Backing {
+    fn default() -> Backing {
+        Backing::Heap(Vec::new())
+    }
+}
+
+impl Drop for Pages {
+    fn drop(&mut self) {
+        if let Backing::Mapped(chunk) = std::mem::take(&mut self.0) {
+            PAGE_POOL.free(chunk);
+        }
     }
 }
 
@@ -39,9 +43,13 @@ impl Clone for Pages {
 }
 
 impl Pages {
+    /// Allocates `words` words, from the page pool if it has chunks of that size.
     pub fn zeroed(words: usize) -> Pages {
-        // Page faults on small pages dominate the tail latency of puts.
-        Pages::with_advice(words, Advice::HugePage)
+        match PAGE_POOL.allocate(words * size_of::<u64>()) {
+            Some(chunk) => Pages(Backing::Mapped(chunk)),
+            // Page faults on small pages dominate the tail latency of puts.
+            None => Pages::with_advice(words, Advice::HugePage),
+        }
     }
 
     /// Like [`Pages::zeroed`], but only the 4 KiB pages that are written take memory.
@@ -51,29 +59,23 @@ impl Pages {
 
     fn with_advice(words: usize, advice: Advice) -> Pages {
         let bytes = words * size_of::<u64>();
-        if bytes < MAP_BYTES_MIN || cfg!(miri) {
-            return Pages::Heap(vec![0; words]);
-        }
-        match MmapMut::map_anon(bytes) {
-            Ok(map) => {
-                // A kernel without huge pages refuses the advice, which is harmless.
-                drop(map.advise(advice));
-                Pages::Mapped(map)
-            }
-            Err(_) => Pages::Heap(vec![0; words]),
+        let is_large = bytes >= HUGE_PAGE_BYTES && !cfg!(miri);
+        match is_large.then(|| map_with_advice(bytes, advice)).flatten() {
+            Some(map) => Pages(Backing::Mapped(Chunk { map, is_reusable: false })),
+            None => Pages(Backing::Heap(vec![0; words])),
         }
     }
 
     /// Makes a sparse allocation use huge pages for the parts that are first written from now on.
     pub fn use_huge_pages(&self) {
-        if let Pages::Mapped(map) = self {
+        if let Backing::Mapped(Chunk { map, .. }) = &self.0 {
             drop(map.advise(Advice::HugePage));
         }
     }
 
     /// Prefaults the range `words` without changing its contents. Does nothing for a heap allocation.
     pub fn populate(&self, words: Range<usize>) {
-        if let Pages::Mapped(map) = self {
+        if let Backing::Mapped(Chunk { map, .. }) = &self.0 {
             let from = words.start * size_of::<u64>();
             let count = words.len() * size_of::<u64>();
             // Ignore failure: the kernel then allocates the memory on the first write.
@@ -82,90 +84,35 @@ impl Pages {
     }
 
     pub fn words(&self) -> &[u64] {
-        match self {
-            Pages::Heap(words) => words,
-            Pages::Mapped(map) => <[u64]>::ref_from_bytes(map).expect("mapping is word-aligned and word-sized"),
+        match &self.0 {
+            Backing::Heap(words) => words,
+            Backing::Mapped(Chunk { map, .. }) => {
+                <[u64]>::ref_from_bytes(map).expect("mapping is word-aligned and word-sized")
+            }
         }
     }
 
     pub fn words_mut(&mut self) -> &mut [u64] {
-        match self {
-            Pages::Heap(words) => words,
-            Pages::Mapped(map) => <[u64]>::mut_from_bytes(map).expect("mapping is word-aligned and word-sized"),
+        match &mut self.0 {
+            Backing::Heap(words) => words,
+            Backing::Mapped(Chunk { map, .. }) => {
+                <[u64]>::mut_from_bytes(map).expect("mapping is word-aligned and word-sized")
+            }
         }
     }
 
     pub fn bytes(&self) -> &[u8] {
-        match self {
-            Pages::Heap(words) => words.as_bytes(),
-            Pages::Mapped(map) => map,
+        match &self.0 {
+            Backing::Heap(words) => words.as_bytes(),
+            Backing::Mapped(Chunk { map, .. }) => map,
         }
     }
 
     pub fn bytes_mut(&mut self) -> &mut [u8] {
-        match self {
-            Pages::Heap(words) => words.as_mut_bytes(),
-            Pages::Mapped(map) => map,
+        match &mut self.0 {
+            Backing::Heap(words) => words.as_mut_bytes(),
+            Backing::Mapped(Chunk { map, .. }) => map,
         }
-    }
-}
-
-/// A pool of memory mappings for reuse.
-///
-/// On the first touch of a new mapping, the kernel must find and zero a huge page, which can stall a write for
-/// milliseconds. A reused mapping avoids that stall.
-#[derive(Debug, Default)]
-pub(crate) struct PagePool {
-    spare: RefCell<Vec<Pages>>,
-    spare_bytes: Cell<usize>,
-    max_bytes: usize,
-}
-
-impl PagePool {
-    /// Creates a pool that retains mappings only while spare plus in-use memory is at most `max_bytes`.
-    pub fn new(max_bytes: usize) -> PagePool {
-        PagePool { max_bytes, ..PagePool::default() }
-    }
-
-    /// Returns the size in bytes of the mappings that the pool holds.
-    pub fn spare_bytes(&self) -> usize {
-        self.spare_bytes.get()
-    }
-
-    /// Returns `words` zeroed words, from the pool if it has a mapping of exactly that size.
-    pub fn take(&self, words: usize) -> Pages {
-        let mut spare = self.spare.borrow_mut();
-        let Some(at) = spare.iter().position(|pages| pages.words().len() == words) else { return Pages::zeroed(words) };
-        let pages = spare.swap_remove(at);
-        self.spare_bytes.set(self.spare_bytes.get() - pages.bytes().len());
-        pages
-    }
-
-    /// Frees spare mappings while they and `used_bytes` exceed the limit. Large values, which take no mapping from the
-    /// pool, would otherwise add to a full pool.
-    #[inline]
-    pub fn trim(&self, used_bytes: usize) {
-        while used_bytes + self.spare_bytes.get() > self.max_bytes {
-            let Some(pages) = self.spare.borrow_mut().pop() else { return };
-            self.spare_bytes.set(self.spare_bytes.get() - pages.bytes().len());
-        }
-    }
-
-    /// Zeroes `pages` incrementally and adds them to the pool. `used_bytes` is the memory in use outside the pool.
-    ///
-    /// Heap allocations, and mappings that would exceed the limit, are freed instead.
-    pub async fn recycle(&self, mut pages: Pages, used_bytes: usize, yielder: &mut YieldBudget) {
-        let all = used_bytes + self.spare_bytes.get() + pages.bytes().len();
-        if matches!(pages, Pages::Heap(_)) || all > self.max_bytes {
-            drop(pages);
-            return yielder.yield_now().await;
-        }
-        self.spare_bytes.set(self.spare_bytes.get() + pages.bytes().len());
-        for part in pages.bytes_mut().chunks_mut(CLEAR_CHUNK_BYTES) {
-            part.fill(0);
-            yielder.yield_now().await;
-        }
-        self.spare.borrow_mut().push(pages);
     }
 }
 

@@ -31,7 +31,6 @@ pub fn options(seed: u64) -> EngineOptions {
     EngineOptions {
         cache_bytes: 64 << 10,
         caches_blocks: true,
-        memtable_bytes: 4 << 20,
         block_bytes: 512,
         dense_block_bytes: None,
         runs_max: 3,

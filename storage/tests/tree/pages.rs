@@ -7,8 +7,9 @@ use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::EngineOptions;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::key::{NEVER_MS, Record};
-use ringkv_storage::tree::{Page, PageEnd, PageLimits, Value};
+use ringkv_storage::tree::{InPlaceReader, NeedsTask, Page, PageEnd, PageLimits, Value};
 use ringkv_wire::ids::KeyspaceId;
+use std::cell::Cell;
 use std::task::{Context, Waker};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(2);
@@ -18,12 +19,26 @@ const REVERSE: PageLimits = PageLimits { reverse: true, ..LIMITS };
 
 type Rows = Vec<(Bytes, Value)>;
 
+fn row(key: &[u8], record: Record<'_>) -> (Bytes, Value) {
+    (Bytes::copy_from_slice(key), record.to_value().expect("a row has a value"))
+}
+
 fn read(page: Page<FaultDisk>) -> Result<(Rows, Option<PageEnd>), StorageError> {
     let mut rows = Rows::new();
-    let end = block_on(page.read(|key, Record { version, value, expiry_ms }| {
-        let value = Bytes::copy_from_slice(value.expect("a row has a value"));
-        rows.push((Bytes::copy_from_slice(key), Value { value, version, expiry_ms }));
-    }))?;
+    let end = block_on(page.read(|key, record| rows.push(row(key, record))))?;
+    Ok((rows, end))
+}
+
+/// Reads a page in place, with a full budget.
+fn read_in_place(
+    replica: &Replica,
+    range: (&[u8], Option<&[u8]>),
+    limits: PageLimits,
+) -> Result<(Rows, Option<PageEnd>), NeedsTask> {
+    let mut reader = InPlaceReader::default();
+    reader.refill();
+    let mut rows = Rows::new();
+    let end = reader.read(&replica.tree, KEYSPACE, range, limits, |key, record| rows.push(row(key, record)))?;
     Ok((rows, end))
 }
 
@@ -39,7 +54,6 @@ enum Step {
     /// Starts a flush that never runs, which leaves a frozen memtable.
     Freeze,
     Compact,
-    /// Takes a page, which is read only when the next one is taken.
     Page(Vec<u8>, Option<Vec<u8>>, PageLimits),
 }
 
@@ -68,11 +82,10 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// Asserts that a page has exactly the `expected` rows before its end, keeps its limits, and makes progress.
 /// `start` is the first key that its range allows, or empty.
-fn check(page: Page<FaultDisk>, start: &[u8], limits: PageLimits, mut expected: Rows) {
+fn check((rows, end): (Rows, Option<PageEnd>), start: &[u8], limits: PageLimits, mut expected: Rows) {
     if limits.reverse {
         expected.reverse();
     }
-    let (rows, end) = read(page).expect("no faults are injected");
     expected.iter_mut().filter(|_| limits.keys_only).for_each(|(_, value)| value.value.clear());
     let bytes = |(key, value): &(Bytes, Value)| key.len() + value.value.len();
     if let Some(PageEnd { next_key, next_row_bytes }) = &end {
@@ -88,37 +101,114 @@ fn check(page: Page<FaultDisk>, start: &[u8], limits: PageLimits, mut expected: 
     assert!(rows.len() <= limits.rows && (is_oversized || rows.iter().map(bytes).sum::<usize>() <= limits.bytes));
 }
 
+/// Runs `steps` on a new replica. `on_page` gets the range and the limits of each page, the first key that its range
+/// allows, and all rows of the range.
+fn run_steps(steps: Vec<Step>, mut on_page: impl FnMut(&Replica, (&[u8], Option<&[u8]>), PageLimits, &[u8], Rows)) {
+    let mut replica = Replica::new(FaultDisk::new(1));
+    for step in steps.into_iter().chain([Step::Page(Vec::new(), None, LIMITS)]) {
+        match step {
+            Step::Write(keyspace, key, bytes, ttl) => {
+                let value = bytes.map(|bytes| vec![replica.index() as u8; bytes]);
+                let expiry_ms = ttl.map_or(NEVER_MS, |ttl| log_time_ms(replica.index() + ttl));
+                replica.write_with_expiry(keyspace, &key, value.as_deref(), expiry_ms);
+            }
+            Step::Flush => replica.flush().expect("no faults are injected"),
+            Step::Freeze => drop(replica.tree.flush(flush_point(replica.index()), Vec::new())),
+            Step::Compact => block_on(replica.tree.compact()).expect("no faults are injected"),
+            Step::Page(start, end, limits) => {
+                let end = end.filter(|end| *end >= start);
+                let all = replica.expected(0).into_iter().filter(|((keyspace, _), _)| *keyspace == KEYSPACE);
+                let in_range = |(key, _): &(Bytes, Value)| *key >= start && end.as_ref().is_none_or(|end| key < end);
+                let expected = all.map(|((_, key), value)| (key, value)).filter(in_range).collect();
+                let last = end.as_ref().and_then(|end| end.strip_suffix(&[0])).unwrap_or_default();
+                let first_key = if limits.reverse { last } else { &start };
+                on_page(&replica, (&start, end.as_deref()), limits, first_key, expected);
+            }
+        }
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
     fn page_matches_an_ordered_map_as_of_its_creation(steps in prop::collection::vec(step(), 1..200)) {
-        let mut replica = Replica::new(FaultDisk::new(1));
+        // Each page is read only when the next one is taken.
         let mut taken = None;
-        for step in steps.into_iter().chain([Step::Page(Vec::new(), None, LIMITS)]) {
-            match step {
-                Step::Write(keyspace, key, bytes, ttl) => {
-                    let value = bytes.map(|bytes| vec![replica.index() as u8; bytes]);
-                    let expiry_ms = ttl.map_or(NEVER_MS, |ttl| log_time_ms(replica.index() + ttl));
-                    replica.write_with_expiry(keyspace, &key, value.as_deref(), expiry_ms);
-                }
-                Step::Flush => replica.flush()?,
-                Step::Freeze => drop(replica.tree.flush(flush_point(replica.index()), Vec::new())),
-                Step::Compact => drop(block_on(replica.tree.compact())?),
-                Step::Page(start, end, limits) => {
-                    let end = end.filter(|end| *end >= start);
-                    let all = replica.expected(0).into_iter().filter(|((keyspace, _), _)| *keyspace == KEYSPACE);
-                    let in_range = |(key, _): &(Bytes, Value)| *key >= start && end.as_ref().is_none_or(|end| key < end);
-                    let expected = all.map(|((_, key), value)| (key, value)).filter(in_range).collect();
-                    let page = replica.tree.page(KEYSPACE, &start, end.as_deref(), limits);
-                    let last = end.as_ref().and_then(|end| end.strip_suffix(&[0])).unwrap_or_default();
-                    let start = if limits.reverse { last.to_vec() } else { start };
-                    if let Some((page, start, limits, expected)) = taken.replace((page, start, limits, expected)) {
-                        check(page, &start, limits, expected);
-                    }
-                }
+        run_steps(steps, |replica, (start, end), limits, first_key, expected| {
+            let next = (replica.tree.page(KEYSPACE, start, end, limits), first_key.to_vec(), limits, expected);
+            if let Some((page, first_key, limits, expected)) = taken.replace(next) {
+                check(read(page).expect("no faults are injected"), &first_key, limits, expected);
             }
-        }
+        });
+    }
+}
+
+#[test]
+fn page_in_place_equals_the_page_of_a_task() {
+    let pages_with_tables = Cell::new(0);
+    proptest!(ProptestConfig::with_cases(60), |(steps in prop::collection::vec(step(), 100..200))| {
+        run_steps(steps, |replica, range, limits, first_key, expected| {
+            let in_place = read_in_place(replica, range, limits);
+            let (rows, end) = read(replica.tree.page(KEYSPACE, range.0, range.1, limits)).unwrap();
+            let Ok(in_place) = in_place else { return };
+            assert_eq!(in_place.0, rows);
+            // A task's page that has reached its byte limit may end at a dead key, which the other page skips.
+            let is_full = rows.iter().map(|(key, value)| key.len() + value.value.len()).sum::<usize>() >= limits.bytes;
+            if !is_full || end.as_ref().is_none_or(|end| end.next_row_bytes > 0) {
+                assert_eq!(in_place.1, end);
+            }
+            check(in_place, first_key, limits, expected);
+            pages_with_tables.update(|pages| pages + usize::from(replica.tree.run_count() > 0 && !rows.is_empty()));
+        });
+    });
+    assert!(pages_with_tables.get() >= 50, "{pages_with_tables:?}");
+}
+
+#[test]
+fn page_in_place_never_reads_the_disk() {
+    let mut replica = Replica::with_options(FaultDisk::new(1), EngineOptions { cache_bytes: 8 << 20, ..options(0) });
+    (0..100_u8).for_each(|number| replica.write(KEYSPACE.0, &[number], Some(&[7; 100])));
+    replica.flush().unwrap();
+    replica.reopen(replica.disk.crash_process()).unwrap();
+    assert_eq!(read_in_place(&replica, (&[50], None), LIMITS), Err(NeedsTask));
+    let page = first_page(&replica, &[50], LIMITS);
+    assert!(table_files(&replica.disk).iter().all(|file| replica.disk.set_bad_range(file, 0..1 << 20)));
+    assert_eq!(read_in_place(&replica, (&[50], None), LIMITS), Ok(page));
+    // This page misses the cache after its first rows.
+    assert_eq!(read_in_place(&replica, (&[50], None), PageLimits { rows: 40, ..LIMITS }), Err(NeedsTask));
+    assert!(replica.tree.corruption().is_none());
+}
+
+#[test]
+fn page_in_place_leaves_long_work_to_a_task() {
+    let mut replica = Replica::new(FaultDisk::new(1));
+    (0..2000_u64).for_each(|number| replica.write(KEYSPACE.0, &number.to_be_bytes(), None));
+    replica.write(KEYSPACE.0, b"before", Some(b"value"));
+    replica.write(KEYSPACE.0, b"large", Some(&vec![7; 512 << 10]));
+    replica.write(KEYSPACE.0, b"small", Some(b"value"));
+    let limits = PageLimits { records: 8192, ..LIMITS };
+    assert_eq!(read_in_place(&replica, (b"small", None), limits), Err(NeedsTask));
+    assert!(replica.tree.needs_ordering());
+    block_on(replica.tree.order_memtables());
+    assert!(read_in_place(&replica, (b"small", None), limits).is_ok());
+    assert_eq!(read_in_place(&replica, (b"", Some(b"a")), limits), Err(NeedsTask), "tombstones");
+    assert_eq!(read_in_place(&replica, (b"before", None), limits), Err(NeedsTask), "a large value");
+}
+
+#[test]
+fn pages_in_place_share_a_budget_but_no_range() {
+    let mut replica = Replica::new(FaultDisk::new(1));
+    (0..10_u8).for_each(|number| replica.write(KEYSPACE.0, &[number], Some(&[7; 100])));
+    let mut reader = InPlaceReader::default();
+    for (start, end, expected_rows) in [([2], Some(&[9][..]), 7), ([0], None, 10)] {
+        reader.refill();
+        let count_rows = |_| {
+            let mut rows = 0;
+            reader.read(&replica.tree, KEYSPACE, (&start, end), LIMITS, |_, _| rows += 1).ok().map(|_| rows)
+        };
+        let pages: Vec<_> = (0..1000).filter_map(count_rows).collect();
+        assert!((16..64).contains(&pages.len()) && pages.iter().all(|rows| *rows == expected_rows), "{pages:?}");
     }
 }
 

@@ -7,6 +7,7 @@ use ringkv_wire::codec::Reader;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
 use ringkv_wire::eventual::context::Context;
+use ringkv_wire::eventual::in_place::{LastWrite, ObjectKeys, split_get};
 use ringkv_wire::eventual::log::{Change, Changes, Checkpoint, ReplicaState};
 use ringkv_wire::eventual::object::{Item, Marker, Object, ObjectKey};
 use ringkv_wire::eventual::peer::{Body, Message, Objects, Summary, get_objects, put_objects};
@@ -21,6 +22,7 @@ pub fn object(bytes: &[u8]) -> bool {
         let parts = [&key.position().0.to_be_bytes(), &key.keyspace().0.to_be_bytes(), key.key()];
         assert_eq!(parts.concat(), bytes);
     }
+    assert_eq!(LastWrite::decode(body.clone()), Object::decode(body.clone()).map(|object| LastWrite::of(&object)));
     let object = Object::decode(body).map(|object| {
         assert!(object.items.iter().all(|item| item.dot.counter > 0 && object.clock.covers(item.dot)));
         assert!(object.is_tombstone() || !object.values().is_empty());
@@ -43,7 +45,10 @@ pub fn context(bytes: &[u8]) -> bool {
 
 /// Decodes the input as a client's request and as its reply.
 pub fn request(bytes: &[u8]) -> bool {
-    let request = Request::decode(Bytes::copy_from_slice(bytes));
+    let body = Bytes::copy_from_slice(bytes);
+    let is_get = split_get(&body).is_some_and(|(get, keys)| ObjectKeys::default().decode(get.keyspace, keys).is_some());
+    let request = Request::decode(body);
+    assert_eq!(is_get, matches!(request, Ok(Request { operations: Operations::Get(_), .. })));
     assert_round_trip(bytes, request.map(|request| encoded(|out| request.encode(out))))
         | assert_stable_encoding(bytes, |body| Reply::decode(body).map(|reply| encoded(|out| reply.encode(out))))
 }

@@ -25,14 +25,7 @@ const SECTOR_BYTES: usize = 512;
 const BOUND_BYTES_MAX: usize = 1024;
 
 fn options() -> EngineOptions {
-    EngineOptions {
-        cache_bytes: 1 << 20,
-        memtable_bytes: 1 << 20,
-        block_bytes: 512,
-        table_bytes: 4096,
-        runs_max: 1,
-        ..EngineOptions::default()
-    }
+    EngineOptions { cache_bytes: 1 << 20, block_bytes: 512, table_bytes: 4096, runs_max: 1, ..EngineOptions::default() }
 }
 
 fn flush_point(index: u64) -> FlushPoint {

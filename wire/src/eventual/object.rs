@@ -14,12 +14,12 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 /// Size of the position and the keyspace at the start of an [`ObjectKey`], bytes.
-const PREFIX_BYTES: usize = 8;
+pub(super) const PREFIX_BYTES: usize = 8;
 /// The smallest encoded item: the position of its actor, its age and its length, bytes.
 const ITEM_BYTES_MIN: usize = 3;
 /// The flags in the optional byte before an object: it has attempt IDs and markers, or it has expiries.
-const WITH_ATTEMPTS: u8 = 0x80;
-const WITH_EXPIRIES: u8 = 0x40;
+pub(super) const WITH_ATTEMPTS: u8 = 0x80;
+pub(super) const WITH_EXPIRIES: u8 = 0x40;
 
 /// A key with its ring position and its keyspace in front, both big-endian. Keys thus sort by position.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,8 +33,12 @@ impl ObjectKey {
 
     /// Like [`ObjectKey::new`], in an allocation that the keys of one request share.
     pub fn new_in(keyspace: KeyspaceId, key: &[u8], packer: &mut Packer) -> ObjectKey {
-        let prefix = u64::from(position(key_hash(keyspace, key)).0) << 32 | u64::from(keyspace.0);
-        ObjectKey(packer.concat([&prefix.to_be_bytes(), key]))
+        ObjectKey(packer.concat([&ObjectKey::prefix(keyspace, key), key]))
+    }
+
+    #[inline]
+    pub(super) fn prefix(keyspace: KeyspaceId, key: &[u8]) -> [u8; PREFIX_BYTES] {
+        (u64::from(position(key_hash(keyspace, key)).0) << 32 | u64::from(keyspace.0)).to_be_bytes()
     }
 
     /// Wraps the result of [`ObjectKey::as_bytes`].

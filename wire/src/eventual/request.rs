@@ -3,7 +3,10 @@
 //! The replica that receives a request is its *coordinator*. A request is answered once, by a [`Reply`] or by a
 //! [`Kind::Refused`](crate::frame::Kind::Refused) message.
 
-use super::clock::Dot;
+mod reply;
+
+pub use reply::{OpResult, Reply};
+
 use super::context::Context;
 use super::page::PageRequest;
 use super::{Resolve, decode_flag, varint};
@@ -11,9 +14,11 @@ use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
 use crate::ids::KeyspaceId;
 use crate::limits::{CANCELS_MAX, EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX, OPERATIONS_MAX, TTL_MS_MAX};
-use crate::msg::client::{RequestHeader, StatusHeader};
-use crate::status::Status;
+use crate::msg::client::RequestHeader;
 use bytes::Bytes;
+
+/// The code of [`Operations::Get`].
+pub(super) const KIND_GET: u8 = 1;
 
 /// A change to one key. Values and elements have at most [`OBJECT_BYTES_MAX`] bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -151,36 +156,6 @@ impl Attempts {
     }
 }
 
-/// The result of one operation.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum OpResult {
-    /// The key has no object.
-    Absent,
-    /// The key's encoded [`Object`](super::object::Object), which may be a tombstone.
-    Found(Bytes),
-    /// The update is durable, under this dot.
-    Written(Dot),
-    /// The operation had no effect. [`Status::Busy`] means that the request was too large to include it.
-    Failed(Status),
-}
-
-/// The body of a [`Kind::EventualReply`](crate::frame::Kind::EventualReply) message.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reply {
-    /// The status is [`Status::Ok`], or [`Status::Underreplicated`] for writes with fewer than W copies.
-    pub header: StatusHeader,
-    /// The number of nodes that have stored the writes, or of replicas that the read reflects.
-    pub copies: u8,
-    /// R or W, as the coordinator applied it.
-    pub quorum: u8,
-    /// The coordinator's steady time in Unix ms, by which the client judges the expiry of the objects.
-    pub now_ms: u64,
-    /// One result per operation.
-    pub results: Vec<OpResult>,
-    /// For last-writer-wins updates with stamps: the highest timestamp of their keys, apart from those of wrong clocks.
-    pub timestamp: Option<u64>,
-}
-
 impl Update {
     /// Returns whether the update may store a value. A delete and a removal from a set do not.
     pub fn adds_data(&self) -> bool {
@@ -278,7 +253,7 @@ impl Request {
         self.header.encode(out);
         out.put_u32(self.keyspace.0);
         let kind = match self.operations {
-            Operations::Get(_) => 1,
+            Operations::Get(_) => KIND_GET,
             Operations::Inspect(_) => 2,
             Operations::Update(_) if self.attempts.as_ref().is_some_and(Attempts::has_stamps) => 6,
             Operations::Update(_) if self.attempts.is_some() => 5,
@@ -305,13 +280,9 @@ impl Request {
     /// Fails on malformed input, no operations or too many, or a key or a value of invalid length.
     pub fn decode(body: Bytes) -> Result<Request, WireError> {
         let mut r = Reader::new(body);
-        let header = RequestHeader::decode(&mut r)?;
-        let keyspace = KeyspaceId(r.u32()?);
-        let kind = r.u8()?;
-        let quorum = r.u8()?;
-        let is_strict = decode_flag(&mut r, "strict flag")?;
+        let (request, kind) = Request::decode_settings(&mut r)?;
         let operations = match kind {
-            1 => Operations::Get(decode_operations(&mut r, decode_key)?),
+            KIND_GET => Operations::Get(decode_operations(&mut r, decode_key)?),
             2 => Operations::Inspect(decode_operations(&mut r, decode_key)?),
             3 | 5 | 6 => Operations::Update(decode_operations(&mut r, |r| Ok((decode_key(r)?, Update::decode(r)?)))?),
             4 => Operations::Scan(Box::new(PageRequest::decode(&mut r)?)),
@@ -322,7 +293,18 @@ impl Request {
             _ => None,
         };
         r.finish()?;
-        Ok(Request { header, keyspace, quorum: (quorum > 0).then_some(quorum), is_strict, operations, attempts })
+        Ok(Request { operations, attempts, ..request })
+    }
+
+    /// Decodes the fields before the operations. Returns them as a get without keys, and the code of the actual kind.
+    pub(super) fn decode_settings(r: &mut Reader) -> Result<(Request, u8), WireError> {
+        let header = RequestHeader::decode(r)?;
+        let keyspace = KeyspaceId(r.u32()?);
+        let kind = r.u8()?;
+        let quorum = Some(r.u8()?).filter(|&quorum| quorum > 0);
+        let is_strict = decode_flag(r, "strict flag")?;
+        let operations = Operations::Get(Vec::new());
+        Ok((Request { header, keyspace, quorum, is_strict, operations, attempts: None }, kind))
     }
 }
 
@@ -339,55 +321,5 @@ fn decode_key(r: &mut Reader) -> Result<Bytes, WireError> {
     match key.len() {
         1..=EVENTUAL_KEY_BYTES_MAX => Ok(key),
         length => Err(WireError::InvalidValue { what: "key bytes", got: length as u64 }),
-    }
-}
-
-impl Reply {
-    /// Appends the reply to `out`.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        self.header.encode(self.results.len() as u32, out);
-        out.put(&[self.copies, self.quorum]);
-        out.put_u64(self.now_ms);
-        for result in &self.results {
-            match result {
-                OpResult::Absent => out.put_u8(1),
-                OpResult::Found(object) => {
-                    out.put_u8(2);
-                    varint::put_bytes(object, out);
-                }
-                OpResult::Written(dot) => {
-                    out.put_u8(3);
-                    dot.encode(out);
-                }
-                OpResult::Failed(status) => out.put(&[4, *status as u8]),
-            }
-        }
-        self.timestamp.into_iter().for_each(|timestamp| out.put_u64(timestamp));
-    }
-
-    /// Decodes a reply, without validating its objects.
-    ///
-    /// # Errors
-    /// Fails on malformed input, or more than 1,024 results.
-    pub fn decode(body: Bytes) -> Result<Reply, WireError> {
-        let mut r = Reader::new(body);
-        let (header, count) = StatusHeader::decode(&mut r)?;
-        check_limit("results", count, OPERATIONS_MAX)?;
-        let copies = r.u8()?;
-        let quorum = r.u8()?;
-        let now_ms = r.u64()?;
-        let mut results = Vec::with_capacity(count);
-        for _ in 0..count {
-            results.push(match r.u8()? {
-                1 => OpResult::Absent,
-                2 => OpResult::Found(varint::get_bytes(&mut r)?),
-                3 => OpResult::Written(Dot::decode(&mut r)?),
-                4 => OpResult::Failed(Status::from_u8(r.u8()?).unwrap_or(Status::Unknown)),
-                got => return Err(WireError::InvalidValue { what: "result", got: got.into() }),
-            });
-        }
-        let timestamp = (r.remaining() > 0).then(|| r.u64()).transpose()?;
-        r.finish()?;
-        Ok(Reply { header, copies, quorum, now_ms, results, timestamp })
     }
 }

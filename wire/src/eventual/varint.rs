@@ -13,9 +13,14 @@ pub(super) fn put(mut value: u64, out: &mut Vec<u8>) {
 
 /// Reads an integer. Only the shortest encoding is valid, so that equal objects are equal bytes.
 pub(super) fn get(r: &mut Reader) -> Result<u64, WireError> {
+    decode(|| r.u8())
+}
+
+#[inline]
+fn decode(mut next_byte: impl FnMut() -> Result<u8, WireError>) -> Result<u64, WireError> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
-        let byte = r.u8()?;
+        let byte = next_byte()?;
         if (byte == 0 && shift > 0) || (shift == 63 && byte > 1) {
             break;
         }
@@ -25,6 +30,12 @@ pub(super) fn get(r: &mut Reader) -> Result<u64, WireError> {
         }
     }
     Err(WireError::InvalidValue { what: "variable-length integer", got: value })
+}
+
+/// Like [`get`], from the start of a slice.
+#[inline]
+pub(super) fn take(rest: &mut &[u8]) -> Option<u64> {
+    decode(|| rest.split_off_first().copied().ok_or(WireError::Truncated { wanted: 1, left: 0 })).ok()
 }
 
 pub(super) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {

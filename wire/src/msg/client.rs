@@ -165,6 +165,7 @@ impl ReadKeys {
     }
 }
 
+#[inline]
 fn put_key((keyspace, key): (KeyspaceId, &[u8]), out: &mut Vec<u8>) {
     assert!((1..=limits::KEY_BYTES_MAX).contains(&key.len()), "key length out of range: {}", key.len());
     out.put_u32(keyspace.0);
@@ -234,6 +235,7 @@ impl<'o> ReadPartWriter<'o> {
     ///
     /// # Panics
     /// If the key is empty or longer than [`limits::KEY_BYTES_MAX`].
+    #[inline]
     pub fn add(&mut self, keyspace: KeyspaceId, key: &[u8]) {
         put_key((keyspace, key), self.out);
         self.keys += 1;

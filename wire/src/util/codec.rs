@@ -185,6 +185,7 @@ pub(crate) fn expect_end(left: usize) -> Result<(), WireError> {
 }
 
 /// Fails unless all of the reserved `bytes` are zero.
+#[inline]
 pub(crate) fn check_zeros(bytes: &[u8]) -> Result<(), WireError> {
     match bytes.iter().find(|&&b| b != 0) {
         None => Ok(()),

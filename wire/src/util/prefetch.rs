@@ -20,8 +20,11 @@ pub fn prefetch<T>(at: Option<&T>) {
 pub fn prefetch_all_lines<T>(at: Option<&T>) {
     if let Some(at) = at {
         let start = std::ptr::from_ref(at).cast::<u8>();
-        let last = size_of::<T>().saturating_sub(1);
-        (0..last).step_by(CACHE_LINE_BYTES).chain([last]).for_each(|byte| prefetch_address(start.wrapping_add(byte)));
+        // The compiler unrolls this plain loop, but not a chain of iterators.
+        for line in 0..size_of::<T>().div_ceil(CACHE_LINE_BYTES) {
+            prefetch_address(start.wrapping_add(line * CACHE_LINE_BYTES));
+        }
+        prefetch_address(start.wrapping_add(size_of::<T>().saturating_sub(1)));
     }
 }
 

@@ -194,7 +194,7 @@ fn admin_replies_match_their_golden_text() {
 
 const SIZE: KeyspaceSize = KeyspaceSize { keyspace: KeyspaceId(3), shard: ShardId(0x0100_0002), bytes: 9 };
 
-fn meta_messages_of_release_0_2() -> [(MetaMessage, &'static str); 4] {
+fn meta_messages_of_release_0_2() -> [(MetaMessage, &'static str); 5] {
     let profile = NodeInfo::new(NodeId(5), "db1:7400".parse().expect("a valid address"), 2).profile();
     let report = StoreReport {
         profile: Some(NodeProfile { key: Some(NodeKey([0xab; 32])), versions: (10, 11), ..profile }),

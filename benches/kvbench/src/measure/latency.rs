@@ -45,6 +45,13 @@ impl Latencies {
         self.merge(added);
     }
 
+    /// Returns the samples that are not in `part`, which must all be in this histogram.
+    pub(crate) fn without(&self, part: &Latencies) -> Latencies {
+        let mut rest = self.clone();
+        rest.replace(part, &Latencies::default());
+        rest
+    }
+
     /// Returns the number of samples.
     pub fn count(&self) -> u64 {
         self.histogram.len()

@@ -3,6 +3,7 @@
 //! A hypervisor pauses a VM that has used up its CPU quota. No target can reply during such a pause, so the report also
 //! shows latencies with the stall time subtracted.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -25,6 +26,13 @@ struct StallHistory {
     /// Disjoint `(start, end)` intervals in ns, oldest first.
     recent: VecDeque<(u64, u64)>,
     total_ns: u64,
+}
+
+/// The end of a stall, as an offset and as an instant.
+#[derive(Clone, Copy)]
+pub struct StallEnd {
+    ns: u64,
+    at: Instant,
 }
 
 impl Default for Stalls {
@@ -62,6 +70,18 @@ impl Stalls {
         self.newest_ns.fetch_max(to, Ordering::Release);
     }
 
+    /// Returns the end of the latest stall, or else the start of the phase. `cache` saves the conversion.
+    #[inline]
+    pub fn newest_end(&self, cache: &Cell<Option<StallEnd>>) -> Instant {
+        let ns = self.newest_ns.load(Ordering::Acquire);
+        if let Some(end) = cache.get().filter(|end| end.ns == ns) {
+            return end.at;
+        }
+        let at = self.started + Duration::from_nanos(ns);
+        cache.set(Some(StallEnd { ns, at }));
+        at
+    }
+
     /// Returns the stalled time between `from` and `to`.
     #[inline]
     pub fn overlap(&self, from: Instant, to: Instant) -> Duration {
@@ -91,7 +111,10 @@ mod tests {
         let at = |ms| stalls.started + Duration::from_millis(ms);
         let overlap_ms = |from, to| stalls.overlap(at(from), at(to)).as_millis();
         assert_eq!(overlap_ms(0, 50), 0);
+        let cache = Cell::new(None);
+        assert_eq!(stalls.newest_end(&cache), at(0));
         stalls.record(at(10), at(20));
+        assert_eq!(stalls.newest_end(&cache), at(20));
         stalls.record(at(40), at(45));
         assert_eq!(
             (overlap_ms(0, 50), overlap_ms(12, 14), overlap_ms(15, 42), overlap_ms(20, 40), overlap_ms(45, 60)),

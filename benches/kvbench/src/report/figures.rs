@@ -19,6 +19,18 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
 pub enum Goal {
     /// An inclusive lower bound.
     AtLeast(f64),
+    /// An inclusive upper bound.
+    AtMost(f64),
+}
+
+impl Goal {
+    /// Returns whether `value` keeps the bound.
+    pub fn is_met_by(self, value: f64) -> bool {
+        match self {
+            Goal::AtLeast(min) => value >= min,
+            Goal::AtMost(max) => value <= max,
+        }
+    }
 }
 
 /// One measured value. Figures that differ only in their values are repetitions.
@@ -77,9 +89,12 @@ fn cells(figures: &[&Figure], columns: &[String]) -> Option<Vec<String>> {
     }
     let mut cells = vec![row.clone(), (*unit).to_owned()];
     cells.extend(results.iter().map(|values| median_and_range(values)));
-    if let (Some(Goal::AtLeast(min)), Some(last)) = (*goal, results.pop().filter(|last| !last.is_empty())) {
-        let verdict = if median(last) >= min { "met" } else { "**missed**" };
-        cells.push(format!("at least {}: {verdict}", count(min)));
+    if let (Some(goal), Some(last)) = (*goal, results.pop().filter(|last| !last.is_empty())) {
+        let verdict = if goal.is_met_by(median(last)) { "met" } else { "**missed**" };
+        cells.push(match goal {
+            Goal::AtLeast(min) => format!("at least {}: {verdict}", count(min)),
+            Goal::AtMost(max) => format!("at most {}: {verdict}", count(max)),
+        });
     }
     Some(cells)
 }
@@ -102,10 +117,12 @@ mod tests {
             |column, value| Figure { goal: Some(Goal::AtLeast(3.0)), ..Figure::new("T", "get", column, value, "s") };
         let mut figures = [(4.0, 1.0), (8.0, 4.0), (2.0, 1.0)].map(|(a, b)| [figure("a", a), figure("b", b)]).concat();
         figures.push(Figure::new("T", "put", "b", 7.0, "s"));
+        figures.push(Figure { goal: Some(Goal::AtMost(8.0)), ..Figure::new("U", "scan", "a", 7.0, "s") });
         let text = tables(&figures).concat();
         for line in [
             "| Measurement | Unit | a | b | a / b | Target |",
             "| get | s | 4.00 (2.00 to 8.00) | 1.00 (1.00 to 4.00) | 2.00 (2.00 to 4.00) | at least 3.00: **missed** |",
+            "| scan | s | 7.00 | at most 8.00: met |",
             "| put | s | - | 7.00 | - | - |",
         ] {
             assert!(text.contains(line), "{line}\n{text}");

@@ -116,9 +116,12 @@ impl Interval {
             counters.record_latency(now - invoked, stalls.overlap(invoked, now));
             counters.calls += 1;
             counters.keys += 1;
+            if is_put {
+                counters.write_latencies.record(now - invoked);
+            }
             match reply {
                 Err(failure) => counters.count(failure),
-                Ok(_) if is_put => counters.write_latencies.record(now - invoked),
+                Ok(_) if is_put => {}
                 Ok(None) => counters.errors.absent += 1,
                 Ok(Some(found)) => {
                     counters.errors.wrong += u64::from(!values.matches_key(&found.bytes, number, || key))

@@ -159,7 +159,10 @@ fn worker_main<S: Connector>(
 }
 
 /// Confines this thread and the threads that it starts to `cpus`, unless the list is empty.
-fn pin(cpus: &[usize]) -> anyhow::Result<()> {
+///
+/// # Errors
+/// Returns an error if the thread may use none of these CPUs.
+pub fn pin(cpus: &[usize]) -> anyhow::Result<()> {
     let Some(&cpu) = cpus.iter().max() else { return Ok(()) };
     let mut cpu_set = CpuSet::new();
     anyhow::ensure!(cpu < CpuSet::MAX_CPU, "CPU {cpu} does not exist; check --pin");

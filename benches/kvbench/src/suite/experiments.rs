@@ -8,6 +8,8 @@ mod budgets;
 pub mod callgrind;
 mod costs;
 mod kernel;
+mod stalls;
+pub mod targets;
 
 impl Suite<'_> {
     /// Runs `group` if it is an experiment. The figures that precede a failure stay in the results.
@@ -15,6 +17,8 @@ impl Suite<'_> {
         let Some(dataset) = group.experiment_dataset(self.results.quick) else { return Ok(()) };
         self.begin_step(format!("{}: {dataset}", group.title()));
         match group {
+            Group::Targets => self.measure_targets().await,
+            Group::Stalls => self.check_stalls(dataset).await,
             Group::Costs => self.count_costs(dataset).await,
             Group::Cpu => self.compare_programs(dataset).await,
             Group::Tls => self.compare_tls(dataset).await,

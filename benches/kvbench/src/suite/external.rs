@@ -8,8 +8,8 @@ use ringkv::internal::{ClientExt, Endpoint};
 use super::load::CALL_TIMEOUT;
 use super::plan::Group;
 
-/// The default groups for such a cluster. Together they store about 350 MiB per replica.
-pub const GROUPS: [Group; 4] = [Group::Goals, Group::Rates, Group::Targets, Group::Ycsb];
+/// The default groups for such a cluster. Together they store about 120 MiB per replica.
+pub const GROUPS: [Group; 3] = [Group::Goals, Group::Rates, Group::Ycsb];
 
 pub struct External {
     /// Connects to the keyspace of the benchmark.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use kvbench::{
-    Bench, Errors, EventualConnector, LoadMode, Phase, PhaseKind, PhaseReport, RedisConnector, RunOptions,
+    Bench, Errors, EventualConnector, LoadMode, Phase, PhaseKind, PhaseReport, RedisConnector, RunOptions, Sharded,
     ThreadConfig, Workload,
 };
 use ringkv::Credential;
@@ -41,8 +41,8 @@ pub enum Route<'a> {
     Pipeline(&'a str),
     /// The keyspace of [`fill_eventual`], with R = 1.
     Eventual { write_quorum: u8 },
-    /// One ringkv client on a runtime with this number of threads.
-    SharedClient(u8),
+    /// Valkey, with a WAITAOF after each put.
+    WaitAof,
 }
 
 /// Writes every key of `dataset`, and waits for the compactions that follow.
@@ -147,7 +147,7 @@ pub async fn measure(
     let (proxy, _port) = proxy.unzip();
     let route = match load.access {
         Access::Eventual => Route::Eventual { write_quorum: 1 },
-        Access::SharedClient(threads) => Route::SharedClient(threads),
+        Access::WaitAof => Route::WaitAof,
         _ => pipeline_address.as_deref().map_or(Route::Usual, Route::Pipeline),
     };
     let bench = connect(machine, servers, route, load.clients).await?;
@@ -196,9 +196,9 @@ pub async fn connect(machine: &Machine, servers: &Servers, route: Route<'_>, cli
     let builder = builder.connect_timeout(CALL_TIMEOUT).call_timeout(CALL_TIMEOUT);
     match (servers.system, route) {
         (System::Ringkv, Route::Usual) => Bench::start(&builder, &threads).await,
-        (_, Route::SharedClient(threads)) => {
-            let cpus: Vec<_> = machine.host.cpus.iter().rev().take(threads.into()).copied().collect();
-            Bench::start_shared(&builder, threads.into(), &cpus).await
+        (System::ValkeyGroups, _) => {
+            let primaries: anyhow::Result<_> = servers.addresses.iter().map(|address| redis(address, route)).collect();
+            Bench::start(&Sharded(primaries?), &threads).await
         }
         (_, Route::Eventual { write_quorum }) => {
             let connector = EventualConnector {
@@ -213,13 +213,16 @@ pub async fn connect(machine: &Machine, servers: &Servers, route: Route<'_>, cli
         }
         #[cfg(feature = "etcd")]
         (System::Etcd, _) => Bench::start(&kvbench::EtcdConnector::new(&addresses, CALL_TIMEOUT), &threads).await,
-        _ => {
-            let address = if let Route::Pipeline(address) = route { address } else { &addresses };
-            let mut connector = RedisConnector::new(&format!("redis://{address}"), CALL_TIMEOUT)?;
-            connector.uses_pipelines = matches!(route, Route::Pipeline(_));
-            Bench::start(&connector, &threads).await
-        }
+        (_, Route::Pipeline(address)) => Bench::start(&redis(address, route)?, &threads).await,
+        _ => Bench::start(&redis(&addresses, route)?, &threads).await,
     }
+}
+
+fn redis(address: &str, route: Route<'_>) -> anyhow::Result<RedisConnector> {
+    let mut connector = RedisConnector::new(&format!("redis://{address}"), CALL_TIMEOUT)?;
+    connector.uses_pipelines = matches!(route, Route::Pipeline(_));
+    connector.waits_for_replica = matches!(route, Route::WaitAof);
+    Ok(connector)
 }
 
 /// Runs `workload`, and returns the report of its last phase. Fails if any call fails or returns a wrong result.

@@ -70,7 +70,7 @@ impl Machine {
     pub fn server_program(&self, system: System) -> anyhow::Result<PathBuf> {
         let name = match system {
             System::Ringkv => return self.own_program("kvctl").and(self.own_program("kvnode")),
-            System::Valkey => "valkey-server",
+            System::Valkey | System::ValkeyGroups => "valkey-server",
             System::Kvrocks => "kvrocks",
             System::Etcd => "etcd",
         };

@@ -14,9 +14,12 @@ const ETCD_BYTES_MAX: u64 = 256 << 20;
 
 /// A store under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub enum System {
     Ringkv,
+    /// Three groups of a primary and two replicas
+    ValkeyGroups,
+    /// One such group
     Valkey,
     Kvrocks,
     Etcd,
@@ -26,6 +29,7 @@ impl fmt::Display for System {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             System::Ringkv => "ringkv",
+            System::ValkeyGroups => "Valkey x3",
             System::Valkey => "Valkey",
             System::Kvrocks => "Kvrocks",
             System::Etcd => "etcd",
@@ -40,8 +44,6 @@ pub enum Group {
     Goals,
     /// Latency at fixed rates, up to those of the goals
     Rates,
-    /// The rows behind the targets for single calls, many clients and mixed loads
-    Targets,
     /// YCSB A to F
     Ycsb,
     /// 100 K to 10 M keys
@@ -56,6 +58,10 @@ pub enum Group {
     Layout,
     /// Pipelined GETs through kvproxy
     Proxy,
+    /// Experiment: the project's targets for speed; see --rows
+    Targets,
+    /// Experiment: the time between two polls of one node's sockets, with limits that fail the run
+    Stalls,
     /// Experiment: instructions, allocations and kernel events per call, and the cost of idle nodes
     Costs,
     /// Experiment: server CPU per get and put, against --baseline-kvnode
@@ -77,7 +83,8 @@ impl Group {
         match self {
             Group::Goals => "Reads and writes",
             Group::Rates => "Fixed rates",
-            Group::Targets => "Typical applications",
+            Group::Targets => "Targets",
+            Group::Stalls => "Stalls of one node",
             Group::Costs => "Counted costs",
             Group::Ycsb => "YCSB",
             Group::Keys => "Number of keys",
@@ -99,10 +106,10 @@ impl Group {
     pub fn experiment_dataset(self, quick: bool) -> Option<Dataset> {
         let dataset = match self {
             Group::Cpu | Group::Tls | Group::Eventual => dataset(100_000, 100),
-            Group::Costs => dataset(1_000, 100),
+            Group::Costs => COUNTED,
             Group::Commands => dataset(20_000, 100),
             Group::Transactions => dataset(100_000, 1),
-            Group::Pipelines => BASE,
+            Group::Pipelines | Group::Targets | Group::Stalls => BASE,
             _ => return None,
         };
         Some(dataset.scaled(quick))
@@ -121,7 +128,8 @@ pub struct Dataset {
 }
 
 impl Dataset {
-    fn scaled(self, quick: bool) -> Dataset {
+    /// Returns the dataset with 1% of its keys if `quick` is set.
+    pub fn scaled(self, quick: bool) -> Dataset {
         Dataset { keys: self.keys / if quick { 100 } else { 1 }, ..self }
     }
 
@@ -162,8 +170,8 @@ pub enum Access {
     Pipeline(u8),
     /// An eventual keyspace of ringkv, with R = 1 and W = 1.
     Eventual,
-    /// One ringkv client, which the tasks of a tokio runtime with this number of threads share.
-    SharedClient(u8),
+    /// Puts on Valkey that wait until the primary and one replica have synced them.
+    WaitAof,
 }
 
 /// The calls of a row.
@@ -213,7 +221,7 @@ impl fmt::Display for Load {
             Access::Memtable => f.write_str(", from memtables"),
             Access::CachedBlock => f.write_str(", from cached blocks"),
             Access::Eventual => f.write_str(", R = W = 1"),
-            Access::SharedClient(threads) => write!(f, ", {threads}-thread runtime"),
+            Access::WaitAof => f.write_str(", with WAITAOF"),
             Access::Plain | Access::Pipeline(_) => Ok(()),
         }
     }
@@ -236,7 +244,7 @@ impl Case {
         match system {
             System::Ringkv => true,
             System::Valkey | System::Kvrocks if matches!(load.access, Access::Pipeline(_)) => true,
-            System::Valkey => is_plain && fits_redis && dataset.memory_mib.is_none(),
+            System::Valkey | System::ValkeyGroups => is_plain && fits_redis && dataset.memory_mib.is_none(),
             System::Kvrocks => is_plain && fits_redis,
             System::Etcd => is_plain && dataset.memory_mib.is_none() && dataset.bytes() <= ETCD_BYTES_MAX,
         }
@@ -244,8 +252,7 @@ impl Case {
 
     /// Returns whether the case can run on a cluster that the suite does not control.
     pub fn fits_any_cluster(&self) -> bool {
-        matches!(self.load.access, Access::Plain | Access::SharedClient(_))
-            && matches!(self.dataset, Dataset { memory_mib: None, shards: None, .. })
+        self.load.access == Access::Plain && matches!(self.dataset, Dataset { memory_mib: None, shards: None, .. })
     }
 
     /// Returns the case with 1% of its keys if `quick` is set.
@@ -266,7 +273,7 @@ const fn at_rate(kind: PhaseKind, batch: usize, keys_per_s: u32) -> Load {
     Load { batch, rate: Some(keys_per_s), ..load(kind, if batch == 1 { 1_024 } else { 128 }) }
 }
 
-const fn ycsb(workload: Ycsb) -> Load {
+pub const fn ycsb(workload: Ycsb) -> Load {
     // Scans are 50 times as large as gets, and the conflicts of F grow with the number of callers.
     load(PhaseKind::Ycsb(workload), if matches!(workload, Ycsb::E | Ycsb::F) { 32 } else { 512 })
 }
@@ -275,11 +282,12 @@ const fn pipeline(proxy_threads: u8) -> Load {
     Load { batch: 64, callers: 16, clients: 16, access: Access::Pipeline(proxy_threads), ..GET }
 }
 
-const BASE: Dataset = dataset(1_000_000, 100);
-const MEDIUM_VALUES: Dataset = dataset(10_000, 16 * KIB);
+pub const COUNTED: Dataset = dataset(1_000, 100);
+pub const BASE: Dataset = dataset(1_000_000, 100);
+pub const MEDIUM_VALUES: Dataset = dataset(10_000, 16 * KIB);
 /// A strong and an eventual keyspace of this size fit in the memtables together.
-const BOTH_MODES: Dataset = dataset(50_000, 100);
-const LARGE_VALUES: Dataset = dataset(200, MIB);
+pub const BOTH_MODES: Dataset = dataset(50_000, 100);
+pub const LARGE_VALUES: Dataset = dataset(200, MIB);
 /// These datasets fit in the memtables. The default for three stores is 16 shards too.
 const FEW_SHARDS: Dataset = Dataset { shards: Some(16), ..dataset(200_000, 100) };
 const MANY_SHARDS: Dataset = Dataset { shards: Some(256), ..FEW_SHARDS };
@@ -287,13 +295,13 @@ const MANY_SHARDS: Dataset = Dataset { shards: Some(256), ..FEW_SHARDS };
 /// 91 reads to 9 writes, the nearest whole percentage.
 const MIX_10_TO_1: PhaseKind = PhaseKind::Mixed { reads_percent: 91 };
 pub const GET: Load = load(PhaseKind::Get, 512);
-const PUT: Load = load(PhaseKind::Put, 1_024);
+pub const PUT: Load = load(PhaseKind::Put, 1_024);
 const GET_MANY: Load = Load { batch: 64, callers: 16, ..GET };
-const MIX: Load = load(MIX_10_TO_1, 1_024);
+pub const MIX: Load = load(MIX_10_TO_1, 1_024);
 const MIX_BATCHED: Load = Load { batch: 256, callers: 32, ..MIX };
 const MIX_AT_55_K: Load = at_rate(MIX_10_TO_1, 1, 55_000);
-const GET_MEDIUM: Load = Load { callers: 128, ..GET };
-const GET_LARGE: Load = Load { callers: 8, ..GET };
+pub const GET_MEDIUM: Load = Load { callers: 128, ..GET };
+pub const GET_LARGE: Load = Load { callers: 8, ..GET };
 const MIX_95: Load = load(PhaseKind::Mixed { reads_percent: 95 }, 512);
 const FROM_MEMTABLE: Load = Load { access: Access::Memtable, ..GET_MANY };
 const FROM_BLOCK: Load = Load { access: Access::CachedBlock, ..GET_MANY };
@@ -311,10 +319,6 @@ fn cases(group: Group) -> Vec<Case> {
             let gets = at_rate(GET.kind, 64, 1_050_000);
             let puts = at_rate(PUT.kind, 1, 105_000);
             on(BASE, &[at_rate(MIX.kind, 1, 11_000), MIX_AT_55_K, gets, puts, at_rate(MIX.kind, 256, 1_200_000)])
-        }
-        Group::Targets => {
-            let sides = application_ratios().into_iter().flat_map(|ratio| [ratio.case, ratio.baseline.1]);
-            distinct(sides.chain(on(BASE, &[ycsb(Ycsb::E)])))
         }
         Group::Ycsb => on(BASE, &[Ycsb::A, Ycsb::B, Ycsb::C, Ycsb::D, Ycsb::E, Ycsb::F].map(ycsb)),
         Group::Keys => [100_000, 1_000_000, 10_000_000].map(|keys| on(dataset(keys, 100), &[GET, PUT])).concat(),
@@ -384,12 +388,6 @@ pub enum Quantity {
     Cpu,
     /// CPU time per key, of the proxy alone where there is one.
     FrontCpu,
-    /// CPU time per key, of kvbench.
-    ClientCpu,
-    /// The 99th percentile of the read latency.
-    ReadP99,
-    /// Keys per second.
-    Rate,
 }
 
 /// A case on ringkv, divided by a baseline.
@@ -398,7 +396,7 @@ pub struct Ratio {
     pub quantity: Quantity,
     pub case: Case,
     pub baseline: (System, Case),
-    /// An upper bound for a time, and a lower bound for a rate.
+    /// An upper bound.
     pub target: Option<f64>,
 }
 
@@ -408,49 +406,23 @@ fn own(name: &'static str, quantity: Quantity, dataset: Dataset, loads: [Load; 2
     Ratio { name, quantity, case, baseline: (System::Ringkv, baseline), target: Some(target) }
 }
 
-fn valkey(name: &'static str, quantity: Quantity, dataset: Dataset, load: Load, target: Option<f64>) -> Ratio {
-    let case = Case { dataset, load };
-    Ratio { name, quantity, case, baseline: (System::Valkey, case), target }
+fn proxy_against_valkey(name: &'static str, threads: u8) -> Ratio {
+    let case = Case { dataset: BASE, load: pipeline(threads) };
+    Ratio { name, quantity: Quantity::FrontCpu, case, baseline: (System::Valkey, case), target: None }
 }
 
-/// Returns the ratios that define the group `targets`.
-fn application_ratios() -> Vec<Ratio> {
-    use Quantity::{ClientCpu, Cpu, Rate, ReadP99};
-    let separate = |load| Load { callers: 128, clients: 128, ..load };
-    let both_modes = |load| [Load { access: Access::Eventual, ..load }, load];
-    let runtimes = [2, 1].map(|threads| Load { access: Access::SharedClient(threads), ..GET });
-    vec![
-        valkey("Gets of 128 clients x 1 caller against Valkey", Cpu, BASE, separate(GET), Some(1.0)),
-        valkey("Puts of 128 clients x 1 caller against Valkey", Cpu, BASE, separate(PUT), Some(1.0)),
-        valkey("Puts of 16 callers against Valkey", Cpu, BASE, Load { callers: 16, ..PUT }, Some(1.7)),
-        valkey("YCSB B against Valkey", Cpu, BASE, ycsb(Ycsb::B), Some(0.33)),
-        own("10:1 mix in single calls against batches of 256", Rate, BASE, [MIX, MIX_BATCHED], 0.7),
-        valkey("Cached 16 KiB get against Valkey", Cpu, MEDIUM_VALUES, GET_MEDIUM, Some(1.3)),
-        valkey("1 MiB put against Valkey", Cpu, LARGE_VALUES, Load { kind: PUT.kind, ..GET_LARGE }, Some(1.3)),
-        own("Gets at R = 1 against strong", Rate, BOTH_MODES, both_modes(GET), 1.0),
-        own("Puts at W = 1 against strong", Rate, BOTH_MODES, both_modes(PUT), 1.0),
-        own("Gets on a runtime with 2 threads against 1", ClientCpu, BASE, runtimes, 1.25),
-        valkey("50 K reads/s with 5 K writes/s against Valkey", ReadP99, BASE, MIX_AT_55_K, Some(2.0)),
-    ]
-}
-
-/// Returns the ratios that the project tracks.
+/// Returns the ratios between the rows of the standard groups.
 pub fn ratios() -> Vec<Ratio> {
-    use Quantity::{Cpu, FrontCpu, Rate};
+    use Quantity::Cpu;
     let many_shards = Case { dataset: MANY_SHARDS, load: PUT };
-    let mut ratios = vec![
+    vec![
         own("95/5 mix against gets alone", Cpu, BASE, [MIX_95, GET], 2.0),
         own("Puts of 128 clients x 8 callers against 1 x 1,024", Cpu, BASE, [Load { clients: 128, ..PUT }, PUT], 2.5),
         own("Key in a cached block against a memtable", Cpu, FEW_SHARDS, [FROM_BLOCK, FROM_MEMTABLE], 2.0),
         Ratio { case: many_shards, ..own("Puts at 256 shards against 16", Cpu, FEW_SHARDS, [PUT; 2], 3.5) },
-        valkey("Cached 1 MiB get against Valkey", Cpu, LARGE_VALUES, GET_LARGE, Some(1.5)),
-        valkey("YCSB A against Valkey", Rate, BASE, ycsb(Ycsb::A), Some(1.5)),
-        valkey("YCSB B against Valkey", Rate, BASE, ycsb(Ycsb::B), Some(3.0)),
-        valkey("GET in kvproxy alone, 1 thread, against Valkey", FrontCpu, BASE, pipeline(1), None),
-        valkey("GET in kvproxy alone, 2 threads, against Valkey", FrontCpu, BASE, pipeline(2), None),
-    ];
-    ratios.extend(application_ratios());
-    ratios
+        proxy_against_valkey("GET in kvproxy alone, 1 thread, against Valkey", 1),
+        proxy_against_valkey("GET in kvproxy alone, 2 threads, against Valkey", 2),
+    ]
 }
 
 #[cfg(test)]

@@ -29,16 +29,15 @@ pub struct Sample {
 
 impl Sample {
     pub fn new(report: &PhaseReport, server_cpu_s: f64, proxy_cpu_s: Option<f64>) -> Sample {
-        let mut reads = report.latencies.clone();
+        let reads = report.read_latencies();
         let writes = &report.write_latencies;
-        reads.replace(writes, &Latencies::default());
         let p99 = |latencies: &Latencies| (latencies.count() > 0).then(|| latencies.quantile_us(0.99));
         Sample {
             keys_per_s: report.keys_per_s,
             keys_per_cpu_s: report.keys as f64 / (server_cpu_s + proxy_cpu_s.unwrap_or_default()),
             keys_per_proxy_cpu_s: proxy_cpu_s.map(|seconds| report.keys as f64 / seconds),
             client_cpu_us: report.client_cpu_us,
-            write_share: writes.count() as f64 / report.calls.max(1) as f64,
+            write_share: report.write_share(),
             p50_us: report.latency_us.p50,
             p99_us: report.latency_us.p99,
             // Calls that an open loop never sent have no kind, and count as reads unless only writes were sent.

@@ -27,6 +27,8 @@ pub enum Setup {
     Usual(System),
     /// ringkv, from the program of `--baseline-kvnode`.
     Baseline,
+    /// One ringkv node, with its data in `--dir` or in `/dev/shm`.
+    OneNode { on_tmpfs: bool },
     /// ringkv with TLS.
     Secured,
     /// This number of ringkv nodes, whose costs are counted.
@@ -40,7 +42,7 @@ pub struct Servers {
     pub system: System,
     /// The address at which clients reach each of the initial servers.
     pub addresses: Vec<String>,
-    /// The addresses of the replicas of a Valkey or Kvrocks primary.
+    /// The addresses of the replicas of the Valkey or Kvrocks primaries.
     replicas: Vec<String>,
     /// The file with the credential of a secured cluster.
     pub credential_file: Option<PathBuf>,
@@ -56,17 +58,22 @@ impl Servers {
     pub async fn start(machine: &Machine, setup: Setup, dataset: Dataset) -> anyhow::Result<Servers> {
         let system = match setup {
             Setup::Usual(system) => system,
-            Setup::Baseline | Setup::Secured | Setup::Counted { .. } => System::Ringkv,
+            Setup::Baseline | Setup::Secured | Setup::OneNode { .. } | Setup::Counted { .. } => System::Ringkv,
             Setup::VolatileValkey(_) => System::Valkey,
         };
         let baseline = machine.baseline_kvnode.clone().filter(|_| setup == Setup::Baseline);
         let nodes = match setup {
             Setup::Counted { nodes, .. } => nodes,
+            Setup::OneNode { .. } => 1,
             _ if system == System::Ringkv && machine.external.is_none() => 3,
             _ => 0,
         };
         let program = if nodes > 0 { baseline.unwrap_or(machine.server_program(system)?) } else { PathBuf::new() };
-        let dir = tempfile::tempdir_in(&machine.dir).context("cannot create a data folder")?;
+        let parent = match setup {
+            Setup::OneNode { on_tmpfs: true } => Path::new("/dev/shm"),
+            _ => machine.dir.path(),
+        };
+        let dir = tempfile::tempdir_in(parent).context("cannot create a data folder")?;
         let mut cluster = Cluster::new(program, dir, nodes)?;
         cluster.options.cpu = Some(machine.server_cpu);
         let addresses = cluster.addresses().iter().map(ToString::to_string).collect();
@@ -82,7 +89,7 @@ impl Servers {
         if nodes > 0 {
             servers.found_cluster(machine, setup, dataset).await?;
         } else if system != System::Ringkv {
-            servers.ports = Port::reserve_block(6)?;
+            servers.ports = Port::reserve_block(if system == System::ValkeyGroups { 9 } else { 6 })?;
             servers.restart_peers(machine, setup, dataset).await?;
         }
         Ok(servers)
@@ -118,21 +125,24 @@ impl Servers {
         let ports: Vec<_> = self.ports.iter().map(Port::number).collect();
         let (client_ports, peer_ports) = ports.split_at(match setup {
             Setup::VolatileValkey(count) => count,
+            Setup::Usual(System::ValkeyGroups) => 9,
             _ => 3,
         });
-        let has_primary = matches!(setup, Setup::Usual(System::Valkey | System::Kvrocks));
+        let has_primary = matches!(setup, Setup::Usual(System::Valkey | System::ValkeyGroups | System::Kvrocks));
+        // The primaries come first, and each has 2 replicas.
+        let primaries = client_ports.len() / 3;
         self.addresses = client_ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         for (number, &port) in client_ports.iter().enumerate() {
-            let dir = self.cluster.dir().join(format!("{}-{number}", self.system));
+            let dir = self.cluster.dir().join(format!("{}-{number}", self.system).replace(' ', "-"));
             std::fs::create_dir_all(&dir).context("cannot create a data folder")?;
             let mut command = Command::new(machine.server_program(self.system)?);
             match self.system {
                 System::Kvrocks => configure_kvrocks(&mut command, &dir, port, dataset),
                 System::Etcd => configure_etcd(&mut command, &dir, port, number, peer_ports),
-                _ => configure_valkey(&mut command, &dir, port, setup == Setup::Usual(System::Valkey)),
+                _ => configure_valkey(&mut command, &dir, port, has_primary),
             }
-            if has_primary && number > 0 {
-                command.args(["--slaveof", &format!("127.0.0.1 {}", client_ports[0])]);
+            if has_primary && number >= primaries {
+                command.args(["--slaveof", &format!("127.0.0.1 {}", client_ports[number % primaries])]);
             }
             self.others.push(Process::spawn_with(command, &dir.with_extension("log"), self.cluster.options)?);
             if has_primary {
@@ -142,7 +152,7 @@ impl Servers {
         }
         self.wait_until_listening().await?;
         if has_primary {
-            self.replicas = self.addresses.split_off(1);
+            self.replicas = self.addresses.split_off(primaries);
         }
         wait_for("the replicas follow their primary", STEP_TIMEOUT, async || {
             self.check_running()?;

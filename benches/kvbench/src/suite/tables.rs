@@ -34,14 +34,12 @@ pub fn render(results: &Results) -> String {
 fn conditions(results: &Results) -> String {
     let Results { machine, seconds, runs, elapsed_s, .. } = results;
     let mut lines = vec![machine.clone()];
-    lines.push(format!(
-        "Each figure is the median of {runs} x {seconds} s, and the systems take turns. The suite took {:.1} min.",
-        elapsed_s / 60.0
-    ));
-    lines.push(
-        "Data is keys x value size. \"Per CPU s\" is keys per second of CPU time, summed over all servers.".into(),
-    );
-    lines.push("Latencies are per call. A peer's cell has keys/s, keys per CPU second, and p99.".into());
+    lines.push(format!("The suite took {:.1} min. Data is keys x value size.", elapsed_s / 60.0));
+    if !results.rows.is_empty() {
+        lines.push(format!("Each figure is the median of {runs} x {seconds} s, and the systems take turns."));
+        lines.push("\"Per CPU s\" is keys per second of CPU time, summed over all servers.".into());
+        lines.push("Latencies are per call. A peer's cell has keys/s, keys per CPU second, and p99.".into());
+    }
     let warnings = [
         (!results.figures.is_empty(), "A cell with a range is the median of alternating runs."),
         (results.costs.iter().any(Cost::is_imprecise), "**The machine was too busy for precise counts.**"),
@@ -57,6 +55,9 @@ fn conditions(results: &Results) -> String {
             System::Ringkv => "3 nodes with 3 replicas and default settings; a majority syncs each write",
             System::Valkey | System::Kvrocks => {
                 "a primary and 2 replicas; each syncs every write, but the primary does not wait for the replicas"
+            }
+            System::ValkeyGroups => {
+                "3 groups of a primary and 2 replicas; each syncs every write, and only WAITAOF waits for a replica"
             }
             System::Etcd => "3 members with default settings; a majority syncs each write",
         };
@@ -150,25 +151,20 @@ fn ratio_row(results: &Results, ratio: &Ratio) -> Option<Vec<String>> {
     let own = results.measurement(System::Ringkv, &ratio.case.scaled(results.quick))?;
     let baseline = results.measurement(ratio.baseline.0, &ratio.baseline.1.scaled(results.quick))?;
     let (quantity, value): (_, fn(&Sample) -> f64) = match ratio.quantity {
-        Quantity::Rate => ("keys/s", |run| run.keys_per_s),
-        Quantity::ReadP99 => ("read p99", |run| run.read_p99_us.unwrap_or(f64::NAN)),
-        Quantity::ClientCpu => ("client CPU per key", |run| run.client_cpu_us.unwrap_or(f64::NAN)),
         _ if results.is_external => return None,
         Quantity::Cpu => ("CPU per key", |run| 1e6 / run.keys_per_cpu_s),
         Quantity::FrontCpu => ("CPU per key", |run| 1e6 / run.keys_per_proxy_cpu_s.unwrap_or(run.keys_per_cpu_s)),
     };
-    let is_rate = ratio.quantity == Quantity::Rate;
     let mut cells = vec![ratio.name.to_owned(), quantity.to_owned()];
     let result = median(own.runs.iter().zip(&baseline.runs).map(|(own, baseline)| value(own) / value(baseline)));
     let (Ok(own), Ok(baseline)) = (&own.outcome, &baseline.outcome) else {
         return Some([cells, vec![FAILED.to_owned()]].concat());
     };
     let sides = [own, baseline].map(value);
-    cells.extend(sides.map(if is_rate { count } else { time }));
+    cells.extend(sides.map(time));
     cells.push(if result.is_finite() { format!("{result:.2}x") } else { ABSENT.to_owned() });
     if let Some(target) = ratio.target {
-        let (bound, is_met) = if is_rate { ("at least", result >= target) } else { ("at most", result <= target) };
-        cells.extend([format!("{bound} {target}x"), if is_met { "yes" } else { "no" }.to_owned()]);
+        cells.extend([format!("at most {target}x"), if result <= target { "yes" } else { "no" }.to_owned()]);
     }
     Some(cells)
 }
@@ -178,12 +174,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ratios_compare_medians_of_cpu_time_or_rates_with_their_targets() {
+    fn ratios_compare_medians_of_cpu_time_with_their_targets() {
         let mut results = Results::default();
         for ratio in plan::ratios() {
             let sides = [((System::Ringkv, ratio.case), 2e5), (ratio.baseline, 6e5)];
             for ((system, case), keys_per_cpu_s) in sides {
-                let sample = Sample { keys_per_s: 8e5 - keys_per_cpu_s * 0.8, keys_per_cpu_s, ..Sample::default() };
+                let sample = Sample { keys_per_cpu_s, ..Sample::default() };
                 let outlier = Sample { keys_per_s: 1.0, keys_per_cpu_s: 1.0, ..Sample::default() };
                 for run in [sample.clone(), sample, outlier] {
                     results.add_run(system, case, Ok(run));
@@ -194,8 +190,6 @@ mod tests {
         for line in [
             "| 95/5 mix against gets alone | CPU per key | 5.00 µs | 1.67 µs | 3.00x | at most 2x | no |",
             "| Puts at 256 shards against 16 | CPU per key | 5.00 µs | 1.67 µs | 3.00x | at most 3.5x | yes |",
-            "| YCSB A against Valkey | keys/s | 640 K | 320 K | 2.00x | at least 1.5x | yes |",
-            "| YCSB B against Valkey | keys/s | 640 K | 320 K | 2.00x | at least 3x | no |",
         ] {
             assert!(text.contains(line), "{line}\n{text}");
         }

@@ -26,6 +26,16 @@ const SETTINGS: [&str; 5] = ["appendonly", "appendfsync", "save", "io-threads", 
 pub struct Redis {
     connection: MultiplexedConnection,
     uses_pipelines: bool,
+    waits_for_replica: bool,
+}
+
+impl Redis {
+    /// Sends SET and WAITAOF together. Without a time limit, WAITAOF replies only once both servers have synced.
+    async fn put_and_wait(&self, key: Key, value: Bytes) -> Result<u64, Failure> {
+        let mut commands = Pipeline::with_capacity(2);
+        commands.cmd("SET").arg(key.as_ref()).arg(value.as_ref()).cmd("WAITAOF").arg(1).arg(1).arg(0);
+        commands.exec_async(&mut self.connection.clone()).await.map(|()| 0).map_err(|error| write_failed(&error))
+    }
 }
 
 /// Classifies a failed write. A server error means not applied, and a network error or timeout means unknown.
@@ -50,6 +60,9 @@ impl Target for Redis {
     }
 
     async fn put(&self, key: Key, value: Bytes) -> Result<u64, Failure> {
+        if self.waits_for_replica {
+            return Box::pin(self.put_and_wait(key, value)).await;
+        }
         let mut connection = self.connection.clone();
         let set = cmd("SET").arg(key.as_ref()).arg(value.as_ref()).exec_async(&mut connection).await;
         set.map(|()| 0).map_err(|error| write_failed(&error))
@@ -119,6 +132,9 @@ pub struct RedisConnector {
     timeout: Duration,
     /// Whether a batch is a pipeline of GET or SET commands, instead of one MGET or MSET.
     pub uses_pipelines: bool,
+    /// Whether a single put waits until the server and one replica have synced it. This needs Redis 7.2. The wait
+    /// blocks the connection, so each caller should have its own client.
+    pub waits_for_replica: bool,
 }
 
 impl RedisConnector {
@@ -128,7 +144,7 @@ impl RedisConnector {
     /// Returns an error if `url` is invalid.
     pub fn new(url: &str, timeout: Duration) -> anyhow::Result<RedisConnector> {
         let client = redis::Client::open(url).with_context(|| format!("invalid Redis URL: {url}"))?;
-        Ok(RedisConnector { client, timeout, uses_pipelines: false })
+        Ok(RedisConnector { client, timeout, uses_pipelines: false, waits_for_replica: false })
     }
 
     /// Returns the server's version and the settings that affect the results. Unreadable settings are omitted.
@@ -179,6 +195,10 @@ impl Connector for RedisConnector {
             .set_pipeline_buffer_size(PIPELINE_CAPACITY)
             .set_write_backpressure_boundary(WRITE_BUFFER_BYTES);
         let connection = self.client.get_multiplexed_async_connection_with_config(&config).await;
-        Ok(Redis { connection: connection.context("connecting to Redis")?, uses_pipelines: self.uses_pipelines })
+        Ok(Redis {
+            connection: connection.context("connecting to Redis")?,
+            uses_pipelines: self.uses_pipelines,
+            waits_for_replica: self.waits_for_replica,
+        })
     }
 }

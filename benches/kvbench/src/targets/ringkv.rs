@@ -1,5 +1,7 @@
 //! The ringkv target, through the public client.
 
+use std::future::poll_fn;
+use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -46,10 +48,13 @@ impl Target for Client {
         Client::stats(self).await.ok()
     }
 
+    #[inline]
     fn get(&self, key: Key) -> impl Future<Output = Result<Option<VersionedValue<Bytes>>, Failure>> {
-        Client::get(self, key).map(|reply| {
-            let value = reply.map_err(|error| Failure::from(&error))?;
-            Ok(value.map(|value| VersionedValue { bytes: value.value, version: value.version }))
+        // Unlike `FutureExt::map`, this does not move the request when it completes.
+        let mut request = Client::get(self, key);
+        poll_fn(move |cx| {
+            let value = ready!(request.poll_unpin(cx)).map_err(|error| Failure::from(&error))?;
+            Poll::Ready(Ok(value.map(|value| VersionedValue { bytes: value.value, version: value.version })))
         })
     }
 

@@ -34,6 +34,22 @@ fn invalid_arguments_exit_with_2_and_an_explanation() {
     }
 }
 
+#[test]
+fn short_help_fits_one_screen_and_names_existing_options() {
+    let print = |args: &[&str]| {
+        let output = Command::new(env!("CARGO_BIN_EXE_kvbench")).args(args).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let short = print(&["-h"]);
+    let long = print(&["--help"]);
+    assert!((10..24).contains(&short.lines().count()) && short.lines().all(|line| line.len() <= 80), "{short}");
+    for option in short.split_whitespace().filter(|word| word.starts_with("--")) {
+        assert!(long.split_whitespace().any(|word| word == option), "{option}");
+    }
+    assert!(print(&["suite", "-h"]).contains("--groups"));
+}
+
 fn run_kvbench(args: &[&str]) -> (Option<i32>, String, serde_json::Value) {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvbench"));

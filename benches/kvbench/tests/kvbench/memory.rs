@@ -213,7 +213,7 @@ async fn json_report_has_the_documented_fields() {
     }
     assert_eq!(json["conditions"]["keys_in_flight"], 20);
     assert!(json["conditions"]["file_system"].is_string());
-    assert!(report.to_string().contains("hiccups"));
+    assert!(format!("{report:#}").contains("hiccups"));
 }
 
 #[tokio::test]

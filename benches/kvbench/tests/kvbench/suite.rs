@@ -81,6 +81,22 @@ fn a_failing_experiment_is_reported_and_the_next_one_runs() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
+fn chosen_targets_and_the_stalls_are_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let args = ["--rows", "client-cpu,single-calls", "--seconds", "0.1"];
+    let output = suite(dir.path(), "targets,stalls").args(args).output().unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    for expected in ["| Client CPU per get", "| at least 0.800: ", "| at most 0.0500: ", "| Write p99 | ms |"] {
+        assert!(text.contains(expected), "{expected}\n{text}");
+    }
+    assert!(!text.contains("at most 0.500"), "a row without its baseline must have no verdict: {text}");
+    assert!(!text.contains("YCSB"), "{text}");
+    assert_nothing_is_left(dir.path());
+}
+
+#[test]
 fn an_interrupt_stops_the_servers_and_deletes_their_data() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = suite(dir.path(), "goals");

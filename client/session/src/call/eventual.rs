@@ -3,6 +3,7 @@
 use crate::call::KEY_OVERHEAD_BYTES;
 use crate::error::Error;
 use bytes::Bytes;
+use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::Dot;
 use ringkv_wire::eventual::context::Context;
 use ringkv_wire::eventual::object::Object;
@@ -34,6 +35,9 @@ pub struct EventualCall {
 pub enum EventualOp {
     /// Reads the merged object of R replicas.
     Get,
+    /// Like [`EventualOp::Get`] in a last-writer-wins keyspace, but cheaper. It completes as a
+    /// [`Completion::Get`](crate::Completion::Get), with the value unless that has expired, and with the version 0.
+    LastWrite,
     /// Reads the object of one store's replica, and repairs nothing. The call fails early if the store is unreachable.
     Inspect(StoreId),
     /// Changes the key. The update must fit the keyspace's data type.
@@ -106,7 +110,12 @@ impl EventualCall {
     #[inline]
     pub(crate) fn check(&self, map: &ClusterMap, info: &KeyspaceInfo) -> Result<(), Error> {
         let resolve = info.eventual.map(|setting| setting.resolve);
-        if resolve.is_none() || self.update().is_some_and(|update| Some(update.resolve()) != resolve) {
+        let needed = match &self.op {
+            EventualOp::Update(update) => Some(update.resolve()),
+            EventualOp::LastWrite => Some(Resolve::Lww),
+            EventualOp::Get | EventualOp::Inspect(_) | EventualOp::Scan(_) => resolve,
+        };
+        if resolve.is_none() || needed != resolve {
             return Err(Error::wrong_mode(info));
         }
         if !(1..=EVENTUAL_KEY_BYTES_MAX).contains(&self.key.len()) && !matches!(self.op, EventualOp::Scan(_)) {

@@ -1,5 +1,6 @@
 //! Packed storage for the keys of a read.
 
+use crate::call::get::ReadKey;
 use bytes::Bytes;
 
 /// Upper bound on the buffer space reserved from the length of the first key, which may be atypical.
@@ -11,7 +12,7 @@ pub struct Keys(Repr);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Repr {
-    One(Bytes),
+    One(ReadKey),
     Many {
         bytes: Vec<u8>,
         /// The start offset of each key, followed by the end offset of the last key.
@@ -61,6 +62,13 @@ impl Keys {
 
 impl From<Bytes> for Keys {
     fn from(key: Bytes) -> Keys {
+        Keys(Repr::One(key.into()))
+    }
+}
+
+impl From<ReadKey> for Keys {
+    #[inline]
+    fn from(key: ReadKey) -> Keys {
         Keys(Repr::One(key))
     }
 }

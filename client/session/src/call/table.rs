@@ -1,7 +1,9 @@
 //! The table of pending calls: their payloads, per-key progress, partial results and deadlines.
 
 use crate::call::arena::Arena;
+use crate::call::deadlines::Deadlines;
 use crate::call::eventual::EventualCall;
+use crate::call::get::{GetCounts, ReadKey};
 use crate::call::keys::Keys;
 use crate::call::queued_key::QueuedKey;
 use crate::call::{CallId, Commit, Completion, ReadSource, SMALL_BYTES_MAX, WriteAck};
@@ -17,7 +19,6 @@ use ringkv_wire::msg::client::{ReadLevel, WriteResult, value_at};
 use ringkv_wire::status::{Outcome, Status};
 use ringkv_wire::value::Value;
 use smallvec::{SmallVec, smallvec};
-use std::collections::BTreeMap;
 
 /// Sentinel for an unknown shard. No pool has enough shards to use this ID.
 const NO_SHARD: ShardId = ShardId(u32::MAX);
@@ -53,6 +54,7 @@ impl KeyProgress {
     }
 
     /// Records an attempt sent to `store`. Returns the number of earlier attempts.
+    #[inline]
     pub fn begin_attempt(&mut self, store: StoreId) -> u16 {
         let before = self.attempts;
         self.last_store = (store.node, store.store);
@@ -88,6 +90,13 @@ pub(crate) struct CallTimes {
     pub kind: Option<CallKind>,
 }
 
+impl CallTimes {
+    #[inline]
+    fn is_single_get(&self) -> bool {
+        matches!(self.kind, Some(CallKind::Get | CallKind::EventualRead))
+    }
+}
+
 /// The keys and values of a call. They stay in the table until the call ends, because a retry needs them.
 #[derive(Debug)]
 pub(crate) enum Payload {
@@ -112,6 +121,7 @@ struct CallState {
     remaining: usize,
     /// The call's share of `CallTable::pending_bytes`.
     bytes: usize,
+    deadline_group: u64,
 }
 
 impl CallState {
@@ -148,22 +158,12 @@ pub(crate) struct PendingWrite<'c> {
     pub op: &'c mut Operation,
 }
 
-/// Calls with the same deadline, usually because they were submitted before the same poll.
-#[derive(Debug, Default)]
-struct DeadlineGroup {
-    calls: SmallVec<[u64; 2]>,
-    /// The number of entries in `calls` that are still pending.
-    remaining: usize,
-}
-
-/// A group drops the IDs of ended calls once they exceed this number and outnumber its pending calls.
-const GROUP_DONE_MAX: usize = 64;
-
 /// All pending calls, and the completions that the driver has not collected yet.
 #[derive(Debug)]
 pub(crate) struct CallTable {
     table: Slab<CallState>,
-    deadlines: BTreeMap<u64, DeadlineGroup>,
+    deadlines: Deadlines,
+    gets: GetCounts,
     /// The memory of the small calls and of the large calls.
     pending_bytes: [usize; 2],
     /// The number of keys that failed with an unknown outcome.
@@ -181,7 +181,8 @@ impl CallTable {
     pub fn new() -> CallTable {
         CallTable {
             table: Slab::new(),
-            deadlines: BTreeMap::new(),
+            deadlines: Deadlines::new(),
+            gets: GetCounts::default(),
             pending_bytes: [0; 2],
             unknown_outcomes: 0,
             done: Vec::new(),
@@ -211,18 +212,46 @@ impl CallTable {
         };
         let first = Some(KeyProgress::new(cause));
         let progress = if keys == 1 { SmallVec::from_buf([first]) } else { smallvec![first; keys] };
-        let id = self.table.insert_with(|| CallState { times, payload, results, progress, remaining: keys, bytes });
-        let group = match self.deadlines.last_entry() {
-            Some(last) if *last.key() == times.deadline_ns => last.into_mut(),
-            _ => self.deadlines.entry(times.deadline_ns).or_default(),
-        };
-        group.calls.push(id);
-        group.remaining += 1;
-        self.pending_bytes[usize::from(bytes > SMALL_BYTES_MAX)] += bytes;
+        let deadline_group = self.deadlines.group_for(times.deadline_ns);
+        let state = || CallState { times, payload, results, progress, remaining: keys, bytes, deadline_group };
+        let id = self.table.insert_with(state);
+        self.on_opened(id, deadline_group, bytes, times);
         if keys == 0 {
             self.finish(id);
         }
         CallId(id)
+    }
+
+    /// Like [`Self::open`] for a get whose shard is known. The state is built in its slot, and never moved.
+    #[inline]
+    pub fn open_get(
+        &mut self,
+        shard: ShardId,
+        keyspace: KeyspaceId,
+        key: ReadKey,
+        level: ReadLevel,
+        bytes: usize,
+        times: CallTimes,
+    ) -> CallId {
+        let deadline_group = self.deadlines.group_for(times.deadline_ns);
+        let id = self.table.insert_with(|| CallState {
+            times,
+            payload: Payload::Read(keyspace, key.into(), level),
+            results: Completion::Get(Ok(None)),
+            progress: SmallVec::from_buf([Some(KeyProgress { shard, ..KeyProgress::new(Cause::NotSent) })]),
+            remaining: 1,
+            bytes,
+            deadline_group,
+        });
+        self.on_opened(id, deadline_group, bytes, times);
+        CallId(id)
+    }
+
+    #[inline]
+    fn on_opened(&mut self, id: u64, deadline_group: u64, bytes: usize, times: CallTimes) {
+        self.deadlines.add(deadline_group, id);
+        self.pending_bytes[usize::from(bytes > SMALL_BYTES_MAX)] += bytes;
+        self.gets.pending += usize::from(times.is_single_get());
     }
 
     pub fn unknown_outcomes(&self) -> u64 {
@@ -240,7 +269,7 @@ impl CallTable {
 
     /// Returns the earliest call deadline, or 0 if completions are waiting to be collected.
     pub fn next_deadline_ns(&self) -> u64 {
-        if self.done.is_empty() { self.deadlines.first_key_value().map_or(u64::MAX, |d| *d.0) } else { 0 }
+        if self.done.is_empty() { self.deadlines.next_ns() } else { 0 }
     }
 
     /// Prefetches the call state for `items`. With thousands of pending calls, it is unlikely to be in the CPU caches.
@@ -274,6 +303,7 @@ impl CallTable {
         Some((*times, progress.first_mut()?.as_mut()?, request))
     }
 
+    #[inline]
     pub fn eventual(&self, call: CallId) -> Option<&EventualCall> {
         if let Payload::Eventual(request) = &self.table.get(call.0)?.payload { Some(request) } else { None }
     }
@@ -327,28 +357,43 @@ impl CallTable {
         source: &ReadSource,
     ) {
         let Some(state) = self.table.get_mut(call.0) else { return };
+        // The result of a single get goes directly to the completions.
+        if state.times.kind == Some(CallKind::Get) {
+            self.stats.record_get(CallKind::Get, self.now_ns.saturating_sub(state.times.start_ns));
+            let found = offset.and_then(|at| value_at(message, at)).map(|(version, value, ttl)| {
+                let is_small = value.len() <= Arena::COPY_BYTES_MAX;
+                let value = if is_small { self.arena.copy(value) } else { message.slice_ref(value) };
+                Value { value, version, ttl }
+            });
+            self.done.push((call, Completion::Get(Ok(found))));
+            self.gets.done += 1;
+            return self.remove(call.0);
+        }
         if !state.end_key(at) {
             return;
         }
-        match &mut state.results {
-            Completion::Get(Ok(found)) => {
-                *found = offset.and_then(|at| value_at(message, at)).map(|(version, value, ttl)| {
-                    let is_small = value.len() <= Arena::COPY_BYTES_MAX;
-                    let value = if is_small { self.arena.copy(value) } else { message.slice_ref(value) };
-                    Value { value, version, ttl }
-                });
+        if let Completion::GetMany(values) = &mut state.results {
+            values.set_value(at, message, offset, source);
+            if values.exceeds_limit() && state.remaining > 0 {
+                return self.abort(call, |_| Error::ResultLimit);
             }
-            Completion::GetMany(values) => {
-                values.set_value(at, message, offset, source);
-                if values.exceeds_limit() && state.remaining > 0 {
-                    return self.abort(call, |_| Error::ResultLimit);
-                }
-            }
-            _ => {}
         }
         if state.remaining == 0 {
             self.finish(call.0);
         }
+    }
+
+    /// Completes an eventual get with a value that is still in the buffer of its reply.
+    #[inline]
+    pub fn complete_with_value(&mut self, call: CallId, mut found: Option<Value>) {
+        let Some(state) = self.table.get(call.0) else { return };
+        self.stats.record_get(CallKind::EventualRead, self.now_ns.saturating_sub(state.times.start_ns));
+        if let Some(found) = found.as_mut().filter(|found| found.value.len() <= Arena::COPY_BYTES_MAX) {
+            found.value = self.arena.copy(&found.value);
+        }
+        self.done.push((call, Completion::Get(Ok(found))));
+        self.gets.done += 1;
+        self.remove(call.0);
     }
 
     /// Completes a write that was applied.
@@ -441,8 +486,7 @@ impl CallTable {
     /// Fails the calls whose deadline has passed. Returns true if there were any.
     pub fn expire(&mut self, now_ns: u64) -> bool {
         let mut any = false;
-        while self.deadlines.first_key_value().is_some_and(|(&at, _)| at <= now_ns) {
-            let due = self.deadlines.pop_first().map(|(_, group)| group.calls).unwrap_or_default();
+        while let Some(due) = self.deadlines.pop_due(now_ns) {
             due.into_iter().for_each(|id| self.abort(CallId(id), Error::Deadline));
             any = true;
         }
@@ -471,26 +515,31 @@ impl CallTable {
 
     /// Moves all completions to `out`. Only now may their slots be reused; see [`CallId::slot`].
     pub fn drain_completions(&mut self, out: &mut Vec<(CallId, Completion)>) {
+        self.gets.done = 0;
         self.done.iter().for_each(|(call, _)| self.table.release(call.0));
         if out.is_empty() { std::mem::swap(out, &mut self.done) } else { out.append(&mut self.done) }
+    }
+
+    /// Like [`Self::drain_completions`], but keeps the newest ones; see [`GetCounts::results_to_defer`].
+    pub fn drain_early_completions(&mut self, new_calls: usize, out: &mut Vec<(CallId, Completion)>) {
+        let deferred = self.gets.results_to_defer(new_calls);
+        if deferred == 0 {
+            return self.drain_completions(out);
+        }
+        self.gets.done = deferred;
+        let early = self.done.drain(..self.done.len() - deferred);
+        early.as_slice().iter().for_each(|(call, _)| self.table.release(call.0));
+        out.extend(early);
     }
 
     /// Drops the state of a call. Its slot stays reserved.
     #[inline]
     fn remove(&mut self, id: u64) {
-        let Some(&CallState { times, bytes, .. }) = self.table.get(id) else { return };
+        let Some(&CallState { times, bytes, deadline_group, .. }) = self.table.get(id) else { return };
         self.table.clear(id);
         self.pending_bytes[usize::from(bytes > SMALL_BYTES_MAX)] -= bytes;
-        if let Some(group) = self.deadlines.get_mut(&times.deadline_ns) {
-            group.remaining -= 1;
-            let done = group.calls.len() - group.remaining;
-            if group.remaining == 0 {
-                self.deadlines.remove(&times.deadline_ns);
-            } else if done > GROUP_DONE_MAX.max(group.remaining) {
-                // Calls with an unlimited timeout share the deadline `u64::MAX`, so their group could grow forever.
-                group.calls.retain(|id| self.table.get(*id).is_some());
-            }
-        }
+        self.gets.pending -= usize::from(times.is_single_get());
+        self.deadlines.on_ended(deadline_group, |call| self.table.get(call).is_some());
     }
 
     fn finish(&mut self, id: u64) {
@@ -498,6 +547,7 @@ impl CallTable {
             if let Some(kind) = state.times.kind {
                 self.stats.record(kind, &state.results, self.now_ns.saturating_sub(state.times.start_ns));
             }
+            self.gets.done += usize::from(state.times.is_single_get());
             self.done.push((CallId(id), std::mem::replace(&mut state.results, Completion::Get(Ok(None)))));
             self.remove(id);
         }
@@ -530,7 +580,7 @@ mod tests {
             calls.complete(call, Completion::Get(Ok(None)));
             calls.drain_completions(&mut Vec::new());
         }
-        assert!(calls.deadlines[&u64::MAX].calls.len() <= 2 * GROUP_DONE_MAX);
+        assert!(calls.deadlines.is_compact());
         assert!(calls.expire(u64::MAX), "the remaining call must still expire");
         let mut done = Vec::new();
         calls.drain_completions(&mut done);

@@ -14,6 +14,7 @@ mod targets;
 
 use super::discovery::MapState;
 use super::requests::ReplyMeta;
+use crate::call::get::PIPELINED_READS_MIN;
 use crate::call::queued_key::{Lane, QueuedKey, ShardBatch};
 use crate::call::table::CallTable;
 use crate::conns::ConnKey;
@@ -138,12 +139,14 @@ impl ShardState {
     }
 
     /// Adds this shard, whose index is `s`, to the `active` list unless it is already there.
+    #[inline]
     pub fn mark_active(&mut self, s: usize, active: &mut Vec<usize>) {
         if !std::mem::replace(&mut self.active, true) {
             active.push(s);
         }
     }
 
+    #[inline]
     pub fn key_queue(&mut self, lane: Lane) -> &mut KeyQueue {
         match lane {
             Lane::Write => &mut self.writes,
@@ -248,6 +251,15 @@ impl Shards {
     pub fn due_ns(&self) -> u64 {
         let backoffs = self.active.iter().filter_map(|&s| self.states.get(s)).map(ShardState::due_ns);
         backoffs.fold(self.locked.due_ns().min(self.coalesce_deadline_ns), u64::min)
+    }
+
+    /// Returns whether many reads are queued, and all for one leader. To hold them until its next reply would leave
+    /// that store idle, and the client has no other store's replies to work on.
+    fn should_pipeline_reads(&self) -> bool {
+        let mut shards = self.active.iter().map(|&s| &self.states[s]).filter(|shard| !shard.reads.queue.is_empty());
+        let Some(first) = shards.next() else { return false };
+        let add = |keys, shard: &ShardState| (shard.target == first.target).then(|| keys + shard.reads.queue.len());
+        shards.try_fold(first.reads.queue.len(), add).is_some_and(|keys| keys >= PIPELINED_READS_MIN)
     }
 
     /// Releases the share of the shards' windows that the `parts` of a finished request hold.

@@ -1,13 +1,13 @@
 //! Opens new calls, checks the memory limit, and passes each call to the queue for its kind.
 
 use super::handlers::SubmitHandler;
-use crate::call::eventual::EventualCall;
+use crate::call::eventual::{EventualCall, EventualOp};
+use crate::call::get::ReadKey;
 use crate::call::keys::Keys;
 use crate::call::queued_key::QueuedKey;
 use crate::call::table::{CallTimes, Payload};
 use crate::call::{CallId, Completion, KEY_OVERHEAD_BYTES, SMALL_BYTES_MAX};
-use crate::error::{Cause, Error};
-use bytes::Bytes;
+use crate::error::Error;
 use ringkv_wire::entry::{OpKind, Operation};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::client::ReadLevel;
@@ -17,21 +17,22 @@ use smallvec::SmallVec;
 const LARGE_LIMIT_FACTOR: usize = 4;
 
 impl SubmitHandler<'_> {
-    /// Like [`Self::submit_read`] for one key of shard `s`, without the bookkeeping for keys that fail one by one.
-    #[inline]
+    /// Like [`Self::submit_read`] for one key. A valid key needs no bookkeeping for keys that fail one by one.
+    #[inline(always)]
     pub(super) fn submit_get(
         &mut self,
-        s: usize,
         keyspace: KeyspaceId,
-        key: Bytes,
+        key: ReadKey,
         level: ReadLevel,
         times: CallTimes,
     ) -> CallId {
+        let Some(s) = self.shards.shard_of_valid_get(self.map, keyspace, &key) else {
+            return self.submit_read(keyspace, key.into(), Completion::Get(Ok(None)), level, times);
+        };
         let bytes = key.len() + KEY_OVERHEAD_BYTES;
-        let payload = Payload::Read(keyspace, key.into(), level);
-        let call = self.calls.open(payload, Completion::Get(Ok(None)), bytes, times, Cause::NotSent);
+        let call = self.calls.open_get(self.shards[s].id, keyspace, key, level, bytes, times);
         match self.check_capacity(bytes) {
-            Ok(()) => self.shards.enqueue(self.calls, s, QueuedKey::read(call, 0, level)),
+            Ok(()) => self.shards.push(s, QueuedKey::read(call, 0, level)),
             Err(error) => self.calls.fail(call, 0, error),
         }
         call
@@ -89,7 +90,10 @@ impl SubmitHandler<'_> {
     }
 
     pub(super) fn submit_eventual(&mut self, request: Box<EventualCall>, times: CallTimes) -> CallId {
-        let results = Completion::Eventual(Err(Error::PLACEHOLDER));
+        let results = match request.op {
+            EventualOp::LastWrite => Completion::Get(Ok(None)),
+            _ => Completion::Eventual(Err(Error::PLACEHOLDER)),
+        };
         let bytes = request.bytes();
         let call = self.calls.open(Payload::Eventual(request), results, bytes, times, self.map.initial_cause());
         match self.check_capacity(bytes) {

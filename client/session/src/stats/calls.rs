@@ -175,6 +175,7 @@ impl LatencyHistogram {
         self.sum_us = self.sum_us.saturating_add(other.sum_us);
     }
 
+    #[inline]
     fn record(&mut self, elapsed_us: u64) {
         let bucket = (u64::BITS - elapsed_us.saturating_sub(1).leading_zeros()) as usize;
         self.counts[bucket.min(BUCKETS - 1)] += 1;
@@ -233,6 +234,13 @@ impl CallStats {
         self.cancelled += other.cancelled;
         self.read_latency.merge(&other.read_latency);
         self.write_latency.merge(&other.write_latency);
+    }
+
+    /// Like [`Self::record`] for a get that has succeeded.
+    #[inline]
+    pub(crate) fn record_get(&mut self, kind: CallKind, elapsed_ns: u64) {
+        self.completed.0[kind as usize] += 1;
+        self.read_latency.record(elapsed_ns / 1_000);
     }
 
     pub(crate) fn record(&mut self, kind: CallKind, completion: &Completion, elapsed_ns: u64) {

@@ -1,6 +1,7 @@
 //! Tests of request coalescing, with keys that arrive while other requests are in flight.
 
 use crate::world::*;
+use ringkv_session::GetCall;
 
 /// Advances time by 10 µs, submits `calls` calls for one key, and returns the request that is sent, if any.
 fn call(w: &mut World, write: bool, calls: usize) -> Option<SentRequest> {
@@ -68,4 +69,36 @@ fn quiet_shard_keys_are_sent_with_a_busy_shard() {
             assert_eq!(w.requests.len(), requests, "write {write}, after {polls} polls");
         }
     }
+}
+
+#[test]
+fn many_readers_of_one_store_alternate_in_two_requests() {
+    let w = &mut World::ready();
+    let keys = w.keys_with_same_leader();
+    let send = |w: &mut World, callers: usize| {
+        w.now.boot_ns += 10_000;
+        for caller in 0..callers {
+            let key = bytes(&keys[caller % 2]).into();
+            w.session.submit_get(w.now, GetCall { keyspace: KEYSPACE, key, level: None, timeout_ms: None });
+        }
+        w.poll();
+        std::mem::take(&mut w.requests)
+    };
+    let early_results = |w: &mut World| {
+        let mut done = Vec::new();
+        w.session.drain_completions(0, &mut done);
+        done.len()
+    };
+    send(w, 200).iter().for_each(|part| w.accept(part));
+    assert_eq!(early_results(w), 100);
+    let mut older = send(w, 100);
+    assert_eq!(w.done.len(), 100, "the poll delivers the other results");
+    for _ in 0..3 {
+        let newer = send(w, 100);
+        assert_eq!(Vec::from_iter(newer.iter().map(|part| part.read().keys.len())), [50, 50], "no key is held");
+        older.iter().for_each(|part| w.accept(part));
+        assert_eq!(early_results(w), 100);
+        older = newer;
+    }
+    assert!(send(w, 40).is_empty(), "fewer keys still coalesce");
 }

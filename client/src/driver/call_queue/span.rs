@@ -32,20 +32,15 @@ impl KeyspaceNames {
 }
 
 /// The span of a pending call. It is boxed, so that it adds only a pointer to the call's future.
-pub(super) struct CallSpan {
+pub(crate) struct CallSpan {
     span: Span,
     kind: CallKind,
 }
 
 impl CallSpan {
-    /// Opens a child of the current span. Without an interested subscriber, this costs one atomic load.
-    #[inline]
-    pub fn open(command: &Command, names: &KeyspaceNames) -> Option<Box<CallSpan>> {
-        if tracing::level_enabled!(tracing::Level::DEBUG) { CallSpan::open_enabled(command, names) } else { None }
-    }
-
+    /// Opens a child of the current span, if a subscriber is interested.
     #[inline(never)]
-    fn open_enabled(command: &Command, names: &KeyspaceNames) -> Option<Box<CallSpan>> {
+    pub fn open(command: &Command, names: &KeyspaceNames) -> Option<Box<CallSpan>> {
         let kind = CallKind::of(command)?;
         // The macro evaluates the fields only if the span is enabled.
         let span = tracing::debug_span!(

@@ -90,7 +90,7 @@ impl QueueState {
         };
         // A call that the driver has not taken is withdrawn, so it is certain never to be sent.
         let mut calls = mem::take(&mut self.events.calls);
-        calls.retain(|&(_, SlotId(slot), _)| {
+        calls.retain(|SlotId(slot)| {
             if matches!(self.slots[slot], SlotState::Abandoned) {
                 self.free_slot(slot);
                 return false;

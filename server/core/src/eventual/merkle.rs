@@ -64,8 +64,14 @@ impl MerkleTree {
 
     /// Returns the leaf of a key in the tree, or `None` if the key is outside the shard.
     pub fn leaf_of(&self, key: &[u8]) -> Option<u16> {
-        let offset = u64::from(u32::from_be_bytes(*key.first_chunk()?)).checked_sub(self.start)?;
-        (offset < self.span).then(|| (offset * MERKLE_LEAVES as u64 / self.span) as u16)
+        self.offset_of(key).map(|offset| (offset * MERKLE_LEAVES as u64 / self.span) as u16)
+    }
+
+    /// Returns the distance of a key from the start of the hash range, or `None` if it lies outside.
+    #[inline]
+    pub fn offset_of(&self, key: &[u8]) -> Option<u64> {
+        let position = u64::from(u32::from_be_bytes(*key.first_chunk()?));
+        position.checked_sub(self.start).filter(|&offset| offset < self.span)
     }
 
     /// Returns a key that sorts before all keys of `leaf` and after all earlier ones, or `None` at the end of the ring.

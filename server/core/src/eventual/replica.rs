@@ -24,6 +24,8 @@ mod scan;
 mod source;
 mod write;
 
+pub use self::read::SoleRead;
+
 use self::expiry::Expiries;
 use self::markers::Markers;
 use self::membership::Membership;
@@ -266,7 +268,7 @@ impl<T> Replica<T> {
     }
 
     fn on_request(&mut self, cx: &mut Step<'_, T>, client: ClientRequest<T>, locals: Vec<Local>) {
-        let (resolve, quorum) = match self.admit(cx, &client) {
+        let (resolve, quorum) = match self.admit(cx.map, &client.request, &client.keys) {
             Ok(admitted) => admitted,
             Err(status) => return cx.out.actions.push(Action::Reply(client.token, Err(status))),
         };

@@ -204,6 +204,8 @@ macro_rules! counters {
 counters! {
     /// Keys read as the coordinator.
     eventual_reads,
+    /// Those of them that were served on arrival, without a step.
+    eventual_reads_in_place,
     /// Writes made as the coordinator.
     eventual_writes,
     /// Objects from other replicas that changed a key.

@@ -5,6 +5,7 @@ use crate::host::dial::{CoreDialer, Dialed};
 use crate::host::handover::Handover;
 use ringkv_shard::host::HostExt;
 use ringkv_shard::metrics::StoreMetrics;
+use ringkv_storage::throttle::scheduler::Activity;
 use ringkv_wire::hello::{Hello, Role};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -258,7 +259,11 @@ pub async fn run<T: StoreFactory>(
             }
             // The receiver is gone if the node is shutting down.
             CoreMessage::Measure { store, reply } => {
-                let _ = reply.send(measures.get(&store).and_then(|measure| measure()).map(Box::new));
+                let metrics = measures.get(&store).and_then(|measure| Activity::Status.run(measure));
+                // The stores of a core share their stretches, and the node must count them once.
+                let is_first = measures.keys().next() == Some(&store);
+                let metrics = metrics.map(|all| StoreMetrics { stalls: all.stalls.filter(|_| is_first), ..all });
+                let _ = reply.send(metrics.map(Box::new));
             }
             CoreMessage::Dialed(dialed) => dialed.deliver(),
             CoreMessage::Probe => {}

@@ -10,6 +10,7 @@ use crate::host::core_thread::{self, CoreConfig, PanicGuard, StoreExit, StoreFac
 use crate::host::dial::CoreDialer;
 use crate::host::epoll::conn::Conn;
 use crate::host::handover::Handover;
+use crate::host::scheduler::CoreScheduler;
 use crate::host::table::ConnTable;
 use crate::host::{Backend, NodeHost};
 use crate::sys::clock;
@@ -17,22 +18,26 @@ use bytes::BytesMut;
 use ringkv_shard::host::{ConnId, NetEvent, StoreDisk, Wait};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::disk::posix::PosixDisk;
+use ringkv_storage::throttle::scheduler;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use tokio::runtime::Runtime;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::{LocalSet, spawn_local};
 use tokio::time::{Instant, Sleep};
 
 /// The epoll backend of one store's [`NodeHost`].
 pub(super) struct EpollHost {
+    pub scheduler: Rc<CoreScheduler>,
     pub table: ConnTable<Conn>,
     pub disk: StoreDisk,
     dialer: CoreDialer,
@@ -68,8 +73,8 @@ pub fn start<T: StoreFactory>(
             crate::sys::affinity::pin_current_thread(cpu);
         }
         let helpers = disks.clone();
-        LocalSet::new().block_on(&runtime, async move {
-            let host = |disk| NodeHost(Backend::Epoll(EpollHost::new(&core, disk)));
+        run_tasks(&runtime, async move |scheduler| {
+            let host = |disk| NodeHost(Backend::Epoll(EpollHost::new(&core, disk, scheduler.clone())));
             let hosts = core.stores.iter().copied().zip(disks.into_iter().map(host)).collect();
             core_thread::run(hosts, factory, core.mailbox, core.messages, exit_tx).await;
         });
@@ -81,9 +86,36 @@ pub fn start<T: StoreFactory>(
     })
 }
 
+/// Runs `main` and the tasks that it spawns, until `main` ends.
+///
+/// tokio polls epoll between any two polls of the future on which it blocks, so each of those is one stretch.
+fn run_tasks(runtime: &Runtime, main: impl AsyncFnOnce(Rc<CoreScheduler>)) {
+    let scheduler = CoreScheduler::new();
+    let _installed = scheduler::install(scheduler.clone());
+    let local = LocalSet::new();
+    let mut tasks = pin!(local.run_until(main(scheduler.clone())));
+    runtime.block_on(poll_fn(|cx| {
+        scheduler.begin_stretch(clock::boot_ns());
+        // The connections and the stores run first.
+        let mut poll = tasks.as_mut().poll(cx);
+        while poll.is_pending() && scheduler.has_waiting() {
+            scheduler.wake_waiting();
+            poll = tasks.as_mut().poll(cx);
+            if scheduler.is_turn_over() {
+                // This makes tokio poll epoll without sleeping, and then this future.
+                let _pending = pin!(tokio::task::yield_now()).poll(cx);
+                break;
+            }
+        }
+        scheduler.end_stretch(clock::boot_ns());
+        poll
+    }));
+}
+
 impl EpollHost {
-    fn new(core: &CoreConfig, disk: PosixDisk) -> Rc<EpollHost> {
+    fn new(core: &CoreConfig, disk: PosixDisk, scheduler: Rc<CoreScheduler>) -> Rc<EpollHost> {
         Rc::new(EpollHost {
+            scheduler,
             table: ConnTable::new(core.limits),
             disk: StoreDisk::posix(disk),
             dialer: core.dialer.clone(),

@@ -18,6 +18,7 @@ use crate::host::glommio::conn::Conn;
 use crate::host::glommio::reactor::Reactor;
 use crate::host::glommio::remote_waker::RemoteWaker;
 use crate::host::handover::Handover;
+use crate::host::scheduler::CoreScheduler;
 use crate::host::table::ConnTable;
 use crate::host::{Backend, NodeHost};
 use crate::sys::clock;
@@ -27,6 +28,7 @@ use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::uring::UringDisk;
 use ringkv_storage::disk::uring::driver::{Uring, UringError, UringOptions};
 use ringkv_storage::disk::uring::provided::ProvidedBuffers;
+use ringkv_storage::throttle::scheduler;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use std::cell::{Cell, RefCell};
@@ -62,6 +64,7 @@ fn executor_bytes(budget_bytes: usize) -> usize {
 /// The io_uring backend of one store's [`NodeHost`].
 pub(super) struct GlommioHost {
     reactor: Rc<Reactor>,
+    pub scheduler: Rc<CoreScheduler>,
     pub table: ConnTable<Conn>,
     pub disk: StoreDisk,
     dialer: CoreDialer,
@@ -135,6 +138,8 @@ async fn run_core<T: StoreFactory>(
     exit_tx: UnboundedSender<StoreExit>,
 ) -> Result<(), UringError> {
     let reactor = Rc::new(reactor);
+    reactor.scheduler.attach(Rc::downgrade(&reactor));
+    let _installed = scheduler::install(reactor.scheduler.clone());
     let backends: Vec<_> = config.stores.iter().map(|_| GlommioHost::new(&config, &root, &reactor)).collect();
     let hosts = backends.iter().map(|backend| NodeHost(Backend::Glommio(backend.clone())));
     let hosts = config.stores.into_iter().zip(hosts).collect();
@@ -146,6 +151,8 @@ async fn run_core<T: StoreFactory>(
     }));
     let result = reactor::drive(&reactor).await;
     reactor.stop();
+    // A waiting task ends at its next poll, which releases its files.
+    reactor.scheduler.wake_waiting();
     if result.is_err() {
         // The failed instance never releases the sockets. Shut them down so that the remote ends notice.
         backends.iter().for_each(|backend| backend.abort_all());
@@ -166,6 +173,7 @@ impl GlommioHost {
     fn new(core: &CoreConfig, root: &Root, reactor: &Rc<Reactor>) -> Rc<GlommioHost> {
         let host = Rc::new(GlommioHost {
             reactor: reactor.clone(),
+            scheduler: reactor.scheduler.clone(),
             table: ConnTable::new(core.limits),
             disk: StoreDisk::uring(UringDisk::with_root(root.clone(), reactor.uring.clone())),
             dialer: core.dialer.clone(),

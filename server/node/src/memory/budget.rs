@@ -14,6 +14,8 @@ const HEADROOM_BYTES: u64 = 64 * MIB;
 const STORE_BYTES_MIN: u64 = 64 * MIB;
 /// By default, a node has at most one store for each multiple of this.
 const STORE_BYTES_DEFAULT: u64 = 256 * MIB;
+/// The most memory per store that the page pool keeps ready. It is at most 1/16 of the budget.
+const PAGE_POOL_BYTES: u64 = 64 * MIB;
 
 /// The most memory that a node may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +55,11 @@ impl Budget {
     /// Returns the bytes that the caches leave free for sudden needs.
     pub fn headroom_bytes(self, stores: u16) -> u64 {
         (HEADROOM_BYTES * u64::from(stores)).min(self.bytes / 4)
+    }
+
+    /// Returns the most bytes that the page pool may keep ready while memory is plentiful.
+    pub fn page_pool_bytes(self, stores: u16) -> u64 {
+        (PAGE_POOL_BYTES * u64::from(stores)).min(self.bytes / 16)
     }
 
     /// Returns the limits of each of `stores` stores, which get equal shares.

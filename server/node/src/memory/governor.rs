@@ -78,6 +78,13 @@ impl Governor {
         self.is_short = resident_bytes > self.short_bytes;
     }
 
+    /// Returns the limit of the page pool, which held `pool_bytes` at the time of `sample`. The pool gets half of what
+    /// the rest of the process leaves, so that filling it causes no purge.
+    pub fn page_pool_bytes(&self, sample: Sample, pool_bytes: u64) -> u64 {
+        let other_bytes = sample.resident_bytes.saturating_sub(pool_bytes);
+        self.target_bytes.min(sample.ceiling_bytes).saturating_sub(other_bytes) / 2
+    }
+
     pub fn advice(&self) -> MemoryAdvice {
         let cache_bytes_max = usize::try_from(self.cache_bytes_max).unwrap_or(usize::MAX);
         MemoryAdvice { cache_bytes_max, is_short: self.is_short }
@@ -105,6 +112,18 @@ mod tests {
         assert_eq!(step(governor, 2, [450, 442, 100, 9_999]), (75, true));
         assert_eq!(step(governor, 3, [300, 300, 75, 9_999]), (75, false));
         assert_eq!(step(governor, 12, [300, 300, 75, 9_999]), (121, false));
+    }
+
+    #[test]
+    fn page_pool_gets_half_of_the_free_memory() {
+        let governor = Governor::new(464, 64, 1);
+        let limit = |resident_bytes, pool_bytes, ceiling_bytes| {
+            governor.page_pool_bytes(Sample { now_ns: 0, resident_bytes, ceiling_bytes, cache_bytes: 0 }, pool_bytes)
+        };
+        assert_eq!(limit(380, 0, 9_999), 10);
+        assert_eq!(limit(390, 10, 9_999), 10, "filling the pool must not change its limit");
+        assert_eq!(limit(420, 10, 9_999), 0);
+        assert_eq!(limit(300, 10, 200), 0, "the machine is low");
     }
 
     #[test]

@@ -6,6 +6,7 @@
 
 mod keyspaces;
 mod page;
+mod stalls;
 
 use super::Snapshot;
 use super::stores::StoreState;
@@ -41,6 +42,7 @@ impl Collector for Metrics {
         let parts = [
             identity,
             requests,
+            stalls::write,
             keyspaces::write,
             transactions,
             storage,

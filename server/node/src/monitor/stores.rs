@@ -8,7 +8,7 @@ use crate::watchdog::STALL_TIME;
 use ringkv_shard::metrics::{Gauges, StoreMetrics, Totals};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::topology::ClusterMap;
-use ringkv_wire::store_status::Cause;
+use ringkv_wire::store_status::{Cause, Stalls};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::oneshot::{self, error::TryRecvError};
@@ -144,6 +144,11 @@ impl Stores {
     pub fn conditions(&self) -> Vec<Cause> {
         let open = self.stores.iter().filter(|store| store.is_open && !store.has_exited);
         open.flat_map(|store| store.last.conditions.clone()).collect()
+    }
+
+    /// Returns the last known stretches of each core.
+    pub fn stalls(&self) -> Vec<Stalls> {
+        self.stores.iter().filter_map(|store| store.last.stalls.clone()).collect()
     }
 
     /// Combines the gauges of the open stores.

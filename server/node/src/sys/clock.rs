@@ -8,6 +8,12 @@ pub fn now() -> Now {
     Now { boot_ns: boot_ns(), wall_ms: std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64 }
 }
 
+/// Reads the CPU time of the calling thread. Unlike the other clocks, it costs a system call.
+pub fn thread_cpu_ns() -> u64 {
+    let cpu = clock_gettime(ClockId::ThreadCPUTime);
+    cpu.tv_sec as u64 * 1_000_000_000 + cpu.tv_nsec as u64
+}
+
 /// Reads `CLOCK_BOOTTIME`.
 #[inline]
 pub fn boot_ns() -> u64 {

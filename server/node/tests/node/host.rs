@@ -1,6 +1,7 @@
 //! Tests of each host in isolation, with small test stores and misbehaving clients.
 
 mod harness;
+mod scheduler;
 
 use harness::{Client, Counters, TestCore, available_hosts, hello, with_file};
 use kvnode::host::HostKind;

@@ -12,11 +12,13 @@ use crate::store::Store;
 use crate::store::handlers::event::{Event, Exit};
 use crate::store::wal::Submission;
 use ringkv_storage::error::StorageError;
+use ringkv_storage::throttle::scheduler::Activity;
 use ringkv_wire::ids::Now;
 
 impl Store {
     /// Runs one iteration of the event loop. Returns the time at which the next one is due, boot ns.
     pub(super) fn run_once(&mut self) -> u64 {
+        Activity::Input.enter();
         // Read the clock after taking the events, so that `now` is not earlier than any request. Leases rely on this.
         let events = self.net.take_events(&self.env.host);
         let now = self.env.now();
@@ -29,11 +31,15 @@ impl Store {
 
         // Reads under a lease change no replica and no deadline, so the other stages would find nothing to do.
         let due_ns = self.env.timing.scheduled_wake_ns().min(self.throttle.next_deadline_ns());
+        let keys_read = self.keys_read();
         let is_read_only = self.process_net_events(now, events)
             && now.boot_ns < due_ns
             && !self.has_work()
             && !self.handle.is_stopping();
         if !is_read_only {
+            if self.keys_read() > keys_read && self.has_write_work(now) {
+                self.send_early_replies();
+            }
             self.run_stages(now);
         }
 
@@ -45,11 +51,30 @@ impl Store {
         debug_assert!(self.events.is_empty(), "an event must be dispatched in its own iteration");
 
         let end_ns = self.env.host.boot_ns();
-        self.meter.end_iteration(end_ns);
+        self.meter.on_replies_sent(end_ns);
         let until_ns = if is_read_only { due_ns.max(end_ns) } else { self.next_deadline_ns(end_ns) };
         debug_assert!(!is_read_only || until_ns <= self.next_deadline_ns(end_ns), "a read must not advance a deadline");
         self.env.timing.schedule_wake(until_ns);
         until_ns
+    }
+
+    /// Returns the number of keys that clients have read, in both modes.
+    fn keys_read(&self) -> u64 {
+        self.counters.reads + self.eventual.keys_read
+    }
+
+    /// Returns whether this iteration may append or apply entries. Writes that are only held cost no time.
+    fn has_write_work(&self, now: Now) -> bool {
+        self.wal.has_finished_batch()
+            || self.wal.writes.next_release_ns() <= now.boot_ns
+            || !self.shards.dirty_slots().is_empty()
+    }
+
+    /// Sends the replies to reads before the write stages run. No stage can take back a buffered reply.
+    fn send_early_replies(&mut self) {
+        self.net.conns.send_buffered(&self.env.host);
+        self.meter.on_replies_sent(self.env.host.boot_ns());
+        self.env.host.submit();
     }
 
     /// Runs the stages between the network input and the replies.
@@ -59,21 +84,28 @@ impl Store {
 
         // Feed all inputs to the replicas.
         if self.wal.has_finished_batch() {
+            Activity::Results.enter();
             self.on_wal_synced(now);
         }
         if !self.env.mailbox.is_empty() {
+            Activity::Results.enter();
             self.on_task_results(now);
         }
+        Activity::Writes.enter();
         self.writes().end_due_holds(now);
         self.release_writes(now);
         self.tick(now);
         self.transactions().run_transactions(now);
         self.reads().submit_reads(now);
+        if !self.shards.eventual.is_empty() {
+            Activity::Eventual.enter();
+        }
         self.eventual().run_eventual(now);
 
         // Carry out their effects, with one WAL batch for all shards.
         self.carry_out_effects(now);
         self.transactions().run_transactions(now);
+        Activity::Housekeeping.enter();
         self.housekeeping(now);
 
         while let Some(reply) = self.throttle.write.pop_due(now.boot_ns) {
@@ -81,6 +113,10 @@ impl Store {
             self.replies().send_write_reply(slot, reply.reply_to, &reply.results);
         }
         self.net.links.send_buffered(now, &self.env.host);
+        if self.wal.batches_in_flight() > 0 {
+            // The loop starts its WAL writes when it begins to wait.
+            Activity::WalWrite.enter();
+        }
     }
 
     /// Returns whether a stage has input that no deadline announces.
@@ -126,6 +162,9 @@ impl Store {
 
     /// Carries out the effects of the Raft steps so far, and submits their records.
     fn carry_out_effects(&mut self, now: Now) {
+        if !self.shards.dirty_slots().is_empty() {
+            Activity::Apply.enter();
+        }
         self.replication().drain_effects(now);
         // If applying has failed the store, the batch and its acknowledgments must be discarded.
         self.dispatch_events(now);
@@ -138,7 +177,7 @@ impl Store {
         if !self.wal.has_queued() {
             return;
         }
-        match self.wal.submit(&self.env) {
+        match Activity::WalWrite.run(|| self.wal.submit(&self.env)) {
             Submission::Started => self.throttle.cpu.mark_active(self.env.timing.iteration_start()),
             Submission::Empty(messages) => self.net().send_synced_messages(messages),
         }

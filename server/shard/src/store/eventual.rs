@@ -2,12 +2,14 @@
 //! trees. See `docs/design/eventual.md`.
 //!
 //! - `input` queues requests and messages, and reads their keys before the step.
+//! - `in_place` answers a get at R = 1 without a step.
 //! - `effects` runs a step, and carries out its output.
 //! - `scan` reads key ranges for pulls, purges and hint deliveries.
 //! - `space` makes the trees return the space of removed values.
 //! - `lifecycle` recovers, creates and deletes the replicas, and `report` describes them.
 
 mod effects;
+mod in_place;
 mod input;
 mod lifecycle;
 mod report;
@@ -24,6 +26,7 @@ use bytes::Bytes;
 use ringkv_core::eventual::{Counters, Effects, Hints, Journal, Local, Replica, Rows, ScanPurpose};
 use ringkv_core::share::Shares;
 use ringkv_storage::tree::FlushPoint;
+use ringkv_wire::eventual::in_place::ObjectKeys;
 use ringkv_wire::eventual::log::{CHECKPOINT_KEY, Checkpoint, TERM};
 use ringkv_wire::ids::{KeyspaceId, Now, ReplicaId, ShardId, StoreId};
 use std::collections::BTreeSet;
@@ -124,6 +127,8 @@ pub(super) struct Eventual {
     queues: Queues,
     /// An empty buffer for encoding messages.
     scratch: Vec<u8>,
+    /// A buffer for the keys of a get that is served in place.
+    keys: ObjectKeys,
     /// The size of the client requests inside the replicas, with the objects that they have read.
     request_bytes: Shares,
     /// The number of updates that clients have sent and that have no reply yet.
@@ -145,6 +150,7 @@ impl Eventual {
             dirty: BTreeSet::new(),
             queues: Queues::default(),
             scratch: Vec::new(),
+            keys: ObjectKeys::default(),
             request_bytes: Shares::default(),
             open_writes: 0,
             keys_read: 0,

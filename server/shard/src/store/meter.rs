@@ -109,8 +109,8 @@ impl Meter {
         self.totals.wal_fsync.record(duration_ns, 1);
     }
 
-    /// Times the replies of the iteration that has just ended.
-    pub(super) fn end_iteration(&mut self, now_ns: u64) {
+    /// Times the replies that have just gone to the host.
+    pub(super) fn on_replies_sent(&mut self, now_ns: u64) {
         for (op, received_ns, count) in self.replies.drain(..) {
             self.totals.operations[op as usize].latency.record(now_ns.saturating_sub(received_ns), count);
         }

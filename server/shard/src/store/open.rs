@@ -367,12 +367,10 @@ async fn recover(
 fn engine_options(config: &StoreConfig, seed: u64) -> EngineOptions {
     let cache_bytes = config.limits.cache_bytes;
     let table_bytes = config.limits.table_bytes;
-    let memtable_bytes = config.limits.memtable_bytes_max();
     let bottommost_compression = config.limits.compression;
     let version_bits = ringkv_wire::version::POSITION_BITS;
     EngineOptions {
         cache_bytes,
-        memtable_bytes,
         table_bytes,
         bottommost_compression,
         dense_block_bytes: Some(DENSE_BLOCK_BYTES),

@@ -174,6 +174,23 @@ impl Uring {
         Ok(PollStats { submitted, completed: self.drain() })
     }
 
+    /// Submits the entries of the submission queue, and leaves all completions and errors to the next poll.
+    pub fn submit(&self) {
+        let mut state = self.0.state.borrow_mut();
+        let offered = state.uring.submission().len() as u32;
+        if offered > 0 {
+            // SAFETY: No argument pointer is passed, and all queued entries went through `State::try_push`.
+            let _retried_by_next_poll = unsafe { state.uring.submitter().enter::<libc::sigset_t>(offered, 0, 0, None) };
+        }
+    }
+
+    /// Returns whether the kernel has work for the next poll, such as a socket with input. It needs no system call.
+    ///
+    /// This is only a hint. Without `DEFER_TASKRUN`, any system call does that work and clears the flag.
+    pub fn has_task_work(&self) -> bool {
+        self.0.state.borrow_mut().uring.submission().taskrun()
+    }
+
     /// Submits now if at least [`EARLY_SUBMIT_ENTRIES`] are queued, so that the device works while this thread
     /// continues. The next poll reports any error.
     pub(super) fn submit_if_many(&self) {

@@ -80,13 +80,17 @@ impl<'b> BlockView<'b> {
 
     /// Returns the arguments of [`BlockView::new`] that recreate this view, with a copy of the bytes.
     pub(crate) fn copy_parts(&self) -> (Bytes, u64, usize, usize) {
-        let mut raw =
-            Vec::with_capacity(self.prefix.len() + self.tags.len() * ENTRY_OVERHEAD_BYTES + self.entries.len());
+        let mut raw = Vec::with_capacity(self.raw_bytes());
         raw.extend_from_slice(self.prefix);
         raw.extend_from_slice(self.offsets.as_flattened());
         raw.extend_from_slice(self.tags);
         raw.extend_from_slice(self.entries);
         (raw.into(), self.base_version, self.prefix.len(), self.tags.len())
+    }
+
+    /// Returns the uncompressed size of the block.
+    pub(crate) fn raw_bytes(&self) -> usize {
+        self.prefix.len() + self.tags.len() * ENTRY_OVERHEAD_BYTES + self.entries.len()
     }
 
     /// Validates the block's structure, and returns the position of the first invalid entry, if any.

@@ -27,7 +27,7 @@ fn no_false_negatives_and_few_false_positives() {
         assert!((0..keys).all(|n| filter.may_contain(hash(n))), "{keys} keys");
         let wrong = (keys..keys + 20_000).filter(|n| filter.may_contain(hash(*n))).count();
         assert!(wrong < 200, "{keys} keys: {wrong} false positives in 20,000 lookups");
-        assert!(keys < 100_000 || (section.len() as u64) < keys * 21 / 16, "{} bytes for {keys} keys", section.len());
+        assert!(keys < 100_000 || (section.len() as u64) < keys * 3 / 2, "{} bytes for {keys} keys", section.len());
         assert!(keys < 1000 || section.len() as u64 * 8 < keys * 14, "{} bytes for {keys} keys", section.len());
     }
 }
@@ -51,7 +51,7 @@ fn keys_of_one_shard_spread_over_all_partitions() {
     let (section, partitions) = build(hashes);
     let filter = Filter::new(&section, partitions).unwrap();
     let sizes: Vec<_> = filter.partitions.iter().map(|partition| partition.bytes.get()).collect();
-    assert!(sizes.len() == 3 && sizes.iter().all(|bytes| (8_750..11_250).contains(bytes)), "{sizes:?}");
+    assert!(sizes.len() == 3 && sizes.iter().all(|bytes| (2_500..3_100).contains(bytes)), "{sizes:?}");
 }
 
 proptest! {

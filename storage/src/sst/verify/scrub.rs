@@ -5,6 +5,8 @@ use crate::error::{StorageError, corruption};
 use crate::sst::footer::Section;
 use crate::sst::iter::TableIter;
 use crate::sst::reader::Table;
+use crate::throttle::scheduler::Activity;
+use crate::throttle::yield_budget::YieldBudget;
 use std::sync::Arc;
 
 /// Maximum number of bytes compared at once in the area after the data blocks.
@@ -18,15 +20,18 @@ const CHUNK_BYTES: u64 = 128 << 10;
 /// # Errors
 /// Fails if a part cannot be read or verified in 2 attempts. Corruption is also recorded in the table.
 pub async fn scrub_table<D: Disk>(table: &Arc<Table<D>>, offset: u64, bytes: u64) -> Result<Option<u64>, StorageError> {
+    Activity::Scrub.enter();
     let mut at = offset;
     let until = offset.saturating_add(bytes);
     let blocks_end = table.footer().blocks_bytes;
     let table = &if offset < blocks_end { Arc::new(table.with_index().await?) } else { table.clone() };
     let first = table.index().map_or(0, |index| index.first_block_after(offset));
     let mut iter = TableIter::starting_at(table.clone(), first);
+    let mut budget = YieldBudget::default();
     while at < until.min(blocks_end) {
         let Some((handle, _)) = iter.next_block().await? else { break };
         at = handle.end();
+        budget.consume(handle.bytes as usize).await;
     }
     while at < until {
         let left = table.table_ref().bytes.saturating_sub(at);

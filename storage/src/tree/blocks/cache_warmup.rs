@@ -12,6 +12,7 @@ use crate::sst::iter::TableIter;
 use crate::sst::iter::readahead::AsyncReadahead;
 use crate::sst::reader::Table;
 use crate::sst::writer::TableWriter;
+use crate::throttle::scheduler::Activity;
 use crate::throttle::yield_budget::{YieldBudget, yield_now};
 use crate::tree::Tree;
 use std::ops::Range;
@@ -19,10 +20,10 @@ use std::sync::Arc;
 
 /// A warm-up starts only if 1/16 of the cache is free. Evictions always leave a little room, which is not worth it.
 const FREE_DIVISOR: usize = 16;
-/// Number of cache entries that a task changes between two yields.
-const ENTRIES_PER_SLICE: usize = 512;
+/// Number of cache entries that a task changes without a chance to yield.
+const ENTRIES_PER_SLICE: usize = 96;
 /// Number of blocks that a warm-up skips between two yields, because they are cached.
-const SKIPS_PER_SLICE: usize = 64 << 10;
+const SKIPS_PER_SLICE: usize = 16 << 10;
 
 /// Splits the block numbers below `blocks` into time slices.
 pub(crate) fn block_slices(blocks: usize) -> impl Iterator<Item = Range<usize>> {
@@ -55,9 +56,11 @@ impl OutputCache {
 
     /// Gives `table` its cached blocks.
     pub(in crate::tree) async fn hand_over<D: Disk>(&self, cache: &BlockCache, table: &Table<D>) {
+        Activity::CacheFill.enter();
+        let mut budget = YieldBudget::default();
         for blocks in block_slices(self.0.as_ref().map_or(0, |_| table.footer().blocks as usize)) {
             cache.adopt(provisional_id(table.table_ref().number), table.cache_ref_shared(), blocks);
-            yield_now().await;
+            budget.consume_long_step().await;
         }
     }
 }
@@ -81,6 +84,7 @@ impl<D: Disk> Tree<D> {
         let tables: Vec<_> = self.state.version().tables().map(Arc::downgrade).collect();
         let tree = self.clone();
         async move {
+            Activity::CacheFill.enter();
             let cache = &tree.engine.cache;
             let mut bytes = 0;
             for table in tables.iter().filter_map(std::sync::Weak::upgrade) {
@@ -128,7 +132,7 @@ async fn warm_table<D: Disk>(cache: &BlockCache, table: &Arc<Table<D>>, is_live:
         // A compaction has replaced the table meanwhile, and has already removed its other blocks.
         for blocks in block_slices(blocks) {
             cache.remove(table.cache_ref().0, blocks);
-            yield_now().await;
+            yielder.consume_long_step().await;
         }
     }
     bytes

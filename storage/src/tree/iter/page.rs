@@ -3,6 +3,10 @@
 //! A page copies its part of the memtables and pins the current tables in one call. It freezes no memtable, and holds
 //! nothing once it has been read. `docs/design/requests.md` gives the reasons.
 
+mod in_place;
+
+pub use in_place::{InPlaceReader, NeedsTask};
+
 use crate::cache::{BlockSlots, BlockSource, IterCache};
 use crate::disk::Disk;
 use crate::engine::EngineState;
@@ -16,8 +20,9 @@ use crate::tree::Tree;
 use crate::tree::dead_data::skips::SkipMeter;
 use crate::tree::iter::{LocalIter, MergeIter, SkipCounters, Source};
 use crate::tree::run::RunIter;
+use crate::tree::version::Version;
 use ringkv_wire::ids::KeyspaceId;
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -35,10 +40,20 @@ pub struct Page<D: Disk> {
     first_key: Option<Vec<u8>>,
     /// The first memtable key that the page has not copied. The merge ends before it.
     excerpt_end: Option<PageEnd>,
+    selector: RowSelector,
+}
+
+/// Decides which entries of a merge are rows of a page, and where the page ends.
+struct RowSelector {
     limits: PageLimits,
     key_filter: Option<KeyFilter>,
     log_time_ms: u64,
     counters: SkipCounters,
+    meter: SkipMeter,
+    rows: usize,
+    row_bytes: usize,
+    examined: usize,
+    examined_bytes: usize,
 }
 
 impl<D: Disk> Tree<D> {
@@ -106,7 +121,6 @@ impl<D: Disk> Tree<D> {
         limits: PageLimits,
         is_used: impl Fn(usize) -> bool,
     ) -> Page<D> {
-        let first_key = if limits.reverse { end.and_then(|end| end.strip_suffix(&[0])) } else { Some(start) };
         let from = Bound::Included(start);
         let to = end.map_or(Bound::Unbounded, Bound::Excluded);
         let whole = KeyRange::of(keyspace, from, to);
@@ -126,12 +140,9 @@ impl<D: Disk> Tree<D> {
         let sources = sources.filter_map(|(at, source)| is_used(at).then_some(source)).collect();
         Page {
             merge: MergeIter::from_sources(sources, range, limits.direction()),
-            first_key: first_key.map(<[u8]>::to_vec),
+            first_key: limits.first_key(start, end).map(<[u8]>::to_vec),
             excerpt_end,
-            limits,
-            key_filter: self.state.key_filter(),
-            log_time_ms,
-            counters: self.skip_counters(&version),
+            selector: RowSelector::new(self, &version, limits),
         }
     }
 }
@@ -147,45 +158,78 @@ impl<D: Disk> Page<D> {
     /// Fails on a disk error, or if a block or table that the page needs is corrupt or missing. The caller must then
     /// discard the rows. [`Tree::corruption`] reports the damage.
     pub async fn read(mut self, mut on_row: impl FnMut(&[u8], Record<'_>)) -> Result<Option<PageEnd>, StorageError> {
-        let limits = self.limits;
-        let mut meter = SkipMeter::default();
         let mut budget = YieldBudget::default();
-        let mut rows = 0;
-        let mut row_bytes = 0;
-        let mut examined = 0;
-        let mut examined_bytes = 0;
         let mut end = self.excerpt_end;
         while match self.merge.try_next() {
             Some(is_valid) => is_valid,
             None => self.merge.next().await?,
         } {
-            let Some(CurrentEntry { key, record }) = self.merge.current() else { break };
-            let is_owned = self.key_filter.as_ref().is_none_or(|key_filter| key_filter(key));
-            let value = record.as_of(self.log_time_ms).value.filter(|_| is_owned);
-            let bytes = limits.row_bytes(key.1, value);
-            let fits = row_bytes + bytes <= limits.bytes
-                || (limits.oversized_start && Some(key.1) == self.first_key.as_deref());
-            let is_spent = rows >= limits.rows || examined >= limits.records || examined_bytes >= EXAMINED_BYTES_MAX;
-            if !fits || is_spent {
-                end = Some(PageEnd { next_key: key.1.to_vec(), next_row_bytes: bytes });
-                break;
-            }
-            self.merge.meter_skips(&mut meter, value.is_some(), self.counters.flushed_time_ms);
-            if value.is_some() {
-                on_row(key.1, Record { value: if limits.keys_only { Some(&[]) } else { value }, ..record });
-                rows += 1;
-                row_bytes += bytes;
-                self.counters.record(&mut meter);
-            }
-            let read_bytes = key.1.len() + record.value.map_or(0, <[u8]>::len);
-            examined += 1;
-            examined_bytes += read_bytes;
+            let read_bytes = match self.selector.examine(&self.merge, self.first_key.as_deref(), &mut on_row) {
+                ControlFlow::Continue(read_bytes) => read_bytes,
+                ControlFlow::Break(unexamined) => {
+                    end = Some(unexamined);
+                    break;
+                }
+            };
             if budget.spend(read_bytes) {
                 budget.yield_now().await;
             }
         }
-        self.counters.record(&mut meter);
+        self.selector.record_skips();
         Ok(end)
+    }
+}
+
+impl RowSelector {
+    fn new<D: Disk>(tree: &Tree<D>, version: &Version<D>, limits: PageLimits) -> RowSelector {
+        RowSelector {
+            limits,
+            key_filter: tree.state.key_filter(),
+            log_time_ms: tree.state.log_time_ms(),
+            counters: tree.skip_counters(version),
+            meter: SkipMeter::default(),
+            rows: 0,
+            row_bytes: 0,
+            examined: 0,
+            examined_bytes: 0,
+        }
+    }
+
+    /// Passes the current entry of `merge` to `on_row` if it is a row. Returns the entry's size in bytes, or the end of
+    /// the page if the limits exclude the entry. For `first_key`, see [`PageLimits::first_key`].
+    #[inline]
+    fn examine<D: Disk, M: LocalIter>(
+        &mut self,
+        merge: &MergeIter<D, M>,
+        first_key: Option<&[u8]>,
+        on_row: impl FnOnce(&[u8], Record<'_>),
+    ) -> ControlFlow<PageEnd, usize> {
+        let Some(CurrentEntry { key, record }) = merge.current() else { return ControlFlow::Continue(0) };
+        let limits = self.limits;
+        let is_owned = self.key_filter.as_ref().is_none_or(|key_filter| key_filter(key));
+        let value = record.as_of(self.log_time_ms).value.filter(|_| is_owned);
+        let bytes = limits.row_bytes(key.1, value);
+        let fits = self.row_bytes + bytes <= limits.bytes || (limits.oversized_start && Some(key.1) == first_key);
+        let is_spent = self.examined >= limits.records || self.examined_bytes >= EXAMINED_BYTES_MAX;
+        if !fits || is_spent || self.rows >= limits.rows {
+            return ControlFlow::Break(PageEnd { next_key: key.1.to_vec(), next_row_bytes: bytes });
+        }
+        merge.meter_skips(&mut self.meter, value.is_some(), self.counters.flushed_time_ms);
+        if value.is_some() {
+            on_row(key.1, Record { value: if limits.keys_only { Some(&[]) } else { value }, ..record });
+            self.rows += 1;
+            self.row_bytes += bytes;
+            self.record_skips();
+        }
+        let read_bytes = key.1.len() + record.value.map_or(0, <[u8]>::len);
+        self.examined += 1;
+        self.examined_bytes += read_bytes;
+        ControlFlow::Continue(read_bytes)
+    }
+
+    #[inline]
+    fn record_skips(&mut self) {
+        self.counters.record(&mut self.meter);
     }
 }
 

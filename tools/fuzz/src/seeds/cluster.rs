@@ -109,6 +109,7 @@ pub fn meta() -> Vec<Vec<u8>> {
         damaged: vec![(shard, ReplicaId(3))],
         has_undelivered: true,
         free_bytes: Some(1 << 30),
+        space: None,
         awaits_redundancy: true,
         is_unreliable: true,
         bytes_if_emptied: None,

@@ -101,6 +101,7 @@ const PROBES: &[Probe] = &[
     ("stale read returned an outdated value", "outdated_reads", 80),
     ("read waited for an expiry", "reads_awaiting_expiry", 90),
     ("scan page served", "scan_pages", 90),
+    ("scan page read in place", "scan_pages_in_place", 70),
     ("scan resumed from a token", "scans_resumed", 90),
     ("scan continued after an error", "scan_pages_after_errors", 60),
     ("read snapshot taken", "read_snapshots", 80),
@@ -123,6 +124,7 @@ const PROBES: &[Probe] = &[
 /// The probes of a run with eventual keyspaces. They replace the others, which its light strong workload rarely hits.
 const EVENTUAL_PROBES: &[Probe] = &[
     ("read returned siblings", "sibling_reads", 90),
+    ("read served in place", "eventual_reads_in_place", 90),
     ("read repair", "read_repairs", 90),
     ("write underreplicated", "writes_underreplicated", 90),
     ("hint delivered", "hints_delivered", 85),

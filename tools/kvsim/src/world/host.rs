@@ -9,6 +9,7 @@ use crate::world::rng::SimRng;
 use bytes::Bytes;
 use ringkv_shard::host::{ConnId, Host, NetEvent, StoreDisk, Task, Wait};
 use ringkv_storage::disk::fault::FaultDisk;
+use ringkv_storage::throttle::scheduler::{self, Scheduler};
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{Hello, Role};
 use ringkv_wire::ids::{Now, StoreId};
@@ -121,6 +122,13 @@ impl VirtualHost {
     }
 }
 
+impl Scheduler for Inner {
+    /// No virtual time passes within a slice, so the seed decides whether input has arrived.
+    fn should_yield(&self) -> bool {
+        self.parts.rng.ratio(1, 8)
+    }
+}
+
 impl EventSink for VirtualHost {
     fn event(&self, event: NetEvent) {
         self.0.inbox.borrow_mut().push(event);
@@ -156,8 +164,13 @@ impl Host for VirtualHost {
         self.0.parts.rng.next_u64()
     }
 
-    fn spawn_boxed(&self, task: Task) {
-        self.0.parts.exec.spawn(self.0.parts.group, task);
+    fn spawn_boxed(&self, mut task: Task) {
+        let inner = self.0.clone();
+        let scheduled = std::future::poll_fn(move |cx| {
+            let _installed = scheduler::install(inner.clone());
+            task.as_mut().poll(cx)
+        });
+        self.0.parts.exec.spawn(self.0.parts.group, scheduled);
     }
 
     fn connect(&self, to: &Address, hello: Hello) -> ConnId {

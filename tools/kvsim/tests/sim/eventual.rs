@@ -4,6 +4,7 @@ mod anti_entropy;
 mod availability;
 mod dead_data;
 mod expiry;
+mod in_place;
 mod links;
 mod owners;
 mod purge;

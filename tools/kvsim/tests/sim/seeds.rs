@@ -57,7 +57,7 @@ fn eventual_keyspaces_survive_faults() {
     for (seed, outcome) in outcomes.iter().enumerate() {
         assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
     }
-    for name in ["sibling_reads", "read_repairs", "hints_delivered", "tombstones_purged"] {
+    for name in ["sibling_reads", "eventual_reads_in_place", "read_repairs", "hints_delivered", "tombstones_purged"] {
         assert!(outcomes.iter().any(|outcome| outcome.counter(name) > 0), "no {name}");
     }
     assert_eq!(run(1, &options).trace, outcomes[1].trace, "two runs differ");

@@ -54,8 +54,18 @@ pub async fn run<T: Target>(state: Rc<PhaseState>, target: T, id: CallerId) {
         }
         let first = caller.key_numbers.first().copied().unwrap_or_default();
         let completed = match op {
-            WorkloadOp::Get => caller.get(now).await,
-            WorkloadOp::Put | WorkloadOp::Insert => caller.put(now).await,
+            WorkloadOp::Get if slot.count == 1 => {
+                let reply = caller.target.get(caller.key(first)).await;
+                caller.on_get(first, now, &reply)
+            }
+            WorkloadOp::Get => Box::pin(caller.get_many(now)).await,
+            WorkloadOp::Put | WorkloadOp::Insert if caller.is_recording() => Box::pin(caller.put_recorded(now)).await,
+            WorkloadOp::Put | WorkloadOp::Insert if slot.count == 1 => {
+                let reply = caller.target.put(caller.key(first), state.values.for_key(first)).await;
+                caller.count_failed(&reply);
+                Instant::now()
+            }
+            WorkloadOp::Put | WorkloadOp::Insert => Box::pin(caller.put_many()).await,
             WorkloadOp::Delete => caller.delete(first, now).await,
             WorkloadOp::ReadModifyWrite => Box::pin(caller.read_modify_write(first, now)).await,
             WorkloadOp::Cas => Box::pin(caller.replace_last_seen(first, now)).await,
@@ -100,7 +110,9 @@ impl<T: Target> Caller<T> {
                 self.key_numbers.extend((slot.first..slot.first + slot.count).map(|position| position % key_count));
             }
             WorkloadOp::Insert => self.key_numbers.extend((0..slot.count).map(|_| keys.next_insert())),
-            WorkloadOp::Get | WorkloadOp::Put => self.key_numbers.extend((0..slot.count).map(|_| keys.choose())),
+            WorkloadOp::Get | WorkloadOp::Put if slot.count != 1 => {
+                self.key_numbers.extend((0..slot.count).map(|_| keys.choose()))
+            }
             _ => self.key_numbers.push(keys.choose()),
         }
         if op != WorkloadOp::Get && self.is_recording() {
@@ -128,40 +140,32 @@ impl<T: Target> Caller<T> {
         self.key_numbers.iter().map(|number| (self.key(*number), self.state.values.for_key(*number))).collect()
     }
 
+    /// Checks the reply to a single get and returns the completion time.
+    fn on_get(&self, number: u64, invoked: Instant, reply: &Result<Option<VersionedValue<Bytes>>, Failure>) -> Instant {
+        let completed = Instant::now();
+        let result =
+            reply.as_ref().map(|value| value.as_ref().map(VersionedValue::borrowed)).map_err(|failure| *failure);
+        self.check_read(number, self.span(invoked, completed), &result);
+        completed
+    }
+
     /// Reads the chosen keys and returns the completion time.
-    async fn get(&mut self, invoked: Instant) -> Instant {
-        if let [number] = self.key_numbers[..] {
-            let reply = self.target.get(self.key(number)).await;
-            let completed = Instant::now();
-            let result =
-                reply.as_ref().map(|value| value.as_ref().map(VersionedValue::borrowed)).map_err(|failure| *failure);
-            self.check_read(number, self.span(invoked, completed), &result);
-            return completed;
-        }
+    async fn get_many(&mut self, invoked: Instant) -> Instant {
         let mut unanswered = self.key_numbers.iter();
         let keys = self.key_numbers.iter().map(|number| self.key(*number));
         let on_result = |completed: Instant, reply: ReadResult<'_>| {
             let number = unanswered.next();
             number.into_iter().for_each(|number| self.check_read(*number, self.span(invoked, completed), &reply));
         };
-        let completed = Box::pin(self.target.get_many(keys, on_result)).await;
+        let completed = self.target.get_many(keys, on_result).await;
         self.count_unanswered(self.key_numbers.len() - unanswered.len());
         completed
     }
 
     /// Writes the chosen keys and returns the completion time.
-    async fn put(&mut self, invoked: Instant) -> Instant {
-        if self.is_recording() {
-            return Box::pin(self.put_recorded(invoked)).await;
-        }
-        if let [number] = self.key_numbers[..] {
-            let reply = self.target.put(self.key(number), self.state.values.for_key(number)).await;
-            let completed = Instant::now();
-            self.count_failed(&reply);
-            return completed;
-        }
+    async fn put_many(&mut self) -> Instant {
         let pairs = self.pairs();
-        let replies = Box::pin(self.target.put_many(pairs)).await;
+        let replies = self.target.put_many(pairs).await;
         let completed = Instant::now();
         let mut answered = 0;
         for reply in replies.take(self.key_numbers.len()) {
@@ -172,7 +176,7 @@ impl<T: Target> Caller<T> {
         completed
     }
 
-    /// Like `put`, but writes a unique value for each key and records the writes in the history.
+    /// Like `put_many`, but writes a unique value for each key and records the writes in the history.
     async fn put_recorded(&mut self, invoked: Instant) -> Instant {
         let mut pairs = Vec::new();
         for number in self.key_numbers.clone() {

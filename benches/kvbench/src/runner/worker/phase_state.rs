@@ -11,7 +11,7 @@ use super::{OpenLoopStats, WorkerCommand};
 use crate::history::Recorder;
 use crate::measure::counters::Counters;
 use crate::measure::latency::Latencies;
-use crate::measure::stalls::Stalls;
+use crate::measure::stalls::{StallEnd, Stalls};
 use crate::workload::distribution::{InsertStride, KeyChooser};
 use crate::workload::keys::KeyFormatter;
 use crate::workload::values::Values;
@@ -28,6 +28,7 @@ pub struct PhaseState {
     pub counters: RefCell<Counters>,
     pub history: Option<Arc<Recorder>>,
     stalls: Arc<Stalls>,
+    newest_stall: Cell<Option<StallEnd>>,
     /// Whether a read may find its key absent without counting as an error.
     pub allow_absent: bool,
     /// Whether the values are counters.
@@ -83,6 +84,7 @@ impl PhaseState {
             counters: RefCell::default(),
             history: command.history,
             stalls: command.stalls,
+            newest_stall: Cell::new(None),
             allow_absent: workload.has_deletes(),
             has_counters: workload.has_phase(PhaseKind::Increment),
             has_lists: workload.has_phase(PhaseKind::ListAppend),
@@ -97,6 +99,7 @@ impl PhaseState {
     }
 
     /// Chooses the operation of the next call.
+    #[inline]
     pub fn next_op(&self) -> WorkloadOp {
         self.kind.pick_op(self.workload.deletes_percent, || self.chooser.borrow_mut().percent())
     }
@@ -128,15 +131,22 @@ impl PhaseState {
     }
 
     /// Records a completed call of `keys` keys, with its latency measured from `scheduled`.
+    #[inline]
     pub fn on_completed(&self, keys: u64, scheduled: Instant, completed: Instant) {
         self.cached_now.set(completed);
         let mut counters = self.counters.borrow_mut();
-        counters
-            .record_latency(completed.saturating_duration_since(scheduled), self.stalls.overlap(scheduled, completed));
+        counters.record_latency(completed.saturating_duration_since(scheduled), self.stalled(scheduled, completed));
         counters.calls += 1;
         counters.keys += keys;
         self.keys_completed.set(self.keys_completed.get() + keys);
         self.show_progress(self.keys_completed.get());
+    }
+
+    /// Returns the time of host stalls within a call. Most calls start after the latest stall, and a comparison of two
+    /// instants is much cheaper than the subtraction in [`Stalls::overlap`].
+    #[inline]
+    fn stalled(&self, from: Instant, to: Instant) -> Duration {
+        if from >= self.stalls.newest_end(&self.newest_stall) { Duration::ZERO } else { self.stalls.overlap(from, to) }
     }
 
     /// Raises this worker's share of the progress bar to `keys`.

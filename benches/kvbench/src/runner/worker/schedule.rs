@@ -57,6 +57,7 @@ impl Quota {
         Quota { next: Cell::new(first), end: first.saturating_add(keys), batch, deadline }
     }
 
+    #[inline]
     fn take(&self, now: Instant) -> Option<ScheduledCall> {
         let first = self.next.get();
         if first >= self.end || self.deadline.is_some_and(|deadline| now >= deadline) {

@@ -31,12 +31,13 @@ const fn calls(kind: PhaseKind, batch: usize, callers: usize, clients: usize) ->
     Load { kind, batch, callers, clients, ..GET }
 }
 
+const SCAN: Load = calls(PhaseKind::Scan, 50, 1, 1);
 const LOADS: [Load; 9] = [
     calls(PhaseKind::Get, 1, 1, 1),
     calls(PhaseKind::Get, 64, 1, 1),
     calls(PhaseKind::Get, 1, 16, 1),
     calls(PhaseKind::Get, 1, 128, 128),
-    calls(PhaseKind::Scan, 50, 1, 1),
+    SCAN,
     calls(PhaseKind::Put, 1, 1, 1),
     calls(PhaseKind::Put, 64, 1, 1),
     calls(PhaseKind::Put, 1, 16, 1),
@@ -56,8 +57,8 @@ impl Suite<'_> {
             // shards would be a large part of the count, and that part would vary with the machine's speed.
             let dataset = Dataset { shards: (under_callgrind && nodes > 1).then_some(1), ..dataset };
             let mut servers = self.start_and_load(Setup::Counted { nodes, under_callgrind }, dataset).await?;
-            let counted = self.count_loads(&servers, dataset, under_callgrind).await;
-            servers.check_running().and(counted)?;
+            let counted = self.count_loads(&servers, dataset, &LOADS, under_callgrind).await;
+            self.results.costs.extend(servers.check_running().and(counted)?);
         }
         match &self.args.budgets {
             Some(path) if self.args.update_budgets => budgets::write(path, &self.results.costs),
@@ -66,7 +67,22 @@ impl Suite<'_> {
         }
     }
 
-    async fn count_loads(&mut self, servers: &Servers, dataset: Dataset, under_callgrind: bool) -> anyhow::Result<()> {
+    /// Returns the instructions of one node per scan of 50 rows.
+    pub(super) async fn count_scan_instructions(&self, dataset: Dataset) -> anyhow::Result<f64> {
+        let servers = self.start_and_load(Setup::Counted { nodes: 1, under_callgrind: true }, dataset).await?;
+        let costs = self.count_loads(&servers, dataset, &[SCAN], true).await?;
+        let cost = costs.iter().find(|cost| cost.has_budget && cost.quantity == callgrind::INSTRUCTIONS);
+        Ok(cost.context("callgrind has counted no instructions")?.value)
+    }
+
+    async fn count_loads(
+        &self,
+        servers: &Servers,
+        dataset: Dataset,
+        loads: &[Load],
+        under_callgrind: bool,
+    ) -> anyhow::Result<Vec<Cost>> {
+        let mut costs = Vec::new();
         if under_callgrind {
             callgrind::check_symbols(&servers.cluster).await?;
         }
@@ -87,14 +103,9 @@ impl Suite<'_> {
         };
         let idle_rates: Counts = runs[0].counts.iter().enumerate().map(idle_rate).collect();
         for &(quantity, value) in &idle_rates {
-            self.results.costs.push(Cost {
-                load: format!("{cluster}: 1 s without calls"),
-                quantity,
-                value,
-                ..Cost::default()
-            });
+            costs.push(Cost { load: format!("{cluster}: 1 s without calls"), quantity, value, ..Cost::default() });
         }
-        for load in LOADS {
+        for &load in loads {
             self.bar.set_message(format!("{cluster}: {load}"));
             let keys = if load.kind == PhaseKind::Scan { dataset.keys } else { dataset.keys.min(HOT_KEYS) };
             let workload = load::workload(Dataset { keys, ..dataset }, load, seconds, 0);
@@ -112,7 +123,7 @@ impl Suite<'_> {
             bench.shutdown();
             for (at, &(quantity, idle_rate)) in idle_rates.iter().enumerate() {
                 let value = median(runs.iter().map(|run| (run.counts[at].1 - idle_rate * run.seconds) / run.calls));
-                self.results.costs.push(Cost {
+                costs.push(Cost {
                     load: format!("{cluster}: {load}"),
                     quantity,
                     value: (value.max(0.0) * 100.0).round() / 100.0,
@@ -121,7 +132,7 @@ impl Suite<'_> {
                 });
             }
         }
-        Ok(())
+        Ok(costs)
     }
 }
 

@@ -81,6 +81,7 @@ pub(super) struct StampClock {
 
 impl StampClock {
     /// Takes a `timestamp` that a store has sent at its time `now_ms`. One from a wrong clock must stay with its key.
+    #[inline]
     pub fn observe(&mut self, timestamp: u64, now_ms: u64) {
         if ms_of(timestamp) <= now_ms.saturating_add(CLOCK_SKEW_MS_MAX) {
             self.newest = self.newest.max(timestamp);

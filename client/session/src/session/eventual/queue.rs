@@ -65,6 +65,8 @@ pub(super) struct QueuedOp {
     pub number: u64,
     pub settings: Settings,
     pub bytes: usize,
+    /// Whether the caller of a get needs only the last write, and not the object.
+    pub is_last_write: bool,
     /// The key's bit in a [`KeySet`], if the operation must keep its order.
     pub bit: Option<u16>,
     pub subject: Option<Subject>,
@@ -75,7 +77,7 @@ impl QueuedOp {
     #[inline]
     pub fn new(call: CallId, request: &EventualCall, number: u64) -> QueuedOp {
         let kind = match request.op {
-            EventualOp::Get => OpKind::Get,
+            EventualOp::Get | EventualOp::LastWrite => OpKind::Get,
             EventualOp::Inspect(_) => OpKind::Inspect,
             EventualOp::Scan(_) => OpKind::Scan,
             EventualOp::Update(Update::Increment(_)) => OpKind::Increment,
@@ -89,7 +91,8 @@ impl QueuedOp {
         let hash = (kind == OpKind::Update).then(|| key_hash(keyspace, &request.key));
         let bit = hash.map(|hash| hash as u16 % (64 * KEY_SET_WORDS) as u16);
         let subject = hash.and_then(|hash| Subject::of(request, hash));
-        QueuedOp { call, number, settings, bytes, bit, subject, first: FirstAttempt::default() }
+        let is_last_write = matches!(request.op, EventualOp::LastWrite);
+        QueuedOp { call, number, settings, bytes, is_last_write, bit, subject, first: FirstAttempt::default() }
     }
 }
 

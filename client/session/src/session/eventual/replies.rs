@@ -7,8 +7,8 @@ use super::Eventual;
 use super::owners::Route;
 use super::queue::{OpKind, QueuedOp};
 use super::requests::EventualBatch;
-use crate::call::Completion;
 use crate::call::eventual::EventualReply;
+use crate::call::{CallId, Completion};
 use crate::conns::Conns;
 use crate::error::{Cause, Error};
 use crate::session::discovery::Refresh;
@@ -18,6 +18,7 @@ use crate::session::retry::{Failover, backoff_ns, failover};
 use ringkv_wire::codec::{Reader, WireError};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::context::Context;
+use ringkv_wire::eventual::in_place::LastWrite;
 use ringkv_wire::eventual::object::{Object, timestamp_at};
 use ringkv_wire::eventual::page::ObjectPage;
 use ringkv_wire::eventual::request::{OpResult, Reply};
@@ -25,13 +26,23 @@ use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::status::{Outcome, Status};
+use ringkv_wire::value::Value;
+use std::time::Duration;
 
 /// The refusals after which a scan leaves a busy owner. A replica reads only 2 pages at a time, and a short wait for
 /// those should not move the shard's writes to another coordinator.
 const BUSY_SCANS_MAX: u32 = 6;
 
-/// The result of one operation, or else the reason for its refusal. The reply lacks its attempts and its context.
-type Decoded = Result<Box<EventualReply>, Status>;
+/// The result of one operation.
+#[derive(Clone)]
+enum Served {
+    /// The reply lacks its attempts and its context.
+    Reply(Box<EventualReply>),
+    LastWrite(LastWrite),
+}
+
+/// The result of one operation, or else the reason for its refusal.
+type Decoded = Result<Served, Status>;
 
 /// Decodes the reply to `batch`. Returns it without its results, and one result per operation.
 fn decode(message: Message, batch: &EventualBatch, store: StoreId) -> Result<(Reply, Vec<Decoded>), WireError> {
@@ -50,31 +61,39 @@ fn decode(message: Message, batch: &EventualBatch, store: StoreId) -> Result<(Re
     if results.len() != batch.ops.len() {
         return Err(WireError::InvalidValue { what: "result count", got: results.len() as u64 });
     }
-    let &Reply { copies, quorum, now_ms, .. } = &reply;
     let mut decoded = Vec::with_capacity(results.len());
-    for result in results {
-        let object = None;
-        let dot = None;
-        let page = None;
-        let context = Context::none();
-        let mut served =
-            Box::new(EventualReply { store, attempts: 0, copies, quorum, object, context, dot, page, now_ms });
-        match (result, batch.is_write()) {
-            (OpResult::Absent, false) => {}
-            (OpResult::Found(bytes), _) if batch.settings.kind == OpKind::Scan => {
-                served.page = Some(Box::new(ObjectPage::decode(bytes)?))
-            }
-            (OpResult::Found(bytes), false) => served.object = Some(Object::decode(bytes)?),
-            (OpResult::Written(dot), true) => served.dot = Some(dot),
-            (OpResult::Failed(status), _) if status.outcome() != Outcome::Applied => {
-                decoded.push(Err(status));
-                continue;
-            }
-            _ => return Err(WireError::InvalidValue { what: "kind of result", got: 0 }),
-        }
-        decoded.push(Ok(served));
+    for (result, op) in results.into_iter().zip(&batch.ops) {
+        decoded.push(match result {
+            OpResult::Found(object) if op.is_last_write => Ok(Served::LastWrite(LastWrite::decode(object)?)),
+            OpResult::Absent if op.is_last_write => Ok(Served::LastWrite(LastWrite::default())),
+            OpResult::Failed(status) if status.outcome() != Outcome::Applied => Err(status),
+            result => Ok(Served::Reply(decode_result(result, op.settings.kind, &reply, store)?)),
+        });
     }
     Ok((reply, decoded))
+}
+
+/// Decodes the `result` of an operation of `kind`, which `store` has served in `reply`.
+fn decode_result(
+    result: OpResult,
+    kind: OpKind,
+    reply: &Reply,
+    store: StoreId,
+) -> Result<Box<EventualReply>, WireError> {
+    let &Reply { copies, quorum, now_ms, .. } = reply;
+    let object = None;
+    let dot = None;
+    let page = None;
+    let context = Context::none();
+    let mut served = Box::new(EventualReply { store, attempts: 0, copies, quorum, object, context, dot, page, now_ms });
+    match (result, kind.is_write()) {
+        (OpResult::Absent, false) => {}
+        (OpResult::Found(bytes), _) if kind == OpKind::Scan => served.page = Some(Box::new(ObjectPage::decode(bytes)?)),
+        (OpResult::Found(bytes), false) => served.object = Some(Object::decode(bytes)?),
+        (OpResult::Written(dot), true) => served.dot = Some(dot),
+        _ => return Err(WireError::InvalidValue { what: "kind of result", got: 0 }),
+    }
+    Ok(served)
 }
 
 impl Eventual {
@@ -134,7 +153,7 @@ impl EventualReplyHandler<'_> {
                 self.pool().record_read_reply(now, store, reply_bytes, served);
             }
         }
-        let is_partial = results.iter().any(|result| *result != Err(Status::Busy));
+        let is_partial = results.iter().any(|result| !matches!(result, Err(Status::Busy)));
         let mut has_failed = false;
         for (mut op, result) in batch.ops.iter().copied().zip(results) {
             match (&result, op.subject) {
@@ -143,7 +162,8 @@ impl EventualReplyHandler<'_> {
                 _ => {}
             }
             match result {
-                Ok(result) => self.complete(op, result),
+                Ok(Served::Reply(result)) => self.complete(op, result),
+                Ok(Served::LastWrite(write)) => self.complete_last_write(op.call, write, reply.now_ms),
                 // The reply was full. The request made progress, so the rest goes to the same owner at once.
                 Err(Status::Busy) if is_partial => {
                     self.calls.record_attempt(op.call, 0, Cause::NotSent, false);
@@ -193,6 +213,15 @@ impl EventualReplyHandler<'_> {
         }
         reply.attempts = progress.attempts;
         self.calls.complete(op.call, Completion::Eventual(Ok(reply)));
+    }
+
+    /// Completes a call with the value of `write`, unless that has expired at the coordinator's time `now_ms`.
+    #[inline]
+    fn complete_last_write(&mut self, call: CallId, write: LastWrite, now_ms: u64) {
+        self.eventual.stamps.observe(write.timestamp, now_ms);
+        let ttl = write.expiry_ms.map(|expiry_ms| Duration::from_millis(expiry_ms.get().saturating_sub(now_ms)));
+        let live = write.value.filter(|_| ttl != Some(Duration::ZERO));
+        self.calls.complete_with_value(call, live.map(|value| Value { value, version: 0, ttl }));
     }
 
     /// Queues an operation again after its attempt at `store` has ended with `cause`, or else fails it. Returns whether

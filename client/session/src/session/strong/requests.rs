@@ -46,6 +46,7 @@ impl BatchHandler<'_> {
 
     /// Visits each shard that has queued keys. Returns true if any keys were sent or added to a request.
     fn send_active_shards(&mut self, now: Now) -> bool {
+        let pipelines_reads = self.shards.should_pipeline_reads();
         let mut active = std::mem::take(&mut self.shards.active);
         let mut any = false;
         self.shards.coalesce_deadline_ns = u64::MAX;
@@ -64,7 +65,8 @@ impl BatchHandler<'_> {
                 let key_queue = self.shards[s].key_queue(lane);
                 if key_queue.ready_ns <= now.boot_ns {
                     key_queue.ready_ns = 0;
-                    while !self.shards[s].key_queue(lane).queue.is_empty() && self.send_one(now, s, lane) {
+                    let may_hold = !(pipelines_reads && lane == Lane::Linearizable);
+                    while !self.shards[s].key_queue(lane).queue.is_empty() && self.send_one(now, s, lane, may_hold) {
                         any = true;
                     }
                 }
@@ -80,8 +82,8 @@ impl BatchHandler<'_> {
     }
 
     /// Moves one batch from a nonempty queue of shard `s` into the request for the lane's store. Returns false if the
-    /// queue must wait.
-    fn send_one(&mut self, now: Now, s: usize, lane: Lane) -> bool {
+    /// queue must wait. With `may_hold`, it also waits to coalesce.
+    fn send_one(&mut self, now: Now, s: usize, lane: Lane, may_hold: bool) -> bool {
         let key_queue = self.shards[s].key_queue(lane);
         let queued = key_queue.queue.len();
         let write = lane == Lane::Write;
@@ -109,7 +111,7 @@ impl BatchHandler<'_> {
             }
         }
         let coalescer = if write { &conn.writes } else { &conn.reads };
-        if let Some(until_ns) = coalescer.delay_until_ns(now.boot_ns, queued).filter(|_| !joins) {
+        if let Some(until_ns) = coalescer.delay_until_ns(now.boot_ns, queued).filter(|_| may_hold && !joins) {
             self.shards.coalesce_deadline_ns = self.shards.coalesce_deadline_ns.min(until_ns);
             return false;
         }

@@ -94,13 +94,19 @@ impl Shards {
 
     #[inline]
     pub(in crate::session) fn enqueue(&mut self, calls: &mut CallTable, s: usize, item: QueuedKey) {
-        let shard = &mut self.states[s];
         if let Some(progress) = calls.progress(item.call, item.index) {
-            progress.shard = shard.id;
+            progress.shard = self.states[s].id;
             if progress.cause == Cause::NoMap {
                 progress.cause = Cause::NotSent;
             }
         }
+        self.push(s, item);
+    }
+
+    /// Queues a key whose progress already names shard `s`.
+    #[inline]
+    pub(in crate::session) fn push(&mut self, s: usize, item: QueuedKey) {
+        let shard = &mut self.states[s];
         shard.key_queue(item.lane).queue.push_back(item);
         shard.mark_active(s, &mut self.active);
     }

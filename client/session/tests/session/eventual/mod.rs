@@ -3,6 +3,7 @@
 mod batches;
 mod checks;
 mod faults;
+mod last_write;
 mod owners;
 mod retries;
 

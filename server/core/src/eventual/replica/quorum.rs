@@ -1,13 +1,14 @@
 //! Admits client requests, and counts the owners that have answered one.
 
-use super::{ClientRequest, Replica};
+use super::Replica;
 use crate::eventual::step::Step;
 use crate::link_health::LinkHealth;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::log::Phase;
-use ringkv_wire::eventual::request::Operations;
+use ringkv_wire::eventual::object::ObjectKey;
+use ringkv_wire::eventual::request::{Operations, Request};
 use ringkv_wire::ids::MemberId;
-use ringkv_wire::ring::topology::ReplicaRole;
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
 use ringkv_wire::status::Status;
 
 /// Delay before a request is sent again to an owner that has not answered, ns. Its reply may have been lost.
@@ -65,17 +66,25 @@ impl<T> Replica<T> {
         }
     }
 
-    /// Validates a request. Returns the type of its keyspace, and its R or W.
-    pub(super) fn admit(&self, cx: &Step<'_, T>, client: &ClientRequest<T>) -> Result<(Resolve, u8), Status> {
-        let request = &client.request;
-        let map = cx.map;
+    /// Returns whether the [bytes of a key](ObjectKey::as_bytes) lie in the shard's hash range.
+    pub fn owns(&self, key: &[u8]) -> bool {
+        self.merkle.offset_of(key).is_some()
+    }
+
+    /// Validates a request for `keys`. Returns the type of its keyspace, and its R or W.
+    pub(super) fn admit(
+        &self,
+        map: &ClusterMap,
+        request: &Request,
+        keys: &[ObjectKey],
+    ) -> Result<(Resolve, u8), Status> {
         let Some(keyspace) = map.keyspaces.iter().find(|info| info.id == request.keyspace) else {
             // `UnknownKeyspace` is final, so a store that has not heard of a new keyspace yet asks for a retry.
             let is_behind = request.header.epoch > map.epoch && request.keyspace >= map.next_keyspace;
             return Err(if is_behind { Status::Busy } else { Status::UnknownKeyspace });
         };
         let setting = keyspace.eventual.ok_or(Status::WrongMode)?;
-        let is_here = client.keys.iter().all(|key| self.merkle.leaf_of(key.as_bytes()).is_some());
+        let is_here = keys.iter().all(|key| self.owns(key.as_bytes()));
         let pool = map.pool(keyspace.pool).filter(|pool| is_here && pool.id == self.shard.pool());
         let (replicas, eventual) = pool.and_then(|pool| Some((pool.replicas, pool.eventual?))).ok_or(Status::Moved)?;
         if request.quorum.is_some_and(|quorum| quorum > replicas) {

@@ -7,15 +7,16 @@ use super::objects::Stored;
 use super::quorum::{Target, count};
 use super::{ClientRequest, Replica};
 use crate::eventual::object::merge;
-use crate::eventual::step::{Action, Answer, Local, Step};
+use crate::eventual::step::{Action, Answer, Counters, Local, Step};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::VersionVector;
+use ringkv_wire::eventual::in_place::has_siblings;
 use ringkv_wire::eventual::object::{Object, ObjectKey};
 use ringkv_wire::eventual::peer::{Body, Objects};
-use ringkv_wire::eventual::request::{OpResult, Operations};
+use ringkv_wire::eventual::request::{OpResult, Operations, Request};
 use ringkv_wire::ids::MemberId;
 use ringkv_wire::limits::VALUE_BYTES_MAX;
-use ringkv_wire::ring::topology::ReplicaRole;
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
 use ringkv_wire::status::Status;
 use ringkv_wire::version;
 use std::collections::BTreeMap;
@@ -47,6 +48,37 @@ pub(super) struct PendingRead<T> {
     differences: BTreeMap<usize, Vec<(MemberId, Option<Object>)>>,
 }
 
+/// A get at R = 1 that the caller answers from the tree, without a step. It is valid until the replica's next step.
+#[derive(Debug)]
+pub struct SoleRead {
+    resolve: Resolve,
+    durable_index: u64,
+    keys: u64,
+    keys_with_siblings: u64,
+}
+
+impl SoleRead {
+    /// Returns whether the object with `version` may leave the store. If not, the get must wait in [`Replica::step`].
+    #[inline]
+    pub fn may_reveal(&self, version: u64) -> bool {
+        version::index_of(version) <= self.durable_index
+    }
+
+    /// Counts a key of the reply, with its encoded object if it has one.
+    #[inline]
+    pub fn count(&mut self, object: Option<&[u8]>) {
+        self.keys += 1;
+        self.keys_with_siblings += u64::from(self.resolve == Resolve::Siblings && object.is_some_and(has_siblings));
+    }
+
+    /// Adds the keys to `counters`, once the reply is complete.
+    pub fn finish(self, counters: &mut Counters) {
+        counters.eventual_reads += self.keys;
+        counters.eventual_reads_in_place += self.keys;
+        counters.sibling_reads += self.keys_with_siblings;
+    }
+}
+
 /// Returns the index of the newest log entry that has written one of `locals`.
 fn newest_index(locals: &[Local]) -> u64 {
     let version = |local: &Local| if let Local::Found(_, version) = local { *version } else { 0 };
@@ -54,6 +86,13 @@ fn newest_index(locals: &[Local]) -> u64 {
 }
 
 impl<T> Replica<T> {
+    /// Admits a `get` whose R is 1. Returns `None` if a step would reject it or ask other owners. The caller checks the
+    /// keys with [`Replica::owns`].
+    pub fn begin_sole_read(&self, map: &ClusterMap, get: &Request) -> Option<SoleRead> {
+        let Ok((resolve, 1)) = self.admit(map, get, &[]) else { return None };
+        Some(SoleRead { resolve, durable_index: self.journal.durable_index(), keys: 0, keys_with_siblings: 0 })
+    }
+
     pub(super) fn start_read(
         &mut self,
         cx: &mut Step<'_, T>,
@@ -245,8 +284,7 @@ fn count_reads<T>(cx: &mut Step<'_, T>, resolve: Resolve, results: &[OpResult]) 
     for result in results.iter().filter(|result| !matches!(result, OpResult::Failed(_))) {
         cx.out.counters.eventual_reads += 1;
         if let (Resolve::Siblings, OpResult::Found(bytes)) = (resolve, result) {
-            let has_siblings = Object::decode(bytes.clone()).is_ok_and(|object| object.items.len() > 1);
-            cx.out.counters.sibling_reads += u64::from(has_siblings);
+            cx.out.counters.sibling_reads += u64::from(has_siblings(bytes));
         }
     }
 }

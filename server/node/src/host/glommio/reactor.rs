@@ -1,8 +1,8 @@
 //! The reactor of a glommio core: the task that drives io_uring and decides when the core sleeps.
 //!
 //! Each iteration of [`drive`] submits queued sends, processes completions, wakes the stores whose deadline has passed,
-//! and yields to the other tasks. An idle core first busy-polls for the configured spin time, and then parks in
-//! `io_uring_enter`.
+//! then the tasks that wait in the [`CoreScheduler`], and yields to them. An idle core first busy-polls for the
+//! configured spin time, and then parks in `io_uring_enter`.
 //!
 //! That call is the only place where a core sleeps. Sockets, files, timers and wake-ups from other threads all complete
 //! in the core's io_uring instance, so the kernel ends the sleep. The glommio executor only runs the ready tasks in
@@ -12,6 +12,7 @@
 use crate::host::glommio::GlommioHost;
 use crate::host::glommio::conn::Conn;
 use crate::host::glommio::remote_waker::RemoteWaker;
+use crate::host::scheduler::{CoreIo, CoreScheduler};
 use crate::sys::clock;
 use ringkv_storage::disk::uring::driver::{Uring, UringError};
 use ringkv_storage::disk::uring::provided::ProvidedBuffers;
@@ -31,6 +32,7 @@ pub(super) struct Reactor {
     pub buffers: ProvidedBuffers,
     /// Delivers wake-ups from other threads.
     pub remote_waker: RemoteWaker,
+    pub scheduler: Rc<CoreScheduler>,
     stores: RefCell<Vec<Weak<GlommioHost>>>,
     /// Connections with bytes to send, in the order in which they first queued bytes.
     dirty: RefCell<Vec<Rc<Conn>>>,
@@ -46,6 +48,7 @@ impl Reactor {
             uring,
             buffers,
             remote_waker,
+            scheduler: CoreScheduler::new(),
             stores: RefCell::default(),
             dirty: RefCell::default(),
             stopped: Cell::new(false),
@@ -108,6 +111,17 @@ impl Reactor {
     }
 }
 
+impl CoreIo for Reactor {
+    fn has_input(&self) -> bool {
+        self.uring.has_task_work() || self.live_stores().any(|store| store.table.event_bytes() > 0)
+    }
+
+    fn submit(&self) {
+        self.flush();
+        self.uring.submit();
+    }
+}
+
 /// Drives io_uring until [`Reactor::stop`], then drains it. After an error, no further operation completes.
 pub(super) async fn drive(reactor: &Reactor) -> Result<(), UringError> {
     let executor = glommio::executor();
@@ -115,15 +129,24 @@ pub(super) async fn drive(reactor: &Reactor) -> Result<(), UringError> {
     while !reactor.stopped.get() {
         reactor.flush();
         let polled = reactor.uring.poll()?;
-        let now_ns = clock::boot_ns();
+        // A completed send has queued the connection's next one, which must not wait for a whole stretch.
+        reactor.uring.submit();
+        let mut now_ns = clock::boot_ns();
+        reactor.scheduler.end_stretch(now_ns);
         let woken = reactor.wake_due(now_ns);
+        let has_waiting = reactor.scheduler.has_waiting();
+        if has_waiting {
+            reactor.scheduler.wake_waiting();
+        }
         // The executor runs tasks in the order of their wake-ups. If none has run since the last yield, none is ready.
-        if reactor.made_progress.take() || !polled.is_idle() || woken > 0 {
+        if reactor.made_progress.take() || !polled.is_idle() || woken > 0 || has_waiting {
             busy_ns = now_ns;
         } else if now_ns - busy_ns >= reactor.spin_ns {
             debug_assert!(reactor.dirty.borrow().is_empty(), "a core must not park with unsent bytes");
             reactor.uring.wait_timeout(reactor.park_timeout(now_ns))?;
+            now_ns = clock::boot_ns();
         }
+        reactor.scheduler.begin_stretch(now_ns);
         executor.yield_now().await;
     }
     reactor.uring.shutdown()

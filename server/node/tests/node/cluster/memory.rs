@@ -113,6 +113,27 @@ fn watcher_that_never_reads_gets_few_replies() {
     (0..4).for_each(|_| assert_eq!(watch.next_batch().wait().unwrap().events.len(), 1));
 }
 
+/// Returns the minor page faults of the page pool's thread in process `pid`.
+fn page_pool_faults(pid: u32) -> Option<u64> {
+    std::fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten().find_map(|thread| {
+        let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;
+        stat.split_once("(page-pool)")?.1.split_whitespace().nth(7)?.parse().ok()
+    })
+}
+
+#[test]
+fn page_pool_touches_memory_only_once_the_memtables_grow() {
+    let mut cluster = small_node("256MiB");
+    let pid = cluster.process(1).pid();
+    let faults = || eventually(|| page_pool_faults(pid).ok_or("the node has no page pool"));
+    // The smallest reserve has more than 1 MiB in small pages.
+    let pages = MIB / rustix::param::page_size() as u64;
+    load(&cluster.client(), 50, 100);
+    assert!(faults() < pages);
+    load(&cluster.client(), 300, 4_000);
+    wait_for(faults, |&faults| faults > pages);
+}
+
 #[test]
 fn too_small_a_budget_is_refused() {
     let mut cluster = Cluster::plan(ClusterSpec { memory: "100MiB", ..ClusterSpec::default() });

@@ -8,6 +8,7 @@ use crate::store::handlers::event::Event;
 use crate::store::net::{Inbound, ReplyTo};
 use crate::store::wal::WriteInput;
 use bytes::Bytes;
+use ringkv_storage::throttle::scheduler::Activity;
 use ringkv_wire::eventual::peer::Message;
 use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, StoreId};
@@ -124,10 +125,10 @@ impl Store {
                 Ok(request) => self.reads().on_query_request(now, reply_to, request),
                 Err(_) => self.replies().reject(reply_to, Status::Malformed),
             },
-            Kind::Eventual => self.eventual().on_eventual_request(now, reply_to, body),
+            Kind::Eventual => return self.eventual().on_eventual_request(now, reply_to, body),
             Kind::Map => self.replies().on_map_request(reply_to, body),
             Kind::Admin => self.run_admin_request(now, reply_to, &body),
-            Kind::Status => self.on_status_request(reply_to, &body),
+            Kind::Status => Activity::Status.run(|| self.on_status_request(reply_to, &body)),
             Kind::Progress => self.events.push(Event::LargeInput(reply_to.id)),
             Kind::Heartbeat => match self.health().on_heartbeat(now, peer, link, body) {
                 Ok(true) => {}
@@ -189,7 +190,7 @@ impl Store {
 
     /// Passes the writes that may leave the write queue to their replicas. Requests that leave together share entries.
     pub(super) fn release_writes(&mut self, now: Now) {
-        let keys_read = self.counters.reads + self.eventual.keys_read;
+        let keys_read = self.keys_read();
         let open_writes = self.consensus.pending_operations() + self.eventual.open_writes;
         self.wal.writes.observe_load(now, keys_read, open_writes, self.wal.batches_in_flight() > 0);
         if self.wal.writes.try_release(now, &mut self.counters) {

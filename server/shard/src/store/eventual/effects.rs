@@ -4,7 +4,7 @@ use super::{Machine, Token};
 use crate::node_context::NodeContext;
 use crate::store::handlers::EventualHandler;
 use crate::store::handlers::event::Event;
-use crate::store::net::PeerLinks;
+use crate::store::net::{PeerLinks, ReplyTo};
 use crate::store::shard_state::ReplicaKey;
 use ringkv_core::eventual::{Action, Answer, Peers, Replica, Step};
 use ringkv_core::link_health::LinkHealth;
@@ -188,14 +188,19 @@ impl EventualHandler<'_> {
         self.eventual.scratch = body;
     }
 
+    /// Returns the header of a successful reply. Its log time is that of the connection's clock.
+    pub(super) fn reply_header(&mut self, shard: ShardId, reply_to: ReplyTo) -> StatusHeader {
+        let generation = self.shards.eventual.get(&shard).map(|state| state.generation).unwrap_or_default();
+        let age_ns = self.env.timing.iteration_start().boot_ns.saturating_sub(self.net.conns.opened_ns(reply_to.conn));
+        let log_time_ms = age_ns / 1_000_000 + 1;
+        StatusHeader { shard, generation, log_time_ms, ..self.replies().status_header(None, Status::Ok) }
+    }
+
     pub(super) fn send_eventual_reply(&mut self, shard: ShardId, token: Token, answer: Result<Answer, Status>) {
         let Token { reply_to, bytes, writes } = token;
         self.eventual.open_writes -= writes;
         self.eventual.request_bytes.remove(reply_to.tenant, bytes);
-        let generation = self.shards.eventual.get(&shard).map(|state| state.generation).unwrap_or_default();
-        let age_ns = self.env.timing.iteration_start().boot_ns.saturating_sub(self.net.conns.opened_ns(reply_to.conn));
-        let log_time_ms = age_ns / 1_000_000 + 1;
-        let header = StatusHeader { shard, generation, log_time_ms, ..self.replies().status_header(None, Status::Ok) };
+        let header = self.reply_header(shard, reply_to);
         let Answer { status, copies, quorum, results, timestamp } = match answer {
             Ok(answer) => answer,
             Err(status) => return self.replies().reject_with(reply_to, StatusHeader { status, ..header }),

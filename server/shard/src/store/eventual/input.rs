@@ -24,7 +24,7 @@ use ringkv_wire::packer::Packer;
 use ringkv_wire::status::Status;
 
 /// Size of the objects after which one step reads no further keys.
-const STEP_BYTES: usize = 1 << 20;
+pub(super) const STEP_BYTES: usize = 1 << 20;
 /// Number of keys that are looked up together, in memory or on disk.
 const LOOKUP_KEYS: usize = 16;
 /// Maximum number of jobs of one lane that read from the disk at the same time.
@@ -88,7 +88,16 @@ impl Default for Queues {
 }
 
 impl EventualHandler<'_> {
-    pub(crate) fn on_eventual_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
+    /// Handles a client's request. Returns whether it was a get that is answered already, and so needs no other stage.
+    pub(crate) fn on_eventual_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) -> bool {
+        let is_served = self.get_in_place(now, reply_to, &body).is_some();
+        if !is_served {
+            self.queue_request(now, reply_to, body);
+        }
+        is_served
+    }
+
+    fn queue_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) {
         let bytes = body.len() + JOB_OVERHEAD_BYTES;
         let Ok(request) = Request::decode(body) else { return self.replies().reject(reply_to, Status::Malformed) };
         let op = self.count_eventual_request(&request);

@@ -8,6 +8,7 @@ use crate::store::shard_state::ReplicaKey;
 use bytes::Bytes;
 use ringkv_core::eventual::{Rows, Scan};
 use ringkv_storage::error::StorageError;
+use ringkv_storage::throttle::scheduler::Activity;
 use ringkv_storage::tree::{Page, PageLimits, Tree};
 use ringkv_wire::eventual::log::OBJECTS;
 
@@ -23,6 +24,7 @@ impl EventualHandler<'_> {
     pub(super) fn start_scan(&mut self, key: ReplicaKey, Scan { ranges, is_salvage, purpose }: Scan) {
         let tree = self.shards.eventual[&key.shard].tree.clone();
         self.env.spawn(async move {
+            Activity::Scan.enter();
             let rows = scan(&tree, &ranges, is_salvage).await.ok();
             TaskResult::Eventual(Box::new(EventualTaskResult::Scanned(key, purpose, rows)))
         });

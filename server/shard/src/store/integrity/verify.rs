@@ -11,6 +11,8 @@ use crate::store::throttle::Throttle;
 use ringkv_core::verifier::{DueStep, Hashed};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::key::{Direction, KeyRange};
+use ringkv_storage::throttle::scheduler::Activity;
+use ringkv_storage::throttle::yield_budget::YieldBudget;
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::eventual::log::OBJECTS;
 use ringkv_wire::eventual::object::ObjectKey;
@@ -43,6 +45,7 @@ fn spawn_hashing(
     debug_assert!(!state.maintenance.is_hashing, "a replica hashes one range at a time");
     state.maintenance.is_hashing = true;
     env.host.spawn(throttle.cpu.throttled(env, async move {
+        Activity::Verification.enter();
         let result = hash.await.map(|it| Hashed { elapsed_ns: host.boot_ns().saturating_sub(began_ns), ..it });
         TaskResult::Integrity(Box::new(IntegrityTaskResult::Hashed { key, result }))
     }));
@@ -66,7 +69,10 @@ impl ApplyHandler<'_> {
             let mut keys = 0;
             let mut bytes = 0;
             let mut next = None;
+            let mut budget = YieldBudget::default();
             while let Some((keyspace, key, value)) = rows.next().await? {
+                // The iterator charges only the keys.
+                budget.consume(value.value.len()).await;
                 // These keys depend on when the replica has flushed and purged.
                 if keyspace == INTERNAL_KEYSPACE || map.is_dropped(keyspace.owner()) {
                     continue;

@@ -45,6 +45,7 @@ impl Store {
         StoreStatus {
             uptime_ms: now_ns.saturating_sub(self.meter.opened_ns) / 1_000_000,
             latency: latency(&self.meter.totals),
+            stalls: self.env.host.stalls(),
             load: self.shards.iter().map(of_raft).chain(eventual.replicas.iter().filter_map(of_eventual)).collect(),
             keyspace_sizes: self.shards.limited_sizes(&self.env.map),
             hot_keys: if shows_keys { self.meter.hot_keys.report(now_ns) } else { Vec::new() },
@@ -80,7 +81,7 @@ impl Store {
             debt_bytes: engine.debt_bytes,
             sorted_runs: engine.runs_max as u64,
             disk_full: self.wal.lacks_space(&self.env).into(),
-            memtable_bytes: (engine.memtable_bytes + engine.spare_bytes) as u64,
+            memtable_bytes: engine.memtable_bytes as u64,
             pins: pins.count,
             pinned_memory_bytes: pins.memory_bytes,
             pinned_disk_bytes: pins.disk_bytes,
@@ -91,6 +92,7 @@ impl Store {
         };
         StoreMetrics {
             opened_ns: self.meter.opened_ns,
+            stalls: self.env.host.stalls(),
             failure: self.env.failed.as_ref().map(|error| error.to_string()),
             is_awaiting_reset: self.env.is_awaiting_reset(),
             conditions: self.health.conditions.standing().iter().map(|it| it.cause).collect(),

@@ -8,6 +8,8 @@
 
 use crate::store::env::Env;
 use crate::store::env::mailbox::TaskResult;
+use futures_util::FutureExt;
+use ringkv_storage::throttle::yield_budget::yield_now;
 use ringkv_wire::ids::Now;
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -93,6 +95,8 @@ impl CpuThrottle {
     ) -> impl Future<Output = ()> + use<J> {
         let clock = env.host.clone();
         let host = env.host.clone();
+        // A host may start a task within `spawn`, which would add the job's first slice to the iteration.
+        let job = yield_now().then(|()| job);
         self.wrap(env.mailbox.report(job), move || clock.boot_ns(), move || host.wake())
     }
 

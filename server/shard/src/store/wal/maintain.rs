@@ -7,6 +7,7 @@ use crate::store::env::Env;
 use crate::store::env::mailbox::TaskResult;
 use crate::store::wal::WalState;
 use ringkv_storage::error::StorageError;
+use ringkv_storage::throttle::scheduler::Activity;
 use ringkv_wire::ids::Now;
 
 /// Interval between rounds while the WAL is active, ns.
@@ -50,7 +51,10 @@ impl WalState {
             self.maintaining = true;
             self.next_maintain_ns = u64::MAX;
             let maintenance = self.storage.maintain();
-            env.spawn(async move { TaskResult::WalMaintained { result: maintenance.await } });
+            env.spawn(async move {
+                Activity::WalMaintenance.enter();
+                TaskResult::WalMaintained { result: maintenance.await }
+            });
             return false;
         }
         let (surveyed_ns, position) = self.last_survey;

@@ -19,7 +19,11 @@ fn size(harness: &Harness, node: NodeId, item: DiskItem) -> u64 {
     let survey = harness.survey();
     let disk = &survey.disks()[&node].usage;
     let error_bytes = disk.items.values().sum::<u64>().abs_diff(disk.total_bytes - disk.free_bytes);
-    assert!(error_bytes <= UNREPORTED_BYTES_MAX * u64::from(survey.map.node(node).unwrap().stores), "{disk:?}");
+    assert!(
+        error_bytes
+            <= UNREPORTED_BYTES_MAX * u64::from(survey.map.node(node).expect("the node reports its disk").stores),
+        "{disk:?}"
+    );
     disk.bytes(item)
 }
 

@@ -16,6 +16,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringkv_core::share::{Shares, Tenant};
 use ringkv_core::transaction::{Claim, KeyLock, Wait};
 use ringkv_storage::error::StorageError;
+use ringkv_storage::throttle::scheduler::Activity;
 use ringkv_storage::tree::{Lookup, LookupKey, Value};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{
@@ -330,6 +331,7 @@ impl ReadHandler<'_> {
         let key = self.shards[slot].key();
         let now_ms = self.shards.read_time_ms(slot, &header);
         self.env.spawn(async move {
+            Activity::DiskRead.enter();
             let expired_ms = Cell::new(0);
             let result = |got: Result<Option<Value>, StorageError>| match got {
                 Ok(Some(found)) if found.expiry_ms <= read.expired_until_ms(now_ms) => {

@@ -11,6 +11,7 @@ use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
 use ringkv_core::raft::Input;
 use ringkv_core::sessions::StoredState;
 use ringkv_storage::error::StorageError;
+use ringkv_storage::throttle::scheduler::Activity;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_storage::wal::{HardState, Record, ReplicaState, ShardState as ShardRecord};
 use ringkv_wire::ids::{MemberId, Now};
@@ -79,6 +80,7 @@ impl SnapshotHandler<'_> {
         self.shards[slot].replica.installing = true;
         let installation = Installation { key: self.shards[slot].key(), at, source };
         self.env.spawn(async move {
+            Activity::Snapshot.enter();
             let result = install.await;
             TaskResult::Snapshot(SnapshotTaskResult::Installed { installation, result })
         });

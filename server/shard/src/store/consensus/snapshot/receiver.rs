@@ -11,6 +11,7 @@ use bytes::Bytes;
 use ringkv_core::space::Level;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::DiskError;
+use ringkv_storage::throttle::scheduler::Activity;
 use ringkv_storage::tree::{CompactionHold, FlushPoint, SnapshotReceiver};
 use ringkv_wire::ids::{MemberId, Now, ShardId};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody};
@@ -312,6 +313,7 @@ impl SnapshotHandler<'_> {
             Ok(())
         };
         self.env.spawn(async move {
+            Activity::Snapshot.enter();
             let result = write.await;
             TaskResult::Snapshot(SnapshotTaskResult::ChunksWritten { key, snapshot, result })
         });

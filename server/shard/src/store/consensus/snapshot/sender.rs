@@ -9,6 +9,7 @@ use crate::store::shard_state::{ReplicaKey, Slot, TreeWriter};
 use bytes::Bytes;
 use ringkv_core::raft::{Input, PeerStatus, ProgressState};
 use ringkv_storage::error::StorageError;
+use ringkv_storage::throttle::scheduler::Activity;
 use ringkv_storage::tree::{CompactionHold, TableSet};
 use ringkv_wire::ids::{MemberId, Now};
 use ringkv_wire::msg::config::Configuration;
@@ -362,6 +363,7 @@ impl SnapshotHandler<'_> {
         }
         let Some(tables) = tables else { return };
         self.env.spawn(async move {
+            Activity::Snapshot.enter();
             let result = tables.read(table, offset, (bytes as usize).min(CHUNK_BYTES_MAX)).await;
             TaskResult::Snapshot(SnapshotTaskResult::ChunkRead { key, to, snapshot, at, result })
         });

@@ -2,24 +2,57 @@
 
 use super::stage::{Stage, assert_caught};
 use crate::harness::Setup;
+use crate::harness::eventual::blind_put;
 use kvsim::world::flaw::SyncMode;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::peer::Body;
-use ringkv_wire::eventual::request::{Operations, Request, Update};
+use ringkv_wire::eventual::request::{OpResult, Operations, Reply, Request, Update};
 use ringkv_wire::frame::Kind;
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::status::Status;
+use std::cell::Cell;
+
+/// A node's Raft replicas share the WAL, and their checks would end a run with delayed syncs first.
+fn without_raft_sync_checks() -> Setup {
+    Setup { ignored_violations: &["Persist before send", "durable on less than a majority"], ..Setup::eventual() }
+}
 
 #[test]
 fn sync_acknowledged_early() {
-    // The node's Raft replicas share the WAL, and their checks would end the run first.
-    let ignored_violations = &["Persist before send", "durable on less than a majority"];
-    let setup = || Setup { ignored_violations, ..Setup::eventual() };
-    assert_caught("Dot before sync", setup, |stage| {
+    assert_caught("Dot before sync", without_raft_sync_checks, |stage| {
         let [a, ..] = stage.owners::<3>();
         stage.plant_in_disk(a, SyncMode::Delayed(100_000_000));
         stage.add_sibling(&stage.key("alice").via(a), "milk");
     });
+}
+
+#[test]
+fn unsynced_dot_read_in_place() {
+    let runs_up_to_the_read = Cell::new(0);
+    assert_caught("Dot before sync", without_raft_sync_checks, |stage| {
+        // Only the read reveals the dot, because the replica has no peer and the reply to the write is withheld.
+        let keyspace = stage.create("sole", Resolve::Siblings, 1);
+        let owner = stage.cluster.map().shard_of(keyspace, b"alice").unwrap().replicas[0].store.node;
+        let cart = stage.caller.eventual(keyspace, "alice");
+        stage.add_sibling(&stage.caller.eventual(keyspace, "bob"), "eggs");
+        stage.plant_in_disk(owner, SyncMode::Delayed(20_000_000_000));
+        assert!(stage.values(&cart).is_empty());
+        stage.plant_for_clients(|message| {
+            let (Kind::EventualReply, Ok(reply)) = (message.kind, Reply::decode(message.body.clone())) else { return };
+            if matches!(reply.results[..], [OpResult::Written(_)]) {
+                message.kind = Kind::Progress;
+                message.id = 0;
+                message.body.clear();
+            }
+        });
+        let key = cart.clone();
+        stage.spawn(async move { key.update(blind_put("milk")).await });
+        stage.sleep(200);
+        runs_up_to_the_read.set(runs_up_to_the_read.get() + 1);
+        assert_eq!(stage.values(&cart), ["milk"]);
+        stage.wait_until("both reads were served in place", || stage.counter("eventual_reads_in_place") == 2);
+    });
+    assert_eq!(runs_up_to_the_read.get(), 2, "the read must be the first violation");
 }
 
 /// Removes an acknowledged write from the end of its coordinator's log, and lets that coordinator write again.

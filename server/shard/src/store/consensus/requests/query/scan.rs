@@ -1,7 +1,8 @@
 //! Serves the pages of scans. See `docs/design/requests.md`.
 //!
-//! A confirmed page waits for its turn in a queue, and then for the key order of the memtables if that lags. The event
-//! loop fixes the page's view of the tree, and a task reads it. A state later than the confirmed one is equally valid.
+//! A confirmed page waits for its turn in a queue. The event loop then reads it in place if it is small and cached,
+//! within one budget per iteration. Any other page waits for the key order of the memtables if that lags. The loop
+//! fixes its view of the tree, and a task reads it. A state later than the confirmed one is equally valid.
 //!
 //! The page of a pin shares the queue. It needs no confirmation and no replica.
 
@@ -17,13 +18,16 @@ use bytes::Bytes;
 use ringkv_core::share::FairQueue;
 use ringkv_core::transaction::{Claim, KeyLock, Wait};
 use ringkv_storage::error::StorageError;
-use ringkv_storage::tree::{Page, PageLimits};
+use ringkv_storage::key::Record;
+use ringkv_storage::throttle::scheduler::Activity;
+use ringkv_storage::tree::{InPlaceReader, NeedsTask, Page, PageEnd, PageLimits};
 use ringkv_wire::ids::{KeyspaceId, Now};
 use ringkv_wire::limits::VALUE_BYTES_MAX;
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::msg::pin::{PinPoint, PinnedScan};
 use ringkv_wire::msg::query::Query;
 use ringkv_wire::msg::scan::{SCAN_BYTES_MAX, SCAN_ROWS_MAX, ScanNext, ScanRequest, ScanRow};
+use ringkv_wire::range::KeyRange;
 use ringkv_wire::status::Status;
 use ringkv_wire::value::ttl_left;
 
@@ -39,12 +43,19 @@ const WAITING_OVERHEAD_BYTES: usize = 1024;
 const WAIT_NS_MAX: u64 = 500_000_000;
 /// Maximum number of keys that one page examines.
 const RECORDS_MAX: usize = 8192;
+/// Maximum capacity of [`Scans::spare_payload`], in bytes.
+const SPARE_PAYLOAD_BYTES_MAX: usize = 32 << 10;
 
 /// The scan pages of a store that are in progress.
 #[derive(Default)]
 pub(crate) struct Scans {
     waiting: FairQueue<Box<PendingPage>>,
     running: usize,
+    in_place: InPlaceReader,
+    /// The start of the iteration for which the budget of `in_place` was refilled, boot ns.
+    refilled_ns: u64,
+    /// An empty buffer, kept to reuse its allocation for the pages that are read in place.
+    spare_payload: Vec<u8>,
 }
 
 pub(crate) struct PendingPage {
@@ -126,7 +137,7 @@ impl QueryHandler<'_> {
         match result {
             // The page itself puts the few writes since the task in order.
             ScanTaskResult::Ordered(pending) => self.start_page(pending, true),
-            ScanTaskResult::Read(pending, Ok(page)) => self.finish_page(*pending, &page),
+            ScanTaskResult::Read(pending, Ok(page)) => self.finish_page(&pending, &page),
             ScanTaskResult::Read(pending, Err(error)) => self.fail_page(&pending, &error),
         }
         self.start_waiting_pages(now);
@@ -144,7 +155,7 @@ impl QueryHandler<'_> {
         }
     }
 
-    /// Spawns the next task of a page, or rejects the page.
+    /// Serves a page in place, spawns its next task, or rejects it.
     fn start_page(&mut self, mut pending: Box<PendingPage>, is_ordered: bool) {
         if let Some(at) = pending.pin {
             return self.start_pinned_page(pending, at);
@@ -161,28 +172,61 @@ impl QueryHandler<'_> {
         if let Some(key) = locked.as_ref().filter(|key| pending.request.starts_at(key)) {
             return self.await_unlock(slot, &pending, key.clone());
         }
+        pending.header.index = state.replica.applied();
+        let range = range_before(&pending.request, locked.as_ref());
+        if self.serve_in_place(slot, &pending, &range, locked.clone()).is_ok() {
+            return;
+        }
+        let state = &self.shards[slot];
         self.queries.scans.running += 1;
         if !is_ordered && state.tree.needs_ordering() {
             let tree = state.tree.clone();
             return self.env.spawn(async move {
+                Activity::Scan.enter();
                 tree.order_memtables().await;
                 TaskResult::Scan(ScanTaskResult::Ordered(pending))
             });
         }
-        pending.header.index = state.replica.applied();
-        let mut range = pending.request.range.clone();
         let limits = page_limits(&pending.request);
-        match &locked {
-            Some(key) if limits.reverse => range.start = [key, &[0][..]].concat().into(),
-            Some(key) => range.end = Some(key.clone()),
-            None => {}
-        }
         let page = state.tree.page(pending.keyspace, &range.start, range.end.as_deref(), limits);
         let now_ms = self.shards.read_time_ms(slot, &pending.header);
         self.env.spawn(async move {
+            Activity::Scan.enter();
             let encoded = encode(page, now_ms, locked).await;
             TaskResult::Scan(ScanTaskResult::Read(pending, encoded))
         });
+    }
+
+    /// Reads `range` and finishes the page within this iteration. The range ends before the key `locked`, if any.
+    fn serve_in_place(
+        &mut self,
+        slot: Slot,
+        pending: &PendingPage,
+        range: &KeyRange,
+        locked: Option<Bytes>,
+    ) -> Result<(), NeedsTask> {
+        let scans = &mut self.queries.scans;
+        let iteration_ns = self.env.timing.iteration_start().boot_ns;
+        if std::mem::replace(&mut scans.refilled_ns, iteration_ns) != iteration_ns {
+            scans.in_place.refill();
+        }
+        let now_ms = self.shards.read_time_ms(slot, &pending.header);
+        let mut page = EncodedPage::new(std::mem::take(&mut scans.spare_payload));
+        let end = scans.in_place.read(
+            &self.shards[slot].tree,
+            pending.keyspace,
+            (&range.start, range.end.as_deref()),
+            page_limits(&pending.request),
+            |key, record| page.push_row(key, record, now_ms),
+        )?;
+        page.push_end(end, locked);
+        self.counters.scan_pages_in_place += 1;
+        self.finish_page(pending, &page);
+        if page.payload.capacity() <= SPARE_PAYLOAD_BYTES_MAX {
+            page.payload.clear();
+            self.queries.scans.spare_payload = page.payload;
+        }
+        Ok(())
     }
 
     #[cold]
@@ -210,6 +254,7 @@ impl QueryHandler<'_> {
         }
         self.queries.scans.running += 1;
         self.env.spawn(async move {
+            Activity::Scan.enter();
             let range = &pending.request.range;
             let limits = page_limits(&pending.request);
             let page = view.page(pending.keyspace, &range.start, range.end.as_deref(), limits).await;
@@ -233,7 +278,7 @@ impl QueryHandler<'_> {
         }
     }
 
-    fn finish_page(&mut self, pending: PendingPage, page: &EncodedPage) {
+    fn finish_page(&mut self, pending: &PendingPage, page: &EncodedPage) {
         let Some(now_ms) = page.overdue_at_ms.filter(|_| pending.read.on_expired != OnExpired::Serve) else {
             self.counters.scan_pages += 1;
             self.counters.scan_rows += page.rows;
@@ -244,10 +289,10 @@ impl QueryHandler<'_> {
         match self.shards.slot_of(pending.replica).filter(|&slot| self.shards[slot].replica.is_leader()) {
             // Wait for all of `now_ms`, because further rows take the places of the expired ones.
             Some(slot) if pending.read.on_expired == OnExpired::Await => {
-                self.raft().await_expiry(slot, pending.read, now_ms)
+                self.raft().await_expiry(slot, pending.read.clone(), now_ms)
             }
-            Some(_) => self.reject_page(&pending, Status::Busy),
-            None => self.reject_page(&pending, Status::NotLeader),
+            Some(_) => self.reject_page(pending, Status::Busy),
+            None => self.reject_page(pending, Status::NotLeader),
         }
     }
 
@@ -278,6 +323,17 @@ impl QueryHandler<'_> {
     }
 }
 
+/// Returns the part of the request's range that the page reaches before the key `locked`.
+fn range_before(request: &ScanRequest, locked: Option<&Bytes>) -> KeyRange {
+    let mut range = request.range.clone();
+    match locked {
+        Some(key) if request.reverse => range.start = [key, &[0][..]].concat().into(),
+        Some(key) => range.end = Some(key.clone()),
+        None => {}
+    }
+    range
+}
+
 fn page_limits(request: &ScanRequest) -> PageLimits {
     let ScanRequest { rows, bytes, keys_only, oversized_start, reverse, .. } = *request;
     let rows = rows.min(SCAN_ROWS_MAX) as usize;
@@ -288,18 +344,34 @@ fn page_limits(request: &ScanRequest) -> PageLimits {
 /// Reads a page, and returns the payload of its reply with the TTLs that remain at log time `now_ms`. The page's
 /// range ends before the key `locked`, if there is one.
 async fn encode(page: Page<StoreDisk>, now_ms: u64, locked: Option<Bytes>) -> Result<EncodedPage, StorageError> {
-    let mut encoded = EncodedPage { payload: Vec::with_capacity(2048), rows: 0, overdue_at_ms: None };
-    let read = page.read(|key, record| {
+    let mut encoded = EncodedPage::new(Vec::new());
+    let end = page.read(|key, record| encoded.push_row(key, record, now_ms)).await?;
+    encoded.push_end(end, locked);
+    Ok(encoded)
+}
+
+impl EncodedPage {
+    fn new(mut payload: Vec<u8>) -> EncodedPage {
+        payload.reserve(2048);
+        EncodedPage { payload, rows: 0, overdue_at_ms: None }
+    }
+
+    /// Appends a row with the TTL that remains at log time `now_ms`.
+    #[inline]
+    fn push_row(&mut self, key: &[u8], record: Record<'_>, now_ms: u64) {
         let ttl_ms = ttl_left(record.expiry_ms, now_ms).map_or(0, |ttl| ttl.as_millis() as u64);
         let value = record.value.unwrap_or_default();
-        ScanRow { key, value, version: record.version, ttl_ms }.encode(&mut encoded.payload);
-        encoded.rows += 1;
+        ScanRow { key, value, version: record.version, ttl_ms }.encode(&mut self.payload);
+        self.rows += 1;
         if record.expiry_ms <= now_ms {
-            encoded.overdue_at_ms = Some(now_ms);
+            self.overdue_at_ms = Some(now_ms);
         }
-    });
-    let next = read.await?.map(|end| ScanNext { key: end.next_key.into(), row_bytes: end.next_row_bytes as u32 });
-    let next = next.or(locked.map(|key| ScanNext { key, row_bytes: 0 }));
-    ScanNext::encode_end(next.as_ref(), &mut encoded.payload);
-    Ok(encoded)
+    }
+
+    /// Appends the start of the next page: `end`, or else the key `locked`.
+    fn push_end(&mut self, end: Option<PageEnd>, locked: Option<Bytes>) {
+        let next = end.map(|end| ScanNext { key: end.next_key.into(), row_bytes: end.next_row_bytes as u32 });
+        let next = next.or(locked.map(|key| ScanNext { key, row_bytes: 0 }));
+        ScanNext::encode_end(next.as_ref(), &mut self.payload);
+    }
 }
