@@ -32,6 +32,7 @@ const STORE: CentralType = CentralType {
         "store/open.rs",
         "store/meter/status.rs",
         "store/meter/report.rs",
+        "store/meter/disk.rs",
     ],
     methods_max: 60,
 };

@@ -101,8 +101,13 @@ const IMPORT_BANS: [ImportBan; 9] = [
     },
     ImportBan {
         folders: &["storage"],
-        // `util/pages.rs` maps anonymous memory only. The journal of the embedded database is a mapped file.
-        except: &["storage/src/disk", "storage/src/util/pages.rs", "storage/db/src/journal"],
+        // The files in `util` map anonymous memory only. The journal of the embedded database is a mapped file.
+        except: &[
+            "storage/src/disk",
+            "storage/src/util/pages.rs",
+            "storage/src/util/page_pool.rs",
+            "storage/db/src/journal",
+        ],
         banned: &["memmap2"],
         reason: "only the disk backends and the journal may map files",
     },
