@@ -16,7 +16,7 @@ use crate::boot::plan::{CorePlan, HostPlan};
 use crate::boot::probe::Probes;
 use crate::boot::store_factory::{NodeStoreFactory, StoreContext};
 use crate::cluster::{self, SharedMap};
-use crate::config::Config;
+use crate::config::{Config, StoreSettings};
 use crate::data_dir::{DataDir, Membership, saved_map};
 use crate::error::NodeError;
 use crate::host::HostKind;
@@ -59,10 +59,15 @@ fn main_runtime() -> Result<Runtime, NodeError> {
     runtime.map_err(|source| NodeError::Start { what: "the main thread's runtime", source })
 }
 
+/// Returns the free and the total size of the file system of `dir`, if it tells them.
+fn disk_bytes(dir: &DataDir) -> Option<[u64; 2]> {
+    let disk = rustix::fs::statvfs(dir.path()).ok().filter(|disk| disk.f_blocks > 0)?;
+    Some([disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)))
+}
+
 /// Checks that the disk and the limit of `open_files` descriptors allow `dir` to grow to `stores` stores.
 fn check_growth(dir: &DataDir, stores: u16, limits: &StoreLimits, open_files: u64) -> Result<(), NodeError> {
-    let disk = rustix::fs::statvfs(dir.path()).ok().filter(|disk| disk.f_blocks > 0);
-    let disk = disk.map(|disk| [disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)));
+    let disk = disk_bytes(dir);
     let identity = dir.identity();
     let map = (stores > identity.stores).then(|| saved_map::load(dir.path(), identity)).flatten();
     let others = map.iter().flat_map(|map| &map.nodes).filter(|node| node.incarnation != identity.incarnation);
@@ -199,7 +204,9 @@ fn open_within_budget(
     budget.store_limits(config.stores.unwrap_or(1), &config.store)?;
     let dir = DataDir::open(&config.data_dir, config.stores, new_stores)?;
     let stores = config.stores.unwrap_or(dir.identity().stores);
-    let limits = budget.store_limits(stores, &config.store)?;
+    let fitting_bytes = disk_bytes(&dir).map(|[_, total_bytes]| plan::segment_bytes(total_bytes, stores));
+    let settings = StoreSettings { segment_bytes: config.store.segment_bytes.or(fitting_bytes), ..config.store };
+    let limits = budget.store_limits(stores, &settings)?;
     tracing::info!(
         "the memory budget is {budget}; each store has up to {} MiB for memtables and {} MiB for its cache",
         limits.memtable_bytes_max() >> 20,

@@ -134,7 +134,7 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         "replaced",
         "A node that still has replicas was evicted, or a new node has taken its name.",
         "Wait for `kvctl moves`. The cluster rebuilds each replica whose shard has a majority. For the other shards, \
-         run `kvctl recover`, or drop their keyspaces.",
+         start the replaced node if it still has its data. Otherwise run `kvctl recover`, or drop their keyspaces.",
     ),
     (
         Cause::Failed,
@@ -170,7 +170,7 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         "A store's disk is down to its reserve (5% to 25%, or `store.disk_reserve_mib`), or takes no new files. A \
          shard takes new data only if most of its replicas have space.",
         "Free the largest item of `kvctl disk`, or enlarge the disk. If the disk has space, check its inodes, its \
-         quota and the node's log. No restart is needed.",
+         quota and the node's log. Writes then resume by themselves.",
     ),
     (
         Cause::DiskStalled,

@@ -226,7 +226,7 @@ pub fn find_node<'m>(map: &'m ClusterMap, text: &str) -> Result<&'m NodeInfo, Ad
         [node] => return Ok(node),
         [] if id.is_some_and(|id| map.is_removed(id)) => ("was removed; the nodes are", map.nodes.iter().collect()),
         [] => ("is not the ID, name or address of a node; the nodes are", map.nodes.iter().collect()),
-        _ => ("is ambiguous; give an ID or address that only one of these nodes has", found),
+        _ => ("is ambiguous; give the number of one of these nodes, without its `n`", found),
     };
     let lines = listed.iter().map(|node| format!("\n  {} at {}, {}", node.label(), node.address, node.state));
     Err(AdminError::Refused(format!("`{text}` {problem}:{}", String::from_iter(lines))))

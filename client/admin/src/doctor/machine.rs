@@ -254,8 +254,9 @@ fn disk_space(subject: &Subject, mut out: Reporter<'_>) {
     if let Some((free, total)) = disk.free_bytes.zip(disk.total_bytes) {
         let observed = format!("{} of {} free", ByteSize(free), ByteSize(total));
         // A tenth of a large disk is plenty for a node with little data.
-        let is_low = free < GIB || (free < total / 10 && free < subject.data_bytes.max(4 * GIB));
-        if free < subject.stores().saturating_mul(STORE_DISK_BYTES) {
+        let is_low = free < GIB.min(total / 2) || (free < total / 10 && free < subject.data_bytes.max(4 * GIB));
+        // The reserve of a small disk is a quarter of it.
+        if free < subject.stores().saturating_mul(STORE_DISK_BYTES).min(total / 4) {
             out.add(Error, "The disk is almost full. A store without space refuses writes.", remedy)
                 .on(subject, observed);
         } else if is_low {

@@ -74,7 +74,9 @@ pub fn node_note(map: &ClusterMap, node: &NodeInfo, answers: bool) -> Option<Str
         }
         (NodeState::Replaced, 0) if map.has_eventual_pool() => format!(
             "was replaced, and stays listed in case it returns with writes to eventual keyspaces. If its data is gone, \
-             run `kvctl node remove --force {id}`."
+             run `kvctl node remove --force {}`.",
+            // The successor's name may look like this ID.
+            id.0
         ),
         (NodeState::Active, 1..) if !answers => {
             let other = map.expected_nodes().find(|other| other.id > id && other.address == node.address)?.id;

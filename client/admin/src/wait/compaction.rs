@@ -92,7 +92,8 @@ impl<'a> Compaction<'a> {
     pub fn new(admin: &'a Admin, nodes: &[NodeId]) -> Result<Compaction<'a>, AdminError> {
         admin.require(Right::Admin)?;
         check_members(&admin.map, nodes)?;
-        let chosen = admin.map.expected_nodes().filter(|node| nodes.is_empty() || nodes.contains(&node.id));
+        let named = admin.map.nodes.iter().filter(|node| nodes.contains(&node.id));
+        let chosen = named.chain(admin.map.expected_nodes().filter(|_| nodes.is_empty()));
         let start = |store| StoreProgress { store, ..StoreProgress::default() };
         let nodes = chosen.map(|node| (node, node.store_ids().map(start).collect())).collect();
         Ok(Compaction { admin, id: ringkv_net::unique_id(), nodes })

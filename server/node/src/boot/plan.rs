@@ -162,6 +162,13 @@ pub fn limits(open_files: u64, stores: u16) -> ConnLimits {
     ConnLimits { handshakes_max: handshakes * usize::from(stores), clients_max, ..limits }
 }
 
+/// Returns the default size of a WAL segment on a file system of `total_bytes`. The preallocated segments of its
+/// `stores` would otherwise fill a small one.
+pub fn segment_bytes(total_bytes: u64, stores: u16) -> u64 {
+    let share_bytes = total_bytes / u64::from(stores.max(1)) / 32;
+    1 << share_bytes.clamp(4 << 20, StoreLimits::default().segment_bytes).ilog2()
+}
+
 /// Checks that a node can go from `before` to `stores` stores. `others` has the store count of each other node, and
 /// `disk` the free and the total bytes, if known.
 pub fn check_growth(

@@ -8,6 +8,7 @@ use crate::store::handlers::BackgroundHandler;
 use crate::store::handlers::event::Event;
 use crate::store::shard_state::{ManualStep, ReplicaKey, ShardState};
 use ringkv_core::commit_time::Timeout;
+use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::tree::FullCompaction;
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::admin::{AdminReply, CompactionReport};
@@ -18,6 +19,8 @@ use std::collections::VecDeque;
 const REQUESTS_MAX: usize = 64;
 /// Longest wait for a replica to apply its log, and for the WAL to shrink, ns. Both may need a quorum.
 const WAIT_NS: u64 = 5_000_000_000;
+/// The further time for which a flush is retried if it finds no space, ns.
+const SPACE_WAIT_NS: u64 = 15_000_000_000;
 /// Longest wait for the entry that advances log time. A follower gets it only if its leader is compacting too.
 const TIME_WAIT: Timeout = Timeout { min_ms: 1_000, commits: 4 };
 /// Log time counts as current if it is at most this far behind the request, ms. The leader's request may be earlier.
@@ -190,6 +193,18 @@ impl BackgroundHandler<'_> {
             state.maintenance.manual = None;
         }
         true
+    }
+
+    /// Gives up the requested compaction of a replica whose flush has failed, unless the next flush may succeed.
+    pub(crate) fn on_manual_flush_failed(&mut self, now: Now, key: ReplicaKey, error: &StorageError) {
+        let has_time = match self.shards.tree(key.shard).and_then(|state| state.maintenance.manual) {
+            Some(ManualStep::Flush { until_ns, .. }) => now.boot_ns < until_ns + SPACE_WAIT_NS,
+            _ => true,
+        };
+        // A lack of space makes the store delete its ballast, and the compactions of other replicas free more.
+        if !(has_time && matches!(error, StorageError::Disk(DiskError::NoSpace { .. }))) {
+            self.skip_manual_compaction(key, &format!("the flush failed: {error}"));
+        }
     }
 
     /// Gives up the requested compaction of a replica, if it has one, and records the `cause` for the operator.

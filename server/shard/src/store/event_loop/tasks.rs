@@ -105,7 +105,7 @@ impl Store {
         self.pins.on_flushed(key.shard);
         self.flushes().finish_flush(now, key, index, &result);
         if let Err(error) = result {
-            return self.background().skip_manual_compaction(key, &format!("the flush failed: {error}"));
+            return self.background().on_manual_flush_failed(now, key, &error);
         }
         match self.shards.slot_of(key) {
             Some(slot) => self.snapshots().update_flushed_index(slot),

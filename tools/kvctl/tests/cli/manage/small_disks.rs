@@ -38,7 +38,7 @@ impl SmallDisks {
         let dir = tempfile::tempdir().unwrap();
         let mut disks = Vec::new();
         let mut cluster = Cluster::new(nodes, 1);
-        cluster.set_config("[gossip]\ninterval_ms = 100\n[store]\nsegment_mib = 4\nmemtable_mib = 4\n").unwrap();
+        cluster.set_config("[gossip]\ninterval_ms = 100\n[store]\nmemtable_mib = 4\n").unwrap();
         for node in 1..=nodes {
             // The log is beside the data directory, and thus not on the tmpfs.
             let data_dir = dir.path().join(format!("db{node}"));

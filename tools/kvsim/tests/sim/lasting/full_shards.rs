@@ -69,7 +69,7 @@ fn table_bytes(harness: &Harness, n: usize) -> u64 {
 fn wait_for_size(harness: &Harness, nodes: usize, values: u64, ms: u64) -> u64 {
     let least_bytes = Cell::new(u64::MAX);
     let is_freed = || {
-        least_bytes.update(|bytes| bytes.min(harness.disk(0).free_bytes().expect("the value is known")));
+        least_bytes.update(|bytes| bytes.min(harness.disk(0).free_bytes().expect("the disk has a size")));
         (0..nodes).all(|n| table_bytes(harness, n) < values * VALUE_BYTES as u64 * 11 / 10 + MIB / 2)
     };
     assert!(harness.poll(ms, is_freed), "{:?}", [0, 1, 2].map(|n| table_bytes(harness, n)));

@@ -101,7 +101,9 @@ impl<'a> Availability<'a> {
         let hosts = super::hosts(map).iter().filter(|node| self.of_node(node.id).works()).count();
         let alternative = match map.pool(pool).map(|pool| usize::from(pool.replicas)) {
             _ if hosts == 0 => String::new(),
-            Some(replicas) if hosts < replicas => format!("; or ask for another pool with --replicas {hosts}"),
+            Some(replicas) if hosts < replicas => {
+                format!("; or ask for another pool with --replicas {hosts}, and no larger quorum")
+            }
             _ => format!("; or ask for another pool with a value of --shards other than {}", map.shard_count(pool)),
         };
         format!(
