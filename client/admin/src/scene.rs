@@ -29,7 +29,7 @@ impl Scene {
     }
 
     pub fn with_pools(nodes: u32, pools: &[PoolInfo]) -> Scene {
-        let node = |id| NodeInfo::new(NodeId(id), "127.0.0.1:7400".parse().unwrap(), 1);
+        let node = |id| NodeInfo::new(NodeId(id), format!("127.0.0.{id}:7400").parse().unwrap(), 1);
         let nodes: Vec<NodeInfo> = (1..=nodes).map(node).collect();
         Scene::with_map(ClusterMap::from_members(ClusterId([1; 16]), &nodes, &[], pools))
     }

@@ -216,7 +216,7 @@ canaries! {
     snapshot_with_an_old_configuration, "snapshot with an old configuration", (1, 60), &["Stale configuration"],
         || always(|| OffersOldConfig);
     #[ignore = "run by .ci/slow"]
-    move_never_settles, "move never settles", (1, 25), &["did not settle"],
+    move_never_settles, "move never settles", (2, 40), &["did not settle"],
         || always(|| NeverSettles);
     #[ignore = "run by .ci/slow"]
     tables_never_deleted, "tables never deleted", (1, 20), &["stray file"],
@@ -243,7 +243,7 @@ canaries! {
     ttl_halved, "TTL halved", (0, 5), &["ms were left"],
         || edit_queries(Edit::Poll(queries::halve_ttls));
     #[ignore = "run by .ci/slow"]
-    compacted_turned_into_an_empty_reply, "compacted turned into an empty reply", (2, 10), &["skipped the write"],
+    compacted_turned_into_an_empty_reply, "compacted turned into an empty reply", (4, 10), &["skipped the write"],
         || edit_queries(Edit::Poll(queries::hide_compacted::<1>));
     #[ignore = "run by .ci/long canaries"]
     watch_stuck_at_a_compacted_record, "watch stuck at a compacted record", (2, 10), &["lacks the write"],

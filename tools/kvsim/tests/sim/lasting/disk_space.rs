@@ -97,7 +97,9 @@ fn rebuild_fills_no_disk_and_a_new_node_completes_it() {
     (0..4).for_each(|n| harness.disk(n).set_size(Some(harness.disk(n).used() * 5 / 4)));
     harness.sleep(2_000);
     harness.cluster.kill(3, true);
-    let percent = |n| 100 * harness.disk(n).used() / harness.disk(n).total_bytes().unwrap();
+    // The ballast holds a part of the reserve, so it counts as free.
+    let used_bytes = |n| harness.disk(n).used() - harness.disk(n).used_by_prefix("store-0000.ballast");
+    let percent = |n| 100 * used_bytes(n) / harness.disk(n).total_bytes().unwrap();
     let peak = Cell::new(0);
     for n in 0..40 {
         harness.poll(1_000, || peak.replace((0..3).map(percent).fold(peak.get(), u64::max)) > 100);

@@ -14,7 +14,8 @@ use std::cell::Cell;
 
 /// A node's Raft replicas share the WAL, and their checks would end a run with delayed syncs first.
 fn without_raft_sync_checks() -> Setup {
-    Setup { ignored_violations: &["Persist before send", "durable on less than a majority"], ..Setup::eventual() }
+    let ignored_violations = &["Persist before send", "durable on less than a majority", "a majority's durable votes"];
+    Setup { ignored_violations, ..Setup::eventual() }
 }
 
 #[test]
