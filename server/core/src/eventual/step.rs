@@ -30,11 +30,14 @@ pub struct DiskRoom {
     pub overdraft_bytes: u64,
     /// The store's share of the space below the low watermark.
     pub spare_bytes: u64,
+    /// The growth after which one merge stops, because the level is measured only afterwards.
+    pub merge_bytes: u64,
 }
 
 impl DiskRoom {
     /// A disk without a known limit.
-    pub const UNLIMITED: DiskRoom = DiskRoom { level: Level::Enough, overdraft_bytes: 0, spare_bytes: u64::MAX };
+    pub const UNLIMITED: DiskRoom =
+        DiskRoom { level: Level::Enough, overdraft_bytes: 0, spare_bytes: u64::MAX, merge_bytes: u64::MAX };
 }
 
 /// The surroundings of one step. `T` identifies a client's request.

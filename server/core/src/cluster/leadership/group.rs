@@ -197,7 +197,9 @@ impl Group {
         view.is_apply_stalled = apply_standstill_ns > stall_ns && !is_impaired;
 
         let is_low = |member| members.state(member).is_some_and(|state| state.is_low_on_space);
-        let has_space = |member| members.state(member).is_some_and(|state| !state.is_low_on_space);
+        // The space of a voter that is behind does not help, because the commits then need a full voter.
+        let is_behind = |member| self.followers.get(&member).is_some_and(|follower| !follower.is_current);
+        let has_space = |member| members.state(member).is_some_and(|it| !it.is_low_on_space) && !is_behind(member);
         let all = members.voters().chain(config.learners.iter().copied());
         view.low_on_space = all.filter(|&member| is_low(member)).map(|member| member.store).collect();
         // A majority that is only unreachable must not look like a lack of space.

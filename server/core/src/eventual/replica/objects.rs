@@ -200,6 +200,7 @@ impl<T> Replica<T> {
     ) -> Merged {
         let mut written = Written::new(locals.len());
         let mut outcome = Merged::All;
+        let mut added_bytes = 0;
         for ((key, mut incoming), local) in objects.drain(..locals.len().min(objects.len())).zip(locals) {
             // A keyspace that the map does not know *yet* is merged, or `seen` could cover what the replica lacks.
             if cx.map.is_dropped(key.keyspace()) || self.merkle.leaf_of(key.as_bytes()).is_none() {
@@ -229,11 +230,13 @@ impl<T> Replica<T> {
                 outcome = Merged::Failed;
                 continue;
             }
-            if cx.disk.level >= Level::Low && !admit_to_full_disk(cx, &key, old_object, &new, origin) {
+            let is_full = cx.disk.level >= Level::Low || added_bytes > cx.disk.merge_bytes;
+            if is_full && !admit_to_full_disk(cx, &key, old_object, &new, origin) {
                 outcome = outcome.max(Merged::Partly);
                 continue;
             }
             debug_assert_ne!(self.state().phase, Phase::Stopped, "the owners may have pulled from a stopped replica");
+            added_bytes += new.bytes.len() as u64;
             cx.out.counters.objects_merged += 1;
             self.store(cx, &key, old.as_ref(), Some(&new));
             written.insert(key, new.object);

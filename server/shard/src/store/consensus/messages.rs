@@ -3,9 +3,9 @@
 //! A follower applies backpressure by dropping messages, which is safe because Raft tolerates message loss.
 
 use crate::store::consensus::apply::Batch;
-use crate::store::consensus::replica::RaftReplica;
 use crate::store::handlers::ReplicationHandler;
 use crate::store::handlers::event::Event;
+use crate::store::shard_state::Slot;
 use ringkv_core::commit_time::Timeout;
 use ringkv_core::raft::Input;
 use ringkv_core::space::Level;
@@ -39,9 +39,10 @@ impl ReplicationHandler<'_> {
         }
     }
 
-    /// Returns whether `replica` has the memory and the disk space for `entries`. Their leader has committed the
+    /// Returns whether the replica has the memory and the disk space for `entries`. Their leader has committed the
     /// entries up to `commit`.
-    fn can_append(&self, now: Now, replica: &RaftReplica, entries: &[Entry], commit: u64) -> bool {
+    fn can_append(&mut self, now: Now, slot: Slot, entries: &[Entry], commit: u64) -> bool {
+        let replica = &self.shards[slot].replica;
         let limits = &self.env.config.limits;
         let mut writes = entries.iter().filter(|entry| match entry.kind {
             EntryKind::Transactions => Growth::of_entry(&entry.body) > Growth::None,
@@ -57,16 +58,29 @@ impl ReplicationHandler<'_> {
         if self.wal.space.level < Level::Critical && !self.wal.is_disk_full() {
             return true;
         }
-        // Once the leader knows that the shard lacks space, the backlog no longer grows. Deletes and moves then commit
-        // only after this replica has caught up.
-        let notice_ns = NOTICE.ns(self.env.commit_time);
-        let is_known = self.wal.space.low_since_ns.is_some_and(|since_ns| now.boot_ns >= since_ns + notice_ns);
-        // Without any reserve, the replica takes only a small backlog, and the entries whose commit waits for it.
-        let is_awaited = entries.last().is_some_and(|entry| entry.index > commit);
-        let is_small = self.wal.space.overdrawn_bytes < limits.segment_bytes / 8;
-        let may_add = replica.group.view.lacks_space && is_known && (is_awaited || is_small);
         self.wal.has_room(limits, entries.iter().map(Entry::encoded_bytes).sum(), is_internal)
-            && (may_add || !writes.any(adds_data))
+            && writes.find(|entry| adds_data(entry)).is_none_or(|first| self.may_overdraw(now, slot, first, commit))
+    }
+
+    /// Returns whether a store without half of its reserve takes an `entry` that adds data.
+    ///
+    /// Once the leader knows that the shard lacks space, its backlog no longer grows. Deletes and moves then commit
+    /// only after this replica has caught up.
+    fn may_overdraw(&mut self, now: Now, slot: Slot, entry: &Entry, commit: u64) -> bool {
+        let state = &self.shards[slot];
+        let space = &mut self.wal.space;
+        let is_known = |since_ns: u64| now.boot_ns >= since_ns + NOTICE.ns(self.env.commit_time);
+        // Without any reserve, the replica takes only a small backlog, and the entries whose commit waits for it.
+        let is_small = space.overdrawn_bytes < self.env.config.limits.segment_bytes / 8;
+        if state.replica.group.view.lacks_space && is_small && space.low_since_ns.is_some_and(is_known) {
+            return true;
+        }
+        let (index, refused_ns) = space.refused.entry(state.shard).or_insert((entry.index, now.boot_ns));
+        if *index <= commit {
+            *index = entry.index;
+            *refused_ns = now.boot_ns;
+        }
+        entry.index > commit && is_known(*refused_ns)
     }
 
     /// Passes one message to its replica, unless backpressure drops it.
@@ -75,14 +89,14 @@ impl ReplicationHandler<'_> {
             return;
         }
         let Some(slot) = self.shards.slot(message.shard) else { return };
-        let replica = &self.shards[slot].replica;
         if let PeerBody::Append { entries, commit, .. } = &message.body
             && !entries.is_empty()
-            && !self.can_append(now, replica, entries, *commit)
+            && !self.can_append(now, slot, entries, *commit)
         {
             self.counters.appends_dropped += 1;
             return; // Backpressure: the leader will resend the entries.
         }
+        let replica = &self.shards[slot].replica;
         if self.shards[slot].generation != message.generation || replica.installing {
             return;
         }

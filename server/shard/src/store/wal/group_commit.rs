@@ -127,6 +127,7 @@ impl WalState {
         current.submitted_ns = env.host.boot_ns();
         self.batches.pending_bytes += bytes;
         self.batches.pending.push_back((self.storage.append(records), current));
+        self.count_written(env, bytes);
         Submission::Started
     }
 

@@ -14,9 +14,10 @@ use ringkv_core::eventual::DiskRoom;
 use ringkv_core::space::{Level, Space, Watermark, default_reserve_bytes};
 use ringkv_storage::disk::{ALIGN, Disk, OpenMode};
 use ringkv_storage::error::{DiskError, StorageError};
-use ringkv_wire::ids::Now;
+use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::meta::SpaceReport;
 use ringkv_wire::store_status::{DiskItem, DiskUse};
+use std::collections::BTreeMap;
 
 /// Time for which the disk counts as full after a table did not fit, ns. Flushes and transfers are retried sooner.
 const NO_SPACE_NS: u64 = 12_000_000_000;
@@ -42,6 +43,10 @@ pub(crate) struct DiskSpace {
     pub(crate) level: Level,
     /// The time since which the store has been low on space, boot ns.
     pub(crate) low_since_ns: Option<u64>,
+    /// The index of an entry of each shard that the store has refused since then, and the time of that, boot ns.
+    pub(crate) refused: BTreeMap<ShardId, (u64, u64)>,
+    /// The bytes that the WAL has taken since the last measurement.
+    unmeasured_bytes: u64,
     /// The WAL's present retention.
     pub(crate) retention_bytes: u64,
     /// The WAL could not allocate its next segment.
@@ -136,9 +141,17 @@ impl WalState {
         let level = if self.space.is_wal_full { Level::Exhausted } else { self.space.level };
         let share = |bytes: fn(Space) -> u64| self.space.measured.map(|it| bytes(it) / it.stores);
         if level == Level::Enough {
-            return DiskRoom { spare_bytes: share(|it| it.spare_bytes()).unwrap_or(u64::MAX), ..DiskRoom::UNLIMITED };
+            // Each byte goes to the WAL, and then to a table.
+            let merge_bytes = share(|it| it.free_bytes.saturating_sub(it.reserve_bytes / 4) / 2).unwrap_or(u64::MAX);
+            let spare_bytes = share(|it| it.spare_bytes()).unwrap_or(u64::MAX);
+            return DiskRoom { spare_bytes, merge_bytes, ..DiskRoom::UNLIMITED };
         }
-        DiskRoom { level, overdraft_bytes: share(|it| it.reserve_bytes / 8).unwrap_or(0), spare_bytes: 0 }
+        DiskRoom {
+            level,
+            overdraft_bytes: share(|it| it.reserve_bytes / 8).unwrap_or(0),
+            spare_bytes: 0,
+            merge_bytes: u64::MAX,
+        }
     }
 
     /// Returns the quarter of the reserve that compactions and transfers leave to the WAL and to flushes.
@@ -207,6 +220,16 @@ impl WalState {
         })
     }
 
+    /// Counts a WAL write. A fast writer could use up a small reserve between two health ticks, so it may measure.
+    pub(super) fn count_written(&mut self, env: &Env, bytes: usize) {
+        self.space.unmeasured_bytes += bytes as u64;
+        let is_due =
+            |it: Space| it.reserve_bytes > 0 && 16 * it.stores * self.space.unmeasured_bytes > it.reserve_bytes;
+        if self.space.measured.is_some_and(is_due) {
+            self.measure_space(env, env.timing.iteration_start());
+        }
+    }
+
     /// Measures the file system, and creates or deletes the ballast if that is due.
     pub(crate) fn measure_space(&mut self, env: &Env, now: Now) {
         self.space.measured = self.current_space(env);
@@ -222,6 +245,8 @@ impl WalState {
         space.level = space.measured.map_or(Level::Enough, |measured| of_node(measured).level(space.level));
         let is_low = space.is_wal_full || space.level >= Level::Low;
         space.low_since_ns = is_low.then(|| space.low_since_ns.unwrap_or(now.boot_ns));
+        space.refused.retain(|_, _| is_low);
+        space.unmeasured_bytes = 0;
         space.overdrawn_bytes *= u64::from(space.level == Level::Exhausted);
         let is_needed = now.boot_ns < space.no_space_until_ns;
         let measured = space.measured.filter(|it| it.reserve_bytes > 0 && space.level == Level::Enough && !is_needed);
