@@ -105,7 +105,8 @@ fn rebuild_fills_no_disk_and_a_new_node_completes_it() {
         harness.poll(1_000, || peak.replace((0..3).map(percent).fold(peak.get(), u64::max)) > 100);
         assert!(harness.put_with_timeout(&format!("k{n}"), 100, 3_000), "{}% full: {}", peak.get(), problems(&harness));
     }
-    assert!((83..=92).contains(&peak.get()), "a disk was {}% full", peak.get());
+    // The low watermark is at 90%, without the retained WAL. The reserve begins at 95%.
+    assert!((83..=93).contains(&peak.get()), "a disk was {}% full", peak.get());
     wait_for_status(&harness, "no space to rebuild");
     harness.join();
     wait_for_status(&harness, "healthy");

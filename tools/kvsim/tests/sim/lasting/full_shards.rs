@@ -108,7 +108,7 @@ fn sweep_split(free_bytes: u64, restarts: bool) {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn split_ends_if_the_disks_reach_their_reserve_at_any_stage() {
     sweep_split(RESERVE_BYTES / 2, false);
 }
@@ -120,7 +120,7 @@ fn split_ends_if_another_program_fills_the_disks_at_any_stage() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn split_ends_if_the_disks_fill_and_all_nodes_restart_at_any_stage() {
     sweep_split(0, true);
 }
@@ -149,7 +149,7 @@ fn children_rewrite_their_tables_and_free_deleted_values_with_little_space() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn deletes_free_space_in_a_shard_that_is_larger_than_the_free_space() {
     for (free_bytes, is_manual) in [(RESERVE_BYTES * 3 / 4, true), (RESERVE_BYTES * 3 / 4, false), (0, false)] {
         let harness = large_shard(|_| None);

@@ -50,7 +50,7 @@ fn tag_that_fills_three_of_six_nodes_stops_only_its_own_shard() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn tag_that_outgrows_its_disks_moves_to_larger_ones() {
     let harness = Setup { nodes: 6, ..setup() }.start();
     let first = tagged_shard(&harness);

@@ -41,6 +41,8 @@ pub(in crate::store::consensus) struct IncomingSnapshot {
     pub(in crate::store::consensus) receiver: Rc<SnapshotReceiver<StoreDisk>>,
     /// Whether the rate limit and the pause apply.
     pub(super) is_move: bool,
+    /// Whether the snapshot is much smaller than the tree that it replaces. It may then use the whole reserve.
+    frees_space: bool,
     pub(super) round: Round,
     window: Window,
     /// Bytes that have arrived in this round.
@@ -116,10 +118,11 @@ impl SnapshotHandler<'_> {
         let is_move = self.is_joining(slot);
         // The replica would report the purged keys of a keyspace in its map as absent.
         let lacks_drop = key.shard != ShardId::META && dropped > self.env.map.dropped_count();
+        let frees_space = self.would_free_space(slot, &tables);
         if self.awaits_parent(now, slot)
             || lacks_drop
             || !self.can_receive(key, is_move)
-            || !self.has_space_for_tables(key, is_move)
+            || !(frees_space || self.has_space_for_tables(key, is_move))
             || (is_move && self.ask_previous_source(now, key, from, index))
         {
             return self.send_snapshot_message(key, from, snapshot, SnapshotBody::Unavailable);
@@ -141,6 +144,7 @@ impl SnapshotHandler<'_> {
             tables,
             receiver,
             is_move,
+            frees_space,
             round,
             window: Window::default(),
             received_bytes: 0,
@@ -160,12 +164,25 @@ impl SnapshotHandler<'_> {
         self.send_snapshot_message(self.shards[slot].key(), from, snapshot, body);
     }
 
-    /// Returns whether the replica may fetch tables. Only a voter that its shard cannot do without may use the reserve.
+    /// Returns whether `tables` fit on the disk, and at least halve the replica. That is how a full store gets the
+    /// deletes that it has missed.
+    fn would_free_space(&self, slot: Slot, tables: &[OfferedTable]) -> bool {
+        let bytes = tables.iter().map(|table| table.bytes).fold(0, u64::saturating_add);
+        let fits = |free_bytes: u64| bytes < free_bytes.saturating_add(self.wal.space.ballast_bytes.unwrap_or(0));
+        bytes < self.shards[slot].tree.table_bytes() / 2 && self.env.host.disk().free_bytes().is_some_and(fits)
+    }
+
+    /// Returns whether the replica may fetch tables. Only a transfer that frees space may use the reserve, or one to a
+    /// voter that its shard cannot do without.
     fn has_space_for_tables(&self, key: ReplicaKey, is_move: bool) -> bool {
         let is_needed =
             || self.shards.slot_of(key).is_some_and(|slot| self.shards[slot].replica.group.view.lacks_space);
         let level = self.wal.space.level;
-        key.shard == ShardId::META || level == Level::Enough || (!is_move && level < Level::Exhausted && is_needed())
+        let frees_space = self.snapshots.incoming.get(&key).is_some_and(|incoming| incoming.frees_space);
+        key.shard == ShardId::META
+            || frees_space
+            || level == Level::Enough
+            || (!is_move && level < Level::Exhausted && is_needed())
     }
 
     fn can_receive(&self, key: ReplicaKey, is_move: bool) -> bool {
@@ -298,6 +315,7 @@ impl SnapshotHandler<'_> {
         }
         let receiver = incoming.receiver.clone();
         let snapshot = incoming.snapshot;
+        let floor_bytes = floor_bytes.filter(|_| !incoming.frees_space);
         let write = async move {
             for chunk in chunks {
                 // A fast transfer could fill the disk between two measurements.
