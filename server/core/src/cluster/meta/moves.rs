@@ -175,11 +175,11 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
             continue;
         }
         let is_usable = |it: &ReplicaInfo| !has_failed(map, health, it) && !health.is_damaged(shard, it);
+        let is_full = |it: &ReplicaInfo| shard.id != ShardId::META && health.full.contains(&it.store.node);
         // Draining the destination is the operator's way to end a move that is stuck. A move that was reversed once
         // returns to the source, which is often draining or full itself.
         let is_unwanted = |joining: &ReplicaInfo| {
-            let is_full = shard.id != ShardId::META && health.full.contains(&joining.store.node);
-            let is_closed = is_full || state_of(map, joining) == Some(NodeState::Draining);
+            let is_closed = is_full(joining) || state_of(map, joining) == Some(NodeState::Draining);
             !is_usable(joining) || (joining.id.0 == shard.revision && is_closed)
         };
         let is_stuck = with_role(shard, ReplicaRole::Joining).is_some_and(is_unwanted);
@@ -187,11 +187,14 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
             continue;
         }
         let mut reversed = ShardInfo { revision: map.epoch, ..shard.clone() };
+        // A second reversal must not return to a destination that is still full.
+        let was_reversed = with_role(shard, ReplicaRole::Joining).is_some_and(|it| it.id.0 != shard.revision);
+        let can_return = |it: &ReplicaInfo| is_usable(it) && !(was_reversed && is_full(it));
         let mut may_join = true;
         for replica in &mut reversed.replicas {
             if replica.role == ReplicaRole::Joining {
                 replica.role = ReplicaRole::Leaving;
-            } else if replica.role == ReplicaRole::Leaving && is_usable(replica) && std::mem::take(&mut may_join) {
+            } else if replica.role == ReplicaRole::Leaving && can_return(replica) && std::mem::take(&mut may_join) {
                 replica.role = ReplicaRole::Joining;
             }
         }

@@ -129,6 +129,11 @@ impl Packer<'_, '_> {
         self.budget = self.budget.saturating_sub(items.len() + 1);
         // Replicas of about the same size could displace each other in turn.
         items.retain(|item| item.bytes > 0 && item.bytes < bytes / 4 * 3);
+        // Sizes are estimates. This margin shrinks as the replicas leave, so a later plan does not give up halfway.
+        let expected_bytes = items.iter().map(|item| item.bytes).sum::<i128>() * 3 / 4;
+        if disks.final_room(node, Watermark::Low) + expected_bytes <= bytes {
+            return false;
+        }
         let mut moved = Vec::new();
         for item in items.into_iter().take_while(|_| !has_room()) {
             if let Some(to) = self.destination(item, node, Watermark::Low) {

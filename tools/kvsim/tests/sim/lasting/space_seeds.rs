@@ -26,6 +26,24 @@ fn seeds_with_small_disks_reach_their_situations() {
     assert!(has_reached_all, "no seed reaches {missing:?}");
 }
 
+#[test]
+#[ignore = "run by .ci/long scripts"]
+fn seeds_that_have_found_bugs_pass() {
+    let findings = [
+        (9_000_002, "a full follower refuses the entry that a commit waits for"),
+        (9_000_021, "balancing refills a node that makes room"),
+        (9_001_042, "a store accepts more data than it can flush"),
+        (9_001_102, "a full store refuses a snapshot that frees space"),
+        (9_002_043, "a node makes room for a replica that then does not fit"),
+        (9_002_045, "a second reversal returns to a full destination"),
+        (9_002_047, "a second reversal returns to a full destination"),
+    ];
+    for (seed, finding) in findings {
+        let outcome = run(seed, &Options { disk_space: true, ..Options::default() });
+        assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}, formerly: {finding}");
+    }
+}
+
 /// The reports to the meta leader omit the disk space.
 struct HiddenSpace;
 
