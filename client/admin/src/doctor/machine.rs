@@ -255,8 +255,9 @@ fn disk_space(subject: &Subject, mut out: Reporter<'_>) {
         let observed = format!("{} of {} free", ByteSize(free), ByteSize(total));
         // A tenth of a large disk is plenty for a node with little data.
         let is_low = free < GIB.min(total / 2) || (free < total / 10 && free < subject.data_bytes.max(4 * GIB));
-        // The reserve of a small disk is a quarter of it.
-        if free < subject.stores().saturating_mul(STORE_DISK_BYTES).min(total / 4) {
+        // The reserve of a small disk is a quarter of it. Even the smallest WAL needs 8 MiB.
+        let store_bytes = (total / 4 / subject.stores().max(1)).clamp(8 << 20, STORE_DISK_BYTES);
+        if free < subject.stores().saturating_mul(store_bytes) {
             out.add(Error, "The disk is almost full. A store without space refuses writes.", remedy)
                 .on(subject, observed);
         } else if is_low {

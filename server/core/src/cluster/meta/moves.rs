@@ -174,7 +174,14 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
         if shard.state != ShardState::Moving || map.eventual_pool(shard.id).is_some() {
             continue;
         }
-        let is_usable = |it: &ReplicaInfo| !has_failed(map, health, it) && !health.is_damaged(shard, it);
+        // A voter that has failed only for lack of space still votes. Without it, one more failure could end the group.
+        let only_lacks_space = |it: &ReplicaInfo| {
+            let node = it.store.node;
+            let is_running = state_of(map, it) == Some(NodeState::Active) && !health.silent.contains(&node);
+            health.crowded.contains(&node) && is_running && !map.is_lost(it) && it.id.0 != shard.revision
+        };
+        let is_usable =
+            |it: &ReplicaInfo| (!has_failed(map, health, it) || only_lacks_space(it)) && !health.is_damaged(shard, it);
         let is_full = |it: &ReplicaInfo| shard.id != ShardId::META && health.full.contains(&it.store.node);
         // Draining the destination is the operator's way to end a move that is stuck. A move that was reversed once
         // returns to the source, which is often draining or full itself.
