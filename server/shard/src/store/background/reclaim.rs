@@ -63,7 +63,7 @@ impl BackgroundHandler<'_> {
         self.wal.set_retention(self.env, self.snapshots.outgoing_bytes().max(table_bytes));
     }
 
-    /// Whether the log that an absent voter needs lies between so many eventual entries that it is not worth keeping.
+    /// Whether eventual entries make the WAL for an absent voter larger than the snapshots that would replace it.
     fn prefers_snapshots(&self) -> bool {
         let limits = &self.env.config.limits;
         let usual_bytes = if self.background.wal_activity.is_idle { 0 } else { limits.wal_retention_bytes };
