@@ -25,7 +25,7 @@ const FILL_SECONDS_MAX: f64 = 300.0;
 const FILL_BATCH_BYTES: usize = 128 << 10;
 /// The most bytes in flight during a load.
 const FILL_WINDOW_BYTES: usize = 4 << 20;
-/// The longest wait for background work before or after a run. After a load, the suite also waits 1 s per 32 MiB.
+/// The longest wait for background work before or after a run. After a load, the suite also waits 1 s per 8 MiB.
 pub const IDLE_WAIT: Duration = Duration::from_secs(3);
 /// The length of the warm-up, as a share of the measured time.
 pub const WARMUP_SHARE: f64 = 0.15;
@@ -81,7 +81,7 @@ async fn settle_after_load(machine: &Machine, servers: &mut Servers, dataset: Da
         servers.restart_peers(machine, Setup::Usual(System::Etcd), dataset).await?;
         wait_until_serving(machine, servers, Route::Usual, dataset.value_bytes).await?;
     }
-    servers.wait_until_idle(Duration::from_secs(dataset.bytes() >> 25)).await
+    servers.wait_until_idle(Duration::from_secs(dataset.bytes() >> 23)).await
 }
 
 /// Creates a last-writer-wins keyspace, and writes every key of `dataset` to all three replicas.
