@@ -38,6 +38,9 @@ const SLICE_KEYS: usize = 512;
 /// Target for the mean time that calls wait in the backlog. The session enforces neither their timeout nor its memory
 /// limit until they are submitted, so this wait needs its own bound.
 const QUEUE_DELAY_TARGET_NS: u64 = 50_000_000;
+/// The driver keeps results for its next iteration only if this one has followed the previous within this time. On a
+/// runtime that other tasks occupy, each further iteration would delay the callers by as much.
+const PACED_INTERVAL_MAX_NS: u64 = 5_000_000;
 /// Maximum sleep time. It bounds the error from a system suspend, during which tokio's clock may stop.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
 
@@ -131,6 +134,14 @@ fn overdue(calls: usize, elapsed_ns: u64) -> usize {
     (calls as u64 * elapsed_ns.min(QUEUE_DELAY_TARGET_NS) / QUEUE_DELAY_TARGET_NS) as usize
 }
 
+/// The results that a poll of the session delivers.
+#[derive(Clone, Copy)]
+enum Delivery {
+    All,
+    /// See [`Session::poll_paced`].
+    Paced,
+}
+
 struct Driver {
     session: Session,
     receiver: CallReceiver,
@@ -151,10 +162,10 @@ impl Driver {
         let mut sliced_ns = 0;
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         let mut timer_ns = u64::MAX;
-        self.poll_session(clock::now());
+        let mut has_results = self.poll_session(clock::now(), Delivery::All);
         loop {
             let has_backlog = !events.calls.is_empty();
-            if has_backlog {
+            if has_backlog || has_results {
                 // Let the runtime poll for I/O, so that replies are handled before the next slice.
                 tokio::task::yield_now().await;
                 self.receiver.try_recv(&mut events);
@@ -186,16 +197,17 @@ impl Driver {
             let now = clock::now();
             self.receiver.try_recv(&mut events);
             self.handle_network_events(now, &mut events);
-            let overdue =
-                if has_backlog { overdue(events.calls.len(), now.boot_ns.saturating_sub(sliced_ns)) } else { 0 };
+            let interval_ns = now.boot_ns.saturating_sub(sliced_ns);
+            let overdue = if has_backlog { overdue(events.calls.len(), interval_ns) } else { 0 };
             self.session.follow_group(now);
             self.submit_slice(now, &mut events, overdue);
             sliced_ns = now.boot_ns;
-            self.poll_session(now);
+            let keeps_up = events.calls.is_empty() && interval_ns <= PACED_INTERVAL_MAX_NS;
+            has_results = self.poll_session(now, if keeps_up { Delivery::Paced } else { Delivery::All });
         }
         tracing::debug!("client closed or dropped; stopping the driver");
         self.session.close();
-        self.poll_session(clock::now());
+        self.poll_session(clock::now(), Delivery::All);
     }
 
     /// Submits the oldest calls to the session, until both [`SLICE_KEYS`] keys and `min_calls` calls are reached.
@@ -273,8 +285,8 @@ impl Driver {
         self.session.failed(now, key, error);
     }
 
-    /// Polls the session and carries out its actions.
-    fn poll_session(&mut self, now: Now) {
+    /// Polls the session and carries out its actions. Returns whether the session has kept results.
+    fn poll_session(&mut self, now: Now, delivery: Delivery) -> bool {
         // Cancel abandoned calls before sending. Their caller may have written the key again through another client,
         // and a retry would overwrite that newer value.
         for call in self.receiver.take_abandoned() {
@@ -282,7 +294,13 @@ impl Driver {
         }
         let mut actions = std::mem::take(&mut self.actions);
         let jitter = RandomState::new().hash_one(now.boot_ns);
-        self.session.poll(now, jitter, &mut actions);
+        let has_results = match delivery {
+            Delivery::Paced => self.session.poll_paced(now, jitter, &mut actions),
+            Delivery::All => {
+                self.session.poll(now, jitter, &mut actions);
+                false
+            }
+        };
         for (key, address, hello) in actions.connect.drain(..) {
             tracing::debug!(conn = key.0, %address, "connecting");
             self.sockets
@@ -298,6 +316,7 @@ impl Driver {
         }
         self.receiver.complete(&mut actions.done);
         self.actions = actions;
+        has_results
     }
 
     fn send(&mut self, now: Now, key: ConnKey, parts: impl Iterator<Item = Bytes>) {

@@ -20,7 +20,8 @@ use crate::request::sealed::Operation;
 use crate::request::{Mode, Plain, Request, Task};
 use crate::{Bytes, Client, IntoBytes, Result};
 use ringkv_session::{
-    Call, Command, Error as Detail, EventualCall, EventualOp, EventualReply, KeyspaceId, NodeId, Object, Update,
+    Call, Command, Error as Detail, EventualCall, EventualOp, EventualReply, GetCall, GetMode, KeyspaceId, NodeId,
+    Object, ReadKey, Update,
 };
 use ringkv_wire::value::ttl_to_ms;
 use std::time::Duration;
@@ -43,11 +44,36 @@ pub struct Stored {
 
 /// The operation of a [`Request`] to an eventual keyspace.
 #[derive(Debug)]
-pub struct Eventual(pub(crate) Box<EventualCall>);
+pub struct Eventual(Form);
+
+#[derive(Debug)]
+enum Form {
+    General(Box<EventualCall>),
+    /// The get of a last-writer-wins value, which needs no allocation.
+    LastWrite {
+        key: ReadKey,
+        quorum: Option<u8>,
+    },
+}
+
+impl Eventual {
+    pub(crate) fn new(call: Box<EventualCall>) -> Eventual {
+        Eventual(Form::General(call))
+    }
+}
 
 impl Operation for Eventual {
-    fn into_call(self, _: KeyspaceId) -> Call {
-        Call::new(Command::Eventual(self.0))
+    fn into_call(self, keyspace: KeyspaceId) -> Call {
+        Call::new(Command::Eventual(match self.0 {
+            Form::General(call) => call,
+            Form::LastWrite { key, quorum } => EventualCall::last_write(keyspace, &key, quorum),
+        }))
+    }
+
+    #[inline]
+    fn into_get(self, keyspace: KeyspaceId) -> Result<GetCall, Eventual> {
+        let Form::LastWrite { key, quorum } = self.0 else { return Err(self) };
+        Ok(GetCall { keyspace, key, mode: GetMode::LastWrite { quorum }, timeout_ms: None })
     }
 }
 
@@ -132,7 +158,7 @@ impl<M: Mode> Handle<M> {
         op: EventualOp,
         finish: fn(Reply) -> Result<T>,
     ) -> Request<'_, T, Eventual, M> {
-        Request::new(&self.client, Eventual(self.describe(key, op)), finish)
+        Request::new(&self.client, Eventual::new(self.describe(key, op)), finish)
     }
 
     fn describe(&self, key: impl IntoBytes, op: EventualOp) -> Box<EventualCall> {
@@ -140,6 +166,15 @@ impl<M: Mode> Handle<M> {
         let keyspace = self.client.keyspace;
         let key = key.into_bytes();
         Box::new(EventualCall { keyspace, key, op, quorum, is_strict: self.is_strict, via: self.via })
+    }
+
+    #[inline]
+    fn read_last_write<T>(&self, key: impl IntoBytes, finish: fn(Reply) -> Result<T>) -> Request<'_, T, Eventual, M> {
+        if self.via.is_some() {
+            return self.call(key, EventualOp::LastWrite, finish);
+        }
+        let key = key.borrowed_bytes().and_then(ReadKey::inline).unwrap_or_else(|| key.into_bytes().into());
+        Request::new(&self.client, Eventual(Form::LastWrite { key, quorum: self.read_quorum }), finish)
     }
 
     fn read_values(&self, key: impl IntoBytes) -> Request<'_, Versioned, Eventual, M> {

@@ -232,7 +232,7 @@ impl<M: Mode> ClientExt<M> for Client<M> {
             let replicas = map.shard_of(client.keyspace, &key).map_or(&[][..], |shard| &shard.replicas);
             let asked = join_all(replicas.iter().map(|replica| {
                 let call = EventualCall::new(client.keyspace, key.clone(), EventualOp::Inspect(replica.store));
-                Request::new(&client, Eventual(Box::new(call)), results::object)
+                Request::new(&client, Eventual::new(Box::new(call)), results::object)
                     .timeout_or_default(options.timeout)
                     .run()
             }));

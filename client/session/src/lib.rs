@@ -45,7 +45,7 @@ pub mod watch;
 
 pub use call::arena::Arena;
 pub use call::eventual::{EventualCall, EventualOp, EventualReply, PageRead};
-pub use call::get::{GetCall, ReadKey};
+pub use call::get::{GetCall, GetMode, ReadKey};
 pub use call::keys::Keys;
 pub use call::multi_get::{Iter, MultiGetResults, ValueRef};
 pub use call::{CALL_BYTES_MAX, Call, CallId, Command, Commit, Completion, KEY_OVERHEAD_BYTES};

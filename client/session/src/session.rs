@@ -36,7 +36,7 @@ mod strong;
 mod submit;
 mod writes;
 
-use crate::call::get::GetCall;
+use crate::call::get::{GetCall, GetMode};
 use crate::call::multi_get::MultiGetResults;
 use crate::call::table::{CallTable, CallTimes, Payload};
 use crate::call::{Call, CallId, Command, Completion};
@@ -264,8 +264,16 @@ impl Session {
         let timeout_ms = get.timeout_ms.unwrap_or(self.config.call_timeout_ms);
         let deadline_ns = now.boot_ns.saturating_add(timeout_ms.saturating_mul(1_000_000));
         let times = CallTimes { start_ns: now.boot_ns, deadline_ns, expires: false, kind: Some(CallKind::Get) };
-        let level = self.read_level(get.level);
-        self.submissions().submit_get(get.keyspace, get.key, level, times)
+        match get.mode {
+            GetMode::Strong(level) => {
+                let level = self.read_level(level);
+                self.submissions().submit_get(get.keyspace, get.key, level, times)
+            }
+            GetMode::LastWrite { quorum } => {
+                let times = CallTimes { kind: Some(CallKind::EventualRead), ..times };
+                self.submissions().submit_last_write(get.keyspace, get.key, quorum, times)
+            }
+        }
     }
 
     #[inline]
@@ -348,6 +356,21 @@ impl Session {
     ///
     /// `random` must be fresh random bits.
     pub fn poll(&mut self, now: Now, random: u64, out: &mut Actions) {
+        self.poll_requests(now, random, out);
+        self.calls.drain_completions(&mut out.done);
+    }
+
+    /// Like [`Session::poll`], but of very many gets, completes only enough for their callers to fill one request.
+    ///
+    /// Returns whether results are left. The driver should then let the callers run, and poll again without waiting.
+    pub fn poll_paced(&mut self, now: Now, random: u64, out: &mut Actions) -> bool {
+        self.poll_requests(now, random, out);
+        let deferred = self.calls.gets().excess_results(0);
+        self.calls.drain_early_completions(deferred, &mut out.done);
+        deferred > 0
+    }
+
+    fn poll_requests(&mut self, now: Now, random: u64, out: &mut Actions) {
         self.rng.add_entropy(random);
         self.calls.now_ns = now.boot_ns;
         self.needs_purge |= self.calls.expire(now.boot_ns);
@@ -387,7 +410,6 @@ impl Session {
         }
         self.conns.close_idle(&self.member, &self.requests, now);
         self.conns.drain_actions(out);
-        self.calls.drain_completions(&mut out.done);
         self.member.report(self.calls.pending_bytes());
     }
 
@@ -396,7 +418,8 @@ impl Session {
     /// A driver can use this to wake callers before it polls, so that their next calls join the same batch. Of many
     /// gets, some are left for that poll, so that their callers run while the stores work.
     pub fn drain_completions(&mut self, new_calls: usize, done: &mut Vec<(CallId, Completion)>) {
-        self.calls.drain_early_completions(new_calls, done);
+        let deferred = self.calls.gets().results_to_defer(new_calls);
+        self.calls.drain_early_completions(deferred, done);
     }
 
     /// Returns the boot time (ns) by which [`Session::poll`] must be called if no input arrives, or `u64::MAX`.

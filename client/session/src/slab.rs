@@ -26,6 +26,10 @@ impl<T> Slab<T> {
             self.slots.push((0, None));
             self.slots.len() as u32 - 1
         });
+        // Values are inserted in bursts, and the slot of the next one has rarely stayed in the CPU caches.
+        if let Some(&next) = self.free.last() {
+            self.prefetch(u64::from(next));
+        }
         let slot = &mut self.slots[index as usize];
         slot.0 = slot.0.wrapping_add(1).max(1);
         // A free slot is empty. The test tells that to the compiler, which then has no old value to drop.

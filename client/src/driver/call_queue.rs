@@ -17,7 +17,7 @@ use queued::QueuedCalls;
 use ringkv_net::{Credential, DialError, Stream};
 use ringkv_session::{Call, CallId, Command, Completion, ConnKey, Error, Outcome, SessionConfig};
 use ringkv_wire::hello::Hello;
-use ringkv_wire::prefetch::prefetch_all_lines;
+use ringkv_wire::prefetch::{prefetch_all_lines, prefetch_from};
 use span::CallSpan;
 pub(crate) use span::KeyspaceNames;
 use std::future::poll_fn;
@@ -32,6 +32,8 @@ use watchdog::{WAKE_TICKS, Watchdog};
 const SLOTS_RETAINED: usize = 16_384;
 /// Maximum number of completions delivered per lock acquisition, so that callers are not locked out for long.
 const COMPLETIONS_PER_LOCK: usize = 32;
+/// The bytes of a caller's task that are prefetched before its wake-up. They cover the header and a small future.
+const TASK_PREFETCH_BYTES: usize = 512;
 
 /// The result of a call: its completion, or the reason why the driver has delivered none.
 pub(crate) type Reply = Result<Completion, Interrupted>;
@@ -577,6 +579,8 @@ impl CallReceiver {
                 }
             }
             drop(inner);
+            // A waker usually points to its task. The wake-up and the poll would take their cache misses one by one.
+            self.wakers.iter().for_each(|waker| prefetch_from(waker.data().cast(), TASK_PREFETCH_BYTES));
             self.wakers.drain(..).for_each(Waker::wake);
         }
     }

@@ -138,14 +138,15 @@ impl<M: Mode> Lww<M> {
     ///
     /// # Errors
     /// The errors of [`Siblings::get`].
+    #[inline]
     pub fn get(&self, key: impl IntoBytes) -> Request<'_, Option<Bytes>, Eventual, M> {
-        self.0.call(key, EventualOp::LastWrite, |reply| Ok(last_write(reply)?.map(|(value, _)| value)))
+        self.0.read_last_write(key, |reply| Ok(last_write(reply)?.map(|(value, _)| value)))
     }
 
     /// Returns the value of `key` and its TTL from one read, for kvctl.
     #[doc(hidden)]
     pub fn get_with_ttl(&self, key: impl IntoBytes) -> Request<'_, Option<(Bytes, Option<Duration>)>, Eventual, M> {
-        self.0.call(key, EventualOp::LastWrite, last_write)
+        self.0.read_last_write(key, last_write)
     }
 
     /// Returns the time until `key` expires. The call costs as much as [`Lww::get`], and has its errors.
@@ -159,7 +160,7 @@ impl<M: Mode> Lww<M> {
     /// # Ok(()) });
     /// ```
     pub fn ttl(&self, key: impl IntoBytes) -> Request<'_, Ttl, Eventual, M> {
-        self.0.call(key, EventualOp::LastWrite, |reply| {
+        self.0.read_last_write(key, |reply| {
             Ok(last_write(reply)?.map_or(Ttl::Absent, |(_, ttl)| ttl.map_or(Ttl::Never, Ttl::Remaining)))
         })
     }

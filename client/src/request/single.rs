@@ -6,7 +6,7 @@ use crate::client::results;
 use crate::{Bytes, Client, IntoBytes, ReadLevel, Value, WriteAck};
 #[cfg(doc)]
 use crate::{Error, ErrorKind};
-use ringkv_session::{Action, Call, Check, Command, Condition, GetCall, KeyspaceId, ReadKey, Step, TtlChange};
+use ringkv_session::{Action, Call, Check, Command, Condition, GetCall, GetMode, KeyspaceId, ReadKey, Step, TtlChange};
 use ringkv_wire::value::ttl_to_ms;
 use std::time::Duration;
 
@@ -203,7 +203,7 @@ impl Operation for Get {
     #[inline]
     fn into_get(self, keyspace: KeyspaceId) -> Result<GetCall, Get> {
         match self.wants_source {
-            false => Ok(GetCall { keyspace, key: self.key, level: self.level, timeout_ms: None }),
+            false => Ok(GetCall { keyspace, key: self.key, mode: GetMode::Strong(self.level), timeout_ms: None }),
             true => Err(self),
         }
     }

@@ -138,6 +138,26 @@ async fn dropped_call_is_not_retried() {
 }
 
 #[tokio::test]
+async fn very_many_readers_get_their_own_results() {
+    let (_fake, client) = connected().await;
+    let keys = ["a", "b", "c"];
+    for key in keys {
+        client.put(key, key).await.expect("put");
+    }
+    let mut readers = tokio::task::JoinSet::new();
+    for key in keys.into_iter().cycle().take(1_500) {
+        let client = client.clone();
+        readers.spawn(async move {
+            for _ in 0..3 {
+                assert_eq!(client.get(key).await.expect("get").as_deref(), Some(key.as_bytes()));
+            }
+        });
+    }
+    readers.join_all().await;
+    assert_eq!(client.stats().await.expect("stats").queues.calls, 0);
+}
+
+#[tokio::test]
 async fn concurrent_puts_are_batched() {
     let (fake, client) = connected().await;
     client.put("warm", "up").await.expect("put");

@@ -7,7 +7,7 @@ use ringkv_wire::codec::Reader;
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::clock::{Actor, Dot, VersionVector};
 use ringkv_wire::eventual::context::Context;
-use ringkv_wire::eventual::in_place::{LastWrite, ObjectKeys, split_get};
+use ringkv_wire::eventual::in_place::{LastWrite, ObjectKeys, split_get, split_last_writes};
 use ringkv_wire::eventual::log::{Change, Changes, Checkpoint, ReplicaState};
 use ringkv_wire::eventual::object::{Item, Marker, Object, ObjectKey};
 use ringkv_wire::eventual::peer::{Body, Message, Objects, Summary, get_objects, put_objects};
@@ -43,9 +43,24 @@ pub fn context(bytes: &[u8]) -> bool {
     check(&String::from_utf8_lossy(bytes)) | check(&hex)
 }
 
+/// Checks that a reply which can be read in place means the same to the full decoders.
+fn check_last_writes(body: &Bytes) {
+    let Some((head, writes)) = split_last_writes(body) else { return };
+    let mut reply = Reply::decode(body.clone()).expect("a valid reply");
+    assert_eq!(reply.results.len(), writes.len());
+    for (result, write) in reply.results.drain(..).zip(writes) {
+        match result {
+            OpResult::Found(object) => assert_eq!(LastWrite::decode(object).expect("a valid object").borrowed(), write),
+            other => assert_eq!((other, write), (OpResult::Absent, LastWrite::default())),
+        }
+    }
+    assert_eq!(reply, head);
+}
+
 /// Decodes the input as a client's request and as its reply.
 pub fn request(bytes: &[u8]) -> bool {
     let body = Bytes::copy_from_slice(bytes);
+    check_last_writes(&body);
     let is_get = split_get(&body).is_some_and(|(get, keys)| ObjectKeys::default().decode(get.keyspace, keys).is_some());
     let request = Request::decode(body);
     assert_eq!(is_get, matches!(request, Ok(Request { operations: Operations::Get(_), .. })));

@@ -3,7 +3,7 @@
 //! The functions cover the common cases, and leave all others and all errors to the full decoders.
 
 use super::object::{Object, ObjectKey, PREFIX_BYTES, WITH_ATTEMPTS, WITH_EXPIRIES};
-use super::request::{KIND_GET, Request};
+use super::request::{KIND_GET, RESULT_ABSENT, RESULT_FOUND, Reply, Request};
 use super::{Resolve, varint};
 use crate::codec::{Reader, WireError};
 use crate::ids::KeyspaceId;
@@ -18,6 +18,28 @@ pub fn split_get(body: &Bytes) -> Option<(Request, &[u8])> {
     let mut r = Reader::new(body.clone());
     let (request, kind) = Request::decode_settings(&mut r).ok()?;
     (kind == KIND_GET).then(|| (request, &body[body.len() - r.remaining()..]))
+}
+
+/// Splits the body of a reply into the reply without results, and the last write of each key. Returns `None` unless
+/// each key is absent or has a plain last-writer-wins value.
+pub fn split_last_writes(body: &Bytes) -> Option<(Reply, Vec<LastWrite<&[u8]>>)> {
+    let mut r = Reader::new(body.clone());
+    let (reply, count) = Reply::decode_head(&mut r).ok()?;
+    let mut rest = &body[body.len() - r.remaining()..];
+    let mut writes = Vec::with_capacity(count);
+    for _ in 0..count {
+        writes.push(match *rest.split_off_first()? {
+            RESULT_ABSENT => LastWrite::default(),
+            RESULT_FOUND => {
+                let length = take_length(&mut rest, VALUE_BYTES_MAX)?;
+                let object = rest.split_off(..length)?;
+                let SoleValue { timestamp, range, expiry_ms } = SoleValue::find(object)?;
+                LastWrite { timestamp, value: Some(&object[range]), expiry_ms }
+            }
+            _ => return None,
+        });
+    }
+    rest.is_empty().then_some((reply, writes))
 }
 
 /// The [`ObjectKey`]s of one get, in a buffer that the next get reuses.
@@ -58,11 +80,11 @@ impl ObjectKeys {
 
 /// The [winner](Object::winner) of an object. The fields are those of an [`Item`](super::object::Item).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LastWrite {
+pub struct LastWrite<V = Bytes> {
     /// The hybrid logical clock of the write, or 0 if the object has no item.
     pub timestamp: u64,
     /// The value, or `None` if the key is deleted.
-    pub value: Option<Bytes>,
+    pub value: Option<V>,
     /// The time from which the value counts as a deletion, in Unix ms.
     pub expiry_ms: Option<NonZeroU64>,
 }
@@ -72,6 +94,11 @@ impl LastWrite {
     pub fn of(object: &Object) -> LastWrite {
         let Some(item) = object.winner() else { return LastWrite::default() };
         LastWrite { timestamp: item.timestamp, value: item.value.clone(), expiry_ms: item.expiry_ms }
+    }
+
+    /// Returns the same write with a borrowed value.
+    pub fn borrowed(&self) -> LastWrite<&[u8]> {
+        LastWrite { timestamp: self.timestamp, value: self.value.as_deref(), expiry_ms: self.expiry_ms }
     }
 
     /// Decodes the winner of an encoded object. The value shares the memory of `object`.
@@ -102,7 +129,7 @@ struct Head {
 }
 
 impl Head {
-    #[inline]
+    #[inline(always)]
     fn take(rest: &mut &[u8]) -> Option<Head> {
         let flags = if *rest.first()? >= WITH_EXPIRIES { *rest.split_off_first()? } else { 0 };
         let resolve_code = *rest.split_off_first()?;
@@ -129,6 +156,7 @@ struct SoleValue {
 }
 
 impl SoleValue {
+    #[inline(always)]
     fn find(object: &[u8]) -> Option<SoleValue> {
         let rest = &mut &object[..];
         let Head { flags, resolve_code, actors, items } = Head::take(rest)?;
@@ -167,9 +195,10 @@ mod tests {
     use super::*;
     use crate::eventual::clock::{Actor, Dot};
     use crate::eventual::object::{Item, Marker};
-    use crate::eventual::request::Operations;
+    use crate::eventual::request::{OpResult, Operations};
     use crate::ids::ShardId;
-    use crate::msg::client::RequestHeader;
+    use crate::msg::client::{ReadBasis, RequestHeader, StatusHeader};
+    use crate::status::Status;
 
     /// Returns `valid`, its prefixes, an extension, and copies with one changed byte.
     fn mutations(valid: &[u8]) -> Vec<Bytes> {
@@ -205,6 +234,40 @@ mod tests {
                 assert!(object.iter().all(|object| has_siblings(&bytes) == (object.items.len() > 1)));
                 assert_eq!(LastWrite::decode(bytes), object.map(|object| LastWrite::of(&object)));
             }
+        }
+    }
+
+    #[test]
+    fn replies_are_read_as_by_the_full_decoder() {
+        let dot = Dot { actor: Actor(1), counter: 200 };
+        let mut object = Object::new(Resolve::Lww);
+        object.clock.add(dot);
+        object.items.push(Item { dot, timestamp: 7, value: Some("milk".into()), attempt: 5, expiry_ms: None });
+        let header = StatusHeader {
+            shard: ShardId(0),
+            generation: Default::default(),
+            status: Status::Ok,
+            basis: ReadBasis::Lease,
+            leader: None,
+            epoch: 1,
+            log_time_ms: 0,
+            index: 5,
+            store_us: 2_000,
+        };
+        let results = vec![OpResult::Found(object.to_bytes()), OpResult::Absent];
+        let mut valid = Vec::new();
+        Reply { header, copies: 1, quorum: 1, now_ms: 9, results, timestamp: None }.encode(&mut valid);
+        assert!(split_last_writes(&valid.clone().into()).is_some());
+        for body in mutations(&valid) {
+            let Some((head, writes)) = split_last_writes(&body) else { continue };
+            let mut reply = Reply::decode(body.clone()).unwrap();
+            let expected = Vec::from_iter(reply.results.drain(..).map(|result| match result {
+                OpResult::Found(object) => LastWrite::of(&Object::decode(object).unwrap()),
+                OpResult::Absent => LastWrite::default(),
+                other => panic!("{other:?} has no last write"),
+            }));
+            assert_eq!(writes, Vec::from_iter(expected.iter().map(LastWrite::borrowed)));
+            assert_eq!(head, reply);
         }
     }
 

@@ -6,6 +6,7 @@
 mod reply;
 
 pub use reply::{OpResult, Reply};
+pub(super) use reply::{RESULT_ABSENT, RESULT_FOUND};
 
 use super::context::Context;
 use super::page::PageRequest;

@@ -3,6 +3,7 @@
 use crate::codec::{Put, Reader, WireError};
 use bytes::Bytes;
 
+#[inline]
 pub(super) fn put(mut value: u64, out: &mut Vec<u8>) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
@@ -35,9 +36,14 @@ fn decode(mut next_byte: impl FnMut() -> Result<u8, WireError>) -> Result<u64, W
 /// Like [`get`], from the start of a slice.
 #[inline]
 pub(super) fn take(rest: &mut &[u8]) -> Option<u64> {
+    if let [byte @ ..0x80, tail @ ..] = *rest {
+        *rest = tail;
+        return Some(u64::from(*byte));
+    }
     decode(|| rest.split_off_first().copied().ok_or(WireError::Truncated { wanted: 1, left: 0 })).ok()
 }
 
+#[inline]
 pub(super) fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     put(bytes.len() as u64, out);
     out.put(bytes);

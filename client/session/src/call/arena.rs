@@ -1,6 +1,7 @@
 //! Copies of small results, which would otherwise keep a receive buffer of 64 KiB or more alive.
 
 use bytes::{Bytes, BytesMut};
+use ringkv_wire::prefetch::prefetch_ahead;
 
 const BLOCK_BYTES: usize = 4 << 10;
 
@@ -19,6 +20,7 @@ impl Arena {
             self.0 = BytesMut::with_capacity(BLOCK_BYTES);
         }
         self.0.extend_from_slice(bytes);
+        prefetch_ahead(Some(&self.0[..]));
         self.0.split().freeze()
     }
 }

@@ -88,6 +88,12 @@ impl EventualCall {
         EventualCall { keyspace, key, op, quorum: None, is_strict: false, via: None }
     }
 
+    /// Creates the general form of a get with [`GetMode::LastWrite`](crate::GetMode::LastWrite).
+    pub fn last_write(keyspace: KeyspaceId, key: &[u8], quorum: Option<u8>) -> Box<EventualCall> {
+        let call = EventualCall::new(keyspace, Bytes::copy_from_slice(key), EventualOp::LastWrite);
+        Box::new(EventualCall { quorum, ..call })
+    }
+
     /// Returns the update, or `None` for a read.
     #[inline]
     pub fn update(&self) -> Option<&Update> {

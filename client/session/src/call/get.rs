@@ -8,18 +8,34 @@ use ringkv_wire::msg::client::ReadLevel;
 const INLINE_BYTES_MAX: usize = 32;
 /// The number of reads from which a request of their own is worth its fixed cost, while the store works on another.
 pub(crate) const PIPELINED_READS_MIN: usize = 80;
+/// The number of requests among which very many callers are divided. A shard's window admits no more.
+const PIPELINE_DEPTH: usize = 4;
+/// A pipeline gets more than two requests only if each still has this number of reads.
+const DEEP_PIPELINE_READS_MIN: usize = 256;
 
-/// The compact form of a [`Call`](crate::Call) with a [`Command::Get`](crate::Command::Get).
+/// The compact form of a [`Call`](crate::Call) that reads the value of one key.
 #[derive(Debug)]
 pub struct GetCall {
     /// The keyspace to read from.
     pub keyspace: KeyspaceId,
     /// The key, 1 to 65,535 bytes.
     pub key: ReadKey,
-    /// See [`Call::level`](crate::Call::level).
-    pub level: Option<ReadLevel>,
+    /// The kind of keyspace, and the consistency of the read.
+    pub mode: GetMode,
     /// See [`Call::timeout_ms`](crate::Call::timeout_ms).
     pub timeout_ms: Option<u64>,
+}
+
+/// The call for which a [`GetCall`] stands.
+#[derive(Clone, Copy, Debug)]
+pub enum GetMode {
+    /// A [`Command::Get`](crate::Command::Get), with its [level](crate::Call::level).
+    Strong(Option<ReadLevel>),
+    /// An [`EventualOp::LastWrite`](crate::EventualOp::LastWrite) that any replica may coordinate.
+    LastWrite {
+        /// R. `None` selects the keyspace's default.
+        quorum: Option<u8>,
+    },
 }
 
 /// The key of a single get. A short key can be stored inline.
@@ -84,6 +100,20 @@ impl GetCounts {
     /// the store take turns. The next request therefore gets half of the callers, and the others run while the store
     /// works on it.
     pub fn results_to_defer(&self, new_calls: usize) -> usize {
+        self.second_half(new_calls).max(self.excess_results(new_calls))
+    }
+
+    /// Returns the number of results whose callers would exceed the next request's share of the pipeline.
+    ///
+    /// With only two requests, any delay of one side, such as a commit or a flush, leaves the other side idle.
+    pub fn excess_results(&self, new_calls: usize) -> usize {
+        let in_client = self.done + new_calls;
+        let share = ((self.pending + in_client) / PIPELINE_DEPTH).max(DEEP_PIPELINE_READS_MIN);
+        let excess = in_client.saturating_sub(share).min(self.done);
+        if excess >= PIPELINED_READS_MIN { excess } else { 0 }
+    }
+
+    fn second_half(&self, new_calls: usize) -> usize {
         let in_client = self.done + new_calls;
         let stores_have_work = 2 * self.pending >= in_client;
         if stores_have_work || in_client < 2 * PIPELINED_READS_MIN {
@@ -103,6 +133,14 @@ mod tests {
             let key = Bytes::from_iter(1..=len as u8);
             assert_eq!(ReadKey::inline(&key), (len <= INLINE_BYTES_MAX).then(|| key.clone().into()));
         }
+    }
+
+    #[test]
+    fn next_request_gets_a_quarter_of_very_many_callers() {
+        let deferred = |pending, done, new_calls| GetCounts { pending, done }.results_to_defer(new_calls);
+        assert_eq!([deferred(0, 1_024, 0), deferred(512, 512, 0), deferred(0, 4_000, 0)], [768, 256, 3_000]);
+        assert_eq!(deferred(512, 200, 312), 200, "the new calls fill the request");
+        assert_eq!(deferred(724, 300, 0), 0, "a small rest is not worth a request");
     }
 
     #[test]

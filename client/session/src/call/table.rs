@@ -1,5 +1,7 @@
 //! The table of pending calls: their payloads, per-key progress, partial results and deadlines.
 
+mod eventual;
+
 use crate::call::arena::Arena;
 use crate::call::deadlines::Deadlines;
 use crate::call::eventual::EventualCall;
@@ -16,6 +18,7 @@ use ringkv_wire::command::{decode_results, step_count};
 use ringkv_wire::entry::Operation;
 use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId, StoreId};
 use ringkv_wire::msg::client::{ReadLevel, WriteResult, value_at};
+use ringkv_wire::prefetch::prefetch_ahead;
 use ringkv_wire::status::{Outcome, Status};
 use ringkv_wire::value::Value;
 use smallvec::{SmallVec, smallvec};
@@ -100,7 +103,7 @@ impl CallTimes {
 /// The keys and values of a call. They stay in the table until the call ends, because a retry needs them.
 #[derive(Debug)]
 pub(crate) enum Payload {
-    /// The keys of a read.
+    /// The keys of a strong read, or the key of an eventual get in its compact form.
     Read(KeyspaceId, Keys, ReadLevel),
     /// The operations of a write. A single operation is stored inline.
     Write(SmallVec<[Operation; 1]>),
@@ -295,19 +298,6 @@ impl CallTable {
         Some(PendingWrite { times: *times, progress, op })
     }
 
-    /// Returns a call to an eventual keyspace, or `None` if it is no longer pending.
-    #[inline]
-    pub fn pending_eventual(&mut self, call: CallId) -> Option<(CallTimes, &mut KeyProgress, &EventualCall)> {
-        let CallState { times, payload, progress, .. } = self.table.get_mut(call.0)?;
-        let Payload::Eventual(request) = payload else { return None };
-        Some((*times, progress.first_mut()?.as_mut()?, request))
-    }
-
-    #[inline]
-    pub fn eventual(&self, call: CallId) -> Option<&EventualCall> {
-        if let Payload::Eventual(request) = &self.table.get(call.0)?.payload { Some(request) } else { None }
-    }
-
     /// Returns operation number `at` of a pending write call.
     #[inline]
     pub fn operation(&self, call: CallId, at: u32) -> Option<&Operation> {
@@ -366,6 +356,7 @@ impl CallTable {
                 Value { value, version, ttl }
             });
             self.done.push((call, Completion::Get(Ok(found))));
+            prefetch_ahead(self.done.last());
             self.gets.done += 1;
             return self.remove(call.0);
         }
@@ -381,19 +372,6 @@ impl CallTable {
         if state.remaining == 0 {
             self.finish(call.0);
         }
-    }
-
-    /// Completes an eventual get with a value that is still in the buffer of its reply.
-    #[inline]
-    pub fn complete_with_value(&mut self, call: CallId, mut found: Option<Value>) {
-        let Some(state) = self.table.get(call.0) else { return };
-        self.stats.record_get(CallKind::EventualRead, self.now_ns.saturating_sub(state.times.start_ns));
-        if let Some(found) = found.as_mut().filter(|found| found.value.len() <= Arena::COPY_BYTES_MAX) {
-            found.value = self.arena.copy(&found.value);
-        }
-        self.done.push((call, Completion::Get(Ok(found))));
-        self.gets.done += 1;
-        self.remove(call.0);
     }
 
     /// Completes a write that was applied.
@@ -520,9 +498,12 @@ impl CallTable {
         if out.is_empty() { std::mem::swap(out, &mut self.done) } else { out.append(&mut self.done) }
     }
 
-    /// Like [`Self::drain_completions`], but keeps the newest ones; see [`GetCounts::results_to_defer`].
-    pub fn drain_early_completions(&mut self, new_calls: usize, out: &mut Vec<(CallId, Completion)>) {
-        let deferred = self.gets.results_to_defer(new_calls);
+    pub fn gets(&self) -> &GetCounts {
+        &self.gets
+    }
+
+    /// Like [`Self::drain_completions`], but keeps the newest `deferred` ones, which is at most [`GetCounts::done`].
+    pub fn drain_early_completions(&mut self, deferred: usize, out: &mut Vec<(CallId, Completion)>) {
         if deferred == 0 {
             return self.drain_completions(out);
         }

@@ -21,11 +21,14 @@ use crate::error::{Cause, Error};
 pub(crate) use attempts::ConnClock;
 use attempts::{StampClock, Unanswered};
 use owners::{Owners, Route};
-use queue::{Queue, QueuedOp};
+use queue::{OpKind, Queue, QueuedOp, Settings, UpdateState};
 pub(super) use requests::EventualBatch;
 use ringkv_wire::access::Right;
+use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::request::Attempt;
-use ringkv_wire::ids::{Now, ShardId};
+use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
+use ringkv_wire::limits::EVENTUAL_KEY_BYTES_MAX;
+use ringkv_wire::prefetch::prefetch_ahead;
 use ringkv_wire::status::{Outcome, Status};
 use std::collections::BTreeMap;
 
@@ -66,12 +69,12 @@ impl Eventual {
 
     /// Returns the attempt with which `op` leaves on the connection of `clock`, in the request with `salt`.
     fn begin_attempt(&mut self, now: Now, op: &mut QueuedOp, clock: &ConnClock, salt: u64) -> Attempt {
-        let Some(subject) = op.subject else { return Attempt::default() };
-        if !op.first.is_unanswered {
-            op.first.timestamp = self.stamps.next(now, clock);
-            op.first.sent_ns = now.boot_ns;
+        let Some(UpdateState { subject, first, .. }) = op.update.as_deref_mut() else { return Attempt::default() };
+        if !first.is_unanswered {
+            first.timestamp = self.stamps.next(now, clock);
+            first.sent_ns = now.boot_ns;
         }
-        self.unanswered.attempt(subject, op.number, salt, clock.takes_stamps.then(|| op.first.stamp(now)))
+        self.unanswered.attempt(*subject, op.number, salt, clock.takes_stamps.then(|| first.stamp(now)))
     }
 
     fn wake_at(&mut self, at_ns: u64) {
@@ -102,9 +105,47 @@ impl EventualRouteHandler<'_> {
         self.route(op, route);
     }
 
+    /// Returns the shard of the get of a last-writer-wins value, if [`Self::route`] would accept that get.
+    #[inline]
+    pub(super) fn shard_of_valid_last_write(
+        &mut self,
+        keyspace: KeyspaceId,
+        key: &[u8],
+        quorum: Option<u8>,
+    ) -> Option<ShardId> {
+        let map = self.map.current.as_ref()?;
+        let info = map.keyspaces.iter().find(|info| info.id == keyspace)?;
+        let replicas = map.pool(info.pool)?.replicas;
+        let is_valid = info.eventual?.resolve == Resolve::Lww
+            && (1..=EVENTUAL_KEY_BYTES_MAX).contains(&key.len())
+            && quorum.is_none_or(|wanted| (1..=replicas).contains(&wanted))
+            && self.map.check_right(keyspace, Right::Read).is_ok();
+        let shard = map.shards.get(self.shards.finder.find(keyspace, key)?)?;
+        is_valid.then_some(shard.id)
+    }
+
+    /// Like [`Self::start`] for a valid get in its compact form, which holds `bytes`.
+    #[inline]
+    pub(super) fn start_last_write(
+        &mut self,
+        call: CallId,
+        shard: ShardId,
+        keyspace: KeyspaceId,
+        quorum: Option<u8>,
+        bytes: usize,
+    ) {
+        self.eventual.submitted += 1;
+        let number = self.eventual.submitted;
+        let settings = Settings { keyspace, kind: OpKind::Get, quorum, is_strict: false };
+        let queue = self.eventual.queues.entry((shard, Route::Any)).or_default();
+        queue.ops.push_back(QueuedOp { call, number, settings, bytes, is_last_write: true, update: None });
+        prefetch_ahead(queue.ops.back());
+    }
+
     /// Checks a new or retried operation against the current map, and queues it at its shard.
     fn route(&mut self, op: QueuedOp, route: Route) {
         let Some(map) = &self.map.current else { return self.eventual.unrouted.push((op, route)) };
+        self.calls.expand_last_write(op.call, op.settings.quorum);
         let Some((_, progress, request)) = self.calls.pending_eventual(op.call) else { return };
         let info = map.keyspaces.iter().find(|info| info.id == request.keyspace);
         let shard = match &request.op {

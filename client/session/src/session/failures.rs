@@ -128,8 +128,8 @@ impl FailureHandler<'_> {
         match request.kind {
             RequestKind::Map => return self.on_map_failure(now),
             RequestKind::Probe => return self.eventual.on_probe_end(self.conns, now, &request, Some(cause)),
-            RequestKind::Eventual(batch) => {
-                self.eventual_replies().fail_batch(now, &batch, (request.sent_ns, request.store), cause)
+            RequestKind::Eventual(mut batch) => {
+                self.eventual_replies().fail_batch(now, &mut batch, (request.sent_ns, request.store), cause)
             }
             RequestKind::Status(store, call, part) => {
                 self.calls.record_attempt(call, 0, cause, false);

@@ -89,6 +89,27 @@ impl SubmitHandler<'_> {
         call
     }
 
+    /// Like [`Self::submit_eventual`] for the get of a last-writer-wins value. A valid one needs no allocation.
+    #[inline]
+    pub(super) fn submit_last_write(
+        &mut self,
+        keyspace: KeyspaceId,
+        key: ReadKey,
+        quorum: Option<u8>,
+        times: CallTimes,
+    ) -> CallId {
+        let Some(shard) = self.eventual_routes().shard_of_valid_last_write(keyspace, &key, quorum) else {
+            return self.submit_eventual(EventualCall::last_write(keyspace, &key, quorum), times);
+        };
+        let bytes = key.len() + KEY_OVERHEAD_BYTES;
+        let call = self.calls.open_get(shard, keyspace, key, ReadLevel::Any, bytes, times);
+        match self.check_capacity(bytes) {
+            Ok(()) => self.eventual_routes().start_last_write(call, shard, keyspace, quorum, bytes),
+            Err(error) => self.calls.fail(call, 0, error),
+        }
+        call
+    }
+
     pub(super) fn submit_eventual(&mut self, request: Box<EventualCall>, times: CallTimes) -> CallId {
         let results = match request.op {
             EventualOp::LastWrite => Completion::Get(Ok(None)),

@@ -1,7 +1,7 @@
 //! Tests of request coalescing, with keys that arrive while other requests are in flight.
 
 use crate::world::*;
-use ringkv_session::GetCall;
+use ringkv_session::{GetCall, GetMode};
 
 /// Advances time by 10 µs, submits `calls` calls for one key, and returns the request that is sent, if any.
 fn call(w: &mut World, write: bool, calls: usize) -> Option<SentRequest> {
@@ -72,6 +72,22 @@ fn quiet_shard_keys_are_sent_with_a_busy_shard() {
 }
 
 #[test]
+fn paced_polls_deliver_very_many_results_in_portions_and_in_order() {
+    let w = &mut World::ready();
+    let calls = Vec::from_iter((0..1_000).map(|_| w.get("key")));
+    w.poll();
+    std::mem::take(&mut w.requests).iter().for_each(|part| w.accept(part));
+    let mut actions = ringkv_session::Actions::default();
+    for delivered in [256, 512, 768] {
+        assert!(w.session.poll_paced(w.now, 0, &mut actions));
+        assert_eq!(actions.done.len(), delivered);
+        assert_eq!(w.session.next_deadline_ns(), 0, "the driver must not sleep");
+    }
+    assert!(!w.session.poll_paced(w.now, 0, &mut actions));
+    assert_eq!(Vec::from_iter(actions.done.iter().map(|(call, _)| *call)), calls);
+}
+
+#[test]
 fn many_readers_of_one_store_alternate_in_two_requests() {
     let w = &mut World::ready();
     let keys = w.keys_with_same_leader();
@@ -79,7 +95,8 @@ fn many_readers_of_one_store_alternate_in_two_requests() {
         w.now.boot_ns += 10_000;
         for caller in 0..callers {
             let key = bytes(&keys[caller % 2]).into();
-            w.session.submit_get(w.now, GetCall { keyspace: KEYSPACE, key, level: None, timeout_ms: None });
+            w.session
+                .submit_get(w.now, GetCall { keyspace: KEYSPACE, key, mode: GetMode::Strong(None), timeout_ms: None });
         }
         w.poll();
         std::mem::take(&mut w.requests)

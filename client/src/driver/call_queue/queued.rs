@@ -4,7 +4,8 @@
 
 use super::span::CallSpan;
 use super::{KeyspaceNames, SlotId};
-use ringkv_session::{Call, CallId, Command, GetCall, Now, Session, SessionConfig};
+use ringkv_session::{Call, CallId, CallKind, Command, GetCall, GetMode, Now, Session, SessionConfig};
+use ringkv_wire::prefetch::prefetch_ahead;
 use std::collections::VecDeque;
 
 /// A call in one of the forms that the queue accepts.
@@ -32,13 +33,15 @@ impl NewCall for Call {
 
     #[inline]
     fn open_span(&self, names: &KeyspaceNames) -> Option<Box<CallSpan>> {
-        CallSpan::open(&self.command, names)
+        CallSpan::open(CallKind::of(&self.command)?, &self.command, names)
     }
 
     #[inline]
     fn push_to(self, queue: &mut QueuedCalls, slot: SlotId, submitted_ns: u64) {
         queue.others.push_back(self);
         queue.entries.push_back(Entry { slot, submitted_ns, get: None });
+        prefetch_ahead(queue.others.back());
+        prefetch_ahead(queue.entries.back());
     }
 }
 
@@ -55,12 +58,17 @@ impl NewCall for GetCall {
 
     #[inline]
     fn open_span(&self, names: &KeyspaceNames) -> Option<Box<CallSpan>> {
-        CallSpan::open(&Command::Get { keyspace: self.keyspace, key: bytes::Bytes::new() }, names)
+        let kind = match self.mode {
+            GetMode::Strong(_) => CallKind::Get,
+            GetMode::LastWrite { .. } => CallKind::EventualRead,
+        };
+        CallSpan::open(kind, &Command::Get { keyspace: self.keyspace, key: bytes::Bytes::new() }, names)
     }
 
     #[inline]
     fn push_to(self, queue: &mut QueuedCalls, slot: SlotId, submitted_ns: u64) {
         queue.entries.push_back(Entry { slot, submitted_ns, get: Some(self) });
+        prefetch_ahead(queue.entries.back());
     }
 }
 
@@ -123,6 +131,7 @@ impl QueuedCalls {
     /// Moves the oldest call to `session`. `coarse_ns` is `now` on the coarse clock.
     #[inline]
     pub fn submit_next(&mut self, session: &mut Session, now: Now, coarse_ns: u64) -> Option<Submitted> {
+        prefetch_ahead(self.entries.front());
         let Entry { slot, submitted_ns, get } = self.entries.pop_front()?;
         // A call's timeout includes its wait for the driver.
         let boot_ns = now.boot_ns.saturating_sub(coarse_ns.saturating_sub(submitted_ns));
@@ -130,6 +139,7 @@ impl QueuedCalls {
         if let Some(get) = get {
             return Some(Submitted { id: session.submit_get(start, get), slot, keys: 1 });
         }
+        prefetch_ahead(self.others.front());
         let call = self.others.pop_front()?;
         let keys = call.command.key_count();
         Some(Submitted { id: session.submit(start, call), slot, keys })
@@ -149,7 +159,12 @@ mod tests {
         for slot in 0..8 {
             let mut more = QueuedCalls::default();
             if slot % 3 == 0 {
-                let get = GetCall { keyspace, key: bytes::Bytes::from("key").into(), level: None, timeout_ms: None };
+                let get = GetCall {
+                    keyspace,
+                    key: bytes::Bytes::from("key").into(),
+                    mode: GetMode::Strong(None),
+                    timeout_ms: None,
+                };
                 get.push_to(&mut more, SlotId(slot), 0);
             } else {
                 let keys = std::iter::repeat_n("key", 10 * slot).collect();

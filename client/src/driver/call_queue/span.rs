@@ -40,8 +40,7 @@ pub(crate) struct CallSpan {
 impl CallSpan {
     /// Opens a child of the current span, if a subscriber is interested.
     #[inline(never)]
-    pub fn open(command: &Command, names: &KeyspaceNames) -> Option<Box<CallSpan>> {
-        let kind = CallKind::of(command)?;
+    pub fn open(kind: CallKind, command: &Command, names: &KeyspaceNames) -> Option<Box<CallSpan>> {
         // The macro evaluates the fields only if the span is enabled.
         let span = tracing::debug_span!(
             target: "ringkv::call",

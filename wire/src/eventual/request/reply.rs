@@ -9,6 +9,11 @@ use crate::msg::client::StatusHeader;
 use crate::status::Status;
 use bytes::Bytes;
 
+/// The code of [`OpResult::Absent`].
+pub(crate) const RESULT_ABSENT: u8 = 1;
+/// The code of [`OpResult::Found`].
+pub(crate) const RESULT_FOUND: u8 = 2;
+
 /// The result of one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResult {
@@ -43,7 +48,7 @@ impl OpResult {
     /// Appends the result to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            OpResult::Absent => out.put_u8(1),
+            OpResult::Absent => out.put_u8(RESULT_ABSENT),
             OpResult::Found(object) => OpResult::encode_found(object, out),
             OpResult::Written(dot) => {
                 out.put_u8(3);
@@ -56,7 +61,7 @@ impl OpResult {
     /// Appends an [`OpResult::Found`] with a borrowed `object` to `out`.
     #[inline]
     pub fn encode_found(object: &[u8], out: &mut Vec<u8>) {
-        out.put_u8(2);
+        out.put_u8(RESULT_FOUND);
         varint::put_bytes(object, out);
     }
 }
@@ -82,16 +87,12 @@ impl Reply {
     /// Fails on malformed input, or more than 1,024 results.
     pub fn decode(body: Bytes) -> Result<Reply, WireError> {
         let mut r = Reader::new(body);
-        let (header, count) = StatusHeader::decode(&mut r)?;
-        check_limit("results", count, OPERATIONS_MAX)?;
-        let copies = r.u8()?;
-        let quorum = r.u8()?;
-        let now_ms = r.u64()?;
+        let (reply, count) = Reply::decode_head(&mut r)?;
         let mut results = Vec::with_capacity(count);
         for _ in 0..count {
             results.push(match r.u8()? {
-                1 => OpResult::Absent,
-                2 => OpResult::Found(varint::get_bytes(&mut r)?),
+                RESULT_ABSENT => OpResult::Absent,
+                RESULT_FOUND => OpResult::Found(varint::get_bytes(&mut r)?),
                 3 => OpResult::Written(Dot::decode(&mut r)?),
                 4 => OpResult::Failed(Status::from_u8(r.u8()?).unwrap_or(Status::Unknown)),
                 got => return Err(WireError::InvalidValue { what: "result", got: got.into() }),
@@ -99,6 +100,16 @@ impl Reply {
         }
         let timestamp = (r.remaining() > 0).then(|| r.u64()).transpose()?;
         r.finish()?;
-        Ok(Reply { header, copies, quorum, now_ms, results, timestamp })
+        Ok(Reply { results, timestamp, ..reply })
+    }
+
+    /// Decodes the fields before the results. Returns them as a reply without results, and the number of results.
+    pub(in crate::eventual) fn decode_head(r: &mut Reader) -> Result<(Reply, usize), WireError> {
+        let (header, count) = StatusHeader::decode(r)?;
+        check_limit("results", count, OPERATIONS_MAX)?;
+        let copies = r.u8()?;
+        let quorum = r.u8()?;
+        let now_ms = r.u64()?;
+        Ok((Reply { header, copies, quorum, now_ms, results: Vec::new(), timestamp: None }, count))
     }
 }

@@ -58,7 +58,7 @@ pub(super) struct Settings {
 }
 
 /// An operation that is queued or in flight. Its key and value stay in the call table.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(super) struct QueuedOp {
     pub call: CallId,
     /// The position in the order of submission.
@@ -67,9 +67,18 @@ pub(super) struct QueuedOp {
     pub bytes: usize,
     /// Whether the caller of a get needs only the last write, and not the object.
     pub is_last_write: bool,
-    /// The key's bit in a [`KeySet`], if the operation must keep its order.
-    pub bit: Option<u16>,
-    pub subject: Option<Subject>,
+    /// It is boxed, so that the gets of many callers fit in the CPU caches.
+    pub update: Option<Box<UpdateState>>,
+}
+
+const _: () = assert!(size_of::<QueuedOp>() <= 48);
+
+/// The state that only an operation of [`OpKind::Update`] has.
+#[derive(Debug)]
+pub(super) struct UpdateState {
+    /// The key's bit in a [`KeySet`].
+    bit: u16,
+    pub subject: Subject,
     pub first: FirstAttempt,
 }
 
@@ -89,10 +98,19 @@ impl QueuedOp {
         let settings = Settings { keyspace, kind, quorum, is_strict };
         let bytes = request.bytes();
         let hash = (kind == OpKind::Update).then(|| key_hash(keyspace, &request.key));
-        let bit = hash.map(|hash| hash as u16 % (64 * KEY_SET_WORDS) as u16);
-        let subject = hash.and_then(|hash| Subject::of(request, hash));
+        let update = hash.and_then(|hash| {
+            let bit = hash as u16 % (64 * KEY_SET_WORDS) as u16;
+            let subject = Subject::of(request, hash)?;
+            Some(Box::new(UpdateState { bit, subject, first: FirstAttempt::default() }))
+        });
         let is_last_write = matches!(request.op, EventualOp::LastWrite);
-        QueuedOp { call, number, settings, bytes, is_last_write, bit, subject, first: FirstAttempt::default() }
+        QueuedOp { call, number, settings, bytes, is_last_write, update }
+    }
+
+    /// Returns the key's bit in a [`KeySet`], if the operation must keep its order.
+    #[inline]
+    fn bit(&self) -> Option<u16> {
+        self.update.as_ref().map(|update| update.bit)
     }
 }
 
@@ -104,12 +122,12 @@ struct KeySet(Option<Box<[u64; KEY_SET_WORDS]>>);
 impl KeySet {
     #[inline]
     fn contains(&self, op: &QueuedOp) -> bool {
-        op.bit.zip(self.0.as_ref()).is_some_and(|(bit, words)| words[usize::from(bit / 64)] & (1 << (bit % 64)) != 0)
+        op.bit().zip(self.0.as_ref()).is_some_and(|(bit, words)| words[usize::from(bit / 64)] & (1 << (bit % 64)) != 0)
     }
 
     #[inline]
     fn set(&mut self, op: &QueuedOp, is_member: bool) {
-        if let Some(bit) = op.bit {
+        if let Some(bit) = op.bit() {
             let words = self.0.get_or_insert_with(|| Box::new([0; KEY_SET_WORDS]));
             let word = &mut words[usize::from(bit / 64)];
             let mask = 1 << (bit % 64);
@@ -165,38 +183,36 @@ impl Queue {
 
     /// Removes the first operation whose kind `is_ready`, and the later ones that can share its request.
     pub fn take_batch(&mut self, mut is_ready: impl FnMut(OpKind) -> bool) -> Vec<QueuedOp> {
-        let mut batch = Vec::<QueuedOp>::new();
+        if !self.ops.iter().take(OVERTAKEN_MAX).any(|op| is_ready(op.settings.kind)) {
+            return Vec::new();
+        }
+        let mut batch = Vec::<QueuedOp>::with_capacity(BATCH_OPS_MAX.min(self.ops.len()));
         let mut bytes = 0;
         let mut overtaken_keys = None::<KeySet>;
-        let mut overtaken = 0;
-        let mut visited = 0;
-        while let Some(mut op) = self.ops.get(visited).copied().filter(|_| overtaken < OVERTAKEN_MAX) {
+        let mut overtaken = Vec::new();
+        while overtaken.len() < OVERTAKEN_MAX
+            && let Some(op) = self.ops.front()
+        {
             let matches = batch.first().map_or_else(
                 || is_ready(op.settings.kind),
                 |first| first.settings == op.settings && op.settings.kind != OpKind::Scan,
             );
-            if !matches || overtaken_keys.as_ref().unwrap_or(&self.updating).contains(&op) {
-                if op.bit.is_some() {
-                    overtaken_keys.get_or_insert_with(|| self.updating.clone()).set(&op, true);
+            if !matches || overtaken_keys.as_ref().unwrap_or(&self.updating).contains(op) {
+                if op.update.is_some() {
+                    overtaken_keys.get_or_insert_with(|| self.updating.clone()).set(op, true);
                 }
-                self.ops[overtaken] = op;
-                overtaken += 1;
-            } else {
-                if op.settings.kind == OpKind::Get {
-                    op.bytes = op.bytes.max(self.reply_bytes_per_key);
-                }
-                bytes += op.bytes;
-                if !batch.is_empty() && (batch.len() == BATCH_OPS_MAX || bytes > BATCH_BYTES_MAX) {
-                    break;
-                }
-                if batch.is_empty() {
-                    batch.reserve(BATCH_OPS_MAX.min(self.ops.len() - visited));
-                }
-                batch.push(op);
+                overtaken.extend(self.ops.pop_front());
+                continue;
             }
-            visited += 1;
+            let reply_bytes = if op.settings.kind == OpKind::Get { self.reply_bytes_per_key } else { 0 };
+            let op_bytes = op.bytes.max(reply_bytes);
+            bytes += op_bytes;
+            if !batch.is_empty() && (batch.len() == BATCH_OPS_MAX || bytes > BATCH_BYTES_MAX) {
+                break;
+            }
+            batch.extend(self.ops.pop_front().map(|op| QueuedOp { bytes: op_bytes, ..op }));
         }
-        self.ops.drain(overtaken..visited);
+        overtaken.into_iter().rev().for_each(|op| self.ops.push_front(op));
         batch
     }
 

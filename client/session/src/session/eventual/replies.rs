@@ -7,18 +7,19 @@ use super::Eventual;
 use super::owners::Route;
 use super::queue::{OpKind, QueuedOp};
 use super::requests::EventualBatch;
+use crate::call::Completion;
 use crate::call::eventual::EventualReply;
-use crate::call::{CallId, Completion};
 use crate::conns::Conns;
 use crate::error::{Cause, Error};
 use crate::session::discovery::Refresh;
 use crate::session::handlers::EventualReplyHandler;
 use crate::session::requests::{ReplyMeta, Request, RequestKind};
 use crate::session::retry::{Failover, backoff_ns, failover};
+use bytes::Bytes;
 use ringkv_wire::codec::{Reader, WireError};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::context::Context;
-use ringkv_wire::eventual::in_place::LastWrite;
+use ringkv_wire::eventual::in_place::{LastWrite, split_last_writes};
 use ringkv_wire::eventual::object::{Object, timestamp_at};
 use ringkv_wire::eventual::page::ObjectPage;
 use ringkv_wire::eventual::request::{OpResult, Reply};
@@ -26,8 +27,6 @@ use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::status::{Outcome, Status};
-use ringkv_wire::value::Value;
-use std::time::Duration;
 
 /// The refusals after which a scan leaves a busy owner. A replica reads only 2 pages at a time, and a short wait for
 /// those should not move the shard's writes to another coordinator.
@@ -73,6 +72,15 @@ fn decode(message: Message, batch: &EventualBatch, store: StoreId) -> Result<(Re
     Ok((reply, decoded))
 }
 
+/// Like [`decode`] without an allocation or a reference count per key, if every operation has got its last write.
+fn decode_last_writes<'m>(message: &'m Message, batch: &EventualBatch) -> Option<(Reply, Vec<LastWrite<&'m [u8]>>)> {
+    if message.kind != Kind::EventualReply || !batch.ops.iter().all(|op| op.is_last_write) {
+        return None;
+    }
+    let (reply, writes) = split_last_writes(&message.body)?;
+    (reply.header.status == Status::Ok && writes.len() == batch.ops.len()).then_some((reply, writes))
+}
+
 /// Decodes the `result` of an operation of `kind`, which `store` has served in `reply`.
 fn decode_result(
     result: OpResult,
@@ -115,9 +123,9 @@ impl Eventual {
     }
 
     fn remember_unanswered(&mut self, now: Now, batch: &EventualBatch, op: &mut QueuedOp) {
-        op.first.is_unanswered = true;
-        if let Some(subject) = op.subject {
-            self.unanswered.insert(subject, op.number, batch.salt, batch.expiry_ns.max(now.boot_ns));
+        if let Some(update) = &mut op.update {
+            update.first.is_unanswered = true;
+            self.unanswered.insert(update.subject, op.number, batch.salt, batch.expiry_ns.max(now.boot_ns));
         }
     }
 
@@ -132,38 +140,76 @@ impl EventualReplyHandler<'_> {
     pub(in crate::session) fn on_reply(&mut self, now: Now, message: Message) -> Result<(), WireError> {
         let id = message.id;
         let reply_bytes = message.body.len();
-        let Some(Request { kind: RequestKind::Eventual(batch), store, .. }) = self.requests.table.get(id) else {
-            return Ok(());
-        };
-        let (reply, results) = decode(message, batch, *store)?;
-        let Some(Request { kind: RequestKind::Eventual(batch), conn, store, sent_ns, .. }) =
-            self.requests.finish(self.conns, id)
+        let Some(&Request { kind: RequestKind::Eventual(ref batch), store, sent_ns, .. }) = self.requests.table.get(id)
         else {
             return Ok(());
         };
+        batch.ops.iter().for_each(|op| self.calls.prefetch_call(op.call));
+        if let Some((reply, writes)) = decode_last_writes(&message, batch) {
+            let Some(batch) = self.finish_request(now, id, &reply, reply_bytes, writes.len()) else { return Ok(()) };
+            for (op, write) in batch.ops.iter().zip(&writes) {
+                self.complete_last_write(op, write, &message.body, reply.now_ms);
+            }
+            return Ok(());
+        }
+        let (reply, results) = decode(message, batch, store)?;
+        let served = results.iter().flatten().count();
+        if let Some(mut batch) = self.finish_request(now, id, &reply, reply_bytes, served) {
+            self.on_results(now, &mut batch, (sent_ns, store), &reply, results);
+        }
+        Ok(())
+    }
+
+    /// Ends the request `id`, whose `reply` has a result for `served` operations. Returns its batch.
+    fn finish_request(
+        &mut self,
+        now: Now,
+        id: u64,
+        reply: &Reply,
+        reply_bytes: usize,
+        served: usize,
+    ) -> Option<Box<EventualBatch>> {
+        let Request { kind, conn, store, sent_ns, .. } = self.requests.finish(self.conns, id)?;
+        let RequestKind::Eventual(batch) = kind else { return None };
         let meta = ReplyMeta { header: reply.header, conn, from: Some(store), sent_ns };
         meta.record_latency(self.stats, now, batch.ops.len(), batch.queued_ns);
         self.map.observe_epoch(reply.header.epoch, conn);
         self.cancel_probe(conn);
-        self.eventual.follow_clocks(self.conns, now, &meta, &reply);
+        self.eventual.follow_clocks(self.conns, now, &meta, reply);
         self.eventual.release_batch(&batch);
-        if let served @ 1.. = results.iter().flatten().count() {
-            self.on_batch_served(now, &batch, store, &reply, reply_bytes / served);
+        if let Some(bytes_per_key) = reply_bytes.checked_div(served) {
+            self.on_batch_served(now, &batch, store, reply, bytes_per_key);
             if batch.settings.kind == OpKind::Get {
                 self.pool().record_read_reply(now, store, reply_bytes, served);
             }
         }
+        Some(batch)
+    }
+
+    /// Takes the operations out of `batch`, and completes, fails or retries each.
+    fn on_results(
+        &mut self,
+        now: Now,
+        batch: &mut EventualBatch,
+        (sent_ns, store): (u64, StoreId),
+        reply: &Reply,
+        results: Vec<Decoded>,
+    ) {
         let is_partial = results.iter().any(|result| !matches!(result, Err(Status::Busy)));
         let mut has_failed = false;
-        for (mut op, result) in batch.ops.iter().copied().zip(results) {
-            match (&result, op.subject) {
-                (Ok(_), Some(subject)) => self.eventual.unanswered.on_acknowledged(subject, sent_ns),
-                (Err(Status::Unknown), _) => self.eventual.remember_unanswered(now, &batch, &mut op),
+        for (mut op, result) in std::mem::take(&mut batch.ops).into_iter().zip(results) {
+            match (&result, &op.update) {
+                (Ok(_), Some(update)) => self.eventual.unanswered.on_acknowledged(update.subject, sent_ns),
+                (Err(Status::Unknown), _) => self.eventual.remember_unanswered(now, batch, &mut op),
                 _ => {}
             }
             match result {
                 Ok(Served::Reply(result)) => self.complete(op, result),
-                Ok(Served::LastWrite(write)) => self.complete_last_write(op.call, write, reply.now_ms),
+                Ok(Served::LastWrite(write)) => {
+                    let empty = Bytes::new();
+                    let buffer = write.value.as_ref().unwrap_or(&empty);
+                    self.complete_last_write(&op, &write.borrowed(), buffer, reply.now_ms);
+                }
                 // The reply was full. The request made progress, so the rest goes to the same owner at once.
                 Err(Status::Busy) if is_partial => {
                     self.calls.record_attempt(op.call, 0, Cause::NotSent, false);
@@ -179,21 +225,20 @@ impl EventualReplyHandler<'_> {
             self.map.refresh(Refresh::Urgent);
         }
         if has_failed {
-            self.on_owner_failed(now, &batch, (sent_ns, store), reply.header.status == Status::Busy);
+            self.on_owner_failed(now, batch, (sent_ns, store), reply.header.status == Status::Busy);
         }
-        Ok(())
     }
 
     /// Handles a request that timed out or lost its connection.
     pub(in crate::session) fn fail_batch(
         &mut self,
         now: Now,
-        batch: &EventualBatch,
+        batch: &mut EventualBatch,
         (sent_ns, store): (u64, StoreId),
         cause: Cause,
     ) {
         self.eventual.release_batch(batch);
-        for mut op in batch.ops.iter().copied() {
+        for mut op in std::mem::take(&mut batch.ops) {
             self.eventual.remember_unanswered(now, batch, &mut op);
             self.retry(op, &batch.queue.1, store, cause);
         }
@@ -215,13 +260,11 @@ impl EventualReplyHandler<'_> {
         self.calls.complete(op.call, Completion::Eventual(Ok(reply)));
     }
 
-    /// Completes a call with the value of `write`, unless that has expired at the coordinator's time `now_ms`.
-    #[inline]
-    fn complete_last_write(&mut self, call: CallId, write: LastWrite, now_ms: u64) {
+    /// Completes a get with `write`, whose value is a part of `buffer`. Later updates get a higher timestamp.
+    #[inline(always)]
+    fn complete_last_write(&mut self, op: &QueuedOp, write: &LastWrite<&[u8]>, buffer: &Bytes, now_ms: u64) {
         self.eventual.stamps.observe(write.timestamp, now_ms);
-        let ttl = write.expiry_ms.map(|expiry_ms| Duration::from_millis(expiry_ms.get().saturating_sub(now_ms)));
-        let live = write.value.filter(|_| ttl != Some(Duration::ZERO));
-        self.calls.complete_with_value(call, live.map(|value| Value { value, version: 0, ttl }));
+        self.calls.complete_last_write(op.call, write, buffer, now_ms);
     }
 
     /// Queues an operation again after its attempt at `store` has ended with `cause`, or else fails it. Returns whether

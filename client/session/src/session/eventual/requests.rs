@@ -142,20 +142,17 @@ impl EventualBatchHandler<'_> {
         let mut latest_ns = 0;
         let mut queued_ns = 0;
         let mut attempt = 0;
-        let mut page = None;
+        ops.iter().for_each(|op| self.calls.prefetch_call(op.call));
         ops.retain(|op| {
-            let Some((times, progress, call)) = self.calls.pending_eventual(op.call) else { return false };
+            let Some((times, progress)) = self.calls.times_and_progress(op.call) else { return false };
             let earlier_attempts = progress.begin_attempt(store);
             self.stats.retries += u64::from(earlier_attempts > 0);
             latest_ns = latest_ns.max(times.deadline_ns);
             attempt = attempt.max(earlier_attempts);
             queued_ns += now.boot_ns - times.start_ns;
-            if let EventualOp::Scan(read) = &call.op {
-                page = Some(Box::new(read.request.clone()));
-            }
             true
         });
-        ops.first()?;
+        let first_call = ops.first()?.call;
         // The coordinator waits for other replicas during half of the request's time, which is one attempt timeout.
         let attempt_ms = self.config.attempt_timeout_ms;
         let left_ms = latest_ns.saturating_sub(now.boot_ns) / 1_000_000;
@@ -164,7 +161,11 @@ impl EventualBatchHandler<'_> {
         let (operations, wait_ms) = match settings.kind {
             OpKind::Get => (Operations::Get(Vec::new()), attempt_ms),
             OpKind::Inspect => (Operations::Inspect(Vec::new()), 0),
-            OpKind::Scan => (Operations::Scan(page?), attempt_ms),
+            OpKind::Scan => {
+                let (.., call) = self.calls.pending_eventual(first_call)?;
+                let EventualOp::Scan(read) = &call.op else { return None };
+                (Operations::Scan(Box::new(read.request.clone())), attempt_ms)
+            }
             OpKind::Update => (Operations::Update(Vec::new()), attempt_ms),
             // A timeout could only make the outcome unknown.
             OpKind::Increment => (Operations::Update(Vec::new()), left_ms.min(INCREMENT_WAIT_MAX_MS)),
@@ -183,8 +184,7 @@ impl EventualBatchHandler<'_> {
         let Settings { keyspace, quorum, is_strict, .. } = settings;
         let mut body = std::mem::take(&mut self.requests.scratch);
         body.clear();
-        let borrow =
-            |op: &QueuedOp| self.calls.eventual(op.call).map(|it| (&it.key[..], it.update())).unwrap_or_default();
+        let borrow = |op: &QueuedOp| self.calls.key_and_update(op.call).unwrap_or_default();
         let request = request::Request { header, keyspace, quorum, is_strict, operations, attempts };
         request.encode_with(ops.iter().map(borrow), &mut body);
         queue.on_sent(&ops);

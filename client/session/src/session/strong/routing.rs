@@ -15,6 +15,7 @@ use crate::session::writes::as_transaction;
 use ringkv_wire::access::Right;
 use ringkv_wire::ids::{KeyspaceId, StoreId};
 use ringkv_wire::msg::client::ReadLevel;
+use ringkv_wire::prefetch::prefetch_ahead;
 use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
 use ringkv_wire::status::Outcome;
 
@@ -107,7 +108,9 @@ impl Shards {
     #[inline]
     pub(in crate::session) fn push(&mut self, s: usize, item: QueuedKey) {
         let shard = &mut self.states[s];
-        shard.key_queue(item.lane).queue.push_back(item);
+        let queue = &mut shard.key_queue(item.lane).queue;
+        queue.push_back(item);
+        prefetch_ahead(queue.back());
         shard.mark_active(s, &mut self.active);
     }
 }
