@@ -117,19 +117,14 @@ pub trait Disk: Clone + 'static {
     fn check_path(&self, _path: &str, _file: Option<&Self::File>) -> Result<(), DiskError> {
         Ok(())
     }
-    /// Loads `range` of an immutable file into memory and checks it once with `verify`.
+    /// Loads `range` of an immutable file into memory. The caller must verify the bytes, but only once.
     ///
     /// The bytes are locked in memory or copied, so the kernel cannot evict a page and later reread it unverified.
     /// `range` need not be aligned. The result begins at `range.start`.
     ///
     /// # Errors
-    /// [`DiskError::Section`] if `verify` returns false. Also fails if `range` extends past the end of the file.
-    async fn map(
-        &self,
-        file: &Self::File,
-        range: Range<u64>,
-        verify: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Mapped, DiskError>;
+    /// Fails if `range` extends past the end of the file.
+    async fn map(&self, file: &Self::File, range: Range<u64>) -> Result<Mapped, DiskError>;
     /// Returns how many files a flush or compaction may keep open to run faster, beyond the one that it writes.
     fn extra_files_max(&self) -> usize {
         usize::MAX
@@ -172,7 +167,7 @@ pub async fn remove_dir_all<D: Disk>(disk: &D, path: &str) -> Result<(), DiskErr
     ignore_absent(disk.sync_dir(path.rsplit_once('/').map_or("", |(parent, _)| parent)).await)
 }
 
-/// A verified section of a file. It stays in memory until the last clone is dropped.
+/// A section of a file. It stays in memory until the last clone is dropped.
 #[derive(Clone)]
 pub struct Mapped(Bytes);
 
@@ -254,7 +249,7 @@ impl DiskBuf {
     }
     /// Returns a buffer of `bytes`, rounded up to a multiple of [`ALIGN`], to read into.
     ///
-    /// Buffers of 1 or 2 pages and readahead buffers come from a thread-local pool, so they may hold stale data.
+    /// Buffers of the common sizes come from a thread-local pool, so they may hold stale data.
     pub fn for_reading(bytes: usize) -> DiskBuf {
         let pages = bytes.div_ceil(ALIGN);
         if let Some(pool) = BUFFER_POOL.with_borrow_mut(|pool| pool.take(pages)) {
@@ -288,21 +283,30 @@ const READAHEAD_PAGES: RangeInclusive<usize> = READAHEAD_PAGES_MAX - 2..=READAHE
 /// Maximum number of pooled readahead buffers. An iterator drops one buffer for each that it takes.
 const READAHEAD_POOL_MAX: usize = 2;
 
-/// Thread-local pool of read buffers. Allocating and zeroing a buffer costs more than a key lookup in it.
+/// Size of a full WAL batch, in pages. Large values fill one such batch after another.
+const BATCH_PAGES: usize = (1 << 20) / ALIGN;
+/// Maximum number of pooled buffers of that size.
+const BATCH_POOL_MAX: usize = 2;
+
+/// Thread-local pool of I/O buffers. Allocating and zeroing a buffer costs more than a key lookup in it.
 struct BufferPool {
     /// Indexed by the number of pages minus 1.
     small: [Vec<Vec<Page>>; SMALL_PAGES_MAX],
     readahead: Vec<Vec<Page>>,
+    batches: Vec<Vec<Page>>,
 }
 
 impl BufferPool {
     const fn new() -> BufferPool {
-        BufferPool { small: [const { Vec::new() }; SMALL_PAGES_MAX], readahead: Vec::new() }
+        BufferPool { small: [const { Vec::new() }; SMALL_PAGES_MAX], readahead: Vec::new(), batches: Vec::new() }
     }
     /// Returns the free list for buffers of `capacity` pages and its length limit, if that size is pooled.
     fn free_list(&mut self, capacity: usize) -> Option<(&mut Vec<Vec<Page>>, usize)> {
         if capacity == READAHEAD_PAGES_MAX {
             return Some((&mut self.readahead, READAHEAD_POOL_MAX));
+        }
+        if capacity == BATCH_PAGES {
+            return Some((&mut self.batches, BATCH_POOL_MAX));
         }
         Some((self.small.get_mut(capacity.checked_sub(1)?)?, SMALL_POOL_MAX))
     }
@@ -327,7 +331,7 @@ impl Drop for DiskBuf {
     fn drop(&mut self) {
         match std::mem::replace(&mut self.0, Backing::Heap(Vec::new())) {
             Backing::Huge(huge, _) => huge_buffers::release(huge),
-            Backing::Heap(pages) if pages.capacity() <= READAHEAD_PAGES_MAX && !pages.is_empty() => {
+            Backing::Heap(pages) if !pages.is_empty() => {
                 // `try_with` fails while the thread exits. The buffer is then simply freed.
                 let _ended = BUFFER_POOL.try_with(|pool| pool.borrow_mut().release(pages));
             }
@@ -403,6 +407,14 @@ mod tests {
             BUFFER_POOL.with_borrow(|pool| (pool.readahead.len(), pool.small.each_ref().map(Vec::len))),
             (READAHEAD_POOL_MAX, [0, 0])
         );
+    }
+
+    #[test]
+    fn buffers_of_full_batches_are_reused_without_zeroing_up_to_the_pool_limit() {
+        let take_all = || Vec::from_iter((0..=BATCH_POOL_MAX).map(|_| DiskBuf::for_overwriting(BATCH_PAGES * ALIGN)));
+        take_all().iter_mut().for_each(|buf| buf[0] = 7);
+        assert_eq!(DiskBuf::for_writing(BATCH_PAGES * ALIGN)[0], 0);
+        assert_eq!(take_all().iter().filter(|buf| buf[0] == 7).count(), BATCH_POOL_MAX);
     }
 
     #[test]

@@ -41,8 +41,8 @@ use table_factory::{FactoryContext, IdAllocator, TableFactory, id_rng, random_id
 pub const TABLES_DIR: &str = "tables";
 /// The block cache gets at least `cache_bytes / CACHE_MIN_DIVISOR`.
 const CACHE_MIN_DIVISOR: usize = 8;
-/// The block cache is resized in steps of `cache_bytes / CACHE_RESIZE_STEPS`, because each resize loses some of its
-/// access history.
+/// The block cache is resized in steps of `cache_bytes / CACHE_RESIZE_STEPS`, so that not every new table causes
+/// evictions.
 const CACHE_RESIZE_STEPS: usize = 64;
 /// An engine is dense while its indexes exceed `cache_bytes / DENSE_INDEX_DIVISOR`. The rest of the budget lets the
 /// data grow several times, even if the older tables are never rewritten.
@@ -70,7 +70,7 @@ pub struct EngineOptions {
     pub compression: Compression,
     /// Compression of the last level, which holds most of the data and is rewritten least often.
     pub bottommost_compression: Compression,
-    /// Seed for table ids and for the hash functions of the block cache and the memtables.
+    /// Seed for table ids and for the hash function of the memtables.
     ///
     /// It must be random and differ for every store and every opening, or two tables may get the same id. The simulator
     /// derives it from its own seed, the node and the boot count.
@@ -271,7 +271,7 @@ impl<D: Disk> Engine<D> {
             records.values().flat_map(|record| &record.tables).map(|table| table.file.number).collect();
         // Orphans count too, so that a new table never takes the name of a file that awaits deletion.
         let highest = files.iter().filter_map(|name| table_number(name)).chain(live.iter().copied()).max().unwrap_or(0);
-        let cache = BlockCache::new(if options.caches_blocks { options.cache_bytes } else { 0 }, options.seed);
+        let cache = BlockCache::new(if options.caches_blocks { options.cache_bytes } else { 0 });
         let context = TableContext {
             obsolete: ObsoleteFiles::default(),
             budget: MemoryBudget::new(metadata_budget_bytes(options.cache_bytes)),

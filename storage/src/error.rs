@@ -37,8 +37,8 @@ pub enum DiskError {
         /// Number of bytes written.
         got: usize,
     },
-    /// A memory-mapped section failed verification.
-    #[error("{path}: section of {bytes} bytes at offset {offset} failed verification")]
+    /// A section of a file could not be loaded in full.
+    #[error("{path}: section of {bytes} bytes at offset {offset} is incomplete")]
     Section {
         /// The file's path.
         path: String,

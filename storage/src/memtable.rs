@@ -75,7 +75,7 @@ pub struct Memtable {
     /// Sorted by keyspace.
     keyspaces: Vec<KeyspaceBytes>,
     /// Record offsets in key order, computed by the first iterator.
-    sorted: OnceCell<Rc<[u32]>>,
+    sorted: OnceCell<Rc<Vec<u32>>>,
     /// The key order for scan pages, which also exists while the memtable receives writes.
     order: RefCell<KeyOrder>,
 }
@@ -86,8 +86,7 @@ impl Memtable {
         Memtable { index: HashIndex::new(seed), ..Memtable::default() }
     }
 
-    /// Like [`Memtable::new`], with an index sized for `keys` entries. Growing the index later stalls one write while
-    /// all entries are rehashed.
+    /// Like [`Memtable::new`], with an index sized for `keys` entries, which saves the work of growing it.
     pub fn with_capacity(seed: u64, keys: usize) -> Memtable {
         let mut memtable = Memtable::new(seed);
         memtable.index.reserve(keys);

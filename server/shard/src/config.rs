@@ -67,8 +67,8 @@ pub struct StoreLimits {
     pub scrub_bytes_per_s: u64,
     /// Maximum number of unanswered requests per connection. Further requests are rejected as busy. Default: 4,096.
     pub in_flight_requests: usize,
-    /// Client input processed per event-loop iteration. The rest is deferred, so that peer messages are handled in
-    /// between. Default: 256 KiB.
+    /// Client input processed per event-loop iteration, in which lookups, replies and applying count as bytes too. The
+    /// rest is deferred, so that peers and other clients are served in between. Default: 256 KiB.
     pub ingress_bytes: usize,
 }
 

@@ -151,6 +151,8 @@ counters! {
     identity_conflicts,
     /// Event-loop iterations that deferred client input to a later iteration.
     ingress_deferred,
+    /// Times that a replica left committed entries to a later event-loop iteration.
+    applies_deferred,
     /// Visits of replicas by WAL maintenance, which looks for due flushes and compactions.
     replicas_surveyed,
     /// Appends that a follower dropped, because its WAL, memtables, disk or apply queue had no room.

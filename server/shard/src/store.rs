@@ -9,6 +9,7 @@
 //!
 //! - `env`, `shard_state` and `meter`: the environment, the state of each shard, measurements and status reports.
 //! - `net`, `wal` and `throttle`: connections, group commit, and the pace of writes and jobs.
+//! - `slice`: the limit on the work of one iteration.
 //! - `flush`: memtable flushes.
 //! - `consensus`: Raft replication, client requests, snapshot transfer and corruption repair.
 //! - `eventual`: leaderless replication and hints.
@@ -32,6 +33,7 @@ mod meter;
 mod net;
 mod open;
 mod shard_state;
+mod slice;
 mod throttle;
 mod wal;
 

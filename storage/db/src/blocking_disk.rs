@@ -85,13 +85,8 @@ impl Disk for BlockingDisk {
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
         self.0.list(path)
     }
-    async fn map(
-        &self,
-        file: &FileHandle,
-        range: Range<u64>,
-        verify: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Mapped, DiskError> {
+    async fn map(&self, file: &FileHandle, range: Range<u64>) -> Result<Mapped, DiskError> {
         // Copy the range: it serves a single scan, which does not justify mapping the file.
-        Section::load_copy(&*file.file()?, range)?.verify(verify)
+        Section::load_copy(&*file.file()?, range).map(Section::into_mapped)
     }
 }

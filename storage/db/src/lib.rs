@@ -267,7 +267,7 @@ impl Db {
             visible_seq: AtomicU64::new(next_seq - 1),
             written_bytes: AtomicU64::new(0),
             skipped_entries: AtomicU64::new(0),
-            cache: Arc::new(ShardedCache::new(options.block_cache_bytes(opened.stats.mapped_bytes), options.seed)),
+            cache: Arc::new(ShardedCache::new(options.block_cache_bytes(opened.stats.mapped_bytes))),
             journal,
             writer: Mutex::new(Writer {
                 journal: journal_writer,

@@ -21,9 +21,9 @@ pub(crate) struct ShardedCache {
 
 impl ShardedCache {
     /// Creates a cache of at most `budget` bytes.
-    pub fn new(budget: usize, seed: u64) -> ShardedCache {
+    pub fn new(budget: usize) -> ShardedCache {
         let stripes = (budget / STRIPE_BYTES_MIN).clamp(1, STRIPES_MAX);
-        let stripe = |n: usize| Mutex::new(BlockCache::new(budget / stripes, mix(seed ^ n as u64)));
+        let stripe = |_| Mutex::new(BlockCache::new(budget / stripes));
         ShardedCache { stripes: (0..stripes).map(stripe).collect(), preallocator: OnceLock::new() }
     }
 
@@ -138,7 +138,7 @@ mod tests {
         let value = |table: u64, at: usize| vec![table as u8 * 60 + at as u8; 3000 + at % 2 * 2000];
         let value_in = |view: BlockView<'_>| view.find((KeyspaceId(1), b"key"), 1)?.record.value.map(<[u8]>::to_vec);
         for mib in [2, 12, 64] {
-            let cache = ShardedCache::new(mib << 20, 3);
+            let cache = ShardedCache::new(mib << 20);
             let tables = [1, 2, 3].map(|table| (table, Arc::new(BlockSlots::new(60))));
             let blocks = || (0..60).flat_map(|at| tables.iter().map(move |(table, slots)| (*table, slots, at)));
             for (table, slots, at) in blocks() {
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn preallocates_only_for_used_stripes_up_to_the_stored_size() {
-        let cache = ShardedCache::new(16 << 20, 1);
+        let cache = ShardedCache::new(16 << 20);
         let slots = Arc::new(BlockSlots::new(100));
         assert!(!cache.preallocate(u64::MAX), "an unused cache needs no memory");
         let (woken_tx, woken_rx) = channel();

@@ -3,7 +3,7 @@
 //! A flush or a compaction caches its blocks while it writes them. The table is not open then, so its blocks are stored
 //! under a provisional ID until [`BlockCache::adopt`] gives them to the open table.
 
-use super::{BlockCache, BlockSlots, BlockStorage, NOT_CACHED, ON_HEAP, SLOT_BYTES, heap_weight, lock};
+use super::{BlockCache, BlockSlots, SLOT_BYTES, heap_weight};
 use crate::sst::block::Block;
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ pub(crate) fn provisional_id(file_number: u64) -> u64 {
 impl BlockCache {
     /// Returns the budget, in bytes.
     pub(crate) fn budget_bytes(&self) -> usize {
-        self.map.borrow().capacity() as usize
+        self.budget_bytes.get()
     }
 
     /// Returns the part of the budget that no block uses, in bytes.
@@ -26,12 +26,12 @@ impl BlockCache {
 
     /// Returns the memory that the blocks and the unused slots take, in bytes.
     pub(crate) fn allocated_bytes(&self) -> usize {
-        self.bytes() as usize + lock(&self.free).len() * SLOT_BYTES
+        self.bytes() as usize + self.entries.borrow().slots.unused() * SLOT_BYTES
     }
 
     /// Returns the size of the largest raw block that [`BlockCache::fill`] would accept now, or 0 if the cache is full.
     pub(crate) fn fill_bytes_max(&self) -> usize {
-        let room = self.free_bytes().min(self.budget_bytes() / 8).saturating_sub(heap_weight(0) as usize);
+        let room = self.free_bytes().min(self.budget_bytes() / 8).saturating_sub(heap_weight(0));
         room - room % SLOT_BYTES
     }
 
@@ -44,28 +44,13 @@ impl BlockCache {
 
     /// Gives those of `blocks` that are cached under the ID `provisional` to the open `table`.
     pub(crate) fn adopt(&self, provisional: u64, table: (u64, &Arc<BlockSlots>), blocks: Range<usize>) {
-        let mut map = self.map.borrow_mut();
-        let mut slots = self.slots.borrow_mut();
-        for number in blocks {
-            let Some((_, mut entry)) = map.remove(&(provisional, number as u64)) else { continue };
-            let key = (table.0, number as u64);
-            entry.block_slots = Arc::downgrade(table.1);
-            let state = match entry.storage {
-                BlockStorage::Heap(_) => ON_HEAP,
-                BlockStorage::Slot { number: slot, .. } => {
-                    slots.keys[slot as usize] = key;
-                    slots.tables[slot as usize] = Some(entry.block_slots.clone());
-                    slot + 1
-                }
-            };
-            map.insert(key, entry);
-            table.1.set(number, if map.peek(&key).is_some() { state } else { NOT_CACHED });
-        }
+        let mut entries = self.entries.borrow_mut();
+        blocks.for_each(|number| entries.rename((provisional, number as u64), (table.0, number as u64), table.1));
     }
 
     /// Removes `blocks` of the table with the cache ID `table`.
     pub(crate) fn remove(&self, table: u64, blocks: Range<usize>) {
-        let mut map = self.map.borrow_mut();
-        blocks.for_each(|number| drop(map.remove(&(table, number as u64))));
+        let mut entries = self.entries.borrow_mut();
+        blocks.for_each(|number| entries.remove((table, number as u64)));
     }
 }

@@ -1,3 +1,4 @@
+use super::slots::CHUNK_SLOTS;
 use super::*;
 use crate::key::Record;
 use crate::sst::TableId;
@@ -42,10 +43,10 @@ fn count(cache: &BlockCache, slots: &Arc<BlockSlots>) -> usize {
 
 #[test]
 fn shrinking_budget_frees_memory_and_keeps_blocks_intact() {
-    let cache = BlockCache::new(12 << 20, 3);
+    let cache = BlockCache::new(12 << 20);
     let slots = Arc::new(BlockSlots::new(BLOCKS));
     (0..BLOCKS).for_each(|number| cache.insert((1, &slots), number, &block(number)));
-    let chunks = |cache: &BlockCache| cache.slots.borrow().chunks.len();
+    let chunks = BlockCache::chunk_count;
     let many = count(&cache, &slots);
     let before = chunks(&cache);
     assert!(many > 2000 && before >= 5, "{many} blocks in {before} chunks");
@@ -63,7 +64,7 @@ fn shrinking_budget_frees_memory_and_keeps_blocks_intact() {
 
 #[test]
 fn large_blocks_displace_slot_memory() {
-    let cache = BlockCache::new(12 << 20, 3);
+    let cache = BlockCache::new(12 << 20);
     let slots = Arc::new(BlockSlots::new(BLOCKS));
     (0..BLOCKS).for_each(|number| cache.insert((1, &slots), number, &block(number)));
     assert!(cache.chunk_count() >= 5);
@@ -72,7 +73,7 @@ fn large_blocks_displace_slot_memory() {
     for number in (0..8).flat_map(|_| 0..1200) {
         cache.insert((2, &large), number, &block_of(number, 5000));
         cache.with_block((2, &large), number, |_| ());
-        assert!(lock(&cache.free).len() <= 2 * CHUNK_SLOTS, "after {number} large blocks");
+        assert!(cache.entries.borrow().slots.unused() <= 2 * CHUNK_SLOTS, "after {number} large blocks");
     }
     let cached = (0..1200).filter(|number| large.is_cached(*number)).count();
     assert!(cached > 500 && cache.chunk_count() <= 3, "{cached} large blocks, {} chunks", cache.chunk_count());
@@ -81,7 +82,7 @@ fn large_blocks_displace_slot_memory() {
 /// Tables with the same block numbers each get their own blocks, both in slots and on the heap.
 #[test]
 fn blocks_of_different_tables_do_not_collide() {
-    let cache = BlockCache::new(12 << 20, 3);
+    let cache = BlockCache::new(12 << 20);
     let tables: Vec<_> = (1..4).map(|handle| (handle, Arc::new(BlockSlots::new(60)))).collect();
     let of = |handle: u64, at: usize| handle as usize * 60 + at;
     let bytes = |at: usize| if at.is_multiple_of(2) { 3000 } else { 5000 };
@@ -103,7 +104,7 @@ fn blocks_of_different_tables_do_not_collide() {
 
 #[test]
 fn spare_chunk_is_used_and_stays_within_budget() {
-    let cache = BlockCache::new(12 << 20, 3);
+    let cache = BlockCache::new(12 << 20);
     let slots = Arc::new(BlockSlots::new(BLOCKS));
     assert!(!cache.needs_spare_chunk(u64::MAX), "an unused cache needs no spare chunk");
     let mut prepared = 0;
@@ -111,7 +112,7 @@ fn spare_chunk_is_used_and_stays_within_budget() {
         let before = cache.chunk_count();
         cache.insert((1, &slots), number, &block(number));
         assert!(
-            cache.slots.borrow().spare_chunk.is_none() || cache.chunk_count() == before,
+            cache.entries.borrow().slots.spare_chunk.is_none() || cache.chunk_count() == before,
             "growth must use the spare chunk first"
         );
         if cache.needs_spare_chunk(u64::MAX) {
@@ -126,25 +127,27 @@ fn spare_chunk_is_used_and_stays_within_budget() {
     let capacity = (12 << 20) / (SLOT_BYTES + BLOCK_OVERHEAD_BYTES);
     assert_eq!(chunks, capacity.div_ceil(CHUNK_SLOTS), "spare chunks must not add to the chunk count");
     assert_eq!(prepared as usize, chunks - 1, "every chunk but the first must have been a spare");
-    assert!(cache.slots.borrow().spare_chunk.is_none());
-    let last = |pages: &Pages| pages.words().last().copied();
-    assert!(cache.slots.borrow().chunks.iter().skip(1).zip(1..).all(|(pages, mark)| last(pages) == Some(mark)));
+    assert!(cache.entries.borrow().slots.spare_chunk.is_none());
+    for chunk in 1..chunks {
+        let last_slot = ((chunk + 1) * CHUNK_SLOTS - 1) as u32;
+        assert!(cache.entries.borrow().slots.bytes(last_slot).ends_with(&(chunk as u64).to_ne_bytes()));
+    }
     assert!(count(&cache, &slots) > 2000);
 
-    let small = BlockCache::new(12 << 20, 3);
+    let small = BlockCache::new(12 << 20);
     let slots = Arc::new(BlockSlots::new(BLOCKS));
     small.insert((1, &slots), 0, &block(0));
     assert!(small.needs_spare_chunk(3 << 20) && !small.needs_spare_chunk(2 << 20), "max_bytes must cap growth");
     small.set_spare_chunk(prefaulted_chunk());
     small.set_budget(1 << 20);
-    assert!(small.slots.borrow().spare_chunk.is_none(), "a smaller budget must drop the spare chunk");
+    assert!(small.entries.borrow().slots.spare_chunk.is_none(), "a smaller budget must drop the spare chunk");
     small.set_spare_chunk(prefaulted_chunk());
-    assert!(small.slots.borrow().spare_chunk.is_none(), "an unneeded spare chunk must be dropped");
+    assert!(small.entries.borrow().slots.spare_chunk.is_none(), "an unneeded spare chunk must be dropped");
 }
 
 #[test]
 fn blocks_of_dropped_tables_are_evicted_early() {
-    let cache = BlockCache::new(64 << 20, 3);
+    let cache = BlockCache::new(64 << 20);
     for table in 2..8 {
         let slots = Arc::new(BlockSlots::new(1000));
         (0..1000).for_each(|number| cache.insert((table, &slots), number, &block(number)));
@@ -163,7 +166,7 @@ fn blocks_of_dropped_tables_are_evicted_early() {
 
 #[test]
 fn full_cache_admits_only_recently_reread_blocks() {
-    let cache = BlockCache::new(4 << 20, 3);
+    let cache = BlockCache::new(4 << 20);
     let slots = Arc::new(BlockSlots::new(BLOCKS));
     let capacity = (4 << 20) / (SLOT_BYTES + BLOCK_OVERHEAD_BYTES);
     let read = |number: usize| cache.insert((1, &slots), number, &block(number));
@@ -183,13 +186,25 @@ fn full_cache_admits_only_recently_reread_blocks() {
 }
 
 #[test]
-fn large_map_is_not_reallocated_while_the_cache_fills() {
-    let cache = BlockCache::new(20 << 20, 3);
+fn large_block_releases_only_the_holes_that_it_needs() {
+    let cache = BlockCache::new(64 << 30);
     let slots = Arc::new(BlockSlots::new(BLOCKS));
-    let fill = |numbers: std::ops::Range<usize>| {
-        numbers.for_each(|number| cache.insert((1, &slots), number, &block(number)));
-        cache.map.borrow().memory_used().map
-    };
-    assert_eq!(fill(0..RESERVE_AT_BLOCKS + 1), fill(RESERVE_AT_BLOCKS + 1..BLOCKS));
-    assert_eq!(count(&cache, &slots), BLOCKS);
+    (0..BLOCKS).for_each(|number| cache.insert((1, &slots), number, &block(number)));
+    cache.remove(1, 0..2_000);
+    let large = block_of(0, 5000);
+    cache.insert((2, &Arc::new(BlockSlots::new(1))), 0, &large);
+    assert_eq!(cache.entries.borrow().slots.holes(), 2_000 - weight(&large).div_ceil(SLOT_BYTES));
+    assert_eq!(count(&cache, &slots), BLOCKS - 2_000);
+}
+
+#[test]
+fn blocks_with_hits_outlast_the_others() {
+    let cache = BlockCache::new(500 * SLOT_WEIGHT);
+    let slots = Arc::new(BlockSlots::new(BLOCKS));
+    for number in 0..BLOCKS {
+        (0..2).for_each(|_| cache.insert((1, &slots), number, &block(number)));
+        assert!(slots.is_cached(number));
+        assert!(cache.with_block((1, &slots), number % 20, |_| ()).is_some(), "after block {number}");
+    }
+    assert_eq!(count(&cache, &slots), 500);
 }

@@ -89,12 +89,11 @@ async fn check_mapping<D: Disk>(disk: &D) {
     written.unwrap();
     for range in [0..1, 100..9000, 4096..8192, 16383..16384, 5..5] {
         let expected = &buf[range.start..range.end];
-        let mapped = disk.map(&file, range.start as u64..range.end as u64, &|got| got == expected).await.unwrap();
+        let mapped = disk.map(&file, range.start as u64..range.end as u64).await.unwrap();
         assert_eq!(&mapped[..], expected);
     }
-    assert!(matches!(disk.map(&file, 0..9, &|_| false).await, Err(DiskError::Section { .. })));
-    assert!(disk.map(&file, 16000..16385, &|_| true).await.is_err());
-    let mapped = disk.map(&file, 4096..4160, &|_| true).await.unwrap();
+    assert!(disk.map(&file, 16000..16385).await.is_err());
+    let mapped = disk.map(&file, 4096..4160).await.unwrap();
     disk.remove("section").await.unwrap();
     assert_eq!(mapped[..], buf[4096..4160], "a mapping must outlive its file");
 }

@@ -24,15 +24,20 @@ static POOL: Mutex<Pool> = Mutex::new(Pool { free: Vec::new(), pages: 0 });
 
 /// Takes a buffer of [`HUGE_BUF_BYTES`] with arbitrary contents, if one is available.
 ///
-/// With `may_grow`, an empty pool allocates another huge page. Unless the page pool has one ready, its first
+/// With `may_grow`, an empty pool allocates another huge page. In a process without a page pool, its first
 /// access can take milliseconds, which is acceptable for a table write but not for a WAL append.
 pub(super) fn take(may_grow: bool) -> Option<HugeBuf> {
     let mut pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
     if may_grow && pool.free.is_empty() && pool.pages < HUGE_PAGES_MAX && !cfg!(miri) {
+        let chunk = PAGE_POOL.allocate(HUGE_PAGE_BYTES);
+        if chunk.as_ref().is_some_and(|chunk| !chunk.is_reusable) {
+            // The page pool had no huge page ready, and now prepares one for a later call.
+            return None;
+        }
         // A failed allocation counts too, so that the number of attempts is bounded.
         pool.pages += 1;
-        pool.free
-            .extend(allocate_huge_page().into_iter().flat_map(|page| page.chunks_exact_mut(HUGE_BUF_BYTES / ALIGN)));
+        let page = allocate_huge_page(chunk.map(|chunk| chunk.map));
+        pool.free.extend(page.into_iter().flat_map(|page| page.chunks_exact_mut(HUGE_BUF_BYTES / ALIGN)));
     }
     pool.free.pop()
 }
@@ -42,11 +47,11 @@ pub(super) fn release(buf: HugeBuf) {
     POOL.lock().unwrap_or_else(PoisonError::into_inner).free.push(buf);
 }
 
-/// Maps one huge page, which is never freed. The kernel uses normal pages if it has no huge page.
-fn allocate_huge_page() -> Option<HugeBuf> {
+/// Returns one huge page, which is never freed. The kernel uses normal pages if it has no huge page.
+fn allocate_huge_page(prefaulted: Option<MmapMut>) -> Option<HugeBuf> {
     // Kernels before Linux 6.7 do not align the page pool's chunks.
     let is_aligned = |map: &MmapMut| map.as_ptr().addr().is_multiple_of(HUGE_PAGE_BYTES);
-    if let Some(map) = PAGE_POOL.take_ready(HUGE_PAGE_BYTES).filter(is_aligned) {
+    if let Some(map) = prefaulted.filter(is_aligned) {
         return <[Page]>::mut_from_bytes(&mut Box::leak(Box::new(map))[..]).ok();
     }
     // Map twice the size, so that the mapping contains an aligned huge page. The untouched rest uses no memory.

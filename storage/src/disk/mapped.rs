@@ -1,11 +1,13 @@
-//! Loads sections of immutable files into memory: as a locked file mapping, or else as a copy on the heap.
+//! Loads sections of immutable files into memory: as a private file mapping, or else as a copy on the heap.
 
 #![expect(unsafe_code, reason = "maps table files")]
 
 use crate::disk::files::OpenFile;
 use crate::disk::{ALIGN, DiskBuf, Mapped};
 use crate::error::DiskError;
+use crate::util::page_pool::{CHUNK_BYTES_MIN, Chunk, PAGE_POOL};
 use memmap2::{Advice, MmapMut, MmapOptions};
+use std::mem::ManuallyDrop;
 use std::ops::{Deref, Range};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -19,14 +21,14 @@ static MAPPINGS: AtomicUsize = AtomicUsize::new(0);
 
 /// A private file mapping that counts toward [`MAPPINGS_MAX`].
 ///
-/// It is writable only because `mlock` then copies its pages. A shared page would follow another program's write to the
+/// It is writable only because loading then copies its pages. A shared page would follow another program's write to the
 /// file after the verification, and a changed filter would report stored keys as absent.
 #[derive(Debug)]
-struct Mapping(MmapMut);
+struct Mapping(ManuallyDrop<MmapMut>);
 
 impl Mapping {
     fn new(map: MmapMut) -> Option<Mapping> {
-        let mapping = Mapping(map);
+        let mapping = Mapping(ManuallyDrop::new(map));
         (MAPPINGS.fetch_add(1, Ordering::Relaxed) < MAPPINGS_MAX).then_some(mapping)
     }
 }
@@ -41,27 +43,31 @@ impl Deref for Mapping {
 impl Drop for Mapping {
     fn drop(&mut self) {
         MAPPINGS.fetch_sub(1, Ordering::Relaxed);
+        // SAFETY: The field is not used again.
+        let map = unsafe { ManuallyDrop::take(&mut self.0) };
+        if map.len() >= CHUNK_BYTES_MIN {
+            // Unmapping takes time for each page, so the pool's thread does it.
+            PAGE_POOL.free(Chunk { map, is_reusable: false });
+        }
     }
 }
 
-/// A section of a file that is in memory but not yet verified. Only [`Section::verify`] gives access to the bytes.
+/// A section of a file that is in memory.
 #[derive(Debug)]
 pub struct Section {
     bytes: Pages,
-    path: String,
-    offset: u64,
 }
 
 #[derive(Debug)]
 enum Pages {
-    Locked(Mapping),
+    Mapped(Mapping),
     Copied(Vec<u8>),
 }
 
 impl AsRef<[u8]> for Pages {
     fn as_ref(&self) -> &[u8] {
         match self {
-            Pages::Locked(map) => map,
+            Pages::Mapped(map) => map,
             Pages::Copied(bytes) => bytes,
         }
     }
@@ -74,8 +80,6 @@ const PREFETCH_BYTES: usize = 128 << 10;
 /// A file mapping whose pages have not been read yet.
 pub struct UnloadedMap {
     map: Mapping,
-    path: String,
-    offset: u64,
 }
 
 impl UnloadedMap {
@@ -86,7 +90,7 @@ impl UnloadedMap {
         // Disable readahead on page faults, which could read megabytes of the surrounding data blocks. If the call
         // fails, the only cost is the extra reads.
         let _ = map.advise(Advice::Random);
-        Some(UnloadedMap { map, path: file.path.clone(), offset: range.start })
+        Some(UnloadedMap { map })
     }
 
     /// Returns the address and the length in bytes of the whole pages that cover the mapping.
@@ -114,7 +118,13 @@ impl UnloadedMap {
     /// fails.
     pub fn lock(self) -> Option<Section> {
         self.map.lock().ok()?;
-        Some(Section { bytes: Pages::Locked(self.map), path: self.path, offset: self.offset })
+        Some(self.assume_loaded())
+    }
+
+    /// Accepts a mapping whose pages are all private copies, as after `MADV_POPULATE_WRITE`. Like the heap, they need
+    /// no lock, because the kernel never reads them from the file again.
+    pub(super) fn assume_loaded(self) -> Section {
+        Section { bytes: Pages::Mapped(self.map) }
     }
 }
 
@@ -139,20 +149,17 @@ impl Section {
             return Err(out_of_bounds(file, &range, got));
         }
         let bytes = if range.is_empty() { Vec::new() } else { copy_range(file, &range)? };
-        Ok(Section { bytes: Pages::Copied(bytes), path: file.path.clone(), offset: range.start })
+        Ok(Section { bytes: Pages::Copied(bytes) })
     }
 
-    /// Returns true if the bytes are locked pages of the file, and false if they are a copy.
-    pub fn is_locked(&self) -> bool {
-        matches!(self.bytes, Pages::Locked(_))
+    /// Returns true if the bytes are a mapping of the file, and false if they are on the heap.
+    pub fn is_mapped(&self) -> bool {
+        matches!(self.bytes, Pages::Mapped(_))
     }
 
-    /// Returns the bytes if `check` accepts them, and [`DiskError::Section`] otherwise.
-    pub fn verify(self, check: &dyn Fn(&[u8]) -> bool) -> Result<Mapped, DiskError> {
-        if check(self.bytes.as_ref()) {
-            return Ok(Mapped::new(self.bytes));
-        }
-        Err(DiskError::Section { path: self.path, offset: self.offset, bytes: self.bytes.as_ref().len() as u64 })
+    /// Returns the bytes in a form that can be shared.
+    pub fn into_mapped(self) -> Mapped {
+        Mapped::new(self.bytes)
     }
 }
 

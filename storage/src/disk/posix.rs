@@ -218,14 +218,9 @@ impl Disk for PosixDisk {
         self.root.check_path(path, file.and_then(FileHandle::held_file))
     }
 
-    async fn map(
-        &self,
-        file: &FileHandle,
-        range: Range<u64>,
-        verify: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Mapped, DiskError> {
+    async fn map(&self, file: &FileHandle, range: Range<u64>) -> Result<Mapped, DiskError> {
         let from = file.clone();
-        self.run(file.path(), move |_| Section::load(&*from.file()?, range)).await?.verify(verify)
+        self.run(file.path(), move |_| Section::load(&*from.file()?, range)).await.map(Section::into_mapped)
     }
 
     fn extra_files_max(&self) -> usize {

@@ -6,7 +6,7 @@
 //!
 //! The [`driver`] owns every buffer in flight until its operation completes. Creating, renaming and removing files also
 //! go through io_uring, because each may wait for the file system's journal. Opening a file for reading does not, so it
-//! is a plain system call. Listing and creating directories, and the `mmap` and `mlock` calls of `map`, are rare and
+//! is a plain system call. Listing and creating directories, and the `mmap` call of `map`, are rare and
 //! block the thread.
 
 #![expect(unsafe_code, reason = "io_uring operations lend their buffers to the kernel")]
@@ -135,17 +135,21 @@ impl UringDisk {
         CString::new(absolute.as_os_str().as_bytes()).map_err(|error| DiskError::io(path, "convert path", error.into()))
     }
 
-    /// Reads a mapping's pages into memory: requests all chunks, then waits with `MADV_POPULATE_READ`. Errors are
-    /// ignored, because locking the pages detects them.
-    async fn populate(&self, mut unloaded: UnloadedMap) -> UnloadedMap {
-        let all = std::iter::once((unloaded.pages(), libc::MADV_POPULATE_READ));
+    /// Has a kernel worker read and copy a mapping's pages: requests all chunks, then waits with
+    /// `MADV_POPULATE_WRITE`. Returns `None` if the pages cannot be loaded.
+    async fn populate(&self, mut unloaded: UnloadedMap) -> Option<Section> {
+        let all = std::iter::once((unloaded.pages(), libc::MADV_POPULATE_WRITE));
         let parts: Vec<_> = unloaded.prefetch_chunks().map(|part| (part, libc::MADV_WILLNEED)).chain(all).collect();
+        let mut is_last_ok = false;
         for ((start, bytes), advice) in parts {
             let entry = opcode::Madvise::new(start.cast(), bytes as libc::off_t, advice).build();
-            // SAFETY: The pages belong to the mapping, which the operation owns until it completes. They are only read.
-            unloaded = unsafe { self.uring.op(unloaded, |_| entry) }.await.resources;
+            // SAFETY: The pages belong to the mapping, which the operation owns until it completes. Their contents do
+            // not change.
+            let done = unsafe { self.uring.op(unloaded, |_| entry) }.await;
+            is_last_ok = done.result == 0;
+            unloaded = done.resources;
         }
-        unloaded
+        if is_last_ok { Some(unloaded.assume_loaded()) } else { unloaded.lock() }
     }
 
     async fn open_raw(&self, path: &str, flags: i32) -> Result<OpenFile, DiskError> {
@@ -347,23 +351,17 @@ impl Disk for UringDisk {
         self.root.check_path(path, file.and_then(FileHandle::held_file))
     }
 
-    async fn map(
-        &self,
-        file: &FileHandle,
-        range: Range<u64>,
-        verify: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Mapped, DiskError> {
+    async fn map(&self, file: &FileHandle, range: Range<u64>) -> Result<Mapped, DiskError> {
         // Let a kernel worker read the pages, so that this thread does not block on page faults.
         let unloaded = UnloadedMap::map(&*file.file()?, &range);
         let read = match unloaded {
-            Some(unloaded) => self.populate(unloaded).await.lock(),
+            Some(unloaded) => self.populate(unloaded).await,
             None => None,
         };
         match read {
-            Some(section) => section,
-            None => Section::load_copy(&*file.file()?, range)?,
+            Some(section) => Ok(section.into_mapped()),
+            None => Section::load_copy(&*file.file()?, range).map(Section::into_mapped),
         }
-        .verify(verify)
     }
 
     fn extra_files_max(&self) -> usize {

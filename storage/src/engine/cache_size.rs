@@ -10,6 +10,8 @@ use std::cell::{Cell, RefCell};
 
 /// The most bytes that one call of [`Engine::limit_block_cache`] evicts. This keeps the call to a few milliseconds.
 const SHRINK_STEP_BYTES: usize = 16 << 20;
+/// The most bytes that one call of [`EngineState::resize_block_cache`] evicts for indexes and filters.
+const RESIZE_STEP_BYTES: usize = 128 << 10;
 
 /// The engine's state for sizing its block cache.
 #[derive(Default)]
@@ -51,11 +53,18 @@ impl<D: Disk> Engine<D> {
 
 impl<D: Disk> EngineState<D> {
     /// Gives the block cache the part of `cache_bytes` that indexes and filters do not use, up to the owner's limit.
-    pub(super) fn resize_block_cache(&self) {
-        if self.options.caches_blocks {
-            let bytes = block_cache_bytes(self.options.cache_bytes, self.context.budget.used_bytes());
-            self.cache.set_budget(bytes.min(self.cache_size.limit_bytes.get().unwrap_or(usize::MAX)));
+    ///
+    /// The limit applies at once. Otherwise the cache shrinks by one step, and the result is false if more must follow.
+    pub(super) fn resize_block_cache(&self) -> bool {
+        if !self.options.caches_blocks {
+            return true;
         }
+        let wanted = block_cache_bytes(self.options.cache_bytes, self.context.budget.used_bytes());
+        let current = self.cache.budget_bytes().min(self.cache.allocated_bytes());
+        let limit = self.cache_size.limit_bytes.get().unwrap_or(usize::MAX);
+        let next = wanted.max(current.saturating_sub(RESIZE_STEP_BYTES)).min(limit);
+        self.cache.set_budget(next);
+        next <= wanted
     }
 
     /// Notes that `table` has left its tree. [`EngineState::uncache_replaced_tables`] then frees its blocks.
@@ -76,5 +85,29 @@ impl<D: Disk> EngineState<D> {
             }
         }
         job.enter();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::fault::{FaultDisk, block_on};
+    use crate::engine::EngineOptions;
+    use crate::tree::FlushPoint;
+    use ringkv_wire::ids::{KeyspaceId, ShardId};
+
+    #[test]
+    fn cache_gives_way_to_indexes_in_steps() {
+        let options = EngineOptions { cache_bytes: 2 << 20, ..EngineOptions::default() };
+        let engine = block_on(Engine::open(FaultDisk::new(1), "e", options)).unwrap();
+        let tree = engine.tree(ShardId(1));
+        (0..600_u32).for_each(|key| tree.put(1, KeyspaceId(1), &key.to_be_bytes(), vec![7; 3_000].into()));
+        block_on(tree.flush(FlushPoint { index: 1, ..FlushPoint::default() }, Vec::new())).unwrap();
+
+        let _indexes = engine.0.context.budget.reserve(1 << 20);
+        assert!(!engine.0.resize_block_cache());
+        assert!(engine.stats().cache_bytes > 3 << 19);
+        block_on(engine.repin());
+        assert!(engine.stats().cache_bytes <= 1 << 20);
     }
 }

@@ -14,6 +14,7 @@ use crate::limits::LAST_LEVEL;
 use crate::manifest::TableEntry;
 use crate::sst::reader::Table;
 use crate::sst::reader::pinned::Pinning;
+use crate::throttle::yield_budget::{YieldBudget, yield_now};
 use crate::tree::TreeState;
 use ringkv_wire::ids::ShardId;
 use std::cell::Cell;
@@ -116,11 +117,13 @@ impl<D: Disk> EngineState<D> {
         loop {
             self.repin_state.set(RepinState::Running);
             self.repin_once().await;
+            while !self.resize_block_cache() {
+                yield_now().await;
+            }
             if self.repin_state.get() == RepinState::Running {
                 break;
             }
         }
-        self.resize_block_cache();
     }
 
     /// Whether a repin would change the pinning of any table.
@@ -147,6 +150,7 @@ impl<D: Disk> EngineState<D> {
         let budget = &self.context.budget;
         let mut items = self.shard_tables();
         let target = self.target_pinning(&items);
+        let mut yielder = YieldBudget::default();
         // Unpin first, so that the released memory is available for pinning.
         for grows in [false, true] {
             let mut changed: BTreeMap<ShardId, Vec<Arc<Table<D>>>> = BTreeMap::new();
@@ -161,6 +165,8 @@ impl<D: Disk> EngineState<D> {
                     changed.entry(item.shard).or_default().push(table.clone());
                     item.table = table;
                 }
+                // Unpinning an index computes the checksums of its pages.
+                yielder.consume(candidate.index_bytes).await;
             }
             for (shard, tables) in changed {
                 let tree = self.trees.borrow().get(&shard).cloned();

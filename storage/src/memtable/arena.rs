@@ -15,6 +15,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 const CHUNK_BITS: u32 = 18;
 /// Initial size of the first chunk, in words. The chunk starts small and doubles, because most trees are small.
 const INITIAL_WORDS: usize = 64;
+/// Base-2 logarithm of the words up to which the first chunk grows. A longer copy would stall a write.
+const FIRST_CHUNK_BITS: u32 = 15;
 
 /// Number of cache lines prefetched per record.
 const PREFETCH_LINES: usize = 3;
@@ -270,13 +272,15 @@ impl Arena {
         if self.used + words > size {
             let wanted = (self.used + words).next_power_of_two().max(2 * size);
             // Only the first chunk grows by copying. Offsets are relative to the chunk, so they stay valid.
-            if last == 0 && wanted <= 1 << CHUNK_BITS {
+            if last == 0 && wanted <= 1 << FIRST_CHUNK_BITS {
                 let mut grown = Pages::zeroed(wanted);
                 grown.words_mut()[..self.used].copy_from_slice(&self.chunks[0].words()[..self.used]);
                 self.chunks[0] = grown;
             } else {
                 assert!(last + 1 < 1 << (32 - CHUNK_BITS), "memtable of {last} chunks exceeds 32-bit offsets");
-                self.chunks.push(Pages::zeroed(1 << CHUNK_BITS));
+                // Each new chunk doubles the arena, until the chunks have their full size.
+                let bits = CHUNK_BITS.min(FIRST_CHUNK_BITS + last as u32);
+                self.chunks.push(Pages::zeroed(words.next_power_of_two().max(1 << bits)));
                 self.used = 0;
             }
         }

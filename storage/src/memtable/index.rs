@@ -5,6 +5,7 @@
 //!
 //! The upper bits of the tag select the *home slot*, where probing starts. The entries are therefore roughly sorted by
 //! tag at every table size, and doubling the table is one nearly sequential pass over the old and the new slots.
+//! The insertions that follow a doubling share that pass, so that no write waits for all of it.
 
 use crate::util::pages::Pages;
 use ringkv_wire::prefetch::prefetch;
@@ -16,6 +17,9 @@ const INITIAL_BITS: u32 = 5;
 /// Base-2 logarithm of the maximum number of slots that `reserve` allocates.
 const RESERVE_BITS_MAX: u32 = 24;
 
+/// Number of old slots that each insertion migrates. The migration ends long before the next doubling.
+const MIGRATED_SLOTS_PER_INSERT: usize = 1 << INITIAL_BITS;
+
 /// Maps tags to record offsets. The load factor is at most 50%.
 #[derive(Clone, Debug)]
 pub(super) struct HashIndex {
@@ -25,6 +29,10 @@ pub(super) struct HashIndex {
     /// Base-2 logarithm of the number of slots, or 0 if none are allocated.
     bits: u32,
     occupied: usize,
+    /// The slots from before the last doubling, until all are migrated. They are numbered after `slots`.
+    old: Pages,
+    /// Number of slots at the end of `old` whose entries are not in `slots` yet.
+    unmigrated: usize,
 }
 
 fn pack_slot(tag: u32, offset: u32) -> u64 {
@@ -43,7 +51,14 @@ impl HashIndex {
     /// The secret `seed` prevents hash flooding. The hash ring's key hash is not keyed, so without the seed an attacker
     /// could choose keys with colliding tags and make every search linear.
     pub fn new(seed: u64) -> HashIndex {
-        HashIndex { factor: mix(seed) | 1, slots: Pages::default(), bits: 0, occupied: 0 }
+        HashIndex {
+            factor: mix(seed) | 1,
+            slots: Pages::default(),
+            bits: 0,
+            occupied: 0,
+            old: Pages::default(),
+            unmigrated: 0,
+        }
     }
 
     /// Returns the tag for a key hash, by multiply-shift hashing (Dietzfelbinger et al., "A Reliable Randomized
@@ -70,23 +85,27 @@ impl HashIndex {
         if self.bits == 0 {
             return None;
         }
-        let words = self.slots.words();
-        let mut at = self.home_slot(tag);
-        loop {
-            let word = words[at];
-            if word == 0 {
-                return None;
-            }
-            if (word >> 32) as u32 == tag && is_match(word as u32) {
-                return Some((at, word as u32));
-            }
-            at = (at + 1) & (words.len() - 1);
-        }
+        let found = probe(self.slots.words(), self.home_slot(tag), tag, |_, offset| is_match(offset));
+        if found.is_some() || self.unmigrated == 0 { found } else { self.find_unmigrated(tag, is_match) }
+    }
+
+    #[cold]
+    fn find_unmigrated(&self, tag: u32, mut is_match: impl FnMut(u32) -> bool) -> Option<(usize, u32)> {
+        let is_current_match = |at, offset| at >= self.migrated() && is_match(offset);
+        let (at, offset) = probe(self.old.words(), self.home_slot(tag) / 2, tag, is_current_match)?;
+        Some((self.slots.words().len() + at, offset))
+    }
+
+    fn migrated(&self) -> usize {
+        self.old.words().len() - self.unmigrated
     }
 
     /// Replaces the offset in slot `at`, which [`HashIndex::find`] returned.
     pub fn replace(&mut self, at: usize, offset: u32) {
-        let word = &mut self.slots.words_mut()[at];
+        let word = match at.checked_sub(self.slots.words().len()) {
+            None => &mut self.slots.words_mut()[at],
+            Some(at) => &mut self.old.words_mut()[at],
+        };
         *word = pack_slot((*word >> 32) as u32, offset);
     }
 
@@ -95,6 +114,9 @@ impl HashIndex {
         assert_ne!(offset, 0, "offset 0 is reserved");
         if (self.occupied + 1) * 2 > self.slots.words().len() {
             self.grow();
+        }
+        if self.unmigrated > 0 {
+            self.migrate();
         }
         let home = self.home_slot(tag);
         insert_word(self.slots.words_mut(), home, pack_slot(tag, offset));
@@ -115,18 +137,46 @@ impl HashIndex {
 
     /// Iterates over the offsets in the first 65,536 slots. Their keys are a random sample, because tags are hashes.
     pub fn sample(&self) -> impl Iterator<Item = u32> {
-        self.slots.words().iter().take(1 << 16).filter(|&&word| word != 0).map(|&word| word as u32)
+        // The old slots come first, because the same range of the new ones has only the latest keys.
+        let old = self.old.words().iter().take(1 << 15).skip(self.migrated());
+        old.chain(self.slots.words().iter().take(1 << 16)).filter(|&&word| word != 0).map(|&word| word as u32)
     }
 
     fn grow(&mut self) {
         let bits = if self.bits == 0 { INITIAL_BITS } else { self.bits + 1 };
         assert!(bits < 32, "memtable index exceeds 2^31 slots");
-        let old = std::mem::replace(&mut self.slots, Pages::zeroed(1 << bits));
+        assert_eq!(self.unmigrated, 0, "a migration must end before the next one");
+        self.old = std::mem::replace(&mut self.slots, Pages::zeroed(1 << bits));
+        self.unmigrated = self.old.words().len();
         self.bits = bits;
-        for &word in old.words().iter().filter(|&&word| word != 0) {
+    }
+
+    fn migrate(&mut self) {
+        let words = &self.old.words()[self.migrated()..][..MIGRATED_SLOTS_PER_INSERT];
+        for &word in words.iter().filter(|&&word| word != 0) {
             let home = self.home_slot((word >> 32) as u32);
             insert_word(self.slots.words_mut(), home, word);
         }
+        self.unmigrated -= MIGRATED_SLOTS_PER_INSERT;
+        if self.unmigrated == 0 {
+            self.old = Pages::default();
+        }
+    }
+}
+
+/// Returns the slot number and the offset of the first entry from `home` on that has `tag` and satisfies `is_match`.
+#[inline]
+fn probe(words: &[u64], home: usize, tag: u32, mut is_match: impl FnMut(usize, u32) -> bool) -> Option<(usize, u32)> {
+    let mut at = home;
+    loop {
+        let word = words[at];
+        if word == 0 {
+            return None;
+        }
+        if (word >> 32) as u32 == tag && is_match(at, word as u32) {
+            return Some((at, word as u32));
+        }
+        at = (at + 1) & (words.len() - 1);
     }
 }
 
@@ -154,6 +204,24 @@ mod tests {
             homes.dedup();
             assert!(homes.len() > 2048, "seed {seed:x}: {} distinct home slots of 4,096", homes.len());
         }
+    }
+
+    #[test]
+    fn entries_are_found_and_replaced_during_a_migration() {
+        let mut index = HashIndex::default();
+        let tag = |key: u32| mix(u64::from(key)) as u32;
+        let mut rounds_in_migration = 0;
+        for round in 1..=300 {
+            index.insert(tag(round), round);
+            rounds_in_migration += usize::from(index.unmigrated > 0);
+            for key in 1..=round {
+                let (at, offset) = index.find(tag(key), |_| true).unwrap();
+                assert_eq!(offset, round);
+                index.replace(at, round + 1);
+            }
+            assert_eq!(index.sample().count(), round as usize);
+        }
+        assert_eq!(rounds_in_migration, 1 + 3 + 7 + 15);
     }
 
     #[test]

@@ -9,9 +9,10 @@ use super::sort_prefix::SortPrefixes;
 use crate::key::{CurrentEntry, Direction, KeyRange};
 use crate::throttle::scheduler::Activity;
 use crate::throttle::yield_budget::YieldBudget;
-use ringkv_wire::ids::KeyspaceId;
+use crate::util::pages::Pages;
 use std::cmp::Ordering;
 use std::rc::Rc;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// Number of records by which prefetching runs ahead of the iterator.
 const PREFETCH_DISTANCE: usize = 8;
@@ -24,14 +25,15 @@ pub struct MemtableIter {
     key_range: KeyRange,
     direction: Direction,
     /// Record offsets in key order, and the current position (`None` at the end). Unset before the first step.
-    order: Option<(Rc<[u32]>, Option<usize>)>,
+    order: Option<(Rc<Vec<u32>>, Option<usize>)>,
 }
 
 /// A record's keyspace, sort prefix and offset.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable)]
+#[repr(C)]
 struct SortKey {
     prefix: u64,
-    keyspace: KeyspaceId,
+    keyspace: u32,
     offset: u32,
 }
 
@@ -99,12 +101,13 @@ impl MemtableIter {
 
 impl Memtable {
     /// Returns the record offsets in key order. The result is cached, because the memtable no longer changes.
-    async fn sorted_offsets(&self) -> Rc<[u32]> {
+    async fn sorted_offsets(&self) -> Rc<Vec<u32>> {
         if let Some(order) = self.sorted.get() {
             return order.clone();
         }
         let job = Activity::Sort.enter();
-        let order: Rc<[u32]> = order(self).await.into();
+        // A conversion to a shared slice would copy all offsets without yielding.
+        let order = Rc::new(order(self).await);
         job.enter();
         self.sorted.get_or_init(|| order).clone()
     }
@@ -124,73 +127,82 @@ impl Memtable {
 /// Sorts the offsets of all records that are not superseded by key.
 async fn order(memtable: &Memtable) -> Vec<u32> {
     let mut budget = YieldBudget::default();
-    // The first pass finds the common prefix of each keyspace. The second pass builds the sort keys.
-    let mut prefixes = SortPrefixes::default();
-    let mut at = None;
-    while let Some(offset) = memtable.arena.next_offset(at) {
-        prefixes.add(memtable.arena.at(offset).key());
-        budget.consume(0).await;
-        at = Some(offset);
-    }
-    let mut sort_keys = Vec::with_capacity(memtable.entries());
-    at = None;
-    while let Some(offset) = memtable.arena.next_offset(at) {
-        let stored = memtable.arena.at(offset);
-        if stored.header.kind() != RecordKind::Superseded {
-            let key = stored.key();
-            sort_keys.push(SortKey { keyspace: key.0, prefix: prefixes.sort_prefix(key), offset });
-        }
-        budget.consume(0).await;
-        at = Some(offset);
-    }
-    for run in sort_keys.chunks_mut(SORT_RUN_RECORDS) {
+    let count = memtable.entries();
+    // The merge passes alternate between two buffers. The page pool serves only sizes that are a power of two.
+    let words = (count * size_of::<SortKey>() / size_of::<u64>()).next_power_of_two();
+    let mut buffers = [Pages::zeroed(words), Pages::zeroed(words)];
+    let [mut from, mut merged] = buffers.each_mut().map(|pages| {
+        <[SortKey]>::mut_from_prefix_with_elems(pages.bytes_mut(), count).expect("the buffer fits all keys").0
+    });
+    fill_sort_keys(memtable, from, &mut budget).await;
+    for run in from.chunks_mut(SORT_RUN_RECORDS) {
         run.sort_unstable_by(|a, b| memtable.compare(*a, *b));
         budget.consume_long_step().await;
     }
-    // Alternate between two buffers. A new buffer per pass would cost one page fault per 256 records.
-    let mut from = sort_keys;
-    let mut merged = Vec::new();
     let mut run = SORT_RUN_RECORDS;
-    while run < from.len() {
-        merge_pairs(memtable, &from, run, &mut merged, &mut budget).await;
+    while run < count {
+        for (pair, to) in from.chunks(2 * run).zip(merged.chunks_mut(2 * run)) {
+            let (left, right) = pair.split_at(run.min(pair.len()));
+            merge(memtable, left, right, to, &mut budget).await;
+        }
         std::mem::swap(&mut from, &mut merged);
         run *= 2;
     }
-    drop(merged);
-    let mut offsets = Vec::with_capacity(from.len());
+    let mut offsets = Vec::with_capacity(count);
     for chunk in from.chunks(SORT_RUN_RECORDS) {
         offsets.extend(chunk.iter().map(|sort_key| sort_key.offset));
-        budget.consume(chunk.len()).await;
+        budget.consume(chunk.len() * size_of::<u32>()).await;
     }
     offsets
 }
 
-/// Merges each pair of adjacent sorted runs of length `run` into `merged`.
-async fn merge_pairs(
+/// Writes one sort key for each record that is not superseded.
+async fn fill_sort_keys(memtable: &Memtable, sort_keys: &mut [SortKey], budget: &mut YieldBudget) {
+    let arena = &memtable.arena;
+    let offsets = || std::iter::successors(arena.next_offset(None), |&offset| arena.next_offset(Some(offset)));
+    // The first pass finds the common prefix of each keyspace.
+    let mut prefixes = SortPrefixes::default();
+    for offset in offsets() {
+        prefixes.add(arena.at(offset).key());
+        budget.consume(0).await;
+    }
+    let mut count = 0;
+    for offset in offsets() {
+        let stored = arena.at(offset);
+        if stored.header.kind() != RecordKind::Superseded {
+            let key = stored.key();
+            sort_keys[count] = SortKey { keyspace: key.0.0, prefix: prefixes.sort_prefix(key), offset };
+            count += 1;
+        }
+        budget.consume(0).await;
+    }
+    assert_eq!(count, sort_keys.len(), "each key must have one current record");
+}
+
+/// Merges two sorted runs into `to`.
+async fn merge(
     memtable: &Memtable,
-    from: &[SortKey],
-    run: usize,
-    merged: &mut Vec<SortKey>,
+    mut left: &[SortKey],
+    mut right: &[SortKey],
+    to: &mut [SortKey],
     budget: &mut YieldBudget,
 ) {
-    merged.clear();
-    merged.reserve(from.len());
-    for pair in from.chunks(2 * run) {
-        let (mut left, mut right) = pair.split_at(run.min(pair.len()));
-        while let (Some((a, after_a)), Some((b, after_b))) = (left.split_first(), right.split_first()) {
-            if memtable.compare(*b, *a) == Ordering::Less {
-                merged.push(*b);
-                right = after_b;
-            } else {
-                merged.push(*a);
-                left = after_a;
-            }
-            budget.consume(0).await;
+    let mut count = 0;
+    while let (Some((a, after_a)), Some((b, after_b))) = (left.split_first(), right.split_first()) {
+        if memtable.compare(*b, *a) == Ordering::Less {
+            to[count] = *b;
+            right = after_b;
+        } else {
+            to[count] = *a;
+            left = after_a;
         }
-        // After writes in key order, a whole run is left.
-        for rest in left.chunks(SORT_RUN_RECORDS).chain(right.chunks(SORT_RUN_RECORDS)) {
-            merged.extend_from_slice(rest);
-            budget.consume(rest.len()).await;
-        }
+        count += 1;
+        budget.consume(0).await;
+    }
+    // After writes in key order, a whole run is left.
+    let rest = if left.is_empty() { right } else { left };
+    for (rest, to) in rest.chunks(SORT_RUN_RECORDS).zip(to[count..].chunks_mut(SORT_RUN_RECORDS)) {
+        to.copy_from_slice(rest);
+        budget.consume(size_of_val(rest) / 4).await;
     }
 }

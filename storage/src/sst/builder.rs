@@ -1,6 +1,6 @@
 //! SSTable builder: encodes sorted records into the bytes of a table, without doing I/O.
 
-use crate::disk::ALIGN;
+use crate::disk::{ALIGN, HUGE_BUF_BYTES};
 use crate::key::{Record, TreeKey};
 use crate::sst::TableId;
 use crate::sst::block::compression::{Compression, Compressor};
@@ -11,6 +11,9 @@ use crate::sst::index::{IndexBuilder, shared_prefix_len};
 use crate::sst::properties::{ExpirySampler, Properties};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::hash::key_hash;
+
+/// An output buffer that exceeds this size grows at once to hold a whole write.
+const SMALL_OUTPUT_BYTES: usize = 32 << 10;
 
 /// Builds one table in memory.
 ///
@@ -36,6 +39,33 @@ pub struct TableBuilder {
     expiries: ExpirySampler,
     /// Copies of finished blocks for the block cache, with their numbers.
     copies: Vec<(usize, Block)>,
+    /// The sections that follow the blocks, once they have begun.
+    index_output: Option<SectionOutput>,
+    filter_output: Option<SectionOutput>,
+    blocks: usize,
+    filter_partitions: u32,
+}
+
+/// A section that is appended to the output in parts.
+struct SectionOutput {
+    /// The range and the checksum of the parts so far.
+    section: Section,
+    parts: Box<dyn Iterator<Item = Vec<u8>> + Send + Sync>,
+}
+
+impl SectionOutput {
+    fn new(id: &TableId, offset: u64, parts: impl Iterator<Item = Vec<u8>> + Send + Sync + 'static) -> SectionOutput {
+        SectionOutput { section: Section::of(id, offset, &[]), parts: Box::new(parts.fuse()) }
+    }
+
+    /// Appends the next part to `out`, and returns its length.
+    fn append_part(&mut self, out: &mut Vec<u8>) -> Option<usize> {
+        let part = self.parts.next()?;
+        self.section.range.end += part.len() as u64;
+        self.section.crc = crc32c::crc32c_append(self.section.crc, &part);
+        out.extend_from_slice(&part);
+        Some(part.len())
+    }
 }
 
 impl TableBuilder {
@@ -60,6 +90,10 @@ impl TableBuilder {
             properties: Properties::default(),
             expiries: ExpirySampler::default(),
             copies: Vec::new(),
+            index_output: None,
+            filter_output: None,
+            blocks: 0,
+            filter_partitions: 0,
         }
     }
 
@@ -106,6 +140,10 @@ impl TableBuilder {
         if let Some(last) = self.block.last_key() {
             self.properties.set_largest(last);
         }
+        if self.out.len() >= SMALL_OUTPUT_BYTES {
+            // Growing by doubling would copy the pending output into untouched memory, without a chance to yield.
+            self.out.reserve((HUGE_BUF_BYTES + SMALL_OUTPUT_BYTES).saturating_sub(self.out.len()));
+        }
         // Start the block on a page boundary, so that reading it touches fewer pages, unless the padding would
         // exceed 12.5% of the block target.
         let padding = self.offset().next_multiple_of(ALIGN as u64) - self.offset();
@@ -114,9 +152,10 @@ impl TableBuilder {
         }
         let offset = self.offset();
         let bytes = self.block.finish_with_value(value, (&self.id, offset), &mut self.compressor, &mut self.out);
-        self.copies.extend(self.block.copy.take().map(|copy| (self.index.blocks(), copy)));
+        self.copies.extend(self.block.copy.take().map(|copy| (self.blocks, copy)));
         let before = self.prev_block_last_key.as_ref().map(|(keyspace, key)| (*keyspace, key.as_slice()));
         self.index.add(before, (self.block_first_key.0, &self.block_first_key.1), offset, bytes);
+        self.blocks += 1;
         let (keyspace, key) = self.properties.largest();
         self.prev_block_last_key = Some((keyspace, key.to_vec()));
     }
@@ -150,8 +189,8 @@ impl TableBuilder {
         let bytes = to.len().min(self.pending_bytes()) / ALIGN * ALIGN;
         to[..bytes].copy_from_slice(&self.out[self.taken_bytes..self.taken_bytes + bytes]);
         self.taken_bytes += bytes;
-        // Shift the buffer only once half of it is taken, which amortizes the cost of moving the rest.
-        if self.taken_bytes >= self.out.len() / 2 {
+        // Shift the buffer only after the last call of a series, so that a large block is not moved several times.
+        if self.pending_bytes() < bytes {
             self.out.drain(..self.taken_bytes);
             self.drained_bytes += std::mem::take(&mut self.taken_bytes) as u64;
             if self.out.capacity() > 4 * LARGE_BLOCK_BYTES {
@@ -167,7 +206,27 @@ impl TableBuilder {
     pub fn step(&mut self) -> bool {
         self.end_block();
         // A table with one block gets no filter: it would save only that read, and cost as much memory as the block.
-        self.index.blocks() > 1 && self.filter.step()
+        self.blocks > 1 && self.filter_output.is_none() && self.filter.step()
+    }
+
+    /// Appends the next small part of the index or the filter, once [`TableBuilder::step`] has returned `false`.
+    /// Returns the part's length, or `None` after the last one.
+    pub(crate) fn append_part(&mut self) -> Option<usize> {
+        let offset = self.offset();
+        let skip = self.shared_prefix_bytes();
+        let begin_index = || SectionOutput::new(&self.id, offset, std::mem::take(&mut self.index).into_parts(skip));
+        if let Some(bytes) = self.index_output.get_or_insert_with(begin_index).append_part(&mut self.out) {
+            return Some(bytes);
+        }
+        let begin_filter = || {
+            self.filter_partitions = self.filter.partition_count();
+            SectionOutput::new(&self.id, offset, std::mem::take(&mut self.filter).into_parts())
+        };
+        self.filter_output.get_or_insert_with(begin_filter).append_part(&mut self.out)
+    }
+
+    fn shared_prefix_bytes(&self) -> u16 {
+        shared_prefix_len(self.properties.smallest(), self.properties.largest())
     }
 
     /// Appends the index, filter, properties and footer, and returns the footer.
@@ -179,20 +238,13 @@ impl TableBuilder {
     pub fn finish(&mut self) -> Footer {
         assert!(!self.is_empty(), "cannot finish an empty table");
         while self.step() {}
-        let blocks_bytes = self.offset();
-        let blocks = self.index.blocks() as u32;
-        let shared_prefix_bytes = shared_prefix_len(self.properties.smallest(), self.properties.largest());
-        let index =
-            self.append_section(|builder, out| std::mem::take(&mut builder.index).finish(shared_prefix_bytes, out));
-        let mut filter_partitions = 0;
-        let filter = self.append_section(|builder, out| {
-            let filter = std::mem::take(&mut builder.filter);
-            filter_partitions = if blocks > 1 { filter.finish(out) } else { 0 };
-        });
+        while self.append_part().is_some() {}
+        let index = self.index_output.take().expect("the index was appended").section;
+        let filter = self.filter_output.take().expect("the filter was appended").section;
         if let Some(expiring) = &mut self.properties.expiring {
             expiring.quantiles_ms = self.expiries.quantiles_ms();
         }
-        let properties = self.append_section(|builder, out| builder.properties.encode(out));
+        let properties = self.append_properties();
         let end = (self.offset() + FOOTER_BYTES as u64).next_multiple_of(ALIGN as u64);
         let id = self.id;
         let file_bytes = end;
@@ -201,13 +253,13 @@ impl TableBuilder {
         let footer = Footer {
             id,
             file_bytes,
-            blocks_bytes,
+            blocks_bytes: index.range.start,
             index,
-            blocks,
+            blocks: self.blocks as u32,
             filter,
-            filter_partitions,
+            filter_partitions: self.filter_partitions,
             properties,
-            shared_prefix_bytes,
+            shared_prefix_bytes: self.shared_prefix_bytes(),
             version,
         };
         self.out.resize((end - self.drained_bytes) as usize - FOOTER_BYTES, 0);
@@ -216,10 +268,10 @@ impl TableBuilder {
         footer
     }
 
-    fn append_section(&mut self, append: impl FnOnce(&mut TableBuilder, &mut Vec<u8>)) -> Section {
+    fn append_properties(&mut self) -> Section {
         let offset = self.offset();
         let mut bytes = Vec::new();
-        append(self, &mut bytes);
+        self.properties.encode(&mut bytes);
         let section = Section::of(&self.id, offset, &bytes);
         self.out.append(&mut bytes);
         section

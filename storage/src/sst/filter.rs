@@ -16,7 +16,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 /// because the construction of a partition cannot yield.
 pub const PARTITION_KEYS: u64 = 2_048;
 /// Number of hashes that one build step distributes to the partitions.
-const CHUNK_KEYS: usize = 16_384;
+const CHUNK_KEYS: usize = 8_192;
+/// Number of partitions whose memory one build step allocates and touches.
+const ALLOCATIONS_PER_STEP: usize = 4;
 /// Size of a partition's descriptor in bytes.
 pub const DESCRIPTOR_BYTES: usize = size_of::<Partition>();
 
@@ -76,14 +78,24 @@ fn may_have_duplicates(hashes: &[u64]) -> bool {
     })
 }
 
+/// Returns an empty vector whose memory is touched. All partitions fill at the same rate, so one build step would
+/// otherwise take a page fault for each of them.
+fn touched_vec(capacity: usize) -> Vec<u64> {
+    let mut hashes = std::hint::black_box(vec![u64::MAX; capacity]);
+    hashes.clear();
+    hashes
+}
+
 /// Collects key hashes, then builds the filter incrementally.
 #[derive(Debug, Default)]
 pub struct FilterBuilder {
     /// Hashes in insertion order. Chunks avoid reallocation, and each chunk is freed once it is distributed.
     hashes: VecDeque<Vec<u64>>,
+    keys: usize,
     partitions: Vec<Vec<u64>>,
     built: Vec<Partition>,
-    fingerprints: Vec<u8>,
+    /// The fingerprints of each built partition that has any.
+    fingerprints: Vec<Vec<u8>>,
     failed: bool,
 }
 
@@ -96,6 +108,7 @@ impl FilterBuilder {
 
     /// Adds the hash of a key. All hashes must be added before the first [`FilterBuilder::step`].
     pub fn add(&mut self, hash: u64) {
+        self.keys += 1;
         match self.hashes.back_mut() {
             Some(chunk) if chunk.len() < CHUNK_KEYS => chunk.push(hash),
             last => {
@@ -107,20 +120,20 @@ impl FilterBuilder {
         }
     }
 
-    /// Does one bounded step: distributes one chunk of hashes or, once all are distributed, builds one partition.
+    /// Does one bounded step: allocates a few partitions, distributes one chunk of hashes, or builds one partition.
     ///
     /// Returns `false` when no work remains. If any partition fails to build, the table gets no filter.
     pub fn step(&mut self) -> bool {
-        if self.partitions.is_empty() {
-            let count: usize = self.hashes.iter().map(Vec::len).sum();
-            let partitions = (count as u64).div_ceil(PARTITION_KEYS).clamp(1, 1 << 20) as usize;
-            let capacity = count / partitions;
-            self.partitions.resize_with(partitions, || Vec::with_capacity(capacity + capacity / 16));
+        let count = (self.keys as u64).div_ceil(PARTITION_KEYS).clamp(1, 1 << 20) as usize;
+        let allocated = count.min(self.partitions.len() + ALLOCATIONS_PER_STEP);
+        let average = self.keys / count;
+        self.partitions.resize_with(allocated, || touched_vec(average + average / 16));
+        if allocated < count {
+            return true;
         }
         let Some(chunk) = self.hashes.pop_front() else { return self.build_partition() };
-        let count = self.partitions.len() as u32;
         for hash in chunk {
-            self.partitions[partition_of(hash, count)].push(hash);
+            self.partitions[partition_of(hash, count as u32)].push(hash);
         }
         true
     }
@@ -134,7 +147,9 @@ impl FilterBuilder {
             hashes.sort_unstable();
             hashes.dedup();
         }
-        let mut partition = Partition { start: U64::new(self.fingerprints.len() as u64), ..Partition::default() };
+        let directory_bytes = (self.partitions.len() * DESCRIPTOR_BYTES) as u64;
+        let start = self.built.last().map_or(directory_bytes, |last| last.start.get() + u64::from(last.bytes.get()));
+        let mut partition = Partition { start: U64::new(start), ..Partition::default() };
         if !hashes.is_empty() {
             let fuse = BinaryFuse8::try_from(&hashes).ok();
             // Check every key, because a false negative would hide that key from reads.
@@ -146,7 +161,7 @@ impl FilterBuilder {
             fuse.dma_copy_descriptor_to(&mut descriptor);
             partition.as_mut_bytes()[..descriptor.len()].copy_from_slice(&descriptor);
             partition.bytes = U32::new(fuse.fingerprints.len() as u32);
-            self.fingerprints.extend_from_slice(&fuse.fingerprints);
+            self.fingerprints.push(fuse.fingerprints.into_vec());
         }
         self.built.push(partition);
         true
@@ -157,17 +172,21 @@ impl FilterBuilder {
     /// # Panics
     /// If a partition is still unbuilt. Call [`FilterBuilder::step`] until it returns `false`.
     pub fn finish(self, out: &mut Vec<u8>) -> u32 {
-        if self.failed {
-            return 0;
-        }
-        assert_eq!(self.built.len(), self.partitions.len(), "all partitions must be built before finish");
-        let directory = (self.built.len() * DESCRIPTOR_BYTES) as u64;
-        for mut partition in self.built.iter().copied() {
-            partition.start = U64::new(partition.start.get() + directory);
-            out.extend_from_slice(partition.as_bytes());
-        }
-        out.extend_from_slice(&self.fingerprints);
-        self.built.len() as u32
+        let partitions = self.partition_count();
+        self.into_parts().for_each(|part| out.extend(part));
+        partitions
+    }
+
+    /// Returns the number of built partitions, or 0 if construction failed.
+    pub(super) fn partition_count(&self) -> u32 {
+        if self.failed { 0 } else { self.built.len() as u32 }
+    }
+
+    /// Like [`FilterBuilder::finish`], but returns the section in small parts.
+    pub(super) fn into_parts(self) -> impl Iterator<Item = Vec<u8>> {
+        assert!(self.failed || self.built.len() == self.partitions.len(), "all partitions must be built before finish");
+        let is_built = self.partition_count() > 0;
+        std::iter::once(self.built.as_bytes().to_vec()).chain(self.fingerprints).filter(move |_| is_built)
     }
 }
 

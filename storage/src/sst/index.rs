@@ -11,10 +11,13 @@
 //! A *prefix* is the first 8 bytes of a separator as an integer, after the bytes that all keys of the table share. A
 //! search compares prefixes, and reads whole separators only to break a tie.
 
+mod builder;
 pub(super) mod interpolation;
 pub(super) mod keyspace_prefixes;
 pub(super) mod paged;
 pub(super) mod rebuild;
+
+pub use builder::IndexBuilder;
 
 use crate::key::TreeKey;
 use crate::sst::index::interpolation::InterpolationTable;
@@ -27,6 +30,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// Up to this many prefixes are counted linearly and without branches, instead of by binary search.
 const LINEAR_SEARCH_MAX: usize = 8;
+
+/// Number of blocks whose index entries are encoded, verified or analyzed without a chance to yield.
+pub(super) const STEP_BLOCKS: usize = 1024;
 
 /// Size of one prefix in bytes.
 pub(super) const PREFIX_BYTES: usize = size_of::<U64>();
@@ -98,68 +104,6 @@ pub fn shared_prefix_len(smallest: TreeKey<'_>, largest: TreeKey<'_>) -> u16 {
     u16::try_from(shared).expect("keys are limited to 65,535 bytes")
 }
 
-/// Returns the shortest prefix of `first` that is greater than `before`.
-fn separator<'k>(before: Option<TreeKey<'_>>, first: TreeKey<'k>) -> TreeKey<'k> {
-    match before {
-        Some((keyspace, key)) if keyspace == first.0 => {
-            let common = key.iter().zip(first.1).take_while(|(a, b)| a == b).count();
-            (first.0, &first.1[..(common + 1).min(first.1.len())])
-        }
-        _ => (first.0, &[]),
-    }
-}
-
-/// Accumulates index entries while a table's blocks are built.
-#[derive(Debug, Default)]
-pub struct IndexBuilder {
-    entries: Vec<IndexEntry>,
-    keys: Vec<u8>,
-}
-
-impl IndexBuilder {
-    /// Adds the next block, which occupies `bytes` bytes at `offset`.
-    ///
-    /// `first` is the block's first key. `before` is the last key of the previous block, or `None` for the first block.
-    pub fn add(&mut self, before: Option<TreeKey<'_>>, first: TreeKey<'_>, offset: u64, bytes: usize) {
-        let (keyspace, key) = separator(before, first);
-        self.entries.push(IndexEntry {
-            block_offset: U64::new(offset),
-            block_bytes: U32::new(u32::try_from(bytes).expect("a block is smaller than 17 MiB")),
-            keyspace: U32::new(keyspace.0),
-            key_start: U32::new(u32::try_from(self.keys.len()).expect("a table's separators total under 4 GiB")),
-            key_bytes: U16::new(u16::try_from(key.len()).expect("keys are limited to 65,535 bytes")),
-            zero: U16::new(0),
-        });
-        self.keys.extend_from_slice(key);
-    }
-
-    /// Returns the number of blocks added.
-    pub fn blocks(&self) -> usize {
-        self.entries.len()
-    }
-
-    /// Appends the index section to `out`. Separators omit their first `skip` bytes, which all keys of the table share.
-    pub fn finish(self, skip: u16, out: &mut Vec<u8>) {
-        let skip = usize::from(skip);
-        let mut entries = self.entries;
-        let mut keys = Vec::with_capacity(self.keys.len());
-        let mut prefixes = Vec::with_capacity(entries.len());
-        for entry in &mut entries {
-            let start = entry.key_start.get() as usize;
-            let key = &self.keys[start..start + usize::from(entry.key_bytes.get())];
-            // The first separator is empty, so it can be shorter than `skip`.
-            let kept = key.get(skip..).unwrap_or_default();
-            prefixes.push(U64::new(prefix(kept, 0)));
-            entry.key_start = U32::new(keys.len() as u32);
-            entry.key_bytes = U16::new(kept.len() as u16);
-            keys.extend_from_slice(kept);
-        }
-        out.extend_from_slice(prefixes.as_bytes());
-        out.extend_from_slice(entries.as_bytes());
-        out.extend_from_slice(&keys);
-    }
-}
-
 /// A zero-copy view of an index section. It is cheap to create. Run [`Index::verify`] once before trusting results.
 #[derive(Clone, Copy, Debug)]
 pub struct Index<'m> {
@@ -201,12 +145,8 @@ impl<'m> Index<'m> {
 
     /// Returns the range of block numbers for each keyspace that has a separator.
     pub(super) fn keyspaces(&self) -> impl Iterator<Item = Range<usize>> {
-        let mut end = 0;
-        self.entries.chunk_by(|a, b| a.keyspace == b.keyspace).map(move |entries| {
-            let start = end;
-            end += entries.len();
-            start..end
-        })
+        let starting_at = |number| self.keyspace_of(number).map(|keyspace| self.blocks_of(keyspace));
+        std::iter::successors(starting_at(0), move |previous| starting_at(previous.end))
     }
 
     /// Returns the numbers of the blocks that begin in `keyspace`.
@@ -238,9 +178,16 @@ impl<'m> Index<'m> {
     /// The index must not be empty. Separators must be in bounds, strictly ascending, and consistent with their
     /// prefixes. Blocks must be nonempty, in file order without overlap, and end at or before `blocks_end`.
     pub fn verify(&self, blocks_end: u64) -> bool {
+        self.verify_blocks(0..self.blocks(), blocks_end)
+    }
+
+    /// Does the part of [`Index::verify`] that concerns the blocks `numbers`, including their order after the others.
+    pub(super) fn verify_blocks(&self, numbers: Range<usize>, blocks_end: u64) -> bool {
         let mut end = 0;
         let mut before = None;
-        for (number, (entry, first)) in self.entries.iter().zip(self.prefixes).enumerate() {
+        for number in numbers.start.saturating_sub(1)..numbers.end.min(self.blocks()) {
+            let entry = &self.entries[number];
+            let first = self.prefixes[number];
             let (Some(handle), Some(key)) = (self.handle(number), self.key_of(entry)) else { return false };
             let in_order = before.is_none_or(|before| before < key);
             let is_valid = handle.offset >= end && handle.bytes > 0 && prefix(key.1, 0) == first.get();

@@ -333,7 +333,7 @@ impl<D: Disk> Table<D> {
     /// Loads the index and charges it to `budget`. Retries once, then tries to rebuild it from the blocks.
     pub(super) async fn load_index(&self, budget: &MemoryBudget) -> Result<PinnedIndex, StorageError> {
         if let Some((_, bytes)) = self.shared.recovered_index.get() {
-            return Ok(self.loader().pin_index(bytes.clone(), budget));
+            return Ok(self.loader().pin_index(bytes.clone(), budget).await);
         }
         let mut read = self.loader().index(budget).await;
         if read.is_err() {
@@ -341,7 +341,7 @@ impl<D: Disk> Table<D> {
         }
         let Err(error) = read else { return read };
         match self.rebuild_index(&error).await {
-            Some(bytes) => Ok(self.loader().pin_index(bytes, budget)),
+            Some(bytes) => Ok(self.loader().pin_index(bytes, budget).await),
             None => {
                 self.record_corruption(&error);
                 Err(error)
@@ -402,11 +402,11 @@ impl<D: Disk> Table<D> {
             return Ok(bytes.clone());
         }
         let source = self.loader();
-        match source.section(section, "a section", &|_| true).await {
+        match source.section(section).await {
             Ok(bytes) => Ok(bytes),
             Err(_) if *section == self.footer.index => Ok(self.load_index(&MemoryBudget::default()).await?.bytes),
             Err(_) => {
-                let retry = source.section(section, "a section", &|_| true).await;
+                let retry = source.section(section).await;
                 retry.inspect_err(|error| self.record_corruption_in(Some(section), error))
             }
         }

@@ -104,6 +104,8 @@ impl<D: Disk> TableWriter<D> {
     /// Submits all full chunks, then yields if the yield budget is spent.
     pub(crate) async fn write_and_yield(&mut self) -> Result<(), StorageError> {
         while self.builder.pending_bytes() >= WRITE_BYTES {
+            // The copy into the write buffer must not extend a slice that is already over.
+            self.yielder.consume_long_step().await;
             self.start_write().await?;
         }
         self.yielder.yield_if_spent().await;
@@ -124,7 +126,7 @@ impl<D: Disk> TableWriter<D> {
     async fn start_write(&mut self) -> Result<(), StorageError> {
         let buf = self.wait_for_write().await?;
         let bytes = self.builder.pending_bytes().min(WRITE_BYTES);
-        let mut buf = if (1..=bytes).contains(&buf.len()) { buf } else { DiskBuf::for_writing(bytes) };
+        let mut buf = if (1..=bytes).contains(&buf.len()) { buf } else { DiskBuf::for_overwriting(bytes) };
         let taken = self.builder.take(&mut buf);
         assert_eq!(taken, buf.len(), "pending output must fill the write buffer");
         let disk = self.disk.clone();
@@ -152,10 +154,15 @@ impl<D: Disk> TableWriter<D> {
     /// If no record was added.
     pub async fn finish(mut self) -> Result<SyncingTable, StorageError> {
         let job = Activity::Filter.enter();
+        self.yielder.consume_long_step().await;
         while self.builder.step() {
             self.yielder.yield_now().await;
         }
         Activity::TableFinish.enter();
+        while let Some(bytes) = self.builder.append_part() {
+            self.yielder.spend(bytes);
+            self.write_and_yield().await?;
+        }
         let footer = self.builder.finish();
         self.yielder.consume_long_step().await;
         while self.builder.pending_bytes() > 0 {

@@ -78,8 +78,10 @@ impl<D: Disk> OpenedTables<D> {
     ) -> Result<OpenedTables<D>, StorageError> {
         let UninstalledTables { level, run, tables, cached } = written;
         let mut opened = OpenedTables { tables: Vec::with_capacity(tables.len()) };
+        let mut yielder = YieldBudget::default();
         for (file, temp_file) in tables {
             Activity::TableOpen.enter();
+            yielder.consume_long_step().await;
             let table = engine.open_table(file).await?;
             if table.pinning() < Pinning::All {
                 // The install discards the inputs, so verify the index and filter now, even if they cannot stay pinned.

@@ -16,7 +16,7 @@ pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// The smallest page size of any supported machine.
 const PAGE_BYTES: usize = 4096;
 /// The size of the smallest chunk. A smaller allocation has too few pages to stall its thread.
-const CHUNK_BYTES_MIN: usize = 256 << 10;
+pub(crate) const CHUNK_BYTES_MIN: usize = 256 << 10;
 /// The number of size classes. The chunks of each are twice as large as those of the previous one.
 const CLASSES: usize = 8;
 /// The classes up to one huge page keep a *reserve* of chunks. The larger ones only reuse what was returned.
@@ -29,11 +29,11 @@ const RETURNED_BYTES_MAX: usize = 64 << 20;
 /// The pool that all engines of this process use.
 pub static PAGE_POOL: PagePool = PagePool::new();
 
-/// An anonymous memory mapping.
+/// A memory mapping.
 #[derive(Debug)]
 pub(crate) struct Chunk {
     pub map: MmapMut,
-    /// False for a large chunk in small pages, which would slow down each later user.
+    /// False for a mapping of a file, and for a large chunk in small pages, which would slow down each later user.
     pub is_reusable: bool,
 }
 
@@ -172,12 +172,6 @@ impl PagePool {
             Some(map) => Some(Chunk { map, is_reusable: true }),
             None => Some(Chunk { map: map_in_small_pages(bytes)?, is_reusable: bytes < HUGE_PAGE_BYTES }),
         }
-    }
-
-    /// Returns a chunk of `bytes` if one is ready. Unlike an allocation, this does not make an idle pool fill up.
-    pub(crate) fn take_ready(&self, bytes: usize) -> Option<MmapMut> {
-        let class = self.served_class(bytes)?;
-        self.update(|state| state.ready[class].pop())
     }
 
     /// Passes `chunk` to the pool's thread, or unmaps it if there is no such thread or it is far behind.

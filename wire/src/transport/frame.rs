@@ -352,6 +352,11 @@ impl Decoder {
         self.reserved + self.awaited_frame.unwrap_or(0)
     }
 
+    /// Returns the length of the input that [`Decoder::next`] has not consumed.
+    pub fn undecoded_bytes(&self) -> usize {
+        self.buffered.len() + self.latest.len()
+    }
+
     /// Adds a copy of received bytes. Afterward, call [`Decoder::next`] until it returns `None`.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.feed_shared(Bytes::copy_from_slice(bytes));

@@ -62,7 +62,6 @@ impl StoreFile {
 
 type Call<'a, T> = LocalBoxFuture<'a, Result<T, DiskError>>;
 type BufferCall<'a, T> = LocalBoxFuture<'a, (Result<T, DiskError>, DiskBuf)>;
-type Verify<'a> = &'a dyn Fn(&[u8]) -> bool;
 
 /// Makes a [`BoxedDisk`] of a [`Disk`].
 struct Adapter<D>(D);
@@ -110,7 +109,7 @@ boxed_disk! {
     fn write_durable<'a>([file] offset: u64, buf: DiskBuf) -> BufferCall<'a, ()>;
     fn sync<'a>([file]) -> Call<'a, ()>;
     fn allocate<'a>([file] bytes: u64) -> Call<'a, ()>;
-    fn map<'a>([file] range: Range<u64>, verify: Verify<'a>) -> Call<'a, Mapped>;
+    fn map<'a>([file] range: Range<u64>) -> Call<'a, Mapped>;
     fn sync_dir<'a>(path: &'a str) -> Call<'a, ()>;
     fn create_dir<'a>(path: &'a str) -> Call<'a, ()>;
     fn rename<'a>(from: &'a str, to: &'a str) -> Call<'a, ()>;
@@ -170,7 +169,7 @@ impl Disk for StoreDisk {
         async fn write_durable([file] offset: u64, buf: DiskBuf) -> (Result<(), DiskError>, DiskBuf);
         async fn sync([file]) -> Result<(), DiskError>;
         async fn allocate([file] bytes: u64) -> Result<(), DiskError>;
-        async fn map([file] range: Range<u64>, verify: Verify<'_>) -> Result<Mapped, DiskError>;
+        async fn map([file] range: Range<u64>) -> Result<Mapped, DiskError>;
         async fn sync_dir(path: &str) -> Result<(), DiskError>;
         async fn create_dir(path: &str) -> Result<(), DiskError>;
         async fn rename(from: &str, to: &str) -> Result<(), DiskError>;

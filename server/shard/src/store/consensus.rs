@@ -30,6 +30,7 @@ pub(super) mod snapshot;
 mod split;
 pub(super) mod transactions;
 
+use self::apply::Applying;
 use self::requests::hold::Holds;
 use self::transactions::Transactions;
 use crate::store::net::ReplyTo;
@@ -52,6 +53,7 @@ pub(super) struct Consensus {
     hold_ends_ns: u64,
     /// The lock waiters of each shard that has some.
     lock_queues: BTreeMap<(ShardId, Generation), LockQueues<ReplyTo>>,
+    pub(super) applying: Applying,
     pub(super) holds: Holds,
     pub(super) transactions: Transactions,
 }
@@ -66,6 +68,7 @@ impl Consensus {
             last_token: 1,
             hold_ends_ns: u64::MAX,
             lock_queues,
+            applying: Applying::default(),
             holds,
             transactions,
         }

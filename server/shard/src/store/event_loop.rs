@@ -37,10 +37,11 @@ impl Store {
             && !self.has_work()
             && !self.handle.is_stopping();
         if !is_read_only {
+            let input_cost = self.net.input_cost();
             if self.keys_read() > keys_read && self.has_write_work(now) {
                 self.send_early_replies();
             }
-            self.run_stages(now);
+            self.run_stages(now, input_cost);
         }
 
         // Send the output, and update the CPU share that applies until the next iteration.
@@ -55,7 +56,8 @@ impl Store {
         let until_ns = if is_read_only { due_ns.max(end_ns) } else { self.next_deadline_ns(end_ns) };
         debug_assert!(!is_read_only || until_ns <= self.next_deadline_ns(end_ns), "a read must not advance a deadline");
         self.env.timing.schedule_wake(until_ns);
-        until_ns
+        // Deferred input is no deadline of the stages, so the rest of a burst of reads skips them too.
+        if self.net.has_deferred_input() { end_ns } else { until_ns }
     }
 
     /// Returns the number of keys that clients have read, in both modes.
@@ -67,11 +69,13 @@ impl Store {
     fn has_write_work(&self, now: Now) -> bool {
         self.wal.has_finished_batch()
             || self.wal.writes.next_release_ns() <= now.boot_ns
+            || self.consensus.applying.is_behind()
             || !self.shards.dirty_slots().is_empty()
     }
 
-    /// Sends the replies to reads before the write stages run. No stage can take back a buffered reply.
+    /// Sends the replies to reads before the iteration ends. No stage can take back a buffered reply.
     fn send_early_replies(&mut self) {
+        self.net.spend(self.net.output_cost());
         self.net.conns.send_buffered(&self.env.host);
         self.meter.on_replies_sent(self.env.host.boot_ns());
         self.env.host.submit();
@@ -79,7 +83,9 @@ impl Store {
 
     /// Runs the stages between the network input and the replies.
     #[inline(never)]
-    fn run_stages(&mut self, now: Now) {
+    fn run_stages(&mut self, now: Now, input_cost: usize) {
+        let slice = self.env.config.limits.ingress_bytes;
+        self.consensus.applying.begin(slice, input_cost);
         self.throttle.write.update_delay(&self.env);
 
         // Feed all inputs to the replicas.
@@ -93,7 +99,7 @@ impl Store {
         }
         Activity::Writes.enter();
         self.writes().end_due_holds(now);
-        self.release_writes(now);
+        self.release_writes(now, input_cost >= slice);
         self.tick(now);
         self.transactions().run_transactions(now);
         self.reads().submit_reads(now);
@@ -125,7 +131,7 @@ impl Store {
         !self.env.mailbox.is_empty()
             || !self.shards.dirty_slots().is_empty()
             || self.wal.has_finished_batch()
-            || self.net.has_deferred_input()
+            || self.consensus.applying.is_behind()
             || self.consensus.transactions.has_work()
     }
 
@@ -162,6 +168,10 @@ impl Store {
 
     /// Carries out the effects of the Raft steps so far, and submits their records.
     fn carry_out_effects(&mut self, now: Now) {
+        if self.consensus.applying.is_behind() {
+            Activity::Apply.enter();
+            self.apply().apply_deferred();
+        }
         if !self.shards.dirty_slots().is_empty() {
             Activity::Apply.enter();
         }
@@ -257,6 +267,7 @@ impl Store {
         let busy = self.shards.trees().any(|s| s.maintenance.is_busy())
             || self.shards.iter().any(|s| s.replica.is_busy())
             || self.disk_reads.tasks.total() > 0
+            || self.consensus.applying.is_behind()
             || self.integrity.lineage.unsaved_change().is_some_and(|change| change.is_urgent)
             || self.eventual.has_requests();
         let idle = self.wal.is_idle() && !leads && !busy && !self.throttle.write.has_delayed_replies();

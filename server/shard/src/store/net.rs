@@ -16,6 +16,7 @@ mod shared_frames;
 mod windows;
 
 pub(super) use self::inbound::Inbound;
+pub(super) use self::ingress::{Deferred, ReadParts};
 pub(super) use self::peers::PeerLinks;
 pub(super) use self::shared_frames::Insertions;
 

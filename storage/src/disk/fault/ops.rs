@@ -318,16 +318,11 @@ impl Disk for FaultDisk {
         Ok(names)
     }
 
-    async fn map(
-        &self,
-        file: &FaultFile,
-        range: Range<u64>,
-        verify: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Mapped, DiskError> {
+    async fn map(&self, file: &FaultFile, range: Range<u64>) -> Result<Mapped, DiskError> {
         let bytes = range.end.saturating_sub(range.start);
         let mut section = vec![0; bytes as usize];
         let got = self.read(OpKind::Map, file, range.start, &mut section).await?;
-        if got as u64 == bytes && verify(&section) {
+        if got as u64 == bytes {
             return Ok(Mapped::new(section));
         }
         Err(DiskError::Section { path: file.path.to_string(), offset: range.start, bytes })

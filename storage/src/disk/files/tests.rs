@@ -125,10 +125,10 @@ fn sections_match_the_file_contents() {
     for range in [0..1, 100..9000, 4096..8192, 16383..16384, 5..5, 0..16384] {
         let expected = &content[range.start as usize..range.end as usize];
         let section = Section::load(&file, range.clone()).unwrap();
-        assert_eq!(&section.verify(&|got| got == expected).unwrap()[..], expected);
+        assert_eq!(&section.into_mapped()[..], expected);
         let copy = Section::load_copy(&file, range).unwrap();
-        assert!(!copy.is_locked());
-        assert_eq!(&copy.verify(&|got| got == expected).unwrap()[..], expected);
+        assert!(!copy.is_mapped());
+        assert_eq!(&copy.into_mapped()[..], expected);
     }
 }
 
@@ -138,7 +138,7 @@ fn verified_section_ignores_a_later_write_to_its_file() {
     let path = dir.path().join("table");
     std::fs::write(&path, [7; ALIGN]).unwrap();
     let file = root.buffered().open_file("table", OpenMode::Read).unwrap();
-    let section = Section::load(&file, 1..9).unwrap().verify(&|bytes| bytes == [7; 8]).unwrap();
+    let section = Section::load(&file, 1..9).unwrap().into_mapped();
     let other = std::fs::File::options().write(true).open(&path).unwrap();
     std::os::unix::fs::FileExt::write_all_at(&other, &[0; ALIGN], 0).unwrap();
     assert_eq!(section[..], [7; 8]);
@@ -150,17 +150,15 @@ fn sections_use_a_bounded_number_of_mappings() {
     std::fs::write(dir.path().join("table"), [7; ALIGN]).unwrap();
     let file = root.buffered().open_file("table", OpenMode::Read).unwrap();
     let sections: Vec<_> = (0..MAPPINGS_MAX + 10).map(|_| Section::load(&file, 1..9).unwrap()).collect();
-    assert!(sections.iter().filter(|section| section.is_locked()).count() <= MAPPINGS_MAX);
-    assert!(sections.into_iter().all(|section| section.verify(&|bytes| bytes == [7; 8]).is_ok()));
+    assert!(sections.iter().filter(|section| section.is_mapped()).count() <= MAPPINGS_MAX);
+    assert!(sections.into_iter().all(|section| section.into_mapped()[..] == [7; 8]));
 }
 
 #[test]
-fn invalid_or_out_of_bounds_section_is_an_error() {
+fn out_of_bounds_section_is_an_error() {
     let (_dir, root) = root();
     let file = root.open_file("table", OpenMode::Create).unwrap();
     file.write_at(0, &filled(ALIGN)).unwrap();
-    let result = Section::load(&file, 10..20).unwrap().verify(&|_| false);
-    assert!(matches!(result, Err(DiskError::Section { offset: 10, bytes: 10, .. })));
     assert!(Section::load(&file, 4000..4097).is_err());
     assert!(Section::load(&file, 5000..5001).is_err());
 }

@@ -42,7 +42,7 @@ fn errors_name_the_file() {
         let (result, buf) = disk.write_durable(&file, 0, filled(4096, 6)).await;
         assert_eq!(buf.len(), 4096);
         assert!(result.unwrap_err().to_string().starts_with("a: write at 0:"));
-        let result = disk.map(&file, 0..10, &|_| false).await;
-        assert!(matches!(result, Err(DiskError::Section { .. })));
+        let result = disk.map(&file, 0..5000).await;
+        assert!(result.unwrap_err().to_string().starts_with("a: map"));
     });
 }

@@ -107,7 +107,9 @@ impl Compressor {
         };
         if self.buf.len() < max_bytes {
             // A new zeroed allocation takes no memory for the pages that the codec does not write.
-            self.buf = vec![0; max_bytes.next_power_of_two()];
+            // A large buffer serves only one block, so it needs no room to grow.
+            let bytes = if max_bytes > LARGE_BLOCK_BYTES { max_bytes } else { max_bytes.next_power_of_two() };
+            self.buf = vec![0; bytes];
         }
         match self.codec {
             Compression::None => None,

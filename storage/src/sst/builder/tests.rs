@@ -76,7 +76,7 @@ fn all_keys_are_found_when_filter_build_fails() {
     let builder =
         TableBuilder { filter: FilterBuilder::failing(), ..TableBuilder::new(scan::ID, 512, Compression::None) };
     let table = scan::table_from_builder(&FaultDisk::new(1), &entries, builder);
-    let cache = BlockCache::new(1 << 20, 1);
+    let cache = BlockCache::new(1 << 20);
     assert!(table.lacks_filter() && table.filter().is_none());
     for (keyspace, key) in entries.keys() {
         let hash = key_hash(*keyspace, key);
@@ -111,6 +111,17 @@ fn incremental_output_equals_one_shot_output() {
         chunks.extend_from_slice(&page[..taken]);
     }
     assert_eq!(chunks, whole);
+}
+
+#[test]
+fn large_block_does_not_move_while_it_is_taken() {
+    let mut builder = TableBuilder::new(ID, 4096, Compression::None);
+    builder.add((KeyspaceId(1), b"a"), &Record::new(5, Some(&[7; 8 * ALIGN])));
+    for _ in 0..8 {
+        assert_eq!(builder.drained_bytes, 0);
+        assert_eq!(builder.take(&mut [0; ALIGN]), ALIGN);
+    }
+    assert!(builder.out.len() < ALIGN, "the taken bytes must be released");
 }
 
 #[test]

@@ -7,6 +7,8 @@
 //! Ranking removes the gaps left by unused byte values. The buckets are therefore balanced for any keys that are spread
 //! evenly over their alphabet, such as random bytes, decimal digits or a few letters.
 
+use super::STEP_BLOCKS;
+use crate::throttle::yield_budget::YieldBudget;
 use ringkv_wire::prefetch::prefetch;
 use zerocopy::little_endian::U64;
 
@@ -36,11 +38,12 @@ pub(crate) struct InterpolationTable {
 
 impl InterpolationTable {
     /// Builds the table for sorted `prefixes`. With fewer than [`BLOCKS_MIN`], the table is empty and narrows nothing.
-    pub(crate) fn new(prefixes: &[U64]) -> InterpolationTable {
+    pub(crate) async fn new(prefixes: &[U64]) -> InterpolationTable {
         if prefixes.len() < BLOCKS_MIN {
             return InterpolationTable::default();
         }
         let buckets = (prefixes.len() / BLOCKS_PER_BUCKET).min(BUCKETS_MAX);
+        let mut yielder = YieldBudget::default();
         let mut interpolation = InterpolationTable::default();
         // Rank as many leading bytes as the buckets need. `all` is the number of values that the ranks can form.
         let mut ranks = Vec::new();
@@ -54,6 +57,7 @@ impl InterpolationTable {
             ranks.push(table);
             counts.push(count);
             all *= count;
+            yielder.consume(prefixes.len()).await;
         }
         interpolation.ranks = ranks.into_boxed_slice();
         // The weight of a position is the product of the alphabet sizes of all later positions.
@@ -63,16 +67,16 @@ impl InterpolationTable {
         let buckets = buckets.min(all as usize);
         interpolation.scale = u64::MAX / all * buckets as u64;
         // Record where each bucket starts. An empty bucket starts at the same position as the next one.
-        let mut before = vec![prefixes.len() as u32; buckets + 1].into_boxed_slice();
-        let mut next = 0;
-        for (at, prefix) in prefixes.iter().enumerate() {
-            let bucket = interpolation.bucket(prefix.get()).min(buckets - 1);
-            while next <= bucket {
-                before[next] = at as u32;
-                next += 1;
+        let mut starts = Vec::with_capacity(buckets + 1);
+        for (step, part) in prefixes.chunks(STEP_BLOCKS).enumerate() {
+            for (at, prefix) in (step * STEP_BLOCKS..).zip(part) {
+                let bucket = interpolation.bucket(prefix.get()).min(buckets - 1);
+                starts.resize(starts.len().max(bucket + 1), at as u32);
             }
+            yielder.consume(size_of_val(part)).await;
         }
-        interpolation.bucket_starts = before;
+        starts.resize(buckets + 1, prefixes.len() as u32);
+        interpolation.bucket_starts = starts.into_boxed_slice();
         interpolation
     }
 
@@ -143,6 +147,7 @@ fn byte_ranks(prefixes: &[U64], position: usize) -> ([u16; 256], u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::fault::block_on;
     use proptest::prelude::*;
 
     /// Random words, half of them mostly from a small alphabet. A strategy for each byte would dominate the run time.
@@ -170,7 +175,7 @@ mod tests {
             }
             prefixes.sort_unstable();
             let prefixes: Vec<U64> = prefixes.into_iter().map(U64::new).collect();
-            let interpolation = InterpolationTable::new(&prefixes);
+            let interpolation = block_on(InterpolationTable::new(&prefixes));
             prop_assert!((1..=InterpolationTable::bytes_max(prefixes.len())).contains(&interpolation.bytes()));
             for target in probes.into_iter().chain(prefixes.iter().map(|prefix| prefix.get())) {
                 let (from, to) = interpolation.search_range(interpolation.prefetch_bucket(target), prefixes.len());
@@ -184,7 +189,7 @@ mod tests {
     /// Returns the length of the longest search range for any of `prefixes`.
     fn longest_search(prefixes: impl Iterator<Item = u64>) -> usize {
         let prefixes: Vec<U64> = prefixes.map(U64::new).collect();
-        let interpolation = InterpolationTable::new(&prefixes);
+        let interpolation = block_on(InterpolationTable::new(&prefixes));
         assert!(
             interpolation.bytes() <= prefixes.len() * 4,
             "{} bytes for {} prefixes",

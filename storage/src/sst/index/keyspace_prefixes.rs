@@ -8,7 +8,8 @@
 
 use crate::key::TreeKey;
 use crate::sst::index::interpolation::InterpolationTable;
-use crate::sst::index::{Index, Seek, prefix};
+use crate::sst::index::{Index, STEP_BLOCKS, Seek, prefix};
+use crate::throttle::yield_budget::YieldBudget;
 use ringkv_wire::ids::KeyspaceId;
 use std::ops::Range;
 use zerocopy::little_endian::U64;
@@ -27,23 +28,22 @@ pub(crate) struct SearchAids {
 
 impl SearchAids {
     /// Builds the structures for a verified index.
-    pub(crate) fn new(index: &Index<'_>) -> SearchAids {
-        match index.keyspace() {
-            Some(_) => {
-                SearchAids { interpolation: InterpolationTable::new(index.prefixes()), keyspaces: Box::default() }
-            }
-            None => {
-                let long = index.keyspaces().filter(|numbers| numbers.len() >= BLOCKS_MIN);
-                let mut keyspaces: Box<[KeyspacePrefixes]> =
-                    long.filter_map(|numbers| KeyspacePrefixes::new(index, numbers)).collect();
-                // Only the largest keyspace gets an interpolation table, because `bytes_max` must bound the memory
-                // before the number of keyspaces is known.
-                if let Some(longest) = keyspaces.iter_mut().max_by_key(|section| section.prefixes.len()) {
-                    longest.interpolation = InterpolationTable::new(&longest.prefixes);
-                }
-                SearchAids { interpolation: InterpolationTable::default(), keyspaces }
-            }
+    pub(crate) async fn new(index: &Index<'_>) -> SearchAids {
+        if index.keyspace().is_some() {
+            let interpolation = InterpolationTable::new(index.prefixes()).await;
+            return SearchAids { interpolation, keyspaces: Box::default() };
         }
+        let mut yielder = YieldBudget::default();
+        let mut keyspaces = Vec::new();
+        for numbers in index.keyspaces().filter(|numbers| numbers.len() >= BLOCKS_MIN) {
+            keyspaces.extend(KeyspacePrefixes::new(index, numbers, &mut yielder).await);
+        }
+        // Only the largest keyspace gets an interpolation table, because `bytes_max` must bound the memory before the
+        // number of keyspaces is known.
+        if let Some(longest) = keyspaces.iter_mut().max_by_key(|section| section.prefixes.len()) {
+            longest.interpolation = InterpolationTable::new(&longest.prefixes).await;
+        }
+        SearchAids { interpolation: InterpolationTable::default(), keyspaces: keyspaces.into() }
     }
 
     /// Returns an upper bound on the memory usage in bytes for `blocks` blocks. `is_mixed` means several keyspaces.
@@ -84,7 +84,7 @@ struct KeyspacePrefixes {
 
 impl KeyspacePrefixes {
     /// Builds the array for the blocks `numbers`, whose separators share a keyspace. Returns `None` for a single block.
-    fn new(index: &Index<'_>, numbers: Range<usize>) -> Option<KeyspacePrefixes> {
+    async fn new(index: &Index<'_>, numbers: Range<usize>, yielder: &mut YieldBudget) -> Option<KeyspacePrefixes> {
         let (keyspace, smallest) = index.separator(numbers.start)?;
         // If the first separator is not empty, smaller keys of this keyspace are in the previous block.
         let first_block = if smallest.is_empty() { numbers.start } else { numbers.start.checked_sub(1)? };
@@ -93,13 +93,18 @@ impl KeyspacePrefixes {
         let lowest = separator(rest.clone().next()?);
         let highest = separator(rest.end - 1);
         let shared = lowest.iter().zip(highest).take_while(|(a, b)| a == b).count();
-        let own = rest.map(|number| prefix(&separator(number)[shared..], 0));
-        let prefixes: Box<[U64]> = std::iter::once(0).chain(own).map(U64::new).collect();
+        let mut prefixes = Vec::with_capacity(1 + rest.len());
+        prefixes.push(U64::ZERO);
+        for from in rest.step_by(STEP_BLOCKS) {
+            let part = from..numbers.end.min(from + STEP_BLOCKS);
+            yielder.consume(part.len() * size_of::<U64>()).await;
+            prefixes.extend(part.map(|number| U64::new(prefix(&separator(number)[shared..], 0))));
+        }
         Some(KeyspacePrefixes {
             keyspace,
             first_block,
             shared_prefix: lowest[..shared].into(),
-            prefixes,
+            prefixes: prefixes.into(),
             interpolation: InterpolationTable::default(),
         })
     }

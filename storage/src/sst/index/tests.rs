@@ -1,4 +1,6 @@
+use super::builder::separator;
 use super::*;
+use crate::disk::fault::block_on;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
@@ -35,7 +37,7 @@ proptest! {
         let keys: Vec<_> = keys.into_iter().collect();
         let (section, blocks, skip) = section(&keys, per_block);
         let index = Index::new(&section, blocks, skip).unwrap();
-        let aids = SearchAids::new(&index);
+        let aids = block_on(SearchAids::new(&index));
         let index = if aided { index.with_aids(&aids) } else { index };
         prop_assert!(index.verify(blocks as u64 * 100));
         prop_assert!(!index.verify(blocks as u64 * 100 - 1), "the last block ends after the data area");
@@ -72,7 +74,7 @@ proptest! {
         let keys: Vec<_> = own.chain(keys).chain(last).collect();
         let (section, blocks, skip) = section(&keys, per_block);
         let unaided = Index::new(&section, blocks, skip).unwrap();
-        let aids = SearchAids::new(&unaided);
+        let aids = block_on(SearchAids::new(&unaided));
         let bytes = aids.bytes();
         let max_bytes = SearchAids::bytes_max(blocks, others > 0);
         prop_assert!(bytes <= max_bytes && (others == 0 || bytes + 64 >= 8 * blocks), "{bytes} of {max_bytes}");
@@ -96,7 +98,7 @@ proptest! {
         let keys: Vec<_> = keys.into_iter().map(|key| (1, key)).collect();
         let (section, blocks, skip) = section(&keys, 1);
         let unaided = Index::new(&section, blocks, skip).unwrap();
-        let aids = SearchAids::new(&unaided);
+        let aids = block_on(SearchAids::new(&unaided));
         let aided = unaided.with_aids(&aids);
         let probes: Vec<_> = probes.into_iter().map(|probe| (1, probe)).collect();
         for some in keys.chunks_exact(8).chain([&probes[..]]) {
@@ -154,4 +156,24 @@ fn block_spanning_two_keyspaces_is_found_for_the_second() {
     builder.finish(0, &mut section);
     let index = Index::new(&section, 2, 0).unwrap();
     assert_eq!(index.find((KeyspaceId(2), b"a")), Some(1));
+}
+
+#[test]
+fn index_of_several_pages_is_searchable_and_each_step_checks_its_predecessor() {
+    let keys = Vec::from_iter((0..2 * STEP_BLOCKS as u32 + 1).map(u32::to_be_bytes));
+    let key = |number: usize| (KeyspaceId(1), &keys[number][..]);
+    let mut builder = IndexBuilder::default();
+    for number in 0..keys.len() {
+        // The last block, which is alone in its page, overlaps the previous one.
+        let offset = 10 * number.min(keys.len() - 2) as u64;
+        builder.add(number.checked_sub(1).map(key), key(number), offset, 10);
+    }
+    let parts = Vec::from_iter(builder.into_parts(2));
+    assert!(parts.iter().all(|part| part.len() <= STEP_BLOCKS * ENTRY_BYTES));
+    let section = parts.concat();
+    let index = Index::new(&section, keys.len(), 2).unwrap();
+    let aids = block_on(SearchAids::new(&index));
+    assert!((0..keys.len()).all(|number| index.with_aids(&aids).find(key(number)) == Some(number)));
+    let is_valid = |step: usize| index.verify_blocks(step * STEP_BLOCKS..(step + 1) * STEP_BLOCKS, u64::MAX);
+    assert_eq!([0, 1, 2].map(is_valid), [true, true, false]);
 }

@@ -114,7 +114,7 @@ proptest! {
     #[test]
     fn lookup_finds_exactly_the_stored_keys(entries in entries(), probes in prop::collection::vec(key(), 1..60)) {
         let table = table(&entries, Compression::Lz4);
-        let cache = BlockCache::new(1 << 20, 1);
+        let cache = BlockCache::new(1 << 20);
         for key in entries.keys().chain(&probes) {
             let tree_key = (key.0, key.1.as_slice());
             let hash = key_hash(key.0, &key.1);

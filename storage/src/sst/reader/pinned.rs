@@ -2,14 +2,17 @@
 
 use crate::cache::BlockSlots;
 use crate::disk::{Disk, Mapped};
-use crate::error::{DiskError, StorageError, corruption};
+use crate::error::{StorageError, corruption};
 use crate::sst::context::{MemoryBudget, Reservation};
 use crate::sst::filter::Filter;
 use crate::sst::footer::{Footer, Section};
-use crate::sst::index::Index;
 use crate::sst::index::keyspace_prefixes::SearchAids;
-use std::cell::RefCell;
+use crate::sst::index::{Index, STEP_BLOCKS};
+use crate::throttle::yield_budget::YieldBudget;
 use std::sync::Arc;
+
+/// Bytes of a section whose checksum is computed without a chance to yield.
+const CHECKSUM_STEP_BYTES: usize = 128 << 10;
 
 /// The sections of a table that are kept in memory, in addition to its footer and properties.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,15 +71,21 @@ impl<D: Disk> SectionLoader<'_, D> {
     /// Loads and verifies the index, and charges it to `budget`.
     pub async fn index(&self, budget: &MemoryBudget) -> Result<PinnedIndex, StorageError> {
         let footer = self.footer;
-        let in_order = |bytes: &[u8]| parse_index(bytes, footer).is_some_and(|index| index.verify(footer.blocks_bytes));
-        let bytes = self.section(&footer.index, "a well-formed index", &in_order).await?;
-        Ok(self.pin_index(bytes, budget))
+        let bytes = self.section(&footer.index).await?;
+        if !is_valid_index(&bytes, footer).await {
+            return Err(corruption(self.path, footer.index.range.start, "a well-formed index", "invalid data"));
+        }
+        Ok(self.pin_index(bytes, budget).await)
     }
 
     /// Builds the search aids for the already verified index `bytes`, and charges the index to `budget`.
-    pub fn pin_index(&self, bytes: Mapped, budget: &MemoryBudget) -> PinnedIndex {
+    pub async fn pin_index(&self, bytes: Mapped, budget: &MemoryBudget) -> PinnedIndex {
         let reservation = budget.reserve(index_bytes(self.footer, self.is_multi_keyspace));
-        let aids = parse_index(&bytes, self.footer).map(|index| SearchAids::new(&index)).unwrap_or_default();
+        let aids = match parse_index(&bytes, self.footer) {
+            // The box keeps the future of every lookup small.
+            Some(index) => Box::pin(SearchAids::new(&index)).await,
+            None => SearchAids::default(),
+        };
         PinnedIndex { bytes, aids: Arc::new(aids), _reservation: reservation }
     }
 
@@ -87,41 +96,49 @@ impl<D: Disk> SectionLoader<'_, D> {
             return Ok(None);
         }
         let reservation = budget.reserve(filter_bytes(footer));
-        let is_valid =
-            |bytes: &[u8]| Filter::new(bytes, footer.filter_partitions).is_some_and(|filter| filter.verify());
-        let bytes = self.section(&footer.filter, "filter descriptors in range", &is_valid).await?;
+        let bytes = self.section(&footer.filter).await?;
+        if !Filter::new(&bytes, footer.filter_partitions).is_some_and(|filter| filter.verify()) {
+            return Err(corruption(
+                self.path,
+                footer.filter.range.start,
+                "filter descriptors in range",
+                "invalid data",
+            ));
+        }
         Ok(Some(PinnedFilter { bytes, _reservation: reservation }))
     }
 
-    /// Maps a section, and verifies it with its checksum and `is_valid`. `description` names the expected data in
-    /// errors.
-    pub async fn section(
-        &self,
-        section: &Section,
-        description: &str,
-        is_valid: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Mapped, StorageError> {
-        // `Disk::map` reports only that verification failed, so the callback saves the details here.
-        let problem = RefCell::new(None);
-        let verify = |bytes: &[u8]| {
-            let crc = self.footer.id.checksum(section.range.start, bytes);
-            let found = match () {
-                () if crc != section.crc => Some((format!("crc {:#010x}", section.crc), format!("{crc:#010x}"))),
-                () if !is_valid(bytes) => Some((description.to_owned(), "invalid data".to_owned())),
-                () => None,
-            };
-            let is_fine = found.is_none();
-            *problem.borrow_mut() = found;
-            is_fine
-        };
-        let mapped = self.disk.map(self.file, section.range.clone(), &verify).await;
-        match (mapped, problem.into_inner()) {
-            (Err(DiskError::Section { .. }), Some((expected, got))) => {
-                Err(corruption(self.path, section.range.start, expected, got))
-            }
-            (mapped, _) => mapped.map_err(super::read_error),
+    /// Maps a section, and verifies its checksum.
+    pub async fn section(&self, section: &Section) -> Result<Mapped, StorageError> {
+        let bytes = self.disk.map(self.file, section.range.clone()).await.map_err(super::read_error)?;
+        let mut yielder = YieldBudget::default();
+        let mut crc = self.footer.id.seed(section.range.start);
+        for part in bytes.chunks(CHECKSUM_STEP_BYTES) {
+            // A checksum costs much less per byte than the records that the budget counts.
+            yielder.consume(part.len() / 8).await;
+            crc = crc32c::crc32c_append(crc, part);
+        }
+        if crc != section.crc {
+            let expected = format!("crc {:#010x}", section.crc);
+            return Err(corruption(self.path, section.range.start, expected, format!("{crc:#010x}")));
+        }
+        Ok(bytes)
+    }
+}
+
+/// Like [`Index::verify`], but yields regularly.
+async fn is_valid_index(bytes: &[u8], footer: &Footer) -> bool {
+    let Some(index) = parse_index(bytes, footer) else { return false };
+    let mut yielder = YieldBudget::default();
+    for from in (0..index.blocks()).step_by(STEP_BLOCKS) {
+        if from > 0 {
+            yielder.consume_long_step().await;
+        }
+        if !index.verify_blocks(from..from + STEP_BLOCKS, footer.blocks_bytes) {
+            return false;
         }
     }
+    index.blocks() > 0
 }
 
 fn parse_index<'m>(bytes: &'m [u8], footer: &Footer) -> Option<Index<'m>> {

@@ -24,6 +24,14 @@ const FREE_DIVISOR: usize = 16;
 const ENTRIES_PER_SLICE: usize = 96;
 /// Number of blocks that a warm-up skips between two yields, because they are cached.
 const SKIPS_PER_SLICE: usize = 16 << 10;
+/// Only a lookup caches a larger block. Its cost is per byte, so loading it in advance would save no CPU time, and
+/// would cost every replica a copy into new memory at each flush and compaction.
+const BLOCK_BYTES_MAX: usize = 512 << 10;
+
+/// Returns the size of the largest block that is now worth caching before a lookup asks for it.
+fn block_bytes_max(cache: &BlockCache) -> usize {
+    cache.fill_bytes_max().min(BLOCK_BYTES_MAX)
+}
 
 /// Splits the block numbers below `blocks` into time slices.
 pub(crate) fn block_slices(blocks: usize) -> impl Iterator<Item = Range<usize>> {
@@ -39,7 +47,7 @@ impl OutputCache {
     pub(in crate::tree) fn take_blocks<D: Disk>(&mut self, cache: Option<&BlockCache>, writer: &mut TableWriter<D>) {
         let Some(cache) = cache else { return };
         let (file_number, builder) = writer.number_and_builder();
-        for (number, block) in builder.take_copies(cache.fill_bytes_max()) {
+        for (number, block) in builder.take_copies(block_bytes_max(cache)) {
             cache.fill((provisional_id(file_number), self.0.get_or_insert_default()), number, &block);
         }
     }
@@ -114,7 +122,7 @@ async fn warm_table<D: Disk>(cache: &BlockCache, table: &Arc<Table<D>>, is_live:
     let mut yielder = YieldBudget::default();
     let mut bytes = 0;
     for number in (0..blocks).take_while(|_| cache.fill_bytes_max() > 0) {
-        let fits = || table.block_handle(number).is_ok_and(|handle| handle.bytes as usize <= cache.fill_bytes_max());
+        let fits = || table.block_handle(number).is_ok_and(|handle| handle.bytes as usize <= block_bytes_max(cache));
         if slots.is_cached(number) || !fits() {
             if number % SKIPS_PER_SLICE == 0 {
                 yield_now().await;
@@ -222,6 +230,27 @@ mod tests {
             block_on(tree.get(KEYSPACE, &key.to_be_bytes())).expect("reads");
             assert!(!tree.needs_warming());
         }
+    }
+
+    #[test]
+    fn large_block_is_cached_only_by_a_lookup() {
+        let (engine, tree) = open(&FaultDisk::new(8), 64 << 20);
+        let large = Bytes::from_iter((0..BLOCK_BYTES_MAX as u64).map(|n| ringkv_wire::splitmix::mix(n) as u8));
+        let is_cached = |key: &[u8]| {
+            let mut is_found = false;
+            let keys = [LookupKey::new(KEYSPACE, key)];
+            tree.multi_get_cached(keys, |found| is_found = matches!(found, Lookup::Found { .. }));
+            is_found
+        };
+        tree.put(1, KEYSPACE, b"large", large.clone());
+        tree.put(1, KEYSPACE, b"medium", large.slice(..BLOCK_BYTES_MAX / 2));
+        block_on(tree.flush(FlushPoint { index: 1, ..FlushPoint::default() }, Vec::new())).expect("flushes");
+        assert_eq!(block_on(tree.warm_cache()), 0);
+        assert!(!tree.needs_warming() && engine.stats().cache_bytes < BLOCK_BYTES_MAX as u64);
+        assert!(is_cached(b"medium") && !is_cached(b"large"));
+
+        let found = block_on(tree.get(KEYSPACE, b"large")).expect("reads").expect("the key exists");
+        assert!(found.value == large && is_cached(b"large"));
     }
 
     #[test]

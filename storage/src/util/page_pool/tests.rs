@@ -28,7 +28,7 @@ fn pool_without_a_thread_is_off() {
 #[test]
 fn pool_holds_memory_only_while_it_is_used() {
     let pool = pool(64 * MIB);
-    assert!(pool.allocate(CHUNK_BYTES_MIN / 2).is_none() && pool.take_ready(2 * MIB).is_none());
+    assert!(pool.allocate(CHUNK_BYTES_MIN / 2).is_none());
     assert_eq!(settle(&pool), 0);
     let chunk = pool.allocate(MIB).unwrap();
     pool.release_if_idle();
@@ -66,7 +66,7 @@ fn surplus_makes_room_for_the_reserves_within_any_limit() {
     for limit_mib in (0..=8).rev() {
         pool.set_limit(limit_mib * MIB);
         assert!(settle(&pool) <= limit_mib * MIB);
-        assert_eq!(pool.take_ready(2 * MIB).is_some(), limit_mib >= 4);
+        assert_eq!(pool.allocate(2 * MIB).unwrap().is_reusable, limit_mib >= 4);
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Each batch header holds a chain checksum, which covers the batch and the chain checksum of its predecessor.
 
-use super::sector::{self, PAYLOAD_BYTES, SECTOR_BYTES, SectorState, Seed};
+use super::sector::{self, PAYLOAD_BYTES, SECTOR_BYTES, SectorState, SectorWriter, Seed};
 use crate::disk::DiskBuf;
 use crate::wal::record::{DiskRecord, FIRST_FRAGMENT, KIND_ENTRY, LAST_FRAGMENT, RECORD_HEADER_BYTES, RecordHeader};
 use bytes::Bytes;
@@ -27,6 +27,9 @@ const CHAINED_BYTES: usize = 48;
 const FRAGMENT_BYTES_MIN: usize = 2048;
 /// A part of an entry body of at least this size is copied only once, directly into the sectors.
 const SHARED_BYTES_MIN: usize = 16 << 10;
+/// A batch is summed, copied and sealed in steps of this size, so that only the first of the three passes misses the
+/// CPU cache. It is the block size of the fastest loop of the `crc32c` crate, times 2, plus room for its alignment.
+const STEP_BYTES: usize = (48 << 10) + 8;
 const SECTORS_PER_PAGE: usize = PAGE_BYTES / SECTOR_BYTES;
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
@@ -191,28 +194,17 @@ impl BatchStream {
             zero: [0; 12],
         };
         let mut chain = ringkv_wire::checksum(&header.as_bytes()[..CHAINED_BYTES]);
-        visit_records(&payload, &shared, |part| chain = ringkv_wire::checksum_append(chain, part));
-        header.chain = U32::new(chain);
         let mut buf = DiskBuf::for_overwriting(sectors * SECTOR_BYTES);
-        let first = (offset / SECTOR_BYTES as u64) as u32;
-        let (all, _) = buf.as_chunks_mut::<SECTOR_BYTES>();
-        all[0][..HEADER_BYTES].copy_from_slice(header.as_bytes());
-        let mut filled = HEADER_BYTES;
-        visit_records(&payload, &shared, |mut part| {
-            while !part.is_empty() {
-                let room = &mut all[filled / PAYLOAD_BYTES][filled % PAYLOAD_BYTES..PAYLOAD_BYTES];
-                let (head, rest) = part.split_at(room.len().min(part.len()));
-                room[..head.len()].copy_from_slice(head);
-                filled += head.len();
-                part = rest;
+        let first_index = (offset / SECTOR_BYTES as u64) as u32;
+        let mut writer = SectorWriter::new(&mut buf, HEADER_BYTES, self.next_number, first_index, self.seed);
+        visit_records(&payload, &shared, |part| {
+            for step in part.chunks(STEP_BYTES) {
+                chain = ringkv_wire::checksum_append(chain, step);
+                writer.append(step);
             }
         });
-        for (at, sector) in all.iter_mut().enumerate() {
-            if filled < (at + 1) * PAYLOAD_BYTES {
-                sector[filled.saturating_sub(at * PAYLOAD_BYTES)..].fill(0);
-            }
-            sector::seal(sector, self.next_number, first + at as u32, at == 0, self.seed);
-        }
+        header.chain = U32::new(chain);
+        writer.finish(header.as_bytes());
         self.next_number += 1;
         self.chain = chain;
         buf

@@ -58,6 +58,57 @@ pub(crate) fn seal(sector: &mut [u8; SECTOR_BYTES], number: u64, index: u32, sta
     sector[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
 }
 
+/// Copies a batch into its sectors, and seals each one while it is still in the CPU cache.
+///
+/// The first sector is sealed last, because the batch header has a checksum of all records.
+pub(super) struct SectorWriter<'b> {
+    sectors: &'b mut [[u8; SECTOR_BYTES]],
+    /// The payload so far, including the room for the header.
+    filled_bytes: usize,
+    /// The position of the next sector to seal.
+    next_unsealed: usize,
+    number: u64,
+    first_index: u32,
+    seed: Seed,
+}
+
+impl<'b> SectorWriter<'b> {
+    /// Starts batch `number` at sector `first_index` of its segment. The writer sets every byte of `buf`.
+    pub(super) fn new(buf: &'b mut [u8], header_bytes: usize, number: u64, first_index: u32, seed: Seed) -> Self {
+        let (sectors, _) = buf.as_chunks_mut();
+        SectorWriter { sectors, filled_bytes: header_bytes, next_unsealed: 1, number, first_index, seed }
+    }
+
+    /// Appends `bytes`, which must fit.
+    pub(super) fn append(&mut self, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            let sector = &mut self.sectors[self.filled_bytes / PAYLOAD_BYTES];
+            let room = &mut sector[self.filled_bytes % PAYLOAD_BYTES..PAYLOAD_BYTES];
+            let (head, rest) = bytes.split_at(room.len().min(bytes.len()));
+            room[..head.len()].copy_from_slice(head);
+            self.filled_bytes += head.len();
+            bytes = rest;
+        }
+        self.seal_before(self.filled_bytes / PAYLOAD_BYTES);
+    }
+
+    /// Pads the batch with zeros, writes its `header`, and seals the remaining sectors.
+    pub(super) fn finish(mut self, header: &[u8]) {
+        let unfilled = self.sectors[self.filled_bytes / PAYLOAD_BYTES..].as_flattened_mut();
+        unfilled[self.filled_bytes % PAYLOAD_BYTES..].fill(0);
+        self.seal_before(self.sectors.len());
+        self.sectors[0][..header.len()].copy_from_slice(header);
+        seal(&mut self.sectors[0], self.number, self.first_index, true, self.seed);
+    }
+
+    fn seal_before(&mut self, end: usize) {
+        for at in self.next_unsealed..end {
+            seal(&mut self.sectors[at], self.number, self.first_index + at as u32, false, self.seed);
+        }
+        self.next_unsealed = self.next_unsealed.max(end);
+    }
+}
+
 /// Classifies a sector that was read from position `index` of its segment.
 pub(crate) fn classify(sector: &[u8; SECTOR_BYTES], index: u32, seed: Seed) -> SectorState {
     if *sector == [0; SECTOR_BYTES] {
@@ -79,6 +130,24 @@ pub(crate) fn classify(sector: &[u8; SECTOR_BYTES], index: u32, seed: Seed) -> S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn writer_seals_every_sector_and_leaves_no_stale_byte_at_any_length() {
+        let seed = Seed::new(&[7; 16]);
+        for length in 4..=3 * PAYLOAD_BYTES {
+            let mut payload = Vec::from_iter((0..length).map(|n| (n % 251) as u8));
+            let mut sectors = [[0xff; SECTOR_BYTES]; 3];
+            let mut writer = SectorWriter::new(sectors.as_flattened_mut(), 4, 9, 5, seed);
+            payload[4..].chunks(600).for_each(|step| writer.append(step));
+            writer.finish(&payload[..4]);
+            payload.resize(3 * PAYLOAD_BYTES, 0);
+            for (at, expected) in payload.chunks(PAYLOAD_BYTES).enumerate() {
+                let state = classify(&sectors[at], 5 + at as u32, seed);
+                assert_eq!(state, SectorState::Valid { number: 9, starts_batch: at == 0 });
+                assert_eq!(&sectors[at][..PAYLOAD_BYTES], expected, "{length} bytes");
+            }
+        }
+    }
 
     #[test]
     fn every_bit_flip_is_detected() {

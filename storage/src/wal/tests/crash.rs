@@ -348,12 +348,7 @@ impl Disk for NoSync {
     async fn list(&self, path: &str) -> Result<Vec<String>, DiskError> {
         self.0.list(path).await
     }
-    async fn map(
-        &self,
-        file: &FaultFile,
-        range: Range<u64>,
-        verify: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Mapped, DiskError> {
-        self.0.map(file, range, verify).await
+    async fn map(&self, file: &FaultFile, range: Range<u64>) -> Result<Mapped, DiskError> {
+        self.0.map(file, range).await
     }
 }

@@ -48,6 +48,7 @@ const PROBES: &[Probe] = &[
     ("client opened an extra connection", "client_extra_connects", 30),
     ("request rejected as busy", "busy", 85),
     ("client input deferred", "ingress_deferred", 60),
+    ("applying deferred", "applies_deferred", 40),
     ("WAL entry replayed", "entries_replayed", 85),
     ("torn WAL tail truncated", "wal_tails_truncated", 20),
     ("table corruption found", "corruptions_found", 10),

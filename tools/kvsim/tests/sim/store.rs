@@ -12,4 +12,5 @@ mod group_commit;
 mod idle;
 mod lagging_follower;
 mod outage;
+mod slices;
 mod uncached_commands;

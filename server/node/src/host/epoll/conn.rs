@@ -19,6 +19,8 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 
 /// Maximum number of chunks per `writev`.
 const SLICES_MAX: usize = 64;
+/// The bytes after which a writer yields. With TLS, it would otherwise encrypt until the socket is full.
+const WRITE_QUOTA_BYTES: usize = 256 << 10;
 /// The shared read buffer grows by `READ_BYTES` when less than `READ_BYTES_MIN` of it is free.
 const READ_BYTES: usize = 64 << 10;
 const READ_BYTES_MIN: usize = 16 << 10;
@@ -134,6 +136,7 @@ pub(super) async fn run(host: Rc<EpollHost>, conn: Rc<Conn>, mut stream: TcpStre
 async fn write(conn: &Conn, writer: &mut WriteHalf<'_>) -> bool {
     poll_fn(|cx| {
         *conn.task.borrow_mut() = Some(cx.waker().clone());
+        let mut written_bytes = 0;
         loop {
             let mut out = conn.out.borrow_mut();
             match conn.state.get() {
@@ -142,12 +145,18 @@ async fn write(conn: &Conn, writer: &mut WriteHalf<'_>) -> bool {
                 State::Open if out.is_empty() => return Poll::Pending,
                 State::Open | State::Closing => {}
             }
+            if written_bytes >= WRITE_QUOTA_BYTES {
+                ready!(pin!(tokio::task::yield_now()).poll(cx));
+            }
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
             let filled = slices.iter_mut().zip(out.chunks()).map(|(slice, chunk)| *slice = IoSlice::new(chunk)).count();
             let wrote = ready!(Pin::new(&mut *writer).poll_write_vectored(cx, &slices[..filled]));
             match wrote {
                 Ok(0) | Err(_) => return Poll::Ready(false),
-                Ok(n) => out.advance(n),
+                Ok(n) => {
+                    out.advance(n);
+                    written_bytes += n;
+                }
             }
         }
     })

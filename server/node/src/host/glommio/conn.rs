@@ -16,7 +16,7 @@ use io_uring::opcode;
 use ringkv_net::tls::Session;
 use ringkv_shard::host::{ConnId, NetEvent};
 use ringkv_storage::disk::uring::driver::{Completion, OpId, OpOwner};
-use rustix::net::Shutdown;
+use rustix::net::{SendFlags, Shutdown};
 use std::cell::{Cell, OnceCell, RefCell, UnsafeCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -126,6 +126,7 @@ impl Conn {
         crate::host::socket::set_options(&*socket);
         assert!(self.socket.set(socket).is_ok(), "connection started twice");
         self.out.borrow_mut().set_tls(tls);
+        // Decrypting no bytes delivers the plaintext that has arrived with the hello.
         self.enqueue(Bytes::new());
         self.resume_reading();
         self.flush();
@@ -261,22 +262,19 @@ impl Conn {
         self.resume_reading();
     }
 
-    /// Adds the plaintext of the `received` bytes to the inbox, or kills the connection if its TLS session fails.
     fn enqueue(&self, received: Bytes) {
-        let decrypted = self.out.borrow_mut().decrypt(received);
-        let Ok(bytes) = decrypted else { return self.kill() };
-        if !bytes.is_empty() {
-            let mut inbox = self.inbox.borrow_mut();
-            inbox.bytes += bytes.len();
-            self.host.received_bytes.set(self.host.received_bytes.get() + bytes.len());
-            inbox.queue.push_back(bytes);
-        }
+        let mut inbox = self.inbox.borrow_mut();
+        inbox.bytes += received.len();
+        self.host.received_bytes.set(self.host.received_bytes.get() + received.len());
+        inbox.queue.push_back(received);
     }
 
     /// Delivers up to one quota from the inbox, then pauses or resumes receiving according to the limits.
     pub fn resume_reading(self: &Rc<Self>) {
         if self.state.get() == State::Open {
-            self.deliver();
+            if self.deliver().is_err() {
+                return self.kill();
+            }
             let inbox = self.inbox.borrow();
             if inbox.eof && inbox.bytes == 0 {
                 drop(inbox);
@@ -307,7 +305,8 @@ impl Conn {
         self.is_client && self.backlog_bytes() > self.host.table.limits.backlog_bytes_pause
     }
 
-    fn deliver(&self) {
+    /// Decrypts and delivers input, so that the quota also bounds the work of TLS. Fails if the TLS session does.
+    fn deliver(&self) -> std::io::Result<()> {
         let mut inbox = self.inbox.borrow_mut();
         if inbox.drain_count != self.host.table.drain_count() {
             inbox.drain_count = self.host.table.drain_count();
@@ -315,16 +314,42 @@ impl Conn {
         }
         let quota = if self.is_client { READ_QUOTA_BYTES } else { usize::MAX };
         while inbox.delivered_bytes < quota && !self.is_input_paused.get() && !self.is_backlogged() {
-            let Some(bytes) = inbox.queue.pop_front() else { return };
-            inbox.bytes -= bytes.len();
-            inbox.delivered_bytes += bytes.len();
-            self.host.table.push_event(NetEvent::Received { conn: self.id, bytes });
+            let Some(received) = inbox.queue.pop_front() else { break };
+            inbox.bytes -= received.len();
+            self.host.received_bytes.set(self.host.received_bytes.get() - received.len());
+            let bytes = self.out.borrow_mut().decrypt(received)?;
+            if !bytes.is_empty() {
+                inbox.delivered_bytes += bytes.len();
+                self.host.received_bytes.set(self.host.received_bytes.get() + bytes.len());
+                self.host.table.push_event(NetEvent::Received { conn: self.id, bytes });
+            }
         }
+        Ok(())
     }
 
     fn clear_inbox(&self) {
         let inbox = self.inbox.take();
         self.host.received_bytes.set(self.host.received_bytes.get() - inbox.bytes);
+    }
+
+    /// Tries to send a client's only chunk with a non-blocking system call. The caller must [`Conn::flush`] afterwards,
+    /// which sends any rest and detects errors.
+    ///
+    /// A send through io_uring completes only at the next poll, and further replies would have to wait for that.
+    pub fn send_directly(&self) {
+        // A connection that is closing or paused needs the completion of its send to go on.
+        let needs_completion = self.state.get() != State::Open || self.paused.get();
+        if !self.is_client || needs_completion || self.sending.get() {
+            return;
+        }
+        let Some(socket) = self.socket.get() else { return };
+        let mut out = self.out.borrow_mut();
+        if out.is_empty() || out.chunks().nth(1).is_some() {
+            return;
+        }
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        let sent_bytes = out.chunks().next().and_then(|chunk| rustix::net::send(socket, chunk, flags).ok());
+        out.advance(sent_bytes.unwrap_or(0));
     }
 
     /// Submits a send for the queued bytes. If a send is in flight, its completion does this instead.

@@ -117,6 +117,10 @@ impl CoreIo for Reactor {
     }
 
     fn submit(&self) {
+        // Several connections share one system call instead.
+        if let [conn] = &self.dirty.borrow()[..] {
+            conn.send_directly();
+        }
         self.flush();
         self.uring.submit();
     }

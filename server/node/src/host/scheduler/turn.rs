@@ -9,6 +9,8 @@ const STRETCH_NS: u64 = 250_000;
 /// Bounds on the guaranteed length of a turn. A shorter turn would mostly refill the CPU's caches.
 const GUARANTEE_NS_MIN: u64 = 40_000;
 const GUARANTEE_NS_MAX: u64 = 10_000_000;
+/// The span of the moving average. It exceeds the iterations of a burst, which must not lengthen the turns much.
+const AVERAGED_TURNS: u64 = 32;
 
 /// The part of a stretch in which the tasks that have yielded run.
 #[derive(Default)]
@@ -34,7 +36,7 @@ impl Turn {
     pub fn begin(&mut self, now_ns: u64) {
         // The limit keeps one pause of the thread from lengthening the following turns.
         let sample_ns = now_ns.saturating_sub(self.stretch_began_ns).min(2 * self.guarantee_ns());
-        self.foreground_ns = (7 * self.foreground_ns + sample_ns) / 8;
+        self.foreground_ns = ((AVERAGED_TURNS - 1) * self.foreground_ns + sample_ns) / AVERAGED_TURNS;
         self.guaranteed_until_ns = Some(now_ns + self.guarantee_ns());
         self.has_begun = true;
     }
@@ -71,10 +73,16 @@ mod tests {
     }
 
     #[test]
+    fn burst_hardly_lengthens_the_turns() {
+        let mut turn = Turn { foreground_ns: 50_000, ..Turn::default() };
+        assert!((0..10).all(|_| turn_us(&mut turn, 250, true) < 75));
+    }
+
+    #[test]
     fn tasks_get_half_of_a_saturated_core() {
         let mut turn = Turn::default();
         for iteration_us in [1_000, 100] {
-            let turns_us = Vec::from_iter((0..200).map(|_| turn_us(&mut turn, iteration_us, true)));
+            let turns_us = Vec::from_iter((0..800).map(|_| turn_us(&mut turn, iteration_us, true)));
             assert_eq!(turns_us.last(), Some(&iteration_us));
         }
     }

@@ -75,7 +75,7 @@ fn jobs_alternate_with_polls_beside_an_idle_or_a_busy_store() {
     }
 }
 
-/// A store that submits its hello, and continues its iteration only after the client has set the flag.
+/// A store that submits its hello in two parts, and continues its iteration only after the client has set the flag.
 #[derive(Clone, Default)]
 struct EarlyStore(Arc<AtomicBool>);
 
@@ -89,8 +89,11 @@ impl StoreFactory for EarlyStore {
                 host.take_events(&mut events);
                 for event in events.drain(..) {
                     let NetEvent::Opened { conn, hello, .. } = event else { continue };
-                    host.send_copy(conn, &hello.encode());
-                    host.submit();
+                    let reply = hello.encode();
+                    for part in [&reply[..8], &reply[8..]] {
+                        host.send_copy(conn, part);
+                        host.submit();
+                    }
                     wait_until("the client has the reply", || has_arrived.load(SeqCst));
                 }
             }
@@ -99,7 +102,7 @@ impl StoreFactory for EarlyStore {
 }
 
 #[test]
-fn submitted_reply_arrives_during_its_iteration() {
+fn submitted_replies_arrive_during_their_iteration() {
     for kind in available_hosts().into_iter().filter(|kind| *kind == HostKind::Glommio) {
         let store = EarlyStore::default();
         let core = TestCore::with_factory(kind, 1, ConnLimits::default(), Arc::default(), store.clone());

@@ -4,7 +4,7 @@
 //! outcome depends only on the log, so all replicas compute the same results. An entry applies whole, within one
 //! iteration. A replica that cannot read the keys of a command, or cannot decode an entry, does not apply it.
 //!
-//! - `queue` holds the entries that wait for a disk read, and `load` fetches the keys that commands need.
+//! - `queue` holds the entries that wait for a disk read or the next slice, and `load` fetches the keys of commands.
 //! - `operations` executes the operations of one entry.
 //! - `transactions` executes the records of two-phase commit.
 //! - `expiry` reports the end of TTLs to the change logs.
@@ -28,6 +28,7 @@ pub(crate) use load::LoadResult;
 pub(crate) use preflight::PreflightResult;
 pub(super) use preflight::{Preflight, unreadable_keys};
 pub(super) use queue::ApplyQueue;
+pub(crate) use queue::Applying;
 
 use self::session_table::corruption_error;
 use crate::metrics::Operation;
@@ -37,6 +38,7 @@ use crate::store::meter::Access;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::pins::Pin;
 use crate::store::shard_state::{INTERNAL_KEYSPACE, ShardState, Slot};
+use crate::store::slice;
 use crate::store::throttle::DelayedReply;
 use bytes::Bytes;
 use ringkv_core::effects::Committed;
@@ -128,7 +130,7 @@ impl ApplyHandler<'_> {
         if replica.repair.apply_paused {
             return self.writes().fail_write(slot, token, Status::Unknown);
         }
-        self.apply_or_queue(slot, entry, token);
+        self.apply_within_slice(slot, entry, token);
     }
 
     /// Applies the next entry, unless it is blocked. A blocked entry changes nothing.
@@ -191,6 +193,8 @@ impl ApplyHandler<'_> {
         // Everything that can block comes before the first change, so that the entry can be tried again.
         let batch = Batch::decode(&entry.body).map_err(Blocked::Undecodable)?;
         let inputs = self.gather_inputs(slot, &batch).ok_or(Blocked::NeedsIo)?;
+        let cost = slice::ENTRY_COST + batch.operations.ops.len() * slice::OPERATION_COST + entry.body.len();
+        self.consensus.applying.budget.spend(cost);
         self.advance_applied(slot, entry);
         let (mut results, written_bytes) = self.apply_operations(slot, entry, &batch, inputs);
         self.report_applied(slot, entry, &results);

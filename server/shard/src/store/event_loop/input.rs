@@ -5,7 +5,8 @@ use crate::store::Store;
 use crate::store::cluster::StoreCommand;
 use crate::store::consensus::requests::write::Passed;
 use crate::store::handlers::event::Event;
-use crate::store::net::{Inbound, ReplyTo};
+use crate::store::net::{Deferred, Inbound, ReplyTo};
+use crate::store::slice;
 use crate::store::wal::WriteInput;
 use bytes::Bytes;
 use ringkv_storage::throttle::scheduler::Activity;
@@ -20,27 +21,79 @@ use ringkv_wire::msg::snapshot::SnapshotMessage;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction;
 
+/// The number of keys from which a connection's replies are worth a send of their own before its next request.
+const PIPELINED_KEYS_MIN: u64 = 128;
+
 impl Store {
-    /// Processes all peer events, and as many client events as the ingress budget allows. Returns whether the input
-    /// consisted of reads that need no timer, as do the two functions that handle an event and a message.
+    /// Processes all peer events, and as many client events as the slice allows. Returns whether the input
+    /// consisted of reads that need no timer, as do the functions that handle its pieces.
     pub(super) fn process_net_events(&mut self, now: Now, mut events: Vec<NetEvent>) -> bool {
-        let mut has_only_reads = !events.is_empty();
-        if !self.net.begin_input(&self.env, now, &events) {
-            has_only_reads = false;
-            // A handshake is processed before the next event is classified, which may be that connection's data.
-            for event in events.drain(..) {
-                if let Some(urgent) = self.net.defer_client_event(&self.env, event) {
-                    self.on_net_event(now, urgent);
-                }
-            }
-            while let Some(event) = self.net.next_deferred(&self.env) {
-                self.on_net_event(now, event);
+        let mut has_only_reads = !events.is_empty() || self.net.has_deferred_input();
+        let has_write_work = self.has_write_work(now);
+        let mut is_direct = self.net.begin_input(&self.env, now, &events, has_write_work);
+        // A handshake is processed before the next event is classified, which may be that connection's data.
+        for event in events.drain(..) {
+            let urgent = if is_direct { Some(event) } else { self.net.defer_client_event(&self.env, event) };
+            has_only_reads &= urgent.is_none_or(|event| self.on_net_event(now, event));
+            is_direct = is_direct && !self.net.is_slice_spent() && !self.net.has_queued_input();
+        }
+        self.net.recycle_events(events);
+        if !is_direct {
+            while let Some(input) = self.net.next_deferred(&self.env) {
+                has_only_reads &= self.on_deferred(now, input);
             }
             self.counters.ingress_deferred += u64::from(self.net.has_deferred_input());
         }
-        events.drain(..).for_each(|event| has_only_reads &= self.on_net_event(now, event));
-        self.net.recycle_events(events);
         has_only_reads
+    }
+
+    fn on_deferred(&mut self, now: Now, input: Deferred) -> bool {
+        match input {
+            Deferred::Event(event) => self.on_net_event(now, event),
+            Deferred::Rest(conn, None) => self.on_messages(now, conn),
+            Deferred::Rest(conn, Some(read)) => {
+                let needs_no_timer = self.reads().on_read_parts(now, read);
+                let has_only_reads = self.end_turn_if_due(now, conn) || self.on_messages(now, conn);
+                needs_no_timer && has_only_reads
+            }
+        }
+    }
+
+    /// Handles the complete messages of `conn` until its turn ends, and at least one.
+    fn on_messages(&mut self, now: Now, conn: ConnId) -> bool {
+        let mut has_only_reads = self.events.is_empty();
+        // Large input must lengthen the timeouts before any replica takes another step.
+        self.dispatch_events(now);
+        let mut keys_sent = self.keys_read();
+        while let Some(message) = self.net().next_message(now, conn) {
+            // If pipelined reads got their replies together, the client and the store would take turns.
+            let is_read = matches!(message.kind, Kind::Read | Kind::Eventual);
+            if is_read && self.keys_read() >= keys_sent + PIPELINED_KEYS_MIN {
+                self.send_early_replies();
+                keys_sent = self.keys_read();
+            }
+            if !message.kind.is_between_stores() {
+                self.net.spend(slice::REQUEST_COST + message.body.len());
+            }
+            has_only_reads &= self.on_message(now, message) && self.events.is_empty();
+            self.dispatch_events(now);
+            if self.end_turn_if_due(now, conn) {
+                break;
+            }
+        }
+        has_only_reads
+    }
+
+    /// Defers the further input of `conn` if it must wait, and returns whether it must.
+    #[inline]
+    fn end_turn_if_due(&mut self, now: Now, conn: ConnId) -> bool {
+        self.net.end_slice_if_nearly_spent();
+        let must_wait = self.net.must_wait(conn);
+        if must_wait {
+            self.net().end_decoding(now, conn);
+            self.net.defer_rest(conn);
+        }
+        must_wait
     }
 
     fn on_net_event(&mut self, now: Now, event: NetEvent) -> bool {
@@ -64,14 +117,7 @@ impl Store {
             }
             NetEvent::Received { conn, bytes } => {
                 self.net().on_received(now, conn, bytes);
-                let mut has_only_reads = self.events.is_empty();
-                // Large input must lengthen the timeouts before any replica takes another step.
-                self.dispatch_events(now);
-                while let Some(message) = self.net().next_message(now, conn) {
-                    has_only_reads &= self.on_message(now, message) && self.events.is_empty();
-                    self.dispatch_events(now);
-                }
-                return has_only_reads;
+                return self.on_messages(now, conn);
             }
             NetEvent::Closed { conn } => {
                 self.net.conns.accepted_peer(conn).inspect(|&peer| self.integrity.lineage.on_disconnected(peer));
@@ -125,7 +171,12 @@ impl Store {
                 Ok(request) => self.reads().on_query_request(now, reply_to, request),
                 Err(_) => self.replies().reject(reply_to, Status::Malformed),
             },
-            Kind::Eventual => return self.eventual().on_eventual_request(now, reply_to, body),
+            Kind::Eventual => {
+                let keys_before = self.keys_read();
+                let needs_no_timer = self.eventual().on_eventual_request(now, reply_to, body);
+                self.net.spend((self.keys_read() - keys_before) as usize * slice::LOOKUP_COST);
+                return needs_no_timer;
+            }
             Kind::Map => self.replies().on_map_request(reply_to, body),
             Kind::Admin => self.run_admin_request(now, reply_to, &body),
             Kind::Status => Activity::Status.run(|| self.on_status_request(reply_to, &body)),
@@ -189,11 +240,12 @@ impl Store {
     }
 
     /// Passes the writes that may leave the write queue to their replicas. Requests that leave together share entries.
-    pub(super) fn release_writes(&mut self, now: Now) {
+    pub(super) fn release_writes(&mut self, now: Now, is_slice_spent: bool) {
         let keys_read = self.keys_read();
         let open_writes = self.consensus.pending_operations() + self.eventual.open_writes;
         self.wal.writes.observe_load(now, keys_read, open_writes, self.wal.batches_in_flight() > 0);
-        if self.wal.writes.try_release(now, &mut self.counters) {
+        let is_postponed = self.wal.writes.postpone(now, self.consensus.applying.is_behind(), is_slice_spent);
+        if !is_postponed && self.wal.writes.try_release(now, &mut self.counters) {
             while let Some(input) = self.wal.next_released(&self.env, now) {
                 self.run_write(now, input);
             }

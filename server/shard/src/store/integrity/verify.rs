@@ -157,7 +157,9 @@ impl IntegrityHandler<'_> {
         spawn_hashing(self.env, self.throttle, state, async move {
             let mut keys = 0;
             let mut digest = RangeDigest { shard, index, dropped: 0, hash: 0 };
+            let mut budget = YieldBudget::default();
             while let Some((_, key, found)) = rows.next().await? {
+                budget.consume(found.value.len()).await;
                 digest.hash ^= ObjectKey::from_bytes(key).map_or(0, |key| key.hash_with(&found.value));
                 keys += 1;
             }

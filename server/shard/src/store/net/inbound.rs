@@ -360,13 +360,18 @@ impl NetHandler<'_> {
                 }
             }
         }
+        self.end_decoding(now, conn);
+        None
+    }
+
+    /// Accounts for the partial and the discarded messages of `conn`, before another connection is decoded.
+    pub(crate) fn end_decoding(&mut self, now: Now, conn: ConnId) {
         self.net.conns.update_partial_bytes(conn);
         for id in std::mem::take(&mut self.net.conns.discarded) {
             let tenant = self.net.conns.client_tenant(conn).unwrap_or_default();
             let op = Operation::Other;
             self.refuse_for_memory(ReplyTo { conn, tenant, charge: 0, id, part: None, received_ns: now.boot_ns, op });
         }
-        None
     }
 
     /// Checks the sender's rights and the connection's limits. Returns `None` after it has refused the message.

@@ -55,17 +55,19 @@ impl SharedFrames {
         self.bytes
     }
 
-    /// Like [`frame::finish`] for a message that includes `insertions`, but takes over all of `out` without a copy.
+    /// Like [`frame::finish`] for a message that includes `insertions`, but empties `out`, and copies nothing large.
     pub(super) fn finish(&mut self, (kind, id): (Kind, u64), start: usize, out: &mut Vec<u8>, insertions: Insertions) {
-        let buffer = Bytes::from(std::mem::take(out));
+        // A small buffer is kept, or the reply of each further shard would have to grow a new one in several steps.
+        let is_kept = out.capacity() <= KEPT_BYTES_MAX;
+        let buffer = if is_kept { Bytes::copy_from_slice(out) } else { Bytes::from(std::mem::take(out)) };
+        out.clear();
         let known = self.parts.len();
-        self.parts.push(buffer.slice(..start));
-        frame::encode_shared(
-            kind,
-            id,
-            &mut insertions.merge(buffer, start + frame::FRAME_HEADER_BYTES),
-            &mut self.parts,
-        );
+        let earlier_frames = buffer.slice(..start);
+        let mut body = insertions.merge(buffer, start + frame::FRAME_HEADER_BYTES);
+        // The earlier frames and the frame header are two more parts.
+        self.parts.reserve(body.len() + 2);
+        self.parts.push(earlier_frames);
+        frame::encode_shared(kind, id, &mut body, &mut self.parts);
         self.bytes += self.parts[known..].iter().map(Bytes::len).sum::<usize>();
     }
 

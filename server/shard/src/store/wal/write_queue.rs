@@ -11,6 +11,7 @@
 use crate::counters::StoreCounters;
 use crate::store::env::Env;
 use crate::store::net::ReplyTo;
+use crate::store::slice::APPLY_ITERATIONS;
 use crate::store::wal::WalState;
 use crate::store::wal::window::{CommitWindow, Load};
 use ringkv_wire::entry::{Entry, EntryKind, Operations};
@@ -23,6 +24,11 @@ use std::collections::VecDeque;
 const LARGE_BYTES_MIN: usize = 64 << 10;
 /// Longest wait, ns. It is below the client's attempt timeout of 1 s.
 const WAIT_NS: u64 = 500_000_000;
+
+/// Held inputs below this size are cheap enough to be released after a full slice of input.
+const CHEAP_BYTES: usize = 8 << 10;
+/// Held inputs of this size are never postponed.
+const POSTPONED_BYTES_MAX: usize = 256 << 10;
 
 /// An input that adds entries to the WAL.
 pub(crate) enum WriteInput {
@@ -40,7 +46,7 @@ impl WriteInput {
     }
 }
 
-/// The held and the waiting inputs. Between iterations, the held ones total less than 64 KiB, and the waiting ones at
+/// The held and the waiting inputs. Between iterations, the held ones total less than 256 KiB, and the waiting ones at
 /// most half of `buffer_bytes`.
 #[derive(Default)]
 pub(crate) struct WriteQueue {
@@ -56,6 +62,8 @@ pub(crate) struct WriteQueue {
     is_urgent: bool,
     /// An input has waited for longer than its own iteration.
     has_waited: bool,
+    /// The number of iterations for which the release has been due.
+    postponements: u32,
     /// Write operations that clients have sent in this iteration.
     new_writes: usize,
     /// The number of keys that the store had read at the last iteration.
@@ -129,6 +137,17 @@ impl WriteQueue {
         self.window.observe(now.boot_ns, Load { open_writes, writes, reads, is_syncing });
     }
 
+    /// Returns whether a release that is due should wait for the next iteration, which follows at once.
+    ///
+    /// Applying in slices answers the writers in several steps. Their next writes must still share one batch.
+    pub(crate) fn postpone(&mut self, now: Now, is_applying: bool, is_slice_spent: bool) -> bool {
+        let limit = if is_applying { APPLY_ITERATIONS } else { u32::from(is_slice_spent && self.bytes >= CHEAP_BYTES) };
+        let may_wait = self.postponements < limit && !self.is_urgent && self.bytes < POSTPONED_BYTES_MAX;
+        let is_postponed = may_wait && self.next_release_ns() <= now.boot_ns;
+        self.postponements += u32::from(is_postponed);
+        is_postponed
+    }
+
     /// Returns whether the window has closed. The caller must then take all inputs from [`WalState::next_released`].
     pub(crate) fn try_release(&mut self, now: Now, counters: &mut StoreCounters) -> bool {
         if now.boot_ns < self.next_release_ns() {
@@ -141,6 +160,7 @@ impl WriteQueue {
         self.operations = 0;
         self.is_urgent = false;
         self.has_waited = false;
+        self.postponements = 0;
         true
     }
 }

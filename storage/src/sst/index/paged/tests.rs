@@ -32,7 +32,7 @@ proptest! {
     fn paged_lookup_matches_pinned_index(entries in entries(), more in prop::collection::vec(key(), 1..60), kept in any::<bool>()) {
         let pinned = table(&entries, Compression::Lz4);
         let paged = unpinned(&pinned);
-        let cache = BlockCache::new(if kept { 1 << 20 } else { 0 }, 1);
+        let cache = BlockCache::new(if kept { 1 << 20 } else { 0 });
         for (keyspace, key) in probes(&entries).iter().chain(&more) {
             let key = (*keyspace, key.as_slice());
             if pinned.properties().covers(key) {
@@ -51,8 +51,8 @@ fn multi_page_index_is_read_and_cached_per_page() {
     let disk = FaultDisk::new(1);
     let pinned = table_on(&disk, &entries, Compression::Lz4);
     let paged = unpinned(&pinned);
-    let cache = BlockCache::new(8 << 20, 1);
-    let none = BlockCache::new(0, 1);
+    let cache = BlockCache::new(8 << 20);
+    let none = BlockCache::new(0);
     assert!(
         paged
             .page_directory()
@@ -73,7 +73,7 @@ fn multi_page_index_is_read_and_cached_per_page() {
 #[test]
 fn index_page_corrupted_after_verification_is_rebuilt() {
     let entries = multi_page_entries();
-    let cache = BlockCache::new(0, 1);
+    let cache = BlockCache::new(0);
     let pinned = table(&entries, Compression::Lz4);
     let first = pinned.footer().index.range.start;
     // Case 1 corrupts a prefix. Case 2 corrupts an entry and also a data block, which prevents a rebuild.
@@ -108,7 +108,7 @@ fn index_corrupted_before_first_read_is_rebuilt() {
     let context =
         crate::sst::context::TableContext { budget: crate::sst::context::MemoryBudget::new(0), ..Default::default() };
     let table = block_on(Table::open(disk, "t".into(), table_ref, 1, &context)).expect("open skips the index");
-    let got = block_on(table.find_paged(&BlockCache::new(0, 1), (KeyspaceId(1), b"000500")));
+    let got = block_on(table.find_paged(&BlockCache::new(0), (KeyspaceId(1), b"000500")));
     assert_eq!(got.expect("found").number, 50);
     assert!(table.is_degraded() && !table.is_corrupt());
 }

@@ -130,12 +130,7 @@ impl Disk for FlawedDisk {
         self.inner.list(path).await
     }
 
-    async fn map(
-        &self,
-        file: &FlawedFile,
-        range: Range<u64>,
-        verify: &dyn Fn(&[u8]) -> bool,
-    ) -> Result<Mapped, DiskError> {
-        self.inner.map(&file.inner, range, verify).await
+    async fn map(&self, file: &FlawedFile, range: Range<u64>) -> Result<Mapped, DiskError> {
+        self.inner.map(&file.inner, range).await
     }
 }

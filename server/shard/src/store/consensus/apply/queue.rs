@@ -1,4 +1,5 @@
-//! The apply queue: committed entries that wait behind a command whose keys are being read from disk.
+//! The apply queue: committed entries that wait behind a command whose keys are being read from disk, or for the
+//! slice of the next iteration.
 //!
 //! Only this shard's applying waits. Raft, reads and the other shards go on.
 
@@ -8,6 +9,7 @@ use super::transactions::prepared_commands;
 use super::{Batch, Blocked};
 use crate::store::handlers::ApplyHandler;
 use crate::store::shard_state::{ReplicaKey, Slot};
+use crate::store::slice::Budget;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::msg::watch::DueTimers;
@@ -17,12 +19,34 @@ use std::collections::VecDeque;
 
 /// Size of the queued entries above which the replica accepts no new ones.
 const QUEUE_BYTES_MAX: usize = 8 << 20;
+/// A longer queue does not wait for a slice, so that slicing never makes a queue full.
+const DEFERRED_BYTES_MAX: usize = QUEUE_BYTES_MAX / 4;
 /// A task also reads the keys of the entries behind the first, until it has this number of keys or entries.
 const LOOKAHEAD_KEYS: usize = 256;
 /// The same limit for the bytes of values that the task may have to keep.
 const LOOKAHEAD_BYTES: usize = 4 << 20;
 
-/// The committed entries after the applied index. The queue is empty unless an entry is blocked.
+/// The progress of applying, for all replicas of a store.
+#[derive(Default)]
+pub(crate) struct Applying {
+    pub(super) budget: Budget,
+    /// The replicas whose queues wait for a slice, in the order of their turns.
+    deferred: VecDeque<ReplicaKey>,
+}
+
+impl Applying {
+    /// Starts an iteration whose input has taken `input_cost` of `slice`.
+    pub(crate) fn begin(&mut self, slice: usize, input_cost: usize) {
+        self.budget.begin_applying(slice, input_cost, !self.deferred.is_empty());
+    }
+
+    #[inline]
+    pub(crate) fn is_behind(&self) -> bool {
+        !self.deferred.is_empty()
+    }
+}
+
+/// The committed entries after the applied index. The queue is empty unless an entry is blocked or deferred.
 #[derive(Default)]
 pub(crate) struct ApplyQueue {
     /// Each entry with the token of its local proposal, or 0.
@@ -34,6 +58,11 @@ pub(crate) struct ApplyQueue {
 }
 
 impl ApplyQueue {
+    fn push(&mut self, entry: Entry, token: u64) {
+        self.bytes += entry.encoded_bytes();
+        self.entries.push_back((entry, token));
+    }
+
     pub(crate) fn len(&self) -> u64 {
         self.entries.len() as u64
     }
@@ -50,6 +79,52 @@ impl ApplyQueue {
 }
 
 impl ApplyHandler<'_> {
+    /// Like [`Self::apply_or_queue`], but leaves the writes of clients to a later iteration once the slice is spent.
+    pub(super) fn apply_within_slice(&mut self, slot: Slot, entry: Entry, token: u64) {
+        let key = self.shards[slot].key();
+        if self.should_defer(slot, &entry) && self.shards[slot].replica.apply_queue.entries.is_empty() {
+            self.shards[slot].replica.apply_queue.push(entry, token);
+            self.defer(slot);
+        } else {
+            self.apply_or_queue(slot, entry, token);
+        }
+        let is_long = self.shards[slot].replica.apply_queue.bytes > DEFERRED_BYTES_MAX;
+        if is_long && self.consensus.applying.deferred.contains(&key) {
+            self.run_apply_queue(slot);
+        }
+    }
+
+    /// Returns whether `entry` should wait for the next slice. Recovery and the replay after a repair never do.
+    #[inline]
+    fn should_defer(&self, slot: Slot, entry: &Entry) -> bool {
+        let replica = &self.shards[slot].replica;
+        self.consensus.applying.budget.is_spent()
+            && entry.kind == EntryKind::Operations
+            && entry.index > replica.recovered_commit
+            && !replica.repair.apply_paused
+            && replica.apply_queue.bytes <= DEFERRED_BYTES_MAX
+    }
+
+    fn defer(&mut self, slot: Slot) {
+        let key = self.shards[slot].key();
+        let deferred = &mut self.consensus.applying.deferred;
+        if !deferred.contains(&key) {
+            deferred.push_back(key);
+            self.counters.applies_deferred += 1;
+        }
+    }
+
+    /// Continues with the entries that earlier slices have left.
+    pub(crate) fn apply_deferred(&mut self) {
+        while !self.consensus.applying.budget.is_spent()
+            && let Some(key) = self.consensus.applying.deferred.pop_front()
+        {
+            if let Some(slot) = self.shards.slot_of(key) {
+                self.run_apply_queue(slot);
+            }
+        }
+    }
+
     /// Applies the entry that follows the applied and the queued ones, or adds it to the queue.
     pub(super) fn apply_or_queue(&mut self, slot: Slot, entry: Entry, token: u64) {
         let is_first = self.shards[slot].replica.apply_queue.entries.is_empty();
@@ -57,13 +132,11 @@ impl ApplyHandler<'_> {
             Some(Ok(())) => return,
             tried => tried.and_then(Result::err),
         };
-        let queue = &mut self.shards[slot].replica.apply_queue;
-        queue.bytes += entry.encoded_bytes();
-        queue.entries.push_back((entry, token));
+        self.shards[slot].replica.apply_queue.push(entry, token);
         blocked.into_iter().for_each(|blocked| self.unblock(slot, blocked));
     }
 
-    /// Applies queued entries until one is blocked. Does nothing while a task reads keys or replaces the tree.
+    /// Applies queued entries until one must wait. Does nothing while a task reads keys or replaces the tree.
     pub(in crate::store::consensus) fn run_apply_queue(&mut self, slot: Slot) {
         let replica = &self.shards[slot].replica;
         let queue = &replica.apply_queue;
@@ -73,6 +146,9 @@ impl ApplyHandler<'_> {
         // Reads may be waiting for these entries.
         self.shards.mark_dirty(slot);
         while let Some((entry, token)) = self.shards[slot].replica.apply_queue.entries.front().cloned() {
+            if self.should_defer(slot, &entry) {
+                return self.defer(slot);
+            }
             if let Err(blocked) = self.try_apply(slot, &entry, token) {
                 return self.unblock(slot, blocked);
             }

@@ -6,8 +6,9 @@
 use crate::metrics::Operation;
 use crate::store::consensus::requests::lookup::{OnExpired, OnLocked, PendingRead, ReadTarget};
 use crate::store::handlers::ReadHandler;
-use crate::store::net::ReplyTo;
+use crate::store::net::{ReadParts, ReplyTo};
 use crate::store::shard_state::Slot;
+use crate::store::slice;
 use bytes::Bytes;
 use ringkv_core::commit_time::Timeout;
 use ringkv_core::effects::ReadState;
@@ -26,18 +27,34 @@ const PAGE_COST_BYTES: usize = 32 << 10;
 impl ReadHandler<'_> {
     /// Handles a read request, which has one part per shard. Returns `false` if a part may wait for a timer.
     pub(crate) fn on_read_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) -> bool {
+        let message_bytes = body.len();
         let Ok(parts) = ReadRequest::decode_all(body) else {
             self.replies().reject(reply_to, Status::Malformed);
             return true;
         };
-        let may_wait = parts.iter().any(|part| part.level.allows_stale());
         self.net.conns.add_in_flight(reply_to.conn, parts.len() - 1);
+        self.on_read_parts(now, ReadParts { reply_to, parts: parts.into_iter(), message_bytes })
+    }
+
+    /// Handles parts until the slice ends, and at least one. The result is that of [`Self::on_read_request`].
+    pub(crate) fn on_read_parts(&mut self, now: Now, mut rest: ReadParts) -> bool {
+        let reply_to = rest.reply_to;
+        let mut may_wait = false;
         // Read the clock once for all parts.
         let store_us = reply_to.elapsed_us(self.env.host.boot_ns());
-        for ReadRequest { header, level, min_index, keys } in parts {
+        while let Some(ReadRequest { header, level, min_index, keys }) = rest.parts.next() {
+            may_wait |= level.allows_stale();
+            // Reads by ReadIndex are only queued here. Slicing them would add rounds of confirmation.
+            if level != ReadLevel::ReadIndex {
+                self.net.spend(slice::REQUEST_COST + keys.len() * slice::LOOKUP_COST);
+            }
             let reply_to = ReplyTo { part: Some(header.shard), ..reply_to };
             let read = PendingRead::new(reply_to, &header, ReadTarget::Keys(keys));
             self.confirm_read(now, read, &header, (level, min_index), store_us);
+            if rest.parts.len() > 0 && self.net.must_wait(reply_to.conn) {
+                self.net.defer_read(rest);
+                break;
+            }
         }
         !may_wait
     }
@@ -48,6 +65,7 @@ impl ReadHandler<'_> {
         let store_us = reply_to.elapsed_us(self.env.host.boot_ns());
         let level = if query.kind.needs_leader() && level.allows_stale() { ReadLevel::Linearizable } else { level };
         let op = if matches!(query.kind, QueryKind::Scan | QueryKind::PinnedScan) {
+            self.net.spend(slice::PAGE_COST);
             Operation::Scan
         } else {
             Operation::Other

@@ -12,6 +12,7 @@ use ringkv_core::space::Level;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::DiskError;
 use ringkv_storage::throttle::scheduler::Activity;
+use ringkv_storage::throttle::yield_budget::yield_now;
 use ringkv_storage::tree::{CompactionHold, FlushPoint, SnapshotReceiver};
 use ringkv_wire::ids::{MemberId, Now, ShardId};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody};
@@ -318,6 +319,7 @@ impl SnapshotHandler<'_> {
         let floor_bytes = floor_bytes.filter(|_| !incoming.frees_space);
         let write = async move {
             for chunk in chunks {
+                yield_now().await;
                 // A fast transfer could fill the disk between two measurements.
                 let needed_bytes = floor_bytes.map(|bytes| bytes + chunk.data.len() as u64);
                 if needed_bytes.zip(disk.free_bytes()).is_some_and(|(needed, free)| free < needed) {

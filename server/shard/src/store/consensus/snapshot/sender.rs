@@ -10,6 +10,7 @@ use bytes::Bytes;
 use ringkv_core::raft::{Input, PeerStatus, ProgressState};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::throttle::scheduler::Activity;
+use ringkv_storage::throttle::yield_budget::yield_now;
 use ringkv_storage::tree::{CompactionHold, TableSet};
 use ringkv_wire::ids::{MemberId, Now};
 use ringkv_wire::msg::config::Configuration;
@@ -364,6 +365,8 @@ impl SnapshotHandler<'_> {
         let Some(tables) = tables else { return };
         self.env.spawn(async move {
             Activity::Snapshot.enter();
+            // A whole window of requests arrives together, and a host may start a task within `spawn`.
+            yield_now().await;
             let result = tables.read(table, offset, (bytes as usize).min(CHUNK_BYTES_MAX)).await;
             TaskResult::Snapshot(SnapshotTaskResult::ChunkRead { key, to, snapshot, at, result })
         });

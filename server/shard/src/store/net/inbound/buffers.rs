@@ -63,6 +63,21 @@ impl Conns {
         self.buffer_bytes = bytes;
     }
 
+    /// Returns the number of connections with buffered output.
+    #[inline]
+    pub(crate) fn unsent_count(&self) -> usize {
+        self.unsent.len()
+    }
+
+    #[inline]
+    pub(crate) fn iteration_reply_bytes(&self) -> usize {
+        self.iteration_reply_bytes
+    }
+
+    pub(crate) fn undecoded_bytes(&self, conn: ConnId) -> usize {
+        self.open.get(&conn).map_or(0, |open| open.decoder.undecoded_bytes())
+    }
+
     #[inline]
     fn total_reply_bytes(&self) -> usize {
         self.total_backlog_bytes + self.iteration_reply_bytes
