@@ -238,6 +238,8 @@ pub(crate) struct EngineState<D: Disk> {
     pub(crate) compacted_bytes: Cell<u64>,
     pub(crate) compactions: Cell<u64>,
     pub(crate) failures: Cell<u64>,
+    /// See [`Engine::set_table_bytes_max`].
+    pub(crate) table_bytes_max: Cell<u64>,
     pub(crate) skipped_entries: Rc<Cell<u64>>,
     trees: RefCell<BTreeMap<ShardId, Rc<TreeState<D>>>>,
     /// The tables of unfinished snapshots that recovery found and no receiver has taken yet.
@@ -302,6 +304,7 @@ impl<D: Disk> Engine<D> {
             compacted_bytes: Cell::new(0),
             compactions: Cell::new(0),
             failures: Cell::new(0),
+            table_bytes_max: Cell::new(u64::MAX),
             skipped_entries: Rc::default(),
             trees: RefCell::default(),
             received: ReceivedTables::default(),
@@ -372,6 +375,12 @@ impl<D: Disk> Engine<D> {
     /// Gives the throttle the highest [`Tree::due_runs`] among the trees that the owner is able to compact.
     pub fn set_due_runs(&self, runs: usize) {
         self.0.due_runs.set(runs);
+    }
+
+    /// Makes flushes and compactions end a table once it has `bytes`, so that [`Tree::trim`] needs little space. The
+    /// last record and the index come on top. Initially there is no limit.
+    pub fn set_table_bytes_max(&self, bytes: u64) {
+        self.0.table_bytes_max.set(bytes.max(self.0.options.block_bytes as u64));
     }
 
     /// Returns whether [`Admission`] lets new writes in, as of the last [`Engine::write_delay_ns_per_byte`].
@@ -560,6 +569,7 @@ impl<D: Disk> EngineState<D> {
         CompactionOptions {
             runs_max: self.options.runs_max,
             table_bytes: self.options.table_bytes,
+            table_bytes_max: self.table_bytes_max.get(),
             full: false,
             log_time_ms: 0,
             load: Load::Heavy,

@@ -8,7 +8,7 @@ use anyhow::{Context, anyhow, ensure};
 use futures_util::{StreamExt, stream};
 use ringkv::eventual::Resolve;
 use ringkv::internal::Detail;
-use ringkv::{Advice, Bytes, Client, Error, Outcome};
+use ringkv::{Bytes, Client, Error, Outcome};
 use ringkv_wire::limits::{EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX};
 
 use crate::Work;
@@ -127,18 +127,17 @@ impl Import {
     async fn write_batch(&mut self, writer: &Writer, batch: impl Iterator<Item = (u64, Put)>) -> anyhow::Result<()> {
         let write = async |(number, put): (u64, Put)| (number, write_line(writer, put).await);
         let results: Vec<_> = stream::iter(batch).map(write).buffer_unordered(writer.writes_max()).collect().await;
-        // An eventual write can also fail in the read that spreads it.
-        let is_refused = |error: &Error| {
-            error.outcome() == Outcome::NotApplied
-                && (matches!(writer, Writer::Strong(_)) || error.advice() == Advice::FixRequest)
-        };
+        let is_refused = |error: &Error| error.outcome() == Outcome::NotApplied;
         self.may_have_written |= results.iter().any(|(_, result)| !result.as_ref().is_err_and(is_refused));
         let failures = results.into_iter().filter_map(|(number, result)| match result {
             Ok(Written::Omitted) => Some((number, anyhow!("the key would exceed its limits; remove values from it"))),
+            Err(error) if error.outcome() == Outcome::Applied => {
+                Some((number, anyhow!("too few nodes have stored it (applied); `kvctl status` shows the cause")))
+            }
             result => Some((number, result.err()?.into())),
         });
         match failures.min_by_key(|(number, _)| *number) {
-            Some((number, error)) => Err(error).with_context(|| format!("cannot write line {number}")),
+            Some((number, error)) => Err(error).with_context(|| format!("line {number}")),
             None => Ok(()),
         }
     }

@@ -5,6 +5,8 @@
 
 /// The most WAL that a store keeps for absent voters, beyond its usual retention.
 const EXTENSION_BYTES_MAX: u64 = 16 << 30;
+/// The most tables into which the limit on their size cuts the data of a store.
+const LIMITED_TABLES_MAX: u64 = 1024;
 
 /// The free space in relation to the reserve, from most to least.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +47,75 @@ impl Watermark {
 /// Returns the default reserve of a file system: 5% of it or `working_bytes`, whichever is more, but at most 25%.
 pub fn default_reserve_bytes(total_bytes: u64, working_bytes: u64) -> u64 {
     working_bytes.clamp(total_bytes / 20, total_bytes / 4)
+}
+
+/// A snapshot for a voter that is short of space.
+///
+/// ```
+/// use ringkv_core::space::{CatchUp, Replacement};
+///
+/// let full = Replacement { tree_bytes: 90, free_bytes: 10, reserve_bytes: 20, ..Replacement::default() };
+/// let plans = [4, 60, 95].map(|snapshot_bytes| Replacement { snapshot_bytes, ..full }.plan());
+/// assert_eq!(plans, [CatchUp::Fetch, CatchUp::Discard, CatchUp::Wait]);
+/// ```
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Replacement {
+    /// The size of the offered tables.
+    pub snapshot_bytes: u64,
+    /// The size of the tables that they replace.
+    pub tree_bytes: u64,
+    /// The size of the tables that are in both sets.
+    pub shared_bytes: u64,
+    /// The free space, and that of the tables which the voter has received earlier.
+    pub free_bytes: u64,
+    /// The size of the store's ballast.
+    pub ballast_bytes: u64,
+    /// The reserve.
+    pub reserve_bytes: u64,
+    /// Whether the shard has no majority of voters with space.
+    pub is_needed: bool,
+    /// Whether the voter has discarded its tree for an earlier offer.
+    pub is_discarded: bool,
+    /// The size of that tree, or 0 after a restart.
+    pub discarded_bytes: u64,
+    /// Whether another replica of the store counts on the free space for its own snapshot.
+    pub is_contended: bool,
+}
+
+/// The next step of a [`Replacement`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CatchUp {
+    /// The snapshot would leave the disk full.
+    Wait,
+    /// The snapshot fits beside the tree, and may use the reserve meanwhile.
+    Fetch,
+    /// The snapshot fits only in place of the tree.
+    Discard,
+}
+
+impl Replacement {
+    /// Decides whether and how the voter takes the snapshot.
+    pub fn plan(&self) -> CatchUp {
+        let floor_bytes = self.reserve_bytes / 4;
+        let kept_bytes = if self.is_needed { self.reserve_bytes / 2 } else { self.reserve_bytes };
+        let usable_bytes = self.free_bytes.saturating_add(self.ballast_bytes).saturating_add(self.tree_bytes);
+        let needed_bytes = self.snapshot_bytes.saturating_add(kept_bytes);
+        let fits = !self.is_contended && needed_bytes <= self.free_bytes.saturating_add(self.tree_bytes);
+        // Without a clear gain, a disk that stays full would fetch one snapshot after another.
+        let shrinks = self.snapshot_bytes < self.tree_bytes - self.tree_bytes / 16;
+        let missing_bytes = self.snapshot_bytes.saturating_sub(self.shared_bytes);
+        let fits_beside = missing_bytes.saturating_add(floor_bytes) <= self.free_bytes;
+        if self.is_discarded {
+            let is_last_resort = self.is_needed && missing_bytes < usable_bytes.min(self.discarded_bytes);
+            return if fits_beside || is_last_resort { CatchUp::Fetch } else { CatchUp::Wait };
+        }
+        match (fits || shrinks, fits_beside) {
+            (false, _) => CatchUp::Wait,
+            (true, true) => CatchUp::Fetch,
+            (true, false) if self.tree_bytes == 0 => CatchUp::Wait,
+            (true, false) => CatchUp::Discard,
+        }
+    }
 }
 
 /// One store's view of the file system that the stores of its node share.
@@ -92,6 +163,12 @@ impl Space {
     /// Returns the largest size of a store's ballast.
     pub fn ballast_bytes_max(&self) -> u64 {
         self.reserve_bytes / 2 / self.stores
+    }
+
+    /// Returns the size at which a store with `data_bytes` ends a table. The ballast then has room to rewrite any table
+    /// without its dead data. A reserve that is tiny beside the data does not lead to countless files.
+    pub fn table_bytes_max(&self, data_bytes: u64) -> u64 {
+        (self.ballast_bytes_max() / 2).max(data_bytes / LIMITED_TABLES_MAX)
     }
 
     /// Returns the space of this store that counts as usable although it is not free: the old WAL segments, which

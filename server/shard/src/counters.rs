@@ -173,6 +173,8 @@ counters! {
     corruptions_found,
     /// Corrupt trees that were replaced with a peer's tables.
     corruptions_repaired,
+    /// Stale trees that were deleted, because a snapshot did not fit beside them.
+    stale_trees_discarded,
     /// Snapshots that a peer has begun to fetch, or has resumed after a reconnect.
     snapshots_sent,
     /// Snapshots installed.

@@ -1,5 +1,6 @@
 //! The parts of an offline recovery that know a stopped store's files. `kvctl recover` and the simulator share them.
 
+use crate::data_dir::session_keys::is_discarded;
 use crate::map_file::{DirectoryState, MapFiles, StoredMap};
 use crate::store::integrity::load_record;
 use ringkv_core::recovery::Replica;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 
 /// Describes the replicas in the directory `dir` of `store`, from its `logs` and from the flush point of each tree.
 /// Returns `None` if the store would find itself corrupt. The caller sets [`Replica::is_corrupt`].
+/// A replica that has discarded its tree is left out, because nothing can be recovered from it.
 ///
 /// # Errors
 /// Fails if the lineage files cannot be read.
@@ -23,9 +25,11 @@ pub async fn describe_replicas<D: Disk>(
     (store, dir, wal_identity): (StoreId, &str, [u8; 16]),
     logs: &[RecoveredShard],
     flush_point: impl Fn(ShardId) -> Option<FlushPoint>,
+    table_count: impl Fn(ShardId) -> usize,
 ) -> Result<Option<Vec<Replica>>, StorageError> {
     let (_, record) = load_record(disk, dir, wal_identity).await?;
-    let replicas = logs.iter().map(|log| {
+    let has_tree = |shard| flush_point(shard).is_none_or(|at| !is_discarded(&at, table_count(shard)));
+    let replicas = logs.iter().filter(|log| has_tree(log.state.shard)).map(|log| {
         let at = flush_point(log.state.shard).unwrap_or_default();
         let is_stopped = record.stopped().any(|name| name == (log.state.shard, log.state.replica));
         // The entries that the tables should cover may exist nowhere else.

@@ -14,8 +14,15 @@ use std::ops::Range;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
-const OPTIONS: CompactionOptions =
-    CompactionOptions { runs_max: 8, table_bytes: 8 * MIB, full: false, log_time_ms: 0, load: Load::Heavy, hold: None };
+const OPTIONS: CompactionOptions = CompactionOptions {
+    runs_max: 8,
+    table_bytes: 8 * MIB,
+    table_bytes_max: u64::MAX,
+    full: false,
+    log_time_ms: 0,
+    load: Load::Heavy,
+    hold: None,
+};
 /// The time to serve and flush a written byte.
 const WRITE_NS_PER_BYTE: f64 = 10.0;
 

@@ -111,6 +111,8 @@ pub struct CompactionOptions {
     pub runs_max: usize,
     /// Lower limit of the target table size, in bytes.
     pub table_bytes: u64,
+    /// Size at which the writer ends a table whatever its target is, in bytes.
+    pub table_bytes_max: u64,
     /// Whether to ignore the triggers and compact everything into the last level, and remove all dead data.
     pub full: bool,
     /// Log time against which expiry is checked, in milliseconds.
@@ -219,7 +221,7 @@ fn pick_small_tables(tables: &[TableMeta<'_>], options: &CompactionOptions) -> O
         return None;
     }
     last.sort_by_key(|t| t.smallest);
-    let target = target_table_bytes(total_bytes(&last), options);
+    let target = target_table_bytes(total_bytes(&last), options).min(options.table_bytes_max);
     // Try every start for each end. A shorter sequence may qualify where a longer one includes a large table.
     let mut best = 0..0;
     for end in 1..=last.len() {

@@ -1,6 +1,7 @@
 //! Compaction job: runs the compaction that the picker chose, and installs its output.
 
 pub(super) mod hold;
+mod oversized;
 
 use crate::compaction::picker::dead_data::inherited_skip_cost;
 use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta};
@@ -223,7 +224,7 @@ impl<D: Disk> Tree<D> {
                 level: compaction.level,
                 run: compaction.run,
                 is_in_older_table: before.key_predicate(is_older),
-                table_bytes: compaction.table_bytes,
+                table_bytes: compaction.table_bytes.min(self.engine.table_bytes_max.get()),
                 key_filter: self.state.key_filter(),
                 log_time_ms: before.with_log_time(&self.compaction_options()).log_time_ms,
                 boundaries,

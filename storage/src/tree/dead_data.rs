@@ -38,6 +38,8 @@ pub(super) struct DeadDataState {
     pub dead_bytes: Cell<u64>,
     /// The tables that a trim has read and left unchanged, by file number.
     pub untrimmed: RefCell<BTreeMap<u64, Skipped>>,
+    /// The size of the largest table that the cut of an oversized table has produced.
+    pub indivisible_bytes: Cell<u64>,
 }
 
 impl<D: Disk> Tree<D> {

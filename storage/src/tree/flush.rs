@@ -161,7 +161,7 @@ impl<D: Disk> Tree<D> {
             is_in_older_table: self.state.version().key_predicate(|_| true),
             key_filter: self.state.key_filter(),
             log_time_ms,
-            table_bytes: u64::MAX,
+            table_bytes: self.engine.table_bytes_max.get(),
             boundaries,
             min_table_bytes,
         }

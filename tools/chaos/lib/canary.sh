@@ -40,7 +40,11 @@ canary_placement() {
     must_reject "a shard with two voters" accepts_placement '.stores[].shards[].voters |= .[1:]'
     must_reject "a learner that remains" accepts_placement '.stores[].shards[].learners = ["n9/0"]'
     must_reject "a store without its replicas" accepts_placement '.stores[].shards |= .[1:]'
-    must_reject "a replaced node that remains" accepts_placement '.nodes += [{name: "h1", map_state: "replaced"}]'
+    must_reject "a replaced node that keeps a replica" \
+        accepts_placement '.nodes += [{name: "h1", map_state: "replaced", replicas: 1}]'
+    must_reject "a replaced node that remains without eventual pools" \
+        accepts_placement '.eventual.pools = [] | .nodes += [{name: "h1", map_state: "replaced", replicas: 0}]'
+    must_reject "a dead node that remains" accepts_placement '.nodes += [{name: "h1", map_state: "dead", replicas: 0}]'
     must_reject "a kill after the move has ended" \
         is_filling s1.0 "$(jq -r '.shards[0].replicas[0].store' "$dir/status.json")" <"$dir/status.json"
 }

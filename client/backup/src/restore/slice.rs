@@ -115,7 +115,7 @@ impl SliceLoader {
         };
         let lock = Some(&*self.lock);
         let mut attempts = 0;
-        let written = loop {
+        let mut written = loop {
             let written = match (expiry_ms != 0).then(left) {
                 Some(Duration::ZERO) => {
                     self.expired.fetch_add(1, Relaxed);
@@ -129,6 +129,12 @@ impl SliceLoader {
                 break written;
             }
         };
+        for _ in attempts..ATTEMPTS_MAX {
+            written = match written {
+                Err(error) => Box::pin(self.writer.spread(key.clone(), error)).await,
+                stored => stored,
+            };
+        }
         if let Written::Omitted = written.with_context(|| format!("cannot write the key {}", escaped(&key)))?
             && self.omitted.fetch_add(1, Relaxed) < WARNINGS_MAX
         {

@@ -113,25 +113,30 @@ impl Writer {
             }
         };
         match (stored, self) {
-            (Err(error), _) if let Some(&Detail::Underreplicated { wanted, .. }) = error.detail() => {
-                self.repair(key, wanted).await.map(|()| Written::Stored)
-            }
+            (Err(error), _) if error.outcome() == Outcome::Applied => self.spread(key, error).await,
             (Err(error), _) if error.status() != Some(Status::ObjectFull) => Err(error),
             // The client may have repeated the write, and only the second copy did not fit.
-            (Err(_), Writer::Siblings(all)) if all.get(key).await?.values.contains(&value) => Ok(Written::Stored),
+            (Err(error), Writer::Siblings(all)) => {
+                let is_stored = all.get(key).await.map_err(|_| error)?.values.contains(&value);
+                Ok(if is_stored { Written::Stored } else { Written::Omitted })
+            }
             (Err(_), _) => Ok(Written::Omitted),
             (Ok(_), _) => Ok(Written::Stored),
         }
     }
 
     /// Spreads a write that is stored on too few replicas, by read repair. Repeating it could apply it twice.
-    async fn repair(&self, key: Bytes, copies: u8) -> Result<(), Error> {
-        match self {
+    ///
+    /// A failure returns the write's own `error`, because that of the read would say "not applied".
+    pub async fn spread(&self, key: Bytes, error: Error) -> Result<Written, Error> {
+        let Some(&Detail::Underreplicated { wanted: copies, .. }) = error.detail() else { return Err(error) };
+        let read = match self {
             Writer::Strong(_) => Ok(()),
             Writer::Siblings(siblings) => siblings.r(copies).get(key).await.map(drop),
             Writer::Lww(lww) => lww.r(copies).get(key).await.map(drop),
             Writer::Set(set) => set.r(copies).members(key).await.map(drop),
             Writer::Counter(counter) => counter.r(copies).get(key).await.map(drop),
-        }
+        };
+        read.map(|()| Written::Stored).map_err(|_| error)
     }
 }

@@ -269,7 +269,6 @@ impl Controller {
         keyspaces::delete_unavailable_default_pool(&mut next, &health, &mut out.events);
         repair::update_nodes(&mut next, &self.reports, &health, &mut out.events);
         repair::reset_stores(&mut next, &mut self.reports, &health, now, &mut out.events);
-        repair::empty_full_stores(&mut next, &self.reports, &health, &mut out.events);
         repair::remove_diverged(&mut next, &self.reports, &health, now, &mut out.moves);
         moves::reverse_failed(&mut next, &health, &mut out.events);
         eventual::advance(&mut next, &health, &self.reports, now, &mut out.moves);

@@ -1,6 +1,7 @@
 //! The keys of a shard's session table in the [internal keyspace](super::INTERNAL_KEYSPACE) (`storage/FORMAT.md` §5).
 
 use bytes::Bytes;
+use ringkv_storage::tree::FlushPoint;
 
 /// The key of the session table's chunk count. The chunks are stored under `sessions/` followed by their number.
 pub(crate) const SESSIONS_KEY: &str = "sessions";
@@ -10,6 +11,13 @@ pub(crate) const SESSIONS_COPY_KEY: &str = "again";
 /// Returns the key of one chunk of the copy `name`.
 pub(crate) fn sessions_chunk_key(name: &str, chunk: u32) -> Bytes {
     Bytes::from(format!("{name}/{chunk:08}"))
+}
+
+/// Returns whether a replica has discarded its tree, which has the flush point `at` and this many `tables`.
+///
+/// Each flush writes the session table. Only a shard's first snapshot has no tables either, and its log time is 0.
+pub(crate) fn is_discarded(at: &FlushPoint, tables: usize) -> bool {
+    tables == 0 && at.log_time_ms > 0
 }
 
 /// Finds out whether the readable records of one flush include the whole second copy of the session table.

@@ -4,8 +4,15 @@ use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeMap;
 
 const MIB: u64 = 1 << 20;
-const OPTIONS: CompactionOptions =
-    CompactionOptions { runs_max: 8, table_bytes: 8 * MIB, full: false, log_time_ms: 0, load: Load::Heavy, hold: None };
+const OPTIONS: CompactionOptions = CompactionOptions {
+    runs_max: 8,
+    table_bytes: 8 * MIB,
+    table_bytes_max: u64::MAX,
+    full: false,
+    log_time_ms: 0,
+    load: Load::Heavy,
+    hold: None,
+};
 
 fn meta<'v>(number: u64, level: u8, run: u64, mib: u64, keys: (&'v [u8], &'v [u8])) -> TableMeta<'v> {
     let key = |key| (KeyspaceId(1), key);
@@ -217,7 +224,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
     #[test]
     fn compaction_terminates_and_preserves_level_invariants(flushes in prop::collection::vec(prop::collection::btree_set(any::<u8>(), 1..20), 1..40)) {
-        let options = CompactionOptions { runs_max: 3, table_bytes: 3, full: false, log_time_ms: 0, load: Load::Heavy, hold: None };
+        let options = CompactionOptions { runs_max: 3, table_bytes: 3, ..OPTIONS };
         let mut tables = Vec::new();
         let mut next = 0;
         for (run, flush) in (1u64..).zip(&flushes) {

@@ -125,3 +125,35 @@ fn shard_changes(old: &ClusterMap, new: &ClusterMap) -> [(&'static str, usize); 
         ("map_keyspaces_dropped", old.keyspaces.iter().filter(|keyspace| new.is_dropped(keyspace.id)).count()),
     ]
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::{Options, Plan};
+    use crate::world::cluster::{Cluster, StoreRunner};
+    use crate::world::executor::Executor;
+
+    #[test]
+    fn version_may_pass_only_a_replaced_node_without_replicas() {
+        use NodeState::{Active, Dead, Draining, Replaced};
+        let runner: StoreRunner = std::rc::Rc::new(|_, _, _| unreachable!("the test starts no node"));
+        let first = Cluster::new(Executor::new(1), Plan::new(1, &Options::default()), runner).map();
+        let outdated = first.shards[0].replicas[0].store.node;
+        let is_caught = |state: NodeState, has_replicas: bool| {
+            let mut history = MapHistory::default();
+            history.highest_versions.insert(outdated, first.version);
+            history.record(StoreId::default(), &first);
+            let mut next = ClusterMap::clone(&first);
+            next.epoch += 1;
+            next.version += 1;
+            next.nodes.iter_mut().filter(|node| node.id == outdated).for_each(|node| node.state = state);
+            for shard in &mut next.shards {
+                shard.replicas.retain(|replica| has_replicas || replica.store.node != outdated);
+            }
+            history.record(StoreId::default(), &next).is_some_and(|text| text.contains("does not support"))
+        };
+        assert!(!is_caught(Replaced, false));
+        assert!(is_caught(Replaced, true));
+        assert!([Active, Draining, Dead].into_iter().all(|state| is_caught(state, false)));
+    }
+}

@@ -8,6 +8,7 @@ pub mod disk_space;
 mod full_shards;
 mod io_errors;
 mod space_seeds;
+mod stale_replicas;
 mod watermarks;
 
 use crate::harness::{Harness, KEYS, MS, SHARD, Setup};

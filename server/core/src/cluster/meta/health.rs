@@ -80,7 +80,7 @@ struct NodeRecord {
 /// What the controller knows about one store. Times are in boot ns.
 #[derive(Debug, Default)]
 pub(super) struct StoreRecord {
-    heard_ns: u64,
+    pub heard_ns: u64,
     /// The time of the last report that did not ask for a reset.
     served_ns: Option<u64>,
     /// The time of the first report with the current reset token.

@@ -2,11 +2,11 @@
 
 use super::health::{Health, Reports};
 use super::invariants;
-use super::replicas::{has_failed, has_majority, replicas_on};
-use ringkv_wire::ids::{Now, ShardId, StoreId};
+use super::replicas::{has_majority, replicas_on};
+use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::limits::VERSION;
 use ringkv_wire::ring::topology::{
-    ClusterMap, NodeInfo, NodeProfile, NodeState, ReplicaInfo, ReplicaRole, ShardInfo, ShardState, StoreReset,
+    ClusterMap, NodeInfo, NodeProfile, NodeState, ReplicaInfo, ReplicaRole, ShardState, StoreReset,
 };
 
 /// Updates the state and the profile of each node in `map`, whose epoch is the one being built.
@@ -115,35 +115,6 @@ fn may_reset(map: &ClusterMap, reports: &Reports, health: &Health, now: Now, sto
                 None => has_majority(shard.previous(), is_intact) && has_majority(shard.wanted(), is_intact),
             }
         })
-}
-
-/// Takes the Raft replicas off each store that is too full to catch up, if new copies of all of them would fit.
-pub(super) fn empty_full_stores(map: &mut ClusterMap, reports: &Reports, health: &Health, events: &mut Vec<String>) {
-    let epoch = map.epoch;
-    let report = |store| reports.stores.get(&store).map(|it| &it.report).filter(|it| it.epoch >= epoch - 1);
-    let offers = reports.stores.keys().filter_map(|&store| Some((store, report(store)?.bytes_if_emptied?)));
-    for (store, room_bytes) in offers.filter(|_| health.is_complete && health.down.is_empty()) {
-        let is_replaceable = |it: &&ShardInfo| it.id != ShardId::META && map.eventual_pool(it.id).is_none();
-        let shards = Vec::from_iter(map.shards_on(store).filter(is_replaceable).filter(|it| map.tolerates_loss(it)));
-        let works = |it: &ReplicaInfo| {
-            !has_failed(map, health, it) && report(it.store).is_some_and(|it| it.bytes_if_emptied.is_none())
-        };
-        let is_sound = |it: &&ShardInfo| {
-            it.state == ShardState::Settled && it.replicas.iter().all(|it| it.store == store || works(it))
-        };
-        let sizes = shards.iter().map(|shard| reports.sizes().get(&shard.id).copied().unwrap_or(u64::MAX));
-        let fits = sizes.reduce(u64::saturating_add).is_some_and(|bytes| bytes < room_bytes);
-        if !fits || !shards.iter().all(is_sound) || map.settings.paused {
-            continue;
-        }
-        let ids = Vec::from_iter(shards.iter().map(|shard| shard.id));
-        for shard in map.shards.iter_mut().filter(|shard| ids.contains(&shard.id)) {
-            shard.state = ShardState::Moving;
-            shard.revision = epoch;
-            shard.replicas.iter_mut().filter(|it| it.store == store).for_each(|it| it.role = ReplicaRole::Leaving);
-        }
-        events.push(format!("store {store} is too full to catch up; its outdated replicas are deleted and rebuilt"));
-    }
 }
 
 /// Takes the diverged replicas out of each Raft group that has a working majority without them. The planner then adds

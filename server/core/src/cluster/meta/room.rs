@@ -6,10 +6,12 @@ use crate::planner::Disk;
 use crate::space::Watermark;
 use ringkv_wire::ids::{NodeId, Now, ShardId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::ops::Range;
 
-/// The time for which a store must lack space before its node counts as full, ns. Dropping old WAL segments is quicker.
-const FULL_AFTER_NS: u64 = 5_000_000_000;
+/// The number of report intervals over which a node must report a lack of space before it counts as full. Dropping old
+/// WAL segments is quicker.
+const FULL_AFTER_REPORTS: u64 = 5;
 /// The time for which a node gets no balancing moves after it was above the high watermark, ns.
 const PAUSE_NS_MIN: u64 = 60_000_000_000;
 /// The limit up to which that pause doubles if the node rises above the watermark again, ns.
@@ -37,8 +39,8 @@ impl Pause {
 pub(super) struct Room {
     /// The space of each node that reports it, as of the last update.
     pub disks: BTreeMap<NodeId, Disk>,
-    /// The time since which each node has had a store that lacks space.
-    full_since_ns: BTreeMap<NodeId, u64>,
+    /// The times of the first and of the latest report, for each node that has a store that lacks space.
+    full_reports_ns: BTreeMap<NodeId, Range<u64>>,
     pauses: BTreeMap<NodeId, Pause>,
     /// The last epoch in which each recent source of a move was still listed.
     leaving: BTreeMap<(StoreId, ShardId), u64>,
@@ -47,14 +49,15 @@ pub(super) struct Room {
 impl Room {
     /// Measures all nodes, and fills in the fields of `health` that concern disk space.
     pub fn update(&mut self, map: &ClusterMap, reports: &Reports, now: Now, health: &mut Health) {
-        self.add_up_stores(reports, now);
+        self.add_up_stores(reports);
+        let full_after_ns = FULL_AFTER_REPORTS * report_interval_ns(map);
         self.pauses.retain(|_, pause| now.boot_ns < pause.crowded_ns + 2 * PAUSE_NS_MAX);
         for (&node, disk) in &mut self.disks {
             // A quota, or a lack of inodes, does not show in the free space.
-            if self.full_since_ns.get(&node).is_some_and(|since_ns| now.boot_ns >= since_ns + FULL_AFTER_NS) {
+            if self.full_reports_ns.get(&node).is_some_and(|times| times.end >= times.start + full_after_ns) {
                 disk.usable_bytes = disk.usable_bytes.min(disk.reserve_bytes);
                 health.full.insert(node);
-            } else if self.full_since_ns.contains_key(&node) {
+            } else if self.full_reports_ns.contains_key(&node) {
                 // The node receives no replica meanwhile, because it might have to give that away again.
                 disk.usable_bytes = disk.usable_bytes.min(Watermark::High.free_bytes(disk.reserve_bytes));
             }
@@ -88,9 +91,9 @@ impl Room {
     }
 
     /// Sets the usable space of each node: the free space that its stores share, and what each of them can reclaim.
-    fn add_up_stores(&mut self, reports: &Reports, now: Now) {
+    fn add_up_stores(&mut self, reports: &Reports) {
         let spaces = Vec::from_iter(reports.spaces());
-        let mut full = BTreeSet::new();
+        let earlier = std::mem::take(&mut self.full_reports_ns);
         self.disks.clear();
         for stores in spaces.chunk_by(|a, b| a.0.node == b.0.node) {
             let (StoreId { node, .. }, first) = stores[0];
@@ -102,10 +105,12 @@ impl Room {
                 node,
                 Disk { usable_bytes, leaving_bytes, reserve_bytes: first.reserve_bytes, ..Disk::default() },
             );
-            full.extend(spaces().any(|space| space.is_full).then_some(node));
+            let full = stores.iter().filter(|(_, space)| space.is_full);
+            if let Some(latest_ns) = full.filter_map(|(store, _)| Some(reports.stores.get(store)?.heard_ns)).max() {
+                let first_ns = earlier.get(&node).map_or(latest_ns, |times| times.start);
+                self.full_reports_ns.insert(node, first_ns..latest_ns);
+            }
         }
-        let since = |node| (node, self.full_since_ns.get(&node).copied().unwrap_or(now.boot_ns));
-        self.full_since_ns = full.into_iter().map(since).collect();
     }
 
     /// Counts what the moves in progress will still write and free.

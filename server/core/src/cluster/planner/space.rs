@@ -7,8 +7,10 @@ use super::nodes::Nodes;
 use super::target::{ShardTarget, Target};
 use crate::space::Watermark;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 /// The number of replicas that one plan examines in order to make room. It bounds the time for a full cluster.
+/// A cheaper search then finds room for one more replica, so those that fit nowhere cannot hide it from every plan.
 pub const EXAMINED_MAX: usize = 20_000;
 
 /// A shard, by its indexes in the targets.
@@ -19,16 +21,38 @@ struct Item {
     shard: usize,
 }
 
+/// Returns whether a replica of `small_bytes` may leave for one of `large_bytes`. Replicas of about the same size could
+/// displace each other in turn.
+fn may_displace(small_bytes: i128, large_bytes: i128) -> bool {
+    small_bytes < large_bytes / 4 * 3
+}
+
+/// Returns the room to expect from moving `bytes` of replicas. Sizes are estimates. The margin shrinks as the replicas
+/// leave, so a later plan does not give up halfway.
+fn expected_room(bytes: i128) -> i128 {
+    bytes * 3 / 4
+}
+
+/// The room that a node can get by giving away its replicas of up to `item_bytes`.
+struct Clearance {
+    item_bytes: i128,
+    room_bytes: i128,
+}
+
 struct Packer<'t, 'a> {
     nodes: &'a Nodes<'a>,
     targets: &'t mut [Target<'a>],
     /// The number of replicas that may still be examined in order to make room.
     budget: usize,
+    /// Whether this plan makes no more room.
+    is_done: bool,
+    /// The clearances of each node that was tried after the end of the budget, in ascending order.
+    clearances: BTreeMap<usize, Vec<Clearance>>,
 }
 
 /// Changes the targets of all pools, after their repairs and before their balancing.
 pub fn respect_watermarks<'a>(nodes: &'a Nodes<'a>, targets: &mut [Target<'a>], budget: usize) {
-    let mut packer = Packer { nodes, targets, budget };
+    let mut packer = Packer { nodes, targets, budget, is_done: budget == 0, clearances: BTreeMap::new() };
     packer.place_missing();
     let mut crowded = Vec::from_iter(nodes.crowded());
     crowded.sort_by_key(|&node| nodes.disks.final_room(node, Watermark::High));
@@ -107,7 +131,7 @@ impl Packer<'_, '_> {
 
     /// Returns a node that can take `item` in place of `from`, after it has planned the moves that make room there.
     fn make_room(&mut self, item: Item, from: Option<usize>) -> Option<usize> {
-        if self.budget == 0 {
+        if self.is_done {
             return None;
         }
         let target = &self.targets[item.pool];
@@ -118,7 +142,47 @@ impl Packer<'_, '_> {
         let mut candidates = Vec::from_iter((0..self.nodes.list.len()).filter(is_allowed));
         // A node from which replicas are already leaving thus remains the choice of the next plan.
         candidates.sort_by_key(|&node| Reverse(self.nodes.disks.final_room(node, Watermark::Low)));
-        candidates.into_iter().find(|&node| self.budget > 0 && self.clear(node, item.bytes))
+        candidates.into_iter().find(|&node| {
+            let may_try = !self.is_done && (self.budget > 0 || self.can_clear(node, item.bytes));
+            may_try && self.clear(node, item.bytes)
+        })
+    }
+
+    /// Returns whether `bytes` fit on `node` once its smallest replicas have left. It examines each node only once.
+    fn can_clear(&mut self, node: usize, bytes: i128) -> bool {
+        if !self.clearances.contains_key(&node) {
+            let clearances = self.measure_clearances(node);
+            self.clearances.insert(node, clearances);
+        }
+        let clearances = &self.clearances[&node];
+        let count = clearances.partition_point(|it| may_displace(it.item_bytes, bytes));
+        clearances[..count].last().is_some_and(|it| it.room_bytes > bytes)
+    }
+
+    /// Moves all replicas off `node` that fit elsewhere, the smallest first, and then takes them back.
+    fn measure_clearances(&mut self, node: usize) -> Vec<Clearance> {
+        let disks = &self.nodes.disks;
+        let initial_bytes = disks.final_room(node, Watermark::Low);
+        let mut clearances = vec![Clearance { item_bytes: 0, room_bytes: initial_bytes }];
+        let mut total_bytes = 0;
+        let mut moved = Vec::new();
+        for item in self.movable_on(node).into_iter().rev().filter(|item| item.bytes > 0) {
+            moved.extend(self.try_evict(item, node).map(|to| (item, to)));
+            total_bytes += item.bytes;
+            let room_bytes = disks.final_room(node, Watermark::Low).min(initial_bytes + expected_room(total_bytes));
+            clearances.push(Clearance { item_bytes: item.bytes, room_bytes });
+        }
+        for (item, to) in moved {
+            self.targets[item.pool].undo_eviction(item.shard, node, to);
+        }
+        clearances
+    }
+
+    /// Moves `item` off `node` if it fits elsewhere below the low watermark. Returns its destination.
+    fn try_evict(&mut self, item: Item, node: usize) -> Option<usize> {
+        let to = self.destination(item, node, Watermark::Low)?;
+        self.targets[item.pool].evict(item.shard, node, to);
+        Some(to)
     }
 
     /// Moves smaller replicas off `node` until `bytes` fit there. If that is impossible, it changes nothing.
@@ -126,20 +190,20 @@ impl Packer<'_, '_> {
         let disks = &self.nodes.disks;
         let has_room = || disks.final_room(node, Watermark::Low) > bytes;
         let mut items = self.movable_on(node);
+        if self.budget == 0 {
+            // The clearances hold for this order, and only until a replica has moved.
+            items.reverse();
+            self.is_done = true;
+        }
         self.budget = self.budget.saturating_sub(items.len() + 1);
-        // Replicas of about the same size could displace each other in turn.
-        items.retain(|item| item.bytes > 0 && item.bytes < bytes / 4 * 3);
-        // Sizes are estimates. This margin shrinks as the replicas leave, so a later plan does not give up halfway.
-        let expected_bytes = items.iter().map(|item| item.bytes).sum::<i128>() * 3 / 4;
+        items.retain(|item| item.bytes > 0 && may_displace(item.bytes, bytes));
+        let expected_bytes = expected_room(items.iter().map(|item| item.bytes).sum());
         if disks.final_room(node, Watermark::Low) + expected_bytes <= bytes {
             return false;
         }
         let mut moved = Vec::new();
         for item in items.into_iter().take_while(|_| !has_room()) {
-            if let Some(to) = self.destination(item, node, Watermark::Low) {
-                self.targets[item.pool].evict(item.shard, node, to);
-                moved.push((item, to));
-            }
+            moved.extend(self.try_evict(item, node).map(|to| (item, to)));
         }
         let is_cleared = has_room();
         for (item, to) in moved.into_iter().filter(|_| !is_cleared) {

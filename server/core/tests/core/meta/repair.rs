@@ -178,3 +178,30 @@ fn unused_default_pool_survives_a_short_outage_and_the_loss_of_a_minority() {
     model.assert_at_rest();
     assert_eq!((model.map.shard_count(DEFAULT_POOL), model.replicas_on(2)), (8, 0));
 }
+
+#[test]
+fn move_is_cancelled_only_if_its_destination_keeps_reporting_a_full_disk() {
+    for keeps_reporting in [false, true] {
+        let mut model = Model::new(3, 1, 16);
+        model.apply(pause(true));
+        model.apply(Command::Join(profile(4, 1)));
+        model.apply(pause(false));
+        let arrivals = |model: &Model| {
+            let wanted = model.map.shards[1..].iter().flat_map(|shard| shard.wanted());
+            wanted.filter(|replica| replica.store.node == NodeId(4)).count()
+        };
+        // The moves that start in the last step cannot end without these voters.
+        let earlier = arrivals(&model);
+        assert!((0..100).any(|_| {
+            model.step();
+            arrivals(&model) > earlier
+        }));
+        model.stopped.extend([2, 3].map(NodeId));
+        let started = arrivals(&model);
+        model.full.insert(NodeId(4));
+        model.step();
+        model.stopped.extend((!keeps_reporting).then_some(NodeId(4)));
+        model.run(7);
+        assert_eq!(arrivals(&model) < started, keeps_reporting);
+    }
+}

@@ -103,6 +103,20 @@ fn node_at_its_reserve_may_fill_others_up_to_the_high_watermark() {
     assert_eq!(limited.settle().0.len(), 1);
 }
 
+#[test]
+fn many_replicas_that_fit_nowhere_do_not_hide_one_for_which_room_can_be_made() {
+    let mut cluster = equal(8, 1, 10);
+    let disk = Disk { usable_bytes: 970, reserve_bytes: 10, ..Disk::default() };
+    cluster.nodes.iter_mut().for_each(|node| node.disk = Some(disk));
+    cluster.nodes[0].disk = Some(Disk { reserve_bytes: 10_000, ..disk });
+    let shards = &mut cluster.pools[0].shards;
+    shards.iter_mut().for_each(|shard| shard.bytes = 1);
+    let mut crowded = shards.iter_mut().filter(|shard| hosts(shard).contains(&0));
+    crowded.by_ref().take(30).for_each(|shard| shard.bytes = 1_000_000);
+    crowded.next().unwrap().bytes = 1_000;
+    assert!(ringkv_core::planner::plan(&cluster).moves.iter().any(|step| step.bytes == 1_000));
+}
+
 proptest! {
     #[test]
     fn moves_end_and_fill_no_disk(

@@ -82,14 +82,14 @@ impl BackgroundHandler<'_> {
         }
     }
 
-    /// Starts a purge, a step of a full compaction, a trim or a measurement. No compaction may be running.
+    /// Starts a purge, a step of a full compaction, a trim, a cut or a measurement. No compaction may be running.
     fn start_optional_compaction(&mut self, now: Now) {
         if let Some(key) = self.pick_purge(now) {
             return self.start_purge(key);
         }
         let requested = self.pick_manual_compaction(now);
         let Some(key) = requested.or_else(|| self.pick_full_compaction(now)) else {
-            return if !self.start_trim(now) {
+            return if !self.start_trim(now) && !self.start_cut(now) {
                 self.start_measurement(now)
             };
         };

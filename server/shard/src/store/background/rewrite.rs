@@ -1,5 +1,5 @@
-//! Schedules the rewrites of single tables: those that a split has left with the keys of two shards, and the trims
-//! that replace a compaction which does not fit on the disk.
+//! Schedules the rewrites of single tables: those that a split has left with the keys of two shards, oversized
+//! ones, and the trims that replace a compaction which does not fit on the disk.
 //!
 //! An inherited file is freed only when its last link goes. That link therefore comes first, so the two children of a
 //! split take turns, and together need the space of about one table.
@@ -50,6 +50,21 @@ impl BackgroundHandler<'_> {
         self.counters.inherited_table_rewrites += 1;
         self.spawn_job(async move {
             let compacted = tree.rewrite_inherited_table(&shared).await;
+            TaskResult::Compacted { key, compacted }
+        });
+        true
+    }
+
+    /// Starts to cut up a table that is too large for a trim on a full disk. Returns whether it did.
+    pub(super) fn start_cut(&mut self, now: Now) -> bool {
+        let free_bytes = self.wal.compaction_bytes();
+        let is_due = |state: &&TreeState| state.tree.has_oversized_table(free_bytes) && self.may_compact(now, state);
+        let Some(key) = self.shards.trees().find(is_due).map(|state| state.key()) else { return false };
+        let Some(state) = self.shards.tree_mut(key) else { return false };
+        state.maintenance.compacting = Some(CompactionKind::Deep);
+        let tree = state.tree.clone();
+        self.spawn_job(async move {
+            let compacted = tree.cut_oversized_table(free_bytes).await;
             TaskResult::Compacted { key, compacted }
         });
         true

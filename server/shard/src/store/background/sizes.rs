@@ -107,7 +107,8 @@ impl BackgroundHandler<'_> {
         let mut searched = 0;
         for slot in self.shards.slots() {
             let state = &mut self.shards[slot];
-            let leads = state.replica.is_leader() && state.replica.allows_compaction();
+            let leads =
+                state.replica.is_leader() && state.replica.allows_compaction() && state.replica.seal().is_none();
             state.meter.sizes.samples.retain(|&id, _| leads && !map.is_dropped(id));
             for info in schedule.wanted(map, state.shard).take_while(|_| leads) {
                 let last = state.meter.sizes.samples.get(&info.id);

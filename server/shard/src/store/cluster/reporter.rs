@@ -10,8 +10,6 @@ use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
 use ringkv_wire::ring::topology::ShardState;
 use std::collections::BTreeMap;
 
-/// The time for which a full disk must keep the store behind, before it offers to delete its replicas.
-const EMPTY_AFTER_MS: u64 = 30_000;
 /// Time after which an unconfirmed report is repeated, ns.
 const RETRY_NS: u64 = 500_000_000;
 /// The number of unconfirmed reports after which the meta leader may have moved without the store's knowledge.
@@ -120,11 +118,8 @@ impl ClusterHandler<'_> {
             let (received, total) = self.snapshots.incoming_progress(state.key())?;
             Some((state.shard, received, total))
         });
-        let is_stuck = self.wal.lacks_space(self.env) && self.health.monitor.needs_replacement(EMPTY_AFTER_MS);
-        let replaceable = self.shards.iter().filter(|it| map.shard(it.shard).is_some_and(|it| map.tolerates_loss(it)));
-        let stale_bytes = is_stuck.then(|| replaceable.map(|state| state.tree.table_bytes()).sum());
         let mut report = StoreReport {
-            bytes_if_emptied: stale_bytes.and_then(|bytes| self.wal.spare_bytes_without(bytes)),
+            bytes_if_emptied: None,
             epoch: map.epoch,
             profile: (listed.as_ref() != Some(&self.env.config.profile)).then(|| self.env.config.profile.clone()),
             reset_token: self.env.reset_token,

@@ -52,14 +52,18 @@ impl ReplicationHandler<'_> {
         if (!is_internal && !self.env.admit_write(entries.iter().map(Entry::encoded_bytes).sum()))
             || self.wal.is_backlogged(limits)
             || replica.apply_queue.is_full()
+            || replica.repair.is_discarded
         {
             return false;
         }
         if self.wal.space.level < Level::Critical && !self.wal.is_disk_full() {
             return true;
         }
-        self.wal.has_room(limits, entries.iter().map(Entry::encoded_bytes).sum(), is_internal)
-            && writes.find(|entry| adds_data(entry)).is_none_or(|first| self.may_overdraw(now, slot, first, commit))
+        let has_space = self.wal.has_room(limits, entries.iter().map(Entry::encoded_bytes).sum(), is_internal)
+            && writes.find(|entry| adds_data(entry)).is_none_or(|first| self.may_overdraw(now, slot, first, commit));
+        let replica = &mut self.shards[slot].replica;
+        replica.repair.has_refused_committed = !has_space && commit > replica.raft.last_index();
+        has_space
     }
 
     /// Returns whether a store without half of its reserve takes an `entry` that adds data.

@@ -9,9 +9,10 @@ pub(super) mod first_index;
 
 use self::first_index::{founders, starts_from_snapshot};
 use crate::config::StoreConfig;
+use crate::data_dir::session_keys::is_discarded;
 use crate::host::StoreDisk;
 use crate::store::consensus::apply::session_table::{corruption_error, load_stored_state};
-use crate::store::consensus::replica::RaftReplica;
+use crate::store::consensus::replica::{RaftReplica, Repair};
 use crate::store::consensus::split::restrict_to_range;
 use crate::store::shard_state::ShardState;
 use ringkv_core::raft::{InitialState, Raft};
@@ -136,6 +137,9 @@ impl<'a> ReplicaBuilder<'a> {
         let positions = self.map.hash_range(self.info.id);
         let mut replica =
             RaftReplica::new(Raft::new(initial, now, random), (at, positions.clone()), stored, sessions_error);
+        if is_discarded(at, tree.table_count()) {
+            replica.repair = Repair::discarded(self.info.id);
+        }
         replica.recovered_commit = state.committed_index;
         replica.recorded_commit = state.committed_index;
         restrict_to_range(&tree, self.map);

@@ -35,7 +35,8 @@ impl SnapshotHandler<'_> {
             if self.shards[slot].replica.is_replay_waiting() && !self.shards[slot].replica.repair.is_corrupt() {
                 self.apply().catch_up(slot);
             }
-            if !self.shards[slot].replica.repair.is_corrupt() || !self.shards[slot].replica.has_peers() {
+            if self.shards[slot].replica.repair.found_corruption().is_none() || !self.shards[slot].replica.has_peers() {
+                self.request_tables_for_space(now, slot);
                 continue;
             }
             if running < REPAIRS_MAX && !self.shards[slot].replica.is_stopped() && self.request_repair(now, slot) {

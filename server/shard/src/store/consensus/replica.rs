@@ -4,7 +4,7 @@
 
 use crate::digest::DigestMeta;
 use crate::observer::StoreObserver;
-use crate::store::consensus::apply::session_table::session_records;
+use crate::store::consensus::apply::session_table::{corruption_error, session_records};
 use crate::store::consensus::apply::{ApplyQueue, Expiries, Preflight};
 use crate::store::consensus::requests::lookup::PendingRead;
 use crate::store::consensus::requests::stale_read::StaleReads;
@@ -319,7 +319,7 @@ impl RaftReplica {
             log_time_ms: self.log_time_ms,
             session_bytes: self.sessions.bytes(),
             raft_bytes: self.raft.memory_bytes(),
-            corruption: self.repair.corruption.clone(),
+            corruption: self.repair.found_corruption().cloned(),
         }
     }
 
@@ -401,9 +401,10 @@ impl TreeWriter for RaftReplica {
         !self.installing && !is_being_replaced && !self.is_stopped()
     }
 
-    /// A corrupt tree is replaced instead, unless the replica has no peers. A sealed tree is about to be deleted.
+    /// A corrupt tree is replaced instead, unless the replica has no peers. A sealed tree is about to be deleted,
+    /// unless its split waits for space.
     fn allows_compaction(&self) -> bool {
-        self.seal().is_none()
+        (self.seal().is_none() || self.split.awaits_space)
             && !self.is_rebuilding()
             && !self.is_stopped()
             && (!self.repair.is_corrupt() || !self.has_peers())
@@ -424,7 +425,7 @@ impl TreeWriter for RaftReplica {
     }
 
     fn is_corrupt(&self) -> bool {
-        self.repair.is_corrupt()
+        self.repair.found_corruption().is_some()
     }
 
     fn unapplied_entries(&self) -> u64 {
@@ -442,6 +443,12 @@ pub(super) struct Repair {
     /// The state in memory cannot be rebuilt locally: the session table, an entry needed for the replay, or a key that
     /// a command needs is unreadable.
     pub(super) state_lost: bool,
+    /// The replica has deleted its stale tables for lack of space. It counts as corrupt, except toward operators.
+    pub(super) is_discarded: bool,
+    /// The size of those tables, or 0 after a restart. A smaller snapshot may use the whole reserve.
+    pub(super) discarded_bytes: u64,
+    /// The replica has had no space for a committed entry since the last tick.
+    pub(super) has_refused_committed: bool,
     /// A task is replacing the tree or reading entries for the replay.
     pub(super) task_running: bool,
     /// The corruption has been counted and logged.
@@ -461,6 +468,17 @@ impl Repair {
     pub(super) fn new(sessions_error: Option<StorageError>) -> Repair {
         let lost = sessions_error.is_some();
         Repair { corruption: sessions_error, apply_paused: lost, state_lost: lost, ..Repair::default() }
+    }
+
+    /// Returns the state of a replica of `shard` that has discarded its tree.
+    pub(super) fn discarded(shard: ShardId) -> Repair {
+        let error = corruption_error(shard, "tables", "none".to_owned());
+        Repair { is_discarded: true, reported: true, ..Repair::new(Some(error)) }
+    }
+
+    /// Returns the corruption, unless the tree was discarded on purpose.
+    pub(super) fn found_corruption(&self) -> Option<&StorageError> {
+        self.corruption.as_ref().filter(|_| !self.is_discarded)
     }
 
     /// Returns the state after a tree replacement, with the replay still to run.

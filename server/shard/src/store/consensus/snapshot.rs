@@ -5,6 +5,7 @@
 //! then runs the [`install`] and replies `Installed`. Offers and fetches are resent after a timeout, so a lost message
 //! costs only a retry. See `docs/design/cluster.md`.
 
+mod discard;
 mod install;
 mod rate;
 mod receiver;
@@ -116,6 +117,10 @@ impl SnapshotTransfers {
 
 /// The result of a snapshot task. `Installed` ends a Raft snapshot, and `Replaced` ends a repair's tree replacement.
 pub(crate) enum SnapshotTaskResult {
+    Discarded {
+        key: ReplicaKey,
+        result: Result<(), StorageError>,
+    },
     /// `at` is the table and the offset.
     ChunkRead {
         key: ReplicaKey,
@@ -218,6 +223,7 @@ impl SnapshotHandler<'_> {
 
     pub(crate) fn on_snapshot_task_result(&mut self, now: Now, task: SnapshotTaskResult) {
         match task {
+            SnapshotTaskResult::Discarded { key, result } => self.on_tree_discarded(now, key, result),
             SnapshotTaskResult::ChunkRead { key, to, snapshot, at, result } => {
                 self.on_chunk_read(now, (key, to), snapshot, at, result);
             }

@@ -31,6 +31,8 @@ pub(super) struct SplitState {
     offered_ns: Option<u64>,
     /// Earliest time of the next attempt to link the parent's tables, or to install a first snapshot.
     pub(super) inherit_from_ns: u64,
+    /// This sealed parent has an empty child on a full disk. Only its own dead data may be left to free.
+    pub(super) awaits_space: bool,
 }
 
 impl RaftReplica {
@@ -75,6 +77,11 @@ impl MembershipHandler<'_> {
 
     /// Takes the next step of a split for the replica in `slot`: a sealed parent flushes, and an empty child inherits.
     pub(super) fn advance_split(&mut self, now: Now, slot: Slot) {
+        if self.shards[slot].replica.seal().is_some() {
+            let is_empty_child = |child| self.shards.local_parent(&self.env.map, child) == Some(slot);
+            let awaits_space = self.wal.lacks_space(self.env) && self.shards.slots().any(is_empty_child);
+            self.shards[slot].replica.split.awaits_space = awaits_space;
+        }
         let State { tree, replica, .. } = &self.shards[slot];
         if replica.seal().is_some_and(|seal| tree.flushed_index() < seal.index) {
             return self.flushes().flush_sealed(now, slot);

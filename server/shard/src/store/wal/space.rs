@@ -172,12 +172,9 @@ impl WalState {
         self.space.measured.zip(self.floor_bytes()).map_or(u64::MAX, |(it, floor)| it.free_bytes.saturating_sub(floor))
     }
 
-    /// Returns the store's share of the space for new replicas, if it deleted `table_bytes` of tables.
-    pub(crate) fn spare_bytes_without(&self, table_bytes: u64) -> Option<u64> {
-        // Deleting tables cures no other cause of a failed write, such as a lack of inodes.
-        let space = self.space.measured.filter(|_| self.space.level >= Level::Low)?;
-        let free_bytes = space.free_bytes.saturating_add(table_bytes.saturating_mul(space.stores));
-        Some(Space { free_bytes, ..space }.spare_bytes() / space.stores)
+    /// Returns the reserve, or 0 if the file system does not tell its free space.
+    pub(crate) fn reserve_bytes(&self) -> u64 {
+        self.space.measured.map_or(0, |it| it.reserve_bytes)
     }
 
     /// Records that a table or a map could not be written to the WAL's disk.
@@ -230,9 +227,17 @@ impl WalState {
         }
     }
 
+    /// Keeps new tables so small that a full disk can still rewrite each of them.
+    fn limit_table_size(&self, env: &Env) {
+        let space = self.space.measured.filter(|it| it.reserve_bytes > 0);
+        let bytes = space.map_or(u64::MAX, |it| it.table_bytes_max(self.space.table_bytes));
+        env.engine.set_table_bytes_max(bytes.max(ballast_step_bytes(&env.config.limits) / 2));
+    }
+
     /// Measures the file system, and creates or deletes the ballast if that is due.
     pub(crate) fn measure_space(&mut self, env: &Env, now: Now) {
         self.space.measured = self.current_space(env);
+        self.limit_table_size(env);
         let is_congested = self.is_congested(now);
         let disk = env.host.disk();
         let limits = &env.config.limits;

@@ -58,7 +58,8 @@ pub async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
         }
         Err(error) if import.may_have_written => {
             let next = import.last_line + 1;
-            errln!("kvctl: the import of {name} stopped: {error:#}; the lines before line {next} were written");
+            let progress = format!("the lines before line {next} were written, and later lines may have been");
+            errln!("kvctl: the import of {name} stopped: {error:#}; {progress}");
             Ok(ExitCode::from(crate::EXIT_UNFINISHED))
         }
         Err(error) => Err(error.context(unchanged())),

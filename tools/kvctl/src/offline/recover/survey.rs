@@ -148,8 +148,11 @@ async fn read_replicas(
     let corrupt = if verify { corrupt_shards(store, &tables.files).await } else { BTreeSet::new() };
     let name = store_dir(store.store, stored.map_or(0, |stored| stored.map.reset_epoch(store)));
     let flush_point = |shard| tables.trees.get(&shard).cloned();
+    let listed = || tables.files.iter().filter_map(|file| file.listed());
+    let table_count = |shard| listed().filter(|table| table.shard == shard).count();
+    let logs = &inspected.recovered.shards;
     let mut replicas =
-        describe_replicas(disk, (store, &name, dir.wal_identity), &inspected.recovered.shards, flush_point).await?;
+        describe_replicas(disk, (store, &name, dir.wal_identity), logs, flush_point, table_count).await?;
     replicas.iter_mut().flatten().for_each(|replica| replica.is_corrupt = corrupt.contains(&replica.shard));
     Ok(replicas)
 }

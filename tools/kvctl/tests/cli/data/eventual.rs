@@ -36,6 +36,18 @@ fn corrupt_eventual_replica_is_rebuilt() {
     membership::check_rebuild(&mut founded());
 }
 
+#[test]
+#[ignore = "run by .ci/slow"]
+fn import_reports_a_line_that_only_one_node_has_stored_as_applied() {
+    let mut cluster = founded();
+    cluster.kill(2);
+    cluster.kill(3);
+    let file = cluster.path("pages.jsonl");
+    std::fs::write(&file, r#"{"key":"page","value":"text"}"#).unwrap();
+    cluster.fails(&format!("import {file} --keyspace cache"), 3, &["line 1", "(applied)", "later lines may"]);
+    assert_eq!(cluster.ok("get page --keyspace cache -r 1"), "text");
+}
+
 /// Returns a healthy cluster of three nodes with the [`KEYSPACES`].
 fn founded() -> Cluster {
     let cluster = Cluster::founded(3, "");

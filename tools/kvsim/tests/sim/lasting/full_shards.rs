@@ -18,18 +18,22 @@ const RESERVE_BYTES: u64 = 4 * MIB;
 
 /// Starts a cluster whose memtables could hold more than the reserve.
 fn start(shards: usize) -> Harness {
+    let harness = start_on_unlimited_disks(shards, MIB);
+    leave_free(&harness, 100 * MIB);
+    harness
+}
+
+fn start_on_unlimited_disks(shards: usize, table_bytes: u64) -> Harness {
     let limits = StoreLimits {
         memtable_bytes: 8 << 20,
-        table_bytes: MIB,
+        table_bytes,
         segment_bytes: MIB,
         disk_reserve_bytes: Some(RESERVE_BYTES),
         compression: Compression::None,
         scrub_bytes_per_s: 0,
         ..StoreLimits::default()
     };
-    let harness = Setup { shards, limits, ..Setup::default() }.start();
-    leave_free(&harness, 100 * MIB);
-    harness
+    Setup { shards, limits, ..Setup::default() }.start()
 }
 
 fn leave_free(harness: &Harness, bytes: u64) {
@@ -180,6 +184,50 @@ fn idle_shard_frees_expired_values_on_full_disks_while_a_node_is_down() {
     harness.check_history();
 }
 
+/// Fills the disks under a shard whose usual tables exceed the reserve, and deletes a third of its values.
+fn free_large_tables(is_written_on_small_disks: bool) {
+    let harness = start_on_unlimited_disks(1, 4 * RESERVE_BYTES);
+    if is_written_on_small_disks {
+        leave_free(&harness, 100 * MIB);
+    }
+    // In this order, all flushes overlap, and a compaction merges them.
+    (0..600).for_each(|n| put(&harness, n * 7 % 600, None));
+    harness.sleep(50_000);
+    leave_free(&harness, 100 * MIB);
+    harness.sleep(20_000);
+    leave_free(&harness, 0);
+    (0..600).step_by(3).for_each(|n| delete(&harness, n));
+    wait_for_size(&harness, 3, 400, 90_000);
+    assert!((0..600).all(|n| exists(&harness, n) == (n % 3 > 0)));
+    harness.check_history();
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn table_size_lets_a_full_disk_free_deleted_values() {
+    free_large_tables(true);
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn table_size_of_a_larger_disk_is_reduced_before_the_disk_fills() {
+    free_large_tables(false);
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn table_size_below_one_value_causes_no_endless_rewrites() {
+    let harness = start(1);
+    let value = vec![7; 3 * MIB as usize].into();
+    let written = submit(&harness, Call::new(Command::Put { keyspace: KEYSPACE, key: "huge".into(), value }));
+    assert!(matches!(written, Completion::Write(Ok(_))), "{written:?}");
+    harness.sleep(90_000);
+    assert!(table_bytes(&harness, 0) > 3 * MIB);
+    let compactions = harness.counter("compactions");
+    harness.sleep(10_000);
+    assert_eq!(harness.counter("compactions"), compactions);
+}
+
 /// Each read needs a log entry, and together they need more than the preallocated segments.
 #[test]
 #[ignore = "run by .ci/slow"]
@@ -228,4 +276,29 @@ fn replica_leaves_nodes_that_have_no_space_for_its_first_flush() {
     assert!(harness.poll(30_000, || harness.applied(3, SHARD) > Some(KEYS)), "{}", problems(&harness));
     assert!((0..10).all(|n| exists(&harness, n)));
     harness.check_history();
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn split_that_has_lost_its_ballast_ends_after_a_drop_or_with_new_space() {
+    for drops in [false, true] {
+        let harness = start(1);
+        (0..290).for_each(|n| put(&harness, n, None));
+        split_and_fill(&harness, SplitStage::ALL[0], 0);
+        // Another program takes each byte that the stores free.
+        (0..3).for_each(|n| harness.disk(n).set_size(Some(MIB)));
+        harness.sleep(30_000);
+        leave_free(&harness, 0);
+        harness.sleep(10_000);
+        assert!(!harness.get(0, 1_000), "the split must have stalled");
+        if drops {
+            harness.admin(Admin::DropKeyspace { name: "default".into(), id: None });
+            wait_for_size(&harness, 3, 0, 30_000);
+        } else {
+            leave_free(&harness, RESERVE_BYTES);
+            harness.read_all();
+        }
+        harness.wait_until("the split ends", || harness.cluster.map().shard(SHARD).is_none());
+        harness.check_history();
+    }
 }

@@ -2,9 +2,11 @@
 
 use crate::harness::eventual::blind_put;
 use crate::harness::{Harness, Setup};
-use ringkv_admin::health::Verdict;
+use ringkv_admin::find_node;
+use ringkv_admin::health::{Verdict, notes};
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::limits::{VERSION, VERSION_MIN};
+use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::topology::NodeState;
 
 const OLD: NodeId = NodeId(3);
@@ -69,5 +71,22 @@ fn wiped_node_needs_no_operator_and_does_not_block_an_upgrade() {
     assert_eq!(harness.survey().health.verdict(), Verdict::Healthy);
     (0..3).for_each(|n| harness.restart_with(n, VERSION));
     assert_eq!(harness.cluster.map().version, VERSION);
+    harness.verify();
+}
+
+#[test]
+fn wiped_node_leaves_the_list_by_the_command_that_the_status_names() {
+    let harness = Setup::eventual().start();
+    harness.cluster.wipe(OLD_MACHINE);
+    harness.cluster.start(OLD_MACHINE);
+    harness.wait_until("the replicas are rebuilt", || harness.cluster.map().is_superseded(OLD));
+    harness.settle();
+    let survey = harness.survey();
+    let notes = notes(&survey.map, &survey.replies).concat();
+    assert!(notes.contains("`kvctl node remove --force 3`"), "{notes}");
+    harness.admin(Command::ForceRemove(find_node(&survey.map, "3").unwrap().id));
+    harness.settle();
+    assert!(harness.cluster.map().is_removed(OLD));
+    assert_eq!(harness.survey().health.verdict(), Verdict::Healthy);
     harness.verify();
 }

@@ -80,13 +80,17 @@ impl SnapshotHandler<'_> {
         // Wait until the tables' entries are durable in the WAL. Otherwise recovery would mistake the tables for an
         // installed snapshot.
         self.wal.spawn_after_sync(&self.env.host, self.env.mailbox.report(replace));
-        // The waiting reads must not see the tree while it goes back to an earlier index.
+        self.reject_confirmed_reads(slot);
+        None
+    }
+
+    /// Rejects the waiting reads, which must not see the tree while it goes back to an earlier state.
+    pub(in crate::store::consensus) fn reject_confirmed_reads(&mut self, slot: Slot) {
         let replica = &mut self.shards[slot].replica;
         let status = replica.unavailable_status().unwrap_or(Status::Starting);
         for read in replica.reads.take_confirmed() {
             self.replies().reject_for(Some(slot), read.reply_to, status);
         }
-        None
     }
 
     /// Handles the end of a tree replacement. `installed_new` tells whether the tables were replaced, even if `result`
@@ -113,8 +117,9 @@ impl SnapshotHandler<'_> {
                     "repair installed tables with undelivered entries"
                 );
                 state.replica.reset_applied(at, stored);
+                self.counters.corruptions_repaired += u64::from(!state.replica.repair.is_discarded);
+                self.counters.snapshots_installed += u64::from(state.replica.repair.is_discarded);
                 state.replica.repair = Repair::replaying();
-                self.counters.corruptions_repaired += 1;
                 let id = self.env.config.id;
                 let index = at.index;
                 tracing::info!(

@@ -128,7 +128,7 @@ impl SnapshotHandler<'_> {
         state.replica.reset_applied(&at, stored);
         state.replica.last_delivered = at.index;
         state.replica.wal_flushed_index = at.index;
-        self.counters.corruptions_repaired += u64::from(state.replica.repair.is_corrupt());
+        self.counters.corruptions_repaired += u64::from(state.replica.repair.found_corruption().is_some());
         state.replica.repair = Repair::default();
         let record = ShardRecord {
             shard: key.shard,

@@ -8,7 +8,8 @@ use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::SnapshotHandler;
 use crate::store::shard_state::{ReplicaKey, Slot};
 use bytes::Bytes;
-use ringkv_core::space::Level;
+use ringkv_core::raft::Input;
+use ringkv_core::space::{CatchUp, Level};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::DiskError;
 use ringkv_storage::throttle::scheduler::Activity;
@@ -42,8 +43,8 @@ pub(in crate::store::consensus) struct IncomingSnapshot {
     pub(in crate::store::consensus) receiver: Rc<SnapshotReceiver<StoreDisk>>,
     /// Whether the rate limit and the pause apply.
     pub(super) is_move: bool,
-    /// Whether the snapshot is much smaller than the tree that it replaces. It may then use the whole reserve.
-    frees_space: bool,
+    /// Whether the transfer goes on while the store is low on space.
+    uses_reserve: bool,
     pub(super) round: Round,
     window: Window,
     /// Bytes that have arrived in this round.
@@ -119,14 +120,26 @@ impl SnapshotHandler<'_> {
         let is_move = self.is_joining(slot);
         // The replica would report the purged keys of a keyspace in its map as absent.
         let lacks_drop = key.shard != ShardId::META && dropped > self.env.map.dropped_count();
-        let frees_space = self.would_free_space(slot, &tables);
+        let is_discarded = self.shards[slot].replica.repair.is_discarded;
+        let uses_reserve = is_discarded || !self.has_space_for_tables(key);
         if self.awaits_parent(now, slot)
             || lacks_drop
             || !self.can_receive(key, is_move)
-            || !(frees_space || self.has_space_for_tables(key, is_move))
+            || (is_move && !self.has_space_for_tables(key))
             || (is_move && self.ask_previous_source(now, key, from, index))
         {
             return self.send_snapshot_message(key, from, snapshot, SnapshotBody::Unavailable);
+        }
+        let plan = if uses_reserve { self.plan_catch_up(slot, &tables) } else { CatchUp::Fetch };
+        if plan == CatchUp::Discard {
+            self.discard_tree(slot, index, index_term);
+        }
+        if plan != CatchUp::Fetch {
+            return self.send_snapshot_message(key, from, snapshot, SnapshotBody::Unavailable);
+        }
+        if is_discarded && self.can_repair_from(slot, index, index_term) {
+            // Flushed entries are committed. The replica takes no appends, from which it would learn that.
+            self.raft().step(slot, now, Input::Committed { index, term: index_term });
         }
         let kept = self.snapshots.kept.remove(&key);
         let previous = kept.as_ref().filter(|kept| kept.source == Some(from)).and_then(|kept| kept.installed);
@@ -145,7 +158,7 @@ impl SnapshotHandler<'_> {
             tables,
             receiver,
             is_move,
-            frees_space,
+            uses_reserve,
             round,
             window: Window::default(),
             received_bytes: 0,
@@ -165,25 +178,10 @@ impl SnapshotHandler<'_> {
         self.send_snapshot_message(self.shards[slot].key(), from, snapshot, body);
     }
 
-    /// Returns whether `tables` fit on the disk, and at least halve the replica. That is how a full store gets the
-    /// deletes that it has missed.
-    fn would_free_space(&self, slot: Slot, tables: &[OfferedTable]) -> bool {
-        let bytes = tables.iter().map(|table| table.bytes).fold(0, u64::saturating_add);
-        let fits = |free_bytes: u64| bytes < free_bytes.saturating_add(self.wal.space.ballast_bytes.unwrap_or(0));
-        bytes < self.shards[slot].tree.table_bytes() / 2 && self.env.host.disk().free_bytes().is_some_and(fits)
-    }
-
-    /// Returns whether the replica may fetch tables. Only a transfer that frees space may use the reserve, or one to a
-    /// voter that its shard cannot do without.
-    fn has_space_for_tables(&self, key: ReplicaKey, is_move: bool) -> bool {
-        let is_needed =
-            || self.shards.slot_of(key).is_some_and(|slot| self.shards[slot].replica.group.view.lacks_space);
-        let level = self.wal.space.level;
-        let frees_space = self.snapshots.incoming.get(&key).is_some_and(|incoming| incoming.frees_space);
-        key.shard == ShardId::META
-            || frees_space
-            || level == Level::Enough
-            || (!is_move && level < Level::Exhausted && is_needed())
+    /// Returns whether the replica may fetch tables at the store's present level of space.
+    fn has_space_for_tables(&self, key: ReplicaKey) -> bool {
+        let uses_reserve = self.snapshots.incoming.get(&key).is_some_and(|incoming| incoming.uses_reserve);
+        key.shard == ShardId::META || uses_reserve || self.wal.space.level == Level::Enough
     }
 
     fn can_receive(&self, key: ReplicaKey, is_move: bool) -> bool {
@@ -316,7 +314,8 @@ impl SnapshotHandler<'_> {
         }
         let receiver = incoming.receiver.clone();
         let snapshot = incoming.snapshot;
-        let floor_bytes = floor_bytes.filter(|_| !incoming.frees_space);
+        let freed_bytes = self.shards.slot_of(key).map_or(0, |slot| self.shards[slot].replica.repair.discarded_bytes);
+        let floor_bytes = floor_bytes.filter(|_| incoming.progress().1 >= freed_bytes);
         let write = async move {
             for chunk in chunks {
                 yield_now().await;
@@ -341,7 +340,7 @@ impl SnapshotHandler<'_> {
 
     /// Fills the window, as far as the rate limit allows.
     fn request_chunks(&mut self, now: Now, key: ReplicaKey) {
-        if self.snapshots.incoming.get(&key).is_some_and(|it| !self.has_space_for_tables(key, it.is_move)) {
+        if !self.has_space_for_tables(key) {
             return;
         }
         let is_paused = self.are_moves_paused();
@@ -397,7 +396,7 @@ impl SnapshotHandler<'_> {
     fn tick_transfer(&mut self, now: Now, slot: Slot, key: ReplicaKey) {
         let is_move = self.is_joining(slot);
         let state = &self.shards[slot];
-        let has_space = self.has_space_for_tables(key, is_move);
+        let has_space = self.has_space_for_tables(key);
         let Some(incoming) = self.snapshots.incoming.get_mut(&key) else { return };
         incoming.is_move = is_move;
         let from = incoming.from;

@@ -5,9 +5,11 @@ use crate::harness::Setup;
 use crate::harness::eventual::blind_put;
 use kvsim::world::flaw::SyncMode;
 use ringkv_wire::eventual::Resolve;
+use ringkv_wire::eventual::object::Item;
 use ringkv_wire::eventual::peer::Body;
 use ringkv_wire::eventual::request::{OpResult, Operations, Reply, Request, Update};
 use ringkv_wire::frame::Kind;
+use ringkv_wire::ids::NodeId;
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::status::Status;
 use std::cell::Cell;
@@ -207,6 +209,42 @@ fn hint_deleted_without_a_delivery() {
                 }
             });
         });
+    });
+}
+
+/// Makes a hint's holder believe that a newer value has replaced the hint, after `change` has run on the key.
+fn assert_false_overwrite_is_caught(change: impl Fn(&Stage, NodeId)) {
+    assert_caught("Undelivered hint", five_nodes, |stage| {
+        let [a, _, c] = stage.owners();
+        stage.kill(c);
+        assert_eq!(stage.add_sibling(&stage.key("alice").via(a).w(3), &"milk".repeat(32)), 3);
+        stage.lose(|_, message| matches!(message.body, Body::Hint { .. }));
+        stage.plant(|_, message| {
+            let Body::Differences { objects, .. } = &mut message.body else { return };
+            for object in objects.iter_mut().filter_map(|(_, object)| object.as_mut()) {
+                let dot = *object.clock.dots().last().expect("the key has a write");
+                let newer = Item { dot, timestamp: 0, value: Some("tea".into()), attempt: 0, expiry_ms: None };
+                object.items = vec![newer].into();
+            }
+        });
+        change(stage, a);
+        stage.sleep(20_000);
+    });
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn hint_dropped_for_a_concurrent_put() {
+    assert_false_overwrite_is_caught(|stage, owner| {
+        stage.add_sibling(&stage.key("alice").via(owner), "tea");
+    });
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn hint_dropped_for_a_delete() {
+    assert_false_overwrite_is_caught(|stage, owner| {
+        stage.replace(&stage.key("alice").via(owner), None);
     });
 }
 
