@@ -94,9 +94,6 @@ pub struct StoreReport {
     /// Whether the store has failed so often, or for so long, that other stores should take its replicas.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unreliable: bool,
-    /// If a full disk keeps the store behind: its space for new replicas once it has deleted the replaceable ones.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bytes_if_emptied: Option<u64>,
     /// Whether the store's map may belong to a history that a rollback has undone. It then needs a higher epoch.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub doubts_map: bool,

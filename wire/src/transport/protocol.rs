@@ -69,13 +69,15 @@ pub enum Feature {
     CommitTimes,
     /// The meta message that asks a store for a report.
     RollCall,
+    /// A full replica may discard its stale tree. An earlier release would take that tree for an empty one.
+    DiscardedTrees,
 }
 
 impl Feature {
     /// Returns the active version from which the cluster uses the feature.
     pub const fn version(self) -> u16 {
         match self {
-            Feature::UpdateStamps | Feature::CommitTimes | Feature::RollCall => 12,
+            Feature::UpdateStamps | Feature::CommitTimes | Feature::RollCall | Feature::DiscardedTrees => 12,
             Feature::SizeLimits => 11,
             Feature::BackupTime | Feature::LeaderEviction | Feature::ReadSnapshots | Feature::Transactions => 11,
         }

@@ -202,7 +202,6 @@ fn meta_messages_of_release_0_2() -> [(MetaMessage, &'static str); 5] {
         free_bytes: Some(6),
         awaits_redundancy: true,
         is_unreliable: true,
-        bytes_if_emptied: Some(7),
         doubts_map: true,
         doubts_ids: true,
         ..StoreReport::default()
@@ -216,7 +215,7 @@ fn meta_messages_of_release_0_2() -> [(MetaMessage, &'static str); 5] {
                 "client_address":null,"weight":100,"rack":"","stores":2,"versions":[10,11],
                 "key":"abababababababababababababababababababababababababababababababab"},
                 "reset_token":null,"settled":[],"sizes":[],"keyspace_sizes":[{"keyspace":3,"shard":"s1.2","bytes":9}],
-                "incoming":[],"free_bytes":6,"awaits_redundancy":true,"is_unreliable":true,"bytes_if_emptied":7,
+                "incoming":[],"free_bytes":6,"awaits_redundancy":true,"is_unreliable":true,
                 "doubts_map":true,"doubts_ids":true}}"#,
         ),
         (

@@ -112,7 +112,6 @@ pub fn meta() -> Vec<Vec<u8>> {
         space: None,
         awaits_redundancy: true,
         is_unreliable: true,
-        bytes_if_emptied: None,
         rewriting: vec![shard],
     };
     let messages = [

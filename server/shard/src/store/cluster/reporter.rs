@@ -119,7 +119,6 @@ impl ClusterHandler<'_> {
             Some((state.shard, received, total))
         });
         let mut report = StoreReport {
-            bytes_if_emptied: None,
             epoch: map.epoch,
             profile: (listed.as_ref() != Some(&self.env.config.profile)).then(|| self.env.config.profile.clone()),
             reset_token: self.env.reset_token,

@@ -16,10 +16,9 @@ use ringkv_storage::disk::Disk;
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody};
+use ringkv_wire::protocol::Feature;
 use std::collections::BTreeSet;
 
-/// The active version from which no node can return to a release that takes a discarded tree for an empty one.
-const DISCARD_VERSION: u16 = 12;
 /// The shortest interval between two requests of one replica, ns. It is random up to twice that, because the leader's
 /// store answers only a few simultaneous requests.
 const REQUEST_INTERVAL_NS: u64 = 2_000_000_000;
@@ -74,7 +73,7 @@ impl SnapshotHandler<'_> {
         // A flush point at the applied index lets the WAL recycle the entries of the memtable.
         let at = replica.flush_point();
         let is_stale = replica.raft.needs_snapshot(index, term) && !replica.is_leader() && replica.seal().is_none();
-        let can_record = self.env.map.version >= DISCARD_VERSION
+        let can_record = self.env.map.has_feature(Feature::DiscardedTrees)
             && is_discarded(&at, 0)
             && at.index >= state.tree.flushed_index()
             && self.env.failed.is_none();
