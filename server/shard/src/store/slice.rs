@@ -10,6 +10,8 @@
 pub(super) const REQUEST_COST: usize = 1 << 10;
 /// Looking up one key.
 pub(super) const LOOKUP_COST: usize = 1536;
+/// Probing the filter of one more sorted run, which usually misses the CPU caches.
+const RUN_COST: usize = 512;
 /// Starting one page of a scan.
 pub(super) const PAGE_COST: usize = 12 << 10;
 /// Sending to one connection.
@@ -22,6 +24,13 @@ pub(super) const OPERATION_COST: usize = 1280;
 const SATURATED_ITERATIONS: u32 = 64;
 /// The number of iterations in a row that may leave committed entries before applying gets more time.
 pub(super) const APPLY_ITERATIONS: u32 = 8;
+
+/// Returns the cost of looking up one key in a tree of `runs` sorted runs.
+#[inline]
+pub(super) fn lookup_cost(runs: usize) -> usize {
+    // A lookup ends at the first run that has the key, so further runs add little.
+    LOOKUP_COST + runs.saturating_sub(1).min(3) * RUN_COST
+}
 
 /// One stage's part of the slice.
 #[derive(Default)]
