@@ -53,6 +53,17 @@ impl Health {
         map.has_eventual_pool() && !map.is_expelled(node) && !self.delivered.contains(&node)
     }
 
+    /// Returns whether the move of `shard` should give up its destination `joining` because of disk space.
+    ///
+    /// A move usually waits for a destination that is down. A shard has only one move at a time, so that wait would
+    /// keep its replica on a node that is filling up.
+    pub fn needs_other_destination(&self, shard: &ShardInfo, joining: &ReplicaInfo) -> bool {
+        let node = joining.store.node;
+        let is_absent = self.is_complete && self.down.contains(&node);
+        let is_urgent = shard.previous().any(|replica| self.crowded.contains(&replica.store.node));
+        shard.id != ShardId::META && (self.full.contains(&node) || (is_absent && is_urgent))
+    }
+
     pub fn is_damaged(&self, shard: &ShardInfo, replica: &ReplicaInfo) -> bool {
         self.damaged.contains(&(shard.id, replica.member()))
     }

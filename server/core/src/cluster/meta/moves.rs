@@ -186,7 +186,8 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
         // Draining the destination is the operator's way to end a move that is stuck. A move that was reversed once
         // returns to the source, which is often draining or full itself.
         let is_unwanted = |joining: &ReplicaInfo| {
-            let is_closed = is_full(joining) || state_of(map, joining) == Some(NodeState::Draining);
+            let is_closed =
+                health.needs_other_destination(shard, joining) || state_of(map, joining) == Some(NodeState::Draining);
             !is_usable(joining) || (joining.id.0 == shard.revision && is_closed)
         };
         let is_stuck = with_role(shard, ReplicaRole::Joining).is_some_and(is_unwanted);

@@ -38,6 +38,7 @@ fn seeds_that_have_found_bugs_pass() {
         (9_002_045, "a second reversal returns to a full destination"),
         (9_002_047, "a second reversal returns to a full destination"),
         (9_002_074, "a cancelled move drops a voter that only lacks space"),
+        (9_010_177, "a move from a full node waits for a destination that is down"),
     ];
     for (seed, finding) in findings {
         let outcome = run(seed, &Options { disk_space: true, ..Options::default() });
