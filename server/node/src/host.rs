@@ -201,4 +201,8 @@ impl Host for NodeHost {
     fn stalls(&self) -> Option<Stalls> {
         Some(with_backend!(self, |backend| backend.scheduler.stalls()))
     }
+
+    fn clear_recent_stalls(&self) {
+        with_backend!(self, |backend| backend.scheduler.clear_recent_stalls());
+    }
 }

@@ -127,6 +127,8 @@ pub trait Host: 'static {
     fn stalls(&self) -> Option<Stalls> {
         None
     }
+    /// Keeps the work so far out of the recent figures of [`Host::stalls`].
+    fn clear_recent_stalls(&self) {}
 }
 
 /// The generic methods of every [`Host`], which a trait object cannot have.

@@ -152,6 +152,7 @@ async fn serve(host: &SharedHost, store: Store, handle: &StoreHandle) -> Option<
     handle.attach(Rc::new(move || waker.wake()), view);
     let mut until_ns = host.boot_ns();
     store.borrow_mut().env.timing.schedule_wake(until_ns);
+    let mut is_first_iteration = true;
     let exit = loop {
         let mut wait = pin!(host.wait(until_ns));
         poll_fn(|cx| {
@@ -161,6 +162,10 @@ async fn serve(host: &SharedHost, store: Store, handle: &StoreHandle) -> Option<
         .await;
         let mut store = store.borrow_mut();
         until_ns = store.run_once();
+        if std::mem::take(&mut is_first_iteration) {
+            // The replay of the logs is a part of the start, and tells nothing about the store's latency.
+            host.clear_recent_stalls();
+        }
         if let Some(exit) = store.exit.clone() {
             store.net.close(host);
             break Some(exit);

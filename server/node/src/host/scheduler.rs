@@ -103,6 +103,10 @@ impl CoreScheduler {
         })
     }
 
+    pub fn clear_recent_stalls(&self) {
+        self.meter.borrow_mut().clear_recent(clock::boot_ns(), clock::thread_cpu_ns());
+    }
+
     pub fn stalls(&self) -> Stalls {
         self.meter.borrow().report(clock::boot_ns())
     }

@@ -12,6 +12,8 @@ pub(super) const REQUEST_COST: usize = 1 << 10;
 pub(super) const LOOKUP_COST: usize = 1536;
 /// Probing the filter of one more sorted run, which usually misses the CPU caches.
 const RUN_COST: usize = 512;
+/// Starting the lookup of a key that has missed the block cache.
+pub(super) const MISS_COST: usize = 6 << 10;
 /// Starting one page of a scan.
 pub(super) const PAGE_COST: usize = 12 << 10;
 /// Sending to one connection.

@@ -99,6 +99,14 @@ impl StallMeter {
         }
     }
 
+    /// Starts the recent figures anew. The work so far counts only toward the totals.
+    pub fn clear_recent(&mut self, now_ns: u64, cpu_clock_ns: u64) {
+        self.end_stretch(now_ns, || cpu_clock_ns);
+        self.begin_stretch(now_ns, || cpu_clock_ns);
+        self.current = Period { began_ns: now_ns, ..Period::default() };
+        self.previous = self.current;
+    }
+
     fn take_reading(&mut self, now_ns: u64, cpu_clock_ns: u64) {
         self.cpu_clock_ns = cpu_clock_ns;
         self.next_reading_ns = now_ns + READING_NS;
@@ -169,6 +177,15 @@ mod tests {
             assert_eq!((stalls.over_500us, stalls.late_ns, stalls.off_cpu_ns), (1, 2 * MS, 0));
             assert_eq!(stalls.recent.longest_cause, recent_cause);
         }
+    }
+
+    #[test]
+    fn replay_at_the_start_counts_only_toward_the_totals() {
+        let mut meter = StallMeter::new(0, 0);
+        meter.clear_recent(200 * MS, 200 * MS);
+        meter.end_stretch(202 * MS, || 202 * MS);
+        let stalls = meter.report(202 * MS);
+        assert_eq!((stalls.late_ns, stalls.recent.longest_ns), (200 * MS, 2 * MS));
     }
 
     #[test]

@@ -11,12 +11,14 @@ use crate::store::handlers::ReadHandler;
 use crate::store::meter::Access;
 use crate::store::net::{Insertions, ReplyTo};
 use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
+use crate::store::slice;
 use bytes::Bytes;
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::stream::{self, StreamExt};
 use ringkv_core::share::{Shares, Tenant};
 use ringkv_core::transaction::{Claim, KeyLock, Wait};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::throttle::scheduler::Activity;
+use ringkv_storage::throttle::yield_budget::yield_now;
 use ringkv_storage::tree::{Lookup, LookupKey, Value};
 use ringkv_wire::limits;
 use ringkv_wire::msg::client::{
@@ -27,12 +29,15 @@ use ringkv_wire::msg::query::Query;
 use ringkv_wire::status::Status;
 use ringkv_wire::value::{self, ttl_left};
 use std::cell::{Cell, RefCell};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 /// Maximum number of disk read tasks per store. Further reads that need the disk are rejected as busy. The engine
 /// limits the blocks in flight, so this bounds only the requests that wait.
 const DISK_READS_MAX: usize = 4096;
+/// The number of lookups that a task starts between two yields.
+const LOOKUPS_PER_YIELD: usize = 32;
 /// A task may always hold one value up to this size.
 const SMALL_VALUE_BYTES: usize = 64 << 10;
 /// Maximum size of one shard's reply. Values that do not fit get `Retry`, and the client requests them again.
@@ -200,6 +205,7 @@ impl ReadHandler<'_> {
             header.status = Status::Busy;
             return self.replies().reject_with(read.reply_to, header);
         }
+        self.net.spend(reply.misses.len() * slice::MISS_COST);
         self.read_from_disk(slot, header, read.clone(), keys, (reply, held));
     }
 
@@ -462,7 +468,12 @@ impl DiskReadResults {
     ) -> DiskReadResults {
         let mut awaits_first_key = reply.misses.first().is_some_and(|miss| miss.position == 0);
         let mut results = DiskReadResults { has_progress: !reply.hits.is_empty(), reply, unreadable: 0, held };
-        let mut gets = gets.into_iter().collect::<FuturesUnordered<_>>();
+        let pauses = stream::iter(0..gets.len()).then(|started| async move {
+            if started > 0 && started.is_multiple_of(LOOKUPS_PER_YIELD) {
+                yield_now().await;
+            }
+        });
+        let mut gets = pin!(pauses.zip(stream::iter(gets)).map(|((), get)| get).buffer_unordered(usize::MAX));
         let mut is_full = false;
         while (awaits_first_key || !is_full)
             && let Some((miss, got)) = gets.next().await
