@@ -158,7 +158,8 @@ pub struct Args {
     /// Prints throughput and latency once per second.
     #[arg(long, help_heading = "Output")]
     pub per_second: bool,
-    /// Prints the mean latency per key by stage: client queue, network and store. Also prints the client's CPU time.
+    /// Prints the mean latency per key by stage (client queue, network and scheduling, store), and the client's CPU
+    /// time.
     #[arg(long, help_heading = "Output")]
     pub breakdown: bool,
     /// Prints this machine's stalls, scheduling delays and fdatasync times, even if they do not explain the p99.

@@ -15,12 +15,13 @@ Usage: kvbench [OPTIONS] [PHASE]...   run the phases [default: load get]
 Phases: load, get, put, mixed, delete, scan, cas, ycsb-a to ycsb-f, and more
 
   --seeds HOST:PORT   Nodes of the cluster [default: 127.0.0.1:7400]
+  --keyspace NAME     An existing keyspace to write to [default: kvbench]
   --target URL        Another system, such as redis://HOST:PORT
   --keys N            Number of keys [default: 100000]
   --value-bytes N     Size of each value [default: 100]
   --batch N           Keys per call [default: 1]
   --tasks N           Concurrent callers [default: 64; 1024 at a fixed rate]
-  --seconds S         Duration of each phase [default: 10]
+  --seconds S         Time per phase, except load and verify [default: 10]
   --rate KEYS/S       Offer a fixed rate, such as 50k
   --diagnostics       Always show the delays that this machine causes
   --json FILE         Also write the results as JSON

@@ -232,7 +232,8 @@ async fn run_ringkv(spec: &RunSpec<'_>) -> anyhow::Result<Report> {
             run_on(&builder, spec).await?
         }
     };
-    report.conditions.extra.extend(cluster_info(&map, report.conditions.clients * usize::from(spec.args.connections)));
+    let connections_per_store = report.conditions.clients * usize::from(spec.args.connections);
+    report.conditions.extra.extend(cluster_info(&map, &keyspace, connections_per_store));
     match &eventual {
         Some(connector) => report.conditions.extra.extend(quorums::conditions(connector)),
         None => drop(report.conditions.extra.insert("read_level".to_owned(), Value::from(level.to_string()))),
@@ -305,13 +306,14 @@ fn format_second(name: &str, rate: Option<f64>, second: &SecondReport) -> String
     )
 }
 
-/// Describes the cluster for the report. `connections_per_store` is the maximum across all clients.
-fn cluster_info(map: &ClusterMap, connections_per_store: usize) -> BTreeMap<String, Value> {
+/// Describes the cluster and the shards of `keyspace`. `connections_per_store` is the maximum across all clients.
+fn cluster_info(map: &ClusterMap, keyspace: &str, connections_per_store: usize) -> BTreeMap<String, Value> {
     let stores: usize = map.nodes.iter().map(|node| usize::from(node.stores)).sum();
+    let pool = map.keyspace(keyspace).map(|info| info.pool);
     let counts = [
         ("nodes", map.nodes.len()),
         ("stores", stores),
-        ("shards", map.serving_shards().filter(|shard| shard.id != ringkv_wire::ids::ShardId::META).count()),
+        ("shards", map.serving_shards().filter(|shard| Some(shard.id.pool()) == pool).count()),
         ("connections_at_most", connections_per_store * stores),
     ];
     counts.map(|(name, count)| (name.to_owned(), Value::from(count))).into()

@@ -117,7 +117,7 @@ pub struct PhaseReport {
 pub struct Breakdown {
     /// Time queued in the client before the key was sent.
     pub queued: f64,
-    /// Time in the network in both directions, including both kernels and the socket buffers.
+    /// The rest of the round trip: the network, both kernels, and the wait until each side polls its socket.
     #[serde(rename = "way")]
     pub network: f64,
     /// Time in the store, from the event-loop iteration that received the request to the reply.
@@ -142,7 +142,11 @@ impl Breakdown {
     pub fn line(&self, phase: &str) -> String {
         let all = self.queued + self.network + self.store;
         let part = |name: &str, us: f64| format!("{name} {} ({:.0}%)", micros(us), 100.0 * us / all);
-        let parts = [part("client queue", self.queued), part("network", self.network), part("store", self.store)];
+        let parts = [
+            part("client queue", self.queued),
+            part("network and scheduling", self.network),
+            part("store", self.store),
+        ];
         let retries = if self.retries > 0 { format!("; retried: {} keys", self.retries) } else { String::new() };
         format!("{phase}, mean per key: {}: {}{retries}", micros(all), parts.join(", "))
     }
@@ -320,7 +324,7 @@ mod tests {
         let breakdown = Breakdown::from_stages(stages, 3).unwrap();
         assert_eq!(breakdown, Breakdown { queued: 10.0, network: 50.0, store: 40.0, retries: 3 });
         let line = breakdown.line("get");
-        assert!(line.contains("100 us") && line.contains("network 50 us (50%)"), "{line}");
+        assert!(line.contains("100 us") && line.contains("network and scheduling 50 us (50%)"), "{line}");
         assert!(line.ends_with("retried: 3 keys"), "{line}");
         assert_eq!(Breakdown::from_stages(LatencyBreakdown::default(), 0), None);
     }

@@ -52,7 +52,8 @@ fn fmt_workload(conditions: &Environment, phases: &[PhaseReport], f: &mut fmt::F
         let value = extra.get(name)?;
         Some(format!("{name} {}", value.as_str().map_or_else(|| value.to_string(), str::to_owned)))
     };
-    let facts: Vec<_> = ["keyspace", "nodes", "stores", "shards", "read_level"].into_iter().filter_map(fact).collect();
+    let names = ["keyspace", "mode", "nodes", "stores", "shards", "read_level", "read_quorum", "write_quorum"];
+    let facts: Vec<_> = names.into_iter().filter_map(fact).collect();
     if !facts.is_empty() {
         writeln!(f, "Cluster: {}", facts.join(", "))?;
     }

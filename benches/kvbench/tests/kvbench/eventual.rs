@@ -58,6 +58,8 @@ fn eventual_keyspaces_of_every_type_run_the_phases_that_fit() {
         cluster.wait_for_keyspace(name);
         let report = cluster.bench(&format!("--keyspace {name} load get put ycsb-a ycsb-f verify --batch 4 -r 2 -w 2"));
         assert_eq!(report["conditions"]["resolve"], name, "{report}");
+        assert_eq!(report["conditions"]["mode"], "eventual", "{report}");
+        assert_eq!(report["conditions"]["shards"], 1, "{report}");
     }
     cluster.bench("--keyspace counter increment verify --prefix k");
     for name in ["siblings", "lww", "set"] {

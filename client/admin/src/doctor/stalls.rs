@@ -18,7 +18,6 @@ pub fn check(survey: &Survey, findings: &mut Findings) {
     for status in survey.replies.values().flatten() {
         if let Some(stalls) = &status.stalls
             && !stalls.is_debug_build
-            && stalls.recent.period_ms >= PERIOD_MS_MIN
         {
             check_store(status.store, &stalls.recent, findings.of(Check::Cpu));
         }
@@ -26,6 +25,13 @@ pub fn check(survey: &Survey, findings: &mut Findings) {
 }
 
 fn check_store(store: StoreId, recent: &RecentStalls, mut out: Reporter<'_>) {
+    if recent.period_ms < PERIOD_MS_MIN {
+        let problem = "A store has just started, so its stalls are not measured yet.";
+        let remedy = "Run `kvctl doctor` again after a minute under load.";
+        let observed = format!("running for less than {} s", PERIOD_MS_MIN / 1_000);
+        out.add(Severity::Note, problem, remedy).on(store, observed);
+        return;
+    }
     let percent = |ns: u64| 100.0 * (ns as f64 / 1e6) / recent.period_ms as f64;
     let share = |ns| format!("{:.1}% of the last {} s", percent(ns), recent.period_ms / 1_000);
     let longest_ms = recent.longest_ns as f64 / 1e6;
@@ -71,6 +77,7 @@ mod tests {
         assert_eq!(observed(&noisy, false), ["The machine: 2.0% of the last 100 s"]);
         assert!(observed(&quiet, false).is_empty());
         assert!(observed(&slow, true).is_empty());
-        assert!(observed(&RecentStalls { period_ms: 5_000, ..slow }, false).is_empty());
+        let early = observed(&RecentStalls { period_ms: 5_000, ..slow }, false);
+        assert!(early.len() == 1 && early[0].contains("not measured yet"), "{early:?}");
     }
 }
