@@ -24,12 +24,12 @@ static POOL: Mutex<Pool> = Mutex::new(Pool { free: Vec::new(), pages: 0 });
 
 /// Takes a buffer of [`HUGE_BUF_BYTES`] with arbitrary contents, if one is available.
 ///
-/// With `may_grow`, an empty pool allocates another huge page. In a process without a page pool, its first
+/// With `may_grow`, an empty pool allocates another huge page. If the page pool is off or idle, its first
 /// access can take milliseconds, which is acceptable for a table write but not for a WAL append.
 pub(super) fn take(may_grow: bool) -> Option<HugeBuf> {
     let mut pool = POOL.lock().unwrap_or_else(PoisonError::into_inner);
     if may_grow && pool.free.is_empty() && pool.pages < HUGE_PAGES_MAX && !cfg!(miri) {
-        let chunk = PAGE_POOL.allocate(HUGE_PAGE_BYTES);
+        let chunk = PAGE_POOL.allocate_unless_idle(HUGE_PAGE_BYTES);
         if chunk.as_ref().is_some_and(|chunk| !chunk.is_reusable) {
             // The page pool had no huge page ready, and now prepares one for a later call.
             return None;

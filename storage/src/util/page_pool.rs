@@ -174,6 +174,12 @@ impl PagePool {
         }
     }
 
+    /// Like [`PagePool::allocate`], but returns `None` instead of making an idle pool fill up.
+    pub(crate) fn allocate_unless_idle(&self, bytes: usize) -> Option<Chunk> {
+        let is_idle = self.lock().allocations == 0;
+        if is_idle { None } else { self.allocate(bytes) }
+    }
+
     /// Passes `chunk` to the pool's thread, or unmaps it if there is no such thread or it is far behind.
     pub(crate) fn free(&self, chunk: Chunk) {
         if !self.is_served.load(Relaxed) {
