@@ -94,8 +94,11 @@ impl<'b> SectorWriter<'b> {
 
     /// Pads the batch with zeros, writes its `header`, and seals the remaining sectors.
     pub(super) fn finish(mut self, header: &[u8]) {
-        let unfilled = self.sectors[self.filled_bytes / PAYLOAD_BYTES..].as_flattened_mut();
-        unfilled[self.filled_bytes % PAYLOAD_BYTES..].fill(0);
+        let mut from = self.filled_bytes % PAYLOAD_BYTES;
+        for sector in &mut self.sectors[self.filled_bytes / PAYLOAD_BYTES..] {
+            sector[from..].fill(0);
+            from = 0;
+        }
         self.seal_before(self.sectors.len());
         self.sectors[0][..header.len()].copy_from_slice(header);
         seal(&mut self.sectors[0], self.number, self.first_index, true, self.seed);
