@@ -96,7 +96,7 @@ impl<'b> SectorWriter<'b> {
     pub(super) fn finish(mut self, header: &[u8]) {
         let mut from = self.filled_bytes % PAYLOAD_BYTES;
         for sector in &mut self.sectors[self.filled_bytes / PAYLOAD_BYTES..] {
-            sector[from..].fill(0);
+            sector[from..PAYLOAD_BYTES].fill(0);
             from = 0;
         }
         self.seal_before(self.sectors.len());
