@@ -246,7 +246,7 @@ canaries! {
     compacted_turned_into_an_empty_reply, "compacted turned into an empty reply", (4, 10), &["skipped the write"],
         || edit_queries(Edit::Poll(queries::hide_compacted::<1>));
     #[ignore = "run by .ci/long canaries"]
-    watch_stuck_at_a_compacted_record, "watch stuck at a compacted record", (2, 10), &["lacks the write"],
+    watch_stuck_at_a_compacted_record, "watch stuck at a compacted record", (4, 10), &["lacks the write"],
         || edit_queries(Edit::Poll(queries::hide_compacted::<0>));
     compacted_within_the_retention, "compacted within the retention", (0, 5), &["without a cause"],
         || edit_queries(Edit::Poll(queries::lose_record));
