@@ -42,7 +42,7 @@ impl CallTable {
         Some((*times, progress.first_mut()?.as_mut()?))
     }
 
-    /// Returns what a request carries of a pending call in either form.
+    /// Returns the request fields of a pending call, whether compact or general.
     #[inline]
     pub fn key_and_update(&self, call: CallId) -> Option<(&[u8], Option<&Update>)> {
         match &self.table.get(call.0)?.payload {

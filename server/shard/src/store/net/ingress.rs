@@ -147,7 +147,7 @@ impl Net {
         self.ingress.unread = Some(read);
     }
 
-    /// Queues what is left of the input of `conn`, which [must wait](Net::must_wait).
+    /// Queues the remaining input of `conn`, which [must wait](Net::must_wait).
     pub(crate) fn defer_rest(&mut self, conn: ConnId) {
         let read = self.ingress.unread.take();
         let bytes = self.conns.undecoded_bytes(conn) + read.as_ref().map_or(0, |read| read.message_bytes);
