@@ -173,9 +173,6 @@ canaries! {
     lease_never_expires, "lease never expires", (0, 120), STALE_READ,
         || with_context(EndlessLease::new);
     #[ignore = "run by .ci/long canaries"]
-    stale_read_after_a_pause, "stale read after a pause", (11, 120), STALE_READ,
-        || always(|| ClientsFirst::new(true));
-    #[ignore = "run by .ci/long canaries"]
     clock_drift_beyond_the_bound, "clock drift beyond the bound", (5, 120), STALE_READ,
         || with_context(|ctx| SlowClock::new(&ctx, 4));
     #[ignore = "run by .ci/long canaries"]

@@ -1,10 +1,13 @@
-//! Scripted membership tests that edit messages. The store must tolerate delayed and dropped ones, and the checker must
-//! catch a forged map.
+//! Scripted tests that edit messages and clocks. The store must tolerate delayed and dropped messages, and the checkers
+//! must catch a forged map and a stopped clock.
 
-use crate::harness::Setup;
+use crate::canaries::raft::time::ClientsFirst;
+use crate::harness::{SHARD, Setup};
+use kvsim::model::VIOLATION;
 use kvsim::world::flaw::{Flaw, always, flawed_runner};
 use ringkv_wire::ids::{NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::admin::Command;
+use ringkv_wire::msg::client::ReadLevel;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::PeerMessage;
 use std::cell::{Cell, RefCell};
@@ -164,4 +167,38 @@ fn reused_replica_id_is_caught() {
         harness.admin(command);
         harness.settle();
     }
+}
+
+/// Pauses the leader until its successor has overwritten a key. A read of that key is the first input after the pause.
+/// Few random runs have that order, so this canary has a script.
+fn read_from_a_paused_leader(clock_stops: bool) {
+    let runner = flawed_runner(always(move || ClientsFirst::new(clock_stops)));
+    let harness = Setup { runner, ignored_violations: &[VIOLATION], ..Setup::default() }.start();
+    let reader = harness.new_caller(harness.cluster.net.add_machine());
+    let start_read = || {
+        let reader = reader.clone();
+        harness.spawn(async move { reader.get("k0", 10_000, ReadLevel::Linearizable).await })
+    };
+    assert!(harness.wait_for(start_read()));
+    let leader = harness.leader(SHARD);
+    harness.cluster.pause(leader, true);
+    assert!(harness.put("k0", 10));
+    assert_ne!(harness.leader(SHARD), leader);
+    let read = start_read();
+    harness.sleep(20);
+    assert!(read.borrow().is_none(), "the read must wait for the paused leader");
+    harness.cluster.pause(leader, false);
+    assert!(harness.wait_for(read));
+    harness.check_history();
+}
+
+#[test]
+fn lease_expires_during_a_pause() {
+    read_from_a_paused_leader(false);
+}
+
+#[test]
+#[should_panic(expected = "key k0: not linearizable")]
+fn stale_read_after_a_pause_is_caught() {
+    read_from_a_paused_leader(true);
 }
