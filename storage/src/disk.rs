@@ -260,6 +260,16 @@ impl DiskBuf {
         buf.truncate(pages);
         DiskBuf(Backing::Heap(buf))
     }
+    /// Like [`DiskBuf::zeroed`], but awaits `pause` after every `step_bytes`, because touching new memory is slow.
+    pub(crate) async fn zeroed_in_steps(bytes: usize, step_bytes: usize, pause: impl AsyncFn()) -> DiskBuf {
+        let pages = bytes.div_ceil(ALIGN);
+        let mut buf = Vec::with_capacity(pages);
+        while buf.len() < pages {
+            buf.resize(pages.min(buf.len() + step_bytes.div_ceil(ALIGN)), Page([0; ALIGN]));
+            pause().await;
+        }
+        DiskBuf(Backing::Heap(buf))
+    }
     /// Returns the length in bytes, a multiple of [`ALIGN`].
     pub fn len(&self) -> usize {
         size_of_val(self.0.pages())

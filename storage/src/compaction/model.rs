@@ -3,26 +3,15 @@
 //! A table is a key range that holds a share of the range's keys. Time advances from one flush or finished compaction
 //! to the next. See `docs/design/load.md`.
 
-use super::activity::Load;
-use super::picker::{self, Backlog, Compaction, CompactionOptions, TableMeta};
+use super::picker::tests::{MIB, OPTIONS, meta};
+use super::picker::{self, Backlog, Compaction, TableMeta};
 use crate::limits::LAST_LEVEL;
 use crate::throttle::{self, Admission, LevelSizes};
-use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::splitmix::mix;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
-const OPTIONS: CompactionOptions = CompactionOptions {
-    runs_max: 8,
-    table_bytes: 8 * MIB,
-    table_bytes_max: u64::MAX,
-    full: false,
-    log_time_ms: 0,
-    load: Load::Heavy,
-    hold: None,
-};
 /// The time to serve and flush a written byte.
 const WRITE_NS_PER_BYTE: f64 = 10.0;
 
@@ -38,22 +27,8 @@ struct Table {
 
 impl Table {
     fn meta(&self) -> TableMeta<'_> {
-        TableMeta {
-            number: self.number,
-            level: self.level,
-            run: self.run,
-            bytes: self.bytes,
-            tombstones: 0,
-            reclaimable_bytes: 0,
-            hidden_bytes: 0,
-            expiring: None,
-            skip_cost: 0,
-            inherited_skip_cost: 0,
-            readable: true,
-            degraded: false,
-            smallest: (KeyspaceId(1), &self.bounds[0]),
-            largest: (KeyspaceId(1), &self.bounds[1]),
-        }
+        let keys = (self.bounds[0].as_slice(), self.bounds[1].as_slice());
+        TableMeta { bytes: self.bytes, ..meta(self.number, self.level, self.run, 0, keys) }
     }
 }
 

@@ -496,4 +496,4 @@ fn overlap(a: &TableMeta<'_>, b: &TableMeta<'_>) -> bool {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -11,6 +11,7 @@
 //! [`Block`] owns a verified one, and [`BlockView`] searches it.
 
 pub mod compression;
+pub(super) mod large;
 pub mod view;
 
 use crate::error::{StorageError, corruption};
@@ -89,6 +90,11 @@ pub(super) fn find_block_len(bytes: &[u8], id: &TableId, offset: u64) -> Option<
 pub(crate) fn compression_of(bytes: &[u8]) -> Option<Compression> {
     let (_, trailer) = Trailer::read_from_suffix(bytes).ok()?;
     Compression::from_kind(trailer.compression)
+}
+
+/// Returns the part of the stored block `bytes` that its checksum covers.
+fn checksummed(bytes: &[u8]) -> &[u8] {
+    &bytes[..bytes.len().saturating_sub(size_of::<U32>())]
 }
 
 /// Metadata of an entry that was added to a [`BlockBuilder`] and is not encoded yet.
@@ -258,10 +264,8 @@ impl BlockBuilder {
         out: &mut Vec<u8>,
     ) -> usize {
         assert!(!self.is_empty(), "cannot finish an empty block");
-        let prefix_bytes = self.shared_prefix_bytes.min(PREFIX_BYTES_MAX);
-        let base = self.version_range.map_or(0, |(min, _)| min);
         let start = out.len();
-        self.encode(prefix_bytes, base, out);
+        self.encode(out);
         // Reserve the trailer too, or appending it could move the value.
         out.reserve(value.len() + TRAILER_BYTES);
         out.extend_from_slice(value);
@@ -272,8 +276,8 @@ impl BlockBuilder {
         let count = self.entries.len();
         self.copy = (raw_bytes <= self.copy_bytes_max).then(|| Block {
             raw: Bytes::copy_from_slice(&out[start..]),
-            base_version: base,
-            prefix_bytes,
+            base_version: self.base_version(),
+            prefix_bytes: self.prefix_bytes(),
             count,
         });
         let mut compression = Compression::None;
@@ -283,31 +287,46 @@ impl BlockBuilder {
             compression = codec;
         }
         compressor.release_large_buffer();
-        let mut trailer = Trailer {
-            base_version: U64::new(base),
+        self.end(raw_bytes, compression, out);
+        let crc = id.checksum(offset, &out[start..]);
+        out.extend_from_slice(&crc.to_le_bytes());
+        out.len() - start
+    }
+
+    fn prefix_bytes(&self) -> usize {
+        self.shared_prefix_bytes.min(PREFIX_BYTES_MAX)
+    }
+
+    /// Returns the block's lowest version. Each entry stores its version as a delta from it.
+    fn base_version(&self) -> u64 {
+        self.version_range.map_or(0, |(min, _)| min)
+    }
+
+    /// Appends the trailer without its checksum, and resets the builder.
+    pub(super) fn end(&mut self, raw_bytes: usize, compression: Compression, out: &mut Vec<u8>) {
+        let trailer = Trailer {
+            base_version: U64::new(self.base_version()),
             raw_bytes: U32::new(u32::try_from(raw_bytes).expect("a block is smaller than 17 MiB")),
             count: U16::new(u16::try_from(self.entries.len()).expect("a 32 KiB block has under 2^16 entries")),
-            prefix_bytes: U16::new(prefix_bytes as u16),
+            prefix_bytes: U16::new(self.prefix_bytes() as u16),
             compression: compression.kind(),
             zero: [0; 3],
             crc: U32::new(0),
         };
         out.extend_from_slice(&trailer.as_bytes()[..TRAILER_BYTES - size_of::<U32>()]);
-        trailer.crc = U32::new(id.checksum(offset, &out[start..]));
-        out.extend_from_slice(trailer.crc.as_bytes());
         self.entries.clear();
         self.used = 0;
         self.last_offset = 0;
         self.version_range = None;
         self.header_bytes = 0;
-        out.len() - start
     }
 
     /// Appends the raw block: prefix, offsets, tags, entries.
     ///
-    /// The prefix, offsets and tags are adjacent because a search reads them first. `base` is the block's lowest
-    /// version, and each entry stores its version as a delta from it.
-    fn encode(&self, prefix_bytes: usize, base: u64, out: &mut Vec<u8>) {
+    /// The prefix, offsets and tags are adjacent because a search reads them first.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        let prefix_bytes = self.prefix_bytes();
+        let base = self.base_version();
         let offsets = out.len() + prefix_bytes;
         out.extend_from_slice(&self.bytes[..prefix_bytes]);
         out.resize(offsets + self.entries.len() * size_of::<u16>(), 0);
@@ -350,13 +369,24 @@ impl Block {
     /// # Errors
     /// [`StorageError::Corruption`] if the checksum does not match, decompression fails, or the entries are malformed.
     pub fn verify(bytes: Bytes, id: &TableId, offset: u64, path: &str) -> Result<Block, StorageError> {
+        let crc = id.checksum(offset, checksummed(&bytes));
+        Block::verify_with(bytes, crc, offset, path, Compression::decompress)
+    }
+
+    /// Like [`Block::verify`], given the computed checksum `crc` and a replacement for [`Compression::decompress`].
+    fn verify_with(
+        bytes: Bytes,
+        crc: u32,
+        offset: u64,
+        path: &str,
+        decompress: impl FnOnce(Compression, &[u8], usize) -> Option<Vec<u8>>,
+    ) -> Result<Block, StorageError> {
         let corrupt = |expected: &str, got: String| corruption(path, offset, expected, got);
         let Some(stored_bytes) = bytes.len().checked_sub(TRAILER_BYTES) else {
             return Err(corrupt("a block", format!("{} bytes", bytes.len())));
         };
         let trailer =
             Trailer::read_from_bytes(&bytes[stored_bytes..]).map_err(|_| corrupt("a trailer", "none".into()))?;
-        let crc = id.checksum(offset, &bytes[..bytes.len() - size_of::<U32>()]);
         if crc != trailer.crc.get() {
             return Err(corrupt(&format!("crc {:#010x}", trailer.crc.get()), format!("{crc:#010x}")));
         }
@@ -371,7 +401,7 @@ impl Block {
         }
         let raw = match compression {
             Compression::None => (stored_bytes == raw_bytes).then(|| bytes.slice(..stored_bytes)),
-            codec => codec.decompress(&bytes[..stored_bytes], raw_bytes).map(Bytes::from),
+            codec => decompress(codec, &bytes[..stored_bytes], raw_bytes).map(Bytes::from),
         };
         let Some(raw) = raw else {
             return Err(corrupt(&format!("{raw_bytes} bytes after decoding ({compression:?})"), "invalid data".into()));

@@ -4,11 +4,12 @@ use crate::disk::{ALIGN, HUGE_BUF_BYTES};
 use crate::key::{Record, TreeKey};
 use crate::sst::TableId;
 use crate::sst::block::compression::{Compression, Compressor};
-use crate::sst::block::{BLOCK_TARGET_MAX, Block, BlockBuilder, LARGE_BLOCK_BYTES};
+use crate::sst::block::{BLOCK_TARGET_MAX, Block, BlockBuilder, LARGE_BLOCK_BYTES, TRAILER_BYTES};
 use crate::sst::filter::FilterBuilder;
 use crate::sst::footer::{FOOTER_BYTES, Footer, Section, TABLE_VERSION, TABLE_VERSION_NO_TTL};
 use crate::sst::index::{IndexBuilder, shared_prefix_len};
 use crate::sst::properties::{ExpirySampler, Properties};
+use crate::throttle::yield_budget::YieldBudget;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::ring::hash::key_hash;
 
@@ -44,6 +45,15 @@ pub struct TableBuilder {
     filter_output: Option<SectionOutput>,
     blocks: usize,
     filter_partitions: u32,
+}
+
+/// The block of one large value. Its stored form is `head`, `value`, `trailer` and their checksum.
+pub(super) struct LargeBlock<'v> {
+    pub offset: u64,
+    pub head: Vec<u8>,
+    /// Empty if the block is compressed. `head` then has the whole frame.
+    pub value: &'v [u8],
+    pub trailer: Vec<u8>,
 }
 
 /// A section that is appended to the output in parts.
@@ -102,6 +112,48 @@ impl TableBuilder {
     /// # Panics
     /// If `key` is not greater than the previous key, or if [`BlockBuilder::add`] rejects the record.
     pub fn add(&mut self, key: TreeKey<'_>, record: &Record<'_>) {
+        if self.add_entry(key, record) {
+            self.close_block(record.value.unwrap_or_default());
+        }
+    }
+
+    /// Like [`TableBuilder::add`], for a large value, which is neither copied nor offered to the block cache.
+    ///
+    /// The caller must next pass the stored form of the result to [`TableBuilder::append`].
+    pub(super) async fn add_large<'v>(
+        &mut self,
+        key: TreeKey<'_>,
+        record: &Record<'v>,
+        budget: &mut YieldBudget,
+    ) -> LargeBlock<'v> {
+        let fills_block = self.add_entry(key, record);
+        assert!(fills_block, "a large value must have its own block");
+        let offset = self.place_block();
+        let mut head = Vec::new();
+        self.block.encode(&mut head);
+        let mut value = record.value.unwrap_or_default();
+        let raw_bytes = head.len() + value.len();
+        let mut compression = Compression::None;
+        let frame = self.compressor.compress_large([head.as_slice(), value], budget).await;
+        if let Some(frame) = frame {
+            head = frame;
+            value = &[];
+            compression = Compression::Zstd;
+        }
+        let mut trailer = Vec::new();
+        self.block.end(raw_bytes, compression, &mut trailer);
+        self.index_block(offset, head.len() + value.len() + TRAILER_BYTES);
+        LargeBlock { offset, head, value, trailer }
+    }
+
+    /// Appends the next bytes of a [`LargeBlock`] to the output.
+    pub(super) fn append(&mut self, bytes: &[u8]) {
+        self.out.extend_from_slice(bytes);
+    }
+
+    /// Adds a record to the block. Returns `true`, and leaves out the value, if the record fills a block by itself.
+    #[inline(always)]
+    fn add_entry(&mut self, key: TreeKey<'_>, record: &Record<'_>) -> bool {
         let last = self.block.last_key().unwrap_or_else(|| self.properties.largest());
         assert!(self.is_empty() || last < key, "keys must be added in strictly ascending order");
         let hash = key_hash(key.0, key.1);
@@ -121,9 +173,7 @@ impl TableBuilder {
         self.filter.add(self.id.filter_hash(hash));
         self.properties.add_deferring_largest(key, record);
         self.expiries.add(key.1.len() + record.value.map_or(0, <[u8]>::len), record.expiry_ms);
-        if fills_block {
-            self.close_block(record.value.unwrap_or_default());
-        }
+        fills_block
     }
 
     /// Returns whether no record has been added.
@@ -137,6 +187,14 @@ impl TableBuilder {
 
     /// Ends the block. `value` is the value of its last record, if the block builder has not copied it.
     fn close_block(&mut self, value: &[u8]) {
+        let offset = self.place_block();
+        let bytes = self.block.finish_with_value(value, (&self.id, offset), &mut self.compressor, &mut self.out);
+        self.copies.extend(self.block.copy.take().map(|copy| (self.blocks, copy)));
+        self.index_block(offset, bytes);
+    }
+
+    /// Records the last key of the current block, prepares the output for it, and returns its file offset.
+    fn place_block(&mut self) -> u64 {
         if let Some(last) = self.block.last_key() {
             self.properties.set_largest(last);
         }
@@ -150,9 +208,11 @@ impl TableBuilder {
         if padding as usize <= self.block_target_bytes / 8 {
             self.out.resize(self.out.len() + padding as usize, 0);
         }
-        let offset = self.offset();
-        let bytes = self.block.finish_with_value(value, (&self.id, offset), &mut self.compressor, &mut self.out);
-        self.copies.extend(self.block.copy.take().map(|copy| (self.blocks, copy)));
+        self.offset()
+    }
+
+    /// Adds the block that has just ended to the index.
+    fn index_block(&mut self, offset: u64, bytes: usize) {
         let before = self.prev_block_last_key.as_ref().map(|(keyspace, key)| (*keyspace, key.as_slice()));
         self.index.add(before, (self.block_first_key.0, &self.block_first_key.1), offset, bytes);
         self.blocks += 1;

@@ -11,7 +11,7 @@ use crate::disk::Disk;
 use crate::error::{StorageError, corruption};
 use crate::key::prefix::{KEY_PREFIX_BYTES, KeyPrefix};
 use crate::key::{CurrentEntry, Direction, KEYSPACE_BYTES, KeyRange, Record, TreeKey, decode_key};
-use crate::sst::block::{Block, LARGE_BLOCK_BYTES};
+use crate::sst::block::{Block, LARGE_BLOCK_BYTES, large};
 use crate::sst::index::BlockHandle;
 use crate::sst::iter::readahead::Readahead;
 use crate::sst::reader::Table;
@@ -359,6 +359,9 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
         if stored.len() > LARGE_BLOCK_BYTES {
             self.buffer = (0, Bytes::new());
         }
+        if large::is_large(&stored) {
+            return Box::pin(large::verify(stored, self.table.table_ref().id, handle.offset, self.table.path())).await;
+        }
         self.table.verify_block(stored, handle)
     }
 
@@ -377,6 +380,8 @@ impl<D: Disk, A: Readahead> TableIter<D, A> {
             Some((start, pending_last, pending)) if start == range.start && pending_last == last => {
                 pending.wait().await?
             }
+            // A large block is a chunk by itself.
+            _ if first.bytes as usize > LARGE_BLOCK_BYTES => Box::pin(self.table.read_large(first)).await?,
             _ => self.table.read_raw(range.start, (range.end - range.start) as usize).await?,
         };
         let next = self.block_after(last).and_then(|next| self.handle(next));

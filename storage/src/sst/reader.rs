@@ -29,6 +29,7 @@ use crate::sst::index::paged::PageDirectory;
 use crate::sst::index::{BlockHandle, Index, prefix, rebuild, shared_prefix_len};
 use crate::sst::properties::Properties;
 use crate::sst::reader::pinned::{PinnedFilter, PinnedIndex, Pinning, SectionLoader, filter_bytes, index_bytes};
+use crate::throttle::yield_budget::{LARGE_STEP_BYTES, yield_now};
 use bytes::Bytes;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -452,6 +453,14 @@ impl<D: Disk> Table<D> {
     pub async fn read_raw(&self, offset: u64, bytes: usize) -> Result<Bytes, StorageError> {
         read_span(&self.disk, &self.file, &self.path, offset, bytes).await
     }
+
+    /// Like [`Table::read_raw`], for a large block. Yields while it prepares the buffer.
+    pub(super) async fn read_large(&self, handle: BlockHandle) -> Result<Bytes, StorageError> {
+        let bytes = handle.bytes as usize;
+        let buf = DiskBuf::zeroed_in_steps(handle.offset as usize % ALIGN + bytes, LARGE_STEP_BYTES, yield_now).await;
+        let read = self.disk.read_at(&self.file, handle.offset / ALIGN as u64 * ALIGN as u64, buf).await;
+        span_of(read, &self.path, handle.offset, bytes)
+    }
 }
 
 impl TableState {
@@ -742,7 +751,17 @@ pub(crate) async fn read_span<D: Disk>(
 ) -> Result<Bytes, StorageError> {
     let start = offset / ALIGN as u64 * ALIGN as u64;
     let skip = (offset - start) as usize;
-    let (read, buf) = disk.read_at(file, start, DiskBuf::for_reading(skip + bytes)).await;
+    span_of(disk.read_at(file, start, DiskBuf::for_reading(skip + bytes)).await, path, offset, bytes)
+}
+
+/// Returns the `bytes` bytes at file offset `offset`, from a read that began at the start of that page.
+fn span_of(
+    (read, buf): (Result<usize, DiskError>, DiskBuf),
+    path: &str,
+    offset: u64,
+    bytes: usize,
+) -> Result<Bytes, StorageError> {
+    let skip = offset as usize % ALIGN;
     let got = read.map_err(read_error)?;
     if got < skip + bytes {
         return Err(corruption(path, offset, format!("{bytes} bytes"), format!("{} bytes", got.saturating_sub(skip))));

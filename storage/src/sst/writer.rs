@@ -8,14 +8,21 @@ use crate::disk::{Disk, DiskBuf, HUGE_BUF_BYTES, OpenMode};
 use crate::error::{DiskError, StorageError};
 use crate::key::{Record, TreeKey};
 use crate::sst::TableId;
+use crate::sst::block::LARGE_BLOCK_BYTES;
 use crate::sst::builder::TableBuilder;
 use crate::sst::context::ObsoleteFiles;
 use crate::sst::reader::TableRef;
 use crate::throttle::scheduler::Activity;
-use crate::throttle::yield_budget::YieldBudget;
+use crate::throttle::yield_budget::{LARGE_STEP_BYTES, YieldBudget};
 
 /// Maximum size of one write in bytes.
 const WRITE_BYTES: usize = HUGE_BUF_BYTES;
+
+/// Returns whether the value of `record` is too large to be added without yielding.
+#[inline]
+pub(crate) fn has_large_value(record: &Record<'_>) -> bool {
+    record.value.is_some_and(|value| value.len() > LARGE_BLOCK_BYTES)
+}
 
 /// A guard for a new file. Dropping it queues the file for deletion, unless [`TempFile::keep`] was called.
 pub struct TempFile {
@@ -87,9 +94,27 @@ impl<D: Disk> TableWriter<D> {
     /// # Panics
     /// If `key` is not greater than the previous key.
     pub async fn add(&mut self, key: TreeKey<'_>, record: &Record<'_>) -> Result<(), StorageError> {
+        if has_large_value(record) {
+            return Box::pin(self.add_large(key, record)).await;
+        }
         if self.add_buffered(key, record) {
             self.write_and_yield().await?;
         }
+        Ok(())
+    }
+
+    /// Streams the block of a large value to the file, and yields after each step.
+    async fn add_large(&mut self, key: TreeKey<'_>, record: &Record<'_>) -> Result<(), StorageError> {
+        let block = self.builder.add_large(key, record, &mut self.yielder).await;
+        let parts = [block.head.as_slice(), block.value, block.trailer.as_slice()];
+        let mut crc = self.id.seed(block.offset);
+        for step in parts.into_iter().flat_map(|part| part.chunks(LARGE_STEP_BYTES)) {
+            crc = crc32c::crc32c_append(crc, step);
+            self.builder.append(step);
+            self.yielder.spend(step.len());
+            self.write_and_yield().await?;
+        }
+        self.builder.append(&crc.to_le_bytes());
         Ok(())
     }
 

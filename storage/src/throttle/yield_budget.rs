@@ -9,6 +9,9 @@ use std::cell::Cell;
 use std::future::poll_fn;
 use std::rc::Rc;
 
+/// Bytes of a large value that a job copies, checksums or compresses between two yields: one Zstandard block.
+pub(crate) const LARGE_STEP_BYTES: usize = 128 << 10;
+
 /// Yields to the executor once, so that other tasks on this thread can run.
 pub async fn yield_now() {
     let mut is_first_poll = true;

@@ -12,7 +12,7 @@ use crate::key::{CurrentEntry, KeyFilter, TreeKey, decode_key};
 use crate::manifest::{Bounds, TableEntry};
 use crate::sst::reader::TableRef;
 use crate::sst::reader::pinned::Pinning;
-use crate::sst::writer::{SyncingTable, TableWriter, TempFile};
+use crate::sst::writer::{SyncingTable, TableWriter, TempFile, has_large_value};
 use crate::throttle::scheduler::Activity;
 use crate::throttle::yield_budget::{JobKind, YieldBudget};
 use crate::tree::blocks::cache_warmup::OutputCache;
@@ -182,6 +182,13 @@ pub(crate) async fn write_and_cache_tables<D: Disk>(
                     writer.write_and_yield().await?;
                 }
             }
+            PutOutcome::NeedsSteps => {
+                // Read the record again, so that `current` does not live across an await.
+                if let Some((writer, large)) = writer.as_mut().zip(records.current()) {
+                    writer.add(large.key, &large.record).await?;
+                    Activity::CacheFill.run(|| cached.take_blocks(cache, writer));
+                }
+            }
             PutOutcome::NeedsNewTable => {
                 if let Some(mut full) = writer.take() {
                     cached.take_last_blocks(cache, &mut full);
@@ -215,6 +222,8 @@ enum PutOutcome {
     NeedsYield,
     /// The record was added, and the caller must call [`TableWriter::write_and_yield`].
     NeedsWrite,
+    /// The record has a large value that has not expired. The caller must pass it to [`TableWriter::add`].
+    NeedsSteps,
     /// The record was not added. The caller must start a new table and retry.
     NeedsNewTable,
 }
@@ -245,11 +254,13 @@ impl<'s> OutputSplitter<'s> {
         }
         let passed = self.skip_boundaries(current.key);
         match writer {
-            Some(open) if !self.is_full(open, passed) => match open.add_buffered(current.key, &record) {
+            Some(open) if self.is_full(open, passed) => PutOutcome::NeedsNewTable,
+            Some(_) if has_large_value(&record) => PutOutcome::NeedsSteps,
+            Some(open) => match open.add_buffered(current.key, &record) {
                 true => PutOutcome::NeedsWrite,
                 false => PutOutcome::Done,
             },
-            _ => PutOutcome::NeedsNewTable,
+            None => PutOutcome::NeedsNewTable,
         }
     }
 

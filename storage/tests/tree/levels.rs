@@ -1,5 +1,7 @@
 //! Helpers that build small multi-level trees and inspect their manifests and tables.
 
+mod large_values;
+
 use crate::harness::{self, DIR, Replica, SHARD, table_files};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
 use ringkv_storage::engine::EngineOptions;

@@ -3,8 +3,8 @@ use proptest::prelude::*;
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeMap;
 
-const MIB: u64 = 1 << 20;
-const OPTIONS: CompactionOptions = CompactionOptions {
+pub const MIB: u64 = 1 << 20;
+pub const OPTIONS: CompactionOptions = CompactionOptions {
     runs_max: 8,
     table_bytes: 8 * MIB,
     table_bytes_max: u64::MAX,
@@ -14,7 +14,7 @@ const OPTIONS: CompactionOptions = CompactionOptions {
     hold: None,
 };
 
-fn meta<'v>(number: u64, level: u8, run: u64, mib: u64, keys: (&'v [u8], &'v [u8])) -> TableMeta<'v> {
+pub fn meta<'v>(number: u64, level: u8, run: u64, mib: u64, keys: (&'v [u8], &'v [u8])) -> TableMeta<'v> {
     let key = |key| (KeyspaceId(1), key);
     let smallest = key(keys.0);
     let largest = key(keys.1);

@@ -1,9 +1,12 @@
 //! Block compression with LZ4 or Zstandard. A block that shrinks by less than 12.5% is stored uncompressed.
 
-use crate::sst::block::LARGE_BLOCK_BYTES;
+use crate::sst::block::{LARGE_BLOCK_BYTES, large};
+use crate::throttle::yield_budget::YieldBudget;
 
 /// Zstandard compression level: the fastest level whose ratio is clearly better than that of LZ4.
 const ZSTD_LEVEL: i32 = 1;
+/// Zstandard level that replaces LZ4 for large values. Like LZ4, it stores literals without entropy coding.
+const ZSTD_FAST_LEVEL: i32 = -1;
 /// Maximum number of blocks stored without a compression attempt after an incompressible block.
 const SKIP_MAX: u32 = 15;
 
@@ -13,7 +16,7 @@ pub enum Compression {
     /// No compression.
     #[default]
     None,
-    /// LZ4, which decompresses fastest.
+    /// LZ4, which decompresses fastest. Values above 1 MiB get a fast level of Zstandard, which can work in steps.
     Lz4,
     /// Zstandard, which compresses better than LZ4 but decompresses several times slower.
     Zstd,
@@ -79,18 +82,36 @@ impl Compressor {
     /// Compression must save at least 12.5%. After consecutive failures, the next 1, 3, 7 and then 15 blocks are
     /// skipped to save CPU time. One success resets the backoff.
     pub fn compress(&mut self, raw: &[u8]) -> Option<(Compression, &[u8])> {
-        if self.codec == Compression::None || self.blocks_to_skip > 0 {
-            self.blocks_to_skip = self.blocks_to_skip.saturating_sub(1);
+        if self.skip_block() {
             return None;
         }
         let compressed = self.try_compress(raw).unwrap_or(usize::MAX);
-        if compressed > raw.len() - raw.len() / 8 {
-            self.backoff_blocks = (2 * self.backoff_blocks + 1).min(SKIP_MAX);
-            self.blocks_to_skip = self.backoff_blocks;
+        self.accept(raw.len(), compressed).then(|| (self.codec, &self.buf[..compressed]))
+    }
+
+    /// Like [`Compressor::compress`], for a large block in two parts. Yields, and always returns a Zstandard frame.
+    pub(crate) async fn compress_large(&mut self, raw: [&[u8]; 2], budget: &mut YieldBudget) -> Option<Vec<u8>> {
+        if self.skip_block() {
             return None;
         }
-        self.backoff_blocks = 0;
-        Some((self.codec, &self.buf[..compressed]))
+        let level = if self.codec == Compression::Zstd { ZSTD_LEVEL } else { ZSTD_FAST_LEVEL };
+        let frame = large::compress(raw, level, budget).await.ok()?;
+        self.accept(raw[0].len() + raw[1].len(), frame.len()).then_some(frame)
+    }
+
+    /// Counts a block, and returns whether it is stored without a compression attempt.
+    fn skip_block(&mut self) -> bool {
+        let is_skipped = self.codec == Compression::None || self.blocks_to_skip > 0;
+        self.blocks_to_skip = self.blocks_to_skip.saturating_sub(1);
+        is_skipped
+    }
+
+    /// Returns whether an attempt has saved enough, and updates the backoff.
+    fn accept(&mut self, raw_bytes: usize, compressed_bytes: usize) -> bool {
+        let saves_enough = compressed_bytes <= raw_bytes - raw_bytes / 8;
+        self.backoff_blocks = if saves_enough { 0 } else { (2 * self.backoff_blocks + 1).min(SKIP_MAX) };
+        self.blocks_to_skip = self.backoff_blocks;
+        saves_enough
     }
 
     /// Frees the output buffer if a large block has grown it.
