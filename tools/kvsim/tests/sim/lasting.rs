@@ -9,6 +9,7 @@ mod full_shards;
 mod io_errors;
 mod space_seeds;
 mod stale_replicas;
+mod unknown_commits;
 mod watermarks;
 
 use crate::harness::{Harness, KEYS, MS, SHARD, Setup};

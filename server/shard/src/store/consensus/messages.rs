@@ -126,6 +126,9 @@ impl ReplicationHandler<'_> {
         let PeerMessage { to, term, body, .. } = message;
         match body {
             PeerBody::ReadIndex { id } => self.reads().on_read_index_request(now, slot, from, id),
+            PeerBody::ReadIndexReply { id: 0, index, .. } if to == replica.id() => {
+                self.snapshots().on_commit_notice(now, slot, index, term);
+            }
             PeerBody::ReadIndexReply { id, index, log_time_ms } => {
                 self.reads().on_read_index_reply(now, slot, term, (id, index, log_time_ms));
             }

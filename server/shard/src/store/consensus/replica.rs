@@ -447,6 +447,8 @@ pub(super) struct Repair {
     pub(super) is_discarded: bool,
     /// The size of those tables, or 0 after a restart. A smaller snapshot may use the whole reserve.
     pub(super) discarded_bytes: u64,
+    /// The last index and term of the offer for which they were deleted, or `None` after a restart.
+    pub(super) discarded_for: Option<(u64, u64)>,
     /// The replica has had no space for a committed entry since the last tick.
     pub(super) has_refused_committed: bool,
     /// A task is replacing the tree or reading entries for the replay.

@@ -3,6 +3,9 @@
 //! The voter discards its tree only for an offer whose last entry is not in its log. That entry was committed without
 //! the voter, so a majority of others has all that the tree held, and the voter cannot win an election. It keeps its
 //! log and its vote. It appends nothing until it has tables again, so no commit depends on a replica without a tree.
+//!
+//! A new leader may then be unable to commit, and may not know that the entries of the needed tables are committed.
+//! The voter tells it so in a *commit notice*.
 
 use super::SnapshotTaskResult;
 use crate::data_dir::session_keys::is_discarded;
@@ -11,10 +14,13 @@ use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::SnapshotHandler;
 use crate::store::shard_state::{ReplicaKey, Slot, TreeWriter};
 use crate::store::wal::ballast_paths;
+use ringkv_core::raft::Input;
 use ringkv_core::space::{CatchUp, Replacement};
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::{DiskError, StorageError};
-use ringkv_wire::ids::{Now, ShardId};
+use ringkv_wire::hello::Link;
+use ringkv_wire::ids::{MemberId, Now, ShardId};
+use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody};
 use ringkv_wire::protocol::Feature;
 use std::collections::BTreeSet;
@@ -35,10 +41,46 @@ impl SnapshotHandler<'_> {
             return;
         }
         let Some(leader) = replica.raft.leader().filter(|_| !replica.is_leader()) else { return };
-        let index = if replica.repair.is_discarded { replica.wal_flushed_index } else { replica.raft.last_index() + 1 };
+        let index = match replica.repair.discarded_for {
+            Some((offered_index, _)) => offered_index,
+            None if replica.repair.is_discarded => replica.wal_flushed_index,
+            None => replica.raft.last_index() + 1,
+        };
         let random = self.env.host.random();
         replica.repair.next_request_ns = now.boot_ns + REQUEST_INTERVAL_NS + random % REQUEST_INTERVAL_NS;
+        if replica.repair.is_discarded {
+            self.send_commit_notice(slot, leader);
+        }
         self.send_snapshot_message(key, leader, random, SnapshotBody::RepairRequest { index });
+    }
+
+    /// Names the last entry that the replica knows to be committed, in a read index reply with the ID 0.
+    fn send_commit_notice(&mut self, slot: Slot, leader: MemberId) {
+        let state = &self.shards[slot];
+        let raft = &state.replica.raft;
+        let own_commit = raft.term_at(raft.commit()).map(|term| (raft.commit(), term));
+        let Some((index, term)) = state.replica.repair.discarded_for.or(own_commit) else { return };
+        let notice = PeerMessage {
+            shard: state.shard,
+            generation: state.generation,
+            from: state.replica.id(),
+            to: leader.replica,
+            term,
+            body: PeerBody::ReadIndexReply { id: 0, index, log_time_ms: 0 },
+        };
+        self.net.links.send(leader.store, Link::Control, notice);
+    }
+
+    /// Commits up to the entry (`index`, `term`) of a commit notice, if the log has it (Log Matching, Raft §5.3).
+    pub(in crate::store::consensus) fn on_commit_notice(&mut self, now: Now, slot: Slot, index: u64, term: u64) {
+        let raft = &self.shards[slot].replica.raft;
+        if index <= raft.commit() || raft.term_at(index) != Some(term) {
+            return;
+        }
+        // A leader commits only by counting replicas. This one is deposed or awaits its first commit, so another
+        // election costs little.
+        self.raft().step(slot, now, Input::StepDown);
+        self.raft().step(slot, now, Input::Committed { index, term });
     }
 
     /// Decides how a voter that is short of space takes the offered `tables`.
@@ -80,8 +122,12 @@ impl SnapshotHandler<'_> {
         if !is_stale || !can_record || key.shard == ShardId::META || state.maintenance.is_busy() {
             return;
         }
-        replica.repair =
-            Repair { task_running: true, discarded_bytes: state.tree.table_bytes(), ..Repair::discarded(key.shard) };
+        replica.repair = Repair {
+            task_running: true,
+            discarded_bytes: state.tree.table_bytes(),
+            discarded_for: Some((index, term)),
+            ..Repair::discarded(key.shard)
+        };
         let tree = state.tree.clone();
         self.apply().pause_applying(slot);
         self.reject_confirmed_reads(slot);
