@@ -339,3 +339,25 @@ fn snapshots_wait_for_the_upgrade_of_all_nodes() {
     assert_eq!(harness.pinned_rows(&harness.pin(PinLevel::Snapshot)), Ok(KEYS));
     harness.check_history();
 }
+
+#[test]
+fn long_pause_of_a_late_client_does_not_delay_the_snapshots_of_others() {
+    let harness = setup(1).start();
+    let late = harness.snapshot_reader().timeout_ms(30_000);
+    let exec = harness.cluster.exec.clone();
+    let writer = harness.caller.clone();
+    let delay = async move |call: &Call| {
+        if is_step(call, SHARD, PinStep::Resume) {
+            // The write enters the log as soon as a hold expires, which fails that round.
+            futures_util::future::join(writer.put("k0", 10, 2_000), exec.sleep(2_500 * MS)).await;
+        }
+    };
+    harness.run(async move { late.take(PinLevel::Snapshot, delay).await }).expect("the second hold is longer");
+    assert_eq!(harness.counter("holds_expired"), 1);
+
+    let caller = harness.new_caller(harness.cluster.net.add_machine());
+    let other = SnapshotReader::new(caller, SimRng::new(1, Stream::Client, 1)).timeout_ms(10_000);
+    harness.run(async move { other.take(PinLevel::Snapshot, async |_| ()).await }).expect("only the usual gap applies");
+    assert_eq!(harness.pin_failure(PinLevel::Snapshot).cause, Error::PinRefused(Refusal::HeldRecently));
+    harness.check_history();
+}

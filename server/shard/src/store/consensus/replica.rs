@@ -3,6 +3,7 @@
 //! The fields are visible only inside `consensus`. The rest of the store uses the accessors.
 
 use crate::digest::DigestMeta;
+use crate::host::ConnId;
 use crate::observer::StoreObserver;
 use crate::store::consensus::apply::session_table::{corruption_error, session_records};
 use crate::store::consensus::apply::{ApplyQueue, Expiries, Preflight};
@@ -121,6 +122,10 @@ pub(super) struct LeaderTimers {
     pub(super) next_watch_proposal_ns: u64,
     /// Earliest time of the next hold, boot ns.
     pub(super) next_hold_ns: u64,
+    /// Earliest time of the next hold that may exceed the usual limit, boot ns.
+    pub(super) next_extension_ns: u64,
+    /// The connection whose hold has last exceeded that limit.
+    pub(super) extended_for: Option<ConnId>,
 }
 
 /// A copy of a replica's state, for status reports.

@@ -2,6 +2,7 @@
 //!
 //! A hold only makes a snapshot likely to succeed. Its correctness rests on the check that the log has not grown.
 
+use crate::host::ConnId;
 use crate::store::consensus::replica::LeaderTimers;
 use crate::store::consensus::requests::write::Passed;
 use crate::store::handlers::WriteHandler;
@@ -30,6 +31,7 @@ const GAP_FACTOR: u64 = 9;
 struct Hold {
     id: PinId,
     tenant: Tenant,
+    conn: ConnId,
     /// Times in boot ns. The end is 0 once the client has asked for it.
     start_ns: u64,
     end_ns: u64,
@@ -68,12 +70,23 @@ impl Holds {
     }
 
     /// Pauses a shard that has no hold, and has refused transactions since the arrival of `request`.
-    pub(super) fn start(&mut self, now: Now, shard: ShardId, id: PinId, request: ReplyTo, commit_time: CommitTime) {
-        let end_ns = now.boot_ns + self.limit_ns(now, commit_time);
+    pub(super) fn start(
+        &mut self,
+        now: Now,
+        shard: ShardId,
+        id: PinId,
+        request: ReplyTo,
+        commit_time: CommitTime,
+        timers: &LeaderTimers,
+    ) {
+        let may_extend = now.boot_ns >= timers.next_extension_ns;
+        let limit_ns = if may_extend { self.limit_ns(now, commit_time) } else { HOLD.ns(commit_time) };
+        let end_ns = now.boot_ns + limit_ns;
         let extension_ns = now.boot_ns + HOLD.ns(commit_time)..end_ns;
         let hold = Hold {
             id,
             tenant: request.tenant,
+            conn: request.conn,
             start_ns: request.received_ns,
             end_ns,
             extension_ns,
@@ -107,6 +120,13 @@ impl Holds {
 }
 
 impl LeaderTimers {
+    /// Returns whether the gap after the last hold has ended for `conn`. Only a late client itself waits for the longer
+    /// gap after an extended hold. The others get holds of the usual length meanwhile.
+    pub(super) fn allows_hold(&self, now: Now, conn: ConnId) -> bool {
+        let awaits_extension = self.extended_for == Some(conn) && now.boot_ns < self.next_extension_ns;
+        now.boot_ns >= self.next_hold_ns && !awaits_extension
+    }
+
     /// Delays the next hold, after one that has paused writes or transactions since `start_ns`.
     ///
     /// Only the first 500 ms count with [`GAP_FACTOR`], or a slow cluster could take no second snapshot within a call's
@@ -153,7 +173,10 @@ impl WriteHandler<'_> {
                 timers.space_out_holds(now, hold.start_ns, self.env.commit_time);
                 // A client must not get a larger share of the time by being late.
                 let extended_ns = now.boot_ns.min(hold.extension_ns.end).saturating_sub(hold.extension_ns.start);
-                timers.next_hold_ns += GAP_FACTOR * extended_ns;
+                if extended_ns > 0 {
+                    timers.next_extension_ns = timers.next_hold_ns + GAP_FACTOR * extended_ns;
+                    timers.extended_for = Some(hold.conn);
+                }
             }
             for (reply_to, request) in hold.writes {
                 self.consensus.holds.bytes -= memory_bytes(&request);

@@ -84,7 +84,7 @@ impl QueryHandler<'_> {
     pub(in crate::store::consensus) fn start_hold(&mut self, now: Now, slot: Slot, read: PendingRead, id: PinId) {
         let shard = self.shards[slot].shard;
         if self.consensus.holds.id_of(shard) != Some(id) && self.pins.find(shard, id).is_none() {
-            let probed = self.probe(now, slot, read.reply_to.tenant);
+            let probed = self.probe(now, slot, read.reply_to);
             if probed != Ok(PinReply::Done) {
                 return self.answer_step(Some(slot), read.reply_to, probed);
             }
@@ -96,7 +96,8 @@ impl QueryHandler<'_> {
             if !self.raft().propose_internal(now, slot, EntryKind::Cut, id.encode()) {
                 return self.answer_step(Some(slot), read.reply_to, Err(Status::Busy));
             }
-            self.consensus.holds.start(now, shard, id, read.reply_to, self.env.commit_time);
+            let timers = &self.shards[slot].replica.leader_timers;
+            self.consensus.holds.start(now, shard, id, read.reply_to, self.env.commit_time, timers);
             self.counters.holds += 1;
         }
         let replica = &mut self.shards[slot].replica;
@@ -122,7 +123,7 @@ impl QueryHandler<'_> {
         let term = self.shards[slot].replica.term();
         let request = PinRequest::decode(query.payload).map_err(|_| Status::Malformed);
         let reply = request.and_then(|PinRequest { id, step }| match step {
-            PinStep::Probe => self.probe(now, slot, reply_to.tenant),
+            PinStep::Probe => self.probe(now, slot, reply_to),
             PinStep::Hold => Ok(self.describe_pin(slot, id, |pin| pin.cut_term == Some(term))),
             PinStep::Resume => Ok(self.describe_pin(slot, id, |pin| pin.cut_term == Some(term) && pin.was_last)),
             PinStep::Take | PinStep::TakeStale => {
@@ -134,7 +135,7 @@ impl QueryHandler<'_> {
     }
 
     /// Checks whether the leader would accept a hold.
-    fn probe(&mut self, now: Now, slot: Slot, tenant: Tenant) -> Result<PinReply, Status> {
+    fn probe(&mut self, now: Now, slot: Slot, request: ReplyTo) -> Result<PinReply, Status> {
         self.raft().check_locks_known(now, slot)?;
         let shard = self.shards[slot].shard;
         let replica = &self.shards[slot].replica;
@@ -143,12 +144,12 @@ impl QueryHandler<'_> {
         }
         let refusal = if self.wal.lacks_space(self.env) || replica.group.view.lacks_space {
             Some(Refusal::NoSpace)
-        } else if self.consensus.holds.id_of(shard).is_some() || now.boot_ns < replica.leader_timers.next_hold_ns {
+        } else if self.consensus.holds.id_of(shard).is_some() || !replica.leader_timers.allows_hold(now, request.conn) {
             Some(Refusal::HeldRecently)
         } else if self.consensus.transactions.oldest_lock(now.boot_ns, shard).is_some_and(|lock| lock.is_stuck) {
             Some(Refusal::Locked)
         } else {
-            self.pins.make_room(self.env, (shard, tenant), true, self.counters).err()
+            self.pins.make_room(self.env, (shard, request.tenant), true, self.counters).err()
         };
         Ok(refusal.map_or(PinReply::Done, PinReply::Refused))
     }
