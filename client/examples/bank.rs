@@ -27,7 +27,7 @@ async fn transfer(client: &Client, from: u64, to: u64, amount: i64) -> ringkv::R
 
 /// Adds up the balances of one instant.
 async fn total(client: &Client) -> ringkv::Result<i64> {
-    let balances = client.transact(async |tx| Ok(tx.get_many((0..ACCOUNTS).map(|n| ("bank", n))).await?)).await?;
+    let balances = client.transact(async |tx| tx.get_many((0..ACCOUNTS).map(|n| ("bank", n))).await).await?;
     balances.iter().flatten().map(|balance| balance.parse::<i64>()).sum()
 }
 

@@ -19,12 +19,14 @@
 
 mod connection;
 
+use crate::client::builder::lazy::FirstMap;
 use crate::driver::IoSettings;
 use crate::driver::call_queue::CallSender;
 use crate::fork::PerProcess;
 use crate::request::sealed::{Link, Operation};
 use crate::request::{Async, Mode, Options, Request, Task};
 use crate::scan::Scan;
+use crate::typed::{Json, TypedWatch};
 use crate::watch::{Event, Watch};
 use crate::{Builder, Error, IntoBytes, Lock, Result};
 use connection::Connection;
@@ -43,7 +45,8 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// Clones are cheap and share their connections. Concurrent calls from several threads are batched, and one of the
 /// waiting threads does the I/O for all of them. No I/O happens between calls, so the client notices a closed
-/// connection only during the next call. A [`Watch`] or a snapshot starts an I/O thread, which changes that.
+/// connection only during the next call. A [`Watch`], a snapshot or the cleanup after a failed call starts an I/O
+/// thread, which changes that.
 ///
 /// In a child process after `fork`, the first call opens new connections under a new client ID. The parent is not
 /// affected. The child keeps the inherited descriptors open until it exits or calls `exec`.
@@ -51,6 +54,9 @@ const DROP_TIMEOUT: Duration = Duration::from_secs(2);
 /// A call from a thread of a tokio runtime blocks that thread, and starts an I/O thread for the client. Prefer
 /// [`crate::Client`] there.
 pub type Client = crate::Client<Blocking>;
+
+/// The [typed handle](crate::Typed) of a blocking client.
+pub type Typed<T, C = Json> = crate::Typed<T, C, Client>;
 
 /// The mode of a client whose calls are run with `wait`.
 #[derive(Clone)]
@@ -61,6 +67,7 @@ struct Shared {
     /// The settings with which a forked child connects.
     config: SessionConfig,
     io: IoSettings,
+    first_map: FirstMap,
 }
 
 /// Connects a blocking client to the cluster at `url`, such as `ringkv://db1,db2/shop`.
@@ -77,23 +84,42 @@ impl Builder {
     /// # Errors
     /// The errors of [`Builder::connect`].
     pub fn connect_blocking(self) -> Result<Client> {
-        let mut config = self.config()?;
-        let io = self.io.clone();
-        let connection = PerProcess::new();
-        let first = connection.get_or_try_init(|| Connection::start(config.clone(), io.clone()))?;
-        let (client, map) = first.waiter()?.block_on(self.open(Async(first.calls.clone())))?;
-        // A forked child must reach the same cluster, in which its keyspace ID is valid, even if the seeds are gone.
-        config.cluster = map.cluster;
-        config.seeds.extend(map.nodes.iter().map(|node| node.client_address.as_ref().unwrap_or(&node.address).clone()));
-        Ok(Client { mode: Blocking(Arc::new(Shared { connection, config, io })), keyspace: client.keyspace })
+        let mode = Blocking::new(&self)?;
+        let (client, map) = mode.block_on(self.open(Async(mode.calls()?.clone())))??;
+        mode.0.first_map.get_or_init(|| map);
+        Ok(Client { mode, keyspace: client.keyspace, lazy: None })
+    }
+
+    /// Like [`Builder::connect_lazy`], for a blocking client. It connects during its first call.
+    ///
+    /// # Errors
+    /// [`InvalidInput`](crate::ErrorKind::InvalidInput) for missing or malformed seeds.
+    pub fn connect_lazy_blocking(self) -> Result<Client> {
+        let mode = Blocking::new(&self)?;
+        Ok(self.open_lazy(mode.clone(), mode.0.first_map.clone()))
     }
 }
 
 impl Blocking {
+    fn new(builder: &Builder) -> Result<Blocking> {
+        let config = builder.config()?;
+        let io = builder.io.clone();
+        Ok(Blocking(Arc::new(Shared { connection: PerProcess::new(), config, io, first_map: FirstMap::default() })))
+    }
+
     /// Returns the connection of this process.
     fn connection(&self) -> Result<&Connection> {
-        let Shared { connection, config, io } = &*self.0;
-        Ok(connection.get_or_try_init(|| Connection::start(config.clone(), io.clone()))?)
+        let start = || {
+            let mut config = self.0.config.clone();
+            // A forked child must reach the cluster in which its keyspace ID is valid, even if the seeds are gone.
+            if let Some(map) = self.0.first_map.get() {
+                let nodes = map.nodes.iter().map(|node| node.client_address.as_ref().unwrap_or(&node.address));
+                config.seeds.extend(nodes.cloned());
+                config.cluster = map.cluster;
+            }
+            Connection::start(config, self.0.io.clone())
+        };
+        Ok(self.0.connection.get_or_try_init(start)?)
     }
 
     fn block_on<F: Future>(&self, future: F) -> Result<F::Output> {
@@ -108,9 +134,9 @@ impl Link for Blocking {
         Ok(&self.connection()?.calls)
     }
 
-    fn clean_up(&self, work: BoxFuture<'static, ()>) {
-        let timer = Client { mode: self.clone(), keyspace: KeyspaceId::default() };
-        let _ = self.block_on(timer.wait_for(work, DROP_TIMEOUT));
+    fn release_dropped(&self, release: BoxFuture<'static, ()>) {
+        let timer = Client { mode: self.clone(), keyspace: KeyspaceId::default(), lazy: None };
+        let _ = self.block_on(timer.wait_for(release, DROP_TIMEOUT));
     }
 
     fn keep_driving(&self) -> Result<()> {
@@ -124,7 +150,7 @@ impl fmt::Debug for Blocking {
     }
 }
 
-impl<T, O: Operation> Request<'_, T, O, Blocking> {
+impl<T, O: Operation, F> Request<'_, T, O, Blocking, F> {
     /// Sends the request, and blocks the thread until it has a result.
     pub fn wait(self) -> Result<T> {
         self.client.mode.block_on(self.run())?
@@ -152,6 +178,15 @@ impl Iterator for Watch<Blocking> {
 
     fn next(&mut self) -> Option<Result<Event>> {
         self.client.mode.clone().block_on(poll_fn(|cx| self.poll_event(cx))).unwrap_or_else(|error| Some(Err(error)))
+    }
+}
+
+impl<T: Send> Iterator for TypedWatch<T, Blocking> {
+    type Item = Result<Event<T>>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let mode = self.raw.client.mode.clone();
+        mode.block_on(poll_fn(|cx| self.poll_event(cx))).unwrap_or_else(|error| Some(Err(error)))
     }
 }
 

@@ -58,7 +58,7 @@ into_bytes!(|text| Bytes::copy_from_slice(text.as_bytes()); &str, &&str, &String
 into_bytes!(|bytes| Bytes::copy_from_slice(bytes); &[u8], &&[u8], &Vec<u8>, &[u8; N] where N);
 into_bytes!(|array| Bytes::copy_from_slice(&array); [u8; N] where N);
 
-macro_rules! decimal {
+macro_rules! as_text {
     ($($type:ty),*) => {$(
         impl IntoBytes for $type {
             fn into_bytes(self) -> Bytes {
@@ -68,7 +68,9 @@ macro_rules! decimal {
     )*};
 }
 
-decimal!(i32, u32, i64, u64, usize);
+as_text!(i32, u32, i64, u64, usize, &i32, &u32, &i64, &u64, &usize);
+#[cfg(feature = "uuid")]
+as_text!(crate::key::Uuid, &crate::key::Uuid);
 
 /// A key and its value in a batch: a tuple, or a reference to a tuple, which is cloned.
 pub trait IntoPair {

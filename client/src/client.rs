@@ -8,8 +8,7 @@ pub(crate) mod results;
 mod slices;
 pub(crate) mod ttl;
 pub(crate) mod turns;
-#[cfg(feature = "serde")]
-pub(crate) mod typed;
+pub mod typed;
 pub(crate) mod update;
 pub(crate) mod value;
 
@@ -33,7 +32,9 @@ use std::time::{Duration, Instant};
 #[derive(Clone, Debug)]
 pub struct Client<M = Async> {
     pub(crate) mode: M,
+    /// Invalid in a lazy client. The client of a [`Client::task`] is never lazy.
     pub(crate) keyspace: KeyspaceId,
+    pub(crate) lazy: Option<Arc<builder::lazy::LazyKeyspace>>,
 }
 
 /// The queues in which the calls of a client and its clones wait before they are submitted.
@@ -68,10 +69,9 @@ impl<M: Mode> Client<M> {
     ///
     /// # Errors
     /// [`ErrorKind::NoKeyspace`] if the cluster has no keyspace with this name, and [`ErrorKind::Timeout`] if no store
-    /// replies.
+    /// replies. A [lazy](Builder::connect_lazy) client leaves both to the calls of the new client.
     pub fn keyspace(&self, name: &str) -> Task<'static, Client<M>, Plain, M> {
-        let name = name.to_owned();
-        self.task(|client, options, _| async move { client.find(&name, client.time_limit(options)?, |_| true).await })
+        self.open_keyspace(name, None)
     }
 
     /// Returns a client for the keyspace `name`, if that `fits`.
@@ -87,7 +87,7 @@ impl<M: Mode> Client<M> {
             map = self.map_within(Command::RefreshMap { min_epoch: 0 }, limit).await?;
         }
         match map.keyspace(name) {
-            Some(info) if fits(info) => Ok(Client { keyspace: info.id, ..self.clone() }),
+            Some(info) if fits(info) => Ok(Client { keyspace: info.id, lazy: None, ..self.clone() }),
             Some(info) => Err(Detail::wrong_mode(info).into()),
             None => Err(Detail::NoKeyspace(ringkv_net::redact(name.into())).into()),
         }
@@ -109,7 +109,7 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// [`ErrorKind::Closed`] if the client is closed.
     pub fn stats(&self) -> Task<'static, SessionStats, Plain, M> {
-        self.task(|client, options, _| async move {
+        self.cluster_task(|client, options, _| async move {
             let mut total = SessionStats::default();
             for reply in client.submit_to_all(Command::Stats, options).await? {
                 total.merge(&results::stats(reply)?);
@@ -134,7 +134,7 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// [`ErrorKind::Timeout`] if operations are still in flight at the timeout. The client closes when they end.
     pub fn close(&self) -> Task<'static, (), Plain, M> {
-        self.task(|client, options, _| async move {
+        self.cluster_task(|client, options, _| async move {
             client.mode.calls()?.close();
             // A driver interrupts its sleep when it exits.
             let options = Options::within(client.time_limit(options)?.left().max(Duration::from_millis(1)));
@@ -144,6 +144,14 @@ impl<M: Mode> Client<M> {
                 true => Err(Error::new(ErrorKind::Timeout, "calls are still in flight; call `close` again to wait")),
             }
         })
+    }
+
+    /// Fails unless `other` belongs to the same cluster. A lazy client needs [`Client::look_up`] first.
+    pub(crate) fn check_cluster(&self, other: &Client<impl Mode>) -> Result<()> {
+        if self.mode.calls()?.has_cluster_of(other.mode.calls()?)? {
+            return Ok(());
+        }
+        Err(Error::invalid("the handle or lock belongs to another cluster (not applied); take it from this client"))
     }
 
     /// Runs a command that is no read on each driver.

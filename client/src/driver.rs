@@ -3,8 +3,10 @@
 //! The driver feeds calls and socket events to the session and carries out the resulting actions. It does the I/O of
 //! all connections itself, and contains no protocol logic.
 
+mod background;
 pub(crate) mod call_queue;
 pub(crate) mod clock;
+mod leases;
 pub(crate) mod readers;
 pub(crate) mod socket;
 
@@ -13,9 +15,10 @@ use crate::driver::call_queue::{CallReceiver, CallSender, ConnectResult, Events,
 use crate::driver::socket::Socket;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
+use leases::LeaseDriver;
 use readers::{Load, Readers};
 use ringkv_net::{Credential, DialError, Dialer, unique_id};
-use ringkv_session::{Actions, ClientId, ConnKey, ConnectionError, Now, Session, SessionConfig};
+use ringkv_session::{Actions, ClientId, ConnKey, ConnectionError, Now, Session, SessionConfig, SessionGroup};
 use socket2::{Domain, Type};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -62,13 +65,10 @@ pub(crate) fn spawn(runtime: &Handle, config: SessionConfig, io: IoSettings, wat
     let readers = launcher.load.clone().map(|load| {
         let launcher = launcher.clone();
         let group = session.group();
-        Readers::new(load, move || {
-            let mut session = launcher.new_session();
-            session.join(clock::now(), group.clone());
-            launcher.start(session, None)
-        })
+        Readers::new(load, move || launcher.start_in(group.clone()))
     });
-    launcher.start(session, readers)
+    let leases = launcher.lease_driver(session.group());
+    launcher.start(session, readers, Some(leases))
 }
 
 /// The settings and the state that all drivers of a client have in common.
@@ -88,9 +88,24 @@ impl Launcher {
         Session::new(SessionConfig { client, ..self.config.clone() }, clock::now(), unique_id())
     }
 
-    fn start(&self, session: Session, readers: Option<Readers>) -> CallSender {
+    fn lease_driver(&self, group: Arc<SessionGroup>) -> LeaseDriver {
+        let mut launcher = Launcher { load: None, ..self.clone() };
+        launcher.io.spin = Duration::ZERO;
+        // The limit counts the calls of all drivers, and the others can use up the configured one.
+        launcher.config.pending_bytes_max = self.config.pending_bytes_max.saturating_mul(2);
+        LeaseDriver::new(move || launcher.start_in(group.clone()))
+    }
+
+    /// Starts a further driver of a client.
+    fn start_in(&self, group: Arc<SessionGroup>) -> CallSender {
+        let mut session = self.new_session();
+        session.join(clock::now(), group);
+        self.start(session, None, None)
+    }
+
+    fn start(&self, session: Session, readers: Option<Readers>, leases: Option<LeaseDriver>) -> CallSender {
         let Launcher { runtime, config, io: IoSettings { spin, credential }, watchdog, names, load } = self.clone();
-        let (calls, receiver) = call_queue::channel(config, credential.clone(), watchdog, names, readers);
+        let (calls, receiver) = call_queue::channel(config, credential.clone(), watchdog, names, readers, leases);
         // The session enforces the timeout of each connect.
         let dialer = Dialer::new(Duration::MAX).with_credential(credential);
         let driver = Driver { session, receiver, dialer, sockets: BTreeMap::new(), actions: Actions::default(), spin };

@@ -12,6 +12,23 @@ use std::sync::Arc;
 /// The result of a call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Returns `Ok(value)` with the error type [`Error`], for the closure of an update, a transaction or a lock.
+///
+/// Those calls fail with the error type of their closure: any `Send` type with `From<ringkv::Error>`, such as
+/// `anyhow::Error`, `Box<dyn Error + Send + Sync>` or the application's enum. `bail!`, `Err(AppError::X)` or a return
+/// type names that type, but `?` does not. **If the compiler says "type annotations needed", end the closure with this
+/// function.** Such a closure can fail with a text, which becomes [`ErrorKind::Application`].
+///
+/// ```
+/// # ringkv_testing::with_client(async |client| {
+/// let read = client.transact(async |tx| ringkv::ok(tx.get("ada").await?.ok_or("no such account")?));
+/// assert_eq!(read.await.unwrap_err().kind(), ringkv::ErrorKind::Application);
+/// # Ok(()) });
+/// ```
+pub fn ok<T>(value: T) -> Result<T> {
+    Ok(value)
+}
+
 /// The part of a key that a message shows.
 const SHOWN_KEY_BYTES: usize = 64;
 
@@ -90,7 +107,7 @@ pub enum ErrorKind {
     Incomplete,
     /// The client was closed, its runtime has shut down, or it belongs to the parent of this process.
     Closed,
-    /// The closure of an update or a transaction has failed. [`Error::downcast_ref`] returns its error.
+    /// The application has made the error from a text, in a closure without an error type of its own. See [`ok`].
     Application,
 }
 
@@ -106,9 +123,10 @@ pub enum Advice {
     VerifyByRead,
     /// The call relied on a state that has changed. Begin again with a new read, lock, watch or snapshot.
     StartOver,
-    /// The call had no effect, and this client cannot make further calls. Connect a new one.
+    /// The call had no effect, and this client is closed or its cluster was replaced. Connect a new one.
     Reconnect,
-    /// The same call will fail again. Correct its arguments, the stored data or the client's settings.
+    /// The same call will fail again. Correct its arguments, the stored data or the client's settings. A batch may
+    /// have written its other keys.
     FixRequest,
 }
 
@@ -129,6 +147,13 @@ impl Error {
 
     pub(crate) fn invalid(source: impl Into<BoxError>) -> Error {
         Error::new(ErrorKind::InvalidInput, source)
+    }
+
+    /// Returns the error of a call whose time has ended before it wrote anything.
+    pub(crate) fn overdue() -> Error {
+        let text =
+            "the call did not finish before its timeout (not applied); raise the timeout, or do less in one call";
+        Error::new(ErrorKind::Timeout, text)
     }
 
     /// Returns the error of a transaction's `run`. The caller has not numbered its steps, so the error names the key.
@@ -172,16 +197,34 @@ impl Error {
         }
     }
 
-    /// Returns the action that the application should take. It follows from the outcome and the kind.
+    /// Returns the action that the application should take. A loop that follows it succeeds or ends, once the cluster
+    /// can serve the call within its timeout.
     pub fn advice(&self) -> Advice {
-        match (self.outcome(), self.kind()) {
+        match (self.outcome(), &*self.0) {
             (Outcome::Applied, _) => Advice::Proceed,
+            // The read would show that a key is missing, and each repetition would fail on that key again.
+            (_, Repr::Partial { cause, .. }) if cause.is_refused_key() => Advice::FixRequest,
             (Outcome::Unknown, _) => Advice::VerifyByRead,
-            (_, ErrorKind::Timeout | ErrorKind::Unavailable | ErrorKind::Contended) => Advice::Retry,
-            (_, ErrorKind::ConditionFailed | ErrorKind::LockLost | ErrorKind::Compacted | ErrorKind::SnapshotLost) => {
+            (Outcome::NotApplied, _) => self.advice_without_effect(),
+        }
+    }
+
+    fn is_refused_key(&self) -> bool {
+        self.kind() != ErrorKind::LockLost && self.advice() == Advice::FixRequest
+    }
+
+    fn advice_without_effect(&self) -> Advice {
+        match (self.kind(), self.root()) {
+            (_, Repr::Call(detail, _)) if is_cluster_replaced(detail) => Advice::Reconnect,
+            // The writes of the context may be lost for good, while a new read returns a context that works.
+            (_, Repr::Call(detail, _)) if detail.status() == Some(Status::ContextAhead) => Advice::StartOver,
+            // The acquire has taken longer than the lock's TTL.
+            (ErrorKind::LockLost, Repr::Local(..)) => Advice::FixRequest,
+            (ErrorKind::Timeout | ErrorKind::Unavailable | ErrorKind::Contended, _) => Advice::Retry,
+            (ErrorKind::ConditionFailed | ErrorKind::LockLost | ErrorKind::Compacted | ErrorKind::SnapshotLost, _) => {
                 Advice::StartOver
             }
-            (_, ErrorKind::Closed) => Advice::Reconnect,
+            (ErrorKind::Closed, _) => Advice::Reconnect,
             _ => Advice::FixRequest,
         }
     }
@@ -202,10 +245,12 @@ impl Error {
     pub fn completed_keys(&self) -> u64 {
         if let Repr::Partial { done, .. } = *self.0 { done } else { 0 }
     }
+}
 
-    /// Returns the error with which the closure of an update or a transaction has failed, if it has the type `E`.
-    pub fn downcast_ref<E: std::error::Error + 'static>(&self) -> Option<&E> {
-        if let Repr::Local(_, source) = self.root() { source.0.downcast_ref() } else { None }
+fn is_cluster_replaced(detail: &Detail) -> bool {
+    match detail {
+        Detail::Snapshot(failure) => is_cluster_replaced(&failure.cause),
+        _ => detail.failure().is_some_and(|failure| failure.is_cluster_replaced),
     }
 }
 
@@ -267,6 +312,18 @@ impl From<Detail> for Error {
     #[cold]
     fn from(detail: Detail) -> Error {
         Error(Arc::new(Repr::Call(detail, None)))
+    }
+}
+
+impl From<&str> for Error {
+    fn from(text: &str) -> Error {
+        Error::new(ErrorKind::Application, text)
+    }
+}
+
+impl From<String> for Error {
+    fn from(text: String) -> Error {
+        Error::new(ErrorKind::Application, text)
     }
 }
 

@@ -2,13 +2,11 @@
 
 mod batch;
 mod scan;
-#[cfg(feature = "serde")]
 mod typed;
 mod types;
 
 pub use ringkv_session::{Context, ParseContextError, Resolve};
-#[cfg(feature = "serde")]
-pub use typed::TypedLww;
+pub use typed::{TypedLww, TypedSet, TypedSiblings};
 pub use types::{Counter, Lww, Set, Siblings};
 
 #[cfg(doc)]
@@ -28,9 +26,9 @@ use std::time::Duration;
 
 /// The siblings of a key or the elements of a set, with the context that a later write needs to replace them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Versioned {
-    /// The distinct values, in ascending order. The list is empty if the key is absent or deleted.
-    pub values: Vec<Bytes>,
+pub struct Versioned<V = Bytes> {
+    /// The distinct values, in the order of their bytes. The list is empty if the key is absent or deleted.
+    pub values: Vec<V>,
     /// What the read has seen.
     pub context: Context,
 }
@@ -65,7 +63,10 @@ impl Eventual {
 impl Operation for Eventual {
     fn into_call(self, keyspace: KeyspaceId) -> Call {
         Call::new(Command::Eventual(match self.0 {
-            Form::General(call) => call,
+            Form::General(mut call) => {
+                call.keyspace = keyspace;
+                call
+            }
             Form::LastWrite { key, quorum } => EventualCall::last_write(keyspace, &key, quorum),
         }))
     }
@@ -85,7 +86,8 @@ pub struct Assign {
 }
 
 impl Operation for Assign {
-    fn into_call(mut self, _: KeyspaceId) -> Call {
+    fn into_call(mut self, keyspace: KeyspaceId) -> Call {
+        self.call.keyspace = keyspace;
         if let Some((ttl, value)) = self.ttl.zip(self.call.update().and_then(Update::value)) {
             self.call.op = EventualOp::Update(Update::AssignWithTtl(value.clone(), ttl_to_ms(ttl)));
         }
@@ -163,7 +165,8 @@ impl<M: Mode> Handle<M> {
 
     fn describe(&self, key: impl IntoBytes, op: EventualOp) -> Box<EventualCall> {
         let quorum = if matches!(op, EventualOp::Update(_)) { self.write_quorum } else { self.read_quorum };
-        let keyspace = self.client.keyspace;
+        // `into_call` sets the keyspace, which a lazy client does not know yet.
+        let keyspace = KeyspaceId::default();
         let key = key.into_bytes();
         Box::new(EventualCall { keyspace, key, op, quorum, is_strict: self.is_strict, via: self.via })
     }
@@ -178,15 +181,17 @@ impl<M: Mode> Handle<M> {
     }
 
     fn read_values(&self, key: impl IntoBytes) -> Request<'_, Versioned, Eventual, M> {
-        self.call(key, EventualOp::Get, |reply| {
-            let EventualReply { object, context, .. } = *results::eventual(reply, false)?;
-            Ok(Versioned { values: object.iter().flat_map(Object::values).map(detach).collect(), context })
-        })
+        self.call(key, EventualOp::Get, versioned)
     }
 
     fn write(&self, key: impl IntoBytes, update: Update) -> Request<'_, Stored, Eventual, M> {
         self.call(key, EventualOp::Update(update), stored)
     }
+}
+
+fn versioned(reply: Reply) -> Result<Versioned> {
+    let EventualReply { object, context, .. } = *results::eventual(reply, false)?;
+    Ok(Versioned { values: object.iter().flat_map(Object::values).map(detach).collect(), context })
 }
 
 fn stored(reply: Reply) -> Result<Stored> {
@@ -236,12 +241,6 @@ impl<M: Mode> Client<M> {
         resolve: Resolve,
         wrap: fn(Handle<M>) -> H,
     ) -> Task<'static, H, Plain, M> {
-        let name = name.to_owned();
-        self.task(move |client, options, _| async move {
-            let limit = client.time_limit(options)?;
-            let client =
-                client.find(&name, limit, |info| info.eventual.is_some_and(|own| own.resolve == resolve)).await?;
-            Ok(wrap(Handle::new(client)))
-        })
+        self.open_keyspace(name, Some(resolve)).convert(move |client| Ok(wrap(Handle::new(client))))
     }
 }

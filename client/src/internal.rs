@@ -3,6 +3,7 @@
 
 mod endpoint;
 
+pub use crate::transaction::turn::Turn;
 pub use endpoint::Endpoint;
 pub use ringkv_net::has_credential;
 pub use ringkv_session::Error as Detail;
@@ -114,7 +115,7 @@ pub async fn commit_commands(
 /// Starts a scan of the client's keyspace, whatever its mode and its data type are.
 pub async fn scan_any_mode(client: &Client, range: KeyRange) -> Result<Scan> {
     let is_eventual = client.map().await?.keyspaces.iter().any(|it| it.id == client.keyspace && it.eventual.is_some());
-    Ok(if is_eventual { Scan::eventual(&Handle::new(client.clone()), range, Ok) } else { client.scan(range) })
+    Ok(if is_eventual { Scan::eventual(&Handle::new(client.clone()), range) } else { client.scan(range) })
 }
 
 /// Reads one page of one replica of the eventual keyspace `keyspace`.
@@ -199,7 +200,10 @@ impl<M: Mode> ClientExt<M> for Client<M> {
     }
 
     fn open_snapshot(&self, handle: SnapshotHandle) -> Task<'static, Snapshot<M>, Plain, M> {
-        self.task(|client, _, _| async move { Snapshot::open(client, handle, false) })
+        self.task(|client, options, _| async move {
+            handle.check_cluster(&*client.map().run(options).await?)?;
+            Snapshot::open(client, handle, false)
+        })
     }
 
     fn map(&self) -> Task<'static, Arc<ClusterMap>, Plain, M> {

@@ -15,6 +15,12 @@
 //!
 //! Make a hash tag the first part, because the encoding of a number may contain the bytes `{` and `}`. All integers
 //! sort before all floats.
+//!
+//! With the feature `uuid`, a part can be a `uuid::Uuid`. It takes 17 bytes and keeps its order, so the IDs of version
+//! 7 sort by time. Outside a tuple, a UUID is stored as its text with hyphens.
+
+#[cfg(feature = "uuid")]
+pub use foundationdb_tuple::Uuid;
 
 use crate::{Bytes, Error, ErrorKind, IntoBytes, KeyRange, Result};
 use foundationdb_tuple::{TuplePack, TupleUnpack};

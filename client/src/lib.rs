@@ -24,7 +24,7 @@
 //! // A tuple is a key that sorts by its parts, and a typed handle stores any serde type.
 //! let scores = kv.typed::<u32>();
 //! scores.put_many([(("score", 10), &5), (("score", 9), &7)]).await?;
-//! scores.update(("score", 9), |old| Ok(Change::Put(old.unwrap_or(0) + 1))).await?;
+//! scores.update(("score", 9), |old| ringkv::ok(Change::Put(old.unwrap_or(0) + 1))).await?;
 //! assert_eq!(scores.get(("score", 9)).await?, Some(8));
 //! let last = scores.scan(("score",)).reverse().limit(1).collect().await?;
 //! assert_eq!(last[0].1, 5); // A typed scan returns pairs of a key and a value.
@@ -122,7 +122,8 @@
 //! 30 ms after their deadline. The watchdog needs 200 ms to recognize the stall.
 //!
 //! A call does nothing until its future is first polled. Dropping the future stops the retries, but a write that was
-//! already sent may still be applied.
+//! already sent may still be applied. A future that is no longer polled, or is leaked, finishes the operations that it
+//! has started, and soon loses its turns. Only a lock that it has acquired stays, until its TTL ends.
 //!
 //! # Snapshots
 //! [`Client::snapshot`] returns gets and scans of one instant across all shards, for reports, audits and exports.
@@ -189,12 +190,13 @@
 //! examples in this documentation run on it.
 //!
 //! # Cargo features
-//! All features are on by default. The client is tested on Linux, and only compiled for macOS and Windows.
+//! All but `uuid` are on by default. The client is tested on Linux, and only compiled for macOS and Windows.
 //!
 //! | Feature | Adds |
 //! |---|---|
 //! | `tls` | Connections to a secured cluster, with rustls. It needs a C compiler. |
-//! | `serde` | Typed values |
+//! | `serde` | Typed values as JSON |
+//! | `uuid` | `uuid::Uuid` in [keys](key) |
 //! | `blocking` | The blocking client |
 //!
 //! # Limits
@@ -239,11 +241,10 @@ pub use client::Client;
 pub use client::batch::BatchError;
 pub use client::builder::{Builder, connect};
 pub use client::ttl::Ttl;
-#[cfg(feature = "serde")]
-pub use client::typed::Typed;
+pub use client::typed::{self, Typed};
 pub use client::update::Change;
 pub use client::value::Value;
-pub use error::{Advice, Error, ErrorKind, FailedCondition, Result};
+pub use error::{Advice, Error, ErrorKind, FailedCondition, Result, ok};
 pub use lock::Lock;
 pub use ringkv_net::Credential;
 pub use ringkv_session::{KeyRange, Outcome, ReadLevel, WriteAck};

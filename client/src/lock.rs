@@ -33,7 +33,7 @@ const EARLY_LOSSES_MAX: u32 = 16;
 /// [`if_held`](crate::request::Request::if_held). Any other resource receives [`Lock::token`], and rejects a token
 /// below the highest that it has seen (Kleppmann, "Designing Data-Intensive Applications", chapter 8).
 ///
-/// Dropping the lock releases it in a task on the current tokio runtime. Without a runtime, or if the program exits
+/// Dropping the lock releases it in a task on the client's tokio runtime. If that runtime or the program ends
 /// first, the lock stays until its TTL ends. [`Lock::release`] waits for the result. With a blocking client, the drop
 /// blocks for at most 2 s. A forked child can neither renew nor release the lock.
 ///
@@ -56,6 +56,8 @@ pub struct Lock<M: Mode = Async> {
     renewed_ns: AtomicU64,
     /// True while neither the key nor its queue can have this owner.
     is_over: AtomicBool,
+    /// False while a call owns the lock, whose timeout a drop must not exceed.
+    is_with_caller: bool,
     process: Process,
 }
 
@@ -112,7 +114,7 @@ impl<M: Mode> Client<M> {
                         losses += 1;
                         error
                     }
-                    Err(error) if error.outcome() != Outcome::NotApplied => error,
+                    Err(error) if error.outcome() != Outcome::NotApplied => not_acquired(error),
                     Err(error) => return Err(error),
                 };
                 if !attempts.back_off(&client).await? {
@@ -141,7 +143,7 @@ impl<M: Mode> Client<M> {
         let key = key.into_bytes();
         self.task(move |client, options, _| async move {
             let mut lock = Lock::new(&client, key, ttl);
-            Ok(lock.acquire(options).await?.then_some(lock))
+            Ok(lock.acquire(options).await.map_err(not_acquired)?.then_some(lock))
         })
     }
 }
@@ -165,6 +167,15 @@ impl Lock {
     }
 }
 
+/// Replaces the error of an acquire that may have been applied. The caller has no lock to verify or to proceed with.
+fn not_acquired(cause: Error) -> Error {
+    if cause.outcome() == Outcome::NotApplied {
+        return cause;
+    }
+    let kind = if cause.kind() == ErrorKind::Incomplete { ErrorKind::Unavailable } else { cause.kind() };
+    Error::new(kind, format!("the lock was not acquired, and the client undoes its attempt; the cause was: {cause}"))
+}
+
 /// Replaces the error of a renewal or a release, whose outcome would invite the caller to repeat the work.
 fn lost_during_work(cause: Error) -> Error {
     let text = format!(
@@ -180,30 +191,52 @@ impl<M: Mode> Lock<M> {
         let recipe = LockRecipe::new(key, ttl_to_ms(ttl), u128::from(unique_id()) << 64 | u128::from(unique_id()));
         let renewed_ns = AtomicU64::new(0);
         let is_over = AtomicBool::new(true);
-        Lock { client: client.clone(), recipe, token: 0, ttl, renewed_ns, is_over, process: Process::current() }
+        Lock {
+            client: client.clone(),
+            recipe,
+            token: 0,
+            ttl,
+            renewed_ns,
+            is_over,
+            is_with_caller: false,
+            process: Process::current(),
+        }
+    }
+
+    /// Returns a client whose calls go to the lease driver.
+    fn leases(&self) -> Result<Client> {
+        Ok(Client {
+            mode: Async(self.client.mode.calls()?.for_leases().clone()),
+            keyspace: self.client.keyspace,
+            lazy: None,
+        })
     }
 
     /// Waits in the leader's queue, and tries to take the lock at each turn.
     async fn acquire_in_turn(mut self, place: &mut Place, attempts: &Attempts) -> Result<Lock<M>> {
+        let mut is_held = false;
         loop {
-            let map = self.client.map().run(attempts.options()).await?;
-            let mut options = attempts.options();
+            let map = self.leases()?.map().run(attempts.options()).await?;
             let query = place.query(&map, self.client.keyspace, &self.recipe, ttl_to_ms(attempts.limit.left()))?;
-            // The last query is answered at the end of the time limit, and must not time out just before.
-            let margin = Duration::from_millis(if *place == Place::default() { 0 } else { query.kind.wait_ms() });
-            options.timeout = options.timeout.map(|timeout| timeout.saturating_add(margin));
+            let is_last = attempts.limit.left() <= Duration::from_millis(query.kind.wait_ms()) + 2 * CHECK_TIMEOUT;
+            let has_place = *place != Place::default();
             *self.is_over.get_mut() = false;
-            let reply = results::query(self.client.submit(ringkv_session::Command::Query(query), options).await?)?;
+            let reply = self.leases()?.submit(ringkv_session::Command::Query(query), attempts.options()).await?;
+            let reply = match results::query(reply) {
+                // The leader answers the last query only at the end of the time limit.
+                Err(Detail::Deadline(_)) if is_held && is_last => return Err(Detail::LockHeld.into()),
+                reply => reply?,
+            };
             let Some(is_turn) = place.on_reply(reply.header.shard, reply.payload)? else { continue };
             if is_turn && self.acquire(attempts.options()).await? {
                 return Ok(self);
             }
-            let is_late = attempts.limit.left().is_zero();
-            // A waiter that has only just taken its place behind others needs no read.
-            if is_turn || is_late || !margin.is_zero() {
+            is_held = true;
+            // A waiter that has only just taken its place behind others needs no read, unless no later one fits.
+            if is_turn || is_last || has_place {
                 self.check_expires(attempts.options()).await?;
             }
-            if is_late {
+            if attempts.limit.left().is_zero() {
                 return Err(Detail::LockHeld.into());
             }
         }
@@ -211,7 +244,8 @@ impl<M: Mode> Lock<M> {
 
     /// Fails if the key has no TTL, so that a wait would never end. A failed read is left to the next check.
     async fn check_expires(&self, options: Options) -> Result<()> {
-        let found = self.client.read(self.recipe.key(), Options { timeout: Some(CHECK_TIMEOUT), ..options }).await;
+        let timeout = options.timeout.map(|left| left.min(CHECK_TIMEOUT));
+        let found = self.client.read(self.recipe.key(), Options { timeout, ..options }).await;
         let text = "the lock's key has a value without a TTL, which is not a lock; give the lock a key of its own";
         if matches!(found, Ok(Some(Value { ttl: None, .. }))) {
             Err(Error::new(ErrorKind::InvalidData, text))
@@ -222,24 +256,29 @@ impl<M: Mode> Lock<M> {
 
     /// Takes the lock, or returns false if another owner holds it.
     async fn acquire(&mut self, options: Options) -> Result<bool> {
+        let limit = self.client.time_limit(options)?;
         let is_queued = !std::mem::take(self.is_over.get_mut());
         *self.renewed_ns.get_mut() = clock::now().boot_ns;
-        match self.client.command(self.recipe.acquire()).timeout_or_default(options.timeout).run().await {
-            Ok(commit) => self.token = commit.version.ok_or_else(results::missing_result)?,
+        let token = match self.leases()?.command(self.recipe.acquire()).timeout_or_default(options.timeout).run().await
+        {
+            Ok(commit) => commit.version.ok_or_else(results::missing_result)?,
             Err(error) => {
                 *self.is_over.get_mut() = !is_queued && error.outcome() == Outcome::NotApplied;
                 return if error.is_condition_failed() { Ok(false) } else { Err(error) };
             }
-        }
+        };
         // After a slow acquire, such as one during a failover, the start of the TTL is too uncertain.
         if self.remaining() < self.ttl / 2 {
-            let renewed = self.renew().run(Options::within(self.ttl.min(FIRST_RENEWAL_TIMEOUT))).await;
+            let timeout = self.ttl.min(FIRST_RENEWAL_TIMEOUT).min(limit.left());
+            let renewed = self.renew().run(Options::within(timeout)).await;
             // The lock outlasts a renewal that times out, but only for the rest of its TTL.
             if self.remaining().is_zero() {
                 tracing::debug!(is_renewed = renewed.is_ok(), "the lock has expired during its acquire");
-                return Err(Detail::LockLost.into());
+                return Err(Error::new(ErrorKind::LockLost, "the lock has expired during its acquire; raise its TTL"));
             }
         }
+        self.token = token;
+        self.is_with_caller = true;
         Ok(true)
     }
 
@@ -293,12 +332,12 @@ impl<M: Mode> Lock<M> {
     /// # Ok(()) });
     /// ```
     pub fn keep_alive(&self) -> Task<'_, Infallible, Plain, M> {
-        self.client.task(move |client, options, _| async move {
+        self.client.task(move |_, options, _| async move {
             let mut failure = None;
             loop {
                 let until_due = self.remaining().saturating_sub(self.ttl - self.ttl / 3);
                 let delay = if failure.is_some() { RENEW_RETRY_DELAY.min(self.remaining() / 2) } else { until_due };
-                client.sleep(delay).await?;
+                self.leases()?.sleep(delay).await?;
                 let remaining = self.remaining();
                 if remaining.is_zero() {
                     return Err(failure.unwrap_or_else(|| Detail::LockLost.into()));
@@ -316,8 +355,9 @@ impl<M: Mode> Lock<M> {
     ///
     /// # Errors
     /// - [`ErrorKind::LockLost`] if the lock was lost before. Another owner's lock is never released.
-    /// - The errors of [`Client::put`]. The client then tries once more, as after a drop.
-    pub fn release(self) -> Task<'static, (), Plain, M> {
+    /// - The errors of [`Client::put`]. The client then tries once more in the background.
+    pub fn release(mut self) -> Task<'static, (), Plain, M> {
+        self.is_with_caller = false;
         self.client.clone().task(|_, options, _| async move {
             self.send(self.recipe.release(), options).await?;
             self.is_over.store(true, Ordering::Relaxed);
@@ -340,7 +380,7 @@ impl<M: Mode> Lock<M> {
         if !self.process.is_current() {
             return Err(Detail::Forked { outcome: Outcome::NotApplied }.into());
         }
-        match self.client.command(command).timeout_or_default(options.timeout).run().await {
+        match self.leases()?.command(command).timeout_or_default(options.timeout).run().await {
             Err(error) if error.is_condition_failed() => {
                 self.is_over.store(true, Ordering::Relaxed);
                 Err(Detail::LockLost.into())
@@ -353,11 +393,15 @@ impl<M: Mode> Lock<M> {
 
 impl<M: Mode> Drop for Lock<M> {
     fn drop(&mut self) {
-        if !*self.is_over.get_mut() && self.process.is_current() {
-            let client = self.client.clone();
+        if !*self.is_over.get_mut()
+            && self.process.is_current()
+            && let Ok(client) = self.leases()
+        {
             let release = self.recipe.release();
             // If the release fails, the TTL frees the lock.
-            self.client.mode.clean_up(Box::pin(async move { _ = client.command(release).run().await }));
+            let release = Box::pin(async move { _ = client.command(release).run().await });
+            let mode = &self.client.mode;
+            if self.is_with_caller { mode.release_dropped(release) } else { mode.clean_up(release) }
         }
     }
 }

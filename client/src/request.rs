@@ -5,6 +5,7 @@
 //! option that is set after the first poll has no effect.
 
 mod atomic;
+mod lookup;
 mod single;
 mod task;
 
@@ -17,10 +18,12 @@ pub(crate) use task::Options;
 pub use task::{Batch, Create, DeleteRange, Plain, Read, Rows, Subscribe, Task, Write};
 
 use crate::driver::call_queue::{CallSender, CallSlot, Interrupted, NewCall, Reason, Reply};
-use crate::{Client, Error, Result};
+use crate::typed::Raw;
+use crate::{Bytes, Client, Error, Result};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use ringkv_session::{Call, GetCall, KeyspaceId};
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -37,8 +40,21 @@ pub(crate) mod sealed {
         /// Returns the queue to the driver.
         fn calls(&self) -> Result<&CallSender>;
 
-        /// Runs the work of a destructor.
-        fn clean_up(&self, work: BoxFuture<'static, ()>);
+        /// Runs `work` in the background, so that it delays no call.
+        fn clean_up(&self, mut work: BoxFuture<'static, ()>) {
+            // The first poll submits the call, so that a `close` right afterwards waits for it.
+            if let Ok(calls) = self.calls()
+                && (&mut work).now_or_never().is_none()
+            {
+                calls.spawn(work);
+                let _else_next_call_drives = self.keep_driving();
+            }
+        }
+
+        /// Runs the release of a lock that the application has dropped.
+        fn release_dropped(&self, release: BoxFuture<'static, ()>) {
+            self.clean_up(release);
+        }
 
         /// Makes the driver run between calls too.
         fn keep_driving(&self) -> Result<()> {
@@ -50,6 +66,12 @@ pub(crate) mod sealed {
     pub trait Operation: Sized + Unpin {
         /// Returns the call for the session, without a timeout.
         fn into_call(self, keyspace: KeyspaceId) -> Call;
+
+        /// Returns the clients of the further keyspaces that the operation names.
+        #[inline]
+        fn others(&self) -> &[Client] {
+            &[]
+        }
 
         /// Returns the compact form of the same call if it is a single get, and otherwise the operation itself.
         #[inline]
@@ -70,29 +92,22 @@ impl sealed::Link for Async {
     fn calls(&self) -> Result<&CallSender> {
         Ok(&self.0)
     }
-
-    fn clean_up(&self, mut work: BoxFuture<'static, ()>) {
-        // The first poll submits the call, so that a `close` right afterwards waits for it.
-        if let Ok(runtime) = tokio::runtime::Handle::try_current()
-            && (&mut work).now_or_never().is_none()
-        {
-            runtime.spawn(work);
-        }
-    }
 }
 
-/// One operation `O` with the result `T`. Set its options, and then await it.
+/// One operation `O` with the result `T` and the value format `F`. Set its options, and then await it.
 ///
 /// It borrows its client and is not boxed, so that thousands of pending requests fit in the CPU caches.
 #[must_use = "a request does nothing without `.await`, or `.wait()` on a blocking client"]
-pub struct Request<'a, T, O, M = Async> {
+pub struct Request<'a, T, O, M = Async, F = Raw> {
     pub(crate) client: &'a Client<M>,
     state: State<'a, O>,
     finish: fn(Reply) -> Result<T>,
+    format: PhantomData<fn() -> F>,
 }
 
 enum State<'a, O> {
     New(O, Limit),
+    LookingUp(Box<lookup::Lookup<O>>),
     Invalid(Error),
     Submitted(CallSlot<'a>),
     Done,
@@ -117,7 +132,21 @@ impl<T, O, M> Request<'_, T, O, M> {
 impl<'a, T, O: sealed::Operation, M: Mode> Request<'a, T, O, M> {
     #[inline]
     pub(crate) fn new(client: &'a Client<M>, operation: O, finish: fn(Reply) -> Result<T>) -> Self {
-        Request { client, state: State::New(operation, Limit::Timeout(None)), finish }
+        Request { client, state: State::New(operation, Limit::Timeout(None)), finish, format: PhantomData }
+    }
+}
+
+impl<'a, T, O: sealed::Operation, M: Mode, F> Request<'a, T, O, M, F> {
+    /// Returns the request that `build` makes of an encoded value. If the encoding has failed, so does the request.
+    pub(crate) fn with_value(encoded: Result<Bytes>, build: impl FnOnce(Bytes) -> Self) -> Self {
+        match encoded {
+            Ok(value) => build(value),
+            Err(error) => build(Bytes::new()).refuse(error),
+        }
+    }
+
+    pub(crate) fn with_format<G>(self) -> Request<'a, T, O, M, G> {
+        Request { client: self.client, state: self.state, finish: self.finish, format: PhantomData }
     }
 
     /// Sets the timeout, including retries. The default is [`Builder::call_timeout`](crate::Builder::call_timeout).
@@ -144,8 +173,8 @@ impl<'a, T, O: sealed::Operation, M: Mode> Request<'a, T, O, M> {
         if matches!(self.state, State::New(..)) { Request { state: State::Invalid(error), ..self } } else { self }
     }
 
-    pub(crate) fn finish_with<U>(self, finish: fn(Reply) -> Result<U>) -> Request<'a, U, O, M> {
-        Request { client: self.client, state: self.state, finish }
+    pub(crate) fn finish_with<U>(self, finish: fn(Reply) -> Result<U>) -> Request<'a, U, O, M, F> {
+        Request { client: self.client, state: self.state, finish, format: PhantomData }
     }
 
     /// Returns the request as a future, in either mode.
@@ -166,17 +195,21 @@ impl<'a, T, O: sealed::Operation, M: Mode> Request<'a, T, O, M> {
         if let State::Submitted(slot) = &mut self.state {
             return slot.poll(cx).map(self.finish);
         }
+        if self.needs_lookup() {
+            std::task::ready!(self.poll_lookup(cx));
+        }
+        let keyspace = self.client.keyspace_id().unwrap_or_default();
         match mem::replace(&mut self.state, State::Done) {
             State::New(operation, Limit::Timeout(timeout)) => {
                 let timeout_ms = timeout.map(to_ms);
-                match operation.into_get(self.client.keyspace) {
+                match operation.into_get(keyspace) {
                     Ok(get) => self.start(GetCall { timeout_ms, ..get }, cx),
-                    Err(other) => self.start(Call { timeout_ms, ..other.into_call(self.client.keyspace) }, cx),
+                    Err(other) => self.start(Call { timeout_ms, ..other.into_call(keyspace) }, cx),
                 }
             }
             State::New(operation, Limit::ExpiryNs(boot_ns)) => {
                 let expiry_ns = std::num::NonZeroU64::new(boot_ns);
-                self.start(Call { expiry_ns, ..operation.into_call(self.client.keyspace) }, cx)
+                self.start(Call { expiry_ns, ..operation.into_call(keyspace) }, cx)
             }
             State::Invalid(error) => Poll::Ready(Err(error)),
             _ => Poll::Ready((self.finish)(Err(Interrupted { reason: Reason::Closed, maybe_sent: false }))),
@@ -184,7 +217,7 @@ impl<'a, T, O: sealed::Operation, M: Mode> Request<'a, T, O, M> {
     }
 }
 
-impl<T, O: sealed::Operation> Future for Request<'_, T, O> {
+impl<T, O: sealed::Operation, F> Future for Request<'_, T, O, Async, F> {
     type Output = Result<T>;
 
     #[inline]
@@ -193,7 +226,7 @@ impl<T, O: sealed::Operation> Future for Request<'_, T, O> {
     }
 }
 
-impl<T, O, M> fmt::Debug for Request<'_, T, O, M> {
+impl<T, O, M, F> fmt::Debug for Request<'_, T, O, M, F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Request").finish_non_exhaustive()
     }

@@ -7,13 +7,13 @@ use crate::ErrorKind;
 use crate::bytes::detach;
 use crate::client::results;
 use crate::eventual::Handle;
-use crate::internal::{ClientExt, Detail, ErrorExt};
+use crate::internal::ClientExt;
 use crate::key::IntoRange;
 use crate::request::{Async, Mode, Options, Plain, Task};
 use crate::snapshot::Pinned;
-use crate::{Client, KeyRange, ReadLevel, Result};
+use crate::{Advice, Client, KeyRange, ReadLevel, Result};
 use futures_util::future::{BoxFuture, FutureExt};
-use futures_util::stream::{FuturesUnordered, Stream, StreamExt, TryStreamExt};
+use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use ringkv_session::scan::{EventualScan, Fetch, ScanMerge, ScanSpec, ScanStep};
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -45,7 +45,7 @@ impl<M: Mode> Client<M> {
     /// # Errors
     /// Nothing is checked or sent before the first page is requested. See [`Scan::next_page`].
     pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
-        Scan::new(self, range.into_range(), Ok)
+        Scan::new(self, range.into_range())
     }
 }
 
@@ -56,7 +56,7 @@ impl<M: Mode> Client<M> {
 ///
 /// Set its parameters before the first read. Only the timeout and the read level have an effect later.
 ///
-/// After a timeout or an overload of the client, the stream goes on where it was. It ends after any other error.
+/// After an error with [`Advice::Retry`], the stream goes on where it was. It ends after any other error.
 #[must_use = "a scan does nothing until it is read"]
 pub struct Scan<M = Async, T = Row> {
     pub(crate) client: Client<M>,
@@ -64,6 +64,8 @@ pub struct Scan<M = Async, T = Row> {
     options: Options,
     merge: Merge<M>,
     decode: fn(Row) -> Result<T>,
+    /// Whether `decode` can fail.
+    is_typed: bool,
     /// The page that is being returned row by row: its remaining rows, and the page without rows.
     current: Option<(vec::IntoIter<Row>, Page)>,
     /// Whether the rows have ended with an error.
@@ -81,9 +83,10 @@ enum Merge<M> {
 
 impl<M: Mode> Merge<M> {
     /// Reads the next page. An error leaves the merge ready for another attempt.
-    async fn next_page(&mut self, client: &Client<M>, spec: ScanSpec, options: Options) -> PageResult {
+    async fn next_page(&mut self, client: &Client<M>, spec: ScanSpec, mut options: Options) -> PageResult {
+        let client = &client.look_up(&mut options).await?;
         let (merge, pinned) = match self {
-            Merge::Eventual(handle, scan) => return handle.next_page(scan, spec, options).await,
+            Merge::Eventual(handle, scan) => return handle.next_page(client, scan, spec, options).await,
             Merge::Strong(Some(merge)) => (merge, None),
             Merge::Pinned(pinned, Some(merge)) => (merge, Some(pinned.handle())),
             Merge::Pinned(pinned, merge) => {
@@ -115,8 +118,8 @@ impl<M: Mode> Merge<M> {
     }
 }
 
-impl<M: Mode, T> Scan<M, T> {
-    pub(crate) fn new(client: &Client<M>, range: KeyRange, decode: fn(Row) -> Result<T>) -> Self {
+impl<M: Mode> Scan<M> {
+    pub(crate) fn new(client: &Client<M>, range: KeyRange) -> Self {
         let client = client.clone();
         let spec = ScanSpec::new(range);
         let options = Options::default();
@@ -125,15 +128,28 @@ impl<M: Mode, T> Scan<M, T> {
             spec,
             options,
             merge: Merge::Strong(None),
-            decode,
+            decode: Ok,
+            is_typed: false,
             current: None,
             has_failed: false,
             reading: None,
         }
     }
 
-    pub(crate) fn eventual(handle: &Handle<M>, range: KeyRange, decode: fn(Row) -> Result<T>) -> Self {
-        Scan { merge: Merge::Eventual(handle.clone(), None), ..Scan::new(&handle.client, range, decode) }
+    pub(crate) fn eventual(handle: &Handle<M>, range: KeyRange) -> Self {
+        Scan { merge: Merge::Eventual(handle.clone(), None), ..Scan::new(&handle.client, range) }
+    }
+
+    pub(crate) fn pinned(client: &Client<M>, range: KeyRange, pinned: Pinned) -> Self {
+        Scan { merge: Merge::Pinned(pinned, None), ..Scan::new(client, range) }
+    }
+}
+
+impl<M: Mode, T> Scan<M, T> {
+    /// Returns the same scan with another type of rows.
+    pub(crate) fn decoded<U>(self, decode: fn(Row) -> Result<U>) -> Scan<M, U> {
+        let Scan { client, spec, options, merge, current, has_failed, reading, .. } = self;
+        Scan { client, spec, options, merge, decode, is_typed: true, current, has_failed, reading }
     }
 
     /// Sets the number of rows in a page, at least 1. Default: 1,000. A page also ends once it holds 4 MiB.
@@ -179,7 +195,8 @@ impl<M: Mode, T> Scan<M, T> {
         self
     }
 
-    /// Sets the timeout of each request to a shard. The scan as a whole has no timeout.
+    /// Sets the timeout of each request to a shard. A timeout on [`Scan::next_page`], [`Scan::collect`] or
+    /// [`Scan::count`] limits that whole call.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = Some(timeout);
         self
@@ -220,7 +237,7 @@ impl<M: Mode, T> Scan<M, T> {
                 Ok(Some(mut page)) => self.current = Some((mem::take(&mut page.rows).into_iter(), page)),
                 Ok(None) => break,
                 Err(error) => {
-                    self.has_failed = !matches!(error.detail(), Some(Detail::Deadline(_) | Detail::Overloaded { .. }));
+                    self.has_failed = error.advice() != Advice::Retry;
                     return Poll::Ready(Some(Err(error)));
                 }
             }
@@ -229,15 +246,11 @@ impl<M: Mode, T> Scan<M, T> {
     }
 }
 
-impl<M: Mode> Scan<M> {
-    pub(crate) fn pinned(client: &Client<M>, range: KeyRange, pinned: Pinned) -> Self {
-        Scan { merge: Merge::Pinned(pinned, None), ..Scan::new(client, range, Ok) }
-    }
-
+impl<M: Mode, T: Send + 'static> Scan<M, T> {
     /// Leaves the values on the stores. The rows have empty values, and their usual versions and TTLs.
-    pub fn keys_only(mut self) -> Self {
+    pub fn keys_only(mut self) -> Scan<M> {
         self.spec.keys_only = true;
-        self
+        Scan { is_typed: false, ..self.decoded(Ok) }
     }
 
     /// Returns the next page, which has at least one row, or `None` at the end of the scan.
@@ -261,30 +274,53 @@ impl<M: Mode> Scan<M> {
     /// # Errors
     /// - [`ErrorKind::InvalidInput`] if the range ends before its start, the page size is 0, or the token belongs to
     ///   another scan.
+    /// - [`ErrorKind::InvalidData`] once for each typed value that does not decode. Later calls return the other rows.
     /// - The errors of [`Client::get`]. A shard that is unavailable or unreadable fails the
     ///   page, so a scan never leaves out its keys silently.
-    pub fn next_page(&mut self) -> Task<'_, Option<Page>, Plain, M> {
-        self.client.clone().task(move |_, options, _| async move {
+    pub fn next_page(&mut self) -> Task<'_, Option<Page<T>>, Plain, M> {
+        self.client.clone().cluster_task(move |client, options, _| async move {
+            let timeout = options.timeout;
             // The stream may have returned only a part of its page.
             if let Some((rows, mut page)) = self.current.take().filter(|(rows, _)| rows.len() > 0) {
                 page.rows = rows.collect();
-                return Ok(Some(page));
+                return self.decode_page(page).map(Some);
             }
             let options = Options { timeout: options.timeout.or(self.options.timeout), ..self.options };
-            poll_fn(|cx| self.poll_page(cx, options)).await
+            let page = client.within(timeout, poll_fn(|cx| self.poll_page(cx, options))).await??;
+            page.map(|page| self.decode_page(page)).transpose()
         })
     }
-}
 
-impl<M: Mode, T: Send + 'static> Scan<M, T> {
+    /// Decodes the rows of `page`. If one fails, the scan keeps the others for its next read.
+    fn decode_page(&mut self, mut page: Page) -> Result<Page<T>> {
+        let mut stored = mem::take(&mut page.rows);
+        if !self.is_typed {
+            return Ok(page.with_rows(stored.into_iter().map(self.decode).collect::<Result<_>>()?));
+        }
+        let mut rows = Vec::with_capacity(stored.len());
+        if let Err(error) = stored.iter().try_for_each(|row| (self.decode)(row.clone()).map(|row| rows.push(row))) {
+            stored.remove(rows.len());
+            self.current = Some((stored.into_iter(), page));
+            return Err(error);
+        }
+        Ok(page.with_rows(rows))
+    }
+
     /// Reads all remaining rows into memory. Set a [limit](Scan::limit) unless the range is known to be small.
     ///
     /// # Errors
     /// The first error of [`Scan::next_page`].
     pub fn collect(mut self) -> Task<'static, Vec<T>, Plain, M> {
-        self.client.clone().task(|_, options, _| {
+        self.client.clone().cluster_task(|client, options, _| async move {
             self.options.timeout = options.timeout.or(self.options.timeout);
-            futures_util::stream::poll_fn(move |cx| self.poll_row(cx)).try_collect()
+            let rows = async {
+                let mut rows = Vec::new();
+                while let Some(row) = poll_fn(|cx| self.poll_row(cx)).await {
+                    rows.push(row?);
+                }
+                crate::ok(rows)
+            };
+            client.within(options.timeout, rows).await?
         })
     }
 
@@ -294,13 +330,17 @@ impl<M: Mode, T: Send + 'static> Scan<M, T> {
     /// The first error of [`Scan::next_page`].
     pub fn count(mut self) -> Task<'static, u64, Plain, M> {
         self.spec.keys_only = true;
-        self.client.clone().task(|_, options, _| async move {
+        self.client.clone().cluster_task(|client, options, _| async move {
+            let timeout = options.timeout;
             let options = Options { timeout: options.timeout.or(self.options.timeout), ..self.options };
             let mut keys = self.current.take().map_or(0, |(rows, _)| rows.len() as u64);
-            while let Some(page) = poll_fn(|cx| self.poll_page(cx, options)).await? {
-                keys += page.key_count() as u64;
-            }
-            Ok(keys)
+            let count = async {
+                while let Some(page) = poll_fn(|cx| self.poll_page(cx, options)).await? {
+                    keys += page.key_count() as u64;
+                }
+                crate::ok(keys)
+            };
+            client.within(timeout, count).await?
         })
     }
 }

@@ -2,6 +2,7 @@
 
 #[cfg(doc)]
 use crate::ErrorKind;
+use crate::client::attempts::GRACE;
 use crate::client::results;
 use crate::driver::call_queue::CallSender;
 use crate::internal::{ClientExt, Detail, SnapshotExt};
@@ -20,6 +21,7 @@ use ringkv_wire::value::ttl_to_ms;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 /// The most keys that one [`Snapshot::get_many`] reads at a time.
 const CONCURRENT_GETS: usize = 64;
@@ -46,12 +48,14 @@ impl<M: Mode> Client<M> {
     ///
     /// # Errors
     /// - [`ErrorKind::Unavailable`] if a shard had no leader, no disk space or no room for a snapshot until the
-    ///   timeout. The message names the shard and the cause. Cleaning up may take 1 s beyond the timeout.
+    ///   timeout. The message names the shard and the cause.
     /// - [`ErrorKind::AccessDenied`] unless the token has `read` on the cluster, or `admin` on the keyspace.
     /// - [`ErrorKind::InvalidInput`] for an eventual keyspace, and [`ErrorKind::NoKeyspace`] for a dropped one.
     pub fn snapshot(&self) -> Task<'static, Snapshot<M>, Plain, M> {
         self.task(|client, options, _| async move {
+            let limit = client.time_limit(options)?;
             let map = client.map().run(options).await?;
+            let options = Options::within(limit.left());
             let keyspace = client.keyspace;
             let info = map.keyspaces.iter().find(|info| info.id == keyspace);
             let pool = info.ok_or(Detail::KeyspaceDropped { keyspace, outcome: Outcome::NotApplied })?.pool;
@@ -106,8 +110,11 @@ impl<M: Mode> Snapshot<M> {
         let mut replies = Vec::new();
         loop {
             let map = client.map().run(options).await?;
-            match coordinator.step(&map, ttl_to_ms(limit.left()), replies) {
-                ControlFlow::Continue(calls) => replies = run_all(client.mode.calls()?, calls).await?,
+            match coordinator.step(&map, ttl_to_ms(limit.left()), std::mem::take(&mut replies)) {
+                ControlFlow::Continue(calls) if coordinator.needs_replies() => {
+                    replies = run_all(client.mode.calls()?, calls).await?;
+                }
+                ControlFlow::Continue(calls) => run_or_detach(&client, calls, limit.left()).await?,
                 ControlFlow::Break(handle) => return Snapshot::open(client, handle?, true),
             }
         }
@@ -116,7 +123,7 @@ impl<M: Mode> Snapshot<M> {
     pub(crate) fn open(client: Client<M>, handle: SnapshotHandle, releases_on_drop: bool) -> Result<Snapshot<M>> {
         let calls = client.mode.calls()?.clone();
         let releases_on_drop = releases_on_drop.into();
-        let renewer = Client { mode: Async(calls.clone()), keyspace: client.keyspace };
+        let renewer = Client { mode: Async(calls.clone()), keyspace: client.keyspace, lazy: None };
         let lease = Arc::new(Lease { calls, handle, releases_on_drop, is_released: false.into() });
         client.mode.keep_driving()?;
         lease.calls.spawn(keep_renewing(renewer, Arc::downgrade(&lease)));
@@ -133,18 +140,18 @@ impl<M: Mode> Snapshot<M> {
         self.client.task(|_, options, _| snapshot.read(key, options))
     }
 
-    /// Returns the values that `keys` had, in their order. It reads 64 at a time, and the timeout applies to each.
+    /// Returns the values that `keys` had, in their order. It reads 64 at a time, and the default timeout applies to
+    /// each.
     ///
     /// # Errors
     /// The first error of [`Snapshot::get`].
     pub fn get_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Task<'static, Vec<Option<Value>>, Plain, M> {
         let snapshot = self.clone();
         let keys = Vec::from_iter(keys.into_iter().map(IntoBytes::into_bytes));
-        self.client.task(|_, options, _| {
-            stream::iter(keys)
-                .map(move |key| snapshot.clone().read(key, options))
-                .buffered(CONCURRENT_GETS)
-                .try_collect()
+        self.client.task(|client, options, _| {
+            let reads = stream::iter(keys).map(move |key| snapshot.clone().read(key, options));
+            let values = reads.buffered(CONCURRENT_GETS).try_collect::<Vec<_>>().boxed();
+            async move { client.within(options.timeout, values).await? }
         })
     }
 
@@ -187,8 +194,8 @@ impl<M: Mode> Snapshot<M> {
 
     fn release_part(&self, unit: Option<ShardId>) -> Task<'static, (), Plain, M> {
         let lease = self.lease.clone();
-        self.client.task(move |client, _, _| async move {
-            run_all(client.mode.calls()?, lease.handle.releases(unit)).await?;
+        self.client.task(move |client, options, _| async move {
+            run_or_detach(&client, lease.handle.releases(unit), client.time_limit(options)?.left()).await?;
             lease.is_released.fetch_or(unit.is_none(), Ordering::Relaxed);
             Ok(())
         })
@@ -229,9 +236,21 @@ impl Drop for Lease {
     }
 }
 
-/// Runs `calls` at the same time. Fails only if the driver does not run them.
+/// Runs `calls` at the same time, on the lease driver. Fails only if the driver does not run them.
 async fn run_all(sender: &CallSender, calls: Vec<Call>) -> Result<Vec<Completion>> {
+    let sender = sender.for_leases();
     join_all(calls.into_iter().map(|call| sender.submit(call))).await.into_iter().map(results::completion).collect()
+}
+
+/// Runs `calls`, whose results do not matter. After `timeout`, they go on in the background.
+async fn run_or_detach<M: Mode>(client: &Client<M>, calls: Vec<Call>, timeout: Duration) -> Result<()> {
+    let sender = client.mode.calls()?.clone();
+    let mut running = async move { run_all(&sender, calls).await.map(drop) }.boxed();
+    if let Some(result) = client.wait_for(&mut running, timeout.saturating_add(GRACE)).await? {
+        return result;
+    }
+    client.mode.clean_up(Box::pin(running.map(drop)));
+    Ok(())
 }
 
 /// Renews a snapshot until it is dropped or released, or the client is closed.

@@ -1,41 +1,49 @@
 //! Interactive transactions, which [`Client::transact`] runs. [`ringkv_session::transaction`] has their logic.
 
-#[cfg(feature = "serde")]
+mod keyspaces;
+pub(crate) mod turn;
 mod typed;
 
-#[cfg(feature = "serde")]
 pub use typed::TypedTransaction;
 
+use self::turn::Turn;
+#[cfg(doc)]
+use crate::ErrorKind;
 use crate::client::attempts::Attempts;
-use crate::client::results;
-use crate::error::BoxError;
+use crate::client::{TimeLimit, results};
 use crate::internal::{ClientExt, Detail};
 use crate::key::IntoRange;
 use crate::request::{Async, Mode, Options, Plain, Rows, Task};
 use crate::scan::Row;
-use crate::{Bytes, Client, Error, ErrorKind, IntoBytes, KeyRange, Lock, Result, Value};
+use crate::{Advice, Bytes, Client, Error, IntoBytes, KeyRange, Lock, Result, Value};
 use futures_util::future::join_all;
+use keyspaces::{Deferred, Item};
 use ringkv_session::transaction::{Ending, Run, Verdict};
 use ringkv_session::{Action, Command, Completion, Step, TtlChange};
 use ringkv_wire::value::ttl_to_ms;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 impl Client {
     /// Runs `work` as a strictly serializable transaction on any keys of one pool, and returns its result.
     ///
     /// The writes of `work` stay in the client, and commit together if all that it has read is unchanged. Otherwise the
-    /// client backs off and calls `work` again, so `work` should have no side effects. If it fails, panics or is
+    /// client waits and calls `work` again, so `work` should have no side effects. If it fails, panics or is
     /// cancelled, nothing is written. A call that is dropped after `work` has returned may still commit. Reads are
     /// linearizable, whatever the client's default level is. A transaction that only gets keys needs no log entry,
     /// unless it has had 2 conflicts.
+    ///
+    /// After a conflict, the next run gets a turn of up to 5 s, during which other writes to its keys wait. Without
+    /// faults, `work` therefore normally runs at most twice, or up to 6 times if it keeps reading other keys.
     ///
     /// One run may see values of different moments. Its result or its error is returned only if they prove to be those
     /// of one instant, so `work` should report a broken invariant as an error and not as a panic.
     ///
     /// `work` may borrow from its caller. It cannot be an `async move` closure, and it needs a `Mutex` or an atomic to
-    /// change what it borrows. The last run may exceed the timeout. [`Transaction`] states the limits.
+    /// change what it borrows. [`Transaction`] states the limits.
+    ///
+    /// The timeout covers `work`. One that the call or the builder sets also cancels `work` at its next `await`.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -47,20 +55,20 @@ impl Client {
     ///     }
     ///     tx.put("ada", balance - 30);
     ///     tx.increment("bob", 30);
-    ///     Ok(balance - 30)
+    ///     ringkv::ok(balance - 30)
     /// });
     /// assert_eq!(transfer.await?, 70);
     /// # Ok(()) });
     /// ```
     ///
     /// # Errors
-    /// - [`ErrorKind::Application`] if `work` fails with an error of its own. An [`Error`] passes through unchanged.
+    /// - The error of `work`, unchanged. The other errors are converted to its type; see [`ok`](crate::ok).
     /// - [`ErrorKind::Contended`] if other writes kept changing what `work` reads until the timeout.
     /// - The errors of [`Client::atomic`]. After an unknown outcome, `work` never runs again.
-    pub fn transact<'a, T: Send + 'a, F: Future<Output = Result<T, BoxError>> + Send + 'a>(
+    pub fn transact<'a, T: Send + 'a, E: From<Error> + Send + 'a, F: Future<Output = Result<T, E>> + Send + 'a>(
         &self,
         work: impl FnMut(Transaction) -> F + Send + 'a,
-    ) -> Task<'a, T> {
+    ) -> Task<'a, T, Plain, Async, E> {
         self.transaction_task(work)
     }
 }
@@ -76,57 +84,58 @@ impl crate::blocking::Client {
     /// let rename = client.transact(|tx| {
     ///     tx.put("final", tx.get("draft").wait()?.ok_or("no draft")?.value);
     ///     tx.delete("draft");
-    ///     Ok(())
+    ///     ringkv::ok(())
     /// });
     /// rename.wait()?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
-    pub fn transact<'a, T: Send + 'a>(
+    pub fn transact<'a, T: Send + 'a, E: From<Error> + Send + 'a>(
         &self,
-        mut work: impl FnMut(Transaction<crate::blocking::Blocking>) -> Result<T, BoxError> + Send + 'a,
-    ) -> Task<'a, T, Plain, crate::blocking::Blocking> {
+        mut work: impl FnMut(Transaction<crate::blocking::Blocking>) -> Result<T, E> + Send + 'a,
+    ) -> Task<'a, T, Plain, crate::blocking::Blocking, E> {
         self.transaction_task(move |transaction| std::future::ready(work(transaction)))
     }
 }
 
 impl<M: Mode> Client<M> {
-    fn transaction_task<'a, T: Send + 'a, F: Future<Output = Result<T, BoxError>> + Send + 'a>(
+    fn transaction_task<'a, T: Send + 'a, E: From<Error> + Send + 'a, F: Future<Output = Result<T, E>> + Send + 'a>(
         &self,
         mut work: impl FnMut(Transaction<M>) -> F + Send + 'a,
-    ) -> Task<'a, T, Plain, M> {
+    ) -> Task<'a, T, Plain, M, E> {
         self.task(|client, options, _| async move {
             let mut attempts = Attempts::start(&client, options)?;
+            let mut turn = Turn::new(&client);
             let mut conflicts = 0;
-            let level = client.mode.calls()?.config().read_level;
             loop {
-                let shared = Arc::new(Mutex::new(Some(Run::new(level))));
-                let handle = Transaction { client: client.clone(), options: attempts.options(), run: shared.clone() };
-                let output = work(handle).await.map_err(|error| match error.downcast::<Error>() {
-                    Ok(error) => *error,
-                    Err(error) => Error::new(ErrorKind::Application, error),
-                });
-                let run = shared.lock().unwrap_or_else(PoisonError::into_inner).take().ok_or_else(has_ended)?;
-                run.check_pools(&*client.map().run(attempts.options()).await?)?;
-                let (ending, output) = match output.and_then(|output| Ok((run.commit(conflicts)?, output))) {
-                    Ok((ending, output)) => (ending, Ok(output)),
-                    Err(error) => (run.validation(conflicts), Err(error)),
-                };
-                if client.end_run(&run, &ending, attempts.options()).await? != Verdict::Conflict {
+                let handle = Transaction::start(&client, &attempts)?;
+                let running = work(handle.clone());
+                // The timer costs a call to the driver, so the default timeout has none.
+                let output = client.within(attempts.is_explicit.then(|| attempts.limit.left()), running).await;
+                let run = handle.finish(&attempts).await?;
+                let output = output?;
+                run.check_pools(&*client.map().run(attempts.options()).await?).map_err(Error::from)?;
+                let (ending, output) =
+                    match output.and_then(|output| Ok((run.commit(conflicts).map_err(Error::from)?, output))) {
+                        Ok((ending, output)) => (ending, Ok(output)),
+                        Err(error) => (run.validation(conflicts), Err(error)),
+                    };
+                if client.end_run(&run, &ending, &turn, &attempts).await? != Verdict::Conflict {
+                    turn.end(attempts.limit.left()).await;
                     return output;
                 }
                 conflicts = conflicts.saturating_add(1);
-                if !attempts.back_off(&client).await? {
-                    return Err(Detail::Contended.into());
+                if !attempts.retry(&client, &mut turn, run.footprint()).await? {
+                    return Err(Error::from(Detail::Contended).into());
                 }
             }
         })
     }
 
-    async fn end_run(&self, run: &Run, ending: &Ending, options: Options) -> Result<Verdict> {
+    async fn end_run(&self, run: &Run, ending: &Ending, turn: &Turn<'_, M>, attempts: &Attempts) -> Result<Verdict> {
         let calls = self.mode.calls()?;
         let replies = ending.calls().into_iter().map(|call| {
             let is_commit = matches!(call.command, Command::Transaction(_));
-            let reply = calls.submit(options.call(call.command));
+            let reply = calls.submit(attempts.call(calls.config(), turn.mark(call.command)));
             async move {
                 match reply.await {
                     Ok(completion) => completion,
@@ -150,6 +159,12 @@ pub struct Transaction<M = Async> {
     client: Client<M>,
     options: Options,
     run: Arc<Mutex<Option<Run>>>,
+    /// The argument of [`Transaction::keyspace`].
+    other: Option<Client<M>>,
+    deferred: Deferred<M>,
+    limit: TimeLimit,
+    /// The first error of a read that the cluster could not serve. The closure may convert or ignore its own copy.
+    outage: Arc<OnceLock<Error>>,
 }
 
 fn has_ended() -> Error {
@@ -160,9 +175,7 @@ impl<M: Mode> Transaction<M> {
     /// Returns a handle for the same transaction in the keyspace of `other`, which must be a client of the same
     /// cluster. The transaction fails with [`ErrorKind::InvalidInput`] unless its keyspaces are strong and in one pool.
     pub fn keyspace(&self, other: &Client<M>) -> Transaction<M> {
-        let mut handle = self.clone();
-        handle.client.keyspace = other.keyspace;
-        handle
+        Transaction { other: Some(other.clone()), ..self.clone() }
     }
 
     /// Reads `key`. A repeated get returns the first result, and a value that the transaction has written has version
@@ -213,18 +226,44 @@ impl<M: Mode> Transaction<M> {
     /// Requires that `lock` is still held at the commit. Otherwise the transaction fails with
     /// [`ErrorKind::ConditionFailed`], and does not run again.
     pub fn if_held(&self, lock: &Lock<M>) {
-        let _has_ended = self.with_run(|run| {
-            run.require(lock.client.keyspace, lock.recipe.condition());
-            Ok(())
-        });
+        self.record(&lock.client, Item::Require(lock.recipe.condition()));
     }
 
     fn write(&self, key: impl IntoBytes, action: Action, ttl: TtlChange) {
         let step = Step { key: key.into_bytes(), action, ttl };
-        let _has_ended = self.with_run(|run| {
-            run.write(self.client.keyspace, step);
-            Ok(())
-        });
+        self.record(self.target(), Item::Write(step));
+    }
+
+    fn start(client: &Client<M>, attempts: &Attempts) -> Result<Transaction<M>> {
+        let run = Run::new(client.mode.calls()?.config().read_level);
+        Ok(Transaction {
+            client: client.clone(),
+            options: attempts.options(),
+            run: Arc::new(Mutex::new(Some(run))),
+            other: None,
+            deferred: Arc::default(),
+            limit: attempts.limit,
+            outage: Arc::default(),
+        })
+    }
+
+    /// Ends all handles, and returns their run. Fails if no time is left to commit or to validate it.
+    async fn finish(&self, attempts: &Attempts) -> Result<Run> {
+        self.look_up_keyspaces(attempts.options()).await?;
+        let run = self.run.lock().unwrap_or_else(PoisonError::into_inner).take().ok_or_else(has_ended)?;
+        if attempts.is_over() { Err(self.outage.get().cloned().unwrap_or_else(Error::overdue)) } else { Ok(run) }
+    }
+
+    /// Returns the options of a read whose caller has set `own`.
+    fn read_options(&self, own: Options) -> Options {
+        let left = self.limit.left();
+        Options { timeout: Some(own.timeout.map_or(left, |timeout| timeout.min(left))), ..self.options }
+    }
+
+    fn on_read_error(&self, error: &Error) {
+        if matches!(error.advice(), Advice::Retry | Advice::Reconnect) {
+            self.outage.get_or_init(|| error.clone());
+        }
     }
 
     fn with_run<T>(&self, access: impl FnOnce(&mut Run) -> Result<T, Detail>) -> Result<T> {
@@ -239,16 +278,18 @@ impl<M: Mode> Transaction<M> {
         finish: fn(Vec<Option<Value>>) -> Result<T>,
     ) -> Task<'static, T, Plain, M> {
         let this = self.clone();
-        let keyspace = self.client.keyspace;
-        self.client.task(move |client, options, _| async move {
+        self.client.task(move |_, options, _| async move {
+            let client = this.look_up_keyspaces(this.read_options(options)).await?;
+            let keyspace = client.keyspace;
             if keys.len() > KEYS_MAX {
                 return Err(Error::invalid("a transaction gets at most 20,000 keys; split it, or read a snapshot"));
             }
             if let Some(fetch) = this.with_run(|run| run.fetch(keyspace, &keys))? {
                 let mut call = fetch.call();
-                call.timeout_ms = options.timeout.or(this.options.timeout).map(crate::request::to_ms);
+                call.timeout_ms = this.read_options(options).timeout.map(crate::request::to_ms);
                 let completion = results::completion(client.mode.calls()?.submit(call).await)?;
-                this.with_run(|run| run.on_fetched(fetch, completion))?;
+                this.with_run(|run| run.on_fetched(fetch, completion))
+                    .inspect_err(|error| this.on_read_error(error))?;
             }
             finish(this.with_run(|run| keys.iter().map(|key| Ok(run.get(keyspace, key)?.map(Value::from))).collect())?)
         })
@@ -260,16 +301,17 @@ impl<M: Mode> Transaction<M> {
         decode: fn(Row) -> Result<T>,
     ) -> Task<'static, Vec<T>, Rows, M> {
         let this = self.clone();
-        let keyspace = self.client.keyspace;
-        self.client.task(move |client, options, rows: Rows| async move {
+        self.client.task(move |_, options, rows: Rows| async move {
+            let client = this.look_up_keyspaces(this.read_options(options)).await?;
+            let keyspace = client.keyspace;
             let limit = rows.limit.unwrap_or(u64::MAX);
             let spec_of = |run: &Run| run.scan_spec(keyspace, range.clone(), limit, rows.reverse);
-            let options = Options { timeout: options.timeout.or(this.options.timeout), ..this.options };
             loop {
                 let (spec, level) = this.with_run(|run| Ok((spec_of(run), run.level())))?;
                 let mut scan = client.scan(range.clone()).read_level(level);
                 scan.spec = spec.clone();
-                let stored = scan.collect().run(options).await?;
+                let stored = scan.collect().run(this.read_options(options)).await;
+                let stored = stored.inspect_err(|error| this.on_read_error(error))?;
                 // Another part of the closure may have deleted a row meanwhile, so that the scan needs one more.
                 let merged = this.with_run(|run| {
                     (spec_of(run).limit <= spec.limit)

@@ -54,9 +54,9 @@ pub struct Watch<M = Async> {
 /// Consecutive events of a watch. A batch never ends inside an atomic command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Batch {
+pub struct Batch<V = crate::Bytes> {
     /// The events, in version order within each shard. The list may be empty.
-    pub events: Vec<Event>,
+    pub events: Vec<Event<V>>,
     /// The position after the events. Save it once they are handled.
     pub cursor: Cursor,
 }
@@ -90,6 +90,7 @@ impl<M: Mode> Client<M> {
     pub fn watch(&self, range: impl IntoRange) -> Task<'static, Watch<M>, Subscribe, M> {
         let range = range.into_range();
         self.task(|client, options, Subscribe(cursor)| async move {
+            let limit = client.time_limit(options)?;
             let map = client.map().run(options).await?;
             if let Some(cursor) = cursor {
                 return Ok(Watch::new(&client, Watcher::resume(&map, client.keyspace, range, &cursor)?));
@@ -99,7 +100,7 @@ impl<M: Mode> Client<M> {
                 |watcher: &mut Watcher| watcher.take_error().map(Err).or(watcher.is_started().then_some(Ok(())));
             let late =
                 || Error::new(ErrorKind::Timeout, "the watch did not start in time; retry, or raise the timeout");
-            watch.take_within(options.timeout, started).await?.ok_or_else(late)?;
+            watch.take_within(options.timeout.map(|_| limit.left()), started).await?.ok_or_else(late)?;
             Ok(watch)
         })
     }

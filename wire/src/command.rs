@@ -48,6 +48,9 @@ pub enum Check {
     Absent,
     /// The key exists.
     Present,
+    /// Always holds. As the last condition in its shard, it lets the command pass the
+    /// [turn](crate::transaction::turn) of this owner.
+    Turn(u64),
 }
 
 /// One read or write of a command.
@@ -166,6 +169,19 @@ pub fn step_count(command: &[u8]) -> usize {
     header_counts(command)[1]
 }
 
+/// Returns whether an encoded command has a [`Check::Turn`].
+pub fn names_turn(command: &[u8]) -> bool {
+    let mut at = HEADER_BYTES;
+    for _ in 0..header_counts(command)[0] {
+        let Some(&[kind, _, k0, k1, d0, d1, d2, d3, ..]) = command.get(at..) else { return false };
+        if kind == 5 {
+            return true;
+        }
+        at += ITEM_BYTES + usize::from(u16::from_le_bytes([k0, k1])) + u32::from_le_bytes([d0, d1, d2, d3]) as usize;
+    }
+    false
+}
+
 fn header_counts(command: &[u8]) -> [usize; 3] {
     let header = command.first_chunk::<HEADER_BYTES>().copied().unwrap_or_default();
     [0, 2, 4].map(|at| usize::from(u16::from_le_bytes([header[at], header[at + 1]])))
@@ -238,6 +254,12 @@ impl Command {
         HEADER_BYTES + item_bytes + self.value_bytes()
     }
 
+    /// Returns the owner of the turn in which the command runs.
+    #[inline]
+    pub fn turn(&self) -> Option<u64> {
+        if let Check::Turn(owner) = self.conditions.last()?.check { Some(owner) } else { None }
+    }
+
     /// Returns whether any step may change a key.
     pub fn may_write(&self) -> bool {
         self.steps.iter().any(|step| step.action != Action::Get)
@@ -279,6 +301,7 @@ impl Command {
                 Check::Value(_) => (2, 0),
                 Check::Absent => (3, 0),
                 Check::Present => (4, 0),
+                Check::Turn(owner) => (5, *owner),
             };
             put([kind, 0], key, check.data(), version);
         }
@@ -360,6 +383,7 @@ impl Item {
             (2, 0, _, 0) => Check::Value(self.data),
             (3, 0, 0, 0) => Check::Absent,
             (4, 0, 0, 0) => Check::Present,
+            (5, 0, 0, owner) => Check::Turn(owner),
             _ => return Err(WireError::InvalidValue { what: "condition", got: u64::from(self.kind) }),
         };
         Ok(Condition { key: self.key, check })

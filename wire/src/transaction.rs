@@ -5,6 +5,7 @@
 
 pub mod log;
 pub mod peer;
+pub mod turn;
 pub mod validation;
 
 use crate::access::Right;

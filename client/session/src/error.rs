@@ -277,6 +277,8 @@ pub struct Failure {
     pub unreachable: Vec<(Address, ConnectionError)>,
     /// The address of the shard's leader, if the other replicas follow it but this client cannot connect to it.
     pub unreachable_leader: Option<Address>,
+    /// Whether no replica is reachable, and another cluster answers in their place, as after a recovery.
+    pub is_cluster_replaced: bool,
     /// The name of the keyspace and its limit in bytes, if the cause is [`Status::OverLimit`].
     pub size_limit: Option<(String, u64)>,
 }
@@ -298,6 +300,7 @@ impl Failure {
             refusal,
             unreachable: Vec::new(),
             unreachable_leader: None,
+            is_cluster_replaced: false,
             size_limit: None,
         }
     }
@@ -516,6 +519,9 @@ impl fmt::Display for Failure {
         }
         if !self.unreachable.is_empty() {
             write!(f, " ({})", self.describe_unreachable())?;
+        }
+        if self.is_cluster_replaced {
+            write!(f, "; if the cluster was recovered or founded again, connect a new client")?;
         }
         if let Some(leader) = &self.unreachable_leader {
             write!(

@@ -96,11 +96,11 @@ pub enum ScanError {
 ///
 /// The key and the value share the buffer of a reply of about 1 MiB. Copy them to keep a few rows for a long time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Row {
+pub struct Row<V = Bytes> {
     /// The key.
     pub key: Bytes,
     /// The value. It is empty in a keys-only scan.
-    pub value: Bytes,
+    pub value: V,
     /// The version of the write that stored the value, or 0 in an eventual keyspace.
     pub version: u64,
     /// The remaining time to live when the store read the row, or `None` if the key does not expire.
@@ -115,9 +115,9 @@ impl Row {
 
 /// Consecutive rows of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Page {
+pub struct Page<R = Row> {
     /// The rows, at least one. They are fewer than the page size only at the end, at the limit, or if they take 4 MiB.
-    pub rows: Vec<Row>,
+    pub rows: Vec<R>,
     token: Option<ScanToken>,
 }
 
@@ -127,6 +127,14 @@ impl Page {
         self.rows.chunk_by(|a, b| a.key == b.key).count()
     }
 
+    /// Returns the page with its decoded `rows`.
+    #[doc(hidden)]
+    pub fn with_rows<R>(self, rows: Vec<R>) -> Page<R> {
+        Page { rows, token: self.token }
+    }
+}
+
+impl<R> Page<R> {
     /// Returns the token with which another scan continues after this page, or `None` if the range is known to have no
     /// further keys. The scan that a token starts may still find none.
     pub fn resume_token(&self) -> Option<ScanToken> {

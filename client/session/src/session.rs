@@ -150,7 +150,7 @@ impl Session {
 
     /// Adds a new session to `group`. It connects only when a call needs it, and closes all connections that are idle.
     ///
-    /// The session should get only reads, because the writes of different sessions have no order.
+    /// The writes of different sessions have no order.
     pub fn join(&mut self, now: Now, group: Arc<SessionGroup>) {
         self.member.group = group;
         self.member.has_joined = true;

@@ -37,11 +37,11 @@ const PROGRESS_REPORTS_PER_RETENTION: u64 = 4;
 /// One write to a watched key, or its expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Event {
+pub struct Event<V = Bytes> {
     /// The key.
     pub key: Bytes,
     /// The new value, or `None` for a delete or an expiry.
-    pub value: Option<Bytes>,
+    pub value: Option<V>,
     /// Whether the key is absent because its TTL has ended.
     pub is_expiry: bool,
     /// The version of the write. The writes of one atomic command share it. An expiry has a version of its own.
@@ -52,6 +52,15 @@ pub struct Event {
     /// The key's shard. Versions are comparable only within a shard, or for one key.
     #[doc(hidden)]
     pub shard: ShardId,
+}
+
+impl Event {
+    /// Returns the event with its decoded `value`.
+    #[doc(hidden)]
+    pub fn with_value<V>(self, value: Option<V>) -> Event<V> {
+        let Event { key, is_expiry, version, ttl, shard, .. } = self;
+        Event { key, value, is_expiry, version, ttl, shard }
+    }
 }
 
 /// Consecutive events of a watch. A batch never ends inside an atomic command.

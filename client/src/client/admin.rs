@@ -36,9 +36,9 @@ impl<M: Mode> Client<M> {
     /// - [`ErrorKind::AccessDenied`] if the token lacks the right.
     pub fn create_keyspace(&self, name: &str) -> Task<'static, (), Create, M> {
         let name = redact(name.into());
-        self.task(
-            |client, options, create| async move { client.create(&name, create, client.time_limit(options)?).await },
-        )
+        self.cluster_task(|client, options, create| async move {
+            client.create(&name, create, client.time_limit(options)?).await
+        })
     }
 
     async fn create(&self, name: &str, Create { resolve, may_exist }: Create, limit: TimeLimit) -> Result<()> {
@@ -108,7 +108,9 @@ impl<M: Mode> Client<M> {
     }
 
     fn admin_task(&self, command: Command) -> Task<'static, (), Plain, M> {
-        self.task(|client, options, _| async move { client.administer(command, client.time_limit(options)?).await })
+        self.cluster_task(
+            |client, options, _| async move { client.administer(command, client.time_limit(options)?).await },
+        )
     }
 
     /// Sends `command`, and waits until the cached map reflects it.

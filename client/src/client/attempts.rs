@@ -1,10 +1,12 @@
 //! The time limit and the backoff of a method that repeats its calls while other clients contend for a key.
 
 use super::{TimeLimit, results};
-use crate::request::{Mode, Options};
-use crate::{Client, ErrorKind, ReadLevel, Result};
+use crate::request::{Mode, Options, to_ms};
+use crate::transaction::turn::Turn;
+use crate::{Client, Error, ErrorKind, ReadLevel, Result};
 use futures_util::future::{Either, select};
-use ringkv_session::{Command, SessionConfig};
+use ringkv_session::transaction::Footprint;
+use ringkv_session::{Call, Command, SessionConfig};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -12,6 +14,8 @@ use std::time::Duration;
 const BACKOFF_MIN_MS: u64 = 4;
 /// The number of times that the ceiling doubles, which takes it to 256 ms.
 const BACKOFF_DOUBLINGS_MAX: u32 = 6;
+/// The time for which a call waits beyond its timeout for the error of an operation, which names the cause.
+pub(crate) const GRACE: Duration = Duration::from_millis(10);
 
 /// Returns the level for a read on which a write depends. A stale read would only fail the condition that follows it,
 /// or miss a key that exists.
@@ -23,8 +27,10 @@ pub(crate) fn strong_level(config: &SessionConfig) -> ReadLevel {
 pub(crate) struct Attempts {
     options: Options,
     pub limit: TimeLimit,
-    /// The least timeout of a call. A call that is cut shorter would often end with an unknown outcome.
-    call_timeout_min: Duration,
+    /// Whether the call or the builder has set the timeout.
+    pub is_explicit: bool,
+    /// No retry starts with less time than this, because its write would often end with an unknown outcome.
+    retry_time_min: Duration,
     failures: u32,
 }
 
@@ -32,23 +38,50 @@ impl Attempts {
     /// Starts the time limit, which is the timeout of `options` or else the client's call timeout.
     pub fn start(client: &Client<impl Mode>, options: Options) -> Result<Attempts> {
         let config = client.mode.calls()?.config();
+        let limit = client.time_limit(options)?;
         Ok(Attempts {
             options: Options { level: Some(strong_level(config)), ttl_ms: None, ..options },
-            limit: client.time_limit(options)?,
-            call_timeout_min: Duration::from_millis(config.attempt_timeout_ms),
+            limit,
+            is_explicit: options.timeout.is_some() || config.call_timeout_ms_per_mib == 0,
+            retry_time_min: Duration::from_millis(config.attempt_timeout_ms).min(limit.left() / 8),
             failures: 0,
         })
     }
 
-    /// Returns the options for the next call. Without a timeout from the caller, each call has the default timeout,
-    /// which grows with its size.
+    /// Returns the options for the next call, which gets the time that is left.
     pub fn options(&self) -> Options {
-        Options { timeout: self.options.timeout.map(|_| self.limit.left().max(self.call_timeout_min)), ..self.options }
+        Options { timeout: Some(self.limit.left()), ..self.options }
     }
 
-    /// Waits before the next attempt. Returns false at once if the time limit has passed.
+    /// Returns the call that ends an attempt. The default timeout grows with its size.
+    pub fn call(&self, config: &SessionConfig, command: Command) -> Call {
+        let call = self.options.call(command);
+        let growth_ms =
+            if self.is_explicit { 0 } else { config.timeout_ms(&call).saturating_sub(config.call_timeout_ms) };
+        Call { timeout_ms: Some(to_ms(self.limit.left()).saturating_add(growth_ms)), ..call }
+    }
+
+    /// Returns whether the time limit has passed, as far as the clock of the driver can tell.
+    pub fn is_over(&self) -> bool {
+        self.limit.left() <= GRACE.min(self.retry_time_min)
+    }
+
+    /// Returns the time within which a retry must start.
+    fn left_to_retry(&self) -> Duration {
+        self.limit.left().saturating_sub(self.retry_time_min)
+    }
+
+    /// Waits for a turn after the conflict of `run`, or else backs off. Returns false if it is too late for a retry.
+    pub async fn retry<M: Mode>(&mut self, client: &Client<M>, turn: &mut Turn<'_, M>, run: Footprint) -> Result<bool> {
+        let left = self.left_to_retry();
+        // Boxing keeps the future of a call without conflicts small.
+        let has_turn = !self.left_to_retry().is_zero() && Box::pin(turn.take(run, left)).await;
+        Ok(has_turn || self.back_off(client).await?)
+    }
+
+    /// Waits before the next attempt. Returns false at once if it is too late for one.
     pub async fn back_off(&mut self, client: &Client<impl Mode>) -> Result<bool> {
-        let left = self.limit.left();
+        let left = self.left_to_retry();
         if left.is_zero() {
             return Ok(false);
         }
@@ -66,6 +99,12 @@ impl<M: Mode> Client<M> {
             Err(error) if error.kind() != ErrorKind::Timeout => Err(error),
             _ => Ok(()),
         }
+    }
+
+    /// Runs `reads`, and cancels them at `timeout`, if there is one.
+    pub(crate) async fn within<F: Future>(&self, timeout: Option<Duration>, reads: F) -> Result<F::Output> {
+        let Some(timeout) = timeout else { return Ok(reads.await) };
+        self.wait_for(reads, timeout.saturating_add(GRACE)).await?.ok_or_else(Error::overdue)
     }
 
     /// Returns the output of `future`, or `None` if it has none within `timeout`.

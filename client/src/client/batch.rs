@@ -2,7 +2,7 @@
 
 use super::attempts::strong_level;
 use super::results;
-use super::slices::SLICE_BYTES;
+use super::slices::{Flow, SLICE_BYTES, SliceCall};
 #[cfg(doc)]
 use crate::ErrorKind;
 use crate::driver::call_queue::CallSender;
@@ -15,6 +15,7 @@ use ringkv_session::{
     CALL_BYTES_MAX, Call, Command, Error as Detail, KEY_OVERHEAD_BYTES, Keys, KeyspaceId, MultiGetResults,
 };
 use std::fmt;
+use std::sync::Arc;
 
 const KEYS_MAX: usize = CALL_BYTES_MAX / KEY_OVERHEAD_BYTES;
 /// The most deletes that one call has in flight. The session batches them by shard.
@@ -166,7 +167,12 @@ impl<M: Mode> Client<M> {
 
     /// Returns a batch that makes one `call` per item, up to `in_flight` at a time and with backpressure for large
     /// items. Each call gets the time that is left. One that succeeds has the outcome `success`.
-    pub(crate) fn for_each<I: Send + 'static, T: Send + 'static, O: Default, F: Future<Output = Result<T>> + Send>(
+    pub(crate) fn for_each<
+        I: Send + 'static,
+        T: Send + 'static,
+        O: Default + Send + 'static,
+        F: Future<Output = Result<T>> + Send + 'static,
+    >(
         &self,
         items: impl Iterator<Item = I>,
         bytes_of: fn(&I) -> usize,
@@ -177,12 +183,16 @@ impl<M: Mode> Client<M> {
         self.task(move |client, options, _| async move {
             let items = items.map_err(BatchError::too_large)?;
             let client = &client;
-            let call = &call;
+            let call = &Arc::new(call);
             let bytes = items.iter().map(|(bytes, _)| bytes + KEY_OVERHEAD_BYTES).sum();
             let flow = &client.flow(&client.windows()?.writes, bytes, options)?.without_extension();
             let calls = stream::iter(items).map(|(bytes, item)| async move {
-                let _permits = if bytes * in_flight > SLICE_BYTES { Some(flow.reserve(bytes).await?) } else { None };
-                call(item, flow.options()).await
+                if bytes * in_flight <= SLICE_BYTES {
+                    return call(item, flow.options()).await;
+                }
+                let call = Arc::clone(call);
+                let large = SliceCall::new(move |flow: Flow<M>| call(item, flow.options()));
+                flow.run(bytes, large).await
             });
             combine(calls.buffered(in_flight).collect().await, success)
         })
@@ -191,7 +201,8 @@ impl<M: Mode> Client<M> {
     /// Deletes the keys with a prefix or in a [range](IntoRange), and returns their number.
     ///
     /// The call scans the range in ascending order and deletes one page of keys at a time, so it is not atomic. A key
-    /// that is written meanwhile may stay. The timeout applies to each page. After an error, repeat the call to go on.
+    /// that is written meanwhile may stay. The default timeout applies to each page. After an error, repeat the call
+    /// to go on.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -223,11 +234,13 @@ pub(crate) async fn delete_scanned<T, M: Mode>(
         return Err(Error::invalid("an empty prefix would delete every key; give one, or drop the keyspace"));
     }
     let mut scan = scan.keys_only();
+    let limit = options.timeout.map(super::TimeLimit::start);
+    let rest = || Options { timeout: limit.map(super::TimeLimit::left), ..options };
     let mut deleted = 0;
     let result: Result<()> = async {
-        while let Some(page) = scan.next_page().run(options).await? {
+        while let Some(page) = scan.next_page().run(rest()).await? {
             let deletes = delete(page.rows.into_iter().map(|row| row.key).collect());
-            let result = deletes.run(options).await;
+            let result = deletes.run(rest()).await;
             deleted += result.as_ref().map_or_else(|failed| failed.error.completed_keys(), |all| all.len() as u64);
             report.iter_mut().for_each(|report| report(deleted));
             result?;

@@ -1,5 +1,6 @@
 //! Client configuration and the initial connection to the cluster.
 
+pub(crate) mod lazy;
 mod url;
 
 #[cfg(doc)]
@@ -187,19 +188,23 @@ impl Builder {
     /// - [`ErrorKind::NoKeyspace`] if the keyspace that [`Builder::keyspace`] has set does not exist.
     /// - [`ErrorKind::InvalidInput`] outside a tokio runtime, or on a runtime without I/O and timers.
     pub async fn connect(self) -> Result<Client, Error> {
+        Ok(self.open(self.start_driver()?).await?.0)
+    }
+
+    fn start_driver(&self) -> Result<Async, Error> {
         let config = self.config()?;
         let outside = |_| Detail::Runtime("it is outside a tokio runtime; use one, or the blocking client".into());
         let calls =
             driver::spawn(&Handle::try_current().map_err(outside)?, config, self.io.clone(), Some(Watchdog::get()?));
-        Ok(self.open(Async(calls)).await?.0)
+        Ok(Async(calls))
     }
 
     /// Waits for the first map of a new driver. Returns the client for the builder's keyspace, and the map.
     pub(crate) async fn open(&self, mode: Async) -> Result<(Client, Arc<ClusterMap>), Error> {
-        let mut client = Client { mode, keyspace: FIRST_KEYSPACE };
+        let mut client = Client { mode, keyspace: FIRST_KEYSPACE, lazy: None };
         let limit = TimeLimit::start(self.connect_timeout.unwrap_or(CONNECT_TIMEOUT));
         let map = client.map_within(Command::Map, limit).await.map_err(classify)?;
-        client.keyspace = map.keyspace(DEFAULT_KEYSPACE).map_or(FIRST_KEYSPACE, |keyspace| keyspace.id);
+        client.keyspace = default_keyspace(&map);
         match &self.keyspace {
             Some(name) => Ok((client.find(name, limit, |_| true).await?, map)),
             None => Ok((client, map)),
@@ -228,6 +233,10 @@ impl Builder {
             ..defaults
         })
     }
+}
+
+fn default_keyspace(map: &ClusterMap) -> KeyspaceId {
+    map.keyspace(DEFAULT_KEYSPACE).map_or(FIRST_KEYSPACE, |keyspace| keyspace.id)
 }
 
 /// Turns the timeout of a connect into a more specific error, if the seeds are not merely down, slow or busy.

@@ -1,4 +1,7 @@
 //! Backpressure for batches. They are sent in slices, so that they fill neither the session's memory nor its queues.
+//!
+//! Only the caller starts slices, but a started one ends without it. A batch that is not polled thus keeps no room in a
+//! window, and holds the results of a few slices at most.
 
 use super::batch::get_packed;
 use super::{TimeLimit, results};
@@ -7,9 +10,12 @@ use crate::driver::clock;
 use crate::internal::ErrorExt;
 use crate::request::{Mode, Options};
 use crate::{Bytes, Client, Outcome, Result, Value, WriteAck};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, StreamExt};
 use ringkv_session::{Cause, Command, Error as Detail, Failure, KEY_OVERHEAD_BYTES, Keys};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
@@ -36,10 +42,23 @@ const WINDOW_BYTES: usize = 32 << 20;
 type Pair = (Bytes, Bytes);
 type Found = Vec<Result<Option<Value>>>;
 
+/// A call that starts once the window has room for it.
+pub(super) struct SliceCall<M, T>(Box<Start<M, T>>);
+
+type Start<M, T> = dyn FnOnce(Flow<M>) -> BoxFuture<'static, Result<T>> + Send;
+
+impl<M: Mode, T> SliceCall<M, T> {
+    pub fn new<F: Future<Output = Result<T>> + Send + 'static>(
+        start: impl FnOnce(Flow<M>) -> F + Send + 'static,
+    ) -> Self {
+        SliceCall(Box::new(|flow| start(flow).boxed()))
+    }
+}
+
 /// The state that all batches of a client and its clones share.
 pub(super) struct Windows {
-    pub writes: Window,
-    reads: Window,
+    pub writes: Arc<Window>,
+    reads: Arc<Window>,
     /// The mean size of the values in the last slice that was read.
     value_bytes: AtomicUsize,
 }
@@ -52,24 +71,33 @@ pub(super) struct Window {
     progress_ns: AtomicU64,
 }
 
+impl Window {
+    fn record_progress<T>(&self, results: &[Result<T>]) {
+        if results.iter().all(Result::is_ok) {
+            self.progress_ns.store(clock::now().boot_ns, Relaxed);
+        }
+    }
+}
+
 impl Default for Windows {
     fn default() -> Windows {
-        let window = || Window { bytes: Semaphore::new(WINDOW_BYTES), progress_ns: 0.into() };
+        let window = || Arc::new(Window { bytes: Semaphore::new(WINDOW_BYTES), progress_ns: 0.into() });
         Windows { writes: window(), reads: window(), value_bytes: VALUE_BYTES_ASSUMED.into() }
     }
 }
 
 /// One batch's use of a window.
-pub(super) struct Flow<'a, M> {
-    client: &'a Client<M>,
-    window: &'a Window,
+#[derive(Clone)]
+pub(super) struct Flow<M> {
+    client: Client<M>,
+    window: Arc<Window>,
     options: Options,
     limit: TimeLimit,
     /// The batch may exceed `limit` for this long after the window's last progress. Zero if the user set a timeout.
     extension: Duration,
 }
 
-impl<M: Mode> Flow<'_, M> {
+impl<M: Mode> Flow<M> {
     /// Fixes the timeout, for a batch of single calls. Each group of them could otherwise time out in turn.
     pub fn without_extension(self) -> Self {
         Flow { extension: Duration::ZERO, ..self }
@@ -86,7 +114,7 @@ impl<M: Mode> Flow<'_, M> {
     }
 
     /// Waits until the window has room for `bytes`.
-    pub async fn reserve(&self, bytes: usize) -> Result<impl Send> {
+    async fn reserve(&self, bytes: usize) -> Result<impl Send> {
         // If there is room, the first poll submits the batch, even if the task's budget is used up.
         let mut acquire = pin!(unconstrained(self.window.bytes.acquire_many(bytes.min(WINDOW_BYTES) as u32)));
         loop {
@@ -99,24 +127,29 @@ impl<M: Mode> Flow<'_, M> {
         }
     }
 
-    /// Passes each of `slices` to `send` as the window allows, and returns the results in order.
-    async fn send<I, T: Clone, F: Future<Output = Result<Vec<Result<T>>>>>(
+    /// Runs `call` with room for `bytes` in the window. Neither the wait nor the call depends on further polls.
+    pub async fn run<T: Send + 'static>(&self, bytes: usize, call: SliceCall<M, T>) -> Result<T> {
+        let flow = self.clone();
+        let admitted = async move {
+            let _permits = flow.reserve(bytes).await?;
+            (call.0)(flow.clone()).await
+        };
+        self.client.mode.calls()?.run_in_background(admitted).await
+    }
+
+    /// Runs the call for each of `slices` as the window allows, and returns the results in order.
+    async fn send<I, T: Clone + Send + 'static>(
         &self,
         slices: impl Iterator<Item = (Vec<I>, usize)>,
-        send: impl Fn(Vec<I>, Options) -> F,
+        call_for: impl Fn(Vec<I>) -> SliceCall<M, Vec<Result<T>>>,
     ) -> Vec<Result<T>> {
-        let send = &send;
+        let call_for = &call_for;
         let results = stream::iter(slices).map(|(slice, bytes)| async move {
             let count = slice.len();
-            let call = async {
-                let _permits = self.reserve(bytes).await?;
-                let results = send(slice, self.options()).await?;
-                if results.iter().all(Result::is_ok) {
-                    self.window.progress_ns.store(clock::now().boot_ns, Relaxed);
-                }
-                Ok(results)
-            };
-            call.await.unwrap_or_else(|error| vec![Err(error); count])
+            let results = self.run(bytes, call_for(slice)).await.unwrap_or_else(|error| vec![Err(error); count]);
+            // This counts the slice again, so that a batch goes on after its caller has paused for long.
+            self.window.record_progress(&results);
+            results
         });
         results.buffered(WINDOW_BYTES / SLICE_BYTES).concat().await
     }
@@ -128,13 +161,13 @@ impl<M: Mode> Client<M> {
     }
 
     /// Starts the timeout of a batch of `bytes`.
-    pub(super) fn flow<'a>(&'a self, window: &'a Window, bytes: usize, options: Options) -> Result<Flow<'a, M>> {
+    pub(super) fn flow(&self, window: &Arc<Window>, bytes: usize, options: Options) -> Result<Flow<M>> {
         let config = self.mode.calls()?.config();
         let default_ms = config.call_timeout_ms.saturating_add(config.call_timeout_ms_per_mib * (bytes as u64 >> 20));
         let limit = TimeLimit::start(options.timeout.unwrap_or(Duration::from_millis(default_ms)));
         let is_default = options.timeout.is_none() && config.call_timeout_ms_per_mib > 0;
         let extension = Duration::from_millis(if is_default { config.call_timeout_ms } else { 0 });
-        Ok(Flow { client: self, window, options, limit, extension })
+        Ok(Flow { client: self.clone(), window: window.clone(), options, limit, extension })
     }
 
     /// Reads `keys`. A slice also counts the values that it is expected to return.
@@ -143,25 +176,14 @@ impl<M: Mode> Client<M> {
             return self.get_slice(keys, options, None).await;
         }
         let windows = self.windows()?;
+        let keys = Arc::new(keys);
         let key = |at: usize| keys.get(at).unwrap_or_default();
         let flow = self.flow(&windows.reads, keys.bytes() + keys.len() * KEY_OVERHEAD_BYTES, options)?;
-        let value_bytes = &AtomicUsize::new(windows.value_bytes.load(Relaxed));
+        let value_bytes = Arc::new(AtomicUsize::new(windows.value_bytes.load(Relaxed)));
         let sized = |at: usize| (at, key(at).len() + KEY_OVERHEAD_BYTES + value_bytes.load(Relaxed));
-        let read = |slice: Vec<usize>, options| async move {
-            let found = self.get_slice(slice.into_iter().map(key).collect(), options, Some(RESULT_BYTES_MAX)).await?;
-            let bytes: usize = found.iter().flatten().flatten().map(|value| value.len()).sum();
-            if let Some(mean) = bytes.checked_div(found.iter().flatten().count()) {
-                value_bytes.store(mean, Relaxed);
-                windows.value_bytes.store(mean, Relaxed);
-            }
-            Ok(found)
-        };
-        // The first slice goes alone. One unavailable shard must not use up the time of the keys behind it.
-        let probe = |slice: Vec<usize>, options: Options| {
-            let short = options.timeout.map(|timeout| PROBE_TIMEOUT.min(timeout / 2));
-            let timeout = if slice.len() < keys.len() { short } else { options.timeout };
-            read(slice, Options { timeout, ..options })
-        };
+        let read = |slice: Vec<usize>| read_call(keys.clone(), slice, value_bytes.clone(), false);
+        // The first slice goes alone.
+        let probe = |slice: Vec<usize>| read_call(keys.clone(), slice, value_bytes.clone(), true);
         let mut results = flow.send(slices((0..keys.len().min(PROBE_KEYS_MAX)).map(sized)).take(1), probe).await;
         if results.len() < keys.len() {
             results.truncate(results.iter().take_while(|result| result.is_ok()).count());
@@ -194,7 +216,7 @@ impl<M: Mode> Client<M> {
             (pair, bytes)
         });
         let flow = self.flow(&self.windows()?.writes, bytes, options)?;
-        Ok(flow.send(slices(sized), |slice, options| self.put_slice(slice, options)).await)
+        Ok(flow.send(slices(sized), write_call::<M>).await)
     }
 
     async fn put_slice(&self, pairs: Vec<Pair>, options: Options) -> Result<Vec<Result<WriteAck>>> {
@@ -202,6 +224,39 @@ impl<M: Mode> Client<M> {
         let command = Command::PutMany { keyspace: self.keyspace, pairs };
         Ok(results::write_many(self.submit(command, options).await?, count))
     }
+}
+
+/// Returns the call that reads the keys at the positions `slice`, and stores their mean size in `value_bytes`.
+fn read_call<M: Mode>(
+    keys: Arc<Keys>,
+    slice: Vec<usize>,
+    value_bytes: Arc<AtomicUsize>,
+    is_probe: bool,
+) -> SliceCall<M, Found> {
+    SliceCall::new(move |flow: Flow<M>| async move {
+        let mut options = flow.options();
+        // One unavailable shard must not use up the time of the keys behind the probe.
+        if is_probe && slice.len() < keys.len() {
+            options.timeout = options.timeout.map(|timeout| PROBE_TIMEOUT.min(timeout / 2));
+        }
+        let packed: Keys = slice.into_iter().map(|at| keys.get(at).unwrap_or_default()).collect();
+        let found = flow.client.get_slice(packed, options, Some(RESULT_BYTES_MAX)).await?;
+        let bytes: usize = found.iter().flatten().flatten().map(|value| value.len()).sum();
+        if let Some(mean) = bytes.checked_div(found.iter().flatten().count()) {
+            value_bytes.store(mean, Relaxed);
+            flow.client.windows()?.value_bytes.store(mean, Relaxed);
+        }
+        flow.window.record_progress(&found);
+        Ok(found)
+    })
+}
+
+fn write_call<M: Mode>(pairs: Vec<Pair>) -> SliceCall<M, Vec<Result<WriteAck>>> {
+    SliceCall::new(move |flow: Flow<M>| async move {
+        let acks = flow.client.put_slice(pairs, flow.options()).await?;
+        flow.window.record_progress(&acks);
+        Ok(acks)
+    })
 }
 
 fn pair_bytes((key, value): &Pair) -> usize {

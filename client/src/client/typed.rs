@@ -1,25 +1,34 @@
-//! Values of a serde type, stored as JSON.
+//! Handles whose values have an application's type, and the codecs that store them. See [`Typed`].
 
-use super::results;
-use super::update::action_of;
-use crate::error::BoxError;
-use crate::key::IntoRange;
-use crate::request::{Async, Batch, Delete, Get, IntoPair, Mode, Put, Read, Request, Task, Write};
-use crate::scan::{Row, Scan};
-use crate::{Bytes, Change, Client, Error, ErrorKind, IntoBytes, Result, Value, WriteAck};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+mod codec;
+mod snapshot;
+mod strong;
+mod watch;
+
+pub use codec::{Codec, CodecError, Coded, IntoValue, Json, Raw};
+pub use strong::Updated;
+pub use watch::TypedWatch;
+
+use crate::eventual::{Lww, Set, Siblings};
+use crate::request::{Batch, Mode};
+use crate::scan::Row;
+use crate::snapshot::Snapshot;
+use crate::transaction::Transaction;
+use crate::{Bytes, Client, Error, ErrorKind, Result, Value};
 use std::any::type_name;
 use std::borrow::Borrow;
 use std::fmt;
 use std::marker::PhantomData;
+use std::ops::Deref;
 
-/// A handle that stores values of the type `T` as JSON, from [`Client::typed`]. Clones are cheap.
+/// A handle that stores values of the type `T` with the [`Codec`] `C`. Clones are cheap.
 ///
-/// Its calls have the options, limits and errors of the client's. In addition, they fail with
-/// [`ErrorKind::InvalidData`] if a stored value is no `T`, and with [`ErrorKind::InvalidInput`] if a `T` has no JSON
-/// form. Nothing is written in either case. JSON has no NaN or infinity, so such a float is refused, except that it
-/// turns an `Option` into `None`. Other floats keep their exact value.
+/// `typed` makes one from a handle `H`: a client, a transaction, a snapshot or an eventual keyspace. It dereferences to
+/// that handle, which has the calls without values, such as `delete_range` and `expire`.
+///
+/// Its calls have the options, limits and errors of those of `H`. In addition, they fail with
+/// [`ErrorKind::InvalidData`] if a stored value is no `T`, and with [`ErrorKind::InvalidInput`] if a `T` cannot be
+/// encoded. Nothing is written in either case.
 ///
 /// ```
 /// # ringkv_testing::with_client(async |client| {
@@ -33,110 +42,108 @@ use std::marker::PhantomData;
 /// assert_eq!(users.get(("user", 42)).await?.ok_or("no such user")?.name, "Ada");
 /// # Ok(()) });
 /// ```
-pub struct Typed<T, M = Async> {
-    client: Client<M>,
-    value: PhantomData<fn(T) -> T>,
+pub struct Typed<T, C = Json, H = Client> {
+    pub(crate) raw: H,
+    value: PhantomData<fn(T, C) -> T>,
 }
 
-impl<M: Mode> Client<M> {
-    /// Returns a handle for values of the type `T` in this client's keyspace. See [`Typed`] for an example.
-    pub fn typed<T>(&self) -> Typed<T, M> {
-        Typed { client: self.clone(), value: PhantomData }
-    }
-}
-
-impl<T: Serialize + DeserializeOwned + Send + 'static, M: Mode> Typed<T, M> {
-    /// Reads the value of `key`, like [`Client::get`].
-    pub fn get(&self, key: impl IntoBytes) -> Request<'_, Option<T>, Get, M> {
-        self.client.get(key).finish_with(|reply| Self::decode_found(results::get(reply)?))
-    }
-
-    /// Reads several keys, like [`Client::get_many`].
-    pub fn get_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<Option<T>, Read, M> {
-        self.client.get_decoded(keys, Self::decode_found)
-    }
-
-    /// Sets `key` to `value`, like [`Client::put`].
-    pub fn put(&self, key: impl IntoBytes, value: impl Borrow<T>) -> Request<'_, WriteAck, Put, M> {
-        match Self::encode(value) {
-            Ok(value) => self.client.put(key, value),
-            Err(error) => self.client.put(key, "").refuse(error),
+macro_rules! typed_methods {
+    ($($handle:ident),*) => {$(
+        impl<M: Mode> $handle<M> {
+            /// Returns this handle with values of the type `T`, stored as JSON. See [`Typed`] for an example.
+            pub fn typed<T>(&self) -> Typed<T, Json, Self> {
+                Typed::new(self.clone())
+            }
         }
+    )*};
+}
+
+typed_methods!(Client, Transaction, Snapshot, Lww, Siblings, Set);
+
+impl<T, C, H> Typed<T, C, H> {
+    pub(crate) fn new(raw: H) -> Self {
+        Typed { raw, value: PhantomData }
     }
 
-    /// Sets several keys, like [`Client::put_many`].
-    pub fn put_many(&self, pairs: impl IntoIterator<Item: IntoPair<Value: Borrow<T>>>) -> Batch<WriteAck, Write, M> {
-        let mut failure = None;
-        let encode = |(key, value)| Some((key, Self::encode(value).map_err(|error| failure = Some(error)).ok()?));
-        let batch = self.client.put_many(pairs.into_iter().map(IntoPair::into_pair).map_while(encode));
-        failure.map_or(batch, |error| self.client.task(|_, _, _| async { Err(error.into()) }))
+    /// Stores the values with the codec `D`. [`Codec`] has an example.
+    pub fn codec<D: Codec<T>>(self) -> Typed<T, D, H> {
+        Typed::new(self.raw)
     }
 
-    /// Deletes `key`, like [`Client::delete`].
-    pub fn delete(&self, key: impl IntoBytes) -> Request<'_, WriteAck, Delete, M> {
-        self.client.delete(key)
+    /// Returns the handle whose values are bytes.
+    pub fn raw(&self) -> &H {
+        &self.raw
     }
+}
 
-    /// Keeps, changes or deletes the value of `key` without losing a concurrent write, like [`Client::update`].
-    pub fn update<'a>(
-        &self,
-        key: impl IntoBytes,
-        mut change: impl FnMut(Option<T>) -> Result<Change<T>, BoxError> + Send + 'a,
-    ) -> Task<'a, Option<WriteAck>, Write, M> {
-        self.client.update_task(key.into_bytes(), move |old| action_of(change(Self::decode_found(old)?), Self::encode))
-    }
-
-    /// Reads the keys of `range` with their values, like [`Client::scan`]. The stream goes on after a value that does
-    /// not decode.
-    pub fn scan(&self, range: impl IntoRange) -> Scan<M, (Bytes, T)> {
-        Scan::new(&self.client, range.into_range(), Self::decode_row)
-    }
-
-    /// Returns the stored form of `value`, for an atomic command or an eventual keyspace.
+impl<T, C: Codec<T>, H> Typed<T, C, H> {
+    /// Returns the stored form of `value`.
     pub fn encode(value: impl Borrow<T>) -> Result<Bytes> {
-        let failed = |error| Error::invalid(format!("cannot store a {} as JSON: {error}", type_name::<T>()));
-        let json = serde_json::to_string(value.borrow()).map_err(|error| failed(error.to_string()))?;
-        // serde_json writes `null` for a float that is not finite.
-        if json.contains("null") && serde_json::from_str::<T>(&json).is_err() {
-            return Err(failed("it could not be read back; check it for NaN and infinity".into()));
-        }
-        Ok(json.into())
+        IntoValue::<Coded<T, C>>::into_value(value)
     }
 
-    /// Reverses [`Typed::encode`], for the value of a watch event or an atomic command.
+    /// Reverses [`Typed::encode`].
     pub fn decode(bytes: &[u8]) -> Result<T> {
-        serde_json::from_slice(bytes).map_err(|error| {
-            // Serde's other messages about data may quote the value, which can be a secret.
-            let cause = match error.to_string() {
-                text if !error.is_data() || text.starts_with("missing field") => text,
-                _ => format!("unexpected data at line {} column {}", error.line(), error.column()),
-            };
-            let text =
-                format!("the value is not the JSON of a {}: {cause}; check the key and the type", type_name::<T>());
+        C::decode(bytes).map_err(|cause| {
+            let text = format!("the value is no {}: {cause}; check the key, the type and the codec", type_name::<T>());
             Error::new(ErrorKind::InvalidData, text)
         })
     }
 
-    pub(crate) fn decode_row(Row { key, value, .. }: Row) -> Result<(Bytes, T)> {
-        match Self::decode(&value) {
-            Ok(value) => Ok((key, value)),
-            Err(error) => Err(Error::new(error.kind(), format!("key \"{}\": {error}", key.escape_ascii()))),
-        }
+    /// Decodes the value of a key that the caller has not named.
+    fn decode_at(key: &[u8], bytes: &[u8]) -> Result<T> {
+        Self::decode(bytes)
+            .map_err(|error| Error::new(error.kind(), format!("key \"{}\": {error}", key.escape_ascii())))
+    }
+
+    pub(crate) fn decode_row(Row { key, value, version, ttl }: Row) -> Result<Row<T>> {
+        Ok(Row { value: Self::decode_at(&key, &value)?, key, version, ttl })
+    }
+
+    pub(crate) fn decode_pair(row: Row) -> Result<(Bytes, T)> {
+        Self::decode_row(row).map(|row| (row.key, row.value))
     }
 
     pub(crate) fn decode_found(found: Option<Value>) -> Result<Option<T>> {
         found.as_deref().map(Self::decode).transpose()
     }
-}
 
-impl<T, M: Mode> Clone for Typed<T, M> {
-    fn clone(&self) -> Self {
-        self.client.typed()
+    pub(crate) fn decode_versioned(found: Option<Value>) -> Result<Option<Value<T>>> {
+        let Some(Value { value, version, ttl }) = found else { return Ok(None) };
+        Ok(Some(Value { value: Self::decode(&value)?, version, ttl }))
+    }
+
+    /// Returns the batch that `build` makes of the encoded `pairs`. If any value fails, the batch writes nothing.
+    pub(crate) fn encode_batch<K, R: Send + 'static, O: Default, M: Mode>(
+        pairs: impl Iterator<Item = (K, impl Borrow<T>)>,
+        build: impl FnOnce(&mut dyn Iterator<Item = (K, Bytes)>) -> Batch<R, O, M>,
+    ) -> Batch<R, O, M> {
+        let mut failure = None;
+        let encode = |(key, value)| Some((key, Self::encode(value).map_err(|error| failure = Some(error)).ok()?));
+        let batch = build(&mut pairs.map_while(encode));
+        match failure {
+            Some(error) => batch.client.cluster_task(|_, _, _| async { Err(error.into()) }),
+            None => batch,
+        }
     }
 }
 
-impl<T, M: Mode> fmt::Debug for Typed<T, M> {
+impl<T, C, H> Deref for Typed<T, C, H> {
+    type Target = H;
+
+    fn deref(&self) -> &H {
+        &self.raw
+    }
+}
+
+impl<T, C, H: Clone> Clone for Typed<T, C, H> {
+    fn clone(&self) -> Self {
+        Typed::new(self.raw.clone())
+    }
+}
+
+impl<T, C, H: fmt::Debug> fmt::Debug for Typed<T, C, H> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Typed").field(&type_name::<T>()).field(&self.client).finish()
+        f.debug_tuple("Typed").field(&type_name::<T>()).field(&self.raw).finish()
     }
 }

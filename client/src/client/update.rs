@@ -1,15 +1,13 @@
 //! Calls that compute a key's new value from its old one: in the cluster, or by optimistic concurrency control.
 
-mod turn;
-
-use self::turn::UpdateTurn;
 use super::attempts::Attempts;
 use super::results::{self, missing_result};
-use crate::error::BoxError;
 use crate::internal::ErrorExt;
 use crate::request::{Commit, Mode, Options, Task, Write, guarded};
+use crate::transaction::turn::Turn;
 use crate::{Bytes, Client, Error, ErrorKind, IntoBytes, Result, Value, WriteAck};
 use futures_util::future::join;
+use ringkv_session::transaction::Footprint;
 use ringkv_session::{AbortReason, Action, Check, Command, Error as Detail, Step, TtlChange};
 
 /// The change that the closure of [`Client::update`] makes to its key.
@@ -24,11 +22,11 @@ pub enum Change<V> {
 }
 
 /// Converts the result of an application's closure into the write to make, if any.
-pub(super) fn action_of<V>(
-    change: Result<Change<V>, BoxError>,
+pub(super) fn action_of<V, E: From<Error>>(
+    change: Result<Change<V>, E>,
     encode: fn(V) -> Result<Bytes>,
-) -> Result<Option<Action>> {
-    Ok(match change.map_err(|error| Error::new(ErrorKind::Application, error))? {
+) -> Result<Option<Action>, E> {
+    Ok(match change? {
         Change::Keep => None,
         Change::Put(value) => Some(Action::Put(encode(value)?)),
         Change::Delete => Some(Action::Delete),
@@ -45,12 +43,11 @@ impl<M: Mode> Client<M> {
     /// Changes `key` as `change` decides, without losing a concurrent write. Returns `None` after [`Change::Keep`].
     ///
     /// `change` receives the current value, or `None` if the key is absent. If another write comes between the read
-    /// and the write, the client backs off and calls `change` again, so `change` should have no side effects. The
+    /// and the write, the client waits and calls `change` again, so `change` should have no side effects. The
     /// updates of one key by a client and its clones take turns in order, so `change` must not update `key` itself.
-    /// Different clients take turns as soon as one of them has had a conflict. A turn lasts at most 2 s for each call
-    /// of `change`, and does not delay other kinds of writes.
+    /// After a conflict, the next call of `change` gets a turn of up to 5 s, for which all other writers wait.
     ///
-    /// The key keeps its TTL unless the call sets one. The last attempt may exceed the timeout.
+    /// The key keeps its TTL unless the call sets one.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -58,8 +55,8 @@ impl<M: Mode> Client<M> {
     ///
     /// client.put("stock", 2).await?;
     /// let sale = client.update("stock", |old| match old.ok_or("sold out")?.parse::<i64>()? {
-    ///     1 => Ok(Change::Delete),
-    ///     count => Ok(Change::Put(count - 1)),
+    ///     1 => ringkv::ok(Change::Delete),
+    ///     count => ringkv::ok(Change::Put(count - 1)),
     /// });
     /// sale.await?;
     /// assert_eq!(client.get("stock").await?.as_deref(), Some(&b"1"[..]));
@@ -67,27 +64,42 @@ impl<M: Mode> Client<M> {
     /// ```
     ///
     /// # Errors
-    /// - [`ErrorKind::Application`] if `change` fails. Nothing was written.
+    /// - The error of `change`, after which nothing was written. The other errors are converted to its type; see
+    ///   [`ok`](crate::ok).
     /// - [`ErrorKind::Contended`] if other writes kept changing the key until the timeout.
     /// - [`ErrorKind::Timeout`] if this client's earlier updates of the key lasted until the timeout.
     /// - The errors of [`Client::get`] and [`Client::put`].
-    pub fn update<'a, V: IntoBytes>(
+    pub fn update<'a, V: IntoBytes, E: From<Error> + Send + 'a>(
         &self,
         key: impl IntoBytes,
-        mut change: impl FnMut(Option<Value>) -> Result<Change<V>, BoxError> + Send + 'a,
-    ) -> Task<'a, Option<WriteAck>, Write, M> {
+        mut change: impl FnMut(Option<Value>) -> Result<Change<V>, E> + Send + 'a,
+    ) -> Task<'a, Option<WriteAck>, Write, M, E> {
         self.update_task(key.into_bytes(), move |old| action_of(change(old), |new| Ok(new.into_bytes())))
     }
 
-    pub(super) fn update_task<'a>(
+    pub(super) fn update_task<'a, E: From<Error> + Send + 'a>(
         &self,
         key: Bytes,
-        change: impl FnMut(Option<Value>) -> Result<Option<Action>> + Send + 'a,
-    ) -> Task<'a, Option<WriteAck>, Write, M> {
+        change: impl FnMut(Option<Value>) -> Result<Option<Action>, E> + Send + 'a,
+    ) -> Task<'a, Option<WriteAck>, Write, M, E> {
         self.task(|client, options, _| async move {
             let ttl = options.ttl_ms.map_or(TtlChange::Keep, TtlChange::Set);
-            client.rewrite(key, ttl, Attempts::start(&client, options)?, change).await
+            client.try_rewrite(key, ttl, Attempts::start(&client, options)?, change).await
         })
+    }
+
+    /// Like [`Client::rewrite`], for a closure with the application's error type.
+    pub(crate) async fn try_rewrite<E: From<Error>>(
+        &self,
+        key: Bytes,
+        ttl: TtlChange,
+        attempts: Attempts,
+        mut change: impl FnMut(Option<Value>) -> Result<Option<Action>, E>,
+    ) -> Result<Option<WriteAck>, E> {
+        let mut failure = None;
+        let keep_on_failure = |old| Ok(change(old).map_err(|error| failure = Some(error)).unwrap_or(None));
+        let written = self.rewrite(key, ttl, attempts, keep_on_failure).await?;
+        failure.map_or(Ok(written), Err)
     }
 
     /// Repeats a read and a conditional write until the write succeeds, or `change` returns no action.
@@ -95,39 +107,51 @@ impl<M: Mode> Client<M> {
         &self,
         key: Bytes,
         ttl: TtlChange,
+        attempts: Attempts,
+        change: impl FnMut(Option<Value>) -> Result<Option<Action>>,
+    ) -> Result<Option<WriteAck>> {
+        let limit = attempts.limit;
+        // The box keeps the large future from being stored several times.
+        let update = Box::pin(self.rewrite_in_turn(key.clone(), ttl, attempts, change));
+        self.in_local_turn(key, limit, update).await?.ok_or_else(still_queued)
+    }
+
+    async fn rewrite_in_turn(
+        &self,
+        key: Bytes,
+        ttl: TtlChange,
         mut attempts: Attempts,
         mut change: impl FnMut(Option<Value>) -> Result<Option<Action>>,
     ) -> Result<Option<WriteAck>> {
-        let ticket = self.mode.calls()?.admission()?.turns.join((self.keyspace, key.clone()));
-        let _turn = self.wait_for(ticket.turn(), attempts.limit.left()).await?.ok_or_else(still_queued)?;
-        let mut turn = UpdateTurn::new(self, key.clone());
-        let left = attempts.limit.left();
-        // A client that always wins sees no conflict, so it must ask whether others wait.
-        let (old, has_waiters) = join(self.read(&key, attempts.options()), turn.end()).await;
-        turn.allow_for(left.saturating_sub(attempts.limit.left()).min(attempts.limit.left() / 3));
+        let mut turn = Turn::new(self);
+        // While others take turns, an attempt without one would fail.
+        let (old, has_waiters) =
+            join(self.read(&key, attempts.options()), turn.is_busy(&key, attempts.limit.left())).await;
         let mut first_read = Some(old?).filter(|_| !has_waiters);
         let result = loop {
             let old = match first_read.take() {
                 Some(old) => old,
                 None => {
-                    turn.wait(&attempts).await?;
+                    let footprint = Footprint::of_keys(self.keyspace, [key.clone()], true);
+                    if !attempts.retry(self, &mut turn, footprint).await? {
+                        break Err(Detail::Contended.into());
+                    }
                     self.read(&key, attempts.options()).await?
                 }
             };
             let check = old.as_ref().map_or(Check::Absent, |old| Check::Version(old.version));
             let Some(action) = change(old)? else { break Ok(None) };
             let write = guarded(self.keyspace, [check], Step { key: key.clone(), action, ttl });
-            match results::write(self.submit(write, attempts.options()).await?) {
+            if attempts.is_over() {
+                break Err(Error::overdue());
+            }
+            let calls = self.mode.calls()?;
+            match results::write(calls.submit(attempts.call(calls.config(), turn.mark(write))).await) {
                 Err(error) if error.is_condition_failed() => {}
                 result => break result.map(Some),
             }
-            if attempts.limit.left().is_zero() || (turn.is_queued && !attempts.back_off(self).await?) {
-                break Err(Detail::Contended.into());
-            }
         };
-        if turn.is_queued {
-            turn.end().await;
-        }
+        turn.end(attempts.limit.left()).await;
         result
     }
 

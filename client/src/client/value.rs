@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// A value returned by a read, with its version and TTL. Dereferences to `[u8]`.
+/// A value returned by a read, with its version and TTL. An untyped one dereferences to `[u8]`.
 ///
 /// ```
 /// # ringkv_testing::with_client(async |client| {
@@ -16,9 +16,9 @@ use std::time::Duration;
 /// # Ok(()) });
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Value {
-    /// The value's bytes. From 64 KiB on they may share a buffer with other results, and keep it alive.
-    pub value: Bytes,
+pub struct Value<V = Bytes> {
+    /// The value. From 64 KiB on, its bytes may share a buffer with other results, and keep it alive.
+    pub value: V,
     /// Identifies the write that stored this value. A later write to the key has a higher version.
     pub version: u64,
     /// The time that was left until the key expires, at least 1 ms. `None` if the key does not expire.

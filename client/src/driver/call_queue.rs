@@ -10,6 +10,7 @@ pub(crate) mod watchdog;
 
 use crate::client::Admission;
 use crate::driver::clock;
+use crate::driver::leases::LeaseDriver;
 use crate::driver::readers::Readers;
 use crate::fork::{Process, ProcessLocal};
 pub(crate) use queued::NewCall;
@@ -62,7 +63,7 @@ pub(crate) enum Reason {
 #[derive(Clone, Debug)]
 pub struct CallSender(Arc<SenderGuard>);
 
-struct SenderGuard(Arc<CallQueue>, Option<ProcessLocal<Readers>>);
+struct SenderGuard(Arc<CallQueue>, Option<ProcessLocal<Readers>>, Option<ProcessLocal<LeaseDriver>>);
 
 impl Drop for SenderGuard {
     fn drop(&mut self) {
@@ -311,9 +312,19 @@ impl CallSender {
         self.0.1.as_ref()?.get()
     }
 
-    /// Returns the queues of the main driver and of the read drivers.
+    fn lease_driver(&self) -> Option<&LeaseDriver> {
+        self.0.2.as_ref()?.get()
+    }
+
+    /// Returns the queue of the lease driver. After a close or a fork, it may return this queue, which refuses calls.
+    pub(crate) fn for_leases(&self) -> &CallSender {
+        self.lease_driver().and_then(LeaseDriver::get_or_start).unwrap_or(self)
+    }
+
+    /// Returns the queues of all drivers that have started.
     pub(crate) fn drivers(&self) -> Vec<&CallSender> {
-        [self].into_iter().chain(self.readers().into_iter().flat_map(Readers::started)).collect()
+        let readers = self.readers().into_iter().flat_map(Readers::started);
+        [self].into_iter().chain(readers).chain(self.lease_driver().and_then(LeaseDriver::started)).collect()
     }
 
     pub(crate) fn set_runtime(&self, runtime: &Handle) {
@@ -332,6 +343,7 @@ impl CallSender {
         if self.0.0.process.is_current() {
             self.0.0.lock().is_closing = true;
             self.readers().into_iter().for_each(Readers::close);
+            self.lease_driver().into_iter().for_each(LeaseDriver::close);
         }
     }
 
@@ -343,6 +355,15 @@ impl CallSender {
             .is_current()
             .then_some(&self.0.0.admission)
             .ok_or(Error::Forked { outcome: Outcome::NotApplied })
+    }
+
+    /// Returns whether both queues lead to one cluster. Each must have returned a map, or have a configured cluster.
+    pub(crate) fn has_cluster_of(&self, other: &CallSender) -> Result<bool, Error> {
+        let cluster = |queue: &CallQueue| match queue.process.is_current() {
+            true => Ok(queue.names.cluster().unwrap_or(queue.config.cluster)),
+            false => Err(Error::Forked { outcome: Outcome::NotApplied }),
+        };
+        Ok(Arc::ptr_eq(&self.0, &other.0) || cluster(&self.0.0)? == cluster(&other.0.0)?)
     }
 
     /// Returns the settings with which the session was created, without its client ID.
@@ -479,6 +500,7 @@ pub(crate) fn channel(
     watchdog: Option<Watchdog>,
     names: Arc<KeyspaceNames>,
     readers: Option<Readers>,
+    leases: Option<LeaseDriver>,
 ) -> (CallSender, CallReceiver) {
     let process = Process::current();
     let state = Mutex::default();
@@ -495,7 +517,7 @@ pub(crate) fn channel(
         runtime: OnceLock::new(),
     });
     (
-        CallSender(Arc::new(SenderGuard(queue.clone(), readers.map(ProcessLocal::new)))),
+        CallSender(Arc::new(SenderGuard(queue.clone(), readers.map(ProcessLocal::new), leases.map(ProcessLocal::new)))),
         CallReceiver {
             queue,
             waiting: Vec::new(),
@@ -642,7 +664,7 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn channel() -> (CallSender, CallReceiver) {
-        super::channel(config(), None, None, Arc::default(), None)
+        super::channel(config(), None, None, Arc::default(), None, None)
     }
 
     fn session() -> Session {

@@ -25,7 +25,10 @@ impl<M: Mode> Handle<M> {
         self.client.for_each(keys, Bytes::len, (success, KEYS_IN_FLIGHT), call)
     }
 
-    fn write_many<O: Default>(&self, updates: impl Iterator<Item = (impl IntoBytes, Update)>) -> Batch<Stored, O, M> {
+    fn write_many<O: Default + Send + 'static>(
+        &self,
+        updates: impl Iterator<Item = (impl IntoBytes, Update)>,
+    ) -> Batch<Stored, O, M> {
         let handle = self.clone();
         let updates = updates.map(|(key, update)| (key.into_bytes(), update));
         let bytes_of = |(key, update): &(Bytes, Update)| key.len() + update.value().map_or(0, Bytes::len);

@@ -1,15 +1,15 @@
 //! Scans and range deletes in eventual keyspaces.
 
 use super::{Counter, Handle, Lww, Set, Siblings};
+#[cfg(doc)]
+use crate::ErrorKind;
 use crate::client::batch::delete_scanned;
 use crate::client::results;
 use crate::internal::ClientExt;
 use crate::key::IntoRange;
 use crate::request::{DeleteRange, Mode, Options, Task};
 use crate::scan::{Page, Scan};
-#[cfg(doc)]
-use crate::{Client, ErrorKind};
-use crate::{Error, Result};
+use crate::{Client, Error, Result};
 use ringkv_session::EventualOp;
 use ringkv_session::scan::{EventualScan, EventualStep, ScanSpec};
 
@@ -17,6 +17,7 @@ impl<M: Mode> Handle<M> {
     /// Reads the next page of `scan`, which the first call starts with `spec`.
     pub(crate) async fn next_page(
         &self,
+        client: &Client<M>,
         scan: &mut Option<Box<EventualScan>>,
         spec: ScanSpec,
         options: Options,
@@ -26,7 +27,6 @@ impl<M: Mode> Handle<M> {
                 "an eventual keyspace has no read levels, and reads from R replicas; leave the level out",
             ));
         }
-        let client = &self.client;
         let scan = match scan {
             Some(scan) => scan,
             None => {
@@ -64,7 +64,7 @@ impl<M: Mode> Lww<M> {
     /// Those of [`Scan::next_page`], with [`ErrorKind::Timeout`] if the client reaches fewer than R replicas of a
     /// shard, and [`ErrorKind::InvalidInput`] after [`Scan::reverse`] or [`Scan::read_level`].
     pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
-        Scan::eventual(&self.0, range.into_range(), Ok)
+        Scan::eventual(&self.0, range.into_range())
     }
 
     /// Deletes the keys that [`Lww::scan`] finds, and returns their number. It has the rules and the errors of
@@ -80,7 +80,7 @@ impl<M: Mode> Siblings<M> {
     /// Like [`Lww::scan`], with one row for each sibling. The rows of a key are adjacent and in one page. The page size
     /// and the limit count keys, and a keys-only scan has one row for each key.
     pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
-        Scan::eventual(&self.0, range.into_range(), Ok)
+        Scan::eventual(&self.0, range.into_range())
     }
 
     /// Like [`Lww::delete_range`], with the deletes of [`Siblings::delete_many`].
@@ -95,7 +95,7 @@ impl<M: Mode> Set<M> {
     /// Like [`Lww::scan`], with one row for each element. The rows of a key are adjacent and in one page. The page size
     /// and the limit count keys, and a keys-only scan has one row for each key.
     pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
-        Scan::eventual(&self.0, range.into_range(), Ok)
+        Scan::eventual(&self.0, range.into_range())
     }
 
     /// Like [`Lww::delete_range`], with the deletes of [`Set::delete_many`].
@@ -109,6 +109,6 @@ impl<M: Mode> Set<M> {
 impl<M: Mode> Counter<M> {
     /// Like [`Lww::scan`]. The value of a row is the sum in decimal, as for the counters of a strong keyspace.
     pub fn scan(&self, range: impl IntoRange) -> Scan<M> {
-        Scan::eventual(&self.0, range.into_range(), Ok)
+        Scan::eventual(&self.0, range.into_range())
     }
 }

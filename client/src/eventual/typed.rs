@@ -1,86 +1,155 @@
-//! Values of a serde type in a last-writer-wins keyspace.
+//! Typed values in eventual keyspaces.
 
-use super::{Assign, Eventual, Lww, Stored, last_write};
+use super::{Assign, Context, Eventual, Lww, Set, Siblings, Stored, Versioned, versioned};
+use crate::client::results;
+use crate::driver::call_queue::Reply;
 use crate::key::IntoRange;
-use crate::request::{Async, Batch, IntoPair, Mode, Plain, Request, Write};
-use crate::scan::Scan;
-use crate::{Bytes, IntoBytes, Outcome, Typed};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use crate::request::{Async, Batch, IntoPair, Mode, Plain, Request, Task, Write};
+use crate::scan::{Row, Scan};
+use crate::typed::{Codec, Json};
+use crate::{Bytes, IntoBytes, Outcome, Result, Typed};
 use std::borrow::Borrow;
-use std::fmt;
-use std::marker::PhantomData;
 
-/// A handle that stores values of the type `T` as JSON, from [`Lww::typed`]. Clones are cheap.
+/// A last-writer-wins keyspace with values of the type `T`, from [`Lww::typed`].
 ///
-/// Its calls have the options, limits and errors of [`Lww`], and the further errors of [`Typed`].
-pub struct TypedLww<T, M = Async>(Lww<M>, PhantomData<fn(T) -> T>);
+/// ```
+/// # ringkv_testing::with_client(async |client| {
+/// # client.create_keyspace("cache").eventual(ringkv::eventual::Resolve::Lww).await?;
+/// let sizes = client.lww("cache").await?.typed::<(u32, u32)>();
+/// sizes.put("logo", (64, 48)).await?;
+/// assert_eq!(sizes.get("logo").await?, Some((64, 48)));
+/// # Ok(()) });
+/// ```
+pub type TypedLww<T, C = Json, M = Async> = Typed<T, C, Lww<M>>;
 
-impl<M: Mode> Lww<M> {
-    /// Returns a handle for values of the type `T`, with this handle's R, W and coordinator.
-    ///
-    /// ```
-    /// # ringkv_testing::with_client(async |client| {
-    /// # client.create_keyspace("cache").eventual(ringkv::eventual::Resolve::Lww).await?;
-    /// # let cache = client.lww("cache").await?;
-    /// let sizes = cache.typed::<(u32, u32)>();
-    /// sizes.put("logo", (64, 48)).await?;
-    /// assert_eq!(sizes.get("logo").await?, Some((64, 48)));
-    /// # Ok(()) });
-    /// ```
-    pub fn typed<T>(&self) -> TypedLww<T, M> {
-        TypedLww(self.clone(), PhantomData)
+/// A keyspace with siblings of the type `T`, from [`Siblings::typed`].
+pub type TypedSiblings<T, C = Json, M = Async> = Typed<T, C, Siblings<M>>;
+
+/// A keyspace of sets with elements of the type `T`, from [`Set::typed`].
+pub type TypedSet<T, C = Json, M = Async> = Typed<T, C, Set<M>>;
+
+/// Defines the methods that all typed handles have. The method `$get` reads one key, and returns a `$found`.
+macro_rules! shared_methods {
+    ($($handle:ident::$get:ident -> $found:ty),*) => {$(
+        impl<T: Send + 'static, C: Codec<T>, M: Mode> Typed<T, C, $handle<M>> {
+            /// Reads several keys, like [`Lww::get_many`].
+            pub fn get_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<$found, Plain, M> {
+                self.raw.0.for_each_key(keys, Outcome::NotApplied, |handle, key, options| async move {
+                    Self::new($handle(handle)).$get(key).timeout_or_default(options.timeout).run().await
+                })
+            }
+
+            /// Reads the keys of `range` with their values, like [`Lww::scan`].
+            pub fn scan(&self, range: impl IntoRange) -> Scan<M, (Bytes, T)> {
+                self.raw.scan(range).decoded(Self::decode_pair)
+            }
+
+            /// Returns a handle with another R, like [`Lww::r`].
+            pub fn r(&self, replicas: u8) -> Self {
+                Self::new(self.raw.r(replicas))
+            }
+
+            /// Returns a handle with another W, like [`Lww::w`].
+            pub fn w(&self, nodes: u8) -> Self {
+                Self::new(self.raw.w(nodes))
+            }
+
+            /// Returns a handle for whose writes only replicas count, like [`Lww::strict`].
+            pub fn strict(&self) -> Self {
+                Self::new(self.raw.strict())
+            }
+
+            /// Returns a handle with a fixed coordinator, like [`Lww::via`].
+            pub fn via(&self, node: u32) -> Self {
+                Self::new(self.raw.via(node))
+            }
+        }
+    )*};
+}
+
+shared_methods!(Lww::get -> Option<T>, Siblings::get -> Versioned<T>, Set::members -> Versioned<T>);
+
+impl<T, C: Codec<T>, H> Typed<T, C, H> {
+    fn decode_values(reply: Reply) -> Result<Versioned<T>> {
+        let Versioned { values, context } = versioned(reply)?;
+        Ok(Versioned { values: values.iter().map(|bytes| Self::decode(bytes)).collect::<Result<_>>()?, context })
     }
 }
 
-impl<T: Serialize + DeserializeOwned + Send + 'static, M: Mode> TypedLww<T, M> {
+impl<T: Send + 'static, C: Codec<T>, M: Mode> Typed<T, C, Lww<M>> {
     /// Reads the value of `key`, like [`Lww::get`].
     pub fn get(&self, key: impl IntoBytes) -> Request<'_, Option<T>, Eventual, M> {
-        self.0.get(key).finish_with(|reply| last_write(reply)?.map(|(value, _)| Typed::<T>::decode(&value)).transpose())
+        self.raw.get(key).finish_with(|reply| Self::decode_found(results::get(reply)?))
     }
 
-    /// Reads several keys, like [`Lww::get_many`].
-    pub fn get_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Batch<Option<T>, Plain, M> {
-        self.0.0.for_each_key(keys, Outcome::NotApplied, |handle, key, options| async move {
-            Lww(handle).typed().get(key).timeout_or_default(options.timeout).run().await
-        })
+    /// Like `scan`, with the TTL of each row. The versions are 0.
+    pub fn scan_versioned(&self, range: impl IntoRange) -> Scan<M, Row<T>> {
+        self.raw.scan(range).decoded(Self::decode_row)
     }
 
     /// Sets `key` to `value`, like [`Lww::put`].
     pub fn put(&self, key: impl IntoBytes, value: impl Borrow<T>) -> Request<'_, Stored, Assign, M> {
-        match Typed::<T>::encode(value) {
-            Ok(value) => self.0.put(key, value),
-            Err(error) => self.0.put(key, "").refuse(error),
-        }
+        Request::with_value(Self::encode(value), |value| self.raw.put(key, value))
     }
 
     /// Sets several keys, like [`Lww::put_many`].
     pub fn put_many(&self, pairs: impl IntoIterator<Item: IntoPair<Value: Borrow<T>>>) -> Batch<Stored, Write, M> {
-        let mut failure = None;
-        let encode = |(key, value)| Some((key, Typed::<T>::encode(value).map_err(|error| failure = Some(error)).ok()?));
-        let batch = self.0.put_many(pairs.into_iter().map(IntoPair::into_pair).map_while(encode));
-        failure.map_or(batch, |error| self.0.0.client.task(|_, _, _| async { Err(error.into()) }))
-    }
-
-    /// Deletes `key`, like [`Lww::delete`].
-    pub fn delete(&self, key: impl IntoBytes) -> Request<'_, Stored, Eventual, M> {
-        self.0.delete(key)
-    }
-
-    /// Reads the keys of `range` with their values, like [`Lww::scan`].
-    pub fn scan(&self, range: impl IntoRange) -> Scan<M, (Bytes, T)> {
-        Scan::eventual(&self.0.0, range.into_range(), Typed::<T>::decode_row)
+        Self::encode_batch(pairs.into_iter().map(IntoPair::into_pair), |pairs| self.raw.put_many(pairs))
     }
 }
 
-impl<T, M: Mode> Clone for TypedLww<T, M> {
-    fn clone(&self) -> Self {
-        self.0.typed()
+impl<T: Send + 'static, C: Codec<T>, M: Mode> Typed<T, C, Siblings<M>> {
+    /// Reads the values of `key`, like [`Siblings::get`].
+    pub fn get(&self, key: impl IntoBytes) -> Request<'_, Versioned<T>, Eventual, M> {
+        self.raw.get(key).finish_with(Self::decode_values)
+    }
+
+    /// Replaces the values that the read of `seen` has returned, like [`Siblings::put`].
+    pub fn put(&self, key: impl IntoBytes, value: impl Borrow<T>, seen: &Context) -> Request<'_, Stored, Eventual, M> {
+        Request::with_value(Self::encode(value), |value| self.raw.put(key, value, seen))
+    }
+
+    /// Writes several keys, like [`Siblings::put_many`].
+    pub fn put_many<'c>(
+        &self,
+        puts: impl IntoIterator<Item = (impl IntoBytes, impl Borrow<T>, &'c Context)>,
+    ) -> Batch<Stored, Plain, M> {
+        let puts = puts.into_iter().map(|(key, value, seen)| ((key, seen), value));
+        Self::encode_batch(puts, |puts| self.raw.put_many(puts.map(|((key, seen), value)| (key, value, seen))))
     }
 }
 
-impl<T, M: Mode> fmt::Debug for TypedLww<T, M> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("TypedLww").field(&std::any::type_name::<T>()).field(&self.0).finish()
+impl<T: Send + 'static, C: Codec<T>, M: Mode> Typed<T, C, Set<M>> {
+    /// Reads the elements of the set `key`, like [`Set::members`].
+    pub fn members(&self, key: impl IntoBytes) -> Request<'_, Versioned<T>, Eventual, M> {
+        self.raw.members(key).finish_with(Self::decode_values)
+    }
+
+    /// Adds `element` to the set `key`, like [`Set::add`].
+    pub fn add(&self, key: impl IntoBytes, element: impl Borrow<T>) -> Request<'_, Stored, Eventual, M> {
+        Request::with_value(Self::encode(element), |element| self.raw.add(key, element))
+    }
+
+    /// Adds several elements, like [`Set::add_many`].
+    pub fn add_many(&self, pairs: impl IntoIterator<Item: IntoPair<Value: Borrow<T>>>) -> Batch<Stored, Plain, M> {
+        Self::encode_batch(pairs.into_iter().map(IntoPair::into_pair), |pairs| self.raw.add_many(pairs))
+    }
+
+    /// Undoes the additions of `element` that the read of `context` has seen, like [`Set::remove`].
+    pub fn remove(
+        &self,
+        key: impl IntoBytes,
+        element: impl Borrow<T>,
+        context: &Context,
+    ) -> Request<'_, Stored, Eventual, M> {
+        Request::with_value(Self::encode(element), |element| self.raw.remove(key, element, context))
+    }
+
+    /// Reads the set `key` and removes `element`, like [`Set::discard`].
+    pub fn discard(&self, key: impl IntoBytes, element: impl Borrow<T>) -> Task<'_, bool, Plain, M> {
+        match Self::encode(element) {
+            Ok(element) => self.raw.discard(key, element),
+            Err(error) => self.raw.0.client.cluster_task(|_, _, _| async { Err(error) }),
+        }
     }
 }

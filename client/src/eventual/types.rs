@@ -53,6 +53,9 @@ pub struct Lww<M = Async>(pub(super) Handle<M>);
 /// An addition wins over a concurrent removal (Bieniusa et al., "An Optimized Conflict-free Replicated Set", 2012).
 /// The elements of a set hold at most 1 MiB, counting 16 bytes for each. Clones are cheap.
 ///
+/// **Each change stores and sends the whole set**, so keep it to about 100 elements. For a list that grows, such as
+/// followers, give each member a [tuple key](crate::key) in a strong keyspace, and scan their prefix.
+///
 /// ```
 /// # ringkv_testing::with_client(async |client| {
 /// # client.create_keyspace("tags").eventual(ringkv::eventual::Resolve::Set).await?;
@@ -221,7 +224,7 @@ impl<M: Mode> Set<M> {
     }
 
     /// Reads the set `key`, and removes `element` with the context of that read. Returns whether the read has found the
-    /// element. If not, nothing is written. The timeout applies to each of the two calls.
+    /// element. If not, nothing is written.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -238,12 +241,13 @@ impl<M: Mode> Set<M> {
     pub fn discard(&self, key: impl IntoBytes, element: impl IntoBytes) -> Task<'_, bool, Plain, M> {
         let key = key.into_bytes();
         let element = element.into_bytes();
-        self.0.client.task(move |_, options, _| async move {
-            let seen = self.members(&key).timeout_or_default(options.timeout).run().await?;
+        self.0.client.task(move |client, options, _| async move {
+            let limit = client.time_limit(options)?;
+            let seen = self.members(&key).timeout(limit.left()).run().await?;
             if seen.values.binary_search(&element).is_err() {
                 return Ok(false);
             }
-            self.remove(key, element, &seen.context).timeout_or_default(options.timeout).run().await.map(|_| true)
+            self.remove(key, element, &seen.context).timeout(limit.left()).run().await.map(|_| true)
         })
     }
 }

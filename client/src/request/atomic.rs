@@ -5,6 +5,7 @@ use super::{Mode, Request};
 #[cfg(doc)]
 use crate::ErrorKind;
 use crate::client::results;
+use crate::typed::IntoValue;
 use crate::{Client, Error, IntoBytes, Lock, Value};
 use ringkv_session::{Call, KeyspaceId, Transaction};
 use ringkv_wire::command::{Action, Check, Command, Condition, Step, StepResult, TtlChange};
@@ -15,28 +16,47 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct Atomic {
     /// The conditions and steps before the last change of the keyspace.
-    earlier: Vec<(KeyspaceId, Command)>,
-    /// The keyspace of `command`, if it is not the client's.
-    keyspace: Option<KeyspaceId>,
+    earlier: Vec<(Target, Command)>,
+    target: Target,
     command: Command,
+    others: Vec<Client>,
 }
+
+/// The keyspace of a command: an index into `Atomic::others`, or `None` for that of the request's client.
+type Target = Option<usize>;
 
 impl Atomic {
     pub(crate) fn new(command: Command) -> Atomic {
-        Atomic { earlier: Vec::new(), keyspace: None, command }
+        Atomic { earlier: Vec::new(), target: None, command, others: Vec::new() }
     }
 }
 
 impl Operation for Atomic {
-    fn into_call(self, keyspace: KeyspaceId) -> Call {
-        let mut commands = self.earlier;
-        let keyspace = self.keyspace.unwrap_or(keyspace);
-        let command = self.command;
-        if commands.is_empty() {
+    fn into_call(self, own: KeyspaceId) -> Call {
+        let Atomic { earlier, target, command, others } = self;
+        if others.is_empty() {
+            return Call::new(ringkv_session::Command::Atomic { keyspace: own, command });
+        }
+        let mut commands: Vec<(KeyspaceId, Command)> = Vec::new();
+        for (target, command) in earlier.into_iter().chain([(target, command)]) {
+            let keyspace = target.map_or(own, |index| others[index].keyspace_id().unwrap_or_default());
+            // Handles of one keyspace share a command, so that they need no transaction.
+            if let Some((_, last)) = commands.last_mut().filter(|last| last.0 == keyspace) {
+                last.conditions.extend(command.conditions);
+                last.steps.extend(command.steps);
+            } else if command.keys().next().is_some() {
+                commands.push((keyspace, command));
+            }
+        }
+        if commands.len() <= 1 {
+            let (keyspace, command) = commands.pop().unwrap_or((own, Command::default()));
             return Call::new(ringkv_session::Command::Atomic { keyspace, command });
         }
-        commands.push((keyspace, command));
         Call::new(ringkv_session::Command::Transaction(Box::new(Transaction { commands, ranges: Vec::new() })))
+    }
+
+    fn others(&self) -> &[Client] {
+        &self.others
     }
 }
 
@@ -106,17 +126,25 @@ impl<M: Mode> Client<M> {
     }
 }
 
-impl<M: Mode> Request<'_, Commit, Atomic, M> {
+impl<M: Mode, F> Request<'_, Commit, Atomic, M, F> {
     /// Makes the following conditions and steps refer to the keyspace of `other`, a client of the same cluster.
     pub fn keyspace(self, other: &Client<M>) -> Self {
-        let own = self.client.keyspace;
-        self.edit(|atomic| {
-            let previous = atomic.keyspace.replace(other.keyspace);
-            let command = std::mem::take(&mut atomic.command);
-            if command.keys().next().is_some() {
-                atomic.earlier.push((previous.unwrap_or(own), command));
-            }
+        self.edit_for(other, |atomic, target| {
+            atomic.earlier.push((atomic.target, std::mem::take(&mut atomic.command)));
+            atomic.target = target;
         })
+    }
+
+    /// Calls `edit` with the target for `other`. The request checks the cluster of `other` before it is submitted.
+    fn edit_for(self, other: &Client<M>, edit: impl FnOnce(&mut Atomic, Target)) -> Self {
+        match other.as_async() {
+            Ok(other) => self.edit(|atomic| {
+                let target = Some(atomic.others.len());
+                atomic.others.push(other);
+                edit(atomic, target);
+            }),
+            Err(error) => self.refuse(error),
+        }
     }
 
     /// Requires that `key` exists and has this `version`.
@@ -125,8 +153,8 @@ impl<M: Mode> Request<'_, Commit, Atomic, M> {
     }
 
     /// Requires that `key` exists and has this `value`, which is at most 64 KiB long.
-    pub fn if_value(self, key: impl IntoBytes, value: impl IntoBytes) -> Self {
-        self.check(key, Check::Value(value.into_bytes()))
+    pub fn if_value(self, key: impl IntoBytes, value: impl IntoValue<F>) -> Self {
+        Self::with_value(value.into_value(), |value| self.check(key, Check::Value(value)))
     }
 
     /// Requires that `key` does not exist. An expired key does not exist.
@@ -141,17 +169,12 @@ impl<M: Mode> Request<'_, Commit, Atomic, M> {
 
     /// Requires that `lock` is still held. [`Lock`] has an example.
     pub fn if_held(self, lock: &Lock<M>) -> Self {
-        let own = self.client.keyspace;
-        self.edit(|atomic| {
-            let current = atomic.keyspace.unwrap_or(own);
+        self.edit_for(&lock.client, |atomic, target| {
             let condition = lock.recipe.condition();
-            if current == lock.client.keyspace {
-                return atomic.command.conditions.push(condition);
-            }
             // The earlier conditions keep their positions, and a following `ttl` still finds its step.
             let conditions = std::mem::take(&mut atomic.command.conditions);
-            atomic.earlier.push((current, Command { conditions, steps: Vec::new() }));
-            atomic.earlier.push((lock.client.keyspace, Command { conditions: vec![condition], steps: Vec::new() }));
+            atomic.earlier.push((atomic.target, Command { conditions, steps: Vec::new() }));
+            atomic.earlier.push((target, Command { conditions: vec![condition], steps: Vec::new() }));
         })
     }
 
@@ -161,8 +184,8 @@ impl<M: Mode> Request<'_, Commit, Atomic, M> {
     }
 
     /// Sets `key` to `value`, and removes its TTL.
-    pub fn put(self, key: impl IntoBytes, value: impl IntoBytes) -> Self {
-        self.act(key, Action::Put(value.into_bytes()), TtlChange::Clear)
+    pub fn put(self, key: impl IntoBytes, value: impl IntoValue<F>) -> Self {
+        Self::with_value(value.into_value(), |value| self.act(key, Action::Put(value), TtlChange::Clear))
     }
 
     /// Lets the key of the preceding put, increment or append expire after `ttl`, which is 1 ms to 100 years. An

@@ -3,6 +3,7 @@
 use super::sealed::Operation;
 use super::{Mode, ReadSource, Request};
 use crate::client::results;
+use crate::typed::IntoValue;
 use crate::{Bytes, Client, IntoBytes, ReadLevel, Value, WriteAck};
 #[cfg(doc)]
 use crate::{Error, ErrorKind};
@@ -108,7 +109,7 @@ impl<M: Mode> Client<M> {
     }
 }
 
-impl<T, M: Mode> Request<'_, T, Get, M> {
+impl<T, M: Mode, F> Request<'_, T, Get, M, F> {
     /// Sets the consistency level. The default is [`Builder::read_level`](crate::Builder::read_level).
     pub fn read_level(self, level: ReadLevel) -> Self {
         self.edit(|get| get.level = Some(level))
@@ -130,7 +131,7 @@ impl<'a, M: Mode> Request<'a, Option<Value>, Get, M> {
     }
 }
 
-impl<M: Mode> Request<'_, WriteAck, Put, M> {
+impl<M: Mode, F> Request<'_, WriteAck, Put, M, F> {
     /// Lets the key expire after `ttl`, which is 1 ms to 100 years and is rounded up to milliseconds. A put with the
     /// default, `None`, removes the key's TTL.
     pub fn ttl(self, ttl: impl Into<Option<Duration>>) -> Self {
@@ -159,7 +160,7 @@ impl<M: Mode> Request<'_, WriteAck, Put, M> {
     }
 }
 
-impl<M: Mode> Request<'_, WriteAck, Delete, M> {
+impl<M: Mode, F> Request<'_, WriteAck, Delete, M, F> {
     /// Deletes only if the key has this `version`, and otherwise fails with [`ErrorKind::ConditionFailed`].
     pub fn if_version(self, version: u64) -> Self {
         self.check(Check::Version(version))
@@ -169,7 +170,7 @@ impl<M: Mode> Request<'_, WriteAck, Delete, M> {
 /// Defines the conditions that a put and a delete share.
 macro_rules! conditions {
     ($($operation:ty),*) => {$(
-        impl<M: Mode> Request<'_, WriteAck, $operation, M> {
+        impl<M: Mode, F> Request<'_, WriteAck, $operation, M, F> {
             /// Writes only if the key exists, and otherwise fails with [`ErrorKind::ConditionFailed`].
             pub fn if_present(self) -> Self {
                 self.check(Check::Present)
@@ -177,8 +178,8 @@ macro_rules! conditions {
 
             /// Writes only if the key has this `value` of at most 64 KiB, and otherwise fails with
             /// [`ErrorKind::ConditionFailed`].
-            pub fn if_value(self, value: impl IntoBytes) -> Self {
-                self.check(Check::Value(value.into_bytes()))
+            pub fn if_value(self, value: impl IntoValue<F>) -> Self {
+                Self::with_value(value.into_value(), |value| self.check(Check::Value(value)))
             }
 
             fn check(self, check: Check) -> Self {

@@ -86,14 +86,57 @@ impl Options {
 }
 
 impl<M: Mode> Client<M> {
-    /// Returns a task that calls `start` at its first poll, with a clone of this client and the caller's options.
-    pub(crate) fn task<'a, T: Send + 'a, O: Default, E: Send + 'a, F: Future<Output = Result<T, E>> + Send + 'a>(
+    /// Returns a task that calls `start` with a client for this keyspace and the caller's options.
+    pub(crate) fn task<'a, T, O, E, F>(
+        &self,
+        start: impl FnOnce(Client<M>, Options, O) -> F + Send + 'a,
+    ) -> Task<'a, T, O, M, E>
+    where
+        T: Send + 'a,
+        O: Default + Send + 'static,
+        E: From<Error> + Send + 'a,
+        F: Future<Output = Result<T, E>> + Send + 'a,
+    {
+        let task: Task<'a, T, O, M, E> = self.cluster_task(start);
+        match task.start {
+            Some((_, start)) if self.lazy.is_some() => self.cluster_task(|lazy, mut options, own| async move {
+                let client = lazy.look_up(&mut options).await?;
+                start(client, options, own).await
+            }),
+            start => Task { start, ..task },
+        }
+    }
+
+    /// Like [`Client::task`], for a call that needs no keyspace. It starts at its first poll, and a client stays lazy.
+    pub(crate) fn cluster_task<
+        'a,
+        T: Send + 'a,
+        O: Default,
+        E: Send + 'a,
+        F: Future<Output = Result<T, E>> + Send + 'a,
+    >(
         &self,
         start: impl FnOnce(Client<M>, Options, O) -> F + Send + 'a,
     ) -> Task<'a, T, O, M, E> {
         let start: Start<'a, T, O, M, E> = Box::new(|client, options, own| start(client, options, own).fuse().boxed());
         let start = Some((O::default(), start));
         Task { client: self.clone(), options: Options::default(), start, running: pending().boxed() }
+    }
+}
+
+impl<T: 'static, O: 'static, M: Mode> Task<'static, T, O, M> {
+    /// Passes the result of a task that has not started to `convert`.
+    pub(crate) fn convert<U: Send + 'static>(
+        self,
+        convert: impl FnOnce(T) -> Result<U, Error> + Send + 'static,
+    ) -> Task<'static, U, O, M> {
+        let start = self.start.map(|(own, start)| {
+            let converted: Start<'static, U, O, M, Error> = Box::new(|client, options, own| {
+                start(client, options, own).map(|result| result.and_then(convert)).fuse().boxed()
+            });
+            (own, converted)
+        });
+        Task { client: self.client, options: self.options, start, running: pending().boxed() }
     }
 }
 
@@ -139,8 +182,8 @@ impl<T, M, E> Task<'_, T, Write, M, E> {
     ///
     /// An increment or an append sets it only if the key has no TTL yet, so a counter expires a fixed time after its
     /// first increment.
-    pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.options.ttl_ms = Some(ttl_to_ms(ttl));
+    pub fn ttl(mut self, ttl: impl Into<Option<Duration>>) -> Self {
+        self.options.ttl_ms = ttl.into().map(ttl_to_ms);
         self
     }
 }

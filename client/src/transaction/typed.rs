@@ -1,63 +1,74 @@
-//! Values of a serde type in a transaction.
+//! Typed values in a transaction.
 
-use super::{Transaction, key_list};
+use super::Transaction;
 use crate::key::IntoRange;
 use crate::request::{Async, Mode, Plain, Rows, Task};
-use crate::{Bytes, IntoBytes, Result, Typed};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use crate::scan::Row;
+use crate::typed::{Codec, Json};
+use crate::{Bytes, Client, IntoBytes, Result, Typed, Value};
 use std::borrow::Borrow;
-use std::marker::PhantomData;
+use std::time::Duration;
 
-/// A [`Transaction`] on values of the type `T`, from [`Transaction::typed`]. It stores them as [`Typed`] does, and has
-/// the same further errors.
-#[derive(Debug)]
-pub struct TypedTransaction<T, M = Async> {
-    transaction: Transaction<M>,
-    value: PhantomData<fn(T) -> T>,
-}
+/// A [`Transaction`] on values of the type `T`, from [`Transaction::typed`] or [`Transaction::with`].
+pub type TypedTransaction<T, C = Json, M = Async> = Typed<T, C, Transaction<M>>;
 
 impl<M: Mode> Transaction<M> {
-    /// Returns a handle for the same transaction and keyspace, with values of the type `T`.
+    /// Like [`Transaction::keyspace`], and also takes the type and the codec of `other`.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
+    /// let lists = client.typed::<Vec<String>>();
     /// let add_tag = client.transact(async |tx| {
-    ///     let lists = tx.typed::<Vec<String>>();
-    ///     let mut tags = lists.get("tags").await?.unwrap_or_default();
+    ///     let mut tags = tx.with(&lists).get("tags").await?.unwrap_or_default();
     ///     tags.push("new".into());
-    ///     Ok(lists.put("tags", tags)?)
+    ///     tx.with(&lists).put("tags", tags)
     /// });
     /// add_tag.await?;
     /// # Ok(()) });
     /// ```
-    pub fn typed<T>(&self) -> TypedTransaction<T, M> {
-        TypedTransaction { transaction: self.clone(), value: PhantomData }
+    pub fn with<T, C>(&self, other: &Typed<T, C, Client<M>>) -> TypedTransaction<T, C, M> {
+        Typed::new(self.keyspace(other))
     }
 }
 
-impl<T: Serialize + DeserializeOwned + Send + 'static, M: Mode> TypedTransaction<T, M> {
+impl<T: Send + 'static, C: Codec<T>, M: Mode> Typed<T, C, Transaction<M>> {
+    /// Returns a handle of the same type in the keyspace of `other`, like [`Transaction::keyspace`].
+    pub fn keyspace(&self, other: &Client<M>) -> Self {
+        Typed::new(self.raw.keyspace(other))
+    }
+
     /// Reads the value of `key`, like [`Transaction::get`].
     pub fn get(&self, key: impl IntoBytes) -> Task<'static, Option<T>, Plain, M> {
-        self.transaction.read(vec![key.into_bytes()], |mut values| Typed::<T, M>::decode_found(values.pop().flatten()))
+        self.raw.get(key).convert(Self::decode_found)
+    }
+
+    /// Like `get`, with the version and the TTL.
+    pub fn get_versioned(&self, key: impl IntoBytes) -> Task<'static, Option<Value<T>>, Plain, M> {
+        self.raw.get(key).convert(Self::decode_versioned)
     }
 
     /// Reads several keys, like [`Transaction::get_many`].
     pub fn get_many(&self, keys: impl IntoIterator<Item: IntoBytes>) -> Task<'static, Vec<Option<T>>, Plain, M> {
-        self.transaction.read(key_list(keys), |values| values.into_iter().map(Typed::<T, M>::decode_found).collect())
+        self.raw.get_many(keys).convert(|values| values.into_iter().map(Self::decode_found).collect())
     }
 
     /// Reads the keys of `range` with their values, like [`Transaction::scan`].
     pub fn scan(&self, range: impl IntoRange) -> Task<'static, Vec<(Bytes, T)>, Rows, M> {
-        self.transaction.scan_decoded(range.into_range(), Typed::<T, M>::decode_row)
+        self.raw.scan_decoded(range.into_range(), Self::decode_pair)
     }
 
-    /// Sets `key` to `value`, like [`Transaction::put`]. For a TTL, pass the result of [`Typed::encode`] to
-    /// [`Transaction::put_with_ttl`].
-    ///
-    /// # Errors
-    /// Fails if `value` has no JSON form.
+    /// Like `scan`, with the version and the TTL of each row.
+    pub fn scan_versioned(&self, range: impl IntoRange) -> Task<'static, Vec<Row<T>>, Rows, M> {
+        self.raw.scan_decoded(range.into_range(), Self::decode_row)
+    }
+
+    /// Sets `key` to `value`, like [`Transaction::put`]. Fails if `value` cannot be encoded.
     pub fn put(&self, key: impl IntoBytes, value: impl Borrow<T>) -> Result<()> {
-        Typed::<T, M>::encode(value).map(|value| self.transaction.put(key, value))
+        Self::encode(value).map(|value| self.raw.put(key, value))
+    }
+
+    /// Like `put`, and lets the key expire after `ttl`, which is 1 ms to 100 years.
+    pub fn put_with_ttl(&self, key: impl IntoBytes, value: impl Borrow<T>, ttl: Duration) -> Result<()> {
+        Self::encode(value).map(|value| self.raw.put_with_ttl(key, value, ttl))
     }
 }

@@ -58,7 +58,7 @@ fn cancelled_and_timed_out_waiters_leave_the_queue() {
         while lock_waits(&kv).await? == 0 {
             assert!(poll_immediate(&mut cancelled).await.is_none());
         }
-        let late = kv.lock("lock", HOUR).timeout(Duration::from_millis(20));
+        let late = kv.lock("lock", HOUR).timeout(Duration::from_secs(1));
         assert_eq!(crate::kind(late.await), Some(ringkv::ErrorKind::Contended));
         drop(cancelled);
         holder.release().await?;
@@ -144,7 +144,7 @@ fn updates_of_one_client_take_turns_in_order() {
         let update = |task| {
             counters.update("k", move |old| {
                 runs.lock().unwrap().push(task);
-                Ok(Change::Put(old.unwrap_or(0) + 1))
+                ringkv::ok(Change::Put(old.unwrap_or(0) + 1))
             })
         };
         try_join_all((0..32).map(|task| update(task).timeout(HOUR))).await?;
@@ -167,7 +167,9 @@ async fn slow_update_gets_its_turn_beside_a_busy_client() -> TestResult {
     let busy = cluster.client().await?.typed::<u32>();
     let (sender, finished) = std::sync::mpsc::channel();
     tokio::spawn(async move {
-        while busy.update("k", |old| Ok(Change::Put(old.unwrap_or(0) + 1))).await.is_ok() && sender.send(()).is_ok() {}
+        while busy.update("k", |old| ringkv::ok(Change::Put(old.unwrap_or(0) + 1))).await.is_ok()
+            && sender.send(()).is_ok()
+        {}
     });
     let mut runs = 0;
     let counted = &mut runs;
@@ -177,7 +179,7 @@ async fn slow_update_gets_its_turn_beside_a_busy_client() -> TestResult {
         let patience = if *counted == 1 { HOUR } else { Duration::from_millis(300) };
         finished.try_iter().count();
         (0..2).for_each(|_| _ = finished.recv_timeout(patience));
-        if *counted > 10 { Err("the update starves".into()) } else { Ok(Change::Put(0)) }
+        if *counted > 10 { Err("the update starves".into()) } else { ringkv::ok(Change::Put(0)) }
     });
     update.timeout(HOUR).await?;
     assert!(runs > 1, "the first attempt must have had a conflict");

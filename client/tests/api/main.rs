@@ -1,9 +1,14 @@
 //! Tests of the public API against a real node.
 
 mod coordination;
+mod errors;
 mod eventual;
+mod isolation;
+mod lazy;
 mod settings;
 mod snapshot;
+mod typed;
+mod typed_conditions;
 
 use futures_util::future::{join_all, poll_immediate, try_join_all};
 use ringkv::eventual::Resolve;
@@ -32,7 +37,7 @@ fn ordinary_use_compiles_inside_a_spawned_task() {
             let a = a?.expect("written");
             kv.put(&a, &a).await?;
             kv.put("copy", a).await?;
-            kv.update("copy", |old| Ok(old.map_or(Change::Keep, Change::Put))).await?;
+            kv.update("copy", |old| ringkv::ok(old.map_or(Change::Keep, Change::Put))).await?;
             kv.with_lock("lock", HOUR, async |lock| kv.put("token", lock.token()).await).await?;
             let pairs = vec![("a".to_owned(), 7.to_string())];
             kv.put_many(&pairs).await?;
@@ -94,7 +99,7 @@ fn bad_values_and_failed_closures_change_nothing() {
             kind(numbers.get("k").await),
             kind(numbers.get_many(["k"]).await),
             kind(numbers.scan(..).collect().await),
-            kind(numbers.update("k", |_| Ok(Change::Delete)).await),
+            kind(numbers.update("k", |_| ringkv::ok(Change::Delete)).await),
             kind(ringkv::key::decode::<(u32,)>(b"k")),
         ];
         assert_eq!(kinds, [Some(ErrorKind::InvalidData); 5]);
@@ -103,10 +108,10 @@ fn bad_values_and_failed_closures_change_nothing() {
         let bad = BTreeMap::from([((1, 2), 3)]);
         assert_eq!(kind(maps.put("k", &bad).ttl(HOUR).await), Some(ErrorKind::InvalidInput));
         assert_eq!(kind(maps.put_many([("k", BTreeMap::new()), ("l", bad)]).await), Some(ErrorKind::InvalidInput));
-        let error = kv.update("k", |_| Ok(Change::Put("x".parse::<i64>()?))).await.unwrap_err();
-        assert!(error.kind() == ErrorKind::Application && error.downcast_ref::<std::num::ParseIntError>().is_some());
+        let error = kv.update("k", |_| Err::<Change<i64>, Error>("no".into())).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Application);
         assert_eq!(kv.get("k").await?.unwrap().version, version);
-        kv.update("k", |_| Ok(Change::<&str>::Delete)).ttl(HOUR).await?;
+        kv.update("k", |_| ringkv::ok(Change::<&str>::Delete)).ttl(HOUR).await?;
         assert_eq!(kv.get("k").await?, None);
         Ok(())
     });
@@ -223,7 +228,7 @@ fn with_lock_releases_after_an_error_and_cancels_after_a_loss() {
 fn blocking_closures_may_use_the_client() -> TestResult {
     let cluster = TestCluster::start(1)?;
     let kv = cluster.blocking_client()?;
-    kv.typed::<i64>().update("k", |_| Ok(Change::Put(kv.increment("other", 7).wait()?))).wait()?;
+    kv.typed::<i64>().update("k", |_| ringkv::ok(Change::Put(kv.increment("other", 7).wait()?))).wait()?;
     kv.with_lock("lock", Duration::from_secs(6), |lock| -> Result<()> {
         // A renewal changes the version.
         while kv.get("lock").wait()?.expect("the lock is renewed").version == lock.token() {

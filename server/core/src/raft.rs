@@ -153,7 +153,7 @@ impl Raft {
         let hard_state = self.hard_state();
         let before = invariants::BeforeStep::new(self, out);
         match input {
-            Input::Propose { token, .. } if self.stopped => {
+            Input::Propose { token, .. } | Input::ProposeReserved { token, .. } if self.stopped => {
                 out.rejected.push((token, Rejection::NotLeader { hint: None }));
             }
             Input::Read { token, .. } if self.stopped => {
@@ -165,6 +165,7 @@ impl Raft {
             Input::Message { to, .. } if to != self.me.replica => {}
             Input::Message { from, term, body, .. } => self.on_message(from, term, body, out),
             Input::Propose { kind, body, body_crc, token } => self.on_propose(kind, body, body_crc, token, out),
+            Input::ProposeReserved { body, token } => self.on_propose_reserved(body, token, out),
             Input::Read { token, read_index } => self.on_read(token, read_index, out),
             Input::Committed { index, term } => self.on_committed(index, term, out),
             Input::Persisted { persist_seq } => self.on_persisted(persist_seq, out),

@@ -38,6 +38,12 @@ impl Tenant {
         Tenant(u64::from_le_bytes([a, b, c, d, e, f, g, h]) << 1 | u64::from(!token.allows(Right::Admin, None)))
     }
 
+    /// Returns the tenant that the low 63 bits of `id` name, for a process that knows no grants. It is no
+    /// administrator. The ID 0 gives [`Tenant::UNKNOWN`].
+    pub fn from_id(id: u64) -> Tenant {
+        Tenant(id << 1 | 1)
+    }
+
     /// Returns the tenant of `sender`.
     pub fn of(sender: &Principal) -> Tenant {
         let without_token = || if sender.has(Right::Admin) { Tenant::CLUSTER } else { Tenant::UNKNOWN };
@@ -93,6 +99,11 @@ impl<K: Copy + Ord> Shares<K> {
     /// Iterates over the owners that hold something, each with its amount.
     pub fn iter(&self) -> impl Iterator<Item = (K, usize)> {
         self.held.iter().copied()
+    }
+
+    /// Returns the owner that holds the most, or `None` if nothing is held.
+    pub fn largest(&self) -> Option<K> {
+        self.iter().max_by_key(|(_, amount)| *amount).map(|(owner, _)| owner)
     }
 
     /// Charges `amount` to `owner`.

@@ -4,6 +4,7 @@
 //! - [`TransactionState`] is the replicated state of a shard: its prepared parts and its commit records.
 //! - [`Leader`] is the volatile state of a shard's leader in one term. It joins a [`Coordinator`] for the transactions
 //!   that clients send to the shard, and a [`Participant`] for the locks on the shard's keys.
+//! - [`Turns`] reserves keys for the clients that have had a conflict.
 //! - [`Routes`] tracks the leaders of the other shards.
 //! - [`Removals`] lets a read-only transaction confirm that a key has stayed absent.
 
@@ -13,6 +14,7 @@ mod participant;
 mod removals;
 mod routes;
 mod state;
+mod turns;
 mod usage;
 
 pub use coordinator::{AppliedDecision, Coordinator, Request};
@@ -21,6 +23,7 @@ pub use participant::{AppliedPrepare, OldestLock, Participant, Released, Scan, S
 pub use removals::Removals;
 pub use routes::{Origin, Route, Routes};
 pub use state::{KeyWrite, PreparedWrite, PreparedWrites, TransactionState};
+pub use turns::{TurnAnswer, Turns};
 pub use usage::{Charge, Usage};
 
 use crate::commit_time::CommitTime;
@@ -176,6 +179,7 @@ impl<R, W> Leader<R, W> {
     pub fn tick(&mut self, now_ns: u64, map: &ClusterMap, commit_time: CommitTime) {
         self.coordinator.commit_time = commit_time;
         self.participant.commit_time = commit_time;
+        self.participant.turns.commit_time = commit_time;
         if now_ns >= self.next_deadline_ns() && !self.is_idle() {
             self.next_tick_ns = now_ns + TICK_NS;
             self.busy_ns = now_ns;
@@ -186,7 +190,7 @@ impl<R, W> Leader<R, W> {
 
     /// Returns the time at which [`Leader::tick`] or [`Leader::has_ended`] is due, boot ns.
     pub fn next_deadline_ns(&self) -> u64 {
-        if self.is_idle() { self.busy_ns + IDLE_NS } else { self.next_tick_ns.min(self.participant.next_vote_ns()) }
+        if self.is_idle() { self.busy_ns + IDLE_NS } else { self.next_tick_ns.min(self.participant.next_deadline_ns()) }
     }
 
     /// Returns whether the leader has no attempt, commit record, lock, waiter or unapplied record.

@@ -1,9 +1,13 @@
 //! Memory budget for the request and reply buffers of all clients together.
 //!
 //! The budget never rejects a charge, because the size of a reply is known only once it has arrived. It reports a
-//! [`Pressure`] instead, and each level stops one more source of growth.
+//! [`Pressure`] instead, and each level stops one more source of growth. Each tenant has its own pressure: a level
+//! applies once [`Shares::admits`] refuses the tenant at that level's limit.
+
+pub mod permits;
 
 use crate::lock;
+use ringkv_core::share::{Shares, Tenant};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -29,9 +33,13 @@ pub struct MemoryBudget {
     /// The part of `used_bytes` that is replies.
     reply_bytes: AtomicUsize,
     max_bytes: usize,
-    /// The IDs of the clients that wait for memory, oldest first. The first one may proceed: all memory may belong to
-    /// incomplete commands and replies, and none would be freed if every client waited.
-    turns: Mutex<VecDeque<u64>>,
+    /// The part of `used_bytes` that each tenant holds, with every charge rounded down to `share_unit_bytes`.
+    shares: Mutex<Shares>,
+    /// A power of 2: 16 KiB of a budget of 512 MiB. The rounding keeps small commands from taking the lock.
+    share_unit_bytes: usize,
+    /// The tenants and IDs of the clients that wait for memory, oldest first. The first one may proceed: all memory may
+    /// belong to incomplete commands and replies, and none would be freed if every client waited.
+    turns: Mutex<VecDeque<(Tenant, u64)>>,
 }
 
 impl MemoryBudget {
@@ -41,6 +49,8 @@ impl MemoryBudget {
             used_bytes: AtomicUsize::new(0),
             reply_bytes: AtomicUsize::new(0),
             max_bytes,
+            shares: Mutex::default(),
+            share_unit_bytes: (max_bytes >> 15).next_power_of_two(),
             turns: Mutex::default(),
         })
     }
@@ -51,9 +61,15 @@ impl MemoryBudget {
         self.max_bytes >> 18
     }
 
-    /// Replaces a charge of `old_bytes` with one of `new_bytes`.
-    pub fn update(&self, old_bytes: usize, new_bytes: usize) {
+    /// Replaces a charge of `old_bytes` to `tenant` with one of `new_bytes`.
+    pub fn update(&self, tenant: Tenant, old_bytes: usize, new_bytes: usize) {
         replace(&self.used_bytes, old_bytes, new_bytes);
+        let [old_share, new_share] = [old_bytes, new_bytes].map(|bytes| bytes & !(self.share_unit_bytes - 1));
+        if old_share != new_share {
+            let mut shares = lock(&self.shares);
+            shares.add(tenant, new_share);
+            shares.remove(tenant, old_share);
+        }
     }
 
     /// Records that `new_bytes` instead of `old_bytes` of the charges are replies.
@@ -71,34 +87,45 @@ impl MemoryBudget {
         self.used_bytes.load(Relaxed)
     }
 
-    /// Returns the current pressure.
-    pub fn pressure(&self) -> Pressure {
-        self.pressure_without(0)
+    /// Returns the current pressure on `tenant`.
+    #[inline]
+    pub fn pressure(&self, tenant: Tenant) -> Pressure {
+        let used_bytes = self.used_bytes();
+        if used_bytes < self.max_bytes / 2 { Pressure::Low } else { self.pressure_by_share(tenant, used_bytes) }
     }
 
-    /// Returns the pressure that would remain if a charge of `own_bytes` were released.
-    pub fn pressure_without(&self, own_bytes: usize) -> Pressure {
-        match self.used_bytes() - own_bytes {
-            used if used < self.max_bytes / 2 => Pressure::Low,
-            used if used < self.max_bytes / 4 * 3 => Pressure::High,
-            used if used < self.max_bytes => Pressure::Critical,
-            _ => Pressure::Full,
+    fn pressure_by_share(&self, tenant: Tenant, used_bytes: usize) -> Pressure {
+        let shares = lock(&self.shares);
+        let admits = |limit| shares.admits_within(used_bytes, tenant, limit);
+        match () {
+            () if admits(self.max_bytes / 2) => Pressure::Low,
+            () if admits(self.max_bytes / 4 * 3) => Pressure::High,
+            () if admits(self.max_bytes) => Pressure::Critical,
+            () => Pressure::Full,
         }
     }
 
-    /// Adds `client`, which must not be waiting already, to the end of the queue for memory.
-    pub fn join_queue(&self, client: u64) {
-        lock(&self.turns).push_back(client);
+    /// Returns whether the budget would still be used up if a charge of `bytes` were released.
+    pub fn is_full_without(&self, bytes: usize) -> bool {
+        self.used_bytes().saturating_sub(bytes) >= self.max_bytes
     }
 
-    /// Returns whether `client` is the first in the queue for memory.
-    pub fn is_turn_of(&self, client: u64) -> bool {
-        lock(&self.turns).front() == Some(&client)
+    /// Adds `client` of `tenant`, which must not be waiting already, to the end of the queue for memory.
+    pub fn join_queue(&self, tenant: Tenant, client: u64) {
+        lock(&self.turns).push_back((tenant, client));
+    }
+
+    /// Returns whether `client` is the first in the queue for memory. To be the first of its `tenant` is enough, until
+    /// the tenants other than the largest use up the budget.
+    pub fn is_turn_of(&self, tenant: Tenant, client: u64) -> bool {
+        let largest_bytes = lock(&self.shares).iter().map(|(_, bytes)| bytes).max().unwrap_or(0);
+        let waits_for_all = self.is_full_without(largest_bytes);
+        lock(&self.turns).iter().find(|(other, _)| waits_for_all || *other == tenant) == Some(&(tenant, client))
     }
 
     /// Removes `client` from the queue for memory.
     pub fn leave_queue(&self, client: u64) {
-        lock(&self.turns).retain(|waiting| *waiting != client);
+        lock(&self.turns).retain(|(_, waiting)| *waiting != client);
     }
 }
 
@@ -125,9 +152,23 @@ mod tests {
         for (bytes, pressure) in
             [(49, Pressure::Low), (50, Pressure::High), (75, Pressure::Critical), (200, Pressure::Full)]
         {
-            budget.update(budget.used_bytes(), bytes);
-            assert_eq!(budget.pressure(), pressure);
+            budget.update(Tenant::UNKNOWN, budget.used_bytes(), bytes);
+            assert_eq!(budget.pressure(Tenant::UNKNOWN), pressure);
+            assert_eq!(budget.pressure(Tenant::from_id(1)), Pressure::Low);
         }
-        assert_eq!(budget.pressure_without(160), Pressure::Low);
+    }
+
+    #[test]
+    fn each_tenant_has_a_turn_until_the_budget_is_used_up_twice() {
+        let budget = MemoryBudget::new(100);
+        let [hog, other] = [1, 2].map(Tenant::from_id);
+        let clients = [(hog, 1), (hog, 2), (other, 3), (other, 4)];
+        clients.iter().for_each(|&(tenant, client)| budget.join_queue(tenant, client));
+        let turns = || clients.map(|(tenant, client)| budget.is_turn_of(tenant, client));
+        budget.update(hog, 0, 150);
+        budget.update(other, 0, 99);
+        assert_eq!(turns(), [true, false, true, false]);
+        budget.update(other, 99, 100);
+        assert_eq!(turns(), [true, false, false, false]);
     }
 }

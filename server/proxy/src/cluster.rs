@@ -21,6 +21,7 @@ pub(crate) use databases::Databases;
 pub use users::Users;
 
 use crate::budget::Pressure;
+use crate::budget::permits::{Permit, Permits};
 use crate::commands::script::{self, Owner, Scripts};
 use crate::commands::view::View;
 use crate::commands::{Context, Op, Request, Sweep};
@@ -31,7 +32,7 @@ use crate::resp::replies::Reply;
 use crate::resp::requests::Command;
 use crate::resp::{Version, write};
 use batch::{Outage, Rules, WriteResults};
-use block::{Groups, Turns};
+use block::Groups;
 use bytes::Bytes;
 use clock::now_ms;
 use cursors::Cursors;
@@ -39,6 +40,7 @@ use databases::Database;
 use failure::Failure;
 use reader::{Reader, Reads};
 use ringkv::Client;
+use ringkv_core::share::Tenant;
 use ringkv_wire::access::TokenHash;
 use ringkv_wire::limits::{COMMAND_BYTES_MAX, TRANSACTION_ITEMS_MAX, VALUE_BYTES_MAX};
 use session::{ARGUMENT_OVERHEAD_BYTES, Dispatch, Session, Transaction, Watch};
@@ -46,12 +48,10 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::spawn_local;
 use tokio::time::Instant;
 
-/// Maximum size of the large writes that all clients together have in flight. Further ones wait, where the ringkv
-/// client would fail them as overloaded.
+/// The size of the large writes in flight at which further ones wait. The ringkv client would fail them as overloaded.
 const WRITE_BYTES_MAX: usize = 64 << 20;
 /// An upper bound on the bytes that a transaction on several keys needs per key, besides the key and its value.
 const KEY_FRAMING_BYTES: usize = 64;
@@ -86,6 +86,9 @@ pub struct Cluster {
     metrics: Metrics,
     /// The token under which the backend's commands run.
     owner: Owner,
+    /// The tenant of that token.
+    pub(crate) tenant: Tenant,
+    pub(crate) revocation: users::Revocation,
     short_runs: tokio::sync::Mutex<lua::ShortRuns>,
     /// Set if the cluster is secured, and this is the backend with the proxy's own token.
     pub users: Option<Users>,
@@ -94,14 +97,14 @@ pub struct Cluster {
 /// The state that the backends of all workers share.
 pub struct Coordination {
     /// One permit per byte of the large writes that may be in flight.
-    write_bytes: Semaphore,
+    write_bytes: Arc<Permits>,
     /// The permits for sweeps of a whole database, and for `SCAN`, which should not wait for those.
-    sweeps: [Semaphore; 2],
-    /// The permits for scripts that run outside the workers.
-    long_runs: Arc<Semaphore>,
-    scripts: script::Cache,
+    sweeps: [Arc<Permits>; 2],
+    /// The permits for scripts that run outside the workers, within the medium and within the full limits.
+    medium_runs: Arc<Permits>,
+    long_runs: Arc<Permits>,
+    scripts: Mutex<script::Cache>,
     groups: Groups,
-    turns: Turns,
     cursors: Mutex<Cursors>,
 }
 
@@ -123,12 +126,12 @@ impl Coordination {
     /// Creates the state, without cursors and with all permits free.
     pub fn new() -> Arc<Coordination> {
         Arc::new(Coordination {
-            write_bytes: Semaphore::new(WRITE_BYTES_MAX),
-            sweeps: [sweep::CONCURRENT_MAX; 2].map(Semaphore::new),
-            long_runs: Arc::new(Semaphore::new(lua::LONG_RUNS_MAX)),
-            scripts: script::Cache::default(),
+            write_bytes: Permits::new(WRITE_BYTES_MAX),
+            sweeps: [sweep::CONCURRENT_MAX; 2].map(Permits::new),
+            medium_runs: Permits::new(lua::THREADS),
+            long_runs: Permits::new(lua::THREADS),
+            scripts: Mutex::default(),
             groups: Groups::default(),
-            turns: Turns::default(),
             cursors: Mutex::default(),
         })
     }
@@ -226,6 +229,8 @@ impl Cluster {
             coordination,
             metrics,
             owner: None,
+            tenant: Tenant::CLUSTER,
+            revocation: Default::default(),
             short_runs: Default::default(),
             users,
         })
@@ -239,6 +244,8 @@ impl Cluster {
             coordination: self.coordination.clone(),
             metrics: self.metrics.clone(),
             owner: Some(token.0),
+            tenant: Tenant::from_id(u64::from_le_bytes(std::array::from_fn(|at| token.0[at]))),
+            revocation: Default::default(),
             short_runs: Default::default(),
             users: None,
         })
@@ -254,10 +261,10 @@ impl Cluster {
     }
 
     /// Waits until a write of `bytes` may be sent.
-    async fn admit_write(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
+    async fn admit_write(&self, bytes: usize) -> Option<Permit> {
         match bytes {
             0..=SMALL_BYTES => None,
-            _ => self.coordination.write_bytes.acquire_many(bytes.min(WRITE_BYTES_MAX) as u32).await.ok(),
+            _ => Some(self.coordination.write_bytes.acquire(self.tenant, bytes).await),
         }
     }
 }

@@ -5,11 +5,12 @@
 //! they wait for the client itself: many client libraries write a whole pipeline before they read any reply.
 
 mod close;
+mod tenant;
 
 pub use close::CloseReason;
 
 use crate::budget::{Pressure, poll_delay};
-use crate::limits::{DEADLOCK_TIMEOUT, EVICTION_TIMEOUT, READ_BYTES, SLOW_REPLY, SMALL_BYTES, STALL_TIMEOUT};
+use crate::limits::{DEADLOCK_TIMEOUT, EVICTION_TIMEOUT, READ_BYTES, SLICE, SLOW_REPLY, SMALL_BYTES, STALL_TIMEOUT};
 use crate::listener::seats::Seat;
 use crate::listener::{Backend, Shared};
 use crate::local::info;
@@ -25,6 +26,7 @@ use std::io;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
+use tenant::LOCKED_COMMANDS_MAX;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -34,6 +36,8 @@ use tokio::time::Instant;
 const LINGER: Duration = Duration::from_secs(1);
 /// Interval between the checks of a client that has unwritten replies or a large incomplete command.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of commands between two checks whether the time slice is over.
+const COMMANDS_PER_CHECK: u64 = 16;
 
 /// Whether the task reads from the socket, or why it does not.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,8 +58,10 @@ struct Conn {
     shared: Rc<Shared>,
     outbox: Rc<Outbox>,
     requests: RequestDecoder,
-    /// Size of `requests` and of the open transaction, as last charged to the memory budget.
-    charged_bytes: usize,
+    /// The number of commands that the client has sent since it last had a login.
+    locked_commands: usize,
+    /// The part of the time slice that dispatching has used.
+    busy: Duration,
     state: ConnState,
     /// Protocol version of the pending commands. After a version switch, later commands wait for these: each version
     /// uses its own server connection, so they could otherwise overtake.
@@ -101,7 +107,8 @@ pub async fn serve(
         tls,
         outbox: outbox.clone(),
         requests: RequestDecoder::default(),
-        charged_bytes: 0,
+        locked_commands: 0,
+        busy: Duration::ZERO,
         state: ConnState::new(id, matches!(shared.backend, Backend::Cluster(_)), shared.backend.new_auth()),
         pending_version: Version::default(),
         write_buf: Vec::new(),
@@ -119,10 +126,10 @@ pub async fn serve(
     let gave_up = conn.gave_up(&reason);
     outbox.close();
     (conn.requests, conn.state) = Default::default();
-    shared.budget.update(conn.charged_bytes, 0);
-    if matches!(reason, CloseReason::Done | CloseReason::Protocol(_) | CloseReason::Http) {
+    if reason.has_last_reply() {
         // The result does not matter: the connection is closed after a timeout or an error too.
-        let _ = tokio::time::timeout(LINGER, conn.linger()).await;
+        let linger = async { conn.linger().await.map_err(CloseReason::Socket) };
+        let _ = tokio::time::timeout(LINGER, unless_displaced(seat, linger)).await;
     }
     if gave_up { CloseReason::GaveUp } else { reason }
 }
@@ -149,7 +156,9 @@ impl Conn {
         let mut timer = pin!(tokio::time::sleep(self.idle_timeout()));
         // Commands that arrived together with the end of a TLS handshake are no longer in the socket.
         self.take_input(&[])?;
+        self.update_tenant();
         loop {
+            self.check_token()?;
             self.end_outage()?;
             self.dispatch_commands();
             if let (true, Backend::Cluster(own)) = (self.state.auth.has_login(), &self.shared.backend) {
@@ -157,12 +166,18 @@ impl Conn {
                 // Boxing keeps the task of every connection small.
                 self.outbox.push_reply(&Box::pin(self.state.finish_login(own, from, seat)).await);
             }
-            if self.state.auth.is_locked() && self.has_large_partial_command() {
+            if self.state.auth.has_changed {
+                self.update_tenant();
+            }
+            if self.exceeds_locked_input() {
                 return Err(CloseReason::Unauthenticated);
             }
-            let held_bytes = self.requests.held_bytes() + self.state.session.held_bytes();
-            self.shared.budget.update(std::mem::replace(&mut self.charged_bytes, held_bytes), held_bytes);
+            self.outbox.charge_input(self.input_bytes());
             self.write_replies()?;
+            if self.busy >= SLICE {
+                Box::pin(self.wait_for_slice()).await;
+                continue;
+            }
             if self.can_dispatch() {
                 // The write has made room. Yield, so that this client cannot starve the others.
                 tokio::task::yield_now().await;
@@ -194,6 +209,7 @@ impl Conn {
                     return Err(self.stream.take_error()?.unwrap_or(io::ErrorKind::ConnectionReset.into()).into());
                 }
                 () = self.outbox.wake.notified() => {}
+                () = self.state.auth.revoked(), if self.state.auth.backend.is_some() => {}
                 () = &mut timer => timer.set(tokio::time::sleep(self.check_timeouts(input)?)),
                 // The sender outlives the accept loop and the drain, so this fires only on shutdown.
                 _ = drain.changed(), if self.closing.is_none() => self.closing = Some(CloseReason::Done),
@@ -208,6 +224,10 @@ impl Conn {
             self.state.session.outage.clear();
         }
         Ok(())
+    }
+
+    fn input_bytes(&self) -> usize {
+        self.requests.held_bytes() + self.state.session.held_bytes()
     }
 
     fn awaits_backend(&self) -> bool {
@@ -240,6 +260,7 @@ impl Conn {
     fn input(&self) -> Input {
         let may_read_ahead = || {
             self.requests.waiting_bytes() < self.shared.limits.output_bytes
+                && !self.state.auth.is_locked()
                 && self.outbox.pressure() < Pressure::Critical
         };
         match () {
@@ -283,7 +304,7 @@ impl Conn {
             () if self.holds_large_input() => self.last_read.max(self.last_command).elapsed(),
             () => Duration::ZERO,
         };
-        let holds_memory = self.outbox.reply_bytes() + self.charged_bytes > SMALL_BYTES;
+        let holds_memory = self.outbox.reply_bytes() + self.input_bytes() > SMALL_BYTES;
         let idle_for = self.last_command.max(self.last_write).elapsed();
         match self.idle_timeout().saturating_sub(idle_for) {
             _ if stalled_for >= EVICTION_TIMEOUT && holds_memory && self.outbox.pressure() >= Pressure::Critical => {
@@ -307,10 +328,12 @@ impl Conn {
         self.stream.shutdown().await?;
         loop {
             self.stream.readable().await?;
-            match self.stream.try_read(&mut self.shared.scratch.borrow_mut()) {
+            let read = self.stream.try_read(&mut self.shared.scratch.borrow_mut());
+            match read {
                 Ok(0) => return Ok(()),
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
-                _ => {}
+                // A client that keeps sending must not keep the thread.
+                _ => tokio::task::yield_now().await,
             }
         }
     }
@@ -358,7 +381,8 @@ impl Conn {
             && (self.state.version == self.pending_version || self.outbox.pending() == 0)
     }
 
-    /// Dispatches buffered commands until the outbox is full, the version or the identity changes, or the client quits.
+    /// Dispatches buffered commands until the outbox is full, the time slice is over, the version or the identity
+    /// changes, or the client quits.
     fn dispatch_commands(&mut self) {
         if !self.can_dispatch() {
             return;
@@ -369,7 +393,8 @@ impl Conn {
         self.pending_version = state.version;
         let mut dispatcher = shared.backend.dispatcher(self.pending_version, &state.auth);
         state.auth.has_changed = false;
-        let mut dispatched = 0;
+        let mut dispatched: u64 = 0;
+        let started = Instant::now();
         while self.has_input
             && outbox.accepts_commands()
             && state.version == self.pending_version
@@ -388,7 +413,15 @@ impl Conn {
                 }
             });
             dispatched += u64::from(next == Ok(true));
+            self.locked_commands += usize::from(next == Ok(true) && state.auth.is_locked());
+            // The outbox bounds a pipeline with pending commands, which would take more calls if it were split.
+            let may_pause = dispatched.is_multiple_of(COMMANDS_PER_CHECK) && outbox.pending() == 0;
             let closing = match (next, state.closing) {
+                (Ok(true), None) if self.locked_commands >= LOCKED_COMMANDS_MAX => {
+                    self.requests = RequestDecoder::default();
+                    Some(CloseReason::Unauthenticated)
+                }
+                (Ok(true), None) if may_pause && started.elapsed() >= SLICE => break,
                 (Ok(true), None) => continue,
                 (Ok(false), _) => self.closing.take(),
                 (Ok(true), Some(Closing::Quit)) => Some(CloseReason::Done),
@@ -403,8 +436,10 @@ impl Conn {
         }
         dispatcher.send(outbox);
         self.shared.metrics.commands.inc_by(dispatched);
+        let now = Instant::now();
+        self.busy += now - started;
         if dispatched > 0 {
-            self.last_command = Instant::now();
+            self.last_command = now;
         }
         self.requests.release_consumed();
     }

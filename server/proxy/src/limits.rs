@@ -37,6 +37,8 @@ pub const SLOW_REPLY: Duration = Duration::from_millis(250);
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The stack of each thread that runs scripts. Lua's 200 nested C calls take 1.9 MiB on x86-64, and the default is 2.
 pub const STACK_BYTES: usize = 8 << 20;
+/// The time for which one tenant's commands, or its scripts, run before the worker serves its sockets again.
+pub const SLICE: Duration = Duration::from_millis(1);
 /// Maximum size of one socket read.
 pub const READ_BYTES: usize = 64 << 10;
 /// Timeout for connecting to a Redis server, and for one health probe.

@@ -12,6 +12,7 @@ use crate::limits::{PENDING_BYTES_MAX, PENDING_MAX, SMALL_BYTES, WINDOW_BYTES};
 use crate::metrics::Metrics;
 use crate::resp::replies::Reply;
 use crate::ring::fan_out::Gather;
+use ringkv_core::share::Tenant;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -78,6 +79,9 @@ pub struct Outbox {
     pub peer: Cell<Option<IpAddr>>,
     /// The proxy's counters.
     pub metrics: Rc<Metrics>,
+    tenant: Cell<Tenant>,
+    /// See [`Outbox::charge_input`].
+    input_bytes: Cell<usize>,
     client: u64,
     max_bytes: usize,
     budget: Arc<MemoryBudget>,
@@ -119,8 +123,45 @@ struct Inner {
 impl Outbox {
     /// Creates the outbox of the connection with the ID `client`. It accepts commands until `max_bytes` are buffered.
     pub fn new(client: u64, max_bytes: usize, budget: Arc<MemoryBudget>, metrics: Rc<Metrics>) -> Rc<Outbox> {
-        let (inner, wake, value_sizes, muted, peer) = Default::default();
-        Rc::new(Outbox { inner, wake, value_sizes, muted, peer, client, max_bytes, budget, metrics })
+        Rc::new(Outbox {
+            inner: RefCell::default(),
+            wake: Notify::new(),
+            value_sizes: Cell::default(),
+            muted: Cell::new(false),
+            peer: Cell::new(None),
+            metrics,
+            tenant: Cell::new(Tenant::UNKNOWN),
+            input_bytes: Cell::new(0),
+            client,
+            max_bytes,
+            budget,
+        })
+    }
+
+    /// Returns the tenant to which the client is charged. It is [`Tenant::UNKNOWN`] at first.
+    pub fn tenant(&self) -> Tenant {
+        self.tenant.get()
+    }
+
+    /// Moves the client and its charges to `tenant`.
+    pub fn set_tenant(&self, tenant: Tenant) {
+        let previous = self.tenant.replace(tenant);
+        if previous == tenant {
+            return;
+        }
+        let mut inner = self.inner.borrow_mut();
+        for bytes in [inner.charged_bytes, self.input_bytes.get()] {
+            self.budget.update(previous, bytes, 0);
+            self.budget.update(tenant, 0, bytes);
+        }
+        if inner.queued_at.take().is_some() {
+            self.budget.leave_queue(self.client);
+        }
+    }
+
+    /// Sets the charge for the client's undispatched input, open transaction and watched keys to `bytes`.
+    pub fn charge_input(&self, bytes: usize) {
+        self.budget.update(self.tenant(), self.input_bytes.replace(bytes), bytes);
     }
 
     /// Returns whether the client may dispatch another command. It always may if nothing is pending or buffered.
@@ -164,7 +205,7 @@ impl Outbox {
 
     /// Returns the current limits on the bytes of pending commands, and on the bytes of buffered replies.
     fn limits(&self) -> (usize, usize) {
-        match self.budget.pressure() {
+        match self.pressure() {
             Pressure::Low => (PENDING_BYTES_MAX, self.max_bytes),
             _ => (SMALL_BYTES, SMALL_BYTES),
         }
@@ -176,19 +217,19 @@ impl Outbox {
     /// client's turn ends when it has completed a command and read all of its replies.
     pub fn may_grow(&self) -> bool {
         let mut inner = self.inner.borrow_mut();
-        if inner.closed || self.budget.pressure() < Pressure::Critical {
+        if inner.closed || self.pressure() < Pressure::Critical {
             return true;
         }
         if inner.queued_at.is_none() {
             inner.queued_at = Some(inner.first_seq);
-            self.budget.join_queue(self.client);
+            self.budget.join_queue(self.tenant(), self.client);
         }
-        self.budget.is_turn_of(self.client)
+        self.budget.is_turn_of(self.tenant(), self.client)
     }
 
-    /// Returns the pressure on the budget.
+    /// Returns the pressure on the client's tenant.
     pub fn pressure(&self) -> Pressure {
-        self.budget.pressure()
+        self.budget.pressure(self.tenant())
     }
 
     /// Returns whether the client is connected, and other clients have used up the budget and can free some by reading.
@@ -197,7 +238,8 @@ impl Outbox {
     pub fn is_budget_used_by_others(&self) -> bool {
         let inner = self.inner.borrow();
         !inner.closed
-            && self.budget.pressure_without(inner.charged_bytes) == Pressure::Full
+            && self.pressure() == Pressure::Full
+            && self.budget.is_full_without(inner.charged_bytes)
             && self.budget.has_many_replies_without(inner.charged_reply_bytes)
     }
 
@@ -350,6 +392,7 @@ impl Outbox {
     ///
     /// The commands that a backend still holds stay charged until the backend drops the outbox.
     pub fn close(&self) {
+        self.charge_input(0);
         let inner = &mut *self.inner.borrow_mut();
         if inner.queued_at.is_some() {
             self.budget.leave_queue(self.client);
@@ -375,13 +418,13 @@ impl Outbox {
             return;
         }
         self.budget.update_replies(std::mem::replace(&mut inner.charged_reply_bytes, reply_bytes), reply_bytes);
-        self.budget.update(std::mem::replace(&mut inner.charged_bytes, bytes), bytes);
+        self.budget.update(self.tenant(), std::mem::replace(&mut inner.charged_bytes, bytes), bytes);
     }
 }
 
 impl Drop for Outbox {
     fn drop(&mut self) {
-        self.budget.update(self.inner.get_mut().charged_bytes, 0);
+        self.budget.update(self.tenant.get(), self.inner.get_mut().charged_bytes, 0);
         self.budget.update_replies(self.inner.get_mut().charged_reply_bytes, 0);
     }
 }

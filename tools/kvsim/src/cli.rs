@@ -57,6 +57,11 @@ pub struct SimArgs {
     #[arg(long, conflicts_with_all = ["beyond_fault_model", "faults", "splits", "add_stores"])]
     #[arg(conflicts_with_all = ["slow_links", "tiny_limits", "lasting_faults"])]
     disk_space: bool,
+    /// Add closures and plain writes on a few busy keys. Each closure must commit within 6 runs that no fault has
+    /// disturbed, and after the faults no call may fail. The default duration is then 30 s.
+    #[arg(long, conflicts_with_all = ["beyond_fault_model", "eventual", "disk_space", "no_transactions"])]
+    #[arg(conflicts_with = "lasting_faults")]
+    contended: bool,
     /// Omit the transactions from the workload.
     #[arg(long)]
     no_transactions: bool,
@@ -99,6 +104,7 @@ impl SimArgs {
             transactions: !self.no_transactions,
             splits: self.splits,
             lasting_faults: self.lasting_faults,
+            contended: self.contended,
             disk_space: self.disk_space,
             tiny_limits: self.tiny_limits,
             slow_links: self.slow_links,

@@ -54,6 +54,8 @@ pub struct Options {
     pub no_snapshots: bool,
     /// Adds transactions to the workload. `kvsim` sets this unless it gets `--no-transactions`.
     pub transactions: bool,
+    /// Adds [closures on busy keys](crate::workload::contended) to the transactions, and shortens the run to 30 s.
+    pub contended: bool,
     /// Adds an eventual keyspace of each type, and reduces the strong workload to a few plain calls.
     pub eventual: bool,
     /// Lets the operator split shards, about one in 4 s, and aims crashes at the stages of the splits.
@@ -176,7 +178,7 @@ impl Plan {
             stores: options.stores.unwrap_or(*rng.pick(&[1, 1, 2])).max(1),
             shard_bits,
             replicas,
-            load_ns: options.seconds.unwrap_or(120) * 1_000 * MS,
+            load_ns: options.seconds.unwrap_or(if options.contended { 30 } else { 120 }) * 1_000 * MS,
             workload,
             eventual: None,
             faults: choose_faults(options, &rng),

@@ -56,6 +56,9 @@ pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
     if options.lasting_faults {
         line.push_str(" --lasting-faults");
     }
+    if options.contended {
+        line.push_str(" --contended");
+    }
     if options.disk_space {
         line.push_str(" --disk-space");
     }

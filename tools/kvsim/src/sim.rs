@@ -5,6 +5,7 @@
 //! and linearizability. A violation ends the first two phases early.
 
 pub mod accidents;
+mod contended;
 pub mod disk_space;
 mod eventual;
 mod lasting;
@@ -59,6 +60,8 @@ pub struct Outcome {
     pub has_splits: bool,
     /// Whether the workload had transactions.
     pub has_transactions: bool,
+    /// Whether the workload had closures on busy keys.
+    pub is_contended: bool,
     /// Number of workload clients.
     pub clients: usize,
     /// Counters of the stores, WALs, clients and disks, summed across restarts.
@@ -118,6 +121,7 @@ pub fn run_with(seed: u64, options: &Options, runner: StoreRunner) -> Outcome {
                 has_small_disks: cluster.plan.disk_space.is_some(),
                 has_splits: !cluster.plan.split_faults.is_empty(),
                 has_transactions: cluster.plan.workload.has_transactions,
+                is_contended: cluster.plan.workload.is_contended,
                 clients: cluster.plan.workload.clients,
                 ..Outcome::default()
             }
@@ -258,6 +262,7 @@ impl Simulation {
             has_small_disks: plan.disk_space.is_some(),
             has_splits: !plan.split_faults.is_empty(),
             has_transactions: plan.workload.has_transactions,
+            is_contended: plan.workload.is_contended,
             clients: plan.workload.clients,
             counters: BTreeMap::new(),
             events,

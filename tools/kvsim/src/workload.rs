@@ -21,6 +21,8 @@ pub(crate) mod transactions;
 mod ttl;
 pub mod watch;
 
+pub use transactions::contended;
+
 use crate::plan::Options;
 use crate::workload::client::{Client, value};
 use crate::workload::history::History;
@@ -71,6 +73,8 @@ pub struct Workload {
     pub has_snapshots: bool,
     /// Whether the clients also run transactions.
     pub has_transactions: bool,
+    /// Whether those include the [`contended`] closures.
+    pub is_contended: bool,
     /// The watches.
     pub watch: WatchPlan,
 }
@@ -94,6 +98,7 @@ impl Workload {
             mix_percent: if is_plain { 0 } else { MIX_PERCENT },
             has_snapshots: !is_plain && !options.no_snapshots,
             has_transactions: !is_plain && options.transactions,
+            is_contended: options.contended,
             large_values: options.slow_links,
             timeouts_ms: (0..4).map(|_| *rng.pick(&kinds)).collect(),
             // Only the meta group can set a retention.

@@ -15,7 +15,7 @@ pub type OwnerId = [u8; 32];
 pub enum TurnKind {
     /// Waits until the owner is the first in the lock's queue, and the key may be absent.
     Lock = 0,
-    /// Waits until the owner is the first of the clients that read and rewrite the key.
+    /// Waits until the owner is the first of the clients that read and rewrite the key. Only 0.2 clients send it.
     Update = 1,
     /// Removes the owner from those clients, if it is one. The reply has a turn if none is left.
     EndUpdate = 2,

@@ -26,6 +26,8 @@ pub enum QueryKind {
     Transaction = 6,
     /// The second read of a read-only transaction.
     Validate = 7,
+    /// One step in taking or ending a turn on the keys of a read-modify-write loop.
+    Turn = 8,
 }
 
 impl QueryKind {
@@ -41,7 +43,7 @@ impl QueryKind {
 
     /// Returns whether such a query waits for a write.
     pub fn is_long_poll(self) -> bool {
-        matches!(self, QueryKind::Watch | QueryKind::Lock)
+        matches!(self, QueryKind::Watch | QueryKind::Lock | QueryKind::Turn)
     }
 
     /// Returns the right that such a query needs on its keyspace. A waiter for a lock can delay writers.
@@ -51,7 +53,7 @@ impl QueryKind {
     pub fn right(self) -> Right {
         match self {
             QueryKind::Scan | QueryKind::PinnedScan | QueryKind::Watch => Right::Read,
-            QueryKind::Transaction | QueryKind::Validate => Right::Read,
+            QueryKind::Transaction | QueryKind::Validate | QueryKind::Turn => Right::Read,
             QueryKind::Lock => Right::Write,
             QueryKind::Pin => Right::Admin,
         }
@@ -111,6 +113,7 @@ impl QueryRequest {
             5 => QueryKind::PinnedScan,
             6 => QueryKind::Transaction,
             7 => QueryKind::Validate,
+            8 => QueryKind::Turn,
             got => return Err(WireError::InvalidValue { what: "query kind", got: u64::from(got) }),
         };
         let keyspace = KeyspaceId(r.u32()?);

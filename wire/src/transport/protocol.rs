@@ -71,6 +71,8 @@ pub enum Feature {
     RollCall,
     /// A full replica may discard its stale tree. An earlier release would take that tree for an empty one.
     DiscardedTrees,
+    /// The turns of read-modify-write loops, which add a query and a kind of condition.
+    Turns,
 }
 
 impl Feature {
@@ -78,6 +80,7 @@ impl Feature {
     pub const fn version(self) -> u16 {
         match self {
             Feature::UpdateStamps | Feature::CommitTimes | Feature::RollCall | Feature::DiscardedTrees => 12,
+            Feature::Turns => 12,
             Feature::SizeLimits => 11,
             Feature::BackupTime | Feature::LeaderEviction | Feature::ReadSnapshots | Feature::Transactions => 11,
         }

@@ -1,14 +1,15 @@
 //! The text form of a key, which kvctl both prints and accepts: escaped bytes, or a tuple such as `("user", 42)`.
 //!
-//! The parts of a tuple are JSON, in which a byte string is an array of numbers.
+//! The parts of a tuple are JSON, in which a byte string is an array of numbers, and a UUID is `{"uuid":"…"}`.
 
 use std::fmt;
 use std::io::{self, Write};
 
 use anyhow::{Context, bail};
 use foundationdb_tuple::{PackResult, TupleDepth, TupleUnpack, pack};
+use ringkv::key::Uuid;
 use ringkv::{Bytes, IntoBytes, KeyRange};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::write_escaped;
 
@@ -129,6 +130,7 @@ fn parse_tuple(text: &[u8]) -> Option<Vec<u8>> {
         Value::Number(number) if let Some(whole) = number.as_i64() => Some(pack(&whole)),
         Value::Number(number) if let Some(whole) = number.as_u64() => Some(pack(&whole)),
         Value::Number(number) => Some(pack(&number.as_f64()?)),
+        Value::Object(fields) if fields.len() == 1 => Some(pack(&Uuid::try_parse(fields.get("uuid")?.as_str()?).ok()?)),
         bytes => Some(pack(&serde_json::from_value::<Vec<u8>>(bytes).ok()?)),
     };
     Some(parts.into_iter().map(encode).collect::<Option<Vec<_>>>()?.concat()).filter(|key| !key.is_empty())
@@ -154,6 +156,7 @@ impl<'k> TupleUnpack<'k> for Part {
             .or_else(|_| u64::unpack(input, depth).map(part))
             .or_else(|_| f64::unpack(input, depth).map(part))
             .or_else(|_| bool::unpack(input, depth).map(part))
+            .or_else(|_| Uuid::unpack(input, depth).map(|(rest, id)| (rest, Part(json!({ "uuid": id.to_string() })))))
             .or_else(|_| Vec::<u8>::unpack(input, depth).map(part))
     }
 }
@@ -169,6 +172,18 @@ mod tests {
         assert_eq!(Key::parse(br#"("user",)"#).unwrap().as_prefix(), ("user",).into_prefix());
         for bad in ["()", "(,)", "(user)", "(null)", "([256])", r"a\", r"\x4", r"\d"] {
             assert!(Key::parse(bad.as_bytes()).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn uuid_parts_sort_decode_and_print() {
+        let ids = [0, 0xff, 0x100, 1 << 127, u128::MAX].map(Uuid::from_u128);
+        let keys = ids.map(|id| ("user", id, 7).into_bytes());
+        assert!(keys.is_sorted());
+        assert_eq!(key_text(&keys[1]), r#"("user", {"uuid":"00000000-0000-0000-0000-0000000000ff"}, 7)"#);
+        for (id, key) in ids.into_iter().zip(keys) {
+            assert_eq!(ringkv::key::decode::<(String, Uuid, u32)>(&key).unwrap().1, id);
+            assert_eq!(Key::parse(key_text(&key).as_bytes()).unwrap().as_bytes(), &key[..]);
         }
     }
 

@@ -2,6 +2,7 @@
 
 use crate::error::{Cause, ConnectionError, Failure};
 use ringkv_wire::address::Address;
+use ringkv_wire::hello::HandshakeStatus;
 use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
 use ringkv_wire::limits::REPLICAS_MAX;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -86,5 +87,10 @@ impl Diagnosis {
                 failure.unreachable.push((to.address.clone(), error.clone()));
             }
         }
+        let is_foreign = |error: &ConnectionError| *error == ConnectionError::Rejected(HandshakeStatus::WrongCluster);
+        let nodes = self.map.as_ref().map_or(0, |map| map.nodes.len());
+        let has_tried_all = shard.is_some() || failure.unreachable.len() >= nodes.min(REPLICAS_MAX.into());
+        failure.is_cluster_replaced =
+            has_tried_all && !has_witness && failure.unreachable.iter().any(|(_, error)| is_foreign(error));
     }
 }

@@ -14,6 +14,7 @@ mod targets;
 
 use super::discovery::MapState;
 use super::requests::ReplyMeta;
+use crate::call::CallId;
 use crate::call::get::PIPELINED_READS_MIN;
 use crate::call::queued_key::{Lane, QueuedKey, ShardBatch};
 use crate::call::table::CallTable;
@@ -42,6 +43,9 @@ pub(crate) struct KeyQueue {
     pub in_flight: usize,
     /// Size of the write requests in flight. Always 0 for reads.
     in_flight_bytes: usize,
+    /// The last queued commit of a turn. The requests in flight may be waiting for that turn, so their number does not
+    /// hold back the queue.
+    turn_commit: Option<CallId>,
     /// Backoff for this queue: nothing is sent before this time. 0 means no backoff.
     pub ready_ns: u64,
 }
@@ -60,6 +64,8 @@ impl KeyQueue {
 
     /// Frees the buffer of an empty queue that grew large during a burst.
     fn shrink(&mut self) {
+        // The commit may have left for another shard.
+        self.turn_commit.take_if(|_| self.queue.is_empty());
         if self.queue.is_empty() && self.queue.capacity() > QUEUE_RETAINED_CAPACITY {
             self.queue = VecDeque::new();
         }

@@ -69,7 +69,7 @@ impl Coordinator {
     /// Returns the next calls, which the driver must run at the same time, or the result.
     ///
     /// `replies` are the completions of the previous calls in their order, and `map` is the session's current map.
-    /// `left_ms` is the rest of the caller's timeout. Releasing the pins of a failed round may exceed it by 1 s.
+    /// `left_ms` is the rest of the caller's timeout.
     pub fn step(&mut self, map: &ClusterMap, left_ms: u64, replies: Vec<Completion>) -> Next {
         match std::mem::replace(&mut self.state, State::BetweenRounds) {
             State::Ending(result) => Break(result),
@@ -81,6 +81,12 @@ impl Coordinator {
                 (Ok(()), _) => self.finish(handle),
             }),
         }
+    }
+
+    /// Returns whether the next step reads its replies. Other calls may exceed the caller's timeout by 1 s, so the
+    /// driver should let them end in the background.
+    pub fn needs_replies(&self) -> bool {
+        matches!(self.state, State::Asking(..))
     }
 
     fn start_round(&mut self, map: &ClusterMap, left_ms: u64) -> Next {

@@ -68,6 +68,15 @@ impl SnapshotHandle {
         self.within(unit).map(|pinned| pinned.wall_ms).max()
     }
 
+    /// Checks that the snapshot was taken in the cluster of `map`.
+    ///
+    /// # Errors
+    /// [`Error::SnapshotScope`].
+    pub fn check_cluster(&self, map: &ClusterMap) -> Result<(), Error> {
+        let is_own = map.cluster == self.cluster;
+        is_own.then_some(()).ok_or(Error::SnapshotScope("it belongs to another cluster; take a new one"))
+    }
+
     /// Returns the shards that cover `unit`, or else the whole pool of `keyspace`, in ring order.
     pub(crate) fn shards_to_scan(
         &self,
@@ -75,9 +84,7 @@ impl SnapshotHandle {
         keyspace: &KeyspaceInfo,
         unit: Option<ShardId>,
     ) -> Result<Vec<ShardId>, Error> {
-        if map.cluster != self.cluster {
-            return Err(Error::SnapshotScope("it belongs to another cluster; take a new one"));
-        }
+        self.check_cluster(map)?;
         let selected = self.shards.iter().filter(|pinned| unit.is_none_or(|unit| pinned.is_within(unit)));
         let shards: Vec<_> = selected.map(|pinned| pinned.shard).filter(|id| id.pool() == keyspace.pool).collect();
         let positions = |shard: &ShardId| 1u64 << (32 - shard.depth(map.shard_bits(*shard)));

@@ -27,7 +27,7 @@ pub enum CallKind {
     Scan,
     /// One poll of a watch at one shard.
     Watch,
-    /// One wait of up to 2 s for a turn at a lock.
+    /// One wait of up to 2 s for a turn at a lock, or on the keys of a conflict.
     LockWait,
     /// One request that takes, renews or releases a part of a snapshot.
     Snapshot,
@@ -72,7 +72,7 @@ impl CallKind {
             Command::Atomic { .. } | Command::Transaction(_) => CallKind::Atomic,
             Command::Query(query) if query.kind == QueryKind::Validate => CallKind::GetMany,
             Command::Query(query) if query.kind == QueryKind::Watch => CallKind::Watch,
-            Command::Query(query) if query.kind == QueryKind::Lock => CallKind::LockWait,
+            Command::Query(query) if matches!(query.kind, QueryKind::Lock | QueryKind::Turn) => CallKind::LockWait,
             Command::Query(query) if query.kind == QueryKind::Pin => CallKind::Snapshot,
             Command::StoreQuery(call) if call.query.kind == QueryKind::Pin => CallKind::Snapshot,
             Command::Query(_) | Command::StoreQuery(_) => CallKind::Scan,

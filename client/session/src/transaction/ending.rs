@@ -145,7 +145,7 @@ impl Run {
 
 /// Returns the last command of `transaction`, after it has added one if that is of another keyspace. Conditions and
 /// steps thereby keep their positions.
-fn last_command(transaction: &mut Transaction, keyspace: KeyspaceId) -> &mut command::Command {
+pub(super) fn last_command(transaction: &mut Transaction, keyspace: KeyspaceId) -> &mut command::Command {
     let commands = &mut transaction.commands;
     if commands.last().is_none_or(|(last, _)| *last != keyspace) {
         commands.push((keyspace, command::Command::default()));

@@ -3,6 +3,7 @@
 use super::Reply;
 use crate::client::results;
 use ringkv_session::{Advice, CallKind, Command, Completion, Error, KeyspaceId, Outcome};
+use ringkv_wire::ids::ClusterId;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use tracing::Span;
@@ -21,6 +22,10 @@ impl KeyspaceNames {
                 *known = Some(map.clone());
             }
         }
+    }
+
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|map| map.cluster)
     }
 
     /// Returns the keyspace's name, or its ID if the map lacks it.

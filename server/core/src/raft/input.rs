@@ -67,6 +67,14 @@ pub enum Input {
         /// Identifies the proposal in the effects. Must not be 0.
         token: u64,
     },
+    /// Like [`Input::Propose`], for operations that may exceed the limit on uncommitted entries. The caller must keep
+    /// them few and small.
+    ProposeReserved {
+        /// The entry's body.
+        body: Bytes,
+        /// Identifies the proposal in the effects. Must not be 0.
+        token: u64,
+    },
     /// Requests a linearizable read. The result appears in the `reads` list of the effects, possibly in a later step.
     Read {
         /// Identifies the read in the effects.

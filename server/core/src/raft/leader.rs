@@ -87,22 +87,42 @@ impl LeaderState {
 }
 
 impl Raft {
-    pub(super) fn on_propose(&mut self, kind: EntryKind, body: Bytes, body_crc: u32, token: u64, out: &mut Effects) {
+    /// Returns whether the limit on uncommitted entries has room for a proposal of `body_bytes`.
+    pub fn has_room_for(&self, body_bytes: usize) -> bool {
+        let bytes = ENTRY_HEADER_BYTES + body_bytes;
+        // Count a large entry as at most half of the limit. Otherwise a stream of small proposals would starve it.
+        self.uncommitted_bytes + bytes.min(UNCOMMITTED_BYTES_MAX / 2) <= UNCOMMITTED_BYTES_MAX
+    }
+
+    /// Returns the reason for which the replica takes no proposal of `body`.
+    fn refusal(&self, kind: EntryKind, body: &Bytes, has_room: bool) -> Option<Rejection> {
         let hint = self.leader_state.transfer.map_or(self.leader, |transfer| Some(transfer.to));
         if self.role != Role::Leader || self.leader_state.transfer.is_some() {
-            return out.rejected.push((token, Rejection::NotLeader { hint }));
+            return Some(Rejection::NotLeader { hint });
         }
-        let bytes = ENTRY_HEADER_BYTES + body.len();
-        // Count a large entry as at most half of the limit. Otherwise a stream of small proposals would starve it.
-        let full = self.uncommitted_bytes + bytes.min(UNCOMMITTED_BYTES_MAX / 2) > UNCOMMITTED_BYTES_MAX;
-        if full
+        let is_busy = !has_room
             || self.unstable.len() >= PENDING_WRITES_MAX
             || body.len() > ENTRY_BODY_BYTES_MAX
-            || (kind == EntryKind::Configuration && !self.is_config_change_allowed(&body))
-        {
-            return out.rejected.push((token, Rejection::Busy));
+            || (kind == EntryKind::Configuration && !self.is_config_change_allowed(body));
+        is_busy.then_some(Rejection::Busy)
+    }
+
+    pub(super) fn on_propose(&mut self, kind: EntryKind, body: Bytes, body_crc: u32, token: u64, out: &mut Effects) {
+        if let Some(rejection) = self.refusal(kind, &body, self.has_room_for(body.len())) {
+            return out.rejected.push((token, rejection));
         }
         self.append_as_leader(kind, body, body_crc, token, out);
+        self.broadcast_append(out);
+    }
+
+    pub(super) fn on_propose_reserved(&mut self, body: Bytes, token: u64, out: &mut Effects) {
+        // One large entry can reach the same total.
+        let has_room = self.uncommitted_bytes + body.len() <= UNCOMMITTED_BYTES_MAX / 2 + ENTRY_BODY_BYTES_MAX;
+        if let Some(rejection) = self.refusal(EntryKind::Operations, &body, has_room) {
+            return out.rejected.push((token, rejection));
+        }
+        let body_crc = ringkv_wire::checksum(&body);
+        self.append_as_leader(EntryKind::Operations, body, body_crc, token, out);
         self.broadcast_append(out);
     }
 

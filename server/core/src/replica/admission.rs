@@ -3,6 +3,9 @@
 //! The caller has already checked that the write is valid, that the shard owns it, and that it is no retry with a known
 //! outcome. An admitted write may still have to wait for the locks of transactions.
 
+mod reserve;
+
+pub use reserve::{Reserve, ReserveClaim, is_lock_command};
 use ringkv_wire::status::Status;
 
 /// The ways in which a write reaches a leader.
@@ -23,7 +26,7 @@ pub enum Obstacle {
     SizeLimit,
     /// The disks of the shard lack the space for the write.
     DiskFull,
-    /// The cluster's protocol version has no transactions.
+    /// The cluster's protocol version has no transactions, or no turns and the write names one.
     OldProtocol,
     /// The write depends on log time, which a new leader knows only after its first round trip.
     StaleLogTime,
@@ -74,6 +77,7 @@ pub fn admit(kind: WriteKind, mut meets: impl FnMut(Obstacle) -> bool) -> Result
         WriteKind::Plain => {
             check(Obstacle::SizeLimit)?;
             check(Obstacle::DiskFull)?;
+            check(Obstacle::OldProtocol)?;
             check(Obstacle::StaleLogTime)?;
             // The tenant's own limits come before the overloads, because only those give it a turn.
             check(Obstacle::SessionMemory)?;
@@ -92,6 +96,7 @@ pub fn admit(kind: WriteKind, mut meets: impl FnMut(Obstacle) -> bool) -> Result
             let temporary = check(Obstacle::OldProtocol)
                 .and_then(|()| check(Obstacle::StaleLogTime))
                 .and_then(|()| check(Obstacle::Hold))
+                .and_then(|()| check(Obstacle::SessionMemory))
                 .and_then(|()| check(Obstacle::ReplyBacklog))
                 .and_then(|()| check(Obstacle::Turn));
             check(Obstacle::SizeLimit)?;
@@ -159,7 +164,7 @@ mod tests {
 
     #[test]
     fn transaction_cannot_bypass_the_limits_of_the_store() {
-        for obstacle in [SizeLimit, DiskFull, ReplyBacklog, Turn, StoreOverload, ShardOverload] {
+        for obstacle in [SizeLimit, DiskFull, SessionMemory, ReplyBacklog, Turn, StoreOverload, ShardOverload] {
             assert_eq!(decide(Plain, &[obstacle]), Err(obstacle));
             assert_eq!(decide(Transaction, &[obstacle]).and(decide(Part, &[obstacle])), Err(obstacle));
         }

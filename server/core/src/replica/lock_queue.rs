@@ -3,7 +3,7 @@
 //! A queue only tells a waiter when to send its put-if-absent, so mutual exclusion does not depend on it. It is not
 //! replicated and reads no key: it takes a lock for free until an applied entry shows otherwise. Times are boot ns.
 //!
-//! The clients whose updates of a key conflict have a separate queue, which ignores the state of the key.
+//! The 0.2 clients whose updates of a key conflict have a separate queue, which ignores the state of the key.
 
 use crate::commit_time::{CommitTime, Timeout};
 use crate::share::Shares;
@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A waiter leaves its queue if it neither acquires the lock nor asks again within this time of a reply, ns.
 pub const GRACE_NS: u64 = 2_000_000_000;
 /// On a slow cluster, a waiter needs the time for a read and a write.
-const GRACE: Timeout = Timeout { min_ms: GRACE_NS / 1_000_000, commits: 6 };
+pub(crate) const GRACE: Timeout = Timeout { min_ms: GRACE_NS / 1_000_000, commits: 6 };
 /// Maximum number of waiters of one lock.
 const WAITERS_MAX: usize = 1024;
 

@@ -4,13 +4,14 @@ use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::transaction::log::Part;
+use ringkv_wire::transaction::turn::Reservation;
 use smallvec::SmallVec;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 /// Approximate memory of one lock in a claim and in a [`LockTable`], without its key.
-const ENTRY_BYTES: usize = 192;
+pub(super) const ENTRY_BYTES: usize = 192;
 
 /// A list with one item per key of a part. Most parts have one key, which then needs no allocation.
 pub type PerKey<T> = SmallVec<[T; 1]>;
@@ -71,6 +72,17 @@ impl Claim {
         Claim { ranges: ranges.collect(), ..Claim::of_keys(keys) }
     }
 
+    /// Returns the claim of a turn. Only an owner that may write gets exclusive locks.
+    pub(super) fn of_reservation(keyspace: KeyspaceId, asked: &Reservation) -> Claim {
+        let keys = asked.keys.iter().map(|(key, is_written)| KeyLock {
+            keyspace,
+            key: key.clone(),
+            is_exclusive: *is_written && asked.writes,
+        });
+        let ranges = asked.ranges.iter().map(|range| RangeLock { keyspace, range: range.clone() });
+        Claim { ranges: ranges.collect(), ..Claim::of_keys(keys) }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.keys.is_empty() && self.ranges.is_empty()
     }
@@ -97,6 +109,13 @@ struct KeyOwner<O> {
 struct RangeOwner<O> {
     owner: O,
     lock: RangeLock,
+}
+
+/// A lock that has a key in common with a claim.
+pub(super) struct Overlap<O> {
+    pub owner: O,
+    /// Whether either side is exclusive, or both are ranges, in which their owners tend to insert.
+    pub is_conflict: bool,
 }
 
 /// The owners of one key's locks. The table keeps no empty list.
@@ -164,11 +183,47 @@ impl<O: Copy + Eq> LockTable<O> {
         on_keys.chain(in_ranges.map(|(_, owner)| owner))
     }
 
-    /// Iterates over the exclusive locks in `range`, in key order. The range must not be inverted.
-    pub fn exclusive_in(&self, keyspace: KeyspaceId, range: &KeyRange) -> impl DoubleEndedIterator<Item = (&Bytes, O)> {
+    /// Iterates over the owners of the exclusive locks on the keys and in the ranges of `claim`.
+    pub fn writers(&self, claim: &Claim) -> impl Iterator<Item = O> {
+        let on_keys = claim.keys.iter().flat_map(|lock| self.conflicts_on(lock.keyspace, &lock.key, false));
+        let in_ranges = claim.ranges.iter().flat_map(|lock| self.exclusive_in(lock.keyspace, &lock.range));
+        on_keys.chain(in_ranges.map(|(_, owner)| owner))
+    }
+
+    /// Iterates over all locks that have a key in common with `claim`. An owner may appear several times.
+    pub fn overlaps(&self, claim: &Claim) -> impl Iterator<Item = Overlap<O>> {
+        let on_keys = claim.keys.iter().flat_map(|lock| self.overlaps_on(lock));
+        on_keys.chain(claim.ranges.iter().flat_map(|lock| self.overlaps_in(lock)))
+    }
+
+    fn overlaps_on(&self, lock: &KeyLock) -> impl Iterator<Item = Overlap<O>> {
+        let owners = self.keys.get(&lock.keyspace).and_then(|keys| keys.get(&lock.key)).into_iter().flatten();
+        let of_keys =
+            owners.map(move |it| Overlap { owner: it.owner, is_conflict: it.is_exclusive || lock.is_exclusive });
+        let ranges =
+            self.ranges.iter().filter(move |it| it.lock.keyspace == lock.keyspace && it.lock.range.contains(&lock.key));
+        of_keys.chain(ranges.map(move |it| Overlap { owner: it.owner, is_conflict: lock.is_exclusive }))
+    }
+
+    fn overlaps_in(&self, lock: &RangeLock) -> impl Iterator<Item = Overlap<O>> {
+        let owners = self.keys_in(lock.keyspace, &lock.range).flat_map(|(_, owners)| owners.iter());
+        let of_keys = owners.map(|it| Overlap { owner: it.owner, is_conflict: it.is_exclusive });
+        let ranges = self.ranges.iter().filter(move |it| {
+            let intersects = it.lock.range.contains(&lock.range.start) || lock.range.contains(&it.lock.range.start);
+            it.lock.keyspace == lock.keyspace && intersects
+        });
+        of_keys.chain(ranges.map(|it| Overlap { owner: it.owner, is_conflict: true }))
+    }
+
+    fn keys_in(&self, keyspace: KeyspaceId, range: &KeyRange) -> impl DoubleEndedIterator<Item = (&Bytes, &Owners<O>)> {
         let start = Bound::Included(&range.start[..]);
         let end = range.end.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let keys = self.keys.get(&keyspace).map(|keys| keys.range::<[u8], _>((start, end))).into_iter().flatten();
+        self.keys.get(&keyspace).map(|keys| keys.range::<[u8], _>((start, end))).into_iter().flatten()
+    }
+
+    /// Iterates over the exclusive locks in `range`, in key order. The range must not be inverted.
+    pub fn exclusive_in(&self, keyspace: KeyspaceId, range: &KeyRange) -> impl DoubleEndedIterator<Item = (&Bytes, O)> {
+        let keys = self.keys_in(keyspace, range);
         keys.flat_map(|(key, owners)| owners.iter().filter(|it| it.is_exclusive).map(move |it| (key, it.owner)))
     }
 }

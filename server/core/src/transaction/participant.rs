@@ -4,8 +4,11 @@
 //! record is queued, until the record that ends it is in the log. Reads wait until that record is applied. Only the
 //! coordinating shard ends a part; a participant never unlocks on a timeout of its own.
 
+mod turns;
+
 use super::locks::{Claim, LockTable};
 use super::state::TransactionState;
+use super::turns::{Turns, Writer};
 use super::{MS, Output, RESEND_NS, Usage};
 use crate::commit_time::{CommitTime, Timeout};
 use ringkv_wire::command::Weight;
@@ -22,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const INQUIRY_NS: u64 = 200 * MS;
 /// The longest wait of a plain request for its keys. A lock lasts for a prepare, a decision and a resolution, and each
 /// of these records may first wait for the commit of an earlier entry.
-const KEY_WAIT: Timeout = Timeout { min_ms: 250, commits: 8 };
+pub(super) const KEY_WAIT: Timeout = Timeout { min_ms: 250, commits: 8 };
 /// A part is stuck once its coordinator has been silent for this time.
 const STUCK_SILENCE: Timeout = Timeout { min_ms: 1_000, commits: 4 };
 /// A part is also stuck once it has this age.
@@ -132,12 +135,24 @@ struct Holder {
     inquiry_ns: u64,
     /// The earliest time of the vote, which the write throttle sets.
     vote_ns: u64,
+    /// Whether the part has waited for a turn.
+    was_delayed: bool,
 }
 
 impl Holder {
     fn new(now_ns: u64, claim: Claim, home: Position, stage: Stage, bytes: usize) -> Holder {
         let inquiry_ns = now_ns + INQUIRY_NS;
-        Holder { claim, home, stage, bytes, since_ns: now_ns, heard_ns: now_ns, inquiry_ns, vote_ns: 0 }
+        Holder {
+            claim,
+            home,
+            stage,
+            bytes,
+            since_ns: now_ns,
+            heard_ns: now_ns,
+            inquiry_ns,
+            vote_ns: 0,
+            was_delayed: false,
+        }
     }
 
     fn is_stuck(&self, now_ns: u64, commit_time: CommitTime) -> bool {
@@ -152,6 +167,8 @@ struct WaitingPart {
     part: Part,
     claim: Claim,
     heard_ns: u64,
+    /// The time of arrival, if the part has met a turn.
+    delayed_ns: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -194,6 +211,9 @@ pub struct Participant<W> {
     drains: usize,
     /// Whether a waiter may be able to go on.
     has_changed: bool,
+    pub(super) turns: Turns<W>,
+    /// Whether a request for a turn may be able to go on.
+    may_grant_turns: bool,
     usage: Usage,
     pub(super) commit_time: CommitTime,
 }
@@ -219,6 +239,8 @@ impl<W> Participant<W> {
             last_ticket: 0,
             drains: 0,
             has_changed: false,
+            turns: Turns::new(),
+            may_grant_turns: false,
             usage: Usage::default(),
             commit_time: CommitTime::default(),
         };
@@ -234,7 +256,7 @@ impl<W> Participant<W> {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.len() == 0 && self.resolving.is_empty() && self.checking.is_empty()
+        self.len() == 0 && self.resolving.is_empty() && self.checking.is_empty() && self.turns.is_empty()
     }
 
     /// Returns the number of parts and plain requests that hold or await locks.
@@ -298,6 +320,9 @@ impl<W> Participant<W> {
             self.awaited.insert(waiter, claim);
             bytes += claim.bytes();
         }
+        if let Wait::Write(claim) = &wait {
+            self.turns.on_write(received_ns, Writer { ticket: self.last_ticket, turn: None }, claim);
+        }
         self.usage.add(wait.keyspace(), bytes);
         self.has_changed = true;
         self.requests.insert(self.last_ticket, WaitingRequest { request, wait, bytes, received_ns });
@@ -326,7 +351,8 @@ impl<W> Participant<W> {
     fn is_ready(&self, state: &TransactionState, ticket: u64, wait: &Wait) -> bool {
         match wait {
             Wait::Write(claim) => {
-                let is_unlocked = self.held.conflicts(claim).next().is_none();
+                let is_unlocked =
+                    self.held.conflicts(claim).next().is_none() && !self.awaits_turn(Waiter::Write(ticket));
                 // The writes of one key keep their order of arrival.
                 let is_earlier_write = |waiter| matches!(waiter, Waiter::Write(other) if other < ticket);
                 is_unlocked && !self.awaited.conflicts(claim).any(is_earlier_write)
@@ -386,11 +412,16 @@ impl<W> Participant<W> {
         self.last_ticket += 1;
         let ticket = self.last_ticket;
         let claim = Claim::of_part(&part);
+        let is_delayed = !self.turns.is_empty() && self.turns.on_write(now_ns, turns::writer_of(ticket, &part), &claim);
+        let delayed_ns = is_delayed.then_some(now_ns);
         if self.is_draining() {
             // A steady flow of new parts would never let the drain end.
             out.send(id.shard, id, Body::Vote(Vote::Refused(Status::Busy)));
-        } else if !self.blocks_part(ticket, &claim) {
-            let is_locked = self.lock(now_ns, WaitingPart { id, part, claim, heard_ns: now_ns }, &early_failure, out);
+        } else if is_delayed && let Some(result) = early_failure(&part) {
+            out.send(id.shard, id, Body::Vote(Vote::Evaluated(result)));
+        } else if !is_delayed && !self.blocks_part(ticket, &claim) {
+            let waiting = WaitingPart { id, part, claim, heard_ns: now_ns, delayed_ns };
+            let is_locked = self.lock(now_ns, waiting, &early_failure, out);
             // Only a coordinator that locks its shards one by one needs the grant.
             if is_locked && waits {
                 out.send(id.shard, id, Body::Granted);
@@ -402,7 +433,7 @@ impl<W> Participant<W> {
             self.usage.add(claim.keyspace(), part_bytes(&part));
             self.awaited.insert(Waiter::Part(ticket), &claim);
             self.tickets.insert(id, ticket);
-            self.parts.insert(ticket, WaitingPart { id, part, claim, heard_ns: now_ns });
+            self.parts.insert(ticket, WaitingPart { id, part, claim, heard_ns: now_ns, delayed_ns });
         } else {
             out.send(id.shard, id, Body::Vote(Vote::Conflict));
         }
@@ -416,14 +447,15 @@ impl<W> Participant<W> {
             Waiter::Part(other) => other < ticket,
             Waiter::Write(_) | Waiter::Read(_) => true,
         };
-        is_held || self.awaited.conflicts(claim).any(goes_first)
+        // The turn for which another request waits may be that of this part.
+        is_held || self.awaited.conflicts(claim).any(|waiter| goes_first(waiter) && !self.awaits_turn(waiter))
     }
 
     /// Gives a part its locks, and queues its `Prepare` record. Returns false if it has failed without a lock.
     fn lock<R>(
         &mut self,
         now_ns: u64,
-        WaitingPart { id, part, claim, .. }: WaitingPart,
+        WaitingPart { id, part, claim, delayed_ns, .. }: WaitingPart,
         early_failure: &impl Fn(&Part) -> Option<PartResult>,
         out: &mut Output<R>,
     ) -> bool {
@@ -440,7 +472,8 @@ impl<W> Participant<W> {
         let bytes = part_bytes(&part);
         self.usage.add(claim.keyspace(), bytes);
         self.held.insert(id, &claim);
-        self.holders.insert(id, Holder::new(now_ns, claim, part.home, Stage::Preparing, bytes));
+        let holder = Holder::new(now_ns, claim, part.home, Stage::Preparing, bytes);
+        self.holders.insert(id, Holder { was_delayed: delayed_ns.is_some(), ..holder });
         out.append(id, RecordKind::Prepare(part));
         true
     }
@@ -450,17 +483,26 @@ impl<W> Participant<W> {
         if !std::mem::take(&mut self.has_changed) {
             return;
         }
+        self.may_grant_turns = true;
         let mut next = 0;
         while let Some((&ticket, waiting)) = self.parts.range(next..).next() {
             next = ticket + 1;
             let is_abandoned = now_ns >= waiting.heard_ns + UNREPEATED_NS;
             // A part that waited during a drain could block its other shards, which the same snapshot drains.
             let is_refused = self.is_draining() || is_abandoned;
-            let leaves_queue = is_refused || !self.blocks_part(ticket, &waiting.claim);
+            let awaits_turn = self.awaits_turn(Waiter::Part(ticket));
+            let is_due = if awaits_turn {
+                self.must_restart(now_ns, waiting)
+            } else {
+                !self.blocks_part(ticket, &waiting.claim)
+            };
+            let leaves_queue = is_refused || is_due;
             if leaves_queue && let Some(waiting) = self.remove_waiting(waiting.id) {
                 let id = waiting.id;
                 if is_refused {
                     out.send(id.shard, id, Body::Vote(Vote::Refused(Status::Busy)));
+                } else if awaits_turn {
+                    out.send(id.shard, id, Body::Vote(Vote::Conflict));
                 } else if self.lock(now_ns, waiting, &early_failure, out) {
                     out.send(id.shard, id, Body::Granted);
                 }
@@ -520,7 +562,11 @@ impl<W> Participant<W> {
         holder.stage = Stage::Voted(vote);
     }
 
-    pub(super) fn next_vote_ns(&self) -> u64 {
+    pub(super) fn next_deadline_ns(&self) -> u64 {
+        self.next_vote_ns().min(self.turns.due_ns)
+    }
+
+    fn next_vote_ns(&self) -> u64 {
         self.delayed_votes.first().map_or(u64::MAX, |vote| vote.due_ns)
     }
 
@@ -584,6 +630,7 @@ impl<W> Participant<W> {
 
     pub(super) fn tick<R>(&mut self, now_ns: u64, map: &ClusterMap, out: &mut Output<R>) {
         self.debug_assert_accounting();
+        self.turns.expire(now_ns);
         // A waiter may have timed out.
         self.has_changed = true;
         while self.next_vote_ns() <= now_ns
@@ -618,7 +665,8 @@ impl<W> Participant<W> {
     }
 
     pub(super) fn step_down(&mut self) -> Vec<W> {
-        std::mem::take(&mut self.requests).into_values().map(|waiting| waiting.request).collect()
+        let for_turns = std::mem::replace(&mut self.turns, Turns::new()).into_requests();
+        std::mem::take(&mut self.requests).into_values().map(|waiting| waiting.request).chain(for_turns).collect()
     }
 }
 

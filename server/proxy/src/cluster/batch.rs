@@ -259,7 +259,7 @@ impl<'a> Batch<'a> {
         let ((), written, removed, progress) = tokio::join!(
             reader.fill(0),
             put(caller, database, self.sets),
-            remove(caller, database, self.removes),
+            remove(database, self.removes),
             join_all(self.blocks.iter().map(|block| block.run_small(caller, database)))
         );
         let reply_bytes = progress.iter().flatten().map(Progress::reply_bytes).sum();
@@ -271,7 +271,6 @@ impl<'a> Batch<'a> {
 }
 
 async fn put(caller: Caller<'_>, database: &Database, mut pairs: Vec<(Bytes, Bytes)>) -> Vec<Result<(), Error>> {
-    caller.cluster.coordination.turns.give_way(database.id, pairs.iter().map(|(key, _)| key)).await;
     let _permit = caller.cluster.admit_write(pairs.iter().map(|(key, value)| key.len() + value.len()).sum()).await;
     let mut written = Vec::with_capacity(pairs.len());
     while !pairs.is_empty() {
@@ -300,8 +299,7 @@ fn fail_after_timeout<T: Clone>(results: &mut Vec<Result<T, Error>>, unsent: usi
 }
 
 /// Deletes `keys`, and returns for each key whether it existed.
-async fn remove(caller: Caller<'_>, database: &Database, keys: Vec<Bytes>) -> Vec<Result<bool, Error>> {
-    caller.cluster.coordination.turns.give_way(database.id, keys.iter()).await;
+async fn remove(database: &Database, keys: Vec<Bytes>) -> Vec<Result<bool, Error>> {
     let remove_one = async |key: &Bytes| {
         let commit = database.client.atomic().delete(key).await?;
         Ok(commit.results.first() == Some(&StepResult::Changed(true)))

@@ -4,11 +4,11 @@
 //! the keys, interprets the commands, and commits on the condition that no key has changed. It repeats that after a
 //! conflict. Small blocks do so together ([`shared`]), and the others alone.
 
+mod attempts;
 mod shared;
-mod turns;
 
+pub use attempts::Attempts;
 pub use shared::Groups;
-pub use turns::{Backoff, Turns};
 
 use super::databases::Database;
 use super::failure::Failure;
@@ -27,7 +27,6 @@ use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::limits::{TRANSACTION_ITEMS_MAX, VALUE_BYTES_MAX};
 use ringkv_wire::value::Value;
 use std::rc::Rc;
-use turns::Attempts;
 
 /// Number of plans that may guess wrongly before the fallback takes over.
 const GUESSES_MAX: usize = 3;
@@ -126,7 +125,6 @@ impl Block<'_> {
             {
                 return done(&[]);
             }
-            caller.cluster.coordination.turns.give_way(database.id, self.keys()).await;
             match commit(caller.cluster, database, &watched, Command { conditions: conditions.clone(), steps }).await {
                 Ok(results) => return done(&results),
                 Err(error) if has_watch_failed(&error, database, &watched) => return Ok(Progress::Done(None)),
@@ -158,7 +156,6 @@ impl Block<'_> {
     pub async fn run_with_values(&self, caller: Caller<'_>, database: &Database) -> Result<Replies, Failure> {
         let Some(watched) = self.watch_conditions(caller, database) else { return Ok(None) };
         let keys = self.distinct_keys();
-        let Cluster { coordination, settings, .. } = &**caller.cluster;
         if keys.len() + watched.len() > TRANSACTION_ITEMS_MAX {
             return Err(TOO_MANY_KEYS.into());
         }
@@ -166,11 +163,11 @@ impl Block<'_> {
         loop {
             // The wait depends on this client, so it must not hold a turn that others need.
             wait_for_room(caller.outbox, is_small).await;
-            let mut attempts = Attempts::new(&coordination.turns, database.id, &keys, settings.timeout);
+            let mut attempts = Attempts::new(database, caller.cluster.settings.timeout);
             loop {
-                match attempts.run(self.attempt(caller, database, &keys, &watched)).await? {
+                match self.attempt(caller, database, &keys, &watched, &mut attempts).await? {
                     Attempt::Done(replies) => return Ok(replies),
-                    Attempt::Conflict => attempts.conflict().await?,
+                    Attempt::Conflict => attempts.conflict(&keys).await?,
                     Attempt::NeedsMemory => break,
                 }
             }
@@ -185,6 +182,7 @@ impl Block<'_> {
         database: &Database,
         keys: &[Bytes],
         watched: &[Watched],
+        attempts: &mut Attempts<'_>,
     ) -> Result<Attempt, Failure> {
         let current = read(database, keys, caller.cluster.settings.max_reply_bytes).await?.ok_or(VALUES_TOO_LARGE)?;
         let mut workspace = Workspace::new(current, caller.context());
@@ -200,7 +198,7 @@ impl Block<'_> {
         if !workspace.needs_commit() && watched.is_empty() {
             return Ok(Attempt::Done(Some(replies)));
         }
-        let command = workspace.into_command();
+        let command = attempts.mark(workspace.into_command());
         charge.set(bytes + command.value_bytes() + replies.iter().map(Vec::len).sum::<usize>());
         match commit(caller.cluster, database, watched, command).await {
             Err(error) if has_watch_failed(&error, database, watched) => Ok(Attempt::Done(None)),

@@ -1,6 +1,7 @@
 //! The cursors of `SCAN`. Redis clients parse a cursor as an integer, so it cannot hold the key at which to go on.
 
 use bytes::Bytes;
+use ringkv_core::share::{Shares, Tenant};
 use std::collections::{BTreeMap, HashMap};
 
 /// Maximum memory of the table. That is about 100,000 cursors for short keys.
@@ -10,33 +11,42 @@ const CURSOR_OVERHEAD_BYTES: usize = 128;
 /// Cursors are below this number, so that JavaScript's numbers hold them exactly.
 pub const CURSOR_LIMIT: u64 = 1 << 53;
 
-/// The order of eviction: cursors that were used come first, so that one long scan does not evict the current cursors
-/// of others. The second field counts the cursors.
-type Rank = (bool, u64);
+/// The order of eviction within a tenant. Cursors that were used come first, so that one long scan does not evict the
+/// current cursors of others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    tenant: Tenant,
+    is_unused: bool,
+    number: u64,
+}
 
-/// A bounded map from cursors to positions, shared by all connections.
+/// A bounded map from cursors to positions, shared by all connections. The tenant that holds the most makes room.
 #[derive(Debug, Default)]
 pub struct Cursors {
     positions: HashMap<u64, (u8, Bytes, Rank)>,
     by_rank: BTreeMap<Rank, u64>,
     inserted: u64,
-    bytes: usize,
+    bytes: Shares,
 }
 
 impl Cursors {
     /// Records that the random number `cursor` continues at `key` in `database`. Returns false if it is taken.
-    pub fn insert(&mut self, cursor: u64, database: u8, key: &[u8]) -> bool {
+    pub fn insert(&mut self, tenant: Tenant, cursor: u64, database: u8, key: &[u8]) -> bool {
         if self.positions.contains_key(&cursor) {
             return false;
         }
         self.inserted += 1;
-        self.bytes += key.len() + CURSOR_OVERHEAD_BYTES;
-        self.positions.insert(cursor, (database, Bytes::copy_from_slice(key), (true, self.inserted)));
-        self.by_rank.insert((true, self.inserted), cursor);
-        while self.bytes > TABLE_BYTES_MAX
-            && let Some((_, key, _)) = self.by_rank.pop_first().and_then(|(_, oldest)| self.positions.remove(&oldest))
+        self.bytes.add(tenant, key.len() + CURSOR_OVERHEAD_BYTES);
+        let rank = Rank { tenant, is_unused: true, number: self.inserted };
+        self.positions.insert(cursor, (database, Bytes::copy_from_slice(key), rank));
+        self.by_rank.insert(rank, cursor);
+        while self.bytes.total() > TABLE_BYTES_MAX
+            && let Some(tenant) = self.bytes.largest()
+            && let Some((_, &oldest)) = self.by_rank.range(Rank { tenant, is_unused: false, number: 0 }..).next()
+            && let Some((_, key, rank)) = self.positions.remove(&oldest)
         {
-            self.bytes -= key.len() + CURSOR_OVERHEAD_BYTES;
+            self.by_rank.remove(&rank);
+            self.bytes.remove(tenant, key.len() + CURSOR_OVERHEAD_BYTES);
         }
         true
     }
@@ -50,7 +60,7 @@ impl Cursors {
     pub fn mark_used(&mut self, cursor: u64) {
         if let Some((_, _, rank)) = self.positions.get_mut(&cursor) {
             self.by_rank.remove(rank);
-            rank.0 = false;
+            rank.is_unused = false;
             self.by_rank.insert(*rank, cursor);
         }
     }
@@ -64,12 +74,17 @@ mod tests {
     fn table_is_bounded_and_evicts_used_cursors_first() {
         let mut cursors = Cursors::default();
         let key = [7; 60_000];
-        assert!(cursors.insert(1, 3, b"idle") && !cursors.insert(1, 3, b"again"));
+        let tenant = Tenant::from_id(1);
+        assert!(cursors.insert(tenant, 1, 3, b"idle") && !cursors.insert(tenant, 1, 3, b"again"));
         for cursor in 2..1000 {
-            cursors.insert(cursor, 0, &key);
+            cursors.insert(tenant, cursor, 0, &key);
             cursors.mark_used(cursor);
         }
         assert_eq!((cursors.get(1, 3), cursors.get(1, 0), cursors.get(2, 0)), (Some("idle".into()), None, None));
-        assert!(cursors.get(999, 0).is_some() && cursors.bytes <= TABLE_BYTES_MAX);
+        assert!(cursors.get(999, 0).is_some() && cursors.bytes.total() <= TABLE_BYTES_MAX);
+        for cursor in 1000..2000 {
+            cursors.insert(Tenant::from_id(2), cursor, 0, &key);
+        }
+        assert!(cursors.get(1, 3).is_some() && cursors.get(1000, 0).is_none(), "a flood evicts its own cursors");
     }
 }

@@ -29,6 +29,9 @@ impl From<&'static str> for Failure {
     }
 }
 
+/// The error for a command that does not run, because the cluster no longer accepts its token.
+pub const REVOKED: &str = "NOAUTH access denied (not applied): the token was revoked or has expired; \
+    connect again with a new one from `kvctl token create`";
 const DROPPED: &str = "ERR the proxy's keyspace was dropped; create it again with `kvctl keyspace create`";
 
 impl Failure {

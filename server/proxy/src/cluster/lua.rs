@@ -1,7 +1,9 @@
 //! Runs Lua scripts on a [`Workspace`], without stalling the worker.
 //!
 //! A script first runs on the worker's thread, within limits that only short scripts meet. A run has no effect outside
-//! its workspace, so a script that exceeds them starts again on another thread, with the full limits.
+//! its workspace, so a script that exceeds them starts again on another thread with medium limits, and then with the
+//! full ones. Each level has its own threads (a multilevel feedback queue), so a script that only has a large value
+//! never waits for an endless loop to reach the full limits.
 
 mod budget;
 mod json;
@@ -11,22 +13,21 @@ mod values;
 mod vm;
 
 use super::Cluster;
-use super::failure::Failure;
+use super::failure::{Failure, REVOKED};
+use crate::budget::permits::Permits;
 use crate::commands::interpret::Workspace;
 use crate::commands::script::Call;
-use crate::limits::SMALL_BYTES;
+use crate::limits::{SLICE, SMALL_BYTES};
 use crate::resp::write;
 use budget::{Limits, Stop};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use vm::Vm;
 
-/// The number of scripts that run on other threads at a time.
-pub const LONG_RUNS_MAX: usize = 2;
+/// The number of threads of each level that one token can use. All tokens together use at most twice as many.
+pub const THREADS: usize = 2;
 /// Maximum length of a script that is compiled on the worker's thread.
 const SHORT_SOURCE_BYTES_MAX: usize = 16 << 10;
-/// The time that scripts take before the worker serves its sockets again.
-const SLICE: Duration = Duration::from_millis(1);
 const BUSY: &str = "NOTAPPLIED long scripts of other clients have used all threads until the timeout; retry later";
 
 /// The interpreter for the short runs of one token on one worker.
@@ -58,18 +59,40 @@ pub async fn run_short(cluster: &Cluster, call: &Call, workspace: &mut Workspace
 /// Runs `call` on another thread, and returns its encoded reply.
 ///
 /// # Errors
-/// If no thread becomes free within the timeout.
+/// If no thread becomes free within the timeout, or the token is revoked.
 pub async fn run_long(cluster: &Cluster, call: &Arc<Call>, workspace: &mut Workspace) -> Result<Vec<u8>, Failure> {
-    let permit = cluster.coordination.long_runs.clone().acquire_owned();
+    let coordination = &cluster.coordination;
+    let mut outcome = run_on_thread(cluster, call, workspace, &coordination.medium_runs, Limits::MEDIUM).await?;
+    if matches!(outcome, Err(Stop::Limit(_))) {
+        outcome = run_on_thread(cluster, call, workspace, &coordination.long_runs, Limits::LONG).await?;
+    }
+    Ok(finish(cluster, call, outcome, workspace))
+}
+
+/// Runs `call` on one of `threads`. Dropping the future stops the script.
+async fn run_on_thread(
+    cluster: &Cluster,
+    call: &Arc<Call>,
+    workspace: &Workspace,
+    threads: &Arc<Permits>,
+    limits: Limits,
+) -> Result<vm::Outcome, Failure> {
+    let permit = threads.acquire(cluster.tenant, 1);
     let permit = tokio::time::timeout(cluster.settings.timeout, permit).await.map_err(|_| BUSY)?;
-    let own_call = call.clone();
+    // A connection outlasts the token of its earlier commands if it has logged out behind them.
+    if cluster.revocation.has_happened() {
+        return Err(REVOKED.into());
+    }
+    let call = call.clone();
     let fork = workspace.fork(&call.keys);
+    let waiting = Arc::new(());
+    let caller = Arc::downgrade(&waiting);
     let outcome = tokio::task::spawn_blocking(move || {
-        // The thread keeps the permit, because it goes on if the client leaves.
+        // The thread keeps the permit, because a script stops only at its next check.
         let _permit = permit;
-        Vm::run(&mut None, &own_call, fork, Limits::LONG)
+        Vm::run_for(caller, &call, fork, limits)
     });
-    Ok(finish(cluster, call, outcome.await.map_err(|_| BUSY)?, workspace))
+    outcome.await.map_err(|_| BUSY.into())
 }
 
 fn finish(cluster: &Cluster, call: &Call, outcome: vm::Outcome, workspace: &mut Workspace) -> Vec<u8> {

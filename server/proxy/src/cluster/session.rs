@@ -116,8 +116,11 @@ impl Session {
         has_memory: bool,
     ) -> Result<Dispatch, String> {
         let database = self.database;
+        let is_queued = self.is_in_transaction();
         let parse = || match words {
-            [name, args @ ..] if is_script_command(name) => scripts.parse(name, args, database).map(Request::Op),
+            [name, args @ ..] if is_script_command(name) => {
+                scripts.parse(name, args, database, is_queued).map(Request::Op)
+            }
             _ => parse(words, now_ms),
         };
         let is = |name: &str| words.first().is_some_and(|first| first.eq_ignore_ascii_case(name.as_bytes()));

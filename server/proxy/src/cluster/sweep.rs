@@ -20,8 +20,8 @@ use ringkv::{Client, Error, KeyRange, Outcome};
 const SCAN_COUNT_MAX: usize = 100_000;
 /// Number of steps of pattern matching after which the other clients get the thread.
 const MATCH_STEPS_MAX: usize = 1 << 20;
-/// Maximum number of concurrent `SCAN`s, and of the other commands together. The pages that a scan has requested are
-/// not charged to the budget.
+/// The shared limit on concurrent `SCAN`s, and on the other commands together. The pages that a scan has requested
+/// are not charged to the budget.
 pub const CONCURRENT_MAX: usize = 16;
 const BUSY: &str = "NOTAPPLIED too many other clients are scanning; retry later";
 const UNKNOWN_CURSOR: &str =
@@ -36,7 +36,9 @@ pub async fn run(sweep: &Sweep, caller: Caller<'_>) -> Result<Vec<u8>, Failure> 
     let mut out = Vec::new();
     wait_for_room(caller.outbox, true).await;
     let permits = &caller.cluster.coordination.sweeps[usize::from(matches!(sweep, Sweep::Scan { .. }))];
-    let _permit = tokio::time::timeout(caller.cluster.settings.timeout, permits.acquire()).await.map_err(|_| BUSY)?;
+    let tenant = caller.outbox.tenant();
+    let permit = permits.acquire(tenant, 1);
+    let _permit = tokio::time::timeout(caller.cluster.settings.timeout, permit).await.map_err(|_| BUSY)?;
     match sweep {
         Sweep::Scan { cursor, pattern, count, wants_other_type } => {
             let mut range = KeyRange::prefix(pattern.prefix());
@@ -55,8 +57,10 @@ pub async fn run(sweep: &Sweep, caller: Caller<'_>) -> Result<Vec<u8>, Failure> 
             let mut cursors = lock(&caller.cluster.coordination.cursors);
             cursors.mark_used(*cursor);
             let mut candidates = std::iter::repeat_with(|| rand::random_range(1..CURSOR_LIMIT));
-            let next =
-                keys.next.as_ref().and_then(|key| candidates.find(|new| cursors.insert(*new, caller.database, key)));
+            let next = keys
+                .next
+                .as_ref()
+                .and_then(|key| candidates.find(|new| cursors.insert(tenant, *new, caller.database, key)));
             write::array(&mut out, 2);
             write::bulk(&mut out, next.unwrap_or(0).to_string().as_bytes());
             keys.write(&mut out);

@@ -1,20 +1,20 @@
 //! The commands `EVAL`, `EVALSHA` and `SCRIPT`, and the cache of scripts.
 
+mod cache;
+
+pub use cache::Cache;
+
 use super::parse::check_key;
 use super::{NOT_AN_INTEGER, Op, integer, unsupported};
 use crate::lock;
 use crate::resp::write;
 use crate::ring::{printable, wrong_arguments};
 use bytes::Bytes;
-use quick_cache::Weighter;
 use std::sync::{Arc, Mutex};
 
 /// Maximum length of a script. Nothing can interrupt Lua's compiler, whose time is quadratic for some inputs.
 const SOURCE_BYTES_MAX: usize = 256 << 10;
-/// The size of the cache, for all tokens together.
-const CACHE_BYTES_MAX: u64 = 16 << 20;
-/// The least size that a script counts as. It limits the number of entries, which `SCRIPT FLUSH` visits.
-const ENTRY_BYTES_MIN: u64 = 1 << 10;
+const DIGEST_BYTES: usize = 40;
 const NO_SCRIPT: &str = "NOSCRIPT No matching script. Please use EVAL.";
 const NAMES: [&str; 5] = ["EVAL", "EVALSHA", "EVAL_RO", "EVALSHA_RO", "SCRIPT"];
 
@@ -104,30 +104,11 @@ impl Script {
     }
 }
 
-#[derive(Clone)]
-struct BySize;
-
-impl Weighter<(Owner, String), Arc<Script>> for BySize {
-    fn weight(&self, _: &(Owner, String), script: &Arc<Script>) -> u64 {
-        ENTRY_BYTES_MIN.max(script.source.len() as u64)
-    }
-}
-
-/// The scripts of all clients of a proxy. It evicts scripts that are not in use, and clients then send them again.
-pub struct Cache(Mutex<quick_cache::unsync::Cache<(Owner, String), Arc<Script>, BySize>>);
-
-impl Default for Cache {
-    fn default() -> Cache {
-        let entries = (CACHE_BYTES_MAX / ENTRY_BYTES_MIN) as usize;
-        Cache(Mutex::new(quick_cache::unsync::Cache::with_weighter(entries, CACHE_BYTES_MAX, BySize)))
-    }
-}
-
 /// The part of the cache that one token can see and flush.
 #[derive(Clone, Copy)]
 pub struct Scripts<'a> {
     /// The cache, or `None` if scripts are turned off.
-    pub cache: Option<&'a Cache>,
+    pub cache: Option<&'a Mutex<Cache>>,
     /// The token.
     pub owner: Owner,
 }
@@ -136,8 +117,9 @@ impl Scripts<'_> {
     /// Parses the [script command](is_script_command) `name` in `database`, and applies its effect on the cache.
     ///
     /// # Errors
-    /// Those of [`parse`](super::parse::parse), and a refusal if scripts are turned off.
-    pub fn parse(self, name: &[u8], args: &[&[u8]], database: u8) -> Result<Op, String> {
+    /// Those of [`parse`](super::parse::parse), and a refusal if scripts are turned off. If the command `is_queued`
+    /// in a transaction, a script that the cache lacks is an error too, so that the other commands do not run alone.
+    pub fn parse(self, name: &[u8], args: &[&[u8]], database: u8, is_queued: bool) -> Result<Op, String> {
         if self.cache.is_none() {
             return Err(unsupported(name, "by this proxy, which runs with --no-scripts"));
         }
@@ -147,6 +129,10 @@ impl Scripts<'_> {
             (_, [script, count, rest @ ..]) => self.parse_call(&name, script, count, rest, database),
             _ => return Err(wrong_arguments(&name)),
         };
+        let has_digest = args.first().is_some_and(|digest| digest.len() == DIGEST_BYTES);
+        if is_queued && has_digest && op.as_ref().is_err_and(|text| text == NO_SCRIPT) {
+            return Err(NO_SCRIPT.into());
+        }
         let op = op.unwrap_or_else(|text| Op::Reply(write::error_reply(&text).into()));
         op.keys().try_for_each(|key| check_key(key))?;
         Ok(op)
@@ -154,12 +140,19 @@ impl Scripts<'_> {
 
     /// Removes a script that does not compile.
     pub fn forget(self, digest: &str) {
-        self.cache.and_then(|cache| lock(&cache.0).remove(&(self.owner, digest.to_owned())));
+        self.cache.inspect(|cache| lock(cache).remove(self.owner, digest));
     }
 
     fn find(self, digest: &[u8]) -> Option<Arc<Script>> {
-        let digest = std::str::from_utf8(digest).ok().filter(|digest| digest.len() == 40)?.to_ascii_lowercase();
-        lock(&self.cache?.0).get(&(self.owner, digest)).cloned()
+        let digest =
+            std::str::from_utf8(digest).ok().filter(|digest| digest.len() == DIGEST_BYTES)?.to_ascii_lowercase();
+        lock(self.cache?).find(self.owner, &digest)
+    }
+
+    fn load(self, text: &[u8]) -> Result<Arc<Script>, String> {
+        let script = self.add(text)?;
+        self.cache.map_or(Ok(()), |cache| lock(cache).load(self.owner, &script))?;
+        Ok(script)
     }
 
     fn add(self, text: &[u8]) -> Result<Arc<Script>, String> {
@@ -170,14 +163,14 @@ impl Scripts<'_> {
         if let Some(known) = self.find(digest.as_bytes()) {
             return Ok(known);
         }
-        let script = Arc::new(Script::new(text, digest.clone())?);
-        self.cache.inspect(|cache| lock(&cache.0).insert((self.owner, digest), script.clone()));
+        let script = Arc::new(Script::new(text, digest)?);
+        self.cache.inspect(|cache| lock(cache).remember(self.owner, &script));
         Ok(script)
     }
 
     fn parse_call(self, name: &[u8], script: &[u8], count: &[u8], rest: &[&[u8]], database: u8) -> Result<Op, String> {
         let is_digest = name.starts_with(b"EVALSHA");
-        if is_digest && script.len() != 40 {
+        if is_digest && script.len() != DIGEST_BYTES {
             return Err(NO_SCRIPT.into());
         }
         let count = usize::try_from(integer(count).ok_or(NOT_AN_INTEGER)?);
@@ -196,14 +189,14 @@ impl Scripts<'_> {
         match (&given.to_ascii_uppercase()[..], args) {
             (b"LOAD", [text]) => {
                 let call = |script| Call { script, keys: Vec::new(), args: Vec::new(), mode: Mode::Load, database: 0 };
-                return Ok(self.add(text).map(|script| Op::Script(Arc::new(call(script)))));
+                return Ok(self.load(text).map(|script| Op::Script(Arc::new(call(script)))));
             }
             (b"EXISTS", [_, ..]) => {
                 write::array(&mut out, args.len());
                 args.iter().for_each(|digest| write::integer(&mut out, self.find(digest).is_some().into()));
             }
             (b"FLUSH", [] | [_]) if args.iter().all(is_mode) => {
-                self.cache.inspect(|cache| lock(&cache.0).retain(|(owner, _), _| *owner != self.owner));
+                self.cache.inspect(|cache| lock(cache).flush(self.owner));
                 write::simple(&mut out, "OK");
             }
             (b"FLUSH", _) => write::error(&mut out, "ERR SCRIPT FLUSH only support SYNC|ASYNC option"),
@@ -222,14 +215,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cache_is_bounded_and_keeps_the_newest_script() {
-        let cache = Cache::default();
+    fn cache_keeps_the_newest_script() {
+        let cache = Mutex::default();
         let scripts = Scripts { cache: Some(&cache), owner: None };
         for number in 0..100 {
             let script = scripts.add(format!("{number:03}").repeat(SOURCE_BYTES_MAX / 3).as_bytes()).unwrap();
             assert_eq!(scripts.find(script.digest.as_bytes()), Some(script));
         }
-        assert!(lock(&cache.0).len() <= 64);
         assert!(scripts.add(&vec![b' '; SOURCE_BYTES_MAX + 1]).is_err());
     }
 }

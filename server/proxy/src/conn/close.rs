@@ -15,9 +15,12 @@ pub enum CloseReason {
     /// The client sent an HTTP request.
     #[error("it sent an HTTP request, which may be an attack by a web page; metrics are served only on --metrics")]
     Http,
-    /// The client sent a large command before it had authenticated, and would hold memory that others need.
-    #[error("it sent a large command without authentication; let it send AUTH first")]
+    /// The client sent much input before it had authenticated, and would hold memory that others need.
+    #[error("it sent many commands or a large command without authentication; let it send AUTH first")]
     Unauthenticated,
+    /// The cluster no longer accepts the client's token.
+    #[error("its token was revoked or has expired; give it a new one from `kvctl token create`")]
+    Revoked,
     /// The proxy was at its connection limit, and the client's token or address had the most connections.
     #[error("it had not logged in, or its token had the most connections, at the limit; raise --max-connections")]
     Displaced,
@@ -51,12 +54,18 @@ pub enum CloseReason {
 }
 
 impl CloseReason {
+    /// Returns whether a reply may be on its way that the client should still receive.
+    pub(super) fn has_last_reply(&self) -> bool {
+        matches!(self, Self::Done | Self::Protocol(_) | Self::Http | Self::Unauthenticated | Self::Revoked)
+    }
+
     /// Returns the `reason` label of the disconnect metric, or `None` for a normal close.
     pub fn label(&self) -> Option<&'static str> {
         Some(match self {
             CloseReason::Done => return None,
             CloseReason::Protocol(_) | CloseReason::Http | CloseReason::Handshake(_) => "protocol",
             CloseReason::Unauthenticated => "protocol",
+            CloseReason::Revoked => "revoked",
             CloseReason::Displaced => "displaced",
             CloseReason::Idle => "idle",
             CloseReason::NotReading => "not_reading",

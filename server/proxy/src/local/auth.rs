@@ -56,6 +56,14 @@ impl Auth {
         self.is_locked
     }
 
+    /// Waits until the cluster no longer accepts the client's token. Never returns for a client without one.
+    pub async fn revoked(&self) {
+        match &self.backend {
+            Some(backend) => backend.revocation.wait().await,
+            None => std::future::pending().await,
+        }
+    }
+
     /// Returns whether the last command waits for [`ConnState::finish_login`].
     pub fn has_login(&self) -> bool {
         self.login.is_some()

@@ -85,7 +85,7 @@ fn clients_take_turns_under_critical_pressure() {
     let clients = [1, 2, 3].map(|id| Outbox::new(id, 10, budget.clone(), Rc::default()));
     let may_grow = || clients.each_ref().map(|client| client.may_grow());
     assert_eq!(may_grow(), [true; 3]);
-    budget.update(0, 80);
+    budget.update(Tenant::UNKNOWN, 0, 80);
     assert_eq!(may_grow(), [true, false, false]);
     clients[0].push_reply(b"done");
     while !clients[0].take_output().is_empty() {}

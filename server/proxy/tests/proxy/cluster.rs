@@ -4,6 +4,7 @@ mod atomic;
 mod auth;
 mod clients;
 mod commands;
+mod contention;
 mod differential;
 mod eventual;
 mod killed;

@@ -4,3 +4,4 @@ mod bytes;
 mod drain;
 mod flow;
 mod many_connections;
+mod tenants;

@@ -34,6 +34,7 @@ use self::apply::Applying;
 use self::requests::hold::Holds;
 use self::transactions::Transactions;
 use crate::store::net::ReplyTo;
+use ringkv_core::admission::Reserve;
 use ringkv_core::lock_queue::LockQueues;
 use ringkv_core::share::Shares;
 use ringkv_wire::ids::{Generation, ShardId};
@@ -47,6 +48,10 @@ pub(super) struct Consensus {
     pending_operations: usize,
     /// The bytes that the steps of those operations may copy.
     pending_copy_bytes: Shares,
+    /// The lock writes that have passed an overload of the store.
+    overload_reserve: Reserve,
+    /// The lock writes that have passed the turn of another tenant.
+    turn_reserve: Reserve,
     /// The last token issued.
     last_token: u64,
     /// No held read must be refused before this time, boot ns.
@@ -65,6 +70,8 @@ impl Consensus {
             proposed_bytes: 0,
             pending_operations: 0,
             pending_copy_bytes,
+            overload_reserve: Reserve::default(),
+            turn_reserve: Reserve::default(),
             last_token: 1,
             hold_ends_ns: u64::MAX,
             lock_queues,

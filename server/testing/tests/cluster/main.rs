@@ -2,6 +2,7 @@
 
 mod access;
 mod admin;
+mod contention;
 mod examples;
 mod process;
 mod transactions;

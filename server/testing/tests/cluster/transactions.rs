@@ -34,7 +34,7 @@ async fn transactions_are_atomic_and_isolated() {
 }
 
 async fn total(client: &Client) -> i64 {
-    let audit = client.transact(async |tx| Ok(tx.get_many((0..ACCOUNTS).map(|n| format!("account{n}"))).await?));
+    let audit = client.transact(async |tx| tx.get_many((0..ACCOUNTS).map(|n| format!("account{n}"))).await);
     audit.timeout(TIMEOUT).await.unwrap().iter().flatten().map(|it| it.parse::<i64>().unwrap()).sum()
 }
 
@@ -50,7 +50,7 @@ async fn transfers_keep_the_total(client: &Client) {
                         let balance: i64 = tx.get(key.clone()).await?.ok_or("no account")?.parse()?;
                         tx.put(key, balance + delta);
                     }
-                    Ok(())
+                    ringkv::ok(())
                 });
                 transfer.timeout(TIMEOUT).await.unwrap();
                 assert_eq!(total(&client).await, 1200);
@@ -79,7 +79,7 @@ async fn prefix_never_gets_more_than_three_rows(client: &Client) {
             if has_room {
                 tx.put(format!("seat/{guest}"), "");
             }
-            Ok(has_room)
+            ringkv::ok(has_room)
         });
         booking.timeout(TIMEOUT).await.unwrap()
     };
@@ -98,7 +98,11 @@ async fn reads_see_own_writes(client: &Client) {
         let first = tx.scan("own/").limit(3).await?;
         let last = tx.scan("own/").reverse().limit(1).await?;
         let sum = tx.get("own/c").await?.ok_or("absent")?;
-        Ok((Vec::from_iter(first.into_iter().chain(last).map(|row| (row.key, row.value))), sum.value, sum.version))
+        ringkv::ok((
+            Vec::from_iter(first.into_iter().chain(last).map(|row| (row.key, row.value))),
+            sum.value,
+            sum.version,
+        ))
     });
     let rows = [("own/b", "1"), ("own/bb", "5"), ("own/c", "3"), ("own/d", "1")].map(|(k, v)| (k.into(), v.into()));
     assert_eq!(work.await, Ok((rows.to_vec(), "3".into(), 0)));
@@ -115,7 +119,7 @@ async fn failed_closures_write_nothing(client: &Client) {
             if how == "hang" {
                 std::future::pending::<()>().await;
             }
-            Err::<(), _>(std::fmt::Error.into())
+            Err::<(), Box<dyn std::error::Error + Send + Sync>>(std::fmt::Error.into())
         });
         work.await
     };
@@ -132,7 +136,7 @@ async fn error_of_an_outdated_read_is_not_returned(client: &Client) {
         if runs.fetch_add(1, SeqCst) == 0 {
             client.atomic().put("left", "").put("right", "").await?;
         }
-        if left.is_some() == tx.get("right").await?.is_some() { Ok(()) } else { Err("torn".into()) }
+        if left.is_some() == tx.get("right").await?.is_some() { ringkv::ok(()) } else { Err("torn".into()) }
     });
     assert_eq!(work.await, Ok(()));
     assert!(runs.load(SeqCst) >= 2);
@@ -144,7 +148,7 @@ async fn error_of_a_step_names_its_key(client: &Client) {
         let work = client.transact(async |tx| {
             tx.put("first", 1);
             tx.increment("word", 1);
-            Ok(if reads { tx.get("word").await? } else { None })
+            ringkv::ok(if reads { tx.get("word").await? } else { None })
         });
         let error = work.await.unwrap_err();
         assert!(error.kind() == ErrorKind::InvalidData && error.to_string().starts_with("key \"word\": "), "{error}");
@@ -158,7 +162,7 @@ async fn lost_lock_fails_the_commit(client: &Client) {
             tx.if_held(&lock);
             tx.get("account0").await?;
             tx.increment("fenced", 1);
-            Ok(())
+            ringkv::ok(())
         })
     };
     fenced().await.unwrap();
@@ -178,7 +182,7 @@ fn transactions_span_the_strong_keyspaces_of_one_pool_within_limits() {
     let too_many = client.transact(|tx| {
         tx.put("first", "");
         (0..20_000).for_each(|n| tx.put(("row", n), ""));
-        Ok(())
+        ringkv::ok(())
     });
     let errors = [
         too_many.wait().unwrap_err(),
@@ -205,7 +209,8 @@ async fn transaction_on_two_pools_is_refused_even_if_it_only_reads() {
     let client = cluster.client().await.unwrap();
     let apart = client.keyspace("apart").await.unwrap();
     let write = client.atomic().put("key", "").keyspace(&apart).put("key", "").await;
-    let read = client.transact(async |tx| Ok((tx.get("key").await?, tx.keyspace(&apart).get("key").await?))).await;
+    let read =
+        client.transact(async |tx| ringkv::ok((tx.get("key").await?, tx.keyspace(&apart).get("key").await?))).await;
     assert!(matches!((write.detail(), read.detail()), (Some(Detail::CrossPool(_)), Some(Detail::CrossPool(_)))));
     assert_eq!((client.get("key").await, apart.get("key").await), (Ok(None), Ok(None)));
 }

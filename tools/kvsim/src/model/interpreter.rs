@@ -29,6 +29,7 @@ impl Interpreter<'_> {
                 Check::Value(value) => record.is_some_and(|record| record.value == *value),
                 Check::Absent => record.is_none(),
                 Check::Present => record.is_some(),
+                Check::Turn(_) => true,
             };
             if !holds {
                 return Err(self.abort(AbortReason::ConditionFailed, at, &condition.key));

@@ -203,6 +203,16 @@ const DISK_SPACE_PROBES: &[Probe] = &[
     ("node declared dead", "map_nodes_dead", 10),
 ];
 
+/// The only probes of a run with busy keys, which is too short for the others.
+const CONTENDED_PROBES: &[Probe] = &[
+    ("run on busy keys", "contended_runs", 90),
+    ("commit on busy keys", "contended_commits", 90),
+    ("retry disturbed by a fault", "contended_runs_disturbed", 10),
+    ("turn taken", "turns_taken", 90),
+    ("turn not granted in time", "turns_missed", 10),
+    ("turn abandoned", "turns_abandoned", 20),
+];
+
 fn counter_probes(is_eventual: bool, has_splits: bool, has_transactions: bool) -> impl Iterator<Item = Probe> {
     let lists = [
         (if is_eventual { EVENTUAL_PROBES } else { PROBES }, true),
@@ -222,6 +232,9 @@ fn probed_faults(has_splits: bool, adds_stores: bool) -> impl Iterator<Item = Fa
 
 /// Returns each probe of runs with `options`, and the percentage of the seeds that can be expected to hit it.
 fn expected_percentages(options: &Options) -> Vec<(String, u8)> {
+    if options.contended {
+        return CONTENDED_PROBES.iter().map(|&(probe, _, percent)| (probe.to_owned(), percent)).collect();
+    }
     if options.disk_space {
         return DISK_SPACE_PROBES.iter().map(|&(probe, _, percent)| (probe.to_owned(), percent)).collect();
     }
@@ -238,6 +251,9 @@ fn expected_percentages(options: &Options) -> Vec<(String, u8)> {
 
 /// Returns the number of hits of every probe in one run, including one probe per fault kind.
 pub fn probe_hits(outcome: &Outcome) -> BTreeMap<String, u64> {
+    if outcome.is_contended {
+        return CONTENDED_PROBES.iter().map(|&(probe, name, _)| (probe.to_owned(), outcome.counter(name))).collect();
+    }
     if outcome.has_small_disks {
         return DISK_SPACE_PROBES.iter().map(|&(probe, name, _)| (probe.to_owned(), outcome.counter(name))).collect();
     }

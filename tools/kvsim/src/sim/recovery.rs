@@ -48,12 +48,15 @@ impl Simulation {
         let exec = &self.cluster.exec;
         let settle_by_ns = exec.now_ns() + SETTLE_TIMEOUT_NS;
         let epoch = cluster.map().epoch;
-        let has_later_transactions = cluster.plan.lasting_faults && cluster.plan.workload.has_transactions;
+        let workload = &cluster.plan.workload;
+        let has_later_transactions =
+            workload.is_contended || (cluster.plan.lasting_faults && workload.has_transactions);
         let _passed = self.check_availability()
             && (cluster.plan.static_map || self.check_settling(settle_by_ns))
             && (!cluster.plan.lasting_faults
                 || (self.check_lasting_faults() && self.check_settling(exec.now_ns() + SETTLE_TIMEOUT_NS)))
             && cluster.plan.disk_space.as_ref().is_none_or(|plan| self.check_disk_space(plan))
+            && (!workload.is_contended || self.check_contention())
             // The moves and the transactions since the first reads must not have lost a write either.
             && ((cluster.map().epoch == epoch && !has_later_transactions) || self.check_availability())
             && self.check_watches()

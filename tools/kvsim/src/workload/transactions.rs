@@ -3,6 +3,7 @@
 //! The checker evaluates each transaction again in the model. `lists` and `invariants` also have checks of their own,
 //! which need no model. The workload has its own random numbers, and a run without it has no transaction.
 
+pub mod contended;
 mod invariants;
 pub(super) mod lists;
 
@@ -12,7 +13,7 @@ use crate::world::cluster::KEYSPACE;
 use crate::world::net::EventSink;
 use crate::world::rng::SimRng;
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use ringkv_session::scan::{Row, ScanMerge, ScanStep};
 use ringkv_session::transaction::{Run, Verdict};
 use ringkv_session::{Call, Command, Completion, Error, Value};
@@ -47,7 +48,11 @@ impl Caller {
                 let turn = Turn { caller: self.clone(), rng: rng.fork(), workload: workload.clone(), timeout_ms };
                 exec.spawn(group, async move {
                     pause(&turn).await;
-                    play(&turn, family).await;
+                    if turn.workload.is_contended {
+                        join(play(&turn, family), contended::burst(&turn)).await;
+                    } else {
+                        play(&turn, family).await;
+                    }
                 });
             }
         }
@@ -127,7 +132,7 @@ async fn summarize_range(turn: &Turn) {
     drop(transact(turn, body).await);
 }
 
-/// One run of a closure. It drives the client's [`Run`] as the client library does.
+/// One run of a closure. It drives the client's [`Run`] as the client library does. Only [`contended`] adds turns.
 struct Closure<'t> {
     turn: &'t Turn,
     run: Run,

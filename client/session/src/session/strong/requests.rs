@@ -87,7 +87,9 @@ impl BatchHandler<'_> {
         let key_queue = self.shards[s].key_queue(lane);
         let queued = key_queue.queue.len();
         let write = lane == Lane::Write;
-        if key_queue.in_flight >= SHARD_WINDOW || key_queue.in_flight_bytes > SHARD_WINDOW_BYTES {
+        let window =
+            if key_queue.turn_commit.is_some() { self.config.window_requests.max(SHARD_WINDOW) } else { SHARD_WINDOW };
+        if key_queue.in_flight >= window || key_queue.in_flight_bytes > SHARD_WINDOW_BYTES {
             return false;
         }
         let Some(key) = self.targets().pick_from_pool(now, s, lane) else { return false };
@@ -257,6 +259,13 @@ impl BatchHandler<'_> {
         let mut weight = Weight::default();
         self.calls.prefetch(queue.iter().take(limits::OPERATIONS_MAX));
         while let Some(mut item) = queue.pop_front() {
+            // The commit of a turn goes alone, because the leader would refuse the other writes of its keys.
+            let is_turn_commit = shard.writes.turn_commit == Some(item.call);
+            if is_turn_commit && !items.is_empty() {
+                queue.push_front(item);
+                break;
+            }
+            shard.writes.turn_commit.take_if(|_| is_turn_commit);
             let Some(PendingWrite { times, progress, op }) = self.calls.pending_write(item.call, item.index) else {
                 shard.sequences.finish(item.seq);
                 continue;
@@ -277,6 +286,9 @@ impl BatchHandler<'_> {
                 op.expiry_ms = expiry_ms.min(shard.clock.latest_expiry_ms(&times));
             }
             items.push(item);
+            if is_turn_commit {
+                break;
+            }
         }
         shard.writes.shrink();
         (items, latest_ns, queued_ns)

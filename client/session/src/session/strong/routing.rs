@@ -13,6 +13,8 @@ use crate::session::discovery::{MapState, Refresh};
 use crate::session::handlers::RouteHandler;
 use crate::session::writes::as_transaction;
 use ringkv_wire::access::Right;
+use ringkv_wire::command::names_turn;
+use ringkv_wire::entry::OpKind;
 use ringkv_wire::ids::{KeyspaceId, StoreId};
 use ringkv_wire::msg::client::ReadLevel;
 use ringkv_wire::prefetch::prefetch_ahead;
@@ -100,6 +102,10 @@ impl Shards {
             if progress.cause == Cause::NoMap {
                 progress.cause = Cause::NotSent;
             }
+        }
+        if calls.operation(item.call, item.index).is_some_and(|op| op.kind == OpKind::Command && names_turn(&op.value))
+        {
+            self.states[s].writes.turn_commit = Some(item.call);
         }
         self.push(s, item);
     }

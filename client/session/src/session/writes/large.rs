@@ -1,6 +1,6 @@
 //! Admission control for large writes, strong and eventual.
 //!
-//! A shard sends its queue in order, so a lock renewal would wait for all values that were queued before it. Large
+//! A shard sends its queue in order, so a small write would wait for all values that were queued before it. Large
 //! writes therefore wait here, and enter their shard's queue a few MiB at a time. Small writes overtake them, except
 //! those of a key that has a waiting write.
 

@@ -4,8 +4,7 @@
 //! interprets the waiting blocks in order, and commits the result on the condition that no key has changed. All of them
 //! take effect at that commit, which lies within each of their calls.
 
-use super::turns::Attempts;
-use super::{Block, Progress, commit, interpret, read};
+use super::{Attempts, Block, Progress, commit, interpret, read};
 use crate::cluster::databases::Database;
 use crate::cluster::failure::Failure;
 use crate::cluster::{Caller, Cluster, now_ms};
@@ -133,12 +132,11 @@ struct Group {
 impl Group {
     /// Commits one round of blocks after another, until none waits.
     async fn run(self) {
-        let Cluster { coordination, settings, .. } = &*self.cluster;
         let mut round = Vec::new();
         while !round.is_empty() || self.continues() {
-            let mut attempts = Attempts::new(&coordination.turns, self.id.keyspace, &self.id.keys, settings.timeout);
+            let mut attempts = Attempts::new(&self.database, self.cluster.settings.timeout);
             // Each block has its own deadline, so the round goes on after the timeout of `attempts`.
-            while attempts.run(self.attempt(&mut round)).await && attempts.conflict().await.is_ok() {}
+            while self.attempt(&mut round, &mut attempts).await && attempts.conflict(&self.id.keys).await.is_ok() {}
         }
     }
 
@@ -160,7 +158,7 @@ impl Group {
     }
 
     /// Makes one attempt. Returns true, with the blocks still in `round`, if a key has changed since it was read.
-    async fn attempt(&self, round: &mut Vec<Member>) -> bool {
+    async fn attempt(&self, round: &mut Vec<Member>, attempts: &mut Attempts<'_>) -> bool {
         let now = Instant::now();
         let is_late = |member: &mut Member| member.deadline <= now;
         round.extract_if(.., is_late).for_each(|late| late.finish(Err(Failure::CONTENDED)));
@@ -190,7 +188,7 @@ impl Group {
             self.interpret(round, early, &mut workspace).await;
         }
         if workspace.needs_commit() && !round.is_empty() {
-            match commit(&self.cluster, &self.database, &[], workspace.into_command()).await {
+            match commit(&self.cluster, &self.database, &[], attempts.mark(workspace.into_command())).await {
                 Err(error) if let Some(Detail::Aborted(_)) = error.detail() => {
                     round.iter().for_each(|member| *lock(&member.state) = State::Waiting);
                     return true;

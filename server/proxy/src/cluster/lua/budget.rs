@@ -2,7 +2,8 @@
 
 use crate::limits::{COMMAND_BYTES_MAX, SMALL_BYTES};
 use rustix::time::{ClockId, clock_gettime};
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 /// The number of bytes that are copied or compared in one step.
@@ -31,6 +32,14 @@ impl Limits {
         check_interval: 16,
         memory_bytes: 512 << 10,
         data_bytes: SMALL_BYTES,
+    };
+    /// The limits of the first run on another thread.
+    pub const MEDIUM: Limits = Limits {
+        steps: 500_000,
+        cpu_time: Duration::from_millis(50),
+        check_interval: 64,
+        memory_bytes: 16 << 20,
+        data_bytes: 4 << 20,
     };
     /// The limits that clients see. [`Limit::text`] repeats them.
     pub const LONG: Limits = Limits {
@@ -77,6 +86,8 @@ pub enum Stop {
 /// The resources that the current run has left.
 pub struct Budget {
     pub limits: Limits,
+    /// If this is set, the run stops once its value is dropped.
+    pub caller: OnceCell<Weak<()>>,
     steps_left: Cell<usize>,
     /// The start of the run, and the thread's CPU time then.
     started: Cell<(Instant, Duration)>,
@@ -90,7 +101,13 @@ fn cpu_time() -> Duration {
 impl Budget {
     pub fn new(limits: Limits) -> Budget {
         let started = Cell::new((Instant::now(), cpu_time()));
-        Budget { limits, steps_left: Cell::new(limits.steps), started, stop: RefCell::default() }
+        Budget {
+            limits,
+            caller: OnceCell::new(),
+            steps_left: Cell::new(limits.steps),
+            started,
+            stop: RefCell::default(),
+        }
     }
 
     /// Begins the next run.
@@ -126,7 +143,9 @@ impl Budget {
         let time_max = self.limits.cpu_time;
         // The CPU clock needs a system call, and cannot be ahead of the other one.
         let is_late = started.elapsed() > time_max && cpu_time().saturating_sub(cpu_before) > time_max;
-        let left = self.steps_left.get().checked_sub(steps).filter(|_| !is_late && self.stop.borrow().is_none());
+        let is_abandoned = self.caller.get().is_some_and(|caller| caller.strong_count() == 0);
+        let may_continue = !is_late && !is_abandoned && self.stop.borrow().is_none();
+        let left = self.steps_left.get().checked_sub(steps).filter(|_| may_continue);
         self.steps_left.set(left.ok_or_else(|| self.exceed(limit))?);
         Ok(())
     }

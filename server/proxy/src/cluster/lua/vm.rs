@@ -11,6 +11,7 @@ use mlua::chunk::ChunkMode;
 use mlua::{Function, HookTriggers, Lua, LuaOptions, StdLib, Table, Value, VmState};
 use std::collections::HashMap;
 use std::rc::Rc;
+use std::sync::Weak;
 
 /// Maximum number of compiled scripts that a state keeps.
 const COMPILED_MAX: usize = 64;
@@ -46,6 +47,13 @@ impl Vm {
         let ((reply, is_clean), workspace) = result.ok().zip(vm.host.end()).ok_or(out_of_memory)?;
         *kept = Some(vm).filter(|vm| is_clean && vm.lua.used_memory() <= KEPT_BYTES_MAX);
         Ok((reply, workspace))
+    }
+
+    /// Like [`Vm::run`] with a new state. The script stops as at a limit once the value of `caller` is dropped.
+    pub fn run_for(caller: Weak<()>, call: &Call, workspace: Workspace, limits: Limits) -> Outcome {
+        let vm = Vm::new(limits).map_err(|_| Stop::Limit(Limit::Memory))?;
+        vm.host.budget.caller.get_or_init(|| caller);
+        Vm::run(&mut Some(vm), call, workspace, limits)
     }
 
     fn new(limits: Limits) -> mlua::Result<Vm> {

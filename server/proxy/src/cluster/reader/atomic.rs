@@ -6,7 +6,7 @@
 use super::{Reader, Reads};
 use crate::cluster::Caller;
 use crate::cluster::batch::KEYS_PER_CALL_MAX;
-use crate::cluster::block::Backoff;
+use crate::cluster::block::Attempts;
 use crate::cluster::databases::Database;
 use crate::cluster::failure::error_text;
 use crate::commands::Op;
@@ -77,8 +77,7 @@ impl Reader<'_> {
         uses: Range<usize>,
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
-        // The timeout starts at the first conflict, because the first attempt may wait for a slow client.
-        let mut backoff = None;
+        let mut attempts = Attempts::new(self.database, caller.cluster.settings.timeout);
         let mut conflicts = 0;
         loop {
             let mut observed = Vec::with_capacity(uses.len());
@@ -94,15 +93,15 @@ impl Reader<'_> {
             self.validation.is_contended = true;
             out.clear();
             conflicts += 1;
-            let Some(backoff) = &mut backoff else {
-                backoff = Some(Backoff::start(caller.cluster.settings.timeout));
+            // A second plain read is cheaper than locks or a turn, and often succeeds.
+            if conflicts == 1 {
                 continue;
-            };
+            }
             if fits_transaction && let Some(reply) = self.read_with_locks(op, caller).await? {
                 *out = reply;
                 return Ok(());
             }
-            backoff.wait().await.map_err(|failure| failure.text())?;
+            attempts.conflict(op.read_keys()).await.map_err(|failure| failure.text())?;
         }
     }
 

@@ -73,7 +73,7 @@ fn each_client_has_the_rights_of_its_own_token_and_none_without_one() {
     assert_eq!([open.request(as_writer), open.request("SET k 1")], ["+OK"; 2]);
     command(&cluster, Command::RevokeToken { name: "writer".into(), force: false });
     assert!(open.request("GET k").starts_with("-NOAUTH access denied (not applied)"));
-    assert!(open.request("SET k 8").starts_with("-NOAUTH"));
+    assert!(open.read_to_end().lines().all(|line| line.starts_with("-NOAUTH")), "the proxy ends the connection");
     wait_until("the proxy refuses the revoked token", || pipeline(&proxy, &[as_writer]) == "-WRONGPASS");
     assert_eq!(pipeline(&proxy, &[as_reader, "GET k"]), "+OK $1 1");
     let secrets = [&writer, &reader].map(|credential| &credential.rsplit('.').next().unwrap()[..16]);

@@ -32,15 +32,16 @@ pub(crate) use queue::Applying;
 
 use self::session_table::corruption_error;
 use crate::metrics::Operation;
+use crate::store::consensus::requests::write::AcceptedWrite;
 use crate::store::handlers::ApplyHandler;
 use crate::store::handlers::event::Event;
 use crate::store::meter::Access;
-use crate::store::net::ReplyTo;
 use crate::store::shard_state::pins::Pin;
 use crate::store::shard_state::{INTERNAL_KEYSPACE, ShardState, Slot};
 use crate::store::slice;
 use crate::store::throttle::DelayedReply;
 use bytes::Bytes;
+use ringkv_core::admission::is_lock_command;
 use ringkv_core::effects::Committed;
 use ringkv_core::sessions::Seal;
 use ringkv_wire::codec::WireError;
@@ -66,6 +67,8 @@ pub(super) struct KeyAccess<'b> {
     pub(super) key: &'b [u8],
     /// Whether the operation may write the key.
     pub(super) writes: bool,
+    /// The operation's command, if it is one.
+    pub(super) command: Option<&'b Command>,
 }
 
 /// The decoded body of an entry of client writes.
@@ -79,6 +82,11 @@ impl Batch<'_> {
     pub(super) fn decode(body: &Bytes) -> Result<Batch<'_>, WireError> {
         let operations = EntryOperations::decode(body)?;
         Ok(Batch { commands: operations.commands(body)?, operations })
+    }
+
+    /// Returns whether the operations only acquire, renew or release locks.
+    pub(super) fn is_lock_write(&self) -> bool {
+        self.commands.len() == self.operations.ops.len() && self.commands.iter().all(is_lock_command)
     }
 
     /// Returns whether any operation may store a value.
@@ -102,7 +110,13 @@ impl Batch<'_> {
             let command = if op.kind == OpKind::Command { commands.next() } else { None };
             let plain = matches!(op.kind, OpKind::Put | OpKind::Delete).then_some((op.key, true));
             let keys = command.into_iter().flat_map(Command::accesses).map(|(key, writes)| (&key[..], writes));
-            plain.into_iter().chain(keys).map(move |(key, writes)| KeyAccess { at, keyspace: op.keyspace, key, writes })
+            plain.into_iter().chain(keys).map(move |(key, writes)| KeyAccess {
+                at,
+                keyspace: op.keyspace,
+                key,
+                writes,
+                command,
+            })
         })
     }
 
@@ -214,10 +228,10 @@ impl ApplyHandler<'_> {
         }
         self.count_writes(slot, &batch);
         let bytes = written_bytes.max(entry.body.len());
-        for (reply_to, request) in replies.iter().map(|it| it.reply_to).zip(&batch.operations.requests) {
-            self.shards[slot].replica.sessions.charge(request.client, reply_to.tenant);
+        for (write, request) in replies.iter().zip(&batch.operations.requests) {
+            self.shards[slot].replica.sessions.charge(request.client, write.reply_to.tenant);
             let own = &results[request.positions.clone()];
-            self.send_or_delay_reply(slot, reply_to, own, bytes * own.len() / results.len());
+            self.send_or_delay_reply(slot, write, own, bytes * own.len() / results.len());
         }
         Ok(())
     }
@@ -261,9 +275,10 @@ impl ApplyHandler<'_> {
     }
 
     /// Replies to an applied write of `bytes` bytes, or queues the reply until it is due.
-    fn send_or_delay_reply(&mut self, slot: Slot, reply_to: ReplyTo, results: &[WriteResult], bytes: usize) {
+    fn send_or_delay_reply(&mut self, slot: Slot, write: &AcceptedWrite, results: &[WriteResult], bytes: usize) {
+        let reply_to = write.reply_to;
         let now_ns = self.env.timing.iteration_start().boot_ns;
-        let Some(due_ns) = self.throttle.write.charge(now_ns, bytes) else {
+        let Some(due_ns) = self.throttle.write.charge(now_ns, bytes).filter(|_| !write.is_lock_write) else {
             return self.replies().send_write_reply(Some(slot), reply_to, results);
         };
         self.counters.writes_throttled += 1;

@@ -14,6 +14,7 @@ use crate::store::consensus::split::SplitState;
 use crate::store::env::Env;
 use crate::store::shard_state::{Shards, Slot, TreeWriter};
 use bytes::Bytes;
+use ringkv_core::admission::Reserve;
 use ringkv_core::change_log::ChangeLogs;
 use ringkv_core::effects::Effects;
 use ringkv_core::leadership::{Group, GroupView, Monitor};
@@ -86,6 +87,8 @@ pub(super) struct Proposals {
     /// The bytes that the operations in `pending` and `open_entry` will add to the session table.
     pub(super) session_bytes: Shares,
     pub(super) preflight: Preflight,
+    /// The lock writes that have passed an overload of the shard.
+    pub(super) reserve: Reserve,
 }
 
 /// The reads that a replica has accepted and not served.

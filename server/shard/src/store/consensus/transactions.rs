@@ -2,10 +2,11 @@
 //!
 //! The protocol is in [`ringkv_core::transaction`]. This module carries its messages, proposes its records, and ends
 //! its state with the leadership. `requests` admits the transactions of clients, `parts` admits the parts that
-//! coordinators send, and `waits` holds back the plain requests that meet a lock.
+//! coordinators send, `turns` reserves keys, and `waits` holds back the plain requests that meet a lock or a turn.
 
 mod parts;
 mod requests;
+mod turns;
 mod waits;
 
 pub(super) use parts::TaskKind;
@@ -340,6 +341,7 @@ impl TransactionHandler<'_> {
                 break;
             }
         }
+        self.grant_turns(now, slot);
         self.carry_out(now, shard);
         let Transactions { leaders, due_ns, .. } = &mut self.consensus.transactions;
         match leaders.get(&shard) {
@@ -393,6 +395,9 @@ impl TransactionHandler<'_> {
     fn end_leader(&mut self, now: Now, mut leader: ShardLeader) {
         let slot = self.shards.slot(leader.key.shard);
         for waiting in leader.core.step_down() {
+            if let Waiting::Turn(read) = &waiting {
+                self.net.conns.add_in_flight(read.reply_to.conn, 1);
+            }
             self.replies().reject_for(slot, waiting.reply_to(), Status::NotLeader);
         }
         self.send_output(now, leader.key.shard, PendingOutput::from(&mut leader.core));

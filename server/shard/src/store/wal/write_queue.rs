@@ -4,16 +4,20 @@
 //!
 //! 1. It is *held* until the group commit window closes. Eventual jobs obey the same window in their own queue.
 //! 2. A large input then *waits* while the WAL is backlogged. Otherwise the store would refuse or drop it, and the
-//!    value would cross the network again. Later inputs wait behind it, which keeps appends in order.
+//!    value would cross the network again. Later inputs wait behind it, which keeps appends in order. Only a lock
+//!    write overtakes the inputs of other connections.
 //!
 //! Heartbeats and votes never pass through this queue.
 
 use crate::counters::StoreCounters;
+use crate::host::ConnId;
+use crate::store::consensus::requests::write::is_lock_request;
 use crate::store::env::Env;
 use crate::store::net::ReplyTo;
 use crate::store::slice::APPLY_ITERATIONS;
 use crate::store::wal::WalState;
 use crate::store::wal::window::{CommitWindow, Load};
+use ringkv_core::share::Shares;
 use ringkv_wire::entry::{Entry, EntryKind, Operations};
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::WriteRequest;
@@ -71,9 +75,16 @@ pub(crate) struct WriteQueue {
     /// The waiting inputs, each with the end of its wait in boot ns.
     waiting: VecDeque<(u64, WriteInput)>,
     waiting_bytes: usize,
+    /// The number of waiting requests of each connection.
+    waiting_requests: Shares<ConnId>,
 }
 
 impl WriteQueue {
+    fn may_overtake(&self, input: &WriteInput) -> bool {
+        let WriteInput::Request(reply_to, request) = input else { return false };
+        request.body.len() < LARGE_BYTES_MIN && self.waiting_requests.of(reply_to.conn) == 0 && is_lock_request(request)
+    }
+
     pub(crate) fn has_held(&self) -> bool {
         self.bytes > 0
     }
@@ -175,6 +186,12 @@ impl WalState {
             if !self.writes.has_waiting() && (bytes < LARGE_BYTES_MIN || !self.is_behind(env)) {
                 return Some(input);
             }
+            if self.writes.may_overtake(&input) {
+                return Some(input);
+            }
+            if let WriteInput::Request(reply_to, _) = &input {
+                self.writes.waiting_requests.add(reply_to.conn, 1);
+            }
             self.writes.waiting_bytes += bytes;
             self.writes.waiting.push_back((now.boot_ns + WAIT_NS, input));
         }
@@ -185,6 +202,9 @@ impl WalState {
         let may_pass = !self.is_behind(env) || self.writes.waiting_bytes > env.buffer_bytes() / 2;
         let (_, input) = self.writes.waiting.pop_front_if(|(until_ns, _)| may_pass || *until_ns <= now.boot_ns)?;
         self.writes.waiting_bytes -= input.bytes();
+        if let WriteInput::Request(reply_to, _) = &input {
+            self.writes.waiting_requests.remove(reply_to.conn, 1);
+        }
         Some(input)
     }
 

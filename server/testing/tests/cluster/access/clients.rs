@@ -40,7 +40,7 @@ fn new_token_works_at_once_on_every_node_and_only_within_its_grants() {
     let both = orders.atomic().put("part", "v").keyspace(&default).put("part", "v");
     assert_eq!((both.wait().err(), orders.get("part").wait()), (forbidden(Right::Write, "default"), Ok(None)));
     let reader = secured.client(secured.create_token("reader", "read:orders", None), "orders").unwrap();
-    assert_eq!(reader.transact(|tx| Ok(tx.scan("part").wait()?)).wait(), Ok(Vec::new()));
+    assert_eq!(reader.transact(|tx| tx.scan("part").wait()).wait(), Ok(Vec::new()));
 
     // Calls that share a client, and thus its requests, do not share a refusal.
     secured.runtime.block_on(async {

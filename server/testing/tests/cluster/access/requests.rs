@@ -157,6 +157,7 @@ fn queries(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
             QueryKind::PinnedScan => PinnedScan { at, request }.encode(),
             QueryKind::Validate => validation::encode_request(&[(KEY.into(), Observation::Version(1))]),
             QueryKind::Transaction => transaction(map, &[("orders", Action::Get)]),
+            QueryKind::Turn => ringkv_wire::transaction::turn::Reservation::default().encode(),
             QueryKind::Lock => {
                 TurnRequest { place: 0, wait_ms: 0, kind: TurnKind::Lock, owner: [0; 32], key: KEY.into() }
                     .encode()
@@ -179,8 +180,8 @@ fn queries(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
             },
         )
     };
-    use QueryKind::{Lock, Pin, PinnedScan as Pinned, Scan, Transaction, Validate, Watch};
-    [Scan, Watch, Lock, Pin, Pinned, Validate, Transaction].map(sample).into()
+    use QueryKind::{Lock, Pin, PinnedScan as Pinned, Scan, Transaction, Turn, Validate, Watch};
+    [Scan, Watch, Lock, Pin, Pinned, Validate, Transaction, Turn].map(sample).into()
 }
 
 /// Returns the payload of a transaction with one step per part.

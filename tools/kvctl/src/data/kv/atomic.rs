@@ -137,6 +137,7 @@ fn check_name(check: &Check) -> &'static str {
         Check::Value(_) => "if-value",
         Check::Absent => "if-absent",
         Check::Present => "if-present",
+        Check::Turn(_) => "in-turn",
     }
 }
 

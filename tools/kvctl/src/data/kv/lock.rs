@@ -178,14 +178,20 @@ pub async fn run(args: LockArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn acquire(client: &Client, args: &LockArgs) -> Result<Lock, Error> {
+    let try_once =
+        async { client.try_lock(&args.key.key, args.ttl).await?.ok_or_else(|| Error::from(Detail::LockHeld)) };
     if args.wait == Some(Duration::ZERO) {
-        return client.try_lock(&args.key.key, args.ttl).await?.ok_or_else(|| Detail::LockHeld.into());
+        return try_once.await;
     }
     // The read has the usual timeout, so that an unavailable shard is reported even without `--wait`.
     if client.ttl(&args.key.key).await?.remaining().is_some() && !args.key.target.cluster.json {
         errln!("kvctl: waiting for the lock {}", args.key.key);
     }
-    client.lock(&args.key.key, args.ttl).timeout(args.wait.unwrap_or(Duration::MAX)).await
+    match client.lock(&args.key.key, args.ttl).timeout(args.wait.unwrap_or(Duration::MAX)).await {
+        // `--wait` limits the wait for other owners, and may be shorter than one commit.
+        Err(error) if error.kind() == ErrorKind::Timeout => try_once.await,
+        result => result,
+    }
 }
 
 /// Renews the lock until the program ends. Returns `None` after it has stopped the program, because the lock is lost.

@@ -55,7 +55,7 @@ fn check_strong_writes(cluster: &Cluster, neighbor: &Client, shop: &Client) {
     let both = neighbor.transact(|tx| {
         tx.put("first", "1");
         tx.keyspace(shop).put("new", "1");
-        Ok(())
+        ringkv::ok(())
     });
     assert_refused(both.wait(), "shop");
     assert_eq!((neighbor.get("first").wait(), shop.get("new").wait()), (Ok(None), Ok(None)));

@@ -1,6 +1,7 @@
 //! Appends to lists and reads of them, by transactions, plain calls and snapshots. `lincheck` checks that all these are
 //! strictly serializable together. A list is a value of decimal numbers, each followed by a space.
 
+use super::contended::{self, Phase};
 use super::{Closure, PREFIX, RUNS_MAX};
 use crate::workload::Caller;
 use crate::workload::mix::{Turn, step};
@@ -137,6 +138,20 @@ async fn run_at_once(turn: &Turn, steps: &[ListStep]) -> Result<Option<Vec<Optio
 /// Runs the steps as one run of a closure.
 async fn run_closure(turn: &Turn, steps: &[ListStep], conflicts: u32) -> Result<Option<Vec<Option<Bytes>>>, Error> {
     let mut closure = Closure::new(turn);
+    let values = run_steps(&mut closure, steps).await?;
+    Ok((closure.end(conflicts).await? != Verdict::Conflict).then_some(values))
+}
+
+/// Runs a closure on the lists of the workload's keyspace until it commits.
+pub(super) async fn play_contended(turn: &Turn, phase: Phase) -> Result<(), Error> {
+    let steps = Vec::from_iter((0..turn.rng.between(2, 5)).map(|_| ListStep::random(turn, KEYSPACE, true)));
+    let body = async |closure: &mut Closure| run_steps(closure, &steps).await.map(Some);
+    record(turn, &steps, contended::transact(turn, phase, true, body)).await.map(drop)
+}
+
+/// Returns the value that each step has read.
+async fn run_steps(closure: &mut Closure<'_>, steps: &[ListStep]) -> Result<Vec<Option<Bytes>>, Error> {
+    let turn = closure.turn;
     let mut values = Vec::new();
     if turn.rng.ratio(1, 3) {
         let reads = steps.iter().filter(|it| it.value.is_none() && it.keyspace == KEYSPACE);
@@ -147,7 +162,7 @@ async fn run_closure(turn: &Turn, steps: &[ListStep], conflicts: u32) -> Result<
         it.value.into_iter().for_each(|_| closure.run.write(it.keyspace, it.command_step()));
         values.push(found.map(|found| found.value));
     }
-    Ok((closure.end(conflicts).await? != Verdict::Conflict).then_some(values))
+    Ok(values)
 }
 
 /// Runs one transaction or plain call.

@@ -5,16 +5,20 @@ use crate::store::consensus::requests::write::Passed;
 use crate::store::handlers::WriteHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
-use ringkv_core::admission::{self, Obstacle, WriteKind};
+use ringkv_core::admission::{self, Obstacle, ReserveClaim, WriteKind};
+use ringkv_wire::command::{Check, Command};
 use ringkv_wire::ids::Now;
 use ringkv_wire::protocol::Feature;
 use ringkv_wire::transaction::Transaction;
 use ringkv_wire::transaction::log::Part;
 
+/// A WAL segment is this many times as large as a reserve for lock writes.
+const SEGMENT_TO_RESERVE_RATIO: u64 = 128;
+
 /// A write that asks to enter the log of a leader.
 pub(in crate::store::consensus) struct Candidate<'a> {
     pub slot: Slot,
-    /// The request of the client. A part has none.
+    /// The request of the client. A part has one only in the store of its coordinator.
     pub client: Option<&'a ReplyTo>,
     pub bytes: usize,
     pub content: Content<'a>,
@@ -42,6 +46,15 @@ impl Content<'_> {
             Content::Plain { batch, .. } => batch.adds_data(),
             Content::Transaction(transaction) => transaction.commands.iter().any(|(_, command)| command.adds_data()),
             Content::Part(part) => part.adds_data(),
+        }
+    }
+
+    fn names_turn(self) -> bool {
+        let names_turn = |command: &Command| command.conditions.iter().any(|it| matches!(it.check, Check::Turn(_)));
+        match self {
+            Content::Plain { batch, .. } => batch.commands().any(|(_, command)| names_turn(command)),
+            Content::Transaction(transaction) => transaction.commands.iter().any(|(_, command)| names_turn(command)),
+            Content::Part(_) => false,
         }
     }
 
@@ -92,7 +105,11 @@ impl WriteHandler<'_> {
                 // Deletes go on while the WAL has room, because they free space.
                 is_low && (content.adds_data() || !self.wal.has_room(&self.env.config.limits, bytes, false))
             }
-            Obstacle::OldProtocol => !self.env.map.has_feature(Feature::Transactions),
+            Obstacle::OldProtocol => {
+                let lacks = |feature| !self.env.map.has_feature(feature);
+                let is_transaction = content.kind() == WriteKind::Transaction;
+                (is_transaction && lacks(Feature::Transactions)) || (lacks(Feature::Turns) && content.names_turn())
+            }
             Obstacle::StaleLogTime => {
                 // Only commands and change records depend on log time.
                 let needs_time = content.has_commands() || !replica().change_logs().is_empty();
@@ -113,15 +130,26 @@ impl WriteHandler<'_> {
                 let is_backlogged = |it: &ReplyTo| self.net.conns.is_backlogged(&self.env.host, it.conn);
                 content.may_copy_values() && client.is_some_and(is_backlogged)
             }
+            // A write that has waited was counted when it arrived.
+            Obstacle::Turn if matches!(content, Content::Plain { passed: Passed::Preflight | Passed::Locks, .. }) => {
+                false
+            }
             Obstacle::Turn => {
-                client.is_some_and(|it| self.wal.turns.must_yield(now.boot_ns, (it.tenant, shard()), bytes))
+                let must_yield =
+                    client.is_some_and(|it| self.wal.turns.must_yield(now.boot_ns, (it.tenant, shard()), bytes));
+                match self.reserve_claim(write) {
+                    None => must_yield,
+                    claim => self.consensus.turn_reserve.stops(must_yield, claim),
+                }
             }
             Obstacle::StoreOverload => {
-                self.has_too_many_proposals()
+                let is_full = self.has_too_many_proposals()
                     || !self.env.admit_write(bytes)
-                    || self.wal.is_backlogged(&self.env.config.limits)
+                    || self.wal.is_backlogged(&self.env.config.limits);
+                let claim = self.reserve_claim(write);
+                self.consensus.overload_reserve.stops(is_full, claim)
             }
-            Obstacle::ShardOverload => replica().apply_queue.is_full(),
+            Obstacle::ShardOverload => self.is_shard_overloaded(write),
             Obstacle::Preflight => {
                 let Content::Plain { batch, passed, .. } = content else { return false };
                 passed == Passed::Nothing && self.needs_preflight(slot, batch)
@@ -133,6 +161,25 @@ impl WriteHandler<'_> {
                 leader.is_some_and(|leader| leader.participant.is_draining())
             }
         }
+    }
+
+    /// Returns `None` unless `write` is a lock write.
+    #[inline]
+    fn reserve_claim(&self, write: &Candidate<'_>) -> Option<ReserveClaim> {
+        let Content::Plain { batch, .. } = write.content else { return None };
+        let tenant = write.client.filter(|_| batch.is_lock_write())?.tenant;
+        let reserve_bytes = (self.env.config.limits.segment_bytes / SEGMENT_TO_RESERVE_RATIO) as usize;
+        Some(ReserveClaim { tenant, bytes: write.bytes, reserve_bytes })
+    }
+
+    fn is_shard_overloaded(&mut self, write: &Candidate<'_>) -> bool {
+        let claim = self.reserve_claim(write);
+        let replica = &mut self.shards[write.slot].replica;
+        let is_queue_full = replica.apply_queue.is_full();
+        let is_full = is_queue_full || !replica.raft.has_room_for(write.bytes);
+        let is_stopped = replica.proposals.reserve.stops(is_full, claim);
+        // Raft itself applies its limit to all writes but those of locks.
+        if claim.is_some() { is_stopped } else { is_queue_full }
     }
 
     /// Returns whether too many bytes wait for a quorum. Only leaders count: a leader without a quorum steps down, so

@@ -33,6 +33,12 @@ impl QueryHandler<'_> {
             QueryKind::Validate => self.serve_validation(slot, (read.reply_to, read.epoch), header, query),
             QueryKind::Transaction => unreachable!("a transaction is not confirmed like a read"),
             QueryKind::PinnedScan => self.serve_pinned_scan(read, query),
+            QueryKind::Turn => {
+                let reply_to = read.reply_to;
+                if let Err(status) = self.serve_turn(slot, read, query) {
+                    self.replies().reject_with(reply_to, StatusHeader { status, ..header });
+                }
+            }
             QueryKind::Lock => {
                 if let Err(status) = self.queue_waiter(slot, &read, query) {
                     self.replies().reject_with(read.reply_to, StatusHeader { status, ..header });

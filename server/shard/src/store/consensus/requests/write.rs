@@ -40,6 +40,7 @@ pub(crate) enum Passed {
 /// A request that is part of an entry.
 pub(in crate::store::consensus) struct AcceptedWrite {
     pub(in crate::store::consensus) reply_to: ReplyTo,
+    pub(in crate::store::consensus) is_lock_write: bool,
     operations: usize,
     /// The bytes that its steps may copy.
     copy_bytes: usize,
@@ -109,13 +110,16 @@ impl WriteHandler<'_> {
         let over_limit = if has_full_keyspace { self.operations_over_limit(now, slot, &batch) } else { Vec::new() };
         let mut weight = Weight::default();
         ops.ops.iter().for_each(|op| _ = weight.add_and_check(op.weight()));
-        let reads_values = weight.value_reads > 0;
+        let reads_values = weight.value_reads > 0 && !batch.is_lock_write();
         let is_over_limit = !over_limit.is_empty();
         let content = Content::Plain { batch: &batch, has_commands, reads_values, is_over_limit, passed };
         match self.admit(now, &Candidate { slot, client: Some(&reply_to), bytes: request.body.len(), content }) {
             Ok(()) => {
                 if passed == Passed::Locks || !self.defer_to_locks(now, slot, reply_to, &request, &batch) {
-                    self.add_to_open_entry(now, slot, reply_to, request.body.clone(), weight, ops.ops.len());
+                    self.add_to_open_entry(now, slot, reply_to, request.body.clone(), weight, &batch);
+                    if has_commands {
+                        self.end_turns(now, slot, &batch);
+                    }
                 }
             }
             // A full keyspace must not stop the operations on others that the client has batched with it.
@@ -214,11 +218,15 @@ impl WriteHandler<'_> {
         reply_to: ReplyTo,
         body: Bytes,
         weight: Weight,
-        operations: usize,
+        batch: &Batch<'_>,
     ) {
+        let operations = batch.operations.ops.len();
+        let is_lock_write = batch.is_lock_write();
+        // Raft might refuse an entry that a lock write shares with others.
+        let goes_alone = is_lock_write && !self.shards[slot].replica.raft.has_room_for(SHARED_ENTRY_BYTES_MAX);
         let open = &self.shards[slot].replica.proposals.open_entry;
         let mut sum = open.weight;
-        if !sum.add_and_check(weight) || open.bytes + body.len() > SHARED_ENTRY_BYTES_MAX {
+        if goes_alone || !sum.add_and_check(weight) || open.bytes + body.len() > SHARED_ENTRY_BYTES_MAX {
             self.propose_open_entry(now, slot);
             sum = weight;
         }
@@ -234,8 +242,8 @@ impl WriteHandler<'_> {
         open.weight = sum;
         open.bytes += body.len();
         open.bodies.push(body);
-        open.requests.push(AcceptedWrite { reply_to, operations, copy_bytes });
-        if open.bytes >= SHARED_ENTRY_BYTES_MAX {
+        open.requests.push(AcceptedWrite { reply_to, is_lock_write, operations, copy_bytes });
+        if goes_alone || open.bytes >= SHARED_ENTRY_BYTES_MAX {
             self.propose_open_entry(now, slot);
         }
     }
@@ -262,17 +270,22 @@ impl WriteHandler<'_> {
         bodies.clear();
         replica.proposals.open_entry.bodies = bodies;
         let token = self.consensus.new_token();
-        let body_crc = ringkv_wire::checksum(&body);
+        let proposal = if requests.iter().all(|request| request.is_lock_write) {
+            Input::ProposeReserved { body, token }
+        } else {
+            let body_crc = ringkv_wire::checksum(&body);
+            Input::Propose { kind: EntryKind::Operations, body, body_crc, token }
+        };
         replica.proposals.pending.insert(token, requests);
         self.counters.write_entries += 1;
-        self.raft().step(slot, now, Input::Propose { kind: EntryKind::Operations, body, body_crc, token });
+        self.raft().step(slot, now, proposal);
     }
 
     /// Removes a pending proposal, and returns its requests.
     pub(in crate::store::consensus) fn take_writes(&mut self, slot: Slot, token: u64) -> Vec<AcceptedWrite> {
         let proposals = &mut self.shards[slot].replica.proposals;
         let requests = proposals.pending.remove(&token).unwrap_or_default();
-        for &AcceptedWrite { reply_to, operations, copy_bytes } in &requests {
+        for &AcceptedWrite { reply_to, operations, copy_bytes, .. } in &requests {
             proposals.session_bytes.remove(reply_to.tenant, operations * OUTCOME_BYTES);
             self.consensus.pending_operations -= operations;
             self.consensus.pending_copy_bytes.remove(reply_to.tenant, copy_bytes);
@@ -285,6 +298,11 @@ impl WriteHandler<'_> {
             self.replies().reject_for(Some(slot), reply_to, status);
         }
     }
+}
+
+/// Returns whether `request` only acquires, renews or releases locks.
+pub(crate) fn is_lock_request(request: &WriteRequest) -> bool {
+    Batch::decode(&request.body).is_ok_and(|batch| batch.is_lock_write())
 }
 
 /// Returns `body` with placeholders for the operations at the positions `refused`, or `None` if no other remains.

@@ -16,7 +16,7 @@ use ringkv_wire::command::{Abort, AbortReason, Check, Condition};
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
 use ringkv_wire::msg::client::StatusHeader;
 use ringkv_wire::status::Status;
-use ringkv_wire::transaction::log::Part;
+use ringkv_wire::transaction::log::{AttemptId, Part};
 use ringkv_wire::transaction::peer::{Body, Message, PartResult, Vote};
 use ringkv_wire::transaction::{RangeCondition, RowDigest};
 use ringkv_wire::value::NEVER_MS;
@@ -90,7 +90,7 @@ impl TransactionHandler<'_> {
         if leader.participant.on_repeated_prepare(now.boot_ns, prepare.id, &mut leader.out) {
             return;
         }
-        if let Err(status) = self.admit_part(now, slot, *epoch, part) {
+        if let Err(status) = self.admit_part(now, slot, prepare.id, *epoch, part) {
             return self.send(now, prepare.reply(Body::Vote(Vote::Refused(status))));
         }
         let state = &self.shards[slot];
@@ -109,10 +109,12 @@ impl TransactionHandler<'_> {
         leader.core.participant.on_prepare(now.boot_ns, prepare.id, part, waits, early_failure, &mut leader.core.out);
     }
 
-    fn admit_part(&mut self, now: Now, slot: Slot, epoch: u64, part: &Part) -> Result<(), Status> {
+    fn admit_part(&mut self, now: Now, slot: Slot, id: AttemptId, epoch: u64, part: &Part) -> Result<(), Status> {
         let state = &self.shards[slot];
         part.keyspaces().try_for_each(|keyspace| state.check_keyspace(&self.env.map, epoch, keyspace).map(drop))?;
-        let candidate = Candidate { slot, client: None, bytes: part.bytes(), content: Content::Part(part) };
+        // A transaction yields to other tenants at its coordinator, so an overload there must also give it priority.
+        let client = self.consensus.transactions.leader(id.shard).and_then(|it| it.coordinator.reply_to(id)).copied();
+        let candidate = Candidate { slot, client: client.as_ref(), bytes: part.bytes(), content: Content::Part(part) };
         self.writes().admit(now, &candidate).map_err(Obstacle::status)
     }
 

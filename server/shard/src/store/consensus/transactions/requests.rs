@@ -47,6 +47,9 @@ impl TransactionHandler<'_> {
         let payload = if payload.len() <= FRAME_BYTES_MAX { Bytes::copy_from_slice(&payload) } else { payload };
         let bytes = payload.len();
         let (token, transaction) = decode_request(payload).map_err(|_| Status::Malformed)?;
+        if header.deadline_ms == 0 {
+            return Err(Status::Expired);
+        }
         let home = self.check_home(slot, header.epoch, &transaction)?;
         let replica = &self.shards[slot].replica;
         let log_time_ms = replica.log_time_now(now);

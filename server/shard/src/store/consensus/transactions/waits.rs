@@ -1,16 +1,17 @@
-//! Holds back the plain requests that meet the locks of a transaction.
+//! Holds back the plain requests that meet the locks of a transaction, or a turn.
 //!
 //! A request waits at the leader, and then passes its other checks again. After its time, or at a lock that is stuck,
 //! only its locked keys are refused.
 
-use crate::store::consensus::apply::Batch;
+use crate::store::consensus::apply::{Batch, KeyAccess};
 use crate::store::consensus::requests::lookup::{OnLocked, PendingRead};
 use crate::store::consensus::requests::write::Passed;
 use crate::store::handlers::{RaftHandler, TransactionHandler, WriteHandler};
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
-use ringkv_core::transaction::{Claim, KeyLock, Released, Wait};
+use ringkv_core::transaction::{Claim, KeyLock, Participant, Released, Wait};
+use ringkv_wire::command::{Action, Check, Command};
 use ringkv_wire::entry::{OpKind, Operations};
 use ringkv_wire::ids::Now;
 use ringkv_wire::limits::FRAME_BYTES_MAX;
@@ -25,6 +26,8 @@ pub(crate) enum Waiting {
     Write { reply_to: ReplyTo, request: WriteRequest },
     /// A confirmed get or scan page.
     Read(PendingRead),
+    /// A confirmed request for a turn. It does not count as in flight on its connection.
+    Turn(PendingRead),
     /// The hold of a read snapshot.
     Hold { read: PendingRead, id: PinId },
     /// A confirmed request for a pin of this shard alone.
@@ -35,9 +38,21 @@ impl Waiting {
     pub(super) fn reply_to(&self) -> ReplyTo {
         match self {
             Waiting::Write { reply_to, .. } | Waiting::Pin { reply_to, .. } => *reply_to,
-            Waiting::Read(read) | Waiting::Hold { read, .. } => read.reply_to,
+            Waiting::Read(read) | Waiting::Turn(read) | Waiting::Hold { read, .. } => read.reply_to,
         }
     }
+}
+
+/// Returns whether `access` must wait for a turn. The renewal of a lock does not, because the lock could expire.
+#[inline]
+fn is_reserved(participant: &Participant<Waiting>, access: &KeyAccess<'_>) -> bool {
+    let turn = access.command.and_then(Command::turn);
+    participant.is_reserved(access.keyspace, access.key, access.writes, turn) && !access.command.is_some_and(is_renewal)
+}
+
+fn is_renewal(command: &Command) -> bool {
+    let checks_owner = matches!(&command.conditions[..], [only] if matches!(only.check, Check::Value(_)));
+    checks_owner && matches!(&command.steps[..], [only] if only.action == Action::Touch)
 }
 
 impl RaftHandler<'_> {
@@ -78,9 +93,20 @@ impl WriteHandler<'_> {
     ) -> bool {
         let deferred = self.raft().check_locks_known(now, slot).and_then(|()| {
             let Some(leader) = self.consensus.transactions.leader(request.header.shard) else { return Ok(false) };
-            let is_blocked = batch.locks().any(|it| leader.participant.blocks_write(it.keyspace, it.key, it.writes));
+            let participant = &leader.participant;
+            let is_blocked = batch
+                .locks()
+                .any(|it| participant.blocks_write(it.keyspace, it.key, it.writes) || is_reserved(participant, &it));
             if !is_blocked {
                 return Ok(false);
+            }
+            // The commit of a turn must not queue behind the writes that wait for that turn.
+            let holds_turn = batch.commands().any(|(keyspace, command)| {
+                command.turn().is_some_and(|owner| participant.turns().is_held_by(keyspace, owner))
+            });
+            if holds_turn {
+                self.refuse_locked(now, slot, reply_to, request.clone());
+                return Ok(true);
             }
             self.wait_for_locks(slot, reply_to, request.clone()).map(|()| true)
         });
@@ -113,7 +139,10 @@ impl WriteHandler<'_> {
         let leader = self.consensus.transactions.leader(request.header.shard)?;
         let batch = Batch::decode(&request.body).ok()?;
         let mut operations = Operations::decode(request.body.clone()).ok()?;
-        for locked in batch.locks().filter(|it| leader.participant.is_locked(it.keyspace, it.key, it.writes)) {
+        let participant = &leader.participant;
+        let is_refused =
+            |it: &KeyAccess<'_>| participant.is_locked(it.keyspace, it.key, it.writes) || is_reserved(participant, it);
+        for locked in batch.locks().filter(is_refused) {
             operations.ops[locked.at].kind = OpKind::Locked;
             operations.ops[locked.at].value = Bytes::new();
         }
@@ -158,6 +187,7 @@ impl TransactionHandler<'_> {
                     let store_us = read.reply_to.elapsed_us(now.boot_ns);
                     self.reads().serve_read(slot, PendingRead { on_locked, ..read }, store_us);
                 }
+                Waiting::Turn(_) => unreachable!("a request for a turn does not wait for locks"),
                 Waiting::Hold { read, id } if is_ready => {
                     // The writes that were just released must precede the cut, after which the log must not grow.
                     self.writes().propose_open_entry(now, slot);

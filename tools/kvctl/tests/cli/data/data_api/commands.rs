@@ -32,7 +32,8 @@ pub async fn concurrent_increments_are_exact_and_share_entries(client: &ringkv::
 
 pub async fn concurrent_updates_lose_no_write(client: &ringkv::Client) {
     let push = |byte: u8| {
-        client.update("list", move |old| Ok(Change::Put([old.as_deref().unwrap_or_default(), &[byte]].concat())))
+        client
+            .update("list", move |old| ringkv::ok(Change::Put([old.as_deref().unwrap_or_default(), &[byte]].concat())))
     };
     assert!(join_all((0..16).map(push)).await.into_iter().all(|ack| ack.unwrap().is_some()));
     let mut list = client.get("list").await.unwrap().unwrap().to_vec();
@@ -46,7 +47,7 @@ pub fn conditions_compare_versions(client: &Client) {
         client.put("cas", "2").if_absent().wait().unwrap_err().failed_condition().unwrap().current_version,
         Some(first)
     );
-    assert_eq!(client.update("cas", |_| Ok(Change::<&str>::Keep)).wait(), Ok(None));
+    assert_eq!(client.update("cas", |_| ringkv::ok(Change::<&str>::Keep)).wait(), Ok(None));
     // The closure may use the client. Its first call here causes a conflict, so it runs again.
     let mut seen = Vec::new();
     let second = client
@@ -55,7 +56,7 @@ pub fn conditions_compare_versions(client: &Client) {
             if seen.len() == 1 {
                 assert_eq!(client.increment("cas", -6).wait(), Ok(-5));
             }
-            Ok(Change::Put("2"))
+            ringkv::ok(Change::Put("2"))
         })
         .wait();
     assert_eq!(seen, ["1", "-5"]);
@@ -75,9 +76,9 @@ pub fn conditions_compare_versions(client: &Client) {
         None
     );
 
-    let overtaken = |_| Ok(client.put("cas", "other").wait().map(|_| Change::Put("mine"))?);
+    let overtaken = |_| client.put("cas", "other").wait().map(|_| Change::Put("mine"));
     wait_until("the update gives up", || {
-        client.update("cas", overtaken).timeout(MOMENT).wait() == Err(Detail::Contended.into())
+        client.update("cas", overtaken).timeout(10 * MOMENT).wait() == Err(Detail::Contended.into())
     });
     assert_eq!(client.get("cas").wait().unwrap().unwrap().value, "other");
 }
@@ -113,7 +114,7 @@ pub fn bad_input_gets_a_typed_error_and_writes_nothing(client: &Client) {
             client.put(new, "1").if_absent().ttl(ttl).wait().err(),
             client.increment(new, 1).ttl(ttl).wait().err(),
             client.append(new, "1").ttl(ttl).wait().err(),
-            client.update(new, |_| Ok(Change::Put("1"))).ttl(ttl).wait().err(),
+            client.update(new, |_| ringkv::ok(Change::Put("1"))).ttl(ttl).wait().err(),
             client.expire(text, ttl).wait().err(),
             client.lock(new, ttl).wait().err(),
             write().put(new, "1").ttl(ttl).wait().err(),

@@ -39,7 +39,7 @@ pub async fn dropped_and_cancelled_locks_are_released(client: &Client) {
     fn assert_send(_: impl Send) {}
     assert_send(async { client.lock("key", HOUR).await.unwrap().keep_alive().await });
     assert_send(async {
-        (client.update("key", |_| Ok(ringkv::Change::Put("1"))).await, client.append("key", "1").await)
+        (client.update("key", |_| ringkv::ok(ringkv::Change::Put("1"))).await, client.append("key", "1").await)
     });
 }
 

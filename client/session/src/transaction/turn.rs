@@ -1,0 +1,219 @@
+//! The client's side of a turn: after a conflict, the leaders delay other writes to a loop's keys for its next run.
+//!
+//! A turn on several shards is taken in all of them at once. If one refuses, the client gives up the others, waits
+//! until it is the first everywhere, and tries again. It thus never waits for a turn while it holds one.
+
+use super::ending::last_command;
+use super::footprint::{Footprint, Forecast};
+use crate::scope::RingScope;
+use crate::{Call, Command, Completion, ReadLevel};
+use bytes::Bytes;
+use ringkv_wire::command::{self, Check, Condition};
+use ringkv_wire::ids::{KeyspaceId, ShardId};
+use ringkv_wire::msg::lock::TurnReply;
+use ringkv_wire::msg::query::{Query, QueryKind};
+use ringkv_wire::protocol::Feature;
+use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::transaction::Transaction;
+use ringkv_wire::transaction::turn::{Reservation, TurnStep};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The longest wait of one query. The shards that have answered must hear of the client again before they drop it.
+const WAIT_MS_MAX: u64 = 500;
+/// The longest time for a query whose failure only costs time.
+const OPTIONAL_MS_MAX: u64 = 1_000;
+/// A turn lasts for this many times the duration of the slowest run.
+const HOLD_FACTOR: u64 = 4;
+/// The number of refusals after which a turn shares no key, so that later turns cannot pass it.
+const SHARED_REFUSALS_MAX: u32 = 2;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Stage {
+    /// There is no turn, because none was needed or a query has failed.
+    #[default]
+    Idle,
+    Asking(TurnStep),
+    Held,
+}
+
+/// The turns of one read-modify-write loop. No result depends on them, so none of their failures is an error.
+///
+/// After a conflict, a driver runs the calls of [`Turn::on_conflict`]. It then runs [`Turn::calls`] and passes their
+/// completions to [`Turn::on_completions`], until there are no calls. It [marks](Turn::mark) the commit of the next
+/// run, and runs the calls of [`Turn::end`] when the loop ends.
+#[derive(Debug, Default)]
+pub struct Turn {
+    forecast: Forecast,
+    requests: BTreeMap<(ShardId, KeyspaceId), Reservation>,
+    stage: Stage,
+    owner: u64,
+    place: u64,
+    slowest_run_ms: u64,
+    refusals: u32,
+}
+
+fn call(shard: ShardId, keyspace: KeyspaceId, request: &Reservation, timeout_ms: u64) -> Call {
+    let command = Command::Query(Query { shard, keyspace, kind: QueryKind::Turn, payload: request.encode() });
+    Call { timeout_ms: Some(timeout_ms.max(1)), level: Some(ReadLevel::Linearizable), ..Call::new(command) }
+}
+
+fn reply_of(completion: &Completion) -> Option<TurnReply> {
+    let Completion::Query(Ok(reply)) = completion else { return None };
+    TurnReply::decode(reply.payload.clone()).ok()
+}
+
+impl Turn {
+    /// Returns a call that asks whether others take turns on `key`, or `None` if the cluster has no turns.
+    pub fn probe(map: &ClusterMap, keyspace: KeyspaceId, key: &Bytes, left_ms: u64) -> Option<Call> {
+        let shard = map.shard_of(keyspace, key).filter(|_| map.has_feature(Feature::Turns))?.id;
+        let request = Reservation { step: TurnStep::End, keys: vec![(key.clone(), false)], ..Reservation::default() };
+        Some(call(shard, keyspace, &request, OPTIONAL_MS_MAX.min(left_ms / 2)))
+    }
+
+    /// Returns whether the completion of a [probe](Turn::probe) says that a run without a turn would have a conflict.
+    pub fn is_busy(completion: &Completion) -> bool {
+        reply_of(completion).is_some_and(|reply| !reply.is_turn)
+    }
+
+    /// Returns whether all shards have granted the turn.
+    pub fn is_held(&self) -> bool {
+        self.stage == Stage::Held
+    }
+
+    /// Plans the turn after a `run` that took `run_ms`. Returns the calls that end the previous turn within `left_ms`.
+    pub fn on_conflict(
+        &mut self,
+        map: &ClusterMap,
+        run: Footprint,
+        run_ms: u64,
+        left_ms: u64,
+        random: u64,
+    ) -> Vec<Call> {
+        let had_turn = self.is_held();
+        self.forecast.add(run, had_turn);
+        self.slowest_run_ms = self.slowest_run_ms.max(run_ms);
+        // A waiter that has tried a run without its turn keeps its place.
+        if matches!(self.stage, Stage::Asking(_)) {
+            return Vec::new();
+        }
+        let calls = self.end(left_ms);
+        self.owner = random;
+        self.place = 0;
+        self.refusals = 0;
+        if map.has_feature(Feature::Turns) {
+            self.plan(map, had_turn);
+        }
+        calls
+    }
+
+    /// Divides the forecast among the shards.
+    fn plan(&mut self, map: &ClusterMap, had_turn: bool) {
+        let mut written = BTreeSet::new();
+        for ((keyspace, key), access) in &self.forecast.footprint.keys {
+            let Some(shard) = map.shard_of(*keyspace, key) else { continue };
+            self.requests.entry((shard.id, *keyspace)).or_default().keys.push((key.clone(), access.is_written));
+            if access.is_written {
+                written.insert(*keyspace);
+            }
+        }
+        for (keyspace, range) in &self.forecast.footprint.ranges {
+            let Ok(scope) = RingScope::new(map, *keyspace, range) else { continue };
+            for shard in scope.shards(map) {
+                self.requests.entry((shard, *keyspace)).or_default().ranges.push(range.clone());
+            }
+        }
+        for ((_, keyspace), request) in &mut self.requests {
+            request.owner = self.owner;
+            request.hold_ms = self.slowest_run_ms.saturating_mul(HOLD_FACTOR).try_into().unwrap_or(u32::MAX);
+            request.writes = written.contains(keyspace);
+            // A run that has seen an outdated state may have left out its writes.
+            request.is_alone = had_turn || written.is_empty();
+        }
+        if !self.requests.is_empty() {
+            self.stage = Stage::Asking(TurnStep::Take);
+        }
+    }
+
+    /// Returns the time for which a loop that has `left_ms` waits for its turn. It then tries a run without one,
+    /// because the clients in the queue may never write.
+    pub fn patience_ms(left_ms: u64) -> u64 {
+        left_ms / 4 * 3
+    }
+
+    /// Returns the next calls, which run at the same time. There are none if the next run should begin.
+    ///
+    /// `patience_ms` is the rest of [`Turn::patience_ms`], and `left_ms` the rest of the loop's time.
+    pub fn calls(&mut self, patience_ms: u64, left_ms: u64) -> Vec<Call> {
+        let Stage::Asking(step) = self.stage else { return Vec::new() };
+        if patience_ms == 0 {
+            return Vec::new();
+        }
+        let may_wait = step == TurnStep::Wait || self.requests.len() == 1;
+        let mut calls = Vec::new();
+        for (&(shard, keyspace), request) in &mut self.requests {
+            request.step = step;
+            request.place = self.place;
+            request.wait_ms = if may_wait { patience_ms.min(WAIT_MS_MAX) as u16 } else { 0 };
+            request.is_alone |= self.refusals >= SHARED_REFUSALS_MAX;
+            calls.push(call(shard, keyspace, request, patience_ms.midpoint(left_ms)));
+        }
+        calls
+    }
+
+    /// Takes the completions of all [`Turn::calls`], in any order.
+    pub fn on_completions(&mut self, completions: &[Completion]) {
+        let replies = Vec::from_iter(completions.iter().filter_map(reply_of));
+        self.place = replies.iter().map(|reply| reply.place).fold(self.place, u64::max);
+        let is_first = replies.iter().all(|reply| reply.is_turn);
+        let was_taking = self.stage == Stage::Asking(TurnStep::Take);
+        self.refusals = self.refusals.saturating_add(u32::from(was_taking && !is_first));
+        self.stage = if replies.len() < self.requests.len() {
+            Stage::Idle
+        } else if is_first && was_taking {
+            Stage::Held
+        } else if is_first || self.requests.len() == 1 {
+            Stage::Asking(TurnStep::Take)
+        } else {
+            Stage::Asking(TurnStep::Wait)
+        };
+    }
+
+    /// Names the turn in each shard of the commit `command`, which would otherwise wait for it like any other write.
+    /// The new conditions follow all others. A commit that has no room for them stays as it is.
+    pub fn mark(&self, map: &ClusterMap, command: &mut Command) {
+        match command {
+            Command::Atomic { keyspace, command } => self.mark_command(map, *keyspace, command),
+            Command::Transaction(transaction) => self.mark_transaction(map, transaction),
+            _ => {}
+        }
+    }
+
+    /// Like [`Turn::mark`], for a command on any keys of `keyspace`.
+    pub fn mark_command(&self, map: &ClusterMap, keyspace: KeyspaceId, command: &mut command::Command) {
+        let mut transaction = Transaction { commands: vec![(keyspace, std::mem::take(command))], ranges: Vec::new() };
+        self.mark_transaction(map, &mut transaction);
+        *command = transaction.commands.pop().map(|(_, marked)| marked).unwrap_or_default();
+    }
+
+    fn mark_transaction(&self, map: &ClusterMap, transaction: &mut Transaction) {
+        let mut unmarked = BTreeSet::from_iter(self.requests.keys().copied());
+        let mut marked = transaction.clone();
+        for (keyspace, key) in transaction.keys() {
+            if map.shard_of(keyspace, key).is_some_and(|shard| unmarked.remove(&(shard.id, keyspace))) {
+                let condition = Condition { key: key.clone(), check: Check::Turn(self.owner) };
+                last_command(&mut marked, keyspace).conditions.push(condition);
+            }
+        }
+        if marked.validate().is_ok() {
+            *transaction = marked;
+        }
+    }
+
+    /// Returns the calls that end the turn or leave its queues, within `left_ms`. Their results do not matter.
+    pub fn end(&mut self, left_ms: u64) -> Vec<Call> {
+        self.stage = Stage::Idle;
+        let request = Reservation { step: TurnStep::End, owner: self.owner, ..Reservation::default() };
+        let targets = std::mem::take(&mut self.requests).into_keys();
+        targets.map(|(shard, keyspace)| call(shard, keyspace, &request, left_ms.min(OPTIONAL_MS_MAX))).collect()
+    }
+}

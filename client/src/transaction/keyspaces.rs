@@ -1,0 +1,74 @@
+//! The further keyspaces of a transaction.
+//!
+//! The client of such a keyspace may be lazy, or belong to another cluster. A write can neither wait nor fail, so it is
+//! then deferred, with all later writes. The next read or the end of the run looks the client up and checks it.
+
+use super::{KEYS_MAX, Transaction};
+use crate::request::{Mode, Options};
+use crate::{Client, Error, Result};
+use ringkv_session::{Condition, KeyspaceId, Step};
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// A part of the commit.
+pub(super) enum Item {
+    Write(Step),
+    Require(Condition),
+}
+
+pub(super) type Deferred<M> = Arc<Mutex<VecDeque<(Client<M>, Item)>>>;
+
+impl<M: Mode> Transaction<M> {
+    /// Returns the client that names the keyspace of this handle.
+    pub(super) fn target(&self) -> &Client<M> {
+        self.other.as_ref().unwrap_or(&self.client)
+    }
+
+    fn checked_id(&self, target: &Client<M>) -> Option<KeyspaceId> {
+        target.keyspace_id().filter(|_| self.client.check_cluster(target).is_ok())
+    }
+
+    /// Adds `item` to the run, in the keyspace of `target`.
+    pub(super) fn record(&self, target: &Client<M>, item: Item) {
+        let mut deferred = self.deferred.lock().unwrap_or_else(PoisonError::into_inner);
+        match self.checked_id(target) {
+            Some(keyspace) if deferred.is_empty() => self.apply(keyspace, item),
+            _ if deferred.len() <= KEYS_MAX => deferred.push_back((target.clone(), item)),
+            // `apply_deferred` fails from now on.
+            _ => {}
+        }
+    }
+
+    fn apply(&self, keyspace: KeyspaceId, item: Item) {
+        let _has_ended = self.with_run(|run| {
+            match item {
+                Item::Write(step) => run.write(keyspace, step),
+                Item::Require(condition) => run.require(keyspace, condition),
+            }
+            Ok(())
+        });
+    }
+
+    /// Applies the deferred items in order. Returns the client of the first one that must still wait.
+    fn apply_deferred(&self) -> Result<Option<Client<M>>> {
+        let mut deferred = self.deferred.lock().unwrap_or_else(PoisonError::into_inner);
+        if deferred.len() > KEYS_MAX {
+            return Err(Error::invalid("a transaction has at most 20,000 writes; split it"));
+        }
+        while let Some(keyspace) = deferred.front().and_then(|(target, _)| self.checked_id(target)) {
+            deferred.pop_front().into_iter().for_each(|(_, item)| self.apply(keyspace, item));
+        }
+        Ok(deferred.front().map(|(target, _)| target.clone()))
+    }
+
+    /// Applies all deferred items, and returns the transaction's client in the keyspace of this handle.
+    pub(super) async fn look_up_keyspaces(&self, mut options: Options) -> Result<Client<M>> {
+        loop {
+            let unchecked = match (self.apply_deferred()?, self.checked_id(self.target())) {
+                (None, Some(keyspace)) => return Ok(Client { keyspace, ..self.client.clone() }),
+                (waiting, _) => waiting.as_ref().unwrap_or(self.target()).as_async()?,
+            };
+            self.client.check_cluster(&unchecked.look_up(&mut options).await?)?;
+        }
+    }
+}

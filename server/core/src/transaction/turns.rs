@@ -1,0 +1,420 @@
+//! Turns: short leases on keys, with which a client that has had a conflict runs again without another one.
+//!
+//! A turn delays the writes that arrive after it has begun. It is not replicated, and no result depends on it: the
+//! holder's commit still has all its conditions. The leader may therefore end a turn at any time.
+//!
+//! Waiters go in the order of their places. Each shard proposes a place, and the client uses the highest in all shards
+//! (Skeen's algorithm), so that they agree on the order. A client holds no keys while it waits. Times are boot ns.
+
+#[cfg(test)]
+mod tests;
+
+use super::MS;
+use super::locks::{Claim, ENTRY_BYTES, LockTable};
+use super::participant::KEY_WAIT;
+use crate::commit_time::{CommitTime, Timeout};
+use crate::lock_queue::GRACE;
+use crate::share::{Shares, Tenant};
+use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::msg::lock::TurnReply;
+use ringkv_wire::transaction::turn::{Reservation, TurnStep};
+use std::collections::BTreeMap;
+
+/// The least time for which a turn may last.
+const HOLD_MIN: Timeout = Timeout { min_ms: 1_000, commits: 16 };
+/// The longest turn, and the longest time for which the first waiter keeps others waiting without taking its turn.
+const HOLD_MAX: Timeout = Timeout { min_ms: 5_000, commits: 32 };
+/// The time within which a refused write returns.
+const WRITE_RETRY: Timeout = Timeout { min_ms: 150, commits: 2 };
+/// The most by which one request advances the places, so that no client can exhaust them.
+const PLACE_STEP_MAX: u64 = 1 << 24;
+/// The bytes that a turn and each of its ranges count. They exceed the memory, because both are searched linearly.
+const ITEM_BYTES: usize = 4096;
+
+/// The answer to a request for a turn.
+#[derive(Debug)]
+pub struct TurnAnswer<W> {
+    /// The caller's handle of the request.
+    pub request: W,
+    /// The reply.
+    pub reply: TurnReply,
+    /// The index that the shard must apply first, so that the holder reads all earlier writes. It may be 0.
+    pub index: u64,
+}
+
+/// A write that may have to wait for turns.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Writer {
+    /// The participant's ticket for the write.
+    pub ticket: u64,
+    /// The turn that the write names as its own.
+    pub turn: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Hold {
+    since_ns: u64,
+    /// The writes up to this ticket go first.
+    ticket: u64,
+    /// The last index of the log once those writes were in it.
+    index: Option<u64>,
+    /// The time since which a write waits for this turn.
+    delays_since_ns: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    Queued,
+    Holding(Hold),
+    /// The keys of an ended turn are left to plain writes. From `writers_ns` on, that stops only turns that read.
+    Pause {
+        writers_ns: u64,
+    },
+}
+
+#[derive(Clone, Debug)]
+struct Turn {
+    keyspace: KeyspaceId,
+    owner: u64,
+    tenant: Tenant,
+    bytes: usize,
+    claim: Claim,
+    writes: bool,
+    is_alone: bool,
+    place: u64,
+    hold_ns: u64,
+    stage: Stage,
+    /// The time at which the stage ends, and the turn with it.
+    until_ns: u64,
+    /// The time from which others pass the waiter, because it has been the first for too long.
+    overdue_ns: u64,
+}
+
+impl Turn {
+    fn hold(&self) -> Option<Hold> {
+        if let Stage::Holding(hold) = self.stage { Some(hold) } else { None }
+    }
+}
+
+/// Returns the memory of a turn. Its claim keeps the first request, and a repetition waits for its reply.
+fn charged_bytes(asked: &Reservation) -> usize {
+    let bounds = asked.ranges.iter().flat_map(|range| range.end.iter().chain([&range.start]));
+    let keys = asked.keys.iter().map(|(key, _)| key).chain(bounds);
+    keys.map(|key| 2 * key.len() + ENTRY_BYTES).sum::<usize>() + ITEM_BYTES * (1 + asked.ranges.len())
+}
+
+#[derive(Debug)]
+struct Pending<W> {
+    request: W,
+    step: TurnStep,
+    until_ns: u64,
+}
+
+/// The facts about the shard that [`Turns::advance`] needs.
+pub(super) trait Writes {
+    /// Returns the ticket of the latest write.
+    fn last_ticket(&self) -> u64;
+
+    /// Returns whether a write to `claim` holds a lock, or waits with at most this `ticket`.
+    fn has_unlogged(&self, claim: &Claim, ticket: u64) -> bool;
+
+    /// Returns whether a part that has waited for a turn now writes to `claim`.
+    fn has_delayed_part(&self, claim: &Claim) -> bool;
+}
+
+/// The turns of one shard's leader. `W` is the caller's handle of a request.
+#[derive(Debug)]
+pub struct Turns<W> {
+    turns: BTreeMap<u64, Turn>,
+    /// The ID of each turn that is queued or held, by keyspace and owner.
+    ids: BTreeMap<(KeyspaceId, u64), u64>,
+    queued: LockTable<u64>,
+    /// The claims of the holders and of the pauses.
+    active: LockTable<u64>,
+    pending: BTreeMap<u64, Pending<W>>,
+    answers: Vec<TurnAnswer<W>>,
+    last_id: u64,
+    last_place: u64,
+    bytes: Shares,
+    /// The end of the next pause, which may be much shorter than a tick.
+    pub(super) due_ns: u64,
+    pub(super) commit_time: CommitTime,
+}
+
+impl<W> Turns<W> {
+    pub(super) fn new() -> Turns<W> {
+        Turns {
+            turns: BTreeMap::new(),
+            ids: BTreeMap::new(),
+            queued: LockTable::default(),
+            active: LockTable::default(),
+            pending: BTreeMap::new(),
+            answers: Vec::new(),
+            last_id: 0,
+            last_place: 0,
+            bytes: Shares::default(),
+            due_ns: u64::MAX,
+            commit_time: CommitTime::default(),
+        }
+    }
+
+    /// Returns whether there is no turn, pause or answer.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.turns.is_empty() && self.answers.is_empty()
+    }
+
+    /// Returns the memory that is charged to each tenant.
+    pub fn bytes(&self) -> &Shares {
+        &self.bytes
+    }
+
+    /// Returns the memory that is charged for the turn of `owner`, if it has one.
+    pub fn bytes_of(&self, keyspace: KeyspaceId, owner: u64) -> Option<usize> {
+        self.ids.get(&(keyspace, owner)).map(|id| self.turns[id].bytes)
+    }
+
+    /// Returns whether `owner` holds a turn.
+    pub fn is_held_by(&self, keyspace: KeyspaceId, owner: u64) -> bool {
+        self.ids.get(&(keyspace, owner)).is_some_and(|id| self.turns[id].hold().is_some())
+    }
+
+    /// Returns whether nobody holds or awaits the keys of `reservation`.
+    pub fn is_free(&self, keyspace: KeyspaceId, reservation: &Reservation) -> bool {
+        let claim = Claim::of_reservation(keyspace, reservation);
+        let is_held = self.active.overlaps(&claim).any(|it| self.turns[&it.owner].hold().is_some());
+        !is_held && self.queued.overlaps(&claim).next().is_none()
+    }
+
+    /// Takes a request to take or await a turn. A repetition changes neither the keys nor the end of a held turn.
+    pub fn request(&mut self, now_ns: u64, tenant: Tenant, keyspace: KeyspaceId, asked: &Reservation, request: W) {
+        let known = self.ids.get(&(keyspace, asked.owner)).copied();
+        let id = known.unwrap_or_else(|| self.join(tenant, keyspace, asked));
+        self.answer(id, false);
+        if asked.step == TurnStep::Wait && self.release(now_ns, id) {
+            self.requeue_if_overdue(now_ns, id);
+        }
+        self.last_place = asked.place.clamp(self.last_place, self.last_place.saturating_add(PLACE_STEP_MAX));
+        let until_ns = now_ns + u64::from(asked.wait_ms) * MS;
+        self.pending.insert(id, Pending { request, step: asked.step, until_ns });
+        if let Some(turn) = self.turns.get_mut(&id).filter(|turn| turn.hold().is_none()) {
+            turn.place = turn.place.max(asked.place);
+            turn.is_alone |= asked.is_alone;
+            turn.until_ns = until_ns + GRACE.ns(self.commit_time);
+        }
+    }
+
+    fn join(&mut self, tenant: Tenant, keyspace: KeyspaceId, asked: &Reservation) -> u64 {
+        self.last_place = self.last_place.saturating_add(1);
+        let id = self.insert(Turn {
+            keyspace,
+            owner: asked.owner,
+            tenant,
+            bytes: charged_bytes(asked),
+            claim: Claim::of_reservation(keyspace, asked),
+            writes: asked.writes,
+            is_alone: asked.is_alone,
+            place: self.last_place,
+            hold_ns: u64::from(asked.hold_ms) * MS,
+            stage: Stage::Queued,
+            until_ns: 0,
+            overdue_ns: u64::MAX,
+        });
+        self.ids.insert((keyspace, asked.owner), id);
+        id
+    }
+
+    fn insert(&mut self, turn: Turn) -> u64 {
+        self.last_id += 1;
+        let table = if matches!(turn.stage, Stage::Queued) { &mut self.queued } else { &mut self.active };
+        table.insert(self.last_id, &turn.claim);
+        self.bytes.add(turn.tenant, turn.bytes);
+        self.turns.insert(self.last_id, turn);
+        self.last_id
+    }
+
+    /// Ends the turn of `owner`, or removes it from the queue.
+    pub fn end(&mut self, now_ns: u64, keyspace: KeyspaceId, owner: u64) {
+        if let Some(&id) = self.ids.get(&(keyspace, owner)) {
+            self.remove(now_ns, id);
+        }
+    }
+
+    fn remove(&mut self, now_ns: u64, id: u64) {
+        self.answer(id, false);
+        self.release(now_ns, id);
+        let Some(turn) = self.turns.remove(&id) else { return };
+        self.bytes.remove(turn.tenant, turn.bytes);
+        if matches!(turn.stage, Stage::Queued) {
+            self.queued.remove(id, &turn.claim);
+            self.ids.remove(&(turn.keyspace, turn.owner));
+        } else {
+            self.active.remove(id, &turn.claim);
+        }
+    }
+
+    /// Moves a holder back to the queue. Returns false if `id` is no holder.
+    fn release(&mut self, now_ns: u64, id: u64) -> bool {
+        let Some(turn) = self.turns.get_mut(&id) else { return false };
+        let Some(hold) = turn.hold() else { return false };
+        turn.stage = Stage::Queued;
+        self.active.remove(id, &turn.claim);
+        self.queued.insert(id, &turn.claim);
+        let delay_ns = hold.delays_since_ns.map_or(0, |since_ns| now_ns.saturating_sub(since_ns));
+        // A write that still waits precedes the next turn. One that was refused needs the time to return.
+        let has_refused = delay_ns >= KEY_WAIT.ns(self.commit_time);
+        let writers_ns = now_ns + if has_refused { WRITE_RETRY.ns(self.commit_time).max(delay_ns / 4) } else { 0 };
+        // The right to read must not take more than half of the time from the writers.
+        let until_ns = if turn.writes { writers_ns } else { writers_ns.max(now_ns + delay_ns) };
+        if until_ns > now_ns {
+            let pause = Turn { stage: Stage::Pause { writers_ns }, until_ns, ..turn.clone() };
+            self.insert(pause);
+            self.due_ns = self.due_ns.min(until_ns);
+        }
+        true
+    }
+
+    fn requeue_if_overdue(&mut self, now_ns: u64, id: u64) {
+        if let Some(turn) = self.turns.get_mut(&id).filter(|turn| now_ns >= turn.overdue_ns) {
+            self.last_place = self.last_place.saturating_add(1);
+            turn.place = turn.place.max(self.last_place);
+            turn.overdue_ns = u64::MAX;
+        }
+    }
+
+    fn answer(&mut self, id: u64, is_turn: bool) {
+        let Some(Pending { request, .. }) = self.pending.remove(&id) else { return };
+        let turn = &self.turns[&id];
+        let index = turn.hold().filter(|_| is_turn).and_then(|hold| hold.index).unwrap_or(0);
+        self.answers.push(TurnAnswer { request, reply: TurnReply { place: turn.place, is_turn }, index });
+    }
+
+    /// Iterates over the turns for which an access to `key` must wait.
+    pub(super) fn delaying_key(
+        &self,
+        writer: Writer,
+        keyspace: KeyspaceId,
+        key: &[u8],
+        writes: bool,
+    ) -> impl Iterator<Item = u64> {
+        self.active.conflicts_on(keyspace, key, writes).filter(move |id| {
+            let turn = &self.turns[id];
+            writer.turn != Some(turn.owner) && turn.hold().is_some_and(|hold| hold.ticket < writer.ticket)
+        })
+    }
+
+    /// Iterates over the turns for which the keys of `claim` must wait.
+    pub(super) fn delaying(&self, writer: Writer, claim: &Claim) -> impl Iterator<Item = u64> {
+        let keys = if self.active.is_empty() { &claim.keys[..0] } else { &claim.keys[..] };
+        keys.iter().flat_map(move |it| self.delaying_key(writer, it.keyspace, &it.key, it.is_exclusive))
+    }
+
+    /// Records that a write has arrived. Returns whether it must wait for a turn.
+    pub(super) fn on_write(&mut self, now_ns: u64, writer: Writer, claim: &Claim) -> bool {
+        let ids = Vec::from_iter(self.delaying(writer, claim));
+        ids.iter().for_each(|&id| self.record_delay(now_ns, id));
+        !ids.is_empty()
+    }
+
+    fn record_delay(&mut self, now_ns: u64, id: u64) {
+        if let Some(Turn { stage: Stage::Holding(hold), .. }) = self.turns.get_mut(&id) {
+            hold.delays_since_ns.get_or_insert(now_ns);
+        }
+    }
+
+    /// Returns a holder, a pause or an earlier waiter for which `turn` must wait.
+    fn obstacle(&self, now_ns: u64, turn: &Turn) -> Option<u64> {
+        let mut are_readers_paused = false;
+        for overlap in self.active.overlaps(&turn.claim).chain(self.queued.overlaps(&turn.claim)) {
+            let other = &self.turns[&overlap.owner];
+            let excludes = overlap.is_conflict || turn.is_alone || other.is_alone;
+            let must_wait = match other.stage {
+                // A chain of turns that share a key would otherwise keep its writers out.
+                Stage::Holding(hold) => excludes || hold.delays_since_ns.is_some(),
+                Stage::Pause { writers_ns } => {
+                    are_readers_paused = true;
+                    !turn.writes || now_ns < writers_ns
+                }
+                Stage::Queued => {
+                    let is_earlier = (other.place, other.owner) < (turn.place, turn.owner);
+                    let is_passed = now_ns >= other.overdue_ns || (are_readers_paused && !other.writes);
+                    excludes && is_earlier && !is_passed
+                }
+            };
+            if must_wait {
+                return Some(overlap.owner);
+            }
+        }
+        None
+    }
+
+    /// Begins the turns that are due, and returns the answers. All admitted writes must be in the log, which ends at
+    /// `last_index`.
+    pub(super) fn advance(&mut self, now_ns: u64, last_index: u64, writes: &impl Writes) -> Vec<TurnAnswer<W>> {
+        let mut ids = Vec::from_iter(self.pending.keys().copied());
+        ids.sort_by_cached_key(|id| self.turns[id].place);
+        for id in ids {
+            if self.turns[&id].hold().is_none() {
+                self.advance_waiter(now_ns, id, writes);
+            }
+            self.advance_holder(now_ns, id, last_index, writes);
+        }
+        std::mem::take(&mut self.answers)
+    }
+
+    fn advance_waiter(&mut self, now_ns: u64, id: u64, writes: &impl Writes) {
+        let Pending { step, until_ns, .. } = self.pending[&id];
+        let turn = &self.turns[&id];
+        let obstacle = self.obstacle(now_ns, turn);
+        // A delayed part still needs its other shards, which the same client could take first.
+        if obstacle.is_some() || writes.has_delayed_part(&turn.claim) {
+            if let Some(reader) = obstacle.filter(|other| turn.writes && !self.turns[other].writes) {
+                self.record_delay(now_ns, reader);
+            }
+            if now_ns >= until_ns {
+                self.requeue_if_overdue(now_ns, id);
+                self.answer(id, false);
+            }
+            return;
+        }
+        let Some(turn) = self.turns.get_mut(&id) else { return };
+        turn.overdue_ns = turn.overdue_ns.min(now_ns + HOLD_MAX.ns(self.commit_time));
+        if step == TurnStep::Wait {
+            return self.answer(id, true);
+        }
+        let hold = Hold { since_ns: now_ns, ticket: writes.last_ticket(), index: None, delays_since_ns: None };
+        turn.stage = Stage::Holding(hold);
+        turn.hold_ns = turn.hold_ns.clamp(HOLD_MIN.ns(self.commit_time), HOLD_MAX.ns(self.commit_time));
+        turn.until_ns = now_ns + turn.hold_ns;
+        self.queued.remove(id, &turn.claim);
+        self.active.insert(id, &turn.claim);
+    }
+
+    /// Answers a holder once the earlier writes of its keys are in the log.
+    fn advance_holder(&mut self, now_ns: u64, id: u64, last_index: u64, writes: &impl Writes) {
+        let Some(turn) = self.turns.get_mut(&id) else { return };
+        let Stage::Holding(hold) = &mut turn.stage else { return };
+        if hold.index.is_none() {
+            if writes.has_unlogged(&turn.claim, hold.ticket) {
+                return;
+            }
+            hold.index = Some(last_index);
+            turn.until_ns = (now_ns + turn.hold_ns).min(hold.since_ns + HOLD_MAX.ns(self.commit_time));
+        }
+        self.answer(id, true);
+    }
+
+    /// Removes the silent waiters, and the turns and pauses whose time has ended.
+    pub(super) fn expire(&mut self, now_ns: u64) {
+        let ended = self.turns.iter().filter(|(_, turn)| now_ns >= turn.until_ns).map(|(&id, _)| id);
+        for id in Vec::from_iter(ended) {
+            self.remove(now_ns, id);
+        }
+        self.due_ns = self.turns.values().map(|turn| turn.until_ns).min().unwrap_or(u64::MAX);
+    }
+
+    /// Returns the requests without a reply.
+    pub(super) fn into_requests(self) -> impl Iterator<Item = W> {
+        self.pending.into_values().map(|it| it.request).chain(self.answers.into_iter().map(|it| it.request))
+    }
+}

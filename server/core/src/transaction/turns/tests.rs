@@ -1,0 +1,73 @@
+//! The order of turns, and the bounds on clients that misuse them.
+
+use super::*;
+
+const KEYSPACE: KeyspaceId = KeyspaceId(1);
+const PUT: Writer = Writer { ticket: 1, turn: None };
+
+struct NoWrites;
+
+impl Writes for NoWrites {
+    fn last_ticket(&self) -> u64 {
+        0
+    }
+
+    fn has_unlogged(&self, _: &Claim, _: u64) -> bool {
+        false
+    }
+
+    fn has_delayed_part(&self, _: &Claim) -> bool {
+        false
+    }
+}
+
+fn reservation(owner: u64, writes: bool) -> Reservation {
+    Reservation { owner, writes, hold_ms: u32::MAX, keys: vec![("k".into(), writes)], ..Reservation::default() }
+}
+
+/// Returns whether the reply to `asked` has a turn.
+fn ask(turns: &mut Turns<()>, now_ms: u64, asked: &Reservation) -> bool {
+    turns.expire(now_ms * MS);
+    turns.request(now_ms * MS, Tenant::CLUSTER, KEYSPACE, asked, ());
+    turns.advance(now_ms * MS, 0, &NoWrites).iter().any(|answer| answer.reply.is_turn)
+}
+
+#[test]
+fn waiters_go_in_order_whatever_place_they_claim() {
+    let turns = &mut Turns::new();
+    assert!(ask(turns, 0, &reservation(9, true)));
+    assert!(!ask(turns, 0, &reservation(8, true)));
+    turns.end(0, KEYSPACE, 9);
+    assert!(!ask(turns, 0, &Reservation { place: 1, ..reservation(7, true) }));
+    assert!(ask(turns, 0, &reservation(8, true)));
+    turns.expire(5_000 * MS);
+    assert!(turns.is_empty() && turns.bytes().total() == 0);
+}
+
+#[test]
+fn repeated_requests_leave_time_for_plain_writes() {
+    let claim = Claim::of_reservation(KEYSPACE, &reservation(0, true));
+    for (writes, owners, free_min) in [(false, 1, 450), (false, 7, 450), (true, 1, 180), (true, 7, 180)] {
+        let turns = &mut Turns::new();
+        let is_delayed = Vec::from_iter((0..1_000).map(|step| {
+            ask(turns, step * 100, &reservation(step % owners, writes));
+            turns.on_write(step * 100 * MS, PUT, &claim)
+        }));
+        assert_eq!(is_delayed.split(|&it| !it).map(<[bool]>::len).max(), Some(50));
+        assert!(is_delayed.iter().filter(|&&it| !it).count() >= free_min);
+    }
+}
+
+#[test]
+fn writer_passes_a_queue_of_readers_and_a_waiter_that_never_takes_its_turn() {
+    for (step, readers) in [(TurnStep::Take, 20), (TurnStep::Wait, 1)] {
+        let turns = &mut Turns::new();
+        let granted_ms = (0..7_000).step_by(100).find(|&now_ms| {
+            for owner in 1..=readers {
+                ask(turns, now_ms, &Reservation { step, is_alone: true, ..reservation(owner, false) });
+            }
+            ask(turns, now_ms, &reservation(0, true))
+        });
+        assert!(granted_ms >= Some(5_000), "{step:?}: {granted_ms:?}");
+    }
+}

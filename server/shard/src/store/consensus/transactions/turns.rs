@@ -1,0 +1,109 @@
+//! Serves the requests for [turns](ringkv_core::transaction::Turns).
+
+use super::Waiting;
+use crate::store::consensus::apply::Batch;
+use crate::store::consensus::requests::lookup::{PendingRead, ReadTarget};
+use crate::store::handlers::{QueryHandler, TransactionHandler, WriteHandler};
+use crate::store::net::ReplyTo;
+use crate::store::shard_state::Slot;
+use bytes::Bytes;
+use ringkv_core::share::Shares;
+use ringkv_core::transaction::TurnAnswer;
+use ringkv_wire::ids::{KeyspaceId, Now};
+use ringkv_wire::msg::lock::TurnReply;
+use ringkv_wire::msg::query::Query;
+use ringkv_wire::status::Status;
+use ringkv_wire::transaction::turn::{Reservation, TurnStep};
+
+/// The least budget for the turns of a store. It fits the largest read set, which must be held all at once.
+const BUDGET_BYTES_MIN: usize = 16 << 20;
+
+impl QueryHandler<'_> {
+    /// Accepts a confirmed request, or returns the status for its rejection.
+    pub(in crate::store::consensus) fn serve_turn(
+        &mut self,
+        slot: Slot,
+        read: PendingRead,
+        query: Query,
+    ) -> Result<(), Status> {
+        let now = self.env.timing.iteration_start();
+        let reply_to = read.reply_to;
+        let keyspace = query.keyspace;
+        let state = &self.shards[slot];
+        self.shards.leader_slot(self.env, state.shard, state.generation).map_err(|(_, status)| status)?;
+        // A small request would keep its whole receive buffer alive.
+        let payload = Bytes::copy_from_slice(&query.payload);
+        let asked = Reservation::decode(payload.clone()).map_err(|_| Status::Malformed)?;
+        if asked.step == TurnStep::End {
+            let is_turn = self.end_turn(now, slot, keyspace, &asked);
+            self.send_turn_reply(slot, reply_to, TurnReply { place: 0, is_turn });
+            return Ok(());
+        }
+        let leaders = self.consensus.transactions.leaders.values();
+        let bytes: Shares = leaders.flat_map(|it| it.core.participant.turns().bytes().iter()).collect();
+        let has_room = bytes.admits(reply_to.tenant, BUDGET_BYTES_MIN.max(self.env.buffer_bytes() / 4));
+        let mut raft = self.raft();
+        let turns = raft.transaction_leader(now, slot)?.participant.turns_mut();
+        let fits = turns.bytes_of(keyspace, asked.owner).map_or(has_room, |charged| payload.len() <= charged);
+        if !fits {
+            return Err(Status::Busy);
+        }
+        let read = PendingRead { target: ReadTarget::Query(Query { payload, ..query }), ..read };
+        turns.request(now.boot_ns, reply_to.tenant, keyspace, &asked, Waiting::Turn(read));
+        // Waiters have their own limit, so that they cannot make the connection's other requests fail as busy.
+        self.net.conns.remove_in_flight(reply_to.conn);
+        Ok(())
+    }
+
+    /// Ends a turn, and returns whether the keys of the request are free.
+    fn end_turn(&mut self, now: Now, slot: Slot, keyspace: KeyspaceId, asked: &Reservation) -> bool {
+        let state = &self.shards[slot];
+        let Some(leader) = self.consensus.transactions.leader_mut(state.key(), state.replica.term()) else {
+            return true;
+        };
+        if leader.participant.turns().bytes_of(keyspace, asked.owner).is_some() {
+            leader.participant.turns_mut().end(now.boot_ns, keyspace, asked.owner);
+        }
+        leader.participant.turns().is_free(keyspace, asked)
+    }
+
+    fn send_turn_reply(&mut self, slot: Slot, reply_to: ReplyTo, reply: TurnReply) {
+        let header = self.replies().status_header(Some(slot), Status::Ok);
+        self.replies().send_query_reply(reply_to, header, &reply.encode());
+    }
+}
+
+impl WriteHandler<'_> {
+    /// Ends the turns whose commits are in the admitted `batch`. The delayed writes can then share its sync.
+    pub(in crate::store::consensus) fn end_turns(&mut self, now: Now, slot: Slot, batch: &Batch<'_>) {
+        let state = &self.shards[slot];
+        for (keyspace, command) in batch.commands() {
+            if let Some(owner) = command.turn()
+                && let Some(leader) = self.consensus.transactions.leader_mut(state.key(), state.replica.term())
+                && leader.participant.turns().is_held_by(keyspace, owner)
+            {
+                leader.participant.turns_mut().end(now.boot_ns, keyspace, owner);
+            }
+        }
+    }
+}
+
+impl TransactionHandler<'_> {
+    /// Begins the turns that are due, and answers their requests. The shard must have no open entry.
+    pub(super) fn grant_turns(&mut self, now: Now, slot: Slot) {
+        let state = &self.shards[slot];
+        let Some(leader) = self.consensus.transactions.leaders.get_mut(&state.shard) else { return };
+        let answers = leader.core.participant.grant_turns(now.boot_ns, state.replica.raft.last_index());
+        for TurnAnswer { request, reply, index } in answers {
+            let Waiting::Turn(read) = request else { continue };
+            self.net.conns.add_in_flight(read.reply_to.conn, 1);
+            if index <= self.shards[slot].replica.applied {
+                self.queries().send_turn_reply(slot, read.reply_to, reply);
+            } else {
+                // The request is then served again, as a repetition.
+                self.shards[slot].replica.reads.awaiting_apply.push((index, vec![read]));
+                self.shards.mark_dirty(slot);
+            }
+        }
+    }
+}
