@@ -343,7 +343,6 @@ fn snapshots_wait_for_the_upgrade_of_all_nodes() {
 #[test]
 fn long_pause_of_a_late_client_does_not_delay_the_snapshots_of_others() {
     let harness = setup(1).start();
-    let late = harness.snapshot_reader().timeout_ms(30_000);
     let exec = harness.cluster.exec.clone();
     let writer = harness.caller.clone();
     let delay = async move |call: &Call| {
@@ -352,12 +351,17 @@ fn long_pause_of_a_late_client_does_not_delay_the_snapshots_of_others() {
             futures_util::future::join(writer.put("k0", 10, 2_000), exec.sleep(2_500 * MS)).await;
         }
     };
-    harness.run(async move { late.take(PinLevel::Snapshot, delay).await }).expect("the second hold is longer");
+    let take_late = |timeout_ms| {
+        let reader = harness.snapshot_reader().timeout_ms(timeout_ms);
+        let delay = delay.clone();
+        harness.run(async move { reader.take(PinLevel::Snapshot, delay).await })
+    };
+    take_late(30_000).expect("the second hold is longer");
     assert_eq!(harness.counter("holds_expired"), 1);
 
     let caller = harness.new_caller(harness.cluster.net.add_machine());
     let other = SnapshotReader::new(caller, SimRng::new(1, Stream::Client, 1)).timeout_ms(10_000);
     harness.run(async move { other.take(PinLevel::Snapshot, async |_| ()).await }).expect("only the usual gap applies");
-    assert_eq!(harness.pin_failure(PinLevel::Snapshot).cause, Error::PinRefused(Refusal::HeldRecently));
+    take_late(10_000).expect_err("the next long hold must wait for its own gap");
     harness.check_history();
 }
