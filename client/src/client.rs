@@ -147,11 +147,35 @@ impl<M: Mode> Client<M> {
     }
 
     /// Fails unless `other` belongs to the same cluster. A lazy client needs [`Client::look_up`] first.
-    pub(crate) fn check_cluster(&self, other: &Client<impl Mode>) -> Result<()> {
+    fn check_cluster(&self, other: &Client<impl Mode>) -> Result<()> {
         if self.mode.calls()?.has_cluster_of(other.mode.calls()?)? {
             return Ok(());
         }
         Err(Error::invalid("the handle or lock belongs to another cluster (not applied); take it from this client"))
+    }
+
+    /// Returns the keyspace of `other` for a call of this client, or `None` if it needs [`Client::accept`].
+    pub(crate) fn accepted_id(&self, other: &Client<impl Mode>) -> Option<KeyspaceId> {
+        let keyspace = other.keyspace_id()?;
+        self.check_cluster(other).ok()?;
+        self.mode.calls().ok()?.knows_keyspace_of(other.mode.calls().ok()?, keyspace).then_some(keyspace)
+    }
+
+    /// Looks up `other`, checks its cluster, and refreshes this client's map if that is older than its keyspace.
+    /// Subtracts the wait from the timeout of `options`.
+    pub(crate) async fn accept(&self, other: &Client, options: &mut Options) -> Result<()> {
+        let other = other.look_up(options).await?;
+        self.check_cluster(&other)?;
+        if self.accepted_id(&other).is_some() {
+            return Ok(());
+        }
+        let limit = self.time_limit(*options)?;
+        let mut map = self.map_within(Command::Map, limit).await?;
+        while other.keyspace >= map.next_keyspace {
+            map = self.map_within(Command::RefreshMap { min_epoch: map.epoch.saturating_add(1) }, limit).await?;
+        }
+        options.timeout = options.timeout.map(|_| limit.left());
+        Ok(())
     }
 
     /// Runs a command that is no read on each driver.

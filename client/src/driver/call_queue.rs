@@ -366,6 +366,11 @@ impl CallSender {
         Ok(Arc::ptr_eq(&self.0, &other.0) || cluster(&self.0.0)? == cluster(&other.0.0)?)
     }
 
+    /// Returns whether this queue's map is recent enough for `keyspace`, which `other` has looked up.
+    pub(crate) fn knows_keyspace_of(&self, other: &CallSender, keyspace: ringkv_session::KeyspaceId) -> bool {
+        Arc::ptr_eq(&self.0, &other.0) || self.0.0.names.covers(keyspace)
+    }
+
     /// Returns the settings with which the session was created, without its client ID.
     pub fn config(&self) -> &SessionConfig {
         &self.0.0.config

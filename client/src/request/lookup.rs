@@ -18,7 +18,7 @@ async fn look_up<M: Mode>(own: Client<M>, others: Vec<Client>, limit: Limit) -> 
     let mut options = Options { timeout, ..Options::default() };
     own.look_up(&mut options).await?;
     for other in others {
-        own.check_cluster(&other.look_up(&mut options).await?)?;
+        own.accept(&other, &mut options).await?;
     }
     Ok(if timeout.is_some() { Limit::Timeout(options.timeout) } else { limit })
 }

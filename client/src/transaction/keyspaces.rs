@@ -1,7 +1,7 @@
 //! The further keyspaces of a transaction.
 //!
-//! The client of such a keyspace may be lazy, or belong to another cluster. A write can neither wait nor fail, so it is
-//! then deferred, with all later writes. The next read or the end of the run looks the client up and checks it.
+//! The client of such a keyspace may be lazy, have a newer map, or belong to another cluster. A write can neither wait
+//! nor fail, so it is then deferred, with all later writes. The next read or the end of the run checks the client.
 
 use super::{KEYS_MAX, Transaction};
 use crate::request::{Mode, Options};
@@ -24,14 +24,10 @@ impl<M: Mode> Transaction<M> {
         self.other.as_ref().unwrap_or(&self.client)
     }
 
-    fn checked_id(&self, target: &Client<M>) -> Option<KeyspaceId> {
-        target.keyspace_id().filter(|_| self.client.check_cluster(target).is_ok())
-    }
-
     /// Adds `item` to the run, in the keyspace of `target`.
     pub(super) fn record(&self, target: &Client<M>, item: Item) {
         let mut deferred = self.deferred.lock().unwrap_or_else(PoisonError::into_inner);
-        match self.checked_id(target) {
+        match self.client.accepted_id(target) {
             Some(keyspace) if deferred.is_empty() => self.apply(keyspace, item),
             _ if deferred.len() <= KEYS_MAX => deferred.push_back((target.clone(), item)),
             // `apply_deferred` fails from now on.
@@ -55,7 +51,7 @@ impl<M: Mode> Transaction<M> {
         if deferred.len() > KEYS_MAX {
             return Err(Error::invalid("a transaction has at most 20,000 writes; split it"));
         }
-        while let Some(keyspace) = deferred.front().and_then(|(target, _)| self.checked_id(target)) {
+        while let Some(keyspace) = deferred.front().and_then(|(target, _)| self.client.accepted_id(target)) {
             deferred.pop_front().into_iter().for_each(|(_, item)| self.apply(keyspace, item));
         }
         Ok(deferred.front().map(|(target, _)| target.clone()))
@@ -64,11 +60,11 @@ impl<M: Mode> Transaction<M> {
     /// Applies all deferred items, and returns the transaction's client in the keyspace of this handle.
     pub(super) async fn look_up_keyspaces(&self, mut options: Options) -> Result<Client<M>> {
         loop {
-            let unchecked = match (self.apply_deferred()?, self.checked_id(self.target())) {
+            let unchecked = match (self.apply_deferred()?, self.client.accepted_id(self.target())) {
                 (None, Some(keyspace)) => return Ok(Client { keyspace, ..self.client.clone() }),
                 (waiting, _) => waiting.as_ref().unwrap_or(self.target()).as_async()?,
             };
-            self.client.check_cluster(&unchecked.look_up(&mut options).await?)?;
+            self.client.accept(&unchecked, &mut options).await?;
         }
     }
 }

@@ -52,14 +52,13 @@ impl<'a, M: Mode> Turn<'a, M> {
     pub async fn take(&mut self, run: Footprint, left: Duration) -> bool {
         let limit = TimeLimit::start(left);
         let left_ms = whole_ms(left);
-        let patience = TimeLimit::start(Duration::from_millis(transaction::Turn::patience_ms(left_ms)));
         let run_ms = whole_ms(self.run_start.elapsed());
         let Ok(map) = self.client.map().run(Options::within(left)).await else { return false };
         let ends = self.state.on_conflict(&map, run, run_ms, left_ms.max(END_MS_MIN), ringkv_net::unique_id());
         self.map = Some(map);
         run_all(self.client, ends).await;
         loop {
-            let calls = self.state.calls(whole_ms(patience.left()), whole_ms(limit.left()));
+            let calls = self.state.calls(whole_ms(limit.left()));
             if calls.is_empty() {
                 self.run_start = Instant::now();
                 return self.state.is_held();

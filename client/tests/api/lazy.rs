@@ -76,3 +76,30 @@ fn lazy_client_accepts_a_name_that_does_not_resolve() -> TestResult {
     kv.close().timeout(HOUR).wait()?;
     Ok(())
 }
+
+#[tokio::test]
+async fn client_accepts_handles_that_are_newer_than_its_map() -> TestResult {
+    let cluster = TestCluster::start(1)?;
+    let old = cluster.client().await?;
+    let creator = cluster.client().await?;
+    for call in ["atomic", "lock", "write", "read", "fence", "snapshot"] {
+        creator.create_keyspace(call).await?;
+        let new = creator.keyspace(call).await?;
+        let lock = new.lock("lock", HOUR).await?;
+        let work = async |tx: ringkv::transaction::Transaction| {
+            match call {
+                "write" => tx.keyspace(&new).put("k", 1),
+                "read" => assert!(tx.keyspace(&new).get("k").await?.is_none()),
+                _ => tx.if_held(&lock),
+            }
+            ringkv::ok(())
+        };
+        match call {
+            "atomic" => _ = old.atomic().keyspace(&new).put("k", 1).await?,
+            "lock" => _ = old.atomic().if_held(&lock).put("k", 1).await?,
+            "snapshot" => assert!(old.snapshot().await?.keyspace(call).await?.get("k").await?.is_none()),
+            _ => old.transact(work).await?,
+        }
+    }
+    Ok(())
+}

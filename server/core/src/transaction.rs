@@ -205,6 +205,11 @@ impl<R, W> Leader<R, W> {
 
     /// Returns the records of the next entry, which is empty if there are none.
     pub fn next_entry(&mut self) -> &[Record] {
+        // Nobody waits for a `Forget`, and its own WAL write would delay the commit of a turn.
+        let has_turns = !self.participant.turns().is_empty();
+        if has_turns && self.out.records.iter().all(|record| matches!(record.kind, RecordKind::Forget)) {
+            return &[];
+        }
         let mut weight = Weight::default();
         let mut bytes = 0;
         let records = self.out.records.make_contiguous();

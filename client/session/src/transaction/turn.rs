@@ -50,6 +50,8 @@ pub struct Turn {
     place: u64,
     slowest_run_ms: u64,
     refusals: u32,
+    /// The rest of the loop's time at which the wait ends. The next calls set it if it is `None`.
+    reserve_ms: Option<u64>,
 }
 
 fn call(shard: ShardId, keyspace: KeyspaceId, request: &Reservation, timeout_ms: u64) -> Call {
@@ -92,6 +94,7 @@ impl Turn {
         let had_turn = self.is_held();
         self.forecast.add(run, had_turn);
         self.slowest_run_ms = self.slowest_run_ms.max(run_ms);
+        self.reserve_ms = None;
         // A waiter that has tried a run without its turn keeps its place.
         if matches!(self.stage, Stage::Asking(_)) {
             return Vec::new();
@@ -134,17 +137,13 @@ impl Turn {
         }
     }
 
-    /// Returns the time for which a loop that has `left_ms` waits for its turn. It then tries a run without one,
-    /// because the clients in the queue may never write.
-    pub fn patience_ms(left_ms: u64) -> u64 {
-        left_ms / 4 * 3
-    }
-
     /// Returns the next calls, which run at the same time. There are none if the next run should begin.
     ///
-    /// `patience_ms` is the rest of [`Turn::patience_ms`], and `left_ms` the rest of the loop's time.
-    pub fn calls(&mut self, patience_ms: u64, left_ms: u64) -> Vec<Call> {
+    /// `left_ms` is the rest of the loop's time. Once 3/4 of it pass without a commit of the clients in the queue, the
+    /// loop tries a run without a turn, because they may never write.
+    pub fn calls(&mut self, left_ms: u64) -> Vec<Call> {
         let Stage::Asking(step) = self.stage else { return Vec::new() };
+        let patience_ms = left_ms.saturating_sub(*self.reserve_ms.get_or_insert(left_ms.div_ceil(4)));
         if patience_ms == 0 {
             return Vec::new();
         }
@@ -164,6 +163,10 @@ impl Turn {
     pub fn on_completions(&mut self, completions: &[Completion]) {
         let replies = Vec::from_iter(completions.iter().filter_map(reply_of));
         self.place = replies.iter().map(|reply| reply.place).fold(self.place, u64::max);
+        let is_queue_committing = replies.iter().any(|reply| reply.place == 0);
+        if is_queue_committing {
+            self.reserve_ms = None;
+        }
         let is_first = replies.iter().all(|reply| reply.is_turn);
         let was_taking = self.stage == Stage::Asking(TurnStep::Take);
         self.refusals = self.refusals.saturating_add(u32::from(was_taking && !is_first));

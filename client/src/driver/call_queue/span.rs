@@ -28,6 +28,11 @@ impl KeyspaceNames {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|map| map.cluster)
     }
 
+    /// Returns whether the map is from after the creation of the keyspace `id`.
+    pub fn covers(&self, id: KeyspaceId) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).as_ref().is_some_and(|map| id < map.next_keyspace)
+    }
+
     /// Returns the keyspace's name, or its ID if the map lacks it.
     fn name(&self, id: KeyspaceId) -> String {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -50,6 +50,8 @@ pub struct Request<R> {
     pub home: Position,
     /// A valid transaction.
     pub transaction: Transaction,
+    /// Whether the part of the coordinating shard must wait for a turn.
+    pub meets_turn: bool,
 }
 
 /// A `Decide` record that the shard has applied.
@@ -219,7 +221,7 @@ impl<R> Coordinator<R> {
         budget_bytes: usize,
         out: &mut Output<R>,
     ) {
-        let Request { reply_to, token, home, transaction } = request;
+        let Request { reply_to, token, home, transaction, meets_turn } = request;
         let sent_bytes = transaction.bytes();
         let value_reads = transaction.value_reads();
         let keyspace = transaction.rights().into_keys().next().unwrap_or_default();
@@ -238,7 +240,7 @@ impl<R> Coordinator<R> {
         let cluster = AttemptId::short_cluster_id(map.cluster);
         let number = self.next_number(now_ns);
         let id = AttemptId { number, shard: out.shard, term: self.term, cluster };
-        let mut attempt = Attempt::new(id, map.epoch, plan);
+        let mut attempt = Attempt::new(id, map.epoch, plan, meets_turn);
         attempt.start(now_ns, out);
         // A large request gets more time, because its bytes must reach all replicas of its shards.
         let timed_from_ns = now_ns + 4 * sent_bytes as u64 * BYTE_NS;

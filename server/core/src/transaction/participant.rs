@@ -11,7 +11,7 @@ use super::state::TransactionState;
 use super::turns::{Turns, Writer};
 use super::{MS, Output, RESEND_NS, Usage};
 use crate::commit_time::{CommitTime, Timeout};
-use ringkv_wire::command::Weight;
+use ringkv_wire::command::{Check, Weight};
 use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
 use ringkv_wire::limits::READ_VALUE_BYTES_MAX;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -222,6 +222,15 @@ pub struct Participant<W> {
 pub fn part_bytes(part: &Part) -> usize {
     let Weight { keys, value_reads } = part.weight();
     OVERHEAD_BYTES + part.bytes() + (keys + part.ranges.len()) * LOCK_BYTES + value_reads * READ_VALUE_BYTES_MAX
+}
+
+/// Returns whether an applied part may write a key that `part` has read. Once the end of that part is applied too,
+/// `part` can fail without a lock or an entry.
+fn may_fail_soon(state: &TransactionState, part: &Part) -> bool {
+    part.commands().any(|(keyspace, command)| {
+        let mut reads = command.conditions.iter().filter(|it| matches!(it.check, Check::Version(_) | Check::Absent));
+        reads.any(|read| state.blocks_read(keyspace, &read.key))
+    })
 }
 
 impl<W> Participant<W> {
@@ -469,6 +478,9 @@ impl<W> Participant<W> {
             out.send(id.shard, id, Body::Vote(Vote::Evaluated(result)));
             return false;
         }
+        for (keyspace, command) in part.commands() {
+            command.turn().into_iter().for_each(|owner| self.turns.on_commit(keyspace, owner));
+        }
         let bytes = part_bytes(&part);
         self.usage.add(claim.keyspace(), bytes);
         self.held.insert(id, &claim);
@@ -479,7 +491,13 @@ impl<W> Participant<W> {
     }
 
     /// Gives the waiting parts the locks that have become free, in the order of their arrival.
-    pub fn grant<R>(&mut self, now_ns: u64, early_failure: impl Fn(&Part) -> Option<PartResult>, out: &mut Output<R>) {
+    pub fn grant<R>(
+        &mut self,
+        now_ns: u64,
+        state: &TransactionState,
+        early_failure: impl Fn(&Part) -> Option<PartResult>,
+        out: &mut Output<R>,
+    ) {
         if !std::mem::take(&mut self.has_changed) {
             return;
         }
@@ -494,7 +512,7 @@ impl<W> Participant<W> {
             let is_due = if awaits_turn {
                 self.must_restart(now_ns, waiting)
             } else {
-                !self.blocks_part(ticket, &waiting.claim)
+                !self.blocks_part(ticket, &waiting.claim) && !may_fail_soon(state, &waiting.part)
             };
             let leaves_queue = is_refused || is_due;
             if leaves_queue && let Some(waiting) = self.remove_waiting(waiting.id) {

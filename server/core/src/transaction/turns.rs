@@ -56,7 +56,7 @@ struct Hold {
     since_ns: u64,
     /// The writes up to this ticket go first.
     ticket: u64,
-    /// The last index of the log once those writes were in it.
+    /// The index of the last plain write once those writes were in the log.
     index: Option<u64>,
     /// The time since which a write waits for this turn.
     delays_since_ns: Option<u64>,
@@ -108,6 +108,10 @@ struct Pending<W> {
     request: W,
     step: TurnStep,
     until_ns: u64,
+    /// The place that the client knows.
+    place: u64,
+    /// Whether a holder of the keys has sent its writes during this request.
+    has_seen_commit: bool,
 }
 
 /// The facts about the shard that [`Turns::advance`] needs.
@@ -196,7 +200,8 @@ impl<W> Turns<W> {
         }
         self.last_place = asked.place.clamp(self.last_place, self.last_place.saturating_add(PLACE_STEP_MAX));
         let until_ns = now_ns + u64::from(asked.wait_ms) * MS;
-        self.pending.insert(id, Pending { request, step: asked.step, until_ns });
+        self.pending
+            .insert(id, Pending { request, step: asked.step, until_ns, place: asked.place, has_seen_commit: false });
         if let Some(turn) = self.turns.get_mut(&id).filter(|turn| turn.hold().is_none()) {
             turn.place = turn.place.max(asked.place);
             turn.is_alone |= asked.is_alone;
@@ -231,6 +236,15 @@ impl<W> Turns<W> {
         self.bytes.add(turn.tenant, turn.bytes);
         self.turns.insert(self.last_id, turn);
         self.last_id
+    }
+
+    /// Records for the waiters behind `owner` that its commit enters the log.
+    pub fn on_commit(&mut self, keyspace: KeyspaceId, owner: u64) {
+        let turn = self.ids.get(&(keyspace, owner)).map(|id| &self.turns[id]);
+        let Some(turn) = turn.filter(|turn| turn.writes && turn.hold().is_some()) else { return };
+        for overlap in self.queued.overlaps(&turn.claim).filter(|overlap| overlap.is_conflict) {
+            self.pending.entry(overlap.owner).and_modify(|pending| pending.has_seen_commit = true);
+        }
     }
 
     /// Ends the turn of `owner`, or removes it from the queue.
@@ -283,10 +297,13 @@ impl<W> Turns<W> {
     }
 
     fn answer(&mut self, id: u64, is_turn: bool) {
-        let Some(Pending { request, .. }) = self.pending.remove(&id) else { return };
+        let Some(Pending { request, place, has_seen_commit, .. }) = self.pending.remove(&id) else { return };
         let turn = &self.turns[&id];
         let index = turn.hold().filter(|_| is_turn).and_then(|hold| hold.index).unwrap_or(0);
-        self.answers.push(TurnAnswer { request, reply: TurnReply { place: turn.place, is_turn }, index });
+        // The place 0 tells a waiter that it keeps its place, and that a run without a turn would have a conflict.
+        let should_stay = !is_turn && has_seen_commit && place == turn.place;
+        let place = if should_stay { 0 } else { turn.place };
+        self.answers.push(TurnAnswer { request, reply: TurnReply { place, is_turn }, index });
     }
 
     /// Iterates over the turns for which an access to `key` must wait.
@@ -348,8 +365,8 @@ impl<W> Turns<W> {
         None
     }
 
-    /// Begins the turns that are due, and returns the answers. All admitted writes must be in the log, which ends at
-    /// `last_index`.
+    /// Begins the turns that are due, and returns the answers. All admitted plain writes must be in the log, at
+    /// `last_index` or earlier.
     pub(super) fn advance(&mut self, now_ns: u64, last_index: u64, writes: &impl Writes) -> Vec<TurnAnswer<W>> {
         let mut ids = Vec::from_iter(self.pending.keys().copied());
         ids.sort_by_cached_key(|id| self.turns[id].place);

@@ -79,8 +79,10 @@ pub(super) struct Attempt {
 }
 
 impl Attempt {
-    pub fn new(id: AttemptId, epoch: u64, plan: Plan) -> Attempt {
-        let progress = plan.shares.iter().map(|_| Progress::default()).collect();
+    /// With `expects_conflict`, there is no parallel attempt, which would log its other parts in vain.
+    pub fn new(id: AttemptId, epoch: u64, plan: Plan, expects_conflict: bool) -> Attempt {
+        let waits = expects_conflict && plan.shares.len() <= ORDERED_SHARDS_MAX;
+        let progress = plan.shares.iter().map(|_| Progress { waits, ..Progress::default() }).collect();
         Attempt { id, epoch, plan, progress, has_conflict: false }
     }
 

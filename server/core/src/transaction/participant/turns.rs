@@ -5,6 +5,7 @@ use crate::commit_time::Timeout;
 use crate::transaction::locks::{Claim, LockTable};
 use crate::transaction::turns::{TurnAnswer, Turns, Writer, Writes};
 use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::transaction::Transaction;
 use ringkv_wire::transaction::log::{AttemptId, Part};
 use std::collections::BTreeMap;
 
@@ -57,8 +58,19 @@ impl<W> Participant<W> {
         !self.turns.is_empty() && self.turns.delaying_key(writer, keyspace, key, writes).next().is_some()
     }
 
+    /// Returns whether this shard's part of a new `transaction` would wait for a turn.
+    pub fn would_delay(&self, transaction: &Transaction) -> bool {
+        if self.turns.is_empty() {
+            return false;
+        }
+        let turn = transaction.commands.iter().find_map(|(_, command)| command.turn());
+        transaction.commands.iter().any(|(keyspace, command)| {
+            command.accesses().any(|(key, writes)| self.is_reserved(*keyspace, key, writes, turn))
+        })
+    }
+
     /// Begins the turns that are due, and returns the answers to their requests. It follows [`Participant::grant`].
-    /// All admitted plain writes must be in the log, which ends at `last_index`.
+    /// All admitted plain writes must be in the log, at `last_index` or earlier.
     pub fn grant_turns(&mut self, now_ns: u64, last_index: u64) -> Vec<TurnAnswer<W>> {
         if !std::mem::take(&mut self.may_grant_turns) || self.turns.is_empty() {
             return Vec::new();

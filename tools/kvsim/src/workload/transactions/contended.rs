@@ -74,11 +74,10 @@ impl Retries<'_> {
     async fn take(&mut self, run: Footprint, run_ms: u64) {
         let turn = self.turn;
         let left_ms = self.left_ms();
-        let until_ms = now_ms(turn) + transaction::Turn::patience_ms(left_ms);
         let ends = self.state.on_conflict(&turn.checker().newest_map(), run, run_ms, left_ms, turn.rng.below(u64::MAX));
         run_all(turn, ends).await;
         loop {
-            let calls = self.state.calls(until_ms.saturating_sub(now_ms(turn)), self.left_ms());
+            let calls = self.state.calls(self.left_ms());
             if calls.is_empty() {
                 return turn.checker().count(if self.state.is_held() { "turns_taken" } else { "turns_missed" });
             }

@@ -23,7 +23,9 @@ fn options() -> Options {
 #[test]
 #[ignore = "run by .ci/slow"]
 fn buyers_need_two_runs_also_with_slow_disks() {
-    for (disk_ms, has_order) in [(2, false), (2, true), (100, false), (40, true)] {
+    // In the last row, a WAL write takes 150 ms. The 2 commits of each of 32 buyers alone thus take about 10 s.
+    let rows = [(2, false, 10), (2, true, 10), (100, false, 10), (40, true, 10), (100, true, 20)];
+    for (disk_ms, has_order, timeout_s) in rows {
         let harness = Setup { shards: 4, limits: StoreLimits::default(), ..Setup::default() }.start();
         let cluster = &harness.cluster;
         for n in 0..3 {
@@ -35,7 +37,7 @@ fn buyers_need_two_runs_also_with_slow_disks() {
             caller: harness.new_caller(cluster.net.add_machine()),
             rng: SimRng::new(number, Stream::Client, 0),
             workload: Rc::new(cluster.plan.workload.clone()),
-            timeout_ms: 10_000,
+            timeout_ms: timeout_s * 1_000,
         });
         let runs = harness.run(async move {
             let buyers = clients.iter().cycle().take(32).map(|client| async move {

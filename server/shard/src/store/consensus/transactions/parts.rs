@@ -121,7 +121,13 @@ impl TransactionHandler<'_> {
     pub(super) fn grant_locks(&mut self, now: Now, slot: Slot) {
         let state = &self.shards[slot];
         if let Some(leader) = self.consensus.transactions.leaders.get_mut(&state.shard) {
-            leader.core.participant.grant(now.boot_ns, |part| early_failure(now, state, part), &mut leader.core.out);
+            let applied = &state.replica.transactions;
+            leader.core.participant.grant(
+                now.boot_ns,
+                applied,
+                |part| early_failure(now, state, part),
+                &mut leader.core.out,
+            );
         }
     }
 
@@ -188,8 +194,8 @@ impl TransactionHandler<'_> {
     }
 }
 
-/// Returns the failure of a part that requires an outdated version of a key in memory. Versions only rise, so the part
-/// cannot succeed, and need not take a turn at a hot key.
+/// Returns the failure of a part that requires an outdated version, or the absence, of a key in memory. The part fails
+/// at this instant, and need not lock a hot key.
 fn early_failure(now: Now, state: &ShardState, part: &Part) -> Option<PartResult> {
     // The failure names the current version, which needs the same proof as a get.
     let replica = &state.replica;
@@ -213,7 +219,11 @@ fn early_failure(now: Now, state: &ShardState, part: &Part) -> Option<PartResult
 
 /// Returns the current version of the key of `condition`, if it is in memory and above the required version.
 fn newer_version(now: Now, state: &ShardState, keyspace: KeyspaceId, condition: &Condition) -> Option<u64> {
-    let Check::Version(expected) = condition.check else { return None };
+    let expected = match condition.check {
+        Check::Version(version) => version,
+        Check::Absent => 0,
+        _ => return None,
+    };
     let mut current = None;
     state.tree.multi_get_cached([LookupKey::new(keyspace, &condition.key)], |found| {
         if let Lookup::Found { version, expiry_ms, .. } = found {

@@ -78,7 +78,8 @@ impl TransactionHandler<'_> {
         let Some(reply_to) = leader.coordinator.join(&token, reply_to, &mut leader.out) else { return Ok(()) };
         admission.map_err(Obstacle::status)?;
         debug_assert!(!leader.participant.is_draining(), "no transaction may begin during a drain");
-        let request = Request { reply_to, token, home, transaction };
+        let meets_turn = leader.participant.would_delay(&transaction);
+        let request = Request { reply_to, token, home, transaction, meets_turn };
         leader.coordinator.begin(now.boot_ns, &map, request, usage, budget_bytes, &mut leader.out);
         Ok(())
     }

@@ -9,6 +9,7 @@ use crate::store::shard_state::Slot;
 use bytes::Bytes;
 use ringkv_core::share::Shares;
 use ringkv_core::transaction::TurnAnswer;
+use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::{KeyspaceId, Now};
 use ringkv_wire::msg::lock::TurnReply;
 use ringkv_wire::msg::query::Query;
@@ -82,6 +83,7 @@ impl WriteHandler<'_> {
                 && let Some(leader) = self.consensus.transactions.leader_mut(state.key(), state.replica.term())
                 && leader.participant.turns().is_held_by(keyspace, owner)
             {
+                leader.participant.turns_mut().on_commit(keyspace, owner);
                 leader.participant.turns_mut().end(now.boot_ns, keyspace, owner);
             }
         }
@@ -93,7 +95,11 @@ impl TransactionHandler<'_> {
     pub(super) fn grant_turns(&mut self, now: Now, slot: Slot) {
         let state = &self.shards[slot];
         let Some(leader) = self.consensus.transactions.leaders.get_mut(&state.shard) else { return };
-        let answers = leader.core.participant.grant_turns(now.boot_ns, state.replica.raft.last_index());
+        // A turn need not wait for the records of transactions, because its reads wait for the locks on their keys.
+        let raft = &state.replica.raft;
+        let may_be_plain = |&index: &u64| raft.entry(index).is_none_or(|entry| entry.kind != EntryKind::Transactions);
+        let last_plain = (state.replica.applied + 1..=raft.last_index()).rfind(may_be_plain);
+        let answers = leader.core.participant.grant_turns(now.boot_ns, last_plain.unwrap_or(0));
         for TurnAnswer { request, reply, index } in answers {
             let Waiting::Turn(read) = request else { continue };
             self.net.conns.add_in_flight(read.reply_to.conn, 1);
