@@ -93,7 +93,8 @@ impl<M: Mode> Client<M> {
     /// 4 s. The lock is not reentrant. `ttl` is 1 ms to 100 years. The key must have no other use.
     ///
     /// If the future is dropped or an attempt has an unknown outcome, the client releases in the background what it may
-    /// have acquired. If that fails too, the lock has no holder until its TTL ends. See [`Lock`] for an example.
+    /// have acquired. If that fails too, the lock has no holder until its TTL ends. The same holds if the caller
+    /// stops polling a future that has sent its acquire. See [`Lock`] for an example.
     ///
     /// # Errors
     /// - [`ErrorKind::Contended`] if another owner held the lock until the timeout.

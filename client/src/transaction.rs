@@ -1,5 +1,6 @@
 //! Interactive transactions, which [`Client::transact`] runs. [`ringkv_session::transaction`] has their logic.
 
+mod deadline;
 mod keyspaces;
 pub(crate) mod turn;
 mod typed;
@@ -22,6 +23,7 @@ use ringkv_session::transaction::{Ending, Run, Verdict};
 use ringkv_session::{Action, Command, Completion, Step, TtlChange};
 use ringkv_wire::value::ttl_to_ms;
 use std::fmt;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -43,7 +45,7 @@ impl Client {
     /// `work` may borrow from its caller. It cannot be an `async move` closure, and it needs a `Mutex` or an atomic to
     /// change what it borrows. [`Transaction`] states the limits.
     ///
-    /// The timeout covers `work`. One that the call or the builder sets also cancels `work` at its next `await`.
+    /// The timeout covers `work`, and cancels it at its next `await`.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -109,8 +111,7 @@ impl<M: Mode> Client<M> {
             loop {
                 let handle = Transaction::start(&client, &attempts)?;
                 let running = work(handle.clone());
-                // The timer costs a call to the driver, so the default timeout has none.
-                let output = client.within(attempts.is_explicit.then(|| attempts.limit.left()), running).await;
+                let output = handle.until_deadline(attempts.is_explicit, running).await;
                 let run = handle.finish(&attempts).await?;
                 let output = output?;
                 run.check_pools(&*client.map().run(attempts.options()).await?).map_err(Error::from)?;
@@ -165,6 +166,8 @@ pub struct Transaction<M = Async> {
     limit: TimeLimit,
     /// The first error of a read that the cluster could not serve. The closure may convert or ignore its own copy.
     outage: Arc<OnceLock<Error>>,
+    /// The flag with which a pending get tells [`Transaction::until_deadline`] that it needs no timer.
+    awaits_get: Arc<AtomicBool>,
 }
 
 fn has_ended() -> Error {
@@ -244,6 +247,7 @@ impl<M: Mode> Transaction<M> {
             deferred: Arc::default(),
             limit: attempts.limit,
             outage: Arc::default(),
+            awaits_get: Arc::default(),
         })
     }
 
@@ -287,7 +291,8 @@ impl<M: Mode> Transaction<M> {
             if let Some(fetch) = this.with_run(|run| run.fetch(keyspace, &keys))? {
                 let mut call = fetch.call();
                 call.timeout_ms = this.read_options(options).timeout.map(crate::request::to_ms);
-                let completion = results::completion(client.mode.calls()?.submit(call).await)?;
+                let reply = client.mode.calls()?.submit(call);
+                let completion = results::completion(this.await_get(reply).await)?;
                 this.with_run(|run| run.on_fetched(fetch, completion))
                     .inspect_err(|error| this.on_read_error(error))?;
             }

@@ -5,6 +5,7 @@
 //! applies once [`Shares::admits`] refuses the tenant at that level's limit.
 
 pub mod permits;
+pub mod slices;
 
 use crate::lock;
 use ringkv_core::share::{Shares, Tenant};

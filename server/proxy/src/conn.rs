@@ -9,8 +9,9 @@ mod tenant;
 
 pub use close::CloseReason;
 
+use crate::budget::slices::Slice;
 use crate::budget::{Pressure, poll_delay};
-use crate::limits::{DEADLOCK_TIMEOUT, EVICTION_TIMEOUT, READ_BYTES, SLICE, SLOW_REPLY, SMALL_BYTES, STALL_TIMEOUT};
+use crate::limits::{DEADLOCK_TIMEOUT, EVICTION_TIMEOUT, SLICE, SLOW_REPLY, SMALL_BYTES, STALL_TIMEOUT};
 use crate::listener::seats::Seat;
 use crate::listener::{Backend, Shared};
 use crate::local::info;
@@ -26,7 +27,7 @@ use std::io;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
-use tenant::LOCKED_COMMANDS_MAX;
+use tenant::{LIGHT_INPUT_BYTES, LOCKED_COMMANDS_MAX};
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -60,7 +61,9 @@ struct Conn {
     requests: RequestDecoder,
     /// The number of commands that the client has sent since it last had a login.
     locked_commands: usize,
-    /// The part of the time slice that dispatching has used.
+    /// The time slice of the connection's tenant.
+    slice: Rc<Slice>,
+    /// The time that dispatching has taken since the connection last waited for `slice`.
     busy: Duration,
     state: ConnState,
     /// Protocol version of the pending commands. After a version switch, later commands wait for these: each version
@@ -108,6 +111,7 @@ pub async fn serve(
         outbox: outbox.clone(),
         requests: RequestDecoder::default(),
         locked_commands: 0,
+        slice: shared.slices.of(outbox.tenant()),
         busy: Duration::ZERO,
         state: ConnState::new(id, matches!(shared.backend, Backend::Cluster(_)), shared.backend.new_auth()),
         pending_version: Version::default(),
@@ -158,6 +162,9 @@ impl Conn {
         self.take_input(&[])?;
         self.update_tenant();
         loop {
+            if self.needs_slice() {
+                Box::pin(self.wait_for_slice()).await;
+            }
             self.check_token()?;
             self.end_outage()?;
             self.dispatch_commands();
@@ -174,10 +181,6 @@ impl Conn {
             }
             self.outbox.charge_input(self.input_bytes());
             self.write_replies()?;
-            if self.busy >= SLICE {
-                Box::pin(self.wait_for_slice()).await;
-                continue;
-            }
             if self.can_dispatch() {
                 // The write has made room. Yield, so that this client cannot starve the others.
                 tokio::task::yield_now().await;
@@ -199,7 +202,7 @@ impl Conn {
             tokio::select! {
                 ready = self.stream.readable(), if input == Input::Open => {
                     // A full buffer suggests more input. Yield, so that this client cannot starve the others.
-                    if ready.and_then(|()| self.receive())? == READ_BYTES {
+                    if ready.and_then(|()| self.receive())? == self.read_bytes_max() {
                         tokio::task::yield_now().await;
                     }
                 }
@@ -342,7 +345,7 @@ impl Conn {
     fn receive(&mut self) -> io::Result<usize> {
         let shared = self.shared.clone();
         let mut scratch = shared.scratch.borrow_mut();
-        let bytes = match self.stream.try_read(&mut scratch) {
+        let bytes = match self.stream.try_read(&mut scratch[..self.read_bytes_max()]) {
             Ok(0) => {
                 self.has_left_early = self.awaits_backend();
                 self.closing = Some(CloseReason::Done);
@@ -400,7 +403,9 @@ impl Conn {
             && state.version == self.pending_version
             && !state.auth.has_changed
         {
+            let mut command_bytes = 0;
             let next = self.requests.next(|command| {
+                command_bytes = command.raw.len();
                 let reply = state.handle_local(command, || info::text(shared), || outbox.pressure() < Pressure::Full);
                 outbox.muted.set(state.next_reply_is_muted());
                 match reply {
@@ -412,10 +417,12 @@ impl Conn {
                     }
                 }
             });
-            dispatched += u64::from(next == Ok(true));
+            let is_empty = command_bytes == 0;
+            dispatched += u64::from(!is_empty);
             self.locked_commands += usize::from(next == Ok(true) && state.auth.is_locked());
+            let is_check_due = dispatched.is_multiple_of(COMMANDS_PER_CHECK) || command_bytes > LIGHT_INPUT_BYTES;
             // The outbox bounds a pipeline with pending commands, which would take more calls if it were split.
-            let may_pause = dispatched.is_multiple_of(COMMANDS_PER_CHECK) && outbox.pending() == 0;
+            let may_pause = is_empty || (is_check_due && outbox.pending() == 0);
             let closing = match (next, state.closing) {
                 (Ok(true), None) if self.locked_commands >= LOCKED_COMMANDS_MAX => {
                     self.requests = RequestDecoder::default();
@@ -438,6 +445,7 @@ impl Conn {
         self.shared.metrics.commands.inc_by(dispatched);
         let now = Instant::now();
         self.busy += now - started;
+        self.slice.charge(now - started);
         if dispatched > 0 {
             self.last_command = now;
         }

@@ -4,7 +4,7 @@ pub mod seats;
 
 use self::seats::{LOGINS_RESERVED, Seats};
 use crate::budget::MemoryBudget;
-use crate::budget::permits::Permits;
+use crate::budget::slices::Slices;
 use crate::cluster::session::Session;
 use crate::cluster::{Cluster, Pipeline};
 use crate::conn;
@@ -134,8 +134,8 @@ pub struct Shared {
     pub metrics: Rc<Metrics>,
     /// Memory budget for the buffers of all clients.
     pub budget: Arc<MemoryBudget>,
-    /// The turns of the connections that have used up a [time slice](crate::limits::SLICE).
-    pub slices: Arc<Permits>,
+    /// The [time slice](crate::limits::SLICE) of each tenant.
+    pub slices: Slices,
     /// Read buffer for the worker's client sockets, so that an idle connection needs none of its own.
     pub scratch: RefCell<Vec<u8>>,
     /// The facts of the process that `INFO` reports.
@@ -150,7 +150,7 @@ impl Shared {
         let limits = global.limits;
         let identity = global.identity.clone();
         let scratch = RefCell::new(vec![0; READ_BYTES]);
-        Rc::new(Shared { backend, limits, metrics, budget, slices: Permits::new(1), scratch, identity })
+        Rc::new(Shared { backend, limits, metrics, budget, slices: Slices::default(), scratch, identity })
     }
 }
 

@@ -74,3 +74,25 @@ fn closure_that_outlasts_the_timeout_writes_nothing() -> TestResult {
     assert_eq!(kv.get("k").wait()?, None);
     Ok(())
 }
+
+#[tokio::test]
+#[ignore = "run by .ci/slow"]
+async fn default_timeout_cancels_a_closure_that_hangs() -> TestResult {
+    let cluster = TestCluster::start(1)?;
+    let kv = &cluster.client().await?;
+    let hang = |how: u8| async move {
+        let work = kv.transact(async |tx| {
+            match how {
+                0 => tx.put("k", 1),
+                1 => drop(tx.get("k").await?),
+                _ => drop(futures_util::future::poll_immediate(tx.get("k")).await),
+            }
+            ringkv::ok(std::future::pending::<u8>().await)
+        });
+        kind(work.await)
+    };
+    let kinds = futures_util::future::join_all((0..3).map(hang));
+    assert_eq!(tokio::time::timeout(Duration::from_secs(60), kinds).await?, [Some(ErrorKind::Timeout); 3]);
+    assert_eq!(kv.get("k").await?, None);
+    Ok(())
+}

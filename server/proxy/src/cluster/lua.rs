@@ -46,6 +46,10 @@ pub async fn run_short(cluster: &Cluster, call: &Call, workspace: &mut Workspace
     }
     // The yield holds the lock, so that many waiting scripts cannot each take a slice before the sockets get a turn.
     let mut runs = cluster.short_runs.lock().await;
+    // `run_long` refuses the scripts that a revoked token has left behind.
+    if cluster.revocation.has_happened() {
+        return None;
+    }
     if runs.busy >= SLICE {
         runs.busy = Duration::ZERO;
         tokio::task::yield_now().await;

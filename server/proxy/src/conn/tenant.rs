@@ -3,16 +3,19 @@
 use super::{CloseReason, Conn};
 use crate::budget::Pressure;
 use crate::cluster::failure::REVOKED;
+use crate::limits::{READ_BYTES, SLICE};
 use crate::resp::write;
 use ringkv_core::share::{Tenant, network_of};
 use std::net::IpAddr;
 use std::time::Duration;
 
 /// The number of commands after which a client without a login is disconnected. Each gets an error that may be 40 times
-/// as long as the command.
+/// as long as the command. Empty lines count too.
 pub(super) const LOCKED_COMMANDS_MAX: usize = 128;
 /// The input that a client without a login may hold while memory is short. It is enough for any login.
 const LOCKED_INPUT_BYTES_MAX: usize = 4 << 10;
+/// The input that needs no time slice, so that a login does not wait for the floods of other clients without one.
+pub(super) const LIGHT_INPUT_BYTES: usize = 1 << 10;
 
 /// Returns the tenant of the clients at `address` that need no token.
 fn tenant_of(address: IpAddr) -> Tenant {
@@ -35,6 +38,7 @@ impl Conn {
             Some(backend) => backend.tenant,
             None => self.outbox.peer.get().map_or(Tenant::UNKNOWN, tenant_of),
         });
+        self.slice = self.shared.slices.of(self.outbox.tenant());
     }
 
     /// Returns whether the client has not logged in, and holds more input than it may.
@@ -58,13 +62,21 @@ impl Conn {
         Err(CloseReason::Revoked)
     }
 
-    /// Waits for the connection's next time slice.
-    ///
-    /// The yield holds the permit, so the worker serves its sockets between any two slices of a tenant, however many
-    /// connections that has.
+    /// Returns the size of the next read. A login is thus light input, whatever the client has pipelined behind it.
+    pub(super) fn read_bytes_max(&self) -> usize {
+        if self.state.auth.is_locked() { LIGHT_INPUT_BYTES } else { READ_BYTES }
+    }
+
+    /// Returns whether the input must wait for the tenant's next time slice.
+    pub(super) fn needs_slice(&self) -> bool {
+        let is_light = self.requests.waiting_bytes() <= LIGHT_INPUT_BYTES && self.busy < SLICE;
+        !is_light && self.slice.is_used_up() && self.can_dispatch()
+    }
+
+    /// Waits for the tenant's next time slice.
     pub(super) async fn wait_for_slice(&mut self) {
         self.busy = Duration::ZERO;
-        let _permit = self.shared.slices.acquire(self.outbox.tenant(), 1).await;
-        tokio::task::yield_now().await;
+        self.outbox.charge_input(self.input_bytes());
+        self.slice.wait().await;
     }
 }

@@ -99,45 +99,42 @@ impl RequestDecoder {
 
     /// Calls `on_command` with the next complete command. Returns false if there is none.
     ///
-    /// Empty lines and empty arrays are skipped, as in Redis.
+    /// An empty line or array is skipped, as in Redis: the result is true, without a call. The caller can therefore
+    /// pause within a long run of them.
     ///
     /// # Errors
     /// If the input is not a valid command or exceeds a limit. The connection must then be closed.
     pub fn next(&mut self, on_command: impl FnOnce(&Command<'_>)) -> Result<bool, ProtocolError> {
-        loop {
-            if self.scanned == self.bytes.len() {
-                return Ok(false);
-            }
-            let unread = self.bytes.get(self.start..self.bytes.len().min(self.start + SMALL_BYTES));
-            if let Some(command) = unread.filter(|_| self.start == self.scanned).and_then(parse_complete) {
-                self.start += command.raw.len();
-                self.scanned = self.start;
-                on_command(&command);
-                return Ok(true);
-            }
-            let scanned = self.framer.scan(self.bytes.get(self.scanned..).unwrap_or_default())?;
-            self.scanned += scanned.bytes;
-            let too_long =
-                if scanned.complete { self.scanned } else { self.bytes.len() } - self.start > COMMAND_BYTES_MAX;
-            if too_long {
-                return Err(ProtocolError::CommandTooLarge(COMMAND_BYTES_MAX));
-            }
-            if !scanned.complete {
-                return Ok(false);
-            }
-            let raw = self.bytes.get(self.start..self.scanned).unwrap_or_default();
-            self.start = self.scanned;
-            if raw.first() == Some(&b'*') {
-                let command = Command { raw, args: decode(raw)? };
-                if !command.args.is_empty() {
-                    on_command(&command);
-                    return Ok(true);
-                }
-            } else if let Some(raw) = inline::as_array(raw)? {
-                on_command(&Command { raw: &raw, args: decode(&raw)? });
-                return Ok(true);
-            }
+        if self.scanned == self.bytes.len() {
+            return Ok(false);
         }
+        let unread = self.bytes.get(self.start..self.bytes.len().min(self.start + SMALL_BYTES));
+        if let Some(command) = unread.filter(|_| self.start == self.scanned).and_then(parse_complete) {
+            self.start += command.raw.len();
+            self.scanned = self.start;
+            on_command(&command);
+            return Ok(true);
+        }
+        let scanned = self.framer.scan(self.bytes.get(self.scanned..).unwrap_or_default())?;
+        self.scanned += scanned.bytes;
+        let too_long = if scanned.complete { self.scanned } else { self.bytes.len() } - self.start > COMMAND_BYTES_MAX;
+        if too_long {
+            return Err(ProtocolError::CommandTooLarge(COMMAND_BYTES_MAX));
+        }
+        if !scanned.complete {
+            return Ok(false);
+        }
+        let raw = self.bytes.get(self.start..self.scanned).unwrap_or_default();
+        self.start = self.scanned;
+        if raw.first() == Some(&b'*') {
+            let command = Command { raw, args: decode(raw)? };
+            if !command.args.is_empty() {
+                on_command(&command);
+            }
+        } else if let Some(raw) = inline::as_array(raw)? {
+            on_command(&Command { raw: &raw, args: decode(&raw)? });
+        }
+        Ok(true)
     }
 }
 
@@ -203,6 +200,16 @@ mod tests {
         let expected = vec![vec!["GET", "a"], vec!["SET", "a", "b c"], vec!["PING"]];
         for chunk_bytes in [1, 2, 5, 1000] {
             assert_eq!(commands(stream, chunk_bytes).unwrap(), expected, "chunk size {chunk_bytes}");
+        }
+    }
+
+    #[test]
+    fn each_call_skips_one_empty_command() {
+        for empty in ["\n", " \r\n", "*0\r\n", "*-1\r\n"] {
+            let mut requests = RequestDecoder::default();
+            requests.push(empty.repeat(3).as_bytes());
+            assert_eq!(requests.next(|command| panic!("{command:?}")), Ok(true));
+            assert_eq!(requests.waiting_bytes(), 2 * empty.len());
         }
     }
 

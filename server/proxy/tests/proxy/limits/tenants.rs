@@ -67,7 +67,7 @@ fn request(client: &mut Client, words: &[&str]) -> String {
 fn client_without_a_login_gets_a_bounded_number_of_replies() {
     let secured = Secured::start(&[]);
     let [mut user] = secured.clients("write");
-    let lines = ["x\r\n", "RESET\r\n", "AUTH x\r\n", "*1\r\n$4\r\nPING\r\n"].repeat(4);
+    let lines = ["x\r\n", "RESET\r\n", "AUTH x\r\n", "*1\r\n$4\r\nPING\r\n", "\n", "*0\r\n"].repeat(4);
     let mut strangers = Vec::new();
     for line in &lines {
         let mut stranger = secured.proxy.connect();
@@ -80,6 +80,21 @@ fn client_without_a_login_gets_a_bounded_number_of_replies() {
         assert!(secured.proxy.metric("kvproxy_commands_total ") < 4000.0);
         secured.disconnects("protocol") == lines.len()
     });
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn connections_of_one_token_share_a_time_slice() {
+    let secured = Secured::start(&[]);
+    let [mut user] = secured.clients("write");
+    let mut hogs: [Client; 300] = secured.clients("monitor");
+    let line = "x ".repeat(30_000);
+    secured.send_all(&mut hogs, &line);
+    hogs.iter_mut().for_each(|hog| hog.0.set_nonblocking(true).unwrap());
+    hogs.iter_mut().for_each(|hog| hog.send(b"\n"));
+    user.assert_reply("PING", "+PONG\r\n");
+    let answered = hogs.iter().filter(|hog| hog.0.peek(&mut [0]).is_ok()).count();
+    assert!(answered < hogs.len() / 3, "the call has waited for {answered} costly commands");
 }
 
 #[test]
@@ -103,14 +118,18 @@ fn endless_scripts_leave_threads_for_other_scripts() {
     let [mut user] = secured.clients("write");
     let [mut same_token, mut hogs @ ..] = secured.clients::<65>("monitor");
     secured.send_all(&mut hogs, ENDLESS);
+    // A script with a large value skips the run on the worker, so it would overtake those that have only been read.
+    let count_ended = || secured.proxy.metric("kvproxy_errors_total{kind=\"other\"}");
+    let count_timeouts = || secured.proxy.metric("kvproxy_errors_total{kind=\"notapplied\"}");
+    wait_until("an endless script has reached the full limits", || count_ended() > 0.0);
     for bytes in [100_000, 2 << 20] {
         let script = "return redis.call('set', KEYS[1], ARGV[1])";
         assert_eq!(request(&mut user, &["EVAL", script, "1", "k", &"x".repeat(bytes)]), "+OK");
     }
+    let ended = count_ended() + count_timeouts();
+    assert!(ended < 32.0, "the scripts have waited for {ended} endless ones");
     user.assert_reply("EVAL 'for _ = 1, 1e6 do end return 1' 0", ":1\r\n");
     assert_eq!(request(&mut same_token, &["EVAL", "return #ARGV[1]", "0", &"x".repeat(100_000)]), ":100000");
-    let ended = secured.proxy.metric("kvproxy_errors_total{kind=\"other\"}");
-    assert!(ended < 32.0, "the scripts have waited for {ended} endless ones");
 }
 
 #[test]
@@ -127,6 +146,19 @@ fn connections_of_a_revoked_token_end_in_every_state() {
     assert!(received[0].starts_with("-NOAUTH "), "{received:?}");
     wait_until("the proxy has counted the connections", || secured.disconnects("revoked") == received.len());
     user.assert_reply("SET k 1", "+OK\r\n");
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn scripts_before_a_logout_end_with_their_token() {
+    let secured = Secured::start(&[]);
+    let mut clients: [Client; 1] = secured.clients("monitor");
+    // `DBSIZE` keeps the last script from running beside the earlier ones.
+    let input = format!("{}DBSIZE\r\nEVAL 'return 7' 0\r\nRESET\r\nQUIT\r\n", ENDLESS.repeat(30));
+    secured.send_all(&mut clients, &input);
+    secured.admin(Command::RevokeToken { name: "monitor".into(), force: false });
+    let received = clients[0].read_to_end();
+    assert!(received.contains("+RESET") && !received.contains(":7\r\n"), "{received}");
 }
 
 #[test]
