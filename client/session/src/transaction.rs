@@ -13,6 +13,7 @@
 mod ending;
 mod footprint;
 mod own_writes;
+mod scanned;
 mod turn;
 
 pub use ending::{Ending, Verdict};
@@ -29,6 +30,7 @@ use ringkv_wire::limits;
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::transaction::{RangeCondition, RowDigest};
 use ringkv_wire::value::Value;
+use scanned::Scanned;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most bytes of values that the gets of one run return. The run keeps them for repeated gets.
@@ -66,6 +68,7 @@ pub struct Run {
     level: ReadLevel,
     keys: BTreeMap<(KeyspaceId, Bytes), KeyState>,
     ranges: Vec<RangeCondition>,
+    scanned: Scanned,
     required: Vec<(KeyspaceId, Condition)>,
     steps: Vec<(KeyspaceId, Step)>,
     /// The number of conditions and steps of the commit, and the bytes of their keys and values.
@@ -100,6 +103,7 @@ impl Run {
             level: if default_level == ReadLevel::ReadIndex { default_level } else { ReadLevel::Linearizable },
             keys: BTreeMap::new(),
             ranges: Vec::new(),
+            scanned: Scanned::default(),
             required: Vec::new(),
             steps: Vec::new(),
             items: 0,
@@ -230,7 +234,7 @@ impl Run {
             value.map(|value| value.map(row)).map_err(Error::Aborted).transpose()
         });
         let rows = rows.collect();
-        self.add_range(keyspace, range, &stored).and(rows)
+        self.add_range(keyspace, &spec.range, range, &stored).and(rows)
     }
 
     /// Buffers a step. A step that exceeds a limit is dropped, and later gets, scans and [`Run::commit`] fail.
@@ -279,7 +283,13 @@ impl Run {
         limits::TRANSACTION_ROWS_MAX - self.ranges.iter().map(|range| range.rows.count as usize).sum::<usize>()
     }
 
-    fn add_range(&mut self, keyspace: KeyspaceId, range: KeyRange, stored: &[Row]) -> Result<(), Error> {
+    fn add_range(
+        &mut self,
+        keyspace: KeyspaceId,
+        asked: &KeyRange,
+        range: KeyRange,
+        stored: &[Row],
+    ) -> Result<(), Error> {
         let mut rows = RowDigest::default();
         stored.iter().filter(|row| range.contains(&row.key)).for_each(|row| rows.add(&row.key, row.version));
         let condition = RangeCondition { keyspace, range, rows };
@@ -289,6 +299,7 @@ impl Run {
         if self.ranges.len() >= limits::TRANSACTION_RANGES_MAX || rows.count as usize > self.rows_left() {
             return Err(SCANS_TOO_MUCH);
         }
+        self.scanned.add(asked, &condition, stored);
         self.ranges.push(condition);
         Ok(())
     }

@@ -47,8 +47,13 @@ impl Run {
         if self.steps.is_empty() && self.required.is_empty() {
             return Ok(self.validation(conflicts));
         }
+        // The optional condition must not make the commit exceed a limit.
+        self.commit_with(self.row_condition()).or_else(|_| self.commit_with(None))
+    }
+
+    fn commit_with(&self, row_condition: Option<(KeyspaceId, Condition)>) -> Result<Ending, Error> {
         let mut transaction = self.read_conditions();
-        for (keyspace, condition) in &self.required {
+        for (keyspace, condition) in row_condition.iter().chain(&self.required) {
             last_command(&mut transaction, *keyspace).conditions.push(condition.clone());
         }
         for (keyspace, step) in &self.steps {
@@ -56,7 +61,8 @@ impl Run {
         }
         transaction.validate()?;
         let may_write = transaction.commands.iter().any(|(_, command)| command.may_write());
-        Ok(Ending { may_write, ..self.ending(vec![Command::Transaction(Box::new(transaction))]) })
+        let ending = self.ending(vec![Command::Transaction(Box::new(transaction))]);
+        Ok(Ending { may_write, reads: ending.reads + usize::from(row_condition.is_some()), ..ending })
     }
 
     /// Returns the calls that confirm that all reads held at one instant. They write nothing.

@@ -29,8 +29,7 @@ impl Run {
     pub fn footprint(&self) -> Footprint {
         let valid = self.keys.iter().filter(|((_, key), _)| key.len() <= KEY_BYTES_MAX);
         let keys = valid.map(|(id, it)| (id.clone(), Access { is_read: it.read.is_some(), is_written: it.is_written }));
-        let ranges = self.ranges.iter().map(|it| (it.keyspace, it.range.clone()));
-        Footprint { keys: keys.collect(), ranges: ranges.collect() }
+        Footprint { keys: keys.collect(), ranges: self.expected_ranges().collect() }
     }
 }
 

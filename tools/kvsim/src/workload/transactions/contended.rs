@@ -137,7 +137,7 @@ impl Retries<'_> {
     }
 }
 
-/// Runs `body` until it commits. With `is_fixed`, it uses the same keys in each run.
+/// Runs `body` until it commits. With `is_fixed`, it asks for the same keys and ranges in each run.
 pub(super) async fn transact<T>(
     turn: &Turn,
     phase: Phase,
@@ -165,6 +165,15 @@ pub async fn buy(turn: &Turn, phase: Phase, has_order: bool) -> Result<(), Error
     transact(turn, phase, true, body).await
 }
 
+/// Scans up to `limit` keys with `prefix`, as the worker of a queue does. Deletes and returns the first.
+pub async fn dequeue(turn: &Turn, phase: Phase, prefix: &str, limit: u64) -> Result<Option<Bytes>, Error> {
+    let body = async |closure: &mut Closure| {
+        let rows = closure.scan(KeyRange::prefix(prefix), limit, false).await?;
+        Ok(rows.first().map(|row| row.key.clone()).inspect(|key| closure.write(key, Action::Delete)))
+    };
+    transact(turn, phase, true, body).await
+}
+
 /// Runs one random closure.
 pub(crate) async fn play(turn: &Turn, phase: Phase) -> Result<(), Error> {
     let target = cell(turn.rng.below(CELLS));
@@ -180,11 +189,12 @@ pub(crate) async fn play(turn: &Turn, phase: Phase) -> Result<(), Error> {
         closure.write(&target, Action::Put(turn.unique_value(16)));
         Ok(())
     };
-    match turn.rng.below(8) {
+    match turn.rng.below(9) {
         0 => transact(turn, phase, true, read_all).await,
         1 => transact(turn, phase, true, scan).await,
         2 => transact(turn, phase, false, read_any).await,
         3 | 4 => buy(turn, phase, turn.rng.ratio(1, 2)).await,
+        5 => dequeue(turn, phase, "busy/", 1).await.map(drop),
         _ => lists::play_contended(turn, phase).await,
     }
 }

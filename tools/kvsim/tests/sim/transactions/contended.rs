@@ -1,23 +1,47 @@
 //! Closures on busy keys take turns, and the checks of `--contended` catch a planted bug.
 
 use crate::canaries::api::queries::edit_query;
-use crate::harness::{MS, Setup};
-use futures_util::future::try_join_all;
+use crate::harness::{Harness, MS, Setup};
+use futures_util::future::{join, join_all, try_join_all};
 use kvsim::faults::lasting::LastingFault;
 use kvsim::plan::Options;
 use kvsim::sim::{run, run_with};
-use kvsim::workload::contended::{Phase, buy};
+use kvsim::workload::contended::{Phase, buy, dequeue};
 use kvsim::workload::mix::Turn;
+use kvsim::world::cluster::KEYSPACE;
 use kvsim::world::flaw::{Flaw, always, flawed_runner};
 use kvsim::world::rng::{SimRng, Stream};
+use ringkv_session::{Command, Completion};
 use ringkv_shard::config::StoreLimits;
 use ringkv_wire::frame::Message;
 use ringkv_wire::msg::query::QueryKind;
 use ringkv_wire::transaction::turn::Reservation;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 fn options() -> Options {
     Options { contended: true, transactions: true, no_faults: true, seconds: Some(2), ..Options::default() }
+}
+
+fn start(shards: usize, disk_ms: u64) -> Harness {
+    let harness = Setup { shards, limits: StoreLimits::default(), ..Setup::default() }.start();
+    let cluster = &harness.cluster;
+    for n in 0..3 {
+        let fault = LastingFault::SlowDisk(disk_ms).inject(cluster.clone(), n, 3_600_000 * MS);
+        cluster.exec.spawn(cluster.exec.new_group(), fault);
+    }
+    harness.sleep(20_000);
+    harness
+}
+
+fn new_clients(harness: &Harness, timeout_s: u64) -> [Turn; 4] {
+    [0, 1, 2, 3].map(|number| Turn {
+        caller: harness.new_caller(harness.cluster.net.add_machine()),
+        rng: SimRng::new(number, Stream::Client, 0),
+        workload: Rc::new(harness.cluster.plan.workload.clone()),
+        timeout_ms: timeout_s * 1_000,
+    })
 }
 
 #[test]
@@ -26,19 +50,8 @@ fn buyers_need_two_runs_also_with_slow_disks() {
     // In the last row, a WAL write takes 150 ms. The 2 commits of each of 32 buyers alone thus take about 10 s.
     let rows = [(2, false, 10), (2, true, 10), (100, false, 10), (40, true, 10), (100, true, 20)];
     for (disk_ms, has_order, timeout_s) in rows {
-        let harness = Setup { shards: 4, limits: StoreLimits::default(), ..Setup::default() }.start();
-        let cluster = &harness.cluster;
-        for n in 0..3 {
-            let fault = LastingFault::SlowDisk(disk_ms).inject(cluster.clone(), n, 3_600_000 * MS);
-            cluster.exec.spawn(cluster.exec.new_group(), fault);
-        }
-        harness.sleep(20_000);
-        let clients = [0, 1, 2, 3].map(|number| Turn {
-            caller: harness.new_caller(cluster.net.add_machine()),
-            rng: SimRng::new(number, Stream::Client, 0),
-            workload: Rc::new(cluster.plan.workload.clone()),
-            timeout_ms: timeout_s * 1_000,
-        });
+        let harness = start(4, disk_ms);
+        let clients = new_clients(&harness, timeout_s);
         let runs = harness.run(async move {
             let buyers = clients.iter().cycle().take(32).map(|client| async move {
                 buy(client, Phase::Calm, has_order).await?;
@@ -49,6 +62,47 @@ fn buyers_need_two_runs_also_with_slow_disks() {
         });
         println!("disks of {disk_ms} ms, orders {has_order}: {:.2} runs per commit", runs as f64 / 64.0);
         assert!((65..=134).contains(&runs), "{runs} runs for 64 commits");
+    }
+}
+
+const JOBS: usize = 64;
+
+async fn enqueue(client: &Turn, number: usize) {
+    let put = Command::Put { keyspace: KEYSPACE, key: format!("q/{number:04}").into(), value: client.unique_value(16) };
+    assert!(matches!(client.submit(client.new_call(put)).await, Completion::Write(Ok(_))), "a producer has starved");
+}
+
+/// Makes [`JOBS`] calls that each take a job. Returns the number of different jobs that they got.
+async fn work(clients: &[Turn], workers: usize, producers: usize, limit: u64) -> usize {
+    join_all((0..JOBS).map(|number| enqueue(&clients[0], number))).await;
+    let results = &RefCell::new(Vec::new());
+    let consuming = clients.iter().cycle().take(workers).map(|client| async move {
+        for _ in 0..JOBS / workers {
+            let result = dequeue(client, Phase::Calm, "q/", limit).await;
+            results.borrow_mut().push(result);
+        }
+    });
+    let producing = clients.iter().take(producers).enumerate().map(|(at, client)| async move {
+        for number in (JOBS + at..).step_by(producers).take_while(|_| results.borrow().len() < JOBS) {
+            enqueue(client, number).await;
+            client.sleep_ms(50).await;
+        }
+    });
+    join(join_all(consuming), join_all(producing)).await;
+    BTreeSet::from_iter(results.take().into_iter().flatten().flatten()).len()
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn workers_of_a_queue_on_all_shards_need_two_runs() {
+    let rows = [(16, 32, 2, 0, 1), (16, 16, 20, 2, 1), (32, 16, 20, 2, 1_000)];
+    for row @ (workers, shards, disk_ms, producers, limit) in rows {
+        let harness = start(shards, disk_ms);
+        let clients = new_clients(&harness, 10);
+        let jobs = harness.run(async move { work(&clients, workers, producers, limit).await });
+        let runs = harness.counter("contended_runs");
+        assert_eq!(jobs, JOBS, "each call must get its own job: {row:?}");
+        assert!((65..=134).contains(&runs), "{runs} runs for {JOBS} jobs: {row:?}");
     }
 }
 

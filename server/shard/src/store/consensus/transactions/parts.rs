@@ -205,8 +205,8 @@ fn early_failure(now: Now, state: &ShardState, part: &Part) -> Option<PartResult
     }
     for (number, (keyspace, command)) in part.commands().enumerate() {
         for (at, condition) in command.conditions.iter().enumerate() {
-            let current_version = newer_version(now, state, keyspace, condition);
-            if current_version.is_some() {
+            if let Some(version) = refuting_version(now, state, keyspace, condition) {
+                let current_version = (version > 0).then_some(version);
                 let abort = Abort { reason: AbortReason::ConditionFailed, at: at as u16, current_version, version: 0 };
                 // The coordinator reads only the failure, so the earlier commands need no results.
                 let commands = std::iter::repeat_n(Ok(Bytes::new()), number).chain([Err(abort)]).collect();
@@ -218,18 +218,21 @@ fn early_failure(now: Now, state: &ShardState, part: &Part) -> Option<PartResult
 }
 
 /// Returns the current version of the key of `condition`, if it is in memory and above the required version.
-fn newer_version(now: Now, state: &ShardState, keyspace: KeyspaceId, condition: &Condition) -> Option<u64> {
+/// Returns 0 if a version is required, and the key is known to be absent.
+fn refuting_version(now: Now, state: &ShardState, keyspace: KeyspaceId, condition: &Condition) -> Option<u64> {
     let expected = match condition.check {
         Check::Version(version) => version,
         Check::Absent => 0,
         _ => return None,
     };
     let mut current = None;
-    state.tree.multi_get_cached([LookupKey::new(keyspace, &condition.key)], |found| {
-        if let Lookup::Found { version, expiry_ms, .. } = found {
+    state.tree.multi_get_cached([LookupKey::new(keyspace, &condition.key)], |found| match found {
+        Lookup::Found { version, expiry_ms, .. } => {
             let is_newer_and_live = version > expected && expiry_ms > state.replica.log_time_now(now);
             current = is_newer_and_live.then_some(version);
         }
+        Lookup::Absent => current = (expected > 0).then_some(0),
+        Lookup::NeedsIo => {}
     });
     // A part that locks the key may have committed already, and the stored version is then outdated too.
     current.filter(|_| !state.replica.transactions.blocks_read(keyspace, &condition.key))
