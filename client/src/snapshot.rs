@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use ringkv_net::unique_id;
-use ringkv_session::snapshot::{Coordinator, PinLevel, PinSpec, RENEW_INTERVAL, SnapshotHandle};
+use ringkv_session::snapshot::{Coordinator, PinLevel, PinSpec, SnapshotHandle};
 use ringkv_session::{Call, Completion, KeyspaceId, ShardId};
 use ringkv_wire::limits::KEY_BYTES_MAX;
 use ringkv_wire::value::ttl_to_ms;
@@ -32,8 +32,8 @@ impl<M: Mode> Client<M> {
     /// Takes a snapshot: the state of all keys at one instant between the start and the end of this call.
     ///
     /// It covers the client's keyspace, and the others of its pool. Taking it pauses the writes of the whole pool for
-    /// about one commit and one round trip, and for at most 500 ms. No write fails. **Snapshots are therefore meant
-    /// for rare jobs**, such as reports and audits. At most 8 can be open in a pool.
+    /// about one commit and one round trip, and for at most 500 ms plus 64 ms per 1,024 shards. No write fails.
+    /// **Snapshots are therefore meant for rare jobs**, such as reports and audits. At most 8 can be open in a pool.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -184,7 +184,7 @@ impl<M: Mode> Snapshot<M> {
     }
 
     /// Ends the snapshot for all its clones, and frees its memory and disk space. A store that does not answer within
-    /// 1 s frees its part later.
+    /// 1 s, or a few seconds in a large cluster, frees its part later.
     ///
     /// # Errors
     /// [`ErrorKind::Closed`] if the client is closed.
@@ -256,9 +256,14 @@ async fn run_or_detach<M: Mode>(client: &Client<M>, calls: Vec<Call>, timeout: D
 /// Renews a snapshot until it is dropped or released, or the client is closed.
 async fn keep_renewing(client: Client, lease: Weak<Lease>) {
     let is_open = |lease: &Arc<Lease>| !lease.is_released.load(Ordering::Relaxed);
-    while let Some(renewals) = lease.upgrade().filter(is_open).map(|lease| lease.handle.renewals()) {
+    for renewal in 0..u64::MAX {
+        let Some(open) = lease.upgrade().filter(is_open) else { return };
+        let renewals = open.handle.renewals();
+        let interval = open.handle.renew_interval(renewal);
+        // The last clone of the snapshot must be able to release it meanwhile.
+        drop(open);
         let _next_turn_retries = run_all(&client.mode.0, renewals).await;
-        if client.sleep(RENEW_INTERVAL).await.is_err() {
+        if client.sleep(interval).await.is_err() {
             return;
         }
     }

@@ -6,6 +6,7 @@ mod node;
 pub mod placement;
 mod shard;
 pub mod shard_count;
+mod shard_list;
 pub mod size_limits;
 mod split;
 pub mod topology;

@@ -9,6 +9,7 @@ mod disk;
 pub mod host;
 mod measurements;
 mod node;
+mod short;
 mod stalls;
 mod text;
 mod usage;

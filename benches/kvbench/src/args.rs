@@ -8,6 +8,7 @@ use clap::{Parser, ValueEnum};
 use kvbench::{Distribution, LoadMode, Phase, PhaseKind, RateRamp, ThreadConfig, Workload, Ycsb};
 
 use crate::audit_command::AuditCommand;
+use crate::fleet::FleetArgs;
 use crate::help::EXAMPLES;
 use crate::soak::SoakArgs;
 use crate::suite::SuiteArgs;
@@ -201,6 +202,13 @@ pub struct Args {
 pub enum Command {
     Suite(SuiteArgs),
     Soak(SoakArgs),
+    Fleet(FleetArgs),
+    /// Runs some of the hollow nodes of `kvbench fleet`
+    #[command(hide = true)]
+    Hollow {
+        /// The file that describes the nodes.
+        spec: PathBuf,
+    },
     #[command(flatten)]
     Audit(AuditCommand),
 }

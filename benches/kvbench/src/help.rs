@@ -33,6 +33,7 @@ Example: kvbench load mixed --rate 50k
 pub const EXAMPLES: &str = "Examples:
   kvbench suite --svg suite.svg                       start servers, and run the standard benchmarks on them
   kvbench soak --svg soak.svg                         start a cluster, and overwrite 4 GiB in it for 30 minutes
+  kvbench fleet --svg fleet.svg                       run the control plane of 256 nodes on this machine
   kvbench                                             load 100,000 keys into a local node, then read them for 10 s
   kvbench --seeds 10.0.0.1:7400 load get --batch 64   use another cluster, and batches of 64 keys
   kvbench ycsb-a --rate 50k --per-second              run YCSB A at 50,000 keys/s

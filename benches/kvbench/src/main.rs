@@ -22,6 +22,7 @@ use serde_json::Value;
 
 mod args;
 mod audit_command;
+mod fleet;
 mod help;
 mod output;
 mod quorums;
@@ -61,12 +62,14 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the benchmark, the suite, a soak run or a step of an audit. Returns whether it has passed.
+/// Runs the benchmark, the suite, a soak run, a fleet or a step of an audit. Returns whether it has passed.
 fn run_command(args: &Args) -> anyhow::Result<bool> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     match &args.command {
         Some(Command::Suite(args)) => return runtime.block_on(suite::run(args)),
         Some(Command::Soak(args)) => return runtime.block_on(soak::run(args)),
+        Some(Command::Fleet(args)) => return runtime.block_on(fleet::run(args)),
+        Some(Command::Hollow { spec }) => return runtime.block_on(fleet::hollow::run(spec)).map(|()| true),
         Some(Command::Audit(command)) => return runtime.block_on(audit_command::run(command)),
         None => {}
     }

@@ -6,6 +6,7 @@
 pub(crate) mod clock;
 pub(crate) mod commands;
 pub(crate) mod eviction;
+pub(crate) mod fan_out;
 pub(crate) mod usage;
 
 use std::time::Duration;
@@ -24,6 +25,8 @@ use crate::{AdminError, Builder, ClusterMap, StoreId};
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The most nodes of the map that stand in for seeds which stop answering.
 const FALLBACKS_MAX: usize = 8;
+/// The number of shards for which a wait pauses for one more interval.
+const SHARDS_PER_INTERVAL: usize = 4_096;
 
 /// A handle for administering one cluster.
 ///
@@ -127,6 +130,12 @@ impl Admin {
     #[doc(hidden)]
     pub async fn store_map(&self, map: &ClusterMap, store: StoreId) -> Result<ClusterMap, String> {
         self.ask_store(map, store, |to| admin::fetch_store_map(&self.dialer, to, map.cluster, store)).await
+    }
+
+    /// Returns the pause between two polls whose cost grows with the map. A small cluster gets `shortest`.
+    #[doc(hidden)]
+    pub fn poll_interval(&self, shortest: Duration) -> Duration {
+        shortest.saturating_mul(1 + (self.map.shards.len() / SHARDS_PER_INTERVAL) as u32)
     }
 
     /// Returns the addresses to try, in cyclic order from the contact. The seeds are among them, because the addresses

@@ -14,7 +14,7 @@ mod shards;
 mod space;
 mod stalls;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::UNIX_EPOCH;
 
 use futures_util::future::join_all;
@@ -23,6 +23,7 @@ use ringkv_net::admin::fetch_map;
 use ringkv_wire::access::Right;
 use ringkv_wire::address::Address;
 use ringkv_wire::msg::admin::PlanReport;
+use ringkv_wire::msg::client::StatusRequest;
 use ringkv_wire::ring::topology::NodeInfo;
 use ringkv_wire::store_status::host::Facts;
 use tokio::time::timeout;
@@ -78,6 +79,16 @@ impl Report {
         let subject = Subject::this_machine(facts);
         machine::check(&subject, &mut self.findings);
         self.subjects.push(subject);
+    }
+
+    /// Removes the machines and the observations of all nodes except `nodes`. Findings about shards, racks and the
+    /// whole cluster stay.
+    pub fn keep_nodes(&mut self, nodes: &BTreeSet<NodeId>) {
+        self.subjects.retain(|subject| subject.node.is_none_or(|node| nodes.contains(&node)));
+        for finding in &mut self.findings.all {
+            finding.keep_places(|place| Evidence::node_of(place).is_none_or(|node| nodes.contains(&node)));
+        }
+        self.findings.all.retain(|finding| !finding.evidence.is_empty());
     }
 
     /// Returns the number of machines on which the examined nodes run.
@@ -162,7 +173,7 @@ async fn read_clocks(admin: &Admin, survey: &Survey) -> BTreeMap<NodeId, Offset>
 async fn read_clock(admin: &Admin, map: &ClusterMap, store: StoreId) -> Option<Offset> {
     let wall_ms = || UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64);
     let sent_ms = wall_ms();
-    let json = admin.status_json(map, store).await.ok()?;
+    let json = admin.status_json(map, store, StatusRequest::ShortWithNode).await.ok()?;
     let received_ms = wall_ms();
     Offset::new(sent_ms, parse_status(&json).ok()?.host?.clock.wall_ms, received_ms)
 }

@@ -13,12 +13,13 @@ pub(crate) mod eventual;
 mod locks;
 mod notes;
 mod partitions;
+mod stores;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringkv_wire::eventual::status::ReplicaStatus;
-use ringkv_wire::ring::topology::{NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
-use ringkv_wire::store_status::{FollowerStatus, GossipState, Role, ShardStatus, StoreStatus};
+use ringkv_wire::ring::topology::{NodeInfo, ReplicaInfo, ReplicaRole, ShardInfo};
+use ringkv_wire::store_status::{FollowerStatus, Role, ShardStatus};
 use serde::Serialize;
 
 use crate::text::names;
@@ -26,9 +27,11 @@ use crate::{ClusterMap, Replies, ShardId, StoreId};
 pub use eventual::undelivered;
 pub use notes::{node_note, notes};
 pub use ringkv_wire::store_status::{Cause, Explanation};
+use stores::Inputs;
+pub use stores::{answers, store_problem};
 
 /// A follower that has not answered its leader for this long is disconnected. It has missed dozens of heartbeats.
-const SILENT_MS_MAX: u64 = 1_000;
+pub(crate) const SILENT_MS_MAX: u64 = 1_000;
 /// A replica is far behind if it exceeds both this lag and [`LAG_MS_MAX`]. Either alone is ordinary: a busy shard
 /// commits 1,000 entries during one slow fsync, and the first write to an idle shard advances log time by hours.
 const LAG_ENTRIES_MAX: u64 = 1_000;
@@ -64,7 +67,7 @@ pub enum Verdict {
 }
 
 /// The health of a cluster, which is part of a [`Survey`](crate::Survey).
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Health {
     /// The meta group.
     pub meta: Option<ShardHealth>,
@@ -72,6 +75,7 @@ pub struct Health {
     pub shards: Vec<ShardHealth>,
     /// The problems, grouped by cause.
     pub problems: BTreeMap<Cause, Problem>,
+    outages: BTreeMap<StoreId, Cause>,
 }
 
 /// The assessment of one shard.
@@ -168,6 +172,11 @@ impl Health {
         problems.into_iter()
     }
 
+    /// Returns the problem that affects all replicas of `store`, if there is one.
+    pub fn store_problem(&self, store: StoreId) -> Option<Cause> {
+        self.outages.get(&store).copied()
+    }
+
     /// Returns the meta group and the data shards.
     pub fn groups(&self) -> impl Iterator<Item = &ShardHealth> {
         self.meta.iter().chain(&self.shards)
@@ -190,9 +199,10 @@ impl Health {
 /// Assesses every shard and store of `map`. A store that is missing from `replies` counts as not answering.
 pub(crate) fn assess(map: &ClusterMap, replies: &Replies) -> Health {
     let mut problems: BTreeMap<Cause, Problem> = BTreeMap::new();
+    let inputs = Inputs::new(map, replies);
     let nodes = map.nodes.iter().filter(|node| answers(node, replies) || map.replica_count(node.id) > 0);
     for store in nodes.flat_map(NodeInfo::store_ids) {
-        if let Some(cause) = store_problem(map, store, replies) {
+        if let Some(cause) = inputs.outage(store) {
             let problem = problems.entry(cause).or_default();
             problem.stores.insert(store);
             let detail = replies.get(&store).and_then(|reply| match reply {
@@ -204,12 +214,17 @@ pub(crate) fn assess(map: &ClusterMap, replies: &Replies) -> Health {
     }
     let parent = |shard: &ShardInfo| map.shard(map.parent_of(shard.id)?);
     let groups = map.serving_shards().map(|shard| match (map.eventual_pool(shard.id), parent(shard)) {
-        (Some(pool), _) => eventual::assess_shard(map, shard, pool, replies, &mut problems),
-        (None, Some(parent)) => assess_child(map, shard, parent, replies, &mut problems),
-        (None, None) => assess_shard(map, shard, replies, &mut problems),
+        (Some(pool), _) => eventual::assess_shard(&inputs, shard, pool, &mut problems),
+        (None, Some(parent)) => assess_child(&inputs, shard, parent, &mut problems),
+        (None, None) => assess_shard(&inputs, shard, &mut problems),
     });
     let (mut meta, shards): (Vec<_>, _) = groups.partition(|shard| shard.id == ShardId::META);
-    let mut health = Health { meta: meta.pop(), shards, problems };
+    // Many shards may name the same silent leader.
+    for problem in problems.values_mut() {
+        let mut seen = BTreeSet::new();
+        problem.details.retain(|detail| seen.insert(detail.clone()));
+    }
+    let mut health = Health { meta: meta.pop(), shards, problems, outages: inputs.outages };
     conditions::add(replies, &mut health);
     // A new leader that cannot commit serves no reads either (Raft §8).
     for shard in health.shards.iter_mut().filter(|shard| shard.state == ShardState::RefusingWrites) {
@@ -224,47 +239,20 @@ pub(crate) fn assess(map: &ClusterMap, replies: &Replies) -> Health {
     health
 }
 
-/// Returns whether any store of `node` has answered.
-pub fn answers(node: &NodeInfo, replies: &Replies) -> bool {
-    node.store_ids().any(|store| replies.get(&store).is_some_and(Result::is_ok))
-}
-
-/// Returns the problem that affects all replicas of a store, if there is one.
-pub fn store_problem(map: &ClusterMap, store: StoreId, replies: &Replies) -> Option<Cause> {
-    match replies.get(&store) {
-        Some(Ok(status)) if status.awaiting_reset => Some(Cause::AwaitingReset),
-        Some(Ok(status)) if status.failed.is_some() => Some(Cause::Failed),
-        Some(Ok(status)) => status.disk_full.then_some(Cause::DiskFull),
-        _ => Some(match map.node(store.node).map(|node| node.state) {
-            Some(NodeState::Dead) => Cause::Dead,
-            Some(NodeState::Replaced | NodeState::Evicted) => Cause::Replaced,
-            // A store that cannot open answers nothing, but its node announces the failure.
-            _ if replies.values().flatten().take(3).any(|status| has_heard_of_failure(status, store)) => Cause::Failed,
-            _ => Cause::NoAnswer,
-        }),
-    }
-}
-
-fn has_heard_of_failure(status: &StoreStatus, store: StoreId) -> bool {
-    let member = status.gossip.iter().flat_map(|view| &view.nodes).find(|member| member.node == store.node);
-    member.is_some_and(|it| it.state == GossipState::Alive && it.failed_stores.contains(&store.store))
-}
-
 /// Assesses a shard whose parent is still splitting. The child's replicas start empty and without a leader, which is no
 /// fault, so the parent's assessment stands in until the child's own is as good.
 fn assess_child(
-    map: &ClusterMap,
+    inputs: &Inputs<'_>,
     child: &ShardInfo,
     parent: &ShardInfo,
-    replies: &Replies,
     problems: &mut BTreeMap<Cause, Problem>,
 ) -> ShardHealth {
-    let [own, inherited] = [child, parent].map(|shard| assess_shard(map, shard, replies, &mut BTreeMap::new()));
+    let [own, inherited] = [child, parent].map(|shard| assess_shard(inputs, shard, &mut BTreeMap::new()));
     let serves = own.state != ShardState::Unavailable;
     if serves && own.state <= inherited.state {
-        return assess_shard(map, child, replies, problems);
+        return assess_shard(inputs, child, problems);
     }
-    let inherited = assess_shard(map, parent, replies, problems);
+    let inherited = assess_shard(inputs, parent, problems);
     // A parent that refuses writes cannot commit the split.
     if !serves && inherited.state > ShardState::UnderReplicated {
         problems.entry(Cause::SplitStuck).or_default().shards.insert(child.id);
@@ -273,13 +261,8 @@ fn assess_child(
     ShardHealth { id: child.id, is_forming: !serves, leader: own.leader, ..inherited }
 }
 
-fn assess_shard(
-    map: &ClusterMap,
-    shard: &ShardInfo,
-    replies: &Replies,
-    problems: &mut BTreeMap<Cause, Problem>,
-) -> ShardHealth {
-    let replicas: Vec<_> = shard.replicas.iter().map(|info| Replica::find(map, shard, info, replies)).collect();
+fn assess_shard(inputs: &Inputs<'_>, shard: &ShardInfo, problems: &mut BTreeMap<Cause, Problem>) -> ShardHealth {
+    let replicas: Vec<_> = shard.replicas.iter().map(|info| Replica::find(inputs, shard, info)).collect();
     let claims = replicas.iter().filter_map(|replica| Some(Leader { replica, status: replica.running()? }));
     let claimant = claims.filter(|claim| claim.status.role == Role::Leader).max_by_key(|claim| claim.status.term);
     let leader = claimant.filter(|leader| is_quorum(leader.status, &replicas, |r| leader.is_followed_by(r)));
@@ -317,7 +300,7 @@ fn assess_shard(
         let role = replica.role;
         health.replicas.push(ReplicaHealth { store, role, votes, lag_entries, eventual: None, problem: cause });
     }
-    let wanted = map.pool(shard.id.pool()).map_or(1, |pool| map.wanted_replicas(pool));
+    let wanted = inputs.wanted_replicas(shard.id);
     if state == ShardState::Available && intact_voters < wanted.into() {
         health.state = ShardState::UnderReplicated;
         cause = health.replicas.iter().all(|replica| replica.problem.is_none()).then_some(Cause::TooFewReplicas);
@@ -328,7 +311,7 @@ fn assess_shard(
     if let Some(cause) = cause {
         let problem = problems.entry(cause).or_default();
         problem.shards.insert(shard.id);
-        problem.details.extend(silent_leader(&replicas).filter(|detail| !problem.details.contains(detail)));
+        problem.details.extend(silent_leader(&replicas));
     }
     health
 }
@@ -381,18 +364,19 @@ struct Replica<'a> {
 }
 
 impl<'a> Replica<'a> {
-    fn find(map: &ClusterMap, shard: &ShardInfo, info: &ReplicaInfo, replies: &'a Replies) -> Replica<'a> {
+    fn find(inputs: &Inputs<'a>, shard: &ShardInfo, info: &ReplicaInfo) -> Replica<'a> {
         let id = info.store;
-        let hosted = replies.get(&id).into_iter().flatten().flat_map(|store| &store.shards);
+        let reply = inputs.replies.get(&id);
+        let hosted = reply.into_iter().flatten().flat_map(|store| &store.shards);
         let mut hosted = hosted.filter(|status| status.shard == shard.id && status.replica == info.id);
-        let mut conditions = replies.get(&id).into_iter().flatten().flat_map(|store| &store.conditions);
+        let mut conditions = reply.into_iter().flatten().flat_map(|store| &store.conditions);
         let diverged = conditions.find(|it| it.cause == Cause::Diverged && it.shards.contains(&shard.id));
-        let of_store = diverged.map(|condition| condition.cause).or_else(|| store_problem(map, id, replies));
+        let of_store = diverged.map(|condition| condition.cause).or_else(|| inputs.outage(id));
         Replica {
             id,
             role: info.role,
             replaces_lost: shard.replicas.iter().any(|other| other.store == id && other.id < info.id),
-            outage: if map.is_lost(info) { Some(Cause::Lost) } else { of_store },
+            outage: if inputs.map.is_lost(info) { Some(Cause::Lost) } else { of_store },
             status: hosted.next(),
         }
     }

@@ -42,7 +42,7 @@ extern crate self as ringkv_admin;
 
 pub use admin::Admin;
 pub use admin::clock::{ClockSteps, ClusterClock};
-pub use admin::commands::{KeyspaceOptions, find_node};
+pub use admin::commands::{KeyspaceOptions, find_node, find_rack};
 pub use admin::eviction::EvictOptions;
 pub use admin::usage::KeyspaceUsage;
 pub use builder::Builder;
@@ -52,5 +52,5 @@ pub use ringkv_net::admin::AdminError;
 pub use ringkv_wire as wire;
 pub use ringkv_wire::ids::{NodeId, ShardId, StoreId};
 pub use ringkv_wire::ring::topology::ClusterMap;
-pub use survey::{NoStatus, Replies, Survey, parse_status};
+pub use survey::{NoStatus, Replies, Survey, overview, parse_status};
 pub use wait::WaitError;

@@ -34,6 +34,22 @@ impl Scene {
         Scene::with_map(ClusterMap::from_members(ClusterId([1; 16]), &nodes, &[], pools))
     }
 
+    /// Returns a healthy cluster with a meta group, in which node `n` is in the rack `z{n % racks}`.
+    pub fn with_racks(nodes: u32, stores: u16, racks: u32, shard_bits: u8) -> Scene {
+        let node = |id: u32| NodeInfo {
+            rack: format!("z{}", id % racks),
+            ..NodeInfo::new(NodeId(id), format!("db{id}:7400").parse().unwrap(), stores)
+        };
+        let meta = PoolInfo { id: 0, replicas: 3, shard_bits: 0, eventual: None };
+        let pools = [meta, PoolInfo { id: 1, shard_bits, ..meta }];
+        Scene::with_map(ClusterMap::from_members(
+            ClusterId([1; 16]),
+            &Vec::from_iter((1..=nodes).map(node)),
+            &[],
+            &pools,
+        ))
+    }
+
     pub fn with_map(map: ClusterMap) -> Scene {
         let report = |id: StoreId| StoreStatus {
             store: id,

@@ -122,6 +122,20 @@ impl Survey {
         crate::admin::commands::check_members(&self.map, nodes)?;
         Ok(assess(self, &nodes.iter().copied().collect()))
     }
+
+    /// Like [`Survey::can_stop`], for all nodes of `rack` at once.
+    ///
+    /// ```no_run
+    /// # async fn example(admin: &mut ringkv_admin::Admin) -> Result<(), ringkv_admin::AdminError> {
+    /// let may_restart = admin.survey().await?.can_stop_rack("zone-a")?.is_yes();
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`find_rack`](crate::find_rack).
+    pub fn can_stop_rack(&self, rack: &str) -> Result<Answer, AdminError> {
+        self.can_stop(&crate::find_rack(&self.map, rack)?)
+    }
 }
 
 fn assess(survey: &Survey, stopping: &BTreeSet<NodeId>) -> Answer {
@@ -157,10 +171,12 @@ fn unknowns(survey: &Survey) -> Vec<Risk> {
         let description = "The cluster map has changed during the check, so the answer is unknown.";
         add(Danger::MapChanging, description.to_owned(), WAIT);
     }
+    let describing = survey.replies.iter().filter(|(_, it)| it.as_ref().is_ok_and(|it| it.is_stopping().is_some()));
+    let described = BTreeSet::from_iter(describing.map(|(store, _)| store.node));
     // Such a store runs, and may know of a newer map or configuration than the others.
     let unreadable = survey.replies.iter().find_map(|(store, reply)| match reply {
         Err(NoStatus::Unreadable(cause)) => Some((store, cause.as_str())),
-        Ok(report) if report.is_stopping().is_none() => Some((store, "it does not say whether the node is stopping")),
+        Ok(_) if !described.contains(&store.node) => Some((store, "it does not say whether the node is stopping")),
         _ => None,
     });
     if let Some((store, cause)) = unreadable {
@@ -168,6 +184,20 @@ fn unknowns(survey: &Survey) -> Vec<Risk> {
         add(Danger::UnreadableStatus, description, SAME_RELEASE);
     }
     risks
+}
+
+/// Returns the reason why a voter does not count, from a comparison of its report with that of its leader.
+pub(crate) fn voter_problem(survey: &Survey, shard: &ShardHealth, replica: &ReplicaHealth) -> Option<Cause> {
+    let report = |store: StoreId| survey.status(store)?.shard(shard.id);
+    let Some((own, leader)) = report(replica.store).zip(shard.leader.and_then(report)) else {
+        return Some(Cause::Missing);
+    };
+    // A new leader reports recent contact with every follower, even before any has replied.
+    if own.term != leader.term || own.leader.is_none() {
+        return Some(Cause::Disconnected);
+    }
+    let lag_ms = leader.log_time_ms.saturating_sub(own.log_time_ms);
+    (replica.lag_entries.is_none_or(|lag| lag > LAG_ENTRIES_MAX) && lag_ms > LAG_MS_MAX).then_some(Cause::Behind)
 }
 
 /// A set of replicas, some of which must remain.
@@ -318,14 +348,7 @@ impl Stop<'_> {
             // The replica is a learner, and has caught up by the time that its vote is needed.
             return None;
         }
-        let leader = shard.leader.and_then(|store| self.report(shard.id, store));
-        let Some((own, leader)) = self.report(shard.id, replica.store).zip(leader) else { return Some(Cause::Missing) };
-        // A new leader reports recent contact with every follower, even before any has replied.
-        if own.term != leader.term || own.leader.is_none() {
-            return Some(Cause::Disconnected);
-        }
-        let lag_ms = leader.log_time_ms.saturating_sub(own.log_time_ms);
-        (replica.lag_entries.is_none_or(|lag| lag > LAG_ENTRIES_MAX) && lag_ms > LAG_MS_MAX).then_some(Cause::Behind)
+        voter_problem(self.survey, shard, replica)
     }
 
     /// Returns the warnings that do not change the answer, such as undelivered hints.

@@ -1,16 +1,20 @@
 //! The survey of a cluster: its map, the status of every store, and their assessment.
 
+mod fetch;
+pub mod overview;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
-use ringkv_net::admin::fetch_status;
 use ringkv_wire::access::Right;
 use ringkv_wire::store_status::StoreStatus;
 use tokio::time::Instant;
 
-use crate::health::{FORMING_MS_MAX, Health, assess};
-use crate::{Admin, AdminError, ClusterMap, ShardId, StoreId};
+use crate::health::{FORMING_MS_MAX, Health, ReplicaHealth, ShardHealth, ShardState, assess};
+use crate::overview::is_large;
+use crate::stop::voter_problem;
+use crate::{Admin, AdminError, ClusterMap, NodeId, ShardId, StoreId};
+use fetch::Whole;
 
 /// The pause before the stores are asked again, which lets a leadership transfer finish.
 const CONFIRM_DELAY: Duration = Duration::from_millis(250);
@@ -18,8 +22,6 @@ const CONFIRM_DELAY: Duration = Duration::from_millis(250);
 const REPEATS_MAX: usize = 3;
 /// The most newer maps that one survey fetches. The map keeps changing while replicas move.
 const NEWER_MAPS_MAX: usize = 4;
-/// The most stores that are asked at a time.
-pub(crate) const CONNECTIONS_MAX: usize = 256;
 
 /// The status of each store, or the reason why there is none.
 pub type Replies = BTreeMap<StoreId, Result<StoreStatus, NoStatus>>;
@@ -40,7 +42,7 @@ pub enum NoStatus {
 /// # Errors
 /// [`NoStatus::Unreadable`] if a field is missing or invalid. An unknown field is no error.
 pub fn parse_status(json: &str) -> Result<StoreStatus, NoStatus> {
-    serde_json::from_str(json).map_err(|error| NoStatus::Unreadable(error.to_string()))
+    StoreStatus::from_json(json).map_err(|error| NoStatus::Unreadable(error.to_string()))
 }
 
 /// The state of a cluster at one time. [`Admin::survey`] takes one.
@@ -48,7 +50,7 @@ pub fn parse_status(json: &str) -> Result<StoreStatus, NoStatus> {
 pub struct Survey {
     /// The newest map that any store has.
     pub map: ClusterMap,
-    /// What the stores have reported.
+    /// What the stores have reported. Of a node's short reports, only one has `gossip`, `host` and `node_memory`.
     pub replies: Replies,
     /// The assessment of the replies.
     pub health: Health,
@@ -67,7 +69,12 @@ impl Survey {
 
     /// Like [`Admin::survey`], but without the right `monitor`, all stores count as not answering.
     pub async fn take(admin: &Admin) -> Survey {
-        let mut survey = Survey::update(admin, admin.map.clone(), Replies::new()).await;
+        Survey::take_with(admin, Whole::Of(&[])).await
+    }
+
+    async fn take_with(admin: &Admin, whole: Whole<'_>) -> Survey {
+        let mut survey = Survey { map: admin.map.clone(), replies: Replies::new(), health: Health::default() };
+        survey.update(admin, whole).await;
         let forming = |survey: &Survey| -> BTreeSet<ShardId> {
             survey.health.shards.iter().filter(|shard| shard.is_forming).map(|shard| shard.id).collect()
         };
@@ -75,42 +82,96 @@ impl Survey {
         let start = Instant::now();
         while !forming(&survey).is_disjoint(&awaited) && start.elapsed() < Duration::from_millis(FORMING_MS_MAX) {
             tokio::time::sleep(CONFIRM_DELAY).await;
-            survey = Survey::update(admin, survey.map, survey.replies).await;
+            survey.update(admin, whole).await;
         }
         survey.health.mark_stuck(|shard| awaited.contains(&shard));
         survey
     }
 
-    /// Asks the stores that have not failed to answer before.
-    async fn update(admin: &Admin, mut map: ClusterMap, mut replies: Replies) -> Survey {
-        let mut earlier = None;
-        let mut repeats_left = REPEATS_MAX;
+    /// Asks the stores until the assessment is confirmed.
+    async fn update(&mut self, admin: &Admin, whole: Whole<'_>) {
+        let mut repeats = 0;
         let mut maps_left = NEWER_MAPS_MAX;
+        let mut doubtful = self.doubtful_shards();
         loop {
-            let stores = map.stores().filter(|id| replies.get(id).is_none_or(Result::is_ok)).collect();
-            replies.extend(admin.statuses(&map, stores).await);
+            self.ask(admin, whole, doubtful.as_ref()).await;
             if maps_left > 0
-                && let Some(newer) = admin.newer_map(&map, &replies).await
+                && let Some(newer) = admin.newer_map(&self.map, &self.replies).await
             {
                 // The newer map may have removed a node, or may have a new address for one that did not answer.
-                replies.retain(|&store, _| newer.client_address(store) == map.client_address(store));
-                map = newer;
+                self.replies.retain(|&store, _| newer.client_address(store) == self.map.client_address(store));
+                self.map = newer;
                 maps_left -= 1;
                 continue;
             }
-            let health = assess(&map, &replies);
-            if health.is_confirmed_by(earlier.as_ref()) || repeats_left == 0 {
-                return Survey { map, replies, health };
+            let earlier = std::mem::replace(&mut self.health, assess(&self.map, &self.replies));
+            let is_confirmed = self.health.is_confirmed_by((repeats > 0).then_some(&earlier));
+            let earlier_doubtful = std::mem::replace(&mut doubtful, self.doubtful_shards());
+            let is_final = match &doubtful {
+                Some(shards) => shards.is_empty() || (is_confirmed && doubtful == earlier_doubtful),
+                None => is_confirmed,
+            };
+            if is_final || repeats == REPEATS_MAX {
+                return;
             }
-            earlier = Some(health);
-            repeats_left -= 1;
+            repeats += 1;
             tokio::time::sleep(CONFIRM_DELAY).await;
         }
+    }
+
+    /// Asks the stores that have not failed to answer before.
+    ///
+    /// A pass over a large cluster takes seconds, so each would span some other leadership transfer. There, a
+    /// repetition renews only the `doubtful` shards. Their number thus falls, and their reports come closer in time.
+    async fn ask(&mut self, admin: &Admin, whole: Whole<'_>, doubtful: Option<&BTreeSet<ShardId>>) {
+        let stores = self.stores_to_ask(doubtful);
+        for (store, mut reply) in admin.reports(&self.map, stores, whole).await {
+            if let Some(doubtful) = doubtful
+                && let Ok(new) = &mut reply
+                && let Some(Ok(old)) = self.replies.remove(&store)
+            {
+                new.shards.retain(|it| doubtful.contains(&it.shard));
+                new.shards.extend(old.shards.into_iter().filter(|it| !doubtful.contains(&it.shard)));
+            }
+            self.replies.insert(store, reply);
+        }
+    }
+
+    /// Returns the stores that were never asked, and the answering ones that host any of `shards`. `None` means all.
+    fn stores_to_ask(&self, shards: Option<&BTreeSet<ShardId>>) -> Vec<StoreId> {
+        let listed = shards.into_iter().flatten().filter_map(|&id| self.map.shard(id));
+        let hosts = BTreeSet::from_iter(listed.flat_map(|shard| shard.stores()));
+        let is_due = |store: &StoreId| match self.replies.get(store) {
+            Some(reply) => reply.is_ok() && (shards.is_none() || hosts.contains(store)),
+            None => true,
+        };
+        self.map.stores().filter(is_due).collect()
+    }
+
+    /// Returns the doubtful shards and their parents, or `None` if the cluster is small enough to ask for all again.
+    fn doubtful_shards(&self) -> Option<BTreeSet<ShardId>> {
+        let doubtful = self.health.groups().filter(|shard| self.is_doubtful(shard));
+        let with_parents = doubtful.flat_map(|shard| self.map.parent_of(shard.id).into_iter().chain([shard.id]));
+        is_large(&self.map).then(|| with_parents.collect())
+    }
+
+    /// Returns whether `shard` has a problem that may stem from the different times of its reports.
+    fn is_doubtful(&self, shard: &ShardHealth) -> bool {
+        let answers = |it: &ReplicaHealth| self.status(it.store).is_some();
+        let is_faulty =
+            |it: &ReplicaHealth| it.problem.is_some() || (it.votes && voter_problem(self, shard, it).is_some());
+        let is_explained = match shard.state {
+            ShardState::Available => !shard.is_forming,
+            ShardState::UnderReplicated => !shard.is_forming && !shard.replicas.iter().all(answers),
+            ShardState::RefusingWrites | ShardState::Unavailable => false,
+        };
+        !is_explained || shard.replicas.iter().any(|replica| answers(replica) && is_faulty(replica))
     }
 }
 
 impl Admin {
-    /// Fetches the status of all stores and assesses it. The call needs no leader and no majority.
+    /// Fetches the [short report](StoreStatus::into_json) of every store, and assesses them. The call needs no leader
+    /// and no majority, and has at most 256 connections at a time.
     ///
     /// If the replies show a problem, the stores that answered are asked again. Their first replies may span a
     /// leadership transfer, and are a whole timeout old if another store did not answer. If a split has created a shard
@@ -127,19 +188,20 @@ impl Admin {
     /// # Errors
     /// [`AdminError::Denied`] without the right `monitor`. A store that does not answer is part of the result.
     pub async fn survey(&mut self) -> Result<Survey, AdminError> {
-        self.require(Right::Monitor)?;
-        let survey = Survey::take(self).await;
-        self.map = survey.map.clone();
-        Ok(survey)
+        self.survey_with(Whole::Of(&[])).await
     }
 
-    /// Fetches the status of some `stores` of `map` concurrently, in one attempt each.
-    pub async fn statuses(&self, map: &ClusterMap, stores: Vec<StoreId>) -> Replies {
-        let fetch = |store| async move {
-            let json = self.status_json(map, store).await.map_err(NoStatus::NoAnswer);
-            (store, json.and_then(|json| parse_status(&json)))
-        };
-        stream::iter(stores).map(fetch).buffer_unordered(CONNECTIONS_MAX).collect().await
+    /// Like [`Admin::survey`], with the whole reports of `nodes`, or of all nodes if the list is empty. They have all
+    /// counters, and are several times as large.
+    pub async fn survey_in_full(&mut self, nodes: &[NodeId]) -> Result<Survey, AdminError> {
+        self.survey_with(if nodes.is_empty() { Whole::All } else { Whole::Of(nodes) }).await
+    }
+
+    async fn survey_with(&mut self, whole: Whole<'_>) -> Result<Survey, AdminError> {
+        self.require(Right::Monitor)?;
+        let survey = Survey::take_with(self, whole).await;
+        self.map = survey.map.clone();
+        Ok(survey)
     }
 
     /// Fetches the newest map that any of `replies` mentions. Returns `None` if that is `map`, or cannot be fetched.
@@ -148,8 +210,7 @@ impl Admin {
         let (_, store) = newest.filter(|(epoch, _)| *epoch > map.epoch)?;
         self.store_map(map, store).await.ok()
     }
-
-    pub(crate) async fn status_json(&self, map: &ClusterMap, store: StoreId) -> Result<String, String> {
-        self.ask_store(map, store, |to| fetch_status(&self.dialer, to, map.cluster, store)).await
-    }
 }
+
+#[cfg(test)]
+mod tests;

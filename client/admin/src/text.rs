@@ -12,9 +12,10 @@ pub fn count(number: usize, noun: &str) -> String {
 
 /// Joins the first few names, and counts the others.
 pub fn names(items: impl IntoIterator<Item: Display>) -> String {
-    let mut names: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
-    if names.len() > NAMES_MAX {
-        let more = names.split_off(NAMES_MAX).len();
+    let mut items = items.into_iter().fuse();
+    let mut names: Vec<String> = items.by_ref().take(NAMES_MAX).map(|item| item.to_string()).collect();
+    let more = items.count();
+    if more > 0 {
         names.push(format!("and {more} more"));
     }
     names.join(" ")

@@ -36,6 +36,9 @@ pub use verification::Verification;
 /// A longer timeout is shortened to this one, so that a deadline cannot overflow.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
+/// The default pause between two polls.
+const INTERVAL: Duration = Duration::from_millis(250);
+
 /// The reason why a wait has ended before its goal. Commands stay applied, and the work that has started goes on.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WaitError {
@@ -78,7 +81,7 @@ pub trait Goal {
 
     /// Returns the pause between two polls.
     fn interval(&self) -> Duration {
-        Duration::from_millis(250)
+        INTERVAL
     }
 
     /// Checks the goal once, and may send the requests that lead to it. An error ends the wait.
@@ -187,6 +190,10 @@ struct Surveyed<'a, F> {
 impl<F: Fn(&Survey) -> Result<Option<String>, AdminError> + Send> Goal for Surveyed<'_, F> {
     type Output = Survey;
     const FINISHES_POLL: bool = true;
+
+    fn interval(&self) -> Duration {
+        self.admin.poll_interval(INTERVAL)
+    }
 
     async fn poll(&mut self) -> Result<Step<Survey>, AdminError> {
         let survey = self.admin.survey().await?;

@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-/// The time limit of one attempt, including the lookup. A store answers within about 5 s.
+/// The time limit of one attempt, including the lookup. A store answers within 4 to 8 s, by cluster size.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit of one attempt of [`Command::Init`]. The founder may wait 30 s for the other nodes.
 const INIT_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(75);

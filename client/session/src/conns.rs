@@ -13,7 +13,7 @@ use crate::session::Actions;
 use crate::session::eventual::ConnClock;
 use ringkv_wire::frame::Decoder;
 use ringkv_wire::hello::Hello;
-use ringkv_wire::ids::StoreId;
+use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::limits;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -21,6 +21,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 const CONNECTS_MAX: usize = 128;
 /// A connect counts toward [`CONNECTS_MAX`] only for this long, so that silent stores cannot block the others.
 const CONNECT_SLOT_NS: u64 = 100_000_000;
+/// A map request chooses among this many connections.
+const CHOICES_MAX: usize = 256;
 /// A connect takes at most this many attempt timeouts. A longer one would delay the recovery from a network outage.
 pub(crate) const CONNECT_FACTOR_MAX: u64 = 4;
 
@@ -44,6 +46,8 @@ pub(crate) struct Conn {
     pub timeout_ns: u64,
     pub clock: ConnClock,
     pub decoder: Decoder,
+    /// The IDs of the requests in flight, of all kinds and in no order.
+    pub in_flight: Vec<u64>,
     pub requests: usize,
     /// The number of queries, eventual requests and probes in flight, which `requests` does not include.
     pub queries: usize,
@@ -134,13 +138,19 @@ pub(crate) enum ConnState {
 pub(crate) struct Conns {
     pub table: BTreeMap<ConnKey, Conn>,
     pub stores: BTreeMap<StoreId, Reachability>,
-    /// The connections that are not open yet, each with the start of its connect. This and the next two lists keep the
+    /// The connections that are not open yet, each with the start of its connect. This and the next lists keep the
     /// cost of a poll independent of the number of stores.
     connecting: BTreeMap<ConnKey, u64>,
     /// The stores that have extra connections.
     pub with_extra: BTreeSet<StoreId>,
     /// The connections whose `out` is not empty.
     pub with_output: Vec<ConnKey>,
+    /// The connections that were dialed to fetch the map.
+    dialed_as_seeds: BTreeSet<ConnKey>,
+    /// The stores that wait for room to connect. The store number comes first, so that the nodes take turns.
+    queued_dials: BTreeSet<(u16, NodeId)>,
+    /// The stores that may have ceased to be [awaited](Conns::is_awaited) since the last poll.
+    pub changed: Vec<StoreId>,
     /// The time before which no primary connection is dialed, or 0 if there is room for another connect.
     pub dial_from_ns: u64,
     /// The time of the next search for idle connections, or 0 if there are too few connections to need one.
@@ -194,6 +204,7 @@ impl Conns {
             timeout_ns: 0,
             clock: ConnClock::default(),
             decoder,
+            in_flight: Vec::new(),
             requests: 0,
             queries: 0,
             has_probe: false,
@@ -208,6 +219,7 @@ impl Conns {
         };
         self.table.insert(key, conn);
         self.connecting.insert(key, now_ns);
+        self.dialed_as_seeds.extend(store.is_none().then_some(key));
         self.update_dial_limit();
         key
     }
@@ -215,8 +227,39 @@ impl Conns {
     /// Records that the connect of `key` has succeeded or was given up.
     pub fn end_connect(&mut self, key: ConnKey) {
         if self.connecting.remove(&key).is_some() {
+            self.changed.extend(self.table.get(&key).and_then(|conn| conn.store));
             self.update_dial_limit();
         }
+    }
+
+    /// Lets `store` wait for room to connect. A failing store gets only the room that the others leave.
+    pub fn queue_dial(&mut self, store: StoreId) {
+        if !self.is_failing(store) {
+            self.queued_dials.insert((store.store, store.node));
+        }
+    }
+
+    #[inline]
+    pub fn has_queued_dials(&self) -> bool {
+        !self.queued_dials.is_empty()
+    }
+
+    pub fn pop_queued_dial(&mut self) -> Option<StoreId> {
+        self.queued_dials.pop_first().map(|(store, node)| StoreId { node, store })
+    }
+
+    /// Returns whether `store` has not failed, and its connect is queued or in progress.
+    pub fn is_awaited(&self, store: StoreId) -> bool {
+        let is_connecting = match self.stores.get(&store).and_then(|reach| reach.primary) {
+            Some(key) => self.connecting.contains_key(&key),
+            None => self.queued_dials.contains(&(store.store, store.node)),
+        };
+        is_connecting && !self.is_failing(store)
+    }
+
+    /// Iterates over the seed connections that have not joined their store's pool.
+    pub fn seeds(&self) -> impl Iterator<Item = (&ConnKey, &Conn)> {
+        self.dialed_as_seeds.iter().filter_map(|key| self.table.get_key_value(key)).filter(|(_, conn)| conn.is_seed)
     }
 
     fn update_dial_limit(&mut self) {
@@ -267,14 +310,17 @@ impl Conns {
 
     /// Returns a random open connection, chosen by `random`.
     pub fn any_open(&self, random: u64) -> Option<ConnKey> {
-        let open: Vec<ConnKey> = self.table.iter().filter(|(_, c)| c.open).map(|(&k, _)| k).collect();
+        let first = ConnKey(if self.table.len() > CHOICES_MAX { (random >> 16) % self.last_key } else { 0 });
+        let rotated = self.table.range(first..).chain(self.table.range(..first));
+        let open = Vec::from_iter(rotated.filter(|(_, conn)| conn.open).map(|(&key, _)| key).take(CHOICES_MAX));
         open.get((random % open.len().max(1) as u64) as usize).copied()
     }
 
     /// Removes a connection from the table and from its store's pool.
     pub fn remove(&mut self, key: ConnKey) -> Option<Conn> {
-        let conn = self.table.remove(&key)?;
         self.end_connect(key);
+        self.dialed_as_seeds.remove(&key);
+        let conn = self.table.remove(&key)?;
         if let Some((store, reach)) = conn.store.and_then(|store| Some((store, self.stores.get_mut(&store)?))) {
             reach.primary.take_if(|first| *first == key);
             reach.extra.retain(|extra| *extra != key);

@@ -2,7 +2,7 @@
 
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::client::ReadLevel;
-use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -27,11 +27,30 @@ pub struct SessionGroup {
 #[derive(Debug, Default)]
 struct View {
     map: Option<Arc<ClusterMap>>,
-    /// An entry for each serving shard of `map`.
-    seen: Arc<SeenIndexes>,
+    /// An entry for each serving shard of `map` that a session has used, itself or as an ancestor.
+    seen: BTreeMap<ShardId, SeenIndex>,
 }
 
-pub(crate) type SeenIndexes = BTreeMap<ShardId, SeenIndex>;
+impl SessionGroup {
+    fn view(&self) -> MutexGuard<'_, View> {
+        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the index of `shard` that all sessions share.
+    pub(crate) fn seen_index(&self, shard: ShardId) -> SeenIndex {
+        let mut view = self.view();
+        let View { map, seen } = &mut *view;
+        let Some(newer) = map.as_ref().filter(|map| !is_serving(map, shard)) else {
+            return seen.entry(shard).or_default().clone();
+        };
+        // The caller's map is outdated. Each descendant has inherited all that was seen of the shard.
+        newer.serving_within(shard).find_map(|it| seen.get(&it.id)).map(SeenIndex::copy).unwrap_or_default()
+    }
+}
+
+fn is_serving(map: &ClusterMap, shard: ShardId) -> bool {
+    map.shard(shard).is_some_and(ShardInfo::is_serving)
+}
 
 /// The newest state of a shard that the client has seen.
 #[derive(Clone, Debug, Default)]
@@ -96,33 +115,27 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    fn view(&self) -> MutexGuard<'_, View> {
-        self.group.view.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the group's map if its epoch is above `epoch`.
     #[inline]
     pub fn map_after(&self, epoch: u64) -> Option<Arc<ClusterMap>> {
-        if self.group.epoch.load(Relaxed) > epoch { self.view().map.clone() } else { None }
+        if self.group.epoch.load(Relaxed) > epoch { self.group.view().map.clone() } else { None }
     }
 
-    /// Offers `map` to the group. Returns the newest map, with the indexes of its shards.
-    pub fn publish(&self, map: Arc<ClusterMap>) -> (Arc<ClusterMap>, Arc<SeenIndexes>) {
-        let mut view = self.view();
+    /// Offers `map` to the group. Returns the newest map.
+    pub fn publish(&self, map: Arc<ClusterMap>) -> Arc<ClusterMap> {
+        let mut view = self.group.view();
         if let Some(known) = view.map.as_ref().filter(|known| known.cluster != map.cluster || known.epoch >= map.epoch)
         {
-            return (known.clone(), view.seen.clone());
+            return known.clone();
         }
         // A new shard goes on from the index of the ancestor that has served until now.
-        let inherit = |id: ShardId| {
-            let ancestor = id.ancestors(map.shard_bits(id)).find_map(|id| view.seen.get(&id));
-            ancestor.map(SeenIndex::copy).unwrap_or_default()
-        };
-        let serving = map.shards.iter().filter(|shard| shard.is_serving()).map(|shard| shard.id);
-        let seen = serving.map(|id| (id, view.seen.get(&id).cloned().unwrap_or_else(|| inherit(id)))).collect();
-        *view = View { map: Some(map.clone()), seen: Arc::new(seen) };
+        let ended = Vec::from_iter(view.seen.extract_if(.., |&shard, _| !is_serving(&map, shard)));
+        for (shard, seen) in ended {
+            view.seen.extend(map.serving_within(shard).map(|it| (it.id, seen.copy())));
+        }
+        view.map = Some(map.clone());
         self.group.epoch.store(map.epoch, Relaxed);
-        (map, view.seen.clone())
+        map
     }
 
     /// Tells the group the memory of this session's small and large calls.

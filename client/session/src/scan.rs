@@ -4,6 +4,7 @@
 //! to [`ScanMerge::on_reply`]. The merge does not track queries in flight. A query that fails or is cancelled therefore
 //! needs no report: the next step asks for it again.
 
+mod backlog;
 mod cursor;
 mod eventual;
 mod merged_page;
@@ -17,6 +18,7 @@ pub use token::ScanToken;
 use crate::scope::{RingScope, find_keyspace};
 use crate::snapshot::SnapshotHandle;
 use crate::{Command, Error};
+use backlog::{MERGED_MAX, Parked, Unread};
 use bytes::Bytes;
 use cursor::{Cursor, Rank, near_bound, rest_of, successor};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
@@ -190,8 +192,12 @@ pub struct ScanMerge {
     /// Identifies the scan in its tokens.
     scope: u64,
     ring: RingScope,
-    /// The shards that may have further rows, in ring order.
+    /// The shards that the scan reads now, in ring order. An unordered scan merges the descendants of a shard that it
+    /// has begun, so that one key still marks its position.
     cursors: Vec<Cursor>,
+    /// The other shards that may have further rows: of an ordered scan, and of an unordered one.
+    parked: Parked,
+    unread: Option<Unread>,
     /// The unit of the cursor that has supplied the last row.
     last_unit: ShardId,
     /// The rows of the next page so far, and their memory in bytes.
@@ -225,7 +231,8 @@ impl ScanMerge {
         snapshot: &SnapshotHandle,
         unit: Option<ShardId>,
     ) -> Result<ScanMerge, Error> {
-        let shards = snapshot.shards_to_scan(map, find_keyspace(map, keyspace, &spec.range)?, unit)?;
+        let only = RingScope::new(map, keyspace, &spec.range).ok().and_then(|ring| ring.only);
+        let shards = snapshot.shards_to_scan(map, find_keyspace(map, keyspace, &spec.range)?, unit, only)?;
         ScanMerge::start(map, keyspace, spec, Some((snapshot.id, shards)))
     }
 
@@ -240,30 +247,35 @@ impl ScanMerge {
         }
         let scope = token::scope(map.cluster, keyspace, &spec) ^ pinned.as_ref().map_or(0, |(id, _)| id.0);
         let ring = RingScope::new(map, keyspace, &spec.range)?;
-        let from_start = |shard| Cursor::new(shard, near_bound(&spec.range, spec.reverse));
-        let is_pinned = pinned.is_some();
-        let mut shards = pinned.map_or_else(|| ring.shards(map), |(_, shards)| shards);
-        shards.retain(|&shard| ring.includes(shard));
-        let mut cursors: Vec<_> = shards.iter().copied().map(from_start).collect();
-        cursors.retain(|_| spec.range.end.as_ref() != Some(&spec.range.start));
-        if let Some(token) = &spec.resume {
-            let (unit, last) = token.position(scope, &spec.range).map_err(Error::Scan)?;
-            let after = match spec.reverse {
-                true => Some(Bytes::copy_from_slice(last)).filter(|end| *end > spec.range.start),
-                false => Some(successor(last)).filter(|start| spec.range.contains(start)),
-            };
-            let mut begun = cursors.len();
-            if spec.unordered {
-                if !ring.includes(unit) {
-                    return Err(Error::Scan(ScanError::ForeignToken));
-                }
-                // The scan has finished the ranges before that of the token, and not begun the later ones.
-                shards.retain(|&shard| ring.start(shard) > ring.start(unit));
-                let later = if is_pinned { shards } else { ring.shards_after(map, unit) };
-                cursors = [unit].into_iter().chain(later).map(from_start).collect();
-                begun = 1;
-            }
-            cursors[..begun].iter_mut().for_each(|cursor| cursor.next = after.clone());
+        let resumed = spec.resume.as_ref().map(|token| token.position(scope, &spec.range));
+        let resumed = resumed.transpose().map_err(Error::Scan)?;
+        let next = match resumed {
+            None => Some(near_bound(&spec.range, spec.reverse)),
+            Some((_, last)) if spec.reverse => Some(Bytes::copy_from_slice(last)).filter(|end| *end > spec.range.start),
+            Some((_, last)) => Some(successor(last)).filter(|start| spec.range.contains(start)),
+        };
+        // An unordered scan has finished the ranges before that of the token, and not begun the later ones.
+        let begun = resumed.map(|(unit, _)| unit).filter(|_| spec.unordered);
+        if begun.is_some_and(|unit| !ring.includes(unit)) {
+            return Err(Error::Scan(ScanError::ForeignToken));
+        }
+        let mut given = pinned.map(|(_, shards)| shards).or_else(|| (!spec.unordered).then(|| ring.shards(map)));
+        if spec.range.end.as_ref() == Some(&spec.range.start) {
+            given = Some(Vec::new());
+        }
+        if let Some(shards) = &mut given {
+            shards.retain(|&it| ring.includes(it) && begun.is_none_or(|unit| ring.start(it) > ring.start(unit)));
+        }
+        let first = given.take_if(|_| !spec.unordered).unwrap_or_else(|| Vec::from_iter(begun));
+        let mut cursors = Vec::from_iter(first.into_iter().map(|shard| Cursor::new(shard, Bytes::new())));
+        cursors.iter_mut().for_each(|cursor| cursor.next = next.clone());
+        let unread = spec.unordered.then(|| match given {
+            Some(shards) => Unread::Given(shards.into_iter()),
+            None => Unread::Listed { shards: map.shards.clone(), previous: begun },
+        });
+        let mut parked = Parked::default();
+        if cursors.len() > MERGED_MAX {
+            parked.exchange(&mut cursors, &ring, spec.reverse);
         }
         Ok(ScanMerge {
             rows_left: spec.limit,
@@ -272,6 +284,8 @@ impl ScanMerge {
             scope,
             ring,
             cursors,
+            parked,
+            unread,
             last_unit: ShardId::default(),
             rows: Vec::new(),
             page_bytes: 0,
@@ -282,11 +296,9 @@ impl ScanMerge {
     /// Returns the next page if it is complete, and otherwise the queries that it needs.
     pub fn step(&mut self) -> ScanStep {
         loop {
-            let before = self.cursors.len();
             self.merge();
             self.cursors.retain(|cursor| cursor.head().is_some());
-            // An unordered scan goes on with the next shard, which may have no keys left after a resume.
-            if self.cursors.len() == before {
+            if !self.change_cursors() {
                 break;
             }
         }
@@ -334,13 +346,20 @@ impl ScanMerge {
         }
     }
 
-    /// Returns the number of leading cursors that the scan reads now. An unordered scan merges the descendants of a
-    /// shard that it has begun, so that one key still marks its position.
-    fn active(&self) -> usize {
-        match self.cursors.first().filter(|_| self.spec.unordered) {
-            Some(first) => self.cursors.iter().take_while(|cursor| cursor.unit == first.unit).count(),
-            None => self.cursors.len(),
+    /// Goes on with other shards, if the next key is in one of them. Returns whether it did.
+    fn change_cursors(&mut self) -> bool {
+        let reverse = self.spec.reverse;
+        if let Some(unread) = &mut self.unread {
+            let next = if self.cursors.is_empty() { unread.pop(&self.ring) } else { None };
+            self.cursors.extend(next.map(|shard| Cursor::new(shard, near_bound(&self.spec.range, reverse))));
+            return next.is_some();
         }
+        let parked = self.parked.first_rank();
+        let is_parked_next = parked.is_some() && self.cursors.iter().all(|cursor| cursor.rank(reverse) > parked);
+        if is_parked_next {
+            self.parked.exchange(&mut self.cursors, &self.ring, reverse);
+        }
+        is_parked_next
     }
 
     /// Returns the number of rows that the current page should have.
@@ -354,7 +373,7 @@ impl ScanMerge {
 
     /// Moves rows to the page, until it is full or a shard must be asked whether it has an earlier key.
     fn merge(&mut self) {
-        if self.is_page_full() || self.cursors[..self.active()].iter().all(|cursor| cursor.rows.is_empty()) {
+        if self.is_page_full() || self.cursors.iter().all(|cursor| cursor.rows.is_empty()) {
             return;
         }
         // The heap borrows the keys, so the rows move only after their order is known.
@@ -363,14 +382,16 @@ impl ScanMerge {
             let rank = Rank::of(cursor.head_after(taken)?, self.spec.reverse);
             Some(Reverse(Head { rank, is_bound: taken == cursor.rows.len(), at, taken }))
         };
-        let mut heads = BinaryHeap::with_capacity(self.active());
-        heads.extend((0..self.active()).filter_map(|at| head(at, 0)));
+        let mut heads = BinaryHeap::with_capacity(self.cursors.len());
+        heads.extend((0..self.cursors.len()).filter_map(|at| head(at, 0)));
         let wanted = self.page_rows() - self.rows.len();
         let mut order = Vec::with_capacity(wanted.min(SCAN_ROWS_MAX as usize));
+        let parked = self.parked.first_rank();
         while order.len() < wanted
             && self.page_bytes < PAGE_BYTES
             && let Some(mut smallest) = heads.peek_mut()
             && let Reverse(Head { at, taken, is_bound: false, .. }) = *smallest
+            && parked.as_ref().is_none_or(|parked| smallest.0.rank <= *parked)
         {
             self.page_bytes += self.cursors[at].rows[taken].bytes() + size_of::<Row>();
             order.push(at);
@@ -386,13 +407,15 @@ impl ScanMerge {
 
     /// Returns the query for the shard that blocks the merge, and those for other shards that are running low.
     fn fetches(&self) -> Vec<Fetch> {
-        let cursors = &self.cursors[..self.active()];
-        let (share_rows, max_rows) = match cursors.len() {
+        let cursors = &self.cursors;
+        let shards = cursors.len() + self.parked.count();
+        let (share_rows, max_rows) = match shards {
             1 => (self.page_rows() - self.rows.len(), self.page_rows() - self.rows.len()),
-            shards => (share(self.page_rows(), shards), self.page_rows()),
+            _ => (share(self.page_rows(), shards), self.page_rows()),
         };
-        let share_bytes = READAHEAD_BYTES / cursors.len();
-        let free_bytes = READAHEAD_BYTES.saturating_sub(cursors.iter().map(|cursor| cursor.bytes).sum());
+        let share_bytes = (READAHEAD_BYTES / shards).max(1);
+        let held_bytes = self.parked.bytes + cursors.iter().map(|cursor| cursor.bytes).sum::<usize>();
+        let free_bytes = READAHEAD_BYTES.saturating_sub(held_bytes);
         let mut waiting = Vec::with_capacity(cursors.len());
         waiting.extend(cursors.iter().filter_map(|cursor| Some((cursor.next.as_ref()?, cursor))));
         let ScanSpec { keys_only, reverse, .. } = self.spec;

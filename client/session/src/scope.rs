@@ -4,7 +4,7 @@ use crate::{Error, Outcome};
 use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::ring::hash::{Routing, key_hash, position};
-use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo};
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, ShardList};
 
 /// The part of the ring that can have keys of one range of one keyspace.
 #[derive(Clone, Copy, Debug)]
@@ -14,7 +14,7 @@ pub(crate) struct RingScope {
     pool: u8,
     shard_bits: u8,
     /// The position of all keys, if they share a routing key.
-    only: Option<Position>,
+    pub only: Option<Position>,
 }
 
 /// Returns the keyspace of a scan or a watch, if it exists and `range` is valid.
@@ -77,17 +77,19 @@ impl RingScope {
         shards
     }
 
-    /// Returns the shards that cover the ring after the end of `shard`, in ring order. `shard` may be newer than `map`.
-    pub fn shards_after(&self, map: &ClusterMap, shard: ShardId) -> Vec<ShardId> {
-        let last = *shard.hash_range(self.shard_bits).end();
-        let mut shards = self.shards(map);
-        // The later parts of a listed ancestor are the upper children on the way down to `shard`.
-        if let Some(depth) = shard.ancestors(self.shard_bits).position(|ancestor| shards.contains(&ancestor)) {
-            shards.extend(shard.ancestors(self.shard_bits).take(depth + 1).flat_map(|parent| self.children(parent)));
+    /// Returns the shard that follows `previous` on the ring, or else the first one, among those that can have keys of
+    /// the range. `previous` may be newer than the `listed` shards.
+    pub fn next_shard(&self, listed: &ShardList, previous: Option<ShardId>) -> Option<ShardId> {
+        let owner = |position| listed.serving_at(self.pool, self.shard_bits, position).map(|shard| shard.id);
+        let Some(previous) = previous else { return owner(self.only.unwrap_or_default()) };
+        let start = previous.hash_range(self.shard_bits).end().0.checked_add(1).map(Position);
+        let start = start.filter(|_| self.only.is_none())?;
+        let mut shard = owner(start)?;
+        // Only a part of a listed ancestor of `previous` is left.
+        while self.start(shard) < start {
+            shard = shard.children(self.shard_bits)?.into_iter().rfind(|&child| self.start(child) <= start)?;
         }
-        shards.retain(|&other| self.start(other) > last);
-        shards.sort_by_key(|&other| self.start(other));
-        shards
+        Some(shard)
     }
 
     /// Returns the children of `shard` that can have keys of the range, in ring order.

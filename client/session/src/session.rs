@@ -129,7 +129,7 @@ impl Session {
             member: Member::default(),
             conns: Conns::new(attempt_timeout_ms * 1_000_000),
             requests: Requests::new(),
-            shards: Shards::new(),
+            shards: Shards::new(config.rack.clone()),
             status_calls: StatusCalls::default(),
             queries: Queries::default(),
             eventual: Eventual::default(),
@@ -391,6 +391,13 @@ impl Session {
         if self.map.due_ns() <= now.boot_ns {
             self.refresh().request_map(now);
         }
+        if self.conns.has_queued_dials() {
+            self.pool().dial_queued(now);
+        }
+        while let Some(store) = self.conns.changed.pop() {
+            self.shards.unpark(store);
+            self.queries.unpark(store);
+        }
         if !self.status_calls.is_empty() {
             self.status().send_waiting(now);
         }
@@ -408,7 +415,7 @@ impl Session {
         if !self.eventual.is_idle() {
             self.eventual_batches().send_queued(now);
         }
-        self.conns.close_idle(&self.member, &self.requests, now);
+        self.conns.close_idle(&self.member, now);
         self.conns.drain_actions(out);
         self.member.report(self.calls.pending_bytes());
     }

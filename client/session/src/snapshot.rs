@@ -15,7 +15,7 @@ use ringkv_wire::msg::pin::PinRequest;
 use ringkv_wire::msg::query::{Query, QueryKind};
 use std::time::Duration;
 
-/// The interval between renewals. It is well below a pin's first lease, because a follower may take its pin late.
+/// The first interval between renewals. It is well below a pin's first lease, because a follower may take its pin late.
 pub const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 /// The timeout of a request that goes to each store, and that not all stores need to answer, ms.
 const STORE_TIMEOUT_MS: u64 = 1_000;

@@ -21,10 +21,12 @@ use tokio::io::{AsyncReadExt, Interest};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-/// Size of a read buffer, chosen to stay below malloc's `mmap` threshold. More space is reserved when less than
-/// [`READ_BYTES_MIN`] is free.
+/// Size of a read buffer, chosen to stay below malloc's `mmap` threshold.
 const READ_BYTES: usize = 64 << 10;
-const READ_BYTES_MIN: usize = 8 << 10;
+/// The size while all reads are short. A client may have thousands of such connections.
+const SMALL_READ_BYTES: usize = 8 << 10;
+/// More space is reserved when less than the buffer's size divided by this is free.
+const READ_ROOM_DIVISOR: usize = 8;
 /// The most buffers in one vectored write.
 const WRITE_PARTS_MAX: usize = 32;
 /// The connection is closed when its unsent bytes exceed this limit, which is 4 times the session's byte window.
@@ -45,6 +47,8 @@ pub(crate) struct Socket {
     /// Tells the driver that this socket is ready.
     waker: Waker,
     read: BytesMut,
+    /// The size of the next read buffer.
+    read_bytes: usize,
     /// Buffers that the kernel has not accepted yet. `unsent_bytes` is their total length.
     unsent: VecDeque<Bytes>,
     unsent_bytes: usize,
@@ -69,7 +73,8 @@ impl Socket {
 
     fn new(connecting: JoinHandle<()>, waker: Waker) -> Socket {
         let (records, read, unsent) = Default::default();
-        Socket { connecting, stream: None, tls: None, records, waker, read, unsent, unsent_bytes: 0 }
+        let read_bytes = SMALL_READ_BYTES;
+        Socket { connecting, stream: None, tls: None, records, waker, read, read_bytes, unsent, unsent_bytes: 0 }
     }
 
     /// Attaches the connected stream. The caller must then poll [`Socket::receive`] to register for wake-ups.
@@ -152,16 +157,20 @@ impl Socket {
         let Some(stream) = &mut self.stream else { return Poll::Pending };
         // Records that arrived together with the store's hello are no longer in the socket.
         if let Some(tls) = self.tls.as_mut().filter(|_| self.read.capacity() == 0) {
-            self.read.reserve(READ_BYTES);
+            self.read.reserve(self.read_bytes);
             return Poll::Ready(tls.decrypt(&[]));
         }
+        let room_min = self.read_bytes / READ_ROOM_DIVISOR;
         // The start of the buffer is still in the CPU caches, and a reply that is not split there needs no copy.
-        if !self.read.try_reclaim(READ_BYTES) && self.read.capacity() - self.read.len() < READ_BYTES_MIN {
-            self.read.reserve(READ_BYTES);
+        if !self.read.try_reclaim(self.read_bytes) && self.read.capacity() - self.read.len() < room_min {
+            self.read.reserve(self.read_bytes);
         }
         let reading = pin!(stream.read_buf(&mut self.read));
         if ready!(reading.poll(&mut Context::from_waker(&self.waker)))? == 0 {
             return Poll::Ready(Err(io::Error::other("closed by the store")));
+        }
+        if self.read.len() >= room_min {
+            self.read_bytes = READ_BYTES;
         }
         Poll::Ready(match &mut self.tls {
             Some(tls) => tls.decrypt(&self.read).inspect(|_| self.read.clear()),

@@ -5,3 +5,5 @@ pub mod leadership;
 pub mod meta;
 pub mod planner;
 pub mod recovery;
+pub mod reporter;
+pub mod spreading;

@@ -40,6 +40,6 @@ pub mod share;
 pub mod space;
 pub mod transaction;
 
-pub use cluster::{gossip, leadership, meta, planner, recovery};
+pub use cluster::{gossip, leadership, meta, planner, recovery, reporter, spreading};
 pub use integrity::{clock, lineage, verifier};
 pub use replica::{admission, change_log, command, freshness, lock_queue, sessions};

@@ -29,10 +29,12 @@ use crate::supervisor::{Owner, Supervisor};
 use crate::sys::affinity;
 use crate::tls::Tls;
 use crate::watchdog::Watchdog;
+use ringkv_core::spreading;
 use ringkv_net::Dialer;
 use ringkv_process::machine::Machine;
 use ringkv_process::signals::ShutdownSignals;
 use ringkv_shard::config::StoreLimits;
+use ringkv_wire::ring::topology::ClusterMap;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
@@ -98,8 +100,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     tls.iter().try_for_each(|tls| tls.workers().start(stores))?;
 
     let monitor = Monitor::new(&config.name, &dir, stores, memory.clone(), tls.clone(), watchdog.clone());
-    let handshakes_max = limits.handshakes_max;
-    let port = cluster::Port { listener: &listener, handshakes_max, monitor: &monitor, tls: tls.as_ref() };
+    let port = cluster::Port { listener: &listener, limits, map: None, monitor: &monitor, tls: tls.as_ref() };
     let Some(map) = enter_cluster(&mut owner, &config, &runtime, &mut dir, port)? else { return Ok(()) };
     if dir.identity().initialized_stores > 0 {
         runtime.block_on(cluster::refuse_copy(&config, &map, port))?;
@@ -116,6 +117,7 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     warn_if_unoptimized();
     let gossip = crate::gossip::start(runtime.handle(), &config, map.clone(), dir.count_boot(), tls.clone());
     cluster::start_upkeep(runtime.handle(), &config, &dir, &map, tls.as_ref());
+    runtime.spawn(report_descriptor_limit(map.clone(), stores, open_files));
     let facts = SharedFacts::start(runtime.handle(), dir.path(), &probes, &host, &cores, tls.clone());
 
     let (opened_tx, opened_rx) = unbounded_channel();
@@ -145,6 +147,19 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
     let _abort_on_return = is_embedded.then(|| embedded::AbortOnDrop(threads));
     Supervisor { dir, listener, cores, mailboxes, limits, owner, map, gossip, monitor, tls }
         .run(&runtime, opened_rx, exit_rx)
+}
+
+/// Logs the remedy once the cluster has so many stores that their reports would use up `open_files` descriptors.
+async fn report_descriptor_limit(map: SharedMap, stores: u16, open_files: u64) {
+    let needed = |map: &ClusterMap| plan::meta_leader_descriptors(stores, spreading::store_count(map));
+    let mut maps = map.subscribe();
+    if maps.wait_for(|map| spreading::is_large(map) && needed(map) > open_files).await.is_ok() {
+        tracing::warn!(
+            "{open_files} file descriptors are too few to lead the meta group, to which every store connects; raise \
+             `ulimit -n` to {}",
+            (2 * needed(&map.get())).next_power_of_two()
+        );
+    }
 }
 
 /// Binds the port if the data directory is new. A new directory records its store count for good, so a first start must

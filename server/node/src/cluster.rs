@@ -19,11 +19,13 @@ pub use upkeep::start_upkeep;
 use crate::config::{Config, ConfigError, TlsSettings};
 use crate::data_dir::{DataDir, DirError, Identity, Membership, saved_map};
 use crate::error::{Exclusion, NodeError};
+use crate::host::core_thread::ConnLimits;
 use crate::host::listener::{accept_loop, reject};
 use crate::monitor::Monitor;
 use crate::tls::Tls;
 use futures_util::future::try_join_all;
 use lobby::Lobby;
+use ringkv_core::spreading::store_count;
 use ringkv_net::DialError;
 use ringkv_net::Stream;
 use ringkv_pki::KEY_FILE;
@@ -44,8 +46,10 @@ use std::rc::Rc;
 pub struct Port<'a> {
     /// The non-blocking listener.
     pub listener: &'a TcpListener,
-    /// Maximum number of connections without a hello.
-    pub handshakes_max: usize,
+    /// The limits on connections.
+    pub limits: ConnLimits,
+    /// The node's map, once its stores run.
+    pub map: Option<&'a SharedMap>,
     /// Answers the HTTP requests.
     pub monitor: &'a Monitor,
     /// The certificates of a secured node.
@@ -59,7 +63,10 @@ impl Port<'_> {
         let socket = socket.map_err(|source| NodeError::Start { what: "the listener", source })?;
         let tls = self.tls.cloned();
         let serve_http = self.monitor.http_server();
-        tokio::task::spawn_local(accept_loop(socket, self.handshakes_max, tls, on_hello, serve_http));
+        let limits = self.limits;
+        let map = self.map.cloned();
+        let handshakes_max = move || limits.handshakes_for(map.as_ref().map_or(0, |map| store_count(&map.get())));
+        tokio::task::spawn_local(accept_loop(socket, handshakes_max, tls, on_hello, serve_http));
         Ok(())
     }
 }

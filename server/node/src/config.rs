@@ -98,6 +98,8 @@ pub struct Config {
     pub rack: String,
     /// The node's relative share of the replicas. The default is 100.
     pub weight: u16,
+    /// Whether the node hosts only the meta group. Its weight is then 0.
+    pub meta_only: bool,
     /// The local IP address and port to bind. All stores share this port.
     pub listen: SocketAddr,
     /// The address at which others reach this node. The default is `listen`.
@@ -159,6 +161,7 @@ impl Config {
             address: self.advertise.clone(),
             client_address: self.advertise_client.clone(),
             weight: self.weight,
+            meta_only: self.meta_only,
             rack: self.rack.clone(),
             stores,
             versions: (VERSION_MIN, self.max_protocol_version),
@@ -213,11 +216,13 @@ fn apply_flags(flags: Flags, file: file::ConfigFile) -> Result<Config, ConfigErr
     let listen = parse::listen(text(flags.listen, file.listen).as_deref().unwrap_or(DEFAULT_LISTEN))?;
     let advertise =
         text(flags.advertise, file.advertise).map_or(Ok(listen.into()), |a| parse::address("advertise", &a))?;
+    let meta_only = flags.meta_only || file.meta_only == Some(true);
     Ok(Config {
         data_dir: flags.data_dir.or(file.data_dir).unwrap_or_else(|| DEFAULT_DATA_DIR.into()),
         name: text(flags.name, file.name).unwrap_or_else(|| advertise.to_string()),
         rack: text(flags.rack, file.rack).unwrap_or_default(),
-        weight: flags.weight.or(file.weight).unwrap_or(DEFAULT_WEIGHT),
+        weight: flags.weight.or(file.weight).unwrap_or(if meta_only { 0 } else { DEFAULT_WEIGHT }),
+        meta_only,
         listen,
         advertise,
         advertise_client: text(flags.advertise_client, file.advertise_client)

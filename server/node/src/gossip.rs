@@ -4,7 +4,6 @@
 //! [`View`]. Serving does not depend on the task, so a failure of gossip is only logged.
 //! `docs/design/failures.md` explains the design.
 
-mod cipher;
 mod names;
 mod view;
 
@@ -15,10 +14,10 @@ use crate::config::Config;
 use crate::data_dir::{DirError, Membership};
 use crate::sys::clock;
 use crate::tls::Tls;
-use cipher::{Cipher, OVERHEAD_BYTES, Rejection};
 use names::Names;
 use ringkv_core::gossip::{Event, Gossip, Identity, Output, State};
 use ringkv_net::Resolver;
+use ringkv_pki::cipher::{Cipher, OVERHEAD_BYTES, Rejection};
 use ringkv_wire::gossip::{Details, StoreSet};
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::limits::DATAGRAM_BYTES_MAX;

@@ -167,6 +167,10 @@ impl Host for NodeHost {
         with_backend!(self, |backend| backend.table.get(id).map_or(0, |conn| conn.backlog_bytes()))
     }
 
+    fn set_cluster_stores(&self, stores: usize) {
+        with_backend!(self, |backend| backend.table.cluster_stores.set(stores));
+    }
+
     fn pause_input(&self, id: ConnId, is_paused: bool) {
         with_backend!(self, |backend| backend.table.get(id).into_iter().for_each(|conn| conn.pause_input(is_paused)));
     }

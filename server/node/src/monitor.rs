@@ -28,7 +28,7 @@ use ringkv_net::Stream;
 use ringkv_shard::host::Transport;
 use ringkv_shard::metrics::{Gauges, Totals};
 use ringkv_wire::ids::{KeyspaceId, NodeId};
-use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, ReplicaRole, ShardInfo};
 use ringkv_wire::store_status::{Cause, Stalls};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -80,6 +80,14 @@ impl Member {
         let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
         replicas.any(|replica| replica.store.node == node && replica.role == ReplicaRole::Staying)
     }
+}
+
+/// Returns the shard and the role of each replica that a store of `node` should host, without a pass over all shards.
+fn replicas_on(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = (&ShardInfo, ReplicaRole)> {
+    let stores = map.node(node).into_iter().flat_map(NodeInfo::store_ids);
+    stores.flat_map(move |store| {
+        map.shards_on(store).filter_map(move |shard| Some((shard, map.replica_on(shard, store)?.role)))
+    })
 }
 
 struct Cache {

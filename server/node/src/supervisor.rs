@@ -209,9 +209,8 @@ impl Supervisor {
     }
 
     fn port(&self) -> Port<'_> {
-        let handshakes_max = self.limits.handshakes_max;
         let tls = self.tls.as_ref();
-        Port { listener: &self.listener, handshakes_max, monitor: &self.monitor, tls }
+        Port { listener: &self.listener, limits: self.limits, map: Some(&self.map), monitor: &self.monitor, tls }
     }
 
     fn dispatcher(&self) -> Dispatcher {

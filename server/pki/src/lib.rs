@@ -7,6 +7,7 @@
 
 mod bundle;
 mod certificate;
+pub mod cipher;
 mod join_token;
 mod member;
 mod trust;

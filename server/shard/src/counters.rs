@@ -193,6 +193,8 @@ counters! {
     failed,
     /// Newer cluster maps that the store has made durable.
     maps_installed,
+    /// Passes over all shards that the store has made as the meta leader.
+    controller_passes,
     /// 1 if a peer has shown that the store has lost writes that it had synced. Otherwise 0.
     rollbacks_detected,
     /// Raft replicas stopped because they differ from the majority of their shard, or are an older copy.

@@ -63,12 +63,11 @@ impl FilePair {
         // The copy that could not be read at the load may be one save ahead.
         self.sequence = self.sequence.saturating_add(2);
         let body = [&self.identity[..], &self.sequence.to_le_bytes(), record].concat();
-        let mut bytes = self.magic.to_vec();
-        bytes.put_u32(body.len() as u32);
-        bytes.put_u32(checksum(&body));
-        bytes.put(&body);
+        let mut header = self.magic.to_vec();
+        header.put_u32(body.len() as u32);
+        header.put_u32(checksum(&body));
         for _ in 0..copies {
-            write(disk, &self.path(self.first), &bytes).await?;
+            write(disk, &self.path(self.first), &header, &body).await?;
             if !self.names_are_durable {
                 disk.sync_dir(split_path(&self.stem).0).await?;
             }
@@ -103,13 +102,14 @@ async fn read<D: Disk>(disk: &D, path: &str) -> Result<Bytes, DiskError> {
     Ok(Bytes::copy_from_slice(&buf[..read?]))
 }
 
-async fn write<D: Disk>(disk: &D, path: &str, bytes: &[u8]) -> Result<(), DiskError> {
+async fn write<D: Disk>(disk: &D, path: &str, header: &[u8], body: &[u8]) -> Result<(), DiskError> {
     let file = match disk.open(path, OpenMode::Write).await {
         Err(DiskError::NotFound { .. }) => disk.open(path, OpenMode::Create).await?,
         opened => opened?,
     };
-    let mut buf = DiskBuf::zeroed(bytes.len());
-    buf[..bytes.len()].copy_from_slice(bytes);
+    let mut buf = DiskBuf::zeroed(header.len() + body.len());
+    buf[..header.len()].copy_from_slice(header);
+    buf[header.len()..][..body.len()].copy_from_slice(body);
     // The file grows early, so that a larger record still fits after the disk has filled up.
     let size = disk.size(&file).await?;
     let needed = buf.len() as u64;

@@ -34,6 +34,7 @@ use cli::{context, shell};
 use cluster_args::ClusterArgs;
 use data::{inspect, kv, scan, watch};
 use manage::{cluster, compact, keyspace, moves, node, plan, repair, split, verify};
+use monitor::scope::Scope;
 use monitor::{dashboard, disk, doctor, ring, status};
 use security::{tls, token};
 
@@ -134,7 +135,12 @@ enum Command {
     ///
     /// The usable space includes the retained WAL and the ballast. With less of it than the low watermark, a node
     /// receives no replicas. With less than the high watermark, replicas leave. At the reserve, writes fail.
-    Disk(ClusterArgs),
+    Disk {
+        #[command(flatten)]
+        scope: Scope,
+        #[command(flatten)]
+        cluster: ClusterArgs,
+    },
     /// Print the writes to a key, a prefix or a range as JSON lines, until Ctrl-C.
     ///
     /// A line has the type `put`, `delete`, `expire` or `cursor`. Pass the last cursor to --cursor to resume without a
@@ -142,7 +148,12 @@ enum Command {
     #[command(after_help = watch::EXIT_CODES)]
     Watch(watch::WatchArgs),
     /// Draw the hash ring, and show each node's share of its positions, replicas and leaders.
-    Ring(ClusterArgs),
+    Ring {
+        #[command(flatten)]
+        scope: Scope,
+        #[command(flatten)]
+        cluster: ClusterArgs,
+    },
     /// Found a cluster, or show and change its settings.
     Cluster(Group<cluster::ClusterCommand>),
     /// Show and rotate the certificates of a secured cluster, or create some for `kvnode --tls-dir`.
@@ -228,8 +239,8 @@ impl Command {
             }) => None,
             Command::Key(command) => Some(&command.target().cluster),
             Command::Status { cluster, .. }
-            | Command::Disk(cluster)
-            | Command::Ring(cluster)
+            | Command::Disk { cluster, .. }
+            | Command::Ring { cluster, .. }
             | Command::Cluster(Group { cluster, .. })
             | Command::Tls(Group { cluster, .. })
             | Command::Keyspace(Group { cluster, .. })
@@ -319,8 +330,8 @@ async fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Status { cluster, sections } => status::show(&cluster, &sections).await,
         Command::Dashboard(args) => dashboard::run(args).await,
         Command::Doctor(args) => doctor::run(args).await,
-        Command::Disk(cluster) => disk::show(&cluster).await,
-        Command::Ring(cluster) => ring::show(&cluster).await,
+        Command::Disk { scope, cluster } => disk::show(&cluster, &scope).await,
+        Command::Ring { scope, cluster } => ring::show(&cluster, &scope).await,
         Command::Cluster(Group { command, cluster }) => cluster::run(command, &cluster).await,
         Command::Tls(Group { command, cluster }) => tls::run(command, &cluster).await,
         Command::Keyspace(Group { command, cluster }) => keyspace::run(command, &cluster).await,

@@ -4,4 +4,5 @@ pub mod dashboard;
 pub mod disk;
 pub mod doctor;
 pub mod ring;
+pub mod scope;
 pub mod status;

@@ -335,6 +335,9 @@ pub struct PlanReport {
     pub running: Vec<MoveReport>,
     /// The moves that have not started, the most urgent first.
     pub pending: Vec<MoveReport>,
+    /// Whether the change is too large for one plan. More moves may be planned once those in `pending` start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
     /// The nodes that have a store which does not report. They receive no replicas.
     pub down: Vec<NodeId>,
     /// The work that cannot be done now, each with its cause and a remedy.

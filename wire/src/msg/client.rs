@@ -615,15 +615,41 @@ pub enum StatusRequest {
     Clock,
     /// The [`Usage`](crate::store_status::Usage) of the keyspaces that the client's token may see.
     Usage,
+    /// The [short report](crate::store_status::StoreStatus::into_json), which needs the grant `monitor`.
+    Short,
+    /// The short report, with the fields that all stores of a node share: `gossip`, `host` and `node_memory`.
+    ShortWithNode,
+    /// The short report, with `load` and `hot_keys`.
+    Traffic,
 }
 
 impl StatusRequest {
+    /// Returns the request with this `body`. An unknown body asks for the whole report, as it does in release 0.2.
+    pub fn decode(body: &[u8]) -> StatusRequest {
+        match body {
+            [1] => StatusRequest::Clock,
+            [2] => StatusRequest::Usage,
+            [3] => StatusRequest::Short,
+            [4] => StatusRequest::ShortWithNode,
+            [5] => StatusRequest::Traffic,
+            _ => StatusRequest::Report,
+        }
+    }
+
+    /// Returns whether the reply has `gossip`, `host` and `node_memory`.
+    pub fn has_node_fields(self) -> bool {
+        matches!(self, StatusRequest::Report | StatusRequest::ShortWithNode)
+    }
+
     /// Returns the body of the request.
     pub fn body(self) -> &'static [u8] {
         match self {
             StatusRequest::Report => &[],
             StatusRequest::Clock => &[1],
             StatusRequest::Usage => &[2],
+            StatusRequest::Short => &[3],
+            StatusRequest::ShortWithNode => &[4],
+            StatusRequest::Traffic => &[5],
         }
     }
 }

@@ -4,7 +4,8 @@
 
 use crate::access::TokenHash;
 use crate::codec::{Put, Reader, WireError, decode_json, encode_json};
-use crate::ids::{ReplicaId, ShardId, StoreId};
+use crate::ids::{ClusterId, ReplicaId, ShardId, StoreId};
+use crate::limits::VERSION;
 use crate::msg::admin::{AdminReply, AdminRequest};
 use crate::ring::topology::{ClusterMap, NodeProfile};
 use crate::store_status::KeyspaceSize;
@@ -126,6 +127,14 @@ impl MetaMessage {
         }
         out.put_u8(JSON);
         encode_json(self, out);
+    }
+
+    /// Returns the epoch of the map in `body` without decoding it. Returns `None` for any other message, and for a map
+    /// of a later protocol version, which may have another layout.
+    pub fn map_epoch(body: &[u8]) -> Option<u64> {
+        let (version, rest) = body.strip_prefix(&[BINARY_MAP])?.split_first_chunk::<2>()?;
+        let epoch = rest.get(size_of::<ClusterId>()..)?.first_chunk::<8>()?;
+        (u16::from_le_bytes(*version) <= VERSION).then_some(u64::from_le_bytes(*epoch))
     }
 
     /// Decodes a message, which must take up all of `body`.

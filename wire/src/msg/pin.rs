@@ -8,7 +8,7 @@ use crate::ids::{ShardId, StoreId};
 use crate::msg::scan::ScanRequest;
 use bytes::Bytes;
 
-/// The longest time for which a hold pauses a shard's writes on a fast cluster, ms.
+/// The longest time for which a hold pauses a shard's writes on a small and fast cluster, ms.
 pub const HOLD_MS: u64 = 500;
 /// The shortest lease of a pin that has not been renewed yet, ms.
 pub const FIRST_LEASE_MS: u32 = 10_000;
@@ -16,6 +16,20 @@ pub const FIRST_LEASE_MS: u32 = 10_000;
 pub const LEASE_MS_MAX: u32 = 3_600_000;
 /// The shard that a renewal names to cover the pins of all shards.
 pub const ALL_SHARDS: ShardId = ShardId::META;
+
+/// Returns the time that a client gets for sending one step to many `shards`, ms: 64 for each full 1,024, up to 3,500.
+pub fn fan_out_ms(shards: usize) -> u64 {
+    (shards as u64 / 1024 * 64).min(3_500)
+}
+
+/// Returns the time after which a hold ends by itself on a fast cluster with this number of `shards`, ms.
+///
+/// ```
+/// assert_eq!([16, 32_768].map(ringkv_wire::msg::pin::hold_ms), [500, 2_548]);
+/// ```
+pub fn hold_ms(shards: usize) -> u64 {
+    HOLD_MS + fan_out_ms(shards)
+}
 
 /// The random number that the pins of one snapshot share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

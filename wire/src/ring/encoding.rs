@@ -32,6 +32,8 @@ const EVENTUAL: u8 = 0x40;
 const LEADERS_OFF: u8 = 0x80;
 /// A flag in the same byte: the node's key follows its resets.
 const HAS_KEY: u8 = 0x40;
+/// A flag in the same byte: the node is meta-only.
+const META_ONLY: u8 = 0x20;
 /// Flags of the map: replica moves are paused, and the last backup's time and the predecessor follow the first index.
 const PAUSED: u8 = 1;
 const HAS_BACKUP: u8 = 0x80;
@@ -66,7 +68,14 @@ impl ClusterMap {
         let mut secret = Vec::new();
         self.encode_private(&mut secret);
         out.put_u16(self.version.min(version));
-        out.put(encoded.get(size_of::<u16>()..encoded.len().saturating_sub(secret.len())).unwrap_or_default());
+        if version < Feature::MetaNodes.version() && self.nodes.iter().any(|node| node.meta_only) {
+            // An older client would reject the flag.
+            let mut older = self.clone();
+            older.nodes.iter_mut().for_each(|node| node.meta_only = false);
+            older.encode_topology(out);
+        } else {
+            out.put(encoded.get(size_of::<u16>()..encoded.len().saturating_sub(secret.len())).unwrap_or_default());
+        }
         let visible = self.security.as_ref().map(|security| Security {
             tokens: own.into_iter().cloned().collect(),
             trust: Trust { revision: security.trust.revision, ..Trust::default() },
@@ -137,7 +146,7 @@ impl ClusterMap {
             nodes: decode_list(&mut r, "nodes", NODE_BYTES_MIN, decode_node)?,
             keyspaces: decode_list(&mut r, "keyspaces", KEYSPACE_BYTES_MIN, decode_keyspace)?,
             pools: decode_list(&mut r, "pools", POOL_BYTES, decode_pool)?,
-            shards: decode_list(&mut r, "shards", SHARD_BYTES_MIN, decode_shard)?,
+            shards: decode_list(&mut r, "shards", SHARD_BYTES_MIN, decode_shard)?.into(),
             security: Security::decode(&mut r)?.map(Arc::new),
             size_limits: SizeLimits::decode(&mut r)?,
         };
@@ -225,7 +234,9 @@ pub(crate) fn put_text(text: &str, out: &mut Vec<u8>) {
 fn put_node(node: &NodeInfo, out: &mut Vec<u8>) {
     out.put_u32(node.id.0);
     out.put_u64(node.incarnation.0);
-    out.put_u8(node.state as u8 | if node.leaders_evicted { LEADERS_OFF } else { 0 } | node.key.map_or(0, |_| HAS_KEY));
+    let leaders_off = if node.leaders_evicted { LEADERS_OFF } else { 0 };
+    let meta_only = if node.meta_only { META_ONLY } else { 0 };
+    out.put_u8(node.state as u8 | leaders_off | meta_only | node.key.map_or(0, |_| HAS_KEY));
     out.put_u16(node.weight);
     out.put_u16(node.stores);
     out.put_u16(node.versions.0);
@@ -291,7 +302,7 @@ pub(crate) fn decode_list<T>(
     decode_item: impl Fn(&mut Reader) -> Result<T, WireError>,
 ) -> Result<Vec<T>, WireError> {
     let count = r.count(what, min_bytes)?;
-    (0..count).map(|_| decode_item(r)).collect()
+    r.items(count, decode_item)
 }
 
 fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {
@@ -300,12 +311,13 @@ fn decode_node(r: &mut Reader) -> Result<NodeInfo, WireError> {
     let id = NodeId(r.u32()?);
     let incarnation = Incarnation(r.u64()?);
     let code = r.u8()?;
-    let state = states.into_iter().find(|&state| state as u8 == code & !(LEADERS_OFF | HAS_KEY));
+    let state = states.into_iter().find(|&state| state as u8 == code & !(LEADERS_OFF | HAS_KEY | META_ONLY));
     Ok(NodeInfo {
         id,
         incarnation,
         state: state.ok_or(WireError::InvalidValue { what: "node state", got: code.into() })?,
         leaders_evicted: code & LEADERS_OFF != 0,
+        meta_only: code & META_ONLY != 0,
         weight: r.u16()?,
         stores: r.u16()?,
         versions: (r.u16()?, r.u16()?),

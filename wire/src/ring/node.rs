@@ -26,6 +26,8 @@ pub struct NodeInfo {
     pub client_address: Option<Address>,
     /// Relative share of the replicas for each store. The standard weight is 100.
     pub weight: u16,
+    /// Whether the node is meant for the meta group. Its weight is 0, so it hosts no data.
+    pub meta_only: bool,
     /// The rack name, or empty for none. The replicas of a shard go to distinct racks where possible.
     pub rack: String,
     /// The number of stores. They are numbered from 0.
@@ -87,6 +89,8 @@ pub struct NodeProfile {
     pub address: Address,
     pub client_address: Option<Address>,
     pub weight: u16,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub meta_only: bool,
     pub rack: String,
     pub stores: u16,
     pub versions: Versions,
@@ -98,13 +102,16 @@ impl NodeProfile {
     /// Checks the profile against the protocol's limits.
     ///
     /// # Errors
-    /// A message for the operator if a name is too long, the store count is out of range, or an address is a wildcard.
+    /// A message for the operator if a name is too long, a number is out of range, or an address is a wildcard.
     pub fn validate(&self) -> Result<(), String> {
         if self.name.is_empty() || self.name.len().max(self.rack.len()) > NAME_BYTES_MAX {
             return Err(format!("a node's name must have 1 to {NAME_BYTES_MAX} bytes, and its rack no more than that"));
         }
         if self.name.chars().chain(self.rack.chars()).any(char::is_control) {
             return Err("a node's name and rack must not contain control characters".into());
+        }
+        if self.meta_only && self.weight > 0 {
+            return Err("a meta-only node hosts no data, so it cannot have a weight; omit one of the two".into());
         }
         if !(1..=STORES_MAX).contains(&self.stores) {
             return Err(format!("a node must have 1 to {STORES_MAX} stores, not {}", self.stores));
@@ -127,15 +134,18 @@ impl NodeInfo {
         let rack = String::new();
         let client_address = None;
         let weight = 100;
+        let meta_only = false;
         let versions = SUPPORTED;
         let key = None;
-        let profile = NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions, key };
+        let profile =
+            NodeProfile { name, incarnation, address, client_address, weight, meta_only, rack, stores, versions, key };
         NodeInfo::from_profile(id, profile)
     }
 
     /// Returns the entry of a node that has just joined.
     pub fn from_profile(id: NodeId, profile: NodeProfile) -> NodeInfo {
-        let NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions, key } = profile;
+        let NodeProfile { name, incarnation, address, client_address, weight, meta_only, rack, stores, versions, key } =
+            profile;
         let state = NodeState::Active;
         let resets = Vec::new();
         NodeInfo {
@@ -146,6 +156,7 @@ impl NodeInfo {
             address,
             client_address,
             weight,
+            meta_only,
             rack,
             stores,
             versions,
@@ -157,9 +168,10 @@ impl NodeInfo {
 
     /// Returns the fields that the node itself states.
     pub fn profile(&self) -> NodeProfile {
-        let NodeInfo { name, incarnation, address, client_address, weight, rack, stores, versions, key, .. } =
-            self.clone();
-        NodeProfile { name, incarnation, address, client_address, weight, rack, stores, versions, key }
+        let NodeInfo {
+            name, incarnation, address, client_address, weight, meta_only, rack, stores, versions, key, ..
+        } = self.clone();
+        NodeProfile { name, incarnation, address, client_address, weight, meta_only, rack, stores, versions, key }
     }
 
     /// Returns the node's relative share of the replicas: the weight of all its stores.

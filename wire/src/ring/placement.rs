@@ -6,12 +6,18 @@
 //! 3. Each replica is assigned to one store of its node, where possible with the same number on all nodes of the shard.
 //! 4. The preferred leaders are spread evenly over the stores.
 
+mod leaders;
+mod paths;
+
+pub use leaders::balance_leaders;
+
 use crate::ids::{NodeId, Position, StoreId};
 use crate::limits;
 use crate::ring::hash::{key_hash, position};
 use crate::ring::topology::{NodeInfo, PoolInfo};
+use paths::{Edge, PathSearch};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BinaryHeap};
 
 /// The hash ring: the virtual nodes (tokens) of all nodes, sorted by position.
 pub struct Ring {
@@ -143,8 +149,14 @@ impl Racks {
     }
 
     /// Returns the number of the rack of `node`. Rack numbers are less than the number of nodes.
+    #[inline]
     pub fn of(&self, node: usize) -> usize {
         self.of_node[node]
+    }
+
+    /// Returns the number of racks.
+    pub fn count(&self) -> usize {
+        self.count
     }
 
     /// Returns the maximum number of replicas of one shard in a rack.
@@ -153,10 +165,17 @@ impl Racks {
     }
 
     /// Returns whether node `add` may join the nodes in `shard`, after node `removed` has left.
+    #[inline]
     pub fn allows(&self, shard: &[usize], removed: Option<usize>, add: usize) -> bool {
+        self.has_vacancy(shard, removed, add) && !shard.contains(&add)
+    }
+
+    /// Returns whether the rack of node `add` may take another replica of `shard`, after node `removed` has left.
+    #[inline]
+    pub fn has_vacancy(&self, shard: &[usize], removed: Option<usize>, add: usize) -> bool {
         let rack = self.of_node[add];
         let in_rack = shard.iter().filter(|&&n| Some(n) != removed && self.of_node[n] == rack).count();
-        !shard.contains(&add) && in_rack < self.max_per_rack
+        in_rack < self.max_per_rack
     }
 }
 
@@ -212,81 +231,97 @@ fn quotas(nodes: &[NodeInfo], racks: &Racks, shards: usize, replicas: usize) -> 
 
 /// Moves replicas from nodes above their quota to nodes below it.
 fn balance_to_quotas(chosen: &mut [Vec<usize>], ring: &Ring, racks: &Racks, quota: &[usize], shard_bits: u8) {
-    let mut load = vec![0usize; quota.len()];
-    chosen.iter().flatten().for_each(|&node| load[node] += 1);
-    for over in 0..quota.len() {
-        // First try direct moves to the next node clockwise that is below its quota. Later replica slots move first, so
-        // a shard tends to keep its first choice.
-        for slot in (0..chosen.first().map_or(0, Vec::len)).rev() {
-            for (range, shard) in chosen.iter_mut().enumerate() {
-                if load[over] <= quota[over] {
-                    break;
-                }
-                if shard[slot] != over {
-                    continue;
-                }
-                let fits = |&n: &usize| load[n] < quota[n] && racks.allows(shard, Some(over), n);
-                if let Some(to) = ring.successors(range_start(range as u32, shard_bits)).find(fits) {
-                    shard[slot] = to;
-                    load[over] -= 1;
-                    load[to] += 1;
-                }
-            }
-        }
-        // Move any remaining excess along an augmenting path. Each edge moves one replica of one shard.
-        while load[over] > quota[over] {
-            let edges = |from: usize| {
-                let mut to = Vec::new();
-                for (range, shard) in chosen.iter().enumerate().filter(|(_, s)| s.contains(&from)) {
-                    to.extend((0..quota.len()).filter(|&n| racks.allows(shard, Some(from), n)).map(|n| (n, range)));
-                }
-                to
-            };
-            let Some(path) = shortest_path(over, edges, |n| load[n] < quota[n]) else {
+    let mut held = vec![Vec::new(); quota.len()];
+    for (range, shard) in chosen.iter().enumerate() {
+        shard.iter().for_each(|&node| held[node].push(range));
+    }
+    let mut placement = Placement { chosen, racks, quota, held };
+    let mut search = PathSearch::new(quota.len());
+    for (over, &limit) in quota.iter().enumerate() {
+        placement.move_directly(over, ring, shard_bits);
+        while placement.held[over].len() > limit {
+            let Some(path) = placement.augmenting_path(over, &mut search) else {
                 unreachable!("the quotas are feasible, so an augmenting path exists")
             };
-            for &(from, to, range) in &path {
-                let slot = chosen[range].iter().position(|&n| n == from);
-                chosen[range][slot.unwrap_or(0)] = to;
-                load[from] -= 1;
-                load[to] += 1;
-            }
+            path.into_iter().for_each(|edge| placement.apply(edge));
         }
     }
-    assert_eq!(load, quota);
+    assert!(placement.held.iter().map(Vec::len).eq(quota.iter().copied()));
 }
 
-/// Finds a shortest path from `start` to a vertex that satisfies `goal`, by breadth-first search.
-///
-/// `edges` returns (neighbor, range index) pairs. The result lists (from, to, range index) steps, last step first.
-fn shortest_path(
-    start: usize,
-    edges: impl Fn(usize) -> Vec<(usize, usize)>,
-    goal: impl Fn(usize) -> bool,
-) -> Option<Vec<(usize, usize, usize)>> {
-    // Most searches end after a few vertices, so the search allocates nothing for the others.
-    let mut parent: BTreeMap<usize, (usize, usize)> = BTreeMap::new();
-    let mut queue = VecDeque::from([start]);
-    while let Some(from) = queue.pop_front() {
-        for (to, range) in edges(from) {
-            if to == start || parent.contains_key(&to) {
-                continue;
+/// The nodes of each shard while they are brought to their quotas.
+struct Placement<'a> {
+    chosen: &'a mut [Vec<usize>],
+    racks: &'a Racks,
+    quota: &'a [usize],
+    /// The range indexes of each node, sorted.
+    held: Vec<Vec<usize>>,
+}
+
+impl Placement<'_> {
+    fn is_below_quota(&self, node: usize) -> bool {
+        self.held[node].len() < self.quota[node]
+    }
+
+    fn apply(&mut self, Edge { from, to, range }: Edge) {
+        let slot = self.chosen[range].iter().position(|&node| node == from);
+        self.chosen[range][slot.unwrap_or(0)] = to;
+        if let Ok(at) = self.held[from].binary_search(&range) {
+            self.held[from].remove(at);
+        }
+        let at = self.held[to].partition_point(|&other| other < range);
+        self.held[to].insert(at, range);
+    }
+
+    /// Moves the excess of `from` to the next nodes clockwise that are below their quotas. Later replica slots move
+    /// first, so a shard tends to keep its first choice.
+    fn move_directly(&mut self, from: usize, ring: &Ring, shard_bits: u8) {
+        if self.held[from].len() <= self.quota[from] {
+            return;
+        }
+        let below = Vec::from_iter((0..self.quota.len()).filter(|&node| self.is_below_quota(node)));
+        let mut ranges = self.held[from].clone();
+        ranges.sort_by_cached_key(|&range| Reverse(self.chosen[range].iter().position(|&node| node == from)));
+        for range in ranges {
+            if self.held[from].len() <= self.quota[from] {
+                return;
             }
-            parent.insert(to, (from, range));
-            if !goal(to) {
-                queue.push_back(to);
-                continue;
+            let fits = |node| self.is_below_quota(node) && self.racks.allows(&self.chosen[range], Some(from), node);
+            // A walk that finds nothing would visit every virtual node.
+            if below.iter().any(|&node| fits(node))
+                && let Some(to) = ring.first_successor(range_start(range as u32, shard_bits), fits)
+            {
+                self.apply(Edge { from, to, range });
             }
-            let mut path = Vec::new();
-            let mut at = to;
-            while let Some(&(from, range)) = parent.get(&at) {
-                path.push((from, at, range));
-                at = from;
-            }
-            return Some(path);
         }
     }
-    None
+
+    /// Returns a shortest path from `start` to a node below its quota. Each edge moves one replica of one shard.
+    fn augmenting_path(&self, start: usize, search: &mut PathSearch) -> Option<Vec<Edge>> {
+        // One check of the rack rule covers all unreached nodes of a rack.
+        let mut unreached = vec![Vec::new(); self.racks.count];
+        (0..self.quota.len()).for_each(|node| unreached[self.racks.of(node)].push(node));
+        let mut reached = Vec::new();
+        search.restart(start);
+        while let Some(from) = search.next_vertex() {
+            for &range in &self.held[from] {
+                let shard = &self.chosen[range];
+                unreached.retain_mut(|nodes| {
+                    if self.racks.has_vacancy(shard, Some(from), nodes[0]) {
+                        reached.extend(nodes.extract_if(.., |node| !shard.contains(node)));
+                    }
+                    !nodes.is_empty()
+                });
+                reached.sort_unstable();
+                for to in reached.drain(..) {
+                    if search.follow(Edge { from, to, range }) && self.is_below_quota(to) {
+                        return Some(search.path_to(to));
+                    }
+                }
+            }
+        }
+        None
+    }
 }
 
 /// Assigns each replica to a store of its node. A shard prefers the same store number on all its nodes, so that a store
@@ -312,53 +347,4 @@ fn assign_stores(chosen: &[Vec<usize>], nodes: &[NodeInfo], pool: u8) -> Vec<Vec
         }
     }
     table.into_iter().map(|stores| stores.into_iter().flatten().collect()).collect()
-}
-
-/// Moves a preferred leader to the front of each shard, so that every store leads `1 / replicas` of the shards that it
-/// hosts, rounded up or down. All shards must have the same number of replicas, at least 1.
-pub fn balance_leaders(table: &mut [Vec<StoreId>]) {
-    let mut load: BTreeMap<StoreId, usize> = BTreeMap::new();
-    table.iter().flatten().for_each(|&store| *load.entry(store).or_default() += 1);
-    let stores: Vec<StoreId> = load.keys().copied().collect();
-    let index: BTreeMap<StoreId, usize> = stores.iter().enumerate().map(|(i, &s)| (s, i)).collect();
-    let replicas = table.first().map_or(1, Vec::len);
-    let min: Vec<usize> = load.values().map(|l| l / replicas).collect();
-    let max: Vec<usize> = load.values().map(|l| l.div_ceil(replicas)).collect();
-    let mut leads = vec![0usize; stores.len()];
-    let mut led: Vec<Vec<usize>> = vec![Vec::new(); stores.len()];
-    for (range, shard) in table.iter().enumerate() {
-        leads[index[&shard[0]]] += 1;
-        led[index[&shard[0]]].push(range);
-    }
-    // Pass 1 brings every store down to its maximum, and pass 2 up to its minimum, along augmenting paths. Both are
-    // feasible, because the fractional assignment of load / replicas to each store satisfies both bounds.
-    for goal_is_min in [false, true] {
-        let mut missing: usize = leads.iter().zip(&min).map(|(leads, min)| min.saturating_sub(*leads)).sum();
-        for start in 0..stores.len() {
-            loop {
-                let done = if goal_is_min { missing == 0 } else { leads[start] <= max[start] };
-                if done || (goal_is_min && leads[start] <= min[start]) {
-                    break;
-                }
-                let edges = |from: usize| {
-                    let ranges = led[from].iter();
-                    ranges
-                        .flat_map(|&range| table[range].iter().skip(1).map(move |s| (range, s)))
-                        .map(|(range, s)| (index[s], range))
-                        .collect()
-                };
-                let goal = |s: usize| if goal_is_min { leads[s] < min[s] } else { leads[s] < max[s] };
-                let Some(path) = shortest_path(start, edges, goal) else { break };
-                missing = missing.saturating_sub(1);
-                for (from, to, range) in path {
-                    let slot = table[range].iter().position(|&s| s == stores[to]).unwrap_or(0);
-                    table[range].swap(0, slot);
-                    led[from].retain(|&a| a != range);
-                    led[to].push(range);
-                    leads[from] -= 1;
-                    leads[to] += 1;
-                }
-            }
-        }
-    }
 }

@@ -5,7 +5,7 @@
 //! cannot collide, so an ID and the pool's `shard_bits` imply the shard's range, parent and children.
 
 use crate::ids::{Position, ShardId};
-use crate::ring::topology::{ClusterMap, ShardInfo, ShardState};
+use crate::ring::topology::{ClusterMap, ShardInfo, ShardList, ShardState};
 use std::ops::RangeInclusive;
 
 /// A shard covers at least 2^-23 of the ring after a split, because a range index has 24 bits.
@@ -73,6 +73,18 @@ impl ShardInfo {
     }
 }
 
+impl ShardList {
+    /// Returns the serving shard that owns `position` in `pool`, which began with 2^`shard_bits` shards.
+    pub fn serving_at(&self, pool: u8, shard_bits: u8, position: Position) -> Option<&ShardInfo> {
+        let shard_bits = shard_bits.min(24);
+        (shard_bits.into()..=DEPTH_MAX.max(shard_bits.into())).find_map(|depth: u32| {
+            let number = ((1 << 32 | u64::from(position.0)) >> (32 - depth)) as u32;
+            let at = self.index_of(ShardId::from_heap_number(pool, shard_bits, number))?;
+            self.get(at).filter(|shard| shard.is_serving())
+        })
+    }
+}
+
 impl ClusterMap {
     /// Returns the `shard_bits` of the pool of `shard`, or 0 if the map has no such pool.
     pub fn shard_bits(&self, shard: ShardId) -> u8 {
@@ -101,10 +113,16 @@ impl ClusterMap {
 
     /// Returns the serving shard of `pool` that owns `position`, or `None` if the map has no such pool.
     pub fn shard_at(&self, pool: u8, position: Position) -> Option<&ShardInfo> {
-        let shard_bits = self.pool(pool)?.shard_bits;
-        (shard_bits.into()..=DEPTH_MAX.max(shard_bits.into())).find_map(|depth: u32| {
-            let number = ((1 << 32 | u64::from(position.0)) >> (32 - depth)) as u32;
-            self.shard(ShardId::from_heap_number(pool, shard_bits, number)).filter(|shard| shard.is_serving())
+        self.shards.serving_at(pool, self.pool(pool)?.shard_bits, position)
+    }
+
+    /// Returns `shard` if it serves, and otherwise its serving descendants in ring order.
+    pub fn serving_within(&self, shard: ShardId) -> impl Iterator<Item = &ShardInfo> {
+        let (first, last) = self.hash_range(shard).into_inner();
+        let owner = self.shard_at(shard.pool(), first).filter(|owner| owner.id == shard || self.has_split(shard));
+        std::iter::successors(owner, move |previous| {
+            let end = *self.hash_range(previous.id).end();
+            if end < last { self.shard_at(shard.pool(), Position(end.0 + 1)) } else { None }
         })
     }
 

@@ -2,6 +2,7 @@
 
 pub use super::node::{NodeInfo, NodeProfile, NodeState, StoreReset};
 pub use super::shard::{ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
+pub use super::shard_list::ShardList;
 
 use crate::access::Security;
 use crate::address::Address;
@@ -58,7 +59,7 @@ pub struct ClusterMap {
     /// The pools, sorted by ID.
     pub pools: Vec<PoolInfo>,
     /// The shards, sorted by ID. A shard that is splitting is listed beside its children.
-    pub shards: Vec<ShardInfo>,
+    pub shards: ShardList,
     /// The tokens and the trust state, if the cluster is secured.
     pub security: Option<Arc<Security>>,
     /// The size limits. A client's copy has only those of the keyspaces whose usage its token may see.
@@ -77,7 +78,7 @@ pub struct ClusterSettings {
     pub paused: bool,
     /// Whether strong shards split without a command. Default: true.
     pub auto_split: bool,
-    /// The size above which a shard splits automatically, bytes. Default: 64 GiB.
+    /// The mean shard size above which a pool splits automatically, bytes. Default: 64 GiB.
     pub split_bytes: u64,
 }
 
@@ -259,7 +260,8 @@ impl ClusterMap {
     ///
     /// The meta group also shrinks when nodes drain, but not below the size of a data shard.
     pub fn wanted_replicas(&self, pool: &PoolInfo) -> u8 {
-        let count = |states: &[NodeState]| self.nodes.iter().filter(|node| states.contains(&node.state)).count();
+        let hosts = || self.nodes.iter().filter(|node| pool.id == META_POOL || !node.meta_only);
+        let count = |states: &[NodeState]| hosts().filter(|node| states.contains(&node.state)).count();
         let mut nodes = count(&[NodeState::Active, NodeState::Dead, NodeState::Draining]);
         if pool.id == META_POOL {
             let data = self.pools.iter().filter(|pool| pool.id != META_POOL).map(|pool| usize::from(pool.replicas));
@@ -362,12 +364,14 @@ impl ClusterMap {
 
     /// Returns the index in [`ClusterMap::shards`] of the shard with this ID.
     pub fn shard_index(&self, id: ShardId) -> Option<usize> {
-        self.shards.binary_search_by_key(&id, |shard| shard.id).ok()
+        self.shards.index_of(id)
     }
 
     /// Returns the node with this ID.
     pub fn node(&self, id: NodeId) -> Option<&NodeInfo> {
-        self.nodes.binary_search_by_key(&id, |n| n.id).ok().and_then(|at| self.nodes.get(at))
+        // The IDs are consecutive until a node is removed.
+        let guess = self.nodes.get(id.0.wrapping_sub(1) as usize).filter(|node| node.id == id);
+        guess.or_else(|| self.nodes.get(self.nodes.binary_search_by_key(&id, |node| node.id).ok()?))
     }
 
     /// Returns the address at which other stores reach `store`, or `None` if the map has no such store.
@@ -403,7 +407,7 @@ impl ClusterMap {
 
     /// Returns the number of replicas that the map lists on `node`, including that of the meta group.
     pub fn replica_count(&self, node: NodeId) -> usize {
-        self.shards.iter().flat_map(ShardInfo::stores).filter(|store| store.node == node).count()
+        self.shards.on_node(node).len()
     }
 
     /// Returns the number of stores of `node` that can receive a joining replica at the same time. They share the
@@ -412,7 +416,7 @@ impl ClusterMap {
         let mut receivers = BTreeSet::new();
         let mut senders = BTreeSet::new();
         let mut has_eventual = false;
-        for shard in self.shards.iter().filter(|shard| shard.state == ShardState::Moving) {
+        for shard in self.shards.on_node(node).filter(|shard| shard.state == ShardState::Moving) {
             for new in shard.replicas.iter().filter(|it| it.role == ReplicaRole::Joining && it.store.node == node) {
                 receivers.insert(new.store);
                 senders.extend(shard.replicas.iter().filter(|it| it.role != ReplicaRole::Joining).map(|it| it.store));
@@ -444,7 +448,7 @@ impl ClusterMap {
 
     /// Returns the shards of which `store` must host a replica.
     pub fn shards_on(&self, store: StoreId) -> impl Iterator<Item = &ShardInfo> {
-        self.shards.iter().filter(move |s| self.replica_on(s, store).is_some())
+        self.shards.on_store(store).filter(move |s| self.replica_on(s, store).is_some())
     }
 
     /// Returns the number of replicas that a change to the map `newer` must copy between nodes: those on a node that

@@ -73,6 +73,10 @@ pub enum Feature {
     DiscardedTrees,
     /// The turns of read-modify-write loops, which add a query and a kind of condition.
     Turns,
+    /// The answers to reports may return over the reporter's connection. Only the version of that connection matters.
+    MetaReplies,
+    /// Meta-only nodes, which add a flag in the cluster map.
+    MetaNodes,
 }
 
 impl Feature {
@@ -80,7 +84,7 @@ impl Feature {
     pub const fn version(self) -> u16 {
         match self {
             Feature::UpdateStamps | Feature::CommitTimes | Feature::RollCall | Feature::DiscardedTrees => 12,
-            Feature::Turns => 12,
+            Feature::Turns | Feature::MetaReplies | Feature::MetaNodes => 12,
             Feature::SizeLimits => 11,
             Feature::BackupTime | Feature::LeaderEviction | Feature::ReadSnapshots | Feature::Transactions => 11,
         }

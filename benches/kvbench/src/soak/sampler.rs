@@ -56,7 +56,7 @@ pub async fn run(
     let mut by_process = BTreeMap::new();
     loop {
         let pids = Vec::from_iter(cluster.borrow().nodes().iter().map(Node::pid));
-        let survey = admin.survey().await?;
+        let survey = admin.survey_in_full(&[]).await?;
         let mut nodes = BTreeMap::new();
         cluster.borrow_mut().check_running()?;
         for node in cluster.borrow().running().filter(|node| pids.contains(&node.pid())) {

@@ -3,5 +3,6 @@
 
 mod arguments;
 mod eventual;
+mod fleet;
 mod memory;
 mod suite;

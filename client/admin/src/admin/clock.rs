@@ -56,7 +56,8 @@ impl Admin {
         let mut replies = Replies::new();
         let mut clocks = Vec::new();
         let nodes = admin.map.nodes.iter().filter(|node| matches!(node.state, NodeState::Active | NodeState::Draining));
-        let requests = Vec::from_iter(nodes.map(|node| admin.statuses(&admin.map, vec![StoreId::new(node.id.0, 0)])));
+        let requests =
+            Vec::from_iter(nodes.map(|node| admin.short_statuses(&admin.map, vec![StoreId::new(node.id.0, 0)])));
         let mut arrivals = stream::iter(requests).buffer_unordered(REQUESTS_MAX);
         while let Some(reply) = arrivals.next().await {
             let times = reply.values().flatten().filter_map(steady_ms);

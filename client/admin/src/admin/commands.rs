@@ -1,5 +1,6 @@
 //! The commands that change keyspaces and nodes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use ringkv_net::redact;
@@ -12,6 +13,8 @@ use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::size_limits::SIZE_LIMIT_BYTES_MIN;
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
 
+use crate::overview::SMALL_NODES_MAX;
+use crate::text::names;
 use crate::{Admin, AdminError, ClusterMap, NodeId};
 
 /// The longest wait for a map with the keyspace that a concurrent caller may have created.
@@ -229,7 +232,29 @@ pub fn find_node<'m>(map: &'m ClusterMap, text: &str) -> Result<&'m NodeInfo, Ad
         _ => ("is ambiguous; give the number of one of these nodes, without its `n`", found),
     };
     let lines = listed.iter().map(|node| format!("\n  {} at {}, {}", node.label(), node.address, node.state));
-    Err(AdminError::Refused(format!("`{text}` {problem}:{}", String::from_iter(lines))))
+    let mut list = String::from_iter(lines.take(SMALL_NODES_MAX));
+    if listed.len() > SMALL_NODES_MAX {
+        list += &format!("\n  and {} more; see `kvctl node list --all`", listed.len() - SMALL_NODES_MAX);
+    }
+    Err(AdminError::Refused(format!("`{text}` {problem}:{list}")))
+}
+
+/// Returns the nodes that were started with `kvnode --rack name`, in the order of their IDs.
+///
+/// # Errors
+/// [`AdminError::Refused`] if there is none. The message lists the racks.
+pub fn find_rack(map: &ClusterMap, name: &str) -> Result<Vec<NodeId>, AdminError> {
+    let in_racks = || map.expected_nodes().filter(|node| !node.rack.is_empty());
+    let nodes = Vec::from_iter(in_racks().filter(|node| node.rack == name).map(|node| node.id));
+    if !nodes.is_empty() {
+        return Ok(nodes);
+    }
+    let racks = BTreeSet::from_iter(in_racks().map(|node| &node.rack));
+    let remedy = match racks.is_empty() {
+        true => "no node was started with --rack, so name the nodes instead".to_owned(),
+        false => format!("the racks are {}", names(racks)),
+    };
+    Err(AdminError::Refused(format!("the cluster has no rack `{name}`; {remedy}")))
 }
 
 /// Refuses a node that `map` does not list.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
 
@@ -10,6 +10,8 @@ use crate::wait::repeat;
 use crate::{Admin, AdminError, NodeId};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The most maps that are fetched at a time. Each may have several MiB.
+const MAPS_MAX: usize = 64;
 
 /// The options of [`Admin::evict`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,7 +77,11 @@ impl Admin {
             map.is_none().then(|| node.clone())
         };
         let members = || self.map.nodes.iter().filter(|node| !node.state.is_obsolete());
-        let lagging = async || join_all(members().map(&lags)).await.into_iter().flatten().collect();
-        repeat(timeout, POLL_INTERVAL, lagging, Vec::is_empty).await
+        let lagging = async || {
+            let requests = Vec::from_iter(members().map(&lags));
+            let results: Vec<_> = stream::iter(requests).buffered(MAPS_MAX).collect().await;
+            Vec::from_iter(results.into_iter().flatten())
+        };
+        repeat(timeout, self.poll_interval(POLL_INTERVAL), lagging, Vec::is_empty).await
     }
 }

@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use futures_util::{StreamExt, stream};
-use ringkv_net::admin::StatusConnection;
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::client::StatusRequest;
 use ringkv_wire::ring::size_limits::may_see_usage;
@@ -13,8 +11,8 @@ use ringkv_wire::ring::topology::KeyspaceInfo;
 use ringkv_wire::store_status::{KeyspaceSize, Usage};
 use tokio::time::{Instant, sleep};
 
-use crate::survey::CONNECTIONS_MAX;
-use crate::{Admin, AdminError, ClusterMap, Replies, StoreId};
+use super::fan_out::ask_all;
+use crate::{Admin, ClusterMap, Replies, StoreId};
 
 /// The longest wait for a store's first measurement.
 const MEASURING_TIMEOUT: Duration = Duration::from_secs(3);
@@ -42,8 +40,9 @@ impl Admin {
     ///
     /// A store measures the keyspaces without a limit only once it has been asked, so a call may wait up to 3 s.
     pub async fn keyspace_usage(&self) -> BTreeMap<KeyspaceId, KeyspaceUsage> {
-        let asked = stream::iter(Vec::from_iter(self.map.stores())).map(|store| self.store_usage(store));
-        let replies: Vec<_> = asked.buffer_unordered(CONNECTIONS_MAX).filter_map(std::future::ready).collect().await;
+        let stores = Vec::from_iter(self.map.stores());
+        let results = ask_all(stores, |store| self.store_usage(store)).await;
+        let replies = Vec::from_iter(results.into_values().flatten());
         let mut all = sum_sizes(&self.map, replies.iter().flat_map(|reply| &reply.sizes));
         for load in replies.iter().flat_map(|reply| &reply.loads) {
             all.entry(load.keyspace).and_modify(|sum| {
@@ -56,17 +55,13 @@ impl Admin {
         all
     }
 
-    async fn store_usage(&self, store: StoreId) -> Option<Usage> {
+    async fn store_usage(&self, store: StoreId) -> Result<Usage, String> {
         let until = Instant::now() + MEASURING_TIMEOUT;
         loop {
-            let deadline = Instant::now() + self.store_timeout;
-            let fetch = |to| async move {
-                let connection = StatusConnection::open(&self.dialer, to, self.map.cluster, store, deadline).await?;
-                Ok::<_, AdminError>(connection.fetch_part(StatusRequest::Usage, deadline).await?.0)
-            };
-            let usage: Usage = serde_json::from_str(&self.ask_store(&self.map, store, fetch).await.ok()?).ok()?;
+            let json = self.status_json(&self.map, store, StatusRequest::Usage).await?;
+            let usage: Usage = serde_json::from_str(&json).map_err(|error| error.to_string())?;
             if !usage.is_measuring || Instant::now() >= until {
-                return Some(usage);
+                return Ok(usage);
             }
             sleep(MEASURING_PAUSE).await;
         }

@@ -9,6 +9,7 @@ use super::finding::Severity::{Error, Note, Warning};
 use super::finding::{Check, Findings};
 use super::machine::Subject;
 use crate::health::{Cause, ShardState, answers, notes};
+use crate::overview::places;
 use crate::text::names;
 use crate::{NoStatus, Survey};
 
@@ -173,7 +174,7 @@ fn health(survey: &Survey, findings: &mut Findings) {
             _ => (cause.explain().description, problem.remedy(cause)),
         };
         let finding = out.add(severity, description, &remedy);
-        for (noun, list) in [("stores", names(&problem.stores)), ("shards", names(&problem.shards))] {
+        for (noun, list) in [("stores", places(&survey.map, &problem.stores)), ("shards", names(&problem.shards))] {
             if !list.is_empty() {
                 finding.on("cluster", format!("{noun} {list}"));
             }

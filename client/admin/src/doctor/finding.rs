@@ -1,9 +1,11 @@
 //! The checks, and their findings. The same problem on several nodes is one finding.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use serde::Serialize;
+
+use crate::NodeId;
 
 /// A group of related questions, and one row of the table. `docs/operate/troubleshooting.md` describes each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -63,6 +65,9 @@ pub struct Finding {
     pub remedy: String,
     /// What was observed, and where.
     pub evidence: Vec<Evidence>,
+    /// The position of each observation in `evidence`, and its places. A finding may have thousands of either.
+    #[serde(skip)]
+    index: BTreeMap<String, (usize, BTreeSet<String>)>,
 }
 
 /// One observation, with all the places at which it was made.
@@ -72,6 +77,13 @@ pub struct Evidence {
     pub on: Vec<String>,
     /// The observation. It may quote text from another machine.
     pub observed: String,
+}
+
+impl Evidence {
+    /// Returns the node of a place such as `n4` or `n4/2`.
+    pub fn node_of(place: &str) -> Option<NodeId> {
+        place.strip_prefix('n')?.split('/').next()?.parse().ok().map(NodeId)
+    }
 }
 
 /// The checks that have run, and their findings.
@@ -113,7 +125,7 @@ impl Reporter<'_> {
             let at = all.partition_point(|f| f.severity > severity || (f.severity == severity && f.check <= check));
             let problem = problem.to_owned();
             let remedy = remedy.to_owned();
-            all.insert(at, Finding { check, severity, problem, remedy, evidence: Vec::new() });
+            all.insert(at, Finding { check, severity, problem, remedy, evidence: Vec::new(), index: BTreeMap::new() });
             at
         });
         &mut all[at]
@@ -125,10 +137,20 @@ impl Finding {
     pub(super) fn on(&mut self, place: impl Display, observed: impl Display) {
         let place = place.to_string();
         let observed = observed.to_string();
-        match self.evidence.iter_mut().find(|evidence| evidence.observed == observed) {
-            Some(evidence) if evidence.on.contains(&place) => {}
+        let (at, places) = self.index.entry(observed.clone()).or_insert((self.evidence.len(), BTreeSet::new()));
+        if !places.insert(place.clone()) {
+            return;
+        }
+        match self.evidence.get_mut(*at) {
             Some(evidence) => evidence.on.push(place),
             None => self.evidence.push(Evidence { on: vec![place], observed }),
+        }
+    }
+
+    pub(super) fn keep_places(&mut self, is_kept: impl Fn(&str) -> bool) {
+        self.index.clear();
+        for Evidence { on, observed } in std::mem::take(&mut self.evidence) {
+            on.iter().filter(|place| is_kept(place)).for_each(|place| self.on(place, &observed));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The checks that compare the sizes of the replicas with the disks.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use bytesize::ByteSize;
 use ringkv_wire::ring::topology::{NodeInfo, NodeState, ShardInfo};
@@ -77,7 +77,7 @@ pub fn rebuild_room(survey: &Survey, mut out: Reporter<'_>) {
         Some(disk) => disk.usage.usable_bytes().saturating_sub(disk.usage.low_watermark_bytes),
         None => reports(survey, node).find_map(|status| status.spare_bytes).unwrap_or(u64::MAX),
     };
-    let room = BTreeMap::from_iter(active().map(|node| (node.id, spare_bytes(node))));
+    let room = BTreeSet::from_iter(active().map(|node| (spare_bytes(node), node.id)));
     for node in active() {
         let mut replicas: Vec<(ShardId, u64)> = match NodeDisk::of(node, &survey.replies) {
             Some(disk) => disk.usage.replicas.iter().map(|replica| (replica.shard, replica.bytes)).collect(),
@@ -98,12 +98,13 @@ pub fn rebuild_room(survey: &Survey, mut out: Reporter<'_>) {
 
 /// Takes `bytes` from the node with the most `room` that has no replica of `shard`. Returns false if they do not fit.
 /// A shard that is on all nodes is not rebuilt, so it needs no room.
-fn place(shard: &ShardInfo, bytes: u64, room: &mut BTreeMap<NodeId, u64>) -> bool {
-    let candidates = room.iter_mut().filter(|(node, _)| shard.stores().all(|store| store.node != **node));
-    let Some(most_bytes) = candidates.map(|(_, bytes)| bytes).max() else { return true };
-    let fits = bytes <= *most_bytes;
+fn place(shard: &ShardInfo, bytes: u64, room: &mut BTreeSet<(u64, NodeId)>) -> bool {
+    let roomiest = room.iter().rfind(|(_, node)| shard.stores().all(|store| store.node != *node));
+    let Some(&(most_bytes, node)) = roomiest else { return true };
+    let fits = bytes <= most_bytes;
     if fits {
-        *most_bytes -= bytes;
+        room.remove(&(most_bytes, node));
+        room.insert((most_bytes - bytes, node));
     }
     fits
 }

@@ -77,8 +77,7 @@ fn examine(scene: &Scene, plan: &PlanReport, edit: impl Fn(u32, &mut Facts)) -> 
 }
 
 fn at_rest() -> PlanReport {
-    let (running, pending, down, obstacles) = Default::default();
-    PlanReport { epoch: 1, paused: false, unsettled: 0, running, pending, down, obstacles, rewriting: Vec::new() }
+    PlanReport { epoch: 1, ..PlanReport::default() }
 }
 
 fn own_machine(id: u32, facts: &mut Facts) {

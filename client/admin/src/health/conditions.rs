@@ -22,8 +22,10 @@ pub(super) fn add(replies: &Replies, health: &mut Health) {
             stalled.entry(a).or_default().insert(b);
         }
     }
+    let mut groups = Vec::from_iter(health.meta.iter_mut().chain(&mut health.shards));
+    let hosted = if all.is_empty() { BTreeMap::new() } else { shards_by_store(&groups) };
     for (store, condition @ &Condition { cause, peer, ref shards, age_ms }) in all {
-        let subjects = match (cause, peer) {
+        let subjects: Vec<StoreId> = match (cause, peer) {
             // Both ends report a stalled link. The fault is at the node that has more of them.
             (Cause::LinkStalled, Some(peer)) => {
                 let most = stalled[&store.node].len().max(stalled[&peer.node].len());
@@ -50,18 +52,25 @@ pub(super) fn add(replies: &Replies, health: &mut Health) {
             }
             _ => format!("{store} has reported this{about} for {} s", age_ms / 1_000),
         });
-        let shards = BTreeSet::from_iter(shards);
-        for shard in health.meta.iter_mut().chain(&mut health.shards) {
-            let is_hosted = || shard.replicas.iter().any(|replica| subjects.contains(&replica.store));
-            if shards.contains(&shard.id) || (shards.is_empty() && is_hosted()) {
-                problem.shards.insert(shard.id);
-                degrade(shard, condition.cause, &subjects);
+        let of_subjects = subjects.iter().filter_map(|store| hosted.get(store)).flatten();
+        for id in shards.iter().chain(of_subjects.filter(|_| shards.is_empty())) {
+            if let Ok(at) = groups.binary_search_by_key(id, |shard| shard.id) {
+                problem.shards.insert(*id);
+                degrade(groups[at], condition.cause, &subjects);
             }
         }
     }
     if health.meta.as_ref().is_some_and(|meta| meta.state > ShardState::UnderReplicated) {
         health.problems.entry(Cause::NoMetaQuorum).or_default().shards.insert(ShardId::META);
     }
+}
+
+fn shards_by_store(groups: &[&mut ShardHealth]) -> BTreeMap<StoreId, Vec<ShardId>> {
+    let mut hosted: BTreeMap<StoreId, Vec<ShardId>> = BTreeMap::new();
+    for shard in groups {
+        shard.replicas.iter().for_each(|replica| hosted.entry(replica.store).or_default().push(shard.id));
+    }
+    hosted
 }
 
 /// Applies a condition of `stores` to the state of `shard`. A slow replica still counts as a copy.

@@ -7,7 +7,7 @@ use ringkv_wire::eventual::status::ReplicaStatus;
 use ringkv_wire::eventual::{EventualPool, EventualSetting, Resolve};
 use ringkv_wire::ring::topology::{self, ReplicaInfo, ReplicaRole, ShardInfo};
 
-use super::{Cause, Problem, ReplicaHealth, Replies, ShardHealth, ShardState, store_problem};
+use super::{Cause, Inputs, Problem, ReplicaHealth, Replies, ShardHealth, ShardState};
 use crate::{ClusterMap, ShardId, StoreId};
 
 /// Replicas that are all up, but have not agreed for this long, have a problem. They normally agree every few seconds.
@@ -34,19 +34,19 @@ fn settings(map: &ClusterMap, pool: u8) -> impl Iterator<Item = EventualSetting>
 
 /// Assesses one shard of the eventual `pool`, and adds to `problems`.
 pub(super) fn assess_shard(
-    map: &ClusterMap,
+    inputs: &Inputs<'_>,
     shard: &ShardInfo,
     pool: EventualPool,
-    replies: &Replies,
     problems: &mut BTreeMap<Cause, Problem>,
 ) -> ShardHealth {
-    let mut replicas: Vec<_> = shard.replicas.iter().map(|info| assess_replica(map, shard.id, info, replies)).collect();
+    let map = inputs.map;
+    let mut replicas: Vec<_> = shard.replicas.iter().map(|info| assess_replica(inputs, shard.id, info)).collect();
     let in_phase = |phase| replicas.iter().filter(move |replica| replica.phase() == Some(phase));
     let serving = || in_phase(Phase::Established).filter(|r| matches!(r.problem, None | Some(Cause::DiskFull)));
     // A leaving replica stops before its successor serves. Its copy is still intact.
     let intact = in_phase(Phase::Established).chain(in_phase(Phase::Stopped)).filter(|r| r.problem.is_none()).count();
     let read_quorum = settings(map, shard.id.pool()).map(|setting| pool.read_quorum(setting, shard)).max();
-    let wanted = map.pool(shard.id.pool()).map_or(1, |pool| map.wanted_replicas(pool));
+    let wanted = inputs.wanted_replicas(shard.id);
     let is_sound = replicas.iter().all(|replica| replica.problem.is_none());
     let (mut state, cause) = match serving().count() {
         0 if replicas.iter().any(|it| it.problem == Some(Cause::Damaged)) => {
@@ -91,13 +91,13 @@ pub(super) fn assess_shard(
 }
 
 /// Finds the problem that the map or the replica's own store reveals.
-fn assess_replica(map: &ClusterMap, shard: ShardId, info: &ReplicaInfo, replies: &Replies) -> ReplicaHealth {
-    let status = replica_status(replies, shard, info);
-    let outage = if map.is_lost(info) { Some(Cause::Lost) } else { store_problem(map, info.store, replies) };
+fn assess_replica(inputs: &Inputs<'_>, shard: ShardId, info: &ReplicaInfo) -> ReplicaHealth {
+    let status = replica_status(inputs.replies, shard, info);
+    let outage = if inputs.map.is_lost(info) { Some(Cause::Lost) } else { inputs.outage(info.store) };
     let problem = outage.or(match (status, info.role) {
         (Some(status), _) if status.damage.is_some() => Some(Cause::Damaged),
         (Some(status), ReplicaRole::Staying) if status.phase != Phase::Established => Some(Cause::Rebuilding),
-        (Some(_), ReplicaRole::Staying) if is_cut_off(map, shard, info.store, replies) => Some(Cause::Disconnected),
+        (Some(_), ReplicaRole::Staying) if is_cut_off(inputs, shard, info.store) => Some(Cause::Disconnected),
         (None, ReplicaRole::Staying) => Some(Cause::Missing),
         _ => None,
     });
@@ -107,10 +107,10 @@ fn assess_replica(map: &ClusterMap, shard: ShardId, info: &ReplicaInfo, replies:
 }
 
 /// Returns whether other owners of `shard` are running, and `store` has a connection to none of them.
-fn is_cut_off(map: &ClusterMap, shard: ShardId, store: StoreId, replies: &Replies) -> bool {
-    let Some(Ok(status)) = replies.get(&store) else { return false };
-    let owners = map.shard(shard).into_iter().flat_map(ShardInfo::previous).map(|owner| owner.store);
-    let mut running = owners.filter(|&other| other != store && store_problem(map, other, replies).is_none()).peekable();
+fn is_cut_off(inputs: &Inputs<'_>, shard: ShardId, store: StoreId) -> bool {
+    let Some(Ok(status)) = inputs.replies.get(&store) else { return false };
+    let owners = inputs.map.shard(shard).into_iter().flat_map(ShardInfo::previous).map(|owner| owner.store);
+    let mut running = owners.filter(|&other| other != store && inputs.outage(other).is_none()).peekable();
     running.peek().is_some() && running.all(|other| status.unlinked_peers.contains(&other))
 }
 

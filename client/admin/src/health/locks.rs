@@ -12,8 +12,8 @@ const OLD_MS: u64 = 1_000;
 pub(super) fn add(replies: &Replies, health: &mut Health) {
     let stuck = |shard: &ShardHealth| {
         let lock = replies.get(&shard.leader?)?.as_ref().ok()?.shard(shard.id)?.oldest_lock?;
-        let coordinator = health.shards.iter().find(|other| Some(other.id) == lock.coordinator);
-        let remark = match coordinator.map(|coordinator| coordinator.state) {
+        let coordinator = health.shards.binary_search_by_key(&lock.coordinator, |other| Some(other.id)).ok();
+        let remark = match coordinator.map(|at| health.shards[at].state) {
             Some(ShardState::Unavailable) => ", which is unavailable",
             Some(ShardState::RefusingWrites) => ", which refuses writes",
             _ => "",

@@ -58,10 +58,16 @@ impl Links {
 pub(super) fn add(replies: &Replies, health: &mut Health) {
     let links = Links::new(replies, health);
     let mut led: BTreeMap<NodeId, Vec<&ShardHealth>> = BTreeMap::new();
-    for shard in &health.shards {
+    // A node whose links all work relays between any two nodes.
+    let mut relays = links.answering.clone();
+    for (node, _) in &links.broken {
+        relays.remove(node);
+    }
+    let may_lack_relay = |shard: &&ShardHealth| shard.replicas.iter().all(|it| !relays.contains(&it.store.node));
+    for shard in health.shards.iter().filter(may_lack_relay) {
         shard.leader.into_iter().for_each(|leader| led.entry(leader.node).or_default().push(shard));
     }
-    for &(from, to) in &links.broken {
+    for &(from, to) in links.broken.iter().filter(|(from, to)| led.contains_key(from) && led.contains_key(to)) {
         let without_relay = |node| led.get(&node).into_iter().flatten().filter(|it| !links.has_relay(it, [from, to]));
         // A transaction stays within one pool.
         let pools = BTreeSet::from_iter(without_relay(to).map(|shard| shard.id.pool()));

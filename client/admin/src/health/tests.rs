@@ -1,7 +1,7 @@
 use super::ShardState::{Available, RefusingWrites, Unavailable, UnderReplicated};
 use super::*;
 use crate::scene::{COMMIT, Scene, TERM};
-use ringkv_wire::ring::topology::{PoolInfo, StoreReset};
+use ringkv_wire::ring::topology::{NodeState, PoolInfo, StoreReset};
 
 fn one_shard() -> Scene {
     Scene::new(3, 3, 0)
@@ -314,7 +314,7 @@ fn a_split_is_no_fault_until_it_is_stuck() {
 
 #[test]
 fn silent_store_is_explained_by_its_followers_and_by_gossip() {
-    use ringkv_wire::store_status::{GossipMember, GossipView};
+    use ringkv_wire::store_status::{GossipMember, GossipState, GossipView};
     let mut scene = one_shard();
     let StoreId { node, store } = scene.id(0);
     scene.kill(scene.id(0));

@@ -1,8 +1,8 @@
 //! Asks stores to remove their dead data, and follows their progress.
 
+use std::time::Duration;
+
 use bytesize::ByteSize;
-use futures_util::future::join_all;
-use futures_util::{StreamExt, stream};
 use ringkv_net::admin::compact_store;
 use ringkv_wire::access::Right;
 use ringkv_wire::msg::admin::CompactionReport;
@@ -12,10 +12,8 @@ use tokio::time::Instant;
 
 use super::{Goal, Step};
 use crate::admin::commands::check_members;
+use crate::admin::fan_out::ask_all;
 use crate::{Admin, AdminError, NodeId, StoreId};
-
-/// The most requests in flight to one node. A node reserves only a few connections for administration.
-const REQUESTS_PER_NODE_MAX: usize = 4;
 
 /// Compacts all replicas of some nodes fully. The first poll starts the work.
 ///
@@ -99,6 +97,27 @@ impl<'a> Compaction<'a> {
         Ok(Compaction { admin, id: ringkv_net::unique_id(), nodes })
     }
 
+    fn running_stores(&self) -> Vec<StoreId> {
+        self.nodes.iter().flat_map(|(_, stores)| stores).filter(|it| it.is_running()).map(|it| it.store).collect()
+    }
+
+    /// Starts the compaction, or fetches its progress.
+    async fn ask(&mut self) {
+        let admin = self.admin;
+        let map = &admin.map;
+        let id = self.id;
+        let ask = |store| async move {
+            admin.ask_store(map, store, |to| compact_store(&admin.dialer, to, map.cluster, store, id)).await
+        };
+        let asked_at = Instant::now();
+        let mut results = ask_all(self.running_stores(), ask).await;
+        for progress in self.nodes.iter_mut().flat_map(|(_, stores)| stores) {
+            if let Some(result) = results.remove(&progress.store) {
+                progress.record(result, asked_at, admin.store_timeout);
+            }
+        }
+    }
+
     /// Returns the progress of each node.
     pub fn nodes(&self) -> Vec<NodeCompaction> {
         self.nodes.iter().map(|(node, stores)| summarize(node, stores)).collect()
@@ -119,14 +138,12 @@ impl<'a> Compaction<'a> {
 impl Goal for Compaction<'_> {
     type Output = bool;
 
+    fn interval(&self) -> Duration {
+        self.admin.poll_interval(super::INTERVAL)
+    }
+
     async fn poll(&mut self) -> Result<Step<bool>, AdminError> {
-        let mut by_node = Vec::new();
-        for (_, stores) in &mut self.nodes {
-            let running = stores.iter_mut().filter(|store| store.is_running());
-            let requests: Vec<_> = running.map(|store| store.ask(self.admin, self.id)).collect();
-            by_node.push(stream::iter(requests).buffer_unordered(REQUESTS_PER_NODE_MAX).count());
-        }
-        join_all(by_node).await;
+        self.ask().await;
         let nodes = self.nodes();
         if nodes.iter().all(|node| node.state != CompactionState::Running) {
             return Ok(Step::Done(nodes.iter().all(|node| node.state == CompactionState::Done)));
@@ -143,19 +160,18 @@ impl StoreProgress {
         self.error.is_none() && self.report.as_ref().is_none_or(|report| !report.done)
     }
 
-    /// Starts the compaction `id`, or fetches its progress. Gives up on a store that is silent for a whole timeout.
-    async fn ask(&mut self, admin: &Admin, id: u64) {
-        let map = &admin.map;
-        let store = self.store;
-        let silent_since = *self.silent_since.get_or_insert_with(Instant::now);
-        match admin.ask_store(map, store, |to| compact_store(&admin.dialer, to, map.cluster, store, id)).await {
+    /// Records the result of a request. Gives up on a store that has failed twice, and is silent for `timeout`.
+    fn record(&mut self, result: Result<CompactionReport, String>, asked_at: Instant, timeout: Duration) {
+        let is_overdue = self.silent_since.is_some_and(|since| since.elapsed() >= timeout);
+        self.silent_since.get_or_insert(asked_at);
+        match result {
             Ok(report) => {
                 // A store that has restarted measures its size again.
                 let bytes_before = self.report.as_ref().unwrap_or(&report).bytes_before;
                 self.report = Some(CompactionReport { bytes_before, ..report });
                 self.silent_since = None;
             }
-            Err(cause) if silent_since.elapsed() >= admin.store_timeout => self.error = Some(cause),
+            Err(cause) if is_overdue => self.error = Some(cause),
             Err(_) => {}
         }
     }

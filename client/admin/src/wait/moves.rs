@@ -1,5 +1,7 @@
 //! The goals that the meta leader reports on: the end of replica moves, and a node's readiness for removal.
 
+use std::time::Duration;
+
 use ringkv_wire::msg::admin::{Command, PlanReport};
 use ringkv_wire::ring::topology::NodeState;
 
@@ -36,6 +38,10 @@ impl Moves<'_> {
 
 impl Goal for Moves<'_> {
     type Output = PlanReport;
+
+    fn interval(&self) -> Duration {
+        self.admin.poll_interval(super::INTERVAL)
+    }
 
     async fn poll(&mut self) -> Result<Step<PlanReport>, AdminError> {
         self.plan = None;
@@ -78,6 +84,10 @@ impl Delivery<'_> {
 
 impl Goal for Delivery<'_> {
     type Output = ();
+
+    fn interval(&self) -> Duration {
+        self.admin.poll_interval(super::INTERVAL)
+    }
 
     async fn poll(&mut self) -> Result<Step<()>, AdminError> {
         match self.admin.call(Command::Plan(vec![Command::Remove(self.node)])).await {

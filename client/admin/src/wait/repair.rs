@@ -110,7 +110,7 @@ impl Goal for Repair<'_> {
     type Output = bool;
 
     fn interval(&self) -> Duration {
-        PAUSE
+        self.admin.poll_interval(PAUSE)
     }
 
     async fn poll(&mut self) -> Result<Step<bool>, AdminError> {

@@ -89,7 +89,7 @@ impl Goal for Split<'_> {
     type Output = ();
 
     fn interval(&self) -> Duration {
-        Duration::from_millis(100)
+        self.admin.poll_interval(Duration::from_millis(100))
     }
 
     async fn poll(&mut self) -> Result<Step<()>, AdminError> {

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
 use ringkv_net::admin::verify_store;
 use ringkv_wire::access::Right;
 use ringkv_wire::msg::admin::ShardVerification;
@@ -11,12 +10,11 @@ use ringkv_wire::ring::topology::ShardInfo;
 use tokio::time::Instant;
 
 use super::{Goal, Step};
+use crate::admin::fan_out::ask_all;
 use crate::{Admin, AdminError, ShardId, StoreId};
 
 /// The time without any work after which the wait gives up on the remaining shards.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
-/// The most requests in flight. A node reserves only a few connections for administration.
-const REQUESTS_MAX: usize = 16;
 
 /// Compares all replicas of each strong shard, and each eventual replica with its Merkle tree.
 ///
@@ -95,8 +93,8 @@ impl Goal for Verification<'_> {
             report.await.map(|report| (store, report))
         };
         let stores: BTreeSet<StoreId> = self.listed().flat_map(|shard| self.awaited(shard)).collect();
-        let requests: Vec<_> = stores.into_iter().map(ask).collect();
-        let reports: Vec<_> = stream::iter(requests).buffer_unordered(REQUESTS_MAX).collect().await;
+        let results = ask_all(Vec::from_iter(stores), ask).await;
+        let reports = Vec::from_iter(results.into_values());
         let is_running = reports.iter().flatten().any(|(_, report)| report.is_running);
         for (store, report) in reports.into_iter().flatten() {
             report.shards.into_iter().for_each(|it| drop(self.passes.entry(it.shard).or_default().insert(store, it)));

@@ -109,7 +109,7 @@ impl Source for ClusterSource {
                 }
             };
             // Log time stays ahead of the clocks for good once they were ahead, and TTLs keep their lengths.
-            let starts = pins.handle().shards.iter().filter(|pin| level != Level::Snapshot || pin.shard == shard);
+            let starts = pins.handle().within(shard);
             let times =
                 starts.map(|pin| (*self.map.hash_range(pin.shard).start(), pin.log_time_ms.min(pin.wall_ms))).collect();
             Ok(Box::new(PinnedView { source: self, pins, shard, level, times }))

@@ -6,7 +6,7 @@ use ringkv_wire::hello::HandshakeStatus;
 use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
 use ringkv_wire::limits::REPLICAS_MAX;
 use ringkv_wire::ring::topology::ClusterMap;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The target of a connection. The stores of a node share its address, but each has its own client limit.
@@ -24,6 +24,8 @@ pub(crate) struct Diagnosis {
     errors: BTreeMap<Endpoint, ConnectionError>,
     /// The leaders that followers have last named, and to which the session could not connect then.
     named_leaders: BTreeMap<ShardId, StoreId>,
+    /// The same pairs, by leader.
+    led_shards: BTreeSet<(StoreId, ShardId)>,
 }
 
 impl Diagnosis {
@@ -31,6 +33,7 @@ impl Diagnosis {
     pub fn set_map(&mut self, map: Arc<ClusterMap>) {
         self.errors.retain(|to, _| to.store.and_then(|store| map.client_address(store)) == Some(&to.address));
         self.named_leaders.retain(|&shard, _| map.shard(shard).is_some());
+        self.led_shards.retain(|&(_, shard)| map.shard(shard).is_some());
         self.map = Some(map);
     }
 
@@ -42,7 +45,11 @@ impl Diagnosis {
 
     /// Records an accepted handshake. Before the first map, a seed has yet to answer the request for it.
     pub fn on_open(&mut self, to: &Endpoint) {
-        self.named_leaders.retain(|_, leader| Some(*leader) != to.store);
+        if let Some(store) = to.store {
+            for (_, shard) in self.led_shards.extract_if((store, ShardId(0))..=(store, ShardId(u32::MAX)), |_| true) {
+                self.named_leaders.remove(&shard);
+            }
+        }
         match self.map {
             Some(_) => self.errors.remove(to),
             // A conflict between seeds shows again only with the next map.
@@ -57,7 +64,10 @@ impl Diagnosis {
 
     /// Records the last refusal of `shard`. `unreachable` is the leader that it names, if no connection to that works.
     pub fn on_leader_named(&mut self, shard: ShardId, unreachable: Option<StoreId>) {
-        self.named_leaders.remove(&shard);
+        if let Some(previous) = self.named_leaders.remove(&shard) {
+            self.led_shards.remove(&(previous, shard));
+        }
+        self.led_shards.extend(unreachable.map(|leader| (leader, shard)));
         self.named_leaders.extend(unreachable.map(|leader| (shard, leader)));
     }
 
@@ -82,8 +92,11 @@ impl Diagnosis {
             (None, _) => &mut self.errors.iter(),
         };
         for (to, error) in errors {
+            if failure.unreachable.len() >= usize::from(REPLICAS_MAX) {
+                break;
+            }
             let is_listed = failure.unreachable.iter().any(|(listed, _)| *listed == to.address);
-            if !is_listed && failure.unreachable.len() < REPLICAS_MAX.into() {
+            if !is_listed {
                 failure.unreachable.push((to.address.clone(), error.clone()));
             }
         }

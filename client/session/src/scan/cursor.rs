@@ -40,6 +40,11 @@ impl Cursor {
         self.head_after(0)
     }
 
+    /// Returns the place of the [head](Cursor::head) in the order of the scan.
+    pub fn rank(&self, reverse: bool) -> Option<Rank<'_>> {
+        self.head().map(|head| Rank::of(head, reverse))
+    }
+
     /// Returns the [head](Cursor::head) that the cursor has once `rows` rows are taken.
     pub fn head_after(&self, rows: usize) -> Option<&Bytes> {
         self.rows.get(rows).map(|row| &row.key).or(self.next.as_ref())

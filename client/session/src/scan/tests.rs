@@ -191,6 +191,27 @@ fn pages_of_1000_over_16_shards_fetch_at_most_3_rows_per_row() {
 }
 
 #[test]
+fn scan_of_many_shards_merges_few_at_a_time() {
+    for (unordered, reverse) in [(false, false), (false, true), (true, false)] {
+        let mut shards = Shards::numbered(10, "k", 4_000, &Bytes::new());
+        let mut merge = shards.start(ScanSpec { unordered, reverse, ..ScanSpec::new(KeyRange::all()) }).unwrap();
+        shards.split(ShardId::new(1, 700));
+        let mut keys = Vec::new();
+        while let Some(page) = shards.page(&mut merge) {
+            assert!(merge.cursors.len() <= if unordered { 2 } else { MERGED_MAX + 1 });
+            keys.extend(page.rows.into_iter().map(|row| row.key));
+        }
+        if unordered {
+            keys.sort();
+        } else if reverse {
+            keys.reverse();
+        }
+        assert_eq!(keys, Vec::from_iter((0..4_000).map(|n| Bytes::from(format!("k{n:06}")))));
+        assert!(unordered || shards.rounds < 150, "{} rounds", shards.rounds);
+    }
+}
+
+#[test]
 fn range_with_one_hash_tag_asks_one_shard() {
     let mut shards = Shards::numbered(4, "{user}", 10, &Bytes::new());
     assert_eq!((shards.count(ScanSpec::new(KeyRange::prefix("{user}"))), shards.queries), (10, 1));

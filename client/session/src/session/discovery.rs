@@ -26,6 +26,7 @@ use ringkv_wire::ids::{KeyspaceId, NodeId, Now, StoreId};
 use ringkv_wire::msg::node;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::Status;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Maximum number of seeds contacted in parallel.
@@ -242,7 +243,7 @@ impl MapState {
         let has_newer_map = self.announced.is_some_and(|(_, announcer)| announcer == key);
         let is_idle = conn.requests == 0;
         let is_open = conn.open;
-        let is_only_source = self.due_ns() < u64::MAX && conns.table.values().filter(|c| c.open).count() == 1;
+        let is_only_source = self.due_ns() < u64::MAX && conns.table.values().filter(|c| c.open).take(2).count() == 1;
         if is_idle && !(is_open && (has_newer_map || is_only_source)) {
             conns.close(key);
         }
@@ -283,7 +284,7 @@ impl RefreshHandler<'_> {
             self.requests.send(self.config, self.conns, now, request, Kind::Map, &body);
             return;
         }
-        let in_flight = self.conns.table.values().filter(|c| c.is_seed).count();
+        let in_flight = self.conns.seeds().count();
         let seeds_max = if self.map.current.is_some() { CONCURRENT_SEEDS } else { COMPARED_SEEDS };
         let limit = seeds_max.min(self.config.seeds.len()) + usize::from(self.map.current.is_some());
         (in_flight..limit).for_each(|_| self.dial_seed(now));
@@ -345,7 +346,7 @@ impl MapHandler<'_> {
         }
         self.map.complete_calls(self.calls);
         // A seed that is still connecting may yet bring the newer map.
-        let seeds = self.conns.table.iter().filter(|(_, conn)| conn.is_seed && (conn.open || is_new));
+        let seeds = self.conns.seeds().filter(|(_, conn)| conn.open || is_new);
         seeds
             .map(|(&key, _)| key)
             .collect::<Vec<_>>()
@@ -361,7 +362,11 @@ impl MapHandler<'_> {
     /// Returns whether `map`, which has arrived on `source`, agrees with the stores on the other connections.
     fn check_identity(&mut self, now: Now, source: ConnKey, map: &ClusterMap) -> bool {
         let hellos = self.conns.table.iter().filter_map(|(&key, conn)| Some((key, conn.hello.as_ref()?, &conn.dialed)));
-        let contradicting = Vec::from_iter(hellos.filter(|(_, hello, _)| hello.contradicts(map)));
+        // A fingerprint is too costly to compute for each of thousands of connections.
+        let listed = BTreeMap::from_iter(map.nodes.iter().map(|node| (node.id, node.address.fingerprint())));
+        let agrees =
+            |hello: &Hello| hello.cluster == map.cluster && listed.get(&hello.from.node) == Some(&hello.address);
+        let contradicting = Vec::from_iter(hellos.filter(|(_, hello, _)| !agrees(hello) && hello.contradicts(map)));
         let keys = Vec::from_iter(contradicting.iter().map(|it| it.0));
         // A store that has returned to an earlier address contradicts its own map for a moment.
         let from = self.conns.table.get(&source).filter(|_| !keys.contains(&source));
@@ -391,13 +396,13 @@ impl MapHandler<'_> {
 
     /// Switches to a new map, updates connections, shards and queued keys to match, and routes the keys that waited.
     fn install_map(&mut self, now: Now, map: Arc<ClusterMap>) {
-        let (map, seen) = self.member.publish(map);
+        let map = self.member.publish(map);
         let previous = self.map.current.clone();
         // A closed connection changes the targets of its shards, so the new map's choice of targets must follow it.
-        if let Some(previous) = &previous {
+        if let Some(previous) = previous.as_ref().filter(|previous| !map.nodes.starts_with(&previous.nodes)) {
             self.disconnect_moved_stores(now, previous, &map);
         }
-        self.shards.follow_map(self.config, &map, &seen);
+        self.shards.follow_map(&map, &self.member.group);
         self.map.announced.take_if(|(epoch, _)| *epoch <= map.epoch);
         let has_drops = previous.is_some_and(|previous| previous.keyspaces.iter().any(|old| map.is_dropped(old.id)));
         self.calls.diagnosis.set_map(map.clone());
@@ -409,7 +414,7 @@ impl MapHandler<'_> {
         }
         self.routes().route_unrouted();
         self.eventual_routes().reroute_all();
-        self.queries.release(u64::MAX);
+        self.queries.release_all();
     }
 
     /// Closes the connections to the stores that `map` lists at another address than `previous`, or not at all.

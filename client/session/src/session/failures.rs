@@ -5,12 +5,11 @@
 
 use super::discovery::Refresh;
 use super::handlers::FailureHandler;
-use super::requests::{Request, RequestKind};
+use super::requests::RequestKind;
 use super::retry::connect_backoff_ns;
 use crate::conns::ConnKey;
 use crate::error::{Cause, ConnectionError};
 use ringkv_wire::ids::{Now, StoreId};
-use std::collections::BTreeSet;
 
 /// Time for which a store's progress report postpones the attempt timeouts. Reports arrive every 500 ms.
 const PROGRESS_NS: u64 = 1_500_000_000;
@@ -79,9 +78,12 @@ impl FailureHandler<'_> {
         if node.store_ids().flat_map(|it| self.conns.open_to(it)).any(|(_, conn)| conn.last_received_ns > since_ns) {
             return;
         }
-        // A store with a request in flight answers it, or times out by itself.
-        let busy: BTreeSet<StoreId> = self.requests.table.iter().map(|(_, request)| request.store).collect();
-        for other in node.store_ids().filter(|other| *other != store && !busy.contains(other)) {
+        for other in node.store_ids().filter(|other| *other != store) {
+            // A store with a request in flight answers it, or times out by itself.
+            if self.conns.open_to(other).any(|(_, conn)| !conn.in_flight.is_empty()) {
+                continue;
+            }
+            self.conns.changed.push(other);
             let is_open = self.conns.open_to(other).next().is_some();
             let reach = self.conns.stores.entry(other).or_default();
             reach.failures = reach.failures.max(1);
@@ -114,11 +116,13 @@ impl FailureHandler<'_> {
         if conn.is_seed {
             self.map.back_off(now, self.rng.next_u64());
         }
-        for &other in &others {
+        let mut lost = conn.in_flight;
+        for other in others {
+            lost.extend(self.conns.table.get(&other).into_iter().flat_map(|conn| &conn.in_flight));
             self.conns.close(other);
         }
-        let is_lost = |request: &Request| request.conn == key || others.contains(&request.conn);
-        let lost: Vec<u64> = self.requests.table.iter().filter(|(_, r)| is_lost(r)).map(|(id, _)| id).collect();
+        // The low half of an ID is its slot in the table of requests.
+        lost.sort_unstable_by_key(|&id| id as u32);
         lost.into_iter().for_each(|id| self.fail_request(now, id, cause));
     }
 

@@ -10,7 +10,6 @@ use super::Actions;
 use super::discovery::Refresh;
 use super::eventual::ConnClock;
 use super::handlers::PoolHandler;
-use super::requests::Requests;
 use crate::call::SMALL_BYTES_MAX;
 use crate::call::table::CallTable;
 use crate::config::SessionConfig;
@@ -21,7 +20,6 @@ use crate::group::Member;
 use bytes::Bytes;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::{Now, StoreId};
-use std::collections::BTreeSet;
 
 /// A connection is saturated when its load exceeds `window_bytes` divided by this. By default that is 1 MiB, or about
 /// 1 ms at 10 Gbit/s.
@@ -109,16 +107,16 @@ impl Conns {
 
     /// Closes idle connections while there are more than [`IDLE_CONNS_MAX`]. A session that has joined a group keeps
     /// none.
-    pub(super) fn close_idle(&mut self, member: &Member, requests: &Requests, now: Now) {
+    pub(super) fn close_idle(&mut self, member: &Member, now: Now) {
         let surplus = self.table.len().saturating_sub(if member.has_joined { 0 } else { IDLE_CONNS_MAX });
         if surplus == 0 {
             self.next_sweep_ns = 0;
         } else if now.boot_ns >= self.next_sweep_ns {
             self.next_sweep_ns = now.boot_ns + CONN_IDLE_NS;
-            let busy: BTreeSet<ConnKey> = requests.table.iter().map(|(_, request)| request.conn).collect();
-            let idle = self.table.iter().filter(|(key, conn)| {
+            let idle = self.table.iter().filter(|(_, conn)| {
                 let has_extra = conn.store.is_some_and(|store| self.with_extra.contains(&store));
-                conn.open && conn.last_received_ns + CONN_IDLE_NS <= now.boot_ns && !busy.contains(key) && !has_extra
+                let is_unused = conn.in_flight.is_empty() && conn.last_received_ns + CONN_IDLE_NS <= now.boot_ns;
+                conn.open && is_unused && !has_extra
             });
             for key in idle.map(|(&key, _)| key).take(surplus).collect::<Vec<_>>() {
                 self.close(key);
@@ -153,11 +151,24 @@ impl PoolHandler<'_> {
             return state;
         }
         if now.boot_ns < self.conns.dial_from_ns {
+            self.conns.queue_dial(store);
             return ConnState::Connecting;
         }
         let Some(key) = self.connect(now, store) else { return ConnState::Down(now.boot_ns + 100_000_000) };
         self.conns.stores.entry(store).or_default().primary = Some(key);
         ConnState::Connecting
+    }
+
+    /// Starts the queued connects for which there is room.
+    pub(super) fn dial_queued(&mut self, now: Now) {
+        while now.boot_ns >= self.conns.dial_from_ns
+            && let Some(store) = self.conns.pop_queued_dial()
+        {
+            if self.conns.is_failing(store) || self.ensure_connected(now, store) != ConnState::Connecting {
+                self.conns.changed.push(store);
+            }
+        }
+        self.conns.expire_dial_limit(now);
     }
 
     /// Starts a connection to `store`. If the map has no address for it, requests a map refresh and returns `None`.

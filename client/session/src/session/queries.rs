@@ -16,6 +16,7 @@ use super::strong::routing::not_strong;
 use crate::call::queued_key::Lane;
 use crate::call::table::{CallTimes, Payload};
 use crate::call::{CallId, Completion, KEY_OVERHEAD_BYTES, QueryReply};
+use crate::conns::Conns;
 use crate::error::{Cause, Error};
 use bytes::Bytes;
 use ringkv_wire::frame::Kind;
@@ -32,6 +33,8 @@ use transactions::{OpenTransactions, PendingTransaction};
 const CONN_WINDOW: usize = 1024;
 /// Interval at which a query that waits for a connection checks whether it may dial again.
 const RECONNECT_CHECK_NS: u64 = 20_000_000;
+/// The most queries of one such check. The others wait for later ones, so that an outage does not occupy the driver.
+const CHECKED_QUERIES_MAX: usize = 1024;
 /// Number of attempts after which a query fails if the store reports a block as unreadable.
 const UNREADABLE_ATTEMPTS: u32 = 3;
 
@@ -69,6 +72,10 @@ pub(super) struct Queries {
     /// The queries that wait for a backoff or for a connection, by the time of their next try. During an outage there
     /// is one per shard and watch, which is too many to visit in each poll.
     delayed: BTreeMap<u64, Vec<PendingQuery>>,
+    /// The time of the last check for connections that has queries.
+    last_check_ns: u64,
+    /// The queries that wait for one connect among very many, by its store.
+    parked: BTreeMap<StoreId, Vec<PendingQuery>>,
     transactions: OpenTransactions,
 }
 
@@ -82,9 +89,28 @@ impl Queries {
         if until_ns == u64::MAX { &mut self.waiting } else { self.delayed.entry(until_ns).or_default() }.push(pending);
     }
 
-    /// All queries without a connection share their next try.
-    fn wait_for_connection(&mut self, pending: PendingQuery, now: Now) {
-        self.wait(pending, next_check_ns(now));
+    /// Delays a query without a connection. `awaited` is the store for whose connect it waits, if there is one.
+    fn wait_for_connection(&mut self, pending: PendingQuery, now: Now, conns: &Conns, awaited: Option<StoreId>) {
+        if let Some(store) = awaited.filter(|_| conns.has_queued_dials()) {
+            return self.parked.entry(store).or_default().push(pending);
+        }
+        self.last_check_ns = self.last_check_ns.max(next_check_ns(now));
+        if self.delayed.get(&self.last_check_ns).is_some_and(|queries| queries.len() >= CHECKED_QUERIES_MAX) {
+            self.last_check_ns += RECONNECT_CHECK_NS;
+        }
+        self.wait(pending, self.last_check_ns);
+    }
+
+    /// Lets the next poll try the queries that wait for the connect to `store`.
+    pub fn unpark(&mut self, store: StoreId) {
+        self.waiting.extend(self.parked.remove(&store).into_iter().flatten());
+    }
+
+    /// Lets the next poll try all queries.
+    pub fn release_all(&mut self) {
+        self.release(u64::MAX);
+        self.waiting.extend(std::mem::take(&mut self.parked).into_values().flatten());
+        self.last_check_ns = 0;
     }
 
     /// Lets the next poll try the queries that wait for a connection, because one has opened or failed.
@@ -183,7 +209,7 @@ impl QueryHandler<'_> {
         if pending.stores.is_some() {
             return self.send_to_stores(now, pending);
         }
-        let Some(s) = self.shards.index_of(*shard).filter(|&s| !self.shards[s].removed) else {
+        let Some(s) = self.shards.serving(*shard) else {
             return self.on_shard_missing(now, pending);
         };
         let lane = Lane::of_read(pending.level);
@@ -192,7 +218,8 @@ impl QueryHandler<'_> {
             return self.queries.wait(pending, ready_ns);
         }
         let Some(key) = self.targets().pick_primary(now, s, lane) else {
-            return self.queries.wait_for_connection(pending, now);
+            let awaited = self.shards[s].awaited_store(self.conns).filter(|_| !lane.is_stale());
+            return self.queries.wait_for_connection(pending, now, self.conns, awaited);
         };
         if self.conns.table.get(&key).is_none_or(|conn| conn.queries >= CONN_WINDOW && pending.wait_ms() == 0) {
             return self.queries.wait(pending, u64::MAX);

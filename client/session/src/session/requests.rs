@@ -25,6 +25,8 @@ pub(crate) struct Request {
     pub sent_ns: u64,
     deadline_ns: u64,
     bytes: usize,
+    /// The index of the request in [`Conn::in_flight`].
+    place: usize,
     pub kind: RequestKind,
 }
 
@@ -76,7 +78,7 @@ impl RequestKind {
 
 impl Request {
     pub fn new(conn: ConnKey, now: Now, kind: RequestKind) -> Request {
-        Request { conn, store: StoreId::default(), sent_ns: now.boot_ns, deadline_ns: 0, bytes: 0, kind }
+        Request { conn, store: StoreId::default(), sent_ns: now.boot_ns, deadline_ns: 0, bytes: 0, place: 0, kind }
     }
 }
 
@@ -197,7 +199,9 @@ impl Requests {
         let timeout_ms = config.attempt_timeout_ms.max(conn.timeout_ns / 1_000_000) + request.kind.wait_ms();
         request.deadline_ns = now.boot_ns + timeout_ms * 1_000_000 + conn.bytes as u64 * 400;
         let due_ns = request.deadline_ns;
+        request.place = conn.in_flight.len();
         let id = self.table.insert(request);
+        conn.in_flight.push(id);
         self.timeouts.insert((due_ns, id));
         if let Some(request) = self.table.get(id)
             && let Some((coalescer, keys)) = request.kind.coalescer_and_keys(conn)
@@ -216,6 +220,10 @@ impl Requests {
         if let Some(conn) = conns.table.get_mut(&request.conn) {
             request.kind.window(conn).into_iter().for_each(|in_flight| *in_flight -= 1);
             conn.bytes -= request.bytes;
+            conn.in_flight.swap_remove(request.place);
+            if let Some(moved) = conn.in_flight.get(request.place).and_then(|&moved| self.table.get_mut(moved)) {
+                moved.place = request.place;
+            }
             if let Some((coalescer, keys)) = request.kind.coalescer_and_keys(conn) {
                 coalescer.on_finished(id, keys);
             }

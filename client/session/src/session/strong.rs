@@ -2,14 +2,17 @@
 //!
 //! `routing` queues each key at its shard, `targets` chooses the replica and the connection, `requests` batches the
 //! queued keys, and `replies` completes or retries them. `stale_reads` chooses replicas for the reads that a follower
-//! may serve, `sequence` numbers the writes, and `locked` delays the keys that a transaction has locked.
+//! may serve, `sequence` numbers the writes, and `locked` delays the keys that a transaction has locked. `states`
+//! follows the map, and `parked` sets waiting shards aside.
 
 mod locked;
+mod parked;
 mod replies;
 mod requests;
 pub(super) mod routing;
 mod sequence;
 mod stale_reads;
+mod states;
 mod targets;
 
 use super::discovery::MapState;
@@ -19,19 +22,21 @@ use crate::call::get::PIPELINED_READS_MIN;
 use crate::call::queued_key::{Lane, QueuedKey, ShardBatch};
 use crate::call::table::CallTable;
 use crate::conns::ConnKey;
-use crate::group::SeenIndex;
+use crate::group::{SeenIndex, SessionGroup};
 use crate::stats::SessionStats;
 use locked::LockedKeys;
+use parked::Parked;
 use ringkv_wire::ids::{Generation, Now, ShardId, StoreId};
 use ringkv_wire::limits::EXPIRY_DEFAULT_MS;
 use ringkv_wire::msg::client::RequestHeader;
-use ringkv_wire::ring::topology::ShardLocator;
+use ringkv_wire::ring::topology::{ClusterMap, ShardLocator};
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction::Transaction;
 use sequence::{LogClock, Sequences};
 use stale_reads::{Preference, StaleReads};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Index, IndexMut};
+use std::sync::Arc;
 
 /// An empty queue keeps its buffer if it has at most this number of slots.
 const QUEUE_RETAINED_CAPACITY: usize = 256;
@@ -208,15 +213,20 @@ impl ShardState {
 
 /// The state of all shards, with the keys that wait to be sent. `shards[s]` is the shard with the index `s`.
 pub(super) struct Shards {
-    /// Every shard that any map has listed. An index stays valid across maps, unlike a position in the map's list. A
+    /// Every shard that a call has used. An index stays valid across maps, unlike a position in the map's list. A
     /// removed shard keeps its sequence numbers, so they never repeat if a later pool has the same ID.
     states: Vec<ShardState>,
     index_of_id: BTreeMap<ShardId, usize>,
-    /// Maps an index in the cluster map's shard list to an index in `states`.
-    slots: Vec<usize>,
+    /// Maps an index in the cluster map's shard list to an index in `states`, if the shard serves and was used.
+    slots: Vec<Option<u32>>,
+    /// The map, the group and the client's rack, from which a new state is built.
+    map: Option<Arc<ClusterMap>>,
+    group: Arc<SessionGroup>,
+    rack: String,
     pub finder: ShardLocator,
-    /// Indexes of the shards that have queued keys.
+    /// Indexes of the shards that have queued keys, and are not parked.
     active: Vec<usize>,
+    parked: Parked,
     /// Connections for which the current poll is assembling a request, each with `true` for a write.
     batch_conns: Vec<(ConnKey, bool)>,
     /// The earliest time at which keys held for coalescing must be sent, or `u64::MAX`.
@@ -229,24 +239,23 @@ pub(super) struct Shards {
 }
 
 impl Shards {
-    pub fn new() -> Shards {
+    pub fn new(rack: String) -> Shards {
         Shards {
             states: Vec::new(),
             index_of_id: BTreeMap::new(),
             slots: Vec::new(),
+            map: None,
+            group: Arc::default(),
+            rack,
             finder: ShardLocator::default(),
             active: Vec::new(),
+            parked: Parked::default(),
             batch_conns: Vec::new(),
             coalesce_deadline_ns: u64::MAX,
             unrouted: Vec::new(),
             locked: LockedKeys::default(),
             doubts_wall_clock: false,
         }
-    }
-
-    /// Returns the index of shard `id`, if any map has listed it.
-    pub fn index_of(&self, id: ShardId) -> Option<usize> {
-        self.index_of_id.get(&id).copied()
     }
 
     pub fn queued_keys(&self) -> usize {
@@ -256,7 +265,7 @@ impl Shards {
     /// Returns the earliest time at which a backoff or a delay of waiting keys ends, or `u64::MAX`.
     pub fn due_ns(&self) -> u64 {
         let backoffs = self.active.iter().filter_map(|&s| self.states.get(s)).map(ShardState::due_ns);
-        backoffs.fold(self.locked.due_ns().min(self.coalesce_deadline_ns), u64::min)
+        backoffs.fold(self.locked.due_ns().min(self.parked.due_ns()).min(self.coalesce_deadline_ns), u64::min)
     }
 
     /// Returns whether many reads are queued, and all for one leader. To hold them until its next reply would leave
@@ -276,6 +285,7 @@ impl Shards {
     /// Drops the queued keys of cancelled and expired calls.
     pub fn purge(&mut self, calls: &mut CallTable) {
         self.unrouted.retain(|item| calls.progress(item.call, item.index).is_some());
+        self.unpark_all();
         for &s in &self.active {
             let shard = &mut self.states[s];
             let stale = shard.stale.iter_mut().map(|reads| &mut reads.keys);
@@ -298,10 +308,9 @@ impl Shards {
     }
 
     /// Makes the bounded reads of the transaction's shards include it. The reply has no index for them.
-    pub fn note_transaction(&self, now: Now, transaction: &Transaction) {
-        let slots =
-            BTreeSet::from_iter(transaction.keys().filter_map(|(keyspace, key)| self.finder.find(keyspace, key)));
-        for &s in slots.into_iter().filter_map(|at| self.slots.get(at)) {
+    pub fn note_transaction(&mut self, now: Now, transaction: &Transaction) {
+        let owners = BTreeSet::from_iter(transaction.keys().filter_map(|(keyspace, key)| self.owner_of(keyspace, key)));
+        for s in owners {
             self.states[s].seen_index.on_transaction(now);
         }
     }

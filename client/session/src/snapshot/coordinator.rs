@@ -4,7 +4,7 @@ use super::{PinLevel, PinSpec, PinnedShard, STORE_TIMEOUT_MS, SnapshotFailure, S
 use crate::scan::malformed_reply;
 use crate::{Call, Command, Completion, Error, ReadLevel};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
-use ringkv_wire::msg::pin::{FIRST_LEASE_MS, LEASE_MS_MAX, PinId, PinReply, PinRequest, PinStep, Refusal};
+use ringkv_wire::msg::pin::{FIRST_LEASE_MS, LEASE_MS_MAX, PinId, PinReply, PinRequest, PinStep, Refusal, fan_out_ms};
 use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
 use ringkv_wire::splitmix::SplitMix64;
@@ -13,6 +13,10 @@ use std::ops::ControlFlow::{self, Break, Continue};
 
 /// The first timeout of a step, ms. It outlasts an election, and the session's first attempt at a silent store.
 const STEP_TIMEOUT_MS: u64 = 3_000;
+/// The first step also connects to the stores, which takes this many times as long as asking them.
+const CONNECT_FACTOR: u64 = 8;
+/// A driver sends this many calls together, whatever their order.
+const UNSORTED_CALLS_MAX: usize = 512;
 const BACKOFF_MAX: u64 = 64;
 /// The range of the ceiling of the random delay between rounds, which doubles with each round, ms.
 const DELAY_MS_MIN: usize = 32;
@@ -83,7 +87,7 @@ impl Coordinator {
         }
     }
 
-    /// Returns whether the next step reads its replies. Other calls may exceed the caller's timeout by 1 s, so the
+    /// Returns whether the next step reads its replies. Other calls may exceed the caller's timeout a little, so the
     /// driver should let them end in the background.
     pub fn needs_replies(&self) -> bool {
         matches!(self.state, State::Asking(..))
@@ -125,20 +129,28 @@ impl Coordinator {
             let shard_bits = map.shard_bits(info.id);
             PinnedShard { shard, index: 0, log_time_ms: 0, wall_ms: 0, stores, shard_bits }
         };
-        let all = map.serving_shards().filter(|info| self.spec.pools.contains(&info.id.pool())).map(unpinned);
-        let mut shards: Vec<_> = all.filter(|it| self.spec.unit.is_none_or(|unit| it.is_within(unit))).collect();
-        shards.sort_by_key(|it| (it.shard.pool(), *it.shard.hash_range(it.shard_bits).start()));
+        let is_selected = |info: &&ShardInfo| self.spec.pools.contains(&info.id.pool());
+        let mut shards: Vec<_> = match self.spec.unit {
+            Some(unit) => map.serving_within(unit).filter(is_selected).map(unpinned).collect(),
+            None => map.serving_shards().filter(is_selected).map(unpinned).collect(),
+        };
+        sort_by_ring(&mut shards);
         let keyspace = self.keyspaces[&shards.first().ok_or(UNKNOWN)?.shard.pool()];
+        if shards.len() > UNSORTED_CALLS_MAX {
+            // The requests for one leader then share a system call. `finish` restores the order.
+            shards.sort_by_cached_key(|it| it.stores.first().copied());
+        }
         let lease_ms = self.spec.lease.as_millis().clamp(FIRST_LEASE_MS.into(), LEASE_MS_MAX.into()) as u32;
         Ok(SnapshotHandle { shards, id: PinId(self.rng.next_u64()), cluster: map.cluster, keyspace, lease_ms })
     }
 
     fn ask(&mut self, handle: SnapshotHandle, step: PinStep, left_ms: u64) -> Vec<Call> {
+        let step_ms = STEP_TIMEOUT_MS + CONNECT_FACTOR * fan_out_ms(handle.shards.len());
         let timeout_ms = Some(match step {
             // The leaders bound a hold by their commit times. Giving up earlier would waste the pause of all shards.
             PinStep::Hold => left_ms.max(1),
-            PinStep::TakeStale => (self.backoff * STORE_TIMEOUT_MS).min(left_ms.max(STORE_TIMEOUT_MS)),
-            _ => left_ms.clamp(1, self.backoff * STEP_TIMEOUT_MS),
+            PinStep::TakeStale => (self.backoff * handle.store_timeout_ms()).min(left_ms.max(STORE_TIMEOUT_MS)),
+            _ => left_ms.clamp(1, self.backoff * step_ms),
         });
         let mut calls = Vec::new();
         for PinnedShard { shard, stores, .. } in &handle.shards {
@@ -156,6 +168,7 @@ impl Coordinator {
 
     /// Gives the confirmed pins their lease, and releases those of less advanced replicas.
     fn finish(&mut self, mut handle: SnapshotHandle) -> Vec<Call> {
+        sort_by_ring(&mut handle.shards);
         let mut calls = handle.set_leases(handle.lease_ms, 1);
         if self.spec.level == PinLevel::Stale {
             for PinnedShard { shard, stores, .. } in &handle.shards {
@@ -199,6 +212,10 @@ impl Coordinator {
         calls.extend([Command::Sleep, Command::RefreshMap { min_epoch: 0 }].map(|command| timed(command, delay_ms)));
         calls
     }
+}
+
+fn sort_by_ring(shards: &mut [PinnedShard]) {
+    shards.sort_by_cached_key(|it| (it.shard.pool(), *it.positions().start()));
 }
 
 fn timed(command: Command, left_ms: u64) -> Call {

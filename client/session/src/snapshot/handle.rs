@@ -1,6 +1,6 @@
 //! The description of a snapshot, with which any client of the cluster can read it.
 
-use super::{pin_query, store_call};
+use super::{RENEW_INTERVAL, STORE_TIMEOUT_MS, pin_query, store_call};
 use crate::scan::Fetch;
 use crate::{Call, Command, Error, StoreQuery};
 use base64::Engine;
@@ -8,16 +8,22 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use ringkv_wire::checksum;
 use ringkv_wire::codec::{Put, Reader, WireError};
-use ringkv_wire::ids::{ClusterId, KeyspaceId, ShardId, StoreId};
-use ringkv_wire::msg::pin::{ALL_SHARDS, PinId, PinPoint, PinRequest, PinStep, PinnedScan};
+use ringkv_wire::ids::{ClusterId, KeyspaceId, Position, ShardId, StoreId};
+use ringkv_wire::msg::pin::{ALL_SHARDS, PinId, PinPoint, PinRequest, PinStep, PinnedScan, fan_out_ms};
 use ringkv_wire::msg::query::{Query, QueryKind};
 use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo};
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
+use std::time::Duration;
 
 /// The first byte of an encoded handle.
 const FORMAT: u8 = 1;
+/// The number of renewals after which the followers have their pins, so that the interval may grow.
+const EARLY_RENEWALS: u64 = 2;
+/// The longest interval between renewals, ms. After 30 s, a store may give the room of a pin to another.
+const RENEW_INTERVAL_MS_MAX: u64 = 15_000;
 
 /// The pinned state of one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +42,11 @@ pub struct PinnedShard {
 }
 
 impl PinnedShard {
-    pub(super) fn is_within(&self, unit: ShardId) -> bool {
+    pub(super) fn positions(&self) -> RangeInclusive<Position> {
+        self.shard.hash_range(self.shard_bits)
+    }
+
+    fn is_within(&self, unit: ShardId) -> bool {
         self.shard == unit || self.shard.ancestors(self.shard_bits).any(|ancestor| ancestor == unit)
     }
 }
@@ -54,8 +64,16 @@ pub struct SnapshotHandle {
 }
 
 impl SnapshotHandle {
-    fn within(&self, unit: ShardId) -> impl Iterator<Item = &PinnedShard> {
-        self.shards.iter().filter(move |pinned| pinned.is_within(unit))
+    fn of_pool(&self, pool: u8) -> &[PinnedShard] {
+        let rest = &self.shards[self.shards.partition_point(|it| it.shard.pool() < pool)..];
+        &rest[..rest.partition_point(|it| it.shard.pool() == pool)]
+    }
+
+    /// Returns the pin of `unit`, or those of its descendants in ring order.
+    pub fn within(&self, unit: ShardId) -> std::slice::Iter<'_, PinnedShard> {
+        let pool = self.of_pool(unit.pool());
+        let rest = &pool[pool.partition_point(|it| it.positions().start() < unit.hash_range(it.shard_bits).start())..];
+        rest[..rest.partition_point(|it| it.is_within(unit))].iter()
     }
 
     /// Returns the latest [`PinnedShard::log_time_ms`] within the hash range of `unit`.
@@ -77,28 +95,36 @@ impl SnapshotHandle {
         is_own.then_some(()).ok_or(Error::SnapshotScope("it belongs to another cluster; take a new one"))
     }
 
-    /// Returns the shards that cover `unit`, or else the whole pool of `keyspace`, in ring order.
+    /// Returns the shards that cover `unit`, or else the whole pool of `keyspace`, in ring order. For a scan of
+    /// `only` one position, it returns at most one of them.
     pub(crate) fn shards_to_scan(
         &self,
         map: &ClusterMap,
         keyspace: &KeyspaceInfo,
         unit: Option<ShardId>,
+        only: Option<Position>,
     ) -> Result<Vec<ShardId>, Error> {
         self.check_cluster(map)?;
-        let selected = self.shards.iter().filter(|pinned| unit.is_none_or(|unit| pinned.is_within(unit)));
-        let shards: Vec<_> = selected.map(|pinned| pinned.shard).filter(|id| id.pool() == keyspace.pool).collect();
-        let positions = |shard: &ShardId| 1u64 << (32 - shard.depth(map.shard_bits(*shard)));
-        if shards.iter().map(positions).sum::<u64>() != unit.as_ref().map_or(1 << 32, positions) {
+        let selected = unit.map_or_else(|| self.of_pool(keyspace.pool), |unit| self.within(unit).as_slice());
+        let wanted = unit.map_or(Position(0)..=Position(u32::MAX), |unit| map.hash_range(unit));
+        let ends = selected.first().zip(selected.last()).filter(|(first, _)| first.shard.pool() == keyspace.pool);
+        let covered = ends.map(|(first, last)| *first.positions().start()..=*last.positions().end());
+        let needed = only.map_or(selected, |only| {
+            let at = selected.partition_point(|it| *it.positions().end() < only);
+            selected.get(at..=at).unwrap_or_default()
+        });
+        let are_adjacent = needed.is_sorted_by(|a, b| a.positions().end().0.wrapping_add(1) == b.positions().start().0);
+        if covered != Some(wanted) || !are_adjacent {
             return Err(Error::SnapshotScope("it lacks the shards of these keys; take a snapshot of their keyspace"));
         }
-        Ok(shards)
+        Ok(needed.iter().map(|pinned| pinned.shard).collect())
     }
 
     /// Returns the command that reads the page of `fetch` from the snapshot.
     pub fn command(&self, fetch: &Fetch) -> Command {
         let Fetch { keyspace, shard, request } = fetch.clone();
         // Without a store, the command fails as lost.
-        let pinned = self.shards.iter().find(|pinned| pinned.shard == shard);
+        let pinned = self.within(shard).find(|pinned| pinned.shard == shard);
         let (index, log_time_ms, stores) =
             pinned.map(|it| (it.index, it.log_time_ms, it.stores.clone())).unwrap_or_default();
         let payload = PinnedScan { at: PinPoint { id: self.id, index, log_time_ms }, request }.encode();
@@ -111,6 +137,19 @@ impl SnapshotHandle {
         self.set_leases(self.lease_ms, usize::MAX)
     }
 
+    /// Returns the pause that follows renewal number `renewal`, which counts from 0. A renewal asks every store, so the
+    /// pause grows from [`RENEW_INTERVAL`] to 15 s with the number of shards, if the lease allows that.
+    pub fn renew_interval(&self, renewal: u64) -> Duration {
+        let wanted_ms = if renewal < EARLY_RENEWALS { 0 } else { 8 * fan_out_ms(self.shards.len()) };
+        let allowed_ms = RENEW_INTERVAL_MS_MAX.min(u64::from(self.lease_ms) / 4);
+        RENEW_INTERVAL.max(Duration::from_millis(wanted_ms.min(allowed_ms)))
+    }
+
+    /// Returns the timeout of a request that goes to all stores, to which the session may have to connect first, ms.
+    pub(super) fn store_timeout_ms(&self) -> u64 {
+        STORE_TIMEOUT_MS + fan_out_ms(self.shards.len())
+    }
+
     /// Returns the calls that release the pins within the hash range of `unit`, or else all pins.
     pub fn releases(&self, unit: Option<ShardId>) -> Vec<Call> {
         let Some(unit) = unit else { return self.set_leases(0, usize::MAX) };
@@ -120,7 +159,8 @@ impl SnapshotHandle {
     /// Returns one call for each store that is among the first `stores` of any shard.
     pub(super) fn set_leases(&self, lease_ms: u32, stores: usize) -> Vec<Call> {
         let all: BTreeSet<_> = self.shards.iter().flat_map(|pinned| pinned.stores.iter().take(stores)).collect();
-        all.into_iter().map(|&store| self.set_lease(store, ALL_SHARDS, lease_ms)).collect()
+        let timeout_ms = Some(self.store_timeout_ms());
+        all.into_iter().map(|&store| Call { timeout_ms, ..self.set_lease(store, ALL_SHARDS, lease_ms) }).collect()
     }
 
     pub(super) fn set_lease(&self, store: StoreId, shard: ShardId, lease_ms: u32) -> Call {

@@ -3,10 +3,14 @@
 use crate::error::Error;
 use ringkv_wire::ids::{ClusterId, KeyspaceId};
 use std::fmt;
+use std::ops::{Index, IndexMut};
 use std::str::FromStr;
+use std::sync::Arc;
 
 /// The first field of the text form. It changes with the format.
 const FORMAT: &str = "w2";
+/// The number of positions that are copied together.
+const CHUNK_POSITIONS: usize = 256;
 
 /// The position from which a watch resumes. It is valid for one key range of one keyspace of one cluster.
 ///
@@ -25,7 +29,7 @@ pub struct Cursor {
     /// Identifies the change logs. It is 0 until a shard has replied.
     pub(super) since_epoch: u64,
     /// One position per shard, with the shard's range index. The shards may have split since.
-    pub(super) positions: Vec<(u32, Position)>,
+    pub(super) positions: Positions,
 }
 
 /// The position in one shard's change log.
@@ -34,6 +38,43 @@ pub(super) struct Position {
     pub record: u64,
     /// The number of matching changes from `record` on that the application already has.
     pub delivered: u64,
+}
+
+/// A list in copy-on-write chunks, because each batch has its own cursor and changes few positions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Positions(Vec<Arc<Vec<(u32, Position)>>>);
+
+impl Positions {
+    pub fn iter(&self) -> impl Iterator<Item = &(u32, Position)> {
+        self.0.iter().flat_map(|chunk| chunk.iter())
+    }
+
+    pub fn push(&mut self, position: (u32, Position)) {
+        match self.0.last_mut().filter(|chunk| chunk.len() < CHUNK_POSITIONS) {
+            Some(chunk) => Arc::make_mut(chunk).push(position),
+            None => self.0.push(Arc::new(vec![position])),
+        }
+    }
+}
+
+impl FromIterator<(u32, Position)> for Positions {
+    fn from_iter<I: IntoIterator<Item = (u32, Position)>>(positions: I) -> Positions {
+        Positions(Vec::from_iter(positions).chunks(CHUNK_POSITIONS).map(|chunk| Arc::new(chunk.to_vec())).collect())
+    }
+}
+
+impl Index<usize> for Positions {
+    type Output = (u32, Position);
+
+    fn index(&self, at: usize) -> &(u32, Position) {
+        &self.0[at / CHUNK_POSITIONS][at % CHUNK_POSITIONS]
+    }
+}
+
+impl IndexMut<usize> for Positions {
+    fn index_mut(&mut self, at: usize) -> &mut (u32, Position) {
+        &mut Arc::make_mut(&mut self.0[at / CHUNK_POSITIONS])[at % CHUNK_POSITIONS]
+    }
 }
 
 impl fmt::Display for Cursor {

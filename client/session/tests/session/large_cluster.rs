@@ -1,5 +1,7 @@
 //! Routing and connections in a cluster of 256 nodes with 32 stores each and 32,768 shards.
 
+mod fan_out;
+
 use crate::world::*;
 use ringkv_session::{Actions, NodeId};
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, PoolInfo};

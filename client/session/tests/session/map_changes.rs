@@ -56,7 +56,7 @@ pub fn drop_keyspace(map: &mut ClusterMap, id: KeyspaceId) {
 fn replace_all_nodes(map: &mut ClusterMap) -> Vec<NodeId> {
     map.nodes.clear();
     let nodes = (0..3).map(|_| add_node(map).node).collect();
-    map.shards = map.pools[0].place(&map.nodes, map.epoch);
+    map.shards = map.pools[0].place(&map.nodes, map.epoch).into();
     nodes
 }
 

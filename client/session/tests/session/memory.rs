@@ -2,6 +2,8 @@
 
 #![expect(unsafe_code, reason = "a global allocator counts the allocated bytes")]
 
+mod large_map;
+
 use crate::world::{KEYSPACE, World};
 use bytes::Bytes;
 use ringkv_session::{Call, Command};

@@ -5,21 +5,27 @@
 //! [next batch](Plan::batch) and plans again when something changes. `docs/design/cluster.md` explains the rules.
 
 mod balance;
+mod budget;
 mod cluster;
 mod disks;
+mod held;
 mod moves;
 mod nodes;
+mod search;
 mod space;
 mod stores;
 mod target;
 
+pub use budget::STEPS_PER_PLAN;
 pub use cluster::{Cluster, Disk, Moving, Node, NodeState, Pool, Replica, Shard};
 
 use crate::space::Watermark;
+use budget::Budget;
 use disks::Disks;
 use nodes::Nodes;
 use ringkv_wire::ids::{NodeId, ShardId, StoreId};
 use std::collections::{BTreeMap, BTreeSet};
+use stores::Totals;
 use target::Target;
 
 /// Maximum number of replicas that one store receives at a time.
@@ -122,7 +128,7 @@ pub enum Obstacle {
 /// The result of [`plan`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// All moves that have not started: those of the meta pool first, then by [`Reason`]. The moves of one shard must
+    /// The moves that have not started: those of the meta pool first, then by [`Reason`]. The moves of one shard must
     /// run in this order.
     pub moves: Vec<Move>,
     /// The moves that may start now: at most one per shard, none for a shard that is moving (except a cancellation),
@@ -131,13 +137,18 @@ pub struct Plan {
     pub batch: Vec<Move>,
     /// The work that the moves leave undone.
     pub obstacles: Vec<Obstacle>,
+    /// Whether the budget ended the plan, so that further moves and obstacles may follow. Such a plan has moves.
+    pub is_partial: bool,
+    /// The work that the plan took, in the unit of [`STEPS_PER_PLAN`].
+    pub steps: usize,
 }
 
 /// Returns the moves that repair and balance `cluster`. The planner assumes that the moves in progress will finish.
 ///
 /// The result does not depend on the order of the nodes, pools or shards, provided that their IDs are unique. No move
 /// ends with two replicas of a shard on a node, or leaves a shard without a live [quorum](Pool::quorum). Once all moves
-/// are applied, the next plan has none, unless they have freed the space for more.
+/// are applied, the next plan has none, unless they have freed the space for more or the plan
+/// [is partial](Plan::is_partial).
 ///
 /// Every input is accepted: a replica on an unknown node or store counts as lost.
 ///
@@ -160,25 +171,45 @@ pub struct Plan {
 /// # Ok::<(), planner::DrainError>(())
 /// ```
 pub fn plan(cluster: &Cluster) -> Plan {
-    let plan = plan_within(cluster, space::EXAMINED_MAX);
-    let is_freeing_space = cluster.nodes.iter().any(|node| node.disk.is_some_and(|disk| disk.leaving_bytes > 0));
-    let is_idle = plan.batch.is_empty() && !is_freeing_space && cluster.shards().all(|shard| shard.moving.is_none());
-    // A move for which others make room waits for them. Rarely, those wait for it in turn.
-    if is_idle && !plan.moves.is_empty() { plan_within(cluster, 0) } else { plan }
+    plan_with_budget(cluster, STEPS_PER_PLAN)
 }
 
-/// Plans, and examines at most `budget` replicas in order to make room for larger ones.
-fn plan_within(cluster: &Cluster, budget: usize) -> Plan {
+/// Like [`plan`], with a budget of `steps` instead of [`STEPS_PER_PLAN`].
+///
+/// Urgent repairs and each later phase have a small allowance beyond the budget. If a partial plan would change
+/// nothing, the budget grows, because every later plan would stop at the same point.
+pub fn plan_with_budget(cluster: &Cluster, mut steps: usize) -> Plan {
+    let is_freeing_space = cluster.nodes.iter().any(|node| node.disk.is_some_and(|disk| disk.leaving_bytes > 0));
+    let is_at_rest = !is_freeing_space && cluster.shards().all(|shard| shard.moving.is_none());
+    let is_splitting = cluster.nodes.iter().any(|node| node.disk.is_some_and(|disk| disk.promised_bytes > 0));
+    let mut examined_max = space::EXAMINED_MAX;
+    let mut total_steps = 0;
+    loop {
+        let plan = plan_within(cluster, Budget::new(steps), examined_max);
+        total_steps += plan.steps;
+        let is_stuck = is_at_rest && plan.batch.is_empty() && !plan.moves.is_empty();
+        // The end of a split frees the space that it was promised, so a larger plan is not needed for progress.
+        let needs_more = plan.moves.is_empty() || (is_stuck && !is_splitting);
+        if is_stuck && examined_max > 0 {
+            // A move for which others make room waits for them. Rarely, those wait for it in turn.
+            examined_max = 0;
+        } else if plan.is_partial && needs_more {
+            steps = steps.max(1).saturating_mul(4);
+        } else {
+            return Plan { steps: total_steps, ..plan };
+        }
+    }
+}
+
+/// Plans, and examines at most `examined_max` replicas in order to make room for larger ones.
+fn plan_within(cluster: &Cluster, budget: Budget, examined_max: usize) -> Plan {
     let mut plan = Plan::default();
-    let nodes = Nodes::new(&cluster.nodes);
+    let nodes = Nodes::new(&cluster.nodes, budget);
     if let Some(obstacle) = too_many_down(cluster, &nodes) {
         plan.obstacles.push(obstacle);
         return plan;
     }
-    let mut store_totals = BTreeMap::new();
-    for replica in cluster.shards().flat_map(|shard| nodes.expected_replicas(shard)).filter(|replica| !replica.lost) {
-        *store_totals.entry(replica.store).or_default() += 1;
-    }
+    let mut store_totals = Totals::new(cluster, &nodes);
     let mut pools: Vec<&Pool> = cluster.pools.iter().collect();
     pools.sort_by_key(|pool| (!pool.meta, pool.id));
     let mut targets = Vec::new();
@@ -189,27 +220,41 @@ fn plan_within(cluster: &Cluster, budget: usize) -> Plan {
         }
         targets.push(Target::new(&nodes, pool));
     }
-    space::respect_watermarks(&nodes, &mut targets, budget);
+    nodes.budget.start_phase();
+    space::respect_watermarks(&nodes, &mut targets, examined_max);
+    let has_all_required = !nodes.budget.has_refused();
+    nodes.budget.start_phase();
     let mut ranked = Vec::new();
     for target in &mut targets {
-        balance::balance(target);
+        // The deferred changes will alter the counts, and they have the first claim on disk space.
+        if has_all_required || target.pool.meta {
+            balance::balance(target);
+        }
         ranked.extend(moves::list(target, &mut store_totals, &mut plan.obstacles));
     }
     let has_data = |&node: &usize| targets.iter().any(|target| !target.pool.meta && target.load[node] > 0);
     let crowded = Vec::from_iter(nodes.crowded().filter(has_data).map(|node| nodes.list[node].id));
-    plan.obstacles.extend((!crowded.is_empty()).then_some(Obstacle::AboveWatermark { nodes: crowded }));
+    plan.obstacles
+        .extend((has_all_required && !crowded.is_empty()).then_some(Obstacle::AboveWatermark { nodes: crowded }));
     // The sort is stable, so it keeps the ring order of the shards and the order of each shard's moves.
     ranked.sort_by_key(|(rank, _)| *rank);
     plan.moves = ranked.into_iter().map(|(_, step)| step).collect();
     plan.batch = next_batch(cluster, &nodes, &plan.moves);
+    plan.is_partial = nodes.budget.has_refused();
+    plan.steps = nodes.budget.steps();
     plan
 }
 
 /// Detects a failure so wide that a partition is its likely cause. Rebuilding would then overload the other nodes.
 fn too_many_down(cluster: &Cluster, nodes: &Nodes) -> Option<Obstacle> {
-    let hosts: BTreeSet<NodeId> = cluster.shards().flat_map(|shard| &shard.replicas).map(|r| r.store.node).collect();
+    if nodes.list.iter().filter(|node| !node.is_up()).count() <= 1 {
+        return None;
+    }
     // A node that has left and hosts nothing no longer matters. Draining is the operator's consent to rebuild.
-    let members = || nodes.list.iter().filter(|node| node.state == NodeState::Active || hosts.contains(&node.id));
+    let mut is_member = Vec::from_iter(nodes.list.iter().map(|node| node.state == NodeState::Active));
+    let replicas = cluster.shards().flat_map(|shard| &shard.replicas);
+    replicas.filter_map(|replica| nodes.index(replica.store.node)).for_each(|node| is_member[node] = true);
+    let members = || (0..is_member.len()).filter(|&node| is_member[node]).map(|node| nodes.list[node]);
     let down = members().filter(|node| !node.is_up() && node.state != NodeState::Draining).count();
     let nodes = members().count();
     (down > (nodes / 3).max(1)).then_some(Obstacle::TooManyDown { down, nodes })

@@ -161,7 +161,7 @@ pub fn plan(surveys: &[Survey], cluster: ClusterId) -> Result<Plan, PlanError> {
     let shards = planner.plan_shards();
     let corrupt_shards = shards.iter().filter(|shard| planner.is_corrupt(shard)).map(|shard| shard.id).collect();
     let Planner { fates, has_forced, .. } = planner;
-    map.shards = shards;
+    map.shards = shards.into();
     // The default quorums must not wait for the lost owners.
     for at in 0..map.pools.len() {
         let owners = owners(&map, &map.pools[at], 1);

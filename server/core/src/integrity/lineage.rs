@@ -115,6 +115,8 @@ pub struct Lineage {
     /// The change that has recorded the first majority of this boot.
     served_change: Option<u64>,
     contacts: BTreeMap<StoreId, Contact>,
+    /// The epoch whose expelled stores `contacts` no longer has. The meta leader has a contact for every store.
+    contacts_epoch: u64,
     /// The replicas that are part of a working majority now.
     active: BTreeSet<ReplicaName>,
     started_ns: u64,
@@ -335,7 +337,9 @@ impl Lineage {
 
     /// Forgets the stores that are not among `peers`, and the replicas for which `is_hosted` is false.
     pub fn retain(&mut self, map: &ClusterMap, peers: &BTreeSet<StoreId>, is_hosted: impl Fn(&ReplicaName) -> bool) {
-        self.contacts.retain(|store, _| !map.is_expelled(store.node));
+        if std::mem::replace(&mut self.contacts_epoch, map.epoch) != map.epoch {
+            self.contacts.retain(|store, _| !map.is_expelled(store.node));
+        }
         let Record { seen, served, diverged, outdated, .. } = &mut self.record;
         seen.retain(|store, _| peers.contains(store));
         served.retain(|name, _| is_hosted(name));

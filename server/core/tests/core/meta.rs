@@ -5,6 +5,7 @@ mod creation;
 mod eventual;
 mod fairness;
 mod identity;
+mod meta_nodes;
 mod model;
 mod random;
 mod repair;

@@ -3,7 +3,7 @@
 use crate::boot::probe::{MEMLOCK_BYTES_MIN, Probes};
 use crate::config::{Config, ConfigError, Cores, IoBackendChoice, Pin};
 use crate::host::HostKind;
-use crate::host::core_thread::ConnLimits;
+use crate::host::core_thread::{ConnLimits, PEER_SOCKETS};
 use crate::memory::Budget;
 use ringkv_core::space::default_reserve_bytes;
 use ringkv_shard::config::StoreLimits;
@@ -19,8 +19,6 @@ const NODE_DESCRIPTORS: u64 = 16;
 const STORE_DESCRIPTORS: u64 = 24;
 /// Minimum number of clients, and of pending handshakes, per store.
 const CONNS_MIN: usize = 4;
-/// The connections between two stores that share a shard: 3 links in each direction.
-const PEER_SOCKETS: u64 = 6;
 /// The peers of a store in a large cluster: the default shard count gives it 8 replicas, each with 2 others.
 const USUAL_PEERS_MAX: u64 = 16;
 /// Peers keep 1 in this number of a store's sockets.
@@ -162,6 +160,13 @@ pub fn limits(open_files: u64, stores: u16) -> ConnLimits {
     ConnLimits { handshakes_max: handshakes * usize::from(stores), clients_max, ..limits }
 }
 
+/// Returns the descriptors that a node with `stores` stores needs to lead the meta group, without any client.
+pub fn meta_leader_descriptors(stores: u16, cluster_stores: usize) -> u64 {
+    let of_stores = u64::from(stores) * (STORE_DESCRIPTORS + USUAL_PEERS_MAX * PEER_SOCKETS);
+    // The file cache takes a quarter of the limit.
+    ((NODE_DESCRIPTORS + of_stores + cluster_stores as u64) * 4).div_ceil(3)
+}
+
 /// Returns the default size of a WAL segment on a file system of `total_bytes`. The preallocated segments of its
 /// `stores` would otherwise fill a small one.
 pub fn segment_bytes(total_bytes: u64, stores: u16) -> u64 {
@@ -269,6 +274,13 @@ mod tests {
         let forbidden = Probes { uring: Err("EPERM".into()), ..probes(None) };
         assert_eq!(host(IoBackendChoice::Auto, &forbidden, MEMLOCK_BYTES).unwrap().kind, HostKind::Epoll);
         assert!(host(IoBackendChoice::Glommio, &forbidden, MEMLOCK_BYTES).unwrap_err().to_string().contains("EPERM"));
+    }
+
+    #[test]
+    fn limits_on_peers_follow_the_size_of_the_cluster() {
+        let admits = |stores| limits(1 << 20, 32).admits(ringkv_wire::hello::Role::Store, 0, 18_000, stores);
+        assert_eq!([3, 9_000].map(admits), [false, true]);
+        assert_eq!([3, 1_024, 9_000].map(|stores| limits(20_000, 1).handshakes_for(stores)), [256, 1_024, 2_048]);
     }
 
     #[test]

@@ -18,6 +18,7 @@ pub struct ConfigFile {
     pub name: Option<String>,
     pub rack: Option<String>,
     pub weight: Option<u16>,
+    pub meta_only: Option<bool>,
     pub stores: Option<u16>,
     pub cores: Option<CoresEntry>,
     pub pin: Option<String>,

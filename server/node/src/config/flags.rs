@@ -45,6 +45,9 @@ pub struct Flags {
     /// Relative share of the replicas that each store of this node hosts [default: 100]
     #[arg(long, value_name = "N")]
     pub weight: Option<u16>,
+    /// Host the meta group and no data. Use 3 or 5 such nodes, in different racks, from 1,000 stores on
+    #[arg(long)]
+    pub meta_only: bool,
     /// Memory budget of the node, such as 512MiB or 4GiB [default: 70% of the cgroup's limit, else 50% of the RAM]
     #[arg(long, value_name = "SIZE")]
     pub memory: Option<String>,

@@ -63,8 +63,10 @@ pub struct ConnLimits {
     pub received_bytes_pause: usize,
 }
 
-/// Maximum number of peer connections per store: two in each direction per peer, plus some that are closing.
-const PEER_CONNS_MAX: usize = 8192;
+/// The most connections between two stores: 3 links in each direction.
+pub const PEER_SOCKETS: u64 = 6;
+/// The further peer connections of a store: those that are closing, and those of stores that its map does not list yet.
+const SPARE_PEER_CONNS: usize = 8192;
 /// Connections per store that clients cannot take, so that `kvctl` and other nodes get in. Each carries one request.
 pub const ADMIN_CONNS_RESERVED: usize = 8;
 
@@ -74,10 +76,17 @@ impl ConnLimits {
         ConnLimits { received_bytes_pause: self.received_bytes_pause.min(buffer_bytes / 4), ..self }
     }
 
+    /// Returns the node's limit on pending handshakes. All `cluster_stores` dial a new meta leader at once, and would
+    /// displace each other on a node with few stores. The further descriptors fit the share of the peers.
+    pub fn handshakes_for(&self, cluster_stores: usize) -> usize {
+        self.handshakes_max.max(cluster_stores.min(self.clients_max / 4))
+    }
+
     /// Returns whether a new connection with `role` is allowed, given `total` open ones of which `clients` are clients.
-    pub fn admits(&self, role: Role, clients: usize, total: usize) -> bool {
+    /// Each of the `cluster_stores` may connect, as all do to the meta leader.
+    pub fn admits(&self, role: Role, clients: usize, total: usize, cluster_stores: usize) -> bool {
         match role {
-            Role::Store => total - clients < PEER_CONNS_MAX,
+            Role::Store => total - clients < SPARE_PEER_CONNS + cluster_stores * PEER_SOCKETS as usize,
             Role::Client => clients < self.clients_max,
             Role::Admin => clients < self.clients_max.saturating_add(ADMIN_CONNS_RESERVED),
         }

@@ -94,7 +94,7 @@ pub fn has_accept_failed() -> bool {
 /// before they can keep a newer connection out. With `tls`, only HTTP connections can be without TLS.
 pub async fn accept_loop(
     listener: TcpListener,
-    handshakes_max: usize,
+    handshakes_max: impl Fn() -> usize,
     tls: Option<Tls>,
     on_hello: impl Fn(Stream, Transport, Hello) + 'static,
     serve_http: impl AsyncFn(Stream, Transport) + 'static,
@@ -120,7 +120,7 @@ pub async fn accept_loop(
                 continue;
             }
         };
-        if pending.borrow().count() >= handshakes_max {
+        if pending.borrow().count() >= handshakes_max() {
             displace_oldest(&pending, grace).await;
         }
         let mut list = pending.borrow_mut();

@@ -18,6 +18,8 @@ const LINGERING_MIN: usize = 16;
 /// The state of a host that does not depend on its backend. `C` is the backend's connection.
 pub(super) struct ConnTable<C> {
     pub limits: ConnLimits,
+    /// The number of stores in the store's map.
+    pub cluster_stores: Cell<usize>,
     conns: RefCell<IdMap<ConnId, Entry<C>>>,
     /// The inbound connections of clients and administrators.
     clients: RefCell<Slots<Tenant, Rc<C>>>,
@@ -46,6 +48,7 @@ impl<C> ConnTable<C> {
     pub fn new(limits: ConnLimits) -> ConnTable<C> {
         ConnTable {
             limits,
+            cluster_stores: Cell::new(0),
             conns: RefCell::default(),
             clients: RefCell::default(),
             linger_permits: Rc::default(),
@@ -72,7 +75,8 @@ impl<C> ConnTable<C> {
     ) -> Option<Rc<C>> {
         let role = granted_role(hello.role, tenant);
         let is_client = role != Role::Store;
-        if !self.limits.admits(role, self.clients.borrow().count(), self.conns.borrow().len()) {
+        let clients = self.clients.borrow().count();
+        if !self.limits.admits(role, clients, self.conns.borrow().len(), self.cluster_stores.get()) {
             let may_displace = is_client && tenant != Tenant::UNKNOWN;
             let displaced = may_displace.then(|| self.clients.borrow_mut().displace_for(tenant)).flatten();
             super::socket::log_connection_limit(socket, displaced.is_some());

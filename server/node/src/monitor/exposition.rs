@@ -7,9 +7,11 @@
 mod keyspaces;
 mod page;
 mod stalls;
+#[cfg(test)]
+mod tests;
 
-use super::Snapshot;
 use super::stores::StoreState;
+use super::{Snapshot, replicas_on};
 use bytes::Bytes;
 use page::Page;
 use prometheus_client::collector::Collector;
@@ -343,10 +345,10 @@ fn raft(page: &mut Page<'_>, node: &Snapshot) -> Result {
 
 /// Writes the splits of shards.
 fn splits(page: &mut Page<'_>, node: &Snapshot) -> Result {
-    let splitting = node.member.as_ref().map_or(0, |(id, map, _)| {
-        let parents = map.shards.iter().filter(|shard| !shard.is_serving());
-        parents.flat_map(|shard| shard.stores()).filter(|store| store.node == *id).count()
-    });
+    let splitting = node
+        .member
+        .as_ref()
+        .map_or(0, |(id, map, _)| replicas_on(map, *id).filter(|(shard, _)| !shard.is_serving()).count());
     page.value("ringkv_splitting_replicas", "Replicas on this node whose shard is splitting.", splitting)?;
     page.value(
         "ringkv_inherited_table_rewrites_total",
@@ -358,10 +360,7 @@ fn splits(page: &mut Page<'_>, node: &Snapshot) -> Result {
 /// Writes the moves of replicas, and snapshot transfers.
 fn moves(page: &mut Page<'_>, node: &Snapshot) -> Result {
     let moving = |role| {
-        node.member.as_ref().map_or(0, |(id, map, _)| {
-            let replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
-            replicas.filter(|replica| replica.store.node == *id && replica.role == role).count()
-        })
+        node.member.as_ref().map_or(0, |(id, map, _)| replicas_on(map, *id).filter(|(_, own)| *own == role).count())
     };
     page.family(
         "ringkv_moving_replicas",

@@ -6,4 +6,5 @@ mod addresses;
 mod cluster;
 mod config_fuzz;
 mod host;
+mod large_cluster;
 mod process;

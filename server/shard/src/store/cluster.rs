@@ -23,15 +23,18 @@ use self::admin::Forwards;
 use self::maps::Maps;
 use self::meta_leader::MetaLeader;
 use self::replicas::ReplicaChanges;
-use self::reporter::Reporter;
 use crate::map_file::{DirectoryState, MapFiles};
 use crate::store::handlers::ClusterHandler;
+use ringkv_core::reporter::Reporter;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
 use std::collections::{BTreeSet, VecDeque};
 
 /// Interval of the reconcilers while a replica of this store is being created, moved or deleted, ns.
 const RECONCILE_INTERVAL_NS: u64 = 20_000_000;
+/// The roll call of a large cluster asks this many stores per interval, so that Raft's heartbeats leave in between.
+const ROLL_CALL_STORES: usize = 256;
+const ROLL_CALL_INTERVAL_NS: u64 = 10_000_000;
 
 pub(super) struct Cluster {
     maps: Maps,
@@ -43,6 +46,10 @@ pub(super) struct Cluster {
     unconfirmed: VecDeque<(Now, StoreId, MetaMessage)>,
     /// The meta messages that this store has sent to itself since the last tick.
     loopback: Vec<MetaMessage>,
+    /// The stores that the roll call has yet to ask.
+    uncalled: BTreeSet<StoreId>,
+    /// The earliest time at which it asks the next ones, boot ns.
+    next_call_ns: u64,
     /// Time of the next tick, boot ns. The periodic tick of the event loop also causes one.
     next_tick_ns: u64,
 }
@@ -58,6 +65,8 @@ impl Cluster {
             meta: MetaLeader::Inactive,
             unconfirmed: VecDeque::new(),
             loopback: Vec::new(),
+            uncalled: BTreeSet::new(),
+            next_call_ns: 0,
             next_tick_ns: 0,
         }
     }
@@ -87,9 +96,7 @@ impl ClusterHandler<'_> {
     /// Does the work that is due on each periodic tick.
     pub(super) fn cluster_periodic_tick(&mut self, now: Now) {
         self.cluster.wake();
-        if let Some(map) = self.env.context.as_ref().and_then(|context| context.newest_map()) {
-            self.offer_map(map);
-        }
+        self.take_map_of_node();
         self.net.links.refill_map_budget();
         self.ping_random_peer(now);
         self.net.links.close_idle(now, &self.env.host);
@@ -102,9 +109,37 @@ impl ClusterHandler<'_> {
             self.cluster.loopback.push(message);
             return self.cluster.wake();
         }
+        // A link to each reporter would double the handshakes and the descriptors of the meta leader. A store that may
+        // be a copy gets nothing over its own connection.
+        let lineage = &self.integrity.lineage;
+        let may_go_back = matches!(message, MetaMessage::Leader(_) | MetaMessage::Redundant | MetaMessage::RollCall)
+            && self.net.links.is_one_of_many(to)
+            && !lineage.is_starting()
+            && !lineage.is_unverified(&self.env.map, to);
+        if may_go_back && message == MetaMessage::RollCall {
+            self.cluster.uncalled.insert(to);
+            return;
+        }
         let mut body = Vec::new();
         message.encode(&mut body);
-        self.net.links.send_meta(to, &body);
+        if !(may_go_back && self.net.conns.send_meta_back(to, &body)) {
+            self.net.links.send_meta(to, &body);
+        }
+    }
+
+    /// Asks the next stores of a roll call. Returns the time at which to call again, boot ns.
+    fn continue_roll_call(&mut self, now: Now) -> u64 {
+        let Cluster { uncalled, next_call_ns, .. } = &mut *self.cluster;
+        if !uncalled.is_empty() && now.boot_ns >= *next_call_ns {
+            *next_call_ns = now.boot_ns + ROLL_CALL_INTERVAL_NS;
+            let mut body = Vec::new();
+            MetaMessage::RollCall.encode(&mut body);
+            // A store without a connection reports as soon as it has found this leader.
+            for store in std::iter::from_fn(|| uncalled.pop_first()).take(ROLL_CALL_STORES) {
+                self.net.conns.send_meta_back(store, &body);
+            }
+        }
+        if uncalled.is_empty() { u64::MAX } else { *next_call_ns }
     }
 
     fn on_meta_message(&mut self, now: Now, from: StoreId, message: MetaMessage) {
@@ -147,6 +182,7 @@ impl ClusterHandler<'_> {
             self.report_tick(now),
             self.forward_tick(now),
             self.lead_meta(now),
+            self.continue_roll_call(now),
         ];
         self.cluster.next_tick_ns = deadlines.into_iter().fold(self.cluster.next_tick_ns, u64::min);
     }

@@ -26,10 +26,12 @@ use self::windows::Windows;
 use crate::host::{ConnId, SharedHost};
 use crate::metrics::Operation;
 use ringkv_core::share::Tenant;
+use ringkv_core::spreading::store_count;
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::ring::topology::ClusterMap;
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -43,8 +45,27 @@ pub(super) struct Net {
     windows: Windows,
     /// Earliest time of the next progress message to the peers, boot ns.
     next_announcement_ns: u64,
-    /// The cluster map as a meta message. It is encoded once for all peers and clients.
-    map_message: Vec<u8>,
+    map_message: MapMessage,
+}
+
+/// The cluster map as a meta message. It is encoded at its first use, which most stores of a large cluster never have.
+struct MapMessage {
+    map: Arc<ClusterMap>,
+    encoded: OnceCell<Vec<u8>>,
+}
+
+impl MapMessage {
+    fn new(map: Arc<ClusterMap>) -> MapMessage {
+        MapMessage { map, encoded: OnceCell::new() }
+    }
+
+    fn bytes(&self) -> &[u8] {
+        self.encoded.get_or_init(|| {
+            let mut bytes = Vec::new();
+            MetaMessage::Map(self.map.clone()).encode(&mut bytes);
+            bytes
+        })
+    }
 }
 
 impl Net {
@@ -52,11 +73,11 @@ impl Net {
     pub(super) fn new(map: Arc<ClusterMap>) -> Net {
         Net {
             conns: Conns::default(),
-            links: PeerLinks::new(map),
+            links: PeerLinks::new(map.clone()),
             ingress: Ingress::default(),
             windows: Windows::default(),
             next_announcement_ns: 0,
-            map_message: Vec::new(),
+            map_message: MapMessage::new(map),
         }
     }
 
@@ -64,19 +85,19 @@ impl Net {
     /// whose next handshake then tells them that they were removed.
     pub(super) fn set_map(&mut self, host: &SharedHost, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
         self.conns.close_peers(host, |peer| map.is_expelled(peer.node));
-        self.map_message.clear();
-        MetaMessage::Map(map.clone()).encode(&mut self.map_message);
+        host.set_cluster_stores(store_count(&map));
+        self.map_message = MapMessage::new(map.clone());
         self.links.set_map(host, map, peers);
     }
 
     /// Returns the encoded map with its secrets, which follows the first byte of its meta message.
     fn map_bytes(&self) -> &[u8] {
-        self.map_message.get(1..).unwrap_or_default()
+        self.map_message.bytes().get(1..).unwrap_or_default()
     }
 
-    /// Sends the map to `peer`, unless the current connection has carried it already.
-    pub(super) fn send_map(&mut self, peer: StoreId) {
-        self.links.send_map(peer, &self.map_message);
+    /// Sends the map to `peer`, unless the current connection has carried it already. Returns whether it is sent.
+    pub(super) fn send_map(&mut self, peer: StoreId) -> bool {
+        self.links.send_map(peer, self.map_message.bytes())
     }
 
     /// Like [`Net::send_map`], but does not open a connection.

@@ -153,6 +153,10 @@ async fn try_open(
     let directory = if config.initialized { DirectoryState::Unknown(host.random()) } else { DirectoryState::Unused };
     let mut stored = without_early_map(stored, id).unwrap_or(StoredMap { map: config.map.clone(), directory });
     check_map(&config, &stored.map)?;
+    if stored.map == config.map {
+        // The stores of a node then share one copy in memory.
+        stored.map = config.map.clone();
+    }
     let (contents, reset_token) = match recover_twice(&host, &config, &stored, is_patient).await {
         Ok(contents) => {
             stored.directory = DirectoryState::InUse;

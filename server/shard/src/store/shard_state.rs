@@ -328,7 +328,7 @@ mod tests {
         let address: Address = "127.0.0.1:7400".parse().unwrap();
         let nodes = [NodeInfo::new(id.node, address, 1)];
         let pool = PoolInfo { id: 1, replicas: 1, shard_bits: 0, eventual: None };
-        let shards = vec![ShardInfo::new(shard, Position(0), 1, [id])];
+        let shards = vec![ShardInfo::new(shard, Position(0), 1, [id])].into();
         let config = StoreConfig {
             id,
             profile: nodes[0].profile(),

@@ -7,15 +7,34 @@ const POLL_MS = 250;
 /** The interval while the server is gone, or while the snapshot has more than `SHARDS_MANY` shards. */
 const SLOW_POLL_MS = 750;
 const SHARDS_MANY = 256;
+/** The interval for a cluster of which the server sends an overview. A new selection ends it early. */
+const OVERVIEW_POLL_MS = 2000;
 const POLL_TIMEOUT_MS = 5000;
 const POST_TIMEOUT_MS = 120_000;
 const TOAST_MS = 8000;
 
+/** Returns the address of the state. The content of an overview depends on the selection. */
+function stateUrl() {
+  if (!app.state?.overview) return 'api/state';
+  const selected = ['pool', 'node', 'shard', 'filter'].filter((name) => (app[name] ?? '') !== '');
+  return `api/state${selected.length > 0 ? '?' : ''}${new URLSearchParams(selected.map((name) => [name, app[name]]))}`;
+}
+
+/** Waits until the next request is due. `url` is that of the last one. */
+async function pause(url) {
+  const isSlow = app.isServerGone || app.state?.shards.length > SHARDS_MANY;
+  const pauseMs = app.state?.overview ? OVERVIEW_POLL_MS : isSlow ? SLOW_POLL_MS : POLL_MS;
+  for (let waitedMs = 0; waitedMs < pauseMs && url === stateUrl(); waitedMs += POLL_MS) {
+    await new Promise((resolve) => setTimeout(resolve, POLL_MS));
+  }
+}
+
 /** Fetches the cluster's state for as long as the page is open, and calls `onChange` after each attempt. */
 export async function poll(onChange) {
   for (let failures = 0; ; ) {
+    const url = stateUrl();
     try {
-      const response = await fetch('api/state', { cache: 'no-cache', signal: AbortSignal.timeout(POLL_TIMEOUT_MS) });
+      const response = await fetch(url, { cache: 'no-cache', signal: AbortSignal.timeout(POLL_TIMEOUT_MS) });
       if (!response.ok) throw new Error(`status ${response.status}`);
       Object.assign(app, { state: extend(await response.json(), app.state), receivedMs: Date.now() });
       failures = 0;
@@ -25,8 +44,7 @@ export async function poll(onChange) {
     // One failure proves nothing: the server may have closed an idle connection.
     app.isServerGone = failures > 1;
     onChange();
-    const isSlow = app.isServerGone || app.state?.shards.length > SHARDS_MANY;
-    await new Promise((resolve) => setTimeout(resolve, isSlow ? SLOW_POLL_MS : POLL_MS));
+    await pause(url);
     while (document.hidden) {
       await new Promise((resolve) => document.addEventListener('visibilitychange', resolve, { once: true }));
     }

@@ -13,6 +13,10 @@ export const app = {
   pool: null,
   shard: null,
   node: null,
+  /** The rack whose nodes are listed, or null for all. */
+  rack: null,
+  /** The text by which the table of shards is filtered. */
+  filter: '',
   /** The result that the console shows. */
   result: null,
   /** The same result while the ring shows its path: `{id, result}`. */
@@ -36,7 +40,9 @@ export function announce(text) {
 
 export function selectShard(id) {
   const shard = app.state.shardsById.get(id);
-  update({ shard: shard?.id, pool: shard?.pool ?? app.pool, node: null, path: null });
+  // An overview lacks most shards, so the pool comes from the ID.
+  const isKnown = shard || (id && app.state.overview);
+  update({ shard: isKnown ? id : null, pool: isKnown ? parseInt(id.slice(1)) : app.pool, node: null, path: null });
   if (shard) announce(`Shard ${id} is ${shard.health}.${shard.leader ? ` Its leader is ${shard.leader}.` : ''}`);
 }
 

@@ -14,9 +14,10 @@ export const clock = (unixMs) => time.format(unixMs);
 
 export function bytes(n) {
   if (n == null) return NONE;
-  const power = Math.min(4, Math.floor(Math.log2(Math.max(n, 1)) / 10));
+  const power = Math.min(5, Math.floor(Math.log2(Math.max(n, 1)) / 10));
   const value = n / 1024 ** power;
-  return `${power > 0 && value < 10 ? value.toFixed(1) : count(value)} ${['B', 'KiB', 'MiB', 'GiB', 'TiB'][power]}`;
+  const unit = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'][power];
+  return `${power > 0 && value < 10 ? value.toFixed(1) : count(value)} ${unit}`;
 }
 
 export function latency(us) {

@@ -14,6 +14,8 @@ export const colorOf = (id) => (id ? `c${(number(id) + NODE_COLORS - 1) % NODE_C
 /** Returns the reads and writes per second of a node, shard or key. */
 export const load = (item) => (item.reads_per_s ?? 0) + (item.writes_per_s ?? 0);
 
+export const sum = (numbers) => numbers.reduce((a, b) => a + b, 0);
+
 /** Adds indexes and derived fields to `state`. `previous` is the snapshot before it, or null. */
 export function extend(state, previous) {
   const processes = new Map(state.demo?.nodes.map((process) => [process.id, process]));
@@ -33,6 +35,11 @@ export function extend(state, previous) {
   state.nodesById = new Map(state.nodes.map((node) => [node.id, node]));
   state.shardsById = new Map(state.shards.map((shard) => [shard.id, shard]));
   state.poolsById = new Map(state.pools.map((pool) => [pool.id, pool]));
+  state.shardsByHealth = state.overview?.shards_by_health ?? {};
+  for (const { health } of state.overview ? [] : state.shards) {
+    state.shardsByHealth[health] = (state.shardsByHealth[health] ?? 0) + 1;
+  }
+  state.shardCount = sum(Object.values(state.shardsByHealth));
   state.isLarge = state.nodes.length > NODES_MANY;
   return state;
 }
@@ -46,6 +53,7 @@ function statusOf({ process, is_up: isUp, state }) {
   return state === 'active' ? { word: 'up', tone: 'good', isOut: false } : { word: state, tone: 'warn', isOut: false };
 }
 
+export const hasProblem = (node) => node.status.tone !== 'good' || Boolean(node.error);
 export const isOut = (state, nodeId) => state.nodesById.get(nodeId)?.status.isOut ?? true;
 export const isEventual = (state, shard) => state.poolsById.get(shard.pool)?.mode === 'eventual';
 export const toneOf = (health) => ({ healthy: 'good', degraded: 'warn' })[health] ?? 'bad';
@@ -55,8 +63,9 @@ export function poolOrDefault(state, id) {
   return state.poolsById.get(id) ?? state.pools.find((pool) => pool.mode !== 'meta') ?? state.pools[0];
 }
 
-/** Returns the shards of a pool in ring order. */
+/** Returns the shards of a pool in ring order. In an overview, each entry is a sector with its worst shard's ID. */
 export function shardsOf(state, pool) {
+  if (state.overview) return state.overview.sectors;
   return state.shards.filter((shard) => shard.pool === pool?.id).sort((a, b) => a.start - b.start);
 }
 

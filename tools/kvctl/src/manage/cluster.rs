@@ -18,7 +18,8 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::manage::keyspace::{parse_replicas, parse_shards};
-use crate::output::{count, or_dash, print_result, table};
+use crate::monitor::scope::short_table;
+use crate::output::{count, or_dash, print_result};
 use crate::security::tls::founding::SecurityArgs;
 use crate::security::tls::join;
 use crate::{ClusterArgs, EXIT_UNFINISHED, refused};
@@ -87,7 +88,7 @@ pub struct SettingsArgs {
     /// `on`.
     #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     auto_split: Option<bool>,
-    /// The size above which a shard splits by itself: at least 1MiB. A new cluster has 64GiB.
+    /// The mean shard size above which a pool splits by itself: at least 1MiB. A new cluster has 64GiB.
     #[arg(long, value_name = "SIZE", value_parser = parse_split_size)]
     split_size: Option<u64>,
 }
@@ -259,11 +260,12 @@ pub async fn wait_until_ready(founder: &ClusterArgs) -> anyhow::Result<Admin> {
             new => bail!("no leader has reported for {}; see `kvctl status`", count(new, "shard")),
         }
     };
-    repeat(SETTLE_TIMEOUT, POLL_INTERVAL, check, Result::is_ok).await
+    let interval = founder.connect().await.map_or(POLL_INTERVAL, |admin| admin.poll_interval(POLL_INTERVAL));
+    repeat(SETTLE_TIMEOUT, interval, check, Result::is_ok).await
 }
 
 fn describe_founded(map: &ClusterMap) -> (Value, String) {
-    let mut nodes = table(["node", "name", "address", "rack", "weight", "stores"]);
+    let mut nodes = Vec::new();
     let mut objects = Vec::new();
     for node in &map.nodes {
         let name = &node.name;
@@ -272,8 +274,8 @@ fn describe_founded(map: &ClusterMap) -> (Value, String) {
         let weight = node.weight;
         let stores = node.stores;
         let rack_cell = or_dash(Some(rack).filter(|rack| !rack.is_empty()));
-        nodes
-            .add_row([&node.id as &dyn ToString, name, address, &rack_cell, &weight, &stores].map(ToString::to_string));
+        let cells = [&node.id as &dyn ToString, name, address, &rack_cell, &weight, &stores];
+        nodes.push(Vec::from(cells.map(ToString::to_string)));
         objects.push(
             json!({"node": node.id, "name": name, "address": address, "rack": rack, "weight": weight, "stores": stores}),
         );
@@ -286,7 +288,7 @@ fn describe_founded(map: &ClusterMap) -> (Value, String) {
         count(map.nodes.len(), "node"),
         count(shards, "shard"),
         count(replicas.into(), "replica"),
-        nodes.trim_fmt()
+        short_table(["node", "name", "address", "rack", "weight", "stores"], nodes)
     );
     let id = map.cluster.to_string();
     (json!({"cluster": id, "epoch": map.epoch, "shards": shards, "replicas": replicas, "nodes": objects}), text)

@@ -91,7 +91,8 @@ fn totals(report: &PlanReport) -> String {
         moves => {
             let moves = count(moves, "move");
             let left = ByteSize(report.bytes_left());
-            format!("{moves} ({running} running, {pending} pending), with about {left} to copy.")
+            let rest = if report.is_partial { "; the plan is partial, and more moves will follow" } else { "" };
+            format!("{moves} ({running} running, {pending} pending), with about {left} to copy{rest}.")
         }
     }
 }
@@ -101,7 +102,7 @@ fn hindrances(report: &PlanReport) -> Vec<String> {
     let mut lines = Vec::new();
     lines.extend(report.paused.then(|| "Moves are paused. `kvctl moves resume` continues them.".to_owned()));
     if !report.down.is_empty() {
-        let nodes = report.down.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+        let nodes = names(&report.down);
         lines.push(format!(
             "These nodes have a store that is down, and receive no replicas: {nodes}. See `kvctl status`. Their \
              replicas are rebuilt after the `replace-after` delay, or at once after `kvctl node drain`."
@@ -152,6 +153,7 @@ pub fn to_json(report: &PlanReport) -> Value {
     json!({
         "epoch": report.epoch,
         "at_rest": report.is_at_rest(),
+        "partial": report.is_partial,
         "paused": report.paused,
         "unsettled": report.unsettled,
         "moves": report.moves().count(),

@@ -15,6 +15,7 @@ use serde_json::json;
 use super::moves::watch::{self, watch};
 use super::wait;
 use crate::ClusterArgs;
+use crate::monitor::scope::Scope;
 use crate::output::print_result;
 use crate::security::tls::rotate::{EvictArgs, evict};
 
@@ -32,6 +33,8 @@ pub enum NodeCommand {
         /// Also show each node's gossip counters, such as its dropped datagrams.
         #[arg(long)]
         counters: bool,
+        #[command(flatten)]
+        scope: Scope,
     },
     /// Create a token with which a new node joins a secured cluster.
     ///
@@ -64,8 +67,11 @@ pub enum NodeCommand {
     #[command(after_long_help = can_stop::EXIT_CODES)]
     CanStop {
         /// The ID (4 or n4), name or address of each node that would be down at the same time.
-        #[arg(required = true, value_name = "NODE")]
+        #[arg(required_unless_present = "rack", value_name = "NODE")]
         nodes: Vec<String>,
+        /// All nodes of this rack or zone would be down. May be repeated.
+        #[arg(long, value_name = "NAME")]
+        rack: Vec<String>,
         /// Ask again until the answer is yes, for up to this time, e.g. 5m.
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         wait: Option<Duration>,
@@ -136,13 +142,13 @@ pub enum NodeCommand {
 /// Runs `kvctl node`.
 pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let node = match &command {
-        NodeCommand::List { counters } => return list::run(args, *counters).await,
+        NodeCommand::List { counters, scope } => return list::run(args, *counters, scope).await,
         NodeCommand::Token { ttl, uses, join_token_out } => {
             return crate::security::tls::join::print_token(args, (*ttl, *uses), join_token_out.as_deref()).await;
         }
         NodeCommand::Join { data_dir } => return crate::security::tls::join::hand_over(args, data_dir).await,
         NodeCommand::Evict(options) => return evict(args, options).await,
-        NodeCommand::CanStop { nodes, wait } => return can_stop::run(args, nodes, *wait).await,
+        NodeCommand::CanStop { nodes, rack, wait } => return can_stop::run(args, rack, nodes, *wait).await,
         NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. } | NodeCommand::Leaders { node, .. } => node,
     };
     let mut admin = args.connect().await?;

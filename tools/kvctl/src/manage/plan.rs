@@ -1,9 +1,11 @@
 //! `kvctl plan`: asks the meta leader for the moves that assumed commands would cause.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use bytesize::ByteSize;
+use ringkv_admin::overview::SMALL_NODES_MAX;
 use ringkv_wire::ids::{Incarnation, NodeId};
 use ringkv_wire::msg::admin::{Command, PlanReport};
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeProfile};
@@ -13,7 +15,8 @@ use serde_json::json;
 use crate::ClusterArgs;
 use crate::manage::keyspace::{others_in_pool, parse_replicas};
 use crate::manage::moves;
-use crate::output::{print_result, table};
+use crate::monitor::scope::short_table;
+use crate::output::print_result;
 
 /// Arguments of `kvctl plan`.
 #[derive(Debug, clap::Args)]
@@ -111,12 +114,16 @@ fn node_changes(map: &ClusterMap, report: &PlanReport) -> Vec<NodeChange> {
 }
 
 fn changes_table(changes: &[NodeChange]) -> String {
-    let mut table = table(["node", "name", "replicas now", "gains", "loses", "replicas after", "receives"]);
+    let mut changes = Vec::from_iter(changes);
+    if changes.len() > SMALL_NODES_MAX {
+        changes.sort_by_key(|change| Reverse(change.gains + change.loses));
+    }
+    let mut rows = Vec::new();
     for NodeChange { node, name, replicas, gains, loses, receives_bytes } in changes {
         let after = (replicas + gains).saturating_sub(*loses);
         let receives = ByteSize(*receives_bytes);
         let cells = [&NodeId(*node) as &dyn ToString, name, replicas, gains, loses, &after, &receives];
-        table.add_row(cells.map(ToString::to_string));
+        rows.push(Vec::from(cells.map(ToString::to_string)));
     }
-    table.trim_fmt()
+    short_table(["node", "name", "replicas now", "gains", "loses", "replicas after", "receives"], rows)
 }

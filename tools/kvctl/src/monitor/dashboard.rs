@@ -1,11 +1,13 @@
 //! `kvctl dashboard`: a live page for any cluster. `kvctl demo --ui` embeds the same server and adds [`Controls`].
 //!
 //! The [`poller`] fetches the stores' reports, the pure [`model`] turns them into a [`Snapshot`], and [`http`] serves
-//! the newest snapshot and the page's files. A browser's request never causes a request to a store.
+//! the newest snapshot and the page's files. A browser's request never causes a request to a store. For a large
+//! cluster, [`overview`] selects the part of the snapshot that the browser shows.
 
 mod assets;
 mod http;
 mod model;
+mod overview;
 mod poller;
 pub mod snapshot;
 mod text;

@@ -1,5 +1,6 @@
 //! `kvctl disk`: shows how full each node's disk is, and what holds its space.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
@@ -8,8 +9,9 @@ use ringkv_admin::disk::{DiskItem, DiskState, NodeDisk};
 use ringkv_wire::ring::topology::NodeInfo;
 use serde_json::{Value, json};
 
+use super::scope::{HINT, Scope, abridge, rack_cell, short_table};
 use crate::ClusterArgs;
-use crate::output::{or_dash, print_result, table, word};
+use crate::output::{names, or_dash, print_result, table, word};
 
 /// The most nodes that one table of items has as columns.
 const COLUMNS_MAX: usize = 8;
@@ -17,17 +19,56 @@ const COLUMNS_MAX: usize = 8;
 type Row<'a> = (&'a NodeInfo, Option<&'a NodeDisk>);
 
 /// Runs `kvctl disk`.
-pub async fn show(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
+pub async fn show(args: &ClusterArgs, scope: &Scope) -> anyhow::Result<ExitCode> {
     let survey = args.connect().await?.survey().await?;
     let disks = survey.disks();
-    let rows = Vec::from_iter(survey.map.nodes.iter().map(|node| (node, disks.get(&node.id))));
-    let mut parts = vec![levels_table(&rows)];
-    parts.extend(rows.chunks(COLUMNS_MAX).map(items_table));
-    parts.extend(advice(&rows));
+    let chosen = scope.nodes(&survey.map)?;
+    let nodes = survey.map.nodes.iter().filter(|node| chosen.contains(&node.id));
+    let rows = Vec::from_iter(nodes.map(|node| (node, disks.get(&node.id))));
+    let parts = if scope.summarizes(&survey.map) { summary(&rows) } else { details(&rows) };
     print_result(args, json!({"nodes": Vec::from_iter(rows.iter().map(node_json))}), parts.join("\n\n"));
     Ok(ExitCode::SUCCESS)
 }
 
+fn details(rows: &[Row<'_>]) -> Vec<String> {
+    let mut parts = vec![levels_table(rows)];
+    parts.extend(rows.chunks(COLUMNS_MAX).map(items_table));
+    parts.extend(advice(rows));
+    parts
+}
+
+/// Returns the remedies, the totals of each rack, and the details of the nodes that are closest to full.
+fn summary(rows: &[Row<'_>]) -> Vec<String> {
+    let mut parts = advice(rows);
+    abridge(&mut parts);
+    parts.push(racks_table(rows));
+    let mut fullest = Vec::from_iter(rows.iter().copied().filter(|(_, disk)| disk.is_some()));
+    fullest.sort_by_key(|(_, disk)| disk.map(|disk| (Reverse(disk.state), disk.usage.usable_bytes())));
+    fullest.truncate(COLUMNS_MAX);
+    parts.push(format!("The nodes with the least room:\n{}", levels_table(&fullest)));
+    parts.extend([items_table(&fullest), HINT.to_owned()]);
+    parts
+}
+
+fn racks_table(rows: &[Row<'_>]) -> String {
+    let mut racks: BTreeMap<&str, Vec<Option<&NodeDisk>>> = BTreeMap::new();
+    rows.iter().for_each(|&(node, disk)| racks.entry(&node.rack).or_default().push(disk));
+    let mut racks = Vec::from_iter(racks);
+    racks.sort_by_key(|(_, disks)| Reverse(disks.iter().flatten().map(|disk| disk.state).max()));
+    let rows = racks.into_iter().map(|(rack, disks)| {
+        let known = || disks.iter().flatten();
+        let short = known().filter(|disk| disk.state > DiskState::Ok).count();
+        let sum = |level: usize| known().map(|disk| levels(disk)[level]).fold(0, u64::saturating_add);
+        let mut cells = vec![rack_cell(rack)];
+        cells.extend([disks.len(), short, disks.len() - known().count()].map(|number| number.to_string()));
+        cells.extend((0..SUMMED_LEVELS).map(|level| ByteSize(sum(level)).to_string()));
+        cells
+    });
+    short_table(["rack", "nodes", "short of space", "unknown"].iter().chain(&LEVELS[..SUMMED_LEVELS]), rows)
+}
+
+/// The number of [`LEVELS`] that are summed for a rack.
+const SUMMED_LEVELS: usize = 3;
 /// The columns of [`levels`].
 const LEVELS: [&str; 6] = ["size", "free", "usable", "low watermark", "high watermark", "reserve"];
 
@@ -81,7 +122,7 @@ fn advice(rows: &[Row<'_>]) -> Vec<String> {
         };
         nodes.entry(text).or_default().push(node.id.to_string());
     }
-    nodes.into_iter().map(|(text, nodes)| format!("{}: {text}", nodes.join(" "))).collect()
+    nodes.into_iter().map(|(text, nodes)| format!("{}: {text}", names(nodes))).collect()
 }
 
 fn node_json(&(node, disk): &Row<'_>) -> Value {

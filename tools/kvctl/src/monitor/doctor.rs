@@ -3,6 +3,7 @@
 //! [`ringkv_admin::doctor`] has the checks.
 
 mod render;
+mod summary;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use ringkv_admin::doctor::{Report, Severity};
+use ringkv_admin::overview::is_large;
 use ringkv_process::machine::Machine;
 use ringkv_process::machine::facts;
 use ringkv_process::machine::probe::Probes;
@@ -17,6 +19,7 @@ use ringkv_wire::store_status::host::Facts;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
+use super::scope::Scope;
 use crate::output::print_result;
 use crate::{ClusterArgs, EXIT_FAILED};
 
@@ -36,12 +39,14 @@ const LOCAL_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, clap::Args)]
 pub struct DoctorArgs {
     /// Check only this machine, as a node that is started from this shell would find it.
-    #[arg(long, conflicts_with_all = ["seeds", "url", "use_context"])]
+    #[arg(long, conflicts_with_all = ["seeds", "url", "use_context", "rack", "node", "all"])]
     local: bool,
     /// The data directory on this machine. It need not exist. Without --local, both the cluster and this machine are
     /// checked [default: ringkv-data].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    #[command(flatten)]
+    scope: Scope,
     #[command(flatten)]
     cluster: ClusterArgs,
 }
@@ -56,9 +61,17 @@ impl DoctorArgs {
 /// Runs `kvctl doctor`.
 pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     let mut report = Report::default();
+    let mut map = None;
     if let Some(cluster) = args.cluster_args() {
         match cluster.connect().await {
-            Ok(mut admin) => report = admin.diagnose().await?,
+            Ok(mut admin) => {
+                let chosen = args.scope.nodes(&admin.map)?;
+                report = admin.diagnose().await?;
+                if !args.scope.is_default() {
+                    report.keep_nodes(&chosen);
+                }
+                map = Some(admin.map);
+            }
             Err(error) if matches!(error.downcast_ref(), Some(ringkv_net::admin::AdminError::Denied(_))) => {
                 return Err(error);
             }
@@ -69,7 +82,11 @@ pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
         let facts = local_facts(args.data_dir.unwrap_or_else(|| DEFAULT_DATA_DIR.into())).await?;
         report.check_this_machine(facts);
     }
-    print_result(&args.cluster, render::json(&report), render::text(&report));
+    let text = match map {
+        Some(map) if args.scope.is_default() && is_large(&map) => summary::text(&report, &map),
+        _ => render::text(&report, !args.scope.is_default()),
+    };
+    print_result(&args.cluster, render::json(&report), text);
     Ok(ExitCode::from(match report.findings.worst() {
         _ if report.is_unreachable => EXIT_FAILED,
         None | Some(Severity::Note) => 0,

@@ -1,21 +1,25 @@
 //! `kvctl ring`: draws the hash ring of each pool, and shows each node's share of it.
 
 mod drawing;
+mod summary;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use comfy_table::Table;
-use ringkv_admin::Survey;
 use ringkv_admin::health::Health;
+use ringkv_admin::{NodeId, Survey};
 use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeInfo, PoolInfo, ReplicaRole};
 use serde::Serialize;
 
+use super::scope::{HINT, Scope};
 use crate::ClusterArgs;
 use crate::output::table;
 
 /// The number of positions on the ring.
 const POSITIONS: u64 = 1 << 32;
+const UNHEALTHY: &str = "The cluster is not healthy; `kvctl status` gives the causes.";
 
 /// The ring of one pool.
 #[derive(Debug, Serialize)]
@@ -61,8 +65,9 @@ struct ShardRange {
 }
 
 /// Runs `kvctl ring`.
-pub async fn show(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
+pub async fn show(args: &ClusterArgs, scope: &Scope) -> anyhow::Result<ExitCode> {
     let Survey { map, health, .. } = args.connect().await?.survey().await?;
+    let chosen = scope.nodes(&map)?;
     let pools = map.pools.iter().filter(|pool| pool.id != META_POOL);
     let pools: Vec<PoolRing> = pools.map(|pool| PoolRing::new(&map, pool, &health)).collect();
     if args.json {
@@ -70,16 +75,31 @@ pub async fn show(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let color = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    let parts = pools.iter().flat_map(|pool| [drawing::draw(pool, color), pool.table().trim_fmt()]);
-    crate::print_or_exit(parts.collect::<Vec<_>>().join("\n\n"));
+    let is_summary = scope.summarizes(&map);
+    let describe = |pool: &PoolRing| match is_summary {
+        true => summary::describe(pool),
+        false => format!("{}\n\n{}", drawing::draw(pool, color), pool.table(&chosen).trim_fmt()),
+    };
+    let mut parts = Vec::from_iter(pools.iter().map(describe));
+    if is_summary {
+        if !health.problems.is_empty() {
+            parts.insert(0, UNHEALTHY.to_owned());
+        }
+        parts.push(HINT.to_owned());
+    }
+    crate::print_or_exit(parts.join("\n\n"));
     let moving = pools.iter().flat_map(|pool| &pool.shards).filter(|shard| !shard.joining.is_empty()).count();
     if moving > 0 {
         crate::print_or_exit(format_args!("\nShards that are moving: {moving}. `kvctl moves` shows the progress."));
     }
-    if !health.problems.is_empty() {
-        crate::print_or_exit("\nThe cluster is not healthy; `kvctl status` gives the causes.");
+    if !health.problems.is_empty() && !is_summary {
+        crate::print_or_exit(format_args!("\n{UNHEALTHY}"));
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn percent(part: u64, whole: u64) -> String {
+    format!("{:.1}%", 100.0 * part as f64 / whole.max(1) as f64)
 }
 
 impl PoolRing {
@@ -96,8 +116,14 @@ impl PoolRing {
         });
         let mut shards: Vec<ShardRange> = ranges.collect();
         shards.sort_by_key(|shard| shard.start);
+        let mut by_holder: BTreeMap<u32, Vec<&ShardRange>> = BTreeMap::new();
+        let mut leaders: BTreeMap<Option<u32>, u64> = BTreeMap::new();
+        for shard in &shards {
+            shard.nodes.iter().for_each(|&node| by_holder.entry(node).or_default().push(shard));
+            *leaders.entry(shard.leader).or_default() += 1;
+        }
         let share = |node: &NodeInfo| {
-            let held = || shards.iter().filter(|shard| shard.nodes.contains(&node.id.0));
+            let held = || by_holder.get(&node.id.0).into_iter().flatten();
             NodeShare {
                 node: node.id.0,
                 name: node.name.clone(),
@@ -107,7 +133,7 @@ impl PoolRing {
                 weight: node.weight,
                 positions: held().map(|shard| u64::from(shard.end.saturating_sub(shard.start)) + 1).sum(),
                 replicas: held().count() as u64,
-                leaders: shards.iter().filter(|shard| shard.leader == Some(node.id.0)).count() as u64,
+                leaders: leaders.get(&Some(node.id.0)).copied().unwrap_or(0),
             }
         };
         let keyspaces = map.keyspaces.iter().filter(|keyspace| keyspace.pool == pool.id);
@@ -116,13 +142,12 @@ impl PoolRing {
         PoolRing { pool: pool.id, eventual, keyspaces, nodes: map.nodes.iter().map(share).collect(), shards }
     }
 
-    /// Builds a table with one row per node.
-    fn table(&self) -> Table {
-        let percent = |part: u64, whole: u64| format!("{:.1}%", 100.0 * part as f64 / whole.max(1) as f64);
+    /// Builds a table with one row for each of the `chosen` nodes.
+    fn table(&self, chosen: &BTreeSet<NodeId>) -> Table {
         let all_replicas = self.nodes.iter().map(|node| node.replicas).sum();
         let header = ["mark", "node", "name", "state", "rack", "weight", "positions held", "replicas", "leaders"];
         let mut table = table(header);
-        for (at, node) in self.nodes.iter().enumerate() {
+        for (at, node) in self.nodes.iter().enumerate().filter(|(_, it)| chosen.contains(&NodeId(it.node))) {
             let leaders = format!("{} ({})", node.leaders, percent(node.leaders, self.shards.len() as u64));
             table.add_row([
                 drawing::mark(at).to_string(),
@@ -157,7 +182,7 @@ mod tests {
         let ring = ring(&scene);
         let shares: Vec<_> = ring.nodes.iter().map(|node| (node.positions, node.replicas, node.leaders)).collect();
         assert_eq!(shares, [4, 4, 4, 0].map(|leaders| (POSITIONS / 4 * 3, 12, leaders)));
-        let table = ring.table().to_string();
+        let table = ring.table(&(1..=4).map(NodeId).collect()).to_string();
         assert!(table.contains("75.0%") && table.contains("12 (25.0%)") && table.contains("0 (0.0%)"), "{table}");
     }
 

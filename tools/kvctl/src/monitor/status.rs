@@ -1,12 +1,16 @@
 //! `kvctl status`: fetches the report of every store, assesses the cluster's health, and prints the result.
 
 mod eventual;
+mod racks;
 mod render;
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
-use ringkv_admin::Survey;
+use ringkv_admin::overview::is_large;
+use ringkv_admin::{NodeId, Survey};
 
+use super::scope::{HINT, Scope};
 use crate::ClusterArgs;
 
 /// Optional sections of the status output.
@@ -21,27 +25,58 @@ pub struct StatusSections {
     /// Also show each store's counters since it was opened.
     #[arg(long)]
     counters: bool,
+    #[command(flatten)]
+    scope: Scope,
 }
 
 /// Runs `kvctl status`. The exit code is that of the verdict.
 pub async fn show(args: &ClusterArgs, sections: &StatusSections) -> anyhow::Result<ExitCode> {
-    let Survey { map, replies, health } = args.connect().await?.survey().await?;
-    let mut parts = Vec::new();
-    if args.json {
-        parts.push(format!("{:#}", render::json(&map, &health, &replies)));
+    let mut admin = args.connect().await?;
+    let scope = &sections.scope;
+    let is_summary = scope.is_default() && is_large(&admin.map);
+    let chosen = Vec::from_iter(scope.nodes(&admin.map)?);
+    let shows_reports = sections.engine || sections.counters || (args.json && !is_summary);
+    let survey = match shows_reports {
+        true if scope.is_default() => admin.survey_in_full(&[]).await?,
+        true => admin.survey_in_full(&chosen).await?,
+        false => admin.survey().await?,
+    };
+    let verdict = survey.health.verdict();
+    // The survey may have found a newer map.
+    let nodes = scope.nodes(&survey.map)?;
+    let output = if args.json {
+        let mut json = render::json(&survey.map, &survey.health, &survey.replies);
+        let reports = survey.replies.values().flatten().filter(|it| shows_reports && nodes.contains(&it.node));
+        json["stores"] = serde_json::to_value(Vec::from_iter(reports))?;
+        format!("{json:#}")
     } else {
-        parts.push(render::summary(&map, &health, &replies));
-        parts.push(render::stores_table(&map, &health, &replies).trim_fmt());
-        parts.extend(sections.shards.then(|| render::shards_table(&health, &replies).trim_fmt()));
-        if sections.shards && health.shards.iter().any(|shard| shard.is_eventual) {
-            parts.push(eventual::shards_table(&health).trim_fmt());
-        }
-        parts.extend(sections.engine.then(|| render::metrics_table(&replies, "engine", render::engine).trim_fmt()));
-        parts.extend(sections.counters.then(|| render::counters_table(&replies).trim_fmt()));
-    }
+        text(survey, sections, &nodes, is_summary)
+    };
     // A closed pipe, as in `kvctl status | head`, must not turn the exit code into 0.
-    crate::print_best_effort(parts.join("\n\n"));
-    Ok(ExitCode::from(health.verdict() as u8))
+    crate::print_best_effort(output);
+    Ok(ExitCode::from(verdict as u8))
+}
+
+/// Returns the verdict and the problems of the whole cluster, and the tables for `nodes`.
+fn text(survey: Survey, sections: &StatusSections, nodes: &BTreeSet<NodeId>, is_summary: bool) -> String {
+    let mut parts = vec![render::summary(&survey.map, &survey.health, &survey.replies)];
+    if is_summary {
+        parts.extend(racks::tables(&survey));
+    }
+    let Survey { map, mut replies, mut health } = survey;
+    let mut shard_tables = Vec::new();
+    if sections.shards {
+        health.shards.retain(|shard| shard.replicas.iter().any(|replica| nodes.contains(&replica.store.node)));
+        shard_tables.push(render::shards_table(&health, &replies).trim_fmt());
+        let has_eventual = health.shards.iter().any(|shard| shard.is_eventual);
+        shard_tables.extend(has_eventual.then(|| eventual::shards_table(&health).trim_fmt()));
+    }
+    replies.retain(|store, _| nodes.contains(&store.node));
+    parts.push(if is_summary { HINT.to_owned() } else { render::stores_table(&map, &health, &replies).trim_fmt() });
+    parts.extend(shard_tables);
+    parts.extend(sections.engine.then(|| render::metrics_table(&replies, "engine", render::engine).trim_fmt()));
+    parts.extend(sections.counters.then(|| render::counters_table(&replies).trim_fmt()));
+    parts.join("\n\n")
 }
 
 #[cfg(test)]

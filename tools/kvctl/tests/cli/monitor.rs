@@ -6,3 +6,4 @@ mod doctor;
 pub mod health;
 pub mod monitoring;
 pub mod page;
+mod racks;

@@ -82,7 +82,7 @@ pub fn map() -> ClusterMap {
         requests: Vec::new(),
         keyspaces: vec![keyspace],
         pools: vec![PoolInfo { id: 1, replicas: 3, shard_bits: 0, eventual }],
-        shards: vec![ShardInfo::new(ShardId::new(1, 0), Position(0), 7, [StoreId::new(1, 0)])],
+        shards: vec![ShardInfo::new(ShardId::new(1, 0), Position(0), 7, [StoreId::new(1, 0)])].into(),
         ..map
     }
 }

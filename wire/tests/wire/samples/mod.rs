@@ -162,7 +162,8 @@ pub fn map() -> ClusterMap {
             ShardInfo { state: ShardState::Settled, ..ShardInfo::new(ShardId::META, Position(0), 1, [one]) },
             ShardInfo::new(ShardId::new(1, 0), Position(0), 1, [one, two]),
             ShardInfo { state: ShardState::Moving, replicas: moving, ..upper_half },
-        ],
+        ]
+        .into(),
     }
 }
 

@@ -98,7 +98,7 @@ struct Totals {
 impl Totals {
     async fn fetch(servers: &Servers) -> anyhow::Result<Totals> {
         let mut admin = Admin::builder().seeds(&servers.addresses).timeout(CALL_TIMEOUT).connect().await?;
-        let survey = admin.survey().await?;
+        let survey = admin.survey_in_full(&[]).await?;
         let status = survey.map.nodes.iter().flat_map(|node| node.store_ids()).find_map(|store| survey.status(store));
         let status = status.context("the store has not reported its status")?;
         let count = |name: &str| status.engine.get(name).copied().unwrap_or_default();

@@ -76,8 +76,9 @@ impl EventualReplyHandler<'_> {
     /// so a probe that outlived its call would time out at the start of the next one.
     pub(super) fn cancel_probe(&mut self, key: ConnKey) {
         if self.conns.table.get_mut(&key).is_some_and(|conn| std::mem::take(&mut conn.has_probe)) {
-            let is_probe = |request: &Request| request.conn == key && matches!(request.kind, RequestKind::Probe);
-            let probe = self.requests.table.iter().find(|(_, request)| is_probe(request)).map(|(id, _)| id);
+            let is_probe =
+                |&id: &u64| self.requests.table.get(id).is_some_and(|it| matches!(it.kind, RequestKind::Probe));
+            let probe = self.conns.table.get(&key).and_then(|conn| conn.in_flight.iter().copied().find(is_probe));
             probe.and_then(|id| self.requests.finish(self.conns, id));
         }
     }

@@ -39,7 +39,8 @@ impl QueryHandler<'_> {
                 _ => stores.rotate_left(1),
             }
         }
-        self.queries.wait_for_connection(pending, now);
+        let awaited = stores.first().copied().filter(|&store| self.conns.is_awaited(store));
+        self.queries.wait_for_connection(pending, now, self.conns, awaited);
     }
 
     fn send_to_store(&mut self, now: Now, pending: PendingQuery, store: StoreId, key: ConnKey) {
@@ -50,7 +51,8 @@ impl QueryHandler<'_> {
         self.stats.retries += u64::from(attempt > 0);
         let shard = pending.query.shard;
         let deadline_ms = self.config.remaining_ms(now, pending.deadline_ns);
-        let generation = self.shards.index_of(shard).map(|s| self.shards[s].generation).unwrap_or_default();
+        let listed = self.map.current.as_ref().and_then(|map| map.shard(shard));
+        let generation = listed.map(|info| info.generation).unwrap_or_default();
         let header = RequestHeader { shard, generation, epoch: self.map.epoch(), deadline_ms, attempt };
         let mut body = Vec::new();
         QueryRequest { header, level: pending.level, min_index: 0, query: pending.query.clone() }.encode(&mut body);

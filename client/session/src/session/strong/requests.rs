@@ -34,6 +34,7 @@ const WRITE_BATCH_BYTES: usize = 64 << 10;
 impl BatchHandler<'_> {
     /// Sends queued keys, as far as windows, backoffs and coalescing allow.
     pub(in crate::session) fn send_queued(&mut self, now: Now) {
+        self.shards.unpark_due(now);
         if self.send_active_shards(now) && self.shards.coalesce_deadline_ns < u64::MAX {
             // A shard visited later may have sent a request after an earlier shard held its keys. Send the held keys
             // now, or they would have to wait for that new request.
@@ -42,6 +43,7 @@ impl BatchHandler<'_> {
         while let Some((key, write)) = self.shards.batch_conns.pop() {
             self.send_assembled(now, key, write);
         }
+        self.shards.park_waiting(self.conns);
     }
 
     /// Visits each shard that has queued keys. Returns true if any keys were sent or added to a request.

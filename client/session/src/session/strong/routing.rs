@@ -1,13 +1,10 @@
-//! Routing: queueing each key at its shard, and keeping the shards' state in step with the cluster map.
+//! Routing: queueing each key at its shard.
 
-use super::stale_reads::rank_replicas;
-use super::{ShardState, Shards};
+use super::Shards;
 use crate::call::CallId;
 use crate::call::queued_key::{Lane, QueuedKey};
 use crate::call::table::CallTable;
-use crate::config::SessionConfig;
 use crate::error::{Cause, Error};
-use crate::group::SeenIndexes;
 use crate::session::check_key;
 use crate::session::discovery::{MapState, Refresh};
 use crate::session::handlers::RouteHandler;
@@ -15,84 +12,29 @@ use crate::session::writes::as_transaction;
 use ringkv_wire::access::Right;
 use ringkv_wire::command::names_turn;
 use ringkv_wire::entry::OpKind;
-use ringkv_wire::ids::{KeyspaceId, StoreId};
+use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::client::ReadLevel;
 use ringkv_wire::prefetch::prefetch_ahead;
-use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
 use ringkv_wire::status::Outcome;
 
 impl Shards {
-    /// Creates or updates the state of each shard that `map` lists.
-    pub(in crate::session) fn follow_map(&mut self, config: &SessionConfig, map: &ClusterMap, seen: &SeenIndexes) {
-        self.slots = map.shards.iter().map(|shard| self.shard_for(config, map, shard, seen)).collect();
-        self.finder = map.shard_locator();
-    }
-
-    /// Creates or updates the state of the shard that `info` describes. Returns its index.
-    fn shard_for(&mut self, config: &SessionConfig, map: &ClusterMap, info: &ShardInfo, seen: &SeenIndexes) -> usize {
-        let s = *self.index_of_id.entry(info.id).or_insert_with(|| {
-            self.states.push(ShardState::new(info.id));
-            self.states.len() - 1
-        });
-        if self.states[s].removed && info.is_serving() {
-            self.inherit(map, s);
-        }
-        let shard = &mut self.states[s];
-        let replicas = likely_leaders(map, info);
-        shard.generation = info.generation;
-        shard.removed = !info.is_serving();
-        shard.seen_index = seen.get(&info.id).cloned().unwrap_or_default();
-        shard.is_eventual = map.eventual_pool(info.id).is_some();
-        if replicas != shard.replicas {
-            shard.failures = 0;
-            shard.redirects = 0;
-        }
-        if !replicas.contains(&shard.target) {
-            shard.target = replicas.first().copied().unwrap_or_default();
-        }
-        let ranked = rank_replicas(map, info, &config.rack);
-        if ranked != shard.ranked_replicas {
-            shard.ranked_replicas = ranked;
-            shard.stale.iter_mut().for_each(|reads| reads.end_turn());
-        }
-        // The shard may be waiting to dial a store that it no longer needs, or that has a new address.
-        shard.replicas = replicas;
-        shard.ready_ns = 0;
-        s
-    }
-
-    /// Lets the new shard `s` go on from the state of its ancestors.
-    fn inherit(&mut self, map: &ClusterMap, s: usize) {
-        let ids = self.states[s].id.ancestors(map.shard_bits(self.states[s].id));
-        let ancestors: Vec<usize> = ids.filter_map(|id| self.index_of_id.get(&id).copied()).collect();
-        for &at in ancestors.iter().rev() {
-            let ShardState { ref sequences, clock, target, .. } = self.states[at];
-            let sequences = sequences.clone();
-            let shard = &mut self.states[s];
-            shard.sequences.continue_after(&sequences);
-            shard.clock = clock;
-            shard.target = target;
-        }
-        self.states[s].ancestors = ancestors;
-    }
-
     /// Returns the descendant of shard `s` that now owns the key of the write `item`, if there is one.
-    fn descendant_for(&self, calls: &CallTable, s: usize, item: &QueuedKey) -> Option<usize> {
+    fn descendant_for(&mut self, calls: &CallTable, s: usize, item: &QueuedKey) -> Option<usize> {
         let op = calls.operation(item.call, item.index)?;
-        let owner = *self.slots.get(self.finder.find(op.keyspace, &op.key)?)?;
+        let owner = self.owner_of(op.keyspace, &op.key)?;
         self.states[owner].ancestors.contains(&s).then_some(owner)
     }
 
     /// Returns the shard of `key`, unless a read of it must fail or wait for the map.
     #[inline]
     pub(in crate::session) fn shard_of_valid_get(
-        &self,
+        &mut self,
         map: &MapState,
         keyspace: KeyspaceId,
         key: &[u8],
     ) -> Option<usize> {
         check_key(key).and_then(|()| map.check_right(keyspace, Right::Read)).ok()?;
-        self.slots.get(self.finder.find(keyspace, key)?).copied().filter(|&s| !self.states[s].is_eventual)
+        self.owner_of(keyspace, key).filter(|&s| !self.states[s].is_eventual)
     }
 
     #[inline]
@@ -124,6 +66,7 @@ impl Shards {
 impl RouteHandler<'_> {
     /// Passes all queued keys through [`Self::requeue`], after a keyspace was dropped or the client ID has changed.
     pub(in crate::session) fn requeue_all(&mut self) {
+        self.shards.unpark_all();
         for s in self.shards.active.clone() {
             for lane in Lane::ALL {
                 let queue = std::mem::take(&mut self.shards[s].key_queue(lane).queue);
@@ -132,12 +75,10 @@ impl RouteHandler<'_> {
         }
     }
 
-    /// Marks the shards that have split or that the new map no longer lists, and reroutes their queued keys.
+    /// Reroutes the queued keys of the shards that have split or that the new map no longer lists.
     pub(in crate::session) fn reroute_removed_shards(&mut self) {
-        let live: std::collections::BTreeSet<usize> =
-            self.shards.slots.iter().copied().filter(|&s| !self.shards[s].removed).collect();
-        for s in (0..self.shards.states.len()).filter(|s| !live.contains(s)) {
-            self.shards[s].removed = true;
+        let removed = Vec::from_iter(self.shards.active.iter().copied().filter(|&s| self.shards[s].removed));
+        for s in removed {
             for lane in Lane::ALL {
                 let queue = std::mem::take(&mut self.shards[s].key_queue(lane).queue);
                 queue.into_iter().for_each(|item| self.requeue(s, [item].into()));
@@ -169,7 +110,7 @@ impl RouteHandler<'_> {
                 rejected.push((at, error));
             } else if !has_map {
                 self.shards.unrouted.push(item);
-            } else if let Some(&s) = self.shards.finder.find(keyspace, key).and_then(|at| self.shards.slots.get(at))
+            } else if let Some(s) = self.shards.owner_of(keyspace, key)
                 && !self.shards[s].is_eventual
             {
                 let shard = &mut self.shards.states[s];
@@ -200,8 +141,7 @@ impl RouteHandler<'_> {
         if let Err(error) = self.map.check_right(keyspace, if item.is_write() { Right::Write } else { Right::Read }) {
             return self.calls.fail(item.call, item.index, error);
         }
-        let slot = self.shards.finder.find(keyspace, key).and_then(|at| self.shards.slots.get(at));
-        let Some(&s) = slot.filter(|&&s| !self.shards[s].is_eventual) else {
+        let Some(s) = self.shards.owner_of(keyspace, key).filter(|&s| !self.shards[s].is_eventual) else {
             return self.calls.fail(item.call, item.index, not_strong(self.map, keyspace));
         };
         self.shards.enqueue(self.calls, s, item);
@@ -278,15 +218,4 @@ pub(in crate::session) fn unknown_keyspace(map: &mut MapState, keyspace: Keyspac
     }
     map.refresh(Refresh::Urgent);
     Error::NoKeyspace(format!("number {}", keyspace.0))
-}
-
-/// Returns the stores that host a replica of `shard`, each once. Joining replicas and dead nodes rarely lead, so they
-/// come last.
-fn likely_leaders(map: &ClusterMap, shard: &ShardInfo) -> Vec<StoreId> {
-    let mut replicas: Vec<&ReplicaInfo> = shard.replicas.iter().filter(|replica| !map.is_lost(replica)).collect();
-    replicas.sort_by_key(|replica| {
-        let state = map.node(replica.store.node).map(|node| node.state);
-        (state.is_some_and(NodeState::is_absent), replica.role == ReplicaRole::Joining)
-    });
-    replicas.iter().map(|replica| replica.store).collect()
 }

@@ -1,9 +1,15 @@
-//! Applies admin commands to a cluster map. A command that is refused leaves the map unchanged.
+//! Applies admin commands to a cluster map.
+//!
+//! `requests` answers what needs no new map, `batch` puts the rest into one epoch, and `map_size` limits that map.
+
+mod batch;
+pub(super) mod map_size;
+pub(super) mod requests;
 
 use super::health::{Health, Reports};
 use super::keyspaces::availability::Availability;
+use super::moves::meta_group;
 use super::refusal::{Refusal, refuse};
-use super::replicas::replicas_on;
 use super::tokens::eviction;
 use super::{keyspaces, moves, splits, tokens};
 use crate::planner::{self, DrainError};
@@ -52,7 +58,7 @@ pub fn found(cluster: ClusterId, nodes: &[NodeProfile], options: &InitOptions) -
     let nodes: Vec<_> = (1..).zip(nodes).map(|(id, node)| NodeInfo::from_profile(NodeId(id), node.clone())).collect();
     let pool = keyspaces::new_pool(&nodes, DEFAULT_POOL, options.replicas.unwrap_or(REPLICAS_DEFAULT), options.shards)?;
     check_shard_count(&nodes, &[pool]).or_else(refuse)?;
-    let meta = PoolInfo { id: META_POOL, replicas: moves::meta_replicas(&nodes), shard_bits: 0, eventual: None };
+    let meta = PoolInfo { id: META_POOL, replicas: meta_group::voters(&nodes), shard_bits: 0, eventual: None };
     let id = KeyspaceId(1);
     let name = DEFAULT_KEYSPACE.into();
     let keyspace =
@@ -60,8 +66,9 @@ pub fn found(cluster: ClusterId, nodes: &[NodeProfile], options: &InitOptions) -
     let defaults = ClusterSettings { move_bytes_per_s: ClusterSettings::MOVE_RATE_AUTO, ..ClusterSettings::default() };
     let settings = changed_settings(defaults, &options.settings)?;
     let security = options.admin_token.map(|hash| Security::founding(hash).into());
-    let map =
+    let mut map =
         ClusterMap { settings, security, ..ClusterMap::from_members(cluster, &nodes, &[keyspace], &[meta, pool]) };
+    meta_group::place_first(&mut map);
     if nodes.iter().any(|node| check_member(node.versions, map.version).is_err()) {
         return refuse("the nodes have no protocol version in common; run the same ringkv release on all of them");
     }
@@ -70,7 +77,7 @@ pub fn found(cluster: ClusterId, nodes: &[NodeProfile], options: &InitOptions) -
 
 /// Applies `command` to `map`, whose epoch is the one being built. Returns a description of the change.
 ///
-/// `sender` is the token of the command's sender, if it has one.
+/// `sender` is the token of the command's sender, if it has one. After a refusal, the caller must discard `map`.
 pub(super) fn apply(
     map: &mut ClusterMap,
     (command, sender): (&Command, Option<TokenHash>),
@@ -97,12 +104,10 @@ pub(super) fn apply(
         }
         Command::CreateKeyspace { name, routing, replicas, shards, watch_ms, eventual } => {
             let availability = Availability::new(map, health, reports);
-            all_or_nothing(map, |map| {
-                if reports.stores.values().any(|store| store.report.doubts_ids) {
-                    keyspaces::skip_ids(map, wall_ms);
-                }
-                keyspaces::create(map, name, (*routing, *watch_ms, *eventual), (*replicas, *shards), &availability)
-            })
+            if reports.stores.values().any(|store| store.report.doubts_ids) {
+                keyspaces::skip_ids(map, wall_ms);
+            }
+            keyspaces::create(map, name, (*routing, *watch_ms, *eventual), (*replicas, *shards), &availability)
         }
         Command::EnsureKeyspace { name, .. } if map.keyspace(name).is_some() => Ok(format!("keyspace {name:?} exists")),
         &Command::EnsureKeyspace { ref name, routing, eventual } => {
@@ -121,7 +126,7 @@ pub(super) fn apply(
         Command::DropKeyspace { name, id } => keyspaces::drop(map, name, *id),
         Command::RaiseVersions { first_index } => {
             let availability = Availability::new(map, health, reports);
-            all_or_nothing(map, |map| keyspaces::raise_versions(map, *first_index, &availability))
+            keyspaces::raise_versions(map, *first_index, &availability)
         }
         Command::RecordBackup => record_backup(map, wall_ms),
         Command::RecordRestore(source) => record_restore(map, *source),
@@ -145,15 +150,6 @@ pub(super) fn apply(
         Command::Plan(_) => refuse("a plan cannot assume another plan"),
         Command::Compact => refuse("a plan cannot assume a compaction, which moves no replicas"),
     }
-}
-
-/// Runs `change` on a copy of `map`, and keeps that copy unless the change is refused.
-fn all_or_nothing(
-    map: &mut ClusterMap,
-    change: impl FnOnce(&mut ClusterMap) -> Result<String, Refusal>,
-) -> Result<String, Refusal> {
-    let mut copy = map.clone();
-    change(&mut copy).inspect(|_| *map = copy)
 }
 
 pub(super) fn require_feature(map: &ClusterMap, feature: Feature, action: &str) -> Result<(), Refusal> {
@@ -228,7 +224,7 @@ fn join(
     }
     tokens::count_join(map, sender);
     map.next_node = NodeId(next_id);
-    map.nodes.push(NodeInfo::from_profile(id, profile.clone()));
+    map.nodes.push(NodeInfo::from_profile(id, meta_group::listable(profile.clone(), map.version)));
     Ok(event)
 }
 
@@ -262,7 +258,8 @@ fn node_index(map: &ClusterMap, id: NodeId) -> Result<usize, Refusal> {
 fn drain(map: &mut ClusterMap, id: NodeId, health: &Health) -> Result<String, Refusal> {
     let at = node_index(map, id)?;
     if matches!(map.nodes[at].state, NodeState::Active | NodeState::Dead) {
-        let mut cluster = moves::planner_input(map, health, &BTreeMap::new());
+        let without_shards = ClusterMap { shards: std::iter::empty().collect(), ..map.clone() };
+        let mut cluster = moves::planner_input(&without_shards, health, &BTreeMap::new());
         // The meta group shrinks with the cluster. A data pool keeps the replica count that the operator chose.
         for pool in &mut cluster.pools {
             pool.replicas = map.pool(pool.id).filter(|_| !pool.meta).map_or(1, |info| info.replicas);
@@ -301,7 +298,7 @@ fn evict_leaders(map: &mut ClusterMap, id: NodeId, evicted: bool) -> Result<Stri
 /// Removes a node. Without `health`, the removal is forced: it does not wait for undelivered writes.
 fn remove(map: &mut ClusterMap, id: NodeId, health: Option<&Health>) -> Result<String, Refusal> {
     let at = node_index(map, id)?;
-    let replicas = replicas_on(map, id);
+    let replicas = map.replica_count(id);
     if replicas > 0 {
         return refuse(format!(
             "cannot remove node {id}: it still has {replicas} replicas; run `kvctl node drain {id}` and wait for it"

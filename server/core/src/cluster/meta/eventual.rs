@@ -4,7 +4,7 @@
 //! Unlisting a replica deletes no write, because its store keeps the replica until the owners have pulled from it.
 
 use super::health::{Health, Reports, finish_move};
-use super::replicas::{has_failed, with_role};
+use super::replicas::{has_failed, shards_of, with_role};
 use ringkv_wire::eventual::EventualPool;
 use ringkv_wire::ids::Now;
 use ringkv_wire::ring::topology::{ClusterMap, PoolInfo, ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
@@ -14,7 +14,9 @@ use ringkv_wire::ring::topology::{ClusterMap, PoolInfo, ReplicaInfo, ReplicaRole
 pub(super) fn advance(map: &mut ClusterMap, health: &Health, reports: &Reports, now: Now, events: &mut Vec<String>) {
     for at in 0..map.shards.len() {
         let shard = &map.shards[at];
-        if map.eventual_pool(shard.id).is_none() {
+        let is_sound = |replica: &ReplicaInfo| fault(map, health, shard, replica).is_none();
+        let is_at_rest = || shard.state == ShardState::Settled && shard.replicas.iter().all(is_sound);
+        if map.eventual_pool(shard.id).is_none() || is_at_rest() {
             continue;
         }
         let mut kept = Vec::new();
@@ -97,7 +99,7 @@ fn is_finished(reports: &Reports, shard: &ShardInfo) -> bool {
 /// and no longer overlap with earlier ones.
 pub(crate) fn owners(map: &ClusterMap, pool: &PoolInfo, old: u8) -> u8 {
     let staying = |shard: &ShardInfo| shard.replicas.iter().filter(|r| r.role == ReplicaRole::Staying).count() as u8;
-    let fewest = map.shards.iter().filter(|shard| shard.id.pool() == pool.id).map(staying).min();
+    let fewest = shards_of(map, pool.id).iter().map(staying).min();
     old.max(fewest.unwrap_or(0)).clamp(1, map.wanted_replicas(pool))
 }
 

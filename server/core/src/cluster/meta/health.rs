@@ -2,6 +2,7 @@
 
 use super::roll_call::RollCall;
 use super::room::Room;
+use super::splits::sizes::ShardSizes;
 use ringkv_wire::ids::{MemberId, NodeId, Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::{SpaceReport, StoreReport};
 use ringkv_wire::ring::topology::{
@@ -109,8 +110,9 @@ pub(super) struct Reports {
     pub stores: BTreeMap<StoreId, StoreRecord>,
     pub room: Room,
     pub roll_call: RollCall,
-    /// The size of each shard, bytes.
-    sizes: BTreeMap<ShardId, u64>,
+    /// Whether a report or a map since the last pass may lead to a change that [`Health`] does not show.
+    pub has_news: bool,
+    pub sizes: ShardSizes,
     /// The highest revision that each Raft group is known to have reached.
     settled: BTreeMap<ShardId, u64>,
     /// The last epoch in which each recent replica was still joining.
@@ -131,7 +133,9 @@ impl Reports {
         self.timeout_ns = MISSED_REPORTS_MAX * report_interval_ns(map);
         self.nodes.retain(|&node, _| map.node(node).is_some());
         self.stores.retain(|store, _| map.node(store.node).is_some() && !map.is_expelled(store.node));
-        self.sizes.retain(|&shard, _| map.shard(shard).is_some());
+        self.has_news = true;
+        self.sizes.recount(map);
+        self.room.follow(map);
         self.settled.retain(|&shard, _| map.shard(shard).is_some_and(|shard| shard.state != ShardState::Settled));
         self.joining = self
             .arrivals()
@@ -142,17 +146,17 @@ impl Reports {
             let joining = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Joining);
             self.joining.extend(joining.map(|replica| ((replica.store, shard.id), map.epoch)));
         }
-        let hosts: BTreeSet<NodeId> = map.shards.iter().flat_map(ShardInfo::stores).map(|store| store.node).collect();
         for node in &map.nodes {
+            let is_host = map.replica_count(node.id) > 0;
             let expected = NodeRecord { heard_ns: now.boot_ns, up_since_ns: now.boot_ns, ..NodeRecord::default() };
             // No peer refuses the copy of a node without replicas, so the original gets time to report first.
-            let listed_until_ns = if hosts.contains(&node.id) { 0 } else { now.boot_ns + self.timeout_ns };
+            let listed_until_ns = if is_host { 0 } else { now.boot_ns + self.timeout_ns };
             let record = self.nodes.entry(node.id).or_insert(NodeRecord { listed_until_ns, ..expected });
             // Added stores open only now, and must not count as failed for the time before.
             if std::mem::replace(&mut record.stores, node.stores) < node.stores {
                 record.up_since_ns = now.boot_ns;
             }
-            let is_retired = node.state != NodeState::Active && !hosts.contains(&node.id);
+            let is_retired = node.state != NodeState::Active && !is_host;
             record.retired_epoch = is_retired.then(|| record.retired_epoch.unwrap_or(map.epoch));
         }
     }
@@ -172,16 +176,23 @@ impl Reports {
         self.roll_call.on_report(from);
         node.heard_ns = now.boot_ns;
         node.epoch = node.epoch.max(report.epoch);
+        self.has_news |= node.profile != report.profile;
         node.profile = report.profile.take();
-        self.sizes.extend(report.sizes.drain(..).filter(|&(shard, _)| map.shard(shard).is_some()));
+        for (shard, bytes) in report.sizes.drain(..).filter(|&(shard, _)| map.shard(shard).is_some()) {
+            self.has_news |= self.sizes.record(shard, bytes, map.settings.split_bytes);
+        }
         let is_current = |&(shard, revision): &(ShardId, u64)| map.shard(shard).is_some_and(|s| s.revision == revision);
         report.settled.retain(is_current);
         // A leader speaks for its Raft group. An eventual replica speaks only for itself, so its entry stays here.
-        self.settled.extend(report.settled.extract_if(.., |(shard, _)| map.eventual_pool(*shard).is_none()));
+        for (shard, revision) in report.settled.extract_if(.., |(shard, _)| map.eventual_pool(*shard).is_none()) {
+            self.has_news |= self.settled.insert(shard, revision) != Some(revision);
+        }
         report.damaged.retain(|&(shard, _)| map.shard(shard).is_some());
         report.incoming.retain(|&(shard, ..)| map.shard(shard).is_some());
         report.rewriting.retain(|&shard| map.shard(shard).is_some());
         let store = self.stores.entry(from).or_default();
+        let was_silent = now.boot_ns > store.heard_ns + self.timeout_ns;
+        self.has_news |= was_silent || has_news(&store.report, &report);
         if report.reset_token.is_none() {
             store.served_ns = Some(now.boot_ns);
         } else if report.reset_token != store.report.reset_token {
@@ -193,7 +204,16 @@ impl Reports {
     }
 
     pub fn sizes(&self) -> &BTreeMap<ShardId, u64> {
-        &self.sizes
+        &self.sizes.bytes
+    }
+
+    pub fn begin_pass(&mut self, map: &ClusterMap) {
+        self.has_news = false;
+        self.sizes.recount(map);
+    }
+
+    pub fn awaits_reset(&self, now: Now) -> bool {
+        self.stores.values().any(|store| store.report.reset_token.is_some() && self.is_reporting(store, now))
     }
 
     /// Returns the disk space according to each store that is in touch whenever its node is, in the order of the IDs.
@@ -230,15 +250,17 @@ impl Reports {
         }
         let is_up = |node: NodeId| !health.down.contains(&node);
         let is_host = |node: &&NodeInfo| node.state == NodeState::Active && node.weight > 0 && is_up(node.id);
+        let hosts = Vec::from_iter(map.nodes.iter().filter(is_host));
+        let wanted_by_pool = BTreeMap::from_iter(map.pools.iter().map(|pool| (pool.id, map.wanted_replicas(pool))));
         let mut confirmed_ns = u64::MAX;
         for shard in &map.shards {
             let is_intact = |replica: &&ReplicaInfo| !map.is_lost(replica) && !health.is_damaged(shard, replica);
             let live = || shard.previous().filter(is_intact).filter(|replica| is_up(replica.store.node));
             let needed = if map.eventual_pool(shard.id).is_some() { 1 } else { shard.previous().count() / 2 + 1 };
             let is_destination = |node: &NodeInfo| live().all(|replica| replica.store.node != node.id);
-            if live().count() >= needed && map.nodes.iter().filter(is_host).any(is_destination) {
+            if live().count() >= needed && hosts.iter().copied().any(is_destination) {
                 let served_ns = |it: &ReplicaInfo| self.stores.get(&it.store).filter(|_| is_intact(&it))?.served_ns;
-                let wanted = map.pool(shard.id.pool()).map_or(0, |pool| map.wanted_replicas(pool));
+                let wanted = wanted_by_pool.get(&shard.id.pool()).copied().unwrap_or(0);
                 let is_whole = shard.id == ShardId::META || live().count() >= wanted.into();
                 let times = shard.previous().map(|replica| served_ns(replica).filter(|_| is_whole).unwrap_or(0));
                 confirmed_ns = times.fold(confirmed_ns, u64::min);
@@ -358,6 +380,12 @@ impl Reports {
             }
         }
     }
+}
+
+/// Returns whether the `new` report of a store needs a pass. Sizes and the progress of transfers do not.
+fn has_news(old: &StoreReport, new: &StoreReport) -> bool {
+    let has_progressed = old.epoch != new.epoch || old.settled != new.settled || old.rewriting != new.rewriting;
+    has_progressed || old.reset_token != new.reset_token || new.awaits_redundancy
 }
 
 /// Settles `shard` on its wanted replicas.

@@ -4,7 +4,7 @@
 //! one node after the other, although reads and writes do not need the controller.
 
 use super::health::Reports;
-use super::replicas::{has_majority, replicas_on};
+use super::replicas::has_majority;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
 
@@ -21,7 +21,7 @@ pub(super) fn check_next_map(old: &ClusterMap, next: &ClusterMap, reports: &Repo
         check_unlisted_replicas(shard, next, reports);
     }
     for node in old.nodes.iter().filter(|node| next.node(node.id).is_none()) {
-        assert_eq!(replicas_on(next, node.id), 0, "node {} must lose its replicas before its removal", node.id);
+        assert_eq!(next.replica_count(node.id), 0, "node {} must lose its replicas before its removal", node.id);
     }
 }
 

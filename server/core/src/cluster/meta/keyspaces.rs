@@ -6,7 +6,8 @@ pub(super) mod pacing;
 
 use super::health::Health;
 use super::refusal::{Refusal, refuse};
-use super::replicas::{has_failed, has_majority};
+use super::replicas::{has_failed, has_majority, shards_of};
+use super::splits::SMALL_POOL_BITS;
 use availability::Availability;
 use ringkv_wire::eventual::{EventualPool, EventualSetting};
 use ringkv_wire::ids::KeyspaceId;
@@ -58,7 +59,7 @@ fn check_capacity(map: &ClusterMap, hosts: &[NodeInfo], pool: PoolInfo) -> Resul
 
 /// Returns `pool` with its current shard count, rounded down to a power of two.
 fn after_splits(map: &ClusterMap, pool: PoolInfo) -> PoolInfo {
-    let shards = map.serving_shards().filter(|shard| shard.id.pool() == pool.id).count();
+    let shards = shards_of(map, pool.id).iter().filter(|shard| shard.is_serving()).count();
     PoolInfo { shard_bits: shards.checked_ilog2().map_or(pool.shard_bits, |bits| bits as u8), ..pool }
 }
 
@@ -142,6 +143,10 @@ pub(super) fn create(
     let hosts = hosts(map);
     let count = replicas.unwrap_or(map.default_replicas());
     let mut wanted = new_pool(&hosts, 0, count, shards)?;
+    // A strong pool splits when it has the data for more shards.
+    if shards.is_none() && eventual.is_none() {
+        wanted.shard_bits = wanted.shard_bits.min(SMALL_POOL_BITS);
+    }
     // A minority of the replicas may wait for the return of dead nodes.
     let dead = map.nodes.iter().filter(|node| node.state == NodeState::Dead && node.weight > 0).count();
     let awaited = dead.min(hosts.len().saturating_sub(1));

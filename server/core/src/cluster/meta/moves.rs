@@ -1,8 +1,10 @@
 //! Starts and reverses replica moves in the map, and describes the map to the planner.
 
+pub(super) mod meta_group;
+
 use super::eventual::damage_obstacle;
 use super::health::{Health, Reports};
-use super::replicas::{has_failed, has_majority, state_of, with_role};
+use super::replicas::{has_failed, has_majority, shards_of, state_of, with_role};
 use super::splits::Splits;
 use crate::planner::{self, Move, Obstacle, Reason};
 use ringkv_wire::ids::{NodeId, ReplicaId, ShardId, StoreId};
@@ -12,11 +14,6 @@ use ringkv_wire::ring::topology::{
     ClusterMap, META_POOL, NodeInfo, NodeState, PoolInfo, ReplicaInfo, ReplicaRole, ShardInfo, ShardState,
 };
 use std::collections::BTreeMap;
-
-/// Returns the number of voters of the meta group: 3, or 5 once five nodes can host them.
-pub(super) fn meta_replicas(nodes: &[NodeInfo]) -> u8 {
-    if nodes.iter().filter(|node| node.state == NodeState::Active && node.weight > 0).count() >= 5 { 5 } else { 3 }
-}
 
 pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<ShardId, u64>) -> planner::Cluster {
     let node = |info: &NodeInfo| planner::Node {
@@ -54,7 +51,7 @@ pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<
         meta: info.id == META_POOL,
         eventual: info.eventual.is_some(),
         replicas: map.wanted_replicas(info),
-        shards: map.serving_shards().filter(|shard| shard.id.pool() == info.id).map(shard).collect(),
+        shards: shards_of(map, info.id).iter().filter(|shard| shard.is_serving()).map(shard).collect(),
     };
     planner::Cluster { nodes: map.nodes.iter().map(node).collect(), pools: map.pools.iter().map(pool).collect() }
 }
@@ -62,14 +59,14 @@ pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<
 /// Sizes the meta group for the current nodes, and plans the moves.
 fn plan(map: &mut ClusterMap, health: &Health, reports: &Reports, splits: &Splits<'_>) -> planner::Plan {
     if let Some(meta) = map.pools.first_mut().filter(|pool| pool.id == META_POOL) {
-        meta.replicas = meta_replicas(&map.nodes);
+        meta.replicas = meta_group::voters(&map.nodes);
     }
     let mut cluster = planner_input(map, health, reports.sizes());
     for node in &mut cluster.nodes {
         let promised_bytes = splits.promised_bytes(node.id);
         node.disk = reports.room.disks.get(&node.id).map(|&disk| planner::Disk { promised_bytes, ..disk });
     }
-    planner::plan(&cluster)
+    meta_group::plan_all(map, cluster)
 }
 
 /// The outcome of [`start`].
@@ -126,7 +123,7 @@ pub(super) fn start(
         events.push(describe(step));
     }
     for shards in map.shards.chunk_by_mut(|a, b| a.id.pool() == b.id.pool()) {
-        if plan.moves.iter().all(|step| step.shard.pool() != shards[0].id.pool()) {
+        if !plan.is_partial && plan.moves.iter().all(|step| step.shard.pool() != shards[0].id.pool()) {
             balance_preferred_leaders(shards);
         }
     }
@@ -237,6 +234,7 @@ pub(super) fn report(map: &mut ClusterMap, health: &Health, reports: &Reports) -
         rewriting: splits.rewriting.into_iter().collect(),
         running: moving.map(|shard| running_move(map, health, reports, shard)).collect(),
         pending: plan.moves.iter().map(pending).collect(),
+        is_partial: plan.is_partial,
         down: health.down.iter().copied().collect(),
         obstacles: corrupt
             .chain(damage_obstacle(map, health))

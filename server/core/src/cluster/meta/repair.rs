@@ -2,7 +2,8 @@
 
 use super::health::{Health, Reports};
 use super::invariants;
-use super::replicas::{has_majority, replicas_on};
+use super::moves::meta_group;
+use super::replicas::has_majority;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::limits::VERSION;
 use ringkv_wire::ring::topology::{
@@ -26,6 +27,7 @@ pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Hea
         // The stores never become fewer. A lower count comes from an earlier process, or from an older directory.
         let profile = reports.profile(id).map(|it| NodeProfile { stores: it.stores.max(node.stores), ..it.clone() });
         let profile = profile.map(|it| NodeProfile { key: node.key.or(it.key), ..it });
+        let profile = profile.map(|it| meta_group::listable(it, map.version));
         let Some(profile) = profile.filter(|profile| *profile != node.profile()) else { continue };
         if profile.incarnation == node.incarnation && profile.validate().is_ok() {
             events
@@ -40,11 +42,11 @@ pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Hea
             events.push(format!("node {id} ({}) has new settings; its address is {}", node.name, node.address));
         }
     }
-    let is_obsolete = |node: &NodeInfo| {
-        node.state.is_obsolete() && !health.may_have_undelivered(map, node.id) && replicas_on(map, node.id) == 0
+    let is_obsolete = |node: &&NodeInfo| {
+        node.state.is_obsolete() && !health.may_have_undelivered(map, node.id) && map.replica_count(node.id) == 0
     };
-    if let Some(at) = map.nodes.iter().position(is_obsolete) {
-        let NodeInfo { id, state, .. } = map.nodes.remove(at);
+    let obsolete = Vec::from_iter(map.nodes.iter().filter(is_obsolete).map(|node| node.id));
+    for NodeInfo { id, state, .. } in map.nodes.extract_if(.., |node| obsolete.contains(&node.id)) {
         events.push(format!("node {id} was {state} and is now removed"));
     }
 }

@@ -1,12 +1,13 @@
 //! The predicates on replicas that the controller's rules share.
 
 use super::health::Health;
-use ringkv_wire::ids::NodeId;
 use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaInfo, ReplicaRole, ShardInfo};
 
-/// Returns the number of replicas that the map lists on `node`, including lost and leaving ones.
-pub(super) fn replicas_on(map: &ClusterMap, node: NodeId) -> usize {
-    map.shards.iter().flat_map(ShardInfo::stores).filter(|store| store.node == node).count()
+/// Returns the listed shards of `pool`, including those that are splitting.
+pub(super) fn shards_of(map: &ClusterMap, pool: u8) -> &[ShardInfo] {
+    let start = map.shards.partition_point(|shard| shard.id.pool() < pool);
+    let end = map.shards.partition_point(|shard| shard.id.pool() <= pool);
+    &map.shards[start..end]
 }
 
 pub(super) fn with_role(shard: &ShardInfo, role: ReplicaRole) -> Option<&ReplicaInfo> {

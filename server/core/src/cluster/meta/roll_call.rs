@@ -22,11 +22,12 @@ pub(super) struct RollCall {
 }
 
 impl RollCall {
-    /// Starts a call unless one is running. Returns the stores to ask.
+    pub fn is_running(&self) -> bool {
+        self.running_ns.is_some()
+    }
+
+    /// Starts a call, and returns the stores to ask.
     pub fn start(&mut self, map: &ClusterMap, health: &Health, now_ns: u64) -> Vec<StoreId> {
-        if self.running_ns.is_some() {
-            return Vec::new();
-        }
         self.running_ns = Some(now_ns);
         self.missing.retain(|store| map.node(store.node).is_some());
         let is_expected = |store: &StoreId| !health.silent.contains(&store.node) && !self.missing.contains(store);

@@ -47,6 +47,14 @@ pub(super) struct Room {
 }
 
 impl Room {
+    /// Notes the sources of the moves in a new `map`.
+    pub fn follow(&mut self, map: &ClusterMap) {
+        for shard in &map.shards {
+            let leaving = shard.replicas.iter().filter(|it| it.role == ReplicaRole::Leaving && !map.is_lost(it));
+            self.leaving.extend(leaving.map(|replica| ((replica.store, shard.id), map.epoch)));
+        }
+    }
+
     /// Measures all nodes, and fills in the fields of `health` that concern disk space.
     pub fn update(&mut self, map: &ClusterMap, reports: &Reports, now: Now, health: &mut Health) {
         self.add_up_stores(reports);
@@ -70,7 +78,7 @@ impl Room {
             disk.was_crowded = self.pauses.get(node).is_some_and(|pause| !pause.is_over(now));
         }
         self.count_moves(map, reports);
-        let largest_bytes = reports.sizes().values().copied().max().unwrap_or(0);
+        let largest_bytes = reports.sizes.largest_bytes;
         let is_short =
             self.disks.iter().any(|(&node, disk)| disk.was_crowded || self.spare_bytes(node) <= largest_bytes);
         let interval_ns = report_interval_ns(map) / 2 + map.shards.len() as u64 * REPLAN_NS_PER_SHARD;
@@ -129,11 +137,8 @@ impl Room {
             disk.usable_bytes = disk.usable_bytes.saturating_sub(size(shard) - copied_bytes).max(least_bytes);
         }
         // A store that knows of the end of a move reports the replica's size itself, until it has deleted it.
-        self.leaving.retain(|(store, _), epoch| reports.stores.get(store).is_some_and(|it| it.report.epoch <= *epoch));
-        for shard in &map.shards {
-            let leaving = shard.replicas.iter().filter(|it| it.role == ReplicaRole::Leaving && !map.is_lost(it));
-            self.leaving.extend(leaving.map(|replica| ((replica.store, shard.id), map.epoch)));
-        }
+        let is_unaware = |store: &StoreId, epoch| reports.stores.get(store).is_some_and(|it| it.report.epoch <= epoch);
+        self.leaving.retain(|(store, _), epoch| *epoch == map.epoch || is_unaware(store, *epoch));
         for &(store, shard) in self.leaving.keys() {
             let Some(disk) = self.disks.get_mut(&store.node) else { continue };
             disk.leaving_bytes = disk.leaving_bytes.saturating_add(size(shard));

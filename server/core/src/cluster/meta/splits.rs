@@ -1,9 +1,13 @@
 //! Starts and finishes shard splits in the map. See `docs/design/cluster.md`.
 
+pub(super) mod sizes;
+
+use super::commands::map_size::MapSize;
 use super::health::{Health, Reports};
 use super::refusal::{Refusal, refuse};
-use super::replicas::{has_failed, has_majority};
+use super::replicas::{has_failed, has_majority, shards_of};
 use ringkv_wire::ids::{NodeId, ShardId, StoreId};
+use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::shard_count::{SHARD_BITS_DEFAULT_MIN, STORE_REPLICAS_DEFAULT, STORE_REPLICAS_MAX};
 use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeState, PoolInfo, ReplicaInfo, ShardInfo, ShardState};
 use std::cmp::Reverse;
@@ -14,11 +18,17 @@ const MARGIN_BYTES: u64 = 16 << 20;
 /// A shard with this many times the size of its sibling does not split for its size. Its keys share a routing key, so
 /// further splits would only rewrite them again and again.
 const SKEW_MAX: u64 = 16;
+/// A shard splits without the rest of its pool above this many times the split size.
+const SINGLE_SPLIT_FACTOR: u64 = 2;
+/// A pool with 2^10 shards splits for further stores only if its mean shard exceeds [`SMALL_SHARD_BYTES`].
+pub(super) const SMALL_POOL_BITS: u8 = 10;
+const SMALL_SHARD_BYTES: u64 = 256 << 20;
 
 /// The state of the stores that limits new splits.
 pub(super) struct Splits<'a> {
     health: &'a Health,
     reports: &'a Reports,
+    map_size: MapSize,
     /// The stores that take part in a split, or may still have inherited tables.
     busy: BTreeSet<StoreId>,
     /// The space that the splits in progress may still need on each node, bytes. A node's stores share one disk.
@@ -34,7 +44,8 @@ pub(super) struct Splits<'a> {
 impl<'a> Splits<'a> {
     pub fn new(map: &ClusterMap, health: &'a Health, reports: &'a Reports) -> Splits<'a> {
         let (busy, promised_bytes, hosted, active_pools, rewriting) = Default::default();
-        let mut splits = Splits { health, reports, busy, promised_bytes, hosted, active_pools, rewriting };
+        let map_size = MapSize::of(map);
+        let mut splits = Splits { health, reports, map_size, busy, promised_bytes, hosted, active_pools, rewriting };
         for shard in &map.shards {
             let is_child = map.parent_of(shard.id).is_some();
             for replica in &shard.replicas {
@@ -85,6 +96,7 @@ impl<'a> Splits<'a> {
         let Some(children) = map.children_of(id) else {
             return refuse(format!("shard {id} cannot split, because it has the smallest possible range"));
         };
+        self.map_size.with_shard(map, shard).check_growth(self.map_size, &Command::Split(id))?;
         // Both children are listed beside their parent, but the parent goes again.
         if let Some(store) = shard.stores().find(|store| self.hosted.get(store) >= Some(&STORE_REPLICAS_MAX)) {
             return refuse(format!(
@@ -128,13 +140,15 @@ impl<'a> Splits<'a> {
 
     /// Lists the children of the shard at index `at`. The caller must sort the map's shards afterward.
     fn begin(&mut self, map: &mut ClusterMap, at: usize) -> Result<String, Refusal> {
+        let children @ [low, high] = self.check(map, &map.shards[at])?;
         let parent = map.shards[at].clone();
-        let children @ [low, high] = self.check(map, &parent)?;
+        self.map_size = self.map_size.with_shard(map, &parent);
         parent.stores().for_each(|store| self.occupy(parent.id, store));
         map.shards[at].state = ShardState::Splitting;
         for id in children {
             let start = *map.hash_range(id).start();
-            map.shards.push(ShardInfo { id, start, revision: map.epoch, state: ShardState::Forming, ..parent.clone() });
+            let revision = map.epoch;
+            map.shards.push(ShardInfo { id, start, revision, state: ShardState::Forming, ..parent.clone() });
         }
         Ok(format!("shard {} splits into {low} and {high}", parent.id))
     }
@@ -144,33 +158,56 @@ impl<'a> Splits<'a> {
         let mut due = Vec::new();
         let may_split = |pool: &&PoolInfo| map.settings.auto_split && pool.id != META_POOL && pool.eventual.is_none();
         for pool in map.pools.iter().filter(may_split) {
-            let is_candidate = |&at: &usize| map.shards[at].id.pool() == pool.id && map.shards[at].is_serving();
-            let mut shards: Vec<usize> = (0..map.shards.len()).filter(is_candidate).collect();
-            // All shards of a pool split equally often, so that equal replica counts mean equal loads.
-            let depth_wanted = wanted_depth(map, pool);
-            let depth = |at: usize| map.shards[at].id.depth(pool.shard_bits);
-            shards.retain(|&at| depth(at) < depth_wanted || self.is_too_large(map, map.shards[at].id));
-            shards.sort_by_cached_key(|&at| (depth(at), Reverse(self.size(map.shards[at].id))));
-            due.extend(shards);
+            let depth_wanted = self.wanted_depth(map, pool);
+            let depth = |id: ShardId| id.depth(pool.shard_bits);
+            let is_due = |&id: &ShardId| depth(id) < depth_wanted || self.divisible_bytes(map, id) > single_bytes(map);
+            let mut shards = Vec::from_iter(serving_ids(map, pool).filter(is_due));
+            shards.sort_by_cached_key(|&id| (depth(id), Reverse(self.size(id))));
+            due.extend(shards.into_iter().filter_map(|id| map.shard_index(id)));
         }
         due
     }
 
-    fn is_too_large(&self, map: &ClusterMap, shard: ShardId) -> bool {
-        let size = self.size(shard);
-        let is_skewed = || {
-            let siblings = map.parent_of(shard).and_then(|parent| map.children_of(parent)).into_iter().flatten();
-            siblings.filter_map(|id| self.reports.sizes().get(&id)).any(|&bytes| bytes < size / SKEW_MAX)
-        };
-        size > map.settings.split_bytes && !self.rewriting.contains(&shard) && !is_skewed()
+    /// Returns the depth that all shards of `pool` should have. A pool splits as a whole, so that equal replica counts
+    /// mean equal loads, and the planner has nothing to move afterwards.
+    fn wanted_depth(&self, map: &ClusterMap, pool: &PoolInfo) -> u32 {
+        let depth = serving_ids(map, pool).map(|id| id.depth(pool.shard_bits)).min().unwrap_or(0);
+        let for_stores = depth_for_stores(map, pool);
+        let mut limit_bytes = map.settings.split_bytes;
+        if depth < for_stores {
+            limit_bytes = limit_bytes.min(SMALL_SHARD_BYTES);
+        }
+        // A pool that has begun to split goes on, although the largest shards went first and rewrites drop garbage.
+        if is_uneven(map, pool) {
+            limit_bytes = limit_bytes / 4 * 3;
+        }
+        let bytes = |id: ShardId| u128::from(self.divisible_bytes(map, id).min(single_bytes(map)));
+        let widest = || serving_ids(map, pool).filter(|id| id.depth(pool.shard_bits) == depth);
+        let mean_of_widest = widest().map(bytes).sum::<u128>() / widest().count().max(1) as u128;
+        let mean_of_pool = serving_ids(map, pool).map(bytes).sum::<u128>() >> depth;
+        let is_too_large = mean_of_widest.max(mean_of_pool) > u128::from(limit_bytes);
+        (depth + u32::from(is_too_large)).max(for_stores.min(SMALL_POOL_BITS.into()))
     }
 
-    /// Starts the automatic splits that can start now, in `map`, whose epoch is the one being built.
-    pub fn start_due(&mut self, map: &mut ClusterMap, events: &mut Vec<String>) {
-        if !map.settings.paused {
-            events.extend(self.due(map).into_iter().filter_map(|at| self.begin(map, at).ok()));
+    /// Returns the size of `shard`, or 0 if that includes the keys of its sibling or a split would not divide it.
+    fn divisible_bytes(&self, map: &ClusterMap, shard: ShardId) -> u64 {
+        let size = self.size(shard);
+        let siblings = map.parent_of(shard).and_then(|parent| map.children_of(parent)).into_iter().flatten();
+        let is_skewed = siblings.filter_map(|id| self.reports.sizes().get(&id)).any(|&bytes| bytes < size / SKEW_MAX);
+        if is_skewed || self.rewriting.contains(&shard) { 0 } else { size }
+    }
+
+    /// Starts the automatic splits that can start now, in `map`, whose epoch is the one being built. Returns whether
+    /// splits are in progress, or a pool that has split in part waits for more.
+    pub fn start_due(&mut self, map: &mut ClusterMap, events: &mut Vec<String>) -> bool {
+        let due = self.due(map);
+        let due_pools = BTreeSet::from_iter(due.iter().map(|&at| map.shards[at].id.pool()));
+        let is_unfinished = map.pools.iter().any(|pool| due_pools.contains(&pool.id) && is_uneven(map, pool));
+        if !map.settings.paused && !due.is_empty() {
+            events.extend(due.into_iter().filter_map(|at| self.begin(map, at).ok()));
             map.shards.sort_by_key(|shard| shard.id);
         }
+        is_unfinished || !self.active_pools.is_empty()
     }
 
     /// Returns the number of automatic splits that will start, and the first reason for which another cannot.
@@ -187,9 +224,24 @@ impl<'a> Splits<'a> {
     }
 }
 
+fn serving_ids(map: &ClusterMap, pool: &PoolInfo) -> impl Iterator<Item = ShardId> {
+    shards_of(map, pool.id).iter().filter(|shard| shard.is_serving()).map(|shard| shard.id)
+}
+
+/// Returns whether some shards of `pool` have split more often than others.
+pub(super) fn is_uneven(map: &ClusterMap, pool: &PoolInfo) -> bool {
+    let mut depths = serving_ids(map, pool).map(|id| id.depth(pool.shard_bits));
+    depths.next().is_some_and(|first| depths.any(|depth| depth != first))
+}
+
+/// Returns the size above which a shard splits without the rest of its pool.
+fn single_bytes(map: &ClusterMap) -> u64 {
+    map.settings.split_bytes.saturating_mul(SINGLE_SPLIT_FACTOR)
+}
+
 /// Returns the depth at which the shards of `pool` give the average store 8 replicas. A pool that was created with
 /// fewer shards than any default is small on purpose, and stays so.
-fn wanted_depth(map: &ClusterMap, pool: &PoolInfo) -> u32 {
+fn depth_for_stores(map: &ClusterMap, pool: &PoolInfo) -> u32 {
     if pool.shard_bits < SHARD_BITS_DEFAULT_MIN {
         return 0;
     }
@@ -198,7 +250,7 @@ fn wanted_depth(map: &ClusterMap, pool: &PoolInfo) -> u32 {
     (stores * STORE_REPLICAS_DEFAULT).div_ceil(map.wanted_replicas(pool).into()).next_power_of_two().ilog2()
 }
 
-/// Applies [`Command::Split`](ringkv_wire::msg::admin::Command::Split).
+/// Applies [`Command::Split`].
 pub(super) fn command(
     map: &mut ClusterMap,
     id: ShardId,

@@ -5,10 +5,11 @@
 
 use crate::share::Tenant;
 use ringkv_wire::msg::admin::Ticket;
+use std::collections::BTreeMap;
 
 /// The time after which a ticket is no longer accepted. It allows for three round trips of a slow network.
 const LIFETIME_NS: u64 = 10_000_000_000;
-/// The longest time for which other tenants wait until a new ticket is used.
+/// The longest time for which later commands wait for the return of a held ticket.
 const HOLD_NS: u64 = 500_000_000;
 
 /// The tickets of one term of a meta leader. All times are boot times.
@@ -19,13 +20,13 @@ pub(super) struct Tickets {
     issued_ns: u64,
     /// The last ticket whose command was applied or refused.
     used_ns: u64,
-    /// The tenant that is about to use a ticket, and the time until which the others wait for that.
-    held: Option<(Tenant, u64)>,
+    /// The held tickets with their tenants, by request ID.
+    held: BTreeMap<u64, (Tenant, Ticket)>,
 }
 
 impl Tickets {
     pub fn new(term: u64) -> Tickets {
-        Tickets { term, issued_ns: 0, used_ns: 0, held: None }
+        Tickets { term, issued_ns: 0, used_ns: 0, held: BTreeMap::new() }
     }
 
     pub fn issue(&mut self, now_ns: u64) -> Ticket {
@@ -33,30 +34,40 @@ impl Tickets {
         Ticket { term: self.term, issued_ns: self.issued_ns }
     }
 
-    /// Makes the other tenants wait until a ticket is used. A tenant that sends without a pause would otherwise
-    /// invalidate each of their tickets before they can use it. Only an administrator can take over or extend a hold.
-    pub fn hold_for(&mut self, tenant: Tenant, now_ns: u64) {
-        if tenant.is_administrator() || self.holder(now_ns).is_none() {
-            self.held = Some((tenant, now_ns + HOLD_NS));
-        }
+    /// Makes later commands wait for `ticket`, which replaces one that came too late. Faster senders would otherwise
+    /// invalidate each ticket of the request `id` before it returns.
+    pub fn hold(&mut self, id: u64, tenant: Tenant, ticket: Ticket) {
+        self.held.insert(id, (tenant, ticket));
     }
 
-    /// Returns the tenant for which all others but the administrators must wait.
-    pub fn holder(&self, now_ns: u64) -> Option<Tenant> {
-        self.held.filter(|&(_, until_ns)| now_ns < until_ns).map(|(tenant, _)| tenant)
+    pub fn release(&mut self, id: u64) {
+        self.held.remove(&id);
+    }
+
+    pub fn end_old_holds(&mut self, now_ns: u64) {
+        self.held.retain(|_, (_, ticket)| now_ns < ticket.issued_ns + HOLD_NS);
+    }
+
+    /// Returns the time of the first ticket that is held for a tenant that `counts`, or `u64::MAX`.
+    pub fn first_held_ns(&self, counts: fn(Tenant) -> bool) -> u64 {
+        let held = self.held.values().filter(|(tenant, _)| counts(*tenant));
+        held.map(|(_, ticket)| ticket.issued_ns).min().unwrap_or(u64::MAX)
     }
 
     pub fn is_of_this_term(&self, ticket: Ticket) -> bool {
         ticket.term == self.term
     }
 
+    pub fn is_current(&self, ticket: Ticket, now_ns: u64) -> bool {
+        let is_unused = ticket.term == self.term && (self.used_ns + 1..=self.issued_ns).contains(&ticket.issued_ns);
+        is_unused && now_ns.saturating_sub(ticket.issued_ns) < LIFETIME_NS
+    }
+
     /// Returns whether `ticket` is current, and then invalidates it and all earlier ones.
     pub fn redeem(&mut self, ticket: Ticket, now_ns: u64) -> bool {
-        let is_unused = ticket.term == self.term && (self.used_ns + 1..=self.issued_ns).contains(&ticket.issued_ns);
-        let is_current = is_unused && now_ns.saturating_sub(ticket.issued_ns) < LIFETIME_NS;
+        let is_current = self.is_current(ticket, now_ns);
         if is_current {
             self.used_ns = ticket.issued_ns;
-            self.held = None;
         }
         is_current
     }

@@ -1,11 +1,12 @@
 //! Lists the moves that lead from a pool's replicas to its target.
 
-use super::stores::{Placed, Stores};
+use super::stores::{Placed, Stores, Totals};
 use super::target::{Members, ShardTarget, Target};
 use super::{Move, Obstacle, Reason, Replica};
 use crate::space::Watermark;
 use ringkv_wire::ids::StoreId;
-use std::collections::BTreeMap;
+use smallvec::SmallVec;
+use std::borrow::Cow;
 
 /// The position of a move in the plan. The lowest rank comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,23 +18,30 @@ pub struct Rank {
 }
 
 /// Returns the moves of a pool. `store_totals` counts the replicas of all pools, and is updated for these moves.
-pub fn list(
-    target: &Target,
-    store_totals: &mut BTreeMap<StoreId, usize>,
-    obstacles: &mut Vec<Obstacle>,
-) -> Vec<(Rank, Move)> {
+pub fn list(target: &Target, store_totals: &mut Totals, obstacles: &mut Vec<Obstacle>) -> Vec<(Rank, Move)> {
     let mut stores = Stores::new(target, store_totals);
     let mut moves = Vec::new();
     let mut no_quorum = Vec::new();
     let mut no_spare = Vec::new();
     let mut no_space = Vec::new();
-    let mut placed = Vec::new();
+    let mut placed = Vec::with_capacity(target.shards.len());
+    let mut by_room = Vec::from_iter((0..target.nodes.list.len()).filter(|&node| target.nodes.open[node]));
+    by_room.sort_by_key(|&node| target.nodes.disks.room(node, Watermark::Low));
     for (at, entry) in target.shards.iter().enumerate() {
         let shard = entry.input.id;
-        let live_replicas = entry.replicas.iter().filter(|replica| target.nodes.is_live(replica)).count();
+        let live_replicas = entry.live_replicas;
         let mut rank = Rank { is_data_pool: !target.pool.meta, reason: Reason::Cancel, live_replicas };
         if let from @ Some(_) = target.nodes.failed_destination(entry.input) {
             moves.push((rank, Move { shard, from, to: None, reason: Reason::Cancel, bytes: 0 }));
+        }
+        if entry.is_deferred || defers_removals(target, entry) {
+            continue;
+        }
+        if is_in_place(target, at) {
+            let rank = Rank { reason: Reason::Balance, ..rank };
+            let is_live = live_replicas == entry.replicas.len();
+            placed.extend(is_live.then(|| Placed { shard: entry.input, rank, replicas: Cow::from(&*entry.replicas) }));
+            continue;
         }
         let mut diff = Diff::new(target, entry);
         let mut has_quorum = entry.movable;
@@ -49,14 +57,11 @@ pub fn list(
         if !has_quorum {
             no_quorum.push(shard);
         } else if !diff.leaving.is_empty() || diff.size() < usize::from(target.pool.replicas) {
-            let is_full = |node: usize| {
-                target.nodes.open[node] && !target.fits(at, node, Watermark::Low) && !entry.members.contains(&node)
-            };
-            if (0..target.nodes.list.len()).any(is_full) { no_space.push(shard) } else { no_spare.push(shard) }
+            if lacks_space(target, at, &by_room) { no_space.push(shard) } else { no_spare.push(shard) }
         }
         if has_quorum && diff.leaving.is_empty() && diff.staying.iter().all(|replica| target.nodes.is_live(replica)) {
             let rank = Rank { reason: Reason::Balance, ..rank };
-            placed.push(Placed { shard: entry.input, rank, replicas: diff.staying });
+            placed.push(Placed { shard: entry.input, rank, replicas: diff.staying.to_vec().into() });
         }
     }
     moves.extend(stores.balance(&mut placed));
@@ -67,15 +72,39 @@ pub fn list(
     moves
 }
 
+/// Returns whether the budget leaves the surplus replicas of a healthy shard to a later plan.
+fn defers_removals(target: &Target, entry: &ShardTarget) -> bool {
+    let surplus = entry.replicas.len().saturating_sub(target.pool.replicas.into());
+    let is_healthy = entry.live_replicas == entry.replicas.len() && entry.evicted.is_empty();
+    surplus > 0 && is_healthy && !target.nodes.budget.admits_removals(surplus)
+}
+
+/// Returns whether `shard` has all its replicas, and keeps them.
+fn is_in_place(target: &Target, shard: usize) -> bool {
+    let entry = &target.shards[shard];
+    let counts = [entry.replicas.len(), entry.intact.len(), entry.members.len()];
+    entry.movable && target.dropped[shard] == 0 && counts == [usize::from(target.pool.replicas); 3]
+}
+
+/// Returns whether disk space keeps an open node from hosting `shard`. `by_room` lists those nodes, the fullest first.
+fn lacks_space(target: &Target, shard: usize, by_room: &[usize]) -> bool {
+    let entry = &target.shards[shard];
+    let fullest = by_room.iter().take(entry.members.len() + entry.intact.len() + 1);
+    let mut candidates = fullest.chain(&entry.evicted).chain(entry.intact.iter().map(|(node, _)| node));
+    candidates.any(|&node| {
+        target.nodes.open[node] && !target.fits(shard, node, Watermark::Low) && !entry.members.contains(&node)
+    })
+}
+
 /// The remaining difference between a shard's replicas and its target.
 struct Diff<'a> {
     target: &'a Target<'a>,
-    staying: Vec<Replica>,
-    leaving: Vec<Replica>,
+    staying: SmallVec<[Replica; 5]>,
+    leaving: SmallVec<[Replica; 5]>,
     /// The nodes that still have to receive a replica.
     joining: Members,
     /// The nodes that the shard leaves for their disk space.
-    evicted: Members,
+    evicted: &'a [usize],
 }
 
 /// A move before its store is chosen.
@@ -88,13 +117,13 @@ struct Step {
 }
 
 impl<'a> Diff<'a> {
-    fn new(target: &'a Target<'a>, entry: &ShardTarget) -> Diff<'a> {
+    fn new(target: &'a Target<'a>, entry: &'a ShardTarget) -> Diff<'a> {
         let mut joining = entry.members.clone();
-        let (staying, leaving) = entry.replicas.iter().partition(|replica| {
+        let (staying, leaving) = entry.replicas.iter().copied().partition(|replica| {
             let host = target.nodes.host(replica).filter(|&node| entry.store_on(node) == Some(replica.store.store));
             joining.iter().position(|&node| Some(node) == host).map(|at| joining.remove(at)).is_some()
         });
-        Diff { target, staying, leaving, joining, evicted: entry.evicted.clone() }
+        Diff { target, staying, leaving, joining, evicted: &entry.evicted }
     }
 
     fn size(&self) -> usize {
@@ -166,8 +195,8 @@ impl<'a> Diff<'a> {
     /// Carries out `step`, and returns its source store and its destination store.
     fn take(&mut self, step: &Step, stores: &mut Stores) -> (Option<StoreId>, Option<StoreId>) {
         let from = step.from.map(|from| self.leaving.remove(from));
-        if let Some(total) = from.filter(|from| !from.lost).and_then(|from| stores.totals.get_mut(&from.store)) {
-            *total = total.saturating_sub(1);
+        if let Some(from) = &from {
+            stores.totals.count(self.target.nodes, from, -1);
         }
         self.joining.retain(|node| Some(*node) != step.to);
         let to = step.to.and_then(|node| stores.assign(node, &self.staying));

@@ -3,6 +3,8 @@
 //! A node gives replicas away above the high watermark, and receives them only below the low one. The gap keeps a
 //! replica from moving back and forth. Finding the best placement would be bin packing, so the choices are greedy.
 
+use super::budget::{STEPS_PER_MOVE, STEPS_PER_REPLICA};
+use super::disks::{RackRooms, UNLIMITED_BYTES};
 use super::nodes::Nodes;
 use super::target::{ShardTarget, Target};
 use crate::space::Watermark;
@@ -48,13 +50,28 @@ struct Packer<'t, 'a> {
     is_done: bool,
     /// The clearances of each node that was tried after the end of the budget, in ascending order.
     clearances: BTreeMap<usize, Vec<Clearance>>,
+    /// For each node, a size from which on no room can be made, as far as that is known.
+    limits_bytes: Vec<i128>,
+    /// The same limits by rack, unless they have changed.
+    rack_limits: Option<RackRooms>,
 }
 
 /// Changes the targets of all pools, after their repairs and before their balancing.
 pub fn respect_watermarks<'a>(nodes: &'a Nodes<'a>, targets: &mut [Target<'a>], budget: usize) {
-    let mut packer = Packer { nodes, targets, budget, is_done: budget == 0, clearances: BTreeMap::new() };
+    let mut packer = Packer {
+        nodes,
+        targets,
+        budget,
+        is_done: budget == 0,
+        clearances: BTreeMap::new(),
+        limits_bytes: vec![UNLIMITED_BYTES; nodes.list.len()],
+        rack_limits: None,
+    };
     packer.place_missing();
     let mut crowded = Vec::from_iter(nodes.crowded());
+    if crowded.len() == nodes.open.iter().filter(|&&is_open| is_open).count() {
+        return;
+    }
     crowded.sort_by_key(|&node| nodes.disks.final_room(node, Watermark::High));
     for &node in &crowded {
         packer.unload(node, Watermark::Low, |packer, item| packer.destination(item, node, Watermark::Low));
@@ -73,14 +90,19 @@ impl Packer<'_, '_> {
         Item { bytes: self.targets[pool].bytes(shard), pool, shard }
     }
 
-    /// Returns the data shards that can leave `node`, the largest first. Those need the fewest moves.
+    /// Returns the data shards that can leave `node`.
+    fn items_on(&self, node: usize) -> impl Iterator<Item = Item> {
+        let data_pools = self.targets.iter().enumerate().filter(|(_, target)| !target.pool.meta);
+        data_pools.flat_map(move |(pool, target)| {
+            let held = target.held[node].all().filter(|&shard| target.shards[shard].movable);
+            held.map(move |shard| self.item(pool, shard))
+        })
+    }
+
+    /// Returns the same shards, the largest first. Those need the fewest moves.
     fn movable_on(&self, node: usize) -> Vec<Item> {
-        let mut items = Vec::new();
-        for (pool, target) in self.targets.iter().enumerate().filter(|(_, target)| !target.pool.meta) {
-            let held = target.held[node].values().flatten().filter(|&&shard| target.shards[shard].movable);
-            items.extend(held.map(|&shard| self.item(pool, shard)));
-        }
-        items.sort_by_key(|&item| Reverse(item));
+        let mut items = Vec::from_iter(self.items_on(node));
+        items.sort_unstable_by_key(|&item| Reverse(item));
         items
     }
 
@@ -97,7 +119,7 @@ impl Packer<'_, '_> {
         // The space between the watermarks is for the growth of the data. Only a small replica is worth a part of it.
         let disks = self.nodes.list.iter().filter_map(|node| node.disk);
         let small_bytes = disks.map(|disk| disk.reserve_bytes / 8).max().unwrap_or(0);
-        for item in missing {
+        for item in missing.into_iter().take_while(|_| self.nodes.budget.admits()) {
             match self.make_room(item, None) {
                 Some(node) => self.targets[item.pool].add(item.shard, node),
                 None if item.bytes <= small_bytes.into() => self.targets[item.pool].fill(item.shard, Watermark::High),
@@ -110,12 +132,15 @@ impl Packer<'_, '_> {
     ///
     /// If a large replica has to stay, all others leave, however small they are. Only its shard then refuses writes.
     fn unload(&mut self, node: usize, goal: Watermark, find: impl Fn(&mut Self, Item) -> Option<usize>) {
-        for item in self.movable_on(node) {
-            if self.nodes.disks.final_room(node, goal) >= 0 {
-                return;
-            }
+        let nodes = self.nodes;
+        let goes_on = || nodes.disks.final_room(node, goal) < 0 && nodes.budget.admits();
+        if !goes_on() {
+            return;
+        }
+        for item in self.movable_on(node).into_iter().take_while(|_| goes_on()) {
             if let Some(to) = find(self, item) {
                 self.targets[item.pool].evict(item.shard, node, to);
+                nodes.budget.spend(STEPS_PER_MOVE);
             }
         }
     }
@@ -125,8 +150,8 @@ impl Packer<'_, '_> {
         let target = &self.targets[pool];
         let entry = &target.shards[shard];
         // Keeping a replica that waits for its successor would only make the one on `from` wait instead.
-        let is_allowed = |to| entry.store_on(to).is_none() && target.racks.allows(&entry.members, Some(from), to);
-        target.emptiest(shard, limit, is_allowed)
+        let is_new = |to| entry.store_on(to).is_none();
+        target.emptiest(shard, limit, |to| target.racks.has_vacancy(&entry.members, Some(from), to), is_new)
     }
 
     /// Returns a node that can take `item` in place of `from`, after it has planned the moves that make room there.
@@ -136,10 +161,17 @@ impl Packer<'_, '_> {
         }
         let target = &self.targets[item.pool];
         let entry = &target.shards[item.shard];
+        let by_rack = || RackRooms::new(&target.racks, &self.nodes.open, |node| self.limits_bytes[node]);
+        let rack_limits = self.rack_limits.get_or_insert_with(by_rack);
+        if !rack_limits.may_fit(item.bytes, |node| target.racks.has_vacancy(&entry.members, from, node)) {
+            return None;
+        }
         let is_allowed = |&node: &usize| {
-            self.nodes.open[node] && entry.store_on(node).is_none() && target.racks.allows(&entry.members, from, node)
+            let may_fit = self.nodes.open[node] && item.bytes < self.limits_bytes[node];
+            may_fit && entry.store_on(node).is_none() && target.racks.allows(&entry.members, from, node)
         };
         let mut candidates = Vec::from_iter((0..self.nodes.list.len()).filter(is_allowed));
+        self.nodes.budget.spend(self.nodes.list.len() + STEPS_PER_REPLICA * candidates.len());
         // A node from which replicas are already leaving thus remains the choice of the next plan.
         candidates.sort_by_key(|&node| Reverse(self.nodes.disks.final_room(node, Watermark::Low)));
         candidates.into_iter().find(|&node| {
@@ -151,7 +183,15 @@ impl Packer<'_, '_> {
     /// Returns whether `bytes` fit on `node` once its smallest replicas have left. It examines each node only once.
     fn can_clear(&mut self, node: usize, bytes: i128) -> bool {
         if !self.clearances.contains_key(&node) {
+            let total_bytes = self.items_on(node).map(|item| item.bytes).sum();
+            self.limits_bytes[node] = self.nodes.disks.final_room(node, Watermark::Low) + expected_room(total_bytes);
+            self.rack_limits = None;
+            if bytes >= self.limits_bytes[node] {
+                return false;
+            }
             let clearances = self.measure_clearances(node);
+            let usable = clearances.iter().filter(|it| may_displace(it.item_bytes, it.room_bytes));
+            self.limits_bytes[node] = usable.map(|it| it.room_bytes).max().unwrap_or(0);
             self.clearances.insert(node, clearances);
         }
         let clearances = &self.clearances[&node];

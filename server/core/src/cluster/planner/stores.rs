@@ -3,34 +3,56 @@
 //! Both prefer the store number that the shard has on its other nodes. The stores with one number then share their
 //! shards only with each other, so a store has few peers, and its messages form large batches.
 
+use super::budget::{STEPS_PER_MOVE, STEPS_PER_REPLICA};
+use super::held::Held;
 use super::moves::Rank;
+use super::nodes::Nodes;
 use super::target::Target;
-use super::{Move, Reason, Replica, Shard};
+use super::{Cluster, Move, Reason, Replica, Shard};
 use crate::space::Watermark;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::ring::placement::is_below_share;
+use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 /// A shard whose replicas are all live once the moves between nodes have finished.
 pub struct Placed<'a> {
     pub shard: &'a Shard,
     /// The rank of its further moves.
     pub rank: Rank,
-    pub replicas: Vec<Replica>,
+    pub replicas: Cow<'a, [Replica]>,
+}
+
+/// The number of replicas of all pools, by node and store number.
+pub struct Totals(Vec<Vec<usize>>);
+
+impl Totals {
+    pub fn new(cluster: &Cluster, nodes: &Nodes) -> Totals {
+        let mut totals = Totals(nodes.list.iter().map(|node| vec![0; node.stores.into()]).collect());
+        for shard in cluster.shards() {
+            nodes.expected_replicas(shard).iter().for_each(|replica| totals.count(nodes, replica, 1));
+        }
+        totals
+    }
+
+    pub fn count(&mut self, nodes: &Nodes, replica: &Replica, change: isize) {
+        if let Some(node) = nodes.host(replica) {
+            let total = &mut self.0[node][usize::from(replica.store.store)];
+            *total = total.saturating_add_signed(change);
+        }
+    }
 }
 
 /// The replica counts of the stores.
 pub struct Stores<'a> {
     target: &'a Target<'a>,
-    /// The replicas of all pools.
-    pub totals: &'a mut BTreeMap<StoreId, usize>,
-    /// The replicas of this pool on each working store, by node.
-    counts: Vec<BTreeMap<u16, usize>>,
+    pub totals: &'a mut Totals,
+    /// (store number, replicas of this pool) of each working store, by node.
+    counts: Vec<Vec<(u16, usize)>>,
 }
 
 impl<'a> Stores<'a> {
-    pub fn new(target: &'a Target<'a>, totals: &'a mut BTreeMap<StoreId, usize>) -> Stores<'a> {
+    pub fn new(target: &'a Target<'a>, totals: &'a mut Totals) -> Stores<'a> {
         let of_node = |node: usize| {
             target.nodes.list[node].working_stores().map(|store| (store, target.store_load(node, store))).collect()
         };
@@ -39,6 +61,19 @@ impl<'a> Stores<'a> {
 
     fn id(&self, node: usize, store: u16) -> StoreId {
         StoreId { node: self.target.nodes.list[node].id, store }
+    }
+
+    fn position(&self, node: usize, store: u16) -> Option<usize> {
+        self.counts[node].binary_search_by_key(&store, |&(number, _)| number).ok()
+    }
+
+    /// Returns the number of replicas of this pool on a store, if it works.
+    fn load(&self, node: usize, store: u16) -> Option<usize> {
+        Some(self.counts[node][self.position(node, store)?].1)
+    }
+
+    fn loads(&self, node: usize) -> impl ExactSizeIterator<Item = usize> {
+        self.counts[node].iter().map(|&(_, count)| count)
     }
 
     /// Returns the store numbers of the `replicas` on other nodes that have as many stores as `node`.
@@ -50,20 +85,21 @@ impl<'a> Stores<'a> {
 
     /// Returns a store of `node` that has the number of one of `replicas`, and room for another replica.
     fn aligned(&self, node: usize, replicas: &[Replica]) -> Option<u16> {
-        let counts = &self.counts[node];
-        let has_room = |&count: &usize| is_below_share(count, counts.values().copied(), self.target.load[node]);
-        self.numbers_elsewhere(node, replicas).filter(|store| counts.get(store).is_some_and(has_room)).min()
+        let has_room = |count| is_below_share(count, self.loads(node), self.target.load[node]);
+        self.numbers_elsewhere(node, replicas).filter(|&store| self.load(node, store).is_some_and(has_room)).min()
     }
 
     /// Returns the store of `node` that has the fewest replicas of this pool, then of all pools.
     fn emptiest(&self, node: usize) -> Option<u16> {
-        let total = |store| self.totals.get(&self.id(node, store)).copied().unwrap_or(0);
-        self.counts[node].iter().min_by_key(|&(&store, &count)| (count, total(store))).map(|(&store, _)| store)
+        let order = |&&(store, count): &&(u16, usize)| (count, self.totals.0[node][usize::from(store)]);
+        self.counts[node].iter().min_by_key(order).map(|&(store, _)| store)
     }
 
     fn count(&mut self, node: usize, store: u16, change: isize) -> StoreId {
         let id = self.id(node, store);
-        for count in [self.counts[node].entry(store).or_default(), self.totals.entry(id).or_default()] {
+        self.totals.count(self.target.nodes, &Replica { store: id, lost: false }, change);
+        if let Some(at) = self.position(node, store) {
+            let (_, count) = &mut self.counts[node][at];
             *count = count.saturating_add_signed(change);
         }
         id
@@ -77,31 +113,44 @@ impl<'a> Stores<'a> {
     }
 
     /// Returns the moves after which the stores of each node differ by at most 1 replica. Like the balancing of nodes,
-    /// they wait while a node is down.
+    /// they wait while a node is down. They also wait until the moves between the nodes are all known.
     pub fn balance(&mut self, shards: &mut [Placed]) -> Vec<(Rank, Move)> {
         let target = self.target;
         let mut moves = Vec::new();
-        if target.nodes.open != target.nodes.eligible {
+        if target.nodes.open != target.nodes.eligible || target.nodes.budget.has_refused() {
             return moves;
         }
         let is_uneven = |node: usize| {
-            let counts = || self.counts[node].values();
+            let counts = || self.loads(node);
             counts().max().zip(counts().min()).is_some_and(|(most, least)| most - least > 1)
         };
         let open = (0..self.counts.len()).filter(|&node| target.nodes.open[node]);
         let uneven = Vec::from_iter(open.filter(|&node| is_uneven(node)));
-        let mut held = BTreeMap::<StoreId, Vec<usize>>::new();
+        let mut held = vec![Held::default(); self.counts.len()];
         for (at, placed) in shards.iter().enumerate().filter(|_| !uneven.is_empty()) {
-            placed.replicas.iter().for_each(|replica| held.entry(replica.store).or_default().push(at));
+            for replica in placed.replicas.iter() {
+                if let Some(node) = target.nodes.host(replica).filter(|node| uneven.binary_search(node).is_ok()) {
+                    held[node].insert(Some(replica.store.store), at);
+                }
+            }
         }
         for node in uneven {
-            while let Some((at, from, to)) = self.next_move(node, shards, &held) {
+            let held = &mut held[node];
+            while let Some((at, from, to)) = self.next_move(node, shards, held) {
+                if !target.nodes.budget.admits() {
+                    return moves;
+                }
+                target.nodes.budget.spend(STEPS_PER_MOVE + 4 * STEPS_PER_REPLICA * held.on(Some(from)).len());
+                held.remove(Some(from), at);
+                held.insert(Some(to), at);
                 let from = self.count(node, from, -1);
                 let to = self.count(node, to, 1);
-                held.entry(from).or_default().retain(|&other| other != at);
-                held.entry(to).or_default().push(at);
                 let Placed { shard, rank, replicas } = &mut shards[at];
-                replicas.iter_mut().filter(|replica| replica.store == from).for_each(|replica| replica.store = to);
+                replicas
+                    .to_mut()
+                    .iter_mut()
+                    .filter(|replica| replica.store == from)
+                    .for_each(|replica| replica.store = to);
                 let from = Some(from);
                 let to = Some(to);
                 let reason = Reason::Balance;
@@ -112,17 +161,12 @@ impl<'a> Stores<'a> {
     }
 
     /// Returns the index of a shard that should leave the fullest store of `node`, that store, and its destination.
-    fn next_move(
-        &self,
-        node: usize,
-        shards: &[Placed],
-        held: &BTreeMap<StoreId, Vec<usize>>,
-    ) -> Option<(usize, u16, u16)> {
-        let counts = &self.counts[node];
+    fn next_move(&self, node: usize, shards: &[Placed], held: &Held) -> Option<(usize, u16, u16)> {
         let emptiest = self.emptiest(node)?;
-        let sources = counts.keys().filter_map(|&store| Some((store, held.get(&self.id(node, store))?)));
-        let (from, candidates) = sources.filter(|(_, held)| !held.is_empty()).max_by_key(|(store, _)| counts[store])?;
-        let is_gain = |to: &u16| counts[to] + 1 < counts[&from];
+        let sources = self.counts[node].iter().filter(|&&(store, _)| !held.on(Some(store)).is_empty());
+        let &(from, most) = sources.max_by_key(|&&(_, count)| count)?;
+        let candidates = held.on(Some(from));
+        let is_gain = |&to: &u16| self.load(node, to).is_some_and(|count| count + 1 < most);
         let destination = |at: usize| self.aligned(node, &shards[at].replicas).filter(is_gain).unwrap_or(emptiest);
         let matches =
             |at: usize, store| self.numbers_elsewhere(node, &shards[at].replicas).filter(|it| *it == store).count();

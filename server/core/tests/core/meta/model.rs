@@ -18,7 +18,7 @@ pub fn profile(number: u32, stores: u16) -> NodeProfile {
 
 pub struct Model {
     pub map: Arc<ClusterMap>,
-    controller: Controller,
+    pub controller: Controller,
     now: Now,
     /// The nodes that send no reports and whose replicas do not vote.
     pub stopped: BTreeSet<NodeId>,

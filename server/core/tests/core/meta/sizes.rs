@@ -1,10 +1,14 @@
-//! Placement and the controller at the cluster sizes of `docs/deploy/sizing.md`.
+//! Placement at the cluster sizes of `docs/deploy/sizing.md`, and the controller in large clusters.
 
-use crate::meta::model::{Model, REPLACE_AFTER_S, profile};
+mod batches;
+mod growth;
+mod idle;
+
+use crate::meta::model::profile;
 use ringkv_core::meta;
 use ringkv_wire::ids::{ClusterId, StoreId};
 use ringkv_wire::limits::MESSAGE_BYTES_MAX;
-use ringkv_wire::msg::admin::{Command, InitOptions};
+use ringkv_wire::msg::admin::InitOptions;
 use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, ShardInfo};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,21 +45,4 @@ fn default_shard_count_gives_each_store_8_to_16_replicas_and_at_most_32_peers() 
         assert!(bytes.len() < MESSAGE_BYTES_MAX / 4, "a message must also hold the map after two splits");
         assert!(ClusterMap::decode(bytes.into()).unwrap() == map);
     }
-}
-
-#[test]
-#[ignore = "run by .ci/long scripts"]
-fn largest_cluster_rebuilds_a_dead_node_in_one_batch_and_fills_a_new_one() {
-    let mut model = Model::new(256, 32, 32_768);
-    model.run(6);
-    model.kill(100);
-    model.run(REPLACE_AFTER_S + 9);
-    assert_eq!((model.replicas_on(100), model.copied), (0, 384));
-    assert_store_bounds(&model.map, 255 * 32);
-    model.run(6);
-    model.apply(Command::Join(profile(257, 32)));
-    model.run(60);
-    model.assert_at_rest();
-    assert_eq!(model.copied, 2 * 384);
-    assert_store_bounds(&model.map, 256 * 32);
 }

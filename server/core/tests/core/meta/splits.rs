@@ -31,15 +31,15 @@ fn command_replaces_a_shard_by_its_children_once() {
 #[test]
 fn split_without_disk_space_is_refused_and_changes_nothing() {
     let mut model = Model::new(3, 1, 2);
-    model.sizes = [(shard(0), 70 * GIB)].into();
-    model.free_bytes = Some(69 * GIB);
+    model.sizes = [(shard(0), 130 * GIB)].into();
+    model.free_bytes = Some(129 * GIB);
     model.run(2);
     let epoch = model.map.epoch;
     let reply = model.command(Command::Split(shard(0)));
     assert!(matches!(&reply, AdminReply::Refused(text) if text.contains("disk space")), "{reply:?}");
     assert_eq!((model.map.epoch, model.plan(vec![]).obstacles.len()), (epoch, 1));
 
-    model.free_bytes = Some(71 * GIB);
+    model.free_bytes = Some(131 * GIB);
     model.run(3);
     assert_eq!(data_shards(&model), [1, 4, 5]);
 }
@@ -79,7 +79,7 @@ fn new_stores_get_8_replicas_each_unless_automatic_splits_are_off() {
 #[test]
 fn one_large_routing_key_causes_one_split() {
     let mut model = Model::new(3, 1, 2);
-    model.sizes = [0, 4, 8, 16].map(|index| (shard(index), 100 * GIB)).into();
+    model.sizes = [0, 4, 8, 16].map(|index| (shard(index), 200 * GIB)).into();
     model.run(10);
     assert_eq!(data_shards(&model), [1, 4, 5]);
 }

@@ -196,16 +196,18 @@ fn ticket_does_not_expire_while_its_command_waits_for_the_previous_map() {
     let from = StoreId::new(1, 0);
     let request = |id, ticket| AdminRequest { id, command: Command::Configure(Default::default()), ticket };
     [1, 2].into_iter().for_each(|id| controller.on_request(from, request(id, None), None));
+    let mut proposed = None;
     for (_, id, reply) in controller.poll(now, &|_| false).replies {
         let AdminReply::Renew(ticket) = reply else { panic!("{reply:?}") };
         controller.on_request(from, request(id, Some(ticket)), None);
+        proposed = controller.poll(now, &|_| false).propose.or(proposed);
     }
-    for id in [1, 2] {
-        let next = controller.poll(now, &|_| false).propose.unwrap();
-        assert_eq!(next.requests.last(), Some(&id));
-        now.boot_ns += 30_000_000_000;
-        controller.on_committed(now, next.into());
-    }
+    assert_eq!(proposed.as_ref().unwrap().requests, [1]);
+    now.boot_ns += 30_000_000_000;
+    controller.on_committed(now, proposed.unwrap().into());
+    // The overdue plan takes the first poll.
+    let next = (0..2).find_map(|_| controller.poll(now, &|_| false).propose);
+    assert_eq!(next.unwrap().requests, [1, 2]);
 }
 
 #[test]

@@ -64,14 +64,16 @@ fn check_batch(cluster: &Cluster, plan: &Plan) -> Verdict {
     let shards = cluster.pools.iter().flat_map(|pool| &pool.shards);
     let moving: BTreeMap<_, _> = shards.filter_map(|shard| Some((shard.id, shard.moving?))).collect();
     let first: BTreeMap<ShardId, &Move> = plan.moves.iter().rev().map(|step| (step.shard, step)).collect();
-    let mut incoming: Vec<StoreId> = moving.values().filter_map(|moving| Some(moving.to?.store)).collect();
+    let mut incoming = BTreeMap::<StoreId, usize>::new();
+    moving.values().filter_map(|moving| moving.to).for_each(|to| *incoming.entry(to.store).or_default() += 1);
     let mut started = BTreeSet::new();
     for step in &plan.batch {
         require(started.insert(step.shard), "two moves of a shard")?;
         require(first.get(&step.shard) == Some(&step), "not the shard's first move")?;
         require(moving.contains_key(&step.shard) == (step.reason == Reason::Cancel), "the shard is moving")?;
-        incoming.extend(step.to);
-        require(incoming.iter().filter(|&&store| Some(store) == step.to).count() <= 2, "too many incoming")?;
+        let Some(to) = step.to else { continue };
+        *incoming.entry(to).or_default() += 1;
+        require(incoming[&to] <= 2, "too many incoming")?;
     }
     Ok(())
 }

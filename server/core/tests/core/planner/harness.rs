@@ -47,10 +47,15 @@ pub fn checked_plan(cluster: &Cluster) -> Plan {
     plan
 }
 
-/// Applies the complete plan, and checks that the second plan is empty.
+/// Applies plans up to the first complete one, and checks that the next is empty. Returns them as one plan.
 pub fn settle(cluster: &mut Cluster) -> Plan {
-    let first = checked_plan(cluster);
+    let mut first = checked_plan(cluster);
     cluster.apply(&first.moves);
+    while first.is_partial {
+        let next = checked_plan(cluster);
+        cluster.apply(&next.moves);
+        first = Plan { moves: [first.moves, next.moves].concat(), batch: first.batch, ..next };
+    }
     assert_eq!(plan(cluster).moves, [], "the second plan is not empty");
     first
 }

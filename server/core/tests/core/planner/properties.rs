@@ -14,7 +14,7 @@ fn rack_and_weight() -> impl Strategy<Value = (&'static str, u16)> {
 
 /// A cluster in its initial placement, after up to 3 simultaneous changes. With `outages`, nodes may also be down,
 /// or have restarted with more stores.
-fn changed_cluster(outages: bool) -> impl Strategy<Value = Cluster> {
+pub fn changed_cluster(outages: bool) -> impl Strategy<Value = Cluster> {
     let initial = (vec(rack_and_weight(), 1..10), 1..4usize, 0..7u8, 1..6u8, any::<bool>());
     let changes = vec((0..7 + 2 * u8::from(outages), any::<Index>(), rack_and_weight(), 1..6u8), 1..4);
     (initial, changes).prop_map(|((nodes, stores, shard_bits, replicas, eventual), changes)| {

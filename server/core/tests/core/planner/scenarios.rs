@@ -299,6 +299,7 @@ fn large_cluster_drains_a_rack() {
 #[test]
 fn large_cluster_follows_1000_different_weights() {
     let moves = settle_large(3, |c| c.nodes.iter_mut().for_each(|node| node.weight = 50 + node.id.0 as u16));
+    let moves = between_nodes(moves);
     let sources: BTreeSet<u32> = moves.iter().map(|step| node_of(step.from)).collect();
     assert!(!moves.is_empty() && moves.iter().all(|step| !sources.contains(&node_of(step.to))));
 }

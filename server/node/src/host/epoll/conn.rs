@@ -128,7 +128,8 @@ pub(super) async fn run(host: Rc<EpollHost>, conn: Rc<Conn>, mut stream: TcpStre
     };
     host.on_conn_closed(&conn);
     if flushed && let Some(_permit) = host.table.linger_permit() {
-        linger(&mut stream).await;
+        // The box keeps the buffer of `linger` out of the task of every open connection.
+        Box::pin(linger(&mut stream)).await;
     }
 }
 

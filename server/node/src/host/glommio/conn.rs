@@ -62,6 +62,8 @@ pub(in crate::host) struct Conn {
     is_input_paused: Cell<bool>,
     /// Whether cancellation of the receive in flight was requested.
     cancelling: Cell<bool>,
+    /// Whether the connection is in the reactor's queue for receive buffers.
+    awaits_buffer: Cell<bool>,
     inbox: RefCell<Inbox>,
     out: RefCell<Outbox>,
     /// Whether the connection is in the reactor's list of connections with bytes to send.
@@ -107,6 +109,7 @@ impl Conn {
             paused: Cell::new(false),
             is_input_paused: Cell::new(false),
             cancelling: Cell::new(false),
+            awaits_buffer: Cell::new(false),
             inbox: RefCell::default(),
             out: RefCell::default(),
             dirty: Cell::new(false),
@@ -224,10 +227,17 @@ impl Conn {
         });
     }
 
+    /// Ends the wait for a receive buffer.
+    pub fn retry_receive(self: &Rc<Self>) {
+        self.awaits_buffer.set(false);
+        self.receive();
+    }
+
     /// Submits a multishot receive, unless one is in flight or the connection is paused or dead.
     fn receive(self: &Rc<Self>) {
         let Some(socket) = self.socket.get() else { return };
-        if self.receiving.get().is_some() || self.paused.get() || self.state.get() == State::Dead {
+        let must_wait = self.paused.get() || self.awaits_buffer.get();
+        if self.receiving.get().is_some() || must_wait || self.state.get() == State::Dead {
             return;
         }
         let entry = opcode::RecvMulti::new(fd(socket), self.host.reactor.buffers.group()).build();
@@ -251,8 +261,11 @@ impl Conn {
                     self.enqueue(bytes);
                 }
             }
-            // Transient: the receive was interrupted or ran out of buffers, which are recycled immediately.
-            e if matches!(-e, libc::ENOBUFS | libc::EINTR | libc::EAGAIN) => {}
+            e if e == -libc::ENOBUFS => {
+                self.awaits_buffer.set(true);
+                self.host.reactor.await_buffer(self);
+            }
+            e if matches!(-e, libc::EINTR | libc::EAGAIN) => {}
             // Cancelled for a pause, which may already be over. Any other cancellation means io_uring is shutting down.
             e if e == -libc::ECANCELED && stopped => {}
             // EOF. The bytes in the inbox must still reach the store.

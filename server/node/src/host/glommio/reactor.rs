@@ -9,14 +9,15 @@
 //! order. It never sleeps, because [`drive`] is always ready and nothing preempts it. It therefore never processes its
 //! own timers or wake-ups from other threads: a task must use [`Uring::sleep`] and the [`RemoteWaker`] instead.
 
-use crate::host::glommio::GlommioHost;
 use crate::host::glommio::conn::Conn;
 use crate::host::glommio::remote_waker::RemoteWaker;
+use crate::host::glommio::{GlommioHost, RECEIVE_BUFFERS};
 use crate::host::scheduler::{CoreIo, CoreScheduler};
 use crate::sys::clock;
 use ringkv_storage::disk::uring::driver::{Uring, UringError};
 use ringkv_storage::disk::uring::provided::ProvidedBuffers;
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::rc::{Rc, Weak};
 use std::task::Poll;
@@ -36,6 +37,8 @@ pub(super) struct Reactor {
     stores: RefCell<Vec<Weak<GlommioHost>>>,
     /// Connections with bytes to send, in the order in which they first queued bytes.
     dirty: RefCell<Vec<Rc<Conn>>>,
+    /// Connections whose receive has found no free buffer, the oldest first.
+    awaiting_buffers: RefCell<VecDeque<Weak<Conn>>>,
     stopped: Cell<bool>,
     /// Whether a task has run since the last iteration, and so may have more work.
     made_progress: Cell<bool>,
@@ -51,6 +54,7 @@ impl Reactor {
             scheduler: CoreScheduler::new(),
             stores: RefCell::default(),
             dirty: RefCell::default(),
+            awaiting_buffers: RefCell::default(),
             stopped: Cell::new(false),
             made_progress: Cell::new(false),
             spin_ns: spin.as_nanos() as u64,
@@ -79,6 +83,22 @@ impl Reactor {
     /// Schedules the connection's queued bytes to be sent in the next iteration.
     pub fn mark_dirty(&self, conn: Rc<Conn>) {
         self.dirty.borrow_mut().push(conn);
+    }
+
+    /// Queues a connection whose receive has found no free buffer.
+    pub fn await_buffer(&self, conn: &Rc<Conn>) {
+        self.awaiting_buffers.borrow_mut().push_back(Rc::downgrade(conn));
+        self.made_progress.set(true);
+    }
+
+    /// Retries as many receives as there are buffers. If thousands retried at once, most would fail again in each
+    /// iteration, which takes quadratic time.
+    fn retry_receives(&self) {
+        for _ in 0..RECEIVE_BUFFERS {
+            let Some(conn) = self.awaiting_buffers.borrow_mut().pop_front() else { return };
+            self.made_progress.set(true);
+            conn.upgrade().iter().for_each(Conn::retry_receive);
+        }
     }
 
     /// Stops the driver and all tasks.
@@ -132,6 +152,7 @@ pub(super) async fn drive(reactor: &Reactor) -> Result<(), UringError> {
     let mut busy_ns = 0;
     while !reactor.stopped.get() {
         reactor.flush();
+        reactor.retry_receives();
         let polled = reactor.uring.poll()?;
         // A completed send has queued the connection's next one, which must not wait for a whole stretch.
         reactor.uring.submit();

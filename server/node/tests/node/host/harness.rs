@@ -224,7 +224,7 @@ fn start_listeners(
             let mailbox = mailbox.clone();
             tokio::task::spawn_local(accept_loop(
                 listener,
-                limits.handshakes_max,
+                move || limits.handshakes_max,
                 None,
                 move |stream, transport, hello| {
                     let connection = kvnode::host::handover::Handover::new(stream, transport).unwrap();

@@ -7,6 +7,7 @@ use crate::store::handlers::ClusterHandler;
 use crate::store::net::ReplyTo;
 use ringkv_core::access::Principal;
 use ringkv_core::commit_time::Timeout;
+use ringkv_core::meta::report_interval_ns;
 use ringkv_core::share::Shares;
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
@@ -18,8 +19,9 @@ const FORWARDS_BYTES_MAX: usize = 256 << 10;
 const FORWARD_BYTES_MIN: usize = 1 << 10;
 /// Interval at which an unanswered request is sent again, ns.
 const RESEND_NS: u64 = 500_000_000;
-/// Time after which the client is told that the outcome is unknown, ns.
-const TIMEOUT_NS: u64 = 4_000_000_000;
+/// Time after which the client is told that the outcome is unknown, ns. One report interval is added, because
+/// roll calls and epochs take longer in a large cluster.
+const TIMEOUT_NS: u64 = 3_000_000_000;
 /// The same while the link to the meta leader does not work. The client then asks another node.
 const UNLINKED_TIMEOUT: Timeout = Timeout { min_ms: 500, commits: 3 };
 
@@ -178,10 +180,14 @@ impl ClusterHandler<'_> {
 
     /// Sends the requests that are due and times out the old ones. Returns the time of the next send, boot ns.
     pub(super) fn forward_tick(&mut self, now: Now) -> u64 {
+        if self.cluster.forwards.waiting.is_empty() {
+            return u64::MAX;
+        }
+        let linked_ns = TIMEOUT_NS + report_interval_ns(&self.env.map);
         let mut forwards = std::mem::take(&mut self.cluster.forwards.waiting);
         let leader = self.cluster.reporter.unreachable_leader().or(self.cluster.reporter.leader());
         let unlinked = leader.filter(|&leader| !self.net.links.health(leader).is_usable());
-        let timeout_ns = unlinked.map_or(TIMEOUT_NS, |_| UNLINKED_TIMEOUT.ns(self.env.commit_time).min(TIMEOUT_NS));
+        let timeout_ns = unlinked.map_or(linked_ns, |_| UNLINKED_TIMEOUT.ns(self.env.commit_time).min(linked_ns));
         for expired in forwards.extract_if(.., |forward| now.boot_ns >= forward.reply_to.received_ns + timeout_ns) {
             let link =
                 unlinked.map(|leader| format!(", and this node has no working link to its last leader {leader}"));

@@ -121,8 +121,10 @@ impl HealthHandler<'_> {
         self.health.next_tick_ns = Monitor::next_tick_ns(now.boot_ns, self.env.host.random());
         let previous_tick_ns = std::mem::replace(&mut self.health.ticked_ns, now.boot_ns);
         // A probe may wait behind a large message, so any byte shows that a link works.
-        for (peer, link) in self.net.conns.active_links(previous_tick_ns) {
-            self.health.monitor.on_link_data(peer, link, false);
+        for &peer in self.net.links.peers() {
+            for link in self.net.conns.active_links(peer, previous_tick_ns) {
+                self.health.monitor.on_link_data(peer, link, false);
+            }
         }
         let local = self.measure_store(now, lag_ns);
         // The groups need the store's new priority, and the heartbeats need theirs.

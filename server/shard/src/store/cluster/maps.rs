@@ -4,6 +4,7 @@ use crate::map_file::{DirectoryState, MapFiles, StoredMap};
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::ClusterHandler;
 use crate::store::handlers::event::{Event, Exit};
+use ringkv_core::spreading::{OFFERS, Spreading};
 use ringkv_storage::error::StorageError;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
@@ -25,11 +26,15 @@ pub(super) struct Maps {
     save_from_ns: u64,
     /// Time of the next comparison with a peer, boot ns.
     next_ping_ns: u64,
+    spreading: Spreading,
+    /// Whether no other store of the node has saved the current map before this one.
+    is_first_of_node: bool,
 }
 
 impl Maps {
     pub(super) fn new(files: MapFiles, directory: DirectoryState) -> Maps {
-        Maps { files: Some(files), directory, save_from_ns: 0, next_ping_ns: 0 }
+        let spreading = Spreading::default();
+        Maps { files: Some(files), directory, save_from_ns: 0, next_ping_ns: 0, spreading, is_first_of_node: false }
     }
 }
 
@@ -136,8 +141,34 @@ impl ClusterHandler<'_> {
         let shards = self.env.map.shards_on(me).filter(|_| !self.env.is_awaiting_reset());
         let peers = shards.flat_map(ShardInfo::stores).filter(|&store| store != me).collect();
         self.net.set_map(&self.env.host, self.env.map.clone(), peers);
+        let maps = &mut self.cluster.maps;
+        maps.spreading = Spreading::new(&self.env.map, me.node, self.env.timing.iteration_start().boot_ns);
         if let Some(context) = &self.env.context {
+            maps.is_first_of_node = context.newest_map().is_none_or(|newest| newest.epoch < self.env.map.epoch);
             context.on_map(&self.env.map);
+        }
+    }
+
+    /// Accepts the newest map of the node.
+    pub(super) fn take_map_of_node(&mut self) {
+        if let Some(map) = self.env.context.as_ref().and_then(|context| context.newest_map()) {
+            self.offer_map(map);
+        }
+    }
+
+    /// Returns whether the store needs the map of `epoch` from the network. In a large cluster it asks its node first.
+    pub(crate) fn lacks_epoch(&mut self, epoch: u64) -> bool {
+        if self.cluster.maps.spreading.is_large() && epoch > self.env.newest_map().epoch {
+            self.take_map_of_node();
+        }
+        epoch > self.env.newest_map().epoch
+    }
+
+    /// Compares the epoch of a greeting. In a large cluster only the older side acts, or a node that restarts would get
+    /// the map from hundreds of peers.
+    pub(crate) fn on_greeted(&mut self, peer: StoreId, epoch: u64) {
+        if !self.cluster.maps.spreading.is_large() || epoch >= self.env.map.epoch {
+            self.compare_epochs(peer, epoch);
         }
     }
 
@@ -146,10 +177,19 @@ impl ClusterHandler<'_> {
         if peer == self.env.config.id || self.env.failed.is_some() {
             return;
         }
-        if epoch < self.env.map.epoch && !self.integrity.doubts(&self.env.map) && !self.integrity.lineage.is_starting()
-        {
-            self.net.send_map(peer);
-        } else if epoch > self.env.newest_map().epoch {
+        let now_ns = self.env.timing.iteration_start().boot_ns;
+        let spreading = &mut self.cluster.maps.spreading;
+        if epoch < self.env.map.epoch {
+            let may_send = !self.integrity.doubts(&self.env.map) && !self.integrity.lineage.is_starting();
+            if may_send && spreading.needs_copy(peer.node, now_ns) && self.net.send_map(peer) {
+                spreading.on_sent(peer.node, now_ns);
+            }
+            return;
+        }
+        if self.env.map.node(peer.node).is_some() {
+            spreading.on_current(peer.node, now_ns);
+        }
+        if self.lacks_epoch(epoch) && self.cluster.maps.spreading.take_request(now_ns) {
             self.send_meta(peer, MetaMessage::Epoch(self.env.map.epoch));
         }
     }
@@ -160,6 +200,25 @@ impl ClusterHandler<'_> {
             return;
         }
         self.cluster.maps.next_ping_ns = now.boot_ns + PING_INTERVAL_NS;
+        if self.cluster.maps.spreading.is_large() {
+            // Each comparison may fetch a copy, so the stores of a node together make about one per interval.
+            let stores = self.env.map.node(self.env.config.id.node).map_or(1, |node| node.stores.max(1));
+            let has_turn = self.env.host.random().is_multiple_of(u64::from(stores));
+            if !has_turn || self.env.pending_map.is_some() {
+                return;
+            }
+        }
+        self.send_epoch_to_random_peer();
+    }
+
+    fn send_epoch_to_random_node(&mut self) {
+        let at = self.env.host.random() as usize % self.env.map.nodes.len().max(1);
+        if let Some(store) = self.env.map.nodes.get(at).and_then(|node| node.store_ids().next()) {
+            self.send_meta(store, MetaMessage::Epoch(self.env.map.epoch));
+        }
+    }
+
+    fn send_epoch_to_random_peer(&mut self) {
         if let Some(peer) = self.net.links.pick_peer(self.env.host.random()) {
             self.send_meta(peer, MetaMessage::Epoch(self.env.map.epoch));
         }
@@ -171,17 +230,24 @@ impl ClusterHandler<'_> {
             return;
         }
         // A failed store takes no more maps, but still answers some requests.
-        let of_node = self.env.context.as_ref().and_then(|context| context.newest_map());
-        if let Some(map) = of_node.filter(|_| self.env.failed.is_some()) {
-            self.offer_map(map);
+        if self.env.failed.is_some() {
+            self.take_map_of_node();
         }
         self.net().close_invalid_conns(now);
     }
 
-    /// Reports a new map to the meta leader. The meta leader itself sends the map to the other stores.
+    /// Reports a new map to the meta leader. In a small cluster, the meta leader itself sends the map to the other
+    /// stores. In a large one, each node offers it to a few others.
     pub(crate) fn announce_map(&mut self) {
         self.cluster.reporter.report_now();
-        if self.controller().is_some() {
+        if self.cluster.maps.spreading.is_large() {
+            let offers = if self.cluster.maps.is_first_of_node { OFFERS } else { 0 };
+            (0..offers).for_each(|_| self.send_epoch_to_random_peer());
+            // The peers of a meta-only node may all be meta-only too.
+            if self.env.config.profile.meta_only && self.controller().is_some() {
+                (0..OFFERS).for_each(|_| self.send_epoch_to_random_node());
+            }
+        } else if self.controller().is_some() {
             // The budget may not cover all stores. One store per node comes first, because its siblings share its map.
             let mut stores: Vec<StoreId> = self.env.map.nodes.iter().flat_map(NodeInfo::store_ids).collect();
             stores.sort_by_key(|store| store.store);

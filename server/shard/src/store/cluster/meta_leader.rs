@@ -134,8 +134,11 @@ impl ClusterHandler<'_> {
         if now.boot_ns < controller.next_poll_ns() {
             return controller.next_poll_ns();
         }
+        let earlier_passes = controller.passes();
         let out = controller.poll(now, &|node| context.as_ref().is_some_and(|context| context.is_down(node)));
-        let next_ns = if controller.has_requests() { controller.next_poll_ns() } else { u64::MAX };
+        let next_ns = controller.deadline_ns();
+        let passes = controller.passes() - earlier_passes;
+        self.counters.controller_passes += passes;
         self.cluster
             .unconfirmed
             .extend(out.replies.into_iter().map(|(to, id, it)| (now, to, MetaMessage::Reply(id, it))));

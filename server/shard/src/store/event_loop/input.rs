@@ -111,8 +111,11 @@ impl Store {
                 }
             }
             NetEvent::Received { conn, bytes } if self.net.links.is_established(conn) => {
-                if let Some((peer, replies)) = self.net().take_replies(now, conn, bytes) {
-                    self.on_peer_messages(now, peer, replies);
+                if let Some(replies) = self.net().take_replies(now, conn, bytes) {
+                    self.on_peer_messages(now, replies.peer, replies.raft);
+                    for body in replies.meta {
+                        self.on_meta_frame(now, conn, replies.peer, body);
+                    }
                 }
             }
             NetEvent::Received { conn, bytes } => {
@@ -137,7 +140,7 @@ impl Store {
         self.dispatch_events(now);
         self.use_accepted_links(now);
         if let Some(epoch) = epoch.filter(|_| self.net.conns.is_open(conn)) {
-            self.cluster().compare_epochs(peer, epoch);
+            self.cluster().on_greeted(peer, epoch);
         }
     }
 
@@ -148,7 +151,7 @@ impl Store {
         {
             self.snapshots.on_link_up(now, peer);
             self.eventual().pull_soon(now, Some(peer));
-            self.cluster().compare_epochs(peer, epoch);
+            self.cluster().on_greeted(peer, epoch);
             self.cluster.wake();
         }
     }
@@ -194,14 +197,7 @@ impl Store {
                 Ok(message) => self.snapshots().on_snapshot_message(now, peer, message),
                 Err(error) => self.net().close_malformed(conn, peer, "snapshot", error),
             },
-            Kind::Meta => match MetaMessage::decode(body) {
-                Ok(MetaMessage::Digest(digest)) => self.integrity().on_digest(now, peer, digest),
-                Ok(message) => {
-                    self.integrity.lineage.on_meta_message(now.boot_ns, peer);
-                    self.cluster().receive_meta_message(now, peer, message);
-                }
-                Err(error) => self.net().close_malformed(conn, peer, "meta", error),
-            },
+            Kind::Meta => self.on_meta_frame(now, conn, peer, body),
             Kind::Transaction if self.integrity.lineage.is_starting() => {}
             // The vote of a copy of the cluster would commit a part that the original shard lacks.
             Kind::Transaction if self.integrity.lineage.is_unverified(&self.env.map, peer) => {}
@@ -216,6 +212,21 @@ impl Store {
             _ => self.replies().reject(reply_to, Status::Malformed),
         }
         false
+    }
+
+    fn on_meta_frame(&mut self, now: Now, conn: ConnId, peer: StoreId, body: Bytes) {
+        // Several stores may send the same map, and decoding a large one takes milliseconds.
+        if MetaMessage::map_epoch(&body).is_some_and(|epoch| !self.cluster().lacks_epoch(epoch)) {
+            return self.integrity.lineage.on_meta_message(now.boot_ns, peer);
+        }
+        match MetaMessage::decode(body) {
+            Ok(MetaMessage::Digest(digest)) => self.integrity().on_digest(now, peer, digest),
+            Ok(message) => {
+                self.integrity.lineage.on_meta_message(now.boot_ns, peer);
+                self.cluster().receive_meta_message(now, peer, message);
+            }
+            Err(error) => self.net().close_malformed(conn, peer, "meta", error),
+        }
     }
 
     fn on_peer_messages(&mut self, now: Now, from: StoreId, messages: Vec<PeerMessage>) {

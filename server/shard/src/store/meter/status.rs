@@ -89,9 +89,10 @@ impl Store {
 
     pub(in crate::store) fn on_status_request(&mut self, reply_to: ReplyTo, request: &[u8]) {
         let shows_keys = self.net.conns.principal(reply_to.conn).is_some_and(|sender| sender.has(Right::Read));
-        let json = if request == StatusRequest::Clock.body() {
+        let request = StatusRequest::decode(request);
+        let json = if request == StatusRequest::Clock {
             self.env.now().wall_ms.to_string()
-        } else if request == StatusRequest::Usage.body() {
+        } else if request == StatusRequest::Usage {
             let Some(sender) = self.net.conns.principal(reply_to.conn) else { return };
             let map = &self.env.map;
             let is_visible = |info: &KeyspaceInfo| may_see_usage(sender.token(), &info.name);
@@ -100,7 +101,7 @@ impl Store {
             let loads = loads.filter(|load| map.keyspace_by_id(load.keyspace).is_some_and(is_visible)).collect();
             serde_json::to_string(&Usage { loads, ..self.shards.usage(map, is_visible) }).unwrap_or_default()
         } else {
-            serde_json::to_string(&self.status_report(shows_keys)).unwrap_or_default()
+            self.status_report(request, shows_keys).into_json(request)
         };
         let mut body = Vec::new();
         self.replies().status_header(None, Status::Ok).encode(0, &mut body);
@@ -116,7 +117,7 @@ impl Store {
         Some(LockStatus { age_ms: lock.age_ns / 1_000_000, coordinator, is_stuck: lock.is_stuck })
     }
 
-    fn status_report(&mut self, shows_keys: bool) -> StoreStatus {
+    fn status_report(&mut self, request: StatusRequest, shows_keys: bool) -> StoreStatus {
         let now_ns = self.env.host.boot_ns();
         let stores = |members: &[MemberId]| members.iter().map(|member| member.store).collect();
         let follower = |peer: PeerStatus| FollowerStatus {
@@ -154,6 +155,7 @@ impl Store {
         });
         let engine = self.env.engine.stats();
         let eventual = self.shards.eventual_status(self.env.host.now());
+        let node = self.env.context.clone().filter(|_| request.has_node_fields());
         StoreStatus {
             store: self.env.config.id,
             node: self.env.config.id.node,
@@ -170,12 +172,12 @@ impl Store {
             memtable_bytes: engine.memtable_bytes,
             pins: self.pins.usage(&self.env),
             memory_budget_bytes: self.env.config.limits.memory_bytes(),
-            node_memory: self.env.context.as_ref().and_then(|context| context.memory_status()),
+            node_memory: node.as_ref().and_then(|context| context.memory_status()),
             wal: format!("{:?}", self.wal.storage.stats()),
             engine: named_counters(engine.named()),
             counters: named_counters(self.all_counters()),
-            gossip: self.env.context.as_ref().and_then(|context| context.gossip_status()),
-            host: self.env.context.as_ref().and_then(|context| context.host_status()),
+            gossip: node.as_ref().and_then(|context| context.gossip_status()),
+            host: node.as_ref().and_then(|context| context.host_status()),
             shards: shards.collect(),
             ..self.measured_status(now_ns, eventual, shows_keys)
         }

@@ -6,6 +6,7 @@
 
 mod access;
 mod buffers;
+mod peers;
 mod replies;
 
 use crate::host::{ConnId, IdMap, SharedHost};
@@ -23,6 +24,7 @@ use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::limits;
 use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::status::Status;
+use std::collections::BTreeSet;
 
 /// Maximum bytes of partially received messages on one connection.
 const PARTIAL_BYTES_MAX: usize = 2 * limits::MESSAGE_BYTES_MAX;
@@ -49,6 +51,8 @@ struct Conn {
     link: Link,
     /// Whether the remote store's greeting was accepted.
     is_accepted: bool,
+    /// Whether a meta message has arrived, which shows that the remote store has established its link and reads it.
+    has_carried_meta: bool,
     /// Time at which the store answered the hello, boot ns.
     opened_ns: u64,
     /// Time at which bytes last arrived, boot ns.
@@ -72,6 +76,10 @@ struct Conn {
 #[derive(Default)]
 pub(crate) struct Conns {
     open: IdMap<ConnId, Conn>,
+    /// The connections of stores. The meta leader has one of each store, so no frequent job may visit them all.
+    of_stores: BTreeSet<(StoreId, ConnId)>,
+    /// The other connections.
+    of_clients: BTreeSet<ConnId>,
     /// For each peer, the connection that has delivered its latest appends.
     append_conns: IdMap<StoreId, ConnId>,
     /// Connections with output in this iteration.
@@ -93,6 +101,8 @@ pub(crate) struct Conns {
     discarded: Vec<u64>,
     /// Time of the next search for connections whose token has expired, boot ns.
     next_credential_check_ns: u64,
+    /// The epoch of the map against which the connections of stores were last checked.
+    checked_epoch: u64,
 }
 
 /// A message that has passed access control and the limits of its connection.
@@ -211,7 +221,7 @@ impl Conns {
             }
         }
         if self.total_backlog_bytes > self.buffer_bytes / 2 {
-            self.reply_bytes = self.open.iter().map(|(conn, open)| (open.tenant, host.backlog_bytes(*conn))).collect();
+            self.reply_bytes = self.clients().map(|(conn, open)| (open.tenant, host.backlog_bytes(*conn))).collect();
             self.total_backlog_bytes = self.reply_bytes.total();
         } else if self.reply_bytes.total() > 0 {
             self.reply_bytes = Shares::default();
@@ -236,15 +246,8 @@ impl Conns {
         self.open.len()
     }
 
-    /// Returns the number of connections whose remote side is a store.
-    pub(crate) fn peer_count(&self) -> usize {
-        self.open.values().filter(|open| open.role == Role::Store).count()
-    }
-
-    /// Returns whether `peer` has recently sent data over its bulk link.
-    pub(crate) fn is_receiving_bulk(&self, now: Now, peer: StoreId) -> bool {
-        let is_bulk = |open: &&Conn| open.role == Role::Store && open.peer == peer && open.link == Link::Bulk;
-        self.open.values().filter(is_bulk).any(|open| open.is_receiving(now))
+    fn clients(&self) -> impl Iterator<Item = (&ConnId, &Conn)> {
+        self.of_clients.iter().filter_map(|conn| self.open.get_key_value(conn))
     }
 
     /// Returns the boot time at which the clock of `conn` started, or 0 if the connection has closed.
@@ -252,16 +255,11 @@ impl Conns {
         self.open.get(&conn).map_or(0, |open| open.opened_ns)
     }
 
-    /// Returns the append and bulk links from peers that have delivered bytes after the boot time `since_ns`.
-    pub(crate) fn active_links(&self, since_ns: u64) -> impl Iterator<Item = (StoreId, Link)> {
-        let links = self.open.values().filter(|open| open.role == Role::Store && open.link != Link::Control);
-        links.filter(move |open| open.received_ns > since_ns).map(|open| (open.peer, open.link))
-    }
-
     /// Sends a progress message to each client that is uploading a large request. With `to_waiting`, also sends one to
     /// each client that awaits a reply.
     pub(super) fn report_progress(&mut self, now: Now, to_waiting: bool) {
-        for (&conn, open) in self.open.iter_mut().filter(|(_, open)| open.role != Role::Store) {
+        for &conn in &self.of_clients {
+            let Some(open) = self.open.get_mut(&conn) else { continue };
             let is_uploading = open.decoder.has_partial_message() && open.is_receiving(now);
             if is_uploading || (to_waiting && open.in_flight > 0) {
                 frame::encode(Kind::Progress, 0, &[], open.out(conn, &mut self.unsent));
@@ -290,22 +288,27 @@ impl Conns {
         each.fold((0, 0), |max, each| (max.0.max(each.0), max.1.max(each.1)))
     }
 
-    /// Closes the connections of the stores for which `should_close` is true.
-    pub(super) fn close_peers(&self, host: &SharedHost, should_close: impl Fn(StoreId) -> bool) {
-        let peers = self.open.iter().filter(|(_, open)| open.role == Role::Store && should_close(open.peer));
-        peers.for_each(|(&conn, _)| host.close(conn));
-    }
-
     pub(super) fn close_all(&self, host: &SharedHost) {
         self.open.keys().for_each(|&conn| host.close(conn));
     }
 
+    fn insert(&mut self, conn: ConnId, open: Conn) {
+        if open.role == Role::Store {
+            self.of_stores.insert((open.peer, conn));
+        } else {
+            self.of_clients.insert(conn);
+        }
+        self.open.insert(conn, open);
+    }
+
     fn remove(&mut self, conn: ConnId) {
         self.set_partial_bytes(conn, 0);
-        if self.open.remove(&conn).is_some_and(|open| open.role == Role::Store) {
-            self.append_conns.retain(|_, latest| *latest != conn);
+        let Some(open) = self.open.remove(&conn) else { return };
+        self.of_clients.remove(&conn);
+        self.of_stores.remove(&(open.peer, conn));
+        if self.append_conns.get(&open.peer) == Some(&conn) {
+            self.append_conns.remove(&open.peer);
         }
-        self.unsent.retain(|&c| c != conn);
     }
 }
 
@@ -400,6 +403,7 @@ impl NetHandler<'_> {
                 self.close_malformed(conn, peer, "greeting", WireError::InvalidValue { what: "message kind", got });
                 return None;
             }
+            open.has_carried_meta |= message.kind == Kind::Meta;
             if message.kind == Kind::Peer && open.link != Link::Control {
                 self.net.conns.append_conns.insert(open.peer, conn);
             }
@@ -439,7 +443,7 @@ impl NetHandler<'_> {
 
     /// Closes all connections and links on which a greeting of `peer` was accepted.
     pub(crate) fn disconnect(&mut self, now: Now, peer: StoreId) {
-        let inbound = self.net.conns.open.iter().filter(|(_, open)| open.is_accepted && open.peer == peer);
+        let inbound = self.net.conns.of_store(peer).filter(|(_, open)| open.is_accepted);
         let conns = Vec::from_iter(inbound.map(|(&conn, _)| conn).chain(self.net.links.accepted_conns(peer)));
         conns.into_iter().for_each(|conn| self.close(now, conn));
         self.net.links.retry_now(peer);

@@ -1,44 +1,34 @@
 //! Outbound links to other stores.
 //!
 //! A store has three links to each peer (see [`Link`]), so that payload never delays a heartbeat or a vote, and large
-//! transfers do not delay small appends. After the greetings, only the replies to appends come back over a link; the
-//! peer sends all else over its own links. A link that is down drops messages, and the senders retry.
+//! transfers do not delay small appends. After the greetings, only the replies to appends and reports come back over a
+//! link; the peer sends all else over its own links. A link that is down drops messages, and the senders retry.
 //!
 //! The links to the stores that share a shard with this one are always kept. Any other link is opened by its first
-//! message and closed when it has been idle.
+//! message and closed when it has been idle. A store can have thousands of those, so each frequent job has a work list.
+//! A list may name a link that has closed or needs nothing.
 
+mod handler;
 mod health;
 
 use self::health::Suspicion;
 use crate::config::StoreConfig;
 use crate::host::{ConnId, IdMap, SharedHost};
-use crate::store::handlers::NetHandler;
-use crate::store::handlers::event::{Event, Exit};
 use crate::store::net::link_output::LinkOutput;
-use crate::store::shard_state::ReplicaKey;
-use bytes::Bytes;
+use ringkv_core::link_health::reconnect_delay_ns;
+use ringkv_core::spreading;
 use ringkv_wire::address::Address;
-use ringkv_wire::codec::WireError;
 use ringkv_wire::frame::{Decoder, Kind};
-use ringkv_wire::hello::{HandshakeStatus, Hello, Link, Role};
+use ringkv_wire::hello::{Hello, Link, Role};
 use ringkv_wire::ids::{Now, StoreId};
-use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
-use ringkv_wire::protocol::check_member;
+use ringkv_wire::msg::peer::PeerMessage;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Initial reconnect backoff, ns. It doubles with each failure.
-const RETRY_MIN_NS: u64 = 20_000_000;
-/// Maximum reconnect backoff, ns.
-const RETRY_MAX_NS: u64 = 500_000_000;
 /// Interval at which a link with queued messages checks whether the host's backlog has shrunk, ns.
 const QUEUE_POLL_NS: u64 = 2_000_000;
-/// The time from a dial within which the peer's greeting must follow its hello, ns.
-const GREETING_TIMEOUT_NS: u64 = 15_000_000_000;
-/// The largest greeting that a store reads.
-const GREETING_BYTES_MAX: usize = 1 << 20;
 /// The links to each peer.
 const LINKS: [Link; 3] = [Link::Control, Link::Append, Link::Bulk];
 /// A link that is not kept is closed after one to two such periods without a message, ns.
@@ -46,6 +36,8 @@ const IDLE_NS: u64 = 15_000_000_000;
 /// The bytes of cluster maps that a store sends to its peers per periodic tick. Each recipient costs a copy, and a map
 /// of 2 MiB for each of 8,192 stores would exhaust the memory. A peer that is left out compares epochs again.
 const MAP_BUDGET_BYTES: usize = 16 << 20;
+
+type LinkKey = (StoreId, Link);
 
 #[derive(Default)]
 enum LinkState {
@@ -74,6 +66,8 @@ struct PeerLink {
     /// Whether the link has broken again while it was suspect.
     has_failed_probe: bool,
     output: LinkOutput,
+    /// Whether the link is in `PeerLinks::unsent`.
+    is_unsent: bool,
     /// A message was offered to the link in the current idle period.
     is_used: bool,
     /// The epoch of the newest map that the current connection has carried.
@@ -84,17 +78,34 @@ struct PeerLink {
     announced: Option<Address>,
 }
 
+impl PeerLink {
+    #[inline]
+    fn mark_unsent(&mut self, key: LinkKey, unsent: &mut Vec<LinkKey>) {
+        if !std::mem::replace(&mut self.is_unsent, true) {
+            unsent.push(key);
+        }
+    }
+}
+
 /// The links to all peers.
 pub(crate) struct PeerLinks {
-    by_peer: BTreeMap<(StoreId, Link), PeerLink>,
+    by_peer: BTreeMap<LinkKey, PeerLink>,
+    /// The links that are opening or established.
+    by_conn: IdMap<ConnId, LinkKey>,
+    /// The work list of the links with output.
+    unsent: Vec<LinkKey>,
+    /// The work list of the connection attempts, by their boot time.
+    dials: BTreeSet<(u64, LinkKey)>,
+    /// The work list of the links that are opening, or established at another address than that in the map.
+    unsettled: BTreeSet<LinkKey>,
+    /// The work list of the links with a suspicion.
+    suspects: BTreeSet<LinkKey>,
     /// The opening links that await the peer's greeting, each with its peer.
     greetings: BTreeMap<ConnId, (StoreId, Decoder)>,
     /// The opening links whose greeting is accepted, with the peer's epoch. A starting store does not use them yet.
     accepted: BTreeMap<ConnId, u64>,
     /// The established links, each with its peer and the decoder of its replies.
     replies: IdMap<ConnId, (StoreId, Decoder)>,
-    /// Time of the next connection attempt, boot ns.
-    next_connect_ns: u64,
     /// Time of the next attempt to send queued messages, boot ns.
     next_send_ns: u64,
     /// End of the current idle period, boot ns.
@@ -104,23 +115,29 @@ pub(crate) struct PeerLinks {
     /// The stores for which heartbeats, their probes or the reports to the meta leader show a stalled link.
     stalled: BTreeSet<StoreId>,
     map: Arc<ClusterMap>,
+    /// Whether `map` is that of a large cluster.
+    is_large: bool,
     /// The bytes of maps sent since the last periodic tick.
     sent_map_bytes: usize,
 }
 
 impl PeerLinks {
     pub(super) fn new(map: Arc<ClusterMap>) -> PeerLinks {
-        let (by_peer, greetings, accepted, replies, peers, stalled) = Default::default();
         PeerLinks {
-            by_peer,
-            greetings,
-            accepted,
-            replies,
-            next_connect_ns: 0,
+            by_peer: BTreeMap::new(),
+            by_conn: IdMap::default(),
+            unsent: Vec::new(),
+            dials: BTreeSet::new(),
+            unsettled: BTreeSet::new(),
+            suspects: BTreeSet::new(),
+            greetings: BTreeMap::new(),
+            accepted: BTreeMap::new(),
+            replies: IdMap::default(),
             next_send_ns: u64::MAX,
             idle_check_ns: 0,
-            peers,
-            stalled,
+            peers: BTreeSet::new(),
+            stalled: BTreeSet::new(),
+            is_large: spreading::is_large(&map),
             map,
             sent_map_bytes: 0,
         }
@@ -129,6 +146,8 @@ impl PeerLinks {
     /// Opens the links to `peers`, and closes those to the stores that `map` does not list.
     pub(super) fn set_map(&mut self, host: &SharedHost, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
         self.close_where(host, |peer, _| map.address(peer).is_none() || map.is_expelled(peer.node));
+        self.unsettled = self.by_peer.keys().copied().collect();
+        self.is_large = spreading::is_large(&map);
         self.map = map;
         for (&peer, link) in peers.iter().flat_map(|peer| LINKS.map(|link| (peer, link))) {
             self.get_or_open(peer, link);
@@ -142,11 +161,12 @@ impl PeerLinks {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
                 self.map.address(peer).filter(|_| !self.map.is_expelled(peer.node))?;
-                self.next_connect_ns = 0;
+                self.dials.insert((0, (peer, link)));
                 entry.insert(PeerLink::default())
             }
         };
         peer_link.is_used = true;
+        peer_link.mark_unsent((peer, link), &mut self.unsent);
         Some(peer_link)
     }
 
@@ -157,6 +177,7 @@ impl PeerLinks {
             if let (true, LinkState::Opening { conn } | LinkState::Up { conn }) = (is_closed, &peer_link.state) {
                 host.close(*conn);
                 self.replies.remove(conn);
+                self.by_conn.remove(conn);
             }
             !is_closed
         });
@@ -177,6 +198,11 @@ impl PeerLinks {
         &self.peers
     }
 
+    /// Returns whether the cluster is large, and `store` shares no shard with this one.
+    pub(crate) fn is_one_of_many(&self, store: StoreId) -> bool {
+        self.is_large && !self.peers.contains(&store)
+    }
+
     /// Returns whether all three links to `peer` are established.
     pub(crate) fn are_all_up(&self, peer: StoreId) -> bool {
         LINKS.into_iter().all(|link| self.is_link_up(peer, link))
@@ -192,9 +218,16 @@ impl PeerLinks {
 
     /// Sends a store heartbeat or a probe. It is dropped if the link is not established or is congested.
     pub(crate) fn send_heartbeat(&mut self, to: StoreId, link: Link, body: &[u8]) {
-        if let Some(PeerLink { state: LinkState::Up { .. }, output, .. }) = self.by_peer.get_mut(&(to, link)) {
+        if let Some(output) = self.established_output((to, link)) {
             output.push_ahead(Kind::Heartbeat, body);
         }
+    }
+
+    /// Returns the output of an established link, which does not count as a use of it.
+    fn established_output(&mut self, key: LinkKey) -> Option<&mut LinkOutput> {
+        let peer_link = self.by_peer.get_mut(&key).filter(|it| matches!(it.state, LinkState::Up { .. }))?;
+        peer_link.mark_unsent(key, &mut self.unsent);
+        Some(&mut peer_link.output)
     }
 
     /// Returns a random store that shares a shard with this one.
@@ -208,7 +241,7 @@ impl PeerLinks {
 
     /// Returns the time of the next attempt to connect or to send queued messages, boot ns.
     pub(crate) fn next_deadline_ns(&self) -> u64 {
-        self.next_connect_ns.min(self.next_send_ns)
+        self.dials.first().map_or(u64::MAX, |&(due_ns, _)| due_ns).min(self.next_send_ns)
     }
 
     /// Connects the links that are down and whose backoff has ended.
@@ -221,21 +254,20 @@ impl PeerLinks {
         config: &StoreConfig,
         announced: impl Fn(StoreId) -> Option<Address>,
     ) {
-        if now.boot_ns < self.next_connect_ns {
-            return;
-        }
-        self.next_connect_ns = u64::MAX;
         let me = config.id;
         let local = &config.local_address;
         let versions = config.profile.versions;
-        for (&(peer, link), peer_link) in &mut self.by_peer {
+        while let Some(&(due_ns, (peer, link))) = self.dials.first()
+            && due_ns <= now.boot_ns
+        {
+            self.dials.pop_first();
+            let Some(peer_link) = self.by_peer.get_mut(&(peer, link)) else { continue };
             let retry_ns = match peer_link.state {
                 LinkState::New => 0,
                 LinkState::Down { retry_ns } => retry_ns,
                 LinkState::Opening { .. } | LinkState::Up { .. } => continue,
             };
             if retry_ns > now.boot_ns {
-                self.next_connect_ns = self.next_connect_ns.min(retry_ns);
                 continue;
             }
             // Gossip is usually ahead of the map, but it falls behind if UDP is blocked. So an attempt uses the
@@ -248,7 +280,10 @@ impl PeerLinks {
             let epoch = self.map.epoch;
             let to_peer = Hello::client(Default::default(), peer);
             let hello = Hello { versions, cluster, role: Role::Store, link, from: me, epoch, ..to_peer };
-            peer_link.state = LinkState::Opening { conn: host.connect(&address, hello) };
+            let conn = host.connect(&address, hello);
+            self.by_conn.insert(conn, (peer, link));
+            self.unsettled.insert((peer, link));
+            peer_link.state = LinkState::Opening { conn };
             peer_link.address = Some(address);
             peer_link.dialed_ns = now.boot_ns;
         }
@@ -275,7 +310,9 @@ impl PeerLinks {
     /// Establishes a link whose greeting is accepted. Returns its peer and that peer's epoch.
     pub(crate) fn establish_next(&mut self) -> Option<(StoreId, u64)> {
         let (conn, epoch) = self.accepted.pop_first()?;
-        let (peer, peer_link) = self.find_by_conn(conn)?;
+        let (peer, link) = *self.by_conn.get(&conn)?;
+        let peer_link = self.by_peer.get_mut(&(peer, link))?;
+        peer_link.mark_unsent((peer, link), &mut self.unsent);
         peer_link.state = LinkState::Up { conn };
         peer_link.failures = 0;
         self.replies.insert(conn, (peer, Decoder::new(0)));
@@ -304,14 +341,8 @@ impl PeerLinks {
     }
 
     fn find_by_conn(&mut self, conn: ConnId) -> Option<(StoreId, &mut PeerLink)> {
-        let uses_conn = |peer_link: &PeerLink| match peer_link.state {
-            LinkState::Opening { conn: c } | LinkState::Up { conn: c } => c == conn,
-            LinkState::New | LinkState::Down { .. } => false,
-        };
-        self.by_peer
-            .iter_mut()
-            .find(|(_, peer_link)| uses_conn(peer_link))
-            .map(|(&(peer, _), peer_link)| (peer, peer_link))
+        let (peer, link) = *self.by_conn.get(&conn)?;
+        Some((peer, self.by_peer.get_mut(&(peer, link))?))
     }
 
     /// Schedules a reconnect with jittered exponential backoff, if the closed connection was a link.
@@ -319,25 +350,28 @@ impl PeerLinks {
         self.greetings.remove(&conn);
         self.accepted.remove(&conn);
         self.replies.remove(&conn);
-        let Some((_, peer_link)) = self.find_by_conn(conn) else { return };
-        let wait = (RETRY_MIN_NS << peer_link.failures.min(5)).min(RETRY_MAX_NS);
+        let Some((peer, link)) = self.by_conn.remove(&conn) else { return };
+        let delay_ns = if self.is_one_of_many(peer) { spreading::reconnect_delay_ns } else { reconnect_delay_ns };
+        let Some(peer_link) = self.by_peer.get_mut(&(peer, link)) else { return };
+        let retry_ns = now.boot_ns + delay_ns(peer_link.failures, random);
         peer_link.failures = peer_link.failures.saturating_add(1);
         peer_link.has_failed_probe = peer_link.suspicion.is_some();
         // A failed dial explains the break: the peer was down or unreachable.
         peer_link.suspicion = matches!(peer_link.state, LinkState::Up { .. }).then_some(Suspicion::Broken);
         peer_link.output = LinkOutput::default();
         peer_link.sent_epoch = 0;
-        let retry_ns = now.boot_ns + wait / 2 + random % (wait / 2);
         peer_link.state = LinkState::Down { retry_ns };
-        self.next_connect_ns = self.next_connect_ns.min(retry_ns);
+        self.dials.insert((retry_ns, (peer, link)));
+        self.suspects.insert((peer, link));
     }
 
     /// Ends the backoff of the links to `peer`, which has turned out to be reachable.
     pub(super) fn retry_now(&mut self, peer: StoreId) {
         for link in LINKS {
             if let Some(PeerLink { state: LinkState::Down { retry_ns }, .. }) = self.by_peer.get_mut(&(peer, link)) {
+                self.dials.remove(&(*retry_ns, (peer, link)));
                 *retry_ns = 0;
-                self.next_connect_ns = 0;
+                self.dials.insert((0, (peer, link)));
             }
         }
     }
@@ -371,27 +405,29 @@ impl PeerLinks {
         self.usable_output(to, Link::Append).is_some_and(|output| output.push_ahead(Kind::Meta, body))
     }
 
-    /// Tells every store with an established control link that this one is about to process `bytes` bytes.
+    /// Tells the stores that share a shard with this one that it is about to process `bytes` bytes.
     pub(super) fn send_progress(&mut self, bytes: u64) {
-        for ((_, link), peer_link) in &mut self.by_peer {
-            if let (Link::Control, LinkState::Up { .. }) = (link, &peer_link.state) {
-                peer_link.output.push_progress(bytes);
+        for peer in self.peers.clone() {
+            if let Some(output) = self.established_output((peer, Link::Control)) {
+                output.push_progress(bytes);
             }
         }
     }
 
     /// Sends `message`, which holds the current map, unless the connection has carried that map already or
-    /// [`MAP_BUDGET_BYTES`] is used up.
-    pub(super) fn send_map(&mut self, to: StoreId, message: &[u8]) {
+    /// [`MAP_BUDGET_BYTES`] is used up. Returns whether it has sent the map.
+    pub(super) fn send_map(&mut self, to: StoreId, message: &[u8]) -> bool {
         if self.sent_map_bytes >= MAP_BUDGET_BYTES {
-            return;
+            return false;
         }
         let epoch = self.map.epoch;
         let is_new = self.get_or_open(to, Link::Append).is_some_and(|peer_link| peer_link.sent_epoch < epoch);
-        if is_new && self.send_meta(to, message) {
+        let is_sent = is_new && self.send_meta(to, message);
+        if is_sent {
             self.by_peer.entry((to, Link::Append)).and_modify(|peer_link| peer_link.sent_epoch = epoch);
             self.sent_map_bytes += message.len();
         }
+        is_sent
     }
 
     pub(crate) fn refill_map_budget(&mut self) {
@@ -401,136 +437,21 @@ impl PeerLinks {
     /// Passes this iteration's output to the host.
     pub(crate) fn send_buffered(&mut self, now: Now, host: &SharedHost) {
         self.next_send_ns = u64::MAX;
-        for peer_link in self.by_peer.values_mut().filter(|peer_link| !peer_link.output.is_idle()) {
-            let LinkState::Up { conn } = peer_link.state else { continue };
+        // The control link of a peer goes first. A link that was closed and opened again may be listed twice.
+        self.unsent.sort_unstable();
+        self.unsent.dedup();
+        self.unsent.retain(|key| {
+            let Some(peer_link) = self.by_peer.get_mut(key) else { return false };
+            peer_link.is_unsent = false;
+            // Any other link returns to the list when it is established.
+            let LinkState::Up { conn } = peer_link.state else { return false };
             peer_link.output.send(host, conn);
             if peer_link.output.has_queue() {
                 self.next_send_ns = now.boot_ns + QUEUE_POLL_NS;
             }
-        }
-    }
-}
-
-impl NetHandler<'_> {
-    /// Connects the links that are due.
-    pub(crate) fn connect_links(&mut self, now: Now) {
-        let config = &self.env.config;
-        let context = &self.env.context;
-        let announced = |peer: StoreId| context.as_ref()?.announced_address(peer.node);
-        self.net.links.tick(now, &self.env.host, config, announced);
-    }
-
-    /// Closes the connections to addresses that their nodes no longer advertise. Over such a connection, a node could
-    /// lead shards although no client can reach it. Also abandons an attempt once gossip announces a new address,
-    /// because it could take seconds to time out.
-    pub(crate) fn close_outdated_links(&self, now: Now) {
-        for (&(peer, _), peer_link) in &self.net.links.by_peer {
-            let announced = || self.env.context.as_ref()?.announced_address(peer.node);
-            let address = &peer_link.address;
-            let (conn, may_be_outdated) = match peer_link.state {
-                LinkState::Up { conn } => (conn, address.as_ref() != self.env.map.address(peer)),
-                LinkState::Opening { conn } => (conn, announced().is_some_and(|new| Some(new) != peer_link.announced)),
-                LinkState::New | LinkState::Down { .. } => continue,
-            };
-            let is_overdue =
-                self.net.links.awaits_greeting(conn) && now.boot_ns > peer_link.dialed_ns + GREETING_TIMEOUT_NS;
-            if is_overdue || (peer.node != self.env.config.id.node && may_be_outdated && *address != announced()) {
-                self.env.host.close(conn);
-            }
-        }
-    }
-
-    /// Handles the peer's reply to this store's hello. Returns the peer if it has accepted the hello.
-    pub(crate) fn on_link_opened(&mut self, now: Now, conn: ConnId, hello: &Hello) -> Option<StoreId> {
-        let Some((peer, peer_link)) = self.net.links.find_by_conn(conn) else {
-            self.env.host.close(conn);
-            return None;
-        };
-        if hello.status == HandshakeStatus::Accepted && hello.from == peer {
-            self.net.links.greetings.insert(conn, (peer, Decoder::new(GREETING_BYTES_MAX)));
-            return Some(peer);
-        }
-        let failures = peer_link.failures;
-        let is_listed = peer_link.address.as_ref() == self.env.map.address(peer);
-        // Gossip may have led to a copy of the cluster. A node that is really excluded loses its other links too.
-        let is_binding = hello.cluster == self.env.map.cluster
-            && (is_listed || (failures > 0 && !self.net.links.has_listed_peer(self.env.config.id)));
-        if hello.status == HandshakeStatus::Removed && is_binding {
-            self.events.push(Event::Exit(Exit::Removed));
-        }
-        if hello.status == HandshakeStatus::Outdated
-            && is_binding
-            && let Err(mismatch) = check_member(self.env.config.profile.versions, hello.versions.0)
-        {
-            self.events.push(Event::Exit(Exit::Version(mismatch)));
-            self.env.host.close(conn);
-            return None;
-        }
-        // A new node is expected at the address of a replaced one, and a founder waits a few seconds for its cluster.
-        let is_expected = self.env.map.node(peer.node).is_some_and(|node| node.state.is_obsolete())
-            || (hello.status == HandshakeStatus::NoCluster && failures < 16);
-        if !is_expected {
-            self.env.log_failed_link(peer, hello);
-        }
-        self.env.host.close(conn);
-        // The closing of any other link counts as a failed dial, after which a starting store no longer waits for it.
-        if hello.status == HandshakeStatus::Starting {
-            self.on_closed(now, conn);
-        }
-        None
-    }
-
-    /// Takes the `bytes` that have arrived on a link. Returns the peer and its greeting once that is complete.
-    pub(crate) fn take_greeting(&mut self, now: Now, conn: ConnId, bytes: Bytes) -> Option<(StoreId, Bytes)> {
-        let (_, decoder) = self.net.links.greetings.get_mut(&conn)?;
-        decoder.feed(&bytes);
-        let message = decoder.next().transpose()?.ok().filter(|message| message.kind == Kind::Greeting);
-        let (peer, _) = self.net.links.greetings.remove(&conn)?;
-        if message.is_none() {
-            self.counters.bad_frames += 1;
-            self.close(now, conn);
-        }
-        Some((peer, message?.body))
-    }
-
-    /// Takes the `bytes` that have arrived on an established link. Returns the peer and its complete replies.
-    pub(crate) fn take_replies(&mut self, now: Now, conn: ConnId, bytes: Bytes) -> Option<(StoreId, Vec<PeerMessage>)> {
-        let &mut (peer, ref mut decoder) = self.net.links.replies.get_mut(&conn)?;
-        decoder.feed_shared(bytes);
-        let mut all = Vec::new();
-        while let Some(frame) = decoder.next().transpose() {
-            let replies = frame.and_then(|frame| match frame.kind {
-                Kind::Peer => PeerMessage::decode_all(frame.body),
-                kind => Err(WireError::InvalidValue { what: "message kind", got: kind as u64 }),
-            });
-            match replies {
-                Ok(replies) if all.is_empty() => all = replies,
-                Ok(replies) => all.extend(replies),
-                Err(error) => {
-                    self.close_malformed(conn, peer, "Raft", error);
-                    self.on_closed(now, conn);
-                    break;
-                }
-            }
-        }
-        Some((peer, all))
-    }
-
-    /// Sends votes and acknowledgments whose state is durable.
-    ///
-    /// A deleted replica sends nothing, because its deletion may have discarded the records that were still queued.
-    pub(crate) fn send_synced_messages(&mut self, messages: Vec<(StoreId, PeerMessage)>) {
-        for (to, message) in messages {
-            if self.shards.slot_of(ReplicaKey { shard: message.shard, id: message.from }).is_none() {
-                continue;
-            }
-            // A store whose own link is not established may still turn out to be a rolled-back copy.
-            let goes_back =
-                matches!(message.body, PeerBody::AppendReply { .. }) && self.net.links.is_link_up(to, Link::Control);
-            if !(goes_back && self.net.conns.send_append_reply(to, &message)) {
-                self.net.links.send(to, Link::Control, message);
-            }
-        }
+            peer_link.is_unsent = !peer_link.output.is_idle();
+            peer_link.is_unsent
+        });
     }
 }
 
@@ -545,7 +466,7 @@ mod tests {
         let node = NodeInfo::new(NodeId(1), "kv-1:7400".parse().unwrap(), 32);
         let mut links = PeerLinks::new(Arc::new(ClusterMap::from_members(ClusterId([7; 16]), &[node], &[], &[])));
         for recipients in [8, 16] {
-            (0..32).for_each(|store| links.send_map(StoreId::new(1, store), &vec![0; 2 << 20]));
+            (0..32).for_each(|store| _ = links.send_map(StoreId::new(1, store), &vec![0; 2 << 20]));
             assert_eq!(links.by_peer.values().filter(|link| link.sent_epoch == 1).count(), recipients);
             links.refill_map_budget();
         }

@@ -16,7 +16,7 @@ use std::ops::RangeInclusive;
 
 /// The limit on a shard's pins from `Cut` entries, and also on its other pins. The tenants share it.
 const PINS_MAX: usize = 8;
-/// A pin that has not been renewed for this long gives way to a new one, ns. A running client renews every 3 s.
+/// A pin that has not been renewed for this long gives way to a new one, ns. A client renews every 3 to 15 s.
 const ABANDONED_NS: u64 = 30_000_000_000;
 
 /// One replica's state at one index.

@@ -1,7 +1,8 @@
 // The event log, the moves in progress, and the hottest shards and keys.
 
+import { app } from '../app.js';
 import { byId, h, patch } from '../dom.js';
-import { clock, rate, sentence } from '../format.js';
+import { clock, count, rate, sentence } from '../format.js';
 import { load } from '../model.js';
 import { chip, data, empty, icon, prose, shardLink } from '../widgets.js';
 
@@ -22,11 +23,14 @@ export function renderEvents({ events }) {
       h('span', prose(sentence(event.text))))));
 }
 
-export function renderMoves({ moves }) {
+export function renderMoves({ moves, overview }) {
+  const omitted = overview ? overview.matching_moves - moves.length : 0;
+  const none = overview && app.node ? `No replica is moving to or from ${app.node}.` : 'No replica is moving.';
   const end = (node, otherwise) => (node ? chip(node) : h('span.hint', otherwise));
-  patch(byId('moves'), moves.length === 0 ? empty('No replica is moving.') : h('ul', moves.map(({ shard, from, to }) =>
+  patch(byId('moves'), moves.length === 0 ? empty(none) : h('ul', moves.map(({ shard, from, to }) =>
     h('li', { key: `${shard} ${from} ${to}` },
-      shardLink(shard), end(from, 'new'), h('span', { role: 'img', 'aria-label': 'to' }, '→'), end(to, 'removed')))));
+      shardLink(shard), end(from, 'new'), h('span', { role: 'img', 'aria-label': 'to' }, '→'), end(to, 'removed')))),
+  omitted > 0 && h('p.hint', prose(`And ${count(omitted)} more; see \`kvctl moves\`.`)));
 }
 
 export function renderHot(state) {

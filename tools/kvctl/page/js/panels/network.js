@@ -20,17 +20,22 @@ function matrix(nodes, corner, cell) {
       nodes.map((column) => h('td', { key: column.id }, row === column ? h('span.hint', '·') : cell(row, column)))))));
 }
 
-export function renderGossip({ nodes }) {
+export function renderGossip({ nodes, nodesById, overview }) {
   if (nodes.length < 2) return patch(byId('gossip'), empty('A single node has no other node to watch.'));
-  patch(byId('gossip'), nodes.length > MATRIX_NODES_MAX ? ranking(nodes) : matrix(nodes, 'Row sees', (row, column) => {
+  if (overview) {
+    const views = overview.suspects.map((view) => ({ ...view, node: nodesById.get(view.node) }));
+    return patch(byId('gossip'), ranking(views.filter((view) => view.node)));
+  }
+  if (nodes.length > MATRIX_NODES_MAX) return patch(byId('gossip'), ranking(suspects(nodes)));
+  patch(byId('gossip'), matrix(nodes, 'Row sees', (row, column) => {
     const view = row.is_up && row.gossip.find((entry) => entry.node === column.id);
     if (!view) return h('span.hint', 'no data');
     return [status(TONES[view.state] ?? 'idle', view.state), h('small', phi(view.phi))];
   }));
 }
 
-/** Lists the nodes that the others suspect most. */
-function ranking(nodes) {
+/** Orders the nodes by how much the others suspect them. */
+function suspects(nodes) {
   const views = new Map(nodes.map((node) => [node.id, { node, down: 0, suspect: 0, phi: null }]));
   for (const entry of nodes.filter((node) => node.is_up).flatMap((node) => node.gossip)) {
     const view = views.get(entry.node);
@@ -38,7 +43,10 @@ function ranking(nodes) {
     if (entry.state === 'down' || entry.state === 'suspect') view[entry.state] += 1;
     if (entry.phi != null) view.phi = Math.max(view.phi, entry.phi);
   }
-  const top = [...views.values()].sort((a, b) => b.down - a.down || b.suspect - a.suspect || b.phi - a.phi);
+  return [...views.values()].sort((a, b) => b.down - a.down || b.suspect - a.suspect || b.phi - a.phi);
+}
+
+function ranking(top) {
   const belief = ({ down, suspect }) => (down > 0 ? status('bad', `down, according to ${plural(down, 'node')}`)
     : suspect > 0 ? status('warn', `suspect, according to ${plural(suspect, 'node')}`) : status('good', 'alive'));
   return h('table',

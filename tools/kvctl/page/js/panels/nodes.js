@@ -3,13 +3,14 @@
 import { app, hasControls, selectNode } from '../app.js';
 import { byId, h, patch } from '../dom.js';
 import { bytes, count, plural, rate } from '../format.js';
-import { load } from '../model.js';
+import { hasProblem, load } from '../model.js';
 import { actionButton, button, chip, status } from '../widgets.js';
+import { renderRacks } from './racks.js';
 
 export function renderNodes(state) {
-  const hasProblem = (node) => node.status.tone !== 'good';
+  const listed = renderRacks(state);
   // A large cluster needs scrolling, so its problems come first.
-  const nodes = state.isLarge ? state.nodes.toSorted((a, b) => hasProblem(b) - hasProblem(a)) : state.nodes;
+  const nodes = state.isLarge ? listed.toSorted((a, b) => hasProblem(b) - hasProblem(a)) : listed;
   const joining = state.demo?.nodes.filter((process) => !process.id && process.process !== 'stopped') ?? [];
   patch(byId('nodes-note'), hasControls() ? 'Each node is a real process.'
     : `${plural(nodes.length, 'node')}${state.isLarge ? ', those with problems first' : ''}`);
@@ -37,7 +38,8 @@ function card(node, isCompact) {
   ];
   const reason = (node.error ?? 'no answer').replace(`${node.address}: `, '');
   const name = [node.name, node.rack, node.address].filter(Boolean).join(' · ');
-  return h('li.card', { key: node.id, class: tone, 'data-node': node.id },
+  const style = isCompact && tone === 'good' && node.error ? 'warn' : tone;
+  return h('li.card', { key: node.id, class: style, 'data-node': node.id },
     h('header',
       button(chip(node.id, isOut ? 'is-out' : ''), select,
         { class: 'bare', title: `Show ${node.id} on the ring`, 'aria-pressed': app.node === node.id }),

@@ -2,7 +2,7 @@
 
 import { app, update } from '../app.js';
 import { byId, h, patch } from '../dom.js';
-import { bytes, compact, count, rate } from '../format.js';
+import { bytes, compact, count, plural, rate } from '../format.js';
 import { describeReplica, isEventual, isOut, toneOf } from '../model.js';
 import { button, chip, empty, shardLink, status } from '../widgets.js';
 
@@ -18,26 +18,35 @@ let rowsMax = PAGE_ROWS;
 export function startShards() {
   byId('shard-filter').oninput = byId('only-problems').onchange = () => {
     rowsMax = PAGE_ROWS;
-    update();
+    update({ filter: byId('shard-filter').value.trim().toLowerCase() });
   };
 }
 
 export function renderShards(state) {
-  const [filter, onlyProblems] = [byId('shard-filter').value.trim().toLowerCase(), byId('only-problems').checked];
+  const { filter } = app;
+  const { overview } = state;
+  const onlyProblems = byId('only-problems').checked;
   const isMeta = (shard) => state.poolsById.get(shard.pool)?.mode === 'meta';
-  const shards = state.shards
+  const listed = overview ? state.shards.slice(0, overview.listed_shards)
+    : state.shards.toSorted((a, b) => isMeta(a) - isMeta(b));
+  const shards = listed
     .filter((shard) => !onlyProblems || shard.health !== 'healthy')
-    .filter((shard) => shard.id.includes(filter) || shard.replicas.some((replica) => replica.node === filter))
-    .sort((a, b) => isMeta(a) - isMeta(b));
+    .filter((shard) => shard.id.includes(filter) || shard.replicas.some((replica) => replica.node === filter));
   const showMore = () => {
     rowsMax += PAGE_ROWS;
     update();
   };
+  patch(byId('shards-note'), overview && describeList(overview));
   patch(byId('shards'),
     shards.length === 0 ? empty(filter ? 'No shard matches.' : 'No shard has a problem.') : h('table',
       h('thead', h('tr', COLUMNS.map(([name, style]) => h('th', { scope: 'col', class: style }, name)))),
       h('tbody', shards.slice(0, rowsMax).map((shard) => row(state, shard)))),
     shards.length > rowsMax && button(`Show more (${count(shards.length - rowsMax)} left)`, showMore));
+}
+
+function describeList({ listed_shards: listed, matching_shards: matching }) {
+  const shards = `${plural(matching, 'shard')}${app.node ? ` on ${app.node}` : ''}, those with problems first.`;
+  return listed < matching ? `${count(listed)} of ${shards} The filter finds the others.` : shards;
 }
 
 function row(state, shard) {

@@ -16,7 +16,8 @@ export function renderNotices() {
     : state?.cluster && `Cluster ${state.cluster.id}, epoch ${state.cluster.epoch}. This page is read-only.`;
   const buildNote = state?.demo?.build_note;
   patch(byId('tagline'), tagline, buildNote ? prose(` ${buildNote}`) : null);
-  patch(byId('freshness'), ageMs != null && (isOld() ? h('b.old', `${duration(ageMs)} old`) : h('b.live', 'Live')));
+  const live = state?.overview ? `Live, figures up to ${duration(state.report_age_ms)} old` : 'Live';
+  patch(byId('freshness'), ageMs != null && (isOld() ? h('b.old', `${duration(ageMs)} old`) : h('b.live', live)));
   patch(byId('notice'), notice(state));
   patch(byId('toast'), toast && h('div', icon(toast.ok ? 'good' : 'bad'),
     h('div', h('p', prose(sentence(toast.message))), command(toast.command)),
@@ -77,13 +78,13 @@ function healthOf(state) {
   if (app.isServerGone) return { tone: 'idle', title: 'Health unknown', text: 'The page receives no news.' };
   if (!state.is_reachable) return { tone: 'bad', title: 'Unreachable', text: 'No node answers.' };
   const { health } = state.cluster;
-  const shards = (wanted) => state.shards.filter((shard) => shard.health === wanted).length;
+  const shards = (wanted) => state.shardsByHealth[wanted] ?? 0;
   const [unavailable, refusing, degraded] = ['unavailable', 'refusing writes', 'degraded'].map(shards);
   const nodes = `${state.nodes.filter((node) => node.is_up).length} of ${plural(state.nodes.length, 'node')} up`;
-  const serving = unavailable > 0 ? `${count(unavailable)} of ${plural(state.shards.length, 'shard')} refuse calls.`
-    : refusing > 0 ? `${count(refusing)} of ${plural(state.shards.length, 'shard')} serve only reads.`
+  const serving = unavailable > 0 ? `${count(unavailable)} of ${plural(state.shardCount, 'shard')} refuse calls.`
+    : refusing > 0 ? `${count(refusing)} of ${plural(state.shardCount, 'shard')} serve only reads.`
     : degraded > 0 ? `Every shard serves, ${count(degraded)} with a replica down or behind.` : 'Every shard serves.';
-  const isPartial = health === 'unavailable' && unavailable < state.shards.length;
+  const isPartial = health === 'unavailable' && unavailable < state.shardCount;
   const title = isPartial ? 'Partly unavailable' : health[0].toUpperCase() + health.slice(1);
   return { tone: toneOf(health), title, text: nodes, detail: serving };
 }

@@ -2,13 +2,15 @@
 
 import { app } from '../app.js';
 import { h } from '../dom.js';
-import { colorOf, isEventual, isOut } from '../model.js';
+import { colorOf, isEventual, isOut, toneOf } from '../model.js';
 import { RADIUS, alongRing, middle, sector } from './geometry.js';
 
 /** The smallest shares of the ring that have room for a node's ID, a shard's ID, and the news of an election. */
 const NODE_LABEL_MIN = 1 / 66;
 const SHARD_LABEL_MIN = 1 / 40;
 const ELECTED_LABEL_MIN = 1 / 12;
+/** The least depth of a sector's bar, so that one shard among hundreds is visible. */
+const BAR_MIN = 3;
 
 /** Returns whether the shards are too narrow for labels and outlines. */
 export const isDense = (shards) => shards.length * NODE_LABEL_MIN > 1;
@@ -36,6 +38,21 @@ export function drawBands(state, shards) {
   const sorted = [...paths].sort(([a], [b]) => (a < b ? -1 : 1));
   return h('g.bands', { class: isDense(shards) && 'is-dense' },
     h('g', sorted.map(([style, d]) => h('path', { key: style, class: style, d }))), h('g', labels));
+}
+
+/** Draws the ring of an overview. A bar shows each sector's share of problems, and ticks show one node's shards. */
+export function drawSectors({ overview: { sectors }, shards }, pool) {
+  const path = (style, parts, outline) => h('path', { class: style, d: parts.map(outline).join('') });
+  const depth = (part) => BAR_MIN + ((RADIUS.outer - RADIUS.leader - BAR_MIN) * part.problems) / part.shards;
+  const isHeld = (shard) => shard.pool === pool?.id && shard.replicas.some((replica) => replica.node === app.node);
+  return h('g.bands.is-dense',
+    path('neutral is-odd', sectors, (part) => sector(part, RADIUS.leader, RADIUS.outer)),
+    path('missing', sectors.filter((part) => part.problems > 0),
+      (part) => sector(part, RADIUS.outer - depth(part), RADIUS.outer)),
+    path('mark-bad', sectors.filter((part) => toneOf(part.health) === 'bad'),
+      (part) => sector(part, RADIUS.mark, RADIUS.label)),
+    path(`is-selected ${colorOf(app.node)}`, shards.filter(isHeld),
+      (shard) => sector(shard, RADIUS.inner + 4, RADIUS.leader - 4)));
 }
 
 function shardLabel({ id, start, end, isNewlyElected }) {

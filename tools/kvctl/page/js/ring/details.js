@@ -3,9 +3,13 @@
 import { app, clearSelection, hasControls } from '../app.js';
 import { byId, h, patch } from '../dom.js';
 import { bytes, clock, compact, count, plural, rate } from '../format.js';
-import { describeReplica, isEventual, isOut, load, poolOrDefault, shardsOf, toneOf } from '../model.js';
+import { describeReplica, isEventual, isOut, load, poolOrDefault, shardsOf, sum, toneOf } from '../model.js';
 import { actionButton, button, chip, facts, status } from '../widgets.js';
 import { isDense } from './bands.js';
+
+const SECTOR_LEGEND = [
+  ['healthy', 'Healthy shards'], ['degraded', 'Share with a problem'], ['leaderless', 'A shard cannot serve'],
+];
 
 export function renderDetails(state) {
   const pool = poolOrDefault(state, app.pool);
@@ -21,14 +25,16 @@ export function renderDetails(state) {
 function explanation(state, pool) {
   if (!pool) return null;
   const nodes = plural(pool.replicas, 'node');
+  const shards = sum(shardsOf(state, pool).map((part) => part.shards ?? 1));
   const keys = `Each key hashes to a point on the ring. The ring is cut into `
-    + `${plural(shardsOf(state, pool).length, 'shard')}, and each has a copy, or replica, on ${nodes}.`;
+    + `${plural(shards, 'shard')}, and each has a copy, or replica, on ${nodes}.`;
   const paragraphs = {
     strong: [keys, 'One replica, the leader, orders the writes. If it fails, the others elect a new leader.'],
     eventual: [keys, 'There is no leader. Any replica accepts a write, and they merge their values later.'],
     meta: [`This shard stores the list of nodes and shards, on ${nodes}.`, 'Its leader decides where replicas belong.'],
   }[pool.mode] ?? [];
-  const hint = state.isLarge ? 'Grey is healthy. Select a node to see its shards.' : 'Select a shard or a node.';
+  const hint = state.overview ? 'Select a sector to see its worst shard, or a node to see its shards.'
+    : state.isLarge ? 'Grey is healthy. Select a node to see its shards.' : 'Select a shard or a node.';
   return [paragraphs.map((text) => h('p', text)), h('p.hint', hint)];
 }
 
@@ -69,12 +75,13 @@ function nodeDetails(node) {
       ['Leads', count(node.leaders)], ['Replicas', count(node.replicas)], ['Data', bytes(node.bytes)],
       ['Hints', count(node.hints)],
     ]),
+    app.state.overview && button('List its shards', () => byId('shards-panel').scrollIntoView()),
   ];
 }
 
 function legend(state, pool) {
   const hasLeaders = pool?.mode !== 'eventual';
-  const entries = [
+  const entries = state.overview ? SECTOR_LEGEND : [
     hasLeaders ? ['leader', 'Leader'] : ['owner', 'Replica'],
     hasLeaders && ['follower', 'Followers'],
     ['missing', 'Replica that is down'],

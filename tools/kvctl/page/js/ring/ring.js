@@ -4,12 +4,14 @@ import { app, clearSelection, selectNode, selectShard, update } from '../app.js'
 import { byId, h, patch } from '../dom.js';
 import { colorOf, isOut, poolOrDefault, shardsOf } from '../model.js';
 import { button, iconPaths } from '../widgets.js';
-import { drawBands } from './bands.js';
+import { drawBands, drawSectors } from './bands.js';
 import { RADIUS, at, connect, middle, placeNodes, polar, positionOf, route, sector } from './geometry.js';
 import { CLIENT_SPACE, drawPath } from './path.js';
 
 /** Up to this number of nodes, the demo's intact links are drawn too. */
 const MESH_NODES_MAX = 7;
+/** A smaller node has room only for its number, and is filled if it has a problem. */
+const ICON_RADIUS_MIN = 12;
 
 const visibleShards = () => shardsOf(app.state, poolOrDefault(app.state, app.pool));
 
@@ -36,13 +38,14 @@ export function startRing() {
 
 export function renderRing(state) {
   const pool = poolOrDefault(state, app.pool);
-  const circles = placeNodes(state.nodes);
+  const byRack = (a, b) => a.rack.localeCompare(b.rack);
+  const circles = placeNodes(state.overview ? state.nodes.toSorted(byRack) : state.nodes);
   const shard = state.shardsById.get(app.shard);
   const selected = shard?.pool === pool?.id ? shard : null;
   const pools = state.pools.toSorted((a, b) => (a.mode === 'meta') - (b.mode === 'meta'));
   patch(byId('pools'), pools.map((each) => poolButton(each, each === pool, pools)));
   patch(byId('ring'),
-    drawBands(state, shardsOf(state, pool)),
+    state.overview ? drawSectors(state, pool) : drawBands(state, shardsOf(state, pool)),
     h('g', drawLinks(state, circles)),
     h('g', selected && drawSelection(state, selected, circles)),
     h('g', !state.isLarge && drawMoves(state, circles)),
@@ -100,7 +103,9 @@ function drawNode(state, node, circle, shard, pool) {
   const { word, tone, isOut: isNodeOut } = node.status;
   const isHolder = shard?.replicas.some((replica) => replica.node === node.id);
   const isSelected = node.id === app.node;
+  const isTiny = circle.r < ICON_RADIUS_MIN;
   const style = [
+    isTiny && `is-tiny ${tone}`,
     state.isLarge && !isSelected && !isHolder ? 'neutral' : colorOf(node.id),
     isNodeOut && 'is-out',
     isSelected && 'is-selected',
@@ -109,14 +114,15 @@ function drawNode(state, node, circle, shard, pool) {
   const corner = `${at({ x: r * 0.75, y: -r * 0.75 })} scale(${Math.min(1.15, r / 20)}) translate(-8 -8)`;
   const props = { key: node.id, class: style.filter(Boolean).join(' '), transform: at(circle), '--radius': r };
   return h('g.node', { ...props, onclick: () => selectNode(node.id) },
-    h('title', `${node.id}: ${word}`), h('circle', { r }), h('text.id', node.id),
-    tone !== 'good' && h('g.icon', { class: tone, transform: corner }, iconPaths(tone)),
+    h('title', `${node.id}: ${word}`), h('circle', { r }), h('text.id', isTiny ? node.id.slice(1) : node.id),
+    tone !== 'good' && !isTiny && h('g.icon', { class: tone, transform: corner }, iconPaths(tone)),
     r > 20 && h('text.caption', { class: tone !== 'good' && tone, y: circle.y < -60 ? -r - 12 : r + 13 },
       tone === 'good' ? captionOf(state, node, shard, pool) : word));
 }
 
 function captionOf(state, node, shard, pool) {
   if (shard) return shard.replicas.find((replica) => replica.node === node.id)?.role ?? '';
+  if (state.overview) return '';
   const shards = state.shards.filter((each) => each.pool === pool?.id);
   if (pool?.mode !== 'eventual') return `leads ${shards.filter((each) => each.leader === node.id).length}`;
   return `holds ${shards.filter((each) => each.replicas.some((replica) => replica.node === node.id)).length}`;

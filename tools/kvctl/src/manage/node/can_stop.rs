@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::bail;
+use ringkv_admin::overview::is_large;
 use ringkv_admin::stop::Answer;
 use ringkv_admin::wait::{Goal, Step, WaitError};
 use ringkv_admin::{Admin, AdminError, ClusterMap, NodeId};
@@ -11,20 +12,28 @@ use ringkv_wire::ring::topology::NodeInfo;
 use serde_json::{Value, json};
 
 use crate::manage::wait;
-use crate::output::{names, print_result};
+use crate::monitor::scope::{abridge, resolve};
+use crate::output::{count, names, print_result};
 use crate::{ClusterArgs, EXIT_REFUSED, EXIT_UNFINISHED};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub const EXIT_CODES: &str = "\
 Exit codes:
   0    yes: every shard stays available
   1    no: a shard is at risk, or the command cannot know
-  2    invalid arguments, an unknown node, or the cluster cannot be reached
+  2    invalid arguments, an unknown node or rack, or the cluster cannot be reached
   3    the answer was still no at the end of --wait
   130  the command was interrupted with Ctrl-C";
 
-/// Runs `kvctl node can-stop` for the IDs, names or addresses in `nodes`.
-pub async fn run(args: &ClusterArgs, nodes: &[String], limit: Option<Duration>) -> anyhow::Result<ExitCode> {
-    let mut question = Question { args, nodes, admin: None, last: None };
+/// Runs `kvctl node can-stop` for all nodes of `racks`, and for the IDs, names or addresses in `nodes`.
+pub async fn run(
+    args: &ClusterArgs,
+    racks: &[String],
+    nodes: &[String],
+    limit: Option<Duration>,
+) -> anyhow::Result<ExitCode> {
+    let mut question = Question { args, racks, nodes, admin: None, last: None };
     let mut wait = wait::start(Some(limit.unwrap_or_default()));
     let code = match wait.observe(&mut question, wait::print_changes("Waiting")).await {
         Ok(()) => 0,
@@ -35,9 +44,12 @@ pub async fn run(args: &ClusterArgs, nodes: &[String], limit: Option<Duration>) 
         Err(WaitError::Failed(AdminError::Refused(reason))) => bail!(reason),
         Err(error) => return Err(wait::explain(error, "do not stop the nodes")),
     };
-    if let Some((Admin { map, .. }, (ids, answer))) = question.admin.zip(question.last) {
-        let labels: Vec<String> = ids.iter().filter_map(|&id| map.node(id)).map(NodeInfo::label).collect();
-        print_result(args, to_json(&map, &ids, &answer), describe(&labels.join(", "), &answer));
+    if let Some((Admin { map, .. }, (ids, mut answer))) = question.admin.zip(question.last) {
+        let json = to_json(&map, &ids, &answer);
+        if is_large(&map) {
+            abridge(&mut answer.notes);
+        }
+        print_result(args, json, describe(&label(&map, racks, &ids), &answer));
     }
     Ok(ExitCode::from(code))
 }
@@ -45,6 +57,7 @@ pub async fn run(args: &ClusterArgs, nodes: &[String], limit: Option<Duration>) 
 /// The goal that the answer is yes. It includes connecting, because the only seed may have just been restarted.
 struct Question<'a> {
     args: &'a ClusterArgs,
+    racks: &'a [String],
     nodes: &'a [String],
     admin: Option<Admin>,
     /// The nodes and the answer of the last survey.
@@ -56,7 +69,7 @@ impl Goal for Question<'_> {
     const FINISHES_POLL: bool = true;
 
     fn interval(&self) -> Duration {
-        Duration::from_millis(500)
+        self.admin.as_ref().map_or(POLL_INTERVAL, |admin| admin.poll_interval(POLL_INTERVAL))
     }
 
     async fn poll(&mut self) -> Result<Step<()>, AdminError> {
@@ -71,15 +84,21 @@ impl Goal for Question<'_> {
             },
         };
         let survey = admin.survey().await?;
-        let found = self.nodes.iter().map(|text| admin.node(text).map(|node| node.id));
-        let mut ids = found.collect::<Result<Vec<_>, _>>()?;
-        ids.sort_unstable();
-        ids.dedup();
+        let ids = Vec::from_iter(resolve(&survey.map, self.racks, self.nodes)?);
         let answer = survey.can_stop(&ids)?;
         let step = answer.risks.first().map_or(Step::Done(()), |risk| Step::Pending(risk.to_string()));
         self.last = Some((ids, answer));
         Ok(step)
     }
+}
+
+/// Names the `racks`, and those of `nodes` that are in other racks.
+fn label(map: &ClusterMap, racks: &[String], nodes: &[NodeId]) -> String {
+    let listed = || nodes.iter().filter_map(|&id| map.node(id));
+    let size = |rack: &String| count(listed().filter(|node| node.rack == *rack).count(), "node");
+    let mut labels = Vec::from_iter(racks.iter().map(|rack| format!("rack {rack} ({})", size(rack))));
+    labels.extend(listed().filter(|node| !racks.contains(&node.rack)).map(NodeInfo::label));
+    labels.join(", ")
 }
 
 fn describe(nodes: &str, answer: &Answer) -> String {

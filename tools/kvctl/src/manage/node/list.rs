@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use comfy_table::Table;
-use ringkv_admin::health::{Health, node_note};
+use ringkv_admin::health::node_note;
 use ringkv_admin::{Replies, Survey};
 use ringkv_wire::ids::{NodeId, ShardId};
-use ringkv_wire::ring::topology::{ClusterMap, NodeInfo};
-use ringkv_wire::store_status::{GossipState, GossipView};
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeState};
+use ringkv_wire::store_status::{GossipMember, GossipState, GossipView};
 use serde::Serialize;
 
 use crate::ClusterArgs;
+use crate::monitor::scope::{HINT, Scope, abridge, node_places, rack_cell, short_table};
 use crate::output::{names, or_dash, print_result, table};
 
 /// The merged views of one node. `docs/operate/health.md` describes the fields.
@@ -44,19 +45,25 @@ struct Row {
 
 /// Returns the view of each node that has a store which answered.
 fn views(replies: &Replies) -> BTreeMap<NodeId, GossipView> {
-    let mut views = BTreeMap::new();
+    let mut views: BTreeMap<NodeId, GossipView> = BTreeMap::new();
     for report in replies.values().flatten() {
-        let view = || report.gossip.clone().unwrap_or_default();
-        views.entry(report.node).or_insert_with(view);
+        let view = views.entry(report.node).or_default();
+        if let Some(reported) = &report.gossip {
+            view.clone_from(reported);
+        }
     }
     views
 }
 
-fn row(map: &ClusterMap, health: &Health, info: &NodeInfo, all_views: &BTreeMap<NodeId, GossipView>) -> Row {
+fn find_member(view: &GossipView, node: NodeId) -> Option<&GossipMember> {
+    view.nodes.get(view.nodes.binary_search_by_key(&node, |member| member.node).ok()?)
+}
+
+fn row(map: &ClusterMap, leaders: usize, info: &NodeInfo, all_views: &BTreeMap<NodeId, GossipView>) -> Row {
     let node = info.id;
     let is_alone = map.nodes.len() == 1;
     let own = all_views.get(&node);
-    let seen = || all_views.iter().filter_map(|(&by, view)| Some((by, view.nodes.iter().find(|s| s.node == node)?)));
+    let seen = || all_views.iter().filter_map(|(&by, view)| Some((by, find_member(view, node)?)));
     // A node always sees itself as alive, so its own view says nothing about its state.
     let mut views = BTreeMap::new();
     seen().filter(|(by, _)| *by != node).for_each(|(_, seen)| *views.entry(seen.state).or_default() += 1);
@@ -95,7 +102,7 @@ fn row(map: &ClusterMap, health: &Health, info: &NodeInfo, all_views: &BTreeMap<
         stores: info.stores,
         protocol: info.versions.1,
         replicas: map.replica_count(info.id) - meta_replicas,
-        leaders: health.shards.iter().filter_map(|shard| shard.leader).filter(|store| store.node == info.id).count(),
+        leaders,
         meta: meta_replicas > 0,
         answers: own.is_some(),
         state,
@@ -158,19 +165,63 @@ fn version_remark(map: &ClusterMap) -> String {
     }
 }
 
-/// Runs `kvctl node list`.
-pub async fn run(args: &ClusterArgs, counters: bool) -> anyhow::Result<ExitCode> {
-    let Survey { map, replies, health } = args.connect().await?.survey().await?;
-    let views = views(&replies);
-    let rows: Vec<Row> = map.nodes.iter().map(|info| row(&map, &health, info, &views)).collect();
+fn details(map: &ClusterMap, rows: &[Row]) -> Vec<String> {
     let mut remarks = Vec::new();
-    for (info, row) in map.nodes.iter().zip(&rows) {
-        remarks
-            .extend(row.problems.iter().map(|problem| format!("{} {problem}", info.label())).chain(row.note.clone()));
+    for row in rows {
+        let label = or_dash(map.node(row.node).map(NodeInfo::label));
+        remarks.extend(row.problems.iter().map(|problem| format!("{label} {problem}")).chain(row.note.clone()));
     }
-    remarks.push(version_remark(&map));
-    let mut parts = vec![nodes_table(&rows).trim_fmt()];
-    parts.push(remarks.join("\n"));
+    remarks.push(version_remark(map));
+    vec![nodes_table(rows).trim_fmt(), remarks.join("\n")]
+}
+
+/// Returns each problem with all its nodes, and a table of the racks.
+fn summary(map: &ClusterMap, rows: &[Row]) -> Vec<String> {
+    let mut problems: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+    let mut racks: BTreeMap<&str, Vec<&Row>> = BTreeMap::new();
+    for row in rows {
+        row.problems.iter().for_each(|problem| problems.entry(problem).or_default().push(row.node));
+        racks.entry(&row.rack).or_default().push(row);
+    }
+    let problems = problems.into_iter().map(|(problem, nodes)| format!("{}: {problem}", node_places(map, nodes)));
+    let mut remarks = Vec::from_iter(problems.chain(rows.iter().filter_map(|row| row.note.clone())));
+    abridge(&mut remarks);
+    remarks.push(version_remark(map));
+    let mut racks = Vec::from_iter(racks);
+    racks.sort_by_key(|(_, rows)| rows.iter().all(|row| row.problems.is_empty()));
+    let header = ["rack", "nodes", "active", "answering", "alive", "stores", "replicas", "leaders", "meta"];
+    vec![
+        remarks.join("\n"),
+        short_table(header, racks.iter().map(|(rack, rows)| rack_row(rack, rows))),
+        HINT.to_owned(),
+    ]
+}
+
+fn rack_row(rack: &str, rows: &[&Row]) -> Vec<String> {
+    let sum = |field: fn(&Row) -> usize| rows.iter().copied().map(field).sum::<usize>().to_string();
+    let active = NodeState::Active.to_string();
+    vec![
+        rack_cell(rack),
+        rows.len().to_string(),
+        rows.iter().filter(|row| row.map_state == active).count().to_string(),
+        sum(|row| row.answers.into()),
+        sum(|row| (row.state == GossipState::Alive).into()),
+        sum(|row| row.stores.into()),
+        sum(|row| row.replicas),
+        sum(|row| row.leaders),
+        names(rows.iter().filter(|row| row.meta).map(|row| row.node)),
+    ]
+}
+
+/// Runs `kvctl node list`.
+pub async fn run(args: &ClusterArgs, counters: bool, scope: &Scope) -> anyhow::Result<ExitCode> {
+    let survey = args.connect().await?.survey().await?;
+    let Survey { map, replies, .. } = &survey;
+    let totals = survey.node_totals();
+    let views = views(replies);
+    let chosen = scope.nodes(map)?.into_iter().filter_map(|id| map.node(id));
+    let rows: Vec<Row> = chosen.map(|info| row(map, totals[&info.id].leaders, info, &views)).collect();
+    let mut parts = if scope.summarizes(map) { summary(map, &rows) } else { details(map, &rows) };
     parts.extend(counters.then(|| counters_table(&rows).trim_fmt()));
     print_result(
         args,
@@ -185,7 +236,6 @@ mod tests {
     use super::GossipState::{Alive, Down};
     use super::*;
     use ringkv_wire::ids::ClusterId;
-    use ringkv_wire::store_status::GossipMember;
 
     /// Merges the views of a cluster in which node `i + 1` sees node `j + 1` as `states[i][j]`.
     fn merge(states: &[&[GossipState]]) -> Vec<Row> {
@@ -208,8 +258,7 @@ mod tests {
             ..GossipView::default()
         };
         let views = (1..).map(NodeId).zip(states.iter().map(view)).collect();
-        let health = Survey::new(map.clone(), Replies::new()).health;
-        map.nodes.iter().map(|info| row(&map, &health, info, &views)).collect()
+        map.nodes.iter().map(|info| row(&map, 0, info, &views)).collect()
     }
 
     #[test]

@@ -26,6 +26,7 @@ const ASSETS: &[(&str, &[u8])] = &[
     asset!("js/panels/lists.js"),
     asset!("js/panels/network.js"),
     asset!("js/panels/nodes.js"),
+    asset!("js/panels/racks.js"),
     asset!("js/panels/result.js"),
     asset!("js/panels/scenarios.js"),
     asset!("js/panels/shards.js"),

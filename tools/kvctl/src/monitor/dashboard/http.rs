@@ -22,6 +22,7 @@ use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
+use super::overview::{self, Selection};
 use super::poller::Shared;
 use super::{Snapshot, assets};
 
@@ -143,7 +144,10 @@ impl Server {
             guard::check_host(request.headers())?;
         }
         match (request.method(), request.uri().path(), &self.controls) {
-            (&Method::GET | &Method::HEAD, "/api/state", _) => Ok(self.state().await),
+            (&Method::GET | &Method::HEAD, "/api/state", _) => {
+                let query = request.uri().query().unwrap_or_default();
+                Ok(self.state(query).await)
+            }
             (&Method::GET | &Method::HEAD, path, _) => match assets::find(path) {
                 Some((content_type, content)) => Ok(response(StatusCode::OK, content_type, content.into())),
                 // Browsers ask for this file by themselves, and log an error if it is missing.
@@ -161,7 +165,7 @@ impl Server {
         }
     }
 
-    async fn state(&self) -> Response {
+    async fn state(&self, query: &str) -> Response {
         #[derive(Serialize)]
         struct State<'a> {
             #[serde(flatten)]
@@ -169,8 +173,9 @@ impl Server {
             demo: Option<Value>,
         }
         let snapshot = self.shared.fresh_snapshot().await;
+        let reduced = overview::reduce(&snapshot, &Selection::parse(query));
         let demo = self.controls.as_ref().map(|controls| controls.state());
-        json_response(StatusCode::OK, &State { snapshot: &snapshot, demo })
+        json_response(StatusCode::OK, &State { snapshot: reduced.as_ref().unwrap_or(&*snapshot), demo })
     }
 
     async fn post(&self, controls: &Arc<dyn Controls>, route: Route, request: Request) -> Result<Response, Refusal> {

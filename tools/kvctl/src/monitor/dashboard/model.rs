@@ -35,7 +35,7 @@ const CAUSES_MAX: usize = 3;
 pub struct Step {
     pub snapshot: Arc<Snapshot>,
     pub survey: Option<Arc<Survey>>,
-    /// The stores that should be asked out of turn, because one of their shards is probably electing a leader.
+    /// The stores that should be asked out of turn, because their shards elect leaders or gossip suspects them.
     pub urgent: BTreeSet<StoreId>,
 }
 
@@ -159,10 +159,14 @@ impl Model {
             // Without any report, the model cannot tell a failed cluster from a failed network to it.
             if is_reachable {
                 state.nodes.update(now_ms, &survey, &mut self.events);
-                state.leaders.update(now_ms, &survey, &mut self.events);
+                state.leaders.update(now_ms, &survey, &state.traffic, &mut self.events);
                 state.moves.update(now_ms, &survey.map, &mut self.events);
                 urgent = state.leaders.urgent_stores(now_ms, &survey);
+                urgent.extend(state.traffic.suspected_stores(now_ms));
+            } else {
+                state.leaders.stop_awaiting_reports();
             }
+            snapshot.report_age_ms = state.traffic.oldest_report_ms().map_or(0, |ms| now_ms.saturating_sub(ms));
             snapshot.series = state.traffic.points(now_ms);
             let view = View { now_ms, survey: &survey, traffic: &state.traffic, leaders: &state.leaders };
             view.fill(&mut state.sizes, &mut snapshot);

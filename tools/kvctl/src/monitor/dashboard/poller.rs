@@ -1,11 +1,12 @@
 //! Fetches maps and reports, feeds them to the model, and publishes a snapshot after each round.
 //!
-//! Each store has a task and a connection of its own, and a round waits only briefly for replies. A silent node
-//! therefore never delays the news of the others. A large cluster is asked a few nodes at a time.
+//! Each store has a task of its own, and a round waits only briefly for replies. A silent node
+//! therefore never delays the news of the others. A large cluster is asked a few nodes at a time, and gets a
+//! snapshot only as often as the cost of one allows.
 
 mod link;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,6 +18,7 @@ use ringkv_net::admin::{AdminError, fetch_map, fetch_store_map};
 use ringkv_process::machine::facts::wall_ms;
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{ClusterId, StoreId};
+use ringkv_wire::msg::client::StatusRequest;
 use ringkv_wire::ring::topology::ClusterMap;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
@@ -35,10 +37,15 @@ const IDLE_AFTER_MS: u64 = 10_000;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The longest that a round waits for its replies. A later reply counts for the next snapshot.
 const GATHER_TIMEOUT: Duration = Duration::from_millis(100);
-/// The average number of stores that take their turn in one round, and the most that are asked out of turn.
+/// The average number of stores that take their turn in one round.
 const STORES_PER_ROUND: usize = 64;
-/// The most stores that are asked for the first time in one round.
-const NEW_STORES_PER_ROUND: usize = 256;
+/// The most stores that are asked out of turn in one round. Unanswered requests lower it to [`STORES_PER_ROUND`].
+const QUEUED_PER_ROUND: usize = 256;
+/// With more stores, only the first of each node keeps its connection, which saves file descriptors.
+const CONNECTED_STORES_MAX: usize = 512;
+/// The least pause after a snapshot as a multiple of the time that it took, with and without a browser.
+const PAUSE_PER_COST: u32 = 4;
+const IDLE_PAUSE_PER_COST: u32 = 50;
 /// The least time limit of one request for a map or a report.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest that a browser waits for the first snapshot, or for the first after an idle time.
@@ -108,6 +115,16 @@ impl Shared {
         published.borrow().snapshot.clone()
     }
 
+    /// Makes the page say that it is connecting, while the first reports arrive. Waiting browsers keep waiting.
+    fn clear_first_error(&self) {
+        self.published.send_if_modified(|step| {
+            if step.snapshot.cluster.is_none() {
+                Arc::make_mut(&mut step.snapshot).error = None;
+            }
+            false
+        });
+    }
+
     fn is_idle(&self) -> bool {
         self.now_ms().saturating_sub(self.asked_ms.load(Ordering::Relaxed)) > IDLE_AFTER_MS
     }
@@ -122,28 +139,49 @@ pub struct Poller {
     replies: (mpsc::Sender<Reply>, mpsc::Receiver<Reply>),
     /// The running requests for a map, each with the address that it asks.
     map_requests: JoinSet<(Address, Result<ClusterMap, String>)>,
+    /// The stores to ask out of turn, each at most once.
+    queue: VecDeque<StoreId>,
     round: usize,
+    /// The end of the model's last step, and the time that it took.
+    stepped_at: Instant,
+    step_cost: Duration,
 }
 
 impl Poller {
     pub fn new(settings: Settings, shared: Arc<Shared>) -> Poller {
-        let links = BTreeMap::new();
-        let replies = mpsc::channel(NEW_STORES_PER_ROUND);
-        let map_requests = JoinSet::new();
-        Poller { dialer: settings.dialer.clone(), settings, shared, links, replies, map_requests, round: 0 }
+        Poller {
+            dialer: settings.dialer.clone(),
+            settings,
+            shared,
+            links: BTreeMap::new(),
+            replies: mpsc::channel(QUEUED_PER_ROUND),
+            map_requests: JoinSet::new(),
+            queue: VecDeque::new(),
+            round: 0,
+            stepped_at: Instant::now(),
+            step_cost: Duration::ZERO,
+        }
     }
 
     pub async fn run(mut self) -> Infallible {
         loop {
             let started = Instant::now();
             self.request_map();
-            self.ask_stores(started);
-            while self.links.values().any(|link| link.asked_at == Some(started))
-                && self.receive(started + GATHER_TIMEOUT).await
-            {}
-            self.publish();
-            let round = match self.shared.published.borrow().urgent.is_empty() {
-                _ if self.settings.slows_when_idle && self.shared.is_idle() => IDLE_ROUND,
+            for store in self.ask_stores(started) {
+                while self.links.get(&store).is_some_and(|link| link.asked_at == Some(started))
+                    && started.elapsed() < GATHER_TIMEOUT
+                {
+                    self.receive(started + GATHER_TIMEOUT).await;
+                }
+            }
+            self.record_silences();
+            let is_idle = self.settings.slows_when_idle && self.shared.is_idle();
+            let pause = self.step_cost * if is_idle { IDLE_PAUSE_PER_COST } else { PAUSE_PER_COST };
+            if self.stepped_at.elapsed() >= pause {
+                self.publish();
+            }
+            let round = match self.queue.is_empty() {
+                true if is_idle => IDLE_ROUND,
                 true => ROUND,
                 false => PAUSE_MIN,
             };
@@ -160,7 +198,11 @@ impl Poller {
                 if let Some(link) = self.links.get_mut(&target.store).filter(|link| link.target == target) {
                     link.asked_at = None;
                     link.is_new = false;
+                    let has_failed = std::mem::replace(&mut link.answers, report.is_ok()) && report.is_err();
                     self.shared.model().record(self.shared.now_ms(), target.store, report);
+                    if has_failed {
+                        self.enqueue_siblings(target.store);
+                    }
                 }
             }
             Some(Ok((from, result))) = self.map_requests.join_next() => self.on_map(from, result),
@@ -168,6 +210,24 @@ impl Poller {
             () = sleep_until(deadline) => return false,
         }
         true
+    }
+
+    /// Has `stores` asked out of turn, in the order of their arrival.
+    fn enqueue(&mut self, stores: impl IntoIterator<Item = StoreId>) {
+        for store in stores {
+            if let Some(link) = self.links.get_mut(&store).filter(|link| !link.is_queued) {
+                link.is_queued = true;
+                self.queue.push_back(store);
+            }
+        }
+    }
+
+    /// Queues the other stores of the node of `failed`. They may have no connection whose end would reveal a crash.
+    fn enqueue_siblings(&mut self, failed: StoreId) {
+        let of_node = self.links.range(StoreId { store: 0, ..failed }..=StoreId { store: u16::MAX, ..failed });
+        let unaware = of_node.filter(|(_, link)| link.answers && link.asked_at.is_none());
+        let stores = Vec::from_iter(unaware.map(|(&store, _)| store));
+        self.enqueue(stores);
     }
 
     fn request_timeout(&self) -> Duration {
@@ -207,29 +267,45 @@ impl Poller {
             Err(_) => return,
         };
         let Some(map) = model.offer_map(map) else { return };
-        let target = |store| Some(Target { cluster: map.cluster, store, address: map.client_address(store)?.clone() });
+        let store_count = map.stores().count();
+        let target = |store: StoreId| {
+            let address = map.client_address(store)?.clone();
+            // Only a whole report has the gossip view, which the stores of a node share.
+            let is_whole = store.store == 0 || store_count <= STORES_PER_ROUND;
+            let request = if is_whole { StatusRequest::Report } else { StatusRequest::Traffic };
+            let stays_connected = store.store == 0 || store_count <= CONNECTED_STORES_MAX;
+            Some(Target { cluster: map.cluster, store, address, request, stays_connected })
+        };
         self.links.retain(|&store, link| target(store).as_ref() == Some(&link.target));
         let limit = self.request_timeout();
         for target in map.stores().filter_map(target) {
             let store = target.store;
             self.links.entry(store).or_insert_with(|| Link::spawn(target, &self.dialer, limit, &self.replies.0));
         }
+        drop(model);
+        let unasked = self.links.iter().filter(|(_, link)| link.is_new && link.asked_at.is_none());
+        let stores = Vec::from_iter(unasked.map(|(&store, _)| store));
+        self.enqueue(stores);
         // A silent seed must not delay the request for the next map.
         self.map_requests = JoinSet::new();
     }
 
-    fn ask_stores(&mut self, now: Instant) {
-        let urgent = self.shared.published.borrow().urgent.clone();
-        let new = self.links.iter().filter(|(_, link)| link.is_new && link.asked_at.is_none());
-        let mut due: Vec<StoreId> = new.map(|(&store, _)| store).take(NEW_STORES_PER_ROUND).collect();
-        due.extend(urgent.into_iter().take(STORES_PER_ROUND));
+    /// Asks the stores at the front of the queue and those whose turn it is, and returns them.
+    fn ask_stores(&mut self, now: Instant) -> Vec<StoreId> {
+        let unanswered = self.links.values().filter(|link| link.asked_at.is_some()).count();
+        let count = QUEUED_PER_ROUND.saturating_sub(unanswered).max(STORES_PER_ROUND).min(self.queue.len());
+        let mut due = Vec::from_iter(self.queue.drain(..count));
+        for &store in &due {
+            self.links.entry(store).and_modify(|link| link.is_queued = false);
+        }
         due.extend(turn(&self.links.keys().copied().collect::<Vec<_>>(), self.round));
-        for store in due {
+        for &store in &due {
             self.links.entry(store).and_modify(|link| link.ask(now));
         }
+        due
     }
 
-    fn publish(&mut self) {
+    fn record_silences(&mut self) {
         let mut model = self.shared.model();
         let now_ms = self.shared.now_ms();
         let silence = self.settings.silence;
@@ -239,14 +315,28 @@ impl Poller {
                 model.record(now_ms, store, Err(NoStatus::NoAnswer(no_reply(&link.target.address, silence))));
             }
         }
+    }
+
+    fn publish(&mut self) {
+        let mut model = self.shared.model();
         // Until the first replies are in, a snapshot would show a working cluster as unavailable.
         let is_starting = match self.links.is_empty() {
             true => !self.settings.seeds.iter().all(|seed| model.has_seed_error(seed)),
             false => self.links.values().any(|link| link.is_new) && !model.has_shown_cluster(),
         };
-        if !is_starting {
-            self.shared.published.send_replace(model.step(now_ms));
+        if is_starting {
+            if model.is_reachable() {
+                self.shared.clear_first_error();
+            }
+            return;
         }
+        let started = Instant::now();
+        let step = model.step(self.shared.now_ms());
+        drop(model);
+        self.enqueue(step.urgent.iter().copied());
+        self.shared.published.send_replace(step);
+        self.stepped_at = Instant::now();
+        self.step_cost = started.elapsed();
     }
 }
 
@@ -264,6 +354,8 @@ fn turn(stores: &[StoreId], round: usize) -> impl Iterator<Item = StoreId> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ringkv_wire::ids::NodeId;
+    use ringkv_wire::ring::topology::NodeInfo;
 
     #[test]
     fn a_small_cluster_is_asked_in_every_round_and_a_large_one_in_turns() {
@@ -273,5 +365,24 @@ mod tests {
         assert!((0..25).all(|round| turn(&large, round).count() == STORES_PER_ROUND));
         assert_eq!((0..25).flat_map(|round| turn(&large, round)).collect::<BTreeSet<_>>().len(), large.len());
         assert_eq!(turn(&[], 3).count(), 0);
+    }
+
+    /// The test never yields, so no link dials.
+    #[tokio::test]
+    async fn a_large_cluster_keeps_one_connection_per_node_and_its_queue_starves_no_store() {
+        let node = |id| NodeInfo::new(NodeId(id), "127.0.0.1:1".parse().unwrap(), 32);
+        let map = ClusterMap::from_members(ClusterId([1; 16]), &Vec::from_iter((1..=32).map(node)), &[], &[]);
+        let settings =
+            Settings { seeds: Vec::new(), dialer: Dialer::new(ROUND), silence: ROUND, slows_when_idle: true };
+        let mut poller = Poller::new(settings, Arc::new(Shared::new()));
+        poller.on_map(node(1).address, Ok(map.clone()));
+        assert_eq!(poller.links.values().filter(|link| link.target.stays_connected).count(), 32);
+        assert_eq!(poller.links.values().filter(|link| link.target.request == StatusRequest::Report).count(), 32);
+        for _ in 0..1024 / STORES_PER_ROUND {
+            assert!(poller.ask_stores(Instant::now()).len() <= QUEUED_PER_ROUND + STORES_PER_ROUND);
+            poller.enqueue(map.stores());
+            assert_eq!(poller.queue.len(), 1024);
+        }
+        assert!(poller.links.values().all(|link| link.asked_at.is_some()));
     }
 }

@@ -3,6 +3,7 @@
 use serde::Serialize;
 
 use super::Text;
+use super::overview::Overview;
 
 /// Everything that the page shows about the cluster at one moment.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -10,6 +11,8 @@ pub struct Snapshot {
     pub now_ms: u64,
     /// The time since any store last answered, or else since the dashboard started.
     pub age_ms: u64,
+    /// The age of the oldest report in use. The stores of a large cluster take turns.
+    pub report_age_ms: u64,
     pub is_reachable: bool,
     /// The reason why no store answers.
     pub error: Option<String>,
@@ -27,6 +30,9 @@ pub struct Snapshot {
     pub series: Vec<Point>,
     /// The oldest event comes first.
     pub events: Vec<Event>,
+    /// Present if the lists of shards, moves and gossip are incomplete, because the cluster is large.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub overview: Option<Overview>,
 }
 
 /// The state of a shard or of the cluster, from best to worst.

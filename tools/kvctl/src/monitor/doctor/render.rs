@@ -1,8 +1,10 @@
 //! The output of `kvctl doctor`, as text and as JSON.
 
+use std::collections::BTreeSet;
+
 use bytesize::ByteSize;
 use comfy_table::Table;
-use ringkv_admin::doctor::{Check, Finding, Findings, Report, Severity, Subject};
+use ringkv_admin::doctor::{Check, Evidence, Finding, Findings, Report, Severity, Subject};
 use serde_json::{Value, json};
 
 use crate::output::{count, escaped, names, or_dash, table, word};
@@ -29,25 +31,25 @@ fn verdict(report: &Report) -> &'static str {
 }
 
 /// Returns the verdict, a table of the machines, a table of the checks, and each finding with its remedy.
-pub(super) fn text(report: &Report) -> String {
+pub(super) fn text(report: &Report, lists_all: bool) -> String {
+    let limit = |usual: usize| if lists_all { usize::MAX } else { usual };
     let mut parts = vec![headline(report)];
     if !report.subjects.is_empty() {
-        parts.push(machines_table(&report.subjects).trim_fmt());
+        parts.push(machines_table(&report.subjects, limit(MACHINES_MAX)).trim_fmt());
     }
     let mut checks = table(["check", "result", "where"]);
     for &check in &report.findings.checked {
-        let mut places = Vec::new();
-        for place in of(&report.findings, check).flat_map(|finding| &finding.evidence).flat_map(|seen| &seen.on) {
-            places.extend((!places.contains(&place)).then_some(place));
-        }
+        let mut named = BTreeSet::new();
+        let places = of(&report.findings, check).flat_map(|finding| &finding.evidence).flat_map(|seen| &seen.on);
+        let places = places.filter(|&place| named.insert(place));
         checks.add_row([word(check), result(&report.findings, check), escaped(names(places).as_bytes())]);
     }
     parts.push(checks.trim_fmt());
-    parts.extend(report.findings.all.iter().map(describe));
+    parts.extend(report.findings.all.iter().map(|it| describe(it, limit(EVIDENCE_MAX), |seen| names(&seen.on))));
     parts.join("\n\n")
 }
 
-fn headline(report: &Report) -> String {
+pub(super) fn headline(report: &Report) -> String {
     let number = |severity| report.findings.all.iter().filter(|finding| finding.severity == severity).count();
     let severities = [Severity::Error, Severity::Warning, Severity::Note].into_iter().filter(|&s| number(s) > 0);
     let totals: Vec<String> = severities.map(|severity| count(number(severity), &word(severity))).collect();
@@ -63,10 +65,10 @@ fn headline(report: &Report) -> String {
     format!("{}: {totals}. {scope}.", verdict(report).to_uppercase())
 }
 
-fn machines_table(subjects: &[Subject]) -> Table {
+fn machines_table(subjects: &[Subject], rows_max: usize) -> Table {
     let columns = "node,name,release,kernel,I/O,CPUs,memory,open files,file system,free,fsync";
     let mut table = table(columns.split(','));
-    for subject in subjects.iter().take(MACHINES_MAX) {
+    for subject in subjects.iter().take(rows_max) {
         let facts = &subject.facts;
         let node = subject.facts.node.as_ref();
         let uses_epoll = node.map_or(facts.io_uring_error.is_some(), |node| node.io_backend == "epoll");
@@ -85,21 +87,22 @@ fn machines_table(subjects: &[Subject]) -> Table {
         ];
         table.add_row(cells.map(|cell| escaped(cell.as_bytes())));
     }
-    if subjects.len() > MACHINES_MAX {
-        table.add_row([format!("{} more", subjects.len() - MACHINES_MAX)]);
+    if subjects.len() > rows_max {
+        table.add_row([format!("{} more", subjects.len() - rows_max)]);
     }
     table
 }
 
-fn describe(finding: &Finding) -> String {
+/// Describes `finding` with up to `evidence_max` observations. `places` says where one was made.
+pub(super) fn describe(finding: &Finding, evidence_max: usize, places: impl Fn(&Evidence) -> String) -> String {
     let severity = word(finding.severity).to_uppercase();
     let check = word(finding.check);
     let mut lines = vec![format!("{severity} {check}: {}", finding.problem)];
     // Paths and error messages come from other machines, and must not control the terminal.
-    let evidence = finding.evidence.iter().map(|seen| format!("  {}: {}", names(&seen.on), seen.observed));
-    lines.extend(evidence.take(EVIDENCE_MAX).map(|line| escaped(line.as_bytes())));
-    if finding.evidence.len() > EVIDENCE_MAX {
-        lines.push(format!("  and {} more; --json lists all", finding.evidence.len() - EVIDENCE_MAX));
+    let evidence = finding.evidence.iter().map(|seen| format!("  {}: {}", places(seen), seen.observed));
+    lines.extend(evidence.take(evidence_max).map(|line| escaped(line.as_bytes())));
+    if finding.evidence.len() > evidence_max {
+        lines.push(format!("  and {} more; --json lists all", finding.evidence.len() - evidence_max));
     }
     lines.push(format!("  remedy: {}", finding.remedy));
     lines.join("\n")
@@ -134,7 +137,7 @@ mod tests {
         }
         survey.map.last_backup_ms = Some(crate::scene::laptop().clock.wall_ms);
         report.check_cluster(&survey, None);
-        let text = text(&report);
+        let text = text(&report, false);
         let json = json(&report);
         assert!(
             text.starts_with("WARNING: 1 warning. Checked 40 nodes on 1 machine.") && !text.contains('\x1b'),

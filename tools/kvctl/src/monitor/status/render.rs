@@ -6,7 +6,8 @@ use std::fmt::Display;
 use bytesize::ByteSize;
 use comfy_table::Table;
 use ringkv_admin::Replies;
-use ringkv_admin::health::{Cause, Health, ShardHealth, ShardState, Verdict, answers, notes, store_problem};
+use ringkv_admin::health::{Cause, Health, ShardHealth, ShardState, Verdict, answers, notes};
+use ringkv_admin::overview::{is_large, places};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::ring::topology;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -14,6 +15,7 @@ use ringkv_wire::store_status::StoreStatus;
 use serde_json::{Value, json};
 
 use super::eventual;
+use crate::monitor::scope::abridge;
 use crate::output::{move_label, names, or_dash as cell, table};
 
 /// The most error messages that the summary quotes for one cause.
@@ -62,16 +64,22 @@ pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> String {
     lines.extend(eventual::summary(map, health, replies));
     for (cause, problem) in health.worst_first() {
         lines.push(format!("\n{}", cause.explain().description));
-        let affected = map.keyspaces.iter().filter(|it| problem.shards.iter().any(|shard| shard.pool() == it.pool));
+        let pools = BTreeSet::from_iter(problem.shards.iter().map(|shard| shard.pool()));
+        let affected = map.keyspaces.iter().filter(|it| pools.contains(&it.pool));
         let keyspaces = names(affected.map(|keyspace| &keyspace.name));
-        let fields = [("stores", names(&problem.stores)), ("shards", names(&problem.shards)), ("affects", keyspaces)];
+        let fields =
+            [("stores", places(map, &problem.stores)), ("shards", names(&problem.shards)), ("affects", keyspaces)];
         let omitted = problem.details.len().saturating_sub(DETAILS_MAX);
         let details = problem.details.iter().take(DETAILS_MAX).map(|detail| ("error", detail.clone()));
         let details = details.chain((omitted > 0).then(|| ("", format!("and {omitted} more; --json has all"))));
         let fields = fields.into_iter().chain(details).chain([("remedy", problem.remedy(*cause))]);
         lines.extend(fields.filter(|(_, text)| !text.is_empty()).map(|(name, text)| format!("  {name:<7} {text}")));
     }
-    lines.extend(notes(map, replies).iter().map(|note| format!("\nNote: {note}")));
+    let mut notes = notes(map, replies);
+    if is_large(map) {
+        abridge(&mut notes);
+    }
+    lines.extend(notes.iter().map(|note| format!("\nNote: {note}")));
     lines.join("\n")
 }
 
@@ -79,7 +87,7 @@ fn strings(items: impl IntoIterator<Item: Display>) -> Vec<String> {
     items.into_iter().map(|item| item.to_string()).collect()
 }
 
-/// Returns the assessment and the stores' reports as one object. `docs/operate/health.md` describes its fields.
+/// Returns the assessment as one object. `docs/operate/health.md` describes its fields.
 pub fn json(map: &ClusterMap, health: &Health, replies: &Replies) -> Value {
     let problems = health.worst_first().map(|(cause, problem)| {
         json!({
@@ -114,7 +122,6 @@ pub fn json(map: &ClusterMap, health: &Health, replies: &Replies) -> Value {
         "meta": health.meta.as_ref().map(shard_json),
         "shards": Value::from_iter(health.shards.iter().map(shard_json)),
         "eventual": eventual::json(map, health, replies),
-        "stores": replies.values().flatten().collect::<Vec<_>>(),
     })
 }
 
@@ -171,7 +178,7 @@ pub fn stores_table(map: &ClusterMap, health: &Health, replies: &Replies) -> Tab
     for (store, reply) in replies {
         let totals = totals.remove(store).unwrap_or_default();
         let status = reply.as_ref().ok();
-        let problem = store_problem(map, *store, replies).or(totals.problems.first().copied());
+        let problem = health.store_problem(*store).or(totals.problems.first().copied());
         let row = [
             store.to_string(),
             cell(map.node(store.node).map(|node| &node.address)),

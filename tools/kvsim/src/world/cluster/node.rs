@@ -75,6 +75,7 @@ impl Node {
             name,
             client_address: None,
             weight: 100,
+            meta_only: false,
             rack: format!("rack{}", rack + 1),
             stores: plan.stores as u16,
             versions: (ringkv_wire::limits::VERSION_MIN, plan.protocol_version),

@@ -1,5 +1,7 @@
 //! Tests of creating and dropping keyspaces.
 
+mod batches;
+
 use crate::harness::{Harness, SHARD, Setup, TIMEOUT_MS};
 use bytes::Bytes;
 use ringkv_session::{Command as Call, Completion};

@@ -2,7 +2,7 @@
 
 use crate::cluster::meta::health::{Health, Reports};
 use crate::cluster::meta::refusal::Refusal;
-use crate::cluster::meta::replicas::has_majority;
+use crate::cluster::meta::replicas::{has_majority, shards_of};
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::ids::{NodeId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, ReplicaInfo, ShardInfo};
@@ -16,7 +16,7 @@ enum Fitness {
     Crowded,
     /// It has only just run out of space, and may reclaim some.
     JustFull,
-    /// It has missed the roll call, and may only be slow.
+    /// It has just joined or has missed the roll call, and may only be slow.
     Late,
     Full,
     Down,
@@ -77,15 +77,20 @@ impl<'a> Availability<'a> {
 
     /// Checks that each shard of `pool` has the working replicas for the default quorums of a keyspace.
     pub fn check(&self, map: &ClusterMap, pool: u8, eventual: Option<EventualSetting>) -> Result<(), Refusal> {
+        let is_sound = |node: &NodeInfo| self.of_node(node.id).works() && node.resets.is_empty();
+        let suspects = Vec::from_iter(map.nodes.iter().filter(|node| !is_sound(node)).map(|node| node.id));
+        let is_suspect =
+            |it: &ReplicaInfo| !self.health.damaged.is_empty() || suspects.binary_search(&it.store.node).is_ok();
         let find_stopped = |counts: fn(Fitness) -> bool| {
-            let mut shards = map.shards.iter().filter(|shard| shard.id.pool() == pool);
-            shards.find(|shard| !has_quorum(map, shard, eventual, |it| counts(self.of_replica(map, shard, it))))
+            shards_of(map, pool).iter().find(|shard| {
+                !has_quorum(map, shard, eventual, |it| !is_suspect(it) || counts(self.of_replica(map, shard, it)))
+            })
         };
-        match (find_stopped(Fitness::may_work), find_stopped(Fitness::works)) {
-            (Some(shard), _) => Err(Refusal::Invalid(self.explain(map, shard))),
-            (None, Some(shard)) => Err(Refusal::NotYet(self.explain(map, shard))),
-            (None, None) => Ok(()),
-        }
+        let Some(waiting) = find_stopped(Fitness::works) else { return Ok(()) };
+        Err(match find_stopped(Fitness::may_work) {
+            Some(stopped) => Refusal::Invalid(self.explain(map, stopped)),
+            None => Refusal::NotYet(self.explain(map, waiting)),
+        })
     }
 
     fn explain(&self, map: &ClusterMap, shard: &ShardInfo) -> String {
@@ -126,7 +131,7 @@ fn store_fitness(store: StoreId, health: &Health, reports: &Reports) -> Fitness 
         Fitness::Failed
     } else if health.down.contains(node) && health.is_complete {
         Fitness::Down
-    } else if health.down.contains(node) || reports.roll_call.is_missing(store) {
+    } else if health.down.contains(node) || reports.roll_call.is_missing(store) || report.is_none() {
         Fitness::Late
     } else if report.and_then(|report| report.space).is_some_and(|space| space.is_full) {
         Fitness::JustFull

@@ -46,10 +46,24 @@ pub fn set(map: &mut ClusterMap, name: &str, bytes: Option<u64>) -> Result<Strin
     Ok(format!("keyspace {name} now has {limit}"))
 }
 
+/// The size of one keyspace in each shard that has reported it, and their sum.
+#[derive(Debug, Default)]
+struct Known {
+    bytes: BTreeMap<ShardId, u64>,
+    total_bytes: u128,
+}
+
+fn is_counted(map: &ClusterMap, keyspace: KeyspaceId, shard: ShardId) -> bool {
+    let is_limited = map.keyspace_by_id(keyspace).is_some_and(|info| map.size_limit(info).is_some());
+    is_limited && map.shard(shard).is_some_and(|it| it.is_serving())
+}
+
 /// What the meta leader knows about the keyspaces that have a limit.
 #[derive(Debug, Default)]
 pub struct Sizes {
-    bytes: BTreeMap<(KeyspaceId, ShardId), u64>,
+    known: BTreeMap<KeyspaceId, Known>,
+    /// The shard counts of the pools, as far as a decision has needed them since the last map.
+    shard_counts: BTreeMap<u8, usize>,
     /// The time since which each full keyspace has lacked the size of a shard, boot ns.
     unknown_since_ns: BTreeMap<KeyspaceId, u64>,
     /// The time since which each keyspace has been full in boot ns, and its highest size in the first [`SETTLE_NS`].
@@ -60,8 +74,21 @@ pub struct Sizes {
 impl Sizes {
     /// Records the sizes in a store's report.
     pub fn record(&mut self, map: &ClusterMap, sizes: Vec<KeyspaceSize>) {
-        let listed = sizes.into_iter().filter(|it| map.keyspace_by_id(it.keyspace).and(map.shard(it.shard)).is_some());
-        self.bytes.extend(listed.map(|it| ((it.keyspace, it.shard), it.bytes)));
+        for size in sizes.into_iter().filter(|it| is_counted(map, it.keyspace, it.shard)) {
+            let known = self.known.entry(size.keyspace).or_default();
+            let old_bytes = known.bytes.insert(size.shard, size.bytes).unwrap_or(0);
+            known.total_bytes = known.total_bytes + u128::from(size.bytes) - u128::from(old_bytes);
+        }
+    }
+
+    /// Forgets the sizes that no longer count in a new `map`.
+    pub fn follow(&mut self, map: &ClusterMap) {
+        self.shard_counts.clear();
+        self.known.retain(|&keyspace, known| {
+            known.bytes.retain(|&shard, _| is_counted(map, keyspace, shard));
+            known.total_bytes = known.bytes.values().copied().map(u128::from).sum();
+            !known.bytes.is_empty()
+        });
     }
 
     /// Updates the full keyspaces of `map`, if that is due or a command `has_changed` the map.
@@ -70,19 +97,17 @@ impl Sizes {
             return;
         }
         self.next_decision_ns = now.boot_ns + INTERVAL_NS;
-        let is_limited = |id| map.keyspace_by_id(id).is_some_and(|info| map.size_limit(info).is_some());
-        self.bytes.retain(|&(id, shard), _| is_limited(id) && map.shard(shard).is_some_and(|it| it.is_serving()));
         let mut full = BTreeSet::new();
-        let mut shards = BTreeMap::new();
         let mut overgrown = Vec::new();
         let unknown_since_ns = std::mem::take(&mut self.unknown_since_ns);
         for (info, limit) in map.keyspaces.iter().filter_map(|info| Some((info, map.size_limit(info)?))) {
-            let known = self.bytes.range((info.id, ShardId(0))..=(info.id, ShardId(u32::MAX)));
-            let (count, bytes) = known.fold((0, 0_u64), |all, (_, bytes)| (all.0 + 1, all.1.saturating_add(*bytes)));
+            let known = self.known.get(&info.id);
+            let count = known.map_or(0, |known| known.bytes.len());
+            let bytes = known.map_or(0, |known| u64::try_from(known.total_bytes).unwrap_or(u64::MAX));
             let was_full = map.is_full(info.id);
             let mut is_full = bytes >= if was_full { limit / 100 * RESUME_PERCENT } else { limit };
             // A new meta leader and a split start without sizes. A shard that stays down must not block the others.
-            if was_full && count < *shards.entry(info.pool).or_insert_with(|| map.shard_count(info.pool)) {
+            if was_full && count < *self.shard_counts.entry(info.pool).or_insert_with(|| map.shard_count(info.pool)) {
                 let since_ns = unknown_since_ns.get(&info.id).copied().unwrap_or(now.boot_ns);
                 self.unknown_since_ns.insert(info.id, since_ns);
                 is_full |= now.boot_ns < since_ns + UNKNOWN_NS_MAX;

@@ -5,6 +5,7 @@
 use crate::host::ConnId;
 use crate::store::consensus::replica::LeaderTimers;
 use crate::store::consensus::requests::write::Passed;
+use crate::store::env::Env;
 use crate::store::handlers::WriteHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
@@ -14,7 +15,7 @@ use ringkv_core::share::Tenant;
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::limits::FRAME_BYTES_MAX;
 use ringkv_wire::msg::client::WriteRequest;
-use ringkv_wire::msg::pin::{ALL_SHARDS, HOLD_MS, PinId};
+use ringkv_wire::msg::pin::{ALL_SHARDS, HOLD_MS, PinId, hold_ms};
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -27,6 +28,11 @@ const EXTENDED_NS_MAX: u64 = 4_000_000_000;
 const EXTENSION_NS: u64 = 60_000_000_000;
 /// After a hold, a leader refuses the next for this multiple of its length. Short holds thus take 10% of the time.
 const GAP_FACTOR: u64 = 9;
+
+/// Returns the limit of a hold for a client that is not late. The client must reach all shards within it.
+fn usual_limit_ns(env: &Env) -> u64 {
+    Timeout { min_ms: hold_ms(env.map.shards.len()), ..HOLD }.ns(env.commit_time)
+}
 
 struct Hold {
     id: PinId,
@@ -76,13 +82,13 @@ impl Holds {
         shard: ShardId,
         id: PinId,
         request: ReplyTo,
-        commit_time: CommitTime,
+        env: &Env,
         timers: &LeaderTimers,
     ) {
         let may_extend = now.boot_ns >= timers.next_extension_ns;
-        let limit_ns = if may_extend { self.limit_ns(now, commit_time) } else { HOLD.ns(commit_time) };
+        let limit_ns = if may_extend { self.limit_ns(now, env) } else { usual_limit_ns(env) };
         let end_ns = now.boot_ns + limit_ns;
-        let extension_ns = now.boot_ns + HOLD.ns(commit_time)..end_ns;
+        let extension_ns = now.boot_ns + usual_limit_ns(env)..end_ns;
         let hold = Hold {
             id,
             tenant: request.tenant,
@@ -96,9 +102,9 @@ impl Holds {
     }
 
     /// Returns the time after which a new hold ends by itself.
-    pub(crate) fn limit_ns(&self, now: Now, commit_time: CommitTime) -> u64 {
+    pub(in crate::store) fn limit_ns(&self, now: Now, env: &Env) -> u64 {
         let needed_ns = if now.boot_ns < self.needed_until_ns { self.needed_ns } else { 0 };
-        needed_ns.min(EXTENDED_NS_MAX).max(HOLD.ns(commit_time))
+        needed_ns.min(EXTENDED_NS_MAX).max(usual_limit_ns(env))
     }
 
     /// Lengthens the next holds, because a client has come too late to resume the cut from `cut_ns`. The commit time

@@ -41,6 +41,7 @@ impl NetHandler<'_> {
             peer: hello.from,
             link: hello.link,
             is_accepted: false,
+            has_carried_meta: false,
             opened_ns: now.boot_ns,
             received_ns: 0,
             decoder: Decoder::new(PARTIAL_BYTES_MAX),
@@ -52,7 +53,7 @@ impl NetHandler<'_> {
             in_flight: 0,
             progress: Default::default(),
         };
-        self.net.conns.open.insert(conn, open);
+        self.net.conns.insert(conn, open);
         let stamps_updates = hello.role == Role::Client && version >= Feature::UpdateStamps.version();
         self.send_hello(conn, HandshakeStatus::Accepted, if stamps_updates { now.wall_ms } else { 0 });
         (hello.role == Role::Store).then_some(hello.from)
@@ -142,7 +143,12 @@ impl NetHandler<'_> {
     /// Closes the connections whose token is revoked or has expired. Their pending requests get no reply.
     pub(crate) fn close_invalid_conns(&mut self, now: Now) {
         let map = self.env.newest_map();
-        let invalid = self.net.conns.open.iter().filter(|(_, open)| !open.principal.is_valid(&map, now.wall_ms));
+        // A store has no token that could expire, so only a new map can make its connections invalid.
+        let is_new_map = std::mem::replace(&mut self.net.conns.checked_epoch, map.epoch) != map.epoch;
+        let conns = &self.net.conns;
+        let stores = is_new_map.then(|| conns.open.iter().filter(|(_, open)| open.role == Role::Store));
+        let checked = conns.clients().chain(stores.into_iter().flatten());
+        let invalid = checked.filter(|(_, open)| !open.principal.is_valid(&map, now.wall_ms));
         for (conn, sender) in invalid.map(|(&conn, open)| (conn, open.principal.clone())).collect::<Vec<_>>() {
             tracing::info!(
                 "closed a connection of {sender} at {}: it is revoked or has expired",

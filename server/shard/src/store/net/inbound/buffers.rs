@@ -140,7 +140,8 @@ impl Conns {
             return 0;
         }
         let mut stalled = Vec::new();
-        for (&conn, open) in self.open.iter_mut().filter(|(_, open)| open.role != Role::Store) {
+        for &conn in &self.of_clients {
+            let Some(open) = self.open.get_mut(&conn) else { continue };
             let backlog_bytes = host.backlog_bytes(conn);
             let progress = &mut open.progress;
             let holds_input = lacks_input_room && open.partial_bytes > SMALL_REQUEST_BYTES;

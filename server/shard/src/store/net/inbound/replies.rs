@@ -132,7 +132,14 @@ impl ReplyHandler<'_> {
     /// that may add one, gets the map's secrets.
     pub(crate) fn on_map_request(&mut self, reply_to: ReplyTo, body: Bytes) {
         let epoch = body.get(..8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes);
-        let mut reply = Vec::with_capacity(STATUS_HEADER_BYTES + self.net.map_bytes().len());
+        let map_bytes = if epoch < self.env.map.epoch { self.net.map_bytes().len() } else { 0 };
+        // All clients ask for a new map at once, so a large one is subject to the limits on replies.
+        let is_client = self.net.conns.open.get(&reply_to.conn).is_some_and(|open| open.role == Role::Client);
+        if is_client && map_bytes > self.net.conns.max_reply_bytes(reply_to.conn) {
+            return self.reject(reply_to, Status::Busy);
+        }
+        self.net.conns.count_reply_bytes(reply_to.tenant, map_bytes);
+        let mut reply = Vec::with_capacity(STATUS_HEADER_BYTES + map_bytes);
         self.status_header(None, Status::Ok).encode(0, &mut reply);
         let Some(Conn { role, principal, version, .. }) = self.net.conns.open.get(&reply_to.conn) else { return };
         if epoch < self.env.map.epoch {

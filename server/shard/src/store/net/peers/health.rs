@@ -75,14 +75,16 @@ impl PeerLinks {
     pub(crate) fn update_health(&mut self, now: Now, stalled: BTreeSet<StoreId>) {
         self.stalled = stalled;
         let mut broken = BTreeSet::new();
-        for (&(peer, _), link) in &mut self.by_peer {
+        self.suspects.retain(|&(peer, kind)| {
+            let Some(link) = self.by_peer.get_mut(&(peer, kind)) else { return false };
             match link.suspicion {
                 Some(_) if self.peers.contains(&peer) => link.suspicion = None,
                 Some(Suspicion::Probed { until_ns }) if now.boot_ns >= until_ns => link.suspicion = None,
                 Some(Suspicion::Broken) => _ = broken.insert(peer),
                 Some(Suspicion::Probed { .. }) | None => {}
             }
-        }
+            link.suspicion.is_some()
+        });
         broken.into_iter().for_each(|peer| self.probe(now, peer));
     }
 
@@ -102,6 +104,7 @@ impl PeerLinks {
         let probed = Suspicion::Probed { until_ns: now.boot_ns + PROBE_NS };
         for link in LINKS {
             self.by_peer.entry((peer, link)).and_modify(|link| link.suspicion = Some(probed));
+            self.suspects.insert((peer, link));
         }
     }
 

@@ -12,6 +12,8 @@ use crate::monitor::dashboard::snapshot::Severity::{Error, Info, Warning};
 use crate::monitor::dashboard::snapshot::{Event, EventKind, Severity};
 
 const EVENTS_MAX: usize = 200;
+/// The most shards that an event lists.
+const LISTED_SHARDS_MAX: usize = 256;
 /// The most shards that the text of an event names. It counts them if there are more.
 const NAMED_SHARDS_MAX: usize = 4;
 
@@ -30,7 +32,7 @@ impl EventLog {
     ) {
         let id = self.0.back().map_or(1, |last| last.id + 1);
         let node = node.map(|node| node.to_string());
-        let shards = shards.iter().map(ToString::to_string).collect();
+        let shards = shards.iter().take(LISTED_SHARDS_MAX).map(ToString::to_string).collect();
         if self.0.len() == EVENTS_MAX {
             self.0.pop_front();
         }

@@ -9,12 +9,15 @@ use ringkv_wire::ring::topology::ReplicaInfo;
 use ringkv_wire::store_status::ShardStatus;
 
 use super::events::{EventLog, describe_shards};
+use super::traffic::Traffic;
 use crate::monitor::dashboard::snapshot::{EventKind, Severity};
 
 /// A shard is leaderless only after this time. Reports from both sides of a leadership transfer show no leader either.
 const CONFIRM_MS: u64 = 400;
 /// For this long after a shard has lost its leader, its stores are asked in every round.
 const URGENT_MS: u64 = 5_000;
+/// The changes of more nodes in one step share an event, so that they do not push their cause out of the log.
+const NAMED_NODES_MAX: usize = 16;
 
 #[derive(Default)]
 pub struct LeaderTracker(BTreeMap<ShardId, Tracked>);
@@ -25,6 +28,8 @@ struct Tracked {
     leader: Option<(NodeId, u64)>,
     /// The time since which the shard has had no leader.
     lost_ms: Option<u64>,
+    /// Whether a store of the shard has not been asked since the loss. It may be the new leader.
+    awaits_reports: bool,
     /// Whether an event has reported the loss.
     is_reported: bool,
     /// Whether the shard is a child of a split that waits for its first leader.
@@ -55,7 +60,7 @@ fn current_leader(survey: &Survey, shard: &ShardHealth) -> Option<(NodeId, u64)>
 }
 
 impl LeaderTracker {
-    pub fn update(&mut self, now_ms: u64, survey: &Survey, events: &mut EventLog) {
+    pub fn update(&mut self, now_ms: u64, survey: &Survey, traffic: &Traffic, events: &mut EventLog) {
         let is_first = self.0.is_empty();
         let before = std::mem::take(&mut self.0);
         let mut elected: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
@@ -77,7 +82,10 @@ impl LeaderTracker {
                     let since_ms = if is_first { now_ms.saturating_sub(CONFIRM_MS) } else { now_ms };
                     let lost_ms = *tracked.lost_ms.get_or_insert(since_ms);
                     tracked.is_forming = shard.is_forming;
-                    if !tracked.is_reported && now_ms.saturating_sub(lost_ms) >= tracked.confirm_ms() {
+                    let mut reports = shard.replicas.iter().filter_map(|replica| traffic.store(replica.store));
+                    tracked.awaits_reports = reports.any(|store| store.last_ms <= lost_ms);
+                    let is_overdue = now_ms.saturating_sub(lost_ms) >= tracked.confirm_ms();
+                    if is_overdue && !tracked.is_reported && !tracked.awaits_reports {
                         tracked.is_reported = true;
                         lost.entry(old.map(|(node, _)| node)).or_default().push(shard.id);
                     }
@@ -85,10 +93,22 @@ impl LeaderTracker {
             }
             self.0.insert(shard.id, tracked);
         }
+        if lost.len() > NAMED_NODES_MAX {
+            lost = BTreeMap::from([(None, lost.into_values().flatten().collect())]);
+        }
         for (node, shards) in lost {
             let was = node.map(|node| format!(" The last leader was {node}.")).unwrap_or_default();
             let text = format!("No node leads {}.{was}", describe_shards(&shards));
             events.add(now_ms, (EventKind::Leaderless, Severity::Warning), text, node, &shards);
+        }
+        self.announce(now_ms, elected, events);
+    }
+
+    fn announce(&self, now_ms: u64, elected: BTreeMap<NodeId, Vec<ShardId>>, events: &mut EventLog) {
+        if elected.len() > NAMED_NODES_MAX {
+            let shards = Vec::from_iter(elected.values().flatten().copied());
+            let text = format!("{} nodes were elected leaders of {}.", elected.len(), describe_shards(&shards));
+            return events.add(now_ms, (EventKind::Election, Severity::Info), text, None, &shards);
         }
         for (node, shards) in elected {
             let term = shards.first().filter(|_| shards.len() == 1).and_then(|&shard| self.leader(shard));
@@ -96,6 +116,11 @@ impl LeaderTracker {
             let text = format!("{node} was elected leader of {}{term}.", describe_shards(&shards));
             events.add(now_ms, (EventKind::Election, Severity::Info), text, Some(node), &shards);
         }
+    }
+
+    /// Notes that no store answers.
+    pub fn stop_awaiting_reports(&mut self) {
+        self.0.values_mut().for_each(|tracked| tracked.awaits_reports = false);
     }
 
     /// Returns the node and the term of the leader that the last update found.
@@ -118,7 +143,9 @@ impl LeaderTracker {
             .collect()
     }
 
+    /// A loss counts as recent for as long as it awaits reports.
     fn has_lost_leader_within(&self, now_ms: u64, shard: ShardId, limit_ms: u64) -> bool {
-        self.0.get(&shard).and_then(|tracked| tracked.lost_ms).is_some_and(|ms| now_ms.saturating_sub(ms) < limit_ms)
+        let Some(tracked) = self.0.get(&shard) else { return false };
+        tracked.awaits_reports || tracked.lost_ms.is_some_and(|ms| now_ms.saturating_sub(ms) < limit_ms)
     }
 }

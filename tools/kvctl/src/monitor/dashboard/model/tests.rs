@@ -1,4 +1,5 @@
 mod large;
+mod zones;
 
 use ringkv_wire::ids::{ClusterId, KeyspaceId, ShardId};
 use ringkv_wire::ring::hash::Routing;

@@ -1,6 +1,6 @@
 //! Turns the stores' counters, which start at zero with each restart, into totals, rates and a series.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::store_status::ReplicaLoad;
@@ -13,6 +13,8 @@ use crate::monitor::dashboard::snapshot::{Point, Rates, Totals};
 const RATE_WINDOW_MS: u64 = 900;
 /// The time that a report may take from the store to the model.
 const DELAY_MS_MAX: u64 = 2_000;
+/// A report of this age no longer outweighs the suspicion of other nodes.
+const RECENT_MS: u64 = 5_000;
 
 #[derive(Default)]
 pub struct Traffic {
@@ -26,7 +28,7 @@ pub struct Traffic {
 pub struct StoreTraffic {
     /// The last report. It outlasts a silence, because the counters of a paused store continue.
     pub last: Measured,
-    last_ms: u64,
+    pub last_ms: u64,
     is_silent: bool,
     /// The report at the start of the next rate's window, and its time.
     window: (Measured, u64),
@@ -91,8 +93,23 @@ impl Traffic {
 
     /// Returns the series up to the oldest current report. A later second would lack the requests of some stores.
     pub fn points(&mut self, now_ms: u64) -> Vec<Point> {
-        let complete_ms = self.stores().map(|store| store.last_ms).min().unwrap_or(now_ms);
+        let complete_ms = self.oldest_report_ms().unwrap_or(now_ms);
         self.series.points(complete_ms)
+    }
+
+    /// Returns the time of the oldest report of a store that answers.
+    pub fn oldest_report_ms(&self) -> Option<u64> {
+        self.stores().map(|store| store.last_ms).min()
+    }
+
+    /// Returns the stores with an old report whose node a recent gossip view suspects. A node that loses power closes
+    /// no connection, so it would count as up until its turn.
+    pub fn suspected_stores(&self, now_ms: u64) -> Vec<StoreId> {
+        let is_recent = |store: &StoreTraffic| now_ms.saturating_sub(store.last_ms) < RECENT_MS;
+        let views = self.stores().filter(|store| is_recent(store)).flat_map(|store| &store.last.gossip);
+        let suspected = BTreeSet::from_iter(views.filter(|seen| seen.state != "alive").map(|seen| &seen.node));
+        let old = self.stores.iter().filter(|(_, store)| !store.is_silent && !is_recent(store));
+        old.map(|(&id, _)| id).filter(|id| suspected.contains(&id.node.to_string())).collect()
     }
 }
 

@@ -1,4 +1,4 @@
-//! The task that keeps a connection to one store, and fetches a report whenever the poller asks.
+//! The task that fetches the report of one store whenever the poller asks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use ringkv_net::Dialer;
 use ringkv_net::admin::{AdminError, StatusConnection};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{ClusterId, StoreId};
+use ringkv_wire::msg::client::StatusRequest;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
@@ -20,6 +21,9 @@ pub struct Target {
     pub cluster: ClusterId,
     pub store: StoreId,
     pub address: Address,
+    pub request: StatusRequest,
+    /// Whether the connection stays open between two requests.
+    pub stays_connected: bool,
 }
 
 /// A report, or the reason why there is none.
@@ -35,6 +39,10 @@ pub struct Link {
     pub asked_at: Option<Instant>,
     /// Whether the first request has yet to succeed or fail.
     pub is_new: bool,
+    /// Whether the last request has succeeded.
+    pub answers: bool,
+    /// Whether the store waits to be asked out of turn.
+    pub is_queued: bool,
     asked: Arc<Notify>,
     task: AbortHandle,
 }
@@ -44,7 +52,15 @@ impl Link {
     pub fn spawn(target: Target, dialer: &Dialer, limit: Duration, replies: &mpsc::Sender<Reply>) -> Link {
         let asked = Arc::new(Notify::new());
         let task = tokio::spawn(run(target.clone(), dialer.clone(), limit, asked.clone(), replies.clone()));
-        Link { target, asked_at: None, is_new: true, asked, task: task.abort_handle() }
+        Link {
+            target,
+            asked_at: None,
+            is_new: true,
+            answers: false,
+            is_queued: false,
+            asked,
+            task: task.abort_handle(),
+        }
     }
 
     /// Requests a report, unless a request is still unanswered.
@@ -79,9 +95,10 @@ async fn run(target: Target, dialer: Dialer, limit: Duration, asked: Arc<Notify>
             }
         };
         let reused = connection.take().filter(|_| was_asked);
-        let report = fetch(&target, &dialer, reused, Instant::now() + limit).await;
+        // The box keeps the state of a dial out of the thousands of tasks that wait for their turn.
+        let report = Box::pin(fetch(&target, &dialer, reused, Instant::now() + limit)).await;
         let report = report.map_err(|error| NoStatus::NoAnswer(error.into_cause())).and_then(|(json, open)| {
-            connection = Some(open);
+            connection = target.stays_connected.then_some(open);
             parse_status(&json).map(Report::new)
         });
         if replies.send(Reply { target: target.clone(), report }).await.is_err() {
@@ -91,17 +108,17 @@ async fn run(target: Target, dialer: Dialer, limit: Duration, asked: Arc<Notify>
 }
 
 async fn fetch(
-    Target { cluster, store, address }: &Target,
+    Target { cluster, store, address, request, .. }: &Target,
     dialer: &Dialer,
     reused: Option<StatusConnection>,
     deadline: Instant,
 ) -> Result<(String, StatusConnection), AdminError> {
     if let Some(open) = reused {
-        match open.fetch(deadline).await {
+        match open.fetch_part(*request, deadline).await {
             // The connection may be older than the store's process, or a firewall may have dropped it.
             Err(_) if Instant::now() < deadline => {}
             result => return result,
         }
     }
-    StatusConnection::open(dialer, address, *cluster, *store, deadline).await?.fetch(deadline).await
+    StatusConnection::open(dialer, address, *cluster, *store, deadline).await?.fetch_part(*request, deadline).await
 }

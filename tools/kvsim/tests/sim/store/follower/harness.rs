@@ -84,7 +84,7 @@ fn store_config() -> StoreConfig {
     let stores = [FOLLOWER, LEADER, StoreId::new(3, 0)];
     let nodes = stores.map(|store| NodeInfo::new(store.node, address(store), 1));
     let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 0, eventual: None };
-    let shards = vec![ShardInfo::new(SHARD, Position(0), 1, stores)];
+    let shards = vec![ShardInfo::new(SHARD, Position(0), 1, stores)].into();
     StoreConfig {
         id: FOLLOWER,
         profile: nodes[0].profile(),

@@ -97,7 +97,7 @@ impl QueryHandler<'_> {
                 return self.answer_step(Some(slot), read.reply_to, Err(Status::Busy));
             }
             let timers = &self.shards[slot].replica.leader_timers;
-            self.consensus.holds.start(now, shard, id, read.reply_to, self.env.commit_time, timers);
+            self.consensus.holds.start(now, shard, id, read.reply_to, self.env, timers);
             self.counters.holds += 1;
         }
         let replica = &mut self.shards[slot].replica;

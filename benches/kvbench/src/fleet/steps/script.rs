@@ -1,0 +1,231 @@
+//! What each step does, and what it waits for.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use futures_util::future::join_all;
+use ringkv_admin::{Admin, Builder};
+use ringkv_net::admin::{self, AdminError};
+use ringkv_wire::ids::ShardId;
+use ringkv_wire::msg::admin::{AdminReply, Command, PlanReport, SettingsChange};
+use ringkv_wire::ring::topology::ClusterSettings;
+use tokio::time::sleep;
+
+use super::{Step, confirmed_by, status_json};
+use crate::fleet::hollow::{PROGRESS_INTERVAL, Progress, STATUS_FILE};
+use crate::fleet::processes::{Fleet, Part, zone_name};
+
+/// The pause between two requests for a plan, which cost the meta leader CPU time.
+const PLAN_INTERVAL: Duration = Duration::from_secs(2);
+/// The shortest time after which a silent node counts as dead. The cluster still waits for three missed reports.
+const REPLACE_AFTER_MS: u64 = 1_000;
+/// The time limit of a snapshot, and of the wait for a healthy cluster.
+const PATIENCE: Duration = Duration::from_secs(60);
+const CONCURRENT_COMMANDS: usize = 8;
+
+/// One step in progress.
+pub struct Script<'a> {
+    fleet: &'a mut Fleet,
+    /// The real node that led before the step.
+    leader: u32,
+    /// The results that only this step has.
+    pub figures: BTreeMap<&'static str, u64>,
+    /// The failures after which the run can go on.
+    pub failures: Vec<String>,
+    /// What the step waits for, for the message after a timeout.
+    pub awaited: &'static str,
+}
+
+impl<'a> Script<'a> {
+    pub fn new(fleet: &'a mut Fleet, leader: u32) -> Script<'a> {
+        Script { fleet, leader, figures: BTreeMap::new(), failures: Vec::new(), awaited: "the step has ended" }
+    }
+
+    /// Runs `step`, and returns the number of hollow stores once all are confirmed.
+    pub async fn run(&mut self, step: Step) -> anyhow::Result<usize> {
+        let has_meta_nodes = self.fleet.has_meta_nodes;
+        match step {
+            Step::Found => self.found().await?,
+            Step::Idle => sleep(Duration::from_secs(self.fleet.args.idle_seconds.into())).await,
+            Step::Keyspaces => self.create_keyspaces().await,
+            Step::Join => self.join().await?,
+            Step::Rebalance => self.await_rest().await?,
+            Step::KillNode => self.kill_node().await?,
+            Step::KillZone => self.kill_zone().await?,
+            Step::RestartZone => self.restart_zone().await?,
+            Step::Snapshot => {
+                let outcome = self.snapshot().await;
+                self.failures.extend(outcome.err().map(|error| format!("{error:#}")));
+            }
+            Step::Status => self.survey("status", if has_meta_nodes { &[0] } else { &[0, 1] }).await?,
+            // The doctor rightly warns that the real nodes share a machine.
+            Step::Doctor => self.survey("doctor", &[0, 1]).await?,
+            Step::CanStop if has_meta_nodes => self.survey("node can-stop --rack zone1", &[0]).await?,
+            Step::CanStop => self.survey("node can-stop hollow4", &[0]).await?,
+            Step::KillLeader => self.fleet.real.kill(self.leader),
+        }
+        self.await_confirmation().await
+    }
+
+    async fn found(&mut self) -> anyhow::Result<()> {
+        let shards = self.fleet.found().await?;
+        self.figures.insert("shards", shards as u64);
+        self.figures.insert("data_tib", self.fleet.data_bytes() >> 40);
+        self.await_confirmation().await?;
+        let status = status_json(self.fleet, 1).await?;
+        std::fs::write(self.fleet.real.dir().join(STATUS_FILE), status)?;
+        self.await_rest().await
+    }
+
+    async fn create_keyspaces(&mut self) {
+        let commands = Vec::from_iter((0..CONCURRENT_COMMANDS).map(|number| format!("keyspace create fleet{number}")));
+        let outcomes = join_all(commands.iter().map(|command| self.kvctl(command, &[0]))).await;
+        self.figures.insert("succeeded", outcomes.iter().flatten().count() as u64);
+        self.failures.extend(outcomes.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")));
+    }
+
+    async fn join(&mut self) -> anyhow::Result<()> {
+        self.fleet.start_groups(|group| group.part == Part::Joiner)?;
+        self.await_confirmation().await?;
+        let progress = self.fleet.progress()?;
+        let epochs = BTreeSet::from_iter(progress.iter().flat_map(|group| &group.join_epochs));
+        self.figures.insert("joins", self.fleet.args.joins().into());
+        self.figures.insert("epochs_with_joins", epochs.len() as u64);
+        let unknown = progress.iter().find_map(|group| group.unknown_join.as_ref());
+        self.failures.extend(unknown.map(|cause| format!("a join has had an unknown outcome: {cause}")));
+        Ok(())
+    }
+
+    async fn kill_node(&mut self) -> anyhow::Result<()> {
+        self.fleet.groups.iter_mut().filter(|group| group.part == Part::Victim).for_each(|group| group.process = None);
+        self.set_replace_after(REPLACE_AFTER_MS).await?;
+        self.await_all("the map lists the node as dead", |group| group.dead_nodes > 0).await?;
+        self.set_replace_after(ClusterSettings::default().replace_after_ms).await?;
+        self.await_all("the dead node has no replicas", |group| group.dead_replicas == 0).await?;
+        self.await_rest().await
+    }
+
+    async fn kill_zone(&mut self) -> anyhow::Result<()> {
+        let follower = if self.leader == 3 { 2 } else { 3 };
+        let zone = zone_name(follower);
+        self.fleet.real.kill(follower);
+        self.fleet.groups.iter_mut().filter(|group| group.zone == zone).for_each(|group| group.process = None);
+        let killed = self.fleet.killed_nodes();
+        self.figures.insert("nodes_down", killed as u64);
+        self.await_all("gossip calls the zone down", |group| group.fewest_down >= killed).await?;
+        self.await_plan("the meta leader calls the zone down", |plan| plan.down.len() >= killed).await?;
+        self.survey("status", &[1]).await
+    }
+
+    async fn restart_zone(&mut self) -> anyhow::Result<()> {
+        let is_victim_dead = self.fleet.progress()?.iter().any(|group| group.dead_nodes > 0);
+        self.fleet.start_meta_nodes()?;
+        self.fleet.start_groups(|group| group.spec.boot > 0 && !(group.part == Part::Victim && is_victim_dead))?;
+        self.await_confirmation().await?;
+        let killed = self.fleet.killed_nodes();
+        self.await_all("gossip calls the zone alive", |group| group.most_down <= killed).await?;
+        self.await_rest().await?;
+        if self.fleet.has_meta_nodes {
+            self.awaited = "the cluster is healthy";
+            let builder = Admin::builder().seeds(self.fleet.seeds()).credential(self.fleet.credential.clone());
+            builder.connect().await?.wait_until_healthy(PATIENCE).await?;
+        }
+        Ok(())
+    }
+
+    async fn snapshot(&mut self) -> anyhow::Result<()> {
+        let builder = ringkv::Client::builder().seeds(self.fleet.seeds());
+        let client = builder.credential(self.fleet.credential.clone()).connect().await?;
+        let snapshot = client.snapshot().timeout(PATIENCE).await;
+        let progress = self.fresh_progress().await?;
+        let rounds = BTreeSet::from_iter(progress.iter().flat_map(|group| &group.pins));
+        self.figures.insert("rounds", rounds.len() as u64);
+        self.figures.insert("longest_hold_ms", progress.iter().map(|group| group.longest_hold_ms).max().unwrap_or(0));
+        Ok(snapshot?.release().await?)
+    }
+
+    /// Runs a command of kvctl that asks the stores, and counts the bytes of their replies.
+    async fn survey(&mut self, command: &str, codes: &[i32]) -> anyhow::Result<()> {
+        self.awaited = "kvctl has ended";
+        let sent = |progress: Vec<Progress>| progress.iter().map(|group| group.status_bytes).sum::<u64>();
+        let before = sent(self.fresh_progress().await?);
+        let outcome = self.kvctl(command, codes).await;
+        self.failures.extend(outcome.err().map(|error| format!("{error:#}")));
+        let bytes = sent(self.fresh_progress().await?) - before;
+        self.figures.insert("status_bytes_per_store", bytes / self.fleet.running_stores() as u64);
+        Ok(())
+    }
+
+    /// Runs kvctl and saves its output. Fails unless it exits with one of the `codes`.
+    async fn kvctl(&self, command: &str, codes: &[i32]) -> anyhow::Result<()> {
+        let mut kvctl = tokio::process::Command::new(self.fleet.args.program("kvctl")?);
+        // The environment may name another cluster.
+        kvctl.env_clear().args(self.fleet.kvctl_flags()).args(command.split(' ')).kill_on_drop(true);
+        let output = kvctl.output().await.context("cannot run kvctl")?;
+        let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+        let name = format!("kvctl-{}-{}-down.log", command.replace(' ', "-"), self.fleet.killed_nodes());
+        std::fs::write(self.fleet.real.dir().join(&name), &text)?;
+        let is_expected = output.status.code().is_some_and(|code| codes.contains(&code));
+        let first_line = text.lines().next().unwrap_or_default();
+        ensure!(is_expected, "`kvctl {command}` has ended with {}: {first_line} (see {name})", output.status);
+        Ok(())
+    }
+
+    async fn call(&self, command: Command) -> Result<AdminReply, AdminError> {
+        admin::call(&self.fleet.dialer(), &self.fleet.seeds(), rand::random(), command, Builder::COMMAND_TIMEOUT).await
+    }
+
+    async fn set_replace_after(&self, ms: u64) -> anyhow::Result<()> {
+        let change = SettingsChange { replace_after_ms: Some(ms), ..SettingsChange::default() };
+        self.call(Command::Configure(change)).await.map(drop).context("cannot change the replacement delay")
+    }
+
+    /// Returns a progress that each group has written after this call began.
+    async fn fresh_progress(&mut self) -> anyhow::Result<Vec<Progress>> {
+        let old = self.fleet.progress()?;
+        self.poll(|new| new.iter().zip(&old).all(|(new, old)| new.sequence > old.sequence + 1)).await
+    }
+
+    async fn poll(&mut self, is_done: impl Fn(&[Progress]) -> bool) -> anyhow::Result<Vec<Progress>> {
+        loop {
+            let progress = self.fleet.progress()?;
+            if is_done(&progress) {
+                return Ok(progress);
+            }
+            sleep(PROGRESS_INTERVAL).await;
+        }
+    }
+
+    async fn await_all(&mut self, what: &'static str, is_done: impl Fn(&Progress) -> bool) -> anyhow::Result<()> {
+        self.awaited = what;
+        self.poll(|progress| progress.iter().all(&is_done)).await.map(drop)
+    }
+
+    async fn await_confirmation(&mut self) -> anyhow::Result<usize> {
+        self.awaited = "one meta leader has confirmed the reports of all stores";
+        let stores = self.fleet.running_stores();
+        let nodes = Vec::from_iter(self.fleet.real.running().map(|node| node.number));
+        self.poll(|progress| nodes.iter().any(|&node| confirmed_by(progress, node) == stores)).await.map(|_| stores)
+    }
+
+    /// Asks for plans while no data shard is moving, until one satisfies `is_done`.
+    async fn await_plan(&mut self, what: &'static str, is_done: impl Fn(&PlanReport) -> bool) -> anyhow::Result<()> {
+        loop {
+            self.await_all("all shards have settled", |group| group.unsettled_shards == 0).await?;
+            self.awaited = what;
+            match self.call(Command::Plan(Vec::new())).await.context("cannot get a plan")? {
+                AdminReply::Plan(plan) if is_done(&plan) => return Ok(()),
+                _ => sleep(PLAN_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn await_rest(&mut self) -> anyhow::Result<()> {
+        let has_meta_nodes = self.fleet.has_meta_nodes;
+        let is_at_rest = |plan: &PlanReport| {
+            plan.is_at_rest() || (!has_meta_nodes && plan.moves().all(|step| step.shard == ShardId::META))
+        };
+        self.await_plan("no move is left", is_at_rest).await
+    }
+}

@@ -1,0 +1,63 @@
+//! The size and the placement of the meta group.
+//!
+//! A meta-only node has weight 0, so it gets no data. For the meta group it outweighs every other node. The ordinary
+//! rules then spread the group over the racks, move it off a dead meta-only node, and move it back to a new one.
+
+use crate::planner::{self, Cluster, Obstacle, Plan};
+use ringkv_wire::ids::ShardId;
+use ringkv_wire::limits::STORES_MAX;
+use ringkv_wire::protocol::Feature;
+use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeInfo, NodeProfile, NodeState};
+
+/// Returns the number of voters: 5 once five nodes can host them, unless 3 or 4 nodes are meta-only, and otherwise 3.
+pub fn voters(nodes: &[NodeInfo]) -> u8 {
+    let is_member = |node: &&NodeInfo| matches!(node.state, NodeState::Active | NodeState::Dead);
+    let meta_nodes = nodes.iter().filter(is_member).filter(|node| node.meta_only).count();
+    let hosts = nodes.iter().filter(|node| node.state == NodeState::Active && weight(node) > 0).count();
+    if hosts < 5 || (3..5).contains(&meta_nodes) { 3 } else { 5 }
+}
+
+/// Returns the weight of each store of `node` for the meta group, in a cluster with meta-only nodes.
+fn weight(node: &NodeInfo) -> u16 {
+    if node.meta_only { STORES_MAX + 1 } else { node.weight.min(1) }
+}
+
+/// Returns `profile` as a map of `version` can list it. The node goes on reporting a flag that is left out.
+pub fn listable(profile: NodeProfile, version: u16) -> NodeProfile {
+    NodeProfile { meta_only: profile.meta_only && version >= Feature::MetaNodes.version(), ..profile }
+}
+
+/// Places the meta group of a cluster's first `map` on its meta-only nodes, if it has any.
+pub fn place_first(map: &mut ClusterMap) {
+    let has_feature = map.has_feature(Feature::MetaNodes);
+    map.nodes.iter_mut().for_each(|node| node.meta_only &= has_feature);
+    if !map.nodes.iter().any(|node| node.meta_only) {
+        return;
+    }
+    let nodes = Vec::from_iter(map.nodes.iter().map(|node| NodeInfo { weight: weight(node), ..node.clone() }));
+    let placed = map.pool(META_POOL).and_then(|pool| pool.place(&nodes, map.epoch).pop());
+    if let Some((at, shard)) = map.shard_index(ShardId::META).zip(placed) {
+        map.shards[at] = shard;
+    }
+}
+
+/// Plans the moves of `cluster`, which describes `map`. With meta-only nodes, the meta group is planned apart.
+pub fn plan_all(map: &ClusterMap, mut cluster: Cluster) -> Plan {
+    if !map.nodes.iter().any(|node| node.meta_only) {
+        return planner::plan(&cluster);
+    }
+    let meta_pools = Vec::from_iter(cluster.pools.extract_if(.., |pool| pool.meta));
+    let mut plan = planner::plan(&cluster);
+    if plan.obstacles.iter().any(|obstacle| matches!(obstacle, Obstacle::TooManyDown { .. })) {
+        return plan;
+    }
+    cluster.pools = meta_pools;
+    for node in &mut cluster.nodes {
+        node.weight = map.node(node.id).map_or(0, weight);
+    }
+    let of_meta = planner::plan(&cluster);
+    plan.moves = [of_meta.moves, plan.moves].concat();
+    plan.batch = [of_meta.batch, plan.batch].concat();
+    plan.obstacles.extend(of_meta.obstacles);
+    plan
+}

@@ -1,0 +1,68 @@
+//! Meta-only nodes.
+
+use crate::meta::model::{Model, REPLACE_AFTER_S, profile};
+use ringkv_core::meta;
+use ringkv_wire::ids::{ClusterId, NodeId, ShardId};
+use ringkv_wire::limits::VERSION_MIN;
+use ringkv_wire::msg::admin::{Command, InitOptions};
+use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
+use std::collections::BTreeSet;
+
+fn meta_node(number: u32) -> NodeProfile {
+    NodeProfile { meta_only: true, weight: 0, ..profile(number, 1) }
+}
+
+fn voters(map: &ClusterMap) -> BTreeSet<u32> {
+    map.shard(ShardId::META).expect("the map has a meta group").stores().map(|store| store.node.0).collect()
+}
+
+/// Founds a cluster of the data nodes 1 to 6, which support up to `version`, and of `meta_nodes` further nodes.
+fn found(meta_nodes: u32, version: u16) -> ClusterMap {
+    let data = (1..=6).map(|number| NodeProfile { versions: (VERSION_MIN, version), ..profile(number, 8) });
+    let nodes = Vec::from_iter(data.chain((7..7 + meta_nodes).map(meta_node)));
+    meta::found(ClusterId([7; 16]), &nodes, &InitOptions::default()).expect("valid options")
+}
+
+#[test]
+fn founders_that_are_meta_only_host_the_meta_group_and_no_data() {
+    for count in [3, 5] {
+        let map = found(count, 12);
+        assert_eq!(voters(&map), BTreeSet::from_iter(7..7 + count));
+        assert!(voters(&map).into_iter().all(|node| map.replica_count(NodeId(node)) == 1));
+    }
+}
+
+#[test]
+fn meta_group_moves_to_meta_only_nodes_and_outlives_one_of_them() {
+    let mut model = Model::new(6, 2, 16);
+    model.run(5);
+    (7..=9).for_each(|number| model.apply(Command::Join(meta_node(number))));
+    model.run(40);
+    assert_eq!(voters(&model.map), [7, 8, 9].into());
+    model.assert_at_rest();
+
+    model.kill(8);
+    model.run(REPLACE_AFTER_S + 20);
+    assert_eq!(voters(&model.map).len(), 3);
+    model.assert_at_rest();
+
+    model.revive(8);
+    model.run(20);
+    assert_eq!(voters(&model.map), [7, 8, 9].into());
+    assert!((7..=9).all(|node| model.map.replica_count(NodeId(node)) == 1));
+}
+
+#[test]
+fn older_nodes_and_clients_never_see_the_flag() {
+    let flagged = |map: &ClusterMap| map.nodes.iter().filter(|node| node.meta_only).count();
+    assert_eq!(flagged(&found(3, 11)), 0);
+
+    let map = found(3, 12);
+    let mut encoded = Vec::new();
+    map.encode(&mut encoded);
+    for (version, expected) in [(11, 0), (12, 3)] {
+        let mut copy = Vec::new();
+        map.encode_for_client(&encoded, version, None, &mut copy);
+        assert_eq!(flagged(&ClusterMap::decode(copy.into()).expect("a valid map")), expected);
+    }
+}
