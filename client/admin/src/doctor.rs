@@ -89,6 +89,10 @@ impl Report {
             finding.keep_places(|place| Evidence::node_of(place).is_none_or(|node| nodes.contains(&node)));
         }
         self.findings.all.retain(|finding| !finding.evidence.is_empty());
+        // Nodes that have not answered have passed no check.
+        if self.subjects.is_empty() {
+            self.findings.checked = self.findings.all.iter().map(|finding| finding.check).collect();
+        }
     }
 
     /// Returns the number of machines on which the examined nodes run.

@@ -357,10 +357,14 @@ impl Stop<'_> {
         let shutting_down = self.shutting_down.iter().filter_map(|&id| map.node(id)).map(NodeInfo::label);
         let mut notes: Vec<_> =
             shutting_down.map(|n| format!("{n} is shutting down, and counts as stopped.")).collect();
-        for node in self.stopping.iter().filter_map(|&id| map.node(id)) {
-            if !answers(node, replies) {
-                notes.push(format!("{} does not answer, and may be down already.", node.label()));
-            }
+        let stopping = || self.stopping.iter().filter_map(|&id| map.node(id));
+        let silent = Vec::from_iter(stopping().filter(|node| !answers(node, replies)));
+        match silent.as_slice() {
+            [] => {}
+            [node] => notes.push(format!("{} does not answer, and may be down already.", node.label())),
+            all => notes.push(format!("{} do not answer, and may be down already.", names(all.iter().map(|it| it.id)))),
+        }
+        for node in stopping() {
             let stores = || node.store_ids().filter_map(|store| Some(&replies.get(&store)?.as_ref().ok()?.eventual));
             let hints = stores().map(|store| store.hints).fold(0, u64::saturating_add);
             let unlisted = stores().flat_map(|store| &store.replicas).filter(|replica| !replica.is_listed).count();

@@ -153,7 +153,8 @@ fn run_for(mut owner: Owner, config: Config, runtime: Runtime, open_files: u64) 
 async fn report_descriptor_limit(map: SharedMap, stores: u16, open_files: u64) {
     let needed = |map: &ClusterMap| plan::meta_leader_descriptors(stores, spreading::store_count(map));
     let mut maps = map.subscribe();
-    if maps.wait_for(|map| spreading::is_large(map) && needed(map) > open_files).await.is_ok() {
+    let is_large = |map: &ClusterMap| spreading::is_large(map, spreading::SMALL_STORES_MAX);
+    if maps.wait_for(|map| is_large(map) && needed(map) > open_files).await.is_ok() {
         tracing::warn!(
             "{open_files} file descriptors are too few to lead the meta group, to which every store connects; raise \
              `ulimit -n` to {}",

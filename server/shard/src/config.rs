@@ -70,6 +70,9 @@ pub struct StoreLimits {
     /// Client input processed per event-loop iteration, in which lookups, replies and applying count as bytes too. The
     /// rest is deferred, so that peers and other clients are served in between. Default: 256 KiB.
     pub ingress_bytes: usize,
+    /// The most stores to which the meta leader opens links and sends maps itself. In a larger cluster, the maps
+    /// [spread from node to node](ringkv_core::spreading). Default: 256.
+    pub small_stores_max: usize,
 }
 
 impl StoreLimits {
@@ -113,6 +116,7 @@ impl Default for StoreLimits {
             scrub_bytes_per_s: 4 << 20,
             in_flight_requests: 4096,
             ingress_bytes: 256 << 10,
+            small_stores_max: ringkv_core::spreading::SMALL_STORES_MAX,
         }
     }
 }

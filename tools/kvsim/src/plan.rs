@@ -207,6 +207,7 @@ impl Plan {
             drift_ppm: *rng.pick(&[0, 100, 10_000]),
         };
         plan.choose_membership(options);
+        plan.choose_spreading();
         if options.eventual && !options.static_map {
             plan.choose_eventual(options);
         }
@@ -220,6 +221,15 @@ impl Plan {
             plan.lan.delay_ns = WAN_DELAY_NS.into_inner();
         }
         plan
+    }
+
+    /// Gives 1 seed in 8 the protocols of a large cluster, and another one as soon as its cluster grows.
+    fn choose_spreading(&mut self) {
+        match self.seed % 8 {
+            6 => self.limits.small_stores_max = 0,
+            7 => self.limits.small_stores_max = self.nodes * self.stores,
+            _ => {}
+        }
     }
 
     fn choose_membership(&mut self, options: &Options) {

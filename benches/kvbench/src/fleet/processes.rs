@@ -29,7 +29,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Part {
     Founder,
-    /// The founder that is killed alone, and never returns.
+    /// The founder that is killed alone, and never returns. It is the last one, and the seed of the real nodes.
     Victim,
     Joiner,
 }
@@ -71,7 +71,7 @@ impl Fleet {
         real.options.ignores_terminal = true;
         real.set_config("[store]\ndisk_reserve_mib = 256\n")?;
         real.set_flag("--memory", "2GiB");
-        real.set_flag("--seeds", ports[0].address().to_string());
+        real.set_flag("--seeds", ports[usize::from(args.nodes) - 1].address().to_string());
         if args.tls {
             real.set_flag("--tls-dir", dir.join(TLS_DIR));
         }
@@ -82,7 +82,7 @@ impl Fleet {
         DATA_BYTES_PER_STORE * u64::from(self.args.nodes) * u64::from(self.args.stores)
     }
 
-    /// Starts the real nodes and the hollow founders. Returns the number of shards.
+    /// Starts the real nodes and their seed, which has the first map. Returns the number of shards.
     pub async fn found(&mut self) -> anyhow::Result<usize> {
         let hollow = (0..self.ports.len()).map(|at| self.profile(at)).collect::<anyhow::Result<Vec<_>>>()?;
         let (founders, joiners) = hollow.split_at(self.args.nodes.into());
@@ -93,7 +93,7 @@ impl Fleet {
 
         self.start_meta_nodes()?;
         let tls = self.args.tls.then(|| Tls::load(&self.real.dir().join(TLS_DIR))).transpose()?;
-        let joins = founding::await_meta_nodes(self.ports[0].address(), tls.as_ref());
+        let joins = founding::await_meta_nodes(self.ports[staying.len()].address(), tls.as_ref());
         let real = tokio::time::timeout(START_TIMEOUT, joins).await;
         self.real.check_running()?;
         let real = real.context("the real nodes have not asked to join")??;
@@ -102,7 +102,7 @@ impl Fleet {
         let mut message = Vec::new();
         MetaMessage::Map(map.into()).encode(&mut message);
         fs::write(self.real.dir().join(MAP_FILE), message)?;
-        self.start_groups(|group| group.part != Part::Joiner)?;
+        self.start_groups(|group| group.part == Part::Victim)?;
         Ok(shards)
     }
 

@@ -12,9 +12,9 @@ use ringkv_testbed::Node;
 use ringkv_wire::ids::{ClusterId, ShardId, StoreId};
 use ringkv_wire::store_status::{Role, StoreStatus};
 use serde::Serialize;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::hollow::Progress;
+use super::hollow::{PROGRESS_INTERVAL, Progress};
 use super::processes::Fleet;
 use super::report::{Report, Row};
 
@@ -129,7 +129,13 @@ pub async fn run(fleet: &mut Fleet, report: &mut Report) {
         let outcome = outcome.unwrap_or_else(|_| Err(anyhow!("waited {limit_s} s until {awaited}")));
 
         let mut row = Row { step, seconds: start.elapsed().as_secs_f64(), figures, ..Row::default() };
-        let after = Sample::take(fleet).await;
+        let mut after = Sample::take(fleet).await;
+        // The founding may end during the transfer to the preferred leader.
+        let may_transfer = step == Step::Found && outcome.is_ok();
+        while may_transfer && after.leader().is_none() && start.elapsed().as_secs() < limit_s {
+            sleep(PROGRESS_INTERVAL).await;
+            after = Sample::take(fleet).await;
+        }
         let measured = measure(fleet, &before, &after, &mut row);
         // The founders start at different times, and then hand the group to its preferred leader.
         if step != Step::Found && row.elections > 1 {

@@ -26,7 +26,7 @@ pub fn racks(map: &ClusterMap) -> BTreeMap<&str, Vec<&NodeInfo>> {
 }
 
 /// Names the first few `stores`. In a large cluster, a whole rack or node stands for its stores, as in
-/// `rack a (85 nodes) n2 n5/3`.
+/// `rack a (85 nodes) n2 n5/3`. Over 16 nodes of one rack are only counted, as in `rack a (84 of 85 nodes)`.
 pub fn places(map: &ClusterMap, stores: &BTreeSet<StoreId>) -> String {
     if !is_large(map) {
         return names(stores);
@@ -36,8 +36,11 @@ pub fn places(map: &ClusterMap, stores: &BTreeSet<StoreId>) -> String {
     let mut unnamed = whole.clone();
     let mut places = Vec::new();
     for (rack, nodes) in racks(map) {
-        if !rack.is_empty() && nodes.iter().all(|node| whole.contains(&node.id)) {
-            places.push(format!("rack {rack} ({})", count(nodes.len(), "node")));
+        let included = nodes.iter().filter(|node| whole.contains(&node.id)).count();
+        let is_whole = included == nodes.len();
+        if !rack.is_empty() && (is_whole || included > SMALL_NODES_MAX) {
+            let part = if is_whole { String::new() } else { format!("{included} of ") };
+            places.push(format!("rack {rack} ({part}{})", count(nodes.len(), "node")));
             nodes.iter().for_each(|node| _ = unnamed.remove(&node.id));
         }
     }

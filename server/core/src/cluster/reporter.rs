@@ -4,7 +4,6 @@
 //! not confirmed tries other stores. A new leader also announces itself.
 
 use crate::meta::report_interval_ns;
-use crate::spreading::is_large;
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, ShardState};
 use std::collections::BTreeMap;
@@ -77,7 +76,9 @@ impl Reporter {
     }
 
     /// Returns the stores to which the caller sends a report now. Call it after each input too.
-    pub fn tick(&mut self, now_ns: u64, map: &ClusterMap, random: impl Fn() -> u64) -> Vec<StoreId> {
+    ///
+    /// `is_large` tells whether `map` is that of a [large cluster](crate::spreading::is_large).
+    pub fn tick(&mut self, now_ns: u64, map: &ClusterMap, is_large: bool, random: impl Fn() -> u64) -> Vec<StoreId> {
         let is_due = now_ns >= self.next_report_ns;
         if !std::mem::take(&mut self.has_news) && !is_due {
             return Vec::new();
@@ -88,16 +89,16 @@ impl Reporter {
             self.next_report_ns = now_ns + RETRY_NS;
             self.misses += 1;
         }
-        let candidate = if is_searching && is_due { self.next_candidate(map, random) } else { None };
+        let candidate = if is_searching && is_due { self.next_candidate(map, is_large, random) } else { None };
         self.leader.into_iter().chain(candidate.filter(|&candidate| Some(candidate) != self.leader)).collect()
     }
 
     /// Returns a store that may be the meta leader or know it. The map may be so old that all of its meta replicas are
     /// gone, so every second candidate is a random node.
-    fn next_candidate(&mut self, map: &ClusterMap, random: impl Fn() -> u64) -> Option<StoreId> {
+    fn next_candidate(&mut self, map: &ClusterMap, is_large: bool, random: impl Fn() -> u64) -> Option<StoreId> {
         let meta = map.shard(ShardId::META)?;
         // Each candidate costs a connection, and in a large cluster a new leader tells only the meta replicas.
-        if self.has_leader() && is_large(map) {
+        if self.has_leader() && is_large {
             let is_other = |store: &StoreId| Some(*store) != self.leader;
             let others = Vec::from_iter(meta.stores().filter(is_other));
             let in_turn = others.get(self.misses % others.len().max(1)).copied();

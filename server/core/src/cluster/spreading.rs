@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 /// The number of peers to which a node offers a new map.
 pub const OFFERS: usize = 3;
 /// The most stores for which a connection in each direction, and a map for each store, cost little.
-const SMALL_STORES_MAX: usize = 256;
+pub const SMALL_STORES_MAX: usize = 256;
 /// The time in which the stores of a node are expected to take a map from one of them, ns.
 const SHARING_NS: u64 = 5_000_000_000;
 /// The time for which a store awaits a map before it asks another store, ns.
@@ -25,9 +25,9 @@ pub fn store_count(map: &ClusterMap) -> usize {
     map.nodes.iter().map(|node| usize::from(node.stores)).sum()
 }
 
-/// Returns whether the cluster has more than 256 stores.
-pub fn is_large(map: &ClusterMap) -> bool {
-    store_count(map) > SMALL_STORES_MAX
+/// Returns whether the cluster has more than `small_stores_max` stores, which is usually [`SMALL_STORES_MAX`].
+pub fn is_large(map: &ClusterMap, small_stores_max: usize) -> bool {
+    store_count(map) > small_stores_max
 }
 
 /// Returns the jittered backoff after `failures` earlier ones, for a link of a large cluster between stores without a
@@ -48,9 +48,9 @@ pub struct Spreading {
 
 impl Spreading {
     /// Starts with a `map` that a store of the node `own` has just saved.
-    pub fn new(map: &ClusterMap, own: NodeId, now_ns: u64) -> Spreading {
+    pub fn new(map: &ClusterMap, small_stores_max: usize, own: NodeId, now_ns: u64) -> Spreading {
         let supplied_until_ns = BTreeMap::from([(own, now_ns + SHARING_NS)]);
-        Spreading { is_large: is_large(map), supplied_until_ns, next_request_ns: 0 }
+        Spreading { is_large: is_large(map, small_stores_max), supplied_until_ns, next_request_ns: 0 }
     }
 
     /// Returns whether the map [is large](is_large).
@@ -118,7 +118,7 @@ mod tests {
         reporter.on_leader_hint(0, &map, dead, Some(dead));
         let mut asked = Vec::new();
         for _ in 0..3 {
-            asked.extend(reporter.tick(reporter.next_report_ns(), &map, || 5));
+            asked.extend(reporter.tick(reporter.next_report_ns(), &map, true, || 5));
             reporter.on_leader_hint(0, &map, replicas[1], Some(dead));
         }
         assert_eq!(asked, [dead, dead, replicas[1], dead, replicas[2]]);
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn node_gets_a_second_copy_only_if_a_store_stays_behind() {
         for (nodes, is_small) in [(8, true), (9, false), (32, false)] {
-            let mut spreading = Spreading::new(&map_of(nodes), NodeId(1), 0);
+            let mut spreading = Spreading::new(&map_of(nodes), SMALL_STORES_MAX, NodeId(1), 0);
             spreading.on_sent(NodeId(2), 0);
             spreading.on_current(NodeId(3), 0);
             spreading.on_current(NodeId(3), SHARING_NS - 1);

@@ -83,11 +83,17 @@ impl Net {
 
     /// Follows a new map, in which `peers` share a shard with this store. Closes the connections of removed nodes,
     /// whose next handshake then tells them that they were removed.
-    pub(super) fn set_map(&mut self, host: &SharedHost, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
+    pub(super) fn set_map(
+        &mut self,
+        host: &SharedHost,
+        map: Arc<ClusterMap>,
+        peers: BTreeSet<StoreId>,
+        is_large: bool,
+    ) {
         self.conns.close_peers(host, |peer| map.is_expelled(peer.node));
         host.set_cluster_stores(store_count(&map));
         self.map_message = MapMessage::new(map.clone());
-        self.links.set_map(host, map, peers);
+        self.links.set_map(host, map, peers, is_large);
     }
 
     /// Returns the encoded map with its secrets, which follows the first byte of its meta message.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use ringkv_core::lineage::{Lineage, Local, Record, Verdict};
 use ringkv_core::reporter::Reporter;
 use ringkv_core::space::Watermark;
-use ringkv_core::spreading::Spreading;
+use ringkv_core::spreading::{SMALL_STORES_MAX, Spreading};
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::greeting::Greeting;
 use ringkv_wire::msg::meta::{MetaMessage, SpaceReport, StoreReport};
@@ -100,7 +100,7 @@ impl Store {
                 if shard.state == ShardState::Moving { self.node.shared.shard_bytes(&map, shard.id) } else { 0 };
             state.copied_ns.insert(key, earlier.get(&key).copied().unwrap_or(now_ns + bytes / MOVE_BYTES_PER_NS));
         }
-        state.spreading = Spreading::new(&map, self.id.node, now_ns);
+        state.spreading = Spreading::new(&map, SMALL_STORES_MAX, self.id.node, now_ns);
         state.map = map;
         state.take_map_ns = None;
         state.reporter.report_now();
@@ -126,7 +126,8 @@ impl Store {
         }
         self.settle(now_ns);
         let map = self.map();
-        let receivers = self.state.borrow_mut().reporter.tick(now_ns, &map, rand::random::<u64>);
+        let is_large = self.state.borrow().spreading.is_large();
+        let receivers = self.state.borrow_mut().reporter.tick(now_ns, &map, is_large, rand::random::<u64>);
         for to in receivers {
             self.send(to, &MetaMessage::Report(self.report(&map)));
         }

@@ -13,6 +13,7 @@ use ringkv_wire::ring::topology::ClusterSettings;
 use tokio::time::sleep;
 
 use super::{Step, confirmed_by, status_json};
+use crate::fleet::founding::META_NODES;
 use crate::fleet::hollow::{PROGRESS_INTERVAL, Progress, STATUS_FILE};
 use crate::fleet::processes::{Fleet, Part, zone_name};
 
@@ -72,10 +73,24 @@ impl<'a> Script<'a> {
         let shards = self.fleet.found().await?;
         self.figures.insert("shards", shards as u64);
         self.figures.insert("data_tib", self.fleet.data_bytes() >> 40);
+        // Thousands of stores that redial nodes without a map would leave the seed no CPU time to deliver it.
+        self.await_meta_nodes().await?;
+        self.fleet.start_groups(|group| group.part == Part::Founder)?;
         self.await_confirmation().await?;
         let status = status_json(self.fleet, 1).await?;
         std::fs::write(self.fleet.real.dir().join(STATUS_FILE), status)?;
         self.await_rest().await
+    }
+
+    async fn await_meta_nodes(&mut self) -> anyhow::Result<()> {
+        self.awaited = "the real nodes have the first map";
+        for number in 1..=u32::from(META_NODES) {
+            while status_json(self.fleet, number).await.is_err() {
+                self.fleet.progress()?;
+                sleep(PROGRESS_INTERVAL).await;
+            }
+        }
+        Ok(())
     }
 
     async fn create_keyspaces(&mut self) {

@@ -17,6 +17,13 @@ fn whole_racks_and_nodes_stand_for_their_stores() {
 }
 
 #[test]
+fn most_of_a_rack_is_counted_and_does_not_hide_another_node() {
+    let map = Scene::with_racks(60, 2, 3, 8).map;
+    let is_chosen = |it: &StoreId| (it.node.0 % 3 == 1 && it.node.0 != 1) || it.node.0 == 59;
+    assert_eq!(places(&map, &map.stores().filter(is_chosen).collect()), "rack z1 (19 of 20 nodes) n59");
+}
+
+#[test]
 fn a_rack_can_stop_unless_it_holds_a_majority() {
     let mut scene = Scene::with_racks(18, 2, 3, 6);
     assert!(["z0", "z1", "z2"].iter().all(|rack| dangers(&scene, rack).is_empty()));

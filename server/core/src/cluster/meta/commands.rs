@@ -58,7 +58,7 @@ pub fn found(cluster: ClusterId, nodes: &[NodeProfile], options: &InitOptions) -
     let nodes: Vec<_> = (1..).zip(nodes).map(|(id, node)| NodeInfo::from_profile(NodeId(id), node.clone())).collect();
     let pool = keyspaces::new_pool(&nodes, DEFAULT_POOL, options.replicas.unwrap_or(REPLICAS_DEFAULT), options.shards)?;
     check_shard_count(&nodes, &[pool]).or_else(refuse)?;
-    let meta = PoolInfo { id: META_POOL, replicas: meta_group::voters(&nodes), shard_bits: 0, eventual: None };
+    let meta = PoolInfo { id: META_POOL, replicas: meta_group::voters(&nodes, 0), shard_bits: 0, eventual: None };
     let id = KeyspaceId(1);
     let name = DEFAULT_KEYSPACE.into();
     let keyspace =

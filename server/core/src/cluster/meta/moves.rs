@@ -59,7 +59,7 @@ pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<
 /// Sizes the meta group for the current nodes, and plans the moves.
 fn plan(map: &mut ClusterMap, health: &Health, reports: &Reports, splits: &Splits<'_>) -> planner::Plan {
     if let Some(meta) = map.pools.first_mut().filter(|pool| pool.id == META_POOL) {
-        meta.replicas = meta_group::voters(&map.nodes);
+        meta.replicas = meta_group::voters(&map.nodes, meta.replicas);
     }
     let mut cluster = planner_input(map, health, reports.sizes());
     for node in &mut cluster.nodes {

@@ -53,6 +53,42 @@ fn meta_group_moves_to_meta_only_nodes_and_outlives_one_of_them() {
 }
 
 #[test]
+fn dead_meta_only_nodes_do_not_change_the_size_of_the_meta_group() {
+    for count in [3, 5] {
+        let mut model = Model::new(6, 2, 16);
+        model.run(5);
+        let last = 6 + count;
+        (7..=last).for_each(|number| model.apply(Command::Join(meta_node(number))));
+        model.run(40);
+        for dead in [last, last + 1] {
+            model.kill(dead);
+            model.run(REPLACE_AFTER_S + 20);
+            assert_eq!(voters(&model.map).len(), count as usize);
+            model.apply(Command::Join(meta_node(dead + 1)));
+            model.run(40);
+            assert_eq!(voters(&model.map), BTreeSet::from_iter((7..last).chain([dead + 1])));
+        }
+    }
+}
+
+#[test]
+fn data_node_becomes_meta_only_once_another_node_has_taken_its_replicas() {
+    let mut model = Model::new(3, 1, 16);
+    model.profiles.insert(NodeId(3), meta_node(3));
+    model.run(40);
+    assert_eq!(model.map.nodes[2].weight, 0);
+    assert!(model.map.shards.iter().all(|shard| shard.replicas.len() == 3));
+    model.assert_at_rest();
+
+    model.apply(Command::Join(profile(4, 1)));
+    model.run(60);
+    assert!(model.map.nodes[2].meta_only);
+    assert!(voters(&model.map).contains(&3));
+    assert_eq!(model.replicas_on(3), 1);
+    model.assert_at_rest();
+}
+
+#[test]
 fn older_nodes_and_clients_never_see_the_flag() {
     let flagged = |map: &ClusterMap| map.nodes.iter().filter(|node| node.meta_only).count();
     assert_eq!(flagged(&found(3, 11)), 0);

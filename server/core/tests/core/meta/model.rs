@@ -34,6 +34,8 @@ pub struct Model {
     pub undelivered: BTreeSet<NodeId>,
     /// The nodes that lack the space for writes.
     pub full: BTreeSet<NodeId>,
+    /// The profiles with which nodes have restarted.
+    pub profiles: BTreeMap<NodeId, NodeProfile>,
     /// The size of each shard, and the free space of each store, bytes.
     pub sizes: BTreeMap<ShardId, u64>,
     pub free_bytes: Option<u64>,
@@ -76,6 +78,7 @@ impl Model {
             stalled,
             undelivered,
             full: BTreeSet::new(),
+            profiles: BTreeMap::new(),
             sizes: BTreeMap::new(),
             free_bytes: None,
             rewriting: Vec::new(),
@@ -194,7 +197,9 @@ impl Model {
             let report = StoreReport { epoch, reset_token, settled, damaged, has_undelivered, ..Default::default() };
             let sizes = std::mem::take(&mut sizes);
             let rewriting = self.rewriting.clone();
-            let report = StoreReport { sizes, rewriting, free_bytes: self.free_bytes, ..report };
+            let is_unlisted = |profile: &&NodeProfile| map.node(store.node).is_some_and(|it| it.profile() != **profile);
+            let profile = self.profiles.get(&store.node).filter(is_unlisted).cloned();
+            let report = StoreReport { profile, sizes, rewriting, free_bytes: self.free_bytes, ..report };
             let full = self.full.contains(&store.node).then(|| SpaceReport { is_full: true, ..Default::default() });
             self.controller.on_report(self.now, store, StoreReport { space: full.or(report.space), ..report });
         }

@@ -26,7 +26,7 @@ pub(super) struct Maps {
     save_from_ns: u64,
     /// Time of the next comparison with a peer, boot ns.
     next_ping_ns: u64,
-    spreading: Spreading,
+    pub(super) spreading: Spreading,
     /// Whether no other store of the node has saved the current map before this one.
     is_first_of_node: bool,
 }
@@ -140,9 +140,10 @@ impl ClusterHandler<'_> {
         let me = self.env.config.id;
         let shards = self.env.map.shards_on(me).filter(|_| !self.env.is_awaiting_reset());
         let peers = shards.flat_map(ShardInfo::stores).filter(|&store| store != me).collect();
-        self.net.set_map(&self.env.host, self.env.map.clone(), peers);
         let maps = &mut self.cluster.maps;
-        maps.spreading = Spreading::new(&self.env.map, me.node, self.env.timing.iteration_start().boot_ns);
+        let now_ns = self.env.timing.iteration_start().boot_ns;
+        maps.spreading = Spreading::new(&self.env.map, self.env.config.limits.small_stores_max, me.node, now_ns);
+        self.net.set_map(&self.env.host, self.env.map.clone(), peers, maps.spreading.is_large());
         if let Some(context) = &self.env.context {
             maps.is_first_of_node = context.newest_map().is_none_or(|newest| newest.epoch < self.env.map.epoch);
             context.on_map(&self.env.map);

@@ -7,7 +7,8 @@ use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
 impl ClusterHandler<'_> {
     /// Sends a report if one is due. Returns the time of the next one, boot ns.
     pub(super) fn report_tick(&mut self, now: Now) -> u64 {
-        for to in self.cluster.reporter.tick(now.boot_ns, &self.env.map, || self.env.host.random()) {
+        let is_large = self.cluster.maps.spreading.is_large();
+        for to in self.cluster.reporter.tick(now.boot_ns, &self.env.map, is_large, || self.env.host.random()) {
             let report = self.build_report();
             self.send_meta(to, MetaMessage::Report(report));
         }

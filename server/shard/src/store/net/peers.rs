@@ -137,17 +137,23 @@ impl PeerLinks {
             idle_check_ns: 0,
             peers: BTreeSet::new(),
             stalled: BTreeSet::new(),
-            is_large: spreading::is_large(&map),
+            is_large: false,
             map,
             sent_map_bytes: 0,
         }
     }
 
     /// Opens the links to `peers`, and closes those to the stores that `map` does not list.
-    pub(super) fn set_map(&mut self, host: &SharedHost, map: Arc<ClusterMap>, peers: BTreeSet<StoreId>) {
+    pub(super) fn set_map(
+        &mut self,
+        host: &SharedHost,
+        map: Arc<ClusterMap>,
+        peers: BTreeSet<StoreId>,
+        is_large: bool,
+    ) {
         self.close_where(host, |peer, _| map.address(peer).is_none() || map.is_expelled(peer.node));
         self.unsettled = self.by_peer.keys().copied().collect();
-        self.is_large = spreading::is_large(&map);
+        self.is_large = is_large;
         self.map = map;
         for (&peer, link) in peers.iter().flat_map(|peer| LINKS.map(|link| (peer, link))) {
             self.get_or_open(peer, link);

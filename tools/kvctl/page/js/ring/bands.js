@@ -25,9 +25,11 @@ export function drawBands(state, shards) {
     for (const band of bandsOf(state, shard)) {
       const style = styleOf(state, index, band);
       add(style, sector(shard, band.inner, band.outer));
-      if (band.outer - band.inner > 13 && width >= NODE_LABEL_MIN) {
+      const label = band.replica?.node ?? '?';
+      const hasRoom = width >= NODE_LABEL_MIN * Math.max(1, label.length / 2);
+      if (band.outer - band.inner > 13 && hasRoom) {
         const transform = alongRing(middle(shard), (band.inner + band.outer) / 2);
-        labels.push(h('text.on-band', { class: style, transform }, band.replica?.node ?? '?'));
+        labels.push(h('text.on-band', { class: style, transform }, label));
       }
     }
     if (shard.health === 'unavailable') {

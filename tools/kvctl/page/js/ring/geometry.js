@@ -45,7 +45,7 @@ function grid(count) {
     for (let row = -reach; row <= reach; row++) {
       for (let column = -reach; column <= reach; column++) {
         const [x, y] = [(column + (row & 1) / 2) * step, row * step * 0.866];
-        if (Math.hypot(x, y) + step / 2 < RADIUS.inner - 4) circles.push({ x, y, r: step * 0.46 });
+        if (Math.hypot(x, y) + step / 2 < RADIUS.inner - 4) circles.push({ x, y, r: step * 0.46, isPacked: true });
       }
     }
     if (circles.length < count) continue;

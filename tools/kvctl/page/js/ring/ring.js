@@ -111,12 +111,13 @@ function drawNode(state, node, circle, shard, pool) {
     isSelected && 'is-selected',
   ];
   const { r } = circle;
+  const hasCaption = r > 20 && !circle.isPacked;
   const corner = `${at({ x: r * 0.75, y: -r * 0.75 })} scale(${Math.min(1.15, r / 20)}) translate(-8 -8)`;
   const props = { key: node.id, class: style.filter(Boolean).join(' '), transform: at(circle), '--radius': r };
   return h('g.node', { ...props, onclick: () => selectNode(node.id) },
     h('title', `${node.id}: ${word}`), h('circle', { r }), h('text.id', isTiny ? node.id.slice(1) : node.id),
     tone !== 'good' && !isTiny && h('g.icon', { class: tone, transform: corner }, iconPaths(tone)),
-    r > 20 && h('text.caption', { class: tone !== 'good' && tone, y: circle.y < -60 ? -r - 12 : r + 13 },
+    hasCaption && h('text.caption', { class: tone !== 'good' && tone, y: circle.y < -60 ? -r - 12 : r + 13 },
       tone === 'good' ? captionOf(state, node, shard, pool) : word));
 }
 

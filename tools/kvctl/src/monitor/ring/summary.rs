@@ -36,7 +36,9 @@ fn row(ring: &PoolRing, rack: &str, nodes: &[&NodeShare]) -> Vec<String> {
 
 /// Describes the lowest and the highest value of `field`, each with a node that has it.
 fn range(nodes: &[&NodeShare], field: fn(&NodeShare) -> u64) -> Option<String> {
-    let values = || nodes.iter().map(|share| (field(share), share.node));
+    // A meta-only node would always be the lowest.
+    let is_for_data = |share: &NodeShare| share.weight > 0 || share.replicas > 0;
+    let values = || nodes.iter().filter(|share| is_for_data(share)).map(|share| (field(share), share.node));
     let (low, low_node) = values().min()?;
     let (high, high_node) = values().max()?;
     Some(if low == high { low.to_string() } else { format!("{low} (n{low_node}) to {high} (n{high_node})") })

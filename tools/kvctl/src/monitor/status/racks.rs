@@ -35,8 +35,10 @@ pub fn tables(survey: &Survey) -> Vec<String> {
         let sum = of_nodes().fold(Totals::default(), Totals::merge);
         let up = of_nodes().filter(|it| it.answering > 0).count();
         rack_rows.push([vec![rack_cell(rack), format!("{up} of {}", nodes.len())], cells(&sum)].concat());
-        // The row of a rack that is down says all about its nodes.
-        listed.extend(nodes.iter().copied().filter(|&node| lists_all || (up > 0 && !is_sound(node))));
+        // The rack's row stands for its down nodes if they are all of it, or would fill the table.
+        let lists_down = up > 0 && nodes.len() - up <= SMALL_NODES_MAX;
+        let needs_row = |node: &NodeInfo| !is_sound(node) && (lists_down || totals[&node.id].answering > 0);
+        listed.extend(nodes.iter().copied().filter(|&node| lists_all || needs_row(node)));
     }
     listed.sort_by_key(|&node| (is_sound(node), totals[&node.id].answering > 0, node.id));
     let mut tables = vec![short_table(["rack", "nodes up"].into_iter().chain(COLUMNS), rack_rows)];
@@ -62,5 +64,14 @@ mod tests {
         let first_words = Vec::from_iter(text.lines().filter_map(|line| line.split_whitespace().next()));
         assert_eq!(first_words, ["rack", "z1", "z2", "z0", "node", "n58"], "{text}");
         assert!(text.contains("0 of 20") && text.contains("39 of 40"), "{text}");
+    }
+
+    #[test]
+    fn a_rack_with_one_survivor_does_not_hide_a_single_store() {
+        let mut scene = Scene::with_racks(60, 2, 3, 8);
+        scene.replies.retain(|store, _| store.node.0 % 3 != 2 || store.node.0 == 2);
+        scene.kill(StoreId::new(58, 1));
+        let text = tables(&scene.survey()).join("\n");
+        assert!(text.contains("1 of 20") && text.contains("n58") && !text.contains("n11"), "{text}");
     }
 }

@@ -4,15 +4,18 @@
 //! rules then spread the group over the racks, move it off a dead meta-only node, and move it back to a new one.
 
 use crate::planner::{self, Cluster, Obstacle, Plan};
-use ringkv_wire::ids::ShardId;
+use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::limits::STORES_MAX;
 use ringkv_wire::protocol::Feature;
-use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeInfo, NodeProfile, NodeState};
+use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeInfo, NodeProfile, NodeState, ShardInfo};
 
 /// Returns the number of voters: 5 once five nodes can host them, unless 3 or 4 nodes are meta-only, and otherwise 3.
-pub fn voters(nodes: &[NodeInfo]) -> u8 {
-    let is_member = |node: &&NodeInfo| matches!(node.state, NodeState::Active | NodeState::Dead);
-    let meta_nodes = nodes.iter().filter(is_member).filter(|node| node.meta_only).count();
+///
+/// A dead meta-only node may return or may have a successor, so it neither shrinks the `current` group nor enlarges it.
+pub fn voters(nodes: &[NodeInfo], current: u8) -> u8 {
+    let count = |state| nodes.iter().filter(|node| node.meta_only && node.state == state).count();
+    let active = count(NodeState::Active);
+    let meta_nodes = (active + count(NodeState::Dead)).min(active.max(current.into()));
     let hosts = nodes.iter().filter(|node| node.state == NodeState::Active && weight(node) > 0).count();
     if hosts < 5 || (3..5).contains(&meta_nodes) { 3 } else { 5 }
 }
@@ -25,6 +28,12 @@ fn weight(node: &NodeInfo) -> u16 {
 /// Returns `profile` as a map of `version` can list it. The node goes on reporting a flag that is left out.
 pub fn listable(profile: NodeProfile, version: u16) -> NodeProfile {
     NodeProfile { meta_only: profile.meta_only && version >= Feature::MetaNodes.version(), ..profile }
+}
+
+/// Returns whether `node` has a replica outside the meta group.
+pub fn hosts_data(shards: &[ShardInfo], node: NodeId) -> bool {
+    let data_shards = shards.iter().filter(|shard| shard.id != ShardId::META);
+    data_shards.flat_map(ShardInfo::stores).any(|store| store.node == node)
 }
 
 /// Places the meta group of a cluster's first `map` on its meta-only nodes, if it has any.

@@ -51,6 +51,18 @@ fn crash_of_the_meta_leader_in_a_batch_loses_and_repeats_no_command() {
     }
 }
 
+#[test]
+#[ignore = "run by .ci/slow"]
+fn commands_survive_a_crash_with_the_protocols_of_a_large_cluster() {
+    for crash_ms in [25, 82] {
+        let mut setup = Setup { nodes: 6, stores: 3, ..Setup::default() };
+        setup.limits.small_stores_max = 0;
+        let harness = setup.start();
+        assert_eq!(create_across_a_crash(&harness, Some(crash_ms)), Vec::<String>::new(), "{crash_ms}");
+        harness.verify();
+    }
+}
+
 /// A store forwards requests under IDs of its own, so a retry through another node counts as a new command.
 struct OwnRequestIds(StoreId);
 
