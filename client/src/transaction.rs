@@ -255,7 +255,7 @@ impl<M: Mode> Transaction<M> {
     async fn finish(&self, attempts: &Attempts) -> Result<Run> {
         self.look_up_keyspaces(attempts.options()).await?;
         let run = self.run.lock().unwrap_or_else(PoisonError::into_inner).take().ok_or_else(has_ended)?;
-        if attempts.is_over() { Err(self.outage.get().cloned().unwrap_or_else(Error::overdue)) } else { Ok(run) }
+        if attempts.is_over() { Err(self.outage.get().cloned().unwrap_or_else(|| attempts.overdue())) } else { Ok(run) }
     }
 
     /// Returns the options of a read whose caller has set `own`.

@@ -32,6 +32,7 @@ pub(crate) struct Attempts {
     /// No retry starts with less time than this, because its write would often end with an unknown outcome.
     retry_time_min: Duration,
     failures: u32,
+    has_had_conflict: bool,
 }
 
 impl Attempts {
@@ -45,6 +46,7 @@ impl Attempts {
             is_explicit: options.timeout.is_some() || config.call_timeout_ms_per_mib == 0,
             retry_time_min: Duration::from_millis(config.attempt_timeout_ms).min(limit.left() / 8),
             failures: 0,
+            has_had_conflict: false,
         })
     }
 
@@ -66,6 +68,11 @@ impl Attempts {
         self.limit.left() <= GRACE.min(self.retry_time_min)
     }
 
+    /// Returns the error for a run that has not ended in time. Earlier conflicts are the cause, if there were any.
+    pub fn overdue(&self) -> Error {
+        if self.has_had_conflict { ringkv_session::Error::Contended.into() } else { Error::overdue() }
+    }
+
     /// Returns the time within which a retry must start.
     fn left_to_retry(&self) -> Duration {
         self.limit.left().saturating_sub(self.retry_time_min)
@@ -73,6 +80,7 @@ impl Attempts {
 
     /// Waits for a turn after the conflict of `run`, or else backs off. Returns false if it is too late for a retry.
     pub async fn retry<M: Mode>(&mut self, client: &Client<M>, turn: &mut Turn<'_, M>, run: Footprint) -> Result<bool> {
+        self.has_had_conflict = true;
         let left = self.left_to_retry();
         // Boxing keeps the future of a call without conflicts small.
         let has_turn = !self.left_to_retry().is_zero() && Box::pin(turn.take(run, left)).await;

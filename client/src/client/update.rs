@@ -143,7 +143,7 @@ impl<M: Mode> Client<M> {
             let Some(action) = change(old)? else { break Ok(None) };
             let write = guarded(self.keyspace, [check], Step { key: key.clone(), action, ttl });
             if attempts.is_over() {
-                break Err(Error::overdue());
+                break Err(attempts.overdue());
             }
             let calls = self.mode.calls()?;
             match results::write(calls.submit(attempts.call(calls.config(), turn.mark(write))).await) {

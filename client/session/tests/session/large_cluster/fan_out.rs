@@ -76,6 +76,8 @@ fn snapshot_of_many_shards_takes_one_round_and_is_renewed_less_often() {
         };
         steps += 1;
         w.poll();
+        // The queries of the first step wait for their connections, which the session checks in batches.
+        w.advance_ms(if steps == 1 { 200 } else { 0 });
         while let Some(request) = w.requests.pop_front() {
             answer_pin(w, &request);
         }
