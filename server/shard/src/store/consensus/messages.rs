@@ -54,6 +54,9 @@ impl ReplicationHandler<'_> {
             || replica.apply_queue.is_full()
             || replica.repair.is_discarded
         {
+            // Memtables that cannot be flushed stay full until a snapshot replaces stale tables.
+            let waits_for_space = commit > replica.raft.last_index() && self.wal.lacks_space(self.env);
+            self.shards[slot].replica.repair.has_refused_committed |= waits_for_space;
             return false;
         }
         if self.wal.space.level < Level::Critical && !self.wal.is_disk_full() {

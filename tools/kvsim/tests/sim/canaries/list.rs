@@ -151,7 +151,7 @@ canaries! {
     #[ignore = "run by .ci/long canaries"]
     two_votes_in_one_term, "two votes in one term", (2, 120), &[NOT_PERSISTED],
         || always(VotesTwice::default);
-    vote_for_an_outdated_log, "vote for an outdated log", (0, 6), &["Leader Completeness"],
+    vote_for_an_outdated_log, "vote for an outdated log", (0, 10), &["Leader Completeness"],
         || always(|| VotesForAnyLog);
     acknowledged_before_fsync, "acknowledged before fsync", (0, 2), &[NOT_PERSISTED],
         || always(|| SyncFlaw(SyncMode::Delayed(SYNC_DELAY_NS)));

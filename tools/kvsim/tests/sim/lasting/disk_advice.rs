@@ -23,7 +23,8 @@ fn findings(harness: &Harness, words: &str) -> String {
     let mut report = Report::default();
     report.check_cluster(&harness.survey(), None);
     report.findings.all.retain(|finding| finding.problem.contains(words));
-    format!("{:?}", report.findings.all)
+    let shown = report.findings.all.iter().map(|finding| (&finding.problem, &finding.remedy, &finding.evidence));
+    format!("{:?}", Vec::from_iter(shown))
 }
 
 #[test]
