@@ -84,8 +84,31 @@ impl Survey {
             tokio::time::sleep(CONFIRM_DELAY).await;
             survey.update(admin, whole).await;
         }
+        survey.renew_changed_nodes(admin, whole).await;
         survey.health.mark_stuck(|shard| awaited.contains(&shard));
         survey
+    }
+
+    /// Asks the nodes of a large cluster again that have failed or begun to stop during the survey.
+    ///
+    /// If any store was silent, the other replies are several timeouts old. One request per node finds these changes.
+    async fn renew_changed_nodes(&mut self, admin: &Admin, whole: Whole<'_>) {
+        if !is_large(&self.map) || self.replies.values().all(Result::is_ok) {
+            return;
+        }
+        let answering = self.replies.values().flatten();
+        let probed = BTreeMap::from_iter(answering.clone().map(|status| (status.node, status.store)));
+        let was_stopping = BTreeMap::from_iter(answering.filter_map(|it| Some((it.node, it.is_stopping()?))));
+        let mut probes = admin.short_statuses(&self.map, probed.into_values().collect()).await;
+        probes.retain(|store, reply| match reply {
+            Ok(status) => status.is_stopping() != was_stopping.get(&store.node).copied(),
+            Err(_) => true,
+        });
+        let changed = BTreeSet::from_iter(probes.keys().map(|store| store.node));
+        if !changed.is_empty() {
+            self.replies.retain(|store, reply| reply.is_err() || !changed.contains(&store.node));
+            self.update(admin, whole).await;
+        }
     }
 
     /// Asks the stores until the assessment is confirmed.

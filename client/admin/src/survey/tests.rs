@@ -129,3 +129,28 @@ async fn lasting_problems_are_reported_and_another_store_describes_the_node() {
     assert_eq!(survey.health.problems[&Cause::NoAnswer].stores, [StoreId::new(2, 0)].into());
     assert!(survey.status(StoreId::new(2, 1)).unwrap().host.is_some());
 }
+
+#[tokio::test]
+async fn node_that_fails_during_the_wait_for_a_silent_one_is_reported() {
+    let script: Script = |report, nth| {
+        let is_down = report.node == NodeId(1) || (report.node == NodeId(2) && nth > 1);
+        (!is_down).then_some(report)
+    };
+    let (survey, _) = survey_with(script).await;
+    assert!(survey.health.problems[&Cause::NoAnswer].stores.contains(&StoreId::new(2, 0)));
+    assert!(!survey.can_stop(&[NodeId(1)]).unwrap().is_yes());
+}
+
+#[tokio::test]
+async fn node_stays_described_if_its_describing_store_fails_in_a_repetition() {
+    let script: Script = |mut report, nth| {
+        let is_down = report.store == StoreId::new(2, 0) && nth > 1;
+        if report.store == StoreId::new(2, 0) {
+            report.shards.iter_mut().take(1).for_each(|replica| replica.leader = None);
+        }
+        (!is_down).then_some(report)
+    };
+    let (survey, _) = survey_with(script).await;
+    assert!(survey.status(StoreId::new(2, 0)).is_none());
+    assert!(survey.status(StoreId::new(2, 1)).unwrap().host.is_some());
+}
