@@ -77,7 +77,7 @@ impl Member {
     fn should_have_replicas(&self) -> bool {
         let map = self.map.get();
         let node = self.map.membership().node;
-        let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+        let mut replicas = map.shards.on_node(node).flat_map(|shard| &shard.replicas);
         replicas.any(|replica| replica.store.node == node && replica.role == ReplicaRole::Staying)
     }
 }

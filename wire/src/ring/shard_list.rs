@@ -52,7 +52,7 @@ impl ShardList {
     }
 
     /// Returns the shard of each replica on `node`.
-    pub(super) fn on_node(&self, node: NodeId) -> impl ExactSizeIterator<Item = &ShardInfo> {
+    pub fn on_node(&self, node: NodeId) -> impl ExactSizeIterator<Item = &ShardInfo> {
         self.hosted(node).iter().map(|it| &self.0.shards[it.shard_index as usize])
     }
 

@@ -362,7 +362,9 @@ impl<'a> Planner<'a> {
         let (store, id) = source.map(|source| (source.store, source.id)).unwrap_or_else(|| {
             // A store must delete an unlisted replica before it creates another one of the same shard.
             let is_taken = |store| self.surveyed.get(&shard.id).into_iter().flatten().any(|it| it.store == store);
-            let store = self.loads.iter().min_by_key(|&(&store, &load)| (is_taken(store), load));
+            let is_meta_only = |store: StoreId| self.map.node(store.node).is_some_and(|node| node.meta_only);
+            let is_unfit = |store| shard.id != ShardId::META && is_meta_only(store);
+            let store = self.loads.iter().min_by_key(|&(&store, &load)| (is_taken(store), is_unfit(store), load));
             let store = store.map(|(&store, _)| store).unwrap_or_default();
             self.loads.entry(store).and_modify(|load| *load += 1);
             (store, ReplicaId(self.map.epoch))

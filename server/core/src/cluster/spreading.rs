@@ -4,6 +4,7 @@
 //! epoch to a few peers, and those that lack the map ask for it (rumor mongering, Demers et al., 1987). The reports and
 //! the periodic comparisons of epochs find the nodes that the offers have missed. All times are boot times.
 
+use super::meta::report_interval_ns;
 use ringkv_wire::ids::NodeId;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::collections::BTreeMap;
@@ -16,9 +17,8 @@ pub const SMALL_STORES_MAX: usize = 256;
 const SHARING_NS: u64 = 5_000_000_000;
 /// The time for which a store awaits a map before it asks another store, ns.
 const REQUEST_NS: u64 = 1_000_000_000;
-/// The first and the longest delay of [`reconnect_delay_ns`].
+/// The first delay of [`reconnect_delay_ns`].
 const RECONNECT_MIN_NS: u64 = 20_000_000;
-const RECONNECT_MAX_NS: u64 = 4_000_000_000;
 
 /// Returns the number of stores that `map` lists.
 pub fn store_count(map: &ClusterMap) -> usize {
@@ -31,9 +31,11 @@ pub fn is_large(map: &ClusterMap, small_stores_max: usize) -> bool {
 }
 
 /// Returns the jittered backoff after `failures` earlier ones, for a link of a large cluster between stores without a
-/// common shard. It grows fast, because all stores lose their link to the meta leader at once.
-pub fn reconnect_delay_ns(failures: u32, random: u64) -> u64 {
-    let half_ns = (RECONNECT_MIN_NS << (2 * failures.min(4))).min(RECONNECT_MAX_NS) / 2;
+/// common shard. It grows fast, because all stores lose their link to the meta leader at once. It stays below the
+/// interval of the reports, so that a meta leader which has just restarted takes no store for silent.
+pub fn reconnect_delay_ns(map: &ClusterMap, failures: u32, random: u64) -> u64 {
+    let longest_ns = report_interval_ns(map) / 5 * 4;
+    let half_ns = (RECONNECT_MIN_NS << (2 * failures.min(4))).min(longest_ns) / 2;
     half_ns + random % half_ns
 }
 
@@ -140,7 +142,15 @@ mod tests {
 
     #[test]
     fn dead_meta_leader_is_dialed_at_most_twelve_times_in_fifteen_seconds() {
-        assert!((0..12).map(|failures| reconnect_delay_ns(failures, 0)).sum::<u64>() > 15_000_000_000);
-        assert!(reconnect_delay_ns(u32::MAX, u64::MAX) < RECONNECT_MAX_NS);
+        let map = map_of(256);
+        assert!((0..12).map(|failures| reconnect_delay_ns(&map, failures, 0)).sum::<u64>() > 15_000_000_000);
+    }
+
+    #[test]
+    fn backoff_is_shorter_than_the_interval_of_the_reports() {
+        for map in [9, 32, 64, 256].map(map_of) {
+            let delays = (0..100).map(|n| reconnect_delay_ns(&map, u32::MAX, ringkv_wire::splitmix::mix(n)));
+            assert!(delays.max().unwrap() < report_interval_ns(&map));
+        }
     }
 }

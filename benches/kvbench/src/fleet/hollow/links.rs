@@ -90,7 +90,7 @@ impl Store {
             link.queue.borrow_mut().clear();
             let failures = link.failures.replace(link.failures.get().saturating_add(1));
             let delay_ns = match spreading::is_large(&self.map(), spreading::SMALL_STORES_MAX) {
-                true => spreading::reconnect_delay_ns(failures, rand::random()),
+                true => spreading::reconnect_delay_ns(&self.map(), failures, rand::random()),
                 false => link_health::reconnect_delay_ns(failures, rand::random()),
             };
             sleep(Duration::from_nanos(delay_ns)).await;

@@ -108,7 +108,10 @@ impl<'a> Target<'a> {
     fn urgency(&self, shard: usize) -> Option<Urgency> {
         let entry = &self.shards[shard];
         let is_crowded = |&node: &usize| !self.has_room(node, 0, Watermark::High);
-        match entry.replicas.iter().filter(|replica| self.nodes.host(replica).is_none()).count() {
+        let lost = entry.replicas.iter().filter(|replica| self.nodes.host(replica).is_none()).count();
+        // The controller unlists a lost eventual replica, and a diverged one, before it plans the replacement.
+        let missing = usize::from(self.pool.replicas).saturating_sub(entry.replicas.len());
+        match lost + missing {
             0 => entry.members.iter().any(is_crowded).then_some(Urgency::Crowded),
             1 => Some(Urgency::OneLost),
             _ => Some(Urgency::SeveralLost),

@@ -115,6 +115,18 @@ fn large_drain_hides_no_lost_replica_and_no_full_disk() {
 }
 
 #[test]
+fn large_drain_hides_no_missing_replica() {
+    let mut cluster = large(16, ZONES);
+    third(&mut cluster).for_each(|node| node.state = NodeState::Draining);
+    let last = cluster.pools[0].shards.last_mut().unwrap();
+    last.replicas.retain(|replica| replica.store.node.0 % 3 != 1);
+    assert_eq!(last.replicas.len(), 2);
+    let plan = plan_with_budget(&cluster, 50_000);
+    assert!(plan.is_partial);
+    assert!(plan.batch.iter().any(|step| step.reason == Reason::Missing));
+}
+
+#[test]
 fn fruitless_searches_do_not_hide_a_move() {
     let mut cluster = large(16, UNEQUAL_ZONES);
     let idle = plan_with_budget(&cluster, 100);

@@ -17,7 +17,7 @@ use ringkv_storage::disk::{Disk, remove_dir_all};
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::wal::{Record, ShardState as ShardRecord};
 use ringkv_wire::ids::{Now, ShardId, StoreId};
-use ringkv_wire::ring::topology::ClusterMap;
+use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Delay before a failed deletion of a tree is retried, ns.
@@ -227,7 +227,8 @@ impl ReconcileHandler<'_> {
 /// Returns whether `store` may delete its directories from before a reset: all replicas that were lost with them have
 /// been replaced, or the replacements need the space. The files of a shard that cannot be repaired always stay.
 pub(crate) fn may_delete_old_dirs(map: &ClusterMap, store: StoreId, lacks_space: bool) -> bool {
-    let mut lost = map.shards.iter().filter(|it| it.replicas.iter().any(|it| it.store == store && map.is_lost(it)));
+    let has_lost_replica = |shard: &&ShardInfo| shard.replicas.iter().any(|it| it.store == store && map.is_lost(it));
+    let mut lost = map.shards.on_node(store.node).filter(has_lost_replica);
     lost.all(|shard| lacks_space && map.tolerates_loss(shard))
 }
 

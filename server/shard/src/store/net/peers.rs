@@ -357,9 +357,13 @@ impl PeerLinks {
         self.accepted.remove(&conn);
         self.replies.remove(&conn);
         let Some((peer, link)) = self.by_conn.remove(&conn) else { return };
-        let delay_ns = if self.is_one_of_many(peer) { spreading::reconnect_delay_ns } else { reconnect_delay_ns };
+        let is_one_of_many = self.is_one_of_many(peer);
         let Some(peer_link) = self.by_peer.get_mut(&(peer, link)) else { return };
-        let retry_ns = now.boot_ns + delay_ns(peer_link.failures, random);
+        let delay_ns = match is_one_of_many {
+            true => spreading::reconnect_delay_ns(&self.map, peer_link.failures, random),
+            false => reconnect_delay_ns(peer_link.failures, random),
+        };
+        let retry_ns = now.boot_ns + delay_ns;
         peer_link.failures = peer_link.failures.saturating_add(1);
         peer_link.has_failed_probe = peer_link.suspicion.is_some();
         // A failed dial explains the break: the peer was down or unreachable.
@@ -372,7 +376,7 @@ impl PeerLinks {
     }
 
     /// Ends the backoff of the links to `peer`, which has turned out to be reachable.
-    pub(super) fn retry_now(&mut self, peer: StoreId) {
+    pub(crate) fn retry_now(&mut self, peer: StoreId) {
         for link in LINKS {
             if let Some(PeerLink { state: LinkState::Down { retry_ns }, .. }) = self.by_peer.get_mut(&(peer, link)) {
                 self.dials.remove(&(*retry_ns, (peer, link)));

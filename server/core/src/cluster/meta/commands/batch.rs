@@ -26,7 +26,7 @@ const COMMANDS_MAX: usize = 128;
 /// The same for the senders that are not administrators, so that those always find room.
 const TENANT_COMMANDS_MAX: usize = 112;
 /// A batch ends once its commands have examined this many shards, because it blocks the event loop.
-const WORK_MAX: usize = 1 << 19;
+pub(super) const WORK_MAX: usize = 1 << 19;
 
 /// The state of the batch that is being applied.
 struct Batch<'a> {
@@ -128,7 +128,7 @@ impl Controller {
 }
 
 /// Estimates the number of shards that `command` has examined to turn `old` into `new`.
-fn work(command: &Command, old: &ClusterMap, new: &ClusterMap) -> usize {
+pub(super) fn work(command: &Command, old: &ClusterMap, new: &ClusterMap) -> usize {
     let added = new.shards.len().saturating_sub(old.shards.len());
     match command {
         // This ends the batch, because only a map without keyspaces may replace shards.

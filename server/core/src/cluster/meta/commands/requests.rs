@@ -1,5 +1,6 @@
 //! The path of an admin request up to its batch, and its reply. Only a change of the map waits for an epoch.
 
+use super::batch;
 use crate::cluster::meta::health::Health;
 use crate::cluster::meta::{Controller, Output, Refusal, keyspaces, moves, tokens};
 use crate::share::Tenant;
@@ -204,6 +205,13 @@ impl Controller {
             return AdminReply::Refused(format!(
                 "a plan can assume at most {ASSUMED_MAX} commands, no new shards, and no node with more than 8 times \
                  the weight or the stores of the largest member"
+            ));
+        }
+        let work: usize = assumed.iter().map(|command| batch::work(command, &self.map, &self.map)).sum();
+        if work > batch::WORK_MAX {
+            let most = batch::WORK_MAX / self.map.shards.len();
+            return AdminReply::Refused(format!(
+                "a plan can assume at most {most} splits or evictions in this cluster"
             ));
         }
         // A plan needs only the right to monitor, so its refusals must reveal nothing about the tokens.

@@ -146,3 +146,11 @@ fn full_map_refuses_more_shards_but_takes_nodes_and_shrinks() {
     let others = [Command::Join(profile(97, 64)), Command::Drain(NodeId(2)), alter("default", 2, true)];
     assert_eq!(done(&meta.send(10, &others, 1)), 3);
 }
+
+#[test]
+fn plan_cannot_assume_more_passes_over_the_shards_than_a_batch() {
+    let mut meta = Meta::new(found(3, 32, 4_096));
+    let splits = (0..256).map(|range| Command::Split(ShardId::new(1, range)));
+    let replies = meta.send(0, &[Command::Plan(splits.collect())], 1);
+    assert!(matches!(&replies[..], [AdminReply::Refused(why)] if why.contains("at most 127 splits")), "{replies:?}");
+}
