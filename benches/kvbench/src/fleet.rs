@@ -32,8 +32,8 @@ const ZONE_NODES_MIN: u16 = 3;
 /// of user data per store, but store nothing. The run creates keyspaces, adds nodes, kills a node and a zone, takes a
 /// snapshot, runs kvctl, and kills the meta leader. The results are a Markdown table on standard output.
 ///
-/// Exit code: 0 if every step succeeded with all stores confirmed and at most one election, 1 if not, 2 if the run
-/// could not start. A failed run keeps the logs.
+/// Exit code: 0 if every step succeeded with all stores confirmed, and the meta group had at most one election for each
+/// fault, 1 if not, 2 if the run could not start. A failed run keeps the logs.
 #[derive(Debug, Clone, clap::Args)]
 pub struct FleetArgs {
     /// Hollow nodes that found the cluster, at least 3 per zone.

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::future::{try_join, try_join_all};
 use ringkv_wire::ids::{NodeId, Now, ShardId};
 use ringkv_wire::msg::meta::MetaMessage;
-use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, NodeProfile, NodeState, ShardState};
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, NodeInfo, NodeProfile, NodeState, ShardState};
 use ringkv_wire::store_status::StoreStatus;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -30,6 +30,7 @@ mod requests;
 mod status;
 mod store;
 
+use super::founding::META_NODES;
 use node::Node;
 
 pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -75,10 +76,12 @@ pub struct Progress {
     /// The range of the numbers of nodes that the gossip of one node calls down.
     pub fewest_down: usize,
     pub most_down: usize,
-    /// The following three describe the newest map, without the meta group.
+    /// The following four describe the newest map, without the meta group.
     pub unsettled_shards: usize,
     pub dead_nodes: usize,
     pub dead_replicas: usize,
+    /// The fewest replicas of a node in this process's zone, in percent of the zone's mean.
+    pub emptiest_node_percent: u64,
     pub join_epochs: BTreeSet<u64>,
     /// The cause of the last join with an unknown outcome.
     pub unknown_join: Option<String>,
@@ -175,6 +178,15 @@ impl Shared {
         progress.unsettled_shards = shards().filter(|shard| shard.state != ShardState::Settled).count();
         progress.dead_nodes = dead.len();
         progress.dead_replicas = shards().flat_map(|shard| shard.stores()).filter(|it| dead.contains(&it.node)).count();
+
+        let is_of_zone = |node: &&NodeInfo| self.spec.nodes.first().is_some_and(|own| own.rack == node.rack);
+        let hollow = map.nodes.iter().skip(META_NODES.into()).filter(is_of_zone);
+        let mut replicas = BTreeMap::from_iter(hollow.map(|node| (node.id, 0)));
+        for store in shards().flat_map(|shard| shard.stores()) {
+            replicas.entry(store.node).and_modify(|count| *count += 1);
+        }
+        let fewest = replicas.values().copied().min().unwrap_or(0);
+        progress.emptiest_node_percent = 100 * fewest * replicas.len() as u64 / replicas.values().sum::<u64>().max(1);
     }
 
     /// Returns the size of one replica: the shard's share of the ring, to within 5%. Further pools are empty.

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -12,7 +13,7 @@ use ringkv_testbed::{Cluster, Port, Process};
 use ringkv_wire::address::Address;
 use ringkv_wire::ids::{Incarnation, NodeId};
 use ringkv_wire::msg::meta::MetaMessage;
-use ringkv_wire::ring::topology::{DEFAULT_POOL, NodeInfo, NodeProfile};
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeProfile};
 
 use super::FleetArgs;
 use super::connection::Tls;
@@ -82,8 +83,8 @@ impl Fleet {
         DATA_BYTES_PER_STORE * u64::from(self.args.nodes) * u64::from(self.args.stores)
     }
 
-    /// Starts the real nodes and their seed, which has the first map. Returns the number of shards.
-    pub async fn found(&mut self) -> anyhow::Result<usize> {
+    /// Starts the real nodes and their seed, which has the first map. Returns that map.
+    pub async fn found(&mut self) -> anyhow::Result<Arc<ClusterMap>> {
         let hollow = (0..self.ports.len()).map(|at| self.profile(at)).collect::<anyhow::Result<Vec<_>>>()?;
         let (founders, joiners) = hollow.split_at(self.args.nodes.into());
         let (staying, victim) = founders.split_at(founders.len() - 1);
@@ -97,13 +98,12 @@ impl Fleet {
         let real = tokio::time::timeout(START_TIMEOUT, joins).await;
         self.real.check_running()?;
         let real = real.context("the real nodes have not asked to join")??;
-        let map = founding::first_map(self.real.dir(), &real, founders, self.credential.as_ref())?;
-        let shards = map.shard_count(DEFAULT_POOL);
+        let map = Arc::new(founding::first_map(self.real.dir(), &real, founders, self.credential.as_ref())?);
         let mut message = Vec::new();
-        MetaMessage::Map(map.into()).encode(&mut message);
+        MetaMessage::Map(map.clone()).encode(&mut message);
         fs::write(self.real.dir().join(MAP_FILE), message)?;
         self.start_groups(|group| group.part == Part::Victim)?;
-        Ok(shards)
+        Ok(map)
     }
 
     /// Returns the profile of the hollow node on the port with the index `at`, and saves its key.

@@ -12,9 +12,9 @@ use ringkv_testbed::Node;
 use ringkv_wire::ids::{ClusterId, ShardId, StoreId};
 use ringkv_wire::store_status::{Role, StoreStatus};
 use serde::Serialize;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
-use super::hollow::{PROGRESS_INTERVAL, Progress};
+use super::hollow::Progress;
 use super::processes::Fleet;
 use super::report::{Report, Row};
 
@@ -53,11 +53,19 @@ pub enum Step {
     CanStop,
     /// Kills the meta leader
     KillLeader,
+    /// Does nothing, to show that the new leader stays
+    IdleAgain,
 }
 
 impl Step {
     pub fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
+
+    /// Returns the most elections that the meta group may have. Load alone must cause none.
+    fn elections_max(self) -> u64 {
+        // A real node that returns may be the preferred leader.
+        u64::from(matches!(self, Step::KillNode | Step::KillZone | Step::RestartZone | Step::KillLeader))
     }
 }
 
@@ -119,26 +127,20 @@ pub async fn run(fleet: &mut Fleet, report: &mut Report) {
     let mut before = Sample::default();
     for step in Step::value_variants().iter().copied().filter(is_chosen) {
         let name = format!("step {} with {} nodes", step.name(), fleet.args.nodes);
-        let limit_s =
-            u64::from(fleet.args.step_seconds) + u64::from(step == Step::Idle) * u64::from(fleet.args.idle_seconds);
+        let idle_s = if matches!(step, Step::Idle | Step::IdleAgain) { fleet.args.idle_seconds } else { 0 };
+        let limit_s = u64::from(fleet.args.step_seconds) + u64::from(idle_s);
         errln!("kvbench: {name}");
         let start = Instant::now();
         let mut script = Script::new(fleet, before.leader().unwrap_or(1));
         let outcome = timeout(Duration::from_secs(limit_s), script.run(step)).await;
-        let Script { figures, mut failures, awaited, .. } = script;
+        let Script { figures, mut failures, awaited, founding_term, .. } = script;
         let outcome = outcome.unwrap_or_else(|_| Err(anyhow!("waited {limit_s} s until {awaited}")));
 
         let mut row = Row { step, seconds: start.elapsed().as_secs_f64(), figures, ..Row::default() };
-        let mut after = Sample::take(fleet).await;
-        // The founding may end during the transfer to the preferred leader.
-        let may_transfer = step == Step::Found && outcome.is_ok();
-        while may_transfer && after.leader().is_none() && start.elapsed().as_secs() < limit_s {
-            sleep(PROGRESS_INTERVAL).await;
-            after = Sample::take(fleet).await;
-        }
+        let after = Sample::take(fleet).await;
+        row.elections = after.term().saturating_sub(founding_term.unwrap_or(before.term()));
         let measured = measure(fleet, &before, &after, &mut row);
-        // The founders start at different times, and then hand the group to its preferred leader.
-        if step != Step::Found && row.elections > 1 {
+        if row.elections > step.elections_max() {
             failures.push(format!("the meta group has had {} elections", row.elections));
         }
         row.confirmed_stores = outcome.as_ref().map_or(row.confirmed_stores, |confirmed| *confirmed);
@@ -158,7 +160,6 @@ pub async fn run(fleet: &mut Fleet, report: &mut Report) {
 /// Fills in `row` for the node that leads at the end of the step, or else for the busiest one.
 fn measure(fleet: &mut Fleet, before: &Sample, after: &Sample, row: &mut Row) -> anyhow::Result<()> {
     row.stores = fleet.running_stores();
-    row.elections = after.term().saturating_sub(before.term());
     row.epochs = after.epoch().saturating_sub(before.epoch());
     let busiest = after.cpu_s.iter().max_by(|a, b| a.1.total_cmp(b.1)).map(|(&number, _)| number);
     let node = after.leader().or(busiest).context("no real node runs")?;

@@ -22,6 +22,7 @@ fn small_fleet_grows_answers_the_tools_and_replaces_its_meta_leader() {
     let figure = |step: &str, name: &str| steps.iter().find(|row| row["step"] == step).unwrap()[name].as_u64().unwrap();
     assert_eq!(figure("found", "confirmed_stores"), 18);
     assert_eq!(figure("keyspaces", "succeeded"), 8);
+    assert!(figure("rebalance", "emptiest_node_percent") >= 80);
     assert!(figure("snapshot", "rounds") > 0);
     assert!(figure("status", "status_bytes_per_store") > 0);
     assert_eq!(figure("kill-leader", "elections"), 1);

@@ -7,12 +7,12 @@ use anyhow::{Context, ensure};
 use futures_util::future::join_all;
 use ringkv_admin::{Admin, Builder};
 use ringkv_net::admin::{self, AdminError};
-use ringkv_wire::ids::ShardId;
+use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::msg::admin::{AdminReply, Command, PlanReport, SettingsChange};
-use ringkv_wire::ring::topology::ClusterSettings;
+use ringkv_wire::ring::topology::{ClusterSettings, DEFAULT_POOL};
 use tokio::time::sleep;
 
-use super::{Step, confirmed_by, status_json};
+use super::{Sample, Step, confirmed_by, status_json};
 use crate::fleet::founding::META_NODES;
 use crate::fleet::hollow::{PROGRESS_INTERVAL, Progress, STATUS_FILE};
 use crate::fleet::processes::{Fleet, Part, zone_name};
@@ -24,6 +24,8 @@ const REPLACE_AFTER_MS: u64 = 1_000;
 /// The time limit of a snapshot, and of the wait for a healthy cluster.
 const PATIENCE: Duration = Duration::from_secs(60);
 const CONCURRENT_COMMANDS: usize = 8;
+/// After the moves, each node must have this share of the mean number of replicas in its zone.
+const BALANCE_PERCENT_MIN: u64 = 80;
 
 /// One step in progress.
 pub struct Script<'a> {
@@ -36,11 +38,14 @@ pub struct Script<'a> {
     pub failures: Vec<String>,
     /// What the step waits for, for the message after a timeout.
     pub awaited: &'static str,
+    /// The meta group's term before the first stores report. Earlier elections belong to the start of the real nodes.
+    pub founding_term: Option<u64>,
 }
 
 impl<'a> Script<'a> {
     pub fn new(fleet: &'a mut Fleet, leader: u32) -> Script<'a> {
-        Script { fleet, leader, figures: BTreeMap::new(), failures: Vec::new(), awaited: "the step has ended" }
+        let awaited = "the step has ended";
+        Script { fleet, leader, figures: BTreeMap::new(), failures: Vec::new(), awaited, founding_term: None }
     }
 
     /// Runs `step`, and returns the number of hollow stores once all are confirmed.
@@ -48,10 +53,10 @@ impl<'a> Script<'a> {
         let has_meta_nodes = self.fleet.has_meta_nodes;
         match step {
             Step::Found => self.found().await?,
-            Step::Idle => sleep(Duration::from_secs(self.fleet.args.idle_seconds.into())).await,
+            Step::Idle | Step::IdleAgain => sleep(Duration::from_secs(self.fleet.args.idle_seconds.into())).await,
             Step::Keyspaces => self.create_keyspaces().await,
             Step::Join => self.join().await?,
-            Step::Rebalance => self.await_rest().await?,
+            Step::Rebalance => self.rebalance().await?,
             Step::KillNode => self.kill_node().await?,
             Step::KillZone => self.kill_zone().await?,
             Step::RestartZone => self.restart_zone().await?,
@@ -70,11 +75,12 @@ impl<'a> Script<'a> {
     }
 
     async fn found(&mut self) -> anyhow::Result<()> {
-        let shards = self.fleet.found().await?;
-        self.figures.insert("shards", shards as u64);
+        let map = self.fleet.found().await?;
+        self.figures.insert("shards", map.shard_count(DEFAULT_POOL) as u64);
         self.figures.insert("data_tib", self.fleet.data_bytes() >> 40);
         // Thousands of stores that redial nodes without a map would leave the seed no CPU time to deliver it.
-        self.await_meta_nodes().await?;
+        let preferred = map.shard(ShardId::META).and_then(|shard| shard.stores().next());
+        self.founding_term = Some(self.await_meta_leader(preferred.context("the map has no meta group")?.node).await?);
         self.fleet.start_groups(|group| group.part == Part::Founder)?;
         self.await_confirmation().await?;
         let status = status_json(self.fleet, 1).await?;
@@ -82,15 +88,17 @@ impl<'a> Script<'a> {
         self.await_rest().await
     }
 
-    async fn await_meta_nodes(&mut self) -> anyhow::Result<()> {
-        self.awaited = "the real nodes have the first map";
-        for number in 1..=u32::from(META_NODES) {
-            while status_json(self.fleet, number).await.is_err() {
-                self.fleet.progress()?;
-                sleep(PROGRESS_INTERVAL).await;
+    /// Waits until all real nodes have the first map and `node` leads them, and returns its term.
+    async fn await_meta_leader(&mut self, node: NodeId) -> anyhow::Result<u64> {
+        self.awaited = "the real nodes have the first map, and their preferred leader";
+        loop {
+            let sample = Sample::take(self.fleet).await;
+            if sample.statuses.len() == usize::from(META_NODES) && sample.leader() == Some(node.0) {
+                return Ok(sample.term());
             }
+            self.fleet.progress()?;
+            sleep(PROGRESS_INTERVAL).await;
         }
-        Ok(())
     }
 
     async fn create_keyspaces(&mut self) {
@@ -112,12 +120,23 @@ impl<'a> Script<'a> {
         Ok(())
     }
 
+    async fn rebalance(&mut self) -> anyhow::Result<()> {
+        self.await_rest().await?;
+        let progress = self.fresh_progress().await?;
+        let percent = progress.iter().map(|group| group.emptiest_node_percent).min().unwrap_or(0);
+        self.figures.insert("emptiest_node_percent", percent);
+        ensure!(percent >= BALANCE_PERCENT_MIN, "a node has only {percent}% of its share of the replicas");
+        Ok(())
+    }
+
     async fn kill_node(&mut self) -> anyhow::Result<()> {
         self.fleet.groups.iter_mut().filter(|group| group.part == Part::Victim).for_each(|group| group.process = None);
         self.set_replace_after(REPLACE_AFTER_MS).await?;
         self.await_all("the map lists the node as dead", |group| group.dead_nodes > 0).await?;
         self.set_replace_after(ClusterSettings::default().replace_after_ms).await?;
         self.await_all("the dead node has no replicas", |group| group.dead_replicas == 0).await?;
+        let dead = self.fleet.progress()?.iter().map(|group| group.dead_nodes).max().unwrap_or(0);
+        ensure!(dead == 1, "the map lists {dead} nodes as dead, but only one was killed");
         self.await_rest().await
     }
 
@@ -239,8 +258,12 @@ impl<'a> Script<'a> {
     async fn await_rest(&mut self) -> anyhow::Result<()> {
         let has_meta_nodes = self.fleet.has_meta_nodes;
         let is_at_rest = |plan: &PlanReport| {
-            plan.is_at_rest() || (!has_meta_nodes && plan.moves().all(|step| step.shard == ShardId::META))
+            if has_meta_nodes {
+                plan.is_at_rest() && plan.obstacles.is_empty()
+            } else {
+                plan.moves().all(|step| step.shard == ShardId::META)
+            }
         };
-        self.await_plan("no move is left", is_at_rest).await
+        self.await_plan("no move and no obstacle is left", is_at_rest).await
     }
 }
