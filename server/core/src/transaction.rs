@@ -23,7 +23,7 @@ pub use participant::{AppliedPrepare, OldestLock, Participant, Released, Scan, S
 pub use removals::Removals;
 pub use routes::{Origin, Route, Routes};
 pub use state::{KeyWrite, PreparedWrite, PreparedWrites, TransactionState};
-pub use turns::{TurnAnswer, Turns};
+pub use turns::{Requester, TurnAnswer, Turns};
 pub use usage::{Charge, Usage};
 
 use crate::commit_time::CommitTime;

@@ -52,6 +52,10 @@ pub struct Turn {
     refusals: u32,
     /// The rest of the loop's time at which the wait ends. The next calls set it if it is `None`.
     reserve_ms: Option<u64>,
+    /// The rest of the loop's time at the first calls for this turn.
+    first_left_ms: Option<u64>,
+    /// Whether the last run has had a conflict in spite of a turn.
+    had_turn: bool,
 }
 
 fn call(shard: ShardId, keyspace: KeyspaceId, request: &Reservation, timeout_ms: u64) -> Call {
@@ -103,14 +107,16 @@ impl Turn {
         self.owner = random;
         self.place = 0;
         self.refusals = 0;
+        self.first_left_ms = None;
+        self.had_turn = had_turn;
         if map.has_feature(Feature::Turns) {
-            self.plan(map, had_turn);
+            self.plan(map);
         }
         calls
     }
 
     /// Divides the forecast among the shards.
-    fn plan(&mut self, map: &ClusterMap, had_turn: bool) {
+    fn plan(&mut self, map: &ClusterMap) {
         let mut written = BTreeSet::new();
         for ((keyspace, key), access) in &self.forecast.footprint.keys {
             let Some(shard) = map.shard_of(*keyspace, key) else { continue };
@@ -129,12 +135,23 @@ impl Turn {
             request.owner = self.owner;
             request.hold_ms = self.slowest_run_ms.saturating_mul(HOLD_FACTOR).try_into().unwrap_or(u32::MAX);
             request.writes = written.contains(keyspace);
-            // A run that has seen an outdated state may have left out its writes.
-            request.is_alone = had_turn || written.is_empty();
         }
         if !self.requests.is_empty() {
             self.stage = Stage::Asking(TurnStep::Take);
         }
+    }
+
+    /// Returns whether the turn should not even share the keys that it only reads.
+    fn is_alone(&mut self, left_ms: u64) -> bool {
+        let first_left_ms = *self.first_left_ms.get_or_insert(left_ms);
+        let waited_ms = first_left_ms.saturating_sub(left_ms);
+        if self.requests.values().any(|request| request.writes) {
+            return self.had_turn || self.refusals >= SHARED_REFUSALS_MAX;
+        }
+        // A run that has seen an outdated state may have left out its writes, so a reader first waits for a turn of
+        // its own. In a long queue, readers must run together. One that others keep passing ends up alone again.
+        let is_sharing = (first_left_ms / 8..first_left_ms / 2).contains(&waited_ms);
+        self.had_turn || !is_sharing
     }
 
     /// Returns the next calls, which run at the same time. There are none if the next run should begin.
@@ -148,12 +165,13 @@ impl Turn {
             return Vec::new();
         }
         let may_wait = step == TurnStep::Wait || self.requests.len() == 1;
+        let is_alone = self.is_alone(left_ms);
         let mut calls = Vec::new();
         for (&(shard, keyspace), request) in &mut self.requests {
             request.step = step;
             request.place = self.place;
             request.wait_ms = if may_wait { patience_ms.min(WAIT_MS_MAX) as u16 } else { 0 };
-            request.is_alone |= self.refusals >= SHARED_REFUSALS_MAX;
+            request.is_alone = is_alone;
             calls.push(call(shard, keyspace, request, patience_ms.midpoint(left_ms)));
         }
         calls

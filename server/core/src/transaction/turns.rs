@@ -26,6 +26,8 @@ const HOLD_MIN: Timeout = Timeout { min_ms: 1_000, commits: 16 };
 const HOLD_MAX: Timeout = Timeout { min_ms: 5_000, commits: 32 };
 /// The time within which a refused write returns.
 const WRITE_RETRY: Timeout = Timeout { min_ms: 150, commits: 2 };
+/// The time after the start of a reader's turn in which other readers join it, although a write waits.
+const JOIN: Timeout = Timeout { min_ms: 150, commits: 2 };
 /// The most by which one request advances the places, so that no client can exhaust them.
 const PLACE_STEP_MAX: u64 = 1 << 24;
 /// The bytes that a turn and each of its ranges count. They exceed the memory, because both are searched linearly.
@@ -40,6 +42,15 @@ pub struct TurnAnswer<W> {
     pub reply: TurnReply,
     /// The index that the shard must apply first, so that the holder reads all earlier writes. It may be 0.
     pub index: u64,
+}
+
+/// The origin of a request for a turn.
+#[derive(Clone, Copy, Debug)]
+pub struct Requester {
+    /// The tenant that is charged for the turn's memory.
+    pub tenant: Tenant,
+    /// The ID of the connection.
+    pub conn: u64,
 }
 
 /// A write that may have to wait for turns.
@@ -76,7 +87,7 @@ enum Stage {
 struct Turn {
     keyspace: KeyspaceId,
     owner: u64,
-    tenant: Tenant,
+    from: Requester,
     bytes: usize,
     claim: Claim,
     writes: bool,
@@ -191,9 +202,9 @@ impl<W> Turns<W> {
     }
 
     /// Takes a request to take or await a turn. A repetition changes neither the keys nor the end of a held turn.
-    pub fn request(&mut self, now_ns: u64, tenant: Tenant, keyspace: KeyspaceId, asked: &Reservation, request: W) {
+    pub fn request(&mut self, now_ns: u64, from: Requester, keyspace: KeyspaceId, asked: &Reservation, request: W) {
         let known = self.ids.get(&(keyspace, asked.owner)).copied();
-        let id = known.unwrap_or_else(|| self.join(tenant, keyspace, asked));
+        let id = known.unwrap_or_else(|| self.join(from, keyspace, asked));
         self.answer(id, false);
         if asked.step == TurnStep::Wait && self.release(now_ns, id) {
             self.requeue_if_overdue(now_ns, id);
@@ -204,17 +215,17 @@ impl<W> Turns<W> {
             .insert(id, Pending { request, step: asked.step, until_ns, place: asked.place, has_seen_commit: false });
         if let Some(turn) = self.turns.get_mut(&id).filter(|turn| turn.hold().is_none()) {
             turn.place = turn.place.max(asked.place);
-            turn.is_alone |= asked.is_alone;
+            turn.is_alone = asked.is_alone;
             turn.until_ns = until_ns + GRACE.ns(self.commit_time);
         }
     }
 
-    fn join(&mut self, tenant: Tenant, keyspace: KeyspaceId, asked: &Reservation) -> u64 {
+    fn join(&mut self, from: Requester, keyspace: KeyspaceId, asked: &Reservation) -> u64 {
         self.last_place = self.last_place.saturating_add(1);
         let id = self.insert(Turn {
             keyspace,
             owner: asked.owner,
-            tenant,
+            from,
             bytes: charged_bytes(asked),
             claim: Claim::of_reservation(keyspace, asked),
             writes: asked.writes,
@@ -233,7 +244,7 @@ impl<W> Turns<W> {
         self.last_id += 1;
         let table = if matches!(turn.stage, Stage::Queued) { &mut self.queued } else { &mut self.active };
         table.insert(self.last_id, &turn.claim);
-        self.bytes.add(turn.tenant, turn.bytes);
+        self.bytes.add(turn.from.tenant, turn.bytes);
         self.turns.insert(self.last_id, turn);
         self.last_id
     }
@@ -258,7 +269,7 @@ impl<W> Turns<W> {
         self.answer(id, false);
         self.release(now_ns, id);
         let Some(turn) = self.turns.remove(&id) else { return };
-        self.bytes.remove(turn.tenant, turn.bytes);
+        self.bytes.remove(turn.from.tenant, turn.bytes);
         if matches!(turn.stage, Stage::Queued) {
             self.queued.remove(id, &turn.claim);
             self.ids.remove(&(turn.keyspace, turn.owner));
@@ -289,11 +300,25 @@ impl<W> Turns<W> {
     }
 
     fn requeue_if_overdue(&mut self, now_ns: u64, id: u64) {
-        if let Some(turn) = self.turns.get_mut(&id).filter(|turn| now_ns >= turn.overdue_ns) {
-            self.last_place = self.last_place.saturating_add(1);
-            turn.place = turn.place.max(self.last_place);
-            turn.overdue_ns = u64::MAX;
+        if self.turns.get(&id).is_some_and(|turn| now_ns >= turn.overdue_ns) {
+            self.requeue(id);
         }
+    }
+
+    /// Moves a waiter behind all others.
+    fn requeue(&mut self, id: u64) {
+        let Some(turn) = self.turns.get_mut(&id) else { return };
+        self.last_place = self.last_place.saturating_add(1);
+        turn.place = turn.place.max(self.last_place);
+        turn.overdue_ns = u64::MAX;
+    }
+
+    /// Moves the waiters of `conn` behind all others, and keeps their order.
+    fn requeue_all_of(&mut self, conn: u64) {
+        let waiters = self.turns.iter().filter(|(_, it)| it.from.conn == conn && matches!(it.stage, Stage::Queued));
+        let mut places = Vec::from_iter(waiters.map(|(&id, turn)| (turn.place, id)));
+        places.sort_unstable();
+        places.into_iter().for_each(|(_, id)| self.requeue(id));
     }
 
     fn answer(&mut self, id: u64, is_turn: bool) {
@@ -347,7 +372,10 @@ impl<W> Turns<W> {
             let excludes = overlap.is_conflict || turn.is_alone || other.is_alone;
             let must_wait = match other.stage {
                 // A chain of turns that share a key would otherwise keep its writers out.
-                Stage::Holding(hold) => excludes || hold.delays_since_ns.is_some(),
+                Stage::Holding(hold) => {
+                    let may_join = !turn.writes && !other.writes && now_ns < hold.since_ns + JOIN.ns(self.commit_time);
+                    excludes || (hold.delays_since_ns.is_some() && !may_join)
+                }
                 Stage::Pause { writers_ns } => {
                     are_readers_paused = true;
                     !turn.writes || now_ns < writers_ns
@@ -394,15 +422,19 @@ impl<W> Turns<W> {
             }
             return;
         }
+        // A reader that joins others takes over their start, so that the waiting writes precede none of them.
+        let shared = self.active.overlaps(&turn.claim).filter_map(|overlap| self.turns[&overlap.owner].hold());
+        let joined = shared.filter(|hold| hold.delays_since_ns.is_some()).min_by_key(|hold| hold.ticket);
         let Some(turn) = self.turns.get_mut(&id) else { return };
         turn.overdue_ns = turn.overdue_ns.min(now_ns + HOLD_MAX.ns(self.commit_time));
         if step == TurnStep::Wait {
             return self.answer(id, true);
         }
-        let hold = Hold { since_ns: now_ns, ticket: writes.last_ticket(), index: None, delays_since_ns: None };
+        let own = Hold { since_ns: now_ns, ticket: writes.last_ticket(), index: None, delays_since_ns: None };
+        let hold = Hold { index: None, ..joined.unwrap_or(own) };
         turn.stage = Stage::Holding(hold);
         turn.hold_ns = turn.hold_ns.clamp(HOLD_MIN.ns(self.commit_time), HOLD_MAX.ns(self.commit_time));
-        turn.until_ns = now_ns + turn.hold_ns;
+        turn.until_ns = hold.since_ns + turn.hold_ns;
         self.queued.remove(id, &turn.claim);
         self.active.insert(id, &turn.claim);
     }
@@ -425,6 +457,10 @@ impl<W> Turns<W> {
     pub(super) fn expire(&mut self, now_ns: u64) {
         let ended = self.turns.iter().filter(|(_, turn)| now_ns >= turn.until_ns).map(|(&id, _)| id);
         for id in Vec::from_iter(ended) {
+            // The other closures of that client may hang too, and their turns must not add up for the later waiters.
+            if let Some(holder) = self.turns.get(&id).filter(|turn| turn.hold().is_some()) {
+                self.requeue_all_of(holder.from.conn);
+            }
             self.remove(now_ns, id);
         }
         self.due_ns = self.turns.values().map(|turn| turn.until_ns).min().unwrap_or(u64::MAX);

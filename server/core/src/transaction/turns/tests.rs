@@ -25,10 +25,11 @@ fn reservation(owner: u64, writes: bool) -> Reservation {
     Reservation { owner, writes, hold_ms: u32::MAX, keys: vec![("k".into(), writes)], ..Reservation::default() }
 }
 
-/// Returns whether the reply to `asked` has a turn.
+/// Returns whether the reply to `asked` has a turn. Each 100 owners share a connection.
 fn ask(turns: &mut Turns<()>, now_ms: u64, asked: &Reservation) -> bool {
     turns.expire(now_ms * MS);
-    turns.request(now_ms * MS, Tenant::CLUSTER, KEYSPACE, asked, ());
+    let from = Requester { tenant: Tenant::CLUSTER, conn: asked.owner / 100 };
+    turns.request(now_ms * MS, from, KEYSPACE, asked, ());
     turns.advance(now_ms * MS, 0, &NoWrites).iter().any(|answer| answer.reply.is_turn)
 }
 
@@ -70,4 +71,27 @@ fn writer_passes_a_queue_of_readers_and_a_waiter_that_never_takes_its_turn() {
         });
         assert!(granted_ms >= Some(5_000), "{step:?}: {granted_ms:?}");
     }
+}
+
+#[test]
+fn hanging_closures_of_one_client_delay_another_by_one_turn() {
+    let turns = &mut Turns::new();
+    let mut hanging = Vec::from_iter(1..=8);
+    let granted_ms = (0..60_000).step_by(100).find(|&now_ms| {
+        hanging.retain(|&owner| !ask(turns, now_ms, &reservation(owner, true)));
+        ask(turns, now_ms, &reservation(100, true))
+    });
+    assert_eq!((granted_ms, hanging.len()), (Some(5_000), 7));
+}
+
+#[test]
+fn readers_join_a_turn_that_delays_a_write_only_at_its_start() {
+    let turns = &mut Turns::new();
+    let claim = Claim::of_reservation(KEYSPACE, &reservation(0, true));
+    assert!(ask(turns, 0, &reservation(1, false)));
+    assert!(turns.on_write(0, PUT, &claim));
+    assert!(ask(turns, 100, &reservation(2, false)));
+    assert!(!ask(turns, 200, &reservation(3, false)));
+    turns.expire(5_000 * MS);
+    assert!(!turns.on_write(5_000 * MS, PUT, &claim));
 }

@@ -174,10 +174,21 @@ pub async fn dequeue(turn: &Turn, phase: Phase, prefix: &str, limit: u64) -> Res
     transact(turn, phase, true, body).await
 }
 
+/// Reads the first of `keys`, works for `work_ms`, and reads the others. It writes nothing.
+pub async fn audit(turn: &Turn, phase: Phase, keys: &[Bytes], work_ms: u64) -> Result<(), Error> {
+    let body = async |closure: &mut Closure| {
+        closure.fetch(KEYSPACE, &keys[..1]).await?;
+        turn.sleep_ms(work_ms).await;
+        closure.fetch(KEYSPACE, keys).await
+    };
+    transact(turn, phase, true, body).await
+}
+
 /// Runs one random closure.
 pub(crate) async fn play(turn: &Turn, phase: Phase) -> Result<(), Error> {
     let target = cell(turn.rng.below(CELLS));
-    let read_all = async |closure: &mut Closure| closure.fetch(KEYSPACE, &Vec::from_iter((0..CELLS).map(cell))).await;
+    let cells = Vec::from_iter((0..CELLS).map(cell));
+    let read_all = async |closure: &mut Closure| closure.fetch(KEYSPACE, &cells).await;
     let scan = async |closure: &mut Closure| {
         closure.scan(KeyRange::prefix("busy/"), 100, false).await?;
         closure.write(&target, Action::Delete);
@@ -189,12 +200,13 @@ pub(crate) async fn play(turn: &Turn, phase: Phase) -> Result<(), Error> {
         closure.write(&target, Action::Put(turn.unique_value(16)));
         Ok(())
     };
-    match turn.rng.below(9) {
+    match turn.rng.below(10) {
         0 => transact(turn, phase, true, read_all).await,
         1 => transact(turn, phase, true, scan).await,
         2 => transact(turn, phase, false, read_any).await,
         3 | 4 => buy(turn, phase, turn.rng.ratio(1, 2)).await,
         5 => dequeue(turn, phase, "busy/", 1).await.map(drop),
+        6 => audit(turn, phase, &cells, turn.rng.below(100)).await,
         _ => lists::play_contended(turn, phase).await,
     }
 }

@@ -2,11 +2,12 @@
 
 use crate::canaries::api::queries::edit_query;
 use crate::harness::{Harness, MS, Setup};
+use bytes::Bytes;
 use futures_util::future::{join, join_all, try_join_all};
 use kvsim::faults::lasting::LastingFault;
 use kvsim::plan::Options;
 use kvsim::sim::{run, run_with};
-use kvsim::workload::contended::{Phase, buy, dequeue};
+use kvsim::workload::contended::{Phase, audit, buy, dequeue};
 use kvsim::workload::mix::Turn;
 use kvsim::world::cluster::KEYSPACE;
 use kvsim::world::flaw::{Flaw, always, flawed_runner};
@@ -16,7 +17,7 @@ use ringkv_shard::config::StoreLimits;
 use ringkv_wire::frame::Message;
 use ringkv_wire::msg::query::QueryKind;
 use ringkv_wire::transaction::turn::Reservation;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
@@ -103,6 +104,42 @@ fn workers_of_a_queue_on_all_shards_need_two_runs() {
         let runs = harness.counter("contended_runs");
         assert_eq!(jobs, JOBS, "each call must get its own job: {row:?}");
         assert!((65..=134).contains(&runs), "{runs} runs for {JOBS} jobs: {row:?}");
+    }
+}
+
+/// Runs `readers` audits of `keys` keys beside a put in each 5 ms. Returns the number of audits that have committed.
+async fn audit_beside_puts(clients: &[Turn], readers: usize, keys: u64, work_ms: u64) -> usize {
+    let keys = &Vec::from_iter((0..keys).map(|number| Bytes::from(format!("account{number}"))));
+    let has_ended = &Cell::new(false);
+    let writer = &clients[0];
+    let writing = (0..20).map(|_| async move {
+        while !has_ended.get() {
+            let key = keys[writer.rng.below(keys.len() as u64) as usize].clone();
+            let put = writer.new_call(Command::Put { keyspace: KEYSPACE, key, value: writer.unique_value(16) });
+            assert!(matches!(writer.submit(put).await, Completion::Write(Ok(_))), "a put has starved");
+            writer.sleep_ms(writer.rng.below(200)).await;
+        }
+    });
+    let auditing = async {
+        let audits = clients.iter().cycle().take(readers).map(|client| audit(client, Phase::Calm, keys, work_ms));
+        let results = join_all(audits).await;
+        has_ended.set(true);
+        results.iter().flatten().count()
+    };
+    join(auditing, join_all(writing)).await.0
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn slow_readers_share_their_turns() {
+    for row @ (shards, disk_ms, readers, keys, work_ms) in
+        [(1, 2, 32, 2, 400), (16, 2, 64, 20, 200), (4, 30, 32, 8, 500)]
+    {
+        let harness = start(shards, disk_ms);
+        let clients = new_clients(&harness, 10);
+        let committed = harness.run(async move { audit_beside_puts(&clients, readers, keys, work_ms).await });
+        assert_eq!(committed, readers, "{row:?}");
+        assert!(harness.counter("turns_taken") > readers as u64 / 2, "{row:?}");
     }
 }
 

@@ -8,7 +8,7 @@ use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
 use ringkv_core::share::Shares;
-use ringkv_core::transaction::TurnAnswer;
+use ringkv_core::transaction::{Requester, TurnAnswer};
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::{KeyspaceId, Now};
 use ringkv_wire::msg::lock::TurnReply;
@@ -50,7 +50,8 @@ impl QueryHandler<'_> {
             return Err(Status::Busy);
         }
         let read = PendingRead { target: ReadTarget::Query(Query { payload, ..query }), ..read };
-        turns.request(now.boot_ns, reply_to.tenant, keyspace, &asked, Waiting::Turn(read));
+        let from = Requester { tenant: reply_to.tenant, conn: reply_to.conn.0 };
+        turns.request(now.boot_ns, from, keyspace, &asked, Waiting::Turn(read));
         // Waiters have their own limit, so that they cannot make the connection's other requests fail as busy.
         self.net.conns.remove_in_flight(reply_to.conn);
         Ok(())
