@@ -196,6 +196,11 @@ impl<M: Mode> Client<M> {
         Ok(TimeLimit::start(options.timeout.unwrap_or(default)))
     }
 
+    /// Returns whether the call or the builder has set the timeout. The default one grows with the size of the work.
+    pub(crate) fn has_explicit_timeout(&self, options: Options) -> Result<bool> {
+        Ok(options.timeout.is_some() || self.mode.calls()?.config().call_timeout_ms_per_mib == 0)
+    }
+
     pub(crate) async fn submit(&self, command: Command, options: Options) -> Result<Reply> {
         Ok(self.mode.calls()?.submit(options.call(command)).await)
     }

@@ -100,7 +100,8 @@ impl<M: Mode> Client<M> {
                 |watcher: &mut Watcher| watcher.take_error().map(Err).or(watcher.is_started().then_some(Ok(())));
             let late =
                 || Error::new(ErrorKind::Timeout, "the watch did not start in time; retry, or raise the timeout");
-            watch.take_within(options.timeout.map(|_| limit.left()), started).await?.ok_or_else(late)?;
+            let timeout = client.has_explicit_timeout(options)?.then(|| limit.left());
+            watch.take_within(timeout, started).await?.ok_or_else(late)?;
             Ok(watch)
         })
     }

@@ -526,8 +526,8 @@ impl fmt::Display for Failure {
         if let Some(leader) = &self.unreachable_leader {
             write!(
                 f,
-                "; the other replicas reach the leader at {leader}, but this client does not, so check the network \
-                 between the two, or run `kvctl node leaders {leader} off`"
+                "; the other replicas still follow the leader at {leader}, which this client cannot reach; unless they \
+                 replace it within seconds, check the network, or run `kvctl node leaders {leader} off`"
             )?;
         }
         Ok(())

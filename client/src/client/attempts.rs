@@ -43,7 +43,7 @@ impl Attempts {
         Ok(Attempts {
             options: Options { level: Some(strong_level(config)), ttl_ms: None, ..options },
             limit,
-            is_explicit: options.timeout.is_some() || config.call_timeout_ms_per_mib == 0,
+            is_explicit: client.has_explicit_timeout(options)?,
             retry_time_min: Duration::from_millis(config.attempt_timeout_ms).min(limit.left() / 8),
             failures: 0,
             has_had_conflict: false,

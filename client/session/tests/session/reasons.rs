@@ -83,7 +83,7 @@ fn leader_that_only_its_followers_reach_is_named() {
         }
         let text = w.write_result(call).unwrap_err().to_string();
         assert_eq!(
-            text.contains(&format!("replicas reach the leader at db{}:7000", leader.node.0)),
+            text.contains(&format!("still follow the leader at db{}:7000", leader.node.0)),
             is_followed,
             "{text}"
         );

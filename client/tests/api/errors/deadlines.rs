@@ -44,6 +44,17 @@ async fn calls_keep_their_deadline_in_an_outage() -> TestResult {
     Ok(())
 }
 
+#[tokio::test]
+async fn start_of_a_watch_keeps_the_timeout_of_the_builder() -> TestResult {
+    let cluster = TestCluster::start(1)?;
+    let patient = cluster.client().await?;
+    patient.set_watch_retention("default", HOUR).await?;
+    let kv = &cluster.builder().connect_timeout(HOUR).call_timeout(8 * SHORT).connect().await?;
+    cluster.kill(NodeId(1))?;
+    assert_ends_first(kv, "watch", kv.watch("k")).await;
+    Ok(())
+}
+
 #[test]
 fn blocking_calls_clean_up_in_the_background() -> TestResult {
     let cluster = TestCluster::start(1)?;
