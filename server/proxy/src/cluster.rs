@@ -100,9 +100,9 @@ pub struct Coordination {
     write_bytes: Arc<Permits>,
     /// The permits for sweeps of a whole database, and for `SCAN`, which should not wait for those.
     sweeps: [Arc<Permits>; 2],
-    /// The permits for scripts that run outside the workers, within the medium and within the full limits.
-    medium_runs: Arc<Permits>,
-    long_runs: Arc<Permits>,
+    /// The threads for scripts that run outside the workers, within the medium and within the full limits.
+    medium_runs: Arc<lua::Threads>,
+    long_runs: Arc<lua::Threads>,
     scripts: Mutex<script::Cache>,
     groups: Groups,
     cursors: Mutex<Cursors>,
@@ -128,8 +128,8 @@ impl Coordination {
         Arc::new(Coordination {
             write_bytes: Permits::new(WRITE_BYTES_MAX),
             sweeps: [sweep::CONCURRENT_MAX; 2].map(Permits::new),
-            medium_runs: Permits::new(lua::THREADS),
-            long_runs: Permits::new(lua::THREADS),
+            medium_runs: Arc::default(),
+            long_runs: Arc::default(),
             scripts: Mutex::default(),
             groups: Groups::default(),
             cursors: Mutex::default(),

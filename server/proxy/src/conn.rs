@@ -27,7 +27,7 @@ use std::io;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
-use tenant::{LIGHT_INPUT_BYTES, LOCKED_COMMANDS_MAX};
+use tenant::{LIGHT_COMMANDS, LIGHT_INPUT_BYTES, LOCKED_COMMANDS_MAX};
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -331,11 +331,14 @@ impl Conn {
         self.stream.shutdown().await?;
         loop {
             self.stream.readable().await?;
+            let started = Instant::now();
             let read = self.stream.try_read(&mut self.shared.scratch.borrow_mut());
+            self.slice.charge(started.elapsed());
             match read {
                 Ok(0) => return Ok(()),
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
                 // A client that keeps sending must not keep the thread.
+                _ if self.slice.is_used_up() => Box::pin(self.slice.wait()).await,
                 _ => tokio::task::yield_now().await,
             }
         }
@@ -428,6 +431,7 @@ impl Conn {
                     self.requests = RequestDecoder::default();
                     Some(CloseReason::Unauthenticated)
                 }
+                (Ok(true), None) if self.locked_commands == LIGHT_COMMANDS => break,
                 (Ok(true), None) if may_pause && started.elapsed() >= SLICE => break,
                 (Ok(true), None) => continue,
                 (Ok(false), _) => self.closing.take(),

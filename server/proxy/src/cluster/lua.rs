@@ -9,12 +9,14 @@ mod budget;
 mod json;
 mod library;
 mod pattern;
+mod threads;
 mod values;
 mod vm;
 
+pub use threads::Threads;
+
 use super::Cluster;
 use super::failure::{Failure, REVOKED};
-use crate::budget::permits::Permits;
 use crate::commands::interpret::Workspace;
 use crate::commands::script::Call;
 use crate::limits::{SLICE, SMALL_BYTES};
@@ -24,8 +26,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use vm::Vm;
 
-/// The number of threads of each level that one token can use. All tokens together use at most twice as many.
-pub const THREADS: usize = 2;
 /// Maximum length of a script that is compiled on the worker's thread.
 const SHORT_SOURCE_BYTES_MAX: usize = 16 << 10;
 const BUSY: &str = "NOTAPPLIED long scripts of other clients have used all threads until the timeout; retry later";
@@ -73,30 +73,39 @@ pub async fn run_long(cluster: &Cluster, call: &Arc<Call>, workspace: &mut Works
     Ok(finish(cluster, call, outcome, workspace))
 }
 
-/// Runs `call` on one of `threads`. Dropping the future stops the script.
+/// Runs `call` on one of `threads`, and again if it is preempted. Dropping the future stops the script.
 async fn run_on_thread(
     cluster: &Cluster,
     call: &Arc<Call>,
     workspace: &Workspace,
-    threads: &Arc<Permits>,
+    threads: &Arc<Threads>,
     limits: Limits,
 ) -> Result<vm::Outcome, Failure> {
-    let permit = threads.acquire(cluster.tenant, 1);
-    let permit = tokio::time::timeout(cluster.settings.timeout, permit).await.map_err(|_| BUSY)?;
-    // A connection outlasts the token of its earlier commands if it has logged out behind them.
-    if cluster.revocation.has_happened() {
-        return Err(REVOKED.into());
+    let started = Instant::now();
+    while let Some(time_left) = cluster.settings.timeout.checked_sub(started.elapsed()) {
+        let turn = tokio::time::timeout(time_left, threads.acquire(cluster.tenant)).await;
+        let turn = turn.ok().flatten().ok_or(BUSY)?;
+        // A connection outlasts the token of its earlier commands if it has logged out behind them.
+        if cluster.revocation.has_happened() {
+            return Err(REVOKED.into());
+        }
+        let preempted = turn.preempted();
+        let call = call.clone();
+        let fork = workspace.fork(&call.keys);
+        let waiting = Arc::new(());
+        let caller = Arc::downgrade(&waiting);
+        let outcome = tokio::task::spawn_blocking(move || {
+            // The thread keeps the turn, because a script stops only at its next check.
+            let _turn = turn;
+            Vm::run_for(caller, &call, fork, limits)
+        });
+        tokio::select! {
+            biased;
+            outcome = outcome => return outcome.map_err(|_| BUSY.into()),
+            () = preempted => drop(waiting),
+        }
     }
-    let call = call.clone();
-    let fork = workspace.fork(&call.keys);
-    let waiting = Arc::new(());
-    let caller = Arc::downgrade(&waiting);
-    let outcome = tokio::task::spawn_blocking(move || {
-        // The thread keeps the permit, because a script stops only at its next check.
-        let _permit = permit;
-        Vm::run_for(caller, &call, fork, limits)
-    });
-    outcome.await.map_err(|_| BUSY.into())
+    Err(BUSY.into())
 }
 
 fn finish(cluster: &Cluster, call: &Call, outcome: vm::Outcome, workspace: &mut Workspace) -> Vec<u8> {

@@ -16,6 +16,8 @@ pub(super) const LOCKED_COMMANDS_MAX: usize = 128;
 const LOCKED_INPUT_BYTES_MAX: usize = 4 << 10;
 /// The input that needs no time slice, so that a login does not wait for the floods of other clients without one.
 pub(super) const LIGHT_INPUT_BYTES: usize = 1 << 10;
+/// The number of commands before a login that need no time slice. With more, a client could avoid it by reconnecting.
+pub(super) const LIGHT_COMMANDS: usize = 4;
 
 /// Returns the tenant of the clients at `address` that need no token.
 fn tenant_of(address: IpAddr) -> Tenant {
@@ -69,7 +71,8 @@ impl Conn {
 
     /// Returns whether the input must wait for the tenant's next time slice.
     pub(super) fn needs_slice(&self) -> bool {
-        let is_light = self.requests.waiting_bytes() <= LIGHT_INPUT_BYTES && self.busy < SLICE;
+        let has_worked = self.busy >= SLICE || self.locked_commands >= LIGHT_COMMANDS;
+        let is_light = self.requests.waiting_bytes() <= LIGHT_INPUT_BYTES && !has_worked;
         !is_light && self.slice.is_used_up() && self.can_dispatch()
     }
 

@@ -7,6 +7,7 @@ use ringkv_testbed::{TIMEOUT, block_on, wait_until};
 use ringkv_testing::TestCluster;
 use ringkv_wire::access::Token;
 use ringkv_wire::msg::admin::Command;
+use rustix::process::Signal;
 use std::io::Write;
 
 const ENDLESS: &str = "EVAL 'while true do end' 0\r\n";
@@ -21,7 +22,8 @@ impl Secured {
     fn start(flags: &[&str]) -> Secured {
         let cluster = TestCluster::start_secured(1).unwrap();
         let seeds = cluster.seeds().join(",");
-        let args = [&["--seeds", &seeds, "--threads", "2", "--metrics", "127.0.0.1:0"], flags].concat();
+        let threads: &[&str] = if flags.contains(&"--threads") { &[] } else { &["--threads", "2"] };
+        let args = [&["--seeds", &seeds, "--metrics", "127.0.0.1:0"], threads, flags].concat();
         let proxy = Proxy::start_with_env(&args, &[("RINGKV_CREDENTIAL", &cluster.credential().unwrap().expose())]);
         Secured { proxy, cluster }
     }
@@ -34,10 +36,15 @@ impl Secured {
 
     /// Creates a token that is named after its `grant`, and returns `N` clients that have logged in with it.
     fn clients<const N: usize>(&self, grant: &str) -> [Client; N] {
+        self.named_clients(grant, grant)
+    }
+
+    /// Like [`Secured::clients`], for a token with the given `name`.
+    fn named_clients<const N: usize>(&self, name: &str, grant: &str) -> [Client; N] {
         let token = Token::generate(rand::random());
         let hash = token.hash();
         let grants = vec![grant.parse().unwrap()];
-        self.admin(Command::CreateToken { name: grant.into(), hash, grants, ttl_ms: None, joins: None, origin: None });
+        self.admin(Command::CreateToken { name: name.into(), hash, grants, ttl_ms: None, joins: None, origin: None });
         [(); N].map(|()| {
             let mut client = self.proxy.connect();
             client.assert_reply(&format!("AUTH {}", token.expose()), "+OK\r\n");
@@ -98,6 +105,27 @@ fn connections_of_one_token_share_a_time_slice() {
 }
 
 #[test]
+fn new_connections_without_a_login_share_a_time_slice() {
+    const COMMANDS: usize = 127;
+    let secured = Secured::start(&["--threads", "1"]);
+    let [mut user] = secured.clients("write");
+    let mut strangers = [(); 300].map(|()| secured.proxy.connect());
+    wait_until("the proxy has accepted all strangers", || secured.proxy.metric("kvproxy_connections_total ") > 300.0);
+    let count_commands = || secured.proxy.metric("kvproxy_commands_total ") as usize;
+    let flood = strangers.len() * COMMANDS;
+    // The proxy is paused, so that it finds the whole flood ahead of the call.
+    secured.proxy.process.signal(Signal::STOP);
+    strangers.iter_mut().for_each(|stranger| stranger.send("x\n".repeat(COMMANDS).as_bytes()));
+    user.send(b"INFO stats\r\n");
+    secured.proxy.process.signal(Signal::CONT);
+    // `INFO` reports the count at the time of the call, however late the test reads it.
+    let field = |line: String| line.strip_prefix("total_commands_processed:")?.parse::<usize>().ok();
+    let served = std::iter::repeat_with(|| user.read_line()).find_map(field).unwrap();
+    assert!(served < flood / 10, "the call has waited for {served} of {flood} commands");
+    wait_until("the proxy has served the flood", || count_commands() > flood);
+}
+
+#[test]
 fn token_that_fills_the_budget_leaves_room_for_the_large_commands_of_another() {
     let secured = Secured::start(&["--total-buffer-mib", "4"]);
     let [mut user] = secured.clients("write");
@@ -130,6 +158,25 @@ fn endless_scripts_leave_threads_for_other_scripts() {
     assert!(ended < 32.0, "the scripts have waited for {ended} endless ones");
     user.assert_reply("EVAL 'for _ = 1, 1e6 do end return 1' 0", ":1\r\n");
     assert_eq!(request(&mut same_token, &["EVAL", "return #ARGV[1]", "0", &"x".repeat(100_000)]), ":100000");
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn endless_scripts_of_many_tokens_give_way_to_a_long_script() {
+    // Each instruction is slow, so that only the limit on the CPU time ends the script.
+    let endless = command(&["EVAL", "local s = string.rep('x', 1e6) local t = s .. 'y' while s < t do end", "0"]);
+    let secured = Secured::start(&[]);
+    let [mut user] = secured.clients("write");
+    let tokens = (0..12).map(|number| secured.named_clients::<2>(&format!("hog{number}"), "monitor"));
+    let mut hogs: Vec<Client> = tokens.flatten().collect();
+    secured.send_all(&mut hogs, &endless.repeat(20));
+    // The first script meets tokens of which nothing is known, and the later ones meet tokens that have run long.
+    for _ in 0..5 {
+        user.assert_reply("EVAL 'for _ = 1, 2e6 do end return 1' 0", ":1\r\n");
+    }
+    let count_timeouts = || secured.proxy.metric("kvproxy_errors_total{kind=\"notapplied\"}");
+    wait_until("an endless script has found no thread", || count_timeouts() > 0.0);
+    user.assert_reply("EVAL 'for _ = 1, 2e6 do end return 1' 0", ":1\r\n");
 }
 
 #[test]
