@@ -268,7 +268,8 @@ impl Stop<'_> {
             } else if size == 1 && stopped == 1 {
                 (Danger::OnlyReplica, format!("A shard of {} would lose its only replica.", self.keyspaces(shard)))
             } else if shard.is_eventual {
-                (Danger::NoReadWriteQuorum, format!("{kept}, but R or W of {} is {needed}.", self.keyspaces(shard)))
+                let keyspaces = self.keyspaces(shard);
+                (Danger::NoReadWriteQuorum, format!("{kept}, but the highest R or W of {keyspaces} is {needed}."))
             } else {
                 (Danger::NoMajority, format!("{kept}, but a majority is {needed}. It holds {}.", self.keyspaces(shard)))
             };

@@ -109,6 +109,7 @@ impl KnownMap {
 /// What the nodes of one process share.
 struct Shared {
     spec: Spec,
+    started_ns: u64,
     /// The process decodes each map only once.
     newest: RefCell<KnownMap>,
     nodes: RefCell<BTreeMap<NodeId, Rc<Node>>>,
@@ -135,7 +136,7 @@ pub async fn run(spec: &Path) -> anyhow::Result<()> {
     rustix::process::nice(NICENESS).context("cannot lower the priority")?;
     let newest = RefCell::new(KnownMap::decode(fs::read(spec.dir.join(MAP_FILE))?.into())?);
     let (nodes, progress, status_template) = Default::default();
-    let shared = Rc::new(Shared { spec, newest, nodes, progress, status_template });
+    let shared = Rc::new(Shared { spec, started_ns: now().boot_ns, newest, nodes, progress, status_template });
     shared.summarize_map();
     let nodes = try_join_all(shared.spec.nodes.iter().map(|profile| spawn_node(shared.clone(), profile.clone())));
     let all = try_join(nodes, shared.follow_files());

@@ -20,7 +20,7 @@ const REMARKS_MAX: usize = 6;
 // The nodes that a command shows in full.
 #[derive(Debug, clap::Args)]
 pub struct Scope {
-    /// Show the nodes of this rack in full. May be repeated.
+    /// Show each node of this rack. May be repeated.
     #[arg(long, value_name = "NAME")]
     rack: Vec<String>,
     /// Show this node in full: its ID (4 or n4), name or address. May be repeated.
@@ -35,6 +35,11 @@ impl Scope {
     /// Returns whether none of the options was given.
     pub fn is_default(&self) -> bool {
         !self.all && self.rack.is_empty() && self.node.is_empty()
+    }
+
+    /// Returns whether racks were named, and no node.
+    pub fn names_only_racks(&self) -> bool {
+        !self.rack.is_empty() && self.node.is_empty()
     }
 
     /// Returns whether a command with one row per node shows a summary instead.

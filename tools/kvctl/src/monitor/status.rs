@@ -63,6 +63,8 @@ fn text(survey: Survey, sections: &StatusSections, nodes: &BTreeSet<NodeId>, is_
     if is_summary {
         parts.extend(racks::tables(&survey));
     }
+    let lists_nodes = sections.scope.names_only_racks() && is_large(&survey.map);
+    let nodes_table = lists_nodes.then(|| racks::nodes_table(&survey, nodes));
     let Survey { map, mut replies, mut health } = survey;
     let mut shard_tables = Vec::new();
     if sections.shards {
@@ -72,7 +74,11 @@ fn text(survey: Survey, sections: &StatusSections, nodes: &BTreeSet<NodeId>, is_
         shard_tables.extend(has_eventual.then(|| eventual::shards_table(&health).trim_fmt()));
     }
     replies.retain(|store, _| nodes.contains(&store.node));
-    parts.push(if is_summary { HINT.to_owned() } else { render::stores_table(&map, &health, &replies).trim_fmt() });
+    parts.push(match nodes_table {
+        Some(table) => table,
+        None if is_summary => HINT.to_owned(),
+        None => render::stores_table(&map, &health, &replies).trim_fmt(),
+    });
     parts.extend(shard_tables);
     parts.extend(sections.engine.then(|| render::metrics_table(&replies, "engine", render::engine).trim_fmt()));
     parts.extend(sections.counters.then(|| render::counters_table(&replies).trim_fmt()));

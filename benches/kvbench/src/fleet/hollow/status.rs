@@ -46,6 +46,7 @@ impl Store {
         status.store = self.id;
         status.node = self.id.node;
         status.epoch = map.epoch;
+        status.uptime_ms = (now().boot_ns - self.node.shared.started_ns) / 1_000_000;
         status.shards = self.shards(&map).map(|shard| self.replica_status(&map, shard)).collect();
         let load = |it: &ShardStatus| ReplicaLoad {
             shard: it.shard,

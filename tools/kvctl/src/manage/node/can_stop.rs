@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::bail;
-use ringkv_admin::overview::is_large;
+use ringkv_admin::overview::{is_large, places};
 use ringkv_admin::stop::Answer;
 use ringkv_admin::wait::{Goal, Step, WaitError};
 use ringkv_admin::{Admin, AdminError, ClusterMap, NodeId};
@@ -49,7 +49,7 @@ pub async fn run(
         if is_large(&map) {
             abridge(&mut answer.notes);
         }
-        print_result(args, json, describe(&label(&map, racks, &ids), &answer));
+        print_result(args, json, describe(&map, &label(&map, racks, &ids), &answer));
     }
     Ok(ExitCode::from(code))
 }
@@ -101,7 +101,7 @@ fn label(map: &ClusterMap, racks: &[String], nodes: &[NodeId]) -> String {
     labels.join(", ")
 }
 
-fn describe(nodes: &str, answer: &Answer) -> String {
+fn describe(map: &ClusterMap, nodes: &str, answer: &Answer) -> String {
     let mut lines = vec![match answer.is_yes() {
         true => format!("YES: every shard stays available without {nodes}."),
         false => format!("NO: do not stop {nodes} now."),
@@ -109,7 +109,8 @@ fn describe(nodes: &str, answer: &Answer) -> String {
     for risk in &answer.risks {
         lines.push(format!("\n{}", risk.description));
         let shards = (!risk.shards.is_empty()).then(|| ("shards", names(&risk.shards)));
-        let obstacles = risk.obstacles().map(|text| ("cause", text));
+        let causes = risk.not_counted.iter().map(|(cause, stores)| (places(map, stores), cause.explain().label));
+        let obstacles = causes.map(|(stores, label)| ("cause", format!("{stores}: {label}")));
         let remedies = risk.remedies().map(|text| ("remedy", text.to_owned()));
         lines.extend(shards.into_iter().chain(obstacles).chain(remedies).map(|(name, s)| format!("  {name:<7} {s}")));
     }

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use ringkv_admin::NoStatus;
+use ringkv_admin::health::Verdict;
 use ringkv_net::Dialer;
 use ringkv_net::admin::{AdminError, fetch_map, fetch_store_map};
 use ringkv_process::machine::facts::wall_ms;
@@ -145,6 +146,8 @@ pub struct Poller {
     /// The end of the model's last step, and the time that it took.
     stepped_at: Instant,
     step_cost: Duration,
+    /// Whether a store has failed since the last step, or that step has found shards that do not serve.
+    has_outage: bool,
 }
 
 impl Poller {
@@ -160,6 +163,7 @@ impl Poller {
             round: 0,
             stepped_at: Instant::now(),
             step_cost: Duration::ZERO,
+            has_outage: false,
         }
     }
 
@@ -175,7 +179,8 @@ impl Poller {
                 }
             }
             self.record_silences();
-            let is_idle = self.settings.slows_when_idle && self.shared.is_idle();
+            // At the idle pace, a browser that opens minutes after a failover would still see no leaders.
+            let is_idle = self.settings.slows_when_idle && self.shared.is_idle() && !self.has_outage;
             let pause = self.step_cost * if is_idle { IDLE_PAUSE_PER_COST } else { PAUSE_PER_COST };
             if self.stepped_at.elapsed() >= pause {
                 self.publish();
@@ -201,6 +206,7 @@ impl Poller {
                     let has_failed = std::mem::replace(&mut link.answers, report.is_ok()) && report.is_err();
                     self.shared.model().record(self.shared.now_ms(), target.store, report);
                     if has_failed {
+                        self.has_outage = true;
                         self.enqueue_siblings(target.store);
                     }
                 }
@@ -333,6 +339,7 @@ impl Poller {
         let started = Instant::now();
         let step = model.step(self.shared.now_ms());
         drop(model);
+        self.has_outage = step.survey.as_ref().is_some_and(|survey| survey.health.verdict() == Verdict::Failing);
         self.enqueue(step.urgent.iter().copied());
         self.shared.published.send_replace(step);
         self.stepped_at = Instant::now();

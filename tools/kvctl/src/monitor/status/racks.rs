@@ -1,11 +1,13 @@
 //! The tables of `kvctl status` for a large cluster: one row per rack, and one per node with a problem.
 
-use ringkv_admin::Survey;
+use std::collections::BTreeSet;
+
 use ringkv_admin::overview::{SMALL_NODES_MAX, Totals, racks};
+use ringkv_admin::{NodeId, Survey};
 use ringkv_wire::ring::topology::NodeInfo;
 
 use crate::monitor::scope::{rack_cell, short_table};
-use crate::output::or_dash;
+use crate::output::{or_dash, table};
 
 /// The columns of [`cells`].
 const COLUMNS: [&str; 5] = ["stores up", "replicas", "leaders", "max lag (entries)", "problems"];
@@ -43,10 +45,24 @@ pub fn tables(survey: &Survey) -> Vec<String> {
     listed.sort_by_key(|&node| (is_sound(node), totals[&node.id].answering > 0, node.id));
     let mut tables = vec![short_table(["rack", "nodes up"].into_iter().chain(COLUMNS), rack_rows)];
     if !listed.is_empty() {
-        let row = |node: &NodeInfo| [vec![node.label(), rack_cell(&node.rack)], cells(&totals[&node.id])].concat();
-        tables.push(short_table(["node", "rack"].into_iter().chain(COLUMNS), listed.into_iter().map(row)));
+        let rows = listed.into_iter().map(|node| node_row(node, &totals[&node.id]));
+        tables.push(short_table(["node", "rack"].into_iter().chain(COLUMNS), rows));
     }
     tables
+}
+
+fn node_row(node: &NodeInfo, totals: &Totals) -> Vec<String> {
+    [vec![node.label(), rack_cell(&node.rack)], cells(totals)].concat()
+}
+
+/// Returns a table with a row for each of `nodes`, those with problems first.
+pub fn nodes_table(survey: &Survey, nodes: &BTreeSet<NodeId>) -> String {
+    let totals = survey.node_totals();
+    let mut listed = Vec::from_iter(survey.map.nodes.iter().filter(|node| nodes.contains(&node.id)));
+    listed.sort_by_key(|node| totals[&node.id].problems.is_empty());
+    let mut table = table(["node", "rack"].into_iter().chain(COLUMNS));
+    table.add_rows(listed.into_iter().map(|node| node_row(node, &totals[&node.id])));
+    table.trim_fmt()
 }
 
 #[cfg(test)]
@@ -64,6 +80,15 @@ mod tests {
         let first_words = Vec::from_iter(text.lines().filter_map(|line| line.split_whitespace().next()));
         assert_eq!(first_words, ["rack", "z1", "z2", "z0", "node", "n58"], "{text}");
         assert!(text.contains("0 of 20") && text.contains("39 of 40"), "{text}");
+    }
+
+    #[test]
+    fn chosen_rack_has_one_row_per_node_and_its_problems_first() {
+        let mut scene = Scene::with_racks(60, 2, 3, 8);
+        scene.kill(StoreId::new(58, 1));
+        let text = nodes_table(&scene.survey(), &(1..=60).step_by(3).map(NodeId).collect());
+        assert_eq!(text.lines().count(), 1 + 20, "{text}");
+        assert!(text.lines().nth(1).unwrap().contains("n58"), "{text}");
     }
 
     #[test]
