@@ -279,6 +279,15 @@ impl<W> Participant<W> {
         self.usage.clone()
     }
 
+    /// Returns the keyspace and the bytes that [`Participant::usage`] counts for the part of `id`, if there is one.
+    pub fn charge_of(&self, id: AttemptId) -> Option<(KeyspaceId, usize)> {
+        if let Some(holder) = self.holders.get(&id) {
+            return Some((holder.claim.keyspace(), holder.bytes));
+        }
+        let waiting = self.parts.get(self.tickets.get(&id)?)?;
+        Some((waiting.claim.keyspace(), part_bytes(&waiting.part)))
+    }
+
     /// Returns whether any part holds a lock whose end is not in the log.
     pub fn has_locks(&self) -> bool {
         !self.held.is_empty()

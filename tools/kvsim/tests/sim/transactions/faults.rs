@@ -145,6 +145,20 @@ fn large_stuck_part_stops_no_other_transaction() {
 
 #[test]
 #[ignore = "run by .ci/slow"]
+fn parts_of_one_transaction_do_not_refuse_each_other() {
+    for nodes in [1, 3] {
+        let limits = StoreLimits { buffer_bytes: 8 << 20, ..StoreLimits::default() };
+        let script = Script::new(Setup { nodes, shards: 16, limits, ..Setup::default() });
+        for (keys, action) in [(256, Action::Get), (64, Action::Put(vec![1; 240 << 10].into()))] {
+            let steps = (0..keys).map(|n| step(&format!("wide{n}"), action.clone()));
+            let result = script.commit(transaction(steps));
+            assert!(result.is_ok(), "{nodes} nodes, {keys} keys: {:?}", result.err());
+        }
+    }
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
 fn values_of_an_ended_part_do_not_stay_on_disk() {
     let script = Script::new(Setup { limits: StoreLimits::default(), ..two_groups() });
     let rng = SimRng::new(1, Stream::Client, 0);

@@ -10,7 +10,7 @@ use ringkv_wire::command::{Check, Command};
 use ringkv_wire::ids::Now;
 use ringkv_wire::protocol::Feature;
 use ringkv_wire::transaction::Transaction;
-use ringkv_wire::transaction::log::Part;
+use ringkv_wire::transaction::log::{AttemptId, Part};
 
 /// A WAL segment is this many times as large as a reserve for lock writes.
 const SEGMENT_TO_RESERVE_RATIO: u64 = 128;
@@ -29,7 +29,7 @@ pub(in crate::store::consensus) struct Candidate<'a> {
 pub(in crate::store::consensus) enum Content<'a> {
     Plain { batch: &'a Batch<'a>, has_commands: bool, reads_values: bool, is_over_limit: bool, passed: Passed },
     Transaction(&'a Transaction),
-    Part(&'a Part),
+    Part(AttemptId, &'a Part),
 }
 
 impl Content<'_> {
@@ -37,7 +37,7 @@ impl Content<'_> {
         match self {
             Content::Plain { .. } => WriteKind::Plain,
             Content::Transaction(_) => WriteKind::Transaction,
-            Content::Part(_) => WriteKind::Part,
+            Content::Part(..) => WriteKind::Part,
         }
     }
 
@@ -45,7 +45,7 @@ impl Content<'_> {
         match self {
             Content::Plain { batch, .. } => batch.adds_data(),
             Content::Transaction(transaction) => transaction.commands.iter().any(|(_, command)| command.adds_data()),
-            Content::Part(part) => part.adds_data(),
+            Content::Part(_, part) => part.adds_data(),
         }
     }
 
@@ -54,14 +54,14 @@ impl Content<'_> {
         match self {
             Content::Plain { batch, .. } => batch.commands().any(|(_, command)| names_turn(command)),
             Content::Transaction(transaction) => transaction.commands.iter().any(|(_, command)| names_turn(command)),
-            Content::Part(_) => false,
+            Content::Part(..) => false,
         }
     }
 
     fn has_commands(self) -> bool {
         match self {
             Content::Plain { has_commands, .. } => has_commands,
-            Content::Transaction(_) | Content::Part(_) => true,
+            Content::Transaction(_) | Content::Part(..) => true,
         }
     }
 
@@ -70,7 +70,7 @@ impl Content<'_> {
     fn may_copy_values(self) -> bool {
         match self {
             Content::Plain { reads_values, .. } => reads_values,
-            Content::Transaction(_) | Content::Part(_) => true,
+            Content::Transaction(_) | Content::Part(..) => true,
         }
     }
 }
@@ -98,7 +98,7 @@ impl WriteHandler<'_> {
             Obstacle::SizeLimit => match content {
                 Content::Plain { is_over_limit, .. } => is_over_limit,
                 Content::Transaction(it) => it.growing_keyspaces().any(|keyspace| self.env.map.is_full(keyspace)),
-                Content::Part(_) => false,
+                Content::Part(..) => false,
             },
             Obstacle::DiskFull => {
                 let is_low = self.wal.is_low_on_space() || replica().group.view.lacks_space;
@@ -123,8 +123,8 @@ impl WriteHandler<'_> {
                 content.may_copy_values() && client.is_some_and(|it| !has_room(it.tenant))
             }
             Obstacle::PartMemory => {
-                let Content::Part(part) = content else { return false };
-                !self.consensus.transactions.has_room_for(part, self.env.buffer_bytes() / 4)
+                let Content::Part(id, part) = content else { return false };
+                !self.consensus.transactions.has_room_for(id, part, self.env.buffer_bytes() / 4)
             }
             Obstacle::ReplyBacklog => {
                 let is_backlogged = |it: &ReplyTo| self.net.conns.is_backlogged(&self.env.host, it.conn);
@@ -143,7 +143,7 @@ impl WriteHandler<'_> {
                 }
             }
             Obstacle::StoreOverload => {
-                let is_full = self.has_too_many_proposals()
+                let is_full = self.has_too_many_proposals(content)
                     || !self.env.admit_write(bytes)
                     || self.wal.is_backlogged(&self.env.config.limits);
                 let claim = self.reserve_claim(write);
@@ -184,11 +184,18 @@ impl WriteHandler<'_> {
 
     /// Returns whether too many bytes wait for a quorum. Only leaders count: a leader without a quorum steps down, so
     /// its entries do not block the other shards for long.
-    fn has_too_many_proposals(&mut self) -> bool {
+    fn has_too_many_proposals(&mut self, content: Content<'_>) -> bool {
         if self.consensus.proposed_bytes > self.env.buffer_bytes() {
             let leaders = self.shards.iter().filter(|state| state.replica.is_leader());
             self.consensus.proposed_bytes = leaders.map(|state| state.replica.uncommitted_bytes()).sum();
         }
-        self.consensus.proposed_bytes > self.env.buffer_bytes()
+        let excess_bytes = self.consensus.proposed_bytes.saturating_sub(self.env.buffer_bytes());
+        match content {
+            // The parts of one transaction must not refuse each other.
+            Content::Part(id, _) if excess_bytes > 0 => {
+                excess_bytes > self.consensus.transactions.charges_of(id).map(|(_, bytes)| bytes).sum()
+            }
+            _ => excess_bytes > 0,
+        }
     }
 }

@@ -9,7 +9,7 @@ use crate::store::net::ReplyTo;
 use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
 use bytes::Bytes;
 use ringkv_core::admission::Obstacle;
-use ringkv_core::transaction::{Charge, Scan, ScannedRows, part_bytes};
+use ringkv_core::transaction::{Charge, Scan, ScannedRows, Usage, part_bytes};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, PageLimits, Tree};
 use ringkv_wire::command::{Abort, AbortReason, Check, Condition};
@@ -52,9 +52,22 @@ fn lowest_keyspace(part: &Part) -> KeyspaceId {
 }
 
 impl super::Transactions {
-    /// Returns whether the participants of the store have the memory for `part`.
-    pub(in crate::store::consensus) fn has_room_for(&self, part: &Part, budget_bytes: usize) -> bool {
-        self.participant_usage().admits(lowest_keyspace(part), part_bytes(part), budget_bytes)
+    /// Returns whether the participants of the store have the memory for `part` of the attempt `id`.
+    ///
+    /// The other parts of that attempt do not count, or a transaction above the budget would always refuse itself.
+    pub(in crate::store::consensus) fn has_room_for(&self, id: AttemptId, part: &Part, budget_bytes: usize) -> bool {
+        let admits = |usage: Usage| usage.admits(lowest_keyspace(part), part_bytes(part), budget_bytes);
+        if admits(self.participant_usage()) {
+            return true;
+        }
+        let mut usage = self.participant_usage();
+        self.charges_of(id).for_each(|(keyspace, bytes)| usage.remove(keyspace, bytes));
+        admits(usage)
+    }
+
+    /// Returns the keyspace and the memory of each part of the attempt `id` in this store.
+    pub(in crate::store::consensus) fn charges_of(&self, id: AttemptId) -> impl Iterator<Item = (KeyspaceId, usize)> {
+        self.leaders.values().filter_map(move |leader| leader.core.participant.charge_of(id))
     }
 
     /// Counts a task of the replica `state` that holds `bytes` of keys in `keyspace`, and wraps it for the mailbox.
@@ -114,7 +127,8 @@ impl TransactionHandler<'_> {
         part.keyspaces().try_for_each(|keyspace| state.check_keyspace(&self.env.map, epoch, keyspace).map(drop))?;
         // A transaction yields to other tenants at its coordinator, so an overload there must also give it priority.
         let client = self.consensus.transactions.leader(id.shard).and_then(|it| it.coordinator.reply_to(id)).copied();
-        let candidate = Candidate { slot, client: client.as_ref(), bytes: part.bytes(), content: Content::Part(part) };
+        let content = Content::Part(id, part);
+        let candidate = Candidate { slot, client: client.as_ref(), bytes: part.bytes(), content };
         self.writes().admit(now, &candidate).map_err(Obstacle::status)
     }
 
