@@ -149,7 +149,7 @@ canaries! {
     vote_not_persisted, "vote not persisted", (0, 8), &[LOST_ON_RESTART],
         || edit_on_restart(data_at_rest::erase_votes);
     #[ignore = "run by .ci/long canaries"]
-    two_votes_in_one_term, "two votes in one term", (2, 120), &[NOT_PERSISTED],
+    two_votes_in_one_term, "two votes in one term", (5, 120), &[NOT_PERSISTED],
         || always(VotesTwice::default);
     vote_for_an_outdated_log, "vote for an outdated log", (0, 10), &["Leader Completeness"],
         || always(|| VotesForAnyLog);
@@ -268,7 +268,7 @@ canaries! {
     expiry_altered_in_a_table, "expiry altered in a table", (1, 5), DIFFERS_FROM_MODEL,
         || edit_on_restart(commands::alter_expiries);
     #[ignore = "run by .ci/long canaries"]
-    read_index_forged, "read index forged", (6, 120), &["had at no index"],
+    read_index_forged, "read index forged", (9, 120), &["had at no index"],
         || always(|| ForgesReadIndex);
     #[ignore = "run by .ci/long canaries"]
     stale_read_against_the_model, "stale read against the model", (13, 120), &["had at no index"],
