@@ -110,7 +110,7 @@ fn new_connections_without_a_login_share_a_time_slice() {
     let secured = Secured::start(&["--threads", "1"]);
     let [mut user] = secured.clients("write");
     let mut strangers = [(); 300].map(|()| secured.proxy.connect());
-    wait_until("the proxy has accepted all strangers", || secured.proxy.metric("kvproxy_connections_total ") > 300.0);
+    wait_until("the proxy has accepted all clients", || secured.proxy.metric("kvproxy_connections_total ") > 300.0);
     let count_commands = || secured.proxy.metric("kvproxy_commands_total ") as usize;
     let flood = strangers.len() * COMMANDS;
     // The proxy is paused, so that it finds the whole flood ahead of the call.
