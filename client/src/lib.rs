@@ -247,4 +247,4 @@ pub use client::value::Value;
 pub use error::{Advice, Error, ErrorKind, FailedCondition, Result, ok};
 pub use lock::Lock;
 pub use ringkv_net::Credential;
-pub use ringkv_session::{KeyRange, Outcome, ReadLevel, WriteAck};
+pub use ringkv_session::{KeyRange, Outcome, Part, ReadLevel, WriteAck};

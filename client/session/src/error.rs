@@ -75,6 +75,9 @@ pub enum Error {
     /// The end of a key range is below its start. Nothing was sent.
     #[error("the range ends before its start; keys sort bytewise, and the start must not be above the end")]
     InvertedRange,
+    /// The numbers or the text are not those of a [`Part`](crate::Part). Nothing was sent.
+    #[error("a part must be I/N with I from 1 to N, such as 2/4")]
+    InvalidPart,
     /// The page size or the resume token of a scan is invalid. Nothing was sent.
     #[error("{0}")]
     Scan(ScanError),
@@ -403,7 +406,7 @@ impl Error {
             }
             (Error::LockLost | Error::SnapshotLost { .. } | Error::SnapshotScope(_), _) => Advice::FixRequest,
             _ if self.is_access_denied() => Advice::FixRequest,
-            (Error::InvertedRange | Error::Scan(_), _) => Advice::FixRequest,
+            (Error::InvertedRange | Error::InvalidPart | Error::Scan(_), _) => Advice::FixRequest,
             (Error::WatchDisabled(_) | Error::WatchCursor(_) | Error::Compacted { .. }, _) => Advice::FixRequest,
             (Error::WrongMode { .. } | Error::BadQuorum { .. } | Error::BadContext, _) => Advice::FixRequest,
             (Error::EventualKeySize { .. } | Error::EventualValueSize { .. }, _) => Advice::FixRequest,
