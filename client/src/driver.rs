@@ -19,6 +19,7 @@ use leases::LeaseDriver;
 use readers::{Load, Readers};
 use ringkv_net::{Credential, DialError, Dialer, unique_id};
 use ringkv_session::{Actions, ClientId, ConnKey, ConnectionError, Now, Session, SessionConfig, SessionGroup};
+use ringkv_wire::address::Address;
 use socket2::{Domain, Type};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -60,7 +61,9 @@ pub(crate) struct IoSettings {
 pub(crate) fn spawn(runtime: &Handle, config: SessionConfig, io: IoSettings, watchdog: Option<Watchdog>) -> CallSender {
     // A driver that spins is always busy.
     let load = Load::new(runtime.metrics().num_workers()).filter(|_| io.spin.is_zero());
-    let launcher = Launcher { runtime: runtime.clone(), config, io, watchdog, names: Arc::default(), load };
+    // The session enforces the timeout of each connect.
+    let dialer = Dialer::new(Duration::MAX).with_credential(io.credential.clone());
+    let launcher = Launcher { runtime: runtime.clone(), config, io, dialer, watchdog, names: Arc::default(), load };
     let session = launcher.new_session();
     let readers = launcher.load.clone().map(|load| {
         let launcher = launcher.clone();
@@ -77,6 +80,7 @@ struct Launcher {
     runtime: Handle,
     config: SessionConfig,
     io: IoSettings,
+    dialer: Dialer,
     watchdog: Option<Watchdog>,
     names: Arc<KeyspaceNames>,
     load: Option<Arc<Load>>,
@@ -104,11 +108,12 @@ impl Launcher {
     }
 
     fn start(&self, session: Session, readers: Option<Readers>, leases: Option<LeaseDriver>) -> CallSender {
-        let Launcher { runtime, config, io: IoSettings { spin, credential }, watchdog, names, load } = self.clone();
-        let (calls, receiver) = call_queue::channel(config, credential.clone(), watchdog, names, readers, leases);
-        // The session enforces the timeout of each connect.
-        let dialer = Dialer::new(Duration::MAX).with_credential(credential);
-        let driver = Driver { session, receiver, dialer, sockets: BTreeMap::new(), actions: Actions::default(), spin };
+        let Launcher { runtime, config, io: IoSettings { spin, credential }, dialer, watchdog, names, load } =
+            self.clone();
+        let seeds = config.seeds.clone();
+        let (calls, receiver) = call_queue::channel(config, credential, watchdog, names, readers, leases);
+        let driver =
+            Driver { session, receiver, dialer, seeds, sockets: BTreeMap::new(), actions: Actions::default(), spin };
         calls.set_runtime(&runtime);
         match load {
             Some(load) => calls.spawn(load.measure(Box::pin(driver.run()))),
@@ -161,6 +166,7 @@ struct Driver {
     session: Session,
     receiver: CallReceiver,
     dialer: Dialer,
+    seeds: Vec<Address>,
     sockets: BTreeMap<ConnKey, Socket>,
     actions: Actions,
     spin: Duration,
@@ -318,8 +324,9 @@ impl Driver {
         };
         for (key, address, hello) in actions.connect.drain(..) {
             tracing::debug!(conn = key.0, %address, "connecting");
-            self.sockets
-                .insert(key, Socket::connect(self.dialer.clone(), address, hello, self.receiver.socket_waker(key)));
+            let toward = self.session.map().map(|map| self.dialer.toward(map, hello.target.node, &self.seeds));
+            let dialer = toward.unwrap_or_else(|| self.dialer.clone());
+            self.sockets.insert(key, Socket::connect(dialer, address, hello, self.receiver.socket_waker(key)));
         }
         for parts in actions.send.chunk_by_mut(|a, b| a.0 == b.0) {
             self.send(now, parts[0].0, parts.iter_mut().map(|(_, part)| std::mem::take(part)));

@@ -19,7 +19,7 @@ use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, PlanReport};
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::{AdminError, Builder, ClusterMap, StoreId};
+use crate::{AdminError, Builder, ClusterMap, NodeId, StoreId};
 
 /// The pause before the next node is asked for a map.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -129,7 +129,14 @@ impl Admin {
     /// Fetches the map that a store of `map` has, in one attempt. The error is the cause.
     #[doc(hidden)]
     pub async fn store_map(&self, map: &ClusterMap, store: StoreId) -> Result<ClusterMap, String> {
-        self.ask_store(map, store, |to| admin::fetch_store_map(&self.dialer, to, map.cluster, store)).await
+        let dialer = self.dialer_to(map, store.node);
+        self.ask_store(map, store, |to| admin::fetch_store_map(&dialer, to, map.cluster, store)).await
+    }
+
+    /// Returns a dialer that finds `node` at any address that works from this machine.
+    #[doc(hidden)]
+    pub fn dialer_to(&self, map: &ClusterMap, node: NodeId) -> Dialer {
+        self.dialer.toward(map, node, &self.seeds)
     }
 
     /// Returns the pause between two polls whose cost grows with the map. A small cluster gets `shortest`.
@@ -142,8 +149,8 @@ impl Admin {
     /// in the map may be unreachable from here.
     fn addresses(&self) -> Vec<Address> {
         let active = self.map.nodes.iter().filter(|node| node.state == NodeState::Active);
-        let members = active.map(NodeInfo::address_for_clients).take(FALLBACKS_MAX);
-        let mut addresses: Vec<Address> = members.chain(&self.seeds).cloned().collect();
+        let members = active.take(FALLBACKS_MAX).map(|node| self.dialer.working_address(self.map.cluster, node));
+        let mut addresses: Vec<Address> = members.chain(self.seeds.iter().cloned()).collect();
         addresses.sort_by_key(|address| (*address < self.contact, address.clone()));
         addresses.dedup();
         addresses

@@ -55,8 +55,8 @@ impl Builder {
     /// and [`AdminError::Unreachable`] if a seed is invalid or none has answered in time. Also those of
     /// [`Builder::check_one_cluster`].
     pub async fn connect(&self) -> Result<Admin, AdminError> {
-        self.check_one_cluster().await?;
         let dialer = self.dialer();
+        self.compare_seeds(&dialer).await?;
         let seeds = self.addresses()?;
         let store_timeout = self.timeout.unwrap_or(Builder::STORE_TIMEOUT);
         let command_timeout = self.timeout.unwrap_or(Builder::COMMAND_TIMEOUT);
@@ -84,13 +84,16 @@ impl Builder {
     /// # Errors
     /// [`AdminError::Unavailable`] if two seeds differ, and [`AdminError::Unreachable`] if one is invalid.
     pub async fn check_one_cluster(&self) -> Result<(), AdminError> {
+        self.compare_seeds(&self.dialer()).await
+    }
+
+    async fn compare_seeds(&self, dialer: &Dialer) -> Result<(), AdminError> {
         let seeds = self.addresses()?;
-        let dialer = self.dialer();
         if seeds.len() < 2 {
             return Ok(());
         }
         let deadline = Instant::now() + SEED_CHECK_TIMEOUT;
-        let ask = async |seed: Address| Some((identify(&dialer, &seed, deadline).await.ok()?, seed));
+        let ask = async |seed: Address| Some((identify(dialer, &seed, deadline).await.ok()?, seed));
         let found: Vec<_> = join_all(seeds.into_iter().map(ask)).await.into_iter().flatten().collect();
         for ((hello, _), first) in &found {
             let Some(((_, map), second)) = found.iter().find(|((_, map), _)| hello.contradicts(map)) else { continue };

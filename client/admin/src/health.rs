@@ -13,6 +13,7 @@ pub(crate) mod eventual;
 mod locks;
 mod notes;
 mod partitions;
+mod reach;
 mod stores;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,9 +24,10 @@ use ringkv_wire::store_status::{FollowerStatus, Role, ShardStatus};
 use serde::Serialize;
 
 use crate::text::names;
-use crate::{ClusterMap, Replies, ShardId, StoreId};
+use crate::{ClusterMap, NodeId, Replies, ShardId, StoreId};
 pub use eventual::undelivered;
 pub use notes::{node_note, notes};
+pub use reach::REACH_REMEDY;
 pub use ringkv_wire::store_status::{Cause, Explanation};
 use stores::Inputs;
 pub use stores::{answers, store_problem};
@@ -62,6 +64,8 @@ pub enum Verdict {
     Healthy = 0,
     /// Every data shard serves reads and writes, but a replica, a store or the meta group has a problem.
     Degraded = 1,
+    /// Some shards cannot be assessed, because running nodes are [out of reach](Health::out_of_reach).
+    Unknown = 2,
     /// A data shard is unavailable or refuses writes.
     Failing = 3,
 }
@@ -75,6 +79,9 @@ pub struct Health {
     pub shards: Vec<ShardHealth>,
     /// The problems, grouped by cause.
     pub problems: BTreeMap<Cause, Problem>,
+    /// The nodes that this machine cannot reach although the others see them running, if that explains all shards that
+    /// count as unavailable.
+    pub out_of_reach: BTreeSet<NodeId>,
     outages: BTreeMap<StoreId, Cause>,
 }
 
@@ -141,6 +148,7 @@ impl Health {
     /// Returns the state of the whole cluster.
     pub fn verdict(&self) -> Verdict {
         match self.shards.iter().map(|shard| shard.state).max() {
+            _ if !self.out_of_reach.is_empty() => Verdict::Unknown,
             Some(ShardState::RefusingWrites | ShardState::Unavailable) => Verdict::Failing,
             _ if self.problems.is_empty() => Verdict::Healthy,
             _ => Verdict::Degraded,
@@ -224,7 +232,7 @@ pub(crate) fn assess(map: &ClusterMap, replies: &Replies) -> Health {
         let mut seen = BTreeSet::new();
         problem.details.retain(|detail| seen.insert(detail.clone()));
     }
-    let mut health = Health { meta: meta.pop(), shards, problems, outages: inputs.outages };
+    let mut health = Health { meta: meta.pop(), shards, problems, outages: inputs.outages, ..Health::default() };
     conditions::add(replies, &mut health);
     // A new leader that cannot commit serves no reads either (Raft §8).
     for shard in health.shards.iter_mut().filter(|shard| shard.state == ShardState::RefusingWrites) {

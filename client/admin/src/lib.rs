@@ -27,6 +27,7 @@ mod builder;
 pub mod disk;
 pub mod doctor;
 pub mod health;
+pub mod restart;
 pub mod restores;
 #[cfg(test)]
 mod scene;

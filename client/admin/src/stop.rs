@@ -14,7 +14,7 @@ use ringkv_wire::ring::topology::{NodeInfo, ReplicaRole};
 use ringkv_wire::store_status::{ShardStatus, StoreStatus};
 use serde::Serialize;
 
-use crate::health::{Cause, LAG_MS_MAX, ReplicaHealth, ShardHealth, ShardState, answers};
+use crate::health::{Cause, LAG_MS_MAX, REACH_REMEDY, ReplicaHealth, ShardHealth, ShardState, answers};
 use crate::text::{count, names};
 use crate::{AdminError, NoStatus, NodeId, ShardId, StoreId, Survey};
 
@@ -51,6 +51,8 @@ pub enum Danger {
     MapChanging,
     /// The status of a store lacks a field, or has an invalid one.
     UnreadableStatus,
+    /// This machine cannot reach nodes that are running.
+    OutOfReach,
 }
 
 /// The shards that are at risk for one reason.
@@ -69,6 +71,11 @@ pub struct Risk {
 }
 
 impl Risk {
+    /// Returns whether the risk follows from the number of replicas, so that waiting does not help.
+    pub fn is_lasting(&self) -> bool {
+        [STOP_FEWER, ADD_REPLICAS, LOWER_QUORUM].contains(&self.remedy)
+    }
+
     /// Describes the replicas that do not count, in one phrase per problem.
     pub fn obstacles(&self) -> impl Iterator<Item = String> {
         self.not_counted.iter().map(|(cause, stores)| format!("{}: {}", names(stores), cause.explain().label))
@@ -139,6 +146,11 @@ impl Survey {
 }
 
 fn assess(survey: &Survey, stopping: &BTreeSet<NodeId>) -> Answer {
+    if let Some(description) = survey.describe_unknown() {
+        let (shards, not_counted) = Default::default();
+        let risk = Risk { danger: Danger::OutOfReach, description, remedy: REACH_REMEDY, shards, not_counted };
+        return Answer { risks: vec![risk], notes: Vec::new() };
+    }
     let problems = [Cause::Disconnected, Cause::StaleLeader].map(|cause| survey.health.problems.get(&cause));
     let cut_off = problems.into_iter().flatten().flat_map(|problem| &problem.stores).map(|store| store.node).collect();
     let is_leaving = |report: &&StoreStatus| report.is_stopping() == Some(true);

@@ -20,6 +20,9 @@ use fetch::Whole;
 const CONFIRM_DELAY: Duration = Duration::from_millis(250);
 /// The most times that the stores are asked again for that reason.
 const REPEATS_MAX: usize = 3;
+/// How long the other nodes must go on hearing from a silent node before it counts as running. It exceeds an election
+/// timeout.
+const HIDDEN_TIME: Duration = Duration::from_secs(3);
 /// The most newer maps that one survey fetches. The map keeps changing while replicas move.
 const NEWER_MAPS_MAX: usize = 4;
 
@@ -85,8 +88,28 @@ impl Survey {
             survey.update(admin, whole).await;
         }
         survey.renew_changed_nodes(admin, whole).await;
+        let is_hidden = survey.confirm_hidden_nodes(admin, whole).await;
         survey.health.mark_stuck(|shard| awaited.contains(&shard));
+        if is_hidden {
+            survey.mark_hidden_nodes();
+        }
         survey
+    }
+
+    /// Returns whether the failing shards have only nodes that are out of reach, and none that have just failed.
+    async fn confirm_hidden_nodes(&mut self, admin: &Admin, whole: Whole<'_>) -> bool {
+        let start = Instant::now();
+        while !self.hidden_nodes().is_empty() {
+            if start.elapsed() >= HIDDEN_TIME {
+                // A node may have restarted since it has failed to answer.
+                self.replies.retain(|_, reply| reply.is_ok());
+                self.update(admin, whole).await;
+                return true;
+            }
+            tokio::time::sleep(CONFIRM_DELAY).await;
+            self.update(admin, whole).await;
+        }
+        false
     }
 
     /// Asks the nodes of a large cluster again that have failed or begun to stop during the survey.
@@ -198,7 +221,9 @@ impl Admin {
     ///
     /// If the replies show a problem, the stores that answered are asked again. Their first replies may span a
     /// leadership transfer, and are a whole timeout old if another store did not answer. If a split has created a shard
-    /// that has no leader yet, the survey waits for one, up to [`FORMING_MS_MAX`].
+    /// that has no leader yet, the survey waits for one, up to [`FORMING_MS_MAX`]. If shards seem to fail only because
+    /// of silent nodes that the others still hear, it watches them for 3 s, and its verdict is then
+    /// [unknown](crate::health::Verdict::Unknown).
     ///
     /// ```no_run
     /// # async fn example(admin: &mut ringkv_admin::Admin) -> Result<(), ringkv_admin::AdminError> {

@@ -1,5 +1,7 @@
 //! The [`Dialer`], which resolves an address and races its results, as in Happy Eyeballs (RFC 8305 §5).
 
+mod search;
+
 use crate::resolver::Resolver;
 #[cfg(feature = "tls")]
 use crate::tls::Identity;
@@ -12,6 +14,7 @@ use ringkv_wire::codec::WireError;
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
 #[cfg(feature = "tls")]
 use rustls::CertificateError;
+use search::{Destination, Routes};
 use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::net::SocketAddr;
@@ -29,6 +32,9 @@ pub const REQUIRED_ALERT: [u8; 7] = [0x15, 0x03, 0x03, 0x00, 0x02, 0x02, 0x46];
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of addresses whose last error is kept.
 const ERRORS_MAX: usize = 4096;
+
+/// A connection and the reply to its hello.
+type Dialed = Result<(Stream, Hello), DialError>;
 
 /// The reason why a connection could not be opened. A later attempt may succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -102,6 +108,9 @@ pub struct Dialer {
     security: Security,
     /// The error of each address whose last dial failed.
     errors: Arc<Mutex<BTreeMap<Address, DialError>>>,
+    routes: Arc<Mutex<Routes>>,
+    /// The node of [`Dialer::toward`].
+    destination: Option<Arc<Destination>>,
 }
 
 impl fmt::Debug for Dialer {
@@ -114,8 +123,8 @@ impl Dialer {
     /// Creates a dialer. `timeout` limits the connect and the handshake of each IP address, but not the lookup.
     pub fn new(timeout: Duration) -> Dialer {
         let resolver = Resolver::system();
-        let errors = Arc::default();
-        Dialer { resolver, connect_timeout: timeout, timeout, security: Security::None, errors }
+        let (errors, routes, destination) = Default::default();
+        Dialer { resolver, connect_timeout: timeout, timeout, security: Security::None, errors, routes, destination }
     }
 
     /// Gives an attempt `timeout` in all once its TCP connect has succeeded, because the other side is then only slow.
@@ -142,12 +151,19 @@ impl Dialer {
     /// # Errors
     /// Fails if the name does not resolve, or if none of its IP addresses replies with a valid hello.
     pub async fn dial(&self, to: &Address, hello: Hello) -> Result<(Stream, Hello), DialError> {
-        let result = match self.resolver.resolve(to).await {
-            Ok(candidates) => self.race(candidates, hello).await,
-            Err(message) => Err(DialError::Lookup(message)),
+        let result = match &self.destination {
+            Some(node) => self.search(node, to, hello).await,
+            None => self.connect(to, hello).await,
         };
         self.record(to, result.as_ref().err());
         result
+    }
+
+    async fn connect(&self, to: &Address, hello: Hello) -> Dialed {
+        let candidates = self.resolver.resolve(to).await.map_err(DialError::Lookup)?;
+        let (stream, reply) = self.race(candidates, hello).await?;
+        self.routes().record(to, &reply);
+        Ok((stream, reply))
     }
 
     async fn race(&self, mut candidates: Vec<SocketAddr>, hello: Hello) -> Result<(Stream, Hello), DialError> {

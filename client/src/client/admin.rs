@@ -118,8 +118,12 @@ impl<M: Mode> Client<M> {
         let calls = self.mode.calls()?;
         let map = self.map_within(ClientCommand::Map, limit).await?;
         let config = calls.config();
-        let nodes = map.nodes.iter().map(|node| node.client_address.as_ref().unwrap_or(&node.address));
-        let addresses: Vec<Address> = nodes.chain(&config.seeds).cloned().collect();
+        // The seeds alternate with the nodes, because all addresses of either kind may be unreachable from here.
+        let mut addresses: Vec<Address> = Vec::new();
+        for turn in 0..map.nodes.len().max(config.seeds.len()) {
+            let node = map.nodes.get(turn).map(|node| node.address_for_clients());
+            addresses.extend(node.into_iter().chain(config.seeds.get(turn)).cloned());
+        }
         let dialer = Dialer::new(Duration::from_millis(config.attempt_timeout_ms)).with_credential(calls.credential());
         let request = AdminRequest { id: unique_id(), command, ticket: None };
         let call = async move { admin::call_cluster(&dialer, &addresses, map.cluster, &request, limit.left()).await };

@@ -10,6 +10,7 @@ pub use ringkv_shard::data_dir::{Identity, Membership};
 pub use watch::Watch;
 
 use ringkv_pki::{FOUNDING_DIR, JOIN_TOKEN_FILE, KEY_FILE};
+use ringkv_process::journal::sandbox_remedy;
 use ringkv_shard::data_dir::{IDENTITY_FILE, IdentityError, LOCK_FILE, MAP_FILE, STORE_PREFIX};
 use ringkv_storage::disk::private;
 use ringkv_storage::error::remedy;
@@ -91,7 +92,7 @@ pub enum DirError {
         path: PathBuf,
     },
     /// A file system operation failed.
-    #[error("{path}: cannot {what}: {source}{}", remedy(.source))]
+    #[error("{path}: cannot {what}: {source}{}", sandbox_remedy(.source).unwrap_or(remedy(.source)))]
     Io {
         /// The file or directory.
         path: PathBuf,

@@ -4,12 +4,13 @@ use crate::config::ConfigError;
 use crate::data_dir::DirError;
 use ringkv_wire::ids::NodeId;
 use std::io;
-use std::io::ErrorKind::{AlreadyExists, IsADirectory, NotADirectory, PermissionDenied};
+use std::io::ErrorKind::{AlreadyExists, IsADirectory, NotADirectory, PermissionDenied, ReadOnlyFilesystem};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 /// The I/O errors that show a wrong path or wrong permissions.
-const NEEDS_OPERATOR: [io::ErrorKind; 4] = [PermissionDenied, NotADirectory, IsADirectory, AlreadyExists];
+const NEEDS_OPERATOR: [io::ErrorKind; 5] =
+    [PermissionDenied, ReadOnlyFilesystem, NotADirectory, IsADirectory, AlreadyExists];
 
 /// The reason why a node failed to start or stopped serving.
 #[derive(Debug, thiserror::Error)]

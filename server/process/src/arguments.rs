@@ -2,7 +2,7 @@
 //!
 //! The packages call these options on the finished programs, so the files always match `--help`.
 
-use crate::errln;
+use crate::{errln, journal};
 use clap::{Args, Command, Parser};
 use clap_complete::Shell;
 use std::io::{self, Write};
@@ -39,8 +39,17 @@ pub fn parse<C: Parser>() -> C {
         let written = Generate::parse().write(command).inspect_err(|error| errln!("{error}"));
         std::process::exit(if written.is_ok() { 0 } else { 2 });
     }
-    let matches = command.get_matches_mut();
-    C::from_arg_matches(&matches).unwrap_or_else(|error| error.format(&mut command).exit())
+    let matches = command.try_get_matches_from_mut(std::env::args_os()).unwrap_or_else(|error| exit(&error));
+    C::from_arg_matches(&matches).unwrap_or_else(|error| exit(&error.format(&mut command)))
+}
+
+/// Like [`clap::Error::exit`], but an error has its priority in the journal.
+pub fn exit(error: &clap::Error) -> ! {
+    if error.use_stderr() && journal::is_stderr() {
+        journal::print_error(error.to_string().trim_end());
+        std::process::exit(error.exit_code());
+    }
+    error.exit()
 }
 
 /// Returns whether `argument` contains the text form of a credential: a prefix, and then pins and a token in Base64.

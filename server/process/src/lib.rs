@@ -8,6 +8,7 @@
 pub mod arguments;
 pub mod build;
 pub mod http;
+pub mod journal;
 pub mod log;
 pub mod machine;
 pub mod signals;

@@ -18,6 +18,7 @@ mod settings;
 
 pub use settings::{Format, Level, Settings};
 
+use crate::journal;
 use crate::stream::RawStream;
 use queue::Queue;
 use record::{Record, Style};
@@ -50,7 +51,9 @@ pub fn start(flags: Settings, file: Settings, default: Level) -> FlushGuard {
     let variable = |name| std::env::var_os(name).unwrap_or_default().to_string_lossy().into_owned();
     let has_color = std::io::stderr().is_terminal() && variable("NO_COLOR").is_empty() && variable("TERM") != "dumb";
     let style = match flags.format.or(file.format) {
+        Some(Format::Json) if journal::is_stderr() => Style::JournalJson,
         Some(Format::Json) => Style::Json,
+        _ if journal::is_stderr() => Style::Journal,
         _ if has_color => Style::Color,
         _ => Style::Plain,
     };

@@ -12,9 +12,10 @@ macro_rules! errln {
     };
 }
 
-/// Prints `text` to standard error, and ignores errors. The call blocks while the stream is full.
+/// Prints `text` to standard error, and ignores errors. The call blocks while the stream is full. In the
+/// [journal](crate::journal), the lines are warnings.
 pub fn print_to_stderr(text: impl std::fmt::Display) {
-    let _ = io::stderr().write_all(text.to_string().as_bytes());
+    crate::journal::print(tracing::Level::WARN, &text.to_string());
 }
 
 /// Prints `text` to standard output on a new thread, so that a full stream delays neither the caller nor the exit.

@@ -27,7 +27,7 @@ use clap::{Args, Parser, Subcommand};
 use ringkv::Outcome;
 use ringkv::internal::{Detail, ErrorExt};
 use ringkv_net::admin::AdminError;
-use ringkv_process::{errln, log};
+use ringkv_process::{arguments, errln, journal, log};
 use ringkv_wire::status::Status;
 
 use cli::{context, shell};
@@ -110,7 +110,8 @@ enum Command {
     /// A move, a split, a drain, paused moves and a down node without replicas are reported, but are no faults.
     ///
     /// Exit code: 0 if all is well, 1 if every shard serves reads and writes but a replica, a store or the meta group
-    /// needs attention, 2 if the cluster cannot be reached, 3 if a shard is unavailable or refuses writes.
+    /// needs attention, 2 if this machine reaches too few of the running nodes to tell, 3 if a shard is
+    /// unavailable or refuses writes.
     Status {
         #[command(flatten)]
         sections: status::StatusSections,
@@ -164,7 +165,7 @@ enum Command {
     Shard(Group<split::ShardCommand>),
     /// Split all shards of a pool, so that it can use more stores.
     Pool(Group<split::PoolCommand>),
-    /// List, drain and remove nodes, or ask whether they can stop. A node joins by its seeds or by a join token.
+    /// List, restart, drain and remove nodes, or ask whether they can stop. A node joins by its seeds or a join token.
     Node(Group<node::NodeCommand>),
     /// Create, list and revoke the tokens with which clients use a secured cluster.
     Token(Group<token::TokenCommand>),
@@ -269,8 +270,8 @@ fn main() -> ExitCode {
     let _flush_on_exit = log::start(log::Settings::default(), log::Settings::default(), log::Level::Error);
     ringkv_process::raise_open_files_limit();
     // The first pass refuses secrets, and handles the options that need no command.
-    let _: Cli = ringkv_process::arguments::parse();
-    let command = cli::parse(std::env::args_os().skip(1)).unwrap_or_else(|error| error.exit());
+    let _: Cli = arguments::parse();
+    let command = cli::parse(std::env::args_os().skip(1)).unwrap_or_else(|error| arguments::exit(&error));
     let threads = if let Command::Backup(group) = &command { group.command.threads() } else { 2 };
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build() {
         Ok(runtime) => runtime,
@@ -288,7 +289,9 @@ fn main() -> ExitCode {
 /// Prints the error of a command, if it has failed, and returns its exit code.
 fn report(result: anyhow::Result<ExitCode>) -> ExitCode {
     result.unwrap_or_else(|error| {
-        errln!("kvctl: {error:#}");
+        let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
+        let remedy = causes.find_map(journal::sandbox_remedy).unwrap_or_default();
+        journal::print_error(format_args!("kvctl: {error:#}{remedy}"));
         ExitCode::from(exit_code(&error))
     })
 }
@@ -431,6 +434,8 @@ mod tests {
             "keyspace alter a",
             "node drain 1 --cancel --no-wait",
             "node can-stop",
+            "node restart db1",
+            "node restart --print {name} -- true",
             "node can-stop 1 --wait 10",
             "doctor --local --seeds a:1",
             "plan --keyspace a",

@@ -112,9 +112,11 @@ impl Admin {
     /// majority.
     pub async fn accept_clock(&self, steps: &ClockSteps) -> Result<(), AdminError> {
         self.require(Right::Admin)?;
-        let accept = |(&store, &step_ms)| {
+        let accept = |(&store, &step_ms): (&StoreId, _)| {
             let command = Command::AcceptClock { step_ms };
-            self.ask_store(&self.map, store, move |to| call_store(&self.dialer, to, self.map.cluster, store, command))
+            self.ask_store(&self.map, store, move |to| async move {
+                call_store(&self.dialer_to(&self.map, store.node), to, self.map.cluster, store, command).await
+            })
         };
         let requests: Vec<_> = steps.iter().map(accept).collect();
         let results: Vec<_> = stream::iter(requests).buffer_unordered(REQUESTS_MAX).collect().await;

@@ -54,7 +54,8 @@ impl Admin {
         let mut others = self.clone();
         if let Some(info) = others.map.nodes.iter_mut().find(|info| info.id == node) {
             info.state = NodeState::Evicted;
-            others.seeds.retain(|seed| *seed != info.address && seed != info.address_for_clients());
+            let found = self.dialer.working_address(self.map.cluster, info);
+            others.seeds.retain(|seed| ![&info.address, info.address_for_clients(), &found].contains(&seed));
         }
         others.addresses().first().cloned().map_or_else(|| self.clone(), |contact| Admin { contact, ..others })
     }

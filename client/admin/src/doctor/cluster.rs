@@ -8,7 +8,7 @@ use ringkv_wire::store_status::{GossipState, StoreStatus};
 use super::finding::Severity::{Error, Note, Warning};
 use super::finding::{Check, Findings};
 use super::machine::Subject;
-use crate::health::{Cause, ShardState, answers, notes};
+use crate::health::{Cause, REACH_REMEDY, ShardState, answers, notes};
 use crate::overview::places;
 use crate::text::names;
 use crate::{NoStatus, Survey};
@@ -105,10 +105,9 @@ fn reachability(survey: &Survey, findings: &mut Findings) {
             && !other_protocol(&store.node.to_string(), error, findings)
         {
             let problem = "A node or one of its stores does not answer, so it was not checked.";
-            findings
-                .of(Check::Reachability)
-                .add(Warning, problem, Cause::NoAnswer.explain().remedy)
-                .on(store.node, error);
+            let is_running = survey.health.out_of_reach.contains(&store.node);
+            let remedy = if is_running { REACH_REMEDY } else { Cause::NoAnswer.explain().remedy };
+            findings.of(Check::Reachability).add(Warning, problem, remedy).on(store.node, error);
         }
     }
 }
@@ -170,6 +169,9 @@ fn health(survey: &Survey, findings: &mut Findings) {
         let (description, remedy) = match cause {
             // The check of reachability names the nodes, and a cause of its own names the shards without a quorum.
             Cause::NoAnswer if problem.shards.is_empty() => continue,
+            Cause::NoAnswer if !survey.health.out_of_reach.is_empty() => {
+                ("This machine cannot reach running nodes, so their shards were not checked.", REACH_REMEDY.to_owned())
+            }
             Cause::NoAnswer => ("Shards have replicas that do not answer.", "Bring their nodes back.".to_owned()),
             _ => (cause.explain().description, problem.remedy(cause)),
         };

@@ -86,7 +86,8 @@ impl Admin {
         // The time limit of `ask_store` ends first, so that all timeouts have the same message.
         let deadline = Instant::now() + self.store_timeout * 2;
         let fetch = |to| async move {
-            let connection = StatusConnection::open(&self.dialer, to, map.cluster, store, deadline).await?;
+            let dialer = self.dialer_to(map, store.node);
+            let connection = StatusConnection::open(&dialer, to, map.cluster, store, deadline).await?;
             Ok::<_, AdminError>(connection.fetch_part(part, deadline).await?.0)
         };
         self.ask_store(map, store, fetch).await

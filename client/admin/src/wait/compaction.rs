@@ -106,8 +106,9 @@ impl<'a> Compaction<'a> {
         let admin = self.admin;
         let map = &admin.map;
         let id = self.id;
-        let ask = |store| async move {
-            admin.ask_store(map, store, |to| compact_store(&admin.dialer, to, map.cluster, store, id)).await
+        let ask = |store: StoreId| async move {
+            let dialer = admin.dialer_to(map, store.node);
+            admin.ask_store(map, store, |to| compact_store(&dialer, to, map.cluster, store, id)).await
         };
         let asked_at = Instant::now();
         let mut results = ask_all(self.running_stores(), ask).await;

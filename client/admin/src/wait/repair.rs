@@ -72,9 +72,9 @@ impl<'a> Repair<'a> {
     async fn ask(&mut self) {
         let admin = self.admin;
         let map = &self.map;
-        let ask = |store| async move {
-            let sent =
-                admin.ask_store(map, store, |to| call_store(&admin.dialer, to, map.cluster, store, Command::Repair));
+        let ask = |store: StoreId| async move {
+            let dialer = admin.dialer_to(map, store.node);
+            let sent = admin.ask_store(map, store, |to| call_store(&dialer, to, map.cluster, store, Command::Repair));
             sent.await.map(|()| store)
         };
         let is_new = |store: &StoreId| self.replies[store].is_ok() && !self.asked.contains(store);

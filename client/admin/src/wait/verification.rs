@@ -88,8 +88,9 @@ impl Goal for Verification<'_> {
         let map = &self.admin.map;
         let id = self.id;
         let before = self.progress();
-        let ask = |store| async move {
-            let report = admin.ask_store(map, store, |to| verify_store(&admin.dialer, to, map.cluster, store, id));
+        let ask = |store: StoreId| async move {
+            let dialer = admin.dialer_to(map, store.node);
+            let report = admin.ask_store(map, store, |to| verify_store(&dialer, to, map.cluster, store, id));
             report.await.map(|report| (store, report))
         };
         let stores: BTreeSet<StoreId> = self.listed().flat_map(|shard| self.awaited(shard)).collect();

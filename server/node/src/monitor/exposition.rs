@@ -393,6 +393,12 @@ fn moves(page: &mut Page<'_>, node: &Snapshot) -> Result {
 fn membership(page: &mut Page<'_>, node: &Snapshot) -> Result {
     let (map, gossip) = node.member.as_ref().map(|(_, map, gossip)| (map, gossip)).unzip();
     page.value("ringkv_map_epoch", "The epoch of the node's cluster map.", map.map_or(0, |map| map.epoch))?;
+    let raft_shards = map.map(|map| map.serving_shards().filter(|it| map.eventual_pool(it.id).is_none()).count());
+    page.value(
+        "ringkv_raft_shards",
+        "Raft shards in the node's cluster map, including the meta group. Each should have one leader.",
+        raft_shards.unwrap_or(0),
+    )?;
     let times = map.and_then(|map| map.last_backup_ms).zip(ringkv_net::tls::steady_time());
     page.value(
         "ringkv_backup_age_seconds",

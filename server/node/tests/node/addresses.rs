@@ -5,6 +5,8 @@ mod sandbox;
 use crate::cluster::nodes::{assert_keys, put_keys};
 use ringkv::blocking::Client;
 use ringkv::internal::ClientExt;
+use ringkv_admin::Admin;
+use ringkv_admin::health::Verdict;
 use ringkv_testbed::{Process, TIMEOUT, admin_call, wait_for};
 use ringkv_wire::msg::admin::{Command, InitOptions};
 use sandbox::{Sandbox, forward, listening_ports};
@@ -91,6 +93,47 @@ fn clients_use_the_client_address() {
         let _node = sandbox.start("single", "--stores 2 --advertise private:7400 --advertise-client 127.0.0.9:17400");
         forward("127.0.0.9:17400", "127.0.0.1:7400");
         put_keys(&connect("127.0.0.9:17400"), "k");
+    });
+}
+
+#[test]
+fn clients_use_the_forwarded_ports_that_they_were_given_as_seeds() {
+    sandbox::run(|sandbox| {
+        let inside = ["127.0.0.1:7400", "127.0.0.2:7400", "127.0.0.3:7400"];
+        let outside = ["127.0.0.9:17401", "127.0.0.9:17402", "127.0.0.9:17403"];
+        // Only the nodes resolve their names, because they have a copy of /etc/hosts.
+        let nodes = [1, 2, 3].map(|id| {
+            forward(outside[id - 1], inside[id - 1]);
+            let place = format!("--listen {} --advertise db{id}:7400 --seeds db1:7400", inside[id - 1]);
+            let args = format!("--stores 2 --cores 1 --pin none {place}");
+            sandbox.start_with_hosts(&format!("n{id}"), "127.0.0.1 db1\n127.0.0.2 db2\n127.0.0.3 db3", &args)
+        });
+        init(outside[0], 3);
+        let builder = ringkv::Client::builder().seeds(outside).connect_timeout(TIMEOUT).call_timeout(TIMEOUT);
+        let client = builder.connect_blocking().unwrap();
+        put_keys(&client, "k");
+        client.create_keyspace("more").wait().unwrap();
+
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let verdict = |seeds: &[&str]| {
+            let survey = async { Admin::builder().seeds(seeds).connect().await?.survey().await };
+            runtime.block_on(survey).ok().map(|survey| survey.health.verdict())
+        };
+        wait_for(|| verdict(&outside), |verdict| *verdict == Some(Verdict::Healthy));
+        wait_for(|| verdict(&outside[..1]), |verdict| *verdict == Some(Verdict::Unknown));
+        let [_first, second, third] = nodes;
+        drop((second, third));
+        wait_for(|| verdict(&outside[..1]), |verdict| *verdict == Some(Verdict::Failing));
+    });
+}
+
+#[test]
+fn read_only_data_directory_ends_the_node_for_good_and_names_the_setting_of_systemd() {
+    sandbox::run(|sandbox| {
+        let setup = "mkdir data && mount -t tmpfs -o ro none data && export INVOCATION_ID=1";
+        let mut node = sandbox.start_after("single", setup, "--data-dir data");
+        assert_eq!(node.wait_for_exit(), Some(3), "{}", node.log());
+        assert!(node.log().contains("ReadWritePaths="), "{}", node.log());
     });
 }
 

@@ -1,5 +1,6 @@
 //! One entry of the log, and its encoding as a line of text or JSON.
 
+use crate::journal::priority;
 use std::fmt::{self, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tracing::field::{Field, Visit};
@@ -16,6 +17,9 @@ pub(super) enum Style {
     Plain,
     Color,
     Json,
+    /// A priority in place of the time, which the journal records itself.
+    Journal,
+    JournalJson,
 }
 
 #[derive(Clone, Debug)]
@@ -59,6 +63,8 @@ impl Record {
         let message = &self.message;
         match style {
             Style::Plain => format!("{time} {level:>5} {message}\n"),
+            Style::Journal => format!("{}{level} {message}\n", priority(self.level)),
+            Style::JournalJson => priority(self.level).to_owned() + &self.encode(Style::Json),
             Style::Color => {
                 let color = match self.level {
                     Level::ERROR => 31,

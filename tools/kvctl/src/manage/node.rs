@@ -1,7 +1,8 @@
-//! `kvctl node`: lists, drains, removes and evicts nodes, and tells whether they can stop.
+//! `kvctl node`: lists, restarts, drains, removes and evicts nodes, and tells whether they can stop.
 
 mod can_stop;
 mod list;
+mod restart;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -76,6 +77,13 @@ pub enum NodeCommand {
         #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
         wait: Option<Duration>,
     },
+    /// Restart or upgrade the nodes one at a time, while every shard stays available.
+    ///
+    /// For each node, the command waits until `can-stop` says yes, runs your command, and waits until the node has
+    /// restarted and caught up. It halts if a node does not return. A node that is down goes first, and then the one
+    /// that has run for the longest, so a repeated command goes on where the last one has ended.
+    #[command(after_long_help = restart::HELP)]
+    Restart(restart::RestartArgs),
     /// Move all leaders off a node, or let them return. The node keeps its replicas.
     ///
     /// The setting survives restarts. The node still leads a shard that no other replica can lead.
@@ -149,6 +157,7 @@ pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<Exi
         NodeCommand::Join { data_dir } => return crate::security::tls::join::hand_over(args, data_dir).await,
         NodeCommand::Evict(options) => return evict(args, options).await,
         NodeCommand::CanStop { nodes, rack, wait } => return can_stop::run(args, rack, nodes, *wait).await,
+        NodeCommand::Restart(options) => return restart::run(args, options).await,
         NodeCommand::Drain { node, .. } | NodeCommand::Remove { node, .. } | NodeCommand::Leaders { node, .. } => node,
     };
     let mut admin = args.connect().await?;
@@ -191,6 +200,7 @@ pub async fn run(command: NodeCommand, args: &ClusterArgs) -> anyhow::Result<Exi
         }
         NodeCommand::List { .. }
         | NodeCommand::CanStop { .. }
+        | NodeCommand::Restart(_)
         | NodeCommand::Token { .. }
         | NodeCommand::Evict(_)
         | NodeCommand::Join { .. } => unreachable!("these commands have returned above"),

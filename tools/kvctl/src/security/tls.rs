@@ -20,7 +20,7 @@ use ringkv_wire::access::Token;
 use ringkv_wire::address::Address;
 use ringkv_wire::hello::{ANY_STORE, Hello, Role};
 use ringkv_wire::ids::StoreId;
-use ringkv_wire::ring::topology::{ClusterMap, NodeInfo};
+use ringkv_wire::ring::topology::NodeInfo;
 use rustls::pki_types::CertificateDer;
 use serde_json::json;
 
@@ -114,17 +114,24 @@ async fn connect(args: &ClusterArgs) -> anyhow::Result<(Admin, Credential)> {
 
 /// Exchanges hellos with any store at `address`. The reply may be a rejection.
 async fn greet(credential: &Credential, address: &Address) -> anyhow::Result<(Stream, Hello)> {
+    greet_with(Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT), credential, address).await
+}
+
+async fn greet_with(dialer: Dialer, credential: &Credential, address: &Address) -> anyhow::Result<(Stream, Hello)> {
     let hello = Hello { role: Role::Admin, ..Hello::client(Default::default(), StoreId::new(0, ANY_STORE)) };
-    let dialer = Dialer::new(ringkv_admin::Builder::DIAL_TIMEOUT).with_credential(Some(credential.clone()));
+    let dialer = dialer.with_credential(Some(credential.clone()));
     dialer.dial(address, hello).await.map_err(|error| anyhow!("{address}: {error}"))
 }
 
-/// Runs [`greet`] with all members of `map` at once.
+/// Runs [`greet`] with all members at once.
 async fn greet_all<'m>(
     credential: &Credential,
-    map: &'m ClusterMap,
+    admin: &'m Admin,
 ) -> Vec<(&'m NodeInfo, anyhow::Result<(Stream, Hello)>)> {
-    let ask = async |node: &'m NodeInfo| (node, greet(credential, node.address_for_clients()).await);
+    let map = &admin.map;
+    let ask = async |node: &'m NodeInfo| {
+        (node, greet_with(admin.dialer_to(map, node.id), credential, node.address_for_clients()).await)
+    };
     join_all(map.expected_nodes().filter(|node| !map.is_expelled(node.id)).map(ask)).await
 }
 
@@ -137,9 +144,9 @@ fn authority_of(stream: &Stream) -> anyhow::Result<&CertificateDer<'static>> {
 pub struct Chains(Vec<Vec<CertificateDer<'static>>>);
 
 impl Chains {
-    /// Asks the members of `map`. `own` is a working credential.
-    pub async fn fetch(own: &Credential, map: &ClusterMap) -> anyhow::Result<Chains> {
-        let greetings = Vec::from_iter(greet_all(own, map).await.into_iter().filter_map(|(_, result)| result.ok()));
+    /// Asks the members. `own` is a working credential.
+    pub async fn fetch(own: &Credential, admin: &Admin) -> anyhow::Result<Chains> {
+        let greetings = Vec::from_iter(greet_all(own, admin).await.into_iter().filter_map(|(_, result)| result.ok()));
         let epoch = greetings.iter().map(|(_, reply)| reply.epoch).max();
         let epoch = epoch.context("no node answers at its advertised address; see `kvctl status`")?;
         let newest = greetings.iter().filter(|(_, reply)| reply.epoch == epoch);
@@ -172,13 +179,13 @@ impl Chains {
 }
 
 /// Returns the pins for a new credential. `own` is a working one.
-async fn current_pins(own: &Credential, map: &ClusterMap) -> anyhow::Result<Vec<Pin>> {
-    Ok(Chains::fetch(own, map).await?.pins_for_credential(own))
+async fn current_pins(own: &Credential, admin: &Admin) -> anyhow::Result<Vec<Pin>> {
+    Ok(Chains::fetch(own, admin).await?.pins_for_credential(own))
 }
 
 /// Returns the CA that has issued the certificates of all nodes that answer.
 async fn current_authority(admin: &Admin, credential: &Credential) -> anyhow::Result<CertificateDer<'static>> {
-    let streams = greet_all(credential, &admin.map).await.into_iter().filter_map(|(_, result)| result.ok());
+    let streams = greet_all(credential, admin).await.into_iter().filter_map(|(_, result)| result.ok());
     let found: anyhow::Result<Vec<_>> = streams.map(|(stream, _)| authority_of(&stream).cloned()).collect();
     match &found?[..] {
         [] => bail!("no node answers at its advertised address; see `kvctl status`"),
@@ -193,7 +200,7 @@ async fn status(args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let mut objects = vec![];
     let mut errors = vec![];
     let date = |it: &Summary| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(it.expiry_s));
-    let greetings = greet_all(&credential, &admin.map).await;
+    let greetings = greet_all(&credential, &admin).await;
     let answering = greetings.iter().filter(|(_, result)| result.is_ok());
     let reports = admin.statuses(&admin.map, answering.map(|(node, _)| StoreId::new(node.id.0, 0)).collect()).await;
     for (node, result) in greetings {

@@ -67,9 +67,7 @@ pub async fn run(command: TokenCommand, args: &ClusterArgs) -> anyhow::Result<Ex
             let admin = args.connect().await?;
             // Without a credential the cluster is not secured, and it says so in its refusal.
             let (pins, chains) = match args.credential()? {
-                Some(own) => {
-                    Chains::fetch(&own, &admin.map).await.map(|it| (it.pins_for_credential(&own), Some(it)))?
-                }
+                Some(own) => Chains::fetch(&own, &admin).await.map(|it| (it.pins_for_credential(&own), Some(it)))?,
                 None => (Vec::new(), None),
             };
             let pins = Credential::new(pins, [0; 32]);

@@ -6,6 +6,7 @@ pub mod founding;
 pub mod keyspaces;
 mod late_requests;
 pub mod membership;
+mod restart;
 mod small_disks;
 pub mod split;
 mod tenants;

@@ -1,5 +1,6 @@
 //! Tests of the commands, metrics and pages that show the state of a cluster.
 
+mod addresses;
 pub mod dashboard;
 pub mod disk;
 mod doctor;

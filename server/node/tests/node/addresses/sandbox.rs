@@ -40,9 +40,20 @@ impl Sandbox {
 
     /// Starts `kvnode` with `args`, separated by spaces, in the subdirectory `name`.
     pub fn start(&self, name: &str, args: &str) -> Process {
+        self.start_after(name, ":", args)
+    }
+
+    /// Like [`Sandbox::start`], for a node that has `hosts` as its own `/etc/hosts`.
+    pub fn start_with_hosts(&self, name: &str, hosts: &str, args: &str) -> Process {
+        self.start_after(name, &format!("echo '{hosts}' >hosts && mount --bind hosts /etc/hosts"), args)
+    }
+
+    /// Like [`Sandbox::start`], but first runs the shell commands `setup` in the node's own mount namespace.
+    pub fn start_after(&self, name: &str, setup: &str, args: &str) -> Process {
         let dir = self.0.join(name);
         std::fs::create_dir_all(&dir).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kvnode"));
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "sh", "-c", &format!("{setup} && exec \"$@\""), "sh", env!("CARGO_BIN_EXE_kvnode")]);
         command.args(args.split_whitespace()).current_dir(&dir).env_remove("RUST_LOG").env("NO_COLOR", "1");
         Process::spawn(command, dir.with_extension("log")).unwrap()
     }

@@ -112,6 +112,7 @@ fn metrics_and_health_follow_a_cluster_through_its_life() {
     wait_for(&cluster, 1, "/readyz", 503, "leaderless: ");
     wait_for(&cluster, 1, "/livez", 200, "ok");
     wait_for_sum(&cluster, &[1], "ringkv_raft_leaders", |leaders| leaders == 0.0);
+    wait_for_sum(&cluster, &[1], "ringkv_raft_shards", |shards| shards == 3.0);
     wait_for_sum(&cluster, &[1], "ringkv_ready", |ready| ready == 0.0);
     let last = scrape(&cluster, 1);
     let mut counters = healthy.iter().filter(|(series, _)| series.contains("_total") || series.contains("_bucket"));

@@ -133,3 +133,18 @@ fn clients_that_close_right_after_their_hello_cause_no_warning() {
         assert!(!log.contains("credential"), "{log}");
     }
 }
+
+#[test]
+fn journal_gets_priorities_and_no_timestamps_and_another_stream_is_not_taken_for_it() {
+    let as_journal = "export JOURNAL_STREAM=$(stat -L -c %d:%i /proc/$$/fd/2)";
+    let env = NodeEnv::new(1);
+    let node = Node::spawn_in_shell(&env, as_journal, &[]).wait_ready(&env);
+    send(&env, &hello_of_another_cluster());
+    let log = node.terminate();
+    assert!(log.contains("\n<4>WARN rejected a client") && log.contains("\n<6>INFO shutdown complete"), "{log}");
+
+    let first_line = |setup, args: &[&str]| Node::spawn_in_shell(&NodeEnv::new(1), setup, args).wait().1;
+    assert!(first_line(as_journal, &["--advertise", "x"]).starts_with("<3>ERROR invalid configuration"));
+    assert!(first_line(as_journal, &["--no-such-flag"]).starts_with("<3>error: unexpected argument"));
+    assert!(first_line("export JOURNAL_STREAM=1:1", &["--advertise", "x"]).starts_with("20"));
+}

@@ -22,7 +22,8 @@ export function renderNotices() {
   patch(byId('toast'), toast && h('div', icon(toast.ok ? 'good' : 'bad'),
     h('div', h('p', prose(sentence(toast.message))), command(toast.command)),
     button('×', () => update({ toast: null }), { class: 'close', 'aria-label': 'Dismiss' })));
-  const title = isOld() ? 'ringkv: no connection' : state?.cluster ? `ringkv: ${state.cluster.health}` : 'ringkv';
+  const title = isOld() ? 'ringkv: no connection'
+    : state?.cluster && !state.error ? `ringkv: ${state.cluster.health}` : 'ringkv';
   if (document.title !== title) document.title = title;
 }
 
@@ -77,6 +78,7 @@ function tile(id, { tone, title, text, detail }, extra) {
 function healthOf(state) {
   if (app.isServerGone) return { tone: 'idle', title: 'Health unknown', text: 'The page receives no news.' };
   if (!state.is_reachable) return { tone: 'bad', title: 'Unreachable', text: 'No node answers.' };
+  if (state.error) return { tone: 'warn', title: 'Health unknown', text: state.error };
   const { health } = state.cluster;
   const shards = (wanted) => state.shardsByHealth[wanted] ?? 0;
   const [unavailable, refusing, degraded] = ['unavailable', 'refusing writes', 'degraded'].map(shards);

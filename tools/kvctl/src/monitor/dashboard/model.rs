@@ -47,6 +47,8 @@ pub struct Model {
     answered_ms: u64,
     /// Whether the last step found the cluster reachable. `None` before the first.
     was_reachable: Option<bool>,
+    /// The nodes that have ever answered. If one of these is silent, the cause is not its address.
+    reached: BTreeSet<NodeId>,
 }
 
 /// The state that a new cluster at the same seeds must not inherit.
@@ -65,8 +67,8 @@ struct ClusterState {
 
 impl Model {
     pub fn new(now_ms: u64) -> Model {
-        let (seed_errors, events) = Default::default();
-        Model { cluster: None, seed_errors, events, answered_ms: now_ms, was_reachable: None }
+        let (seed_errors, events, reached) = Default::default();
+        Model { cluster: None, seed_errors, events, answered_ms: now_ms, was_reachable: None, reached }
     }
 
     /// Adopts and returns `map` if it is newer. A map of another cluster counts only while no store answers.
@@ -107,6 +109,7 @@ impl Model {
                     state.nodes.note_restart(store.node);
                 }
                 state.replies.insert(store, Ok(status));
+                self.reached.insert(store.node);
             }
             Err(cause) => {
                 state.traffic.record_silence(store);
@@ -155,7 +158,11 @@ impl Model {
         let mut snapshot = Snapshot { now_ms, age_ms, is_reachable, error, ..Snapshot::default() };
         let mut urgent = BTreeSet::new();
         let survey = self.cluster.as_mut().map(|state| {
-            let survey = Survey::new(state.map.clone(), state.replies.clone());
+            let mut survey = Survey::new(state.map.clone(), state.replies.clone());
+            if is_reachable && survey.hidden_nodes().is_disjoint(&self.reached) {
+                survey.mark_hidden_nodes();
+                snapshot.error = survey.describe_unknown();
+            }
             // Without any report, the model cannot tell a failed cluster from a failed network to it.
             if is_reachable {
                 state.nodes.update(now_ms, &survey, &mut self.events);

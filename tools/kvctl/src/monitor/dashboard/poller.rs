@@ -246,12 +246,14 @@ impl Poller {
         let model = self.shared.model();
         let sources: Vec<_> = match model.newer_map_holder().and_then(|store| self.links.get(&store)) {
             _ if !self.map_requests.is_empty() => return,
-            Some(Link { target, .. }) => vec![(target.address.clone(), Some((target.cluster, target.store)))],
+            Some(Link { target, dialer, .. }) => {
+                vec![(dialer, target.address.clone(), Some((target.cluster, target.store)))]
+            }
             None if model.is_reachable() || self.links.values().any(|link| link.is_new) => return,
-            None => self.settings.seeds.iter().map(|seed| (seed.clone(), None)).collect(),
+            None => self.settings.seeds.iter().map(|seed| (&self.dialer, seed.clone(), None)).collect(),
         };
-        for (from, store) in sources {
-            let dialer = self.dialer.clone();
+        for (dialer, from, store) in sources {
+            let dialer = dialer.clone();
             let limit = self.request_timeout();
             self.map_requests.spawn(async move {
                 let result = match store {
@@ -280,13 +282,15 @@ impl Poller {
             let is_whole = store.store == 0 || store_count <= STORES_PER_ROUND;
             let request = if is_whole { StatusRequest::Report } else { StatusRequest::Traffic };
             let stays_connected = store.store == 0 || store_count <= CONNECTED_STORES_MAX;
-            Some(Target { cluster: map.cluster, store, address, request, stays_connected })
+            let peer_address = map.address(store)?.clone();
+            Some(Target { cluster: map.cluster, store, address, peer_address, request, stays_connected })
         };
         self.links.retain(|&store, link| target(store).as_ref() == Some(&link.target));
         let limit = self.request_timeout();
         for target in map.stores().filter_map(target) {
             let store = target.store;
-            self.links.entry(store).or_insert_with(|| Link::spawn(target, &self.dialer, limit, &self.replies.0));
+            let dialer = || self.dialer.toward(&map, store.node, &self.settings.seeds);
+            self.links.entry(store).or_insert_with(|| Link::spawn(target, &dialer(), limit, &self.replies.0));
         }
         drop(model);
         let unasked = self.links.iter().filter(|(_, link)| link.is_new && link.asked_at.is_none());

@@ -46,7 +46,12 @@ pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> String {
         Verdict::Degraded => {
             "DEGRADED: every shard serves reads and writes, but some replicas or stores need attention."
         }
+        Verdict::Unknown => "UNKNOWN: this machine cannot reach some nodes, which the other nodes see running.",
         Verdict::Failing => "FAILING: some keys cannot be read or written.",
+    };
+    let state_label = |state| match state {
+        ShardState::Unavailable if health.verdict() == Verdict::Unknown => "unknown",
+        state => state_label(state),
     };
     let mut lines = vec![verdict.to_owned(), String::new()];
     for state in STATES {
@@ -105,6 +110,7 @@ pub fn json(map: &ClusterMap, health: &Health, replies: &Replies) -> Value {
             "name": node.name,
             "map_state": node.state.to_string(),
             "answers": answers(node, replies),
+            "out_of_reach": health.out_of_reach.contains(&node.id),
             "replicas": map.replica_count(node.id),
         })
     });

@@ -41,7 +41,7 @@ pub async fn create(
     out: Option<&Path>,
 ) -> anyhow::Result<Value> {
     out.map_or(Ok(()), check_replaceable)?;
-    let chains = Chains::fetch(own, &admin.map).await?;
+    let chains = Chains::fetch(own, admin).await?;
     let pins = chains.pins_for_credential(own);
     let token = Token::generate(rand::random());
     let hash = token.hash();

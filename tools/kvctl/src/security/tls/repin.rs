@@ -126,7 +126,7 @@ impl Cluster {
         args.credential()?.context("no credential was given; pass --credential-file")?;
         args.check_one_cluster().await?;
         let (admin, own) = connect(args).await?;
-        let chains = Chains::fetch(&own, &admin.map).await?;
+        let chains = Chains::fetch(&own, &admin).await?;
         Ok(Cluster { admin, own, chains })
     }
 
@@ -149,8 +149,8 @@ impl Cluster {
         if !self.chains.agree_on(pins) {
             let is_done = |chains: &anyhow::Result<Chains>| chains.as_ref().map_or(true, |it| it.agree_on(pins));
             let own = &self.own;
-            let map = &self.admin.map;
-            self.chains = repeat(REPORT_TIMEOUT, POLL_INTERVAL, || Chains::fetch(own, map), is_done).await?;
+            let admin = &self.admin;
+            self.chains = repeat(REPORT_TIMEOUT, POLL_INTERVAL, || Chains::fetch(own, admin), is_done).await?;
         }
         Ok(self.chains.agree_on(pins))
     }
@@ -164,7 +164,7 @@ impl Cluster {
         // The list has no epoch, but the reply to a command has.
         let epoch = self.admin.apply(Command::RecordRepin { hashes: Vec::new(), revision: 0 }).await?;
         self.admin.refresh(epoch).await?;
-        self.chains = Chains::fetch(&self.own, &self.admin.map).await?;
+        self.chains = Chains::fetch(&self.own, &self.admin).await?;
         Ok(())
     }
 }

@@ -33,11 +33,11 @@ pub struct EvictArgs {
 /// Runs `kvctl tls rotate`.
 pub async fn run(args: &ClusterArgs, force: bool, timeout: Duration) -> anyhow::Result<ExitCode> {
     let (mut admin, credential) = connect(args).await?;
-    let pins = current_pins(&credential, &admin.map).await.ok();
+    let pins = current_pins(&credential, &admin).await.ok();
     let epoch = admin.rotate(force).await?;
     let behind = await_nodes(&admin, epoch, timeout).await;
     let text = match &behind[..] {
-        [] if current_pins(&credential, &admin.map).await.ok() == pins => {
+        [] if current_pins(&credential, &admin).await.ok() == pins => {
             "All nodes have the new gossip key. The certificates come from --tls-dir.".to_owned()
         }
         [] => {
@@ -61,7 +61,7 @@ pub async fn evict(args: &ClusterArgs, options: &EvictArgs) -> anyhow::Result<Ex
     };
     let others = admin.avoiding(id);
     let credential = args.credential()?;
-    let pins = async |admin: &Admin| current_pins(credential.as_ref()?, &admin.map).await.ok();
+    let pins = async |admin: &Admin| current_pins(credential.as_ref()?, admin).await.ok();
     let is_secured = admin.map.security.is_some();
     let old_pins = pins(&others).await;
     let before = if is_secured { others.tokens().await? } else { Vec::new() };

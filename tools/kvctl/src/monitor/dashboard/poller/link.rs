@@ -21,6 +21,8 @@ pub struct Target {
     pub cluster: ClusterId,
     pub store: StoreId,
     pub address: Address,
+    /// The address that the other nodes use, which the dialer may try too.
+    pub peer_address: Address,
     pub request: StatusRequest,
     /// Whether the connection stays open between two requests.
     pub stays_connected: bool,
@@ -35,6 +37,7 @@ pub struct Reply {
 /// The poller's handle of one store's task. Dropping it ends the task.
 pub struct Link {
     pub target: Target,
+    pub dialer: Dialer,
     /// The time of the request that is still unanswered.
     pub asked_at: Option<Instant>,
     /// Whether the first request has yet to succeed or fail.
@@ -54,6 +57,7 @@ impl Link {
         let task = tokio::spawn(run(target.clone(), dialer.clone(), limit, asked.clone(), replies.clone()));
         Link {
             target,
+            dialer: dialer.clone(),
             asked_at: None,
             is_new: true,
             answers: false,

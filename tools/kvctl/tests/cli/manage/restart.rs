@@ -1,0 +1,54 @@
+//! `kvctl node restart`, with the test in the role of the service manager.
+
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use serde_json::json;
+
+use crate::harness::{Cluster, column};
+
+/// Runs the command with `--print`, and calls `restart` for each node that it names. Returns them and the exit code.
+fn roll(cluster: &mut Cluster, flags: &str, restart: impl Fn(&mut Cluster, u32)) -> (Vec<u32>, i32) {
+    let mut command = cluster.command(&format!("node restart --settle 1s --print {{name}} {flags}"));
+    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    let mut nodes = Vec::new();
+    for line in BufReader::new(child.stdout.take().unwrap()).lines() {
+        let node = line.unwrap().strip_prefix("db").unwrap().parse().unwrap();
+        nodes.push(node);
+        restart(cluster, node);
+    }
+    (nodes, child.wait().unwrap().code().unwrap())
+}
+
+#[test]
+fn restart_halts_at_a_node_that_stays_down_and_a_repetition_begins_with_it() {
+    let mut cluster = Cluster::founded(3, "");
+    cluster.put_keys();
+    cluster.wait("node can-stop db1", 0, |_| true);
+    let (stopped, code) = roll(&mut cluster, "--timeout 5s", |cluster, node| _ = cluster.stop(node));
+    assert_eq!((stopped.len(), code), (1, 3));
+    cluster.check_keys();
+
+    let (mut restarted, code) = roll(&mut cluster, "", |cluster, node| {
+        cluster.kill(node);
+        // The two other nodes must be a working majority.
+        cluster.ok("put during restart");
+        cluster.start(node);
+    });
+    assert_eq!((restarted[0], code), (stopped[0], 0));
+    restarted.sort_unstable();
+    assert_eq!(restarted, [1, 2, 3]);
+    assert_eq!(column(&cluster.wait("node list", 0, |_| true)["nodes"], "boot"), [2, 2, 2]);
+
+    // A command that fails, and one that succeeds without a restart, both halt the run at the first node.
+    cluster.fails("node restart db2 --settle 0s -- false {name}", 4, &["`false db2` has failed"]);
+    let idle = cluster.run("node restart --json --settle 0s --timeout 3s -- echo {host}");
+    assert_eq!((idle.code, &idle.json()["restarted"]), (3, &json!([])), "{idle:?}");
+    assert!(idle.stderr.contains("has not restarted"), "{idle:?}");
+    assert_eq!(idle.stderr.lines().filter(|line| line.starts_with("127.")).count(), 1, "{idle:?}");
+}
+
+#[test]
+fn restart_of_the_only_replica_is_refused() {
+    Cluster::single().fails("node restart -- false", 1, &["only replica"]);
+}
