@@ -66,7 +66,7 @@ pub struct EngineOptions {
     /// Lower limit of the target size of compaction output tables, in bytes.
     pub table_bytes: u64,
     /// Compression of the levels between level 0 and the last level. Level 0 is not compressed, because compaction soon
-    /// reads it again.
+    /// reads it again. The tables of large change logs get `bottommost_compression` in every level.
     pub compression: Compression,
     /// Compression of the last level, which holds most of the data and is rewritten least often.
     pub bottommost_compression: Compression,

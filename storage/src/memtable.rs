@@ -165,6 +165,11 @@ impl Memtable {
         self.keyspaces.binary_search_by_key(&keyspace, |it| it.keyspace).ok().map(|at| self.keyspaces[at])
     }
 
+    /// Returns each keyspace with the bytes of its keys and values that remain at `now_ms`.
+    pub(crate) fn keyspace_sizes(&self, now_ms: u64) -> impl Iterator<Item = (KeyspaceId, u64)> {
+        self.keyspaces.iter().map(move |it| (it.keyspace, it.live_at(now_ms).0))
+    }
+
     #[inline]
     fn keyspace_mut(&mut self, keyspace: KeyspaceId) -> &mut KeyspaceBytes {
         let found = self.keyspaces.binary_search_by_key(&keyspace, |it| it.keyspace);

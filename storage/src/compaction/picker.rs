@@ -8,8 +8,10 @@
 //! compactions instead of one that rewrites the whole level.
 //!
 //! Each candidate has a score in percent of its trigger, so 100 means due. The candidate with the highest score wins.
-//! [`dead_data`] adds the candidates that return space or speed up scans.
+//! [`dead_data`] adds the candidates that return space or speed up scans. The tables of large change logs stay
+//! outside the levels' sizes and triggers, and `change_logs` has their policy.
 
+pub(crate) mod change_logs;
 pub mod dead_data;
 mod hold;
 
@@ -20,6 +22,7 @@ use crate::key::TreeKey;
 use crate::limits::LAST_LEVEL;
 use crate::sst::properties::ExpiryStats;
 use crate::throttle::LevelSizes;
+use change_logs::{LargeLogs, Partition};
 use ringkv_wire::splitmix::mix;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -41,6 +44,9 @@ const TRIGGER_FLUSHES: RangeInclusive<u64> = 2..=6;
 /// A group with too many runs merges them within level 0 if its base-level part is this many times larger. Small
 /// flushes would otherwise rewrite a large tree again and again.
 const TINY_LEVEL0_RATIO: u64 = 64;
+/// In a tree with large change logs, a group with too many runs may merge them within level 0 while its size score is
+/// below this. Closer to the size trigger, the merge would postpone the group's compaction by too little.
+const POSTPONE_SCORE_MAX: u64 = 75;
 /// Target number of tables in the last level, subject to the limits on table size.
 const TABLES_PER_TREE: u64 = 16;
 /// Upper limit of the target table size, in bytes.
@@ -141,7 +147,8 @@ pub struct Compaction {
     pub run: u64,
     /// Whether no older table overlaps the inputs, so that tombstones can be dropped.
     pub bottommost: bool,
-    /// Whether the input is one table that overlaps nothing in the output level, and can move there without a rewrite.
+    /// Whether the input overlaps nothing in the output level, and can move there without a rewrite. It is one table,
+    /// or tables of change records.
     pub trivial_move: bool,
     /// Approximate size at which the output is split into tables, in bytes.
     pub table_bytes: u64,
@@ -193,12 +200,21 @@ pub fn pick_compaction(tables: &[TableMeta<'_>], options: &CompactionOptions) ->
     if let Some(hold) = options.hold.filter(|hold| hold.applies(tables, options)) {
         return hold.pick(tables, options);
     }
+    let partition = Partition::new(tables, options);
+    let urgent = partition.pick_move().or_else(|| pick_urgent(&partition, options));
+    urgent.or_else(|| pick_small_tables(tables, &partition.logs, options))
+}
+
+/// Returns the candidate with the highest score.
+fn pick_urgent(partition: &Partition<'_>, options: &CompactionOptions) -> Option<Compaction> {
+    let tables = &partition.leveled[..];
+    let has_logs = !partition.logs.is_empty();
     let base = base_level(tables, options);
     let levels: Vec<_> = (base..LAST_LEVEL).map(|level| pick_level(tables, level, options)).collect();
     // An oversized base level drains first. Otherwise it would keep growing, and each merge into it would take longer.
     let base_score = levels.first().and_then(Option::as_ref).map_or(100, |(score, _)| *score).max(100);
     let groups = overlap_groups(tables, base).into_iter().filter_map(|group| {
-        let due = pick_level0(tables, &group, base, options);
+        let due = pick_level0(tables, &group, base, has_logs, options);
         due.map(|(score, compaction)| (score.saturating_mul(100) / base_score, compaction))
             .or_else(|| dead_data::pick_group(tables, &group, base, options))
     });
@@ -206,31 +222,41 @@ pub fn pick_compaction(tables: &[TableMeta<'_>], options: &CompactionOptions) ->
     let rewrites = tables
         .iter()
         .filter_map(|table| pick_rewrite(table, options).or_else(|| dead_data::pick_table(tables, table, options)));
-    let urgent = groups.chain(levels).chain(rewrites).max_by_key(|(score, _)| *score).map(|(_, compaction)| compaction);
-    urgent.or_else(|| pick_small_tables(tables, options))
+    let candidates = groups.chain(levels).chain(rewrites).chain(partition.pick_rewrites(options));
+    candidates.max_by_key(|(score, _)| *score).map(|(_, compaction)| compaction)
 }
 
-/// Joins small adjacent tables if the last level has more tables than [`LAST_LEVEL_TABLES_MAX`] allows.
-///
-/// Picks the longest sequence of readable tables that fits the target table size. No table may make up more than half
-/// of the sequence, or the same table would be rewritten for each new neighbor.
-fn pick_small_tables(tables: &[TableMeta<'_>], options: &CompactionOptions) -> Option<Compaction> {
+/// Joins small adjacent tables if the last level has too many. Each large log has a limit of its own.
+fn pick_small_tables(tables: &[TableMeta<'_>], logs: &LargeLogs, options: &CompactionOptions) -> Option<Compaction> {
     let mut last: Vec<_> = tables.iter().filter(|t| t.level == LAST_LEVEL).collect();
-    let tables_max = LAST_LEVEL_TABLES_MAX.start() + total_bytes(&last) / (options.table_bytes / 2).max(1);
-    if last.len() as u64 <= tables_max.min(*LAST_LEVEL_TABLES_MAX.end()) {
-        return None;
-    }
     last.sort_by_key(|t| t.smallest);
-    let target = target_table_bytes(total_bytes(&last), options).min(options.table_bytes_max);
+    let others: Vec<_> = last.iter().copied().filter(|t| logs.owner(t).is_none()).collect();
+    let has_too_many = others.len() as u64 > last_level_tables_max(&others, options);
+    let join = if has_too_many { join_tables(&others, logs, options) } else { None };
+    join.or_else(|| change_logs::pick_join(&last, logs, options))
+}
+
+/// Returns the number of tables that [`LAST_LEVEL_TABLES_MAX`] allows for the data of `last`.
+fn last_level_tables_max(last: &[&TableMeta<'_>], options: &CompactionOptions) -> u64 {
+    let tables_max = LAST_LEVEL_TABLES_MAX.start() + total_bytes(last) / (options.table_bytes / 2).max(1);
+    tables_max.min(*LAST_LEVEL_TABLES_MAX.end())
+}
+
+/// Joins the longest sequence of the sorted tables `last` that is readable, starts in one section of `logs`, and fits
+/// the target table size. No table may make up more than half of the sequence, or the same table would be rewritten for
+/// each new neighbor.
+fn join_tables(last: &[&TableMeta<'_>], logs: &LargeLogs, options: &CompactionOptions) -> Option<Compaction> {
+    let target = target_table_bytes(total_bytes(last), options).min(options.table_bytes_max);
     // Try every start for each end. A shorter sequence may qualify where a longer one includes a large table.
     let mut best = 0..0;
     for end in 1..=last.len() {
+        let section = logs.section(last[end - 1].smallest);
         let mut bytes = 0;
         let mut largest = 0;
         for (start, table) in last[..end].iter().enumerate().rev() {
             bytes += table.bytes;
             largest = largest.max(table.bytes);
-            if bytes > target || !table.readable {
+            if bytes > target || !table.readable || logs.section(table.smallest) != section {
                 break;
             }
             if end - start > best.len() && 2 * largest <= bytes {
@@ -292,10 +318,12 @@ pub fn backlog(tables: &[TableMeta<'_>], options: &CompactionOptions) -> Backlog
         sizes.debt = hold.pick(tables, options).map_or(0, |compaction| compaction.input_bytes);
         return Backlog { sizes, runs: 0 };
     }
+    let Partition { logs, leveled, .. } = Partition::new(tables, options);
+    let tables = &leveled[..];
     let base = base_level(tables, options);
     let mut runs = 0;
     for group in overlap_groups(tables, base) {
-        let Some((_, compaction)) = pick_level0(tables, &group, base, options) else { continue };
+        let Some((_, compaction)) = pick_level0(tables, &group, base, !logs.is_empty(), options) else { continue };
         let merged = group.iter().filter(|t| t.level == 0 && compaction.inputs.contains(&t.number));
         runs = runs.max(merged.map(|t| t.run).collect::<BTreeSet<_>>().len());
         sizes.debt += compaction.input_bytes;
@@ -308,6 +336,7 @@ pub fn backlog(tables: &[TableMeta<'_>], options: &CompactionOptions) -> Backlog
 /// Returns the keys at which a level-0 run is split, in ascending order, and the minimum size of its tables in bytes.
 /// The keys are the first keys of the tables that the run will be compacted with.
 pub fn level0_split<'v>(tables: &[TableMeta<'v>], options: &CompactionOptions) -> (Vec<TreeKey<'v>>, u64) {
+    let tables = &Partition::new(tables, options).leveled[..];
     // A new base level has few tables, so add boundaries from deeper levels. An unsplit flush would overlap all of the
     // next level.
     let mut boundaries = Vec::new();
@@ -327,7 +356,12 @@ fn level_bytes(tables: &[TableMeta<'_>], level: u8) -> u64 {
 
 /// Partitions level 0 and the base level into groups of tables that overlap, directly or transitively.
 fn overlap_groups<'t, 'v>(tables: &'t [TableMeta<'v>], base: u8) -> Vec<Vec<&'t TableMeta<'v>>> {
-    let mut sorted: Vec<_> = tables.iter().filter(|t| t.level == 0 || t.level == base).collect();
+    overlapping(tables.iter().filter(|t| t.level == 0 || t.level == base))
+}
+
+/// Partitions `tables` into groups that overlap, directly or transitively.
+fn overlapping<'t, 'v>(tables: impl Iterator<Item = &'t TableMeta<'v>>) -> Vec<Vec<&'t TableMeta<'v>>> {
+    let mut sorted: Vec<_> = tables.collect();
     sorted.sort_by_key(|t| t.smallest);
     let mut groups: Vec<(TreeKey<'v>, Vec<&TableMeta<'v>>)> = Vec::new();
     for table in sorted {
@@ -342,11 +376,13 @@ fn overlap_groups<'t, 'v>(tables: &'t [TableMeta<'v>], base: u8) -> Vec<Vec<&'t 
     groups.into_iter().map(|(_, group)| group).collect()
 }
 
-/// Returns the score and the compaction of an overlap group, if the group is due.
+/// Returns the score and the compaction of an overlap group, if the group is due. `has_logs` tells whether the tree has
+/// large change logs.
 fn pick_level0(
     tables: &[TableMeta<'_>],
     group: &[&TableMeta<'_>],
     base: u8,
+    has_logs: bool,
     options: &CompactionOptions,
 ) -> Option<(u64, Compaction)> {
     // `above` is the group's part of level 0, and `below` is its part of the base level.
@@ -373,7 +409,10 @@ fn pick_level0(
     if above.is_empty() || (score < 100 && !options.full) {
         return None;
     }
-    if !options.full && runs.len() > 1 && weight_above.saturating_mul(TINY_LEVEL0_RATIO) < bytes_below {
+    let is_tiny = weight_above.saturating_mul(TINY_LEVEL0_RATIO) < bytes_below;
+    // Change records take up to half of a memtable, so the run limit would rewrite the base level twice as often.
+    let postpones = has_logs && size_score < POSTPONE_SCORE_MAX && is_merge_cheaper(&above, bytes_below);
+    if !options.full && runs.len() > 1 && (is_tiny || postpones) {
         return Some((score, merge_level0(&above)));
     }
     let all = [above, below].concat();
@@ -393,6 +432,16 @@ fn pick_level0(
         input_bytes: bytes_above + bytes_below,
     };
     Some((score.max(1), compaction))
+}
+
+/// Whether merging the runs `above` within level 0 writes less per flushed byte than compacting them into the base.
+///
+/// The merge rewrites all runs, and makes room for as many bytes as the runs after the oldest have brought. The
+/// compaction rewrites the base level, for the bytes of all runs.
+fn is_merge_cheaper(above: &[&TableMeta<'_>], bytes_below: u64) -> bool {
+    let oldest = above.iter().map(|t| t.run).min();
+    let newer_bytes: u64 = above.iter().filter(|t| Some(t.run) != oldest).map(|t| t.bytes).sum();
+    u128::from(total_bytes(above)).pow(2) < u128::from(newer_bytes) * u128::from(bytes_below)
 }
 
 /// Returns a pseudo-random value in `from`, seeded by the group's base-level file numbers. The value is stable until

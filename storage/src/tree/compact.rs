@@ -3,6 +3,7 @@
 pub(super) mod hold;
 mod oversized;
 
+use crate::compaction::picker::change_logs::{LargeLogs, log_of};
 use crate::compaction::picker::dead_data::inherited_skip_cost;
 use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta};
 use crate::disk::Disk;
@@ -205,8 +206,11 @@ impl<D: Disk> Tree<D> {
         let removed: Vec<u64> = compaction.inputs.iter().copied().collect();
         let options = &self.engine.options;
         // A trivial move becomes a rewrite if the table is degraded or the output level uses another compression.
+        // Change records always move: one rewrite of several tables could span the tables between them.
         let can_move = |live: &LiveTable<D>| {
-            !live.is_degraded() && options.compression_of(live.entry.level) == options.compression_of(compaction.level)
+            let is_log = log_of(live.entry.bounds.smallest(), live.entry.bounds.largest()).is_some();
+            let keeps_codec = options.compression_of(live.entry.level) == options.compression_of(compaction.level);
+            is_log || (keeps_codec && !live.is_degraded())
         };
         let opened = if compaction.trivial_move && inputs.iter().flat_map(|run| run.live_tables()).all(can_move) {
             None
@@ -229,6 +233,7 @@ impl<D: Disk> Tree<D> {
                 log_time_ms: before.with_log_time(&self.compaction_options()).log_time_ms,
                 boundaries,
                 min_table_bytes,
+                logs: LargeLogs::find(&before.table_metas(), [], &self.compaction_options()),
             };
             Some(OpenedTables::open(&self.engine, write(inputs.clone(), output).await?).await?)
         };

@@ -1,5 +1,6 @@
 //! Memtable flush: writes the frozen memtables as a new level-0 run.
 
+use crate::compaction::picker::change_logs::LargeLogs;
 use crate::compaction::picker::level0_split;
 use crate::disk::Disk;
 use crate::error::StorageError;
@@ -55,6 +56,16 @@ impl<D: Disk> Tree<D> {
         }
     }
 
+    /// Replaces some `extra_records` of the last flush, for an offline repair. A tree without a flush stays empty.
+    ///
+    /// # Errors
+    /// Those of [`Tree::flush`].
+    pub async fn amend_flush(&self, extra_records: Vec<(KeyspaceId, Bytes, Bytes)>) -> Result<(), StorageError> {
+        let _guard = self.state.flush_lock.lock().await;
+        let Some(at) = self.flushed() else { return Ok(()) };
+        self.write_run(at, Vec::new(), extra_records).await
+    }
+
     async fn flush_up_to(
         &self,
         newest: u64,
@@ -62,11 +73,22 @@ impl<D: Disk> Tree<D> {
         extra_records: Vec<(KeyspaceId, Bytes, Bytes)>,
         _: &AsyncMutexGuard,
     ) -> Result<(), StorageError> {
-        let mut memtables = self.state.frozen_up_to(newest);
+        let memtables = self.state.frozen_up_to(newest);
         let flushed = self.flushed().map_or(0, |flushed| flushed.index);
         if at.index < flushed || (at.index == flushed && memtables.is_empty() && flushed > 0) {
             return Ok(());
         }
+        self.write_run(at, memtables, extra_records).await?;
+        self.drop_frozen(newest).await;
+        Ok(())
+    }
+
+    async fn write_run(
+        &self,
+        at: FlushPoint,
+        mut memtables: Vec<Rc<Memtable>>,
+        extra_records: Vec<(KeyspaceId, Bytes, Bytes)>,
+    ) -> Result<(), StorageError> {
         let highest = memtables.iter().map(|memtable| memtable.version_max()).max().unwrap_or(0);
         assert!(self.index_of(highest) <= at.index, "the flush point must cover every write in the flushed memtables");
         let mut extra = Memtable::default();
@@ -79,10 +101,8 @@ impl<D: Disk> Tree<D> {
         let factory = self.engine.table_factory();
         let write =
             async move |output| write_and_cache_tables(&factory, records, &output, Some(&self.engine.cache)).await;
-        self.write_and_install(at, write).await?;
+        self.write_and_install(at, &memtables, write).await?;
         Activity::MemtableFree.enter();
-        drop(memtables);
-        self.drop_frozen(newest).await;
         Ok(())
     }
 
@@ -96,7 +116,7 @@ impl<D: Disk> Tree<D> {
         write: impl AsyncFnOnce(OutputOptions) -> Result<UninstalledTables, StorageError>,
     ) -> Result<(), StorageError> {
         let _guard = self.state.flush_lock.lock().await;
-        let flushed = self.write_and_install(at, write).await;
+        let flushed = self.write_and_install(at, &[], write).await;
         let counter = if flushed.is_ok() { &self.engine.flushes } else { &self.engine.failures };
         counter.set(counter.get() + 1);
         // Writers may be waiting for this flush, so leave the deletion of obsolete files for later.
@@ -107,10 +127,11 @@ impl<D: Disk> Tree<D> {
     async fn write_and_install(
         &self,
         at: FlushPoint,
+        memtables: &[Rc<Memtable>],
         write: impl AsyncFnOnce(OutputOptions) -> Result<UninstalledTables, StorageError>,
     ) -> Result<(), StorageError> {
         let run = self.state.version().next_run();
-        let written = write(self.flush_output_options(run, at.log_time_ms)).await?;
+        let written = write(self.flush_output_options(run, at.log_time_ms, memtables)).await?;
         let opened = OpenedTables::open(&self.engine, written).await?;
         Activity::Manifest.enter();
         let edit = self.engine.manifest.edit().await;
@@ -151,7 +172,9 @@ impl<D: Disk> Tree<D> {
         (boundaries.into_iter().map(encoded).collect(), min_table_bytes)
     }
 
-    fn flush_output_options(&self, run: u64, log_time_ms: u64) -> OutputOptions {
+    fn flush_output_options(&self, run: u64, log_time_ms: u64, memtables: &[Rc<Memtable>]) -> OutputOptions {
+        let unflushed = memtables.iter().flat_map(|memtable| memtable.keyspace_sizes(log_time_ms));
+        let logs = LargeLogs::find(&self.state.version().table_metas(), unflushed, &self.engine.compaction_options());
         let (boundaries, min_table_bytes) = self.level0_split();
         OutputOptions {
             shard: self.shard(),
@@ -164,6 +187,7 @@ impl<D: Disk> Tree<D> {
             table_bytes: self.engine.table_bytes_max.get(),
             boundaries,
             min_table_bytes,
+            logs,
         }
     }
 }

@@ -4,11 +4,13 @@
 //! them. Dropping either type discards the files.
 
 use crate::cache::BlockCache;
+use crate::compaction::picker::change_logs::LargeLogs;
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::engine::table_factory::TableFactory;
 use crate::error::StorageError;
 use crate::key::{CurrentEntry, KeyFilter, TreeKey, decode_key};
+use crate::limits::LAST_LEVEL;
 use crate::manifest::{Bounds, TableEntry};
 use crate::sst::reader::TableRef;
 use crate::sst::reader::pinned::Pinning;
@@ -47,6 +49,8 @@ pub struct OutputOptions {
     pub(crate) boundaries: Vec<Vec<u8>>,
     /// Minimum table size for a split at one of the `boundaries`, in bytes.
     pub(crate) min_table_bytes: u64,
+    /// The change logs whose records get tables of their own, however small.
+    pub(crate) logs: LargeLogs,
 }
 
 /// Durable table files that the manifest does not list yet. Dropping this value discards the files.
@@ -190,11 +194,13 @@ pub(crate) async fn write_and_cache_tables<D: Disk>(
                 }
             }
             PutOutcome::NeedsNewTable => {
+                // Change records move to the last level without a rewrite, so they get its compression at once.
+                let level = if output.logs.has_record(current.key) { LAST_LEVEL } else { output.level };
                 if let Some(mut full) = writer.take() {
                     cached.take_last_blocks(cache, &mut full);
                     syncs.add(full.finish().await?).await?;
                 }
-                cached.take_blocks(cache, writer.insert(factory.create_table(output.shard, output.level, kind).await?));
+                cached.take_blocks(cache, writer.insert(factory.create_table(output.shard, level, kind).await?));
                 continue;
             }
         }
@@ -232,12 +238,14 @@ enum PutOutcome {
 struct OutputSplitter<'s> {
     output: &'s OutputOptions,
     boundaries: Peekable<std::slice::Iter<'s, Vec<u8>>>,
+    /// The section of the previous record. See [`LargeLogs`].
+    section: usize,
     yielder: YieldBudget,
 }
 
 impl<'s> OutputSplitter<'s> {
     fn new(output: &'s OutputOptions, yielder: YieldBudget) -> OutputSplitter<'s> {
-        OutputSplitter { output, boundaries: output.boundaries.iter().peekable(), yielder }
+        OutputSplitter { output, boundaries: output.boundaries.iter().peekable(), section: 0, yielder }
     }
 
     /// Adds a record to the current table, or drops it.
@@ -253,8 +261,10 @@ impl<'s> OutputSplitter<'s> {
             return if self.yielder.spend(current.key.1.len()) { PutOutcome::NeedsYield } else { PutOutcome::Done };
         }
         let passed = self.skip_boundaries(current.key);
+        let section = output.logs.section(current.key);
+        let starts_section = std::mem::replace(&mut self.section, section) != section;
         match writer {
-            Some(open) if self.is_full(open, passed) => PutOutcome::NeedsNewTable,
+            Some(open) if starts_section || self.is_full(open, passed) => PutOutcome::NeedsNewTable,
             Some(_) if has_large_value(&record) => PutOutcome::NeedsSteps,
             Some(open) => match open.add_buffered(current.key, &record) {
                 true => PutOutcome::NeedsWrite,

@@ -1,6 +1,7 @@
 //! Integration tests of the LSM engine through its public API, mostly on the fault-injecting disk.
 
 mod basic;
+mod change_logs;
 mod failures;
 mod flush_boundaries;
 mod formats;

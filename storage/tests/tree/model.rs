@@ -19,6 +19,10 @@ enum Step {
     /// A put that expires after the given number of further writes.
     PutWithTtl(u32, u8, u64),
     Delete(u32, u8),
+    /// Appends a record to the change log of a keyspace. It expires after the given number of further writes.
+    Record(u32, u64),
+    /// Sets or deletes a timer beside the change log of a keyspace.
+    Timer(u32, u8, bool),
     Flush,
     /// Runs the most urgent compaction.
     Compact,
@@ -44,6 +48,8 @@ fn step() -> impl Strategy<Value = Step> {
         30 => (0u32..3, any::<u8>(), 0u16..700).prop_map(|(keyspace, key, bytes)| Step::Put(keyspace, key, bytes)),
         10 => (0u32..3, any::<u8>(), 0u64..40).prop_map(|(keyspace, key, ttl)| Step::PutWithTtl(keyspace, key, ttl)),
         8 => (0u32..3, any::<u8>()).prop_map(|(keyspace, key)| Step::Delete(keyspace, key)),
+        10 => (1u32..3, 0u64..150).prop_map(|(keyspace, retention)| Step::Record(keyspace, retention)),
+        3 => (1u32..3, 0u8..4, any::<bool>()).prop_map(|(keyspace, key, is_set)| Step::Timer(keyspace, key, is_set)),
         5 => Just(Step::Flush),
         4 => Just(Step::Compact),
         1 => Just(Step::CompactFully),
@@ -128,6 +134,15 @@ impl<'s> Run<'s> {
                 self.replica.write_with_expiry(*keyspace, &self.key_bytes(*key), Some(b"for a while"), expiry_ms);
             }
             Step::Delete(keyspace, key) => self.replica.write(*keyspace, &self.key_bytes(*key), None),
+            Step::Record(keyspace, writes) => {
+                let log = KeyspaceId(*keyspace).change_log().0;
+                let index = self.replica.index();
+                self.replica.write_with_expiry(log, &index.to_be_bytes(), Some(&[7; 150]), log_time_ms(index + writes));
+            }
+            Step::Timer(keyspace, key, is_set) => {
+                let log = KeyspaceId(*keyspace).change_log().0;
+                self.replica.write(log, &[0xfe, *key], is_set.then_some(b"timer"));
+            }
             Step::Flush if self.replica.index() == 0 => {}
             Step::Flush => {
                 let flushed = self.replica.flush();

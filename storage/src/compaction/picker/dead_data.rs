@@ -39,7 +39,7 @@ fn is_due_for_scans(skip_cost: u64, input_bytes: u64) -> bool {
     skip_cost >= COMPACTION_COST + input_bytes
 }
 
-fn is_due_for_space(dead_bytes: u64, input_bytes: u64, options: &CompactionOptions) -> bool {
+pub(super) fn is_due_for_space(dead_bytes: u64, input_bytes: u64, options: &CompactionOptions) -> bool {
     dead_bytes > 0 && dead_bytes.saturating_mul(100) >= input_bytes.saturating_mul(options.load.dead_percent_min())
 }
 
@@ -75,7 +75,8 @@ pub(super) fn pick_group(
     let above: Vec<&TableMeta<'_>> = group.iter().copied().filter(|t| t.level == 0).collect();
     let oldest = *above.iter().map(|t| t.run).collect::<BTreeSet<u64>>().first()?;
     if group.iter().all(|t| t.readable) && should_push_down(&above, total_bytes(group), options) {
-        return pick_level0(tables, group, base, &options.for_full_compaction()).map(|(_, picked)| (100, picked));
+        let forced = pick_level0(tables, group, base, false, &options.for_full_compaction());
+        return forced.map(|(_, picked)| (100, picked));
     }
     // The newer runs often hide only each other's entries. Merging them is cheaper than rewriting the base level.
     let newer_cost = above.iter().filter(|t| t.run > oldest).map(|t| t.skip_cost).sum();

@@ -30,6 +30,7 @@ pub fn output_options(boundaries: &[Key], min_table_bytes: u64) -> OutputOptions
         table_bytes: u64::MAX,
         boundaries,
         min_table_bytes,
+        logs: LargeLogs::default(),
     }
 }
 
