@@ -16,11 +16,11 @@
 //! # Ok(()) }
 //! ```
 
-use std::cmp::Reverse;
+mod run;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
 use ringkv_wire::eventual::log::Phase;
 use ringkv_wire::ring::topology::{NodeInfo, ReplicaRole};
 use ringkv_wire::store_status::StoreStatus;
@@ -29,10 +29,8 @@ use crate::admin::commands::check_members;
 use crate::health::{Cause, ReplicaHealth, ShardHealth};
 use crate::stop::voter_problem;
 use crate::text::names;
-use crate::wait::{Goal, Step, TIMEOUT_MAX, Wait, WaitError};
-use crate::{Admin, AdminError, NodeId, Survey};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+use crate::wait::Step;
+use crate::{AdminError, NodeId, Survey};
 
 /// The options of a [`Restart`].
 #[derive(Clone, Copy, Debug)]
@@ -109,42 +107,6 @@ impl Restart {
         self.steps.concat()
     }
 
-    /// Runs the remaining steps. `action` makes one node restart, and may return before or after that has happened.
-    /// `report` receives the state, again and again while the run waits. Dropping the future stops no further node.
-    ///
-    /// # Errors
-    /// Any [`RestartError`].
-    pub async fn run(
-        &mut self,
-        admin: &mut Admin,
-        action: impl AsyncFn(&NodeInfo) -> Result<(), String>,
-        mut report: impl FnMut(&str),
-    ) -> Result<(), RestartError> {
-        let timeout = self.options.timeout.min(TIMEOUT_MAX);
-        while !self.steps.is_empty() {
-            let next = wait_for(admin, timeout, |survey| self.next(survey), &mut report).await?;
-            let labels = names(next.nodes.iter().map(|(node, _)| node.label()));
-            report(&format!("restarting {labels}"));
-            let actions = try_join_all(next.nodes.iter().map(|(node, _)| action(node)));
-            let result = tokio::time::timeout(timeout, actions).await;
-            result
-                .map_err(|_| RestartError::TimedOut(format!("the command for {labels} has not ended")))?
-                .map_err(RestartError::Action)?;
-            let has_returned = |survey: &Survey| {
-                let absence = next.nodes.iter().find_map(|(node, boot)| self.absence(survey, node, *boot));
-                Ok(absence.map_or(Step::Done(()), Step::Pending))
-            };
-            wait_for(admin, timeout, has_returned, &mut report).await?;
-            self.done.extend(self.steps.remove(next.step));
-            report(&format!(
-                "{labels} is back; {} of {} done",
-                self.done.len(),
-                self.done.len() + self.remaining().len()
-            ));
-        }
-        Ok(())
-    }
-
     /// Chooses the next step, and tells whether it may begin.
     fn next(&self, survey: &Survey) -> Result<Step<Next>, RestartError> {
         let members = |step: usize| self.steps[step].iter().filter_map(|&id| survey.map.node(id));
@@ -160,12 +122,17 @@ impl Restart {
         let ids = &self.steps[step];
         let labels = names(members(step).map(NodeInfo::label));
         let answer = survey.can_stop(ids)?;
-        if let Some(risk) = answer.risks.iter().min_by_key(|risk| Reverse(risk.is_lasting())) {
+        if let Some(risk) = answer.risks.iter().min_by_key(|risk| !risk.is_lasting()) {
             let reason = format!("{labels} cannot stop: {risk}");
             return match risk.is_lasting() {
                 true => Err(AdminError::Refused(format!("{reason} {}", risk.remedy)).into()),
                 false => Ok(Step::Pending(reason)),
             };
+        }
+        // With many nodes or replicas, a release that fails after a while could otherwise spread.
+        let mut restarted = self.done.iter().filter_map(|&id| survey.map.node(id));
+        if let Some(failed) = restarted.find(|node| Process::of(survey, node).is_none()) {
+            return Ok(Step::Pending(format!("{} is down again", failed.label())));
         }
         let is_new = |node: &&NodeInfo| Process::of(survey, node).is_some_and(|it| it.uptime < self.options.settle);
         if let Some(new) = survey.map.nodes.iter().filter(|node| !ids.contains(&node.id)).find(is_new) {
@@ -245,43 +212,6 @@ fn replica_problem(survey: &Survey, shard: &ShardHealth, replica: &ReplicaHealth
         None if shard.is_eventual => (is_filling && replica.role == ReplicaRole::Staying).then_some(Cause::Rebuilding),
         None if replica.votes => voter_problem(survey, shard, replica),
         None => None,
-    }
-}
-
-/// Surveys the cluster until `check` is done or fails.
-async fn wait_for<T>(
-    admin: &mut Admin,
-    timeout: Duration,
-    check: impl Fn(&Survey) -> Result<Step<T>, RestartError>,
-    report: &mut impl FnMut(&str),
-) -> Result<T, RestartError> {
-    match Wait::new(timeout).observe(&mut Checked { admin, check }, |_, state| report(state)).await {
-        Ok(result) => result,
-        Err(WaitError::Failed(error)) => Err(error.into()),
-        Err(WaitError::TimedOut(state) | WaitError::Cancelled(state)) => Err(RestartError::TimedOut(state)),
-    }
-}
-
-/// The goal of [`wait_for`].
-struct Checked<'a, F> {
-    admin: &'a mut Admin,
-    check: F,
-}
-
-impl<T, F: Fn(&Survey) -> Result<Step<T>, RestartError>> Goal for Checked<'_, F> {
-    type Output = Result<T, RestartError>;
-    const FINISHES_POLL: bool = true;
-
-    fn interval(&self) -> Duration {
-        self.admin.poll_interval(POLL_INTERVAL)
-    }
-
-    async fn poll(&mut self) -> Result<Step<Self::Output>, AdminError> {
-        Ok(match (self.check)(&self.admin.survey().await?) {
-            Ok(Step::Pending(state)) => Step::Pending(state),
-            Ok(Step::Done(output)) => Step::Done(Ok(output)),
-            Err(error) => Step::Done(Err(error)),
-        })
     }
 }
 

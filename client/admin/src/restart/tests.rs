@@ -58,6 +58,17 @@ fn a_down_node_goes_first_and_no_other_stops_without_it() {
 }
 
 #[test]
+fn no_node_stops_while_a_restarted_one_is_down_again_although_the_majority_would_hold() {
+    let mut scene = running(Scene::new(5, 5, 0));
+    let mut restart = plan(&scene);
+    let failed = scene.id(1);
+    restart.steps.retain(|step| *step != [failed.node]);
+    restart.done.push(failed.node);
+    scene.kill(failed);
+    assert!(next(&restart, &scene).unwrap_err().contains("is down again"));
+}
+
+#[test]
 fn racks_restart_together_and_two_replicas_are_refused() {
     let scene = running(Scene::with_racks(6, 1, 3, 2));
     let by_rack = Restart::new(&scene.survey(), &[], Options { by_rack: true, ..Options::default() }).unwrap();

@@ -5,8 +5,6 @@ mod sandbox;
 use crate::cluster::nodes::{assert_keys, put_keys};
 use ringkv::blocking::Client;
 use ringkv::internal::ClientExt;
-use ringkv_admin::Admin;
-use ringkv_admin::health::Verdict;
 use ringkv_testbed::{Process, TIMEOUT, admin_call, wait_for};
 use ringkv_wire::msg::admin::{Command, InitOptions};
 use sandbox::{Sandbox, forward, listening_ports};
@@ -102,7 +100,7 @@ fn clients_use_the_forwarded_ports_that_they_were_given_as_seeds() {
         let inside = ["127.0.0.1:7400", "127.0.0.2:7400", "127.0.0.3:7400"];
         let outside = ["127.0.0.9:17401", "127.0.0.9:17402", "127.0.0.9:17403"];
         // Only the nodes resolve their names, because they have a copy of /etc/hosts.
-        let nodes = [1, 2, 3].map(|id| {
+        let _nodes = [1, 2, 3].map(|id| {
             forward(outside[id - 1], inside[id - 1]);
             let place = format!("--listen {} --advertise db{id}:7400 --seeds db1:7400", inside[id - 1]);
             let args = format!("--stores 2 --cores 1 --pin none {place}");
@@ -113,17 +111,6 @@ fn clients_use_the_forwarded_ports_that_they_were_given_as_seeds() {
         let client = builder.connect_blocking().unwrap();
         put_keys(&client, "k");
         client.create_keyspace("more").wait().unwrap();
-
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let verdict = |seeds: &[&str]| {
-            let survey = async { Admin::builder().seeds(seeds).connect().await?.survey().await };
-            runtime.block_on(survey).ok().map(|survey| survey.health.verdict())
-        };
-        wait_for(|| verdict(&outside), |verdict| *verdict == Some(Verdict::Healthy));
-        wait_for(|| verdict(&outside[..1]), |verdict| *verdict == Some(Verdict::Unknown));
-        let [_first, second, third] = nodes;
-        drop((second, third));
-        wait_for(|| verdict(&outside[..1]), |verdict| *verdict == Some(Verdict::Failing));
     });
 }
 

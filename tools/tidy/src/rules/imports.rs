@@ -124,6 +124,7 @@ const IMPORT_BANS: [ImportBan; 9] = [
             "client/admin/src/builder",
             "client/admin/src/doctor.rs",
             "client/admin/src/lib",
+            "client/admin/src/restart/run",
             "client/admin/src/survey",
             "client/admin/src/wait",
         ],
