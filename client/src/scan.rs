@@ -11,7 +11,7 @@ use crate::internal::ClientExt;
 use crate::key::IntoRange;
 use crate::request::{Async, Mode, Options, Plain, Task};
 use crate::snapshot::Pinned;
-use crate::{Advice, Client, KeyRange, ReadLevel, Result};
+use crate::{Advice, Client, Error, KeyRange, Part, ReadLevel, Result};
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use ringkv_session::scan::{EventualScan, Fetch, ScanMerge, ScanSpec, ScanStep};
@@ -79,6 +79,8 @@ enum Merge<M> {
     Strong(Option<Box<ScanMerge>>),
     Pinned(Pinned, Option<Box<ScanMerge>>),
     Eventual(Handle<M>, Option<Box<EventualScan>>),
+    /// A parameter was invalid, so every read fails.
+    Invalid(Error),
 }
 
 impl<M: Mode> Merge<M> {
@@ -86,6 +88,7 @@ impl<M: Mode> Merge<M> {
     async fn next_page(&mut self, client: &Client<M>, spec: ScanSpec, mut options: Options) -> PageResult {
         let client = &client.look_up(&mut options).await?;
         let (merge, pinned) = match self {
+            Merge::Invalid(error) => return Err(error.clone()),
             Merge::Eventual(handle, scan) => return handle.next_page(client, scan, spec, options).await,
             Merge::Strong(Some(merge)) => (merge, None),
             Merge::Pinned(pinned, Some(merge)) => (merge, Some(pinned.handle())),
@@ -186,9 +189,30 @@ impl<M: Mode, T> Scan<M, T> {
         self
     }
 
+    /// Reads only the keys of [part](Part) `index` of `count`, so that `count` processes share the scan. Together they
+    /// get each key once. Pages, the limit and the count apply to the keys of the part.
+    ///
+    /// The first read fails with [`ErrorKind::InvalidInput`] unless `index` is from 1 to `count`.
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// client.put_many([("user/1", "Ada"), ("user/2", "Grace"), ("user/3", "Edsger")]).await?;
+    /// let first = client.scan("user/").part(1, 2).count().await?;
+    /// let second = client.scan("user/").part(2, 2).count().await?;
+    /// assert_eq!(first + second, 3);
+    /// # Ok(()) });
+    /// ```
+    pub fn part(mut self, index: u32, count: u32) -> Self {
+        match Part::new(index, count) {
+            Ok(part) => self.spec.part = part,
+            Err(error) => self.merge = Merge::Invalid(error.into()),
+        }
+        self
+    }
+
     /// Starts after the page that returned `token` from [`Page::resume_token`].
     ///
-    /// The cluster, the keyspace, the range and the order must be those of that page's scan. The other
+    /// The cluster, the keyspace, the range, the part and the order must be those of that page's scan. The other
     /// parameters may differ, and a limit counts from here.
     pub fn resume(mut self, token: ScanToken) -> Self {
         self.spec.resume = Some(token);
@@ -272,8 +296,8 @@ impl<M: Mode, T: Send + 'static> Scan<M, T> {
     /// ```
     ///
     /// # Errors
-    /// - [`ErrorKind::InvalidInput`] if the range ends before its start, the page size is 0, or the token belongs to
-    ///   another scan.
+    /// - [`ErrorKind::InvalidInput`] if the range ends before its start, the page size is 0, the part is invalid, or
+    ///   the token belongs to another scan.
     /// - [`ErrorKind::InvalidData`] once for each typed value that does not decode. Later calls return the other rows.
     /// - The errors of [`Client::get`]. A shard that is unavailable or unreadable fails the
     ///   page, so a scan never leaves out its keys silently.

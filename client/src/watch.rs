@@ -84,18 +84,20 @@ impl<M: Mode> Client<M> {
     /// ```
     ///
     /// # Errors
-    /// - [`ErrorKind::InvalidInput`] if the keyspace does not record its changes, the range ends before it starts, or
-    ///   the cursor of [`resume`](Task::resume) belongs to another watch.
+    /// - [`ErrorKind::InvalidInput`] if the keyspace does not record its changes, the range ends before it starts, the
+    ///   [`part`](Task::part) is invalid, or the cursor of [`resume`](Task::resume) belongs to another watch.
     /// - [`ErrorKind::Timeout`] if a shard of the range has no leader, and the other errors of [`Client::get`].
     pub fn watch(&self, range: impl IntoRange) -> Task<'static, Watch<M>, Subscribe, M> {
         let range = range.into_range();
-        self.task(|client, options, Subscribe(cursor)| async move {
+        self.task(|client, options, Subscribe { cursor, part }| async move {
+            let part = part.transpose()?.unwrap_or_default();
             let limit = client.time_limit(options)?;
             let map = client.map().run(options).await?;
+            let watcher = Watcher::of_part(&map, client.keyspace, range, part)?;
             if let Some(cursor) = cursor {
-                return Ok(Watch::new(&client, Watcher::resume(&map, client.keyspace, range, &cursor)?));
+                return Ok(Watch::new(&client, watcher.after(&cursor)?));
             }
-            let mut watch = Watch::new(&client, Watcher::new(&map, client.keyspace, range)?);
+            let mut watch = Watch::new(&client, watcher);
             let started =
                 |watcher: &mut Watcher| watcher.take_error().map(Err).or(watcher.is_started().then_some(Ok(())));
             let late =

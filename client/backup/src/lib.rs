@@ -4,7 +4,7 @@
 //!   backup, which are hash ranges. A unit has one *slice* per keyspace, and a slice is a list of [`layer`]s.
 //! - [`cluster`] reads a running cluster, and [`create`] writes its backup. [`restore`] loads a backup into a cluster,
 //!   and [`prune`] deletes old ones.
-//! - [`mod@line`] is the format of an export, and [`import`] writes its lines.
+//! - [`export`] takes the snapshot of an export, [`mod@line`] is its format, and [`import`] writes its lines.
 //!
 //! No module reads this machine's date. All times are those of a cluster.
 //!
@@ -12,6 +12,7 @@
 
 pub mod cluster;
 pub mod create;
+pub mod export;
 pub mod import;
 pub mod layer;
 pub mod line;

@@ -4,10 +4,6 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use std::fs::File;
 use std::io::Read;
-#[cfg(unix)]
-use std::io::{self, Write};
-#[cfg(unix)]
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -119,17 +115,6 @@ impl Credential {
     /// Returns the text form, which contains the secret.
     pub fn expose(&self) -> String {
         format!("{PREFIX}{}.{}", BASE64.encode(self.pins.concat()), BASE64.encode(self.token))
-    }
-
-    /// Writes the credential durably to a new file with mode 0600.
-    ///
-    /// # Errors
-    /// Fails if the file exists or cannot be written.
-    #[cfg(unix)]
-    pub fn write_new(&self, path: impl AsRef<Path>) -> io::Result<()> {
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-        file.write_all((self.expose() + "\n").as_bytes())?;
-        file.sync_all()
     }
 
     /// Returns the credential as its file has it now. A file that is missing or half written changes nothing.

@@ -8,13 +8,13 @@ use std::str::FromStr;
 
 /// One of N equal ranges of the hash ring. Its text is `I/N`, where I counts from 1.
 ///
-/// Each key of a keyspace is in exactly one of the N parts, and stays in it when shards split or move. Keys that share
-/// a hash tag are in the same part. N is independent of the number of shards.
+/// Each key of a keyspace is in exactly one of the N parts, and stays in it when shards split or move. In a strong
+/// keyspace, keys that share a hash tag are in the same part. N is independent of the number of shards.
 ///
 /// ```
 /// # use ringkv_session::Part;
 /// let part = Part::new(2, 3)?;
-/// assert_eq!(part, "2/3".parse()?);
+/// assert_eq!(part, "2/3".parse::<Part>()?);
 /// assert!(Part::new(0, 3).is_err());
 /// # Ok::<(), ringkv_session::Error>(())
 /// ```
@@ -54,6 +54,20 @@ impl Part {
         self.positions().contains(&position)
     }
 
+    /// Returns whether any of `positions` is in this part.
+    pub(crate) fn overlaps(self, positions: &RangeInclusive<Position>) -> bool {
+        let own = self.positions();
+        own.start() <= positions.end() && positions.start() <= own.end()
+    }
+
+    /// Appends the part to the `scope` of a cursor or a token. The whole ring adds nothing, as in release 0.2.
+    pub(crate) fn extend_scope(self, scope: &mut Vec<u8>) {
+        if self != Part::WHOLE {
+            scope.extend(self.index.to_le_bytes());
+            scope.extend(self.count.to_le_bytes());
+        }
+    }
+
     /// Returns the positions of the part, at least one.
     pub(crate) fn positions(self) -> RangeInclusive<Position> {
         let boundary = |parts: u32| (u64::from(parts) << 32) / u64::from(self.count);
@@ -82,5 +96,30 @@ impl FromStr for Part {
         let (index, count) = text.split_once('/').ok_or(Error::InvalidPart)?;
         let number = |text: &str| text.parse().map_err(|_| Error::InvalidPart);
         Part::new(number(index)?, number(count)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_cover_the_ring_once() {
+        for count in [1, 2, 3, 10, 1000, u32::MAX - 1, u32::MAX] {
+            let positions = |index| Part::new(index, count).unwrap().positions();
+            assert_eq!((positions(1).start().0, positions(count).end().0), (0, u32::MAX));
+            for index in (1..count).take(1000).chain((1..count).rev().take(1000)) {
+                assert!(!positions(index).is_empty());
+                assert_eq!(positions(index).end().0 + 1, positions(index + 1).start().0);
+            }
+        }
+    }
+
+    #[test]
+    fn invalid_text_is_refused() {
+        for text in ["", "1", "/", "0/0", "0/3", "4/3", "1/0", "-1/3", "1/2/3", "1/4294967296", "é/2"] {
+            assert_eq!(text.parse::<Part>(), Err(Error::InvalidPart), "{text}");
+        }
+        assert_eq!("3/10".parse::<Part>().unwrap().to_string(), "3/10");
     }
 }

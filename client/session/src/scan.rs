@@ -17,7 +17,7 @@ pub use token::ScanToken;
 
 use crate::scope::{RingScope, find_keyspace};
 use crate::snapshot::SnapshotHandle;
-use crate::{Command, Error};
+use crate::{Command, Error, Part};
 use backlog::{MERGED_MAX, Parked, Unread};
 use bytes::Bytes;
 use cursor::{Cursor, Rank, near_bound, rest_of, successor};
@@ -44,6 +44,8 @@ const FETCHES_MAX: usize = 64;
 pub struct ScanSpec {
     /// The keys to read.
     pub range: KeyRange,
+    /// The part of the ring whose keys the scan returns. Default: the whole ring.
+    pub part: Part,
     /// The most rows in a page, at least 1. Default: 1,000.
     pub page_size: usize,
     /// The most rows in all pages together. Default: `u64::MAX`.
@@ -63,6 +65,7 @@ impl ScanSpec {
     pub fn new(range: KeyRange) -> ScanSpec {
         ScanSpec {
             range,
+            part: Part::WHOLE,
             page_size: 1000,
             limit: u64::MAX,
             keys_only: false,
@@ -85,8 +88,8 @@ pub enum ScanError {
     MalformedToken,
     /// The token was issued for another scan.
     #[error(
-        "the resume token belongs to a scan of another cluster, keyspace, snapshot, range or order; resume with the \
-         arguments of the first scan"
+        "the resume token belongs to a scan of another cluster, keyspace, snapshot, range, part or order; resume with \
+         the arguments of the first scan"
     )]
     ForeignToken,
     /// A descending scan was asked of an eventual keyspace.
@@ -232,7 +235,8 @@ impl ScanMerge {
         unit: Option<ShardId>,
     ) -> Result<ScanMerge, Error> {
         let only = RingScope::new(map, keyspace, &spec.range).ok().and_then(|ring| ring.only);
-        let shards = snapshot.shards_to_scan(map, find_keyspace(map, keyspace, &spec.range)?, unit, only)?;
+        let info = find_keyspace(map, keyspace, &spec.range)?;
+        let shards = snapshot.shards_to_scan(map, info, unit, spec.part, only)?;
         ScanMerge::start(map, keyspace, spec, Some((snapshot.id, shards)))
     }
 
@@ -246,7 +250,7 @@ impl ScanMerge {
             return Err(Error::Scan(ScanError::PageSize));
         }
         let scope = token::scope(map.cluster, keyspace, &spec) ^ pinned.as_ref().map_or(0, |(id, _)| id.0);
-        let ring = RingScope::new(map, keyspace, &spec.range)?;
+        let ring = RingScope::new(map, keyspace, &spec.range)?.in_part(spec.part);
         let resumed = spec.resume.as_ref().map(|token| token.position(scope, &spec.range));
         let resumed = resumed.transpose().map_err(Error::Scan)?;
         let next = match resumed {
@@ -260,7 +264,8 @@ impl ScanMerge {
             return Err(Error::Scan(ScanError::ForeignToken));
         }
         let mut given = pinned.map(|(_, shards)| shards).or_else(|| (!spec.unordered).then(|| ring.shards(map)));
-        if spec.range.end.as_ref() == Some(&spec.range.start) {
+        let is_in_other_part = ring.only.is_some_and(|only| !spec.part.contains(only));
+        if is_in_other_part || spec.range.end.as_ref() == Some(&spec.range.start) {
             given = Some(Vec::new());
         }
         if let Some(shards) = &mut given {
@@ -328,8 +333,9 @@ impl ScanMerge {
             return Ok(());
         }
         let reply = ScanReply::decode(payload).ok().filter(|reply| cursor::is_valid(reply, &fetch.request));
-        let reply = reply.ok_or_else(|| cursor::malformed_reply(fetch.shard))?;
+        let mut reply = reply.ok_or_else(|| cursor::malformed_reply(fetch.shard))?;
         if let Some(at) = at {
+            self.cursors[at].drop_other_parts(&mut reply, &self.ring);
             self.cursors[at].extend(reply, self.pages, self.spec.reverse);
         }
         Ok(())
@@ -423,7 +429,8 @@ impl ScanMerge {
         let fetch = |(position, (next, cursor)): (usize, (&Bytes, &Cursor))| {
             // Only the blocking shard may exceed its share. Its row at the start goes to the page at once.
             let is_blocking = position == 0;
-            let rows = share_rows.saturating_mul(cursor.boost).min(max_rows).min(SCAN_ROWS_MAX as usize);
+            let own_rows = share_rows.saturating_mul(cursor.boost).min(max_rows);
+            let rows = own_rows.saturating_add(cursor.dropped_rows).min(SCAN_ROWS_MAX as usize);
             let bytes = share_bytes.max(if is_blocking { free_bytes / 2 } else { 0 }).min(SCAN_BYTES_MAX as usize);
             let range = rest_of(&self.spec.range, next.clone(), reverse);
             let oversized_start = is_blocking;

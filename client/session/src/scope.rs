@@ -1,6 +1,6 @@
 //! The shards that a scan or a watch must read, and their successors after a split.
 
-use crate::{Error, Outcome};
+use crate::{Error, Outcome, Part};
 use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::ring::hash::{Routing, key_hash, position};
@@ -15,6 +15,7 @@ pub(crate) struct RingScope {
     shard_bits: u8,
     /// The position of all keys, if they share a routing key.
     pub only: Option<Position>,
+    part: Part,
 }
 
 /// Returns the keyspace of a scan or a watch, if it exists and `range` is valid.
@@ -42,8 +43,22 @@ impl RingScope {
             return Err(Error::wrong_mode(info));
         }
         let shard_bits = map.pool(info.pool).map_or(0, |pool| pool.shard_bits);
-        let scope = RingScope { keyspace, routing: info.routing, pool: info.pool, shard_bits, only: None };
+        let part = Part::WHOLE;
+        let scope = RingScope { keyspace, routing: info.routing, pool: info.pool, shard_bits, only: None, part };
         Ok(RingScope { only: info.routing.fixed_part(range).map(|_| scope.position_of(&range.start)), ..scope })
+    }
+
+    /// Restricts the scope to the keys of `part`.
+    ///
+    /// A range with `only` one position keeps its shard even in another part, because a watch needs a change log for
+    /// its cursor. That shard then [owns](RingScope::owns) no key.
+    pub fn in_part(self, part: Part) -> RingScope {
+        RingScope { part, ..self }
+    }
+
+    /// Returns whether `key` is in the part.
+    pub fn is_in_part(&self, key: &[u8]) -> bool {
+        self.part == Part::WHOLE || self.part.contains(self.position_of(key))
     }
 
     fn position_of(&self, key: &[u8]) -> Position {
@@ -57,13 +72,16 @@ impl RingScope {
 
     /// Returns whether `shard` can exist and can have keys of the range.
     pub fn includes(&self, shard: ShardId) -> bool {
-        let has_keys = self.only.is_none_or(|only| shard.hash_range(self.shard_bits).contains(&only));
+        let positions = shard.hash_range(self.shard_bits);
+        let has_keys = self.only.map_or_else(|| self.part.overlaps(&positions), |only| positions.contains(&only));
         shard.pool() == self.pool && shard.is_valid(self.shard_bits) && has_keys
     }
 
-    /// Returns whether `shard` owns `key`, which is a key of that shard or of an ancestor.
+    /// Returns whether `key`, which is a key of `shard` or of an ancestor, belongs to that shard and to the part.
     pub fn owns(&self, shard: ShardId, key: &[u8]) -> bool {
-        shard.parent(self.shard_bits).is_none() || shard.hash_range(self.shard_bits).contains(&self.position_of(key))
+        let is_initial = shard.parent(self.shard_bits).is_none();
+        let is_in_shard = is_initial || shard.hash_range(self.shard_bits).contains(&self.position_of(key));
+        is_in_shard && self.is_in_part(key)
     }
 
     /// Returns the shards of `map` that can have keys of the range, in ring order.
@@ -71,8 +89,7 @@ impl RingScope {
         if let Some(only) = self.only {
             return map.shard_at(self.pool, only).map(|shard| shard.id).into_iter().collect();
         }
-        let mut shards: Vec<_> =
-            map.serving_shards().map(|shard| shard.id).filter(|id| id.pool() == self.pool).collect();
+        let mut shards: Vec<_> = map.serving_shards().map(|shard| shard.id).filter(|&id| self.includes(id)).collect();
         shards.sort_by_key(|&shard| self.start(shard));
         shards
     }
@@ -81,9 +98,9 @@ impl RingScope {
     /// the range. `previous` may be newer than the `listed` shards.
     pub fn next_shard(&self, listed: &ShardList, previous: Option<ShardId>) -> Option<ShardId> {
         let owner = |position| listed.serving_at(self.pool, self.shard_bits, position).map(|shard| shard.id);
-        let Some(previous) = previous else { return owner(self.only.unwrap_or_default()) };
+        let Some(previous) = previous else { return owner(self.only.unwrap_or(*self.part.positions().start())) };
         let start = previous.hash_range(self.shard_bits).end().0.checked_add(1).map(Position);
-        let start = start.filter(|_| self.only.is_none())?;
+        let start = start.filter(|&start| self.only.is_none() && self.part.contains(start))?;
         let mut shard = owner(start)?;
         // Only a part of a listed ancestor of `previous` is left.
         while self.start(shard) < start {

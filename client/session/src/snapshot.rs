@@ -9,7 +9,7 @@ mod handle;
 pub use coordinator::Coordinator;
 pub use handle::{PinnedShard, SnapshotHandle};
 
-use crate::{Call, Command, Error, StoreQuery};
+use crate::{Call, Command, Error, Part, StoreQuery};
 use ringkv_wire::ids::{KeyspaceId, ShardId, StoreId};
 use ringkv_wire::msg::pin::PinRequest;
 use ringkv_wire::msg::query::{Query, QueryKind};
@@ -40,6 +40,8 @@ pub struct PinSpec {
     pub pools: Vec<u8>,
     /// Restricts the pins to this shard, or to its descendants if it has split.
     pub unit: Option<ShardId>,
+    /// Restricts the pins to the shards that overlap this part of the ring. Default: the whole ring.
+    pub part: Part,
     /// The time for which the pins outlast their last renewal. It is kept within 10 s and 1 hour. Default: 5 minutes.
     pub lease: Duration,
     /// The most rounds that may pause writes, at least 1. Default: 5.
@@ -51,7 +53,8 @@ pub struct PinSpec {
 impl PinSpec {
     /// Selects all shards of `pools`.
     pub fn pools(level: PinLevel, pools: Vec<u8>) -> PinSpec {
-        PinSpec { level, pools, unit: None, lease: Duration::from_secs(300), holds_max: 5, keyspace: None }
+        let lease = Duration::from_secs(300);
+        PinSpec { level, pools, unit: None, part: Part::WHOLE, lease, holds_max: 5, keyspace: None }
     }
 
     /// Selects the hash range of `unit`.

@@ -14,6 +14,7 @@ mod tests;
 
 pub use cursor::Cursor;
 
+use crate::Part;
 use crate::call::{Call, Command, QueryReply};
 use crate::error::{Advice, Cause, Error, Failure};
 use crate::scope::RingScope;
@@ -105,7 +106,8 @@ struct ShardWatch {
     id: ShardId,
     /// The position after `events`, from which the next poll reads. `None` until the shard has told its end.
     received: Option<Position>,
-    /// `None` stands for a change of an ancestor to a key that another shard owns now. Positions count it too.
+    /// `None` stands for a change of an ancestor to a key that another shard owns now, or to a key of another
+    /// part. Positions count it too.
     events: VecDeque<Option<Buffered>>,
     is_polling: bool,
 }
@@ -141,11 +143,20 @@ impl Watcher {
     /// # Errors
     /// [`Error::InvertedRange`] or [`Error::KeyspaceDropped`].
     pub fn new(map: &ClusterMap, keyspace: KeyspaceId, range: KeyRange) -> Result<Watcher, Error> {
-        let ring = RingScope::new(map, keyspace, &range)?;
+        Watcher::of_part(map, keyspace, range, Part::WHOLE)
+    }
+
+    /// Like [`Watcher::new`], for the keys of `range` that are in `part`.
+    ///
+    /// # Errors
+    /// Those of [`Watcher::new`].
+    pub fn of_part(map: &ClusterMap, keyspace: KeyspaceId, range: KeyRange, part: Part) -> Result<Watcher, Error> {
+        let ring = RingScope::new(map, keyspace, &range)?.in_part(part);
         let ids = ring.shards(map);
         let info = map.keyspaces.iter().find(|info| info.id == keyspace);
         let mut scope = Vec::new();
         range.encode(&mut scope);
+        part.extend_scope(&mut scope);
         let scope = key_hash(keyspace, &scope);
         let positions = ids.iter().map(|id| (id.range_index(), Position::default())).collect();
         Ok(Watcher {
@@ -170,23 +181,30 @@ impl Watcher {
     /// # Errors
     /// [`Error::WatchCursor`] if the cursor is from another watch, and the errors of [`Watcher::new`].
     pub fn resume(map: &ClusterMap, keyspace: KeyspaceId, range: KeyRange, cursor: &Cursor) -> Result<Watcher, Error> {
-        let watcher = Watcher::new(map, keyspace, range)?;
-        if cursor.cluster != map.cluster {
+        Watcher::new(map, keyspace, range)?.after(cursor)
+    }
+
+    /// Makes a watcher that has not polled yet report the writes after `cursor`.
+    ///
+    /// # Errors
+    /// [`Error::WatchCursor`] if the cursor is from another watch.
+    pub fn after(self, cursor: &Cursor) -> Result<Watcher, Error> {
+        if cursor.cluster != self.cursor.cluster {
             return Err(Error::WatchCursor("it belongs to another cluster"));
         }
-        if cursor.keyspace != keyspace {
+        if cursor.keyspace != self.cursor.keyspace {
             return Err(Error::WatchCursor("it belongs to another keyspace, or to a dropped one of the same name"));
         }
-        let pool = watcher.shards.first().map_or(0, |shard| shard.id.pool());
+        let pool = self.shards.first().map_or(0, |shard| shard.id.pool());
         let shard = |&(index, at): &(u32, Position)| ShardWatch::new(ShardId::new(pool, index), Some(at));
         let shards: Vec<_> = cursor.positions.iter().map(shard).collect();
         let indexes: BTreeMap<_, _> = shards.iter().map(|shard| shard.id).zip(0..).collect();
-        let has_valid_shards = indexes.len() == shards.len() && indexes.keys().all(|&id| watcher.ring.includes(id));
-        if cursor.scope != watcher.cursor.scope || !has_valid_shards {
-            return Err(Error::WatchCursor("it belongs to another key range"));
+        let has_valid_shards = indexes.len() == shards.len() && indexes.keys().all(|&id| self.ring.includes(id));
+        if cursor.scope != self.cursor.scope || !has_valid_shards {
+            return Err(Error::WatchCursor("it belongs to another key range, or to another part I/N"));
         }
         let due = (0..shards.len()).collect();
-        Ok(Watcher { cursor: cursor.clone(), shards, indexes, due, starting: 0, ..watcher })
+        Ok(Watcher { cursor: cursor.clone(), shards, indexes, due, starting: 0, ..self })
     }
 
     /// Returns whether the watcher has a position in every shard.

@@ -3,7 +3,7 @@
 use super::{Async, Mode, to_ms};
 use crate::eventual::Resolve;
 use crate::watch::Cursor;
-use crate::{BatchError, Client, Error, ReadLevel};
+use crate::{BatchError, Client, Error, Part, ReadLevel};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, pending};
 use ringkv_session::{Call, Command};
@@ -55,7 +55,10 @@ pub struct Rows {
 
 /// The options of [`Client::watch`].
 #[derive(Debug, Default)]
-pub struct Subscribe(pub(crate) Option<Cursor>);
+pub struct Subscribe {
+    pub(crate) cursor: Option<Cursor>,
+    pub(crate) part: Option<Result<Part, Error>>,
+}
 
 /// The options of [`Client::delete_range`].
 #[derive(Default)]
@@ -223,7 +226,7 @@ impl<M: Mode> Task<'_, u64, DeleteRange, M> {
 
 impl<T, M: Mode> Task<'_, T, Subscribe, M> {
     /// Resumes after `cursor`, which may come from another client or process. It must belong to the same cluster,
-    /// keyspace and range. The first read of the watch tells whether the changes are still kept.
+    /// keyspace, range and part. The first read of the watch tells whether the changes are still kept.
     ///
     /// ```
     /// # ringkv_testing::with_client(async |client| {
@@ -236,7 +239,23 @@ impl<T, M: Mode> Task<'_, T, Subscribe, M> {
     /// # Ok(()) });
     /// ```
     pub fn resume(self, cursor: &Cursor) -> Self {
-        self.edit(|subscribe| subscribe.0 = Some(cursor.clone()))
+        self.edit(|subscribe| subscribe.cursor = Some(cursor.clone()))
+    }
+
+    /// Reports only the keys of [part](Part) `index` of `count`, so that `count` consumers share the watch. Together
+    /// they get each write once, and all writes of one key or hash tag go to the same consumer.
+    ///
+    /// The call fails with [`InvalidInput`](crate::ErrorKind::InvalidInput) unless `index` is from 1 to `count`.
+    ///
+    /// ```
+    /// # ringkv_testing::with_client(async |client| {
+    /// # client.set_watch_retention("default", std::time::Duration::from_secs(3600)).await?;
+    /// let second_of_three = client.watch("job/").part(2, 3).await?;
+    /// assert!(client.watch("job/").part(1, 3).resume(&second_of_three.cursor()).await.is_err());
+    /// # Ok(()) });
+    /// ```
+    pub fn part(self, index: u32, count: u32) -> Self {
+        self.edit(|subscribe| subscribe.part = Some(Part::new(index, count).map_err(Error::from)))
     }
 }
 

@@ -4,8 +4,10 @@ mod allocator;
 
 use kvnode::boot;
 use kvnode::config::{Config, Flags};
+use kvnode::data_dir::DirError;
 use kvnode::error::NodeError;
 use ringkv_process::{arguments, log, signals};
+use ringkv_shard::data_dir::IDENTITY_FILE;
 use rustix::fs::Mode;
 use std::process::ExitCode;
 
@@ -16,6 +18,7 @@ const _: &[&[u8]] = &[
     include_bytes!("../../../Cargo.lock"),
     include_bytes!("../../../Cargo.toml"),
     include_bytes!("../../../wire/Cargo.toml"),
+    include_bytes!("../../../client/files/Cargo.toml"),
     include_bytes!("../../../client/net/Cargo.toml"),
     include_bytes!("../../../storage/Cargo.toml"),
     include_bytes!("../../../server/core/Cargo.toml"),
@@ -39,11 +42,19 @@ fn main() -> ExitCode {
     let config = Config::load(flags);
     let _flush_on_exit = log::start(log_flags, config.as_ref().map(|c| c.log).unwrap_or_default(), log::Level::Info);
     log::abort_on_panic();
-    match config.map_err(NodeError::from).and_then(boot::run) {
+    match config.map_err(NodeError::from).and_then(run_as_owner) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             log::fatal(&e);
             ExitCode::from(e.exit_code())
         }
     }
+}
+
+/// Runs the node. Root runs it as the owner of its files, who could otherwise not start it again.
+fn run_as_owner(config: Config) -> Result<(), NodeError> {
+    let path = config.data_dir.clone();
+    let owner = ringkv_files::act_as_owner(&path.join(IDENTITY_FILE));
+    let _owner = owner.map_err(|source| DirError::Io { path, what: "open", source })?;
+    boot::run(config)
 }

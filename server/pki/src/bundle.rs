@@ -6,9 +6,8 @@ use ringkv_net::tls::{self, Identity, NODE_NAME, Pin};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
-use std::fs::{DirBuilder, File, Permissions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,9 +81,9 @@ impl Bundle {
     /// Fails if the folder or a file cannot be written.
     pub fn write(&self, dir: &Path) -> Result<(), Error> {
         let failed = |e| Error(format!("cannot write the certificates to {}: {e}", dir.display()));
-        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
+        ringkv_files::create_dir_all(dir).map_err(failed)?;
         let files = [(CA_FILE, &self.authorities), (CHAIN_FILE, &self.server.chain), (KEY_FILE, &self.server.key)];
-        files.into_iter().try_for_each(|(name, text)| write_private(&dir.join(name), text, None).map_err(failed))
+        files.into_iter().try_for_each(|(name, text)| ringkv_files::replace(&dir.join(name), text).map_err(failed))
     }
 
     /// Returns this certificate and its key with the CAs of `other`.
@@ -171,34 +170,4 @@ fn read(dir: &Path, name: &str) -> Result<String, Error> {
         Ok(_) => Err(Error(format!("{} exceeds 32 KiB; keep only this cluster's certificates in it", path.display()))),
         Err(e) => Err(Error(format!("cannot read {}: {e}", path.display()))),
     }
-}
-
-/// Replaces the file at `path` atomically by one with mode 0600 that holds `text`. `owner` is its user and group ID, or
-/// `None` for those of the process.
-///
-/// # Errors
-/// Fails if the file cannot be written. It then keeps its old content.
-pub fn write_private(path: &Path, text: &str, owner: Option<(u32, u32)>) -> io::Result<()> {
-    replace(path, text.as_bytes(), owner, 0o600)
-}
-
-/// Replaces the content of the existing file at `path` atomically. It keeps its owner and its mode, and a symbolic link
-/// to it stays one, so that the application that uses it can still read it.
-///
-/// # Errors
-/// Those of [`write_private`].
-pub fn rewrite(path: &Path, text: &str) -> io::Result<()> {
-    let path = path.canonicalize()?;
-    let old = path.metadata()?;
-    replace(&path, text.as_bytes(), Some((old.uid(), old.gid())), old.mode() & 0o777)
-}
-
-pub(crate) fn replace(path: &Path, bytes: &[u8], owner: Option<(u32, u32)>, mode: u32) -> io::Result<()> {
-    let temporary = path.with_file_name(format!(".ringkv-{:016x}", rand::random::<u64>()));
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-    let (user, group) = owner.unzip();
-    let written = file.write_all(bytes).and_then(|()| std::os::unix::fs::fchown(&file, user, group));
-    let written = written.and_then(|()| file.set_permissions(Permissions::from_mode(mode)));
-    let renamed = written.and_then(|()| file.sync_all()).and_then(|()| std::fs::rename(&temporary, path));
-    renamed.inspect_err(|_| drop(std::fs::remove_file(&temporary)))
 }

@@ -12,7 +12,7 @@ mod join_token;
 mod member;
 mod trust;
 
-pub use bundle::{Bundle, Loaded, ServerFiles, rewrite, write_private};
+pub use bundle::{Bundle, Loaded, ServerFiles};
 pub use certificate::{
     Summary, authority_of, expiry_of, is_valid, pins_all_authorities, pins_for_credential, pins_of, to_pem,
 };

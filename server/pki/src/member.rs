@@ -5,7 +5,6 @@
 //! which the old map lists. `docs/design/security.md` explains the design, and `wire/PROTOCOL.md` §12 has the formats.
 
 use crate::Error;
-use crate::bundle::replace;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use ringkv_net::tls::{Binding, Membership, Verdict};
 use ringkv_wire::access::NodeKey;
@@ -201,7 +200,7 @@ impl Member {
         Signed::encode_all(&state.endorsements, &mut bytes);
         drop(state);
         bytes.put_u32(ringkv_wire::checksum(&bytes));
-        let written = replace(&path, &bytes, None, 0o600).and_then(|()| std::fs::File::open(dir)?.sync_all());
+        let written = ringkv_files::replace(&path, &bytes).and_then(|()| std::fs::File::open(dir)?.sync_all());
         written.map_err(|e| Error(format!("cannot write {}: {e}", path.display())))
     }
 

@@ -124,7 +124,7 @@
 //! If the directory, its lock file or the journal's current segment is deleted, renamed or replaced, writes fail with
 //! [`StorageError::Poisoned`]. No synced write succeeds without its segment, and a background thread stops buffered
 //! writes within about 50 ms. New directories have mode 0700 and new files 0600. Opening a database also removes other
-//! users' permissions from its existing files.
+//! users' permissions from its existing files. It fails if they belong to another user, also for root.
 //!
 //! Every block, journal record and table section has a checksum that is verified before the bytes are used.
 //!

@@ -10,8 +10,9 @@ use ringkv_storage::disk::private::{self, FILE_MODE};
 use ringkv_storage::engine::{EngineOptions, block_cache_bytes};
 use ringkv_storage::sst::block::compression::Compression;
 use std::fs::{File, OpenOptions, TryLockError};
+use std::io;
 use std::num::NonZero;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -220,6 +221,26 @@ fn is_database_entry(name: &str) -> bool {
     matches!(name, LOCK_FILE | "log" | "tables") || name.starts_with("CURRENT") || name.starts_with("MANIFEST-")
 }
 
+/// Fails if new files in `dir` would get another owner than its `lock` file has, who could then not read them.
+///
+/// A probe tells their owner, because some file systems give all files to one user.
+fn check_owner(dir: &Path, lock: &File) -> io::Result<()> {
+    let owner = lock.metadata()?.uid();
+    if owner == rustix::process::geteuid().as_raw() {
+        return Ok(());
+    }
+    let probe = dir.join(format!(".probe-{:016x}", rand::rng().random::<u64>()));
+    let created = File::create_new(&probe)?;
+    std::fs::remove_file(&probe)?;
+    if created.metadata()?.uid() == owner {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "the database belongs to user {owner}, who could not read the files of this process; open it as that user, or \
+         take it over with `chown -R`"
+    )))
+}
+
 /// An exclusive lock on the database directory, released on drop.
 #[derive(Debug)]
 pub(crate) struct DirLock(Arc<File>);
@@ -241,6 +262,7 @@ impl DirLock {
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(FILE_MODE);
         let file = with_free_descriptor(|| options.open(dir.join(LOCK_FILE))).map_err(failed("open"))?;
+        check_owner(dir, &file).map_err(failed("open"))?;
         match file.try_lock() {
             Ok(()) => Ok(DirLock(Arc::new(file))),
             Err(TryLockError::WouldBlock) => Err(Error::InUse { path: dir.to_path_buf() }),

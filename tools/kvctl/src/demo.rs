@@ -15,13 +15,13 @@ mod ui;
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum};
+use ringkv_files::Output;
 use ringkv_process::build;
 use ringkv_storage::disk::private;
 use ringkv_testbed::{Cluster, Node};
@@ -228,10 +228,14 @@ fn write_json(args: &DemoArgs, text: &str, appends: bool) -> anyhow::Result<()> 
         }
         return Ok(());
     }
-    // The page's first line has the token, so a new file is private.
-    let mut options = if args.ui { private_file() } else { File::options() };
-    let file = options.create(true).write(true).append(appends).truncate(!appends).open(path);
-    let written = file.and_then(|mut file| file.write_all(format!("{text}\n").as_bytes()));
+    let line = format!("{text}\n");
+    let written = if appends {
+        ringkv_files::act_as_owner(path)
+            .and_then(|_owner| File::options().append(true).open(path)?.write_all(line.as_bytes()))
+    } else {
+        // The page's first line has its token.
+        Output::open(path).and_then(|output| output.file().write_all(line.as_bytes()).and_then(|()| output.finish()))
+    };
     written.with_context(|| format!("cannot write {}", path.display()))
 }
 
@@ -249,12 +253,13 @@ fn data_dir(args: &DemoArgs) -> anyhow::Result<(PathBuf, File)> {
             demos.join(format!("{}-{}", if args.keep { "kept" } else { "run" }, std::process::id()))
         }
     };
-    private::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    ringkv_files::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     if fs::read_dir(&dir)?.next().is_some() {
         bail!("{} is not empty; pass an empty or new directory to --data-dir", dir.display());
     }
     private::restrict_dir(&dir, |_| true);
-    let lock = private_file().open(dir.join(LOCK_FILE))?;
+    ringkv_files::create_new(&dir.join(LOCK_FILE), "")?;
+    let lock = File::options().append(true).open(dir.join(LOCK_FILE))?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
     Ok((dir, lock))
 }
@@ -270,13 +275,6 @@ fn remove_files(args: &DemoArgs, dir: &Path) {
 fn keep_files(dir: &Path) -> String {
     let _best_effort = fs::remove_file(dir.join(LOCK_FILE));
     format!("Node data and logs are in {}", dir.display())
-}
-
-/// Returns the options that append to a file, and create it for its owner alone.
-fn private_file() -> fs::OpenOptions {
-    let mut options = File::options();
-    options.create(true).append(true).mode(private::FILE_MODE);
-    options
 }
 
 /// Removes the directories of demos that are no longer running, except those that failed or have `--keep`.

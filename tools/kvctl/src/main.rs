@@ -390,7 +390,7 @@ fn build_dir() -> PathBuf {
 
 fn is_writable(dir: &std::path::Path) -> bool {
     let probe = dir.join(format!(".kvctl-{}", std::process::id()));
-    let created = std::fs::File::create(&probe).is_ok();
+    let created = std::fs::File::create_new(&probe).is_ok();
     created && std::fs::remove_file(&probe).is_ok()
 }
 

@@ -30,7 +30,7 @@ pub fn create_secrets(dir: &Path) -> anyhow::Result<Credential> {
     authority.issue(&["localhost".to_owned()], now_s(), NODE_LIFETIME_S)?.write(&dir.join(TLS_DIR))?;
     let token = Token::generate(rand::random());
     let credential = Credential::new(Vec::from_iter(authority.pin()), token.to_bytes());
-    credential.write_new(dir.join(CREDENTIAL_FILE))?;
+    ringkv_files::create_new(&dir.join(CREDENTIAL_FILE), credential.expose())?;
     Ok(credential)
 }
 

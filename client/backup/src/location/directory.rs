@@ -1,8 +1,7 @@
 //! A backup location in a local directory.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::DirBuilderExt;
+use std::io::{self, ErrorKind, Read};
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::anyhow;
@@ -37,8 +36,8 @@ impl Location for Directory {
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> Reply<'a, ()> {
         let depth = name.split('/').count();
         Box::pin(self.run("write", name, move |path| {
-            path.parent().map_or(Ok(()), fs::create_dir_all)?;
-            replace_file(path, &body)?;
+            path.parent().map_or(Ok(()), ringkv_files::create_dir_all)?;
+            ringkv_files::replace(path, &body)?;
             // Each folder up to the location may have a new entry.
             path.ancestors().skip(1).take(depth).try_for_each(sync_folder)
         }))
@@ -60,8 +59,9 @@ impl Location for Directory {
         // The top folders stay, because another command may be about to write to them.
         let is_in_layer = name.split('/').count() > 2;
         Box::pin(self.run("delete", name, move |path| {
-            if_found(fs::remove_file(path))?;
             let Some(folder) = path.parent() else { return Ok(()) };
+            let _owner = ringkv_files::act_as_owner(folder)?;
+            if_found(fs::remove_file(path))?;
             // A crash must not bring back a manifest whose layers a prune has deleted since.
             if_found(sync_folder(folder))?;
             if is_in_layer {
@@ -90,16 +90,8 @@ impl Location for Directory {
 pub(super) fn create(path: &Path) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let missing = path.ancestors().take_while(|folder| !folder.exists()).count();
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
+    ringkv_files::create_dir_all(&path)?;
     path.ancestors().skip(1).take(missing).try_for_each(sync_folder)
-}
-
-/// Writes a temporary file and renames it, so that `path` never has a part of `body`.
-fn replace_file(path: &Path, body: &[u8]) -> io::Result<()> {
-    let partial = path.with_added_extension(format!("{:016x}.partial", rand::random::<u64>()));
-    let mut file = File::create_new(&partial)?;
-    let replaced = file.write_all(body).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&partial, path));
-    replaced.inspect_err(|_| drop(fs::remove_file(&partial)))
 }
 
 fn sync_folder(path: &Path) -> io::Result<()> {

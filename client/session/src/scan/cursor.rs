@@ -1,6 +1,7 @@
 //! The position of a scan in one shard, with the rows that it has read ahead.
 
 use super::Row;
+use crate::scope::RingScope;
 use crate::{Cause, Error, Failure, Outcome, Status};
 use bytes::Bytes;
 use ringkv_wire::ids::ShardId;
@@ -24,15 +25,26 @@ pub(super) struct Cursor {
     next_row_bytes: usize,
     /// The factor by which the shard is asked for more than an even share of the rows.
     pub boost: usize,
+    /// The number of rows so far that belonged to other parts. The shard is asked for this many more, so its queries
+    /// grow exponentially while they find little.
+    pub dropped_rows: usize,
     /// The number of the page during which the shard last returned rows.
     replied_in_page: Option<u64>,
 }
 
 impl Cursor {
     pub fn new(shard: ShardId, start: Bytes) -> Cursor {
-        let rows = VecDeque::new();
-        let next = Some(start);
-        Cursor { shard, unit: shard, rows, bytes: 0, next, next_row_bytes: 0, boost: 1, replied_in_page: None }
+        Cursor {
+            shard,
+            unit: shard,
+            rows: VecDeque::new(),
+            bytes: 0,
+            next: Some(start),
+            next_row_bytes: 0,
+            boost: 1,
+            dropped_rows: 0,
+            replied_in_page: None,
+        }
     }
 
     /// Returns the near bound of the shard's remaining keys, or `None` if there are none.
@@ -57,6 +69,17 @@ impl Cursor {
     /// Whether a query for `rows` and `bytes` is worthwhile before the merge needs it.
     pub fn has_room(&self, rows: usize, bytes: usize) -> bool {
         2 * self.rows.len() < rows && 2 * self.bytes < bytes && self.next_row_bytes <= bytes
+    }
+
+    /// Removes the rows of other parts from `reply`. Only a shard at an end of the part has such rows.
+    pub fn drop_other_parts(&mut self, reply: &mut ScanReply, ring: &RingScope) {
+        let dropped = reply.rows.extract_if(.., |row| !ring.is_in_part(&row.key)).count();
+        self.dropped_rows = self.dropped_rows.saturating_add(dropped);
+        // Without the copies, each row of a narrow part could hold the buffer of a whole reply.
+        for row in reply.rows.iter_mut().filter(|_| dropped > 0) {
+            row.key = Bytes::copy_from_slice(&row.key);
+            row.value = Bytes::copy_from_slice(&row.value);
+        }
     }
 
     /// Adds a reply that arrived while the scan was filling page number `page`.

@@ -5,7 +5,7 @@
 use super::cursor::{malformed_reply, successor};
 use super::{MergedPage, PAGE_BYTES, Page, Row, ScanError, ScanSpec, ScanToken, token};
 use crate::scope::find_keyspace;
-use crate::{Error, EventualReply, KeyspaceId, Object, PageRead, Resolve, ShardId, StoreId};
+use crate::{Error, EventualReply, KeyspaceId, Object, PageRead, Part, Resolve, ShardId, StoreId};
 use bytes::Bytes;
 use ringkv_wire::eventual::object::ObjectKey;
 use ringkv_wire::eventual::page::{ObjectPage, PageRequest};
@@ -78,8 +78,13 @@ impl EventualScan {
         }
         let pool = find_keyspace(map, keyspace, &spec.range)?.pool;
         let scope = token::scope(map.cluster, keyspace, &spec);
-        let mut shards: VecDeque<_> = map.shards.iter().map(|shard| shard.id).filter(|id| id.pool() == pool).collect();
-        let mut start = Bytes::new();
+        let is_needed = |shard: &ShardId| shard.pool() == pool && spec.part.overlaps(&map.hash_range(*shard));
+        let mut shards: VecDeque<_> = map.shards.iter().map(|shard| shard.id).filter(is_needed).collect();
+        // A key in a replica's tree begins with its position, so a part is a range of the tree.
+        let mut start = match spec.part {
+            Part::WHOLE => Bytes::new(),
+            part => Bytes::copy_from_slice(&part.positions().start().0.to_be_bytes()),
+        };
         if let Some(token) = &spec.resume {
             let last = ObjectKey::new(keyspace, token.position(scope, &spec.range).map_err(Error::Scan)?.1);
             shards.retain(|&shard| *map.hash_range(shard).end() >= last.position());
@@ -129,7 +134,9 @@ impl EventualScan {
             return Ok(None);
         }
         let merged = MergedPage::new(&mem::take(&mut self.round).pages);
-        for (key, object) in merged.objects.iter().filter(|(_, object)| object.is_live(merged.now_ms)) {
+        let part = self.spec.part;
+        let in_part = merged.objects.iter().filter(|(key, _)| part.contains(key.position()));
+        for (key, object) in in_part.filter(|(_, object)| object.is_live(merged.now_ms)) {
             // The copies keep a few rows from holding many pages of tombstones in memory.
             let key = Bytes::copy_from_slice(key.key());
             let ttl = object.ttl(merged.now_ms);
@@ -138,7 +145,9 @@ impl EventualScan {
             self.bytes += memory(&rows);
             self.keys.push_back(rows);
         }
-        self.shards.pop_front_if(|_| merged.next.is_none());
+        let next_position = merged.next.as_ref().and_then(|next| next.first_chunk().copied()).map(u32::from_be_bytes);
+        let has_left_part = next_position.is_some_and(|next| next > part.positions().end().0);
+        self.shards.pop_front_if(|_| merged.next.is_none() || has_left_part);
         self.start = merged.next.clone().unwrap_or_default();
         Ok(Some(merged))
     }

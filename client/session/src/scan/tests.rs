@@ -2,7 +2,7 @@ use super::*;
 use proptest::prelude::*;
 use ringkv_wire::ids::{ClusterId, NodeId};
 use ringkv_wire::msg::scan::{ScanNext, ScanRow};
-use ringkv_wire::ring::hash::Routing;
+use ringkv_wire::ring::hash::{Routing, key_hash, position};
 use ringkv_wire::ring::topology::{KeyspaceInfo, NodeInfo, PoolInfo, ShardInfo};
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -129,6 +129,11 @@ fn range() -> impl Strategy<Value = KeyRange> {
     ]
 }
 
+fn part() -> impl Strategy<Value = Part> {
+    let count = prop_oneof![Just(1), 2..12_u32];
+    (count, any::<u32>()).prop_map(|(count, index)| Part::new(1 + index % count, count).unwrap())
+}
+
 proptest! {
     /// Replies are lost and repeated, and the scan is resumed from its tokens.
     #[test]
@@ -137,9 +142,11 @@ proptest! {
         (range, page_size, limit) in (range(), 1..20_usize, prop_oneof![Just(u64::MAX), 0..40_u64]),
         (keys_only, unordered, reverse, resumes) in any::<(bool, bool, bool, u64)>(),
         (shard_bits, records, copies) in (0..5_u8, 1..9_usize, prop::collection::vec(0..3_usize, 0..30)),
+        part in part(),
     ) {
         let mut shards = Shards { records, ..Shards::new(shard_bits, data.clone()) };
         let mut expected: Vec<_> = data.into_iter().filter(|(key, _)| range.contains(key)).collect();
+        expected.retain(|(key, _)| part.contains(position(key_hash(KEYSPACE, Routing::HashTag.routing_key(key)))));
         if reverse {
             expected.reverse();
         }
@@ -147,7 +154,7 @@ proptest! {
         let live = |(key, value): (Bytes, Option<Bytes>)| Some((key, value?.slice(..if keys_only { 0 } else { 1 })));
         let expected: Vec<_> = expected.into_iter().filter_map(live).collect();
 
-        let spec = ScanSpec { range, page_size, limit, keys_only, unordered, reverse, resume: None };
+        let spec = ScanSpec { range, part, page_size, limit, keys_only, unordered, reverse, resume: None };
         let mut merge = shards.start(spec.clone())?;
         let mut found = Vec::new();
         let mut copies = copies.into_iter();
@@ -256,6 +263,7 @@ fn bad_arguments_and_tokens_get_typed_errors() {
     let outside = ScanToken::new(merge.scope, ShardId::default(), b"other");
     for foreign in [
         shards.start(ScanSpec { reverse: true, ..resumed.clone() }),
+        shards.start(ScanSpec { part: Part::new(1, 2).unwrap(), ..resumed.clone() }),
         shards.start(ScanSpec { unordered: true, ..resumed.clone() }),
         shards.start(ScanSpec { range: KeyRange::all(), ..resumed.clone() }),
         shards.start(ScanSpec { resume: Some(outside), ..resumed.clone() }),
@@ -307,4 +315,61 @@ fn scan_and_its_tokens_deliver_each_key_once_across_splits() {
         }
         assert_eq!(keys, (0..400).map(|n| Bytes::from(format!("k{n:06}"))).collect::<Vec<_>>());
     }
+}
+
+#[test]
+fn parts_and_their_tokens_deliver_each_key_once_across_splits() {
+    for [unordered, resumes, is_map_old, is_narrow] in (0..16).map(|bits| [1, 2, 4, 8].map(|bit| bits & bit > 0)) {
+        let count = if is_narrow { 11 } else { 3 };
+        let mut keys = Vec::new();
+        for index in 1..=count {
+            let mut shards = Shards::numbered(1, "k", 400, &Bytes::new());
+            let first_map = shards.map.clone();
+            let part = Part::new(index, count).unwrap();
+            let spec = ScanSpec { part, page_size: 7, unordered, ..ScanSpec::new(KeyRange::all()) };
+            let mut merge = shards.start(spec.clone()).unwrap();
+            while let Some(page) = shards.page(&mut merge) {
+                keys.extend(page.rows.iter().map(|row| row.key.clone()));
+                shards.split(shards.map.shard_of(KEYSPACE, &page.rows[0].key).unwrap().id);
+                if let Some(token) = page.resume_token().filter(|_| resumes) {
+                    let map = if is_map_old { &first_map } else { &shards.map };
+                    merge = ScanMerge::new(map, KEYSPACE, ScanSpec { resume: Some(token), ..spec.clone() }).unwrap();
+                }
+            }
+        }
+        keys.sort();
+        assert_eq!(keys, Vec::from_iter((0..400).map(|n| Bytes::from(format!("k{n:06}")))));
+    }
+}
+
+#[test]
+fn part_asks_only_its_shards_and_passes_other_keys_in_few_queries() {
+    for unordered in [false, true] {
+        let spec = |index, count| ScanSpec {
+            part: Part::new(index, count).unwrap(),
+            unordered,
+            ..ScanSpec::new(KeyRange::all())
+        };
+        let mut shards = Shards::numbered(4, "k", 100, &Bytes::new());
+        shards.count(spec(2, 3));
+        assert_eq!(shards.queries, 6, "the second third of 16 shards overlaps those from 5 to 10");
+
+        // One part has all keys. The other must pass them, although it wants only one row.
+        let mut shards = Shards::numbered(0, "{hot}", 20_000, &Bytes::new());
+        let rows = [1, 2].map(|index| shards.count(ScanSpec { limit: 1, ..spec(index, 2) }));
+        assert!(rows[0] + rows[1] == 1 && shards.queries <= 20, "{rows:?} in {} queries", shards.queries);
+
+        shards.queries = 0;
+        let rows = [1, 2].map(|index| shards.count(ScanSpec { range: KeyRange::key("{hot}000007"), ..spec(index, 2) }));
+        assert_eq!((rows[0] + rows[1], shards.queries), (1, 1));
+    }
+}
+
+#[test]
+fn token_of_the_whole_ring_has_the_scope_of_release_0_2() {
+    let mut scope = vec![1; 16];
+    scope.push(0);
+    KeyRange::all().encode(&mut scope);
+    let merge = Shards::new(0, []).start(ScanSpec::new(KeyRange::all())).unwrap();
+    assert_eq!(merge.scope, key_hash(KEYSPACE, &scope));
 }

@@ -33,6 +33,7 @@ pub(super) fn scope(cluster: ClusterId, keyspace: KeyspaceId, spec: &ScanSpec) -
     let mut bytes = cluster.0.to_vec();
     bytes.push(u8::from(spec.unordered) + 2 * u8::from(spec.reverse));
     spec.range.encode(&mut bytes);
+    spec.part.extend_scope(&mut bytes);
     key_hash(keyspace, &bytes)
 }
 

@@ -134,6 +134,7 @@ impl Coordinator {
             Some(unit) => map.serving_within(unit).filter(is_selected).map(unpinned).collect(),
             None => map.serving_shards().filter(is_selected).map(unpinned).collect(),
         };
+        shards.retain(|it| self.spec.part.overlaps(&it.positions()));
         sort_by_ring(&mut shards);
         let keyspace = self.keyspaces[&shards.first().ok_or(UNKNOWN)?.shard.pool()];
         if shards.len() > UNSORTED_CALLS_MAX {

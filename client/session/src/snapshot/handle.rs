@@ -2,7 +2,7 @@
 
 use super::{RENEW_INTERVAL, STORE_TIMEOUT_MS, pin_query, store_call};
 use crate::scan::Fetch;
-use crate::{Call, Command, Error, StoreQuery};
+use crate::{Call, Command, Error, Part, StoreQuery};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -95,18 +95,19 @@ impl SnapshotHandle {
         is_own.then_some(()).ok_or(Error::SnapshotScope("it belongs to another cluster; take a new one"))
     }
 
-    /// Returns the shards that cover `unit`, or else the whole pool of `keyspace`, in ring order. For a scan of
-    /// `only` one position, it returns at most one of them.
+    /// Returns shards that cover `unit`, or else `part` of the pool of `keyspace`, in ring order. For a scan of `only`
+    /// one position, it returns at most one of them.
     pub(crate) fn shards_to_scan(
         &self,
         map: &ClusterMap,
         keyspace: &KeyspaceInfo,
         unit: Option<ShardId>,
+        part: Part,
         only: Option<Position>,
     ) -> Result<Vec<ShardId>, Error> {
         self.check_cluster(map)?;
         let selected = unit.map_or_else(|| self.of_pool(keyspace.pool), |unit| self.within(unit).as_slice());
-        let wanted = unit.map_or(Position(0)..=Position(u32::MAX), |unit| map.hash_range(unit));
+        let wanted = unit.map_or(part.positions(), |unit| map.hash_range(unit));
         let ends = selected.first().zip(selected.last()).filter(|(first, _)| first.shard.pool() == keyspace.pool);
         let covered = ends.map(|(first, last)| *first.positions().start()..=*last.positions().end());
         let needed = only.map_or(selected, |only| {
@@ -114,7 +115,8 @@ impl SnapshotHandle {
             selected.get(at..=at).unwrap_or_default()
         });
         let are_adjacent = needed.is_sorted_by(|a, b| a.positions().end().0.wrapping_add(1) == b.positions().start().0);
-        if covered != Some(wanted) || !are_adjacent {
+        let is_covered = covered.is_some_and(|it| it.contains(wanted.start()) && it.contains(wanted.end()));
+        if !is_covered || !are_adjacent {
             return Err(Error::SnapshotScope("it lacks the shards of these keys; take a snapshot of their keyspace"));
         }
         Ok(needed.iter().map(|pinned| pinned.shard).collect())

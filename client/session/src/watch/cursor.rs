@@ -12,7 +12,7 @@ const FORMAT: &str = "w2";
 /// The number of positions that are copied together.
 const CHUNK_POSITIONS: usize = 256;
 
-/// The position from which a watch resumes. It is valid for one key range of one keyspace of one cluster.
+/// The position from which a watch resumes. It is valid for one cluster, keyspace, key range and part.
 ///
 /// `to_string` and `parse` convert it to and from ASCII text of about 70 bytes plus about 20 per shard. The text has a
 /// checksum, which detects truncation and edits. It is not a secret and grants no access.
@@ -24,7 +24,7 @@ const CHUNK_POSITIONS: usize = 256;
 pub struct Cursor {
     pub(super) cluster: ClusterId,
     pub(super) keyspace: KeyspaceId,
-    /// A hash of the key range.
+    /// A hash of the key range and the part.
     pub(super) scope: u64,
     /// Identifies the change logs. It is 0 until a shard has replied.
     pub(super) since_epoch: u64,

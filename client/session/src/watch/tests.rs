@@ -148,3 +148,27 @@ fn ttl_runs_on_while_an_event_waits_for_the_application() {
     assert_eq!(watcher.next_event(at(500)).unwrap().unwrap().ttl, Some(Duration::from_millis(1_500)));
     assert_eq!(watcher.next_batch(at(9_000)).unwrap().unwrap().events[0].ttl, Some(Duration::ZERO));
 }
+
+#[test]
+fn cursor_of_the_whole_ring_has_the_scope_of_release_0_2() {
+    let mut scope = Vec::new();
+    KeyRange::key("k").encode(&mut scope);
+    assert_eq!(started().cursor().scope, key_hash(KEYSPACE, &scope));
+}
+
+#[test]
+fn key_is_reported_by_one_part_and_each_part_has_a_cursor_of_its_own() {
+    let watcher = |index| Watcher::of_part(&map(), KEYSPACE, KeyRange::key("k"), Part::new(index, 5).unwrap()).unwrap();
+    let mut versions = Vec::new();
+    for index in 1..=5 {
+        let mut part = watcher(index);
+        answer(&mut part, changes(2, 5, false, &[]));
+        answer(&mut part, changes(2, 7, false, &[1, 2]));
+        versions.extend(versions_at(&mut part, 0).into_iter().flatten().flatten());
+        let cursor = part.cursor().to_string().parse().unwrap();
+        assert_eq!(answer(&mut watcher(index).after(&cursor).unwrap(), changes(2, 7, false, &[])), (2, 7));
+        let error = watcher(index % 5 + 1).after(&cursor).unwrap_err();
+        assert!(error.to_string().contains("another part"), "{error}");
+    }
+    assert_eq!(versions, [1, 2]);
+}

@@ -10,7 +10,7 @@ use crate::error::NodeError;
 use crate::host::listener::HELLO_TIMEOUT;
 use crate::tls::Tls;
 use ringkv_net::Dialer;
-use ringkv_pki::{ADDRESS_FILE, FOUNDING_DIR, JOIN_TOKEN_FILE, JoinToken, write_private};
+use ringkv_pki::{ADDRESS_FILE, FOUNDING_DIR, JOIN_TOKEN_FILE, JoinToken};
 use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
 use std::convert::Infallible;
 use std::fs::File;
@@ -31,7 +31,7 @@ pub(super) async fn offer_founding(config: &Config, dir: &Path, tls: &Tls) -> Re
     loop {
         tls.bundle().write(&folder).map_err(|e| NodeError::Join(e.0))?;
         // The address comes last, because kvctl waits for it.
-        let written = write_private(&path, &config.local_address().to_string(), None);
+        let written = ringkv_files::replace(&path, config.local_address().to_string());
         written.map_err(|e| NodeError::Join(format!("cannot write {}: {e}", path.display())))?;
         // The channel cannot close, because `tls` holds its sender.
         let _ = identity.changed().await;

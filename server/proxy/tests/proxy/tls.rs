@@ -15,7 +15,7 @@ fn install(dir: &Path) -> Credential {
     let trust = Trust::with_authority(now_s()).unwrap();
     trust.issue(&[], now_s(), 3600).unwrap().write(dir).unwrap();
     let read = |name| std::fs::read_to_string(dir.join(name)).unwrap();
-    ringkv_pki::write_private(&dir.join("tls.crt"), &(read("tls.crt") + &read("ca.crt")), None).unwrap();
+    std::fs::write(dir.join("tls.crt"), read("tls.crt") + &read("ca.crt")).unwrap();
     Credential::new(Vec::from_iter(trust.pin()), [0; 32])
 }
 

@@ -10,6 +10,8 @@ mod batch;
 mod blocking;
 #[path = "../../../../client/examples/cart.rs"]
 mod cart;
+#[path = "../../../../client/examples/change_feed.rs"]
+mod change_feed;
 #[path = "../../../../client/examples/config_watcher.rs"]
 mod config_watcher;
 #[path = "../../../../client/examples/hello.rs"]
@@ -43,6 +45,7 @@ async fn examples_run_on_three_nodes() {
     bank::run(client).await.unwrap();
     unique_index::run(client).await.unwrap();
     config_watcher::run(client).await.unwrap();
+    change_feed::run(client).await.unwrap();
     service_discovery::run(client).await.unwrap();
     cart::run(client).await.unwrap();
     like_counter::run(client).await.unwrap();

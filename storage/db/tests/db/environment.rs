@@ -79,3 +79,16 @@ fn files_and_checkpoints_are_private_and_an_open_makes_them_private_again() {
     drop(open(&path));
     assert_eq!(shared(&path), [] as [PathBuf; 0]);
 }
+
+#[test]
+fn root_leaves_no_file_in_the_database_of_another_user() {
+    let dir = tempfile::tempdir().unwrap();
+    open(dir.path()).tree("t").unwrap().put(b"key", b"value").unwrap();
+    let files = walk(dir.path());
+    if files.iter().any(|file| std::os::unix::fs::chown(file, Some(65_534), None).is_err()) {
+        return ringkv_testbed::skip("needs root");
+    }
+    let error = Db::builder().open(dir.path()).err().expect("the open must fail");
+    assert!(error.to_string().contains("belongs to user 65534"), "{error}");
+    assert_eq!(walk(dir.path()), files);
+}

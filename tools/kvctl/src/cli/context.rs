@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
 use ringkv::internal::{Endpoint, has_credential};
 use ringkv_process::errln;
-use ringkv_storage::disk::private;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -98,16 +96,12 @@ impl Contexts {
     fn edit(change: impl FnOnce(&mut Contexts) -> anyhow::Result<()>) -> anyhow::Result<Contexts> {
         let dir = dir()?;
         let path = dir.join(FILE);
-        let partial = dir.join(FILE).with_added_extension("partial");
         let failed = || format!("cannot write {}", path.display());
-        let lock = private::create_dir_all(&dir).and_then(|()| File::open(&dir)).with_context(failed)?;
+        let lock = ringkv_files::create_dir_all(&dir).and_then(|()| File::open(&dir)).with_context(failed)?;
         let _unsupported_on_nfs = lock.lock();
         let mut contexts = Contexts::load()?;
         change(&mut contexts)?;
-        let text = toml::to_string(&contexts)?;
-        let mut file = File::create(&partial).with_context(failed)?;
-        file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).with_context(failed)?;
-        fs::rename(&partial, &path).with_context(failed)?;
+        ringkv_files::replace(&path, toml::to_string(&contexts)?).with_context(failed)?;
         Ok(contexts)
     }
 

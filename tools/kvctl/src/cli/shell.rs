@@ -1,7 +1,7 @@
 //! `kvctl shell`: reads commands with a line editor, and runs them in this process over one client.
 
 use std::io::{self, IsTerminal};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -9,7 +9,6 @@ use anyhow::{Context, bail, ensure};
 use ringkv::Client;
 use ringkv::internal::has_credential;
 use ringkv_process::errln;
-use ringkv_storage::disk::private;
 use rustyline::error::ReadlineError;
 use rustyline::history::FileHistory;
 use rustyline::{CompletionType, Config};
@@ -79,7 +78,7 @@ impl Shell {
                 line => line.context("cannot read from the terminal")?,
             };
             if !has_credential(&line) && editor.add_history_entry(&line)? {
-                history.take_if(|path| editor.append_history(path).inspect_err(|error| not_saved(error)).is_err());
+                history.take_if(|path| save_history(&mut editor, path).inspect_err(|error| not_saved(error)).is_err());
             }
             // A paste can have several lines, which must not become the arguments of one command.
             for line in line.lines() {
@@ -174,10 +173,15 @@ async fn until_ctrl_c(work: impl Future<Output = anyhow::Result<ExitCode>>) -> a
 /// Loads the history, and returns the path of its file. The editor creates that for its owner alone.
 fn load_history(editor: &mut Editor) -> anyhow::Result<PathBuf> {
     let dir = super::user_dir("XDG_STATE_HOME", ".local/state")?;
-    private::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    ringkv_files::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let path = dir.join("history");
     if path.exists() {
         editor.load_history(&path).with_context(|| format!("cannot read {}", path.display()))?;
     }
     Ok(path)
+}
+
+fn save_history(editor: &mut Editor, path: &Path) -> anyhow::Result<()> {
+    let _owner = ringkv_files::act_as_owner(path)?;
+    Ok(editor.append_history(path)?)
 }

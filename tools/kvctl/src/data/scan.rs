@@ -9,8 +9,9 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 use ringkv::scan::{Row, Scan, ScanToken};
-use ringkv::{KeyRange, ReadLevel};
-use ringkv_backup::cluster::require_snapshot;
+use ringkv::snapshot::Snapshot;
+use ringkv::{KeyRange, Part, ReadLevel};
+use ringkv_backup::export::require_snapshot;
 use ringkv_backup::line::Line;
 use ringkv_process::errln;
 use serde_json::json;
@@ -66,6 +67,10 @@ pub struct Bounds {
 struct RangeArgs {
     #[command(flatten)]
     bounds: Bounds,
+    /// Read only the I-th of N equal parts of the hash ring, so that N processes share the work. Each part that
+    /// takes a snapshot has an instant of its own.
+    #[arg(long, value_name = "I/N", default_value_t)]
+    part: Part,
     /// Read one shard after the other, instead of in key order. This is cheaper with many shards.
     #[arg(long)]
     unordered: bool,
@@ -82,7 +87,7 @@ pub struct ScanArgs {
     /// Stop after this many keys, and print a token for --resume to standard error if more may follow.
     #[arg(long, value_name = "KEYS")]
     limit: Option<u64>,
-    /// Continue an earlier scan with the same keyspace, range and order.
+    /// Continue an earlier scan with the same keyspace, range, part and order.
     #[arg(long, value_name = "TOKEN")]
     resume: Option<ScanToken>,
     /// Read the keys of one instant. This pauses the writes of the keyspace's pool briefly.
@@ -140,7 +145,12 @@ impl RangeArgs {
         Ok(self.configure(scan))
     }
 
+    async fn require_snapshot(&self) -> anyhow::Result<Snapshot> {
+        require_snapshot(&self.target.connect().await?, self.target.name()?, self.part).await
+    }
+
     fn configure(&self, scan: Scan) -> Scan {
+        let scan = scan.part(self.part.index(), self.part.count());
         let scan = if self.level == ReadLevel::default() { scan } else { scan.read_level(self.level) };
         if self.unordered { scan.unordered() } else { scan }
     }
@@ -148,7 +158,7 @@ impl RangeArgs {
 
 async fn scan(args: ScanArgs) -> anyhow::Result<ExitCode> {
     let printed = if args.snapshot {
-        let snapshot = require_snapshot(&args.range.target.connect().await?, args.range.target.name()?).await?;
+        let snapshot = args.range.require_snapshot().await?;
         let printed = print_rows(&args, args.range.configure(snapshot.scan(args.range.bounds.range()))).await;
         snapshot.release().await?;
         printed

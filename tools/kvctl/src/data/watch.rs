@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::TryStreamExt;
 use ringkv::internal::{Detail, ErrorExt};
 use ringkv::watch::{Cursor, Event, Watch};
-use ringkv::{Advice, Client, Error, ErrorKind, KeyRange};
+use ringkv::{Advice, Client, Error, ErrorKind, KeyRange, Part};
 use ringkv_process::errln;
 use ringkv_wire::limits::KEY_BYTES_MAX;
 use serde_json::{Value, json};
@@ -39,7 +39,10 @@ pub struct WatchArgs {
     key: Option<Key>,
     #[command(flatten)]
     bounds: Bounds,
-    /// Resume after a cursor that a watch of the same keys has printed [default: start now].
+    /// Watch only the I-th of N equal parts of the hash ring, so that N consumers share the changes.
+    #[arg(long, value_name = "I/N", default_value_t)]
+    part: Part,
+    /// Resume after a cursor that a watch of the same keys and part has printed [default: start now].
     #[arg(long)]
     cursor: Option<Cursor>,
     /// Exit after this many events. With 0, the command only prints a cursor.
@@ -75,9 +78,10 @@ pub async fn run(args: WatchArgs) -> anyhow::Result<ExitCode> {
 }
 
 async fn watch(client: &Client, args: &WatchArgs) -> Result<(), Error> {
+    let start = client.watch(args.range()?).part(args.part.index(), args.part.count());
     let mut watch = match &args.cursor {
-        Some(cursor) => client.watch(args.range()?).resume(cursor).await?,
-        None => client.watch(args.range()?).await?,
+        Some(cursor) => start.resume(cursor).await?,
+        None => start.await?,
     };
     print(&[], &watch.cursor());
     let Some(duration) = args.duration else { return follow(&mut watch, args.limit).await };

@@ -2,10 +2,12 @@
 
 use std::fs::File;
 use std::io::Read;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::Args;
+use ringkv_files::ActingAsOwner;
 use ringkv_shard::data_dir::{
     IDENTITY_FILE, Identity, LOCK_FILE, SCRATCH_SUFFIX, parse_incarnation, parse_store_dir, store_dir,
 };
@@ -137,6 +139,22 @@ pub fn lock_data_dir(data: &Path, mode: LockMode) -> anyhow::Result<Option<File>
         }
         Err(e) => Err(e).with_context(|| format!("cannot lock {}", path.display())),
     }
+}
+
+/// Makes this thread, and the disks that it opens, write as the owner of `path`, a file or directory of a node.
+///
+/// The new files are private, so the node could not read those of another user.
+pub fn write_as_owner(path: &Path) -> anyhow::Result<ActingAsOwner> {
+    let acting = ringkv_files::act_as_owner(path)?;
+    let owner = path.metadata().with_context(|| path.display().to_string())?.uid();
+    ensure!(
+        owner == rustix::process::geteuid().as_raw(),
+        "{} belongs to user {owner}, so nothing was changed; run the command as that user or as root",
+        path.display()
+    );
+    // An inherited umask could also take the owner's permissions from the engine's files.
+    rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+    Ok(acting)
 }
 
 /// Reads the `identity` file of a data directory. Returns `None` if there is no such file.

@@ -239,7 +239,8 @@ fn generate(args: &ClusterArgs, dir: &Path, credential_out: &Path) -> anyhow::Re
     let trust = Trust::with_authority(now_s())?;
     trust.issue(&[], now_s(), u64::MAX)?.write(dir)?;
     let credential = Credential::new(Vec::from_iter(trust.pin()), Token::generate(rand::random()).to_bytes());
-    credential.write_new(credential_out).with_context(|| format!("cannot write {}", credential_out.display()))?;
+    ringkv_files::create_new(credential_out, credential.expose() + "\n")
+        .with_context(|| format!("cannot write {}", credential_out.display()))?;
     let dir = dir.display().to_string();
     let file = credential_out.display().to_string();
     let text = format!(

@@ -117,7 +117,7 @@ async fn create(
     let file = options.credential_out.as_deref();
     // The file comes first, so that no token exists whose secret is lost.
     if let Some(file) = file {
-        let written = pins.with_token(token.to_bytes()).write_new(file);
+        let written = ringkv_files::create_new(file, pins.with_token(token.to_bytes()).expose() + "\n");
         written.with_context(|| format!("cannot create {}, so no token was created", file.display()))?;
     }
     let command = Command::CreateToken {
@@ -145,7 +145,7 @@ async fn create(
         return Ok(());
     };
     // The first content works too, but a node that lags would refuse it instead of asking for a retry.
-    let _best_effort = ringkv_pki::write_private(file, &(credential + "\n"), None);
+    let _best_effort = ringkv_files::replace(file, credential + "\n");
     json["credential_file"] = file.display().to_string().into();
     print_result(args, json, format!("Created token {name}, and wrote its credential to {}.", file.display()));
     Ok(())

@@ -10,19 +10,29 @@ use crate::{Finding, Tree};
 
 /// For each product crate: its directory, its name in code, its allowed dependencies, and the additional ones for
 /// tests.
-const CRATES: [(&str, &str, &[&str], &[&str]); 15] = [
+const CRATES: [(&str, &str, &[&str], &[&str]); 16] = [
     ("wire", "ringkv_wire", &[], &[]),
     ("client/net", "ringkv_net", &["ringkv_wire"], &[]),
+    ("client/files", "ringkv_files", &[], &[]),
     ("storage", "ringkv_storage", &["ringkv_wire"], &[]),
     ("storage/db", "ringkv_db", &["ringkv_wire", "ringkv_storage"], &[]),
     ("server/core", "ringkv_core", &["ringkv_wire"], &[]),
     ("server/shard", "ringkv_shard", &["ringkv_wire", "ringkv_storage", "ringkv_core"], &["ringkv_session"]),
     ("server/process", "ringkv_process", &["ringkv_wire"], &[]),
-    ("server/pki", "ringkv_pki", &["ringkv_wire", "ringkv_net"], &[]),
+    ("server/pki", "ringkv_pki", &["ringkv_wire", "ringkv_net", "ringkv_files"], &[]),
     (
         "server/node",
         "kvnode",
-        &["ringkv_wire", "ringkv_net", "ringkv_storage", "ringkv_core", "ringkv_shard", "ringkv_process", "ringkv_pki"],
+        &[
+            "ringkv_wire",
+            "ringkv_net",
+            "ringkv_storage",
+            "ringkv_core",
+            "ringkv_shard",
+            "ringkv_process",
+            "ringkv_pki",
+            "ringkv_files",
+        ],
         &["ringkv", "ringkv_session", "lincheck"],
     ),
     ("client/admin", "ringkv_admin", &["ringkv_wire", "ringkv_net"], &[]),
@@ -34,7 +44,12 @@ const CRATES: [(&str, &str, &[&str], &[&str]); 15] = [
         &["ringkv_wire", "ringkv_admin", "ringkv_pki", "ringkv", "kvnode"],
         &["ringkv_net"],
     ),
-    ("client/backup", "ringkv_backup", &["ringkv_wire", "ringkv_session", "ringkv_admin", "ringkv"], &[]),
+    (
+        "client/backup",
+        "ringkv_backup",
+        &["ringkv_wire", "ringkv_session", "ringkv_admin", "ringkv", "ringkv_files"],
+        &[],
+    ),
     (
         "server/proxy",
         "kvproxy",

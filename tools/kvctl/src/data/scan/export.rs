@@ -1,6 +1,5 @@
 //! `kvctl export`.
 
-use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -11,9 +10,10 @@ use clap::Args;
 use indicatif::ProgressBar;
 use ringkv::ReadLevel;
 use ringkv::scan::Scan;
-use ringkv_backup::cluster::{pin_for_export, require_snapshot};
+use ringkv_backup::export::pin;
 use ringkv_backup::line::Line;
 use ringkv_backup::manifest::Level;
+use ringkv_files::{Output, Replacement};
 use ringkv_process::errln;
 use serde_json::json;
 
@@ -48,12 +48,10 @@ pub async fn run(args: ExportArgs) -> anyhow::Result<ExitCode> {
     let range = &args.range;
     let pinned = match args.live || range.level != ReadLevel::default() {
         true => None,
-        false if args.require_snapshot => {
-            Some((require_snapshot(&range.target.connect().await?, range.target.name()?).await?, Level::Snapshot))
-        }
+        false if args.require_snapshot => Some((range.require_snapshot().await?, Level::Snapshot)),
         false => {
-            pin_for_export(&range.target.connect().await?, range.target.name()?, &TerminalReporter::without_bar())
-                .await?
+            let client = range.target.connect().await?;
+            pin(&client, range.target.name()?, range.part, &TerminalReporter::without_bar()).await?
         }
     };
     let Some((snapshot, level)) = pinned else { return write(&args, range.start_scan().await?, Level::Scan).await };
@@ -65,33 +63,29 @@ pub async fn run(args: ExportArgs) -> anyhow::Result<ExitCode> {
 
 async fn write(args: &ExportArgs, scan: Scan, level: Level) -> anyhow::Result<ExitCode> {
     let cluster = &args.range.target.cluster;
-    // The file behind a symbolic link is replaced, unless the link names an open descriptor, as /dev/stdout does.
-    let is_descriptor = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"].iter().any(|dir| args.file.starts_with(dir));
-    let path = fs::canonicalize(&args.file).ok().filter(|_| !is_descriptor).unwrap_or_else(|| args.file.clone());
-    let is_file = fs::symlink_metadata(&path).map_or(true, |metadata| metadata.is_file());
     let is_stdout = args.file == Path::new("-");
+    let name = if is_stdout { "standard output".to_owned() } else { args.file.display().to_string() };
+    let output = (!is_stdout).then(|| Output::open(&args.file)).transpose();
+    let output = output.with_context(|| format!("cannot write the export to {name}"))?;
+    let is_file = matches!(output, Some(Output::File(_)));
     let bar = match is_stdout && io::stdout().is_terminal() {
         true => ProgressBar::hidden(),
         false => progress_bar(None, "{spinner} exported {msg}, {bytes} ({bytes_per_sec})"),
     };
-    let exported = match (is_stdout, is_file) {
-        (true, _) => export(scan, io::stdout(), bar).await,
-        (false, true) => replace_file(scan, &path, bar).await,
-        // A rename would replace the device, pipe or dangling link itself. Truncating would erase a redirected output.
-        (false, false) => {
-            async { export(scan, File::options().append(true).create(true).open(&path)?, bar).await }.await
-        }
+    let exported = match output {
+        None => export(scan, io::stdout(), bar).await,
+        Some(Output::Stream(stream)) => export(scan, stream, bar).await,
+        Some(Output::File(replacement)) => replace_file(scan, replacement, bar).await,
     };
     let is_closed = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
     if exported.as_ref().is_err_and(|error| error.downcast_ref().is_some_and(is_closed)) {
         return Ok(ExitCode::SUCCESS);
     }
-    let name = if is_stdout { "standard output".to_owned() } else { args.file.display().to_string() };
     let Totals { keys, bytes } = exported.with_context(|| format!("cannot complete the export to {name}"))?;
     let json = json!({ "keys": keys, "bytes": bytes, "level": level });
     let text = format!("exported {} with {}", count(keys, "key"), ByteSize(bytes));
     // Any target but a regular file may be standard output, which must have only the lines.
-    match (is_file && !is_stdout, cluster.json) {
+    match (is_file, cluster.json) {
         (true, _) => print_result(cluster, json, text),
         (false, true) => errln!("{json}"),
         (false, false) => errln!("kvctl: {text}"),
@@ -100,25 +94,14 @@ async fn write(args: &ExportArgs, scan: Scan, level: Level) -> anyhow::Result<Ex
     Ok(ExitCode::from(if level == Level::Shard { crate::EXIT_UNDERREPLICATED } else { 0 }))
 }
 
-/// Exports to a temporary file and renames it, so that `path` never holds an incomplete export.
-async fn replace_file(scan: Scan, path: &Path, bar: ProgressBar) -> anyhow::Result<Totals> {
-    let partial = path.with_added_extension(format!("{}.partial", std::process::id()));
-    let file = File::create(&partial)?;
-    let replace = async {
-        if let Ok(old) = fs::metadata(path) {
-            file.set_permissions(old.permissions())?;
-        }
-        let totals = export(scan, &file, bar).await?;
-        file.sync_all()?;
-        fs::rename(&partial, path)?;
-        Ok(totals)
+/// Completes `replacement`, or deletes it after an error or Ctrl-C, so that the file never holds an incomplete export.
+async fn replace_file(scan: Scan, replacement: Replacement, bar: ProgressBar) -> anyhow::Result<Totals> {
+    let totals = tokio::select! {
+        exported = export(scan, replacement.file(), bar) => exported?,
+        Ok(()) = tokio::signal::ctrl_c() => return Err(crate::manage::wait::interrupted()),
     };
-    let replaced = tokio::select! {
-        replaced = replace => Some(replaced),
-        Ok(()) = tokio::signal::ctrl_c() => None,
-    };
-    let _renamed_on_success = fs::remove_file(&partial);
-    replaced.unwrap_or_else(|| Err(crate::manage::wait::interrupted()))
+    replacement.finish()?;
+    Ok(totals)
 }
 
 async fn export(mut scan: Scan, out: impl Write, bar: ProgressBar) -> anyhow::Result<Totals> {

@@ -1,11 +1,10 @@
 //! The files of a stopped node that a recovery reads and replaces: the identity and the copies of the cluster map.
 
 use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use ringkv_core::recovery::Plan;
 use ringkv_shard::data_dir::{IDENTITY_FILE, Identity, MAP_FILE, Membership, store_dir};
 use ringkv_shard::map_file::{MapFiles, StoredMap, encode_node_copy};
@@ -14,7 +13,7 @@ use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::private::replace_file;
 use ringkv_wire::ids::{ClusterId, NodeId, StoreId};
 
-use crate::offline::data_dir::{LockMode, StoreDir, lock_data_dir, read_identity};
+use crate::offline::data_dir::{LockMode, StoreDir, lock_data_dir, read_identity, write_as_owner};
 
 /// The locked data directory of a member of a cluster.
 pub struct NodeFiles {
@@ -58,13 +57,7 @@ impl NodeFiles {
     /// Moves the node to the recovered cluster. The identity changes last: until then no store starts, and the call can
     /// be repeated.
     pub async fn apply(&self, plan: &Plan) -> anyhow::Result<()> {
-        // The new files are private to their owner, so the node could not read those of another user, such as root.
-        let path = self.path.display();
-        let owner = fs::metadata(&self.path)?.uid();
-        ensure!(
-            owner == rustix::process::geteuid().as_raw(),
-            "{path} belongs to user {owner}; run the command as that user (`sudo -u '#{owner}'`)"
-        );
+        let _owner = write_as_owner(&self.path.join(IDENTITY_FILE))?;
         let disk = PosixDisk::open(&self.path)?;
         let map = Arc::new(plan.map.clone());
         for store in self.stores() {

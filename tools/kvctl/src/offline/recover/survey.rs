@@ -1,9 +1,7 @@
 //! The survey of a stopped node: its newest cluster map, and how far each of its replicas has come.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -16,7 +14,6 @@ use ringkv_shard::map_file::{DirectoryState, StoredMap, decode_node_copy, encode
 use ringkv_shard::offline::describe_replicas;
 use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
-use ringkv_storage::disk::private::FILE_MODE;
 use ringkv_storage::engine::TABLES_DIR;
 use ringkv_wire::ids::{ClusterId, NodeId, ShardId, StoreId};
 use serde::{Deserialize, Serialize};
@@ -83,12 +80,8 @@ impl SurveyFile {
 
     /// Creates the file `path`. An existing survey is kept, because other nodes may have applied it.
     pub fn write(&self, path: &Path) -> anyhow::Result<()> {
-        let write = || {
-            let mut file = File::options().write(true).create_new(true).mode(FILE_MODE).open(path)?;
-            file.write_all(&serde_json::to_vec(self)?)?;
-            file.sync_all()
-        };
-        write().with_context(|| format!("cannot create {}", path.display()))
+        let created = ringkv_files::create_new(path, serde_json::to_vec(self)?);
+        created.with_context(|| format!("cannot create {}", path.display()))
     }
 
     pub fn read(path: &Path) -> anyhow::Result<SurveyFile> {

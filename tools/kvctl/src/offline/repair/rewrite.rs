@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::Context;
 use ringkv_shard::data_dir::LOST_AND_FOUND;
+use ringkv_shard::offline::interrupt_change_logs;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::limits::LAST_LEVEL;
@@ -17,7 +18,7 @@ use ringkv_storage::sst::writer::TableWriter;
 use ringkv_storage::tree::SnapshotReceiver;
 
 use super::assess::{TableHealth, TreeAssessment};
-use crate::offline::data_dir::StoreDir;
+use crate::offline::data_dir::{StoreDir, write_as_owner};
 use crate::offline::tables::OpenTable;
 
 /// Temporary file in which a replacement table is built.
@@ -27,16 +28,10 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// Rebuilds `trees` from their readable blocks. The caller must hold the data directory's lock exclusively.
 pub async fn rewrite(store: &StoreDir, trees: &[&TreeAssessment]) -> anyhow::Result<()> {
-    // The new files are private to their owner, so the node could not read those of another user, such as root.
-    let owner = fs::metadata(&store.path).with_context(|| store.path.display().to_string())?.uid();
-    anyhow::ensure!(
-        owner == rustix::process::geteuid().as_raw(),
-        "{} belongs to user {owner}, so nothing was changed; run the repair as that user (`sudo -u '#{owner}'`)",
-        store.path.display()
-    );
+    let _owner = write_as_owner(&store.path)?;
     // Preserve the corrupt files durably before the engine can delete them.
     let folder = store.path.join(LOST_AND_FOUND);
-    ringkv_storage::disk::private::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
+    ringkv_files::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
     for (file, health) in trees.iter().flat_map(|tree| &tree.tables) {
         if let (TableHealth::Partial { .. } | TableHealth::Unreadable(_), Some(listed)) = (health, file.listed()) {
             preserve_link(Path::new(&file.display_path()), &folder.join(format!("{}.sst", listed.entry.file.id)))?;
@@ -86,6 +81,13 @@ pub async fn rewrite(store: &StoreDir, trees: &[&TreeAssessment]) -> anyhow::Res
             at.config_index = rand::random::<u64>().max(1);
         }
         receiver.install(at, &ids).await?;
+        if !tree.is_eventual() && tree.records_lost() != Some(0) {
+            match interrupt_change_logs(&engine.tree(tree.shard)).await {
+                // The node reports a session table that it cannot decode.
+                Err(error) if error.is_corruption() => {}
+                interrupted => interrupted?,
+            }
+        }
     }
     engine.purge_obsolete_files().await;
     Ok(())
@@ -139,7 +141,8 @@ async fn copy_readable_blocks(
 /// Passes a table file to the snapshot receiver. The engine verifies the whole file before using it.
 async fn ingest(receiver: &SnapshotReceiver<PosixDisk>, id: TableId, path: &Path) -> anyhow::Result<()> {
     let display = || path.display().to_string();
-    let mut file = File::open(path).with_context(display)?;
+    // Root may read any file, and must not copy the target of a planted link into the store.
+    let mut file = File::options().read(true).custom_flags(libc::O_NOFOLLOW).open(path).with_context(display)?;
     let total = file.metadata().with_context(display)?.len();
     let mut offset = 0;
     let mut chunk = vec![0; CHUNK_BYTES];

@@ -66,7 +66,8 @@ impl SecurityArgs {
         let is_new = !path.exists();
         if is_new {
             let credential = Credential::new(identity.pins.to_vec(), Token::generate(rand::random()).to_bytes());
-            credential.write_new(path).with_context(|| format!("cannot write {}", path.display()))?;
+            ringkv_files::create_new(path, credential.expose() + "\n")
+                .with_context(|| format!("cannot write {}", path.display()))?;
         }
         let credential = Credential::from_file(path)?;
         if verify_node(&identity.key.cert, credential.pins(), UnixTime::now()).is_err() {

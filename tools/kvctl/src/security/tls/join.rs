@@ -1,7 +1,6 @@
 //! `kvctl node token` and `kvctl node join`: create a join token, and hand one to a waiting node.
 
 use std::io::{BufRead, IsTerminal, Read};
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -11,7 +10,7 @@ use futures_util::future::select_ok;
 use ringkv::Credential;
 use ringkv_admin::Admin;
 use ringkv_admin::wait::repeat;
-use ringkv_pki::{JOIN_TOKEN_FILE, JoinToken, write_private};
+use ringkv_pki::{JOIN_TOKEN_FILE, JoinToken};
 use ringkv_process::errln;
 use ringkv_wire::access::{Grant, Right, Token};
 use ringkv_wire::msg::admin::Command;
@@ -56,7 +55,7 @@ pub async fn create(
     let seeds = active.take(SEEDS_MAX).map(|node| node.address.clone()).collect();
     let text = JoinToken { credential: Credential::new(pins, token.with_epoch(epoch).to_bytes()), seeds }.expose();
     let Some(path) = out else { return Ok(json!({"name": name, "uses": uses, "token": text})) };
-    write_private(path, &(text + "\n"), None).with_context(|| format!("cannot write {}", path.display()))?;
+    ringkv_files::replace(path, text + "\n").with_context(|| format!("cannot write {}", path.display()))?;
     Ok(json!({"name": name, "uses": uses, "file": path.display().to_string()}))
 }
 
@@ -108,11 +107,8 @@ pub async fn hand_over(args: &ClusterArgs, data_dir: &Path) -> anyhow::Result<Ex
             return Err(refused("the join token is used up; create another with `kvctl node token`".into()));
         }
     }
-    // The command may run as root, and the node as the owner of its directory.
     let path = data_dir.join(JOIN_TOKEN_FILE);
-    let owner = data_dir.metadata().ok().filter(|_| rustix::process::geteuid().is_root());
-    write_private(&path, &token.expose(), owner.map(|dir| (dir.uid(), dir.gid())))
-        .with_context(|| format!("cannot write {}", path.display()))?;
+    ringkv_files::replace(&path, token.expose()).with_context(|| format!("cannot write {}", path.display()))?;
     // The node deletes the file once it is a member.
     let has_joined = repeat(JOIN_TIMEOUT, Duration::from_millis(50), async || !path.exists(), |&is_gone| is_gone).await;
     let waiting = "The node has not joined yet, and keeps trying. Its log says why.";

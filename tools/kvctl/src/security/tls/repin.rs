@@ -64,7 +64,7 @@ pub async fn run(args: &ClusterArgs, files: &[PathBuf], ca: Option<&Path>, force
         }
     }
     for (path, credential) in files.iter().zip(&new) {
-        let written = ringkv_pki::rewrite(path, &(credential.expose() + "\n"));
+        let written = ringkv_files::rewrite(path, credential.expose() + "\n");
         written.with_context(|| format!("cannot rewrite {}", path.display()))?;
     }
     let added = authorities.iter().filter(|der| old.iter().any(|it| !is_pinned(der, it.pins()))).map(|der| pin(der));

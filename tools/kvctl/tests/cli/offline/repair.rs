@@ -7,6 +7,7 @@ use ringkv_wire::version;
 use serde_json::Value;
 
 use super::harness::{Fixture, block_on, covers, flip_bit, flush_point, put, sessions, sessions_with_copy};
+use crate::security::files::{foreign_to_service, give_to_service};
 
 const REPAIR: &[&str] = &["repair", "--store"];
 const ACCEPT: &[&str] = &["--accept-loss", "--json"];
@@ -51,6 +52,15 @@ fn dry_run_reports_the_loss_and_changes_nothing() {
     assert_eq!(tree["records_lost"], 1001 - remaining);
     let text = fixture.inspect(REPAIR, &[]).stdout;
     assert!(text.contains("nothing was changed") && text.contains("--accept-loss"), "{text}");
+}
+
+#[test]
+fn repair_by_root_leaves_the_files_to_their_owner() {
+    let fixture = corrupt_fixture();
+    if give_to_service(fixture.data_dir()) {
+        let repaired = fixture.repair(ACCEPT);
+        assert_eq!((repaired.code, foreign_to_service(fixture.data_dir())), (0, Vec::new()), "{repaired:?}");
+    }
 }
 
 #[test]

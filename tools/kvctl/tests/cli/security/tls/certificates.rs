@@ -8,7 +8,7 @@ use ringkv::Credential;
 use ringkv_net::Dialer;
 use ringkv_net::admin::{self, AdminError};
 use ringkv_net::tls::{Identity, NODE_NAME};
-use ringkv_pki::{ServerFiles, now_s, write_private};
+use ringkv_pki::{ServerFiles, now_s};
 use ringkv_testbed::{TIMEOUT, http_exchange, wait_until};
 use ringkv_wire::hello::{HandshakeStatus, Role};
 use ringkv_wire::msg::admin::Command;
@@ -174,7 +174,7 @@ fn chain_keeps_the_root_that_credentials_pin_instead_of_the_intermediate_ca() {
     let [dir, shop] = ["tls", "shop"].map(|name| cluster.path(name));
     install(&dir, NODE_NAME, &issuer, &[&issuer]);
     let chain = std::fs::read_to_string(format!("{dir}/tls.crt")).unwrap() + &root.pem();
-    write_private(format!("{dir}/tls.crt").as_ref(), &chain, None).unwrap();
+    ringkv_files::replace(format!("{dir}/tls.crt").as_ref(), &chain).unwrap();
     found_with_files(&mut cluster, 1);
     cluster.ok(&format!("token create shop --grant write --credential-out {shop}"));
     install(&dir, NODE_NAME, &issuer, &[&issuer]);
@@ -240,7 +240,7 @@ fn expiry_of_an_intermediate_certificate_or_a_token_is_reported_in_time() {
     assert!(column(&cluster.json("tls status")["nodes"], "expiry_s")[0].as_u64() <= Some(now_s() + 600));
     let monitor = cluster.path("monitor");
     cluster.ok("token create shop --grant read --ttl 2d");
-    write_private(monitor.as_ref(), &cluster.ok("token create monitor --grant monitor"), None).unwrap();
+    ringkv_files::replace(monitor.as_ref(), cluster.ok("token create monitor --grant monitor")).unwrap();
     let doctor = cluster.run("doctor");
     assert!(
         doctor.code == 3
@@ -249,7 +249,7 @@ fn expiry_of_an_intermediate_certificate_or_a_token_is_reported_in_time() {
     );
     let warns = |text| cluster.run(&format!("doctor --credential-file {monitor}")).stdout.contains(text);
     wait_until("a monitor learns of the token", || warns("a token expires at"));
-    write_private(format!("{dir}/tls.key").as_ref(), "half written", None).unwrap();
+    ringkv_files::replace(format!("{dir}/tls.key").as_ref(), "half written").unwrap();
     wait_until("the unusable file is reported", || warns("does not use the files"));
     wait_until("the metric has the token", || left_s("token") <= 2.0 * 86_400.0);
     cluster.wait_for_log(1, "token shop expires in less than 48 h");

@@ -10,7 +10,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use ringkv::Credential;
 use ringkv_net::tls::{Identity, NODE_NAME};
 use ringkv_net::{Dialer, Stream};
-use ringkv_pki::{Bundle, now_s, write_private};
+use ringkv_pki::{Bundle, now_s};
 use ringkv_testbed::{TIMEOUT, wait_until};
 use ringkv_wire::hello::{HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::StoreId;
@@ -164,7 +164,7 @@ pub(super) fn install(dir: &str, name: &str, issuer: &Authority, trusted: &[&Aut
     for (file, text) in
         [("ca.crt", trusted), ("tls.crt", certificate.pem() + &issuer.pem()), ("tls.key", key.serialize_pem())]
     {
-        write_private(format!("{dir}/{file}").as_ref(), &text, None).unwrap();
+        ringkv_files::replace(format!("{dir}/{file}").as_ref(), &text).unwrap();
     }
 }
 
