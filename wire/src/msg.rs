@@ -12,6 +12,7 @@ pub mod peer;
 pub mod pin;
 pub mod query;
 mod read_level;
+pub mod recovery;
 pub mod scan;
 pub mod snapshot;
 pub mod watch;

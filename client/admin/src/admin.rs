@@ -7,6 +7,7 @@ pub(crate) mod clock;
 pub(crate) mod commands;
 pub(crate) mod eviction;
 pub(crate) mod fan_out;
+mod recovery;
 pub(crate) mod usage;
 
 use std::time::Duration;

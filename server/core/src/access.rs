@@ -187,6 +187,8 @@ pub fn required_grant(command: &Command) -> Grant {
         | Command::Remove(_)
         | Command::ForceRemove(_)
         | Command::Evict { .. }
+        | Command::PlanRecovery { .. }
+        | Command::Recover { .. }
         | Command::RaiseVersions { .. }
         | Command::RecordRestore(_)
         | Command::Split(_)

@@ -1,16 +1,18 @@
 //! The parts of an offline recovery that know a stopped store's files. `kvctl recover` and the simulator share them.
 
+pub use crate::store::interrupt_change_logs;
+
 use crate::data_dir::session_keys::is_discarded;
 use crate::map_file::{DirectoryState, MapFiles, StoredMap};
 use crate::store::integrity::load_record;
-use ringkv_core::recovery::Replica;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::manifest::FlushPoint;
 use ringkv_storage::wal::RecoveredShard;
 use ringkv_wire::entry::EntryKind;
-use ringkv_wire::ids::{MemberId, ShardId, StoreId};
+use ringkv_wire::ids::{MemberId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::msg::recovery::Replica;
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
 
@@ -65,7 +67,6 @@ fn describe(store: StoreId, RecoveredShard { state, entries, .. }: &RecoveredSha
     let logged = entries.iter().rfind(|entry| entry.kind == EntryKind::Configuration).map(|entry| &entry.body);
     let config = logged.unwrap_or(if at.config_index > state.config_index { &at.config } else { &state.config });
     let config = Configuration::decode(config.clone()).unwrap_or_default();
-    let ids = |members: Vec<MemberId>| members.into_iter().map(|member| (member.store, member.replica)).collect();
     let (term, index, log_time_ms) =
         entries.last().map_or((at.term, at.index, at.log_time_ms), |last| (last.term, last.index, last.log_time_ms));
     Replica {
@@ -76,7 +77,13 @@ fn describe(store: StoreId, RecoveredShard { state, entries, .. }: &RecoveredSha
         is_stopped: false,
         last: (term, index),
         log_time_ms,
-        voters: [config.voters, config.outgoing].into_iter().filter(|set| !set.is_empty()).map(ids).collect(),
+        voters: voter_sets(&config),
         has_seal: entries.iter().any(|entry| entry.kind == EntryKind::Split),
     }
+}
+
+/// Returns the [`Replica::voters`] of `config`.
+pub(crate) fn voter_sets(config: &Configuration) -> Vec<Vec<(StoreId, ReplicaId)>> {
+    let ids = |members: &Vec<MemberId>| members.iter().map(|member| (member.store, member.replica)).collect();
+    [&config.voters, &config.outgoing].into_iter().filter(|set| !set.is_empty()).map(ids).collect()
 }

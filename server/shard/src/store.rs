@@ -37,6 +37,8 @@ mod slice;
 mod throttle;
 mod wal;
 
+pub use consensus::apply::interrupt_change_logs;
+
 use self::background::Background;
 use self::cluster::Cluster;
 use self::cluster::health::Health;

@@ -62,6 +62,10 @@ pub struct SimArgs {
     #[arg(long, conflicts_with_all = ["beyond_fault_model", "eventual", "disk_space", "no_transactions"])]
     #[arg(conflicts_with = "lasting_faults")]
     contended: bool,
+    /// End with the loss of two of 5 to 9 nodes, during transactions, watches, a split or a move, and recover their
+    /// shards while the cluster serves. The default duration of the workload is then 10 s.
+    #[arg(long, conflicts_with_all = ["beyond_fault_model", "disk_space", "contended", "faults"])]
+    recovery: bool,
     /// Omit the transactions from the workload.
     #[arg(long)]
     no_transactions: bool,
@@ -105,6 +109,7 @@ impl SimArgs {
             splits: self.splits,
             lasting_faults: self.lasting_faults,
             contended: self.contended,
+            recovery: self.recovery,
             disk_space: self.disk_space,
             tiny_limits: self.tiny_limits,
             slow_links: self.slow_links,

@@ -62,6 +62,8 @@ pub struct Options {
     pub splits: bool,
     /// Adds a phase in which faults last, and the cluster must serve meanwhile.
     pub lasting_faults: bool,
+    /// Uses 5 to 9 nodes, shortens the workload to 10 s, and ends with the loss of two nodes and an online recovery.
+    pub recovery: bool,
     /// Replaces the random faults by a phase with [small disks](crate::sim::disk_space).
     pub disk_space: bool,
     /// Substrings of violations to discard, so that a canary can reach the checker that it tests.
@@ -113,6 +115,8 @@ pub struct Plan {
     pub address_faults: bool,
     /// Whether the run ends with an [accident](crate::sim::accidents).
     pub has_accident: bool,
+    /// Whether that accident is the loss of two nodes, with an online recovery.
+    pub loses_nodes: bool,
     /// Whether slow disk reads accompany 1 in 6 faults. This holds for three of four seeds that have commands, unless
     /// the options list the kinds. Like address faults, they have their own RNG streams.
     pub slow_reads: bool,
@@ -160,6 +164,9 @@ impl Plan {
         if options.disk_space {
             return Plan::with_small_disks(seed, options);
         }
+        if options.recovery {
+            return Plan::with_lost_nodes(seed, options);
+        }
         let rng = SimRng::new(seed, Stream::Plan, 0);
         // Hints need a node that is no owner.
         let node_counts = if options.eventual { [3, 4, 4, 5, 5] } else { [3, 3, 3, 4, 5] };
@@ -183,6 +190,7 @@ impl Plan {
             eventual: None,
             faults: choose_faults(options, &rng),
             has_accident: options.faults.is_none() && !options.no_faults && !options.static_map,
+            loses_nodes: false,
             address_faults: seed % 4 == 3 && options.faults.is_none(),
             slow_reads: seed % 4 != 1 && options.faults.is_none() && !options.registers_only,
             membership_faults: Vec::new(),
@@ -221,6 +229,20 @@ impl Plan {
             plan.lan.delay_ns = WAN_DELAY_NS.into_inner();
         }
         plan
+    }
+
+    /// The meta group must keep its five voters, and each shard its three replicas, until the nodes are lost.
+    fn with_lost_nodes(seed: u64, options: &Options) -> Plan {
+        let rng = SimRng::new(seed, Stream::Plan, 8);
+        let options = Options {
+            nodes: Some(options.nodes.unwrap_or(rng.between(5, 9) as usize).max(5)),
+            seconds: options.seconds.or(Some(10)),
+            fixed_membership: true,
+            recovery: false,
+            ..options.clone()
+        };
+        let replace_after_ms = *rng.pick(&[3_000, 10_000, 600_000]);
+        Plan { replicas: 3, replace_after_ms, has_accident: true, loses_nodes: true, ..Plan::new(seed, &options) }
     }
 
     /// Gives 1 seed in 8 the protocols of a large cluster, and another one as soon as its cluster grows.

@@ -59,6 +59,9 @@ pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
     if options.contended {
         line.push_str(" --contended");
     }
+    if options.recovery {
+        line.push_str(" --recovery");
+    }
     if options.disk_space {
         line.push_str(" --disk-space");
     }

@@ -56,6 +56,8 @@ pub struct Outcome {
     pub is_eventual: bool,
     /// Whether the run had the phase with small disks.
     pub has_small_disks: bool,
+    /// Whether the run ended with an online recovery.
+    pub has_lost_nodes: bool,
     /// Whether the run had split faults.
     pub has_splits: bool,
     /// Whether the workload had transactions.
@@ -119,6 +121,7 @@ pub fn run_with(seed: u64, options: &Options, runner: StoreRunner) -> Outcome {
                 load_ns: cluster.plan.load_ns,
                 is_eventual: cluster.plan.eventual.is_some(),
                 has_small_disks: cluster.plan.disk_space.is_some(),
+                has_lost_nodes: cluster.plan.loses_nodes,
                 has_splits: !cluster.plan.split_faults.is_empty(),
                 has_transactions: cluster.plan.workload.has_transactions,
                 is_contended: cluster.plan.workload.is_contended,
@@ -260,6 +263,7 @@ impl Simulation {
             load_operations,
             is_eventual: plan.eventual.is_some(),
             has_small_disks: plan.disk_space.is_some(),
+            has_lost_nodes: plan.loses_nodes,
             has_splits: !plan.split_faults.is_empty(),
             has_transactions: plan.workload.has_transactions,
             is_contended: plan.workload.is_contended,

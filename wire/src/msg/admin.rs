@@ -9,6 +9,7 @@ use crate::entry::check_limit;
 use crate::eventual::EventualSetting;
 use crate::ids::{ClusterId, KeyspaceId, NodeId, ShardId, StoreId};
 use crate::limits::ADMIN_REQUEST_BYTES_MAX;
+use crate::msg::recovery::RecoveryReport;
 use crate::ring::hash::Routing;
 use crate::ring::topology::NodeProfile;
 use serde::{Deserialize, Serialize};
@@ -68,6 +69,19 @@ pub enum Command {
         force: bool,
         /// Keeps the tokens that stem from the node.
         keep_tokens: bool,
+    },
+    /// Returns the [`AdminReply::Recovery`] that [`Command::Recover`] would carry out, and changes nothing.
+    PlanRecovery {
+        /// The nodes that are gone for good, besides the evicted ones.
+        lost: Vec<NodeId>,
+    },
+    /// Evicts nodes, and lets each shard that cannot repair itself without them continue from one replica, or empty.
+    /// Refused while one of the nodes reports, or while a surviving replica of such a shard is not described.
+    Recover {
+        /// The nodes that are gone for good, besides the evicted ones.
+        lost: Vec<NodeId>,
+        /// The [`RecoveryReport::digest`] of the losses that the operator has accepted.
+        digest: u32,
     },
     /// Creates an empty keyspace, in the first pool that has the requested counts or else in a new pool.
     CreateKeyspace {
@@ -219,8 +233,13 @@ pub enum Command {
 impl Command {
     /// Returns whether the meta leader applies the command only with a current [`Ticket`].
     pub fn needs_ticket(&self) -> bool {
-        use Command::{AcceptClock, Compact, Init, ListTokens, Plan, Repair, Verify};
-        !matches!(self, Init(_) | Plan(_) | ListTokens | Compact | Repair | Verify | AcceptClock { .. })
+        use Command::{AcceptClock, Compact, Init, Repair, Verify};
+        !self.is_query() && !matches!(self, Init(_) | Compact | Repair | Verify | AcceptClock { .. })
+    }
+
+    /// Returns whether the command only asks the meta leader a question.
+    pub fn is_query(&self) -> bool {
+        matches!(self, Command::Plan(_) | Command::PlanRecovery { .. } | Command::ListTokens)
     }
 }
 
@@ -264,6 +283,8 @@ pub enum AdminReply {
     },
     /// The result of [`Command::Plan`].
     Plan(PlanReport),
+    /// The result of [`Command::PlanRecovery`].
+    Recovery(RecoveryReport),
     /// The result of [`Command::Compact`].
     Compaction(CompactionReport),
     /// The result of [`Command::Verify`].

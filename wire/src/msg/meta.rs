@@ -6,7 +6,8 @@ use crate::access::TokenHash;
 use crate::codec::{Put, Reader, WireError, decode_json, encode_json};
 use crate::ids::{ClusterId, ReplicaId, ShardId, StoreId};
 use crate::limits::VERSION;
-use crate::msg::admin::{AdminReply, AdminRequest};
+use crate::msg::admin::{AdminReply, AdminRequest, Ticket};
+use crate::msg::recovery::Description;
 use crate::ring::topology::{ClusterMap, NodeProfile};
 use crate::store_status::KeyspaceSize;
 use bytes::Bytes;
@@ -38,6 +39,10 @@ pub enum MetaMessage {
     Redundant,
     /// The meta leader asks for a report at once.
     RollCall,
+    /// The meta leader plans a recovery, and asks for a [`MetaMessage::Replicas`] with this ticket.
+    Describe(Ticket),
+    /// The reply to [`MetaMessage::Describe`].
+    Replicas(Description),
     /// The sender's result for an [`EntryKind::Verify`](crate::entry::EntryKind::Verify) entry.
     Digest(RangeDigest),
 }

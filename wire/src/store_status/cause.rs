@@ -134,7 +134,7 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         "replaced",
         "A node that still has replicas was evicted, or a new node has taken its name.",
         "Wait for `kvctl moves`. The cluster rebuilds each replica whose shard has a majority. For the other shards, \
-         start the replaced node if it still has its data. Otherwise run `kvctl recover`, or drop their keyspaces.",
+         start the replaced node if it still has its data. Otherwise run `kvctl recover online NODE..`.",
     ),
     (
         Cause::Failed,
@@ -231,8 +231,7 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         Cause::Lost,
         "lost",
         "A replica was lost when its store was reset.",
-        "If its shard is unavailable, run `kvctl recover`, which keeps the other shards, or drop the keyspace. \
-         Otherwise wait for `kvctl moves`.",
+        "If its shard is unavailable, run `kvctl recover online`. Otherwise wait for `kvctl moves`.",
     ),
     (
         Cause::Missing,
@@ -330,8 +329,8 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         Cause::NoQuorum,
         "no quorum",
         "A shard has no working leader, because no majority of its replicas is running and connected.",
-        "Bring back the stores of its replicas, and check the network between the nodes. If their data is lost, see \
-         `kvctl recover --help`.",
+        "Bring back the stores of its replicas, and check the network between the nodes. If nodes are gone for \
+         good, `kvctl recover online NODE..` shows what a recovery would lose.",
     ),
     (
         Cause::NoLeader,

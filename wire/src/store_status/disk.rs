@@ -95,9 +95,7 @@ impl DiskItem {
             DiskItem::PreallocatedWal => "enlarge the disk, or restart the node with a lower `store.segment_mib`",
             DiskItem::Ballast => "enlarge the disk, or restart the node with a lower `store.disk_reserve_mib`",
             DiskItem::Metadata => "enlarge the disk",
-            DiskItem::ResetStores => {
-                "wait for `kvctl moves --wait`; if a shard is lost, run `kvctl recover` or drop its keyspaces"
-            }
+            DiskItem::ResetStores => "wait for `kvctl moves --wait`; if a shard is lost, run `kvctl recover online`",
             DiskItem::KeptFiles => {
                 "move or delete the folders `store-*.diverged` and `store-*/lost+found` of the data directory"
             }

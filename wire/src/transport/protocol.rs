@@ -77,6 +77,8 @@ pub enum Feature {
     MetaReplies,
     /// Meta-only nodes, which add a flag in the cluster map.
     MetaNodes,
+    /// The recovery of a running cluster, which adds two commands and two meta messages.
+    OnlineRecovery,
 }
 
 impl Feature {
@@ -84,7 +86,7 @@ impl Feature {
     pub const fn version(self) -> u16 {
         match self {
             Feature::UpdateStamps | Feature::CommitTimes | Feature::RollCall | Feature::DiscardedTrees => 12,
-            Feature::Turns | Feature::MetaReplies | Feature::MetaNodes => 12,
+            Feature::Turns | Feature::MetaReplies | Feature::MetaNodes | Feature::OnlineRecovery => 12,
             Feature::SizeLimits => 11,
             Feature::BackupTime | Feature::LeaderEviction | Feature::ReadSnapshots | Feature::Transactions => 11,
         }

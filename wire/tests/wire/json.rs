@@ -7,6 +7,7 @@ use ringkv_wire::ids::{KeyspaceId, NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::limits::ADMIN_REQUEST_BYTES_MAX;
 use ringkv_wire::msg::admin::*;
 use ringkv_wire::msg::meta::{MetaMessage, RangeDigest, StoreReport};
+use ringkv_wire::msg::recovery::{Description, Fate, RecoveryReport, Replica, ShardRecovery};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{NodeInfo, NodeProfile};
 use ringkv_wire::store_status::{KeyspaceLoad, KeyspaceSize, Role, ShardStatus, StoreStatus, Usage};
@@ -68,6 +69,8 @@ fn commands() -> Vec<(Command, &'static str)> {
         ),
         (Command::Compact, r#""compact""#),
         (Command::Verify, r#""verify""#),
+        (Command::PlanRecovery { lost: vec![NodeId(3)] }, r#"{"plan_recovery":{"lost":[3]}}"#),
+        (Command::Recover { lost: vec![NodeId(3)], digest: 7 }, r#"{"recover":{"lost":[3],"digest":7}}"#),
         (
             Command::DropKeyspace { name: "k".into(), id: Some(KeyspaceId(3)) },
             r#"{"drop_keyspace":{"name":"k","id":3}}"#,
@@ -163,7 +166,14 @@ fn admin_replies_match_their_golden_text() {
     let verified = ShardVerification { shard, keys: 7, differing: to.into_iter().collect(), unchecked: [].into() };
     let token = TokenInfo::new("t".into(), TokenHash([0xab; 32]), vec![Grant::cluster(Right::Join)]);
     let token = TokenInfo { joins_left: Some(2), origin: Some(NodeId(3)), pinned_revision: 4, ..token };
+    let fate = Fate::Salvaged { log_time_ms: Some(5) };
+    let salvaged = ShardRecovery { shard, fate, store: StoreId::new(4, 1), is_corrupt: false };
     let replies = [
+        (
+            AdminReply::Recovery(RecoveryReport { epoch: 9, shards: vec![salvaged] }),
+            r#"{"recovery":{"epoch":9,"shards":[{"shard":16777218,"fate":{"salvaged":{"log_time_ms":5}},
+                "store":{"node":4,"store":1},"is_corrupt":false}]}}"#,
+        ),
         (AdminReply::Renew(Ticket { term: 2, issued_ns: 5 }), r#"{"renew":{"term":2,"issued_ns":5}}"#),
         (
             AdminReply::Verification(VerificationReport { is_running: true, shards: vec![verified] }),
@@ -278,6 +288,18 @@ fn meta_messages_match_their_golden_text() {
             r#"{"request":[{"id":7,"command":{"drain":2}},null]}"#,
         ),
         (MetaMessage::Reply(7, AdminReply::Done { epoch: 9 }), r#"{"reply":[7,{"done":{"epoch":9}}]}"#),
+        (MetaMessage::Describe(Ticket { term: 2, issued_ns: 5 }), r#"{"describe":{"term":2,"issued_ns":5}}"#),
+        (
+            MetaMessage::Replicas(Description {
+                ticket: Ticket { term: 2, issued_ns: 5 },
+                epoch: 9,
+                replicas: vec![Replica { last: (3, 8), ..Replica::default() }],
+                leading: vec![ShardId::META],
+            }),
+            r#"{"replicas":{"ticket":{"term":2,"issued_ns":5},"epoch":9,"replicas":[{"shard":0,
+                "store":{"node":0,"store":0},"id":0,"is_corrupt":false,"is_stopped":false,"last":[3,8],
+                "log_time_ms":0,"voters":[],"has_seal":false}],"leading":[0]}}"#,
+        ),
     ];
     for (message, golden) in messages.into_iter().chain(meta_messages_of_release_0_2()) {
         let golden = format!("\x02{}", compact(golden));

@@ -14,6 +14,7 @@
 //! - `roll_call` finds the stores that have just stopped, before a keyspace is created.
 //! - `repair` marks nodes as dead, raises the protocol version and resets corrupt stores.
 //! - `moves` starts, reverses and finishes replica moves, with the [`planner`](crate::planner).
+//! - `recovery` lets the shards that have lost their majority continue, if an operator accepts the loss.
 //! - `room` derives the disk space of each node.
 //! - `splits` starts and finishes shard splits.
 //! - `eventual` finishes the moves of eventual shards, and unlists their lost, damaged and failed replicas.
@@ -25,6 +26,7 @@ mod health;
 mod invariants;
 mod keyspaces;
 mod moves;
+mod recovery;
 mod refusal;
 mod repair;
 mod replicas;
@@ -45,11 +47,12 @@ use keyspaces::limits::Sizes;
 use keyspaces::pacing::Pacing;
 use ringkv_wire::access::TokenHash;
 use ringkv_wire::ids::{NodeId, Now, ShardId, StoreId};
-use ringkv_wire::msg::admin::{AdminReply, AdminRequest};
+use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Ticket};
 use ringkv_wire::msg::meta::StoreReport;
+use ringkv_wire::msg::recovery::Description;
 use ringkv_wire::ring::topology::ClusterMap;
 use splits::Splits;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use tickets::Tickets;
 
@@ -87,6 +90,8 @@ pub struct Output {
     pub redundant: Vec<StoreId>,
     /// The stores to which the caller sends [`MetaMessage::RollCall`](ringkv_wire::msg::meta::MetaMessage::RollCall).
     pub roll_call: Vec<StoreId>,
+    /// The stores to which the caller sends [`MetaMessage::Describe`](ringkv_wire::msg::meta::MetaMessage::Describe).
+    pub describe: BTreeMap<StoreId, Ticket>,
 }
 
 /// The state of one term of a meta leader.
@@ -186,6 +191,13 @@ impl Controller {
         self.reports.record(&self.map, now, from, report);
     }
 
+    /// Records a store's answer to [`Output::describe`]. An answer to another leader is ignored.
+    pub fn on_description(&mut self, from: StoreId, description: Description) {
+        if self.tickets.is_of_this_term(description.ticket) && self.map.address(from).is_some() {
+            self.reports.descriptions.insert(from, description);
+        }
+    }
+
     /// Queues a request that the store `from` has forwarded. A repeated request gets one reply.
     ///
     /// `token` is that of the client. `None` means that the sender has all rights.
@@ -249,6 +261,7 @@ impl Controller {
         self.next_poll_ns = now.boot_ns + EPOCH_INTERVAL_MIN_NS;
         self.reports.roll_call.tick(&self.map, now.boot_ns);
         self.tickets.end_old_holds(now.boot_ns);
+        self.reports.drop_old_descriptions(now);
         let mut commands = self.answer_requests(now, is_down, &mut out);
         if !self.proposing {
             out.propose = self.advance(now, is_down, &mut commands, &mut out);

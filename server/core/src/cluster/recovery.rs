@@ -1,21 +1,23 @@
 //! Plans the recovery from a lost majority: computes the map of the recovered cluster from the surveys of the
-//! surviving nodes. See `docs/design/accidents.md`.
+//! surviving nodes. [`online`] applies the same rules to a running cluster. See `docs/design/accidents.md`.
+
+pub mod online;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::meta::eventual::{keep_owners, owners};
 use ringkv_wire::codec::WireError;
 use ringkv_wire::ids::{ClusterId, NodeId, ReplicaId, ShardId, StoreId};
+use ringkv_wire::msg::recovery::{Fate, Replica};
 use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::{
     ClusterMap, NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo, ShardState, StoreReset,
 };
 use ringkv_wire::version::FIRST_INDEX_MAX;
-use serde::{Deserialize, Serialize};
 
 /// The number of epochs that a recovery skips. The logs of the survivors may mention maps that no survivor has saved.
 const EPOCH_GAP: u64 = 1 << 20;
-/// The least number of log indexes that a recovery skips if the surveys' clocks are behind the logs.
+/// The least number of log indexes that a recovery skips if the clock is behind the logs.
 const INDEX_GAP: u64 = 1 << 32;
 
 /// What one stopped node holds.
@@ -35,30 +37,6 @@ pub struct Survey {
     pub replicas: Vec<Replica>,
 }
 
-/// One replica. For an eventual replica, only the first five fields have a meaning.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Replica {
-    /// The replica's shard.
-    pub shard: ShardId,
-    /// The store that holds the replica.
-    pub store: StoreId,
-    /// The replica's ID within its shard.
-    pub id: ReplicaId,
-    /// Whether the survey has found unreadable records in the replica's tables.
-    pub is_corrupt: bool,
-    /// Whether the replica no longer runs, because it has diverged from its shard.
-    pub is_stopped: bool,
-    /// The term and the index of the last entry. Raft prefers the log with the greater pair (Raft §5.4.1).
-    pub last: (u64, u64),
-    /// The log time of the last entry, as Unix time in ms.
-    pub log_time_ms: u64,
-    /// The voter sets of the latest configuration: two in a joint one, and none if the replica is empty.
-    pub voters: Vec<Vec<(StoreId, ReplicaId)>>,
-    /// Whether the log has the entry that starts a split.
-    pub has_seal: bool,
-}
-
 /// The reason why no recovery can be planned from a set of surveys.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
@@ -75,7 +53,7 @@ pub enum PlanError {
     #[error("node {0} was removed from the cluster; leave its survey out")]
     Removed(NodeId),
     /// The first log index, which follows from the time, would exceed [`FIRST_INDEX_MAX`].
-    #[error("a survey was taken far in the future; correct the clock, and repeat it")]
+    #[error("a node's clock is far in the future; correct it, and repeat the survey or the command")]
     FutureTime,
     /// The epoch would overflow.
     #[error("the cluster map has the highest possible epoch")]
@@ -83,20 +61,6 @@ pub enum PlanError {
     /// The planned map is invalid.
     #[error("the surveys contradict each other; take new ones")]
     Contradiction(#[source] WireError),
-}
-
-/// What a recovery makes of one shard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
-    /// The survivors can elect a leader, or one of them owns the eventual shard. The shard repairs itself.
-    Intact,
-    /// The shard continues from one replica.
-    Salvaged {
-        /// The Unix time of the replica's last entry, if it has a Raft log.
-        log_time_ms: Option<u64>,
-    },
-    /// No survivor has data of the shard. It starts empty.
-    Lost,
 }
 
 /// A recovery.
@@ -141,16 +105,8 @@ pub fn plan(surveys: &[Survey], cluster: ClusterId) -> Result<Plan, PlanError> {
     let corrupt_stores: BTreeSet<StoreId> = surveys.iter().flat_map(|it| it.corrupt_stores.iter().copied()).collect();
 
     let replicas = || surveys.iter().flat_map(|survey| &survey.replicas);
-    // No group commits a million entries per second, so the time is above the indexes that only lost nodes have seen.
-    let known = replicas().map(|replica| replica.last.1.saturating_add(1)).chain([old.first_index + 1]);
-    let known = known.max().unwrap_or(0);
     let time_us = surveys.iter().map(|survey| survey.time_us).max().unwrap_or(0);
-    // A refusal would block the recovery of a cluster whose clocks were once ahead, because log time never goes back.
-    let is_behind = time_us < known || replicas().any(|replica| time_us / 1000 < replica.log_time_ms);
-    let first_index = if is_behind { known.saturating_add(INDEX_GAP).max(time_us) } else { time_us };
-    if first_index > FIRST_INDEX_MAX {
-        return Err(PlanError::FutureTime);
-    }
+    let first_index = first_index(&old, replicas(), time_us)?;
     let epoch = old.epoch.checked_add(EPOCH_GAP).ok_or(PlanError::EpochExhausted)?;
     let predecessor = old.has_feature(Feature::BackupTime).then_some(old.cluster);
     let mut map = ClusterMap { cluster, epoch, first_index, predecessor, requests: Vec::new(), ..old.clone() };
@@ -174,6 +130,22 @@ pub fn plan(surveys: &[Survey], cluster: ClusterId) -> Result<Plan, PlanError> {
     map.encode(&mut encoded);
     ClusterMap::decode(encoded.into()).map_err(PlanError::Contradiction)?;
     Ok(Plan { old, map, survivors, corrupt_stores, corrupt_shards, fates, has_copies, has_forced })
+}
+
+/// Returns the index at which the restarted logs continue. It is also their term, and the end of their change logs.
+///
+/// No group commits a million entries or change records per second, so the time in µs is above every such number that
+/// only lost nodes have seen.
+fn first_index<'a>(
+    old: &ClusterMap,
+    mut replicas: impl Iterator<Item = &'a Replica> + Clone,
+    time_us: u64,
+) -> Result<u64, PlanError> {
+    let known = replicas.clone().map(|replica| replica.last.1).fold(old.first_index, u64::max).saturating_add(1);
+    // A refusal would block the recovery of a cluster whose clocks were once ahead, because log time never goes back.
+    let is_behind = time_us < known || replicas.any(|replica| time_us / 1000 < replica.log_time_ms);
+    let first_index = if is_behind { known.saturating_add(INDEX_GAP).max(time_us) } else { time_us };
+    if first_index > FIRST_INDEX_MAX { Err(PlanError::FutureTime) } else { Ok(first_index) }
 }
 
 /// Returns the newest map of the `surveys`, which are sorted by node.
@@ -232,11 +204,7 @@ impl<'a> Planner<'a> {
         // A parent has a lower ID than its children.
         for mut shard in self.with_unknown_splits() {
             let parent = self.map.parent_of(shard.id).and_then(|parent| planned.get(&parent));
-            let fate = if self.map.eventual_pool(shard.id).is_some() {
-                self.plan_eventual(&mut shard)
-            } else {
-                self.plan_strong(&mut shard, parent)
-            };
+            let fate = self.plan_shard(&mut shard, parent);
             self.has_forced |= fate != Fate::Intact;
             if shard.is_serving() {
                 self.fates.insert(shard.id, fate);
@@ -308,6 +276,13 @@ impl<'a> Planner<'a> {
     }
 
     /// `parent` is the planned entry of the shard's parent, while that is listed.
+    fn plan_shard(&mut self, shard: &mut ShardInfo, parent: Option<&ShardInfo>) -> Fate {
+        match self.map.eventual_pool(shard.id) {
+            Some(_) => self.plan_eventual(shard),
+            None => self.plan_strong(shard, parent),
+        }
+    }
+
     fn plan_strong(&mut self, shard: &mut ShardInfo, parent: Option<&ShardInfo>) -> Fate {
         // A configuration may be a step toward a newer map than the survivors have. The new revision overrides it.
         shard.revision = self.map.epoch;
@@ -361,7 +336,8 @@ impl<'a> Planner<'a> {
     fn force(&mut self, shard: &mut ShardInfo, source: Option<&Replica>) {
         let (store, id) = source.map(|source| (source.store, source.id)).unwrap_or_else(|| {
             // A store must delete an unlisted replica before it creates another one of the same shard.
-            let is_taken = |store| self.surveyed.get(&shard.id).into_iter().flatten().any(|it| it.store == store);
+            let surveyed = || self.surveyed.get(&shard.id).into_iter().flatten().map(|replica| replica.store);
+            let is_taken = |store| surveyed().chain(shard.stores()).any(|taken| taken == store);
             let is_meta_only = |store: StoreId| self.map.node(store.node).is_some_and(|node| node.meta_only);
             let is_unfit = |store| shard.id != ShardId::META && is_meta_only(store);
             let store = self.loads.iter().min_by_key(|&(&store, &load)| (is_taken(store), is_unfit(store), load));
@@ -373,7 +349,8 @@ impl<'a> Planner<'a> {
     }
 }
 
-fn is_forced(shard: &ShardInfo) -> bool {
+/// Returns whether a recovery has left `shard` only one replica, and the shard has not settled since.
+pub(crate) fn is_forced(shard: &ShardInfo) -> bool {
     shard.replicas.iter().any(|replica| replica.role == ReplicaRole::Survivor)
 }
 

@@ -30,6 +30,9 @@ const VALUE_APART: u8 = 2;
 /// A flag in a record's first byte: the log time of its entry follows, from which the TTLs count.
 const HAS_TIME: u8 = 4;
 
+/// The fewest record numbers that a gap skips. No replica is that far behind.
+const GAP_RECORDS: u64 = 1 << 32;
+
 /// The key of a record, or of a value that is stored apart, in [`KeyspaceId::change_log`].
 pub type RecordKey = [u8; 17];
 
@@ -128,6 +131,14 @@ impl ChangeLogs {
         };
         self.logs = watched.keyspaces.iter().map(log).collect();
         self.epoch = watched.epoch;
+    }
+
+    /// Leaves a gap in each log, at least up to the record `end`, because writes were lost without a record.
+    ///
+    /// Every older cursor then meets a missing record, which ends its watch. Without the gap, new records would reuse
+    /// the numbers of lost ones, and a watch that has read those would skip them.
+    pub fn skip_to(&mut self, end: u64) {
+        self.logs.iter_mut().for_each(|log| log.end = end.max(log.end.saturating_add(GAP_RECORDS)));
     }
 
     /// Appends the logs to `out`, or nothing if the shard has never had one.

@@ -8,6 +8,7 @@ mod identity;
 mod meta_nodes;
 mod model;
 mod random;
+mod recovery;
 mod repair;
 mod sizes;
 mod splits;

@@ -160,6 +160,12 @@ impl ClusterHandler<'_> {
                 self.cluster.reporter.report_now();
                 self.cluster.wake();
             }
+            MetaMessage::Describe(ticket) => self.describe_replicas(from, ticket),
+            MetaMessage::Replicas(description) => {
+                if let Some(controller) = self.controller() {
+                    controller.on_description(from, description);
+                }
+            }
             MetaMessage::Redundant => self.cluster.reporter.is_redundant = true,
             MetaMessage::Reply(id, reply) => self.on_admin_reply(id, &reply),
         }

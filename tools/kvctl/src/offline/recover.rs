@@ -1,10 +1,11 @@
 //! `kvctl recover`: makes the survivors of a cluster serve again after a majority is lost for good.
 //!
-//! Each stopped survivor describes its replicas in a *survey*. The plan is a pure function of all surveys, so every
-//! survivor computes the same new cluster map, and writes it to its own files. The stores do the rest when they start.
-//! See `docs/design/accidents.md`.
+//! `online` leaves the work to the meta leader. Without a meta group, each stopped survivor describes its replicas in a
+//! *survey*. The plan is a pure function of all surveys, so every survivor computes the same new cluster map, and
+//! writes it to its own files. The stores do the rest when they start. See `docs/design/accidents.md`.
 
 mod files;
+mod online;
 mod report;
 mod survey;
 
@@ -16,18 +17,26 @@ use clap::Subcommand;
 use serde_json::json;
 
 use super::data_dir::LockMode;
+use crate::cluster_args::ClusterArgs;
 use files::NodeFiles;
+use report::Summary;
 use survey::SurveyFile;
 
 /// The help text for the exit codes.
 pub const EXIT_CODES: &str = "Exit codes:
   0  The survey is written, the recovery is applied, or the cluster needs none.
   1  The cluster needs a recovery, but --accept-loss is missing. Nothing was changed.
-  2  The command failed.";
+  2  The command failed.
+`recover online` also has the exit codes of the other commands on a cluster, such as 3 if its wait has ended.";
 
 /// The steps of a recovery.
 #[derive(Debug, Subcommand)]
 pub enum RecoverCommand {
+    /// Show what the loss of some nodes costs; with --accept-loss, recover their shards while the cluster serves.
+    ///
+    /// This needs a majority of the meta group, which survives two of five or more nodes. It changes only the shards
+    /// that cannot elect a leader. No node and no client restarts. Otherwise use `survey` and `apply`.
+    Online(online::OnlineArgs),
     /// Describe the replicas of one stopped node in a file. Run this on every surviving node.
     ///
     /// The file holds the cluster map, and thus the keys of a secured cluster. Protect it like a data directory.
@@ -84,9 +93,16 @@ pub enum RecoverCommand {
     },
 }
 
+impl RecoverCommand {
+    pub fn cluster_args(&self) -> Option<&ClusterArgs> {
+        if let RecoverCommand::Online(args) = self { Some(&args.cluster) } else { None }
+    }
+}
+
 /// Runs `kvctl recover`.
 pub async fn run(command: RecoverCommand) -> anyhow::Result<ExitCode> {
     match command {
+        RecoverCommand::Online(args) => online::run(args).await,
         RecoverCommand::Survey { data_dir, out, no_verify, json } => {
             write_survey(&data_dir, &out, !no_verify, json).await
         }
@@ -117,17 +133,17 @@ async fn fork(data_dirs: &[PathBuf], accept_loss: bool, as_json: bool) -> anyhow
         files.apply(&plan).await.context("the fork is incomplete; remove the cause, and make new copies")?;
     }
     crate::print_best_effort(match state {
-        _ if as_json => format!("{:#}", report::json(&plan, state)),
+        _ if as_json => format!("{:#}", Summary::offline(&plan).json(state)),
         report::State::Proposed if !missing.is_empty() => format!(
             "{}\n\nNothing was changed, because no copy of {} was given. Pass all copies, or add --accept-loss and \
              delete the others.",
-            report::losses(&plan),
+            Summary::offline(&plan).text(),
             missing.join(", ")
         ),
-        report::State::Proposed => report::text(&plan, state),
+        report::State::Proposed => report::offline_text(&plan, state),
         _ => format!("The copies are now cluster {}. Start them with their own addresses and seeds.", plan.map.cluster),
     });
-    Ok(ExitCode::from(u8::from(state == report::State::Proposed)))
+    Ok(state.exit_code().into())
 }
 
 async fn write_survey(data_dir: &Path, out: &Path, verify: bool, as_json: bool) -> anyhow::Result<ExitCode> {
@@ -179,9 +195,9 @@ async fn apply(
         }
     };
     crate::print_best_effort(if as_json {
-        format!("{:#}", report::json(&plan, state))
+        format!("{:#}", Summary::offline(&plan).json(state))
     } else {
-        report::text(&plan, state)
+        report::offline_text(&plan, state)
     });
-    Ok(ExitCode::from(u8::from(state == report::State::Proposed)))
+    Ok(state.exit_code().into())
 }

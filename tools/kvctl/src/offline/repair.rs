@@ -72,8 +72,8 @@ pub async fn run(store: PathBuf, shards: &[ShardId], accept_loss: bool, as_json:
     let repairable: Vec<&TreeAssessment> = corrupt.iter().filter(|tree| tree.refusal.is_none()).collect();
     if !as_json && repairable.iter().any(|tree| tree.records_lost() != Some(0) && !tree.is_eventual()) {
         crate::print_best_effort(
-            "a recent atomic command that read a lost key may have another outcome after the repair; if a keyspace \
-             has a watch retention, turn it off and on again afterwards, so that watchers notice the gap",
+            "a recent atomic command that read a lost key may have another outcome after the repair; the \
+             shard's watches end, because its change logs do not report the lost keys",
         );
     }
     if !accept_loss {

@@ -237,6 +237,22 @@ impl Cluster {
     }
 }
 
+/// Runs `test` while another thread repeats `step`. A panic of either fails the test.
+pub fn beside(mut step: impl FnMut() + Send, test: impl FnOnce()) {
+    let is_over = std::sync::atomic::AtomicBool::new(false);
+    let order = std::sync::atomic::Ordering::SeqCst;
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_over.load(order) {
+                step();
+            }
+        });
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(test));
+        is_over.store(true, order);
+        result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    });
+}
+
 pub fn json_lines(text: &str) -> Vec<Value> {
     text.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{line}: {e}"))).collect()
 }

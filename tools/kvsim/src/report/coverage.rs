@@ -213,6 +213,23 @@ const CONTENDED_PROBES: &[Probe] = &[
     ("turn abandoned", "turns_abandoned", 20),
 ];
 
+/// The only probes of a run that loses two nodes.
+const RECOVERY_PROBES: &[Probe] = &[
+    ("shard salvaged", "shards_salvaged", 70),
+    ("shard restarted empty", "shards_restarted_empty", 15),
+    ("shard recovered during a split", "shards_recovered_in_split", 3),
+    ("shard recovered during a move", "shards_recovered_in_move", 5),
+    ("part prepared at the loss", "parts_across_accidents", 40),
+    ("acknowledged write lost and reported", "accident_losses_reported", 25),
+];
+
+/// Returns the probes of a run that checks one special phase.
+fn special_probes(is_contended: bool, has_small_disks: bool, has_lost_nodes: bool) -> Option<&'static [Probe]> {
+    let lists =
+        [(CONTENDED_PROBES, is_contended), (DISK_SPACE_PROBES, has_small_disks), (RECOVERY_PROBES, has_lost_nodes)];
+    lists.into_iter().find_map(|(probes, applies)| applies.then_some(probes))
+}
+
 fn counter_probes(is_eventual: bool, has_splits: bool, has_transactions: bool) -> impl Iterator<Item = Probe> {
     let lists = [
         (if is_eventual { EVENTUAL_PROBES } else { PROBES }, true),
@@ -232,11 +249,8 @@ fn probed_faults(has_splits: bool, adds_stores: bool) -> impl Iterator<Item = Fa
 
 /// Returns each probe of runs with `options`, and the percentage of the seeds that can be expected to hit it.
 fn expected_percentages(options: &Options) -> Vec<(String, u8)> {
-    if options.contended {
-        return CONTENDED_PROBES.iter().map(|&(probe, _, percent)| (probe.to_owned(), percent)).collect();
-    }
-    if options.disk_space {
-        return DISK_SPACE_PROBES.iter().map(|&(probe, _, percent)| (probe.to_owned(), percent)).collect();
+    if let Some(probes) = special_probes(options.contended, options.disk_space, options.recovery) {
+        return probes.iter().map(|&(probe, _, percent)| (probe.to_owned(), percent)).collect();
     }
     let counters = counter_probes(options.eventual, options.splits, Plan::new(0, options).workload.has_transactions)
         .filter(|(_, counter, _)| !options.beyond_fault_model || !CLOCK_COUNTERS.contains(counter))
@@ -251,11 +265,8 @@ fn expected_percentages(options: &Options) -> Vec<(String, u8)> {
 
 /// Returns the number of hits of every probe in one run, including one probe per fault kind.
 pub fn probe_hits(outcome: &Outcome) -> BTreeMap<String, u64> {
-    if outcome.is_contended {
-        return CONTENDED_PROBES.iter().map(|&(probe, name, _)| (probe.to_owned(), outcome.counter(name))).collect();
-    }
-    if outcome.has_small_disks {
-        return DISK_SPACE_PROBES.iter().map(|&(probe, name, _)| (probe.to_owned(), outcome.counter(name))).collect();
+    if let Some(probes) = special_probes(outcome.is_contended, outcome.has_small_disks, outcome.has_lost_nodes) {
+        return probes.iter().map(|&(probe, name, _)| (probe.to_owned(), outcome.counter(name))).collect();
     }
     let probes = counter_probes(outcome.is_eventual, outcome.has_splits, outcome.has_transactions);
     let mut all: BTreeMap<_, _> = probes.map(|(probe, name, _)| (probe.to_owned(), outcome.counter(name))).collect();
@@ -271,9 +282,9 @@ fn fault_probe(kind: FaultKind) -> String {
 }
 
 /// Returns whether a run counts toward coverage. During its workload it must attempt at least 50 operations per virtual
-/// second, and at least 30% of them must be acknowledged. A run with small disks always counts.
+/// second, and at least 30% of them must be acknowledged. A run with small disks or lost nodes always counts.
 pub fn is_eligible(outcome: &Outcome) -> bool {
-    if outcome.has_small_disks {
+    if outcome.has_small_disks || outcome.has_lost_nodes {
         return true;
     }
     let (attempted, acknowledged) = outcome.load_operations;

@@ -4,6 +4,8 @@
 //! This phase judges the cluster from outside instead, by its status, its replicas' digests and a [`Ledger`].
 
 mod ledger;
+mod online;
+mod probe;
 mod transactions;
 
 pub use ledger::Ledger;
@@ -15,10 +17,10 @@ use crate::world::admin::AdminClient;
 use crate::world::cluster::Cluster;
 use crate::world::rng::{SimRng, Stream};
 use ringkv_admin::health::{Cause, Health, Verdict};
-use ringkv_core::recovery::Fate;
 use ringkv_shard::data_dir::{DIVERGED_SUFFIX, store_dir};
 use ringkv_storage::disk::remove_dir_all;
 use ringkv_wire::msg::admin::Command;
+use ringkv_wire::msg::recovery::Fate;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::ShardState;
 use std::cell::Cell;
@@ -43,10 +45,12 @@ pub enum Accident {
     Recovery,
     /// Copies from different moments are made a separate cluster.
     Fork,
+    /// Two of five or more nodes are lost, and their shards are recovered while the cluster serves.
+    OnlineRecovery,
 }
 
 impl Accident {
-    /// Each accident with its counter.
+    /// Each accident that suits any cluster, with its counter.
     pub const ALL: [(Accident, &str); 6] = [
         (Accident::Copies, "accident_copies"),
         (Accident::PartitionedCopies, "accident_partitioned_copies"),
@@ -68,6 +72,7 @@ impl Accident {
             Accident::UnwitnessedRollback => scene.unwitnessed_rollback().await,
             Accident::Recovery => scene.recovery().await,
             Accident::Fork => scene.fork().await,
+            Accident::OnlineRecovery => scene.online_recovery().await,
         };
         scene.members.iter().for_each(|&n| scene.staging.kill(n, false));
         result.map_err(|problem| format!("{self:?}: {problem}"))
@@ -84,7 +89,8 @@ impl Simulation {
         let done = finished.clone();
         // A shard with fewer than 3 replicas has no majority without the copied node, and needs a recovery.
         let first = if map.shards.iter().all(|shard| map.tolerates_loss(shard)) { 0 } else { 4 };
-        let (accident, counter) = *rng.pick(&Accident::ALL[first..]);
+        let online = (Accident::OnlineRecovery, "accident_online_recoveries");
+        let (accident, counter) = if cluster.plan.loses_nodes { online } else { *rng.pick(&Accident::ALL[first..]) };
         cluster.checker.count(counter);
         (0..cluster.plan.workload.clients).for_each(|n| self.clients.kill(n));
         self.cluster.exec.spawn(self.harness_group, async move {

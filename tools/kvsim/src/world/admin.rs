@@ -58,6 +58,14 @@ impl AdminClient {
         Err("no store has applied the command".to_owned())
     }
 
+    /// Makes one attempt at a random seed. Returns `None` if a reply does not arrive.
+    pub async fn ask(&self, command: Command) -> Option<AdminReply> {
+        let request = AdminRequest { id: self.host.random(), command, ticket: None };
+        let reply = self.attempt(self.random_seed(), request.clone()).await;
+        tracing::info!(target: "kvsim", "admin {:?}: {reply:?}", request.command);
+        reply
+    }
+
     /// Sends `request` to one store, and renews its ticket as needed. Returns `None` if a reply does not arrive.
     async fn attempt(&self, to: (&Address, StoreId), mut request: AdminRequest) -> Option<AdminReply> {
         loop {

@@ -1,5 +1,7 @@
 //! Tests of copied disks, offline recovery, and values that change under a valid checksum.
 
+mod online;
+
 use crate::canaries::table_editor::edit_dir;
 use crate::harness::{Harness, SHARD, Setup};
 use kvsim::sim::accidents::{Accident, Scene, settle};

@@ -9,8 +9,9 @@ pub(super) mod requests;
 use super::health::{Health, Reports};
 use super::keyspaces::availability::Availability;
 use super::moves::meta_group;
+use super::recovery::Loss;
 use super::refusal::{Refusal, refuse};
-use super::tokens::eviction;
+use super::tokens::eviction::{self, Risks};
 use super::{keyspaces, moves, splits, tokens};
 use crate::planner::{self, DrainError};
 use ringkv_wire::access::{Security, TokenHash};
@@ -100,7 +101,20 @@ pub(super) fn apply(
             if !map.is_removed(node) {
                 node_index(map, node)?;
             }
-            eviction::evict(map, node, (force, keep_tokens), (sender, wall_ms), health)
+            let accepted = if force { Risks::All } else { Risks::None };
+            eviction::evict(map, node, (accepted, keep_tokens), (sender, wall_ms), health)
+        }
+        Command::Recover { lost, digest } => {
+            let report = Loss { nodes: lost, health, reports }.recover(map, (sender, wall_ms))?;
+            if report.digest() != *digest {
+                return refuse("nothing was changed, because other shards now need a recovery; repeat the command");
+            }
+            let shards = Vec::from_iter(report.shards.iter().map(|recovery| recovery.shard));
+            Ok(format!(
+                "an operator has given up the nodes [{}]; the shards [{}] are recovered, and may have lost writes",
+                eviction::list(lost),
+                eviction::list(&shards)
+            ))
         }
         Command::CreateKeyspace { name, routing, replicas, shards, watch_ms, eventual } => {
             let availability = Availability::new(map, health, reports);
@@ -147,7 +161,7 @@ pub(super) fn apply(
         Command::ListTokens | Command::Verify => refuse("a plan cannot assume a command that changes nothing"),
         Command::AcceptClock { .. } => refuse("a plan cannot assume a change of the clock, which moves no replicas"),
         Command::Repair => refuse("a plan cannot assume a repair, which moves no replicas"),
-        Command::Plan(_) => refuse("a plan cannot assume another plan"),
+        Command::Plan(_) | Command::PlanRecovery { .. } => refuse("a plan cannot assume another plan"),
         Command::Compact => refuse("a plan cannot assume a compaction, which moves no replicas"),
     }
 }
@@ -269,7 +283,7 @@ fn drain(map: &mut ClusterMap, id: NodeId, health: &Health) -> Result<String, Re
             let is_too_large = |pool: &PoolInfo| usize::from(pool.replicas) > remaining;
             let blocking = map.keyspaces.iter().filter(|keyspace| map.pool(keyspace.pool).is_some_and(is_too_large));
             let names: Vec<&str> = blocking.map(|keyspace| keyspace.name.as_str()).collect();
-            if names.is_empty() { refuse(error) } else { refuse(format!("{error} of {}", names.join(", "))) }
+            if names.is_empty() { refuse(error) } else { refuse(format!("{error} of {}", eviction::list(&names))) }
         })?;
         map.nodes[at].state = NodeState::Draining;
     }

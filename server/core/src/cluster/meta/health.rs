@@ -5,6 +5,7 @@ use super::room::Room;
 use super::splits::sizes::ShardSizes;
 use ringkv_wire::ids::{MemberId, NodeId, Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::{SpaceReport, StoreReport};
+use ringkv_wire::msg::recovery::Description;
 use ringkv_wire::ring::topology::{
     ClusterMap, NodeInfo, NodeProfile, NodeState, ReplicaInfo, ReplicaRole, ShardInfo, ShardState,
 };
@@ -12,6 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A store is *silent* when it has missed this many reports.
 const MISSED_REPORTS_MAX: u64 = 3;
+/// A description of a store's replicas is valid for this many times the time after which a store is silent.
+const DESCRIPTION_TIMEOUTS: u64 = 3;
 
 /// Returns the interval between two reports of one store, ns: 1 s, and up to 5 s in a cluster of thousands of stores.
 pub fn report_interval_ns(map: &ClusterMap) -> u64 {
@@ -110,6 +113,8 @@ pub(super) struct Reports {
     pub stores: BTreeMap<StoreId, StoreRecord>,
     pub room: Room,
     pub roll_call: RollCall,
+    /// The replicas of the stores that a recent plan of a recovery has needed.
+    pub descriptions: BTreeMap<StoreId, Description>,
     /// Whether a report or a map since the last pass may lead to a change that [`Health`] does not show.
     pub has_news: bool,
     pub sizes: ShardSizes,
@@ -282,6 +287,17 @@ impl Reports {
     /// Returns the highest epoch that `node` has reported to this leader.
     pub fn epoch_of(&self, node: NodeId) -> u64 {
         self.nodes.get(&node).map_or(0, |node| node.epoch)
+    }
+
+    /// Returns the time from which all of `nodes` count as silent. A replica may have heard from them until then.
+    pub fn silent_from_ns<'a>(&self, nodes: impl Iterator<Item = &'a NodeInfo>) -> u64 {
+        let records = nodes.filter_map(|node| self.nodes.get(&node.id));
+        records.map(|node| node.heard_ns + self.timeout_ns).max().unwrap_or(0)
+    }
+
+    pub fn drop_old_descriptions(&mut self, now: Now) {
+        let oldest_ns = now.boot_ns.saturating_sub(DESCRIPTION_TIMEOUTS * self.timeout_ns);
+        self.descriptions.retain(|_, description| (oldest_ns..=now.boot_ns).contains(&description.ticket.issued_ns));
     }
 
     pub fn is_reporting(&self, store: &StoreRecord, now: Now) -> bool {

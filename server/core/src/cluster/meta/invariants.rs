@@ -5,6 +5,7 @@
 
 use super::health::Reports;
 use super::replicas::has_majority;
+use crate::recovery::is_forced;
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
 
@@ -53,6 +54,9 @@ fn check_unlisted_replicas(shard: &ShardInfo, next: &ClusterMap, reports: &Repor
         let has_split = !shard.is_serving() && next.children_of(shard.id).into_iter().flatten().all(has_settled);
         return assert!(has_split, "a shard must stay until both its children have settled: {shard:?}");
     };
+    if is_forced(after) && after.revision == next.epoch {
+        return;
+    }
     for replica in shard.replicas.iter().filter(|replica| !lists(after, replica)) {
         let has_left = replica.role == ReplicaRole::Leaving && reports.has_group_settled(shard);
         assert!(has_left, "a replica must stay until its group has committed a configuration without it: {shard:?}");

@@ -222,7 +222,7 @@ pub(super) fn report(map: &mut ClusterMap, health: &Health, reports: &Reports) -
         format!(
             "store {store} is corrupt; it is reset once each of its shards has a live majority elsewhere (an eventual \
              shard: one live replica), and at most once per replacement delay; restart the nodes that are down, or \
-             drop the keyspaces that have lost their majority"
+             run `kvctl recover online`"
         )
     });
     let (due_splits, split_obstacle) = splits.pending(map);

@@ -5,6 +5,7 @@ use ringkv_core::meta::{self, Controller};
 use ringkv_wire::ids::{ClusterId, MemberId, NodeId, Now, ShardId, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions, PlanReport, SettingsChange};
 use ringkv_wire::msg::meta::{SpaceReport, StoreReport};
+use ringkv_wire::msg::recovery::{Description, Replica};
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeProfile, ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,6 +44,14 @@ pub struct Model {
     pub rewriting: Vec<ShardId>,
     /// Revisions that stores report as settled without a reason.
     pub extra_settled: Vec<(StoreId, ShardId, u64)>,
+    /// The last log index of each node's replicas. The default is 1.
+    pub last_indexes: BTreeMap<NodeId, u64>,
+    /// The nodes that do not describe their replicas.
+    pub mute: BTreeSet<NodeId>,
+    /// The shards whose replicas describe themselves as leaders.
+    pub leading: Vec<ShardId>,
+    /// Whether new and recovered groups wait before they elect their first leader.
+    pub holds_founders: bool,
     /// The eventual replicas that have completed a move's pulls.
     pulled: BTreeSet<(ShardId, MemberId)>,
     /// The revision and the voters that each group has committed.
@@ -83,6 +92,10 @@ impl Model {
             free_bytes: None,
             rewriting: Vec::new(),
             extra_settled,
+            last_indexes: BTreeMap::new(),
+            mute: BTreeSet::new(),
+            leading: Vec::new(),
+            holds_founders: false,
             pulled,
             groups,
             copied: 0,
@@ -205,12 +218,29 @@ impl Model {
         }
         let out = self.controller.poll(self.now, &|node| self.gossip_down.contains(&node));
         self.replies.extend(out.replies.into_iter().map(|(_, id, reply)| (id, reply)));
+        for (store, ticket) in out.describe {
+            if !self.stopped.contains(&store.node) && !self.mute.contains(&store.node) {
+                let replicas = map.shards_on(store).map(|shard| self.describe(shard, store)).collect();
+                let leading = self.leading.clone();
+                self.controller.on_description(store, Description { ticket, epoch: map.epoch, replicas, leading });
+            }
+        }
         if let Some(next) = out.propose {
             self.commit(next);
         }
     }
 
+    fn describe(&self, shard: &ShardInfo, store: StoreId) -> Replica {
+        let id = self.map.replica_on(shard, store).expect("the store has a replica").id;
+        let voters = self.groups.get(&shard.id).map(|group| group.1.iter().map(|it| (it.store, it.replica)).collect());
+        let last = (1, self.last_indexes.get(&store.node).copied().unwrap_or(1));
+        Replica { shard: shard.id, store, id, last, voters: Vec::from_iter(voters), ..Replica::default() }
+    }
+
     fn advance_group(&mut self, shard: &ShardInfo) {
+        if self.holds_founders && !self.groups.contains_key(&shard.id) {
+            return;
+        }
         let wanted: Vec<_> = shard.wanted().map(ReplicaInfo::member).collect();
         let voters = self.groups.get(&shard.id).map_or(&wanted, |group| &group.1);
         let has_majority =
@@ -227,6 +257,7 @@ impl Model {
         let [staying, joining, leaving] = [ReplicaRole::Staying, ReplicaRole::Joining, ReplicaRole::Leaving].map(with);
         let sources = if leaving.is_empty() { &staying } else { &leaving };
         let can_pull = shard.state == ShardState::Moving && sources.iter().all(|&source| self.is_live(source));
+        let joining = [joining, with(ReplicaRole::Survivor)].concat();
         let mut done = if joining.is_empty() { staying } else { joining };
         done.retain(|&member| can_pull && self.is_live(member) && !self.stalled.contains(&member.store.node));
         self.pulled.extend(done.iter().map(|&member| (shard.id, member)));
@@ -235,7 +266,8 @@ impl Model {
 
     /// Checks the next entry of an eventual shard.
     fn check_eventual(&self, next: &ClusterMap, shard: &ShardInfo, created_epoch: u64) {
-        let has_data = |r: &ReplicaInfo| r.id.0 == created_epoch || self.pulled.contains(&(shard.id, r.member()));
+        let is_first = |r: &ReplicaInfo| r.id.0 == created_epoch || r.role == ReplicaRole::Survivor;
+        let has_data = |r: &ReplicaInfo| is_first(r) || self.pulled.contains(&(shard.id, r.member()));
         assert!(shard.previous().all(has_data), "a replica counts without a copy: {shard:?}");
         // The reset of its store loses a sole replica. No unlisting may leave only lost ones.
         let was_sole = self.map.shard(shard.id).is_some_and(|old| old.replicas.len() == 1);
@@ -254,7 +286,8 @@ impl Model {
         next.encode(&mut bytes);
         assert_eq!(ClusterMap::decode(bytes.into()).as_ref(), Ok(&next));
         assert_eq!(next.epoch, self.map.epoch + 1);
-        let is_replaced = |shard: &ShardInfo| shard.state == ShardState::New && shard.revision == next.epoch;
+        let restarts = |it: &ShardInfo| it.state == ShardState::New || it.replicas[0].role == ReplicaRole::Survivor;
+        let is_replaced = |shard: &ShardInfo| restarts(shard) && shard.revision == next.epoch;
         self.groups.retain(|&shard, _| next.shard(shard).is_some_and(|shard| !is_replaced(shard)));
         self.damaged.retain(|&(id, member)| {
             next.shard(id).is_some_and(|shard| shard.replicas.iter().any(|replica| replica.member() == member))

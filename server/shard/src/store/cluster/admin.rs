@@ -63,7 +63,7 @@ impl Forwards {
 fn is_audited(sender: &Principal, AdminRequest { command, ticket, .. }: &AdminRequest) -> bool {
     *sender != Principal::Anyone
         && (ticket.is_some() || !command.needs_ticket())
-        && !matches!(command, Command::Plan(_))
+        && !matches!(command, Command::Plan(_) | Command::PlanRecovery { .. })
 }
 
 /// Returns the half of a request's ID that the log shows. With the whole ID, a reader could pose as a retry.

@@ -144,6 +144,7 @@ impl ClusterHandler<'_> {
             .extend(out.replies.into_iter().map(|(to, id, it)| (now, to, MetaMessage::Reply(id, it))));
         self.cluster.unconfirmed.extend(out.redundant.into_iter().map(|to| (now, to, MetaMessage::Redundant)));
         out.roll_call.into_iter().for_each(|to| self.send_meta(to, MetaMessage::RollCall));
+        out.describe.into_iter().for_each(|(to, ticket)| self.send_meta(to, MetaMessage::Describe(ticket)));
         self.send_confirmed_replies(slot);
         let Some(map) = out.propose else { return next_ns };
         let mut body = Vec::new();

@@ -2,7 +2,9 @@
 
 use crate::store::handlers::ClusterHandler;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
+use ringkv_wire::msg::admin::Ticket;
 use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
+use ringkv_wire::msg::recovery::Description;
 
 impl ClusterHandler<'_> {
     /// Sends a report if one is due. Returns the time of the next one, boot ns.
@@ -57,6 +59,16 @@ impl ClusterHandler<'_> {
             self.shards.add_eventual_to_report(&mut report);
         }
         report
+    }
+
+    /// Answers the meta leader, which plans a recovery. A store that is out of service does not know its replicas.
+    pub(super) fn describe_replicas(&mut self, to: StoreId, ticket: Ticket) {
+        if !self.env.is_serving() {
+            return;
+        }
+        let replicas = self.shards.iter().map(|state| state.replica.describe()).collect();
+        let leading = self.shards.iter().filter(|state| state.replica.is_leader()).map(|state| state.shard).collect();
+        self.send_meta(to, MetaMessage::Replicas(Description { ticket, epoch: self.env.map.epoch, replicas, leading }));
     }
 
     /// Passes a report to the controller if this store is the meta leader, and names the leader in any case.

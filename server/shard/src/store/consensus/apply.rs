@@ -29,6 +29,7 @@ pub(crate) use preflight::PreflightResult;
 pub(super) use preflight::{Preflight, unreadable_keys};
 pub(super) use queue::ApplyQueue;
 pub(crate) use queue::Applying;
+pub use session_table::interrupt_change_logs;
 
 use self::session_table::corruption_error;
 use crate::metrics::Operation;

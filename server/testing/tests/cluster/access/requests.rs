@@ -319,6 +319,8 @@ pub fn commands(map: &ClusterMap) -> Vec<(Command, &'static str)> {
         Command::RevokeToken { name: "victim".into(), force: true },
         Command::ListTokens,
         Command::Evict { node, force: true, keep_tokens: false },
+        Command::PlanRecovery { lost: vec![node] },
+        Command::Recover { lost: vec![node], digest: 0 },
         Command::RecordRepin { hashes: Vec::new(), revision: 0 },
         Command::Rotate { force: false },
         Command::Split(header(map, "orders").shard),

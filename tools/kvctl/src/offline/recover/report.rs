@@ -1,23 +1,45 @@
 //! Tells the operator what a recovery may lose.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
-use ringkv_core::recovery::{Fate, Plan};
-use ringkv_wire::ids::ShardId;
-use ringkv_wire::ring::topology::{KeyspaceInfo, NodeInfo};
+use ringkv_core::recovery::Plan;
+use ringkv_wire::ids::{ClusterId, NodeId, ShardId, StoreId};
+use ringkv_wire::msg::recovery::{Fate, RecoveryReport};
+use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeInfo};
 use serde_json::{Value, json};
 
 use crate::output::{names, or_dash, table};
 
 /// The latest time that can be printed, which is the end of the year 9999, ms.
 const TIME_MAX_MS: u64 = 253_402_300_799_000;
+/// The last line of a report that the operator has not accepted.
+pub const PROPOSED: &str = "Nothing was changed. Make sure that the lost nodes stay stopped, then add --accept-loss.";
 
-/// How far the recovery of this node is.
+/// How far the recovery is.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum State {
     NotNeeded,
     Proposed,
     Applied,
+}
+
+impl State {
+    pub fn exit_code(self) -> u8 {
+        u8::from(self == State::Proposed)
+    }
+}
+
+/// An offline or an online recovery.
+pub struct Summary<'a> {
+    /// The map before the recovery.
+    map: &'a ClusterMap,
+    /// The new ID of the cluster. An online recovery keeps the ID.
+    new_cluster: Option<ClusterId>,
+    lost_nodes: BTreeSet<NodeId>,
+    fates: BTreeMap<ShardId, Fate>,
+    corrupt_stores: BTreeSet<StoreId>,
+    corrupt_shards: Vec<ShardId>,
 }
 
 /// The shards of one keyspace, by their fates.
@@ -31,9 +53,40 @@ struct Losses {
 }
 
 impl Losses {
-    fn of(plan: &Plan, keyspace: &KeyspaceInfo) -> Losses {
+    fn writes_after(&self) -> Option<String> {
+        let time = |ms: u64| SystemTime::UNIX_EPOCH + Duration::from_millis(ms.min(TIME_MAX_MS));
+        self.complete_until_ms.map(|ms| humantime::format_rfc3339_seconds(time(ms)).to_string())
+    }
+}
+
+impl<'a> Summary<'a> {
+    pub fn offline(plan: &'a Plan) -> Summary<'a> {
+        Summary {
+            map: &plan.old,
+            new_cluster: Some(plan.map.cluster),
+            lost_nodes: plan.old.nodes.iter().map(|node| node.id).filter(|id| !plan.survivors.contains(id)).collect(),
+            fates: plan.fates.clone(),
+            corrupt_stores: plan.corrupt_stores.clone(),
+            corrupt_shards: plan.corrupt_shards.clone(),
+        }
+    }
+
+    pub fn online(map: &'a ClusterMap, lost: &[NodeId], report: &RecoveryReport) -> Summary<'a> {
+        let intact = map.serving_shards().map(|shard| (shard.id, Fate::Intact));
+        let is_lost = |id: &NodeId| lost.contains(id) || map.is_expelled(*id);
+        Summary {
+            map,
+            new_cluster: None,
+            lost_nodes: map.nodes.iter().map(|node| node.id).filter(is_lost).collect(),
+            fates: intact.chain(report.shards.iter().map(|it| (it.shard, it.fate))).collect(),
+            corrupt_stores: BTreeSet::new(),
+            corrupt_shards: report.shards.iter().filter(|it| it.is_corrupt).map(|it| it.shard).collect(),
+        }
+    }
+
+    fn losses(&self, keyspace: &KeyspaceInfo) -> Losses {
         let mut losses = Losses::default();
-        for (shard, &fate) in plan.fates.iter().filter(|(shard, _)| shard.pool() == keyspace.pool) {
+        for (shard, &fate) in self.fates.iter().filter(|(shard, _)| shard.pool() == keyspace.pool) {
             match fate {
                 Fate::Intact => losses.intact += 1,
                 Fate::Lost => losses.lost.push(shard.to_string()),
@@ -46,116 +99,121 @@ impl Losses {
         losses
     }
 
-    fn writes_after(&self) -> Option<String> {
-        let time = |ms: u64| SystemTime::UNIX_EPOCH + Duration::from_millis(ms.min(TIME_MAX_MS));
-        self.complete_until_ms.map(|ms| humantime::format_rfc3339_seconds(time(ms)).to_string())
+    fn nodes(&self, is_lost: bool) -> impl Iterator<Item = &NodeInfo> {
+        self.map.nodes.iter().filter(move |node| self.lost_nodes.contains(&node.id) == is_lost)
     }
-}
 
-fn nodes(plan: &Plan, survives: bool) -> impl Iterator<Item = &NodeInfo> {
-    plan.old.nodes.iter().filter(move |node| plan.survivors.contains(&node.id) == survives)
-}
+    fn is_meta_intact(&self) -> bool {
+        self.fates.get(&ShardId::META) == Some(&Fate::Intact)
+    }
 
-fn is_meta_intact(plan: &Plan) -> bool {
-    plan.fates.get(&ShardId::META) == Some(&Fate::Intact)
-}
-
-pub fn json(plan: &Plan, state: State) -> Value {
-    let nodes =
-        |survives| Vec::from_iter(nodes(plan, survives).map(|node| json!({ "id": node.id, "name": node.name })));
-    let keyspace = |info: &KeyspaceInfo| {
-        let losses = Losses::of(plan, info);
+    pub fn json(&self, state: State) -> Value {
+        let nodes = |is_lost| Vec::from_iter(self.nodes(is_lost).map(|it| json!({ "id": it.id, "name": it.name })));
+        let keyspace = |info: &KeyspaceInfo| {
+            let losses = self.losses(info);
+            json!({
+                "name": info.name,
+                "intact_shards": losses.intact,
+                "salvaged_shards": losses.salvaged,
+                "lost_shards": losses.lost,
+                "may_lose_writes_after": losses.writes_after(),
+            })
+        };
         json!({
-            "name": info.name,
-            "intact_shards": losses.intact,
-            "salvaged_shards": losses.salvaged,
-            "lost_shards": losses.lost,
-            "may_lose_writes_after": losses.writes_after(),
+            "needed": state != State::NotNeeded,
+            "applied": state == State::Applied,
+            "cluster": self.map.cluster.to_string(),
+            "new_cluster": self.new_cluster.filter(|_| state != State::NotNeeded).map(|id| id.to_string()),
+            "surviving_nodes": nodes(false),
+            "lost_nodes": nodes(true),
+            "corrupt_stores": Vec::from_iter(self.corrupt_stores.iter().map(ToString::to_string)),
+            "corrupt_shards": Vec::from_iter(self.corrupt_shards.iter().map(ToString::to_string)),
+            "meta_group_intact": self.is_meta_intact(),
+            "keyspaces": Vec::from_iter(self.map.keyspaces.iter().map(keyspace)),
         })
-    };
-    json!({
-        "needed": state != State::NotNeeded,
-        "applied": state == State::Applied,
-        "cluster": plan.old.cluster.to_string(),
-        "new_cluster": (state != State::NotNeeded).then(|| plan.map.cluster.to_string()),
-        "surviving_nodes": nodes(true),
-        "lost_nodes": nodes(false),
-        "corrupt_stores": Vec::from_iter(plan.corrupt_stores.iter().map(ToString::to_string)),
-        "corrupt_shards": Vec::from_iter(plan.corrupt_shards.iter().map(ToString::to_string)),
-        "meta_group_intact": is_meta_intact(plan),
-        "keyspaces": Vec::from_iter(plan.old.keyspaces.iter().map(keyspace)),
-    })
+    }
+
+    /// Describes the nodes and the possible losses.
+    pub fn text(&self) -> String {
+        let list = |is_lost| {
+            let all = Vec::from_iter(self.nodes(is_lost).map(|node| format!("{} ({})", node.id, node.name)));
+            or_dash((!all.is_empty()).then(|| all.join(", ")))
+        };
+        let mut keyspaces = table(["keyspace", "intact shards", "salvaged", "lost", "may lose writes after"]);
+        for info in &self.map.keyspaces {
+            let losses = self.losses(info);
+            let counts = [losses.intact, losses.salvaged.len(), losses.lost.len()].map(|count| count.to_string());
+            keyspaces.add_row([info.name.clone()].into_iter().chain(counts).chain([or_dash(losses.writes_after())]));
+        }
+        let head = format!(
+            "Recovery of cluster {}\n  surviving nodes  {}\n  lost nodes       {}",
+            self.map.cluster,
+            list(false),
+            list(true)
+        );
+        [head, keyspaces.trim_fmt(), self.warnings().join("\n")].join("\n\n")
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let is_online = self.new_cluster.is_none();
+        let mut warnings = vec!["What may be lost:".to_owned()];
+        let mut warn = |applies: bool, text: String| warnings.extend(applies.then(|| format!("- {text}")));
+        let data_shards = || self.fates.iter().filter(|(shard, _)| **shard != ShardId::META);
+        warn(
+            data_shards().any(|(_, fate)| matches!(fate, Fate::Salvaged { .. })),
+            "A salvaged shard continues from one replica. Acknowledged writes that had not reached it are lost, and \
+             writes with an unknown outcome may take effect. A transaction that includes it may be torn."
+                .into(),
+        );
+        let lost = Vec::from_iter(data_shards().filter(|(_, fate)| **fate == Fate::Lost).map(|(shard, _)| shard));
+        warn(!lost.is_empty(), format!("ALL KEYS of these shards are lost, so consider a restore: {}.", names(lost)));
+        warn(
+            self.map.keyspaces.iter().any(|keyspace| keyspace.eventual.is_some()),
+            "Eventual keyspaces lose the writes that only lost nodes had.".into(),
+        );
+        warn(is_online, "If the lost nodes still run behind a partition, all writes that they accept are lost.".into());
+        warn(
+            is_online && self.map.security.is_some(),
+            "The eviction revokes all join tokens and replaces the cluster's CA; run `kvctl tls repin` afterwards."
+                .into(),
+        );
+        warn(
+            !self.is_meta_intact(),
+            format!(
+                "The cluster returns to the map of epoch {}. Later changes of keyspaces, settings and tokens are undone.",
+                self.map.epoch
+            ),
+        );
+        let corrupt = &self.corrupt_stores;
+        warn(
+            !corrupt.is_empty(),
+            format!("These corrupt stores start empty, and delete their files: {}.", names(corrupt)),
+        );
+        warn(
+            !self.corrupt_shards.is_empty(),
+            format!(
+                "These shards have only replicas with corrupt tables: {}. Consider a restore. Otherwise run `kvctl \
+                 repair --store DIR` after the recovery, while the node is stopped; see docs/protect/recovery.md.",
+                names(&self.corrupt_shards)
+            ),
+        );
+        warnings
+    }
 }
 
-pub fn text(plan: &Plan, state: State) -> String {
-    if state == State::NotNeeded {
-        return "The cluster needs no recovery, because every shard can repair itself. Start the surviving nodes."
-            .into();
-    }
+/// Returns the report of `kvctl recover apply`.
+pub fn offline_text(plan: &Plan, state: State) -> String {
     let ending = match state {
+        State::NotNeeded => {
+            return "The cluster needs no recovery, because every shard can repair itself. Start the surviving nodes."
+                .into();
+        }
+        State::Proposed => PROPOSED.to_owned(),
         State::Applied => format!(
             "This node now belongs to cluster {}. Apply the same surveys to every other survivor, start the \
              nodes, and restart all clients.",
             plan.map.cluster
         ),
-        _ => "Nothing was changed. Make sure that the lost nodes stay stopped, then add --accept-loss.".into(),
     };
-    [losses(plan), ending].join("\n\n")
-}
-
-/// Describes the nodes and the possible losses of the plan.
-pub fn losses(plan: &Plan) -> String {
-    let list = |survives| {
-        let all = Vec::from_iter(nodes(plan, survives).map(|node| format!("{} ({})", node.id, node.name)));
-        or_dash((!all.is_empty()).then(|| all.join(", ")))
-    };
-    let mut keyspaces = table(["keyspace", "intact shards", "salvaged", "lost", "may lose writes after"]);
-    for info in &plan.old.keyspaces {
-        let losses = Losses::of(plan, info);
-        let counts = [losses.intact, losses.salvaged.len(), losses.lost.len()].map(|count| count.to_string());
-        keyspaces.add_row([info.name.clone()].into_iter().chain(counts).chain([or_dash(losses.writes_after())]));
-    }
-    let head = format!(
-        "Recovery of cluster {}\n  surviving nodes  {}\n  lost nodes       {}",
-        plan.old.cluster,
-        list(true),
-        list(false)
-    );
-    [head, keyspaces.trim_fmt(), warnings(plan).join("\n")].join("\n\n")
-}
-
-fn warnings(plan: &Plan) -> Vec<String> {
-    let mut warnings = vec!["What may be lost:".to_owned()];
-    let mut warn = |applies: bool, text: String| warnings.extend(applies.then(|| format!("- {text}")));
-    let data_shards = || plan.fates.iter().filter(|(shard, _)| **shard != ShardId::META);
-    warn(
-        data_shards().any(|(_, fate)| matches!(fate, Fate::Salvaged { .. })),
-        "A salvaged shard continues from one replica. Acknowledged writes that had not reached it are lost, and writes \
-         with an unknown outcome may take effect."
-            .into(),
-    );
-    let lost = Vec::from_iter(data_shards().filter(|(_, fate)| **fate == Fate::Lost).map(|(shard, _)| shard));
-    warn(!lost.is_empty(), format!("ALL KEYS of these shards are lost, so consider a restore: {}.", names(lost)));
-    warn(
-        plan.old.keyspaces.iter().any(|keyspace| keyspace.eventual.is_some()),
-        "Eventual keyspaces lose the writes that only lost nodes had.".into(),
-    );
-    warn(
-        !is_meta_intact(plan),
-        format!(
-            "The cluster returns to the map of epoch {}. Later changes of keyspaces, settings and tokens are undone.",
-            plan.old.epoch
-        ),
-    );
-    let corrupt = &plan.corrupt_stores;
-    warn(!corrupt.is_empty(), format!("These corrupt stores start empty, and delete their files: {}.", names(corrupt)));
-    warn(
-        !plan.corrupt_shards.is_empty(),
-        format!(
-            "These shards have only replicas with corrupt tables: {}. Consider a restore. Otherwise run `kvctl repair \
-             --store DIR` after the recovery, before you start the nodes; see docs/protect/recovery.md.",
-            names(&plan.corrupt_shards)
-        ),
-    );
-    warnings
+    [Summary::offline(plan).text(), ending].join("\n\n")
 }

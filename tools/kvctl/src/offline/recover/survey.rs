@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use anyhow::{Context, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use ringkv_core::recovery::{self, Plan, Replica, Survey};
+use ringkv_core::recovery::{self, Plan, Survey};
 use ringkv_shard::data_dir::store_dir;
 use ringkv_shard::map_file::{DirectoryState, StoredMap, decode_node_copy, encode_node_copy};
 use ringkv_shard::offline::describe_replicas;
@@ -16,6 +16,7 @@ use ringkv_storage::disk::files::Root;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::engine::TABLES_DIR;
 use ringkv_wire::ids::{ClusterId, NodeId, ShardId, StoreId};
+use ringkv_wire::msg::recovery::Replica;
 use serde::{Deserialize, Serialize};
 
 use super::files::NodeFiles;

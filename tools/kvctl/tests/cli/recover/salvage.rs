@@ -19,6 +19,9 @@ fn salvage(flags: &str) -> u64 {
     cluster.ok(&format!("keyspace create all --shards 1 {flags}"));
     cluster.wait("status", 0, |_| true);
     (0..KEYS).for_each(|key| drop(cluster.wait(&format!("put --keyspace all k{key} {}", value(key)), 0, |_| true)));
+    let is_watched = flags.contains("--watch");
+    let backup = format!("backup create {} --json", cluster.path("backups"));
+    is_watched.then(|| cluster.ok(&backup));
     ["repair", "verify", "compact"].into_iter().for_each(|line| drop(cluster.wait(line, 0, |_| true)));
     (1..=3).for_each(|node| cluster.kill(node));
     for node in 1..=3 {
@@ -41,6 +44,8 @@ fn salvage(flags: &str) -> u64 {
     cluster.ok(&format!("{repair} --shard s2.0"));
     cluster.start(3);
     ["status", "repair", "verify"].into_iter().for_each(|line| drop(cluster.wait(line, 0, |_| true)));
+    // The change log does not report the lost keys, so a backup must not rely on it.
+    assert!(!is_watched || cluster.ok(&backup).contains("\"gap\""));
     let read = |key: u64| crate::data::eventual::call(&cluster, &format!("get --keyspace all k{key}")).stdout;
     (0..KEYS).filter(|&key| read(key).trim() == value(key)).count() as u64
 }
@@ -54,4 +59,10 @@ fn eventual_shard_keeps_each_key_that_any_owner_can_read() {
 #[test]
 fn strong_shard_keeps_the_readable_keys_of_one_replica() {
     assert!((KEYS - 2..KEYS).contains(&salvage("")));
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn salvage_leaves_a_gap_in_the_change_log() {
+    assert!(salvage("--watch 1h") >= KEYS - 2);
 }

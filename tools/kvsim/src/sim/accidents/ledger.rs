@@ -35,7 +35,7 @@ pub struct Write {
 /// Writes to the default keyspace and to a last-writer-wins one, through one client.
 pub struct Ledger {
     cluster: Rc<Cluster>,
-    client: Client,
+    pub(super) client: Client,
     rounds: Cell<usize>,
     acknowledged: RefCell<Vec<Write>>,
     pub(super) pairs: Rc<Pairs>,

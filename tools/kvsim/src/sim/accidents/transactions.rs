@@ -59,13 +59,7 @@ impl Pairs {
         while self.running.get() > 0 {
             cluster.exec.sleep(100 * MS).await;
         }
-        let deadline_ns = cluster.exec.now_ns() + END_S * 1_000 * MS;
-        while let Some(problem) = cluster.find_open_transactions() {
-            if cluster.exec.now_ns() >= deadline_ns {
-                return Err(problem);
-            }
-            cluster.exec.sleep(100 * MS).await;
-        }
+        await_unlocking(cluster).await?;
         let reader = client(cluster, cluster.seeds()[..cluster.nodes.len()].to_vec());
         let pairs = self.all.borrow().clone();
         for pair in pairs {
@@ -82,4 +76,16 @@ impl Pairs {
         }
         Ok(())
     }
+}
+
+/// Waits until `cluster` keeps no lock or commit record, and fails after 10 s.
+pub(super) async fn await_unlocking(cluster: &Cluster) -> Result<(), String> {
+    let deadline_ns = cluster.exec.now_ns() + END_S * 1_000 * MS;
+    while let Some(problem) = cluster.find_open_transactions() {
+        if cluster.exec.now_ns() >= deadline_ns {
+            return Err(problem);
+        }
+        cluster.exec.sleep(100 * MS).await;
+    }
+    Ok(())
 }

@@ -4,7 +4,7 @@ use super::node::DataDir;
 use super::{Cluster, store_dir};
 use crate::plan::Plan;
 use crate::world::net::Machine;
-use ringkv_core::recovery::{self, Replica, Survey};
+use ringkv_core::recovery::{self, Survey};
 use ringkv_shard::data_dir::WAL_DIR;
 use ringkv_shard::host::StoreDisk;
 use ringkv_shard::map_file::{DirectoryState, MapFiles, StoredMap};
@@ -13,6 +13,7 @@ use ringkv_storage::disk::fault::FaultDisk;
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::wal::{Wal, WalOptions, store_identity};
 use ringkv_wire::ids::{ClusterId, Incarnation, StoreId};
+use ringkv_wire::msg::recovery::Replica;
 use std::rc::Rc;
 use std::sync::Arc;
 

@@ -133,6 +133,8 @@ pub(super) fn work(command: &Command, old: &ClusterMap, new: &ClusterMap) -> usi
     match command {
         // This ends the batch, because only a map without keyspaces may replace shards.
         Command::RaiseVersions { .. } if old.shards != new.shards => WORK_MAX,
+        // The stores' descriptions say nothing about the changes of a later command.
+        Command::Recover { .. } => WORK_MAX,
         Command::Split(_) | Command::Evict { .. } => old.shards.len(),
         _ if old.pools.len() != new.pools.len() => old.shards.len() / 2 + 16 * added,
         _ if keyspaces::needs_shards(old, command) => old.shards.len() / 8,

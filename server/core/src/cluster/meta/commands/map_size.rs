@@ -42,7 +42,8 @@ impl MapSize {
         let limit = if self.shards_bytes > old.shards_bytes { SHARDS_BYTES_MAX } else { BYTES_MAX };
         let replaces_secrets =
             matches!(command, Command::Evict { .. } | Command::Rotate { .. } | Command::ReplaceTrust { .. });
-        if self.total_bytes <= limit.max(old.total_bytes) || replaces_secrets {
+        let is_recovery = matches!(command, Command::Recover { .. });
+        if self.total_bytes <= limit.max(old.total_bytes) || replaces_secrets || is_recovery {
             return Ok(());
         }
         let effect = match command {

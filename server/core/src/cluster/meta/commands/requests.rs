@@ -2,6 +2,7 @@
 
 use super::batch;
 use crate::cluster::meta::health::Health;
+use crate::cluster::meta::recovery::Loss;
 use crate::cluster::meta::{Controller, Output, Refusal, keyspaces, moves, tokens};
 use crate::share::Tenant;
 use ringkv_wire::access::TokenHash;
@@ -35,10 +36,6 @@ pub struct Queued {
 impl Queued {
     pub fn is_join(&self) -> bool {
         matches!(self.request.command, Command::Join(_))
-    }
-
-    fn is_query(&self) -> bool {
-        matches!(self.request.command, Command::Plan(_) | Command::ListTokens)
     }
 
     /// Checks that `map` lets the sender send the command. Returns the name of its token, if it has one.
@@ -85,7 +82,7 @@ impl Controller {
                 out.replies.push((queued.from, id, refusal.clone().into()));
             } else if let Err(refusal) = queued.check_sender(&self.map, now) {
                 out.replies.push((queued.from, id, refusal.into()));
-            } else if queued.is_query() {
+            } else if queued.request.command.is_query() {
                 queries.push(queued);
             } else if self.needs_roll_call(&queued) {
                 self.start_roll_call(now, is_down, out);
@@ -93,6 +90,9 @@ impl Controller {
             } else if let Some(reply) = self.check_ticket(now, &queued) {
                 out.replies.push((queued.from, id, reply));
             } else {
+                if queued.arrived_ns == now.boot_ns {
+                    self.ask_for_descriptions(now, is_down, &queued.request.command, out);
+                }
                 commands.push(queued);
             }
         }
@@ -167,6 +167,24 @@ impl Controller {
         }
     }
 
+    /// Asks the stores that a recovery needs, if `command` is about one. Their answers serve the command's retry.
+    fn ask_for_descriptions(
+        &mut self,
+        now: Now,
+        is_down: &dyn Fn(NodeId) -> bool,
+        command: &Command,
+        out: &mut Output,
+    ) {
+        let (Command::PlanRecovery { lost } | Command::Recover { lost, .. }) = command else { return };
+        if !self.map.has_feature(Feature::OnlineRecovery) {
+            return;
+        }
+        let health = self.reports.health(&self.map, now, is_down);
+        let stores = Loss { nodes: lost, health: &health, reports: &self.reports }.stores_to_ask(&self.map);
+        let ticket = self.tickets.issue(now.boot_ns);
+        out.describe.extend(stores.into_iter().map(|store| (store, ticket)));
+    }
+
     /// Answers and removes the first of `queries`, and those that equal it.
     fn answer_first_query(
         &mut self,
@@ -178,12 +196,20 @@ impl Controller {
         let may_answer = !self.proposing && now.boot_ns >= self.next_query_ns;
         let Some(command) = queries.first().filter(|_| may_answer).map(|it| it.request.command.clone()) else { return };
         self.next_query_ns = now.boot_ns + self.map.shards.len() as u64 * QUERY_INTERVAL_PER_SHARD_NS;
-        let reply = if let Command::Plan(assumed) = &command {
-            let health = self.assess(now, is_down);
-            self.passes += 1;
-            self.plan(now, &health, assumed)
-        } else {
-            tokens::list(&self.map)
+        self.ask_for_descriptions(now, is_down, &command, out);
+        let reply = match &command {
+            Command::Plan(assumed) => {
+                let health = self.assess(now, is_down);
+                self.passes += 1;
+                self.plan(now, &health, assumed)
+            }
+            Command::PlanRecovery { lost } => {
+                let health = self.assess(now, is_down);
+                let mut next = ClusterMap { epoch: self.map.epoch + 1, ..ClusterMap::clone(&self.map) };
+                let loss = Loss { nodes: lost, health: &health, reports: &self.reports };
+                loss.recover(&mut next, (queries[0].token, now.wall_ms)).map_or_else(Into::into, AdminReply::Recovery)
+            }
+            _ => tokens::list(&self.map),
         };
         let equal = queries.extract_if(.., |it| it.request.command == command).take(EQUAL_QUERIES_MAX);
         out.replies.extend(equal.map(|it| (it.from, it.request.id, reply.clone())));
@@ -199,6 +225,7 @@ impl Controller {
         let is_costly = |command: &Command| match command {
             Command::Join(profile) => profile.weight / 8 > weight_max || profile.stores / 8 > stores_max,
             Command::CreateKeyspace { .. } | Command::EnsureKeyspace { .. } | Command::RaiseVersions { .. } => true,
+            Command::Recover { .. } => true,
             _ => false,
         };
         if assumed.len() > ASSUMED_MAX || assumed.iter().any(is_costly) {

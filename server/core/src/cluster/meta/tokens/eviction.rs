@@ -15,15 +15,25 @@ use std::fmt::Display;
 
 /// The most names in a refusal.
 const LISTED_MAX: usize = 20;
+const FORCE: &str = "pass --force";
 
 /// The token of a command's sender, if it has one, and the wall-clock time in ms.
-type Sender = (Option<TokenHash>, u64);
+pub type Sender = (Option<TokenHash>, u64);
+
+/// The risks of an eviction that its sender accepts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Risks {
+    None,
+    /// Shards may lose their majority, and eventual keyspaces their writes. No credential or node may be locked out.
+    DataLoss,
+    All,
+}
 
 /// Evicts the node `id`. One that was removed before still knows secrets, and may have created tokens.
 pub fn evict(
     map: &mut ClusterMap,
     id: NodeId,
-    (force, keep_tokens): (bool, bool),
+    (accepted, keep_tokens): (Risks, bool),
     sender: Sender,
     health: &Health,
 ) -> Result<String, Refusal> {
@@ -32,11 +42,11 @@ pub fn evict(
     // The evicted node could pose as a member that has no key.
     let keyless: Vec<NodeId> = keyless_nodes(map).filter(|&node| node != id).collect();
     let goes = |node: NodeId| node == id || keyless.contains(&node);
-    let mut risks = Vec::from_iter(check_majorities(map, health, goes)?);
+    let mut risks = Vec::from_iter(check_majorities(map, health, goes)?.filter(|_| accepted == Risks::None));
     if !keyless.is_empty() {
         risks.push(format!("{} has not run since the upgrade, and would be evicted too; start it", list(&keyless)));
     }
-    if health.may_have_undelivered(map, id) {
+    if accepted == Risks::None && health.may_have_undelivered(map, id) {
         risks.push(format!(
             "{id} may hold writes to eventual keyspaces that no other node has, which would be lost; drain it first if \
              you still trust it"
@@ -52,7 +62,11 @@ pub fn evict(
         }
         risks.extend(check_pins(security, sender, |token| !is_repeated && !is_revoked(token))?);
     }
-    confirm(&risks, force || is_repeated)?;
+    if accepted != Risks::All && !is_repeated {
+        let remedy =
+            if accepted == Risks::None { FORCE } else { &format!("run `kvctl node evict --force {id}` first") };
+        confirm(&risks, remedy)?;
+    }
     map.nodes.iter_mut().filter(|node| goes(node.id)).for_each(|node| node.state = NodeState::Evicted);
     let eviction_epoch = map.epoch;
     let Ok(security) = security_mut(map) else { return Ok(format!("node {id} is evicted")) };
@@ -72,7 +86,9 @@ pub fn rotate(map: &mut ClusterMap, force: bool, sender: Sender) -> Result<Strin
         if !keyless.is_empty() {
             risks.push(format!("{} has not run since the upgrade, and may be locked out; start it", list(&keyless)));
         }
-        confirm(&risks, force)?;
+        if !force {
+            confirm(&risks, FORCE)?;
+        }
         request_rotation(security, Rotation { eviction_epoch: 0 });
     }
     Ok("the cluster's shared secrets are being replaced".to_owned())
@@ -139,14 +155,16 @@ fn check_pins(
     Ok((!names.is_empty()).then_some(risk))
 }
 
-fn confirm(risks: &[String], force: bool) -> Result<(), Refusal> {
-    match force || risks.is_empty() {
+/// Refuses if there are `risks`. `remedy` tells how to accept them.
+fn confirm(risks: &[String], remedy: &str) -> Result<(), Refusal> {
+    match risks.is_empty() {
         true => Ok(()),
-        false => refuse(format!("nothing was changed, because {}; or pass --force", risks.join("; also "))),
+        false => refuse(format!("nothing was changed, because {}; or {remedy}", risks.join("; also "))),
     }
 }
 
-fn list(items: &[impl Display]) -> String {
+/// Joins the first of `items`, and counts the others.
+pub fn list(items: &[impl Display]) -> String {
     let names: Vec<String> = items.iter().take(LISTED_MAX).map(ToString::to_string).collect();
     let rest = items.len() - names.len();
     if rest == 0 { names.join(", ") } else { format!("{} and {rest} more", names.join(", ")) }

@@ -4,12 +4,12 @@
 //! a snapshot includes it. A sole replica writes a second copy, because no peer could repair the first.
 
 use crate::data_dir::session_keys::{SESSIONS_COPY_KEY, SESSIONS_KEY, sessions_chunk_key};
-use crate::host::StoreDisk;
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::shard_state::INTERNAL_KEYSPACE;
 use bytes::Bytes;
 use ringkv_core::sessions::{Sessions, StoredState};
 use ringkv_core::transaction::TransactionState;
+use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::Tree;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
@@ -76,8 +76,8 @@ const fn incompressible_bytes<const N: usize>() -> [u8; N] {
 
 /// Loads the session table of the tree's last flush, or its second copy if the first is corrupt. A tree without one
 /// yields an empty table.
-pub(in crate::store::consensus) async fn load_stored_state(
-    tree: &Tree<StoreDisk>,
+pub(in crate::store::consensus) async fn load_stored_state<D: Disk>(
+    tree: &Tree<D>,
     budget: usize,
 ) -> Result<StoredState, StorageError> {
     let mut corruption = None;
@@ -92,8 +92,22 @@ pub(in crate::store::consensus) async fn load_stored_state(
     corruption.map_or_else(|| Ok(StoredState::new(budget)), Err)
 }
 
+/// Leaves a gap in the change logs of a stopped replica whose keys a repair has changed. Every watch and the next
+/// backup then learn that the logs lack writes.
+///
+/// # Errors
+/// Fails if the session table cannot be read or written.
+pub async fn interrupt_change_logs<D: Disk>(tree: &Tree<D>) -> Result<(), StorageError> {
+    let mut stored = load_stored_state(tree, usize::MAX).await?;
+    if stored.sessions.change_logs.is_empty() {
+        return Ok(());
+    }
+    stored.sessions.change_logs.skip_to(0);
+    tree.amend_flush(session_records(&stored.sessions, &stored.transactions, true)).await
+}
+
 /// Loads the copy `name`. Returns `None` if the tree has no such copy.
-async fn load_copy(tree: &Tree<StoreDisk>, name: &str, budget: usize) -> Result<Option<StoredState>, StorageError> {
+async fn load_copy<D: Disk>(tree: &Tree<D>, name: &str, budget: usize) -> Result<Option<StoredState>, StorageError> {
     let corrupt = |got: String| corruption_error(tree.shard(), "a session table", got);
     let Some(count) = tree.get(INTERNAL_KEYSPACE, name.as_bytes()).await? else { return Ok(None) };
     // Reject a stale table. One becomes visible if an offline repair dropped the newer one, or if the second copy dates

@@ -5,7 +5,9 @@
 //!
 //! The survivor of a recovery installs its own tables in the same way. See `docs/design/accidents.md`.
 
+use crate::offline::voter_sets;
 use crate::store::consensus::apply::session_table::session_records;
+use crate::store::consensus::replica::RaftReplica;
 use crate::store::handlers::MembershipHandler;
 use crate::store::shard_state::Slot;
 use bytes::Bytes;
@@ -14,6 +16,7 @@ use ringkv_core::sessions::StoredState;
 use ringkv_storage::tree::FlushPoint;
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::config::Configuration;
+use ringkv_wire::msg::recovery::Replica;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ReplicaRole, ShardInfo, ShardState};
 
 /// Delay before a failed installation is repeated, ns.
@@ -30,6 +33,25 @@ pub(in crate::store::consensus) fn founders(info: &ShardInfo) -> Bytes {
     let mut config = Vec::new();
     Configuration::from_voters(&founders.map(ReplicaInfo::member).collect::<Vec<_>>()).encode(&mut config);
     config.into()
+}
+
+impl RaftReplica {
+    /// Describes the replica for the plan of a recovery.
+    pub(crate) fn describe(&self) -> Replica {
+        let last = self.raft.last_index();
+        Replica {
+            shard: self.raft.shard(),
+            store: self.raft.id().store,
+            id: self.id(),
+            is_corrupt: self.repair.is_corrupt(),
+            // A replica without its tree is of no more use than a stopped one.
+            is_stopped: self.is_stopped() || self.repair.is_discarded,
+            last: (self.raft.term_at(last).unwrap_or(0), last),
+            log_time_ms: self.raft.entry(last).map_or(self.log_time_ms, |entry| entry.log_time_ms),
+            voters: voter_sets(self.config()),
+            has_seal: self.seal().is_some(),
+        }
+    }
 }
 
 impl MembershipHandler<'_> {
@@ -61,7 +83,7 @@ impl MembershipHandler<'_> {
     }
 
     /// Takes the next step if the replica in `slot` is a survivor below the first index: it applies its whole log, and
-    /// then flushes at that index with itself as the only voter.
+    /// then flushes at that index with itself as the only voter. Its term and its change logs jump to that number too.
     pub(in crate::store::consensus) fn restart_survivor(&mut self, now: Now, slot: Slot) {
         let map = self.env.map.clone();
         let state = &self.shards[slot];
@@ -84,10 +106,15 @@ impl MembershipHandler<'_> {
             return;
         }
         let budget = self.env.config.limits.session_bytes;
-        let Ok(stored) = StoredState::decode(&replica.encode_stored_state(), budget) else { return };
+        let Ok(mut stored) = StoredState::decode(&replica.encode_stored_state(), budget) else { return };
+        // The lost replicas may have served watches from logs that this one has not begun.
+        let logs = &mut stored.sessions.change_logs;
+        logs.pending_settings(&map, info.id.pool()).into_iter().for_each(|settings| logs.apply(&settings));
+        logs.skip_to(index);
         let mut config = Vec::new();
         Configuration { revision: info.revision, ..Configuration::from_voters(&[me]) }.encode(&mut config);
-        let term = replica.raft.term().max(replica.applied_term) + 1;
+        // A coordinator aborts only the transactions of its own and earlier terms, and lost leaders had later ones.
+        let term = index.max(replica.raft.term() + 1).max(replica.applied_term + 1);
         let log_time_ms = replica.log_time_ms;
         let at = FlushPoint { index, term, log_time_ms, config_index: index, config: config.into() };
         let flush = state.tree.flush(at.clone(), session_records(&stored.sessions, &stored.transactions, true));

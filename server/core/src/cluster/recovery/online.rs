@@ -1,0 +1,56 @@
+//! Plans the recovery of single shards in the map of a running cluster, with the rules of the offline recovery.
+
+use super::{PlanError, Planner, first_index};
+use ringkv_wire::ids::{ShardId, StoreId};
+use ringkv_wire::msg::recovery::{Fate, Replica, ShardRecovery};
+use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What the meta leader knows about the shards that may have lost their majority.
+#[derive(Debug, Default)]
+pub struct Outage {
+    /// Those shards, with the forming children of each.
+    pub shards: BTreeSet<ShardId>,
+    /// All surviving replicas of those shards, and of their parents.
+    pub replicas: Vec<Replica>,
+    /// The stores that can take a shard which starts empty, each with its number of replicas.
+    pub hosts: BTreeMap<StoreId, usize>,
+    /// The Unix time, µs.
+    pub time_us: u64,
+}
+
+/// Leaves one replica to each shard of `outage` that cannot repair itself. `map` has the epoch that is being built, and
+/// lists the lost nodes as evicted. Returns the changed shards that own keys.
+///
+/// # Errors
+/// [`PlanError::FutureTime`]. The map is then unchanged.
+pub fn plan(map: &mut ClusterMap, outage: &Outage) -> Result<Vec<ShardRecovery>, PlanError> {
+    let survivors = map.nodes.iter().map(|node| node.id).filter(|&node| !map.is_expelled(node)).collect();
+    let mut planner = Planner::new(map, &survivors, outage.replicas.iter());
+    planner.loads = outage.hosts.clone();
+    let mut planned: BTreeMap<ShardId, ShardInfo> = map.shards.iter().map(|shard| (shard.id, shard.clone())).collect();
+    let mut recovered = Vec::new();
+    let mut restarts_logs = false;
+    // A parent has a lower ID than its children.
+    for mut shard in outage.shards.iter().filter_map(|&id| map.shard(id).cloned()) {
+        let parent = map.parent_of(shard.id).and_then(|parent| planned.get(&parent));
+        let fate = planner.plan_shard(&mut shard, parent);
+        if fate == Fate::Intact {
+            continue;
+        }
+        restarts_logs |= map.eventual_pool(shard.id).is_none();
+        if shard.is_serving() {
+            let is_corrupt = planner.is_corrupt(&shard);
+            recovered.push(ShardRecovery { shard: shard.id, fate, store: shard.replicas[0].store, is_corrupt });
+        } else if fate == Fate::Lost {
+            planned.remove(&shard.id);
+            continue;
+        }
+        planned.insert(shard.id, shard);
+    }
+    if restarts_logs {
+        map.first_index = first_index(map, outage.replicas.iter(), outage.time_us)?;
+    }
+    map.shards = planned.into_values().collect();
+    Ok(recovered)
+}
