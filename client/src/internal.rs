@@ -23,6 +23,8 @@ use ringkv_session::{Command, EventualCall, EventualOp, Failure, MultiGetResults
 use ringkv_wire::command;
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::msg::client::StatusRequest;
+use ringkv_wire::msg::query::{Query, QueryKind};
+use ringkv_wire::msg::watch::PollRequest;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
 use ringkv_wire::transaction::Transaction;
 use std::sync::Arc;
@@ -127,6 +129,22 @@ pub async fn read_replica_page(
 ) -> Result<Box<ringkv_session::EventualReply>> {
     let call = EventualCall::new(keyspace, Default::default(), EventualOp::Scan(Box::new(read)));
     results::eventual(client.submit(Command::Eventual(Box::new(call)), Options::within(timeout)).await?, false)
+}
+
+/// Polls the change log of `keyspace` at the leader of `shard`. Returns an encoded
+/// [`PollReply`](ringkv_wire::msg::watch::PollReply), or nothing if the shard has split.
+pub async fn poll_change_log(
+    client: &Client,
+    shard: ShardId,
+    keyspace: KeyspaceId,
+    request: &PollRequest,
+    timeout: Duration,
+) -> Result<bytes::Bytes> {
+    let mut payload = Vec::new();
+    request.encode(&mut payload);
+    let query = Query { shard, keyspace, kind: QueryKind::Watch, payload: payload.into() };
+    let options = Options { level: Some(ReadLevel::Linearizable), ..Options::within(timeout) };
+    Ok(results::query(client.submit(Command::Query(query), options).await?)?.payload)
 }
 
 /// Reads the steady clock of `store`, in ms since the Unix epoch. Every token may do so.

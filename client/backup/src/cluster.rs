@@ -1,29 +1,29 @@
 //! Backs up a running cluster: [`Cluster::begin_backup`] fixes a plan, and [`Cluster::write_backup`] carries it out.
 
+mod changes;
 mod eventual;
 mod pins;
 mod source;
-
-pub use pins::{pin_for_export, require_snapshot};
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use ringkv::Client;
 use ringkv::internal::{ClientExt, SnapshotExt};
 use ringkv::snapshot::Snapshot;
+use ringkv::{Client, Part};
 use ringkv_admin::restores::{PROGRESS, restored_keyspace};
 use ringkv_admin::{Admin, AdminError, ClusterClock, ClusterMap};
 use ringkv_wire::access::{Grant, Right, TokenInfo};
 use ringkv_wire::msg::admin::{Command, SettingsChange};
 use ringkv_wire::ring::topology::KeyspaceInfo;
 
-use crate::create::{self, Part, Plan, Unavailable, Written};
+use crate::create::{self, Plan, Unavailable, Written};
 use crate::manifest::{BackupId, FORMAT, Level, Manifest, Settings, Unit};
 use crate::reporter::Reporter;
-use crate::repository::{Repository, unless_damaged};
-use crate::{Jobs, Work, refused};
+use crate::repository::{Full, Repository, unless_damaged};
+use crate::{Jobs, Work, prune, refused};
+use changes::Cursors;
 use source::ClusterSource;
 
 /// [`Cluster::resumable_backup`] passes over an older backup, so that a daily job does not finish yesterday's, ms.
@@ -40,6 +40,17 @@ pub enum SnapshotUse {
     Preferred,
     /// The backup starts at [`Level::Shard`], and pauses no write.
     Never,
+}
+
+/// The options of a new backup.
+#[derive(Clone, Copy, Debug)]
+pub struct BackupOptions {
+    /// Whether it reads from a snapshot.
+    pub snapshot: SnapshotUse,
+    /// Whether it stores all keys again, instead of building on the newest backup.
+    pub is_full: bool,
+    /// Whether it compares each slice from a change log with the cluster now, and not only when that is due.
+    pub compares: bool,
 }
 
 /// A running cluster.
@@ -103,34 +114,74 @@ impl Cluster {
         repository.set_owner(&map.cluster.to_string()).await.map(|()| previous)
     }
 
-    /// Returns the location's newest backup, if it is of this cluster, unfinished, and less than 12 hours old. If
-    /// `usage` requires a snapshot, that backup must do so too.
+    /// Returns the location's newest backup, if it is of this cluster, unfinished, and less than 12 hours old. Unless
+    /// `usage` is [`SnapshotUse::Never`], it must also have begun with a snapshot of all strong shards.
     pub async fn resumable_backup(
         &self,
         repository: &Repository,
         usage: SnapshotUse,
     ) -> anyhow::Result<Option<BackupId>> {
         let Some(id) = repository.catalog().await?.unfinished() else { return Ok(None) };
-        let fits = |Plan { draft, requires_snapshot, .. }: &Plan| {
-            (*requires_snapshot || usage != SnapshotUse::Required)
-                && draft.cluster == self.admin.map.cluster.to_string()
+        let fits = |Plan { draft, .. }: &Plan| {
+            (usage == SnapshotUse::Never || !draft.may_be_torn())
+                && (draft.format, &draft.cluster) == (FORMAT, &self.admin.map.cluster.to_string())
                 && draft.started_ms.abs_diff(self.clock.now_ms()) < RESUME_AGE_MS_MAX
         };
-        Ok(unless_damaged(repository.get_json(&id.pending_file()).await)?.filter(fits).map(|_| id))
+        let name = id.pending_file();
+        // The pending files of format 1 have other fields.
+        Ok(unless_damaged(repository.get_json(&name).await)?.filter(fits).map(|_| id))
     }
 
-    /// Takes the snapshot of a new backup, and stores its plan. Unless `is_full`, it builds on the newest backup. The
-    /// nodes keep the snapshot until the backup ends, or no process has worked on it for an hour.
+    /// Finishes the [resumable backup](Cluster::resumable_backup), if that still has its snapshot and fits into the
+    /// location. Otherwise gives up all unfinished backups on which no process works, and returns `None`: a new backup
+    /// is then the better one.
+    pub async fn resume_backup(
+        &self,
+        repository: &Repository,
+        usage: SnapshotUse,
+        jobs: &Jobs,
+    ) -> anyhow::Result<Option<(BackupId, Written)>> {
+        let reporter = &*jobs.reporter;
+        repository.claim(&self.admin.map.cluster.to_string(), reporter).await?;
+        if let Some(id) = self.resumable_backup(repository, usage).await? {
+            reporter.warn(&format!("resuming backup {id}"));
+            match self.write(repository, (id, usage != SnapshotUse::Never), Part::WHOLE, jobs).await {
+                Err(error) if error.is::<Full>() || (error.is::<Unavailable>() && usage != SnapshotUse::Never) => {
+                    reporter.warn(&format!("starting a new backup: {error:#}"));
+                }
+                written => return written.map(|written| Some((id, written))),
+            }
+        }
+        let catalog = repository.catalog().await?;
+        let idle = prune::idle(repository, catalog.pending.difference(&catalog.complete).copied().collect()).await?;
+        for id in &idle {
+            reporter.warn(&format!("giving up the unfinished backup {id}"));
+            // A shard keeps only a few snapshots.
+            if let Ok(Some(plan)) = repository.get_json::<Plan>(&id.pending_file()).await
+                && let Ok(source) = ClusterSource::new(self, &plan).await
+            {
+                source.close(true).await;
+            }
+        }
+        if !idle.is_empty() {
+            prune::give_up(repository, &idle, reporter).await?;
+        }
+        Ok(None)
+    }
+
+    /// Takes the snapshot of a new backup, and stores its plan. The nodes keep the snapshot until the backup ends, or
+    /// no process has worked on it for an hour.
     ///
     /// # Errors
     /// Refuses a location of another cluster or another key, before it pauses any write.
     pub async fn begin_backup(
         &self,
         repository: &Repository,
-        usage: SnapshotUse,
-        is_full: bool,
+        options: BackupOptions,
         reporter: &dyn Reporter,
     ) -> anyhow::Result<BackupId> {
+        let BackupOptions { snapshot: usage, is_full, compares } = options;
+        let map = &self.admin.map;
         self.check_not_restoring()?;
         self.require(Right::Read, None)?;
         let mut draft = describe(&self.admin.map, self.clock.now_ms());
@@ -149,7 +200,12 @@ impl Cluster {
                 Err(error) => reporter.warn(&format!("the backup has no tokens: {error}")),
             }
         }
-        let (snapshot, cause) = match self.any_client().await?.filter(|_| usage != SnapshotUse::Never) {
+        let client = self.any_client().await?;
+        let cursors = match &client {
+            Some(client) => Cursors::take(client, map, self.clock, self.wait).await,
+            None => Cursors::default(),
+        };
+        let (snapshot, cause) = match client.filter(|_| usage != SnapshotUse::Never) {
             Some(client) => pins::take_snapshot(&client, &draft.keyspaces, usage, self.wait / 2).await?,
             None => (None, Some("no snapshot was requested".to_owned())),
         };
@@ -157,9 +213,12 @@ impl Cluster {
             reporter.warn(&format!("the backup falls back to a lower level: {cause}"));
         }
         let handle = snapshot.as_ref().map(|snapshot| snapshot.handle().to_string());
-        draft.units = units(&self.admin.map, &draft.keyspaces, snapshot.as_ref(), cause);
-        let plan = Plan { draft, snapshot: handle, requires_snapshot: usage == SnapshotUse::Required };
-        let begun = create::begin(repository, id, &plan, is_full, reporter).await;
+        draft.units = units(map, &draft.keyspaces, snapshot.as_ref(), cause);
+        draft.as_of_ms = self.clock.now_ms();
+        let cursors = draft.units.iter().map(|unit| cursors.of(map, unit)).collect();
+        let requires_snapshot = usage == SnapshotUse::Required;
+        let plan = Plan { draft, snapshot: handle, requires_snapshot, compares, cursors, base: Default::default() };
+        let begun = create::begin(repository, id, plan, is_full, reporter).await;
         match snapshot {
             Some(snapshot) if begun.is_ok() => snapshot.keep_on_drop(),
             Some(snapshot) => drop(snapshot.release().await),
@@ -172,11 +231,23 @@ impl Cluster {
     /// manifest, and records the backup in the cluster, unless it is degraded or was resumed after 12 hours.
     ///
     /// # Errors
-    /// After an error, another call resumes the backup. A backup that has lost its required snapshot is given up.
+    /// After an error, another call resumes the backup. A backup that has lost its required snapshot, or has
+    /// filled its location, is given up.
     pub fn write_backup<'a>(
         &'a self,
         repository: &'a Repository,
         id: BackupId,
+        part: Part,
+        jobs: &'a Jobs,
+    ) -> Work<'a, Written> {
+        self.write(repository, (id, false), part, jobs)
+    }
+
+    /// With `requires_snapshot`, the backup needs its snapshot even if it began without that option.
+    fn write<'a>(
+        &'a self,
+        repository: &'a Repository,
+        (id, requires_snapshot): (BackupId, bool),
         part: Part,
         jobs: &'a Jobs,
     ) -> Work<'a, Written> {
@@ -185,9 +256,10 @@ impl Cluster {
             repository.claim(&cluster, &*jobs.reporter).await?;
             let plan = create::read_plan(repository, id).await;
             if let manifest @ Some(_) = repository.manifest(id).await? {
-                return Ok(Written { units: 0, manifest });
+                return Ok(Written { manifest, ..Written::default() });
             }
-            let plan = plan?;
+            let mut plan = plan?;
+            plan.requires_snapshot |= requires_snapshot;
             if plan.draft.cluster != cluster {
                 return Err(refused(format!("backup {id} is of another cluster; run a new backup")));
             }
@@ -197,8 +269,12 @@ impl Cluster {
             let written = match create::write(repository, (id, plan), source.clone(), (part, jobs)).await {
                 Err(error) if is_required && error.is::<Unavailable>() => {
                     source.close(true).await;
-                    repository.delete(&id.pending_file()).await?;
-                    return Err(error.context("the required snapshot cannot be read, so run a new backup"));
+                    prune::give_up(repository, &[id], &*jobs.reporter).await?;
+                    return Err(error.context("the required snapshot cannot be read, so the backup was given up"));
+                }
+                Err(error) if error.is::<Full>() => {
+                    source.close(true).await;
+                    return Err(error);
                 }
                 written => written,
             };

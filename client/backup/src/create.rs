@@ -2,67 +2,69 @@
 //!
 //! Each step ends with a file, so any process can take the next one. That both resumes a backup and shares its work.
 
+mod slice;
 mod unit;
 
+#[cfg(test)]
+pub(crate) use slice::COMPARISON_PERIOD_MS;
+pub(crate) use slice::Doubt;
 pub(crate) use unit::{Page, Source, Unavailable, View};
 
-use std::collections::BTreeMap;
-use std::str::FromStr;
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{bail, ensure};
+use ringkv::Part;
 use ringkv_admin::text::count;
+use ringkv_wire::ids::Position;
 use serde::{Deserialize, Serialize};
 
-use crate::layer::{DATA, verify_slice};
-use crate::manifest::{BackupId, FORMAT, Layer, Manifest, Unit};
-use crate::prune::is_abandoned;
-use crate::reporter::{Phase, Reporter, Silent};
-use crate::repository::{Damaged, Repository, unless_damaged};
+use crate::layer::{DATA, verify_layer};
+use crate::manifest::{BackupId, FORMAT, Layer, Level, LogCursor, Manifest, Unit, UnitList};
+use crate::prune;
+use crate::reporter::{Phase, Reporter};
+use crate::repository::{Damaged, Full, Repository, unless_damaged};
 use crate::{Jobs, refused};
 use unit::UnitWriter;
+
+/// The number of heartbeats within [`Repository::idle_after`].
+const HEARTBEATS: u32 = 5;
 
 /// The content of a pending file.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Plan {
-    /// The future manifest. Each unit has the level to try first, and the slices of the previous backup.
+    /// The future manifest. Each unit has the level to try first, and no slices.
     #[serde(flatten)]
     pub draft: Manifest,
     /// The handle of the snapshot.
     pub snapshot: Option<String>,
     /// Whether a unit fails instead of falling back to a lower level.
     pub requires_snapshot: bool,
+    /// Whether each slice from a change log is also read in full.
+    #[serde(default)]
+    pub compares: bool,
+    /// The units of the backup on which this one builds.
+    #[serde(default)]
+    pub base: UnitList,
+    /// For each unit, the IDs of its watched keyspaces with the ends of their logs before the snapshot.
+    #[serde(default)]
+    pub cursors: Vec<Vec<(u32, LogCursor)>>,
 }
 
-/// The share of the units that one process writes. Its text is `I/N`, where I counts from 1.
-#[derive(Clone, Copy, Debug)]
-pub struct Part {
-    index: usize,
-    count: usize,
-}
-
-impl Part {
-    /// All units.
-    pub const ALL: Part = Part { index: 0, count: 1 };
-}
-
-impl FromStr for Part {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Part, &'static str> {
-        let numbers = text.split_once('/').and_then(|(number, count)| number.parse().ok().zip(count.parse().ok()));
-        match numbers {
-            Some((number @ 1.., count)) if number <= count => Ok(Part { index: number - 1, count }),
-            _ => Err("expected I/N with I from 1 to N, such as 2/4"),
-        }
+impl Plan {
+    fn cursor(&self, unit: usize, keyspace: u32) -> Option<LogCursor> {
+        self.cursors.get(unit)?.iter().find(|(id, _)| *id == keyspace).map(|&(_, cursor)| cursor)
     }
 }
 
 /// The result of one process's work on a backup.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Written {
     /// The number of units that this process has read from the cluster.
     pub units: usize,
+    /// The size of the keys and values that it has read from the cluster.
+    pub read_bytes: u64,
     /// The manifest, or `None` while other parts have units left.
     pub manifest: Option<Manifest>,
 }
@@ -71,88 +73,137 @@ pub struct Written {
 pub(crate) async fn begin(
     repository: &Repository,
     id: BackupId,
-    plan: &Plan,
+    mut plan: Plan,
     is_full: bool,
     reporter: &dyn Reporter,
 ) -> anyhow::Result<()> {
+    repository.put(&id.permit_file(), Vec::new()).await?;
     if let Some(newest) = repository.catalog().await?.complete.pop_last().filter(|_| !is_full) {
-        match repository.manifest(newest).await {
-            Ok(Some(base)) if base.format == FORMAT && base.cluster == plan.draft.cluster => {
-                let mut slices =
-                    BTreeMap::from_iter(base.units.into_iter().map(|it| ((it.shard, it.range), it.slices)));
-                let mut plan = plan.clone();
-                for unit in &mut plan.draft.units {
-                    unit.slices = slices.remove(&(unit.shard, unit.range)).unwrap_or_default();
-                }
-                repository.put_json(&id.pending_file(), &plan).await?;
-                // A prune deletes a manifest before it reads the pending files. It sees this one, or the base is gone.
-                if repository.catalog().await?.complete.contains(&newest) {
-                    return Ok(());
-                }
+        let base = unless_damaged_base(repository.manifest_head(newest).await, reporter)?;
+        if let Some(base) = base.filter(|base| base.format > 1 && base.cluster == plan.draft.cluster) {
+            plan.base = UnitList { units: base.units, unit_list: base.unit_list };
+            repository.put_json(&id.pending_file(), &plan).await?;
+            // A prune deletes a manifest before it reads the pending files. It sees this one, or the base is gone.
+            if repository.catalog().await?.complete.contains(&newest) {
+                return Ok(());
             }
-            Ok(_) => {}
-            Err(error) if error.is::<Damaged>() => {
-                reporter.warn(&format!("the previous backup is damaged: {error}; writing a full backup"));
-            }
-            Err(error) => return Err(error),
+            plan.base = UnitList::default();
         }
     }
-    repository.put_json(&id.pending_file(), plan).await
+    repository.put_json(&id.pending_file(), &plan).await
+}
+
+fn unless_damaged_base<T: Default>(read: anyhow::Result<T>, reporter: &dyn Reporter) -> anyhow::Result<T> {
+    read.or_else(|error| {
+        let damage = error.downcast::<Damaged>()?;
+        reporter.warn(&format!("the previous backup is damaged: {damage}; writing a full backup"));
+        Ok(T::default())
+    })
 }
 
 /// Returns the plan of the unfinished backup `id`.
 pub(crate) async fn read_plan(repository: &Repository, id: BackupId) -> anyhow::Result<Plan> {
     let missing = || refused(format!("the location has no unfinished backup {id}; see `kvctl backup list`"));
-    repository.get_json(&id.pending_file()).await?.ok_or_else(missing)
+    let plan: Plan = repository.get_json(&id.pending_file()).await?.ok_or_else(missing)?;
+    if plan.draft.format != FORMAT {
+        return Err(refused(format!("an earlier release has begun backup {id}; run a new backup")));
+    }
+    Ok(plan)
 }
 
 /// Writes the units of `part` that are missing or damaged, and then the manifest if no unit is left.
+///
+/// A backup that fills its location is given up, because its data would make every later backup fail too.
 pub(crate) async fn write(
     repository: &Repository,
-    (id, plan): (BackupId, Plan),
+    (id, mut plan): (BackupId, Plan),
     source: Arc<dyn Source>,
     (part, jobs): (Part, &Jobs),
 ) -> anyhow::Result<Written> {
-    let writer = Arc::new(UnitWriter::new(repository, (id, plan), source, jobs.reporter.clone()));
-    let draft = &writer.plan.draft;
-    let own = draft.units.iter().skip(part.index).step_by(part.count);
-    jobs.reporter.start_phase(Phase::Backup, own.len() as u64);
-    let writes = own.cloned().map(|planned| {
-        let writer = writer.clone();
+    let write = async {
+        let base = unless_damaged_base(std::mem::take(&mut plan.base).read(repository).await, &*jobs.reporter)?;
         let repository = repository.clone();
         let reporter = jobs.reporter.clone();
+        let read_bytes = AtomicU64::new(0);
+        let writer = Arc::new(UnitWriter { plan, id, repository, source, reporter, base, read_bytes });
+        let units = write_units(&writer, part, jobs).await?;
+        let manifest = finish(&writer, part, jobs).await?;
+        anyhow::Ok(Written { units, read_bytes: writer.read_bytes.load(Ordering::Relaxed), manifest })
+    };
+    let written = tokio::select! {
+        biased;
+        written = write => written,
+        never = send_heartbeats(repository, id) => match never {},
+    };
+    match written {
+        Err(error) if error.is::<Full>() => {
+            drop(repository.uploads.write().await);
+            prune::give_up(repository, &[id], &*jobs.reporter).await?;
+            Err(error.context("the backup was given up, and its data is deleted"))
+        }
+        written => written,
+    }
+}
+
+/// Shows a prune that the backup `id` is running. A missed heartbeat can only cost this backup.
+async fn send_heartbeats(repository: &Repository, id: BackupId) -> Infallible {
+    while !repository.idle_after.is_zero() {
+        tokio::time::sleep(repository.idle_after / HEARTBEATS).await;
+        let _next_may_succeed = repository.put(&heartbeat_file(id), rand::random::<[u8; 8]>().into()).await;
+    }
+    std::future::pending().await
+}
+
+/// Returns the number of units that were read from the cluster.
+async fn write_units(writer: &Arc<UnitWriter>, part: Part, jobs: &Jobs) -> anyhow::Result<usize> {
+    let units = &writer.plan.draft.units;
+    let own = Vec::from_iter((0..units.len()).filter(|&number| part.contains(Position(units[number].range.0))));
+    jobs.reporter.start_phase(Phase::Backup, own.len() as u64);
+    let writes = own.into_iter().map(|number| {
+        let writer = writer.clone();
         async move {
-            let name = unit_file(id, &planned);
-            let is_new = !is_intact(&repository, &name, &*reporter).await?;
+            let name = unit_file(writer.id, &writer.plan.draft.units[number]);
+            let is_new = !is_intact(&writer, &name).await?;
             if is_new {
-                match writer.write(&planned, &name).await {
+                match writer.write(number, &name).await {
                     // The other units go on, so that a resumed backup has only this one left.
                     Err(error) if error.is::<Unavailable>() && !writer.plan.requires_snapshot => return Ok(Err(error)),
                     written => written?,
                 }
             }
-            reporter.advance(1);
+            writer.reporter.advance(1);
             Ok(Ok(is_new))
         }
     });
     let results = jobs.run(writes).await?;
     let unreadable = count(results.iter().filter(|result| result.is_err()).count(), "shard");
     let units: anyhow::Result<usize> = results.into_iter().map(|is_new| is_new.map(usize::from)).sum();
-    let units = units.map_err(|error| error.context(format!("{unreadable} cannot be read")))?;
+    units.map_err(|error| error.context(format!("{unreadable} cannot be read")))
+}
 
-    let finished = jobs.run(draft.units.iter().map(|it| finished_unit(repository.clone(), unit_file(id, it)))).await?;
-    let Some(finished) = finished.into_iter().collect() else {
-        ensure!(part.count > 1, "files of the running backup were deleted; run a new backup");
-        return Ok(Written { units, manifest: None });
+/// Writes the manifest, unless another part has units left.
+async fn finish(writer: &UnitWriter, part: Part, jobs: &Jobs) -> anyhow::Result<Option<Manifest>> {
+    let UnitWriter { repository, id, plan, .. } = writer;
+    let reads = plan.draft.units.iter().map(|unit| finished_unit(repository.clone(), unit_file(*id, unit)));
+    let Some(finished) = jobs.run(reads).await?.into_iter().collect() else {
+        ensure!(part.count() > 1, "files of the running backup were deleted; run a new backup");
+        return Ok(None);
     };
-    let manifest = assemble(id, draft, finished, &*jobs.reporter);
+    let mut manifest = assemble(writer, finished);
     ensure!(manifest.is_valid(), "the units do not cover the ring; run a new backup");
-    commit(repository, id, &manifest, &*jobs.reporter).await?;
-    Ok(Written { units, manifest: Some(manifest) })
+    commit(repository, *id, &mut manifest, &*jobs.reporter).await.map(|()| Some(manifest))
+}
+
+pub(crate) fn units_folder(id: BackupId) -> String {
+    format!("{DATA}/{id}_units")
+}
+
+pub(crate) fn heartbeat_file(id: BackupId) -> String {
+    format!("{}/heartbeat", units_folder(id))
 }
 
 fn unit_file(id: BackupId, unit: &Unit) -> String {
-    format!("{DATA}/{id}_units/{}", unit.shard)
+    format!("{}/{}", units_folder(id), unit.shard)
 }
 
 /// Reads the file of a finished unit. A unit whose file is damaged counts as unfinished.
@@ -160,13 +211,19 @@ async fn finished_unit(repository: Repository, name: String) -> anyhow::Result<O
     unless_damaged(repository.get_json(&name).await)
 }
 
-/// Returns whether an earlier process has finished the unit with the file `name`, and its data is still intact.
-async fn is_intact(repository: &Repository, name: &str, reporter: &dyn Reporter) -> anyhow::Result<bool> {
+/// Returns whether an earlier process has finished the unit with the file `name`, and its new layers are still intact.
+async fn is_intact(writer: &UnitWriter, name: &str) -> anyhow::Result<bool> {
+    let repository = &writer.repository;
     let Some(unit) = finished_unit(repository.clone(), name.to_owned()).await? else { return Ok(false) };
-    for slice in &unit.slices {
-        match verify_slice(repository, slice, &Silent).await {
+    if let Some(cause) = unit.cause.filter(|_| writer.plan.requires_snapshot) {
+        return Err(Unavailable(cause).into());
+    }
+    for layer in
+        unit.slices.iter().flat_map(|slice| &slice.layers).filter(|it| Layer::writer(&it.name) == Some(writer.id))
+    {
+        match verify_layer(repository, layer).await {
             Err(damage) if damage.is::<Damaged>() => {
-                reporter.warn(&format!("{damage}; reading shard {} again", unit.shard));
+                writer.reporter.warn(&format!("{damage}; reading shard {} again", unit.shard));
                 return repository.delete(name).await.map(|()| false);
             }
             verified => verified?,
@@ -175,17 +232,21 @@ async fn is_intact(repository: &Repository, name: &str, reporter: &dyn Reporter)
     Ok(true)
 }
 
-fn assemble(id: BackupId, draft: &Manifest, mut units: Vec<Unit>, reporter: &dyn Reporter) -> Manifest {
+fn assemble(writer: &UnitWriter, mut units: Vec<Unit>) -> Manifest {
+    let draft = &writer.plan.draft;
     units.sort_by_key(|unit| (unit.shard.pool(), unit.range));
-    let mut manifest = Manifest { units: units.clone(), ..draft.clone() };
-    manifest.retain_keyspaces(|keyspace| {
-        let is_whole = units.iter().all(|unit| unit.shard.pool() != keyspace.pool || unit.slice(keyspace.id).is_some());
-        if !is_whole {
-            reporter.warn(&format!("keyspace {} was dropped during the backup, and is left out", keyspace.name));
+    let mut dropped = Vec::new();
+    for keyspace in &draft.keyspaces {
+        if units.iter().any(|unit| unit.shard.pool() == keyspace.pool && unit.slice(keyspace.id).is_none()) {
+            writer.reporter.warn(&format!("keyspace {} was dropped during the backup, and is left out", keyspace.name));
+            dropped.push(keyspace.id);
         }
-        is_whole
-    });
-    let added = manifest.layers().filter(|layer| Layer::writer(&layer.name) == Some(id));
+    }
+    let has_one_instant = units.iter().all(|unit| unit.level == Level::Snapshot);
+    let as_of_ms = if has_one_instant { draft.as_of_ms } else { writer.source.now_ms() };
+    let mut manifest = Manifest { units, as_of_ms, ..draft.clone() };
+    manifest.retain_keyspaces(|keyspace| !dropped.contains(&keyspace.id));
+    let added = manifest.layers().filter(|layer| Layer::writer(&layer.name) == Some(writer.id));
     Manifest { written_bytes: added.fold(0, |sum, layer| layer.bytes.saturating_add(sum)), ..manifest }
 }
 
@@ -193,23 +254,27 @@ fn assemble(id: BackupId, draft: &Manifest, mut units: Vec<Unit>, reporter: &dyn
 async fn commit(
     repository: &Repository,
     id: BackupId,
-    manifest: &Manifest,
+    manifest: &mut Manifest,
     reporter: &dyn Reporter,
 ) -> anyhow::Result<()> {
     repository.claim(&manifest.cluster, reporter).await?;
+    // A sweep must find this list if the backup is not complete yet.
+    manifest.unit_list = UnitList::write(repository, id, &manifest.units).await?;
     let before = repository.catalog().await?;
     if before.complete.contains(&id) {
         return Ok(());
     }
-    if before.pending.contains(&id) {
+    let is_permitted = async || anyhow::Ok(repository.get(&id.permit_file()).await?.is_some());
+    if before.pending.contains(&id) && is_permitted().await? {
+        let units = std::mem::take(&mut manifest.units);
         repository.put_json(&id.manifest_file(), manifest).await?;
-        // Another part that ends at the same time may have deleted the pending file too.
-        let after = repository.catalog().await?;
-        if after.pending.contains(&id) || !after.complete.last().is_some_and(|&newest| is_abandoned(id, newest)) {
+        manifest.units = units;
+        // Whoever gives up a backup first deletes its permit, and looks for manifests before it deletes any data.
+        if is_permitted().await? {
             let _left_to_prune = repository.delete(&id.pending_file()).await;
             return Ok(());
         }
         repository.delete(&id.manifest_file()).await?;
     }
-    bail!("a prune has removed the backup as abandoned; run a new backup")
+    bail!("another command has given up the backup; run a new backup")
 }

@@ -2,17 +2,20 @@
 //!
 //! A writer or a reader holds two segments: the current one, and one that a task is transferring.
 
+pub(crate) mod policy;
 pub mod record;
 
 use std::io::Read;
 
 use bytes::Bytes;
+use ring::digest::{self, SHA256};
+use ringkv_wire::checksum_append;
 use tokio::task::JoinHandle;
 
-use crate::layer::record::{Record, Summary};
-use crate::manifest::{Layer, Manifest, Slice};
+use crate::layer::record::Record;
+use crate::manifest::{BackupId, Content, Filter, Layer, Manifest, Slice};
 use crate::reporter::{Phase, Reporter};
-use crate::repository::{FILE_BYTES_MAX, Repository, damaged};
+use crate::repository::{FILE_BYTES_MAX, Repository, damaged, hex};
 use crate::{Jobs, Work};
 
 /// The folder of all layers.
@@ -32,8 +35,11 @@ pub(crate) struct LayerWriter {
 }
 
 impl LayerWriter {
-    pub fn new(repository: &Repository, name: String) -> LayerWriter {
-        let layer = Layer { name, segments: 0, records: 0, bytes: 0 };
+    /// Starts a layer of the backup `id`. `kind` is the ID of its keyspace, or another word.
+    pub fn new(repository: &Repository, id: BackupId, kind: &str) -> LayerWriter {
+        // Each attempt has its own name, so that a late upload of an abandoned one overwrites nothing.
+        let name = format!("{id}_{kind}_{:016x}", rand::random::<u64>());
+        let layer = Layer { name, segments: 0, records: 0, bytes: 0, checksum: Some(0) };
         LayerWriter { repository: repository.clone(), layer, segment: Vec::new(), upload: None }
     }
 
@@ -53,7 +59,12 @@ impl LayerWriter {
             let repository = self.repository.clone();
             let segment = std::mem::take(&mut self.segment);
             let name = segment_file(&self.layer.name, self.layer.segments);
-            let upload = async move { repository.put(&name, zstd::bulk::compress(&segment, ZSTD_LEVEL)?).await };
+            self.layer.checksum = self.layer.checksum.map(|checksum| checksum_append(checksum, &segment));
+            let running = repository.uploads.clone().read_owned().await;
+            let upload = async move {
+                let _running = running;
+                repository.put(&name, zstd::bulk::compress(&segment, ZSTD_LEVEL)?).await
+            };
             self.upload = Some(tokio::spawn(upload));
             self.layer.segments += 1;
         }
@@ -79,6 +90,8 @@ struct LayerReader {
     segment: Bytes,
     /// The number of segments whose download has started.
     requested: u64,
+    /// The checksum of the segments that have arrived.
+    checksum: u32,
     download: Option<JoinHandle<anyhow::Result<Bytes>>>,
 }
 
@@ -102,8 +115,15 @@ impl LayerReader {
     /// Moves to the next record, and returns the previous one.
     async fn advance(&mut self) -> anyhow::Result<Option<Record>> {
         if self.segment.is_empty() {
-            let Some(download) = self.download.take() else { return Ok(self.head.take()) };
+            let Some(download) = self.download.take() else {
+                let is_whole = self.layer.checksum.is_none_or(|checksum| checksum == self.checksum);
+                if !is_whole {
+                    return Err(damaged(&format!("{DATA}/{}", self.layer.name), "does not match its manifest"));
+                }
+                return Ok(self.head.take());
+            };
             self.segment = download.await??;
+            self.checksum = checksum_append(self.checksum, &self.segment);
             self.start_download();
         }
         let next = Record::decode(&mut self.segment);
@@ -115,64 +135,109 @@ impl LayerReader {
 }
 
 /// Merges the layers of a slice, and yields its keys in ascending order.
-pub struct Merge(Vec<LayerReader>);
+pub struct Merge {
+    /// The newest layer comes first.
+    readers: Vec<LayerReader>,
+    filter: Option<Filter>,
+}
 
 impl Merge {
-    /// Opens `layers`, of which the last is the newest.
-    pub async fn open(repository: &Repository, layers: &[Layer]) -> anyhow::Result<Merge> {
+    /// Opens the layers of `slice`.
+    pub async fn open(repository: &Repository, slice: &Slice) -> anyhow::Result<Merge> {
         let mut readers = Vec::new();
-        for layer in layers.iter().rev().cloned() {
+        for layer in slice.layers.iter().rev().cloned() {
             let repository = repository.clone();
             let segment = Bytes::new();
-            let mut reader = LayerReader { repository, layer, head: None, segment, requested: 0, download: None };
+            let mut reader =
+                LayerReader { repository, layer, head: None, segment, requested: 0, checksum: 0, download: None };
             reader.start_download();
             reader.advance().await?;
             readers.push(reader);
         }
-        Ok(Merge(readers))
+        Ok(Merge { readers, filter: slice.filter })
     }
 
     /// Returns the newest record of the next key that is not deleted.
     pub async fn next(&mut self) -> anyhow::Result<Option<Record>> {
-        while let Some(key) = self.0.iter().filter_map(|reader| Some(&reader.head.as_ref()?.key)).min().cloned() {
+        loop {
+            match self.next_or_deletion().await? {
+                Some(Record { value: None, .. }) => {}
+                record => return Ok(record),
+            }
+        }
+    }
+
+    /// Returns the newest record of the next key.
+    pub(crate) async fn next_or_deletion(&mut self) -> anyhow::Result<Option<Record>> {
+        while let Some(key) = self.readers.iter().filter_map(|reader| Some(&reader.head.as_ref()?.key)).min().cloned() {
             let mut newest = None;
-            for reader in &mut self.0 {
+            for reader in &mut self.readers {
                 if reader.head.as_ref().is_some_and(|head| head.key == key) {
                     newest = newest.or(reader.advance().await?);
                 }
             }
-            if let Some(record) = newest.filter(|record| record.value.is_some()) {
-                return Ok(Some(record));
+            if self.filter.is_none_or(|filter| filter.contains(&key)) {
+                return Ok(newest);
             }
         }
         Ok(None)
     }
 }
 
-/// Reads all of a backup, and checks that it yields exactly the records that the cluster returned.
-pub fn verify<'a>(repository: &'a Repository, manifest: &'a Manifest, jobs: &'a Jobs) -> Work<'a, ()> {
-    jobs.reporter.start_phase(Phase::Verify, manifest.keys());
-    let checks = manifest.slices().cloned().map(|slice| {
+/// Checks that the segments of `layers` exist and have their size, without reading them.
+pub(crate) async fn check_segments(repository: &Repository, layers: &[Layer]) -> anyhow::Result<()> {
+    for layer in layers {
+        let folder = format!("{DATA}/{}", layer.name);
+        let files = repository.file_sizes(&folder).await?;
+        let sizes = (0..layer.segments).map(|number| files.get(&segment_file(&layer.name, number)));
+        let total = sizes.sum::<Option<u64>>();
+        if total != Some(layer.bytes) {
+            return Err(damaged(&folder, "has a missing or truncated segment"));
+        }
+    }
+    Ok(())
+}
+
+/// Reads one layer, and checks it against its checksum.
+pub(crate) async fn verify_layer(repository: &Repository, layer: &Layer) -> anyhow::Result<()> {
+    let mut records = Merge::open(repository, &Slice { layers: vec![layer.clone()], ..Slice::default() }).await?;
+    while records.next_or_deletion().await?.is_some() {}
+    Ok(())
+}
+
+/// Reads all of a backup, and checks it against its manifest. Returns the exact number of its keys.
+pub fn verify<'a>(repository: &'a Repository, manifest: &'a Manifest, jobs: &'a Jobs) -> Work<'a, u64> {
+    verify_slices(repository, Vec::from_iter(manifest.slices()), jobs)
+}
+
+pub(crate) fn verify_slices<'a>(repository: &'a Repository, slices: Vec<&'a Slice>, jobs: &'a Jobs) -> Work<'a, u64> {
+    jobs.reporter.start_phase(Phase::Verify, slices.iter().map(|it| it.content.keys).fold(0, u64::saturating_add));
+    let checks = slices.into_iter().cloned().map(|slice| {
         let repository = repository.clone();
         let reporter = jobs.reporter.clone();
         async move { verify_slice(&repository, &slice, &*reporter).await }
     });
-    Box::pin(async move { jobs.run(checks).await.map(drop) })
+    Box::pin(async move { Ok(jobs.run(checks).await?.into_iter().sum()) })
 }
 
 pub(crate) async fn verify_slice(
     repository: &Repository,
     slice: &Slice,
     reporter: &dyn Reporter,
-) -> anyhow::Result<()> {
-    let mut records = Merge::open(repository, &slice.layers).await?;
-    let mut summary = Summary::new();
+) -> anyhow::Result<u64> {
+    let expected = &slice.content;
+    let mut records = Merge::open(repository, slice).await?;
+    let mut found = Content::default();
+    let mut digest = expected.sha256.as_ref().map(|_| digest::Context::new(&SHA256));
     while let Some(record) = records.next().await? {
-        summary.add(&record);
+        found.add(&record);
+        digest.iter_mut().for_each(|digest| record.encode(|part| digest.update(part)));
         reporter.advance(1);
     }
-    if summary.finish() != slice.content {
+    found.sha256 = digest.map(hex);
+    let is_within_bounds = found.keys <= expected.keys && found.version_max <= expected.version_max;
+    if found != *expected && !(expected.is_bound && is_within_bounds) {
         return Err(damaged(&format!("keyspace {}", slice.keyspace), "does not match its manifest"));
     }
-    Ok(())
+    Ok(found.keys)
 }

@@ -57,7 +57,13 @@ impl Jobs {
                 running.spawn(job);
             }
             let Some(result) = running.join_next().await else { return Ok(results) };
-            results.push(result??);
+            match result.unwrap_or_else(|panic| Err(panic.into())) {
+                Ok(value) => results.push(value),
+                Err(error) => {
+                    running.shutdown().await;
+                    return Err(error);
+                }
+            }
         }
     }
 }

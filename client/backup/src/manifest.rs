@@ -2,20 +2,24 @@
 
 pub(crate) mod format_1;
 mod id;
+mod unit_list;
 
 pub use id::BackupId;
+pub(crate) use unit_list::UnitList;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ringkv_wire::access::TokenInfo;
 use ringkv_wire::eventual::EventualSetting;
-use ringkv_wire::ids::ShardId;
+use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::msg::admin::SettingsChange;
 use ringkv_wire::ring::hash::Routing;
 use serde::{Deserialize, Serialize};
 
-/// The version of the format that this build writes. It also reads format 1.
-pub const FORMAT: u32 = 2;
+use crate::layer::record::Record;
+
+/// The version of the format that this build writes. It also reads the earlier ones.
+pub const FORMAT: u32 = 3;
 /// The folder of the manifests and pending files.
 pub const BACKUPS: &str = "backups";
 /// The most layers of a slice. It bounds the memory of a reader.
@@ -30,6 +34,9 @@ pub struct Manifest {
     pub cluster: String,
     /// The cluster's time when the backup began, Unix ms.
     pub started_ms: u64,
+    /// A time that no write in the backup follows, Unix ms. The formats before 3 have only `started_ms`.
+    #[serde(default)]
+    pub as_of_ms: u64,
     /// The cluster's settings. Format 1 has none of them.
     pub settings: SettingsChange,
     /// The hashes and the grants of the cluster's tokens, if the backup's credential could list them.
@@ -47,7 +54,11 @@ pub struct Manifest {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub half_restored: Vec<String>,
     /// The units. Those with a slice of a keyspace cover the ring exactly once.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub units: Vec<Unit>,
+    /// The layer in which format 3 stores the units.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unit_list: Option<Layer>,
 }
 
 /// The settings with which a restore creates a keyspace.
@@ -102,7 +113,7 @@ pub struct Unit {
 }
 
 /// The keys of one keyspace in one unit.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slice {
     /// The [ID](Settings::id) of the keyspace.
     pub keyspace: u32,
@@ -112,6 +123,85 @@ pub struct Slice {
     pub content: Content,
     /// The shards that may lack writes.
     pub gaps: Vec<Gap>,
+    /// Set if the layers stem from an ancestor of the unit's shard, and so have the keys of other units too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub filter: Option<Filter>,
+    /// How the backup has read the slice.
+    #[serde(default)]
+    pub reading: Reading,
+    /// The start of the last backup that has read all its keys, Unix ms.
+    #[serde(default)]
+    pub read_in_full_ms: u64,
+    /// A position in the keyspace's change log. The layers have all writes before it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<LogCursor>,
+}
+
+/// Selects the keys of one keyspace within a hash range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Filter {
+    /// The keyspace's ID, which is part of the hash.
+    pub keyspace: u32,
+    /// The keyspace's routing.
+    pub routing: Routing,
+    /// The first and the last ring position.
+    pub range: (u32, u32),
+}
+
+/// A position in the change log of one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogCursor {
+    /// The epoch in which the log was turned on.
+    pub since_epoch: u64,
+    /// The number of the next change record.
+    pub record: u64,
+    /// A checksum of the first write in the record before that, unless that record has expired.
+    pub last_write: Option<u32>,
+}
+
+/// How a backup has read a slice. All but the first read every key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reading {
+    /// Only the writes since the previous backup, from the change log.
+    Log,
+    /// The keyspace has no change log.
+    #[default]
+    Keys,
+    /// The previous backup has no intact slice with a cursor.
+    First,
+    /// The log lacks writes since the previous backup.
+    Gap,
+    /// The shard's leader has not answered.
+    Unreachable,
+    /// The changes have added up to half of the slice.
+    Rewritten,
+    /// The periodic comparison has found that the layers and the log yield the cluster's keys.
+    Compared,
+    /// That comparison has found a difference. This backup has the cluster's keys, but earlier ones may be wrong.
+    Corrected,
+}
+
+impl Reading {
+    /// Returns the reason for this way of reading, and a remedy if it needs one.
+    pub fn cause(self) -> &'static str {
+        match self {
+            Reading::Log => "the change log has all writes",
+            Reading::Keys => "the keyspace has no change log",
+            Reading::First => "no earlier backup has a position in the change log",
+            Reading::Gap => "the change log has a gap; its retention must exceed the time between two backups",
+            Reading::Unreachable => "the change log cannot be read",
+            Reading::Rewritten => "the changes have added up to half of the data",
+            Reading::Compared => "a comparison was due, and has found no difference",
+            Reading::Corrected => "a comparison has found a difference",
+        }
+    }
+}
+
+impl Filter {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        (self.range.0..=self.range.1).contains(&self.routing.position(KeyspaceId(self.keyspace), key).0)
+    }
 }
 
 /// A sorted run of records, stored as numbered segments.
@@ -125,6 +215,9 @@ pub struct Layer {
     pub records: u64,
     /// The size of its files.
     pub bytes: u64,
+    /// The CRC-32C of its encoded records. The formats before 3 have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub checksum: Option<u32>,
 }
 
 /// A summary of all records of a slice.
@@ -134,8 +227,19 @@ pub struct Content {
     pub keys: u64,
     /// The highest version of any key.
     pub version_max: u64,
-    /// The hash of the encoded records in key order, in hexadecimal.
-    pub sha256: String,
+    /// Whether both numbers are only upper bounds, because a change log does not tell which keys are new.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_bound: bool,
+    /// Before format 3, the hash of the encoded records in key order, in hexadecimal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sha256: Option<String>,
+}
+
+impl Content {
+    pub(crate) fn add(&mut self, record: &Record) {
+        self.keys = self.keys.saturating_add(1);
+        self.version_max = self.version_max.max(record.version);
+    }
 }
 
 /// An eventual shard of which a part was read from fewer than all owners.
@@ -179,14 +283,27 @@ impl Manifest {
         self.slices().flat_map(|slice| &slice.layers)
     }
 
-    /// Returns the number of keys in all keyspaces.
+    /// Returns the number of keys in all keyspaces, which may be [an upper bound](Content::is_bound).
     pub fn keys(&self) -> u64 {
         self.slices().fold(0, |sum, slice| sum.saturating_add(slice.content.keys))
     }
 
-    /// Returns the size of all segments that a restore reads.
+    /// Returns the size of all segments that a restore needs. The children of a split share those of their parent.
     pub fn bytes(&self) -> u64 {
-        self.layers().fold(0, |sum, layer| sum.saturating_add(layer.bytes))
+        let mut shared = BTreeSet::new();
+        let mut sum = 0u64;
+        for slice in self.slices() {
+            let new = slice.layers.iter().filter(|layer| slice.filter.is_none() || shared.insert(&layer.name));
+            sum = new.fold(sum, |sum, layer| sum.saturating_add(layer.bytes));
+        }
+        sum
+    }
+
+    /// Returns the number of slices for each way of reading them.
+    pub fn readings(&self) -> BTreeMap<Reading, usize> {
+        let mut counts = BTreeMap::new();
+        self.slices().for_each(|slice| *counts.entry(slice.reading).or_default() += 1);
+        counts
     }
 
     /// Returns the lowest level of any unit, and its cause.

@@ -1,19 +1,18 @@
-//! Deletes old backups, and then the layers that nothing refers to: a mark-and-sweep collection without locks.
+//! Deletes old and unfinished backups, and then the files that no other backup needs.
+
+mod sweep;
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, bail};
-use serde::Deserialize;
+use anyhow::Context;
 
-use crate::layer::{DATA, verify};
-use crate::manifest::{BackupId, Layer, Manifest, Unit};
-use crate::repository::{Catalog, Damaged, Repository};
+use crate::layer::verify;
+use crate::manifest::{BACKUPS, BackupId, Level, Manifest};
+use crate::reporter::Reporter;
+use crate::repository::{Catalog, Damaged, Full, Repository, unless_damaged};
 use crate::{Jobs, refused};
-
-/// An unfinished backup counts as abandoned once a complete one is this much newer, ms.
-pub const ABANDONED_MS: u64 = 7 * 86_400_000;
-/// The number of times that a prune tries to get a stable view of the backups.
-const ATTEMPTS: usize = 10;
+pub(crate) use sweep::idle;
+use sweep::{References, abandon, sweep};
 
 /// The backups that a prune keeps: those to which either rule applies.
 #[derive(Clone, Copy)]
@@ -32,7 +31,16 @@ pub struct Plan {
     pub expired: Vec<BackupId>,
     /// A backup that stays, and whose data was read and found intact. It is `None` if no backup was due for deletion.
     pub verified: Option<BackupId>,
-    abandoned: Vec<BackupId>,
+    /// The unfinished backups to give up. No process works on them, and a newer backup is complete.
+    pub abandoned: Vec<BackupId>,
+}
+
+/// The result of a prune.
+pub struct Pruned {
+    /// The unfinished backups that were given up. On a full location, these are all on which no process works.
+    pub abandoned: Vec<BackupId>,
+    /// The size of the deleted data.
+    pub freed_bytes: u64,
 }
 
 /// The order in which a prune prefers backups, the worst first.
@@ -53,20 +61,8 @@ impl Quality {
     }
 }
 
-/// The layers to which a pending file refers: `layers` in format 1, and otherwise those of its `units`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct References {
-    layers: Vec<String>,
-    units: Vec<Unit>,
-}
-
-pub(crate) fn is_abandoned(pending: BackupId, complete: BackupId) -> bool {
-    complete.started_ms.saturating_sub(pending.started_ms) >= ABANDONED_MS
-}
-
 /// Chooses the backups to delete, and changes nothing. Besides those of `retention`, the newest intact backup that is
-/// not degraded stays, or else the newest of the least degraded ones.
+/// not degraded stays, or else the newest of the least degraded ones. The newest one from a snapshot stays too.
 ///
 /// # Errors
 /// Fails if no backup is intact, or one that would stay has a damaged manifest or pending file.
@@ -77,6 +73,8 @@ pub async fn plan(repository: &Repository, retention: Retention, jobs: &Jobs) ->
     let mut kept = BTreeSet::new();
     let mut candidates = Vec::new();
     let mut newest_ms = None;
+    let mut newest_snapshot = None;
+    let advice = |id| format!("nothing was pruned; if backup {id} is damaged, remove it with `kvctl backup delete`");
     for (rank, &id) in complete.iter().rev().enumerate() {
         let Some(manifest) = repository.manifest(id).await.transpose() else { continue };
         let started_ms = manifest.as_ref().map_or(id.started_ms, |manifest| manifest.started_ms);
@@ -84,20 +82,21 @@ pub async fn plan(repository: &Repository, retention: Retention, jobs: &Jobs) ->
         let stays = rank < retention.newest || age_ms < retention.within_ms;
         kept.extend(stays.then_some(id));
         if stays || !manifest.as_ref().is_err_and(|error| error.is::<Damaged>()) {
-            let advice = || format!("nothing was pruned; if backup {id} is damaged, delete its manifest first");
-            candidates.push((Quality::of(&manifest.with_context(advice)?), id));
+            let manifest = manifest.with_context(|| advice(id))?;
+            let is_snapshot = manifest.level().0 == Level::Snapshot && manifest.half_restored.is_empty();
+            newest_snapshot = newest_snapshot.or(is_snapshot.then_some(id));
+            candidates.push((Quality::of(&manifest), id));
         }
     }
     candidates.sort_unstable();
     let best = candidates.last().map(|&(_, id)| id);
     let verified = if kept == complete { None } else { Some(last_intact(repository, candidates, jobs).await?) };
-    kept.extend(verified);
-    // A backup that is taken for abandoned withdraws, so it must never be the one on which another prune relies.
-    let (abandoned, running): (Vec<_>, _) =
-        pending.into_iter().partition(|&id| verified.or(best).is_some_and(|best| is_abandoned(id, best)));
-    for name in running.into_iter().map(BackupId::pending_file) {
-        let advice = || format!("nothing was pruned; if {name} is damaged, delete it first");
-        repository.get_json::<References>(&name).await.with_context(advice)?;
+    kept.extend(verified.into_iter().chain(newest_snapshot));
+    // A backup that is given up withdraws, so it must never be the one on which another prune relies.
+    let is_superseded = |id: &BackupId| !complete.contains(id) && verified.or(best).is_some_and(|best| *id < best);
+    let abandoned = idle(repository, pending.iter().copied().filter(is_superseded).collect()).await?;
+    for &id in pending.iter().filter(|id| !abandoned.contains(id)) {
+        repository.get_json::<References>(&id.pending_file()).await.with_context(|| advice(id))?;
     }
     let expired = complete.difference(&kept).copied().collect();
     Ok(Plan { abandoned, kept: Vec::from_iter(kept), expired, verified })
@@ -114,52 +113,89 @@ async fn last_intact(
             // Another prune has deleted the backup meanwhile.
             Err(_) if !repository.catalog().await?.complete.contains(&id) => {}
             Err(error) if error.is::<Damaged>() => jobs.reporter.warn(&format!("backup {id} is damaged: {error}")),
-            verified => return verified.map(|()| id),
+            verified => return verified.map(|_| id),
         }
     }
     Err(refused("nothing was pruned, because no backup of the location is intact; run `kvctl backup create` first"))
 }
 
-/// Carries out `plan`, and returns the size of the deleted segments.
-pub async fn prune(repository: &Repository, plan: &Plan) -> anyhow::Result<u64> {
-    for file in
-        plan.expired.iter().map(|id| id.manifest_file()).chain(plan.abandoned.iter().map(|id| id.pending_file()))
-    {
-        repository.delete(&file).await?;
+/// Carries out `plan`. It needs no free space.
+pub async fn prune(repository: &Repository, plan: &Plan) -> anyhow::Result<Pruned> {
+    for id in &plan.expired {
+        repository.delete(&id.manifest_file()).await?;
     }
-    // The layers are listed first, so the pending file of each one is older than the view below.
-    let layers = repository.list(DATA).await?;
-    let (listed, used) = mark(repository).await?;
-    let mut freed_bytes = 0;
-    for layer in layers.difference(&used) {
-        // The unused layers of a complete backup stay too, because a late process of that backup may still list them.
-        if Layer::writer(layer).is_some_and(|id| !listed.contains(&id)) {
-            freed_bytes += repository.delete_folder(&format!("{DATA}/{layer}")).await?;
+    let Catalog { complete, pending } = repository.catalog().await?;
+    let mut abandoned = plan.abandoned.clone();
+    let mut unfinished = Vec::new();
+    for id in pending.into_iter().filter(|id| !plan.abandoned.contains(id)) {
+        // A process was killed between the manifest and the deletion of the pending file.
+        if complete.contains(&id) || plan.expired.contains(&id) {
+            repository.delete(&id.pending_file()).await?;
+        } else {
+            unfinished.push(id);
         }
     }
-    Ok(freed_bytes)
+    for &id in &abandoned {
+        abandon(repository, id).await?;
+    }
+    let mut freed_bytes = sweep(repository).await?;
+    // These backups could be resumed, but not without space.
+    if !unfinished.is_empty() && is_full(repository).await? {
+        for id in idle(repository, unfinished).await? {
+            abandon(repository, id).await?;
+            abandoned.push(id);
+        }
+        freed_bytes += sweep(repository).await?;
+    }
+    Ok(Pruned { abandoned, freed_bytes })
 }
 
-/// Returns all backups, and the layers that any of them refers to.
-///
-/// A reference passes from a manifest to a pending file and on to the next manifest, and a listing is not atomic. The
-/// result therefore counts only if the listings before and after it are equal.
-async fn mark(repository: &Repository) -> anyhow::Result<(BTreeSet<BackupId>, BTreeSet<String>)> {
-    for _ in 0..ATTEMPTS {
-        let catalog = repository.catalog().await?;
-        let mut used = BTreeSet::new();
-        for &id in &catalog.complete {
-            let manifest = repository.manifest(id).await?;
-            used.extend(manifest.iter().flat_map(|manifest| manifest.layers()).map(|layer| layer.name.clone()));
-        }
-        for &id in &catalog.pending {
-            let References { layers, units } = repository.get_json(&id.pending_file()).await?.unwrap_or_default();
-            let slices = units.into_iter().flat_map(|unit| unit.slices);
-            used.extend(slices.flat_map(|slice| slice.layers).map(|layer| layer.name).chain(layers));
-        }
-        if repository.catalog().await? == catalog {
-            return Ok((&catalog.pending | &catalog.complete, used));
-        }
+/// Returns whether the location lacks the space for one more segment.
+async fn is_full(repository: &Repository) -> anyhow::Result<bool> {
+    let name = format!("{BACKUPS}/probe");
+    let mut content = vec![0; repository.segment_bytes];
+    // The file system may compress.
+    rand::fill(&mut content[..]);
+    match repository.put(&name, content).await {
+        Ok(_) => repository.delete(&name).await.map(|()| false),
+        Err(error) => error.downcast::<Full>().map(|_| true),
     }
-    bail!("other commands keep changing the location, so no space was freed; run the prune again")
+}
+
+/// Gives up the unfinished backups `ids`, and frees their data if it can.
+pub(crate) async fn give_up(repository: &Repository, ids: &[BackupId], reporter: &dyn Reporter) -> anyhow::Result<()> {
+    for &id in ids {
+        abandon(repository, id).await?;
+    }
+    // A damaged old backup must not prevent a new one.
+    if let Err(error) = sweep(repository).await {
+        reporter.warn(&format!("{error:#}"));
+    }
+    Ok(())
+}
+
+/// Deletes the backup `id`, whether it is complete, damaged or unfinished, and the data that no other backup needs. A
+/// process that still works on it fails. Returns the size of the deleted data.
+///
+/// # Errors
+/// Without `is_forced`, refuses to delete a backup unless another one of at least its quality stays.
+pub async fn delete(repository: &Repository, id: BackupId, is_forced: bool) -> anyhow::Result<u64> {
+    // A wrong key must not pass for damage.
+    repository.owner().await?;
+    let Catalog { complete, pending } = repository.catalog().await?;
+    if !complete.contains(&id) && !pending.contains(&id) {
+        return Err(refused(format!("the location has no backup {id}; `kvctl backup list` shows its backups")));
+    }
+    let quality = async |id| anyhow::Ok(unless_damaged(repository.manifest(id).await)?.as_ref().map(Quality::of));
+    let own = quality(id).await?;
+    let mut may_go = is_forced || own.is_none();
+    for &other in complete.iter().rev().filter(|&&other| other != id) {
+        may_go = may_go || quality(other).await? >= own;
+    }
+    if !may_go {
+        return Err(refused(format!("no other backup is as good as {id}; create one first, or pass --force")));
+    }
+    abandon(repository, id).await?;
+    repository.delete(&id.manifest_file()).await?;
+    sweep(repository).await.with_context(|| format!("backup {id} is deleted"))
 }

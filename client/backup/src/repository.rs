@@ -6,13 +6,15 @@ mod encryption;
 pub use catalog::Catalog;
 pub use encryption::Key;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ring::digest::{self, SHA256};
+use tokio::sync::RwLock;
 
 use crate::location::Location;
 
@@ -32,6 +34,18 @@ impl fmt::Display for Damaged {
 }
 
 impl std::error::Error for Damaged {}
+
+/// The error for a location that has no space for a file.
+#[derive(Debug)]
+pub struct Full(pub String);
+
+impl fmt::Display for Full {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; the location is full, so enlarge it, or run `kvctl backup prune` or `delete`", self.0)
+    }
+}
+
+impl std::error::Error for Full {}
 
 /// Returns a [`Damaged`] error for the file or the keyspace `name`.
 pub fn damaged(name: &str, problem: impl fmt::Display) -> anyhow::Error {
@@ -67,11 +81,16 @@ pub struct Repository {
     pub key: Option<Key>,
     /// The size of the records at which a segment ends, before compression.
     pub segment_bytes: usize,
+    /// The time without a heartbeat after which no process counts as working on an unfinished backup.
+    pub idle_after: Duration,
+    /// Each upload of this process holds a shared lock, so that a backup which gives up can wait for them.
+    pub(crate) uploads: Arc<RwLock<()>>,
 }
 
 impl Repository {
     pub(crate) fn new(store: Arc<dyn Location>) -> Repository {
-        Repository { store, key: None, segment_bytes: 4 << 20 }
+        let idle_after = Duration::from_secs(10);
+        Repository { store, key: None, segment_bytes: 4 << 20, idle_after, uploads: Arc::default() }
     }
 
     /// Writes a file atomically and durably, and returns its size.
@@ -81,7 +100,7 @@ impl Repository {
             None => body.extend(trailer(name, &body).into_bytes()),
         }
         let bytes = body.len() as u64;
-        anyhow::ensure!(bytes <= FILE_BYTES_MAX, "{name} would exceed 256 MiB; `--full` gives the shortest manifest");
+        anyhow::ensure!(bytes <= FILE_BYTES_MAX, "{name} would exceed 256 MiB");
         self.store.put(name, body.into()).await?;
         Ok(bytes)
     }
@@ -106,10 +125,15 @@ impl Repository {
         self.store.delete(name).await
     }
 
+    /// Returns the size of each file that is directly in `folder`, by its whole name.
+    pub(crate) async fn file_sizes(&self, folder: &str) -> anyhow::Result<BTreeMap<String, u64>> {
+        let entries = self.store.list(folder).await?.into_iter();
+        Ok(entries.filter_map(|entry| Some((format!("{folder}/{}", entry.name), entry.bytes?))).collect())
+    }
+
     /// Deletes all files in `folder`, and returns their size.
     pub async fn delete_folder(&self, folder: &str) -> anyhow::Result<u64> {
-        let entries = self.store.list(folder).await?;
-        let files = entries.into_iter().filter_map(|entry| Some((format!("{folder}/{}", entry.name), entry.bytes?)));
+        let files = self.file_sizes(folder).await?;
         let delete = async |(name, bytes): (String, u64)| self.delete(&name).await.map(|()| bytes);
         stream::iter(files).map(delete).buffer_unordered(8).try_fold(0, async |sum, bytes| Ok(sum + bytes)).await
     }

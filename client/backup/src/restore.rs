@@ -1,9 +1,11 @@
 //! Restores a verified backup, or one of its keyspaces, through ordinary admin commands and writes.
 //!
-//! A *progress keyspace* exists from the first write to the last. It names the backup, holds a lock, and has a
-//! checkpoint for each slice. A restore writes only to a keyspace that is empty, or whose ID it has recorded there.
+//! A *progress keyspace* exists from the first write to the last. It names the backup, holds a lock for each part, and
+//! has a checkpoint for each slice. A restore writes only to a keyspace that is empty, or whose ID it has recorded
+//! there. Several parts may prepare the cluster at the same time, so each such step can be repeated.
 
 mod commands;
+mod parts;
 mod slice;
 pub(crate) mod writer;
 
@@ -13,29 +15,32 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use ringkv::internal::{ClientExt, scan_any_mode};
-use ringkv::{Client, KeyRange, Lock};
+use ringkv::{Client, KeyRange, Lock, Part};
+use ringkv_admin::AdminError;
 use ringkv_admin::restores::{PROGRESS, check_unreserved};
 use ringkv_admin::text::names;
 use ringkv_admin::wait::repeat;
 use ringkv_wire::access::{Grant, Right};
 use ringkv_wire::eventual::EventualSetting;
-use ringkv_wire::ids::ClusterId;
+use ringkv_wire::ids::{ClusterId, Position};
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::protocol::Feature;
-use ringkv_wire::ring::topology::{DEFAULT_KEYSPACE, KeyspaceInfo, ShardState};
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_KEYSPACE, KeyspaceInfo, ShardState};
 
 use crate::cluster::Cluster;
-use crate::layer::verify;
-use crate::manifest::{BackupId, Manifest, Settings};
+use crate::layer::verify_slices;
+use crate::manifest::{BackupId, Manifest, Settings, Slice, Unit};
 use crate::reporter::Phase;
 use crate::repository::Repository;
 use crate::{Jobs, Work, refused};
 use commands::{create_like, create_plain, create_token, drop_keyspace, raise_versions};
+pub use parts::Missing;
 use slice::SliceLoader;
 use writer::Writer;
 
 /// The key in the progress keyspace whose value is the arguments that select the restored data.
 const SOURCE_KEY: &str = "backup";
+/// The key of the lock of a whole restore. That of a part has the part's number after it.
 const LOCK_KEY: &str = "lock";
 /// A restore that was killed delays the next one by this time.
 const LOCK_TTL: Duration = Duration::from_secs(15);
@@ -88,9 +93,23 @@ impl Scope {
     }
 }
 
-/// The data that one run of a restore has left out.
+/// The error of a restore that has written nothing, because it does not fit the unfinished restore of its target.
+#[derive(Debug)]
+pub struct Conflict(String);
+
+impl std::fmt::Display for Conflict {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Conflict {}
+
+/// The result of one run of a restore.
 #[derive(Default)]
 pub struct Totals {
+    /// The other parts that have not finished. The target is restored only if there are none.
+    pub missing: Missing,
     /// The keys whose TTL has run out since the backup.
     pub expired: u64,
     /// The values that only a merge of concurrent writes could add to their key, because they exceed its limits.
@@ -103,23 +122,27 @@ pub struct Restore {
     pub id: BackupId,
     /// The part of the backup that is restored, with the names that the keyspaces get.
     pub manifest: Manifest,
+    /// The exact number of keys in this process's part.
+    pub keys: u64,
     cluster: Cluster,
     repository: Repository,
     scope: Scope,
+    part: Part,
     jobs: Jobs,
 }
 
 impl Restore {
-    /// Checks the cluster, and verifies the data of `scope` in the backup `id`. Changes nothing. The default backup
-    /// is that of an unfinished restore, or else the newest.
+    /// Checks the cluster, and verifies the data of `scope` and `part` in the backup `id`. Changes nothing. The default
+    /// backup is that of an unfinished restore, or else the newest.
     ///
     /// # Errors
     /// [`Damaged`](crate::repository::Damaged) for a damaged backup or a wrong key, and
-    /// [`Refused`](ringkv_admin::AdminError::Refused) if the target has data or another unfinished restore.
+    /// [`Refused`](ringkv_admin::AdminError::Refused) if the target has data. [`Conflict`] if the target has another
+    /// unfinished restore, or if this part has finished.
     pub async fn check(
         cluster: Cluster,
         repository: Repository,
-        (id, scope): (Option<BackupId>, Scope),
+        (id, scope, part): (Option<BackupId>, Scope, Part),
         jobs: Jobs,
     ) -> anyhow::Result<Restore> {
         scope.check(&cluster)?;
@@ -148,20 +171,25 @@ impl Restore {
                  with --backup, or accept the missing keys with `--backup {id}`"
             )));
         }
-        let mut restore = Restore { id, manifest, cluster, repository, scope, jobs };
+        let mut restore = Restore { id, manifest, keys: 0, cluster, repository, scope, part, jobs };
         // The first check only saves the wait for the verification, which may take hours.
         restore.check_target().await?;
-        verify(&restore.repository, &restore.manifest, &restore.jobs).await?;
-        restore.cluster.clock = restore.cluster.admin.synchronize().await?;
+        let own = restore.manifest.units.iter().filter(|unit| restore.includes(unit)).flat_map(|unit| &unit.slices);
+        restore.keys = verify_slices(&restore.repository, own.collect(), &restore.jobs).await?;
         restore.check_target().await.map(|()| restore)
+    }
+
+    fn includes(&self, unit: &Unit) -> bool {
+        self.part.contains(Position(unit.range.0))
     }
 
     /// Returns the name of the progress keyspace, and the value of its [`SOURCE_KEY`].
     fn identity(&self) -> (String, String) {
-        let source = match &self.scope {
+        let mut source = match &self.scope {
             Scope::Cluster { .. } => self.id.to_string(),
             Scope::Keyspace { name, .. } => format!("{} --keyspace {name}", self.id),
         };
+        source.extend((self.part != Part::WHOLE).then(|| format!(" --part I/{}", self.part.count())));
         (self.scope.progress_keyspace(), source)
     }
 
@@ -174,19 +202,38 @@ impl Restore {
             Scope::Keyspace { target, .. } => format!(" --as {target}"),
         };
         match progress.get(SOURCE_KEY).await? {
-            Some(other) if other.value != source => Err(refused(format!(
+            Some(other) if other.value != source => bail!(Conflict(format!(
                 "the cluster has another unfinished restore; finish it with `--backup {}{target}`, or drop the \
                  keyspace {name} and those that it has restored",
                 String::from_utf8_lossy(&other)
             ))),
-            None if rows.iter().any(|row| row.key != LOCK_KEY) => Err(refused(format!(
+            None if rows.iter().any(|row| !row.key.starts_with(LOCK_KEY.as_bytes())) => Err(refused(format!(
                 "the keyspace {name} has keys that no restore wrote; move them to another keyspace, and drop it"
             ))),
-            _ => Ok(()),
+            _ => match parts::missing_after(progress, self.part).await? {
+                // Without a missing part, the last one was interrupted while it finished the restore.
+                Some(missing) if missing.count > 0 => {
+                    bail!(Conflict(format!("part {} has finished already; the restore lacks {missing}", self.part)))
+                }
+                _ => Ok(()),
+            },
         }
     }
 
-    async fn check_target(&self) -> anyhow::Result<()> {
+    /// Fetches the newest map, and fails unless the restore may write to the cluster.
+    async fn check_target(&mut self) -> anyhow::Result<()> {
+        self.cluster.clock = self.cluster.admin.synchronize().await?;
+        loop {
+            let Err(error) = self.check_keyspaces().await else { return Ok(()) };
+            // Another part may have dropped or created a keyspace during the check.
+            let checked = self.cluster.admin.map.keyspaces.clone();
+            if self.cluster.admin.synchronize().await.is_err() || self.cluster.admin.map.keyspaces == checked {
+                return Err(error);
+            }
+        }
+    }
+
+    async fn check_keyspaces(&self) -> anyhow::Result<()> {
         let map = &self.cluster.admin.map;
         let name = self.scope.progress_keyspace();
         let progress = if map.keyspace(&name).is_some() { Some(self.cluster.client(&name).await?) } else { None };
@@ -214,16 +261,22 @@ impl Restore {
         settings: &Settings,
         progress: Option<&Client>,
     ) -> anyhow::Result<()> {
-        if let Some(progress) = progress
-            && progress.get(claim_key(info)).await?.is_some()
-        {
+        let is_claimed = async || match progress {
+            Some(progress) => anyhow::Ok(progress.get(claim_key(info)).await?.is_some()),
+            None => Ok(false),
+        };
+        if is_claimed().await? {
             return Ok(());
         }
         let resolve = |setting: Option<EventualSetting>| setting.map(|setting| setting.resolve);
         if (info.routing, resolve(info.eventual)) != (settings.routing, resolve(settings.eventual)) {
             return Err(occupied("has another type or routing for", info));
         }
-        self.check_empty(info).await
+        match self.check_empty(info).await {
+            // Another part has begun to fill it meanwhile.
+            Err(_) if is_claimed().await? => Ok(()),
+            checked => checked,
+        }
     }
 
     async fn check_empty(&self, info: &KeyspaceInfo) -> anyhow::Result<()> {
@@ -238,22 +291,24 @@ impl Restore {
         Ok(client)
     }
 
-    /// Restores the data, or the rest of it. After an error, another restore with the same arguments resumes.
+    /// Restores the data of this part, or the rest of it. The part that ends last finishes the restore. After an error,
+    /// another restore with the same arguments resumes.
+    ///
+    /// # Errors
+    /// [`Conflict`] if another process restores the same part, another backup, or another number of parts.
     pub fn run(&mut self) -> Work<'_, Totals> {
         Box::pin(async move {
             let (name, source) = self.identity();
             let is_first_run = self.cluster.admin.map.keyspace(&name).is_none();
             if is_first_run {
-                if let Scope::Cluster { .. } = self.scope {
-                    self.replace_shards().await?;
-                }
-                self.apply(create_plain(&name)).await?;
+                self.create_progress_keyspace(&name).await?;
+            }
+            if let Scope::Cluster { .. } = self.scope {
+                self.await_new_shards().await?;
             }
             let info = self.cluster.admin.map.keyspace(&name).context("another restore has just ended")?.clone();
             let progress = self.client_of(&info).await?;
-            // Two restores at a time would add each counter twice.
-            let lock = Arc::new(progress.lock(LOCK_KEY, LOCK_TTL).await.context("another restore may be running")?);
-            self.cluster.clock = self.cluster.admin.synchronize().await?;
+            let lock = Arc::new(self.lock_part(&progress).await?);
             if let Err(error) = self.check_target().await {
                 // An unused progress keyspace would mark the result of a faster restore as unfinished.
                 if is_first_run && progress.scan(KeyRange::all()).count().await? == 1 {
@@ -261,12 +316,35 @@ impl Restore {
                 }
                 return Err(error);
             }
-            progress.put(SOURCE_KEY, source).await?;
+            match progress.put(SOURCE_KEY, source).if_absent().await {
+                Err(error) if error.is_condition_failed() => self.check_progress(&progress).await?,
+                written => drop(written?),
+            }
+            let restore = async {
+                let mut totals = self.restore_part(&progress, &lock).await?;
+                totals.missing = parts::finish(&progress, self.part).await?;
+                if totals.missing.count == 0 {
+                    self.restore_settings().await?;
+                }
+                anyhow::Ok(totals)
+            };
             let totals = tokio::select! {
-                totals = self.restore_all(&progress, &lock) => totals?,
+                totals = restore => totals?,
                 Err(error) = lock.keep_alive() => return Err(error).context("the restore has lost its lock"),
             };
-            self.apply(drop_keyspace(&info)).await.map(|()| totals)
+            if totals.missing.count == 0 {
+                self.apply(drop_keyspace(&info)).await?;
+            }
+            Ok(totals)
+        })
+    }
+
+    /// Two processes on one part would add each counter twice.
+    async fn lock_part(&self, progress: &Client) -> anyhow::Result<Lock> {
+        let key = if self.part == Part::WHOLE { LOCK_KEY.to_owned() } else { format!("{LOCK_KEY}/{}", self.part) };
+        progress.lock(key, LOCK_TTL).timeout(2 * LOCK_TTL).await.map_err(|error| match error.kind() {
+            ringkv::ErrorKind::Contended => Conflict(format!("another process is restoring part {}", self.part)).into(),
+            _ => error.into(),
         })
     }
 
@@ -275,13 +353,32 @@ impl Restore {
         Ok(self.cluster.admin.refresh(epoch).await?)
     }
 
-    /// Gives the empty cluster new shards, whose versions are above those of the old cluster.
-    async fn replace_shards(&mut self) -> anyhow::Result<()> {
-        if let Some(empty) = self.cluster.admin.map.keyspace(DEFAULT_KEYSPACE) {
-            self.apply(drop_keyspace(empty)).await?;
+    /// Like [`Restore::apply`], but a refusal is no error if another part has made `is_done` true.
+    async fn apply_unless(&mut self, command: Command, is_done: impl Fn(&ClusterMap) -> bool) -> anyhow::Result<()> {
+        match self.apply(command).await {
+            Err(error) if matches!(error.downcast_ref(), Some(AdminError::Refused(_))) => {
+                self.cluster.admin.synchronize().await?;
+                if is_done(&self.cluster.admin.map) { Ok(()) } else { Err(error) }
+            }
+            applied => applied,
         }
-        self.apply(raise_versions(&self.manifest, self.cluster.clock.now_ms())).await?;
-        // The new shards have the IDs of the old ones, so writes must wait until no old group can accept them.
+    }
+
+    /// For a whole cluster, this first gives it new shards, whose versions are above those of the old cluster.
+    async fn create_progress_keyspace(&mut self, name: &str) -> anyhow::Result<()> {
+        if let Scope::Cluster { .. } = self.scope {
+            if let Some(empty) = self.cluster.admin.map.keyspace(DEFAULT_KEYSPACE).cloned() {
+                self.apply_unless(drop_keyspace(&empty), |map| map.is_dropped(empty.id)).await?;
+            }
+            let raise = raise_versions(&self.manifest, self.cluster.clock.now_ms());
+            self.apply_unless(raise, |map| map.keyspace(name).is_some()).await?;
+        }
+        self.apply(create_plain(name)).await
+    }
+
+    /// The new shards have the IDs of the old ones, so writes must wait until no old group can accept them. Once the
+    /// progress keyspace exists, no other part can replace the shards again.
+    async fn await_new_shards(&mut self) -> anyhow::Result<()> {
         let admin = &mut self.cluster.admin;
         let has_settled = async || {
             admin.synchronize().await.is_ok() && admin.map.shards.iter().all(|shard| shard.state != ShardState::New)
@@ -292,14 +389,24 @@ impl Restore {
         Ok(())
     }
 
-    async fn restore_all(&mut self, progress: &Client, lock: &Arc<Lock>) -> anyhow::Result<Totals> {
-        self.jobs.reporter.start_phase(Phase::Restore, self.manifest.keys());
+    async fn restore_part(&mut self, progress: &Client, lock: &Arc<Lock>) -> anyhow::Result<Totals> {
+        self.jobs.reporter.start_phase(Phase::Restore, self.keys);
         let mut totals = Totals::default();
         for settings in self.manifest.keyspaces.clone() {
             let restored = self.restore_keyspace(&settings, (progress, lock), &mut totals).await;
             restored.with_context(|| format!("in keyspace {}", settings.name))?;
         }
-        let Scope::Cluster { has_tokens } = self.scope else { return Ok(totals) };
+        Ok(totals)
+    }
+
+    async fn restore_settings(&mut self) -> anyhow::Result<()> {
+        // The recording starts after the data, so that the change log holds no second copy of it.
+        for Settings { name, watch_ms, .. } in self.manifest.keyspaces.clone() {
+            if watch_ms.is_some() {
+                self.apply(Command::WatchKeyspace { name, retention_ms: watch_ms }).await?;
+            }
+        }
+        let Scope::Cluster { has_tokens } = self.scope else { return Ok(()) };
         if self.cluster.admin.map.keyspace(DEFAULT_KEYSPACE).is_none() {
             self.apply(create_plain(DEFAULT_KEYSPACE)).await?;
         }
@@ -332,7 +439,7 @@ impl Restore {
                 }
             }
         }
-        Ok(totals)
+        Ok(())
     }
 
     async fn restore_keyspace(
@@ -343,17 +450,19 @@ impl Restore {
     ) -> anyhow::Result<()> {
         let name = &settings.name;
         let map = &self.cluster.admin.map;
-        match map.keyspace(name) {
-            Some(info) => self.check_keyspace(info, settings, Some(progress)).await?,
-            None => {
-                self.apply(create_like(settings, self.manifest.default_replicas, map, &*self.jobs.reporter)).await?
-            }
+        if map.keyspace(name).is_none() {
+            let create = create_like(settings, self.manifest.default_replicas, map, &*self.jobs.reporter);
+            self.apply_unless(create, |map| map.keyspace(name).is_some()).await?;
         }
         let info = self.cluster.admin.map.keyspace(name).context("another client has dropped it")?;
+        self.check_keyspace(info, settings, Some(progress)).await?;
         progress.put(claim_key(info), name.clone()).await?;
         // A write of a killed run may have reached any single owner.
         let writer = Writer::new(self.client_of(info).await?, name, true).await?;
-        let slices = Vec::from_iter(self.manifest.slices_of(settings.id).filter(|slice| slice.content.keys > 0));
+        let all = self.manifest.units.iter().filter_map(|unit| Some((unit, unit.slice(settings.id)?)));
+        let numbered = all.filter(|(_, slice)| slice.content.keys > 0).enumerate();
+        let own = numbered.filter(|(_, (unit, _))| self.includes(unit));
+        let slices: Vec<(usize, &Slice)> = own.map(|(number, (_, slice))| (number, slice)).collect();
         let loader = Arc::new(SliceLoader {
             repository: self.repository.clone(),
             writes_max: writer.writes_max().div_ceil(self.jobs.limit.min(slices.len()).max(1)),
@@ -365,15 +474,11 @@ impl Restore {
             expired: totals.expired.into(),
             omitted: totals.omitted.into(),
         });
-        let checkpoints = (0..).map(|number: usize| format!("slice/{name}/{}/{number}", info.id.0));
-        self.jobs
-            .run(slices.into_iter().zip(checkpoints).map(|(slice, key)| loader.clone().load(slice.clone(), key)))
-            .await?;
+        let load = |(number, slice): (usize, &Slice)| {
+            loader.clone().load(slice.clone(), format!("slice/{name}/{}/{number}", info.id.0))
+        };
+        self.jobs.run(slices.into_iter().map(load)).await?;
         [totals.expired, totals.omitted] = [&loader.expired, &loader.omitted].map(|it| it.load(Ordering::Relaxed));
-        // The recording starts last, so that the change log holds no second copy of the data.
-        if settings.watch_ms.is_some() {
-            self.apply(Command::WatchKeyspace { name: name.clone(), retention_ms: settings.watch_ms }).await?;
-        }
         Ok(())
     }
 }

@@ -1,8 +1,10 @@
 //! Tests of the backup files, without a cluster.
 
+mod change_log;
 mod fixture;
 mod harness;
 mod safeguards;
+mod space;
 mod units;
 
 use std::collections::BTreeSet;
@@ -10,17 +12,14 @@ use std::sync::Arc;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use ringkv::Part;
 
-use crate::create::Part;
 use crate::layer::DATA;
 use crate::layer::record::Record;
 use crate::manifest::{BackupId, LAYERS_MAX};
-use crate::prune::{ABANDONED_MS, Retention, plan};
+use crate::prune::{Retention, plan};
 use crate::repository::{Damaged, Repository};
 use harness::{Data, Fault, Store, back_up, id, jobs, prune, read, resume};
-
-/// Added to the number of a backup, it makes the unfinished earlier ones count as abandoned.
-const MUCH_LATER: u64 = 2 * ABANDONED_MS / 1000;
 
 /// Returns the states of a cluster at six backups, and a store with the first four. The third backup is full.
 async fn history(is_encrypted: bool) -> (Vec<Data>, Store) {
@@ -44,7 +43,7 @@ async fn intact_backups(store: &Store, states: &[Data]) -> Vec<u64> {
     let repository = store.fork().repository();
     let mut numbers = Vec::new();
     for listed in repository.catalog().await.unwrap().complete {
-        let number = (listed.started_ms - id(0).started_ms) / 1000 % MUCH_LATER;
+        let number = (listed.started_ms - id(0).started_ms) / 1000 % 100;
         assert_eq!(read(&repository, listed).await.unwrap(), states[number as usize].records(), "backup {number}");
         numbers.push(number);
     }
@@ -55,14 +54,12 @@ async fn intact_backups(store: &Store, states: &[Data]) -> Vec<u64> {
 async fn check_cleanup(store: &Store, states: &[Data]) {
     let store = store.fork();
     let repository = store.repository();
-    back_up(&repository, &states[5], MUCH_LATER + 5, false).await.unwrap();
+    back_up(&repository, &states[5], 105, false).await.unwrap();
     prune(&repository, 1).await.unwrap();
     assert_eq!(intact_backups(&store, states).await.len(), 1);
     let (_, manifest) = repository.find(None).await.unwrap();
-    assert_eq!(
-        store.names().len() as u64,
-        2 + manifest.units.len() as u64 + manifest.layers().map(|layer| layer.segments).sum::<u64>()
-    );
+    let segments: u64 = manifest.layers().chain(&manifest.unit_list).map(|layer| layer.segments).sum();
+    assert_eq!(store.names().len() as u64, 3 + manifest.units.len() as u64 + segments, "{:?}", store.names());
 }
 
 /// Runs `command` on copies of `store`, with each kind of fault at each of its requests.
@@ -148,8 +145,9 @@ async fn any_damage_to_any_file_is_detected_and_the_next_backup_is_intact() {
 
 async fn damage_each_file((states, store): (Vec<Data>, Store)) {
     prune(&store.repository(), 1).await.unwrap();
-    // A restore reads neither the owner file nor the files from which the manifest was assembled.
-    let names = Vec::from_iter(store.names().into_iter().filter(|it| !it.ends_with("owner") && !it.contains("_units")));
+    // A restore reads neither the owner file, nor the permit, nor the files from which the manifest was assembled.
+    let is_read = |name: &String| !["owner", "permit", "_units"].iter().any(|word| name.contains(word));
+    let names = Vec::from_iter(store.names().into_iter().filter(is_read));
     assert!(names.len() >= 5, "{names:?}");
     for (at, name) in names.iter().enumerate() {
         let content = |name: &str| store.state().files[name].to_vec();
@@ -177,7 +175,8 @@ async fn damage_each_file((states, store): (Vec<Data>, Store)) {
 #[tokio::test]
 async fn manifest_that_lacks_a_range_a_layer_or_a_segment_is_detected() {
     let repository = history(false).await.1.repository();
-    let (newest, good) = repository.find(None).await.unwrap();
+    let (newest, mut good) = repository.find(None).await.unwrap();
+    good.unit_list = None;
     let [mut without_delta, mut shorter, mut narrower, mut doubled] = [(); 4].map(|()| good.clone());
     narrower.units[0].range.1 -= 1;
     doubled.units.extend(good.units);
@@ -207,7 +206,7 @@ async fn backup_that_is_interrupted_anywhere_damages_nothing_and_resumes() {
             let is_incomplete = |error: anyhow::Error| error.to_string().contains("is incomplete");
             if read(&store.repository(), id(4)).await.is_err_and(is_incomplete) {
                 let resumed = store.fork().repository();
-                resume(&resumed, &states[4], 4, Part::ALL).await.unwrap();
+                resume(&resumed, &states[4], 4, Part::WHOLE).await.unwrap();
                 assert_eq!(read(&resumed, id(4)).await.unwrap(), states[4].records());
                 incomplete += 1;
             }
@@ -237,18 +236,17 @@ async fn concurrent_backups_and_prunes_leave_only_intact_backups() {
         let store = store.fork();
         store.state().pauses = Some(StdRng::seed_from_u64(seed));
         let repository = &store.repository();
-        // In some runs the prunes take the first backup for abandoned.
-        let delay = if seed % 4 == 0 { MUCH_LATER } else { 0 };
         let prune_twice = async || drop((prune(repository, 1).await, prune(repository, 1).await));
         // The full backup lets a prune delete the base of the incremental one.
         let first = back_up(repository, &states[4], 4, true);
-        let second = back_up(repository, &states[5], delay + 5, false);
+        let second = back_up(repository, &states[5], 5, false);
         let (first, second, (), ()) = tokio::join!(first, second, prune_twice(), prune_twice());
-        assert!(intact_backups(&store, &states).await.contains(&5) && (delay > 0 || first.is_ok()), "seed {seed}");
+        // A prune may give up the first backup, but only once the second is complete.
+        assert!(intact_backups(&store, &states).await.contains(&5), "seed {seed}");
         lengths.insert(second.unwrap().layers().count());
         withdrawn += usize::from(first.is_err());
     }
-    assert!(withdrawn > 0 && lengths.len() == 3, "{withdrawn} {lengths:?}");
+    assert!((1..500).contains(&withdrawn) && lengths.len() == 3, "{withdrawn} {lengths:?}");
 }
 
 #[tokio::test]

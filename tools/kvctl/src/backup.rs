@@ -8,17 +8,18 @@ pub use reporter::TerminalReporter;
 
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Context;
 use bytesize::ByteSize;
 use indicatif::ProgressBar;
-use ringkv_backup::cluster::{Cluster, SnapshotUse};
-use ringkv_backup::create::{Part, Written};
-use ringkv_backup::manifest::{BackupId, Manifest};
-use ringkv_backup::prune::{self, Retention};
+use ringkv::Part;
+use ringkv_backup::cluster::{BackupOptions, Cluster, SnapshotUse};
+use ringkv_backup::create::Written;
+use ringkv_backup::manifest::{BackupId, Manifest, Reading};
+use ringkv_backup::prune::{self, Pruned, Retention};
 use ringkv_backup::repository::{Damaged, Key, Repository};
-use ringkv_backup::restore::{Restore, Scope, Totals};
+use ringkv_backup::restore::{Conflict, Restore, Scope, Totals};
 use ringkv_backup::{Jobs, layer, location};
 use ringkv_process::errln;
 use serde_json::{Value, json};
@@ -27,8 +28,10 @@ use crate::output::{count, escaped, names, print_result, progress_bar, table, wo
 use crate::{ClusterArgs, EXIT_UNDERREPLICATED, EXIT_UNFINISHED, refused};
 use arguments::{CreateArgs, Location, PruneArgs, RestoreArgs, Selection, Transfer};
 
-/// Exit code of a restore that has left out values.
-const EXIT_OMITTED: u8 = 4;
+/// Exit code of a restore that has left out values, and of a backup whose comparison has found a difference.
+const EXIT_DIFFERENT: u8 = 4;
+/// Exit code of a part of a restore that has not ended last.
+const EXIT_PARTS_MISSING: u8 = 7;
 /// The default timeout of a call, ms. It allows for a failover, and for the write throttle during a restore.
 const CALL_TIMEOUT_MS: u32 = 60_000;
 
@@ -46,6 +49,13 @@ pub async fn run(command: BackupCommand, args: &ClusterArgs) -> anyhow::Result<E
             error.context(if is_damaged { advice } else { "nothing was restored" })
         }),
         BackupCommand::Prune(prune) => run_prune(prune, args).await,
+        BackupCommand::Delete { location, backup, force } => {
+            prune::delete(&location.open(false)?, backup, force).await.map(|freed_bytes| {
+                let json = json!({ "deleted": backup.to_string(), "freed_bytes": freed_bytes });
+                print_result(args, json, format!("deleted backup {backup}, and freed {}", ByteSize(freed_bytes)));
+                ExitCode::SUCCESS
+            })
+        }
         BackupCommand::Adopt { location, force } => {
             connect(args).await?.adopt(&location.open(false)?, force).await.map(|previous| {
                 print_result(args, json!({ "previous_owner": previous }), "The location belongs to this cluster now.");
@@ -53,7 +63,8 @@ pub async fn run(command: BackupCommand, args: &ClusterArgs) -> anyhow::Result<E
             })
         }
     };
-    result.map_err(|error| if error.is::<Damaged>() { refused(format!("{error:#}")) } else { error })
+    let is_refusal = |error: &anyhow::Error| error.is::<Damaged>() || error.is::<Conflict>();
+    result.map_err(|error| if is_refusal(&error) { refused(format!("{error:#}")) } else { error })
 }
 
 impl Location {
@@ -62,6 +73,14 @@ impl Location {
         let mut repository = location::open(&self.path, may_create)?;
         repository.key = key;
         Ok(repository)
+    }
+}
+
+impl Selection {
+    /// Returns the backup that the arguments name, if they name one.
+    async fn id(&self, repository: &Repository) -> anyhow::Result<Option<BackupId>> {
+        let Some(time) = self.at else { return Ok(self.backup) };
+        repository.newest_as_of(time.duration_since(UNIX_EPOCH)?.as_millis() as u64).await.map(Some)
     }
 }
 
@@ -95,35 +114,58 @@ async fn run_create(create: CreateArgs, args: &ClusterArgs) -> anyhow::Result<Ex
         CreateArgs { no_snapshot: true, .. } => SnapshotUse::Never,
         _ => SnapshotUse::Preferred,
     };
+    if create.resume
+        && !create.begin_only
+        && let Some((id, written)) = cluster.resume_backup(&repository, usage, &create.transfer.jobs()).await?
+    {
+        return Ok(print_written(args, id, written));
+    }
     let id = match (create.backup, cluster.resumable_backup(&repository, usage).await?) {
         (Some(id), _) => id,
-        (None, Some(id)) if create.resume => {
-            errln!("kvctl: resuming backup {id}");
-            id
-        }
+        (None, Some(id)) if create.resume && create.begin_only => id,
         (None, unfinished) => {
             unfinished.inspect(|id| errln!("kvctl: starting a new backup; --resume would have continued {id}"));
             let spinner = progress_bar(None, "{spinner} preparing the backup");
             spinner.enable_steady_tick(Duration::from_millis(100));
-            cluster.begin_backup(&repository, usage, create.full, &TerminalReporter::without_bar()).await?
+            let options = BackupOptions { snapshot: usage, is_full: create.full, compares: create.compare };
+            cluster.begin_backup(&repository, options, &TerminalReporter::without_bar()).await?
         }
     };
     if create.begin_only {
         print_result(args, state_json(id, "unfinished"), id);
         return Ok(ExitCode::SUCCESS);
     }
-    let part = create.part.unwrap_or(Part::ALL);
-    let Written { units, manifest } = cluster.write_backup(&repository, id, part, &create.transfer.jobs()).await?;
+    let part = create.part.unwrap_or(Part::WHOLE);
+    let written = cluster.write_backup(&repository, id, part, &create.transfer.jobs()).await?;
+    Ok(print_written(args, id, written))
+}
+
+fn print_written(args: &ClusterArgs, id: BackupId, Written { units, read_bytes, manifest }: Written) -> ExitCode {
     let (mut json, text) = match &manifest {
         Some(it) => {
-            (manifest_json(id, it), format!("created {}; wrote {}", describe(id, it), ByteSize(it.written_bytes)))
+            let text = format!("created {}; wrote {}", describe(id, it, None), ByteSize(it.written_bytes));
+            (manifest_json(id, it), text + &describe_readings(it))
         }
         None => (state_json(id, "unfinished"), format!("finished this part of backup {id}; other parts remain")),
     };
     json["read_shards"] = units.into();
+    json["read_bytes"] = read_bytes.into();
     print_result(args, json, text);
-    let is_degraded = manifest.inspect(warn).is_some_and(|manifest| manifest.is_degraded());
-    Ok(ExitCode::from(if is_degraded { EXIT_UNDERREPLICATED } else { 0 }))
+    ExitCode::from(match manifest.inspect(warn) {
+        Some(manifest) if manifest.readings().contains_key(&Reading::Corrected) => EXIT_DIFFERENT,
+        Some(manifest) if manifest.is_degraded() => EXIT_UNDERREPLICATED,
+        _ => 0,
+    })
+}
+
+/// Returns a line for each way in which the shards of the watched keyspaces were read.
+fn describe_readings(manifest: &Manifest) -> String {
+    let line = |(reading, slices): (Reading, usize)| match reading {
+        Reading::Keys => String::new(),
+        Reading::Log => format!("\n  {} read from the change log", count(slices, "slice")),
+        _ => format!("\n  {} read in full: {}", count(slices, "slice"), reading.cause()),
+    };
+    manifest.readings().into_iter().map(line).collect()
 }
 
 async fn run_list(repository: &Repository, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
@@ -139,7 +181,8 @@ async fn run_list(repository: &Repository, args: &ClusterArgs) -> anyhow::Result
                 let (level, cause) = it.level();
                 causes.extend(cause.map(|cause| format!("\n{id}: {}", escaped(cause.as_bytes()))));
                 causes.extend(it.half_restored.iter().map(|name| format!("\n{id}: keyspace {name} was half restored")));
-                let cells: [&dyn ToString; 5] = [&word(level), &it.keyspaces.len(), &it.keys(), &size, &added];
+                let keys = format!("{}{}", if has_key_bound(&it) { "<=" } else { "" }, it.keys());
+                let cells: [&dyn ToString; 5] = [&word(level), &it.keyspaces.len(), &keys, &size, &added];
                 (manifest_json(id, &it), cells.map(ToString::to_string))
             }
             Err(error) if !error.is::<Damaged>() => return Err(error),
@@ -153,46 +196,65 @@ async fn run_list(repository: &Repository, args: &ClusterArgs) -> anyhow::Result
     Ok(ExitCode::SUCCESS)
 }
 
-async fn run_verify(Selection { transfer, backup }: Selection, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let repository = transfer.location.open(false)?;
-    let (id, manifest) = repository.find(backup).await?;
-    layer::verify(&repository, &manifest, &transfer.jobs()).await?;
-    print_result(args, manifest_json(id, &manifest), format!("verified {}", describe(id, &manifest)));
+async fn run_verify(selection: Selection, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
+    let repository = selection.transfer.location.open(false)?;
+    let (id, manifest) = repository.find(selection.id(&repository).await?).await?;
+    let keys = layer::verify(&repository, &manifest, &selection.transfer.jobs()).await?;
+    print_result(args, verified_json(id, &manifest, keys), format!("verified {}", describe(id, &manifest, Some(keys))));
     warn(&manifest);
     Ok(ExitCode::SUCCESS)
 }
 
 async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let RestoreArgs { selection: Selection { transfer, backup }, keyspace, target, tokens } = restore;
+    let RestoreArgs { selection, keyspace, target, tokens, part } = restore;
+    let part = part.unwrap_or(Part::WHOLE);
     let scope = match keyspace {
         Some(name) => Scope::Keyspace { target: target.unwrap_or(name.clone()), name },
         None => Scope::Cluster { has_tokens: tokens },
     };
-    let repository = transfer.location.open(false)?;
+    let repository = selection.transfer.location.open(false)?;
+    let backup = selection.id(&repository).await?;
     let bar = transfer_bar();
-    let jobs = transfer.jobs_with_bar(bar.clone());
-    let mut restore = Restore::check(connect(args).await?, repository, (backup, scope), jobs).await?;
+    let jobs = selection.transfer.jobs_with_bar(bar.clone());
+    let mut restore = Restore::check(connect(args).await?, repository, (backup, scope, part), jobs).await?;
     bar.suspend(|| warn(&restore.manifest));
     let restored = restore.run().await;
     let id = restore.id;
     let manifest = &restore.manifest;
     bar.finish_and_clear();
-    let Totals { expired, omitted } = match restored {
+    let Totals { missing, expired, omitted } = match restored {
         Ok(totals) => totals,
+        // Such a refusal precedes the first write, and the same command would meet it again.
+        Err(error) if error.is::<Conflict>() => return Err(error),
         Err(error) => {
             errln!("kvctl: the restore stopped: {error:#}; run the command again with `--backup {id}` to resume it");
             return Ok(ExitCode::from(EXIT_UNFINISHED));
         }
     };
-    let mut json = manifest_json(id, manifest);
-    let mut text = format!("restored {}", describe(id, manifest));
+    let (mut json, mut text) = if part == Part::WHOLE {
+        let text = format!("restored {}", describe(id, manifest, Some(restore.keys)));
+        (verified_json(id, manifest, restore.keys), text)
+    } else if missing.count == 0 {
+        (
+            manifest_json(id, manifest),
+            format!("restored {}, of which {part} was the last part", describe(id, manifest, None)),
+        )
+    } else {
+        let text = format!("finished part {part} of backup {id}; the restore is unfinished, and lacks {missing}");
+        (state_json(id, "unfinished"), text)
+    };
+    json["missing_parts"] = missing.count.into();
     json["expired_keys"] = json!(expired);
     json["omitted_values"] = json!(omitted);
     for (number, noun, fate) in [(expired, "key", "had expired"), (omitted, "value", "did not fit")] {
         text.extend((number > 0).then(|| format!("; {} {fate}", count(number as usize, noun))));
     }
     print_result(args, json, text);
-    Ok(ExitCode::from(if omitted > 0 { EXIT_OMITTED } else { 0 }))
+    Ok(ExitCode::from(match (omitted, missing.count) {
+        (1.., _) => EXIT_DIFFERENT,
+        (_, 1..) => EXIT_PARTS_MISSING,
+        _ => 0,
+    }))
 }
 
 async fn run_prune(prune: PruneArgs, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
@@ -200,8 +262,12 @@ async fn run_prune(prune: PruneArgs, args: &ClusterArgs) -> anyhow::Result<ExitC
     let repository = transfer.location.open(false)?;
     let within_ms = keep_within.map_or(0, ringkv_wire::value::ttl_to_ms);
     let plan = prune::plan(&repository, Retention { newest: keep as usize, within_ms }, &transfer.jobs()).await?;
-    let freed_bytes = if dry_run { 0 } else { prune::prune(&repository, &plan).await? };
-    let [kept, deleted] = [&plan.kept, &plan.expired].map(|ids| Vec::from_iter(ids.iter().map(BackupId::to_string)));
+    let Pruned { abandoned, freed_bytes } = match dry_run {
+        true => Pruned { abandoned: plan.abandoned.clone(), freed_bytes: 0 },
+        false => prune::prune(&repository, &plan).await?,
+    };
+    let [kept, deleted, abandoned] =
+        [&plan.kept, &plan.expired, &abandoned].map(|ids| Vec::from_iter(ids.iter().map(BackupId::to_string)));
     let number = count(deleted.len(), "backup");
     let rest = kept.len();
     let summary = match dry_run {
@@ -209,20 +275,35 @@ async fn run_prune(prune: PruneArgs, args: &ClusterArgs) -> anyhow::Result<ExitC
         false => format!("deleted {number}, kept {rest}, and freed {}", ByteSize(freed_bytes)),
     };
     let text = deleted.iter().fold(summary, |text, id| format!("{text}\n  {id}"));
-    let mut json = json!({"deleted": deleted, "kept": kept, "freed_bytes": freed_bytes, "dry_run": dry_run});
+    let text = abandoned.iter().fold(text, |text, id| format!("{text}\n  {id} (unfinished)"));
+    let mut json = json!({"deleted": deleted, "abandoned": abandoned, "kept": kept, "freed_bytes": freed_bytes, "dry_run": dry_run});
     json["verified"] = plan.verified.map(|id| id.to_string()).into();
     print_result(args, json, text);
     Ok(ExitCode::SUCCESS)
 }
 
-fn describe(id: BackupId, manifest: &Manifest) -> String {
-    let keys = count(manifest.keys() as usize, "key");
+/// Returns whether the manifest knows only an upper bound of its keys.
+fn has_key_bound(manifest: &Manifest) -> bool {
+    manifest.slices().any(|slice| slice.content.is_bound)
+}
+
+/// `counted` is the exact number of keys, if the backup was read.
+fn describe(id: BackupId, manifest: &Manifest, counted: Option<u64>) -> String {
+    let bound = if counted.is_none() && has_key_bound(manifest) { "at most " } else { "" };
+    let keys = bound.to_owned() + &count(counted.unwrap_or(manifest.keys()) as usize, "key");
     let keyspaces = count(manifest.keyspaces.len(), "keyspace");
     format!("backup {id} with {keys} in {keyspaces} at level {}", word(manifest.level().0))
 }
 
 fn state_json(id: BackupId, state: &str) -> Value {
     json!({"id": id.to_string(), "started": id.started(), "state": state})
+}
+
+fn verified_json(id: BackupId, manifest: &Manifest, keys: u64) -> Value {
+    let mut json = manifest_json(id, manifest);
+    json["keys"] = keys.into();
+    json["keys_is_bound"] = false.into();
+    json
 }
 
 fn manifest_json(id: BackupId, manifest: &Manifest) -> Value {
@@ -244,6 +325,8 @@ fn manifest_json(id: BackupId, manifest: &Manifest) -> Value {
         "half_restored": manifest.half_restored,
         "cluster": manifest.cluster,
         "keys": manifest.keys(),
+        "keys_is_bound": has_key_bound(manifest),
+        "slices": manifest.readings(),
         "bytes": manifest.bytes(),
         "written_bytes": manifest.written_bytes,
         "tokens": manifest.tokens.as_ref().map(Vec::len),
@@ -259,6 +342,14 @@ fn warn(manifest: &Manifest) {
     if let (level, Some(cause)) = manifest.level() {
         let shards = names(manifest.units.iter().filter(|unit| unit.level == level).map(|unit| unit.shard));
         errln!("kvctl: the level is {} for {shards}: {}", word(level), escaped(cause.as_bytes()));
+    }
+    let corrected = manifest.units.iter().filter(|unit| unit.slices.iter().any(|it| it.reading == Reading::Corrected));
+    let corrected = names(corrected.map(|unit| unit.shard));
+    if !corrected.is_empty() {
+        errln!(
+            "kvctl: the earlier backups and the change log differ from the cluster in the shards {corrected}. This backup \
+             has the cluster's keys, but the earlier ones may be wrong there. Run `kvctl verify`, and report this bug"
+        );
     }
     if manifest.may_be_torn() {
         errln!("kvctl: the backup is degraded: it was not read from a snapshot, and may hold a part of a transaction");

@@ -208,7 +208,7 @@ enum Command {
     /// this by itself every few seconds. The command starts it at once, and waits until it is complete.
     #[command(after_long_help = repair::EXIT_CODES)]
     Repair(repair::RepairArgs),
-    /// Make the stopped survivors of a cluster serve again, after a majority of its nodes is lost for good.
+    /// Make shards serve again whose majority is lost for good, in a running cluster or on its stopped survivors.
     ///
     /// This can lose acknowledged writes. If the missing nodes can return with their data, restart them instead.
     #[command(subcommand, after_long_help = offline::recover::EXIT_CODES)]
@@ -261,7 +261,8 @@ impl Command {
             Command::Repair(args) => args.cluster_args(),
             Command::Doctor(args) => args.cluster_args(),
             Command::Backup(Group { command, cluster }) => command.needs_cluster().then_some(cluster),
-            Command::Context(_) | Command::Demo(_) | Command::Wal(_) | Command::Sst(_) | Command::Recover(_) => None,
+            Command::Context(_) | Command::Demo(_) | Command::Wal(_) | Command::Sst(_) => None,
+            Command::Recover(command) => command.cluster_args(),
         }
     }
 }

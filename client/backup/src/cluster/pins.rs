@@ -1,27 +1,21 @@
-//! Takes the snapshot of a backup or an export.
+//! Takes the snapshot of a backup.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::bail;
+use ringkv::Client;
 use ringkv::internal::{ClientExt, Detail, ErrorExt, PinLevel, PinSpec};
 use ringkv::snapshot::Snapshot;
-use ringkv::{Client, Error, ErrorKind};
 
 use super::SnapshotUse;
-use crate::manifest::{Level, Settings};
-use crate::reporter::Reporter;
+use crate::export::allows_fallback;
+use crate::manifest::Settings;
 
 /// The time for which the snapshot of a killed backup waits for a resume.
 const LEASE: Duration = Duration::from_secs(3600);
 /// The most pauses of the writes in each attempt. A pool can be left out between two attempts.
 const HOLDS: [u32; 3] = [3, 1, 1];
-
-/// Returns whether another source may succeed after `error`.
-pub fn allows_fallback(error: &Error) -> bool {
-    !matches!(error.kind(), ErrorKind::AccessDenied | ErrorKind::Closed)
-        && !matches!(error.detail(), Some(Detail::SnapshotsInactive))
-}
 
 /// Returns a snapshot of the strong pools that allow one within `limit`, and the reason why it lacks any.
 pub async fn take_snapshot(
@@ -58,40 +52,4 @@ pub async fn take_snapshot(
         bail!("a snapshot is required: {cause}");
     }
     Ok((None, Some(cause)))
-}
-
-/// Pins the strong keyspace `name`, to which `client` is bound: at [`Level::Snapshot`], or after a warning at
-/// [`Level::Shard`]. Returns `None` for an eventual keyspace.
-pub async fn pin_for_export(
-    client: &Client,
-    name: &str,
-    reporter: &dyn Reporter,
-) -> anyhow::Result<Option<(Snapshot, Level)>> {
-    let map = client.map().await?;
-    let Some(info) = map.keyspace(name).filter(|info| info.eventual.is_none()) else { return Ok(None) };
-    let pinned = match client.snapshot().await {
-        Err(error) if allows_fallback(&error) => {
-            reporter.warn(&format!(
-                "each shard is exported at an instant of its own, which may tear a transaction: {error}"
-            ));
-            let spec = PinSpec { keyspace: Some(info.id), ..PinSpec::pools(PinLevel::Shard, vec![info.pool]) };
-            client.pin(spec).await.map(|pins| (pins, Level::Shard))
-        }
-        taken => taken.map(|snapshot| (snapshot, Level::Snapshot)),
-    };
-    pinned.map(Some).map_err(explain).context("cannot take a snapshot (`--live` exports without one)")
-}
-
-/// Takes a snapshot of the keyspace `name`, to which `client` is bound. It fails for an eventual keyspace.
-pub async fn require_snapshot(client: &Client, name: &str) -> anyhow::Result<Snapshot> {
-    if client.map().await?.keyspace(name).is_some_and(|info| info.eventual.is_some()) {
-        bail!("keyspace {name} is eventual, and eventual keyspaces have no snapshots; read it without one");
-    }
-    client.snapshot().await.map_err(explain)
-}
-
-/// Adds the needed grants to a denial.
-fn explain(error: Error) -> anyhow::Error {
-    let grants = "a snapshot needs the grant read on the whole cluster, or admin on the keyspace";
-    if error.kind() == ErrorKind::AccessDenied { anyhow::Error::new(error).context(grants) } else { error.into() }
 }

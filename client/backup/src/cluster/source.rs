@@ -10,17 +10,18 @@ use ringkv::scan::Row;
 use ringkv::snapshot::Snapshot;
 use ringkv::{Client, KeyRange};
 use ringkv_admin::{ClusterClock, ClusterMap};
-use ringkv_wire::ids::{KeyspaceId, Position, ShardId};
+use ringkv_wire::ids::{KeyspaceId, Position};
 use ringkv_wire::ring::hash::{key_hash, position};
 use ringkv_wire::value::ttl_to_ms;
 
 use super::Cluster;
+use super::changes::Log;
 use super::eventual::{Absences, EventualView};
-use super::pins;
-use crate::create::{Page, Plan, Source, Unavailable, View};
+use crate::create::{Doubt, Page, Plan, Source, Unavailable, View};
+use crate::export::allows_fallback;
 use crate::layer::record::Record;
 use crate::location::Reply;
-use crate::manifest::{Level, Settings, Unit};
+use crate::manifest::{Level, LogCursor, Reading, Settings, Unit};
 
 /// The wait for a shard during an outage that another unit has waited for in full. It covers an election.
 const SHORT_WAIT: Duration = Duration::from_secs(5);
@@ -112,7 +113,7 @@ impl Source for ClusterSource {
             let starts = pins.handle().within(shard);
             let times =
                 starts.map(|pin| (*self.map.hash_range(pin.shard).start(), pin.log_time_ms.min(pin.wall_ms))).collect();
-            Ok(Box::new(PinnedView { source: self, pins, shard, level, times }))
+            Ok(Box::new(PinnedView { source: self, pins, unit, level, times }))
         })
     }
 
@@ -122,17 +123,21 @@ impl Source for ClusterSource {
             client.refresh_map().timeout(SHORT_WAIT).await.is_ok_and(|map| map.is_dropped(KeyspaceId(keyspace)))
         })
     }
+
+    fn now_ms(&self) -> u64 {
+        self.clock.now_ms()
+    }
 }
 
 fn classify(error: ringkv::Error) -> anyhow::Error {
-    if pins::allows_fallback(&error) { Unavailable(error.to_string()).into() } else { error.into() }
+    if allows_fallback(&error) { Unavailable(error.to_string()).into() } else { error.into() }
 }
 
 /// The pins of a strong unit. It has several if its shard has split since the backup began.
 struct PinnedView<'a> {
     source: &'a ClusterSource,
     pins: Snapshot,
-    shard: ShardId,
+    unit: &'a Unit,
     level: Level,
     /// The first ring position of each pin, and the cluster's time from which its TTLs count, in ring order.
     times: Vec<(Position, u64)>,
@@ -153,7 +158,7 @@ impl View for PinnedView<'_> {
     fn pages<'a>(&'a self, keyspace: &'a Settings) -> BoxStream<'a, anyhow::Result<Page>> {
         // A pin does not survive the restart of its node, so a long wait for it would be in vain.
         let timeout = (self.source.outage.time_limit() / 4).max(SHORT_WAIT);
-        let scan = self.pins.scan_unit(KeyspaceId(keyspace.id), self.shard, KeyRange::all());
+        let scan = self.pins.scan_unit(KeyspaceId(keyspace.id), self.unit.shard, KeyRange::all());
         let pages = stream::try_unfold(scan.timeout(timeout), move |mut scan| async move {
             let Some(page) = scan.next_page().await.map_err(classify)? else { return Ok(None) };
             Ok(Some(((page.rows.into_iter().map(|row| self.record(keyspace, row)).collect(), None), scan)))
@@ -161,10 +166,22 @@ impl View for PinnedView<'_> {
         pages.boxed()
     }
 
+    fn changes<'a>(&'a self, keyspace: &'a Settings, cursor: LogCursor) -> BoxStream<'a, anyhow::Result<Vec<Record>>> {
+        let ClusterSource { client, clock, outage, .. } = self.source;
+        // The children of a split share only the indexes of their parent, and a stale pin may be behind the cursor.
+        let pin = self.pins.handle().within(self.unit.shard).find(|pin| pin.shard == self.unit.shard);
+        let Some((client, pin)) = client.as_ref().zip(pin).filter(|_| self.level != Level::Stale) else {
+            return stream::iter([Err(Doubt(Reading::Unreachable).into())]).boxed();
+        };
+        let timeout = (outage.time_limit() / 4).max(SHORT_WAIT);
+        let log = Log { client, clock: *clock, shard: pin.shard, keyspace: KeyspaceId(keyspace.id), timeout };
+        log.read(keyspace, self.unit, cursor, pin.index)
+    }
+
     fn finish(&self) {
         // The pins of the other levels end with this view.
         if self.level == Level::Snapshot && self.source.started.elapsed() >= RELEASE_DELAY {
-            tokio::spawn(self.pins.release_unit(self.shard).into_future());
+            tokio::spawn(self.pins.release_unit(self.unit.shard).into_future());
         }
     }
 }

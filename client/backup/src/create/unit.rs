@@ -1,21 +1,20 @@
-//! Writes one unit from the best source that serves it: a merge join of each slice with that of the previous backup.
+//! Writes one unit from the best source that serves it.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use anyhow::ensure;
-use futures_util::TryStreamExt;
 use futures_util::future::BoxFuture;
-use futures_util::stream::BoxStream;
+use futures_util::stream::{self, BoxStream, StreamExt};
 
 use super::Plan;
-use crate::layer::record::{Record, Summary};
-use crate::layer::{LayerWriter, Merge, verify_slice};
+use super::slice::{Doubt, SliceWriter};
+use crate::layer::record::Record;
+use crate::layer::verify_slice;
 use crate::location::Reply;
-use crate::manifest::{BackupId, Gap, LAYERS_MAX, Layer, Level, Settings, Slice, Unit};
+use crate::manifest::{BackupId, Content, Filter, Gap, Level, LogCursor, Reading, Settings, Slice, Unit};
 use crate::reporter::{Reporter, Silent};
-use crate::repository::{Damaged, Repository};
+use crate::repository::Repository;
 
 /// A unit that has lost this many pins of one level goes on with the next. A rolling restart costs up to 9.
 const PINS_MAX: usize = 10;
@@ -38,12 +37,22 @@ pub trait Source: Send + Sync {
     fn open<'a>(&'a self, unit: &'a Unit, level: Level) -> Reply<'a, Box<dyn View + 'a>>;
     /// Returns whether `keyspace` has been dropped.
     fn is_dropped(&self, keyspace: u32) -> BoxFuture<'_, bool>;
+    /// Returns the cluster's time, Unix ms.
+    fn now_ms(&self) -> u64;
 }
 
 /// One state of a unit.
 pub trait View: Send + Sync {
     /// Reads `keyspace` in ascending order. The stream fails with [`Unavailable`] if the state is lost.
     fn pages<'a>(&'a self, keyspace: &'a Settings) -> BoxStream<'a, anyhow::Result<Page>>;
+    /// Reads all writes of `keyspace` from `cursor` up to this state, the oldest first, or else fails with [`Doubt`].
+    fn changes<'a>(
+        &'a self,
+        _keyspace: &'a Settings,
+        _cursor: LogCursor,
+    ) -> BoxStream<'a, anyhow::Result<Vec<Record>>> {
+        stream::iter([Err(Doubt(Reading::Unreachable).into())]).boxed()
+    }
     /// Tells that no process will read the state again.
     fn finish(&self) {}
 }
@@ -51,53 +60,33 @@ pub trait View: Send + Sync {
 /// Consecutive records, which may be none, with the owners that an eventual read has missed.
 pub type Page = (Vec<Record>, Option<Gap>);
 
-/// Returns the layers of the previous backup on which the next one builds.
-///
-/// Once the deltas reach half of the full layer, a new full layer replaces all. A chain that is merely long is replaced
-/// by one delta against the full layer. A restore thus reads at most [`LAYERS_MAX`] layers and little dead data.
-fn layers_to_keep(layers: &[Layer]) -> &[Layer] {
-    let Some((full, deltas)) = layers.split_first() else { return layers };
-    // Deletions are small, but leave dead records in the full layer.
-    let is_large = |size: fn(&Layer) -> u64| deltas.iter().map(size).fold(0, u64::saturating_add) > size(full) / 2;
-    match layers.len() {
-        _ if is_large(|layer| layer.bytes) || is_large(|layer| layer.records) => &[],
-        LAYERS_MAX.. => &layers[..1],
-        _ => layers,
-    }
-}
-
 /// The state that the units of one backup share.
 pub struct UnitWriter {
     pub plan: Plan,
-    id: BackupId,
-    repository: Repository,
-    source: Arc<dyn Source>,
-    reporter: Arc<dyn Reporter>,
-    read_bytes: AtomicU64,
+    pub id: BackupId,
+    pub repository: Repository,
+    pub source: Arc<dyn Source>,
+    pub reporter: Arc<dyn Reporter>,
+    /// The units of the previous backup, by pool and in ring order.
+    pub base: Vec<Unit>,
+    /// The size of the keys and values that this process has read from the cluster.
+    pub read_bytes: AtomicU64,
 }
 
 impl UnitWriter {
-    pub fn new(
-        repository: &Repository,
-        (id, plan): (BackupId, Plan),
-        source: Arc<dyn Source>,
-        reporter: Arc<dyn Reporter>,
-    ) -> Self {
-        UnitWriter { plan, id, repository: repository.clone(), source, reporter, read_bytes: AtomicU64::new(0) }
-    }
-
-    /// Writes the layers of the `planned` unit, and then its file `name`. All slices come from one view, so the unit
-    /// starts again from its first key if that is lost.
-    pub async fn write(&self, planned: &Unit, name: &str) -> anyhow::Result<()> {
-        let mut unit = planned.clone();
+    /// Writes the layers of the plan's unit `number`, and then its file `name`. All slices come from one view, so the
+    /// unit starts again from its first key if that is lost.
+    pub async fn write(&self, number: usize, name: &str) -> anyhow::Result<()> {
+        let mut unit = self.plan.draft.units[number].clone();
         let mut lost_pins = 0;
         loop {
-            let (error, was_open) = match self.source.open(planned, unit.level).await {
+            let (error, was_open) = match self.source.open(&unit, unit.level).await {
                 Err(error) => (error, false),
-                Ok(view) => match self.write_slices(planned, Ok(&*view)).await {
+                Ok(view) => match self.write_slices(number, &unit, Ok(&*view)).await {
                     Err(error) => (error, true),
                     Ok(slices) => {
-                        return self.repository.put_json(name, &Unit { slices, ..unit }).await.map(|()| view.finish());
+                        let written = Unit { slices, ..unit.clone() };
+                        return self.repository.put_json(name, &written).await.map(|()| view.finish());
                     }
                 },
             };
@@ -111,7 +100,7 @@ impl UnitWriter {
                 Level::Snapshot => (unit.level, unit.cause, lost_pins) = (Level::Shard, Some(cause), 0),
                 Level::Shard => (unit.level, unit.cause, lost_pins) = (Level::Stale, Some(cause), 0),
                 Level::Stale | Level::Scan | Level::Eventual => {
-                    let slices = self.write_slices(planned, Err(&cause)).await?;
+                    let slices = self.write_slices(number, &unit, Err(&cause)).await?;
                     let cause = Some(format!("the previous backup's keys are kept for {cause}"));
                     return self.repository.put_json(name, &Unit { level: Level::Stale, cause, slices, ..unit }).await;
                 }
@@ -120,15 +109,25 @@ impl UnitWriter {
     }
 
     /// Returns a slice for each keyspace that still exists. Without a view, these are the previous backup's.
-    async fn write_slices(&self, planned: &Unit, view: Result<&dyn View, &str>) -> anyhow::Result<Vec<Slice>> {
+    async fn write_slices(
+        &self,
+        number: usize,
+        unit: &Unit,
+        view: Result<&dyn View, &str>,
+    ) -> anyhow::Result<Vec<Slice>> {
         let mut slices = Vec::new();
-        for keyspace in &self.plan.draft.keyspaces {
-            if keyspace.pool != planned.shard.pool() {
-                continue;
-            }
-            let written = match (view, planned.slice(keyspace.id)) {
-                (Ok(view), old) => self.write_slice(view, keyspace, old).await,
-                (Err(_), Some(old)) => verify_slice(&self.repository, old, &Silent).await.map(|()| old.clone()),
+        for keyspace in self.plan.draft.keyspaces.iter().filter(|keyspace| keyspace.pool == unit.shard.pool()) {
+            // A stale state may lack writes from before the cursor.
+            let cursor = self.plan.cursor(number, keyspace.id).filter(|_| unit.level != Level::Stale);
+            let written = match (view, self.previous_slice(unit, keyspace)) {
+                (Ok(view), old) => {
+                    let writer = SliceWriter { backup: self, unit, keyspace, view };
+                    writer.write(old.as_ref()).await.map(|slice| Slice { cursor, ..slice })
+                }
+                (Err(_), Some(old)) => {
+                    let verified = verify_slice(&self.repository, &old, &Silent).await;
+                    verified.map(|_| Slice { reading: Reading::Keys, ..old })
+                }
                 (Err(cause), None) => Err(Unavailable(cause.to_owned()).into()),
             };
             match written {
@@ -140,57 +139,22 @@ impl UnitWriter {
         Ok(slices)
     }
 
-    async fn write_slice(&self, view: &dyn View, keyspace: &Settings, old: Option<&Slice>) -> anyhow::Result<Slice> {
-        let kept = old.map_or(&[][..], |old| layers_to_keep(&old.layers));
-        match self.write_differences(view, keyspace, kept).await {
-            Err(damage) if damage.is::<Damaged>() => {
-                self.reporter.warn(&format!("the previous backup is damaged: {damage}; writing its keys again"));
-                self.write_differences(view, keyspace, &[]).await
-            }
-            written => written,
+    /// Returns the keys of `unit` in the previous backup. The child of a split filters the layers of its ancestor.
+    fn previous_slice(&self, unit: &Unit, keyspace: &Settings) -> Option<Slice> {
+        let start = |unit: &Unit| (unit.shard.pool(), unit.range.0);
+        let old = self.base[..self.base.partition_point(|old| start(old) <= start(unit))].last()?;
+        let slice = old.slice(keyspace.id).filter(|_| old.range.1 >= unit.range.1)?.clone();
+        if old.range == unit.range {
+            return Some(slice);
         }
+        let filter = Some(Filter { keyspace: keyspace.id, routing: keyspace.routing, range: unit.range });
+        let content = Content { is_bound: true, sha256: None, ..slice.content };
+        keyspace.eventual.is_none().then_some(Slice { filter, content, ..slice })
     }
 
-    /// Reads a slice, and writes the records in which it differs from the layers `kept`.
-    async fn write_differences(&self, view: &dyn View, keyspace: &Settings, kept: &[Layer]) -> anyhow::Result<Slice> {
-        // Each attempt has its own name, so that a late upload of an abandoned one overwrites nothing.
-        let name = format!("{}_{}_{:016x}", self.id, keyspace.id, rand::random::<u64>());
-        let mut writer = LayerWriter::new(&self.repository, name);
-        let mut base = Merge::open(&self.repository, kept).await?;
-        let mut old = base.next().await?;
-        let mut last_key = None;
-        let mut summary = Summary::new();
-        let mut pages = view.pages(keyspace);
-        let mut widest_gap = None;
-        while let Some((page, gap)) = pages.try_next().await? {
-            widest_gap = gap.into_iter().chain(widest_gap).min_by_key(|gap| gap.reached);
-            let bytes = page.iter().map(Record::bytes).sum::<usize>() as u64;
-            let total = self.read_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-            self.reporter.set_read_bytes(total);
-            for record in page {
-                let is_ascending = last_key.replace(record.key.clone()).is_none_or(|last| last < record.key);
-                ensure!(is_ascending, "the cluster returned keys out of order; use the kvctl of the nodes' release");
-                let mut unchanged = None;
-                while let Some(passed) = old.take_if(|old| old.key <= record.key) {
-                    if passed.key < record.key {
-                        writer.push(&Record::deletion(passed.key)).await?;
-                    } else if passed.is_same_write(&record) {
-                        unchanged = Some(passed);
-                    }
-                    old = base.next().await?;
-                }
-                summary.add(unchanged.as_ref().unwrap_or(&record));
-                if unchanged.is_none() {
-                    writer.push(&record).await?;
-                }
-            }
-        }
-        while let Some(passed) = old {
-            writer.push(&Record::deletion(passed.key)).await?;
-            old = base.next().await?;
-        }
-        let added = writer.finish().await?;
-        let layers = kept.iter().cloned().chain(added).collect();
-        Ok(Slice { keyspace: keyspace.id, layers, content: summary.finish(), gaps: Vec::from_iter(widest_gap) })
+    pub fn count_read(&self, records: &[Record]) {
+        let bytes = records.iter().map(Record::bytes).sum::<usize>() as u64;
+        let total = self.read_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        self.reporter.set_read_bytes(total);
     }
 }

@@ -1,10 +1,6 @@
 //! Records: the state of one key in a backup, and its encoding.
 
 use bytes::{Buf, Bytes};
-use ring::digest::{self, SHA256};
-
-use crate::manifest::Content;
-use crate::repository::hex;
 
 /// The value length of a deletion.
 const DELETED: u32 = u32::MAX;
@@ -37,6 +33,17 @@ impl Record {
         self.version == other.version
             && self.value == other.value
             && self.expiry_ms.abs_diff(other.expiry_ms) <= EXPIRY_ERROR_MS
+    }
+
+    /// Returns whether the record's TTL has ended by `now_ms`, or is about to.
+    pub(crate) fn may_have_expired(&self, now_ms: u64) -> bool {
+        (1..=now_ms.saturating_add(EXPIRY_ERROR_MS)).contains(&self.expiry_ms)
+    }
+
+    /// Returns a copy that shares no buffer with other records.
+    pub(crate) fn compacted(&self) -> Record {
+        let value = self.value.as_deref().map(Bytes::copy_from_slice);
+        Record { key: Bytes::copy_from_slice(&self.key), value, ..*self }
     }
 
     /// Returns the size of the key and the value.
@@ -90,26 +97,4 @@ pub fn unpack(mut list: Bytes) -> Option<Vec<Bytes>> {
         values.push(take(&mut list, bytes)?);
     }
     Some(values)
-}
-
-/// Computes the [`Content`] of a slice from its records.
-pub(crate) struct Summary {
-    content: Content,
-    digest: digest::Context,
-}
-
-impl Summary {
-    pub fn new() -> Summary {
-        Summary { content: Content::default(), digest: digest::Context::new(&SHA256) }
-    }
-
-    pub fn add(&mut self, record: &Record) {
-        self.content.keys += 1;
-        self.content.version_max = self.content.version_max.max(record.version);
-        record.encode(|part| self.digest.update(part));
-    }
-
-    pub fn finish(self) -> Content {
-        Content { sha256: hex(self.digest), ..self.content }
-    }
 }

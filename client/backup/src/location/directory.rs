@@ -8,7 +8,7 @@ use anyhow::anyhow;
 use bytes::Bytes;
 
 use super::{Entry, Location, Reply};
-use crate::repository::{FILE_BYTES_MAX, damaged, too_large};
+use crate::repository::{FILE_BYTES_MAX, Full, damaged, too_large};
 
 /// The path of a directory that exists.
 pub struct Directory(pub PathBuf);
@@ -27,6 +27,9 @@ impl Directory {
         }
         let path = self.0.join(name);
         tokio::task::spawn_blocking(move || job(&path)).await?.map_err(|error| {
+            if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
+                return Full(format!("cannot {action} {name}: {error}")).into();
+            }
             anyhow!("cannot {action} {name}: {error}; check the permissions and the free space of the location")
         })
     }

@@ -92,6 +92,10 @@ fn explain(action: &str, name: &str, error: &object_store::Error) -> anyhow::Err
         text = format!("{text}: {cause}");
     }
     let text = redact(&text, SECRETS.iter().filter_map(|name| std::env::var(name).ok()));
+    // Amazon S3 has no limit. These are the codes of MinIO and Ceph.
+    if ["StorageFull", "QuotaExceeded", "507 Insufficient Storage"].iter().any(|code| text.contains(code)) {
+        return crate::repository::Full(format!("cannot {action} {name}: {text}")).into();
+    }
     let remedy =
         "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT and AWS_ALLOW_HTTP";
     anyhow!("cannot {action} {name}: {text}; {remedy}")

@@ -28,7 +28,7 @@ impl Manifest {
             super::Manifest { format: 1, cluster, started_ms, default_replicas, written_bytes, ..Default::default() };
         for Keyspace { settings, layers, content, gaps } in keyspaces {
             let level = if settings.eventual.is_some() { Level::Eventual } else { Level::Scan };
-            let slices = vec![Slice { keyspace: settings.id, layers, content, gaps }];
+            let slices = vec![Slice { keyspace: settings.id, layers, content, gaps, ..Slice::default() }];
             new.units.push(Unit { shard: ShardId::default(), range: (0, u32::MAX), level, cause: None, slices });
             new.keyspaces.push(settings);
         }

@@ -28,6 +28,16 @@ impl BackupId {
         format!("{BACKUPS}/{self}.pending")
     }
 
+    /// Returns the name of the file without which the backup may not become complete.
+    pub(crate) fn permit_file(self) -> String {
+        format!("{BACKUPS}/{self}.permit")
+    }
+
+    /// Returns the backup whose ID is the start of the file name `name`.
+    pub(crate) fn from_prefix(name: &str) -> Option<BackupId> {
+        name.get(.."20261227T110952.123Z-9f3a1c07".len())?.parse().ok()
+    }
+
     /// Returns the time at which the backup began, in RFC 3339.
     pub fn started(self) -> String {
         let time = UNIX_EPOCH + Duration::from_millis(self.started_ms.min(TIME_MS_MAX));

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{Damaged, Repository, damaged, unless_damaged};
-use crate::manifest::{BACKUPS, BackupId, FORMAT, Manifest, format_1};
+use crate::manifest::{BACKUPS, BackupId, FORMAT, Manifest, UnitList, format_1};
 use crate::refused;
 use crate::reporter::Reporter;
 
@@ -72,15 +72,40 @@ impl Repository {
         }
     }
 
+    /// Returns the newest backup that has no write from after `time_ms`, a Unix time.
+    pub async fn newest_as_of(&self, time_ms: u64) -> anyhow::Result<BackupId> {
+        for id in self.catalog().await?.complete.into_iter().rev() {
+            match self.manifest_head(id).await {
+                Ok(Some(head)) if head.as_of_ms.max(head.started_ms) <= time_ms => return Ok(id),
+                // An older backup must not silently take the place of the one that was asked for.
+                Err(error) if !error.is::<Damaged>() || id.started_ms <= time_ms => return Err(error),
+                _ => {}
+            }
+        }
+        Err(refused("the location has no backup from before that time; `kvctl backup list` shows its backups"))
+    }
+
     /// Returns the manifest of `id`, or `None` if it has none.
     pub async fn manifest(&self, id: BackupId) -> anyhow::Result<Option<Manifest>> {
+        let Some(mut manifest) = self.manifest_head(id).await? else { return Ok(None) };
+        let list = UnitList { units: std::mem::take(&mut manifest.units), unit_list: manifest.unit_list.clone() };
+        manifest.units = match list.read(self).await {
+            // A prune has deleted the backup meanwhile.
+            Err(error) if error.is::<Damaged>() && self.manifest_head(id).await?.is_none() => return Ok(None),
+            units => units?,
+        };
+        let invalid = || damaged(&id.manifest_file(), "lists invalid units or layers");
+        if manifest.is_valid() { Ok(Some(manifest)) } else { Err(invalid()) }
+    }
+
+    /// Like [`Repository::manifest`], but reads only one file. In format 3, that has no units.
+    pub(crate) async fn manifest_head(&self, id: BackupId) -> anyhow::Result<Option<Manifest>> {
         let name = &id.manifest_file();
         let Some(body) = self.get(name).await? else { return Ok(None) };
-        let manifest = match format_of(name, &body)? {
-            1 => parse::<format_1::Manifest>(name, &body)?.upgrade(id),
-            _ => parse(name, &body)?,
-        };
-        if manifest.is_valid() { Ok(Some(manifest)) } else { Err(damaged(name, "lists invalid units or layers")) }
+        match format_of(name, &body)? {
+            1 => Ok(Some(parse::<format_1::Manifest>(name, &body)?.upgrade(id))),
+            _ => parse(name, &body).map(Some),
+        }
     }
 
     /// Returns the ID of the cluster that owns the location, or `None` for an unused location. Without an intact owner
@@ -104,7 +129,7 @@ impl Repository {
     /// Returns whether the location has a backup of `cluster`.
     pub(crate) async fn has_backup_of(&self, cluster: &str) -> anyhow::Result<bool> {
         for id in self.catalog().await?.complete.into_iter().rev() {
-            if unless_damaged(self.manifest(id).await)?.is_some_and(|manifest| manifest.cluster == cluster) {
+            if unless_damaged(self.manifest_head(id).await)?.is_some_and(|manifest| manifest.cluster == cluster) {
                 return Ok(true);
             }
         }

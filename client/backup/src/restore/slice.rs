@@ -62,7 +62,7 @@ impl SliceLoader {
                 (Bytes::new(), false)
             }
         };
-        let mut records = Merge::open(&self.repository, &slice.layers).await?;
+        let mut records = Merge::open(&self.repository, &slice).await?;
         let mut batch = Vec::new();
         let mut bytes = 0;
         while let Some(record) = records.next().await? {
@@ -72,8 +72,7 @@ impl SliceLoader {
             }
             bytes += record.bytes();
             // Without the copy, each record could keep a whole segment of deleted keys in memory.
-            let value = record.value.as_deref().map(Bytes::copy_from_slice);
-            batch.push(Record { key: Bytes::copy_from_slice(&record.key), value, ..record });
+            batch.push(record.compacted());
             if batch.len() >= BATCH_KEYS || bytes >= BATCH_BYTES {
                 self.write_batch(batch, may_repeat).await?;
                 version =

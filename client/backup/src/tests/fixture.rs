@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::harness::{Data, Store, back_up, id, prune, read, settings};
 use crate::layer::record::{Record, pack};
 use crate::location;
-use crate::manifest::{Gap, Settings};
+use crate::manifest::{Gap, Manifest, Settings};
 use crate::repository::{Key, Repository};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/backup-format");
@@ -72,20 +72,35 @@ async fn manifest(repository: &Repository, number: u64) -> Value {
         value.as_array_mut().into_iter().flatten().for_each(clear);
         value.as_object_mut().into_iter().flat_map(|fields| fields.values_mut()).for_each(clear);
     }
-    let mut manifest: Value = repository.get_json(&id(number).manifest_file()).await.unwrap().unwrap();
-    manifest["written_bytes"] = 0.into();
+    let manifest = repository.manifest(id(number)).await.unwrap().unwrap();
+    let mut manifest = serde_json::to_value(Manifest { written_bytes: 0, unit_list: None, ..manifest }).unwrap();
     clear(&mut manifest);
     manifest
 }
 
-#[tokio::test]
-async fn format_1_is_read_and_its_location_takes_new_backups() {
-    let frozen = location::open(&format!("{FIXTURES}-1"), false).unwrap();
+fn open(format: u32) -> Repository {
+    let mut frozen = location::open(&format!("{FIXTURES}-{format}"), false).unwrap();
+    frozen.key = Key::new([7; 32]).filter(|_| format == 2);
+    frozen
+}
+
+/// Copies the manifests and the layers of a fixture.
+async fn copy(frozen: &Repository) -> Repository {
     let copy = Store::default().repository();
-    let layers = frozen.list("data").await.unwrap().into_iter().map(|layer| format!("data/{layer}/00000000"));
-    for name in layers.chain([0, 1].map(|number| id(number).manifest_file())) {
+    let mut names = vec![id(0).manifest_file(), id(1).manifest_file()];
+    for folder in frozen.list("data").await.unwrap() {
+        names.extend(frozen.file_sizes(&format!("data/{folder}")).await.unwrap().into_keys());
+    }
+    for name in names {
         copy.put(&name, frozen.get(&name).await.unwrap().unwrap().into()).await.unwrap();
     }
+    copy
+}
+
+#[tokio::test]
+async fn format_1_is_read_and_its_location_takes_new_backups() {
+    let frozen = open(1);
+    let copy = copy(&frozen).await;
     let [first, second] = states();
     assert_eq!(read(&frozen, id(0)).await.unwrap(), first.records());
     back_up(&copy, &first, 2, false).await.unwrap();
@@ -95,17 +110,36 @@ async fn format_1_is_read_and_its_location_takes_new_backups() {
 }
 
 #[tokio::test]
-async fn encrypted_format_2_is_read_and_written_unchanged() {
-    let mut frozen = location::open(&format!("{FIXTURES}-2"), false).unwrap();
-    let fresh = Store::default().repository();
-    frozen.key = Key::new([7; 32]);
-    for (number, mut data) in (0..).zip(states()) {
+async fn encrypted_format_2_is_read_and_a_new_backup_builds_on_it() {
+    let frozen = open(2);
+    let mut states = states();
+    for (number, data) in (0..).zip(&mut states) {
         data.shard_bits = 1;
         data.keyspaces.truncate(2);
         assert_eq!(read(&frozen, id(number)).await.unwrap(), data.records());
+    }
+    let copy = copy(&frozen).await;
+    let manifest = back_up(&copy, &states[1], 2, false).await.unwrap();
+    assert!(manifest.layers().any(|layer| layer.checksum.is_none()));
+    prune(&copy, 1).await.unwrap();
+    assert_eq!(read(&copy, id(2)).await.unwrap(), states[1].records());
+}
+
+#[tokio::test]
+async fn format_3_is_read_and_written_unchanged() {
+    let frozen = open(3);
+    let mut fresh = Store::default().repository();
+    fresh.segment_bytes = frozen.segment_bytes;
+    let mut data = Data::with_keys(12).watched();
+    for number in 0..2 {
+        assert_eq!(read(&frozen, id(number)).await.unwrap(), data.records());
         back_up(&fresh, &data, number, false).await.unwrap();
         assert_eq!(manifest(&fresh, number).await, manifest(&frozen, number).await);
+        // The second backup is read from the change log, after a split.
+        data.shard_bits = 1;
+        data.put(1);
+        data.delete(2);
     }
-    fresh.put(&id(2).manifest_file(), br#"{"format":3}"#.to_vec()).await.unwrap();
+    fresh.put(&id(2).manifest_file(), br#"{"format":4}"#.to_vec()).await.unwrap();
     assert!(fresh.find(None).await.unwrap_err().to_string().contains("use a newer kvctl"));
 }

@@ -2,37 +2,47 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use ringkv::Part;
 use ringkv_wire::ids::ShardId;
 use ringkv_wire::ring::hash::Routing;
+use tokio::sync::Semaphore;
 
 use crate::Jobs;
-use crate::create::{self, Page, Part, Plan, Source, Unavailable, View, Written};
+use crate::create::{self, Doubt, Page, Plan, Source, Unavailable, View, Written};
 use crate::layer::record::Record;
 use crate::layer::{Merge, verify};
 use crate::location::{Entry, Location, Reply};
-use crate::manifest::{BackupId, FORMAT, Gap, Level, Manifest, Settings, Unit};
+use crate::manifest::{BackupId, FORMAT, Filter, Gap, Level, LogCursor, Manifest, Reading, Settings, Unit};
 use crate::prune::{self, Retention};
 use crate::reporter::Silent;
-use crate::repository::{Key, Repository};
+use crate::repository::{Full, Key, Repository};
 
 /// The keyspaces of a cluster, with their records.
 #[derive(Clone, Debug, Default)]
 pub struct Data {
     pub keyspaces: Vec<(Settings, BTreeMap<Bytes, Record>)>,
     pub gaps: Vec<Gap>,
-    /// The base-2 logarithm of the number of shards. The last byte of a key selects its shard.
+    /// The base-2 logarithm of the number of shards.
     pub shard_bits: u8,
     /// The levels at which the first shard cannot be opened.
     pub unavailable: Vec<Level>,
     /// Whether the first shard's snapshot has other values, and is lost before the end of the last keyspace.
     pub loses_snapshot: bool,
     pub requires_snapshot: bool,
+    pub compares: bool,
+    /// The writes to the first keyspace, which all shards share, and the number of those that have expired.
+    pub log: Vec<Record>,
+    pub log_start: usize,
+    pub now_ms: u64,
+    /// If set, no shard opens until this is closed.
+    pub gate: Option<Arc<Semaphore>>,
     version: u64,
 }
 
@@ -57,11 +67,24 @@ impl Data {
     }
 
     pub fn insert(&mut self, keyspace: usize, record: Record) {
+        self.log.extend((keyspace == 0).then(|| record.clone()));
         self.keyspaces[keyspace].1.insert(record.key.clone(), record);
     }
 
     pub fn delete(&mut self, key: usize) {
+        self.log.push(Record::deletion(name(key)));
         self.keyspaces[0].1.remove(&name(key));
+    }
+
+    /// Returns the ring position of a key in the first keyspace.
+    pub fn position(&self, key: usize) -> u32 {
+        Routing::HashTag.position(ringkv_wire::ids::KeyspaceId(1), &name(key)).0
+    }
+
+    /// Gives the first keyspace a change log.
+    pub fn watched(mut self) -> Data {
+        self.keyspaces[0].0.watch_ms = Some(3_600_000);
+        self
     }
 
     pub fn records(&self) -> Vec<Record> {
@@ -77,32 +100,56 @@ impl Source for Data {
     fn open<'a>(&'a self, unit: &'a Unit, level: Level) -> Reply<'a, Box<dyn View + 'a>> {
         let shard = unit.shard.range_index() as u8;
         Box::pin(async move {
+            if let Some(gate) = &self.gate {
+                gate.acquire().await.expect_err("the gate has no permits");
+            }
             anyhow::ensure!(shard > 0 || !self.unavailable.contains(&level), Unavailable(format!("no {level:?}")));
             let is_lost = shard == 0 && level == Level::Snapshot && self.loses_snapshot;
-            Ok(Box::new(Shard { data: self, shard, is_lost }) as Box<dyn View>)
+            Ok(Box::new(Shard { data: self, range: unit.range, is_lost }) as Box<dyn View>)
         })
     }
 
-    fn is_dropped(&self, _: u32) -> BoxFuture<'_, bool> {
-        Box::pin(async { false })
+    fn is_dropped(&self, keyspace: u32) -> BoxFuture<'_, bool> {
+        Box::pin(async move { self.keyspaces.iter().all(|(settings, _)| settings.id != keyspace) })
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.now_ms
     }
 }
 
 struct Shard<'a> {
     data: &'a Data,
-    shard: u8,
+    range: (u32, u32),
     is_lost: bool,
+}
+
+impl Shard<'_> {
+    fn own<'a>(&self, keyspace: &Settings, records: impl Iterator<Item = &'a Record>) -> Vec<Record> {
+        let filter = Filter { keyspace: keyspace.id, routing: keyspace.routing, range: self.range };
+        records.filter(|record| filter.contains(&record.key)).cloned().collect()
+    }
 }
 
 impl View for Shard<'_> {
     fn pages<'a>(&'a self, keyspace: &'a Settings) -> BoxStream<'a, anyhow::Result<Page>> {
-        let Shard { data, shard, is_lost } = *self;
-        let all = data.keyspaces.iter().filter(|it| it.0 == *keyspace).flat_map(|it| it.1.values().cloned());
-        let mut records = Vec::from_iter(all.filter(|it| it.key[it.key.len() - 1] % (1 << data.shard_bits) == shard));
+        let Shard { data, is_lost, .. } = *self;
+        let Some((_, all)) = data.keyspaces.iter().find(|it| it.0 == *keyspace) else {
+            return stream::iter([Err(anyhow::anyhow!("the keyspace was dropped"))]).boxed();
+        };
+        let mut records = self.own(keyspace, all.values());
         records.iter_mut().filter(|_| is_lost).for_each(|record| record.value = Some("earlier".into()));
         let loss = data.keyspaces.last().filter(|last| is_lost && last.0 == *keyspace);
         let loss = loss.map(|_| Err(Unavailable("lost".into()).into()));
         stream::iter([Ok((records, data.gaps.first().cloned()))].into_iter().chain(loss)).boxed()
+    }
+
+    fn changes<'a>(&'a self, keyspace: &'a Settings, cursor: LogCursor) -> BoxStream<'a, anyhow::Result<Vec<Record>>> {
+        if (cursor.record as usize) < self.data.log_start {
+            return stream::iter([Err(Doubt(Reading::Gap).into())]).boxed();
+        }
+        let pages = self.data.log[cursor.record as usize..].chunks(5);
+        stream::iter(pages.map(|page| Ok(self.own(keyspace, page.iter())))).boxed()
     }
 }
 
@@ -121,6 +168,8 @@ pub struct State {
     pub files: BTreeMap<String, Bytes>,
     pub requests: usize,
     pub written_bytes: usize,
+    pub read_bytes: usize,
+    pub capacity_bytes: Option<usize>,
     pub fault: Option<Fault>,
     pub is_encrypted: bool,
     /// If set, each request first yields for a random time.
@@ -150,12 +199,18 @@ impl Store {
     pub fn repository(&self) -> Repository {
         let mut repository = Repository::new(Arc::new(self.clone()));
         repository.segment_bytes = 1000;
+        // Every unfinished backup then counts as idle, which is the worst case for its safety.
+        repository.idle_after = Duration::ZERO;
         repository.key = Key::new([7; 32]).filter(|_| self.state().is_encrypted);
         repository
     }
 
     pub fn names(&self) -> Vec<String> {
         self.state().files.keys().cloned().collect()
+    }
+
+    pub fn used_bytes(&self) -> usize {
+        self.state().files.values().map(Bytes::len).sum()
     }
 
     async fn request<T>(&self, run: impl FnOnce(&mut BTreeMap<String, Bytes>) -> T) -> anyhow::Result<T> {
@@ -190,10 +245,16 @@ impl Store {
 impl Location for Store {
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> Reply<'a, ()> {
         self.state().written_bytes += body.len();
+        let capacity_bytes = self.state().capacity_bytes;
+        if capacity_bytes.is_some_and(|capacity| self.used_bytes() + body.len() > capacity) {
+            return Box::pin(async move { Err(Full(format!("cannot write {name}")).into()) });
+        }
         Box::pin(self.request(|files| drop(files.insert(name.to_owned(), body))))
     }
 
     fn get<'a>(&'a self, name: &'a str) -> Reply<'a, Option<Bytes>> {
+        let bytes = self.state().files.get(name).map_or(0, Bytes::len);
+        self.state().read_bytes += bytes;
         Box::pin(self.request(|files| files.get(name).cloned()))
     }
 
@@ -228,14 +289,18 @@ pub async fn begin(repository: &Repository, data: &Data, number: u64, is_full: b
         format: FORMAT,
         cluster: "c1".repeat(16),
         started_ms: id(number).started_ms,
+        as_of_ms: id(number).started_ms,
         default_replicas: 3,
         keyspaces: data.keyspaces.iter().map(|(settings, _)| settings.clone()).collect(),
         units: units.collect(),
         ..Manifest::default()
     };
     repository.claim(&draft.cluster, &Silent).await?;
-    let plan = Plan { draft, snapshot: None, requires_snapshot: data.requires_snapshot };
-    create::begin(repository, id(number), &plan, is_full, &Silent).await
+    let cursor = LogCursor { since_epoch: 1, record: data.log.len() as u64, last_write: None };
+    let cursors = vec![Vec::from_iter(draft.keyspaces[0].watch_ms.map(|_| (1, cursor))); draft.units.len()];
+    let Data { requires_snapshot, compares, .. } = *data;
+    let plan = Plan { draft, requires_snapshot, compares, cursors, ..Plan::default() };
+    create::begin(repository, id(number), plan, is_full, &Silent).await
 }
 
 pub async fn resume(repository: &Repository, data: &Data, number: u64, part: Part) -> anyhow::Result<Written> {
@@ -245,12 +310,13 @@ pub async fn resume(repository: &Repository, data: &Data, number: u64, part: Par
 
 pub async fn back_up(repository: &Repository, data: &Data, number: u64, is_full: bool) -> anyhow::Result<Manifest> {
     begin(repository, data, number, is_full).await?;
-    Ok(resume(repository, data, number, Part::ALL).await?.manifest.expect("no other part is left"))
+    Ok(resume(repository, data, number, Part::WHOLE).await?.manifest.expect("no other part is left"))
 }
 
 /// Prunes all but the `newest` backups.
 pub async fn prune(repository: &Repository, newest: usize) -> anyhow::Result<u64> {
-    prune::prune(repository, &prune::plan(repository, Retention { newest, within_ms: 0 }, &jobs()).await?).await
+    let plan = prune::plan(repository, Retention { newest, within_ms: 0 }, &jobs()).await?;
+    Ok(prune::prune(repository, &plan).await?.freed_bytes)
 }
 
 /// Verifies a backup, and returns its records in the order of [`Data::records`].
@@ -259,7 +325,7 @@ pub async fn read(repository: &Repository, id: BackupId) -> anyhow::Result<Vec<R
     let mut records = Vec::new();
     verify(repository, &manifest, &jobs()).await?;
     for slice in manifest.slices() {
-        let mut merge = Merge::open(repository, &slice.layers).await?;
+        let mut merge = Merge::open(repository, slice).await?;
         while let Some(record) = merge.next().await? {
             records.push((slice.keyspace, record));
         }

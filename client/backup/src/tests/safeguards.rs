@@ -42,7 +42,8 @@ async fn location_keeps_its_owner_without_the_owner_file() {
 #[tokio::test]
 async fn prune_leaves_an_intact_backup_or_deletes_nothing() {
     let (states, store) = history(false).await;
-    let lose_layers = |number| store.state().files.retain(|name, _| !name.starts_with(&format!("data/{}", id(number))));
+    let lose_layers =
+        |number| store.state().files.retain(|name, _| !name.starts_with(&format!("data/{}_1_", id(number))));
     // The two newest backups share this full layer.
     lose_layers(2);
     let repository = store.repository();

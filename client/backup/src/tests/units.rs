@@ -2,9 +2,10 @@
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use ringkv::Part;
 
 use super::harness::{Data, Store, back_up, begin, id, prune, read, resume, settings};
-use crate::create::{Part, Unavailable};
+use crate::create::Unavailable;
 use crate::manifest::Level::{Shard, Snapshot, Stale};
 
 /// Returns two keyspaces in four shards.
@@ -38,11 +39,13 @@ async fn unit_without_a_replica_keeps_its_previous_layers_or_else_waits_for_a_re
     let repository = Store::default().repository();
     down.unavailable = vec![Snapshot, Shard, Stale];
     assert_eq!(back_up(&repository, &down, 0, false).await.unwrap_err().to_string(), "1 shard cannot be read");
-    assert_eq!(resume(&repository, &data, 0, Part::ALL).await.unwrap().units, 1);
+    assert_eq!(resume(&repository, &data, 0, Part::WHOLE).await.unwrap().units, 1);
 
-    // Key 0 is in the first shard, and key 1 is not.
-    (0..2).for_each(|key| down.delete(key));
-    data.delete(1);
+    let is_in_first_shard = |key: &usize| data.position(*key) < 1 << 30;
+    let unread = (0..).find(is_in_first_shard).unwrap();
+    let read_key = (0..).find(|key| !is_in_first_shard(key)).unwrap();
+    [unread, read_key].into_iter().for_each(|key| down.delete(key));
+    data.delete(read_key);
     assert!(back_up(&repository, &down, 1, false).await.unwrap().is_degraded());
     assert_eq!(read(&repository, id(1)).await.unwrap(), data.records());
     back_up(&repository, &down, 2, false).await.unwrap();
@@ -72,7 +75,7 @@ async fn concurrent_and_repeated_parts_complete_one_backup_after_a_split() {
         assert_eq!(read(&store.fork().repository(), id(1)).await.unwrap(), data.records(), "seed {seed}");
         ties += usize::from(first + second + repeated > 1);
     }
-    assert!(ties > 0 && ["0/2", "3/2", "1", "1/0"].iter().all(|text| text.parse::<Part>().is_err()));
+    assert!(ties > 0);
 }
 
 #[tokio::test]
@@ -83,6 +86,6 @@ async fn resume_repeats_a_finished_unit_that_has_lost_a_segment() {
     begin(&repository, &data, 0, false).await.unwrap();
     assert_eq!(resume(&repository, &data, 0, "1/2".parse().unwrap()).await.unwrap().units, 2);
     repository.delete(store.names().iter().find(|name| name.ends_with("/00000000")).unwrap()).await.unwrap();
-    assert_eq!(resume(&repository, &data, 0, Part::ALL).await.unwrap().units, 3);
+    assert_eq!(resume(&repository, &data, 0, Part::WHOLE).await.unwrap().units, 3);
     assert_eq!(read(&repository, id(0)).await.unwrap(), data.records());
 }

@@ -1,10 +1,10 @@
 //! The arguments of `kvctl backup`.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
-use ringkv_backup::create::Part;
+use ringkv::Part;
 use ringkv_backup::manifest::BackupId;
 
 pub const HELP: &str = "\
@@ -13,10 +13,12 @@ AWS_SESSION_TOKEN and AWS_REGION; another server also needs AWS_ENDPOINT, and AW
 
 Exit codes:
   0  done
-  1  refused: a damaged backup, a wrong key, a target with data, or a location of another cluster
+  1  refused: a damaged backup, a wrong key, a target with data, a wrong part, or a location of another cluster
   2  invalid arguments, or the cluster or the location failed; earlier backups are intact
   3  the restore stopped halfway; run it again to resume
-  4  the restore has left out values that exceed the limits of their eventual key
+  4  the restore has left out values that exceed the limits of their eventual key, or a comparison has found that
+     earlier backups differ from the cluster
+  7  this part of the restore has finished, but other parts are missing
   8  the backup is written, but is degraded: it may lack acknowledged writes, or hold a part of a transaction
   9  the credential lacks a grant";
 
@@ -24,6 +26,8 @@ Exit codes:
 #[derive(Debug, Subcommand)]
 pub enum BackupCommand {
     /// Back up all keyspaces while the cluster serves. Only the changes since the newest backup are stored.
+    ///
+    /// A keyspace with a watch retention is read from its change log. The others are read in full.
     ///
     /// The strong keyspaces are read from a snapshot, which pauses writes for a moment. Without one, the backup falls
     /// back to the level `shard` or `stale`, and says so. Those levels can tear a transaction.
@@ -46,6 +50,18 @@ pub enum BackupCommand {
     /// The command first verifies the newest backup that is not degraded, and always keeps an intact one.
     #[command(after_long_help = HELP)]
     Prune(PruneArgs),
+    /// Delete one backup, or give up an unfinished one, and free the data that no other backup needs.
+    #[command(after_long_help = HELP)]
+    Delete {
+        #[command(flatten)]
+        location: Location,
+        /// The backup, as `kvctl backup list` shows it.
+        #[arg(long, value_name = "ID")]
+        backup: BackupId,
+        /// Delete it even if all other backups are worse, or there is none.
+        #[arg(long)]
+        force: bool,
+    },
     /// Pass a location to this cluster after a restore or a recovery. Only its owner can add backups to a location.
     #[command(after_long_help = HELP)]
     Adopt {
@@ -86,6 +102,9 @@ pub struct Selection {
     /// The backup, as `kvctl backup list` shows it [default: the newest, or that of an unfinished restore].
     #[arg(long, value_name = "ID")]
     pub backup: Option<BackupId>,
+    /// Take the newest backup that has no write from after this time in UTC, such as 2026-12-27T11:00:00Z.
+    #[arg(long, value_name = "TIME", conflicts_with = "backup", value_parser = humantime::parse_rfc3339_weak)]
+    pub at: Option<SystemTime>,
 }
 
 /// The arguments of `kvctl backup create`.
@@ -96,6 +115,9 @@ pub struct CreateArgs {
     /// Store all data again, so that the backup shares no file with earlier ones.
     #[arg(long)]
     pub full: bool,
+    /// Also read all keys of the watched keyspaces, and check the change logs against them [default: every 30 days].
+    #[arg(long, conflicts_with = "full")]
+    pub compare: bool,
     /// Fail instead of falling back to a lower level.
     #[arg(long)]
     pub require_snapshot: bool,
@@ -105,11 +127,12 @@ pub struct CreateArgs {
     /// The wait for a shard without a leader, before an older state is stored. A snapshot is tried for half as long.
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = humantime::parse_duration)]
     pub wait: Duration,
-    /// Continue the newest backup if it is unfinished and less than 12 hours old, and otherwise start a new one.
+    /// Continue the newest backup if it is unfinished, less than 12 hours old, and still has its snapshot. Otherwise
+    /// give up the unfinished backups, and start a new one.
     #[arg(long)]
     pub resume: bool,
     /// Continue this unfinished backup, with the options with which it began.
-    #[arg(long, value_name = "ID", conflicts_with_all = ["resume", "full", "require_snapshot", "no_snapshot"])]
+    #[arg(long, value_name = "ID", conflicts_with_all = ["resume", "full", "compare", "require_snapshot", "no_snapshot"])]
     pub backup: Option<BackupId>,
     /// Only take the snapshot, and print the ID for --backup.
     #[arg(long, conflicts_with = "backup")]
@@ -133,6 +156,9 @@ pub struct RestoreArgs {
     /// Also restore the tokens, including any that were revoked after the backup.
     #[arg(long, conflicts_with = "keyspace")]
     pub tokens: bool,
+    /// Restore only the I-th of N shares of the shards. The part that ends last finishes the restore.
+    #[arg(long, value_name = "I/N")]
+    pub part: Option<Part>,
 }
 
 /// The arguments of `kvctl backup prune`.
@@ -163,7 +189,7 @@ impl BackupCommand {
             | BackupCommand::Verify(Selection { transfer, .. })
             | BackupCommand::Restore(RestoreArgs { selection: Selection { transfer, .. }, .. })
             | BackupCommand::Prune(PruneArgs { transfer, .. }) => usize::from(transfer.jobs) + 1,
-            BackupCommand::List(_) | BackupCommand::Adopt { .. } => 1,
+            BackupCommand::List(_) | BackupCommand::Delete { .. } | BackupCommand::Adopt { .. } => 1,
         }
     }
 }

@@ -1,11 +1,13 @@
 //! Backups and restores of real clusters. The unit tests of `ringkv-backup` cover the backup files.
 
 mod accidents;
+mod change_log;
 mod consistency;
 mod failover;
 mod location;
 mod s3;
 mod scale;
+mod schedule;
 mod transfers;
 
 use std::collections::BTreeSet;

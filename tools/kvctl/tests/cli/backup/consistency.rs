@@ -1,8 +1,7 @@
 //! Backups under transfers within hash tags, and under ordered writes across shards.
 
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 use std::time::Duration;
 
 use ringkv::KeyRange;
@@ -13,7 +12,7 @@ use serde_json::Value;
 
 use super::location::{Location, parse};
 use super::s3::Minio;
-use crate::harness::{Cluster, column, json_lines};
+use crate::harness::{Cluster, beside, column, json_lines};
 
 /// The keys between the two accounts of a tag. They fill more than a page.
 const FILLERS: usize = 6000;
@@ -33,27 +32,20 @@ fn under_load(cluster: &mut Cluster, test: impl FnOnce(&mut Cluster, &AtomicI64)
     let client = &cluster.client();
     let steps = AtomicI64::new(0);
     let transfers = AtomicI64::new(0);
-    let is_over = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            for tag in TAGS.iter().cycle().take_while(|_| !is_over.load(SeqCst)) {
-                client.atomic().increment(format!("{tag}a"), -1).increment(format!("{tag}z"), 1).wait().unwrap();
-                transfers.fetch_add(1, SeqCst);
-            }
-        });
-        scope.spawn(|| {
-            while !is_over.load(SeqCst) {
-                client.atomic().increment(format!("step{}", steps.load(SeqCst) % STEPS), 1).wait().unwrap();
-                steps.fetch_add(1, SeqCst);
-            }
-        });
-        let result = catch_unwind(AssertUnwindSafe(|| {
-            wait_until("all keys are written", || steps.load(SeqCst).min(transfers.load(SeqCst)) >= STEPS);
-            test(cluster, &steps);
-        }));
-        is_over.store(true, SeqCst);
-        result.unwrap_or_else(|panic| resume_unwind(panic));
-    });
+    let transfer = || {
+        let tag = TAGS[transfers.load(SeqCst) as usize % TAGS.len()];
+        client.atomic().increment(format!("{tag}a"), -1).increment(format!("{tag}z"), 1).wait().unwrap();
+        transfers.fetch_add(1, SeqCst);
+    };
+    let step = || {
+        client.atomic().increment(format!("step{}", steps.load(SeqCst) % STEPS), 1).wait().unwrap();
+        steps.fetch_add(1, SeqCst);
+    };
+    let test = || {
+        wait_until("all keys are written", || steps.load(SeqCst).min(transfers.load(SeqCst)) >= STEPS);
+        test(cluster, &steps);
+    };
+    beside(transfer, || beside(step, test));
 }
 
 /// Checks the guarantees of `level`. `acknowledged` increments had ended before the data was read.
@@ -172,7 +164,7 @@ fn backup_during_a_rolling_restart_falls_back_to_shard_pins() {
             cluster.start(node);
             cluster.wait("status", 0, |_| true);
         }
-        let backup = spanning.exits(cluster, "create --resume", 8);
+        let backup = spanning.exits(cluster, &create, 8);
         assert!(backup["read_shards"] == 2 && backup["cause"].is_string(), "{backup}");
         assert_eq!(restore_and_check(&spanning, &target, acknowledged), "shard");
         strict.exits(cluster, &required, 2);
@@ -208,6 +200,7 @@ fn backup_with_shards_down_is_stale_and_displaces_no_better_one() {
     assert!(pruned["verified"] == good["id"] && pruned["kept"][0] == good["id"], "{pruned}");
 
     (2..=3).for_each(|node| cluster.start(node));
-    let resumed = fresh.exits(&cluster, "create --resume", 8);
+    let unfinished = fresh.json(&cluster, "list")["backups"][0]["id"].take();
+    let resumed = fresh.exits(&cluster, &format!("create --backup {}", unfinished.as_str().unwrap()), 8);
     assert!(resumed["keys"] == good["keys"] && resumed["read_shards"].as_u64() < Some(4), "{resumed}");
 }

@@ -25,15 +25,15 @@ fn killed_part_resumes_on_its_snapshot_across_a_split() {
     // The second part blocks when it looks for the file of its third unit, because that is a pipe.
     let units = location.dir.join(format!("data/{}_units", create.rsplit(' ').next().unwrap()));
     std::fs::create_dir_all(&units).unwrap();
-    rustix::fs::mkfifoat(rustix::fs::CWD, units.join("s1.5"), 0o600.into()).unwrap();
+    rustix::fs::mkfifoat(rustix::fs::CWD, units.join("s1.6"), 0o600.into()).unwrap();
     let start = |part| location.command(&cluster, &format!("{create} --jobs 1 --part {part}/2")).spawn().unwrap();
     let mut second = start(2);
-    wait_until("two units are written", || units.join("s1.3").exists());
+    wait_until("two units are written", || units.join("s1.5").exists());
     second.kill().unwrap();
     second.wait().unwrap();
-    std::fs::remove_file(units.join("s1.5")).unwrap();
+    std::fs::remove_file(units.join("s1.6")).unwrap();
 
-    cluster.ok("shard split s1.5");
+    cluster.ok("shard split s1.6");
     cluster.client().delete_range("0").wait().unwrap();
     let parts = [1, 2].map(start).map(|part| parse(part.wait_with_output().unwrap(), 0)["read_shards"].clone());
     assert_eq!(parts, [4, 2]);
