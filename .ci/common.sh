@@ -147,10 +147,11 @@ run_ignored() {
     tests_min=$(wc -w <<<"$names") run_tests "$@" -- --ignored --exact $names
 }
 
-# may_skip WHAT COMMAND..: runs a test that exits with 3 if the machine does not allow WHAT.
+# may_skip WHAT COMMAND..: runs a test that exits with 3 if the machine does not allow WHAT. It may take
+# $time_limit_s, or else 400 s.
 may_skip() {
     local status=0
-    timeout --kill-after=10 400 "${@:2}" || status=$?
+    timeout --kill-after=10 "${time_limit_s:-400}" "${@:2}" || status=$?
     [ "$status" = 3 ] || return "$status"
     echo "skipped: this machine does not allow $1"
 }

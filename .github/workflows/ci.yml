@@ -51,8 +51,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          # The upgrade builds the previous release from the history. A depth of 0 fetches all of it.
-          fetch-depth: ${{ matrix.script == 'long upgrade' && '0' || '1' }}
+          # The upgrades build the previous release from the history. A depth of 0 fetches all of it.
+          fetch-depth: ${{ startsWith(matrix.script, 'long') && '0' || '1' }}
       - name: Install the toolchain and Node.js
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"

@@ -17,6 +17,20 @@ tests:
         eval_time: 3m
         exp_samples: [{labels: '{instance="bad"}', value: 1}, {labels: '{instance="bad-renamed"}', value: 1}]
 
+  - name: RingkvNodesMissing
+    interval: 1m
+    input_series:
+      - {series: 'ringkv_cluster_nodes{job="bad", instance="db1", state="active"}', values: '2x60'}
+      - {series: 'up{job="bad", instance="db1"}', values: '1x60'}
+      - {series: 'ringkv_cluster_nodes{job="good", instance="db1", state="active"}', values: '2x60'}
+      - {series: 'ringkv_cluster_nodes{job="good", instance="db1", state="replaced"}', values: '1x60'}
+      - {series: 'up{job="good", instance="db1"}', values: '1x60'}
+      - {series: 'up{job="good", instance="db2"}', values: '0x60'}
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="RingkvNodesMissing", alertstate="firing"})
+        eval_time: 3m
+        exp_samples: [{labels: '{job="bad"}', value: 1}]
+
   - name: RingkvMetricsAbsent
     interval: 1m
     promql_expr_test:
@@ -84,10 +98,15 @@ tests:
     input_series:
       - {series: 'ringkv_raft_under_replicated_shards{job="bad", instance="db1"}', values: '3x60'}
       - {series: 'ringkv_raft_under_replicated_shards{job="good", instance="db1"}', values: '3 3 0x58'}
+      - {series: 'ringkv_raft_shards{job="good", instance="db1"}', values: '3x60'}
+      - {series: 'ringkv_raft_leaders{job="good", instance="db1"}', values: '3x60'}
+      - {series: 'ringkv_raft_under_replicated_shards{job="bad-majority", instance="db1"}', values: '3 3 3 0x57'}
+      - {series: 'ringkv_raft_shards{job="bad-majority", instance="db1"}', values: '3x60'}
+      - {series: 'ringkv_raft_leaders{job="bad-majority", instance="db1"}', values: '3 3 3 0x57'}
     promql_expr_test:
       - expr: count by (job) (ALERTS{alertname="RingkvShardsUnderReplicated", alertstate="firing"})
         eval_time: 7m
-        exp_samples: [{labels: '{job="bad"}', value: 1}]
+        exp_samples: [{labels: '{job="bad"}', value: 1}, {labels: '{job="bad-majority"}', value: 1}]
 
   - name: RingkvTransactionLockStuck
     interval: 1m

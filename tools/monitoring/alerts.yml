@@ -16,6 +16,17 @@ groups:
           summary: Prometheus cannot reach node {{ $labels.instance }}.
           remedy: Read the node's log and start it again. `kvctl status` shows the affected shards.
 
+      # Service discovery drops the target of a pod that has no address, so no scrape fails.
+      - alert: RingkvNodesMissing
+        expr: >-
+          max by (job) (sum by (job, instance) (ringkv_cluster_nodes{state=~"active|draining|dead"}))
+          - count by (job) (up) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Prometheus has no target for {{ $value }} nodes of {{ $labels.job }}.
+          remedy: Run `kvctl node list`. Start the nodes that are down, and add the others to the targets.
+
       - alert: RingkvMetricsAbsent
         expr: absent(ringkv_build_info)
         for: 5m
@@ -69,8 +80,11 @@ groups:
             Restart the nodes that host the meta group; `kvctl node list` shows them. Check that Prometheus scrapes
             every node.
 
+      # Only a leader reports its shard, so the second line keeps the alert firing when the shards lose their majority.
       - alert: RingkvShardsUnderReplicated
-        expr: sum by (job) (ringkv_raft_under_replicated_shards) > 0
+        expr: >-
+          sum by (job) (ringkv_raft_under_replicated_shards) > 0
+          or max by (job) (ringkv_raft_shards) - sum by (job) (ringkv_raft_leaders) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -9,10 +9,11 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
     && install -D -t /out target/dist/kvnode target/dist/kvctl target/dist/kvproxy
 
 FROM debian:bookworm-slim
-# Backups to S3 need the public CAs. A new named volume takes the owner of the directory on which it is mounted.
+# Backups to S3 need the public CAs. A new named volume takes the mode of the directory on which it is mounted, so these
+# are writable under any user ID. The programs keep the files in them private.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/* \
     && groupadd --gid 7400 ringkv && useradd --uid 7400 --gid 7400 --home-dir /var/lib/ringkv ringkv \
-    && install -d -o ringkv -g ringkv -m 700 /var/lib/ringkv /etc/ringkv/tls /etc/ringkv/admin
+    && install -d -o ringkv -g ringkv -m 1777 /var/lib/ringkv /etc/ringkv/tls /etc/ringkv/admin
 COPY --from=build /out/ /usr/bin/
 USER 7400:7400
 WORKDIR /var/lib/ringkv

@@ -1,6 +1,6 @@
 # A secured cluster of three nodes. It needs the Secrets ringkv-tls and ringkv-admin; see docs/deploy/containers.md.
 
-# The Service gives each pod a stable name, and its own name is the seed of all nodes and clients.
+# The Service's name is the seed of all nodes and clients. Prometheus finds the pods by its SRV records.
 apiVersion: v1
 kind: Service
 metadata:
@@ -23,8 +23,9 @@ spec:
   replicas: 3
   # No node is ready without a majority, so the pods must not wait for each other.
   podManagementPolicy: Parallel
-  # A restarted node needs time to catch up, and cluster DNS may keep its old address for 30 s.
-  minReadySeconds: 60
+  # A rolling update of Kubernetes would stop a pod while another one is down. `kvctl node restart` asks the cluster.
+  # The null removes the settings that Kubernetes has added to a StatefulSet of release 0.2.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: {app.kubernetes.io/name: ringkv}
   template:
@@ -41,6 +42,12 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {app.kubernetes.io/name: ringkv}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: ringkv}
       securityContext:
         runAsNonRoot: true
         runAsUser: 7400
@@ -55,19 +62,24 @@ spec:
           command:
             - kvnode
             - --listen=0.0.0.0:7400
-            - --advertise=$(POD_NAME).ringkv.$(POD_NAMESPACE).svc:7400
+            # Cluster DNS keeps a restarted pod's old address for 30 s. The cluster announces the new one at once.
+            - --advertise=$(POD_IP):7400
             - --name=$(POD_NAME)
+            - --rack=$(ZONE)
             - --seeds=ringkv.$(POD_NAMESPACE).svc:7400
             # The volume's root belongs to root, so the node creates a directory of its own.
             - --data-dir=/var/lib/ringkv/data
             - --tls-dir=/etc/ringkv/tls
-            # One store for each requested CPU. The count is fixed at a pod's first start.
+            # One store for each requested CPU. A restart can raise the count, but never lower it.
             - --stores=2
             - --pin=none
             - --log-format=json
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+            # Kubernetes copies this label from the machine. Without it, the node has no rack.
+            - {name: ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
           ports:
             - {name: ringkv, containerPort: 7400, protocol: TCP}
             - {name: gossip, containerPort: 7400, protocol: UDP}
@@ -83,7 +95,7 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet: {path: /readyz, port: 7400}
-            periodSeconds: 5
+            periodSeconds: 2
             timeoutSeconds: 3
           securityContext:
             allowPrivilegeEscalation: false
@@ -151,4 +163,44 @@ spec:
             - {name: admin, mountPath: /etc/ringkv/admin, readOnly: true}
       volumes:
         - {name: tls, secret: {secretName: ringkv-tls, defaultMode: 0440}}
+        - {name: admin, secret: {secretName: ringkv-admin, defaultMode: 0440}}
+---
+# The administrator's command line: `kubectl exec deploy/ringkv-admin -- kvctl status`. It outlasts a restart of the
+# nodes, and reaches their addresses.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: ringkv-admin
+spec:
+  # With two pods, `kubectl exec` could pick the one of the old release.
+  strategy: {type: Recreate}
+  selector:
+    matchLabels: {app.kubernetes.io/name: ringkv-admin}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: ringkv-admin}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      terminationGracePeriodSeconds: 1
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 7400
+        runAsGroup: 7400
+        fsGroup: 7400
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: admin
+          image: ringkv:0.2.0
+          command: [sleep, infinity]
+          env:
+            - {name: RINGKV_SEEDS, value: "ringkv:7400"}
+            - {name: RINGKV_CREDENTIAL_FILE, value: /etc/ringkv/admin/admin.credential}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: admin, mountPath: /etc/ringkv/admin, readOnly: true}
+      volumes:
         - {name: admin, secret: {secretName: ringkv-admin, defaultMode: 0440}}

@@ -9,7 +9,7 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      # A failed backup resumes, and a degraded one is repeated. Neither is followed by a prune.
+      # A failed backup resumes, and a degraded one is repeated.
       backoffLimit: 3
       template:
         spec:
@@ -28,9 +28,12 @@ spec:
               command:
                 - sh
                 - -c
-                - >-
-                  kvctl backup create "$LOCATION" --resume --key-file /etc/ringkv/backup/backup.key &&
+                # The prune also follows a failed backup, because that frees a full location.
+                - |
+                  kvctl backup create "$LOCATION" --resume --key-file /etc/ringkv/backup/backup.key
+                  created=$?
                   kvctl backup prune "$LOCATION" --keep 7 --keep-within 30d --key-file /etc/ringkv/backup/backup.key
+                  exit $((created ? created : $?))
               env:
                 - {name: RINGKV_SEEDS, value: "ringkv:7400"}
                 - {name: RINGKV_CREDENTIAL_FILE, value: /etc/ringkv/backup/backup.credential}

@@ -1,0 +1,44 @@
+# A Docker engine, and the image of tools/packaging/Dockerfile.
+#
+# The Dockerfile is built unchanged, but from stand-ins for its base images: a minimal Debian, and the same with a
+# `cargo` that only copies the lab's programs.
+
+prepare_engines() {
+    needs runc iptables dpkg-scanpackages
+    cached base-image download_base_image
+    cached engines download_engines
+    copy_release_files "$lab/release"
+    mkdir -p "$lab/laptop/tools" "$lab/.docker/cli-plugins"
+    cp -r "$root"/tools/{packaging,monitoring} "$lab/laptop/tools"
+    find "$cache/engines/root" -path '*/cli-plugins/*' -exec ln -s -t "$lab/.docker/cli-plugins" {} +
+}
+
+# start_docker [WRAPPER..]
+start_docker() {
+    daemon dockerd "$@" dockerd --data-root "$lab/docker"
+    eventually "Docker runs" docker info
+    tar -C "$cache/base-image" -c . |
+        docker import --change 'ENV PATH=/usr/sbin:/usr/bin:/sbin:/bin' - debian:bookworm-slim
+}
+
+# stand_in_for_rust bin|old-bin: makes the next build of the Dockerfile use these programs.
+stand_in_for_rust() {
+    local image
+    image=$(awk '$1 == "FROM" { print $2; exit }' "$root/tools/packaging/Dockerfile")
+    docker build --quiet --tag "$image" --file - "$lab/$1" <<'EOF'
+FROM debian:bookworm-slim
+COPY kvnode kvctl kvproxy /programs/
+RUN printf '#!/bin/sh\ninstall -D -t target/dist /programs/*\n' >/usr/bin/cargo && chmod +x /usr/bin/cargo
+EOF
+}
+
+# build_old_image TAG
+build_old_image() {
+    stand_in_for_rust old-bin
+    docker build --quiet --file "$lab/release/tools/packaging/Dockerfile" --tag "$1" "$lab/release"
+}
+
+build_image() {
+    stand_in_for_rust bin
+    follow laptop 'docker build' 's/docker build/& --quiet/'
+}
