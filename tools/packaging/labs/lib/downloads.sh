@@ -38,7 +38,7 @@ download_engines() {
     local packages=docker.io,docker-cli,docker-buildx,docker-compose,containerd,etcd-server,containernetworking-plugins
     mkdir -p "$1/bin"
     bootstrap trixie "$1/root" --variant=extract --include="$packages"
-    ln -sr "$1"/root/usr/{bin,sbin}/{docker,containerd,ctr,etcd}* "$1/bin"
+    ln -sr "$1/root"/usr/{bin,sbin}/{docker,containerd,ctr,etcd}* "$1/bin"
     find "$1/bin" -xtype l -delete
 }
 

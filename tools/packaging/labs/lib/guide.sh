@@ -3,16 +3,15 @@
 # A step names a block by a piece of its text. The lab notes each block that it has used, so that a procedure which is
 # added to a page fails the lab until a step follows it. A lab defines `page`, and `log_in HOST COMMAND..`.
 
-# blocks PAGE: prints one JSON object for each code block, with its line, its language, its text, and the reason why the
-# test of the guide does not run it. The text of a `console` block has only the commands.
+# blocks PAGE: prints one JSON object for each code block, with its language, its text, and the reason why the test of
+# the guide does not run it. The text of a `console` block has only the commands.
 blocks() {
     jq --raw-input --slurp --compact-output '
-        . as $page
-        | match("(?:<!-- not run: ([^\n]*) -->\\s*)?```(\\w+)\n(.*?)```"; "gp")
+        match("(?:<!-- not run: ([^\n]*) -->\\s*)?```(\\w+)\n(.*?)```"; "gp")
         | [.captures[].string] as [$reason, $language, $text]
         | ([$text | splits("\n") | select(startswith("$ "))[2:]] | join("\n")) as $commands
-        | {line: ($page[:.captures[1].offset] | split("\n") | length), reason: ($reason // ""), $language,
-           text: (if $language == "console" then $commands else $text end)}' "$root/docs/$1"
+        | {reason: ($reason // ""), $language, text: (if $language == "console" then $commands else $text end)}
+    ' "$root/docs/$1"
 }
 
 # block TEXT: prints the one block of `page` that contains a text.
@@ -20,7 +19,7 @@ block() {
     local found
     found=$(blocks "$page" | jq --slurp --arg text "$1" 'map(select(.text | contains($text)))')
     [ "$(jq length <<<"$found")" = 1 ] || fail "docs/$page must have exactly one block with '$1'"
-    echo "$page:$(jq '.[0].line' <<<"$found")" >>"$lab/followed"
+    jq '.[0].text' <<<"$found" >>"$lab/followed"
     jq --raw-output '.[0].text' <<<"$found"
 }
 
@@ -43,12 +42,10 @@ follow() {
 
 # has_followed PAGE CONDITION: fails if the lab has left out a block that meets a condition of jq.
 has_followed() {
-    local lines line
-    lines=$(blocks "$1" | jq "select($2).line")
-    [ -n "$lines" ] || fail "docs/$1 has no block with $2"
-    for line in $lines; do
-        grep -qx "$1:$line" "$lab/followed" || fail "no step follows the block at docs/$1:$line"
-    done
+    local texts
+    texts=$(blocks "$1" | jq "select($2).text")
+    [ -n "$texts" ] || fail "docs/$1 has no block with $2"
+    ! grep -vxFf "$lab/followed" <<<"$texts" || fail "no step follows the blocks above, of docs/$1"
 }
 
 # copy_release_files FOLDER: copies the packaging files of the previous release from the git history.

@@ -1,6 +1,6 @@
 # The sandbox of a lab: its folder, cgroups, namespaces and network.
 #
-# The machine's file systems and sysctls are read-only inside, except for the lab's folder. Every process of the lab
+# The machine's root file system and sysctls are read-only inside, except for the lab's folder. Every process of the lab
 # ends with the first process of its PID namespace, and every mount and link with the namespaces.
 
 # The lab's own address on the bridge to which all its hosts are connected.
