@@ -30,6 +30,10 @@ impl Directory {
             if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
                 return Full(format!("cannot {action} {name}: {error}")).into();
             }
+            if error.kind() == ErrorKind::ReadOnlyFilesystem {
+                // The remedy depends on the caller's sandbox, so the caller needs the error's kind.
+                return anyhow::Error::new(error).context(format!("cannot {action} {name}"));
+            }
             anyhow!("cannot {action} {name}: {error}; check the permissions and the free space of the location")
         })
     }
