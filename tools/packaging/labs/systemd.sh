@@ -243,6 +243,7 @@ drop_in() {
 
 # The timer's first attempt fails, and a later one must succeed without an operator.
 back_up_by_timer() {
+    on db1 sudo systemctl reset-failed ringkv-backup
     on db1 sudo mv /etc/ringkv/backup.credential /etc/ringkv/away
     printf '%s\n' '[Service]' Environment=RETRY_AFTER=10s | drop_in db1 ringkv-backup-daily.service
     printf '%s\n' '[Timer]' OnActiveSec=1 AccuracySec=1 RandomizedDelaySec=0 | drop_in db1 ringkv-backup.timer
@@ -250,6 +251,7 @@ back_up_by_timer() {
     eventually "the backup has failed" on db1 systemctl is-failed ringkv-backup
     on db1 sudo mv /etc/ringkv/away /etc/ringkv/backup.credential
     eventually "the timer has made a backup" prints '^3$' backup_count
+    prints 'Job for ringkv-backup.service failed' on db1 sudo journalctl --unit ringkv-backup-daily
     on db1 'sudo rm -r /etc/systemd/system/ringkv-backup*.d'
 }
 
