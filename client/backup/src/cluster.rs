@@ -135,6 +135,9 @@ impl Cluster {
     /// Finishes the [resumable backup](Cluster::resumable_backup), if that still has its snapshot and fits into the
     /// location. Otherwise gives up all unfinished backups on which no process works, and returns `None`: a new backup
     /// is then the better one.
+    ///
+    /// # Errors
+    /// Refuses a backup on which another process works. Each would release the snapshot that the other still reads.
     pub async fn resume_backup(
         &self,
         repository: &Repository,
@@ -143,7 +146,13 @@ impl Cluster {
     ) -> anyhow::Result<Option<(BackupId, Written)>> {
         let reporter = &*jobs.reporter;
         repository.claim(&self.admin.map.cluster.to_string(), reporter).await?;
+        let catalog = repository.catalog().await?;
+        let mut idle =
+            prune::idle(repository, catalog.pending.difference(&catalog.complete).copied().collect()).await?;
         if let Some(id) = self.resumable_backup(repository, usage).await? {
+            if !idle.contains(&id) {
+                return Err(refused(format!("another process is writing backup {id}; wait for it, or stop it")));
+            }
             reporter.warn(&format!("resuming backup {id}"));
             match self.write(repository, (id, usage != SnapshotUse::Never), Part::WHOLE, jobs).await {
                 Err(error) if error.is::<Full>() || (error.is::<Unavailable>() && usage != SnapshotUse::Never) => {
@@ -153,7 +162,7 @@ impl Cluster {
             }
         }
         let catalog = repository.catalog().await?;
-        let idle = prune::idle(repository, catalog.pending.difference(&catalog.complete).copied().collect()).await?;
+        idle.retain(|id| catalog.pending.contains(id) && !catalog.complete.contains(id));
         for id in &idle {
             reporter.warn(&format!("giving up the unfinished backup {id}"));
             // A shard keeps only a few snapshots.
@@ -187,7 +196,9 @@ impl Cluster {
         let mut draft = describe(&self.admin.map, self.clock.now_ms());
         repository.claim(&draft.cluster, reporter).await?;
         let id = repository.next_id(draft.started_ms).await?;
-        if id.started_ms - draft.started_ms > CLOCK_LAG_MS_MAX {
+        let base = repository.catalog().await?.complete.pop_last().filter(|_| !is_full);
+        let is_clock_behind = id.started_ms - draft.started_ms > CLOCK_LAG_MS_MAX;
+        if is_clock_behind {
             reporter.warn(&format!(
                 "the cluster's time is {} s before that of an earlier backup. If the nodes' clocks are behind, \
                  this backup's keys expire too early; correct the clocks, and run a new backup",
@@ -201,7 +212,8 @@ impl Cluster {
             }
         }
         let client = self.any_client().await?;
-        let cursors = match &client {
+        // Without cursors, the next backup reads all keys, and so corrects their expiries.
+        let cursors = match client.as_ref().filter(|_| !is_clock_behind) {
             Some(client) => Cursors::take(client, map, self.clock, self.wait).await,
             None => Cursors::default(),
         };
@@ -218,7 +230,7 @@ impl Cluster {
         let cursors = draft.units.iter().map(|unit| cursors.of(map, unit)).collect();
         let requires_snapshot = usage == SnapshotUse::Required;
         let plan = Plan { draft, snapshot: handle, requires_snapshot, compares, cursors, base: Default::default() };
-        let begun = create::begin(repository, id, plan, is_full, reporter).await;
+        let begun = create::begin(repository, id, plan, base, reporter).await;
         match snapshot {
             Some(snapshot) if begun.is_ok() => snapshot.keep_on_drop(),
             Some(snapshot) => drop(snapshot.release().await),

@@ -30,6 +30,8 @@ use unit::UnitWriter;
 
 /// The number of heartbeats within [`Repository::idle_after`].
 const HEARTBEATS: u32 = 5;
+/// The number of units whose cursors share a file.
+const CURSOR_FILE_UNITS: usize = 256;
 
 /// The content of a pending file.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -47,8 +49,9 @@ pub(crate) struct Plan {
     /// The units of the backup on which this one builds.
     #[serde(default)]
     pub base: UnitList,
-    /// For each unit, the IDs of its watched keyspaces with the ends of their logs before the snapshot.
-    #[serde(default)]
+    /// For each unit, the IDs of its watched keyspaces with the ends of their logs before the snapshot. They
+    /// have files of their own, because their number is that of the shards times that of the keyspaces.
+    #[serde(skip)]
     pub cursors: Vec<Vec<(u32, LogCursor)>>,
 }
 
@@ -69,28 +72,45 @@ pub struct Written {
     pub manifest: Option<Manifest>,
 }
 
-/// Writes the pending file. Unless `is_full`, the backup builds on the newest one, if that is of the same cluster.
+/// Writes the pending file and the cursors. The backup builds on `base`, if that is of the same cluster.
+///
+/// `base` must have been complete before the snapshot. A change log cannot take a base back to an earlier state.
 pub(crate) async fn begin(
     repository: &Repository,
     id: BackupId,
     mut plan: Plan,
-    is_full: bool,
+    base: Option<BackupId>,
     reporter: &dyn Reporter,
 ) -> anyhow::Result<()> {
     repository.put(&id.permit_file(), Vec::new()).await?;
-    if let Some(newest) = repository.catalog().await?.complete.pop_last().filter(|_| !is_full) {
-        let base = unless_damaged_base(repository.manifest_head(newest).await, reporter)?;
-        if let Some(base) = base.filter(|base| base.format > 1 && base.cluster == plan.draft.cluster) {
-            plan.base = UnitList { units: base.units, unit_list: base.unit_list };
-            repository.put_json(&id.pending_file(), &plan).await?;
-            // A prune deletes a manifest before it reads the pending files. It sees this one, or the base is gone.
-            if repository.catalog().await?.complete.contains(&newest) {
-                return Ok(());
-            }
-            plan.base = UnitList::default();
+    plan.compares |= repository.is_comparison_requested().await?;
+    let head = match base {
+        Some(base) => unless_damaged_base(repository.manifest_head(base).await, reporter)?,
+        None => None,
+    };
+    let head = head.filter(|head| head.format > 1 && head.cluster == plan.draft.cluster);
+    let has_base = head.is_some();
+    plan.base = head.map(|head| UnitList { units: head.units, unit_list: head.unit_list }).unwrap_or_default();
+    repository.put_json(&id.pending_file(), &plan).await?;
+    // A prune deletes a manifest before it reads the pending files. It sees this one, or the base is gone.
+    if let Some(base) = base.filter(|_| has_base)
+        && !repository.catalog().await?.complete.contains(&base)
+    {
+        plan.base = UnitList::default();
+        repository.put_json(&id.pending_file(), &plan).await?;
+    }
+    for (number, cursors) in plan.cursors.chunks(CURSOR_FILE_UNITS).enumerate() {
+        if cursors.iter().any(|of_unit| !of_unit.is_empty()) {
+            repository.put_json(&cursor_file(id, number), &Cursors { units: cursors.to_vec() }).await?;
         }
     }
-    repository.put_json(&id.pending_file(), &plan).await
+    Ok(())
+}
+
+/// The content of a file of cursors.
+#[derive(Default, Serialize, Deserialize)]
+struct Cursors {
+    units: Vec<Vec<(u32, LogCursor)>>,
 }
 
 fn unless_damaged_base<T: Default>(read: anyhow::Result<T>, reporter: &dyn Reporter) -> anyhow::Result<T> {
@@ -104,9 +124,17 @@ fn unless_damaged_base<T: Default>(read: anyhow::Result<T>, reporter: &dyn Repor
 /// Returns the plan of the unfinished backup `id`.
 pub(crate) async fn read_plan(repository: &Repository, id: BackupId) -> anyhow::Result<Plan> {
     let missing = || refused(format!("the location has no unfinished backup {id}; see `kvctl backup list`"));
-    let plan: Plan = repository.get_json(&id.pending_file()).await?.ok_or_else(missing)?;
+    let mut plan: Plan = repository.get_json(&id.pending_file()).await?.ok_or_else(missing)?;
     if plan.draft.format != FORMAT {
         return Err(refused(format!("an earlier release has begun backup {id}; run a new backup")));
+    }
+    if plan.draft.keyspaces.iter().any(|keyspace| keyspace.watch_ms.is_some()) {
+        for number in 0..plan.draft.units.len().div_ceil(CURSOR_FILE_UNITS) {
+            // A missing cursor only costs the next backup a full read.
+            let found: Option<Cursors> = unless_damaged(repository.get_json(&cursor_file(id, number)).await)?;
+            plan.cursors.extend(found.unwrap_or_default().units);
+            plan.cursors.resize((number + 1) * CURSOR_FILE_UNITS, Vec::new());
+        }
     }
     Ok(plan)
 }
@@ -139,7 +167,7 @@ pub(crate) async fn write(
         Err(error) if error.is::<Full>() => {
             drop(repository.uploads.write().await);
             prune::give_up(repository, &[id], &*jobs.reporter).await?;
-            Err(error.context("the backup was given up, and its data is deleted"))
+            Err(error.context("the backup was given up"))
         }
         written => written,
     }
@@ -191,7 +219,11 @@ async fn finish(writer: &UnitWriter, part: Part, jobs: &Jobs) -> anyhow::Result<
     };
     let mut manifest = assemble(writer, finished);
     ensure!(manifest.is_valid(), "the units do not cover the ring; run a new backup");
-    commit(repository, *id, &mut manifest, &*jobs.reporter).await.map(|()| Some(manifest))
+    commit(repository, *id, &mut manifest, &*jobs.reporter).await?;
+    if plan.compares {
+        repository.end_comparison().await;
+    }
+    Ok(Some(manifest))
 }
 
 pub(crate) fn units_folder(id: BackupId) -> String {
@@ -200,6 +232,10 @@ pub(crate) fn units_folder(id: BackupId) -> String {
 
 pub(crate) fn heartbeat_file(id: BackupId) -> String {
     format!("{}/heartbeat", units_folder(id))
+}
+
+fn cursor_file(id: BackupId, number: usize) -> String {
+    format!("{}/cursors-{number}", units_folder(id))
 }
 
 fn unit_file(id: BackupId, unit: &Unit) -> String {

@@ -7,8 +7,8 @@ use std::io::{BufRead, BufReader, Read};
 use anyhow::{Context, anyhow, ensure};
 use futures_util::{StreamExt, stream};
 use ringkv::eventual::Resolve;
-use ringkv::internal::Detail;
-use ringkv::{Bytes, Client, Error, Outcome};
+use ringkv::internal::{ClientExt, Detail};
+use ringkv::{Bytes, Client, Error, Outcome, Part};
 use ringkv_wire::limits::{EVENTUAL_KEY_BYTES_MAX, OBJECT_BYTES_MAX};
 
 use crate::Work;
@@ -77,6 +77,8 @@ async fn write_line(writer: &Writer, Put { key, mut value, ttl }: Put) -> Result
 /// The state of an import.
 #[derive(Default)]
 pub struct Import {
+    /// If set, the lines of all other parts of the target are skipped.
+    pub part: Option<Part>,
     /// The number of lines that have been written, without blank ones.
     pub written: usize,
     /// All lines up to this number have been written.
@@ -95,6 +97,9 @@ impl Import {
     async fn write_batches(&mut self, client: &Client, name: &str, mut lines: Lines<'_>) -> anyhow::Result<()> {
         let writer = Writer::new(client.clone(), name, false).await?;
         let keeps_all = matches!(writer, Writer::Siblings(_) | Writer::Set(_));
+        let map = client.map().await?;
+        let target = map.keyspace(name).with_context(|| format!("keyspace {name} has been dropped"))?;
+        let part = self.part.unwrap_or(Part::WHOLE);
         loop {
             let mut batch = HashMap::new();
             let mut puts = 0;
@@ -102,6 +107,7 @@ impl Import {
             let mut last_line = self.last_line;
             let has_more = loop {
                 match lines.next() {
+                    Ok(Some(put)) if !part.contains(target.routing.position(target.id, &put.key)) => {}
                     Ok(Some(put)) => {
                         puts += 1;
                         bytes = bytes + put.key.len() + put.value.len();

@@ -189,10 +189,12 @@ impl Reading {
             Reading::Log => "the change log has all writes",
             Reading::Keys => "the keyspace has no change log",
             Reading::First => "no earlier backup has a position in the change log",
-            Reading::Gap => "the change log has a gap; its retention must exceed the time between two backups",
+            Reading::Gap => {
+                "the change log has a gap: its retention has run out, it was turned off, or writes were lost"
+            }
             Reading::Unreachable => "the change log cannot be read",
             Reading::Rewritten => "the changes have added up to half of the data",
-            Reading::Compared => "a comparison was due, and has found no difference",
+            Reading::Compared => "a comparison has found no difference",
             Reading::Corrected => "a comparison has found a difference",
         }
     }
@@ -328,6 +330,11 @@ impl Manifest {
     /// Returns whether the backup [may lack data](Self::may_lack_data) or [may be torn](Self::may_be_torn).
     pub fn is_degraded(&self) -> bool {
         self.may_lack_data() || self.may_be_torn()
+    }
+
+    /// Returns the Unix time after which the backup has no write, ms.
+    pub fn state_ms(&self) -> u64 {
+        self.as_of_ms.max(self.started_ms)
     }
 
     /// Removes the other keyspaces with their slices.

@@ -61,7 +61,7 @@ impl Quality {
     }
 }
 
-/// Chooses the backups to delete, and changes nothing. Besides those of `retention`, the newest intact backup that is
+/// Chooses the backups to delete, and deletes nothing. Besides those of `retention`, the newest intact backup that is
 /// not degraded stays, or else the newest of the least degraded ones. The newest one from a snapshot stays too.
 ///
 /// # Errors
@@ -112,16 +112,21 @@ async fn last_intact(
         match verify(repository, &manifest, jobs).await {
             // Another prune has deleted the backup meanwhile.
             Err(_) if !repository.catalog().await?.complete.contains(&id) => {}
-            Err(error) if error.is::<Damaged>() => jobs.reporter.warn(&format!("backup {id} is damaged: {error}")),
+            Err(error) if error.is::<Damaged>() => {
+                jobs.reporter.warn(&format!("backup {id} is damaged: {error}"));
+                repository.request_comparison().await;
+            }
             verified => return verified.map(|_| id),
         }
     }
-    Err(refused("nothing was pruned, because no backup of the location is intact; run `kvctl backup create` first"))
+    Err(refused("nothing was pruned, because no backup of the location is intact; run `kvctl backup create --compare`"))
 }
 
 /// Carries out `plan`. It needs no free space.
 pub async fn prune(repository: &Repository, plan: &Plan) -> anyhow::Result<Pruned> {
-    for id in &plan.expired {
+    for &id in &plan.expired {
+        // A late process must not publish the backup again.
+        abandon(repository, id).await?;
         repository.delete(&id.manifest_file()).await?;
     }
     let Catalog { complete, pending } = repository.catalog().await?;
@@ -129,7 +134,7 @@ pub async fn prune(repository: &Repository, plan: &Plan) -> anyhow::Result<Prune
     let mut unfinished = Vec::new();
     for id in pending.into_iter().filter(|id| !plan.abandoned.contains(id)) {
         // A process was killed between the manifest and the deletion of the pending file.
-        if complete.contains(&id) || plan.expired.contains(&id) {
+        if complete.contains(&id) {
             repository.delete(&id.pending_file()).await?;
         } else {
             unfinished.push(id);

@@ -41,7 +41,8 @@ pub struct Full(pub String);
 
 impl fmt::Display for Full {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}; the location is full, so enlarge it, or run `kvctl backup prune` or `delete`", self.0)
+        let remedy = "run `kvctl backup prune`, or enlarge it to 3 times the size of a backup";
+        write!(f, "{}; the location is full, so {remedy}", self.0)
     }
 }
 

@@ -34,6 +34,7 @@ use crate::reporter::Phase;
 use crate::repository::Repository;
 use crate::{Jobs, Work, refused};
 use commands::{create_like, create_plain, create_token, drop_keyspace, raise_versions};
+use parts::Finished;
 pub use parts::Missing;
 use slice::SliceLoader;
 use writer::Writer;
@@ -112,7 +113,8 @@ pub struct Totals {
     pub missing: Missing,
     /// The keys whose TTL has run out since the backup.
     pub expired: u64,
-    /// The values that only a merge of concurrent writes could add to their key, because they exceed its limits.
+    /// The values that only a merge of concurrent writes could add to their key, because they exceed its limits. This
+    /// includes those of the finished parts.
     pub omitted: u64,
 }
 
@@ -153,7 +155,7 @@ impl Restore {
                 let all = names(manifest.keyspaces.iter().map(|keyspace| &keyspace.name));
                 manifest.retain_keyspaces(|keyspace| keyspace.name == *name);
                 let missing =
-                    format!("backup {id} has no keyspace {name:?}, but only: {all}; name an older one with --backup");
+                    format!("backup {id} has no keyspace {name:?}, but only: {all}; name another one with --backup");
                 manifest.keyspaces.first_mut().ok_or_else(|| refused(missing))?.name = target.clone();
                 manifest.half_restored.retain(|other| other == name);
             }
@@ -189,8 +191,18 @@ impl Restore {
             Scope::Cluster { .. } => self.id.to_string(),
             Scope::Keyspace { name, .. } => format!("{} --keyspace {name}", self.id),
         };
-        source.extend((self.part != Part::WHOLE).then(|| format!(" --part I/{}", self.part.count())));
+        if self.part != Part::WHOLE {
+            // Any part may be the last one, which restores the tokens.
+            source.extend(matches!(self.scope, Scope::Cluster { has_tokens: true }).then_some(" --tokens"));
+            source += &format!(" --part I/{}", self.part.count());
+        }
         (self.scope.progress_keyspace(), source)
+    }
+
+    /// Identifies the keyspaces that have the names of the restored ones now.
+    fn targets(&self) -> u32 {
+        let found = self.manifest.keyspaces.iter().filter_map(|it| self.cluster.admin.map.keyspace(&it.name));
+        parts::targets(found.map(|info| info.id.0))
     }
 
     /// Fails unless the progress keyspace is new, or is that of an earlier run of this restore.
@@ -210,7 +222,7 @@ impl Restore {
             None if rows.iter().any(|row| !row.key.starts_with(LOCK_KEY.as_bytes())) => Err(refused(format!(
                 "the keyspace {name} has keys that no restore wrote; move them to another keyspace, and drop it"
             ))),
-            _ => match parts::missing_after(progress, self.part).await? {
+            _ => match parts::missing_after(progress, self.part, self.targets()).await? {
                 // Without a missing part, the last one was interrupted while it finished the restore.
                 Some(missing) if missing.count > 0 => {
                     bail!(Conflict(format!("part {} has finished already; the restore lacks {missing}", self.part)))
@@ -321,8 +333,7 @@ impl Restore {
                 written => drop(written?),
             }
             let restore = async {
-                let mut totals = self.restore_part(&progress, &lock).await?;
-                totals.missing = parts::finish(&progress, self.part).await?;
+                let totals = self.restore_part(&progress, &lock).await?;
                 if totals.missing.count == 0 {
                     self.restore_settings().await?;
                 }
@@ -392,11 +403,14 @@ impl Restore {
     async fn restore_part(&mut self, progress: &Client, lock: &Arc<Lock>) -> anyhow::Result<Totals> {
         self.jobs.reporter.start_phase(Phase::Restore, self.keys);
         let mut totals = Totals::default();
+        let mut ids = Vec::new();
         for settings in self.manifest.keyspaces.clone() {
             let restored = self.restore_keyspace(&settings, (progress, lock), &mut totals).await;
-            restored.with_context(|| format!("in keyspace {}", settings.name))?;
+            ids.push(restored.with_context(|| format!("in keyspace {}", settings.name))?);
         }
-        Ok(totals)
+        let own = Finished { targets: parts::targets(ids), omitted: totals.omitted };
+        let (missing, omitted) = parts::finish(progress, self.part, own).await?;
+        Ok(Totals { missing, omitted, ..totals })
     }
 
     async fn restore_settings(&mut self) -> anyhow::Result<()> {
@@ -442,12 +456,13 @@ impl Restore {
         Ok(())
     }
 
+    /// Returns the ID of the keyspace that has got the data.
     async fn restore_keyspace(
         &mut self,
         settings: &Settings,
         (progress, lock): (&Client, &Arc<Lock>),
         totals: &mut Totals,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<u32> {
         let name = &settings.name;
         let map = &self.cluster.admin.map;
         if map.keyspace(name).is_none() {
@@ -479,7 +494,7 @@ impl Restore {
         };
         self.jobs.run(slices.into_iter().map(load)).await?;
         [totals.expired, totals.omitted] = [&loader.expired, &loader.omitted].map(|it| it.load(Ordering::Relaxed));
-        Ok(())
+        Ok(info.id.0)
     }
 }
 

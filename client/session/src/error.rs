@@ -109,7 +109,8 @@ pub enum Error {
     /// A watch cannot continue without a gap, because its next changes are no longer kept.
     #[error(
         "the changes after the watch's cursor are no longer kept in shard {shard}: they are older than the keyspace's \
-         watch retention, or the recording was off in between; start a new watch and read the keys again"
+         watch retention, the recording was off in between, or a recovery or a repair has lost writes; start a new \
+         watch and read the keys again"
     )]
     Compacted {
         /// The shard that has reported the gap.

@@ -199,7 +199,11 @@ async fn run_list(repository: &Repository, args: &ClusterArgs) -> anyhow::Result
 async fn run_verify(selection: Selection, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let repository = selection.transfer.location.open(false)?;
     let (id, manifest) = repository.find(selection.id(&repository).await?).await?;
-    let keys = layer::verify(&repository, &manifest, &selection.transfer.jobs()).await?;
+    let verified = layer::verify(&repository, &manifest, &selection.transfer.jobs()).await;
+    if verified.as_ref().is_err_and(|error| error.is::<Damaged>()) {
+        repository.request_comparison().await;
+    }
+    let keys = verified?;
     print_result(args, verified_json(id, &manifest, keys), format!("verified {}", describe(id, &manifest, Some(keys))));
     warn(&manifest);
     Ok(ExitCode::SUCCESS)
@@ -218,6 +222,10 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
     let jobs = selection.transfer.jobs_with_bar(bar.clone());
     let mut restore = Restore::check(connect(args).await?, repository, (backup, scope, part), jobs).await?;
     bar.suspend(|| warn(&restore.manifest));
+    if selection.at.is_some() {
+        let time = state_time(restore.id, &restore.manifest);
+        bar.suspend(|| errln!("kvctl: the newest backup before that time has no write from after {time}"));
+    }
     let restored = restore.run().await;
     let id = restore.id;
     let manifest = &restore.manifest;
@@ -251,8 +259,8 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
     }
     print_result(args, json, text);
     Ok(ExitCode::from(match (omitted, missing.count) {
-        (1.., _) => EXIT_DIFFERENT,
         (_, 1..) => EXIT_PARTS_MISSING,
+        (1.., _) => EXIT_DIFFERENT,
         _ => 0,
     }))
 }
@@ -295,6 +303,11 @@ fn describe(id: BackupId, manifest: &Manifest, counted: Option<u64>) -> String {
     format!("backup {id} with {keys} in {keyspaces} at level {}", word(manifest.level().0))
 }
 
+/// Returns the time that `--at` compares.
+fn state_time(id: BackupId, manifest: &Manifest) -> String {
+    BackupId { started_ms: manifest.state_ms(), ..id }.started().to_string()
+}
+
 fn state_json(id: BackupId, state: &str) -> Value {
     json!({"id": id.to_string(), "started": id.started(), "state": state})
 }
@@ -319,6 +332,7 @@ fn manifest_json(id: BackupId, manifest: &Manifest) -> Value {
     json!({
         "id": id.to_string(),
         "started": BackupId { started_ms: manifest.started_ms, ..id }.started(),
+        "as_of": state_time(id, manifest),
         "state": if manifest.is_degraded() { "degraded" } else { "complete" },
         "level": manifest.level().0,
         "cause": manifest.level().1,

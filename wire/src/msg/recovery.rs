@@ -1,6 +1,6 @@
 //! The descriptions and reports of a recovery from a lost majority (PROTOCOL.md §6.7 and §6.8).
 
-use crate::ids::{ReplicaId, ShardId, StoreId};
+use crate::ids::{NodeId, ReplicaId, ShardId, StoreId};
 use crate::msg::admin::Ticket;
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +37,7 @@ pub struct Description {
     pub epoch: u64,
     /// The replicas. One that has discarded its tree counts as stopped.
     pub replicas: Vec<Replica>,
-    /// The shards whose replicas lead.
+    /// The shards whose replicas lead, or have just heard from a leader.
     pub leading: Vec<ShardId>,
 }
 
@@ -63,6 +63,12 @@ pub struct RecoveryReport {
     pub epoch: u64,
     /// The shards that own keys and are not intact, sorted by ID.
     pub shards: Vec<ShardRecovery>,
+    /// The other shards that own keys and cannot serve. They stay as they are, and wait for `silent_nodes`.
+    pub unavailable: Vec<ShardId>,
+    /// The nodes that do not report, but were not named as lost.
+    pub silent_nodes: Vec<NodeId>,
+    /// The stores that count as lost because they await a reset.
+    pub corrupt_stores: Vec<StoreId>,
 }
 
 /// The recovery of one shard.

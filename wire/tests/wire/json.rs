@@ -170,9 +170,10 @@ fn admin_replies_match_their_golden_text() {
     let salvaged = ShardRecovery { shard, fate, store: StoreId::new(4, 1), is_corrupt: false };
     let replies = [
         (
-            AdminReply::Recovery(RecoveryReport { epoch: 9, shards: vec![salvaged] }),
+            AdminReply::Recovery(RecoveryReport { epoch: 9, shards: vec![salvaged], ..RecoveryReport::default() }),
             r#"{"recovery":{"epoch":9,"shards":[{"shard":16777218,"fate":{"salvaged":{"log_time_ms":5}},
-                "store":{"node":4,"store":1},"is_corrupt":false}]}}"#,
+                "store":{"node":4,"store":1},"is_corrupt":false}],
+                "unavailable":[],"silent_nodes":[],"corrupt_stores":[]}}"#,
         ),
         (AdminReply::Renew(Ticket { term: 2, issued_ns: 5 }), r#"{"renew":{"term":2,"issued_ns":5}}"#),
         (

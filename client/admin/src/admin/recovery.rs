@@ -16,7 +16,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Admin {
     /// Returns the shards that cannot repair themselves if the `lost` nodes never return, and what [`Admin::recover`]
-    /// would make of each. Nothing changes. Evicted nodes and corrupt stores count as lost too.
+    /// would make of each. Nothing changes. Evicted nodes and corrupt stores count as lost too. Any other node that is
+    /// down counts as a survivor, and the report lists the shards that wait for it.
     ///
     /// # Errors
     /// - [`AdminError::Refused`] if a lost node answers, or if another node that is down has a replica of such a shard.

@@ -30,7 +30,7 @@ pub fn notes(map: &ClusterMap, replies: &Replies) -> Vec<String> {
     notes.extend(pin_note(replies));
     notes.extend(locks::note(replies));
     notes.extend(restores::unfinished(map).map(|target| {
-        format!("the restore of {target} is unfinished, so keys are missing. `kvctl backup restore` resumes it.")
+        format!("the restore of {target} is unfinished, so keys are missing. Repeat its `kvctl backup restore`.")
     }));
     notes.extend(near_limit(map, replies).into_iter().map(|(info, size)| {
         let name = &info.name;

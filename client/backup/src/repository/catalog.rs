@@ -13,6 +13,8 @@ use crate::reporter::Reporter;
 
 /// The file that names the only cluster which may add backups.
 const OWNER: &str = "backups/owner";
+/// The file that makes the next backup read all data on which it builds.
+const COMPARE: &str = "backups/compare";
 
 #[derive(Serialize, Deserialize)]
 struct Owner {
@@ -72,11 +74,25 @@ impl Repository {
         }
     }
 
+    /// Tells the next backup that some data is damaged. A backup from a change log would otherwise build on that data
+    /// without reading it. A location that is full or read-only stays unchanged.
+    pub async fn request_comparison(&self) {
+        let _next_verification_repeats_it = self.put(COMPARE, Vec::new()).await;
+    }
+
+    pub(crate) async fn is_comparison_requested(&self) -> anyhow::Result<bool> {
+        Ok(self.list(BACKUPS).await?.iter().any(|name| format!("{BACKUPS}/{name}") == COMPARE))
+    }
+
+    pub(crate) async fn end_comparison(&self) {
+        let _next_backup_repeats_it = self.delete(COMPARE).await;
+    }
+
     /// Returns the newest backup that has no write from after `time_ms`, a Unix time.
     pub async fn newest_as_of(&self, time_ms: u64) -> anyhow::Result<BackupId> {
         for id in self.catalog().await?.complete.into_iter().rev() {
             match self.manifest_head(id).await {
-                Ok(Some(head)) if head.as_of_ms.max(head.started_ms) <= time_ms => return Ok(id),
+                Ok(Some(head)) if head.state_ms() <= time_ms => return Ok(id),
                 // An older backup must not silently take the place of the one that was asked for.
                 Err(error) if !error.is::<Damaged>() || id.started_ms <= time_ms => return Err(error),
                 _ => {}
@@ -90,12 +106,17 @@ impl Repository {
         let Some(mut manifest) = self.manifest_head(id).await? else { return Ok(None) };
         let list = UnitList { units: std::mem::take(&mut manifest.units), unit_list: manifest.unit_list.clone() };
         manifest.units = match list.read(self).await {
-            // A prune has deleted the backup meanwhile.
-            Err(error) if error.is::<Damaged>() && self.manifest_head(id).await?.is_none() => return Ok(None),
+            Err(error) if error.is::<Damaged>() && self.is_withdrawn(id).await? => return Ok(None),
             units => units?,
         };
         let invalid = || damaged(&id.manifest_file(), "lists invalid units or layers");
         if manifest.is_valid() { Ok(Some(manifest)) } else { Err(invalid()) }
+    }
+
+    /// Returns whether the backup `id`, which has a list of units, was deleted or given up. Its process may have
+    /// written the manifest afterwards, and may have been killed before it could delete that again.
+    async fn is_withdrawn(&self, id: BackupId) -> anyhow::Result<bool> {
+        Ok(self.get(&id.permit_file()).await?.is_none() || self.manifest_head(id).await?.is_none())
     }
 
     /// Like [`Repository::manifest`], but reads only one file. In format 3, that has no units.

@@ -1,15 +1,30 @@
 //! Records the finished parts of a restore that several processes share.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use anyhow::Context;
 use ringkv::{Client, Part};
+use serde::{Deserialize, Serialize};
 
-/// The key in the progress keyspace whose value is the numbers of the finished parts, in JSON.
+/// The key in the progress keyspace whose value is the finished parts by their numbers, in JSON.
 const KEY: &str = "parts";
 
+/// A part that has loaded its data.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Finished {
+    /// Identifies the keyspaces that got the data. The part is missing again if one of them is dropped.
+    pub targets: u32,
+    /// The number of values that the part has left out.
+    pub omitted: u64,
+}
+
+/// Returns the value of [`Finished::targets`] for the keyspaces with `ids`.
+pub fn targets(ids: impl IntoIterator<Item = u32>) -> u32 {
+    ringkv_wire::checksum(&Vec::from_iter(ids.into_iter().flat_map(u32::to_le_bytes)))
+}
+
 /// Returns the finished parts, and the version of their list.
-async fn read(progress: &Client) -> anyhow::Result<(BTreeSet<u32>, Option<u64>)> {
+async fn read(progress: &Client) -> anyhow::Result<(BTreeMap<u32, Finished>, Option<u64>)> {
     let Some(found) = progress.get(KEY).await? else { return Ok(Default::default()) };
     Ok((serde_json::from_slice(&found.value).context("the list of parts is malformed")?, Some(found.version)))
 }
@@ -24,8 +39,8 @@ pub struct Missing {
 }
 
 impl Missing {
-    fn new(finished: &BTreeSet<u32>, parts: u32) -> Missing {
-        let missing = (1..=parts).filter(|index| !finished.contains(index));
+    fn new(finished: &BTreeMap<u32, Finished>, parts: u32) -> Missing {
+        let missing = (1..=parts).filter(|index| !finished.contains_key(index));
         let first = missing.filter_map(|index| Part::new(index, parts).ok()).take(16).collect();
         Missing { count: parts.saturating_sub(finished.len() as u32), first }
     }
@@ -38,19 +53,23 @@ impl std::fmt::Display for Missing {
     }
 }
 
-/// Returns the missing parts if `part` itself has finished.
-pub async fn missing_after(progress: &Client, part: Part) -> anyhow::Result<Option<Missing>> {
-    let (finished, _) = read(progress).await?;
-    Ok(finished.contains(&part.index()).then(|| Missing::new(&finished, part.count())))
+/// Returns the missing parts if `part` itself has finished in `targets`.
+pub async fn missing_after(progress: &Client, part: Part, targets: u32) -> anyhow::Result<Option<Missing>> {
+    let (mut finished, _) = read(progress).await?;
+    finished.retain(|_, other| other.targets == targets);
+    Ok(finished.contains_key(&part.index()).then(|| Missing::new(&finished, part.count())))
 }
 
-/// Records that `part` has finished. Of the parts that do so at the same time, only one finds none missing.
-pub async fn finish(progress: &Client, part: Part) -> anyhow::Result<Missing> {
+/// Records that `part` has finished. Of the parts that do so at the same time, only one finds none missing. Also
+/// returns the number of values that all finished parts have left out.
+pub async fn finish(progress: &Client, part: Part, own: Finished) -> anyhow::Result<(Missing, u64)> {
     loop {
         let (mut finished, version) = read(progress).await?;
-        finished.insert(part.index());
+        finished.retain(|_, other| other.targets == own.targets);
+        finished.insert(part.index(), own.clone());
+        let omitted = finished.values().map(|it| it.omitted).fold(0, u64::saturating_add);
         match progress.put(KEY, serde_json::to_vec(&finished)?).if_version(version).await {
-            Ok(_) => return Ok(Missing::new(&finished, part.count())),
+            Ok(_) => return Ok((Missing::new(&finished, part.count()), omitted)),
             // Another part has finished, which can happen only once for each.
             Err(error) if error.is_condition_failed() => {}
             Err(error) => return Err(error.into()),

@@ -300,7 +300,8 @@ pub async fn begin(repository: &Repository, data: &Data, number: u64, is_full: b
     let cursors = vec![Vec::from_iter(draft.keyspaces[0].watch_ms.map(|_| (1, cursor))); draft.units.len()];
     let Data { requires_snapshot, compares, .. } = *data;
     let plan = Plan { draft, requires_snapshot, compares, cursors, ..Plan::default() };
-    create::begin(repository, id(number), plan, is_full, &Silent).await
+    let base = repository.catalog().await?.complete.pop_last().filter(|_| !is_full);
+    create::begin(repository, id(number), plan, base, &Silent).await
 }
 
 pub async fn resume(repository: &Repository, data: &Data, number: u64, part: Part) -> anyhow::Result<Written> {

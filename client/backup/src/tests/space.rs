@@ -93,6 +93,20 @@ async fn prune_spares_an_older_backup_that_is_still_running() {
 }
 
 #[tokio::test]
+async fn manifest_that_appears_after_its_backup_was_given_up_blocks_no_prune() {
+    let (_, larger, store) = with_temporary_keyspace().await;
+    let repository = store.repository();
+    let records = read(&repository, id(0)).await.unwrap();
+    back_up(&repository, &larger, 1, false).await.unwrap();
+    let manifest = store.state().files[&id(1).manifest_file()].clone();
+    prune::delete(&repository, id(1), false).await.unwrap();
+    store.state().files.insert(id(1).manifest_file(), manifest);
+    prune(&repository, 1).await.unwrap();
+    assert_eq!(Vec::from_iter(repository.catalog().await.unwrap().complete), [id(0)]);
+    assert_eq!(read(&repository, id(0)).await.unwrap(), records);
+}
+
+#[tokio::test]
 async fn any_backup_can_be_deleted_but_the_last_good_one_only_by_force() {
     let (states, store) = history(false).await;
     let repository = store.repository();

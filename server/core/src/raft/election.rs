@@ -103,6 +103,12 @@ impl ElectionTimer {
 }
 
 impl Raft {
+    /// Returns whether this replica leads, or has heard from a leader within the longest election timeout.
+    pub fn has_live_leader(&self, now_ns: u64) -> bool {
+        let is_recent = |contact_ns: u64| now_ns.saturating_sub(contact_ns) < 2 * self.timer.base_timeout_ns();
+        self.role == Role::Leader || self.timer.leader_contact_ns.is_some_and(is_recent)
+    }
+
     /// Returns whether recent leader contact or a recent startup forbids voting. A leadership `transfer` overrides only
     /// the first condition.
     fn must_ignore_votes(&self, transfer: bool) -> bool {

@@ -160,7 +160,7 @@ impl ClusterHandler<'_> {
                 self.cluster.reporter.report_now();
                 self.cluster.wake();
             }
-            MetaMessage::Describe(ticket) => self.describe_replicas(from, ticket),
+            MetaMessage::Describe(ticket) => self.describe_replicas(now, from, ticket),
             MetaMessage::Replicas(description) => {
                 if let Some(controller) = self.controller() {
                     controller.on_description(from, description);

@@ -103,8 +103,12 @@ pub struct Selection {
     #[arg(long, value_name = "ID")]
     pub backup: Option<BackupId>,
     /// Take the newest backup that has no write from after this time in UTC, such as 2026-12-27T11:00:00Z.
-    #[arg(long, value_name = "TIME", conflicts_with = "backup", value_parser = humantime::parse_rfc3339_weak)]
+    #[arg(long, value_name = "TIME", conflicts_with = "backup", value_parser = parse_time)]
     pub at: Option<SystemTime>,
+}
+
+fn parse_time(text: &str) -> Result<SystemTime, String> {
+    humantime::parse_rfc3339_weak(text).map_err(|error| format!("{error}; write it in UTC, as in 2026-12-27T11:00:00Z"))
 }
 
 /// The arguments of `kvctl backup create`.

@@ -29,14 +29,20 @@ impl Loss<'_> {
     pub fn recover(&self, map: &mut ClusterMap, sender: Sender) -> Result<RecoveryReport, Refusal> {
         require_feature(map, Feature::OnlineRecovery, "a recovery of a running cluster")?;
         self.evict(map, sender)?;
-        let outage = self.outage(map, sender.1)?;
+        let (_, wall_ms) = sender;
+        let outage = self.outage(map, wall_ms)?;
+        let silent_nodes = Vec::from_iter(self.health.silent.iter().copied().filter(|&node| !map.is_expelled(node)));
+        let mut unavailable = Vec::from_iter(Loss { nodes: &silent_nodes, ..*self }.suspects(map));
+        unavailable.retain(|&id| !outage.shards.contains(&id) && map.shard(id).is_some_and(ShardInfo::is_serving));
         let old_first_index = map.first_index;
         let shards = online::plan(map, &outage).or_else(refuse)?;
         self.check_leaders(map, &outage)?;
         if map.first_index != old_first_index {
             check_founders(map)?;
         }
-        Ok(RecoveryReport { epoch: map.epoch - 1, shards })
+        let stores = self.reports.stores.keys().copied();
+        let corrupt_stores = stores.filter(|&store| self.awaits_reset(store) && !map.is_expelled(store.node)).collect();
+        Ok(RecoveryReport { epoch: map.epoch - 1, shards, unavailable, silent_nodes, corrupt_stores })
     }
 
     /// Returns the stores whose descriptions [`Loss::recover`] needs.
@@ -74,11 +80,14 @@ impl Loss<'_> {
 
     fn survives(&self, map: &ClusterMap, shard: &ShardInfo, replica: &ReplicaInfo) -> bool {
         let node = replica.store.node;
-        let awaits_reset = self.reports.stores.get(&replica.store).is_some_and(|it| it.report.reset_token.is_some());
         // A damaged eventual replica can be salvaged, whereas a Raft replica that has diverged never runs again.
         let has_diverged = self.health.is_damaged(shard, replica) && map.eventual_pool(shard.id).is_none();
         let is_on_lost_node = self.nodes.contains(&node) || map.is_expelled(node);
-        !(is_on_lost_node || map.is_lost(replica) || awaits_reset || has_diverged)
+        !(is_on_lost_node || map.is_lost(replica) || self.awaits_reset(replica.store) || has_diverged)
+    }
+
+    fn awaits_reset(&self, store: StoreId) -> bool {
+        self.reports.stores.get(&store).is_some_and(|it| it.report.reset_token.is_some())
     }
 
     /// Returns the shards that may be unable to repair themselves.
@@ -165,7 +174,7 @@ impl Loss<'_> {
         for Replica { shard, store, .. } in &outage.replicas {
             let is_changed = map.shard(*shard).is_none_or(|shard| shard.revision == map.epoch);
             if is_changed && self.reports.descriptions.get(store).is_some_and(|it| it.leading.contains(shard)) {
-                return Err(Refusal::NotYet(format!("shard {shard} still has a leader, on store {store}")));
+                return Err(Refusal::NotYet(format!("shard {shard} still has a leader, which store {store} reaches")));
             }
         }
         Ok(())

@@ -69,6 +69,19 @@ fn only_a_command_recovers_and_only_the_shards_without_a_majority() {
 }
 
 #[test]
+fn report_names_the_shards_that_wait_for_a_node_that_was_not_named() {
+    let mut model = Model::new(7, 1, 32);
+    let lost = destroy(&mut model, 2);
+    let stopped = Vec::from_iter(plan(&mut model, &lost).unwrap().shards.iter().map(|it| it.shard));
+    for named in 0..2 {
+        let report = plan(&mut model, &lost[..named]).unwrap();
+        assert_eq!((report.shards.len(), report.silent_nodes.len()), (0, 2 - named));
+        assert_eq!(report.unavailable, stopped);
+    }
+    assert_eq!(plan(&mut model, &lost).unwrap().unavailable, []);
+}
+
+#[test]
 fn recovery_waits_for_every_survivor_and_takes_the_best_log() {
     let mut model = Model::new(9, 1, 1);
     model.apply(Command::AlterKeyspace { name: "default".into(), replicas: 4, whole_pool: true });

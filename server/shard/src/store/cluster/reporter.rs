@@ -62,12 +62,14 @@ impl ClusterHandler<'_> {
     }
 
     /// Answers the meta leader, which plans a recovery. A store that is out of service does not know its replicas.
-    pub(super) fn describe_replicas(&mut self, to: StoreId, ticket: Ticket) {
+    pub(super) fn describe_replicas(&mut self, now: Now, to: StoreId, ticket: Ticket) {
         if !self.env.is_serving() {
             return;
         }
         let replicas = self.shards.iter().map(|state| state.replica.describe()).collect();
-        let leading = self.shards.iter().filter(|state| state.replica.is_leader()).map(|state| state.shard).collect();
+        // The leader may be on a node that only this store can reach.
+        let led = self.shards.iter().filter(|state| state.replica.has_live_leader(now.boot_ns));
+        let leading = led.map(|state| state.shard).collect();
         self.send_meta(to, MetaMessage::Replicas(Description { ticket, epoch: self.env.map.epoch, replicas, leading }));
     }
 

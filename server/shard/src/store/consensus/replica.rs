@@ -194,6 +194,10 @@ impl RaftReplica {
         self.raft.role() == Role::Leader
     }
 
+    pub(crate) fn has_live_leader(&self, now_ns: u64) -> bool {
+        self.raft.has_live_leader(now_ns)
+    }
+
     pub(crate) fn term(&self) -> u64 {
         self.raft.term()
     }

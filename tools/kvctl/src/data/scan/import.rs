@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use ringkv::Part;
 use ringkv::eventual::Resolve;
 use ringkv::internal::ClientExt;
 use ringkv_backup::import::{Import, Lines};
@@ -34,6 +35,9 @@ pub struct ImportArgs {
     /// The file to read; `-` is standard input.
     #[arg(default_value = "-")]
     file: PathBuf,
+    /// Write only the keys that belong to the I-th of N parts of the target, such as one shard.
+    #[arg(long, value_name = "I/N")]
+    part: Option<Part>,
     #[command(flatten)]
     pub(super) target: KeyspaceArgs,
 }
@@ -48,7 +52,7 @@ pub async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     let client = args.target.connect().await?;
     let resolve = client.map().await?.keyspace(args.target.name()?).and_then(|info| Some(info.eventual?.resolve));
     let bytes = check(&file, resolve).with_context(unchanged)?;
-    let mut import = Import::default();
+    let mut import = Import { part: args.part, ..Import::default() };
     match import.write_all(&client, args.target.name()?, lines(&file, resolve, "importing", bytes)).await {
         Ok(()) => {
             let noun = if matches!(resolve, Some(Resolve::Siblings | Resolve::Set)) { "value" } else { "key" };

@@ -37,7 +37,8 @@ pub async fn run(args: OnlineArgs) -> anyhow::Result<ExitCode> {
     let map = admin.map.clone();
     let summary = Summary::online(&map, &lost, &plan);
     let state = match (plan.shards.is_empty(), args.accept_loss) {
-        (true, _) => report::State::NotNeeded,
+        (true, _) if plan.unavailable.is_empty() => report::State::NotNeeded,
+        (true, _) => return Err(crate::refused(format!("nothing was changed: {}", summary.outage()))),
         (false, false) => report::State::Proposed,
         (false, true) => report::State::Applied,
     };
@@ -46,6 +47,7 @@ pub async fn run(args: OnlineArgs) -> anyhow::Result<ExitCode> {
         admin.recover(&lost, &plan).await?;
         bar.set_message("waiting until the recovered shards serve");
         unfinished = admin.await_recovery(args.wait).await;
+        unfinished.extend(&plan.unavailable);
     }
     bar.finish_and_clear();
 

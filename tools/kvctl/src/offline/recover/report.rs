@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
+use ringkv_admin::restores::PROGRESS;
 use ringkv_core::recovery::Plan;
 use ringkv_wire::ids::{ClusterId, NodeId, ShardId, StoreId};
 use ringkv_wire::msg::recovery::{Fate, RecoveryReport};
@@ -40,6 +41,9 @@ pub struct Summary<'a> {
     fates: BTreeMap<ShardId, Fate>,
     corrupt_stores: BTreeSet<StoreId>,
     corrupt_shards: Vec<ShardId>,
+    /// The nodes that are down without counting as lost, and the shards that wait for them.
+    silent_nodes: Vec<NodeId>,
+    unavailable: Vec<ShardId>,
 }
 
 /// The shards of one keyspace, by their fates.
@@ -68,18 +72,24 @@ impl<'a> Summary<'a> {
             fates: plan.fates.clone(),
             corrupt_stores: plan.corrupt_stores.clone(),
             corrupt_shards: plan.corrupt_shards.clone(),
+            silent_nodes: Vec::new(),
+            unavailable: Vec::new(),
         }
     }
 
     pub fn online(map: &'a ClusterMap, lost: &[NodeId], report: &RecoveryReport) -> Summary<'a> {
-        let intact = map.serving_shards().map(|shard| (shard.id, Fate::Intact));
+        let meta = [ShardId::META].into_iter();
+        let others = meta.chain(map.serving_shards().map(|shard| shard.id));
+        let intact = others.filter(|id| report.unavailable.binary_search(id).is_err()).map(|id| (id, Fate::Intact));
         let is_lost = |id: &NodeId| lost.contains(id) || map.is_expelled(*id);
         Summary {
             map,
             new_cluster: None,
             lost_nodes: map.nodes.iter().map(|node| node.id).filter(is_lost).collect(),
             fates: intact.chain(report.shards.iter().map(|it| (it.shard, it.fate))).collect(),
-            corrupt_stores: BTreeSet::new(),
+            corrupt_stores: report.corrupt_stores.iter().copied().collect(),
+            silent_nodes: report.silent_nodes.clone(),
+            unavailable: report.unavailable.clone(),
             corrupt_shards: report.shards.iter().filter(|it| it.is_corrupt).map(|it| it.shard).collect(),
         }
     }
@@ -100,7 +110,29 @@ impl<'a> Summary<'a> {
     }
 
     fn nodes(&self, is_lost: bool) -> impl Iterator<Item = &NodeInfo> {
-        self.map.nodes.iter().filter(move |node| self.lost_nodes.contains(&node.id) == is_lost)
+        let known = self.map.nodes.iter().filter(|node| !self.silent_nodes.contains(&node.id));
+        known.filter(move |node| self.lost_nodes.contains(&node.id) == is_lost)
+    }
+
+    /// Describes the shards that wait for nodes which the operator has not named.
+    pub fn outage(&self) -> String {
+        let is_named = |node: &&NodeInfo| self.lost_nodes.contains(&node.id) && !self.map.is_expelled(node.id);
+        let silent = || self.map.nodes.iter().filter(|node| self.silent_nodes.contains(&node.id));
+        let arguments = self.map.nodes.iter().filter(is_named).chain(silent()).map(|node| node.id.to_string());
+        format!(
+            "the shards {} cannot serve while {} do not answer; start those nodes, or if they are gone for good, run \
+             `kvctl recover online {}`",
+            names(&self.unavailable),
+            names(silent().map(NodeInfo::label)),
+            Vec::from_iter(arguments).join(" ")
+        )
+    }
+
+    /// Returns the name of `shard`, with the argument that selects its keys in an import.
+    fn with_part(&self, shard: ShardId) -> String {
+        let parts = 1u64 << self.map.shard_bits(shard);
+        let first = u64::from(self.map.hash_range(shard).start().0);
+        format!("{shard} (--part {}/{parts})", ((first * parts) >> 32) + 1)
     }
 
     fn is_meta_intact(&self) -> bool {
@@ -128,6 +160,8 @@ impl<'a> Summary<'a> {
             "lost_nodes": nodes(true),
             "corrupt_stores": Vec::from_iter(self.corrupt_stores.iter().map(ToString::to_string)),
             "corrupt_shards": Vec::from_iter(self.corrupt_shards.iter().map(ToString::to_string)),
+            "silent_nodes": self.silent_nodes,
+            "unavailable_shards": Vec::from_iter(self.unavailable.iter().map(ToString::to_string)),
             "meta_group_intact": self.is_meta_intact(),
             "keyspaces": Vec::from_iter(self.map.keyspaces.iter().map(keyspace)),
         })
@@ -165,11 +199,24 @@ impl<'a> Summary<'a> {
              writes with an unknown outcome may take effect. A transaction that includes it may be torn."
                 .into(),
         );
-        let lost = Vec::from_iter(data_shards().filter(|(_, fate)| **fate == Fate::Lost).map(|(shard, _)| shard));
-        warn(!lost.is_empty(), format!("ALL KEYS of these shards are lost, so consider a restore: {}.", names(lost)));
+        let lost = data_shards().filter(|(_, fate)| **fate == Fate::Lost);
+        let lost = Vec::from_iter(lost.map(|(&shard, _)| self.with_part(shard)));
+        warn(
+            !lost.is_empty(),
+            format!(
+                "ALL KEYS of these shards are lost: {}. Stop the prunes of your backups, and refill the shards from \
+                 one; see docs/protect/recovery.md.",
+                names(lost)
+            ),
+        );
+        warn(!self.unavailable.is_empty(), format!("The recovery is incomplete: {}.", self.outage()));
         warn(
             self.map.keyspaces.iter().any(|keyspace| keyspace.eventual.is_some()),
             "Eventual keyspaces lose the writes that only lost nodes had.".into(),
+        );
+        warn(
+            self.map.keyspaces.iter().any(|keyspace| keyspace.name.starts_with(PROGRESS)),
+            "An unfinished restore does not load the lost keys again. Drop its keyspaces, and start it anew.".into(),
         );
         warn(is_online, "If the lost nodes still run behind a partition, all writes that they accept are lost.".into());
         warn(

@@ -215,6 +215,19 @@ fn restore_in_parts_resumes_a_killed_part_and_refuses_wrong_ones() {
 
 #[test]
 #[ignore = "run by .ci/slow"]
+fn part_whose_target_was_dropped_is_missing_again() {
+    let (cluster, location) = watched_node();
+    location.json(&cluster, "create");
+    let part = |text| format!("restore --keyspace default --as copy --part {text}");
+    location.exits(&cluster, &part("1/2"), 7);
+    cluster.ok("keyspace drop copy --yes");
+    location.exits(&cluster, &part("2/2"), 7);
+    location.json(&cluster, &part("1/2"));
+    assert_eq!(rows(&cluster, "copy"), rows(&cluster, "default"));
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
 fn parts_that_start_together_restore_a_cluster_once() {
     let (old, location) = watched_node();
     fill_counters(&old, "likes", 300);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ringkv::KeyRange;
 use ringkv::blocking::Client;
-use ringkv_testbed::{Tmpfs, files_under, wait_until};
+use ringkv_testbed::{Tmpfs, block_on, files_under, wait_until};
 
 use super::location::Location;
 use crate::harness::{Cluster, beside, column};
@@ -83,6 +83,23 @@ fn resume_takes_a_new_snapshot_if_a_restart_has_lost_the_old_one() {
     assert_eq!(location.json(&cluster, "create --resume")["level"], "snapshot");
     assert_eq!(column(&location.json(&cluster, "list")["backups"], "state"), ["complete"]);
     check_total(&location, &cluster);
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn resume_does_not_join_a_backup_that_another_process_writes() {
+    let cluster = Cluster::founded(1, "");
+    let location = Location::under(cluster.dir());
+    let running = location.begin(&cluster, "");
+    let id = running.rsplit(' ').next().unwrap();
+    let repository = ringkv_backup::location::open(location.dir.to_str().unwrap(), false).unwrap();
+    let heartbeat = format!("data/{id}_units/heartbeat");
+    let beat = || {
+        block_on(repository.put(&heartbeat, rand::random::<[u8; 8]>().into())).unwrap();
+        std::thread::sleep(Duration::from_millis(100));
+    };
+    beside(beat, || drop(location.exits(&cluster, "create --resume", 1)));
+    assert_eq!(location.json(&cluster, &running)["level"], "snapshot");
 }
 
 /// What happens during one run of the schedule.

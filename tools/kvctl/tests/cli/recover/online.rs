@@ -42,6 +42,9 @@ fn two_of_seven_nodes_are_recovered_without_a_restart_or_a_failed_call_on_an_int
         lost.iter().for_each(|node| cluster.kill(node.name["db".len()..].parse().unwrap()));
         let proposal = cluster.run(&command);
         assert!(proposal.code == 1 && proposal.stdout.contains("add --accept-loss"), "{proposal:?}");
+        for too_few in ["recover online".to_owned(), format!("recover online {} --accept-loss", lost[0].name)] {
+            cluster.fails(&too_few, 1, &["nothing was changed", "cannot serve", &lost[1].name]);
+        }
         let report = cluster.json(&format!("{command} --accept-loss"));
         assert_eq!(report["keyspaces"][0]["salvaged_shards"].as_array().unwrap().len(), stopped.len());
         assert_eq!(report["keyspaces"][0]["intact_shards"], intact.len());
@@ -58,4 +61,27 @@ fn two_of_seven_nodes_are_recovered_without_a_restart_or_a_failed_call_on_an_int
     assert_eq!(end.unwrap().unwrap_err().kind(), ErrorKind::Compacted);
     cluster.check_running().unwrap();
     assert!(cluster.ok("recover online").contains("needs no recovery"));
+}
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn lost_shards_are_refilled_with_the_parts_that_the_report_names() {
+    let mut cluster = Cluster::founded(3, "--shards 1");
+    cluster.ok("keyspace create single --replicas 1 --shards 4");
+    let client = cluster.client().keyspace("single").wait().unwrap();
+    let put_all = |value| client.put_many((0..100).map(|key| (format!("key{key}"), value))).wait().unwrap();
+    put_all("old");
+    let export = cluster.dir().join("export");
+    std::fs::write(&export, cluster.ok("export --keyspace single")).unwrap();
+    put_all("new");
+    cluster.kill(2);
+    let report = cluster.ok("recover online db2 --accept-loss");
+    let count = |value: &str| client.scan(KeyRange::all()).filter(|row| row.as_ref().unwrap().value == value).count();
+    let kept = count("new");
+    for rest in report.split("(--part ").skip(1) {
+        let part = rest.split(')').next().unwrap();
+        cluster.ok(&format!("import {} --keyspace single --part {part}", export.display()));
+    }
+    assert!((1..100).contains(&kept), "{report}");
+    assert_eq!((count("new"), count("old")), (kept, 100 - kept));
 }
