@@ -19,7 +19,11 @@ prepare() {
     prepare_engines
 }
 
-set_up() { start_docker; }
+set_up() {
+    # A step fills this file system.
+    mount --mkdir -t tmpfs -o size=3G tmpfs "$lab/docker/volumes"
+    start_docker
+}
 
 diagnose() {
     docker ps --all
@@ -121,6 +125,14 @@ unreachable_nodes_are_no_outage() {
     prints '^UNKNOWN' kvctl status --seeds 127.0.0.1:7401 --credential-file monitor.credential
 }
 
+monitoring_shows_full_disks() {
+    local filler=$lab/docker/volumes/filler
+    fails cp /dev/zero "$filler"
+    panels_show '."Disks full" == 3'
+    rm "$filler"
+    monitoring_shows_health
+}
+
 monitor_an_outage() {
     admin tls ca >ca.crt
     start_prometheus <<EOF
@@ -131,6 +143,7 @@ monitor_an_outage() {
   static_configs: [{targets: [${published//,/, }]}]
 EOF
     monitoring_shows_health
+    monitoring_shows_full_disks
     compose kill db2 db3
     monitoring_shows_two_nodes_down RingkvNodeDown
     prints '^FAILING' admin status
@@ -149,8 +162,10 @@ delete_cluster() {
 
 run_under_any_user_id() {
     sed -i 's/^  read_only: true/&\n  user: "12345:54321"/' "$compose_file"
+    sed -i 's|--data-dir /var/lib/ringkv|&/data|' "$compose_file"
     follow laptop 'docker compose up --wait'
     prints '^12345$' compose exec db1 id -u
+    never_prints chmod compose logs db1
     delete_cluster
 }
 

@@ -106,8 +106,8 @@ install_cluster() {
 }
 
 uninstall() {
-    follow laptop 'kubectl delete -f'
-    eventually "nothing is left" meets '.items == []' kubectl get pods,pvc,secrets --output json
+    follow laptop 'kubectl delete pvc -l'
+    eventually "nothing is left" meets '.items == []' kubectl get pods,pvc,secrets,cronjobs --output json
 }
 
 zones_are_racks() {
@@ -137,7 +137,6 @@ serve_redis_clients() {
     done
     # The machines have no CPUs to spare for a fourth node.
     kubectl delete --filename laptop/tools/packaging/kubernetes-proxy.yml
-    kubectl delete secret ringkv-proxy ringkv-proxy-tls
 }
 
 proxy_addresses() {
@@ -154,14 +153,14 @@ back_up() {
     eventually "MinIO runs" curl -fsS "$endpoint/minio/health/ready"
     printf '%s\n' LOCATION=s3://backups/ringkv "AWS_ENDPOINT=$endpoint" AWS_ALLOW_HTTP=true AWS_REGION=us-east-1 \
         AWS_ACCESS_KEY_ID=lab "AWS_SECRET_ACCESS_KEY=$secret" >laptop/s3.env
-    openssl rand -base64 32 >laptop/backup.key
-    admin token create backup --grant read >laptop/backup.credential
 
+    page=protect/backup.md follow laptop '>backup.key' '/^kvctl/d'
+    page=protect/backup.md follow laptop '>backup.credential'
     page=protect/backup.md follow laptop cronjob.yml
     kubectl create job first-backup --from cronjob/ringkv-backup
     kubectl wait --for condition=complete --timeout 3m job/first-backup
     on laptop 'set -a; source s3.env; command kvctl backup verify $LOCATION --key-file backup.key'
-    kubectl delete job/first-backup cronjob/ringkv-backup secret/ringkv-backup secret/ringkv-backup-location
+    kubectl delete job first-backup
     kill "$minio_pid"
 }
 

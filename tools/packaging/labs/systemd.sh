@@ -18,6 +18,7 @@ prepare() {
     CARGO_TARGET_DIR=$lab/new "$root/tools/packaging/build-deb" "$lab/bin" -Znone
     copy_release_files "$lab/release"
     cp "$root/tools/packaging/build-deb" "$lab/release/tools/packaging"
+    touch "$lab/release/tools/packaging/debian/needrestart.conf"
     CARGO_TARGET_DIR=$lab/old "$lab/release/tools/packaging/build-deb" "$lab/old-bin" -Znone
 }
 
@@ -215,7 +216,7 @@ back_up_by_hand() {
     done
     prints 'kvctl.*127.0.0.1:7400' on db1 sudo journalctl --unit ringkv-backup --priority warning
 
-    on db1 kvctl token create backup --grant read --credential-out backup.credential
+    page=protect/backup.md follow db1 '>backup.credential'
     page=protect/backup.md follow db1 '>backup.key'
     sed -i -E -e 's/^(RINGKV_SEEDS)=.*/\1=db1:7400,db2:7400,db3:7400/' -e 's/^#(RINGKV_CREDENTIAL_FILE|OPTIONS)/\1/' \
         "$lab/machines/db1/etc/ringkv/backup.env"

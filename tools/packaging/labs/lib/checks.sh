@@ -18,9 +18,10 @@ needs() {
     done
 }
 
-# eventually WHAT COMMAND..: repeats a command until it succeeds. The limit of 3 minutes only catches hangs.
+# eventually WHAT COMMAND..: repeats a command until it succeeds. The limit, $patience_s or else 3 minutes, only
+# catches hangs.
 eventually() {
-    local deadline=$((SECONDS + 180)) output
+    local deadline=$((SECONDS + ${patience_s:-180})) output
     until output=$("${@:2}" 2>&1); do
         [ "$SECONDS" -lt "$deadline" ] || fail "timed out waiting until $1; the last output was: $output"
         sleep 1

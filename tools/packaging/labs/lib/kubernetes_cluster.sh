@@ -18,7 +18,8 @@ start_kubernetes() {
     done
     start_dns
     create_volumes | kubectl apply --filename - >/dev/null
-    eventually "the machines are ready" meets '[.items[].spec.taints] == [null, null, null, null]' \
+    # Each machine first unpacks the images, which takes minutes on a busy machine.
+    patience_s=900 eventually "the machines are ready" meets '[.items[].spec.taints] == [null, null, null, null]' \
         kubectl get nodes --output json
     kubectl label namespace default pod-security.kubernetes.io/enforce=restricted
 }

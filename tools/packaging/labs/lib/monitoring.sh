@@ -55,7 +55,7 @@ alerts() {
 
 monitoring_shows_health() {
     panels_show '."Nodes ready" == 3 and .Keys > 0 and ."Data on disk" > 0
-        and ([."Nodes down", ."Stores not serving", .Leaderless, ."Under-replicated"] | all(. == 0))'
+        and ([."Nodes down", ."Stores not serving", ."Disks full", .Leaderless, ."Under-replicated"] | all(. == 0))'
     alerts_are 'length == 0'
 }
 
@@ -63,6 +63,6 @@ monitoring_shows_health() {
 # looks healthy, or that only the remaining node has contributed to.
 monitoring_shows_two_nodes_down() {
     panels_show '."Nodes ready" == 0 and ."Nodes down" == 2 and .Leaderless >= 16 and ."Under-replicated" >= 16
-        and ([."Stores not serving", .Keys, ."Data on disk"] | all(. == null))'
+        and ([."Stores not serving", ."Disks full", .Keys, ."Data on disk"] | all(. == null))'
     alerts_are "contains([\"$1\", \"RingkvShardsLeaderless\", \"RingkvShardsUnderReplicated\"])"
 }
