@@ -3,8 +3,8 @@
 //! Each step waits until its nodes [can stop](Survey::can_stop), runs the caller's action, and waits until the nodes
 //! have a higher boot count and their replicas have caught up. The choice of the next step is a pure function of a
 //! [`Survey`]: a node that is down goes first, and otherwise the oldest process. A repeated run therefore begins where
-//! an interrupted one has ended. Two runs at once choose the same node, and a run halts if the other gets ahead of it.
-//! That is no lock: runs for different nodes may still get a yes at the same moment.
+//! an interrupted one has ended. A run halts if any other node stops or restarts. That is no lock: two runs at once
+//! may stop two replicas before they halt, so only one at a time is allowed.
 //!
 //! ```no_run
 //! use ringkv_admin::restart::{Options, Restart};
@@ -26,7 +26,7 @@ use ringkv_wire::ring::topology::{NodeInfo, ReplicaRole};
 use ringkv_wire::store_status::StoreStatus;
 
 use crate::admin::commands::check_members;
-use crate::health::{Cause, ReplicaHealth, ShardHealth};
+use crate::health::{Cause, ReplicaHealth, ShardHealth, ShardState};
 use crate::stop::voter_problem;
 use crate::text::names;
 use crate::wait::Step;
@@ -57,12 +57,15 @@ pub enum RestartError {
     /// The nodes could not stop, or have not returned, within the time limit. Holds the last state.
     #[error("timed out, because {0}")]
     TimedOut(String),
-    /// The caller's action has failed. Holds the node and the cause.
+    /// The caller's action has failed. Holds the error of each node for which it has.
     #[error("{0}")]
     Action(String),
-    /// A node that was still to come has restarted, by a crash or by someone else. Holds its label.
-    #[error("{0} has restarted meanwhile; check its log, and whether someone else is restarting nodes")]
+    /// A node has stopped or restarted out of turn: by a crash, by someone else, or by a wrong action. Holds its label.
+    #[error("{0} has stopped or restarted meanwhile; check its log, the command, and whether another run is active")]
     Interference(String),
+    /// A node has left the cluster instead of returning. Holds its label.
+    #[error("{0} was replaced or removed during its restart; check that it keeps its data directory")]
+    Replaced(String),
     /// The credential lacks the right `monitor`, a node is unknown, or the cluster has too few replicas for a stop.
     #[error(transparent)]
     Admin(#[from] AdminError),
@@ -74,8 +77,8 @@ pub struct Restart {
     options: Options,
     /// The steps that are not complete. Each has the nodes that restart together.
     steps: Vec<Vec<NodeId>>,
-    /// The boot counts of the nodes that were running at the start.
-    boots: BTreeMap<NodeId, u32>,
+    /// The boot counts of the nodes that were running at the start, or at the end of the last step.
+    boots: Boots,
     done: Vec<NodeId>,
 }
 
@@ -88,13 +91,11 @@ impl Restart {
         check_members(&survey.map, nodes)?;
         let is_chosen = |node: &&NodeInfo| !node.state.is_obsolete() && (nodes.is_empty() || nodes.contains(&node.id));
         let mut steps: BTreeMap<_, Vec<NodeId>> = BTreeMap::new();
-        let mut boots = BTreeMap::new();
         for node in survey.map.nodes.iter().filter(is_chosen) {
             let is_alone = !options.by_rack || node.rack.is_empty();
             steps.entry((&node.rack, is_alone.then_some(node.id))).or_default().push(node.id);
-            boots.extend(Process::of(survey, node).and_then(|process| process.boot).map(|boot| (node.id, boot)));
         }
-        Ok(Restart { options, steps: steps.into_values().collect(), boots, done: Vec::new() })
+        Ok(Restart { options, steps: steps.into_values().collect(), boots: boots(survey), done: Vec::new() })
     }
 
     /// Returns the nodes that have restarted and returned, in that order.
@@ -107,47 +108,80 @@ impl Restart {
         self.steps.concat()
     }
 
-    /// Chooses the next step, and tells whether it may begin.
-    fn next(&self, survey: &Survey) -> Result<Step<Next>, RestartError> {
-        let members = |step: usize| self.steps[step].iter().filter_map(|&id| survey.map.node(id));
-        for node in (0..self.steps.len()).flat_map(members) {
-            let boot = Process::of(survey, node).and_then(|process| process.boot);
-            if boot.zip(self.boots.get(&node.id)).is_some_and(|(now, &before)| now > before) {
+    /// Fails if a node that was running has stopped or restarted, unless it is `expected` to. Returns the reason to
+    /// wait if that is not known yet. A release that crashes after a while, or a second run, thus halts this run.
+    fn check_others(&self, survey: &Survey, expected: &[NodeId]) -> Result<Option<String>, RestartError> {
+        let down = survey.down_nodes();
+        let mut doubt = None;
+        for node in survey.map.nodes.iter().filter(|it| !it.state.is_obsolete() && !expected.contains(&it.id)) {
+            let Some(&before) = self.boots.get(&node.id) else { continue };
+            let is_stopping =
+                node.store_ids().any(|id| survey.status(id).is_some_and(|it| it.is_stopping() == Some(true)));
+            let process = Process::of(survey, node);
+            if is_stopping || down.contains(&node.id) || process.as_ref().is_some_and(|it| it.boot > Some(before)) {
                 return Err(RestartError::Interference(node.label()));
             }
+            doubt = doubt.or(process.is_none().then(|| format!("{} does not answer", node.label())));
         }
-        // `None` sorts first, and stands for a node that is down.
-        let first_start_ms = |&step: &usize| members(step).map(|it| Some(Process::of(survey, it)?.started_ms)).min();
-        let step = (0..self.steps.len()).min_by_key(first_start_ms).expect("the caller has a step left");
-        let ids = &self.steps[step];
-        let labels = names(members(step).map(NodeInfo::label));
-        let answer = survey.can_stop(ids)?;
-        if let Some(risk) = answer.risks.iter().min_by_key(|risk| !risk.is_lasting()) {
-            let reason = format!("{labels} cannot stop: {risk}");
+        Ok(doubt)
+    }
+
+    /// Chooses the next nodes, and tells whether they may restart.
+    fn next(&self, survey: &Survey) -> Result<Step<Next>, RestartError> {
+        if let Some(doubt) = self.check_others(survey, &[])? {
+            return Ok(Step::Pending(doubt));
+        }
+        let start_ms = |&id: &NodeId| Some(Process::of(survey, survey.map.node(id)?)?.started_ms);
+        let down = survey.down_nodes();
+        // `None` sorts first, and stands for a node that does not answer.
+        let rank = |step: &&Vec<NodeId>| (!step.iter().any(|id| down.contains(id)), step.iter().map(start_ms).min());
+        let mut ids = self.steps.iter().min_by_key(rank).expect("the caller has a step left").clone();
+        let mut risks = survey.can_stop(&ids)?.risks;
+        // A node that is down serves nothing, and its restart may be the only way to end an outage.
+        if !risks.is_empty() && ids.iter().any(|id| down.contains(id)) {
+            ids.retain(|id| down.contains(id));
+            risks.clear();
+        }
+        let members = || ids.iter().filter_map(|&id| survey.map.node(id));
+        if let Some(risk) = risks.iter().min_by_key(|risk| !risk.is_lasting()) {
+            let reason = format!("{} cannot stop: {risk}", names(members().map(NodeInfo::label)));
             return match risk.is_lasting() {
                 true => Err(AdminError::Refused(format!("{reason} {}", risk.remedy)).into()),
                 false => Ok(Step::Pending(reason)),
             };
         }
-        // With many nodes or replicas, a release that fails after a while could otherwise spread.
-        let mut restarted = self.done.iter().filter_map(|&id| survey.map.node(id));
-        if let Some(failed) = restarted.find(|node| Process::of(survey, node).is_none()) {
-            return Ok(Step::Pending(format!("{} is down again", failed.label())));
-        }
         let is_new = |node: &&NodeInfo| Process::of(survey, node).is_some_and(|it| it.uptime < self.options.settle);
         if let Some(new) = survey.map.nodes.iter().filter(|node| !ids.contains(&node.id)).find(is_new) {
             return Ok(Step::Pending(format!("{} has only just started", new.label())));
         }
-        let nodes = members(step).map(|node| (node.clone(), highest_boot(survey, node.id))).collect();
-        Ok(Step::Done(Next { step, nodes }))
+        let nodes = members().map(|node| (node.clone(), highest_boot(survey, node.id))).collect();
+        Ok(Step::Done(Next { nodes }))
+    }
+
+    /// Tells whether the nodes of `next` have returned. The result then has the boot counts of all running nodes.
+    fn check_return(&self, survey: &Survey, next: &Next) -> Result<Step<Boots>, RestartError> {
+        let doubt = self.check_others(survey, &next.ids())?;
+        let is_gone = |node: &NodeInfo| survey.map.node(node.id).is_none_or(|it| it.state.is_obsolete());
+        if let Some((node, _)) = next.nodes.iter().find(|(node, _)| is_gone(node)) {
+            return Err(RestartError::Replaced(node.label()));
+        }
+        let absence = next.nodes.iter().find_map(|(node, boot)| self.absence(survey, node, *boot));
+        Ok(absence.or(doubt).map_or_else(|| Step::Done(boots(survey)), Step::Pending))
+    }
+
+    /// Records that the nodes of `next` have returned.
+    fn complete(&mut self, next: &Next, boots: Boots) {
+        let ids = next.ids();
+        self.steps.iter_mut().for_each(|step| step.retain(|id| !ids.contains(id)));
+        self.steps.retain(|step| !step.is_empty());
+        self.done.extend(ids);
+        self.boots.extend(boots);
     }
 
     /// Tells why `node` has not returned from a restart, before which it had the count `boot`. `None` means it has.
     fn absence(&self, survey: &Survey, node: &NodeInfo, boot: u32) -> Option<String> {
         let label = node.label();
-        let Some(node) = survey.map.node(node.id).filter(|node| !node.state.is_obsolete()) else {
-            return Some(format!("{label} was replaced or removed, so it may have lost its data directory"));
-        };
+        let node = survey.map.node(node.id).unwrap_or(node);
         let Some(process) = Process::of(survey, node) else { return Some(format!("{label} is down")) };
         let Some(new_boot) = process.boot else { return Some(format!("{label} does not gossip")) };
         if new_boot <= boot {
@@ -155,7 +189,11 @@ impl Restart {
         }
         let of_store = node.store_ids().find_map(|store| survey.health.store_problem(store));
         let replicas = survey.health.groups().flat_map(|shard| shard.replicas.iter().map(move |it| (shard, it)));
-        let mut own = replicas.filter(|(_, replica)| replica.store.node == node.id);
+        // A replica cannot catch up while its shard waits for further nodes that this run has yet to bring back.
+        let down = survey.down_nodes();
+        let awaits_others = self.steps.iter().flatten().any(|id| *id != node.id && down.contains(id));
+        let can_catch_up = |shard: &ShardHealth| !awaits_others || shard.state != ShardState::Unavailable;
+        let mut own = replicas.filter(|(shard, replica)| replica.store.node == node.id && can_catch_up(shard));
         if let Some(cause) = of_store.or_else(|| own.find_map(|(shard, it)| replica_problem(survey, shard, it))) {
             return Some(format!("{label} has not caught up: {}", cause.explain().label));
         }
@@ -163,13 +201,24 @@ impl Restart {
     }
 }
 
-/// A step that may begin.
+/// The nodes that may restart now.
 #[derive(Debug)]
 struct Next {
-    /// The index in [`Restart::steps`].
-    step: usize,
     /// The nodes, each with its boot count.
     nodes: Vec<(NodeInfo, u32)>,
+}
+
+impl Next {
+    fn ids(&self) -> Vec<NodeId> {
+        self.nodes.iter().map(|(node, _)| node.id).collect()
+    }
+}
+
+type Boots = BTreeMap<NodeId, u32>;
+
+/// Returns the boot count of each running node.
+fn boots(survey: &Survey) -> Boots {
+    survey.map.nodes.iter().filter_map(|node| Some((node.id, Process::of(survey, node)?.boot?))).collect()
 }
 
 /// A running node, as it describes itself.

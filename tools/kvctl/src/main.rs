@@ -26,6 +26,7 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand};
 use ringkv::Outcome;
 use ringkv::internal::{Detail, ErrorExt};
+use ringkv_admin::health::REACH_REMEDY;
 use ringkv_net::admin::AdminError;
 use ringkv_process::{arguments, errln, journal, log};
 use ringkv_wire::status::Status;
@@ -291,7 +292,11 @@ fn main() -> ExitCode {
 fn report(result: anyhow::Result<ExitCode>) -> ExitCode {
     result.unwrap_or_else(|error| {
         let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
-        let remedy = causes.find_map(journal::sandbox_remedy).unwrap_or_default();
+        let failure = error.downcast_ref::<ringkv::Error>().and_then(ErrorExt::failure);
+        let remedy = match failure.is_some_and(|failure| failure.unreachable_leader.is_some()) {
+            true => format!(". If this machine is outside the cluster's network: {REACH_REMEDY}"),
+            false => causes.find_map(journal::sandbox_remedy).unwrap_or_default().to_owned(),
+        };
         journal::print_error(format_args!("kvctl: {error:#}{remedy}"));
         ExitCode::from(exit_code(&error))
     })

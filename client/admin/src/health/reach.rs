@@ -28,11 +28,8 @@ impl Survey {
         if self.health.verdict() != Verdict::Failing {
             return BTreeSet::new();
         }
-        let is_silent = |node: &NodeInfo| {
-            node.store_ids().all(|store| matches!(self.replies.get(&store), Some(Err(NoStatus::NoAnswer(_)))))
-        };
         let mut hidden = self.running_nodes();
-        hidden.retain(|&id| self.map.node(id).is_some_and(is_silent));
+        hidden.retain(|&id| self.map.node(id).is_some_and(|node| self.is_silent(node)));
         let mut failing = self.health.shards.iter().filter(|shard| shard.state > ShardState::UnderReplicated);
         if failing.all(|shard| self.may_serve(shard, &hidden)) { hidden } else { BTreeSet::new() }
     }
@@ -43,7 +40,10 @@ impl Survey {
         self.health.out_of_reach = self.hidden_nodes();
         if !self.health.out_of_reach.is_empty() {
             self.health.problems.retain(|cause, _| !INFERRED.contains(cause));
-            self.health.problems.entry(Cause::NoAnswer).or_default().remedies = vec![REACH_REMEDY.to_owned()];
+            let problem = self.health.problems.entry(Cause::NoAnswer).or_default();
+            problem.remedies = vec![REACH_REMEDY.to_owned()];
+            // A connection error ends with advice that takes the node for down.
+            problem.details.iter_mut().for_each(|detail| detail.truncate(detail.rfind("; ").unwrap_or(detail.len())));
         }
     }
 
@@ -52,6 +52,22 @@ impl Survey {
         let nodes = self.health.out_of_reach.iter().filter_map(|&id| self.map.node(id));
         let nodes = names(nodes.map(|node| format!("{} ({})", node.id, node.address_for_clients())));
         (!nodes.is_empty()).then(|| format!("This machine cannot reach {nodes}, which the other nodes see running."))
+    }
+
+    /// Returns the nodes that do not answer, and that every node which does answer has given up on too.
+    pub(crate) fn down_nodes(&self) -> BTreeSet<NodeId> {
+        let views = self.replies.values().flatten().filter_map(|status| status.gossip.as_ref());
+        let (absent, seen): (Vec<_>, Vec<_>) =
+            views.flat_map(|view| &view.nodes).partition(|member| member.state <= GossipState::Down);
+        let mut running = self.running_nodes();
+        running.extend(seen.iter().map(|member| member.node));
+        let is_silent = |id: &NodeId| self.map.node(*id).is_some_and(|node| self.is_silent(node));
+        let absent = BTreeSet::from_iter(absent.iter().map(|member| member.node));
+        absent.difference(&running).copied().filter(is_silent).collect()
+    }
+
+    fn is_silent(&self, node: &NodeInfo) -> bool {
+        node.store_ids().all(|store| matches!(self.replies.get(&store), Some(Err(NoStatus::NoAnswer(_)))))
     }
 
     /// Returns the nodes that a replica follows or hears, and those that only gossip knows of and calls alive.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use ringkv_wire::ring::topology::NodeInfo;
 
 use super::{Restart, RestartError};
@@ -11,6 +11,8 @@ use crate::wait::{Goal, Step, TIMEOUT_MAX, Wait, WaitError};
 use crate::{Admin, AdminError, Survey};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const NO_RETURN_REMEDY: &str =
+    "read that node's log (`journalctl -u kvnode`, `kubectl describe pod`), and check that the command restarts it";
 
 impl Restart {
     /// Runs the remaining steps. `action` makes one node restart, and may return before or after that has happened.
@@ -29,19 +31,25 @@ impl Restart {
             let next = wait_for(admin, timeout, |survey| self.next(survey), &mut report).await?;
             let labels = names(next.nodes.iter().map(|(node, _)| node.label()));
             report(&format!("restarting {labels}"));
-            let actions = try_join_all(next.nodes.iter().map(|(node, _)| action(node)));
-            let result = tokio::time::timeout(timeout, actions).await;
-            result
-                .map_err(|_| RestartError::TimedOut(format!("the command for {labels} has not ended")))?
-                .map_err(RestartError::Action)?;
-            let has_returned = |survey: &Survey| {
-                let absence = next.nodes.iter().find_map(|(node, boot)| self.absence(survey, node, *boot));
-                Ok(absence.map_or(Step::Done(()), Step::Pending))
+            // Each action runs to its end, because one that is cut short may leave its node stopped.
+            let act = async |node: &NodeInfo| {
+                let result = tokio::time::timeout(timeout, action(node)).await;
+                let late = || format!("the command for {} has not ended in time, and may still act", node.label());
+                result.unwrap_or_else(|_| Err(late())).err()
             };
-            wait_for(admin, timeout, has_returned, &mut report).await?;
-            self.done.extend(self.steps.remove(next.step));
+            let results = join_all(next.nodes.iter().map(|(node, _)| act(node))).await;
+            let failures = Vec::from_iter(results.into_iter().flatten());
+            if !failures.is_empty() {
+                return Err(RestartError::Action(failures.join("; ")));
+            }
+            let boots = wait_for(admin, timeout, |survey| self.check_return(survey, &next), &mut report).await;
+            let boots = boots.map_err(|error| match error {
+                RestartError::TimedOut(state) => RestartError::TimedOut(format!("{state}; {NO_RETURN_REMEDY}")),
+                error => error,
+            })?;
+            self.complete(&next, boots);
             report(&format!(
-                "{labels} is back; {} of {} done",
+                "back: {labels}; {} of {} done",
                 self.done.len(),
                 self.done.len() + self.remaining().len()
             ));

@@ -40,7 +40,7 @@ fn a_later_run_chooses_the_same_node_and_the_earlier_one_halts_if_it_is_overtake
     let overtaken = plan(&scene);
     assert_eq!(next(&overtaken, &scene), Ok(vec![3]));
     start(&mut scene, 3, 2, 9);
-    assert!(next(&overtaken, &scene).unwrap_err().contains("has restarted meanwhile"));
+    assert!(next(&overtaken, &scene).unwrap_err().contains("restarted meanwhile"));
     let later = plan(&scene);
     assert!(next(&later, &scene).unwrap_err().contains("has only just started"));
     start(&mut scene, 3, 2, 10);
@@ -58,14 +58,20 @@ fn a_down_node_goes_first_and_no_other_stops_without_it() {
 }
 
 #[test]
-fn no_node_stops_while_a_restarted_one_is_down_again_although_the_majority_would_hold() {
+fn a_finished_node_that_fails_halts_the_run_although_the_majority_would_hold() {
     let mut scene = running(Scene::new(5, 5, 0));
     let mut restart = plan(&scene);
-    let failed = scene.id(1);
-    restart.steps.retain(|step| *step != [failed.node]);
-    restart.done.push(failed.node);
-    scene.kill(failed);
-    assert!(next(&restart, &scene).unwrap_err().contains("is down again"));
+    let step = |scene: &Scene, node| Next { nodes: vec![(scene.map.node(NodeId(node)).unwrap().clone(), 1)] };
+    start(&mut scene, 5, 2, 10);
+    let Ok(Step::Done(boots)) = restart.check_return(&scene.survey(), &step(&scene, 5)) else { panic!() };
+    restart.complete(&step(&scene, 5), boots);
+    assert_eq!(next(&restart, &scene), Ok(vec![4]));
+
+    start(&mut scene, 4, 2, 10);
+    start(&mut scene, 5, 3, 10);
+    assert!(matches!(restart.check_return(&scene.survey(), &step(&scene, 4)), Err(RestartError::Interference(_))));
+    scene.kill(StoreId::new(5, 0));
+    assert!(matches!(restart.check_return(&scene.survey(), &step(&scene, 4)), Ok(Step::Pending(_))));
 }
 
 #[test]

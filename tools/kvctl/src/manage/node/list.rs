@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use comfy_table::Table;
-use ringkv_admin::health::node_note;
+use ringkv_admin::health::{REACH_REMEDY, node_note};
 use ringkv_admin::{Replies, Survey};
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeState};
@@ -14,6 +14,8 @@ use serde::Serialize;
 use crate::ClusterArgs;
 use crate::monitor::scope::{HINT, Scope, abridge, node_places, rack_cell, short_table};
 use crate::output::{names, or_dash, print_result, table};
+
+const OUT_OF_REACH: &str = "cannot be reached from this machine, although the other nodes see it running";
 
 /// The merged views of one node. `docs/operate/health.md` describes the fields.
 #[derive(Debug, Serialize)]
@@ -80,8 +82,11 @@ fn row(map: &ClusterMap, leaders: usize, info: &NodeInfo, all_views: &BTreeMap<N
         None if info.state.is_absent() => {
             problems.push(format!("is {}, and its replicas are not rebuilt yet; see `kvctl moves`", info.state));
         }
+        None if state == GossipState::Alive => problems.push(OUT_OF_REACH.to_owned()),
         None => problems.push("does not answer kvctl; start it, or check its TCP port".to_owned()),
         Some(Some(reason)) if !is_alone => problems.push(format!("does not gossip: {reason}")),
+        // Without the view of any other node, nothing is known about this one's gossip.
+        Some(_) if views.is_empty() && all_views.len() == 1 => {}
         Some(_) if state != GossipState::Alive || views.len() > 1 => {
             problems.push("answers kvctl, but is not alive in every view; if this lasts, check UDP".to_owned());
         }
@@ -222,6 +227,8 @@ pub async fn run(args: &ClusterArgs, counters: bool, scope: &Scope) -> anyhow::R
     let chosen = scope.nodes(map)?.into_iter().filter_map(|id| map.node(id));
     let rows: Vec<Row> = chosen.map(|info| row(map, totals[&info.id].leaders, info, &views)).collect();
     let mut parts = if scope.summarizes(map) { summary(map, &rows) } else { details(map, &rows) };
+    let is_out_of_reach = |row: &Row| row.problems.iter().any(|problem| problem == OUT_OF_REACH);
+    parts.extend(rows.iter().any(is_out_of_reach).then(|| format!("If that lasts: {REACH_REMEDY}")));
     parts.extend(counters.then(|| counters_table(&rows).trim_fmt()));
     print_result(
         args,

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use ringkv_admin::health::answers;
 use ringkv_admin::restart::{Options, Restart, RestartError};
 use ringkv_admin::{Admin, NodeId};
 use ringkv_process::errln;
@@ -21,6 +22,7 @@ const EXIT_HALTED: u8 = 4;
 pub const HELP: &str = "\
 Examples:
   kvctl node restart -- ssh {host} sudo systemctl restart kvnode
+  kvctl node restart -- ssh {host} sudo systemd-run --on-active=1 systemctl reboot
   kubectl exec deploy/ringkv-admin -- kvctl node restart --print {name} | xargs -I{} kubectl delete pod {}
 
 Exit codes:
@@ -28,7 +30,7 @@ Exit codes:
   1    refused: a node is unknown, or the cluster has too few replicas to spare one
   2    invalid arguments, or the cluster cannot be reached
   3    halted at --timeout: a node could not stop, or has not returned
-  4    halted: the command has failed, or another node has restarted meanwhile
+  4    halted: the command has failed, or another node has stopped or restarted meanwhile
   9    the credential lacks the grant `monitor`
   130  the command was interrupted with Ctrl-C";
 
@@ -65,6 +67,7 @@ pub async fn run(args: &ClusterArgs, given: &RestartArgs) -> anyhow::Result<Exit
     let nodes = Vec::from_iter(resolve(&survey.map, &given.rack, &given.nodes)?);
     let options = Options { by_rack: given.by_rack, timeout: given.timeout, settle: given.settle };
     let mut restart = Restart::new(&survey, &nodes, options)?;
+    given.check_placeholders(restart.remaining().len())?;
     let action = async |node: &NodeInfo| {
         given.restart(node).await.map_err(|error| format!("cannot restart {}: {error:#}", node.label()))
     };
@@ -80,6 +83,13 @@ pub async fn run(args: &ClusterArgs, given: &RestartArgs) -> anyhow::Result<Exit
         },
     };
     let (code, cause) = halt.unzip();
+    let mut silent = Vec::new();
+    if code.is_some_and(|code| code != EXIT_INTERRUPTED)
+        && let Ok(survey) = admin.survey().await
+    {
+        silent.extend(survey.map.nodes.iter().filter(|node| !answers(node, &survey.replies)).map(NodeInfo::label));
+    }
+    let cause = cause.map(|it| if silent.is_empty() { it } else { format!("{it}. Not answering: {}", names(&silent)) });
     print_summary(args, given, &admin, &restart, cause);
     Ok(ExitCode::from(code.unwrap_or(0)))
 }
@@ -101,6 +111,19 @@ fn print_summary(args: &ClusterArgs, given: &RestartArgs, admin: &Admin, restart
 }
 
 impl RestartArgs {
+    /// Fails if the command or the line would not tell `node_count` nodes apart, and might thus act on the wrong one.
+    fn check_placeholders(&self, node_count: usize) -> anyhow::Result<()> {
+        let words = Vec::from_iter(self.print.iter().chain(&self.command).flat_map(|text| placeholders(text)));
+        if let Some(unknown) = words.iter().find(|word| !["name", "host"].contains(word)) {
+            anyhow::bail!("{{{unknown}}} is no placeholder; use {{name}} or {{host}}");
+        }
+        anyhow::ensure!(
+            node_count <= 1 || !words.is_empty(),
+            "the command is the same for all nodes; put {{name}} or {{host}} in it, or name a single node"
+        );
+        Ok(())
+    }
+
     /// Runs the command for `node`, or prints its line.
     async fn restart(&self, node: &NodeInfo) -> anyhow::Result<()> {
         if let Some(text) = &self.print {
@@ -114,6 +137,13 @@ impl RestartArgs {
         anyhow::ensure!(status.success(), "`{}` has failed with {status}", words.join(" "));
         Ok(())
     }
+}
+
+/// Returns each word of `text` that stands in braces. `${WORD}` belongs to a shell.
+fn placeholders(text: &str) -> impl Iterator<Item = &str> {
+    let starts = text.match_indices('{').map(|(at, _)| at).filter(|&at| !text[..at].ends_with('$'));
+    let words = starts.filter_map(|at| Some(text[at + 1..].split_once('}')?.0));
+    words.filter(|word| !word.is_empty() && word.chars().all(|c| c.is_alphanumeric() || "-_".contains(c)))
 }
 
 /// Replaces the placeholders in `text`. A node chooses its own name, which must not become an option or shell code.
@@ -138,6 +168,7 @@ mod tests {
         let node =
             |name: &str| NodeInfo { name: name.into(), ..NodeInfo::new(NodeId(1), "[::1]:7".parse().unwrap(), 1) };
         assert_eq!(expand("{name}@{host}", &node("db-1")).unwrap(), "db-1@::1");
+        assert_eq!(Vec::from_iter(placeholders("{host} ${HOME} {} {a b} x{nmae}")), ["host", "nmae"]);
         for name in ["-oProxyCommand", "a;b", "a b", "$(a)"] {
             assert!(expand("{name}", &node(name)).is_err() && expand("{host}", &node(name)).is_ok(), "{name}");
         }

@@ -49,24 +49,10 @@ pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> String {
         Verdict::Unknown => "UNKNOWN: this machine cannot reach some nodes, which the other nodes see running.",
         Verdict::Failing => "FAILING: some keys cannot be read or written.",
     };
-    let state_label = |state| match state {
-        ShardState::Unavailable if health.verdict() == Verdict::Unknown => "unknown",
-        state => state_label(state),
-    };
-    let mut lines = vec![verdict.to_owned(), String::new()];
-    for state in STATES {
-        let affected = names(health.shards_in(state).filter(|_| state != ShardState::Available));
-        let count = health.shards_in(state).count();
-        let all = health.shards.len();
-        lines.push(format!("  {:<16} {count:>5} of {all} shards  {affected}", state_label(state)).trim_end().into());
+    let mut lines = vec![verdict.to_owned()];
+    if health.verdict() != Verdict::Unknown {
+        lines.extend(shard_states(map, health, replies));
     }
-    if let Some(meta) = &health.meta {
-        let state = state_label(meta.state);
-        let stores = names(meta.replicas.iter().map(|replica| replica.store));
-        let leader = meta.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"));
-        lines.push(format!("\n  meta group: {state}, {leader}, replicas {stores}, map epoch {}", map.epoch));
-    }
-    lines.extend(eventual::summary(map, health, replies));
     for (cause, problem) in health.worst_first() {
         lines.push(format!("\n{}", cause.explain().description));
         let pools = BTreeSet::from_iter(problem.shards.iter().map(|shard| shard.pool()));
@@ -86,6 +72,25 @@ pub fn summary(map: &ClusterMap, health: &Health, replies: &Replies) -> String {
     }
     lines.extend(notes.iter().map(|note| format!("\nNote: {note}")));
     lines.join("\n")
+}
+
+/// Returns the number of shards in each state, and the states of the meta group and the eventual shards.
+fn shard_states(map: &ClusterMap, health: &Health, replies: &Replies) -> Vec<String> {
+    let mut lines = vec![String::new()];
+    for state in STATES {
+        let affected = names(health.shards_in(state).filter(|_| state != ShardState::Available));
+        let count = health.shards_in(state).count();
+        let all = health.shards.len();
+        lines.push(format!("  {:<16} {count:>5} of {all} shards  {affected}", state_label(state)).trim_end().into());
+    }
+    if let Some(meta) = &health.meta {
+        let state = state_label(meta.state);
+        let stores = names(meta.replicas.iter().map(|replica| replica.store));
+        let leader = meta.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"));
+        lines.push(format!("\n  meta group: {state}, {leader}, replicas {stores}, map epoch {}", map.epoch));
+    }
+    lines.extend(eventual::summary(map, health, replies));
+    lines
 }
 
 fn strings(items: impl IntoIterator<Item: Display>) -> Vec<String> {

@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use serde_json::json;
 
-use crate::harness::{Cluster, column};
+use crate::harness::{Cluster, Output, column};
 
 /// Runs the command with `--print`, and calls `restart` for each node that it names. Returns them and the exit code.
 fn roll(cluster: &mut Cluster, flags: &str, restart: impl Fn(&mut Cluster, u32)) -> (Vec<u32>, i32) {
@@ -51,4 +51,33 @@ fn restart_halts_at_a_node_that_stays_down_and_a_repetition_begins_with_it() {
 #[test]
 fn restart_of_the_only_replica_is_refused() {
     Cluster::single().fails("node restart -- false", 1, &["only replica"]);
+}
+
+#[test]
+fn restart_brings_two_down_nodes_back_and_halts_if_the_wrong_node_restarts() {
+    let mut cluster = Cluster::founded(3, "");
+    cluster.wait("node can-stop db1", 0, |_| true);
+    cluster.fails("node restart -- true", 2, &["the same for all nodes"]);
+    cluster.fails("node restart db1 --print {hostname}", 2, &["{hostname} is no placeholder"]);
+
+    (2..=3).for_each(|node| cluster.kill(node));
+    let restart = |cluster: &mut Cluster, node| {
+        cluster.kill(node);
+        cluster.start(node);
+    };
+    assert_eq!(roll(&mut cluster, "--timeout 60s", restart), (vec![2, 3, 1], 0));
+    assert_eq!(roll(&mut cluster, "db1 --timeout 60s", |cluster, _| restart(cluster, 2)), (vec![1], 4));
+}
+
+#[test]
+fn failing_command_does_not_cut_short_those_of_its_rack() {
+    let mut cluster = Cluster::new(4, 1);
+    for (node, rack) in (1..).zip(["a", "a", "b", "c"]) {
+        cluster.start_with(node, &["--seeds", &cluster.seeds(), "--rack", rack]);
+    }
+    cluster.ok("cluster init --nodes 4 --shards 4");
+    let marker = cluster.path("finished");
+    let script = format!("test {{name}} = db2 && sleep 1 && touch {marker}");
+    let output = Output::of(cluster.command("node restart --rack a --by-rack --settle 0s -- sh -c").arg(script));
+    assert!(output.code == 4 && std::path::Path::new(&marker).exists(), "{output:?}");
 }

@@ -52,6 +52,13 @@ fn running_nodes_that_are_out_of_reach_make_the_verdict_unknown_and_dead_ones_fa
     let status = cluster.wait(&format!("status {one_seed}"), 2, |status| status["health"] == "unknown");
     assert_eq!(column(&status["nodes"], "out_of_reach"), [false, true, true]);
     assert_eq!(column(&status["problems"], "cause"), ["no_answer"]);
+    for command in ["status", "node list"] {
+        let text = cluster.run(&format!("{command} {one_seed}")).stdout;
+        let blames_nodes = ["under-replicated", "kvnode running", "start it", "UDP"].iter().any(|it| text.contains(it));
+        assert!(text.contains("forward a port to each node") && !blames_nodes, "{text}");
+    }
+    let mut puts = (0..16).map(|key| cluster.run(&format!("put key{key} v --timeout-ms 1500 {one_seed}")));
+    assert!(puts.any(|put| put.stderr.contains("forward a port to each node")));
     let answer = cluster.run(&format!("node can-stop db1 {one_seed}"));
     assert!(answer.code == 1 && answer.stdout.contains("This machine cannot reach n2"), "{answer:?}");
 
