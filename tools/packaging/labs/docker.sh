@@ -12,6 +12,7 @@ steps=(
 )
 
 readonly published=127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403
+readonly volumes=$lab/docker/volumes
 readonly compose_file=$lab/laptop/tools/packaging/compose.yml
 
 prepare() {
@@ -20,9 +21,9 @@ prepare() {
 }
 
 set_up() {
-    # A step fills this file system.
-    mount --mkdir -t tmpfs -o size=3G tmpfs "$lab/docker/volumes"
     start_docker
+    # A step fills this file system. It is mounted now, because Docker hides earlier mounts in its folder.
+    mount -t tmpfs -o size=2G tmpfs "$volumes"
 }
 
 diagnose() {
@@ -126,10 +127,12 @@ unreachable_nodes_are_no_outage() {
 }
 
 monitoring_shows_full_disks() {
-    local filler=$lab/docker/volumes/filler
-    fails cp /dev/zero "$filler"
+    local free_bytes
+    [ "$(stat --file-system --format %T "$volumes")" = tmpfs ] || fail "the volumes are on the machine's own disk"
+    free_bytes=$(df --block-size 1 --output=avail "$volumes" | tail -n 1)
+    fallocate --length $((free_bytes - 1048576)) "$volumes/filler"
     panels_show '."Disks full" == 3'
-    rm "$filler"
+    rm "$volumes/filler"
     monitoring_shows_health
 }
 
