@@ -100,16 +100,20 @@ impl Probe {
 
     /// Puts the key again and again, until the recovery `is_applied`.
     pub async fn write_until(&self, is_applied: &Cell<bool>) {
+        // Right after the loss, a leader may commit a put, and then promote a lost learner that it has just heard. Its
+        // shard then has no majority, as if the loss had come a moment later.
+        let mut races_with_loss = true;
         while !is_applied.get() {
             match self.put(CALL_MS).await {
                 // A put may wait until its shard is recovered, and may even have reached the survivor's old log.
                 Ok(_) if self.cluster.map().first_index > 0 => {}
                 Ok(version) => {
-                    self.has_served.set(true);
+                    self.has_served.set(!races_with_loss);
                     self.version.set(version);
                 }
                 Err(error) => drop(self.failure.replace(Some(error))),
             }
+            races_with_loss = false;
             self.cluster.exec.sleep(500 * MS).await;
         }
     }
