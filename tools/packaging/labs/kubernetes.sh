@@ -128,7 +128,7 @@ forward_ports() {
 
 serve_redis_clients() {
     local address
-    follow laptop 'kubernetes-proxy.yml'
+    follow laptop 'token create proxy'
     admin token create cache --grant write:default >cache.credential
     eventually "the Service has both proxies" meets 'length == 2' proxy_addresses
     for address in $(proxy_addresses | jq --raw-output '.[]'); do

@@ -47,6 +47,8 @@ enter_cgroups() {
         for file in cpuset.cpus cpuset.mems; do
             [ ! -e "$parent/cpuset.cpu_exclusive" ] || cat "$parent/$file" >"$parent/$1/$file"
         done
+        # With the default weight, all processes of the cgroup together would get the CPU time of one busy thread.
+        [ ! -e "$parent/$1/cpu.shares" ] || echo 16384 >"$parent/$1/cpu.shares"
         echo "$BASHPID" >"$parent/$1/cgroup.procs"
     done
 }
