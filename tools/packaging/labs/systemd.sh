@@ -252,7 +252,8 @@ back_up_by_timer() {
     eventually "the backup has failed" on db1 systemctl is-failed ringkv-backup
     on db1 sudo mv /etc/ringkv/away /etc/ringkv/backup.credential
     eventually "the timer has made a backup" prints '^3$' backup_count
-    prints 'Job for ringkv-backup.service failed' on db1 sudo journalctl --unit ringkv-backup-daily
+    # The journal may not know the unit of a process that has exited at once.
+    prints 'Job for ringkv-backup.service failed' on db1 sudo journalctl
     on db1 'sudo rm -r /etc/systemd/system/ringkv-backup*.d'
 }
 
