@@ -94,7 +94,7 @@ fn root_leaves_its_files_to_the_owner_of_the_directory() {
     write_all_kinds_of_files(&cluster, &dir, "22");
     cluster.ok(&format!("backup create {}", dir.display()));
     cluster.ok(&format!("backup prune {} --keep 1", dir.display()));
-    assert_eq!(foreign_to_service(&dir), [Path::new(""); 0]);
+    assert_eq!(foreign_to_service(&dir), [] as [&Path; 0]);
 
     let pipe = dir.join("pipe");
     rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, 0o600.into()).unwrap();
@@ -150,11 +150,11 @@ fn root_runs_and_recovers_a_node_as_the_owner_of_its_files() {
     cluster.start(1);
     cluster.wait("compact", 0, |_| true);
     cluster.kill(1);
-    assert_eq!(foreign_to_service(&data_dir), [Path::new(""); 0]);
+    assert_eq!(foreign_to_service(&data_dir), [] as [&Path; 0]);
 
     let fork = format!("recover fork {}", data_dir.display());
     cluster.ok(&fork);
-    assert_eq!(foreign_to_service(&data_dir), [Path::new(""); 0]);
+    assert_eq!(foreign_to_service(&data_dir), [] as [&Path; 0]);
     cluster.start(1);
     cluster.wait("status", 0, |_| true);
     cluster.check_keys();
