@@ -3,8 +3,8 @@
 //! Each step waits until its nodes [can stop](Survey::can_stop), runs the caller's action, and waits until the nodes
 //! have a higher boot count and their replicas have caught up. The choice of the next step is a pure function of a
 //! [`Survey`]: a node that is down goes first, and otherwise the oldest process. A repeated run therefore begins where
-//! an interrupted one has ended. A run halts if any other node stops or restarts. That is no lock: two runs at once
-//! may stop two replicas before they halt, so only one at a time is allowed.
+//! an interrupted one has ended. A run halts if any other node stops or restarts. A lease makes a second run wait
+//! for the end of the first.
 //!
 //! ```no_run
 //! use ringkv_admin::restart::{Options, Restart};
@@ -16,6 +16,7 @@
 //! # Ok(()) }
 //! ```
 
+mod lease;
 mod run;
 
 use std::collections::BTreeMap;
@@ -27,7 +28,7 @@ use ringkv_wire::store_status::StoreStatus;
 
 use crate::admin::commands::check_members;
 use crate::health::{Cause, ReplicaHealth, ShardHealth, ShardState};
-use crate::stop::voter_problem;
+use crate::stop::{Danger, voter_problem};
 use crate::text::names;
 use crate::wait::Step;
 use crate::{AdminError, NodeId, Survey};
@@ -42,11 +43,19 @@ pub struct Options {
     /// The time for which every node must have run before another stops. It exposes a node that fails soon after its
     /// start, and lets clients connect again. The default is 10 s.
     pub settle: Duration,
+    /// Whether nodes that do not answer may restart although shards are unavailable. The caller must know that they are
+    /// down: beyond a network partition, they may be the majority that still serves.
+    pub assumes_down: bool,
 }
 
 impl Default for Options {
     fn default() -> Options {
-        Options { by_rack: false, timeout: Duration::from_secs(600), settle: Duration::from_secs(10) }
+        Options {
+            by_rack: false,
+            timeout: Duration::from_secs(600),
+            settle: Duration::from_secs(10),
+            assumes_down: false,
+        }
     }
 }
 
@@ -66,7 +75,7 @@ pub enum RestartError {
     /// A node has left the cluster instead of returning. Holds its label.
     #[error("{0} was replaced or removed during its restart; check that it keeps its data directory")]
     Replaced(String),
-    /// The credential lacks the right `monitor`, a node is unknown, or the cluster has too few replicas for a stop.
+    /// The credential lacks the right `admin`, a node is unknown, or the cluster has too few replicas for a stop.
     #[error(transparent)]
     Admin(#[from] AdminError),
 }
@@ -140,6 +149,15 @@ impl Restart {
         // A node that is down serves nothing, and its restart may be the only way to end an outage.
         if !risks.is_empty() && ids.iter().any(|id| down.contains(id)) {
             ids.retain(|id| down.contains(id));
+            // The minority side of a partition looks the same as an outage.
+            let is_outage = risks.iter().any(|risk| risk.danger == Danger::AlreadyUnavailable);
+            if is_outage && !self.options.assumes_down {
+                let silent = names(down.iter().filter_map(|&id| survey.map.node(id)).map(NodeInfo::label));
+                return Ok(Step::Pending(format!(
+                    "shards are unavailable from here, but {silent} may still serve them beyond a network partition; \
+                     rule that out, and add --assume-down"
+                )));
+            }
             risks.clear();
         }
         let members = || ids.iter().filter_map(|&id| survey.map.node(id));

@@ -341,7 +341,7 @@ pub async fn verify_store(
     }
 }
 
-/// Sends [`Command::Repair`] or [`Command::AcceptClock`] to `store` of the node at `to`, in one attempt of up to 10 s.
+/// Sends a command such as [`Command::Repair`] to `store` of the node at `to`, in one attempt of up to 10 s.
 ///
 /// # Errors
 /// Those of [`compact_store`].

@@ -197,6 +197,7 @@ pub fn required_grant(command: &Command) -> Grant {
         | Command::Repair
         | Command::Verify
         | Command::AcceptClock { .. }
+        | Command::LeaseRestart { .. }
         | Command::CreateToken { .. }
         | Command::RevokeToken { .. }
         | Command::ListTokens

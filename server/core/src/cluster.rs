@@ -6,4 +6,5 @@ pub mod meta;
 pub mod planner;
 pub mod recovery;
 pub mod reporter;
+pub mod restart_lease;
 pub mod spreading;

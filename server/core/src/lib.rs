@@ -18,6 +18,7 @@
 //! - [`meta`] computes the next cluster map on the leader of the meta group.
 //! - [`planner`] decides which replicas move when nodes join, drain or fail.
 //! - [`recovery`] computes the map with which the survivors of a lost majority continue.
+//! - [`restart_lease`] allows one rolling restart at a time.
 //! - [`eventual`] replicates eventual keyspaces without a leader.
 //! - [`access`] decides who may connect and what they may send.
 //! - [`share`] keeps one tenant from filling the resources that all use.
@@ -40,6 +41,6 @@ pub mod share;
 pub mod space;
 pub mod transaction;
 
-pub use cluster::{gossip, leadership, meta, planner, recovery, reporter, spreading};
+pub use cluster::{gossip, leadership, meta, planner, recovery, reporter, restart_lease, spreading};
 pub use integrity::{clock, lineage, verifier};
 pub use replica::{admission, change_log, command, freshness, lock_queue, sessions};

@@ -1,7 +1,8 @@
 //! Commands that change or inspect a cluster, and their replies (PROTOCOL.md §6.7).
 //!
 //! The bodies are JSON. Any store accepts a request and forwards it to the leader of the meta group, except
-//! [`Command::Compact`], [`Command::Repair`], [`Command::Verify`] and [`Command::AcceptClock`].
+//! [`Command::Compact`], [`Command::Repair`], [`Command::Verify`], [`Command::AcceptClock`] and
+//! [`Command::LeaseRestart`].
 
 use crate::access::{Grant, TokenHash, TokenInfo, Trust};
 use crate::codec::{WireError, decode_json, encode_json};
@@ -182,6 +183,13 @@ pub enum Command {
         /// value, so that a late request cannot confirm a later step.
         step_ms: i64,
     },
+    /// Takes, renews or releases the receiving store's restart lease. Refused while another holder has it.
+    LeaseRestart {
+        /// 64 random bits that identify one rolling restart.
+        holder: u64,
+        /// The time until the lease ends, of which at most 1 hour counts. 0 releases it.
+        ttl_ms: u64,
+    },
     /// Adds a token to a secured cluster. The sender generates the token, so its secret never reaches the meta group.
     CreateToken {
         /// 1 to 64 ASCII letters, digits, `_`, `-` and `.`. The new token replaces an expired one of this name.
@@ -233,8 +241,9 @@ pub enum Command {
 impl Command {
     /// Returns whether the meta leader applies the command only with a current [`Ticket`].
     pub fn needs_ticket(&self) -> bool {
-        use Command::{AcceptClock, Compact, Init, Repair, Verify};
-        !self.is_query() && !matches!(self, Init(_) | Compact | Repair | Verify | AcceptClock { .. })
+        use Command::{AcceptClock, Compact, Init, LeaseRestart, Repair, Verify};
+        !self.is_query()
+            && !matches!(self, Init(_) | Compact | Repair | Verify | AcceptClock { .. } | LeaseRestart { .. })
     }
 
     /// Returns whether the command only asks the meta leader a question.

@@ -79,6 +79,8 @@ pub enum Feature {
     MetaNodes,
     /// The recovery of a running cluster, which adds two commands and two meta messages.
     OnlineRecovery,
+    /// The lease that allows one rolling restart at a time, which adds a command.
+    RestartLease,
 }
 
 impl Feature {
@@ -87,6 +89,7 @@ impl Feature {
         match self {
             Feature::UpdateStamps | Feature::CommitTimes | Feature::RollCall | Feature::DiscardedTrees => 12,
             Feature::Turns | Feature::MetaReplies | Feature::MetaNodes | Feature::OnlineRecovery => 12,
+            Feature::RestartLease => 12,
             Feature::SizeLimits => 11,
             Feature::BackupTime | Feature::LeaderEviction | Feature::ReadSnapshots | Feature::Transactions => 11,
         }

@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use ringkv_wire::access::Right;
+use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::NodeInfo;
 
-use super::{Restart, RestartError};
+use super::lease::Lease;
+use super::{Next, Restart, RestartError, boots};
 use crate::text::names;
 use crate::wait::{Goal, Step, TIMEOUT_MAX, Wait, WaitError};
 use crate::{Admin, AdminError, Survey};
@@ -26,9 +29,29 @@ impl Restart {
         action: impl AsyncFn(&NodeInfo) -> Result<(), String>,
         mut report: impl FnMut(&str),
     ) -> Result<(), RestartError> {
+        admin.require(Right::Admin)?;
+        if !admin.map.has_feature(Feature::RestartLease) {
+            report("the nodes' release cannot keep a second restart out, so run only one at a time");
+        }
+        let mut lease = Lease::new(admin);
+        let result = self.run_steps(admin, &mut lease, action, report).await;
+        if admin.map.has_feature(Feature::RestartLease) {
+            lease.release(admin).await;
+        }
+        result
+    }
+
+    async fn run_steps(
+        &mut self,
+        admin: &mut Admin,
+        lease: &mut Lease,
+        action: impl AsyncFn(&NodeInfo) -> Result<(), String>,
+        mut report: impl FnMut(&str),
+    ) -> Result<(), RestartError> {
         let timeout = self.options.timeout.min(TIMEOUT_MAX);
         while !self.steps.is_empty() {
-            let next = wait_for(admin, timeout, |survey| self.next(survey), &mut report).await?;
+            let choose = |survey: &Survey, standing| self.next_with_lease(survey, standing);
+            let next = wait_for(Checked { admin, lease, check: choose }, timeout, &mut report).await?;
             let labels = names(next.nodes.iter().map(|(node, _)| node.label()));
             report(&format!("restarting {labels}"));
             // Each action runs to its end, because one that is cut short may leave its node stopped.
@@ -37,12 +60,14 @@ impl Restart {
                 let late = || format!("the command for {} has not ended in time, and may still act", node.label());
                 result.unwrap_or_else(|_| Err(late())).err()
             };
-            let results = join_all(next.nodes.iter().map(|(node, _)| act(node))).await;
+            let actions = join_all(next.nodes.iter().map(|(node, _)| act(node)));
+            let results = lease.keep_during(admin, actions).await;
             let failures = Vec::from_iter(results.into_iter().flatten());
             if !failures.is_empty() {
                 return Err(RestartError::Action(failures.join("; ")));
             }
-            let boots = wait_for(admin, timeout, |survey| self.check_return(survey, &next), &mut report).await;
+            let check = |survey: &Survey, _| self.check_return(survey, &next);
+            let boots = wait_for(Checked { admin, lease, check }, timeout, &mut report).await;
             let boots = boots.map_err(|error| match error {
                 RestartError::TimedOut(state) => RestartError::TimedOut(format!("{state}; {NO_RETURN_REMEDY}")),
                 error => error,
@@ -56,16 +81,45 @@ impl Restart {
         }
         Ok(())
     }
+
+    /// Like [`Restart::next`], but stops a running node only under the lease.
+    fn next_with_lease(&mut self, survey: &Survey, standing: Standing) -> Result<Step<Next>, RestartError> {
+        if standing == Standing::Excluded {
+            return Ok(Step::Pending("another rolling restart is running, or was interrupted a moment ago".into()));
+        }
+        // The restarts of the run for which this one has waited are no interference.
+        if self.done.is_empty() {
+            self.boots = boots(survey);
+        }
+        let down = survey.down_nodes();
+        let needs_lease = |next: &Next| !next.ids().iter().all(|id| down.contains(id));
+        Ok(match self.next(survey)? {
+            Step::Done(next) if standing == Standing::Unconfirmed && needs_lease(&next) => {
+                Step::Pending("most nodes of the meta group do not grant the restart lease".into())
+            }
+            step => step,
+        })
+    }
 }
 
-/// Surveys the cluster until `check` is done or fails.
+/// What the lease has said about other runs, from the start of a survey to its end.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    /// This run has the lease, or the cluster is too old to have one.
+    Exclusive,
+    /// Another run has it.
+    Excluded,
+    /// Too few stores have answered.
+    Unconfirmed,
+}
+
+/// Surveys the cluster until the check of `goal` is done or fails.
 async fn wait_for<T>(
-    admin: &mut Admin,
+    mut goal: impl Goal<Output = Result<T, RestartError>>,
     timeout: Duration,
-    check: impl Fn(&Survey) -> Result<Step<T>, RestartError>,
     report: &mut impl FnMut(&str),
 ) -> Result<T, RestartError> {
-    match Wait::new(timeout).observe(&mut Checked { admin, check }, |_, state| report(state)).await {
+    match Wait::new(timeout).observe(&mut goal, |_, state| report(state)).await {
         Ok(result) => result,
         Err(WaitError::Failed(error)) => Err(error.into()),
         Err(WaitError::TimedOut(state) | WaitError::Cancelled(state)) => Err(RestartError::TimedOut(state)),
@@ -75,10 +129,11 @@ async fn wait_for<T>(
 /// The goal of [`wait_for`].
 struct Checked<'a, F> {
     admin: &'a mut Admin,
+    lease: &'a mut Lease,
     check: F,
 }
 
-impl<T, F: Fn(&Survey) -> Result<Step<T>, RestartError>> Goal for Checked<'_, F> {
+impl<T, F: FnMut(&Survey, Standing) -> Result<Step<T>, RestartError>> Goal for Checked<'_, F> {
     type Output = Result<T, RestartError>;
     const FINISHES_POLL: bool = true;
 
@@ -87,7 +142,18 @@ impl<T, F: Fn(&Survey) -> Result<Step<T>, RestartError>> Goal for Checked<'_, F>
     }
 
     async fn poll(&mut self) -> Result<Step<Self::Output>, AdminError> {
-        Ok(match (self.check)(&self.admin.survey().await?) {
+        let has_lease = self.admin.map.has_feature(Feature::RestartLease);
+        let is_excluded = has_lease && !self.lease.is_held() && !self.lease.acquire(self.admin).await;
+        let renewer = self.admin.clone();
+        let survey = self.lease.keep_during(&renewer, self.admin.survey()).await?;
+        let standing = if is_excluded {
+            Standing::Excluded
+        } else if self.lease.is_held() || !survey.map.has_feature(Feature::RestartLease) {
+            Standing::Exclusive
+        } else {
+            Standing::Unconfirmed
+        };
+        Ok(match (self.check)(&survey, standing) {
             Ok(Step::Pending(state)) => Step::Pending(state),
             Ok(Step::Done(output)) => Step::Done(Ok(output)),
             Err(error) => Step::Done(Err(error)),

@@ -26,6 +26,7 @@ use self::replicas::ReplicaChanges;
 use crate::map_file::{DirectoryState, MapFiles};
 use crate::store::handlers::ClusterHandler;
 use ringkv_core::reporter::Reporter;
+use ringkv_core::restart_lease::RestartLease;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::meta::MetaMessage;
 use std::collections::{BTreeSet, VecDeque};
@@ -41,6 +42,7 @@ pub(super) struct Cluster {
     changes: ReplicaChanges,
     pub(super) reporter: Reporter,
     forwards: Forwards,
+    restart_lease: RestartLease,
     meta: MetaLeader,
     /// The controller's replies, each with the time at which the store must be known to have led.
     unconfirmed: VecDeque<(Now, StoreId, MetaMessage)>,
@@ -62,6 +64,7 @@ impl Cluster {
             changes: ReplicaChanges::new(orphans),
             reporter: Reporter::default(),
             forwards: Forwards::default(),
+            restart_lease: RestartLease::default(),
             meta: MetaLeader::Inactive,
             unconfirmed: VecDeque::new(),
             loopback: Vec::new(),

@@ -160,6 +160,7 @@ pub(super) fn apply(
         }
         Command::ListTokens | Command::Verify => refuse("a plan cannot assume a command that changes nothing"),
         Command::AcceptClock { .. } => refuse("a plan cannot assume a change of the clock, which moves no replicas"),
+        Command::LeaseRestart { .. } => refuse("a plan cannot assume a restart, which moves no replicas"),
         Command::Repair => refuse("a plan cannot assume a repair, which moves no replicas"),
         Command::Plan(_) | Command::PlanRecovery { .. } => refuse("a plan cannot assume another plan"),
         Command::Compact => refuse("a plan cannot assume a compaction, which moves no replicas"),

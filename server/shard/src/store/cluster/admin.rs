@@ -8,6 +8,7 @@ use crate::store::net::ReplyTo;
 use ringkv_core::access::Principal;
 use ringkv_core::commit_time::Timeout;
 use ringkv_core::meta::report_interval_ns;
+use ringkv_core::restart_lease::Grant;
 use ringkv_core::share::Shares;
 use ringkv_wire::ids::Now;
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
@@ -111,6 +112,18 @@ impl ClusterHandler<'_> {
             let reply = match self.env.clock.borrow_mut().accept(step_ms) {
                 true => AdminReply::Done { epoch: self.env.map.epoch },
                 false => AdminReply::Refused("the system clock has changed again; check it, and retry".into()),
+            };
+            self.replies().send_admin_reply(reply_to, &reply);
+            return None;
+        }
+        if let Command::LeaseRestart { holder, ttl_ms } = request.command {
+            let grant = self.cluster.restart_lease.request(holder, ttl_ms, reply_to.received_ns);
+            if grant == Grant::New {
+                self.audit_request(&sender, reply_to, &request);
+            }
+            let reply = match grant {
+                Grant::New | Grant::Renewed => AdminReply::Done { epoch: self.env.map.epoch },
+                Grant::Refused => AdminReply::Refused("another rolling restart is running; wait for its end".into()),
             };
             self.replies().send_admin_reply(reply_to, &reply);
             return None;

@@ -315,6 +315,7 @@ pub fn commands(map: &ClusterMap) -> Vec<(Command, &'static str)> {
         Command::Repair,
         Command::Verify,
         Command::AcceptClock { step_ms: 0 },
+        Command::LeaseRestart { holder: 1, ttl_ms: 0 },
         Command::CreateToken { name: "backdoor".into(), hash, grants, ttl_ms: None, joins: None, origin: None },
         Command::RevokeToken { name: "victim".into(), force: true },
         Command::ListTokens,

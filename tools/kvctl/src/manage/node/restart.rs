@@ -31,7 +31,7 @@ Exit codes:
   2    invalid arguments, or the cluster cannot be reached
   3    halted at --timeout: a node could not stop, or has not returned
   4    halted: the command has failed, or another node has stopped or restarted meanwhile
-  9    the credential lacks the grant `monitor`
+  9    the credential lacks the grant `admin`
   130  the command was interrupted with Ctrl-C";
 
 #[derive(Debug, clap::Args)]
@@ -51,6 +51,9 @@ pub struct RestartArgs {
     /// The time for which a node must have run before the next one stops.
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = humantime::parse_duration)]
     settle: Duration,
+    /// During an outage, restart the nodes that do not answer. First rule out that they serve beyond a partition.
+    #[arg(long)]
+    assume_down: bool,
     /// Run no command, but print this line when a node is due, for a program that restarts it. This is no dry run.
     #[arg(long, value_name = "TEXT", conflicts_with = "command")]
     print: Option<String>,
@@ -65,7 +68,12 @@ pub async fn run(args: &ClusterArgs, given: &RestartArgs) -> anyhow::Result<Exit
     let mut admin = args.connect().await?;
     let survey = admin.survey().await?;
     let nodes = Vec::from_iter(resolve(&survey.map, &given.rack, &given.nodes)?);
-    let options = Options { by_rack: given.by_rack, timeout: given.timeout, settle: given.settle };
+    let options = Options {
+        by_rack: given.by_rack,
+        timeout: given.timeout,
+        settle: given.settle,
+        assumes_down: given.assume_down,
+    };
     let mut restart = Restart::new(&survey, &nodes, options)?;
     given.check_placeholders(restart.remaining().len())?;
     let action = async |node: &NodeInfo| {

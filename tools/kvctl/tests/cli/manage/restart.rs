@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
+use ringkv_testbed::wait_until;
 use serde_json::json;
 
 use crate::harness::{Cluster, Output, column};
@@ -49,6 +50,24 @@ fn restart_halts_at_a_node_that_stays_down_and_a_repetition_begins_with_it() {
 }
 
 #[test]
+fn second_restart_waits_until_the_first_has_ended() {
+    let mut cluster = Cluster::founded(3, "");
+    cluster.wait("node can-stop db1", 0, |_| true);
+    let restart = |cluster: &mut Cluster, node| {
+        // The node is due but still runs, so `can-stop` would allow the stop of another one.
+        let second = cluster.run("node restart db3 --settle 0s --timeout 2s --print {name}");
+        assert_eq!((second.code, second.stdout.as_str()), (3, ""), "{second:?}");
+        assert!(second.stderr.contains("another rolling restart"), "{second:?}");
+        cluster.kill(node);
+        cluster.start(node);
+    };
+    // At the second step, one store has forgotten the lease.
+    let (restarted, code) = roll(&mut cluster, "db1 db2", restart);
+    assert_eq!((restarted.len(), code), (2, 0));
+    cluster.fails("node restart db3 --settle 0s -- false", 4, &["`false` has failed"]);
+}
+
+#[test]
 fn restart_of_the_only_replica_is_refused() {
     Cluster::single().fails("node restart -- false", 1, &["only replica"]);
 }
@@ -65,7 +84,13 @@ fn restart_brings_two_down_nodes_back_and_halts_if_the_wrong_node_restarts() {
         cluster.kill(node);
         cluster.start(node);
     };
-    assert_eq!(roll(&mut cluster, "--timeout 60s", restart), (vec![2, 3, 1], 0));
+    // From here, a partition would look the same, and the two nodes would then be the majority that serves.
+    wait_until("the command asks whether the nodes are down", || {
+        let output = cluster.run("node restart --timeout 1s --print {name}");
+        assert_eq!((output.code, output.stdout.as_str()), (3, ""), "{output:?}");
+        output.stderr.contains("--assume-down")
+    });
+    assert_eq!(roll(&mut cluster, "--timeout 60s --assume-down", restart), (vec![2, 3, 1], 0));
     assert_eq!(roll(&mut cluster, "db1 --timeout 60s", |cluster, _| restart(cluster, 2)), (vec![1], 4));
 }
 

@@ -1,0 +1,132 @@
+//! The lease that allows one rolling restart at a time.
+//!
+//! The stores of the meta group grant it. A run acquires it if a majority of them agrees and none refuses, and keeps it
+//! while a majority renews it in time. It involves no leader and no log, because restarts keep moving the leader.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use ringkv_net::admin::call_store;
+use ringkv_wire::msg::admin::Command;
+use tokio::time::{Instant, sleep_until};
+
+use crate::{Admin, AdminError, ShardId, StoreId};
+
+/// The shortest TTL. A run that was killed delays the next one by this time, in which its last command may still act.
+const TTL_MIN: Duration = Duration::from_secs(30);
+/// The number of renewals within one TTL.
+const RENEWALS_PER_TTL: u32 = 6;
+
+/// A store's reaction to a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Vote {
+    Granted,
+    Refused,
+    Silent,
+}
+
+/// One run's claim on the lease.
+pub(super) struct Lease {
+    holder: u64,
+    ttl: Duration,
+    /// No other run has the lease before this time.
+    end: Instant,
+    next_renewal: Instant,
+}
+
+impl Lease {
+    pub(super) fn new(admin: &Admin) -> Lease {
+        // Each renewal may wait for a silent store.
+        let ttl = admin.store_timeout.min(Duration::from_secs(600)) * RENEWALS_PER_TTL;
+        let now = Instant::now();
+        Lease { holder: ringkv_net::unique_id(), ttl: ttl.max(TTL_MIN), end: now, next_renewal: now }
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        Instant::now() < self.end
+    }
+
+    /// Tries once to take the lease. Returns false if another run has it. Without a majority, no run gets it.
+    pub(super) async fn acquire(&mut self, admin: &Admin) -> bool {
+        let start = Instant::now();
+        let mut votes = Vec::new();
+        // All runs ask in the same order, so one of two simultaneous runs wins.
+        for store in stores(admin) {
+            let vote = self.ask(admin, store, self.ttl).await;
+            if vote == Vote::Refused {
+                if votes.contains(&Vote::Granted) {
+                    self.release(admin).await;
+                }
+                return false;
+            }
+            votes.push(vote);
+        }
+        self.count(&votes, start);
+        true
+    }
+
+    /// Runs `work` to its end, and renews the lease meanwhile.
+    pub(super) async fn keep_during<T>(&mut self, admin: &Admin, work: impl Future<Output = T>) -> T {
+        // A series of short works would cancel each renewal.
+        if self.is_held() && self.next_renewal <= Instant::now() {
+            self.renew(admin).await;
+        }
+        let renewals = async {
+            while self.is_held() {
+                sleep_until(self.next_renewal).await;
+                self.renew(admin).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            output = work => output,
+            never = renewals => never,
+        }
+    }
+
+    /// Frees the lease at the stores that answer. It expires at the others.
+    pub(super) async fn release(&mut self, admin: &Admin) {
+        self.end = Instant::now();
+        self.ask_all(admin, Duration::ZERO).await;
+    }
+
+    async fn renew(&mut self, admin: &Admin) {
+        let start = Instant::now();
+        let votes = self.ask_all(admin, self.ttl).await;
+        // After an expiry, another run may have stopped a node that the caller's survey does not show.
+        if self.is_held() {
+            self.count(&votes, start);
+        }
+    }
+
+    /// Extends the lease if most of the `votes`, which were requested at `start`, have granted it.
+    fn count(&mut self, votes: &[Vote], start: Instant) {
+        self.next_renewal = Instant::now() + self.ttl / RENEWALS_PER_TTL;
+        let granted = votes.iter().filter(|&&vote| vote == Vote::Granted).count();
+        if 2 * granted > votes.len() {
+            self.end = start + self.ttl;
+        }
+    }
+
+    async fn ask_all(&self, admin: &Admin, ttl: Duration) -> Vec<Vote> {
+        join_all(stores(admin).into_iter().map(|store| self.ask(admin, store, ttl))).await
+    }
+
+    async fn ask(&self, admin: &Admin, store: StoreId, ttl: Duration) -> Vote {
+        let command = Command::LeaseRestart { holder: self.holder, ttl_ms: ttl.as_millis() as u64 };
+        let dialer = admin.dialer_to(&admin.map, store.node);
+        let vote = admin.ask_store(&admin.map, store, |to| async move {
+            match call_store(&dialer, to, admin.map.cluster, store, command).await {
+                Ok(()) => Ok(Vote::Granted),
+                Err(AdminError::Refused(_)) => Ok(Vote::Refused),
+                Err(error) => Err(error),
+            }
+        });
+        vote.await.unwrap_or(Vote::Silent)
+    }
+}
+
+fn stores(admin: &Admin) -> BTreeSet<StoreId> {
+    admin.map.shard(ShardId::META).into_iter().flat_map(|meta| meta.stores()).collect()
+}
