@@ -202,7 +202,7 @@ impl Restore {
     /// Identifies the keyspaces that have the names of the restored ones now.
     fn targets(&self) -> u32 {
         let found = self.manifest.keyspaces.iter().filter_map(|it| self.cluster.admin.map.keyspace(&it.name));
-        parts::targets(found.map(|info| info.id.0))
+        parts::targets(found.map(|info| info.id.0), self.cluster.admin.map.first_index)
     }
 
     /// Fails unless the progress keyspace is new, or is that of an earlier run of this restore.
@@ -274,7 +274,7 @@ impl Restore {
         progress: Option<&Client>,
     ) -> anyhow::Result<()> {
         let is_claimed = async || match progress {
-            Some(progress) => anyhow::Ok(progress.get(claim_key(info)).await?.is_some()),
+            Some(progress) => anyhow::Ok(progress.get(self.claim_key(info)).await?.is_some()),
             None => Ok(false),
         };
         if is_claimed().await? {
@@ -287,6 +287,10 @@ impl Restore {
         match self.check_empty(info).await {
             // Another part has begun to fill it meanwhile.
             Err(_) if is_claimed().await? => Ok(()),
+            Err(error) if progress.is_some() && self.cluster.admin.map.first_index > 0 => Err(error.context(format!(
+                "a restore cannot resume after a recovery; if there was one, drop keyspace {} and repeat the command",
+                info.name
+            ))),
             checked => checked,
         }
     }
@@ -404,11 +408,17 @@ impl Restore {
         self.jobs.reporter.start_phase(Phase::Restore, self.keys);
         let mut totals = Totals::default();
         let mut ids = Vec::new();
+        let first_index = self.cluster.admin.map.first_index;
         for settings in self.manifest.keyspaces.clone() {
             let restored = self.restore_keyspace(&settings, (progress, lock), &mut totals).await;
             ids.push(restored.with_context(|| format!("in keyspace {}", settings.name))?);
         }
-        let own = Finished { targets: parts::targets(ids), omitted: totals.omitted };
+        self.cluster.admin.synchronize().await?;
+        ensure!(
+            self.cluster.admin.map.first_index == first_index,
+            "a recovery may have lost restored keys; drop the restored keyspaces, and repeat the command"
+        );
+        let own = Finished { targets: parts::targets(ids, first_index), omitted: totals.omitted };
         let (missing, omitted) = parts::finish(progress, self.part, own).await?;
         Ok(Totals { missing, omitted, ..totals })
     }
@@ -471,7 +481,7 @@ impl Restore {
         }
         let info = self.cluster.admin.map.keyspace(name).context("another client has dropped it")?;
         self.check_keyspace(info, settings, Some(progress)).await?;
-        progress.put(claim_key(info), name.clone()).await?;
+        progress.put(self.claim_key(info), name.clone()).await?;
         // A write of a killed run may have reached any single owner.
         let writer = Writer::new(self.client_of(info).await?, name, true).await?;
         let all = self.manifest.units.iter().filter_map(|unit| Some((unit, unit.slice(settings.id)?)));
@@ -490,17 +500,26 @@ impl Restore {
             omitted: totals.omitted.into(),
         });
         let load = |(number, slice): (usize, &Slice)| {
-            loader.clone().load(slice.clone(), format!("slice/{name}/{}/{number}", info.id.0))
+            loader.clone().load(slice.clone(), format!("slice/{name}/{}/{number}", self.target_name(info)))
         };
         self.jobs.run(slices.into_iter().map(load)).await?;
         [totals.expired, totals.omitted] = [&loader.expired, &loader.omitted].map(|it| it.load(Ordering::Relaxed));
         Ok(info.id.0)
     }
-}
 
-/// Returns the key in the progress keyspace that lets the restore write to `info`. A keyspace ID is never reused.
-fn claim_key(info: &KeyspaceInfo) -> String {
-    format!("target/{}", info.id.0)
+    /// Names the keyspace `info` in the keys of the progress keyspace. A keyspace ID is never reused. A recovery may
+    /// lose restored keys, and raises the first index, so the earlier progress then counts no more.
+    fn target_name(&self, info: &KeyspaceInfo) -> String {
+        match self.cluster.admin.map.first_index {
+            0 => info.id.0.to_string(),
+            first_index => format!("{}@{first_index}", info.id.0),
+        }
+    }
+
+    /// Returns the key in the progress keyspace that lets the restore write to `info`.
+    fn claim_key(&self, info: &KeyspaceInfo) -> String {
+        format!("target/{}", self.target_name(info))
+    }
 }
 
 fn occupied(problem: &str, info: &KeyspaceInfo) -> anyhow::Error {

@@ -12,15 +12,16 @@ const KEY: &str = "parts";
 /// A part that has loaded its data.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Finished {
-    /// Identifies the keyspaces that got the data. The part is missing again if one of them is dropped.
+    /// Identifies the keyspaces that got the data. The part is missing again after a drop or a recovery.
     pub targets: u32,
     /// The number of values that the part has left out.
     pub omitted: u64,
 }
 
-/// Returns the value of [`Finished::targets`] for the keyspaces with `ids`.
-pub fn targets(ids: impl IntoIterator<Item = u32>) -> u32 {
-    ringkv_wire::checksum(&Vec::from_iter(ids.into_iter().flat_map(u32::to_le_bytes)))
+/// Returns the value of [`Finished::targets`] for the keyspaces with `ids`, in a map with `first_index`.
+pub fn targets(ids: impl IntoIterator<Item = u32>, first_index: u64) -> u32 {
+    let bytes = ids.into_iter().flat_map(u32::to_le_bytes).chain(first_index.to_le_bytes());
+    ringkv_wire::checksum(&Vec::from_iter(bytes))
 }
 
 /// Returns the finished parts, and the version of their list.

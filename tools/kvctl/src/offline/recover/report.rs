@@ -216,7 +216,7 @@ impl<'a> Summary<'a> {
         );
         warn(
             self.map.keyspaces.iter().any(|keyspace| keyspace.name.starts_with(PROGRESS)),
-            "An unfinished restore does not load the lost keys again. Drop its keyspaces, and start it anew.".into(),
+            "An unfinished restore cannot go on. Drop its keyspaces, and start it anew.".into(),
         );
         warn(is_online, "If the lost nodes still run behind a partition, all writes that they accept are lost.".into());
         warn(

@@ -85,3 +85,24 @@ fn lost_shards_are_refilled_with_the_parts_that_the_report_names() {
     assert!((1..100).contains(&kept), "{report}");
     assert_eq!((count("new"), count("old")), (kept, 100 - kept));
 }
+
+#[test]
+#[ignore = "run by .ci/slow"]
+fn restore_does_not_succeed_without_the_keys_that_a_recovery_has_lost() {
+    let mut cluster = Cluster::founded(3, "--shards 1");
+    cluster.client().put_many((0..100).map(|key| (format!("key{key}"), "value"))).wait().unwrap();
+    let location = cluster.path("backups");
+    cluster.ok(&format!("backup create {location}"));
+    cluster.ok("keyspace create copy --replicas 1 --shards 16");
+    let part = |index| format!("backup restore {location} --keyspace default --as copy --part {index}/2");
+    assert_eq!(cluster.run(&part(1)).code, 7);
+    cluster.kill(2);
+    cluster.ok("recover online db2 --accept-loss");
+    let count = || cluster.ok("scan --keyspace copy").lines().count();
+    assert!((1..100).contains(&count()));
+    cluster.fails(&part(2), 1, &["after a recovery", "drop keyspace copy"]);
+
+    cluster.client().drop_keyspace("copy").wait().unwrap();
+    assert_eq!([2, 1].map(|index| cluster.run(&part(index)).code), [7, 0]);
+    assert_eq!(count(), 100);
+}
