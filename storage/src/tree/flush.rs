@@ -56,16 +56,6 @@ impl<D: Disk> Tree<D> {
         }
     }
 
-    /// Replaces some `extra_records` of the last flush, for an offline repair. A tree without a flush stays empty.
-    ///
-    /// # Errors
-    /// Those of [`Tree::flush`].
-    pub async fn amend_flush(&self, extra_records: Vec<(KeyspaceId, Bytes, Bytes)>) -> Result<(), StorageError> {
-        let _guard = self.state.flush_lock.lock().await;
-        let Some(at) = self.flushed() else { return Ok(()) };
-        self.write_run(at, Vec::new(), extra_records).await
-    }
-
     async fn flush_up_to(
         &self,
         newest: u64,

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use ringkv_storage::tree::FlushPoint;
+use std::collections::BTreeMap;
 
 /// The key of the session table's chunk count. The chunks are stored under `sessions/` followed by their number.
 pub(crate) const SESSIONS_KEY: &str = "sessions";
@@ -20,25 +21,22 @@ pub(crate) fn is_discarded(at: &FlushPoint, tables: usize) -> bool {
     tables == 0 && at.log_time_ms > 0
 }
 
-/// Finds out whether the readable records of one flush include the whole second copy of the session table.
+/// The readable records that one flush has written to the internal keyspace. Each key has its newest value, which is
+/// `None` for a tombstone.
 #[derive(Debug, Default)]
-pub struct SecondCopy {
-    chunks_written: Option<u32>,
-    chunks_found: u32,
-}
+pub struct FlushRecords(pub BTreeMap<Bytes, Option<Bytes>>);
 
-impl SecondCopy {
-    /// Counts one record of the internal keyspace. `value` is `None` for a tombstone.
-    pub fn add(&mut self, key: &[u8], value: Option<&[u8]>) {
-        match key.strip_prefix(SESSIONS_COPY_KEY.as_bytes()) {
-            Some([]) => self.chunks_written = value.and_then(|value| value.try_into().ok()).map(u32::from_le_bytes),
-            Some([b'/', ..]) => self.chunks_found = self.chunks_found.saturating_add(1),
-            _ => {}
-        }
+impl FlushRecords {
+    /// Returns whether the records include the whole second copy of the session table.
+    pub fn has_second_copy(&self) -> bool {
+        self.copy(SESSIONS_COPY_KEY).is_some()
     }
 
-    /// Returns whether the chunk count and that many chunks were added.
-    pub fn is_complete(&self) -> bool {
-        self.chunks_written.is_some_and(|written| self.chunks_found >= written)
+    /// Returns the encoded session table, if the records include the whole copy `name`.
+    pub(crate) fn copy(&self, name: &str) -> Option<Vec<u8>> {
+        let value = |key: &[u8]| self.0.get(key)?.as_deref();
+        let count = u32::from_le_bytes(value(name.as_bytes())?.try_into().ok()?);
+        let chunks: Option<Vec<_>> = (0..count).map(|chunk| value(&sessions_chunk_key(name, chunk))).collect();
+        Some(chunks?.concat())
     }
 }

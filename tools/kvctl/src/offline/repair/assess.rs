@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use ringkv_shard::data_dir::INTERNAL_KEYSPACE;
-use ringkv_shard::data_dir::session_keys::SecondCopy;
+use ringkv_shard::data_dir::session_keys::FlushRecords;
 use ringkv_storage::error::{DiskError, StorageError};
 use ringkv_storage::manifest::Bounds;
 use ringkv_storage::tree::FlushPoint;
@@ -151,14 +151,14 @@ impl TreeAssessment {
             ));
         }
         let lost = (0..self.tables.len()).any(|at| self.may_have_lost_sessions(at));
-        let is_lost = lost && !self.has_session_copy().await;
+        // A node falls back to the second copy if the first is lost.
+        let is_lost = lost && !self.last_flush().await.has_second_copy();
         is_lost.then(|| "its session table may be lost, so a retried write could apply twice".to_owned())
     }
 
-    /// Returns whether the last flush's copy of the session table is completely readable. A node falls back to this
-    /// copy if the original is lost.
-    async fn has_session_copy(&self) -> bool {
-        let mut copy = SecondCopy::default();
+    /// Returns the readable records of the last flush's session table.
+    pub async fn last_flush(&self) -> FlushRecords {
+        let mut found = FlushRecords::default();
         for (_, health) in &self.tables {
             let (TableHealth::Intact(table) | TableHealth::Partial { table, .. }) = health else { continue };
             let mut blocks = table.blocks();
@@ -169,11 +169,11 @@ impl TreeAssessment {
                     record.keyspace == INTERNAL_KEYSPACE && version::index_of(record.version) == self.flush_point.index
                 };
                 for record in records.into_iter().flatten().filter(is_last) {
-                    copy.add(&record.key, record.value.as_deref());
+                    found.0.entry(record.key).or_insert(record.value);
                 }
             }
         }
-        copy.is_complete()
+        found
     }
 
     /// Returns whether table `at` may have lost part of the current session table.

@@ -7,7 +7,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use anyhow::Context;
-use ringkv_shard::data_dir::LOST_AND_FOUND;
+use ringkv_shard::data_dir::session_keys::FlushRecords;
+use ringkv_shard::data_dir::{INTERNAL_KEYSPACE, LOST_AND_FOUND};
 use ringkv_shard::offline::interrupt_change_logs;
 use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::engine::{Engine, EngineOptions};
@@ -19,7 +20,7 @@ use ringkv_storage::tree::SnapshotReceiver;
 
 use super::assess::{TableHealth, TreeAssessment};
 use crate::offline::data_dir::{StoreDir, write_as_owner};
-use crate::offline::tables::OpenTable;
+use crate::offline::tables::{OpenTable, Record};
 
 /// Temporary file in which a replacement table is built.
 const SCRATCH_PATH: &str = "lost+found/rewritten.sst";
@@ -53,6 +54,14 @@ pub async fn rewrite(store: &StoreDir, trees: &[&TreeAssessment]) -> anyhow::Res
         let receiver = engine.tree(tree.shard).receive();
         // `install` needs the tables newest run first and by key within a run, which is the order of `tree.tables`.
         let mut ids = Vec::new();
+        // The gap is installed with the loss, so that no crash can leave the one without the other.
+        let changes_keys = !tree.is_eventual() && tree.records_lost() != Some(0);
+        if changes_keys && let Some(records) = interrupt_change_logs(&tree.last_flush().await) {
+            let id = write_session_table(&disk, &options, records, tree.flush_point.index).await?;
+            ingest(&receiver, id, &store.path.join(SCRATCH_PATH)).await?;
+            ids.push(id.0);
+            remove(&store.path.join(SCRATCH_PATH))?;
+        }
         for (file, health) in &tree.tables {
             match health {
                 TableHealth::Intact(table) => {
@@ -81,13 +90,6 @@ pub async fn rewrite(store: &StoreDir, trees: &[&TreeAssessment]) -> anyhow::Res
             at.config_index = rand::random::<u64>().max(1);
         }
         receiver.install(at, &ids).await?;
-        if !tree.is_eventual() && tree.records_lost() != Some(0) {
-            match interrupt_change_logs(&engine.tree(tree.shard)).await {
-                // The node reports a session table that it cannot decode.
-                Err(error) if error.is_corruption() => {}
-                interrupted => interrupted?,
-            }
-        }
     }
     engine.purge_obsolete_files().await;
     Ok(())
@@ -106,6 +108,27 @@ fn remove(path: &Path) -> anyhow::Result<()> {
         Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed.with_context(|| path.display().to_string()),
     }
+}
+
+/// Writes `records` to a new table at [`SCRATCH_PATH`], as a flush at `index` would.
+async fn write_session_table(
+    disk: &PosixDisk,
+    options: &EngineOptions,
+    records: FlushRecords,
+    index: u64,
+) -> anyhow::Result<TableId> {
+    let id = TableId(rand::random());
+    let builder = TableBuilder::new(id, options.block_bytes, options.compression_of(0));
+    let path = SCRATCH_PATH.to_owned();
+    let mut writer = TableWriter::create(disk.clone(), path, 0, id, builder, Default::default()).await?;
+    let version = index << options.version_bits;
+    for (key, value) in records.0 {
+        let record = Record { keyspace: INTERNAL_KEYSPACE, key, version, value, expiry_ms: u64::MAX };
+        writer.add(record.tree_key(), &record.as_sst_record()).await?;
+    }
+    let (_, temp_file) = writer.finish().await?.wait_synced().await?;
+    temp_file.keep();
+    Ok(id)
 }
 
 /// Copies the readable blocks of `table` to a new table at [`SCRATCH_PATH`]. Returns whether any record was copied.

@@ -3,7 +3,7 @@
 //! Every flush writes the whole session table at the flush's index. Replay therefore starts from a matching table, and
 //! a snapshot includes it. A sole replica writes a second copy, because no peer could repair the first.
 
-use crate::data_dir::session_keys::{SESSIONS_COPY_KEY, SESSIONS_KEY, sessions_chunk_key};
+use crate::data_dir::session_keys::{FlushRecords, SESSIONS_COPY_KEY, SESSIONS_KEY, sessions_chunk_key};
 use crate::store::consensus::replica::RaftReplica;
 use crate::store::shard_state::INTERNAL_KEYSPACE;
 use bytes::Bytes;
@@ -92,18 +92,19 @@ pub(in crate::store::consensus) async fn load_stored_state<D: Disk>(
     corruption.map_or_else(|| Ok(StoredState::new(budget)), Err)
 }
 
-/// Leaves a gap in the change logs of a stopped replica whose keys a repair has changed. Every watch and the next
-/// backup then learn that the logs lack writes.
+/// Returns the records of `last_flush` with a gap in each change log, for a replica whose keys a repair changes. Every
+/// watch and the next backup then learn that the logs lack writes.
 ///
-/// # Errors
-/// Fails if the session table cannot be read or written.
-pub async fn interrupt_change_logs<D: Disk>(tree: &Tree<D>) -> Result<(), StorageError> {
-    let mut stored = load_stored_state(tree, usize::MAX).await?;
+/// Returns `None` without a change log, and for a session table that does not decode, which the node reports.
+pub fn interrupt_change_logs(last_flush: &FlushRecords) -> Option<FlushRecords> {
+    let decode = |name| StoredState::decode(&last_flush.copy(name)?, usize::MAX).ok();
+    let mut stored = decode(SESSIONS_KEY).or_else(|| decode(SESSIONS_COPY_KEY))?;
     if stored.sessions.change_logs.is_empty() {
-        return Ok(());
+        return None;
     }
     stored.sessions.change_logs.skip_to(0);
-    tree.amend_flush(session_records(&stored.sessions, &stored.transactions, true)).await
+    let records = session_records(&stored.sessions, &stored.transactions, true).into_iter();
+    Some(FlushRecords(records.map(|(_, key, value)| (key, (!value.is_empty()).then_some(value))).collect()))
 }
 
 /// Loads the copy `name`. Returns `None` if the tree has no such copy.
