@@ -461,6 +461,11 @@ impl<D: Disk> Table<D> {
         let read = self.disk.read_at(&self.file, handle.offset / ALIGN as u64 * ALIGN as u64, buf).await;
         span_of(read, &self.path, handle.offset, bytes)
     }
+
+    /// Fails if another program has deleted the file. An open file stays readable, but only until the next start.
+    pub(super) fn check_path(&self) -> Result<(), StorageError> {
+        self.disk.check_path(self.path(), None).map_err(|_| corruption(self.path(), 0, "a table", "no such file"))
+    }
 }
 
 impl TableState {

@@ -48,6 +48,24 @@ async fn write_and_reopen<D: Disk>(disk: D) {
 }
 
 #[test]
+fn scrub_detects_a_table_that_was_deleted_while_it_is_open() {
+    let dir = tempfile::tempdir().unwrap();
+    block_on(async {
+        let engine = Engine::open(PosixDisk::open(dir.path()).unwrap(), DIR, options(1)).await.unwrap();
+        let tree = engine.tree(SHARD);
+        tree.put(1, K, b"key", Bytes::from("value"));
+        tree.flush(flush_point(1), vec![]).await.unwrap();
+        tree.scrub(Default::default(), u64::MAX).await;
+        assert!(tree.corruption().is_none());
+
+        let table = std::fs::read_dir(dir.path().join(DIR).join("tables")).unwrap().next().unwrap().unwrap();
+        std::fs::remove_file(table.path()).unwrap();
+        tree.scrub(Default::default(), u64::MAX).await;
+        assert!(tree.corruption().is_some() && tree.recheck().await.is_err());
+    });
+}
+
+#[test]
 fn engine_works_on_the_posix_disk() {
     let dir = tempfile::tempdir().unwrap();
     block_on(write_and_reopen(PosixDisk::open(dir.path()).unwrap()));

@@ -18,9 +18,12 @@ const CHUNK_BYTES: u64 = 128 << 10;
 /// verified copy in memory. Returns the offset at which to continue, or `None` at the end of the file.
 ///
 /// # Errors
-/// Fails if a part cannot be read or verified in 2 attempts. Corruption is also recorded in the table.
+/// Fails if the file was deleted, or a part cannot be read or verified in 2 attempts. The table records corruption.
 pub async fn scrub_table<D: Disk>(table: &Arc<Table<D>>, offset: u64, bytes: u64) -> Result<Option<u64>, StorageError> {
     Activity::Scrub.enter();
+    if offset == 0 {
+        table.check_path().inspect_err(|error| table.record_corruption(error))?;
+    }
     let mut at = offset;
     let until = offset.saturating_add(bytes);
     let blocks_end = table.footer().blocks_bytes;
