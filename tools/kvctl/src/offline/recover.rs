@@ -36,7 +36,7 @@ pub enum RecoverCommand {
     ///
     /// This needs a majority of the meta group, which survives two of five or more nodes. It changes only the shards
     /// that cannot elect a leader. No node and no client restarts. Otherwise use `survey` and `apply`.
-    Online(online::OnlineArgs),
+    Online(Box<online::OnlineArgs>),
     /// Describe the replicas of one stopped node in a file. Run this on every surviving node.
     ///
     /// The file holds the cluster map, and thus the keys of a secured cluster. Protect it like a data directory.
@@ -102,7 +102,7 @@ impl RecoverCommand {
 /// Runs `kvctl recover`.
 pub async fn run(command: RecoverCommand) -> anyhow::Result<ExitCode> {
     match command {
-        RecoverCommand::Online(args) => online::run(args).await,
+        RecoverCommand::Online(args) => online::run(*args).await,
         RecoverCommand::Survey { data_dir, out, no_verify, json } => {
             write_survey(&data_dir, &out, !no_verify, json).await
         }

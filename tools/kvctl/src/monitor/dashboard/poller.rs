@@ -289,7 +289,7 @@ impl Poller {
         let limit = self.request_timeout();
         for target in map.stores().filter_map(target) {
             let store = target.store;
-            let dialer = || self.dialer.toward(&map, store.node, &self.settings.seeds);
+            let dialer = || self.dialer.toward(map, store.node, &self.settings.seeds);
             self.links.entry(store).or_insert_with(|| Link::spawn(target, &dialer(), limit, &self.replies.0));
         }
         drop(model);
