@@ -91,3 +91,24 @@ jobs:
       - run: rustup toolchain install
       # The client's tests start a node, which needs Linux.
       - run: cargo build -p ringkv --locked
+
+  # The files of a tag stay with the run. Nothing is published.
+  artifacts:
+    if: github.ref_type == 'tag'
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 90
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install
+      - run: .ci/artifacts
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ringkv-${{ runner.arch }}
+          path: target/artifacts

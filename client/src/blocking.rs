@@ -35,7 +35,8 @@ use ringkv_session::{Error as Detail, KeyspaceId, SessionConfig};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::task::Poll;
+use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 /// The longest time for which dropping a [`Lock`] blocks.
@@ -85,9 +86,7 @@ impl Builder {
     /// The errors of [`Builder::connect`].
     pub fn connect_blocking(self) -> Result<Client> {
         let mode = Blocking::new(&self)?;
-        let (client, map) = mode.block_on(self.open(Async(mode.calls()?.clone())))??;
-        mode.0.first_map.get_or_init(|| map);
-        Ok(Client { mode, keyspace: client.keyspace, lazy: None })
+        mode.block_on(mode.open(&self))?
     }
 
     /// Like [`Builder::connect_lazy`], for a blocking client. It connects during its first call.
@@ -107,6 +106,13 @@ impl Blocking {
         Ok(Blocking(Arc::new(Shared { connection: PerProcess::new(), config, io, first_map: FirstMap::default() })))
     }
 
+    /// Waits for the first map, and returns the client for the keyspace of `builder`.
+    pub(crate) async fn open(&self, builder: &Builder) -> Result<Client> {
+        let (client, map) = builder.open(Async(self.calls()?.clone())).await?;
+        self.0.first_map.get_or_init(|| map);
+        Ok(Client { mode: self.clone(), keyspace: client.keyspace, lazy: None })
+    }
+
     /// Returns the connection of this process.
     fn connection(&self) -> Result<&Connection> {
         let start = || {
@@ -124,6 +130,10 @@ impl Blocking {
 
     fn block_on<F: Future>(&self, future: F) -> Result<F::Output> {
         Ok(self.connection()?.waiter()?.block_on(future))
+    }
+
+    pub(crate) fn block_for<F: Future>(&self, future: F, limit: Duration) -> Result<Poll<F::Output>> {
+        Ok(self.connection()?.waiter()?.block_until(future, Some(Instant::now() + limit)))
     }
 }
 

@@ -1,6 +1,8 @@
 //! The internal API for the project's own tools: the cluster map, raw commands, and the details of errors.
 //! Any release may change this module.
 
+#[cfg(feature = "blocking")]
+pub mod binding;
 mod endpoint;
 
 pub use crate::transaction::turn::Turn;

@@ -57,7 +57,7 @@ pub struct Lock<M: Mode = Async> {
     /// True while neither the key nor its queue can have this owner.
     is_over: AtomicBool,
     /// False while a call owns the lock, whose timeout a drop must not exceed.
-    is_with_caller: bool,
+    pub(crate) is_with_caller: bool,
     process: Process,
 }
 
@@ -359,17 +359,24 @@ impl<M: Mode> Lock<M> {
     /// - The errors of [`Client::put`]. The client then tries once more in the background.
     pub fn release(mut self) -> Task<'static, (), Plain, M> {
         self.is_with_caller = false;
-        self.client.clone().task(|_, options, _| async move {
-            self.send(self.recipe.release(), options).await?;
-            self.is_over.store(true, Ordering::Relaxed);
-            Ok(())
-        })
+        self.client.clone().task(|_, options, _| async move { self.send_release(options).await })
+    }
+
+    async fn send_release(&self, options: Options) -> Result<()> {
+        self.send(self.recipe.release(), options).await?;
+        self.is_over.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    pub(crate) async fn finish(mut self) -> Result<()> {
+        self.is_with_caller = false;
+        self.release_after_work().await
     }
 
     /// Releases the lock after its work. Fails only if the lock may not have covered all of that work.
-    pub(crate) async fn finish(self) -> Result<()> {
+    pub(crate) async fn release_after_work(&self) -> Result<()> {
         let is_in_time = !self.remaining().is_zero();
-        match self.release().run(Options::default()).await {
+        match self.send_release(Options::default()).await {
             Err(error) if is_in_time && error.advice() != Advice::StartOver => Ok(()),
             result => result.map_err(lost_during_work),
         }

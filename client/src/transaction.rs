@@ -100,7 +100,12 @@ impl crate::blocking::Client {
 }
 
 impl<M: Mode> Client<M> {
-    fn transaction_task<'a, T: Send + 'a, E: From<Error> + Send + 'a, F: Future<Output = Result<T, E>> + Send + 'a>(
+    pub(crate) fn transaction_task<
+        'a,
+        T: Send + 'a,
+        E: From<Error> + Send + 'a,
+        F: Future<Output = Result<T, E>> + Send + 'a,
+    >(
         &self,
         mut work: impl FnMut(Transaction<M>) -> F + Send + 'a,
     ) -> Task<'a, T, Plain, M, E> {

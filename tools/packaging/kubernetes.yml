@@ -58,7 +58,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: kvnode
-          image: ringkv:0.2.0
+          image: ringkv:0.3.0
           command:
             - kvnode
             - --listen=0.0.0.0:7400
@@ -144,7 +144,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: init
-          image: ringkv:0.2.0
+          image: ringkv:0.3.0
           command:
             - sh
             - -c
@@ -191,7 +191,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: admin
-          image: ringkv:0.2.0
+          image: ringkv:0.3.0
           command: [sleep, infinity]
           env:
             - {name: RINGKV_SEEDS, value: "ringkv:7400"}

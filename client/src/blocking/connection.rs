@@ -8,9 +8,11 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
+use std::time::Instant;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::unconstrained;
+use tokio::time::timeout_at;
 
 /// A driver, and the single-threaded tokio runtime that hosts it and its sockets.
 pub(super) struct Connection {
@@ -92,12 +94,20 @@ thread_local! {
 
 impl Waiter<'_> {
     /// Blocks the thread until `call` completes.
+    pub fn block_on<T>(self, call: impl Future<Output = T>) -> T {
+        match self.block_until(call, None) {
+            Poll::Ready(output) => output,
+            Poll::Pending => unreachable!("the wait has no end"),
+        }
+    }
+
+    /// Blocks the thread until `call` completes, or until `end`, which a thread of another runtime ignores.
     ///
     /// The call is polled outside the runtime, because it may run the application's code, such as the closure of an
     /// update. Inside, that code would stall the driver for all threads, and could not use the client itself.
-    pub fn block_on<T>(self, call: impl Future<Output = T>) -> T {
+    pub fn block_until<T>(self, call: impl Future<Output = T>, end: Option<Instant>) -> Poll<T> {
         // A calling task cannot yield here, so its tokio budget must not apply.
-        let Some(runtime) = self.0 else { return pollster::block_on(unconstrained(call)) };
+        let Some(runtime) = self.0 else { return Poll::Ready(pollster::block_on(unconstrained(call))) };
         let signal = SPARE_SIGNAL.try_with(Cell::take).ok().flatten().unwrap_or_default();
         let mut call = pin!(call);
         let waker = Waker::from(signal.clone());
@@ -106,9 +116,13 @@ impl Waiter<'_> {
                 // A signal that another thread still holds could be locked at a fork.
                 drop(waker);
                 let _ = SPARE_SIGNAL.try_with(|spare| spare.set(Some(signal).filter(|s| Arc::strong_count(s) == 1)));
-                return output;
+                return Poll::Ready(output);
             }
-            runtime.block_on(signal.0.notified());
+            match end {
+                None => runtime.block_on(signal.0.notified()),
+                Some(end) if Instant::now() >= end => return Poll::Pending,
+                Some(end) => runtime.block_on(async { _ = timeout_at(end.into(), signal.0.notified()).await }),
+            }
         }
     }
 }

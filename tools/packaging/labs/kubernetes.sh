@@ -33,7 +33,7 @@ save_images() {
     build_image
     printf '%s\n' 'FROM debian:bookworm-slim' 'ENTRYPOINT ["sleep", "infinity"]' 'STOPSIGNAL SIGKILL' |
         docker build --quiet --tag pause:lab -
-    docker save --output "$lab/images.tar" ringkv:before ringkv:0.2.0 pause:lab
+    docker save --output "$lab/images.tar" ringkv:before ringkv:0.3.0 pause:lab
     kill "$(cat /run/docker.pid)"
 }
 

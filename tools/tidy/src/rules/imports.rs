@@ -10,9 +10,10 @@ use crate::{Finding, Tree};
 
 /// For each product crate: its directory, its name in code, its allowed dependencies, and the additional ones for
 /// tests.
-const CRATES: [(&str, &str, &[&str], &[&str]); 16] = [
+const CRATES: [(&str, &str, &[&str], &[&str]); 17] = [
     ("wire", "ringkv_wire", &[], &[]),
     ("client/net", "ringkv_net", &["ringkv_wire"], &[]),
+    ("client/python", "ringkv_python", &["ringkv"], &[]),
     ("client/files", "ringkv_files", &[], &[]),
     ("storage", "ringkv_storage", &["ringkv_wire"], &[]),
     ("storage/db", "ringkv_db", &["ringkv_wire", "ringkv_storage"], &[]),

@@ -1,0 +1,16 @@
+from typing import Any, final
+
+from ._types import KeyPart
+
+__all__ = ["VERSION", "Wakeups", "connect", "pack", "unpack"]
+
+VERSION: str
+
+@final
+class Wakeups:
+    def fileno(self) -> int: ...
+    def take(self) -> list[int]: ...
+
+def connect(url: str | None, lazy: bool, settings: dict[str, Any]) -> Any: ...
+def pack(parts: tuple[KeyPart, ...]) -> bytes: ...
+def unpack(key: bytes) -> tuple[Any, ...]: ...

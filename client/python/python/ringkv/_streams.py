@@ -1,0 +1,68 @@
+"""Scans and watches."""
+
+from collections import deque
+from typing import Any
+
+from ._errors import ClosedError
+from ._handle import Handle
+from ._types import Event, Row, Time
+
+
+class Scan(Handle):
+    """An iterator over rows, which fetches them page by page. After an error, it goes on where it was."""
+
+    def __init__(self, native: Any) -> None:
+        self._native = native
+        self._page: deque[Any] = deque()
+
+    def __iter__(self) -> "Scan":
+        return self
+
+    def __next__(self) -> Row:
+        if not self._page:
+            self._page.extend(self._native.next_page().wait())
+        if not self._page:
+            raise StopIteration
+        return Row(*self._page.popleft())
+
+
+def _events(batch: list[Any] | None) -> list[Event]:
+    if batch is None:
+        raise ClosedError("the watch is closed; start a new one with its cursor")
+    return [Event(*fields) for fields in batch]
+
+
+class Watch(Handle):
+    """An iterator that waits for each `Event`, and a context manager that closes it.
+
+    Each write is reported once, in order within its shard, also across failovers. After an error with `Advice.RETRY`,
+    the same watch continues without a gap. `CompactedError` means that the next changes are no longer kept.
+    """
+
+    @property
+    def cursor(self) -> str:
+        """The position after the last returned event. Save it once that is handled, and pass it to a later watch."""
+        return str(self._native.cursor())
+
+    def next_batch(self, *, timeout: Time | None = None) -> list[Event]:
+        """Waits for the next events. The list is empty at the timeout, and if only the cursor has advanced."""
+        return self._run(self._native.next_batch(timeout), _events)
+
+    def close(self) -> None:
+        """Ends the iteration, also one that waits in another thread or task."""
+        self._native.close()
+
+    def __iter__(self) -> "Watch":
+        return self
+
+    def __next__(self) -> Event:
+        fields = self._native.next_event().wait()
+        if fields is None:
+            raise StopIteration
+        return Event(*fields)
+
+    def __enter__(self) -> "Watch":
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()

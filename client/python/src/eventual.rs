@@ -1,0 +1,148 @@
+//! The handles of eventual keyspaces.
+
+use std::convert::identity;
+
+use pyo3::prelude::*;
+use ringkv::Bytes;
+use ringkv::blocking::{Blocking, Client};
+use ringkv::eventual::{self, Context, Versioned};
+use ringkv::internal::binding::Begin;
+
+use crate::arguments::{Key, MaybeTime, Range, Value, invalid, with_items};
+use crate::call::{Call, none};
+use crate::client::with;
+use crate::streams::{Scan, ScanOptions};
+
+/// R, W, and whether only replicas count toward W.
+pub type Quorums = (Option<u8>, Option<u8>, bool);
+
+/// Defines the class for the Rust handle `$name`, which the client's method `$open` returns.
+macro_rules! handle {
+    ($name:ident, $open:ident) => {
+        #[pyclass(frozen)]
+        pub struct $name {
+            client: Client,
+            handle: eventual::$name<Blocking>,
+        }
+
+        impl $name {
+            pub fn open(client: &Client, name: &str, (r, w, is_strict): Quorums) -> Call {
+                let owner = client.clone();
+                Call::new(client, client.$open(name).begin(None), move |handle| {
+                    let handle = with(handle, r, |handle, r| handle.r(r));
+                    let handle = with(handle, w, |handle, w| handle.w(w));
+                    $name { client: owner, handle: if is_strict { handle.strict() } else { handle } }
+                })
+            }
+        }
+    };
+}
+
+handle!(Lww, lww);
+handle!(Set, set);
+handle!(Counter, counter);
+handle!(Siblings, siblings);
+
+fn versioned_fields(found: Versioned) -> (Vec<Bytes>, String) {
+    (found.values, found.context.to_string())
+}
+
+#[pymethods]
+impl Lww {
+    fn get(&self, key: Key, timeout: MaybeTime) -> Call {
+        let handle = self.handle.clone();
+        Call::new(&self.client, async move { handle.get(key).begin(timeout.0).await }, identity)
+    }
+
+    fn put(&self, key: Key, value: Value, ttl: MaybeTime, timeout: MaybeTime) -> Call {
+        let handle = self.handle.clone();
+        Call::new(&self.client, async move { handle.put(key, value).ttl(ttl.0).begin(timeout.0).await }, none)
+    }
+
+    fn delete(&self, key: Key, timeout: MaybeTime) -> Call {
+        let handle = self.handle.clone();
+        Call::new(&self.client, async move { handle.delete(key).begin(timeout.0).await }, none)
+    }
+
+    fn get_many(&self, keys: &Bound<'_, PyAny>, timeout: MaybeTime) -> PyResult<Call> {
+        let batch = with_items::<Key, _>(keys, |keys| self.handle.get_many(keys))?;
+        Ok(Call::batch(&self.client, batch.begin(timeout.0), identity))
+    }
+
+    fn put_many(&self, items: &Bound<'_, PyAny>, ttl: MaybeTime, timeout: MaybeTime) -> PyResult<Call> {
+        let batch = with_items::<(Key, Value), _>(items, |items| self.handle.put_many(items))?;
+        Ok(Call::batch(&self.client, batch.ttl(ttl.0).begin(timeout.0), none))
+    }
+
+    fn scan(&self, range: Range, options: ScanOptions) -> Scan {
+        Scan::new(&self.client, self.handle.scan(range.0), options)
+    }
+}
+
+#[pymethods]
+impl Set {
+    fn members(&self, key: Key, timeout: MaybeTime) -> Call {
+        let handle = self.handle.clone();
+        Call::new(&self.client, async move { handle.members(key).begin(timeout.0).await }, |found| found.values)
+    }
+
+    fn add(&self, key: Key, element: Value, timeout: MaybeTime) -> Call {
+        let handle = self.handle.clone();
+        Call::new(&self.client, async move { handle.add(key, element).begin(timeout.0).await }, none)
+    }
+
+    fn discard(&self, key: Key, element: Value, timeout: MaybeTime) -> Call {
+        let handle = self.handle.clone();
+        Call::new(&self.client, async move { handle.discard(key, element).begin(timeout.0).await }, identity)
+    }
+
+    fn delete(&self, key: Key, timeout: MaybeTime) -> Call {
+        let delete = self.handle.delete_many([key]).begin(timeout.0);
+        Call::new(&self.client, async move { Ok(delete.await?) }, none)
+    }
+
+    fn scan(&self, range: Range, options: ScanOptions) -> Scan {
+        Scan::new(&self.client, self.handle.scan(range.0), options)
+    }
+}
+
+#[pymethods]
+impl Counter {
+    fn get(&self, key: Key, timeout: MaybeTime) -> Call {
+        let handle = self.handle.clone();
+        Call::new(&self.client, async move { handle.get(key).begin(timeout.0).await }, identity)
+    }
+
+    fn add(&self, key: Key, amount: i64, timeout: MaybeTime) -> Call {
+        let handle = self.handle.clone();
+        Call::new(&self.client, async move { handle.add(key, amount).begin(timeout.0).await }, none)
+    }
+
+    fn scan(&self, range: Range, options: ScanOptions) -> Scan {
+        Scan::new(&self.client, self.handle.scan(range.0), options)
+    }
+}
+
+#[pymethods]
+impl Siblings {
+    fn get(&self, key: Key, timeout: MaybeTime) -> Call {
+        let handle = self.handle.clone();
+        Call::new(&self.client, async move { handle.get(key).begin(timeout.0).await }, versioned_fields)
+    }
+
+    fn put(&self, key: Key, value: Value, context: Option<&str>, timeout: MaybeTime) -> PyResult<Call> {
+        let context = context.map_or(Ok(Context::none()), str::parse).map_err(invalid)?;
+        let handle = self.handle.clone();
+        Ok(Call::new(&self.client, async move { handle.put(key, value, &context).begin(timeout.0).await }, none))
+    }
+
+    fn delete(&self, key: Key, context: &str, timeout: MaybeTime) -> PyResult<Call> {
+        let context = context.parse().map_err(invalid)?;
+        let handle = self.handle.clone();
+        Ok(Call::new(&self.client, async move { handle.delete(key, &context).begin(timeout.0).await }, none))
+    }
+
+    fn scan(&self, range: Range, options: ScanOptions) -> Scan {
+        Scan::new(&self.client, self.handle.scan(range.0), options)
+    }
+}
