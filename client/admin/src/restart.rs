@@ -227,6 +227,11 @@ struct Next {
 }
 
 impl Next {
+    /// Returns whether none of the processes that were to stop is still seen running.
+    fn has_stopped(&self, survey: &Survey) -> bool {
+        self.nodes.iter().all(|(node, boot)| Process::of(survey, node).is_none_or(|it| it.boot > Some(*boot)))
+    }
+
     fn ids(&self) -> Vec<NodeId> {
         self.nodes.iter().map(|(node, _)| node.id).collect()
     }

@@ -9,9 +9,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use ringkv_net::admin::call_store;
 use ringkv_wire::msg::admin::Command;
+use ringkv_wire::protocol::Feature;
 use tokio::time::{Instant, sleep_until};
 
-use crate::{Admin, AdminError, ShardId, StoreId};
+use crate::{Admin, AdminError, ClusterMap, ShardId, StoreId};
 
 /// The shortest TTL. A run that was killed delays the next one by this time, in which its last command may still act.
 const TTL_MIN: Duration = Duration::from_secs(30);
@@ -26,8 +27,26 @@ enum Vote {
     Silent,
 }
 
+/// What the lease says about other runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// This run has the lease, or the cluster is too old to have one.
+    Exclusive,
+    /// Another run has it.
+    Excluded,
+    /// Too few stores have answered.
+    Unconfirmed,
+    /// This run has not asked.
+    Unclaimed,
+}
+
 /// One run's claim on the lease.
 pub(super) struct Lease {
+    /// False while the run cannot begin, so that it does not block a run that would remove the cause.
+    pub(super) is_wanted: bool,
+    /// True from the start of a command until its nodes are seen to stop. Only the lease then keeps other runs away.
+    pub(super) covers_command: bool,
+    is_refused: bool,
     holder: u64,
     ttl: Duration,
     /// No other run has the lease before this time.
@@ -40,30 +59,65 @@ impl Lease {
         // Each renewal may wait for a silent store.
         let ttl = admin.store_timeout.min(Duration::from_secs(600)) * RENEWALS_PER_TTL;
         let now = Instant::now();
-        Lease { holder: ringkv_net::unique_id(), ttl: ttl.max(TTL_MIN), end: now, next_renewal: now }
+        Lease {
+            is_wanted: true,
+            covers_command: false,
+            is_refused: false,
+            holder: ringkv_net::unique_id(),
+            ttl: ttl.max(TTL_MIN),
+            end: now,
+            next_renewal: now,
+        }
     }
 
-    pub(super) fn is_held(&self) -> bool {
+    /// Acquires or releases the lease, as far as [`Lease::is_wanted`] asks for that.
+    pub(super) async fn update(&mut self, admin: &Admin) {
+        if !admin.map.has_feature(Feature::RestartLease) {
+            return;
+        }
+        match (self.is_wanted, self.is_held()) {
+            (true, false) => self.is_refused = !self.acquire(admin).await,
+            (false, true) => self.release(admin).await,
+            _ => {}
+        }
+    }
+
+    /// Returns the standing that has lasted since the last [`Lease::update`].
+    pub(super) fn standing(&self, map: &ClusterMap) -> Standing {
+        if self.is_held() || !map.has_feature(Feature::RestartLease) {
+            Standing::Exclusive
+        } else if !self.is_wanted {
+            Standing::Unclaimed
+        } else if self.is_refused {
+            Standing::Excluded
+        } else {
+            Standing::Unconfirmed
+        }
+    }
+
+    fn is_held(&self) -> bool {
         Instant::now() < self.end
     }
 
     /// Tries once to take the lease. Returns false if another run has it. Without a majority, no run gets it.
-    pub(super) async fn acquire(&mut self, admin: &Admin) -> bool {
+    async fn acquire(&mut self, admin: &Admin) -> bool {
         let start = Instant::now();
         let mut votes = Vec::new();
         // All runs ask in the same order, so one of two simultaneous runs wins.
         for store in stores(admin) {
-            let vote = self.ask(admin, store, self.ttl).await;
-            if vote == Vote::Refused {
-                if votes.contains(&Vote::Granted) {
-                    self.release(admin).await;
-                }
-                return false;
+            votes.push(self.ask(admin, store, self.ttl).await);
+            if votes.contains(&Vote::Refused) {
+                break;
             }
-            votes.push(vote);
         }
-        self.count(&votes, start);
-        true
+        let is_refused = votes.contains(&Vote::Refused);
+        if !is_refused {
+            self.count(&votes, start);
+        }
+        if !self.is_held() && votes.contains(&Vote::Granted) {
+            self.release(admin).await;
+        }
+        !is_refused
     }
 
     /// Runs `work` to its end, and renews the lease meanwhile.
@@ -86,7 +140,7 @@ impl Lease {
     }
 
     /// Frees the lease at the stores that answer. It expires at the others.
-    pub(super) async fn release(&mut self, admin: &Admin) {
+    async fn release(&mut self, admin: &Admin) {
         self.end = Instant::now();
         self.ask_all(admin, Duration::ZERO).await;
     }

@@ -7,7 +7,7 @@ use ringkv_wire::access::Right;
 use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::NodeInfo;
 
-use super::lease::Lease;
+use super::lease::{Lease, Standing};
 use super::{Next, Restart, RestartError, boots};
 use crate::text::names;
 use crate::wait::{Goal, Step, TIMEOUT_MAX, Wait, WaitError};
@@ -35,9 +35,9 @@ impl Restart {
         }
         let mut lease = Lease::new(admin);
         let result = self.run_steps(admin, &mut lease, action, report).await;
-        if admin.map.has_feature(Feature::RestartLease) {
-            lease.release(admin).await;
-        }
+        // A command that has failed or timed out may still act, so its lease is left to expire.
+        lease.is_wanted = lease.covers_command;
+        lease.update(admin).await;
         result
     }
 
@@ -50,7 +50,7 @@ impl Restart {
     ) -> Result<(), RestartError> {
         let timeout = self.options.timeout.min(TIMEOUT_MAX);
         while !self.steps.is_empty() {
-            let choose = |survey: &Survey, standing| self.next_with_lease(survey, standing);
+            let choose = |survey: &Survey, lease: &mut Lease| self.next_with_lease(survey, lease);
             let next = wait_for(Checked { admin, lease, check: choose }, timeout, &mut report).await?;
             let labels = names(next.nodes.iter().map(|(node, _)| node.label()));
             report(&format!("restarting {labels}"));
@@ -60,13 +60,17 @@ impl Restart {
                 let late = || format!("the command for {} has not ended in time, and may still act", node.label());
                 result.unwrap_or_else(|_| Err(late())).err()
             };
+            lease.covers_command = true;
             let actions = join_all(next.nodes.iter().map(|(node, _)| act(node)));
             let results = lease.keep_during(admin, actions).await;
             let failures = Vec::from_iter(results.into_iter().flatten());
             if !failures.is_empty() {
                 return Err(RestartError::Action(failures.join("; ")));
             }
-            let check = |survey: &Survey, _| self.check_return(survey, &next);
+            let check = |survey: &Survey, lease: &mut Lease| {
+                lease.covers_command &= !next.has_stopped(survey);
+                self.check_return(survey, &next)
+            };
             let boots = wait_for(Checked { admin, lease, check }, timeout, &mut report).await;
             let boots = boots.map_err(|error| match error {
                 RestartError::TimedOut(state) => RestartError::TimedOut(format!("{state}; {NO_RETURN_REMEDY}")),
@@ -83,9 +87,10 @@ impl Restart {
     }
 
     /// Like [`Restart::next`], but stops a running node only under the lease.
-    fn next_with_lease(&mut self, survey: &Survey, standing: Standing) -> Result<Step<Next>, RestartError> {
+    fn next_with_lease(&mut self, survey: &Survey, lease: &mut Lease) -> Result<Step<Next>, RestartError> {
+        let standing = lease.standing(&survey.map);
         if standing == Standing::Excluded {
-            return Ok(Step::Pending("another rolling restart is running, or was interrupted a moment ago".into()));
+            return Ok(Step::Pending("another rolling restart is running, or has halted a moment ago".into()));
         }
         // The restarts of the run for which this one has waited are no interference.
         if self.done.is_empty() {
@@ -93,24 +98,16 @@ impl Restart {
         }
         let down = survey.down_nodes();
         let needs_lease = |next: &Next| !next.ids().iter().all(|id| down.contains(id));
-        Ok(match self.next(survey)? {
+        let step = self.next(survey)?;
+        lease.is_wanted = !self.done.is_empty() || matches!(step, Step::Done(_));
+        Ok(match step {
+            Step::Done(_) if standing == Standing::Unclaimed => Step::Pending("the lease is not acquired yet".into()),
             Step::Done(next) if standing == Standing::Unconfirmed && needs_lease(&next) => {
                 Step::Pending("most nodes of the meta group do not grant the restart lease".into())
             }
             step => step,
         })
     }
-}
-
-/// What the lease has said about other runs, from the start of a survey to its end.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Standing {
-    /// This run has the lease, or the cluster is too old to have one.
-    Exclusive,
-    /// Another run has it.
-    Excluded,
-    /// Too few stores have answered.
-    Unconfirmed,
 }
 
 /// Surveys the cluster until the check of `goal` is done or fails.
@@ -133,7 +130,7 @@ struct Checked<'a, F> {
     check: F,
 }
 
-impl<T, F: FnMut(&Survey, Standing) -> Result<Step<T>, RestartError>> Goal for Checked<'_, F> {
+impl<T, F: FnMut(&Survey, &mut Lease) -> Result<Step<T>, RestartError>> Goal for Checked<'_, F> {
     type Output = Result<T, RestartError>;
     const FINISHES_POLL: bool = true;
 
@@ -142,18 +139,10 @@ impl<T, F: FnMut(&Survey, Standing) -> Result<Step<T>, RestartError>> Goal for C
     }
 
     async fn poll(&mut self) -> Result<Step<Self::Output>, AdminError> {
-        let has_lease = self.admin.map.has_feature(Feature::RestartLease);
-        let is_excluded = has_lease && !self.lease.is_held() && !self.lease.acquire(self.admin).await;
+        self.lease.update(self.admin).await;
         let renewer = self.admin.clone();
         let survey = self.lease.keep_during(&renewer, self.admin.survey()).await?;
-        let standing = if is_excluded {
-            Standing::Excluded
-        } else if self.lease.is_held() || !survey.map.has_feature(Feature::RestartLease) {
-            Standing::Exclusive
-        } else {
-            Standing::Unconfirmed
-        };
-        Ok(match (self.check)(&survey, standing) {
+        Ok(match (self.check)(&survey, self.lease) {
             Ok(Step::Pending(state)) => Step::Pending(state),
             Ok(Step::Done(output)) => Step::Done(Ok(output)),
             Err(error) => Step::Done(Err(error)),

@@ -97,7 +97,9 @@ pub async fn run(args: &ClusterArgs, given: &RestartArgs) -> anyhow::Result<Exit
     {
         silent.extend(survey.map.nodes.iter().filter(|node| !answers(node, &survey.replies)).map(NodeInfo::label));
     }
-    let cause = cause.map(|it| if silent.is_empty() { it } else { format!("{it}. Not answering: {}", names(&silent)) });
+    let cause = cause.map(|it| {
+        if silent.is_empty() { it } else { format!("{}. Not answering: {}", it.trim_end_matches('.'), names(&silent)) }
+    });
     print_summary(args, given, &admin, &restart, cause);
     Ok(ExitCode::from(code.unwrap_or(0)))
 }

@@ -41,12 +41,14 @@ fn restart_halts_at_a_node_that_stays_down_and_a_repetition_begins_with_it() {
     assert_eq!(restarted, [1, 2, 3]);
     assert_eq!(column(&cluster.wait("node list", 0, |_| true)["nodes"], "boot"), [2, 2, 2]);
 
-    // A command that fails, and one that succeeds without a restart, both halt the run at the first node.
-    cluster.fails("node restart db2 --settle 0s -- false {name}", 4, &["`false db2` has failed"]);
+    // A command that succeeds without a restart halts the run at the first node.
     let idle = cluster.run("node restart --json --settle 0s --timeout 3s -- echo {host}");
     assert_eq!((idle.code, &idle.json()["restarted"]), (3, &json!([])), "{idle:?}");
     assert!(idle.stderr.contains("has not restarted"), "{idle:?}");
     assert_eq!(idle.stderr.lines().filter(|line| line.starts_with("127.")).count(), 1, "{idle:?}");
+    // That command may still act.
+    let next = cluster.run("node restart db2 --settle 0s --timeout 1s --print {name}");
+    assert!(next.stdout.is_empty() && next.stderr.contains("another rolling restart"), "{next:?}");
 }
 
 #[test]
@@ -64,7 +66,16 @@ fn second_restart_waits_until_the_first_has_ended() {
     // At the second step, one store has forgotten the lease.
     let (restarted, code) = roll(&mut cluster, "db1 db2", restart);
     assert_eq!((restarted.len(), code), (2, 0));
-    cluster.fails("node restart db3 --settle 0s -- false", 4, &["`false` has failed"]);
+
+    // A run that cannot begin does not block the one that removes its obstacle.
+    cluster.kill(3);
+    let mut blocked = cluster.command("node restart db1 --settle 0s -- false {name}");
+    let mut blocked = blocked.stderr(Stdio::piped()).spawn().unwrap();
+    let mut states = BufReader::new(blocked.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(states.any(|state| state.contains("cannot stop")));
+    assert_eq!(roll(&mut cluster, "db3 --timeout 60s", |cluster, node| cluster.start(node)), (vec![3], 0));
+    assert!(states.any(|state| state.contains("`false db1` has failed")));
+    assert_eq!(blocked.wait().unwrap().code(), Some(4));
 }
 
 #[test]
