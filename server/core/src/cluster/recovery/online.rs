@@ -30,7 +30,7 @@ pub fn plan(map: &mut ClusterMap, outage: &Outage) -> Result<Vec<ShardRecovery>,
     planner.loads = outage.hosts.clone();
     let mut planned: BTreeMap<ShardId, ShardInfo> = map.shards.iter().map(|shard| (shard.id, shard.clone())).collect();
     let mut recovered = Vec::new();
-    let mut restarts_logs = false;
+    let mut may_lose_writes = false;
     // A parent has a lower ID than its children.
     for mut shard in outage.shards.iter().filter_map(|&id| map.shard(id).cloned()) {
         let parent = map.parent_of(shard.id).and_then(|parent| planned.get(&parent));
@@ -38,7 +38,7 @@ pub fn plan(map: &mut ClusterMap, outage: &Outage) -> Result<Vec<ShardRecovery>,
         if fate == Fate::Intact {
             continue;
         }
-        restarts_logs |= map.eventual_pool(shard.id).is_none();
+        may_lose_writes = true;
         if shard.is_serving() {
             let is_corrupt = planner.is_corrupt(&shard);
             recovered.push(ShardRecovery { shard: shard.id, fate, store: shard.replicas[0].store, is_corrupt });
@@ -48,7 +48,8 @@ pub fn plan(map: &mut ClusterMap, outage: &Outage) -> Result<Vec<ShardRecovery>,
         }
         planned.insert(shard.id, shard);
     }
-    if restarts_logs {
+    // An eventual shard has no log to restart, but the new index tells an unfinished restore of the loss.
+    if may_lose_writes {
         map.first_index = first_index(map, outage.replicas.iter(), outage.time_us)?;
     }
     map.shards = planned.into_values().collect();

@@ -89,12 +89,22 @@ fn lost_shards_are_refilled_with_the_parts_that_the_report_names() {
 #[test]
 #[ignore = "run by .ci/slow"]
 fn restore_does_not_succeed_without_the_keys_that_a_recovery_has_lost() {
+    recover_during_a_restore("--mode strong");
+    recover_during_a_restore("--mode eventual --resolve lww");
+}
+
+fn recover_during_a_restore(mode: &str) {
     let mut cluster = Cluster::founded(3, "--shards 1");
-    cluster.client().put_many((0..100).map(|key| (format!("key{key}"), "value"))).wait().unwrap();
+    cluster.ok(&format!("keyspace create source --shards 1 {mode}"));
+    let rows = cluster.path("rows");
+    let row = |number| format!("{{\"key\": \"key{number}\", \"value\": \"value\"}}\n");
+    std::fs::write(&rows, String::from_iter((0..100).map(row))).unwrap();
+    cluster.wait("status", 0, |_| true);
+    cluster.ok(&format!("import {rows} --keyspace source"));
     let location = cluster.path("backups");
     cluster.ok(&format!("backup create {location}"));
-    cluster.ok("keyspace create copy --replicas 1 --shards 16");
-    let part = |index| format!("backup restore {location} --keyspace default --as copy --part {index}/2");
+    cluster.ok(&format!("keyspace create copy --replicas 1 --shards 16 {mode}"));
+    let part = |index| format!("backup restore {location} --keyspace source --as copy --part {index}/2");
     assert_eq!(cluster.run(&part(1)).code, 7);
     cluster.kill(2);
     cluster.ok("recover online db2 --accept-loss");
