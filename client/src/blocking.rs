@@ -35,6 +35,7 @@ use ringkv_session::{Error as Detail, KeyspaceId, SessionConfig};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
@@ -69,6 +70,7 @@ struct Shared {
     config: SessionConfig,
     io: IoSettings,
     first_map: FirstMap,
+    is_closed: AtomicBool,
 }
 
 /// Connects a blocking client to the cluster at `url`, such as `ringkv://db1,db2/shop`.
@@ -103,7 +105,13 @@ impl Blocking {
     fn new(builder: &Builder) -> Result<Blocking> {
         let config = builder.config()?;
         let io = builder.io.clone();
-        Ok(Blocking(Arc::new(Shared { connection: PerProcess::new(), config, io, first_map: FirstMap::default() })))
+        Ok(Blocking(Arc::new(Shared {
+            connection: PerProcess::new(),
+            config,
+            io,
+            first_map: FirstMap::default(),
+            is_closed: AtomicBool::new(false),
+        })))
     }
 
     /// Waits for the first map, and returns the client for the keyspace of `builder`.
@@ -123,9 +131,13 @@ impl Blocking {
                 config.seeds.extend(nodes.cloned());
                 config.cluster = map.cluster;
             }
-            Connection::start(config, self.0.io.clone())
+            let connection = Connection::start(config, self.0.io.clone())?;
+            if self.0.is_closed.load(Ordering::Relaxed) {
+                connection.calls.close();
+            }
+            crate::ok(connection)
         };
-        Ok(self.0.connection.get_or_try_init(start)?)
+        self.0.connection.get_or_try_init(start)
     }
 
     fn block_on<F: Future>(&self, future: F) -> Result<F::Output> {
@@ -147,6 +159,11 @@ impl Link for Blocking {
     fn release_dropped(&self, release: BoxFuture<'static, ()>) {
         let timer = Client { mode: self.clone(), keyspace: KeyspaceId::default(), lazy: None };
         let _ = self.block_on(timer.wait_for(release, DROP_TIMEOUT));
+    }
+
+    fn on_closed(&self) {
+        self.0.is_closed.store(true, Ordering::Relaxed);
+        self.connection().into_iter().for_each(Connection::stop_io_thread);
     }
 
     fn keep_driving(&self) -> Result<()> {

@@ -140,7 +140,10 @@ impl<M: Mode> Client<M> {
             let options = Options::within(client.time_limit(options)?.left().max(Duration::from_millis(1)));
             let is_running = |reply| results::map(reply).is_err_and(|error| error.kind() == ErrorKind::Timeout);
             match client.submit_to_all(Command::Sleep, options).await?.into_iter().any(is_running) {
-                false => Ok(()),
+                false => {
+                    client.mode.on_closed();
+                    Ok(())
+                }
                 true => Err(Error::new(ErrorKind::Timeout, "calls are still in flight; call `close` again to wait")),
             }
         })

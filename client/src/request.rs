@@ -56,6 +56,9 @@ pub(crate) mod sealed {
             self.clean_up(release);
         }
 
+        /// Frees what the mode holds, once the drivers have exited.
+        fn on_closed(&self) {}
+
         /// Makes the driver run between calls too.
         fn keep_driving(&self) -> Result<()> {
             Ok(())

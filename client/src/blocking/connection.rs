@@ -63,6 +63,10 @@ impl Connection {
         self.start_io_thread().map(|()| Waiter(None))
     }
 
+    pub fn stop_io_thread(&self) {
+        self.io_thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+    }
+
     /// Starts a thread that runs the driver between calls too, unless there is one.
     pub fn start_io_thread(&self) -> Result<(), Error> {
         let mut io_thread = self.io_thread.lock().unwrap_or_else(PoisonError::into_inner);
