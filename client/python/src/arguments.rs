@@ -140,21 +140,3 @@ impl FromPyObject<'_, '_> for Range {
         }))
     }
 }
-
-/// Passes the items of `iterable` to `consume` one by one, so that the client's size limit ends an endless one.
-pub fn with_items<'py, T: for<'a> FromPyObject<'a, 'py, Error = PyErr>, R>(
-    iterable: &Bound<'py, PyAny>,
-    consume: impl FnOnce(&mut dyn Iterator<Item = T>) -> R,
-) -> PyResult<R> {
-    if iterable.is_instance_of::<PyString>() || iterable.is_instance_of::<PyBytes>() {
-        return Err(wrong_type(iterable, "a batch must be a list or another iterable"));
-    }
-    let mut failure = None;
-    let extract = |item: PyResult<Bound<'py, PyAny>>| {
-        iterable.py().check_signals()?;
-        item?.extract::<T>()
-    };
-    let items = iterable.try_iter()?.map(extract);
-    let output = consume(&mut items.map_while(|item| item.map_err(|error| failure = Some(error)).ok()).fuse());
-    failure.map_or(Ok(output), Err)
-}

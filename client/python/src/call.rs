@@ -64,6 +64,15 @@ impl Call {
         Call { client: client.clone(), future: Mutex::new(Some(future.map(reply).boxed())) }
     }
 
+    /// Waits for `future` without the interpreter, until the signal handlers are due.
+    fn block<F: Future<Output: Send> + Send + Unpin>(
+        &self,
+        py: Python<'_>,
+        future: &mut F,
+    ) -> PyResult<Poll<F::Output>> {
+        py.detach(|| binding::block_for(&self.client, future, SIGNAL_INTERVAL)).map_err(|error| exception(py, error))
+    }
+
     fn take(&self) -> PyResult<BoxFuture<'static, Reply>> {
         locked(&self.future).take().ok_or_else(|| PyRuntimeError::new_err("the call has ended"))
     }
@@ -80,28 +89,52 @@ impl Call {
     fn wait(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let mut future = self.take()?;
         loop {
-            let poll = py.detach(|| binding::block_for(&self.client, &mut future, SIGNAL_INTERVAL));
-            match poll.map_err(|error| exception(py, error))? {
+            match self.block(py, &mut future)? {
                 Poll::Ready(reply) => return reply(py),
                 Poll::Pending => py.check_signals()?,
             }
         }
     }
 
+    /// Like `wait`, but runs the signal handlers before each poll. Their exception thus discards no result that the
+    /// call has taken from a stream. The polls must be short, because they keep other threads out.
+    fn wait_for_item(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        let mut future = self.take()?;
+        let signal = Arc::new(Signal::default());
+        let waker = Waker::from(signal.clone());
+        loop {
+            py.check_signals()?;
+            if let Poll::Ready(reply) = future.poll_unpin(&mut Context::from_waker(&waker)) {
+                return reply(py);
+            }
+            let _polls_again_in_any_case = self.block(py, &mut std::pin::pin!(signal.0.notified()))?;
+        }
+    }
+
     /// Returns the result in a tuple. After `None`, `wakeups` reports `number` when the next poll is due.
     fn poll(&self, py: Python<'_>, wakeups: &Wakeups, number: u64) -> PyResult<Option<(Py<PyAny>,)>> {
         let mut future = self.take()?;
-        binding::keep_driving(&self.client).map_err(|error| exception(py, error))?;
         let waker = Waker::from(Arc::new(Wakeup { queue: wakeups.0.clone(), number }));
         if let Poll::Ready(reply) = future.poll_unpin(&mut Context::from_waker(&waker)) {
             return Ok(Some((reply(py)?,)));
         }
+        binding::keep_driving(&self.client).map_err(|error| exception(py, error))?;
         *locked(&self.future) = Some(future);
         Ok(None)
     }
 
     fn cancel(&self) {
         locked(&self.future).take();
+    }
+}
+
+/// The waker of a blocked thread.
+#[derive(Default)]
+struct Signal(tokio::sync::Notify);
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
     }
 }
 

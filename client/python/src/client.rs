@@ -8,7 +8,7 @@ use ringkv::eventual::Resolve;
 use ringkv::internal::binding::{self, Begin};
 use ringkv::{Builder, Credential, IntoBytes, KeyRange, ReadLevel, blocking};
 
-use crate::arguments::{Key, MaybeTime, Range, Time, Value, invalid, with_items};
+use crate::arguments::{Key, MaybeTime, Range, Time, Value, invalid};
 use crate::call::{Call, none};
 use crate::error::exception;
 use crate::eventual::{Counter, Lww, Quorums, Set, Siblings};
@@ -130,19 +130,16 @@ impl Client {
         Call::new(&self.0, self.0.persist(key).begin(timeout.0), identity)
     }
 
-    fn get_many(&self, keys: &Bound<'_, PyAny>, timeout: MaybeTime) -> PyResult<Call> {
-        let batch = with_items::<Key, _>(keys, |keys| self.0.get_many(keys))?;
-        Ok(Call::batch(&self.0, batch.begin(timeout.0), bare))
+    fn get_many(&self, keys: Vec<Key>, timeout: MaybeTime) -> Call {
+        Call::batch(&self.0, self.0.get_many(keys).begin(timeout.0), bare)
     }
 
-    fn put_many(&self, items: &Bound<'_, PyAny>, ttl: MaybeTime, timeout: MaybeTime) -> PyResult<Call> {
-        let batch = with_items::<(Key, Value), _>(items, |items| self.0.put_many(items))?;
-        Ok(Call::batch(&self.0, batch.ttl(ttl.0).begin(timeout.0), |ack| ack.version))
+    fn put_many(&self, items: Vec<(Key, Value)>, ttl: MaybeTime, timeout: MaybeTime) -> Call {
+        Call::batch(&self.0, self.0.put_many(items).ttl(ttl.0).begin(timeout.0), |ack| ack.version)
     }
 
-    fn delete_many(&self, keys: &Bound<'_, PyAny>, timeout: MaybeTime) -> PyResult<Call> {
-        let batch = with_items::<Key, _>(keys, |keys| self.0.delete_many(keys))?;
-        Ok(Call::batch(&self.0, batch.begin(timeout.0), none))
+    fn delete_many(&self, keys: Vec<Key>, timeout: MaybeTime) -> Call {
+        Call::batch(&self.0, self.0.delete_many(keys).begin(timeout.0), none)
     }
 
     fn delete_range(&self, range: Range, timeout: MaybeTime) -> Call {

@@ -1,19 +1,30 @@
 //! Turns the client's errors into the exceptions of `ringkv._errors`.
 
+use std::fmt::Debug;
+
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
+use pyo3::types::PyDict;
 use ringkv::{BatchError, Error};
 
 /// Returns the exception for `error`.
 pub fn exception(py: Python<'_>, error: impl Into<Error>) -> PyErr {
-    let error = error.into();
-    let kind = format!("{:?}", error.kind());
-    let outcome = format!("{:?}", error.outcome());
-    let advice = format!("{:?}", error.advice());
-    let current_version = error.failed_condition().and_then(|failed| failed.current_version);
-    let arguments = (kind, error.to_string(), outcome, advice, current_version);
-    let created = py.import("ringkv._errors").and_then(|errors| errors.call_method1("create", arguments));
-    created.map_or_else(|failure| failure, PyErr::from_value)
+    create(py, &error.into()).map_or_else(|failure| failure, PyErr::from_value)
+}
+
+fn create<'py>(py: Python<'py>, error: &Error) -> PyResult<Bound<'py, PyAny>> {
+    static BY_RUST_NAME: PyOnceLock<Py<PyDict>> = PyOnceLock::new();
+    let by_rust_name = BY_RUST_NAME.import(py, "ringkv._errors", "BY_RUST_NAME")?.as_any();
+    let counterpart = |variant: &dyn Debug| by_rust_name.get_item(format!("{variant:?}"));
+    let message = error.to_string().replace("--credential-file or RINGKV_CREDENTIAL_FILE", "`credential_file=`");
+    let raised = counterpart(&error.kind())?.call1((message,))?;
+    raised.setattr("outcome", counterpart(&error.outcome())?)?;
+    raised.setattr("advice", counterpart(&error.advice())?)?;
+    if let Some(failed) = error.failed_condition() {
+        raised.setattr("current_version", failed.current_version)?;
+    }
+    Ok(raised)
 }
 
 /// Returns the exception for a batch. Its `results` have the converted result or the exception of each key.

@@ -8,7 +8,7 @@ use ringkv::blocking::{Blocking, Client};
 use ringkv::eventual::{self, Context, Versioned};
 use ringkv::internal::binding::Begin;
 
-use crate::arguments::{Key, MaybeTime, Range, Value, invalid, with_items};
+use crate::arguments::{Key, MaybeTime, Range, Value, invalid};
 use crate::call::{Call, none};
 use crate::client::with;
 use crate::streams::{Scan, ScanOptions};
@@ -64,14 +64,12 @@ impl Lww {
         Call::new(&self.client, async move { handle.delete(key).begin(timeout.0).await }, none)
     }
 
-    fn get_many(&self, keys: &Bound<'_, PyAny>, timeout: MaybeTime) -> PyResult<Call> {
-        let batch = with_items::<Key, _>(keys, |keys| self.handle.get_many(keys))?;
-        Ok(Call::batch(&self.client, batch.begin(timeout.0), identity))
+    fn get_many(&self, keys: Vec<Key>, timeout: MaybeTime) -> Call {
+        Call::batch(&self.client, self.handle.get_many(keys).begin(timeout.0), identity)
     }
 
-    fn put_many(&self, items: &Bound<'_, PyAny>, ttl: MaybeTime, timeout: MaybeTime) -> PyResult<Call> {
-        let batch = with_items::<(Key, Value), _>(items, |items| self.handle.put_many(items))?;
-        Ok(Call::batch(&self.client, batch.ttl(ttl.0).begin(timeout.0), none))
+    fn put_many(&self, items: Vec<(Key, Value)>, ttl: MaybeTime, timeout: MaybeTime) -> Call {
+        Call::batch(&self.client, self.handle.put_many(items).ttl(ttl.0).begin(timeout.0), none)
     }
 
     fn scan(&self, range: Range, options: ScanOptions) -> Scan {

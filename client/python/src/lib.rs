@@ -3,6 +3,9 @@
 //! Each method returns a `Call`, for which a thread waits or which an event loop polls. No thread of this crate ever
 //! enters the interpreter, so none can crash its shutdown or hold its lock at a fork. The public API and its
 //! documentation are in `python/ringkv`.
+//!
+//! This crate also calls no Python code, not even a generator. At its exit, CPython before 3.14 ends a daemon thread in
+//! such code by unwinding its stack, and a Rust frame would turn that into an abort.
 
 #![cfg(feature = "python")]
 

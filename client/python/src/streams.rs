@@ -1,5 +1,6 @@
 //! Scans and watches, whose state outlives a call.
 
+use std::collections::VecDeque;
 use std::convert::identity;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
@@ -17,7 +18,7 @@ use ringkv::watch::{Cursor, Event};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 use crate::arguments::MaybeTime;
-use crate::call::{Call, locked};
+use crate::call::{Call, locked, none};
 use crate::client::with;
 
 /// Reserves `state` for one call. A second reader is refused, as by a generator, because it would get only some items.
@@ -26,9 +27,11 @@ pub fn reserve<T>(state: &Arc<AsyncMutex<T>>) -> PyResult<OwnedMutexGuard<T>> {
     state.clone().try_lock_owned().map_err(in_use)
 }
 
-/// Returns the fields of Python's `Row` for each row.
-pub fn row_fields(rows: Vec<Row>) -> Vec<(Bytes, Bytes, u64, Option<Duration>)> {
-    rows.into_iter().map(|row| (row.key, row.value, row.version, row.ttl)).collect()
+/// The fields of Python's `Row`.
+type RowFields = (Bytes, Bytes, u64, Option<Duration>);
+
+pub fn row_fields(row: Row) -> RowFields {
+    (row.key, row.value, row.version, row.ttl)
 }
 
 /// The keyword arguments of a scan, in this order.
@@ -52,7 +55,12 @@ impl FromPyObject<'_, '_> for ScanOptions {
 #[pyclass(frozen)]
 pub struct Scan {
     client: Client,
-    scan: Arc<AsyncMutex<ringkv::scan::Scan<Blocking>>>,
+    state: Arc<AsyncMutex<ScanState>>,
+}
+
+struct ScanState {
+    scan: ringkv::scan::Scan<Blocking>,
+    rows: VecDeque<Row>,
 }
 
 impl Scan {
@@ -62,17 +70,29 @@ impl Scan {
         let scan = with(scan, options.limit, |scan, limit| scan.limit(limit));
         let scan = with(scan, options.part, |scan, (index, count)| scan.part(index, count));
         let scan = with(scan, options.timeout.0, |scan, timeout| scan.timeout(timeout));
-        Scan { client: client.clone(), scan: Arc::new(AsyncMutex::new(scan)) }
+        Scan { client: client.clone(), state: Arc::new(AsyncMutex::new(ScanState { scan, rows: VecDeque::new() })) }
     }
 }
 
 #[pymethods]
 impl Scan {
-    /// The page is empty at the end of the scan.
-    fn next_page(&self) -> PyResult<Call> {
-        let mut scan = reserve(&self.scan)?;
-        let page = async move { scan.next_page().begin(None).await };
-        Ok(Call::new(&self.client, page, |page| page.map(|page| row_fields(page.rows)).unwrap_or_default()))
+    /// Reads the next page. The rows stay here, so an interrupt after the wait loses none.
+    fn fetch(&self) -> PyResult<Call> {
+        let mut state = reserve(&self.state)?;
+        let fetch = async move {
+            if state.rows.is_empty()
+                && let Some(page) = state.scan.next_page().begin(None).await?
+            {
+                state.rows = page.rows.into();
+            }
+            Ok(())
+        };
+        Ok(Call::new(&self.client, fetch, none))
+    }
+
+    /// Returns `None` if a fetch is due, and after a fetch at the end of the scan.
+    fn pop(&self) -> PyResult<Option<RowFields>> {
+        Ok(reserve(&self.state)?.rows.pop_front().map(row_fields))
     }
 }
 

@@ -15,7 +15,7 @@ use ringkv::blocking::{self, Blocking};
 use ringkv::internal::binding::{self, Begin, HeldLock};
 use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot};
 
-use crate::arguments::{Key, MaybeTime, Range, Value, with_items};
+use crate::arguments::{Key, MaybeTime, Range, Value};
 use crate::call::{Call, locked, none};
 use crate::client::{Client, bare, with};
 use crate::streams::{reserve, row_fields};
@@ -98,16 +98,15 @@ impl Transaction {
         Ok(Call::new(&self.client, self.open()?.get(key).begin(None), bare))
     }
 
-    fn get_many(&self, keys: &Bound<'_, PyAny>) -> PyResult<Call> {
-        let handle = self.open()?;
-        let batch = with_items::<Key, _>(keys, |keys| handle.get_many(keys))?;
+    fn get_many(&self, keys: Vec<Key>) -> PyResult<Call> {
+        let batch = self.open()?.get_many(keys);
         Ok(Call::new(&self.client, batch.begin(None), |found| Vec::from_iter(found.into_iter().map(bare))))
     }
 
     fn scan(&self, range: Range, limit: Option<u64>, reverse: bool) -> PyResult<Call> {
         let scan = with(self.open()?.scan(range.0), limit, |scan, limit| scan.limit(limit));
         let scan = if reverse { scan.reverse() } else { scan };
-        Ok(Call::new(&self.client, scan.begin(None), row_fields))
+        Ok(Call::new(&self.client, scan.begin(None), |rows| Vec::from_iter(rows.into_iter().map(row_fields))))
     }
 
     fn put(&self, key: Key, value: Value, ttl: MaybeTime) -> PyResult<()> {
@@ -167,9 +166,17 @@ impl Lock {
         locked(&self.held).as_ref().map_or(Duration::ZERO, |held| held.lock.remaining())
     }
 
-    fn finish(&self) -> Call {
+    /// After the timeout, the release goes on in the background.
+    fn finish(&self, timeout: MaybeTime) -> Call {
         let held = locked(&self.held).take();
-        let finish = async move { if let Some(held) = held { held.finish().await } else { Ok(()) } };
+        let client = self.client.clone();
+        let finish = async move {
+            match (held, timeout.0) {
+                (None, _) => Ok(()),
+                (Some(held), None) => held.finish().await,
+                (Some(held), Some(timeout)) => binding::wait_for(&client, held.finish(), timeout).await.map(drop),
+            }
+        };
         Call::new(&self.client, finish, none)
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 use foundationdb_tuple::{PackError, PackResult, TupleDepth, TuplePack, TupleUnpack, Uuid, VersionstampOffset};
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyBytes, PyFloat, PyInt, PyString, PyTuple};
+use pyo3::types::{PyBool, PyByteArray, PyBytes, PyFloat, PyInt, PyString, PyTuple};
 
 use crate::arguments::{invalid, wrong_type};
 
@@ -58,7 +58,8 @@ impl Part {
             Part::Float(number) => number.into_py_any(py),
             Part::Text(text) => text.into_py_any(py),
             Part::Bytes(bytes) => bytes.into_py_any(py),
-            Part::Uuid(uuid) => uuid.into_py_any(py),
+            // The constructor of a UUID is Python code.
+            Part::Uuid(uuid) => PyByteArray::new(py, uuid.as_bytes()).into_py_any(py),
             Part::Tuple(parts) => {
                 let parts = parts.into_iter().map(|part| part.into_python(py));
                 PyTuple::new(py, parts.collect::<PyResult<Vec<_>>>()?)?.into_py_any(py)
@@ -115,7 +116,7 @@ pub fn pack(parts: &Bound<'_, PyTuple>) -> PyResult<Vec<u8>> {
     Ok(key)
 }
 
-/// Returns the tuple from which `key` was made. Raises `ValueError` if it is no tuple.
+/// Returns the tuple from which `key` was made, with a `bytearray` for each UUID.
 #[pyfunction]
 pub fn unpack(py: Python<'_>, key: &[u8]) -> PyResult<Py<PyAny>> {
     let parts = Vec::unpack_root(key).map_err(|error| invalid(format!("the key is not a tuple: {error}")))?;

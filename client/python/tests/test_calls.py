@@ -15,7 +15,7 @@ import ringkv
 
 def test_conditions_report_the_current_version(kv):
     version = kv.put("key", "old", if_absent=True)
-    for condition in [{"if_absent": True}, {"if_version": version + 1}, {"if_value": ""}]:
+    for condition in [{"if_absent": True}, {"if_version": version + 1}, {"if_value": ""}, {"if_value": None}]:
         with pytest.raises(ringkv.ConditionFailedError) as raised:
             kv.put("key", "new", **condition)
         error = pickle.loads(pickle.dumps(raised.value))
@@ -90,8 +90,8 @@ def test_failing_transaction_writes_nothing(kv, kind):
 
 def test_transaction_spans_keyspaces(kv):
     kv.create_keyspace("other")
-    other = kv.keyspace("other")
-    kv.transact(lambda tx: (tx.put("key", 1), tx.keyspace(other).put("key", 2)))
+    with kv.keyspace("other") as other:
+        kv.transact(lambda tx: (tx.put("key", 1), tx.keyspace(other).put("key", 2)))
     assert (kv.get("key"), other.get("key")) == (b"1", b"2")
     kv.drop_keyspace("other")
     with pytest.raises(ringkv.NoKeyspaceError):
@@ -129,13 +129,13 @@ def test_each_eventual_type_reads_its_writes(kv):
     pages.delete("a")
     assert pages.get_many(["a", "b"]) == [None, b"2"]
     assert [row.key for row in pages.scan()] == [b"b"]
-    tags = kv.sets("set", r=3)
+    tags = kv.set("set", r=3)
     for tag in "ab":
         tags.add("key", tag)
     assert tags.discard("key", "a") and tags.members("key") == {b"b"}
     tags.delete("key")
     assert tags.members("key") == set()
-    likes = kv.counters("counter", r=3)
+    likes = kv.counter("counter", r=3)
     likes.add("key", -4)
     assert likes.get("key") == -4
     carts = kv.siblings("siblings", r=3)
@@ -157,8 +157,8 @@ def test_credential_turns_on_tls_and_limits_the_client(tmp_path):
         assert kv.get("key") == b"1"
         with pytest.raises(ringkv.AccessDeniedError):
             kv.put("key", 2)
-        with pytest.raises(ringkv.Error):
-            ringkv.connect(cluster.url, connect_timeout=1)
+        with pytest.raises(ringkv.InvalidInputError, match="credential_file="):
+            ringkv.connect(cluster.url, connect_timeout=5)
 
 
 def test_bad_arguments_raise_and_write_nothing(kv):
@@ -174,7 +174,11 @@ def test_bad_arguments_raise_and_write_nothing(kv):
             lambda: kv.put("key", 1, ttl="1h"),
             lambda: kv.put_many([("key", 1), ("other", 1.5)]),
             lambda: kv.get_many("key"),
+            lambda: kv.delete_many(("user", "ada")),
+            lambda: kv.delete("key", if_value=None),
+            lambda: bool(kv.try_lock("lock", 5)),
             lambda: kv.transact(None),
+            lambda: kv.transact(lambda tx: map(tx.delete, "ab")),
             lambda: kv.transact(lambda tx: (tx.put(key, 1) for key in "ab")),
             lambda: kv.transact(lambda tx: tx.if_held("lock")),
             lambda: pickle.dumps(kv),

@@ -19,6 +19,8 @@ from conftest import unused_host, wait_until
 import ringkv
 
 fork = multiprocessing.get_context("fork")
+# A background job of a shell inherits an ignored SIGINT.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def test_ctrl_c_interrupts_each_endless_wait(kv):
@@ -29,8 +31,6 @@ def test_ctrl_c_interrupts_each_endless_wait(kv):
         lambda: next(kv.watch("quiet")),
         lambda: kv.lock("lock", 60, timeout=math.inf).__enter__(),
     ]
-    # A background job of a shell inherits an ignored SIGINT.
-    signal.signal(signal.SIGINT, signal.default_int_handler)
     with kv.lock("lock", 60):
         for wait in waits:
             with pytest.raises(KeyboardInterrupt):
@@ -38,6 +38,32 @@ def test_ctrl_c_interrupts_each_endless_wait(kv):
                 threading.Timer(0.2, os.kill, [os.getpid(), signal.SIGINT]).start()
                 wait()
     assert kv.increment("key") == 1
+
+
+def test_interrupt_does_not_skip_the_event_that_follows_it(kv):
+    def interrupt_and_write():
+        os.kill(os.getpid(), signal.SIGINT)
+        kv.put("key", 1)
+
+    with kv.watch() as events, pytest.raises(KeyboardInterrupt):
+        threading.Timer(0.21, interrupt_and_write).start()
+        next(events)
+    wait_until(lambda: kv.get("key"))
+    kv.put("key", 2)
+    assert next(kv.watch(cursor=events.cursor)).value == b"1"
+
+
+def test_closed_client_keeps_no_thread_and_stays_closed_in_a_child(kv):
+    before = set(os.listdir("/proc/self/task"))
+    kv.watch()
+    started = set(os.listdir("/proc/self/task")) - before
+    assert started
+    kv.close()
+    child = fork.Process(target=pytest.raises, args=[ringkv.ClosedError, kv.get, "key"])
+    child.start()
+    child.join()
+    assert child.exitcode == 0
+    wait_until(lambda: started.isdisjoint(os.listdir("/proc/self/task")))
 
 
 def test_threads_share_a_client_and_can_close_a_waiting_watch(kv):
@@ -53,19 +79,31 @@ def test_threads_share_a_client_and_can_close_a_waiting_watch(kv):
 
 def test_interpreter_exits_cleanly_during_calls(url):
     script = f"""
-import asyncio, itertools, threading, ringkv
+import asyncio, contextlib, threading, uuid, ringkv
 kv = ringkv.connect({url!r})
 async def read():
     kv = await ringkv.aio.connect({url!r})
     while True:
         await kv.get("key")
-for work in [lambda: any(map(kv.get, itertools.repeat("key"))), lambda: list(kv.watch()), lambda: asyncio.run(read())]:
-    threading.Thread(target=work, daemon=True).start()
-for _ in range(50):
+def repeat(work):
+    while True:
+        with contextlib.suppress(ringkv.Error):
+            work()
+key = ringkv.pack((uuid.uuid4(),) * 100)
+for work in [
+    lambda: kv.get_many(str(uuid.uuid4()) for _ in range(100)),
+    lambda: kv.get_many([""] * 1000),
+    lambda: ringkv.unpack(key),
+    lambda: list(kv.watch()),
+    lambda: asyncio.run(read()),
+]:
+    threading.Thread(target=repeat, args=[work], daemon=True).start()
+for _ in range(10):
     kv.increment("count")
 """
-    ended = subprocess.run([sys.executable, "-c", script], capture_output=True)
-    assert (ended.returncode, ended.stderr) == (0, b"")
+    for _ in range(3):
+        ended = subprocess.run([sys.executable, "-c", script], capture_output=True)
+        assert (ended.returncode, ended.stderr) == (0, b"")
 
 
 def test_cancelled_tasks_lose_no_event_and_keep_no_lock(url):

@@ -28,9 +28,9 @@ from ._errors import (
     UnavailableError,
 )
 from ._eventual import Counter, Lww, Set, Siblings
-from ._native import pack, unpack
+from ._native import pack
 from ._streams import Scan, Watch
-from ._types import Event, Key, KeyPart, Row, Time, Value, Versioned
+from ._types import Event, Key, KeyPart, Row, Time, Value, Versioned, unpack
 
 __version__ = _native.VERSION
 

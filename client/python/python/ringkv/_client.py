@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import inspect
 import os
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
-from typing import Any, Literal
+from typing import Any, Literal, NoReturn
 
 from . import _native
 from ._errors import Error
 from ._eventual import Counter, Lww, Set, Siblings
-from ._handle import Handle, T, ignore, pairs
+from ._handle import Handle, T, ignore, key_list, pairs
 from ._streams import Scan, Watch
 from ._types import AnyKey, Key, Row, Time, Value
+
+# The default of a condition. `None` would turn a compare-and-set on an absent key into a plain write.
+UNSET: Any = ...
+# Ctrl-C waits this long for a release or a close, as does the drop of a lock in Rust.
+CLEANUP_SECONDS = 2
 
 
 def connect(
@@ -60,6 +66,10 @@ class Client(Handle):
     an `Error`, whose `outcome` tells whether a write was applied. After an interrupt, that is unknown.
     """
 
+    def __init__(self, native: Any, is_derived: bool = False) -> None:
+        Handle.__init__(self, native)
+        self._is_derived = is_derived
+
     def get(self, key: Key, *, timeout: Time | None = None) -> bytes | None:
         """Returns the value of `key`, or `None` if it is absent."""
         return self._run(self._native.get(key, timeout))
@@ -76,8 +86,8 @@ class Client(Handle):
         ttl: Time | None = None,
         if_absent: bool = False,
         if_present: bool = False,
-        if_version: int | None = None,
-        if_value: Value | None = None,
+        if_version: int | None = UNSET,
+        if_value: Value | None = UNSET,
         timeout: Time | None = None,
     ) -> int:
         """Sets `key` to `value`, and returns the new version once a majority of the replicas has it on disk.
@@ -87,21 +97,26 @@ class Client(Handle):
         The key expires after `ttl`, which is 1 ms to 100 years. Without it, the key loses its TTL.
 
         Raises:
-            ConditionFailedError: One of the `if_` conditions does not hold. `None` is no condition.
+            ConditionFailedError: One of the `if_` conditions does not hold. A version or value of `None` means absent.
         """
-        return self._run(self._native.put(key, value, ttl, if_absent, if_present, if_version, if_value, timeout))
+        if_absent = if_absent or if_version is None or if_value is None
+        return self._run(
+            self._native.put(key, value, ttl, if_absent, if_present, *given(if_version, if_value), timeout)
+        )
 
     def delete(
         self,
         key: Key,
         *,
         if_present: bool = False,
-        if_version: int | None = None,
-        if_value: Value | None = None,
+        if_version: int = UNSET,
+        if_value: Value = UNSET,
         timeout: Time | None = None,
     ) -> None:
         """Deletes `key`, which may be absent. The conditions are those of `put`."""
-        return self._run(self._native.delete(key, if_present, if_version, if_value, timeout), ignore)
+        if if_version is None or if_value is None:
+            raise TypeError("the condition of a delete must not be None; leave it out to delete any value")
+        return self._run(self._native.delete(key, if_present, *given(if_version, if_value), timeout), ignore)
 
     def increment(self, key: Key, amount: int = 1, *, ttl: Time | None = None, timeout: Time | None = None) -> int:
         """Adds `amount` to `key`, and returns the sum. An absent key counts as 0, and one with a TTL ignores `ttl`.
@@ -124,7 +139,7 @@ class Client(Handle):
 
         A batch holds at most 1 GiB. Each key can fail on its own; see `Error.results`.
         """
-        return self._run(self._native.get_many(keys, timeout))
+        return self._run(self._native.get_many(key_list(keys), timeout))
 
     def put_many(
         self,
@@ -138,7 +153,7 @@ class Client(Handle):
 
     def delete_many(self, keys: Iterable[Key], *, timeout: Time | None = None) -> None:
         """Deletes several keys, not atomically. See `get_many` for the limit and errors."""
-        return self._run(self._native.delete_many(keys, timeout), ignore)
+        return self._run(self._native.delete_many(key_list(keys), timeout), ignore)
 
     def delete_range(
         self,
@@ -221,35 +236,22 @@ class Client(Handle):
             with kv.lock("nightly-job", ttl=60) as lock:
                 run(lock.token)
 
-        If this process dies, the lock ends after `ttl`. `timeout=math.inf` waits without a limit.
+        If this process dies, the lock ends after `ttl`. `timeout=math.inf` waits without a limit, and `try_lock` not
+        at all.
 
         Raises:
             ContendedError: Another owner held the lock until the timeout.
             LockLostError: At the end of the block, if the lock may have ended before it.
         """
-        return self._hold(lambda: self._native.lock(key, ttl, timeout))
+        return self._class(BlockingLockBlock)(lambda: self._native.lock(key, ttl, timeout))
 
     def try_lock(self, key: Key, ttl: Time, *, timeout: Time | None = None) -> AbstractContextManager[Lock | None]:
         """Like `lock`, but the block gets `None` at once if another owner holds the lock."""
-        return self._hold(lambda: self._native.try_lock(key, ttl, timeout))
-
-    @contextmanager
-    def _hold(self, acquire: Callable[[], Any]) -> Iterator[Any]:
-        lock = acquire().wait()
-        if lock is None:
-            yield None
-            return
-        try:
-            yield Lock(lock)
-        except BaseException:
-            with suppress(Error):
-                lock.finish().wait()
-            raise
-        lock.finish().wait()
+        return self._class(BlockingLockBlock)(lambda: self._native.try_lock(key, ttl, timeout))
 
     def keyspace(self, name: str) -> Client:
-        """Returns a client for the strong keyspace `name`. It shares this client's connections, and closes with it."""
-        return self._run(self._native.keyspace(name), self._class(Client))
+        """Returns a client for the strong keyspace `name`. It shares the connections, which its `with` leaves open."""
+        return self._run(self._native.keyspace(name), lambda native: self._class(Client)(native, is_derived=True))
 
     def lww(self, name: str, *, r: int | None = None, w: int | None = None, strict: bool = False) -> Lww:
         """Returns the eventual keyspace `name`, in which the last writer wins.
@@ -259,11 +261,11 @@ class Client(Handle):
         """
         return self._run(self._native.lww(name, (r, w, strict)), self._class(Lww))
 
-    def sets(self, name: str, *, r: int | None = None, w: int | None = None, strict: bool = False) -> Set:
+    def set(self, name: str, *, r: int | None = None, w: int | None = None, strict: bool = False) -> Set:
         """Like `lww`, for a keyspace of sets."""
         return self._run(self._native.set(name, (r, w, strict)), self._class(Set))
 
-    def counters(self, name: str, *, r: int | None = None, w: int | None = None, strict: bool = False) -> Counter:
+    def counter(self, name: str, *, r: int | None = None, w: int | None = None, strict: bool = False) -> Counter:
         """Like `lww`, for a keyspace of counters."""
         return self._run(self._native.counter(name, (r, w, strict)), self._class(Counter))
 
@@ -296,8 +298,68 @@ class Client(Handle):
     def __enter__(self) -> Client:
         return self
 
-    def __exit__(self, *exception: object) -> None:
-        self.close()
+    def __exit__(self, kind: object, *exception: object) -> None:
+        if not self._is_derived:
+            with cleanup_after(kind) as timeout:
+                self.close(timeout=timeout)
+
+
+def given(*conditions: object) -> list[object]:
+    """Replaces the conditions that the caller has left out by `None`."""
+    return [None if condition is UNSET else condition for condition in conditions]
+
+
+class LockBlock:
+    """The result of `Client.lock`, which holds no lock until its block is entered. It serves one block at a time."""
+
+    def __init__(self, acquire: Callable[[], Any]) -> None:
+        self._acquire = acquire
+        self._in_use = threading.Lock()
+        self._held: Any = None
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError("the lock is not acquired yet; write `with kv.try_lock(..) as lock:`, and test `lock`")
+
+    @contextmanager
+    def _entering(self) -> Iterator[None]:
+        # After the loss of a lock, the end of one block would otherwise release the lock of another.
+        if not self._in_use.acquire(blocking=False):
+            raise RuntimeError("another block is using this object; call `lock` for each block")
+        self._process = os.getpid()
+        try:
+            yield
+        except BaseException:
+            self._leave()
+            raise
+
+    def _leave(self) -> Any:
+        held = self._held
+        self._held = None
+        self._in_use.release()
+        # The lock stays with the parent of a fork.
+        return held if self._process == os.getpid() else None
+
+
+class BlockingLockBlock(LockBlock):
+    def __enter__(self) -> Any:
+        with self._entering():
+            self._held = self._acquire().wait()
+        return self._held and Lock(self._held)
+
+    def __exit__(self, kind: object, *exception: object) -> None:
+        if held := self._leave():
+            with cleanup_after(kind) as timeout:
+                held.finish(timeout).wait()
+
+
+@contextmanager
+def cleanup_after(kind: object) -> Iterator[float | None]:
+    """Gives the timeout for the cleanup of a block. It must not hide or hold up an exception of any `kind`."""
+    if kind is None:
+        yield None
+    else:
+        with suppress(Error):
+            yield CLEANUP_SECONDS
 
 
 class Runs:
@@ -312,6 +374,7 @@ class Runs:
         """Ends `run` after the block. An exception is kept until the Rust client has validated the run's reads."""
         self._failure = None
         has_succeeded = False
+        process = os.getpid()
         try:
             yield
             has_succeeded = True
@@ -319,6 +382,8 @@ class Runs:
             self._failure = failure
         finally:
             run.end(has_succeeded)
+        if os.getpid() != process:
+            raise RuntimeError("the transaction belongs to the parent of this process, which alone commits it")
 
     def __enter__(self) -> Runs:
         return self
@@ -336,8 +401,8 @@ def check_has_run(result: object) -> None:
     """Refuses the result of a function whose body has not run, so that an empty transaction does not succeed."""
     if inspect.isawaitable(result):
         raise TypeError("the function of a transaction has returned an awaitable; await it, with ringkv.aio")
-    if inspect.isgenerator(result) or inspect.isasyncgen(result):
-        raise TypeError("the function of a transaction has returned a generator; return a list")
+    if isinstance(result, map | filter) or inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise TypeError("the function of a transaction has returned a lazy iterator; return a list")
 
 
 class Transaction(Handle):
@@ -352,7 +417,7 @@ class Transaction(Handle):
 
     def get_many(self, keys: Iterable[Key]) -> list[bytes | None]:
         """Returns the value of each key, in order and in one round trip."""
-        return self._run(self._native.get_many(keys))
+        return self._run(self._native.get_many(key_list(keys)))
 
     def scan(
         self,
@@ -381,11 +446,13 @@ class Transaction(Handle):
 
     def if_held(self, lock: Lock) -> None:
         """Makes the transaction raise `ConditionFailedError` unless `lock` is still held at the commit."""
-        self._native.if_held(self._native_of(lock, Lock))
+        self._native.if_held(self._native_of(lock, Lock, "the lock of a `with kv.lock(..) as lock` block"))
 
     def keyspace(self, other: Client) -> Transaction:
         """Returns the same transaction in the keyspace of `other`, which must be in the same pool."""
-        return type(self)(self._native.keyspace(self._native_of(other, Client)))
+        return type(self)(
+            self._native.keyspace(self._native_of(other, Client, "the client that `kv.keyspace(name)` returns"))
+        )
 
 
 class Lock(Handle):

@@ -102,12 +102,4 @@ _KINDS = {kind.__name__.removesuffix("Error"): kind for kind in Error.__subclass
 for _kind in [Error, *_KINDS.values()]:
     _kind.__module__ = "ringkv"
 
-
-def create(kind: str, message: str, outcome: str, advice: str, current_version: int | None) -> Error:
-    """Returns the exception for an error of the Rust client, from the names of its enums."""
-    error = _KINDS.get(kind, Error)(message)
-    error.outcome = Outcome(outcome)
-    error.advice = Advice(advice)
-    if isinstance(error, ConditionFailedError):
-        error.current_version = current_version
-    return error
+BY_RUST_NAME = _KINDS | {member.value: member for member in [*Outcome, *Advice]}

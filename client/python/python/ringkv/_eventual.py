@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from ._handle import Handle, ignore, pairs
+from ._handle import Handle, ignore, key_list, pairs
 from ._streams import Scan
 from ._types import AnyKey, Key, Time, Value, Versioned
 
@@ -35,7 +35,7 @@ class Lww(Eventual):
 
     def get_many(self, keys: Iterable[Key], *, timeout: Time | None = None) -> list[bytes | None]:
         """Returns the value of each key, in order. `Error.results` tells which keys have failed."""
-        return self._run(self._native.get_many(keys, timeout))
+        return self._run(self._native.get_many(key_list(keys), timeout))
 
     def put_many(
         self,

@@ -3,6 +3,8 @@
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NoReturn, TypeVar
 
+from ._types import Key
+
 T = TypeVar("T")
 
 
@@ -25,19 +27,25 @@ class Handle:
         """Returns the class that takes the place of `blocking` among this object's results."""
         return blocking
 
-    def _native_of(self, argument: object, blocking: type["Handle"]) -> Any:
+    def _native_of(self, argument: object, blocking: type["Handle"], expected: str) -> Any:
         if not isinstance(argument, self._class(blocking)):
-            raise TypeError(f"expected a {blocking.__name__} of the same kind of client, not {type(argument).__name__}")
+            raise TypeError(f"expected {expected}, not {type(argument).__name__}")
         return argument._native
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(f"cannot pickle a ringkv {type(self).__name__}; inherit it by fork, or connect in each process")
 
 
-def pairs(items: Any) -> Iterable[Any]:
-    """Returns the keys and values of a mapping, or else `items` itself."""
-    result: Iterable[Any] = items.items() if isinstance(items, Mapping) else items
-    return result
+def key_list(keys: Iterable[Key]) -> list[Key]:
+    """Returns the keys of a batch. Refuses a single key, whose parts would pass for several."""
+    if isinstance(keys, str | bytes | tuple):
+        raise TypeError(f"a batch must be a list, or another iterable that is no key, not {type(keys).__name__}")
+    return list(keys)
+
+
+def pairs(items: Iterable[Any]) -> list[Any]:
+    """Returns the keys and values of a mapping, or else the `items` themselves."""
+    return list(items.items() if isinstance(items, Mapping) else items)
 
 
 def ignore(result: object) -> None:

@@ -1,6 +1,5 @@
 """Scans and watches."""
 
-from collections import deque
 from typing import Any
 
 from ._errors import ClosedError
@@ -11,22 +10,20 @@ from ._types import Event, Row, Time
 class Scan(Handle):
     """An iterator over rows, which fetches them page by page. After an error, it goes on where it was."""
 
-    def __init__(self, native: Any) -> None:
-        self._native = native
-        self._page: deque[Any] = deque()
-
     def __iter__(self) -> "Scan":
         return self
 
     def __next__(self) -> Row:
-        if not self._page:
-            self._page.extend(self._native.next_page().wait())
-        if not self._page:
+        fields = self._native.pop()
+        if fields is None:
+            self._native.fetch().wait()
+            fields = self._native.pop()
+        if fields is None:
             raise StopIteration
-        return Row(*self._page.popleft())
+        return Row(*fields)
 
 
-def _events(batch: list[Any] | None) -> list[Event]:
+def to_events(batch: list[Any] | None) -> list[Event]:
     if batch is None:
         raise ClosedError("the watch is closed; start a new one with its cursor")
     return [Event(*fields) for fields in batch]
@@ -46,7 +43,7 @@ class Watch(Handle):
 
     def next_batch(self, *, timeout: Time | None = None) -> list[Event]:
         """Waits for the next events. The list is empty at the timeout, and if only the cursor has advanced."""
-        return self._run(self._native.next_batch(timeout), _events)
+        return to_events(self._native.next_batch(timeout).wait_for_item())
 
     def close(self) -> None:
         """Ends the iteration, also one that waits in another thread or task."""
@@ -56,7 +53,7 @@ class Watch(Handle):
         return self
 
     def __next__(self) -> Event:
-        fields = self._native.next_event().wait()
+        fields = self._native.next_event().wait_for_item()
         if fields is None:
             raise StopIteration
         return Event(*fields)

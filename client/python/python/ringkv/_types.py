@@ -2,8 +2,10 @@
 
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 from uuid import UUID
+
+from . import _native
 
 KeyPart: TypeAlias = str | bytes | int | float | bool | None | UUID | tuple["KeyPart", ...]
 """A part of a tuple key. An integer must fit into 128 bits with its sign."""
@@ -19,6 +21,17 @@ Time: TypeAlias = timedelta | float
 
 # A mapping is invariant in its keys, so `Mapping[Key, Value]` would refuse a `dict[str, str]`.
 AnyKey = TypeVar("AnyKey", bound=Key)
+
+
+def unpack(key: bytes) -> tuple[Any, ...]:
+    """Returns the tuple from which `key` was made. Raises `ValueError` if it is no tuple."""
+    return tuple(map(_with_uuids, _native.unpack(key)))
+
+
+def _with_uuids(part: object) -> object:
+    if isinstance(part, tuple):
+        return tuple(map(_with_uuids, part))
+    return UUID(bytes=bytes(part)) if isinstance(part, bytearray) else part
 
 
 @dataclass(slots=True)

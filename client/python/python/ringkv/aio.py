@@ -14,10 +14,8 @@ import itertools
 import os
 import weakref
 from collections.abc import Coroutine
-from contextlib import asynccontextmanager, suppress
 
 from . import _client, _eventual, _native, _streams
-from ._errors import Error
 from ._handle import Handle
 from ._types import Event, Row
 
@@ -46,11 +44,11 @@ _waiters_by_loop = weakref.WeakValueDictionary()
 os.register_at_fork(after_in_child=_waiters_by_loop.clear)
 
 
-async def _ringkv_call(call, convert=None):
+async def _await_call(call, convert=None):
     loop = asyncio.get_running_loop()
-    waiters = _waiters_by_loop.get(loop)
+    waiters = _waiters_by_loop.get(id(loop))
     if waiters is None:
-        waiters = _waiters_by_loop[loop] = _Waiters(loop)
+        waiters = _waiters_by_loop[id(loop)] = _Waiters(loop)
     number = next(waiters.numbers)
     try:
         while (ready := call.poll(waiters.wakeups, number)) is None:
@@ -84,14 +82,42 @@ class _Opening(Coroutine):
     async def __aexit__(self, *exception):
         await self._opened.__aexit__(*exception)
 
+    def __getattr__(self, name):
+        raise AttributeError(f"no attribute {name!r} before the call has run; use `await` or `async with`")
 
-_async_classes = {}
+    def _refuse(self, *arguments):
+        raise TypeError("the call has not run yet; use `await` or `async with`")
+
+    __enter__ = __exit__ = __aiter__ = _refuse
+
+
+class _AsyncLockBlock(_client.LockBlock):
+    async def __aenter__(self):
+        with self._entering():
+            self._held = await _await_call(self._acquire())
+        return self._held and _client.Lock(self._held)
+
+    async def __aexit__(self, kind, *exception):
+        if held := self._leave():
+            with _client.cleanup_after(kind) as timeout:
+                await _await_call(held.finish(timeout))
+
+
+_async_classes = {_client.BlockingLockBlock: _AsyncLockBlock}
+
+
+def _coroutine_function(method):
+    @functools.wraps(method)
+    async def call(*arguments, **keywords):
+        return await method(*arguments, **keywords)
+
+    return call
 
 
 class _AsyncHandle(Handle):
-    """A subclass gets the public methods of the blocking class that it is `like`. They then return coroutines."""
+    """A subclass gets the public methods of the class that it is `like`. All but the `immediate` ones are awaited."""
 
-    def __init_subclass__(cls, like=None):
+    def __init_subclass__(cls, like=None, immediate=()):
         if like is None:
             return
         _async_classes[like] = cls
@@ -99,9 +125,9 @@ class _AsyncHandle(Handle):
         cls.__init__ = like.__init__
         for name, member in inspect.getmembers(like):
             if not name.startswith("_") and name not in vars(cls):
-                setattr(cls, name, member)
+                setattr(cls, name, member if name in immediate else _coroutine_function(member))
 
-    _run = staticmethod(_ringkv_call)
+    _run = staticmethod(_await_call)
 
     @staticmethod
     def _class(blocking):
@@ -113,10 +139,10 @@ def connect(*arguments, **keywords):
     bound = inspect.signature(_client.connect).bind(*arguments, **keywords)
     bound.apply_defaults()
     settings = bound.arguments
-    return _Opening(_ringkv_call(_native.connect(settings["url"], settings["lazy"], settings), Client))
+    return _Opening(_await_call(_native.connect(settings["url"], settings["lazy"], settings), Client))
 
 
-class Client(_AsyncHandle, like=_client.Client):
+class Client(_AsyncHandle, like=_client.Client, immediate=["scan", "lock", "try_lock"]):
     @functools.wraps(_client.Client.watch)
     def watch(self, *arguments, **keywords):
         return _Opening(_client.Client.watch(self, *arguments, **keywords))
@@ -132,25 +158,23 @@ class Client(_AsyncHandle, like=_client.Client):
                     _client.check_has_run(result)
         return result
 
-    @asynccontextmanager
-    async def _hold(self, acquire):
-        lock = await self._run(acquire())
-        if lock is None:
-            yield None
-            return
-        try:
-            yield _client.Lock(lock)
-        except BaseException:
-            with suppress(Error):
-                await self._run(lock.finish())
-            raise
-        await self._run(lock.finish())
-
     async def __aenter__(self):
         return self
 
-    async def __aexit__(self, *exception):
-        await self.close()
+    async def __aexit__(self, kind, *exception):
+        if not self._is_derived:
+            with _client.cleanup_after(kind) as timeout:
+                await self.close(timeout=timeout)
+
+
+_ITEMS_PER_YIELD = 32
+_items = itertools.count()
+
+
+async def _share_loop():
+    """Lets other tasks run now and then. A loop over buffered items would otherwise never wait."""
+    if next(_items) % _ITEMS_PER_YIELD == 0:
+        await asyncio.sleep(0)
 
 
 class Scan(_AsyncHandle, like=_streams.Scan):
@@ -158,23 +182,27 @@ class Scan(_AsyncHandle, like=_streams.Scan):
         return self
 
     async def __anext__(self):
-        if not self._page:
-            self._page.extend(await self._run(self._native.next_page()))
-        if not self._page:
+        await _share_loop()
+        fields = self._native.pop()
+        if fields is None:
+            await self._run(self._native.fetch())
+            fields = self._native.pop()
+        if fields is None:
             raise StopAsyncIteration
-        return Row(*self._page.popleft())
+        return Row(*fields)
 
 
-class Watch(_AsyncHandle, like=_streams.Watch):
-    # The watch is reserved only once the coroutine runs, so one that is cancelled before its start blocks no other.
+class Watch(_AsyncHandle, like=_streams.Watch, immediate=["cursor", "close"]):
     @functools.wraps(_streams.Watch.next_batch)
     async def next_batch(self, *, timeout=None):
-        return await _streams.Watch.next_batch(self, timeout=timeout)
+        await asyncio.sleep(0)
+        return await self._run(self._native.next_batch(timeout), _streams.to_events)
 
     def __aiter__(self):
         return self
 
     async def __anext__(self):
+        await _share_loop()
         fields = await self._run(self._native.next_event())
         if fields is None:
             raise StopAsyncIteration
@@ -187,21 +215,23 @@ class Watch(_AsyncHandle, like=_streams.Watch):
         self.close()
 
 
-class Transaction(_AsyncHandle, like=_client.Transaction):
+class Transaction(
+    _AsyncHandle, like=_client.Transaction, immediate=["put", "delete", "increment", "if_held", "keyspace"]
+):
     pass
 
 
-class Lww(_AsyncHandle, like=_eventual.Lww):
+class Lww(_AsyncHandle, like=_eventual.Lww, immediate=["scan"]):
     pass
 
 
-class Set(_AsyncHandle, like=_eventual.Set):
+class Set(_AsyncHandle, like=_eventual.Set, immediate=["scan"]):
     pass
 
 
-class Counter(_AsyncHandle, like=_eventual.Counter):
+class Counter(_AsyncHandle, like=_eventual.Counter, immediate=["scan"]):
     pass
 
 
-class Siblings(_AsyncHandle, like=_eventual.Siblings):
+class Siblings(_AsyncHandle, like=_eventual.Siblings, immediate=["scan"]):
     pass
