@@ -18,6 +18,7 @@ const EXIT_DENIED: i32 = 9;
 enum Release {
     V0_1,
     V0_2,
+    V0_3,
 }
 
 /// Defines a module with the tests that every archive must pass.
@@ -52,6 +53,7 @@ macro_rules! release_tests {
 
 release_tests!(release_0_1, Release::V0_1);
 release_tests!(release_0_2, Release::V0_2);
+release_tests!(release_0_3, Release::V0_3);
 
 fn check_cluster(release: Release) {
     let mut cluster = unpack(release);
@@ -100,7 +102,14 @@ fn certificate_of_a_node_that_has_not_run_since_the_upgrade_creates_no_token() {
 
 fn check_backup(release: Release) {
     let old = unpack(release);
-    let backup = expected(&old, "backup");
+    let mut backup = expected(&old, "backup");
+    if release >= Release::V0_3 {
+        // `create` has read change logs, so it knew only a bound of the keys, which `verify` counts.
+        assert_eq!(backup["slices"]["log"], 6);
+        backup["keys"] = json!(205 + 200 + 31 + 10);
+        backup["keys_is_bound"] = json!(false);
+        backup.as_object_mut().unwrap().remove("read_bytes");
+    }
     // Since release 0.2, a keyspace is stored in full again if all its shards have split or changed much.
     let layers: &[u8] = if release >= Release::V0_2 { &[2, 1, 1, 2, 2, 1, 2] } else { &[2; 6] };
     assert_eq!(column(&backup["keyspaces"], "layers"), layers, "the backup is incremental");
@@ -141,6 +150,7 @@ fn unpack(release: Release) -> Cluster {
     let archive: &[u8] = match release {
         Release::V0_1 => include_bytes!("../clusters/release-0.1.tar.zst"),
         Release::V0_2 => include_bytes!("../clusters/release-0.2.tar.zst"),
+        Release::V0_3 => include_bytes!("../clusters/release-0.3.tar.zst"),
     };
     let mut cluster = Cluster::new(3, 2);
     let mut tar =

@@ -12,7 +12,9 @@ use ringkv_wire::ring::topology::{ClusterMap, NodeState};
 
 pub fn samples() -> Vec<Sample> {
     // Each flag is set by itself, so that an exchange of two flags is noticed.
-    (0..5).map(heartbeat).chain((0..4).map(greeting)).chain([hello(), map()]).collect()
+    let heartbeats = (0..5).map(|number| heartbeat(number, false));
+    let of_release_0_3 = [heartbeat(0, true), hello_with_time(), map_with_meta_only_node()];
+    heartbeats.chain((0..4).map(greeting)).chain([hello(), map()]).chain(of_release_0_3).collect()
 }
 
 /// Returns the golden bytes of `count` flags, of which only the one at `set` is 1.
@@ -21,7 +23,7 @@ fn flags(count: usize, set: usize) -> String {
 }
 
 /// Returns a heartbeat with the flag and the priority of this `number`.
-fn heartbeat(number: usize) -> Sample {
+fn heartbeat(number: usize, has_commit_time: bool) -> Sample {
     let state = StoreState {
         sync_ns: 3,
         delay_ns: 4,
@@ -41,12 +43,13 @@ fn heartbeat(number: usize) -> Sample {
         is_link_stalled,
         is_behind,
         state,
-        commit_ns: None,
+        commit_ns: has_commit_time.then_some(7),
     };
     let golden = format!(
         "0100000000000000 0200000000000000 0300000000000000 0400000000000000 {number:02} {} 01000000 05000001
-         0500000000000000 0600000000000000",
-        flags(5, number)
+         0500000000000000 0600000000000000 {}",
+        flags(5, number),
+        if has_commit_time { "0700000000000000" } else { "" }
     );
     unchecksummed("store heartbeat", &golden, encoded(|out| heartbeat.encode(out)), |b| {
         StoreHeartbeat::decode(b).map(|heartbeat| encoded(|out| heartbeat.encode(out)))
@@ -84,6 +87,24 @@ fn hello() -> Sample {
     let hello = Hello { address: super::map().nodes[0].address.fingerprint(), token: None, ..access::client_hello() };
     unchecksummed("hello with an address", bytes::HELLO_WITH_ADDRESS, hello.encode().to_vec(), |b| {
         Ok(Hello::decode(&Reader::new(b).layout()?)?.encode().to_vec())
+    })
+}
+
+fn hello_with_time() -> Sample {
+    let hello = Hello { versions: (10, 12), time_ms: 0x0102_0304_0506_0708, token: None, ..access::client_hello() };
+    unchecksummed("hello with the time", bytes::HELLO_WITH_TIME, hello.encode().to_vec(), |b| {
+        Ok(Hello::decode(&Reader::new(b).layout()?)?.encode().to_vec())
+    })
+}
+
+fn map_with_meta_only_node() -> Sample {
+    let mut map = super::map();
+    map.version = 12;
+    map.nodes[1].meta_only = true;
+    map.nodes[1].weight = 0;
+    let golden = bytes::MAP.replacen("0b00", "0c00", 1).replace("a200000000000000 02 3200", "a200000000000000 22 0000");
+    unchecksummed("map of release 0.3", &golden, encoded(|out| map.encode(out)), |b| {
+        ClusterMap::decode(b).map(|map| encoded(|out| map.encode(out)))
     })
 }
 
