@@ -42,11 +42,14 @@ fn protocol_error_closes_only_the_offending_connection() {
         assert!(sent.is_ok() || input.len() > 1000, "{sent:?}");
         let received = client.read_to_end();
         assert!(received.starts_with(reply), "{input:.20}: {received}");
+        // The log admits 5 different texts a minute, so the later connections must not overtake these two.
+        if input.starts_with("POST") {
+            proxy.process.wait_for_log("violated the Redis protocol (invalid multibulk length)");
+            proxy.process.wait_for_log("sent an HTTP request");
+        }
         neighbor.assert_reply("PING", "+PONG\r\n");
     }
     assert!(proxy.metric("kvproxy_disconnects_total{reason=\"protocol\"}") >= 11.0);
-    proxy.process.wait_for_log("violated the Redis protocol (invalid multibulk length)");
-    proxy.process.wait_for_log("sent an HTTP request");
 }
 
 #[test]
