@@ -140,6 +140,7 @@ const IMPORT_BANS: [ImportBan; 9] = [
             "client/admin/src/builder",
             "client/admin/src/doctor.rs",
             "client/admin/src/lib",
+            "client/admin/src/restart/lease",
             "client/admin/src/restart/run",
             "client/admin/src/survey",
             "client/admin/src/wait",
