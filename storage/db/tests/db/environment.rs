@@ -88,7 +88,7 @@ fn root_leaves_no_file_in_the_database_of_another_user() {
     if files.iter().any(|file| std::os::unix::fs::chown(file, Some(65_534), None).is_err()) {
         return ringkv_testbed::skip("needs root");
     }
-    let error = Db::builder().open(dir.path()).err().expect("the open must fail");
+    let error = Db::builder().open(dir.path()).expect_err("the open must fail");
     assert!(error.to_string().contains("belongs to user 65534"), "{error}");
     assert_eq!(walk(dir.path()), files);
 }

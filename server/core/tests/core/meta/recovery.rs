@@ -11,7 +11,7 @@ use ringkv_wire::ring::topology::{ReplicaRole, ShardInfo, ShardState};
 const SHARD: ShardId = ShardId::new(1, 0);
 
 fn nodes_of(model: &Model, shard: ShardId) -> Vec<NodeId> {
-    model.map.shard(shard).unwrap().stores().map(|store| store.node).collect()
+    model.map.shard(shard).expect("the map has the shard").stores().map(|store| store.node).collect()
 }
 
 /// Kills the first `count` nodes of [`SHARD`], and waits until they are silent.
@@ -32,7 +32,7 @@ fn plan(model: &mut Model, lost: &[NodeId]) -> Result<RecoveryReport, String> {
 }
 
 fn recover(model: &mut Model, lost: &[NodeId]) -> RecoveryReport {
-    let report = plan(model, lost).unwrap();
+    let report = plan(model, lost).expect("the plan succeeds");
     model.apply(Command::Recover { lost: lost.to_vec(), digest: report.digest() });
     report
 }

@@ -102,10 +102,11 @@ impl Flaw for Breaks {
 
     /// Without a gap in the change log, an old cursor goes on with the new records.
     fn on_request(&self, message: &mut Message) {
-        let request = (message.kind == Kind::Query).then(|| QueryRequest::decode(message.body.clone()).unwrap());
+        let request = (message.kind == Kind::Query)
+            .then(|| QueryRequest::decode(message.body.clone()).expect("the query decodes"));
         let Some(mut request) = request.filter(|request| request.query.kind == QueryKind::Watch) else { return };
         let Some(restart_index) = self.restart_index(Rule::RaiseChangeLogs, request.query.shard) else { return };
-        let poll = PollRequest::decode(request.query.payload.clone()).unwrap();
+        let poll = PollRequest::decode(request.query.payload.clone()).expect("the poll decodes");
         let mut payload = Vec::new();
         PollRequest { from: poll.from.max(restart_index), ..poll }.encode(&mut payload);
         request.query.payload = payload.into();
@@ -120,7 +121,7 @@ impl Flaw for Breaks {
             return;
         }
         let mut body = Vec::new();
-        for (header, mut results) in decode_write_reply(reply.body.clone()).unwrap() {
+        for (header, mut results) in decode_write_reply(reply.body.clone()).expect("the reply decodes") {
             let skipped = self.restart_index(Rule::RaiseVersions, header.shard).map_or(0, |it| version::new(it, 0));
             results.iter_mut().filter(|it| it.version > skipped).for_each(|it| it.version -= skipped);
             encode_write_reply(&header, &results, &mut body);
