@@ -56,7 +56,7 @@ pub(crate) mod sealed {
             self.clean_up(release);
         }
 
-        /// Frees what the mode holds, once the drivers have exited.
+        /// Runs after a successful `close`. The blocking mode then stops its I/O thread.
         fn on_closed(&self) {}
 
         /// Makes the driver run between calls too.

@@ -27,7 +27,7 @@ enum Vote {
     Silent,
 }
 
-/// What the lease says about other runs.
+/// Whether this run holds the lease, and if not, why.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
     /// This run has the lease, or the cluster is too old to have one.
