@@ -315,6 +315,7 @@ impl Session {
             return;
         }
         self.queries.on_connection_change(now);
+        self.shards.doubts_wall_clock |= strong::contradicts_wall_clock(now, hello.time_ms);
         self.pool().on_accepted(now, key, hello);
     }
 

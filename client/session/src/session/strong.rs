@@ -211,6 +211,11 @@ impl ShardState {
     }
 }
 
+/// Returns whether a store's `time_ms` is too far from the wall clock for an expiry. The time 0 is unknown.
+pub(super) fn contradicts_wall_clock(now: Now, time_ms: u64) -> bool {
+    time_ms != 0 && time_ms.abs_diff(now.wall_ms) > EXPIRY_DEFAULT_MS / 2
+}
+
 /// The state of all shards, with the keys that wait to be sent. `shards[s]` is the shard with the index `s`.
 pub(super) struct Shards {
     /// Every shard that a call has used. An index stays valid across maps, unlike a position in the map's list. A
@@ -234,7 +239,7 @@ pub(super) struct Shards {
     /// Keys waiting for the first cluster map.
     unrouted: Vec<QueuedKey>,
     pub locked: LockedKeys,
-    /// Whether a shard's log time has been far from the wall clock, which is then no estimate for other shards.
+    /// Whether a store's time has been far from the wall clock, which is then no estimate of a shard's log time.
     pub doubts_wall_clock: bool,
 }
 
@@ -341,7 +346,7 @@ impl Shards {
         if !matches!(meta.header.status, Status::NotLeader | Status::Moved | Status::UnknownKeyspace) {
             let log_time_ms = meta.header.log_time_ms;
             shard.clock.observe(log_time_ms, now);
-            self.doubts_wall_clock |= log_time_ms != 0 && log_time_ms.abs_diff(now.wall_ms) > EXPIRY_DEFAULT_MS / 2;
+            self.doubts_wall_clock |= contradicts_wall_clock(now, log_time_ms);
         }
         if meta.header.status == Status::Ok {
             shard.failures = 0;

@@ -122,6 +122,22 @@ fn first_write_to_a_shard_outlasts_a_lost_reply_once_the_wall_clock_has_proved_w
 }
 
 #[test]
+fn very_first_write_outlasts_a_lost_reply_if_the_hello_shows_a_wrong_wall_clock() {
+    let mut w = World::ready();
+    w.log_time_lead_ms = 3_600_000;
+    w.hello_time_ms = w.now.wall_ms + w.log_time_lead_ms;
+    w.disconnect_where(|_| true);
+    w.advance_ms(1_000);
+    let (call, request) = w.send_put();
+    w.disconnect(request.conn);
+    w.poll();
+    let request = w.request_after_ms(200);
+    w.reply_write(&request, &[Status::ExpiryWindow]);
+    let request = w.poll_request();
+    w.complete_write(&request, call);
+}
+
+#[test]
 fn expiry_is_renewed_only_if_all_attempts_were_rejected() {
     let mut w = World::ready();
     let (call, request) = w.send_put();

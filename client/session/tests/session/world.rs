@@ -58,6 +58,8 @@ pub struct World {
     pub now: Now,
     /// How far the shards' log time is ahead of the client's wall clock.
     pub log_time_lead_ms: u64,
+    /// The time in the hellos of the stores. It is 0 before protocol version 12.
+    pub hello_time_ms: u64,
     pub map: ClusterMap,
     pub open: BTreeMap<ConnKey, (StoreId, Decoder)>,
     pub requests: VecDeque<SentRequest>,
@@ -114,6 +116,7 @@ impl World {
             stale_maps: BTreeMap::new(),
             random: 0,
             log_time_lead_ms: 0,
+            hello_time_ms: 0,
         }
     }
 
@@ -190,7 +193,7 @@ impl World {
         let is_ours = [ClusterId::default(), self.map.cluster].contains(&hello.cluster);
         let status = if is_ours { HandshakeStatus::Accepted } else { HandshakeStatus::WrongCluster };
         let reply = Hello { status, from: store, cluster: self.map.cluster, epoch: self.map_of(store).epoch, ..hello };
-        self.session.opened(self.now, key, &reply);
+        self.session.opened(self.now, key, &Hello { time_ms: self.hello_time_ms, ..reply });
     }
 
     /// Returns the map that `store` has.
