@@ -17,7 +17,7 @@ use ringkv_pki::{Bundle, Error, Loaded, Member, NODE_LIFETIME_S, Trust, now_s};
 use ringkv_wire::access::Security;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::store_status::host::{Certificates, Expiries};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
@@ -70,8 +70,9 @@ struct State {
     token_expiries: Vec<(u64, String)>,
     /// The tokens of the newest map.
     security: Arc<Security>,
-    /// The operator's CAs that have left `ca.crt` since the node's start.
-    dropped_authorities: BTreeSet<Pin>,
+    /// The operator's CAs that `ca.crt` has lacked at the node's start or has lost since, each with the revision of the
+    /// trust state at its return.
+    dropped_authorities: BTreeMap<Pin, u64>,
     /// The gossip keys that were replaced, the newest first, each with the end of its use. `None` until a map has
     /// replaced the provisional trust.
     replaced_keys: Option<Vec<([u8; 32], Instant)>>,
@@ -141,7 +142,7 @@ impl Tls {
                 obtained: [now_s; 2],
                 token_expiries: Vec::new(),
                 security: Arc::default(),
-                dropped_authorities: BTreeSet::new(),
+                dropped_authorities: BTreeMap::new(),
                 replaced_keys: None,
                 refusal: None,
             });
@@ -311,6 +312,11 @@ impl Tls {
             keys.insert(0, (key, Instant::now() + GOSSIP_OVERLAP));
             keys.truncate(OVERLAPPING_KEYS_MAX);
         }
+        let is_first_map = state.replaced_keys.is_none();
+        if is_first_map {
+            let present = state.loaded.identity.pins.clone();
+            state.follow_authorities(trust.known_authorities(), &present);
+        }
         state.replaced_keys.get_or_insert_default();
         if trust != state.trust {
             let earlier = state.bundle.clone();
@@ -366,8 +372,8 @@ impl Tls {
 
     fn install(&self, state: &mut State, bundle: Bundle, loaded: Loaded, now: Times) {
         if let Source::Files(_) = self.0.source {
-            let dropped = state.loaded.identity.pins.iter().filter(|pin| !loaded.identity.pins.contains(pin));
-            state.dropped_authorities.extend(dropped);
+            let earlier = state.loaded.identity.pins.clone();
+            state.follow_authorities(earlier.iter().copied(), &loaded.identity.pins);
         }
         self.0.identity.send_replace(Identity { membership: Some(self.0.member.clone()), ..loaded.identity.clone() });
         state.bundle = bundle;

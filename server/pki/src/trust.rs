@@ -41,7 +41,7 @@ pub struct Trust {
     /// The operator's CAs that a node has had. Each gets a token only once, so that a revoked one stays revoked.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     known: Vec<TokenHash>,
-    /// The first revision of the trust state that has all of `known`.
+    /// The first revision of the trust state after a CA of `known` was added, or has returned to a node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     known_revision: Option<u64>,
     /// The certificates of the operator's first CAs, as PEM text. Credentials of release 0.1 pin them as a whole, so
@@ -168,7 +168,8 @@ impl Trust {
 
     /// Returns the command that a member with `bundle` must send, if `security` waits for a rotation or is incomplete.
     ///
-    /// `files` are the operator's files of that member, which it may not use yet.
+    /// `files` are the operator's files of that member, which it may not use yet. `has_returned_ca` tells that `bundle`
+    /// has a CA again that the member has lacked, so that the earlier records of the tokens must stop counting.
     ///
     /// # Errors
     /// Fails if the trust state is malformed, or its CA is unusable.
@@ -176,13 +177,15 @@ impl Trust {
         security: &Security,
         bundle: &Bundle,
         files: Option<&ServerFiles>,
+        has_returned_ca: bool,
         now_s: u64,
     ) -> Result<Option<Command>, Error> {
         let mut trust = Trust::decode(&security.trust.bytes)?;
         let revision = security.trust.revision;
         let known = trust.known.len();
         let authorities = trust.learn(bundle);
-        if trust.known.len() > known {
+        let needs_repinning = has_returned_ca || trust.known.len() > known;
+        if needs_repinning {
             trust.known_revision = Some(revision.wrapping_add(1));
         }
         if let Some(rotation) = security.rotation {
@@ -201,9 +204,8 @@ impl Trust {
         }
         let outdated_before =
             trust.former.get(FORMER_MAX - 1).map_or(0, |oldest| oldest.replaced_revision.unwrap_or(1));
-        let is_due = security.rotation.is_some()
-            || trust.known.len() > known
-            || outdated_before != security.trust.outdated_before;
+        let is_due =
+            security.rotation.is_some() || needs_repinning || outdated_before != security.trust.outdated_before;
         let trust = access::Trust { revision, outdated_before, bytes: trust.encode() };
         Ok(is_due.then_some(Command::ReplaceTrust { trust, authorities }))
     }
@@ -225,6 +227,11 @@ impl Trust {
             }
         }
         new
+    }
+
+    /// Iterates over the operator's CAs that any node has reported.
+    pub fn known_authorities(&self) -> impl Iterator<Item = Pin> {
+        self.known.iter().map(|hash| hash.0)
     }
 
     /// Returns the revision from which a token's record shows that its credential pins the operator's CA `authority`.
@@ -365,10 +372,11 @@ mod tests {
         let first = node(&trust);
         let bundle = trust.issue(&[], NOW_S, DAY_S).unwrap();
         for rotations in 1..=FORMER_MAX + 1 {
-            assert_eq!(Trust::next_command(&security, &bundle, None, NOW_S), Ok(None));
+            assert_eq!(Trust::next_command(&security, &bundle, None, false, NOW_S), Ok(None));
             assert_eq!(security.trust.outdated_before > 0, rotations > FORMER_MAX);
             let due = Security { rotation: Some(access::Rotation { eviction_epoch: 0 }), ..security.clone() };
-            let Ok(Some(Command::ReplaceTrust { trust: new, .. })) = Trust::next_command(&due, &bundle, None, NOW_S)
+            let Ok(Some(Command::ReplaceTrust { trust: new, .. })) =
+                Trust::next_command(&due, &bundle, None, false, NOW_S)
             else {
                 panic!()
             };
@@ -391,7 +399,7 @@ mod tests {
         let stolen = Bundle { authorities: old.authorities, ..issuing.clone() };
         let mut security = Security { rotation: Some(access::Rotation { eviction_epoch: 9 }), ..Security::default() };
         Trust::without_authority().found(&mut security, Some(&stolen));
-        let next = |security: &Security, bundle| match Trust::next_command(security, bundle, None, NOW_S) {
+        let next = |security: &Security, bundle| match Trust::next_command(security, bundle, None, false, NOW_S) {
             Ok(Some(Command::ReplaceTrust { trust, authorities })) => (trust, authorities.len()),
             other => panic!("{other:?}"),
         };
@@ -410,7 +418,7 @@ mod tests {
         Trust::without_authority().found(&mut security, Some(&used));
         let broken = ServerFiles { chain: waiting.server.chain[..99].into(), ..waiting.server.clone() };
         for (files, is_stolen) in [(&waiting.server, true), (&broken, false)] {
-            let command = Trust::next_command(&security, &used, Some(files), NOW_S);
+            let command = Trust::next_command(&security, &used, Some(files), false, NOW_S);
             let Ok(Some(Command::ReplaceTrust { trust, .. })) = command else { panic!("{command:?}") };
             let trust = Trust::decode(&trust.bytes).unwrap();
             assert_eq!([&used, &waiting, &other].map(|bundle| trust.is_exposed(bundle)), [true, is_stolen, false]);

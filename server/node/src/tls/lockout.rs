@@ -3,13 +3,36 @@
 use super::{NAMED_TOKENS_MAX, State};
 use ringkv_net::tls::Pin;
 use ringkv_pki::{Error, Loaded, is_valid};
-use ringkv_wire::access::TokenInfo;
+use ringkv_wire::access::{Security, TokenInfo};
 
 /// The time before the end of its certificate from which a node takes one of another CA in any case, because the
 /// expiry would lock out all clients. It allows for their clocks.
 const EXPIRY_MARGIN_S: u64 = 600;
+/// The revision of the return of a CA that is still absent.
+const NOT_RETURNED: u64 = u64::MAX;
 
 impl State {
+    /// Records which of the `earlier` CAs are no longer `present`, and which dropped ones have returned.
+    pub(super) fn follow_authorities(&mut self, earlier: impl Iterator<Item = Pin>, present: &[Pin]) {
+        let dropped = earlier.filter(|pin| !present.contains(pin));
+        self.dropped_authorities.extend(dropped.map(|pin| (pin, NOT_RETURNED)));
+        for (_, revision) in self.dropped_authorities.iter_mut().filter(|(pin, _)| present.contains(pin)) {
+            *revision = self.security.trust.revision.min(*revision);
+        }
+    }
+
+    /// Returns whether a token's record may count for `authority`, although it is from a time without that CA.
+    fn has_outdated_records(&self, authority: &Pin) -> bool {
+        let returned = self.dropped_authorities.get(authority);
+        returned.zip(self.trust.pinned_from(*authority)).is_some_and(|(&returned, from)| from <= returned)
+    }
+
+    /// Returns whether `security` has yet to learn that a CA has returned. The cluster remembers that across restarts.
+    pub(super) fn has_unrecorded_return(&self, security: &Security) -> bool {
+        let is_adopted = security.trust.revision == self.security.trust.revision;
+        is_adopted && self.loaded.identity.pins.iter().any(|pin| self.has_outdated_records(pin))
+    }
+
     /// Fails if a credential that works now may not accept the certificate in `next`. The error has the remedies.
     pub(super) fn check_lockout(&self, next: &Loaded, now_s: u64) -> Result<(), Error> {
         let expires_soon = now_s + EXPIRY_MARGIN_S > self.loaded.node_expiry_s;
@@ -39,8 +62,8 @@ impl State {
         }
         if anchors.is_empty() {
             return Err(Error(format!(
-                "{risk}, because that CA was absent from ca.crt, or tls.crt lacks the root that it had; correct the \
-                 files, or run `kvctl tls repin FILE.. --ca ca.crt` and then restart the node"
+                "{risk}, because tls.crt lacks the root that it had; correct the files, or run \
+                 `kvctl tls repin FILE.. --ca ca.crt` and then restart the node"
             )));
         }
         Err(Error(format!(
@@ -55,14 +78,14 @@ impl State {
         let current = self.loaded.anchors(now_s);
         let mut roots = current.iter().filter(|pin| !self.loaded.identity.pins.contains(pin));
         let loses_root = roots.any(|&pin| !is_valid(&next.identity.key.cert, &[pin], now_s));
-        // A credential that was written while a CA was absent from ca.crt does not pin it, whatever its revision.
-        let is_unknown = |pin: &Pin| self.dropped_authorities.contains(pin) || (loses_root && current.contains(pin));
+        let is_unknown = |pin: &Pin| loses_root && current.contains(pin);
         next.anchors(now_s).into_iter().filter(|pin| !is_unknown(pin)).collect()
     }
 
     /// Returns the sorted names of the tokens in use whose credentials are not known to pin one of `anchors`.
     fn tokens_at_risk(&self, anchors: &[Pin], now_s: u64) -> Vec<&str> {
-        let pinned_from = anchors.iter().filter_map(|&pin| self.trust.pinned_from(pin)).min().unwrap_or(u64::MAX);
+        let recorded = anchors.iter().filter(|pin| !self.has_outdated_records(pin));
+        let pinned_from = recorded.filter_map(|&pin| self.trust.pinned_from(pin)).min().unwrap_or(u64::MAX);
         // The token of a CA has no credential.
         let is_in_use = |token: &&TokenInfo| {
             let is_used_up = token.only_joins() && token.joins_left == Some(0);
@@ -123,10 +146,19 @@ mod tests {
             }
             fs::write(dir.join("ca.crt"), text).unwrap();
             let _may_refuse = self.tls.refresh(now());
-            let command = Trust::next_command(&self.security, &self.tls.bundle(), None, now_s()).unwrap();
+            let has_returned_ca = self.tls.state().has_unrecorded_return(&self.security);
+            let command =
+                Trust::next_command(&self.security, &self.tls.bundle(), None, has_returned_ca, now_s()).unwrap();
             if let Some(Command::ReplaceTrust { trust, .. }) = command {
                 self.security.trust = trust;
                 self.security.trust.revision += 1;
+                self.adopt();
+            }
+        }
+
+        fn restart_if(&mut self, restarts: bool) {
+            if restarts {
+                self.tls = crate::tls::tests::tls(Flags { tls_dir: Some(self.dir.path().into()), ..Flags::default() });
                 self.adopt();
             }
         }
@@ -162,12 +194,18 @@ mod tests {
 
     #[test]
     fn repinning_does_not_count_for_a_ca_that_was_absent_meanwhile() {
-        let mut node = Node::start();
-        node.write(0, &[1]);
-        node.write(0, &[]);
-        node.record_repin();
-        node.write(1, &[0]);
-        assert!(node.waits_at(now_s()));
-        assert!(node.tls.refresh(now()).is_err_and(|error| !error.0.contains("tls confirm")));
+        for restarts in [[true, false], [false, true], [false, false]] {
+            let mut node = Node::start();
+            node.write(0, &[1]);
+            node.write(0, &[]);
+            node.record_repin();
+            node.restart_if(restarts[0]);
+            node.write(0, &[1]);
+            node.restart_if(restarts[1]);
+            node.write(1, &[0]);
+            assert!(node.waits_at(now_s()), "{restarts:?}");
+            node.record_repin();
+            assert!(node.tls.refresh(now()).is_ok(), "{restarts:?}");
+        }
     }
 }

@@ -108,7 +108,8 @@ impl Tls {
             Source::Files(dir) if security.rotation.is_some() => ServerFiles::read(dir).ok(),
             _ => None,
         };
-        let command = Trust::next_command(security, &self.bundle(), files.as_ref(), now()[0]);
+        let has_returned_ca = self.state().has_unrecorded_return(security);
+        let command = Trust::next_command(security, &self.bundle(), files.as_ref(), has_returned_ca, now()[0]);
         command.inspect_err(|e| tracing::error!("cannot replace the cluster's secrets: {e}")).ok()?
     }
 }
