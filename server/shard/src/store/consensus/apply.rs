@@ -298,7 +298,7 @@ impl ApplyHandler<'_> {
         {
             let now = self.env.timing.iteration_start();
             let pin = Pin::new(now, state, (id, tenant), entry.log_time_ms, Some(entry.term));
-            self.pins.insert(pin, self.counters);
+            self.pins.insert(self.env, pin, self.counters);
         }
     }
 

@@ -40,7 +40,7 @@ impl Env {
     }
 
     /// Returns the size of the flushed memtables above which the store drops the pins that keep them. Without a
-    /// shortage, it is the most that admitted pins can come to keep.
+    /// shortage, it is the most that the pins admitted within the limit can come to keep.
     pub(crate) fn pinned_bytes_max(&self) -> usize {
         let limits = &self.config.limits;
         limits.memtable_bytes + if self.memory.advice.is_short { 0 } else { limits.memtable_bytes_max() }

@@ -30,6 +30,8 @@ pub(in crate::store) struct Pin {
     /// Whether this replica's log still ended at the cut when the client asked to resume the writes.
     pub(in crate::store) was_last: bool,
     tenant: Tenant,
+    /// Whether other pins had used up the memory before this one. It is then dropped first, so it cannot displace them.
+    is_beyond_limit: bool,
     /// The start of the lease, boot ns.
     renewed_ns: u64,
     /// `None` until the client has renewed the pin.
@@ -53,6 +55,7 @@ impl Pin {
             cut_term,
             was_last: false,
             tenant,
+            is_beyond_limit: false,
             renewed_ns: now.boot_ns,
             lease_ms: None,
         }
@@ -64,6 +67,10 @@ pub(in crate::store) struct Pins(BTreeMap<(ShardId, PinId), Pin>);
 
 fn of_shard(shard: ShardId) -> RangeInclusive<(ShardId, PinId)> {
     (shard, PinId(0))..=(shard, PinId(u64::MAX))
+}
+
+fn is_memory_used_up(env: &Env) -> bool {
+    env.engine.kept_memtable_bytes() > env.config.limits.memtable_bytes
 }
 
 impl Pins {
@@ -80,7 +87,8 @@ impl Pins {
     }
 
     /// Adds a pin, after [`Pins::make_room`].
-    pub(in crate::store) fn insert(&mut self, pin: Pin, counters: &mut StoreCounters) {
+    pub(in crate::store) fn insert(&mut self, env: &Env, mut pin: Pin, counters: &mut StoreCounters) {
+        pin.is_beyond_limit = is_memory_used_up(env);
         counters.pins_taken += 1;
         self.0.insert((pin.replica.shard, pin.at.id), pin);
     }
@@ -90,10 +98,11 @@ impl Pins {
         self.0.extract_if(.., |_, pin| is_due(pin)).count() as u64
     }
 
-    /// Drops the longest unrenewed pin among those that `may_go`. Returns whether there was one.
+    /// Drops a pin that `may_go`: one beyond the limit, or else the longest unrenewed. Returns whether it has.
     fn evict(&mut self, counters: &mut StoreCounters, may_go: impl Fn(&Pin) -> bool) -> bool {
-        let oldest = self.0.iter().filter(|(_, pin)| may_go(pin)).min_by_key(|(_, pin)| pin.renewed_ns);
-        let Some((&key, _)) = oldest else { return false };
+        let candidates = self.0.iter().filter(|(_, pin)| may_go(pin));
+        let first = candidates.min_by_key(|(_, pin)| (!pin.is_beyond_limit, pin.renewed_ns));
+        let Some((&key, _)) = first else { return false };
         counters.pins_evicted += 1;
         self.0.remove(&key).is_some()
     }
@@ -113,9 +122,12 @@ impl Pins {
         if is_full && !self.evict(counters, |pin| is_alike(pin) && is_abandoned(pin)) {
             return Err(Refusal::TooMany);
         }
-        while env.engine.kept_memtable_bytes() > env.config.limits.memtable_bytes {
+        while is_memory_used_up(env) {
             if !self.evict(counters, |pin| is_abandoned(pin) && pin.view.keeps_memtables()) {
-                return Err(Refusal::NoMemory);
+                // One tenant must not keep out the cuts of the others. Any other pin can wait for a flush instead.
+                let keeps_memory = |pin: &Pin| pin.tenant == tenant && pin.view.keeps_memtables();
+                let may_exceed = is_cut && !self.0.values().any(keeps_memory);
+                return if may_exceed { Ok(()) } else { Err(Refusal::NoMemory) };
             }
         }
         Ok(())

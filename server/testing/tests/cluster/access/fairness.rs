@@ -107,6 +107,22 @@ impl Tenants {
         encoded(|out| QueryRequest { header, level: ReadLevel::Linearizable, min_index: 0, query }.encode(out))
     }
 
+    /// Sends one step of a snapshot to one shard of `orders`.
+    async fn pin(&self, raw: &mut Raw, id: u64, step: PinStep) -> Result<PinReply, Status> {
+        let request = PinRequest { id: PinId(id), step };
+        let (status, reply) = raw.request(Kind::Query, &self.query(QueryKind::Pin, request.encode())).await;
+        PinReply::decode(reply).map_err(|_| status)
+    }
+
+    /// Asks for a hold, and ends it at once. The pin stays for `lease_ms`.
+    async fn cut(&self, raw: &mut Raw, lease_ms: u32) -> Result<PinReply, Status> {
+        let id = unique_id();
+        let reply = self.pin(raw, id, PinStep::Hold).await?;
+        self.pin(raw, id, PinStep::Resume).await?;
+        self.pin(raw, id, PinStep::Renew { lease_ms }).await?;
+        Ok(reply)
+    }
+
     /// Lets the hog write until the session table of each shard refuses it: by few clients in some shards, and by one
     /// client for each put in the others.
     async fn fill_session_tables(&self) {
@@ -308,16 +324,56 @@ fn watches_of_one_token_leave_room_for_those_of_another() {
 #[test]
 fn snapshots_of_one_token_leave_room_for_a_backup() {
     let tenants = Tenants::start();
-    let take = async |raw: &mut Raw| {
-        let request = PinRequest { id: PinId(unique_id()), step: PinStep::Take };
-        let (status, reply) = raw.request(Kind::Query, &tenants.query(QueryKind::Pin, request.encode())).await;
-        PinReply::decode(reply).map_err(|_| status)
-    };
+    let take = async |raw: &mut Raw| tenants.pin(raw, unique_id(), PinStep::Take).await;
     let backup = tenants.secured.create_token("backup", "read", None);
     tenants.run(async {
         let mut hog = tenants.connect(tenants.hog).await;
         while take(&mut hog).await != Ok(PinReply::Refused(Refusal::TooMany)) {}
         let reply = take(&mut tenants.connect(backup).await).await;
         assert!(matches!(reply, Ok(PinReply::Pinned { .. })), "{reply:?}");
+    });
+}
+
+#[test]
+fn token_that_takes_one_hold_after_another_leaves_the_next_to_a_backup() {
+    let tenants = Tenants::start();
+    let backup = tenants.secured.create_token("backup", "read", None);
+    tenants.run(async {
+        let mut hog = tenants.connect(tenants.hog).await;
+        let mut backup = tenants.connect(backup).await;
+        for _ in 0..2 {
+            while !matches!(tenants.cut(&mut hog, 0).await, Ok(PinReply::Pinned { .. })) {}
+        }
+        while tenants.pin(&mut backup, 0, PinStep::Probe).await != Ok(PinReply::Done) {}
+        assert_eq!(tenants.cut(&mut hog, 0).await, Ok(PinReply::Refused(Refusal::HeldRecently)));
+        assert!(matches!(tenants.cut(&mut backup, 0).await, Ok(PinReply::Pinned { .. })));
+    });
+}
+
+#[test]
+fn memtables_that_one_token_has_pinned_leave_room_for_a_backup() {
+    let tenants = Tenants::start();
+    let backup = tenants.secured.create_token("backup", "read", None);
+    tenants.run(async {
+        let mut hog = tenants.connect(tenants.hog).await;
+        let mut backup = tenants.connect(backup).await;
+        let settled_cut = async |raw: &mut Raw| loop {
+            match tenants.cut(raw, 60_000).await {
+                Err(_) | Ok(PinReply::Refused(Refusal::HeldRecently | Refusal::Interrupted)) => {}
+                Ok(reply) => return reply,
+            }
+        };
+        let refusal = loop {
+            for _ in 0..16 {
+                hog.send(Kind::Write, &tenants.puts("orders", "key", 1, 512 << 10)).await;
+                hog.receive().await;
+            }
+            if let PinReply::Refused(refusal) = settled_cut(&mut hog).await {
+                break refusal;
+            }
+        };
+        assert_eq!(refusal, Refusal::NoMemory);
+        let reply = settled_cut(&mut backup).await;
+        assert!(matches!(reply, PinReply::Pinned { .. }), "{reply:?}");
     });
 }

@@ -28,6 +28,10 @@ const EXTENDED_NS_MAX: u64 = 4_000_000_000;
 const EXTENSION_NS: u64 = 60_000_000_000;
 /// After a hold, a leader refuses the next for this multiple of its length. Short holds thus take 10% of the time.
 const GAP_FACTOR: u64 = 9;
+/// A tenant counts as waiting for this long after a request, ns. A client asks again within about 1 s.
+const WAITING_NS: u64 = 2_000_000_000;
+/// The longest time for which a tenant leaves its turn to others, ns. Meanwhile the gaps of all other shards end.
+const YIELD_NS_MAX: u64 = (GAP_FACTOR + 1) * HOLD_MS * 1_000_000 + WAITING_NS;
 
 /// Returns the limit of a hold for a client that is not late. The client must reach all shards within it.
 fn usual_limit_ns(env: &Env) -> u64 {
@@ -45,6 +49,36 @@ struct Hold {
     extension_ns: Range<u64>,
     /// The requests that have passed all checks, in their order of arrival.
     writes: Vec<(ReplyTo, WriteRequest)>,
+}
+
+/// The tenant of a shard's last hold. Without turns, it could take each next hold as soon as the gap ends.
+#[derive(Default)]
+pub(in crate::store::consensus) struct HoldTurn {
+    tenant: Tenant,
+    /// The number of its holds in a row.
+    holds: u64,
+    /// The time until which another tenant counts as waiting, boot ns.
+    awaited_until_ns: u64,
+}
+
+impl HoldTurn {
+    pub(super) fn on_request(&mut self, now: Now, tenant: Tenant) {
+        if tenant != self.tenant {
+            self.awaited_until_ns = now.boot_ns + WAITING_NS;
+        }
+    }
+
+    fn on_hold(&mut self, tenant: Tenant) {
+        if tenant != self.tenant {
+            *self = HoldTurn { tenant, ..HoldTurn::default() };
+        }
+        self.holds += 1;
+    }
+
+    /// One hold does not end a turn. Two tenants that have each got some of the shards would wait for each other.
+    fn is_over_for(&self, now: Now, tenant: Tenant) -> bool {
+        tenant == self.tenant && self.holds > 1 && now.boot_ns < self.awaited_until_ns
+    }
 }
 
 /// The holds of a store.
@@ -126,18 +160,26 @@ impl Holds {
 }
 
 impl LeaderTimers {
-    /// Returns whether the gap after the last hold has ended for `conn`. Only a late client itself waits for the longer
-    /// gap after an extended hold. The others get holds of the usual length meanwhile.
-    pub(super) fn allows_hold(&self, now: Now, conn: ConnId) -> bool {
-        let awaits_extension = self.extended_for == Some(conn) && now.boot_ns < self.next_extension_ns;
-        now.boot_ns >= self.next_hold_ns && !awaits_extension
+    /// Returns whether the gap after the last hold has ended for `request`. Only a late client itself waits for the
+    /// longer gap after an extended hold. The others get holds of the usual length meanwhile.
+    pub(super) fn allows_hold(&self, now: Now, request: ReplyTo) -> bool {
+        let awaits_extension = self.extended_for == Some(request.conn) && now.boot_ns < self.next_extension_ns;
+        let yields = self.hold_turn.is_over_for(now, request.tenant) && now.boot_ns < self.next_hold_ns + YIELD_NS_MAX;
+        now.boot_ns >= self.next_hold_ns && !awaits_extension && !yields
     }
 
-    /// Delays the next hold, after one that has paused writes or transactions since `start_ns`.
+    /// Delays the next hold, after one of `tenant` that has paused writes or transactions since `start_ns`.
     ///
     /// Only the first 500 ms count with [`GAP_FACTOR`], or a slow cluster could take no second snapshot within a call's
     /// timeout. Writes still run for at least half of the time.
-    pub(in crate::store::consensus) fn space_out_holds(&mut self, now: Now, start_ns: u64, commit_time: CommitTime) {
+    pub(in crate::store::consensus) fn space_out_holds(
+        &mut self,
+        now: Now,
+        tenant: Tenant,
+        start_ns: u64,
+        commit_time: CommitTime,
+    ) {
+        self.hold_turn.on_hold(tenant);
         let length_ns = now.boot_ns.saturating_sub(start_ns).min(HOLD.ns(commit_time));
         let gap_ns = GAP_FACTOR * length_ns.min(HOLD_MS * 1_000_000);
         self.next_hold_ns = now.boot_ns + gap_ns.max(length_ns);
@@ -176,7 +218,7 @@ impl WriteHandler<'_> {
             self.counters.holds_expired += u64::from(hold.end_ns > 0);
             if let Some(slot) = self.shards.slot(shard) {
                 let timers = &mut self.shards[slot].replica.leader_timers;
-                timers.space_out_holds(now, hold.start_ns, self.env.commit_time);
+                timers.space_out_holds(now, hold.tenant, hold.start_ns, self.env.commit_time);
                 // A client must not get a larger share of the time by being late.
                 let extended_ns = now.boot_ns.min(hold.extension_ns.end).saturating_sub(hold.extension_ns.start);
                 if extended_ns > 0 {

@@ -137,6 +137,7 @@ impl QueryHandler<'_> {
     /// Checks whether the leader would accept a hold.
     fn probe(&mut self, now: Now, slot: Slot, request: ReplyTo) -> Result<PinReply, Status> {
         self.raft().check_locks_known(now, slot)?;
+        self.shards[slot].replica.leader_timers.hold_turn.on_request(now, request.tenant);
         let shard = self.shards[slot].shard;
         let replica = &self.shards[slot].replica;
         if !self.env.map.has_feature(Feature::ReadSnapshots) || !replica.raft.is_log_time_current(now) {
@@ -144,7 +145,7 @@ impl QueryHandler<'_> {
         }
         let refusal = if self.wal.lacks_space(self.env) || replica.group.view.lacks_space {
             Some(Refusal::NoSpace)
-        } else if self.consensus.holds.id_of(shard).is_some() || !replica.leader_timers.allows_hold(now, request.conn) {
+        } else if self.consensus.holds.id_of(shard).is_some() || !replica.leader_timers.allows_hold(now, request) {
             Some(Refusal::HeldRecently)
         } else if self.consensus.transactions.oldest_lock(now.boot_ns, shard).is_some_and(|lock| lock.is_stuck) {
             Some(Refusal::Locked)
@@ -184,7 +185,7 @@ impl QueryHandler<'_> {
                 Err(refusal) => return Ok(PinReply::Refused(refusal)),
             }
             let pin = Pin::new(now, &self.shards[slot], (id, tenant), log_time_ms, None);
-            self.pins.insert(pin, self.counters);
+            self.pins.insert(self.env, pin, self.counters);
         }
         Ok(self.describe_pin(slot, id, |_| true))
     }
