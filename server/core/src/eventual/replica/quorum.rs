@@ -97,6 +97,14 @@ impl<T> Replica<T> {
             Operations::Update(_) => setting.write_quorum.unwrap_or_else(|| eventual.majority_of(shard)),
         };
         self.check_serving()?;
+        // While the pool shrinks to one owner, two majorities of one overlap only at the owner that stays.
+        let defers_to_staying_owner = self.membership.role != Some(ReplicaRole::Staying)
+            && request.quorum.is_none()
+            && eventual.majority_of(shard) == 1
+            && self.membership.owners.iter().any(|owner| owner.role == ReplicaRole::Staying);
+        if defers_to_staying_owner {
+            return Err(Status::Moved);
+        }
         Ok((setting.resolve, request.quorum.unwrap_or(default)))
     }
 

@@ -1,11 +1,13 @@
 //! Bugs in moves, evacuations and rebuilds.
 
-use super::stage::{Stage, assert_caught};
-use crate::harness::eventual::blind_put;
+use super::stage::{Stage, assert_caught, assert_passes};
+use crate::harness::eventual::{NAME, blind_put};
 use crate::harness::{Setup, TIMEOUT_MS};
 use ringkv_wire::eventual::clock::{Actor, VersionVector};
 use ringkv_wire::eventual::log::Phase;
 use ringkv_wire::eventual::peer::Body;
+use ringkv_wire::msg::admin::Command;
+use ringkv_wire::ring::topology::ReplicaRole;
 
 fn four_nodes() -> Setup {
     Setup { nodes: 4, ..Setup::eventual() }
@@ -116,4 +118,26 @@ fn stop_of_a_leaver_erased() {
 fn leaver_serves_after_its_stop_was_erased() {
     let setup = || Setup { ignored_violations: &["Durability after restart"], ..four_nodes() };
     assert_caught("Stopped replica", setup, erase_stop);
+}
+
+#[test]
+fn default_quorums_overlap_while_one_of_two_owners_leaves() {
+    assert_passes(Setup { owners: 2, ..Setup::eventual() }, |stage| {
+        let with_role = |role| stage.shard().replicas.iter().find(|it| it.role == role).map(|it| it.store.node);
+        stage.lose(|_, _| true);
+        stage.admin(Command::AlterKeyspace { name: NAME.into(), replicas: 1, whole_pool: true });
+        stage.wait_until("one owner leaves", || with_role(ReplicaRole::Leaving).is_some());
+        stage.sleep(1_000);
+        stage.refresh_map(&stage.caller);
+        let [leaver, stayer] = [ReplicaRole::Leaving, ReplicaRole::Staying].map(|role| with_role(role).unwrap());
+        assert_eq!(stage.phase(leaver), Some(Phase::Established));
+        stage.add_sibling(&stage.key("alice").via(stayer).strict(), "milk");
+        let at_leaver = stage.key("alice").via(leaver).timeout_ms(500);
+        let read = stage.run(async move { at_leaver.get().await });
+        assert!(read.is_err(), "the leaver has answered alone, without the acknowledged write");
+        assert_eq!(stage.values(&stage.key("alice")), ["milk"]);
+        stage.clear_rules();
+        stage.settle();
+        stage.converge();
+    });
 }
