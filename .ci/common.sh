@@ -11,8 +11,8 @@ as_root=()
 [ "$(id -u)" = 0 ] || ! sudo -n true 2>/dev/null || as_root=(sudo -n)
 
 step_title='' step_start=0 step_times=() failed_checks=0
-# The process group of a script that runs beside this one.
-background=
+# The process groups of the scripts that run beside this one, by name.
+declare -A background=()
 
 # step TITLE: ends the current step, and starts the next one.
 step() {
@@ -41,6 +41,24 @@ check() {
     fi
 }
 
+# start_beside NAME COMMAND..: starts a script in the background, and keeps its output for `wait_for NAME`.
+start_beside() {
+    # Job control puts the script into a process group, which `finish` can stop.
+    set -m
+    "${@:2}" >"$out/$1.log" 2>&1 &
+    background[$1]=$!
+    set +m
+}
+
+# wait_for NAME: waits for a script of `start_beside`, prints its output, and returns its status.
+wait_for() {
+    local status=0
+    wait "${background[$1]}" || status=$?
+    unset "background[$1]"
+    cat "$out/$1.log"
+    return "$status"
+}
+
 # end_checks: fails if a `check` has failed.
 end_checks() {
     [ "$failed_checks" = 0 ] || { echo "$failed_checks checks failed"; exit 1; }
@@ -49,9 +67,11 @@ end_checks() {
 
 # finish: prints the durations of all steps when the script exits, also after a failure.
 finish() {
-    local status=$? result=ok
+    local status=$? result=ok group
     [ "$status" = 0 ] || result=FAILED
-    [ -z "$background" ] || kill -- "-$background" 2>/dev/null || true
+    for group in "${background[@]}"; do
+        kill -- "-$group" 2>/dev/null || true
+    done
     end_step "$result"
     printf '\n== steps of %s\n' "$0"
     printf '%s\n' "${step_times[@]}"

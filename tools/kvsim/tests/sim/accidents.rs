@@ -105,7 +105,7 @@ fn cluster_of_copies_does_not_pass_its_map_to_the_node_that_it_lacks() {
 
 /// Stores that share no shard have seen no history of each other, but they exchange the messages of transactions.
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn cluster_of_copies_takes_no_part_in_a_transaction() {
     for (stores, shards, variant) in [(4, 8, 2), (4, 8, 3), (3, 4, 4)] {
         let setup = Setup { nodes: 4, stores, shards, has_transactions: true, ..Setup::default() };
@@ -331,7 +331,7 @@ fn lost_writes(harness: &Harness, scene: &Rc<Scene>) -> usize {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn changed_value_on_a_leader_or_a_follower_is_found_and_repaired() {
     for role in [Role::Leader, Role::Follower] {
         let (harness, scene) = start_flushed(None);

@@ -258,7 +258,7 @@ fn leaders_leave_a_disk_whose_reads_hang() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn replicas_leave_a_disk_that_stays_full_or_hung() {
     for fault in [LastingFault::FullDisk, LastingFault::HungDisk] {
         let harness = start(Setup { nodes: 4, replace_after_ms: 20_000, ..setup() });
@@ -314,7 +314,7 @@ fn slow_disks_whose_queues_stall_in_turn_keep_their_leaders() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn idle_cluster_whose_disks_all_hang_keeps_its_leaders_and_is_reported_as_failing() {
     let harness = start(setup());
     // The probes of the disks drift apart.

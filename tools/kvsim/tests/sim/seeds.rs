@@ -33,13 +33,13 @@ fn three_nodes_survive_faults() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn slow_links_and_large_values_survive_faults() {
     assert_seeds_pass(0..3, &Options { slow_links: true, seconds: Some(8), ..Options::default() });
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn random_cluster_shapes_survive_faults() {
     assert_seeds_pass(100..104, &Options { seconds: Some(4), ..Options::default() });
 }
@@ -64,7 +64,7 @@ fn eventual_keyspaces_survive_faults() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn splits_survive_faults() {
     let options = Options { splits: true, seconds: Some(12), ..Options::default() };
     let outcomes = [0, 1, 2, 3].map(|seed| run(seed, &options));
@@ -127,7 +127,7 @@ fn cluster_survives_address_faults() {
 
 /// Tiny limits must make flushes and compactions frequent.
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn tiny_limits_cause_many_flushes_and_compactions() {
     let outcome = run(
         400,
@@ -146,7 +146,7 @@ fn tiny_limits_cause_many_flushes_and_compactions() {
 
 /// A store must not fail because of a full disk. The fault never restarts the node.
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn full_disk_recovers_without_a_restart() {
     // The runs must be long enough to fill half a segment, because only then does the WAL allocate the next one.
     let options = Options {

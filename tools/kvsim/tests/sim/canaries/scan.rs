@@ -122,7 +122,7 @@ fn scan_quick() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long canaries"]
 fn flawless_wrapper_leaves_the_trace_unchanged() {
     let options = Options { seconds: Some(5), ..Options::default() };
     // Use only seeds whose ingress budget never defers input. The wrapper delivers whole messages, so a small budget
@@ -137,7 +137,7 @@ fn flawless_wrapper_leaves_the_trace_unchanged() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long canaries"]
 fn benign_flaws_are_not_reported() {
     for benign in BENIGN {
         for seed in [4, 10] {

@@ -139,7 +139,7 @@ fn wait_for_space(harness: &Harness, nodes: &[NodeId]) {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn values_expire_on_full_disks_after_a_restart() {
     for is_exhausted in [false, true] {
         let harness = setup(3).start();

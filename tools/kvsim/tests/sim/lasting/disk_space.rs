@@ -51,7 +51,7 @@ fn restart_in_turn(harness: &Harness) {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn full_cluster_restarts_serves_reads_and_resumes_writes_after_deletes() {
     let (harness, values) = fill_disks(setup());
     restart_in_turn(&harness);
@@ -73,7 +73,7 @@ fn full_cluster_resumes_writes_after_a_join() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn disks_that_another_program_has_filled_allow_restarts_deletes_and_a_drop() {
     // The ballast and the room in the WAL follow the size of a segment. This is the smallest that a node accepts.
     let harness = Setup { limits: StoreLimits { segment_bytes: 4 << 20, ..setup().limits }, ..setup() }.start();
@@ -89,7 +89,7 @@ fn disks_that_another_program_has_filled_allow_restarts_deletes_and_a_drop() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn rebuild_fills_no_disk_and_a_new_node_completes_it() {
     let harness = Setup { nodes: 4, replace_after_ms: 5_000, ..setup() }.start();
     (0..1_000).for_each(|n| assert!(harness.put(&format!("large{n}"), VALUE_BYTES)));
@@ -114,7 +114,7 @@ fn rebuild_fills_no_disk_and_a_new_node_completes_it() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn drop_frees_space_after_a_restart_and_flushes_have_used_their_ballast() {
     let harness = Setup { limits: StoreLimits { segment_bytes: 4 << 20, ..setup().limits }, ..setup() }.start();
     (0..3).for_each(|n| harness.disk(n).set_size(Some(10 * DISK_BYTES)));
@@ -132,7 +132,7 @@ fn drop_frees_space_after_a_restart_and_flushes_have_used_their_ballast() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn small_disk_that_missed_the_deletes_is_emptied_and_rebuilt() {
     let harness = setup().start();
     harness.disk(0).set_size(Some(DISK_BYTES));
@@ -145,7 +145,7 @@ fn small_disk_that_missed_the_deletes_is_emptied_and_rebuilt() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn smallest_disk_keeps_some_space_when_the_next_one_fills_too() {
     let harness = setup().start();
     (0..3).for_each(|n| harness.disk(n).set_size(Some((n as u64 + 2) * DISK_BYTES)));
@@ -164,7 +164,7 @@ fn smallest_disk_keeps_some_space_when_the_next_one_fills_too() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn deletes_free_space_on_disks_that_another_program_has_filled_before_a_flush() {
     let limits = StoreLimits { segment_bytes: 4 << 20, ..setup().limits };
     let harness =
@@ -190,7 +190,7 @@ fn deletes_free_space_on_disks_that_another_program_has_filled_before_a_flush() 
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn shards_whose_new_leader_cannot_commit_are_reported_as_unavailable() {
     let harness = setup().start();
     harness.disk(0).set_size(Some(DISK_BYTES));
@@ -202,7 +202,7 @@ fn shards_whose_new_leader_cannot_commit_are_reported_as_unavailable() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn replicas_leave_a_store_whose_wal_has_no_room_for_a_record() {
     let harness = Setup { nodes: 4, ..setup() }.start();
     harness.disk(0).set_size(Some(4 * DISK_BYTES));

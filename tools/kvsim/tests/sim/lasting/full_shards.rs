@@ -118,7 +118,7 @@ fn split_ends_if_the_disks_reach_their_reserve_at_any_stage() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn split_ends_if_another_program_fills_the_disks_at_any_stage() {
     sweep_split(0, false);
 }
@@ -138,7 +138,7 @@ fn large_shard(ttl_ms: impl Fn(u64) -> Option<u64>) -> Harness {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn children_rewrite_their_tables_and_free_deleted_values_with_little_space() {
     for free_bytes in [RESERVE_BYTES, 0] {
         let harness = large_shard(|_| None);

@@ -36,7 +36,7 @@ fn wait_for_writes(harness: &Harness) {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn full_replica_catches_up_while_another_node_is_down() {
     for (shards, wal_bytes) in [(1, SHORT_WAL_BYTES), (1, LONG_WAL_BYTES), (4, LONG_WAL_BYTES)] {
         let harness = miss_deletes(shards, wal_bytes);
@@ -49,7 +49,7 @@ fn full_replica_catches_up_while_another_node_is_down() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn no_write_is_lost_if_the_leader_dies_after_a_replica_has_discarded_its_tree() {
     for wal_bytes in [SHORT_WAL_BYTES, LONG_WAL_BYTES] {
         let harness = miss_deletes(1, wal_bytes);

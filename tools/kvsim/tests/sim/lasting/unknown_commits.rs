@@ -77,13 +77,13 @@ fn assert_recovery_without_old_leader(harness: &Harness) {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn new_leader_supplies_the_tables_that_the_old_one_has_offered() {
     assert_recovery_without_old_leader(&lose_leader_after_discard());
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn new_leader_supplies_tables_to_a_replica_that_has_restarted() {
     let harness = lose_leader_after_discard();
     // No running node knows that the deletes are committed, so the replica needs room for all values.

@@ -26,7 +26,7 @@ fn grow_tag(harness: &Harness, count: usize) -> usize {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn tag_that_fills_three_of_six_nodes_stops_only_its_own_shard() {
     let harness = Setup { nodes: 6, ..setup() }.start();
     (0..6).for_each(|n| harness.disk(n).set_size(Some(DISK_BYTES)));

@@ -25,7 +25,7 @@ fn crash_during(harness: &Harness, n: usize, writes: u64, action: impl FnOnce())
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn creation_and_deletion_survive_a_crash_at_every_write() {
     let harness = Setup { shards: 2, replace_after_ms: 60_000, ..Setup::default() }.start();
     let node = harness.join();

@@ -10,7 +10,7 @@ use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::NodeState;
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn partial_or_short_failure_moves_nothing() {
     const REPLACE_AFTER_MS: u64 = 30_000;
     let harness = Setup { nodes: 4, shards: 4, replace_after_ms: REPLACE_AFTER_MS, ..Setup::default() }.start();

@@ -107,7 +107,7 @@ impl Move {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn up_to_eight_chunks_are_in_flight() {
     let scene = Move::prepare(4 * MIB, 0, 0);
     let harness = &scene.harness;
@@ -149,7 +149,7 @@ fn low_rate_and_long_pause_interrupt_nothing() {
 
 /// The WAL keeps at most 640 KiB. Clients write at about a third of the rate limit, and then faster than the limit.
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn move_converges_under_continuous_writes() {
     for interval_ms in [90, 20] {
         let scene = Move::start(4 * MIB, 128 * KIB, 512 * KIB);
@@ -160,7 +160,7 @@ fn move_converges_under_continuous_writes() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn received_tables_survive_a_restart_of_either_side() {
     for restarts_target in [true, false] {
         let scene = Move::start(4 * MIB, 0, 512 * KIB);
@@ -200,7 +200,7 @@ fn move_starts_again_if_its_source_stays_down() {
 
 /// A restarted node needs a snapshot of all 8 shards, while 2 moves to a new node are paused.
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn transfers_take_turns_and_paused_moves_do_not_block_a_voter() {
     let harness = Setup { shards: 8, limits: limits(0), ..Setup::default() }.start();
     (0..200).for_each(|n| harness.put_large(n));

@@ -5,7 +5,7 @@ use crate::harness::{SHARD, Setup};
 /// During the snapshot transfer, clients write more than the WAL normally retains. The leader must still keep the
 /// entries that follow the snapshot.
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn follower_catches_up_by_snapshot_under_write_load() {
     let harness = Setup::static_map().start();
     let fill = |keys: std::ops::Range<u32>| keys.for_each(|n| assert!(harness.put(&format!("large{n}"), 20_000)));

@@ -13,7 +13,7 @@ fn shard_without_quorum_does_not_pin_the_wal() {
 
 /// The value needs a segment of 4 MiB, and must first pin that much. The other shards write 60 MB.
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn large_value_without_quorum_does_not_pin_the_wal() {
     write_beside_a_shard_without_quorum(1 << 20, 1_000, 12 * (2 << 20));
 }

@@ -94,7 +94,7 @@ async fn work(clients: &[Turn], workers: usize, producers: usize, limit: u64) ->
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn workers_of_a_queue_on_all_shards_need_two_runs() {
     let rows = [(16, 32, 2, 0, 1), (16, 16, 20, 2, 1), (32, 16, 20, 2, 1_000)];
     for row @ (workers, shards, disk_ms, producers, limit) in rows {

@@ -50,7 +50,7 @@ fn locks_of_a_killed_coordinator_end_within_1_s_of_the_election() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn conflicting_transactions_commit_although_all_nodes_are_slow() {
     for fault in [LastingFault::SlowDisk(1_000), LastingFault::SlowNetwork(400)] {
         let script = Script::new(two_groups());

@@ -69,7 +69,7 @@ fn stalled_link_between_leaders_that_share_a_shard_is_bypassed() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn stalled_link_between_leaders_that_share_no_shard_is_bypassed() {
     stall_between_the_leaders(6, 8_000);
 }

@@ -58,7 +58,7 @@ fn snapshots_and_transactions_succeed_with_slow_disks_or_cpus() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
+#[ignore = "run by .ci/long scripts"]
 fn snapshots_and_transactions_succeed_with_commits_of_2_s() {
     snapshots_beside_transactions(&[LastingFault::SlowNetwork(600), LastingFault::SlowDisk(800)], 100_000);
 }
