@@ -182,8 +182,8 @@
 //! [`ErrorKind::Closed`], because a tokio runtime does not survive a fork: the child must build a new runtime and
 //! connect on it. The child may drop either client, and the parent goes on undisturbed.
 //!
-//! The copies of a client in a cloned virtual machine share an ID. The stores notice that, and never acknowledge one
-//! copy's write in place of another's. The client then takes a new ID.
+//! The copies of a client in a cloned virtual machine share an ID. The stores notice that, and the client then takes
+//! a new ID. Only identical writes from the same millisecond count as one write and its retry.
 //!
 //! # Tests
 //! The crate `ringkv-testing` starts a cluster inside an application's tests; see `docs/use/test-cluster.md`. The
