@@ -160,6 +160,9 @@ impl Pins {
         let first_lease_ns = (u64::from(FIRST_LEASE_MS) * 1_000_000).max(2 * hold_ns);
         let lease_ns = |pin: &Pin| pin.lease_ms.map_or(first_lease_ns, |ms| u64::from(ms) * 1_000_000);
         counters.pins_expired += self.remove_if(|pin| now_ns >= pin.renewed_ns + lease_ns(pin));
+        if !is_memory_used_up(env) {
+            self.0.values_mut().for_each(|pin| pin.is_beyond_limit = false);
+        }
         let before = self.len();
         counters.pins_evicted += self.remove_if(|pin| lacks_space && !pin.view.kept_tables().is_empty());
         while env.engine.kept_memtable_bytes() > env.pinned_bytes_max()

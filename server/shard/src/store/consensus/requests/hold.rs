@@ -30,8 +30,10 @@ const EXTENSION_NS: u64 = 60_000_000_000;
 const GAP_FACTOR: u64 = 9;
 /// A tenant counts as waiting for this long after a request, ns. A client asks again within about 1 s.
 const WAITING_NS: u64 = 2_000_000_000;
-/// The longest time for which a tenant leaves its turn to others, ns. Meanwhile the gaps of all other shards end.
-const YIELD_NS_MAX: u64 = (GAP_FACTOR + 1) * HOLD_MS * 1_000_000 + WAITING_NS;
+/// A tenant whose turn is over gets holds only in a window at the start of each period of the wall clock, ms. All
+/// shards are thus free together after the gap, and a tenant that only asks cannot block it for good.
+const TURN_WINDOW_MS: u64 = 2_000;
+const TURN_PERIOD_MS: u64 = TURN_WINDOW_MS + (GAP_FACTOR + 1) * HOLD_MS + WAITING_NS / 1_000_000;
 
 /// Returns the limit of a hold for a client that is not late. The client must reach all shards within it.
 fn usual_limit_ns(env: &Env) -> u64 {
@@ -164,7 +166,8 @@ impl LeaderTimers {
     /// longer gap after an extended hold. The others get holds of the usual length meanwhile.
     pub(super) fn allows_hold(&self, now: Now, request: ReplyTo) -> bool {
         let awaits_extension = self.extended_for == Some(request.conn) && now.boot_ns < self.next_extension_ns;
-        let yields = self.hold_turn.is_over_for(now, request.tenant) && now.boot_ns < self.next_hold_ns + YIELD_NS_MAX;
+        let is_in_window = now.wall_ms % TURN_PERIOD_MS < TURN_WINDOW_MS;
+        let yields = self.hold_turn.is_over_for(now, request.tenant) && !is_in_window;
         now.boot_ns >= self.next_hold_ns && !awaits_extension && !yields
     }
 
