@@ -91,20 +91,17 @@ impl<T> Replica<T> {
             return Err(Status::BadQuorum);
         }
         let shard = map.shard(self.shard).ok_or(Status::Moved)?;
+        // While the pool shrinks to one owner, two majorities of one overlap only if both include the owner that stays.
+        let needs_staying_owner = self.membership.role != Some(ReplicaRole::Staying)
+            && self.membership.owners.iter().any(|owner| owner.role == ReplicaRole::Staying);
+        let majority = || eventual.majority_of(shard).max(1 + u8::from(needs_staying_owner));
         let default = match request.operations {
             Operations::Inspect(_) => return Ok((setting.resolve, 1)),
+            Operations::Get(_) | Operations::Scan(_) if setting.read_quorum.is_none() => majority(),
             Operations::Get(_) | Operations::Scan(_) => eventual.read_quorum(setting, shard),
-            Operations::Update(_) => setting.write_quorum.unwrap_or_else(|| eventual.majority_of(shard)),
+            Operations::Update(_) => setting.write_quorum.unwrap_or_else(majority),
         };
         self.check_serving()?;
-        // While the pool shrinks to one owner, two majorities of one overlap only at the owner that stays.
-        let defers_to_staying_owner = self.membership.role != Some(ReplicaRole::Staying)
-            && request.quorum.is_none()
-            && eventual.majority_of(shard) == 1
-            && self.membership.owners.iter().any(|owner| owner.role == ReplicaRole::Staying);
-        if defers_to_staying_owner {
-            return Err(Status::Moved);
-        }
         Ok((setting.resolve, request.quorum.unwrap_or(default)))
     }
 

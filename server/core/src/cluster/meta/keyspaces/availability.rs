@@ -5,7 +5,7 @@ use crate::cluster::meta::refusal::Refusal;
 use crate::cluster::meta::replicas::{has_majority, shards_of};
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::ids::{NodeId, StoreId};
-use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, ReplicaInfo, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, ReplicaInfo, ReplicaRole, ShardInfo};
 use std::collections::BTreeMap;
 
 /// The ability of a node or a replica to take writes, from best to worst.
@@ -154,5 +154,8 @@ fn has_quorum(
     };
     let write_quorum = setting.write_quorum.unwrap_or(pool.majority_of(shard));
     let needed = pool.read_quorum(setting, shard).max(write_quorum);
-    shard.previous().filter(|replica| works(replica)).count() >= needed.into()
+    // A leaver cannot stand in for the last owner that stays.
+    let staying = || shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Staying);
+    let lacks_staying = staying().next().is_some() && !staying().any(&works);
+    !lacks_staying && shard.previous().filter(|replica| works(replica)).count() >= needed.into()
 }

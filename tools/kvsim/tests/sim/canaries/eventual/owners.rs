@@ -135,7 +135,7 @@ fn default_quorums_overlap_while_one_of_two_owners_leaves() {
         let at_leaver = stage.key("alice").via(leaver).timeout_ms(500);
         let read = stage.run(async move { at_leaver.get().await });
         assert!(read.is_err(), "the leaver has answered alone, without the acknowledged write");
-        assert_eq!(stage.values(&stage.key("alice")), ["milk"]);
+        assert_eq!(stage.values(&stage.key("alice").via(stayer)), ["milk"]);
         stage.clear_rules();
         stage.settle();
         stage.converge();
