@@ -62,6 +62,7 @@ use crate::counters::StoreCounters;
 use crate::handle::{StoreHandle, StoreView, Transition};
 use crate::host::{HostExt, SharedHost};
 use futures_util::future::LocalBoxFuture;
+use ringkv_core::clock::SteadyClock;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::pin;
@@ -117,8 +118,11 @@ pub fn run(
 }
 
 async fn open_and_serve(host: SharedHost, config: StoreConfig, handle: StoreHandle) -> Result<(), StoreError> {
+    // The steady clock starts here, because the wait for the listing and the recovery may take minutes.
+    let mut clock = SteadyClock::default();
+    clock.read(host.now());
     let Some(config) = open::await_listing(&host, config, &handle).await else { return Ok(()) };
-    let kept = (Rc::new(Failures::default()), Rc::default());
+    let kept = (Rc::new(Failures::default()), Rc::new(RefCell::new(clock)));
     while let Some(store) = open::open(&host, &config, &handle, &kept).await? {
         match serve(&host, store, &handle).await {
             None => break,

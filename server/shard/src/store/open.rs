@@ -72,9 +72,7 @@ pub(super) async fn open(
     let first_ns = host.boot_ns();
     let mut attempts = 0;
     loop {
-        // The steady clock starts here, because a recovery may take minutes.
-        let begun_ns = kept.1.borrow_mut().read(host.now()).boot_ns;
-        let is_patient = begun_ns < first_ns + READ_PATIENCE_NS;
+        let is_patient = host.boot_ns() < first_ns + READ_PATIENCE_NS;
         let error = match try_open(host.clone(), config.clone(), handle.clone(), kept.clone(), is_patient).await {
             Err(StoreError::Storage { source, .. }) if may_pass(&source) => source,
             other => return other.map(Some),
