@@ -29,8 +29,12 @@ struct Pause {
 }
 
 impl Pause {
+    fn end_ns(self) -> u64 {
+        self.crowded_ns + self.length_ns
+    }
+
     fn is_over(self, now: Now) -> bool {
-        now.boot_ns >= self.crowded_ns + self.length_ns
+        now.boot_ns >= self.end_ns()
     }
 }
 
@@ -74,8 +78,12 @@ impl Room {
             }
         }
         health.crowded.iter().for_each(|&node| self.pause_balancing(node, now));
+        // A pause also waits for those that end soon after it. Its node would otherwise get their share of the
+        // replicas, and pass that on moments later.
+        let running = self.pauses.values().filter(|pause| !pause.is_over(now));
+        let next_end_ns = running.map(|pause| pause.end_ns()).min().unwrap_or(u64::MAX);
         for (node, disk) in &mut self.disks {
-            disk.was_crowded = self.pauses.get(node).is_some_and(|pause| !pause.is_over(now));
+            disk.was_crowded = self.pauses.get(node).is_some_and(|pause| next_end_ns < pause.end_ns() + PAUSE_NS_MIN);
         }
         self.count_moves(map, reports);
         let largest_bytes = reports.sizes.largest_bytes;
