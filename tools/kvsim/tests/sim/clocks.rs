@@ -88,6 +88,19 @@ fn jump_of_all_clocks_expires_nothing_is_reported_and_leaves_no_trace() {
 }
 
 #[test]
+fn added_store_ignores_a_jump_from_before_the_map_lists_it() {
+    let harness = start(1);
+    harness.cluster.add_stores(0, 1);
+    harness.cluster.start(0);
+    harness.sleep(50);
+    assert_eq!(harness.cluster.views().len(), 1, "the new store must still wait");
+    set_clocks(&harness, YEAR_MS);
+    let true_ms = true_wall_ms(harness.cluster.exec.now_ns());
+    let are_right = Vec::from_iter(harness.cluster.views().iter().map(|view| view.wall_ms.abs_diff(true_ms) < 1_000));
+    assert_eq!(are_right, [true; 2]);
+}
+
+#[test]
 fn nodes_that_restart_in_turn_during_a_jump_take_the_time_of_the_others() {
     let harness = start(3);
     set_clocks(&harness, YEAR_MS);
