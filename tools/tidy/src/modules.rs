@@ -53,6 +53,7 @@ fn crate_root(tree: &Tree, path: &str) -> Option<(String, bool)> {
     let (is_root, test) = match (tail(3), tail(2), tail(1)) {
         (_, "src", "lib.rs" | "main.rs") => (has_manifest(count - 2), false),
         ("src", "bin", _) => (has_manifest(count - 3), false),
+        ("bin", _, "main.rs") => (tail(4) == "src" && has_manifest(count - 4), false),
         (_, "examples", _) => (has_manifest(count - 2), false),
         (_, "tests" | "benches", _) => (has_manifest(count - 2), true),
         ("tests" | "benches", _, "main.rs") => (count > 3 && has_manifest(count - 3), true),
