@@ -1,5 +1,6 @@
 //! `kvctl node restart`, with the test in the role of the service manager.
 
+use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
@@ -11,14 +12,17 @@ use crate::harness::{Cluster, Output, column};
 /// Runs the command with `--print`, and calls `restart` for each node that it names. Returns them and the exit code.
 fn roll(cluster: &mut Cluster, flags: &str, restart: impl Fn(&mut Cluster, u32)) -> (Vec<u32>, i32) {
     let mut command = cluster.command(&format!("node restart --settle 1s --print {{name}} {flags}"));
-    let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+    let log = cluster.dir().join("restart.log");
+    let mut child = command.stdout(Stdio::piped()).stderr(File::create(&log).unwrap()).spawn().unwrap();
     let mut nodes = Vec::new();
     for line in BufReader::new(child.stdout.take().unwrap()).lines() {
         let node = line.unwrap().strip_prefix("db").unwrap().parse().unwrap();
         nodes.push(node);
         restart(cluster, node);
     }
-    (nodes, child.wait().unwrap().code().unwrap())
+    let code = child.wait().unwrap().code().unwrap();
+    eprint!("{}", fs::read_to_string(log).unwrap());
+    (nodes, code)
 }
 
 #[test]
