@@ -121,7 +121,9 @@ fn next_step(config: &Configuration, target: &Target, leader: MemberId, caught_u
     let revision = target.revision;
     let wanted = &target.wanted;
     let learners: Vec<_> = wanted.iter().copied().filter(|&member| !is_voter(member)).collect();
-    if !is_same_set(&config.learners, &learners) {
+    // Each revision begins with an entry that keeps the voters. Only a replica that has stored it counts as caught up,
+    // so one that has failed just before the change does not.
+    if config.revision < revision || !is_same_set(&config.learners, &learners) {
         return ReconcileStep::Propose(Configuration { revision, learners, ..config.clone() });
     }
     if !is_same_set(&config.voters, wanted) {
@@ -134,9 +136,6 @@ fn next_step(config: &Configuration, target: &Target, leader: MemberId, caught_u
         let voters = wanted.clone();
         let outgoing = config.voters.clone();
         return ReconcileStep::Propose(Configuration { revision, voters, learners: Vec::new(), outgoing });
-    }
-    if config.revision < revision {
-        return ReconcileStep::Propose(Configuration { revision, ..config.clone() });
     }
     ReconcileStep::Settled
 }
@@ -186,7 +185,13 @@ mod tests {
     #[test]
     fn joint_configuration_waits_for_all_learners_and_a_majority_of_the_new_voters() {
         assert_eq!(step(&config(5, &[1, 2, 3], &[4, 5], &[]), (5, &[1, 4, 5]), &[2, 3, 4]), Wait);
-        assert_eq!(step(&config(1, &[1, 2, 3], &[], &[]), (5, &[1, 3]), &[2]), Wait);
+        assert_eq!(step(&config(5, &[1, 2, 3], &[], &[]), (5, &[1, 3]), &[2]), Wait);
+    }
+
+    #[test]
+    fn removal_begins_with_an_entry_that_keeps_the_voters() {
+        let first = step(&config(1, &[1, 2, 3], &[], &[]), (5, &[1, 3]), &[2, 3]);
+        assert_eq!(first, Propose(config(5, &[1, 2, 3], &[], &[])));
     }
 
     #[test]

@@ -351,6 +351,11 @@ impl Scene {
         self.kill(&survivors[..1]);
         self.ledger.write_some(self.rng.between(1, 3_000)).await;
         self.ledger.prepare_parts().await;
+        self.recover_offline(survivors, first_round).await
+    }
+
+    /// Stops all nodes, and recovers the cluster from `survivors`, which have all writes before `first_round`.
+    async fn recover_offline(&self, survivors: &[usize], first_round: usize) -> Result<usize, String> {
         self.kill(&self.members);
         let plan = self.cluster.recover(survivors, false).await?;
         self.start_each(survivors).await;

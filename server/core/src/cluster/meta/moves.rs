@@ -188,7 +188,10 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
             !is_usable(joining) || (joining.id.0 == shard.revision && is_closed)
         };
         let is_stuck = with_role(shard, ReplicaRole::Joining).is_some_and(is_unwanted);
-        if !is_stuck && has_majority(shard.wanted(), is_usable) {
+        // The meta group does not wait for silent voters, because its unfinished change would prevent their eviction.
+        let is_awaited = |it: &ReplicaInfo| shard.id != ShardId::META || !health.silent.contains(&it.store.node);
+        let can_finish = |shard: &ShardInfo| has_majority(shard.wanted(), |it| is_usable(it) && is_awaited(it));
+        if !is_stuck && can_finish(shard) {
             continue;
         }
         let mut reversed = ShardInfo { revision: map.epoch, ..shard.clone() };
@@ -203,7 +206,7 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
                 replica.role = ReplicaRole::Joining;
             }
         }
-        if has_majority(reversed.wanted(), is_usable) {
+        if can_finish(&reversed) {
             events.push(format!("the move of shard {} is cancelled, because it cannot finish", shard.id));
             map.shards[at] = reversed;
         }

@@ -12,8 +12,11 @@ use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::msg::admin::{AdminReply, Command};
 use ringkv_wire::msg::recovery::{Fate, RecoveryReport};
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_KEYSPACE, ReplicaRole, ShardState};
+use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_KEYSPACE, NodeState, ReplicaRole, ShardState};
 use std::cell::Cell;
+
+/// The time after which a group has a leader if and only if it has a majority.
+const ELECTION_BOUND_NS: u64 = 10_000 * MS;
 
 /// A recovery that the cluster has applied.
 struct Recovery {
@@ -54,6 +57,12 @@ impl Scene {
         settle(cluster, is_healthy).await?;
         let first_round = self.ledger.rounds();
         let lost = self.destroy_two_nodes(&probes).await?;
+        if has_lost_meta_group(cluster, &lost).await {
+            cluster.checker.count("accident_recoveries");
+            let survives = |&n: &usize| cluster.nodes[n].id().is_some_and(|id| !lost.contains(&id));
+            let survivors = Vec::from_iter(self.members.iter().copied().filter(survives));
+            return self.recover_offline(&survivors, first_round).await;
+        }
 
         let has_recovered = Cell::new(false);
         let operator = async {
@@ -208,6 +217,22 @@ impl Scene {
         settle(cluster, |health| is_healthy(health) && lost.iter().all(|&id| cluster.map().is_removed(id))).await?;
         Ok(())
     }
+}
+
+/// Returns whether the nodes that were just `lost` have taken the majority of the meta group, which a drain had begun
+/// to shrink before. Only an offline recovery can then help.
+async fn has_lost_meta_group(cluster: &Cluster, lost: &[NodeId]) -> bool {
+    let map = cluster.map();
+    let Some(meta) = map.shard(ShardId::META) else { return false };
+    let staying_nodes = map.nodes.iter().filter(|node| node.state != NodeState::Draining).count();
+    let has_lost_two = meta.stores().filter(|store| lost.contains(&store.node)).count() == 2;
+    let is_at_risk = staying_nodes < 5 && meta.wanted().count() < 5 && has_lost_two;
+    if !is_at_risk {
+        return false;
+    }
+    cluster.exec.sleep(ELECTION_BOUND_NS).await;
+    let mut replicas = cluster.views().into_iter().flat_map(|view| view.shards);
+    !replicas.any(|replica| replica.shard == ShardId::META && replica.leader.is_some())
 }
 
 /// Counts what the recovery of `report` has met in the map from `before`.

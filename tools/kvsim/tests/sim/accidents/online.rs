@@ -38,6 +38,25 @@ fn online_recovery_loses_only_what_its_report_admits() {
     assert!(lost.sum::<usize>() > 0);
 }
 
+#[test]
+fn meta_group_does_not_shrink_to_voters_that_have_just_failed() {
+    let harness = Setup { nodes: 5, ..Setup::default() }.start();
+    harness.settle();
+    let leader = harness.leader(ShardId::META);
+    let others = [1, 2, 3].map(|offset| harness.cluster.nodes[(leader + offset) % 5].id().expect("a member"));
+    let [drained, lost @ ..] = others;
+    let admin = harness.admin_of(leader);
+    harness.spawn(async move { admin.ask(Command::Drain(drained)).await });
+    let wanted_voters = || harness.cluster.map().shard(ShardId::META).map(|shard| shard.wanted().count());
+    assert!(harness.run_until(10_000, || wanted_voters() == Some(4)), "the meta group must begin to shrink");
+    lost.iter().for_each(|&node| harness.cluster.kill(harness.cluster.index_of(node).expect("a machine"), true));
+    harness.wait_until("the change is cancelled", || wanted_voters() == Some(5));
+    harness.sleep(2_000);
+    for node in lost {
+        harness.admin(Command::Evict { node, force: true, keep_tokens: false });
+    }
+}
+
 #[derive(Clone, Copy, PartialEq)]
 enum Rule {
     RaiseTerm,
