@@ -123,10 +123,10 @@ impl Replacement {
 /// ```
 /// use ringkv_core::space::{Level, Space};
 ///
-/// let space = Space { free_bytes: 105, reserve_bytes: 100, stores: 1, retained_bytes: 0, ballast_bytes: 0 };
+/// let space = Space { free_bytes: 105, reserve_bytes: 100, stores: 1, ..Space::default() };
 /// assert_eq!((space.level(Level::Enough), space.level(Level::Low)), (Level::Enough, Level::Low));
 /// ```
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Space {
     /// The free space, less what the flushes of all memtables and the next WAL segments will take.
     pub free_bytes: u64,
@@ -136,6 +136,8 @@ pub struct Space {
     pub stores: u64,
     /// The size of this store's WAL segments before the current one.
     pub retained_bytes: u64,
+    /// What this store's WAL takes from `free_bytes`, beyond the segments that it needs under load.
+    pub surplus_wal_bytes: u64,
     /// The size of this store's ballast file, which holds a part of the reserve.
     pub ballast_bytes: u64,
 }
@@ -171,10 +173,10 @@ impl Space {
         (self.ballast_bytes_max() / 2).max(data_bytes / LIMITED_TABLES_MAX)
     }
 
-    /// Returns the space of this store that counts as usable although it is not free: the old WAL segments, which
+    /// Returns the space of this store that counts as usable although it is not free: the surplus WAL segments, which
     /// shrink as the data grows, and the ballast, which is a part of the reserve.
     pub fn reclaimable_bytes(&self) -> u64 {
-        self.retained_bytes.saturating_add(self.ballast_bytes)
+        self.surplus_wal_bytes.saturating_add(self.ballast_bytes)
     }
 
     /// Returns the room below the low watermark, as far as this store can tell.

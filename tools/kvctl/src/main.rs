@@ -135,7 +135,7 @@ enum Command {
     Doctor(doctor::DoctorArgs),
     /// Show how full each node's disk is, what holds its space, and how to free the largest item.
     ///
-    /// The usable space includes the retained WAL and the ballast. With less of it than the low watermark, a node
+    /// The usable space includes the surplus WAL and the ballast. With less of it than the low watermark, a node
     /// receives no replicas. With less than the high watermark, replicas leave. At the reserve, writes fail.
     Disk {
         #[command(flatten)]

@@ -23,6 +23,8 @@ use std::collections::BTreeMap;
 const NO_SPACE_NS: u64 = 12_000_000_000;
 /// The time between two attempts to create or delete the ballast, ns.
 const BALLAST_RETRY_NS: u64 = 1_000_000_000;
+/// The number of segments that a WAL needs under load: the current one, and two prepared ones.
+const WORKING_SEGMENTS: u64 = 3;
 
 /// Returns the paths of the store's ballast files. The first is for any work that finds no space. The second is only
 /// for a restart, a split and the purge of a dropped keyspace, because a flush would use it up and free nothing.
@@ -205,13 +207,18 @@ impl WalState {
         let working_bytes = stores * limits.working_disk_bytes();
         let default_bytes = || Some(default_reserve_bytes(disk.total_bytes()?, working_bytes));
         let reserve_bytes = limits.disk_reserve_bytes.or_else(default_bytes).unwrap_or(0);
-        let retained_bytes = self.storage.stats().segments.saturating_sub(1) * limits.segment_bytes;
+        let wal = self.storage.stats();
+        let retained_bytes = wal.segments.saturating_sub(1) * limits.segment_bytes;
         // A WAL without an old segment to recycle takes a whole new one at once.
         let segment_bytes = (stores * limits.segment_bytes.saturating_sub(retained_bytes)).min(reserve_bytes / 4);
+        // Old and prepared segments count alike. The recycling of a segment would otherwise change the usable space,
+        // on a small disk by more than the gap between the watermarks.
+        let wal_bytes = (wal.segments + wal.prepared) * limits.segment_bytes + segment_bytes / stores;
         Some(Space {
             free_bytes: disk.free_bytes()?.saturating_sub(stores * env.engine.memtable_bytes() as u64 + segment_bytes),
             reserve_bytes,
             retained_bytes,
+            surplus_wal_bytes: wal_bytes.saturating_sub(WORKING_SEGMENTS * limits.segment_bytes),
             ballast_bytes: self.space.ballast_bytes.unwrap_or(0),
             stores,
         })
@@ -300,8 +307,7 @@ impl WalState {
 
     /// Lets the WAL keep `extension_bytes` beyond its usual retention, as far as the free space allows.
     pub(crate) fn set_retention(&mut self, env: &Env, extension_bytes: u64) {
-        let unlimited =
-            Space { free_bytes: u64::MAX, reserve_bytes: 0, stores: 1, retained_bytes: 0, ballast_bytes: 0 };
+        let unlimited = Space { free_bytes: u64::MAX, reserve_bytes: 0, stores: 1, ..Space::default() };
         let space = self.space.measured.unwrap_or(unlimited);
         self.space.retention_bytes = space.retention_bytes(env.config.limits.wal_retention_bytes, extension_bytes);
         self.storage.set_retention(self.space.retention_bytes);
