@@ -103,6 +103,12 @@ pub(super) fn start(
             is_waiting = true;
             continue;
         }
+        // The replicas of a shard free deleted data at slightly different times. The first of their nodes would
+        // otherwise take replicas from the others, which are about to have space too.
+        if step.reason == Reason::Space && step.to.is_some_and(|to| reports.room.was_just_crowded(to.node)) {
+            is_waiting = true;
+            continue;
+        }
         // A smaller group may depend on every replica that stays. A node that has just died still counts as up for a
         // few seconds, so those replicas must first confirm the committed map.
         let is_confirmed = |store: StoreId| {

@@ -6,12 +6,14 @@ use crate::planner::Disk;
 use crate::space::Watermark;
 use ringkv_wire::ids::{NodeId, Now, ShardId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// The number of report intervals over which a node must report a lack of space before it counts as full. Dropping old
 /// WAL segments is quicker.
 const FULL_AFTER_REPORTS: u64 = 5;
+/// The number of report intervals for which a node must be below the high watermark before it relieves others.
+const RECOVERED_AFTER_REPORTS: u64 = 5;
 /// The time for which a node gets no balancing moves after it was above the high watermark, ns.
 const PAUSE_NS_MIN: u64 = 60_000_000_000;
 /// The limit up to which that pause doubles if the node rises above the watermark again, ns.
@@ -45,6 +47,8 @@ pub(super) struct Room {
     pub disks: BTreeMap<NodeId, Disk>,
     /// The times of the first and of the latest report, for each node that has a store that lacks space.
     full_reports_ns: BTreeMap<NodeId, Range<u64>>,
+    /// The last time above the high watermark, for each node that has been there within the last reports.
+    crowded_ns: BTreeMap<NodeId, u64>,
     pauses: BTreeMap<NodeId, Pause>,
     /// The last epoch in which each recent source of a move was still listed.
     leaving: BTreeMap<(StoreId, ShardId), u64>,
@@ -77,6 +81,9 @@ impl Room {
                 health.crowded.insert(node);
             }
         }
+        let recovered_after_ns = RECOVERED_AFTER_REPORTS * report_interval_ns(map);
+        self.crowded_ns.retain(|_, at_ns| now.boot_ns < *at_ns + recovered_after_ns);
+        self.crowded_ns.extend(health.crowded.iter().map(|&node| (node, now.boot_ns)));
         health.crowded.iter().for_each(|&node| self.pause_balancing(node, now));
         // A pause also waits for those that end soon after it. Its node would otherwise get their share of the
         // replicas, and pass that on moments later.
@@ -98,6 +105,11 @@ impl Room {
         let longer = |old: &Pause| (old.length_ns << u32::from(old.is_over(now))).min(PAUSE_NS_MAX);
         let length_ns = self.pauses.get(&node).map_or(PAUSE_NS_MIN, longer);
         self.pauses.insert(node, Pause { crowded_ns: now.boot_ns, length_ns });
+    }
+
+    /// Returns whether `node` has been above the high watermark within the last reports.
+    pub fn was_just_crowded(&self, node: NodeId) -> bool {
+        self.crowded_ns.contains_key(&node)
     }
 
     /// Returns the room of `node` below the low watermark.
@@ -129,10 +141,15 @@ impl Room {
         }
     }
 
-    /// Counts what the moves in progress will still write and free.
+    /// Counts what the moves and the snapshot transfers in progress will still write and free.
     fn count_moves(&mut self, map: &ClusterMap, reports: &Reports) {
         let size = |shard| reports.sizes().get(&shard).copied().unwrap_or(0);
-        for (store, shard) in reports.arrivals() {
+        // A voter that has discarded its tree for a snapshot will need that space again.
+        let mut transfers = BTreeSet::from_iter(reports.arrivals());
+        for (&store, record) in &reports.stores {
+            transfers.extend(record.report.incoming.iter().map(|&(shard, ..)| (store, shard)));
+        }
+        for (store, shard) in transfers {
             let Some(disk) = self.disks.get_mut(&store.node) else { continue };
             let incoming = reports.stores.get(&store).and_then(|it| it.report.incoming.iter().find(|it| it.0 == shard));
             let copied_bytes = incoming.map_or(0, |&(_, copied, total)| {

@@ -31,7 +31,8 @@ impl ClusterHandler<'_> {
         let listed = map.node(self.env.config.id.node).map(|node| node.profile());
         let led = self.shards.iter().filter(|state| state.replica.is_leader());
         let incoming = self.shards.iter().filter_map(|state| {
-            let (received, total) = self.snapshots.incoming_progress(state.key())?;
+            let awaited = state.replica.has_discarded_tree().then_some((0, 0));
+            let (received, total) = self.snapshots.incoming_progress(state.key()).or(awaited)?;
             Some((state.shard, received, total))
         });
         let mut report = StoreReport {

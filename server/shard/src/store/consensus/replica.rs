@@ -226,6 +226,11 @@ impl RaftReplica {
         &self.raft.config().1
     }
 
+    /// Returns whether the replica has deleted its tables to make room for a snapshot, and still lacks that snapshot.
+    pub(crate) fn has_discarded_tree(&self) -> bool {
+        self.repair.is_discarded
+    }
+
     /// Returns whether the replica has stopped for good, because it is being deleted or the store has failed.
     pub(crate) fn is_stopped(&self) -> bool {
         self.raft.is_stopped()

@@ -40,6 +40,8 @@ fn seeds_that_have_found_bugs_pass() {
         (9_002_074, "a cancelled move drops a voter that only lacks space"),
         (9_010_177, "a move from a full node waits for a destination that is down"),
         (1_179_734_703_013, "staggered pauses of the balancing move a replica twice"),
+        (1_179_734_703_003, "replicas move into the space of a tree that was discarded for a snapshot"),
+        (1_179_734_703_027, "replicas leave nodes that are about to free deleted data"),
         (1_179_734_703_042, "a recycled WAL segment takes a node across both watermarks"),
     ];
     for (seed, finding) in findings {
