@@ -91,11 +91,15 @@ impl ReplicationHandler<'_> {
     }
 
     /// Passes one message to its replica, unless backpressure drops it.
-    pub(crate) fn on_peer_message(&mut self, now: Now, from: StoreId, message: PeerMessage) {
+    pub(crate) fn on_peer_message(&mut self, now: Now, from: StoreId, mut message: PeerMessage) {
         if self.env.failed.is_some() {
             return;
         }
         let Some(slot) = self.shards.slot(message.shard) else { return };
+        if let PeerBody::Append { entries, .. } = &mut message.body {
+            // The leader will resend the rest.
+            entries.truncate(self.wal.count_fitting(entries));
+        }
         if let PeerBody::Append { entries, commit, .. } = &message.body
             && !entries.is_empty()
             && !self.can_append(now, slot, entries, *commit)

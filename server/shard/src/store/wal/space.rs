@@ -14,6 +14,7 @@ use ringkv_core::eventual::DiskRoom;
 use ringkv_core::space::{Level, Space, Watermark, default_reserve_bytes};
 use ringkv_storage::disk::{ALIGN, Disk, OpenMode};
 use ringkv_storage::error::{DiskError, StorageError};
+use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::meta::SpaceReport;
 use ringkv_wire::store_status::{DiskItem, DiskUse};
@@ -93,6 +94,22 @@ impl WalState {
     pub(crate) fn has_room(&self, limits: &StoreLimits, bytes: usize, is_internal: bool) -> bool {
         let margin_bytes = limits.segment_bytes / if is_internal { 32 } else { 8 };
         !self.space.is_wal_full || self.storage.room_bytes() >= (self.unsubmitted_bytes + bytes) as u64 + margin_bytes
+    }
+
+    /// Returns how many of a leader's `entries` a follower considers at once, at least 1. A large append could
+    /// otherwise take a small disk past the critical level, from which on the follower refuses new data.
+    pub(crate) fn count_fitting(&self, entries: &[Entry]) -> usize {
+        let is_limited = |it: &Space| it.reserve_bytes > 0 && self.space.level < Level::Critical;
+        let Some(space) = self.space.measured.filter(is_limited) else { return entries.len() };
+        // Each byte goes to the WAL, and then to a table.
+        let room_bytes = space.free_bytes.saturating_sub(space.reserve_bytes / 2) / 2;
+        let limit_bytes = room_bytes.max(space.reserve_bytes / 16) / space.stores;
+        let mut total_bytes = 0;
+        let fitting = entries.iter().take_while(|entry| {
+            total_bytes += entry.encoded_bytes() as u64;
+            total_bytes <= limit_bytes
+        });
+        fitting.count().max(1)
     }
 
     /// Returns the space for new replicas and splits, if it is known. It measures anew, because a report combines the

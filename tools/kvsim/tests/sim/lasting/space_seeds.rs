@@ -43,6 +43,7 @@ fn seeds_that_have_found_bugs_pass() {
         (1_179_734_703_003, "replicas move into the space of a tree that was discarded for a snapshot"),
         (1_179_734_703_027, "replicas leave nodes that are about to free deleted data"),
         (1_179_734_703_042, "a recycled WAL segment takes a node across both watermarks"),
+        (1_179_734_703_071, "one large append fills the disk of a follower"),
     ];
     for (seed, finding) in findings {
         let outcome = run(seed, &Options { disk_space: true, ..Options::default() });
