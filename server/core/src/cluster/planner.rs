@@ -293,7 +293,19 @@ fn next_batch(cluster: &Cluster, nodes: &Nodes, moves: &[Move]) -> Vec<Move> {
         }
         starts
     };
-    moves.iter().copied().filter(may_start).collect()
+    // A move that makes room relies on the plan's other choices, so those get the transfer slots first. The next plan
+    // could otherwise swap their destinations, and make room in the opposite direction, forever.
+    let crowded = BTreeSet::from_iter(nodes.crowded().map(|node| nodes.list[node].id));
+    let mut postponed = BTreeSet::new();
+    let (later, first): (Vec<Move>, Vec<Move>) = moves.iter().partition(|step| {
+        let makes_room = step.reason == Reason::Space && step.from.is_some_and(|from| !crowded.contains(&from.node));
+        let is_optional = step.reason == Reason::Balance && !postponed.is_empty();
+        if makes_room || is_optional {
+            postponed.insert(step.shard);
+        }
+        postponed.contains(&step.shard)
+    });
+    first.into_iter().chain(later).filter(may_start).collect()
 }
 
 /// Why a node may not be drained.

@@ -117,6 +117,17 @@ fn many_replicas_that_fit_nowhere_do_not_hide_one_for_which_room_can_be_made() {
     assert!(ringkv_core::planner::plan(&cluster).moves.iter().any(|step| step.bytes == 1_000));
 }
 
+#[test]
+fn two_nodes_do_not_make_room_on_each_other_forever() {
+    let mut limited = Limited::new(7, 0, 0);
+    limited.disk_bytes = vec![300, 1_800, 2_000, 1_700, 300, 600, 1_800];
+    let sizes = [88, 78, 11, 55, 736, 0, 17, 33, 44, 8, 88, 80, 68, 84, 1_089, 53];
+    limited.cluster.pools[0].shards.iter_mut().zip(sizes).for_each(|(shard, bytes)| shard.bytes = bytes);
+    limited.cluster.nodes[0].state = NodeState::Draining;
+    limited.settle();
+    assert_eq!(limited.used_bytes(0), 0);
+}
+
 proptest! {
     #[test]
     fn moves_end_and_fill_no_disk(
