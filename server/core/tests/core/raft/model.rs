@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 
 const FIXED: Shape = Shape { voters: 3, spares: 0, steps: 1_200 };
 const CHANGING: Shape = Shape { voters: 3, spares: 3, steps: 2_400 };
+/// The search for a canary stops at the first seed that catches it. The rarest one needs about 100 seeds.
+const CANARY_SEEDS_MAX: u64 = 1_000;
 
 #[test]
 fn three_and_five_replicas_are_safe_and_live() {
@@ -104,8 +106,8 @@ fn assert_caught(canary: Canary) {
 /// Asserts that some seed ends with a violation whose message starts with `check`.
 fn assert_caught_by(shape: Shape, canary: Canary, check: &str) {
     let run = |seed| World::run(seed, shape, canary).err().filter(|violation| violation.starts_with(check));
-    let violation = (0..120).find_map(|seed| Some((seed, run(seed)?)));
-    let Some((seed, violation)) = violation else { panic!("{canary:?} was not detected in 120 seeds") };
+    let violation = (0..CANARY_SEEDS_MAX).find_map(|seed| Some((seed, run(seed)?)));
+    let Some((seed, violation)) = violation else { panic!("{canary:?} was not detected in {CANARY_SEEDS_MAX} seeds") };
     eprintln!("{canary:?}: seed {seed}: {violation}");
 }
 
