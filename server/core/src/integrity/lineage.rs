@@ -130,6 +130,10 @@ pub struct Lineage {
     /// directory's last boot has shut down, and a peer has seen no boot after it.
     may_lack_hinted_writes: bool,
     refusals: BTreeMap<StoreId, Refusals>,
+    /// Whether the store is in touch with a meta leader, from which it learns of every real move of a node.
+    has_meta_leader: bool,
+    /// The peers whose claim of a move was accepted only for lack of such a leader.
+    unconfirmed: BTreeSet<StoreId>,
 }
 
 impl Lineage {
@@ -236,6 +240,15 @@ impl Lineage {
     pub fn is_unverified(&self, map: &ClusterMap, peer: StoreId) -> bool {
         let Some(contact) = self.contacts.get(&peer) else { return false };
         contact.address != listed_address(map, peer) && self.is_listed_in(map)
+    }
+
+    /// Records whether the store is in touch with a meta leader. Returns the peers that the caller must disconnect,
+    /// because that leader's map does not confirm their addresses.
+    pub fn follow_meta_leader(&mut self, map: &ClusterMap, has_meta_leader: bool) -> BTreeSet<StoreId> {
+        self.has_meta_leader = has_meta_leader;
+        let mut peers = if has_meta_leader { std::mem::take(&mut self.unconfirmed) } else { BTreeSet::new() };
+        peers.retain(|&peer| self.is_unverified(map, peer));
+        peers
     }
 
     fn is_listed_in(&self, map: &ClusterMap) -> bool {

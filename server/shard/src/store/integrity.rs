@@ -188,7 +188,10 @@ impl IntegrityHandler<'_> {
     }
 
     /// Runs with each health tick.
-    pub(super) fn integrity_tick(&mut self, now: Now) {
+    pub(super) fn integrity_tick(&mut self, now: Now, has_meta_leader: bool) {
+        for peer in self.integrity.lineage.follow_meta_leader(&self.env.map, has_meta_leader) {
+            self.net().disconnect(now, peer);
+        }
         self.record_service(now);
         self.integrity.lineage.set_clock_jump(self.env.clock.borrow().jump());
         self.follow_record(now);

@@ -34,6 +34,16 @@ fn three_nodes_survive_faults() {
 
 #[test]
 #[ignore = "run by .ci/long scripts"]
+fn copies_do_not_stop_transactions_between_stores_without_a_common_shard() {
+    let options =
+        Options { nodes: Some(3), stores: Some(16), shards: Some(64), seconds: Some(30), ..Options::default() };
+    let outcome = run(3_399_083_949_000, &Options { transactions: true, ..options });
+    assert_eq!(outcome.violations, Vec::<String>::new());
+    assert_eq!(outcome.counter("accident_partitioned_copies"), 1);
+}
+
+#[test]
+#[ignore = "run by .ci/long scripts"]
 fn slow_links_and_large_values_survive_faults() {
     assert_seeds_pass(0..3, &Options { slow_links: true, seconds: Some(8), ..Options::default() });
 }

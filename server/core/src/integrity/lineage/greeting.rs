@@ -266,10 +266,26 @@ impl Lineage {
             return Some(Verdict::Conflict(peer));
         }
 
+        // Copies of only the other nodes list this store at its real address. A link to such a copy would take the
+        // place of that to its original, whereas a real move arrives with the meta leader's next map.
+        if self.has_meta_leader && self.claims_unknown_move(local.map, received) {
+            return Some(Verdict::Wait);
+        }
+
         // They exchange no heartbeats either, so only the reports tell whether the listed process still runs.
         let other = self.contacts.get(&peer).filter(|contact| contact.history.boot() != greeting.history.boot())?;
         let other_still_reports = local.now_ns < other.heard_ns + SILENT_REPORTS * report_interval_ns(local.map);
         other_still_reports.then_some(Verdict::Wait)
+    }
+
+    /// Returns whether the peer's map has recorded a move of the peer that `map` lacks, and no common shard can tell
+    /// whether that map belongs to a copy.
+    fn claims_unknown_move(&self, map: &ClusterMap, received: Received<'_>) -> bool {
+        let Received { peer, greeting, is_peer_listed, .. } = received;
+        let is_listed_elsewhere = !is_peer_listed && map.address(peer).is_some();
+        // A peer with an older map may have returned to its earlier address, and needs a link to report that.
+        let has_recorded_move = greeting.is_listed && greeting.epoch >= map.epoch;
+        is_listed_elsewhere && has_recorded_move && self.is_listed_in(map) && self.shared(map, peer).next().is_none()
     }
 
     /// Returns whether `history` has a boot after the one of `store` that counts as running.
@@ -283,6 +299,9 @@ impl Lineage {
         let Received { peer, greeting, asked_ns, .. } = received;
         debug_assert!(self.own_fork(local, greeting).is_none(), "an older copy must not link with its witness");
         self.awaited.remove(&peer);
+        if self.claims_unknown_move(local.map, received) {
+            self.unconfirmed.insert(peer);
+        }
 
         // If the last boot that the peer knows has shut down in this directory, no other copy has written since.
         let is_first_agreement = self.unheard.remove(&peer);

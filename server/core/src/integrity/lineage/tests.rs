@@ -112,6 +112,23 @@ fn store_without_replicas_moves_only_after_its_reports_have_ended() {
 }
 
 #[test]
+fn copy_without_a_common_shard_keeps_no_link_while_the_meta_leader_answers() {
+    let mut map = founded();
+    map.shards.iter_mut().for_each(|shard| shard.replicas.retain(|replica| replica.store != id(1)));
+    let mut copied_map = ClusterMap { epoch: map.epoch + 1, ..map.clone() };
+    copied_map.nodes[1].address = "other:7400".parse().unwrap();
+    let local = |map| Local { now_ns: 0, map, position: 9, awaits_reset: false };
+    let copy = Lineage::new(id(1), &copied_map.nodes[1].address, Record::default());
+    let greeting = copy.greeting(local(&copied_map), id(0));
+    let mut store = Lineage::new(id(0), &map.nodes[0].address, Record::default());
+    assert_eq!(store.on_greeting(local(&map), id(1), 0, &greeting), Verdict::Accept { is_new_boot: false });
+    assert_eq!(store.follow_meta_leader(&map, true), BTreeSet::from([id(1)]));
+    assert_eq!(store.on_greeting(local(&map), id(1), 0, &greeting), Verdict::Wait);
+    // If the leader sends the same map, the move was real.
+    assert_eq!(store.on_greeting(local(&copied_map), id(1), 0, &greeting), Verdict::Accept { is_new_boot: false });
+}
+
+#[test]
 fn conflicting_logs_never_meet_and_a_majority_remains() {
     let map = founded();
     let mut verdicts = Vec::new();

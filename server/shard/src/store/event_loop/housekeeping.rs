@@ -37,7 +37,8 @@ impl Store {
         }
         if now.boot_ns >= self.health.next_tick_ns {
             let lag_ns = self.env.timing.take_peak_lag_ns();
-            self.integrity().integrity_tick(now);
+            let has_meta_leader = self.cluster.reporter.has_leader();
+            self.integrity().integrity_tick(now, has_meta_leader);
             self.use_accepted_links(now);
             self.health().health_tick(now, lag_ns);
             self.env.commit_time = self.health().commit_time();
