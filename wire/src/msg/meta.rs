@@ -113,7 +113,7 @@ pub struct StoreReport {
 pub struct SpaceReport {
     /// The free space, less what the next flushes and WAL segments will take.
     pub free_bytes: u64,
-    /// The size of this store's old WAL segments and ballast.
+    /// The size of this store's surplus WAL segments and ballast.
     pub reclaimable_bytes: u64,
     /// The size of the replicas that the store's map no longer lists, and that the store will delete.
     pub unlisted_bytes: u64,

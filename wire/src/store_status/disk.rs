@@ -128,7 +128,7 @@ pub struct DiskUse {
     pub free_bytes: u64,
     /// The part of the free space that the node's next flushes and WAL segments will take.
     pub pending_bytes: u64,
-    /// The retained WAL and the ballast, as far as they give way to data.
+    /// The WAL and the ballast, as far as they give way to data.
     pub reclaimable_bytes: u64,
     /// The space that writes leave free.
     pub reserve_bytes: u64,
