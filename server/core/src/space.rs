@@ -136,7 +136,7 @@ pub struct Space {
     pub stores: u64,
     /// The size of this store's WAL segments before the current one.
     pub retained_bytes: u64,
-    /// What this store's WAL takes from `free_bytes`, beyond the segments that it needs under load.
+    /// The size of this store's WAL segments, present and expected, beyond the number needed under load.
     pub surplus_wal_bytes: u64,
     /// The size of this store's ballast file, which holds a part of the reserve.
     pub ballast_bytes: u64,
