@@ -37,6 +37,8 @@ pub enum MetaMessage {
     Reply(u64, AdminReply),
     /// The reply to [`StoreReport::awaits_redundancy`]: no shard lacks a replica that another node could take.
     Redundant,
+    /// The reply to a [`StoreReport::clock`] that differs from the clocks of most nodes: their time.
+    Time(ClockReading),
     /// The meta leader asks for a report at once.
     RollCall,
     /// The meta leader plans a recovery, and asks for a [`MetaMessage::Replicas`] with this ticket.
@@ -106,6 +108,18 @@ pub struct StoreReport {
     /// Whether such a history may exist, and may have used the next keyspace IDs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub doubts_ids: bool,
+    /// The store's clocks at the time of the report. Stores of version 0.2 omit them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub clock: Option<ClockReading>,
+}
+
+/// A reading of the sender's steady clock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockReading {
+    /// The boot time of the reporting store. The meta leader echoes it, plus the time for which it has held the report.
+    pub boot_ns: u64,
+    /// The steady time, Unix ms.
+    pub wall_ms: u64,
 }
 
 /// One store's view of the file system that the stores of its node share.

@@ -6,7 +6,7 @@ use ringkv_wire::eventual::{EventualSetting, Resolve};
 use ringkv_wire::ids::{KeyspaceId, NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::limits::ADMIN_REQUEST_BYTES_MAX;
 use ringkv_wire::msg::admin::*;
-use ringkv_wire::msg::meta::{MetaMessage, RangeDigest, StoreReport};
+use ringkv_wire::msg::meta::{ClockReading, MetaMessage, RangeDigest, StoreReport};
 use ringkv_wire::msg::recovery::{Description, Fate, RecoveryReport, Replica, ShardRecovery};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{NodeInfo, NodeProfile};
@@ -259,6 +259,7 @@ fn meta_messages_match_their_golden_text() {
     let settled = vec![(shard, 8)];
     let sizes = vec![(shard, 100)];
     let incoming = vec![(shard, 1, 2)];
+    let clock = ClockReading { boot_ns: 4, wall_ms: 5 };
     let messages = [
         (MetaMessage::Epoch(9), r#"{"epoch":9}"#),
         (
@@ -278,11 +279,13 @@ fn meta_messages_match_their_golden_text() {
             MetaMessage::Report(StoreReport {
                 damaged: vec![(shard, ReplicaId(7))],
                 has_undelivered: true,
+                clock: Some(clock),
                 ..StoreReport::default()
             }),
             r#"{"report":{"epoch":0,"profile":null,"reset_token":null,"settled":[],"sizes":[],"incoming":[],
-                "damaged":[[0,7]],"has_undelivered":true}}"#,
+                "damaged":[[0,7]],"has_undelivered":true,"clock":{"boot_ns":4,"wall_ms":5}}}"#,
         ),
+        (MetaMessage::Time(clock), r#"{"time":{"boot_ns":4,"wall_ms":5}}"#),
         (MetaMessage::Leader(Some(StoreId::new(2, 0))), r#"{"leader":{"node":2,"store":0}}"#),
         (MetaMessage::Leader(None), r#"{"leader":null}"#),
         (

@@ -6,10 +6,15 @@
 //! difference in the progress of the two clocks is a *step*. A large step is subtracted from all later readings, until
 //! it is undone or the operator accepts it. The steady clock keeps the rate of the system clock, so it does not drift.
 //!
-//! A process cannot see a step from before its start. It learns of one from the majority of its peers, or from the
-//! [`Jump`] that its predecessor has saved.
+//! A process cannot see a step from before its start. It learns of one from the majority of its peers, from the
+//! meta leader's [`ClusterTime`], or from the [`Jump`] that its predecessor has saved.
+
+mod cluster_time;
+
+pub use self::cluster_time::ClusterTime;
 
 use ringkv_wire::ids::{NodeId, Now};
+use ringkv_wire::msg::meta::ClockReading;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -64,6 +69,8 @@ pub struct SteadyClock {
     peers: BTreeMap<NodeId, Reading>,
     /// The boot time before which the peers are ignored.
     accepted_until_ns: u64,
+    /// The boot time of the last reading before other nodes corrected this clock.
+    corrected_ns: u64,
     /// The time of the other nodes, with the boot time of its last update.
     peer_time: Option<Now>,
 }
@@ -119,13 +126,19 @@ impl SteadyClock {
         }
     }
 
-    /// Records the steady time of another node. `echo_ns` is the local boot time at which the round trip began, or 0.
-    pub fn on_peer_time(&mut self, now: Now, node: NodeId, wall_ms: u64, echo_ns: u64) {
+    /// Returns how far a remote clock that showed `wall_ms` is ahead of `now`, if both times are reliable.
+    fn lead_ms(&self, now: Now, wall_ms: u64, echo_ns: u64) -> Option<i64> {
         // A reading that has waited in a socket looks like a clock that is behind.
         let is_prompt = echo_ns > 0 && now.boot_ns.abs_diff(echo_ns) < READING_NS;
-        if is_prompt {
-            let transit_ms = now.boot_ns.saturating_sub(echo_ns) / 2 / NS_PER_MS;
-            let lead_ms = difference(wall_ms.saturating_add(transit_ms), now.wall_ms);
+        // The caller uses one `now` for many messages. One from before a correction would repeat that correction.
+        let is_current = now.boot_ns > self.corrected_ns;
+        let transit_ms = now.boot_ns.saturating_sub(echo_ns) / 2 / NS_PER_MS;
+        (is_prompt && is_current).then(|| difference(wall_ms.saturating_add(transit_ms), now.wall_ms))
+    }
+
+    /// Records the steady time of another node. `echo_ns` is the local boot time at which the round trip began, or 0.
+    pub fn on_peer_time(&mut self, now: Now, node: NodeId, wall_ms: u64, echo_ns: u64) {
+        if let Some(lead_ms) = self.lead_ms(now, wall_ms, echo_ns) {
             self.peers.insert(node, Reading { lead_ms, wall_ms, at_ns: now.boot_ns });
         }
     }
@@ -163,11 +176,27 @@ impl SteadyClock {
         let agrees = |group: &&[i64]| group[0].abs_diff(group[majority - 1]) <= STEP_MS_MAX;
         let Some(group) = leads_ms.windows(majority).find(agrees) else { return };
         debug_assert!(group.len() >= 2, "a single peer must not set the clock");
-        let median_ms = group[(majority - 1) / 2];
-        let step_ms = self.step_ms.saturating_sub(median_ms);
+        self.advance(group[(majority - 1) / 2]);
+    }
+
+    /// Takes the time of most nodes from the meta leader. `reading` has the local boot time at which it was asked for.
+    pub fn follow_cluster(&mut self, now: Now, reading: ClockReading) {
+        // Two peers that agree with this clock could set it back, and it would alternate.
+        let is_confirmed = self.peers.values().filter(|peer| !is_large(peer.lead_ms)).count() >= 2;
+        if is_confirmed || now.boot_ns < self.accepted_until_ns {
+            return;
+        }
+        if let Some(lead_ms) = self.lead_ms(now, reading.wall_ms, reading.boot_ns).filter(|&ms| is_large(ms)) {
+            self.advance(lead_ms);
+        }
+    }
+
+    fn advance(&mut self, lead_ms: i64) {
+        let step_ms = self.step_ms.saturating_sub(lead_ms);
         self.step_ms = if is_large(step_ms) { step_ms } else { 0 };
         // The readings are relative to the time before this correction.
         self.peers.clear();
+        self.corrected_ns = self.last.map_or(0, |last| last.boot_ns);
     }
 
     /// Takes the system clock's time, if that is about `step_ms` ahead. Returns whether both clocks now agree.
@@ -206,6 +235,21 @@ mod tests {
     fn pause_between_the_readings_of_the_two_clocks_leaves_no_step() {
         let mut clock = SteadyClock::default();
         assert_eq!([(0, 0), (1, 2_100), (2_102, 0)].map(|(ms, error_ms)| read(&mut clock, ms, error_ms)), [0; 3]);
+    }
+
+    #[test]
+    fn time_of_the_cluster_is_taken_once_unless_it_is_late_or_two_peers_confirm_the_clock() {
+        for (confirming, echo_ms, error_ms) in [(0, 5_000, 0), (1, 5_000, 0), (2, 5_000, 60_000), (0, 1, 60_000)] {
+            let mut clock = SteadyClock::default();
+            let now = clock.read(Now { boot_ns: 5_000 * NS_PER_MS, wall_ms: START_MS + 65_000 });
+            for node in 0..confirming {
+                clock.on_peer_time(now, NodeId(node), now.wall_ms, now.boot_ns);
+            }
+            let reading = ClockReading { boot_ns: echo_ms * NS_PER_MS, wall_ms: START_MS + 5_000 };
+            clock.follow_cluster(now, reading);
+            clock.follow_cluster(now, reading);
+            assert_eq!(read(&mut clock, 5_001, 60_000), error_ms, "{confirming} peers, echo of {echo_ms} ms");
+        }
     }
 
     #[test]

@@ -25,6 +25,7 @@ use self::meta_leader::MetaLeader;
 use self::replicas::ReplicaChanges;
 use crate::map_file::{DirectoryState, MapFiles};
 use crate::store::handlers::ClusterHandler;
+use ringkv_core::clock::ClusterTime;
 use ringkv_core::reporter::Reporter;
 use ringkv_core::restart_lease::RestartLease;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
@@ -44,6 +45,8 @@ pub(super) struct Cluster {
     forwards: Forwards,
     restart_lease: RestartLease,
     meta: MetaLeader,
+    /// The clocks in the reports that this store has received as the meta leader.
+    time: ClusterTime,
     /// The controller's replies, each with the time at which the store must be known to have led.
     unconfirmed: VecDeque<(Now, StoreId, MetaMessage)>,
     /// The meta messages that this store has sent to itself since the last tick.
@@ -66,6 +69,7 @@ impl Cluster {
             forwards: Forwards::default(),
             restart_lease: RestartLease::default(),
             meta: MetaLeader::Inactive,
+            time: ClusterTime::default(),
             unconfirmed: VecDeque::new(),
             loopback: Vec::new(),
             uncalled: BTreeSet::new(),
@@ -115,7 +119,11 @@ impl ClusterHandler<'_> {
         // A link to each reporter would double the handshakes and the descriptors of the meta leader. A store that may
         // be a copy gets nothing over its own connection.
         let lineage = &self.integrity.lineage;
-        let may_go_back = matches!(message, MetaMessage::Leader(_) | MetaMessage::Redundant | MetaMessage::RollCall)
+        let is_for_reporter = matches!(
+            message,
+            MetaMessage::Leader(_) | MetaMessage::Redundant | MetaMessage::Time(_) | MetaMessage::RollCall
+        );
+        let may_go_back = is_for_reporter
             && self.net.links.is_one_of_many(to)
             && !lineage.is_starting()
             && !lineage.is_unverified(&self.env.map, to);
@@ -170,6 +178,7 @@ impl ClusterHandler<'_> {
                 }
             }
             MetaMessage::Redundant => self.cluster.reporter.is_redundant = true,
+            MetaMessage::Time(reading) => self.env.clock.borrow_mut().follow_cluster(now, reading),
             MetaMessage::Reply(id, reply) => self.on_admin_reply(id, &reply),
         }
     }
@@ -199,7 +208,7 @@ impl ClusterHandler<'_> {
     /// Handles a message from the network. A failed store takes no part in the cluster's changes.
     pub(super) fn receive_meta_message(&mut self, now: Now, from: StoreId, message: MetaMessage) {
         // A copy of the cluster has its own maps and its own leader. The real leader announces every real move.
-        let may_mislead = matches!(message, MetaMessage::Map(_) | MetaMessage::Leader(_))
+        let may_mislead = matches!(message, MetaMessage::Map(_) | MetaMessage::Leader(_) | MetaMessage::Time(_))
             && self.cluster.reporter.has_leader()
             && self.integrity.lineage.is_unverified(&self.env.map, from);
         if self.env.failed.is_none() && from != self.env.config.id && !may_mislead {

@@ -6,7 +6,7 @@ use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId, ReplicaId, ShardId, StoreI
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command, InitOptions, MoveReport, PlanReport, SettingsChange};
 use ringkv_wire::msg::greeting::{Boot, Greeting, History, Rollback};
 use ringkv_wire::msg::heartbeat::{StoreHeartbeat, StoreState};
-use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
+use ringkv_wire::msg::meta::{ClockReading, MetaMessage, StoreReport};
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::topology::{
     ClusterMap, KeyspaceInfo, NodeInfo, PoolInfo, ReplicaInfo, ReplicaRole, ShardState, StoreReset,
@@ -96,6 +96,7 @@ pub fn admin() -> Vec<Vec<u8>> {
 
 pub fn meta() -> Vec<Vec<u8>> {
     let shard = ShardId::META;
+    let clock = ClockReading { boot_ns: 4, wall_ms: 5 };
     let report = StoreReport {
         doubts_map: true,
         doubts_ids: false,
@@ -113,10 +114,12 @@ pub fn meta() -> Vec<Vec<u8>> {
         awaits_redundancy: true,
         is_unreliable: true,
         rewriting: vec![shard],
+        clock: Some(clock),
     };
     let messages = [
         MetaMessage::Map(cluster_map().into()),
         MetaMessage::Epoch(3),
+        MetaMessage::Time(clock),
         MetaMessage::Report(report),
         MetaMessage::Leader(Some(StoreId::new(1, 0))),
     ];

@@ -115,6 +115,26 @@ fn nodes_that_restart_in_turn_during_a_jump_take_the_time_of_the_others() {
 }
 
 #[test]
+fn store_without_peers_that_starts_with_a_wrong_clock_takes_the_time_of_the_cluster() {
+    for offset_ms in [YEAR_MS, -YEAR_MS] {
+        let harness = Setup { nodes: 4, stores: 3, ..Setup::default() }.start();
+        let map = harness.cluster.map();
+        let node = map.node(harness.cluster.nodes[3].id().expect("the node has joined")).expect("it is listed");
+        assert!(node.store_ids().any(|store| map.shards_on(store).next().is_none()), "a store must lack peers");
+
+        harness.cluster.kill(3, false);
+        harness.cluster.nodes[3].clock.set_wall_offset(offset_ms);
+        harness.cluster.start(3);
+        harness.sleep(3_000);
+
+        let true_ms = true_wall_ms(harness.cluster.exec.now_ns());
+        let views = harness.cluster.views();
+        assert_eq!(views.iter().filter(|view| view.wall_ms.abs_diff(true_ms) < 1_000).count(), 12);
+        assert!(problems(&harness).starts_with("clock jump"), "{}", problems(&harness));
+    }
+}
+
+#[test]
 #[ignore = "run by .ci/slow"]
 fn ttls_and_new_keys_are_right_after_a_wrong_time_was_confirmed_and_corrected() {
     let harness = start(3);

@@ -1,9 +1,10 @@
 //! Builds this store's reports, and sends them as the [`Reporter`](ringkv_core::reporter::Reporter) decides.
 
 use crate::store::handlers::ClusterHandler;
+use ringkv_core::meta::report_interval_ns;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::admin::Ticket;
-use ringkv_wire::msg::meta::{MetaMessage, StoreReport};
+use ringkv_wire::msg::meta::{ClockReading, MetaMessage, StoreReport};
 use ringkv_wire::msg::recovery::Description;
 
 impl ClusterHandler<'_> {
@@ -11,7 +12,7 @@ impl ClusterHandler<'_> {
     pub(super) fn report_tick(&mut self, now: Now) -> u64 {
         let is_large = self.cluster.maps.spreading.is_large();
         for to in self.cluster.reporter.tick(now.boot_ns, &self.env.map, is_large, || self.env.host.random()) {
-            let report = self.build_report();
+            let report = self.build_report(now);
             self.send_meta(to, MetaMessage::Report(report));
         }
         self.cluster.reporter.next_report_ns()
@@ -25,7 +26,7 @@ impl ClusterHandler<'_> {
         self.env.engine.stats().table_bytes.saturating_sub(kept.map(|state| state.tree.table_bytes()).sum())
     }
 
-    fn build_report(&mut self) -> StoreReport {
+    fn build_report(&mut self, now: Now) -> StoreReport {
         let map = &self.env.map;
         let settled = self.cluster.reporter.settled(map);
         let listed = map.node(self.env.config.id.node).map(|node| node.profile());
@@ -55,6 +56,7 @@ impl ClusterHandler<'_> {
             is_unreliable: self.env.is_unreliable()
                 || self.health.monitor.needs_replacement(map.settings.replace_after_ms),
             rewriting: self.shards.rewriting_shards(self.env, self.wal.lacks_space(self.env)),
+            clock: Some(ClockReading { boot_ns: now.boot_ns, wall_ms: now.wall_ms }),
         };
         if self.env.is_serving() {
             self.shards.add_eventual_to_report(&mut report);
@@ -80,13 +82,31 @@ impl ClusterHandler<'_> {
         let me = self.env.config.id;
         let leader = match self.controller() {
             Some(controller) => {
+                let clock = report.clock;
                 controller.on_report(now, from, report);
+                if let Some(reading) = clock.filter(|_| self.env.map.address(from).is_some()) {
+                    self.compare_clocks(now, from, reading);
+                }
                 self.cluster.wake();
                 Some(me)
             }
             None => self.cluster.reporter.confirmed_leader().filter(|&leader| leader != me),
         };
         self.send_meta(from, MetaMessage::Leader(leader));
+    }
+
+    /// Records the clock in a report, and sends the time of most nodes to the stores that differ from it.
+    fn compare_clocks(&mut self, now: Now, from: StoreId, reading: ClockReading) {
+        self.cluster.time.on_report(now, from, reading);
+        // The count of the majority visits each node, which is too much for every report of a large cluster.
+        if !self.cluster.time.has_differing() {
+            return;
+        }
+        let map = &self.env.map;
+        let members = map.nodes.iter().map(|node| node.id).collect();
+        for (to, reading) in self.cluster.time.take_corrections(now, &members, report_interval_ns(map)) {
+            self.send_meta(to, MetaMessage::Time(reading));
+        }
     }
 
     pub(super) fn on_leader_hint(&mut self, now: Now, from: StoreId, leader: Option<StoreId>) {

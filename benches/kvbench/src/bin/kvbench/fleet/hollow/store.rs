@@ -13,7 +13,7 @@ use ringkv_core::space::Watermark;
 use ringkv_core::spreading::{SMALL_STORES_MAX, Spreading};
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::greeting::Greeting;
-use ringkv_wire::msg::meta::{MetaMessage, SpaceReport, StoreReport};
+use ringkv_wire::msg::meta::{ClockReading, MetaMessage, SpaceReport, StoreReport};
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole, ShardInfo, ShardState};
 use tokio::sync::Notify;
 
@@ -154,6 +154,7 @@ impl Store {
         let led = self.shards(map).filter(|shard| self.node.leader_of(shard) == Some(self.id));
         let free_bytes = self.node.free_bytes();
         let reserve_bytes = self.node.reserve_bytes();
+        let now = now();
         StoreReport {
             epoch: map.epoch,
             settled: state.reporter.settled(map),
@@ -161,6 +162,7 @@ impl Store {
             free_bytes: Some(free_bytes.saturating_sub(Watermark::Low.free_bytes(reserve_bytes))),
             space: Some(SpaceReport { free_bytes, reserve_bytes, ..SpaceReport::default() }),
             awaits_redundancy: !state.reporter.is_redundant,
+            clock: Some(ClockReading { boot_ns: now.boot_ns, wall_ms: now.wall_ms }),
             ..StoreReport::default()
         }
     }
