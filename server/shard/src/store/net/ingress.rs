@@ -1,9 +1,9 @@
 //! Fair ingress: each iteration processes all peer input, but only a limited amount of client input.
 //!
-//! Client input beyond the iteration's [`slice`] is deferred to later iterations, in which the connections take turns.
-//! Otherwise a lone read would wait for the whole burst of another client, and heartbeats and votes for the requests of
-//! thousands. The slice can end after any message, and after any part of a read. A connection or a tenant with much
-//! deferred input is not read until it has been worked off.
+//! Client input beyond the iteration's [`mod@slice`] is deferred to later iterations, in which the connections take
+//! turns. Otherwise a lone read would wait for the whole burst of another client, and heartbeats and votes for the
+//! requests of thousands. The slice can end after any message, and after any part of a read. A connection or a tenant
+//! with much deferred input is not read until it has been worked off.
 //!
 //! In a store that several tenants use, input also waits for room in its tenant's window. An iteration then
 //! spends only about 1 ms on it, because a small request can be costly.
