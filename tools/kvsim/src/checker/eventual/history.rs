@@ -18,6 +18,8 @@ pub struct Write {
     pub cancels: Vec<u64>,
     /// The epoch of the coordinator's map.
     pub epoch: u64,
+    /// Whether a client has asked for the write. The others are the deletions of the purge.
+    pub is_from_call: bool,
     /// Whether a crash has taken the write back before it left its store. Its dot may then name another write.
     pub is_void: bool,
     /// Whether the dot, or a later one of its actor on this key, has left the store.

@@ -19,7 +19,9 @@ pub(super) fn age_ms(made: &Coordinated) -> u64 {
 pub(super) fn is_repeated_by(history: &KeyHistory, old: &Write, made: &Coordinated) -> bool {
     let has_one_call = history.calls.iter().any(|calls| calls.update == made.update && calls.admitted == 1);
     let candidates = if has_one_call { &made.attempt.cancels[..] } else { made.attempt.repeated() };
-    old.update == made.update && old.item.as_ref().is_some_and(|item| candidates.contains(&item.attempt))
+    // The deletion of an expired value has the attempt ID of its put, which a client's later delete may cancel.
+    let has_same_update = old.is_from_call && old.update == made.update;
+    has_same_update && old.item.as_ref().is_some_and(|item| candidates.contains(&item.attempt))
 }
 
 /// Checks the new `item` of a client's write. The coordinator has reflected the writes `reflected` before.

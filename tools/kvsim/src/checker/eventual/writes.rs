@@ -56,6 +56,8 @@ impl Eventual {
             }
         }
         let own = made.after.items.iter().find(|item| item.dot == dot);
+        let timestamp = own.map(|item| item.timestamp);
+        tracing::debug!(target: "kvsim", "{dot} ({}) at {timestamp:?}: {:?}", describe_update(update), made.attempt);
         match (update.ttl_ms(), own.and_then(|item| item.expiry_ms)) {
             _ if own.is_none() => {}
             (None, None) => {}
@@ -148,6 +150,7 @@ fn derive(history: &KeyHistory, made: &Coordinated, epoch: u64) -> Write {
         supersedes,
         cancels: made.attempt.cancels.clone(),
         epoch,
+        is_from_call: !is_repeated_deletion(made),
         is_void: false,
         is_sent: false,
         ack: None,
