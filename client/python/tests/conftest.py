@@ -67,6 +67,8 @@ class Cluster:
     def busiest_leader(self):
         """Waits until the cluster is healthy, and returns the node that leads the most shards."""
         wait_until(lambda: self.kvctl("status", check=False).returncode == 0)
+        # A restarted node can serve before its first round of gossip, which the status does not cover.
+        wait_until(lambda: self.kvctl("node list", check=False).returncode == 0)
         nodes = json.loads(self.kvctl("node list --json").stdout)["nodes"]
         [(name, leaders)] = Counter({node["name"]: node["leaders"] for node in nodes}).most_common(1)
         assert leaders > 0
