@@ -126,13 +126,20 @@ unreachable_nodes_are_no_outage() {
     prints '^UNKNOWN' kvctl status --seeds 127.0.0.1:7401 --credential-file monitor.credential
 }
 
-monitoring_shows_full_disks() {
+# A node that runs short of space deletes its surplus WAL segments, so the filler must take that space too.
+fill_volumes_and_print_panels() {
     local free_bytes
-    [ "$(stat --file-system --format %T "$volumes")" = tmpfs ] || fail "the volumes are on the machine's own disk"
     free_bytes=$(df --block-size 1 --output=avail "$volumes" | tail -n 1)
-    fallocate --length $((free_bytes - 1048576)) "$volumes/filler"
-    panels_show '."Disks full" == 3'
-    rm "$volumes/filler"
+    if [ "$free_bytes" -gt 1048576 ]; then
+        fallocate --length $((free_bytes - 1048576)) "$(mktemp "$volumes/filler.XXXXXX")"
+    fi
+    panels
+}
+
+monitoring_shows_full_disks() {
+    [ "$(stat --file-system --format %T "$volumes")" = tmpfs ] || fail "the volumes are on the machine's own disk"
+    eventually "the panels show 3 full disks" meets '."Disks full" == 3' fill_volumes_and_print_panels
+    rm "$volumes"/filler.*
     monitoring_shows_health
 }
 
