@@ -5,6 +5,7 @@
 # - `proxy`: like `cold`, but also with reads, and through the old kvproxy.
 # - `new`: the same calls by the new client.
 # - `lwwo` and `lwwn`: last-writer-wins puts of unique keys, by the old and the new client.
+# - `ttl`: puts that shorten and extend TTLs in the watched keyspace, by the old kvctl.
 
 proxy_address=127.0.0.1:6380
 upgrade_workload=(mixed verify --keys 4096 --rate 50 --tasks 32 --reads-percent 30 --deletes-percent 10)
@@ -42,6 +43,47 @@ lww_batches() {
     lww_batch "$1$count-" load
     for batch in $(seq 0 "$count"); do lww_batch "$1$batch-" verify; done
     record "  $1: $((count + 1)) batches were written and read"
+}
+
+# put_with_ttls KEY TTL..: puts a key of the watched keyspace once with each TTL.
+put_with_ttls() {
+    local ttl
+    for ttl in "${@:2}"; do
+        kvctl put --keyspace watched "ttl/$1" value --ttl "$ttl" --timeout-ms 30000 >>"$dir/ttl.log" 2>&1 ||
+            record "finding: cannot put ttl/$1: $(tail -n 1 "$dir/ttl.log")"
+    done
+}
+
+# watch_ttls GROUP ARGUMENT..: watches the keys `ttl/GROUP/`.
+watch_ttls() { kvctl watch --keyspace watched --prefix "ttl/$1/" "${@:2}" 2>>"$dir/ttl.log"; }
+
+# check_ttl_events GROUP CURSOR KEYS TYPE..: waits for the events of that many keys. Each must have exactly these types.
+check_ttl_events() {
+    local file=$dir/ttl-$1.events types=("${@:4}") matching
+    watch_ttls "$1" --cursor "$2" --limit $(($3 * ${#types[@]})) --for 80s >"$file" ||
+        record "finding: cannot watch the $1 TTLs: $(tail -n 1 "$dir/ttl.log")"
+    matching=$(jq -s --arg types "${types[*]}" \
+        'map(select(.key)) | group_by(.key) | map(select(map(.type) | join(" ") == $types)) | length' "$file")
+    record "  ttl: $matching of $3 $1 keys have the events: ${types[*]}"
+    [ "$matching" = "$3" ] || record "finding: the $1 TTLs have wrong events; see ${file##*/}"
+}
+
+# The short TTL outlasts a restart, so each release must fire or ignore the timers that the other one has written.
+ttl_load() {
+    local extended_cursor shortened_cursor number count=0
+    extended_cursor=$(watch_ttls extended --limit 0 | jq -r .cursor)
+    shortened_cursor=$(watch_ttls shortened --limit 0 | jq -r .cursor)
+    until [ -e "$dir/upgraded" ]; do
+        count=$((count + 1))
+        put_with_ttls "extended/$count" 30s 1h
+        put_with_ttls "shortened/$count" 1h 30s
+        sleep 1
+    done
+    [ "$count" -gt 0 ] || record "finding: no key with a TTL was written during the upgrade"
+    check_ttl_events shortened "$shortened_cursor" "$count" put put expire
+    # By now, the first TTL of each extended key has passed too, which must not have ended the key.
+    for number in $(seq "$count"); do put_with_ttls "extended/$number" 1s; done
+    check_ttl_events extended "$extended_cursor" "$count" put put put expire
 }
 
 # check_overwrite KEY WRITER_BIN READER_BIN: checks that one release reads what the other has just put.
@@ -102,6 +144,8 @@ upgrade_nodes() {
     local old_version
     old_version=$(active_version)
     sleep_until $((2000 + join_ms))
+    # The later backups continue this repository of the old release.
+    bin=$old_bin check_backup
     switch_release "${order[0]}" new || return 1
     switch_release "${order[1]}" new || return 1
     check_backup
@@ -122,6 +166,8 @@ scenario_upgrade() {
     load_bin=$old_bin lww_batches lwwo &
     writers+=($!)
     load_bin=$bin lww_batches lwwn &
+    writers+=($!)
+    bin=$old_bin ttl_load &
     writers+=($!)
     upgrade_nodes || code=1
     : >"$dir/upgraded"

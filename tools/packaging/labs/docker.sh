@@ -50,21 +50,21 @@ start_inner_load() {
 # The upgrade
 
 start_release_before() {
-    build_old_image ringkv:0.2.0
-    # An engine that cannot raise its hard limits refuses the `ulimits` of that release.
-    sed '/ulimits:/,/memlock:/d' "$lab/release/tools/packaging/compose.yml" >"$compose_file"
-    follow laptop 'docker compose up --wait' 's/--wait/--detach/; /kvctl/d'
-    eventually "the cluster is healthy" is_healthy
+    build_old_image
+    with_old_image compose.yml >"$compose_file"
+    follow laptop 'docker compose up --wait'
     admin token create old --grant write:default >old.credential
 }
 
 upgrade_under_load() {
+    local old_protocol
+    old_protocol=$(active_protocol admin)
     start_inner_load old-bin "$lab/old.credential"
     cp "$root/tools/packaging/compose.yml" "$compose_file"
     build_image
     restarts 0 follow laptop 'docker compose up --wait'
     restarts 3 follow laptop 'node restart --print {host}'
-    eventually "the new protocol is active" uses_new_protocol admin
+    eventually "the new protocol is active" uses_protocol_above "$old_protocol" admin
     check_load inner
 }
 

@@ -29,11 +29,11 @@ set_up() {
 # Builds the images that each machine imports.
 save_images() {
     start_docker unshare --net
-    build_old_image ringkv:before
+    build_old_image
     build_image
     printf '%s\n' 'FROM debian:bookworm-slim' 'ENTRYPOINT ["sleep", "infinity"]' 'STOPSIGNAL SIGKILL' |
         docker build --quiet --tag pause:lab -
-    docker save --output "$lab/images.tar" ringkv:before ringkv:0.3.0 pause:lab
+    docker save --output "$lab/images.tar" ringkv pause:lab
     kill "$(cat /run/docker.pid)"
 }
 
@@ -77,32 +77,29 @@ start_cluster_load() {
 
 # Installation and upgrade
 
-install_manifest() {
+install_cluster() {
     on laptop 'rm -rf .session tls *.credential'
     follow laptop 'kvctl tls generate'
     follow laptop 'create secret generic ringkv-admin'
     eventually "the pods are ready" has_ready_pods 3
+    follow laptop 'kvctl() {'
 }
 
 install_release_before() {
-    sed 's/ringkv:0.2.0/ringkv:before/' "$lab/release/tools/packaging/kubernetes.yml" >"$manifest"
-    install_manifest
+    with_old_image kubernetes.yml >"$manifest"
+    install_cluster
 }
 
 upgrade_under_load() {
+    local old_protocol
+    old_protocol=$(active_protocol admin)
     start_cluster_load old-bin
     cp "$root/tools/packaging/kubernetes.yml" "$manifest"
     restarts 0 follow laptop 'kubectl delete job'
-    follow laptop 'kvctl() {'
     restarts 3 follow laptop "$restart_block"
     report_start_times
-    eventually "the new protocol is active" uses_new_protocol admin
+    eventually "the new protocol is active" uses_protocol_above "$old_protocol" admin
     check_load cluster
-}
-
-install_cluster() {
-    install_manifest
-    follow laptop 'kvctl() {'
 }
 
 uninstall() {

@@ -17,8 +17,8 @@ prepare() {
     cached host download_host
     CARGO_TARGET_DIR=$lab/new "$root/tools/packaging/build-deb" "$lab/bin" -Znone
     copy_release_files "$lab/release"
-    cp "$root/tools/packaging/build-deb" "$lab/release/tools/packaging"
-    touch "$lab/release/tools/packaging/debian/needrestart.conf"
+    # Until the next release, both packages have the same version number. A lower revision makes apt see an upgrade.
+    sed -i '/^version=/s/-1$/-0/' "$lab/release/tools/packaging/build-deb"
     CARGO_TARGET_DIR=$lab/old "$lab/release/tools/packaging/build-deb" "$lab/old-bin" -Znone
 }
 
@@ -164,14 +164,15 @@ instances() {
 }
 
 upgrade_under_load() {
-    local host
+    local host old_protocol
+    old_protocol=$(active_protocol on db1 kvctl)
     start_cluster_load old-bin
     for host in db1 db2 db3; do
         cp "$lab"/new/debian/ringkv_*.deb "$lab/machines/$host/reader"
         restarts 0 follow "$host" force-confold
     done
     restarts 3 follow db1 'kvctl node restart'
-    eventually "the new protocol is active" uses_new_protocol on db1 kvctl
+    eventually "the new protocol is active" uses_protocol_above "$old_protocol" on db1 kvctl
     check_load cluster
 }
 

@@ -32,11 +32,14 @@ RUN printf '#!/bin/sh\ninstall -D -t target/dist /programs/*\n' >/usr/bin/cargo 
 EOF
 }
 
-# build_old_image TAG
+# The previous release gets a tag of its own, because the current files keep its version number until the next release.
 build_old_image() {
     stand_in_for_rust old-bin
-    docker build --quiet --file "$lab/release/tools/packaging/Dockerfile" --tag "$1" "$lab/release"
+    docker build --quiet --file "$lab/release/tools/packaging/Dockerfile" --tag ringkv:before "$lab/release"
 }
+
+# with_old_image FILE: prints a packaging file of the previous release, with the tag of `build_old_image`.
+with_old_image() { sed 's/image: ringkv:.*/image: ringkv:before/' "$lab/release/tools/packaging/$1"; }
 
 build_image() {
     stand_in_for_rust bin

@@ -30,5 +30,8 @@ check_load() {
     lincheck "$folder/history.jsonl"
 }
 
-# uses_new_protocol KVCTL..: succeeds once the cluster has activated a protocol version that release 0.2 lacks.
-uses_new_protocol() { meets '.protocol > 11' "$@" node list --json; }
+# active_protocol KVCTL..: prints the cluster's active protocol version.
+active_protocol() { "$@" node list --json | jq --exit-status .protocol; }
+
+# uses_protocol_above VERSION KVCTL..
+uses_protocol_above() { meets ".protocol > $1" "${@:2}" node list --json; }
