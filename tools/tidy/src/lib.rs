@@ -2,7 +2,7 @@
 //!
 //! It reads the source tree as text and reports:
 //!
-//! - crates and documents that exceed their budgets in `budgets.txt`;
+//! - a product or a guide that exceeds its ceiling;
 //! - files, functions, comment lines and Markdown lines that are too long;
 //! - too many crates in the README's build, and too many methods or files of `Store` or `Session`;
 //! - packed bindings, such as `let (a, b) = (x, y);`;
@@ -13,21 +13,19 @@
 //! - repository paths in Markdown files, and pages of `docs` in other files, that do not exist;
 //! - paths and registry hosts that are specific to one machine.
 //!
-//! `cargo test -p tidy` checks the tree. `cargo run -p tidy` also prints size metrics, and with `-- --budgets` only the
-//! sizes and their budgets. Each rule has a canary test: a known-bad input that the rule must report.
+//! `cargo test -p tidy` checks the tree. `cargo run -p tidy` also prints the sizes and their ceilings.
+//! Each rule has a canary test: a known-bad input that the rule must report.
 
 mod functions;
 mod markdown;
 mod mask;
-mod metrics;
 mod modules;
 mod paths;
 mod rules;
 mod tokens;
 mod tree;
 
-pub use metrics::Metrics;
-pub use rules::budgets::budget_table;
+pub use rules::ceilings::{Size, sizes};
 pub use tree::{File, Tree};
 
 use std::fmt;

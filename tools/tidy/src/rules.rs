@@ -1,6 +1,6 @@
 //! The rules. Each one is a function from the source tree to its findings.
 
-pub mod budgets;
+pub mod ceilings;
 mod central_types;
 mod crate_count;
 mod dead;
@@ -27,6 +27,6 @@ pub const ALL: [fn(&Tree) -> Vec<Finding>; 12] = [
     markdown_paths::check,
     crate_count::check,
     central_types::check,
-    budgets::check,
+    ceilings::check,
     packing::check,
 ];

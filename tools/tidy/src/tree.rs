@@ -45,11 +45,6 @@ impl File {
         self.path.ends_with(".rs")
     }
 
-    /// Returns the number of lines.
-    pub fn lines(&self) -> usize {
-        self.text.lines().count()
-    }
-
     /// Returns the 1-based line number of the byte at `offset`.
     pub fn line_of(&self, offset: usize) -> usize {
         let end = offset.min(self.text.len());
