@@ -6,6 +6,8 @@ exec </dev/null
 export CARGO_TERM_COLOR=never CARGO_TERM_QUIET=false CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 PATH=$PATH:/usr/sbin:/sbin
 out=$(mktemp -d)
+# The tests and `skip` add a line to this file for each check that cannot run.
+export RINGKV_SKIPPED=$out/skipped
 
 as_root=()
 [ "$(id -u)" = 0 ] || ! sudo -n true 2>/dev/null || as_root=(sudo -n)
@@ -59,8 +61,39 @@ wait_for() {
     return "$status"
 }
 
-# end_checks: fails if a `check` has failed.
+# skip REASON: reports a check that cannot run. The script must end with `end_checks`.
+skip() {
+    echo "skipped: $*"
+    echo "$*" >>"$RINGKV_SKIPPED"
+}
+
+# is_allowed_skip LINE: succeeds if the line contains one of the comma-separated texts in $ALLOW_SKIPS.
+is_allowed_skip() {
+    local text texts
+    IFS=, read -ra texts <<<"${ALLOW_SKIPS:-}"
+    for text in "${texts[@]}"; do
+        [[ -z ${text// /} || $1 != *"$text"* ]] || return 0
+    done
+    return 1
+}
+
+has_only_allowed_skips() {
+    local line status=0
+    while read -r line; do
+        if is_allowed_skip "$line"; then
+            echo "allowed: $line"
+        else
+            echo "NOT ALLOWED: $line"
+            status=1
+        fi
+    done < <(sort -u "$RINGKV_SKIPPED")
+    [ "$status" = 0 ] || echo "provide what is missing, or name a part of each line, as in ALLOW_SKIPS='minio,needs root'"
+    return "$status"
+}
+
+# end_checks: fails if a `check` has failed, or if anything was skipped without the caller's permission.
 end_checks() {
+    [ ! -s "$RINGKV_SKIPPED" ] || check "the skipped checks" has_only_allowed_skips
     [ "$failed_checks" = 0 ] || { echo "$failed_checks checks failed"; exit 1; }
     echo "all checks passed"
 }
@@ -94,7 +127,18 @@ apt_install() {
     step "installing ${missing[*]}"
     [ "$(id -u)" = 0 ] || sudo=sudo
     $sudo apt-get update -qq
-    $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+    $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
+        -o DPkg::Lock::Timeout=600 "${missing[@]}" >/dev/null
+}
+
+# run_installer COMMAND..: prints the command's output only if it fails. The time limit is only for a hang, because an
+# installation beside a build takes many times as long as on an idle machine.
+run_installer() {
+    local output
+    output=$(timeout --kill-after=10 900 "$@" 2>&1) && return
+    echo "an installation has failed with status $?: $*"
+    tail -n 20 <<<"$output"
+    return 1
 }
 
 # install_peers FOLDER COMMAND..: runs a command that installs packages in $out/FOLDER, and then moves them to
@@ -103,19 +147,20 @@ install_peers() {
     local folder=$1
     shift
     mkdir -p target/peers
-    { timeout 90 "$@" >/dev/null 2>&1 && rm -rf "target/peers/$folder" && mv "$out/$folder" target/peers/; } ||
-        echo "cannot install the clients in target/peers/$folder; their tests will be skipped"
+    run_installer "$@" || return
+    rm -rf "target/peers/$folder"
+    mv "$out/$folder" target/peers/
 }
 
-# use_test_programs: provides the servers and clients that some tests use. Without them, those tests skip themselves.
+# use_test_programs: provides the servers and clients that some tests use. A test reports a missing one as a skip.
 use_test_programs() {
     apt_install strace util-linux iproute2 redis-server redis-tools python3-redis python3-hiredis \
-        python3-pip prometheus chromium libfaketime
+        python3-pip prometheus chromium libfaketime e2fsprogs xfsprogs
     step "installing the clients and servers that the tests use"
     # The subshell waits only for its own jobs.
     (install_clients && wait) &
     local installation=$!
-    use_conda minio minio-server || echo "skipped: the backup tests for S3 need minio, or micromamba to install it"
+    use_conda minio minio-server || true
     wait "$installation"
 }
 
@@ -132,8 +177,10 @@ install_clients() {
 # use_conda PROGRAM PACKAGE: puts a program that Debian lacks on the PATH, from conda-forge. Fails if it cannot.
 use_conda() {
     PATH=$PATH:$PWD/target/peers/$1/bin
-    command -v "$1" >/dev/null ||
-        timeout 120 micromamba create -q -y -p "$PWD/target/peers/$1" -c conda-forge "$2" >/dev/null 2>&1
+    ! command -v "$1" >/dev/null || return 0
+    # micromamba refuses the folder that an interrupted installation has left.
+    rm -rf "target/peers/$1"
+    run_installer micromamba create -q -y -p "$PWD/target/peers/$1" -c conda-forge "$2"
 }
 
 # run_tests ARGUMENT..: runs `cargo test`, and prints the failures and the counts. Fails if no test ran, because a filter
@@ -168,12 +215,13 @@ run_ignored() {
 }
 
 # may_skip WHAT COMMAND..: runs a test that exits with 3 if the machine does not allow WHAT. It may take
-# $time_limit_s, or else 400 s.
+# $time_limit_s, or else 400 s. A test that leaves out only a part prints `(skipped: REASON)`.
 may_skip() {
     local status=0
-    timeout --kill-after=10 "${time_limit_s:-400}" "${@:2}" || status=$?
+    timeout --kill-after=10 "${time_limit_s:-400}" "${@:2}" | tee "$out/output" || status=$?
+    sed -n 's/.*(skipped: \(.*\))$/\1/p' "$out/output" >>"$RINGKV_SKIPPED"
     [ "$status" = 3 ] || return "$status"
-    echo "skipped: this machine does not allow $1"
+    skip "this machine does not allow $1"
 }
 
 # demo COMMAND..: runs a variant of `kvctl demo`, which fails if an acknowledged write is lost.

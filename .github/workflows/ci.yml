@@ -47,6 +47,9 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --privileged --init
+    env:
+      # The runners lack cgroup version 1, and their containers cannot pass a controller of version 2 to a child.
+      ALLOW_SKIPS: the docker lab,the kubernetes lab,a memory cgroup,the kind quota
     steps:
       - uses: actions/checkout@v5
         with:
@@ -59,6 +62,10 @@ jobs:
           rustup toolchain install
           apt-get update -qq
           apt-get install -y -qq --no-install-recommends nodejs npm
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - name: Install the coverage tools and Miri
         if: matrix.script == 'analysis'
         run: |
@@ -75,6 +82,18 @@ jobs:
             target/llvm-cov/html
             target/chaos
           if-no-files-found: ignore
+
+  # No script has this check, because its result changes without a commit, and it fetches a database from GitHub.
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install
+      - run: cargo install --locked --debug cargo-deny@0.19.0
+      - run: cargo deny --locked check advisories
 
   client:
     name: client on ${{ matrix.os }}

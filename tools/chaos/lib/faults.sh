@@ -37,7 +37,7 @@ inject_faults() {
 # with_host_lock HOST COMMAND..: runs COMMAND unless HOST already has a process or disk fault, or has left the cluster.
 with_host_lock() {
     local i=$1; shift
-    try_lock "$i" || { record "  (skipped: h$i already has a fault)"; return 0; }
+    try_lock "$i" || { record "  (no effect: h$i already has a fault)"; return 0; }
     ! is_member "$i" || "$@" || record "finding: cannot heal the fault on h$i"
     unlock "$i"
 }
