@@ -88,6 +88,7 @@ install_cluster() {
 install_release_before() {
     with_old_image kubernetes.yml >"$manifest"
     install_cluster
+    eventually "the cluster is healthy" is_healthy
 }
 
 upgrade_under_load() {
