@@ -8,14 +8,13 @@ pub mod record;
 use std::io::Read;
 
 use bytes::Bytes;
-use ring::digest::{self, SHA256};
 use ringkv_wire::checksum_append;
 use tokio::task::JoinHandle;
 
 use crate::layer::record::Record;
 use crate::manifest::{BackupId, Content, Filter, Layer, Manifest, Slice};
 use crate::reporter::{Phase, Reporter};
-use crate::repository::{FILE_BYTES_MAX, Repository, damaged, hex};
+use crate::repository::{FILE_BYTES_MAX, Repository, damaged};
 use crate::{Jobs, Work};
 
 /// The folder of all layers.
@@ -228,13 +227,10 @@ pub(crate) async fn verify_slice(
     let expected = &slice.content;
     let mut records = Merge::open(repository, slice).await?;
     let mut found = Content::default();
-    let mut digest = expected.sha256.as_ref().map(|_| digest::Context::new(&SHA256));
     while let Some(record) = records.next().await? {
         found.add(&record);
-        digest.iter_mut().for_each(|digest| record.encode(|part| digest.update(part)));
         reporter.advance(1);
     }
-    found.sha256 = digest.map(hex);
     let is_within_bounds = found.keys <= expected.keys && found.version_max <= expected.version_max;
     if found != *expected && !(expected.is_bound && is_within_bounds) {
         return Err(damaged(&format!("keyspace {}", slice.keyspace), "does not match its manifest"));

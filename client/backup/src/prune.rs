@@ -9,7 +9,7 @@ use anyhow::Context;
 use crate::layer::verify;
 use crate::manifest::{BACKUPS, BackupId, Level, Manifest};
 use crate::reporter::Reporter;
-use crate::repository::{Catalog, Damaged, Full, Repository, unless_damaged};
+use crate::repository::{Catalog, Damaged, Full, Outdated, Repository, unless_damaged};
 use crate::{Jobs, refused};
 pub(crate) use sweep::idle;
 use sweep::{References, abandon, sweep};
@@ -77,6 +77,11 @@ pub async fn plan(repository: &Repository, retention: Retention, jobs: &Jobs) ->
     let advice = |id| format!("nothing was pruned; if backup {id} is damaged, remove it with `kvctl backup delete`");
     for (rank, &id) in complete.iter().rev().enumerate() {
         let Some(manifest) = repository.manifest(id).await.transpose() else { continue };
+        if let Some(outdated) = manifest.as_ref().err().filter(|error| error.is::<Outdated>()) {
+            jobs.reporter.warn(&outdated.to_string());
+            kept.insert(id);
+            continue;
+        }
         let started_ms = manifest.as_ref().map_or(id.started_ms, |manifest| manifest.started_ms);
         let age_ms = newest_ms.get_or_insert(started_ms).saturating_sub(started_ms);
         let stays = rank < retention.newest || age_ms < retention.within_ms;
@@ -192,8 +197,8 @@ pub async fn delete(repository: &Repository, id: BackupId, is_forced: bool) -> a
         return Err(refused(format!("the location has no backup {id}; `kvctl backup list` shows its backups")));
     }
     let quality = async |id| anyhow::Ok(unless_damaged(repository.manifest(id).await)?.as_ref().map(Quality::of));
-    let own = quality(id).await?;
-    let mut may_go = is_forced || own.is_none();
+    let own = if is_forced { None } else { quality(id).await? };
+    let mut may_go = own.is_none();
     for &other in complete.iter().rev().filter(|&&other| other != id) {
         may_go = may_go || quality(other).await? >= own;
     }

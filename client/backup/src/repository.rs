@@ -17,6 +17,7 @@ use ring::digest::{self, SHA256};
 use tokio::sync::RwLock;
 
 use crate::location::Location;
+use crate::manifest::BackupId;
 
 /// The largest file, and the largest content of a segment, in bytes. A record merges at most 9 objects of 16 MiB.
 pub const FILE_BYTES_MAX: u64 = 256 << 20;
@@ -34,6 +35,23 @@ impl fmt::Display for Damaged {
 }
 
 impl std::error::Error for Damaged {}
+
+/// The error for a backup in format 1 or 2.
+#[derive(Debug)]
+pub struct Outdated(pub BackupId);
+
+impl fmt::Display for Outdated {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "backup {} is from release 0.1 or 0.2, which this kvctl cannot read; restore it with release 0.3 and back \
+             up that cluster, or remove it with `kvctl backup delete --force`",
+            self.0
+        )
+    }
+}
+
+impl std::error::Error for Outdated {}
 
 /// The error for a location that has no space for a file.
 #[derive(Debug)]
@@ -62,16 +80,12 @@ pub(crate) fn too_large(name: &str) -> anyhow::Error {
     damaged(name, "is too large for a backup file")
 }
 
-/// Returns a digest in hexadecimal.
-pub fn hex(digest: digest::Context) -> String {
-    digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Returns the end of a file. The checksum covers the name, so that a file in the place of another is detected.
 fn trailer(name: &str, body: &[u8]) -> String {
     let mut digest = digest::Context::new(&SHA256);
     [name.as_bytes(), b"\n", body].into_iter().for_each(|part| digest.update(part));
-    format!("\n{}\n", hex(digest))
+    let digits: String = digest.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("\n{digits}\n")
 }
 
 /// A directory or an S3 prefix that holds backups.

@@ -18,7 +18,7 @@ use ringkv_backup::cluster::{BackupOptions, Cluster, SnapshotUse};
 use ringkv_backup::create::Written;
 use ringkv_backup::manifest::{BackupId, Manifest, Reading};
 use ringkv_backup::prune::{self, Pruned, Retention};
-use ringkv_backup::repository::{Damaged, Key, Repository};
+use ringkv_backup::repository::{Damaged, Key, Outdated, Repository};
 use ringkv_backup::restore::{Conflict, Restore, Scope, Totals};
 use ringkv_backup::{Jobs, layer, location};
 use ringkv_process::errln;
@@ -63,7 +63,7 @@ pub async fn run(command: BackupCommand, args: &ClusterArgs) -> anyhow::Result<E
             })
         }
     };
-    let is_refusal = |error: &anyhow::Error| error.is::<Damaged>() || error.is::<Conflict>();
+    let is_refusal = |error: &anyhow::Error| error.is::<Damaged>() || error.is::<Outdated>() || error.is::<Conflict>();
     result.map_err(|error| if is_refusal(&error) { refused(format!("{error:#}")) } else { error })
 }
 
@@ -184,6 +184,10 @@ async fn run_list(repository: &Repository, args: &ClusterArgs) -> anyhow::Result
                 let keys = format!("{}{}", if has_key_bound(&it) { "<=" } else { "" }, it.keys());
                 let cells: [&dyn ToString; 5] = [&word(level), &it.keyspaces.len(), &keys, &size, &added];
                 (manifest_json(id, &it), cells.map(ToString::to_string))
+            }
+            Err(error) if error.is::<Outdated>() => {
+                causes += &format!("\n{error}");
+                (state_json(id, "outdated"), ["-"; 5].map(String::from))
             }
             Err(error) if !error.is::<Damaged>() => return Err(error),
             other => (state_json(id, if other.is_ok() { "unfinished" } else { "damaged" }), ["-"; 5].map(String::from)),

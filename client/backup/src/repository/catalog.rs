@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow, ensure};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Damaged, Repository, damaged, unless_damaged};
-use crate::manifest::{BACKUPS, BackupId, FORMAT, Manifest, UnitList, format_1};
+use super::{Damaged, Outdated, Repository, damaged, unless_damaged};
+use crate::manifest::{BACKUPS, BackupId, FORMAT, Manifest, UnitList};
 use crate::refused;
 use crate::reporter::Reporter;
 
@@ -94,7 +94,8 @@ impl Repository {
             match self.manifest_head(id).await {
                 Ok(Some(head)) if head.state_ms() <= time_ms => return Ok(id),
                 // An older backup must not silently take the place of the one that was asked for.
-                Err(error) if !error.is::<Damaged>() || id.started_ms <= time_ms => return Err(error),
+                Err(error) if id.started_ms <= time_ms => return Err(error),
+                Err(error) if !error.is::<Damaged>() && !error.is::<Outdated>() => return Err(error),
                 _ => {}
             }
         }
@@ -102,6 +103,9 @@ impl Repository {
     }
 
     /// Returns the manifest of `id`, or `None` if it has none.
+    ///
+    /// # Errors
+    /// [`Damaged`] or [`Outdated`] if the manifest cannot be used.
     pub async fn manifest(&self, id: BackupId) -> anyhow::Result<Option<Manifest>> {
         let Some(mut manifest) = self.manifest_head(id).await? else { return Ok(None) };
         let list = UnitList { units: std::mem::take(&mut manifest.units), unit_list: manifest.unit_list.clone() };
@@ -119,18 +123,16 @@ impl Repository {
         Ok(self.get(&id.permit_file()).await?.is_none() || self.manifest_head(id).await?.is_none())
     }
 
-    /// Like [`Repository::manifest`], but reads only one file. In format 3, that has no units.
+    /// Like [`Repository::manifest`], but reads only one file, which has no units.
     pub(crate) async fn manifest_head(&self, id: BackupId) -> anyhow::Result<Option<Manifest>> {
         let name = &id.manifest_file();
         let Some(body) = self.get(name).await? else { return Ok(None) };
-        match format_of(name, &body)? {
-            1 => Ok(Some(parse::<format_1::Manifest>(name, &body)?.upgrade(id))),
-            _ => parse(name, &body).map(Some),
-        }
+        ensure!(format_of(name, &body)? == FORMAT, Outdated(id));
+        parse(name, &body).map(Some)
     }
 
     /// Returns the ID of the cluster that owns the location, or `None` for an unused location. Without an intact owner
-    /// file, as in format 1, that is the cluster of the newest intact manifest.
+    /// file, that is the cluster of the newest intact manifest.
     ///
     /// # Errors
     /// [`Damaged`] if none of these files can be read, which usually means that the key is wrong.
@@ -150,7 +152,8 @@ impl Repository {
     /// Returns whether the location has a backup of `cluster`.
     pub(crate) async fn has_backup_of(&self, cluster: &str) -> anyhow::Result<bool> {
         for id in self.catalog().await?.complete.into_iter().rev() {
-            if unless_damaged(self.manifest_head(id).await)?.is_some_and(|manifest| manifest.cluster == cluster) {
+            let writer: Option<Owner> = unless_damaged(self.get_json(&id.manifest_file()).await)?;
+            if writer.is_some_and(|writer| writer.cluster == cluster) {
                 return Ok(true);
             }
         }
@@ -198,8 +201,7 @@ fn format_of(name: &str, body: &[u8]) -> anyhow::Result<u32> {
     struct Header {
         format: Option<u32>,
     }
-    match parse::<Header>(name, body)?.format.unwrap_or(FORMAT) {
-        format @ 1..=FORMAT => Ok(format),
-        format => bail!("{name} has the format {format}, but this kvctl reads only 1 to {FORMAT}; use a newer kvctl"),
-    }
+    let format = parse::<Header>(name, body)?.format.unwrap_or(FORMAT);
+    ensure!(format <= FORMAT, "{name} has the format {format}, but this kvctl reads only {FORMAT}; use a newer kvctl");
+    Ok(format)
 }

@@ -26,7 +26,7 @@ use serde_json::json;
 
 use crate::harness::{Cluster, column};
 
-const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../client/backup/tests/backup-format-1");
+const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../client/backup/tests/backup-format-3-types");
 const PROGRESS: &str = "restore-in-progress";
 const CALLS_MAX: usize = 256;
 
@@ -60,10 +60,10 @@ fn restore_refuses_damage_and_existing_data_and_loads_the_frozen_format() {
     let untouched = state();
     // The last file that a restore reads is truncated.
     copy_dir(Path::new(FIXTURE), dir.path());
-    let last = dir.path().join("data/20260101T000000.000Z-abcd0000_5_full/00000000");
+    let last = dir.path().join("data/20260101T000000.000Z-abcd0000_5_a346239551dc71a0/00000000");
     fs::write(&last, &fs::read(&last).unwrap()[..80]).unwrap();
     for command in ["verify", "restore"] {
-        cluster.fails(&format!("backup {command} {}", dir.path().display()), 1, &["_5_full/00000000 is truncated"]);
+        cluster.fails(&format!("backup {command} {}", dir.path().display()), 1, &["/00000000 is truncated"]);
     }
     assert_eq!(state(), untouched);
 
