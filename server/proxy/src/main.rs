@@ -73,6 +73,9 @@ struct ImportArgs {
     /// only database N is copied.
     #[arg(long, value_name = "HOST:PORT")]
     redis: String,
+    /// Accept a server that may lack keys: one node of a Redis Cluster, or a replica that is not synchronized.
+    #[arg(long)]
+    allow_partial: bool,
     #[command(flatten)]
     credentials: CredentialArgs,
     #[command(flatten)]
@@ -206,7 +209,7 @@ fn import(args: ImportArgs) -> anyhow::Result<bool> {
     let report = runtime.block_on(async {
         let connected = endpoint.builder(credential).keyspace(&keyspace).connect().await;
         let client = connected.map_err(|error| anyhow!(endpoint.explain(&error)))?;
-        kvproxy::import::run(&servers[0], database, client, keyspace, print_line).await
+        kvproxy::import::run(&servers[0], database, args.allow_partial, client, keyspace, print_line).await
     });
     runtime.shutdown_background();
     report.inspect(|report| print_line(report)).map(|report| report.is_complete())

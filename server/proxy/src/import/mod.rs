@@ -60,17 +60,20 @@ pub fn split_database(url: &str) -> (&str, Option<u32>) {
 /// calls `print` with one line for each key that it does not copy.
 ///
 /// # Errors
-/// If the server or the cluster fails. The keys that were copied stay, and the import may be repeated.
+/// If the server or the cluster fails. The keys that were copied stay, and the import may be repeated. Without
+/// `allows_partial`, also if the server may have only a part of the data.
 pub async fn run(
     server: &Server,
     only: Option<u32>,
+    allows_partial: bool,
     client: Client,
     base: String,
     print: impl Fn(String),
 ) -> anyhow::Result<Report> {
     let stream = dial::connect(server, Version::Two).await;
     let stream = stream.with_context(|| format!("cannot connect to the Redis server {}", server.name))?;
-    let mut import = Import { stream, database: 0, report: Report::default(), print };
+    let mut import = Import { stream, allows_partial, database: 0, report: Report::default(), print };
+    import.check_source().await.context("nothing was copied")?;
     match import.copy_all(only, &Databases::new(client, base, TIMEOUT)).await {
         Ok(()) => Ok(import.report),
         Err(error) => Err(error.context(format!("the import has stopped after {} strings", import.report.copied))),
@@ -79,6 +82,7 @@ pub async fn run(
 
 struct Import<P> {
     stream: TcpStream,
+    allows_partial: bool,
     /// The selected database.
     database: u32,
     report: Report,
@@ -124,9 +128,33 @@ impl<P: Fn(String)> Import<P> {
         result.map(|()| found).context("cannot read from the Redis server")
     }
 
+    async fn info(&mut self) -> anyhow::Result<String> {
+        Ok(String::from_utf8_lossy(&self.ask(&[b"INFO"]).await?).into_owned())
+    }
+
+    /// Fails if a `SCAN` of the server may silently miss keys of the data set.
+    async fn check_source(&mut self) -> anyhow::Result<()> {
+        if self.allows_partial {
+            return Ok(());
+        }
+        let unknown = "cannot ask with INFO whether the server has all keys (--allow-partial skips this check)";
+        let info = self.info().await.context(unknown)?;
+        ensure!(
+            !info.contains("\ncluster_enabled:1"),
+            "the server is one node of a cluster, and has only the keys of its own slots; run the import with \
+             --allow-partial for each primary that `redis-cli cluster nodes` lists"
+        );
+        ensure!(
+            !info.contains("\nmaster_link_status:down"),
+            "the server is a replica that is not synchronized, so its keys may be old or missing; import from its \
+             primary, or pass --allow-partial if that is lost"
+        );
+        Ok(())
+    }
+
     /// Returns the databases that have keys. Fails if the server is a proxy that does not tell.
     async fn list_databases(&mut self) -> anyhow::Result<Vec<u32>> {
-        let info = String::from_utf8_lossy(&self.ask(&[b"INFO"]).await?).into_owned();
+        let info = self.info().await?;
         let number = |line: &str| line.strip_prefix("db")?.split_once(':')?.0.parse::<u32>().ok();
         let numbers = Vec::from_iter(info.lines().filter_map(number));
         if numbers.is_empty() && (info.contains("\nkvproxy_version:") || self.ask(&[b"DBSIZE"]).await? != b":0\r\n") {
@@ -152,7 +180,8 @@ impl<P: Fn(String)> Import<P> {
             let client = client.transpose().map_err(|failure| anyhow!("database {number}: {}", failure.text()))?;
             self.copy_database(client.as_ref()).await?;
         }
-        Ok(())
+        // A replica may have lost its primary during the copy.
+        self.check_source().await
     }
 
     /// Copies the selected database to the keyspace of `client`. Without one, it only lists the keys.
