@@ -77,10 +77,6 @@ async fn write(args: &ExportArgs, scan: Scan, level: Level) -> anyhow::Result<Ex
         Some(Output::Stream(stream)) => export(scan, stream, bar).await,
         Some(Output::File(replacement)) => replace_file(scan, replacement, bar).await,
     };
-    let is_closed = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
-    if exported.as_ref().is_err_and(|error| error.downcast_ref().is_some_and(is_closed)) {
-        return Ok(ExitCode::SUCCESS);
-    }
     let Totals { keys, bytes } = exported.with_context(|| format!("cannot complete the export to {name}"))?;
     let json = json!({ "keys": keys, "bytes": bytes, "level": level });
     let text = format!("exported {} with {}", count(keys, "key"), ByteSize(bytes));

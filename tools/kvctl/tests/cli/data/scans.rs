@@ -100,10 +100,14 @@ fn scan_command(cluster: &Cluster) {
     assert_eq!(cluster.ok(&format!("scan --prefix key --limit 2 --keys-only --resume {token}")), "key0001\nkey0002\n");
     cluster.fails(&format!("scan --prefix key --keyspace copy --resume {token}"), 2, &["another"]);
     cluster.fails(&format!("scan --prefix key --resume {}", &token[1..]), 2, &["damaged"]);
-    for command in ["scan", "export"] {
+    for (command, code) in [("scan", 0), ("export", 2)] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
-        assert!(cluster.command(command).stdout(writer).status().unwrap().success(), "{command} to a closed pipe");
+        assert_eq!(
+            crate::harness::Output::of(cluster.command(command).stdout(writer)).code,
+            code,
+            "{command} to a closed pipe"
+        );
     }
 }
 
