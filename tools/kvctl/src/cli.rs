@@ -3,6 +3,7 @@
 mod complete;
 pub mod context;
 pub mod shell;
+pub mod times;
 pub mod words;
 
 use std::ffi::OsString;

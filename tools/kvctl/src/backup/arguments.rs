@@ -7,6 +7,8 @@ use clap::{Args, Subcommand};
 use ringkv::Part;
 use ringkv_backup::manifest::BackupId;
 
+use crate::cli::times::{parse_duration, parse_time};
+
 pub const HELP: &str = "\
 A LOCATION is a directory, or s3://BUCKET/PREFIX. S3 is configured by AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
 AWS_SESSION_TOKEN and AWS_REGION; another server also needs AWS_ENDPOINT, and AWS_ALLOW_HTTP=true if it has no TLS.
@@ -16,8 +18,8 @@ Exit codes:
   1  refused: a damaged backup, a wrong key, a target with data, a wrong part, or a location of another cluster
   2  invalid arguments, or the cluster or the location failed; earlier backups are intact
   3  the restore stopped halfway; run it again to resume
-  4  the restore has left out values that exceed the limits of their eventual key, or a comparison has found that
-     earlier backups differ from the cluster
+  4  the restore has left out values that exceed the limits of their eventual key, or could not give a keyspace its
+     pool or its shards; or a comparison has found that earlier backups differ from the cluster
   7  this part of the restore has finished, but other parts are missing
   8  the backup is written, but is degraded: it may lack acknowledged writes, or hold a part of a transaction
   9  the credential lacks a grant";
@@ -102,13 +104,9 @@ pub struct Selection {
     /// The backup, as `kvctl backup list` shows it [default: the newest, or that of an unfinished restore].
     #[arg(long, value_name = "ID")]
     pub backup: Option<BackupId>,
-    /// Take the newest backup that has no write from after this time in UTC, such as 2026-12-27T11:00:00Z.
+    /// Take the newest backup that has no write from after this time, such as 2026-12-27T13:00:00+02:00.
     #[arg(long, value_name = "TIME", conflicts_with = "backup", value_parser = parse_time)]
     pub at: Option<SystemTime>,
-}
-
-fn parse_time(text: &str) -> Result<SystemTime, String> {
-    humantime::parse_rfc3339_weak(text).map_err(|error| format!("{error}; write it in UTC, as in 2026-12-27T11:00:00Z"))
 }
 
 /// The arguments of `kvctl backup create`.
@@ -129,7 +127,7 @@ pub struct CreateArgs {
     #[arg(long, conflicts_with = "require_snapshot")]
     pub no_snapshot: bool,
     /// The wait for a shard without a leader, before an older state is stored. A snapshot is tried for half as long.
-    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
     pub wait: Duration,
     /// Continue the newest backup if it is unfinished, less than 12 hours old, and still has its snapshot. Otherwise
     /// give up the unfinished backups, and start a new one.
@@ -174,7 +172,7 @@ pub struct PruneArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub keep: u32,
     /// Also keep all backups that began less than this long before the newest one, for example 30d.
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub keep_within: Option<Duration>,
     /// Show the backups that would be deleted, and change nothing.
     #[arg(long)]

@@ -15,6 +15,7 @@ use ringkv_wire::limits::KEY_BYTES_MAX;
 use serde_json::{Value, json};
 
 use crate::EXIT_REFUSED;
+use crate::cli::times::parse_duration;
 use crate::data::kv::KeyspaceArgs;
 use crate::data::notation::{Key, key_parser, key_text_field};
 use crate::data::scan::Bounds;
@@ -49,7 +50,7 @@ pub struct WatchArgs {
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
     /// Exit after this time, e.g. 30s.
-    #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
     duration: Option<Duration>,
     #[command(flatten)]
     pub(crate) target: KeyspaceArgs,

@@ -17,6 +17,7 @@ use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, ShardState};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use crate::cli::times::parse_duration;
 use crate::manage::keyspace::{parse_replicas, parse_shards};
 use crate::monitor::scope::short_table;
 use crate::output::{count, or_dash, print_result};
@@ -114,7 +115,7 @@ fn parse_switch(text: &str) -> Result<bool, &'static str> {
 }
 
 pub fn parse_millis(text: &str) -> Result<u64, String> {
-    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let duration = parse_duration(text)?;
     u64::try_from(duration.as_millis()).map_err(|_| "the duration is too long".to_owned())
 }
 

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::wait::{self, Progress};
 use crate::ClusterArgs;
+use crate::cli::times::parse_duration;
 use crate::output::{count, or_dash, print_result, table, word};
 
 pub const EXIT_CODES: &str = "\
@@ -29,7 +30,7 @@ pub struct CompactArgs {
     #[arg(long = "node", value_name = "NODE", value_delimiter = ',')]
     nodes: Vec<String>,
     /// Stop waiting after this time, for example 10m [default: no limit].
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
     pub cluster: ClusterArgs,

@@ -18,6 +18,7 @@ use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo};
 use serde::Serialize;
 use serde_json::json;
 
+use crate::cli::times::parse_duration;
 use crate::output::{count, or_dash, print_result, table};
 use crate::{ClusterArgs, refused};
 use eventual::{Mode, ModeArgs, QuorumArgs};
@@ -110,7 +111,7 @@ pub enum KeyspaceCommand {
 pub struct Retention(Option<u64>);
 
 fn parse_retention(text: &str) -> Result<Retention, &'static str> {
-    match humantime::parse_duration(text).map(|duration| u64::try_from(duration.as_millis())) {
+    match parse_duration(text).map(|duration| u64::try_from(duration.as_millis())) {
         Ok(Ok(ms)) if RETENTION_MS.contains(&ms) => Ok(Retention(Some(ms))),
         _ if text == "off" => Ok(Retention(None)),
         _ => Err("expected off, or a duration from 1s to 365d, e.g. 1h"),

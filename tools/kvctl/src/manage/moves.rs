@@ -11,6 +11,7 @@ use ringkv_wire::msg::admin::{Command, MoveReport, PlanReport, SettingsChange};
 use serde_json::{Value, json};
 
 use crate::ClusterArgs;
+use crate::cli::times::parse_duration;
 use crate::output::{count, names, or_dash, print_result, table};
 use watch::watch;
 
@@ -29,7 +30,7 @@ pub struct MovesArgs {
     #[arg(long)]
     wait: bool,
     /// Stop waiting after this time, e.g. 10m, and exit with 3.
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, requires = "wait")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "wait")]
     timeout: Option<Duration>,
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,

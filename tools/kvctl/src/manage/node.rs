@@ -16,6 +16,7 @@ use serde_json::json;
 use super::moves::watch::{self, watch};
 use super::wait;
 use crate::ClusterArgs;
+use crate::cli::times::parse_duration;
 use crate::monitor::scope::Scope;
 use crate::output::print_result;
 use crate::security::tls::rotate::{EvictArgs, evict};
@@ -42,7 +43,7 @@ pub enum NodeCommand {
     /// Its holder can become a node, and so read and change everything. `kvctl token revoke` ends it early.
     Token {
         /// The time for which the token is valid.
-        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_duration)]
         ttl: Duration,
         /// The number of nodes that can join with the token.
         #[arg(long, value_name = "NODES", default_value_t = 1)]
@@ -74,7 +75,7 @@ pub enum NodeCommand {
         #[arg(long, value_name = "NAME")]
         rack: Vec<String>,
         /// Ask again until the answer is yes, for up to this time, e.g. 5m.
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         wait: Option<Duration>,
     },
     /// Restart or upgrade the nodes one at a time, while every shard stays available.
@@ -113,7 +114,7 @@ pub enum NodeCommand {
         #[arg(long)]
         no_wait: bool,
         /// Stop waiting after this time, e.g. 10m. The drain goes on.
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, conflicts_with = "no_wait")]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "no_wait")]
         timeout: Option<Duration>,
         /// Cancel the drain. The node becomes active, and receives its share of the replicas again.
         #[arg(long, conflicts_with_all = ["no_wait", "timeout"])]
@@ -133,7 +134,7 @@ pub enum NodeCommand {
         #[arg(long)]
         force: bool,
         /// Stop waiting for undelivered writes after this time, e.g. 10m, and exit with 3. The node then stays.
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, conflicts_with = "force")]
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with = "force")]
         timeout: Option<Duration>,
     },
     /// Expel a node at once, such as a stolen one, and replace the secrets that it knew.

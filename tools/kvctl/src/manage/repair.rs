@@ -18,6 +18,7 @@ use serde_json::json;
 
 use super::wait::{self, Progress};
 use crate::ClusterArgs;
+use crate::cli::times::parse_duration;
 use crate::output::{count, names, print_result};
 
 pub const EXIT_CODES: &str = "\
@@ -38,7 +39,7 @@ pub struct RepairArgs {
     #[arg(long, value_name = "NAME")]
     keyspace: Option<String>,
     /// Stop waiting after this time, for example 10m [default: no limit while the repair makes progress].
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
     cluster: ClusterArgs,

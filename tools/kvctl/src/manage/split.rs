@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::keyspace::parse_shards;
 use super::wait::{self, Progress};
+use crate::cli::times::parse_duration;
 use crate::output::{count, names, print_result};
 use crate::{ClusterArgs, refused};
 
@@ -62,7 +63,7 @@ pub struct WaitArgs {
     #[arg(long)]
     no_wait: bool,
     /// Stop after this time, e.g. 10m, and exit with 3.
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
 }
 

@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::wait::{self, Progress};
 use crate::ClusterArgs;
+use crate::cli::times::parse_duration;
 use crate::output::{count, or_dash, print_result, table};
 
 pub const EXIT_CODES: &str = "\
@@ -26,7 +27,7 @@ Exit codes:
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
     /// Stop after this time, for example 10m [default: no limit while the stores make progress].
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
     pub cluster: ClusterArgs,

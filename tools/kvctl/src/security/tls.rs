@@ -24,6 +24,7 @@ use ringkv_wire::ring::topology::NodeInfo;
 use rustls::pki_types::CertificateDer;
 use serde_json::json;
 
+use crate::cli::times::parse_duration;
 use crate::output::{print_result, table};
 use crate::{ClusterArgs, refused};
 
@@ -51,7 +52,7 @@ pub enum TlsCommand {
         #[arg(long)]
         force: bool,
         /// Stop waiting for the nodes after this time.
-        #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
         timeout: Duration,
     },
     /// Print the certificate of the CA that has issued the nodes' certificates, for curl or Prometheus.

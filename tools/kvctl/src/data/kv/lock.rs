@@ -22,6 +22,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 
 use super::{Key, KeyArgs, ttl};
+use crate::cli::times::parse_duration;
 use crate::{EXIT_CONDITION_FAILED, EXIT_FAILED};
 
 const EXIT_LOCK_LOST: u8 = 6;
@@ -48,7 +49,7 @@ pub struct LockArgs {
     #[arg(long, default_value = "10s", value_name = "DURATION", allow_hyphen_values = true, value_parser = ttl::parse)]
     ttl: Duration,
     /// Give up if the lock is still held after this time; 0s tries once [default: no limit].
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     wait: Option<Duration>,
     /// The program and its arguments.
     #[arg(last = true, required = true, value_name = "COMMAND")]

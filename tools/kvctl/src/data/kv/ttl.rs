@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::eventual::{Flags, Keyspace};
 use super::{KeyArgs, not_found};
+use crate::cli::times::parse_duration;
 use crate::output::print_result;
 
 /// Parses a TTL with a unit, such as `30s`, and checks its range.
@@ -19,10 +20,7 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     if text.starts_with('-') {
         return Err(format!("{RANGE}, and cannot be negative"));
     }
-    if text.contains('M') {
-        return Err("the unit M is ambiguous; write m for minutes, or months".to_owned());
-    }
-    let ttl = humantime::parse_duration(text).map_err(|error| format!("{error}; {RANGE}, such as 30s or 7d"))?;
+    let ttl = parse_duration(text).map_err(|error| format!("{error}; {RANGE}, such as 30s or 7d"))?;
     let is_valid = (Duration::from_millis(1)..=Duration::from_millis(TTL_MS_MAX)).contains(&ttl);
     if is_valid { Ok(ttl) } else { Err(RANGE.to_owned()) }
 }

@@ -12,6 +12,7 @@ use ringkv_process::errln;
 use ringkv_wire::ring::topology::NodeInfo;
 use serde_json::json;
 
+use crate::cli::times::parse_duration;
 use crate::monitor::scope::resolve;
 use crate::output::{count, names, print_result};
 use crate::{ClusterArgs, EXIT_INTERRUPTED, EXIT_UNFINISHED};
@@ -46,10 +47,10 @@ pub struct RestartArgs {
     #[arg(long)]
     by_rack: bool,
     /// Halt if a node cannot stop, its command does not end, or it does not return within this time.
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
     timeout: Duration,
     /// The time for which a node must have run before the next one stops.
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_duration)]
     settle: Duration,
     /// During an outage, restart the nodes that do not answer. First rule out that they serve beyond a partition.
     #[arg(long)]

@@ -7,6 +7,7 @@ use clap::Args;
 use ringkv_admin::NodeId;
 
 use super::report::{self, Summary};
+use crate::cli::times::parse_duration;
 use crate::cluster_args::ClusterArgs;
 use crate::output::{count, names, print_result, progress_bar};
 
@@ -20,7 +21,7 @@ pub struct OnlineArgs {
     #[arg(long)]
     accept_loss: bool,
     /// The longest wait for the recovered shards to serve.
-    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
     wait: Duration,
     #[command(flatten)]
     pub cluster: ClusterArgs,

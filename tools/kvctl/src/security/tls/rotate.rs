@@ -11,6 +11,7 @@ use ringkv_wire::ring::topology::NodeInfo;
 use serde_json::json;
 
 use super::{connect, current_pins};
+use crate::cli::times::parse_duration;
 use crate::output::{names, print_result, progress_bar};
 use crate::{ClusterArgs, EXIT_UNFINISHED};
 
@@ -26,7 +27,7 @@ pub struct EvictArgs {
     #[arg(long)]
     keep_tokens: bool,
     /// Stop waiting for the other nodes after this time.
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     timeout: Duration,
 }
 
