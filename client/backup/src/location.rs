@@ -10,6 +10,7 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+use crate::reporter::{Reporter, Silent};
 use crate::repository::Repository;
 
 /// The future of a request to a [`Location`].
@@ -36,6 +37,12 @@ pub(crate) struct Entry {
 
 /// Opens `location`. If `may_create`, a missing directory is created, and only its owner can read it.
 pub fn open(location: &str, may_create: bool) -> anyhow::Result<Repository> {
+    open_with(location, may_create, Arc::new(Silent))
+}
+
+/// Like [`open`], and warns `reporter` when requests begin to wait for an unavailable S3 server.
+#[cfg_attr(not(feature = "s3"), expect(unused_variables, reason = "a directory has no outages"))]
+pub fn open_with(location: &str, may_create: bool, reporter: Arc<dyn Reporter>) -> anyhow::Result<Repository> {
     let store: Arc<dyn Location> = match location.split_once("://") {
         // These messages do not repeat the location, because a URL may contain a password.
         Some(("s3", path)) if path.contains(['@', ':', '?']) => bail!(
@@ -43,7 +50,7 @@ pub fn open(location: &str, may_create: bool) -> anyhow::Result<Repository> {
              AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT"
         ),
         #[cfg(feature = "s3")]
-        Some(("s3", path)) => Arc::new(s3::open(path)?),
+        Some(("s3", path)) => Arc::new(s3::open(path, reporter)?),
         #[cfg(not(feature = "s3"))]
         Some(("s3", _)) => bail!(
             "this kvctl was built without the feature `s3`; use a directory, or install the complete program with \

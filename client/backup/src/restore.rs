@@ -5,6 +5,7 @@
 //! there. Several parts may prepare the cluster at the same time, so each such step can be repeated.
 
 mod commands;
+mod layout;
 mod parts;
 mod slice;
 pub(crate) mod writer;
@@ -33,7 +34,8 @@ use crate::manifest::{BackupId, Manifest, Settings, Slice, Unit};
 use crate::reporter::Phase;
 use crate::repository::Repository;
 use crate::{Jobs, Work, refused};
-use commands::{create_like, create_plain, create_token, drop_keyspace, raise_versions};
+use commands::{create_plain, create_token, drop_keyspace, raise_versions};
+use layout::Layout;
 use parts::Finished;
 pub use parts::Missing;
 use slice::SliceLoader;
@@ -116,6 +118,8 @@ pub struct Totals {
     /// The values that only a merge of concurrent writes could add to their key, because they exceed its limits. This
     /// includes those of the finished parts.
     pub omitted: u64,
+    /// The keyspaces that are outside the pool which they shared, or are eventual and have fewer shards than before.
+    pub misplaced: Vec<String>,
 }
 
 /// A restore that has passed all checks.
@@ -126,6 +130,7 @@ pub struct Restore {
     pub manifest: Manifest,
     /// The exact number of keys in this process's part.
     pub keys: u64,
+    layout: Layout,
     cluster: Cluster,
     repository: Repository,
     scope: Scope,
@@ -150,6 +155,7 @@ impl Restore {
         scope.check(&cluster)?;
         let chosen = id.or(scope.unfinished_backup(&cluster).await?);
         let (id, mut manifest) = repository.find(chosen).await?;
+        let layout = Layout::of(&manifest);
         match &scope {
             Scope::Keyspace { name, target } => {
                 let all = names(manifest.keyspaces.iter().map(|keyspace| &keyspace.name));
@@ -158,6 +164,9 @@ impl Restore {
                     format!("backup {id} has no keyspace {name:?}, but only: {all}; name another one with --backup");
                 manifest.keyspaces.first_mut().ok_or_else(|| refused(missing))?.name = target.clone();
                 manifest.half_restored.retain(|other| other == name);
+                // A limit belongs to a name, and only the cluster's administrator may set it.
+                let keeps_limit = name == target && cluster.require(Right::Admin, None).is_ok();
+                manifest.size_limits.retain(|other, _| keeps_limit && other == name);
             }
             Scope::Cluster { has_tokens: true } if manifest.tokens.is_none() => {
                 return Err(refused(format!(
@@ -173,7 +182,7 @@ impl Restore {
                  with --backup, or accept the missing keys with `--backup {id}`"
             )));
         }
-        let mut restore = Restore { id, manifest, keys: 0, cluster, repository, scope, part, jobs };
+        let mut restore = Restore { id, manifest, keys: 0, layout, cluster, repository, scope, part, jobs };
         // The first check only saves the wait for the verification, which may take hours.
         restore.check_target().await?;
         let own = restore.manifest.units.iter().filter(|unit| restore.includes(unit)).flat_map(|unit| &unit.slices);
@@ -430,17 +439,17 @@ impl Restore {
                 self.apply(Command::WatchKeyspace { name, retention_ms: watch_ms }).await?;
             }
         }
-        let Scope::Cluster { has_tokens } = self.scope else { return Ok(()) };
-        if self.cluster.admin.map.keyspace(DEFAULT_KEYSPACE).is_none() {
-            self.apply(create_plain(DEFAULT_KEYSPACE)).await?;
-        }
-        self.apply(Command::Configure(self.manifest.settings)).await?;
         // The limits follow the data, because a keyspace may have been above its limit. The new cluster's own remain.
         for (name, bytes) in self.manifest.size_limits.clone() {
             if !self.cluster.admin.map.size_limits.bytes.contains_key(&name) {
                 self.apply(Command::LimitKeyspace { name, bytes: Some(bytes) }).await?;
             }
         }
+        let Scope::Cluster { has_tokens } = self.scope else { return Ok(()) };
+        if self.cluster.admin.map.keyspace(DEFAULT_KEYSPACE).is_none() {
+            self.apply(create_plain(DEFAULT_KEYSPACE)).await?;
+        }
+        self.apply(Command::Configure(self.manifest.settings)).await?;
         if self.manifest.settings.paused == Some(true) {
             self.jobs.reporter.warn("replica moves are paused, as in the old cluster; see `kvctl cluster settings`");
         }
@@ -476,11 +485,17 @@ impl Restore {
         let name = &settings.name;
         let map = &self.cluster.admin.map;
         if map.keyspace(name).is_none() {
-            let create = create_like(settings, self.manifest.default_replicas, map, &*self.jobs.reporter);
+            let create = self.layout.create(settings, &self.manifest.keyspaces, map);
             self.apply_unless(create, |map| map.keyspace(name).is_some()).await?;
         }
         let info = self.cluster.admin.map.keyspace(name).context("another client has dropped it")?;
         self.check_keyspace(info, settings, Some(progress)).await?;
+        let is_misplaced = self.layout.report_losses(settings, info, &self.cluster.admin.map, &*self.jobs.reporter);
+        // No application relies on the pool of a copy.
+        let is_copy = matches!(&self.scope, Scope::Keyspace { name, target } if name != target);
+        if is_misplaced && !is_copy {
+            totals.misplaced.push(name.clone());
+        }
         progress.put(self.claim_key(info), name.clone()).await?;
         // A write of a killed run may have reached any single owner.
         let writer = Writer::new(self.client_of(info).await?, name, true).await?;

@@ -28,7 +28,7 @@ use crate::output::{count, escaped, names, print_result, progress_bar, table, wo
 use crate::{ClusterArgs, EXIT_UNDERREPLICATED, EXIT_UNFINISHED, refused};
 use arguments::{CreateArgs, Location, PruneArgs, RestoreArgs, Selection, Transfer};
 
-/// Exit code of a restore that has left out values, and of a backup whose comparison has found a difference.
+/// Exit code of a restore that differs from its backup, and of a backup whose comparison has found a difference.
 const EXIT_DIFFERENT: u8 = 4;
 /// Exit code of a part of a restore that has not ended last.
 const EXIT_PARTS_MISSING: u8 = 7;
@@ -70,7 +70,7 @@ pub async fn run(command: BackupCommand, args: &ClusterArgs) -> anyhow::Result<E
 impl Location {
     fn open(&self, may_create: bool) -> anyhow::Result<Repository> {
         let key = self.key_file.as_deref().map(Key::from_file).transpose()?;
-        let mut repository = location::open(&self.path, may_create)?;
+        let mut repository = location::open_with(&self.path, may_create, Arc::new(TerminalReporter::without_bar()))?;
         repository.key = key;
         Ok(repository)
     }
@@ -234,7 +234,7 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
     let id = restore.id;
     let manifest = &restore.manifest;
     bar.finish_and_clear();
-    let Totals { missing, expired, omitted } = match restored {
+    let Totals { missing, expired, omitted, misplaced } = match restored {
         Ok(totals) => totals,
         // Such a refusal precedes the first write, and the same command would meet it again.
         Err(error) if error.is::<Conflict>() => return Err(error),
@@ -258,6 +258,7 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
     json["missing_parts"] = missing.count.into();
     json["expired_keys"] = json!(expired);
     json["omitted_values"] = json!(omitted);
+    json["misplaced_keyspaces"] = json!(misplaced);
     for (number, noun, fate) in [(expired, "key", "had expired"), (omitted, "value", "did not fit")] {
         text.extend((number > 0).then(|| format!("; {} {fate}", count(number as usize, noun))));
     }
@@ -265,6 +266,7 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
     Ok(ExitCode::from(match (omitted, missing.count) {
         (_, 1..) => EXIT_PARTS_MISSING,
         (1.., _) => EXIT_DIFFERENT,
+        _ if !misplaced.is_empty() => EXIT_DIFFERENT,
         _ => 0,
     }))
 }

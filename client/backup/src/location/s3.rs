@@ -1,27 +1,65 @@
 //! A backup location on S3 or a compatible server. No message shows its secrets.
+//!
+//! The library bridges short failures. It repeats neither a `400 RequestTimeout` nor a listing that is cut short, and
+//! cannot tell an outage from a wrong endpoint, so [`S3::request`] repeats whole operations. All are idempotent.
 
-use anyhow::{anyhow, bail};
+use std::error::Error;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
 use bytes::Bytes;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
+use object_store::client::HttpError;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectStore, ObjectStoreExt};
+use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, RetryConfig};
 
 use super::{Entry, Location, Reply};
-use crate::repository::{FILE_BYTES_MAX, too_large};
+use crate::line::escaped;
+use crate::reporter::Reporter;
+use crate::repository::{FILE_BYTES_MAX, Full, too_large};
 
 /// The environment variables whose values no message may show.
 const SECRETS: [&str; 4] = ["AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_TOKEN", "AWS_ACCESS_KEY_ID"];
+/// An operation that has failed for this long is not repeated.
+const OUTAGE_MAX: Duration = Duration::from_secs(300);
+/// The time for the library's own retries within an attempt, and the pause between two attempts.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-pub struct S3(PrefixStore<AmazonS3>);
+pub struct S3 {
+    store: PrefixStore<AmazonS3>,
+    reporter: Arc<dyn Reporter>,
+    /// The time limit of a first attempt: `AWS_TIMEOUT`, or the library's default of 30 s.
+    timeout: Duration,
+    /// Whether the endpoint has ever accepted a connection. Until then, it is more likely mistyped than down.
+    was_reached: AtomicBool,
+    /// Whether the present outage has been reported.
+    has_warned: AtomicBool,
+}
 
 /// Opens `BUCKET/PREFIX` with the settings of the environment.
-pub fn open(path: &str) -> anyhow::Result<S3> {
+pub fn open(path: &str, reporter: Arc<dyn Reporter>) -> anyhow::Result<S3> {
     let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
     if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)) {
         bail!("{bucket:?} is no bucket name; give the location as s3://BUCKET/PREFIX");
     }
-    let builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
+    let retry = RetryConfig { retry_timeout: RETRY_INTERVAL, ..RetryConfig::default() };
+    // Not every server has the bulk delete, and each request deletes only one file anyway.
+    let mut builder =
+        AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry).with_disable_bulk_delete(true);
+    // Object Lock requires checksums. The variable is that of the AWS tools, for servers that refuse them.
+    let omits_checksum =
+        std::env::var("AWS_REQUEST_CHECKSUM_CALCULATION").is_ok_and(|it| it.eq_ignore_ascii_case("when_required"));
+    if !omits_checksum && builder.get_config_value(&Key::Checksum).is_none() {
+        builder = builder.with_checksum_algorithm(Checksum::SHA256);
+    }
+    // `S3::request` enforces the timeout in the library's place.
+    let timeout_key = Key::Client(ClientConfigKey::Timeout);
+    let timeout = humantime::parse_duration(&builder.get_config_value(&timeout_key).unwrap_or_default());
+    let timeout = timeout.context("AWS_TIMEOUT is malformed; give a duration such as 30s")?;
+    builder = builder.with_config(timeout_key, "1d");
     // The library panics on a setting that fits into no URL or HTTP header.
     for key in [Key::AccessKeyId, Key::Token, Key::Region, Key::Endpoint, Key::S3Endpoint] {
         let Some(value) = builder.get_config_value(&key) else { continue };
@@ -41,41 +79,80 @@ pub fn open(path: &str) -> anyhow::Result<S3> {
     }
     #[expect(deprecated, reason = "ring has no post-quantum key exchange, but it is the only provider in the build")]
     let _already_installed = rustls::crypto::ring::default_provider().install_default();
-    let store = builder.build().map_err(|error| explain("open", &format!("s3://{path}"), &error))?;
-    Ok(S3(PrefixStore::new(store, prefix)))
+    let store = match builder.build() {
+        Ok(store) => PrefixStore::new(store, prefix),
+        Err(error) => bail!("cannot open s3://{path}: {}; check the AWS_ variables", describe(&error)),
+    };
+    Ok(S3 { store, reporter, timeout, was_reached: false.into(), has_warned: false.into() })
+}
+
+impl S3 {
+    /// Repeats `attempt`, which is an `action` on the file `name`, while it fails for a cause that may pass.
+    async fn request<T, F>(&self, action: &str, name: &str, attempt: impl Fn(Path) -> F) -> anyhow::Result<T>
+    where
+        F: Future<Output = object_store::Result<T>>,
+    {
+        let started = Instant::now();
+        let mut timeout = self.timeout;
+        loop {
+            let (cause, text) = match tokio::time::timeout(timeout, attempt(Path::from(name))).await {
+                Ok(Ok(value)) => {
+                    self.was_reached.store(true, Relaxed);
+                    self.has_warned.store(false, Relaxed);
+                    return Ok(value);
+                }
+                Ok(Err(error)) => (classify(&error, self.was_reached.load(Relaxed)), describe(&error)),
+                Err(_) => {
+                    // The link may just be too slow for the file.
+                    timeout = timeout.saturating_mul(2);
+                    (Cause::Outage, "the S3 request has timed out".to_owned())
+                }
+            };
+            let problem = format!("cannot {action} {name}: {text}");
+            match cause {
+                Cause::Full => bail!(Full(problem)),
+                Cause::Setting(setting) => bail!("{problem}; check {setting}"),
+                Cause::Outage if started.elapsed() >= OUTAGE_MAX => {
+                    bail!("{problem}; gave up after {OUTAGE_MAX:?}, so check the S3 server and the network")
+                }
+                Cause::Outage => self.was_reached.store(true, Relaxed),
+            }
+            if !self.has_warned.swap(true, Relaxed) {
+                self.reporter.warn(&format!("{problem}; retrying for {OUTAGE_MAX:?}"));
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
 }
 
 impl Location for S3 {
     fn put<'a>(&'a self, name: &'a str, body: Bytes) -> Reply<'a, ()> {
-        Box::pin(async move {
-            self.0.put(&Path::from(name), body.into()).await.map(drop).map_err(|error| explain("write", name, &error))
-        })
+        Box::pin(self.request("write", name, move |path| {
+            let payload = body.clone().into();
+            async move { self.store.put(&path, payload).await.map(drop) }
+        }))
     }
 
     fn get<'a>(&'a self, name: &'a str) -> Reply<'a, Option<Bytes>> {
-        Box::pin(async move {
-            match self.0.get(&Path::from(name)).await {
-                Ok(file) if file.meta.size > FILE_BYTES_MAX => Err(too_large(name)),
-                Ok(file) => file.bytes().await.map(Some).map_err(|error| explain("read", name, &error)),
-                Err(object_store::Error::NotFound { .. }) => Ok(None),
-                Err(error) => Err(explain("read", name, &error)),
-            }
-        })
+        let read = move |path| async move {
+            Ok(match unless_missing(self.store.get(&path).await)? {
+                Some(file) if file.meta.size > FILE_BYTES_MAX => Err(too_large(name)),
+                Some(file) => Ok(Some(file.bytes().await?)),
+                None => Ok(None),
+            })
+        };
+        Box::pin(async move { self.request("read", name, read).await? })
     }
 
     fn delete<'a>(&'a self, name: &'a str) -> Reply<'a, ()> {
-        Box::pin(async move {
-            match self.0.delete(&Path::from(name)).await {
-                Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-                Err(error) => Err(explain("delete", name, &error)),
-            }
-        })
+        let delete = move |path| async move { unless_missing(self.store.delete(&path).await).map(drop) };
+        Box::pin(self.request("delete", name, delete))
     }
 
     fn list<'a>(&'a self, folder: &'a str) -> Reply<'a, Vec<Entry>> {
         Box::pin(async move {
-            let listed = self.0.list_with_delimiter(Some(&Path::from(folder))).await;
-            let listed = listed.map_err(|error| explain("list", folder, &error))?;
+            let list = |path| async move { self.store.list_with_delimiter(Some(&path)).await };
+            let listed = self.request("list", folder, list).await?;
             let entry = |path: &Path, bytes| Some(Entry { name: path.filename()?.to_owned(), bytes });
             let files = listed.objects.iter().filter_map(|file| entry(&file.location, Some(file.size)));
             Ok(files.chain(listed.common_prefixes.iter().filter_map(|path| entry(path, None))).collect())
@@ -83,30 +160,75 @@ impl Location for S3 {
     }
 }
 
-/// Returns the error for a failed `action` on the file `name`.
-fn explain(action: &str, name: &str, error: &object_store::Error) -> anyhow::Error {
-    let mut text = error.to_string();
-    // Only the last cause tells why a request was not sent.
-    let causes = std::iter::successors(std::error::Error::source(error), |cause| cause.source());
-    if let Some(cause) = causes.last().map(ToString::to_string).filter(|cause| !text.contains(cause)) {
-        text = format!("{text}: {cause}");
+/// Returns `None` for a missing file. A missing bucket has the same status, but says nothing about the file.
+fn unless_missing<T>(result: object_store::Result<T>) -> object_store::Result<Option<T>> {
+    match result {
+        Err(object_store::Error::NotFound { source, .. }) if !source.to_string().contains("NoSuchBucket") => Ok(None),
+        other => other.map(Some),
     }
-    let text = redact(&text, SECRETS.iter().filter_map(|name| std::env::var(name).ok()));
-    // Amazon S3 has no limit. These are the codes of MinIO and Ceph.
-    if ["StorageFull", "QuotaExceeded", "507 Insufficient Storage"].iter().any(|code| text.contains(code)) {
-        return crate::repository::Full(format!("cannot {action} {name}: {text}")).into();
-    }
-    let remedy =
-        "check the bucket, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT and AWS_ALLOW_HTTP";
-    anyhow!("cannot {action} {name}: {text}; {remedy}")
 }
 
-/// Removes `secrets` from a message. Of an S3 error document only the code stays, because the rest may repeat the
-/// signed request with its session token, also in hexadecimal.
+/// The reason why a request has failed.
+#[derive(Clone, Copy)]
+enum Cause {
+    /// The same request may succeed later.
+    Outage,
+    Full,
+    /// The user must check what this text names.
+    Setting(&'static str),
+}
+
+/// Parts of an error's text with their cause, of which the first match counts. The library exposes no status or code.
+const CAUSES: [(&[&str], Cause); 6] = [
+    // Amazon S3 has no limit. These are the codes of MinIO and Ceph.
+    (&["StorageFull", "QuotaExceeded", "code: 507"], Cause::Full),
+    (&["code: 501"], Cause::Setting("whether the server needs AWS_REQUEST_CHECKSUM_CALCULATION=when_required")),
+    (&["code: 5", "code: 408", "code: 429", "RequestTimeout", "IncompleteBody", "OperationAborted"], Cause::Outage),
+    (&["RequestTimeTooSkewed"], Cause::Setting("this machine's clock")),
+    (&["AccessDenied"], Cause::Setting("the permissions of AWS_ACCESS_KEY_ID, and the bucket's policy")),
+    (
+        &["code: 401", "code: 403", "InvalidToken", "ExpiredToken"],
+        Cause::Setting("AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN"),
+    ),
+];
+
+fn classify(error: &object_store::Error, was_reached: bool) -> Cause {
+    let text = error.to_string();
+    // Without keys, the library asks the metadata service for those of an instance role.
+    if !was_reached && (text.contains("/latest/api/token") || text.contains("/latest/meta-data/")) {
+        return Cause::Setting("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or the machine's instance role");
+    }
+    let is_unsent = |cause: &reqwest::Error| cause.is_connect() || cause.is_builder();
+    if !was_reached && sources(error).filter_map(|cause| cause.downcast_ref()).any(is_unsent) {
+        return Cause::Setting("that the server runs, AWS_ENDPOINT, and AWS_ALLOW_HTTP if it has no TLS");
+    }
+    if sources(error).any(|cause| cause.is::<HttpError>()) {
+        return Cause::Outage;
+    }
+    let known = CAUSES.iter().find(|(parts, _)| parts.iter().any(|part| text.contains(part)));
+    known.map_or(Cause::Setting("the bucket's name and settings, AWS_REGION and AWS_ENDPOINT"), |&(_, cause)| cause)
+}
+
+fn sources(error: &object_store::Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(error.source(), |&cause| cause.source())
+}
+
+/// Returns the text of `error` on one line, without secrets.
+fn describe(error: &object_store::Error) -> String {
+    let mut text = error.to_string();
+    // Only the last cause tells why a request was not sent.
+    if let Some(cause) = sources(error).last().map(ToString::to_string).filter(|cause| !text.contains(cause)) {
+        text = format!("{text}: {cause}");
+    }
+    escaped(redact(&text, SECRETS.iter().filter_map(|name| std::env::var(name).ok())).as_bytes())
+}
+
+/// Removes `secrets` from a message. Of an S3 error document only the code and the explanation stay, because the rest
+/// may repeat the signed request with its session token, also in hexadecimal.
 fn redact(text: &str, secrets: impl Iterator<Item = String>) -> String {
     let (head, document) = text.split_once('<').unwrap_or((text, ""));
-    let code = document.split_once("Code>").and_then(|(_, rest)| rest.split('<').next());
-    let text = format!("{head}{}", code.unwrap_or_default());
+    let fields = ["Code>", "Message>"].iter().filter_map(|tag| document.split_once(tag)?.1.split('<').next());
+    let text = format!("{head}{}", Vec::from_iter(fields).join(": "));
     secrets.filter(|secret| !secret.is_empty()).fold(text, |text, secret| text.replace(&secret, "(hidden)"))
 }
 

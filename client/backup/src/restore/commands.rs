@@ -1,14 +1,13 @@
 //! The admin commands of a restore, as pure functions of the backup and the target cluster.
 
-use ringkv_wire::access::{Right, TokenInfo};
-use ringkv_wire::eventual::EventualSetting;
+use ringkv_wire::access::TokenInfo;
 use ringkv_wire::limits::TTL_MS_MAX;
 use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::hash::Routing;
-use ringkv_wire::ring::topology::{ClusterMap, KeyspaceInfo, NodeState};
+use ringkv_wire::ring::topology::KeyspaceInfo;
 use ringkv_wire::version;
 
-use crate::manifest::{Manifest, Settings};
+use crate::manifest::Manifest;
 use crate::reporter::Reporter;
 
 /// Starts the logs at an index that the old cluster has not reached, also after the backup: the Unix time in µs.
@@ -43,33 +42,4 @@ pub fn create_plain(name: &str) -> Command {
 /// Returns the command that drops `info`, but no later keyspace of the same name.
 pub fn drop_keyspace(info: &KeyspaceInfo) -> Command {
     Command::DropKeyspace { name: info.name.clone(), id: Some(info.id) }
-}
-
-/// Returns the command that creates a keyspace with `settings`, as far as the cluster of `map` can offer them.
-pub fn create_like(settings: &Settings, old_default: u8, map: &ClusterMap, reporter: &dyn Reporter) -> Command {
-    let hosts = map.nodes.iter().filter(|node| node.state == NodeState::Active && node.weight > 0).count();
-    let hosts = u8::try_from(hosts).unwrap_or(u8::MAX);
-    let token = map.security.as_ref().and_then(|security| security.tokens.first());
-    let may_choose = token.is_none_or(|token| token.allows(Right::Admin, None));
-    // A keyspace that had the default replica count gets that of the new cluster.
-    let replicas = (may_choose && settings.replicas != old_default).then(|| settings.replicas.min(hosts));
-    let copies = replicas.unwrap_or(map.default_replicas());
-    let lower = |quorum: Option<u8>| quorum.map(|quorum| quorum.min(copies).min(hosts));
-    let eventual = settings.eventual.map(|old| EventualSetting {
-        read_quorum: lower(old.read_quorum),
-        write_quorum: lower(old.write_quorum),
-        ..old
-    });
-    let name = settings.name.clone();
-    let old = settings.replicas;
-    if copies < old {
-        reporter.warn(&format!(
-            "keyspace {name} had {old} replicas, and gets {copies}; `kvctl keyspace alter` changes that"
-        ));
-    }
-    if eventual != settings.eventual {
-        reporter
-            .warn(&format!("keyspace {name} gets a lower R or W in this cluster; `kvctl keyspace alter` changes that"));
-    }
-    Command::CreateKeyspace { name, routing: settings.routing, replicas, shards: None, watch_ms: None, eventual }
 }

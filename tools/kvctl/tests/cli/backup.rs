@@ -4,6 +4,7 @@ mod accidents;
 mod change_log;
 mod consistency;
 mod failover;
+mod layout;
 mod location;
 mod s3;
 mod scale;

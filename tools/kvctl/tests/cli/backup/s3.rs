@@ -1,5 +1,8 @@
 //! A MinIO server with one bucket.
 
+mod faults;
+mod gateway;
+
 use ringkv_testbed::{Port, Process, can_run, wait_until};
 use std::net::TcpStream;
 use std::path::PathBuf;
