@@ -161,12 +161,22 @@ pub struct WalOptions {
     pub segment_bytes: u64,
     /// Bytes of fully flushed segments to retain, so that lagging followers can catch up without a snapshot.
     pub retention_bytes: u64,
+    /// An earlier result of [`Wal::durable_batch`], or 0. A WAL that ends before this batch is corrupt.
+    pub durable_batch: u64,
+    /// Whether a WAL that has lost its last batches may open with the earlier ones. This loses acknowledged appends.
+    pub accepts_lost_end: bool,
 }
 
 impl WalOptions {
     /// Returns the default options: 32 MiB segments and 64 MiB of retention.
     pub fn new(store_identity: [u8; 16]) -> WalOptions {
-        WalOptions { store_identity, segment_bytes: 32 << 20, retention_bytes: 64 << 20 }
+        WalOptions {
+            store_identity,
+            segment_bytes: 32 << 20,
+            retention_bytes: 64 << 20,
+            durable_batch: 0,
+            accepts_lost_end: false,
+        }
     }
 }
 
@@ -441,9 +451,9 @@ impl<D: Disk> Wal<D> {
         }
     }
 
-    /// Returns the number up to which all batches are durable. It also rises across restarts.
+    /// Returns the number up to which every later recovery accepts all batches. It also rises across restarts.
     pub fn durable_batch(&self) -> u64 {
-        self.shared.state.borrow().durable
+        self.shared.state.borrow().synced()
     }
 
     /// Returns the logical byte position of the next batch. The difference between two positions measures WAL growth.
@@ -509,7 +519,7 @@ impl<D: Disk> Wal<D> {
     /// Returns the bytes of further entries that fit without a new segment.
     pub fn room_bytes(&self) -> u64 {
         let state = self.shared.state.borrow();
-        let prepared_bytes: u64 = state.prepared.iter().map(|handle| handle.bytes).sum();
+        let prepared_bytes: u64 = state.prepared.iter().map(|handle| handle.capacity()).sum();
         let (free_bytes, total_bytes) = state.segment_space();
         (free_bytes + prepared_bytes).saturating_sub(total_bytes / 2 + state.queued_bytes() as u64)
     }

@@ -124,7 +124,7 @@ impl Default for StoreLimits {
 /// The reason why a store could not be opened, or has stopped for good.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The store's files are unreadable, unwritable or corrupt.
+    /// The store's files are unreadable or unwritable.
     #[error("store {store}: {source}")]
     Storage {
         /// The store that failed to open.
@@ -132,7 +132,7 @@ pub enum StoreError {
         /// The underlying storage error.
         source: StorageError,
     },
-    /// The store's files contradict the cluster map.
+    /// The store's files contradict the cluster map, or are corrupt and have no replica on another node.
     #[error("store {store}: {what}")]
     Config {
         /// The store that failed to open.

@@ -41,6 +41,15 @@ pub async fn describe_replicas<D: Disk>(
     Ok(replicas.collect())
 }
 
+/// Returns the last WAL batch that the store directory `dir` has recorded as durable, or 0.
+///
+/// # Errors
+/// Fails if the lineage files cannot be read.
+pub async fn durable_batch<D: Disk>(disk: &D, dir: &str, wal_identity: [u8; 16]) -> Result<u64, StorageError> {
+    let (_, record) = load_record(disk, dir, wal_identity).await?;
+    Ok(record.durable_position())
+}
+
 /// Gives `store` the first `map` of a recovered cluster. `loaded` is the result of [`MapFiles::load`].
 ///
 /// # Errors

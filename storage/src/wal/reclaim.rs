@@ -6,6 +6,7 @@
 
 use super::index::{BatchPosition, LogMetadata};
 use super::record::DiskRecord;
+use super::segment::sector::Seed;
 use super::segment::{self, SegmentFile};
 use super::writer::{QueuedRecord, State};
 use super::{Wal, WalStats};
@@ -180,27 +181,43 @@ fn has_unneeded_large_segment<D: Disk>(state: &State<D>) -> bool {
 /// the usual size in the same way.
 async fn shrink<D: Disk>(wal: &Wal<D>) -> Result<(), StorageError> {
     // A lower retention also allows fewer spares.
-    let surplus = {
-        let mut state = wal.shared.state.borrow_mut();
-        if has_surplus(&state) { state.prepared.pop_back() } else { None }
-    };
-    if let Some(handle) = surplus {
-        return Ok(remove(&wal.shared.disk, handle).await?);
+    if has_surplus(&wal.shared.state.borrow()) {
+        wal.shared.state.borrow_mut().prepared.pop_back();
+        return remove_unprepared(wal).await;
     }
     let (only_reserve, has_second, may_shrink, oldest) = {
         let state = wal.shared.state.borrow();
         (needs_only_reserve(&state), state.prepared.len() > 1, may_shrink(&state), state.oldest)
     };
     if may_shrink && only_reserve {
-        let second = if has_second { wal.shared.state.borrow_mut().prepared.pop_back() } else { None };
-        let partial = wal.shared.retired.borrow_mut().partial.take().map(|partial| Rc::new(partial.handle));
-        for handle in second.into_iter().chain(partial) {
-            remove(&wal.shared.disk, handle).await?;
+        if has_second || wal.shared.retired.borrow().partial.is_some() {
+            wal.shared.state.borrow_mut().prepared.truncate(1);
+            remove_unprepared(wal).await?;
         }
     } else if may_shrink && has_second {
         // Only an append switches segments. This one repeats the last retirement, which changes nothing.
         wal.shared.state.borrow_mut().should_switch = true;
         wal.retire_segments(oldest).await?;
+    }
+    Ok(())
+}
+
+/// Removes the files after the last prepared segment.
+async fn remove_unprepared<D: Disk>(wal: &Wal<D>) -> Result<(), StorageError> {
+    wal.shared.retired.borrow_mut().partial = None;
+    let first = next_sequence(&wal.shared.state.borrow());
+    Ok(remove_from(&wal.shared.disk, &wal.shared.dir, first).await?)
+}
+
+/// Removes the unused segments from the sequence number `first` on.
+///
+/// Recovery takes a gap in the numbers for a lost segment. The newest file therefore goes first, and each removal is
+/// durable before the next.
+async fn remove_from<D: Disk>(disk: &D, dir: &str, first: u64) -> Result<(), DiskError> {
+    let files = segment::list(disk, dir).await?;
+    for sequence in files.into_iter().rev().take_while(|sequence| *sequence >= first) {
+        disk.sync_dir(dir).await?;
+        disk.remove(&format!("{dir}/{}", segment::file_name(sequence))).await?;
     }
     Ok(())
 }
@@ -395,9 +412,11 @@ async fn recycle<D: Disk>(wal: &Wal<D>, can_reuse: bool) -> Result<bool, Storage
         remove(disk, partial.handle).await?;
     }
     disk.rename(&old.path, &path).await?;
-    disk.sync_dir(dir).await?;
     let file = disk.open(&path, OpenMode::Write).await?;
-    add_prepared(wal, SegmentFile { file, sequence, path, bytes });
+    let handle = SegmentFile { file, sequence, path, bytes };
+    let seed = wal.shared.state.borrow().stream.seed;
+    handle.finish_preparing(disk, dir, seed).await?;
+    add_prepared(wal, handle);
     wal.shared.state.borrow_mut().stats.recycled += 1;
     Ok(true)
 }
@@ -427,7 +446,8 @@ async fn preallocate<D: Disk>(wal: &Wal<D>, target_bytes: u64) -> Result<bool, S
     };
     let new_bytes = target_bytes.saturating_sub(partial.as_ref().map_or(0, |partial| partial.zeroed_bytes));
     wal.shared.state.borrow_mut().stats.zeroed_bytes += new_bytes;
-    match grow_segment(&wal.shared.disk, &wal.shared.dir, partial, (sequence, bytes), target_bytes).await {
+    let seed = wal.shared.state.borrow().stream.seed;
+    match grow_segment(&wal.shared.disk, &wal.shared.dir, seed, partial, (sequence, bytes), target_bytes).await {
         Ok(partial) if partial.zeroed_bytes < bytes => {
             wal.shared.retired.borrow_mut().partial = Some(partial);
             Ok(true)
@@ -465,19 +485,20 @@ struct PartialSegment<F> {
 pub(crate) async fn create_segment<D: Disk>(
     disk: &D,
     dir: &str,
+    seed: Seed,
     sequence: u64,
     bytes: u64,
 ) -> Result<SegmentFile<D::File>, DiskError> {
-    Ok(grow_segment(disk, dir, None, (sequence, bytes), bytes).await?.handle)
+    Ok(grow_segment(disk, dir, seed, None, (sequence, bytes), bytes).await?.handle)
 }
 
 /// Zero-fills a segment up to `target_bytes`, creating the file if `partial` is `None`.
 ///
-/// The directory is synced when the segment reaches its full size of `bytes`. If zero-filling or that sync fails, the
-/// file is removed.
+/// The segment is ready for use when it reaches its full size of `bytes`. After a failure, the file is removed.
 async fn grow_segment<D: Disk>(
     disk: &D,
     dir: &str,
+    seed: Seed,
     partial: Option<PartialSegment<D::File>>,
     (sequence, bytes): (u64, u64),
     target_bytes: u64,
@@ -488,7 +509,7 @@ async fn grow_segment<D: Disk>(
     };
     let mut result = disk.allocate(&handle.file, target_bytes).await;
     if result.is_ok() && target_bytes == bytes {
-        result = disk.sync_dir(dir).await;
+        result = handle.finish_preparing(disk, dir, seed).await;
     }
     if let Err(error) = result {
         // Release the allocated space, which SSTables or other users of the disk may need.
@@ -500,8 +521,8 @@ async fn grow_segment<D: Disk>(
 
 /// Creates an empty segment file with a new inode.
 ///
-/// An existing file of that name is removed first. It holds no live data, and a dead process may still have writes to
-/// it in flight.
+/// Existing files with that number or a higher one are removed first. They hold no live data, and a dead process may
+/// still have writes to them in flight.
 async fn create_empty_segment<D: Disk>(
     disk: &D,
     dir: &str,
@@ -509,10 +530,7 @@ async fn create_empty_segment<D: Disk>(
     bytes: u64,
 ) -> Result<SegmentFile<D::File>, DiskError> {
     let path = format!("{dir}/{}", segment::file_name(sequence));
-    match disk.remove(&path).await {
-        Ok(()) | Err(DiskError::NotFound { .. }) => {}
-        Err(error) => return Err(error),
-    }
+    remove_from(disk, dir, sequence).await?;
     let file = disk.open(&path, OpenMode::Create).await?;
     Ok(SegmentFile { file, sequence, path, bytes })
 }

@@ -41,8 +41,11 @@ pub(super) async fn recover<D: Disk>(
     prepare_dir(disk, dir).await?;
     let seed = Seed::new(&options.store_identity);
     let source = SegmentDir { disk, dir, seed };
-    let files = source.list().await?;
+    let files = segment::list(disk, dir).await?;
     let analysis = analyze(&source, &files, flushed, &mut |_| {}).await?;
+    if !options.accepts_lost_end {
+        analysis.end.check(dir, options.durable_batch)?;
+    }
     let stream = BatchStream { next_number: analysis.max_batch + BATCH_NUMBER_GAP, chain: 0, seed };
     start_new_segment(disk, dir, options, &files, analysis, stream).await
 }
@@ -124,11 +127,11 @@ async fn start_new_segment<D: Disk>(
         to_rewrite: &to_rewrite,
     };
     let bufs = new_segment.encode_header(&mut scanner.metadata, &mut stream);
-    // Newer files hold no live data. Remove them first to free space for the new segment.
-    report.removed += remove_segments(disk, dir, files.iter().copied().filter(|file| *file > newest)).await?;
+    // Newer files hold no live data, and the new segment replaces them.
+    report.removed += files.iter().filter(|file| **file > newest).count() as u64;
     let end: u64 = bufs.iter().map(|buf| buf.len() as u64).sum();
     let bytes = options.segment_bytes.max((end * 2).next_multiple_of(4096));
-    let handle = reclaim::create_segment(disk, dir, sequence, bytes).await?;
+    let handle = reclaim::create_segment(disk, dir, stream.seed, sequence, bytes).await?;
     write_all(disk, &handle, bufs).await?;
     // The new header is durable, so the old segments that it does not need can be removed.
     let live: Vec<u64> = segments.keys().copied().collect();

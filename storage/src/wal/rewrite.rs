@@ -36,11 +36,13 @@ impl PendingRewrites {
         last: (u64, u64),
         entries: impl FnOnce() -> Vec<Entry>,
     ) {
-        let is_last = |(index, term)| {
-            metadata.shards.get(&shard).is_some_and(|log| log.last_index() == index && log.term_of(index) == Some(term))
-        };
-        if is_last(last) && !self.0.contains_key(&shard) {
-            let entries = entries();
+        let Some(log) = metadata.shards.get(&shard) else { return };
+        let (index, term) = last;
+        let is_last = log.last_index() == index && log.term_of(index) == Some(term);
+        if is_last && !self.0.contains_key(&shard) {
+            let mut entries = entries();
+            // Recovery would take the copy of a compacted entry for corruption.
+            entries.retain(|entry| entry.index > log.state.compacted_index);
             let bytes = entries.iter().map(|entry| entry.encoded_bytes() as u64).sum();
             self.0.insert(shard, Suffix { entries, bytes });
         }

@@ -2,19 +2,27 @@
 //!
 //! A segment is a sequence of batches, and a batch is a sequence of checksummed sectors. The first batches form the
 //! segment header, a checkpoint of all state other than entries, so that older segments can be recycled.
+//!
+//! The last page is the *end marker*, which is durable before the first batch. Unused space reads as zeros, so without
+//! the marker a file that was cut short or zeroed at its end would look like a WAL with fewer batches.
 
 pub(crate) mod batch;
 pub(crate) mod sector;
 
 use super::index::LogMetadata;
 use super::record::{DiskRecord, RecoveryPoint};
-use batch::BatchBuilder;
+use crate::disk::{Disk, DiskBuf};
+use crate::error::DiskError;
+use batch::{BatchBuilder, PAGE_BYTES};
 use ringkv_wire::entry::Entry;
 use ringkv_wire::ids::ShardId;
+use sector::{SECTOR_BYTES, Seed};
 use std::rc::Rc;
 
 /// Minimum segment size, which must fit a header and 4 batches.
 pub(crate) const SEGMENT_BYTES_MIN: u64 = 128 << 10;
+/// The batch number in the sectors of an end marker. It is below that of every batch, so they count as stale data.
+pub(crate) const END_MARKER_NUMBER: u64 = 1;
 
 /// Returns the maximum batch size: 1/8 of a segment, rounded down to 4,096 bytes, and at most 1 MiB.
 ///
@@ -42,6 +50,38 @@ pub(crate) struct SegmentFile<F> {
     pub(crate) path: String,
     /// File size in bytes.
     pub(crate) bytes: u64,
+}
+
+impl<F> SegmentFile<F> {
+    /// Returns the bytes that batches may use, which is also the offset of the end marker.
+    pub(crate) fn capacity(&self) -> u64 {
+        self.bytes - PAGE_BYTES as u64
+    }
+
+    /// Makes the end marker and the file's name in `dir` durable. Only then may the segment take batches.
+    pub(crate) async fn finish_preparing(
+        &self,
+        disk: &impl Disk<File = F>,
+        dir: &str,
+        seed: Seed,
+    ) -> Result<(), DiskError> {
+        let mut marker = DiskBuf::zeroed(PAGE_BYTES);
+        let (sectors, _) = marker.as_chunks_mut();
+        let first_index = (self.capacity() / SECTOR_BYTES as u64) as u32;
+        for (sector, index) in sectors.iter_mut().zip(first_index..) {
+            sector::seal(sector, END_MARKER_NUMBER, index, false, seed);
+        }
+        disk.write_durable(&self.file, self.capacity(), marker).await.0?;
+        disk.sync_dir(dir).await
+    }
+}
+
+/// Returns the sequence numbers of the segment files in `dir`, in ascending order.
+pub(crate) async fn list(disk: &impl Disk, dir: &str) -> Result<Vec<u64>, DiskError> {
+    let names = disk.list(dir).await?;
+    let mut files: Vec<u64> = names.iter().filter_map(|name| parse_sequence(name)).collect();
+    files.sort_unstable();
+    Ok(files)
 }
 
 /// A live segment.

@@ -16,9 +16,10 @@ pub(crate) fn shard_state(shard: u32) -> ShardState {
     ShardState::new_voter(ShardId(shard), Generation(1))
 }
 
-/// Returns options with the smallest segments, so that tests switch segments often, and 1 segment of retention.
+/// Returns options with small segments, so that tests switch segments often, and 1 segment of retention.
 pub(crate) fn options() -> WalOptions {
-    let segment_bytes = super::segment::SEGMENT_BYTES_MIN;
+    // The tests count on 32 pages for batches, beside the end marker.
+    let segment_bytes = 33 * 4096;
     WalOptions { segment_bytes, retention_bytes: segment_bytes, ..WalOptions::new([7; 16]) }
 }
 

@@ -145,7 +145,7 @@ impl<D: Disk> State<D> {
 
     /// Returns the free and total bytes of the current segment.
     pub(crate) fn segment_space(&self) -> (u64, u64) {
-        self.segments.last_key_value().map_or((0, 0), |(_, s)| (s.handle.bytes - s.end, s.handle.bytes))
+        self.segments.last_key_value().map_or((0, 0), |(_, s)| (s.handle.capacity() - s.end, s.handle.bytes))
     }
 
     /// Returns whether the disk is full and the current segment is the reserve.
@@ -271,7 +271,7 @@ impl<D: Disk> State<D> {
     /// This is normally the last durable batch. While a segment header is only partly durable, the value stays below
     /// the header's first batch. Recovery ignores a segment with an incomplete header, so a higher value would make it
     /// report that segment's batches as lost.
-    fn synced(&self) -> u64 {
+    pub(crate) fn synced(&self) -> u64 {
         self.pending_headers.front().map_or(self.durable, |(first, _)| self.durable.min(first - 1))
     }
 
@@ -512,7 +512,7 @@ impl<D: Disk> State<D> {
         let buf = self.stream.seal(builder, handle.sequence, offset, synced, flags);
         segment.end += buf.len() as u64;
         self.stats.written_bytes += buf.len() as u64;
-        assert!(segment.end <= handle.bytes);
+        assert!(segment.end <= handle.capacity());
         self.ready.push_back(SealedBatch { number, handle, offset, buf });
     }
 

@@ -1,5 +1,5 @@
 //! The formats of release 0.1 (`docs/operate/upgrades.md`): the WAL, SSTables and the manifest in
-//! `fixtures/release-0.1`.
+//! `fixtures/release-0.1`, and the WAL with end markers in `fixtures/release-0.4`.
 //!
 //! The writers must produce these files byte for byte, and the readers must accept them. Never change a fixture. A test
 //! records a folder that does not exist and then fails, which is how a later release adds its own.
@@ -132,7 +132,7 @@ fn entry(index: u64) -> Entry {
 }
 
 #[test]
-fn wal_is_written_and_read_as_in_release_0_1() {
+fn wal_is_written_with_end_markers_and_also_read_without() {
     let options = || WalOptions { segment_bytes: 128 << 10, ..WalOptions::new([7; 16]) };
     let hard = HardState { term: 3, vote: Some(MemberId::initial(StoreId::new(2, 1))) };
     let states = [SHARD, ShardId(6)].map(|shard| Record::ShardState(ShardState::new_voter(shard, GENERATION)));
@@ -148,11 +148,13 @@ fn wal_is_written_and_read_as_in_release_0_1() {
         for batch in batches {
             wal.append(batch).await.unwrap();
         }
-        let frozen = fixture("wal", &disk);
-        assert_same_bytes(&disk, &frozen);
-        let (_, recovered) = Wal::open(disk_with(&frozen).await.unwrap(), WAL_DIR, options()).await.unwrap();
-        let [shard] = &recovered.shards[..] else { panic!("expected one shard") };
-        assert_eq!((shard.state.hard, shard.state.committed_index), (hard, 2));
-        assert_eq!(shard.entries, [1, 2, 3].map(entry));
+        let marked = fixture("../release-0.4/wal", &disk);
+        assert_same_bytes(&disk, &marked);
+        for frozen in [fixture("wal", &disk), marked] {
+            let (_, recovered) = Wal::open(disk_with(&frozen).await.unwrap(), WAL_DIR, options()).await.unwrap();
+            let [shard] = &recovered.shards[..] else { panic!("expected one shard") };
+            assert_eq!((shard.state.hard, shard.state.committed_index), (hard, 2));
+            assert_eq!(shard.entries, [1, 2, 3].map(entry));
+        }
     });
 }

@@ -68,7 +68,7 @@ pub struct LiveReplica {
 pub struct UnsavedChange {
     /// The number for [`Lineage::on_saved`].
     pub number: u64,
-    /// Whether the save should start at once. Otherwise only the positions of peers have advanced.
+    /// Whether the save should start at once. Otherwise only positions have advanced.
     pub is_urgent: bool,
 }
 
@@ -201,6 +201,15 @@ impl Lineage {
     /// Returns whether a history that a rollback has undone may have used IDs which the map shows as unused.
     pub fn doubts_ids(&self) -> bool {
         !self.unheard.is_empty() || self.record.rollback.is_some() || self.record.doubted_epoch > 0
+    }
+
+    /// Records a `position` of this store and the epoch of its durable map, so that a later boot notices older files.
+    pub fn on_progress(&mut self, position: u64, map_epoch: u64) {
+        if position > self.record.history.position || Some(map_epoch) > self.record.map_epoch {
+            self.record.history.position = self.record.history.position.max(position);
+            self.record.map_epoch = Some(map_epoch);
+            self.changes += 1;
+        }
     }
 
     /// Records that the store shuts down at `position`, so that the next boot can keep its actors.

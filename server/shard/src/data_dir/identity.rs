@@ -54,7 +54,7 @@ pub enum IdentityError {
         known: i64,
     },
     /// The text is not TOML, or a field is missing, unknown or out of range.
-    #[error("invalid identity file: {0}")]
+    #[error("invalid identity file: {0}; put an intact copy back, or empty the directory to start as a new node")]
     Invalid(String),
 }
 

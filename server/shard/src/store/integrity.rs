@@ -63,21 +63,21 @@ pub(crate) async fn load_record<D: Disk>(
     dir: &str,
     identity: [u8; 16],
 ) -> Result<(FilePair, Record), DiskError> {
-    let (files, bytes) = FilePair::load(disk, format!("{dir}/lineage"), MAGIC, identity).await?;
+    let stem = std::path::Path::new(dir).join("lineage").display().to_string();
+    let (files, bytes) = FilePair::load(disk, stem, MAGIC, identity).await?;
     Ok((files, bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()))
 }
 
 impl Integrity {
-    /// Durably records a new boot in `dir`, whose WAL has ended at `last_batch`.
+    /// Durably records a new boot, whose WAL has ended at `last_batch`, in the result of [`load_record`].
     pub(super) async fn open(
         host: &SharedHost,
         config: &StoreConfig,
-        dir: &str,
+        (mut files, mut record): (FilePair, Record),
         map: &ClusterMap,
         last_batch: u64,
     ) -> Result<Integrity, DiskError> {
         let disk = host.disk();
-        let (mut files, mut record) = load_record(&disk, dir, config.wal_identity()).await?;
         record.begin_boot(config.id, map, last_batch, host.random());
         // Both copies get the boot, so that the loss of one does not remove it from the history.
         files.save(&disk, &serde_json::to_vec(&record).unwrap_or_default(), 2).await?;
@@ -284,7 +284,7 @@ impl IntegrityHandler<'_> {
                 match change {
                     Ok(change) => self.integrity.lineage.on_saved(change),
                     Err(error) => tracing::warn!(
-                        "store {} cannot save the positions of its peers, and will try again: {error}; if this lasts, \
+                        "store {} cannot save its lineage file, and will try again: {error}; if this lasts, \
                          check the disk",
                         self.env.config.id
                     ),

@@ -19,7 +19,7 @@ use crate::store::env::failures::{Failures, READ_PATIENCE_NS, backoff_ns};
 use crate::store::env::loop_timing::LoopTiming;
 use crate::store::env::mailbox::Mailbox;
 use crate::store::eventual::{self, Eventual, Leaderless};
-use crate::store::integrity::Integrity;
+use crate::store::integrity::{Integrity, load_record};
 use crate::store::meter::Meter;
 use crate::store::net::Net;
 use crate::store::shard_state::{Maintenance, ReplicaKey, ShardState, Shards, TreeWriter};
@@ -28,7 +28,8 @@ use ringkv_core::clock::SteadyClock;
 use ringkv_storage::disk::{Disk, remove_dir_all};
 use ringkv_storage::engine::{Engine, EngineOptions};
 use ringkv_storage::error::{DiskError, StorageError};
-use ringkv_storage::wal::{Record, Wal, WalOptions};
+use ringkv_storage::tree::FlushPoint;
+use ringkv_storage::wal::{HardState, Record, RecoveredShard, Wal, WalOptions};
 use ringkv_wire::ids::{ReplicaId, ShardId, StoreId};
 use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -168,6 +169,10 @@ async fn try_open(
             );
             let token = stored.directory.reset_token().unwrap_or_else(|| host.random());
             (open_scratch(&host, &config).await.map_err(storage_error)?, Some(token))
+        }
+        Err(error @ StorageError::Corruption { .. }) => {
+            let remedy = "put the intact files back, restore a backup, or run `kvctl recover` to see what remains";
+            return Err(StoreError::Config { store: id, what: format!("{error}; {remedy}") });
         }
         Err(error) => return Err(storage_error(error)),
     };
@@ -327,22 +332,32 @@ async fn recover(
 ) -> Result<Contents, StorageError> {
     let disk = host.disk();
     disk.create_dir(dir).await?;
+    let (lineage_files, lineage) = load_record(&disk, dir, config.wal_identity()).await?;
+    check_map_epoch(config, map, lineage.map_epoch.unwrap_or(0))?;
+    let wal_options = WalOptions {
+        store_identity: config.wal_identity(),
+        segment_bytes: config.limits.segment_bytes,
+        retention_bytes: config.limits.wal_retention_bytes,
+        durable_batch: lineage.durable_position(),
+        // The survey has reported such a loss, and the operator has accepted it.
+        accepts_lost_end: lineage.precedes_recovery(map),
+    };
     let engine = Engine::open(disk.clone(), dir, engine_options(config, host.random())).await?;
     let trees = engine.shards();
     let flushed = |shard| if trees.contains(&shard) { engine.tree(shard).flushed_index() } else { 0 };
-    let (wal, recovered) = Wal::open_after(disk, &format!("{dir}/{WAL_DIR}"), wal_options(config), &flushed).await?;
+    let (wal, recovered) = Wal::open_after(disk, &format!("{dir}/{WAL_DIR}"), wal_options, &flushed).await?;
     let mut counters = StoreCounters::from_recovery(&recovered.report);
     let mut states = Vec::new();
     let mut eventual = Vec::new();
     let mut unlisted = Vec::new();
     let mut records = Vec::new();
-    for found in recovered.shards {
+    for mut found in recovered.shards {
         let shard = found.state.shard;
         let replica = found.state.replica;
-        if replica.0 > map.epoch {
-            let expected = format!("a map of epoch {} or later", replica.0);
-            let got = format!("epoch {}", map.epoch);
-            return Err(StorageError::Corruption { path: format!("{}.map.0", config.dir), offset: 0, expected, got });
+        check_map_epoch(config, map, replica.0)?;
+        if wal_options.accepts_lost_end && flushed(shard) > found.last_index() {
+            restart_log_at(&mut found, engine.tree(shard).flushed().unwrap_or_default());
+            records.push(Record::ShardState(found.state.clone()));
         }
         if eventual::is_eventual(map, ReplicaKey { shard, id: replica }) {
             eventual.push(
@@ -362,8 +377,30 @@ async fn recover(
     if !records.is_empty() {
         wal.append(records).await?;
     }
-    let integrity = Integrity::open(host, config, dir, map, recovered.last_batch).await?;
+    let integrity = Integrity::open(host, config, (lineage_files, lineage), map, recovered.last_batch).await?;
     Ok(Contents { engine, wal, states, eventual, unlisted, counters, integrity })
+}
+
+/// Replaces a `log` that has lost entries before its tree's flush point by an empty log that starts `at` that point.
+fn restart_log_at(log: &mut RecoveredShard, at: FlushPoint) {
+    log.omitted.clear();
+    log.entries.clear();
+    log.state.compacted_index = at.index;
+    log.state.compacted_term = at.term;
+    if at.term > log.state.hard.term {
+        log.state.hard = HardState { term: at.term, vote: None };
+    }
+}
+
+/// Fails if `map` is older than an `epoch` that the store has acted on. It could list a replica that the store has
+/// deleted, which would return without its votes.
+fn check_map_epoch(config: &StoreConfig, map: &ClusterMap, epoch: u64) -> Result<(), StorageError> {
+    if map.epoch >= epoch {
+        return Ok(());
+    }
+    let expected = format!("a map of epoch {epoch} or later");
+    let got = format!("epoch {}", map.epoch);
+    Err(StorageError::Corruption { path: format!("{}.map.0", config.dir), offset: 0, expected, got })
 }
 
 fn engine_options(config: &StoreConfig, seed: u64) -> EngineOptions {
@@ -379,13 +416,5 @@ fn engine_options(config: &StoreConfig, seed: u64) -> EngineOptions {
         seed,
         version_bits,
         ..EngineOptions::default()
-    }
-}
-
-fn wal_options(config: &StoreConfig) -> WalOptions {
-    WalOptions {
-        store_identity: config.wal_identity(),
-        segment_bytes: config.limits.segment_bytes,
-        retention_bytes: config.limits.wal_retention_bytes,
     }
 }

@@ -6,7 +6,7 @@ use super::list_segments::{self, SegmentHeader};
 use super::scan::{self, Scanner, WalEnd};
 use super::segment_reader::{SegmentDir, SegmentReader};
 use crate::disk::Disk;
-use crate::error::StorageError;
+use crate::error::{StorageError, corruption};
 use crate::wal::RecoveryReport;
 use crate::wal::record::RecoveryPoint;
 use crate::wal::segment::{self, SegmentFile};
@@ -22,6 +22,38 @@ pub(super) struct ScannedSegment<F> {
     pub(super) previous_batch: RecoveryPoint,
 }
 
+/// The evidence of whether a WAL, whose batches are intact, has lost later ones.
+#[derive(Clone, Copy, Debug)]
+pub struct EndEvidence {
+    /// Number of the last accepted batch, or 0.
+    last_batch: u64,
+    /// A segment that may have held later batches, and is missing or lacks its end marker.
+    incomplete_segment: Option<u64>,
+}
+
+impl EndEvidence {
+    /// Checks the end of the WAL in `dir`. `durable_batch` is an earlier result of [`crate::wal::Wal::durable_batch`].
+    ///
+    /// # Errors
+    /// [`StorageError::Corruption`] if acknowledged batches may be missing. No crash can cause that.
+    pub fn check(self, dir: &str, durable_batch: u64) -> Result<(), StorageError> {
+        if let Some(sequence) = self.incomplete_segment {
+            let path = format!("{dir}/{}", segment::file_name(sequence));
+            return Err(corruption(
+                &path,
+                0,
+                "a whole segment",
+                "a file that is missing, cut short or zeroed at its end",
+            ));
+        }
+        if self.last_batch < durable_batch {
+            let expected = format!("batch {durable_batch}, which the store has recorded as durable");
+            return Err(corruption(dir, 0, expected, format!("a WAL that ends at batch {}", self.last_batch)));
+        }
+        Ok(())
+    }
+}
+
 /// The result of analyzing a WAL.
 pub(super) struct Analysis<F> {
     pub(super) scanner: Scanner,
@@ -29,6 +61,7 @@ pub(super) struct Analysis<F> {
     pub(super) scanned: Vec<ScannedSegment<F>>,
     /// The highest batch number in any valid sector.
     pub(super) max_batch: u64,
+    pub(super) end: EndEvidence,
     /// The report so far. Its `rewritten` and `removed` counts are still 0.
     pub(super) report: RecoveryReport,
 }
@@ -64,11 +97,11 @@ pub(super) async fn analyze<D: Disk>(
         entries: scanner.entries.values().map(|entries| entries.len() as u64).sum(),
         ..RecoveryReport::default()
     };
-    let max_batch = check_tails(source, files, &scanner, scanned.last(), &mut report).await?;
+    let (max_batch, end) = check_tails(source, files, &scanner, scanned.last(), &mut report).await?;
     check_no_missing_segments(source.dir, &headers, &scanner, scanned.first())?;
     check_oldest_exists(source.dir, &scanner, scanned.last())?;
     check_first_indexes(source.dir, &scanner)?;
-    Ok(Analysis { scanner, scanned, max_batch, report })
+    Ok(Analysis { scanner, scanned, max_batch, end, report })
 }
 
 fn last_recovery_point(scanner: &Scanner) -> RecoveryPoint {
@@ -80,16 +113,22 @@ fn last_recovery_point(scanner: &Scanner) -> RecoveryPoint {
 }
 
 /// Checks the data after the last accepted batch, in its segment and in all newer files. Returns the highest batch
-/// number seen.
+/// number seen, and the evidence of lost batches.
 async fn check_tails<D: Disk>(
     source: &SegmentDir<'_, D>,
     files: &[u64],
     scanner: &Scanner,
     last: Option<&ScannedSegment<D::File>>,
     report: &mut RecoveryReport,
-) -> Result<u64, StorageError> {
+) -> Result<(u64, EndEvidence), StorageError> {
     let (sequence, end) = last.map_or((0, 0), |scanned| (scanned.handle.sequence, scanned.end));
     let mut max_batch = scanner.last_batch();
+    // Segments are prepared in order. If the next one has a successor, it was complete, and may have been in use.
+    let next = sequence.saturating_add(1);
+    let mut incomplete = vec![sequence];
+    if files.last().is_some_and(|newest| *newest > next) {
+        incomplete.push(next);
+    }
     for &file in files.iter().filter(|file| **file >= sequence) {
         let reader = source.open(file).await?;
         let in_this_segment = file == sequence;
@@ -98,8 +137,12 @@ async fn check_tails<D: Disk>(
         let tail = scan::check_tail(&reader, end).await?;
         max_batch = max_batch.max(tail.max_batch);
         report.truncated_at = report.truncated_at.or(tail.torn_sector.map(|sector| (file, sector)));
+        if tail.has_end_marker {
+            incomplete.retain(|other| *other != file);
+        }
     }
-    Ok(max_batch)
+    let incomplete_segment = incomplete.first().copied().filter(|_| scanner.expects_end_marker);
+    Ok((max_batch, EndEvidence { last_batch: scanner.last_batch(), incomplete_segment }))
 }
 
 /// Checks that the scan covered every segment that the WAL declares as needed.

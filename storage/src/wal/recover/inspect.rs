@@ -1,5 +1,6 @@
 //! Read-only inspection of a WAL: reports the state that recovery would return and every record that it would accept.
 
+pub use super::analyze::EndEvidence;
 pub use crate::wal::index::BatchPosition;
 pub use crate::wal::record::{DiskRecord, RecoveryPoint};
 
@@ -45,6 +46,8 @@ pub struct Inspection {
     pub last_batch: u64,
     /// The highest batch number that a batch header marks as synced. Recovery rewrites the contents of later batches.
     pub synced_batch: u64,
+    /// Tells whether later batches are lost, which recovery would report as corruption.
+    pub end: EndEvidence,
 }
 
 /// Scans the WAL in `dir` like recovery (FORMAT.md §1.5, steps 1 to 4), without changing any file.
@@ -53,7 +56,7 @@ pub struct Inspection {
 /// WAL open.
 ///
 /// # Errors
-/// The same as [`crate::wal::Wal::open`].
+/// The same as [`crate::wal::Wal::open`], except those of [`EndEvidence::check`].
 pub async fn inspect<D: Disk>(
     disk: &D,
     dir: &str,
@@ -61,7 +64,7 @@ pub async fn inspect<D: Disk>(
     mut on_record: impl FnMut(LocatedRecord<'_>),
 ) -> Result<Inspection, StorageError> {
     let source = SegmentDir { disk, dir, seed: Seed::new(&store_identity) };
-    let files = source.list().await?;
+    let files = crate::wal::segment::list(disk, dir).await?;
     let analysis = analyze(&source, &files, &|_| 0, &mut on_record).await?;
     let live = analysis.scanned.iter().map(|scanned| LiveSegment {
         sequence: scanned.handle.sequence,
@@ -74,7 +77,7 @@ pub async fn inspect<D: Disk>(
     let last_batch = analysis.scanner.last_batch();
     let synced_batch = analysis.scanner.synced;
     let recovered = super::build_recovered(&analysis.scanner.metadata, analysis.scanner.entries, analysis.report);
-    Ok(Inspection { recovered, segments, unused_segments, last_batch, synced_batch })
+    Ok(Inspection { recovered, segments, unused_segments, last_batch, synced_batch, end: analysis.end })
 }
 
 /// Returns the file name of a segment within the WAL directory.

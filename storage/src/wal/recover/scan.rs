@@ -8,6 +8,7 @@ use crate::error::StorageError;
 use crate::wal::HardState;
 use crate::wal::index::{BatchPosition, LogMetadata, ShardLog};
 use crate::wal::record::{Assembler, DiskRecord, RecordPart, RecoveryPoint, decode_parts};
+use crate::wal::segment::END_MARKER_NUMBER;
 use crate::wal::segment::batch::{self, BATCH_BYTES_MAX, Batch, HeaderClaim, PAGE_BYTES};
 use crate::wal::segment::sector::{self, SECTOR_BYTES, SectorState};
 use crate::wal::writer::IN_FLIGHT_MAX;
@@ -44,6 +45,8 @@ pub(super) struct Scanner {
     pub(super) oldest: u64,
     /// Removed shards, each with the number of the batch that removed it.
     pub(super) removed_shards: Vec<(ShardId, u64)>,
+    /// Whether the segment of the last accepted batch was prepared with an end marker.
+    pub(super) expects_end_marker: bool,
     assembler: Assembler<BatchPosition>,
 }
 
@@ -57,6 +60,7 @@ impl Scanner {
             synced: 0,
             oldest: 0,
             removed_shards: Vec::new(),
+            expects_end_marker: false,
             assembler: Assembler::new(),
         }
     }
@@ -159,6 +163,7 @@ impl Scanner {
             }
         }
         self.batches += 1;
+        self.expects_end_marker = batch.has_end_marker;
         self.accepted.push(AcceptedBatch { number: batch.number, segment: reader.sequence, chain: batch.chain });
         Ok(())
     }
@@ -232,6 +237,8 @@ pub(super) struct Tail {
     pub(super) max_batch: u64,
     /// Index of the first sector that belongs to a later batch. Such a sector indicates a torn tail.
     pub(super) torn_sector: Option<u64>,
+    /// Whether a sector of the end marker is intact.
+    pub(super) has_end_marker: bool,
     /// The first corrupt sector beyond the in-flight range. It matters only in a newer segment that holds a later
     /// batch.
     distant_corruption: Option<StorageError>,
@@ -304,6 +311,7 @@ impl Tail {
                     format!("sector {found_index} (misdirected write)"),
                 ));
             }
+            SectorState::Valid { number: END_MARKER_NUMBER, .. } => self.has_end_marker = true,
             SectorState::Valid { number, starts_batch } => {
                 self.max_batch = self.max_batch.max(number);
                 if number <= end.last_batch {

@@ -18,14 +18,6 @@ pub(super) struct SegmentDir<'a, D: Disk> {
 }
 
 impl<D: Disk> SegmentDir<'_, D> {
-    /// Returns the sequence numbers of the segment files in ascending order.
-    pub(super) async fn list(&self) -> Result<Vec<u64>, DiskError> {
-        let names = self.disk.list(self.dir).await?;
-        let mut files: Vec<u64> = names.iter().filter_map(|name| segment::parse_sequence(name)).collect();
-        files.sort_unstable();
-        Ok(files)
-    }
-
     pub(super) async fn open(&self, sequence: u64) -> Result<SegmentReader<D>, DiskError> {
         let path = format!("{}/{}", self.dir, segment::file_name(sequence));
         let file = self.disk.open(&path, OpenMode::Read).await?;

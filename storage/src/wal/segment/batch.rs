@@ -46,7 +46,9 @@ struct BatchHeader {
     records: U32,
     prev_chain: U32,
     chain: U32,
-    zero: [u8; 12],
+    /// 1 if the segment has an end marker. Release 0.3 writes 0, and ignores the field.
+    has_end_marker: u8,
+    zero: [u8; 11],
 }
 const _: () = assert!(size_of::<BatchHeader>() == HEADER_BYTES);
 const _: () = assert!(std::mem::offset_of!(BatchHeader, chain) == CHAINED_BYTES);
@@ -191,7 +193,8 @@ impl BatchStream {
             records: U32::new(records),
             prev_chain: U32::new(self.chain),
             chain: U32::ZERO,
-            zero: [0; 12],
+            has_end_marker: 1,
+            zero: [0; 11],
         };
         let mut chain = ringkv_wire::checksum(&header.as_bytes()[..CHAINED_BYTES]);
         let mut buf = DiskBuf::for_overwriting(sectors * SECTOR_BYTES);
@@ -218,6 +221,7 @@ pub(crate) struct Batch {
     pub(crate) number: u64,
     pub(crate) synced: u64,
     pub(crate) flags: u16,
+    pub(crate) has_end_marker: bool,
     pub(crate) prev_chain: u32,
     pub(crate) chain: u32,
     /// Size on disk.
@@ -302,6 +306,7 @@ pub(crate) fn decode(data: &[u8], offset: u64, segment: u64, seed: Seed) -> Deco
         number,
         synced: header.synced.get(),
         flags: header.flags.get(),
+        has_end_marker: header.has_end_marker != 0,
         prev_chain: header.prev_chain.get(),
         chain: expected,
         bytes: bytes as u64,

@@ -24,7 +24,8 @@ fn wal_with_ten_entries(seed: u64) -> (FaultDisk, String) {
 fn batches(disk: &FaultDisk, file: &str) -> Vec<(u64, u64, u64)> {
     let bytes = disk.peek(file).unwrap();
     let mut out: Vec<(u64, u64, u64)> = Vec::new();
-    for (index, sector) in bytes.as_chunks::<SECTOR_BYTES>().0.iter().enumerate() {
+    let without_marker = &bytes[..bytes.len() - 4096];
+    for (index, sector) in without_marker.as_chunks::<SECTOR_BYTES>().0.iter().enumerate() {
         let SectorState::Valid { number, .. } = classify(sector, index as u32, Seed::new(&[7; 16])) else { continue };
         match out.last_mut() {
             Some((last, _, bytes)) if *last == number => *bytes += SECTOR_BYTES as u64,
@@ -243,4 +244,48 @@ fn client_bytes_are_never_mistaken_for_a_batch_header() {
     assert!(block_on(wal.append(vec![Record::Entry(fake)])).is_err());
     let (_, recovered) = open(&disk.crash_power()).unwrap();
     assert!(indexes(&recovered, 1).len() <= 1);
+}
+
+/// Returns a copy of `disk` on which `file` has another `content`, or is missing.
+fn with_content(disk: &FaultDisk, file: &str, content: Option<&[u8]>) -> FaultDisk {
+    let copy = disk.fork(1);
+    block_on(copy.remove(file)).unwrap();
+    if let Some(content) = content {
+        block_on(copy.open(file, OpenMode::Create)).unwrap();
+        copy.poke(file, 0, content);
+    }
+    copy
+}
+
+#[test]
+fn newest_segment_that_is_missing_cut_short_or_zeroed_at_any_offset_is_corruption() {
+    let disk = FaultDisk::new(1);
+    let wal = with_shards(&disk, 1);
+    for index in 1..=40 {
+        block_on(wal.maintain()).unwrap();
+        block_on(wal.append(vec![entry_record(1, index, 1, 3000)])).unwrap();
+    }
+    assert_eq!(wal.stats().segments, 2);
+    let file = &segments(&disk)[1];
+    let intact = disk.peek(file).unwrap();
+    assert_eq!(&corruption_location(&with_content(&disk, file, None)).0, file);
+    for kept_bytes in (0..intact.len() - 4096).step_by(1280) {
+        let mut content = intact[..kept_bytes].to_vec();
+        assert_eq!(&corruption_location(&with_content(&disk, file, Some(&content))).0, file);
+        content.resize(intact.len(), 0);
+        assert_eq!(&corruption_location(&with_content(&disk, file, Some(&content))).0, file);
+    }
+}
+
+#[test]
+fn wal_that_ends_before_a_durable_batch_opens_only_on_request() {
+    let disk = FaultDisk::new(1);
+    let wal = with_shards(&disk, 1);
+    let older = disk.fork(1);
+    block_on(wal.append(vec![vote_record(1, 2)])).unwrap();
+    let opens = |disk: &FaultDisk, accepts_lost_end| {
+        let options = WalOptions { durable_batch: wal.durable_batch(), accepts_lost_end, ..options() };
+        block_on(Wal::open(disk.fork(2), "store-0000/log", options)).is_ok()
+    };
+    assert_eq!([opens(&disk, false), opens(&older, false), opens(&older, true)], [true, false, true]);
 }

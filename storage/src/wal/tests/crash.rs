@@ -205,12 +205,12 @@ fn any_crash_recovers_a_prefix_with_all_acknowledged_records() {
 #[test]
 fn first_boot_interrupted_twice_yields_an_empty_wal() {
     let mut uninitialized = 0;
-    for crash_point in 0..200 {
+    for crash_point in 0..400 {
         let disk = FaultDisk::new(crash_point);
-        disk.crash_after_writes(crash_point % 10);
+        disk.crash_after_writes(crash_point % 16);
         let _ = open(&disk);
         let disk = disk.crash_process();
-        disk.crash_after_writes(crash_point / 10);
+        disk.crash_after_writes(crash_point / 16);
         let _ = open(&disk);
         let disk = disk.crash_power();
         uninitialized += usize::from(segments(&disk).len() > 1);

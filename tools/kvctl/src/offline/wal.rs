@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use clap::Subcommand;
 use comfy_table::{Table, TableStyle};
 use ringkv_shard::data_dir::WAL_DIR;
+use ringkv_shard::offline::durable_batch;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::wal::RecoveredShard;
@@ -128,7 +129,25 @@ async fn verify(args: &StoreArgs, json: bool) -> anyhow::Result<ExitCode> {
 }
 
 /// Reads the WAL and calls `on_record` for each record. The inner error is the corruption at which recovery would stop.
-pub(super) async fn read(
+async fn read(
+    dir: &StoreDir,
+    on_record: impl FnMut(LocatedRecord<'_>),
+) -> anyhow::Result<Result<Inspection, Corruption>> {
+    Ok(match read_remains(dir, on_record).await? {
+        Ok(inspected) => find_lost_end(dir, &inspected).await?.map_or(Ok(inspected), Err),
+        corrupt => corrupt,
+    })
+}
+
+/// Returns the evidence that the WAL has lost batches after the `inspected` ones, if there is any.
+pub(super) async fn find_lost_end(dir: &StoreDir, inspected: &Inspection) -> anyhow::Result<Option<Corruption>> {
+    let durable_batch = durable_batch(&dir.disk()?, "", dir.wal_identity).await?;
+    let Err(error) = inspected.end.check(WAL_DIR, durable_batch) else { return Ok(None) };
+    Ok(Some(Corruption::from_error(&dir.path, error)?))
+}
+
+/// Like [`read`], but accepts a WAL that has lost its last batches.
+pub(super) async fn read_remains(
     dir: &StoreDir,
     on_record: impl FnMut(LocatedRecord<'_>),
 ) -> anyhow::Result<Result<Inspection, Corruption>> {

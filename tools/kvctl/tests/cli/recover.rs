@@ -1,6 +1,7 @@
 //! Recovery from a permanently lost majority, on real processes.
 
 mod copies;
+mod file_damage;
 mod online;
 mod salvage;
 

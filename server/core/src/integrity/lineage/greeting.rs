@@ -85,7 +85,7 @@ impl Lineage {
 
     /// Judges the greeting of `peer`. `asked_ns` is a boot time that precedes the writing of that greeting.
     pub fn on_greeting(&mut self, local: Local<'_>, peer: StoreId, asked_ns: u64, greeting: &Greeting) -> Verdict {
-        self.record.history.position = local.position;
+        self.on_progress(local.position, local.map.epoch);
         let is_peer_listed = listed_address(local.map, peer) == greeting.address;
         let received = Received { peer, greeting, asked_ns, is_peer_listed };
         let objection = self

@@ -64,6 +64,9 @@ pub struct Record {
     pub doubted_epoch: u64,
     /// The position at which the last boot began a requested shutdown.
     pub(super) shutdown_position: Option<u64>,
+    /// The epoch of a map that both of the store's map files have held.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub map_epoch: Option<u64>,
     /// The ID of the previous boot, if the directory holds its writes up to its shutdown.
     #[serde(skip)]
     pub(super) complete_boot: Option<u32>,
@@ -73,23 +76,32 @@ pub struct Record {
 }
 
 impl Record {
+    /// Returns the highest position that this record proves. A WAL that ends before it has lost durable batches.
+    pub fn durable_position(&self) -> u64 {
+        let others = self.served.values().copied().chain(self.shutdown_position);
+        others.fold(self.history.position, u64::max)
+    }
+
+    /// Returns whether an offline recovery has made `map` since the last boot. Nothing else changes the cluster ID of a
+    /// directory, and a new record has none.
+    pub fn precedes_recovery(&self, map: &ClusterMap) -> bool {
+        self.cluster != map.cluster.0 && self.cluster != [0; 16]
+    }
+
     /// Adds a boot of `store`, whose WAL has ended at `last_batch`. The record must be saved before any greeting.
     pub fn begin_boot(&mut self, store: StoreId, map: &ClusterMap, last_batch: u64, random: u64) {
-        // Only an offline recovery changes the cluster ID of a directory. A new record has none.
         let has_new_cluster = self.cluster != map.cluster.0;
-        self.follows_recovery = has_new_cluster && self.cluster != [0; 16];
+        self.follows_recovery = self.precedes_recovery(map);
         self.cluster = map.cluster.0;
         if has_new_cluster {
             self.forget_old_cluster(store, map);
         }
         let reaches_shutdown = self.shutdown_position.take().is_some_and(|position| position <= last_batch);
         self.complete_boot = reaches_shutdown.then(|| self.history.boot());
-        // The WAL may be older than this record, if the directory was copied while it was in use.
-        self.served.values_mut().for_each(|position| *position = last_batch.min(*position));
         let History { reset_epoch, boots, position } = &mut self.history;
         *reset_epoch = map.reset_epoch(store);
         *position = last_batch + 1;
-        // A boot that has left no batch in this WAL is no part of its history.
+        // An offline recovery may have accepted a WAL that lacks the last boots.
         boots.retain(|boot| boot.start <= last_batch);
         // In a greeting, the ID 0 means that there is no boot.
         boots.push(Boot { id: (random as u32).max(1), start: *position });

@@ -227,6 +227,7 @@ impl HealthHandler<'_> {
         let behind = behind.map(|voter| voter.store).collect();
         let durable_batch = self.wal.storage.durable_batch();
         self.health.announced.advance(durable_batch);
+        self.integrity.lineage.on_progress(self.health.announced.position, self.env.map.epoch);
         // The peers must not remember a boot that could still choose a reset.
         let position = if self.integrity.lineage.has_served() { self.health.announced.position } else { 0 };
         debug_assert!(position <= durable_batch, "a crash must not undo a position that the peers have seen");

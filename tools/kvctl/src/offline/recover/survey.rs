@@ -38,7 +38,7 @@ pub struct SurveyFile {
     pub map: String,
     /// The stores that cannot start, because their WAL, manifest or map is corrupt.
     pub corrupt_stores: Vec<StoreId>,
-    /// Whether a store has found that its directory is an older copy.
+    /// Whether a store has found that its directory is an older copy, or its WAL has lost its end.
     pub is_outdated: bool,
     pub replicas: Vec<Replica>,
 }
@@ -55,7 +55,7 @@ impl SurveyFile {
         for store in files.stores() {
             let stored = files.load_map(&disk, store).await?.1;
             is_outdated |= matches!(stored, Some(StoredMap { directory: DirectoryState::Outdated(_), .. }));
-            match read_replicas((files, &disk), store, stored.as_ref(), verify).await? {
+            match read_replicas((files, &disk), store, stored.as_ref(), verify, &mut is_outdated).await? {
                 Some(found) => replicas.extend(found),
                 None => corrupt_stores.push(store),
             }
@@ -115,11 +115,14 @@ fn new_cluster_id(files: &[SurveyFile]) -> anyhow::Result<ClusterId> {
 }
 
 /// Returns the replicas of `store`, or `None` if the store would find itself corrupt.
+///
+/// A WAL that has only lost its last batches is as useful as an older copy, and sets `is_outdated`.
 async fn read_replicas(
     (files, disk): (&NodeFiles, &PosixDisk),
     store: StoreId,
     stored: Option<&StoredMap>,
     verify: bool,
+    is_outdated: &mut bool,
 ) -> anyhow::Result<Option<Vec<Replica>>> {
     let dir = match stored {
         Some(StoredMap { directory: DirectoryState::Unused, .. }) => return Ok(Some(Vec::new())),
@@ -131,7 +134,7 @@ async fn read_replicas(
     if !dir.path.join(TABLES_DIR).try_exists().with_context(|| dir.path.display().to_string())? {
         return Ok(None);
     }
-    let (Ok(inspected), tables) = (wal::read(&dir, |_| {}).await?, list_store_tables(&dir.path).await?) else {
+    let (Ok(inspected), tables) = (wal::read_remains(&dir, |_| {}).await?, list_store_tables(&dir.path).await?) else {
         return Ok(None);
     };
     match tables.error {
@@ -139,6 +142,7 @@ async fn read_replicas(
         Some(error) => return Err(error).with_context(|| dir.path.display().to_string()),
         None => {}
     }
+    *is_outdated |= wal::find_lost_end(&dir, &inspected).await?.is_some();
     let corrupt = if verify { corrupt_shards(store, &tables.files).await } else { BTreeSet::new() };
     let name = store_dir(store.store, stored.map_or(0, |stored| stored.map.reset_epoch(store)));
     let flush_point = |shard| tables.trees.get(&shard).cloned();
