@@ -11,6 +11,7 @@ mod address;
 mod clock;
 mod disk;
 mod eventual;
+pub mod files;
 pub mod id_set;
 pub mod kind;
 pub mod lasting;
@@ -191,6 +192,7 @@ impl Fault {
                     self.aim_at_repair().await;
                 }
             }
+            DamageFile => self.damage_file().await,
             CrashInSplit => self.crash_in_split().await,
             Split | Join | Drain | Destroy | Wipe | LongOutage | AlterReplicas | PauseMoves | Keyspace => {
                 self.start_procedure()

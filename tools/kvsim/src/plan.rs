@@ -259,7 +259,8 @@ impl Plan {
         let is_fixed = options.fixed_membership || options.static_map || options.no_faults || options.faults.is_some();
         let share = *rng.pick(&[4, 7, 10]);
         let kinds = FaultKind::value_variants().iter().filter(|kind| kind.is_membership() && rng.ratio(share, 10));
-        let kinds = kinds.copied().collect();
+        let mut kinds: Vec<_> = kinds.copied().collect();
+        kinds.extend(kinds.contains(&FaultKind::CorruptStore).then_some(FaultKind::DamageFile));
         if !is_fixed && !self.seed.is_multiple_of(4) && self.nodes >= 3 {
             self.membership_faults = kinds;
         }
@@ -303,7 +304,8 @@ impl Plan {
 
     /// Returns whether the run has membership faults.
     pub fn is_elastic(&self) -> bool {
-        !self.membership_faults.is_empty() || self.faults.iter().any(|kind| kind.is_membership())
+        !self.membership_faults.is_empty()
+            || self.faults.iter().any(|&kind| kind.is_membership() || kind == FaultKind::DamageFile)
     }
 }
 
@@ -316,7 +318,8 @@ fn choose_faults(options: &Options, rng: &SimRng) -> Vec<FaultKind> {
         .copied()
         .filter(|kind| !FaultKind::ADDRESS.contains(kind) && !kind.is_membership() && *kind != FaultKind::SlowReads)
         .filter(|kind| {
-            !FaultKind::SPLITS.contains(kind) && ![FaultKind::LateRequests, FaultKind::AddStores].contains(kind)
+            !FaultKind::SPLITS.contains(kind)
+                && ![FaultKind::LateRequests, FaultKind::AddStores, FaultKind::DamageFile].contains(kind)
         })
         .filter(|kind| options.beyond_fault_model || !kind.is_beyond_fault_model());
     let mut selected: Vec<_> = allowed.filter(|_| rng.ratio(share, 10)).collect();

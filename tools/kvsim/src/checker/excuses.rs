@@ -47,9 +47,9 @@
 //!   `checker/calls/scans.rs`).
 //! - A page may be empty after a split, and short in a run with large values, because both end it early
 //!   (`checker/calls/scans.rs`, `workload/scan.rs`).
-//! - [`Excuse::CorruptDirectory`]: a directory with a corrupt WAL or manifest may lose votes and entries, and counts as
-//!   durable in each majority, because its contents are unknown. With corrupt map files, a store may use an older map
-//!   until it opens a replica (`checker/raft/durability.rs`, `checker/raft/persist_before_send.rs`, `checker/maps.rs`).
+//! - [`Excuse::CorruptDirectory`]: a directory with a corrupt WAL or manifest may lose flushes, and counts as durable
+//!   in each majority, because its contents are unknown. With corrupt map files, a store may use an older map until it
+//!   opens a replica (`checker/raft/durability.rs`, `checker/raft/persist_before_send.rs`, `checker/maps.rs`).
 //! - [`Excuse::CorruptTables`]: the eventual replicas and hints of a store with a corrupt table may lose writes, and
 //!   their audit may fail to read. The final calls need only one owner, because a replica may leave at any read
 //!   (`checker/eventual/audit.rs`, `checker/eventual/entries.rs`, `checker/eventual/hints.rs`, `sim/eventual.rs`).
@@ -102,8 +102,8 @@
 //!   to 3. A node is damaged only after all its stores have opened (`world/cluster/damage.rs`).
 //! - [`Excuse::FragilePool`]: no node is damaged while the default pool has fewer than 3 replicas or an eventual pool
 //!   has 1, because such a pool cannot repair itself (`faults/schema.rs`, `faults/eventual.rs`).
-//! - Only the I/O of tables and manifests is lost or misdirected. A replica cannot detect the loss of its last WAL
-//!   batch (`faults/silent.rs`).
+//! - Only the I/O of tables and manifests is lost or misdirected. A WAL segment loses no batches in the two ways that
+//!   leave the files as a crash could, because no store can detect those (`faults/silent.rs`, `faults/files.rs`).
 //! - A node's own identity files are always durable, because the simulator only models them (`world/cluster/node.rs`).
 //! - A corrupt node gets no further store, because a pending fault could hit it unnoticed (`faults/node.rs`).
 //! - Node clocks drift by at most 9%, because leases need that, and client clocks by 5%. One wall clock is wrong, or
@@ -149,7 +149,7 @@ macro_rules! excuses {
 }
 
 excuses! {
-    /// A directory with a silently corrupted WAL, manifest or map may lose its votes and acknowledged entries.
+    /// A directory with a silently corrupted WAL, manifest or map counts as durable in each majority.
     CorruptDirectory: "excused_corrupt_directories", "corrupt WAL or manifest is rebuilt";
     /// The eventual replicas of a store with corrupt tables may lose writes and tombstones. Their audit may fail to
     /// read, and the final reads need only one owner. The store is not searched for stray tables.

@@ -129,6 +129,9 @@ pub enum FaultKind {
     LateRequests,
     /// A node restarts with one more store. Only runs with `--add-stores` select this kind.
     AddStores,
+    /// A node restarts with one file cut short, emptied, zeroed at its end, missing, or replaced by its older version.
+    /// It accompanies `corrupt-store`.
+    DamageFile,
 }
 
 impl FaultKind {

@@ -45,6 +45,8 @@ const OWN: &[&str] = &[
     "eventual_writes_taken_back",
     "expiry_checks_failed",
     "expiry_checks_passed",
+    "file_damage_undetectable",
+    "files_damaged",
     "inquiries_aborted",
     "inquiries_committed",
     "keys_recreated_after_purge",

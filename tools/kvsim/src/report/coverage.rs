@@ -80,6 +80,7 @@ const PROBES: &[Probe] = &[
     ("removed node exited", "removed_stores_exited", 5),
     ("drain cancelled", "map_drains_cancelled", 10),
     ("advertised address changed", "map_addresses_changed", 25),
+    ("file cut short, lost or replaced", "files_damaged", 20),
     ("corrupt store reset", "map_stores_reset", 55),
     ("replica lost", "map_replicas_lost", 55),
     ("move settled", "map_moves_settled", 75),

@@ -19,6 +19,7 @@ use crate::world::host::{HostParts, VirtualHost};
 use crate::world::net::{Machine, Net};
 use crate::world::rng::{SimRng, Stream};
 pub use copies::Image;
+pub use damage::{end_faults_and_latency, replace_file};
 pub use disks::DiskLatency;
 pub use node::{Node, parse_store_path, store_dir};
 use process::RunningStore;

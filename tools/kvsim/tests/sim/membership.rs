@@ -3,6 +3,7 @@
 
 mod crashes;
 mod creation;
+mod file_damage;
 mod identity;
 mod keyspaces;
 mod locks;

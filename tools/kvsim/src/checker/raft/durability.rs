@@ -151,9 +151,8 @@ impl DiskState {
         let mut recovered = log_state(view);
         recovered.replica = replica;
         let mut violations = Vec::new();
-        if let Some(before) =
-            self.before_restart.get(&shard).filter(|before| before.replica == replica && !self.corrupt)
-        {
+        // This also holds for a corrupt directory, which must not open a replica that has lost a vote or an entry.
+        if let Some(before) = self.before_restart.get(&shard).filter(|before| before.replica == replica) {
             violations.extend(find_lost_state(before, &recovered, committed));
         }
         let flushed = self.flushed.get(&(shard, replica)).copied().unwrap_or(0);

@@ -229,8 +229,9 @@ fn durable_state_must_survive_a_restart() {
         assert!(violations.iter().any(|w| w.contains(expected)), "{expected}: {violations:?}");
     }
     assert_eq!(reopened(&FakeReplica::new(Role::Follower, 1, 1, 2, &all), false), Vec::<String>::new());
-    // A corrupt disk may lose durable entries, but it must not return altered ones.
-    assert_eq!(reopened(&cases[1].1, true), Vec::<String>::new());
+    // A corrupt disk may lose a flush that the log repeats, but must not open with lost or altered entries.
+    assert_eq!(reopened(&cases[4].1, true), Vec::<String>::new());
+    assert!(!reopened(&cases[1].1, true).is_empty());
     assert!(!reopened(&cases[2].1, true).is_empty());
 }
 

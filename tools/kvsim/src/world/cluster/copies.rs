@@ -11,7 +11,7 @@ use ringkv_shard::map_file::{DirectoryState, MapFiles, StoredMap};
 use ringkv_shard::offline::{describe_replicas, install_map};
 use ringkv_storage::disk::fault::FaultDisk;
 use ringkv_storage::engine::{Engine, EngineOptions};
-use ringkv_storage::wal::{Wal, WalOptions, store_identity};
+use ringkv_storage::wal::{Wal, WalOptions};
 use ringkv_wire::ids::{ClusterId, Incarnation, StoreId};
 use ringkv_wire::msg::recovery::Replica;
 use std::rc::Rc;
@@ -101,7 +101,7 @@ impl Cluster {
             let mut survey = Survey { node, time_us, map, corrupt_stores, is_outdated: is_fork, replicas };
             for store in (0..self.nodes[n].store_count()).map(|store| StoreId { node, store }) {
                 let disk = StoreDisk::boxed(self.nodes[n].disk());
-                let identity = store_identity(store, self.nodes[n].profile.borrow().incarnation);
+                let identity = self.nodes[n].wal_identity(store.store);
                 let loaded =
                     MapFiles::load(&disk, &store_dir(store.store, 0), identity).await.map_err(|it| it.to_string())?;
                 let StoredMap { map, directory } = loaded.1.clone().ok_or("a store has no map")?;

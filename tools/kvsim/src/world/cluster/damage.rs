@@ -10,7 +10,7 @@ use crate::checker::excuses::Excuse;
 use crate::report::events::Event;
 use ringkv_shard::handle::StoreView;
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
-use ringkv_storage::disk::{Disk, remove_dir_all};
+use ringkv_storage::disk::{Disk, OpenMode, remove_dir_all};
 use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_POOL, META_POOL, ReplicaInfo, ReplicaRole, ShardInfo};
 use std::collections::BTreeMap;
@@ -34,6 +34,14 @@ impl Node {
     /// Returns whether the machine has lost data that the cluster may not have rebuilt yet.
     pub fn is_damaged(&self) -> bool {
         self.is_corrupt() || !self.damage.borrow().wiped_ids.is_empty()
+    }
+
+    /// Ends the faults of the disk, and runs `edit` on it in no virtual time.
+    fn edit_files(&self, edit: impl Future<Output = ()>) {
+        let disk = self.disk();
+        end_faults_and_latency(&disk);
+        block_on(edit);
+        disk.set_latency_model(self.latency.latency_model());
     }
 
     /// Forgets the damage that the newest map and the open stores show as repaired.
@@ -155,16 +163,43 @@ impl Cluster {
         let files = if map_files { &files[..] } else { &[] };
         self.mark_corrupt(n, &format!("{dir}/"));
         files.iter().for_each(|path| self.mark_corrupt(n, path));
-        disk.heal();
-        disk.set_latency_model(Rc::new(|_| Box::pin(std::future::ready(()))));
         // A file may already be missing.
-        block_on(async {
+        node.edit_files(async {
             drop(remove_dir_all(&disk, &dir).await);
             for path in files {
                 drop(disk.remove(path).await);
             }
             drop(disk.sync_dir("").await);
         });
-        disk.set_latency_model(node.latency.latency_model());
     }
+
+    /// Gives the file `path` of the stopped node `n` another `content`, or deletes it, and records that damage.
+    pub fn damage_file(&self, n: usize, path: &str, content: Option<&[u8]>) {
+        let node = &self.nodes[n];
+        assert!(!node.is_up(), "a running process would keep the old file open");
+        // These files have a second copy or hold no data, so their damage must have no effect.
+        let is_dispensable = [".map.", "/lineage.", ".ballast"].iter().any(|part| path.contains(part));
+        if !is_dispensable {
+            self.mark_corrupt(n, path);
+        }
+        node.edit_files(replace_file(&node.disk(), path, content));
+        self.checker.count("files_damaged");
+    }
+}
+
+/// Makes each later operation on `disk` succeed, and take no virtual time.
+pub fn end_faults_and_latency(disk: &FaultDisk) {
+    disk.heal();
+    disk.set_latency_model(Rc::new(|_| Box::pin(std::future::ready(()))));
+}
+
+/// Durably replaces the file `path` by one with `content`, or deletes it. The disk must have no active fault.
+pub async fn replace_file(disk: &FaultDisk, path: &str, content: Option<&[u8]>) {
+    disk.remove(path).await.expect("the file exists");
+    if let Some(content) = content {
+        disk.open(path, OpenMode::Create).await.expect("the name is free");
+        disk.poke(path, 0, content);
+    }
+    let dir = path.rsplit_once('/').map_or("", |(dir, _)| dir);
+    disk.sync_dir(dir).await.expect("the directory exists");
 }

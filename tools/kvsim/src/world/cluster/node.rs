@@ -11,8 +11,9 @@ use crate::world::rng::{SimRng, Stream};
 use ringkv_shard::data_dir::parse_store_dir;
 pub use ringkv_shard::data_dir::store_dir;
 use ringkv_storage::disk::fault::FaultDisk;
+use ringkv_storage::wal::store_identity;
 use ringkv_wire::address::Address;
-use ringkv_wire::ids::{Incarnation, NodeId};
+use ringkv_wire::ids::{Incarnation, NodeId, StoreId};
 use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -59,6 +60,12 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns the identity that seeds the checksums of the member's store number `store`.
+    pub fn wal_identity(&self, store: u16) -> [u8; 16] {
+        let node = self.id().expect("only a member has stores");
+        store_identity(StoreId { node, store }, self.profile.borrow().incarnation)
+    }
+
     pub(super) fn new(exec: &Executor, net: &Net, plan: &Plan, rng: &SimRng, n: usize) -> Node {
         let drift = rng.between(0, plan.drift_ppm) as i64 * if rng.ratio(1, 2) { 1 } else { -1 };
         let uptime_ns = rng.between(0, 1 << 50);
