@@ -51,6 +51,8 @@ pub struct BackupOptions {
     pub is_full: bool,
     /// Whether it compares each slice from a change log with the cluster now, and not only when that is due.
     pub compares: bool,
+    /// Whether it reads all layers on which it builds now, and not only once a day.
+    pub verifies: bool,
 }
 
 /// A running cluster.
@@ -114,16 +116,22 @@ impl Cluster {
         repository.set_owner(&map.cluster.to_string()).await.map(|()| previous)
     }
 
-    /// Returns the location's newest backup, if it is of this cluster, unfinished, and less than 12 hours old. Unless
-    /// `usage` is [`SnapshotUse::Never`], it must also have begun with a snapshot of all strong shards.
+    /// Returns the location's newest backup, if it is of this cluster, unfinished, and less than 12 hours old. It must
+    /// also do all that `options` ask for: unless they need no snapshot, it has begun with one of all strong shards.
     pub async fn resumable_backup(
         &self,
         repository: &Repository,
-        usage: SnapshotUse,
+        options: BackupOptions,
     ) -> anyhow::Result<Option<BackupId>> {
         let Some(id) = repository.catalog().await?.unfinished() else { return Ok(None) };
-        let fits = |Plan { draft, .. }: &Plan| {
-            (usage == SnapshotUse::Never || !draft.may_be_torn())
+        if unless_damaged(repository.get(&id.permit_file()).await)?.is_none() {
+            return Ok(None);
+        }
+        let fits = |Plan { draft, base, compares, verifies, .. }: &Plan| {
+            let is_full = base.units.is_empty() && base.unit_list.is_none();
+            let has_checks = (*compares || !options.compares) && (*verifies || !options.verifies);
+            (options.snapshot == SnapshotUse::Never || !draft.may_be_torn())
+                && (is_full || (has_checks && !options.is_full))
                 && (draft.format, &draft.cluster) == (FORMAT, &self.admin.map.cluster.to_string())
                 && draft.started_ms.abs_diff(self.clock.now_ms()) < RESUME_AGE_MS_MAX
         };
@@ -140,15 +148,16 @@ impl Cluster {
     pub async fn resume_backup(
         &self,
         repository: &Repository,
-        usage: SnapshotUse,
+        options: BackupOptions,
         jobs: &Jobs,
     ) -> anyhow::Result<Option<(BackupId, Written)>> {
+        let usage = options.snapshot;
         let reporter = &*jobs.reporter;
         repository.claim(&self.admin.map.cluster.to_string(), reporter).await?;
         let catalog = repository.catalog().await?;
         let mut idle =
             prune::idle(repository, catalog.pending.difference(&catalog.complete).copied().collect()).await?;
-        if let Some(id) = self.resumable_backup(repository, usage).await? {
+        if let Some(id) = self.resumable_backup(repository, options).await? {
             if !idle.contains(&id) {
                 return Err(refused(format!("another process is writing backup {id}; wait for it, or stop it")));
             }
@@ -188,7 +197,7 @@ impl Cluster {
         options: BackupOptions,
         reporter: &dyn Reporter,
     ) -> anyhow::Result<BackupId> {
-        let BackupOptions { snapshot: usage, is_full, compares } = options;
+        let BackupOptions { snapshot: usage, is_full, compares, verifies } = options;
         let map = &self.admin.map;
         self.check_not_restoring()?;
         self.require(Right::Read, None)?;
@@ -228,7 +237,8 @@ impl Cluster {
         draft.as_of_ms = self.clock.now_ms();
         let cursors = draft.units.iter().map(|unit| cursors.of(map, unit)).collect();
         let requires_snapshot = usage == SnapshotUse::Required;
-        let plan = Plan { draft, snapshot: handle, requires_snapshot, compares, cursors, base: Default::default() };
+        let plan =
+            Plan { draft, snapshot: handle, requires_snapshot, compares, verifies, cursors, base: Default::default() };
         let begun = create::begin(repository, id, plan, base, reporter).await;
         match snapshot {
             Some(snapshot) if begun.is_ok() => snapshot.keep_on_drop(),

@@ -16,12 +16,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{bail, ensure};
 use ringkv::Part;
-use ringkv_admin::text::count;
 use ringkv_wire::ids::Position;
 use serde::{Deserialize, Serialize};
 
 use crate::layer::{DATA, verify_layer};
-use crate::manifest::{BackupId, FORMAT, Layer, Level, LogCursor, Manifest, Unit, UnitList};
+use crate::manifest::{BackupId, FORMAT, Layer, Level, LogCursor, Manifest, Quality, Unit, UnitList};
 use crate::prune;
 use crate::reporter::{Phase, Reporter};
 use crate::repository::{Damaged, Full, Outdated, Repository, unless_damaged};
@@ -46,6 +45,9 @@ pub(crate) struct Plan {
     /// Whether each slice from a change log is also read in full.
     #[serde(default)]
     pub compares: bool,
+    /// Whether the layers of each slice from a change log are read.
+    #[serde(default)]
+    pub verifies: bool,
     /// The units of the backup on which this one builds.
     #[serde(default)]
     pub base: UnitList,
@@ -83,7 +85,6 @@ pub(crate) async fn begin(
     reporter: &dyn Reporter,
 ) -> anyhow::Result<()> {
     repository.put(&id.permit_file(), Vec::new()).await?;
-    plan.compares |= repository.is_comparison_requested().await?;
     let head = match base {
         Some(base) => unless_unusable_base(repository.manifest_head(base).await, reporter)?,
         None => None,
@@ -155,7 +156,8 @@ pub(crate) async fn write(
         let repository = repository.clone();
         let reporter = jobs.reporter.clone();
         let read_bytes = AtomicU64::new(0);
-        let writer = Arc::new(UnitWriter { plan, id, repository, source, reporter, base, read_bytes });
+        let damaged = repository.catalog().await?.damaged;
+        let writer = Arc::new(UnitWriter { plan, id, repository, source, reporter, base, damaged, read_bytes });
         let units = write_units(&writer, part, jobs).await?;
         let manifest = finish(&writer, part, jobs).await?;
         anyhow::Ok(Written { units, read_bytes: writer.read_bytes.load(Ordering::Relaxed), manifest })
@@ -195,20 +197,13 @@ async fn write_units(writer: &Arc<UnitWriter>, part: Part, jobs: &Jobs) -> anyho
             let name = unit_file(writer.id, &writer.plan.draft.units[number]);
             let is_new = !is_intact(&writer, &name).await?;
             if is_new {
-                match writer.write(number, &name).await {
-                    // The other units go on, so that a resumed backup has only this one left.
-                    Err(error) if error.is::<Unavailable>() && !writer.plan.requires_snapshot => return Ok(Err(error)),
-                    written => written?,
-                }
+                writer.write(number, &name).await?;
             }
             writer.reporter.advance(1);
-            Ok(Ok(is_new))
+            Ok(usize::from(is_new))
         }
     });
-    let results = jobs.run(writes).await?;
-    let unreadable = count(results.iter().filter(|result| result.is_err()).count(), "shard");
-    let units: anyhow::Result<usize> = results.into_iter().map(|is_new| is_new.map(usize::from)).sum();
-    units.map_err(|error| error.context(format!("{unreadable} cannot be read")))
+    Ok(jobs.run(writes).await?.into_iter().sum())
 }
 
 /// Writes the manifest, unless another part has units left.
@@ -222,9 +217,6 @@ async fn finish(writer: &UnitWriter, part: Part, jobs: &Jobs) -> anyhow::Result<
     let mut manifest = assemble(writer, finished);
     ensure!(manifest.is_valid(), "the units do not cover the ring; run a new backup");
     commit(repository, *id, &mut manifest, &*jobs.reporter).await?;
-    if plan.compares {
-        repository.end_comparison().await;
-    }
     Ok(Some(manifest))
 }
 
@@ -249,17 +241,20 @@ async fn finished_unit(repository: Repository, name: String) -> anyhow::Result<O
     unless_damaged(repository.get_json(&name).await)
 }
 
-/// Returns whether an earlier process has finished the unit with the file `name`, and its new layers are still intact.
+/// Returns whether an earlier process has finished the unit with the file `name`, and its layers are still intact.
 async fn is_intact(writer: &UnitWriter, name: &str) -> anyhow::Result<bool> {
     let repository = &writer.repository;
     let Some(unit) = finished_unit(repository.clone(), name.to_owned()).await? else { return Ok(false) };
     if let Some(cause) = unit.cause.filter(|_| writer.plan.requires_snapshot) {
         return Err(Unavailable(cause).into());
     }
-    for layer in
-        unit.slices.iter().flat_map(|slice| &slice.layers).filter(|it| Layer::writer(&it.name) == Some(writer.id))
-    {
-        match verify_layer(repository, layer).await {
+    for slice in &unit.slices {
+        let mut checked = writer.check_records(&slice.layers);
+        for layer in slice.layers.iter().filter(|it| writer.plan.verifies || Layer::writer(&it.name) == Some(writer.id))
+        {
+            checked = checked.and(verify_layer(repository, layer).await);
+        }
+        match checked {
             Err(damage) if damage.is::<Damaged>() => {
                 writer.reporter.warn(&format!("{damage}; reading shard {} again", unit.shard));
                 return repository.delete(name).await.map(|()| false);
@@ -302,6 +297,8 @@ async fn commit(
     if before.complete.contains(&id) {
         return Ok(());
     }
+    let is_damaged = manifest.quality(&before.damaged) == Quality::Damaged;
+    ensure!(!is_damaged, "damage has just been found in the data of a finished shard");
     let is_permitted = async || anyhow::Ok(repository.get(&id.permit_file()).await?.is_some());
     if before.pending.contains(&id) && is_permitted().await? {
         let units = std::mem::take(&mut manifest.units);

@@ -12,10 +12,8 @@ use ringkv_wire::checksum_append;
 use tokio::task::JoinHandle;
 
 use crate::layer::record::Record;
-use crate::manifest::{BackupId, Content, Filter, Layer, Manifest, Slice};
-use crate::reporter::{Phase, Reporter};
+use crate::manifest::{BackupId, Filter, Layer, Slice};
 use crate::repository::{FILE_BYTES_MAX, Repository, damaged};
-use crate::{Jobs, Work};
 
 /// The folder of all layers.
 pub const DATA: &str = "data";
@@ -111,8 +109,15 @@ impl LayerReader {
         });
     }
 
-    /// Moves to the next record, and returns the previous one.
+    /// Moves to the next record, and returns the previous one. Damage is recorded here, whichever command finds it.
     async fn advance(&mut self) -> anyhow::Result<Option<Record>> {
+        match self.read_next().await {
+            Err(error) => Err(self.repository.record_damage(&self.layer.name, error).await),
+            previous => previous,
+        }
+    }
+
+    async fn read_next(&mut self) -> anyhow::Result<Option<Record>> {
         if self.segment.is_empty() {
             let Some(download) = self.download.take() else {
                 let is_whole = self.layer.checksum.is_none_or(|checksum| checksum == self.checksum);
@@ -191,7 +196,8 @@ pub(crate) async fn check_segments(repository: &Repository, layers: &[Layer]) ->
         let sizes = (0..layer.segments).map(|number| files.get(&segment_file(&layer.name, number)));
         let total = sizes.sum::<Option<u64>>();
         if total != Some(layer.bytes) {
-            return Err(damaged(&folder, "has a missing or truncated segment"));
+            let damage = damaged(&folder, "has a missing or truncated segment");
+            return Err(repository.record_damage(&layer.name, damage).await);
         }
     }
     Ok(())
@@ -202,38 +208,4 @@ pub(crate) async fn verify_layer(repository: &Repository, layer: &Layer) -> anyh
     let mut records = Merge::open(repository, &Slice { layers: vec![layer.clone()], ..Slice::default() }).await?;
     while records.next_or_deletion().await?.is_some() {}
     Ok(())
-}
-
-/// Reads all of a backup, and checks it against its manifest. Returns the exact number of its keys.
-pub fn verify<'a>(repository: &'a Repository, manifest: &'a Manifest, jobs: &'a Jobs) -> Work<'a, u64> {
-    verify_slices(repository, Vec::from_iter(manifest.slices()), jobs)
-}
-
-pub(crate) fn verify_slices<'a>(repository: &'a Repository, slices: Vec<&'a Slice>, jobs: &'a Jobs) -> Work<'a, u64> {
-    jobs.reporter.start_phase(Phase::Verify, slices.iter().map(|it| it.content.keys).fold(0, u64::saturating_add));
-    let checks = slices.into_iter().cloned().map(|slice| {
-        let repository = repository.clone();
-        let reporter = jobs.reporter.clone();
-        async move { verify_slice(&repository, &slice, &*reporter).await }
-    });
-    Box::pin(async move { Ok(jobs.run(checks).await?.into_iter().sum()) })
-}
-
-pub(crate) async fn verify_slice(
-    repository: &Repository,
-    slice: &Slice,
-    reporter: &dyn Reporter,
-) -> anyhow::Result<u64> {
-    let expected = &slice.content;
-    let mut records = Merge::open(repository, slice).await?;
-    let mut found = Content::default();
-    while let Some(record) = records.next().await? {
-        found.add(&record);
-        reporter.advance(1);
-    }
-    let is_within_bounds = found.keys <= expected.keys && found.version_max <= expected.version_max;
-    if found != *expected && !(expected.is_bound && is_within_bounds) {
-        return Err(damaged(&format!("keyspace {}", slice.keyspace), "does not match its manifest"));
-    }
-    Ok(found.keys)
 }

@@ -3,7 +3,7 @@
 //! - [`location`] opens a [`repository`] of checksummed or encrypted files. A [`manifest`] lists the *units* of a
 //!   backup, which are hash ranges. A unit has one *slice* per keyspace, and a slice is a list of [`layer`]s.
 //! - [`cluster`] reads a running cluster, and [`create`] writes its backup. [`restore`] loads a backup into a cluster,
-//!   and [`prune`] deletes old ones.
+//!   [`verify`] checks one, and [`prune`] deletes old ones.
 //! - [`export`] takes the snapshot of an export, [`mod@line`] is its format, and [`import`] writes its lines.
 //!
 //! No module reads this machine's date. All times are those of a cluster.
@@ -22,6 +22,7 @@ pub mod prune;
 pub mod reporter;
 pub mod repository;
 pub mod restore;
+pub mod verify;
 
 #[cfg(test)]
 mod tests;
@@ -31,6 +32,9 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 
 use reporter::Reporter;
+
+/// One day, ms.
+const DAY_MS: u64 = 86_400_000;
 
 /// A boxed future that may fail.
 pub type Work<'a, T> = futures_util::future::LocalBoxFuture<'a, anyhow::Result<T>>;

@@ -94,6 +94,21 @@ pub enum Level {
     Eventual,
 }
 
+/// How good a backup is, the worst first. Every command that lists, chooses, records or deletes a backup goes by it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Quality {
+    /// A command has found damage in one of its layers.
+    Damaged,
+    /// It lacks a slice, or a part of a keyspace whose restore was unfinished.
+    Partial,
+    /// It may lack writes that were acknowledged before it began.
+    MayLackWrites,
+    /// It may hold only a part of a transaction.
+    MayBeTorn,
+    /// None of these.
+    Good,
+}
+
 /// The hash range of one shard, which is read, resumed and restored on its own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unit {
@@ -129,6 +144,12 @@ pub struct Slice {
     /// The start of the last backup that has read all its keys, Unix ms.
     #[serde(default)]
     pub read_in_full_ms: u64,
+    /// The start of the last backup that has read or written all its layers, Unix ms.
+    #[serde(default)]
+    pub verified_ms: u64,
+    /// Whether the keys are unknown, because neither a replica nor the previous backup had them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_missing: bool,
     /// A position in the keyspace's change log. The layers have all writes before it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cursor: Option<LogCursor>,
@@ -274,6 +295,11 @@ impl Manifest {
         self.units.iter().filter_map(move |unit| unit.slice(keyspace))
     }
 
+    /// Returns the name of `keyspace`.
+    pub fn name_of(&self, keyspace: u32) -> &str {
+        self.keyspaces.iter().find(|settings| settings.id == keyspace).map_or("", |settings| &settings.name)
+    }
+
     /// Returns the layers of all slices.
     pub fn layers(&self) -> impl Iterator<Item = &Layer> {
         self.slices().flat_map(|slice| &slice.layers)
@@ -308,11 +334,19 @@ impl Manifest {
         lowest.map_or((Level::Snapshot, None), |unit| (unit.level, unit.cause.as_deref()))
     }
 
-    /// Returns whether the backup may lack writes that were acknowledged before it began, or keys of an earlier backup.
-    pub fn may_lack_data(&self) -> bool {
-        self.level().0 == Level::Stale
-            || !self.half_restored.is_empty()
-            || self.slices().any(|slice| !slice.gaps.is_empty())
+    /// Returns the quality of the backup in a location with the layers `damaged`.
+    pub fn quality(&self, damaged: &BTreeSet<String>) -> Quality {
+        if self.layers().any(|layer| damaged.contains(&layer.name)) {
+            Quality::Damaged
+        } else if !self.half_restored.is_empty() || self.slices().any(|slice| slice.is_missing) {
+            Quality::Partial
+        } else if self.level().0 == Level::Stale || self.slices().any(|slice| !slice.gaps.is_empty()) {
+            Quality::MayLackWrites
+        } else if self.may_be_torn() {
+            Quality::MayBeTorn
+        } else {
+            Quality::Good
+        }
     }
 
     /// Returns whether the backup may hold only a part of a transaction, because its shards are of different instants.
@@ -320,9 +354,9 @@ impl Manifest {
         matches!(self.level().0, Level::Stale | Level::Shard)
     }
 
-    /// Returns whether the backup [may lack data](Self::may_lack_data) or [may be torn](Self::may_be_torn).
+    /// Returns whether the backup is less than [good](Quality::Good) even without damage.
     pub fn is_degraded(&self) -> bool {
-        self.may_lack_data() || self.may_be_torn()
+        self.quality(&BTreeSet::new()) < Quality::Good
     }
 
     /// Returns the Unix time after which the backup has no write, ms.

@@ -10,6 +10,7 @@ mod parts;
 mod slice;
 pub(crate) mod writer;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use ringkv::internal::{ClientExt, scan_any_mode};
 use ringkv::{Client, KeyRange, Lock, Part};
 use ringkv_admin::AdminError;
 use ringkv_admin::restores::{PROGRESS, check_unreserved};
-use ringkv_admin::text::names;
+use ringkv_admin::text::{count, names};
 use ringkv_admin::wait::repeat;
 use ringkv_wire::access::{Grant, Right};
 use ringkv_wire::eventual::EventualSetting;
@@ -29,10 +30,10 @@ use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_KEYSPACE, KeyspaceInfo, ShardState};
 
 use crate::cluster::Cluster;
-use crate::layer::verify_slices;
 use crate::manifest::{BackupId, Manifest, Settings, Slice, Unit};
 use crate::reporter::Phase;
 use crate::repository::Repository;
+use crate::verify::{Verified, verify};
 use crate::{Jobs, Work, refused};
 use commands::{create_plain, create_token, drop_keyspace, raise_versions};
 use layout::Layout;
@@ -47,6 +48,8 @@ const SOURCE_KEY: &str = "backup";
 const LOCK_KEY: &str = "lock";
 /// A restore that was killed delays the next one by this time.
 const LOCK_TTL: Duration = Duration::from_secs(15);
+/// Unlike a success, a refusal can arrive before any store has the map that has caused it. That map gets this long.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// New shards get this long to settle.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -118,8 +121,24 @@ pub struct Totals {
     /// The values that only a merge of concurrent writes could add to their key, because they exceed its limits. This
     /// includes those of the finished parts.
     pub omitted: u64,
+    /// The damaged or missing slices that this part and the finished parts have left out.
+    pub lost: u64,
     /// The keyspaces that are outside the pool which they shared, or are eventual and have fewer shards than before.
     pub misplaced: Vec<String>,
+}
+
+/// The options of a restore.
+pub struct RestoreOptions {
+    /// The backup. The default is that of an unfinished restore, or else the newest.
+    pub backup: Option<BackupId>,
+    /// Whether the user has named that backup by its ID, which accepts a half-restored keyspace in it.
+    pub is_named: bool,
+    /// The keyspaces to load.
+    pub scope: Scope,
+    /// This process's share of the shards.
+    pub part: Part,
+    /// Whether damaged and missing slices are left out, instead of refusing the backup.
+    pub is_partial: bool,
 }
 
 /// A restore that has passed all checks.
@@ -128,8 +147,8 @@ pub struct Restore {
     pub id: BackupId,
     /// The part of the backup that is restored, with the names that the keyspaces get.
     pub manifest: Manifest,
-    /// The exact number of keys in this process's part.
-    pub keys: u64,
+    /// The keys and the lost slices of this process's part.
+    pub verified: Verified,
     layout: Layout,
     cluster: Cluster,
     repository: Repository,
@@ -139,22 +158,22 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// Checks the cluster, and verifies the data of `scope` and `part` in the backup `id`. Changes nothing. The default
-    /// backup is that of an unfinished restore, or else the newest.
+    /// Checks the cluster, and verifies the selected data. Changes nothing in the cluster.
     ///
     /// # Errors
-    /// [`Damaged`](crate::repository::Damaged) for a damaged backup or a wrong key, and
-    /// [`Refused`](ringkv_admin::AdminError::Refused) if the target has data. [`Conflict`] if the target has another
-    /// unfinished restore, or if this part has finished.
+    /// [`Damaged`](crate::repository::Damaged) for a damaged manifest or a wrong key, and
+    /// [`Refused`](ringkv_admin::AdminError::Refused) if the target has data or a slice is lost. [`Conflict`] if the
+    /// target has another unfinished restore, or if this part has finished.
     pub async fn check(
         cluster: Cluster,
         repository: Repository,
-        (id, scope, part): (Option<BackupId>, Scope, Part),
+        options: RestoreOptions,
         jobs: Jobs,
     ) -> anyhow::Result<Restore> {
+        let RestoreOptions { backup, is_named, scope, part, is_partial } = options;
         scope.check(&cluster)?;
-        let chosen = id.or(scope.unfinished_backup(&cluster).await?);
-        let (id, mut manifest) = repository.find(chosen).await?;
+        let unfinished = scope.unfinished_backup(&cluster).await?;
+        let (id, mut manifest) = repository.find(backup.or(unfinished)).await?;
         let layout = Layout::of(&manifest);
         match &scope {
             Scope::Keyspace { name, target } => {
@@ -176,17 +195,27 @@ impl Restore {
             Scope::Cluster { has_tokens: true } => drop(cluster.admin.tokens().await?),
             Scope::Cluster { has_tokens: false } => {}
         }
-        if let Some(name) = manifest.half_restored.first().filter(|_| chosen.is_none()) {
+        if let Some(name) = manifest.half_restored.first().filter(|_| !is_named && unfinished != Some(id)) {
             return Err(refused(format!(
-                "the newest backup has only a part of keyspace {name}, whose restore was unfinished; name an older one \
+                "the chosen backup has only a part of keyspace {name}, whose restore was unfinished; name an older one \
                  with --backup, or accept the missing keys with `--backup {id}`"
             )));
         }
-        let mut restore = Restore { id, manifest, keys: 0, layout, cluster, repository, scope, part, jobs };
+        let mut restore =
+            Restore { id, manifest, verified: Verified::default(), layout, cluster, repository, scope, part, jobs };
         // The first check only saves the wait for the verification, which may take hours.
         restore.check_target().await?;
-        let own = restore.manifest.units.iter().filter(|unit| restore.includes(unit)).flat_map(|unit| &unit.slices);
-        restore.keys = verify_slices(&restore.repository, own.collect(), &restore.jobs).await?;
+        restore.verified = verify(&restore.repository, &restore.manifest, part, &restore.jobs).await?;
+        let lost = &restore.verified.lost;
+        // An older backup never takes the place of this one unasked, because it lacks newer writes.
+        if let Some(first) = lost.first().filter(|_| !is_partial) {
+            return Err(refused(format!(
+                "backup {id} has {}, the first in keyspace {}; restore the other slices with --partial, or pass \
+                 --backup with one that `kvctl backup list` shows as complete",
+                count(lost.len(), "damaged or missing slice"),
+                first.keyspace
+            )));
+        }
         restore.check_target().await.map(|()| restore)
     }
 
@@ -381,11 +410,17 @@ impl Restore {
     async fn apply_unless(&mut self, command: Command, is_done: impl Fn(&ClusterMap) -> bool) -> anyhow::Result<()> {
         match self.apply(command).await {
             Err(error) if matches!(error.downcast_ref(), Some(AdminError::Refused(_))) => {
-                self.cluster.admin.synchronize().await?;
-                if is_done(&self.cluster.admin.map) { Ok(()) } else { Err(error) }
+                if self.await_map(SPREAD_TIMEOUT, is_done).await { Ok(()) } else { Err(error) }
             }
             applied => applied,
         }
+    }
+
+    /// Returns whether the newest map satisfies `is_done` within `timeout`.
+    async fn await_map(&mut self, timeout: Duration, is_done: impl Fn(&ClusterMap) -> bool) -> bool {
+        let admin = &mut self.cluster.admin;
+        let poll = async || admin.synchronize().await.is_ok() && is_done(&admin.map);
+        repeat(timeout, Duration::from_millis(100), poll, |&is_done| is_done).await
     }
 
     /// For a whole cluster, this first gives it new shards, whose versions are above those of the old cluster.
@@ -403,18 +438,15 @@ impl Restore {
     /// The new shards have the IDs of the old ones, so writes must wait until no old group can accept them. Once the
     /// progress keyspace exists, no other part can replace the shards again.
     async fn await_new_shards(&mut self) -> anyhow::Result<()> {
-        let admin = &mut self.cluster.admin;
-        let has_settled = async || {
-            admin.synchronize().await.is_ok() && admin.map.shards.iter().all(|shard| shard.state != ShardState::New)
-        };
-        if !repeat(SETTLE_TIMEOUT, Duration::from_millis(100), has_settled, |&all| all).await {
+        let has_settled = |map: &ClusterMap| map.shards.iter().all(|shard| shard.state != ShardState::New);
+        if !self.await_map(SETTLE_TIMEOUT, has_settled).await {
             bail!("the new shards have not elected their leaders; check `kvctl status`");
         }
         Ok(())
     }
 
     async fn restore_part(&mut self, progress: &Client, lock: &Arc<Lock>) -> anyhow::Result<Totals> {
-        self.jobs.reporter.start_phase(Phase::Restore, self.keys);
+        self.jobs.reporter.start_phase(Phase::Restore, self.verified.keys);
         let mut totals = Totals::default();
         let mut ids = Vec::new();
         let first_index = self.cluster.admin.map.first_index;
@@ -427,9 +459,9 @@ impl Restore {
             self.cluster.admin.map.first_index == first_index,
             "a recovery may have lost restored keys; drop the restored keyspaces, and repeat the command"
         );
-        let own = Finished { targets: parts::targets(ids, first_index), omitted: totals.omitted };
-        let (missing, omitted) = parts::finish(progress, self.part, own).await?;
-        Ok(Totals { missing, omitted, ..totals })
+        let lost = self.verified.lost.len() as u64;
+        let own = Finished { targets: parts::targets(ids, first_index), omitted: totals.omitted, lost };
+        parts::finish(progress, self.part, own, totals).await
     }
 
     async fn restore_settings(&mut self) -> anyhow::Result<()> {
@@ -501,7 +533,8 @@ impl Restore {
         let writer = Writer::new(self.client_of(info).await?, name, true).await?;
         let all = self.manifest.units.iter().filter_map(|unit| Some((unit, unit.slice(settings.id)?)));
         let numbered = all.filter(|(_, slice)| slice.content.keys > 0).enumerate();
-        let own = numbered.filter(|(_, (unit, _))| self.includes(unit));
+        let lost = BTreeSet::from_iter(self.verified.lost.iter().filter(|it| it.keyspace == *name).map(|it| &it.shard));
+        let own = numbered.filter(|(_, (unit, _))| self.includes(unit) && !lost.contains(&unit.shard.to_string()));
         let slices: Vec<(usize, &Slice)> = own.map(|(number, (_, slice))| (number, slice)).collect();
         let loader = Arc::new(SliceLoader {
             repository: self.repository.clone(),

@@ -1,6 +1,7 @@
 //! Tests of the backup files, without a cluster.
 
 mod change_log;
+mod damage;
 mod fixture;
 mod harness;
 mod safeguards;

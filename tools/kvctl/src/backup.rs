@@ -16,11 +16,12 @@ use indicatif::ProgressBar;
 use ringkv::Part;
 use ringkv_backup::cluster::{BackupOptions, Cluster, SnapshotUse};
 use ringkv_backup::create::Written;
-use ringkv_backup::manifest::{BackupId, Manifest, Reading};
+use ringkv_backup::manifest::{BackupId, Manifest, Quality, Reading};
 use ringkv_backup::prune::{self, Pruned, Retention};
 use ringkv_backup::repository::{Damaged, Key, Outdated, Repository};
-use ringkv_backup::restore::{Conflict, Restore, Scope, Totals};
-use ringkv_backup::{Jobs, layer, location};
+use ringkv_backup::restore::{Conflict, Restore, RestoreOptions, Scope, Totals};
+use ringkv_backup::verify::verify;
+use ringkv_backup::{Jobs, location};
 use ringkv_process::errln;
 use serde_json::{Value, json};
 
@@ -28,7 +29,7 @@ use crate::output::{count, escaped, names, print_result, progress_bar, table, wo
 use crate::{ClusterArgs, EXIT_UNDERREPLICATED, EXIT_UNFINISHED, refused};
 use arguments::{CreateArgs, Location, PruneArgs, RestoreArgs, Selection, Transfer};
 
-/// Exit code of a restore that differs from its backup, and of a backup whose comparison has found a difference.
+/// Exit code of a restore that differs from its backup, and of a prune or a comparison that has found a bad backup.
 const EXIT_DIFFERENT: u8 = 4;
 /// Exit code of a part of a restore that has not ended last.
 const EXIT_PARTS_MISSING: u8 = 7;
@@ -39,7 +40,7 @@ const CALL_TIMEOUT_MS: u32 = 60_000;
 pub async fn run(command: BackupCommand, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let result = match command {
         BackupCommand::Create(create) => {
-            run_create(create, args).await.context("the backup failed, and earlier ones are intact")
+            run_create(create, args).await.context("the backup failed, and earlier ones are unchanged")
         }
         BackupCommand::List(location) => run_list(&location.open(false)?, args).await,
         BackupCommand::Verify(selection) => run_verify(selection, args).await,
@@ -49,8 +50,8 @@ pub async fn run(command: BackupCommand, args: &ClusterArgs) -> anyhow::Result<E
             error.context(if is_damaged { advice } else { "nothing was restored" })
         }),
         BackupCommand::Prune(prune) => run_prune(prune, args).await,
-        BackupCommand::Delete { location, backup, force } => {
-            prune::delete(&location.open(false)?, backup, force).await.map(|freed_bytes| {
+        BackupCommand::Delete { transfer, backup, force } => {
+            prune::delete(&transfer.location.open(false)?, backup, force, &transfer.jobs()).await.map(|freed_bytes| {
                 let json = json!({ "deleted": backup.to_string(), "freed_bytes": freed_bytes });
                 print_result(args, json, format!("deleted backup {backup}, and freed {}", ByteSize(freed_bytes)));
                 ExitCode::SUCCESS
@@ -80,7 +81,7 @@ impl Selection {
     /// Returns the backup that the arguments name, if they name one.
     async fn id(&self, repository: &Repository) -> anyhow::Result<Option<BackupId>> {
         let Some(time) = self.at else { return Ok(self.backup) };
-        repository.newest_as_of(time.duration_since(UNIX_EPOCH)?.as_millis() as u64).await.map(Some)
+        repository.newest_as_of(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64).await.map(Some)
     }
 }
 
@@ -114,20 +115,21 @@ async fn run_create(create: CreateArgs, args: &ClusterArgs) -> anyhow::Result<Ex
         CreateArgs { no_snapshot: true, .. } => SnapshotUse::Never,
         _ => SnapshotUse::Preferred,
     };
+    let options =
+        BackupOptions { snapshot: usage, is_full: create.full, compares: create.compare, verifies: create.verify };
     if create.resume
         && !create.begin_only
-        && let Some((id, written)) = cluster.resume_backup(&repository, usage, &create.transfer.jobs()).await?
+        && let Some((id, written)) = cluster.resume_backup(&repository, options, &create.transfer.jobs()).await?
     {
         return Ok(print_written(args, id, written));
     }
-    let id = match (create.backup, cluster.resumable_backup(&repository, usage).await?) {
+    let id = match (create.backup, cluster.resumable_backup(&repository, options).await?) {
         (Some(id), _) => id,
         (None, Some(id)) if create.resume && create.begin_only => id,
         (None, unfinished) => {
             unfinished.inspect(|id| errln!("kvctl: starting a new backup; --resume would have continued {id}"));
             let spinner = progress_bar(None, "{spinner} preparing the backup");
             spinner.enable_steady_tick(Duration::from_millis(100));
-            let options = BackupOptions { snapshot: usage, is_full: create.full, compares: create.compare };
             cluster.begin_backup(&repository, options, &TerminalReporter::without_bar()).await?
         }
     };
@@ -183,7 +185,11 @@ async fn run_list(repository: &Repository, args: &ClusterArgs) -> anyhow::Result
                 causes.extend(it.half_restored.iter().map(|name| format!("\n{id}: keyspace {name} was half restored")));
                 let keys = format!("{}{}", if has_key_bound(&it) { "<=" } else { "" }, it.keys());
                 let cells: [&dyn ToString; 5] = [&word(level), &it.keyspaces.len(), &keys, &size, &added];
-                (manifest_json(id, &it), cells.map(ToString::to_string))
+                let mut json = manifest_json(id, &it);
+                if it.quality(&catalog.damaged) == Quality::Damaged {
+                    json["state"] = "damaged".into();
+                }
+                (json, cells.map(ToString::to_string))
             }
             Err(error) if error.is::<Outdated>() => {
                 causes += &format!("\n{error}");
@@ -203,18 +209,16 @@ async fn run_list(repository: &Repository, args: &ClusterArgs) -> anyhow::Result
 async fn run_verify(selection: Selection, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
     let repository = selection.transfer.location.open(false)?;
     let (id, manifest) = repository.find(selection.id(&repository).await?).await?;
-    let verified = layer::verify(&repository, &manifest, &selection.transfer.jobs()).await;
-    if verified.as_ref().is_err_and(|error| error.is::<Damaged>()) {
-        repository.request_comparison().await;
-    }
-    let keys = verified?;
+    let verified = verify(&repository, &manifest, Part::WHOLE, &selection.transfer.jobs()).await?;
+    verified.check().context("create a new backup; `restore --partial` loads the intact slices of this one")?;
+    let keys = verified.keys;
     print_result(args, verified_json(id, &manifest, keys), format!("verified {}", describe(id, &manifest, Some(keys))));
     warn(&manifest);
     Ok(ExitCode::SUCCESS)
 }
 
 async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result<ExitCode> {
-    let RestoreArgs { selection, keyspace, target, tokens, part } = restore;
+    let RestoreArgs { selection, keyspace, target, tokens, partial, part } = restore;
     let part = part.unwrap_or(Part::WHOLE);
     let scope = match keyspace {
         Some(name) => Scope::Keyspace { target: target.unwrap_or(name.clone()), name },
@@ -224,7 +228,8 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
     let backup = selection.id(&repository).await?;
     let bar = transfer_bar();
     let jobs = selection.transfer.jobs_with_bar(bar.clone());
-    let mut restore = Restore::check(connect(args).await?, repository, (backup, scope, part), jobs).await?;
+    let options = RestoreOptions { backup, is_named: selection.backup.is_some(), scope, part, is_partial: partial };
+    let mut restore = Restore::check(connect(args).await?, repository, options, jobs).await?;
     bar.suspend(|| warn(&restore.manifest));
     if selection.at.is_some() {
         let time = state_time(restore.id, &restore.manifest);
@@ -234,7 +239,7 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
     let id = restore.id;
     let manifest = &restore.manifest;
     bar.finish_and_clear();
-    let Totals { missing, expired, omitted, misplaced } = match restored {
+    let Totals { missing, expired, omitted, misplaced, lost } = match restored {
         Ok(totals) => totals,
         // Such a refusal precedes the first write, and the same command would meet it again.
         Err(error) if error.is::<Conflict>() => return Err(error),
@@ -244,8 +249,8 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
         }
     };
     let (mut json, mut text) = if part == Part::WHOLE {
-        let text = format!("restored {}", describe(id, manifest, Some(restore.keys)));
-        (verified_json(id, manifest, restore.keys), text)
+        let text = format!("restored {}", describe(id, manifest, Some(restore.verified.keys)));
+        (verified_json(id, manifest, restore.verified.keys), text)
     } else if missing.count == 0 {
         (
             manifest_json(id, manifest),
@@ -259,11 +264,19 @@ async fn run_restore(restore: RestoreArgs, args: &ClusterArgs) -> anyhow::Result
     json["expired_keys"] = json!(expired);
     json["omitted_values"] = json!(omitted);
     json["misplaced_keyspaces"] = json!(misplaced);
-    for (number, noun, fate) in [(expired, "key", "had expired"), (omitted, "value", "did not fit")] {
+    json["lost_slices"] = json!(lost);
+    json["lost"] = json!(restore.verified.lost);
+    if restore.verified.check().is_err() {
+        json["state"] = "damaged".into();
+    }
+    let remarks =
+        [(expired, "key", "had expired"), (omitted, "value", "did not fit"), (lost, "slice", "could not be restored")];
+    for (number, noun, fate) in remarks {
         text.extend((number > 0).then(|| format!("; {} {fate}", count(number as usize, noun))));
     }
+    text.extend(restore.verified.lost.iter().map(|it| format!("\n  shard {} of keyspace {}", it.shard, it.keyspace)));
     print_result(args, json, text);
-    Ok(ExitCode::from(match (omitted, missing.count) {
+    Ok(ExitCode::from(match (omitted.max(lost), missing.count) {
         (_, 1..) => EXIT_PARTS_MISSING,
         (1.., _) => EXIT_DIFFERENT,
         _ if !misplaced.is_empty() => EXIT_DIFFERENT,
@@ -292,8 +305,9 @@ async fn run_prune(prune: PruneArgs, args: &ClusterArgs) -> anyhow::Result<ExitC
     let text = abandoned.iter().fold(text, |text, id| format!("{text}\n  {id} (unfinished)"));
     let mut json = json!({"deleted": deleted, "abandoned": abandoned, "kept": kept, "freed_bytes": freed_bytes, "dry_run": dry_run});
     json["verified"] = plan.verified.map(|id| id.to_string()).into();
+    json["found_damage"] = plan.has_found_damage.into();
     print_result(args, json, text);
-    Ok(ExitCode::SUCCESS)
+    Ok(ExitCode::from(if plan.has_found_damage { EXIT_DIFFERENT } else { 0 }))
 }
 
 /// Returns whether the manifest knows only an upper bound of its keys.
@@ -332,6 +346,7 @@ fn manifest_json(id: BackupId, manifest: &Manifest) -> Value {
             "name": keyspace.name,
             "keys": slices().map(|slice| slice.content.keys).fold(0, u64::saturating_add),
             "layers": slices().map(|slice| slice.layers.len()).max(),
+            "missing_slices": slices().filter(|slice| slice.is_missing).count(),
             "gaps": Vec::from_iter(slices().flat_map(|slice| &slice.gaps)),
         })
     });
@@ -354,7 +369,7 @@ fn manifest_json(id: BackupId, manifest: &Manifest) -> Value {
     })
 }
 
-/// Prints the cause of a level below `snapshot`, the half-restored keyspaces, and the eventual shards that lack owners.
+/// Prints the cause of a level below `snapshot`, the incomplete keyspaces, and the eventual shards that lack owners.
 fn warn(manifest: &Manifest) {
     for name in &manifest.half_restored {
         errln!("kvctl: the backup has only a part of keyspace {name}, whose restore was unfinished");
@@ -375,6 +390,14 @@ fn warn(manifest: &Manifest) {
         errln!("kvctl: the backup is degraded: it was not read from a snapshot, and may hold a part of a transaction");
     }
     for keyspace in &manifest.keyspaces {
+        let missing = manifest.slices_of(keyspace.id).filter(|slice| slice.is_missing).count();
+        if missing > 0 {
+            errln!(
+                "kvctl: the backup lacks {} of keyspace {}: no replica answered",
+                count(missing, "shard"),
+                keyspace.name
+            );
+        }
         let gaps = manifest.slices_of(keyspace.id).flat_map(|slice| &slice.gaps);
         let shards = names(gaps.map(|gap| format!("{} ({} of {})", gap.shard, gap.reached, gap.owners)));
         if !shards.is_empty() {

@@ -30,7 +30,7 @@ spec:
                 - -c
                 # The prune also follows a failed backup, because that frees a full location.
                 - |
-                  kvctl backup create "$LOCATION" --resume --key-file /etc/ringkv/backup/backup.key
+                  kvctl backup create "$LOCATION" --resume --verify --key-file /etc/ringkv/backup/backup.key
                   created=$?
                   kvctl backup prune "$LOCATION" --keep 7 --keep-within 30d --key-file /etc/ringkv/backup/backup.key
                   exit $((created ? created : $?))

@@ -11,13 +11,16 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 
 use super::unit::{UnitWriter, View};
+use crate::DAY_MS;
 use crate::layer::record::Record;
 use crate::layer::{LayerWriter, Merge, check_segments, policy};
 use crate::manifest::{Content, Layer, LogCursor, Reading, Settings, Slice, Unit};
+use crate::reporter::Silent;
 use crate::repository::Damaged;
+use crate::verify::verify_slice;
 
 /// Each slice is read in full once in this time, ms.
-pub const COMPARISON_PERIOD_MS: u64 = 30 * 86_400_000;
+pub const COMPARISON_PERIOD_MS: u64 = 30 * DAY_MS;
 /// A change counts for this much memory besides its key and value.
 const CHANGE_BYTES: usize = 160;
 /// The changes of this many segments are sorted in memory, and become one layer.
@@ -57,6 +60,7 @@ impl SliceWriter<'_> {
     }
 
     async fn update(&self, old: &Slice) -> anyhow::Result<Slice> {
+        self.backup.check_records(&old.layers)?;
         if policy::is_outgrown(&old.layers) {
             return self.read_anew(Reading::Rewritten).await;
         }
@@ -65,8 +69,16 @@ impl SliceWriter<'_> {
             None => Err(Doubt(Reading::First).into()),
             Some(cursor) => self.apply_log(old, cursor).await,
         };
+        let plan = &self.backup.plan;
         match logged.map_err(|error| error.downcast::<Doubt>()) {
-            Ok(logged) if self.is_comparison_due(old) => self.compare(&logged).await,
+            Ok(logged) if plan.compares || self.is_due(old.read_in_full_ms, COMPARISON_PERIOD_MS) => {
+                self.compare(&logged).await
+            }
+            // The log alone would carry a damaged layer into every later backup.
+            Ok(logged) if plan.verifies || self.is_due(old.verified_ms, DAY_MS) => {
+                verify_slice(&self.backup.repository, &logged, &Silent).await?;
+                Ok(Slice { verified_ms: plan.draft.started_ms, ..logged })
+            }
             Ok(logged) => Ok(logged),
             // Each child would read all layers of its parent, with every backup.
             Err(Ok(Doubt(reading))) if old.filter.is_some() => self.read_anew(reading).await,
@@ -75,11 +87,12 @@ impl SliceWriter<'_> {
         }
     }
 
-    /// The units take turns by their ring positions, so each backup reads an equal share of the data.
-    fn is_comparison_due(&self, old: &Slice) -> bool {
-        let offset_ms = (u64::from(self.unit.range.0) * (COMPARISON_PERIOD_MS >> 8)) >> 24;
-        let period = |ms: u64| ms.saturating_add(offset_ms) / COMPARISON_PERIOD_MS;
-        self.backup.plan.compares || period(old.read_in_full_ms) != period(self.backup.plan.draft.started_ms)
+    /// Returns whether a new period has begun since `last_ms`. The periods of the units are staggered by their ring
+    /// positions, so each backup reads an equal share of the data.
+    fn is_due(&self, last_ms: u64, period_ms: u64) -> bool {
+        let offset_ms = (u64::from(self.unit.range.0) * (period_ms >> 8)) >> 24;
+        let period = |ms: u64| ms.saturating_add(offset_ms) / period_ms;
+        period(last_ms) != period(self.backup.plan.draft.started_ms)
     }
 
     /// Stores all keys, so that the slice shares no file with earlier backups.
@@ -188,6 +201,7 @@ impl SliceWriter<'_> {
         }
         let read_in_full_ms = self.backup.plan.draft.started_ms;
         let mut slice = Slice { content, gaps: Vec::from_iter(widest_gap), read_in_full_ms, ..base.clone() };
+        slice.verified_ms = read_in_full_ms;
         self.add_layer(&mut slice, writer.finish().await?).await.map(|()| (slice, differences))
     }
 

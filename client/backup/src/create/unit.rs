@@ -1,5 +1,6 @@
 //! Writes one unit from the best source that serves it.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,11 +11,11 @@ use futures_util::stream::{self, BoxStream, StreamExt};
 use super::Plan;
 use super::slice::{Doubt, SliceWriter};
 use crate::layer::record::Record;
-use crate::layer::verify_slice;
 use crate::location::Reply;
-use crate::manifest::{BackupId, Content, Filter, Gap, Level, LogCursor, Reading, Settings, Slice, Unit};
+use crate::manifest::{BackupId, Content, Filter, Gap, Layer, Level, LogCursor, Reading, Settings, Slice, Unit};
 use crate::reporter::{Reporter, Silent};
-use crate::repository::Repository;
+use crate::repository::{Damaged, Repository, damaged};
+use crate::verify::verify_slice;
 
 /// A unit that has lost this many pins of one level goes on with the next. A rolling restart costs up to 9.
 const PINS_MAX: usize = 10;
@@ -69,6 +70,8 @@ pub struct UnitWriter {
     pub reporter: Arc<dyn Reporter>,
     /// The units of the previous backup, by pool and in ring order.
     pub base: Vec<Unit>,
+    /// The layers that had a damage record when this process began.
+    pub damaged: BTreeSet<String>,
     /// The size of the keys and values that this process has read from the cluster.
     pub read_bytes: AtomicU64,
 }
@@ -82,7 +85,7 @@ impl UnitWriter {
         loop {
             let (error, was_open) = match self.source.open(&unit, unit.level).await {
                 Err(error) => (error, false),
-                Ok(view) => match self.write_slices(number, &unit, Ok(&*view)).await {
+                Ok(view) => match self.write_slices(number, &unit, Some(&*view)).await {
                     Err(error) => (error, true),
                     Ok(slices) => {
                         let written = Unit { slices, ..unit.clone() };
@@ -100,37 +103,37 @@ impl UnitWriter {
                 Level::Snapshot => (unit.level, unit.cause, lost_pins) = (Level::Shard, Some(cause), 0),
                 Level::Shard => (unit.level, unit.cause, lost_pins) = (Level::Stale, Some(cause), 0),
                 Level::Stale | Level::Scan | Level::Eventual => {
-                    let slices = self.write_slices(number, &unit, Err(&cause)).await?;
-                    let cause = Some(format!("the previous backup's keys are kept for {cause}"));
+                    let slices = self.write_slices(number, &unit, None).await?;
+                    let cause = Some(format!("only the previous backup's keys, if any, are kept for {cause}"));
                     return self.repository.put_json(name, &Unit { level: Level::Stale, cause, slices, ..unit }).await;
                 }
             }
         }
     }
 
-    /// Returns a slice for each keyspace that still exists. Without a view, these are the previous backup's.
-    async fn write_slices(
-        &self,
-        number: usize,
-        unit: &Unit,
-        view: Result<&dyn View, &str>,
-    ) -> anyhow::Result<Vec<Slice>> {
+    /// Returns a slice for each keyspace that still exists. Without a view, these are the previous backup's, or else
+    /// missing: one unreadable shard must not leave all others without a backup.
+    async fn write_slices(&self, number: usize, unit: &Unit, view: Option<&dyn View>) -> anyhow::Result<Vec<Slice>> {
         let mut slices = Vec::new();
         for keyspace in self.plan.draft.keyspaces.iter().filter(|keyspace| keyspace.pool == unit.shard.pool()) {
             // A stale state may lack writes from before the cursor.
             let cursor = self.plan.cursor(number, keyspace.id).filter(|_| unit.level != Level::Stale);
+            let missing = Slice { keyspace: keyspace.id, is_missing: true, ..Slice::default() };
             let written = match (view, self.previous_slice(unit, keyspace)) {
-                (Ok(view), old) => {
+                (Some(view), old) => {
                     let writer = SliceWriter { backup: self, unit, keyspace, view };
                     writer.write(old.as_ref()).await.map(|slice| Slice { cursor, ..slice })
                 }
-                (Err(_), Some(old)) => {
-                    let verified = verify_slice(&self.repository, &old, &Silent).await;
-                    verified.map(|_| Slice { reading: Reading::Keys, ..old })
+                (None, Some(old)) => {
+                    match verify_slice(&self.repository, &old, &Silent).await.and(self.check_records(&old.layers)) {
+                        Err(error) if error.is::<Damaged>() => Ok(missing),
+                        verified => verified.map(|()| Slice { reading: Reading::Keys, ..old }),
+                    }
                 }
-                (Err(cause), None) => Err(Unavailable(cause.to_owned()).into()),
+                (None, None) => Ok(missing),
             };
             match written {
+                Ok(slice) if slice.is_missing && self.source.is_dropped(keyspace.id).await => {}
                 Ok(slice) => slices.push(slice),
                 Err(_) if self.source.is_dropped(keyspace.id).await => {}
                 Err(error) => return Err(error.context(format!("cannot back up keyspace {}", keyspace.name))),
@@ -143,13 +146,19 @@ impl UnitWriter {
     fn previous_slice(&self, unit: &Unit, keyspace: &Settings) -> Option<Slice> {
         let start = |unit: &Unit| (unit.shard.pool(), unit.range.0);
         let old = self.base[..self.base.partition_point(|old| start(old) <= start(unit))].last()?;
-        let slice = old.slice(keyspace.id).filter(|_| old.range.1 >= unit.range.1)?.clone();
+        let slice = old.slice(keyspace.id).filter(|slice| !slice.is_missing && old.range.1 >= unit.range.1)?.clone();
         if old.range == unit.range {
             return Some(slice);
         }
         let filter = Some(Filter { keyspace: keyspace.id, routing: keyspace.routing, range: unit.range });
         let content = Content { is_bound: true, ..slice.content };
         keyspace.eventual.is_none().then_some(Slice { filter, content, ..slice })
+    }
+
+    /// Fails with [`Damaged`] if one of `layers` has a damage record.
+    pub fn check_records(&self, layers: &[Layer]) -> anyhow::Result<()> {
+        let recorded = layers.iter().find(|layer| self.damaged.contains(&layer.name));
+        recorded.map_or(Ok(()), |layer| Err(damaged(&layer.name, "has failed an earlier check")))
     }
 
     pub fn count_read(&self, records: &[Record]) {

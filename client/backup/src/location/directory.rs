@@ -10,6 +10,9 @@ use bytes::Bytes;
 use super::{Entry, Location, Reply};
 use crate::repository::{FILE_BYTES_MAX, Full, damaged, too_large};
 
+/// Linux's error number for a read of a bad sector, or of a block that fails the file system's checksum.
+const EIO: i32 = 5;
+
 /// The path of a directory that exists.
 pub struct Directory(pub PathBuf);
 
@@ -29,6 +32,9 @@ impl Directory {
         tokio::task::spawn_blocking(move || job(&path)).await?.map_err(|error| {
             if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
                 return Full(format!("cannot {action} {name}: {error}")).into();
+            }
+            if action == "read" && error.raw_os_error() == Some(EIO) {
+                return damaged(name, format_args!("cannot be read: {error}"));
             }
             if error.kind() == ErrorKind::ReadOnlyFilesystem {
                 // The remedy depends on the caller's sandbox, so the caller needs the error's kind.

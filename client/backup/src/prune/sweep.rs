@@ -67,6 +67,12 @@ pub async fn sweep(repository: &Repository) -> anyhow::Result<u64> {
             freed_bytes += repository.delete_folder(&format!("{DATA}/{folder}")).await?;
         }
     }
+    for layer in catalog.damaged.difference(&used) {
+        // The new layers of an unfinished backup are in no manifest yet.
+        if Layer::writer(layer).is_some_and(|id| !catalog.pending.contains(&id)) {
+            repository.forget_damage(layer).await;
+        }
+    }
     delete_leftovers(repository, &catalog).await.map(|()| freed_bytes)
 }
 

@@ -1,4 +1,4 @@
-//! The JSON files of a location: its owner, and the manifests and pending files of its backups.
+//! The catalog of a location: its owner, the manifests and pending files of its backups, and its damage records.
 
 use std::collections::BTreeSet;
 
@@ -13,8 +13,8 @@ use crate::reporter::Reporter;
 
 /// The file that names the only cluster which may add backups.
 const OWNER: &str = "backups/owner";
-/// The file that makes the next backup read all data on which it builds.
-const COMPARE: &str = "backups/compare";
+/// The end of the name of a damage record, after the name of its layer.
+const DAMAGED: &str = ".damaged";
 
 #[derive(Serialize, Deserialize)]
 struct Owner {
@@ -28,6 +28,8 @@ pub struct Catalog {
     pub complete: BTreeSet<BackupId>,
     /// The backups that are running or were interrupted. One that has just ended is complete too.
     pub pending: BTreeSet<BackupId>,
+    /// The names of the layers in which a command has found damage.
+    pub damaged: BTreeSet<String>,
 }
 
 impl Catalog {
@@ -42,13 +44,14 @@ impl Repository {
     pub async fn catalog(&self) -> anyhow::Result<Catalog> {
         let names = self.list(BACKUPS).await?;
         let ids = |suffix| names.iter().filter_map(|name| name.strip_suffix(suffix)?.parse().ok()).collect();
-        Ok(Catalog { complete: ids(".manifest"), pending: ids(".pending") })
+        let damaged = names.iter().filter_map(|name| name.strip_suffix(DAMAGED)).map(String::from).collect();
+        Ok(Catalog { complete: ids(".manifest"), pending: ids(".pending"), damaged })
     }
 
     /// Returns the ID of a backup that begins at `now_ms`. It sorts last even if an earlier clock was ahead. Only
     /// intact files count, because creating a file of any name needs no key.
     pub(crate) async fn next_id(&self, now_ms: u64) -> anyhow::Result<BackupId> {
-        let Catalog { complete, pending } = self.catalog().await?;
+        let Catalog { complete, pending, .. } = self.catalog().await?;
         let mut started_ms = now_ms;
         for id in complete.union(&pending).filter(|id| id.started_ms >= now_ms) {
             for name in [id.pending_file(), id.manifest_file()] {
@@ -74,18 +77,20 @@ impl Repository {
         }
     }
 
-    /// Tells the next backup that some data is damaged. A backup from a change log would otherwise build on that data
-    /// without reading it. A location that is full or read-only stays unchanged.
-    pub async fn request_comparison(&self) {
-        let _next_verification_repeats_it = self.put(COMPARE, Vec::new()).await;
+    /// Returns `error`, which arose in `layer`. If it is damage, all later commands learn of it by a record.
+    pub(crate) async fn record_damage(&self, layer: &str, error: anyhow::Error) -> anyhow::Error {
+        // Each command reads a list of units itself.
+        let needs_record = error.is::<Damaged>() && !UnitList::is_list(layer);
+        if needs_record && self.put(&format!("{BACKUPS}/{layer}{DAMAGED}"), Vec::new()).await.is_err() {
+            let remedy = "(this cannot be recorded in the location, so give the next backup --verify)";
+            return damaged(&error.to_string(), remedy);
+        }
+        error
     }
 
-    pub(crate) async fn is_comparison_requested(&self) -> anyhow::Result<bool> {
-        Ok(self.list(BACKUPS).await?.iter().any(|name| format!("{BACKUPS}/{name}") == COMPARE))
-    }
-
-    pub(crate) async fn end_comparison(&self) {
-        let _next_backup_repeats_it = self.delete(COMPARE).await;
+    /// Deletes the damage record of `layer`, if the location allows that.
+    pub(crate) async fn forget_damage(&self, layer: &str) {
+        let _only_costs_a_new_layer = self.delete(&format!("{BACKUPS}/{layer}{DAMAGED}")).await;
     }
 
     /// Returns the newest backup that has no write from after `time_ms`, a Unix time.

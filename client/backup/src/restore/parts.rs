@@ -6,6 +6,8 @@ use anyhow::Context;
 use ringkv::{Client, Part};
 use serde::{Deserialize, Serialize};
 
+use super::Totals;
+
 /// The key in the progress keyspace whose value is the finished parts by their numbers, in JSON.
 const KEY: &str = "parts";
 
@@ -16,6 +18,9 @@ pub struct Finished {
     pub targets: u32,
     /// The number of values that the part has left out.
     pub omitted: u64,
+    /// The number of slices that the part has left out.
+    #[serde(default)]
+    pub lost: u64,
 }
 
 /// Returns the value of [`Finished::targets`] for the keyspaces with `ids`, in a map with `first_index`.
@@ -62,15 +67,16 @@ pub async fn missing_after(progress: &Client, part: Part, targets: u32) -> anyho
 }
 
 /// Records that `part` has finished. Of the parts that do so at the same time, only one finds none missing. Also
-/// returns the number of values that all finished parts have left out.
-pub async fn finish(progress: &Client, part: Part, own: Finished) -> anyhow::Result<(Missing, u64)> {
+/// puts into `totals` what all finished parts have left out.
+pub async fn finish(progress: &Client, part: Part, own: Finished, totals: Totals) -> anyhow::Result<Totals> {
     loop {
         let (mut finished, version) = read(progress).await?;
         finished.retain(|_, other| other.targets == own.targets);
         finished.insert(part.index(), own.clone());
         let omitted = finished.values().map(|it| it.omitted).fold(0, u64::saturating_add);
+        let lost = finished.values().map(|it| it.lost).fold(0, u64::saturating_add);
         match progress.put(KEY, serde_json::to_vec(&finished)?).if_version(version).await {
-            Ok(_) => return Ok((Missing::new(&finished, part.count()), omitted)),
+            Ok(_) => return Ok(Totals { missing: Missing::new(&finished, part.count()), omitted, lost, ..totals }),
             // Another part has finished, which can happen only once for each.
             Err(error) if error.is_condition_failed() => {}
             Err(error) => return Err(error.into()),

@@ -110,22 +110,6 @@ async fn gap_in_the_log_and_a_missing_segment_cost_one_full_read() {
     assert_eq!(readings(&back_up(&repository, &data, 3, false).await.unwrap()), [Reading::Log; 2]);
 }
 
-#[tokio::test]
-async fn backup_after_a_prune_that_has_found_a_flipped_bit_is_intact() {
-    let (data, store) = first_backup(100).await;
-    let repository = store.repository();
-    let layer = repository.find(None).await.unwrap().1.units[0].slices[0].layers[0].name.clone();
-    let name = format!("data/{layer}/00000001");
-    let mut segment = store.state().files[&name].to_vec();
-    segment[20] ^= 1;
-    store.state().files.insert(name, segment.into());
-    assert_eq!(readings(&back_up(&repository, &data, 1, false).await.unwrap()), [Reading::Log; 2]);
-    assert!(prune(&repository, 1).await.is_err());
-    assert_eq!(readings(&back_up(&repository, &data, 2, false).await.unwrap()), [Reading::First, Reading::Compared]);
-    assert_eq!(read(&repository, id(2)).await.unwrap(), data.records());
-    assert_eq!(readings(&back_up(&repository, &data, 3, false).await.unwrap()), [Reading::Log; 2]);
-}
-
 /// The canary is a log that lacks one delete.
 #[tokio::test]
 async fn units_are_compared_in_turns_and_a_dropped_delete_is_caught() {

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::harness::{Data, Store, back_up, id, prune, read};
+use super::harness::{Data, Store, back_up, id, jobs, prune, read};
 use crate::location;
 use crate::manifest::Manifest;
 use crate::prune::delete;
@@ -17,6 +17,8 @@ async fn manifest(repository: &Repository, number: u64) -> Value {
             value["name"] = Value::Null;
             value["bytes"] = Value::Null;
         }
+        // Release 0.3 neither writes nor needs this field.
+        value.as_object_mut().map(|fields| fields.remove("verified_ms"));
         value.as_array_mut().into_iter().flatten().for_each(clear);
         value.as_object_mut().into_iter().flat_map(|fields| fields.values_mut()).for_each(clear);
     }
@@ -48,7 +50,7 @@ async fn upgraded() -> Store {
 async fn backup_of_release_0_3_outlives_its_outdated_base() {
     let repository = upgraded().await.repository();
     assert!(repository.find(None).await.unwrap().1.layers().any(|layer| layer.checksum.is_none()));
-    delete(&repository, id(1), true).await.unwrap();
+    delete(&repository, id(1), true, &jobs()).await.unwrap();
     assert_eq!(read(&repository, id(2)).await.unwrap().len(), 5);
 }
 
@@ -60,15 +62,15 @@ async fn outdated_backup_is_refused_and_keeps_its_data_beside_new_ones() {
         || Vec::from_iter(store.names().into_iter().filter(|it| (0..2).any(|old| it.contains(&id(old).to_string()))));
     let before = old_files();
     assert!(read(&repository, id(1)).await.unwrap_err().to_string().contains("restore it with release 0.3"));
-    assert!(delete(&repository, id(1), false).await.unwrap_err().is::<Outdated>());
-    delete(&repository, id(2), true).await.unwrap();
+    assert!(delete(&repository, id(1), false, &jobs()).await.unwrap_err().is::<Outdated>());
+    delete(&repository, id(2), true, &jobs()).await.unwrap();
     let data = Data::with_keys(3);
     for number in 3..5 {
         back_up(&repository, &data, number, false).await.unwrap();
         prune(&repository, 1).await.unwrap();
     }
     assert_eq!(old_files(), before);
-    delete(&repository, id(1), true).await.unwrap();
+    delete(&repository, id(1), true, &jobs()).await.unwrap();
     assert!(before.len() > 3 && old_files().is_empty());
     assert_eq!(read(&repository, id(4)).await.unwrap(), data.records());
 }

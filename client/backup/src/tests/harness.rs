@@ -16,13 +16,14 @@ use tokio::sync::Semaphore;
 
 use crate::Jobs;
 use crate::create::{self, Doubt, Page, Plan, Source, Unavailable, View, Written};
+use crate::layer::Merge;
 use crate::layer::record::Record;
-use crate::layer::{Merge, verify};
 use crate::location::{Entry, Location, Reply};
 use crate::manifest::{BackupId, FORMAT, Filter, Gap, Level, LogCursor, Manifest, Reading, Settings, Unit};
 use crate::prune::{self, Retention};
 use crate::reporter::Silent;
 use crate::repository::{Full, Key, Repository};
+use crate::verify::verify;
 
 /// The keyspaces of a cluster, with their records.
 #[derive(Clone, Debug, Default)]
@@ -37,6 +38,7 @@ pub struct Data {
     pub loses_snapshot: bool,
     pub requires_snapshot: bool,
     pub compares: bool,
+    pub verifies: bool,
     /// The writes to the first keyspace, which all shards share, and the number of those that have expired.
     pub log: Vec<Record>,
     pub log_start: usize,
@@ -298,8 +300,8 @@ pub async fn begin(repository: &Repository, data: &Data, number: u64, is_full: b
     repository.claim(&draft.cluster, &Silent).await?;
     let cursor = LogCursor { since_epoch: 1, record: data.log.len() as u64, last_write: None };
     let cursors = vec![Vec::from_iter(draft.keyspaces[0].watch_ms.map(|_| (1, cursor))); draft.units.len()];
-    let Data { requires_snapshot, compares, .. } = *data;
-    let plan = Plan { draft, requires_snapshot, compares, cursors, ..Plan::default() };
+    let Data { requires_snapshot, compares, verifies, .. } = *data;
+    let plan = Plan { draft, requires_snapshot, compares, verifies, cursors, ..Plan::default() };
     let base = repository.catalog().await?.complete.pop_last().filter(|_| !is_full);
     create::begin(repository, id(number), plan, base, &Silent).await
 }
@@ -324,7 +326,7 @@ pub async fn prune(repository: &Repository, newest: usize) -> anyhow::Result<u64
 pub async fn read(repository: &Repository, id: BackupId) -> anyhow::Result<Vec<Record>> {
     let (_, manifest) = repository.find(Some(id)).await?;
     let mut records = Vec::new();
-    verify(repository, &manifest, &jobs()).await?;
+    verify(repository, &manifest, Part::WHOLE, &jobs()).await?.check()?;
     for slice in manifest.slices() {
         let mut merge = Merge::open(repository, slice).await?;
         while let Some(record) = merge.next().await? {

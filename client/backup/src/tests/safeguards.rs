@@ -47,13 +47,13 @@ async fn prune_leaves_an_intact_backup_or_deletes_nothing() {
     // The two newest backups share this full layer.
     lose_layers(2);
     let repository = store.repository();
-    prune(&repository, 2).await.unwrap();
+    prune(&repository, 1).await.unwrap();
     assert_eq!(Vec::from_iter(repository.catalog().await.unwrap().complete), [1, 2, 3].map(id));
     assert_eq!(read(&repository, id(1)).await.unwrap(), states[1].records());
     lose_layers(1);
     let before = store.names();
     assert!(prune(&repository, 1).await.unwrap_err().to_string().contains("no backup of the location is intact"));
-    assert_eq!(store.names(), before);
+    assert!(before.iter().all(|name| store.names().contains(name)));
 }
 
 #[tokio::test]

@@ -99,7 +99,7 @@ async fn manifest_that_appears_after_its_backup_was_given_up_blocks_no_prune() {
     let records = read(&repository, id(0)).await.unwrap();
     back_up(&repository, &larger, 1, false).await.unwrap();
     let manifest = store.state().files[&id(1).manifest_file()].clone();
-    prune::delete(&repository, id(1), false).await.unwrap();
+    prune::delete(&repository, id(1), false, &jobs()).await.unwrap();
     store.state().files.insert(id(1).manifest_file(), manifest);
     prune(&repository, 1).await.unwrap();
     assert_eq!(Vec::from_iter(repository.catalog().await.unwrap().complete), [id(0)]);
@@ -112,14 +112,14 @@ async fn any_backup_can_be_deleted_but_the_last_good_one_only_by_force() {
     let repository = store.repository();
     begin(&repository, &states[4], 4, false).await.unwrap();
     store.state().files.insert(id(1).manifest_file(), "damaged".into());
-    assert!(prune::delete(&repository, id(9), true).await.unwrap_err().to_string().contains("has no backup"));
+    assert!(prune::delete(&repository, id(9), true, &jobs()).await.unwrap_err().to_string().contains("has no backup"));
     for number in [1, 4, 2, 0] {
-        prune::delete(&repository, id(number), false).await.unwrap();
+        prune::delete(&repository, id(number), false, &jobs()).await.unwrap();
     }
     assert!(resume(&repository, &states[4], 4, Part::WHOLE).await.is_err());
-    assert!(prune::delete(&repository, id(3), false).await.unwrap_err().to_string().contains("--force"));
+    assert!(prune::delete(&repository, id(3), false, &jobs()).await.unwrap_err().to_string().contains("--force"));
     assert_eq!(read(&repository, id(3)).await.unwrap(), states[3].records());
-    prune::delete(&repository, id(3), true).await.unwrap();
+    prune::delete(&repository, id(3), true, &jobs()).await.unwrap();
     assert_eq!(store.names(), ["backups/owner"]);
 }
 

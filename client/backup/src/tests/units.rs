@@ -33,13 +33,12 @@ async fn unit_that_loses_its_snapshot_starts_again_at_the_best_level() {
 }
 
 #[tokio::test]
-async fn unit_without_a_replica_keeps_its_previous_layers_or_else_waits_for_a_resume() {
+async fn unit_without_a_replica_keeps_its_previous_layers_and_displaces_no_good_backup() {
     let mut data = sharded();
     let mut down = sharded();
     let repository = Store::default().repository();
     down.unavailable = vec![Snapshot, Shard, Stale];
-    assert_eq!(back_up(&repository, &down, 0, false).await.unwrap_err().to_string(), "1 shard cannot be read");
-    assert_eq!(resume(&repository, &data, 0, Part::WHOLE).await.unwrap().units, 1);
+    back_up(&repository, &data, 0, false).await.unwrap();
 
     let is_in_first_shard = |key: &usize| data.position(*key) < 1 << 30;
     let unread = (0..).find(is_in_first_shard).unwrap();

@@ -16,12 +16,13 @@ AWS_SESSION_TOKEN and AWS_REGION; another server also needs AWS_ENDPOINT, and AW
 Exit codes:
   0  done
   1  refused: a damaged backup, a wrong key, a target with data, a wrong part, or a location of another cluster
-  2  invalid arguments, or the cluster or the location failed; earlier backups are intact
+  2  invalid arguments, or the cluster or the location failed; earlier backups are unchanged
   3  the restore stopped halfway; run it again to resume
-  4  the restore has left out values that exceed the limits of their eventual key, or could not give a keyspace its
-     pool or its shards; or a comparison has found that earlier backups differ from the cluster
+  4  the restore has left out slices (--partial) or values that exceed the limits of their eventual key, or could not
+     give a keyspace its pool or its shards; the prune has found damage; or a comparison has found that earlier backups
+     differ from the cluster
   7  this part of the restore has finished, but other parts are missing
-  8  the backup is written, but is degraded: it may lack acknowledged writes, or hold a part of a transaction
+  8  the backup is written, but is degraded: it may lack shards or writes, or hold a part of a transaction
   9  the credential lacks a grant";
 
 /// The subcommands of `kvctl backup`.
@@ -35,7 +36,7 @@ pub enum BackupCommand {
     /// back to the level `shard` or `stale`, and says so. Those levels can tear a transaction.
     #[command(after_long_help = HELP)]
     Create(CreateArgs),
-    /// List the backups of a location, the oldest first. The command reads only their manifests.
+    /// List the backups of a location, the oldest first. The command shows the damage that others have found.
     #[command(after_long_help = HELP)]
     List(Location),
     /// Read a whole backup, and check that it is complete and intact. The command needs no cluster.
@@ -49,18 +50,19 @@ pub enum BackupCommand {
     Restore(RestoreArgs),
     /// Delete old backups, and the data that no other backup needs. A backup may run at the same time.
     ///
-    /// The command first verifies the newest backup that is not degraded, and always keeps an intact one.
+    /// The command first verifies the newest backup that is not degraded, and always keeps an intact one. It also
+    /// reads a seventh of the older data that stays, another one each day.
     #[command(after_long_help = HELP)]
     Prune(PruneArgs),
     /// Delete one backup, or give up an unfinished one, and free the data that no other backup needs.
     #[command(after_long_help = HELP)]
     Delete {
         #[command(flatten)]
-        location: Location,
+        transfer: Transfer,
         /// The backup, as `kvctl backup list` shows it.
         #[arg(long, value_name = "ID")]
         backup: BackupId,
-        /// Delete it even if all other backups are worse, or there is none.
+        /// Delete it without verifying that another backup is at least as good.
         #[arg(long)]
         force: bool,
     },
@@ -120,6 +122,9 @@ pub struct CreateArgs {
     /// Also read all keys of the watched keyspaces, and check the change logs against them [default: every 30 days].
     #[arg(long, conflicts_with = "full")]
     pub compare: bool,
+    /// Read all older files on which the backup builds, and store damaged data again [default: once a day].
+    #[arg(long, conflicts_with = "backup")]
+    pub verify: bool,
     /// Fail instead of falling back to a lower level.
     #[arg(long)]
     pub require_snapshot: bool,
@@ -129,8 +134,8 @@ pub struct CreateArgs {
     /// The wait for a shard without a leader, before an older state is stored. A snapshot is tried for half as long.
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse_duration)]
     pub wait: Duration,
-    /// Continue the newest backup if it is unfinished, less than 12 hours old, and still has its snapshot. Otherwise
-    /// give up the unfinished backups, and start a new one.
+    /// Continue the newest backup if it is unfinished, less than 12 hours old, still has its snapshot, and does what
+    /// the other options ask for. Otherwise give up the unfinished backups, and start a new one.
     #[arg(long)]
     pub resume: bool,
     /// Continue this unfinished backup, with the options with which it began.
@@ -158,6 +163,9 @@ pub struct RestoreArgs {
     /// Also restore the tokens, including any that were revoked after the backup.
     #[arg(long, conflicts_with = "keyspace")]
     pub tokens: bool,
+    /// Leave out the slices (one keyspace in one shard) that are damaged or missing, name them, and exit with 4.
+    #[arg(long)]
+    pub partial: bool,
     /// Restore only the I-th of N shares of the shards. The part that ends last finishes the restore.
     #[arg(long, value_name = "I/N")]
     pub part: Option<Part>,
@@ -168,13 +176,13 @@ pub struct RestoreArgs {
 pub struct PruneArgs {
     #[command(flatten)]
     pub transfer: Transfer,
-    /// The number of newest backups to keep, at least 1.
+    /// The number of newest backups to keep, at least 1. Damaged ones do not count.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub keep: u32,
     /// Also keep all backups that began less than this long before the newest one, for example 30d.
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub keep_within: Option<Duration>,
-    /// Show the backups that would be deleted, and change nothing.
+    /// Show the backups that would be deleted, and delete nothing.
     #[arg(long)]
     pub dry_run: bool,
 }
@@ -190,8 +198,9 @@ impl BackupCommand {
             BackupCommand::Create(CreateArgs { transfer, .. })
             | BackupCommand::Verify(Selection { transfer, .. })
             | BackupCommand::Restore(RestoreArgs { selection: Selection { transfer, .. }, .. })
+            | BackupCommand::Delete { transfer, .. }
             | BackupCommand::Prune(PruneArgs { transfer, .. }) => usize::from(transfer.jobs) + 1,
-            BackupCommand::List(_) | BackupCommand::Delete { .. } | BackupCommand::Adopt { .. } => 1,
+            BackupCommand::List(_) | BackupCommand::Adopt { .. } => 1,
         }
     }
 }

@@ -3,6 +3,7 @@
 mod accidents;
 mod change_log;
 mod consistency;
+mod damage;
 mod failover;
 mod layout;
 mod location;

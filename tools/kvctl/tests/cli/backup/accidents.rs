@@ -120,6 +120,7 @@ fn half_restored_keyspace_is_reported_and_displaces_no_backup() {
     assert!(cluster.run("status").stdout.contains("restore of keyspace default is unfinished"));
     assert_eq!(cluster.run("doctor --json").json()["checks"]["backup"], "warning");
     cluster.fails(&format!("{restore} --as copy"), 1, &["only a part of keyspace default"]);
+    cluster.fails(&format!("{restore} --as copy --at 2999-01-01T00:00:00Z"), 1, &["only a part of keyspace default"]);
     cluster.fails(&format!("{restore} --as copy --backup {partial}"), 0, &["only a part of keyspace default"]);
     cluster.fails(&format!("{restore} --backup {partial}"), 1, &[&format!("{good} --keyspace default --as default")]);
     cluster.ok(&restore);

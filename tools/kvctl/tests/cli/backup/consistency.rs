@@ -190,7 +190,6 @@ fn backup_with_shards_down_is_stale_and_displaces_no_better_one() {
         assert!(backup["keys"] == good["keys"] && backup["cause"].to_string().contains("previous backup"), "{backup}");
         assert_eq!(restore_and_check(&location, &target, acknowledged), "snapshot");
         fresh.exits(cluster, "create --wait 1s --require-snapshot", 2);
-        fresh.exits(cluster, "create --wait 3s", 2);
     });
     cluster.kill(2);
     wait_until("the last leader has stepped down", || cluster.run("get step0 --timeout-ms 2000").code == 2);
@@ -198,9 +197,4 @@ fn backup_with_shards_down_is_stale_and_displaces_no_better_one() {
     assert_eq!(restore_and_check(&location, &target, 0), "stale");
     let pruned = location.json(&cluster, "prune --keep 1");
     assert!(pruned["verified"] == good["id"] && pruned["kept"][0] == good["id"], "{pruned}");
-
-    (2..=3).for_each(|node| cluster.start(node));
-    let unfinished = fresh.json(&cluster, "list")["backups"][0]["id"].take();
-    let resumed = fresh.exits(&cluster, &format!("create --backup {}", unfinished.as_str().unwrap()), 8);
-    assert!(resumed["keys"] == good["keys"] && resumed["read_shards"].as_u64() < Some(4), "{resumed}");
 }
