@@ -42,6 +42,8 @@ pub enum EntryKind {
     Cut = 11,
     /// Steps of two-phase commit; see [`Record`](crate::transaction::log::Record).
     Transactions = 12,
+    /// Deletes obsolete rows of a change log, or changes their expiry; see [`Sweep`](crate::msg::watch::Sweep).
+    Sweep = 13,
 }
 
 impl EntryKind {
@@ -59,6 +61,7 @@ impl EntryKind {
             10 => Ok(EntryKind::Expire),
             11 => Ok(EntryKind::Cut),
             12 => Ok(EntryKind::Transactions),
+            13 => Ok(EntryKind::Sweep),
             _ => Err(WireError::InvalidValue { what: "entry kind", got: u64::from(v) }),
         }
     }

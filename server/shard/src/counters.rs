@@ -95,6 +95,8 @@ counters! {
     watch_disk_reads,
     /// Expiries of keys that replicas have added to change logs.
     expiries_recorded,
+    /// Rows of change logs that sweeps have deleted, or written again with a new expiry.
+    rows_swept,
     /// Requests of lock waiters that were answered.
     lock_waits,
     /// Times that a leader paused a shard's writes for a read snapshot.

@@ -124,7 +124,7 @@ pub enum Command {
     WatchKeyspace {
         /// The keyspace.
         name: String,
-        /// The time for which later changes are kept, from 1 s to 365 days. `None` turns the recording off.
+        /// The time for which changes are kept, from 1 s to 365 days. `None` turns the recording off.
         retention_ms: Option<u64>,
     },
     /// Changes the replica count of a keyspace's pool.

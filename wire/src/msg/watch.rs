@@ -81,6 +81,8 @@ pub struct WatchedKeyspaces {
     /// Whether the shard keeps a [`Timer`] for each TTL from now on. It is false in the entries of earlier builds, so
     /// that a replica which replays them ends with the same tree as one that has flushed them.
     pub has_timers: bool,
+    /// Whether the shard has [`Sweep`] entries from now on. It is false before protocol version 13.
+    pub has_sweeps: bool,
 }
 
 /// The end of the TTL of a write to a watched keyspace. A later write may have replaced the value.
@@ -99,6 +101,30 @@ pub struct DueTimers {
     pub keyspace: KeyspaceId,
     /// At most 1,024 different timers.
     pub timers: Vec<Timer>,
+}
+
+/// The body of an [`EntryKind::Sweep`](crate::entry::EntryKind::Sweep) entry.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sweep {
+    /// The keyspace whose change log has the rows.
+    pub keyspace: KeyspaceId,
+    /// The index that the leader had applied before it read the rows. The entry changes no row of a later index.
+    pub read_index: u64,
+    /// Whether all records have the present retention after this entry.
+    pub ends_retention_change: bool,
+    /// The rows to change.
+    pub rows: Vec<SweptRow>,
+}
+
+/// A row of a change log (FORMAT.md §5.1) that a [`Sweep`] changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SweptRow {
+    /// The row's key, at most 255 bytes.
+    pub key: Bytes,
+    /// The new expiry in log time, ms. 0 deletes the row.
+    pub expiry_ms: u64,
+    /// The length of the value that stays, so that a replica can bound the memory of its reads.
+    pub value_bytes: u32,
 }
 
 /// The value length that marks a delete.
@@ -140,6 +166,56 @@ impl DueTimers {
         });
         let timers = timers.collect::<Result<_, WireError>>()?;
         r.finish().map(|()| DueTimers { keyspace, timers })
+    }
+}
+
+impl SweptRow {
+    /// Returns the deletion of the row with `key`.
+    pub fn deletion(key: &[u8]) -> SweptRow {
+        SweptRow { key: Bytes::copy_from_slice(key), expiry_ms: 0, value_bytes: 0 }
+    }
+
+    /// Returns whether the row is deleted, rather than written again.
+    pub fn is_deletion(&self) -> bool {
+        self.expiry_ms == 0
+    }
+}
+
+impl Sweep {
+    /// Returns whether the entry writes any row again, which takes disk space until a compaction.
+    pub fn adds_data(&self) -> bool {
+        !self.rows.iter().all(SweptRow::is_deletion)
+    }
+
+    /// Returns the body of the entry.
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        out.put_u32(self.keyspace.0);
+        out.put_u64(self.read_index);
+        out.put_u8(self.ends_retention_change.into());
+        out.put_u32(self.rows.len() as u32);
+        for row in &self.rows {
+            out.put_u8(row.key.len() as u8);
+            out.put(&row.key);
+            out.put_u64(row.expiry_ms);
+            out.put_u32(row.value_bytes);
+        }
+        out
+    }
+
+    /// Decodes the body of an entry.
+    pub fn decode(body: Bytes) -> Result<Sweep, WireError> {
+        let mut r = Reader::new(body);
+        let keyspace = KeyspaceId(r.u32()?);
+        let read_index = r.u64()?;
+        let flags = r.u8()?;
+        check_limit("flags of a sweep", flags.into(), 1)?;
+        let mut rows = Vec::new();
+        for _ in 0..r.count("swept rows", 13)? {
+            let key_bytes = r.u8()?;
+            rows.push(SweptRow { key: r.take(key_bytes.into())?, expiry_ms: r.u64()?, value_bytes: r.u32()? });
+        }
+        r.finish().map(|()| Sweep { keyspace, read_index, ends_retention_change: flags == 1, rows })
     }
 }
 
@@ -232,7 +308,7 @@ impl WatchedKeyspaces {
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.epoch);
         out.put_u16(self.keyspaces.len() as u16);
-        out.put_u16(self.has_timers.into());
+        out.put_u16(u16::from(self.has_timers) | u16::from(self.has_sweeps) << 1);
         for (keyspace, setting) in &self.keyspaces {
             out.put_u32(keyspace.0);
             setting.encode(out);
@@ -251,13 +327,13 @@ impl WatchedKeyspaces {
         let epoch = r.u64()?;
         let count = r.u16()?;
         let flags = r.u16()?;
-        check_limit("flags of watch settings", flags.into(), 1)?;
+        check_limit("flags of watch settings", flags.into(), 3)?;
         let keyspaces = (0..count).map(|_| Ok((KeyspaceId(r.u32()?), WatchSetting::decode(r)?)));
         let keyspaces: Vec<_> = keyspaces.collect::<Result<_, WireError>>()?;
         if epoch == 0 || !keyspaces.is_sorted_by(|a, b| a.0 < b.0) {
             return Err(WireError::InvalidValue { what: "list of watched keyspaces of epoch", got: epoch });
         }
-        Ok(WatchedKeyspaces { epoch, keyspaces, has_timers: flags == 1 })
+        Ok(WatchedKeyspaces { epoch, keyspaces, has_timers: flags & 1 != 0, has_sweeps: flags & 2 != 0 })
     }
 }
 

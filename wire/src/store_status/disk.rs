@@ -82,8 +82,7 @@ impl DiskItem {
             DiskItem::DeadData | DiskItem::RetainedWal => "run `kvctl compact`",
             DiskItem::DroppedData => "wait while the node deletes it, and see its log if that does not end",
             DiskItem::ChangeLogs => {
-                "drop the watched keyspace, enlarge the disk, or wait until the changes expire; \
-                 `kvctl keyspace alter NAME --watch DURATION` applies only to later changes"
+                "shorten the retention with `kvctl keyspace alter NAME --watch DURATION`, or enlarge the disk"
             }
             DiskItem::Tombstones | DiskItem::Hints | DiskItem::UnlistedReplicas => {
                 "start or replace the nodes that are down, free space on other full nodes, and then run \

@@ -81,12 +81,15 @@ pub enum Feature {
     OnlineRecovery,
     /// The lease that allows one rolling restart at a time, which adds a command.
     RestartLease,
+    /// The sweeps of change logs, which add a kind of entry and a flag in the watch settings.
+    Sweeps,
 }
 
 impl Feature {
     /// Returns the active version from which the cluster uses the feature.
     pub const fn version(self) -> u16 {
         match self {
+            Feature::Sweeps => 13,
             Feature::UpdateStamps | Feature::CommitTimes | Feature::RollCall | Feature::DiscardedTrees => 12,
             Feature::Turns | Feature::MetaReplies | Feature::MetaNodes | Feature::OnlineRecovery => 12,
             Feature::RestartLease => 12,

@@ -1,7 +1,7 @@
 //! Limits and constants of the protocol. `wire/PROTOCOL.md` states the same values.
 
 /// The highest protocol version that this build supports.
-pub const VERSION: u16 = 12;
+pub const VERSION: u16 = 13;
 /// The lowest protocol version that this build supports.
 pub const VERSION_MIN: u16 = 10;
 /// The lowest version of a stored cluster map that this build reads. Such a map counts as one of [`VERSION_MIN`].

@@ -55,7 +55,7 @@ fn codes_of_release_0_2_keep_their_meaning() {
     use EntryKind as E;
     let entries = [E::Empty, E::Operations, E::Configuration, E::AdvanceTime, E::Map, E::Watch, E::Objects, E::Split];
     assert_eq!(entries.map(|it| it as u8), [1, 2, 3, 4, 5, 6, 7, 8]);
-    assert_eq!([E::Verify, E::Expire, E::Cut, E::Transactions].map(|it| it as u8), [9, 10, 11, 12]);
+    assert_eq!([E::Verify, E::Expire, E::Cut, E::Transactions, E::Sweep].map(|it| it as u8), [9, 10, 11, 12, 13]);
     use QueryKind as Q;
     let queries = [Q::Scan, Q::Watch, Q::Lock, Q::Pin, Q::PinnedScan, Q::Transaction, Q::Validate];
     assert_eq!(queries.map(|it| it as u8), [1, 2, 3, 4, 5, 6, 7]);

@@ -5,10 +5,11 @@
 //! depend only on the applied entries, so they are identical on every replica.
 //!
 //! [`Recorder`] turns writes into records, and [`Collector`] turns records into the reply to a poll.
-//! [`timers`] finds the keys whose expiry a log must report.
+//! [`timers`] finds the keys whose expiry a log must report, and [`sweep`] the rows that are no longer needed.
 
 mod collector;
 mod recorder;
+pub mod sweep;
 pub mod timers;
 
 #[cfg(test)]
@@ -21,6 +22,7 @@ use bytes::Bytes;
 use ringkv_wire::codec::{Put, Reader, WireError};
 use ringkv_wire::ids::KeyspaceId;
 use ringkv_wire::msg::watch::{Changes, PollReply, WatchedKeyspaces};
+use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::{ClusterMap, WatchSetting};
 
 /// A flag in a record's first byte: the next record has more writes of this record's last command.
@@ -45,6 +47,21 @@ pub struct ChangeLog {
     pub setting: WatchSetting,
     /// The number of the next record.
     pub end: u64,
+    /// The last change of the retention, until a [`sweep`] has applied it to the older records.
+    pub retention_change: Option<RetentionChange>,
+}
+
+/// A change of a log's retention. A record has only its expiry, so the earlier retention tells its age.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RetentionChange {
+    /// The index of the entry that has made the change.
+    pub index: u64,
+    /// The log time of that entry, ms.
+    time_ms: u64,
+    /// The end of the log at that entry.
+    end: u64,
+    /// The shortest retention that an older record may have, ms.
+    earlier_ms: u64,
 }
 
 impl ChangeLog {
@@ -67,6 +84,13 @@ impl ChangeLog {
         key[16] = 1;
         key
     }
+
+    fn begin_retention_change(&mut self, index: u64, time_ms: u64) {
+        // An unfinished change leaves records of two retentions. By the shorter one, none seems older than it is.
+        let unfinished_ms = self.retention_change.map_or(u64::MAX, |change| change.earlier_ms);
+        let earlier_ms = self.setting.retention_ms.min(unfinished_ms);
+        self.retention_change = Some(RetentionChange { index, time_ms, end: self.end, earlier_ms });
+    }
 }
 
 /// All change logs of one shard, without their records.
@@ -77,6 +101,7 @@ pub struct ChangeLogs {
     /// Sorted by keyspace.
     logs: Vec<ChangeLog>,
     has_timers: bool,
+    has_sweeps: bool,
 }
 
 impl ChangeLogs {
@@ -95,6 +120,11 @@ impl ChangeLogs {
         self.has_timers
     }
 
+    /// Returns whether the leader may propose the entries of a [`sweep`].
+    pub fn has_sweeps(&self) -> bool {
+        self.has_sweeps
+    }
+
     /// Returns the log of `keyspace`, if it is watched.
     pub fn get(&self, keyspace: KeyspaceId) -> Option<ChangeLog> {
         self.position(keyspace).map(|at| self.logs[at])
@@ -110,27 +140,45 @@ impl ChangeLogs {
     }
 
     /// Returns the entry that the leader of a shard of `pool` must propose, if `map` has newer settings or the
-    /// logs lack timers.
+    /// logs lack timers or sweeps.
     pub fn pending_settings(&self, map: &ClusterMap, pool: u8) -> Option<WatchedKeyspaces> {
         let in_pool = map.keyspaces.iter().filter(|info| info.pool == pool);
         let wanted = in_pool.filter_map(|info| Some((info.id, info.watch?)));
         let differs = map.epoch > self.epoch && !wanted.clone().eq(self.settings());
-        let is_due = differs || !(self.has_timers || self.is_empty());
-        is_due.then(|| WatchedKeyspaces { epoch: map.epoch, keyspaces: wanted.collect(), has_timers: true })
+        let has_sweeps = map.has_feature(Feature::Sweeps);
+        let lacks_sweeps = has_sweeps && !self.has_sweeps && self.epoch > 0;
+        let is_due = differs || lacks_sweeps || !(self.has_timers || self.is_empty());
+        is_due.then(|| WatchedKeyspaces { epoch: map.epoch, keyspaces: wanted.collect(), has_timers: true, has_sweeps })
     }
 
-    /// Applies an entry with new settings. An entry of a leader with an older map changes no log.
-    pub fn apply(&mut self, watched: &WatchedKeyspaces) {
+    /// Applies the entry at `index` and the log time `time_ms`. A leader with an older map changes no setting.
+    pub fn apply(&mut self, watched: &WatchedKeyspaces, index: u64, time_ms: u64) {
         self.has_timers |= watched.has_timers;
+        if watched.has_sweeps && !self.has_sweeps {
+            self.has_sweeps = true;
+            // An earlier release may have shortened a retention, and has kept no trace of that.
+            self.logs.iter_mut().for_each(|log| log.begin_retention_change(index, time_ms));
+        }
         if watched.epoch <= self.epoch {
             return;
         }
         let log = |&(keyspace, setting): &(KeyspaceId, WatchSetting)| {
             let same = self.get(keyspace).filter(|log| log.setting.since_epoch == setting.since_epoch);
-            ChangeLog { keyspace, setting, end: same.map_or(0, |log| log.end) }
+            let mut log = same.unwrap_or(ChangeLog { keyspace, setting, end: 0, retention_change: None });
+            if self.has_sweeps && log.setting != setting {
+                log.begin_retention_change(index, time_ms);
+            }
+            ChangeLog { setting, ..log }
         };
         self.logs = watched.keyspaces.iter().map(log).collect();
         self.epoch = watched.epoch;
+    }
+
+    /// Notes that all records of `keyspace` have the present retention.
+    pub fn end_retention_change(&mut self, keyspace: KeyspaceId) {
+        if let Some(at) = self.position(keyspace) {
+            self.logs[at].retention_change = None;
+        }
     }
 
     /// Leaves a gap in each log, at least up to the record `end`, because writes were lost without a record.
@@ -146,9 +194,16 @@ impl ChangeLogs {
         if self.epoch == 0 {
             return;
         }
-        WatchedKeyspaces { epoch: self.epoch, keyspaces: self.settings().collect(), has_timers: self.has_timers }
-            .encode(out);
-        self.logs.iter().for_each(|log| out.put_u64(log.end));
+        let ChangeLogs { epoch, has_timers, has_sweeps, .. } = *self;
+        WatchedKeyspaces { epoch, keyspaces: self.settings().collect(), has_timers, has_sweeps }.encode(out);
+        for log in &self.logs {
+            out.put_u64(log.end);
+            if let Some(RetentionChange { index, time_ms, end, earlier_ms }) = log.retention_change {
+                [index, time_ms, end, earlier_ms].into_iter().for_each(|field| out.put_u64(field));
+            } else if has_sweeps {
+                out.put_u64(0);
+            }
+        }
     }
 
     /// Decodes the logs, which are the last part of the input.
@@ -156,8 +211,17 @@ impl ChangeLogs {
         if r.remaining() == 0 {
             return Ok(ChangeLogs::default());
         }
-        let WatchedKeyspaces { epoch, keyspaces, has_timers } = WatchedKeyspaces::decode(r)?;
-        let logs = keyspaces.into_iter().map(|(keyspace, setting)| Ok(ChangeLog { keyspace, setting, end: r.u64()? }));
-        Ok(ChangeLogs { epoch, logs: logs.collect::<Result<_, WireError>>()?, has_timers })
+        let WatchedKeyspaces { epoch, keyspaces, has_timers, has_sweeps } = WatchedKeyspaces::decode(r)?;
+        let mut logs = Vec::new();
+        for (keyspace, setting) in keyspaces {
+            let end = r.u64()?;
+            let index = if has_sweeps { r.u64()? } else { 0 };
+            let retention_change = match index {
+                0 => None,
+                _ => Some(RetentionChange { index, time_ms: r.u64()?, end: r.u64()?, earlier_ms: r.u64()? }),
+            };
+            logs.push(ChangeLog { keyspace, setting, end, retention_change });
+        }
+        Ok(ChangeLogs { epoch, logs, has_timers, has_sweeps })
     }
 }

@@ -83,7 +83,7 @@ pub enum KeyspaceCommand {
         whole_pool: bool,
         #[command(flatten)]
         quorums: QuorumArgs,
-        /// Keep later changes for this long, from 1s to 365d, so that clients can watch the keyspace. `off` ends all
+        /// Keep the changes for this long, from 1s to 365d, so that clients can watch the keyspace. `off` ends all
         /// watches and invalidates their cursors.
         #[arg(long, value_name = "DURATION", value_parser = parse_retention)]
         #[arg(conflicts_with_all = ["replicas", "read_quorum", "write_quorum"])]

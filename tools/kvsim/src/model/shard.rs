@@ -126,6 +126,15 @@ impl ShardModel {
         watched.keyspaces.iter().find(|(id, _)| *id == keyspace).map(|(_, setting)| setting.retention_ms)
     }
 
+    /// Returns whether the change records of the entry at `index` are older than their own retention or a later one.
+    /// A longer retention does not count, because a record may expire before a sweep has reached it.
+    pub fn has_outlived_retention(&self, keyspace: KeyspaceId, index: u64) -> bool {
+        let age_ms = self.log_time_ms(self.last_index()) - self.log_time_ms(index);
+        let later = self.watched.range(index..).map(|(at, _)| at + 1);
+        let shortest_ms = later.filter_map(|at| self.retention_ms(keyspace, at)).min().unwrap_or(u64::MAX);
+        self.retention_ms(keyspace, index).is_some_and(|ms| ms.min(shortest_ms) <= age_ms)
+    }
+
     /// Returns the operation that was executed with `version`.
     pub fn execution(&self, version: u64) -> Option<&Execution> {
         self.executions.get(&version)

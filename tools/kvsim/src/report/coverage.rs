@@ -116,6 +116,7 @@ const PROBES: &[Probe] = &[
     ("pin read after an election", "pins_read_after_elections", 50),
     ("lock waiter answered", "lock_waits", 80),
     ("expiry recorded for watchers", "expiries_recorded", 55),
+    ("change log swept", "rows_swept", 55),
     ("watch read records from disk", "watch_disk_reads", 55),
     ("watch resumed from a cursor", "watches_resumed", 55),
     ("watch continued after an error", "watches_continued_after_errors", 55),

@@ -10,7 +10,9 @@ use ringkv_wire::msg::lock::{TurnKind, TurnReply, TurnRequest};
 use ringkv_wire::msg::pin::{PinId, PinPoint, PinReply, PinRequest, PinStep, PinnedScan, Refusal};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
 use ringkv_wire::msg::scan::{ScanNext, ScanReply, ScanRequest, ScanRow};
-use ringkv_wire::msg::watch::{Change, Changes, DueTimers, PollReply, PollRequest, Timer, WatchedKeyspaces};
+use ringkv_wire::msg::watch::{
+    Change, Changes, DueTimers, PollReply, PollRequest, Sweep, SweptRow, Timer, WatchedKeyspaces,
+};
 use ringkv_wire::range::KeyRange;
 use ringkv_wire::ring::topology::WatchSetting;
 use ringkv_wire::value::Value;
@@ -19,7 +21,15 @@ use std::time::Duration;
 const SETTING: WatchSetting = WatchSetting { since_epoch: 4, retention_ms: 1000 };
 
 pub fn samples() -> Vec<Sample> {
-    commands().into_iter().chain(scans()).chain(watches()).chain(expiries()).chain(locks()).chain(pins()).collect()
+    commands()
+        .into_iter()
+        .chain(scans())
+        .chain(watches())
+        .chain(expiries())
+        .chain(sweeps())
+        .chain(locks())
+        .chain(pins())
+        .collect()
 }
 
 fn commands() -> [Sample; 3] {
@@ -105,7 +115,8 @@ fn watches() -> [Sample; 3] {
     let delete = Change { version: 7, ttl_ms: None, key: b"k", value_bytes: None, is_expiry: false };
     let changes =
         Changes { setting: SETTING, next: 10, is_partial: false, encoded: encoded(|out| delete.encode(out)).into() };
-    let watched = WatchedKeyspaces { epoch: 5, keyspaces: vec![(KeyspaceId(3), SETTING)], has_timers: false };
+    let watched =
+        WatchedKeyspaces { epoch: 5, keyspaces: vec![(KeyspaceId(3), SETTING)], has_timers: false, has_sweeps: false };
     let reply = "00 0400000000000000 e803000000000000 0a00000000000000
         0700000000000000 0000000000000000 ffffffff 0100 6b";
     let entry = "0500000000000000 01000000 03000000 0400000000000000 e803000000000000";
@@ -126,7 +137,7 @@ fn watches() -> [Sample; 3] {
 }
 
 fn expiries() -> [Sample; 3] {
-    let watched = WatchedKeyspaces { epoch: 5, keyspaces: Vec::new(), has_timers: true };
+    let watched = WatchedKeyspaces { epoch: 5, keyspaces: Vec::new(), has_timers: true, has_sweeps: false };
     let due = DueTimers { keyspace: KeyspaceId(3), timers: vec![Timer { expiry_ms: 9, key: "k".into() }] };
     let put = Change { version: 7, ttl_ms: Some(0), key: b"k", value_bytes: Some(0), is_expiry: false };
     let expiry = Change { version: 8, ttl_ms: None, value_bytes: None, is_expiry: true, ..put };
@@ -146,6 +157,19 @@ fn expiries() -> [Sample; 3] {
             let mut rest = &b[..];
             Ok(encode([Change::decode(&mut rest)?, Change::decode(&mut rest)?]))
         }),
+    ]
+}
+
+fn sweeps() -> [Sample; 2] {
+    let watched = WatchedKeyspaces { epoch: 5, keyspaces: Vec::new(), has_timers: true, has_sweeps: true };
+    let rows = vec![SweptRow { key: "k".into(), expiry_ms: 9, value_bytes: 2 }];
+    let sweep = Sweep { keyspace: KeyspaceId(3), read_index: 7, ends_retention_change: true, rows };
+    let golden = "03000000 0700000000000000 01 01000000 01 6b 0900000000000000 02000000";
+    [
+        unchecksummed("settings with sweeps", "0500000000000000 0000 0300", encoded(|out| watched.encode(out)), |b| {
+            WatchedKeyspaces::decode_entry(b).map(|watched| encoded(|out| watched.encode(out)))
+        }),
+        unchecksummed("sweep", golden, sweep.encode(), |b| Ok(Sweep::decode(b)?.encode())),
     ]
 }
 

@@ -8,7 +8,7 @@ const WATCHED: KeyspaceId = KeyspaceId(1);
 
 fn watched(epoch: u64, since_epoch: u64) -> WatchedKeyspaces {
     let keyspaces = vec![(WATCHED, WatchSetting { since_epoch, retention_ms: 1_000 })];
-    WatchedKeyspaces { epoch, keyspaces, has_timers: true }
+    WatchedKeyspaces { epoch, keyspaces, has_timers: true, has_sweeps: true }
 }
 
 /// A shard whose tree is a map.
@@ -20,7 +20,7 @@ struct Shard {
 impl Shard {
     fn new() -> Shard {
         let mut logs = ChangeLogs::default();
-        logs.apply(&watched(2, 2));
+        logs.apply(&watched(2, 2), 1, 0);
         Shard { logs, tree: BTreeMap::new() }
     }
 
@@ -96,7 +96,7 @@ fn log_continues_only_under_the_same_since_epoch_and_ignores_older_maps() {
     let mut shard = Shard::new();
     shard.apply(&[(b"a", None, 1)]);
     let mut state_after = |entry| {
-        shard.logs.apply(&entry);
+        shard.logs.apply(&entry, 2, 0);
         let mut bytes = Vec::new();
         shard.logs.encode(&mut bytes);
         assert_eq!(ChangeLogs::decode(&mut Reader::new(bytes.into())).as_ref(), Ok(&shard.logs));
@@ -105,14 +105,14 @@ fn log_continues_only_under_the_same_since_epoch_and_ignores_older_maps() {
     assert_eq!(state_after(watched(3, 2)), Some((2, 1)));
     assert_eq!(state_after(watched(5, 5)), Some((5, 0)));
     assert_eq!(state_after(watched(3, 2)), Some((5, 0)));
-    assert_eq!(state_after(WatchedKeyspaces { epoch: 6, keyspaces: Vec::new(), has_timers: true }), None);
+    assert_eq!(state_after(WatchedKeyspaces { keyspaces: Vec::new(), ..watched(6, 6) }), None);
 }
 
 #[test]
 fn log_of_an_earlier_build_keeps_its_format_until_an_entry_adds_timers() {
     let mut logs = ChangeLogs::default();
     let body = Bytes::new();
-    logs.apply(&WatchedKeyspaces { has_timers: false, ..watched(2, 2) });
+    logs.apply(&WatchedKeyspaces { has_timers: false, has_sweeps: false, ..watched(2, 2) }, 1, 0);
     let flags = |logs: &mut ChangeLogs| {
         let mut recorder = Recorder::new(logs, &body, 0);
         recorder.push(WATCHED, b"k", Some(b"v"), 1, Some(5));
@@ -120,7 +120,49 @@ fn log_of_an_earlier_build_keeps_its_format_until_an_entry_adds_timers() {
     };
     assert_eq!(flags(&mut logs), 0);
     let older_map = ClusterMap::from_members(Default::default(), &[], &[], &[]);
-    logs.apply(&logs.pending_settings(&older_map, 1).unwrap());
+    logs.apply(&logs.pending_settings(&older_map, 1).unwrap(), 2, 0);
     assert_eq!((flags(&mut logs), logs.pending_settings(&older_map, 1)), (HAS_TIME, None));
     assert_eq!(logs.get(WATCHED).unwrap().end, 2);
+}
+
+fn set_retention(logs: &mut ChangeLogs, retention_ms: u64, index: u64, time_ms: u64) {
+    let mut settings = watched(index, 2);
+    settings.keyspaces[0].1.retention_ms = retention_ms;
+    logs.apply(&settings, index, time_ms);
+}
+
+#[test]
+fn retention_that_changes_during_a_sweep_ends_no_record_early() {
+    let mut logs = Shard::new().logs;
+    let key = logs.get(WATCHED).unwrap().record_key(0);
+    let swept = |logs: &ChangeLogs, index, ms| sweep::record_expiry_ms(logs.get(WATCHED), &key, index, ms);
+    // The record is from the time 100. A sweep may have written it again at the index 11.
+    set_retention(&mut logs, 9_000, 10, 200);
+    assert_eq!((swept(&logs, 5, 1_100), swept(&logs, 11, 9_100)), (9_100, 9_100));
+    set_retention(&mut logs, 5_000, 20, 300);
+    assert_eq!((swept(&logs, 5, 1_100), swept(&logs, 11, 9_100)), (5_100, 5_300));
+
+    let mut bytes = Vec::new();
+    logs.encode(&mut bytes);
+    assert!(bytes.ends_with(&[0, 20, 300, 0, 1_000].map(u64::to_le_bytes).concat()));
+    assert_eq!(ChangeLogs::decode(&mut Reader::new(bytes.into())), Ok(logs));
+}
+
+#[test]
+fn sweep_starts_again_after_a_new_setting_or_many_replaced_timers() {
+    let mut schedule = sweep::Schedule::default();
+    let start_after_tick = |schedule: &mut sweep::Schedule, setting, index| {
+        schedule.tick([(WATCHED, setting)].into_iter(), index);
+        schedule.next_page().map(|(_, start)| start)
+    };
+    let on = Some(watched(2, 2).keyspaces[0].1);
+    assert_eq!(start_after_tick(&mut schedule, None, 1), Some(Vec::new()));
+    start_after_tick(&mut schedule, on, 2);
+    schedule.on_page_done(1, 0, None);
+    assert_eq!(start_after_tick(&mut schedule, on, 2), Some(Vec::new()), "the page was read for the old setting");
+    schedule.on_page_done(2, 100 * sweep::timer_bytes(b"k"), None);
+    (0..25).for_each(|_| schedule.on_timer_replaced(WATCHED, b"k"));
+    assert_eq!(start_after_tick(&mut schedule, on, 3), None);
+    schedule.on_expired(WATCHED, b"k");
+    assert_eq!(start_after_tick(&mut schedule, on, 4), Some(timers::timers_from(0)));
 }

@@ -1,14 +1,15 @@
 //! The index of the TTLs in a watched keyspace, which is stored beside its change log (`storage/FORMAT.md` §5.1).
 //!
 //! A write with a TTL adds a *timer*, and timers sort by their expiry. It also sets its key's *current timer*, which
-//! any other write removes. A timer that is still current when it is due stands for an expiry. No write has to read.
+//! any other write removes. A timer that is still current when it is due stands for an expiry. No write has to read,
+//! because a [sweep](super::sweep) deletes the timers that were replaced.
 
 use super::ChangeLog;
 use bytes::Bytes;
 use ringkv_wire::msg::watch::{Timer, key_digest};
 
 /// The first byte of the key of a current timer. That of a change record is the highest byte of an epoch.
-const CURRENT: u8 = 0xfe;
+pub(super) const CURRENT: u8 = 0xfe;
 /// The first byte of the key of a timer.
 const TIMER: u8 = 0xff;
 /// The length of the value of a current timer.
@@ -39,6 +40,11 @@ pub fn current_key(key: &[u8]) -> [u8; 17] {
 /// Returns the value of a current timer. It names the log, because no write removes it while the recording is off.
 pub fn current_value(log: ChangeLog, expiry_ms: u64) -> Bytes {
     [expiry_ms.to_le_bytes(), log.setting.since_epoch.to_le_bytes()].concat().into()
+}
+
+/// Returns whether a [`current_value`] refers to `timer`, and `log` has recorded the write that set it.
+pub fn is_recorded(log: Option<ChangeLog>, timer: &Timer, value: &[u8]) -> bool {
+    log.is_some_and(|log| current_value(log, timer.expiry_ms) == value)
 }
 
 /// Returns whether a [`current_value`] of any log refers to `timer`.

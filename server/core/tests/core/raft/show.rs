@@ -24,6 +24,7 @@ pub fn entry(entry: &Entry) -> String {
         EntryKind::Map => "map".into(),
         EntryKind::Expire => "expire".into(),
         EntryKind::Transactions => "transactions".into(),
+        EntryKind::Sweep => "sweep".into(),
         EntryKind::Cut => "cut".into(),
         EntryKind::Verify => "verify".into(),
         EntryKind::Watch => "watch".into(),

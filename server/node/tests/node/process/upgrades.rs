@@ -149,9 +149,9 @@ fn limit_holds_the_version_back_and_cannot_lower_it_again() {
 
     let (code, log) = Node::spawn(&env, &[&limited[..], &["--stores", "2"]].concat()).wait();
     assert_eq!(read_identity(&env.data_dir()).unwrap().unwrap().stores, 1, "a refused start added a store");
-    let expected = "uses protocol version 12, but the node supports only versions 10 to 10; upgrade the node";
+    let expected = "uses protocol version 13, but the node supports only versions 10 to 10; upgrade the node";
     assert!(code == 3 && log.contains(expected), "{code}: {log}");
-    Node::spawn(&env, &["--max-protocol-version", "99"]).assert_exits(2, "must be 10 to 12");
+    Node::spawn(&env, &["--max-protocol-version", "99"]).assert_exits(2, "must be 10 to 13");
     let _node = Node::start(&env, &[]);
     assert!(env.client().get("key").wait().unwrap().is_some());
 }
@@ -164,7 +164,7 @@ fn directory_of_a_later_release_is_refused_and_not_taken_for_corrupt() {
     saved_map::write(&env.data_dir(), &ClusterMap { version: VERSION + 1, ..map }).unwrap();
     let before = std::fs::read(env.data_dir().join("map")).unwrap();
     let (code, log) = Node::spawn(&env, &[]).wait();
-    assert!(code == 3 && log.contains("uses protocol version 13") && !log.contains("corrupt"), "{code}: {log}");
+    assert!(code == 3 && log.contains("uses protocol version 14") && !log.contains("corrupt"), "{code}: {log}");
     assert_eq!(std::fs::read(env.data_dir().join("map")).unwrap(), before);
 }
 

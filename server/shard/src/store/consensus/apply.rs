@@ -7,7 +7,7 @@
 //! - `queue` holds the entries that wait for a disk read or the next slice, and `load` fetches the keys of commands.
 //! - `operations` executes the operations of one entry.
 //! - `transactions` executes the records of two-phase commit.
-//! - `expiry` reports the end of TTLs to the change logs.
+//! - `expiry` reports the end of TTLs to the change logs, and `sweep` frees their space.
 //! - `replay` applies entries again after a repair.
 //! - `preflight` keeps a sole replica from committing a command that it could never apply.
 
@@ -19,6 +19,7 @@ mod preflight;
 mod queue;
 mod replay;
 pub(super) mod session_table;
+mod sweep;
 mod transactions;
 
 pub(super) use expiry::Expiries;
@@ -30,6 +31,8 @@ pub(super) use preflight::{Preflight, unreadable_keys};
 pub(super) use queue::ApplyQueue;
 pub(crate) use queue::Applying;
 pub use session_table::interrupt_change_logs;
+pub(super) use sweep::Sweeps;
+pub(crate) use sweep::{NextPage, SweptPage};
 
 use self::session_table::corruption_error;
 use crate::metrics::Operation;
@@ -171,8 +174,9 @@ impl ApplyHandler<'_> {
             EntryKind::Watch => {
                 let watched = WatchedKeyspaces::decode_entry(entry.body.clone()).map_err(Blocked::Undecodable)?;
                 self.advance_applied(slot, entry);
-                self.shards[slot].replica.sessions.change_logs.apply(&watched);
+                self.raft().apply_watch_settings(slot, entry, &watched);
             }
+            EntryKind::Sweep => self.try_apply_sweep(slot, entry)?,
             EntryKind::Expire => self.try_apply_timers(slot, entry)?,
             EntryKind::Configuration => {
                 self.advance_applied(slot, entry);

@@ -12,15 +12,17 @@ use ringkv_core::space::Level;
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::{MemberId, Now, StoreId};
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
+use ringkv_wire::msg::watch::Sweep;
 use ringkv_wire::transaction::log::Growth;
 
 /// The time in which the store heartbeats tell a leader that this store is low on space.
 const NOTICE: Timeout = Timeout { min_ms: 500, commits: 2 };
 
-/// Returns whether an entry of client writes or of transactions may store a value.
+/// Returns whether an entry of client writes, of transactions or of a sweep may store a value.
 fn adds_data(entry: &Entry) -> bool {
     match entry.kind {
         EntryKind::Transactions => Growth::of_entry(&entry.body) == Growth::Data,
+        EntryKind::Sweep => Sweep::decode(entry.body.clone()).is_ok_and(|sweep| sweep.adds_data()),
         _ => Batch::decode(&entry.body).ok().is_none_or(|batch| batch.adds_data()),
     }
 }
@@ -46,7 +48,7 @@ impl ReplicationHandler<'_> {
         let limits = &self.env.config.limits;
         let mut writes = entries.iter().filter(|entry| match entry.kind {
             EntryKind::Transactions => Growth::of_entry(&entry.body) > Growth::None,
-            kind => kind == EntryKind::Operations,
+            kind => matches!(kind, EntryKind::Operations | EntryKind::Sweep),
         });
         let is_internal = writes.clone().next().is_none();
         if (!is_internal && !self.env.admit_write(entries.iter().map(Entry::encoded_bytes).sum()))

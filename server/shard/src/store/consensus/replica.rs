@@ -6,7 +6,7 @@ use crate::digest::DigestMeta;
 use crate::host::ConnId;
 use crate::observer::StoreObserver;
 use crate::store::consensus::apply::session_table::{corruption_error, session_records};
-use crate::store::consensus::apply::{ApplyQueue, Expiries, Preflight};
+use crate::store::consensus::apply::{ApplyQueue, Expiries, Preflight, Sweeps};
 use crate::store::consensus::requests::hold::HoldTurn;
 use crate::store::consensus::requests::lookup::PendingRead;
 use crate::store::consensus::requests::stale_read::StaleReads;
@@ -68,6 +68,7 @@ pub(crate) struct RaftReplica {
     pub(super) leader_timers: LeaderTimers,
     pub(super) split: SplitState,
     pub(super) expiries: Expiries,
+    pub(super) sweeps: Sweeps,
     /// The positions of the shard. The child of a split drops the transactions of all others.
     positions: RangeInclusive<Position>,
     pub(super) removals: Removals,
@@ -180,6 +181,7 @@ impl RaftReplica {
             leader_timers: LeaderTimers::default(),
             split: SplitState::default(),
             expiries: Expiries::default(),
+            sweeps: Sweeps::default(),
             positions,
             removals: Removals::after(at.index),
             locks_term: 0,
@@ -355,6 +357,11 @@ impl RaftReplica {
     /// Returns whether the replica applies no entries, because its tree is being replaced or repaired.
     pub(crate) fn is_rebuilding(&self) -> bool {
         self.installing || self.repair.apply_paused
+    }
+
+    /// Returns whether the replica still leads in `term`, and may derive entries from its tree.
+    pub(super) fn maintains_tree_in(&self, term: u64) -> bool {
+        self.is_leader() && self.term() == term && !self.has_handed_over() && !self.is_rebuilding()
     }
 
     pub(crate) fn counters(&self) -> RaftCounters {

@@ -3,7 +3,7 @@
 use crate::host::SharedHost;
 use crate::map_file::{MapFiles, StoredMap};
 use crate::store::cluster::ReplicaTaskResult;
-use crate::store::consensus::apply::{LoadResult, PreflightResult, TimersRead};
+use crate::store::consensus::apply::{LoadResult, NextPage, PreflightResult, SweptPage, TimersRead};
 use crate::store::consensus::requests::lookup::DiskRead;
 use crate::store::consensus::requests::query::scan::ScanTaskResult;
 use crate::store::consensus::requests::query::watch::RecordsRead;
@@ -35,6 +35,7 @@ pub(crate) enum TaskResult {
     MetaLoaded { term: u64, result: Result<Option<Bytes>, StorageError> },
     RecordsRead(Box<RecordsRead>),
     TimersRead(Box<TimersRead>),
+    Swept(Box<SweptPage>, NextPage),
     Replica(ReplicaTaskResult),
     Snapshot(SnapshotTaskResult),
     Scan(ScanTaskResult),

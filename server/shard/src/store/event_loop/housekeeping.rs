@@ -95,6 +95,7 @@ impl Store {
         self.raft().propose_time_advances(now);
         self.shards.slots().for_each(|slot| self.raft().propose_watch_settings(now, slot));
         self.shards.slots().for_each(|slot| self.raft().read_due_timers(now, slot));
+        self.shards.slots().for_each(|slot| self.raft().sweep_tick(now, slot));
         self.record_commits();
 
         self.integrity().integrity_periodic_tick(now);

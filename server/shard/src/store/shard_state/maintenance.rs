@@ -31,7 +31,7 @@ pub(crate) struct Maintenance {
     pub(crate) removals: Removals,
 }
 
-/// The work that the removed values of an eventual tree call for.
+/// The work that the removed values of an eventual tree or of a change log call for.
 #[derive(Default)]
 pub(crate) struct Removals {
     /// The largest size of the objects since the last flush began.

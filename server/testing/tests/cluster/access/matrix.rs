@@ -325,7 +325,7 @@ fn handshake_settles_on_a_common_version_and_refuses_an_outdated_store() {
     }
     for (role, versions, expected) in [
         (Role::Client, (8, 9), HandshakeStatus::UnsupportedVersion),
-        (Role::Client, (13, 50), HandshakeStatus::UnsupportedVersion),
+        (Role::Client, (14, 50), HandshakeStatus::UnsupportedVersion),
         (Role::Store, (10, 10), HandshakeStatus::Outdated),
     ] {
         assert_eq!(secured.attempt(&node, with(role, versions), &[]), (Some(expected), None), "{versions:?}");

@@ -186,6 +186,7 @@ fn entry_details(entry: &Entry) -> Value {
         EntryKind::Configuration => json!({ "entry": "configuration", "bytes": bytes }),
         EntryKind::Expire => json!({ "entry": "expire", "bytes": bytes }),
         EntryKind::Transactions => json!({ "entry": "transactions", "bytes": bytes }),
+        EntryKind::Sweep => json!({ "entry": "sweep", "bytes": bytes }),
         EntryKind::Watch => json!({ "entry": "watch", "bytes": bytes }),
         EntryKind::Map => match ClusterMap::decode(entry.body.clone()) {
             Ok(map) => json!({ "entry": "map", "bytes": bytes, "epoch": map.epoch }),

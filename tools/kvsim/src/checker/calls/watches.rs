@@ -194,9 +194,7 @@ impl WatchLedger {
         HashRange::of(&self.map, id).into_iter().flat_map(|range| model.owners(range)).any(|owner| {
             let shard = model.shard(owner.shard());
             let first = shards.get(&owner).map_or(usize::MAX, |it| it.first_needed);
-            let now_ms = shard.log_time_ms(shard.last_index());
-            let is_expired =
-                |index| shard.retention_ms(KEYSPACE, index).is_some_and(|ms| shard.log_time_ms(index) + ms <= now_ms);
+            let is_expired = |index| shard.has_outlived_retention(KEYSPACE, index);
             shard.writes(KEYSPACE).iter().skip(first).map(|write| index_of(write.version)).any(is_expired)
         })
     }

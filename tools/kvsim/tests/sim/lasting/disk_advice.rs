@@ -55,14 +55,14 @@ fn files_that_fill_a_disk_are_named_and_their_removal_helps() {
 
 #[test]
 #[ignore = "run by .ci/slow"]
-fn change_logs_that_fill_the_disks_are_named_and_expire() {
+fn change_logs_that_fill_the_disks_are_named_and_follow_a_shorter_retention() {
     let harness = start(Setup { shards: 2, ..setup() });
-    harness.admin(Command::WatchKeyspace { name: "default".into(), retention_ms: Some(90_000) });
+    harness.admin(Command::WatchKeyspace { name: "default".into(), retention_ms: Some(3_600_000) });
     let put = |n: &usize| harness.put_with_timeout(&format!("k{}", n % 8), VALUE_BYTES, 15_000);
     assert!((0..1_000).take_while(put).count() < 1_000);
     let text = findings(&harness, "reserve");
-    assert!(text.contains("largest items: change logs") && text.contains("until the changes expire"), "{text}");
-    harness.sleep(90_000);
+    assert!(text.contains("largest items: change logs") && text.contains("shorten the retention"), "{text}");
+    harness.admin(Command::WatchKeyspace { name: "default".into(), retention_ms: Some(1_000) });
     wait_for_status(&harness, "healthy");
 }
 

@@ -2,11 +2,12 @@
 
 use crate::host::StoreDisk;
 use crate::store::handlers::RaftHandler;
-use crate::store::shard_state::Slot;
+use crate::store::shard_state::{ShardState, Slot};
 use ringkv_core::change_log::{ChangeLogs, Recorder, StoredRecord};
 use ringkv_storage::tree::{Tree, Write};
 use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::Now;
+use ringkv_wire::msg::watch::WatchedKeyspaces;
 use ringkv_wire::value::NEVER_MS;
 
 /// Minimum interval between two proposals of new settings for one shard, ns. It gives the first time to be applied.
@@ -27,6 +28,15 @@ impl RaftHandler<'_> {
             settings.encode(&mut body);
             self.propose_internal(now, slot, EntryKind::Watch, body.into());
         }
+    }
+
+    pub(super) fn apply_watch_settings(&mut self, slot: Slot, entry: &Entry, watched: &WatchedKeyspaces) {
+        let ShardState { replica, maintenance, .. } = &mut self.shards[slot];
+        let logs = &mut replica.sessions.change_logs;
+        // A memtable estimates its live size from its range of expiries, which fails for records of two retentions.
+        maintenance.removals.wants_flush |= logs.settings().any(|setting| !watched.keyspaces.contains(&setting));
+        logs.apply(watched, entry.index, entry.log_time_ms);
+        self.sweep_tick(self.env.timing.iteration_start(), slot);
     }
 }
 

@@ -11,6 +11,7 @@ use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::{ApplyHandler, RaftHandler};
 use crate::store::shard_state::{ReplicaKey, ShardState, Slot};
 use bytes::Bytes;
+use ringkv_core::change_log::sweep::Schedule;
 use ringkv_core::change_log::{ChangeLogs, Recorder, timers};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::{Lookup, LookupKey, PageLimits, Tree, Write};
@@ -23,7 +24,7 @@ use ringkv_wire::version;
 use std::collections::BTreeMap;
 
 /// The limits of the timers of one entry.
-const PAGE: PageLimits = PageLimits {
+pub(super) const PAGE: PageLimits = PageLimits {
     rows: OPERATIONS_MAX,
     bytes: 64 << 10,
     records: 8192,
@@ -71,22 +72,24 @@ impl Expiries {
         &mut self,
         tree: &Tree<StoreDisk>,
         logs: &ChangeLogs,
+        sweeps: &mut Schedule,
         writes: impl Iterator<Item = Write<'w>>,
     ) {
         for Write { key: LookupKey { keyspace, key, .. }, version, expiry_ms, .. } in writes {
             let Some(log) = logs.get(keyspace).filter(|_| logs.has_timers()) else { continue };
             let rows = keyspace.change_log();
             let current = timers::current_key(key);
-            if expiry_ms != NEVER_MS {
-                tree.put(version, rows, &timers::timer_key(key, expiry_ms), Bytes::copy_from_slice(key));
-                tree.put(version, rows, &current, timers::current_value(log, expiry_ms));
-                self.add(keyspace, expiry_ms);
-                continue;
-            }
             // The filters spare most writes a tombstone. The visible rows do not depend on the cache.
             let mut may_exist = false;
             tree.multi_get_cached([LookupKey::new(rows, &current)], |found| may_exist = found != Lookup::Absent);
             if may_exist {
+                sweeps.on_timer_replaced(keyspace, key);
+            }
+            if expiry_ms != NEVER_MS {
+                tree.put(version, rows, &timers::timer_key(key, expiry_ms), Bytes::copy_from_slice(key));
+                tree.put(version, rows, &current, timers::current_value(log, expiry_ms));
+                self.add(keyspace, expiry_ms);
+            } else if may_exist {
                 tree.delete(version, rows, &current);
             }
         }
@@ -118,9 +121,8 @@ impl RaftHandler<'_> {
         let key = self.shards[slot].key();
         let ShardState { tree, replica, .. } = &mut self.shards[slot];
         let Expiries { term, until_ms, last_keyspace, awaited_index, .. } = replica.expiries;
-        let leads = replica.is_leader() && replica.term() == term && !replica.has_handed_over();
         let is_full = self.wal.is_low_on_space() || replica.group.view.lacks_space || self.env.is_write_stalled();
-        if !leads || is_full || replica.is_rebuilding() || replica.applied < awaited_index {
+        if !replica.maintains_tree_in(term) || is_full || replica.applied < awaited_index {
             return;
         }
         let tree = tree.clone();
@@ -138,18 +140,22 @@ impl RaftHandler<'_> {
         });
     }
 
+    pub(super) fn on_unreadable_change_log(&mut self, slot: Slot, error: &StorageError) {
+        tracing::warn!(
+            "store {} cannot read a change log of shard {}, so it may report no expiry and free no space: {error}; if \
+             this lasts, check the disk and `kvctl status`",
+            self.env.config.id,
+            self.shards[slot].shard
+        );
+        self.check_corruption(slot);
+    }
+
     /// Proposes the timers that a task has read. If that fails, the next tick reads them again.
     pub(crate) fn on_timers_read(&mut self, now: Now, TimersRead { key, term, from_ms, mut due, next_ms }: TimersRead) {
         let slot = self.shards.slot_of(key).filter(|&slot| self.shards[slot].replica.expiries.term == term);
         let Some(slot) = slot else { return };
         if let Err(error) = &next_ms {
-            tracing::warn!(
-                "store {} cannot read the TTLs of shard {}, so watchers learn of no expiry: {error}; if this lasts, \
-                 check the disk and `kvctl status`",
-                self.env.config.id,
-                key.shard
-            );
-            self.check_corruption(slot);
+            self.on_unreadable_change_log(slot, error);
         }
         let replica = &mut self.shards[slot].replica;
         let is_locked = |timer: &mut Timer| replica.transactions.blocks_read(due.keyspace, &timer.key);
@@ -231,7 +237,8 @@ impl ApplyHandler<'_> {
             let current = inputs.get(rows, &current_key).and_then(|stored| stored.value.as_ref());
             let Some(current) = current.filter(|current| timers::is_current(timer, current)) else { continue };
             tree.delete(version, rows, &current_key);
-            if log.is_some_and(|log| *current == timers::current_value(log, timer.expiry_ms)) {
+            replica.sweeps.schedule.on_expired(due.keyspace, &timer.key);
+            if timers::is_recorded(log, timer, current) {
                 recorder.push_expiry(due.keyspace, &timer.key, version);
                 self.counters.expiries_recorded += 1;
             }

@@ -106,7 +106,7 @@ impl ApplyHandler<'_> {
         tree.write_batch(entry.index, &entry.body, counted);
         let logs = &mut replica.sessions.change_logs;
         if !logs.is_empty() && state.writes.iter().any(|write| logs.get(write.keyspace).is_some()) {
-            replica.expiries.set_timers(tree, logs, writes.clone());
+            replica.expiries.set_timers(tree, logs, &mut replica.sweeps.schedule, writes.clone());
             record_changes(tree, logs, entry, writes);
         }
         if let Some(queues) = self.consensus.lock_queues.get_mut(&(*shard, *generation)) {

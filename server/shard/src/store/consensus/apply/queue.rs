@@ -5,6 +5,7 @@
 
 use super::expiry::current_timers;
 use super::load::{LoadResult, LoadedKeys, sort_and_merge, wanted_keys};
+use super::sweep::swept_rows;
 use super::transactions::prepared_commands;
 use super::{Batch, Blocked};
 use crate::store::handlers::ApplyHandler;
@@ -12,7 +13,7 @@ use crate::store::shard_state::{ReplicaKey, Slot};
 use crate::store::slice::Budget;
 use ringkv_storage::error::StorageError;
 use ringkv_wire::entry::{Entry, EntryKind};
-use ringkv_wire::msg::watch::DueTimers;
+use ringkv_wire::msg::watch::{DueTimers, Sweep};
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction::log::Record;
 use std::collections::VecDeque;
@@ -175,6 +176,7 @@ impl ApplyHandler<'_> {
                     Record::decode_entry(entry.body.clone()).map(|records| wanted_keys(prepared_commands(&records)))
                 }
                 EntryKind::Expire => DueTimers::decode(entry.body.clone()).map(|due| current_timers(&due)),
+                EntryKind::Sweep => Sweep::decode(entry.body.clone()).map(|sweep| swept_rows(&sweep)),
                 _ => continue,
             };
             let Ok(keys) = keys else { break };

@@ -109,7 +109,9 @@ impl MembershipHandler<'_> {
         let Ok(mut stored) = StoredState::decode(&replica.encode_stored_state(), budget) else { return };
         // The lost replicas may have served watches from logs that this one has not begun.
         let logs = &mut stored.sessions.change_logs;
-        logs.pending_settings(&map, info.id.pool()).into_iter().for_each(|settings| logs.apply(&settings));
+        if let Some(settings) = logs.pending_settings(&map, info.id.pool()) {
+            logs.apply(&settings, index, replica.log_time_ms);
+        }
         logs.skip_to(index);
         let mut config = Vec::new();
         Configuration { revision: info.revision, ..Configuration::from_voters(&[me]) }.encode(&mut config);
