@@ -1,5 +1,7 @@
 //! Tests of watches that need virtual time: idle and absent watchers, thousands of polls, and rebuilt replicas.
 
+mod space;
+
 use crate::harness::{Harness, SHARD, Setup, TIMEOUT_MS};
 use bytes::Bytes;
 use futures_util::future::join_all;
