@@ -104,7 +104,7 @@ impl S3 {
                 Ok(Err(error)) => (classify(&error, self.was_reached.load(Relaxed)), describe(&error)),
                 Err(_) => {
                     // The link may just be too slow for the file.
-                    timeout = timeout.saturating_mul(2);
+                    timeout = timeout.saturating_mul(2).max(RETRY_INTERVAL);
                     (Cause::Outage, "the S3 request has timed out".to_owned())
                 }
             };

@@ -27,6 +27,21 @@ fn time_selects_the_same_backup_with_any_offset() {
 
 #[test]
 #[ignore = "run by .ci/long backups"]
+fn backup_is_resumed_only_if_it_does_what_was_asked() {
+    let cluster = Cluster::founded(1, "--shards 1");
+    let create = format!("backup create {}", cluster.path("backups"));
+    cluster.ok(&create);
+    let begin = |flags: &str| cluster.ok(&format!("{create} --begin-only {flags}"));
+    for flag in ["--full", "--compare", "--verify"] {
+        let plain = begin("");
+        let thorough = begin(&format!("--resume {flag}"));
+        assert_ne!(thorough, plain, "{flag}");
+        assert_eq!(begin(&format!("--resume {flag}")), thorough, "{flag}");
+    }
+}
+
+#[test]
+#[ignore = "run by .ci/long backups"]
 fn dropped_keyspace_rejoins_its_pool_or_the_restore_says_so() {
     let cluster = Cluster::founded(1, "--shards 4");
     let dir = cluster.path("backups");
