@@ -3,18 +3,24 @@
 //! A *sweep* reads the rows of one keyspace's change log in pages. It deletes the timers that can report no expiry, and
 //! the records of a recording that has ended. It gives the other records the present retention.
 //!
-//! A new term and a new setting start a sweep of records and timers. Writes start a sweep of the timers once they have
-//! replaced a share of them, so the work per write is constant, and the garbage is in proportion to the live keys.
+//! A new term and a new setting start a sweep of records and timers. A write usually finds the timer that it replaces in
+//! memory, and the leader deletes those without a search, at the pace of the writes. The other writes start a sweep of
+//! the timers once they may have replaced a share of them, so the work per write is constant.
 
 use super::{ChangeLog, timers};
 use ringkv_wire::ids::KeyspaceId;
+use ringkv_wire::msg::watch::{Sweep, SweptRow};
 use ringkv_wire::ring::topology::WatchSetting;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Each replaced timer pays for the reading of this many live ones.
 const READS_PER_REPLACED: usize = 4;
 /// The live timers that a shard may read per tick without any write, in bytes. This spreads the sweep of a new leader.
 const TICK_BYTES: usize = 64 << 10;
+/// The leader deletes the known obsolete timers at each tick, and as soon as it has this many.
+const OBSOLETE_BATCH: usize = 512;
+/// Further obsolete timers are left to a sweep.
+const OBSOLETE_MAX: usize = 8192;
 /// The size of a timer without the user's key.
 const TIMER_BYTES: usize = 25;
 
@@ -50,6 +56,8 @@ pub struct Schedule {
     last_keyspace: KeyspaceId,
     /// The live timers that the sweeps may still read, in bytes.
     credit_bytes: usize,
+    /// The keys of timers that are known to be obsolete at the applied index.
+    obsolete: BTreeSet<(KeyspaceId, Vec<u8>)>,
 }
 
 #[derive(Debug, Default)]
@@ -59,9 +67,9 @@ struct Progress {
     since_index: u64,
     /// The start of the next page, while a sweep runs.
     next_key: Option<Vec<u8>>,
-    /// The timers that the last sweep has kept, less those that have become due.
+    /// The timers that the last sweep has kept, less those whose keys no longer have a TTL.
     kept_bytes: usize,
-    /// The timers that writes have replaced since the last sweep began.
+    /// The unknown timers that writes may have replaced since the last sweep began.
     replaced_bytes: usize,
 }
 
@@ -85,16 +93,42 @@ impl Schedule {
         }
     }
 
-    /// Notes a write to `key`, which may have had a timer.
-    pub fn on_timer_replaced(&mut self, keyspace: KeyspaceId, key: &[u8]) {
-        if let Some(progress) = self.keyspaces.get_mut(&keyspace) {
+    /// Notes a write to `key`, which may have had a timer. `expiry_ms` is that of the timer, if it is known.
+    pub fn on_timer_replaced(&mut self, keyspace: KeyspaceId, key: &[u8], expiry_ms: Option<u64>) {
+        let Some(progress) = self.keyspaces.get_mut(&keyspace) else { return };
+        if let Some(expiry_ms) = expiry_ms.filter(|_| self.obsolete.len() < OBSOLETE_MAX) {
+            self.obsolete.insert((keyspace, timers::timer_key(key, expiry_ms)));
+        } else {
             progress.replaced_bytes += timer_bytes(key);
             self.credit_bytes += timer_bytes(key) * READS_PER_REPLACED;
         }
     }
 
-    /// Notes that the TTL of `key` has ended.
-    pub fn on_expired(&mut self, keyspace: KeyspaceId, key: &[u8]) {
+    /// Notes a new timer. It revives an obsolete one of the same key and expiry.
+    pub fn on_timer_set(&mut self, keyspace: KeyspaceId, timer_key: Vec<u8>) {
+        self.obsolete.remove(&(keyspace, timer_key));
+    }
+
+    /// Returns whether the known obsolete timers should not wait for the next tick.
+    pub fn has_obsolete_batch(&self) -> bool {
+        self.obsolete.len() >= OBSOLETE_BATCH
+    }
+
+    /// Returns the entry that deletes the known obsolete timers of one keyspace. `read_index` is the applied index.
+    pub fn next_obsolete(&self, read_index: u64) -> Option<Sweep> {
+        let &(keyspace, _) = self.obsolete.first()?;
+        let timers = self.obsolete.iter().take_while(|(owner, _)| *owner == keyspace);
+        let rows = timers.map(|(_, key)| SweptRow::deletion(key)).collect();
+        Some(Sweep { keyspace, read_index, ends_retention_change: false, rows })
+    }
+
+    /// Notes that the leader has proposed the entry from [`Schedule::next_obsolete`].
+    pub fn on_obsolete_proposed(&mut self, keyspace: KeyspaceId) {
+        self.obsolete.retain(|(owner, _)| *owner != keyspace);
+    }
+
+    /// Notes that `key` no longer has a TTL.
+    pub fn on_ttl_ended(&mut self, keyspace: KeyspaceId, key: &[u8]) {
         if let Some(progress) = self.keyspaces.get_mut(&keyspace) {
             progress.kept_bytes = progress.kept_bytes.saturating_sub(timer_bytes(key));
         }

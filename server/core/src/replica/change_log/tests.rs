@@ -161,8 +161,8 @@ fn sweep_starts_again_after_a_new_setting_or_many_replaced_timers() {
     schedule.on_page_done(1, 0, None);
     assert_eq!(start_after_tick(&mut schedule, on, 2), Some(Vec::new()), "the page was read for the old setting");
     schedule.on_page_done(2, 100 * sweep::timer_bytes(b"k"), None);
-    (0..25).for_each(|_| schedule.on_timer_replaced(WATCHED, b"k"));
+    (0..25).for_each(|_| schedule.on_timer_replaced(WATCHED, b"k", None));
     assert_eq!(start_after_tick(&mut schedule, on, 3), None);
-    schedule.on_expired(WATCHED, b"k");
+    schedule.on_ttl_ended(WATCHED, b"k");
     assert_eq!(start_after_tick(&mut schedule, on, 4), Some(timers::timers_from(0)));
 }

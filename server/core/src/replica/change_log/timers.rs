@@ -42,6 +42,11 @@ pub fn current_value(log: ChangeLog, expiry_ms: u64) -> Bytes {
     [expiry_ms.to_le_bytes(), log.setting.since_epoch.to_le_bytes()].concat().into()
 }
 
+/// Returns the expiry in a [`current_value`].
+pub fn current_expiry(current_value: &[u8]) -> Option<u64> {
+    current_value.first_chunk().copied().map(u64::from_le_bytes)
+}
+
 /// Returns whether a [`current_value`] refers to `timer`, and `log` has recorded the write that set it.
 pub fn is_recorded(log: Option<ChangeLog>, timer: &Timer, value: &[u8]) -> bool {
     log.is_some_and(|log| current_value(log, timer.expiry_ms) == value)
@@ -49,5 +54,5 @@ pub fn is_recorded(log: Option<ChangeLog>, timer: &Timer, value: &[u8]) -> bool 
 
 /// Returns whether a [`current_value`] of any log refers to `timer`.
 pub fn is_current(timer: &Timer, current_value: &[u8]) -> bool {
-    current_value.starts_with(&timer.expiry_ms.to_le_bytes())
+    current_expiry(current_value) == Some(timer.expiry_ms)
 }

@@ -17,7 +17,7 @@ use futures_util::FutureExt;
 use ringkv_storage::error::StorageError;
 use ringkv_storage::tree::ScrubCursor;
 use ringkv_wire::entry::Entry;
-use ringkv_wire::ids::MemberId;
+use ringkv_wire::ids::{MemberId, ShardId};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -35,6 +35,7 @@ pub(crate) enum TaskResult {
     MetaLoaded { term: u64, result: Result<Option<Bytes>, StorageError> },
     RecordsRead(Box<RecordsRead>),
     TimersRead(Box<TimersRead>),
+    TimersReplaced(ShardId),
     Swept(Box<SweptPage>, NextPage),
     Replica(ReplicaTaskResult),
     Snapshot(SnapshotTaskResult),

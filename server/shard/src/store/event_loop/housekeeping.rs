@@ -95,7 +95,11 @@ impl Store {
         self.raft().propose_time_advances(now);
         self.shards.slots().for_each(|slot| self.raft().propose_watch_settings(now, slot));
         self.shards.slots().for_each(|slot| self.raft().read_due_timers(now, slot));
-        self.shards.slots().for_each(|slot| self.raft().sweep_tick(now, slot));
+        for slot in self.shards.slots() {
+            let shard = self.shards[slot].shard;
+            self.raft().sweep_tick(now, slot);
+            self.raft().delete_obsolete_timers(now, shard);
+        }
         self.record_commits();
 
         self.integrity().integrity_periodic_tick(now);

@@ -45,6 +45,7 @@ impl Store {
                 TaskResult::MetaLoaded { term, result } => self.cluster().on_meta_loaded(now, term, result),
                 TaskResult::RecordsRead(read) => self.queries().on_records_read(now, *read),
                 TaskResult::TimersRead(read) => self.raft().on_timers_read(now, *read),
+                TaskResult::TimersReplaced(shard) => self.raft().delete_obsolete_timers(now, shard),
                 TaskResult::Swept(page, next) => self.raft().on_page_swept(now, *page, next),
                 TaskResult::Replica(task) => {
                     self.reconciler().on_replica_task_result(now, task);

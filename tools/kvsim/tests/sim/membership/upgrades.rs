@@ -43,7 +43,7 @@ fn mixed_versions_serve_together_and_a_new_feature_starts_after_the_last_upgrade
     let rounds = start_load(&harness);
     // The second step is a downgrade, which is possible as long as the version has not risen.
     for (n, version, expected) in
-        [(0, 12, [12, 10, 10]), (0, 10, [10; 3]), (1, 12, [10, 12, 10]), (0, 12, [12, 12, 10])]
+        [(0, 13, [13, 10, 10]), (0, 10, [10; 3]), (1, 13, [10, 13, 10]), (0, 13, [13, 13, 10])]
     {
         let before = rounds.get();
         harness.restart_with(n, version);

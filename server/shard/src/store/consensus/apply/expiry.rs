@@ -80,17 +80,21 @@ impl Expiries {
             let rows = keyspace.change_log();
             let current = timers::current_key(key);
             // The filters spare most writes a tombstone. The visible rows do not depend on the cache.
-            let mut may_exist = false;
-            tree.multi_get_cached([LookupKey::new(rows, &current)], |found| may_exist = found != Lookup::Absent);
-            if may_exist {
-                sweeps.on_timer_replaced(keyspace, key);
-            }
+            let mut may_exist = true;
+            tree.multi_get_cached([LookupKey::new(rows, &current)], |found| match found {
+                Lookup::Found { value, .. } => sweeps.on_timer_replaced(keyspace, key, timers::current_expiry(value)),
+                Lookup::NeedsIo => sweeps.on_timer_replaced(keyspace, key, None),
+                Lookup::Absent => may_exist = false,
+            });
             if expiry_ms != NEVER_MS {
-                tree.put(version, rows, &timers::timer_key(key, expiry_ms), Bytes::copy_from_slice(key));
+                let timer = timers::timer_key(key, expiry_ms);
+                tree.put(version, rows, &timer, Bytes::copy_from_slice(key));
+                sweeps.on_timer_set(keyspace, timer);
                 tree.put(version, rows, &current, timers::current_value(log, expiry_ms));
                 self.add(keyspace, expiry_ms);
             } else if may_exist {
                 tree.delete(version, rows, &current);
+                sweeps.on_ttl_ended(keyspace, key);
             }
         }
     }
@@ -237,7 +241,7 @@ impl ApplyHandler<'_> {
             let current = inputs.get(rows, &current_key).and_then(|stored| stored.value.as_ref());
             let Some(current) = current.filter(|current| timers::is_current(timer, current)) else { continue };
             tree.delete(version, rows, &current_key);
-            replica.sweeps.schedule.on_expired(due.keyspace, &timer.key);
+            replica.sweeps.schedule.on_ttl_ended(due.keyspace, &timer.key);
             if timers::is_recorded(log, timer, current) {
                 recorder.push_expiry(due.keyspace, &timer.key, version);
                 self.counters.expiries_recorded += 1;

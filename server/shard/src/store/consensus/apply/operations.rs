@@ -3,6 +3,7 @@
 use super::Batch;
 use super::load::Inputs;
 use crate::store::consensus::apply::change_logs::record_changes;
+use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::ApplyHandler;
 use crate::store::shard_state::{ShardState, Slot};
 use bytes::Bytes;
@@ -108,6 +109,9 @@ impl ApplyHandler<'_> {
         if !logs.is_empty() && state.writes.iter().any(|write| logs.get(write.keyspace).is_some()) {
             replica.expiries.set_timers(tree, logs, &mut replica.sweeps.schedule, writes.clone());
             record_changes(tree, logs, entry, writes);
+            if replica.sweeps.schedule.has_obsolete_batch() {
+                self.env.mailbox.post(TaskResult::TimersReplaced(*shard));
+            }
         }
         if let Some(queues) = self.consensus.lock_queues.get_mut(&(*shard, *generation)) {
             state.update_lock_queues(queues, batch, entry.log_time_ms, self.env.timing.iteration_start().boot_ns);

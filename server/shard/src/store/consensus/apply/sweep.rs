@@ -17,13 +17,13 @@ use ringkv_storage::error::StorageError;
 use ringkv_storage::throttle::yield_budget::YieldBudget;
 use ringkv_storage::tree::{PageLimits, Tree};
 use ringkv_wire::entry::{Entry, EntryKind};
-use ringkv_wire::ids::Now;
+use ringkv_wire::ids::{Now, ShardId};
 use ringkv_wire::msg::watch::{Sweep, SweptRow, Timer};
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::version::{self, index_of};
 
-/// The limits of a page. It has more rows than an entry has writes, so that a sweep keeps up with the writers.
-const PAGE: PageLimits = PageLimits { rows: 4096, bytes: 256 << 10, ..super::expiry::PAGE };
+/// The limits of a page.
+const PAGE: PageLimits = PageLimits { bytes: 256 << 10, ..super::expiry::PAGE };
 
 /// A leader's sweeps.
 #[derive(Default)]
@@ -65,6 +65,27 @@ impl RaftHandler<'_> {
         }
     }
 
+    /// Proposes to delete the timers that writes are known to have replaced.
+    pub(crate) fn delete_obsolete_timers(&mut self, now: Now, shard: ShardId) {
+        let Some(slot) = self.shards.slot(shard) else { return };
+        while let Some(sweep) =
+            self.shards[slot].replica.sweeps.schedule.next_obsolete(self.shards[slot].replica.applied)
+            && self.propose_sweep(now, slot, &sweep)
+        {
+            self.shards[slot].replica.sweeps.schedule.on_obsolete_proposed(sweep.keyspace);
+        }
+    }
+
+    fn propose_sweep(&mut self, now: Now, slot: Slot, sweep: &Sweep) -> bool {
+        let replica = &self.shards[slot].replica;
+        let body = sweep.encode();
+        // Deletions go on, because they are the remedy for a disk that a change log has filled.
+        let lacks_space = sweep.adds_data() && (self.wal.is_low_on_space() || replica.group.view.lacks_space);
+        let has_room = self.wal.has_room(&self.env.config.limits, body.len(), false) && !self.env.is_write_stalled();
+        let may_propose = replica.maintains_tree_in(replica.sweeps.term) && has_room && !lacks_space;
+        may_propose && self.propose_internal(now, slot, EntryKind::Sweep, body.into())
+    }
+
     fn sweep_next_page(&mut self, now: Now, slot: Slot) {
         let key = self.shards[slot].key();
         let ShardState { tree, replica, .. } = &mut self.shards[slot];
@@ -94,21 +115,13 @@ impl RaftHandler<'_> {
         let SweptPage { key, term, sweep, kept_bytes, .. } = page;
         let slot = self.shards.slot_of(key).filter(|&slot| self.shards[slot].replica.sweeps.term == term);
         let Some(slot) = slot else { return };
-        let replica = &mut self.shards[slot].replica;
-        replica.sweeps.awaited_index = 0;
+        self.shards[slot].replica.sweeps.awaited_index = 0;
         let next_key = match next {
             Ok(next_key) => next_key,
             Err(error) => return self.on_unreadable_change_log(slot, &error),
         };
-        // Deletions go on, because they are the remedy for a disk that a change log has filled.
-        let lacks_space = sweep.adds_data() && (self.wal.is_low_on_space() || replica.group.view.lacks_space);
-        let body = sweep.encode();
-        let has_room = self.wal.has_room(&self.env.config.limits, body.len(), false) && !self.env.is_write_stalled();
-        if !replica.maintains_tree_in(term) || lacks_space || !has_room {
-            return;
-        }
         let needs_entry = !sweep.rows.is_empty() || sweep.ends_retention_change;
-        if needs_entry && !self.propose_internal(now, slot, EntryKind::Sweep, body.into()) {
+        if needs_entry && !self.propose_sweep(now, slot, &sweep) {
             return;
         }
         let replica = &mut self.shards[slot].replica;

@@ -80,6 +80,9 @@ fn timers_follow_the_live_keys_through_failovers_a_split_and_deletes() {
 fn sweeps_beside_renewals_lose_no_expiry() {
     let harness = start_watched(Setup { nodes: 1, ..Setup::default() }, 1_000);
     renew(&harness, 200, 5_000);
+    assert!(harness.counter("rows_swept") > 170 * LEASES as u64, "the deletions must keep up with the renewals");
+    // The second write of each key replaces a timer by an equal one.
+    put_with_ttl(&harness, leases().chain(leases()), 5_000);
     assert_eq!(count_timers(&harness), LEASES);
     assert_eq!(harness.counter("expiries_recorded"), 0);
     harness.sleep(5_000);
