@@ -1,7 +1,7 @@
 //! A backup location on S3 or a compatible server. No message shows its secrets.
 //!
 //! The library bridges short failures. It repeats neither a `400 RequestTimeout` nor a listing that is cut short, and
-//! cannot tell an outage from a wrong endpoint, so [`S3::request`] repeats whole operations. All are idempotent.
+//! does not report its retries, so [`S3::request`] repeats whole operations. All are idempotent.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub struct S3 {
     reporter: Arc<dyn Reporter>,
     /// The time limit of a first attempt: `AWS_TIMEOUT`, or the library's default of 30 s.
     timeout: Duration,
-    /// Whether the endpoint has ever accepted a connection. Until then, it is more likely mistyped than down.
+    /// Whether a request has succeeded, which shows that the settings are right.
     was_reached: AtomicBool,
     /// Whether the present outage has been reported.
     has_warned: AtomicBool,
@@ -113,12 +113,13 @@ impl S3 {
                 Cause::Full => bail!(Full(problem)),
                 Cause::Setting(setting) => bail!("{problem}; check {setting}"),
                 Cause::Outage if started.elapsed() >= OUTAGE_MAX => {
-                    bail!("{problem}; gave up after {OUTAGE_MAX:?}, so check the S3 server and the network")
+                    bail!("{problem}; gave up after {OUTAGE_MAX:?}, so check the S3 server and AWS_ENDPOINT")
                 }
-                Cause::Outage => self.was_reached.store(true, Relaxed),
+                Cause::Outage => {}
             }
             if !self.has_warned.swap(true, Relaxed) {
-                self.reporter.warn(&format!("{problem}; retrying for {OUTAGE_MAX:?}"));
+                self.reporter
+                    .warn(&format!("{problem}; retrying for {OUTAGE_MAX:?}; check the S3 server and AWS_ENDPOINT"));
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -198,9 +199,11 @@ fn classify(error: &object_store::Error, was_reached: bool) -> Cause {
     if !was_reached && (text.contains("/latest/api/token") || text.contains("/latest/meta-data/")) {
         return Cause::Setting("AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or the machine's instance role");
     }
-    let is_unsent = |cause: &reqwest::Error| cause.is_connect() || cause.is_builder();
-    if !was_reached && sources(error).filter_map(|cause| cause.downcast_ref()).any(is_unsent) {
-        return Cause::Setting("that the server runs, AWS_ENDPOINT, and AWS_ALLOW_HTTP if it has no TLS");
+    // A refused connection is an outage even at the first request, because a scheduled run can start during one.
+    let is_invalid_url = sources(error).filter_map(|cause| cause.downcast_ref()).any(reqwest::Error::is_builder);
+    let is_tls_mismatch = ["corrupt message", "peer certificate"].iter().any(|part| describe(error).contains(part));
+    if !was_reached && (is_invalid_url || is_tls_mismatch) {
+        return Cause::Setting("AWS_ENDPOINT, the server's certificate, and AWS_ALLOW_HTTP if it has no TLS");
     }
     if sources(error).any(|cause| cause.is::<HttpError>()) {
         return Cause::Outage;

@@ -142,10 +142,8 @@ fn server_may_require_checksums_and_lack_the_bulk_delete() {
 #[ignore = "run by .ci/long backups"]
 fn wrong_setting_is_named_and_not_taken_for_an_outage() {
     let Some(site) = Site::start() else { return };
-    let closed = Port::reserve().unwrap();
     for (name, value) in [
-        ("AWS_ENDPOINT", &*format!("http://{}", closed.address())),
-        ("AWS_ENDPOINT", &format!("https://{}", site.minio.port.address())),
+        ("AWS_ENDPOINT", &*format!("https://{}", site.minio.port.address())),
         ("AWS_ALLOW_HTTP", "false"),
         ("AWS_ACCESS_KEY_ID", "wrong"),
         ("AWS_SECRET_ACCESS_KEY", "wrong"),
@@ -154,4 +152,18 @@ fn wrong_setting_is_named_and_not_taken_for_an_outage() {
         assert!(code == 2 && stderr.contains(name) && !stderr.contains("retrying"), "{stderr}");
         assert_eq!(stderr.contains("ACCESS_KEY"), name.contains("ACCESS_KEY"), "{stderr}");
     }
+}
+
+#[test]
+#[ignore = "run by .ci/long backups"]
+fn backup_that_starts_during_an_outage_waits_for_its_end() {
+    let Some(site) = Site::start() else { return };
+    let port = Port::reserve().unwrap();
+    let mut command = site.location.command(&site.cluster, "create");
+    command.env("AWS_ENDPOINT", format!("http://{}", port.address()));
+    let mut backup = Process::spawn(command, site.cluster.path("kvctl.log")).unwrap();
+    backup.wait_for_log("retrying");
+    let listener = std::net::TcpListener::bind(port.address()).unwrap();
+    ringkv_testbed::forward(listener, site.minio.port.address().to_string(), |_| {});
+    assert_eq!(backup.wait_for_exit(), Some(0), "{}", backup.log());
 }
