@@ -34,11 +34,6 @@ macro_rules! release_tests {
             }
 
             #[test]
-            fn backup_verifies_and_restores() {
-                check_backup($release);
-            }
-
-            #[test]
             fn files_verify_and_half_of_the_keys_are_only_in_the_wal() {
                 check_files($release);
             }
@@ -100,24 +95,31 @@ fn certificate_of_a_node_that_has_not_run_since_the_upgrade_creates_no_token() {
     );
 }
 
-fn check_backup(release: Release) {
+#[test]
+fn backups_from_before_release_0_3_are_refused() {
+    for release in [Release::V0_1, Release::V0_2] {
+        let old = unpack(release);
+        let refusal = old.run(&format!("backup verify {}", old.path("backup")));
+        assert!(refusal.code != 0 && refusal.stderr.contains("0.3"), "{refusal:?}");
+    }
+}
+
+#[test]
+fn backup_of_release_0_3_verifies_and_restores() {
+    let release = Release::V0_3;
     let old = unpack(release);
     let mut backup = expected(&old, "backup");
-    if release >= Release::V0_3 {
-        // `create` has read change logs, so it knew only a bound of the keys, which `verify` counts.
-        assert_eq!(backup["slices"]["log"], 6);
-        backup["keys"] = json!(205 + 200 + 31 + 10);
-        backup["keys_is_bound"] = json!(false);
-        backup.as_object_mut().unwrap().remove("read_bytes");
-    }
-    // Since release 0.2, a keyspace is stored in full again if all its shards have split or changed much.
-    let layers: &[u8] = if release >= Release::V0_2 { &[2, 1, 1, 2, 2, 1, 2] } else { &[2; 6] };
+    // `create` has read change logs, so it knew only a bound of the keys, which `verify` counts.
+    assert_eq!(backup["slices"]["log"], 6);
+    backup["keys"] = json!(205 + 200 + 31 + 10);
+    backup["keys_is_bound"] = json!(false);
+    backup.as_object_mut().unwrap().remove("read_bytes");
+    // A keyspace is stored in full again if all its shards have split or changed much.
+    let layers = [2, 1, 1, 2, 2, 1, 2];
     assert_eq!(column(&backup["keyspaces"], "layers"), layers, "the backup is incremental");
     let selection = format!("{} --backup {}", old.path("backup"), backup["id"].as_str().unwrap());
     assert_includes(&old.json(&format!("backup verify {selection}")), &backup, &[]);
-    if release >= Release::V0_2 {
-        old.ok(&format!("backup verify {} --key-file {}", old.path("encrypted"), old.path("backup.key")));
-    }
+    old.ok(&format!("backup verify {} --key-file {}", old.path("encrypted"), old.path("backup.key")));
 
     let new = Cluster::founded(3, "");
     new.ok(&format!("backup restore {selection}"));
