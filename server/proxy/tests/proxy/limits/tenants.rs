@@ -1,5 +1,6 @@
 //! Tests that a client which fills a resource of the proxy makes no call of another client fail.
 
+use crate::harness::cluster::Cluster;
 use crate::harness::{Client, Proxy, bulk, command};
 use kvproxy::commands::script::sha1_hex;
 use ringkv_net::{Dialer, admin};
@@ -11,6 +12,11 @@ use rustix::process::Signal;
 use std::io::Write;
 
 const ENDLESS: &str = "EVAL 'while true do end' 0\r\n";
+/// Each instruction is slow, so that only the limit on the CPU time ends this script.
+const SLOW_ENDLESS: &str = "local s = string.rep('x', 1e6) local t = s .. 'y' while s < t do end";
+/// A script is limited in CPU time, and its wait for a thread in real time. A test of the order of scripts needs these
+/// flags, or the speed of the machine would decide which limit comes first.
+const NO_TIMEOUT: &[&str] = &["--timeout-ms", "600000"];
 
 /// A proxy in front of a secured cluster.
 struct Secured {
@@ -50,6 +56,11 @@ impl Secured {
             client.assert_reply(&format!("AUTH {}", token.expose()), "+OK\r\n");
             client
         })
+    }
+
+    /// Returns the number of scripts that have reached the full limits.
+    fn ended_scripts(&self) -> usize {
+        self.proxy.metric("kvproxy_errors_total{kind=\"other\"}") as usize
     }
 
     /// Sends `input` on each of `clients`, and waits until the proxy has read all of it.
@@ -142,41 +153,55 @@ fn token_that_fills_the_budget_leaves_room_for_the_large_commands_of_another() {
 #[test]
 #[ignore = "run by .ci/slow"]
 fn endless_scripts_leave_threads_for_other_scripts() {
-    let secured = Secured::start(&[]);
+    let secured = Secured::start(NO_TIMEOUT);
     let [mut user] = secured.clients("write");
     let [mut same_token, mut hogs @ ..] = secured.clients::<65>("monitor");
     secured.send_all(&mut hogs, ENDLESS);
     // A script with a large value skips the run on the worker, so it would overtake those that have only been read.
-    let count_ended = || secured.proxy.metric("kvproxy_errors_total{kind=\"other\"}");
-    let count_timeouts = || secured.proxy.metric("kvproxy_errors_total{kind=\"notapplied\"}");
-    wait_until("an endless script has reached the full limits", || count_ended() > 0.0);
+    wait_until("an endless script has reached the full limits", || secured.ended_scripts() > 0);
     for bytes in [100_000, 2 << 20] {
         let script = "return redis.call('set', KEYS[1], ARGV[1])";
         assert_eq!(request(&mut user, &["EVAL", script, "1", "k", &"x".repeat(bytes)]), "+OK");
     }
-    let ended = count_ended() + count_timeouts();
-    assert!(ended < 32.0, "the scripts have waited for {ended} endless ones");
     user.assert_reply("EVAL 'for _ = 1, 1e6 do end return 1' 0", ":1\r\n");
     assert_eq!(request(&mut same_token, &["EVAL", "return #ARGV[1]", "0", &"x".repeat(100_000)]), ":100000");
+    let ended = secured.ended_scripts();
+    assert!(ended < hogs.len() / 2, "the scripts have waited for {ended} endless ones");
 }
 
 #[test]
 #[ignore = "run by .ci/slow"]
 fn endless_scripts_of_many_tokens_give_way_to_a_long_script() {
-    // Each instruction is slow, so that only the limit on the CPU time ends the script.
-    let endless = command(&["EVAL", "local s = string.rep('x', 1e6) local t = s .. 'y' while s < t do end", "0"]);
-    let secured = Secured::start(&[]);
+    const SCRIPTS: usize = 6;
+    // With this argument, a script skips the run on the worker, and queues for a thread at once.
+    let large = "x".repeat(100_000);
+    let endless = command(&["EVAL", SLOW_ENDLESS, "0", &large]);
+    let secured = Secured::start(NO_TIMEOUT);
     let [mut user] = secured.clients("write");
-    let tokens = (0..12).map(|number| secured.named_clients::<2>(&format!("hog{number}"), "monitor"));
-    let mut hogs: Vec<Client> = tokens.flatten().collect();
-    secured.send_all(&mut hogs, &endless.repeat(20));
-    // The first script meets tokens of which nothing is known, and the later ones meet tokens that have run long.
-    for _ in 0..5 {
+    let mut tokens: Vec<[Client; 3]> =
+        (0..12).map(|number| secured.named_clients(&format!("hog{number}"), "monitor")).collect();
+    for [_, hogs @ ..] in &mut tokens {
+        secured.send_all(hogs, &endless);
+    }
+    // A token has two threads with medium limits, so each reply shows that an endless script has left that level.
+    for [probe, ..] in &mut tokens {
+        assert_eq!(request(probe, &["EVAL", "return 1", "0", &large]), ":1");
+    }
+    for _ in 0..SCRIPTS {
         user.assert_reply("EVAL 'for _ = 1, 2e6 do end return 1' 0", ":1\r\n");
     }
-    let count_timeouts = || secured.proxy.metric("kvproxy_errors_total{kind=\"notapplied\"}");
-    wait_until("an endless script has found no thread", || count_timeouts() > 0.0);
-    user.assert_reply("EVAL 'for _ = 1, 2e6 do end return 1' 0", ":1\r\n");
+    // Without preemption, each script would have to wait for the end of an endless one.
+    let ended = secured.ended_scripts();
+    assert!(ended < SCRIPTS, "the scripts have waited for {ended} endless ones");
+}
+
+#[test]
+fn script_that_finds_no_thread_times_out() {
+    let cluster = Cluster::shared();
+    let proxy = cluster.proxy(&["--timeout-ms", "1000", "--metrics", "127.0.0.1:0"]);
+    let mut hogs = [(); 3].map(|()| proxy.connect());
+    hogs.iter_mut().for_each(|hog| hog.send(command(&["EVAL", SLOW_ENDLESS, "0"]).as_bytes()));
+    wait_until("a script has timed out", || proxy.metric("kvproxy_errors_total{kind=\"notapplied\"}") > 0.0);
 }
 
 #[test]
