@@ -3,7 +3,7 @@
 //! A *sweep* reads the rows of one keyspace's change log in pages. It deletes the timers that can report no expiry, and
 //! the records of a recording that has ended. It gives the other records the present retention.
 //!
-//! A new term and a new setting start a sweep of records and timers. A write usually finds the timer that it replaces in
+//! A new term and a new setting start a sweep of records and timers. A write often finds the timer that it replaces in
 //! memory, and the leader deletes those without a search, at the pace of the writes. The other writes start a sweep of
 //! the timers once they may have replaced a share of them, so the work per write is constant.
 
