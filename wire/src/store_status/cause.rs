@@ -147,7 +147,7 @@ const EXPLANATIONS: [(Cause, &str, &str, &str); Cause::Unknown as usize + 1] = [
         "awaiting reset",
         "A store's WAL or manifest is corrupt, missing or an older copy. It has asked to start again empty.",
         "Check the disk. The cluster resets the store once each of its shards has a live majority elsewhere. If most \
-         nodes were restored from snapshots, stop all of them and see `kvctl recover --help`.",
+         nodes report this, stop all nodes, and run `kvctl recover survey` and `kvctl recover apply` on each.",
     ),
     (
         Cause::Conflict,

@@ -83,7 +83,8 @@ impl Admin {
         let answers = join_all(lost.iter().filter_map(|&id| self.map.node(id)).map(label_if_running)).await;
         match answers.into_iter().flatten().next() {
             Some(node) => Err(AdminError::Refused(format!(
-                "{node} answers, so it is not lost, and may still accept writes; repair its network, or stop it for good"
+                "{node} answers, so it is not lost, and may still accept writes; repair its network, or stop it for \
+                 good. If it is `awaiting reset`, recover offline with all nodes instead"
             ))),
             None => Ok(()),
         }

@@ -31,8 +31,10 @@ pub struct Survey {
     pub map: ClusterMap,
     /// The stores that cannot start, because their WAL, manifest or map is corrupt.
     pub corrupt_stores: Vec<StoreId>,
-    /// Whether the files may be an older copy, which lacks writes that the node has acknowledged.
+    /// Whether the files have lost writes that the node may have acknowledged, as an older copy or a short WAL has.
     pub is_outdated: bool,
+    /// Whether the files are a copy for a fork, which may be older than those of the other nodes.
+    pub is_copy: bool,
     /// The replicas of the other stores.
     pub replicas: Vec<Replica>,
 }
@@ -78,7 +80,7 @@ pub struct Plan {
     pub corrupt_shards: Vec<ShardId>,
     /// The fate of each shard that owns keys, and of the meta group.
     pub fates: BTreeMap<ShardId, Fate>,
-    /// Whether a survey [is outdated](Survey::is_outdated).
+    /// Whether a survey [is outdated](Survey::is_outdated) or [a copy](Survey::is_copy).
     pub has_copies: bool,
     /// Whether any group has lost its majority. That may be the parent of a split, which has no fate.
     has_forced: bool,
@@ -112,8 +114,9 @@ pub fn plan(surveys: &[Survey], cluster: ClusterId) -> Result<Plan, PlanError> {
     let mut map = ClusterMap { cluster, epoch, first_index, predecessor, requests: Vec::new(), ..old.clone() };
     map.nodes.iter_mut().for_each(|node| update_node(node, &survivors, &corrupt_stores, epoch));
 
-    let has_copies = surveys.iter().any(|survey| survey.is_outdated);
-    let mut planner = Planner { has_copies, ..Planner::new(&map, &survivors, replicas()) };
+    let has_copies = surveys.iter().any(|survey| survey.is_outdated || survey.is_copy);
+    let outdated = surveys.iter().filter(|survey| survey.is_outdated).map(|survey| survey.node).collect();
+    let mut planner = Planner { has_copies, outdated, ..Planner::new(&map, &survivors, replicas()) };
     let shards = planner.plan_shards();
     let corrupt_shards = shards.iter().filter(|shard| planner.is_corrupt(shard)).map(|shard| shard.id).collect();
     let Planner { fates, has_forced, .. } = planner;
@@ -183,6 +186,8 @@ struct Planner<'a> {
     /// The number of replicas on each surviving store.
     loads: BTreeMap<StoreId, usize>,
     fates: BTreeMap<ShardId, Fate>,
+    /// The survivors that have lost writes. A majority that needs one of them may lack a committed entry.
+    outdated: BTreeSet<NodeId>,
     has_copies: bool,
     has_forced: bool,
 }
@@ -196,7 +201,16 @@ impl<'a> Planner<'a> {
             surveyed.entry(replica.shard).or_default().push(replica);
             loads.entry(replica.store).and_modify(|load| *load += 1);
         }
-        Planner { map, survivors, surveyed, loads, fates: BTreeMap::new(), has_copies: false, has_forced: false }
+        Planner {
+            map,
+            survivors,
+            surveyed,
+            loads,
+            fates: BTreeMap::new(),
+            outdated: BTreeSet::new(),
+            has_copies: false,
+            has_forced: false,
+        }
     }
 
     fn plan_shards(&mut self) -> Vec<ShardInfo> {
@@ -251,7 +265,8 @@ impl<'a> Planner<'a> {
 
     /// Returns whether a surviving replica can win an election with the votes of the survivors.
     fn can_elect(&self, shard: &ShardInfo) -> bool {
-        let running = || self.listed(shard).filter(|replica| !replica.is_stopped);
+        let may_vote = |replica: &&Replica| !replica.is_stopped && !self.outdated.contains(&replica.store.node);
+        let running = || self.listed(shard).filter(may_vote);
         running().any(|candidate| {
             let votes = |voter: &&(StoreId, ReplicaId)| {
                 running().any(|other| (other.store, other.id) == **voter && other.last <= candidate.last)

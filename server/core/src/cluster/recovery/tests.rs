@@ -36,6 +36,7 @@ fn survey(map: &ClusterMap, node: u32, last: (u64, u64)) -> Survey {
     let replicas = vec![Replica { shard: SHARD, store, id, last, log_time_ms: 5, voters, ..Replica::default() }];
     Survey {
         is_outdated: false,
+        is_copy: false,
         node: NodeId(node),
         time_us: NOW_US,
         map: map.clone(),
@@ -56,6 +57,17 @@ fn surviving_majority_needs_no_recovery() {
     let plan = plan(&[1, 2, 5].map(|node| survey(&map, node, (2, node.into())))).unwrap();
     assert!(!plan.is_needed());
     assert_eq!((plan.fates[&SHARD], plan.map.shards[0].replicas.len()), (Fate::Intact, 5));
+}
+
+#[test]
+fn shard_is_intact_only_with_a_majority_that_has_lost_no_writes() {
+    let map = map(3);
+    let fate = |outdated_nodes| {
+        let surveys =
+            [1, 2, 3].map(|node| Survey { is_outdated: node <= outdated_nodes, ..survey(&map, node, (2, 9)) });
+        plan(&surveys).unwrap().fates[&SHARD]
+    };
+    assert_eq!([1, 2].map(fate), [Fate::Intact, Fate::Salvaged { log_time_ms: Some(5) }]);
 }
 
 #[test]

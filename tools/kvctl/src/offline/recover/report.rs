@@ -195,7 +195,7 @@ impl<'a> Summary<'a> {
         let data_shards = || self.fates.iter().filter(|(shard, _)| **shard != ShardId::META);
         warn(
             data_shards().any(|(_, fate)| matches!(fate, Fate::Salvaged { .. })),
-            "A salvaged shard continues from one replica. Acknowledged writes that had not reached it are lost, and \
+            "A salvaged shard continues from one replica. Acknowledged writes that it lacks are lost, and \
              writes with an unknown outcome may take effect. A transaction that includes it may be torn."
                 .into(),
         );
@@ -212,7 +212,7 @@ impl<'a> Summary<'a> {
         warn(!self.unavailable.is_empty(), format!("The recovery is incomplete: {}.", self.outage()));
         warn(
             self.map.keyspaces.iter().any(|keyspace| keyspace.eventual.is_some()),
-            "Eventual keyspaces lose the writes that only lost nodes had.".into(),
+            "Eventual keyspaces lose the writes that only lost nodes or lost files had.".into(),
         );
         warn(
             self.map.keyspaces.iter().any(|keyspace| keyspace.name.starts_with(PROGRESS)),

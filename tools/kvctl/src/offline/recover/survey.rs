@@ -72,11 +72,11 @@ impl SurveyFile {
         Ok(SurveyFile { node: files.node, boots: files.boots(), time_us, map, corrupt_stores, is_outdated, replicas })
     }
 
-    fn decode(&self) -> anyhow::Result<Survey> {
+    fn decode(&self, is_copy: bool) -> anyhow::Result<Survey> {
         let SurveyFile { node, time_us, map, corrupt_stores, is_outdated, replicas, .. } = self.clone();
         let map = BASE64_STANDARD.decode(map).ok().and_then(|bytes| decode_node_copy(&bytes));
         let map = map.with_context(|| format!("the survey of node {node} is corrupt; copy it again"))?;
-        Ok(Survey { node, time_us, map, corrupt_stores, is_outdated, replicas })
+        Ok(Survey { node, time_us, map, corrupt_stores, is_outdated, is_copy, replicas })
     }
 
     /// Creates the file `path`. An existing survey is kept, because other nodes may have applied it.
@@ -95,8 +95,7 @@ impl SurveyFile {
 
 /// Plans the recovery from the surveys of all survivors, in any order. The copies of a fork may differ in age.
 pub fn plan(files: &[SurveyFile], is_fork: bool) -> anyhow::Result<Plan> {
-    let mut surveys = files.iter().map(SurveyFile::decode).collect::<Result<Vec<_>, _>>()?;
-    surveys.iter_mut().for_each(|survey| survey.is_outdated |= is_fork);
+    let surveys = files.iter().map(|file| file.decode(is_fork)).collect::<Result<Vec<_>, _>>()?;
     let mut cluster = new_cluster_id(files)?;
     // The flag changes the plan, so nodes that disagree on it must not talk to each other either.
     cluster.0[0] ^= u8::from(is_fork);
@@ -142,7 +141,10 @@ async fn read_replicas(
         Some(error) => return Err(error).with_context(|| dir.path.display().to_string()),
         None => {}
     }
-    *is_outdated |= wal::find_lost_end(&dir, &inspected).await?.is_some();
+    if let Some(lost_end) = wal::find_lost_end(&dir, &inspected).await? {
+        ringkv_process::errln!("kvctl: store {store} may lack its last writes: {lost_end}");
+        *is_outdated = true;
+    }
     let corrupt = if verify { corrupt_shards(store, &tables.files).await } else { BTreeSet::new() };
     let name = store_dir(store.store, stored.map_or(0, |stored| stored.map.reset_epoch(store)));
     let flush_point = |shard| tables.trees.get(&shard).cloned();

@@ -54,7 +54,7 @@ fn single_node_with_a_short_wal_serves_only_after_a_recovery() {
     assert_ne!(cluster.wait_for_exit(1), Some(0));
     assert!(cluster.log(1).contains("kvctl recover"), "{}", cluster.log(1));
 
-    recover(&cluster, &[1]);
+    assert_eq!(recover(&cluster, &[1])["keyspaces"][0]["intact_shards"], 0);
     cluster.start(1);
     cluster.wait("status", 0, |_| true);
     assert_eq!(cluster.ok("get late19"), "acknowledged");

@@ -98,7 +98,8 @@ impl Cluster {
             let map = (*map).clone();
             let corrupt_stores = vec![];
             let replicas = vec![];
-            let mut survey = Survey { node, time_us, map, corrupt_stores, is_outdated: is_fork, replicas };
+            let mut survey =
+                Survey { node, time_us, map, corrupt_stores, is_outdated: false, is_copy: is_fork, replicas };
             for store in (0..self.nodes[n].store_count()).map(|store| StoreId { node, store }) {
                 let disk = StoreDisk::boxed(self.nodes[n].disk());
                 let identity = self.nodes[n].wal_identity(store.store);
