@@ -260,6 +260,13 @@ impl<D: Disk> Engine<D> {
     /// # Errors
     /// Fails if the manifest is corrupt, if a file has an unsupported format version, or on a disk error.
     pub async fn open(disk: D, dir: &str, options: EngineOptions) -> Result<Engine<D>, StorageError> {
+        let engine = Engine::open_with_orphans(disk, dir, options).await?;
+        engine.purge_obsolete_files().await;
+        Ok(engine)
+    }
+
+    /// Like [`Engine::open`], but keeps the unlisted tables until [`Engine::purge_obsolete_files`] or the first edit.
+    pub async fn open_with_orphans(disk: D, dir: &str, options: EngineOptions) -> Result<Engine<D>, StorageError> {
         let tables_dir = join(dir, TABLES_DIR);
         disk.create_dir(&tables_dir).await?;
         sync_dirs_to(&disk, dir).await?;
@@ -317,7 +324,7 @@ impl<D: Disk> Engine<D> {
         }
         let orphans = files.iter().filter(|name| table_number(name).is_none_or(|number| !live.contains(&number)));
         state.received.recover(&state, orphans.map(String::as_str).collect());
-        state.purge_and_repin().await;
+        state.repin().await;
         Ok(Engine(state))
     }
 

@@ -398,7 +398,7 @@ async fn read_file<D: Disk>(disk: &D, path: &str) -> Result<DiskBuf, StorageErro
         return Err(corruption(
             path,
             got as u64,
-            format!("{bytes} bytes, a multiple of the page size"),
+            format!("{} bytes, a multiple of the page size", buf.len()),
             format!("{got} bytes"),
         ));
     }

@@ -150,11 +150,17 @@ fn wal_is_written_with_end_markers_and_also_read_without() {
         }
         let marked = fixture("../release-0.4/wal", &disk);
         assert_same_bytes(&disk, &marked);
-        for frozen in [fixture("wal", &disk), marked] {
+        // Without a marker, a segment counts as cut short below the smallest size that a node can have.
+        let mut unmarked = fixture("wal", &disk);
+        unmarked.values_mut().for_each(|bytes| bytes.resize(4 << 20, 0));
+        for frozen in [unmarked, marked] {
             let (_, recovered) = Wal::open(disk_with(&frozen).await.unwrap(), WAL_DIR, options()).await.unwrap();
             let [shard] = &recovered.shards[..] else { panic!("expected one shard") };
             assert_eq!((shard.state.hard, shard.state.committed_index), (hard, 2));
             assert_eq!(shard.entries, [1, 2, 3].map(entry));
+            let short = frozen.into_iter().map(|(path, bytes)| (path, bytes[..12 << 10].to_vec())).collect();
+            let opened = Wal::open(disk_with(&short).await.unwrap(), WAL_DIR, options()).await;
+            assert!(opened.is_err_and(|error| error.is_corruption()));
         }
     });
 }

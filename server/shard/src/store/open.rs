@@ -165,13 +165,13 @@ async fn try_open(
         Err(error @ StorageError::Corruption { .. }) if stored.map.nodes.len() > 1 => {
             tracing::error!(
                 "store {id} does not serve, because the store is corrupt: {error}; check the disk; the cluster resets \
-                 the store once its shards can do without it"
+                 the store once its shards can do without it; if they cannot, see `kvctl status`"
             );
             let token = stored.directory.reset_token().unwrap_or_else(|| host.random());
             (open_scratch(&host, &config).await.map_err(storage_error)?, Some(token))
         }
         Err(error @ StorageError::Corruption { .. }) => {
-            let remedy = "put the intact files back, restore a backup, or run `kvctl recover` to see what remains";
+            let remedy = "restore a backup, or keep what remains with `kvctl recover survey` and `kvctl recover apply`";
             return Err(StoreError::Config { store: id, what: format!("{error}; {remedy}") });
         }
         Err(error) => return Err(storage_error(error)),
@@ -342,10 +342,20 @@ async fn recover(
         // The survey has reported such a loss, and the operator has accepted it.
         accepts_lost_end: lineage.precedes_recovery(map),
     };
-    let engine = Engine::open(disk.clone(), dir, engine_options(config, host.random())).await?;
+    // If the manifest has lost edits, the orphans hold data. They stay until the WAL has confirmed the manifest.
+    let engine = Engine::open_with_orphans(disk.clone(), dir, engine_options(config, host.random())).await?;
     let trees = engine.shards();
     let flushed = |shard| if trees.contains(&shard) { engine.tree(shard).flushed_index() } else { 0 };
-    let (wal, recovered) = Wal::open_after(disk, &format!("{dir}/{WAL_DIR}"), wal_options, &flushed).await?;
+    let wal_dir = format!("{dir}/{WAL_DIR}");
+    let open_wal = || Wal::open_after(disk.clone(), &wal_dir, wal_options, &flushed);
+    let (wal, recovered) = match open_wal().await {
+        // The new segment may need the space of the orphans.
+        Err(StorageError::Disk(DiskError::NoSpace { .. })) if engine.has_obsolete_files() => {
+            engine.purge_obsolete_files().await;
+            open_wal().await?
+        }
+        opened => opened?,
+    };
     let mut counters = StoreCounters::from_recovery(&recovered.report);
     let mut states = Vec::new();
     let mut eventual = Vec::new();
@@ -374,6 +384,7 @@ async fn recover(
         counters.entries_replayed += state.replica.unapplied_entries();
         states.push(state);
     }
+    engine.purge_obsolete_files().await;
     if !records.is_empty() {
         wal.append(records).await?;
     }

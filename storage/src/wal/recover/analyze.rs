@@ -20,6 +20,18 @@ pub(super) struct ScannedSegment<F> {
     pub(super) end: u64,
     /// The last batch accepted before this segment.
     pub(super) previous_batch: RecoveryPoint,
+    header_bytes: u64,
+}
+
+impl<F> ScannedSegment<F> {
+    /// Returns whether a store could have preallocated the file's size. Release 0.3 leaves no other sign of a cut.
+    fn has_possible_size(&self) -> bool {
+        let bytes = self.handle.bytes;
+        let is_configurable = bytes >= 4 << 20 && bytes.is_multiple_of(1 << 20);
+        // A recovery enlarges the segment for a header that would fill more than half of it.
+        let is_enlarged = bytes > 4 << 20 && bytes == 2 * self.header_bytes;
+        is_configurable || is_enlarged
+    }
 }
 
 /// The evidence of whether a WAL, whose batches are intact, has lost later ones.
@@ -27,7 +39,10 @@ pub(super) struct ScannedSegment<F> {
 pub struct EndEvidence {
     /// Number of the last accepted batch, or 0.
     last_batch: u64,
-    /// A segment that may have held later batches, and is missing or lacks its end marker.
+    /// The segment of that batch, and the byte offset of the batch's end.
+    last_segment: u64,
+    end_offset: u64,
+    /// A segment that may have held later batches, and is missing or has lost its end.
     incomplete_segment: Option<u64>,
 }
 
@@ -39,9 +54,10 @@ impl EndEvidence {
     pub fn check(self, dir: &str, durable_batch: u64) -> Result<(), StorageError> {
         if let Some(sequence) = self.incomplete_segment {
             let path = format!("{dir}/{}", segment::file_name(sequence));
+            let offset = if sequence == self.last_segment { self.end_offset } else { 0 };
             return Err(corruption(
                 &path,
-                0,
+                offset,
                 "a whole segment",
                 "a file that is missing, cut short or zeroed at its end",
             ));
@@ -89,6 +105,7 @@ pub(super) async fn analyze<D: Disk>(
             handle: SegmentFile { file, sequence: *sequence, path, bytes: size },
             end,
             previous_batch,
+            header_bytes: header.bytes,
         });
     }
     let mut report = RecoveryReport {
@@ -98,7 +115,11 @@ pub(super) async fn analyze<D: Disk>(
         ..RecoveryReport::default()
     };
     let (max_batch, end) = check_tails(source, files, &scanner, scanned.last(), &mut report).await?;
-    check_no_missing_segments(source.dir, &headers, &scanner, scanned.first())?;
+    if let Err(missing) = check_no_missing_segments(source.dir, &headers, &scanner, scanned.first()) {
+        // A lost end may have held the record that has retired the segment, and is then the real cause.
+        end.check(source.dir, 0)?;
+        return Err(missing);
+    }
     check_oldest_exists(source.dir, &scanner, scanned.last())?;
     check_first_indexes(source.dir, &scanner)?;
     Ok(Analysis { scanner, scanned, max_batch, end, report })
@@ -141,8 +162,15 @@ async fn check_tails<D: Disk>(
             incomplete.retain(|other| *other != file);
         }
     }
-    let incomplete_segment = incomplete.first().copied().filter(|_| scanner.expects_end_marker);
-    Ok((max_batch, EndEvidence { last_batch: scanner.last_batch(), incomplete_segment }))
+    let incomplete_segment = if scanner.expects_end_marker {
+        incomplete.first().copied()
+    } else {
+        last.filter(|last| !last.has_possible_size()).map(|_| sequence)
+    };
+    Ok((
+        max_batch,
+        EndEvidence { last_batch: scanner.last_batch(), last_segment: sequence, end_offset: end, incomplete_segment },
+    ))
 }
 
 /// Checks that the scan covered every segment that the WAL declares as needed.

@@ -12,6 +12,8 @@ use std::collections::BTreeMap;
 pub(super) struct SegmentHeader {
     /// Present if recovery created the segment.
     pub(super) recovery_point: Option<RecoveryPoint>,
+    /// The size of the header's batches.
+    pub(super) bytes: u64,
 }
 
 /// Reads a segment's header. Returns `None` if the header is incomplete, which means that the segment is uninitialized.
@@ -40,7 +42,7 @@ pub(super) async fn read_header<D: Disk>(reader: &mut SegmentReader<D>) -> Resul
                 RecordPart::Complete(DiskRecord::HeaderEnd { states: all, first, .. })
                     if (all, first) == (states, first_batch) =>
                 {
-                    return Ok(Some(SegmentHeader { recovery_point }));
+                    return Ok(Some(SegmentHeader { recovery_point, bytes: offset + batch.bytes }));
                 }
                 RecordPart::Complete(DiskRecord::HeaderEnd { states: all, first, .. }) => {
                     let expected = format!("a segment header with {all} shard states from batch {first}");
@@ -96,9 +98,10 @@ mod tests {
 
     #[test]
     fn live_segments_follow_recovery_points_and_stop_at_a_gap() {
-        let regular = Some(SegmentHeader { recovery_point: None });
-        let recovered =
-            |segment| Some(SegmentHeader { recovery_point: Some(RecoveryPoint { batch: 1, segment, chain: 0 }) });
+        let regular = Some(SegmentHeader { bytes: 0, recovery_point: None });
+        let recovered = |segment| {
+            Some(SegmentHeader { bytes: 0, recovery_point: Some(RecoveryPoint { batch: 1, segment, chain: 0 }) })
+        };
         let run = |headers: &[(u64, Option<SegmentHeader>)]| -> Vec<u64> {
             live_segments(&headers.iter().copied().collect()).into_iter().map(|(sequence, _)| sequence).collect()
         };

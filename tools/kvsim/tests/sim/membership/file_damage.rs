@@ -118,3 +118,19 @@ fn store_whose_map_files_are_both_older_does_not_vote() {
     harness.wait_until("the store is reset", || harness.counter("map_stores_reset") == 1);
     harness.verify();
 }
+
+#[test]
+fn store_whose_manifest_is_cut_short_keeps_its_tables() {
+    let harness = Setup::default().start();
+    (0..3).for_each(|n| harness.cluster.kill(n, true));
+    let paths = |part| Vec::from_iter(harness.disk(DAMAGED).paths().into_iter().filter(|path| path.contains(part)));
+    let tables = paths(".sst");
+    let manifest = &paths("MANIFEST")[0];
+    let content = harness.disk(DAMAGED).peek(manifest).unwrap();
+    harness.cluster.damage_file(DAMAGED, manifest, Some(&content[..ALIGN]));
+    harness.cluster.start(DAMAGED);
+    harness.wait_until("the store is corrupt", || harness.view(DAMAGED).is_some_and(|view| view.awaiting_reset));
+    assert!(!tables.is_empty() && paths(".sst") == tables);
+    (0..3).for_each(|n| harness.cluster.start(n));
+    harness.verify();
+}
