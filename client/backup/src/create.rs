@@ -70,6 +70,8 @@ pub struct Written {
     pub units: usize,
     /// The size of the keys and values that it has read from the cluster.
     pub read_bytes: u64,
+    /// Whether damage in earlier backups was found meanwhile. This backup does not share it.
+    pub has_found_damage: bool,
     /// The manifest, or `None` while other parts have units left.
     pub manifest: Option<Manifest>,
 }
@@ -159,8 +161,9 @@ pub(crate) async fn write(
         let damaged = repository.catalog().await?.damaged;
         let writer = Arc::new(UnitWriter { plan, id, repository, source, reporter, base, damaged, read_bytes });
         let units = write_units(&writer, part, jobs).await?;
+        let has_found_damage = !writer.repository.catalog().await?.damaged.is_subset(&writer.damaged);
         let manifest = finish(&writer, part, jobs).await?;
-        anyhow::Ok(Written { units, read_bytes: writer.read_bytes.load(Ordering::Relaxed), manifest })
+        anyhow::Ok(Written { units, has_found_damage, read_bytes: writer.read_bytes.load(Ordering::Relaxed), manifest })
     };
     let written = tokio::select! {
         biased;

@@ -206,7 +206,7 @@ impl Reading {
         match self {
             Reading::Log => "the change log has all writes",
             Reading::Keys => "the keyspace has no change log",
-            Reading::First => "no earlier backup has a position in the change log",
+            Reading::First => "no intact earlier backup has a position in the change log",
             Reading::Gap => {
                 "the change log has a gap: its retention has run out, it was turned off, or writes were lost"
             }

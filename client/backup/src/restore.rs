@@ -179,8 +179,9 @@ impl Restore {
             Scope::Keyspace { name, target } => {
                 let all = names(manifest.keyspaces.iter().map(|keyspace| &keyspace.name));
                 manifest.retain_keyspaces(|keyspace| keyspace.name == *name);
-                let missing =
-                    format!("backup {id} has no keyspace {name:?}, but only: {all}; name another one with --backup");
+                let missing = format!(
+                    "backup {id} has no keyspace {name:?}, but only: {all}; select an earlier one with --at or --backup"
+                );
                 manifest.keyspaces.first_mut().ok_or_else(|| refused(missing))?.name = target.clone();
                 manifest.half_restored.retain(|other| other == name);
                 // A limit belongs to a name, and only the cluster's administrator may set it.

@@ -29,7 +29,7 @@ use crate::output::{count, escaped, names, print_result, progress_bar, table, wo
 use crate::{ClusterArgs, EXIT_UNDERREPLICATED, EXIT_UNFINISHED, refused};
 use arguments::{CreateArgs, Location, PruneArgs, RestoreArgs, Selection, Transfer};
 
-/// Exit code of a restore that differs from its backup, and of a prune or a comparison that has found a bad backup.
+/// Exit code of a restore that differs from its backup, and of a `create` or a prune that has found a bad backup.
 const EXIT_DIFFERENT: u8 = 4;
 /// Exit code of a part of a restore that has not ended last.
 const EXIT_PARTS_MISSING: u8 = 7;
@@ -142,7 +142,8 @@ async fn run_create(create: CreateArgs, args: &ClusterArgs) -> anyhow::Result<Ex
     Ok(print_written(args, id, written))
 }
 
-fn print_written(args: &ClusterArgs, id: BackupId, Written { units, read_bytes, manifest }: Written) -> ExitCode {
+fn print_written(args: &ClusterArgs, id: BackupId, written: Written) -> ExitCode {
+    let Written { units, read_bytes, has_found_damage, manifest } = written;
     let (mut json, text) = match &manifest {
         Some(it) => {
             let text = format!("created {}; wrote {}", describe(id, it, None), ByteSize(it.written_bytes));
@@ -152,10 +153,12 @@ fn print_written(args: &ClusterArgs, id: BackupId, Written { units, read_bytes, 
     };
     json["read_shards"] = units.into();
     json["read_bytes"] = read_bytes.into();
+    json["found_damage"] = has_found_damage.into();
     print_result(args, json, text);
     ExitCode::from(match manifest.inspect(warn) {
         Some(manifest) if manifest.readings().contains_key(&Reading::Corrected) => EXIT_DIFFERENT,
         Some(manifest) if manifest.is_degraded() => EXIT_UNDERREPLICATED,
+        _ if has_found_damage => EXIT_DIFFERENT,
         _ => 0,
     })
 }

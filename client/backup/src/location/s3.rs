@@ -184,7 +184,10 @@ const CAUSES: [(&[&str], Cause); 6] = [
     // Amazon S3 has no limit. These are the codes of MinIO and Ceph.
     (&["StorageFull", "QuotaExceeded", "code: 507"], Cause::Full),
     (&["code: 501"], Cause::Setting("whether the server needs AWS_REQUEST_CHECKSUM_CALCULATION=when_required")),
-    (&["code: 5", "code: 408", "code: 429", "RequestTimeout", "IncompleteBody", "OperationAborted"], Cause::Outage),
+    (
+        &["code: 5", "code: 408", "code: 429", "RequestTimeout", "IncompleteBody", "BadDigest", "OperationAborted"],
+        Cause::Outage,
+    ),
     (&["RequestTimeTooSkewed"], Cause::Setting("this machine's clock")),
     (&["AccessDenied"], Cause::Setting("the permissions of AWS_ACCESS_KEY_ID, and the bucket's policy")),
     (

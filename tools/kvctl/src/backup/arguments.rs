@@ -19,8 +19,8 @@ Exit codes:
   2  invalid arguments, or the cluster or the location failed; earlier backups are unchanged
   3  the restore stopped halfway; run it again to resume
   4  the restore has left out slices (--partial) or values that exceed the limits of their eventual key, or could not
-     give a keyspace its pool or its shards; the prune has found damage; or a comparison has found that earlier backups
-     differ from the cluster
+     give a keyspace its pool or its shards; or `create` or `prune` has done its work, but has found that earlier
+     backups are damaged or differ from the cluster
   7  this part of the restore has finished, but other parts are missing
   8  the backup is written, but is degraded: it may lack shards or writes, or hold a part of a transaction
   9  the credential lacks a grant";

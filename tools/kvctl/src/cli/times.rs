@@ -7,7 +7,7 @@ use time::format_description::well_known::Rfc3339;
 
 /// Parses a time in RFC 3339. The offset is required, because a user may mean either UTC or the local time.
 pub fn parse_time(text: &str) -> Result<SystemTime, String> {
-    let remedy = "write a time with its offset, as in 2026-12-27T13:00:00+02:00, or 2026-12-27T11:00:00Z for UTC";
+    let remedy = "write seconds and an offset exactly as in 2026-12-27T13:00:00+02:00, or 2026-12-27T11:00:00Z for UTC";
     OffsetDateTime::parse(text, &Rfc3339).map(SystemTime::from).map_err(|error| format!("{error}; {remedy}"))
 }
 

@@ -44,7 +44,7 @@ fn flipped_bit_costs_one_slice_and_the_next_backup_heals_it() {
 
     flip(&location, &location.json(&cluster, "create")["id"]);
     assert!(SCHEDULES.iter().all(|schedule| schedule.contains("--resume --verify")));
-    let healed = location.json(&cluster, "create --resume --verify");
+    let healed = location.exits(&cluster, "create --resume --verify", 4);
     location.json(&cluster, "prune --keep 7 --keep-within 30d");
     assert_eq!(states(), ["damaged", "damaged", "complete"]);
     location.json(&cluster, "restore --keyspace default --as all --partial");
