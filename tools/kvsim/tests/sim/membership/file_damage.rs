@@ -38,7 +38,7 @@ impl Outage {
     fn damage(&self, part: &str, damage: FileDamage) -> String {
         let disk = self.harness.disk(DAMAGED);
         let path = disk.paths().into_iter().find(|path| path.contains(part)).expect("the store has such a file");
-        let content = disk.peek(&path).unwrap();
+        let content = disk.peek(&path).expect("the file is listed");
         let older = self.older.peek(&path);
         let changed_at = older.as_ref().and_then(|older| first_change(&content, older));
         let kept_bytes = changed_at.map_or(content.len() / 2, |at| at - at % ALIGN);
@@ -53,7 +53,7 @@ impl Outage {
         harness.cluster.start(BEHIND);
         harness.cluster.start(DAMAGED);
         let has_served = harness.get(19, 8_000);
-        let is_corrupt = harness.view(DAMAGED).unwrap().awaiting_reset;
+        let is_corrupt = harness.view(DAMAGED).expect("the store is open").awaiting_reset;
         assert!(!(is_corrupt && has_served), "a corrupt store must be no part of a majority");
         harness.cluster.pause(INTACT, false);
         harness.settle();

@@ -34,7 +34,8 @@ fn digest(harness: &Harness, shard: ShardId) -> u64 {
     let start = || Vec::from_iter(harness.cluster.views().iter().filter_map(|it| harness.cluster.digest(it.id, shard)));
     let applied = |n| harness.applied(n, shard);
     harness.wait_until("the replicas are level", || (0..harness.cluster.plan.nodes).all(|n| applied(n) == applied(0)));
-    let digests = Vec::from_iter(start().into_iter().map(|(_, digest)| harness.run(digest).unwrap()));
+    let digests =
+        Vec::from_iter(start().into_iter().map(|(_, digest)| harness.run(digest).expect("the tables are readable")));
     assert!(digests.iter().all(|it| *it == digests[0]), "{digests:?}");
     digests[0].changes
 }
@@ -48,12 +49,12 @@ fn count_rows(harness: &Harness, is_counted: impl Fn(&[u8], u64) -> bool) -> usi
     harness.sleep(2_000);
     harness.write_all();
     harness.sleep(500);
-    let engine = harness.open_copy(0).unwrap();
+    let engine = harness.open_copy(0).expect("the copy opens");
     let mut count = 0;
     for shard in harness.serving_shards() {
         digest(harness, shard);
         let mut rows = engine.tree(shard).iter();
-        while let Some((keyspace, key, value)) = block_on(rows.next()).unwrap() {
+        while let Some((keyspace, key, value)) = block_on(rows.next()).expect("the tables are readable") {
             count += usize::from(keyspace == KEYSPACE.change_log() && is_counted(&key, value.expiry_ms));
         }
     }
