@@ -24,7 +24,8 @@ thread_local! {
 }
 
 fn wal_options() -> WalOptions {
-    WalOptions { segment_bytes: 128 << 10, retention_bytes: 128 << 10, ..WalOptions::new(IDENTITY) }
+    // The batches fill 128 KiB, and the end marker takes another page.
+    WalOptions { segment_bytes: 132 << 10, retention_bytes: 128 << 10, ..WalOptions::new(IDENTITY) }
 }
 
 fn entry(index: u64) -> Entry {

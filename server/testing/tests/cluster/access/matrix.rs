@@ -317,8 +317,8 @@ fn handshake_settles_on_a_common_version_and_refuses_an_outdated_store() {
     for (role, versions, expected) in [
         (Role::Client, (1, 10), 10),
         (Role::Client, (10, 11), 11),
-        (Role::Client, (11, 50), 12),
-        (Role::Admin, (10, 10), 12),
+        (Role::Client, (11, 50), 13),
+        (Role::Admin, (10, 10), 13),
     ] {
         let reply = secured.attempt(&Transport::Tls, with(role, versions), &request).1.unwrap();
         assert_eq!(decode_map_reply(reply.body).unwrap().1.unwrap().version, expected, "{role:?} {versions:?}");

@@ -198,7 +198,7 @@ canaries! {
     entries_reordered, "entries reordered", (2, 5), &["Log Matching"],
         || on_node_1(SwapsAdjacentEntries);
     #[ignore = "run by .ci/slow"]
-    map_not_persisted, "map not persisted", (1, 20), &["fell from"],
+    map_not_persisted, "map not persisted", (10, 20), &["fell from"],
         membership::restores_old_map_files;
     #[ignore = "run by .ci/slow"]
     two_maps_in_one_epoch, "two maps in one epoch", (1, 10), &["second map"],
