@@ -213,8 +213,11 @@ impl WatchLedger {
         if let Some((owner, write)) = due.min_by_key(|(_, write)| write.is_expiry) {
             return Some(format!("{} of {}", describe(write), owner.shard()));
         }
-        shards.keys().map(|owner| owner.shard()).find_map(|id| {
-            let key = model.shard(id).unreported_expiries(KEYSPACE, now_ms).find(|key| self.range.contains(key))?;
+        shards.keys().find_map(|&owner| {
+            let id = owner.shard();
+            // The child of a split inherits its sibling's keys too, but only the owner reports their expiries.
+            let is_watched_here = |key: &[u8]| self.range.contains(key) && owner.contains(self.locate(key));
+            let key = model.shard(id).unreported_expiries(KEYSPACE, now_ms).find(|key| is_watched_here(key))?;
             Some(format!("the expiry of {key:?}, which {id} has not recorded"))
         })
     }
