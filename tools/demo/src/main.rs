@@ -1,15 +1,15 @@
 //! `cargo run -p demo [-- ARGUMENTS]` builds `kvnode` and `kvctl`, and becomes `kvctl demo --ui ARGUMENTS`.
 //!
 //! The demo needs two programs, and `cargo run` builds only one. This package has no dependencies, so that its own
-//! build takes no time. Both programs stay in the folder `target/demo`.
+//! build takes no time. Both programs stay in the folder `target/debug`.
 
 use std::convert::Infallible;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
-/// The build omits the feature `s3`, which the demo does not use.
-const BUILD: &str = "build --profile demo --locked --no-default-features -p kvnode -p kvctl";
+/// `cargo test` reuses this build.
+const BUILD: &str = "build --locked -p kvnode -p kvctl";
 
 fn main() -> ExitCode {
     let Err(error) = run();
@@ -35,7 +35,7 @@ fn run() -> Result<Infallible, String> {
     if !build.status().map_err(|error| format!("cannot run cargo: {error}"))?.success() {
         return Err("the build failed; it needs Linux, git and a C compiler".to_owned());
     }
-    let kvctl = target.join("demo/kvctl");
+    let kvctl = target.join("debug/kvctl");
     let error = Command::new(&kvctl).args(["demo", "--ui"]).args(std::env::args_os().skip(1)).exec();
     Err(format!("cannot run {}: {error}", kvctl.display()))
 }

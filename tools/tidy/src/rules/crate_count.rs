@@ -17,9 +17,7 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
 
 /// Returns the arguments with which the demo selects its packages and features.
 fn readme_build() -> &'static str {
-    DEMO.split('"')
-        .find_map(|text| text.strip_prefix("build --profile demo --locked "))
-        .unwrap_or("--not-found-in-the-demo")
+    DEMO.split('"').find_map(|text| text.strip_prefix("build --locked ")).unwrap_or("--not-found-in-the-demo")
 }
 
 fn check_build(root: &Path, build: &str, crates_max: usize) -> Option<Finding> {
