@@ -5,7 +5,7 @@ FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
-    cargo build --locked --profile dist -p kvnode -p kvctl -p kvproxy \
+    cargo build --locked --profile dist --features s3 -p kvnode -p kvctl -p kvproxy \
     && install -D -t /out target/dist/kvnode target/dist/kvctl target/dist/kvproxy
 
 FROM debian:bookworm-slim

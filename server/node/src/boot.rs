@@ -329,9 +329,9 @@ fn listen(address: SocketAddr, timeout: Duration) -> Result<TcpListener, NodeErr
     }
 }
 
-/// Warns of the demo's build, which could pass for a release. Tests have debug assertions, and need no warning.
+/// Warns of the demo's build, which could pass for a release.
 fn warn_if_unoptimized() {
-    if !ringkv_process::build::IS_OPTIMIZED && !cfg!(debug_assertions) {
+    if !ringkv_process::build::IS_OPTIMIZED {
         tracing::warn!(
             "this kvnode was built without optimization; for measurements and production, use `cargo build --release`"
         );

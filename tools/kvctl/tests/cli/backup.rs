@@ -7,6 +7,7 @@ mod damage;
 mod failover;
 mod layout;
 mod location;
+#[cfg(feature = "s3")]
 mod s3;
 mod scale;
 mod schedule;

@@ -11,7 +11,6 @@ use ringkv_wire::msg::admin::{AdminReply, Command};
 use serde_json::Value;
 
 use super::location::{Location, parse};
-use super::s3::Minio;
 use crate::harness::{Cluster, beside, column, json_lines};
 
 /// The keys between the two accounts of a tag. They fill more than a page.
@@ -94,7 +93,7 @@ fn backup_and_export_under_load_are_states_that_existed() {
     });
 }
 
-fn kills_and_splits(location: &Location) {
+pub fn kills_and_splits(location: &Location) {
     let target = Cluster::founded(1, "--shards 1");
     let mut snapshots = 0;
     let mut overlaps = 0;
@@ -127,12 +126,6 @@ fn kills_and_splits(location: &Location) {
 #[ignore = "run by .ci/long backups"]
 fn backups_to_a_directory_survive_kills_and_splits() {
     kills_and_splits(&Location::under(tempfile::tempdir().unwrap().path()));
-}
-
-#[test]
-#[ignore = "run by .ci/long backups"]
-fn backups_to_s3_survive_kills_and_splits() {
-    Minio::start().inspect(|minio| kills_and_splits(&Location::on(minio)));
 }
 
 #[test]

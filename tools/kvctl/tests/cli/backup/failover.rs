@@ -17,7 +17,6 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use super::location::Location;
-use super::s3::{ACCESS_KEY, Minio, SECRET_KEY};
 use super::{check_counters, fill_counters};
 use crate::harness::{Cluster, column};
 
@@ -29,11 +28,11 @@ const HOT_KEYS: usize = 100;
 
 /// The number of keys, and the size of their values. Together they fill more than one segment.
 #[derive(Clone, Copy)]
-struct Size(usize, usize);
+pub struct Size(usize, usize);
 
 impl Size {
-    const SMALL: Size = Size(10_000, 1000);
-    const LARGE: Size = Size(1_000_000, 100);
+    pub const SMALL: Size = Size(10_000, 1000);
+    pub const LARGE: Size = Size(1_000_000, 100);
 
     /// Returns a key with its value in `round`. The value starts with the round, and cannot be compressed.
     fn pair(self, key: usize, round: u64) -> (String, Vec<u8>) {
@@ -156,7 +155,7 @@ fn check(cluster: &Cluster, size: Size, rounds: std::ops::RangeInclusive<u64>, o
     assert_eq!(carts.put("alice", "d", &old.context).wait(), Err(Detail::BadContext.into()));
 }
 
-fn back_up_and_restore(size: Size, location: &Location) {
+pub fn back_up_and_restore(size: Size, location: &Location) {
     let mut old = Cluster::founded(3, "");
     fill(&old, size);
     let client = old.client();
@@ -224,33 +223,6 @@ fn from_directory(size: Size) {
     back_up_and_restore(size, &Location::under(parent.path()));
 }
 
-fn from_s3(size: Size) {
-    let Some(minio) = Minio::start() else { return };
-    let location = Location::on(&minio);
-    let no_cluster = Cluster::new(1, 1);
-    for wrong in ["AWS_SECRET_ACCESS_KEY", "AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN"] {
-        for value in ["hunter2", "hunter2\n"] {
-            let output = location.command(&no_cluster, "list").env(wrong, value).output().unwrap();
-            let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-            let shows_secret = [ACCESS_KEY, SECRET_KEY, "hunter2"].iter().any(|secret| text.contains(secret));
-            assert!(output.status.code() == Some(2) && text.contains("AWS_") && !shows_secret, "{wrong}: {text}");
-        }
-    }
-    back_up_and_restore(size, &location);
-}
-
-#[test]
-fn one_node_restores_from_s3() {
-    let Some(minio) = Minio::start() else { return };
-    let location = Location::on(&minio);
-    let old = Cluster::founded(1, "");
-    old.ok("put greeting hello");
-    let backup = location.json(&old, "create");
-    let new = Cluster::founded(1, "");
-    assert_eq!(location.json(&new, "restore")["id"], backup["id"]);
-    assert_eq!(new.client().get("greeting").wait().unwrap().unwrap().value, "hello");
-}
-
 #[test]
 #[ignore = "run by .ci/slow"]
 fn three_nodes_restore_into_five_from_a_directory() {
@@ -258,19 +230,7 @@ fn three_nodes_restore_into_five_from_a_directory() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
-fn three_nodes_restore_into_five_from_s3() {
-    from_s3(Size::SMALL);
-}
-
-#[test]
 #[ignore = "run by .ci/long backups"]
 fn million_keys_restore_from_a_directory() {
     from_directory(Size::LARGE);
-}
-
-#[test]
-#[ignore = "run by .ci/long backups"]
-fn million_keys_restore_from_s3() {
-    from_s3(Size::LARGE);
 }

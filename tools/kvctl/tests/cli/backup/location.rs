@@ -3,17 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use ringkv_testbed::wait_until;
 use serde_json::Value;
 
-use super::s3::Minio;
 use crate::harness::Cluster;
 
 /// A backup location, with the folder in which its files appear.
 pub struct Location {
-    url: String,
+    pub url: String,
     pub dir: PathBuf,
-    environment: Vec<(&'static str, String)>,
+    pub environment: Vec<(&'static str, String)>,
 }
 
 impl Location {
@@ -21,15 +19,6 @@ impl Location {
     pub fn under(parent: &Path) -> Location {
         let dir = parent.join("new");
         Location { url: dir.display().to_string(), dir, environment: Vec::new() }
-    }
-
-    pub fn on(minio: &Minio) -> Location {
-        let url = "s3://bucket/a/b".to_owned();
-        let dir = minio.bucket_dir().join("a/b");
-        let location = Location { url, dir, environment: minio.environment() };
-        let no_cluster = Cluster::new(1, 1);
-        wait_until("MinIO serves", || location.command(&no_cluster, "list").output().unwrap().status.success());
-        location
     }
 
     /// Runs a command that must exit with `code`.

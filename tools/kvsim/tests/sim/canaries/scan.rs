@@ -14,7 +14,7 @@ const SEEDS: u64 = 300;
 const SECONDS: u64 = 120;
 /// The number of seeds that a search tries at each duration below `SECONDS`.
 const SHORT_SEEDS: u64 = 30;
-const SEARCH_COMMAND: &str = "cargo test --workspace --test sim -- --ignored --nocapture scan_quick";
+const SEARCH_COMMAND: &str = "cargo test --profile sim -p kvsim --test sim -- --ignored --nocapture scan_quick";
 
 /// Runs one seed with the canary's flaw.
 pub fn run_canary(canary: &Canary, seed: u64, seconds: u64) -> Outcome {
