@@ -9,7 +9,7 @@ use crate::watch::malformed;
 use crate::{Error, KeyRange, KeyspaceId, ShardId};
 use bytes::Bytes;
 use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
-use ringkv_wire::msg::lock::{TurnKind, TurnReply, TurnRequest};
+use ringkv_wire::msg::lock::{TurnReply, TurnRequest};
 use ringkv_wire::msg::query::{Query, QueryKind};
 use ringkv_wire::ring::topology::ClusterMap;
 
@@ -93,25 +93,10 @@ impl Place {
         wait_ms: u64,
     ) -> Result<Query, Error> {
         recipe.acquire().validate()?;
-        self.query_of(TurnKind::Lock, map, keyspace, recipe, wait_ms)
-    }
-
-    /// Like [`Place::query`], for any `kind` of turn. It uses only the key and the owner ID of `recipe`.
-    ///
-    /// # Errors
-    /// Fails if `map` has no such strong keyspace.
-    pub fn query_of(
-        self,
-        kind: TurnKind,
-        map: &ClusterMap,
-        keyspace: KeyspaceId,
-        recipe: &LockRecipe,
-        wait_ms: u64,
-    ) -> Result<Query, Error> {
         let shard = RingScope::new(map, keyspace, &KeyRange::key(&recipe.key))?.shards(map).pop().unwrap_or_default();
         let wait_ms = if self.0 == 0 { 0 } else { wait_ms.min(QueryKind::Lock.wait_ms()) as u16 };
         let owner = recipe.owner[..].try_into().unwrap_or_default();
-        let payload = TurnRequest { place: self.0, wait_ms, kind, owner, key: recipe.key.clone() }.encode().into();
+        let payload = TurnRequest { place: self.0, wait_ms, owner, key: recipe.key.clone() }.encode().into();
         Ok(Query { shard, keyspace, kind: QueryKind::Lock, payload })
     }
 

@@ -1,25 +1,13 @@
 //! The payloads of a query that waits for a turn at a lock (PROTOCOL.md §6.15).
 
-use crate::codec::{Put, Reader, WireError};
+use crate::codec::{Put, Reader, WireError, check_zeros};
 use crate::entry::check_limit;
 use crate::limits::KEY_BYTES_MAX;
 use crate::msg::watch::POLL_WAIT_MS;
-use crate::ring::encoding::decode_variant;
 use bytes::Bytes;
 
 /// The value that a waiter writes to the lock's key when it acquires the lock.
 pub type OwnerId = [u8; 32];
-
-/// The purpose of a [`TurnRequest`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TurnKind {
-    /// Waits until the owner is the first in the lock's queue, and the key may be absent.
-    Lock = 0,
-    /// Waits until the owner is the first of the clients that read and rewrite the key. Only 0.2 clients send it.
-    Update = 1,
-    /// Removes the owner from those clients, if it is one. The reply has a turn if none is left.
-    EndUpdate = 2,
-}
 
 /// A request to join the queue of a lock, or to stay in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,8 +16,6 @@ pub struct TurnRequest {
     pub place: u64,
     /// The longest time for which the leader holds the request, at most 2,000 ms.
     pub wait_ms: u16,
-    /// The queue and the action.
-    pub kind: TurnKind,
     /// Identifies the waiter.
     pub owner: OwnerId,
     /// The lock's key, at most 65,535 bytes.
@@ -48,8 +34,7 @@ pub struct TurnReply {
 impl TurnRequest {
     /// Returns the encoded request.
     pub fn encode(&self) -> Vec<u8> {
-        [&self.place.to_le_bytes()[..], &self.wait_ms.to_le_bytes(), &[self.kind as u8], &self.owner, &self.key]
-            .concat()
+        [&self.place.to_le_bytes()[..], &self.wait_ms.to_le_bytes(), &[0], &self.owner, &self.key].concat()
     }
 
     /// Decodes a request, which must take up all of `bytes`.
@@ -57,15 +42,11 @@ impl TurnRequest {
         let mut r = Reader::new(bytes);
         let place = r.u64()?;
         let wait_ms = r.u16()?;
-        let mut owner = OwnerId::default();
-        let kind =
-            decode_variant(&mut r, "turn kind", [TurnKind::Lock, TurnKind::Update, TurnKind::EndUpdate], |it| {
-                it as u8
-            })?;
-        owner.copy_from_slice(&r.take(size_of::<OwnerId>())?);
+        check_zeros(&[r.u8()?])?;
+        let owner = r.layout()?;
         check_limit("wait for a turn", wait_ms.into(), POLL_WAIT_MS as usize)?;
         check_limit("key bytes", r.remaining(), KEY_BYTES_MAX)?;
-        Ok(TurnRequest { place, wait_ms, kind, owner, key: r.into_remaining() })
+        Ok(TurnRequest { place, wait_ms, owner, key: r.into_remaining() })
     }
 }
 

@@ -13,7 +13,6 @@ use ringkv_wire::frame::Kind;
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::client::StatusRequest;
-use ringkv_wire::msg::lock::TurnKind;
 use ringkv_wire::msg::pin::Refusal;
 use ringkv_wire::msg::query::QueryKind;
 use ringkv_wire::ring::topology::{ClusterMap, ShardState};
@@ -65,7 +64,6 @@ fn codes_of_release_0_2_keep_their_meaning() {
     use Refusal as R;
     let refusals = [R::HeldRecently, R::TooMany, R::NoMemory, R::NoSpace, R::Interrupted, R::Locked];
     assert_eq!(refusals.map(|it| it as u8), [2, 3, 4, 5, 6, 7]);
-    assert_eq!([TurnKind::Lock, TurnKind::Update, TurnKind::EndUpdate].map(|it| it as u8), [0, 1, 2]);
     assert_eq!([StatusRequest::Clock.body(), StatusRequest::Usage.body()], [[1], [2]]);
 }
 

@@ -2,13 +2,11 @@
 //!
 //! A queue only tells a waiter when to send its put-if-absent, so mutual exclusion does not depend on it. It is not
 //! replicated and reads no key: it takes a lock for free until an applied entry shows otherwise. Times are boot ns.
-//!
-//! The 0.2 clients whose updates of a key conflict have a separate queue, which ignores the state of the key.
 
 use crate::commit_time::{CommitTime, Timeout};
 use crate::share::Shares;
 use ringkv_wire::ids::KeyspaceId;
-use ringkv_wire::msg::lock::{OwnerId, TurnKind, TurnReply, TurnRequest};
+use ringkv_wire::msg::lock::{OwnerId, TurnReply, TurnRequest};
 use ringkv_wire::ring::hash::key_hash;
 use ringkv_wire::version;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,9 +18,8 @@ pub(crate) const GRACE: Timeout = Timeout { min_ms: GRACE_NS / 1_000_000, commit
 /// Maximum number of waiters of one lock.
 const WAITERS_MAX: usize = 1024;
 
-/// A keyspace and the hash of a key, so that the memory of a queue does not depend on the key's length. The flag
-/// marks a queue of updates.
-type LockId = (KeyspaceId, u64, bool);
+/// A keyspace and the hash of a key, so that the memory of a queue does not depend on the key's length.
+type LockId = (KeyspaceId, u64);
 
 /// The queues of one shard. `R` is the destination of a reply.
 #[derive(Debug)]
@@ -91,13 +88,7 @@ impl<R> LockQueues<R> {
         applied: u64,
         has_room: bool,
     ) -> bool {
-        let id = (keyspace, key_hash(keyspace, &request.key), request.kind != TurnKind::Lock);
-        if request.kind == TurnKind::EndUpdate {
-            self.remove(id, &request.owner);
-            let is_turn = self.queues.get(&id).is_none_or(|queue| queue.waiters.is_empty());
-            self.replies.push((reply_to, TurnReply { place: 0, is_turn }));
-            return true;
-        }
+        let id = lock_id(keyspace, &request.key);
         let queue = self.queues.entry(id).or_insert(Queue { waiters: Vec::new(), held_until_ns: 0, due_ns: 0 });
         queue.schedule(id, 0, &mut self.timers);
         let until_ns = now_ns + u64::from(request.wait_ms) * 1_000_000;
@@ -130,10 +121,7 @@ impl<R> LockQueues<R> {
 
     /// Removes the waiter `owner`, which has acquired the lock or has given up.
     pub fn leave(&mut self, keyspace: KeyspaceId, key: &[u8], owner: &[u8]) {
-        self.remove(lock_id(keyspace, key), owner);
-    }
-
-    fn remove(&mut self, id: LockId, owner: &[u8]) {
+        let id = lock_id(keyspace, key);
         if let Some(queue) = self.queues.get_mut(&id)
             && let Some(at) = queue.waiters.iter().position(|waiter| waiter.owner == owner)
         {
@@ -183,7 +171,7 @@ impl<R> Queue<R> {
 }
 
 fn lock_id(keyspace: KeyspaceId, key: &[u8]) -> LockId {
-    (keyspace, key_hash(keyspace, key), false)
+    (keyspace, key_hash(keyspace, key))
 }
 
 #[cfg(test)]
@@ -195,7 +183,7 @@ mod tests {
         let mut queues = LockQueues::default();
         let mut wait = |number: usize, has_room| {
             let owner = format!("{number:032}").into_bytes().try_into().unwrap();
-            let request = TurnRequest { place: 0, wait_ms: 1, kind: TurnKind::Lock, owner, key: "lock".into() };
+            let request = TurnRequest { place: 0, wait_ms: 1, owner, key: "lock".into() };
             queues.wait(0, (KeyspaceId(1), &request), number, 7, has_room)
         };
         assert!(!wait(0, false));
