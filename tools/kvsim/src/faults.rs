@@ -151,7 +151,7 @@ impl FaultInjector {
             machines
                 .iter()
                 .chain([&self.operator.machine])
-                .for_each(|&it| cluster.net.hold_next(it, node.machine, None));
+                .for_each(|&it| cluster.net.deliver_next_late(it, node.machine, None));
             cluster.update_record(n);
             cluster.set_blocked(n, Transport::Tcp, false);
             cluster.set_blocked(n, Transport::Udp, false);

@@ -1,9 +1,9 @@
 //! The client workload: an open-loop generator of random calls.
 //!
 //! Calls start at a target rate, whether or not earlier calls have completed. Most are plain puts, deletes and gets of
-//! the *registers* `k0`, `k1` and so on, which the [`History`] records for `lincheck`. The others are the turns of the
+//! the *registers* `k0`, `k1` and so on, which the [`History`] records for `lincheck`. The others are the jobs of the
 //! [`mix`], which use commands, TTLs and locks on other keys, and scan them all. The subscribers of [`watch`] run
-//! beside them, and so do the transactions and the turns of the [`eventual`] workload.
+//! beside them, and so do the transactions and the jobs of the [`eventual`] workload.
 
 pub mod client;
 mod commands;
@@ -26,7 +26,7 @@ pub use transactions::contended;
 use crate::plan::Options;
 use crate::workload::client::{Client, value};
 use crate::workload::history::History;
-use crate::workload::mix::Turn;
+use crate::workload::mix::Job;
 use crate::workload::watch::WatchPlan;
 use crate::world::cluster::KEYSPACE;
 use crate::world::net::EventSink;
@@ -41,7 +41,7 @@ const SECOND_NS: u64 = 1_000_000_000;
 /// Maximum calls in flight across all clients. Further calls are skipped, so that they do not pile up while the cluster
 /// is unavailable.
 const IN_FLIGHT_MAX: u64 = 256;
-/// The percentage of the turns that go to the mix instead of the registers.
+/// The percentage of the jobs that go to the mix instead of the registers.
 const MIX_PERCENT: u64 = 35;
 /// The lowest rate that a seed draws, in operations per virtual second.
 const OPS_PER_S_MIN: u64 = 65;
@@ -63,7 +63,7 @@ pub struct Workload {
     pub hot_key: bool,
     /// Whether all reads use ReadIndex. Leases are unsafe when clocks may exceed their drift bound.
     pub no_lease: bool,
-    /// The percentage of the turns that go to the [`mix`].
+    /// The percentage of the jobs that go to the [`mix`].
     pub mix_percent: u64,
     /// Whether a put of 0.25 to 16 MiB starts about every 5 s.
     pub large_values: bool,
@@ -220,7 +220,7 @@ impl Caller {
                     let timeout_ms = *rng.pick(&timeouts_ms);
                     exec.spawn(host.group(), async move {
                         if workload.mix_percent > 0 && call_rng.ratio(workload.mix_percent, 100) {
-                            Turn { caller, rng: call_rng, workload, timeout_ms }.play().await;
+                            Job { caller, rng: call_rng, workload, timeout_ms }.play().await;
                         } else {
                             caller.random_call(&call_rng, &workload, timeout_ms).await;
                         }

@@ -23,7 +23,7 @@ use super::{Call, Op, Outcome, State, Write};
 
 /// The number of callers. Each has its own client, whose count of retries then belongs to one call.
 const CALLERS: u64 = 8;
-/// The pause of a caller between two turns.
+/// The pause of a caller between two steps.
 const THINK_TIME: Duration = Duration::from_millis(40);
 /// The timeout of a call. It is short, so that the callers keep writing during a partition.
 const CALL_TIMEOUT: Duration = Duration::from_millis(800);
@@ -63,7 +63,7 @@ pub async fn record(builder: &Builder, load: &Load) -> anyhow::Result<Vec<Call>>
         rng.set_stream(number);
         let mut caller = Caller { load, number, client, sets, counters, rng, started, calls: Vec::new() };
         while started.elapsed() < load.duration && !load.stop_file.as_ref().is_some_and(|file| file.exists()) {
-            caller.take_turn().await?;
+            caller.run_step().await?;
             tokio::time::sleep(THINK_TIME).await;
         }
         anyhow::Ok(caller.calls)
@@ -107,8 +107,8 @@ fn set_state(elements: &[Bytes], clock: &ringkv_wire::eventual::clock::VersionVe
     State::Set { elements: elements.iter().map(text).collect(), clock }
 }
 
-/// The key and the options of the calls of one turn.
-struct Turn<'a> {
+/// The key and the options of the calls of one step.
+struct Step<'a> {
     keyspace: &'a str,
     key: String,
     read_quorum: u8,
@@ -117,12 +117,12 @@ struct Turn<'a> {
     via: Option<NodeId>,
 }
 
-/// Applies the options of a [`Turn`] to a handle. The handle types share no trait.
+/// Applies the options of a [`Step`] to a handle. The handle types share no trait.
 macro_rules! configured {
-    ($handle:expr, $turn:expr) => {{
-        let handle = $handle.r($turn.read_quorum).w($turn.write_quorum);
-        let handle = if $turn.is_strict { handle.strict() } else { handle };
-        $turn.via.iter().fold(handle, |handle, node| handle.via(node.0))
+    ($handle:expr, $step:expr) => {{
+        let handle = $handle.r($step.read_quorum).w($step.write_quorum);
+        let handle = if $step.is_strict { handle.strict() } else { handle };
+        $step.via.iter().fold(handle, |handle, node| handle.via(node.0))
     }};
 }
 
@@ -138,22 +138,22 @@ struct Caller<'a> {
 }
 
 impl<'a> Caller<'a> {
-    async fn take_turn(&mut self) -> anyhow::Result<()> {
+    async fn run_step(&mut self) -> anyhow::Result<()> {
         let load = self.load;
         let age = self.rng.random_range(0..WINDOW_KEYS);
         let number = self.now_us() / 1000 / WINDOW_STEP_MS + WINDOW_KEYS - age;
         let key = format!("{}{number}", load.prefix);
         if self.rng.random_ratio(1, 4) {
-            let turn = self.plan(&load.counters, key).await?;
-            return self.use_counter(&turn).await;
+            let step = self.plan(&load.counters, key).await?;
+            return self.use_counter(&step).await;
         }
         // Every other set is emptied while it leaves the window, so that its tombstone can be purged.
-        let turn = self.plan(&load.sets, key).await?;
-        self.use_set(&turn, number.is_multiple_of(2) && age >= WINDOW_KEYS * 2 / 3).await
+        let step = self.plan(&load.sets, key).await?;
+        self.use_set(&step, number.is_multiple_of(2) && age >= WINDOW_KEYS * 2 / 3).await
     }
 
     /// Draws the options. A fixed coordinator lets a write reach the minority side of a partition.
-    async fn plan(&mut self, keyspace: &'a str, key: String) -> anyhow::Result<Turn<'a>> {
+    async fn plan(&mut self, keyspace: &'a str, key: String) -> anyhow::Result<Step<'a>> {
         let map = self.client.map().await?;
         let shard = map.keyspace(keyspace).and_then(|info| map.shard_of(info.id, key.as_bytes()));
         let Some((shard, pool)) = shard.and_then(|shard| Some((shard, map.pool(shard.id.pool())?))) else {
@@ -165,65 +165,65 @@ impl<'a> Caller<'a> {
         let write_quorum = quorum();
         let is_strict = self.rng.random();
         let via = shard.replicas.choose(&mut self.rng).map(|replica| replica.store.node);
-        Ok(Turn { keyspace, key, read_quorum, write_quorum, is_strict, via: via.filter(|_| self.rng.random()) })
+        Ok(Step { keyspace, key, read_quorum, write_quorum, is_strict, via: via.filter(|_| self.rng.random()) })
     }
 
-    async fn use_counter(&mut self, turn: &Turn<'_>) -> anyhow::Result<()> {
-        let counter = configured!(self.counters, turn);
+    async fn use_counter(&mut self, step: &Step<'_>) -> anyhow::Result<()> {
+        let counter = configured!(self.counters, step);
         let start_us = self.now_us();
         if self.rng.random_ratio(2, 3) {
             let amount = self.rng.random_range(1..=9);
-            let add = async || counter.add(turn.key.clone(), i64::from(amount)).timeout(CALL_TIMEOUT).await;
-            return self.write(turn, add, |write| Op::Increment { amount, write }).await;
+            let add = async || counter.add(step.key.clone(), i64::from(amount)).timeout(CALL_TIMEOUT).await;
+            return self.write(step, add, |write| Op::Increment { amount, write }).await;
         }
-        if let Ok(value) = counter.get(turn.key.clone()).timeout(CALL_TIMEOUT).await {
-            self.push(turn, start_us, Op::Read { quorum: turn.read_quorum, state: State::Counter(value) });
+        if let Ok(value) = counter.get(step.key.clone()).timeout(CALL_TIMEOUT).await {
+            self.push(step, start_us, Op::Read { quorum: step.read_quorum, state: State::Counter(value) });
         }
         Ok(())
     }
 
-    async fn use_set(&mut self, turn: &Turn<'_>, empties_set: bool) -> anyhow::Result<()> {
-        let set = configured!(self.sets, turn);
+    async fn use_set(&mut self, step: &Step<'_>, empties_set: bool) -> anyhow::Result<()> {
+        let set = configured!(self.sets, step);
         if !empties_set && self.rng.random() {
-            return self.add(turn, &set).await.map(drop);
+            return self.add(step, &set).await.map(drop);
         }
         let start_us = self.now_us();
-        let Ok(Versioned { values, context, .. }) = set.members(turn.key.clone()).timeout(CALL_TIMEOUT).await else {
+        let Ok(Versioned { values, context, .. }) = set.members(step.key.clone()).timeout(CALL_TIMEOUT).await else {
             return Ok(());
         };
-        self.push(turn, start_us, Op::Read { quorum: turn.read_quorum, state: set_state(&values, context.clock()) });
+        self.push(step, start_us, Op::Read { quorum: step.read_quorum, state: set_state(&values, context.clock()) });
         if !empties_set && self.rng.random_ratio(1, 4) {
-            let element = self.add(turn, &set).await?;
-            let remove = async || set.remove(turn.key.clone(), element.clone(), &context).timeout(CALL_TIMEOUT).await;
-            return self.write(turn, remove, |_| Op::StaleRemove { element: element.clone() }).await;
+            let element = self.add(step, &set).await?;
+            let remove = async || set.remove(step.key.clone(), element.clone(), &context).timeout(CALL_TIMEOUT).await;
+            return self.write(step, remove, |_| Op::StaleRemove { element: element.clone() }).await;
         }
         let count = if empties_set { values.len() } else { self.rng.random_range(0..=1) };
         // A series of timeouts must not keep the caller on a key that has left the window.
         for element in values.sample(&mut self.rng, count) {
             if u128::from(self.now_us() - start_us) < CALL_TIMEOUT.as_micros() {
-                self.remove(turn, &set, element, &context).await?;
+                self.remove(step, &set, element, &context).await?;
             }
         }
         Ok(())
     }
 
     /// Adds a new element, and returns it.
-    async fn add(&mut self, turn: &Turn<'_>, set: &Set) -> anyhow::Result<String> {
+    async fn add(&mut self, step: &Step<'_>, set: &Set) -> anyhow::Result<String> {
         let element = format!("{}.{}", self.number, self.calls.len());
-        let add = async || set.add(turn.key.clone(), element.clone()).timeout(CALL_TIMEOUT).await;
-        self.write(turn, add, |write| Op::Add { element: element.clone(), write }).await?;
+        let add = async || set.add(step.key.clone(), element.clone()).timeout(CALL_TIMEOUT).await;
+        self.write(step, add, |write| Op::Add { element: element.clone(), write }).await?;
         Ok(element)
     }
 
-    async fn remove(&mut self, turn: &Turn<'_>, set: &Set, element: &Bytes, context: &Context) -> anyhow::Result<()> {
-        let remove = async || set.remove(turn.key.clone(), element.clone(), context).timeout(CALL_TIMEOUT).await;
-        self.write(turn, remove, |write| Op::Remove { element: text(element), write }).await
+    async fn remove(&mut self, step: &Step<'_>, set: &Set, element: &Bytes, context: &Context) -> anyhow::Result<()> {
+        let remove = async || set.remove(step.key.clone(), element.clone(), context).timeout(CALL_TIMEOUT).await;
+        self.write(step, remove, |write| Op::Remove { element: text(element), write }).await
     }
 
     /// Makes the write `call`, and records it as `op`.
     async fn write(
         &mut self,
-        turn: &Turn<'_>,
+        step: &Step<'_>,
         call: impl AsyncFnOnce() -> Result<Stored, Error>,
         op: impl FnOnce(Write) -> Op,
     ) -> anyhow::Result<()> {
@@ -238,14 +238,14 @@ impl<'a> Caller<'a> {
             Err(_) => (Outcome::Unknown, 0),
         };
         let was_resent = self.client.stats().await?.retries != retries;
-        let write = Write { quorum: turn.write_quorum, is_strict: turn.is_strict, outcome, copies, was_resent };
-        self.push(turn, start_us, op(write));
+        let write = Write { quorum: step.write_quorum, is_strict: step.is_strict, outcome, copies, was_resent };
+        self.push(step, start_us, op(write));
         Ok(())
     }
 
-    fn push(&mut self, turn: &Turn<'_>, start_us: u64, op: Op) {
-        let keyspace = turn.keyspace.to_owned();
-        let key = turn.key.clone();
+    fn push(&mut self, step: &Step<'_>, start_us: u64, op: Op) {
+        let keyspace = step.keyspace.to_owned();
+        let key = step.key.clone();
         self.calls.push(Call { keyspace, key, start_us, end_us: self.now_us(), op });
     }
 

@@ -61,7 +61,7 @@ impl Figure {
 /// Returns one Markdown table per title. Tables, rows and columns are in the order in which they first occur.
 ///
 /// A cell has the median and the range of its repetitions. The first column is also divided by each of the others.
-/// These ratios pair the repetitions in order, which cancels a slow drift of the machine if the columns took turns.
+/// These ratios pair the repetitions in order, which cancels a slow drift of the machine if the columns alternated.
 pub fn tables(figures: &[Figure]) -> Vec<String> {
     let render = |title: &String| {
         let figures = figures.iter().filter(|figure| figure.table == *title);

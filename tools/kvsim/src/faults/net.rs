@@ -2,7 +2,7 @@
 
 use super::{Fault, MS};
 use crate::plan::FaultKind;
-use crate::world::net::{Hold, LinkQuality, Machine, Net, Transport};
+use crate::world::net::{LateDelivery, LinkQuality, Machine, Net, Transport};
 
 impl Fault {
     pub(super) async fn inject_net_fault(&self) {
@@ -71,9 +71,13 @@ impl Fault {
         let node = self.nodes()[self.random_node()].machine;
         let until_ns = self.cluster().exec.now_ns() + delay_ns;
         for client in self.injector.clients.machines() {
-            self.net().hold_next(client, node, Some(Hold { from_bytes: b"", until_ns }));
+            self.net().deliver_next_late(client, node, Some(LateDelivery { from_bytes: b"", until_ns }));
         }
-        self.net().hold_next(self.operator().machine, node, Some(Hold { from_bytes: b"ticket", until_ns }));
+        self.net().deliver_next_late(
+            self.operator().machine,
+            node,
+            Some(LateDelivery { from_bytes: b"ticket", until_ns }),
+        );
     }
 
     async fn isolate(&self) {

@@ -67,7 +67,7 @@ impl Fault {
         self.cluster().fragile_pools.update(|pools| pools - 1);
     }
 
-    /// Creates, uses and drops a keyspace. Two names take turns, so a new keyspace often has a dropped one's name.
+    /// Creates, uses and drops a keyspace. Two names alternate, so a new keyspace often has a dropped one's name.
     pub(super) async fn scratch_keyspace(&self) {
         let number = self.rng.below(2);
         if !self.operator().claim(Resource::Keyspace(number)) {

@@ -6,7 +6,7 @@ use super::{MS, Simulation};
 use crate::faults::lasting::LastingFault;
 use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
 use crate::workload::contended::{self, Phase};
-use crate::workload::mix::Turn;
+use crate::workload::mix::Job;
 use crate::world::rng::{SimRng, Stream};
 use futures_util::future::{join, join_all};
 use std::cell::Cell;
@@ -52,15 +52,15 @@ impl Simulation {
         })
     }
 
-    fn new_contender(&self, timeout_ms: u64) -> Turn {
+    fn new_contender(&self, timeout_ms: u64) -> Job {
         let plan = &self.cluster.plan;
         let caller = self.clients.new_caller(self.cluster.net.add_machine(), Some(LONG_ATTEMPT_TIMEOUT_MS));
         let rng = SimRng::new(plan.seed, Stream::Transactions, caller.number);
-        Turn { caller, rng, workload: Rc::new(plan.workload.clone()), timeout_ms }
+        Job { caller, rng, workload: Rc::new(plan.workload.clone()), timeout_ms }
     }
 }
 
-async fn contend(clients: &[Turn], writer: &Turn) {
+async fn contend(clients: &[Job], writer: &Job) {
     let is_done = Cell::new(false);
     let closures = async {
         join_all(clients.iter().cycle().take(CLIENTS * TASKS_PER_CLIENT).map(run_closures)).await;
@@ -69,18 +69,18 @@ async fn contend(clients: &[Turn], writer: &Turn) {
     join(closures, join_all((0..3).map(|_| write_until(writer, &is_done)))).await;
 }
 
-async fn run_closures(turn: &Turn) {
+async fn run_closures(job: &Job) {
     for _ in 0..CLOSURES_PER_TASK {
-        if let Err(error) = contended::play(turn, Phase::Calm).await {
-            turn.report_violation(format!("Turns: a closure failed after all faults ended: {error}"));
+        if let Err(error) = contended::play(job, Phase::Calm).await {
+            job.report_violation(format!("Turns: a closure failed after all faults ended: {error}"));
         }
     }
 }
 
-async fn write_until(turn: &Turn, is_done: &Cell<bool>) {
+async fn write_until(job: &Job, is_done: &Cell<bool>) {
     while !is_done.get() {
-        if !contended::write_blindly(turn).await {
-            return turn.report_violation("Turns: a plain write starved".to_owned());
+        if !contended::write_blindly(job).await {
+            return job.report_violation("Turns: a plain write starved".to_owned());
         }
     }
 }

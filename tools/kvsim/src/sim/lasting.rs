@@ -9,7 +9,7 @@ use super::{MS, Simulation};
 use crate::faults::lasting::LastingFault;
 use crate::workload::client::{LONG_ATTEMPT_TIMEOUT_MS, value};
 use crate::workload::eventual::EventualKey;
-use crate::workload::mix::Turn;
+use crate::workload::mix::Job;
 use crate::workload::snapshot::SnapshotReader;
 use crate::workload::stale_read_probe::key_per_shard;
 use crate::workload::{Caller, Workload, transactions};
@@ -144,15 +144,15 @@ impl Simulation {
             let phase = phase.clone();
             let caller = caller.clone();
             let workload = workload.clone();
-            let turn = Turn { caller, rng: rng.fork(), workload, timeout_ms: phase.progress_ns / MS / 2 };
+            let job = Job { caller, rng: rng.fork(), workload, timeout_ms: phase.progress_ns / MS / 2 };
             phase.committed_ns.borrow_mut().insert(shard, phase.start_ns);
             exec.spawn(self.harness_group, async move {
                 let exec = &phase.cluster.exec;
                 let keys = [(KEYSPACE, own), (KEYSPACE, other)];
                 while exec.now_ns() < end_ns {
-                    if transactions::put_all(&turn, &keys).await {
+                    if transactions::put_all(&job, &keys).await {
                         phase.committed_ns.borrow_mut().insert(shard, exec.now_ns());
-                        turn.checker().count("commits_during_lasting_faults");
+                        job.checker().count("commits_during_lasting_faults");
                     }
                     exec.sleep(4 * PROBE_INTERVAL_NS).await;
                 }

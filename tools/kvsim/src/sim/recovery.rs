@@ -3,7 +3,7 @@
 use super::{MS, Simulation};
 use crate::checker::settled::find_unsettled;
 use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
-use crate::workload::mix::Turn;
+use crate::workload::mix::Job;
 use crate::workload::snapshot::SnapshotReader;
 use crate::workload::stale_read_probe::key_per_shard;
 use crate::workload::{Caller, counters, transactions};
@@ -128,10 +128,10 @@ impl Simulation {
             if cluster.plan.workload.mix_percent > 0 {
                 let rng = SimRng::new(cluster.plan.seed, Stream::Client, caller.number << 8 | 1);
                 let workload = Rc::new(cluster.plan.workload.clone());
-                let turn = Turn { caller, rng, workload, timeout_ms: PROBE_TIMEOUT_MS };
-                counters::audit(&turn).await;
-                if turn.workload.has_transactions {
-                    transactions::audit(&Turn { timeout_ms: LIVENESS_TIMEOUT_MS, ..turn }).await;
+                let job = Job { caller, rng, workload, timeout_ms: PROBE_TIMEOUT_MS };
+                counters::audit(&job).await;
+                if job.workload.has_transactions {
+                    transactions::audit(&Job { timeout_ms: LIVENESS_TIMEOUT_MS, ..job }).await;
                 }
             }
             done.set(true);

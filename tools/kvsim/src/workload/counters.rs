@@ -2,7 +2,7 @@
 //!
 //! Both checks are independent of the model, so they also guard against a mistake that the model and the store share.
 
-use super::mix::{Turn, step};
+use super::mix::{Job, step};
 use bytes::Bytes;
 use ringkv_session::{Commit, Error, Outcome, Value};
 use ringkv_wire::command::{Action, Check, Command, Condition, StepResult};
@@ -22,24 +22,24 @@ pub(super) struct Sums {
 }
 
 /// Adds a positive number to a random counter.
-pub(super) async fn increment(turn: &Turn) {
-    add(turn, turn.rng.below(COUNTERS as u64) as usize, turn.rng.between(1, 1_000_000).cast_signed()).await;
+pub(super) async fn increment(job: &Job) {
+    add(job, job.rng.below(COUNTERS as u64) as usize, job.rng.between(1, 1_000_000).cast_signed()).await;
 }
 
 /// Checks the final value of every counter.
-pub(crate) async fn audit(turn: &Turn) {
+pub(crate) async fn audit(job: &Job) {
     for counter in 0..COUNTERS {
-        add(turn, counter, 0).await;
+        add(job, counter, 0).await;
     }
 }
 
-async fn add(turn: &Turn, counter: usize, delta: i64) {
-    let sums = &turn.caller.history.ledgers.sums;
+async fn add(job: &Job, counter: usize, delta: i64) {
+    let sums = &job.caller.history.ledgers.sums;
     let key = Bytes::from(format!("counter{counter}"));
     let lowest = sums.borrow().applied[counter] + delta;
     sums.borrow_mut().possible[counter] += delta;
     let result =
-        turn.atomic(Command { conditions: Vec::new(), steps: vec![step(&key, Action::Increment(delta))] }).await;
+        job.atomic(Command { conditions: Vec::new(), steps: vec![step(&key, Action::Increment(delta))] }).await;
     let mut sums = sums.borrow_mut();
     let bounds = lowest..=sums.possible[counter];
     match result {
@@ -47,7 +47,7 @@ async fn add(turn: &Turn, counter: usize, delta: i64) {
             sums.applied[counter] += delta;
         }
         Ok(_) | Err(Error::Aborted(_)) => {
-            turn.report_violation(format!("Exact sum: counter{counter} must be in {bounds:?}, but got {result:?}"));
+            job.report_violation(format!("Exact sum: counter{counter} must be in {bounds:?}, but got {result:?}"));
         }
         Err(error) => match error.outcome() {
             Outcome::Applied => sums.applied[counter] += delta,
@@ -59,30 +59,30 @@ async fn add(turn: &Turn, counter: usize, delta: i64) {
 
 /// Moves an amount between two accounts, under conditions on the versions that it has read. The same command then reads
 /// all accounts, whose balances must add up to 0.
-pub(super) async fn transfer(turn: &Turn) {
+pub(super) async fn transfer(job: &Job) {
     let account = |n: usize| Bytes::from(format!("{{bank}}{}", n % ACCOUNTS));
-    let first = turn.rng.below(ACCOUNTS as u64) as usize;
-    let amount = turn.rng.between(1, 1_000).cast_signed();
+    let first = job.rng.below(ACCOUNTS as u64) as usize;
+    let amount = job.rng.between(1, 1_000).cast_signed();
     for _ in 0..TRANSFER_ATTEMPTS {
         let mut command = Command::default();
         for (key, change) in [(account(first), -amount), (account(first + 1), amount)] {
-            let Ok(found) = turn.get(&key).await else { return };
+            let Ok(found) = job.get(&key).await else { return };
             let new_balance = balance(found.as_ref()).unwrap_or_default() + change;
             command.steps.push(step(&key, Action::Put(new_balance.to_string().into())));
             let check = found.map_or(Check::Absent, |found| Check::Version(found.version));
             command.conditions.push(Condition { key, check });
         }
         // The pause lets other transfers change the accounts first.
-        turn.sleep_ms(turn.rng.below(300)).await;
+        job.sleep_ms(job.rng.below(300)).await;
         command.steps.extend((0..ACCOUNTS).map(|n| step(&account(n), Action::Get)));
-        match turn.atomic(command).await {
+        match job.atomic(command).await {
             Ok(Commit { results, .. }) => {
                 let read = |result: &StepResult| match result {
                     StepResult::Value(found) => balance(found.as_ref()),
                     _ => Some(0),
                 };
                 if results.iter().map(read).sum::<Option<i64>>() != Some(0) {
-                    turn.report_violation(format!("Exact sum: the accounts do not add up to 0: {results:?}"));
+                    job.report_violation(format!("Exact sum: the accounts do not add up to 0: {results:?}"));
                 }
                 return;
             }

@@ -27,13 +27,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 const MS: u64 = 1_000_000;
-/// The turns per virtual second across all clients. A turn averages 1.3 calls.
-const TURNS_PER_S: u64 = 40;
+/// The jobs per virtual second across all clients. A job averages 1.3 calls.
+const JOBS_PER_S: u64 = 40;
 /// The end of the period of writes, as a percentage of a key's cycle.
 const WRITES_END: u64 = 30;
 /// The end of the period of deletes that follows, in the same unit.
 const DELETES_END: u64 = 38;
-/// The number of keys that a turn draws to find one that is not quiet. It reads the last one in any case.
+/// The number of keys that a job draws to find one that is not quiet. It reads the last one in any case.
 const DRAWS_MAX: usize = 4;
 /// The elements of a set that are added again and again. The others are added once.
 const ELEMENTS: [&str; 3] = ["eggs", "milk", "tea"];
@@ -103,7 +103,7 @@ fn create_with(name: &str, setting: EventualSetting, replicas: u8, shards: u32) 
 }
 
 impl Caller {
-    /// Starts random turns on all eventual keyspaces, at this client's share of the rate, until the workload ends.
+    /// Starts random jobs on all eventual keyspaces, at this client's share of the rate, until the workload ends.
     pub(super) async fn run_eventual(self, cluster: Rc<Cluster>, plan: EventualPlan, rng: SimRng) {
         let exec = &cluster.exec;
         let workload = &cluster.plan.workload;
@@ -112,27 +112,33 @@ impl Caller {
         let timeouts_ms = workload.timeouts_ms[(self.number % workload.timeouts_ms.len() as u64) as usize];
         loop {
             // The calls of a burst share requests and log entries.
-            let turns = if rng.ratio(1, 16) { rng.between(2, 8) } else { 1 };
-            exec.sleep(rng.between(0, 2 * turns * clients * SECOND_NS / TURNS_PER_S)).await;
+            let jobs = if rng.ratio(1, 16) { rng.between(2, 8) } else { 1 };
+            exec.sleep(rng.between(0, 2 * jobs * clients * SECOND_NS / JOBS_PER_S)).await;
             if exec.now_ns() >= cluster.plan.load_ns {
                 return;
             }
-            for _ in 0..turns.min((IN_FLIGHT_MAX / clients).saturating_sub(in_flight.get())) {
-                let Some(turn) = self.draw_turn(&cluster.map(), &plan, rng.fork(), *rng.pick(&timeouts_ms)) else {
+            for _ in 0..jobs.min((IN_FLIGHT_MAX / clients).saturating_sub(in_flight.get())) {
+                let Some(job) = self.draw_job(&cluster.map(), &plan, rng.fork(), *rng.pick(&timeouts_ms)) else {
                     break;
                 };
-                in_flight.update(|turns| turns + 1);
+                in_flight.update(|jobs| jobs + 1);
                 let in_flight = in_flight.clone();
                 exec.spawn(self.client.host().group(), async move {
-                    turn.play().await;
-                    in_flight.update(|turns| turns - 1);
+                    job.play().await;
+                    in_flight.update(|jobs| jobs - 1);
                 });
             }
         }
     }
 
     /// Chooses a key. Returns `None` while `map` has no eventual keyspace.
-    fn draw_turn(&self, map: &Arc<ClusterMap>, plan: &EventualPlan, rng: SimRng, timeout_ms: u64) -> Option<Turn> {
+    fn draw_job(
+        &self,
+        map: &Arc<ClusterMap>,
+        plan: &EventualPlan,
+        rng: SimRng,
+        timeout_ms: u64,
+    ) -> Option<EventualJob> {
         let keyspaces: Vec<&KeyspaceInfo> = map.keyspaces.iter().filter(|it| it.eventual.is_some()).collect();
         let now_ns = self.client.host().exec().now_ns();
         let draws = (0..DRAWS_MAX).filter(|_| !keyspaces.is_empty()).map(|_| {
@@ -142,7 +148,7 @@ impl Caller {
         });
         let (keyspace, n, progress) = draws.reduce(|first, next| if first.2 < DELETES_END { first } else { next })?;
         let name = format!("k{n}");
-        Some(Turn {
+        Some(EventualJob {
             key: self.eventual(keyspace.id, &name).timeout_ms(timeout_ms),
             resolve: keyspace.eventual?.resolve,
             replicas: map.pool(keyspace.pool)?.replicas,
@@ -155,7 +161,7 @@ impl Caller {
 }
 
 /// One to a few calls on one key.
-struct Turn {
+struct EventualJob {
     key: EventualKey,
     resolve: Resolve,
     replicas: u8,
@@ -168,7 +174,7 @@ struct Turn {
     rng: SimRng,
 }
 
-impl Turn {
+impl EventualJob {
     async fn play(&self) {
         let rng = &self.rng;
         if rng.ratio(1, 25) {

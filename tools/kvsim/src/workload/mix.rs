@@ -1,4 +1,4 @@
-//! The workloads beside the plain registers. Each is an async function that plays one short [`Turn`].
+//! The workloads beside the plain registers. Each is an async function that runs one short [`Job`].
 //!
 //! Their calls do not enter the history for `lincheck`. The checker compares every result with the model, and some
 //! workloads also check an invariant of their own. To add a workload, write its function and add a row to `MIX`.
@@ -17,29 +17,29 @@ use std::rc::Rc;
 
 /// One workload of the mix.
 struct Row {
-    /// The number of turns, out of the sum of all weights, that this workload gets.
+    /// The number of jobs, out of the sum of all weights, that this workload gets.
     weight: u64,
-    /// The typical number of operations in a turn. The callers space their turns to keep the rate of operations.
+    /// The typical number of operations in a job. The callers space their jobs to keep the rate of operations.
     operations: u64,
-    play: for<'t> fn(&'t Turn) -> LocalBoxFuture<'t, ()>,
+    play: for<'t> fn(&'t Job) -> LocalBoxFuture<'t, ()>,
 }
 
 const MIX: &[Row] = &[
-    Row { weight: 20, operations: 1, play: |turn| Box::pin(commands::on_hot_keys(turn)) },
-    Row { weight: 25, operations: 1, play: |turn| Box::pin(commands::on_cold_keys(turn)) },
-    Row { weight: 20, operations: 1, play: |turn| Box::pin(commands::plain_call(turn)) },
-    Row { weight: 1, operations: 2, play: |turn| Box::pin(commands::at_read_limit(turn)) },
-    Row { weight: 14, operations: 1, play: |turn| Box::pin(counters::increment(turn)) },
-    Row { weight: 6, operations: 3, play: |turn| Box::pin(counters::transfer(turn)) },
-    Row { weight: 8, operations: 3, play: |turn| Box::pin(ttl::read_around_expiry(turn)) },
-    Row { weight: 4, operations: 8, play: |turn| Box::pin(lock::contend(turn)) },
-    Row { weight: 3, operations: 7, play: |turn| Box::pin(scan::scan(turn)) },
-    Row { weight: 1, operations: 0, play: |turn| Box::pin(watch::write_large_command(turn)) },
-    Row { weight: 25, operations: 1, play: |turn| Box::pin(stale_reads::read(turn)) },
-    Row { weight: 4, operations: 3, play: |turn| Box::pin(stale_reads::read_own_write(turn)) },
+    Row { weight: 20, operations: 1, play: |job| Box::pin(commands::on_hot_keys(job)) },
+    Row { weight: 25, operations: 1, play: |job| Box::pin(commands::on_cold_keys(job)) },
+    Row { weight: 20, operations: 1, play: |job| Box::pin(commands::plain_call(job)) },
+    Row { weight: 1, operations: 2, play: |job| Box::pin(commands::at_read_limit(job)) },
+    Row { weight: 14, operations: 1, play: |job| Box::pin(counters::increment(job)) },
+    Row { weight: 6, operations: 3, play: |job| Box::pin(counters::transfer(job)) },
+    Row { weight: 8, operations: 3, play: |job| Box::pin(ttl::read_around_expiry(job)) },
+    Row { weight: 4, operations: 8, play: |job| Box::pin(lock::contend(job)) },
+    Row { weight: 3, operations: 7, play: |job| Box::pin(scan::scan(job)) },
+    Row { weight: 1, operations: 0, play: |job| Box::pin(watch::write_large_command(job)) },
+    Row { weight: 25, operations: 1, play: |job| Box::pin(stale_reads::read(job)) },
+    Row { weight: 4, operations: 3, play: |job| Box::pin(stale_reads::read_own_write(job)) },
 ];
 
-/// Returns the typical number of operations in 100 turns.
+/// Returns the typical number of operations in 100 jobs.
 pub(super) fn operations_per_100() -> u64 {
     100 * MIX.iter().map(|row| row.weight * row.operations).sum::<u64>() / total_weight()
 }
@@ -57,11 +57,11 @@ pub struct Ledgers {
     pub(super) lists: RefCell<transactions::lists::Lists>,
 }
 
-/// One turn of one client. A client plays many turns at the same time.
-pub struct Turn {
+/// A short sequence of calls by one client. A client runs many jobs at the same time.
+pub struct Job {
     /// The client.
     pub caller: Caller,
-    /// The turn's own random numbers.
+    /// The job's own random numbers.
     pub rng: SimRng,
     /// The parameters of the run.
     pub workload: Rc<Workload>,
@@ -69,7 +69,7 @@ pub struct Turn {
     pub timeout_ms: u64,
 }
 
-impl Turn {
+impl Job {
     /// Plays a random workload of the mix.
     pub(super) async fn play(&self) {
         let mut ticket = self.rng.below(total_weight());
@@ -91,7 +91,7 @@ impl Turn {
         if !self.workload.no_lease && self.rng.ratio(3, 4) { ReadLevel::Linearizable } else { ReadLevel::ReadIndex }
     }
 
-    /// Returns a call with the turn's timeout, and with such a read level.
+    /// Returns a call with the job's timeout, and with such a read level.
     pub fn new_call(&self, command: Command) -> Call {
         Call { timeout_ms: Some(self.timeout_ms), level: Some(self.linearizable_level()), ..Call::new(command) }
     }

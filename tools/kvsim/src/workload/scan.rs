@@ -3,7 +3,7 @@
 //! A scan goes on after errors, and often continues from a page's token in a new state machine. The checker compares
 //! each shard's pages with the model, and a [`ScanLedger`] checks the merged rows.
 
-use super::mix::Turn;
+use super::mix::Job;
 use crate::checker::scans::ScanLedger;
 use crate::world::cluster::KEYSPACE;
 use crate::world::rng::SimRng;
@@ -20,7 +20,7 @@ const FAILURES_MAX: usize = 3;
 
 /// One scan, across all its resumptions.
 struct Scan<'t> {
-    turn: &'t Turn,
+    job: &'t Job,
     /// The arguments of the current state machine, with the rows that are left of the limit.
     spec: ScanSpec,
     level: ReadLevel,
@@ -30,8 +30,8 @@ struct Scan<'t> {
 }
 
 /// Scans a random range.
-pub(super) async fn scan(turn: &Turn) {
-    let rng = &turn.rng;
+pub(super) async fn scan(job: &Job) {
+    let rng = &job.rng;
     let order = rng.below(6);
     let spec = ScanSpec {
         page_size: *rng.pick(&[1, 2, 3, 7, 20, 100, 1_000]),
@@ -39,21 +39,21 @@ pub(super) async fn scan(turn: &Turn) {
         keys_only: rng.ratio(1, 4),
         unordered: order < 2,
         reverse: order % 2 == 1,
-        ..ScanSpec::new(random_range(rng, turn.workload.keys))
+        ..ScanSpec::new(random_range(rng, job.workload.keys))
     };
     let level = match rng.below(8) {
         0 => ReadLevel::Any,
         // A proof of freshness needs the same clock rates as a lease.
-        1 if !turn.workload.no_lease => ReadLevel::Bounded(Duration::from_millis(*rng.pick(&[20, 300, 3_000]))),
-        2..=5 if !turn.workload.no_lease => ReadLevel::Linearizable,
+        1 if !job.workload.no_lease => ReadLevel::Bounded(Duration::from_millis(*rng.pick(&[20, 300, 3_000]))),
+        2..=5 if !job.workload.no_lease => ReadLevel::Linearizable,
         _ => ReadLevel::ReadIndex,
     };
     let bytes_max = *rng.pick(&[u32::MAX, u32::MAX, 4_000, 100]);
-    let ledger = ScanLedger::new(turn.checker(), &spec, level);
-    let mut scan = Scan { turn, spec, level, bytes_max, ledger };
-    let result = scan.run().await.and_then(|is_complete| scan.ledger.finish(&turn.checker().model(), is_complete));
+    let ledger = ScanLedger::new(job.checker(), &spec, level);
+    let mut scan = Scan { job, spec, level, bytes_max, ledger };
+    let result = scan.run().await.and_then(|is_complete| scan.ledger.finish(&job.checker().model(), is_complete));
     if let Err(problem) = result {
-        turn.report_violation(format!("Scan: client {} {problem}; {:?} at {level:?}", turn.caller.number, scan.spec));
+        job.report_violation(format!("Scan: client {} {problem}; {:?} at {level:?}", job.caller.number, scan.spec));
     }
 }
 
@@ -76,20 +76,20 @@ pub(super) fn random_range(rng: &SimRng, registers: u64) -> KeyRange {
 }
 
 /// Reads and checks one page of one shard.
-pub(super) async fn fetch_page(turn: &Turn, fetch: &Fetch, level: ReadLevel) -> Result<Box<QueryReply>, Error> {
-    let oldest = turn.checker().freshness(fetch.shard, level);
-    let call = Call { level: Some(level), ..turn.new_call(fetch.command()) };
-    let Completion::Query(result) = turn.submit(call).await else {
+pub(super) async fn fetch_page(job: &Job, fetch: &Fetch, level: ReadLevel) -> Result<Box<QueryReply>, Error> {
+    let oldest = job.checker().freshness(fetch.shard, level);
+    let call = Call { level: Some(level), ..job.new_call(fetch.command()) };
+    let Completion::Query(result) = job.submit(call).await else {
         unreachable!("a query must complete with its own result")
     };
-    result.inspect(|reply| turn.checker().check_page(fetch, oldest, reply))
+    result.inspect(|reply| job.checker().check_page(fetch, oldest, reply))
 }
 
 impl Scan<'_> {
     /// Runs the scan. Returns whether it has reached the end of its range, or the problem that a check has found.
     async fn run(&mut self) -> Result<bool, String> {
-        let rng = &self.turn.rng;
-        let checker = self.turn.checker();
+        let rng = &self.job.rng;
+        let checker = self.job.checker();
         let mut merge = self.new_merge()?;
         let mut queries = 0;
         let mut failures = 0;
@@ -115,23 +115,23 @@ impl Scan<'_> {
                         checker.count("scans_resumed");
                     }
                     // Give writes, flushes and failovers time to happen between the pages.
-                    self.turn.sleep_ms(*rng.pick(&[0, 0, 10, 100, 500])).await;
+                    self.job.sleep_ms(*rng.pick(&[0, 0, 10, 100, 500])).await;
                 }
             }
         }
     }
 
     fn new_merge(&self) -> Result<ScanMerge, String> {
-        let map = self.turn.checker().newest_map();
+        let map = self.job.checker().newest_map();
         ScanMerge::new(&map, KEYSPACE, self.spec.clone()).map_err(|error| format!("cannot start: {error}"))
     }
 
     /// Runs the queries of one step at the same time. Returns whether all were answered.
     async fn fetch_all(&self, merge: &mut ScanMerge, mut fetches: Vec<Fetch>) -> Result<bool, String> {
-        let turn = self.turn;
+        let job = self.job;
         let level = self.level;
         fetches.iter_mut().for_each(|fetch| fetch.request.bytes = fetch.request.bytes.min(self.bytes_max));
-        let replies = join_all(fetches.iter().map(|fetch| fetch_page(turn, fetch, level))).await;
+        let replies = join_all(fetches.iter().map(|fetch| fetch_page(job, fetch, level))).await;
         let is_answered = replies.iter().all(Result::is_ok);
         for (fetch, reply) in fetches.iter().zip(replies).filter_map(|(fetch, reply)| Some((fetch, reply.ok()?))) {
             merge.on_reply(fetch, reply.payload).map_err(|error| format!("refused a page: {error}"))?;
@@ -143,12 +143,12 @@ impl Scan<'_> {
         let rows = page.rows.len() as u64;
         let rows_max = self.spec.limit.min(self.spec.page_size as u64);
         // Only large values can end a page early.
-        let may_be_short = page.resume_token().is_none() || self.turn.workload.large_values;
+        let may_be_short = page.resume_token().is_none() || self.job.workload.large_values;
         if rows == 0 || rows > rows_max || (rows < rows_max && !may_be_short) {
             return Err(format!("got a page of {rows} rows instead of {rows_max}"));
         }
         self.spec.limit -= rows;
-        let model = self.turn.checker().model();
+        let model = self.job.checker().model();
         page.rows.iter().try_for_each(|row| self.ledger.on_row(&model, row))
     }
 }

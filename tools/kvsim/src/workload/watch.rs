@@ -4,7 +4,7 @@
 //! the process. A [`WatchLedger`] checks every event, and the reason for which a watch has ended.
 
 use super::Caller;
-use super::mix::{Turn, step};
+use super::mix::{Job, step};
 use crate::checker::Checker;
 use crate::checker::watches::{WatchLedger, is_watched};
 use crate::world::admin::AdminClient;
@@ -91,11 +91,11 @@ pub(crate) async fn set_retentions(cluster: Rc<Cluster>, admin: AdminClient) {
 }
 
 /// Rarely runs a command that writes more than one reply to a poll can hold.
-pub(super) async fn write_large_command(turn: &Turn) {
-    if turn.rng.ratio(1, 20) && is_watched(&turn.checker().newest_map()) {
-        let put = |n| step(&format!("{{hot0}}part{n}").into(), Action::Put(turn.unique_value(140 << 10)));
+pub(super) async fn write_large_command(job: &Job) {
+    if job.rng.ratio(1, 20) && is_watched(&job.checker().newest_map()) {
+        let put = |n| step(&format!("{{hot0}}part{n}").into(), Action::Put(job.unique_value(140 << 10)));
         let steps = (0..3).map(|n| Step { ttl: TtlChange::Set(500), ..put(n) }).collect();
-        drop(turn.atomic(command::Command { conditions: Vec::new(), steps }).await);
+        drop(job.atomic(command::Command { conditions: Vec::new(), steps }).await);
     }
 }
 

@@ -23,7 +23,7 @@ mod late;
 mod retransmit;
 
 pub use conn::{EventSink, Net};
-pub use late::Hold;
+pub use late::LateDelivery;
 
 /// A transport protocol, for faults that block only one of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

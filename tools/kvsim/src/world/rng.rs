@@ -35,7 +35,7 @@ pub enum Stream {
     Incarnation = 1 << 44,
     /// The slow reads that may accompany a fault, with one stream per fault ID.
     SlowReads = 1 << 45,
-    /// The turns on eventual keyspaces, with one stream per client.
+    /// The jobs on eventual keyspaces, with one stream per client.
     Eventual = 1 << 46,
     /// The split that may accompany a fault, with one stream per fault ID.
     Split = 1 << 47,

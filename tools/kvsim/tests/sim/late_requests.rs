@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvsim::workload::Caller;
 use kvsim::workload::eventual::{EventualKey, create_keyspace};
 use kvsim::world::admin::AdminClient;
-use kvsim::world::net::{EventSink, Hold};
+use kvsim::world::net::{EventSink, LateDelivery};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::request::Update;
 use ringkv_wire::ids::NodeId;
@@ -56,7 +56,7 @@ fn hold(harness: &Harness, caller: &Caller, node: NodeId, ms: u64, resets: bool)
     let now_ns = harness.cluster.exec.now_ns();
     let from = caller.client.host().machine();
     let to = harness.cluster.nodes[harness.machine(node)].machine;
-    net.hold_next(from, to, Some(Hold { from_bytes: b"old", until_ns: now_ns + ms * MS }));
+    net.deliver_next_late(from, to, Some(LateDelivery { from_bytes: b"old", until_ns: now_ns + ms * MS }));
     if resets {
         harness.cluster.exec.run_at(now_ns + 20 * MS, move || (0..20).for_each(|_| net.reset_one(from, to)));
     }
@@ -188,8 +188,8 @@ fn late_drop_spares_a_new_keyspace_of_the_same_name() {
         let machine = cluster.net.add_machine();
         let group = cluster.exec.new_group();
         let n = (leader + 1) % 3;
-        let hold = Hold { from_bytes: from_bytes.as_bytes(), until_ns: cluster.exec.now_ns() + ms * MS };
-        cluster.net.hold_next(machine, cluster.nodes[n].machine, Some(hold));
+        let delivery = LateDelivery { from_bytes: from_bytes.as_bytes(), until_ns: cluster.exec.now_ns() + ms * MS };
+        cluster.net.deliver_next_late(machine, cluster.nodes[n].machine, Some(delivery));
         let admin = AdminClient::new(cluster.tool_host(machine, group), vec![cluster.seeds()[n].clone()]);
         cluster.exec.spawn(group, async move { drop(admin.call(command()).await) });
         harness.sleep(500);

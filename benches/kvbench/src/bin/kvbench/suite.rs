@@ -209,7 +209,7 @@ impl Suite<'_> {
         }
     }
 
-    /// Loads all systems, which then take turns in each row, so that a change of the machine's speed affects them all.
+    /// Loads all systems, which then alternate in each row, so that a change of the machine's speed affects them all.
     async fn run_stage(&mut self, stage: &Stage) {
         let mut started = Vec::new();
         for &system in &stage.systems {
@@ -219,13 +219,14 @@ impl Suite<'_> {
         }
         for (row, case) in stage.cases.iter().enumerate() {
             self.begin_step(format!("{}; {}", stage.dataset, case.load));
-            let turns = stage.systems.iter().enumerate().filter(|(_, system)| case.applies_to(**system));
-            for (run, (at, &system)) in (0..self.results.runs).flat_map(|run| std::iter::repeat(run).zip(turns.clone()))
+            let systems = stage.systems.iter().enumerate().filter(|(_, system)| case.applies_to(**system));
+            for (run, (at, &system)) in
+                (0..self.results.runs).flat_map(|run| std::iter::repeat(run).zip(systems.clone()))
             {
                 if self.results.outcome(system, case).is_some_and(Result::is_err) {
                     continue;
                 }
-                // The wait fails only for a server that has exited, and the turn of that server reports the cause.
+                // The wait fails only for a server that has exited, and the run of that server reports the cause.
                 join_all(started.iter().flatten().map(|servers| servers.wait_until_idle(load::IDLE_WAIT))).await;
                 let seed = (row as u64) << 8 | u64::from(run);
                 let outcome = match &mut started[at] {

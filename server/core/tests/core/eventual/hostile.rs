@@ -135,8 +135,8 @@ fn run(seed: u64, map: &ClusterMap) {
     let checkpoint = (Replica::<()>::first_checkpoint(Actor(random.pick(&[1, 7, 7, 7])), !seed.is_multiple_of(4)), 0);
     let mut replica = Replica::recover((shard.id, me), (Position(0), Position(u32::MAX)), checkpoint, seed);
     let mut hints = Hints::recover(me.store.node, ReplicaState::default(), 0, seed);
-    for turn in 0..200 {
-        let now = Now { boot_ns: turn * 50_000_000, wall_ms: random.number() };
+    for step in 0..200 {
+        let now = Now { boot_ns: step * 50_000_000, wall_ms: random.number() };
         let mut cx = Step {
             now,
             random: random.0.random(),
@@ -158,7 +158,7 @@ fn run(seed: u64, map: &ClusterMap) {
         let message = Message { shard: shard.id, from: me.replica, to: me.replica, id, body: random.body(map) };
         hints.on_message(&mut Step { out: &mut Effects::<()>::default(), ..cx }, store, message.clone());
         let request = ClientRequest::new((), random.request(map), now, 0, Default::default());
-        let input = if turn % 8 == 0 { Input::Client(request) } else { Input::Peer(store, message) };
+        let input = if step % 8 == 0 { Input::Client(request) } else { Input::Peer(store, message) };
         let keys = (0..).map_while(|position| input.key(position));
         let locals = keys.map(|key| tree.get(key.as_bytes()).cloned().unwrap_or(Local::Absent)).collect();
         replica.step(&mut cx, input, locals);
@@ -170,7 +170,7 @@ fn run(seed: u64, map: &ClusterMap) {
         for action in std::mem::take(&mut cx.out.actions) {
             match action {
                 Action::Send(store, message) => asked.push((store, message.id)),
-                Action::Scan(scan) => replica.on_scanned(&mut cx, scan.purpose, (turn % 4 == 0).then(Rows::default)),
+                Action::Scan(scan) => replica.on_scanned(&mut cx, scan.purpose, (step % 4 == 0).then(Rows::default)),
                 Action::Reply(..) => {}
             }
         }

@@ -1,7 +1,7 @@
 //! Bursts of transactions that meet a fault. A part lasts a few milliseconds, so chance alone rarely suffices.
 
 use super::{Fault, MS};
-use crate::workload::mix::Turn;
+use crate::workload::mix::Job;
 use crate::workload::stale_read_probe::key_per_shard;
 use crate::workload::transactions::put_all;
 use crate::world::cluster::KEYSPACE;
@@ -39,12 +39,12 @@ impl Fault {
             let name = format!("burst{n}");
             let key = shard.and_then(|shard| key_per_shard(&map, &name).remove(&shard)).unwrap_or(name);
             let timeout_ms = *self.rng.pick(&[10, 2_000, 2_000, 2_000]);
-            let turn = Turn { caller: caller.clone(), rng: self.rng.fork(), workload: workload.clone(), timeout_ms };
+            let job = Job { caller: caller.clone(), rng: self.rng.fork(), workload: workload.clone(), timeout_ms };
             let exec = cluster.exec.clone();
             async move {
                 for _ in (0..BURST_ROUNDS_MAX).take_while(|_| exec.now_ns() < until_ns) {
-                    let first = format!("home{n}-{}", turn.rng.below(8));
-                    put_all(&turn, &[(home, first), (keyspace, key.clone())]).await;
+                    let first = format!("home{n}-{}", job.rng.below(8));
+                    put_all(&job, &[(home, first), (keyspace, key.clone())]).await;
                 }
             }
         }));

@@ -5,7 +5,7 @@
 
 use super::{Closure, PREFIX, transact};
 use crate::workload::Caller;
-use crate::workload::mix::{Turn, step};
+use crate::workload::mix::{Job, step};
 use crate::world::cluster::KEYSPACE;
 use bytes::Bytes;
 use ringkv_session::scan::Row;
@@ -51,9 +51,9 @@ async fn get_rows(closure: &mut Closure<'_>, keys: impl Iterator<Item = Bytes>) 
 }
 
 /// Moves an amount between two accounts, or checks the total.
-pub(super) async fn play_bank(turn: &Turn) {
-    let rng = &turn.rng;
-    let first = turn.rng.below(ACCOUNTS);
+pub(super) async fn play_bank(job: &Job) {
+    let rng = &job.rng;
+    let first = job.rng.below(ACCOUNTS);
     let amount = rng.between(1, 1_000).cast_signed();
     let changes = [(account(first), -amount), (account(first + rng.between(1, ACCOUNTS - 1)), amount)];
     let transfer = async |closure: &mut Closure| {
@@ -64,19 +64,18 @@ pub(super) async fn play_bank(turn: &Turn) {
         Ok(())
     };
     match rng.below(4) {
-        0 => drop(audit_bank(turn).await),
-        1 => drop(transact(turn, transfer).await),
+        0 => drop(audit_bank(job).await),
+        1 => drop(transact(job, transfer).await),
         _ => {
             let steps = changes.iter().map(|(key, change)| step(key, Action::Increment(*change))).collect();
-            drop(turn.atomic(Command { conditions: Vec::new(), steps }).await);
+            drop(job.atomic(Command { conditions: Vec::new(), steps }).await);
         }
     }
 }
 
-pub(super) async fn audit_bank(turn: &Turn) -> Result<(), Error> {
-    let rows =
-        transact(turn, async |closure: &mut Closure| get_rows(closure, (0..ACCOUNTS).map(account)).await).await?;
-    rows.into_iter().for_each(|rows| check_bank(&turn.caller, &rows));
+pub(super) async fn audit_bank(job: &Job) -> Result<(), Error> {
+    let rows = transact(job, async |closure: &mut Closure| get_rows(closure, (0..ACCOUNTS).map(account)).await).await?;
+    rows.into_iter().for_each(|rows| check_bank(&job.caller, &rows));
     Ok(())
 }
 
@@ -89,9 +88,9 @@ pub(super) fn check_bank(caller: &Caller, rows: &[Row]) {
 }
 
 /// Moves a user, or checks the index.
-pub(super) async fn play_index(turn: &Turn) {
-    let rng = &turn.rng;
-    let number = turn.rng.below(USERS);
+pub(super) async fn play_index(job: &Job) {
+    let rng = &job.rng;
+    let number = job.rng.below(USERS);
     let target = rng.ratio(4, 5).then(|| rng.pick(&CITIES).as_bytes());
     let relocate = async |closure: &mut Closure| {
         if let Some(old) = closure.get(KEYSPACE, &user(number)).await? {
@@ -111,16 +110,16 @@ pub(super) async fn play_index(turn: &Turn) {
         get_rows(closure, CITIES.map(|city| entry(city.as_bytes(), number)).into_iter().chain([user(number)])).await
     };
     match rng.below(8) {
-        0 => drop(audit_index(turn).await),
-        1 | 2 => transact(turn, look_up).await.into_iter().flatten().for_each(|rows| check_index(&turn.caller, &rows)),
-        _ => drop(transact(turn, relocate).await),
+        0 => drop(audit_index(job).await),
+        1 | 2 => transact(job, look_up).await.into_iter().flatten().for_each(|rows| check_index(&job.caller, &rows)),
+        _ => drop(transact(job, relocate).await),
     }
 }
 
-pub(super) async fn audit_index(turn: &Turn) -> Result<(), Error> {
+pub(super) async fn audit_index(job: &Job) -> Result<(), Error> {
     let range = KeyRange::prefix(format!("{PREFIX}index/"));
-    let rows = transact(turn, async |closure: &mut Closure| closure.scan(range.clone(), 100, false).await).await?;
-    rows.into_iter().for_each(|rows| check_index(&turn.caller, &rows));
+    let rows = transact(job, async |closure: &mut Closure| closure.scan(range.clone(), 100, false).await).await?;
+    rows.into_iter().for_each(|rows| check_index(&job.caller, &rows));
     Ok(())
 }
 

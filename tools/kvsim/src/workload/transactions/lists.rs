@@ -4,7 +4,7 @@
 use super::contended::{self, Phase};
 use super::{Closure, PREFIX, RUNS_MAX};
 use crate::workload::Caller;
-use crate::workload::mix::{Turn, step};
+use crate::workload::mix::{Job, step};
 use crate::world::cluster::KEYSPACE;
 use bytes::Bytes;
 use lincheck::{Outcome, Step};
@@ -49,10 +49,10 @@ impl ListStep {
         ListStep { keyspace, key: format!("{PREFIX}list{list}").into(), value: None }
     }
 
-    fn random(turn: &Turn, keyspace: KeyspaceId, may_append: bool) -> ListStep {
-        let mut lists = turn.caller.history.ledgers.lists.borrow_mut();
-        let read = ListStep::read(keyspace, lists.active().start + turn.rng.below(ACTIVE_LISTS));
-        let appends = may_append && turn.rng.ratio(1, 2);
+    fn random(job: &Job, keyspace: KeyspaceId, may_append: bool) -> ListStep {
+        let mut lists = job.caller.history.ledgers.lists.borrow_mut();
+        let read = ListStep::read(keyspace, lists.active().start + job.rng.below(ACTIVE_LISTS));
+        let appends = may_append && job.rng.ratio(1, 2);
         lists.appends += u64::from(appends);
         ListStep { value: appends.then_some(lists.appends), ..read }
     }
@@ -75,20 +75,20 @@ impl ListStep {
 }
 
 /// Returns 1 to 5 steps. The first is on the workload's keyspace, and the others may be on any of its pool.
-fn random_steps(turn: &Turn, may_append: bool) -> Vec<ListStep> {
-    let keyspaces = Vec::from_iter(turn.checker().newest_map().keyspaces_in(DEFAULT_POOL).map(|info| info.id));
-    let keyspace = |at| if at == 0 { KEYSPACE } else { *turn.rng.pick(&keyspaces) };
-    (0..turn.rng.between(1, 5)).map(|at| ListStep::random(turn, keyspace(at), may_append)).collect()
+fn random_steps(job: &Job, may_append: bool) -> Vec<ListStep> {
+    let keyspaces = Vec::from_iter(job.checker().newest_map().keyspaces_in(DEFAULT_POOL).map(|info| info.id));
+    let keyspace = |at| if at == 0 { KEYSPACE } else { *job.rng.pick(&keyspaces) };
+    (0..job.rng.between(1, 5)).map(|at| ListStep::random(job, keyspace(at), may_append)).collect()
 }
 
 /// Records a transaction that `run` carries out. It returns one value per step, or `None` after a conflict.
 async fn record(
-    turn: &Turn,
+    job: &Job,
     steps: &[ListStep],
     run: impl Future<Output = Result<Option<Vec<Option<Bytes>>>, Error>>,
 ) -> Result<bool, Error> {
-    let history = &turn.caller.history;
-    let client = turn.caller.number;
+    let history = &job.caller.history;
+    let client = job.caller.number;
     let appends = steps.iter().filter(|it| it.value.is_some()).map(|it| it.recorded(None)).collect();
     let started = lincheck::Transaction {
         client,
@@ -106,7 +106,7 @@ async fn record(
         Ok(Some(values)) => {
             own.steps = steps.iter().zip(values).map(|(step, found)| step.recorded(found.as_deref())).collect();
             if steps.iter().any(|step| step.keyspace != KEYSPACE) {
-                turn.checker().count("transactions_across_keyspaces");
+                job.checker().count("transactions_across_keyspaces");
             }
             Outcome::Ok
         }
@@ -121,14 +121,14 @@ async fn record(
 }
 
 /// Runs all steps in one call. The session sends the steps on a single key as a plain command.
-async fn run_at_once(turn: &Turn, steps: &[ListStep]) -> Result<Option<Vec<Option<Bytes>>>, Error> {
+async fn run_at_once(job: &Job, steps: &[ListStep]) -> Result<Option<Vec<Option<Bytes>>>, Error> {
     if let [ListStep { key, value: None, .. }] = steps {
-        return Ok(Some(vec![turn.get(key).await?.map(|found| found.value)]));
+        return Ok(Some(vec![job.get(key).await?.map(|found| found.value)]));
     }
     let command = |it: &ListStep| command::Command { conditions: Vec::new(), steps: vec![it.command_step()] };
     let commands = steps.iter().map(|it| (it.keyspace, command(it))).collect();
-    let call = turn.new_call(Command::Transaction(Box::new(Transaction { commands, ranges: Vec::new() })));
-    let Completion::Atomic(result) = turn.submit(call).await else {
+    let call = job.new_call(Command::Transaction(Box::new(Transaction { commands, ranges: Vec::new() })));
+    let Completion::Atomic(result) = job.submit(call).await else {
         unreachable!("a transaction must complete like a command")
     };
     let value = |result| if let StepResult::Value(Some(found)) = result { Some(found.value) } else { None };
@@ -136,24 +136,24 @@ async fn run_at_once(turn: &Turn, steps: &[ListStep]) -> Result<Option<Vec<Optio
 }
 
 /// Runs the steps as one run of a closure.
-async fn run_closure(turn: &Turn, steps: &[ListStep], conflicts: u32) -> Result<Option<Vec<Option<Bytes>>>, Error> {
-    let mut closure = Closure::new(turn);
+async fn run_closure(job: &Job, steps: &[ListStep], conflicts: u32) -> Result<Option<Vec<Option<Bytes>>>, Error> {
+    let mut closure = Closure::new(job);
     let values = run_steps(&mut closure, steps).await?;
     Ok((closure.end(conflicts).await? != Verdict::Conflict).then_some(values))
 }
 
 /// Runs a closure on the lists of the workload's keyspace until it commits.
-pub(super) async fn play_contended(turn: &Turn, phase: Phase) -> Result<(), Error> {
-    let steps = Vec::from_iter((0..turn.rng.between(2, 5)).map(|_| ListStep::random(turn, KEYSPACE, true)));
+pub(super) async fn play_contended(job: &Job, phase: Phase) -> Result<(), Error> {
+    let steps = Vec::from_iter((0..job.rng.between(2, 5)).map(|_| ListStep::random(job, KEYSPACE, true)));
     let body = async |closure: &mut Closure| run_steps(closure, &steps).await.map(Some);
-    record(turn, &steps, contended::transact(turn, phase, true, body)).await.map(drop)
+    record(job, &steps, contended::transact(job, phase, true, body)).await.map(drop)
 }
 
 /// Returns the value that each step has read.
 async fn run_steps(closure: &mut Closure<'_>, steps: &[ListStep]) -> Result<Vec<Option<Bytes>>, Error> {
-    let turn = closure.turn;
+    let job = closure.job;
     let mut values = Vec::new();
-    if turn.rng.ratio(1, 3) {
+    if job.rng.ratio(1, 3) {
         let reads = steps.iter().filter(|it| it.value.is_none() && it.keyspace == KEYSPACE);
         closure.fetch(KEYSPACE, &Vec::from_iter(reads.map(|it| it.key.clone()))).await?;
     }
@@ -166,14 +166,14 @@ async fn run_steps(closure: &mut Closure<'_>, steps: &[ListStep]) -> Result<Vec<
 }
 
 /// Runs one transaction or plain call.
-pub(super) async fn play(turn: &Turn) {
-    let kind = turn.rng.below(8);
+pub(super) async fn play(job: &Job) {
+    let kind = job.rng.below(8);
     for conflicts in 0..RUNS_MAX {
-        let mut steps = random_steps(turn, kind != 0);
+        let mut steps = random_steps(job, kind != 0);
         steps.truncate(if kind >= 6 { 1 } else { usize::MAX });
         let has_ended = match kind {
-            0..=2 => record(turn, &steps, run_closure(turn, &steps, conflicts)).await,
-            _ => record(turn, &steps, run_at_once(turn, &steps)).await,
+            0..=2 => record(job, &steps, run_closure(job, &steps, conflicts)).await,
+            _ => record(job, &steps, run_at_once(job, &steps)).await,
         };
         if has_ended != Ok(false) {
             return;
@@ -182,17 +182,17 @@ pub(super) async fn play(turn: &Turn) {
 }
 
 /// Reads all lists of the workload's keyspace, which exposes any lost append.
-pub(super) async fn audit(turn: &Turn) -> Result<(), Error> {
-    let end = turn.caller.history.ledgers.lists.borrow().active().end;
+pub(super) async fn audit(job: &Job) -> Result<(), Error> {
+    let end = job.caller.history.ledgers.lists.borrow().active().end;
     for steps in Vec::from_iter((0..end).map(|list| ListStep::read(KEYSPACE, list))).chunks(ACTIVE_LISTS as usize) {
         let read_all = async {
-            let mut closure = Closure::new(turn);
+            let mut closure = Closure::new(job);
             closure.fetch(KEYSPACE, &Vec::from_iter(steps.iter().map(|it| it.key.clone()))).await?;
             let found = steps.iter().map(|it| Ok(closure.run.get(KEYSPACE, &it.key)?.map(|found| found.value)));
             let values = found.collect::<Result<Vec<_>, Error>>()?;
             Ok((closure.end(RUNS_MAX).await? != Verdict::Conflict).then_some(values))
         };
-        record(turn, steps, read_all).await?;
+        record(job, steps, read_all).await?;
     }
     Ok(())
 }

@@ -128,7 +128,7 @@ pub struct State {
     /// The links on which a firewall drops one transport.
     pub blocked: BTreeSet<(Transport, Machine, Machine)>,
     pub filters: BTreeMap<(Machine, Machine), PacketFilter>,
-    pub holds: BTreeMap<(Machine, Machine), super::Hold>,
+    pub late_deliveries: BTreeMap<(Machine, Machine), super::LateDelivery>,
     /// The links whose filter has dropped data.
     pub filtered: BTreeSet<(Machine, Machine)>,
     pub qualities: BTreeMap<(Machine, Machine), LinkQuality>,
@@ -168,7 +168,7 @@ impl Net {
             cut: BTreeSet::new(),
             blocked: BTreeSet::new(),
             filters: BTreeMap::new(),
-            holds: BTreeMap::new(),
+            late_deliveries: BTreeMap::new(),
             filtered: BTreeSet::new(),
             qualities: BTreeMap::new(),
             default_quality,

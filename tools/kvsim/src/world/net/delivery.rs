@@ -123,8 +123,8 @@ impl Net {
     fn on_arrival(&self, id: u64, side: usize, bytes: Bytes, fin: bool) {
         self.0.exec.add_to_trace(id << 1 | side as u64);
         self.0.exec.add_to_trace(u64::from(crc32c::crc32c(&bytes)) << 32 | bytes.len() as u64);
-        if side == 1 && !self.0.state.borrow().holds.is_empty() {
-            self.apply_hold(id, &bytes);
+        if side == 1 && !self.0.state.borrow().late_deliveries.is_empty() {
+            self.start_late_delivery(id, &bytes);
         }
         let mut state = self.0.state.borrow_mut();
         let Some(conn) = state.conns.get_mut(&id) else { return };

@@ -12,7 +12,7 @@ const CLOSE_DELAY_NS: u64 = 300_000_000;
 
 /// Which input of a link to hold, and for how long.
 #[derive(Clone, Copy, Debug)]
-pub struct Hold {
+pub struct LateDelivery {
     /// A connection is held from the first packet on that contains these bytes. They may be empty.
     pub from_bytes: &'static [u8],
     /// The virtual time of the delivery.
@@ -47,26 +47,29 @@ impl EventSink for HeldSink {
 }
 
 impl Net {
-    /// Applies `hold` to the next connection from `from` to `to` that carries a matching request. `None` withdraws it.
-    pub fn hold_next(&self, from: Machine, to: Machine, hold: Option<Hold>) {
-        let holds = &mut self.0.state.borrow_mut().holds;
-        match hold {
-            Some(hold) => holds.insert((from, to), hold),
-            None => holds.remove(&(from, to)),
+    /// Applies `delivery` to the next connection from `from` to `to` that carries a matching request. `None` withdraws it.
+    pub fn deliver_next_late(&self, from: Machine, to: Machine, delivery: Option<LateDelivery>) {
+        let late_deliveries = &mut self.0.state.borrow_mut().late_deliveries;
+        match delivery {
+            Some(delivery) => late_deliveries.insert((from, to), delivery),
+            None => late_deliveries.remove(&(from, to)),
         };
     }
 
-    /// Starts to hold the input of the accepting side of connection `id`, if `bytes` match the hold of its link.
-    pub(super) fn apply_hold(&self, id: u64, bytes: &[u8]) {
+    /// Starts to hold the input of the accepting side of connection `id`, if `bytes` match the late delivery of its link.
+    pub(super) fn start_late_delivery(&self, id: u64, bytes: &[u8]) {
         let state = &mut *self.0.state.borrow_mut();
         let Some([Some(from), Some(to)]) = state.conns.get_mut(&id).map(|conn| &mut conn.ends) else { return };
         let link = (from.machine, to.machine);
-        let matches = |hold: &&Hold| (0..bytes.len()).any(|at| bytes[at..].starts_with(hold.from_bytes));
-        let (Some(&hold), Some(sink)) = (state.holds.get(&link).filter(matches), &mut to.sink) else { return };
-        state.holds.remove(&link);
+        let matches =
+            |delivery: &&LateDelivery| (0..bytes.len()).any(|at| bytes[at..].starts_with(delivery.from_bytes));
+        let (Some(&delivery), Some(sink)) = (state.late_deliveries.get(&link).filter(matches), &mut to.sink) else {
+            return;
+        };
+        state.late_deliveries.remove(&link);
         let held = Rc::new(HeldSink { inner: sink.clone(), events: RefCell::new(Some(Vec::new())) });
         *sink = held.clone();
-        self.run_after(hold.until_ns.saturating_sub(self.0.exec.now_ns()), move |net| {
+        self.run_after(delivery.until_ns.saturating_sub(self.0.exec.now_ns()), move |net| {
             for event in held.events.take().into_iter().flatten() {
                 let inner = held.inner.clone();
                 match event {

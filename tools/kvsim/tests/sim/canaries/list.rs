@@ -227,8 +227,8 @@ canaries! {
     transfer_without_its_conditions, "transfer without its conditions", (8, 120), &["Exact sum"],
         || always(|| StripsConditions(|_| true));
     #[ignore = "run by .ci/long canaries"]
-    turn_given_to_a_new_waiter, "turn given to a new waiter", (2, 120), &["Lock order"],
-        || edit_queries(Edit::Turn(|request, reply| reply.is_turn |= request.place == 0));
+    new_lock_waiter_served_first, "new lock waiter served first", (2, 120), &["Lock order"],
+        || edit_queries(Edit::Lock(|request, reply| reply.is_turn |= request.place == 0));
     resume_key_moved_on, "resume key moved on", (0, 5), &["which existed throughout"],
         || edit_queries(Edit::Page(queries::move_resume_key));
     change_record_dropped, "change record dropped", (0, 5), &["skipped the write"],

@@ -139,13 +139,13 @@ fn two_alternating_writers_leave_at_most_two_siblings() {
     let cart = harness.key("alice");
     let mut contexts = [Context::none(), Context::none()];
     let mut most = 0;
-    for turn in 0..120 {
+    for step in 0..120 {
         // Each writer's context predates the other's last write. One coordinator comes first, because version vectors
         // without dots would gain a sibling with each of those writes.
-        let cart = cart.via(owners[if turn < 60 { 0 } else { turn % 3 }]);
-        harness.update(&cart, Update::Replace(Some(turn.to_string().into()), contexts[turn % 2].clone()));
+        let cart = cart.via(owners[if step < 60 { 0 } else { step % 3 }]);
+        harness.update(&cart, Update::Replace(Some(step.to_string().into()), contexts[step % 2].clone()));
         let read = harness.read(&cart);
-        contexts[turn % 2] = read.context;
+        contexts[step % 2] = read.context;
         most = most.max(read.object.items.len());
     }
     assert_eq!(most, 2);

@@ -4,7 +4,7 @@ use crate::harness::eventual::blind_put;
 use crate::harness::{Harness, MS, Setup};
 use bytes::Bytes;
 use kvsim::workload::Caller;
-use kvsim::world::net::{EventSink, Hold};
+use kvsim::world::net::{EventSink, LateDelivery};
 use ringkv_session::{Error, Outcome};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::request::Update;
@@ -170,7 +170,7 @@ fn delay_request(harness: &Harness, caller: &Caller, node: NodeId, ms: u64) {
     let now_ns = harness.cluster.exec.now_ns();
     let from = caller.client.host().machine();
     let to = harness.cluster.nodes[harness.machine(node)].machine;
-    net.hold_next(from, to, Some(Hold { from_bytes: b"late", until_ns: now_ns + ms * MS }));
+    net.deliver_next_late(from, to, Some(LateDelivery { from_bytes: b"late", until_ns: now_ns + ms * MS }));
     harness.cluster.exec.run_at(now_ns + 20 * MS, move || (0..20).for_each(|_| net.reset_one(from, to)));
 }
 

@@ -201,7 +201,7 @@ fn move_starts_again_if_its_source_stays_down() {
 /// A restarted node needs a snapshot of all 8 shards, while 2 moves to a new node are paused.
 #[test]
 #[ignore = "run by .ci/long scripts"]
-fn transfers_take_turns_and_paused_moves_do_not_block_a_voter() {
+fn transfers_alternate_and_paused_moves_do_not_block_a_voter() {
     let harness = Setup { shards: 8, limits: limits(0), ..Setup::default() }.start();
     (0..200).for_each(|n| harness.put_large(n));
     harness.configure(64 * KIB, false);

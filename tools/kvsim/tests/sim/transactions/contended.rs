@@ -8,7 +8,7 @@ use kvsim::faults::lasting::LastingFault;
 use kvsim::plan::Options;
 use kvsim::sim::{run, run_with};
 use kvsim::workload::contended::{Phase, audit, buy, dequeue};
-use kvsim::workload::mix::Turn;
+use kvsim::workload::mix::Job;
 use kvsim::world::cluster::KEYSPACE;
 use kvsim::world::flaw::{Flaw, always, flawed_runner};
 use kvsim::world::rng::{SimRng, Stream};
@@ -36,8 +36,8 @@ fn start(shards: usize, disk_ms: u64) -> Harness {
     harness
 }
 
-fn new_clients(harness: &Harness, timeout_s: u64) -> [Turn; 4] {
-    [0, 1, 2, 3].map(|number| Turn {
+fn new_clients(harness: &Harness, timeout_s: u64) -> [Job; 4] {
+    [0, 1, 2, 3].map(|number| Job {
         caller: harness.new_caller(harness.cluster.net.add_machine()),
         rng: SimRng::new(number, Stream::Client, 0),
         workload: Rc::new(harness.cluster.plan.workload.clone()),
@@ -68,13 +68,13 @@ fn buyers_need_two_runs_also_with_slow_disks() {
 
 const JOBS: usize = 64;
 
-async fn enqueue(client: &Turn, number: usize) {
+async fn enqueue(client: &Job, number: usize) {
     let put = Command::Put { keyspace: KEYSPACE, key: format!("q/{number:04}").into(), value: client.unique_value(16) };
     assert!(matches!(client.submit(client.new_call(put)).await, Completion::Write(Ok(_))), "a producer has starved");
 }
 
 /// Makes [`JOBS`] calls that each take a job. Returns the number of different jobs that they got.
-async fn work(clients: &[Turn], workers: usize, producers: usize, limit: u64) -> usize {
+async fn work(clients: &[Job], workers: usize, producers: usize, limit: u64) -> usize {
     join_all((0..JOBS).map(|number| enqueue(&clients[0], number))).await;
     let results = &RefCell::new(Vec::new());
     let consuming = clients.iter().cycle().take(workers).map(|client| async move {
@@ -108,7 +108,7 @@ fn workers_of_a_queue_on_all_shards_need_two_runs() {
 }
 
 /// Runs `readers` audits of `keys` keys beside a put in each 5 ms. Returns the number of audits that have committed.
-async fn audit_beside_puts(clients: &[Turn], readers: usize, keys: u64, work_ms: u64) -> usize {
+async fn audit_beside_puts(clients: &[Job], readers: usize, keys: u64, work_ms: u64) -> usize {
     let keys = &Vec::from_iter((0..keys).map(|number| Bytes::from(format!("account{number}"))));
     let has_ended = &Cell::new(false);
     let writer = &clients[0];

@@ -36,7 +36,7 @@ fn conditions(results: &Results) -> String {
     let mut lines = vec![machine.clone()];
     lines.push(format!("The suite took {:.1} min. Data is keys x value size.", elapsed_s / 60.0));
     if !results.rows.is_empty() {
-        lines.push(format!("Each figure is the median of {runs} x {seconds} s, and the systems take turns."));
+        lines.push(format!("Each figure is the median of {runs} x {seconds} s, and the systems alternate."));
         lines.push("\"Per CPU s\" is keys per second of CPU time, summed over all servers.".into());
         lines.push("Latencies are per call. A peer's cell has keys/s, keys per CPU second, and p99.".into());
     }

@@ -22,7 +22,7 @@ pub enum Edit {
     /// Edits the reply to a poll.
     Poll(fn(&PollRequest, &mut PollReply)),
     /// Edits the reply to a lock waiter.
-    Turn(fn(&TurnRequest, &mut TurnReply)),
+    Lock(fn(&TurnRequest, &mut TurnReply)),
 }
 
 /// Applies an [`Edit`] to the replies of its kind.
@@ -66,7 +66,7 @@ impl Flaw for EditsQueries {
                 edit(&PollRequest::decode(query.payload).expect("the client must send a valid poll"), &mut reply);
                 reply.encode(&mut body);
             }
-            (Edit::Turn(edit), QueryKind::Lock) => {
+            (Edit::Lock(edit), QueryKind::Lock) => {
                 let mut reply = TurnReply::decode(payload).expect("the store must send a valid reply to a waiter");
                 edit(&TurnRequest::decode(query.payload).expect("the client must send a valid request"), &mut reply);
                 body.extend(reply.encode());

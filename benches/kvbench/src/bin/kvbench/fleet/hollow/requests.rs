@@ -30,7 +30,7 @@ const PINS_MAX: usize = 256;
 
 /// The pause of a shard's writes for a snapshot.
 #[derive(Clone, Copy)]
-pub(super) struct Hold {
+pub(super) struct HollowHold {
     id: PinId,
     start_ns: u64,
 }
@@ -142,7 +142,7 @@ impl Store {
             PinStep::Probe | PinStep::Renew { .. } => return PinReply::Done,
             PinStep::Take | PinStep::TakeStale => {}
             PinStep::Hold => {
-                self.holds.borrow_mut().insert(shard, hold.unwrap_or(Hold { id, start_ns: now.boot_ns }));
+                self.holds.borrow_mut().insert(shard, hold.unwrap_or(HollowHold { id, start_ns: now.boot_ns }));
             }
             PinStep::Resume => {
                 let held_ms = hold.map(|hold| (now.boot_ns - hold.start_ns) / 1_000_000);

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 
 use super::links::Links;
 use super::node::Node;
-use super::requests::Hold;
+use super::requests::HollowHold;
 use super::{now, sleep_until};
 
 /// The interval at which a real store looks for a newer map of its node.
@@ -32,7 +32,7 @@ pub(super) struct Store {
     pub id: StoreId,
     pub links: Links,
     /// The last hold of each shard.
-    pub holds: RefCell<BTreeMap<ShardId, Hold>>,
+    pub holds: RefCell<BTreeMap<ShardId, HollowHold>>,
     state: RefCell<State>,
     wake: Notify,
 }

@@ -1,4 +1,4 @@
-//! Experiments that compare variants. The variants take turns, so that a change of the machine's speed affects all.
+//! Experiments that compare variants. The variants alternate, so that a change of the machine's speed affects all.
 
 use kvbench::report::figures::{Figure, Goal};
 use kvbench::{LoadMode, PhaseKind, Workload, process_cpu};
@@ -9,7 +9,7 @@ use crate::suite::load::{self, IDLE_WAIT, Route, WARMUP_SHARE};
 use crate::suite::plan::{Dataset, GET, Group, Load, System};
 use crate::suite::servers::{Servers, Setup};
 
-/// The turns of each variant, and the same with `--quick`.
+/// The trials of each variant, and the same with `--quick`.
 const ROUNDS: u64 = 9;
 const QUICK_ROUNDS: u64 = 2;
 const GET_AND_PUT: [Load; 2] = [GET, Load { kind: PhaseKind::Put, ..GET }];
@@ -65,7 +65,7 @@ impl Suite<'_> {
             .map(|kind| Variant::new(kind.name(), &servers, Load { kind, callers: 256, ..GET }));
         let beside_scans = Variant { name: "get beside scans", has_scans: true, ..get };
         self.alternate(Group::Commands, dataset, &[beside_scans, get]).await?;
-        // The first compare-and-set of a key in each turn is a conflict, so the number of keys changes their share.
+        // The first compare-and-set of a key in each trial is a conflict, so the number of keys changes their share.
         for keys in [dataset.keys / 5, dataset.keys] {
             self.alternate(Group::Commands, Dataset { keys, ..dataset }, &[cas, put]).await?;
         }
@@ -131,13 +131,13 @@ impl Suite<'_> {
         Ok(())
     }
 
-    /// Measures the variants in turns, and records one table. Each round begins with another variant.
+    /// Measures the variants alternately, and records one table. Each round begins with another variant.
     async fn alternate(&mut self, group: Group, dataset: Dataset, variants: &[Variant<'_>]) -> anyhow::Result<()> {
         let table = format!("{}: {}", title(group, dataset), variants[0].load);
         self.bar.set_message(table.clone());
         for round in 0..if self.results.quick { QUICK_ROUNDS } else { ROUNDS } {
             for variant in variants.iter().cycle().skip(round as usize).take(variants.len()) {
-                for (row, value, unit) in self.take_turn(variant, dataset, round).await? {
+                for (row, value, unit) in self.run_trial(variant, dataset, round).await? {
                     let goal = match (group, row) {
                         (Group::Tls, "Rate") => Some(TLS_RATE_GOAL),
                         (Group::Transactions, "Rate") if variants.len() > 1 => Some(TRANSFER_RATE_GOAL),
@@ -151,7 +151,7 @@ impl Suite<'_> {
     }
 
     /// Warms up and measures one variant. Returns the name, the value and the unit of each quantity.
-    async fn take_turn(
+    async fn run_trial(
         &self,
         variant: &Variant<'_>,
         dataset: Dataset,
@@ -176,7 +176,7 @@ impl Suite<'_> {
         let server_cpu_s = servers.cpu_seconds()? - servers_before;
         let own_cpu = process_cpu().saturating_sub(own_before + report.noise.meter_cpu + scans.noise.meter_cpu);
         bench.shutdown();
-        // The next turn must not share its CPU with the compactions that this one has caused.
+        // The next trial must not share its CPU with the compactions that this one has caused.
         servers.wait_until_idle(IDLE_WAIT).await?;
 
         let keys = report.keys as f64;

@@ -1,4 +1,4 @@
-//! The project's targets for speed. Each is a ratio between two sides that take turns.
+//! The project's targets for speed. Each is a ratio between two sides that alternate.
 
 use std::path::PathBuf;
 
@@ -38,7 +38,7 @@ pub enum TargetRow {
     Scan,
 }
 
-/// What a turn measures.
+/// What a trial measures.
 #[derive(Clone, PartialEq)]
 enum Meter {
     Rate,
@@ -189,7 +189,7 @@ impl Suite<'_> {
                 };
                 let measured = self.measure_side(side, servers, dataset, run.into()).await;
                 let value = servers.check_running().and(measured)?;
-                // The next turn must not share its CPU with the compactions that this one has caused.
+                // The next trial must not share its CPU with the compactions that this one has caused.
                 servers.wait_until_idle(IDLE_WAIT).await?;
                 let unit = if side.meter == Meter::Rate { "keys/s" } else { "µs" };
                 if let Some(column) = COLUMNS.get(at) {
