@@ -23,17 +23,13 @@ use crate::host::core_thread::ConnLimits;
 use crate::host::listener::{accept_loop, reject};
 use crate::monitor::Monitor;
 use crate::tls::Tls;
-use futures_util::future::try_join_all;
 use lobby::Lobby;
 use ringkv_core::spreading::store_count;
-use ringkv_net::DialError;
 use ringkv_net::Stream;
 use ringkv_pki::KEY_FILE;
 use ringkv_shard::host::Transport;
-use ringkv_wire::address::Address;
-use ringkv_wire::codec::WireError;
-use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
-use ringkv_wire::ids::{ClientId, ClusterId, StoreId};
+use ringkv_wire::hello::{HandshakeStatus, Hello};
+use ringkv_wire::ids::ClusterId;
 use ringkv_wire::limits::VERSION_MIN;
 use ringkv_wire::msg::admin::InitOptions;
 use ringkv_wire::ring::topology::ClusterMap;
@@ -110,27 +106,8 @@ pub async fn enter(config: &Config, dir: &mut DataDir, port: Port<'_>) -> Result
             format!("{KEY_FILE} does not hold this node's key; restore it, or empty the directory and join again");
         return Err(DirError::Corruption { dir: dir.path().to_owned(), what }.into());
     }
-    if saved_map::is_of_release_0_1(dir.path()) {
-        let peers = map.nodes.iter().filter(|node| node.id != membership.node).map(|node| &node.address);
-        refuse_old_peers(peers.chain(&config.seeds), port).await?;
-    }
     admission::clean_up(dir.path());
     Ok(SharedMap::new(membership, map, port.tls.map(|tls| tls.member().clone())))
-}
-
-/// Fails if one of `peers` still runs release 0.1. That release cannot read the files once the stores have opened.
-async fn refuse_old_peers(peers: impl Iterator<Item = &Address>, port: Port<'_>) -> Result<(), Exclusion> {
-    let dialer = &Tls::dialer(port.tls);
-    let check = |address| async move {
-        let hello = Hello { role: Role::Admin, ..Hello::client(ClientId(rand::random()), StoreId::new(0, ANY_STORE)) };
-        match dialer.dial(address, hello).await {
-            Err(DialError::Protocol(WireError::UnsupportedVersion { got })) if got < VERSION_MIN => {
-                Err(Exclusion::OldPeer(Address::clone(address)))
-            }
-            _ => Ok(()),
-        }
-    };
-    try_join_all(peers.map(check)).await.map(drop)
 }
 
 fn found_alone(config: &Config, dir: &mut DataDir) -> Result<(Membership, ClusterMap), NodeError> {

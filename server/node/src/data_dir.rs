@@ -11,7 +11,9 @@ pub use watch::Watch;
 
 use ringkv_pki::{FOUNDING_DIR, JOIN_TOKEN_FILE, KEY_FILE};
 use ringkv_process::journal::sandbox_remedy;
-use ringkv_shard::data_dir::{IDENTITY_FILE, IdentityError, LOCK_FILE, MAP_FILE, STORE_PREFIX};
+use ringkv_shard::data_dir::{
+    IDENTITY_FILE, IdentityError, LOCK_FILE, MAP_FILE, OldRelease, STORE_PREFIX, check_release,
+};
 use ringkv_storage::disk::private;
 use ringkv_storage::error::remedy;
 use ringkv_wire::ids::Incarnation;
@@ -69,6 +71,9 @@ pub enum DirError {
         /// The version that this build reads.
         known: i64,
     },
+    /// Release 0.3 has yet to upgrade the directory.
+    #[error(transparent)]
+    OldRelease(#[from] OldRelease),
     /// The identity file is invalid or is missing although stores exist, or no cluster map is readable.
     #[error("{dir}: {what}; no data was modified")]
     Corruption {
@@ -123,8 +128,8 @@ impl DataDir {
     /// one keeps its count until [`DataDir::grow`].
     ///
     /// # Errors
-    /// Fails if the directory is locked, inaccessible or in use for something else, or if its identity is corrupt, of
-    /// another version or has more stores.
+    /// Fails if the directory is locked, inaccessible, too old or in use for something else, or if its identity is
+    /// corrupt, of another version or has more stores.
     pub fn open(path: &Path, stores: Option<u16>, default_stores: u16) -> Result<DataDir, DirError> {
         let fail = |what, path: &Path| {
             let path = path.to_owned();
@@ -137,6 +142,8 @@ impl DataDir {
         let path = path.canonicalize().map_err(fail("resolve", path))?;
         // This check comes before the lock, whose file another program may use too.
         reject_foreign_content(&path)?;
+        // So does this one, because the lock writes the PID to its file.
+        check_release(&path)?;
         let lock = Rc::new(lock(&path)?);
         let identity = match read_identity(&path)? {
             Some(identity) => identity,

@@ -45,11 +45,11 @@ impl FilePair {
         let mut newest = None;
         let mut failure = None;
         for copy in 0..2 {
-            match read(disk, &files.path(copy)).await.map(|bytes| files.decode(bytes)) {
-                Ok(Some((sequence, record))) if sequence > files.sequence => {
-                    files.sequence = sequence;
+            match read(disk, &files.path(copy)).await.map(|bytes| FileContent::decode(bytes, magic)) {
+                Ok(Some(content)) if content.identity == identity && content.sequence > files.sequence => {
+                    files.sequence = content.sequence;
                     files.first = 1 - copy;
-                    newest = Some(record);
+                    newest = Some(content.record);
                 }
                 Ok(_) | Err(DiskError::NotFound { .. }) => {}
                 Err(error) => failure = Some(error),
@@ -80,15 +80,25 @@ impl FilePair {
     pub(crate) fn path(&self, copy: usize) -> String {
         format!("{}.{copy}", self.stem)
     }
+}
 
-    fn decode(&self, bytes: Bytes) -> Option<(u64, Bytes)> {
+/// The content of one intact file.
+pub(crate) struct FileContent {
+    identity: [u8; 16],
+    sequence: u64,
+    pub(crate) record: Bytes,
+}
+
+impl FileContent {
+    /// Returns `None` if the file is corrupt, or does not start with `expected_magic`.
+    pub(crate) fn decode(bytes: Bytes, expected_magic: [u8; 8]) -> Option<FileContent> {
         let mut r = Reader::new(bytes);
         let magic = r.layout::<[u8; 8]>().ok()?;
         let length = r.u32().ok()?;
         let crc = r.u32().ok()?;
-        let mut r = Reader::new(r.take(length as usize).ok().filter(|it| magic == self.magic && checksum(it) == crc)?);
-        r.layout::<[u8; 16]>().ok().filter(|identity| *identity == self.identity)?;
-        Some((r.u64().ok()?, r.into_remaining()))
+        let body = r.take(length as usize).ok().filter(|it| magic == expected_magic && checksum(it) == crc)?;
+        let mut r = Reader::new(body);
+        Some(FileContent { identity: r.layout().ok()?, sequence: r.u64().ok()?, record: r.into_remaining() })
     }
 }
 

@@ -3,7 +3,7 @@
 //! A store must never go back to a map older than one that it has acted on. It therefore writes both copies before it
 //! acts, one after the other, and loads the newer valid one.
 
-use crate::file_pair::FilePair;
+use crate::file_pair::{FileContent, FilePair};
 use bytes::Bytes;
 use ringkv_storage::disk::Disk;
 use ringkv_storage::error::StorageError;
@@ -104,6 +104,14 @@ fn decode(record: Bytes) -> Result<StoredMap, WireError> {
     Ok(StoredMap { map: Arc::new(ClusterMap::decode(r.into_remaining())?), directory })
 }
 
+/// Returns the protocol version of the map in one of a store's files, if that file is intact.
+pub(crate) fn store_copy_version(bytes: Bytes) -> Option<u16> {
+    let mut r = Reader::new(FileContent::decode(bytes, MAGIC)?.record);
+    let _directory_state = r.u8().ok()?;
+    let _reset_token = r.u64().ok()?;
+    r.u16().ok()
+}
+
 /// Returns the content of the file in which a node keeps its own copy of `map` (FORMAT.md §4.2).
 pub fn encode_node_copy(map: &ClusterMap) -> Vec<u8> {
     let mut bytes = NODE_MAGIC.to_vec();
@@ -140,7 +148,7 @@ mod tests {
 
     /// The layout is that of FORMAT.md §4.3. The golden tests of the wire crate freeze the map itself.
     #[test]
-    fn file_has_the_layout_of_release_0_1() {
+    fn file_has_the_layout_of_release_0_3() {
         block_on(async {
             let disk = FaultDisk::new(1);
             let stored = stored(5);

@@ -20,6 +20,11 @@ pub fn files_under(dir: &Path) -> BTreeMap<PathBuf, Metadata> {
     walk(dir).into_iter().filter_map(file).collect()
 }
 
+/// Returns the content of everything below `dir`, which is `None` for a directory.
+pub fn contents_under(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
+    walk(dir).into_iter().map(|path| (path.clone(), fs::read(path).ok())).collect()
+}
+
 /// Copies everything below `from` to `to`. A file that another thread renames or removes meanwhile is left out.
 ///
 /// # Panics

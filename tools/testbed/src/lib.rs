@@ -32,7 +32,7 @@ mod sockets;
 mod testing;
 
 pub use cluster::{Cluster, Node, admin_call};
-pub use files::{Tmpfs, copy_dir, files_under, walk};
+pub use files::{Tmpfs, contents_under, copy_dir, files_under, walk};
 pub use port::Port;
 pub use process::{Process, SpawnOptions};
 pub use programs::fresh_program;

@@ -9,8 +9,7 @@ use ringkv_storage::disk::posix::PosixDisk;
 use ringkv_storage::disk::private::replace_file;
 use ringkv_storage::wal::store_identity;
 use ringkv_wire::ids::{NodeId, StoreId};
-use ringkv_wire::limits::MAP_VERSION_MIN;
-use ringkv_wire::protocol::{SUPPORTED, VersionMismatch, Versions, check_member};
+use ringkv_wire::protocol::{VersionMismatch, Versions, check_member};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::io;
 use std::path::Path;
@@ -46,18 +45,10 @@ pub fn load(dir: &Path, identity: &Identity) -> Option<ClusterMap> {
 /// not take the map of a later release for a corrupt one.
 ///
 /// # Errors
-/// [`VersionMismatch`] after a downgrade that came too late, or an upgrade that skips a release.
+/// [`VersionMismatch`] after a downgrade that came too late.
 pub fn check_version(dir: &Path, versions: Versions) -> Result<(), VersionMismatch> {
-    version(dir).filter(|_| !is_of_release_0_1(dir)).map_or(Ok(()), |version| check_member(versions, version))
-}
-
-/// Returns whether release 0.1 has written the map in `dir`. It is read as a map of the lowest supported version.
-pub fn is_of_release_0_1(dir: &Path) -> bool {
-    version(dir).is_some_and(|version| (MAP_VERSION_MIN..SUPPORTED.0).contains(&version))
-}
-
-fn version(dir: &Path) -> Option<u16> {
-    node_copy_version(&std::fs::read(dir.join(MAP_FILE)).ok()?)
+    let version = std::fs::read(dir.join(MAP_FILE)).ok().and_then(|bytes| node_copy_version(&bytes));
+    version.map_or(Ok(()), |version| check_member(versions, version))
 }
 
 /// Returns the map of the first store of `node` that has a readable copy.

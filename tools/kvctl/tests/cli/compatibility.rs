@@ -4,66 +4,32 @@ use std::fs;
 use std::process::{Command, Stdio};
 
 use ringkv_pki::{Trust, now_s};
-use ringkv_shard::data_dir::MAP_FILE;
-use ringkv_shard::map_file::decode_node_copy;
+use ringkv_shard::data_dir::{IDENTITY_FILE, Identity, MAP_FILE};
+use ringkv_shard::map_file::{decode_node_copy, encode_node_copy};
+use ringkv_testbed::{contents_under, wait_until};
 use serde_json::{Value, json};
 
 use crate::data::eventual::{call, read, write};
 use crate::harness::{Cluster, column, json_lines};
 
 const EXIT_DENIED: i32 = 9;
+const RELEASE_0_3: &[u8] = include_bytes!("../clusters/release-0.3.tar.zst");
+const BEFORE_0_3: &[u8] = include_bytes!("../clusters/before-0.3.tar.zst");
 
-/// The release that has written an archive.
-#[derive(Clone, Copy, PartialEq, PartialOrd)]
-enum Release {
-    V0_1,
-    V0_2,
-    V0_3,
-}
-
-/// Defines a module with the tests that every archive must pass.
-macro_rules! release_tests {
-    ($module:ident, $release:expr) => {
-        mod $module {
-            use super::*;
-
-            #[test]
-            #[ignore = "run by .ci/slow"]
-            fn cluster_serves_its_data_to_its_credentials_and_accepts_writes() {
-                check_cluster($release);
-            }
-
-            #[test]
-            fn files_verify_and_half_of_the_keys_are_only_in_the_wal() {
-                check_files($release);
-            }
-
-            #[test]
-            fn authority_still_issues_valid_certificates_in_90_years() {
-                check_authority($release);
-            }
-        }
-    };
-}
-
-release_tests!(release_0_1, Release::V0_1);
-release_tests!(release_0_2, Release::V0_2);
-release_tests!(release_0_3, Release::V0_3);
-
-fn check_cluster(release: Release) {
-    let mut cluster = unpack(release);
+#[test]
+#[ignore = "run by .ci/slow"]
+fn cluster_serves_its_data_to_its_credentials_and_accepts_writes() {
+    let mut cluster = unpack(RELEASE_0_3);
     start(&mut cluster);
     assert_includes(&cluster.json("cluster settings"), &expected(&cluster, "settings"), &["epoch"]);
     assert_includes(&cluster.json("keyspace list"), &expected(&cluster, "keyspaces"), &["epoch"]);
     let shards = column(&cluster.wait("status", 0, |_| true)["shards"], "shard");
     assert_eq!(shards, ["s1.1", "s1.4", "s1.5", "s2.0", "s2.1"], "s1.0 was split");
-    check_data(release, &cluster, &cluster, &[]);
-    if release >= Release::V0_2 {
-        // The key's timer is in a table, and was not due when the nodes stopped.
-        let cursor = expected(&cluster, "cursor")["cursor"].as_str().unwrap().to_owned();
-        let watched = cluster.ok(&format!("watch timer --keyspace ledger --cursor {cursor} --limit 1 --for 60s"));
-        assert!(json_lines(&watched).iter().any(|event| event["type"] == "expire"), "{watched}");
-    }
+    check_data(&cluster, &cluster, &[]);
+    // The key's timer is in a table, and was not due when the nodes stopped.
+    let cursor = expected(&cluster, "cursor")["cursor"].as_str().unwrap().to_owned();
+    let watched = cluster.ok(&format!("watch timer --keyspace ledger --cursor {cursor} --limit 1 --for 60s"));
+    assert!(json_lines(&watched).iter().any(|event| event["type"] == "expire"), "{watched}");
 
     // New tables are merged with the old ones, and the nodes then start from files of both releases.
     cluster.ok("compact");
@@ -71,11 +37,11 @@ fn check_cluster(release: Release) {
         cluster.kill(node);
     }
     start(&mut cluster);
-    check_data(release, &cluster, &cluster, &[]);
+    check_data(&cluster, &cluster, &[]);
     check_roles(&cluster);
     check_writes(&cluster);
 
-    // The nodes have reported their keys, and the old credentials outlast an eviction.
+    // The old credentials outlast an eviction.
     let refusal = cluster.run("node evict db3").stderr;
     assert!(refusal.contains("eventual keyspaces") && !refusal.contains("; also "), "{refusal}");
     cluster.ok("node evict db3 --force");
@@ -83,11 +49,13 @@ fn check_cluster(release: Release) {
 }
 
 #[test]
-fn certificate_of_a_node_that_has_not_run_since_the_upgrade_creates_no_token() {
-    let mut cluster = unpack(Release::V0_1);
+fn certificate_of_a_node_that_has_not_run_since_a_fork_creates_no_token() {
+    let mut cluster = unpack(RELEASE_0_3);
+    let dirs = ["db1", "db2", "db3"].map(|name| cluster.path(name));
+    cluster.ok(&format!("recover fork {} --accept-loss", dirs.join(" ")));
     let seeds = cluster.seeds();
     (1..=2).for_each(|node| cluster.start_with(node, &["--tls", "--seeds", &seeds]));
-    ringkv_testbed::wait_until("the node is reported", || cluster.run("doctor").stdout.contains("since the upgrade"));
+    wait_until("the node is reported", || cluster.run("doctor").stdout.contains("can pose as it"));
     cluster.fails(
         &format!("token recover --seeds {seeds} --data-dir {}", cluster.path("db3")),
         EXIT_DENIED,
@@ -97,17 +65,34 @@ fn certificate_of_a_node_that_has_not_run_since_the_upgrade_creates_no_token() {
 
 #[test]
 fn backups_from_before_release_0_3_are_refused() {
-    for release in [Release::V0_1, Release::V0_2] {
-        let old = unpack(release);
-        let refusal = old.run(&format!("backup verify {}", old.path("backup")));
-        assert!(refusal.code != 0 && refusal.stderr.contains("0.3"), "{refusal:?}");
+    let old = unpack(BEFORE_0_3);
+    for release in ["0.1", "0.2"] {
+        let refusal = old.run(&format!("backup verify {}/backup", old.path(release)));
+        assert!(refusal.code != 0 && refusal.stderr.contains("restore it with release 0.3"), "{refusal:?}");
     }
 }
 
 #[test]
+fn directories_from_before_release_0_3_are_refused_and_stay_unchanged() {
+    let old = unpack(BEFORE_0_3);
+    let before = contents_under(old.dir());
+    for dir in ["0.1/db1", "0.2/db1"].map(|name| old.path(name)) {
+        for command in [
+            format!("recover survey --data-dir {dir} --out {dir}/survey"),
+            format!("recover fork {dir} --accept-loss"),
+            format!("repair --store {dir}/store-0000 --accept-loss"),
+            format!("wal verify {dir}/store-0000"),
+            format!("token recover --data-dir {dir}"),
+        ] {
+            old.fails(&command, 2, &["nothing was changed", "run release 0.3"]);
+        }
+    }
+    assert!(contents_under(old.dir()) == before, "a directory has changed");
+}
+
+#[test]
 fn backup_of_release_0_3_verifies_and_restores() {
-    let release = Release::V0_3;
-    let old = unpack(release);
+    let old = unpack(RELEASE_0_3);
     let mut backup = expected(&old, "backup");
     // `create` has read change logs, so it knew only a bound of the keys, which `verify` counts.
     assert_eq!(backup["slices"]["log"], 6);
@@ -124,11 +109,21 @@ fn backup_of_release_0_3_verifies_and_restores() {
     let new = Cluster::founded(3, "");
     new.ok(&format!("backup restore {selection}"));
     assert_includes(&new.json("keyspace list"), &expected(&old, "keyspaces"), &["epoch", "id", "pool", "shards"]);
-    check_data(release, &new, &old, &["version"]);
+    check_data(&new, &old, &["version"]);
 }
 
-fn check_files(release: Release) {
-    let cluster = unpack(release);
+#[test]
+fn identity_and_map_of_a_node_are_read_and_written_alike() {
+    let cluster = unpack(RELEASE_0_3);
+    let identity = fs::read_to_string(cluster.data_dir(1).join(IDENTITY_FILE)).unwrap();
+    assert_eq!(Identity::decode(&identity).unwrap().encode(), identity);
+    let map = fs::read(cluster.data_dir(1).join(MAP_FILE)).unwrap();
+    assert_eq!(encode_node_copy(&decode_node_copy(&map).unwrap()), map);
+}
+
+#[test]
+fn files_verify_and_half_of_the_keys_are_only_in_the_wal() {
+    let cluster = unpack(RELEASE_0_3);
     for dir in ["db1", "db2", "db3"].map(|name| cluster.path(name)) {
         cluster.ok(&format!("wal verify {dir}/store-0000"));
         cluster.ok(&format!("wal verify {dir}/store-0001"));
@@ -139,8 +134,9 @@ fn check_files(release: Release) {
 }
 
 /// A change that would make the other tests fail once the CA's certificate has ended makes this one fail at once.
-fn check_authority(release: Release) {
-    let cluster = unpack(release);
+#[test]
+fn authority_still_issues_valid_certificates_in_90_years() {
+    let cluster = unpack(RELEASE_0_3);
     let map = decode_node_copy(&fs::read(cluster.data_dir(1).join(MAP_FILE)).unwrap()).unwrap();
     let trust = Trust::decode(&map.security.unwrap().trust.bytes).unwrap();
     let later_s = now_s() + 90 * 365 * 86_400;
@@ -148,18 +144,13 @@ fn check_authority(release: Release) {
 }
 
 /// Returns a stopped cluster whose directory holds the files of the archive.
-fn unpack(release: Release) -> Cluster {
-    let archive: &[u8] = match release {
-        Release::V0_1 => include_bytes!("../clusters/release-0.1.tar.zst"),
-        Release::V0_2 => include_bytes!("../clusters/release-0.2.tar.zst"),
-        Release::V0_3 => include_bytes!("../clusters/release-0.3.tar.zst"),
-    };
+fn unpack(archive: &[u8]) -> Cluster {
     let mut cluster = Cluster::new(3, 2);
     let mut tar =
         Command::new("tar").args(["-xmof", "-", "-C"]).arg(cluster.dir()).stdin(Stdio::piped()).spawn().unwrap();
     zstd::stream::copy_decode(archive, tar.stdin.take().unwrap()).unwrap();
     assert!(tar.wait().unwrap().success());
-    cluster.credential = Some(cluster.path("admin.credential").into());
+    cluster.credential = Some(cluster.dir().join("admin.credential")).filter(|path| path.exists());
     cluster
 }
 
@@ -196,9 +187,8 @@ fn assert_includes(new: &Value, old: &Value, changing: &[&str]) {
 }
 
 /// Checks that `cluster` has the data of the archive in `old`, apart from the `changing` fields of strong keys.
-fn check_data(release: Release, cluster: &Cluster, old: &Cluster, changing: &[&str]) {
-    let transactions = (release >= Release::V0_2).then_some(("ledger", 30, 0));
-    for (keyspace, keys, ttls) in [("default", 205, 2), ("orders", 200, 0)].into_iter().chain(transactions) {
+fn check_data(cluster: &Cluster, old: &Cluster, changing: &[&str]) {
+    for (keyspace, keys, ttls) in [("default", 205, 2), ("orders", 200, 0), ("ledger", 30, 0)] {
         let stored = fs::read_to_string(old.path(&format!("expected/{keyspace}.jsonl"))).unwrap();
         let scanned = cluster.ok(&format!("scan --json --keyspace {keyspace}"));
         assert_eq!((scanned.lines().count(), scanned.matches("ttl_ms").count()), (keys, ttls));
@@ -216,10 +206,8 @@ fn check_data(release: Release, cluster: &Cluster, old: &Cluster, changing: &[&s
         for absent in ["1", "expired", "deleted --keyspace carts -r 3", "deleted --keyspace pages -r 3"] {
             assert_eq!(call(cluster, &format!("get {half}/{absent}")).code, 1, "{half}/{absent}");
         }
-        if release >= Release::V0_2 {
-            assert_eq!(read(cluster, &format!("get {half}/expiring --keyspace pages -r 3")).stdout, "stays");
-            assert_eq!(call(cluster, &format!("get {half}/expired --keyspace pages -r 3")).code, 1);
-        }
+        assert_eq!(read(cluster, &format!("get {half}/expiring --keyspace pages -r 3")).stdout, "stays");
+        assert_eq!(call(cluster, &format!("get {half}/expired --keyspace pages -r 3")).code, 1);
     }
 }
 

@@ -9,11 +9,6 @@ dir=$(mktemp -d)
 trap 'jobs -p | xargs -r kill -9; wait; rm -rf "$dir"' EXIT
 cd "$dir"
 
-# Succeeds if the programs are of the release $1 or of a later one.
-since() {
-    printf '%s\n' "$1" "$(kvnode --version | cut -d' ' -f2)" | sort --version-sort --check=quiet
-}
-
 # Starts the node with the number $1. The other arguments are flags.
 start_node() {
     kvnode --tls --config node.toml --name "db$1" --data-dir "db$1" --listen "127.0.0.1:1740$1" --stores 2 \
@@ -46,7 +41,6 @@ write_data() {
         kvctl del "$1/deleted" --keyspace $keyspace -w 3
     done
 
-    since 0.2 || return 0
     # The keys lie in all shards.
     kvctl atomic --keyspace ledger $(seq -f "put $1/%g 10" 16)
     kvctl atomic --keyspace ledger if-absent "$1/0" del "$1/1" $(seq -f "increment $1/%g 5" 2 16)
@@ -67,16 +61,14 @@ kvctl keyspace create dropped
 for pair in carts:siblings pages:lww tags:set likes:counter; do
     kvctl keyspace create "${pair%:*}" --mode eventual --resolve "${pair#*:}" --shards 2
 done
-if since 0.2; then
-    kvctl keyspace create ledger --watch 365d --size-limit 1GiB
-    kvctl node token --join-token-out spare.token
-    start_node 4 --join-token-file spare.token --weight 0
-    until kvctl node list --json | jq -e '.nodes | length == 4'; do sleep 1; done
-    # The eviction replaces the CA. The old CA's signature of the new one ends, so no credential may depend on it.
-    kvctl node evict db4 --force
-    wait $! || true
-    kvctl tls repin admin.credential
-fi
+kvctl keyspace create ledger --watch 365d --size-limit 1GiB
+kvctl node token --join-token-out spare.token
+start_node 4 --join-token-file spare.token --weight 0
+until kvctl node list --json | jq -e '.nodes | length == 4'; do sleep 1; done
+# The eviction replaces the CA. The old CA's signature of the new one ends, so no credential may depend on it.
+kvctl node evict db4 --force
+wait $! || true
+kvctl tls repin admin.credential
 kvctl token create reader --grant read --credential-out reader.credential
 kvctl token create shop --grant write:orders --grant read:default --ttl 36500d --credential-out shop.credential
 kvctl token create monitor --grant monitor --credential-out monitor.credential
@@ -88,11 +80,9 @@ until kvctl status; do sleep 1; done
 write_data table
 kvctl put key gone --keyspace dropped
 kvctl backup create backup
-if since 0.2; then
-    head -c 32 /dev/urandom | base64 >backup.key
-    kvctl backup create encrypted --key-file backup.key
-    kvctl put timer due --keyspace ledger --ttl 60s
-fi
+head -c 32 /dev/urandom | base64 >backup.key
+kvctl backup create encrypted --key-file backup.key
+kvctl put timer due --keyspace ledger --ttl 60s
 kvctl shard split s1.0
 kvctl keyspace drop dropped --yes
 kvctl compact
@@ -110,13 +100,11 @@ kvctl get wal/key --keyspace carts -r 3 --json >expected/cart.json
 kvctl keyspace list --json |
     jq 'del(.keyspaces[] | .size_bytes, .size_is_complete, .reads_per_s, .writes_per_s)' >expected/keyspaces.json
 kvctl cluster settings --json >expected/settings.json
-if since 0.2; then
-    kvctl verify
-    kvctl scan --json --keyspace ledger | jq -c 'select(.key != "timer")' >expected/ledger.jsonl
-    kvctl watch timer --keyspace ledger --limit 0 >expected/cursor.json
-    # This key must expire only after the nodes have stopped.
-    kvctl get timer --keyspace ledger
-fi
+kvctl verify
+kvctl scan --json --keyspace ledger | jq -c 'select(.key != "timer")' >expected/ledger.jsonl
+kvctl watch timer --keyspace ledger --limit 0 >expected/cursor.json
+# This key must expire only after the nodes have stopped.
+kvctl get timer --keyspace ledger
 
 # SIGKILL leaves the second half of the data only in the WALs.
 jobs -p | xargs kill -9
