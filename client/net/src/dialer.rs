@@ -72,7 +72,7 @@ impl From<io::Error> for DialError {
             rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
                 "the node's certificate is not from a trusted CA; use a credential, join token or ca.crt of the node's \
                  cluster (a new cluster has its own, and a node that has not joined yet accepts none), or \
-                 run `kvctl tls repin` on a credential that is older than the last rotations"
+                 run `kvctl tls repin` on a credential that is older than the last rotations, or of release 0.1"
                     .to_owned()
             }
             rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
@@ -200,9 +200,9 @@ impl Dialer {
             Security::Node(identity) => {
                 let identity = identity.borrow().clone();
                 identity.connect(socket).await.map_err(|error| match error.kind() {
-                    io::ErrorKind::Unsupported => {
-                        WireError::UnsupportedVersion { got: ringkv_wire::limits::VERSION_MIN - 1 }.into()
-                    }
+                    io::ErrorKind::Unsupported => DialError::Tls(
+                        "the other side has no node key; check the address, or upgrade that node to release 0.3".into(),
+                    ),
                     _ => DialError::from(error),
                 })?
             }

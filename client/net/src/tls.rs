@@ -66,9 +66,9 @@ pub fn pin(certificate: &[u8]) -> Pin {
         .map_or_else(|_| sha_256(certificate), |it| sha_256(&it.subject_public_key_info))
 }
 
-/// Returns whether one of `pins` stands for `certificate`, in the current form or in that of release 0.1.
+/// Returns whether one of `pins` stands for `certificate`.
 pub fn is_pinned(certificate: &[u8], pins: &[Pin]) -> bool {
-    pins.contains(&pin(certificate)) || pins.contains(&sha_256(certificate))
+    pins.contains(&pin(certificate))
 }
 
 /// Checks that the first certificate of `chain` is a valid server certificate for [`NODE_NAME`] at the time `now`, and
@@ -195,7 +195,7 @@ impl Identity {
     ///
     /// # Errors
     /// Fails if the handshake does, or if the other side is no member. A holder that knows no members yet accepts a
-    /// node's certificate instead. The kind is [`io::ErrorKind::Unsupported`] for a node of release 0.1.
+    /// node's certificate instead. The kind is [`io::ErrorKind::Unsupported`] if the other side offers no proof.
     pub async fn connect(&self, socket: TcpStream) -> io::Result<Stream> {
         let protocols = Vec::from_iter(self.membership.as_ref().map(|_| NODE_PROTOCOL.to_vec()));
         // A member that has missed a rotation has a certificate of an earlier CA, so only its key can decide.

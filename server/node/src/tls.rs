@@ -115,7 +115,7 @@ impl Source {
     fn obtain(&self, trust: &Trust, now: Times) -> Result<Bundle, Error> {
         match self {
             Source::Authority(hosts) => trust.issue_for_clocks(hosts, now, NODE_LIFETIME_S),
-            Source::Files(dir) => Bundle::read(dir).map(|bundle| trust.complete(bundle)),
+            Source::Files(dir) => Bundle::read(dir),
         }
     }
 }
@@ -239,7 +239,7 @@ impl Tls {
     pub fn gossip_keys(&self, now: Instant) -> Vec<[u8; 32]> {
         let state = self.state();
         let replaced = state.replaced_keys.iter().flatten().filter(|(_, until)| now < *until).map(|(key, _)| *key);
-        state.trust.gossip_keys().into_iter().chain(replaced).collect()
+        std::iter::once(state.trust.gossip_key()).chain(replaced).collect()
     }
 
     /// Returns the counters of rejected input.
@@ -307,7 +307,7 @@ impl Tls {
             lasting.filter_map(|token| Some((token.expires_ms? / 1000, token.name.clone()))).collect();
         state.token_expiries.sort();
         state.security = security.clone();
-        let old_key = state.trust.gossip_keys().into_iter().next().filter(|key| !trust.gossip_keys().contains(key));
+        let old_key = Some(state.trust.gossip_key()).filter(|key| *key != trust.gossip_key());
         if let Some((keys, key)) = state.replaced_keys.as_mut().zip(old_key) {
             keys.insert(0, (key, Instant::now() + GOSSIP_OVERLAP));
             keys.truncate(OVERLAPPING_KEYS_MAX);
@@ -433,7 +433,7 @@ mod tests {
             let map = ClusterMap::from_members(Default::default(), &[], &[], &[]);
             tls.adopt(&ClusterMap { security: Some(security.into()), ..map }).unwrap();
         }
-        let [old, new] = [old, new].map(|trust| trust.gossip_keys()[0]);
+        let [old, new] = [old, new].map(|trust| trust.gossip_key());
         let now = Instant::now();
         assert_eq!([now, now + GOSSIP_OVERLAP].map(|at| tls.gossip_keys(at)), [vec![new, old], vec![new]]);
     }

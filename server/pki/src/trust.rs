@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::bundle::{Bundle, ServerFiles};
-use crate::certificate::{is_valid, parse_all, pins_of, to_pem};
+use crate::certificate::{is_valid, parse_all, pins_of};
 use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair};
 use rcgen::{ExtendedKeyUsagePurpose, KeyUsagePurpose};
 use ringkv_net::tls::{NODE_NAME, Pin, pin};
@@ -23,19 +23,17 @@ const BACKDATE_S: u64 = DAY_S;
 const TIME_MAX_S: u64 = 253_402_300_799;
 /// The number of rotations that an old credential outlasts. A verifier follows at most 6 intermediate certificates.
 const FORMER_MAX: usize = 4;
-/// The most CAs of the operator that are remembered, and the most bytes of each kind of remembered certificates.
+/// The most CAs of the operator that are remembered, and the most bytes of the certificates in an [`Exposure`].
 const KNOWN_MAX: usize = 128;
 const REMEMBERED_BYTES_MAX: usize = 8 << 10;
 
-/// The gossip keys of a cluster and, unless the operator supplies the certificates, its certificate authority (CA).
+/// The gossip key of a cluster and, unless the operator supplies the certificates, its certificate authority (CA).
 ///
 /// The cluster map holds the encoded value. Nodes recognize each other by their own keys, so a rotation takes one
 /// step, and a node that has missed it still catches up.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Trust {
     current: Generation,
-    /// The secrets that an unfinished rotation of release 0.1 replaces. They count until the next rotation.
-    previous: Option<Generation>,
     /// The earlier CAs, newest first. Clients that pin one of them still accept the nodes.
     former: Vec<Former>,
     /// The operator's CAs that a node has had. Each gets a token only once, so that a revoked one stays revoked.
@@ -44,10 +42,6 @@ pub struct Trust {
     /// The first revision of the trust state after a CA of `known` was added, or has returned to a node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     known_revision: Option<u64>,
-    /// The certificates of the operator's first CAs, as PEM text. Credentials of release 0.1 pin them as a whole, so
-    /// the nodes go on sending them after a renewal.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    first: Vec<String>,
     /// What the last evicted node has known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     exposure: Option<Exposure>,
@@ -82,7 +76,7 @@ struct Authority {
 struct Former {
     certificate: String,
     cross_certificate: String,
-    /// The first revision of the trust state that has the successor. Release 0.1 has not recorded it.
+    /// The first revision of the trust state that has the successor. A state of release 0.3 may lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     replaced_revision: Option<u64>,
 }
@@ -90,8 +84,13 @@ struct Former {
 impl Trust {
     /// Creates the secrets of a new cluster whose operator supplies the certificates.
     pub fn without_authority() -> Trust {
-        let (previous, former, known, known_revision, first, exposure) = Default::default();
-        Trust { current: Generation::new(None), previous, former, known, known_revision, first, exposure }
+        Trust {
+            current: Generation::new(None),
+            former: Vec::new(),
+            known: Vec::new(),
+            known_revision: None,
+            exposure: None,
+        }
     }
 
     /// Creates the secrets of a new cluster, with a CA that is valid for 10 years.
@@ -124,9 +123,9 @@ impl Trust {
         self.current.authority.is_some()
     }
 
-    /// Returns the keys with which gossip is accepted. The first one is used for sending.
-    pub fn gossip_keys(&self) -> Vec<[u8; 32]> {
-        self.generations().map(|generation| generation.gossip_key).collect()
+    /// Returns the key with which gossip is encrypted.
+    pub fn gossip_key(&self) -> [u8; 32] {
+        self.current.gossip_key
     }
 
     /// Returns the pin of the newest CA, if the cluster has a CA of its own.
@@ -151,7 +150,7 @@ impl Trust {
             former.truncate(FORMER_MAX);
             authority = Some(new);
         }
-        Ok(Trust { current: Generation::new(authority), previous: None, former, ..self.clone() })
+        Ok(Trust { current: Generation::new(authority), former, ..self.clone() })
     }
 
     /// Makes this the trust of a new cluster, whose founder has `bundle`.
@@ -213,14 +212,9 @@ impl Trust {
     /// Remembers the operator's CAs in `bundle`, and returns the new ones whose certificates may admit nodes.
     fn learn(&mut self, bundle: &Bundle) -> Vec<TokenHash> {
         let mut new = Vec::new();
-        let is_first = self.known.is_empty();
         let has_own = self.has_authority();
         for der in parse_all(&bundle.authorities, "the CA").into_iter().flatten().filter(|_| !has_own) {
             let hash = TokenHash(pin(&der));
-            let pem = to_pem(&der);
-            if is_first && self.first.concat().len() + pem.len() <= REMEMBERED_BYTES_MAX {
-                self.first.push(pem);
-            }
             if !self.known.contains(&hash) && self.known.len() < KNOWN_MAX {
                 self.known.push(hash);
                 new.extend((!self.is_exposed_authority(&der)).then_some(hash));
@@ -258,17 +252,6 @@ impl Trust {
         self.exposure.as_ref().filter(|_| self.has_authority()).map_or(0, |exposure| exposure.revision)
     }
 
-    /// Adds to the operator's `bundle` the first certificates of its CAs, where these have been renewed since.
-    pub fn complete(&self, mut bundle: Bundle) -> Bundle {
-        let current = parse_all(&bundle.authorities, "the CA").unwrap_or_default();
-        for der in self.first.iter().flat_map(|pem| parse_all(pem, "the CA")).flatten() {
-            if !current.contains(&der) && current.iter().any(|it| pin(it) == pin(&der)) {
-                bundle.server.chain += &format!("\n{}", to_pem(&der));
-            }
-        }
-        bundle
-    }
-
     /// Issues a node's certificate with a new key, valid for `lifetime_s` but at most as long as a new CA.
     ///
     /// `hosts` are further DNS names and IP addresses, which HTTP clients check. An invalid one is left out.
@@ -286,7 +269,8 @@ impl Trust {
     /// Those of [`Trust::issue`].
     pub fn issue_for_clocks(&self, hosts: &[String], [a_s, b_s]: [u64; 2], lifetime_s: u64) -> Result<Bundle, Error> {
         let missing = || Error("this cluster uses its operator's certificates; pass --tls-dir".into());
-        let issuer = self.current.authority.as_ref().ok_or_else(missing)?.issuer()?;
+        let authority = self.current.authority.as_ref().ok_or_else(missing)?;
+        let issuer = authority.issuer()?;
         let mut params =
             params("ringkv node", a_s.min(b_s), a_s.abs_diff(b_s).saturating_add(lifetime_s.min(CA_LIFETIME_S)));
         for host in std::iter::once(NODE_NAME).chain(hosts.iter().map(String::as_str)) {
@@ -302,13 +286,8 @@ impl Trust {
         // OpenSSL takes the first certificate with the issuer's name, so the cross-certificates precede the roots.
         chain.extend(self.former.iter().map(|former| former.cross_certificate.as_str()));
         chain.extend(self.former.iter().map(|former| former.certificate.as_str()));
-        let trusted = self.generations().filter_map(|generation| generation.authority.as_ref());
-        let authorities = trusted.map(|authority| authority.certificate.as_str()).collect();
+        let authorities = authority.certificate.clone();
         Ok(Bundle { authorities, server: ServerFiles { chain, key: key.serialize_pem() } })
-    }
-
-    fn generations(&self) -> impl Iterator<Item = &Generation> {
-        std::iter::once(&self.current).chain(&self.previous)
     }
 }
 
@@ -384,7 +363,7 @@ mod tests {
             security.trust = access::Trust { revision: new.revision + 1, ..new };
             let node = node(&trust);
             assert_eq!(accepts_at(&first.pins, &node, NOW_S), rotations <= FORMER_MAX, "after {rotations}");
-            assert!(!accepts_at(&node.pins, &first, NOW_S) && trust.gossip_keys().len() == 1);
+            assert!(!accepts_at(&node.pins, &first, NOW_S));
             assert_eq!(crate::pins_for_credential(&node.key.cert, &first.pins, NOW_S), [trust.pin().unwrap()]);
         }
     }

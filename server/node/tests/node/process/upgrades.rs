@@ -80,26 +80,27 @@ fn directory_of_a_later_release_is_refused_and_not_taken_for_corrupt() {
 }
 
 #[test]
-fn trust_state_of_release_0_2_is_read_and_written_alike() {
-    let current = format!(r#"{{"gossip_key":[{}],"authority":null}}"#, ["1"; 32].join(","));
-    let former = r#"[{"certificate":"f","cross_certificate":"x","replaced_revision":2}]"#;
+fn trust_state_of_release_0_3_is_written_alike_without_its_unused_fields() {
+    let generation =
+        |key: &str, authority| format!(r#"{{"gossip_key":[{}],"authority":{authority}}}"#, [key; 32].join(","));
+    let former = r#"{"certificate":"f","cross_certificate":"x","replaced_revision":2}"#;
+    let oldest = r#"{"certificate":"g","cross_certificate":"y"}"#;
     let known = format!(r#""known":["{}"],"known_revision":1"#, "ab".repeat(32));
-    let added = format!(r#"{known},"first":["c"],"exposure":{{"revision":3,"chain":"e","at_s":4}}"#);
-    let text = format!(r#"{{"current":{current},"previous":null,"former":{former},{added}}}"#);
-    assert_eq!(ringkv_pki::Trust::decode(text.as_bytes()).unwrap().encode(), text.into_bytes());
+    let exposure = r#""exposure":{"revision":3,"chain":"e","at_s":4}"#;
+    let with_own_ca = generation("1", r#"{"certificate":"c","key":"k"}"#);
+    for used in [
+        format!(r#""current":{with_own_ca},"former":[{former},{oldest}]"#),
+        format!(r#""current":{},"former":[],{known},{exposure}"#, generation("1", "null")),
+    ] {
+        let text = format!(r#"{{{used},"previous":{},"first":["c"]}}"#, generation("2", "null"));
+        let trust = ringkv_pki::Trust::decode(text.as_bytes()).unwrap();
+        assert_eq!(trust.gossip_key(), [1; 32]);
+        assert_eq!(trust.encode(), format!("{{{used}}}").into_bytes());
+    }
 }
 
 #[test]
-fn secrets_of_release_0_1_are_read_and_written_alike() {
-    let generation =
-        |key: &str, authority| format!(r#"{{"gossip_key":[{}],"authority":{authority}}}"#, [key; 32].join(","));
-    let current = generation("1", r#"{"certificate":"c","key":"k"}"#);
-    let previous = generation("2", "null");
-    let former = r#"[{"certificate":"f","cross_certificate":"x"}]"#;
-    let text = format!(r#"{{"current":{current},"previous":{previous},"former":{former}}}"#);
-    let trust = ringkv_pki::Trust::decode(text.as_bytes()).unwrap();
-    assert_eq!((trust.gossip_keys(), trust.encode()), (vec![[1; 32], [2; 32]], text.into_bytes()));
-
+fn credential_of_release_0_3_is_read_and_written_alike() {
     let text = "ringkv1.AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE.AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI";
     let credential: ringkv::Credential = text.parse().unwrap();
     assert_eq!((credential.pins(), credential.token(), credential.expose()), (&[[1; 32]][..], [2; 32], text.into()));

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
-use ringkv::Credential;
 use ringkv_net::Dialer;
 use ringkv_net::admin::{self, AdminError};
 use ringkv_net::tls::{Identity, NODE_NAME};
@@ -202,20 +201,15 @@ fn renewal_of_the_ca_with_the_same_key_fails_no_call_and_keeps_old_credentials()
     let dir = cluster.path("tls");
     install(&dir, NODE_NAME, &old, &[&old]);
     found_with_files(&mut cluster, 3);
-    // Release 0.1 has pinned the whole certificate.
-    let whole = ring::digest::digest(&ring::digest::SHA256, old.der()).as_ref().try_into().unwrap();
     let load = Load::start(&cluster);
-    let credentials = [cluster.admin(), Credential::new(vec![whole], cluster.admin().token())];
     let before = cluster.run("doctor").stdout;
     install(&dir, NODE_NAME, &new, &[&new]);
     (1..=3).for_each(|node| cluster.wait_for_log(node, "new connections use a new certificate"));
     cluster.stop(1);
     cluster.start_with(1, &["--tls-dir", &dir]);
     cluster.wait("status", 0, |_| true);
-    for credential in credentials {
-        let client = cluster.client_builder().credential(credential).connect_blocking().unwrap();
-        (0..16).for_each(|key| drop(client.get(format!("key{key}")).wait().unwrap()));
-    }
+    let client = cluster.client_builder().credential(cluster.admin()).connect_blocking().unwrap();
+    (0..16).for_each(|key| drop(client.get(format!("key{key}")).wait().unwrap()));
     assert!(before.contains("CA expires soon"));
     wait_until("the warning ends", || !cluster.run("doctor").stdout.contains("expires soon"));
     load.finish();

@@ -151,8 +151,8 @@ fn eviction_needs_no_spare_fails_no_call_and_makes_the_stolen_directory_worthles
         cluster.fails(&format!("keyspace list --credential-file {file}"), 9, &["revoked"]);
     }
     cluster.fails(&format!("token recover --data-dir {stolen}"), 9, &["removed or evicted"]);
-    let known = trust_in(stolen.as_ref()).gossip_keys();
-    wait_until("the gossip key is replaced", || !trust_in(&cluster.data_dir(1)).gossip_keys().contains(&known[0]));
+    let known = trust_in(stolen.as_ref()).gossip_key();
+    wait_until("the gossip key is replaced", || trust_in(&cluster.data_dir(1)).gossip_key() != known);
 
     cluster.wait("node list", 0, |list| column(&list["nodes"], "name") == ["db1", "db2"]);
     cluster.fails("node evict db2 --force", 1, &["no majority left"]);

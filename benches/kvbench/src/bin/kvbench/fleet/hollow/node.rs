@@ -171,7 +171,7 @@ impl Node {
 
     async fn run_gossip(&self, socket: UdpSocket) -> anyhow::Result<()> {
         let trust = self.map().security.as_ref().map(|security| Trust::decode(&security.trust.bytes)).transpose()?;
-        let key = trust.and_then(|trust| trust.gossip_keys().first().copied());
+        let key = trust.map(|trust| trust.gossip_key());
         let mut cipher = Cipher::default();
         let mut buffer = [0; DATAGRAM_BYTES_MAX + OVERHEAD_BYTES];
         let mut out = Output::default();
