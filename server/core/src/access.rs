@@ -151,7 +151,7 @@ pub fn authorize(map: &ClusterMap, sender: &Principal, role: Role, message: &Mes
         // The store leaves out the keyspaces of other tenants.
         Kind::Status if message.body == StatusRequest::Usage.body() => return Ok(()),
         Kind::Status => |_, token, _| require(token, Grant::cluster(Right::Monitor)),
-        // A certificate stands in for the key of a node of release 0.1, but a former member has one too.
+        // A certificate stands in for a key that a fork has deleted, but a former member has one too.
         Kind::Admin if matches!(sender, Principal::Node(id) if map.node(*id).is_none_or(|it| it.key.is_none())) => {
             return Err(Denial::Lacks(Grant::cluster(Right::Admin)));
         }

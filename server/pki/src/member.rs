@@ -45,7 +45,7 @@ struct Proof {
     gift: Vec<Signed>,
 }
 
-/// The members according to one cluster map. A member of release 0.1 has no key until it has reported one.
+/// The members according to one cluster map. After a fork, a member has no key until it has reported a new one.
 #[derive(Debug)]
 struct Roster {
     keys: BTreeMap<NodeId, Option<NodeKey>>,
@@ -141,7 +141,7 @@ impl Roster {
         (self.keys.get(&names[at].0) == Some(&Some(names[at].1))).then(|| &names[..=at])
     }
 
-    /// Returns whether a certificate suffices for the node `id`, because the map still has nodes of release 0.1.
+    /// Returns whether a certificate suffices for the node `id`, because the map of a fork still lacks keys.
     fn lacks_key(&self, id: NodeId) -> bool {
         self.keys.get(&id) == Some(&None) || (id >= self.next_node && self.keys.values().any(Option::is_none))
     }
@@ -377,12 +377,12 @@ mod tests {
     fn certificate_stands_in_only_for_a_member_that_has_no_key_yet() {
         let nodes = nodes();
         let impostor = Member::new(false).unwrap();
-        let mut upgrading = map(&nodes, &[1, 2]);
-        upgrading.nodes[1].key = None;
-        nodes[0].follow(&upgrading, NodeId(1));
-        impostor.follow(&upgrading, NodeId(1));
+        let mut forked = map(&nodes, &[1, 2]);
+        forked.nodes[1].key = None;
+        nodes[0].follow(&forked, NodeId(1));
+        impostor.follow(&forked, NodeId(1));
         assert_eq!(verdict(&nodes[0], &impostor), "Stranger");
-        impostor.follow(&upgrading, NodeId(2));
+        impostor.follow(&forked, NodeId(2));
         let judge = |is_certified| nodes[0].judge(&[7; 32], &impostor.prove(&[7; 32], None), is_certified);
         let (Verdict::Stranger, Verdict::Member(_, is_revoked)) = (judge(false), judge(true)) else { panic!() };
         nodes[0].follow(&map(&nodes, &[1, 2]), NodeId(1));

@@ -36,7 +36,7 @@ pub struct NodeInfo {
     pub versions: Versions,
     /// The last reset of each store that has had one, sorted by store number.
     pub resets: Vec<StoreReset>,
-    /// The key of a node in a secured cluster. A node of release 0.1 has none until it reports one. It never changes.
+    /// The key of a node in a secured cluster. Only a fork removes it, and the node then reports a new one.
     pub key: Option<NodeKey>,
 }
 

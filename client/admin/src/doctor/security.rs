@@ -18,7 +18,7 @@ const TIME_MAX_S: u64 = 253_402_300_799;
 /// `tokens` are those that the caller may see.
 pub fn check(map: &ClusterMap, subjects: &[Subject], tokens: &[TokenInfo], findings: &mut Findings) {
     for node in map.nodes.iter().filter(|node| node.key.is_none() && !map.is_expelled(node.id)) {
-        let problem = "A node has not run since the upgrade, so a former member can pose as it.";
+        let problem = "A node has not reported its key, so a former member can pose as it.";
         findings.of(Check::Trust).add(Warning, problem, "Start the node, or evict it.").on(node.id, "it has no key");
     }
     for Subject { node, facts, .. } in subjects {

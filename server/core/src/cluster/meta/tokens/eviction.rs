@@ -44,7 +44,7 @@ pub fn evict(
     let goes = |node: NodeId| node == id || keyless.contains(&node);
     let mut risks = Vec::from_iter(check_majorities(map, health, goes)?.filter(|_| accepted == Risks::None));
     if !keyless.is_empty() {
-        risks.push(format!("{} has not run since the upgrade, and would be evicted too; start it", list(&keyless)));
+        risks.push(format!("{} has not reported its key, and would be evicted too; start it", list(&keyless)));
     }
     if accepted == Risks::None && health.may_have_undelivered(map, id) {
         risks.push(format!(
@@ -84,7 +84,7 @@ pub fn rotate(map: &mut ClusterMap, force: bool, sender: Sender) -> Result<Strin
     if security.rotation.is_none() {
         let mut risks = Vec::from_iter(check_pins(security, sender, |_| true)?);
         if !keyless.is_empty() {
-            risks.push(format!("{} has not run since the upgrade, and may be locked out; start it", list(&keyless)));
+            risks.push(format!("{} has not reported its key, and may be locked out; start it", list(&keyless)));
         }
         if !force {
             confirm(&risks, FORCE)?;
@@ -100,7 +100,7 @@ fn request_rotation(security: &mut Security, rotation: Rotation) {
     security.trust.revision = security.trust.revision.wrapping_add(1);
 }
 
-/// Returns the members of a secured cluster that have not reported a key since release 0.1.
+/// Returns the members of a secured cluster that have not reported a key since `kvctl recover fork`.
 fn keyless_nodes(map: &ClusterMap) -> impl Iterator<Item = NodeId> {
     let is_keyless = |node: &&NodeInfo| node.key.is_none() && node.state != NodeState::Evicted;
     map.nodes.iter().filter(is_keyless).filter(|_| map.security.is_some()).map(|node| node.id)
