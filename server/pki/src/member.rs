@@ -347,7 +347,7 @@ mod tests {
 
     /// Ed25519 is deterministic. The checksum is that of a proof from an independent implementation.
     #[test]
-    fn proof_with_an_endorsement_is_that_of_release_0_2() {
+    fn proof_with_an_endorsement_is_that_of_release_0_3() {
         let nodes = [1, 2].map(|seed| {
             let node = Member::new(false).unwrap();
             node.state().secret = Secret::new([seed; 32]).unwrap();

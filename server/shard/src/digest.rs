@@ -108,7 +108,7 @@ mod tests {
 
     /// Replicas of different releases compare these hashes, and stop if they differ (PROTOCOL.md §6.8).
     #[test]
-    fn row_hash_is_that_of_release_0_2() {
+    fn row_hash_is_that_of_release_0_3() {
         let value = Value { value: "value".into(), version: 7, expiry_ms: 9 };
         assert_eq!(mix_row(2, KEYS, b"key", &value), 0x72e4_6726_0199_2fce);
     }

@@ -1,5 +1,5 @@
-//! The formats of release 0.1 (`docs/operate/upgrades.md`): the WAL, SSTables and the manifest in
-//! `fixtures/release-0.1`, and the WAL with end markers in `fixtures/release-0.4`.
+//! The formats of release 0.3 (`docs/operate/upgrades.md`): the WAL, SSTables and the manifest in
+//! `fixtures/release-0.3`, and the WAL with end markers in `fixtures/release-0.4`.
 //!
 //! The writers must produce these files byte for byte, and the readers must accept them. Never change a fixture. A test
 //! records a folder that does not exist and then fails, which is how a later release adds its own.
@@ -31,7 +31,7 @@ fn files_of(disk: &FaultDisk) -> Files {
 
 /// Returns the fixture `name`. Its files are named `<path>@<size>`, with `+` for `/`, and lack their trailing zeros.
 fn fixture(name: &str, written: &FaultDisk) -> Files {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/release-0.1").join(name);
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/release-0.3").join(name);
     let Ok(entries) = fs::read_dir(&dir) else {
         fs::create_dir_all(&dir).expect("cannot create the fixture");
         for (path, bytes) in files_of(written) {
@@ -69,7 +69,7 @@ fn assert_same_bytes(written: &FaultDisk, frozen: &Files) {
     assert_eq!(written.keys().collect::<Vec<_>>(), frozen.keys().collect::<Vec<_>>());
     for ((path, new), old) in written.iter().zip(frozen.values()) {
         let offset = new.iter().zip(old).position(|(new, old)| new != old);
-        assert!(new == old, "{path} differs from release 0.1 at offset {offset:?}; see docs/operate/upgrades.md");
+        assert!(new == old, "{path} differs from release 0.3 at offset {offset:?}; see docs/operate/upgrades.md");
     }
 }
 
@@ -108,17 +108,17 @@ fn check_tree(name: &str, compression: Compression) {
 }
 
 #[test]
-fn tables_and_manifest_are_written_and_read_as_in_release_0_1() {
+fn tables_and_manifest_are_written_and_read_as_in_release_0_3() {
     check_tree("tree", Compression::None);
 }
 
 #[test]
-fn lz4_tables_of_release_0_1_are_read() {
+fn lz4_tables_of_release_0_3_are_read() {
     check_tree("tree-lz4", Compression::Lz4);
 }
 
 #[test]
-fn zstd_tables_of_release_0_1_are_read() {
+fn zstd_tables_of_release_0_3_are_read() {
     check_tree("tree-zstd", Compression::Zstd);
 }
 

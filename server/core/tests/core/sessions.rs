@@ -208,7 +208,7 @@ fn charges_end_with_their_results_and_are_not_encoded() {
 
 /// The bytes are written by hand from `storage/FORMAT.md` §5 and §5.2.
 #[test]
-fn table_with_transactions_of_release_0_2_is_read_and_written_alike() {
+fn table_with_transactions_of_release_0_3_is_read_and_written_alike() {
     let golden = "
         05000000
         01000000 0900000000000000 05000001 0300000000000000 0400000000000000 00000080 0800000000000000 04000000

@@ -302,7 +302,7 @@ mod tests {
 
     /// A missing field counts as empty, so no other test would notice a new name (FORMAT.md §4.4).
     #[test]
-    fn lineage_of_release_0_2_is_read_and_written_alike() {
+    fn lineage_of_release_0_3_is_read_and_written_alike() {
         let text = r#"{"cluster":[1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1],
             "history":{"reset_epoch":2,"boots":[{"id":3,"start":1}],"position":9},
             "seen":[[{"node":2,"store":0},{"reset_epoch":0,"boots":[],"position":4}]],"served":[[[0,1],8]],
