@@ -24,8 +24,7 @@ spec:
   # No node is ready without a majority, so the pods must not wait for each other.
   podManagementPolicy: Parallel
   # A rolling update of Kubernetes would stop a pod while another one is down. `kvctl node restart` asks the cluster.
-  # The null removes the settings that Kubernetes has added to a StatefulSet of release 0.2.
-  updateStrategy: {type: OnDelete, rollingUpdate: null}
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app.kubernetes.io/name: ringkv}
   template:
