@@ -39,7 +39,7 @@ impl Consumer {
 
     /// Handles the next batch, and returns its number of orders. After an error, start the consumer again.
     async fn step(&mut self) -> Result<usize, Error> {
-        // The consumers of this example take turns. One that runs alone needs no timeout.
+        // The consumers of this example alternate. One that runs alone needs no timeout.
         let batch = match self.watch.next_batch().timeout(Duration::from_millis(50)).await {
             // A shard has no leader at the moment. The watch goes on without a gap.
             Err(error) if error.advice() == Advice::Retry => return Ok(0),

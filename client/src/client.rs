@@ -7,9 +7,9 @@ pub(crate) mod builder;
 pub(crate) mod results;
 mod slices;
 pub(crate) mod ttl;
-pub(crate) mod turns;
 pub mod typed;
 pub(crate) mod update;
+pub(crate) mod update_queues;
 pub(crate) mod value;
 
 use crate::driver::call_queue::Reply;
@@ -40,7 +40,7 @@ pub struct Client<M = Async> {
 /// The queues in which the calls of a client and its clones wait before they are submitted.
 #[derive(Default)]
 pub(crate) struct Admission {
-    turns: turns::Turns,
+    update_queues: update_queues::UpdateQueues,
     windows: slices::Windows,
 }
 

@@ -5,7 +5,7 @@
 pub mod binding;
 mod endpoint;
 
-pub use crate::transaction::turn::Turn;
+pub use crate::transaction::turn::TurnGuard;
 pub use endpoint::Endpoint;
 pub use ringkv_net::has_credential;
 pub use ringkv_session::Error as Detail;

@@ -123,7 +123,7 @@
 //!
 //! A call does nothing until its future is first polled. Dropping the future stops the retries, but a write that was
 //! already sent may still be applied. A future that is no longer polled, or is leaked, finishes the operations that it
-//! has started, and soon loses its turns. Only a lock that it has acquired stays, until its TTL ends.
+//! has started, and soon loses its turns and queue positions. Only an acquired lock stays, until its TTL ends.
 //!
 //! # Snapshots
 //! [`Client::snapshot`] returns gets and scans of one instant across all shards, for reports, audits and exports.

@@ -89,7 +89,7 @@ impl<M: Mode> Client<M> {
     /// Acquires the lock at `key` for `ttl`, and waits for it while another owner holds it.
     ///
     /// The wait ends at the timeout, 10 s by default, and outlasts failovers. [`Duration::MAX`] waits without a limit.
-    /// The waiters of all clients take turns in the order of their arrival, and dead ones delay the others by at most
+    /// The waiters of all clients are served in the order of their arrival, and dead ones delay the others by at most
     /// 4 s. The lock is not reentrant. `ttl` is 1 ms to 100 years. The key must have no other use.
     ///
     /// If the future is dropped or an attempt has an unknown outcome, the client releases in the background what it may
@@ -109,7 +109,7 @@ impl<M: Mode> Client<M> {
             let mut place = Place::default();
             let mut losses = 0;
             loop {
-                let error = match Lock::new(&client, key.clone(), ttl).acquire_in_turn(&mut place, &attempts).await {
+                let error = match Lock::new(&client, key.clone(), ttl).acquire_in_order(&mut place, &attempts).await {
                     Ok(lock) => return Ok(lock),
                     Err(error) if error.kind() == ErrorKind::LockLost && losses < EARLY_LOSSES_MAX => {
                         losses += 1;
@@ -213,8 +213,8 @@ impl<M: Mode> Lock<M> {
         })
     }
 
-    /// Waits in the leader's queue, and tries to take the lock at each turn.
-    async fn acquire_in_turn(mut self, place: &mut Place, attempts: &Attempts) -> Result<Lock<M>> {
+    /// Waits in the leader's queue, and tries to take the lock whenever it is the first.
+    async fn acquire_in_order(mut self, place: &mut Place, attempts: &Attempts) -> Result<Lock<M>> {
         let mut is_held = false;
         loop {
             let map = self.leases()?.map().run(attempts.options()).await?;
@@ -228,13 +228,13 @@ impl<M: Mode> Lock<M> {
                 Err(Detail::Deadline(_)) if is_held && is_last => return Err(Detail::LockHeld.into()),
                 reply => reply?,
             };
-            let Some(is_turn) = place.on_reply(reply.header.shard, reply.payload)? else { continue };
-            if is_turn && self.acquire(attempts.options()).await? {
+            let Some(is_first) = place.on_reply(reply.header.shard, reply.payload)? else { continue };
+            if is_first && self.acquire(attempts.options()).await? {
                 return Ok(self);
             }
             is_held = true;
             // A waiter that has only just taken its place behind others needs no read, unless no later one fits.
-            if is_turn || is_last || has_place {
+            if is_first || is_last || has_place {
                 self.check_expires(attempts.options()).await?;
             }
             if attempts.limit.left().is_zero() {

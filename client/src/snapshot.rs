@@ -262,7 +262,7 @@ async fn keep_renewing(client: Client, lease: Weak<Lease>) {
         let interval = open.handle.renew_interval(renewal);
         // The last clone of the snapshot must be able to release it meanwhile.
         drop(open);
-        let _next_turn_retries = run_all(&client.mode.0, renewals).await;
+        let _next_iteration_retries = run_all(&client.mode.0, renewals).await;
         if client.sleep(interval).await.is_err() {
             return;
         }

@@ -7,7 +7,7 @@ mod typed;
 
 pub use typed::TypedTransaction;
 
-use self::turn::Turn;
+use self::turn::TurnGuard;
 #[cfg(doc)]
 use crate::ErrorKind;
 use crate::client::attempts::Attempts;
@@ -111,7 +111,7 @@ impl<M: Mode> Client<M> {
     ) -> Task<'a, T, Plain, M, E> {
         self.task(|client, options, _| async move {
             let mut attempts = Attempts::start(&client, options)?;
-            let mut turn = Turn::new(&client);
+            let mut turn = TurnGuard::new(&client);
             let mut conflicts = 0;
             loop {
                 let handle = Transaction::start(&client, &attempts)?;
@@ -137,7 +137,13 @@ impl<M: Mode> Client<M> {
         })
     }
 
-    async fn end_run(&self, run: &Run, ending: &Ending, turn: &Turn<'_, M>, attempts: &Attempts) -> Result<Verdict> {
+    async fn end_run(
+        &self,
+        run: &Run,
+        ending: &Ending,
+        turn: &TurnGuard<'_, M>,
+        attempts: &Attempts,
+    ) -> Result<Verdict> {
         let calls = self.mode.calls()?;
         let replies = ending.calls().into_iter().map(|call| {
             let is_commit = matches!(call.command, Command::Transaction(_));

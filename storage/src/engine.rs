@@ -571,7 +571,7 @@ impl<D: Disk> EngineState<D> {
         self.purge_obsolete_files().await;
     }
 
-    /// Returns the picker options for a regular compaction. The tree fills in the log time, the load and the hold.
+    /// Returns the picker options for a regular compaction. The tree fills in the log time, the load and the exemption.
     pub(crate) fn compaction_options(&self) -> CompactionOptions {
         CompactionOptions {
             runs_max: self.options.runs_max,
@@ -580,7 +580,7 @@ impl<D: Disk> EngineState<D> {
             full: false,
             log_time_ms: 0,
             load: Load::Heavy,
-            hold: None,
+            exemption: None,
         }
     }
 

@@ -35,7 +35,7 @@ pub use crate::key::Value;
 pub use crate::key::{Direction, KeyRange, PageEnd, PageLimits};
 pub use crate::manifest::FlushPoint;
 pub use crate::tree::iter::TreeIter;
-pub use compact::hold::CompactionHold;
+pub use compact::exemption::CompactionExemption;
 pub use compact::{CompactionKind, FullCompaction};
 pub use dead_data::live_size::LiveSize;
 pub use drop_keyspace::KeyspaceSet;
@@ -47,7 +47,7 @@ pub use trim::TrimBudget;
 pub use view::TreeView;
 
 use crate::compaction::picker::dead_data::dead_bytes;
-use crate::compaction::picker::{Backlog, Hold, backlog};
+use crate::compaction::picker::{Backlog, Exemption, backlog};
 use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
@@ -175,8 +175,8 @@ pub(crate) struct TreeState<D: Disk> {
     /// Cached result of [`Tree::due_compaction`], with the version's health and skip scores at that time.
     compaction_due: Cell<Option<DueCompaction>>,
     dead_data: DeadDataState,
-    /// The newest compaction hold, while any of its `holders` exists.
-    hold: Cell<Option<Hold>>,
+    /// The newest compaction exemption, while any of its `holders` exists.
+    exemption: Cell<Option<Exemption>>,
     holders: Cell<usize>,
     /// Whether the tree was dropped from the engine.
     is_retired: Cell<bool>,
@@ -233,7 +233,7 @@ impl<D: Disk> TreeState<D> {
             version: RefCell::new(version),
             compaction_due: Cell::default(),
             dead_data: DeadDataState::default(),
-            hold: Cell::default(),
+            exemption: Cell::default(),
             holders: Cell::default(),
             is_retired: Cell::default(),
             key_filter: RefCell::default(),
@@ -667,7 +667,7 @@ impl<D: Disk> Tree<D> {
         self.update_compaction_inputs();
     }
 
-    /// Updates the throttle's inputs after a change of the tables, their dead data or the hold.
+    /// Updates the throttle's inputs after a change of the tables, their dead data or the exemption.
     fn update_compaction_inputs(&self) {
         let version = self.state.version();
         let options = version.with_log_time(&self.compaction_options());

@@ -69,7 +69,7 @@ pub enum RestartError {
     /// The caller's action has failed. Holds the error of each node for which it has.
     #[error("{0}")]
     Action(String),
-    /// A node has stopped or restarted out of turn: by a crash, by someone else, or by a wrong action. Holds its label.
+    /// A node has stopped or restarted unexpectedly: by a crash, someone else or a wrong action. Holds its label.
     #[error("{0} has stopped or restarted meanwhile; check its log, the command, and whether another run is active")]
     Interference(String),
     /// A node has left the cluster instead of returning. Holds its label.

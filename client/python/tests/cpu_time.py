@@ -56,7 +56,7 @@ with ExitStack() as stack:
         f"redis-py {redis.__version__}": lambda: get_in_turn(peer),
         f"ringkv.aio, {TASKS} tasks": lambda: asyncio.run(get_concurrently(async_kv)),
     }
-    # The loads take turns, so that a change of the machine's speed affects all.
+    # The loads alternate, so that a change of the machine's speed affects all.
     rounds = [{name: microseconds_per_call(load) for name, load in loads.items()} for _ in range(ROUNDS)]
     for name in loads:
         print(f"{statistics.median(times[name] for times in rounds):6.1f} µs  {name}")

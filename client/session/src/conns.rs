@@ -147,7 +147,7 @@ pub(crate) struct Conns {
     pub with_output: Vec<ConnKey>,
     /// The connections that were dialed to fetch the map.
     dialed_as_seeds: BTreeSet<ConnKey>,
-    /// The stores that wait for room to connect. The store number comes first, so that the nodes take turns.
+    /// The stores that wait for room to connect. The store number comes first, so that the nodes alternate.
     queued_dials: BTreeSet<(u16, NodeId)>,
     /// The stores that may have ceased to be [awaited](Conns::is_awaited) since the last poll.
     pub changed: Vec<StoreId>,

@@ -2,7 +2,7 @@
 //!
 //! A lock is a key whose value is a random owner ID. The *fencing token* is the version of the write that created the
 //! key, so each holder has a higher token than all earlier ones (Burrows, "The Chubby lock service", §2.4).
-//! A waiter first asks the shard's leader for its turn, with a [`Place`].
+//! A waiter first asks the shard's leader to queue it, with a [`Place`].
 
 use crate::scope::RingScope;
 use crate::watch::malformed;
@@ -80,7 +80,7 @@ impl LockRecipe {
 pub struct Place(u64);
 
 impl Place {
-    /// Returns a query that waits for the turn of `recipe`, for at most `wait_ms` and 2 s. The first query does not
+    /// Returns a query that waits until `recipe` is first, for at most `wait_ms` and 2 s. The first query does not
     /// wait, so that the waiter knows its place before a leader fails.
     ///
     /// # Errors

@@ -8,7 +8,7 @@
 //! 2. After the closure, it takes an [`Ending`] from [`Run::commit`]. If that or the closure has failed, it takes one
 //!    from [`Run::validation`], because reads of different moments may have caused the error.
 //! 3. It runs [`Ending::calls`] at the same time, and passes their completions to [`Ending::judge`]. After a
-//!    [`Verdict::Conflict`] it takes a [`Turn`], and starts a new run.
+//!    [`Verdict::Conflict`] it takes a [turn](TurnState), and starts a new run.
 
 mod ending;
 mod footprint;
@@ -18,7 +18,7 @@ mod turn;
 
 pub use ending::{Ending, Verdict};
 pub use footprint::Footprint;
-pub use turn::Turn;
+pub use turn::TurnState;
 
 use crate::scan::{Row, ScanSpec};
 use crate::{Call, Command, Completion, Error, Keys, ReadLevel, ReadSource};

@@ -120,9 +120,9 @@ impl<M: Mode> Client<M> {
         let config = calls.config();
         // The seeds alternate with the nodes, because all addresses of either kind may be unreachable from here.
         let mut addresses: Vec<Address> = Vec::new();
-        for turn in 0..map.nodes.len().max(config.seeds.len()) {
-            let node = map.nodes.get(turn).map(|node| node.address_for_clients());
-            addresses.extend(node.into_iter().chain(config.seeds.get(turn)).cloned());
+        for index in 0..map.nodes.len().max(config.seeds.len()) {
+            let node = map.nodes.get(index).map(|node| node.address_for_clients());
+            addresses.extend(node.into_iter().chain(config.seeds.get(index)).cloned());
         }
         let dialer = Dialer::new(Duration::from_millis(config.attempt_timeout_ms)).with_credential(calls.credential());
         let request = AdminRequest { id: unique_id(), command, ticket: None };

@@ -2,7 +2,7 @@
 
 use super::{TimeLimit, results};
 use crate::request::{Mode, Options, to_ms};
-use crate::transaction::turn::Turn;
+use crate::transaction::turn::TurnGuard;
 use crate::{Client, Error, ErrorKind, ReadLevel, Result};
 use futures_util::future::{Either, select};
 use ringkv_session::transaction::Footprint;
@@ -79,7 +79,12 @@ impl Attempts {
     }
 
     /// Waits for a turn after the conflict of `run`, or else backs off. Returns false if it is too late for a retry.
-    pub async fn retry<M: Mode>(&mut self, client: &Client<M>, turn: &mut Turn<'_, M>, run: Footprint) -> Result<bool> {
+    pub async fn retry<M: Mode>(
+        &mut self,
+        client: &Client<M>,
+        turn: &mut TurnGuard<'_, M>,
+        run: Footprint,
+    ) -> Result<bool> {
         self.has_had_conflict = true;
         let left = self.left_to_retry();
         // Boxing keeps the future of a call without conflicts small.

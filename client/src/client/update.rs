@@ -4,7 +4,7 @@ use super::attempts::Attempts;
 use super::results::{self, missing_result};
 use crate::internal::ErrorExt;
 use crate::request::{Commit, Mode, Options, Task, Write, guarded};
-use crate::transaction::turn::Turn;
+use crate::transaction::turn::TurnGuard;
 use crate::{Bytes, Client, Error, ErrorKind, IntoBytes, Result, Value, WriteAck};
 use futures_util::future::join;
 use ringkv_session::transaction::Footprint;
@@ -44,7 +44,7 @@ impl<M: Mode> Client<M> {
     ///
     /// `change` receives the current value, or `None` if the key is absent. If another write comes between the read
     /// and the write, the client waits and calls `change` again, so `change` should have no side effects. The
-    /// updates of one key by a client and its clones take turns in order, so `change` must not update `key` itself.
+    /// updates of one key by a client and its clones run in order, so `change` must not update `key` itself.
     /// After a conflict, the next call of `change` gets a turn of up to 5 s, for which all other writers wait.
     ///
     /// The key keeps its TTL unless the call sets one.
@@ -112,18 +112,18 @@ impl<M: Mode> Client<M> {
     ) -> Result<Option<WriteAck>> {
         let limit = attempts.limit;
         // The box keeps the large future from being stored several times.
-        let update = Box::pin(self.rewrite_in_turn(key.clone(), ttl, attempts, change));
-        self.in_local_turn(key, limit, update).await?.ok_or_else(still_queued)
+        let update = Box::pin(self.rewrite_with_retries(key.clone(), ttl, attempts, change));
+        self.after_earlier_updates(key, limit, update).await?.ok_or_else(still_queued)
     }
 
-    async fn rewrite_in_turn(
+    async fn rewrite_with_retries(
         &self,
         key: Bytes,
         ttl: TtlChange,
         mut attempts: Attempts,
         mut change: impl FnMut(Option<Value>) -> Result<Option<Action>>,
     ) -> Result<Option<WriteAck>> {
-        let mut turn = Turn::new(self);
+        let mut turn = TurnGuard::new(self);
         // While others take turns, an attempt without one would fail.
         let (old, has_waiters) =
             join(self.read(&key, attempts.options()), turn.is_busy(&key, attempts.limit.left())).await;

@@ -347,7 +347,7 @@ impl CallSender {
         }
     }
 
-    /// Fails in a forked child, where the parent's threads would never pass their turns on.
+    /// Fails in a forked child, where the parent's threads would never leave the update queues.
     pub(crate) fn admission(&self) -> Result<&Admission, Error> {
         self.0
             .0

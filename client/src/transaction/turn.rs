@@ -1,11 +1,11 @@
-//! Drives the [turns](ringkv_session::transaction::Turn) of a read-modify-write loop.
+//! Drives the [turns](ringkv_session::transaction::TurnState) of a read-modify-write loop.
 
 use crate::client::TimeLimit;
 use crate::internal::ClientExt;
 use crate::request::{Async, Mode, Options};
 use crate::{Bytes, Client};
 use futures_util::future::join_all;
-use ringkv_session::transaction::{self, Footprint};
+use ringkv_session::transaction::{Footprint, TurnState};
 use ringkv_session::{Call, Command, Completion};
 use ringkv_wire::ring::topology::ClusterMap;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 const END_MS_MIN: u64 = 20;
 
 /// The turns of one loop. It makes no call before the first conflict, and dropping it ends the turn.
-pub struct Turn<'a, M: Mode = Async> {
+pub struct TurnGuard<'a, M: Mode = Async> {
     client: &'a Client<M>,
-    state: transaction::Turn,
+    state: TurnState,
     /// The map by which the turn was planned, or `None` before the first conflict.
     map: Option<Arc<ClusterMap>>,
     run_start: Instant,
@@ -34,17 +34,17 @@ async fn run_all<M: Mode>(client: &Client<M>, calls: Vec<Call>) -> Vec<Completio
     join_all(replies).await.into_iter().flatten().collect()
 }
 
-impl<'a, M: Mode> Turn<'a, M> {
+impl<'a, M: Mode> TurnGuard<'a, M> {
     /// Creates the state of a loop whose first run begins now.
-    pub fn new(client: &'a Client<M>) -> Turn<'a, M> {
-        Turn { client, state: transaction::Turn::default(), map: None, run_start: Instant::now() }
+    pub fn new(client: &'a Client<M>) -> TurnGuard<'a, M> {
+        TurnGuard { client, state: TurnState::default(), map: None, run_start: Instant::now() }
     }
 
     /// Returns whether other clients take turns on `key`. The loop has the time `left`.
     pub(crate) async fn is_busy(&self, key: &Bytes, left: Duration) -> bool {
         let Ok(map) = self.client.map().run(Options::within(left)).await else { return false };
-        let probe = transaction::Turn::probe(&map, self.client.keyspace, key, whole_ms(left));
-        run_all(self.client, Vec::from_iter(probe)).await.iter().any(transaction::Turn::is_busy)
+        let probe = TurnState::probe(&map, self.client.keyspace, key, whole_ms(left));
+        run_all(self.client, Vec::from_iter(probe)).await.iter().any(TurnState::is_busy)
     }
 
     /// Waits for a turn after the conflict of `run`, for less than the loop's time `left`. Returns whether it has one.
@@ -91,7 +91,7 @@ impl<'a, M: Mode> Turn<'a, M> {
     }
 }
 
-impl<M: Mode> Drop for Turn<'_, M> {
+impl<M: Mode> Drop for TurnGuard<'_, M> {
     fn drop(&mut self) {
         let calls = self.state.end(u64::MAX);
         if !calls.is_empty() {

@@ -26,26 +26,26 @@ async fn lock_waits(kv: &Client) -> ringkv::Result<u64> {
 }
 
 #[tokio::test]
-async fn contenders_of_four_clients_get_equal_turns_without_polling() -> TestResult {
+async fn contenders_of_four_clients_get_equal_shares_without_polling() -> TestResult {
     let cluster = TestCluster::start(1)?;
     let tokens = Mutex::new(Vec::new());
     let clients = try_join_all((0..4).map(|_| cluster.client())).await?;
     let contend = async |kv: &Client| -> ringkv::Result<u64> {
-        let mut turns = 0;
+        let mut acquisitions = 0;
         while tokens.lock().unwrap().len() < 120 {
             let lock = kv.lock("lock", HOUR).timeout(HOUR).await?;
             tokens.lock().unwrap().push(lock.token());
             lock.release().await?;
-            turns += 1;
+            acquisitions += 1;
         }
-        // A turn takes two waits, the acquire and the release.
-        assert!(kv.stats().await?.calls.completed.total() <= 4 * turns + 10);
-        Ok(turns)
+        // An acquisition takes two waits, the acquire and the release.
+        assert!(kv.stats().await?.calls.completed.total() <= 4 * acquisitions + 10);
+        Ok(acquisitions)
     };
     // Each client connects to the lock's store first.
     try_join_all(clients.iter().map(|kv| kv.get("lock"))).await?;
-    let turns = try_join_all(clients.iter().map(&contend)).await?;
-    assert!(turns.iter().max().unwrap() * 10 <= turns.iter().min().unwrap() * 11, "{turns:?}");
+    let acquisitions = try_join_all(clients.iter().map(&contend)).await?;
+    assert!(acquisitions.iter().max().unwrap() * 10 <= acquisitions.iter().min().unwrap() * 11, "{acquisitions:?}");
     assert!(tokens.lock().unwrap().is_sorted_by(|a, b| a < b));
     Ok(())
 }
@@ -137,7 +137,7 @@ fn lock_does_not_wait_for_a_key_without_a_ttl() {
 }
 
 #[test]
-fn updates_of_one_client_take_turns_in_order() {
+fn updates_of_one_client_run_in_order() {
     with_client(async |kv| {
         let counters = kv.typed::<u32>();
         let runs = &Mutex::new(Vec::new());
@@ -149,7 +149,7 @@ fn updates_of_one_client_take_turns_in_order() {
         };
         try_join_all((0..32).map(|task| update(task).timeout(HOUR))).await?;
         assert_eq!(*runs.lock().unwrap(), Vec::from_iter(0..32));
-        // An update that waits for its turn has a timeout, and a cancelled one passes its turn on.
+        // An update that waits in the queue has a timeout, and a cancelled one leaves the queue.
         let mut stalled = update(0);
         assert!(poll_immediate(&mut stalled).await.is_none());
         assert_eq!(crate::kind(update(0).timeout(Duration::ZERO).await), Some(ringkv::ErrorKind::Timeout));

@@ -3,17 +3,17 @@
 //! - [`Shares`] admits a small holder to a resource that a large one has filled.
 //! - [`FairQueue`] serves the tenants in turn.
 //! - [`Slots`] displaces the largest holder of a resource whose limit cannot be exceeded.
-//! - [`WriteTurns`] lets a light writer in first when an overload ends.
+//! - [`WritePriority`] lets a light writer in first when an overload ends.
 //!
 //! With a single owner, as in an unsecured cluster, each type acts like a plain limit or a FIFO queue.
 
 mod queue;
 mod slots;
-mod turns;
+mod write_priority;
 
 pub use queue::FairQueue;
 pub use slots::{Slot, Slots, network_of};
-pub use turns::WriteTurns;
+pub use write_priority::WritePriority;
 
 use crate::access::Principal;
 use ringkv_wire::access::{Right, TokenInfo};

@@ -21,7 +21,7 @@ pub enum Pressure {
     Low,
     /// At least half. A client's next commands wait until it has read nearly all of its replies.
     High,
-    /// At least three quarters. Clients take turns with large values, and stalled clients are disconnected.
+    /// At least three quarters. Clients queue for large values, and stalled clients are disconnected.
     Critical,
     /// All of it. Large replies from Redis servers stay in their sockets.
     Full,
@@ -40,7 +40,7 @@ pub struct MemoryBudget {
     share_unit_bytes: usize,
     /// The tenants and IDs of the clients that wait for memory, oldest first. The first one may proceed: all memory may
     /// belong to incomplete commands and replies, and none would be freed if every client waited.
-    turns: Mutex<VecDeque<(Tenant, u64)>>,
+    waiters: Mutex<VecDeque<(Tenant, u64)>>,
 }
 
 impl MemoryBudget {
@@ -52,7 +52,7 @@ impl MemoryBudget {
             max_bytes,
             shares: Mutex::default(),
             share_unit_bytes: (max_bytes >> 15).next_power_of_two(),
-            turns: Mutex::default(),
+            waiters: Mutex::default(),
         })
     }
 
@@ -113,20 +113,20 @@ impl MemoryBudget {
 
     /// Adds `client` of `tenant`, which must not be waiting already, to the end of the queue for memory.
     pub fn join_queue(&self, tenant: Tenant, client: u64) {
-        lock(&self.turns).push_back((tenant, client));
+        lock(&self.waiters).push_back((tenant, client));
     }
 
     /// Returns whether `client` is the first in the queue for memory. To be the first of its `tenant` is enough, until
     /// the tenants other than the largest use up the budget.
-    pub fn is_turn_of(&self, tenant: Tenant, client: u64) -> bool {
+    pub fn may_proceed(&self, tenant: Tenant, client: u64) -> bool {
         let largest_bytes = lock(&self.shares).iter().map(|(_, bytes)| bytes).max().unwrap_or(0);
         let waits_for_all = self.is_full_without(largest_bytes);
-        lock(&self.turns).iter().find(|(other, _)| waits_for_all || *other == tenant) == Some(&(tenant, client))
+        lock(&self.waiters).iter().find(|(other, _)| waits_for_all || *other == tenant) == Some(&(tenant, client))
     }
 
     /// Removes `client` from the queue for memory.
     pub fn leave_queue(&self, client: u64) {
-        lock(&self.turns).retain(|(_, waiting)| *waiting != client);
+        lock(&self.waiters).retain(|(_, waiting)| *waiting != client);
     }
 }
 
@@ -160,16 +160,16 @@ mod tests {
     }
 
     #[test]
-    fn each_tenant_has_a_turn_until_the_budget_is_used_up_twice() {
+    fn each_tenant_proceeds_until_the_budget_is_used_up_twice() {
         let budget = MemoryBudget::new(100);
         let [hog, other] = [1, 2].map(Tenant::from_id);
         let clients = [(hog, 1), (hog, 2), (other, 3), (other, 4)];
         clients.iter().for_each(|&(tenant, client)| budget.join_queue(tenant, client));
-        let turns = || clients.map(|(tenant, client)| budget.is_turn_of(tenant, client));
+        let proceeding = || clients.map(|(tenant, client)| budget.may_proceed(tenant, client));
         budget.update(hog, 0, 150);
         budget.update(other, 0, 99);
-        assert_eq!(turns(), [true, false, true, false]);
+        assert_eq!(proceeding(), [true, false, true, false]);
         budget.update(other, 99, 100);
-        assert_eq!(turns(), [true, false, false, false]);
+        assert_eq!(proceeding(), [true, false, false, false]);
     }
 }

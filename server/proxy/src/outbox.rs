@@ -214,7 +214,7 @@ impl Outbox {
     /// Returns whether the budget lets the client take in more of a large command or reply.
     ///
     /// Under critical pressure, the call puts the client in the budget's queue, and the caller must repeat it. The
-    /// client's turn ends when it has completed a command and read all of its replies.
+    /// client leaves the queue when it has completed a command and read all of its replies.
     pub fn may_grow(&self) -> bool {
         let mut inner = self.inner.borrow_mut();
         if inner.closed || self.pressure() < Pressure::Critical {
@@ -224,7 +224,7 @@ impl Outbox {
             inner.queued_at = Some(inner.first_seq);
             self.budget.join_queue(self.tenant(), self.client);
         }
-        self.budget.is_turn_of(self.tenant(), self.client)
+        self.budget.may_proceed(self.tenant(), self.client)
     }
 
     /// Returns the pressure on the client's tenant.

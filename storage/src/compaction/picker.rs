@@ -13,9 +13,9 @@
 
 pub(crate) mod change_logs;
 pub mod dead_data;
-mod hold;
+mod exemption;
 
-pub use hold::Hold;
+pub use exemption::Exemption;
 
 use crate::compaction::activity::Load;
 use crate::key::TreeKey;
@@ -126,7 +126,7 @@ pub struct CompactionOptions {
     /// The write load, which decides how much dead data makes a compaction due.
     pub load: Load,
     /// The tables that a snapshot transfer needs unchanged, if any.
-    pub hold: Option<Hold>,
+    pub exemption: Option<Exemption>,
 }
 
 impl CompactionOptions {
@@ -197,8 +197,8 @@ fn level_target_bytes(level: u8, tables: &[TableMeta<'_>]) -> u64 {
 ///
 /// Small last-level tables are joined only when no other compaction is due.
 pub fn pick_compaction(tables: &[TableMeta<'_>], options: &CompactionOptions) -> Option<Compaction> {
-    if let Some(hold) = options.hold.filter(|hold| hold.applies(tables, options)) {
-        return hold.pick(tables, options);
+    if let Some(exemption) = options.exemption.filter(|exemption| exemption.applies(tables, options)) {
+        return exemption.pick(tables, options);
     }
     let partition = Partition::new(tables, options);
     let urgent = partition.pick_move().or_else(|| pick_urgent(&partition, options));
@@ -304,8 +304,8 @@ pub struct Backlog {
     pub runs: usize,
 }
 
-/// Returns the inputs of the throttle. Work that a hold or a corrupt table prevents does not count, because slower
-/// writes would not help.
+/// Returns the inputs of the throttle. Work that an exemption or a corrupt table prevents does not count, because
+/// slower writes would not help.
 pub fn backlog(tables: &[TableMeta<'_>], options: &CompactionOptions) -> Backlog {
     let upper = || tables.iter().filter(|t| t.level < LAST_LEVEL);
     let mut sizes = LevelSizes {
@@ -314,8 +314,8 @@ pub fn backlog(tables: &[TableMeta<'_>], options: &CompactionOptions) -> Backlog
         reclaimable: upper().map(|t| t.reclaimable_bytes).sum(),
         debt: 0,
     };
-    if let Some(hold) = options.hold.filter(|hold| hold.applies(tables, options)) {
-        sizes.debt = hold.pick(tables, options).map_or(0, |compaction| compaction.input_bytes);
+    if let Some(exemption) = options.exemption.filter(|exemption| exemption.applies(tables, options)) {
+        sizes.debt = exemption.pick(tables, options).map_or(0, |compaction| compaction.input_bytes);
         return Backlog { sizes, runs: 0 };
     }
     let Partition { logs, leveled, .. } = Partition::new(tables, options);

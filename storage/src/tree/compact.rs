@@ -1,6 +1,6 @@
 //! Compaction job: runs the compaction that the picker chose, and installs its output.
 
-pub(super) mod hold;
+pub(super) mod exemption;
 mod oversized;
 
 use crate::compaction::picker::change_logs::{LargeLogs, log_of};
@@ -215,8 +215,8 @@ impl<D: Disk> Tree<D> {
         let opened = if compaction.trivial_move && inputs.iter().flat_map(|run| run.live_tables()).all(can_move) {
             None
         } else {
-            // Under a hold, level-0 output is split like a flush. One table would join all overlap groups.
-            let is_split = compaction.level == 0 && self.state.hold.get().is_some();
+            // Under an exemption, level-0 output is split like a flush. One table would join all overlap groups.
+            let is_split = compaction.level == 0 && self.state.exemption.get().is_some();
             let (boundaries, min_table_bytes) = if is_split { self.level0_split() } else { (Vec::new(), 0) };
             let is_older = |entry: &TableEntry| {
                 let is_below = (entry.level, Reverse(entry.run)) >= (compaction.level, Reverse(compaction.run));

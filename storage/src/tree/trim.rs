@@ -115,7 +115,7 @@ impl<D: Disk> Tree<D> {
     }
 
     fn next_to_trim(&self, budget: &TrimBudget) -> Option<LiveTable<D>> {
-        if self.is_held() || self.corruption().is_some() {
+        if self.has_exempt_tables() || self.corruption().is_some() {
             return None;
         }
         let untrimmed = self.state.dead_data.untrimmed.borrow();
@@ -127,7 +127,7 @@ impl<D: Disk> Tree<D> {
                     || it.needed_bytes.is_some_and(|bytes| bytes <= budget.total_bytes())
             })
         };
-        // Tables take turns, and tombstones come after the values that they hide.
+        // Tables alternate, and tombstones come after the values that they hide.
         let rank = |live: &&LiveTable<D>| {
             let examined_index = skipped(live).map(|it| it.flushed_index);
             (self.is_last_link(live, &budget.shared), Reverse(examined_index), age(&live.entry))

@@ -325,13 +325,13 @@ fn write_round(replica: &mut Replica, round: u32) {
 }
 
 #[test]
-fn a_hold_keeps_the_tables_until_the_tree_has_doubled() {
+fn an_exemption_keeps_the_tables_until_the_tree_has_doubled() {
     let mut leader = Replica::new(FaultDisk::new(4));
     (0..40).for_each(|round| write_round(&mut leader, round));
     let held = ids(&leader.tree.tables());
     let bytes = leader.tree.table_bytes();
     let runs = leader.tree.run_count();
-    let hold = leader.tree.hold_compactions();
+    let exemption = leader.tree.exempt_tables();
     let is_intact = |leader: &Replica| held.iter().all(|id| ids(&leader.tree.tables()).contains(id));
     for round in 40..50 {
         write_round(&mut leader, round);
@@ -342,15 +342,15 @@ fn a_hold_keeps_the_tables_until_the_tree_has_doubled() {
         write_round(&mut leader, round);
         assert!(leader.tree.table_bytes() <= 2 * bytes + 3 * (8 << 10) || !is_intact(&leader));
     }
-    assert!(!is_intact(&leader), "the hold must not let the tree grow without limit");
+    assert!(!is_intact(&leader), "the exemption must not let the tree grow without limit");
     leader.check();
-    drop(hold);
+    drop(exemption);
     block_on(leader.tree.compact_fully()).unwrap();
     assert_eq!(leader.tree.run_count(), 1);
 
-    // A hold that outlives its tree leaves the engine's accounts alone.
-    let hold = leader.tree.hold_compactions();
+    // An exemption that outlives its tree leaves the engine's accounts alone.
+    let exemption = leader.tree.exempt_tables();
     block_on(leader.engine.drop_tree(crate::harness::SHARD)).unwrap();
-    drop(hold);
+    drop(exemption);
     assert_eq!(leader.engine.stats().table_bytes, 0);
 }

@@ -112,7 +112,7 @@ pub fn request(bytes: &[u8]) -> bool {
     });
     let pin = PinRequest::decode(body.clone()).map(|request| request.encode().to_vec());
     let pinned = PinnedScan::decode(body.clone()).map(|request| request.encode().to_vec());
-    let turn = TurnRequest::decode(body.clone()).map(|request| request.encode());
+    let lock = TurnRequest::decode(body.clone()).map(|request| request.encode());
     let poll = PollRequest::decode(body.clone()).map(|poll| encoded(|out| poll.encode(out)));
     let scan = ScanRequest::decode(body.clone()).map(|request| request.encode().to_vec());
     let read = ReadRequest::decode_all(body.clone());
@@ -120,7 +120,7 @@ pub fn request(bytes: &[u8]) -> bool {
     let map = node::decode_map_request(body).map(|epoch| encoded(|out| node::encode_map_request(epoch, out)));
     // A map request is only a number, so it does not count as accepted.
     assert_round_trip(bytes, map);
-    [write, turn, poll, scan, pin, pinned, read].map(|reencoded| assert_round_trip(bytes, reencoded)).contains(&true)
+    [write, lock, poll, scan, pin, pinned, read].map(|reencoded| assert_round_trip(bytes, reencoded)).contains(&true)
 }
 
 /// Decodes the input as each kind of reply.

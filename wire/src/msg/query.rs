@@ -16,7 +16,7 @@ pub enum QueryKind {
     Scan = 1,
     /// One poll of a watch.
     Watch = 2,
-    /// One wait for a turn at a lock.
+    /// One wait in a lock's queue.
     Lock = 3,
     /// One step in taking, renewing or releasing a pin.
     Pin = 4,

@@ -40,7 +40,7 @@ pub struct Reservation {
     /// The longest wait in the queue, at most 2,000 ms.
     pub wait_ms: u16,
     /// The time for which the owner wants to hold the keys, ms. The leader limits it.
-    pub hold_ms: u32,
+    pub duration_ms: u32,
     /// Whether the owner writes the keyspace, in any shard. The request then needs the right to write.
     pub writes: bool,
     /// Whether the owner does not even share the keys that it only reads.
@@ -58,7 +58,7 @@ impl Reservation {
         out.put_u64(self.owner);
         out.put_u64(self.place);
         out.put_u16(self.wait_ms);
-        out.put_u32(self.hold_ms);
+        out.put_u32(self.duration_ms);
         encode_list(&self.keys, &mut out, |(key, is_written), out| {
             encode_bytes(key, out);
             out.put_u8(u8::from(*is_written));
@@ -80,7 +80,7 @@ impl Reservation {
             owner: r.u64()?,
             place: r.u64()?,
             wait_ms: r.u16()?,
-            hold_ms: r.u32()?,
+            duration_ms: r.u32()?,
             keys: decode_list(&mut r, KEYS_MAX, |r| Ok((decode_bytes(r)?, decode_flag(r)?)))?,
             ranges: decode_list(&mut r, RANGES_MAX, KeyRange::decode)?,
         };
@@ -103,7 +103,7 @@ mod tests {
             owner: 2,
             place: 3,
             wait_ms: 4,
-            hold_ms: 5,
+            duration_ms: 5,
             writes: true,
             is_alone: false,
             keys: vec![("k".into(), true)],

@@ -33,7 +33,7 @@ pub(crate) async fn ask_all<T, F: Future<Output = Result<T, String>>>(
     results
 }
 
-/// The order of the requests. The nodes take turns, so that each has few requests at a time.
+/// The order of the requests. The nodes alternate, so that each has few requests at a time.
 struct Order {
     probes: Vec<StoreId>,
     others: Vec<StoreId>,
@@ -42,15 +42,15 @@ struct Order {
 impl Order {
     fn new(stores: Vec<StoreId>) -> Order {
         let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
-        let mut turns = Vec::new();
+        let mut ranked = Vec::new();
         for store in stores {
             let count = counts.entry(store.node).or_default();
-            turns.push((*count, store));
+            ranked.push((*count, store));
             *count += 1;
         }
-        turns.sort_unstable();
-        let probe_count = turns.partition_point(|&(turn, _)| turn < PROBES_MIN).max(CONNECTIONS_MAX).min(turns.len());
-        let mut probes = Vec::from_iter(turns.into_iter().map(|(_, store)| store));
+        ranked.sort_unstable();
+        let probe_count = ranked.partition_point(|&(rank, _)| rank < PROBES_MIN).max(CONNECTIONS_MAX).min(ranked.len());
+        let mut probes = Vec::from_iter(ranked.into_iter().map(|(_, store)| store));
         let others = probes.split_off(probe_count);
         Order { probes, others }
     }

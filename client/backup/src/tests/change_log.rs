@@ -112,7 +112,7 @@ async fn gap_in_the_log_and_a_missing_segment_cost_one_full_read() {
 
 /// The canary is a log that lacks one delete.
 #[tokio::test]
-async fn units_are_compared_in_turns_and_a_dropped_delete_is_caught() {
+async fn units_are_compared_in_rotation_and_a_dropped_delete_is_caught() {
     let (mut data, store) = first_backup(100).await;
     let repository = store.repository();
     data.delete(1);

@@ -224,7 +224,7 @@ impl Store {
         while self.state().now < end {
             let before = self.state().now;
             tokio::task::yield_now().await;
-            // Once the other tasks have had a turn, the time skips to the next end of a pause.
+            // Once the other tasks have run, the time skips to the next end of a pause.
             let mut state = self.state();
             if state.now == before {
                 state.now = state.pause_ends.pop_first().unwrap_or(end);

@@ -97,7 +97,7 @@ impl GetCounts {
     /// Returns how many results the driver should deliver only after its next send. It has `new_calls` to submit.
     ///
     /// A caller that gets a result often calls again at once. If nearly all callers share one request, the client and
-    /// the store take turns. The next request therefore gets half of the callers, and the others run while the store
+    /// the store alternate. The next request therefore gets half of the callers, and the others run while the store
     /// works on it.
     pub fn results_to_defer(&self, new_calls: usize) -> usize {
         self.second_half(new_calls).max(self.excess_results(new_calls))

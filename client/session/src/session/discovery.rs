@@ -173,7 +173,7 @@ impl MapState {
     /// may outlive either.
     fn next_address(&mut self, seeds: &[Address]) -> Option<Address> {
         self.dials = self.dials.wrapping_add(1);
-        let seed = |turn: usize| seeds.get(turn.checked_rem(seeds.len())?).cloned();
+        let seed = |index: usize| seeds.get(index.checked_rem(seeds.len())?).cloned();
         match &self.current {
             None => seed(self.dials),
             Some(_) if self.dials.is_multiple_of(2) => seed(self.dials / 2),

@@ -45,7 +45,7 @@ pub(super) struct Eventual {
     /// The number of calls so far.
     submitted: u64,
     /// Counts the polls with waiting operations, to rotate the queue that sends first.
-    turn: usize,
+    rotation: usize,
     /// The time at which a waiting operation needs the next poll.
     send_ns: Option<u64>,
     /// The time of the next search for silent connections.

@@ -50,7 +50,7 @@ impl FailureHandler<'_> {
             self.close_conn(now, key, Cause::TimedOut);
         }
         if seeds > 0 {
-            // With a map, the seeds and the nodes take turns.
+            // With a map, the seeds and the nodes alternate.
             let candidates = self.map.current.as_ref().map_or(self.config.seeds.len(), |map| 2 * map.nodes.len());
             self.conns.on_seeds_expired(seeds, candidates);
         }

@@ -27,7 +27,7 @@ pub enum CallKind {
     Scan,
     /// One poll of a watch at one shard.
     Watch,
-    /// One wait of up to 2 s for a turn at a lock, or on the keys of a conflict.
+    /// One wait of up to 2 s in a lock's queue, or for a turn on the keys of a conflict.
     LockWait,
     /// One request that takes, renews or releases a part of a snapshot.
     Snapshot,

@@ -23,7 +23,7 @@ const WAIT_MS_MAX: u64 = 500;
 /// The longest time for a query whose failure only costs time.
 const OPTIONAL_MS_MAX: u64 = 1_000;
 /// A turn lasts for this many times the duration of the slowest run.
-const HOLD_FACTOR: u64 = 4;
+const DURATION_FACTOR: u64 = 4;
 /// The number of refusals after which a turn shares no key, so that later turns cannot pass it.
 const SHARED_REFUSALS_MAX: u32 = 2;
 
@@ -38,11 +38,11 @@ enum Stage {
 
 /// The turns of one read-modify-write loop. No result depends on them, so none of their failures is an error.
 ///
-/// After a conflict, a driver runs the calls of [`Turn::on_conflict`]. It then runs [`Turn::calls`] and passes their
-/// completions to [`Turn::on_completions`], until there are no calls. It [marks](Turn::mark) the commit of the next
-/// run, and runs the calls of [`Turn::end`] when the loop ends.
+/// After a conflict, a driver runs the calls of [`TurnState::on_conflict`]. It then runs [`TurnState::calls`] and
+/// passes their completions to [`TurnState::on_completions`], until there are no calls. It [marks](TurnState::mark) the
+/// commit of the next run, and runs the calls of [`TurnState::end`] when the loop ends.
 #[derive(Debug, Default)]
-pub struct Turn {
+pub struct TurnState {
     forecast: Forecast,
     requests: BTreeMap<(ShardId, KeyspaceId), Reservation>,
     stage: Stage,
@@ -68,7 +68,7 @@ fn reply_of(completion: &Completion) -> Option<TurnReply> {
     TurnReply::decode(reply.payload.clone()).ok()
 }
 
-impl Turn {
+impl TurnState {
     /// Returns a call that asks whether others take turns on `key`, or `None` if the cluster has no turns.
     pub fn probe(map: &ClusterMap, keyspace: KeyspaceId, key: &Bytes, left_ms: u64) -> Option<Call> {
         let shard = map.shard_of(keyspace, key).filter(|_| map.has_feature(Feature::Turns))?.id;
@@ -76,7 +76,7 @@ impl Turn {
         Some(call(shard, keyspace, &request, OPTIONAL_MS_MAX.min(left_ms / 2)))
     }
 
-    /// Returns whether the completion of a [probe](Turn::probe) says that a run without a turn would have a conflict.
+    /// Returns whether the completion of a [probe](Self::probe) says that a run without a turn would have a conflict.
     pub fn is_busy(completion: &Completion) -> bool {
         reply_of(completion).is_some_and(|reply| !reply.is_turn)
     }
@@ -133,7 +133,7 @@ impl Turn {
         }
         for ((_, keyspace), request) in &mut self.requests {
             request.owner = self.owner;
-            request.hold_ms = self.slowest_run_ms.saturating_mul(HOLD_FACTOR).try_into().unwrap_or(u32::MAX);
+            request.duration_ms = self.slowest_run_ms.saturating_mul(DURATION_FACTOR).try_into().unwrap_or(u32::MAX);
             request.writes = written.contains(keyspace);
         }
         if !self.requests.is_empty() {
@@ -177,7 +177,7 @@ impl Turn {
         calls
     }
 
-    /// Takes the completions of all [`Turn::calls`], in any order.
+    /// Takes the completions of all [`TurnState::calls`], in any order.
     pub fn on_completions(&mut self, completions: &[Completion]) {
         let replies = Vec::from_iter(completions.iter().filter_map(reply_of));
         self.place = replies.iter().map(|reply| reply.place).fold(self.place, u64::max);
@@ -209,7 +209,7 @@ impl Turn {
         }
     }
 
-    /// Like [`Turn::mark`], for a command on any keys of `keyspace`.
+    /// Like [`TurnState::mark`], for a command on any keys of `keyspace`.
     pub fn mark_command(&self, map: &ClusterMap, keyspace: KeyspaceId, command: &mut command::Command) {
         let mut transaction = Transaction { commands: vec![(keyspace, std::mem::take(command))], ranges: Vec::new() };
         self.mark_transaction(map, &mut transaction);

@@ -260,7 +260,7 @@ impl Controller {
         let mut out = Output::default();
         self.next_poll_ns = now.boot_ns + EPOCH_INTERVAL_MIN_NS;
         self.reports.roll_call.tick(&self.map, now.boot_ns);
-        self.tickets.end_old_holds(now.boot_ns);
+        self.tickets.release_overdue(now.boot_ns);
         self.reports.drop_old_descriptions(now);
         let mut commands = self.answer_requests(now, is_down, &mut out);
         if !self.proposing {

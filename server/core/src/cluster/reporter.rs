@@ -101,8 +101,8 @@ impl Reporter {
         if self.has_leader() && is_large {
             let is_other = |store: &StoreId| Some(*store) != self.leader;
             let others = Vec::from_iter(meta.stores().filter(is_other));
-            let in_turn = others.get(self.misses % others.len().max(1)).copied();
-            return self.hint.take().filter(is_other).or(in_turn);
+            let next_in_rotation = others.get(self.misses % others.len().max(1)).copied();
+            return self.hint.take().filter(is_other).or(next_in_rotation);
         }
         self.hint.take().or_else(|| {
             if self.misses % 2 == 1 {

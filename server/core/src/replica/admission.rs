@@ -38,8 +38,8 @@ pub enum Obstacle {
     PartMemory,
     /// The reply may be large, and the client has not read its earlier ones.
     ReplyBacklog,
-    /// Another tenant has the turn after an overload. The check counts the write toward its tenant's load.
-    Turn,
+    /// Another tenant has priority after an overload. The check counts the write toward its tenant's load.
+    TenantPriority,
     /// The memtables, the WAL or the uncommitted entries have no room. The check may use up the allowance for small
     /// writes during a write stall.
     StoreOverload,
@@ -79,11 +79,11 @@ pub fn admit(kind: WriteKind, mut meets: impl FnMut(Obstacle) -> bool) -> Result
             check(Obstacle::DiskFull)?;
             check(Obstacle::OldProtocol)?;
             check(Obstacle::StaleLogTime)?;
-            // The tenant's own limits come before the overloads, because only those give it a turn.
+            // The tenant's own limits come before the overloads, because only those give it priority.
             check(Obstacle::SessionMemory)?;
             check(Obstacle::CopyMemory)?;
             check(Obstacle::ReplyBacklog)?;
-            check(Obstacle::Turn)?;
+            check(Obstacle::TenantPriority)?;
             check(Obstacle::StoreOverload)?;
             check(Obstacle::ShardOverload)?;
             // The leader keeps a write that meets one of these two, so it must have passed all other checks.
@@ -98,7 +98,7 @@ pub fn admit(kind: WriteKind, mut meets: impl FnMut(Obstacle) -> bool) -> Result
                 .and_then(|()| check(Obstacle::Hold))
                 .and_then(|()| check(Obstacle::SessionMemory))
                 .and_then(|()| check(Obstacle::ReplyBacklog))
-                .and_then(|()| check(Obstacle::Turn));
+                .and_then(|()| check(Obstacle::TenantPriority));
             check(Obstacle::SizeLimit)?;
             temporary?;
             check(Obstacle::Drain)
@@ -164,17 +164,18 @@ mod tests {
 
     #[test]
     fn transaction_cannot_bypass_the_limits_of_the_store() {
-        for obstacle in [SizeLimit, DiskFull, SessionMemory, ReplyBacklog, Turn, StoreOverload, ShardOverload] {
+        for obstacle in [SizeLimit, DiskFull, SessionMemory, ReplyBacklog, TenantPriority, StoreOverload, ShardOverload]
+        {
             assert_eq!(decide(Plain, &[obstacle]), Err(obstacle));
             assert_eq!(decide(Transaction, &[obstacle]).and(decide(Part, &[obstacle])), Err(obstacle));
         }
     }
 
     #[test]
-    fn write_beyond_its_own_limit_uses_no_turn_and_no_allowance() {
+    fn write_beyond_its_own_limit_uses_no_priority_and_no_allowance() {
         for obstacle in [SessionMemory, CopyMemory, ReplyBacklog] {
             let checked = checked(Plain, &[obstacle]);
-            assert!(!checked.contains(&Turn) && !checked.contains(&StoreOverload));
+            assert!(!checked.contains(&TenantPriority) && !checked.contains(&StoreOverload));
         }
         assert!(!checked(Part, &[PartMemory]).contains(&StoreOverload));
     }

@@ -6,25 +6,25 @@ use std::collections::VecDeque;
 /// The items of one tenant, oldest first, each with its cost.
 type Lane<T> = VecDeque<(usize, T)>;
 
-/// One FIFO queue for each tenant. A tenant's turn ends once its items have cost `TURN`, by default after one item.
+/// One FIFO queue for each tenant. A tenant yields once its items have cost `QUANTUM`, by default after one item.
 ///
 /// The queue has no bound of its own. The caller checks [`FairQueue::costs`] before it adds an item.
 #[derive(Debug)]
-pub struct FairQueue<T, const TURN: usize = 0> {
-    /// In the order of their turns, each with the cost of its present turn. None is empty.
+pub struct FairQueue<T, const QUANTUM: usize = 0> {
+    /// In round-robin order, each with the spent part of its quantum. None is empty.
     lanes: VecDeque<(Tenant, usize, Lane<T>)>,
     /// An empty lane, kept to reuse its allocation.
     spare: Lane<T>,
     costs: Shares,
 }
 
-impl<T, const TURN: usize> Default for FairQueue<T, TURN> {
+impl<T, const QUANTUM: usize> Default for FairQueue<T, QUANTUM> {
     fn default() -> Self {
         FairQueue { lanes: VecDeque::new(), spare: Lane::new(), costs: Shares::default() }
     }
 }
 
-impl<T, const TURN: usize> FairQueue<T, TURN> {
+impl<T, const QUANTUM: usize> FairQueue<T, QUANTUM> {
     /// Returns whether the queue has no item.
     #[inline]
     pub fn is_empty(&self) -> bool {
@@ -60,7 +60,7 @@ impl<T, const TURN: usize> FairQueue<T, TURN> {
         self.lanes.front()?.2.front().map(|(_, item)| item)
     }
 
-    /// Removes the oldest item of the tenant whose turn it is.
+    /// Removes the oldest item of the first tenant in the round-robin order.
     pub fn pop(&mut self) -> Option<T> {
         self.pop_among(|_| true)
     }
@@ -72,7 +72,7 @@ impl<T, const TURN: usize> FairQueue<T, TURN> {
         let (cost, item) = items.pop_front()?;
         self.costs.remove(*tenant, cost);
         *spent += cost;
-        if items.is_empty() || *spent >= TURN {
+        if items.is_empty() || *spent >= QUANTUM {
             match self.lanes.remove(at)? {
                 (_, _, items) if items.is_empty() => self.spare = items,
                 (tenant, _, items) => self.lanes.push_back((tenant, 0, items)),
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tenants_take_turns_of_equal_cost_and_each_keeps_its_order() {
+    fn tenants_get_shares_of_equal_cost_and_each_keeps_its_order() {
         let mut queue = FairQueue::<char, 2>::default();
         "ABCD".chars().for_each(|item| queue.push(Tenant(3), 2, item));
         "abc".chars().for_each(|item| queue.push(Tenant(5), 1, item));

@@ -64,7 +64,7 @@ impl Guess {
         health: impl Fn(StoreId) -> LinkHealth,
     ) -> Option<Guess> {
         let failed = silent.map(|guess| guess.route.store);
-        // The hint is the most likely leader. After it the replicas take turns, so that each is tried in the end.
+        // The hint is the most likely leader. After it the replicas rotate, so that each is tried in the end.
         let hint = origin.leader_hint.filter(|&store| Some(store) != failed);
         let after_failed = stores.clone().skip_while(|&store| Some(store) != failed).skip(1);
         let candidates = hint.into_iter().chain(after_failed).chain(stores);
@@ -72,7 +72,7 @@ impl Guess {
         let is_down = |&store: &StoreId| store != origin.store && health(store) == LinkHealth::Down;
         // If the map does not list the shard, the silent store is the only known one.
         let store = candidates.min_by_key(is_down).or(failed)?;
-        // The relay may have caused the silence. It is kept only so that the turn passes to the next one.
+        // The relay may have caused the silence. It is kept only so that the rotation continues with the next one.
         let relay = silent.and_then(|guess| guess.route.relay);
         Some(Guess { route: Route { store, relay }, asked_ns: None, doubts_relay: true, confirms_relay: false })
     }
@@ -156,9 +156,9 @@ impl Routes {
         let candidates = last.filter(|&it| it != me).into_iter().chain(followers.clone()).chain(own_followers);
         let has_refused = |relay| self.refusals.contains_key(&Route { store, relay: Some(relay) });
         let mut relays = candidates.filter(|it| is_up(it) && !has_refused(*it));
-        // After a doubt, the relays take turns in the order of their IDs.
-        let had_turn = |relay| Some(relay) <= last;
-        let relay = if guess.doubts_relay { relays.min_by_key(|&it| (had_turn(it), it)) } else { relays.next() };
+        // After a doubt, the relays rotate in the order of their IDs.
+        let was_tried = |relay| Some(relay) <= last;
+        let relay = if guess.doubts_relay { relays.min_by_key(|&it| (was_tried(it), it)) } else { relays.next() };
         // A follower that cannot forward still names the next leader.
         let is_down = |store| health(store) == LinkHealth::Down;
         relay.or_else(|| followers.clone().find(|&it| is_down(store) && !is_down(it)))
@@ -176,7 +176,7 @@ impl Routes {
         let doubts_relay = *body == Body::Probe;
         let known = self.by_shard.get(&shard);
         let last = known.and_then(|guess| guess.route.relay);
-        // A doubted relay is kept, so that the turn passes to the next one.
+        // A doubted relay is kept, so that the rotation continues with the next one.
         let relay = if doubts_relay { last.or(route.relay) } else { route.relay.or(last) };
         let confirms_relay = relay != last || known.is_some_and(|guess| guess.confirms_relay);
         let route = Route { relay, ..route };

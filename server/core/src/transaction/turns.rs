@@ -21,9 +21,9 @@ use ringkv_wire::transaction::turn::{Reservation, TurnStep};
 use std::collections::BTreeMap;
 
 /// The least time for which a turn may last.
-const HOLD_MIN: Timeout = Timeout { min_ms: 1_000, commits: 16 };
+const DURATION_MIN: Timeout = Timeout { min_ms: 1_000, commits: 16 };
 /// The longest turn, and the longest time for which the first waiter keeps others waiting without taking its turn.
-const HOLD_MAX: Timeout = Timeout { min_ms: 5_000, commits: 32 };
+const DURATION_MAX: Timeout = Timeout { min_ms: 5_000, commits: 32 };
 /// The time within which a refused write returns.
 const WRITE_RETRY: Timeout = Timeout { min_ms: 150, commits: 2 };
 /// The time after the start of a reader's turn in which other readers join it, although a write waits.
@@ -63,7 +63,7 @@ pub(super) struct Writer {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Hold {
+struct Lease {
     since_ns: u64,
     /// The writes up to this ticket go first.
     ticket: u64,
@@ -76,7 +76,7 @@ struct Hold {
 #[derive(Clone, Copy, Debug)]
 enum Stage {
     Queued,
-    Holding(Hold),
+    Holding(Lease),
     /// The keys of an ended turn are left to plain writes. From `writers_ns` on, that stops only turns that read.
     Pause {
         writers_ns: u64,
@@ -93,7 +93,7 @@ struct Turn {
     writes: bool,
     is_alone: bool,
     place: u64,
-    hold_ns: u64,
+    duration_ns: u64,
     stage: Stage,
     /// The time at which the stage ends, and the turn with it.
     until_ns: u64,
@@ -102,8 +102,8 @@ struct Turn {
 }
 
 impl Turn {
-    fn hold(&self) -> Option<Hold> {
-        if let Stage::Holding(hold) = self.stage { Some(hold) } else { None }
+    fn lease(&self) -> Option<Lease> {
+        if let Stage::Holding(lease) = self.stage { Some(lease) } else { None }
     }
 }
 
@@ -191,13 +191,13 @@ impl<W> Turns<W> {
 
     /// Returns whether `owner` holds a turn.
     pub fn is_held_by(&self, keyspace: KeyspaceId, owner: u64) -> bool {
-        self.ids.get(&(keyspace, owner)).is_some_and(|id| self.turns[id].hold().is_some())
+        self.ids.get(&(keyspace, owner)).is_some_and(|id| self.turns[id].lease().is_some())
     }
 
     /// Returns whether nobody holds or awaits the keys of `reservation`.
     pub fn is_free(&self, keyspace: KeyspaceId, reservation: &Reservation) -> bool {
         let claim = Claim::of_reservation(keyspace, reservation);
-        let is_held = self.active.overlaps(&claim).any(|it| self.turns[&it.owner].hold().is_some());
+        let is_held = self.active.overlaps(&claim).any(|it| self.turns[&it.owner].lease().is_some());
         !is_held && self.queued.overlaps(&claim).next().is_none()
     }
 
@@ -213,7 +213,7 @@ impl<W> Turns<W> {
         let until_ns = now_ns + u64::from(asked.wait_ms) * MS;
         self.pending
             .insert(id, Pending { request, step: asked.step, until_ns, place: asked.place, has_seen_commit: false });
-        if let Some(turn) = self.turns.get_mut(&id).filter(|turn| turn.hold().is_none()) {
+        if let Some(turn) = self.turns.get_mut(&id).filter(|turn| turn.lease().is_none()) {
             turn.place = turn.place.max(asked.place);
             turn.is_alone = asked.is_alone;
             turn.until_ns = until_ns + GRACE.ns(self.commit_time);
@@ -231,7 +231,7 @@ impl<W> Turns<W> {
             writes: asked.writes,
             is_alone: asked.is_alone,
             place: self.last_place,
-            hold_ns: u64::from(asked.hold_ms) * MS,
+            duration_ns: u64::from(asked.duration_ms) * MS,
             stage: Stage::Queued,
             until_ns: 0,
             overdue_ns: u64::MAX,
@@ -252,7 +252,7 @@ impl<W> Turns<W> {
     /// Records for the waiters behind `owner` that its commit enters the log.
     pub fn on_commit(&mut self, keyspace: KeyspaceId, owner: u64) {
         let turn = self.ids.get(&(keyspace, owner)).map(|id| &self.turns[id]);
-        let Some(turn) = turn.filter(|turn| turn.writes && turn.hold().is_some()) else { return };
+        let Some(turn) = turn.filter(|turn| turn.writes && turn.lease().is_some()) else { return };
         for overlap in self.queued.overlaps(&turn.claim).filter(|overlap| overlap.is_conflict) {
             self.pending.entry(overlap.owner).and_modify(|pending| pending.has_seen_commit = true);
         }
@@ -281,11 +281,11 @@ impl<W> Turns<W> {
     /// Moves a holder back to the queue. Returns false if `id` is no holder.
     fn release(&mut self, now_ns: u64, id: u64) -> bool {
         let Some(turn) = self.turns.get_mut(&id) else { return false };
-        let Some(hold) = turn.hold() else { return false };
+        let Some(lease) = turn.lease() else { return false };
         turn.stage = Stage::Queued;
         self.active.remove(id, &turn.claim);
         self.queued.insert(id, &turn.claim);
-        let delay_ns = hold.delays_since_ns.map_or(0, |since_ns| now_ns.saturating_sub(since_ns));
+        let delay_ns = lease.delays_since_ns.map_or(0, |since_ns| now_ns.saturating_sub(since_ns));
         // A write that still waits precedes the next turn. One that was refused needs the time to return.
         let has_refused = delay_ns >= KEY_WAIT.ns(self.commit_time);
         let writers_ns = now_ns + if has_refused { WRITE_RETRY.ns(self.commit_time).max(delay_ns / 4) } else { 0 };
@@ -324,7 +324,7 @@ impl<W> Turns<W> {
     fn answer(&mut self, id: u64, is_turn: bool) {
         let Some(Pending { request, place, has_seen_commit, .. }) = self.pending.remove(&id) else { return };
         let turn = &self.turns[&id];
-        let index = turn.hold().filter(|_| is_turn).and_then(|hold| hold.index).unwrap_or(0);
+        let index = turn.lease().filter(|_| is_turn).and_then(|lease| lease.index).unwrap_or(0);
         // The place 0 tells a waiter that it keeps its place, and that a run without a turn would have a conflict.
         let should_stay = !is_turn && has_seen_commit && place == turn.place;
         let place = if should_stay { 0 } else { turn.place };
@@ -341,7 +341,7 @@ impl<W> Turns<W> {
     ) -> impl Iterator<Item = u64> {
         self.active.conflicts_on(keyspace, key, writes).filter(move |id| {
             let turn = &self.turns[id];
-            writer.turn != Some(turn.owner) && turn.hold().is_some_and(|hold| hold.ticket < writer.ticket)
+            writer.turn != Some(turn.owner) && turn.lease().is_some_and(|lease| lease.ticket < writer.ticket)
         })
     }
 
@@ -359,8 +359,8 @@ impl<W> Turns<W> {
     }
 
     fn record_delay(&mut self, now_ns: u64, id: u64) {
-        if let Some(Turn { stage: Stage::Holding(hold), .. }) = self.turns.get_mut(&id) {
-            hold.delays_since_ns.get_or_insert(now_ns);
+        if let Some(Turn { stage: Stage::Holding(lease), .. }) = self.turns.get_mut(&id) {
+            lease.delays_since_ns.get_or_insert(now_ns);
         }
     }
 
@@ -372,9 +372,9 @@ impl<W> Turns<W> {
             let excludes = overlap.is_conflict || turn.is_alone || other.is_alone;
             let must_wait = match other.stage {
                 // A chain of turns that share a key would otherwise keep its writers out.
-                Stage::Holding(hold) => {
-                    let may_join = !turn.writes && !other.writes && now_ns < hold.since_ns + JOIN.ns(self.commit_time);
-                    excludes || (hold.delays_since_ns.is_some() && !may_join)
+                Stage::Holding(lease) => {
+                    let may_join = !turn.writes && !other.writes && now_ns < lease.since_ns + JOIN.ns(self.commit_time);
+                    excludes || (lease.delays_since_ns.is_some() && !may_join)
                 }
                 Stage::Pause { writers_ns } => {
                     are_readers_paused = true;
@@ -399,7 +399,7 @@ impl<W> Turns<W> {
         let mut ids = Vec::from_iter(self.pending.keys().copied());
         ids.sort_by_cached_key(|id| self.turns[id].place);
         for id in ids {
-            if self.turns[&id].hold().is_none() {
+            if self.turns[&id].lease().is_none() {
                 self.advance_waiter(now_ns, id, writes);
             }
             self.advance_holder(now_ns, id, last_index, writes);
@@ -423,18 +423,18 @@ impl<W> Turns<W> {
             return;
         }
         // A reader that joins others takes over their start, so that the waiting writes precede none of them.
-        let shared = self.active.overlaps(&turn.claim).filter_map(|overlap| self.turns[&overlap.owner].hold());
-        let joined = shared.filter(|hold| hold.delays_since_ns.is_some()).min_by_key(|hold| hold.ticket);
+        let shared = self.active.overlaps(&turn.claim).filter_map(|overlap| self.turns[&overlap.owner].lease());
+        let joined = shared.filter(|lease| lease.delays_since_ns.is_some()).min_by_key(|lease| lease.ticket);
         let Some(turn) = self.turns.get_mut(&id) else { return };
-        turn.overdue_ns = turn.overdue_ns.min(now_ns + HOLD_MAX.ns(self.commit_time));
+        turn.overdue_ns = turn.overdue_ns.min(now_ns + DURATION_MAX.ns(self.commit_time));
         if step == TurnStep::Wait {
             return self.answer(id, true);
         }
-        let own = Hold { since_ns: now_ns, ticket: writes.last_ticket(), index: None, delays_since_ns: None };
-        let hold = Hold { index: None, ..joined.unwrap_or(own) };
-        turn.stage = Stage::Holding(hold);
-        turn.hold_ns = turn.hold_ns.clamp(HOLD_MIN.ns(self.commit_time), HOLD_MAX.ns(self.commit_time));
-        turn.until_ns = hold.since_ns + turn.hold_ns;
+        let own = Lease { since_ns: now_ns, ticket: writes.last_ticket(), index: None, delays_since_ns: None };
+        let lease = Lease { index: None, ..joined.unwrap_or(own) };
+        turn.stage = Stage::Holding(lease);
+        turn.duration_ns = turn.duration_ns.clamp(DURATION_MIN.ns(self.commit_time), DURATION_MAX.ns(self.commit_time));
+        turn.until_ns = lease.since_ns + turn.duration_ns;
         self.queued.remove(id, &turn.claim);
         self.active.insert(id, &turn.claim);
     }
@@ -442,13 +442,13 @@ impl<W> Turns<W> {
     /// Answers a holder once the earlier writes of its keys are in the log.
     fn advance_holder(&mut self, now_ns: u64, id: u64, last_index: u64, writes: &impl Writes) {
         let Some(turn) = self.turns.get_mut(&id) else { return };
-        let Stage::Holding(hold) = &mut turn.stage else { return };
-        if hold.index.is_none() {
-            if writes.has_unlogged(&turn.claim, hold.ticket) {
+        let Stage::Holding(lease) = &mut turn.stage else { return };
+        if lease.index.is_none() {
+            if writes.has_unlogged(&turn.claim, lease.ticket) {
                 return;
             }
-            hold.index = Some(last_index);
-            turn.until_ns = (now_ns + turn.hold_ns).min(hold.since_ns + HOLD_MAX.ns(self.commit_time));
+            lease.index = Some(last_index);
+            turn.until_ns = (now_ns + turn.duration_ns).min(lease.since_ns + DURATION_MAX.ns(self.commit_time));
         }
         self.answer(id, true);
     }
@@ -458,7 +458,7 @@ impl<W> Turns<W> {
         let ended = self.turns.iter().filter(|(_, turn)| now_ns >= turn.until_ns).map(|(&id, _)| id);
         for id in Vec::from_iter(ended) {
             // The other closures of that client may hang too, and their turns must not add up for the later waiters.
-            if let Some(holder) = self.turns.get(&id).filter(|turn| turn.hold().is_some()) {
+            if let Some(holder) = self.turns.get(&id).filter(|turn| turn.lease().is_some()) {
                 self.requeue_all_of(holder.from.conn);
             }
             self.remove(now_ns, id);

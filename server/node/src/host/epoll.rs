@@ -101,7 +101,7 @@ fn run_tasks(runtime: &Runtime, main: impl AsyncFnOnce(Rc<CoreScheduler>)) {
         while poll.is_pending() && scheduler.has_waiting() {
             scheduler.wake_waiting();
             poll = tasks.as_mut().poll(cx);
-            if scheduler.is_turn_over() {
+            if scheduler.is_quantum_over() {
                 // This makes tokio poll epoll without sleeping, and then this future.
                 let _pending = pin!(tokio::task::yield_now()).poll(cx);
                 break;

@@ -251,7 +251,7 @@ async fn accept_tls(
     };
     let offer = timeout_at(*deadline, Offer::read(socket)).await?.inspect_err(report)?;
     *deadline = Instant::now() + TLS_TIMEOUT;
-    timeout_at(*deadline, pacer.turn(offer.claims_node())).await?;
+    timeout_at(*deadline, pacer.admit(offer.claims_node())).await?;
     // A client that has given up meanwhile must not cost a signature.
     if offer.socket().ready(Interest::READABLE).now_or_never().transpose()?.is_some_and(|it| it.is_read_closed()) {
         return Err(io::ErrorKind::UnexpectedEof.into());

@@ -2,15 +2,15 @@
 //!
 //! A *stretch* is the time between two polls of the sockets. An executor would run a slice of every ready task in each,
 //! and before a store that has just got input. A task that yields therefore waits here, until the backend has polled
-//! and has woken its stores. The waiting tasks then share one [`Turn`], in round-robin order.
+//! and has woken its stores. The waiting tasks then share one [`Quantum`], in round-robin order.
 //!
 //! **A backend must not sleep while [`CoreScheduler::has_waiting`].** Nothing else wakes those tasks.
 
+mod quantum;
 mod stall_meter;
-mod turn;
 
+use self::quantum::Quantum;
 use self::stall_meter::StallMeter;
-use self::turn::Turn;
 use crate::sys::clock;
 use ringkv_shard::host::Task;
 use ringkv_storage::throttle::scheduler::{Activity, Scheduler};
@@ -31,9 +31,9 @@ pub(super) trait CoreIo {
 /// The [`Scheduler`] of one core thread.
 pub(super) struct CoreScheduler {
     io: OnceCell<Weak<dyn CoreIo>>,
-    turn: RefCell<Turn>,
+    quantum: RefCell<Quantum>,
     meter: RefCell<StallMeter>,
-    /// The tasks for which this turn had no time left. They come first in the next.
+    /// The tasks for which this quantum had no time left. They come first in the next.
     skipped: RefCell<Vec<Waker>>,
     /// The tasks that have ended a slice in this stretch.
     yielded: RefCell<Vec<Waker>>,
@@ -44,7 +44,7 @@ impl CoreScheduler {
     pub fn new() -> Rc<CoreScheduler> {
         Rc::new(CoreScheduler {
             io: OnceCell::new(),
-            turn: RefCell::default(),
+            quantum: RefCell::default(),
             meter: RefCell::new(StallMeter::new(clock::boot_ns(), clock::thread_cpu_ns())),
             skipped: RefCell::default(),
             yielded: RefCell::default(),
@@ -61,7 +61,7 @@ impl CoreScheduler {
 
     /// Notes that the sockets have just been polled. The time since the last stretch is not measured.
     pub fn begin_stretch(&self, now_ns: u64) {
-        self.turn.borrow_mut().begin_stretch(now_ns);
+        self.quantum.borrow_mut().begin_stretch(now_ns);
         self.meter.borrow_mut().begin_stretch(now_ns, clock::thread_cpu_ns);
     }
 
@@ -81,8 +81,8 @@ impl CoreScheduler {
     }
 
     /// Returns whether the tasks should leave the core to the next poll.
-    pub fn is_turn_over(&self) -> bool {
-        self.turn.borrow_mut().is_over(clock::boot_ns(), || self.io().is_some_and(|io| io.has_input()))
+    pub fn is_quantum_over(&self) -> bool {
+        self.quantum.borrow_mut().is_over(clock::boot_ns(), || self.io().is_some_and(|io| io.has_input()))
     }
 
     /// Passes the queued output to the kernel, if the backend can do that.
@@ -115,7 +115,7 @@ impl CoreScheduler {
 impl Scheduler for CoreScheduler {
     fn should_yield(&self) -> bool {
         // Each yield costs the epoll backend system calls, so its slices keep their full length.
-        self.io.get().is_some() && self.is_turn_over()
+        self.io.get().is_some() && self.is_quantum_over()
     }
 
     fn poll_yield(&self, cx: &mut Context<'_>, is_first_poll: bool) -> Poll<()> {
@@ -123,11 +123,11 @@ impl Scheduler for CoreScheduler {
             self.yielded.borrow_mut().push(cx.waker().clone());
             return Poll::Pending;
         }
-        if !self.turn.borrow().has_begun() {
-            // The replies and WAL writes of the stores must not wait for the turn.
+        if !self.quantum.borrow().has_begun() {
+            // The replies and WAL writes of the stores must not wait for the quantum.
             self.submit();
-            self.turn.borrow_mut().begin(clock::boot_ns());
-        } else if self.is_turn_over() {
+            self.quantum.borrow_mut().begin(clock::boot_ns());
+        } else if self.is_quantum_over() {
             self.skipped.borrow_mut().push(cx.waker().clone());
             return Poll::Pending;
         }

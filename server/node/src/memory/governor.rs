@@ -9,7 +9,7 @@ use ringkv_shard::node_context::MemoryAdvice;
 const CACHE_BYTES_MIN: u64 = 2 << 20;
 /// Time for which a lowered limit does not rise, ns. Otherwise each large request would evict blocks that a warm-up
 /// then reads again.
-const HOLD_NS: u64 = 10_000_000_000;
+const COOLDOWN_NS: u64 = 10_000_000_000;
 /// Interval between purges while the caches have nothing left to give, ns.
 const PURGE_INTERVAL_NS: u64 = 1_000_000_000;
 
@@ -59,7 +59,7 @@ impl Governor {
         let settled_bytes = target_bytes.saturating_sub(self.slack_bytes);
         let since_ns = now_ns.saturating_sub(self.lowered_ns);
         if resident_bytes <= target_bytes {
-            if since_ns >= HOLD_NS {
+            if since_ns >= COOLDOWN_NS {
                 let room_bytes = settled_bytes.saturating_sub(resident_bytes) / self.stores;
                 self.cache_bytes_max = self.cache_bytes_max.max(cache_bytes + room_bytes);
             }

@@ -13,9 +13,9 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 
-/// The time that each node leaves to those with lower IDs before it proposes new secrets, and the most such turns.
-const TURN: Duration = Duration::from_millis(500);
-const TURNS_MAX: usize = 8;
+/// The time that each node leaves to those with lower IDs before it proposes new secrets, and the most such delays.
+const PROPOSAL_DELAY: Duration = Duration::from_millis(500);
+const PROPOSAL_DELAYS_MAX: usize = 8;
 /// The time limit of a proposal.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -79,7 +79,7 @@ impl Tls {
         runtime.spawn(self.clone().propose_changes(map.clone(), own));
     }
 
-    /// Any node may propose. The meta leader accepts one proposal per revision, so the turns only save work.
+    /// Any node may propose. The meta leader accepts one proposal per revision, so the delays only save work.
     async fn propose_changes(self, map: SharedMap, own: Address) {
         let dialer = Tls::dialer(Some(&self));
         let seeds = [own];
@@ -88,7 +88,7 @@ impl Tls {
         loop {
             if self.next_command(&map.get()).is_some() {
                 let earlier = map.get().nodes.iter().filter(|it| it.id < id && !it.state.is_absent()).count();
-                sleep(TURN * earlier.min(TURNS_MAX) as u32).await;
+                sleep(PROPOSAL_DELAY * earlier.min(PROPOSAL_DELAYS_MAX) as u32).await;
                 if let Some(command) = self.next_command(&map.get())
                     && let Err(e) = admin::call(&dialer, &seeds, unique_id(), command, COMMAND_TIMEOUT).await
                 {

@@ -1,7 +1,7 @@
 //! A semaphore that its tenants share by the rules of the nodes.
 //!
 //! A lone tenant may take the whole limit. One that holds little is still admitted then ([`Shares::admits`]), and the
-//! tenants that must wait take turns ([`FairQueue`]).
+//! tenants that must wait alternate ([`FairQueue`]).
 
 use crate::lock;
 use ringkv_core::share::{FairQueue, Shares, Tenant};
@@ -104,7 +104,7 @@ mod tests {
     use futures_util::FutureExt;
 
     #[test]
-    fn tenant_waits_for_one_turn_of_another_and_not_for_its_backlog() {
+    fn tenant_waits_for_one_share_of_another_and_not_for_its_backlog() {
         let permits = Permits::new(1);
         let acquire = |id| Box::pin(permits.acquire(Tenant::from_id(id), 1));
         let first = acquire(1).now_or_never().unwrap();

@@ -154,8 +154,8 @@ impl Databases {
             let remedy = format!("run `kvctl keyspace create {name}`");
             Failure::Text(format!("{code} cannot create the keyspace of this database: {cause}; {remedy}").into())
         };
-        let turn = tokio::time::timeout(self.timeout, self.creation.lock()).await;
-        let _turn = turn.map_err(|_| failure("NOTAPPLIED", &"an earlier attempt has not ended"))?;
+        let guard = tokio::time::timeout(self.timeout, self.creation.lock()).await;
+        let _guard = guard.map_err(|_| failure("NOTAPPLIED", &"an earlier attempt has not ended"))?;
         let exists = self.client.map().await?.keyspace(name).is_some();
         let created = if exists { Ok(()) } else { self.client.create_keyspace(name).await };
         // Another proxy may have created the keyspace in the meantime.

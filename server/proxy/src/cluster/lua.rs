@@ -44,7 +44,7 @@ pub async fn run_short(cluster: &Cluster, call: &Call, workspace: &mut Workspace
     if call.script.source.len() > SHORT_SOURCE_BYTES_MAX || call.argument_bytes() > SMALL_BYTES {
         return None;
     }
-    // The yield holds the lock, so that many waiting scripts cannot each take a slice before the sockets get a turn.
+    // The yield holds the lock, so that many waiting scripts cannot each take a slice before the sockets are polled.
     let mut runs = cluster.short_runs.lock().await;
     // `run_long` refuses the scripts that a revoked token has left behind.
     if cluster.revocation.has_happened() {
@@ -83,20 +83,20 @@ async fn run_on_thread(
 ) -> Result<vm::Outcome, Failure> {
     let started = Instant::now();
     while let Some(time_left) = cluster.settings.timeout.checked_sub(started.elapsed()) {
-        let turn = tokio::time::timeout(time_left, threads.acquire(cluster.tenant)).await;
-        let turn = turn.ok().flatten().ok_or(BUSY)?;
+        let permit = tokio::time::timeout(time_left, threads.acquire(cluster.tenant)).await;
+        let permit = permit.ok().flatten().ok_or(BUSY)?;
         // A connection outlasts the token of its earlier commands if it has logged out behind them.
         if cluster.revocation.has_happened() {
             return Err(REVOKED.into());
         }
-        let preempted = turn.preempted();
+        let preempted = permit.preempted();
         let call = call.clone();
         let fork = workspace.fork(&call.keys);
         let waiting = Arc::new(());
         let caller = Arc::downgrade(&waiting);
         let outcome = tokio::task::spawn_blocking(move || {
-            // The thread keeps the turn, because a script stops only at its next check.
-            let _turn = turn;
+            // The thread keeps the permit, because a script stops only at its next check.
+            let _permit = permit;
             Vm::run_for(caller, &call, fork, limits)
         });
         tokio::select! {

@@ -142,7 +142,7 @@ async fn list(
             return Err("ERR the keys exceed the proxy's reply size limit; use SCAN".into());
         }
         charge.set(keys.encoded.len());
-        // Waiting for memory could deadlock: the client whose turn it is may need this command's permit.
+        // Waiting for memory could deadlock: the first client in the queue may need this command's permit.
         if limit.is_none() && keys.encoded.len() > SMALL_BYTES && caller.outbox.pressure() == Pressure::Full {
             return Err("NOTAPPLIED the proxy has no memory for so many keys now; use SCAN".into());
         }

@@ -80,7 +80,7 @@ fn commands_of_a_closed_connection_stay_charged_until_the_backend_is_done() {
 }
 
 #[test]
-fn clients_take_turns_under_critical_pressure() {
+fn clients_alternate_under_critical_pressure() {
     let budget = MemoryBudget::new(100);
     let clients = [1, 2, 3].map(|id| Outbox::new(id, 10, budget.clone(), Rc::default()));
     let may_grow = || clients.each_ref().map(|client| client.may_grow());

@@ -50,12 +50,12 @@ pub(super) struct Consensus {
     pending_copy_bytes: Shares,
     /// The lock writes that have passed an overload of the store.
     overload_reserve: Reserve,
-    /// The lock writes that have passed the turn of another tenant.
-    turn_reserve: Reserve,
+    /// The lock writes that have overridden the priority of another tenant.
+    priority_reserve: Reserve,
     /// The last token issued.
     last_token: u64,
     /// No held read must be refused before this time, boot ns.
-    hold_ends_ns: u64,
+    held_reads_due_ns: u64,
     /// The lock waiters of each shard that has some.
     lock_queues: BTreeMap<(ShardId, Generation), LockQueues<ReplyTo>>,
     pub(super) applying: Applying,
@@ -71,9 +71,9 @@ impl Consensus {
             pending_operations: 0,
             pending_copy_bytes,
             overload_reserve: Reserve::default(),
-            turn_reserve: Reserve::default(),
+            priority_reserve: Reserve::default(),
             last_token: 1,
-            hold_ends_ns: u64::MAX,
+            held_reads_due_ns: u64::MAX,
             lock_queues,
             applying: Applying::default(),
             holds,
@@ -92,7 +92,7 @@ impl Consensus {
         self.lock_queues
             .values()
             .map(LockQueues::next_deadline_ns)
-            .fold(self.hold_ends_ns, u64::min)
+            .fold(self.held_reads_due_ns, u64::min)
             .min(self.holds.next_deadline_ns())
             .min(self.transactions.next_deadline_ns())
     }

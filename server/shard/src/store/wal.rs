@@ -21,7 +21,7 @@ use self::space::DiskSpace;
 use self::write_queue::WriteQueue;
 use crate::config::StoreLimits;
 use crate::host::StoreDisk;
-use ringkv_core::share::WriteTurns;
+use ringkv_core::share::WritePriority;
 use ringkv_storage::wal::Wal;
 use ringkv_wire::ids::Now;
 
@@ -37,7 +37,7 @@ pub(super) struct WalState {
     batches: WalBatches,
     pub(super) writes: WriteQueue,
     /// The tenants that write first after an overload.
-    pub(super) turns: WriteTurns,
+    pub(super) write_priority: WritePriority,
     /// The end of the WAL when the last flush of any shard started, bytes.
     pub(super) flush_position: u64,
     /// Bytes of entries accepted in this iteration and not yet submitted to the WAL.
@@ -63,7 +63,7 @@ impl WalState {
             storage,
             batches: WalBatches::new(),
             writes: WriteQueue::default(),
-            turns: WriteTurns::default(),
+            write_priority: WritePriority::default(),
             flush_position: 0,
             unsubmitted_bytes: 0,
             congested_until_ns: 0,

@@ -11,7 +11,7 @@ pub const OPTIONS: CompactionOptions = CompactionOptions {
     full: false,
     log_time_ms: 0,
     load: Load::Heavy,
-    hold: None,
+    exemption: None,
 };
 
 pub fn meta<'v>(number: u64, level: u8, run: u64, mib: u64, keys: (&'v [u8], &'v [u8])) -> TableMeta<'v> {

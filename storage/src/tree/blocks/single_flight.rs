@@ -40,7 +40,7 @@ struct Semaphore {
 impl Semaphore {
     async fn acquire(&self, units: usize, limit: usize) -> Permit<'_> {
         if self.queue.is_busy() || self.used.get() >= limit {
-            let _turn = self.queue.lock().await;
+            let _guard = self.queue.lock().await;
             poll_fn(|cx| {
                 if self.used.get() < limit {
                     return Poll::Ready(());

@@ -42,6 +42,6 @@ impl<D: Disk> Tree<D> {
             let bytes = live.entry.file.bytes;
             bytes > limit_bytes && bytes <= free_bytes && live.is_readable() && !self.state.is_inherited(live)
         };
-        self.state.version().live_tables().find(is_due).filter(|_| !self.is_held()).cloned()
+        self.state.version().live_tables().find(is_due).filter(|_| !self.has_exempt_tables()).cloned()
     }
 }

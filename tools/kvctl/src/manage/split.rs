@@ -27,7 +27,7 @@ pub enum ShardCommand {
     /// Split each of these shards into two halves, while it serves. A split cannot be undone.
     ///
     /// The halves get new IDs, and start on the stores of the shard. A store takes part in one split at a time, so the
-    /// command waits for its turn. Naming a shard that is splitting or has split is no error.
+    /// command waits until it can start. Naming a shard that is splitting or has split is no error.
     #[command(after_long_help = EXIT_CODES)]
     Split {
         /// A shard of a strong keyspace, such as s1.7. `kvctl status --shards` lists them with their sizes.

@@ -328,7 +328,7 @@ impl EventualReplyHandler<'_> {
         }
     }
 
-    /// Moves the shard on to its next owner. The queue backs off once all owners have had a turn.
+    /// Moves the shard on to its next owner. The queue backs off once all owners have been tried.
     fn on_owner_failed(&mut self, now: Now, batch: &EventualBatch, (sent_ns, store): (u64, StoreId), is_busy: bool) {
         let (shard, route) = &batch.queue;
         let failures = self.eventual.queues.get_mut(&batch.queue).map(|it| it.backoff(batch.settings.kind).failures);

@@ -58,9 +58,9 @@ impl EventualBatchHandler<'_> {
         }
         let mut queues = std::mem::take(&mut self.eventual.queues);
         let mut waiting: Vec<_> = queues.iter_mut().filter(|(_, queue)| queue.may_send()).collect();
-        // The queues take turns in going first, because they share a connection's window.
-        self.eventual.turn = self.eventual.turn.wrapping_add(1);
-        let first = self.eventual.turn % waiting.len().max(1);
+        // The queues alternate in going first, because they share a connection's window.
+        self.eventual.rotation = self.eventual.rotation.wrapping_add(1);
+        let first = self.eventual.rotation % waiting.len().max(1);
         waiting.rotate_left(first);
         // Operations that were held for coalescing join a request that a later queue has sent, in a second pass.
         for _ in 0..2 {

@@ -26,8 +26,8 @@ impl Parked {
 impl ShardState {
     /// Returns the store for whose connect the requests to the shard's leader wait, if there is one.
     pub fn awaited_store(&self, conns: &Conns) -> Option<StoreId> {
-        let in_turn = std::iter::successors(Some(self.target), |&store| Some(self.next_replica(store)));
-        let next = in_turn.take(self.replicas.len()).find(|&store| !conns.is_failing(store));
+        let rotation = std::iter::successors(Some(self.target), |&store| Some(self.next_replica(store)));
+        let next = rotation.take(self.replicas.len()).find(|&store| !conns.is_failing(store));
         next.filter(|&store| conns.is_awaited(store))
     }
 }

@@ -4,8 +4,8 @@
 //! serve never delay the others. Each queue has its own target and backoff. Neither changes the shard's presumed
 //! leader, to which the writes go.
 //!
-//! A queue takes turns among the replicas of the best [`Preference`] that are reachable and have not refused recently.
-//! A turn lasts for several requests: a bounded read must not return an older state than the session has seen, so a
+//! A queue rotates among the replicas of the best [`Preference`] that are reachable and have not refused recently.
+//! Each gets a slice of several requests: a bounded read must not return an older state than the session has seen, so a
 //! follower may have to catch up first whenever the target changes.
 
 use super::KeyQueue;
@@ -19,10 +19,10 @@ use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::ReadBasis;
 use ringkv_wire::ring::topology::{ClusterMap, ReplicaRole, ShardInfo};
 
-/// A turn ends after this many requests, or after [`TURN_NS`].
-const TURN_REQUESTS: u32 = 32;
-const TURN_NS: u64 = 1_000_000_000;
-/// The length of the leader's turn after a redirect, in requests.
+/// A slice ends after this many requests, or after [`SLICE_NS`].
+const SLICE_REQUESTS: u32 = 32;
+const SLICE_NS: u64 = 1_000_000_000;
+/// The length of the leader's slice after a redirect, in requests.
 const REDIRECT_REQUESTS: u32 = 4;
 /// Time for which a queue avoids a replica that has refused or lost a request.
 const AVOID_NS: u64 = 1_000_000_000;
@@ -51,13 +51,13 @@ pub(super) fn rank_replicas(map: &ClusterMap, shard: &ShardInfo, rack: &str) -> 
     ranked.collect()
 }
 
-/// One shard's queue of stale reads, and the replica whose turn it is.
+/// One shard's queue of stale reads, and the replica of the current slice.
 #[derive(Debug, Default)]
 pub(crate) struct StaleReads {
     pub keys: KeyQueue,
     pub target: StoreId,
-    turn_requests_left: u32,
-    turn_end_ns: u64,
+    slice_requests_left: u32,
+    slice_end_ns: u64,
     /// Each avoided replica, with the time until which it is avoided.
     avoided: Vec<(StoreId, u64)>,
     /// Backoffs since the last success.
@@ -65,20 +65,20 @@ pub(crate) struct StaleReads {
 }
 
 impl StaleReads {
-    fn begin_turn(&mut self, now: Now, target: StoreId, requests: u32) {
+    fn begin_slice(&mut self, now: Now, target: StoreId, requests: u32) {
         self.target = target;
-        self.turn_requests_left = requests;
-        self.turn_end_ns = now.boot_ns + TURN_NS;
+        self.slice_requests_left = requests;
+        self.slice_end_ns = now.boot_ns + SLICE_NS;
     }
 
     /// Makes the next request choose its replica anew.
-    pub fn end_turn(&mut self) {
-        self.turn_requests_left = 0;
+    pub fn end_slice(&mut self) {
+        self.slice_requests_left = 0;
     }
 
-    /// Counts a request against the turn.
+    /// Counts a request against the slice.
     pub fn on_sent(&mut self) {
-        self.turn_requests_left = self.turn_requests_left.saturating_sub(1);
+        self.slice_requests_left = self.slice_requests_left.saturating_sub(1);
     }
 
     pub fn on_success(&mut self) {
@@ -90,7 +90,7 @@ impl StaleReads {
         self.avoided.retain(|&(other, until_ns)| other != store && now.boot_ns < until_ns);
         self.avoided.push((store, now.boot_ns + AVOID_NS));
         if self.target == store {
-            self.end_turn();
+            self.end_slice();
         }
     }
 
@@ -100,13 +100,13 @@ impl StaleReads {
 }
 
 impl TargetHandler<'_> {
-    /// Returns the primary connection to the replica whose turn it is, which becomes the queue's target.
+    /// Returns the primary connection to the replica of the current slice, which becomes the queue's target.
     ///
     /// Returns `None` if the queue must wait for a connect or a backoff.
     pub(super) fn pick_replica(&mut self, now: Now, s: usize, lane: Lane) -> Option<ConnKey> {
         let reads = self.shards[s].stale_reads(lane);
         let target = reads.target;
-        if reads.turn_requests_left > 0 && now.boot_ns < reads.turn_end_ns {
+        if reads.slice_requests_left > 0 && now.boot_ns < reads.slice_end_ns {
             match self.pool().ensure_connected(now, target) {
                 ConnState::Open(key) => return Some(key),
                 ConnState::Connecting if !self.conns.is_failing(target) => return None,
@@ -121,7 +121,7 @@ impl TargetHandler<'_> {
             }
             match self.pool().ensure_connected(now, store) {
                 ConnState::Open(key) => {
-                    self.shards[s].stale_reads(lane).begin_turn(now, store, TURN_REQUESTS);
+                    self.shards[s].stale_reads(lane).begin_slice(now, store, SLICE_REQUESTS);
                     return Some(key);
                 }
                 ConnState::Connecting if !self.conns.is_failing(store) => awaited = Some(preference),
@@ -184,7 +184,7 @@ impl RetryHandler<'_> {
             reads.avoid(now, from);
         }
         if let Some(leader) = leader {
-            reads.begin_turn(now, leader, REDIRECT_REQUESTS);
+            reads.begin_slice(now, leader, REDIRECT_REQUESTS);
         }
     }
 }

@@ -87,7 +87,7 @@ impl Shards {
         let ranked = rank_replicas(map, info, &self.rack);
         if ranked != shard.ranked_replicas {
             shard.ranked_replicas = ranked;
-            shard.stale.iter_mut().for_each(|reads| reads.end_turn());
+            shard.stale.iter_mut().for_each(|reads| reads.end_slice());
         }
         // The shard may be waiting to dial a store that it no longer needs, or that has a new address.
         shard.replicas = replicas;

@@ -47,7 +47,7 @@ pub(in crate::session) struct LargeWrites {
     shards: BTreeMap<Option<ShardId>, ShardWrites>,
     keys: WaitingKeys,
     window_bytes: usize,
-    /// The shard that has last admitted a waiting write. The shards take turns.
+    /// The shard that has last admitted a waiting write. The shards alternate.
     last_shard: Option<ShardId>,
     /// The time of the next check of the window, while writes wait.
     pub due_ns: Option<u64>,
@@ -176,12 +176,12 @@ impl AdmissionHandler<'_> {
         let large = &mut *self.large_writes;
         large.recount(now_ns, self.calls);
         let waiting = large.shards.iter().filter(|(_, shard)| !shard.waiting.is_empty());
-        let mut turns = Vec::from_iter(waiting.map(|(&id, _)| id));
-        large.due_ns = (!turns.is_empty()).then_some(now_ns + UNSENT_NS_MAX);
-        let next = turns.partition_point(|&id| id <= large.last_shard);
-        turns.rotate_left(next);
-        while !turns.is_empty() {
-            turns.retain(|&shard| self.admit_write(now_ns, shard));
+        let mut rotation = Vec::from_iter(waiting.map(|(&id, _)| id));
+        large.due_ns = (!rotation.is_empty()).then_some(now_ns + UNSENT_NS_MAX);
+        let next = rotation.partition_point(|&id| id <= large.last_shard);
+        rotation.rotate_left(next);
+        while !rotation.is_empty() {
+            rotation.retain(|&shard| self.admit_write(now_ns, shard));
         }
     }
 }

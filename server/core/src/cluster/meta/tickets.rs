@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 /// The time after which a ticket is no longer accepted. It allows for three round trips of a slow network.
 const LIFETIME_NS: u64 = 10_000_000_000;
 /// The longest time for which later commands wait for the return of a held ticket.
-const HOLD_NS: u64 = 500_000_000;
+const RETURN_WAIT_NS: u64 = 500_000_000;
 
 /// The tickets of one term of a meta leader. All times are boot times.
 #[derive(Debug)]
@@ -44,8 +44,8 @@ impl Tickets {
         self.held.remove(&id);
     }
 
-    pub fn end_old_holds(&mut self, now_ns: u64) {
-        self.held.retain(|_, (_, ticket)| now_ns < ticket.issued_ns + HOLD_NS);
+    pub fn release_overdue(&mut self, now_ns: u64) {
+        self.held.retain(|_, (_, ticket)| now_ns < ticket.issued_ns + RETURN_WAIT_NS);
     }
 
     /// Returns the time of the first ticket that is held for a tenant that `counts`, or `u64::MAX`.

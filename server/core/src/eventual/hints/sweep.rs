@@ -54,12 +54,12 @@ struct Hint {
 }
 
 impl Sweep {
-    /// Returns the start of the next scan, if it is the sweep's turn.
+    /// Returns the start of the next scan, during the sweep's time slice.
     pub fn cursor(&self) -> Option<&Bytes> {
         self.until_ns.map(|_| &self.cursor)
     }
 
-    /// Gives up an unanswered comparison, and ends the turn if its time is over.
+    /// Gives up an unanswered comparison, and ends the time slice if it is over.
     pub fn tick(&mut self, now_ns: u64) {
         self.comparison = None;
         self.until_ns.take_if(|until_ns| now_ns >= *until_ns);

@@ -52,7 +52,7 @@ pub fn record_expiry_ms(log: Option<ChangeLog>, row_key: &[u8], index: u64, expi
 #[derive(Debug, Default)]
 pub struct Schedule {
     keyspaces: BTreeMap<KeyspaceId, Progress>,
-    /// The keyspace that was read last. Keyspaces take turns.
+    /// The keyspace that was read last. Keyspaces alternate.
     last_keyspace: KeyspaceId,
     /// The live timers that the sweeps may still read, in bytes.
     credit_bytes: usize,

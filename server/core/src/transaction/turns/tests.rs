@@ -22,7 +22,7 @@ impl Writes for NoWrites {
 }
 
 fn reservation(owner: u64, writes: bool) -> Reservation {
-    Reservation { owner, writes, hold_ms: u32::MAX, keys: vec![("k".into(), writes)], ..Reservation::default() }
+    Reservation { owner, writes, duration_ms: u32::MAX, keys: vec![("k".into(), writes)], ..Reservation::default() }
 }
 
 /// Returns whether the reply to `asked` has a turn. Each 100 owners share a connection.

@@ -131,7 +131,7 @@ fn fruitless_searches_do_not_hide_a_move() {
     let mut cluster = large(16, UNEQUAL_ZONES);
     let idle = plan_with_budget(&cluster, 100);
     assert!(idle.steps > 100 && idle.moves.is_empty() && !idle.is_partial);
-    // The nodes of the largest zone are the emptiest, so their turn comes last.
+    // The nodes of the largest zone are the emptiest, so they come last.
     join(&mut cluster, "a", 100);
     assert!(!plan_with_budget(&cluster, 100).batch.is_empty());
 }

@@ -4,7 +4,7 @@
 //! clients, whose retries keep up the overload. The newest client has the most time left, and stops retrying once it is
 //! connected. A handshake holds nothing after its start, so a stalled one does not delay the others.
 //!
-//! Nodes and clients take turns. Clients retry more often, so they would always be newer, although no shard can serve
+//! Nodes and clients alternate. Clients retry more often, so they would always be newer, although no shard can serve
 //! them until the nodes are connected.
 
 use std::convert::Infallible;
@@ -26,7 +26,7 @@ impl Pacer {
     }
 
     /// Waits until the caller may start its handshake. Cancel-safe.
-    pub async fn turn(&self, is_node: bool) {
+    pub async fn admit(&self, is_node: bool) {
         let (start, started) = oneshot::channel();
         self.waiting(is_node).retain(|start| !start.is_closed());
         self.waiting(is_node).push(start);
@@ -59,12 +59,12 @@ mod tests {
     use std::cell::RefCell;
 
     #[tokio::test]
-    async fn newest_node_and_newest_client_take_turns_and_abandoned_handshakes_are_forgotten() {
+    async fn newest_node_and_newest_client_alternate_and_abandoned_handshakes_are_forgotten() {
         let pacer = &Pacer::default();
         let order = &RefCell::new(Vec::new());
-        (0..100).for_each(|_| assert!(pacer.turn(false).now_or_never().is_none()));
+        (0..100).for_each(|_| assert!(pacer.admit(false).now_or_never().is_none()));
         assert_eq!(pacer.waiting(false).len(), 1);
-        let handshakes = (1..=6).map(|number| pacer.turn(number <= 2).map(move |()| order.borrow_mut().push(number)));
+        let handshakes = (1..=6).map(|number| pacer.admit(number <= 2).map(move |()| order.borrow_mut().push(number)));
         tokio::select! {
             biased;
             _ = join_all(handshakes) => {}

@@ -36,7 +36,7 @@ async fn link_opens_although_its_handshake_waits_longer_than_a_hello_may() {
 }
 
 #[tokio::test]
-async fn only_a_node_claims_the_turn_of_a_node() {
+async fn only_a_node_claims_the_queue_of_a_node() {
     let (tls, listener, address) = secured_port().await;
     let credential = ringkv_net::Credential::new(tls.identity().borrow().pins.to_vec(), [0; 32]);
     for (dialer, is_node) in

@@ -29,7 +29,7 @@ struct Slice {
     blames_scrub: bool,
 }
 
-/// A store with jobs whose slices each exceed a turn.
+/// A store with jobs whose slices each exceed a quantum.
 #[derive(Clone)]
 struct JobStore {
     is_always_ready: bool,

@@ -4,7 +4,7 @@
 use crate::cluster::databases::Database;
 use crate::cluster::failure::Failure;
 use bytes::Bytes;
-use ringkv::internal::Turn;
+use ringkv::internal::TurnGuard;
 use ringkv_session::transaction::Footprint;
 use ringkv_wire::command::Command;
 use ringkv_wire::ids::KeyspaceId;
@@ -17,7 +17,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(32);
 /// The attempts to read or change some keys at one instant. Dropping it ends the turn.
 pub struct Attempts<'a> {
     keyspace: KeyspaceId,
-    turn: Turn<'a>,
+    turn: TurnGuard<'a>,
     /// Whether an attempt has tried to write.
     writes: bool,
     timeout: Duration,
@@ -28,7 +28,13 @@ impl<'a> Attempts<'a> {
     /// Prepares attempts that may go on for `timeout`. It starts at the first conflict, because the first attempt may
     /// wait for a slow client.
     pub fn new(database: &'a Database, timeout: Duration) -> Attempts<'a> {
-        Attempts { keyspace: database.id, turn: Turn::new(&database.client), writes: false, timeout, deadline: None }
+        Attempts {
+            keyspace: database.id,
+            turn: TurnGuard::new(&database.client),
+            writes: false,
+            timeout,
+            deadline: None,
+        }
     }
 
     /// Returns the commit `command`, changed so that it does not wait for its own turn.

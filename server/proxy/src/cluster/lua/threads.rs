@@ -1,7 +1,7 @@
 //! Schedules the threads of one level of scripts, with preemption.
 //!
-//! A tenant's next run is expected to take as long as its last one. Free threads go in turn to the oldest waiter, so
-//! that none starves, and to the shortest one, whose wait thus does not grow with the number of long ones.
+//! A tenant's next run is expected to take as long as its last one. Free threads go alternately to the oldest waiter,
+//! so that none starves, and to the shortest one, whose wait thus does not grow with the number of long ones.
 //!
 //! If no run has started for much longer than a waiter needs, the longest run is preempted. That doubles the time which
 //! is expected of its tenant, so scripts of equal length soon stop preempting each other.
@@ -36,7 +36,7 @@ struct State {
     /// Oldest first.
     running: Vec<Run>,
     last_id: u64,
-    is_turn_of_shortest: bool,
+    is_shortest_next: bool,
 }
 
 struct Account {
@@ -60,7 +60,7 @@ struct Run {
 }
 
 /// The right to use a thread. Dropping it frees the thread.
-pub struct Turn {
+pub struct ThreadPermit {
     threads: Arc<Threads>,
     id: u64,
     _place: OwnedSemaphorePermit,
@@ -68,17 +68,17 @@ pub struct Turn {
 
 impl Threads {
     /// Waits until `tenant` may use a thread. Dropping the future gives up its place.
-    pub async fn acquire(self: &Arc<Threads>, tenant: Tenant) -> Option<Turn> {
+    pub async fn acquire(self: &Arc<Threads>, tenant: Tenant) -> Option<ThreadPermit> {
         let places = lock(&self.0).places_of(tenant);
         let place = places.acquire_owned().await.ok()?;
         let (start, started) = oneshot::channel();
         let id = lock(&self.0).enqueue(tenant, start);
-        let turn = Turn { threads: self.clone(), id, _place: place };
-        started.await.ok().map(|()| turn)
+        let permit = ThreadPermit { threads: self.clone(), id, _place: place };
+        started.await.ok().map(|()| permit)
     }
 }
 
-impl Turn {
+impl ThreadPermit {
     /// Returns a future that completes when the run must give up its thread. It does not keep the thread.
     pub fn preempted(&self) -> impl Future<Output = ()> + use<> {
         let threads = self.threads.clone();
@@ -91,7 +91,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for ThreadPermit {
     fn drop(&mut self) {
         lock(&self.threads.0).remove(self.id);
     }
@@ -140,10 +140,10 @@ impl State {
 
     fn start_next(&mut self) {
         let Some(shortest) = self.shortest().filter(|_| self.running.len() < THREADS) else { return };
-        let Waiter { id, tenant, start } = self.waiting.remove(if self.is_turn_of_shortest { shortest } else { 0 });
-        self.is_turn_of_shortest = !self.is_turn_of_shortest;
+        let Waiter { id, tenant, start } = self.waiting.remove(if self.is_shortest_next { shortest } else { 0 });
+        self.is_shortest_next = !self.is_shortest_next;
         self.running.push(Run { id, tenant, started: Instant::now(), is_preempted: false });
-        // If the waiter has just given up, its `Turn` removes the run.
+        // If the waiter has just given up, its `ThreadPermit` removes the run.
         let _ = start.send(());
     }
 

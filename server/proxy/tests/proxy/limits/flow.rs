@@ -82,14 +82,14 @@ fn check_clients_share_a_small_budget(proxy: &Proxy) {
 }
 
 #[test]
-fn clients_take_turns_with_the_budget_in_ring_mode() {
+fn clients_share_the_budget_in_ring_mode() {
     let Some(server) = Redis::start() else { return };
     let proxy = Proxy::start(&["--redis", &server.address.to_string(), "--total-buffer-mib", "4"]);
     check_clients_share_a_small_budget(&proxy);
 }
 
 #[test]
-fn clients_take_turns_with_the_budget_in_cluster_mode() {
+fn clients_share_the_budget_in_cluster_mode() {
     let cluster = Cluster::start();
     check_clients_share_a_small_budget(&cluster.proxy(&["--total-buffer-mib", "4", "--timeout-ms", "30000"]));
 }

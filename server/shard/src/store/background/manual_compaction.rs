@@ -151,7 +151,7 @@ impl BackgroundHandler<'_> {
         let state @ ShardState { tree, .. } = self.shards.tree(key.shard)?;
         if tree.corruption().is_some() {
             Some("a table is corrupt; see `kvctl status`")
-        } else if tree.is_held() || !self.may_compact(now, state) {
+        } else if tree.has_exempt_tables() || !self.may_compact(now, state) {
             Some("the replica is being copied or rebuilt; try again after `kvctl moves --wait`")
         } else {
             None

@@ -2,7 +2,7 @@
 //! ones, and the trims that replace a compaction which does not fit on the disk.
 //!
 //! An inherited file is freed only when its last link goes. That link therefore comes first, so the two children of a
-//! split take turns, and together need the space of about one table.
+//! split alternate, and together need the space of about one table.
 
 use crate::store::env::mailbox::TaskResult;
 use crate::store::handlers::BackgroundHandler;

@@ -204,8 +204,8 @@ impl ClusterHandler<'_> {
         if self.cluster.maps.spreading.is_large() {
             // Each comparison may fetch a copy, so the stores of a node together make about one per interval.
             let stores = self.env.map.node(self.env.config.id.node).map_or(1, |node| node.stores.max(1));
-            let has_turn = self.env.host.random().is_multiple_of(u64::from(stores));
-            if !has_turn || self.env.pending_map.is_some() {
+            let is_chosen = self.env.host.random().is_multiple_of(u64::from(stores));
+            if !is_chosen || self.env.pending_map.is_some() {
                 return;
             }
         }

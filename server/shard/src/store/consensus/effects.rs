@@ -60,7 +60,7 @@ impl ReplicationHandler<'_> {
         for (token, rejection) in effects.rejected.drain(..) {
             for reply_to in self.writes().take_writes(slot, token).into_iter().map(|request| request.reply_to) {
                 if matches!(rejection, Rejection::Busy) {
-                    self.wal.turns.on_overload(now.boot_ns, reply_to.tenant, Some(shard));
+                    self.wal.write_priority.on_overload(now.boot_ns, reply_to.tenant, Some(shard));
                 }
                 self.replies().reject_from_raft(slot, reply_to, rejection);
             }

@@ -7,7 +7,7 @@ use crate::host::ConnId;
 use crate::observer::StoreObserver;
 use crate::store::consensus::apply::session_table::{corruption_error, session_records};
 use crate::store::consensus::apply::{ApplyQueue, Expiries, Preflight, Sweeps};
-use crate::store::consensus::requests::hold::HoldTurn;
+use crate::store::consensus::requests::hold::HoldShare;
 use crate::store::consensus::requests::lookup::PendingRead;
 use crate::store::consensus::requests::stale_read::StaleReads;
 use crate::store::consensus::requests::write::{AcceptedWrite, OpenEntry};
@@ -131,7 +131,7 @@ pub(super) struct LeaderTimers {
     pub(super) next_extension_ns: u64,
     /// The connection whose hold has last exceeded that limit.
     pub(super) extended_for: Option<ConnId>,
-    pub(super) hold_turn: HoldTurn,
+    pub(super) hold_share: HoldShare,
 }
 
 /// A copy of a replica's state, for status reports.

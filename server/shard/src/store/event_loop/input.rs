@@ -53,20 +53,20 @@ impl Store {
             Deferred::Rest(conn, None) => self.on_messages(now, conn),
             Deferred::Rest(conn, Some(read)) => {
                 let needs_no_timer = self.reads().on_read_parts(now, read);
-                let has_only_reads = self.end_turn_if_due(now, conn) || self.on_messages(now, conn);
+                let has_only_reads = self.end_quantum_if_due(now, conn) || self.on_messages(now, conn);
                 needs_no_timer && has_only_reads
             }
         }
     }
 
-    /// Handles the complete messages of `conn` until its turn ends, and at least one.
+    /// Handles the complete messages of `conn` until its quantum ends, and at least one.
     fn on_messages(&mut self, now: Now, conn: ConnId) -> bool {
         let mut has_only_reads = self.events.is_empty();
         // Large input must lengthen the timeouts before any replica takes another step.
         self.dispatch_events(now);
         let mut keys_sent = self.keys_read();
         while let Some(message) = self.net().next_message(now, conn) {
-            // If pipelined reads got their replies together, the client and the store would take turns.
+            // If pipelined reads got their replies together, the client and the store would alternate.
             let is_read = matches!(message.kind, Kind::Read | Kind::Eventual);
             if is_read && self.keys_read() >= keys_sent + PIPELINED_KEYS_MIN {
                 self.send_early_replies();
@@ -77,7 +77,7 @@ impl Store {
             }
             has_only_reads &= self.on_message(now, message) && self.events.is_empty();
             self.dispatch_events(now);
-            if self.end_turn_if_due(now, conn) {
+            if self.end_quantum_if_due(now, conn) {
                 break;
             }
         }
@@ -86,7 +86,7 @@ impl Store {
 
     /// Defers the further input of `conn` if it must wait, and returns whether it must.
     #[inline]
-    fn end_turn_if_due(&mut self, now: Now, conn: ConnId) -> bool {
+    fn end_quantum_if_due(&mut self, now: Now, conn: ConnId) -> bool {
         self.net.end_slice_if_nearly_spent();
         let must_wait = self.net.must_wait(conn);
         if must_wait {

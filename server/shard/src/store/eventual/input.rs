@@ -178,16 +178,16 @@ impl EventualHandler<'_> {
         }
     }
 
-    /// Returns whether the memtables have room for a client's write, and no other tenant has the turn.
+    /// Returns whether the memtables have room for a client's write, and no other tenant has priority.
     fn admit_client_write(&mut self, job: &Job) -> bool {
         let now_ns = self.env.timing.iteration_start().boot_ns;
-        let turns = &mut self.wal.turns;
-        if turns.must_yield(now_ns, (job.tenant(), job.key.shard), job.bytes) {
+        let write_priority = &mut self.wal.write_priority;
+        if write_priority.must_yield(now_ns, (job.tenant(), job.key.shard), job.bytes) {
             return false;
         }
         let has_room = self.env.admit_write(job.bytes);
         if !has_room {
-            turns.on_overload(now_ns, job.tenant(), None);
+            write_priority.on_overload(now_ns, job.tenant(), None);
         }
         has_room
     }

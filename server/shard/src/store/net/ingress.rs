@@ -1,7 +1,7 @@
 //! Fair ingress: each iteration processes all peer input, but only a limited amount of client input.
 //!
-//! Client input beyond the iteration's [`mod@slice`] is deferred to later iterations, in which the connections take
-//! turns. Otherwise a lone read would wait for the whole burst of another client, and heartbeats and votes for the
+//! Client input beyond the iteration's [`mod@slice`] is deferred to later iterations, in which the connections
+//! alternate. Otherwise a lone read would wait for the whole burst of another client, and heartbeats and votes for the
 //! requests of thousands. The slice can end after any message, and after any part of a read. A connection or a tenant
 //! with much deferred input is not read until it has been worked off.
 //!
@@ -25,8 +25,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 const BACKLOG_ITERATIONS_MAX: usize = 256;
 /// The deferred input of one tenant above which its connections are paused, in the same unit.
 const PAUSE_ITERATIONS: usize = 4;
-/// The input of one turn, and the input that is expected of a resumed connection.
-const TURN_BYTES: usize = 16 << 10;
+/// The input of one quantum, and the input that is expected of a resumed connection.
+const QUANTUM_BYTES: usize = 16 << 10;
 /// The time after which an iteration of a shared store takes no further client input, ns.
 const SHARED_INPUT_NS: u64 = 1_000_000;
 
@@ -38,7 +38,7 @@ pub(crate) struct ReadParts {
     pub(crate) message_bytes: usize,
 }
 
-/// Input of a client that has waited for its turn.
+/// Input of a client that has waited for its quantum.
 pub(crate) enum Deferred {
     Event(NetEvent),
     /// A slice has ended before these parts, and before the messages in the connection's decoder.
@@ -68,7 +68,7 @@ impl Ingress {
     /// Resumes as many connections of each tenant as its deferred input has room for.
     fn resume(&mut self, host: &SharedHost, pause_bytes: usize) {
         self.resume_order.retain(|&tenant, conns| {
-            let count = pause_bytes.saturating_sub(self.deferred.bytes().of(tenant)).div_ceil(TURN_BYTES);
+            let count = pause_bytes.saturating_sub(self.deferred.bytes().of(tenant)).div_ceil(QUANTUM_BYTES);
             for conn in conns.drain(..count.min(conns.len())) {
                 self.paused.remove(&conn);
                 host.pause_input(conn, self.behind.contains(&conn));
@@ -103,7 +103,7 @@ impl Net {
         self.ingress.budget.begin_input(if has_write_work { slice / 2 } else { slice }, is_behind);
         self.windows.tick(now.boot_ns);
         self.ingress.taken.0 = 0;
-        let budget_bytes = if self.windows.is_shared() { TURN_BYTES } else { env.config.limits.ingress_bytes };
+        let budget_bytes = if self.windows.is_shared() { QUANTUM_BYTES } else { env.config.limits.ingress_bytes };
         let is_idle = self.ingress.deferred.is_empty() && self.ingress.resume_order.is_empty();
         is_idle && self.windows.all_have_room() && events.iter().map(event_cost).sum::<usize>() <= budget_bytes
     }
@@ -136,7 +136,7 @@ impl Net {
         self.ingress.budget.end_if_nearly_spent(self.output_cost());
     }
 
-    /// Returns whether the further input of `conn` must wait for its next turn.
+    /// Returns whether the further input of `conn` must wait for its next quantum.
     #[inline]
     pub(crate) fn must_wait(&self, conn: ConnId) -> bool {
         self.ingress.unread.is_some() || (self.is_slice_spent() && self.conns.client_tenant(conn).is_some())
@@ -166,7 +166,7 @@ impl Net {
         }
         let Some(tenant) = self.conns.client_tenant(conn) else { return Some(event) };
         // The host can apply backpressure only to the input that it has not delivered.
-        if ingress.deferred.bytes_of(conn) >= TURN_BYTES && ingress.behind.insert(conn) {
+        if ingress.deferred.bytes_of(conn) >= QUANTUM_BYTES && ingress.behind.insert(conn) {
             env.host.pause_input(conn, true);
         }
         ingress.deferred.push(conn, tenant, event_cost(&event), Deferred::Event(event));

@@ -341,7 +341,7 @@ fn token_that_takes_one_hold_after_another_leaves_the_next_to_a_backup() {
     tenants.run(async {
         let mut hog = tenants.connect(tenants.hog).await;
         let mut backup = tenants.connect(backup).await;
-        // The hog asks whenever the gap has ended, so only the end of its turn explains a refusal.
+        // The hog asks whenever the gap has ended, so only the end of its share explains a refusal.
         loop {
             while tenants.pin(&mut backup, 0, PinStep::Probe).await != Ok(PinReply::Done) {}
             if tenants.cut(&mut hog, 0).await == Ok(PinReply::Refused(Refusal::HeldRecently)) {

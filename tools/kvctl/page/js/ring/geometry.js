@@ -25,8 +25,8 @@ export function sector({ start, end }, inner, outer) {
 
 /** Returns the transform of a label that follows the ring and is never upside down. */
 export function alongRing(position, radius) {
-  const turn = position * 360 + (position > 0.25 && position < 0.75 ? 180 : 0);
-  return `${at(polar(position, radius))} rotate(${round(turn)})`;
+  const degrees = position * 360 + (position > 0.25 && position < 0.75 ? 180 : 0);
+  return `${at(polar(position, radius))} rotate(${round(degrees)})`;
 }
 
 /** Returns a map from each node's ID to its circle `{x, y, r}` inside the ring. */

@@ -15,7 +15,7 @@ const VERIFIED_MAX: usize = 100_000;
 pub struct Ledger<W> {
     /// The writes that wait for a successful read.
     pub unread: VecDeque<W>,
-    /// The verified writes that are read again, in the order of their next turn.
+    /// The verified writes that are read again, in the order of their next read.
     old: VecDeque<W>,
     acknowledged: u64,
     verified: u64,

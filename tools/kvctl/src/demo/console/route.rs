@@ -14,7 +14,7 @@ use super::{Console, Kind, Op, Source, State};
 const RETRY_TIME: Duration = Duration::from_secs(3);
 /// The time limit of one attempt. A coordinator waits half of it for the other replicas.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause after each replica has had a turn.
+/// The pause after each replica has been tried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Console<'_> {
@@ -42,11 +42,11 @@ impl Console<'_> {
         let is_eventual = matches!(call, Call::Eventual(..));
         let mut outcome = Outcome::NotApplied;
         let mut hint = None;
-        let mut turns = 0;
+        let mut tried = 0;
         loop {
             let store = hint.take().unwrap_or_else(|| {
-                turns += 1;
-                stores[(turns - 1) % stores.len()]
+                tried += 1;
+                stores[(tried - 1) % stores.len()]
             });
             let result =
                 match self.target.send(store, call, self.request.attempt_timeout.unwrap_or(ATTEMPT_TIMEOUT)).await {
@@ -63,12 +63,12 @@ impl Console<'_> {
             hint = leader.filter(|_| !self.request.only_via);
             // An eventual shard has no session table, so a second attempt would be a second write.
             let is_final = status.is_some_and(|status| !status.is_retryable())
-                || is_eventual && (outcome == Outcome::Unknown || turns == stores.len())
+                || is_eventual && (outcome == Outcome::Unknown || tried == stores.len())
                 || self.via.is_some() && hint.is_none();
             if is_final || Instant::now() >= deadline {
                 return Err((outcome, text));
             }
-            if turns % stores.len() == 0 && turns > 1 {
+            if tried % stores.len() == 0 && tried > 1 {
                 sleep(RETRY_INTERVAL).await;
             }
         }

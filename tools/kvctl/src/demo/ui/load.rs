@@ -28,7 +28,7 @@ pub async fn run(client: &Client) {
     rounds.for_each_concurrent(ROUNDS_MAX, run_round).await;
 }
 
-/// Reads and writes one key of an eventual keyspace. The keyspaces take turns.
+/// Reads and writes one key of an eventual keyspace. The keyspaces alternate.
 async fn use_eventual(client: &Client, round: u64) -> Result<(), Error> {
     let product = format!("product/{}", popular());
     let customer = format!("customer/{}", popular());

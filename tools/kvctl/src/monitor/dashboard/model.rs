@@ -35,7 +35,7 @@ const CAUSES_MAX: usize = 3;
 pub struct Step {
     pub snapshot: Arc<Snapshot>,
     pub survey: Option<Arc<Survey>>,
-    /// The stores that should be asked out of turn, because their shards elect leaders or gossip suspects them.
+    /// The stores that should be asked early, because their shards elect leaders or gossip suspects them.
     pub urgent: BTreeSet<StoreId>,
 }
 

@@ -38,9 +38,9 @@ const IDLE_AFTER_MS: u64 = 10_000;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The longest that a round waits for its replies. A later reply counts for the next snapshot.
 const GATHER_TIMEOUT: Duration = Duration::from_millis(100);
-/// The average number of stores that take their turn in one round.
+/// The average number of stores that are due in one round.
 const STORES_PER_ROUND: usize = 64;
-/// The most stores that are asked out of turn in one round. Unanswered requests lower it to [`STORES_PER_ROUND`].
+/// The most stores that are asked early in one round. Unanswered requests lower it to [`STORES_PER_ROUND`].
 const QUEUED_PER_ROUND: usize = 256;
 /// With more stores, only the first of each node keeps its connection, which saves file descriptors.
 const CONNECTED_STORES_MAX: usize = 512;
@@ -140,7 +140,7 @@ pub struct Poller {
     replies: (mpsc::Sender<Reply>, mpsc::Receiver<Reply>),
     /// The running requests for a map, each with the address that it asks.
     map_requests: JoinSet<(Address, Result<ClusterMap, String>)>,
-    /// The stores to ask out of turn, each at most once.
+    /// The stores to ask early, each at most once.
     queue: VecDeque<StoreId>,
     round: usize,
     /// The end of the model's last step, and the time that it took.
@@ -218,7 +218,7 @@ impl Poller {
         true
     }
 
-    /// Has `stores` asked out of turn, in the order of their arrival.
+    /// Has `stores` asked early, in the order of their arrival.
     fn enqueue(&mut self, stores: impl IntoIterator<Item = StoreId>) {
         for store in stores {
             if let Some(link) = self.links.get_mut(&store).filter(|link| !link.is_queued) {
@@ -300,7 +300,7 @@ impl Poller {
         self.map_requests = JoinSet::new();
     }
 
-    /// Asks the stores at the front of the queue and those whose turn it is, and returns them.
+    /// Asks the stores at the front of the queue and those that are due, and returns them.
     fn ask_stores(&mut self, now: Instant) -> Vec<StoreId> {
         let unanswered = self.links.values().filter(|link| link.asked_at.is_some()).count();
         let count = QUEUED_PER_ROUND.saturating_sub(unanswered).max(STORES_PER_ROUND).min(self.queue.len());
@@ -308,7 +308,7 @@ impl Poller {
         for &store in &due {
             self.links.entry(store).and_modify(|link| link.is_queued = false);
         }
-        due.extend(turn(&self.links.keys().copied().collect::<Vec<_>>(), self.round));
+        due.extend(due_in_round(&self.links.keys().copied().collect::<Vec<_>>(), self.round));
         for &store in &due {
             self.links.entry(store).and_modify(|link| link.ask(now));
         }
@@ -355,9 +355,9 @@ fn no_reply(from: &Address, limit: Duration) -> String {
     format!("{from}: no reply within {} ms; the node may be paused, overloaded or cut off", limit.as_millis())
 }
 
-/// Returns those of the sorted `stores` whose turn is in `round`. The stores of a node share a turn, so that their
+/// Returns those of the sorted `stores` that are due in `round`. The stores of a node share a round, so that their
 /// reports are of the same moment.
-fn turn(stores: &[StoreId], round: usize) -> impl Iterator<Item = StoreId> {
+fn due_in_round(stores: &[StoreId], round: usize) -> impl Iterator<Item = StoreId> {
     let rounds = stores.len().div_ceil(STORES_PER_ROUND).max(1);
     stores.chunk_by(|a, b| a.node == b.node).skip(round % rounds).step_by(rounds).flatten().copied()
 }
@@ -369,13 +369,13 @@ mod tests {
     use ringkv_wire::ring::topology::NodeInfo;
 
     #[test]
-    fn a_small_cluster_is_asked_in_every_round_and_a_large_one_in_turns() {
+    fn a_small_cluster_is_asked_in_every_round_and_a_large_one_in_rotation() {
         let stores = |nodes, each| (1..=nodes).flat_map(move |node| (0..each).map(move |at| StoreId::new(node, at)));
-        assert_eq!(turn(&stores(8, 8).collect::<Vec<_>>(), 7).count(), 64);
+        assert_eq!(due_in_round(&stores(8, 8).collect::<Vec<_>>(), 7).count(), 64);
         let large: Vec<StoreId> = stores(100, 16).collect();
-        assert!((0..25).all(|round| turn(&large, round).count() == STORES_PER_ROUND));
-        assert_eq!((0..25).flat_map(|round| turn(&large, round)).collect::<BTreeSet<_>>().len(), large.len());
-        assert_eq!(turn(&[], 3).count(), 0);
+        assert!((0..25).all(|round| due_in_round(&large, round).count() == STORES_PER_ROUND));
+        assert_eq!((0..25).flat_map(|round| due_in_round(&large, round)).collect::<BTreeSet<_>>().len(), large.len());
+        assert_eq!(due_in_round(&[], 3).count(), 0);
     }
 
     /// The test never yields, so no link dials.

@@ -11,7 +11,7 @@ pub struct Snapshot {
     pub now_ms: u64,
     /// The time since any store last answered, or else since the dashboard started.
     pub age_ms: u64,
-    /// The age of the oldest report in use. The stores of a large cluster take turns.
+    /// The age of the oldest report in use. The stores of a large cluster are asked in rotation.
     pub report_age_ms: u64,
     pub is_reachable: bool,
     /// The reason why no store answers.

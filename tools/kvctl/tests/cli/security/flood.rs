@@ -24,7 +24,7 @@ use tokio::io::AsyncReadExt;
 
 use crate::harness::Cluster;
 
-/// The connections of the flood. They take turns at large writes, small writes, scans and plans.
+/// The connections of the flood. They rotate through large writes, small writes, scans and plans.
 const CONNECTIONS: usize = 256;
 /// The requests that each of them sends before it reads their replies.
 const PIPELINE: usize = 16;

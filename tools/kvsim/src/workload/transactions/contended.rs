@@ -9,7 +9,7 @@ use crate::workload::mix::Job;
 use crate::world::cluster::KEYSPACE;
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
-use ringkv_session::transaction::{self, Footprint, Verdict};
+use ringkv_session::transaction::{Footprint, TurnState, Verdict};
 use ringkv_session::{Call, Command, Completion, Error};
 use ringkv_wire::command::Action;
 use ringkv_wire::range::KeyRange;
@@ -53,7 +53,7 @@ async fn run_all(job: &Job, calls: Vec<Call>) -> Vec<Completion> {
 /// The turns of one call of a closure.
 struct Retries<'t> {
     job: &'t Job,
-    state: transaction::Turn,
+    state: TurnState,
     deadline_ms: u64,
     /// The time of the last request for a turn, and the leader changes until then.
     asked_ms: u64,
@@ -64,7 +64,7 @@ impl Retries<'_> {
     fn new(job: &Job) -> Retries<'_> {
         let asked_ms = now_ms(job);
         let deadline_ms = asked_ms + job.timeout_ms;
-        Retries { job, state: transaction::Turn::default(), deadline_ms, asked_ms, changes: leader_changes(job) }
+        Retries { job, state: TurnState::default(), deadline_ms, asked_ms, changes: leader_changes(job) }
     }
 
     fn left_ms(&self) -> u64 {

@@ -47,7 +47,7 @@ impl EventSink for HeldSink {
 }
 
 impl Net {
-    /// Applies `delivery` to the next connection from `from` to `to` that carries a matching request. `None` withdraws it.
+    /// Applies `delivery` to the next connection from `from` to `to` with a matching request. `None` withdraws it.
     pub fn deliver_next_late(&self, from: Machine, to: Machine, delivery: Option<LateDelivery>) {
         let late_deliveries = &mut self.0.state.borrow_mut().late_deliveries;
         match delivery {
@@ -56,7 +56,7 @@ impl Net {
         };
     }
 
-    /// Starts to hold the input of the accepting side of connection `id`, if `bytes` match the late delivery of its link.
+    /// Starts to hold the input of the accepting side of connection `id`, if `bytes` match its link's late delivery.
     pub(super) fn start_late_delivery(&self, id: u64, bytes: &[u8]) {
         let state = &mut *self.0.state.borrow_mut();
         let Some([Some(from), Some(to)]) = state.conns.get_mut(&id).map(|conn| &mut conn.ends) else { return };

@@ -66,25 +66,25 @@ fn buyers_need_two_runs_also_with_slow_disks() {
     }
 }
 
-const JOBS: usize = 64;
+const ITEMS: usize = 64;
 
 async fn enqueue(client: &Job, number: usize) {
     let put = Command::Put { keyspace: KEYSPACE, key: format!("q/{number:04}").into(), value: client.unique_value(16) };
     assert!(matches!(client.submit(client.new_call(put)).await, Completion::Write(Ok(_))), "a producer has starved");
 }
 
-/// Makes [`JOBS`] calls that each take a job. Returns the number of different jobs that they got.
+/// Makes [`ITEMS`] calls that each dequeue an item. Returns the number of different items that they got.
 async fn work(clients: &[Job], workers: usize, producers: usize, limit: u64) -> usize {
-    join_all((0..JOBS).map(|number| enqueue(&clients[0], number))).await;
+    join_all((0..ITEMS).map(|number| enqueue(&clients[0], number))).await;
     let results = &RefCell::new(Vec::new());
     let consuming = clients.iter().cycle().take(workers).map(|client| async move {
-        for _ in 0..JOBS / workers {
+        for _ in 0..ITEMS / workers {
             let result = dequeue(client, Phase::Calm, "q/", limit).await;
             results.borrow_mut().push(result);
         }
     });
     let producing = clients.iter().take(producers).enumerate().map(|(at, client)| async move {
-        for number in (JOBS + at..).step_by(producers).take_while(|_| results.borrow().len() < JOBS) {
+        for number in (ITEMS + at..).step_by(producers).take_while(|_| results.borrow().len() < ITEMS) {
             enqueue(client, number).await;
             client.sleep_ms(50).await;
         }
@@ -100,10 +100,10 @@ fn workers_of_a_queue_on_all_shards_need_two_runs() {
     for row @ (workers, shards, disk_ms, producers, limit) in rows {
         let harness = start(shards, disk_ms);
         let clients = new_clients(&harness, 10);
-        let jobs = harness.run(async move { work(&clients, workers, producers, limit).await });
+        let items = harness.run(async move { work(&clients, workers, producers, limit).await });
         let runs = harness.counter("contended_runs");
-        assert_eq!(jobs, JOBS, "each call must get its own job: {row:?}");
-        assert!((65..=134).contains(&runs), "{runs} runs for {JOBS} jobs: {row:?}");
+        assert_eq!(items, ITEMS, "each call must get its own item: {row:?}");
+        assert!((65..=134).contains(&runs), "{runs} runs for {ITEMS} items: {row:?}");
     }
 }
 

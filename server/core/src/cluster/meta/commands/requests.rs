@@ -22,7 +22,7 @@ const QUERY_INTERVAL_PER_SHARD_NS: u64 = 10_000;
 /// Maximum number of equal queries that share one answer. Each gets a copy.
 const EQUAL_QUERIES_MAX: usize = 16;
 
-/// A request that waits for its turn.
+/// A request that waits in the queue.
 #[derive(Debug)]
 pub struct Queued {
     pub from: StoreId,
@@ -69,7 +69,7 @@ impl Controller {
         let mut commands = Vec::new();
         let mut queries = Vec::new();
         let mut queue = std::mem::take(&mut self.queue);
-        // The administrators come first, and the other tenants take turns.
+        // The administrators come first, and the other tenants alternate.
         while let Some(mut queued) = queue.pop_among(Tenant::is_administrator).or_else(|| queue.pop()) {
             queued.arrived_ns = queued.arrived_ns.min(now.boot_ns);
             let id = queued.request.id;

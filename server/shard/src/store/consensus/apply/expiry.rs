@@ -44,7 +44,7 @@ pub(in crate::store::consensus) struct Expiries {
     locked_ms: Vec<(KeyspaceId, u64)>,
     /// The log time of the last tick. Later timers wait for the next one, so that they share an entry.
     until_ms: u64,
-    /// The keyspace that was read last. Keyspaces take turns.
+    /// The keyspace that was read last. Keyspaces alternate.
     last_keyspace: KeyspaceId,
     /// The index that must be applied before the next read, or `u64::MAX` during a read.
     awaited_index: u64,

@@ -67,7 +67,7 @@ impl WriteHandler<'_> {
         let preflight = &mut self.shards[slot].replica.proposals.preflight;
         if preflight.bytes > WAITING_BYTES_MAX {
             let now_ns = self.env.timing.iteration_start().boot_ns;
-            self.wal.turns.on_overload(now_ns, reply_to.tenant, Some(request.header.shard));
+            self.wal.write_priority.on_overload(now_ns, reply_to.tenant, Some(request.header.shard));
             return self.replies().reject_for(Some(slot), reply_to, Status::Busy);
         }
         preflight.bytes += request.body.len();

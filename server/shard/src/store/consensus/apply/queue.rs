@@ -31,7 +31,7 @@ const LOOKAHEAD_BYTES: usize = 4 << 20;
 #[derive(Default)]
 pub(crate) struct Applying {
     pub(super) budget: Budget,
-    /// The replicas whose queues wait for a slice, in the order of their turns.
+    /// The replicas whose queues wait for a slice, in round-robin order.
     deferred: VecDeque<ReplicaKey>,
 }
 

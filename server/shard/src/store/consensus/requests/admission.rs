@@ -76,7 +76,7 @@ impl Content<'_> {
 }
 
 impl WriteHandler<'_> {
-    /// Decides whether `write` may enter. A tenant whose write meets an overload gets a turn for its retry.
+    /// Decides whether `write` may enter. A tenant whose write meets an overload gets priority for its retry.
     #[inline]
     pub(in crate::store::consensus) fn admit(&mut self, now: Now, write: &Candidate<'_>) -> Result<(), Obstacle> {
         let decision = admission::admit(write.content.kind(), |obstacle| self.meets(now, write, obstacle));
@@ -84,7 +84,7 @@ impl WriteHandler<'_> {
             && let Some(client) = write.client
         {
             let shard = (overload == Obstacle::ShardOverload).then_some(self.shards[write.slot].shard);
-            self.wal.turns.on_overload(now.boot_ns, client.tenant, shard);
+            self.wal.write_priority.on_overload(now.boot_ns, client.tenant, shard);
         }
         decision
     }
@@ -131,15 +131,17 @@ impl WriteHandler<'_> {
                 content.may_copy_values() && client.is_some_and(is_backlogged)
             }
             // A write that has waited was counted when it arrived.
-            Obstacle::Turn if matches!(content, Content::Plain { passed: Passed::Preflight | Passed::Locks, .. }) => {
+            Obstacle::TenantPriority
+                if matches!(content, Content::Plain { passed: Passed::Preflight | Passed::Locks, .. }) =>
+            {
                 false
             }
-            Obstacle::Turn => {
-                let must_yield =
-                    client.is_some_and(|it| self.wal.turns.must_yield(now.boot_ns, (it.tenant, shard()), bytes));
+            Obstacle::TenantPriority => {
+                let must_yield = client
+                    .is_some_and(|it| self.wal.write_priority.must_yield(now.boot_ns, (it.tenant, shard()), bytes));
                 match self.reserve_claim(write) {
                     None => must_yield,
-                    claim => self.consensus.turn_reserve.stops(must_yield, claim),
+                    claim => self.consensus.priority_reserve.stops(must_yield, claim),
                 }
             }
             Obstacle::StoreOverload => {

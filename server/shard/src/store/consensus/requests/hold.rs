@@ -30,10 +30,10 @@ const EXTENSION_NS: u64 = 60_000_000_000;
 const GAP_FACTOR: u64 = 9;
 /// A tenant counts as waiting for this long after a request, ns. A client asks again within about 1 s.
 const WAITING_NS: u64 = 2_000_000_000;
-/// A tenant whose turn is over gets holds only in a window at the start of each period of the wall clock, ms. All
+/// A tenant that has used its share gets holds only in a window at the start of each period of the wall clock, ms. All
 /// shards are thus free together after the gap, and a tenant that only asks cannot block it for good.
-const TURN_WINDOW_MS: u64 = 2_000;
-const TURN_PERIOD_MS: u64 = TURN_WINDOW_MS + (GAP_FACTOR + 1) * HOLD_MS + WAITING_NS / 1_000_000;
+const SHARE_WINDOW_MS: u64 = 2_000;
+const SHARE_PERIOD_MS: u64 = SHARE_WINDOW_MS + (GAP_FACTOR + 1) * HOLD_MS + WAITING_NS / 1_000_000;
 
 /// Returns the limit of a hold for a client that is not late. The client must reach all shards within it.
 fn usual_limit_ns(env: &Env) -> u64 {
@@ -53,9 +53,9 @@ struct Hold {
     writes: Vec<(ReplyTo, WriteRequest)>,
 }
 
-/// The tenant of a shard's last hold. Without turns, it could take each next hold as soon as the gap ends.
+/// The tenant of a shard's last hold. Without a limit, it could take each next hold as soon as the gap ends.
 #[derive(Default)]
-pub(in crate::store::consensus) struct HoldTurn {
+pub(in crate::store::consensus) struct HoldShare {
     tenant: Tenant,
     /// The number of its holds in a row.
     holds: u64,
@@ -63,7 +63,7 @@ pub(in crate::store::consensus) struct HoldTurn {
     awaited_until_ns: u64,
 }
 
-impl HoldTurn {
+impl HoldShare {
     pub(super) fn on_request(&mut self, now: Now, tenant: Tenant) {
         if tenant != self.tenant {
             self.awaited_until_ns = now.boot_ns + WAITING_NS;
@@ -72,13 +72,13 @@ impl HoldTurn {
 
     fn on_hold(&mut self, tenant: Tenant) {
         if tenant != self.tenant {
-            *self = HoldTurn { tenant, ..HoldTurn::default() };
+            *self = HoldShare { tenant, ..HoldShare::default() };
         }
         self.holds += 1;
     }
 
-    /// One hold does not end a turn. Two tenants that have each got some of the shards would wait for each other.
-    fn is_over_for(&self, now: Now, tenant: Tenant) -> bool {
+    /// One hold does not use up a share. Two tenants that have each got some of the shards would wait for each other.
+    fn is_used_up_by(&self, now: Now, tenant: Tenant) -> bool {
         tenant == self.tenant && self.holds > 1 && now.boot_ns < self.awaited_until_ns
     }
 }
@@ -166,8 +166,8 @@ impl LeaderTimers {
     /// longer gap after an extended hold. The others get holds of the usual length meanwhile.
     pub(super) fn allows_hold(&self, now: Now, request: ReplyTo) -> bool {
         let awaits_extension = self.extended_for == Some(request.conn) && now.boot_ns < self.next_extension_ns;
-        let is_in_window = now.wall_ms % TURN_PERIOD_MS < TURN_WINDOW_MS;
-        let yields = self.hold_turn.is_over_for(now, request.tenant) && !is_in_window;
+        let is_in_window = now.wall_ms % SHARE_PERIOD_MS < SHARE_WINDOW_MS;
+        let yields = self.hold_share.is_used_up_by(now, request.tenant) && !is_in_window;
         now.boot_ns >= self.next_hold_ns && !awaits_extension && !yields
     }
 
@@ -182,7 +182,7 @@ impl LeaderTimers {
         start_ns: u64,
         commit_time: CommitTime,
     ) {
-        self.hold_turn.on_hold(tenant);
+        self.hold_share.on_hold(tenant);
         let length_ns = now.boot_ns.saturating_sub(start_ns).min(HOLD.ns(commit_time));
         let gap_ns = GAP_FACTOR * length_ns.min(HOLD_MS * 1_000_000);
         self.next_hold_ns = now.boot_ns + gap_ns.max(length_ns);

@@ -19,7 +19,7 @@ use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
 
 /// The longest time for which a follower holds a read. The client then tries another replica.
-const HOLD: Timeout = Timeout { min_ms: 100, commits: 3 };
+const PROOF_WAIT: Timeout = Timeout { min_ms: 100, commits: 3 };
 /// Maximum number of held reads per replica. Further reads are rejected as busy.
 const HELD_READS_MAX: usize = 4096;
 
@@ -143,17 +143,17 @@ impl ReadHandler<'_> {
         let applied = replica.applied;
         let has_leader = replica.remote_leader().is_some();
         let proof = replica.reads.stale.freshness.proof(applied);
-        let hold_ns = HOLD.ns(self.env.commit_time);
+        let wait_ns = PROOF_WAIT.ns(self.env.commit_time);
         let mut newest_ns = None;
         for held in std::mem::take(&mut replica.reads.stale.held) {
             let received_ns = held.read.reply_to.received_ns;
             if refusal.is_none() && proof.is_some_and(|proof| held.accepts(proof, applied)) {
                 self.serve_stale_read(slot, held.read, proof, OnExpired::Retry);
-            } else if refusal.is_some() || !has_leader || now.boot_ns >= received_ns + hold_ns {
+            } else if refusal.is_some() || !has_leader || now.boot_ns >= received_ns + wait_ns {
                 self.refuse_stale_read(slot, &held.read, refusal.unwrap_or(Status::NotLeader));
             } else {
                 newest_ns = Some(received_ns);
-                self.consensus.hold_ends_ns = self.consensus.hold_ends_ns.min(received_ns + hold_ns);
+                self.consensus.held_reads_due_ns = self.consensus.held_reads_due_ns.min(received_ns + wait_ns);
                 self.shards[slot].replica.reads.stale.held.push(held);
             }
         }
@@ -165,8 +165,8 @@ impl ReadHandler<'_> {
 
     /// Makes this iteration look at all held reads, if the wait of one of them may have ended.
     pub(crate) fn tick_held_reads(&mut self, now: Now) {
-        if now.boot_ns >= self.consensus.hold_ends_ns {
-            self.consensus.hold_ends_ns = u64::MAX;
+        if now.boot_ns >= self.consensus.held_reads_due_ns {
+            self.consensus.held_reads_due_ns = u64::MAX;
             for slot in self.shards.slots() {
                 if !self.shards[slot].replica.reads.stale.held.is_empty() {
                     self.shards.mark_dirty(slot);

@@ -14,7 +14,7 @@ use ringkv_storage::disk::Disk;
 use ringkv_storage::error::DiskError;
 use ringkv_storage::throttle::scheduler::Activity;
 use ringkv_storage::throttle::yield_budget::yield_now;
-use ringkv_storage::tree::{CompactionHold, FlushPoint, SnapshotReceiver};
+use ringkv_storage::tree::{CompactionExemption, FlushPoint, SnapshotReceiver};
 use ringkv_wire::ids::{MemberId, Now, ShardId};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody};
 use ringkv_wire::ring::topology::ShardState;
@@ -64,7 +64,7 @@ pub(super) struct Kept {
     /// The tables of an interrupted snapshot.
     pub(super) receiver: Option<Rc<SnapshotReceiver<StoreDisk>>>,
     /// Keeps the tables of the installed snapshot in the tree.
-    _hold: CompactionHold<StoreDisk>,
+    _exemption: CompactionExemption<StoreDisk>,
     /// The replica whose tables these are. The tables of other replicas have other IDs.
     source: Option<MemberId>,
     /// Time of the first request to `source` for another offer.
@@ -242,7 +242,7 @@ impl SnapshotHandler<'_> {
         let until_ns = now.boot_ns + KEEP_NS;
         let kept = Kept {
             receiver,
-            _hold: tree.hold_compactions(),
+            _exemption: tree.exempt_tables(),
             source,
             asked_ns: None,
             installed,

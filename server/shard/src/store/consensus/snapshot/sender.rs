@@ -11,7 +11,7 @@ use ringkv_core::raft::{Input, PeerStatus, ProgressState};
 use ringkv_storage::error::StorageError;
 use ringkv_storage::throttle::scheduler::Activity;
 use ringkv_storage::throttle::yield_budget::yield_now;
-use ringkv_storage::tree::{CompactionHold, TableSet};
+use ringkv_storage::tree::{CompactionExemption, TableSet};
 use ringkv_wire::ids::{MemberId, Now};
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::snapshot::{CHUNK_BYTES_MAX, SnapshotBody};
@@ -25,7 +25,7 @@ const UNANSWERED_NS: u64 = 2_000_000_000;
 const PREPARE_NS: u64 = 5_000_000_000;
 /// Interval at which the sender checks whether those jobs have finished, ns.
 const PREPARE_POLL_NS: u64 = 10_000_000;
-/// Time for which the sender keeps its compaction hold after a round, and its extra WAL for a silent peer, ns.
+/// Time for which the sender keeps its compaction exemption after a round, and its extra WAL for a silent peer, ns.
 const LINGER_NS: u64 = 30_000_000_000;
 
 /// A local replica and the peer that it sends tables to.
@@ -37,7 +37,7 @@ pub(super) struct Outgoing {
     /// Whether the peer is a learner.
     is_move: bool,
     /// Keeps the tables that the peer has fetched in the tree, so that the next round offers them again.
-    hold: Option<CompactionHold<StoreDisk>>,
+    exemption: Option<CompactionExemption<StoreDisk>>,
     /// Whether the peer has accepted any offer.
     was_accepted: bool,
     /// The index up to which this round flushes the tree first. Repeated offers do not flush again.
@@ -124,7 +124,7 @@ impl SnapshotHandler<'_> {
         let outgoing = self.snapshots.outgoing.entry((state.key(), to)).or_insert(Outgoing {
             phase: Phase::Idle { until_ns: 0 },
             is_move,
-            hold: None,
+            exemption: None,
             was_accepted: false,
             flush_index: None,
             table_bytes: 0,
@@ -145,7 +145,7 @@ impl SnapshotHandler<'_> {
         let view = self.shards.slot_of(route.0).map(|slot| self.shards[slot].replica.group_view());
         let is_full = view.is_some_and(|view| view.low_on_space.contains(&route.1.store));
         if !outgoing.is_running() && (!outgoing.was_accepted || is_full) {
-            outgoing.hold = None;
+            outgoing.exemption = None;
         }
     }
 
@@ -188,7 +188,7 @@ impl SnapshotHandler<'_> {
         let is_paused = is_move && are_moves_paused;
         // A transfer may stand still for any time, and must not keep dead data on a full disk meanwhile.
         if lacks_space && !outgoing.is_running() {
-            outgoing.hold = None;
+            outgoing.exemption = None;
         }
         match (&mut outgoing.phase, waiting) {
             (Phase::Queued { .. } | Phase::Preparing { .. }, None) => {
@@ -219,9 +219,9 @@ impl SnapshotHandler<'_> {
             (&mut Phase::Idle { until_ns }, _) => {
                 // A former leader cannot see the peer's progress, but the peer may ask it for the next round.
                 if now.boot_ns >= until_ns {
-                    outgoing.hold = None;
+                    outgoing.exemption = None;
                 }
-                if !is_lagging && (is_leader || outgoing.hold.is_none()) {
+                if !is_lagging && (is_leader || outgoing.exemption.is_none()) {
                     self.snapshots.outgoing.remove(&route);
                 }
             }
@@ -246,7 +246,7 @@ impl SnapshotHandler<'_> {
         let Some(outgoing) = self.snapshots.outgoing.get_mut(&route) else { return };
         let state = &self.shards[slot];
         outgoing.phase = Phase::Preparing { until_ns: now.boot_ns + PREPARE_NS };
-        outgoing.hold.get_or_insert_with(|| state.tree.hold_compactions());
+        outgoing.exemption.get_or_insert_with(|| state.tree.exempt_tables());
         outgoing.flush_index.get_or_insert(TreeWriter::applied(&state.replica));
     }
 
@@ -306,7 +306,7 @@ impl SnapshotHandler<'_> {
         let message = self.encode_snapshot_message(slot, to, snapshot, body);
         self.net.links.send_snapshot(to.store, &message);
         let Some(outgoing) = self.snapshots.outgoing.get_mut(&route) else { return false };
-        outgoing.hold = Some(state.tree.hold_compactions());
+        outgoing.exemption = Some(state.tree.exempt_tables());
         outgoing.table_bytes = table_bytes;
         let resend_ns = Some(now.boot_ns + REOFFER_NS);
         let heard_ns = now.boot_ns;

@@ -1,6 +1,6 @@
-//! The queue of deferred input. The tenants take turns, and so do the connections of each tenant.
+//! The queue of deferred input. The tenants alternate, and so do the connections of each tenant.
 
-use super::TURN_BYTES;
+use super::QUANTUM_BYTES;
 use crate::host::{ConnId, IdMap};
 use ringkv_core::share::{FairQueue, Shares, Tenant};
 use std::collections::VecDeque;
@@ -13,7 +13,7 @@ struct Lane<T> {
 }
 
 #[derive(Clone, Copy)]
-struct Turn {
+struct Quantum {
     conn: ConnId,
     tenant: Tenant,
     taken_bytes: usize,
@@ -21,16 +21,16 @@ struct Turn {
 
 /// One FIFO queue for each connection. The caller bounds their size.
 pub(super) struct Lanes<T> {
-    /// No lane is empty. Each is either in `waiting` or has the `turn`.
+    /// No lane is empty. Each is either in `waiting` or has the `quantum`.
     lanes: IdMap<ConnId, Lane<T>>,
-    waiting: FairQueue<ConnId, TURN_BYTES>,
-    turn: Option<Turn>,
+    waiting: FairQueue<ConnId, QUANTUM_BYTES>,
+    quantum: Option<Quantum>,
     bytes: Shares,
 }
 
 impl<T> Default for Lanes<T> {
     fn default() -> Self {
-        Lanes { lanes: IdMap::default(), waiting: FairQueue::default(), turn: None, bytes: Shares::default() }
+        Lanes { lanes: IdMap::default(), waiting: FairQueue::default(), quantum: None, bytes: Shares::default() }
     }
 }
 
@@ -62,21 +62,23 @@ impl<T> Lanes<T> {
         self.grow(conn, tenant, bytes).push_back((bytes, item));
     }
 
-    /// Puts back the rest of the item in progress, and ends its turn. The connection lines up again only at the next
+    /// Puts back the rest of the item in progress, and ends its quantum. The connection lines up again only at the next
     /// [`Lanes::pop_among`], and so behind those whose input has arrived meanwhile.
     pub(super) fn put_back(&mut self, conn: ConnId, tenant: Tenant, bytes: usize, rest: T) {
-        debug_assert_eq!(self.turn.map(|turn| turn.conn), self.lanes.contains_key(&conn).then_some(conn));
+        debug_assert_eq!(self.quantum.map(|quantum| quantum.conn), self.lanes.contains_key(&conn).then_some(conn));
         self.grow(conn, tenant, bytes).push_front((bytes, rest));
-        self.turn = Some(Turn { conn, tenant, taken_bytes: TURN_BYTES });
+        self.quantum = Some(Quantum { conn, tenant, taken_bytes: QUANTUM_BYTES });
     }
 
     /// Removes the next item of the `eligible` tenants, and returns it with its connection.
     pub(super) fn pop_among(&mut self, eligible: impl Fn(Tenant) -> bool) -> Option<(ConnId, T)> {
-        if let Some(ended) = self.turn.take_if(|turn| turn.taken_bytes >= TURN_BYTES || !eligible(turn.tenant)) {
-            self.waiting.push(ended.tenant, TURN_BYTES, ended.conn);
+        if let Some(ended) =
+            self.quantum.take_if(|quantum| quantum.taken_bytes >= QUANTUM_BYTES || !eligible(quantum.tenant))
+        {
+            self.waiting.push(ended.tenant, QUANTUM_BYTES, ended.conn);
         }
-        let turn = self.turn.take();
-        let conn = turn.map(|turn| turn.conn).or_else(|| self.waiting.pop_among(eligible))?;
+        let quantum = self.quantum.take();
+        let conn = quantum.map(|quantum| quantum.conn).or_else(|| self.waiting.pop_among(eligible))?;
         let lane = self.lanes.get_mut(&conn)?;
         let (bytes, item) = lane.items.pop_front()?;
         lane.bytes -= bytes;
@@ -84,8 +86,8 @@ impl<T> Lanes<T> {
         if lane.items.is_empty() {
             self.lanes.remove(&conn);
         } else {
-            let taken_bytes = turn.map_or(0, |turn| turn.taken_bytes) + bytes;
-            self.turn = Some(Turn { conn, tenant: lane.tenant, taken_bytes });
+            let taken_bytes = quantum.map_or(0, |quantum| quantum.taken_bytes) + bytes;
+            self.quantum = Some(Quantum { conn, tenant: lane.tenant, taken_bytes });
         }
         Some((conn, item))
     }
@@ -111,10 +113,10 @@ mod tests {
     }
 
     #[test]
-    fn many_connections_give_a_tenant_no_more_turns() {
+    fn many_connections_give_a_tenant_no_larger_share() {
         let mut lanes = Lanes::default();
-        (1..=3).for_each(|conn| lanes.push(ConnId(conn), Tenant::UNKNOWN, TURN_BYTES, 'h'));
-        "abcd".chars().for_each(|item| lanes.push(ConnId(4), Tenant::CLUSTER, TURN_BYTES / 2, item));
+        (1..=3).for_each(|conn| lanes.push(ConnId(conn), Tenant::UNKNOWN, QUANTUM_BYTES, 'h'));
+        "abcd".chars().for_each(|item| lanes.push(ConnId(4), Tenant::CLUSTER, QUANTUM_BYTES / 2, item));
         assert_eq!(drain(&mut lanes, |_| false), "");
         assert_eq!(drain(&mut lanes, |_| true), "habhcdh");
     }

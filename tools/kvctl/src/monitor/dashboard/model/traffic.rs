@@ -103,7 +103,7 @@ impl Traffic {
     }
 
     /// Returns the stores with an old report whose node a recent gossip view suspects. A node that loses power closes
-    /// no connection, so it would count as up until its turn.
+    /// no connection, so it would count as up until its round.
     pub fn suspected_stores(&self, now_ms: u64) -> Vec<StoreId> {
         let is_recent = |store: &StoreTraffic| now_ms.saturating_sub(store.last_ms) < RECENT_MS;
         let views = self.stores().filter(|store| is_recent(store)).flat_map(|store| &store.last.gossip);

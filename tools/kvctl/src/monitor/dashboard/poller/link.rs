@@ -44,7 +44,7 @@ pub struct Link {
     pub is_new: bool,
     /// Whether the last request has succeeded.
     pub answers: bool,
-    /// Whether the store waits to be asked out of turn.
+    /// Whether the store waits to be asked early.
     pub is_queued: bool,
     asked: Arc<Notify>,
     task: AbortHandle,
@@ -86,7 +86,7 @@ async fn run(target: Target, dialer: Dialer, limit: Duration, asked: Arc<Notify>
     let mut connection = None::<StatusConnection>;
     let mut was_asked = true;
     loop {
-        // A closed connection reveals a killed node before its turn. The task then dials again, but only once per
+        // A closed connection reveals a killed node before its round. The task then dials again, but only once per
         // request, in case the peer closes every connection.
         was_asked = match connection.as_ref().filter(|_| was_asked) {
             Some(open) => tokio::select! {
@@ -99,7 +99,7 @@ async fn run(target: Target, dialer: Dialer, limit: Duration, asked: Arc<Notify>
             }
         };
         let reused = connection.take().filter(|_| was_asked);
-        // The box keeps the state of a dial out of the thousands of tasks that wait for their turn.
+        // The box keeps the state of a dial out of the thousands of tasks that wait for their round.
         let report = Box::pin(fetch(&target, &dialer, reused, Instant::now() + limit)).await;
         let report = report.map_err(|error| NoStatus::NoAnswer(error.into_cause())).and_then(|(json, open)| {
             connection = target.stays_connected.then_some(open);

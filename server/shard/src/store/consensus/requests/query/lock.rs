@@ -33,7 +33,7 @@ impl QueryHandler<'_> {
         Ok(())
     }
 
-    /// Answers the waiters whose turn has come or whose wait has ended, and those of shards with another leader.
+    /// Answers the waiters that may take their lock or whose wait has ended, and those of shards with another leader.
     pub(crate) fn answer_lock_waiters(&mut self, now: Now) {
         if self.consensus.lock_queues.is_empty() {
             return;

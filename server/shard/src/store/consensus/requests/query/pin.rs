@@ -137,7 +137,7 @@ impl QueryHandler<'_> {
     /// Checks whether the leader would accept a hold.
     fn probe(&mut self, now: Now, slot: Slot, request: ReplyTo) -> Result<PinReply, Status> {
         self.raft().check_locks_known(now, slot)?;
-        self.shards[slot].replica.leader_timers.hold_turn.on_request(now, request.tenant);
+        self.shards[slot].replica.leader_timers.hold_share.on_request(now, request.tenant);
         let shard = self.shards[slot].shard;
         let replica = &self.shards[slot].replica;
         if !self.env.map.has_feature(Feature::ReadSnapshots) || !replica.raft.is_log_time_current(now) {

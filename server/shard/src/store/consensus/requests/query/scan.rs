@@ -1,6 +1,6 @@
 //! Serves the pages of scans. See `docs/design/requests.md`.
 //!
-//! A confirmed page waits for its turn in a queue. The event loop then reads it in place if it is small and cached,
+//! A confirmed page waits in a queue. The event loop then reads it in place if it is small and cached,
 //! within one budget per iteration. Any other page waits for the key order of the memtables if that lags. The loop
 //! fixes its view of the tree, and a task reads it. A state later than the confirmed one is equally valid.
 //!

@@ -1,4 +1,4 @@
-//! Clusters in three zones, whose stores take turns and whose shards do not fit into one reply.
+//! Clusters in three zones, whose stores are asked in rotation and whose shards do not fit into one reply.
 
 use ringkv_wire::ring::topology::{NodeInfo, PoolInfo};
 use ringkv_wire::store_status::{GossipMember, GossipState};
@@ -102,7 +102,7 @@ fn a_shard_is_leaderless_only_after_its_other_stores_were_asked_again() {
 }
 
 #[test]
-fn a_node_that_gossip_suspects_is_asked_before_its_turn() {
+fn a_node_that_gossip_suspects_is_asked_early() {
     let (mut h, _, [.., silent]) = one_shard();
     h.unasked = vec![silent];
     h.scene.store(0).gossip.get_or_insert_default().nodes = vec![seen_as_down(silent.node)];

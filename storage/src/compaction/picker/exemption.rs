@@ -1,25 +1,25 @@
 //! Compaction policy for a tree whose tables are being copied to a peer.
 //!
 //! The copied tables must stay as they are, or the next round of the transfer would carry their data again. Only the
-//! level-0 runs that are newer than the hold are compacted, with each other. The policy is size-tiered, like RocksDB's
-//! universal compaction, so that a byte is rewritten only a few times however long the hold lasts.
+//! level-0 runs that are newer than the exemption are compacted, with each other. The policy is size-tiered, like
+//! RocksDB's universal compaction, so that a byte is rewritten only a few times however long the exemption lasts.
 
 use super::{Compaction, CompactionOptions, TableMeta, total_bytes};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A hold has no effect while the tree has more sorted runs than this multiple of `runs_max`.
+/// An exemption has no effect while the tree has more sorted runs than this multiple of `runs_max`.
 const RUNS_MAX_FACTOR: usize = 6;
 
 /// The tables that compaction must leave alone, and the limit of that restriction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hold {
-    /// Tables with a lower file number are held.
+pub struct Exemption {
+    /// Tables with a lower file number are exempt.
     pub first_number: u64,
-    /// The hold has no effect while the tree is larger than this, in bytes.
+    /// The exemption has no effect while the tree is larger than this, in bytes.
     pub tree_bytes_max: u64,
 }
 
-impl Hold {
+impl Exemption {
     /// Whether the tree is within the limits on space amplification and read amplification.
     pub(super) fn applies(&self, tables: &[TableMeta<'_>], options: &CompactionOptions) -> bool {
         let runs: BTreeSet<(u8, u64)> = tables.iter().map(|t| (t.level, t.run)).collect();
@@ -27,7 +27,7 @@ impl Hold {
             && tables.iter().map(|t| t.bytes).sum::<u64>() <= self.tree_bytes_max
     }
 
-    /// Picks a compaction of the newest runs, once `runs_max` runs are newer than the hold.
+    /// Picks a compaction of the newest runs, once `runs_max` runs are newer than the exemption.
     ///
     /// It takes the 2 newest runs, and then each older run that is no larger than those taken so far.
     pub(super) fn pick(&self, tables: &[TableMeta<'_>], options: &CompactionOptions) -> Option<Compaction> {

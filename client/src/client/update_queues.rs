@@ -1,7 +1,7 @@
 //! FIFO queues for the updates of one client, by key. Of concurrent attempts on a key, only one could succeed.
 //!
 //! The application may stop polling an update, or leak it. An update that ignores a wake-up therefore loses its place,
-//! while one that waits for a slow cluster keeps it. The condition of the write keeps an update correct without a turn.
+//! while one that waits for a slow cluster keeps it. The condition of the write keeps an update correct in any order.
 
 use super::TimeLimit;
 use crate::driver::clock;
@@ -43,23 +43,23 @@ impl Wake for Member {
 
 /// The queue of each key that has updates.
 #[derive(Default)]
-pub(crate) struct Turns {
+pub(crate) struct UpdateQueues {
     queues: Mutex<HashMap<Key, Queue>>,
     next_number: AtomicU64,
 }
 
 /// One update's place in the queue of its key. Dropping it leaves the queue.
 struct Ticket<'a> {
-    turns: &'a Turns,
+    queues: &'a UpdateQueues,
     key: Key,
     number: u64,
     member: Arc<Member>,
 }
 
-impl Turns {
+impl UpdateQueues {
     fn ticket(&self, key: Key) -> Ticket<'_> {
         let member = Arc::new(Member { woken_ns: NOT_WOKEN.into(), task: AtomicWaker::new() });
-        Ticket { turns: self, key, number: self.next_number.fetch_add(1, Relaxed), member }
+        Ticket { queues: self, key, number: self.next_number.fetch_add(1, Relaxed), member }
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Key, Queue>> {
@@ -69,8 +69,8 @@ impl Turns {
 
 impl Ticket<'_> {
     /// Takes the update's place, also after it has lost that, and tells whether it is the first.
-    fn poll_turn(&self) -> Poll<()> {
-        let mut queues = self.turns.lock();
+    fn poll_first(&self) -> Poll<()> {
+        let mut queues = self.queues.lock();
         let queue = queues.entry(self.key.clone()).or_default();
         queue.entry(self.number).or_insert_with(|| self.member.clone());
         if queue.keys().next() == Some(&self.number) { Poll::Ready(()) } else { Poll::Pending }
@@ -78,7 +78,7 @@ impl Ticket<'_> {
 
     /// Lets `remove` take members from the queue, and wakes the one that becomes the first.
     fn remove<T>(&self, remove: impl FnOnce(&mut Queue) -> T) {
-        let mut queues = self.turns.lock();
+        let mut queues = self.queues.lock();
         let Some(queue) = queues.get_mut(&self.key) else { return };
         let old_first = queue.keys().next().copied();
         let removed = remove(queue);
@@ -93,13 +93,13 @@ impl Ticket<'_> {
         new_first.into_iter().for_each(Member::wake);
     }
 
-    /// Returns whether the update gets its turn within `limit`.
+    /// Returns whether the update becomes the first within `limit`.
     async fn wait<M: Mode>(&self, client: &Client<M>, limit: TimeLimit) -> Result<bool> {
         loop {
             let start_ns = clock::now().boot_ns;
             // The timer also wakes the stalled waiters, so all of them lose their places at the same time.
             let interval = Duration::from_nanos(STALL_NS).min(limit.left() / 2);
-            if client.wait_for(poll_fn(|_| self.poll_turn()), interval).await?.is_some() {
+            if client.wait_for(poll_fn(|_| self.poll_first()), interval).await?.is_some() {
                 return Ok(true);
             }
             if limit.left().is_zero() {
@@ -129,13 +129,13 @@ impl Drop for Ticket<'_> {
 
 impl<M: Mode> Client<M> {
     /// Runs `update` after this client's earlier updates of `key`. Returns `None` if those last until `limit`.
-    pub(super) async fn in_local_turn<T>(
+    pub(super) async fn after_earlier_updates<T>(
         &self,
         key: Bytes,
         limit: TimeLimit,
         update: impl Future<Output = Result<T>>,
     ) -> Result<Option<T>> {
-        let ticket = self.mode.calls()?.admission()?.turns.ticket((self.keyspace, key));
+        let ticket = self.mode.calls()?.admission()?.update_queues.ticket((self.keyspace, key));
         let waker = Waker::from(ticket.member.clone());
         let mut run = pin!(async { if ticket.wait(self, limit).await? { update.await.map(Some) } else { Ok(None) } });
         poll_fn(|cx| {
