@@ -44,7 +44,6 @@ pub async fn require_snapshot(client: &Client, name: &str, part: Part) -> anyhow
 /// Returns whether another source, such as pins of a lower level, may succeed after `error`.
 pub(crate) fn allows_fallback(error: &Error) -> bool {
     !matches!(error.kind(), ErrorKind::AccessDenied | ErrorKind::Closed)
-        && !matches!(error.detail(), Some(Detail::SnapshotsInactive))
 }
 
 async fn strong_keyspace(client: &Client, name: &str) -> Result<Option<KeyspaceInfo>, Error> {

@@ -26,7 +26,6 @@ use ringkv_wire::access::{Grant, Right};
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::ids::{ClusterId, Position};
 use ringkv_wire::msg::admin::Command;
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::{ClusterMap, DEFAULT_KEYSPACE, KeyspaceInfo, ShardState};
 
 use crate::cluster::Cluster;
@@ -486,9 +485,7 @@ impl Restore {
         if self.manifest.settings.paused == Some(true) {
             self.jobs.reporter.warn("replica moves are paused, as in the old cluster; see `kvctl cluster settings`");
         }
-        if self.cluster.admin.map.has_feature(Feature::BackupTime)
-            && let Ok(source) = u128::from_str_radix(&self.manifest.cluster, 16)
-        {
+        if let Ok(source) = u128::from_str_radix(&self.manifest.cluster, 16) {
             self.apply(Command::RecordRestore(ClusterId(source.to_be_bytes()))).await?;
         }
         // The tokens come last, so that no application connects to a cluster with a part of the data.

@@ -54,12 +54,6 @@ pub enum Error {
         .0[1]
     )]
     CrossPool(Box<[String; 2]>),
-    /// The cluster's active protocol version has no transactions. Nothing was sent.
-    #[error(
-        "keys with different hash tags need a newer protocol version than the cluster uses; finish the upgrade of its \
-         nodes"
-    )]
-    TransactionsInactive,
     /// An atomic command has written nothing, because a condition or a step failed. The outcome is final.
     #[error("the command wrote nothing, because {0}")]
     Aborted(Abort),
@@ -122,9 +116,6 @@ pub enum Error {
     /// A store has refused its part in a snapshot. This occurs only as the cause of [`Error::Snapshot`].
     #[error("{0}")]
     PinRefused(Refusal),
-    /// The cluster's active protocol version has no snapshots.
-    #[error("snapshots need a newer protocol version than the cluster uses; finish the upgrade of its nodes")]
-    SnapshotsInactive,
     /// No store keeps the snapshot of a shard any longer.
     #[error(
         "the snapshot of shard {shard} is lost: it was released or not renewed, or its stores have restarted or lack \

@@ -346,7 +346,10 @@ impl Session {
                 Err(error) => Err(error),
             };
             if let Err(error) = result {
-                let error = ConnectionError::Io(format!("invalid reply: {error}").into());
+                let error = match error {
+                    WireError::UnsupportedVersion { .. } => ConnectionError::Unusable(error.to_string().into()),
+                    _ => ConnectionError::Io(format!("invalid reply: {error}").into()),
+                };
                 self.conns.record_error(&mut self.calls, key, error);
                 self.failures().close_conn(now, key, Cause::Disconnected);
             }

@@ -118,7 +118,6 @@ impl<M: Mode> Client<M> {
     ///   Nothing was written.
     /// - [`ErrorKind::InvalidInput`] if the command is empty or too large, or if its keyspaces are not all strong
     ///   and in one pool.
-    /// - [`ErrorKind::Unavailable`] for a transaction while an upgrade to a version with transactions is unfinished.
     /// - [`ErrorKind::Incomplete`] if the command was applied, its reply was lost, and its results exceed 1 KiB.
     /// - The errors of [`Client::put`].
     pub fn atomic(&self) -> Request<'_, Commit, Atomic, M> {

@@ -77,6 +77,11 @@ pub struct FakeCluster {
 impl FakeCluster {
     /// Starts 3 nodes with 1 store each, and 16 shards.
     pub async fn start() -> FakeCluster {
+        FakeCluster::with_active_version(ringkv_wire::limits::VERSION).await
+    }
+
+    /// Like [`FakeCluster::start`], with this `version` in the map. The hellos offer the versions of this build.
+    pub async fn with_active_version(version: u16) -> FakeCluster {
         let mut listeners = Vec::new();
         let mut members = Vec::new();
         for id in 1..=3 {
@@ -96,7 +101,7 @@ impl FakeCluster {
         let pool = PoolInfo { id: 1, replicas: 3, shard_bits: 4, eventual: None };
         let keyspaces = [keyspace(1, "default"), keyspace(2, "other")];
         let map = ClusterMap::from_members(ClusterId([3; 16]), &members, &keyspaces, &[pool]);
-        let fake = FakeCluster { map: Arc::new(map), state: Arc::default() };
+        let fake = FakeCluster { map: Arc::new(ClusterMap { version, ..map }), state: Arc::default() };
         for (at, listener) in listeners.into_iter().enumerate() {
             let fake = fake.clone();
             let store = StoreId::new(at as u32 + 1, 0);

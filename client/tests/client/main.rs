@@ -301,6 +301,19 @@ async fn seed_with_another_protocol_version_is_reported() {
     assert!(error.to_string().contains("the peer uses protocol version 99"), "{error}");
 }
 
+#[tokio::test]
+async fn old_seed_and_cluster_at_an_old_version_get_the_same_refusal() {
+    telemetry::record_spans();
+    let of_old_seed = refusal_of(|hello| Hello { versions: (10, 11), ..hello }).await;
+    let fake = FakeCluster::with_active_version(11).await;
+    let builder = Client::builder().seeds(fake.seeds()).connect_timeout(Duration::from_secs(1));
+    let of_old_cluster = builder.connect().await.expect_err("the cluster is too old");
+    for error in [of_old_seed, of_old_cluster] {
+        assert!(error.to_string().contains("uses protocol version 11"), "{error}");
+        assert!(error.to_string().contains("upgrade it to release 0.3 first"), "{error}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropping_the_last_clone_closes_connections() {
     let (fake, client) = connected().await;

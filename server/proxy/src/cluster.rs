@@ -341,7 +341,8 @@ impl Caller<'_> {
             is_memory_short: self.outbox.pressure() > Pressure::Low,
             window_values: self.outbox.value_sizes.get().window_values(),
             may_pass: self.outbox.has_room_out_of_order(),
-            multi_key: self.multi_key(database, jobs).await,
+            // An eventual keyspace has no transactions.
+            multi_key: if database.is_strong() { self.cluster.settings.multi_key } else { MultiKey::PerKey },
         };
         let (batch, jobs) = batch::next(jobs, rules);
         let started = Instant::now();
@@ -421,13 +422,6 @@ impl Caller<'_> {
             out.shrink_to(SMALL_BYTES);
         }
         (failed, has_succeeded)
-    }
-
-    /// Returns the guarantee that `database` gives to those of `jobs` that have several keys.
-    async fn multi_key(self, database: &Database, jobs: &[Queued]) -> MultiKey {
-        let wanted = self.cluster.settings.multi_key;
-        let matters = || jobs.iter().any(|next| matches!(&next.job, Job::Op(op) if wanted.covers(op)));
-        if database.has_transactions(matters).await { wanted } else { MultiKey::PerKey }
     }
 
     /// Answers the `jobs` that the keyspace of `database` cannot run, or whose shards have timed out.

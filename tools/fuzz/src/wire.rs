@@ -196,9 +196,7 @@ pub fn map(bytes: &[u8]) -> bool {
         for (at, shard) in map.shards.iter().enumerate() {
             assert!(map.hash_range(shard.id).contains(&shard.start) && map.shard_index(shard.id) == Some(at));
         }
-        // The decoder raises the version of a map of release 0.1.
-        let version = map.version.min(u16::from_le_bytes([bytes[0], bytes[1]]));
-        encoded(|out| ClusterMap { version, ..map }.encode(out))
+        encoded(|out| map.encode(out))
     });
     assert_round_trip(bytes, Configuration::decode(body).map(|config| encoded(|out| config.encode(out))));
     assert_round_trip(bytes, map)

@@ -363,6 +363,7 @@ impl State {
         violations.extend(self.applied.entry(shard).or_default().on_apply(entry, results));
         violations.extend(duplicate);
         violations.extend(self.follow_split(entry));
+        violations.extend(self.maps.check_features(entry));
         if entry.kind == EntryKind::Map {
             match ClusterMap::decode(entry.body.clone()) {
                 Ok(map) => violations.extend(self.maps.record(store, &map)),

@@ -71,7 +71,8 @@ pub struct StoreHeartbeat {
     pub is_behind: bool,
     /// The sender's state.
     pub state: StoreState,
-    /// The commit time that the sender has measured with its peers. It is `None` before protocol version 12.
+    /// The commit time that the sender has measured with its peers. A store of release 0.3 omits it until its own map
+    /// has version 12.
     pub commit_ns: Option<u64>,
 }
 

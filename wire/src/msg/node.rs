@@ -1,6 +1,7 @@
 //! Cluster map and status requests, which address a store instead of a shard (PROTOCOL.md §6.3).
 
 use crate::codec::{Put, Reader, WireError};
+use crate::limits::VERSION_MIN;
 use crate::msg::client::StatusHeader;
 use crate::ring::topology::ClusterMap;
 use bytes::Bytes;
@@ -27,11 +28,18 @@ pub fn encode_map_reply(header: &StatusHeader, map: Option<&ClusterMap>, out: &m
 }
 
 /// Decodes a map reply. The map is `None` if the reply contains only a header.
+///
+/// # Errors
+/// Fails on malformed input. [`WireError::UnsupportedVersion`] if this build does not support the map's version.
 pub fn decode_map_reply(body: Bytes) -> Result<(StatusHeader, Option<ClusterMap>), WireError> {
     let mut r = Reader::new(body);
     let (header, _) = StatusHeader::decode(&mut r)?;
     let rest = r.into_remaining();
     let map = if rest.is_empty() { None } else { Some(ClusterMap::decode(rest)?) };
+    // The handshake shows only what one node supports. Another node may hold the cluster at an older version.
+    if let Some(old) = map.as_ref().filter(|map| map.version < VERSION_MIN) {
+        return Err(WireError::UnsupportedVersion { got: old.version });
+    }
     Ok((header, map))
 }
 

@@ -6,8 +6,7 @@ use crate::codec::{Put, Reader, WireError};
 use crate::entry::check_limit;
 use crate::eventual::{EventualPool, EventualSetting, Resolve};
 use crate::ids::{ClusterId, Generation, Incarnation, KeyspaceId, NodeId, Position, ReplicaId, ShardId, StoreId};
-use crate::limits::{MAP_VERSION_MIN, NAME_BYTES_MAX, VERSION, VERSION_MIN};
-use crate::protocol::Feature;
+use crate::limits::{MAP_VERSION_MIN, NAME_BYTES_MAX, VERSION};
 use crate::ring::hash::Routing;
 use crate::ring::size_limits::SizeLimits;
 use crate::ring::topology::{
@@ -68,23 +67,14 @@ impl ClusterMap {
         let mut secret = Vec::new();
         self.encode_private(&mut secret);
         out.put_u16(self.version.min(version));
-        if version < Feature::MetaNodes.version() && self.nodes.iter().any(|node| node.meta_only) {
-            // An older client would reject the flag.
-            let mut older = self.clone();
-            older.nodes.iter_mut().for_each(|node| node.meta_only = false);
-            older.encode_topology(out);
-        } else {
-            out.put(encoded.get(size_of::<u16>()..encoded.len().saturating_sub(secret.len())).unwrap_or_default());
-        }
+        out.put(encoded.get(size_of::<u16>()..encoded.len().saturating_sub(secret.len())).unwrap_or_default());
         let visible = self.security.as_ref().map(|security| Security {
             tokens: own.into_iter().cloned().collect(),
             trust: Trust { revision: security.trust.revision, ..Trust::default() },
             rotation: security.rotation,
         });
         Security::encode(visible.as_ref(), out);
-        if version >= Feature::SizeLimits.version() {
-            SizeLimits::visible(self, own).encode(out);
-        }
+        SizeLimits::visible(self, own).encode(out);
     }
 
     fn encode_topology(&self, out: &mut Vec<u8>) {
@@ -114,7 +104,8 @@ impl ClusterMap {
     /// # Errors
     /// Fails on malformed input, an unsorted list, a reference to a missing pool or store, a pool whose serving
     /// shards do not cover the ring exactly once, or a shard with two wanted replicas on one node.
-    /// [`WireError::UnsupportedVersion`] if this build does not support the map's version.
+    /// [`WireError::UnsupportedVersion`] if this build does not know the layout of the map's version. A map that
+    /// decodes may still be too old to act on: see [`crate::protocol::check_member`].
     pub fn decode(bytes: Bytes) -> Result<ClusterMap, WireError> {
         let mut r = Reader::new(bytes);
         // The version comes first, because another version may have another layout.
@@ -132,7 +123,7 @@ impl ClusterMap {
         let paused = flags & PAUSED != 0;
         let auto_split = decode_variant(&mut r, "split flag", [false, true], u8::from)?;
         let map = ClusterMap {
-            version: version.max(VERSION_MIN),
+            version,
             cluster,
             epoch,
             settings: ClusterSettings { replace_after_ms, move_bytes_per_s, paused, auto_split, split_bytes },

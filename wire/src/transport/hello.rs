@@ -156,7 +156,7 @@ pub struct Hello {
     /// In a store's reply: the [fingerprint](Address::fingerprint) of the address that the store
     /// advertises, if its map has that address. Otherwise 0.
     pub address: u32,
-    /// In a store's reply to a client of version 12 or higher: the store's steady time in Unix ms. Otherwise 0.
+    /// In a store's reply to a client: the store's steady time in Unix ms. Otherwise 0.
     pub time_ms: u64,
 }
 

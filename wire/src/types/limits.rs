@@ -3,8 +3,9 @@
 /// The highest protocol version that this build supports.
 pub const VERSION: u16 = 13;
 /// The lowest protocol version that this build supports.
-pub const VERSION_MIN: u16 = 10;
-/// The lowest version of a stored cluster map that this build reads. Such a map counts as one of [`VERSION_MIN`].
+pub const VERSION_MIN: u16 = 12;
+/// The lowest version of a cluster map that this build decodes. The log of the meta group may hold maps from before the
+/// cluster's upgrades, and their layout is the same.
 pub const MAP_VERSION_MIN: u16 = 8;
 
 /// Number of snapshot transfers that a store runs in each direction.

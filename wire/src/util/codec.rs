@@ -22,9 +22,14 @@ pub enum WireError {
     },
     /// This build does not support the peer's protocol version.
     #[error(
-        "the peer uses protocol version {got}, but this build supports versions {} to {}; upgrade the older side",
+        "the peer uses protocol version {got}, but this build supports versions {} to {}; {}",
         crate::limits::VERSION_MIN,
-        crate::limits::VERSION
+        crate::limits::VERSION,
+        if *got < crate::limits::VERSION_MIN {
+            "upgrade it to release 0.3 first, and run all nodes of its cluster without --max-protocol-version"
+        } else {
+            "upgrade the older side"
+        }
     )]
     UnsupportedVersion {
         /// The peer's version, or the highest one that it offers.

@@ -1,6 +1,6 @@
 //! Checks every encoder and decoder against the golden bytes derived from PROTOCOL.md, and against corrupted input.
 //!
-//! The golden bytes are those of releases 0.2 and 0.3, and are frozen: see `docs/operate/upgrades.md`.
+//! The golden bytes are those of release 0.3, and are frozen: see `docs/operate/upgrades.md`.
 
 use crate::samples;
 use bytes::Bytes;
@@ -15,6 +15,7 @@ use ringkv_wire::ids::StoreId;
 use ringkv_wire::msg::client::StatusRequest;
 use ringkv_wire::msg::pin::Refusal;
 use ringkv_wire::msg::query::QueryKind;
+use ringkv_wire::protocol::{SUPPORTED, check_member};
 use ringkv_wire::ring::topology::{ClusterMap, ShardState};
 use ringkv_wire::status::Status;
 use std::sync::LazyLock;
@@ -37,7 +38,7 @@ fn decoders_read_the_golden_bytes() {
 }
 
 #[test]
-fn codes_of_release_0_2_keep_their_meaning() {
+fn codes_of_release_0_3_keep_their_meaning() {
     let kinds: Vec<String> = Kind::all().map(|kind| format!("{}:{kind:?}", kind as u8)).collect();
     let frozen = "1:Write 2:WriteReply 3:Read 4:ReadReply 5:Map 6:MapReply 7:Status 8:StatusReply 9:Refused 10:Admin \
         11:AdminReply 12:Progress 13:Query 14:QueryReply 16:Peer 17:Snapshot 18:Meta 19:Eventual 20:EventualReply \
@@ -165,19 +166,19 @@ fn inconsistent_maps_are_rejected() {
 
 #[test]
 fn map_for_a_client_has_its_version_and_no_secret_but_its_own_token() {
-    let map = samples::access::secured_map();
+    let map = ClusterMap { version: 13, ..samples::access::secured_map() };
     let mut full = Vec::new();
     let mut copy = Vec::new();
     let own = map.security.as_ref().unwrap().tokens[1].clone();
     map.encode(&mut full);
-    map.encode_for_client(&full, 10, Some(&own), &mut copy);
+    map.encode_for_client(&full, 12, Some(&own), &mut copy);
     let mut visible = Security { tokens: vec![own], ..Security::default() };
     visible.trust.revision = 7;
-    assert_eq!(ClusterMap::decode(copy.into()), Ok(ClusterMap { version: 10, security: Some(visible.into()), ..map }));
+    assert_eq!(ClusterMap::decode(copy.into()), Ok(ClusterMap { version: 12, security: Some(visible.into()), ..map }));
 }
 
 #[test]
-fn map_for_a_client_has_only_the_size_limits_that_its_token_and_its_version_may_see() {
+fn map_for_a_client_has_only_the_size_limits_that_its_token_may_see() {
     let mut map = samples::access::secured_map();
     let mut full = Vec::new();
     let [own, other] = [0, 1].map(|at| map.keyspaces[at].clone());
@@ -185,25 +186,37 @@ fn map_for_a_client_has_only_the_size_limits_that_its_token_and_its_version_may_
     map.size_limits.full = [own.id, other.id].into();
     map.encode(&mut full);
     assert_eq!(ClusterMap::decode(full.clone().into()).as_ref(), Ok(&map));
-    for (grant, version, visible) in
-        [("monitor".into(), 11, 2), (format!("read:{}", own.name), 11, 1), ("admin".into(), 10, 0)]
-    {
+    for (grant, visible) in [("monitor".into(), 2), (format!("read:{}", own.name), 1)] {
         let mut token = map.security.as_ref().unwrap().tokens[1].clone();
         let mut copy = Vec::new();
         token.grants = vec![grant.parse().unwrap()];
-        map.encode_for_client(&full, version, Some(&token), &mut copy);
+        map.encode_for_client(&full, 12, Some(&token), &mut copy);
         let limits = ClusterMap::decode(copy.into()).unwrap().size_limits;
         assert_eq!((limits.bytes.len(), limits.full.len()), (visible, visible), "{grant}");
     }
 }
 
+/// The log of the meta group may still hold such maps.
 #[test]
-fn map_of_release_0_1_is_read_and_its_hello_is_refused() {
-    let mut bytes = Vec::new();
-    ClusterMap { version: 9, ..samples::map() }.encode(&mut bytes);
-    assert_eq!(ClusterMap::decode(bytes.into()), Ok(ClusterMap { version: 10, ..samples::map() }));
-    let old = Hello { versions: (8, 9), ..samples::access::client_hello() };
-    assert_eq!(Hello::decode(&old.encode()), Err(WireError::UnsupportedVersion { got: 9 }));
+fn map_from_before_release_0_3_is_decoded_with_its_version() {
+    for version in 8..=11 {
+        let map = ClusterMap { version, ..samples::map() };
+        let mut bytes = Vec::new();
+        map.encode(&mut bytes);
+        assert_eq!(ClusterMap::decode(bytes.into()), Ok(map));
+    }
+}
+
+#[test]
+fn peers_and_clusters_from_before_release_0_3_are_refused_with_the_way_through_it() {
+    for version in 8..=11 {
+        let refusal = WireError::UnsupportedVersion { got: version };
+        assert!(refusal.to_string().contains("release 0.3"), "{refusal}");
+        let hello = Hello { versions: (8, version), ..samples::access::client_hello() };
+        assert_eq!(Hello::decode(&hello.encode()), Err(refusal));
+        let mismatch = check_member(SUPPORTED, version).unwrap_err();
+        assert!(mismatch.to_string().contains("release 0.3"), "{mismatch}");
+    }
 }
 
 #[test]

@@ -8,7 +8,6 @@ use ringkv_wire::access::Right;
 use ringkv_wire::address::Address;
 use ringkv_wire::eventual::EventualSetting;
 use ringkv_wire::msg::admin::Command;
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::size_limits::SIZE_LIMIT_BYTES_MIN;
 use ringkv_wire::ring::topology::{NodeInfo, NodeState};
@@ -65,13 +64,11 @@ impl Admin {
     /// Checks what the cluster would refuse only after it has created the keyspace.
     fn check_options(&self, name: &str, options: KeyspaceOptions) -> Result<(), AdminError> {
         crate::restores::check_unreserved(name)?;
-        let problem = match options.size_limit {
-            None => return Ok(()),
-            Some(..SIZE_LIMIT_BYTES_MIN) => "a size limit must be at least 1 MiB",
-            Some(_) if self.map.has_feature(Feature::SizeLimits) => return self.require(Right::Admin),
-            Some(_) => "a size limit needs a newer protocol version than the cluster uses; upgrade its nodes",
-        };
-        Err(AdminError::Refused(problem.into()))
+        match options.size_limit {
+            None => Ok(()),
+            Some(..SIZE_LIMIT_BYTES_MIN) => Err(AdminError::Refused("a size limit must be at least 1 MiB".into())),
+            Some(_) => self.require(Right::Admin),
+        }
     }
 
     /// Gives a keyspace that now exists the limit of `options`, if they have one.

@@ -5,7 +5,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use ringkv_wire::msg::admin::{AdminReply, Command};
 use ringkv_wire::msg::recovery::RecoveryReport;
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::{NodeInfo, ReplicaRole};
 
 use super::unexpected;
@@ -72,11 +71,6 @@ impl Admin {
 
     /// The cluster only knows that it does not hear from a node. That node may still serve clients behind a partition.
     async fn check_lost(&self, lost: &[NodeId]) -> Result<(), AdminError> {
-        if !self.map.has_feature(Feature::OnlineRecovery) {
-            return Err(AdminError::Refused(
-                "a recovery of a running cluster needs release 0.3 on all nodes; use `kvctl recover survey`".into(),
-            ));
-        }
         let label_if_running = async |node: &NodeInfo| {
             self.store_map(&self.map, node.store_ids().next()?).await.ok().map(|_| node.label())
         };

@@ -9,10 +9,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use ringkv_net::admin::call_store;
 use ringkv_wire::msg::admin::Command;
-use ringkv_wire::protocol::Feature;
 use tokio::time::{Instant, sleep_until};
 
-use crate::{Admin, AdminError, ClusterMap, ShardId, StoreId};
+use crate::{Admin, AdminError, ShardId, StoreId};
 
 /// The shortest TTL. A run that was killed delays the next one by this time, in which its last command may still act.
 const TTL_MIN: Duration = Duration::from_secs(30);
@@ -30,7 +29,7 @@ enum Vote {
 /// Whether this run holds the lease, and if not, why.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Standing {
-    /// This run has the lease, or the cluster is too old to have one.
+    /// This run has the lease.
     Exclusive,
     /// Another run has it.
     Excluded,
@@ -72,9 +71,6 @@ impl Lease {
 
     /// Acquires or releases the lease, as far as [`Lease::is_wanted`] asks for that.
     pub(super) async fn update(&mut self, admin: &Admin) {
-        if !admin.map.has_feature(Feature::RestartLease) {
-            return;
-        }
         match (self.is_wanted, self.is_held()) {
             (true, false) => self.is_refused = !self.acquire(admin).await,
             (false, true) => self.release(admin).await,
@@ -83,8 +79,8 @@ impl Lease {
     }
 
     /// Returns the standing that has lasted since the last [`Lease::update`].
-    pub(super) fn standing(&self, map: &ClusterMap) -> Standing {
-        if self.is_held() || !map.has_feature(Feature::RestartLease) {
+    pub(super) fn standing(&self) -> Standing {
+        if self.is_held() {
             Standing::Exclusive
         } else if !self.is_wanted {
             Standing::Unclaimed

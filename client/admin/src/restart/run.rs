@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use ringkv_wire::access::Right;
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::NodeInfo;
 
 use super::lease::{Lease, Standing};
@@ -27,12 +26,9 @@ impl Restart {
         &mut self,
         admin: &mut Admin,
         action: impl AsyncFn(&NodeInfo) -> Result<(), String>,
-        mut report: impl FnMut(&str),
+        report: impl FnMut(&str),
     ) -> Result<(), RestartError> {
         admin.require(Right::Admin)?;
-        if !admin.map.has_feature(Feature::RestartLease) {
-            report("the nodes' release cannot keep a second restart out, so run only one at a time");
-        }
         let mut lease = Lease::new(admin);
         let result = self.run_steps(admin, &mut lease, action, report).await;
         // A command that has failed or timed out may still act, so its lease is left to expire.
@@ -88,7 +84,7 @@ impl Restart {
 
     /// Like [`Restart::next`], but stops a running node only under the lease.
     fn next_with_lease(&mut self, survey: &Survey, lease: &mut Lease) -> Result<Step<Next>, RestartError> {
-        let standing = lease.standing(&survey.map);
+        let standing = lease.standing();
         if standing == Standing::Excluded {
             return Ok(Step::Pending("another rolling restart is running, or has halted a moment ago".into()));
         }

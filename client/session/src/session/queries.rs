@@ -23,7 +23,6 @@ use ringkv_wire::frame::Kind;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::client::{ReadLevel, StatusHeader};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::splitmix::SplitMix64;
 use ringkv_wire::status::Status;
 use std::collections::BTreeMap;
@@ -197,10 +196,6 @@ impl QueryHandler<'_> {
         }
         if !map.keyspaces.iter().any(|info| info.id == *keyspace && info.eventual.is_none()) {
             return self.calls.fail(call, 0, not_strong(self.map, *keyspace));
-        }
-        if pending.query.kind == QueryKind::Validate && !map.has_feature(Feature::Transactions) {
-            self.map.refresh(Refresh::Urgent);
-            return self.calls.fail(call, 0, Error::TransactionsInactive);
         }
         // Either of two rights allows a pin. The store decides.
         if !is_pin && let Err(error) = self.map.check_right(*keyspace, pending.query.kind.right()) {

@@ -5,7 +5,6 @@ use crate::scan::malformed_reply;
 use crate::{Call, Command, Completion, Error, ReadLevel};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::msg::pin::{FIRST_LEASE_MS, LEASE_MS_MAX, PinId, PinReply, PinRequest, PinStep, Refusal, fan_out_ms};
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::{ClusterMap, ShardInfo};
 use ringkv_wire::splitmix::SplitMix64;
 use std::collections::BTreeMap;
@@ -112,9 +111,6 @@ impl Coordinator {
     /// Lists the shards of a round under a new ID, so that no late request of an earlier round counts in it.
     fn plan(&mut self, map: &ClusterMap) -> Result<SnapshotHandle, Error> {
         const UNKNOWN: Error = Error::SnapshotScope("the cluster lacks its shards; check `kvctl keyspace list`");
-        if !map.has_feature(Feature::ReadSnapshots) {
-            return Err(Error::SnapshotsInactive);
-        }
         for &pool in &self.spec.pools {
             let in_pool = map.keyspaces.iter().filter(|info| info.pool == pool);
             let info = in_pool.min_by_key(|info| Some(info.id) != self.spec.keyspace).ok_or(UNKNOWN)?;

@@ -12,7 +12,6 @@ use ringkv_wire::command::{self, Check, Condition};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
 use ringkv_wire::msg::lock::TurnReply;
 use ringkv_wire::msg::query::{Query, QueryKind};
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::transaction::Transaction;
 use ringkv_wire::transaction::turn::{Reservation, TurnStep};
@@ -69,9 +68,9 @@ fn reply_of(completion: &Completion) -> Option<TurnReply> {
 }
 
 impl TurnState {
-    /// Returns a call that asks whether others take turns on `key`, or `None` if the cluster has no turns.
+    /// Returns a call that asks whether others take turns on `key`, or `None` if `map` lacks the keyspace.
     pub fn probe(map: &ClusterMap, keyspace: KeyspaceId, key: &Bytes, left_ms: u64) -> Option<Call> {
-        let shard = map.shard_of(keyspace, key).filter(|_| map.has_feature(Feature::Turns))?.id;
+        let shard = map.shard_of(keyspace, key)?.id;
         let request = Reservation { step: TurnStep::End, keys: vec![(key.clone(), false)], ..Reservation::default() };
         Some(call(shard, keyspace, &request, OPTIONAL_MS_MAX.min(left_ms / 2)))
     }
@@ -109,9 +108,7 @@ impl TurnState {
         self.refusals = 0;
         self.first_left_ms = None;
         self.had_turn = had_turn;
-        if map.has_feature(Feature::Turns) {
-            self.plan(map);
-        }
+        self.plan(map);
         calls
     }
 

@@ -9,7 +9,6 @@ use crate::meta::eventual::{keep_owners, owners};
 use ringkv_wire::codec::WireError;
 use ringkv_wire::ids::{ClusterId, NodeId, ReplicaId, ShardId, StoreId};
 use ringkv_wire::msg::recovery::{Fate, Replica};
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::{
     ClusterMap, NodeInfo, NodeState, ReplicaInfo, ReplicaRole, ShardInfo, ShardState, StoreReset,
 };
@@ -110,7 +109,7 @@ pub fn plan(surveys: &[Survey], cluster: ClusterId) -> Result<Plan, PlanError> {
     let time_us = surveys.iter().map(|survey| survey.time_us).max().unwrap_or(0);
     let first_index = first_index(&old, replicas(), time_us)?;
     let epoch = old.epoch.checked_add(EPOCH_GAP).ok_or(PlanError::EpochExhausted)?;
-    let predecessor = old.has_feature(Feature::BackupTime).then_some(old.cluster);
+    let predecessor = Some(old.cluster);
     let mut map = ClusterMap { cluster, epoch, first_index, predecessor, requests: Vec::new(), ..old.clone() };
     map.nodes.iter_mut().for_each(|node| update_node(node, &survivors, &corrupt_stores, epoch));
 

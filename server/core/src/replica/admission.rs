@@ -26,8 +26,6 @@ pub enum Obstacle {
     SizeLimit,
     /// The disks of the shard lack the space for the write.
     DiskFull,
-    /// The cluster's protocol version has no transactions, or no turns and the write names one.
-    OldProtocol,
     /// The write depends on log time, which a new leader knows only after its first round trip.
     StaleLogTime,
     /// The tenant's pending writes would fill its share of the session table.
@@ -77,7 +75,6 @@ pub fn admit(kind: WriteKind, mut meets: impl FnMut(Obstacle) -> bool) -> Result
         WriteKind::Plain => {
             check(Obstacle::SizeLimit)?;
             check(Obstacle::DiskFull)?;
-            check(Obstacle::OldProtocol)?;
             check(Obstacle::StaleLogTime)?;
             // The tenant's own limits come before the overloads, because only those give it priority.
             check(Obstacle::SessionMemory)?;
@@ -93,8 +90,7 @@ pub fn admit(kind: WriteKind, mut meets: impl FnMut(Obstacle) -> bool) -> Result
         // The data goes to the participants, so they check disk space and overload.
         WriteKind::Transaction => {
             // A transaction counts toward its tenant's load even if it exceeds a size limit.
-            let temporary = check(Obstacle::OldProtocol)
-                .and_then(|()| check(Obstacle::StaleLogTime))
+            let temporary = check(Obstacle::StaleLogTime)
                 .and_then(|()| check(Obstacle::Hold))
                 .and_then(|()| check(Obstacle::SessionMemory))
                 .and_then(|()| check(Obstacle::ReplyBacklog))

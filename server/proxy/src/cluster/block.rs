@@ -139,7 +139,7 @@ impl Block<'_> {
                 // A value is too large for a step, or one command fails and the others must still run.
                 Err(error) if let Some(Detail::Aborted(_)) = error.detail() => break,
                 // The fallback writes each key once and has no gets, so it may fit where the plan does not.
-                Err(error) if let Some(Detail::CommandSize(_) | Detail::TransactionsInactive) = error.detail() => break,
+                Err(error) if let Some(Detail::CommandSize(_)) = error.detail() => break,
                 Err(error) if error.outcome() == Outcome::Applied && !answers.iter().any(|a| a.needs_results()) => {
                     return done(&[]);
                 }
@@ -276,7 +276,7 @@ async fn commit(
 ) -> Result<Vec<StepResult>, Error> {
     let _permit = cluster.admit_write(command.value_bytes()).await;
     // A plain command always needs the right to write, and a transaction only if it has a write.
-    let only_reads = !command.may_write() && database.has_transactions(|| true).await;
+    let only_reads = !command.may_write() && database.is_strong();
     if !only_reads && watched.iter().all(|(keyspace, _)| *keyspace == database.id) {
         command.conditions.splice(..0, watched.iter().map(|(_, condition)| condition.clone()));
         return Ok(database.client.command(command).await?.results);

@@ -7,9 +7,8 @@ use ringkv::internal::{ClientExt, Detail, ErrorExt};
 use ringkv::{Client, Error, ErrorKind};
 use ringkv_net::admin::AdminError;
 use ringkv_wire::ids::KeyspaceId;
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::ClusterMap;
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +31,6 @@ pub struct Database {
     name: String,
     /// The keyspace's type, if it is eventual.
     resolve: Option<Resolve>,
-    has_transactions: Cell<bool>,
 }
 
 impl Database {
@@ -51,17 +49,6 @@ impl Database {
 
     fn require_strong(&self) -> Result<&Database, Failure> {
         self.resolve.map_or(Ok(self), |resolve| Err(eventual::refusal(&self.name, resolve)))
-    }
-
-    /// Returns whether the keyspace is strong, and the cluster's active version has transactions.
-    ///
-    /// The active version never falls. Until it has them, the cached map is checked again if the answer `matters`.
-    pub async fn has_transactions(&self, matters: impl FnOnce() -> bool) -> bool {
-        if !self.has_transactions.get() && self.resolve.is_none() && matters() {
-            let map = Box::pin(self.client.map().into_future()).await;
-            self.has_transactions.set(map.is_ok_and(|map| map.has_feature(Feature::Transactions)));
-        }
-        self.has_transactions.get()
     }
 }
 
@@ -142,9 +129,7 @@ impl Databases {
         let info = map.keyspace(&name).ok_or_else(|| Error::from(Detail::NoKeyspace(name.clone())))?;
         let resolve = info.eventual.map(|setting| setting.resolve);
         let lww = if resolve == Some(Resolve::Lww) { Some(client.lww(&name).await?) } else { None };
-        let has_transactions = Cell::new(resolve.is_none() && map.has_feature(Feature::Transactions));
-        let database =
-            Rc::new(Database { client, id: info.id, lww, map: map.clone(), name, resolve, has_transactions });
+        let database = Rc::new(Database { client, id: info.id, lww, map: map.clone(), name, resolve });
         self.opened.borrow_mut()[usize::from(number)] = Some(database.clone());
         Ok(database)
     }

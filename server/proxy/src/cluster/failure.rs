@@ -113,7 +113,6 @@ mod tests {
             ),
             (Detail::Rejected(failure(Outcome::NotApplied, Status::OverLimit)), "OOM "),
             (Detail::Rejected(failure(Outcome::Unknown, Status::OverLimit)), "UNKNOWN "),
-            (Detail::TransactionsInactive, "NOTAPPLIED "),
             (Detail::CrossPool(Box::default()), "ERR "),
             (Detail::CommandSize("it is too large"), "ERR "),
         ] {

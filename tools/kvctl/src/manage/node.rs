@@ -83,7 +83,7 @@ pub enum NodeCommand {
     /// For each node, the command waits until `can-stop` says yes, runs your command, and waits until the node has
     /// restarted and caught up. It halts if a node does not return. A node that is down goes first, and then the one
     /// that has run for the longest, so a repeated command goes on where the last one has ended. A second run waits for
-    /// the first, but not before an upgrade from release 0.2 is complete.
+    /// the first.
     #[command(after_long_help = restart::HELP)]
     Restart(restart::RestartArgs),
     /// Move all leaders off a node, or let them return. The node keeps its replicas.

@@ -1,10 +1,12 @@
 //! Checks the history of the cluster map: a store's epoch never falls, and equal epochs are equal maps. The
-//! protocol version rises only to one that all nodes run, and no map uses a feature before its version.
+//! protocol version rises only to one that all nodes run, and no entry uses a feature before its version.
 //!
 //! The module also counts the changes between consecutive maps, for the coverage probes.
 
 use crate::model::{HashRange, Location};
+use ringkv_wire::entry::{Entry, EntryKind};
 use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId, StoreId};
+use ringkv_wire::msg::watch::WatchedKeyspaces;
 use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaRole, ShardInfo, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,11 +60,21 @@ impl MapHistory {
             Some(format!("Protocol version: it fell from {before} to {version} in epoch {epoch}"))
         } else if let Some(node) = outdated.filter(|_| version > before) {
             Some(format!("Protocol version: epoch {epoch} activates {version}, which node {node} does not support"))
-        } else if !map.has_feature(Feature::LeaderEviction) && map.nodes.iter().any(|node| node.leaders_evicted) {
-            Some(format!("Protocol version: leaders are evicted in epoch {epoch}, which has version {version}"))
         } else {
             None
         }
+    }
+
+    /// Checks that an applied `entry` needs no higher protocol version than the newest map has.
+    pub fn check_features(&self, entry: &Entry) -> Option<String> {
+        let needs_sweeps = match entry.kind {
+            EntryKind::Sweep => true,
+            EntryKind::Watch => WatchedKeyspaces::decode_entry(entry.body.clone()).is_ok_and(|it| it.has_sweeps),
+            _ => false,
+        };
+        let map = self.all().next_back()?;
+        let is_early = needs_sweeps && !map.has_feature(Feature::Sweeps);
+        is_early.then(|| format!("Protocol version: {} uses sweeps in version {}", entry.shard, map.version))
     }
 
     /// Records that `store` is about to act on `map`.

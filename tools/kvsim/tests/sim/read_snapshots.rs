@@ -329,18 +329,6 @@ fn stale_pin_reads_the_most_advanced_replica_without_a_leader() {
 }
 
 #[test]
-fn snapshots_wait_for_the_upgrade_of_all_nodes() {
-    let harness = Setup::old_release().start();
-    for n in 0..3 {
-        assert_eq!(harness.try_pin(PinLevel::Snapshot), Err(Error::SnapshotsInactive));
-        harness.restart_with(n, ringkv_wire::limits::VERSION);
-    }
-    harness.settle();
-    assert_eq!(harness.pinned_rows(&harness.pin(PinLevel::Snapshot)), Ok(KEYS));
-    harness.check_history();
-}
-
-#[test]
 fn long_pause_of_a_late_client_does_not_delay_the_snapshots_of_others() {
     let harness = setup(1).start();
     let exec = harness.cluster.exec.clone();

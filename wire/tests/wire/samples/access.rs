@@ -22,7 +22,7 @@ pub fn secured_map() -> ClusterMap {
 
 pub fn client_hello() -> Hello {
     let token = Some(Token::generate(std::array::from_fn(|at| 0x40 + at as u8)).with_epoch(9));
-    Hello { versions: (10, 11), token, ..Hello::client(ClientId(series(0xa0)), StoreId::new(0, ANY_STORE)) }
+    Hello { versions: (10, 12), token, ..Hello::client(ClientId(series(0xa0)), StoreId::new(0, ANY_STORE)) }
 }
 
 pub fn samples() -> [Sample; 2] {

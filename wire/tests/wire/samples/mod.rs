@@ -190,7 +190,7 @@ fn connection() -> Vec<Sample> {
     let hello = Hello {
         address: 0,
         time_ms: 0,
-        versions: (10, 11),
+        versions: (10, 12),
         cluster: ClusterId(series(0x10)),
         role: Role::Store,
         status: HandshakeStatus::Accepted,

@@ -20,7 +20,6 @@ use ringkv_wire::entry::{OpKind, Operation};
 use ringkv_wire::ids::{ClientId, Now, Position, ShardId};
 use ringkv_wire::msg::client::{ReadLevel, StatusHeader};
 use ringkv_wire::msg::query::{Query, QueryKind};
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::status::{Outcome, Status};
 use ringkv_wire::transaction::{Token, Transaction, decode_outcome};
@@ -70,10 +69,6 @@ impl PendingTransaction {
             if first.pool != info.pool {
                 return Err(Error::CrossPool(Box::new([first.name.clone(), info.name.clone()])));
             }
-        }
-        if !map.has_feature(Feature::Transactions) && self.identity.is_none() {
-            state.refresh(Refresh::Urgent);
-            return Err(Error::TransactionsInactive);
         }
         let shard = home_of(&map, &self.transaction).and_then(|(pool, position)| map.shard_at(pool, position));
         Ok(shard.map_or(ShardId::META, |shard| shard.id))

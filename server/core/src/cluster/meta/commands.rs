@@ -17,7 +17,7 @@ use crate::planner::{self, DrainError};
 use ringkv_wire::access::{Security, TokenHash};
 use ringkv_wire::ids::{ClusterId, KeyspaceId, NodeId};
 use ringkv_wire::msg::admin::{Command, InitOptions, SettingsChange};
-use ringkv_wire::protocol::{Feature, check_member};
+use ringkv_wire::protocol::check_member;
 use ringkv_wire::ring::hash::Routing;
 use ringkv_wire::ring::shard_count::check_shard_count;
 use ringkv_wire::ring::topology::{
@@ -143,7 +143,7 @@ pub(super) fn apply(
             keyspaces::raise_versions(map, *first_index, &availability)
         }
         Command::RecordBackup => record_backup(map, wall_ms),
-        Command::RecordRestore(source) => record_restore(map, *source),
+        Command::RecordRestore(source) => Ok(record_restore(map, *source)),
         Command::Split(shard) => splits::command(map, *shard, health, reports),
         Command::Configure(change) => {
             map.settings = changed_settings(map.settings, change)?;
@@ -167,20 +167,7 @@ pub(super) fn apply(
     }
 }
 
-pub(super) fn require_feature(map: &ClusterMap, feature: Feature, action: &str) -> Result<(), Refusal> {
-    if map.has_feature(feature) {
-        return Ok(());
-    }
-    let needed = feature.version();
-    let active = map.version;
-    refuse(format!(
-        "{action} needs protocol version {needed}, but the cluster uses {active}; upgrade the nodes that `kvctl node \
-         list` shows with a lower version"
-    ))
-}
-
 fn record_backup(map: &mut ClusterMap, wall_ms: u64) -> Result<String, Refusal> {
-    require_feature(map, Feature::BackupTime, "recording a backup")?;
     // The command needs only the right to read, which must not suffice to flood the cluster with new maps.
     if map.last_backup_ms.is_some_and(|last_ms| last_ms.abs_diff(wall_ms) < 60_000) {
         return refuse("a backup was recorded less than a minute ago, and that record stays");
@@ -189,10 +176,9 @@ fn record_backup(map: &mut ClusterMap, wall_ms: u64) -> Result<String, Refusal> 
     Ok("a backup is complete".to_owned())
 }
 
-fn record_restore(map: &mut ClusterMap, source: ClusterId) -> Result<String, Refusal> {
-    require_feature(map, Feature::BackupTime, "recording a restore")?;
+fn record_restore(map: &mut ClusterMap, source: ClusterId) -> String {
     map.predecessor = Some(source);
-    Ok(format!("a backup of cluster {source} is restored"))
+    format!("a backup of cluster {source} is restored")
 }
 
 fn changed_settings(old: ClusterSettings, change: &SettingsChange) -> Result<ClusterSettings, Refusal> {
@@ -239,7 +225,7 @@ fn join(
     }
     tokens::count_join(map, sender);
     map.next_node = NodeId(next_id);
-    map.nodes.push(NodeInfo::from_profile(id, meta_group::listable(profile.clone(), map.version)));
+    map.nodes.push(NodeInfo::from_profile(id, profile.clone()));
     Ok(event)
 }
 
@@ -305,7 +291,6 @@ fn activate(map: &mut ClusterMap, id: NodeId) -> Result<String, Refusal> {
 
 fn evict_leaders(map: &mut ClusterMap, id: NodeId, evicted: bool) -> Result<String, Refusal> {
     let at = node_index(map, id)?;
-    require_feature(map, Feature::LeaderEviction, "evicting leaders")?;
     map.nodes[at].leaders_evicted = evicted;
     Ok(format!("the leaders of node {id} are turned {}", if evicted { "off" } else { "on" }))
 }

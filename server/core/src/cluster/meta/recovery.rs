@@ -4,7 +4,6 @@
 //! their surviving stores for descriptions, and the [planner](crate::recovery::online) decides from those. One epoch
 //! evicts the lost nodes and holds the whole decision, so a new meta leader has nothing to finish.
 
-use super::commands::require_feature;
 use super::health::{Health, Reports};
 use super::refusal::{Refusal, refuse};
 use super::replicas::has_majority;
@@ -12,7 +11,6 @@ use super::tokens::eviction::{self, Risks, Sender};
 use crate::recovery::online::{self, Outage};
 use ringkv_wire::ids::{NodeId, ShardId, StoreId};
 use ringkv_wire::msg::recovery::{Description, RecoveryReport, Replica};
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::{ClusterMap, NodeInfo, NodeState, ReplicaInfo, ShardInfo, ShardState};
 use std::collections::BTreeSet;
 
@@ -27,7 +25,6 @@ impl Loss<'_> {
     /// Evicts the lost nodes in `map`, whose epoch is the one being built, and recovers the shards that need it. After
     /// a refusal, the caller must discard `map`.
     pub fn recover(&self, map: &mut ClusterMap, sender: Sender) -> Result<RecoveryReport, Refusal> {
-        require_feature(map, Feature::OnlineRecovery, "a recovery of a running cluster")?;
         self.evict(map, sender)?;
         let (_, wall_ms) = sender;
         let outage = self.outage(map, wall_ms)?;

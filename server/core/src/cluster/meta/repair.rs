@@ -27,7 +27,6 @@ pub(super) fn update_nodes(map: &mut ClusterMap, reports: &Reports, health: &Hea
         // The stores never become fewer. A lower count comes from an earlier process, or from an older directory.
         let profile = reports.profile(id).map(|it| NodeProfile { stores: it.stores.max(node.stores), ..it.clone() });
         let profile = profile.map(|it| NodeProfile { key: node.key.or(it.key), ..it });
-        let profile = profile.map(|it| meta_group::listable(it, map.version));
         // The flag can lower the wanted replica count, so it waits until other nodes have taken the node's data.
         let may_be_meta_only = || node.meta_only || !meta_group::hosts_data(&map.shards, id);
         let profile = profile.map(|it| NodeProfile { meta_only: it.meta_only && may_be_meta_only(), ..it });

@@ -3,7 +3,6 @@
 use crate::meta::model::{Model, REPLACE_AFTER_S, profile};
 use ringkv_core::meta;
 use ringkv_wire::ids::{ClusterId, NodeId, ShardId};
-use ringkv_wire::limits::VERSION_MIN;
 use ringkv_wire::msg::admin::{Command, InitOptions};
 use ringkv_wire::ring::topology::{ClusterMap, NodeProfile};
 use std::collections::BTreeSet;
@@ -16,9 +15,9 @@ fn voters(map: &ClusterMap) -> BTreeSet<u32> {
     map.shard(ShardId::META).expect("the map has a meta group").stores().map(|store| store.node.0).collect()
 }
 
-/// Founds a cluster of the data nodes 1 to 6, which support up to `version`, and of `meta_nodes` further nodes.
-fn found(meta_nodes: u32, version: u16) -> ClusterMap {
-    let data = (1..=6).map(|number| NodeProfile { versions: (VERSION_MIN, version), ..profile(number, 8) });
+/// Founds a cluster of the data nodes 1 to 6, and of `meta_nodes` further nodes.
+fn found(meta_nodes: u32) -> ClusterMap {
+    let data = (1..=6).map(|number| profile(number, 8));
     let nodes = Vec::from_iter(data.chain((7..7 + meta_nodes).map(meta_node)));
     meta::found(ClusterId([7; 16]), &nodes, &InitOptions::default()).expect("valid options")
 }
@@ -26,7 +25,7 @@ fn found(meta_nodes: u32, version: u16) -> ClusterMap {
 #[test]
 fn founders_that_are_meta_only_host_the_meta_group_and_no_data() {
     for count in [3, 5] {
-        let map = found(count, 12);
+        let map = found(count);
         assert_eq!(voters(&map), BTreeSet::from_iter(7..7 + count));
         assert!(voters(&map).into_iter().all(|node| map.replica_count(NodeId(node)) == 1));
     }
@@ -86,19 +85,4 @@ fn data_node_becomes_meta_only_once_another_node_has_taken_its_replicas() {
     assert!(voters(&model.map).contains(&3));
     assert_eq!(model.replicas_on(3), 1);
     model.assert_at_rest();
-}
-
-#[test]
-fn older_nodes_and_clients_never_see_the_flag() {
-    let flagged = |map: &ClusterMap| map.nodes.iter().filter(|node| node.meta_only).count();
-    assert_eq!(flagged(&found(3, 11)), 0);
-
-    let map = found(3, 12);
-    let mut encoded = Vec::new();
-    map.encode(&mut encoded);
-    for (version, expected) in [(11, 0), (12, 3)] {
-        let mut copy = Vec::new();
-        map.encode_for_client(&encoded, version, None, &mut copy);
-        assert_eq!(flagged(&ClusterMap::decode(copy.into()).expect("a valid map")), expected);
-    }
 }

@@ -4,9 +4,7 @@ use crate::harness::cluster::Cluster;
 use crate::harness::{Client, Proxy, command};
 use redis::{Commands, Connection};
 use ringkv::internal::ClientExt;
-use ringkv_testbed::{fresh_program, wait_until};
-use ringkv_wire::msg::admin::InitOptions;
-use ringkv_wire::protocol::Feature;
+use ringkv_testbed::wait_until;
 use std::collections::BTreeMap;
 
 /// Creates `keyspace`, and returns a proxy for it and one key in each of 3 shards.
@@ -210,20 +208,4 @@ fn beyond_the_limits_transactions_fail_whole_and_other_commands_run_per_key() {
     assert_eq!(request("MSET", 2, Some(&large)), "+OK");
     assert_eq!(request("EXISTS", 2, None), ":2");
     assert_eq!(request("DEL", 20_001, None), ":20001");
-}
-
-#[test]
-fn commands_run_per_key_until_the_cluster_has_transactions() {
-    let kvnode = fresh_program("kvnode", env!("CARGO_BIN_EXE_kvproxy"));
-    let mut cluster = ringkv_testbed::Cluster::new(kvnode, tempfile::tempdir().unwrap(), 1).unwrap();
-    cluster.start_with(1, &["--max-protocol-version", &(Feature::Transactions.version() - 1).to_string()]).unwrap();
-    cluster.found(InitOptions { nodes: Some(1), replicas: Some(1), shards: Some(4), ..Default::default() }).unwrap();
-    let proxy = Proxy::for_cluster(&[cluster.node(1).address.to_string()], &["--threads", "1"]);
-    let mut client = proxy.connect();
-    client.assert_reply("MSET a 1 b 2\r\nEXISTS a b c\r\nDEL a b\r\nMSETNX {t}a 1 {t}b 2", "+OK\r\n:2\r\n:2\r\n:1\r\n");
-    client.assert_error("MSETNX a 1 b 2", "-NOTAPPLIED keys with different hash tags need a newer protocol version");
-    cluster.stop(1);
-    cluster.start(1).unwrap();
-    wait_until("the cluster has transactions", || client.request("MSETNX a 1 b 1").starts_with(':'));
-    assert!(!is_torn(&proxy, &tagged_keys(), 0));
 }

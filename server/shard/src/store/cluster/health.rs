@@ -14,7 +14,6 @@ use ringkv_wire::codec::WireError;
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{Now, StoreId};
 use ringkv_wire::msg::heartbeat::{PADDED_PROBE_BYTES, StoreHeartbeat};
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::ReplicaRole;
 use ringkv_wire::store_status::{Cause, Condition};
 use std::collections::BTreeSet;
@@ -235,8 +234,7 @@ impl HealthHandler<'_> {
         let mut body = Vec::new();
         for Outgoing { peer, heartbeat, probe } in self.health.monitor.heartbeats(now.wall_ms, unable, &behind) {
             body.clear();
-            let commit_ns = heartbeat.commit_ns.filter(|_| self.env.map.has_feature(Feature::CommitTimes));
-            StoreHeartbeat { position, commit_ns, ..heartbeat }.encode(&mut body);
+            StoreHeartbeat { position, ..heartbeat }.encode(&mut body);
             links.send_heartbeat(peer, Link::Control, &body);
             // A link that is still connecting explains the stall. Closing the others would only add handshakes.
             let probe = probe.filter(|probe| *probe != Probe::Reconnect || links.are_all_up(peer));

@@ -315,18 +315,19 @@ fn handshake_settles_on_a_common_version_and_refuses_an_outdated_store() {
     let request = requests::all(&map).into_iter().find(|sample| sample.kind == Kind::Map).unwrap().frames;
     let with = |role, versions| Hello { versions, ..hello(&map, role, Some(secured.admin_token())) };
     for (role, versions, expected) in [
-        (Role::Client, (1, 10), 10),
-        (Role::Client, (10, 11), 11),
+        (Role::Client, (1, 12), 12),
+        (Role::Client, (12, 13), 13),
         (Role::Client, (11, 50), 13),
-        (Role::Admin, (10, 10), 13),
+        (Role::Admin, (10, 12), 13),
     ] {
         let reply = secured.attempt(&Transport::Tls, with(role, versions), &request).1.unwrap();
         assert_eq!(decode_map_reply(reply.body).unwrap().1.unwrap().version, expected, "{role:?} {versions:?}");
     }
     for (role, versions, expected) in [
-        (Role::Client, (8, 9), HandshakeStatus::UnsupportedVersion),
+        (Role::Client, (10, 11), HandshakeStatus::UnsupportedVersion),
+        (Role::Store, (10, 11), HandshakeStatus::UnsupportedVersion),
         (Role::Client, (14, 50), HandshakeStatus::UnsupportedVersion),
-        (Role::Store, (10, 10), HandshakeStatus::Outdated),
+        (Role::Store, (10, 12), HandshakeStatus::Outdated),
     ] {
         assert_eq!(secured.attempt(&node, with(role, versions), &[]), (Some(expected), None), "{versions:?}");
     }

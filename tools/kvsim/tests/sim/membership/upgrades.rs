@@ -1,4 +1,5 @@
-//! Tests of rolling upgrades. The canary is in `tests/sim/canaries/raft/upgrades.rs`.
+//! Tests of rolling upgrades. The canary is in `tests/sim/canaries/raft/upgrades.rs`, and the test that a feature
+//! waits for its version is in `tests/sim/membership/watch/space.rs`.
 
 use crate::harness::{Harness, Setup, TIMEOUT_MS};
 use kvsim::world::net::EventSink;
@@ -9,8 +10,6 @@ use ringkv_wire::msg::admin::Command;
 use ringkv_wire::ring::topology::NodeInfo;
 use std::cell::Cell;
 use std::rc::Rc;
-
-const EVICT: Command = Command::EvictLeaders { node: NodeId(1), evicted: true };
 
 /// Starts a client each of whose calls must succeed, and returns its count of rounds.
 fn start_load(harness: &Harness) -> Rc<Cell<u64>> {
@@ -31,29 +30,22 @@ fn reported_versions(harness: &Harness) -> Vec<u16> {
     harness.cluster.map().nodes.iter().map(|node| node.versions.1).collect()
 }
 
-fn assert_eviction_is_off(harness: &Harness) {
-    assert_eq!(harness.cluster.map().version, VERSION_MIN);
-    let refusal = harness.try_admin(EVICT).expect_err("the feature must be off");
-    assert!(refusal.contains("needs protocol version 11, but the cluster uses 10"), "{refusal}");
-}
-
 #[test]
-fn mixed_versions_serve_together_and_a_new_feature_starts_after_the_last_upgrade() {
+fn mixed_versions_serve_together_and_the_version_rises_after_the_last_upgrade() {
     let harness = Setup::old_release().start();
     let rounds = start_load(&harness);
     // The second step is a downgrade, which is possible as long as the version has not risen.
     for (n, version, expected) in
-        [(0, 13, [13, 10, 10]), (0, 10, [10; 3]), (1, 13, [10, 13, 10]), (0, 13, [13, 13, 10])]
+        [(0, 13, [13, 12, 12]), (0, 12, [12; 3]), (1, 13, [12, 13, 12]), (0, 13, [13, 13, 12])]
     {
         let before = rounds.get();
         harness.restart_with(n, version);
         assert_eq!(reported_versions(&harness), expected);
-        assert_eviction_is_off(&harness);
+        assert_eq!(harness.cluster.map().version, VERSION_MIN);
         assert!(rounds.get() > before + 20, "the cluster must serve with the versions {expected:?}");
     }
     harness.restart_with(2, VERSION);
     assert_eq!(harness.cluster.map().version, VERSION);
-    harness.admin(EVICT);
     harness.check_history();
 }
 
@@ -66,9 +58,9 @@ fn version_waits_for_a_node_that_is_down_because_it_may_return_downgraded() {
     harness.restart_with(2, VERSION);
     harness.sleep(5_000);
     assert_eq!(reported_versions(&harness), [VERSION; 3]);
-    assert_eviction_is_off(&harness);
+    assert_eq!(harness.cluster.map().version, VERSION_MIN);
     harness.restart_with(0, VERSION_MIN);
-    assert_eviction_is_off(&harness);
+    assert_eq!(harness.cluster.map().version, VERSION_MIN);
     harness.verify();
 }
 
@@ -82,7 +74,7 @@ fn node_that_is_too_old_can_neither_start_nor_join() {
     let joiner = NodeInfo::new(NodeId(4), "old:7400".parse().unwrap(), 1);
     let profile = NodeInfo { versions: (VERSION_MIN, VERSION_MIN), ..joiner }.profile();
     let refusal = harness.try_admin(Command::Join(profile)).unwrap_err();
-    assert!(refusal.contains("uses protocol version 13, but the node supports only versions 10 to 10"), "{refusal}");
+    assert!(refusal.contains("uses protocol version 13, but the node supports only versions 12 to 12"), "{refusal}");
     harness.restart_with(0, VERSION);
     harness.verify();
 }

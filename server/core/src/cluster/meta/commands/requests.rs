@@ -8,7 +8,6 @@ use crate::share::Tenant;
 use ringkv_wire::access::TokenHash;
 use ringkv_wire::ids::{NodeId, Now, StoreId};
 use ringkv_wire::msg::admin::{AdminReply, AdminRequest, Command};
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::topology::ClusterMap;
 
 /// Number of refusals that the controller remembers.
@@ -160,11 +159,7 @@ impl Controller {
             return;
         }
         let health = self.reports.health(&self.map, now, is_down);
-        let stores = self.reports.roll_call.start(&self.map, &health, now.boot_ns);
-        // In a cluster of an older version, the regular reports answer the call.
-        if self.map.has_feature(Feature::RollCall) {
-            out.roll_call = stores;
-        }
+        out.roll_call = self.reports.roll_call.start(&self.map, &health, now.boot_ns);
     }
 
     /// Asks the stores that a recovery needs, if `command` is about one. Their answers serve the command's retry.
@@ -176,9 +171,6 @@ impl Controller {
         out: &mut Output,
     ) {
         let (Command::PlanRecovery { lost } | Command::Recover { lost, .. }) = command else { return };
-        if !self.map.has_feature(Feature::OnlineRecovery) {
-            return;
-        }
         let health = self.reports.health(&self.map, now, is_down);
         let stores = Loss { nodes: lost, health: &health, reports: &self.reports }.stores_to_ask(&self.map);
         let ticket = self.tickets.issue(now.boot_ns);

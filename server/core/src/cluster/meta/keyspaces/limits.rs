@@ -3,9 +3,7 @@
 //! The decision travels in the map, so a store refuses a write by its own map, and never waits for the meta group.
 
 use super::{KEYSPACES_MAX, Refusal, check_name, refuse};
-use crate::meta::commands::require_feature;
 use ringkv_wire::ids::{KeyspaceId, Now, ShardId};
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::ring::size_limits::SIZE_LIMIT_BYTES_MIN;
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::store_status::KeyspaceSize;
@@ -23,7 +21,6 @@ const UNKNOWN_NS_MAX: u64 = 10_000_000_000;
 const SETTLE_NS: u64 = 10_000_000_000;
 
 pub fn set(map: &mut ClusterMap, name: &str, bytes: Option<u64>) -> Result<String, Refusal> {
-    require_feature(map, Feature::SizeLimits, "a size limit")?;
     check_name(name)?;
     let id = map.keyspace(name).map(|info| info.id);
     let limits = &mut map.size_limits;

@@ -6,8 +6,7 @@
 use crate::planner::{self, Cluster, Obstacle, Plan};
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::limits::STORES_MAX;
-use ringkv_wire::protocol::Feature;
-use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeInfo, NodeProfile, NodeState, ShardInfo};
+use ringkv_wire::ring::topology::{ClusterMap, META_POOL, NodeInfo, NodeState, ShardInfo};
 
 /// Returns the number of voters: 5 once five nodes can host them, unless 3 or 4 nodes are meta-only, and otherwise 3.
 ///
@@ -25,11 +24,6 @@ fn weight(node: &NodeInfo) -> u16 {
     if node.meta_only { STORES_MAX + 1 } else { node.weight.min(1) }
 }
 
-/// Returns `profile` as a map of `version` can list it. The node goes on reporting a flag that is left out.
-pub fn listable(profile: NodeProfile, version: u16) -> NodeProfile {
-    NodeProfile { meta_only: profile.meta_only && version >= Feature::MetaNodes.version(), ..profile }
-}
-
 /// Returns whether `node` has a replica outside the meta group.
 pub fn hosts_data(shards: &[ShardInfo], node: NodeId) -> bool {
     let data_shards = shards.iter().filter(|shard| shard.id != ShardId::META);
@@ -38,8 +32,6 @@ pub fn hosts_data(shards: &[ShardInfo], node: NodeId) -> bool {
 
 /// Places the meta group of a cluster's first `map` on its meta-only nodes, if it has any.
 pub fn place_first(map: &mut ClusterMap) {
-    let has_feature = map.has_feature(Feature::MetaNodes);
-    map.nodes.iter_mut().for_each(|node| node.meta_only &= has_feature);
     if !map.nodes.iter().any(|node| node.meta_only) {
         return;
     }

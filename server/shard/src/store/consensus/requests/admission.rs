@@ -6,9 +6,7 @@ use crate::store::handlers::WriteHandler;
 use crate::store::net::ReplyTo;
 use crate::store::shard_state::Slot;
 use ringkv_core::admission::{self, Obstacle, ReserveClaim, WriteKind};
-use ringkv_wire::command::{Check, Command};
 use ringkv_wire::ids::Now;
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::transaction::Transaction;
 use ringkv_wire::transaction::log::{AttemptId, Part};
 
@@ -46,15 +44,6 @@ impl Content<'_> {
             Content::Plain { batch, .. } => batch.adds_data(),
             Content::Transaction(transaction) => transaction.commands.iter().any(|(_, command)| command.adds_data()),
             Content::Part(_, part) => part.adds_data(),
-        }
-    }
-
-    fn names_turn(self) -> bool {
-        let names_turn = |command: &Command| command.conditions.iter().any(|it| matches!(it.check, Check::Turn(_)));
-        match self {
-            Content::Plain { batch, .. } => batch.commands().any(|(_, command)| names_turn(command)),
-            Content::Transaction(transaction) => transaction.commands.iter().any(|(_, command)| names_turn(command)),
-            Content::Part(..) => false,
         }
     }
 
@@ -104,11 +93,6 @@ impl WriteHandler<'_> {
                 let is_low = self.wal.is_low_on_space() || replica().group.view.lacks_space;
                 // Deletes go on while the WAL has room, because they free space.
                 is_low && (content.adds_data() || !self.wal.has_room(&self.env.config.limits, bytes, false))
-            }
-            Obstacle::OldProtocol => {
-                let lacks = |feature| !self.env.map.has_feature(feature);
-                let is_transaction = content.kind() == WriteKind::Transaction;
-                (is_transaction && lacks(Feature::Transactions)) || (lacks(Feature::Turns) && content.names_turn())
             }
             Obstacle::StaleLogTime => {
                 // Only commands and change records depend on log time.

@@ -22,7 +22,6 @@ use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{MemberId, Now, ShardId};
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::msg::snapshot::{OfferedTable, SnapshotBody};
-use ringkv_wire::protocol::Feature;
 use std::collections::BTreeSet;
 
 /// The shortest interval between two requests of one replica, ns. It is random up to twice that, because the leader's
@@ -115,10 +114,7 @@ impl SnapshotHandler<'_> {
         // A flush point at the applied index lets the WAL recycle the entries of the memtable.
         let at = replica.flush_point();
         let is_stale = replica.raft.needs_snapshot(index, term) && !replica.is_leader() && replica.seal().is_none();
-        let can_record = self.env.map.has_feature(Feature::DiscardedTrees)
-            && is_discarded(&at, 0)
-            && at.index >= state.tree.flushed_index()
-            && self.env.failed.is_none();
+        let can_record = is_discarded(&at, 0) && at.index >= state.tree.flushed_index() && self.env.failed.is_none();
         if !is_stale || !can_record || key.shard == ShardId::META || state.maintenance.is_busy() {
             return;
         }

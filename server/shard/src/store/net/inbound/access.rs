@@ -11,7 +11,6 @@ use ringkv_core::share::Tenant;
 use ringkv_wire::frame::{Decoder, Kind};
 use ringkv_wire::hello::{ANY_STORE, HandshakeStatus, Hello, Role};
 use ringkv_wire::ids::{Now, StoreId};
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::protocol::negotiate;
 use ringkv_wire::status::Status;
 
@@ -54,7 +53,7 @@ impl NetHandler<'_> {
             progress: Default::default(),
         };
         self.net.conns.insert(conn, open);
-        let stamps_updates = hello.role == Role::Client && version >= Feature::UpdateStamps.version();
+        let stamps_updates = hello.role == Role::Client;
         self.send_hello(conn, HandshakeStatus::Accepted, if stamps_updates { now.wall_ms } else { 0 });
         (hello.role == Role::Store).then_some(hello.from)
     }

@@ -5,7 +5,6 @@ use crate::host::{ConnId, SharedHost};
 use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::hello::Link;
 use ringkv_wire::ids::{Now, StoreId};
-use ringkv_wire::protocol::Feature;
 
 impl Conns {
     /// Returns the connections of `store`, the newest first.
@@ -31,10 +30,9 @@ impl Conns {
     }
 
     /// Sends a short meta message back over the connection on which those of `store` arrive. Returns `false` if there
-    /// is none, or if its protocol version does not allow that.
+    /// is none.
     pub(crate) fn send_meta_back(&mut self, store: StoreId, body: &[u8]) -> bool {
-        let reads_meta = |open: &Conn| open.has_carried_meta && open.version >= Feature::MetaReplies.version();
-        let conn = self.of_store(store).find(|(_, open)| reads_meta(open)).map(|(&conn, _)| conn);
+        let conn = self.of_store(store).find(|(_, open)| open.has_carried_meta).map(|(&conn, _)| conn);
         let Some(out) = conn.and_then(|conn| self.reply_buffer(conn)) else { return false };
         frame::encode(Kind::Meta, 0, body, out);
         true

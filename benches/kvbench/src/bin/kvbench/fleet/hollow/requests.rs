@@ -15,7 +15,6 @@ use ringkv_wire::msg::node::{decode_map_request, encode_status_reply};
 use ringkv_wire::msg::pin::{PinId, PinReply, PinRequest, PinStep, Refusal, hold_ms};
 use ringkv_wire::msg::query::{QueryKind, QueryRequest};
 use ringkv_wire::msg::scan::ScanReply;
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::status::Status;
 use tokio::net::TcpStream;
 
@@ -49,8 +48,7 @@ pub(super) async fn serve(node: Rc<Node>, socket: TcpStream) -> anyhow::Result<(
     let version = hello.versions.1.min(node.profile.versions.1);
     let sender = authenticate(&node.map(), transport, &hello, now().wall_ms);
     let status = sender.as_ref().err().copied().unwrap_or(HandshakeStatus::Accepted);
-    let needs_time = hello.role == Role::Client && version >= Feature::UpdateStamps.version();
-    let time_ms = if needs_time { now().wall_ms } else { 0 };
+    let time_ms = if hello.role == Role::Client { now().wall_ms } else { 0 };
     connection
         .out
         .extend(Hello { status, address: node.profile.address.fingerprint(), time_ms, ..store.hello() }.encode());

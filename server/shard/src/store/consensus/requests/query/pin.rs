@@ -16,7 +16,6 @@ use ringkv_wire::ids::Now;
 use ringkv_wire::msg::client::RequestHeader;
 use ringkv_wire::msg::pin::{PinId, PinReply, PinRequest, PinStep, Refusal};
 use ringkv_wire::msg::query::Query;
-use ringkv_wire::protocol::Feature;
 use ringkv_wire::status::Status;
 
 impl QueryHandler<'_> {
@@ -140,7 +139,7 @@ impl QueryHandler<'_> {
         self.shards[slot].replica.leader_timers.hold_share.on_request(now, request.tenant);
         let shard = self.shards[slot].shard;
         let replica = &self.shards[slot].replica;
-        if !self.env.map.has_feature(Feature::ReadSnapshots) || !replica.raft.is_log_time_current(now) {
+        if !replica.raft.is_log_time_current(now) {
             return Err(Status::Busy);
         }
         let refusal = if self.wal.lacks_space(self.env) || replica.group.view.lacks_space {
