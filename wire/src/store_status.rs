@@ -69,7 +69,7 @@ pub struct StoreStatus {
     /// The space that new replicas may take on the node's file system, if it is known.
     #[serde(deserialize_with = "nullable")]
     pub spare_bytes: Option<u64>,
-    /// What the store holds on that file system. It is `None` if the size is unknown, and in release 0.2.
+    /// What the store holds on that file system. It is `None` if the size is unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskUse>,
     /// Whatever the store has refused or waited for during at least 2 s.
@@ -104,7 +104,7 @@ pub struct StoreStatus {
     pub uptime_ms: u64,
     /// The latency of requests and of WAL writes.
     pub latency: Latency,
-    /// The time between two polls of the sockets. It is `None` in the simulator, and in release 0.2.
+    /// The time between two polls of the sockets. It is `None` in the simulator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stalls: Option<Stalls>,
     /// The load of each Raft or eventual replica.

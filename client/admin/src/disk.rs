@@ -78,8 +78,8 @@ impl NodeDisk {
 }
 
 impl Survey {
-    /// Returns the disk of each node. A node is missing if one of its stores has not answered, if it runs release 0.2,
-    /// or if its file system does not tell its size.
+    /// Returns the disk of each node. A node is missing if one of its stores has not answered, or if its file system
+    /// does not tell its size.
     pub fn disks(&self) -> BTreeMap<NodeId, NodeDisk> {
         self.map.nodes.iter().filter_map(|node| Some((node.id, NodeDisk::of(node, &self.replies)?))).collect()
     }

@@ -624,7 +624,7 @@ pub enum StatusRequest {
 }
 
 impl StatusRequest {
-    /// Returns the request with this `body`. An unknown body asks for the whole report, as it does in release 0.2.
+    /// Returns the request with this `body`. An unknown body asks for the whole report.
     pub fn decode(body: &[u8]) -> StatusRequest {
         match body {
             [1] => StatusRequest::Clock,

@@ -87,10 +87,7 @@ pub struct StoreReport {
     /// Whether the store holds hints, or eventual replicas that its map no longer lists.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_undelivered: bool,
-    /// The bytes that new replicas and splits may take on the store's file system, if its free space is known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub free_bytes: Option<u64>,
-    /// The state of that file system. Stores of version 0.2 send only `free_bytes`.
+    /// The state of the store's file system, if its free space is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub space: Option<SpaceReport>,
     /// The shards whose replicas wait for the tables of their parent, or have not rewritten them yet.
@@ -108,7 +105,7 @@ pub struct StoreReport {
     /// Whether such a history may exist, and may have used the next keyspace IDs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub doubts_ids: bool,
-    /// The store's clocks at the time of the report. Stores of version 0.2 omit them.
+    /// The store's clocks at the time of the report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock: Option<ClockReading>,
 }

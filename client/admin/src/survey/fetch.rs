@@ -63,13 +63,8 @@ impl Admin {
 
     async fn fetch(&self, map: &ClusterMap, requests: &Requests) -> Replies {
         let ask = |store: StoreId| async move {
-            let request = requests[&store];
-            let mut reply = parse_status(&self.status_json(map, store, request).await?);
-            // Release 0.2 always sends the whole report, and thousands of those would take much memory.
-            if let Ok(status) = &mut reply {
-                status.shorten(request);
-            }
-            Ok::<_, String>(reply)
+            let json = self.status_json(map, store, requests[&store]).await?;
+            Ok::<_, String>(parse_status(&json))
         };
         let stores = Vec::from_iter(requests.keys().copied());
         let results = ask_all(stores, ask).await.into_iter();

@@ -1,4 +1,4 @@
-//! Surveys of a large cluster whose stores one listener on loopback plays. Like release 0.2, it sends whole reports.
+//! Surveys of a large cluster whose stores one listener on loopback plays.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -8,7 +8,7 @@ use ringkv_wire::address::Address;
 use ringkv_wire::frame::{self, Decoder, Kind};
 use ringkv_wire::hello::{HandshakeStatus, Hello};
 use ringkv_wire::ids::ClusterId;
-use ringkv_wire::msg::client::StatusHeader;
+use ringkv_wire::msg::client::{StatusHeader, StatusRequest};
 use ringkv_wire::msg::node::encode_status_reply;
 use ringkv_wire::ring::topology::{NodeInfo, PoolInfo};
 use ringkv_wire::status::Status;
@@ -44,7 +44,7 @@ impl Stores {
                 break message;
             }
         };
-        let json = serde_json::to_string(&self.report(store, message.body.to_vec())?).unwrap();
+        let json = self.report(store, message.body.to_vec())?.into_json(StatusRequest::decode(&message.body));
         let header = StatusHeader {
             shard: ShardId::META,
             generation: Default::default(),

@@ -118,7 +118,7 @@ fn advice(rows: &[Row<'_>]) -> Vec<String> {
         let text = match disk {
             Some(disk) if disk.state == DiskState::Ok => continue,
             Some(disk) => disk.remedies().join(" "),
-            None => "A store does not answer, runs an older release, or has a file system without a size.".to_owned(),
+            None => "A store does not answer, or has a file system without a size.".to_owned(),
         };
         nodes.entry(text).or_default().push(node.id.to_string());
     }

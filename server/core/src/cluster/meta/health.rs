@@ -225,9 +225,7 @@ impl Reports {
     pub fn spaces(&self) -> impl Iterator<Item = (StoreId, SpaceReport)> {
         self.stores.iter().filter_map(|(&store, record)| {
             let is_recent = record.heard_ns + self.timeout_ns >= self.nodes.get(&store.node)?.heard_ns;
-            // A store of version 0.2 tells only its room below the low watermark.
-            let older = record.report.free_bytes.map(|free_bytes| SpaceReport { free_bytes, ..SpaceReport::default() });
-            Some((store, record.report.space.or(older).filter(|_| is_recent)?))
+            Some((store, record.report.space.filter(|_| is_recent)?))
         })
     }
 

@@ -212,7 +212,8 @@ impl Model {
             let rewriting = self.rewriting.clone();
             let is_unlisted = |profile: &&NodeProfile| map.node(store.node).is_some_and(|it| it.profile() != **profile);
             let profile = self.profiles.get(&store.node).filter(is_unlisted).cloned();
-            let report = StoreReport { profile, sizes, rewriting, free_bytes: self.free_bytes, ..report };
+            let space = self.free_bytes.map(|free_bytes| SpaceReport { free_bytes, ..Default::default() });
+            let report = StoreReport { profile, sizes, rewriting, space, ..report };
             let full = self.full.contains(&store.node).then(|| SpaceReport { is_full: true, ..Default::default() });
             self.controller.on_report(self.now, store, StoreReport { space: full.or(report.space), ..report });
         }

@@ -50,7 +50,6 @@ impl ClusterHandler<'_> {
             doubts_map: self.integrity.doubts(map),
             doubts_ids: self.integrity.lineage.doubts_ids(),
             has_undelivered: false,
-            free_bytes: self.wal.spare_bytes(self.env),
             space: self.wal.space_report(self.env, self.unlisted_bytes()),
             awaits_redundancy: !self.cluster.reporter.is_redundant,
             is_unreliable: self.env.is_unreliable()

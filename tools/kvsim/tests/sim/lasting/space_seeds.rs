@@ -57,7 +57,6 @@ struct HiddenSpace;
 impl Flaw for HiddenSpace {
     fn on_meta_send(&self, _to: StoreId, message: &mut MetaMessage) {
         if let MetaMessage::Report(report) = message {
-            report.free_bytes = None;
             report.space = None;
         }
     }

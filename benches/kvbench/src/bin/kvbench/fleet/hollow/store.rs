@@ -9,7 +9,6 @@ use anyhow::ensure;
 use bytes::Bytes;
 use ringkv_core::lineage::{Lineage, Local, Record, Verdict};
 use ringkv_core::reporter::Reporter;
-use ringkv_core::space::Watermark;
 use ringkv_core::spreading::{SMALL_STORES_MAX, Spreading};
 use ringkv_wire::ids::{ShardId, StoreId};
 use ringkv_wire::msg::greeting::Greeting;
@@ -159,7 +158,6 @@ impl Store {
             epoch: map.epoch,
             settled: state.reporter.settled(map),
             sizes: led.map(|shard| (shard.id, self.node.shared.shard_bytes(map, shard.id))).collect(),
-            free_bytes: Some(free_bytes.saturating_sub(Watermark::Low.free_bytes(reserve_bytes))),
             space: Some(SpaceReport { free_bytes, reserve_bytes, ..SpaceReport::default() }),
             awaits_redundancy: !state.reporter.is_redundant,
             clock: Some(ClockReading { boot_ns: now.boot_ns, wall_ms: now.wall_ms }),
