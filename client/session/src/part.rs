@@ -60,7 +60,7 @@ impl Part {
         own.start() <= positions.end() && positions.start() <= own.end()
     }
 
-    /// Appends the part to the `scope` of a cursor or a token. The whole ring adds nothing, as in release 0.2.
+    /// Appends the part to the `scope` of a cursor or a token. The whole ring adds nothing, as in release 0.3.
     pub(crate) fn extend_scope(self, scope: &mut Vec<u8>) {
         if self != Part::WHOLE {
             scope.extend(self.index.to_le_bytes());

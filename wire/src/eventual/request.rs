@@ -90,7 +90,7 @@ pub struct Attempt {
     pub id: u64,
     /// Up to [`CANCELS_MAX`] unanswered attempts of the same client, which this update repeats or replaces.
     pub cancels: Vec<u64>,
-    /// The place of the update in time. Either all attempts of a request have one, or none has (before version 12).
+    /// The place of the update in time. Either all attempts of a request have one, or none has.
     pub stamp: Option<Stamp>,
 }
 

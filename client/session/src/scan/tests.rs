@@ -366,7 +366,7 @@ fn part_asks_only_its_shards_and_passes_other_keys_in_few_queries() {
 }
 
 #[test]
-fn token_of_the_whole_ring_has_the_scope_of_release_0_2() {
+fn token_of_the_whole_ring_has_the_scope_of_release_0_3() {
     let mut scope = vec![1; 16];
     scope.push(0);
     KeyRange::all().encode(&mut scope);

@@ -74,7 +74,7 @@ impl Eventual {
             first.timestamp = self.stamps.next(now, clock);
             first.sent_ns = now.boot_ns;
         }
-        self.unanswered.attempt(*subject, op.number, salt, clock.takes_stamps.then(|| first.stamp(now)))
+        self.unanswered.attempt(*subject, op.number, salt, first.stamp(now))
     }
 
     fn wake_at(&mut self, at_ns: u64) {

@@ -150,7 +150,7 @@ fn ttl_runs_on_while_an_event_waits_for_the_application() {
 }
 
 #[test]
-fn cursor_of_the_whole_ring_has_the_scope_of_release_0_2() {
+fn cursor_of_the_whole_ring_has_the_scope_of_release_0_3() {
     let mut scope = Vec::new();
     KeyRange::key("k").encode(&mut scope);
     assert_eq!(started().cursor().scope, key_hash(KEYSPACE, &scope));

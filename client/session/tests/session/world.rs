@@ -58,7 +58,7 @@ pub struct World {
     pub now: Now,
     /// How far the shards' log time is ahead of the client's wall clock.
     pub log_time_lead_ms: u64,
-    /// The time in the hellos of the stores. It is 0 before protocol version 12.
+    /// The time in the hellos of the stores, or 0 for an unknown one.
     pub hello_time_ms: u64,
     pub map: ClusterMap,
     pub open: BTreeMap<ConnKey, (StoreId, Decoder)>,

@@ -22,8 +22,6 @@ pub(crate) struct ConnClock {
     pub store_ms: u64,
     /// The local boot time at which that reply, or the store's hello, was read.
     pub received_ns: u64,
-    /// Whether the store accepts stamps. Such a store sends its time in its hello.
-    pub takes_stamps: bool,
     /// The last reading of the store's steady clock.
     steady: Option<Reading>,
 }
@@ -43,7 +41,7 @@ impl ConnClock {
     pub fn new(now: Now, dialed_ns: u64, time_ms: u64) -> ConnClock {
         let delay_ms = now.boot_ns.saturating_sub(dialed_ns) / 1_000_000;
         let steady = (time_ms > 0).then_some(Reading { unix_ms: time_ms, by_ns: now.boot_ns, delay_ms });
-        ConnClock { store_ms: 0, received_ns: now.boot_ns, takes_stamps: steady.is_some(), steady }
+        ConnClock { store_ms: 0, received_ns: now.boot_ns, steady }
     }
 
     /// Estimates the store's steady time in Unix ms. The client's own wall clock plays no part.
@@ -190,14 +188,14 @@ impl Unanswered {
     }
 
     /// Returns the attempt of the update `number` in the request with `salt`.
-    pub fn attempt(&self, subject: Subject, number: u64, salt: u64, stamp: Option<Stamp>) -> Attempt {
+    pub fn attempt(&self, subject: Subject, number: u64, salt: u64, stamp: Stamp) -> Attempt {
         let id = subject.id(salt);
         if self.entries.is_empty() {
-            return Attempt { id, cancels: Vec::new(), stamp };
+            return Attempt { id, cancels: Vec::new(), stamp: Some(stamp) };
         }
         let is_repeated = |entry: &Entry| self.entries[entry].number == number;
         let (repeated, replaced): (Vec<_>, Vec<_>) = self.replaced_by(subject).partition(is_repeated);
-        let stamp = stamp.map(|stamp| Stamp { repeats: repeated.len() as u8, ..stamp });
+        let stamp = Some(Stamp { repeats: repeated.len() as u8, ..stamp });
         Attempt { id, cancels: repeated.into_iter().chain(replaced).map(|(.., id)| id).collect(), stamp }
     }
 

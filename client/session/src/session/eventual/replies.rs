@@ -20,7 +20,7 @@ use ringkv_wire::codec::{Reader, WireError};
 use ringkv_wire::eventual::Resolve;
 use ringkv_wire::eventual::context::Context;
 use ringkv_wire::eventual::in_place::{LastWrite, split_last_writes};
-use ringkv_wire::eventual::object::{Object, timestamp_at};
+use ringkv_wire::eventual::object::Object;
 use ringkv_wire::eventual::page::ObjectPage;
 use ringkv_wire::eventual::request::{OpResult, Reply};
 use ringkv_wire::frame::{Kind, Message};
@@ -114,10 +114,6 @@ impl Eventual {
             conn.clock.received_ns = now.boot_ns;
         }
         if reply.now_ms > 0 {
-            if !conn.clock.takes_stamps {
-                // Such a store does not return the timestamps that it has assigned.
-                self.stamps.observe(timestamp_at(reply.now_ms.saturating_add(1)), reply.now_ms);
-            }
             conn.clock.on_steady_time(now, meta.sent_ns, reply.now_ms);
         }
     }
