@@ -56,6 +56,7 @@ impl<'a, M: Mode> TurnGuard<'a, M> {
         let Ok(map) = self.client.map().run(Options::within(left)).await else { return false };
         let ends = self.state.on_conflict(&map, run, run_ms, left_ms.max(END_MS_MIN), ringkv_net::unique_id());
         self.map = Some(map);
+        // The new turn has another owner, and would queue behind the previous one.
         run_all(self.client, ends).await;
         loop {
             let calls = self.state.calls(whole_ms(limit.left()));
@@ -70,6 +71,7 @@ impl<'a, M: Mode> TurnGuard<'a, M> {
 
     /// Returns the commit `command`, changed so that it does not wait for this turn.
     pub(crate) fn mark(&self, mut command: Command) -> Command {
+        debug_assert!(self.map.is_some() || !self.state.is_held(), "a commit must not wait for its own turn");
         if let Some(map) = &self.map {
             self.state.mark(map, &mut command);
         }

@@ -102,6 +102,8 @@ impl Forecast {
             self.footprint.add(&widened);
             self.footprint.keys.retain(|(id, key), it| it.is_written || !widened.has_range(*id, &KeyRange::key(key)));
         }
+        debug_assert!(self.footprint.missing(&run).is_empty(), "a forecast must cover the reads of the last run");
+        // A leader would refuse a larger request, and the last run is the best guess that remains.
         if !self.footprint.fits_request() {
             self.footprint = run;
         }

@@ -2,6 +2,14 @@
 //!
 //! A turn on several shards is taken in all of them at once. If one refuses, the client gives up the others, waits
 //! until it is the first everywhere, and tries again. It thus never waits for a turn while it holds one.
+//!
+//! # Invariants
+//!
+//! - All requests of a turn have one owner. The next turn has a new one, so that a late request cannot end it.
+//! - A turn is held only if all its shards have granted it in the same round of calls.
+//! - A request that takes keys may wait only if it is the turn's only request.
+//! - The place never decreases within a turn.
+//! - A shard that may know the turn stays in `requests` until the call that ends the turn there is created.
 
 use super::ending::last_command;
 use super::footprint::{Footprint, Forecast};
@@ -114,6 +122,8 @@ impl TurnState {
 
     /// Divides the forecast among the shards.
     fn plan(&mut self, map: &ClusterMap) {
+        assert!(self.requests.is_empty(), "the previous turn must have ended in all its shards");
+        assert_eq!(self.stage, Stage::Idle, "a loop has one turn at a time");
         let mut written = BTreeSet::new();
         for ((keyspace, key), access) in &self.forecast.footprint.keys {
             let Some(shard) = map.shard_of(*keyspace, key) else { continue };
@@ -129,8 +139,10 @@ impl TurnState {
             }
         }
         for ((_, keyspace), request) in &mut self.requests {
+            debug_assert!(!request.keys.is_empty() || !request.ranges.is_empty(), "a request must reserve something");
             request.owner = self.owner;
             request.duration_ms = self.slowest_run_ms.saturating_mul(DURATION_FACTOR).try_into().unwrap_or(u32::MAX);
+            // The flag needs the right to write, which a token may have for only some of the keyspaces.
             request.writes = written.contains(keyspace);
         }
         if !self.requests.is_empty() {
@@ -161,10 +173,12 @@ impl TurnState {
         if patience_ms == 0 {
             return Vec::new();
         }
+        // Waiting in one shard while another has granted its keys could deadlock with a second client.
         let may_wait = step == TurnStep::Wait || self.requests.len() == 1;
         let is_alone = self.is_alone(left_ms);
         let mut calls = Vec::new();
         for (&(shard, keyspace), request) in &mut self.requests {
+            assert_eq!(request.owner, self.owner, "the commit must name the owner that the shards know");
             request.step = step;
             request.place = self.place;
             request.wait_ms = if may_wait { patience_ms.min(WAIT_MS_MAX) as u16 } else { 0 };
@@ -177,7 +191,9 @@ impl TurnState {
     /// Takes the completions of all [`TurnState::calls`], in any order.
     pub fn on_completions(&mut self, completions: &[Completion]) {
         let replies = Vec::from_iter(completions.iter().filter_map(reply_of));
+        // All shards sort by the highest proposal, so that the same client becomes the first everywhere.
         self.place = replies.iter().map(|reply| reply.place).fold(self.place, u64::max);
+        // While the holders commit, a run without a turn would only have another conflict.
         let is_queue_committing = replies.iter().any(|reply| reply.place == 0);
         if is_queue_committing {
             self.reserve_ms = None;
@@ -186,6 +202,7 @@ impl TurnState {
         let was_taking = self.stage == Stage::Asking(TurnStep::Take);
         self.refusals = self.refusals.saturating_add(u32::from(was_taking && !is_first));
         self.stage = if replies.len() < self.requests.len() {
+            // The requests stay, because the shards that have answered must still hear of the turn's end.
             Stage::Idle
         } else if is_first && was_taking {
             Stage::Held

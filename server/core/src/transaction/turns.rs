@@ -5,6 +5,17 @@
 //!
 //! Waiters go in the order of their places. Each shard proposes a place, and the client uses the highest in all shards
 //! (Skeen's algorithm), so that they agree on the order. A client holds no keys while it waits. Times are boot ns.
+//!
+//! # Invariants
+//!
+//! - An owner has at most one turn per keyspace, which is queued or held, and has at most one unanswered request.
+//! - A pause has no owner that could name it, and no request.
+//! - The claim of a waiter is in the table `queued`, and that of a holder or a pause in `active`.
+//! - The claims of two holders do not conflict.
+//! - A holder gets its answer only once the earlier writes of its keys are in the log.
+//! - No request extends a lease beyond `DURATION_MAX` from its start.
+//! - A place is never 0, and never decreases.
+//! - The tenants are charged for exactly the turns and pauses that exist.
 
 #[cfg(test)]
 mod tests;
@@ -205,10 +216,14 @@ impl<W> Turns<W> {
     pub fn request(&mut self, now_ns: u64, from: Requester, keyspace: KeyspaceId, asked: &Reservation, request: W) {
         let known = self.ids.get(&(keyspace, asked.owner)).copied();
         let id = known.unwrap_or_else(|| self.join(from, keyspace, asked));
+        // Each request needs a reply, including one that its repetition replaces.
         self.answer(id, false);
+        assert!(!self.pending.contains_key(&id), "a turn has at most one unanswered request");
+        // A client that waits for another shard gives up its keys here, or two clients could wait for each other.
         if asked.step == TurnStep::Wait && self.release(now_ns, id) {
             self.requeue_if_overdue(now_ns, id);
         }
+        // Later waiters must queue behind the place on which the client's shards have agreed.
         self.last_place = asked.place.clamp(self.last_place, self.last_place.saturating_add(PLACE_STEP_MAX));
         let until_ns = now_ns + u64::from(asked.wait_ms) * MS;
         self.pending
@@ -221,6 +236,7 @@ impl<W> Turns<W> {
     }
 
     fn join(&mut self, from: Requester, keyspace: KeyspaceId, asked: &Reservation) -> u64 {
+        debug_assert!(!self.ids.contains_key(&(keyspace, asked.owner)), "an owner has one turn per keyspace");
         self.last_place = self.last_place.saturating_add(1);
         let id = self.insert(Turn {
             keyspace,
@@ -241,6 +257,7 @@ impl<W> Turns<W> {
     }
 
     fn insert(&mut self, turn: Turn) -> u64 {
+        assert!(turn.lease().is_none(), "a turn must pass the queue to get a lease");
         self.last_id += 1;
         let table = if matches!(turn.stage, Stage::Queued) { &mut self.queued } else { &mut self.active };
         table.insert(self.last_id, &turn.claim);
@@ -269,6 +286,7 @@ impl<W> Turns<W> {
         self.answer(id, false);
         self.release(now_ns, id);
         let Some(turn) = self.turns.remove(&id) else { return };
+        assert!(turn.lease().is_none(), "a holder must be released first, so that its pause begins");
         self.bytes.remove(turn.from.tenant, turn.bytes);
         if matches!(turn.stage, Stage::Queued) {
             self.queued.remove(id, &turn.claim);
@@ -324,6 +342,7 @@ impl<W> Turns<W> {
     fn answer(&mut self, id: u64, is_turn: bool) {
         let Some(Pending { request, place, has_seen_commit, .. }) = self.pending.remove(&id) else { return };
         let turn = &self.turns[&id];
+        assert_ne!(turn.place, 0, "the place 0 has its own meaning in a reply");
         let index = turn.lease().filter(|_| is_turn).and_then(|lease| lease.index).unwrap_or(0);
         // The place 0 tells a waiter that it keeps its place, and that a run without a turn would have a conflict.
         let should_stay = !is_turn && has_seen_commit && place == turn.place;
@@ -341,6 +360,7 @@ impl<W> Turns<W> {
     ) -> impl Iterator<Item = u64> {
         self.active.conflicts_on(keyspace, key, writes).filter(move |id| {
             let turn = &self.turns[id];
+            // The holder waits for the earlier writes, so those must not wait for the holder.
             writer.turn != Some(turn.owner) && turn.lease().is_some_and(|lease| lease.ticket < writer.ticket)
         })
     }
@@ -381,7 +401,9 @@ impl<W> Turns<W> {
                     !turn.writes || now_ns < writers_ns
                 }
                 Stage::Queued => {
+                    // The owner breaks ties, because it is the same in all shards.
                     let is_earlier = (other.place, other.owner) < (turn.place, turn.owner);
+                    // Neither a stuck client nor a reader that must sit out a pause may keep the keys unused.
                     let is_passed = now_ns >= other.overdue_ns || (are_readers_paused && !other.writes);
                     excludes && is_earlier && !is_passed
                 }
@@ -404,15 +426,18 @@ impl<W> Turns<W> {
             }
             self.advance_holder(now_ns, id, last_index, writes);
         }
+        self.check_indexes();
         std::mem::take(&mut self.answers)
     }
 
     fn advance_waiter(&mut self, now_ns: u64, id: u64, writes: &impl Writes) {
         let Pending { step, until_ns, .. } = self.pending[&id];
         let turn = &self.turns[&id];
+        assert!(matches!(turn.stage, Stage::Queued), "only a waiter can get a lease");
         let obstacle = self.obstacle(now_ns, turn);
         // A delayed part still needs its other shards, which the same client could take first.
         if obstacle.is_some() || writes.has_delayed_part(&turn.claim) {
+            // A waiting writer counts as a delayed write, or a series of readers could keep it out.
             if let Some(reader) = obstacle.filter(|other| turn.writes && !self.turns[other].writes) {
                 self.record_delay(now_ns, reader);
             }
@@ -422,6 +447,10 @@ impl<W> Turns<W> {
             }
             return;
         }
+        debug_assert!(
+            self.active.overlaps(&turn.claim).all(|it| !it.is_conflict || self.turns[&it.owner].lease().is_none()),
+            "the claims of two holders must not conflict"
+        );
         // A reader that joins others takes over their start, so that the waiting writes precede none of them.
         let shared = self.active.overlaps(&turn.claim).filter_map(|overlap| self.turns[&overlap.owner].lease());
         let joined = shared.filter(|lease| lease.delays_since_ns.is_some()).min_by_key(|lease| lease.ticket);
@@ -444,10 +473,12 @@ impl<W> Turns<W> {
         let Some(turn) = self.turns.get_mut(&id) else { return };
         let Stage::Holding(lease) = &mut turn.stage else { return };
         if lease.index.is_none() {
+            // A holder that read before those writes would have another conflict.
             if writes.has_unlogged(&turn.claim, lease.ticket) {
                 return;
             }
             lease.index = Some(last_index);
+            // The wait for those writes must not use up the time that the client needs for its run.
             turn.until_ns = (now_ns + turn.duration_ns).min(lease.since_ns + DURATION_MAX.ns(self.commit_time));
         }
         self.answer(id, true);
@@ -464,6 +495,30 @@ impl<W> Turns<W> {
             self.remove(now_ns, id);
         }
         self.due_ns = self.turns.values().map(|turn| turn.until_ns).min().unwrap_or(u64::MAX);
+        self.check_indexes();
+    }
+
+    /// Asserts that the indexes and the charges agree with the turns. It takes linear time, so release builds skip it.
+    fn check_indexes(&self) {
+        debug_assert!(
+            self.turns.iter().all(|(id, turn)| {
+                let is_named = self.ids.get(&(turn.keyspace, turn.owner)) == Some(id);
+                is_named != matches!(turn.stage, Stage::Pause { .. })
+            }),
+            "an owner must name its waiter or holder, and never a pause"
+        );
+        debug_assert!(self.ids.values().all(|id| self.turns.contains_key(id)), "an ended turn must free its owner");
+        debug_assert!(
+            self.pending.keys().all(|id| !matches!(self.turns[id].stage, Stage::Pause { .. })),
+            "a request must belong to a waiter or a holder"
+        );
+        debug_assert_eq!(
+            self.bytes.total(),
+            self.turns.values().map(|turn| turn.bytes).sum::<usize>(),
+            "the charges must equal the memory of the turns"
+        );
+        debug_assert!(!self.ids.is_empty() || self.queued.is_empty(), "a claim must not outlast its waiter");
+        debug_assert!(!self.turns.is_empty() || self.active.is_empty(), "a claim must not outlast its lease or pause");
     }
 
     /// Returns the requests without a reply.
