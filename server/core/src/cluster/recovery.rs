@@ -1,5 +1,16 @@
 //! Plans the recovery from a lost majority: computes the map of the recovered cluster from the surveys of the
 //! surviving nodes. [`online`] applies the same rules to a running cluster. See `docs/design/accidents.md`.
+//!
+//! # Invariants
+//!
+//! - The plan depends only on the set of surveys, so that all survivors compute the same map.
+//! - The new epoch is above that of every survey. Survivors are active in it, and all other nodes are evicted.
+//! - The first index is above the previous one and above every surveyed log, so that no version repeats.
+//! - Every shard that owns keys has a fate. Unless that is *intact*, the shard has one replica and a new revision.
+//! - A shard starts empty only if none of its surviving replicas has data.
+//! - A splitting parent never serves again.
+//!
+//! Surveys come from files, so a contradiction between them is a [`PlanError`].
 
 pub mod online;
 
@@ -128,9 +139,17 @@ pub fn plan(surveys: &[Survey], cluster: ClusterId) -> Result<Plan, PlanError> {
     // A lost node stays listed until the controller has moved its replicas of the intact shards.
     let hosts: BTreeSet<NodeId> = map.shards.iter().flat_map(ShardInfo::stores).map(|store| store.node).collect();
     map.nodes.retain(|node| survivors.contains(&node.id) || hosts.contains(&node.id));
+    // The stores would refuse an invalid map only after it has replaced their old one.
     let mut encoded = Vec::new();
     map.encode(&mut encoded);
     ClusterMap::decode(encoded.into()).map_err(PlanError::Contradiction)?;
+    assert!(surveys.iter().all(|survey| survey.map.epoch < map.epoch), "a store accepts only a newer map");
+    debug_assert!(
+        map.nodes.iter().all(|node| survivors.contains(&node.id) == (node.state == NodeState::Active)),
+        "exactly the survivors must be active"
+    );
+    debug_assert!(map.serving_shards().all(|shard| fates.contains_key(&shard.id)), "the report must omit no keys");
+    assert!(has_forced || fates.values().all(|fate| *fate == Fate::Intact), "a loss needs the operator's consent");
     Ok(Plan { old, map, survivors, corrupt_stores, corrupt_shards, fates, has_copies, has_forced })
 }
 
@@ -147,6 +166,7 @@ fn first_index<'a>(
     // A refusal would block the recovery of a cluster whose clocks were once ahead, because log time never goes back.
     let is_behind = time_us < known || replicas.any(|replica| time_us / 1000 < replica.log_time_ms);
     let first_index = if is_behind { known.saturating_add(INDEX_GAP).max(time_us) } else { time_us };
+    assert!(first_index >= known, "a restarted log must not repeat an index");
     if first_index > FIRST_INDEX_MAX { Err(PlanError::FutureTime) } else { Ok(first_index) }
 }
 
@@ -222,6 +242,7 @@ impl<'a> Planner<'a> {
             if shard.is_serving() {
                 self.fates.insert(shard.id, fate);
             } else if fate == Fate::Lost {
+                // A parent without data has nothing to pass on, and its children must not wait for it.
                 continue;
             }
             planned.insert(shard.id, shard);
@@ -267,10 +288,12 @@ impl<'a> Planner<'a> {
         let may_vote = |replica: &&Replica| !replica.is_stopped && !self.outdated.contains(&replica.store.node);
         let running = || self.listed(shard).filter(may_vote);
         running().any(|candidate| {
+            // Raft's election restriction: no replica votes for a log that is behind its own.
             let votes = |voter: &&(StoreId, ReplicaId)| {
                 running().any(|other| (other.store, other.id) == **voter && other.last <= candidate.last)
             };
             let has_majority = |set: &Vec<_>| set.iter().filter(votes).count() > set.len() / 2;
+            // A joint configuration needs a majority of both of its sets.
             candidate.voters.first().is_some_and(|set| set.contains(&(candidate.store, candidate.id)))
                 && candidate.voters.iter().all(has_majority)
         })
@@ -291,10 +314,13 @@ impl<'a> Planner<'a> {
 
     /// `parent` is the planned entry of the shard's parent, while that is listed.
     fn plan_shard(&mut self, shard: &mut ShardInfo, parent: Option<&ShardInfo>) -> Fate {
-        match self.map.eventual_pool(shard.id) {
+        let fate = match self.map.eventual_pool(shard.id) {
             Some(_) => self.plan_eventual(shard),
             None => self.plan_strong(shard, parent),
-        }
+        };
+        assert!(fate == Fate::Intact || shard.replicas.len() == 1, "two restarted replicas could diverge");
+        assert!(fate == Fate::Intact || is_forced(shard), "a store restarts only the log of a survivor");
+        fate
     }
 
     fn plan_strong(&mut self, shard: &mut ShardInfo, parent: Option<&ShardInfo>) -> Fate {
@@ -304,6 +330,7 @@ impl<'a> Planner<'a> {
             shard.state = ShardState::Moving;
         }
         let best = self.best(shard);
+        // An empty child has no voters yet. It gets them from an intact parent, as in any split.
         let awaits_parent = best.is_none()
             && shard.state == ShardState::Forming
             && parent.is_some_and(|parent| !is_forced(parent))
@@ -334,11 +361,15 @@ impl<'a> Planner<'a> {
 
     fn plan_eventual(&mut self, shard: &mut ShardInfo) -> Fate {
         let is_here = |info: &ReplicaInfo| self.listed(shard).any(|it| (it.store, it.id) == (info.store, info.id));
+        // An eventual shard needs no majority: anti-entropy rebuilds the other owners from one.
         if shard.previous().any(is_here) {
             let kept = shard.replicas.iter().copied().filter(|replica| self.survives(replica)).collect();
             keep_owners(shard, kept, self.map.epoch);
+            assert!(!shard.replicas.is_empty(), "an intact shard must keep an owner");
+            debug_assert!(shard.replicas.iter().all(|it| self.survives(it)), "no quorum may wait for a lost owner");
             return Fate::Intact;
         }
+        // A joining replica may have only a part of the keys, which is still more than an empty one has.
         let joining = self.listed(shard).min_by_key(|replica| replica.is_corrupt);
         shard.state = ShardState::Moving;
         shard.revision = self.map.epoch;
@@ -348,6 +379,9 @@ impl<'a> Planner<'a> {
 
     /// Makes `source` the only replica of `shard`, or else a new replica on the store with the fewest.
     fn force(&mut self, shard: &mut ShardInfo, source: Option<&Replica>) {
+        assert_eq!(shard.revision, self.map.epoch, "the new revision must override every earlier configuration");
+        assert!(source.is_some() || self.best(shard).is_none(), "a shard with surviving data must not start empty");
+        assert!(source.is_none_or(|it| self.survivors.contains(&it.store.node)), "the source must be on a survivor");
         let (store, id) = source.map(|source| (source.store, source.id)).unwrap_or_else(|| {
             // A store must delete an unlisted replica before it creates another one of the same shard.
             let surveyed = || self.surveyed.get(&shard.id).into_iter().flatten().map(|replica| replica.store);

@@ -179,6 +179,7 @@ async fn apply(
         if files.cluster != plan.old.cluster {
             bail!("{dir} belongs to cluster {}, but the surveys to {}; take new ones", files.cluster, plan.old.cluster);
         }
+        // A node that has run may have longer logs, so the plan could keep the wrong replica.
         ensure!(
             files.boots() == own.boots,
             "node {node} has run since its survey, so nothing was changed; stop all survivors, and survey them again"

@@ -3,6 +3,13 @@
 //! Only an operator's command starts it. The map shows which shards *may* have lost their majority. The controller asks
 //! their surviving stores for descriptions, and the [planner](crate::recovery::online) decides from those. One epoch
 //! evicts the lost nodes and holds the whole decision, so a new meta leader has nothing to finish.
+//!
+//! # Invariants
+//!
+//! - The map that restarts a shard also evicts the lost nodes, so that they cannot return and form a second majority.
+//! - The plan uses only replicas that can run, as described after the lost nodes fell silent.
+//! - The meta group is never restarted, nor is a shard that still has a leader.
+//! - A restarted shard continues at a new first index.
 
 use super::health::{Health, Reports};
 use super::refusal::{Refusal, refuse};
@@ -28,11 +35,15 @@ impl Loss<'_> {
         self.evict(map, sender)?;
         let (_, wall_ms) = sender;
         let outage = self.outage(map, wall_ms)?;
+        assert!(self.nodes.iter().all(|&node| map.is_expelled(node)), "a lost node must be unable to return");
+        assert!(!outage.shards.contains(&ShardId::META), "the meta group cannot restart itself");
         let silent_nodes = Vec::from_iter(self.health.silent.iter().copied().filter(|&node| !map.is_expelled(node)));
         let mut unavailable = Vec::from_iter(Loss { nodes: &silent_nodes, ..*self }.suspects(map));
         unavailable.retain(|&id| !outage.shards.contains(&id) && map.shard(id).is_some_and(ShardInfo::is_serving));
         let old_first_index = map.first_index;
         let shards = online::plan(map, &outage).or_else(refuse)?;
+        assert!(shards.is_empty() || map.first_index > old_first_index, "a restarted log needs a new first index");
+        debug_assert!(shards.iter().all(|it| !map.is_expelled(it.store.node)), "a shard must restart on a member");
         self.check_leaders(map, &outage)?;
         if map.first_index != old_first_index {
             check_founders(map)?;
@@ -50,6 +61,7 @@ impl Loss<'_> {
     }
 
     fn evict(&self, map: &mut ClusterMap, sender: Sender) -> Result<(), Refusal> {
+        // A new meta leader cannot yet tell a lost node from one whose first report is on its way.
         if !self.health.is_complete {
             return Err(Refusal::NotYet("the meta leader is waiting for the first report of a store".into()));
         }
@@ -99,6 +111,7 @@ impl Loss<'_> {
                 Some(_) => shard.previous().any(survives),
                 None => has_majority(shard.previous(), survives) && has_majority(shard.wanted(), survives),
             };
+            // A forming child gets its data from its parent, so it needs more than its own majority.
             let has_suspect_parent = map.parent_of(shard.id).is_some_and(|parent| suspects.contains(&parent));
             if !is_safe || (shard.state == ShardState::Forming && has_suspect_parent) {
                 suspects.insert(shard.id);
@@ -127,6 +140,7 @@ impl Loss<'_> {
         let hosts = stores.filter(|store| !self.health.failed.contains(store));
         let hosts = hosts.map(|store| (store, map.shards_on(store).count())).collect();
         let outage = Outage { shards, replicas, hosts, time_us: wall_ms.saturating_mul(1_000) };
+        debug_assert!(outage.replicas.iter().all(|it| !it.is_stopped), "a stopped replica cannot restart its shard");
         if outage.hosts.is_empty() && !outage.shards.is_empty() {
             return refuse("no active node is up that can host data; start or add one first");
         }
@@ -154,6 +168,7 @@ impl Loss<'_> {
         if map.eventual_pool(shard_id).is_some() {
             return Ok(Some(empty));
         }
+        // An earlier description may lack entries that the lost nodes have committed since, or a newer configuration.
         let is_current = |it: &&Description| it.ticket.issued_ns >= asked_from_ns && it.epoch >= shard.revision;
         let Some(description) = self.reports.descriptions.get(&store).filter(is_current) else {
             return Err(Refusal::NotYet(format!(

@@ -1,4 +1,10 @@
 //! Plans the recovery of single shards in the map of a running cluster, with the rules of the offline recovery.
+//!
+//! # Invariants
+//!
+//! - Only the shards of the outage change, and of those only the ones that cannot repair themselves.
+//! - Every shard that owns keys stays in the map.
+//! - The first index rises if and only if a shard changes.
 
 use super::{PlanError, Planner, first_index};
 use ringkv_wire::ids::{ShardId, StoreId};
@@ -35,6 +41,7 @@ pub fn plan(map: &mut ClusterMap, outage: &Outage) -> Result<Vec<ShardRecovery>,
     for mut shard in outage.shards.iter().filter_map(|&id| map.shard(id).cloned()) {
         let parent = map.parent_of(shard.id).and_then(|parent| planned.get(&parent));
         let fate = planner.plan_shard(&mut shard, parent);
+        // The planner's changes to an intact shard are dropped, because its group may be running.
         if fate == Fate::Intact {
             continue;
         }
@@ -52,6 +59,11 @@ pub fn plan(map: &mut ClusterMap, outage: &Outage) -> Result<Vec<ShardRecovery>,
     if may_lose_writes {
         map.first_index = first_index(map, outage.replicas.iter(), outage.time_us)?;
     }
+    debug_assert!(
+        map.shards.iter().all(|it| outage.shards.contains(&it.id) || planned.get(&it.id) == Some(it)),
+        "a shard outside the outage must not change"
+    );
+    debug_assert!(map.serving_shards().all(|it| planned.contains_key(&it.id)), "every key must keep a shard");
     map.shards = planned.into_values().collect();
     Ok(recovered)
 }

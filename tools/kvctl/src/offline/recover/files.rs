@@ -1,4 +1,10 @@
 //! The files of a stopped node that a recovery reads and replaces: the identity and the copies of the cluster map.
+//!
+//! # Invariants
+//!
+//! - The directory stays locked from the check of its identity to the last write.
+//! - A plan changes only the nodes from whose surveys it was computed.
+//! - The identity names the new cluster only once all stores have its map.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -27,6 +33,7 @@ pub struct NodeFiles {
 impl NodeFiles {
     pub fn lock(path: &Path, mode: LockMode) -> anyhow::Result<NodeFiles> {
         let not_a_node = || format!("{} has no identity file; pass a node's data directory", path.display());
+        // The first read rejects a wrong directory. Only the second is final, because the node may have run until then.
         read_identity(path)?.with_context(not_a_node)?;
         let lock = lock_data_dir(path, mode)?;
         let identity = read_identity(path)?.with_context(not_a_node)?;
@@ -57,6 +64,8 @@ impl NodeFiles {
     /// Moves the node to the recovered cluster. The identity changes last: until then no store starts, and the call can
     /// be repeated.
     pub async fn apply(&self, plan: &Plan) -> anyhow::Result<()> {
+        assert!(plan.survivors.contains(&self.node), "a node without a survey must not enter the new cluster");
+        assert_eq!(self.cluster, plan.old.cluster, "the caller must have refused the surveys of another cluster");
         let _owner = write_as_owner(&self.path.join(IDENTITY_FILE))?;
         let disk = PosixDisk::open(&self.path)?;
         let map = Arc::new(plan.map.clone());

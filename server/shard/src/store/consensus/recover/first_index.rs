@@ -4,6 +4,12 @@
 //! path of every snapshot, so it needs no recovery code of its own. See `docs/design/backup.md`.
 //!
 //! The survivor of a recovery installs its own tables in the same way. See `docs/design/accidents.md`.
+//!
+//! # Invariants
+//!
+//! - All founders of a shard install the same index, term and configuration.
+//! - A survivor applies its whole log before the jump, and its index and its term both rise.
+//! - A survivor jumps once per first index, also if it crashes meanwhile: one flush makes the whole jump durable.
 
 use crate::offline::voter_sets;
 use crate::store::consensus::apply::session_table::session_records;
@@ -96,6 +102,7 @@ impl MembershipHandler<'_> {
             return;
         }
         let last = replica.raft.last_index();
+        // The lost majority may have committed and acknowledged any entry of this log.
         if let Some(term) = replica.raft.term_at(last).filter(|_| replica.raft.commit() < last) {
             return self.raft().step(slot, now, Input::Committed { index: last, term });
         }
@@ -119,6 +126,8 @@ impl MembershipHandler<'_> {
         let term = index.max(replica.raft.term() + 1).max(replica.applied_term + 1);
         let log_time_ms = replica.log_time_ms;
         let at = FlushPoint { index, term, log_time_ms, config_index: index, config: config.into() };
+        assert_eq!(replica.applied, last, "the jump must discard no entry");
+        assert!(at.index > last, "a restarted log must not repeat a version");
         let flush = state.tree.flush(at.clone(), session_records(&stored.sessions, &stored.transactions, true));
         self.shards[slot].replica.split.inherit_from_ns = now.boot_ns + RETRY_NS;
         self.snapshots().start_installation(slot, at, None, async move { flush.await.map(|()| stored) });
