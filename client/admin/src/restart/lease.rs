@@ -2,6 +2,13 @@
 //!
 //! The stores of the meta group grant it. A run acquires it if a majority of them agrees and none refuses, and keeps it
 //! while a majority renews it in time. It involves no leader and no log, because restarts keep moving the leader.
+//!
+//! # Invariants
+//!
+//! - A majority is one of all stores of the meta group, including the silent ones.
+//! - The run's lease ends no later than the grants of that majority, as far as the clocks run at the same rate.
+//! - A renewal never revives an expired lease. The run must acquire it again, and then take a new survey.
+//! - A run does not release the lease while one of its commands may still stop a node.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -97,6 +104,7 @@ impl Lease {
 
     /// Tries once to take the lease. Returns false if another run has it. Without a majority, no run gets it.
     async fn acquire(&mut self, admin: &Admin) -> bool {
+        assert!(self.is_wanted, "a run that cannot begin must not block others");
         let start = Instant::now();
         let mut votes = Vec::new();
         // All runs ask in the same order, so one of two simultaneous runs wins.
@@ -107,9 +115,12 @@ impl Lease {
             }
         }
         let is_refused = votes.contains(&Vote::Refused);
+        // One refusal outweighs a majority, whose stores may have restarted and forgotten the holder.
         if !is_refused {
+            assert_eq!(votes.len(), stores(admin).len(), "a majority must be one of all stores");
             self.count(&votes, start);
         }
+        // The grants of a failed attempt would keep all other runs out until they expire.
         if !self.is_held() && votes.contains(&Vote::Granted) {
             self.release(admin).await;
         }
@@ -137,6 +148,7 @@ impl Lease {
 
     /// Frees the lease at the stores that answer. It expires at the others.
     async fn release(&mut self, admin: &Admin) {
+        // The run gives up its claim first, because a store can grant the lease again before its reply arrives.
         self.end = Instant::now();
         self.ask_all(admin, Duration::ZERO).await;
     }
@@ -155,6 +167,7 @@ impl Lease {
         self.next_renewal = Instant::now() + self.ttl / RENEWALS_PER_TTL;
         let granted = votes.iter().filter(|&&vote| vote == Vote::Granted).count();
         if 2 * granted > votes.len() {
+            // Each store counts from the arrival of the request, so its grant ends later.
             self.end = start + self.ttl;
         }
     }

@@ -1,4 +1,9 @@
 //! The loop of a [`Restart`], which surveys the cluster and calls the action.
+//!
+//! # Invariants
+//!
+//! - The run stops a running node only if it has held the lease since before the survey that allows the stop.
+//! - Each chosen node is either done or in a remaining step, and becomes done once.
 
 use std::time::Duration;
 
@@ -56,6 +61,8 @@ impl Restart {
                 let late = || format!("the command for {} has not ended in time, and may still act", node.label());
                 result.unwrap_or_else(|_| Err(late())).err()
             };
+            assert!(lease.is_wanted, "the next poll must not release the lease under a command");
+            assert!(next.ids().iter().all(|id| !self.done.contains(id)), "a node must not restart twice");
             lease.covers_command = true;
             let actions = join_all(next.nodes.iter().map(|(node, _)| act(node)));
             let results = lease.keep_during(admin, actions).await;
@@ -73,6 +80,8 @@ impl Restart {
                 error => error,
             })?;
             self.complete(&next, boots);
+            debug_assert!(self.remaining().iter().all(|id| !self.done.contains(id)), "a done node must leave its step");
+            assert!(self.steps.iter().all(|step| !step.is_empty()), "the run would repeat an empty step forever");
             report(&format!(
                 "back: {labels}; {} of {} done",
                 self.done.len(),
@@ -93,8 +102,10 @@ impl Restart {
             self.boots = boots(survey);
         }
         let down = survey.down_nodes();
+        // Restarting a node that is down stops nothing, and the meta group may need it to grant the lease at all.
         let needs_lease = |next: &Next| !next.ids().iter().all(|id| down.contains(id));
         let step = self.next(survey)?;
+        // A run that has begun keeps the lease between its steps, or two runs would halt each other.
         lease.is_wanted = !self.done.is_empty() || matches!(step, Step::Done(_));
         Ok(match step {
             Step::Done(_) if standing == Standing::Unclaimed => Step::Pending("the lease is not acquired yet".into()),

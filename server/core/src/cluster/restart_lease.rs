@@ -2,6 +2,11 @@
 //!
 //! A restart takes the lease at the stores of the meta group. Each store keeps it in memory only: a newcomer needs the
 //! consent of every store that answers, so a store that has restarted and forgotten the holder does no harm.
+//!
+//! # Invariants
+//!
+//! - The holder changes only after a release or an expiry. A refusal changes nothing.
+//! - The lease ends at most `TTL_MS_MAX` after its holder's last request.
 
 /// A holder that has died blocks the others for at most this time, whatever it has asked for.
 const TTL_MS_MAX: u64 = 3_600_000;
@@ -29,11 +34,13 @@ impl RestartLease {
     /// Gives the lease to `holder` until `ttl_ms` after `now_ns`, unless another one has it. A TTL of 0 releases it.
     pub fn request(&mut self, holder: u64, ttl_ms: u64, now_ns: u64) -> Grant {
         let is_held = now_ns < self.end_ns;
+        // This also refuses a release: a run that has lost the lease must not free that of its successor.
         if is_held && self.holder != holder {
             return Grant::Refused;
         }
         self.holder = holder;
         self.end_ns = now_ns + ttl_ms.min(TTL_MS_MAX) * 1_000_000;
+        debug_assert!(self.end_ns - now_ns <= TTL_MS_MAX * 1_000_000, "a dead holder must not block others for good");
         if is_held { Grant::Renewed } else { Grant::New }
     }
 }
