@@ -1,6 +1,15 @@
 //! Writes, reads and merges layers, which are sorted runs of records as in an LSM tree.
 //!
 //! A writer or a reader holds two segments: the current one, and one that a task is transferring.
+//!
+//! # Invariants
+//!
+//! - The keys of a layer ascend strictly, also across its segments.
+//! - A layer has at least one segment, and each segment has one or more whole records.
+//! - A writer returns its layer only once all segments are durable. The layer never changes afterwards.
+//! - A merge yields each key once, in ascending order, with the record of the newest layer that has it.
+//!
+//! The writer asserts these. A reader gets its layer from files, so it reports a violation as damage.
 
 pub(crate) mod policy;
 pub mod record;
@@ -28,6 +37,8 @@ pub(crate) struct LayerWriter {
     repository: Repository,
     layer: Layer,
     segment: Vec<u8>,
+    /// The key of the last record.
+    last_key: Option<Bytes>,
     upload: Option<JoinHandle<anyhow::Result<u64>>>,
 }
 
@@ -37,11 +48,14 @@ impl LayerWriter {
         // Each attempt has its own name, so that a late upload of an abandoned one overwrites nothing.
         let name = format!("{id}_{kind}_{:016x}", rand::random::<u64>());
         let layer = Layer { name, segments: 0, records: 0, bytes: 0, checksum: Some(0) };
-        LayerWriter { repository: repository.clone(), layer, segment: Vec::new(), upload: None }
+        LayerWriter { repository: repository.clone(), layer, segment: Vec::new(), last_key: None, upload: None }
     }
 
     /// Appends a record, whose key must be above all earlier ones.
     pub async fn push(&mut self, record: &Record) -> anyhow::Result<()> {
+        // A reader would find the wrong order only when the backup is needed.
+        assert!(self.last_key.as_ref() < Some(&record.key), "the keys of a layer must ascend");
+        self.last_key = Some(record.key.clone());
         record.encode(|part| self.segment.extend_from_slice(part));
         self.layer.records += 1;
         if self.segment.len() >= self.repository.segment_bytes { self.advance().await } else { Ok(()) }
@@ -62,8 +76,10 @@ impl LayerWriter {
                 let _running = running;
                 repository.put(&name, zstd::bulk::compress(&segment, ZSTD_LEVEL)?).await
             };
+            assert!(self.upload.is_none(), "the failure of an upload must not go unnoticed");
             self.upload = Some(tokio::spawn(upload));
             self.layer.segments += 1;
+            assert!(self.layer.segments <= self.layer.records, "each segment must have a record");
         }
         Ok(())
     }
@@ -73,6 +89,7 @@ impl LayerWriter {
         while self.upload.is_some() || !self.segment.is_empty() {
             self.advance().await?;
         }
+        assert_eq!(self.layer.records > 0, self.layer.segments > 0, "the records must have been uploaded");
         Ok(Some(self.layer).filter(|layer| layer.records > 0))
     }
 }
@@ -94,6 +111,7 @@ struct LayerReader {
 
 impl LayerReader {
     fn start_download(&mut self) {
+        assert!(self.download.is_none(), "a reader must not skip a segment");
         self.download = (self.requested < self.layer.segments).then(|| {
             let repository = self.repository.clone();
             let name = segment_file(&self.layer.name, self.requested);
@@ -120,6 +138,7 @@ impl LayerReader {
     async fn read_next(&mut self) -> anyhow::Result<Option<Record>> {
         if self.segment.is_empty() {
             let Some(download) = self.download.take() else {
+                // Each file can be intact although it is not the one that the manifest means.
                 let is_whole = self.layer.checksum.is_none_or(|checksum| checksum == self.checksum);
                 if !is_whole {
                     return Err(damaged(&format!("{DATA}/{}", self.layer.name), "does not match its manifest"));
@@ -177,9 +196,15 @@ impl Merge {
             let mut newest = None;
             for reader in &mut self.readers {
                 if reader.head.as_ref().is_some_and(|head| head.key == key) {
+                    // The older layers advance too, or their hidden records would come next.
                     newest = newest.or(reader.advance().await?);
                 }
             }
+            assert!(newest.is_some(), "the caller would take a missing record for the end of the slice");
+            debug_assert!(
+                self.readers.iter().filter_map(|reader| reader.head.as_ref()).all(|head| head.key > key),
+                "a merge must yield each key once"
+            );
             if self.filter.is_none_or(|filter| filter.contains(&key)) {
                 return Ok(newest);
             }

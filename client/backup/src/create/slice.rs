@@ -2,6 +2,13 @@
 //!
 //! Both ways add one delta to the layers of the previous backup. **A slice from the log holds the same records as a
 //! full read of the same state**, apart from keys that have expired since. A periodic full read checks that.
+//!
+//! # Invariants
+//!
+//! - A slice has at most `LAYERS_MAX` layers, the oldest first.
+//! - A merge takes only the newest layers, and keeps their deletions unless it takes all.
+//! - A slice keeps its filter for as long as it has a layer of an ancestor of its shard.
+//! - A slice that is read anew shares no layer with an earlier backup, and so inherits no damage.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,7 +21,7 @@ use super::unit::{UnitWriter, View};
 use crate::DAY_MS;
 use crate::layer::record::Record;
 use crate::layer::{LayerWriter, Merge, check_segments, policy};
-use crate::manifest::{Content, Layer, LogCursor, Reading, Settings, Slice, Unit};
+use crate::manifest::{Content, LAYERS_MAX, Layer, LogCursor, Reading, Settings, Slice, Unit};
 use crate::reporter::Silent;
 use crate::repository::Damaged;
 use crate::verify::verify_slice;
@@ -98,6 +105,7 @@ impl SliceWriter<'_> {
     /// Stores all keys, so that the slice shares no file with earlier backups.
     async fn read_anew(&self, reading: Reading) -> anyhow::Result<Slice> {
         let (slice, _) = self.join(&Slice { keyspace: self.keyspace.id, ..Slice::default() }).await?;
+        assert!(slice.layers.len() <= 1 && slice.filter.is_none(), "a new slice must inherit nothing");
         let is_watched = self.keyspace.watch_ms.is_some();
         Ok(Slice { reading: if is_watched { reading } else { Reading::Keys }, ..slice })
     }
@@ -105,8 +113,10 @@ impl SliceWriter<'_> {
     /// Compares the cluster with the `logged` slice. The result has the cluster's keys in any case.
     async fn compare(&self, logged: &Slice) -> anyhow::Result<Slice> {
         let (mut slice, differences) = self.join(logged).await?;
+        // Without the ancestor's layers, later backups and restores read only this shard's keys.
         if slice.filter.is_some() {
             self.merge_layers(&mut slice, 0).await?;
+            assert!(slice.layers.len() <= 1, "a layer of the ancestor would add the keys of other shards");
             slice.filter = None;
         }
         Ok(Slice { reading: if differences == 0 { Reading::Compared } else { Reading::Corrected }, ..slice })
@@ -135,6 +145,11 @@ impl SliceWriter<'_> {
                 ensure!(!policy::is_outgrown(&slice.layers), Doubt(Reading::Rewritten));
             }
         }
+        debug_assert_eq!(
+            sorted_bytes,
+            sorted.values().map(|record| CHANGE_BYTES + record.bytes()).sum::<usize>(),
+            "the limit on memory must count exactly the buffered changes"
+        );
         self.add_changes(&mut slice, sorted).await.map(|()| slice)
     }
 
@@ -173,6 +188,7 @@ impl SliceWriter<'_> {
             widest_gap = gap.into_iter().chain(widest_gap).min_by_key(|gap| gap.reached);
             self.backup.count_read(&page);
             for record in page {
+                // The join would take a key that comes late for a deleted one.
                 let is_ascending = last_key.replace(record.key.clone()).is_none_or(|last| last < record.key);
                 ensure!(is_ascending, "the cluster returned keys out of order; use the kvctl of the nodes' release");
                 let mut previous = None;
@@ -211,10 +227,12 @@ impl SliceWriter<'_> {
 
     async fn add_layer(&self, slice: &mut Slice, layer: Option<Layer>) -> anyhow::Result<()> {
         slice.layers.extend(layer);
-        match policy::first_to_merge(&slice.layers) {
-            Some(first) => self.merge_layers(slice, first).await,
-            None => Ok(()),
+        if let Some(first) = policy::first_to_merge(&slice.layers) {
+            assert!(first > 0, "a merge of deltas must not read the full layer");
+            self.merge_layers(slice, first).await?;
         }
+        assert!(slice.layers.len() <= LAYERS_MAX, "a reader refuses a manifest with more layers");
+        Ok(())
     }
 
     /// Replaces the layers of `slice` from the number `first` on by one.
