@@ -143,7 +143,7 @@ impl DataDir {
         // This check comes before the lock, whose file another program may use too.
         reject_foreign_content(&path)?;
         // So does this one, because the lock writes the PID to its file.
-        check_release(&path)?;
+        check_release(&path, std::fs::read)?;
         let lock = Rc::new(lock(&path)?);
         let identity = match read_identity(&path)? {
             Some(identity) => identity,

@@ -1,7 +1,7 @@
 //! The names and formats of a node's data directory (`storage/FORMAT.md` §4).
 //!
-//! The node, its stores, the simulator and the offline tools all take them from here. Only [`check_release`] does I/O.
-//! The format of the cluster map's copies is in [`crate::map_file`].
+//! The node, its stores, the simulator and the offline tools all take them from here, and do their own I/O. The format
+//! of the cluster map's copies is in [`crate::map_file`].
 
 mod identity;
 mod release;

@@ -1,9 +1,9 @@
 //! Recognizes a data directory that release 0.3 has not upgraded, by the protocol version of its cluster map.
 
-use super::{MAP_FILE, STORE_PREFIX};
+use super::{IDENTITY_FILE, Identity, MAP_FILE, store_dir};
 use crate::map_file::{node_copy_version, store_copy_version};
 use ringkv_wire::limits::VERSION_MIN;
-use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 /// The directory's cluster map has an active version below [`VERSION_MIN`].
@@ -18,23 +18,25 @@ pub struct OldRelease {
     version: u16,
 }
 
-/// Checks that `dir` is not too old for this build. The call blocks, and needs no lock because it only reads.
+/// Checks that `dir` is not too old for this build. The call needs no lock, because it only uses `read_file`.
 ///
 /// A directory without an intact map passes: it is new, or the caller reports the damage.
 ///
 /// # Errors
 /// [`OldRelease`]. The caller must then change nothing, so that the old programs can still use the directory.
-pub fn check_release(dir: &Path) -> Result<(), OldRelease> {
-    let node_version = fs::read(dir.join(MAP_FILE)).ok().and_then(|bytes| node_copy_version(&bytes));
+pub fn check_release(dir: &Path, read_file: impl Fn(PathBuf) -> io::Result<Vec<u8>>) -> Result<(), OldRelease> {
+    let read = |name: &str| read_file(dir.join(name)).ok();
+    let node_version = read(MAP_FILE).and_then(|bytes| node_copy_version(&bytes));
     // A node that has lost its own copy starts from that of a store.
-    match node_version.or_else(|| highest_store_version(dir)) {
+    match node_version.or_else(|| highest_store_version(read)) {
         Some(version) if version < VERSION_MIN => Err(OldRelease { dir: dir.to_owned(), version }),
         _ => Ok(()),
     }
 }
 
-fn highest_store_version(dir: &Path) -> Option<u16> {
-    let names = fs::read_dir(dir).ok()?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    let copies = names.filter(|name| name.starts_with(STORE_PREFIX) && name.contains(".map."));
-    copies.filter_map(|name| store_copy_version(fs::read(dir.join(name)).ok()?.into())).max()
+fn highest_store_version(read: impl Fn(&str) -> Option<Vec<u8>>) -> Option<u16> {
+    let text = String::from_utf8(read(IDENTITY_FILE)?).ok()?;
+    let stores = Identity::decode(&text).ok()?.stores;
+    let names = (0..stores).flat_map(|store| [0, 1].map(|copy| format!("{}.map.{copy}", store_dir(store, 0))));
+    names.filter_map(|name| store_copy_version(read(&name)?.into())).max()
 }

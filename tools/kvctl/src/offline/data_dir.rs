@@ -122,7 +122,7 @@ impl StoreDir {
 /// A node creates the lock file first, so a directory without one is a copy. A copy can be read without a lock
 /// (`None`), but cannot be locked exclusively.
 pub fn lock_data_dir(data: &Path, mode: LockMode) -> anyhow::Result<Option<File>> {
-    check_release(data)?;
+    check_release(data, std::fs::read)?;
     let path = data.join(LOCK_FILE);
     let mut file = match File::open(&path) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound && mode == LockMode::Shared => return Ok(None),
