@@ -4,7 +4,7 @@
 //! them, and each would pause the writes of the whole pool.
 
 use anyhow::{Context, bail};
-use ringkv::internal::{ClientExt, Detail, ErrorExt, PinLevel, PinSpec};
+use ringkv::internal::{ClientExt, Detail, PinLevel, PinSpec};
 use ringkv::snapshot::Snapshot;
 use ringkv::{Client, Error, ErrorKind, Part};
 use ringkv_wire::ring::topology::KeyspaceInfo;

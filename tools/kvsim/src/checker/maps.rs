@@ -57,12 +57,10 @@ impl MapHistory {
         // A superseded node has no replicas, and may never run again. The handshake refuses it until it is upgraded.
         let outdated = map.expected_nodes().map(|node| node.id).find(lacks_it);
         if version < before {
-            Some(format!("Protocol version: it fell from {before} to {version} in epoch {epoch}"))
-        } else if let Some(node) = outdated.filter(|_| version > before) {
-            Some(format!("Protocol version: epoch {epoch} activates {version}, which node {node} does not support"))
-        } else {
-            None
+            return Some(format!("Protocol version: it fell from {before} to {version} in epoch {epoch}"));
         }
+        let node = outdated.filter(|_| version > before)?;
+        Some(format!("Protocol version: epoch {epoch} activates {version}, which node {node} does not support"))
     }
 
     /// Checks that an applied `entry` needs no higher protocol version than the newest map has.

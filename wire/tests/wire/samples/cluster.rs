@@ -108,7 +108,7 @@ fn map_with_meta_only_node() -> Sample {
     })
 }
 
-/// Returns the secured map with every field that release 0.1 lacks.
+/// Returns the secured map with its optional fields.
 fn map() -> Sample {
     let mut map = access::secured_map();
     map.last_backup_ms = Some(11);
@@ -139,7 +139,7 @@ fn map() -> Sample {
          01000000 01 70 0000100000000000 01000000 02000000",
         bytes::SECURITY.replacen("01", "02", 1)
     );
-    unchecksummed("map of release 0.2", &golden, encoded(|out| map.encode(out)), |b| {
+    unchecksummed("map with optional fields", &golden, encoded(|out| map.encode(out)), |b| {
         ClusterMap::decode(b).map(|map| encoded(|out| map.encode(out)))
     })
 }

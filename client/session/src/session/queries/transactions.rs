@@ -8,7 +8,7 @@ use super::{PendingQuery, Queries};
 use crate::call::table::{CallTable, CallTimes, Payload};
 use crate::call::{CallId, Commit, Completion, KEY_OVERHEAD_BYTES};
 use crate::error::{Cause, Error};
-use crate::session::discovery::{MapState, Refresh};
+use crate::session::discovery::MapState;
 use crate::session::handlers::{QueryHandler, QueryReplyHandler, SubmitHandler};
 use crate::session::retry::{RetryDecision, on_expiry_refused, retry_decision};
 use crate::session::strong::routing::not_strong;

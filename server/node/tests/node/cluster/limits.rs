@@ -50,7 +50,7 @@ fn key_and_value_size_limits_are_enforced() {
 
 #[test]
 fn peer_from_before_release_0_3_is_refused_and_the_log_names_the_remedy() {
-    let mut cluster = one_node("");
+    let cluster = one_node("");
     let older = Hello { versions: (10, 11), ..Hello::client(Default::default(), STORE) };
     let mut conn = RawConn::open(cluster.address(1), TIMEOUT).unwrap();
     assert_eq!(conn.handshake(older).unwrap().status, HandshakeStatus::UnsupportedVersion);
