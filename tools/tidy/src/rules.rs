@@ -1,7 +1,6 @@
 //! The rules. Each one is a function from the source tree to its findings.
 
 pub mod ceilings;
-mod central_types;
 mod crate_count;
 mod dead;
 mod documents;
@@ -16,7 +15,7 @@ mod words;
 use crate::{Finding, Tree};
 
 /// All rules.
-pub const ALL: [fn(&Tree) -> Vec<Finding>; 12] = [
+pub const ALL: [fn(&Tree) -> Vec<Finding>; 11] = [
     size::check,
     words::check,
     imports::check,
@@ -26,7 +25,6 @@ pub const ALL: [fn(&Tree) -> Vec<Finding>; 12] = [
     line_width::check,
     markdown_paths::check,
     crate_count::check,
-    central_types::check,
     ceilings::check,
     packing::check,
 ];

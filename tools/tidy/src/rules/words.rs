@@ -37,7 +37,7 @@ pub fn check(tree: &Tree) -> Vec<Finding> {
 }
 
 /// Yields the offsets at which `word` occurs other than as part of a longer identifier.
-pub fn word_offsets<'f>(text: &'f str, word: &'f str) -> impl Iterator<Item = usize> + 'f {
+fn word_offsets<'f>(text: &'f str, word: &'f str) -> impl Iterator<Item = usize> + 'f {
     text.match_indices(word).map(|(offset, _)| offset).filter(move |offset| {
         let before = offset.checked_sub(1).and_then(|at| text.as_bytes().get(at)).copied();
         let after = text.as_bytes().get(offset + word.len()).copied();
