@@ -199,7 +199,7 @@ fn late_drop_spares_a_new_keyspace_of_the_same_name() {
         if elects {
             harness.restart(leader, false);
         }
-        assert!(cluster.exec.now_ns() < hold.until_ns);
+        assert!(cluster.exec.now_ns() < delivery.until_ns);
         assert!(!harness.poll(ms + 5_000, || cluster.map().keyspace("orders").is_none()), "{from_bytes} {elects}");
     }
 }
