@@ -9,7 +9,7 @@ use crate::ring::encoding::{decode_list, decode_text, decode_variant, ensure, pu
 
 const TOKEN_BYTES_MIN: usize = 53;
 const GRANT_BYTES_MIN: usize = 2;
-/// The first byte of the section: not secured, secured, or secured with the fields that release 0.1 lacks.
+/// The first byte of the section: not secured, secured, or secured with optional fields at its end.
 const UNSECURED: u8 = 0;
 const BASIC: u8 = 1;
 const EXTENDED: u8 = 2;
