@@ -9,7 +9,7 @@ use crate::watch::malformed;
 use crate::{Error, KeyRange, KeyspaceId, ShardId};
 use bytes::Bytes;
 use ringkv_wire::command::{Action, Check, Command, Condition, Step, TtlChange};
-use ringkv_wire::msg::lock::{TurnReply, TurnRequest};
+use ringkv_wire::msg::lock::{LockRequest, QueueReply};
 use ringkv_wire::msg::query::{Query, QueryKind};
 use ringkv_wire::ring::topology::ClusterMap;
 
@@ -96,7 +96,7 @@ impl Place {
         let shard = RingScope::new(map, keyspace, &KeyRange::key(&recipe.key))?.shards(map).pop().unwrap_or_default();
         let wait_ms = if self.0 == 0 { 0 } else { wait_ms.min(QueryKind::Lock.wait_ms()) as u16 };
         let owner = recipe.owner[..].try_into().unwrap_or_default();
-        let payload = TurnRequest { place: self.0, wait_ms, owner, key: recipe.key.clone() }.encode().into();
+        let payload = LockRequest { place: self.0, wait_ms, owner, key: recipe.key.clone() }.encode().into();
         Ok(Query { shard, keyspace, kind: QueryKind::Lock, payload })
     }
 
@@ -109,8 +109,8 @@ impl Place {
         if payload.is_empty() {
             return Ok(None);
         }
-        let TurnReply { place, is_turn } = TurnReply::decode(payload).map_err(|_| malformed(shard))?;
+        let QueueReply { place, may_proceed } = QueueReply::decode(payload).map_err(|_| malformed(shard))?;
         self.0 = place;
-        Ok(Some(is_turn))
+        Ok(Some(may_proceed))
     }
 }

@@ -18,7 +18,7 @@ use ringkv_wire::msg::client::{
 use ringkv_wire::msg::config::Configuration;
 use ringkv_wire::msg::greeting::Greeting;
 use ringkv_wire::msg::heartbeat::StoreHeartbeat;
-use ringkv_wire::msg::lock::TurnRequest;
+use ringkv_wire::msg::lock::LockRequest;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::node;
 use ringkv_wire::msg::peer::PeerMessage;
@@ -112,7 +112,7 @@ pub fn request(bytes: &[u8]) -> bool {
     });
     let pin = PinRequest::decode(body.clone()).map(|request| request.encode().to_vec());
     let pinned = PinnedScan::decode(body.clone()).map(|request| request.encode().to_vec());
-    let lock = TurnRequest::decode(body.clone()).map(|request| request.encode());
+    let lock = LockRequest::decode(body.clone()).map(|request| request.encode());
     let poll = PollRequest::decode(body.clone()).map(|poll| encoded(|out| poll.encode(out)));
     let scan = ScanRequest::decode(body.clone()).map(|request| request.encode().to_vec());
     let read = ReadRequest::decode_all(body.clone());

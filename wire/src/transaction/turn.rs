@@ -1,6 +1,6 @@
 //! The payload of a `Turn` query, which reserves keys for one run of a read-modify-write loop (PROTOCOL.md §6.20).
 //!
-//! The reply is a [`TurnReply`](crate::msg::lock::TurnReply).
+//! The reply is a [`QueueReply`](crate::msg::lock::QueueReply).
 
 use super::{decode_bytes, decode_flag, decode_list, encode_bytes, encode_list};
 use crate::codec::{Put, Reader, WireError};

@@ -18,7 +18,7 @@ use crate::{Call, Command, Completion, ReadLevel};
 use bytes::Bytes;
 use ringkv_wire::command::{self, Check, Condition};
 use ringkv_wire::ids::{KeyspaceId, ShardId};
-use ringkv_wire::msg::lock::TurnReply;
+use ringkv_wire::msg::lock::QueueReply;
 use ringkv_wire::msg::query::{Query, QueryKind};
 use ringkv_wire::ring::topology::ClusterMap;
 use ringkv_wire::transaction::Transaction;
@@ -70,9 +70,9 @@ fn call(shard: ShardId, keyspace: KeyspaceId, request: &Reservation, timeout_ms:
     Call { timeout_ms: Some(timeout_ms.max(1)), level: Some(ReadLevel::Linearizable), ..Call::new(command) }
 }
 
-fn reply_of(completion: &Completion) -> Option<TurnReply> {
+fn reply_of(completion: &Completion) -> Option<QueueReply> {
     let Completion::Query(Ok(reply)) = completion else { return None };
-    TurnReply::decode(reply.payload.clone()).ok()
+    QueueReply::decode(reply.payload.clone()).ok()
 }
 
 impl TurnState {
@@ -85,7 +85,7 @@ impl TurnState {
 
     /// Returns whether the completion of a [probe](Self::probe) says that a run without a turn would have a conflict.
     pub fn is_busy(completion: &Completion) -> bool {
-        reply_of(completion).is_some_and(|reply| !reply.is_turn)
+        reply_of(completion).is_some_and(|reply| !reply.may_proceed)
     }
 
     /// Returns whether all shards have granted the turn.
@@ -198,7 +198,7 @@ impl TurnState {
         if is_queue_committing {
             self.reserve_ms = None;
         }
-        let is_first = replies.iter().all(|reply| reply.is_turn);
+        let is_first = replies.iter().all(|reply| reply.may_proceed);
         let was_taking = self.stage == Stage::Asking(TurnStep::Take);
         self.refusals = self.refusals.saturating_add(u32::from(was_taking && !is_first));
         self.stage = if replies.len() < self.requests.len() {

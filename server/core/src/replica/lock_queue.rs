@@ -6,7 +6,7 @@
 use crate::commit_time::{CommitTime, Timeout};
 use crate::share::Shares;
 use ringkv_wire::ids::KeyspaceId;
-use ringkv_wire::msg::lock::{OwnerId, TurnReply, TurnRequest};
+use ringkv_wire::msg::lock::{LockRequest, OwnerId, QueueReply};
 use ringkv_wire::ring::hash::key_hash;
 use ringkv_wire::version;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ pub struct LockQueues<R> {
     queues: BTreeMap<LockId, Queue<R>>,
     /// Each queue under its `due_ns`.
     timers: BTreeSet<(u64, LockId)>,
-    replies: Vec<(R, TurnReply)>,
+    replies: Vec<(R, QueueReply)>,
     last_place: u64,
     waiters: Shares<KeyspaceId>,
 }
@@ -50,8 +50,8 @@ struct Waiter<R> {
 }
 
 impl<R> Waiter<R> {
-    fn reply(&mut self, is_turn: bool) -> Option<(R, TurnReply)> {
-        Some((self.request.take()?, TurnReply { place: self.place, is_turn }))
+    fn reply(&mut self, may_proceed: bool) -> Option<(R, QueueReply)> {
+        Some((self.request.take()?, QueueReply { place: self.place, may_proceed }))
     }
 }
 
@@ -83,7 +83,7 @@ impl<R> LockQueues<R> {
     pub fn wait(
         &mut self,
         now_ns: u64,
-        (keyspace, request): (KeyspaceId, &TurnRequest),
+        (keyspace, request): (KeyspaceId, &LockRequest),
         reply_to: R,
         applied: u64,
         has_room: bool,
@@ -132,7 +132,7 @@ impl<R> LockQueues<R> {
     }
 
     /// Removes the silent waiters, and returns the replies that are due.
-    pub fn take_replies(&mut self, now_ns: u64, commit_time: CommitTime) -> Vec<(R, TurnReply)> {
+    pub fn take_replies(&mut self, now_ns: u64, commit_time: CommitTime) -> Vec<(R, QueueReply)> {
         while self.timers.first().is_some_and(|timer| timer.0 <= now_ns)
             && let Some((_, id)) = self.timers.pop_first()
             && let Some(queue) = self.queues.get_mut(&id)
@@ -141,9 +141,9 @@ impl<R> LockQueues<R> {
             self.waiters.remove(id.0, silent);
             let expiry_ns = Some(queue.held_until_ns).filter(|&until_ns| until_ns > now_ns);
             for (at, waiter) in queue.waiters.iter_mut().enumerate().filter(|(_, it)| it.request.is_some()) {
-                let is_turn = at == 0 && expiry_ns.is_none();
-                if is_turn || waiter.until_ns <= now_ns {
-                    self.replies.extend(waiter.reply(is_turn));
+                let may_proceed = at == 0 && expiry_ns.is_none();
+                if may_proceed || waiter.until_ns <= now_ns {
+                    self.replies.extend(waiter.reply(may_proceed));
                     waiter.until_ns = now_ns + GRACE.ns(commit_time);
                 }
             }
@@ -183,7 +183,7 @@ mod tests {
         let mut queues = LockQueues::default();
         let mut wait = |number: usize, has_room| {
             let owner = format!("{number:032}").into_bytes().try_into().unwrap();
-            let request = TurnRequest { place: 0, wait_ms: 1, owner, key: "lock".into() };
+            let request = LockRequest { place: 0, wait_ms: 1, owner, key: "lock".into() };
             queues.wait(0, (KeyspaceId(1), &request), number, 7, has_room)
         };
         assert!(!wait(0, false));
@@ -191,7 +191,7 @@ mod tests {
         assert!(wait(5, false), "a waiter may stay in a full queue");
         let replies = queues.take_replies(1_000_000, CommitTime::default());
         assert_eq!(replies.len(), WAITERS_MAX + 1);
-        assert!(replies.iter().all(|(number, reply)| reply.is_turn == (*number == 0)));
+        assert!(replies.iter().all(|(number, reply)| reply.may_proceed == (*number == 0)));
         assert_eq!(queues.take_replies(1_000_000 + GRACE_NS, CommitTime::default()), []);
         assert_eq!((queues.waiters().total(), queues.next_deadline_ns()), (0, u64::MAX));
     }

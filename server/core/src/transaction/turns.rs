@@ -27,7 +27,7 @@ use crate::commit_time::{CommitTime, Timeout};
 use crate::lock_queue::GRACE;
 use crate::share::{Shares, Tenant};
 use ringkv_wire::ids::KeyspaceId;
-use ringkv_wire::msg::lock::TurnReply;
+use ringkv_wire::msg::lock::QueueReply;
 use ringkv_wire::transaction::turn::{Reservation, TurnStep};
 use std::collections::BTreeMap;
 
@@ -50,7 +50,7 @@ pub struct TurnAnswer<W> {
     /// The caller's handle of the request.
     pub request: W,
     /// The reply.
-    pub reply: TurnReply,
+    pub reply: QueueReply,
     /// The index that the shard must apply first, so that the holder reads all earlier writes. It may be 0.
     pub index: u64,
 }
@@ -339,15 +339,15 @@ impl<W> Turns<W> {
         places.into_iter().for_each(|(_, id)| self.requeue(id));
     }
 
-    fn answer(&mut self, id: u64, is_turn: bool) {
+    fn answer(&mut self, id: u64, may_proceed: bool) {
         let Some(Pending { request, place, has_seen_commit, .. }) = self.pending.remove(&id) else { return };
         let turn = &self.turns[&id];
         assert_ne!(turn.place, 0, "the place 0 has its own meaning in a reply");
-        let index = turn.lease().filter(|_| is_turn).and_then(|lease| lease.index).unwrap_or(0);
+        let index = turn.lease().filter(|_| may_proceed).and_then(|lease| lease.index).unwrap_or(0);
         // The place 0 tells a waiter that it keeps its place, and that a run without a turn would have a conflict.
-        let should_stay = !is_turn && has_seen_commit && place == turn.place;
+        let should_stay = !may_proceed && has_seen_commit && place == turn.place;
         let place = if should_stay { 0 } else { turn.place };
-        self.answers.push(TurnAnswer { request, reply: TurnReply { place, is_turn }, index });
+        self.answers.push(TurnAnswer { request, reply: QueueReply { place, may_proceed }, index });
     }
 
     /// Iterates over the turns for which an access to `key` must wait.

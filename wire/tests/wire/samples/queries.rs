@@ -6,7 +6,7 @@ use super::{GENERATION, SHARD, Sample, encoded, unchecksummed};
 use ringkv_wire::command::*;
 use ringkv_wire::ids::{KeyspaceId, StoreId};
 use ringkv_wire::msg::client::{ReadLevel, RequestHeader};
-use ringkv_wire::msg::lock::{TurnReply, TurnRequest};
+use ringkv_wire::msg::lock::{LockRequest, QueueReply};
 use ringkv_wire::msg::pin::{PinId, PinPoint, PinReply, PinRequest, PinStep, PinnedScan, Refusal};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryRequest};
 use ringkv_wire::msg::scan::{ScanNext, ScanReply, ScanRequest, ScanRow};
@@ -101,12 +101,12 @@ fn scans() -> [Sample; 4] {
 }
 
 fn locks() -> [Sample; 2] {
-    let request = TurnRequest { place: 9, wait_ms: 2, owner: [0x30; 32], key: "k".into() };
+    let request = LockRequest { place: 9, wait_ms: 2, owner: [0x30; 32], key: "k".into() };
     let wait = "0900000000000000 0200 00 3030303030303030 3030303030303030 3030303030303030 3030303030303030 6b";
-    let reply = TurnReply { place: 9, is_turn: true };
+    let reply = QueueReply { place: 9, may_proceed: true };
     [
-        unchecksummed("wait for a turn", wait, request.encode(), |b| Ok(TurnRequest::decode(b)?.encode())),
-        unchecksummed("turn", "0900000000000000 01", reply.encode(), |b| Ok(TurnReply::decode(b)?.encode())),
+        unchecksummed("wait for a turn", wait, request.encode(), |b| Ok(LockRequest::decode(b)?.encode())),
+        unchecksummed("turn", "0900000000000000 01", reply.encode(), |b| Ok(QueueReply::decode(b)?.encode())),
     ]
 }
 

@@ -30,7 +30,7 @@ fn ask(turns: &mut Turns<()>, now_ms: u64, asked: &Reservation) -> bool {
     turns.expire(now_ms * MS);
     let from = Requester { tenant: Tenant::CLUSTER, conn: asked.owner / 100 };
     turns.request(now_ms * MS, from, KEYSPACE, asked, ());
-    turns.advance(now_ms * MS, 0, &NoWrites).iter().any(|answer| answer.reply.is_turn)
+    turns.advance(now_ms * MS, 0, &NoWrites).iter().any(|answer| answer.reply.may_proceed)
 }
 
 #[test]

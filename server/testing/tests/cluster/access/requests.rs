@@ -12,7 +12,7 @@ use ringkv_wire::frame::{self, Kind};
 use ringkv_wire::ids::{ClientId, Generation, KeyspaceId, NodeId, ReplicaId, ShardId};
 use ringkv_wire::msg::admin::{AdminRequest, Command, InitOptions, SettingsChange};
 use ringkv_wire::msg::client::{ReadLevel, ReadRequest, RequestHeader, WriteRequest};
-use ringkv_wire::msg::lock::TurnRequest;
+use ringkv_wire::msg::lock::LockRequest;
 use ringkv_wire::msg::meta::MetaMessage;
 use ringkv_wire::msg::peer::{PeerBody, PeerMessage};
 use ringkv_wire::msg::pin::{PinId, PinPoint, PinRequest, PinStep, PinnedScan};
@@ -158,7 +158,7 @@ fn queries(map: &ClusterMap) -> Vec<(String, Vec<u8>, &'static str)> {
             QueryKind::Validate => validation::encode_request(&[(KEY.into(), Observation::Version(1))]),
             QueryKind::Transaction => transaction(map, &[("orders", Action::Get)]),
             QueryKind::Turn => ringkv_wire::transaction::turn::Reservation::default().encode(),
-            QueryKind::Lock => TurnRequest { place: 0, wait_ms: 0, owner: [0; 32], key: KEY.into() }.encode().into(),
+            QueryKind::Lock => LockRequest { place: 0, wait_ms: 0, owner: [0; 32], key: KEY.into() }.encode().into(),
             QueryKind::Watch => {
                 encoded(|out| PollRequest { since_epoch: 0, from: 0, may_wait: false, range }.encode(out)).into()
             }

@@ -228,7 +228,7 @@ canaries! {
         || always(|| StripsConditions(|_| true));
     #[ignore = "run by .ci/long canaries"]
     new_lock_waiter_served_first, "new lock waiter served first", (2, 120), &["Lock order"],
-        || edit_queries(Edit::Lock(|request, reply| reply.is_turn |= request.place == 0));
+        || edit_queries(Edit::Lock(|request, reply| reply.may_proceed |= request.place == 0));
     resume_key_moved_on, "resume key moved on", (0, 5), &["which existed throughout"],
         || edit_queries(Edit::Page(queries::move_resume_key));
     change_record_dropped, "change record dropped", (0, 5), &["skipped the write"],

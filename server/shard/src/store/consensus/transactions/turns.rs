@@ -11,7 +11,7 @@ use ringkv_core::share::Shares;
 use ringkv_core::transaction::{Requester, TurnAnswer};
 use ringkv_wire::entry::EntryKind;
 use ringkv_wire::ids::{KeyspaceId, Now};
-use ringkv_wire::msg::lock::TurnReply;
+use ringkv_wire::msg::lock::QueueReply;
 use ringkv_wire::msg::query::Query;
 use ringkv_wire::status::Status;
 use ringkv_wire::transaction::turn::{Reservation, TurnStep};
@@ -36,8 +36,8 @@ impl QueryHandler<'_> {
         let payload = Bytes::copy_from_slice(&query.payload);
         let asked = Reservation::decode(payload.clone()).map_err(|_| Status::Malformed)?;
         if asked.step == TurnStep::End {
-            let is_turn = self.end_turn(now, slot, keyspace, &asked);
-            self.send_turn_reply(slot, reply_to, TurnReply { place: 0, is_turn });
+            let may_proceed = self.end_turn(now, slot, keyspace, &asked);
+            self.send_turn_reply(slot, reply_to, QueueReply { place: 0, may_proceed });
             return Ok(());
         }
         let leaders = self.consensus.transactions.leaders.values();
@@ -69,7 +69,7 @@ impl QueryHandler<'_> {
         leader.participant.turns().is_free(keyspace, asked)
     }
 
-    fn send_turn_reply(&mut self, slot: Slot, reply_to: ReplyTo, reply: TurnReply) {
+    fn send_turn_reply(&mut self, slot: Slot, reply_to: ReplyTo, reply: QueueReply) {
         let header = self.replies().status_header(Some(slot), Status::Ok);
         self.replies().send_query_reply(reply_to, header, &reply.encode());
     }

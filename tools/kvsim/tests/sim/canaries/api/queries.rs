@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kvsim::world::flaw::Flaw;
 use ringkv_wire::frame::{Kind, Message};
 use ringkv_wire::ids::ShardId;
-use ringkv_wire::msg::lock::{TurnReply, TurnRequest};
+use ringkv_wire::msg::lock::{LockRequest, QueueReply};
 use ringkv_wire::msg::pin::{PinRequest, PinStep, PinnedScan};
 use ringkv_wire::msg::query::{Query, QueryKind, QueryReply, QueryRequest};
 use ringkv_wire::msg::scan::{ScanReply, ScanRequest};
@@ -22,7 +22,7 @@ pub enum Edit {
     /// Edits the reply to a poll.
     Poll(fn(&PollRequest, &mut PollReply)),
     /// Edits the reply to a lock waiter.
-    Lock(fn(&TurnRequest, &mut TurnReply)),
+    Lock(fn(&LockRequest, &mut QueueReply)),
 }
 
 /// Applies an [`Edit`] to the replies of its kind.
@@ -67,8 +67,8 @@ impl Flaw for EditsQueries {
                 reply.encode(&mut body);
             }
             (Edit::Lock(edit), QueryKind::Lock) => {
-                let mut reply = TurnReply::decode(payload).expect("the store must send a valid reply to a waiter");
-                edit(&TurnRequest::decode(query.payload).expect("the client must send a valid request"), &mut reply);
+                let mut reply = QueueReply::decode(payload).expect("the store must send a valid reply to a waiter");
+                edit(&LockRequest::decode(query.payload).expect("the client must send a valid request"), &mut reply);
                 body.extend(reply.encode());
             }
             _ => return,

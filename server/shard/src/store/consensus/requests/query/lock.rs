@@ -6,7 +6,7 @@ use crate::store::shard_state::Slot;
 use ringkv_core::share::Shares;
 use ringkv_storage::tree::LookupKey;
 use ringkv_wire::ids::Now;
-use ringkv_wire::msg::lock::TurnRequest;
+use ringkv_wire::msg::lock::LockRequest;
 use ringkv_wire::msg::query::Query;
 use ringkv_wire::status::Status;
 
@@ -17,7 +17,7 @@ impl QueryHandler<'_> {
     /// Accepts a confirmed request, or returns the status for its rejection.
     pub(super) fn queue_waiter(&mut self, slot: Slot, read: &PendingRead, query: Query) -> Result<(), Status> {
         let state = &self.shards[slot];
-        let request = TurnRequest::decode(query.payload).map_err(|_| Status::Malformed)?;
+        let request = LockRequest::decode(query.payload).map_err(|_| Status::Malformed)?;
         let key = LookupKey::new(query.keyspace, &request.key);
         state.check_ownership(&self.env.map, read.epoch, key).map_or(Ok(()), Err)?;
         let waiters = Shares::from_iter(self.consensus.lock_queues.values().flat_map(|it| it.waiters().iter()));
