@@ -683,3 +683,31 @@ impl<D: Disk> Tree<D> {
         self.state.shard
     }
 }
+
+/// The names of the parts into which the state is being split, so that the callers can move first.
+impl<D: Disk> Tree<D> {
+    /// Returns the unflushed writes.
+    pub fn memtables(&self) -> &Self {
+        self
+    }
+
+    /// Returns the durable tables.
+    pub fn levels(&self) -> &Self {
+        self
+    }
+
+    /// Returns the key filters and the log time.
+    pub fn visibility(&self) -> &Self {
+        self
+    }
+
+    /// Returns [`Tree::memtable_bytes`].
+    pub fn bytes(&self) -> usize {
+        self.memtable_bytes()
+    }
+
+    /// Returns [`Tree::current_version`].
+    pub fn version(&self) -> Rc<Version<D>> {
+        self.current_version()
+    }
+}

@@ -34,13 +34,16 @@ fn data_survives_flush_reopen_and_compaction() {
     let disk = FaultDisk::new(1);
     let engine = open(&disk, 1);
     let tree = engine.tree(SHARD);
-    assert_eq!((get(&tree, "a"), tree.flushed(), engine.memtable_bytes()), (None, None, 0));
+    assert_eq!((get(&tree, "a"), tree.levels().flushed(), engine.memtable_bytes()), (None, None, 0));
     put(&tree, 1, "a", "one");
     put(&tree, 2, "b", "two");
     assert_eq!(get(&tree, "a"), Some((b"one".to_vec(), 1)));
     let sealed = vec![(KeyspaceId(0), Bytes::from_static(b"sessions"), Bytes::from_static(b"table"))];
     block_on(tree.flush(flush_point(2), sealed)).unwrap();
-    assert_eq!((tree.flushed(), tree.memtable_bytes(), engine.memtable_bytes()), (Some(flush_point(2)), 0, 0));
+    assert_eq!(
+        (tree.levels().flushed(), tree.memtables().bytes(), engine.memtable_bytes()),
+        (Some(flush_point(2)), 0, 0)
+    );
     assert_eq!(get(&tree, "a"), Some((b"one".to_vec(), 1)));
     tree.delete(3, K, b"a");
     put(&tree, 4, "c", "");
@@ -55,13 +58,13 @@ fn data_survives_flush_reopen_and_compaction() {
         assert_eq!(get(&tree, "c"), Some((vec![], 4)));
         let sealed = block_on(tree.get(KeyspaceId(0), b"sessions")).unwrap();
         assert_eq!(sealed, Some(Value { value: Bytes::from_static(b"table"), version: 2, expiry_ms: NEVER_MS }));
-        assert_eq!(tree.flushed(), Some(flush_point(4)));
+        assert_eq!(tree.levels().flushed(), Some(flush_point(4)));
         if !compacted {
-            assert_eq!(tree.table_count(), 2);
+            assert_eq!(tree.levels().table_count(), 2);
             block_on(tree.compact_fully()).unwrap();
         }
     }
-    assert_eq!(tree.table_count(), 1);
+    assert_eq!(tree.levels().table_count(), 1);
     let files = disk.paths().into_iter().filter(|path| path.ends_with(".sst")).count();
     assert_eq!((files, engine.stats().obsolete_files), (1, 0), "compaction inputs must be deleted");
 }
@@ -101,7 +104,7 @@ fn multi_get_handles_a_memtable_miss_at_any_position() {
     tree.delete(200, K, name(10).as_bytes());
     tree.put_with_expiry(201, K, name(11).as_bytes(), Bytes::from_static(b"for a time"), 5_000);
     tree.put_with_expiry(202, K, name(12).as_bytes(), Bytes::from_static(b"for longer"), 5_001);
-    tree.set_log_time(5_000);
+    tree.visibility().set_log_time(5_000);
     let versions = |numbers: &[usize]| {
         let names = numbers.iter().map(|n| name(*n)).collect::<Vec<_>>();
         let mut results = Vec::new();
@@ -124,7 +127,7 @@ fn multi_get_handles_a_memtable_miss_at_any_position() {
         }
     }
     assert_eq!(versions(&present_keys), newest);
-    tree.restrict_keys(|_, key| key < &b"030"[..]);
+    tree.visibility().restrict_keys(|_, key| key < &b"030"[..]);
     assert_eq!(versions(&present_keys).into_iter().filter(|version| *version > 0).count(), 28);
 }
 

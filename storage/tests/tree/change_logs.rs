@@ -121,7 +121,7 @@ fn write_amplification(workload: Workload) -> f64 {
     shard.write(writes);
     shard.check_records();
     let amplification = 1.0 + (shard.written_bytes() - before) as f64 / (writes * VALUE_BYTES as u64) as f64;
-    println!("{workload:?}: {amplification:.2}, {} tables", shard.tree.table_count());
+    println!("{workload:?}: {amplification:.2}, {} tables", shard.tree.levels().table_count());
     amplification
 }
 
@@ -141,13 +141,17 @@ fn records_are_written_once_and_freed_table_by_table() {
     let live_bytes = retention * VALUE_BYTES as u64;
     for _ in 0..30 {
         shard.write(retention / 10);
-        assert!(shard.tree.table_bytes() < live_bytes * 9 / 8, "{} bytes", shard.tree.table_bytes());
+        assert!(shard.tree.levels().table_bytes() < live_bytes * 9 / 8, "{} bytes", shard.tree.levels().table_bytes());
     }
     assert!(shard.written_bytes() < 3 * live_bytes * 5 / 4, "{} bytes", shard.written_bytes());
     shard.check_records();
     shard.index += retention;
     shard.flush_and_compact();
-    assert!(shard.tree.table_bytes() < 32 << 10, "{} bytes outlast the retention", shard.tree.table_bytes());
+    assert!(
+        shard.tree.levels().table_bytes() < 32 << 10,
+        "{} bytes outlast the retention",
+        shard.tree.levels().table_bytes()
+    );
 }
 
 #[test]
@@ -159,7 +163,11 @@ fn small_logs_and_small_flushes_leave_few_tables() {
         let mut shard = Shard::new(workload);
         shard.write(2_000);
         shard.check_records();
-        assert!(shard.tree.table_count() <= 32, "{} tables with {workload:?}", shard.tree.table_count());
+        assert!(
+            shard.tree.levels().table_count() <= 32,
+            "{} tables with {workload:?}",
+            shard.tree.levels().table_count()
+        );
     }
 }
 
@@ -176,5 +184,9 @@ fn long_log_is_rewritten_about_once() {
     shard.check_records();
     let times = (shard.written_bytes() - before) as f64 / (9_600 * VALUE_BYTES) as f64;
     // The padding of the small tables of each flush counts too.
-    assert!(times < 3.0 && shard.tree.table_count() <= 64, "{times:.2} times, {} tables", shard.tree.table_count());
+    assert!(
+        times < 3.0 && shard.tree.levels().table_count() <= 64,
+        "{times:.2} times, {} tables",
+        shard.tree.levels().table_count()
+    );
 }

@@ -103,7 +103,7 @@ fn check_tree(name: &str, compression: Compression) {
         assert_same_bytes(&replica.disk, &frozen);
     }
     replica.reopen(block_on(disk_with(&frozen)).expect("cannot copy the fixture")).expect("cannot open the fixture");
-    assert_eq!(replica.tree.flushed_index(), replica.index(), "no key may come from the replay of the log");
+    assert_eq!(replica.tree.levels().flushed_index(), replica.index(), "no key may come from the replay of the log");
     replica.check();
 }
 

@@ -177,7 +177,7 @@ impl Replica {
         self.engine = open_with(&disk, EngineOptions { seed: self.boots, ..self.options.clone() })?;
         self.disk = disk;
         self.tree = self.engine.tree(SHARD);
-        let flushed = self.tree.flushed();
+        let flushed = self.tree.levels().flushed();
         let index = flushed.as_ref().map_or(0, |flushed| flushed.index);
         assert!(index >= self.acknowledged, "flush at {} was lost; recovered {index}", self.acknowledged);
         assert!(flushed.is_none() || flushed == Some(flush_point(index)));
@@ -194,7 +194,7 @@ impl Replica {
 
     /// Applies the log entries after the flushed index.
     pub fn replay(&mut self) {
-        let index = self.tree.flushed().map_or(0, |flushed| flushed.index);
+        let index = self.tree.levels().flushed_index();
         for (version, write) in (1..).zip(&self.log).skip(index as usize) {
             apply(&self.tree, version, write);
         }
@@ -203,7 +203,7 @@ impl Replica {
 
     /// Asserts that `iter`, `get` and `multi_get_cached` all return exactly the expected contents.
     pub fn check(&self) {
-        let expected = self.expected(self.tree.flushed_index());
+        let expected = self.expected(self.tree.levels().flushed_index());
         assert_eq!(scan_all(&self.tree).expect("read failed"), expected);
         check_gets(&self.tree, &expected, &self.log);
     }
@@ -251,7 +251,7 @@ fn apply(tree: &Tree<FaultDisk>, index: u64, write: &Write) {
         Some(value) => tree.put_with_expiry(index, write.keyspace, &write.key, value.clone(), write.expiry_ms),
         None => tree.delete(index, write.keyspace, &write.key),
     }
-    tree.set_log_time(log_time_ms(index));
+    tree.visibility().set_log_time(log_time_ms(index));
 }
 
 /// Reads the whole tree with an iterator, and asserts that the keys ascend.

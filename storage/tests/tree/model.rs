@@ -177,7 +177,7 @@ impl<'s> Run<'s> {
         let bytes = self.replica.engine.stats().mapped_bytes;
         let max = self.replica.pinned_budget_bytes();
         assert!(bytes <= max || !self.iters.is_empty() || self.pinned.is_some(), "{bytes} bytes, budget {max}");
-        let has_tables = self.replica.tree.table_count() > 0;
+        let has_tables = self.replica.tree.levels().table_count() > 0;
         count(&self.coverage.unpinned, has_tables && max < 4 << 10);
     }
 
@@ -189,7 +189,7 @@ impl<'s> Run<'s> {
         let direction = if reverse { Direction::Reverse } else { Direction::Forward };
         let iter = self.replica.tree.range(KeyRange::of(keyspace, start, end), direction);
         let inside = |key: &[u8]| from.is_none_or(|from| *key >= from[..]) && to.is_none_or(|to| *key < to[..]);
-        let all = self.replica.expected(self.replica.tree.flushed().map_or(0, |at| at.index));
+        let all = self.replica.expected(self.replica.tree.levels().flushed_index());
         let part = all.into_iter().filter(|((entry_keyspace, key), _)| *entry_keyspace == keyspace && inside(key));
         let mut remaining: Vec<_> = part.map(|((keyspace, key), value)| (keyspace, key, value)).collect();
         // Entries are popped from the back, so the first one must be last.
@@ -213,7 +213,7 @@ impl<'s> Run<'s> {
     fn transfer_snapshot(&mut self) {
         let compactions = self.replica.engine.stats().compactions;
         let Some((set, expected, compactions_at_pin)) = self.pinned.take() else {
-            let set = self.replica.tree.tables();
+            let set = self.replica.tree.levels().tables();
             let flushed = set.flush_point().index;
             let expected = self.replica.expected_at(flushed);
             self.pinned = Some((set, expected, compactions));
@@ -247,7 +247,7 @@ impl<'s> Run<'s> {
         self.replica.reopen(disk).expect("crashes and reported errors must not corrupt the store");
         self.replica.check();
         let files = table_files(&self.replica.disk).len();
-        let tables = self.replica.tree.table_count();
+        let tables = self.replica.tree.levels().table_count();
         assert_eq!(files, tables, "opening must delete orphan tables");
         let has_middle_level = levels(&self.replica.disk).values().any(|level| (1..6).contains(level));
         count(&self.coverage.middle_level, has_middle_level);

@@ -159,7 +159,7 @@ fn page_in_place_equals_the_page_of_a_task() {
                 assert_eq!(in_place.1, end);
             }
             check(in_place, first_key, limits, expected);
-            pages_with_tables.update(|pages| pages + usize::from(replica.tree.run_count() > 0 && !rows.is_empty()));
+            pages_with_tables.update(|pages| pages + usize::from(replica.tree.levels().run_count() > 0 && !rows.is_empty()));
         });
     });
     assert!(pages_with_tables.get() >= 50, "{pages_with_tables:?}");
@@ -177,7 +177,7 @@ fn page_in_place_never_reads_the_disk() {
     assert_eq!(read_in_place(&replica, (&[50], None), LIMITS), Ok(page));
     // This page misses the cache after its first rows.
     assert_eq!(read_in_place(&replica, (&[50], None), PageLimits { rows: 40, ..LIMITS }), Err(NeedsTask));
-    assert!(replica.tree.corruption().is_none());
+    assert!(replica.tree.levels().corruption().is_none());
 }
 
 #[test]
@@ -233,8 +233,8 @@ fn ten_thousand_pages_under_writes_freeze_no_memtable() {
         let (rows, _) = read(replica.tree.page(KEYSPACE, b"", Some(&start), REVERSE)).unwrap();
         assert!(rows.iter().map(|(key, _)| &key[..]).eq(keys.range(..start).rev().take(10).map(|key| &key[..])));
     }
-    assert!(replica.tree.memtable_bytes() > 1 << 20);
-    assert_eq!(replica.tree.frozen_count(), 0);
+    assert!(replica.tree.memtables().bytes() > 1 << 20);
+    assert_eq!(replica.tree.memtables().frozen_count(), 0);
 }
 
 #[test]
@@ -277,7 +277,7 @@ fn pages_stop_among_tombstones_and_ask_for_their_removal() {
         assert!(!is_due(replica));
         assert!((0..500).any(|_| first_page(replica, b"", LIMITS) == (Vec::new(), end.clone()) && is_due(replica)));
     };
-    scan_until(&replica, &|replica| replica.tree.needs_flush_for_scans());
+    scan_until(&replica, &|replica| replica.tree.memtables().needs_flush_for_scans());
     replica.flush().expect("no faults are injected");
     scan_until(&replica, &|replica| replica.tree.needs_compaction());
     block_on(replica.tree.compact()).expect("no faults are injected");
@@ -302,9 +302,9 @@ fn corrupt_block_fails_the_page_and_marks_the_tree() {
     let file = table_files(&replica.disk).remove(0);
     assert!(replica.disk.flip_bit(&file, 2000, 0));
     replica.reopen(replica.disk.crash_process()).expect("the metadata is intact");
-    assert!(replica.tree.corruption().is_none());
+    assert!(replica.tree.levels().corruption().is_none());
     let error = read(replica.tree.page(KEYSPACE, b"", None, PageLimits { rows: 200, ..LIMITS })).expect_err("no page");
-    assert!(error.is_corruption() && replica.tree.corruption().is_some(), "{error}");
+    assert!(error.is_corruption() && replica.tree.levels().corruption().is_some(), "{error}");
 }
 
 #[test]

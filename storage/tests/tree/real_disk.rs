@@ -32,7 +32,7 @@ async fn write_and_reopen<D: Disk>(disk: D) {
         if boot == 2 {
             tree.compact_fully().await.expect("compaction failed");
         }
-        assert_eq!(tree.table_count() as u64, [1, 1, 2][boot as usize - 1]);
+        assert_eq!(tree.levels().table_count() as u64, [1, 1, 2][boot as usize - 1]);
         let mut iter = tree.iter();
         let mut keys = 0;
         while iter.next().await.expect("read failed").is_some() {
@@ -56,12 +56,12 @@ fn scrub_detects_a_table_that_was_deleted_while_it_is_open() {
         tree.put(1, K, b"key", Bytes::from("value"));
         tree.flush(flush_point(1), vec![]).await.unwrap();
         tree.scrub(Default::default(), u64::MAX).await;
-        assert!(tree.corruption().is_none());
+        assert!(tree.levels().corruption().is_none());
 
         let table = std::fs::read_dir(dir.path().join(DIR).join("tables")).unwrap().next().unwrap().unwrap();
         std::fs::remove_file(table.path()).unwrap();
         tree.scrub(Default::default(), u64::MAX).await;
-        assert!(tree.corruption().is_some() && tree.recheck().await.is_err());
+        assert!(tree.levels().corruption().is_some() && tree.recheck().await.is_err());
     });
 }
 

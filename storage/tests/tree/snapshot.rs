@@ -66,7 +66,7 @@ fn ids(set: &TableSet<FaultDisk>) -> Vec<[u8; 16]> {
 fn installed_snapshot_equals_the_leaders_tree() {
     let mut leader = leader();
     let mut follower = follower();
-    let set = leader.tree.tables();
+    let set = leader.tree.levels().tables();
     let expected = scan_all(&leader.tree).unwrap();
     // Later writes and compactions on the leader must not change the pinned set or delete its files.
     let index = leader.index();
@@ -76,11 +76,11 @@ fn installed_snapshot_equals_the_leaders_tree() {
     assert_eq!((set.list().len(), table_files(&leader.disk).len()), (3, 4));
 
     install(&set, &follower.tree).unwrap();
-    assert_eq!(follower.tree.flushed(), Some(flush_point(index)));
+    assert_eq!(follower.tree.levels().flushed(), Some(flush_point(index)));
     assert_eq!(scan_all(&follower.tree).unwrap(), expected);
-    assert_eq!((follower.tree.memtable_bytes(), follower.engine.memtable_bytes()), (0, 0));
+    assert_eq!((follower.tree.memtables().bytes(), follower.engine.memtable_bytes()), (0, 0));
     assert_eq!(table_files(&follower.disk).len(), 3, "the follower's old table must be deleted");
-    assert_eq!(ids(&follower.tree.tables()), ids(&set), "tables must keep their IDs");
+    assert_eq!(ids(&follower.tree.levels().tables()), ids(&set), "tables must keep their IDs");
 
     drop(set);
     block_on(leader.engine.purge_obsolete_files());
@@ -102,8 +102,8 @@ fn install_takes_log_time_back_to_that_of_the_tables() {
     let expiry_ms = crate::harness::log_time_ms(leader.index() + 100);
     leader.write_with_expiry(1, b"session", Some(b"x"), expiry_ms);
     leader.flush().unwrap();
-    follower.tree.set_log_time(expiry_ms);
-    install(&leader.tree.tables(), &follower.tree).unwrap();
+    follower.tree.visibility().set_log_time(expiry_ms);
+    install(&leader.tree.levels().tables(), &follower.tree).unwrap();
     assert!(block_on(follower.tree.get(ringkv_wire::ids::KeyspaceId(1), b"session")).unwrap().is_some());
 }
 
@@ -113,7 +113,7 @@ fn tables_from_an_earlier_snapshot_are_not_resent() {
     let mut leader = leader();
     let mut follower = follower();
     for round in 0..3u8 {
-        let set = leader.tree.tables();
+        let set = leader.tree.levels().tables();
         let receiver = follower.tree.receive();
         let missing = set.list().iter().filter(|table| !receiver.has(table.id)).count();
         assert_eq!(missing, if round == 0 { 3 } else { 1 });
@@ -133,7 +133,7 @@ fn tables_from_an_earlier_snapshot_are_not_resent() {
 #[test]
 fn transfer_interrupted_at_any_chunk_changes_nothing() {
     let leader = leader();
-    let set = leader.tree.tables();
+    let set = leader.tree.levels().tables();
     for chunks in 0.. {
         let mut follower = follower();
         let receiver = follower.tree.receive();
@@ -156,7 +156,7 @@ fn transfer_interrupted_at_any_chunk_changes_nothing() {
 #[test]
 fn install_is_atomic_under_a_crash_at_every_write() {
     let leader = leader();
-    let set = leader.tree.tables();
+    let set = leader.tree.levels().tables();
     let index = leader.index();
     let mut old = 0;
     let mut new = 0;
@@ -172,7 +172,7 @@ fn install_is_atomic_under_a_crash_at_every_write() {
         }
         let disk = follower.disk.crash_power();
         let engine = crate::harness::open(&disk, 77).unwrap();
-        let at = engine.tree(crate::harness::SHARD).flushed().map_or(0, |at| at.index);
+        let at = engine.tree(crate::harness::SHARD).levels().flushed().map_or(0, |at| at.index);
         if at == index {
             assert_eq!(scan_all(&engine.tree(crate::harness::SHARD)).unwrap(), scan_all(&leader.tree).unwrap());
             new += 1;
@@ -189,7 +189,7 @@ fn install_is_atomic_under_a_crash_at_every_write() {
 #[test]
 fn corrupt_snapshot_is_rejected() {
     let leader = leader();
-    let set = leader.tree.tables();
+    let set = leader.tree.levels().tables();
     let bytes = set.list()[0].bytes as usize;
     for offset in (0..bytes).step_by(97) {
         let follower = follower();
@@ -217,7 +217,7 @@ fn corrupt_snapshot_is_rejected() {
 fn invalid_chunks_are_rejected() {
     let leader = leader();
     let follower = follower();
-    let set = leader.tree.tables();
+    let set = leader.tree.levels().tables();
     let table = set.list()[0];
     let receiver = follower.tree.receive();
     let is_rejected = |total: u64, offset: u64, bytes: &[u8]| {
@@ -240,11 +240,11 @@ fn invalid_chunks_are_rejected() {
 fn empty_snapshot_installs_an_empty_tree() {
     let leader = Replica::new(FaultDisk::new(1));
     let follower = follower();
-    let set = leader.tree.tables();
+    let set = leader.tree.levels().tables();
     assert!(set.list().is_empty());
     block_on(follower.tree.receive().install(flush_point(99), &[])).unwrap();
     assert!(scan_all(&follower.tree).unwrap().is_empty());
-    assert_eq!(follower.tree.flushed(), Some(flush_point(99)));
+    assert_eq!(follower.tree.levels().flushed(), Some(flush_point(99)));
 }
 
 /// Regression test: the version ranges of overlapping tables can interleave across levels, and install must accept
@@ -261,7 +261,7 @@ fn multi_level_snapshot_is_installed_unchanged() {
         leader.compact_while_due();
         if round % 20 == 19 {
             let follower = follower();
-            install(&leader.tree.tables(), &follower.tree).unwrap();
+            install(&leader.tree.levels().tables(), &follower.tree).unwrap();
             assert_eq!(scan_all(&follower.tree).unwrap(), scan_all(&leader.tree).unwrap());
         }
     }
@@ -271,7 +271,7 @@ fn multi_level_snapshot_is_installed_unchanged() {
 #[test]
 fn finished_tables_survive_a_crash_at_every_write() {
     let leader = leader();
-    let set = leader.tree.tables();
+    let set = leader.tree.levels().tables();
     for writes in 0.. {
         let mut follower = follower();
         let receiver = follower.tree.receive();
@@ -300,7 +300,7 @@ fn finished_tables_survive_a_crash_at_every_write() {
 fn finished_tables_are_deleted_if_no_snapshot_needs_them() {
     let leader = leader();
     let mut follower = follower();
-    let set = leader.tree.tables();
+    let set = leader.tree.levels().tables();
     let receiver = follower.tree.receive();
     transfer(&set, &receiver, usize::MAX).unwrap();
     ids(&set).into_iter().for_each(|id| block_on(receiver.finish(id)).unwrap());
@@ -328,25 +328,25 @@ fn write_round(replica: &mut Replica, round: u32) {
 fn an_exemption_keeps_the_tables_until_the_tree_has_doubled() {
     let mut leader = Replica::new(FaultDisk::new(4));
     (0..40).for_each(|round| write_round(&mut leader, round));
-    let held = ids(&leader.tree.tables());
-    let bytes = leader.tree.table_bytes();
-    let runs = leader.tree.run_count();
+    let held = ids(&leader.tree.levels().tables());
+    let bytes = leader.tree.levels().table_bytes();
+    let runs = leader.tree.levels().run_count();
     let exemption = leader.tree.exempt_tables();
-    let is_intact = |leader: &Replica| held.iter().all(|id| ids(&leader.tree.tables()).contains(id));
+    let is_intact = |leader: &Replica| held.iter().all(|id| ids(&leader.tree.levels().tables()).contains(id));
     for round in 40..50 {
         write_round(&mut leader, round);
-        assert!(is_intact(&leader) && leader.tree.run_count() <= runs + 3, "round {round}");
+        assert!(is_intact(&leader) && leader.tree.levels().run_count() <= runs + 3, "round {round}");
         assert!(leader.engine.stats().debt_bytes == 0 && !leader.tree.needs_full_compaction());
     }
     for round in 50..130 {
         write_round(&mut leader, round);
-        assert!(leader.tree.table_bytes() <= 2 * bytes + 3 * (8 << 10) || !is_intact(&leader));
+        assert!(leader.tree.levels().table_bytes() <= 2 * bytes + 3 * (8 << 10) || !is_intact(&leader));
     }
     assert!(!is_intact(&leader), "the exemption must not let the tree grow without limit");
     leader.check();
     drop(exemption);
     block_on(leader.tree.compact_fully()).unwrap();
-    assert_eq!(leader.tree.run_count(), 1);
+    assert_eq!(leader.tree.levels().run_count(), 1);
 
     // An exemption that outlives its tree leaves the engine's accounts alone.
     let exemption = leader.tree.exempt_tables();

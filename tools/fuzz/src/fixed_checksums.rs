@@ -114,7 +114,7 @@ fn install(bytes: &[u8]) -> bool {
     let receiver = tree.receive();
     block_on(receiver.write(id, bytes.len() as u64, 0, bytes)).expect("no disk faults are injected");
     if block_on(receiver.install(flush_point(u64::MAX), &[id])).is_err() {
-        assert_eq!(tree.table_count(), 0, "a rejected table was installed");
+        assert_eq!(tree.levels().table_count(), 0, "a rejected table was installed");
         return false;
     }
     let (all, complete) = scan(&tree, Direction::Forward);

@@ -196,7 +196,7 @@ pub fn tree(input: &[u8]) -> bool {
         let number = std::str::from_utf8(&name[4..]).ok().and_then(|digits| digits.parse().ok());
         assert_eq!(number.map(value), Some(found.value), "wrong data in a scan");
     }
-    tree.table_count() > 0 && has_edits(input)
+    tree.levels().table_count() > 0 && has_edits(input)
 }
 
 #[cfg(test)]

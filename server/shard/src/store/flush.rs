@@ -31,7 +31,7 @@ impl FlushHandler<'_> {
             .shards
             .trees()
             .filter(|state| is_flushable(now, state))
-            .max_by_key(|state| state.tree.memtable_bytes());
+            .max_by_key(|state| state.tree.memtables().bytes());
         largest.map(ShardState::key)
     }
 
@@ -46,8 +46,8 @@ impl FlushHandler<'_> {
             let is_requested = maintenance.manual.is_some_and(|step| step.wants_flush(replica.applied()));
             let is_useful = maintenance.activity.is_flush_due()
                 || maintenance.removals.wants_flush
-                || tree.needs_flush_for_scans()
-                || tree.frozen_count() > FROZEN_MAX;
+                || tree.memtables().needs_flush_for_scans()
+                || tree.memtables().frozen_count() > FROZEN_MAX;
             (is_requested || (is_useful && !self.wal.is_congested(now))) && is_flushable(now, state)
         };
         self.shards.trees().find(is_due).map(ShardState::key)
@@ -127,7 +127,7 @@ impl FlushHandler<'_> {
         let records = state.replica.flush_records();
         let index = at.index;
         assert!(index <= state.replica.applied(), "a flush point must not exceed the applied index");
-        assert!(state.tree.flushed().is_none_or(|last| last.index < index), "flush points must increase");
+        assert!(state.tree.levels().flushed().is_none_or(|last| last.index < index), "flush points must increase");
         let flush = state.tree.flush(at, records);
         let job = async move { TaskResult::Flushed { key, index, result: flush.await } };
         self.wal.spawn_after_sync(&self.env.host, self.throttle.cpu.throttled(self.env, job));
@@ -151,7 +151,7 @@ impl FlushHandler<'_> {
                 state.maintenance.flush_from_ns = now.boot_ns + FLUSH_RETRY_NS;
                 self.wal.on_table_error(now, error);
                 if is_sealed {
-                    let needed_bytes = state.tree.memtable_bytes() as u64;
+                    let needed_bytes = state.tree.memtables().bytes() as u64;
                     let retry_ns = self.wal.on_split_error(self.env, now, error, needed_bytes);
                     state.maintenance.flush_from_ns = retry_ns;
                 }
@@ -167,13 +167,13 @@ impl FlushHandler<'_> {
 
 /// Returns whether the shard has unflushed entries and may start a flush now.
 fn is_flushable(now: Now, ShardState { tree, maintenance, replica, .. }: &TreeState) -> bool {
-    let has_unflushed = tree.flushed().is_none_or(|at| at.index < replica.applied());
+    let has_unflushed = tree.levels().flushed().is_none_or(|at| at.index < replica.applied());
     !maintenance.flushing && replica.allows_flush() && has_unflushed && now.boot_ns >= maintenance.flush_from_ns
 }
 
 /// Returns whether the tree can be flushed now, and the flush would release the WAL entry at `index`.
 fn would_release(now: Now, state: &TreeState, index: u64) -> bool {
     // During a repair, the WAL keeps entries that are already flushed. Flushing again would release nothing.
-    let holds = state.replica.applied() >= index && state.tree.flushed().is_none_or(|at| at.index < index);
+    let holds = state.replica.applied() >= index && state.tree.levels().flushed().is_none_or(|at| at.index < index);
     holds && is_flushable(now, state)
 }

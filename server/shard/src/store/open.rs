@@ -345,7 +345,7 @@ async fn recover(
     // If the manifest has lost edits, the orphans hold data. They stay until the WAL has confirmed the manifest.
     let engine = Engine::open_with_orphans(disk.clone(), dir, engine_options(config, host.random())).await?;
     let trees = engine.shards();
-    let flushed = |shard| if trees.contains(&shard) { engine.tree(shard).flushed_index() } else { 0 };
+    let flushed = |shard| if trees.contains(&shard) { engine.tree(shard).levels().flushed_index() } else { 0 };
     let wal_dir = format!("{dir}/{WAL_DIR}");
     let open_wal = || Wal::open_after(disk.clone(), &wal_dir, wal_options, &flushed);
     let (wal, recovered) = match open_wal().await {
@@ -366,7 +366,7 @@ async fn recover(
         let replica = found.state.replica;
         check_map_epoch(config, map, replica.0)?;
         if wal_options.accepts_lost_end && flushed(shard) > found.last_index() {
-            restart_log_at(&mut found, engine.tree(shard).flushed().unwrap_or_default());
+            restart_log_at(&mut found, engine.tree(shard).levels().flushed().unwrap_or_default());
             records.push(Record::ShardState(found.state.clone()));
         }
         if eventual::is_eventual(map, ReplicaKey { shard, id: replica }) {

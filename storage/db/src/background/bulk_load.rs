@@ -40,7 +40,7 @@ pub(super) struct BulkLoadDetector {
 impl BulkLoadDetector {
     /// Samples the memtable that is about to be flushed, to decide whether it is part of a bulk load.
     pub fn sample_memtable<D: Disk>(&mut self, tree: &Tree<D>, memtable: &ConcurrentMemtable) {
-        let tables = tree.current_version();
+        let tables = tree.levels().version();
         let samples = memtable.sample_by_bytes(SAMPLES).into_iter().flatten();
         let new = samples.filter(|&(keyspace, key)| !tables.may_contain(LookupKey::new(keyspace, key))).count();
         self.is_bulk_load = memtable.entries() >= SAMPLES && new >= NEW_KEYS_MIN;
@@ -59,9 +59,9 @@ impl BulkLoadDetector {
         if !self.is_bulk_load || is_long_ago(flushed_at) || !self.last_read_at.is_none_or(is_long_ago) {
             return false;
         }
-        let bytes = tree.table_bytes();
-        tree.dead_bytes() <= bytes / 100 * DEAD_PERCENT_MAX
-            && within_defer_limits(tree.run_count(), tree.table_count(), bytes)
+        let bytes = tree.levels().table_bytes();
+        tree.levels().dead_bytes() <= bytes / 100 * DEAD_PERCENT_MAX
+            && within_defer_limits(tree.levels().run_count(), tree.levels().table_count(), bytes)
     }
 
     /// Returns how many of `runs` count toward write throttling.
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn compaction_is_deferred_during_a_bulk_load_without_reads() {
         let (_engine, tree) = tree(64);
-        assert_eq!(tree.run_count(), 64);
+        assert_eq!(tree.levels().run_count(), 64);
         let now = Instant::now();
         let mut detector = BulkLoadDetector::default();
         let mut defers = |keys: Vec<u32>| {
@@ -173,7 +173,7 @@ mod tests {
             detector.sample_memtable(&tree, &memtable);
             let at = FlushPoint { index: seq, log_time_ms: (round + 1) * ROUND, ..FlushPoint::default() };
             block_on(tree.flush(at, Vec::new())).expect("flushed");
-            peak_bytes = peak_bytes.max(tree.table_bytes());
+            peak_bytes = peak_bytes.max(tree.levels().table_bytes());
             loop {
                 if tree.needs_compaction() && !detector.should_defer(&tree, now, now) {
                     block_on(tree.compact()).expect("compacted");

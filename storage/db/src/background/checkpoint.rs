@@ -44,7 +44,7 @@ pub(super) async fn create<D: Disk>(tree: &Tree<D>, core: &Core, dir: &Path) -> 
 async fn write_contents<D: Disk>(tree: &Tree<D>, core: &Core, partial: &Path) -> Result<(), StorageError> {
     let disk = PosixDisk::open(partial)?;
     disk.create_dir(TABLES_DIR).await?;
-    let version = tree.current_version();
+    let version = tree.levels().version();
     for table in version.tables() {
         let from = core.options.path.join(table.path());
         let io_error = |error| DiskError::io(&partial.display().to_string(), "link or copy a table", error);
@@ -57,7 +57,7 @@ async fn write_contents<D: Disk>(tree: &Tree<D>, core: &Core, partial: &Path) ->
     let seed = core.options.seed;
     let ids = move |n: u64| (u128::from(seed) << 64 | u128::from(n)).to_le_bytes();
     let manifest = Manifest::open(disk.clone(), "", false, ids).await?;
-    manifest.edit().await.apply(tree.shard(), version.to_record()).await?;
+    manifest.edit().await.apply(tree.levels().shard(), version.to_record()).await?;
     let last = version.flush_point.as_ref().map_or(0, |at| at.index);
     journal::create(&Root::open(partial)?, last, core.options.journal_options())?;
     Ok(disk.sync_dir("").await?)

@@ -20,5 +20,6 @@ pub(super) async fn compact_while_fragmented<D: Disk>(tree: &Tree<D>) {
 }
 
 fn is_fragmented<D: Disk>(tree: &Tree<D>) -> bool {
-    tree.run_count() > RUNS_MAX || tree.table_count() as u64 > TABLES_MIN + tree.table_bytes() / BYTES_PER_TABLE
+    tree.levels().run_count() > RUNS_MAX
+        || tree.levels().table_count() as u64 > TABLES_MIN + tree.levels().table_bytes() / BYTES_PER_TABLE
 }

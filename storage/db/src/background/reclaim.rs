@@ -44,11 +44,11 @@ impl Reclaimer {
             self.next_tick_at = now + TICK_INTERVAL;
             let progress = Progress {
                 written: core.visible_seq.load(Ordering::Acquire),
-                flushed: tree.flushed_index(),
-                tree_bytes: tree.table_bytes() + memtable_bytes as u64,
+                flushed: tree.levels().flushed_index(),
+                tree_bytes: tree.levels().table_bytes() + memtable_bytes as u64,
             };
             self.activity.observe(now.duration_since(self.opened_at).as_millis() as u64, progress);
-            tree.set_load(self.load());
+            tree.levels().set_load(self.load());
             let is_flushed = self.load() == Load::Idle && progress.written == progress.flushed;
             if is_flushed && self.shrunk_at_seq != Some(progress.flushed) && shrink_journal(core, progress.flushed) {
                 self.shrunk_at_seq = Some(progress.flushed);

@@ -163,7 +163,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         let is_dropping = false;
         let needs_repin = false;
         let repin_checked_at = None;
-        let flushed_seq = tree.flushed().map_or(0, |flushed_seq| flushed_seq.index);
+        let flushed_seq = tree.levels().flushed_index();
         let scheduler = Scheduler {
             engine,
             tree,
@@ -289,7 +289,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         }
         while let Some((_, dropped)) = self.pending_drops.pop_front_if(|(last_seq, _)| *last_seq <= self.flushed_seq) {
             let excluded = dropped.clone();
-            self.tree.restrict_keys(move |keyspace, _| !excluded.contains(&keyspace));
+            self.tree.visibility().restrict_keys(move |keyspace, _| !excluded.contains(&keyspace));
             self.dropped = dropped;
             self.needs_drop = true;
         }
@@ -504,7 +504,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
 
     /// Returns the current tables for reader threads. They share the engine's file handles.
     fn reader_tables(&self) -> Arc<ReaderTables> {
-        Arc::new(self.tree.current_version().with_disk(&self.reader_disk))
+        Arc::new(self.tree.levels().version().with_disk(&self.reader_disk))
     }
 
     /// Periodic work: updates the write delay, wakes the preallocator, checks pinning and publishes statistics.
@@ -523,7 +523,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         let needs_compaction = self.tree.needs_compaction();
         self.bulk_load.observe_reads(&view.tables, now);
         let deferred = self.is_compaction_deferred(now);
-        let runs = self.bulk_load.throttled_runs(self.tree.run_count(), deferred);
+        let runs = self.bulk_load.throttled_runs(self.tree.levels().run_count(), deferred);
         let runs = Some(runs).filter(|_| needs_compaction && !deferred);
         let delay = self.engine.threaded_delay_ns_per_byte(new_bytes, memtables, each_bytes, runs);
         core.write_delay_ns_per_byte.store(delay.to_bits(), Ordering::Relaxed);

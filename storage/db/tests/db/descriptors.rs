@@ -105,14 +105,14 @@ async fn use_many_tables<D: Disk>(disk: D) {
     }
     drop(engine);
     let tree = Engine::open(disk, "", options(2)).await.unwrap().tree(ShardId(1));
-    assert_eq!(tree.table_count() as u64, TABLES);
+    assert_eq!(tree.levels().table_count() as u64, TABLES);
     let keys: Vec<_> = (1..=TABLES).map(u64::to_be_bytes).collect();
     for _ in 0..2 {
         let found = join_all(keys.iter().map(|key| tree.get(KEYSPACE, key))).await;
         assert!((1..).zip(found).all(|(index, found)| found.unwrap().unwrap().value == vec![index; 3_000]));
         tree.compact_fully().await.unwrap();
     }
-    assert_eq!(tree.table_count(), 1);
+    assert_eq!(tree.levels().table_count(), 1);
 }
 
 #[test]

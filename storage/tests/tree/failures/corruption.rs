@@ -125,7 +125,7 @@ fn corrupt_filter_is_bypassed_until_compaction() {
     assert!(intact.disk.flip_bit(&path, footer.filter.range.start + 5, 0));
     let engine = open(&intact.disk, 2).expect("open failed");
     let tree = engine.tree(SHARD);
-    assert!(tree.corruption().is_none());
+    assert!(tree.levels().corruption().is_none());
     assert_eq!(without_filter(&engine), before + 1);
     for _ in 0..2 {
         assert_eq!(scan_all(&tree).expect("read failed"), intact.expected(intact.index()));
@@ -150,7 +150,7 @@ fn corrupt_index_is_rebuilt_and_the_table_rewritten() {
             for write in &intact.log {
                 block_on(tree.get(write.keyspace, &write.key)).expect("read failed");
             }
-            assert!(tree.corruption().is_none());
+            assert!(tree.levels().corruption().is_none());
         };
         // Corrupt the index under an open engine, then open another engine on the corrupt file.
         let before = open_with(&intact.disk, intact.options.clone()).expect("open failed");
@@ -230,7 +230,7 @@ fn missing_file_is_corruption() {
         let disk = intact.disk.fork(3);
         block_on(ringkv_storage::disk::Disk::remove(&disk, &path)).expect("remove failed");
         let corruption = match open(&disk, 9) {
-            Ok(engine) => engine.tree(SHARD).corruption(),
+            Ok(engine) => engine.tree(SHARD).levels().corruption(),
             Err(error) => Some(error),
         };
         assert!(matches!(corruption, Some(StorageError::Corruption { .. })), "{path}: {corruption:?}");
@@ -302,7 +302,7 @@ fn silent_disk_faults_are_detected_or_harmless() {
                     }
                 };
                 let tree = engine.tree(SHARD);
-                let index = tree.flushed().map_or(0, |at| at.index);
+                let index = tree.levels().flushed_index();
                 assert!(index.is_multiple_of(20), "flushed at {index}");
                 replica.log.truncate(index as usize);
                 match scan_all(&tree) {

@@ -35,7 +35,7 @@ fn recovers_from_a_crash_at_every_write() {
             crashes += 1;
             replica.reopen(crash(&disk, power)).expect("recovery failed");
             replica.check();
-            assert_eq!(table_files(&replica.disk).len(), replica.tree.table_count());
+            assert_eq!(table_files(&replica.disk).len(), replica.tree.levels().table_count());
             // The recovered tree must accept further writes.
             replica.write(1, b"after", Some(b"crash"));
             replica.flush().expect("flush failed");

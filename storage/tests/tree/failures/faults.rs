@@ -36,13 +36,13 @@ fn unreadable_block_fails_compaction_without_a_retry_loop() {
         matches!(error, StorageError::Disk(DiskError::Io { offset: Some(0), .. })) && error.is_corruption(),
         "{error}"
     );
-    assert_eq!(replica.tree.table_count(), 5, "a failed compaction must change nothing");
+    assert_eq!(replica.tree.levels().table_count(), 5, "a failed compaction must change nothing");
     assert!(replica.tree.needs_compaction(), "the 4 tables above the corrupt one exceed runs_max");
     block_on(replica.tree.compact_fully()).unwrap();
-    assert_eq!(replica.tree.table_count(), 2);
+    assert_eq!(replica.tree.levels().table_count(), 2);
     assert!(!replica.tree.needs_compaction());
     block_on(replica.tree.compact_fully()).unwrap();
-    assert_eq!(replica.tree.table_count(), 2, "a repeated compaction must do nothing");
+    assert_eq!(replica.tree.levels().table_count(), 2, "a repeated compaction must do nothing");
     // Keys in intact tables stay readable.
     let got = block_on(replica.tree.get(KeyspaceId(1), &[3, 1])).unwrap().unwrap();
     assert_eq!(got.value[..], [4; 70]);
@@ -50,7 +50,7 @@ fn unreadable_block_fails_compaction_without_a_retry_loop() {
     replica.reopen(replica.disk.live_handle()).unwrap();
     replica.check();
     block_on(replica.tree.compact_fully()).unwrap();
-    assert_eq!(replica.tree.table_count(), 1, "compaction must be retried after reopening");
+    assert_eq!(replica.tree.levels().table_count(), 1, "compaction must be retried after reopening");
     replica.check();
 }
 
@@ -95,11 +95,15 @@ fn failed_flush_loses_nothing_and_the_next_flush_covers_it() {
         replica.write(1, b"first", None);
         replica.write(1, b"second", Some(b"2"));
         replica.check();
-        assert_eq!(replica.tree.flushed(), Some(flush_point(50)), "a failed flush must not advance the flush point");
+        assert_eq!(
+            replica.tree.levels().flushed(),
+            Some(flush_point(50)),
+            "a failed flush must not advance the flush point"
+        );
         replica.disk.heal();
         replica.flush().unwrap();
-        assert_eq!((replica.tree.memtable_bytes(), replica.engine.memtable_bytes()), (0, 0));
-        assert_eq!(replica.tree.table_count(), 2);
+        assert_eq!((replica.tree.memtables().bytes(), replica.engine.memtable_bytes()), (0, 0));
+        assert_eq!(replica.tree.levels().table_count(), 2);
         replica.check();
         block_on(replica.engine.purge_obsolete_files());
         assert_eq!(table_files(&replica.disk).len(), 2, "the failed flush's table must be deleted");
@@ -148,11 +152,11 @@ fn cancelled_flush_or_compaction_loses_nothing() {
         // Only a cancellation during the switch of `CURRENT` stops the engine.
         replica.write(1, b"l", Some(b"w"));
         match replica.flush() {
-            Ok(()) => assert_eq!(replica.tree.memtable_bytes(), 0),
+            Ok(()) => assert_eq!(replica.tree.memtables().bytes(), 0),
             Err(error) => assert!(matches!(error, StorageError::Interrupted { .. }), "{error}"),
         }
         replica.check_after_power_loss();
-        assert_eq!(table_files(&replica.disk).len(), replica.tree.table_count());
+        assert_eq!(table_files(&replica.disk).len(), replica.tree.levels().table_count());
     }
     assert!(finished, "no run was long enough to finish both jobs");
 }
@@ -170,7 +174,7 @@ fn engine_recovers_from_a_full_disk_once_space_is_freed() {
     replica.disk.set_capacity(None);
     replica.flush_and_compact_fully();
     replica.check();
-    assert_eq!(replica.tree.table_count(), 1);
+    assert_eq!(replica.tree.levels().table_count(), 1);
 }
 
 #[test]
@@ -230,7 +234,7 @@ fn compaction_flush_gets_and_iterators_run_concurrently() {
         replica.acknowledged = index;
         replica.check();
         block_on(replica.engine.purge_obsolete_files());
-        assert_eq!(table_files(&replica.disk).len(), replica.tree.table_count());
+        assert_eq!(table_files(&replica.disk).len(), replica.tree.levels().table_count());
         replica.check_after_power_loss();
     }
 }
@@ -250,20 +254,20 @@ fn flushes_take_effect_in_call_order() {
         assert!(second.as_mut().poll(&mut context).is_pending(), "the second flush must wait for the first");
     }
     block_on(first.as_mut()).unwrap();
-    assert_eq!(replica.tree.flushed(), Some(flush_point(51)));
+    assert_eq!(replica.tree.levels().flushed(), Some(flush_point(51)));
     block_on(second.as_mut()).unwrap();
-    assert_eq!((replica.tree.flushed(), replica.tree.table_count()), (Some(flush_point(52)), 3));
+    assert_eq!((replica.tree.levels().flushed(), replica.tree.levels().table_count()), (Some(flush_point(52)), 3));
     replica.check();
     // A flush at an older index does nothing.
     block_on(replica.tree.flush(flush_point(51), vec![])).unwrap();
-    assert_eq!((replica.tree.flushed(), replica.tree.table_count()), (Some(flush_point(52)), 3));
+    assert_eq!((replica.tree.levels().flushed(), replica.tree.levels().table_count()), (Some(flush_point(52)), 3));
 }
 
 #[test]
 fn empty_flush_only_advances_the_flushed_index() {
     let replica = replica_with_tables(1);
     block_on(replica.tree.flush(flush_point(70), vec![])).unwrap();
-    assert_eq!((replica.tree.flushed(), replica.tree.table_count()), (Some(flush_point(70)), 1));
+    assert_eq!((replica.tree.levels().flushed(), replica.tree.levels().table_count()), (Some(flush_point(70)), 1));
 }
 
 /// Runs `future` to its end, and returns how often it was pending.

@@ -45,7 +45,7 @@ fn footer_offset(disk: &FaultDisk, path: &str) -> u64 {
 
 /// Replaces the tree of `to` with the tables of `from`, then replays the log of `to`.
 fn repair(from: &Replica, to: &mut Replica) -> Result<(), StorageError> {
-    install(&from.tree.tables(), &to.tree)?;
+    install(&from.tree.levels().tables(), &to.tree)?;
     to.replay();
     Ok(())
 }
@@ -73,23 +73,23 @@ fn unopenable_table_blocks_only_keys_without_a_newer_version() {
     let middle = table_files(&other.disk).remove(1);
     other.disk.flip_bit(&middle, footer_offset(&other.disk, &middle), 1);
     other.reopen(other.disk.crash_power()).expect("the engine must open");
-    let corruption = other.tree.corruption();
+    let corruption = other.tree.levels().corruption();
     assert!(matches!(&corruption, Some(StorageError::Corruption { path, .. }) if *path == middle), "{corruption:?}");
-    assert_eq!((other.engine.stats().trees_corrupt, other.tree.table_count()), (1, 3));
+    assert_eq!((other.engine.stats().trees_corrupt, other.tree.levels().table_count()), (1, 3));
     assert_eq!(table_files(&other.disk).len(), 3, "the corrupt table must not be deleted");
-    assert!(scan_all(&other.tree).is_err() && other.tree.tables().corruption().is_some());
+    assert!(scan_all(&other.tree).is_err() && other.tree.levels().tables().corruption().is_some());
     let corrupt = read_all(&other, &other.expected(3 * WRITES_PER_ROUND));
     assert!((1..other.log.len()).contains(&corrupt), "{corrupt} of {}", other.log.len());
     // The tree still flushes and compacts newer data, and still reports the corruption after a restart.
     write_round(&mut other, 5);
     other.flush_and_compact_fully();
     assert_eq!(
-        (other.tree.table_count(), table_files(&other.disk).len()),
+        (other.tree.levels().table_count(), table_files(&other.disk).len()),
         (3, 3),
         "the 2 newer tables must be compacted"
     );
     other.reopen(other.disk.crash_power()).expect("the engine must open");
-    assert_eq!(other.tree.corruption().map(|e| e.to_string()), corruption.map(|e| e.to_string()));
+    assert_eq!(other.tree.levels().corruption().map(|e| e.to_string()), corruption.map(|e| e.to_string()));
     read_all(&other, &other.expected(6 * WRITES_PER_ROUND));
 }
 
@@ -145,10 +145,17 @@ fn repair_installs_peer_tables_and_replays_the_log() {
         let files = table_files(&other.disk);
         corrupt(&other.disk, &files[0]);
         other.reopen(other.disk.live_handle()).expect("the engine must open");
-        assert!(scan_all(&other.tree).is_err_and(|e| e.is_corruption()) && other.tree.corruption().is_some(), "{name}");
+        assert!(
+            scan_all(&other.tree).is_err_and(|e| e.is_corruption()) && other.tree.levels().corruption().is_some(),
+            "{name}"
+        );
         repair(&intact, &mut other).expect("repair failed");
-        assert!(other.tree.corruption().is_none(), "{name}");
-        assert_eq!(other.tree.flushed(), Some(flush_point(4 * WRITES_PER_ROUND)), "expected the peer's flush point");
+        assert!(other.tree.levels().corruption().is_none(), "{name}");
+        assert_eq!(
+            other.tree.levels().flushed(),
+            Some(flush_point(4 * WRITES_PER_ROUND)),
+            "expected the peer's flush point"
+        );
         other.check();
         let left = table_files(&other.disk);
         assert!(left.len() == 3 && left.iter().all(|path| !files.contains(path)), "{name}: {left:?}");
@@ -175,7 +182,7 @@ fn repair_is_atomic_under_a_crash_at_every_write() {
         }
         let kept = replica.acknowledged;
         replica.reopen(crash(&replica.disk, writes % 2 == 0)).unwrap();
-        if replica.tree.corruption().is_none() {
+        if replica.tree.levels().corruption().is_none() {
             replica.check();
             after += 1;
             continue;
@@ -195,19 +202,19 @@ fn corrupt_blocks_are_not_transferred() {
     let (intact, mut other) = two_replicas();
     corrupt_blocks(&intact.disk, &table_files(&intact.disk)[1]);
     other.write(1, b"mine", Some(b"stays"));
-    assert!(intact.tree.corruption().is_none(), "the corruption must be undetected so far");
+    assert!(intact.tree.levels().corruption().is_none(), "the corruption must be undetected so far");
     let error = repair(&intact, &mut other).expect_err("the sender must verify its checksums");
     assert!(error.is_corruption(), "{error}");
-    let known = intact.tree.corruption().map(|e| e.to_string());
+    let known = intact.tree.levels().corruption().map(|e| e.to_string());
     assert_eq!(known, Some(error.to_string()), "the sender must record the corruption");
-    assert!(intact.tree.tables().corruption().is_some());
+    assert!(intact.tree.levels().tables().corruption().is_some());
     other.check();
 }
 
 #[test]
 fn transferred_bytes_equal_the_table_file() {
     let (intact, _) = two_replicas();
-    let set = intact.tree.tables();
+    let set = intact.tree.levels().tables();
     for (table, path) in set.list().iter().rev().zip(table_files(&intact.disk)) {
         let file = intact.disk.peek(&path).expect("must exist");
         for bytes in [100, 512, 700, 4096, file.len()] {
@@ -238,7 +245,7 @@ fn transient_read_fault_is_not_corruption() {
             assert!(want.is_none() || got.expect("the retried read must succeed").as_ref() == want);
         }
         injected += usize::from(intact.disk.pending_injections() == 0);
-        assert!(tree.corruption().is_none(), "{:?}", tree.corruption());
+        assert!(tree.levels().corruption().is_none(), "{:?}", tree.levels().corruption());
     }
     assert!(injected > 20, "{injected}");
 }
@@ -273,7 +280,7 @@ fn scrub_terminates_under_continuous_flushes() {
 #[test]
 fn scrub_detects_corruption_at_every_offset() {
     let (intact, _) = two_replicas();
-    assert!(scrub(&intact) && intact.tree.corruption().is_none(), "the store must start out intact");
+    assert!(scrub(&intact) && intact.tree.levels().corruption().is_none(), "the store must start out intact");
     let path = table_files(&intact.disk)[1].clone();
     let footer = read_footer(&intact.disk, &path);
     let bytes = footer.file_bytes;
@@ -284,7 +291,7 @@ fn scrub_detects_corruption_at_every_offset() {
         replica.disk.flip_bit(&path, offset, 5);
         assert!(scrub(&replica), "the scrub must continue past corruption");
         // The scrub also checks the zero padding after the last block, which no read uses.
-        let corruption = replica.tree.corruption();
+        let corruption = replica.tree.levels().corruption();
         if replica.engine.stats().tables_without_filter > without_filter || index.contains(&offset) {
             assert!(corruption.is_none(), "a corrupt filter or index must be recoverable");
             assert!(replica.tree.needs_compaction(), "the table must be scheduled for a rewrite");

@@ -53,13 +53,13 @@ fn compacted(shape: impl Fn(u64) -> (usize, u64)) -> Replica {
 fn restart_and_idle(replica: &mut Replica) -> u64 {
     replica.flush().expect("no faults are injected");
     replica.reopen(replica.disk.crash_power()).expect("must be intact");
-    replica.tree.set_load(Load::Idle);
+    replica.tree.levels().set_load(Load::Idle);
     maintain(replica);
     replica.engine.stats().compacted_bytes
 }
 
 fn flush_at_time(replica: &Replica, log_time_ms: u64) {
-    let at = FlushPoint { log_time_ms, ..flush_point(replica.tree.flushed_index() + 1) };
+    let at = FlushPoint { log_time_ms, ..flush_point(replica.tree.levels().flushed_index() + 1) };
     block_on(replica.tree.flush(at, Vec::new())).expect("no faults are injected");
 }
 
@@ -70,10 +70,10 @@ fn few_small_writes_that_hide_large_values_free_them() {
         [(1_000, 100_000, None), (1_000, 100_000, Some(&b"x"[..])), (50, 3_000, None)]
     {
         let mut replica = compacted(|number| (if number % every == 0 { large_bytes } else { 20 }, NEVER_MS));
-        let before = replica.tree.table_bytes();
+        let before = replica.tree.levels().table_bytes();
         (0..20_000).step_by(every as usize).for_each(|number| replica.write(1, &key(number), replacement));
         restart_and_idle(&mut replica);
-        let after = replica.tree.table_bytes();
+        let after = replica.tree.levels().table_bytes();
         assert!(after < before / 2, "{after} of {before} bytes are left with values of {large_bytes} bytes");
         replica.check();
     }
@@ -82,12 +82,12 @@ fn few_small_writes_that_hide_large_values_free_them() {
 #[test]
 fn single_deletes_never_rewrite_a_large_tree() {
     let mut replica = compacted(|_| (400, NEVER_MS));
-    let bytes = replica.tree.table_bytes();
+    let bytes = replica.tree.levels().table_bytes();
     let files = table_files(&replica.disk);
     for round in 0..30 {
         [round, 19_999 - round].iter().for_each(|number| replica.write(1, &key(*number), None));
         assert!(restart_and_idle(&mut replica) < bytes / 100);
-        assert!(!replica.tree.needs_full_compaction() && replica.tree.run_count() <= 9);
+        assert!(!replica.tree.needs_full_compaction() && replica.tree.levels().run_count() <= 9);
     }
     assert!(files.iter().all(|file| table_files(&replica.disk).contains(file)));
     replica.check();
@@ -97,20 +97,24 @@ fn single_deletes_never_rewrite_a_large_tree() {
 fn partly_expired_tables_shrink_when_idle() {
     // 30% of the bytes, in 1% of the keys, have a short TTL. The others have a long one.
     let replica = compacted(|number| if number % 100 == 0 { (5_000, LATER_MS) } else { (100, 1_000 * LATER_MS) });
-    let before = replica.tree.table_bytes();
+    let before = replica.tree.levels().table_bytes();
     assert!(replica.tree.has_values_expiring_by(LATER_MS) && !replica.tree.has_values_expiring_by(LATER_MS - 1));
     flush_at_time(&replica, LATER_MS);
     assert!(!replica.tree.needs_compaction(), "a busy tree tolerates this share");
-    replica.tree.set_load(Load::Idle);
+    replica.tree.levels().set_load(Load::Idle);
     maintain(&replica);
-    assert!(replica.tree.table_bytes() < before * 8 / 10, "{} of {before}", replica.tree.table_bytes());
+    assert!(
+        replica.tree.levels().table_bytes() < before * 8 / 10,
+        "{} of {before}",
+        replica.tree.levels().table_bytes()
+    );
 }
 
 #[test]
 fn full_compaction_removes_even_one_expired_value() {
     let replica = compacted(|number| (20, if number == 7 { LATER_MS } else { NEVER_MS }));
     flush_at_time(&replica, LATER_MS);
-    replica.tree.set_load(Load::Idle);
+    replica.tree.levels().set_load(Load::Idle);
     assert!(!replica.tree.needs_compaction());
     let files = table_files(&replica.disk);
     block_on(replica.tree.compact_fully()).expect("no faults are injected");
@@ -136,7 +140,7 @@ fn first_key(replica: &mut Replica, direction: Direction) -> (Vec<u8>, u64) {
     let before = replica.engine.stats().skipped_entries;
     let first = block_on(replica.tree.range(KeyRange::prefix(KeyspaceId(2), b""), direction).next());
     let skipped = replica.engine.stats().skipped_entries - before;
-    if replica.tree.needs_flush_for_scans() {
+    if replica.tree.memtables().needs_flush_for_scans() {
         replica.flush().expect("no faults are injected");
     }
     maintain(replica);
@@ -198,7 +202,7 @@ fn key_estimate_counts_an_overwritten_key_once_and_a_deleted_key_never() {
     assert_near(&replica, 20_000);
     replica.flush().expect("no faults are injected");
     // Under heavy load, a table without tombstones is not measured.
-    replica.tree.set_load(Load::Idle);
+    replica.tree.levels().set_load(Load::Idle);
     block_on(replica.tree.measure_hidden_bytes());
     assert_near(&replica, 20_000);
     (0..3_000).for_each(|number| replica.write(1, &key(number), None));

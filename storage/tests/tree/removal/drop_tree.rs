@@ -27,14 +27,14 @@ fn assert_only_other_tree(engine: &Engine<FaultDisk>, disk: &FaultDisk) {
     assert_eq!(engine.shards(), [OTHER]);
     let stats = engine.stats();
     let other = engine.tree(OTHER);
-    assert_eq!((stats.memtable_bytes, stats.table_bytes), (0, other.table_bytes()));
+    assert_eq!((stats.memtable_bytes, stats.table_bytes), (0, other.levels().table_bytes()));
     assert_eq!((scan_all(&other).expect("read failed").len(), table_files(disk).len()), (1, 1));
 }
 
 #[test]
 fn old_handles_read_a_dropped_tree_until_they_are_released() {
     let replica = loaded(1);
-    let tables = replica.tree.tables();
+    let tables = replica.tree.levels().tables();
     block_on(replica.engine.drop_tree(SHARD)).unwrap();
     replica.check();
     let Replica { disk, engine, tree, .. } = replica;
@@ -47,7 +47,7 @@ fn old_handles_read_a_dropped_tree_until_they_are_released() {
     assert_only_other_tree(&engine, &disk);
 
     let new = engine.tree(SHARD);
-    assert_eq!((new.flushed(), new.table_bytes()), (None, 0));
+    assert_eq!((new.levels().flushed(), new.levels().table_bytes()), (None, 0));
     new.put(1, KeyspaceId(1), b"new", Bytes::from_static(b"v"));
     block_on(new.flush(flush_point(1), Vec::new())).unwrap();
     let reopened = open(&disk.crash_power(), 2).unwrap();
@@ -69,7 +69,7 @@ fn a_crash_at_any_step_leaves_the_whole_tree_or_none() {
     for seed in 0..8 {
         for writes in 0.. {
             let Replica { disk, engine, tree, .. } = loaded(seed * 100 + writes);
-            let tables = tree.table_count();
+            let tables = tree.levels().table_count();
             drop(tree);
             disk.crash_after_writes(writes);
             let dropped = block_on(engine.drop_tree(SHARD)).is_ok();
@@ -78,7 +78,7 @@ fn a_crash_at_any_step_leaves_the_whole_tree_or_none() {
             let engine = open(&disk, 1).unwrap();
             if engine.shards().contains(&SHARD) {
                 let tree = engine.tree(SHARD);
-                assert!(!dropped && tree.corruption().is_none() && tree.table_count() == tables);
+                assert!(!dropped && tree.levels().corruption().is_none() && tree.levels().table_count() == tables);
             }
             block_on(engine.drop_tree(SHARD)).unwrap();
             assert_only_other_tree(&engine, &disk);

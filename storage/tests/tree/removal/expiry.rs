@@ -25,7 +25,7 @@ fn expiry_follows_log_time_for_gets_iterators_and_restarts() {
     let mut replica = replica_with_expiring_keys(10);
     let keyspace = KeyspaceId(1);
     let before = replica.tree.iter();
-    replica.tree.set_log_time(log_time_ms(2005));
+    replica.tree.visibility().set_log_time(log_time_ms(2005));
     let live_keys = |replica: &Replica| {
         (0..10)
             .filter(|n| block_on(replica.tree.get(keyspace, &key(*n))).expect("read failed").is_some())
@@ -33,7 +33,7 @@ fn expiry_follows_log_time_for_gets_iterators_and_restarts() {
     };
     assert_eq!(live_keys(&replica), [6, 7, 8, 9]);
     assert_eq!(scan_all(&replica.tree).expect("read failed").len(), 4 + 1, "4 live keys and the session record");
-    replica.tree.set_log_time(1);
+    replica.tree.visibility().set_log_time(1);
     assert_eq!(live_keys(&replica), [6, 7, 8, 9], "log time must not go backward");
     let mut before = before;
     let mut count = 0;
@@ -41,7 +41,7 @@ fn expiry_follows_log_time_for_gets_iterators_and_restarts() {
         count += 1;
     }
     assert_eq!(count, 10 + 1, "an iterator must use the log time of its creation");
-    let at = replica.tree.flushed().expect("flushed");
+    let at = replica.tree.levels().flushed().expect("flushed");
     assert_eq!(at.log_time_ms, log_time_ms(10), "only a flush persists the log time");
     replica.reopen(replica.disk.crash_power()).expect("must be intact");
     assert_eq!(live_keys(&replica).len(), 10, "a restart must return to the persisted log time");
@@ -56,7 +56,7 @@ fn expiry_does_not_resurrect_an_older_value() {
     let is_expired =
         |replica: &Replica| block_on(replica.tree.get(KeyspaceId(1), b"k")).expect("read failed").is_none();
     assert!(!is_expired(&replica));
-    replica.tree.set_log_time(log_time_ms(50));
+    replica.tree.visibility().set_log_time(log_time_ms(50));
     assert!(is_expired(&replica), "in the memtable");
     replica.flush().expect("no faults are injected");
     assert!(is_expired(&replica), "after the flush");
@@ -73,7 +73,7 @@ fn mostly_expired_last_level_table_is_compacted() {
         let at = FlushPoint { log_time_ms: log_time_ms(writes), ..flush_point(index) };
         block_on(replica.tree.flush(at, Vec::new())).expect("no faults are injected");
     };
-    replica.tree.set_log_time(log_time_ms(3000));
+    replica.tree.visibility().set_log_time(log_time_ms(3000));
     assert!(!replica.tree.needs_compaction(), "compaction must use the flushed log time");
     flush_at(1001, 2100);
     assert!(!replica.tree.needs_compaction(), "10% expired keys must not trigger a compaction");
@@ -99,9 +99,9 @@ fn in_place_overwrite_takes_the_new_expiry() {
     tree.put_with_expiry(2, keyspace, b"k", value("short"), 100);
     let got = || block_on(tree.get(keyspace, b"k")).expect("read failed").map(|found| (found.value, found.expiry_ms));
     assert_eq!(got(), Some((value("short"), 100)));
-    tree.set_log_time(99);
+    tree.visibility().set_log_time(99);
     assert!(got().is_some());
-    tree.set_log_time(100);
+    tree.visibility().set_log_time(100);
     assert_eq!(got(), None);
     tree.put(3, keyspace, b"k", value("stays"));
     assert_eq!(got(), Some((value("stays"), u64::MAX)));

@@ -1,4 +1,4 @@
-//! Tests of `Tree::restrict_keys`, which shrinks a tree's key set, for example after a shard split.
+//! Tests of `Visibility::restrict_keys`, which shrinks a tree's key set, for example after a shard split.
 
 use crate::harness::{CachedLookup, Replica, get_cached, scan_all};
 use ringkv_storage::disk::fault::{FaultDisk, block_on};
@@ -44,7 +44,7 @@ fn restricted_keys_are_hidden_and_dropped_by_compaction() {
     assert_eq!(visible_keys(&replica).len(), 100);
     let mut before = replica.tree.range(KeyRange::prefix(K, b"key"), Direction::Reverse);
 
-    replica.tree.restrict_keys(is_retained);
+    replica.tree.visibility().restrict_keys(is_retained);
     let lower: Vec<u32> = (0..50).collect();
     assert_eq!(visible_keys(&replica), lower);
     let first = block_on(before.next()).expect("read failed").expect("the iterator must not be empty");

@@ -56,13 +56,13 @@ impl BackgroundHandler<'_> {
         let is_able = |state: &&TreeState| {
             state.maintenance.is_compacting() || (self.may_compact(now, state) && self.has_space_for(state, 0))
         };
-        let behind = self.shards.trees().filter(|state| state.tree.due_runs() > 0).filter(is_able);
-        self.env.engine.set_due_runs(behind.map(|state| state.tree.due_runs()).max().unwrap_or(0));
+        let behind = self.shards.trees().filter(|state| state.tree.levels().due_runs() > 0).filter(is_able);
+        self.env.engine.set_due_runs(behind.map(|state| state.tree.levels().due_runs()).max().unwrap_or(0));
         let free =
             self.shards.trees().filter(|state| !state.maintenance.is_compacting() && self.may_compact(now, state));
         let free = free.filter(|state| self.has_space_for(state, busy.len()));
         // The tree with the most sorted runs comes first. A fixed order would starve the others under sustained writes.
-        let urgency = |state: &TreeState| (state.tree.run_count(), Reverse(state.shard));
+        let urgency = |state: &TreeState| (state.tree.levels().run_count(), Reverse(state.shard));
         let due: Vec<_> =
             free.filter_map(|state| Some((state.key(), state.tree.due_compaction()?, urgency(state)))).collect();
         for (key, slot) in fill_slots(&busy, &due).into_iter().flatten() {

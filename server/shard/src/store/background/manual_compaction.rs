@@ -59,8 +59,8 @@ impl BackgroundHandler<'_> {
         if let Some(error) = &self.env.failed {
             return AdminReply::Refused(format!("the store has failed ({error}); restart its node"));
         }
-        let bytes =
-            self.shards.trees().map(|state| state.tree.table_bytes()).sum::<u64>() + self.wal.storage.stats().bytes;
+        let bytes = self.shards.trees().map(|state| state.tree.levels().table_bytes()).sum::<u64>()
+            + self.wal.storage.stats().bytes;
         let known = self.background.manual.requests.iter().find(|request| request.0 == id).map(|request| request.1);
         if known.is_none() {
             self.start_manual_compaction(id, bytes);
@@ -140,7 +140,7 @@ impl BackgroundHandler<'_> {
         }
         if let ManualStep::Flush { index, until_ns } = step {
             let index = if now.boot_ns >= until_ns { index.min(replica.applied()) } else { index };
-            maintenance.manual = Some(match tree.flushed_index() >= index {
+            maintenance.manual = Some(match tree.levels().flushed_index() >= index {
                 true => ManualStep::Compact(FullCompaction::new(tree)),
                 false => ManualStep::Flush { index, until_ns },
             });
@@ -149,9 +149,9 @@ impl BackgroundHandler<'_> {
 
     fn compaction_obstacle(&self, now: Now, key: ReplicaKey) -> Option<&'static str> {
         let state @ ShardState { tree, .. } = self.shards.tree(key.shard)?;
-        if tree.corruption().is_some() {
+        if tree.levels().corruption().is_some() {
             Some("a table is corrupt; see `kvctl status`")
-        } else if tree.has_exempt_tables() || !self.may_compact(now, state) {
+        } else if tree.levels().has_exempt_tables() || !self.may_compact(now, state) {
             Some("the replica is being copied or rebuilt; try again after `kvctl moves --wait`")
         } else {
             None

@@ -23,7 +23,7 @@ impl DroppedKeyspaces {
     pub(crate) fn restrict(&self, tree: &Tree<StoreDisk>) {
         if !self.ids.is_empty() {
             let ids = self.ids.clone();
-            tree.restrict_keys(move |keyspace, _| !ids.contains(keyspace));
+            tree.visibility().restrict_keys(move |keyspace, _| !ids.contains(keyspace));
         }
     }
 }

@@ -17,7 +17,7 @@ impl BackgroundHandler<'_> {
     pub(crate) fn recheck_tick(&mut self, now: Now) {
         for state in self.shards.trees_mut() {
             let key = state.key();
-            let had_corrupt_table = state.tree.corruption().is_some();
+            let had_corrupt_table = state.tree.levels().corruption().is_some();
             if !had_corrupt_table && !state.replica.is_corrupt() {
                 state.maintenance.recheck = None;
                 continue;
@@ -41,7 +41,7 @@ impl BackgroundHandler<'_> {
         let Some(recheck) = &mut state.maintenance.recheck else { return };
         recheck.next_ns = now.boot_ns + ((now.boot_ns - recheck.since_ns) / 4).clamp(INTERVAL_NS, READ_PATIENCE_NS);
         let had_corrupt_table = recheck.had_corrupt_table;
-        let remaining = state.tree.corruption();
+        let remaining = state.tree.levels().corruption();
         let replica = self.shards.slot_of(key).map(|slot| &mut self.shards[slot].replica);
         if result.is_err() || self.snapshots.is_receiving(key) || replica.as_ref().is_some_and(|it| it.is_busy()) {
             return;

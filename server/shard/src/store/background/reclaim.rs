@@ -59,7 +59,8 @@ impl BackgroundHandler<'_> {
             return self.wal.end_retention();
         }
         // Beyond the size of the tables, a snapshot is cheaper than the log.
-        let table_bytes = self.shards.iter().filter(|_| is_extended).map(|state| state.tree.table_bytes()).sum();
+        let table_bytes =
+            self.shards.iter().filter(|_| is_extended).map(|state| state.tree.levels().table_bytes()).sum();
         self.wal.set_retention(self.env, self.snapshots.outgoing_bytes().max(table_bytes));
     }
 
@@ -68,7 +69,8 @@ impl BackgroundHandler<'_> {
         let limits = &self.env.config.limits;
         let usual_bytes = if self.background.wal_activity.is_idle { 0 } else { limits.wal_retention_bytes };
         let excess_bytes = self.wal.space.eventual_bytes.saturating_sub(usual_bytes.max(limits.segment_bytes));
-        let sizes = self.shards.iter().map(|state| state.tree.table_bytes() + state.tree.memtable_bytes() as u64);
+        let sizes =
+            self.shards.iter().map(|state| state.tree.levels().table_bytes() + state.tree.memtables().bytes() as u64);
         excess_bytes > 0 && excess_bytes > sizes.sum::<u64>() && self.snapshots.outgoing_bytes() == 0
     }
 

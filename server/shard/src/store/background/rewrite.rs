@@ -18,7 +18,8 @@ impl BackgroundHandler<'_> {
         let parent = state.tree.has_inherited_tables().then(|| map.parent_of(state.shard)).flatten();
         let children = parent.and_then(|parent| map.children_of(parent)).into_iter().flatten();
         let relatives = children.chain(parent).filter(|&shard| shard != state.shard);
-        let tables = relatives.filter_map(|shard| self.shards.tree(shard)).flat_map(|it| it.tree.tables().list());
+        let tables =
+            relatives.filter_map(|shard| self.shards.tree(shard)).flat_map(|it| it.tree.levels().tables().list());
         tables.map(|table| table.id).collect()
     }
 
@@ -90,7 +91,8 @@ impl BackgroundHandler<'_> {
                 && (is_requested || !self.awaits_parent_deletion(state))
                 && state.tree.can_trim(&self.trim_budget(state))
         };
-        let best = self.shards.trees().filter(is_due).max_by_key(|it| (has_last_link(it), it.tree.dead_bytes()));
+        let best =
+            self.shards.trees().filter(is_due).max_by_key(|it| (has_last_link(it), it.tree.levels().dead_bytes()));
         let Some((key, budget)) = best.map(|state| (state.key(), self.trim_budget(state))) else { return false };
         let Some(state) = self.shards.tree_mut(key) else { return false };
         state.maintenance.compacting = Some(CompactionKind::Deep);

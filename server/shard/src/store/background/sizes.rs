@@ -156,7 +156,7 @@ impl BackgroundHandler<'_> {
             if sizes.len() <= 1 {
                 sizes.values_mut().for_each(|bytes| *bytes += held.bytes as i64);
                 state.meter.sizes.recovered = Some(sizes);
-            } else if next.is_none() && state.tree.corruption().is_none() {
+            } else if next.is_none() && state.tree.levels().corruption().is_none() {
                 next = Some((state.key(), sizes, state.tree.range(KeyRange::prefix(OBJECTS, &[]), Direction::Forward)));
             }
         }

@@ -156,7 +156,7 @@ impl HealthHandler<'_> {
     /// Measures the store's space, flushes and disk for the monitor, and marks the WAL if it is congested.
     fn measure_store(&mut self, now: Now, lag_ns: u64) -> Local {
         if self.env.failed.is_none() {
-            self.wal.space.table_bytes = self.shards.trees().map(|state| state.tree.table_bytes()).sum();
+            self.wal.space.table_bytes = self.shards.trees().map(|state| state.tree.levels().table_bytes()).sum();
             self.wal.measure_space(self.env, now);
         }
         // Under heavy load the memtables can stay full although flushes end, which is no stall.

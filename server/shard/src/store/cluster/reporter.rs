@@ -23,7 +23,7 @@ impl ClusterHandler<'_> {
         let map = &self.env.map;
         let is_listed = |shard| map.shard(shard).is_some_and(|info| map.replica_on(info, self.env.config.id).is_some());
         let kept = self.shards.trees().filter(|state| state.shard == ShardId::HINTS || is_listed(state.shard));
-        self.env.engine.stats().table_bytes.saturating_sub(kept.map(|state| state.tree.table_bytes()).sum())
+        self.env.engine.stats().table_bytes.saturating_sub(kept.map(|state| state.tree.levels().table_bytes()).sum())
     }
 
     fn build_report(&mut self, now: Now) -> StoreReport {
@@ -42,7 +42,7 @@ impl ClusterHandler<'_> {
             reset_token: self.env.reset_token,
             settled,
             sizes: led
-                .map(|state| (state.shard, state.tree.table_bytes() + state.tree.memtable_bytes() as u64))
+                .map(|state| (state.shard, state.tree.levels().table_bytes() + state.tree.memtables().bytes() as u64))
                 .collect(),
             keyspace_sizes: if self.env.is_serving() { self.shards.limited_sizes(map) } else { Vec::new() },
             incoming: incoming.collect(),

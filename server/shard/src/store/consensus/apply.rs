@@ -260,7 +260,7 @@ impl ApplyHandler<'_> {
         replica.applied_term = entry.term;
         replica.log_time_ms = entry.log_time_ms;
         replica.sessions.set_log_time(entry.log_time_ms);
-        tree.set_log_time(entry.log_time_ms);
+        tree.visibility().set_log_time(entry.log_time_ms);
     }
 
     /// Reports an entry to the observer, unless a repair has applied it for the second time.

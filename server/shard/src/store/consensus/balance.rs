@@ -117,7 +117,7 @@ impl RaftHandler<'_> {
             let tree = &state.tree;
             // An entry before the flush would restart the wait for that flush.
             let has_expired = || {
-                tree.flushed_index() == replica.raft.last_index()
+                tree.levels().flushed_index() == replica.raft.last_index()
                     && tree.has_values_expiring_by(replica.log_time_now(now))
             };
             let due = now.boot_ns >= replica.leader_timers.last_time_advance_ns + TIME_ADVANCE_INTERVAL_NS;

@@ -9,7 +9,7 @@ impl RaftHandler<'_> {
     pub(crate) fn check_corruption(&mut self, slot: Slot) {
         let state = &mut self.shards[slot];
         if state.replica.repair.corruption.is_none() {
-            state.replica.repair.corruption = state.tree.corruption();
+            state.replica.repair.corruption = state.tree.levels().corruption();
         }
         let Some(error) = state.replica.repair.corruption.clone().filter(|_| !state.replica.repair.reported) else {
             return;

@@ -81,7 +81,7 @@ impl ReplicationHandler<'_> {
             let state = &self.shards[slot];
             let is_new = fetch.from == 1 && state.replica.raft.config().1.learners.contains(&fetch.to);
             // A store that has no space for the shard's first flush can only send the log.
-            let lacks_tables = state.tree.flushed_index() == 0 && self.wal.lacks_space(self.env);
+            let lacks_tables = state.tree.levels().flushed_index() == 0 && self.wal.lacks_space(self.env);
             if is_new && (!lacks_tables || self.env.map.settings.paused) {
                 // A new replica gets a snapshot unless the whole log is in memory, because only a snapshot obeys the
                 // rate limit and the pause. Raft requests one when entries are missing.

@@ -82,7 +82,7 @@ impl<'a> ReplicaBuilder<'a> {
         records: &mut Vec<Record>,
         seed: (Now, u64),
     ) -> Result<ShardState, StorageError> {
-        let mut at = tree.flushed().unwrap_or_default();
+        let mut at = tree.levels().flushed().unwrap_or_default();
         check_flushed_index(&log.state, &at)?;
         let ahead = at.index > log.state.compacted_index && log.term_at(at.index) != Some(at.term);
         let RecoveredShard { mut state, mut omitted, mut entries } = log;
@@ -137,7 +137,7 @@ impl<'a> ReplicaBuilder<'a> {
         let positions = self.map.hash_range(self.info.id);
         let mut replica =
             RaftReplica::new(Raft::new(initial, now, random), (at, positions.clone()), stored, sessions_error);
-        if is_discarded(at, tree.table_count()) {
+        if is_discarded(at, tree.levels().table_count()) {
             replica.repair = Repair::discarded(self.info.id);
         }
         replica.recovered_commit = state.committed_index;

@@ -89,7 +89,7 @@ impl SnapshotHandler<'_> {
         self.raft().check_corruption(slot);
         let state = &self.shards[slot];
         let healthy = !state.replica.repair.is_corrupt() && !state.replica.installing;
-        let flushed = state.tree.flushed().map_or(0, |at| at.index);
+        let flushed = state.tree.levels().flushed_index();
         if healthy && flushed >= index && self.offer_on_request(now, slot, from) {
             return;
         }

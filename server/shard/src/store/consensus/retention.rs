@@ -14,7 +14,7 @@ impl SnapshotHandler<'_> {
     pub(crate) fn update_flushed_index(&mut self, slot: Slot) {
         let state = &mut self.shards[slot];
         let awaited = state.replica.repair.is_corrupt() && self.snapshots.incoming.contains_key(&state.key());
-        let flushed = state.tree.flushed().map_or(0, |at| at.index);
+        let flushed = state.tree.levels().flushed_index();
         if flushed > state.replica.wal_flushed_index && !awaited && !state.replica.is_busy() {
             state.replica.wal_flushed_index = flushed;
             self.wal.storage.set_flushed_index(state.shard, flushed);

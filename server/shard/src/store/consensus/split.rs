@@ -55,10 +55,10 @@ impl RaftReplica {
 /// A client that knows a keyspace which is newer than the split also knows the children. Inherited tables therefore
 /// hold only keyspaces that `map` lists or has dropped, besides the internal one and the change logs, which stay whole.
 pub(super) fn restrict_to_range(tree: &Tree<StoreDisk>, map: &ClusterMap) {
-    if map.parent_of(tree.shard()).is_some() {
-        let range = map.hash_range(tree.shard());
+    if map.parent_of(tree.levels().shard()).is_some() {
+        let range = map.hash_range(tree.levels().shard());
         let routings: BTreeMap<KeyspaceId, _> = map.keyspaces.iter().map(|info| (info.id, info.routing)).collect();
-        tree.restrict_inherited(move |keyspace, key| {
+        tree.visibility().restrict_inherited(move |keyspace, key| {
             let routing = routings.get(&keyspace);
             routing.is_none_or(|routing| range.contains(&position(key_hash(keyspace, routing.routing_key(key)))))
         });
@@ -83,13 +83,13 @@ impl MembershipHandler<'_> {
             self.shards[slot].replica.split.awaits_space = awaits_space;
         }
         let State { tree, replica, .. } = &self.shards[slot];
-        if replica.seal().is_some_and(|seal| tree.flushed_index() < seal.index) {
+        if replica.seal().is_some_and(|seal| tree.levels().flushed_index() < seal.index) {
             return self.flushes().flush_sealed(now, slot);
         }
         let Some(parent) = self.shards.local_parent(&self.env.map, slot).map(|parent| &self.shards[parent]) else {
             return;
         };
-        let tables = parent.tree.tables();
+        let tables = parent.tree.levels().tables();
         let seal = parent.replica.seal();
         let at = tables.flush_point();
         let is_ready = seal.is_some_and(|seal| seal.index == at.index) && !parent.replica.is_busy();
@@ -129,7 +129,7 @@ impl Shards {
     pub(super) fn split_steps_left(&self, map: &ClusterMap) -> usize {
         let steps_left = |parent: Slot| match self[parent].replica.seal() {
             None => 3,
-            Some(seal) if self[parent].tree.flushed_index() < seal.index => 2,
+            Some(seal) if self[parent].tree.levels().flushed_index() < seal.index => 2,
             Some(_) => 1,
         };
         self.slots().filter_map(|slot| self.local_parent(map, slot)).map(steps_left).sum()

@@ -318,7 +318,7 @@ impl EventualHandler<'_> {
         self.eventual.queues.loads[job.lane() as usize] -= 1;
         self.eventual.queues.due_ns = 0;
         // A key that has changed since then is found in a memtable, unless a flush has moved it to a table.
-        if self.shards.eventual.get(&job.key.shard).is_some_and(|state| state.tree.flushed_index() > index) {
+        if self.shards.eventual.get(&job.key.shard).is_some_and(|state| state.tree.levels().flushed_index() > index) {
             locals.clear();
         }
         self.run_job(now, job, locals);

@@ -79,7 +79,7 @@ pub(crate) async fn recover(
     let last = log.last_index();
     let RecoveredShard { state: record, entries, .. } = log;
     let shard = record.shard;
-    let flushed = tree.flushed_index();
+    let flushed = tree.levels().flushed_index();
     let corrupt = |expected: &str, got: String| StorageError::Corruption {
         path: format!("shard {shard}"),
         offset: 0,
@@ -126,7 +126,7 @@ pub(crate) async fn recover(
         }
     }
     // `kvctl repair` leaves a new actor in this otherwise unused field, where it stays until the next flush.
-    let salvaged_as = state.tree.flushed().map_or(0, |at| at.config_index);
+    let salvaged_as = state.tree.levels().flushed().map_or(0, |at| at.config_index);
     if let (Machine::Replica(replica), 1..) = (&mut state.replica.machine, salvaged_as) {
         replica.restart_salvaged(Actor(salvaged_as));
         let mut objects = state.tree.range(KeyRange::prefix(OBJECTS, &[]), Direction::Forward);
@@ -230,7 +230,8 @@ impl EventualHandler<'_> {
             let state = &self.shards.eventual[&shard];
             let patience_ns = self.env.map.settings.replace_after_ms.saturating_mul(1_000_000).max(READ_PATIENCE_NS);
             let has_lasted = state.maintenance.recheck.is_some_and(|it| now.boot_ns - it.since_ns > patience_ns);
-            let is_corrupt = state.tree.corruption().is_some_and(|error| has_lasted || !error.is_device_error());
+            let is_corrupt =
+                state.tree.levels().corruption().is_some_and(|error| has_lasted || !error.is_device_error());
             self.step_replica(now, shard, |replica, cx| replica.set_corrupt(cx, is_corrupt));
             let Some(state) = self.shards.eventual.get_mut(&shard) else { continue };
             let damage = state.damage().filter(|_| is_corrupt || state.replica.journal().state().has_lost_data);
@@ -260,6 +261,6 @@ impl ShardState<Leaderless> {
     pub(super) fn damage(&self) -> Option<String> {
         let lost = "its checkpoint is unreadable, its objects have changed, or an owner has run from an older copy";
         let has_lost_data = self.replica.journal().state().has_lost_data;
-        self.tree.corruption().map(|error| error.to_string()).or_else(|| has_lost_data.then(|| lost.into()))
+        self.tree.levels().corruption().map(|error| error.to_string()).or_else(|| has_lost_data.then(|| lost.into()))
     }
 }

@@ -18,7 +18,7 @@ impl Shards {
             };
             report.damaged.extend(replica.is_damaged().then_some((shard, state.replica.id)));
             report.incoming.extend(replica.copy_progress().map(|(copied, total)| (shard, copied, total)));
-            let bytes = state.tree.table_bytes() + state.tree.memtable_bytes() as u64;
+            let bytes = state.tree.levels().table_bytes() + state.tree.memtables().bytes() as u64;
             report.sizes.extend((held.phase == Phase::Established).then_some((shard, bytes)));
         }
     }

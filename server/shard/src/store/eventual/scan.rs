@@ -86,7 +86,7 @@ async fn salvage(
     (start, end): &Range,
     rows: &mut Vec<(Bytes, Bytes)>,
 ) -> Result<Option<Bytes>, StorageError> {
-    let sources = tree.run_count() + 1;
+    let sources = tree.levels().run_count() + 1;
     let mut next = None;
     for page in tree.pages_by_source(OBJECTS, start, end.as_deref(), limits(ROWS_MAX / sources, BYTES_MAX / sources)) {
         match read(page, rows).await {

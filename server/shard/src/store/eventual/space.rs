@@ -26,7 +26,8 @@ impl EventualHandler<'_> {
             removals.wants_flush =
                 lacks_space && freed_bytes >= FREED_BYTES_MIN.max(removals.peak_bytes / FREED_DIVISOR);
             let may_have_tombstones = held.tombstones > 0 || *shard == ShardId::HINTS;
-            let is_mostly_dead = may_have_tombstones && tree.table_bytes() / 2 > held.bytes.max(FREED_BYTES_MIN);
+            let is_mostly_dead =
+                may_have_tombstones && tree.levels().table_bytes() / 2 > held.bytes.max(FREED_BYTES_MIN);
             removals.wants_compaction = lacks_space || is_mostly_dead;
         }
     }

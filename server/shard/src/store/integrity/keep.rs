@@ -55,7 +55,7 @@ impl IntegrityHandler<'_> {
         let wal = self.wal.storage.clone();
         let dir = self.env.config.dir.clone();
         let from = after_reset(&dir, self.env.map.reset_epoch(self.env.config.id));
-        let tables = name.and_then(|(shard, _)| self.shards.tree(shard)).map(|state| state.tree.tables());
+        let tables = name.and_then(|(shard, _)| self.shards.tree(shard)).map(|state| state.tree.levels().tables());
         let map = self.env.map.clone();
         let task = async move {
             if let Some((shard, id)) = name

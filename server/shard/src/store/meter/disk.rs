@@ -72,7 +72,7 @@ impl Store {
         let mut disk = self.wal.disk_use(&self.env)?;
         let engine = self.env.engine.stats();
         let leftovers = self.meter.disk.leftovers.unwrap_or_default();
-        let hosted_bytes = self.shards.trees().map(|state| state.tree.table_bytes()).sum();
+        let hosted_bytes = self.shards.trees().map(|state| state.tree.levels().table_bytes()).sum();
         trees::add(&self.shards, &self.env.map, &mut disk);
         disk.add(DiskItem::DroppedData, engine.table_bytes.saturating_sub(hosted_bytes));
         disk.add(DiskItem::Metadata, engine.manifest_bytes);

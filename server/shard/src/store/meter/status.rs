@@ -135,7 +135,7 @@ impl Store {
                 voters: stores(&config.voters),
                 outgoing: stores(&config.outgoing),
                 learners: stores(&config.learners),
-                table_bytes: state.tree.table_bytes(),
+                table_bytes: state.tree.levels().table_bytes(),
                 role: status.role,
                 term: status.term,
                 leader: status.leader,

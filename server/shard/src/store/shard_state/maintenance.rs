@@ -94,10 +94,10 @@ impl TreeState {
     /// Records the progress of a tree's writes and flushes, and tells the tree its load.
     pub(crate) fn observe_activity(&mut self, now: Now) {
         let ShardState { tree, replica, maintenance, .. } = self;
-        let tree_bytes = tree.table_bytes() + tree.memtable_bytes() as u64;
-        let progress = Progress { written: replica.applied(), flushed: tree.flushed_index(), tree_bytes };
+        let tree_bytes = tree.levels().table_bytes() + tree.memtables().bytes() as u64;
+        let progress = Progress { written: replica.applied(), flushed: tree.levels().flushed_index(), tree_bytes };
         maintenance.activity.observe(now.boot_ns / 1_000_000, progress);
-        tree.set_load(match maintenance.activity.load() {
+        tree.levels().set_load(match maintenance.activity.load() {
             Load::Heavy if maintenance.removals.wants_compaction => Load::Light,
             load => load,
         });

@@ -188,7 +188,7 @@ fn recovers_from_a_crash_at_every_write_of_manifest_rotation() {
             let disk = crash(&replica.disk, power);
             assert_recovers(&mut replica, disk);
             let other = replica.engine.tree(OTHER_SHARD);
-            assert_eq!(other.flushed().map(|at| (at.index, at.config.len())), Some((6, 200_000)));
+            assert_eq!(other.levels().flushed().map(|at| (at.index, at.config.len())), Some((6, 200_000)));
             assert_eq!(scan_all(&other).expect("read failed").len(), 1);
         }
         assert!(crashes >= 12, "{crashes} crashes");

@@ -82,7 +82,7 @@ fn accept_loss_drops_exactly_the_reported_keys() {
         original.into_iter().filter(|(key, version)| *version > 1000 || !lost(key)).collect();
     assert!(expected.len() > 800 && expected.len() < 999, "{}", expected.len());
     assert_eq!(content(&fixture), expected);
-    let flushed = block_on(async { fixture.tree().await.flushed().unwrap() });
+    let flushed = block_on(async { fixture.tree().await.levels().flushed().unwrap() });
     assert_eq!((flushed.index, flushed.term, flushed.config.is_empty()), (2000, 1, false));
 
     // The corrupt file is preserved in `lost+found`, named after its table ID.

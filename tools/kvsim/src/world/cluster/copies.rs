@@ -131,9 +131,15 @@ impl Cluster {
         let engine = Engine::open(disk.clone(), dir, EngineOptions::default()).await.ok()?;
         let options = WalOptions { segment_bytes: self.plan.limits.segment_bytes, ..WalOptions::new(identity) };
         let (_, log) = Wal::open(disk.clone(), &format!("{dir}/{WAL_DIR}"), options).await.ok()?;
-        let table_count = |shard| engine.tree(shard).table_count();
-        describe_replicas(&disk, (store, dir, identity), &log.shards, |shard| engine.tree(shard).flushed(), table_count)
-            .await
-            .ok()?
+        let table_count = |shard| engine.tree(shard).levels().table_count();
+        describe_replicas(
+            &disk,
+            (store, dir, identity),
+            &log.shards,
+            |shard| engine.tree(shard).levels().flushed(),
+            table_count,
+        )
+        .await
+        .ok()?
     }
 }

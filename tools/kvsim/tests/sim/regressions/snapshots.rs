@@ -144,7 +144,7 @@ impl Transfer {
         harness.cluster.nodes[follower].latency.set_slow_reads(0, 0);
         harness.sleep(900);
         assert!(harness.has_failed(follower), "the store must not have reopened yet");
-        let flushed = harness.open_copy(follower).expect("the manifest is intact").tree(SHARD).flushed();
+        let flushed = harness.open_copy(follower).expect("the manifest is intact").tree(SHARD).levels().flushed();
         assert_eq!(flushed.map(|at| at.index), Some(self.index), "the snapshot must have replaced the tree");
     }
 }

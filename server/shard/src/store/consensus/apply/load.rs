@@ -129,7 +129,7 @@ impl ApplyHandler<'_> {
     /// Like [`Self::gather_inputs`], for `keys` that are sorted and have no duplicates.
     pub(super) fn gather_keys(&self, slot: Slot, keys: Vec<Wanted>) -> Option<Inputs> {
         let ShardState { tree, replica, .. } = &self.shards[slot];
-        let flushed = tree.flushed_index();
+        let flushed = tree.levels().flushed_index();
         let mut states = Vec::with_capacity(keys.len());
         let mut is_complete = true;
         tree.multi_get_cached(keys.iter().map(Wanted::lookup_key), |found| {
@@ -156,7 +156,7 @@ impl ApplyHandler<'_> {
         let key = self.shards[slot].key();
         let ShardState { tree, replica, .. } = &mut self.shards[slot];
         let applied = replica.applied;
-        let flushed = tree.flushed_index();
+        let flushed = tree.levels().flushed_index();
         let mut earlier = std::mem::take(&mut replica.apply_queue.loaded);
         // A key that is cached now keeps its result too. Otherwise evictions could keep an entry from ever applying.
         let (kept, missing): (Vec<_>, Vec<_>) =

@@ -109,11 +109,11 @@ pub fn interrupt_change_logs(last_flush: &FlushRecords) -> Option<FlushRecords> 
 
 /// Loads the copy `name`. Returns `None` if the tree has no such copy.
 async fn load_copy<D: Disk>(tree: &Tree<D>, name: &str, budget: usize) -> Result<Option<StoredState>, StorageError> {
-    let corrupt = |got: String| corruption_error(tree.shard(), "a session table", got);
+    let corrupt = |got: String| corruption_error(tree.levels().shard(), "a session table", got);
     let Some(count) = tree.get(INTERNAL_KEYSPACE, name.as_bytes()).await? else { return Ok(None) };
     // Reject a stale table. One becomes visible if an offline repair dropped the newer one, or if the second copy dates
     // from before the replica had peers.
-    let last = tree.flushed().map_or(0, |at| at.index);
+    let last = tree.levels().flushed_index();
     let written_at = version::index_of(count.version);
     if written_at != last {
         return Err(corrupt(format!("a table from index {written_at} instead of {last}")));

@@ -46,7 +46,7 @@ impl ReadHandler<'_> {
             may_wait |= level.allows_stale();
             // Reads by ReadIndex are only queued here. Slicing them would add rounds of confirmation.
             if level != ReadLevel::ReadIndex {
-                let runs = self.shards.slot(header.shard).map_or(0, |slot| self.shards[slot].tree.run_count());
+                let runs = self.shards.slot(header.shard).map_or(0, |slot| self.shards[slot].tree.levels().run_count());
                 self.net.spend(slice::REQUEST_COST + keys.len() * slice::lookup_cost(runs));
             }
             let reply_to = ReplyTo { part: Some(header.shard), ..reply_to };

@@ -87,19 +87,19 @@ impl SnapshotHandler<'_> {
         let state = &self.shards[slot];
         let Some(free_bytes) = self.env.host.disk().free_bytes() else { return CatchUp::Fetch };
         let offered = BTreeSet::from_iter(tables.iter().map(|table| table.id));
-        let local = state.tree.tables().list();
+        let local = state.tree.levels().tables().list();
         let shared = local.iter().filter(|table| offered.contains(&table.id) && !state.replica.repair.is_corrupt());
         let receiver = self.snapshots.kept.get(&state.key()).and_then(|kept| kept.receiver.as_ref());
         let mut others = self.shards.iter().filter(|other| other.shard != state.shard);
         let replacement = Replacement {
             snapshot_bytes: tables.iter().map(|table| table.bytes).fold(0, u64::saturating_add),
-            tree_bytes: state.tree.table_bytes(),
+            tree_bytes: state.tree.levels().table_bytes(),
             shared_bytes: shared.map(|table| table.bytes).sum(),
             free_bytes: free_bytes.saturating_add(receiver.map_or(0, |receiver| receiver.received_bytes())),
             ballast_bytes: self.wal.space.ballast_bytes.unwrap_or(0),
             reserve_bytes: self.wal.reserve_bytes(),
             is_needed: state.replica.group.view.lacks_space,
-            is_discarded: state.replica.repair.is_discarded && state.tree.table_count() == 0,
+            is_discarded: state.replica.repair.is_discarded && state.tree.levels().table_count() == 0,
             discarded_bytes: state.replica.repair.discarded_bytes,
             is_contended: others.any(|it| it.replica.repair.is_discarded || self.snapshots.is_receiving(it.key())),
         };
@@ -114,13 +114,14 @@ impl SnapshotHandler<'_> {
         // A flush point at the applied index lets the WAL recycle the entries of the memtable.
         let at = replica.flush_point();
         let is_stale = replica.raft.needs_snapshot(index, term) && !replica.is_leader() && replica.seal().is_none();
-        let can_record = is_discarded(&at, 0) && at.index >= state.tree.flushed_index() && self.env.failed.is_none();
+        let can_record =
+            is_discarded(&at, 0) && at.index >= state.tree.levels().flushed_index() && self.env.failed.is_none();
         if !is_stale || !can_record || key.shard == ShardId::META || state.maintenance.is_busy() {
             return;
         }
         replica.repair = Repair {
             task_running: true,
-            discarded_bytes: state.tree.table_bytes(),
+            discarded_bytes: state.tree.levels().table_bytes(),
             discarded_for: Some((index, term)),
             ..Repair::discarded(key.shard)
         };

@@ -104,7 +104,7 @@ impl SnapshotHandler<'_> {
         let stored = match result {
             Ok(stored) => stored,
             // The tables were replaced, but the state in memory cannot be made to match them.
-            Err(error) if state.tree.flushed().is_some_and(|f| f.index == at.index) => {
+            Err(error) if state.tree.levels().flushed().is_some_and(|f| f.index == at.index) => {
                 return self.events.push(Event::Failed(error));
             }
             Err(error) => {

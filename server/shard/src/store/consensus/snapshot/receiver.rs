@@ -238,7 +238,7 @@ impl SnapshotHandler<'_> {
     ) {
         let key = self.shards[slot].key();
         let tree = &self.shards[slot].tree;
-        let flushed_index = tree.flushed().map_or(0, |at| at.index);
+        let flushed_index = tree.levels().flushed_index();
         let until_ns = now.boot_ns + KEEP_NS;
         let kept = Kept {
             receiver,
@@ -260,7 +260,7 @@ impl SnapshotHandler<'_> {
             let receiver = self.shards[slot].tree.receive();
             let is_moving =
                 self.env.map.shard(self.shards[slot].shard).is_some_and(|it| it.state == ShardState::Moving);
-            if !receiver.is_empty() || (is_moving && self.shards[slot].tree.table_count() > 0) {
+            if !receiver.is_empty() || (is_moving && self.shards[slot].tree.levels().table_count() > 0) {
                 self.keep_tables(now, slot, Some(Rc::new(receiver)), None, None);
             }
         }
@@ -387,7 +387,7 @@ impl SnapshotHandler<'_> {
                 kept.until_ns = now.boot_ns + KEEP_NS;
             }
             let state = &self.shards[slot];
-            let has_flushed = state.tree.flushed().is_some_and(|at| at.index > kept.flushed_index);
+            let has_flushed = state.tree.levels().flushed().is_some_and(|at| at.index > kept.flushed_index);
             now.boot_ns < kept.until_ns && (!has_flushed || state.replica.repair.is_corrupt())
         });
         self.snapshots.kept = kept;

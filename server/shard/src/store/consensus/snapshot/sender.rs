@@ -256,7 +256,7 @@ impl SnapshotHandler<'_> {
     fn prepare_offer(&mut self, now: Now, slot: Slot, route: Route, matched: u64, is_overdue: bool) {
         self.snapshots.tick_by(now.boot_ns + PREPARE_POLL_NS);
         let state = &self.shards[slot];
-        let flushed = state.tree.flushed().map_or(0, |at| at.index);
+        let flushed = state.tree.levels().flushed_index();
         let wanted = self.snapshots.outgoing.get(&route).and_then(|outgoing| outgoing.flush_index);
         let is_useful = flushed > matched;
         let is_recent = Some(flushed) >= wanted;
@@ -278,7 +278,7 @@ impl SnapshotHandler<'_> {
         self.raft().check_corruption(slot);
         let (key, to) = route;
         let state = &self.shards[slot];
-        let tables = state.tree.tables();
+        let tables = state.tree.levels().tables();
         let at = tables.flush_point();
         let list = tables.list();
         let usable = !state.replica.repair.is_corrupt() && at.index >= state.replica.raft.compacted().0 && at.index > 0;

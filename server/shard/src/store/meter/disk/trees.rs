@@ -17,13 +17,13 @@ pub(super) fn add(shards: &Shards, map: &ClusterMap, disk: &mut DiskUse) {
     // A parent and its children have hard links to the same tables, which count once.
     let mut linked = BTreeMap::new();
     let mut owned_bytes = 0;
-    let has_tables = |shard| shards.tree(shard).is_some_and(|state| state.tree.table_bytes() > 0);
+    let has_tables = |shard| shards.tree(shard).is_some_and(|state| state.tree.levels().table_bytes() > 0);
     for state in shards.iter() {
         let children = map.pool(state.shard.pool()).and_then(|pool| state.shard.children(pool.shard_bits));
         let is_replaced = children.into_iter().flatten().any(has_tables);
         let bytes = if is_replaced { 0 } else { add_strong(state, map, disk) };
         if is_replaced || state.tree.has_inherited_tables() {
-            linked.extend(state.tree.tables().list().into_iter().map(|table| (table.id, table.bytes)));
+            linked.extend(state.tree.levels().tables().list().into_iter().map(|table| (table.id, table.bytes)));
             owned_bytes += bytes;
         }
     }
@@ -42,8 +42,8 @@ fn add_strong(state: &ShardState, map: &ClusterMap, disk: &mut DiskUse) -> u64 {
     sizes.retain(|&id, _| !map.is_dropped(id.owner()));
     let mut rest = Rest { bytes: table_bytes, disk };
     rest.take(DiskItem::DroppedData, table_bytes - sizes.values().sum::<u64>());
-    rest.take(DiskItem::DeadData, state.tree.dead_bytes());
-    let bytes = rest.bytes + state.tree.memtable_bytes() as u64;
+    rest.take(DiskItem::DeadData, state.tree.levels().dead_bytes());
+    let bytes = rest.bytes + state.tree.memtables().bytes() as u64;
     rest.take(DiskItem::ChangeLogs, sizes.range(KeyspaceId::CHANGE_LOGS..).map(|(_, bytes)| bytes).sum());
     rest.take(DiskItem::Metadata, state.replica.status().session_bytes as u64);
     rest.take(DiskItem::LiveKeys, u64::MAX);
@@ -57,10 +57,10 @@ fn add_strong(state: &ShardState, map: &ClusterMap, disk: &mut DiskUse) -> u64 {
 
 fn add_eventual(state: &ShardState<Leaderless>, map: &ClusterMap, disk: &mut DiskUse) {
     let held = state.replica.journal().state();
-    let mut rest = Rest { bytes: state.tree.table_bytes(), disk };
+    let mut rest = Rest { bytes: state.tree.levels().table_bytes(), disk };
     // The tree finds overwritten values only when its load is light. The size of the objects limits the live data.
     let live_bytes_max = held.bytes + held.bytes / 4 + held.objects * ENTRY_OVERHEAD_BYTES;
-    rest.take(DiskItem::DeadData, state.tree.dead_bytes().max(rest.bytes.saturating_sub(live_bytes_max)));
+    rest.take(DiskItem::DeadData, state.tree.levels().dead_bytes().max(rest.bytes.saturating_sub(live_bytes_max)));
     if state.shard == ShardId::HINTS {
         return rest.take(DiskItem::Hints, u64::MAX);
     } else if !state.replica.replica().is_some_and(|replica| replica.is_listed()) {
@@ -71,7 +71,7 @@ fn add_eventual(state: &ShardState<Leaderless>, map: &ClusterMap, disk: &mut Dis
     let sizes = || held.keyspaces.iter().filter_map(|&id| Some((id, state.keyspace_bytes(id)?)));
     let dropped_bytes = sizes().filter(|&(id, _)| map.is_dropped(id)).map(|(_, bytes)| bytes).sum();
     rest.take(DiskItem::DroppedData, stored(dropped_bytes));
-    let bytes = live_bytes_max.min(rest.bytes + state.tree.memtable_bytes() as u64);
+    let bytes = live_bytes_max.min(rest.bytes + state.tree.memtables().bytes() as u64);
     let tombstone_bytes = match held.bytes.checked_div(held.objects) {
         Some(mean_bytes) if held.tombstones < held.objects => held.tombstones * mean_bytes.min(TOMBSTONE_BYTES),
         _ => held.bytes,

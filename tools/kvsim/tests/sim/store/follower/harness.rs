@@ -243,7 +243,7 @@ impl Follower {
         assert_eq!(self.view().shards[0].applied, index, "only the last entry must be unapplied");
         let copy = StoreDisk::boxed(self.host.fault_disk().fork(1));
         let engine = block_on(Engine::open(copy, DIR, EngineOptions::default())).expect("the copy must open");
-        let at = engine.tree(SHARD).flushed().expect("the tree must be flushed");
+        let at = engine.tree(SHARD).levels().flushed().expect("the tree must be flushed");
         assert_eq!(at.index, index, "the flush must have finished");
         (at.config_index, Configuration::decode(at.config).expect("a valid configuration"))
     }

@@ -177,7 +177,7 @@ impl QueryHandler<'_> {
                 Ok(()) => {}
                 // After a flush at its index, the pin keeps only tables.
                 Err(Refusal::NoMemory) => {
-                    if state.tree.memtable_bytes() > 0 && !self.flushes().try_flush(now, slot) {
+                    if state.tree.memtables().bytes() > 0 && !self.flushes().try_flush(now, slot) {
                         return Err(Status::Busy);
                     }
                 }
