@@ -26,6 +26,7 @@ use crate::throttle::{
 };
 use crate::tree::blocks::single_flight::InflightReads;
 use crate::tree::snapshot::ReceivedTables;
+use crate::tree::version::Version;
 use crate::tree::view::KeptMemtables;
 use crate::tree::{Tree, TreeState};
 use cache_size::CacheSize;
@@ -226,7 +227,7 @@ pub(crate) struct EngineState<D: Disk> {
     /// Table sizes, summed over all trees.
     level_sizes: Cell<LevelSizes>,
     /// Key and value bytes written to memtables since the write delay was last computed.
-    pub(crate) new_write_bytes: Cell<u64>,
+    new_write_bytes: Cell<u64>,
     smoothed_pressure: Cell<f64>,
     /// The last argument of [`Engine::set_due_runs`].
     due_runs: Cell<usize>,
@@ -255,7 +256,8 @@ impl<D: Disk> Engine<D> {
     ///
     /// Recovers the manifest and switches to a new one, pins the indexes and filters that fit the budget, and deletes
     /// table files that the manifest does not list, except those of [`Engine::discard_received_tables`]. A missing or
-    /// corrupt table does not fail the call and affects only its own tree: see [`Tree::corruption`].
+    /// corrupt table does not fail the call and affects only its own tree: see
+    /// [`Levels::corruption`](crate::tree::Levels::corruption).
     ///
     /// # Errors
     /// Fails if the manifest is corrupt, if a file has an unsupported format version, or on a disk error.
@@ -319,7 +321,7 @@ impl<D: Disk> Engine<D> {
             next_cache_id: Cell::new(1),
         });
         for (shard, record) in records {
-            let tree = TreeState::open(state.clone(), shard, record).await?;
+            let tree = TreeState::new(&state, shard, Version::open(&state, record).await?);
             state.trees.borrow_mut().insert(shard, tree);
         }
         let orphans = files.iter().filter(|name| table_number(name).is_none_or(|number| !live.contains(&number)));
@@ -331,7 +333,7 @@ impl<D: Disk> Engine<D> {
     /// Returns a cheap handle to the tree of `shard`. The tree is empty if the manifest has no record of it.
     pub fn tree(&self, shard: ShardId) -> Tree<D> {
         let mut trees = self.0.trees.borrow_mut();
-        let state = trees.entry(shard).or_insert_with(|| TreeState::empty(&self.0, shard));
+        let state = trees.entry(shard).or_insert_with(|| TreeState::new(&self.0, shard, Version::empty()));
         Tree::new(self.0.clone(), state.clone())
     }
 
@@ -379,7 +381,8 @@ impl<D: Disk> Engine<D> {
         write_delay_ns_per_byte(smoothed, fill) + runs_delay_ns_per_byte(runs)
     }
 
-    /// Gives the throttle the highest [`Tree::due_runs`] among the trees that the owner is able to compact.
+    /// Gives the throttle the highest [`Levels::due_runs`](crate::tree::Levels::due_runs) among the trees that the
+    /// owner is able to compact.
     pub fn set_due_runs(&self, runs: usize) {
         self.0.due_runs.set(runs);
     }
@@ -456,7 +459,7 @@ impl<D: Disk> Engine<D> {
             ..EngineStats::default()
         };
         for tree in state.trees.borrow().values() {
-            let version = tree.version();
+            let version = tree.levels.version();
             stats.trees_corrupt += usize::from(version.corruption().is_some());
             stats.runs_max = stats.runs_max.max(version.runs.len());
             for table in version.tables() {
@@ -525,7 +528,7 @@ impl<D: Disk> EngineState<D> {
 
     fn is_dense(&self) -> bool {
         let index_bytes =
-            |tree: &Rc<TreeState<D>>| tree.version().tables().map(|it| it.pinnable_bytes().0).sum::<usize>();
+            |tree: &Rc<TreeState<D>>| tree.levels.version().tables().map(|it| it.pinnable_bytes().0).sum::<usize>();
         self.trees.borrow().values().map(index_bytes).sum::<usize>() > self.options.cache_bytes / DENSE_INDEX_DIVISOR
     }
 
@@ -605,6 +608,17 @@ impl<D: Disk> EngineState<D> {
         self.level_sizes.set(self.level_sizes.get().minus(before).plus(now));
         self.update_job_shares();
         self.resize_block_cache();
+    }
+
+    /// Returns the log index that `version` belongs to.
+    pub(crate) fn index_of(&self, version: u64) -> u64 {
+        version >> self.options.version_bits
+    }
+
+    /// Records a write of `bytes` of keys and values, by which a memtable has grown by `grown_bytes`.
+    pub(crate) fn count_written(&self, bytes: usize, grown_bytes: isize) {
+        self.new_write_bytes.set(self.new_write_bytes.get() + bytes as u64);
+        self.count_memtable(grown_bytes);
     }
 
     pub(crate) fn count_memtable(&self, grown: isize) {

@@ -40,7 +40,7 @@ impl<D: Disk> Engine<D> {
         let next = if wanted < current {
             wanted.max(current.min(state.cache.allocated_bytes()).saturating_sub(SHRINK_STEP_BYTES))
         } else if wanted > current && wanted >= all.min(current + all / CACHE_RESIZE_STEPS) {
-            state.trees.borrow().values().for_each(|tree| tree.may_be_cold.set(true));
+            state.trees.borrow().values().for_each(|tree| tree.levels.set_may_be_cold(true));
             wanted
         } else {
             return true;

@@ -170,7 +170,7 @@ impl<D: Disk> EngineState<D> {
             }
             for (shard, tables) in changed {
                 let tree = self.trees.borrow().get(&shard).cloned();
-                tree.iter().for_each(|tree| tree.replace_tables(&tables));
+                tree.iter().for_each(|tree| tree.levels.replace_tables(&tables));
             }
         }
     }
@@ -179,7 +179,7 @@ impl<D: Disk> EngineState<D> {
     fn shard_tables(&self) -> Vec<ShardTable<D>> {
         let trees = self.trees.borrow();
         let tables = |(shard, tree): (&ShardId, &Rc<TreeState<D>>)| {
-            let version = tree.version();
+            let version = tree.levels.version();
             let open = version.live_tables().filter_map(|live| Some((&*live.entry, live.table.as_ref().ok()?)));
             let item = |(TableEntry { level, bounds, .. }, table): (&TableEntry, &Arc<Table<D>>)| {
                 let (index_bytes, filter_bytes) = table.pinnable_bytes();

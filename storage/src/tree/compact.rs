@@ -5,7 +5,7 @@ mod oversized;
 
 use crate::compaction::picker::change_logs::{LargeLogs, log_of};
 use crate::compaction::picker::dead_data::inherited_skip_cost;
-use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta};
+use crate::compaction::picker::{Compaction, TableMeta};
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::key::{Direction, KeyRange};
@@ -20,7 +20,6 @@ use crate::tree::run::{LiveTable, Run};
 use crate::tree::table_output::{OpenedTables, OutputOptions, UninstalledTables, write_and_cache_tables};
 use crate::tree::version::Version;
 use std::cmp::Reverse;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -69,15 +68,15 @@ pub struct FullCompaction {
 impl FullCompaction {
     /// Starts a full compaction of the current tables of `tree`.
     pub fn new<D: Disk>(tree: &Tree<D>) -> FullCompaction {
-        let version = tree.state.version();
+        let version = tree.levels().version();
         let may_need_step = |table: &&TableMeta<'_>| table.level < LAST_LEVEL || table.expiring.is_some();
         let steps_left = version.table_metas().iter().filter(may_need_step).count();
-        FullCompaction { start_index: tree.flushed_index(), steps_left }
+        FullCompaction { start_index: tree.levels().flushed_index(), steps_left }
     }
 
     /// Whether `tree` was flushed since the start.
     pub fn was_flushed<D: Disk>(&self, tree: &Tree<D>) -> bool {
-        tree.flushed_index() > self.start_index
+        tree.levels().flushed_index() > self.start_index
     }
 
     /// Returns whether the caller should run [`Tree::compact_fully_step`] once more, and counts that step.
@@ -116,7 +115,7 @@ impl<D: Disk> Tree<D> {
 
     /// Runs one of the compactions of [`Tree::compact_fully`]. Returns false if none was left.
     pub fn compact_fully_step(&self) -> impl Future<Output = Result<bool, StorageError>> + 'static {
-        self.pick_and_compact(self.compaction_options().for_full_compaction(), Rc::new(self.local_writer()))
+        self.pick_and_compact(true, self.local_writer())
     }
 
     /// Like [`Tree::compact`], but `write` produces the output tables. If `is_full` is set, runs one step of
@@ -126,9 +125,7 @@ impl<D: Disk> Tree<D> {
         is_full: bool,
         write: impl CompactionWriter<D>,
     ) -> impl Future<Output = Result<(), StorageError>> + 'static {
-        let options = self.compaction_options();
-        let compacting =
-            self.pick_and_compact(if is_full { options.for_full_compaction() } else { options }, Rc::new(write));
+        let compacting = self.pick_and_compact(is_full, write);
         async move { compacting.await.map(drop) }
     }
 
@@ -145,38 +142,46 @@ impl<D: Disk> Tree<D> {
     ///
     /// It is if the upper levels, plus the bytes that their tombstones free, exceed 1/16 of the last level.
     pub fn needs_full_compaction(&self) -> bool {
-        let LevelSizes { total, upper, reclaimable, .. } = self.state.backlog.get().sizes;
+        let LevelSizes { total, upper, reclaimable, .. } = self.state.levels.sizes();
         (upper + reclaimable) as f64 > (total - upper) as f64 * FULL_COMPACTION_RATIO && self.can_compact_fully()
     }
 
     /// Whether [`Tree::compact_fully`] has any work to do.
     pub(crate) fn can_compact_fully(&self) -> bool {
-        self.state.version().pick_compaction(&self.compaction_options().for_full_compaction()).is_some()
+        self.next_full_step().is_some()
+    }
+
+    fn next_full_step(&self) -> Option<Compaction> {
+        self.state
+            .levels
+            .version()
+            .pick_compaction(&self.state.levels.compaction_options(&self.engine).for_full_compaction())
     }
 
     /// Returns the free bytes that the next [`Tree::compact_fully_step`] may need before it frees any.
     pub fn full_step_bytes(&self) -> u64 {
-        let step = self.state.version().pick_compaction(&self.compaction_options().for_full_compaction());
-        step.map_or(0, |step| step.output_bytes_max())
+        self.next_full_step().map_or(0, |step| step.output_bytes_max())
     }
 
     /// Picks and runs one compaction. Returns false if none was due.
     fn pick_and_compact(
         &self,
-        options: CompactionOptions,
-        write: Rc<impl CompactionWriter<D>>,
+        is_full: bool,
+        write: impl CompactionWriter<D>,
     ) -> impl Future<Output = Result<bool, StorageError>> + 'static {
+        let options = self.state.levels.compaction_options(&self.engine);
+        let options = if is_full { options.for_full_compaction() } else { options };
         let tree = self.clone();
         let lock = self.state.compaction_lock.lock();
         async move {
             let _guard = lock.await;
             Activity::Picker.enter();
-            let version = tree.state.version();
+            let version = tree.state.levels.version();
             let Some(compaction) = version.pick_compaction(&options) else { return Ok(false) };
             let mut inputs: Vec<_> = version.tables().cloned().collect();
             inputs.retain(|table| compaction.inputs.contains(&table.table_ref().number));
             let running = tree.engine.shares.begin(JobKind::Compaction);
-            let result = tree.run_compaction(&version, compaction, &*write).await;
+            let result = tree.run_compaction(&version, compaction, &write).await;
             drop(running);
             Activity::TableClose.enter();
             drop(version);
@@ -216,30 +221,32 @@ impl<D: Disk> Tree<D> {
             None
         } else {
             // Under an exemption, level-0 output is split like a flush. One table would join all overlap groups.
-            let is_split = compaction.level == 0 && self.state.exemption.get().is_some();
-            let (boundaries, min_table_bytes) = if is_split { self.level0_split() } else { (Vec::new(), 0) };
+            let is_split = compaction.level == 0 && self.state.levels.has_exempt_tables();
+            let (boundaries, min_table_bytes) =
+                if is_split { self.state.levels.level0_split(&self.engine) } else { (Vec::new(), 0) };
+            let picker_options = self.state.levels.compaction_options(&self.engine);
             let is_older = |entry: &TableEntry| {
                 let is_below = (entry.level, Reverse(entry.run)) >= (compaction.level, Reverse(compaction.run));
                 !compaction.bottommost && is_below && !compaction.inputs.contains(&entry.file.number)
             };
             let output = OutputOptions {
-                shard: self.shard(),
+                shard: self.state.levels.shard(),
                 is_flush: false,
                 level: compaction.level,
                 run: compaction.run,
                 is_in_older_table: before.key_predicate(is_older),
                 table_bytes: compaction.table_bytes.min(self.engine.table_bytes_max.get()),
-                key_filter: self.state.key_filter(),
-                log_time_ms: before.with_log_time(&self.compaction_options()).log_time_ms,
+                key_filter: self.state.visibility.key_filter(before),
+                log_time_ms: before.with_log_time(&picker_options).log_time_ms,
                 boundaries,
                 min_table_bytes,
-                logs: LargeLogs::find(&before.table_metas(), [], &self.compaction_options()),
+                logs: LargeLogs::find(&before.table_metas(), [], &picker_options),
             };
             Some(OpenedTables::open(&self.engine, write(inputs.clone(), output).await?).await?)
         };
         Activity::Manifest.enter();
         let edit = self.engine.manifest.edit().await;
-        let current = self.state.version();
+        let current = self.state.levels.version();
         // A snapshot install may have replaced the inputs meanwhile. Flushes are harmless: they only add newer tables.
         if !removed.iter().all(|number| current.live_tables().any(|live| live.entry.file.number == *number)) {
             return Ok(());
@@ -252,8 +259,7 @@ impl<D: Disk> Tree<D> {
         };
         pass_on_skip_cost(before, &compaction, &added);
         let version = current.with_edit(current.flush_point.clone(), &removed, added);
-        edit.apply(self.state.shard, version.to_record()).await?;
-        self.install_version(version);
+        self.state.levels.install(&self.engine, &edit, version).await?;
         if let Some(opened) = opened {
             self.engine.compacted_bytes.set(self.engine.compacted_bytes.get() + opened.bytes());
             opened.keep();

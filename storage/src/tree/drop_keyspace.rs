@@ -58,8 +58,9 @@ impl<D: Disk> Tree<D> {
     /// Deletes the tables that hold only `dropped` keyspaces, even corrupt ones, and rewrites tables that also hold
     /// others.
     ///
-    /// The caller must already have excluded the keyspaces with [`Tree::restrict_keys`] and recorded that durably,
-    /// because the data cannot be restored. A corrupt table that may hold other keyspaces is kept.
+    /// The caller must already have excluded the keyspaces with
+    /// [`Visibility::restrict_keys`](super::Visibility::restrict_keys) and recorded that durably, because the data
+    /// cannot be restored. A corrupt table that may hold other keyspaces is kept.
     ///
     /// Returns whether any table was deleted or rewritten. If no table's key range includes a dropped keyspace, the
     /// call returns at once, without I/O and without waiting for a compaction.
@@ -81,13 +82,13 @@ impl<D: Disk> Tree<D> {
     /// Whether the key range of any table includes one of `keyspaces`. The check does no I/O, so it may be true for a
     /// table that has only keys of lower and higher keyspaces.
     pub fn may_hold_keyspaces(&self, keyspaces: &KeyspaceSet) -> bool {
-        self.state.version().live_tables().any(|live| may_hold_dropped(live, keyspaces))
+        self.state.levels.version().live_tables().any(|live| may_hold_dropped(live, keyspaces))
     }
 
     async fn drop_keyspaces_locked(&self, dropped: &KeyspaceSet) -> Result<bool, StorageError> {
         let mut changed = self.drop_covered_tables(dropped).await?;
         let mixed: Vec<LiveTable<D>> = {
-            let version = self.state.version();
+            let version = self.state.levels.version();
             version
                 .live_tables()
                 .filter(|live| live.is_readable() && may_hold_dropped(live, dropped))
@@ -105,15 +106,14 @@ impl<D: Disk> Tree<D> {
 
     async fn drop_covered_tables(&self, dropped: &KeyspaceSet) -> Result<bool, StorageError> {
         let edit = self.engine.manifest.edit().await;
-        let current = self.state.version();
+        let current = self.state.levels.version();
         let covered = current.live_tables().filter(|live| is_fully_dropped(live, dropped));
         let covered: Vec<u64> = covered.map(|live| live.entry.file.number).collect();
         if covered.is_empty() {
             return Ok(false);
         }
         let version = current.with_edit(current.flush_point.clone(), &covered, Vec::new());
-        edit.apply(self.state.shard, version.to_record()).await?;
-        self.install_version(version);
+        self.state.levels.install(&self.engine, &edit, version).await?;
         current.mark_obsolete(&self.engine, |number| covered.contains(&number));
         Ok(true)
     }
@@ -134,7 +134,7 @@ impl<D: Disk> Tree<D> {
             table_bytes: u64::MAX,
             input_bytes: entry.file.bytes,
         };
-        let version = self.state.version();
+        let version = self.state.levels.version();
         self.run_compaction(&version, compaction, write).await
     }
 }

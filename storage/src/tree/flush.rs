@@ -1,17 +1,16 @@
 //! Memtable flush: writes the frozen memtables as a new level-0 run.
 
 use crate::compaction::picker::change_logs::LargeLogs;
-use crate::compaction::picker::level0_split;
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::key::{Direction, KeyRange, encode_key};
+use crate::key::{Direction, KeyRange};
 use crate::manifest::FlushPoint;
 use crate::memtable::Memtable;
 use crate::throttle::scheduler::Activity;
 use crate::throttle::yield_budget::JobKind;
+use crate::tree::Tree;
 use crate::tree::iter::MergeIter;
 use crate::tree::table_output::{OpenedTables, OutputOptions, UninstalledTables, write_and_cache_tables};
-use crate::tree::{FrozenMemtable, Tree};
 use crate::util::async_mutex::AsyncMutexGuard;
 use bytes::Bytes;
 use ringkv_wire::ids::KeyspaceId;
@@ -39,7 +38,7 @@ impl<D: Disk> Tree<D> {
         at: FlushPoint,
         extra_records: Vec<(KeyspaceId, Bytes, Bytes)>,
     ) -> impl Future<Output = Result<(), StorageError>> + 'static {
-        let newest = self.state.freeze();
+        let newest = self.state.memtables.freeze();
         let tree = self.clone();
         let lock = self.state.flush_lock.lock();
         async move {
@@ -63,13 +62,13 @@ impl<D: Disk> Tree<D> {
         extra_records: Vec<(KeyspaceId, Bytes, Bytes)>,
         _: &AsyncMutexGuard,
     ) -> Result<(), StorageError> {
-        let memtables = self.state.frozen_up_to(newest);
-        let flushed = self.flushed().map_or(0, |flushed| flushed.index);
+        let memtables = self.state.memtables.frozen_up_to(newest);
+        let flushed = self.state.levels.flushed_index();
         if at.index < flushed || (at.index == flushed && memtables.is_empty() && flushed > 0) {
             return Ok(());
         }
         self.write_run(at, memtables, extra_records).await?;
-        self.drop_frozen(newest).await;
+        self.state.memtables.drop_frozen(&self.engine, newest).await;
         Ok(())
     }
 
@@ -80,7 +79,10 @@ impl<D: Disk> Tree<D> {
         extra_records: Vec<(KeyspaceId, Bytes, Bytes)>,
     ) -> Result<(), StorageError> {
         let highest = memtables.iter().map(|memtable| memtable.version_max()).max().unwrap_or(0);
-        assert!(self.index_of(highest) <= at.index, "the flush point must cover every write in the flushed memtables");
+        assert!(
+            self.engine.index_of(highest) <= at.index,
+            "the flush point must cover every write in the flushed memtables"
+        );
         let mut extra = Memtable::default();
         for (keyspace, key, value) in extra_records {
             let value = (!value.is_empty()).then_some(value);
@@ -120,59 +122,32 @@ impl<D: Disk> Tree<D> {
         memtables: &[Rc<Memtable>],
         write: impl AsyncFnOnce(OutputOptions) -> Result<UninstalledTables, StorageError>,
     ) -> Result<(), StorageError> {
-        let run = self.state.version().next_run();
+        let run = self.state.levels.version().next_run();
         let written = write(self.flush_output_options(run, at.log_time_ms, memtables)).await?;
         let opened = OpenedTables::open(&self.engine, written).await?;
         Activity::Manifest.enter();
         let edit = self.engine.manifest.edit().await;
-        let version = self.state.version().with_edit(Some(at), &[], opened.live_tables());
-        edit.apply(self.state.shard, version.to_record()).await?;
+        let version = self.state.levels.version().with_edit(Some(at), &[], opened.live_tables());
+        self.state.levels.install(&self.engine, &edit, version).await?;
         self.engine.flushed_bytes.set(self.engine.flushed_bytes.get() + opened.bytes());
         opened.keep();
-        self.install_version(version);
-        self.state.dead_data.memtable_skip_cost.set(0);
+        self.state.visibility.set_log_time(self.state.levels.version().log_time_ms());
+        self.state.memtables.skip_cost().set(0);
         Ok(())
     }
 
-    /// Drops the frozen memtables numbered up to `newest`, after a flush or a snapshot install. They become invisible
-    /// at once, and their memory is freed incrementally.
-    pub(super) async fn drop_frozen(&self, newest: u64) {
-        let (dropped, kept): (Vec<FrozenMemtable>, _) =
-            self.state.frozen.take().into_iter().partition(|frozen| frozen.number <= newest);
-        self.state.frozen.replace(kept);
-        let bytes: usize = dropped.iter().map(|frozen| frozen.memtable.bytes()).sum();
-        self.engine.count_memtable(-(bytes as isize));
-        for frozen in dropped {
-            self.engine.kept_memtables.add_if_shared(&frozen.memtable);
-            if let Ok(memtable) = Rc::try_unwrap(frozen.memtable) {
-                memtable.free().await;
-            }
-        }
-    }
-
-    /// Returns the result of [`level0_split`] for this tree, with encoded keys.
-    pub(super) fn level0_split(&self) -> (Vec<Vec<u8>>, u64) {
-        let version = self.state.version();
-        let (boundaries, min_table_bytes) = level0_split(&version.table_metas(), &self.engine.compaction_options());
-        let encoded = |key| {
-            let mut encoded = Vec::new();
-            encode_key(key, &mut encoded);
-            encoded
-        };
-        (boundaries.into_iter().map(encoded).collect(), min_table_bytes)
-    }
-
     fn flush_output_options(&self, run: u64, log_time_ms: u64, memtables: &[Rc<Memtable>]) -> OutputOptions {
+        let version = self.state.levels.version();
         let unflushed = memtables.iter().flat_map(|memtable| memtable.keyspace_sizes(log_time_ms));
-        let logs = LargeLogs::find(&self.state.version().table_metas(), unflushed, &self.engine.compaction_options());
-        let (boundaries, min_table_bytes) = self.level0_split();
+        let logs = LargeLogs::find(&version.table_metas(), unflushed, &self.engine.compaction_options());
+        let (boundaries, min_table_bytes) = self.state.levels.level0_split(&self.engine);
         OutputOptions {
-            shard: self.shard(),
+            shard: self.state.levels.shard(),
             is_flush: true,
             level: 0,
             run,
-            is_in_older_table: self.state.version().key_predicate(|_| true),
-            key_filter: self.state.key_filter(),
+            is_in_older_table: version.key_predicate(|_| true),
+            key_filter: self.state.visibility.key_filter(&version),
             log_time_ms,
             table_bytes: self.engine.table_bytes_max.get(),
             boundaries,

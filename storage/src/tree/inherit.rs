@@ -4,40 +4,18 @@
 //! names the shard that wrote it. Manifests and snapshots therefore need no mark for inherited tables.
 
 use super::version::Version;
-use super::{TableSet, Tree, TreeState};
+use super::{TableSet, Tree};
 use crate::disk::Disk;
-use crate::engine::table_factory::is_written_by;
 use crate::error::{DiskError, StorageError};
-use crate::sst::TableId;
 use crate::sst::writer::TempFile;
 use crate::throttle::yield_budget::{JobKind, yield_now};
 use crate::tree::run::LiveTable;
-use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 /// The IDs of the tables that a tree's parent or sibling links too. Rewriting such a table frees no space yet.
 pub type SharedTables = BTreeSet<[u8; 16]>;
 
-impl<D: Disk> TreeState<D> {
-    pub(super) fn is_inherited_id(&self, id: TableId) -> bool {
-        self.inherited_filter.borrow().is_some() && !is_written_by(id, self.shard)
-    }
-
-    pub(super) fn is_inherited(&self, live: &LiveTable<D>) -> bool {
-        self.is_inherited_id(live.entry.file.id)
-    }
-}
-
 impl<D: Disk> Tree<D> {
-    /// Marks the tree as that of a child, which owns only the keys of inherited tables for which `is_own` is true.
-    ///
-    /// Iterators, pages and compactions skip the other keys. Point lookups do not, so the caller must ask only for its
-    /// own keys. The owner must call this after each opening, before it reads or compacts the tree.
-    pub fn restrict_inherited(&self, is_own: impl Fn(KeyspaceId, &[u8]) -> bool + Send + Sync + 'static) {
-        self.state.inherited_filter.replace(Some(Arc::new(move |(keyspace, key)| is_own(keyspace, key))));
-    }
-
     /// Fills this empty tree with hard links to the tables of `parent`, a tree of the same engine, in one manifest
     /// edit. The tree gets the parent's flush point and levels. A corrupt table of the parent is corrupt here too.
     ///
@@ -68,28 +46,27 @@ impl<D: Disk> Tree<D> {
         engine.disk.sync_dir(&engine.tables_dir).await?;
         let version = Version::open(engine, record).await?;
         let edit = engine.manifest.edit().await;
-        edit.apply(self.state.shard, version.to_record()).await?;
+        let before = self.state.levels.version();
+        self.state.levels.install(engine, &edit, version).await?;
         links.into_iter().for_each(TempFile::keep);
-        let before = self.state.version();
-        self.install_version(version);
+        self.state.visibility.set_log_time(self.state.levels.version().log_time_ms());
         before.mark_obsolete(engine, |_| true);
         Ok(())
     }
 
-    pub(super) fn is_last_link(&self, live: &LiveTable<D>, shared: &SharedTables) -> bool {
-        self.state.is_inherited(live) && !shared.contains(&live.entry.file.id.0)
-    }
-
     fn next_inherited_table(&self, shared: &SharedTables) -> Option<LiveTable<D>> {
-        self.state.inherited_filter.borrow().as_ref()?;
-        let version = self.state.version();
-        let inherited = version.live_tables().filter(|live| live.is_readable() && self.state.is_inherited(live));
-        inherited.min_by_key(|live| !self.is_last_link(live, shared)).cloned()
+        if !self.state.visibility.is_child() {
+            return None;
+        }
+        let version = self.state.levels.version();
+        let inherited =
+            version.live_tables().filter(|live| live.is_readable() && self.state.visibility.is_inherited(live));
+        inherited.min_by_key(|live| !self.state.visibility.is_last_link(live, shared)).cloned()
     }
 
     /// Whether the tree has an inherited table that is not `shared`, so that its rewrite frees the file.
     pub fn has_last_link(&self, shared: &SharedTables) -> bool {
-        self.next_inherited_table(shared).is_some_and(|live| self.is_last_link(&live, shared))
+        self.next_inherited_table(shared).is_some_and(|live| self.state.visibility.is_last_link(&live, shared))
     }
 
     /// Returns the size of the table that [`Tree::rewrite_inherited_table`] would rewrite, or 0.

@@ -461,7 +461,7 @@ impl SkipCounters {
 /// Iterator over a consistent view of a tree, as of the iterator's creation.
 ///
 /// Skipping many dead entries makes [`Tree::needs_compaction`](super::Tree::needs_compaction) or
-/// [`Tree::needs_flush_for_scans`](super::Tree::needs_flush_for_scans) true.
+/// [`Memtables::needs_flush_for_scans`](super::Memtables::needs_flush_for_scans) true.
 pub struct TreeIter<D: Disk> {
     merge: MergeIter<D>,
     /// Set if a table that overlaps the range could not be opened, so that the result would be incomplete.

@@ -53,15 +53,16 @@ impl<D: Disk> Tree<D> {
         mut keys: impl Iterator<Item = LookupKey<'k>>,
         mut on_result: impl FnMut(Lookup<'_>),
     ) {
-        let active = self.state.active.borrow();
-        let log_time_ms = self.state.log_time_ms();
+        let memtables = self.state.memtables.borrow();
+        let active = &*memtables.active;
+        let log_time_ms = self.state.visibility.log_time_ms();
         // The three groups rotate through the three stages.
         let mut groups = [Group::default(); 3];
         for round in 0.. {
             let [first, second, last] = [0, 2, 1].map(|step| (round + step) % 3);
             groups[first].fill(&mut keys);
-            groups[first].prefetch(&active);
-            groups[second].probe(&active);
+            groups[first].prefetch(active);
+            groups[second].probe(active);
             let read = &groups[last];
             for (at, (key, probe)) in read.keys().iter().zip(&read.probes).enumerate() {
                 let Some(record) = active.get_probed(key.tree_key(), *probe) else {
@@ -71,7 +72,7 @@ impl<D: Disk> Tree<D> {
                         on_result,
                     );
                 };
-                on_result(Lookup::of(record, log_time_ms, || super::find_large_value(&active, &[], key)));
+                on_result(Lookup::of(record, log_time_ms, || memtables.large_value(key)));
             }
             if groups[first].count + groups[second].count == 0 {
                 return;

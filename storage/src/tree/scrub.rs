@@ -18,13 +18,13 @@ pub struct ScrubCursor {
 impl<D: Disk> Tree<D> {
     /// Reads the corrupt tables again, and clears the mark of each that verifies in full.
     ///
-    /// A table that could not be opened stays closed. If [`Tree::corruption`] remains after a success, the engine must
-    /// be opened again.
+    /// A table that could not be opened stays closed. If [`Levels::corruption`](super::Levels::corruption) remains
+    /// after a success, the engine must be opened again.
     ///
     /// # Errors
     /// The error of a table that is still corrupt or unreadable.
     pub fn recheck(&self) -> impl Future<Output = Result<(), StorageError>> + 'static {
-        let version = self.state.version();
+        let version = self.state.levels.version();
         let engine = self.engine.clone();
         async move {
             let mut result = Ok(());
@@ -41,10 +41,10 @@ impl<D: Disk> Tree<D> {
     /// Verifies about `bytes` bytes starting at `from`, and stops early at the end of a table.
     ///
     /// Returns the next cursor (`None` when the pass is complete) and the number of bytes read. After an error, the
-    /// pass continues with the next table. [`Tree::corruption`] reports any corruption found, and later passes skip
-    /// that table.
+    /// pass continues with the next table. [`Levels::corruption`](super::Levels::corruption) reports any corruption
+    /// found, and later passes skip that table.
     pub fn scrub(&self, from: ScrubCursor, bytes: u64) -> impl Future<Output = (Option<ScrubCursor>, u64)> + 'static {
-        let version = self.state.version();
+        let version = self.state.levels.version();
         async move {
             let last_table = match from.last_table {
                 0 => version.tables().map(|table| table.table_ref().number).max().unwrap_or(0),

@@ -160,16 +160,14 @@ pub struct SnapshotReceiver<D: Disk> {
 }
 
 impl<D: Disk> Tree<D> {
-    /// Returns the current durable tables, retained for snapshot transfer.
-    pub fn tables(&self) -> TableSet<D> {
-        TableSet { version: self.state.version() }
-    }
-
     /// Starts receiving a snapshot that will replace this tree.
     ///
     /// The first receiver after a restart has the tables that were [finished](SnapshotReceiver::finish) before it.
     pub fn receive(&self) -> SnapshotReceiver<D> {
-        SnapshotReceiver { tree: self.clone(), incoming: RefCell::new(self.engine.received.take(self.shard())) }
+        SnapshotReceiver {
+            tree: self.clone(),
+            incoming: RefCell::new(self.engine.received.take(self.state.levels.shard())),
+        }
     }
 }
 
@@ -206,7 +204,7 @@ impl<D: Disk> SnapshotReceiver<D> {
         let mut incoming = self.take_verified(table).await?;
         if incoming.marker.is_none() {
             let engine = &self.tree.engine;
-            let path = join(&engine.tables_dir, &marker_name(self.tree.shard(), incoming.table_ref));
+            let path = join(&engine.tables_dir, &marker_name(self.tree.levels().shard(), incoming.table_ref));
             incoming.marker = Some(TempFile::new(path.clone(), engine.context.obsolete.clone()));
             engine.disk.open(&path, OpenMode::Create).await?;
             engine.disk.sync_dir(&engine.tables_dir).await?;
@@ -245,7 +243,7 @@ impl<D: Disk> SnapshotReceiver<D> {
     }
 
     fn local_table(&self, table: [u8; 16]) -> Option<Arc<Table<D>>> {
-        let version = self.tree.state.version();
+        let version = self.tree.levels().version();
         let found = version.tables().find(|local| local.table_ref().id.0 == table).cloned();
         found.filter(|_| version.corruption().is_none())
     }
@@ -339,7 +337,7 @@ impl<D: Disk> SnapshotReceiver<D> {
             let incoming = self.take_verified(*id).await?;
             let table = engine.open_table(incoming.table_ref).await?;
             self.incoming.borrow_mut().insert(*id, incoming);
-            if tree.index_of(table.properties().version_max) > at.index {
+            if engine.index_of(table.properties().version_max) > at.index {
                 return Err(transfer_error(
                     *id,
                     format!("versions up to index {}", at.index),
@@ -352,22 +350,21 @@ impl<D: Disk> SnapshotReceiver<D> {
 
         // All files and their names are durable now, so one manifest edit can switch the tree to them.
         let edit = engine.manifest.edit().await;
-        let before = tree.state.version();
+        let before = tree.state.levels.version();
         let version = Version::of(Some(at), assign_levels(tables));
-        edit.apply(tree.state.shard, version.to_record()).await?;
+        tree.state.levels.install(engine, &edit, version).await?;
         for (_, incoming) in self.incoming.take() {
             if ids.contains(&incoming.table_ref.id.0) {
                 incoming.temp_file.keep();
             }
         }
-        tree.install_version(version);
         // A repair installs older tables. Its replay must see the values that had not expired at each entry.
-        tree.state.log_time_ms.set(tree.state.version().log_time_ms());
+        tree.state.visibility.reset_log_time(tree.state.levels.version().log_time_ms());
         before.mark_obsolete(engine, |number| !kept.contains(&number));
         // The snapshot supersedes all unflushed writes.
-        let newest = tree.state.freeze();
+        let newest = tree.state.memtables.freeze();
         drop(edit);
-        tree.drop_frozen(newest).await;
+        tree.state.memtables.drop_frozen(engine, newest).await;
         Ok(())
     }
 

@@ -14,7 +14,9 @@ use crate::tree::run::{LiveTable, Run, RunIter};
 use crate::tree::table_output::OutputOptions;
 use crate::tree::{SharedTables, Tree};
 use ringkv_wire::ids::KeyspaceId;
+use std::cell::RefCell;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// A table is trimmed if at least this fraction of it is dead.
@@ -39,8 +41,12 @@ impl TrimBudget {
     }
 }
 
+/// The tables that a trim has read and left unchanged, by file number.
+#[derive(Default)]
+pub(super) struct Untrimmed(RefCell<BTreeMap<u64, Skipped>>);
+
 /// The circumstances in which a table was not trimmed. It is read again only after they have changed.
-pub(super) struct Skipped {
+struct Skipped {
     flushed_index: u64,
     is_last_link: bool,
     /// The space that the trim needs, or `None` if the table has too little dead data.
@@ -94,8 +100,13 @@ impl<D: Disk> Tree<D> {
 
     /// Returns the least space that would allow one of the trims that did not fit.
     pub fn trim_needed_bytes(&self) -> Option<u64> {
-        let skipped = self.state.dead_data.untrimmed.borrow();
-        self.state.version().live_tables().filter_map(|live| skipped.get(&live.entry.file.number)?.needed_bytes).min()
+        let skipped = self.state.untrimmed.0.borrow();
+        self.state
+            .levels
+            .version()
+            .live_tables()
+            .filter_map(|live| skipped.get(&live.entry.file.number)?.needed_bytes)
+            .min()
     }
 
     /// Reads one table, and trims it if that frees space and fits into `budget`. Returns whether it did.
@@ -115,32 +126,32 @@ impl<D: Disk> Tree<D> {
     }
 
     fn next_to_trim(&self, budget: &TrimBudget) -> Option<LiveTable<D>> {
-        if self.has_exempt_tables() || self.corruption().is_some() {
+        if self.state.levels.has_exempt_tables() || self.state.levels.corruption().is_some() {
             return None;
         }
-        let untrimmed = self.state.dead_data.untrimmed.borrow();
+        let untrimmed = self.state.untrimmed.0.borrow();
         let skipped = |live: &LiveTable<D>| untrimmed.get(&live.entry.file.number);
         let is_due = |live: &&LiveTable<D>| {
             skipped(live).is_none_or(|it| {
-                it.flushed_index != self.flushed_index()
-                    || it.is_last_link != self.is_last_link(live, &budget.shared)
+                it.flushed_index != self.state.levels.flushed_index()
+                    || it.is_last_link != self.state.visibility.is_last_link(live, &budget.shared)
                     || it.needed_bytes.is_some_and(|bytes| bytes <= budget.total_bytes())
             })
         };
         // Tables alternate, and tombstones come after the values that they hide.
         let rank = |live: &&LiveTable<D>| {
             let examined_index = skipped(live).map(|it| it.flushed_index);
-            (self.is_last_link(live, &budget.shared), Reverse(examined_index), age(&live.entry))
+            (self.state.visibility.is_last_link(live, &budget.shared), Reverse(examined_index), age(&live.entry))
         };
-        self.state.version().live_tables().filter(is_due).max_by_key(rank).cloned()
+        self.state.levels.version().live_tables().filter(is_due).max_by_key(rank).cloned()
     }
 
     async fn trim_table(&self, live: &LiveTable<D>, budget: &TrimBudget) -> Result<bool, StorageError> {
-        let flushed_index = self.flushed_index();
-        let is_last_link = self.is_last_link(live, &budget.shared);
+        let flushed_index = self.state.levels.flushed_index();
+        let is_last_link = self.state.visibility.is_last_link(live, &budget.shared);
         let skip = |needed_bytes| {
-            let version = self.state.version();
-            let mut untrimmed = self.state.dead_data.untrimmed.borrow_mut();
+            let version = self.state.levels.version();
+            let mut untrimmed = self.state.untrimmed.0.borrow_mut();
             untrimmed.retain(|number, _| version.live_tables().any(|it| it.entry.file.number == *number));
             untrimmed.insert(live.entry.file.number, Skipped { flushed_index, is_last_link, needed_bytes });
         };
@@ -165,14 +176,14 @@ impl<D: Disk> Tree<D> {
     }
 
     async fn find_dead_data(&self, live: &LiveTable<D>) -> Result<Findings, StorageError> {
-        let version = self.state.version();
+        let version = self.state.levels.version();
         let is_newer = |run: &&Arc<Run<D>>| run.live_tables().iter().all(|it| age(&it.entry) < age(&live.entry));
         let newer_runs: Vec<_> = version.runs.iter().filter(is_newer).cloned().collect();
         let mut newer = MergeIter::of_runs(&newer_runs, key_range(&live.entry));
         let mut has_newer = newer.next().await?;
         let is_in_older_table = version.key_predicate(|entry| age(entry) > age(&live.entry));
-        let key_filter = self.state.key_filter();
-        let log_time_ms = version.with_log_time(&self.compaction_options()).log_time_ms;
+        let key_filter = self.state.visibility.key_filter(&version);
+        let log_time_ms = version.with_log_time(&self.state.levels.compaction_options(&self.engine)).log_time_ms;
         let run = Arc::new(Run::new(vec![live.clone()]));
         let mut iter: RunIter<D> = RunIter::new(run, Arc::new(KeyRange::all()), Direction::Forward);
         let mut yielder = YieldBudget::for_job(&self.engine.shares, JobKind::Compaction);
@@ -206,7 +217,7 @@ impl<D: Disk> Tree<D> {
 
     /// Rewrites a table without the sorted `keys`.
     async fn rewrite_without(&self, live: &LiveTable<D>, keys: Vec<(KeyspaceId, Vec<u8>)>) -> Result<(), StorageError> {
-        let owns = self.state.key_filter();
+        let owns = self.state.visibility.key_filter(&self.state.levels.version());
         let keeps = Arc::new(move |key: TreeKey<'_>| {
             let is_listed = keys.binary_search_by(|(keyspace, bytes)| (*keyspace, &bytes[..]).cmp(&key)).is_ok();
             !is_listed && owns.as_ref().is_none_or(|owns| owns(key))
@@ -221,16 +232,16 @@ impl<D: Disk> Tree<D> {
     /// The newer tables hide less after a trim, and some of their tombstones are no longer needed.
     fn forget_measurements_above(&self, trimmed: &TableEntry) {
         let range = key_range(trimmed);
-        let version = self.state.version();
+        let version = self.state.levels.version();
         for LiveTable { entry, table } in version.live_tables().filter(|it| age(&it.entry) < age(trimmed)) {
             if let Ok(table) = table
                 && range.overlaps(entry.bounds.smallest(), entry.bounds.largest())
             {
                 table.dead_data().hidden_bytes.set(None);
                 table.dead_data().hidden_entries.set(None);
-                self.state.dead_data.untrimmed.borrow_mut().remove(&entry.file.number);
+                self.state.untrimmed.0.borrow_mut().remove(&entry.file.number);
             }
         }
-        self.update_compaction_inputs();
+        self.state.levels.update_compaction_inputs(&self.engine);
     }
 }

@@ -27,16 +27,11 @@ impl<D: Disk> Clone for TreeView<D> {
 impl<D: Disk> Tree<D> {
     /// Returns the tree's state as of this call, without the values that expire by `log_time_ms`.
     ///
-    /// The call freezes the active memtable. The owner should flush the tree if [`Tree::frozen_count`] grows.
+    /// The call freezes the active memtable. The owner should flush the tree if
+    /// [`Memtables::frozen_count`](super::Memtables::frozen_count) grows.
     pub fn view(&self, log_time_ms: u64) -> TreeView<D> {
-        self.state.freeze();
-        let state = TreeState {
-            frozen: self.state.frozen.clone(),
-            key_filter: self.state.key_filter().into(),
-            log_time_ms: log_time_ms.max(self.state.log_time_ms()).into(),
-            ..TreeState::uncounted(&self.engine, self.shard(), self.state.version())
-        };
-        TreeView { fixed: Tree::new(self.engine.clone(), Rc::new(state)), source: Rc::downgrade(&self.state) }
+        let fixed = Tree::new(self.engine.clone(), self.state.for_view(log_time_ms));
+        TreeView { fixed, source: Rc::downgrade(&self.state) }
     }
 }
 
@@ -48,29 +43,30 @@ impl<D: Disk> TreeView<D> {
     }
 
     fn source(&self) -> Option<Rc<TreeState<D>>> {
-        self.source.upgrade().filter(|source| !source.is_retired.get())
+        self.source.upgrade().filter(|source| !source.levels.is_retired())
     }
 
     /// Exchanges the view's memtables for the tree's tables, if the tree is flushed exactly up to `index`. That must be
     /// the log index at which the view was taken.
     pub fn adopt_flush(&self, index: u64) {
-        let version = self.source().map(|source| source.version());
-        if let Some(version) = version.filter(|it| it.flush_point.as_ref().is_some_and(|at| at.index == index)) {
-            self.fixed.state.version.replace(version);
-            self.fixed.state.frozen.take();
+        if let Some(source) = self.source()
+            && source.levels.version().flush_point.as_ref().is_some_and(|at| at.index == index)
+        {
+            self.fixed.levels().adopt(&source.levels);
+            self.fixed.memtables().clear_view();
         }
     }
 
     /// Returns whether the view has a memtable that has left the tree.
     pub fn keeps_memtables(&self) -> bool {
-        let oldest = |state: &TreeState<D>| state.frozen.borrow().last().map(|frozen| frozen.number);
-        oldest(&self.fixed.state).is_some_and(|own| self.source().and_then(|source| oldest(&source)) != Some(own))
+        let oldest_of_tree = self.source().and_then(|source| source.memtables.oldest_frozen());
+        self.fixed.memtables().oldest_frozen().is_some_and(|own| oldest_of_tree != Some(own))
     }
 
     /// Returns the file number and the bytes of each table of the view that has left the tree.
     pub fn kept_tables(&self) -> Vec<(u64, u64)> {
-        let own = self.fixed.state.version();
-        let current = self.source().map(|source| source.version());
+        let own = self.fixed.levels().version();
+        let current = self.source().map(|source| source.levels.version());
         let live: BTreeSet<u64> =
             current.iter().flat_map(|it| it.live_tables()).map(|it| it.entry.file.number).collect();
         let files = own.live_tables().map(|table| (table.entry.file.number, table.entry.file.bytes));

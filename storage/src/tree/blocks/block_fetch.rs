@@ -111,7 +111,7 @@ mod tests {
             keys.for_each(|key| tree.put(run + 1, keyspace, &key.to_be_bytes(), Bytes::from(vec![run as u8; 50])));
             block_on(tree.flush(FlushPoint { index: run + 1, ..FlushPoint::default() }, Vec::new())).expect("flushes");
         }
-        let version = tree.current_version();
+        let version = tree.levels().version();
         let cache = &engine.0.cache;
         disk.inject(Injection { path: ".sst".into(), skip: 100, fault: Fault::Eio });
         let keys: Vec<[u8; 8]> = (0..400u64).map(|n| (n * 7 % 400).to_be_bytes()).collect();

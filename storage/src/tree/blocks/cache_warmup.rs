@@ -78,18 +78,18 @@ impl<D: Disk> Tree<D> {
     pub fn needs_warming(&self) -> bool {
         let cache = &self.engine.cache;
         let has_room = cache.fill_bytes_max() > 0 && cache.free_bytes() >= cache.budget_bytes() / FREE_DIVISOR;
-        has_room && self.state.may_be_cold.get() && !self.state.version().runs.is_empty()
+        has_room && self.state.levels.may_be_cold() && !self.state.levels.version().runs.is_empty()
     }
 
     /// Reads the uncached blocks of the current tables into the free part of the cache, newest run first. Returns the
     /// number of bytes read.
     ///
-    /// A read error ends only the warm-up of its table, and [`Tree::corruption`] reports any corruption found. Tables
-    /// whose index is not pinned are skipped.
+    /// A read error ends only the warm-up of its table, and [`Levels::corruption`](crate::tree::Levels::corruption)
+    /// reports any corruption found. Tables whose index is not pinned are skipped.
     pub fn warm_cache(&self) -> impl Future<Output = u64> + 'static {
-        self.state.may_be_cold.set(false);
+        self.state.levels.set_may_be_cold(false);
         // Weak references let a compaction delete the tables that it replaces meanwhile.
-        let tables: Vec<_> = self.state.version().tables().map(Arc::downgrade).collect();
+        let tables: Vec<_> = self.state.levels.version().tables().map(Arc::downgrade).collect();
         let tree = self.clone();
         async move {
             Activity::CacheFill.enter();
@@ -101,7 +101,7 @@ impl<D: Disk> Tree<D> {
                 }
                 if cache.fill_bytes_max() == 0 {
                     // The rest is loaded if the cache gets room again.
-                    tree.state.may_be_cold.set(true);
+                    tree.state.levels.set_may_be_cold(true);
                     break;
                 }
             }
@@ -110,7 +110,7 @@ impl<D: Disk> Tree<D> {
     }
 
     fn has_table(&self, table: &Arc<Table<D>>) -> bool {
-        !self.state.is_retired.get() && self.state.version().tables().any(|other| Arc::ptr_eq(other, table))
+        !self.state.levels.is_retired() && self.state.levels.version().tables().any(|other| Arc::ptr_eq(other, table))
     }
 }
 

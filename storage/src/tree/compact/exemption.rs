@@ -1,6 +1,5 @@
 //! Compaction exemption: keeps a tree's tables unchanged while a snapshot transfer copies them in rounds.
 
-use crate::compaction::picker::{CompactionOptions, Exemption};
 use crate::disk::Disk;
 use crate::tree::Tree;
 
@@ -16,42 +15,13 @@ impl<D: Disk> Tree<D> {
     /// exemption has no effect while the tree has more than doubled in size, or has more than 6 times `runs_max` sorted
     /// runs. If there are several exemptions, the newest one sets the tables and the size for all.
     pub fn exempt_tables(&self) -> CompactionExemption<D> {
-        let options = &self.engine.options;
-        // The constant part lets a small tree take a few flushes.
-        let tree_bytes_max = 2 * self.table_bytes() + options.table_bytes * options.runs_max as u64;
-        self.state.holders.set(self.state.holders.get() + 1);
-        self.set_exemption(Some(Exemption { first_number: self.engine.ids.next_file_number(), tree_bytes_max }));
+        self.levels().add_holder(&self.engine);
         CompactionExemption { tree: self.clone() }
-    }
-
-    /// Whether an exemption exists. A full compaction may then leave dead data in the tree.
-    pub fn has_exempt_tables(&self) -> bool {
-        self.state.exemption.get().is_some()
-    }
-
-    /// Returns the picker options for a regular compaction of this tree.
-    pub(in crate::tree) fn compaction_options(&self) -> CompactionOptions {
-        let exemption = self.state.exemption.get();
-        let dead_data = &self.state.dead_data;
-        let load = dead_data.load.get();
-        let log_time_ms = dead_data.expiry_time_ms.get();
-        CompactionOptions { exemption, load, log_time_ms, ..self.engine.compaction_options() }
-    }
-
-    fn set_exemption(&self, exemption: Option<Exemption>) {
-        self.state.exemption.set(exemption);
-        if !self.state.is_retired.get() {
-            self.update_compaction_inputs();
-        }
     }
 }
 
 impl<D: Disk> Drop for CompactionExemption<D> {
     fn drop(&mut self) {
-        let holders = &self.tree.state.holders;
-        holders.set(holders.get() - 1);
-        if holders.get() == 0 {
-            self.tree.set_exemption(None);
-        }
+        self.tree.levels().remove_holder(&self.tree.engine);
     }
 }

@@ -5,8 +5,7 @@
 //! run. Until then, only its tombstones are taken to hide anything, as in RocksDB's `estimate-num-keys`.
 
 use crate::disk::Disk;
-use crate::memtable::Memtable;
-use crate::tree::{FrozenMemtable, LookupKey, Tree, get_from_frozen};
+use crate::tree::{LookupKey, Tree};
 
 /// The number of keys of one memtable that are tested.
 const SAMPLE_KEYS: usize = 128;
@@ -17,34 +16,32 @@ impl<D: Disk> Tree<D> {
     /// The estimate is too high while heavy load overwrites flushed keys, and it includes expired values until a
     /// compaction drops them. The call makes up to 128 filter lookups per memtable and run, and changes nothing.
     pub fn estimate_keys(&self) -> u64 {
-        let version = self.state.version();
-        let frozen = self.state.frozen.borrow();
-        let log_time_ms = self.state.log_time_ms();
-        let added_by = |memtable: &Memtable, older: &[FrozenMemtable]| {
+        let version = self.state.levels.version();
+        let memtables = self.state.memtables.borrow();
+        let log_time_ms = self.state.visibility.log_time_ms();
+        let mut keys = 0_i64;
+        for (at, memtable) in memtables.iter().enumerate() {
             let mut samples = 0;
             let mut added = 0;
             for (keyspace, key) in memtable.sample_keys().take(SAMPLE_KEYS) {
                 let key = LookupKey::new(keyspace, key);
                 let record = memtable.get(key.tree_key(), key.hash);
                 let is_live = record.is_some_and(|record| record.as_of(log_time_ms).value.is_some());
-                let was_live = match get_from_frozen(older, key) {
+                let hidden = memtables.iter().skip(at + 1).find_map(|older| older.get(key.tree_key(), key.hash));
+                let was_live = match hidden {
                     Some(record) => record.as_of(log_time_ms).value.is_some(),
                     None => version.may_contain(key),
                 };
                 samples += 1;
                 added = added + i64::from(is_live) - i64::from(was_live);
             }
-            added * memtable.entries() as i64 / samples.max(1)
-        };
-        let mut keys = added_by(&self.state.active.borrow(), &frozen);
-        for (at, newer) in frozen.iter().enumerate() {
-            keys += added_by(&newer.memtable, &frozen[at + 1..]);
+            keys += added * memtable.entries() as i64 / samples.max(1);
         }
         for table in version.tables() {
             let properties = table.properties();
             let hidden = table.dead_data().hidden_entries.get().unwrap_or(properties.tombstones);
             // About half of the keys of an inherited table belong to the sibling.
-            let is_shared = self.state.is_inherited_id(table.table_ref().id);
+            let is_shared = self.state.visibility.is_inherited_id(table.table_ref().id);
             let added = (properties.entries.saturating_sub(properties.tombstones) as i64).saturating_sub(hidden as i64);
             keys = keys.saturating_add(if is_shared { added / 2 } else { added });
         }

@@ -13,8 +13,8 @@ impl<D: Disk> Tree<D> {
     /// tell count for keyspace 0.
     pub fn table_bytes_by_keyspace(&self) -> BTreeMap<KeyspaceId, u64> {
         let mut sizes = BTreeMap::new();
-        for live in self.state.version().live_tables() {
-            let owners = if self.state.is_inherited(live) { 2 } else { 1 };
+        for live in self.state.levels.version().live_tables() {
+            let owners = if self.state.visibility.is_inherited(live) { 2 } else { 1 };
             let mut add = |keyspace: KeyspaceId, bytes: u64| *sizes.entry(keyspace).or_insert(0) += bytes / owners;
             let first = live.entry.bounds.smallest().0;
             if first == live.entry.bounds.largest().0 {
@@ -28,10 +28,9 @@ impl<D: Disk> Tree<D> {
 
     /// Returns the size of the keys and values of `keyspace` in the memtables.
     pub fn unflushed_bytes(&self, keyspace: KeyspaceId) -> u64 {
-        let active = self.state.active.borrow();
-        let frozen = self.state.frozen.borrow();
-        let memtables = [&*active].into_iter().chain(frozen.iter().map(|frozen| &*frozen.memtable));
-        memtables.filter_map(|it| it.keyspace_bytes(keyspace)).map(|it| it.live_at(self.state.log_time_ms()).0).sum()
+        let memtables = self.state.memtables.borrow();
+        let sizes = memtables.iter().filter_map(|it| it.keyspace_bytes(keyspace));
+        sizes.map(|it| it.live_at(self.state.visibility.log_time_ms()).0).sum()
     }
 }
 

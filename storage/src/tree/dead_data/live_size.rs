@@ -44,11 +44,9 @@ pub struct LiveSize {
 impl<D: Disk> Tree<D> {
     /// Returns whether `keyspace` may have had a put or a delete after the log index `index`.
     pub fn may_have_changed(&self, keyspace: KeyspaceId, index: u64) -> bool {
-        let active = self.state.active.borrow();
-        let frozen = self.state.frozen.borrow();
-        let mut memtables = [&*active].into_iter().chain(frozen.iter().map(|frozen| &*frozen.memtable));
-        let newest = memtables.find_map(|memtable| memtable.keyspace_bytes(keyspace));
-        newest.map_or_else(|| self.flushed_index(), |it| self.index_of(it.version).max(self.flushed_index())) > index
+        let memtables = self.state.memtables.borrow();
+        let newest = memtables.iter().find_map(|memtable| memtable.keyspace_bytes(keyspace));
+        newest.map_or(0, |it| self.engine.index_of(it.version)).max(self.state.levels.flushed_index()) > index
     }
 
     /// Estimates the size of `keyspace` at the log time `now_ms`. It reads at most 32 blocks, and looks up some of
@@ -58,7 +56,7 @@ impl<D: Disk> Tree<D> {
     /// Fails if a block or an index cannot be read.
     pub async fn live_size(&self, keyspace: KeyspaceId, now_ms: u64) -> Result<LiveSize, StorageError> {
         let mut size = self.size_in_memtables(keyspace, now_ms);
-        let version = self.state.version();
+        let version = self.state.levels.version();
         let mut extents = Vec::new();
         let mut blocks = 0;
         for table in version.tables() {
@@ -91,11 +89,10 @@ impl<D: Disk> Tree<D> {
     }
 
     fn size_in_memtables(&self, keyspace: KeyspaceId, now_ms: u64) -> LiveSize {
-        let active = self.state.active.borrow();
-        let frozen = self.state.frozen.borrow();
+        let memtables = self.state.memtables.borrow();
         let mut size = LiveSize { bytes: 0, next_expiry_ms: NEVER_MS, cost_bytes: LOOKUP_BYTES };
         let mut newer: Vec<&Memtable> = Vec::new();
-        for memtable in [&*active].into_iter().chain(frozen.iter().map(|frozen| &*frozen.memtable)) {
+        for memtable in memtables.iter() {
             let Some((bytes, expiry_ms)) = memtable.keyspace_bytes(keyspace).map(|it| it.live_at(now_ms)) else {
                 continue;
             };
@@ -131,7 +128,7 @@ impl<D: Disk> Tree<D> {
         size.cost_bytes += u64::from(handle.bytes);
         YieldBudget::for_job(&self.engine.shares, JobKind::Compaction).yield_now().await;
         let Some(view) = block.view() else { return Ok(0.0) };
-        let filter = self.state.key_filter();
+        let filter = self.state.visibility.key_filter(&self.state.levels.version());
         let stride = view.count().div_ceil(LOOKUPS_PER_BLOCK).max(1) as u64;
         let mut residue = None;
         let mut all = 0;
@@ -241,7 +238,7 @@ mod tests {
             assert_size(&tree, 499, 400_000);
             assert_eq!(block_on(tree.live_size(SMALL, 499)).unwrap().next_expiry_ms, 500);
             assert_size(&tree, 500, 0);
-            flush(tree.flushed_index() + 1);
+            flush(tree.levels().flushed_index() + 1);
         }
         // A block of three such values is padded to a page.
         (0..4000_u32).for_each(|key| tree.put(4, SMALL, &key.to_be_bytes(), vec![7; 1196].into()));

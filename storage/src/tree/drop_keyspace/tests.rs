@@ -37,7 +37,7 @@ fn fill(tree: &Tree<FaultDisk>) {
 }
 
 fn restrict_keys(tree: &Tree<FaultDisk>) -> BTreeSet<KeyspaceId> {
-    tree.restrict_keys(|keyspace, _| !DROPPED.contains(&keyspace));
+    tree.visibility().restrict_keys(|keyspace, _| !DROPPED.contains(&keyspace));
     BTreeSet::from(DROPPED)
 }
 
@@ -60,7 +60,7 @@ fn check(tree: &Tree<FaultDisk>, all: bool) {
 
 /// Whether any table has a key of `keyspace`.
 fn has_keyspace(tree: &Tree<FaultDisk>, keyspace: KeyspaceId) -> bool {
-    let version = tree.state.version();
+    let version = tree.levels().version();
     version.live_tables().any(|live| block_on(holds_dropped(live, &[keyspace].iter().collect())).expect("read"))
 }
 
@@ -70,12 +70,12 @@ fn only_dropped_keyspaces_are_removed() {
     let (engine, tree) = open(&disk, 1).expect("opened");
     fill(&tree);
     check(&tree, true);
-    let before = tree.table_count();
+    let before = tree.levels().table_count();
     let dropped = restrict_keys(&tree);
     block_on(tree.drop_keyspaces(&dropped.iter().collect())).expect("dropped");
     check(&tree, false);
     assert_eq!(KEYSPACES.filter(|id| has_keyspace(&tree, KeyspaceId(*id))).collect::<Vec<_>>(), [1, 3, 7]);
-    assert_eq!(tree.table_count(), before - 2, "two tables held only dropped keyspaces");
+    assert_eq!(tree.levels().table_count(), before - 2, "two tables held only dropped keyspaces");
     // A second call rewrites nothing.
     let written = engine.stats().compacted_bytes;
     block_on(tree.drop_keyspaces(&dropped.iter().collect())).expect("dropped");
@@ -121,7 +121,7 @@ fn corrupt_tables_do_not_block_dropping_keyspaces() {
     let (_engine, tree) = open(&disk, 1).expect("opened");
     fill(&tree);
     let paths: Vec<(String, bool)> = {
-        let version = tree.state.version();
+        let version = tree.levels().version();
         let dropped = BTreeSet::from(DROPPED);
         version
             .live_tables()
@@ -134,8 +134,8 @@ fn corrupt_tables_do_not_block_dropping_keyspaces() {
         block_on(disk.remove(path)).expect("removed");
     }
     let (_engine, tree) = open(&disk.crash_process(), 2).expect("opened");
-    assert!(tree.corruption().is_some());
+    assert!(tree.levels().corruption().is_some());
     let dropped = restrict_keys(&tree);
     block_on(tree.drop_keyspaces(&dropped.iter().collect())).expect("dropped");
-    assert_eq!(tree.table_count(), paths.iter().filter(|(_, whole)| !whole).count());
+    assert_eq!(tree.levels().table_count(), paths.iter().filter(|(_, whole)| !whole).count());
 }

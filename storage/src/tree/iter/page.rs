@@ -12,7 +12,7 @@ use crate::disk::Disk;
 use crate::engine::EngineState;
 use crate::error::StorageError;
 use crate::key::{CurrentEntry, KeyFilter, KeyRange, PageEnd, PageLimits, Record};
-use crate::memtable::{Excerpt, Memtable};
+use crate::memtable::Excerpt;
 use crate::sst::block::Block;
 use crate::sst::iter::readahead::AsyncReadahead;
 use crate::throttle::yield_budget::{YieldBudget, yield_now};
@@ -60,7 +60,7 @@ impl<D: Disk> Tree<D> {
     /// Whether the memtables have so many new records that [`Tree::page`] would block the thread for long. The caller
     /// should then await [`Tree::order_memtables`] first.
     pub fn needs_ordering(&self) -> bool {
-        self.unordered_records() > ORDER_SLICE_RECORDS
+        self.state.memtables.unordered_records() > ORDER_SLICE_RECORDS
     }
 
     /// Puts the memtables' new records in key order, and yields regularly. The concurrent calls on one engine share a
@@ -72,26 +72,14 @@ impl<D: Disk> Tree<D> {
             // Each slice also covers the writes since the previous one, so that the task ends under any load.
             let share = ORDER_SLICE_RECORDS / (std::rc::Rc::strong_count(&tasks) - 1);
             let units = share.max(ORDER_SHARE_RECORDS_MIN) + written;
-            self.with_memtables(|memtables| memtables.iter().fold(units, |left, one| one.extend_order(left)));
-            let left = self.unordered_records();
+            self.state.memtables.borrow().iter().fold(units, |left, one| one.extend_order(left));
+            let left = self.state.memtables.unordered_records();
             if left == 0 {
                 return;
             }
             yield_now().await;
-            written = self.unordered_records().saturating_sub(left);
+            written = self.state.memtables.unordered_records().saturating_sub(left);
         }
-    }
-
-    fn unordered_records(&self) -> usize {
-        self.with_memtables(|memtables| memtables.iter().map(|memtable| memtable.unordered_records()).sum())
-    }
-
-    /// Calls `visit` with all memtables, newest first.
-    fn with_memtables<T>(&self, visit: impl FnOnce(&[&Memtable]) -> T) -> T {
-        let active = self.state.active.borrow();
-        let frozen = self.state.frozen.borrow();
-        let memtables: Vec<_> = [&*active].into_iter().chain(frozen.iter().map(|frozen| &*frozen.memtable)).collect();
-        visit(&memtables)
     }
 
     /// Returns the first page of the keys of `keyspace` from `start` to before `end`, as of this call.
@@ -110,7 +98,8 @@ impl<D: Disk> Tree<D> {
         end: Option<&[u8]>,
         limits: PageLimits,
     ) -> Vec<Page<D>> {
-        (0..=self.run_count()).map(|only| self.page_of(keyspace, (start, end), limits, |at| at == only)).collect()
+        let sources = 0..=self.state.levels.run_count();
+        sources.map(|only| self.page_of(keyspace, (start, end), limits, |at| at == only)).collect()
     }
 
     /// Returns a page of the sources for which `is_used` is true. Source 0 is the memtables, and the runs follow.
@@ -124,10 +113,10 @@ impl<D: Disk> Tree<D> {
         let from = Bound::Included(start);
         let to = end.map_or(Bound::Unbounded, Bound::Excluded);
         let whole = KeyRange::of(keyspace, from, to);
-        let version = self.state.version();
-        let log_time_ms = self.state.log_time_ms();
-        let (excerpt, excerpt_end) =
-            self.with_memtables(|memtables| Excerpt::copy(memtables, &whole, &limits, log_time_ms));
+        let version = self.state.levels.version();
+        let log_time_ms = self.state.visibility.log_time_ms();
+        let memtables = self.state.memtables.borrow();
+        let (excerpt, excerpt_end) = Excerpt::copy(&Vec::from_iter(memtables.iter()), &whole, &limits, log_time_ms);
         let range = Arc::new(match excerpt_end.as_ref().map(|end| Bound::Excluded(&end.next_key[..])) {
             Some(uncopied) if limits.reverse => KeyRange::of(keyspace, uncopied, to),
             Some(uncopied) => KeyRange::of(keyspace, from, uncopied),
@@ -156,7 +145,7 @@ impl<D: Disk> Page<D> {
     ///
     /// # Errors
     /// Fails on a disk error, or if a block or table that the page needs is corrupt or missing. The caller must then
-    /// discard the rows. [`Tree::corruption`] reports the damage.
+    /// discard the rows. [`Levels::corruption`](crate::tree::Levels::corruption) reports the damage.
     pub async fn read(mut self, mut on_row: impl FnMut(&[u8], Record<'_>)) -> Result<Option<PageEnd>, StorageError> {
         let mut budget = YieldBudget::default();
         let mut end = self.excerpt_end;
@@ -184,8 +173,8 @@ impl RowSelector {
     fn new<D: Disk>(tree: &Tree<D>, version: &Version<D>, limits: PageLimits) -> RowSelector {
         RowSelector {
             limits,
-            key_filter: tree.state.key_filter(),
-            log_time_ms: tree.state.log_time_ms(),
+            key_filter: tree.state.visibility.key_filter(version),
+            log_time_ms: tree.state.visibility.log_time_ms(),
             counters: tree.skip_counters(version),
             meter: SkipMeter::default(),
             rows: 0,

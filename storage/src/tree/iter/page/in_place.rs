@@ -73,11 +73,10 @@ impl InPlaceReader {
         }
         self.budget.spend(PAGE_UNITS + start.len() + end.map_or(0, <[u8]>::len))?;
         Arc::make_mut(&mut self.range).assign(keyspace, start, end);
-        let active = tree.state.active.borrow();
-        let frozen = tree.state.frozen.borrow();
-        let version = tree.state.version();
-        let mut sources = Vec::with_capacity(1 + frozen.len() + version.runs.len());
-        for memtable in std::iter::once(&*active).chain(frozen.iter().map(|frozen| &*frozen.memtable)) {
+        let memtables = tree.memtables().borrow();
+        let version = tree.levels().version();
+        let mut sources = Vec::with_capacity(1 + tree.memtables().frozen_count() + version.runs.len());
+        for memtable in memtables.iter() {
             self.complete_order(memtable)?;
             sources.push(Source::Memtable(memtable.cursor(&self.range, limits.direction())));
         }
