@@ -387,8 +387,9 @@ impl<D: Disk> Engine<D> {
         self.0.due_runs.set(runs);
     }
 
-    /// Makes flushes and compactions end a table once it has `bytes`, so that [`Tree::trim`] needs little space. The
-    /// last record and the index come on top. Initially there is no limit.
+    /// Makes flushes and compactions end a table once it has `bytes`, so that
+    /// [`Trimmer::trim`](crate::tree::Trimmer::trim) needs little space. The last record and the index come on top.
+    /// Initially there is no limit.
     pub fn set_table_bytes_max(&self, bytes: u64) {
         self.0.table_bytes_max.set(bytes.max(self.0.options.block_bytes as u64));
     }

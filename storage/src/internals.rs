@@ -5,7 +5,8 @@
 //! - **Write records** to a [`ConcurrentMemtable`], through its [`MemtableWriter`].
 //! - **Read** such memtables and a [`Version`], by key through a [`BlockSource`] or in order with a [`MergeIter`].
 //! - **Write tables** with [`write_tables`] and a [`TableFactory`] of their own. The engine's thread installs them with
-//!   [`Tree::flush_with`](crate::tree::Tree::flush_with) or [`Tree::compact_with`](crate::tree::Tree::compact_with).
+//!   [`Installer::flush_with`](crate::tree::Installer::flush_with) or
+//!   [`Tree::compact_with`](crate::tree::Tree::compact_with).
 
 pub use crate::cache::{BlockCache, BlockSlots, BlockSource, IterCache, SpareChunk, prefaulted_chunk};
 pub use crate::engine::table_factory::{FactoryContext, TableFactory};

@@ -213,7 +213,7 @@ pub struct CurrentEntry<'h> {
     pub record: Record<'h>,
 }
 
-/// The bounds of one scan page. See [`Tree::page`](crate::tree::Tree::page).
+/// The bounds of one scan page. See [`Reader::page`](crate::tree::Reader::page).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageLimits {
     /// The most rows, at least 1.

@@ -57,7 +57,8 @@ fn gets(c: &mut Criterion) {
     let multi_get = |numbers: &mut dyn Iterator<Item = u64>, keys: &[bytes::Bytes]| {
         let lookup_keys = numbers.take(BATCH).map(|number| LookupKey::new(KEYSPACE, &keys[number as usize]));
         let mut found = 0;
-        tree.multi_get_cached(lookup_keys, |lookup| found += usize::from(matches!(lookup, Lookup::Found { .. })));
+        tree.reader()
+            .multi_get_cached(lookup_keys, |lookup| found += usize::from(matches!(lookup, Lookup::Found { .. })));
         found
     };
     let mut numbers = scattered(KEYS);

@@ -31,7 +31,7 @@ impl<D: Disk> Engine<D> {
     /// Limits the block cache to `limit_bytes`, because memory is short. `usize::MAX` lifts the limit.
     ///
     /// One call evicts at most 16 MiB. Returns false if the caller must call again to reach the limit. After the limit
-    /// has risen, the trees [need warming](crate::tree::Tree::needs_warming).
+    /// has risen, the trees [need warming](crate::tree::Warmer::needs_warming).
     pub fn limit_block_cache(&self, limit_bytes: usize) -> bool {
         let state = &self.0;
         let all = self.0.options.cache_bytes;

@@ -5,7 +5,7 @@ mod oversized;
 
 use crate::compaction::picker::change_logs::{LargeLogs, log_of};
 use crate::compaction::picker::dead_data::inherited_skip_cost;
-use crate::compaction::picker::{Compaction, TableMeta};
+use crate::compaction::picker::{Compaction, CompactionOptions, TableMeta};
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::key::{Direction, KeyRange};
@@ -14,12 +14,14 @@ use crate::manifest::TableEntry;
 use crate::throttle::LevelSizes;
 use crate::throttle::scheduler::Activity;
 use crate::throttle::yield_budget::{JobKind, YieldBudget};
-use crate::tree::Tree;
 use crate::tree::iter::MergeIter;
 use crate::tree::run::{LiveTable, Run};
 use crate::tree::table_output::{OpenedTables, OutputOptions, UninstalledTables, write_and_cache_tables};
 use crate::tree::version::Version;
+use crate::tree::{Compactor, Tree};
+use crate::util::async_mutex::AsyncMutexGuard;
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -83,54 +85,37 @@ impl FullCompaction {
     pub fn should_continue<D: Disk>(&mut self, tree: &Tree<D>) -> bool {
         let Some(steps_left) = self.steps_left.checked_sub(usize::from(self.was_flushed(tree))) else { return false };
         self.steps_left = steps_left;
-        tree.can_compact_fully()
+        tree.compactor().can_compact_fully()
     }
 }
 
-impl<D: Disk> Tree<D> {
-    /// Runs the most urgent compaction, if one is due.
-    ///
-    /// Reads and flushes continue meanwhile. The input files are deleted once the manifest no longer lists them and
-    /// their last reader has finished.
-    ///
-    /// # Errors
-    /// Fails on a disk error or a corrupt input table, and leaves the tree unchanged. Later compactions skip a corrupt
-    /// table.
-    pub fn compact(&self) -> impl Future<Output = Result<(), StorageError>> + 'static {
-        self.compact_with(false, self.local_writer())
+impl<D: Disk> Compactor<'_, D> {
+    /// Whether a compaction is due.
+    pub fn needs_compaction(&self) -> bool {
+        self.due_compaction().is_some()
     }
 
-    /// Runs a full compaction. Afterward each key is in one table, and no tombstone remains and no value that had
-    /// expired at the flush point, unless a table is unreadable or held.
+    /// Returns the kind of the compaction that [`Tree::compact`] would run now. The result is cached until an input of
+    /// the picker changes.
+    pub fn due_compaction(&self) -> Option<CompactionKind> {
+        self.levels.due_step(self.engine).map(|(kind, _)| kind)
+    }
+
+    /// Returns the free bytes that the due compaction may need before it frees any.
+    pub fn due_compaction_bytes(&self) -> u64 {
+        self.levels.due_step(self.engine).map_or(0, |(_, bytes)| bytes)
+    }
+
+    /// Lets compaction drop the values that have expired by `time_ms`, without a flush at that time.
     ///
-    /// This may never finish under concurrent writes. In that case, call [`Tree::compact_fully_step`] while
-    /// [`FullCompaction::should_continue`] returns true.
-    pub fn compact_fully(&self) -> impl Future<Output = Result<(), StorageError>> + 'static {
-        let tree = self.clone();
-        async move {
-            while tree.compact_fully_step().await? {}
-            Ok(())
-        }
-    }
-
-    /// Runs one of the compactions of [`Tree::compact_fully`]. Returns false if none was left.
-    pub fn compact_fully_step(&self) -> impl Future<Output = Result<bool, StorageError>> + 'static {
-        self.pick_and_compact(true, self.local_writer())
-    }
-
-    /// Like [`Tree::compact`], but `write` produces the output tables. If `is_full` is set, runs one step of
-    /// [`Tree::compact_fully`].
-    pub fn compact_with(
-        &self,
-        is_full: bool,
-        write: impl CompactionWriter<D>,
-    ) -> impl Future<Output = Result<(), StorageError>> + 'static {
-        let compacting = self.pick_and_compact(is_full, write);
-        async move { compacting.await.map(drop) }
+    /// Only the embedded database may do this. A replica must be able to replay its log from the flush point with the
+    /// same results, so it advances the time with [`Tree::flush`].
+    pub fn set_expiry_time(&self, time_ms: u64) {
+        self.levels.set_expiry_time(self.engine, time_ms);
     }
 
     /// Returns a writer that writes the output tables sequentially on this thread.
-    pub(super) fn local_writer(&self) -> impl CompactionWriter<D> {
+    pub(super) fn local_writer(&self) -> impl CompactionWriter<D> + use<D> {
         let engine = self.engine.clone();
         async move |runs: Vec<Arc<Run<D>>>, output: OutputOptions| {
             let records = MergeIter::new(&[], &runs, KeyRange::all(), Direction::Forward);
@@ -142,7 +127,7 @@ impl<D: Disk> Tree<D> {
     ///
     /// It is if the upper levels, plus the bytes that their tombstones free, exceed 1/16 of the last level.
     pub fn needs_full_compaction(&self) -> bool {
-        let LevelSizes { total, upper, reclaimable, .. } = self.state.levels.sizes();
+        let LevelSizes { total, upper, reclaimable, .. } = self.levels.sizes();
         (upper + reclaimable) as f64 > (total - upper) as f64 * FULL_COMPACTION_RATIO && self.can_compact_fully()
     }
 
@@ -152,10 +137,7 @@ impl<D: Disk> Tree<D> {
     }
 
     fn next_full_step(&self) -> Option<Compaction> {
-        self.state
-            .levels
-            .version()
-            .pick_compaction(&self.state.levels.compaction_options(&self.engine).for_full_compaction())
+        self.levels.version().pick_compaction(&self.levels.compaction_options(self.engine).for_full_compaction())
     }
 
     /// Returns the free bytes that the next [`Tree::compact_fully_step`] may need before it frees any.
@@ -163,43 +145,57 @@ impl<D: Disk> Tree<D> {
         self.next_full_step().map_or(0, |step| step.output_bytes_max())
     }
 
-    /// Picks and runs one compaction. Returns false if none was due.
-    fn pick_and_compact(
+    /// Picks and runs one compaction under the compaction lock. Returns false if none was due.
+    pub(super) async fn pick_and_compact(
         &self,
-        is_full: bool,
+        options: CompactionOptions,
         write: impl CompactionWriter<D>,
-    ) -> impl Future<Output = Result<bool, StorageError>> + 'static {
-        let options = self.state.levels.compaction_options(&self.engine);
-        let options = if is_full { options.for_full_compaction() } else { options };
-        let tree = self.clone();
-        let lock = self.state.compaction_lock.lock();
-        async move {
-            let _guard = lock.await;
-            Activity::Picker.enter();
-            let version = tree.state.levels.version();
-            let Some(compaction) = version.pick_compaction(&options) else { return Ok(false) };
-            let mut inputs: Vec<_> = version.tables().cloned().collect();
-            inputs.retain(|table| compaction.inputs.contains(&table.table_ref().number));
-            let running = tree.engine.shares.begin(JobKind::Compaction);
-            let result = tree.run_compaction(&version, compaction, &write).await;
-            drop(running);
-            Activity::TableClose.enter();
-            drop(version);
-            let counter = if result.is_ok() { &tree.engine.compactions } else { &tree.engine.failures };
-            counter.set(counter.get() + 1);
-            // Release the input tables, so that the purge can delete their files. Each takes several system calls.
-            let mut budget = YieldBudget::default();
-            for table in inputs {
-                budget.consume_long_step().await;
-                drop(table);
-            }
-            tree.engine.purge_and_repin().await;
-            result.map(|()| true)
+        _guard: AsyncMutexGuard,
+    ) -> Result<bool, StorageError> {
+        Activity::Picker.enter();
+        let version = self.levels.version();
+        let Some(compaction) = version.pick_compaction(&options) else { return Ok(false) };
+        let mut inputs: Vec<_> = version.tables().cloned().collect();
+        inputs.retain(|table| compaction.inputs.contains(&table.table_ref().number));
+        let running = self.engine.shares.begin(JobKind::Compaction);
+        let result = self.run_compaction(&version, compaction, &write).await;
+        drop(running);
+        Activity::TableClose.enter();
+        drop(version);
+        let counter = if result.is_ok() { &self.engine.compactions } else { &self.engine.failures };
+        counter.set(counter.get() + 1);
+        // Release the input tables, so that the purge can delete their files. Each takes several system calls.
+        let mut budget = YieldBudget::default();
+        for table in inputs {
+            budget.consume_long_step().await;
+            drop(table);
         }
+        self.engine.purge_and_repin().await;
+        result.map(|()| true)
+    }
+
+    /// Rewrites a table within its level and run, without the keys that the tree no longer owns.
+    pub(super) async fn rewrite_table(
+        &self,
+        live: &LiveTable<D>,
+        write: &impl CompactionWriter<D>,
+    ) -> Result<(), StorageError> {
+        let entry = &live.entry;
+        let compaction = Compaction {
+            inputs: BTreeSet::from([entry.file.number]),
+            level: entry.level,
+            run: entry.run,
+            bottommost: false,
+            trivial_move: false,
+            table_bytes: u64::MAX,
+            input_bytes: entry.file.bytes,
+        };
+        let version = self.levels.version();
+        self.run_compaction(&version, compaction, write).await
     }
 
     /// Runs `compaction`, which was picked from `before`, and installs the result with one manifest edit.
-    pub(super) async fn run_compaction(
+    async fn run_compaction(
         &self,
         before: &Version<D>,
         compaction: Compaction,
@@ -221,32 +217,32 @@ impl<D: Disk> Tree<D> {
             None
         } else {
             // Under an exemption, level-0 output is split like a flush. One table would join all overlap groups.
-            let is_split = compaction.level == 0 && self.state.levels.has_exempt_tables();
+            let is_split = compaction.level == 0 && self.levels.has_exempt_tables();
             let (boundaries, min_table_bytes) =
-                if is_split { self.state.levels.level0_split(&self.engine) } else { (Vec::new(), 0) };
-            let picker_options = self.state.levels.compaction_options(&self.engine);
+                if is_split { self.levels.level0_split(self.engine) } else { (Vec::new(), 0) };
+            let picker_options = self.levels.compaction_options(self.engine);
             let is_older = |entry: &TableEntry| {
                 let is_below = (entry.level, Reverse(entry.run)) >= (compaction.level, Reverse(compaction.run));
                 !compaction.bottommost && is_below && !compaction.inputs.contains(&entry.file.number)
             };
             let output = OutputOptions {
-                shard: self.state.levels.shard(),
+                shard: self.levels.shard(),
                 is_flush: false,
                 level: compaction.level,
                 run: compaction.run,
                 is_in_older_table: before.key_predicate(is_older),
                 table_bytes: compaction.table_bytes.min(self.engine.table_bytes_max.get()),
-                key_filter: self.state.visibility.key_filter(before),
+                key_filter: self.visibility.key_filter(before),
                 log_time_ms: before.with_log_time(&picker_options).log_time_ms,
                 boundaries,
                 min_table_bytes,
                 logs: LargeLogs::find(&before.table_metas(), [], &picker_options),
             };
-            Some(OpenedTables::open(&self.engine, write(inputs.clone(), output).await?).await?)
+            Some(OpenedTables::open(self.engine, write(inputs.clone(), output).await?).await?)
         };
         Activity::Manifest.enter();
         let edit = self.engine.manifest.edit().await;
-        let current = self.state.levels.version();
+        let current = self.levels.version();
         // A snapshot install may have replaced the inputs meanwhile. Flushes are harmless: they only add newer tables.
         if !removed.iter().all(|number| current.live_tables().any(|live| live.entry.file.number == *number)) {
             return Ok(());
@@ -259,11 +255,11 @@ impl<D: Disk> Tree<D> {
         };
         pass_on_skip_cost(before, &compaction, &added);
         let version = current.with_edit(current.flush_point.clone(), &removed, added);
-        self.state.levels.install(&self.engine, &edit, version).await?;
+        self.levels.install(self.engine, &edit, version).await?;
         if let Some(opened) = opened {
             self.engine.compacted_bytes.set(self.engine.compacted_bytes.get() + opened.bytes());
             opened.keep();
-            before.mark_obsolete(&self.engine, |number| removed.contains(&number));
+            before.mark_obsolete(self.engine, |number| removed.contains(&number));
         }
         Ok(())
     }

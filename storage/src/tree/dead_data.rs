@@ -14,26 +14,18 @@ use crate::disk::Disk;
 use crate::key::{KeyFilter, TreeKey};
 use crate::manifest::TableEntry;
 use crate::sst::reader::TableState;
-use crate::tree::Tree;
+use crate::tree::Estimator;
 use crate::tree::run::LiveTable;
 use crate::tree::version::Version;
 use ringkv_wire::ring::hash::key_hash;
 use std::sync::Arc;
 
-impl<D: Disk> Tree<D> {
-    /// Lets compaction drop the values that have expired by `time_ms`, without a flush at that time.
-    ///
-    /// Only the embedded database may do this. A replica must be able to replay its log from the flush point with the
-    /// same results, so it advances the time with [`Tree::flush`].
-    pub fn set_expiry_time(&self, time_ms: u64) {
-        self.state.levels.set_expiry_time(&self.engine, time_ms);
-    }
-
+impl<D: Disk> Estimator<'_, D> {
     /// Whether noticeably more of the tables has expired at `later_ms` than at the current log time. The owner should
     /// then advance the log time and flush, even if it has nothing to write.
     pub fn has_values_expiring_by(&self, later_ms: u64) -> bool {
-        let now_ms = self.state.visibility.log_time_ms();
-        self.state.levels.version().tables().any(|table| {
+        let now_ms = self.visibility.log_time_ms();
+        self.levels.version().tables().any(|table| {
             let expiring = table.properties().expiring.as_ref();
             let bytes = table.table_ref().bytes;
             expiring.is_some_and(|all| all.expired_bytes(bytes, later_ms) > all.expired_bytes(bytes, now_ms))

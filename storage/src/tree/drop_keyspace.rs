@@ -1,15 +1,12 @@
 //! Removes whole keyspaces from the tables of a tree.
 
-use crate::compaction::picker::Compaction;
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::key::{Direction, KeyRange};
 use crate::throttle::yield_budget::JobKind;
-use crate::tree::Tree;
-use crate::tree::compact::CompactionWriter;
+use crate::tree::Rewriter;
 use crate::tree::run::{LiveTable, Run, RunIter};
 use ringkv_wire::ids::KeyspaceId;
-use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -54,7 +51,7 @@ impl<'a> FromIterator<&'a KeyspaceId> for KeyspaceSet {
     }
 }
 
-impl<D: Disk> Tree<D> {
+impl<D: Disk> Rewriter<'_, D> {
     /// Deletes the tables that hold only `dropped` keyspaces, even corrupt ones, and rewrites tables that also hold
     /// others.
     ///
@@ -71,7 +68,7 @@ impl<D: Disk> Tree<D> {
         if !self.may_hold_keyspaces(dropped) {
             return Ok(false);
         }
-        let _guard = self.state.compaction_lock.lock().await;
+        let _guard = self.compaction_lock.lock().await;
         let running = self.engine.shares.begin(JobKind::Compaction);
         let result = self.drop_keyspaces_locked(dropped).await;
         drop(running);
@@ -82,13 +79,13 @@ impl<D: Disk> Tree<D> {
     /// Whether the key range of any table includes one of `keyspaces`. The check does no I/O, so it may be true for a
     /// table that has only keys of lower and higher keyspaces.
     pub fn may_hold_keyspaces(&self, keyspaces: &KeyspaceSet) -> bool {
-        self.state.levels.version().live_tables().any(|live| may_hold_dropped(live, keyspaces))
+        self.levels.version().live_tables().any(|live| may_hold_dropped(live, keyspaces))
     }
 
     async fn drop_keyspaces_locked(&self, dropped: &KeyspaceSet) -> Result<bool, StorageError> {
         let mut changed = self.drop_covered_tables(dropped).await?;
         let mixed: Vec<LiveTable<D>> = {
-            let version = self.state.levels.version();
+            let version = self.levels.version();
             version
                 .live_tables()
                 .filter(|live| live.is_readable() && may_hold_dropped(live, dropped))
@@ -97,7 +94,7 @@ impl<D: Disk> Tree<D> {
         };
         for live in mixed {
             if holds_dropped(&live, dropped).await? {
-                self.rewrite_table(&live, &self.local_writer()).await?;
+                self.compactor.rewrite_table(&live, &self.compactor.local_writer()).await?;
                 changed = true;
             }
         }
@@ -106,36 +103,16 @@ impl<D: Disk> Tree<D> {
 
     async fn drop_covered_tables(&self, dropped: &KeyspaceSet) -> Result<bool, StorageError> {
         let edit = self.engine.manifest.edit().await;
-        let current = self.state.levels.version();
+        let current = self.levels.version();
         let covered = current.live_tables().filter(|live| is_fully_dropped(live, dropped));
         let covered: Vec<u64> = covered.map(|live| live.entry.file.number).collect();
         if covered.is_empty() {
             return Ok(false);
         }
         let version = current.with_edit(current.flush_point.clone(), &covered, Vec::new());
-        self.state.levels.install(&self.engine, &edit, version).await?;
-        current.mark_obsolete(&self.engine, |number| covered.contains(&number));
+        self.levels.install(self.engine, &edit, version).await?;
+        current.mark_obsolete(self.engine, |number| covered.contains(&number));
         Ok(true)
-    }
-
-    /// Rewrites a table within its level and run, without the keys that the tree no longer owns.
-    pub(super) async fn rewrite_table(
-        &self,
-        live: &LiveTable<D>,
-        write: &impl CompactionWriter<D>,
-    ) -> Result<(), StorageError> {
-        let entry = &live.entry;
-        let compaction = Compaction {
-            inputs: BTreeSet::from([entry.file.number]),
-            level: entry.level,
-            run: entry.run,
-            bottommost: false,
-            trivial_move: false,
-            table_bytes: u64::MAX,
-            input_bytes: entry.file.bytes,
-        };
-        let version = self.state.levels.version();
-        self.run_compaction(&version, compaction, write).await
     }
 }
 

@@ -460,7 +460,7 @@ impl SkipCounters {
 
 /// Iterator over a consistent view of a tree, as of the iterator's creation.
 ///
-/// Skipping many dead entries makes [`Tree::needs_compaction`](super::Tree::needs_compaction) or
+/// Skipping many dead entries makes [`Compactor::needs_compaction`](super::Compactor::needs_compaction) or
 /// [`Memtables::needs_flush_for_scans`](super::Memtables::needs_flush_for_scans) true.
 pub struct TreeIter<D: Disk> {
     merge: MergeIter<D>,

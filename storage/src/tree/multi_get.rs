@@ -4,7 +4,7 @@
 //! read the records. The cache misses of later groups overlap with delivering the results of an earlier group.
 
 use super::version::LOOKUP_BATCH_KEYS;
-use super::{Lookup, LookupKey, Tree};
+use super::{Lookup, LookupKey, Reader};
 use crate::disk::Disk;
 use crate::memtable::{Memtable, Probe};
 
@@ -43,9 +43,9 @@ impl<'k> Group<'k> {
     }
 }
 
-impl<D: Disk> Tree<D> {
-    /// Pipelined form of [`Tree::multi_get_cached`]. At the first key that is not in the active memtable, it hands all
-    /// remaining keys to the batched path.
+impl<D: Disk> Reader<'_, D> {
+    /// Pipelined form of [`Reader::multi_get_cached`]. At the first key that is not in the active memtable, it hands
+    /// all remaining keys to the batched path.
     ///
     /// The tree must have no key filter, because this path does not check it.
     pub(super) fn multi_get_pipelined<'k>(
@@ -53,9 +53,9 @@ impl<D: Disk> Tree<D> {
         mut keys: impl Iterator<Item = LookupKey<'k>>,
         mut on_result: impl FnMut(Lookup<'_>),
     ) {
-        let memtables = self.state.memtables.borrow();
+        let memtables = self.memtables.borrow();
         let active = &*memtables.active;
-        let log_time_ms = self.state.visibility.log_time_ms();
+        let log_time_ms = self.visibility.log_time_ms();
         // The three groups rotate through the three stages.
         let mut groups = [Group::default(); 3];
         for round in 0.. {
@@ -96,8 +96,8 @@ mod tests {
         let keys: Vec<[u8; 1]> = (0..40).map(|n| [n]).collect();
         keys.iter().zip(1..).for_each(|(key, index)| tree.put(index, KeyspaceId(1), key, Bytes::new()));
         let all_hit = |keys: &[[u8; 1]]| {
-            tree.multi_get_cached(keys.iter().map(|key| LookupKey::new(KeyspaceId(1), key)), |_| {});
-            tree.state.all_hit_memtable.get()
+            tree.reader().multi_get_cached(keys.iter().map(|key| LookupKey::new(KeyspaceId(1), key)), |_| {});
+            tree.reader().all_hit_memtable.get()
         };
         assert!(all_hit(&keys));
         assert!(!all_hit(&[[1], [99]]), "one key is absent");

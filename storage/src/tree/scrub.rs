@@ -3,7 +3,7 @@
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::sst::verify::scrub::scrub_table;
-use crate::tree::Tree;
+use crate::tree::Scrubber;
 
 /// Position of a scrub pass: a file number and an offset in that file. The default value starts a new pass.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,7 +15,7 @@ pub struct ScrubCursor {
     last_table: u64,
 }
 
-impl<D: Disk> Tree<D> {
+impl<D: Disk> Scrubber<'_, D> {
     /// Reads the corrupt tables again, and clears the mark of each that verifies in full.
     ///
     /// A table that could not be opened stays closed. If [`Levels::corruption`](super::Levels::corruption) remains
@@ -23,8 +23,8 @@ impl<D: Disk> Tree<D> {
     ///
     /// # Errors
     /// The error of a table that is still corrupt or unreadable.
-    pub fn recheck(&self) -> impl Future<Output = Result<(), StorageError>> + 'static {
-        let version = self.state.levels.version();
+    pub fn recheck(&self) -> impl Future<Output = Result<(), StorageError>> + use<D> {
+        let version = self.levels.version();
         let engine = self.engine.clone();
         async move {
             let mut result = Ok(());
@@ -43,8 +43,8 @@ impl<D: Disk> Tree<D> {
     /// Returns the next cursor (`None` when the pass is complete) and the number of bytes read. After an error, the
     /// pass continues with the next table. [`Levels::corruption`](super::Levels::corruption) reports any corruption
     /// found, and later passes skip that table.
-    pub fn scrub(&self, from: ScrubCursor, bytes: u64) -> impl Future<Output = (Option<ScrubCursor>, u64)> + 'static {
-        let version = self.state.levels.version();
+    pub fn scrub(&self, from: ScrubCursor, bytes: u64) -> impl Future<Output = (Option<ScrubCursor>, u64)> + use<D> {
+        let version = self.levels.version();
         async move {
             let last_table = match from.last_table {
                 0 => version.tables().map(|table| table.table_ref().number).max().unwrap_or(0),

@@ -14,9 +14,9 @@ use crate::sst::TableId;
 use crate::sst::reader::{Table, TableRef, table_name};
 use crate::sst::verify::verify_table;
 use crate::sst::writer::TempFile;
-use crate::tree::Tree;
 use crate::tree::run::LiveTable;
 use crate::tree::version::Version;
+use crate::tree::{Installer, Tree};
 use bytes::Bytes;
 use marker::{marker_name, parse_marker};
 use ringkv_wire::ids::ShardId;
@@ -159,19 +159,12 @@ pub struct SnapshotReceiver<D: Disk> {
     incoming: RefCell<IncomingTables<D>>,
 }
 
-impl<D: Disk> Tree<D> {
-    /// Starts receiving a snapshot that will replace this tree.
-    ///
-    /// The first receiver after a restart has the tables that were [finished](SnapshotReceiver::finish) before it.
-    pub fn receive(&self) -> SnapshotReceiver<D> {
-        SnapshotReceiver {
-            tree: self.clone(),
-            incoming: RefCell::new(self.engine.received.take(self.state.levels.shard())),
-        }
-    }
-}
-
 impl<D: Disk> SnapshotReceiver<D> {
+    pub(super) fn new(tree: Tree<D>) -> Self {
+        let incoming = tree.engine.received.take(tree.levels().shard()).into();
+        SnapshotReceiver { tree, incoming }
+    }
+
     /// Writes a chunk at `offset` of a table whose file has `total` bytes.
     ///
     /// The chunks of a table must arrive in order, and only one write per table may be in flight. Bytes that were
@@ -313,18 +306,15 @@ impl<D: Disk> SnapshotReceiver<D> {
     /// Fails if a table is incomplete, is corrupt or has a version above `at.index`, or on a disk error. The tree is
     /// then unchanged.
     pub async fn install(self, at: FlushPoint, tables: &[[u8; 16]]) -> Result<(), StorageError> {
-        let tree = &self.tree;
-        let engine = &self.tree.engine;
-        let _guard = tree.state.flush_lock.lock().await;
+        let _guard = self.tree.installer().flush_lock.lock().await;
         let installed = self.install_locked(at, tables).await;
         drop(self.incoming.take());
-        engine.purge_and_repin().await;
+        self.tree.engine.purge_and_repin().await;
         installed
     }
 
     async fn install_locked(&self, at: FlushPoint, ids: &[[u8; 16]]) -> Result<(), StorageError> {
-        let tree = &self.tree;
-        let engine = &self.tree.engine;
+        let Installer { engine, memtables, levels, visibility, .. } = self.tree.installer();
         let mut tables = Vec::new();
         let mut kept = BTreeSet::new();
         for id in ids {
@@ -350,21 +340,21 @@ impl<D: Disk> SnapshotReceiver<D> {
 
         // All files and their names are durable now, so one manifest edit can switch the tree to them.
         let edit = engine.manifest.edit().await;
-        let before = tree.state.levels.version();
+        let before = levels.version();
         let version = Version::of(Some(at), assign_levels(tables));
-        tree.state.levels.install(engine, &edit, version).await?;
+        levels.install(engine, &edit, version).await?;
         for (_, incoming) in self.incoming.take() {
             if ids.contains(&incoming.table_ref.id.0) {
                 incoming.temp_file.keep();
             }
         }
         // A repair installs older tables. Its replay must see the values that had not expired at each entry.
-        tree.state.visibility.reset_log_time(tree.state.levels.version().log_time_ms());
+        visibility.reset_log_time(levels.version().log_time_ms());
         before.mark_obsolete(engine, |number| !kept.contains(&number));
         // The snapshot supersedes all unflushed writes.
-        let newest = tree.state.memtables.freeze();
+        let newest = memtables.freeze();
         drop(edit);
-        tree.state.memtables.drop_frozen(engine, newest).await;
+        memtables.drop_frozen(engine, newest).await;
         Ok(())
     }
 

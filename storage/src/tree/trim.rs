@@ -12,7 +12,7 @@ use crate::throttle::yield_budget::{JobKind, YieldBudget};
 use crate::tree::iter::MergeIter;
 use crate::tree::run::{LiveTable, Run, RunIter};
 use crate::tree::table_output::OutputOptions;
-use crate::tree::{SharedTables, Tree};
+use crate::tree::{SharedTables, Trimmer};
 use ringkv_wire::ids::KeyspaceId;
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -92,21 +92,16 @@ fn key_range(entry: &TableEntry) -> KeyRange {
     KeyRange { start, end: Some(end) }
 }
 
-impl<D: Disk> Tree<D> {
-    /// Whether [`Tree::trim`] has a table to examine.
+impl<D: Disk> Trimmer<'_, D> {
+    /// Whether [`Trimmer::trim`] has a table to examine.
     pub fn can_trim(&self, budget: &TrimBudget) -> bool {
         self.next_to_trim(budget).is_some()
     }
 
     /// Returns the least space that would allow one of the trims that did not fit.
     pub fn trim_needed_bytes(&self) -> Option<u64> {
-        let skipped = self.state.untrimmed.0.borrow();
-        self.state
-            .levels
-            .version()
-            .live_tables()
-            .filter_map(|live| skipped.get(&live.entry.file.number)?.needed_bytes)
-            .min()
+        let skipped = self.untrimmed.0.borrow();
+        self.levels.version().live_tables().filter_map(|live| skipped.get(&live.entry.file.number)?.needed_bytes).min()
     }
 
     /// Reads one table, and trims it if that frees space and fits into `budget`. Returns whether it did.
@@ -116,7 +111,7 @@ impl<D: Disk> Tree<D> {
     /// # Errors
     /// Fails on a disk error, on newly found corruption, or if the trim needs the ballast. Retrying is safe.
     pub async fn trim(&self, budget: &TrimBudget) -> Result<bool, StorageError> {
-        let _guard = self.state.compaction_lock.lock().await;
+        let _guard = self.compaction_lock.lock().await;
         let Some(live) = self.next_to_trim(budget) else { return Ok(false) };
         let running = self.engine.shares.begin(JobKind::Compaction);
         let result = self.trim_table(&live, budget).await;
@@ -126,32 +121,32 @@ impl<D: Disk> Tree<D> {
     }
 
     fn next_to_trim(&self, budget: &TrimBudget) -> Option<LiveTable<D>> {
-        if self.state.levels.has_exempt_tables() || self.state.levels.corruption().is_some() {
+        if self.levels.has_exempt_tables() || self.levels.corruption().is_some() {
             return None;
         }
-        let untrimmed = self.state.untrimmed.0.borrow();
+        let untrimmed = self.untrimmed.0.borrow();
         let skipped = |live: &LiveTable<D>| untrimmed.get(&live.entry.file.number);
         let is_due = |live: &&LiveTable<D>| {
             skipped(live).is_none_or(|it| {
-                it.flushed_index != self.state.levels.flushed_index()
-                    || it.is_last_link != self.state.visibility.is_last_link(live, &budget.shared)
+                it.flushed_index != self.levels.flushed_index()
+                    || it.is_last_link != self.visibility.is_last_link(live, &budget.shared)
                     || it.needed_bytes.is_some_and(|bytes| bytes <= budget.total_bytes())
             })
         };
         // Tables alternate, and tombstones come after the values that they hide.
         let rank = |live: &&LiveTable<D>| {
             let examined_index = skipped(live).map(|it| it.flushed_index);
-            (self.state.visibility.is_last_link(live, &budget.shared), Reverse(examined_index), age(&live.entry))
+            (self.visibility.is_last_link(live, &budget.shared), Reverse(examined_index), age(&live.entry))
         };
-        self.state.levels.version().live_tables().filter(is_due).max_by_key(rank).cloned()
+        self.levels.version().live_tables().filter(is_due).max_by_key(rank).cloned()
     }
 
     async fn trim_table(&self, live: &LiveTable<D>, budget: &TrimBudget) -> Result<bool, StorageError> {
-        let flushed_index = self.state.levels.flushed_index();
-        let is_last_link = self.state.visibility.is_last_link(live, &budget.shared);
+        let flushed_index = self.levels.flushed_index();
+        let is_last_link = self.visibility.is_last_link(live, &budget.shared);
         let skip = |needed_bytes| {
-            let version = self.state.levels.version();
-            let mut untrimmed = self.state.untrimmed.0.borrow_mut();
+            let version = self.levels.version();
+            let mut untrimmed = self.untrimmed.0.borrow_mut();
             untrimmed.retain(|number, _| version.live_tables().any(|it| it.entry.file.number == *number));
             untrimmed.insert(live.entry.file.number, Skipped { flushed_index, is_last_link, needed_bytes });
         };
@@ -176,14 +171,14 @@ impl<D: Disk> Tree<D> {
     }
 
     async fn find_dead_data(&self, live: &LiveTable<D>) -> Result<Findings, StorageError> {
-        let version = self.state.levels.version();
+        let version = self.levels.version();
         let is_newer = |run: &&Arc<Run<D>>| run.live_tables().iter().all(|it| age(&it.entry) < age(&live.entry));
         let newer_runs: Vec<_> = version.runs.iter().filter(is_newer).cloned().collect();
         let mut newer = MergeIter::of_runs(&newer_runs, key_range(&live.entry));
         let mut has_newer = newer.next().await?;
         let is_in_older_table = version.key_predicate(|entry| age(entry) > age(&live.entry));
-        let key_filter = self.state.visibility.key_filter(&version);
-        let log_time_ms = version.with_log_time(&self.state.levels.compaction_options(&self.engine)).log_time_ms;
+        let key_filter = self.visibility.key_filter(&version);
+        let log_time_ms = version.with_log_time(&self.levels.compaction_options(self.engine)).log_time_ms;
         let run = Arc::new(Run::new(vec![live.clone()]));
         let mut iter: RunIter<D> = RunIter::new(run, Arc::new(KeyRange::all()), Direction::Forward);
         let mut yielder = YieldBudget::for_job(&self.engine.shares, JobKind::Compaction);
@@ -217,31 +212,31 @@ impl<D: Disk> Tree<D> {
 
     /// Rewrites a table without the sorted `keys`.
     async fn rewrite_without(&self, live: &LiveTable<D>, keys: Vec<(KeyspaceId, Vec<u8>)>) -> Result<(), StorageError> {
-        let owns = self.state.visibility.key_filter(&self.state.levels.version());
+        let owns = self.visibility.key_filter(&self.levels.version());
         let keeps = Arc::new(move |key: TreeKey<'_>| {
             let is_listed = keys.binary_search_by(|(keyspace, bytes)| (*keyspace, &bytes[..]).cmp(&key)).is_ok();
             !is_listed && owns.as_ref().is_none_or(|owns| owns(key))
         });
-        let local_writer = self.local_writer();
+        let local_writer = self.compactor.local_writer();
         let write = async move |runs: Vec<Arc<Run<D>>>, output: OutputOptions| {
             local_writer(runs, OutputOptions { key_filter: Some(keeps.clone()), ..output }).await
         };
-        self.rewrite_table(live, &write).await
+        self.compactor.rewrite_table(live, &write).await
     }
 
     /// The newer tables hide less after a trim, and some of their tombstones are no longer needed.
     fn forget_measurements_above(&self, trimmed: &TableEntry) {
         let range = key_range(trimmed);
-        let version = self.state.levels.version();
+        let version = self.levels.version();
         for LiveTable { entry, table } in version.live_tables().filter(|it| age(&it.entry) < age(trimmed)) {
             if let Ok(table) = table
                 && range.overlaps(entry.bounds.smallest(), entry.bounds.largest())
             {
                 table.dead_data().hidden_bytes.set(None);
                 table.dead_data().hidden_entries.set(None);
-                self.state.untrimmed.0.borrow_mut().remove(&entry.file.number);
+                self.untrimmed.0.borrow_mut().remove(&entry.file.number);
             }
         }
-        self.state.levels.update_compaction_inputs(&self.engine);
+        self.levels.update_compaction_inputs(self.engine);
     }
 }

@@ -14,8 +14,8 @@ use std::rc::{Rc, Weak};
 /// One state of a tree, from [`Tree::view`]. It outlives the tree. Clones share one view.
 pub struct TreeView<D: Disk> {
     /// A tree that nothing writes to, and that the engine does not list.
-    fixed: Tree<D>,
-    source: Weak<TreeState<D>>,
+    pub(super) fixed: Tree<D>,
+    pub(super) source: Weak<TreeState<D>>,
 }
 
 impl<D: Disk> Clone for TreeView<D> {
@@ -24,22 +24,12 @@ impl<D: Disk> Clone for TreeView<D> {
     }
 }
 
-impl<D: Disk> Tree<D> {
-    /// Returns the tree's state as of this call, without the values that expire by `log_time_ms`.
-    ///
-    /// The call freezes the active memtable. The owner should flush the tree if
-    /// [`Memtables::frozen_count`](super::Memtables::frozen_count) grows.
-    pub fn view(&self, log_time_ms: u64) -> TreeView<D> {
-        let fixed = Tree::new(self.engine.clone(), self.state.for_view(log_time_ms));
-        TreeView { fixed, source: Rc::downgrade(&self.state) }
-    }
-}
-
 impl<D: Disk> TreeView<D> {
-    /// Like [`Tree::page`]. It first puts the memtables in key order, and yields regularly meanwhile.
+    /// Like [`Reader::page`](super::Reader::page). It first puts the memtables in key order, and yields regularly
+    /// meanwhile.
     pub async fn page(&self, keyspace: KeyspaceId, start: &[u8], end: Option<&[u8]>, limits: PageLimits) -> Page<D> {
-        self.fixed.order_memtables().await;
-        self.fixed.page(keyspace, start, end, limits)
+        self.fixed.reader().order_memtables().await;
+        self.fixed.reader().page(keyspace, start, end, limits)
     }
 
     fn source(&self) -> Option<Rc<TreeState<D>>> {

@@ -82,7 +82,7 @@ fn multi_get_returns_results_in_order_for_any_batch_size() {
     let keys: Vec<Vec<u8>> = (0..300).map(|n| format!("k{n}").into_bytes()).collect();
     for count in [0, 1, 2, 15, 16, 17, 31, 32, 33, 300] {
         let mut results = Vec::new();
-        tree.multi_get_cached(keys[..count].iter().map(|key| LookupKey::new(K, key)), |found| {
+        tree.reader().multi_get_cached(keys[..count].iter().map(|key| LookupKey::new(K, key)), |found| {
             results.push(if let Lookup::Found { value, .. } = found { Some(value.to_vec()) } else { None });
         });
         assert_eq!(results, (0..count as u64).map(expected).collect::<Vec<_>>(), "{count} keys");
@@ -108,7 +108,7 @@ fn multi_get_handles_a_memtable_miss_at_any_position() {
     let versions = |numbers: &[usize]| {
         let names = numbers.iter().map(|n| name(*n)).collect::<Vec<_>>();
         let mut results = Vec::new();
-        tree.multi_get_cached(names.iter().map(|name| LookupKey::new(K, name.as_bytes())), |found| {
+        tree.reader().multi_get_cached(names.iter().map(|name| LookupKey::new(K, name.as_bytes())), |found| {
             results.push(if let Lookup::Found { version, .. } = found { version } else { 0 });
         });
         results

@@ -90,7 +90,7 @@ impl Shard {
         block_on(self.tree.flush(flush_point(self.index), session_records(self.index))).expect("flush failed");
         for compactions in 0.. {
             assert!(compactions < 1_000, "the tree never becomes quiet");
-            if !self.tree.needs_compaction() {
+            if !self.tree.compactor().needs_compaction() {
                 break;
             }
             block_on(self.tree.compact()).expect("compaction failed");

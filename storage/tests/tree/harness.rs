@@ -133,7 +133,7 @@ impl Replica {
 
     /// Runs compactions until none is due.
     pub fn compact_while_due(&self) {
-        while self.tree.needs_compaction() {
+        while self.tree.compactor().needs_compaction() {
             block_on(self.tree.compact()).expect("compaction failed");
         }
     }
@@ -209,7 +209,7 @@ impl Replica {
     }
 }
 
-/// An owned copy of a [`Lookup`], the result of [`Tree::multi_get_cached`].
+/// An owned copy of a [`Lookup`], the result of `Reader::multi_get_cached`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CachedLookup {
     /// Version and value.
@@ -220,7 +220,7 @@ pub enum CachedLookup {
 
 pub fn get_cached<D: Disk>(tree: &Tree<D>, keyspace: KeyspaceId, key: &[u8]) -> CachedLookup {
     let mut result = None;
-    tree.multi_get_cached([LookupKey::new(keyspace, key)], |found| {
+    tree.reader().multi_get_cached([LookupKey::new(keyspace, key)], |found| {
         result = Some(match found {
             Lookup::Found { version, value, .. } => CachedLookup::Found((version, Bytes::copy_from_slice(value))),
             Lookup::Absent => CachedLookup::Absent,

@@ -64,7 +64,7 @@ fn due_compaction_tells_level_0_from_deeper_levels() {
     for n in 0..KEYS {
         replica.write(1, &key(n), Some(&[n; 2000]));
         replica.flush().expect("flush failed");
-        while let Some(kind) = replica.tree.due_compaction() {
+        while let Some(kind) = replica.tree.compactor().due_compaction() {
             let level0 = || levels(&replica.disk).into_iter().filter(|table| table.1 == 0).collect::<Vec<_>>();
             let before = level0();
             block_on(replica.tree.compact()).expect("compaction failed");

@@ -187,7 +187,7 @@ impl<'s> Run<'s> {
         let start = from.as_ref().map_or(Bound::Unbounded, |key| Bound::Included(key.as_slice()));
         let end = to.as_ref().map_or(Bound::Unbounded, |key| Bound::Excluded(key.as_slice()));
         let direction = if reverse { Direction::Reverse } else { Direction::Forward };
-        let iter = self.replica.tree.range(KeyRange::of(keyspace, start, end), direction);
+        let iter = self.replica.tree.reader().range(KeyRange::of(keyspace, start, end), direction);
         let inside = |key: &[u8]| from.is_none_or(|from| *key >= from[..]) && to.is_none_or(|to| *key < to[..]);
         let all = self.replica.expected(self.replica.tree.levels().flushed_index());
         let part = all.into_iter().filter(|((entry_keyspace, key), _)| *entry_keyspace == keyspace && inside(key));

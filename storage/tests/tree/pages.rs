@@ -43,7 +43,7 @@ fn read_in_place(
 }
 
 fn first_page(replica: &Replica, start: &[u8], limits: PageLimits) -> (Rows, Option<PageEnd>) {
-    read(replica.tree.page(KEYSPACE, start, None, limits)).expect("no faults are injected")
+    read(replica.tree.reader().page(KEYSPACE, start, None, limits)).expect("no faults are injected")
 }
 
 #[derive(Clone, Debug)]
@@ -136,7 +136,7 @@ proptest! {
         // Each page is read only when the next one is taken.
         let mut taken = None;
         run_steps(steps, |replica, (start, end), limits, first_key, expected| {
-            let next = (replica.tree.page(KEYSPACE, start, end, limits), first_key.to_vec(), limits, expected);
+            let next = (replica.tree.reader().page(KEYSPACE, start, end, limits), first_key.to_vec(), limits, expected);
             if let Some((page, first_key, limits, expected)) = taken.replace(next) {
                 check(read(page).expect("no faults are injected"), &first_key, limits, expected);
             }
@@ -150,7 +150,7 @@ fn page_in_place_equals_the_page_of_a_task() {
     proptest!(ProptestConfig::with_cases(60), |(steps in prop::collection::vec(step(), 100..200))| {
         run_steps(steps, |replica, range, limits, first_key, expected| {
             let in_place = read_in_place(replica, range, limits);
-            let (rows, end) = read(replica.tree.page(KEYSPACE, range.0, range.1, limits)).unwrap();
+            let (rows, end) = read(replica.tree.reader().page(KEYSPACE, range.0, range.1, limits)).unwrap();
             let Ok(in_place) = in_place else { return };
             assert_eq!(in_place.0, rows);
             // A task's page that has reached its byte limit may end at a dead key, which the other page skips.
@@ -189,8 +189,8 @@ fn page_in_place_leaves_long_work_to_a_task() {
     replica.write(KEYSPACE.0, b"small", Some(b"value"));
     let limits = PageLimits { records: 8192, ..LIMITS };
     assert_eq!(read_in_place(&replica, (b"small", None), limits), Err(NeedsTask));
-    assert!(replica.tree.needs_ordering());
-    block_on(replica.tree.order_memtables());
+    assert!(replica.tree.reader().needs_ordering());
+    block_on(replica.tree.reader().order_memtables());
     assert!(read_in_place(&replica, (b"small", None), limits).is_ok());
     assert_eq!(read_in_place(&replica, (b"", Some(b"a")), limits), Err(NeedsTask), "tombstones");
     assert_eq!(read_in_place(&replica, (b"before", None), limits), Err(NeedsTask), "a large value");
@@ -227,10 +227,10 @@ fn ten_thousand_pages_under_writes_freeze_no_memtable() {
             keys.insert(key);
         }
         let start = scattered(3 * number);
-        assert!(!replica.tree.needs_ordering());
+        assert!(!replica.tree.reader().needs_ordering());
         let (rows, _) = first_page(&replica, &start, LIMITS);
         assert!(rows.iter().map(|(key, _)| &key[..]).eq(keys.range(start..).take(10).map(|key| &key[..])));
-        let (rows, _) = read(replica.tree.page(KEYSPACE, b"", Some(&start), REVERSE)).unwrap();
+        let (rows, _) = read(replica.tree.reader().page(KEYSPACE, b"", Some(&start), REVERSE)).unwrap();
         assert!(rows.iter().map(|(key, _)| &key[..]).eq(keys.range(..start).rev().take(10).map(|key| &key[..])));
     }
     assert!(replica.tree.memtables().bytes() > 1 << 20);
@@ -245,20 +245,20 @@ fn ordering_yields_and_ends_under_heavy_writes() {
     let mut write =
         |count| (0..count).for_each(|_| replica.write(KEYSPACE.0, &scattered(replica.index()), Some(b"value")));
     write(2560);
-    assert!(tree.needs_ordering());
-    let mut ordering = std::pin::pin!(tree.order_memtables());
+    assert!(tree.reader().needs_ordering());
+    let mut ordering = std::pin::pin!(tree.reader().order_memtables());
     while ordering.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
         write(1000);
         polls += 1;
     }
-    assert_eq!((polls, tree.needs_ordering()), (10, false));
+    assert_eq!((polls, tree.reader().needs_ordering()), (10, false));
 }
 
 #[test]
 fn concurrent_orderings_share_a_slice() {
     let mut replica = Replica::new(FaultDisk::new(1));
     (0..2560).for_each(|_| replica.write(KEYSPACE.0, &scattered(replica.index()), Some(b"value")));
-    let mut tasks = [(); 8].map(|()| Box::pin(replica.tree.order_memtables()));
+    let mut tasks = [(); 8].map(|()| Box::pin(replica.tree.reader().order_memtables()));
     let mut rounds = 1;
     while tasks.iter_mut().all(|task| task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()) {
         rounds += 1;
@@ -279,7 +279,7 @@ fn pages_stop_among_tombstones_and_ask_for_their_removal() {
     };
     scan_until(&replica, &|replica| replica.tree.memtables().needs_flush_for_scans());
     replica.flush().expect("no faults are injected");
-    scan_until(&replica, &|replica| replica.tree.needs_compaction());
+    scan_until(&replica, &|replica| replica.tree.compactor().needs_compaction());
     block_on(replica.tree.compact()).expect("no faults are injected");
     assert_eq!(first_page(&replica, b"", LIMITS).0.len(), 1);
 }
@@ -303,7 +303,8 @@ fn corrupt_block_fails_the_page_and_marks_the_tree() {
     assert!(replica.disk.flip_bit(&file, 2000, 0));
     replica.reopen(replica.disk.crash_process()).expect("the metadata is intact");
     assert!(replica.tree.levels().corruption().is_none());
-    let error = read(replica.tree.page(KEYSPACE, b"", None, PageLimits { rows: 200, ..LIMITS })).expect_err("no page");
+    let error =
+        read(replica.tree.reader().page(KEYSPACE, b"", None, PageLimits { rows: 200, ..LIMITS })).expect_err("no page");
     assert!(error.is_corruption() && replica.tree.levels().corruption().is_some(), "{error}");
 }
 
@@ -316,5 +317,5 @@ fn descending_page_reads_only_the_end_of_its_range() {
     assert!(table_files(&replica.disk).iter().all(|file| replica.disk.set_bad_range(file, 0..100_000)));
     let (rows, end) = first_page(&replica, b"", REVERSE);
     assert_eq!((rows.len(), end.unwrap().next_key), (10, 19_989_u64.to_be_bytes().into()));
-    assert!(read(replica.tree.page(KEYSPACE, b"", None, LIMITS)).is_err());
+    assert!(read(replica.tree.reader().page(KEYSPACE, b"", None, LIMITS)).is_err());
 }

@@ -55,13 +55,13 @@ fn scrub_detects_a_table_that_was_deleted_while_it_is_open() {
         let tree = engine.tree(SHARD);
         tree.put(1, K, b"key", Bytes::from("value"));
         tree.flush(flush_point(1), vec![]).await.unwrap();
-        tree.scrub(Default::default(), u64::MAX).await;
+        tree.scrubber().scrub(Default::default(), u64::MAX).await;
         assert!(tree.levels().corruption().is_none());
 
         let table = std::fs::read_dir(dir.path().join(DIR).join("tables")).unwrap().next().unwrap().unwrap();
         std::fs::remove_file(table.path()).unwrap();
-        tree.scrub(Default::default(), u64::MAX).await;
-        assert!(tree.levels().corruption().is_some() && tree.recheck().await.is_err());
+        tree.scrubber().scrub(Default::default(), u64::MAX).await;
+        assert!(tree.levels().corruption().is_some() && tree.scrubber().recheck().await.is_err());
     });
 }
 

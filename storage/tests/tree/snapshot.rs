@@ -336,7 +336,7 @@ fn an_exemption_keeps_the_tables_until_the_tree_has_doubled() {
     for round in 40..50 {
         write_round(&mut leader, round);
         assert!(is_intact(&leader) && leader.tree.levels().run_count() <= runs + 3, "round {round}");
-        assert!(leader.engine.stats().debt_bytes == 0 && !leader.tree.needs_full_compaction());
+        assert!(leader.engine.stats().debt_bytes == 0 && !leader.tree.compactor().needs_full_compaction());
     }
     for round in 50..130 {
         write_round(&mut leader, round);

@@ -79,7 +79,7 @@ fn edit_tables(fixture: &Fixture, input: &[u8]) -> (FaultDisk, BTreeMap<String, 
 
 /// Scans the whole tree. Returns the records, and whether the scan finished without an error.
 fn scan(tree: &Tree<FaultDisk>, direction: Direction) -> (Vec<(KeyspaceId, Bytes, Bytes)>, bool) {
-    let mut iter = tree.range(KeyRange::all(), direction);
+    let mut iter = tree.reader().range(KeyRange::all(), direction);
     let mut all = Vec::new();
     loop {
         match block_on(iter.next()) {
@@ -167,7 +167,7 @@ pub fn manifest(input: &[u8]) -> bool {
         for (shard, record) in before {
             let tree = engine.tree(shard);
             let _ignored = (scan(&tree, Direction::Forward), scan(&tree, Direction::Reverse));
-            let _ignored = (tree.needs_compaction(), engine.stats());
+            let _ignored = (tree.compactor().needs_compaction(), engine.stats());
             if let Some(index) = record.flush_point.index.checked_add(1) {
                 tree.put(index, KEYSPACE, b"more", Bytes::from_static(b"goes on"));
                 block_on(tree.flush(flush_point(index), Vec::new())).expect("no disk faults are injected");

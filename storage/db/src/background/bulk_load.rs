@@ -175,9 +175,9 @@ mod tests {
             block_on(tree.flush(at, Vec::new())).expect("flushed");
             peak_bytes = peak_bytes.max(tree.levels().table_bytes());
             loop {
-                if tree.needs_compaction() && !detector.should_defer(&tree, now, now) {
+                if tree.compactor().needs_compaction() && !detector.should_defer(&tree, now, now) {
                     block_on(tree.compact()).expect("compacted");
-                } else if tree.needs_measurement() {
+                } else if tree.compactor().needs_measurement() {
                     block_on(tree.measure_hidden_bytes());
                 } else {
                     break;

@@ -16,7 +16,7 @@ const RUNS_MAX: usize = 128;
 ///
 /// An error only ends the attempt, because a database on a full disk must still open. The scheduler retries later.
 pub(super) async fn compact_while_fragmented<D: Disk>(tree: &Tree<D>) {
-    while is_fragmented(tree) && tree.needs_compaction() && tree.compact().await.is_ok() {}
+    while is_fragmented(tree) && tree.compactor().needs_compaction() && tree.compact().await.is_ok() {}
 }
 
 fn is_fragmented<D: Disk>(tree: &Tree<D>) -> bool {

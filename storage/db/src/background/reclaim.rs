@@ -54,7 +54,7 @@ impl Reclaimer {
                 self.shrunk_at_seq = Some(progress.flushed);
             }
             if advances_time {
-                tree.set_expiry_time(core.options.now_ms());
+                tree.compactor().set_expiry_time(core.options.now_ms());
             }
         }
         if (is_tick && self.activity.is_flush_due()) || is_flush_due_for_scans(skip_cost, memtable_bytes) {

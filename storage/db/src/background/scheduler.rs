@@ -309,7 +309,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         let dropped = self.dropped.clone();
         let table_writer = self.compaction_writer();
         let work: JobFuture = if self.is_dropping {
-            Box::pin(async move { tree.drop_keyspaces(&dropped.iter().collect()).await.map(drop) })
+            Box::pin(async move { tree.rewriter().drop_keyspaces(&dropped.iter().collect()).await.map(drop) })
         } else if repin_now {
             let repin = self.engine.repin();
             Box::pin(async move {
@@ -318,11 +318,11 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
             })
         } else if self.continue_full_compaction(core) {
             Box::pin(tree.compact_with(true, table_writer))
-        } else if tree.needs_compaction() && !self.is_compaction_deferred(now) {
+        } else if tree.compactor().needs_compaction() && !self.is_compaction_deferred(now) {
             Box::pin(tree.compact_with(false, table_writer))
         } else {
             self.notify_compaction_waiters(core);
-            if !tree.needs_measurement() {
+            if !tree.compactor().needs_measurement() {
                 return;
             }
             Box::pin(async move {
@@ -363,14 +363,14 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
             let is_requested = is_idle && self.flush.is_none() || !self.compaction_waiters.is_empty();
             let replies = if !self.compact_all_waiters.is_empty() {
                 std::mem::take(&mut self.compact_all_waiters)
-            } else if is_requested && self.tree.needs_full_compaction() {
+            } else if is_requested && self.tree.compactor().needs_full_compaction() {
                 self.idle_since = None;
                 // One full compaction serves all current waiters, even if more writes arrive meanwhile.
                 std::mem::take(&mut self.compaction_waiters)
             } else {
                 return false;
             };
-            self.tree.set_expiry_time(core.options.now_ms());
+            self.tree.compactor().set_expiry_time(core.options.now_ms());
             self.full_compaction = Some(FullCompaction::new(&self.tree, replies));
         }
     }
@@ -389,7 +389,9 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         let tree = self.tree.clone();
         let tasks = self.flusher.tasks().clone();
         let input = TableInput::Memtable(memtable.clone());
-        Box::pin(async move { tree.flush_with(at, async move |output| tasks.write(input, output).await).await })
+        Box::pin(
+            async move { tree.installer().flush_with(at, async move |output| tasks.write(input, output).await).await },
+        )
     }
 
     /// Returns the table writer for a compaction. It uses one extra thread per CPU that is idle when it starts.
@@ -520,7 +522,7 @@ impl<D: Disk<File = FileHandle>> Scheduler<D> {
         let view = core.super_version.load();
         let memtables = memtable_bytes(&view);
         let each_bytes = core.options.memtable_bytes();
-        let needs_compaction = self.tree.needs_compaction();
+        let needs_compaction = self.tree.compactor().needs_compaction();
         self.bulk_load.observe_reads(&view.tables, now);
         let deferred = self.is_compaction_deferred(now);
         let runs = self.bulk_load.throttled_runs(self.tree.levels().run_count(), deferred);

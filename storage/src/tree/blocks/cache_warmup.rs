@@ -1,9 +1,10 @@
 //! Block cache warm-up: keeps the free part of the cache filled with table blocks.
 //!
 //! A block that a lookup has to read costs about ten times the CPU time of a block that is loaded in bulk. Flushes and
-//! compactions therefore cache their blocks as they write them ([`OutputCache`]). [`Tree::warm_cache`] reads the other
-//! tables sequentially: those found at a restart, those of a snapshot, and those for which there was no room. Neither
-//! evicts a block, so both end when the cache is full.
+//! compactions therefore cache their blocks as they write them ([`OutputCache`]).
+//! [`Tree::warm_cache`](crate::tree::Tree::warm_cache) reads the other tables sequentially: those found at a restart,
+//! those of a snapshot, and those for which there was no room. Neither evicts a block, so both end when the cache is
+//! full.
 
 use crate::cache::fill::provisional_id;
 use crate::cache::{BlockCache, BlockSlots};
@@ -14,9 +15,9 @@ use crate::sst::reader::Table;
 use crate::sst::writer::TableWriter;
 use crate::throttle::scheduler::Activity;
 use crate::throttle::yield_budget::{YieldBudget, yield_now};
-use crate::tree::Tree;
+use crate::tree::Warmer;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 /// A warm-up starts only if 1/16 of the cache is free. Evictions always leave a little room, which is not worth it.
 const FREE_DIVISOR: usize = 16;
@@ -73,44 +74,40 @@ impl OutputCache {
     }
 }
 
-impl<D: Disk> Tree<D> {
+impl<D: Disk> Warmer<'_, D> {
     /// Returns whether the block cache has room, and may lack blocks of this tree.
     pub fn needs_warming(&self) -> bool {
         let cache = &self.engine.cache;
         let has_room = cache.fill_bytes_max() > 0 && cache.free_bytes() >= cache.budget_bytes() / FREE_DIVISOR;
-        has_room && self.state.levels.may_be_cold() && !self.state.levels.version().runs.is_empty()
+        has_room && self.levels.may_be_cold() && !self.levels.version().runs.is_empty()
     }
 
-    /// Reads the uncached blocks of the current tables into the free part of the cache, newest run first. Returns the
-    /// number of bytes read.
-    ///
-    /// A read error ends only the warm-up of its table, and [`Levels::corruption`](crate::tree::Levels::corruption)
-    /// reports any corruption found. Tables whose index is not pinned are skipped.
-    pub fn warm_cache(&self) -> impl Future<Output = u64> + 'static {
-        self.state.levels.set_may_be_cold(false);
-        // Weak references let a compaction delete the tables that it replaces meanwhile.
-        let tables: Vec<_> = self.state.levels.version().tables().map(Arc::downgrade).collect();
-        let tree = self.clone();
-        async move {
-            Activity::CacheFill.enter();
-            let cache = &tree.engine.cache;
-            let mut bytes = 0;
-            for table in tables.iter().filter_map(std::sync::Weak::upgrade) {
-                if table.index().is_some() && !table.is_corrupt() {
-                    bytes += warm_table(cache, &table, || tree.has_table(&table)).await;
-                }
-                if cache.fill_bytes_max() == 0 {
-                    // The rest is loaded if the cache gets room again.
-                    tree.state.levels.set_may_be_cold(true);
-                    break;
-                }
+    /// Starts a warm-up, and returns its tables. Weak references let a compaction delete those that it replaces.
+    pub(in crate::tree) fn start(&self) -> Vec<Weak<Table<D>>> {
+        self.levels.set_may_be_cold(false);
+        self.levels.version().tables().map(Arc::downgrade).collect()
+    }
+
+    /// Runs [`Tree::warm_cache`](crate::tree::Tree::warm_cache).
+    pub(in crate::tree) async fn warm(&self, tables: &[Weak<Table<D>>]) -> u64 {
+        Activity::CacheFill.enter();
+        let cache = &self.engine.cache;
+        let mut bytes = 0;
+        for table in tables.iter().filter_map(Weak::upgrade) {
+            if table.index().is_some() && !table.is_corrupt() {
+                bytes += warm_table(cache, &table, || self.has_table(&table)).await;
             }
-            bytes
+            if cache.fill_bytes_max() == 0 {
+                // The rest is loaded if the cache gets room again.
+                self.levels.set_may_be_cold(true);
+                break;
+            }
         }
+        bytes
     }
 
     fn has_table(&self, table: &Arc<Table<D>>) -> bool {
-        !self.state.levels.is_retired() && self.state.levels.version().tables().any(|other| Arc::ptr_eq(other, table))
+        !self.levels.is_retired() && self.levels.version().tables().any(|other| Arc::ptr_eq(other, table))
     }
 }
 
@@ -151,7 +148,7 @@ mod tests {
     use super::*;
     use crate::disk::fault::{Fault, FaultDisk, Injection, block_on};
     use crate::engine::{Engine, EngineOptions};
-    use crate::tree::{FlushPoint, Lookup, LookupKey};
+    use crate::tree::{FlushPoint, Lookup, LookupKey, Tree};
     use bytes::Bytes;
     use ringkv_wire::ids::{KeyspaceId, ShardId};
 
@@ -174,7 +171,7 @@ mod tests {
     fn uncached_keys(tree: &Tree<FaultDisk>, index: u64) -> usize {
         let mut uncached = 0;
         for key in 0..KEYS {
-            tree.multi_get_cached([LookupKey::new(KEYSPACE, &key.to_be_bytes())], |found| match found {
+            tree.reader().multi_get_cached([LookupKey::new(KEYSPACE, &key.to_be_bytes())], |found| match found {
                 Lookup::NeedsIo => uncached += 1,
                 found => {
                     assert_eq!(
@@ -210,11 +207,11 @@ mod tests {
         write_and_flush(&open(&disk, 64 << 20).1, 1);
         let (engine, tree) = open(&disk, 64 << 20);
         for _ in 0..2 {
-            assert!(tree.needs_warming() && uncached_keys(&tree, 1) == KEYS as usize);
+            assert!(tree.warmer().needs_warming() && uncached_keys(&tree, 1) == KEYS as usize);
             block_on(tree.warm_cache());
-            assert!(!tree.needs_warming() && uncached_keys(&tree, 1) == 0);
+            assert!(!tree.warmer().needs_warming() && uncached_keys(&tree, 1) == 0);
             while !engine.limit_block_cache(0) {}
-            assert!(!tree.needs_warming() && engine.stats().cache_bytes == 0);
+            assert!(!tree.warmer().needs_warming() && engine.stats().cache_bytes == 0);
             engine.limit_block_cache(usize::MAX);
         }
     }
@@ -228,7 +225,7 @@ mod tests {
         assert!((1..=cache_bytes as u64).contains(&block_on(tree.warm_cache())));
         for key in (0..3 * KEYS).map(|n| n * 7 % KEYS) {
             block_on(tree.get(KEYSPACE, &key.to_be_bytes())).expect("reads");
-            assert!(!tree.needs_warming());
+            assert!(!tree.warmer().needs_warming());
         }
     }
 
@@ -239,14 +236,14 @@ mod tests {
         let is_cached = |key: &[u8]| {
             let mut is_found = false;
             let keys = [LookupKey::new(KEYSPACE, key)];
-            tree.multi_get_cached(keys, |found| is_found = matches!(found, Lookup::Found { .. }));
+            tree.reader().multi_get_cached(keys, |found| is_found = matches!(found, Lookup::Found { .. }));
             is_found
         };
         tree.put(1, KEYSPACE, b"large", large.clone());
         tree.put(1, KEYSPACE, b"medium", large.slice(..BLOCK_BYTES_MAX / 2));
         block_on(tree.flush(FlushPoint { index: 1, ..FlushPoint::default() }, Vec::new())).expect("flushes");
         assert_eq!(block_on(tree.warm_cache()), 0);
-        assert!(!tree.needs_warming() && engine.stats().cache_bytes < BLOCK_BYTES_MAX as u64);
+        assert!(!tree.warmer().needs_warming() && engine.stats().cache_bytes < BLOCK_BYTES_MAX as u64);
         assert!(is_cached(b"medium") && !is_cached(b"large"));
 
         let found = block_on(tree.get(KEYSPACE, b"large")).expect("reads").expect("the key exists");

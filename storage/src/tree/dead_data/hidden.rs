@@ -14,43 +14,37 @@ use crate::throttle::yield_budget::{JobKind, YieldBudget};
 use crate::tree::blocks::block_fetch::CachedFetcher;
 use crate::tree::run::{LiveTable, Run, RunIter};
 use crate::tree::version::{Version, get_from_table};
-use crate::tree::{LookupKey, Tree};
+use crate::tree::{Compactor, LookupKey};
 use std::sync::Arc;
 
 /// Number of small values that one measurement reads, if each of the table's keys matches one older table.
 const SAMPLES: u64 = 256;
 
-impl<D: Disk> Tree<D> {
-    /// Whether [`Tree::measure_hidden_bytes`] has work to do. The owner calls it when no compaction is due.
+impl<D: Disk> Compactor<'_, D> {
+    /// Whether [`Tree::measure_hidden_bytes`](crate::tree::Tree::measure_hidden_bytes) has work to do. The owner calls
+    /// it when no compaction is due.
     pub fn needs_measurement(&self) -> bool {
-        self.unmeasured_table(&self.state.levels.version()).is_some()
+        self.unmeasured_table(&self.levels.version()).is_some()
     }
 
-    /// Measures the bytes that one table hides in older tables, which may make a compaction due.
-    ///
-    /// Each table is measured once per opening of the engine, and again after a trim below it. A table that cannot be
-    /// read counts as hiding nothing, and [`Levels::corruption`](crate::tree::Levels::corruption) reports any
-    /// corruption.
-    pub fn measure_hidden_bytes(&self) -> impl Future<Output = ()> + 'static {
-        let tree = self.clone();
-        async move {
-            let version = tree.state.levels.version();
-            let Some((run, live)) = tree.unmeasured_table(&version) else { return };
-            let (bytes, entries) = tree.hidden_by(live, &version.runs[run + 1..]).await.unwrap_or((0, 0));
-            if let Ok(table) = &live.table {
-                table.dead_data().hidden_bytes.set(Some(bytes));
-                table.dead_data().hidden_entries.set(Some(entries));
-            }
-            if !tree.state.levels.is_retired() {
-                tree.state.levels.update_compaction_inputs(&tree.engine);
-            }
+    /// Runs [`Tree::measure_hidden_bytes`](crate::tree::Tree::measure_hidden_bytes).
+    pub(in crate::tree) async fn measure_next_table(&self) {
+        let version = self.levels.version();
+        let Some((run, live)) = self.unmeasured_table(&version) else { return };
+        let (bytes, entries) = self.hidden_by(live, &version.runs[run + 1..]).await.unwrap_or((0, 0));
+        if let Ok(table) = &live.table {
+            table.dead_data().hidden_bytes.set(Some(bytes));
+            table.dead_data().hidden_entries.set(Some(entries));
+        }
+        if !self.levels.is_retired() {
+            self.levels.update_compaction_inputs(self.engine);
         }
     }
 
     /// Returns the next table to measure, and the position of its run. Under heavy load, only tables with tombstones
     /// are worth the time: overwrites cause compactions by their own size.
     fn unmeasured_table<'v>(&self, version: &'v Version<D>) -> Option<(usize, &'v LiveTable<D>)> {
-        let is_heavy = self.state.levels.load() == Load::Heavy;
+        let is_heavy = self.levels.load() == Load::Heavy;
         let is_wanted = |table: &Arc<Table<D>>| {
             table.dead_data().hidden_bytes.get().is_none() && (!is_heavy || table.properties().tombstones > 0)
         };

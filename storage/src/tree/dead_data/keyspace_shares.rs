@@ -2,19 +2,19 @@
 
 use crate::disk::Disk;
 use crate::sst::reader::Table;
-use crate::tree::Tree;
+use crate::tree::Estimator;
 use ringkv_wire::ids::KeyspaceId;
 use std::collections::BTreeMap;
 
-impl<D: Disk> Tree<D> {
+impl<D: Disk> Estimator<'_, D> {
     /// Estimates the table bytes of each keyspace, including its dead data.
     ///
     /// An inherited table counts half, because the sibling owns the rest. The bytes whose keyspace only a read could
     /// tell count for keyspace 0.
     pub fn table_bytes_by_keyspace(&self) -> BTreeMap<KeyspaceId, u64> {
         let mut sizes = BTreeMap::new();
-        for live in self.state.levels.version().live_tables() {
-            let owners = if self.state.visibility.is_inherited(live) { 2 } else { 1 };
+        for live in self.levels.version().live_tables() {
+            let owners = if self.visibility.is_inherited(live) { 2 } else { 1 };
             let mut add = |keyspace: KeyspaceId, bytes: u64| *sizes.entry(keyspace).or_insert(0) += bytes / owners;
             let first = live.entry.bounds.smallest().0;
             if first == live.entry.bounds.largest().0 {
@@ -28,9 +28,9 @@ impl<D: Disk> Tree<D> {
 
     /// Returns the size of the keys and values of `keyspace` in the memtables.
     pub fn unflushed_bytes(&self, keyspace: KeyspaceId) -> u64 {
-        let memtables = self.state.memtables.borrow();
+        let memtables = self.memtables.borrow();
         let sizes = memtables.iter().filter_map(|it| it.keyspace_bytes(keyspace));
-        sizes.map(|it| it.live_at(self.state.visibility.log_time_ms()).0).sum()
+        sizes.map(|it| it.live_at(self.visibility.log_time_ms()).0).sum()
     }
 }
 

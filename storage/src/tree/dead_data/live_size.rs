@@ -11,7 +11,7 @@ use crate::sst::index::{BlockHandle, Index};
 use crate::sst::reader::Table;
 use crate::throttle::yield_budget::{JobKind, YieldBudget};
 use crate::tree::blocks::block_fetch::CachedFetcher;
-use crate::tree::{LookupKey, Tree};
+use crate::tree::{Estimator, LookupKey};
 use ringkv_wire::ids::KeyspaceId;
 use std::ops::Range;
 
@@ -30,7 +30,7 @@ const LOOKUP_BYTES: u64 = 512;
 /// A larger block has a single entry.
 const SHARED_BLOCK_BYTES_MAX: u32 = 64 << 10;
 
-/// The result of [`Tree::live_size`].
+/// The result of [`Estimator::live_size`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LiveSize {
     /// The keys and values that are not deleted, overwritten or expired, before compression.
@@ -41,12 +41,12 @@ pub struct LiveSize {
     pub cost_bytes: u64,
 }
 
-impl<D: Disk> Tree<D> {
+impl<D: Disk> Estimator<'_, D> {
     /// Returns whether `keyspace` may have had a put or a delete after the log index `index`.
     pub fn may_have_changed(&self, keyspace: KeyspaceId, index: u64) -> bool {
-        let memtables = self.state.memtables.borrow();
+        let memtables = self.memtables.borrow();
         let newest = memtables.iter().find_map(|memtable| memtable.keyspace_bytes(keyspace));
-        newest.map_or(0, |it| self.engine.index_of(it.version)).max(self.state.levels.flushed_index()) > index
+        newest.map_or(0, |it| self.engine.index_of(it.version)).max(self.levels.flushed_index()) > index
     }
 
     /// Estimates the size of `keyspace` at the log time `now_ms`. It reads at most 32 blocks, and looks up some of
@@ -56,7 +56,7 @@ impl<D: Disk> Tree<D> {
     /// Fails if a block or an index cannot be read.
     pub async fn live_size(&self, keyspace: KeyspaceId, now_ms: u64) -> Result<LiveSize, StorageError> {
         let mut size = self.size_in_memtables(keyspace, now_ms);
-        let version = self.state.levels.version();
+        let version = self.levels.version();
         let mut extents = Vec::new();
         let mut blocks = 0;
         for table in version.tables() {
@@ -89,7 +89,7 @@ impl<D: Disk> Tree<D> {
     }
 
     fn size_in_memtables(&self, keyspace: KeyspaceId, now_ms: u64) -> LiveSize {
-        let memtables = self.state.memtables.borrow();
+        let memtables = self.memtables.borrow();
         let mut size = LiveSize { bytes: 0, next_expiry_ms: NEVER_MS, cost_bytes: LOOKUP_BYTES };
         let mut newer: Vec<&Memtable> = Vec::new();
         for memtable in memtables.iter() {
@@ -128,7 +128,7 @@ impl<D: Disk> Tree<D> {
         size.cost_bytes += u64::from(handle.bytes);
         YieldBudget::for_job(&self.engine.shares, JobKind::Compaction).yield_now().await;
         let Some(view) = block.view() else { return Ok(0.0) };
-        let filter = self.state.visibility.key_filter(&self.state.levels.version());
+        let filter = self.visibility.key_filter(&self.levels.version());
         let stride = view.count().div_ceil(LOOKUPS_PER_BLOCK).max(1) as u64;
         let mut residue = None;
         let mut all = 0;
@@ -147,7 +147,7 @@ impl<D: Disk> Tree<D> {
             // The hash selects the tested keys, because their positions could follow the pattern of the deletes.
             let remainder = LookupKey::new(own, &key).hash % stride;
             if *residue.get_or_insert(remainder) == remainder {
-                let is_newest = self.get(own, &key).await?.is_some_and(|it| it.version == entry.record.version);
+                let is_newest = self.reader.get(own, &key).await?.is_some_and(|it| it.version == entry.record.version);
                 tested += bytes;
                 live += if is_newest { bytes } else { 0 };
                 size.cost_bytes += LOOKUP_BYTES;
@@ -199,14 +199,14 @@ mod tests {
     use super::*;
     use crate::disk::fault::{FaultDisk, block_on};
     use crate::engine::{Engine, EngineOptions};
-    use crate::manifest::FlushPoint;
+    use crate::tree::{FlushPoint, Tree};
     use ringkv_wire::ids::ShardId;
 
     const SMALL: KeyspaceId = KeyspaceId(2);
 
     #[track_caller]
     fn assert_size(tree: &Tree<FaultDisk>, now_ms: u64, expected: u64) {
-        let bytes = block_on(tree.live_size(SMALL, now_ms)).unwrap().bytes;
+        let bytes = block_on(tree.estimator().live_size(SMALL, now_ms)).unwrap().bytes;
         assert!(bytes.abs_diff(expected) <= expected / 10, "{bytes} bytes instead of {expected}");
     }
 
@@ -229,14 +229,14 @@ mod tests {
         assert_size(&tree, 0, 400_000);
 
         tree.put(2, KeyspaceId(1), b"other", "value".into());
-        assert!(!tree.may_have_changed(SMALL, 1));
+        assert!(!tree.estimator().may_have_changed(SMALL, 1));
         (0..4000_u32).step_by(2).for_each(|key| tree.delete(2, SMALL, &key.to_be_bytes()));
-        assert!(tree.may_have_changed(SMALL, 1) && !tree.may_have_changed(SMALL, 2));
+        assert!(tree.estimator().may_have_changed(SMALL, 1) && !tree.estimator().may_have_changed(SMALL, 2));
         assert_size(&tree, 0, 200_000);
         put(2, 0..4000, 500);
         for _ in 0..2 {
             assert_size(&tree, 499, 400_000);
-            assert_eq!(block_on(tree.live_size(SMALL, 499)).unwrap().next_expiry_ms, 500);
+            assert_eq!(block_on(tree.estimator().live_size(SMALL, 499)).unwrap().next_expiry_ms, 500);
             assert_size(&tree, 500, 0);
             flush(tree.levels().flushed_index() + 1);
         }

@@ -2,8 +2,10 @@ use super::*;
 use crate::disk::fault::{FaultDisk, block_on};
 use crate::engine::{Engine, EngineOptions};
 use crate::manifest::FlushPoint;
+use crate::tree::Tree;
 use bytes::Bytes;
 use ringkv_wire::ids::ShardId;
+use std::collections::BTreeSet;
 
 type TestEngine = Engine<FaultDisk>;
 
@@ -72,13 +74,13 @@ fn only_dropped_keyspaces_are_removed() {
     check(&tree, true);
     let before = tree.levels().table_count();
     let dropped = restrict_keys(&tree);
-    block_on(tree.drop_keyspaces(&dropped.iter().collect())).expect("dropped");
+    block_on(tree.rewriter().drop_keyspaces(&dropped.iter().collect())).expect("dropped");
     check(&tree, false);
     assert_eq!(KEYSPACES.filter(|id| has_keyspace(&tree, KeyspaceId(*id))).collect::<Vec<_>>(), [1, 3, 7]);
     assert_eq!(tree.levels().table_count(), before - 2, "two tables held only dropped keyspaces");
     // A second call rewrites nothing.
     let written = engine.stats().compacted_bytes;
-    block_on(tree.drop_keyspaces(&dropped.iter().collect())).expect("dropped");
+    block_on(tree.rewriter().drop_keyspaces(&dropped.iter().collect())).expect("dropped");
     assert_eq!(engine.stats().compacted_bytes, written);
     drop((engine, tree));
     let (_engine, tree) = open(&disk.crash_power(), 2).expect("opened");
@@ -96,13 +98,13 @@ fn crash_at_any_write_keeps_remaining_keyspaces() {
             fill(&tree);
             let dropped = restrict_keys(&tree);
             disk.crash_after_writes(changes);
-            let done = block_on(tree.drop_keyspaces(&dropped.iter().collect())).is_ok();
+            let done = block_on(tree.rewriter().drop_keyspaces(&dropped.iter().collect())).is_ok();
             drop((engine, tree));
             let disk = if power { disk.crash_power() } else { disk.crash_process() };
             let (_engine, tree) = open(&disk, 2).expect("recovers");
             restrict_keys(&tree);
             check(&tree, false);
-            block_on(tree.drop_keyspaces(&dropped.iter().collect())).expect("dropped");
+            block_on(tree.rewriter().drop_keyspaces(&dropped.iter().collect())).expect("dropped");
             check(&tree, false);
             assert!(DROPPED.iter().all(|id| !has_keyspace(&tree, *id)), "after {changes} changes");
             if done {
@@ -136,6 +138,6 @@ fn corrupt_tables_do_not_block_dropping_keyspaces() {
     let (_engine, tree) = open(&disk.crash_process(), 2).expect("opened");
     assert!(tree.levels().corruption().is_some());
     let dropped = restrict_keys(&tree);
-    block_on(tree.drop_keyspaces(&dropped.iter().collect())).expect("dropped");
+    block_on(tree.rewriter().drop_keyspaces(&dropped.iter().collect())).expect("dropped");
     assert_eq!(tree.levels().table_count(), paths.iter().filter(|(_, whole)| !whole).count());
 }

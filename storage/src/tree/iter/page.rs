@@ -16,7 +16,7 @@ use crate::memtable::Excerpt;
 use crate::sst::block::Block;
 use crate::sst::iter::readahead::AsyncReadahead;
 use crate::throttle::yield_budget::{YieldBudget, yield_now};
-use crate::tree::Tree;
+use crate::tree::Reader;
 use crate::tree::dead_data::skips::SkipMeter;
 use crate::tree::iter::{LocalIter, MergeIter, SkipCounters, Source};
 use crate::tree::run::RunIter;
@@ -33,7 +33,7 @@ const ORDER_SHARE_RECORDS_MIN: usize = 16;
 /// A page ends once the records that it has examined take this many bytes. Expired values can be large.
 const EXAMINED_BYTES_MAX: usize = 8 << 20;
 
-/// A page that is ready to be read. Later writes, flushes and compactions do not affect it. See [`Tree::page`].
+/// A page that is ready to be read. Later writes, flushes and compactions do not affect it. See [`Reader::page`].
 pub struct Page<D: Disk> {
     merge: MergeIter<D, Excerpt>,
     /// The first key that the range allows in the order of the page, if its bound names one.
@@ -56,40 +56,40 @@ struct RowSelector {
     examined_bytes: usize,
 }
 
-impl<D: Disk> Tree<D> {
-    /// Whether the memtables have so many new records that [`Tree::page`] would block the thread for long. The caller
-    /// should then await [`Tree::order_memtables`] first.
+impl<D: Disk> Reader<'_, D> {
+    /// Whether the memtables have so many new records that [`Reader::page`] would block the thread for long. The caller
+    /// should then await [`Reader::order_memtables`] first.
     pub fn needs_ordering(&self) -> bool {
-        self.state.memtables.unordered_records() > ORDER_SLICE_RECORDS
+        self.memtables.unordered_records() > ORDER_SLICE_RECORDS
     }
 
     /// Puts the memtables' new records in key order, and yields regularly. The concurrent calls on one engine share a
     /// slice, because they all run before the store reads its sockets again.
-    pub async fn order_memtables(&self) {
+    pub async fn order_memtables(self) {
         let mut written = 0;
         let tasks = self.engine.ordering_tasks.clone();
         loop {
             // Each slice also covers the writes since the previous one, so that the task ends under any load.
             let share = ORDER_SLICE_RECORDS / (std::rc::Rc::strong_count(&tasks) - 1);
             let units = share.max(ORDER_SHARE_RECORDS_MIN) + written;
-            self.state.memtables.borrow().iter().fold(units, |left, one| one.extend_order(left));
-            let left = self.state.memtables.unordered_records();
+            self.memtables.borrow().iter().fold(units, |left, one| one.extend_order(left));
+            let left = self.memtables.unordered_records();
             if left == 0 {
                 return;
             }
             yield_now().await;
-            written = self.state.memtables.unordered_records().saturating_sub(left);
+            written = self.memtables.unordered_records().saturating_sub(left);
         }
     }
 
     /// Returns the first page of the keys of `keyspace` from `start` to before `end`, as of this call.
     ///
-    /// The call does no I/O. Its time is bounded by `limits`, unless [`Tree::needs_ordering`] is true.
+    /// The call does no I/O. Its time is bounded by `limits`, unless [`Reader::needs_ordering`] is true.
     pub fn page(&self, keyspace: KeyspaceId, start: &[u8], end: Option<&[u8]>, limits: PageLimits) -> Page<D> {
         self.page_of(keyspace, (start, end), limits, |_| true)
     }
 
-    /// Like [`Tree::page`], with one page for the memtables and one for each sorted run. A page may thus show records
+    /// Like [`Reader::page`], with one page for the memtables and one for each sorted run. A page may thus show records
     /// that a newer one hides. A corrupt table fails only its own page, which lets the caller salvage the others.
     pub fn pages_by_source(
         &self,
@@ -98,7 +98,7 @@ impl<D: Disk> Tree<D> {
         end: Option<&[u8]>,
         limits: PageLimits,
     ) -> Vec<Page<D>> {
-        let sources = 0..=self.state.levels.run_count();
+        let sources = 0..=self.levels.run_count();
         sources.map(|only| self.page_of(keyspace, (start, end), limits, |at| at == only)).collect()
     }
 
@@ -113,9 +113,9 @@ impl<D: Disk> Tree<D> {
         let from = Bound::Included(start);
         let to = end.map_or(Bound::Unbounded, Bound::Excluded);
         let whole = KeyRange::of(keyspace, from, to);
-        let version = self.state.levels.version();
-        let log_time_ms = self.state.visibility.log_time_ms();
-        let memtables = self.state.memtables.borrow();
+        let version = self.levels.version();
+        let log_time_ms = self.visibility.log_time_ms();
+        let memtables = self.memtables.borrow();
         let (excerpt, excerpt_end) = Excerpt::copy(&Vec::from_iter(memtables.iter()), &whole, &limits, log_time_ms);
         let range = Arc::new(match excerpt_end.as_ref().map(|end| Bound::Excluded(&end.next_key[..])) {
             Some(uncopied) if limits.reverse => KeyRange::of(keyspace, uncopied, to),
@@ -170,12 +170,12 @@ impl<D: Disk> Page<D> {
 }
 
 impl RowSelector {
-    fn new<D: Disk>(tree: &Tree<D>, version: &Version<D>, limits: PageLimits) -> RowSelector {
+    fn new<D: Disk>(reader: &Reader<'_, D>, version: &Version<D>, limits: PageLimits) -> RowSelector {
         RowSelector {
             limits,
-            key_filter: tree.state.visibility.key_filter(version),
-            log_time_ms: tree.state.visibility.log_time_ms(),
-            counters: tree.skip_counters(version),
+            key_filter: reader.visibility.key_filter(version),
+            log_time_ms: reader.visibility.log_time_ms(),
+            counters: reader.skip_counters(version),
             meter: SkipMeter::default(),
             rows: 0,
             row_bytes: 0,

@@ -132,7 +132,7 @@ fn corrupt_filter_is_bypassed_until_compaction() {
         for write in &intact.log {
             block_on(tree.get(write.keyspace, &write.key)).expect("read failed");
         }
-        assert_eq!(tree.needs_compaction(), without_filter(&engine) > before);
+        assert_eq!(tree.compactor().needs_compaction(), without_filter(&engine) > before);
         block_on(tree.compact()).expect("compaction failed");
     }
     assert_eq!(without_filter(&engine), before);
@@ -160,8 +160,8 @@ fn corrupt_index_is_rebuilt_and_the_table_rewritten() {
         let engine = open_with(&intact.disk, intact.options.clone()).expect("open failed");
         let tree = engine.tree(SHARD);
         reads(&tree);
-        assert!(tree.needs_compaction(), "the table must be scheduled for a rewrite");
-        while tree.needs_compaction() {
+        assert!(tree.compactor().needs_compaction(), "the table must be scheduled for a rewrite");
+        while tree.compactor().needs_compaction() {
             block_on(tree.compact()).expect("compaction failed");
         }
         reads(&tree);

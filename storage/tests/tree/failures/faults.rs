@@ -29,7 +29,7 @@ fn unreadable_block_fails_compaction_without_a_retry_loop() {
     let mut replica = replica_with_tables(5);
     let oldest = table_files(&replica.disk).remove(0);
     replica.reopen(replica.disk.live_handle()).unwrap();
-    assert!(replica.tree.needs_compaction());
+    assert!(replica.tree.compactor().needs_compaction());
     replica.disk.set_bad_range(&oldest, 0..512);
     let error = block_on(replica.tree.compact_fully()).unwrap_err();
     assert!(
@@ -37,10 +37,10 @@ fn unreadable_block_fails_compaction_without_a_retry_loop() {
         "{error}"
     );
     assert_eq!(replica.tree.levels().table_count(), 5, "a failed compaction must change nothing");
-    assert!(replica.tree.needs_compaction(), "the 4 tables above the corrupt one exceed runs_max");
+    assert!(replica.tree.compactor().needs_compaction(), "the 4 tables above the corrupt one exceed runs_max");
     block_on(replica.tree.compact_fully()).unwrap();
     assert_eq!(replica.tree.levels().table_count(), 2);
-    assert!(!replica.tree.needs_compaction());
+    assert!(!replica.tree.compactor().needs_compaction());
     block_on(replica.tree.compact_fully()).unwrap();
     assert_eq!(replica.tree.levels().table_count(), 2, "a repeated compaction must do nothing");
     // Keys in intact tables stay readable.
@@ -78,7 +78,7 @@ fn corrupt_block_reports_its_offset_and_fails_only_its_keys() {
     }
     assert!(corrupt > 0 && intact > 40, "{corrupt} corrupt keys, {intact} intact");
     // A corrupt table alone does not trigger a compaction. Only newer tables above it would.
-    assert!(!replica.tree.needs_compaction());
+    assert!(!replica.tree.compactor().needs_compaction());
 }
 
 #[test]
@@ -170,7 +170,10 @@ fn engine_recovers_from_a_full_disk_once_space_is_freed() {
     assert!(matches!(error, StorageError::Disk(DiskError::NoSpace { .. })), "{error}");
     assert!(block_on(replica.tree.compact_fully()).is_err());
     replica.check();
-    assert!(replica.tree.needs_compaction(), "a full disk is not corruption, so compaction must be retried");
+    assert!(
+        replica.tree.compactor().needs_compaction(),
+        "a full disk is not corruption, so compaction must be retried"
+    );
     replica.disk.set_capacity(None);
     replica.flush_and_compact_fully();
     replica.check();

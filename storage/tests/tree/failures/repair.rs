@@ -117,7 +117,7 @@ fn keys_outside_an_unopenable_table_stay_readable() {
     }
     assert_eq!(block_on(replica.tree.get(KeyspaceId(1), b"d")).expect("the key is after the corrupt table"), None);
     let span = KeyRange::prefix(KeyspaceId(1), b"c");
-    let mut iter = replica.tree.range(span, Direction::Reverse);
+    let mut iter = replica.tree.reader().range(span, Direction::Reverse);
     let mut count = 0;
     while let Some((_, key, _)) = block_on(iter.next()).expect("the range is outside the corrupt table") {
         assert_eq!(key[..], [b'c', 29 - count]);
@@ -254,7 +254,7 @@ fn transient_read_fault_is_not_corruption() {
 fn scrub(replica: &Replica) -> bool {
     let mut position = ScrubCursor::default();
     for _ in 0..1_000 {
-        let (next, bytes) = block_on(replica.tree.scrub(position, 2_000));
+        let (next, bytes) = block_on(replica.tree.scrubber().scrub(position, 2_000));
         let Some(next) = next else { return true };
         assert!(next > position && (bytes > 0 || next.cmp(&position).is_gt()));
         position = next;
@@ -267,7 +267,7 @@ fn scrub_terminates_under_continuous_flushes() {
     let (mut replica, _) = two_replicas();
     let mut position = ScrubCursor::default();
     let mut steps = 0;
-    while let (Some(next), _) = block_on(replica.tree.scrub(position, 2_000)) {
+    while let (Some(next), _) = block_on(replica.tree.scrubber().scrub(position, 2_000)) {
         position = next;
         steps += 1;
         assert!(steps < 1_000, "the scrub does not terminate");
@@ -294,7 +294,7 @@ fn scrub_detects_corruption_at_every_offset() {
         let corruption = replica.tree.levels().corruption();
         if replica.engine.stats().tables_without_filter > without_filter || index.contains(&offset) {
             assert!(corruption.is_none(), "a corrupt filter or index must be recoverable");
-            assert!(replica.tree.needs_compaction(), "the table must be scheduled for a rewrite");
+            assert!(replica.tree.compactor().needs_compaction(), "the table must be scheduled for a rewrite");
             continue;
         }
         assert!(

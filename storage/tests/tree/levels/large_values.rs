@@ -44,7 +44,7 @@ fn check_yields(value: &[u8], codec: Compression, compaction_passes: usize, scru
     assert_passes("compaction", compaction_passes);
     let mut cursor = Some(Default::default());
     while let Some(from) = cursor {
-        cursor = block_on(replica.tree.scrub(from, u64::MAX)).0;
+        cursor = block_on(replica.tree.scrubber().scrub(from, u64::MAX)).0;
     }
     assert_passes("scrub", scrub_passes);
     replica.check_after_power_loss();

@@ -51,7 +51,7 @@ async fn write_history<D: Disk>(disk: &D) {
                 tree.flush(flush_point(first + WRITES - 1), session_records(first + WRITES - 1))
                     .await
                     .expect("flush failed");
-                while tree.needs_compaction() {
+                while tree.compactor().needs_compaction() {
                     tree.compact().await.expect("compaction failed");
                 }
             }

@@ -27,9 +27,9 @@ fn key(number: u64) -> [u8; 8] {
 /// Runs the compactions and measurements that are due, as a store does. Fails if they never end.
 fn maintain(replica: &Replica) {
     for _ in 0..1_000 {
-        if replica.tree.needs_compaction() {
+        if replica.tree.compactor().needs_compaction() {
             block_on(replica.tree.compact()).expect("no faults are injected");
-        } else if replica.tree.needs_measurement() {
+        } else if replica.tree.compactor().needs_measurement() {
             block_on(replica.tree.measure_hidden_bytes());
         } else {
             return;
@@ -87,7 +87,7 @@ fn single_deletes_never_rewrite_a_large_tree() {
     for round in 0..30 {
         [round, 19_999 - round].iter().for_each(|number| replica.write(1, &key(*number), None));
         assert!(restart_and_idle(&mut replica) < bytes / 100);
-        assert!(!replica.tree.needs_full_compaction() && replica.tree.levels().run_count() <= 9);
+        assert!(!replica.tree.compactor().needs_full_compaction() && replica.tree.levels().run_count() <= 9);
     }
     assert!(files.iter().all(|file| table_files(&replica.disk).contains(file)));
     replica.check();
@@ -98,9 +98,12 @@ fn partly_expired_tables_shrink_when_idle() {
     // 30% of the bytes, in 1% of the keys, have a short TTL. The others have a long one.
     let replica = compacted(|number| if number % 100 == 0 { (5_000, LATER_MS) } else { (100, 1_000 * LATER_MS) });
     let before = replica.tree.levels().table_bytes();
-    assert!(replica.tree.has_values_expiring_by(LATER_MS) && !replica.tree.has_values_expiring_by(LATER_MS - 1));
+    assert!(
+        replica.tree.estimator().has_values_expiring_by(LATER_MS)
+            && !replica.tree.estimator().has_values_expiring_by(LATER_MS - 1)
+    );
     flush_at_time(&replica, LATER_MS);
-    assert!(!replica.tree.needs_compaction(), "a busy tree tolerates this share");
+    assert!(!replica.tree.compactor().needs_compaction(), "a busy tree tolerates this share");
     replica.tree.levels().set_load(Load::Idle);
     maintain(&replica);
     assert!(
@@ -115,7 +118,7 @@ fn full_compaction_removes_even_one_expired_value() {
     let replica = compacted(|number| (20, if number == 7 { LATER_MS } else { NEVER_MS }));
     flush_at_time(&replica, LATER_MS);
     replica.tree.levels().set_load(Load::Idle);
-    assert!(!replica.tree.needs_compaction());
+    assert!(!replica.tree.compactor().needs_compaction());
     let files = table_files(&replica.disk);
     block_on(replica.tree.compact_fully()).expect("no faults are injected");
     assert_ne!(table_files(&replica.disk), files);
@@ -138,7 +141,7 @@ fn flush_keeps_only_the_tombstones_that_may_hide_something() {
 /// that the scan has made due.
 fn first_key(replica: &mut Replica, direction: Direction) -> (Vec<u8>, u64) {
     let before = replica.engine.stats().skipped_entries;
-    let first = block_on(replica.tree.range(KeyRange::prefix(KeyspaceId(2), b""), direction).next());
+    let first = block_on(replica.tree.reader().range(KeyRange::prefix(KeyspaceId(2), b""), direction).next());
     let skipped = replica.engine.stats().skipped_entries - before;
     if replica.tree.memtables().needs_flush_for_scans() {
         replica.flush().expect("no faults are injected");
@@ -194,7 +197,7 @@ fn scans_remove_tombstones_and_expired_values_from_tables() {
 fn key_estimate_counts_an_overwritten_key_once_and_a_deleted_key_never() {
     let mut replica = compacted(|_| (20, NEVER_MS));
     let assert_near = |replica: &Replica, keys: u64| {
-        let estimate = replica.tree.estimate_keys();
+        let estimate = replica.tree.estimator().estimate_keys();
         assert!(estimate.abs_diff(keys) < keys / 20, "{estimate} is not near {keys}");
     };
     assert_near(&replica, 20_000);

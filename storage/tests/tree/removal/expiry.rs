@@ -67,23 +67,23 @@ fn expiry_does_not_resurrect_an_older_value() {
 #[test]
 fn mostly_expired_last_level_table_is_compacted() {
     let replica = replica_with_expiring_keys(1000);
-    assert!(!replica.tree.needs_compaction());
+    assert!(!replica.tree.compactor().needs_compaction());
     let before = replica.engine.stats().table_bytes;
     let flush_at = |index: u64, writes: u64| {
         let at = FlushPoint { log_time_ms: log_time_ms(writes), ..flush_point(index) };
         block_on(replica.tree.flush(at, Vec::new())).expect("no faults are injected");
     };
     replica.tree.visibility().set_log_time(log_time_ms(3000));
-    assert!(!replica.tree.needs_compaction(), "compaction must use the flushed log time");
+    assert!(!replica.tree.compactor().needs_compaction(), "compaction must use the flushed log time");
     flush_at(1001, 2100);
-    assert!(!replica.tree.needs_compaction(), "10% expired keys must not trigger a compaction");
+    assert!(!replica.tree.compactor().needs_compaction(), "10% expired keys must not trigger a compaction");
     flush_at(1002, 3000);
-    assert!(replica.tree.needs_compaction());
+    assert!(replica.tree.compactor().needs_compaction());
     let tables = replica.engine.stats().tables;
-    for _ in (0..tables).take_while(|_| replica.tree.needs_compaction()) {
+    for _ in (0..tables).take_while(|_| replica.tree.compactor().needs_compaction()) {
         block_on(replica.tree.compact()).expect("no faults are injected");
     }
-    assert!(!replica.tree.needs_compaction(), "compaction must terminate");
+    assert!(!replica.tree.compactor().needs_compaction(), "compaction must terminate");
     assert_eq!(scan_all(&replica.tree).expect("read failed").len(), 1, "only the session record may remain");
     let left = replica.engine.stats().table_bytes;
     assert!(left < before, "{left} of {before} bytes are left");

@@ -42,7 +42,7 @@ fn restricted_keys_are_hidden_and_dropped_by_compaction() {
     replica.flush().expect("no faults are injected");
     (60..100).for_each(|n| replica.write(1, &key(n), Some(b"newer, in memory")));
     assert_eq!(visible_keys(&replica).len(), 100);
-    let mut before = replica.tree.range(KeyRange::prefix(K, b"key"), Direction::Reverse);
+    let mut before = replica.tree.reader().range(KeyRange::prefix(K, b"key"), Direction::Reverse);
 
     replica.tree.visibility().restrict_keys(is_retained);
     let lower: Vec<u32> = (0..50).collect();

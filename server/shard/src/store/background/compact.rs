@@ -63,8 +63,9 @@ impl BackgroundHandler<'_> {
         let free = free.filter(|state| self.has_space_for(state, busy.len()));
         // The tree with the most sorted runs comes first. A fixed order would starve the others under sustained writes.
         let urgency = |state: &TreeState| (state.tree.levels().run_count(), Reverse(state.shard));
-        let due: Vec<_> =
-            free.filter_map(|state| Some((state.key(), state.tree.due_compaction()?, urgency(state)))).collect();
+        let due: Vec<_> = free
+            .filter_map(|state| Some((state.key(), state.tree.compactor().due_compaction()?, urgency(state))))
+            .collect();
         for (key, slot) in fill_slots(&busy, &due).into_iter().flatten() {
             let Some(state) = self.shards.tree_mut(key) else { continue };
             state.maintenance.compacting = Some(slot);
@@ -105,7 +106,10 @@ impl BackgroundHandler<'_> {
     }
 
     fn start_measurement(&mut self, now: Now) {
-        let due = self.shards.trees().find(|state| self.may_compact(now, state) && state.tree.needs_measurement());
+        let due = self
+            .shards
+            .trees()
+            .find(|state| self.may_compact(now, state) && state.tree.compactor().needs_measurement());
         let Some(state) = due.map(ShardState::key).and_then(|key| self.shards.tree_mut(key)) else { return };
         state.maintenance.compacting = Some(Deep);
         let key = state.key();
@@ -126,9 +130,9 @@ impl BackgroundHandler<'_> {
         let disk = self.env.host.disk();
         let [_, ballast] = ballast_paths(&self.env.config);
         self.spawn_job(async move {
-            let mut compacted = tree.drop_keyspaces(&dropped).await;
+            let mut compacted = tree.rewriter().drop_keyspaces(&dropped).await;
             if compacted.as_ref().is_err_and(lacks_space) && disk.remove(&ballast).await.is_ok() {
-                compacted = tree.drop_keyspaces(&dropped).await;
+                compacted = tree.rewriter().drop_keyspaces(&dropped).await;
             }
             TaskResult::Compacted { key, compacted }
         });
@@ -141,8 +145,8 @@ impl BackgroundHandler<'_> {
             let is_idle = maintenance.activity.load() != Load::Heavy && !self.wal.is_congested(now);
             is_idle
                 && self.may_compact(now, state)
-                && (maintenance.compacting_fully || tree.needs_full_compaction())
-                && tree.full_step_bytes() <= self.wal.compaction_bytes()
+                && (maintenance.compacting_fully || tree.compactor().needs_full_compaction())
+                && tree.compactor().full_step_bytes() <= self.wal.compaction_bytes()
         };
         self.shards.trees().find(is_due).map(ShardState::key)
     }
@@ -150,7 +154,7 @@ impl BackgroundHandler<'_> {
     /// Returns whether the tree's due compaction fits beside `running` others. One that fills the disk would fail, and
     /// make the store give up its ballast.
     fn has_space_for(&self, state: &TreeState, running: usize) -> bool {
-        state.tree.due_compaction_bytes() <= self.wal.compaction_bytes() / (1 + running as u64)
+        state.tree.compactor().due_compaction_bytes() <= self.wal.compaction_bytes() / (1 + running as u64)
     }
 
     pub(super) fn may_compact(&self, now: Now, state: &TreeState) -> bool {

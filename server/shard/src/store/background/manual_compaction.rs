@@ -179,13 +179,13 @@ impl BackgroundHandler<'_> {
     fn is_trimmed_instead(&mut self, key: ReplicaKey) -> bool {
         let Some(state) = self.shards.tree(key.shard) else { return false };
         let is_compacting = matches!(state.maintenance.manual, Some(ManualStep::Compact(_)));
-        if !is_compacting || state.tree.full_step_bytes() <= self.wal.compaction_bytes() {
+        if !is_compacting || state.tree.compactor().full_step_bytes() <= self.wal.compaction_bytes() {
             return false;
         }
-        if state.tree.can_trim(&self.trim_budget(state)) {
+        if state.tree.trimmer().can_trim(&self.trim_budget(state)) {
             return true;
         }
-        if let Some(bytes) = state.tree.trim_needed_bytes() {
+        if let Some(bytes) = state.tree.trimmer().trim_needed_bytes() {
             let mib = bytes.div_ceil(1 << 20);
             let cause = format!("rewriting a table needs {mib} MiB of free disk space; free that, or delete more keys");
             self.skip_manual_compaction(key, &cause);

@@ -63,7 +63,7 @@ impl BackgroundHandler<'_> {
             state.maintenance.purged_round != self.purge_round()
                 && !state.maintenance.flushing
                 && self.may_compact(now, state)
-                && state.tree.may_hold_keyspaces(ids)
+                && state.tree.rewriter().may_hold_keyspaces(ids)
         });
         due.map(|state| state.key())
     }

@@ -27,7 +27,7 @@ impl BackgroundHandler<'_> {
             if now.boot_ns >= recheck.next_ns && !self.snapshots.is_receiving(key) {
                 recheck.next_ns = u64::MAX;
                 recheck.had_corrupt_table = had_corrupt_table;
-                let read = state.tree.recheck();
+                let read = state.tree.scrubber().recheck();
                 let job = async move { TaskResult::Rechecked { key, result: read.await } };
                 self.env.host.spawn(self.throttle.cpu.throttled(self.env, job));
             }

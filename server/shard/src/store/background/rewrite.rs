@@ -15,7 +15,7 @@ impl BackgroundHandler<'_> {
     /// Returns the tables of the replica's parent and sibling on this store, if it has inherited any.
     fn shared_tables(&self, state: &TreeState) -> SharedTables {
         let map = &self.env.map;
-        let parent = state.tree.has_inherited_tables().then(|| map.parent_of(state.shard)).flatten();
+        let parent = state.tree.rewriter().has_inherited_tables().then(|| map.parent_of(state.shard)).flatten();
         let children = parent.and_then(|parent| map.children_of(parent)).into_iter().flatten();
         let relatives = children.chain(parent).filter(|&shard| shard != state.shard);
         let tables =
@@ -32,16 +32,17 @@ impl BackgroundHandler<'_> {
     /// Starts to rewrite one inherited table. Returns whether there was one that fits on the disk.
     pub(super) fn start_rewrite(&mut self, now: Now) -> bool {
         let is_due = |state: &&TreeState| {
-            state.tree.has_inherited_tables()
+            state.tree.rewriter().has_inherited_tables()
                 && !state.maintenance.is_compacting()
                 && self.may_compact(now, state)
                 && !self.awaits_parent_deletion(state)
         };
         let due = self.shards.trees().filter(is_due).map(|state| (state, self.shared_tables(state)));
-        let Some((state, shared)) = due.min_by_key(|(state, shared)| !state.tree.has_last_link(shared)) else {
+        let Some((state, shared)) = due.min_by_key(|(state, shared)| !state.tree.rewriter().has_last_link(shared))
+        else {
             return false;
         };
-        if state.tree.inherited_table_bytes(&shared) > self.wal.compaction_bytes() {
+        if state.tree.rewriter().inherited_table_bytes(&shared) > self.wal.compaction_bytes() {
             return false;
         }
         let key = state.key();
@@ -50,7 +51,7 @@ impl BackgroundHandler<'_> {
         let tree = state.tree.clone();
         self.counters.inherited_table_rewrites += 1;
         self.spawn_job(async move {
-            let compacted = tree.rewrite_inherited_table(&shared).await;
+            let compacted = tree.rewriter().rewrite_inherited_table(&shared).await;
             TaskResult::Compacted { key, compacted }
         });
         true
@@ -59,13 +60,14 @@ impl BackgroundHandler<'_> {
     /// Starts to cut up a table that is too large for a trim on a full disk. Returns whether it did.
     pub(super) fn start_cut(&mut self, now: Now) -> bool {
         let free_bytes = self.wal.compaction_bytes();
-        let is_due = |state: &&TreeState| state.tree.has_oversized_table(free_bytes) && self.may_compact(now, state);
+        let is_due =
+            |state: &&TreeState| state.tree.rewriter().has_oversized_table(free_bytes) && self.may_compact(now, state);
         let Some(key) = self.shards.trees().find(is_due).map(|state| state.key()) else { return false };
         let Some(state) = self.shards.tree_mut(key) else { return false };
         state.maintenance.compacting = Some(CompactionKind::Deep);
         let tree = state.tree.clone();
         self.spawn_job(async move {
-            let compacted = tree.cut_oversized_table(free_bytes).await;
+            let compacted = tree.rewriter().cut_oversized_table(free_bytes).await;
             TaskResult::Compacted { key, compacted }
         });
         true
@@ -82,14 +84,15 @@ impl BackgroundHandler<'_> {
     /// Starts to trim a tree that has work left, although no compaction or rewrite could start. Returns whether it did.
     pub(super) fn start_trim(&mut self, now: Now) -> bool {
         let has_last_link = |state: &TreeState| {
-            state.tree.has_inherited_tables() && state.tree.has_last_link(&self.shared_tables(state))
+            state.tree.rewriter().has_inherited_tables()
+                && state.tree.rewriter().has_last_link(&self.shared_tables(state))
         };
         let is_due = |state: &&TreeState| {
             let is_requested = matches!(state.maintenance.manual, Some(ManualStep::Compact(_)));
-            (is_requested || state.tree.needs_compaction() || has_last_link(state))
+            (is_requested || state.tree.compactor().needs_compaction() || has_last_link(state))
                 && self.may_compact(now, state)
                 && (is_requested || !self.awaits_parent_deletion(state))
-                && state.tree.can_trim(&self.trim_budget(state))
+                && state.tree.trimmer().can_trim(&self.trim_budget(state))
         };
         let best =
             self.shards.trees().filter(is_due).max_by_key(|it| (has_last_link(it), it.tree.levels().dead_bytes()));
@@ -97,7 +100,7 @@ impl BackgroundHandler<'_> {
         let Some(state) = self.shards.tree_mut(key) else { return false };
         state.maintenance.compacting = Some(CompactionKind::Deep);
         let tree = state.tree.clone();
-        self.spawn_job(async move { TaskResult::Compacted { key, compacted: tree.trim(&budget).await } });
+        self.spawn_job(async move { TaskResult::Compacted { key, compacted: tree.trimmer().trim(&budget).await } });
         true
     }
 }

@@ -91,7 +91,7 @@ impl BackgroundHandler<'_> {
         let Some(tree) = self.shards.tree_mut(key).map(|state| state.tree.clone()) else {
             return self.on_scrubbed(None, 0);
         };
-        let scrub = tree.scrub(position, self.scrub_step_bytes());
+        let scrub = tree.scrubber().scrub(position, self.scrub_step_bytes());
         self.spawn_job(async move {
             let (next, bytes) = scrub.await;
             TaskResult::Scrubbed { key, next, bytes }

@@ -85,7 +85,7 @@ impl Sample {
         let Some(size) = self.size else { return now.boot_ns >= self.at_ns + RETRY_NS };
         now.boot_ns >= self.at_ns + if has_limit { LIMITED_INTERVAL_NS } else { UNLIMITED_INTERVAL_NS }
             && (state.replica.log_time_now(now) >= size.next_expiry_ms
-                || [id, id.change_log()].into_iter().any(|id| state.tree.may_have_changed(id, self.index)))
+                || [id, id.change_log()].into_iter().any(|id| state.tree.estimator().may_have_changed(id, self.index)))
     }
 }
 
@@ -157,7 +157,11 @@ impl BackgroundHandler<'_> {
                 sizes.values_mut().for_each(|bytes| *bytes += held.bytes as i64);
                 state.meter.sizes.recovered = Some(sizes);
             } else if next.is_none() && state.tree.levels().corruption().is_none() {
-                next = Some((state.key(), sizes, state.tree.range(KeyRange::prefix(OBJECTS, &[]), Direction::Forward)));
+                next = Some((
+                    state.key(),
+                    sizes,
+                    state.tree.reader().range(KeyRange::prefix(OBJECTS, &[]), Direction::Forward),
+                ));
             }
         }
         let Some((key, sizes, objects)) = next else { return };
@@ -193,8 +197,8 @@ impl BackgroundHandler<'_> {
 
 /// Measures a keyspace together with its change log, which its administrator could otherwise fill without a limit.
 async fn sample_keyspace(tree: &Tree<StoreDisk>, id: KeyspaceId, now_ms: u64) -> Result<LiveSize, StorageError> {
-    let keys = tree.live_size(id, now_ms).await?;
-    let log = tree.live_size(id.change_log(), now_ms).await?;
+    let keys = tree.estimator().live_size(id, now_ms).await?;
+    let log = tree.estimator().live_size(id.change_log(), now_ms).await?;
     let next_expiry_ms = keys.next_expiry_ms.min(log.next_expiry_ms);
     Ok(LiveSize { bytes: keys.bytes + log.bytes, next_expiry_ms, cost_bytes: keys.cost_bytes + log.cost_bytes })
 }

@@ -12,7 +12,7 @@ impl BackgroundHandler<'_> {
             return;
         }
         let leads = |shard| self.shards.slot(shard).is_some_and(|slot| self.shards[slot].replica.is_leader());
-        let cold = self.shards.trees().filter(|state| state.tree.needs_warming());
+        let cold = self.shards.trees().filter(|state| state.tree.warmer().needs_warming());
         let Some(state) = cold.min_by_key(|state| !leads(state.shard)) else { return };
         let key = state.key();
         let warm = state.tree.warm_cache();

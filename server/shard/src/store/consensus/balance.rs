@@ -118,7 +118,7 @@ impl RaftHandler<'_> {
             // An entry before the flush would restart the wait for that flush.
             let has_expired = || {
                 tree.levels().flushed_index() == replica.raft.last_index()
-                    && tree.has_values_expiring_by(replica.log_time_now(now))
+                    && tree.estimator().has_values_expiring_by(replica.log_time_now(now))
             };
             let due = now.boot_ns >= replica.leader_timers.last_time_advance_ns + TIME_ADVANCE_INTERVAL_NS;
             // A successor continues from the last entry, because its wall clock tells nothing about this log time.

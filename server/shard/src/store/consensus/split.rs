@@ -105,7 +105,8 @@ impl MembershipHandler<'_> {
         let key = self.shards[slot].key();
         self.snapshots().abort_snapshot(now, key);
         self.shards[slot].replica.split.inherit_from_ns = now.boot_ns + INHERIT_RETRY_NS;
-        self.snapshots().start_installation(slot, at, None, async move { tree.inherit(tables).await.map(|()| stored) });
+        let install = async move { tree.installer().inherit(tables).await.map(|()| stored) };
+        self.snapshots().start_installation(slot, at, None, install);
     }
 
     /// Returns whether the leader of a child should put off its report that the child has settled. The report ends the
@@ -139,7 +140,7 @@ impl Shards {
     /// waits for those shards, so a store that `lacks_space` leaves out the rewrites, which may never fit.
     pub(crate) fn rewriting_shards(&self, env: &Env, lacks_space: bool) -> Vec<ShardId> {
         let forming = env.map.shards_on(env.config.id).filter(|info| info.state == ShardState::Forming);
-        let inherited = self.iter().filter(|state| !lacks_space && state.tree.has_inherited_tables());
+        let inherited = self.iter().filter(|state| !lacks_space && state.tree.rewriter().has_inherited_tables());
         let mut shards: Vec<_> = forming.map(|info| info.id).chain(inherited.map(|state| state.shard)).collect();
         shards.sort_unstable();
         shards.dedup();

@@ -71,7 +71,7 @@ fn put_results(tree: &Tree<StoreDisk>, keys: &ObjectKeys, read: &mut SoleRead, o
     let needs_job = Cell::new(false);
     let mut bytes = 0;
     let keys = keys.tree_keys().take_while(|_| !needs_job.get()).map(|key| LookupKey::new(OBJECTS, key));
-    tree.multi_get_cached(keys, |found| match found {
+    tree.reader().multi_get_cached(keys, |found| match found {
         _ if needs_job.get() => {}
         _ if bytes >= STEP_BYTES => OpResult::Failed(Status::Busy).encode(out),
         Lookup::Found { version, value, .. } if read.may_reveal(version) && value.len() <= STEP_BYTES => {

@@ -339,7 +339,7 @@ fn look_up(tree: &Tree<StoreDisk>, input: &Input<Token>, loaded: Vec<Local>) -> 
     while bytes < STEP_BYTES && !needs_disk && locals.len() < count && input.key(locals.len()).is_some() {
         let keys = (locals.len()..count.min(locals.len() + LOOKUP_KEYS)).map_while(|position| input.key(position));
         let mut packer = Packer::new(keys.clone().count());
-        tree.multi_get_cached(keys.map(|key| LookupKey::new(OBJECTS, key.as_bytes())), |found| {
+        tree.reader().multi_get_cached(keys.map(|key| LookupKey::new(OBJECTS, key.as_bytes())), |found| {
             let local = match (found, loaded.next()) {
                 _ if bytes >= STEP_BYTES || needs_disk => return,
                 (Lookup::Found { version, value, buffer: Some(buffer), .. }, _) => {

@@ -129,7 +129,7 @@ pub(crate) async fn recover(
     let salvaged_as = state.tree.levels().flushed().map_or(0, |at| at.config_index);
     if let (Machine::Replica(replica), 1..) = (&mut state.replica.machine, salvaged_as) {
         replica.restart_salvaged(Actor(salvaged_as));
-        let mut objects = state.tree.range(KeyRange::prefix(OBJECTS, &[]), Direction::Forward);
+        let mut objects = state.tree.reader().range(KeyRange::prefix(OBJECTS, &[]), Direction::Forward);
         // New corruption marks the tree, and so makes the replica damaged again.
         while let Some((_, key, found)) =
             objects.next().await.or_else(|it| if it.is_corruption() { Ok(None) } else { Err(it) })?

@@ -49,12 +49,12 @@ async fn scan(tree: &Tree<StoreDisk>, ranges: &[Range], is_salvage: bool) -> Res
             found.next = Some(start.clone());
             break;
         }
-        if tree.needs_ordering() {
-            tree.order_memtables().await;
+        if tree.reader().needs_ordering() {
+            tree.reader().order_memtables().await;
         }
         let before = found.rows.len();
         let room = limits(ROWS_MAX - found.rows.len(), BYTES_MAX - found.read_bytes);
-        found.next = match read(tree.page(OBJECTS, start, end.as_deref(), room), &mut found.rows).await {
+        found.next = match read(tree.reader().page(OBJECTS, start, end.as_deref(), room), &mut found.rows).await {
             Err(error) if is_salvage && error.is_corruption() => {
                 found.rows.truncate(before);
                 salvage(tree, range, &mut found.rows).await?
@@ -88,7 +88,9 @@ async fn salvage(
 ) -> Result<Option<Bytes>, StorageError> {
     let sources = tree.levels().run_count() + 1;
     let mut next = None;
-    for page in tree.pages_by_source(OBJECTS, start, end.as_deref(), limits(ROWS_MAX / sources, BYTES_MAX / sources)) {
+    for page in
+        tree.reader().pages_by_source(OBJECTS, start, end.as_deref(), limits(ROWS_MAX / sources, BYTES_MAX / sources))
+    {
         match read(page, rows).await {
             Ok(end) => next = next.into_iter().chain(end).min(),
             Err(error) if error.is_corruption() => {}

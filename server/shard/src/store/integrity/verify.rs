@@ -64,7 +64,8 @@ impl ApplyHandler<'_> {
         }
         let dropped = map.dropped_count();
         let mut digest = RangeDigest { shard: state.shard, index: entry.index, dropped, hash: 0 };
-        let mut rows = state.tree.range(KeyRange { start: entry.body.to_vec(), end: None }, Direction::Forward);
+        let mut rows =
+            state.tree.reader().range(KeyRange { start: entry.body.to_vec(), end: None }, Direction::Forward);
         spawn_hashing(self.env, self.throttle, state, async move {
             let mut keys = 0;
             let mut bytes = 0;
@@ -153,7 +154,7 @@ impl IntegrityHandler<'_> {
         let range =
             KeyRange::of(OBJECTS, Bound::Included(start), end.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
         let index = state.replica.applied();
-        let mut rows = state.tree.range(range, Direction::Forward);
+        let mut rows = state.tree.reader().range(range, Direction::Forward);
         spawn_hashing(self.env, self.throttle, state, async move {
             let mut keys = 0;
             let mut digest = RangeDigest { shard, index, dropped: 0, hash: 0 };

@@ -179,7 +179,14 @@ impl Store {
         let recent = state.meter.keys.get().filter(|&(_, at_ns)| now_ns < at_ns + KEYS_REUSE_NS);
         let (keys, at_ns) = recent.unwrap_or_else(|| {
             let own = if state.tree.levels().flushed_index() > 0 { state.replica.session_record_count() } else { 0 };
-            (if state.shard == ShardId::META { 0 } else { state.tree.estimate_keys().saturating_sub(own) }, now_ns)
+            (
+                if state.shard == ShardId::META {
+                    0
+                } else {
+                    state.tree.estimator().estimate_keys().saturating_sub(own)
+                },
+                now_ns,
+            )
         });
         state.meter.keys.set(Some((keys, at_ns)));
         keys

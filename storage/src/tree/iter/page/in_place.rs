@@ -38,7 +38,8 @@ const TABLE_UNITS: usize = 32;
 /// A block is only copied, so its bytes cost less than those of a reply.
 const BLOCK_BYTES_PER_UNIT: usize = 2;
 
-/// The page needs the disk or more than the remaining budget. The caller must discard its rows and use [`Tree::page`].
+/// The page needs the disk or more than the remaining budget. The caller must discard its rows and use
+/// [`Reader::page`](crate::tree::Reader::page).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NeedsTask;
 
@@ -56,7 +57,8 @@ impl InPlaceReader {
         self.budget.units.set(BUDGET_UNITS);
     }
 
-    /// Like [`Tree::page`] followed by [`Page::read`](super::Page::read). `on_row` must not write to the tree.
+    /// Like [`Reader::page`](crate::tree::Reader::page) followed by [`Page::read`](super::Page::read). `on_row` must
+    /// not write to the tree.
     ///
     /// # Errors
     /// Returns [`NeedsTask`] also for a table that could not be opened. The task reports that error.
@@ -87,7 +89,7 @@ impl InPlaceReader {
             sources.push(Source::Run(Box::new(iter.with_cache(cache))));
         }
         let mut merge = MergeIter::from_sources(sources, self.range.clone(), limits.direction());
-        let mut selector = RowSelector::new(tree, &version, limits);
+        let mut selector = RowSelector::new(&tree.reader(), &version, limits);
         let next = self.select_rows(&mut merge, &mut selector, limits.first_key(start, end), on_row)?;
         selector.record_skips();
         Ok(next)

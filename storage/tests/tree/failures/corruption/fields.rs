@@ -40,7 +40,7 @@ fn store(compression: Compression) -> Replica {
             replica.write(1, &key(round * 20 + n), (n != 1).then(|| value(n, round)).as_deref());
         }
         replica.flush().expect("flush failed");
-        while round < 4 && replica.tree.needs_compaction() {
+        while round < 4 && replica.tree.compactor().needs_compaction() {
             block_on(replica.tree.compact()).expect("compaction failed");
         }
     }

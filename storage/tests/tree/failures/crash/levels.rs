@@ -58,7 +58,7 @@ fn script(
             replica.write(7, b"alone", Some(b"in its keyspace"));
         }
         replica.flush()?;
-        while replica.tree.needs_compaction() {
+        while replica.tree.compactor().needs_compaction() {
             compact(replica)?;
         }
     }

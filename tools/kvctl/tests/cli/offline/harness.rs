@@ -140,7 +140,7 @@ impl Fixture {
                 if round == 1 {
                     tree.compact_fully().await.unwrap();
                 }
-                while tree.needs_compaction() {
+                while tree.compactor().needs_compaction() {
                     tree.compact().await.unwrap();
                 }
             }

@@ -81,7 +81,7 @@ impl Expiries {
             let current = timers::current_key(key);
             // The filters spare most writes a tombstone. The visible rows do not depend on the cache.
             let mut may_exist = true;
-            tree.multi_get_cached([LookupKey::new(rows, &current)], |found| match found {
+            tree.reader().multi_get_cached([LookupKey::new(rows, &current)], |found| match found {
                 Lookup::Found { value, .. } => sweeps.on_timer_replaced(keyspace, key, timers::current_expiry(value)),
                 Lookup::NeedsIo => sweeps.on_timer_replaced(keyspace, key, None),
                 Lookup::Absent => may_exist = false,
@@ -188,9 +188,9 @@ async fn read_timers(
     let mut start = timers::timers_from(from_ms);
     let mut next_ms = from_ms;
     while due.timers.is_empty() && next_ms <= until_ms && !start.is_empty() {
-        tree.order_memtables().await;
+        tree.reader().order_memtables().await;
         let mut first_later_ms = None;
-        let read = tree.page(rows, &start, None, PAGE).read(|key, record| match timers::expiry_of(key) {
+        let read = tree.reader().page(rows, &start, None, PAGE).read(|key, record| match timers::expiry_of(key) {
             Some(expiry_ms) if expiry_ms <= until_ms => {
                 due.timers.push(Timer { expiry_ms, key: Bytes::copy_from_slice(record.value.unwrap_or_default()) })
             }

@@ -110,7 +110,8 @@ impl Wanted {
 /// Returns the `wanted` keys that memory does not have.
 pub(super) fn uncached(tree: &Tree<StoreDisk>, mut wanted: Vec<Wanted>) -> Vec<Wanted> {
     let mut needs_io = Vec::with_capacity(wanted.len());
-    tree.multi_get_cached(wanted.iter().map(Wanted::lookup_key), |found| needs_io.push(found == Lookup::NeedsIo));
+    tree.reader()
+        .multi_get_cached(wanted.iter().map(Wanted::lookup_key), |found| needs_io.push(found == Lookup::NeedsIo));
     let mut needs_io = needs_io.into_iter();
     wanted.retain(|_| needs_io.next() == Some(true));
     wanted
@@ -132,7 +133,7 @@ impl ApplyHandler<'_> {
         let flushed = tree.levels().flushed_index();
         let mut states = Vec::with_capacity(keys.len());
         let mut is_complete = true;
-        tree.multi_get_cached(keys.iter().map(Wanted::lookup_key), |found| {
+        tree.reader().multi_get_cached(keys.iter().map(Wanted::lookup_key), |found| {
             let wanted = &keys[states.len()];
             states.push(match found {
                 Lookup::Found { version, value, expiry_ms, .. } => {

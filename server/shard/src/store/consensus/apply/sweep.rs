@@ -101,7 +101,7 @@ impl RaftHandler<'_> {
         let tree = tree.clone();
         let map = self.env.map.clone();
         self.env.spawn(async move {
-            tree.order_memtables().await;
+            tree.reader().order_memtables().await;
             let next = match is_record(&start) {
                 true => page.read_records(&tree, &start, now_ms).await,
                 false => page.read_timers(&tree, &start, &map).await,
@@ -134,7 +134,7 @@ impl RaftHandler<'_> {
 impl SweptPage {
     async fn read_records(&mut self, tree: &Tree<StoreDisk>, start: &[u8], now_ms: u64) -> NextPage {
         let SweptPage { log, sweep, .. } = self;
-        let page = tree.page(sweep.keyspace.change_log(), start, Some(&records_end(*log)), PAGE);
+        let page = tree.reader().page(sweep.keyspace.change_log(), start, Some(&records_end(*log)), PAGE);
         let read = page.read(|key, record| {
             let index = index_of(record.version);
             let expiry_ms = record_expiry_ms(*log, key, index, record.expiry_ms);
@@ -158,7 +158,7 @@ impl SweptPage {
         let keyspace = self.sweep.keyspace;
         let Some(info) = map.keyspace_by_id(keyspace) else { return Ok(None) };
         let mut found = Vec::new();
-        let read = tree.page(keyspace.change_log(), start, None, PAGE).read(|row_key, record| {
+        let read = tree.reader().page(keyspace.change_log(), start, None, PAGE).read(|row_key, record| {
             let key = Bytes::copy_from_slice(record.value.unwrap_or_default());
             found.extend(timers::expiry_of(row_key).map(|expiry_ms| Timer { expiry_ms, key }));
         });

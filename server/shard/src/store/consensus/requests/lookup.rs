@@ -265,7 +265,7 @@ impl ReadHandler<'_> {
             rejected = rejected.or_else(|| state.check_ownership(map, read.epoch, lookup_key));
             lookup_key
         });
-        state.tree.multi_get_cached(keys, |found| {
+        state.tree.reader().multi_get_cached(keys, |found| {
             match found {
                 _ if locked.binary_search(&looked_up).is_ok() => put_read_result(&ReadResult::Locked, out),
                 Lookup::Found { expiry_ms, .. } if expiry_ms <= expired_until_ms => {

@@ -240,7 +240,7 @@ fn refuting_version(now: Now, state: &ShardState, keyspace: KeyspaceId, conditio
         _ => return None,
     };
     let mut current = None;
-    state.tree.multi_get_cached([LookupKey::new(keyspace, &condition.key)], |found| match found {
+    state.tree.reader().multi_get_cached([LookupKey::new(keyspace, &condition.key)], |found| match found {
         Lookup::Found { version, expiry_ms, .. } => {
             let is_newer_and_live = version > expected && expiry_ms > state.replica.log_time_now(now);
             current = is_newer_and_live.then_some(version);
@@ -268,8 +268,8 @@ async fn digest_ranges(
             if is_late() {
                 return Ok(None);
             }
-            tree.order_memtables().await;
-            let page = tree.page(*keyspace, &start, range.end.as_deref(), PAGE);
+            tree.reader().order_memtables().await;
+            let page = tree.reader().page(*keyspace, &start, range.end.as_deref(), PAGE);
             let read = page.read(|key, record| {
                 rows.add(key, record.version);
                 expiry_ms = expiry_ms.min(record.expiry_ms);

@@ -22,7 +22,7 @@ pub(super) fn add(shards: &Shards, map: &ClusterMap, disk: &mut DiskUse) {
         let children = map.pool(state.shard.pool()).and_then(|pool| state.shard.children(pool.shard_bits));
         let is_replaced = children.into_iter().flatten().any(has_tables);
         let bytes = if is_replaced { 0 } else { add_strong(state, map, disk) };
-        if is_replaced || state.tree.has_inherited_tables() {
+        if is_replaced || state.tree.rewriter().has_inherited_tables() {
             linked.extend(state.tree.levels().tables().list().into_iter().map(|table| (table.id, table.bytes)));
             owned_bytes += bytes;
         }
@@ -33,7 +33,7 @@ pub(super) fn add(shards: &Shards, map: &ClusterMap, disk: &mut DiskUse) {
 
 /// Adds a Raft replica, and returns the table bytes that it owns.
 fn add_strong(state: &ShardState, map: &ClusterMap, disk: &mut DiskUse) -> u64 {
-    let mut sizes = state.tree.table_bytes_by_keyspace();
+    let mut sizes = state.tree.estimator().table_bytes_by_keyspace();
     let table_bytes: u64 = sizes.values().sum();
     if state.shard == ShardId::META {
         disk.add(DiskItem::Metadata, table_bytes);
@@ -48,7 +48,7 @@ fn add_strong(state: &ShardState, map: &ClusterMap, disk: &mut DiskUse) -> u64 {
     rest.take(DiskItem::Metadata, state.replica.status().session_bytes as u64);
     rest.take(DiskItem::LiveKeys, u64::MAX);
 
-    let size = |id: KeyspaceId| sizes.get(&id).unwrap_or(&0) + state.tree.unflushed_bytes(id);
+    let size = |id: KeyspaceId| sizes.get(&id).unwrap_or(&0) + state.tree.estimator().unflushed_bytes(id);
     let in_pool = map.keyspaces.iter().filter(|info| info.pool == state.shard.pool());
     let largest_keyspace = largest(in_pool.map(|info| (info.id, size(info.id) + size(info.id.change_log()))));
     disk.replicas.push(ReplicaSize { shard: state.shard, bytes, largest_keyspace });

@@ -179,16 +179,16 @@ impl QueryHandler<'_> {
         }
         let state = &self.shards[slot];
         self.queries.scans.running += 1;
-        if !is_ordered && state.tree.needs_ordering() {
+        if !is_ordered && state.tree.reader().needs_ordering() {
             let tree = state.tree.clone();
             return self.env.spawn(async move {
                 Activity::Scan.enter();
-                tree.order_memtables().await;
+                tree.reader().order_memtables().await;
                 TaskResult::Scan(ScanTaskResult::Ordered(pending))
             });
         }
         let limits = page_limits(&pending.request);
-        let page = state.tree.page(pending.keyspace, &range.start, range.end.as_deref(), limits);
+        let page = state.tree.reader().page(pending.keyspace, &range.start, range.end.as_deref(), limits);
         let now_ms = self.shards.read_time_ms(slot, &pending.header);
         self.env.spawn(async move {
             Activity::Scan.enter();

@@ -43,7 +43,7 @@ impl QueryHandler<'_> {
         });
         let mut observed = keys.iter();
         let mut uncached = Vec::new();
-        state.tree.multi_get_cached(lookups.iter().copied(), |found| match (found, observed.next()) {
+        state.tree.reader().multi_get_cached(lookups.iter().copied(), |found| match (found, observed.next()) {
             (Lookup::Found { version, expiry_ms, .. }, Some(it)) => {
                 holds &= is_unchanged(it.1, Some((version, expiry_ms)), now_ms)
             }

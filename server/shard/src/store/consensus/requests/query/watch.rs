@@ -305,7 +305,7 @@ fn get_cached(
     mut on_value: impl FnMut(Option<&[u8]>),
 ) -> bool {
     let mut is_cached = true;
-    tree.multi_get_cached([LookupKey::new(keyspace.change_log(), key)], |found| match found {
+    tree.reader().multi_get_cached([LookupKey::new(keyspace.change_log(), key)], |found| match found {
         Lookup::Found { value, .. } => on_value(Some(value)),
         Lookup::Absent => on_value(None),
         Lookup::NeedsIo => is_cached = false,
