@@ -125,6 +125,7 @@ fn read_only_data_directory_ends_the_node_for_good_and_names_the_setting_of_syst
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn all_addresses_change_while_one_seed_name_follows() {
     sandbox::run(|sandbox| {
         let old = ["127.0.0.1:7400", "127.0.0.2:7400", "127.0.0.3:7400"];
@@ -165,6 +166,7 @@ fn loopback_node_with_a_remote_seed_is_told_its_mistake() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn named_nodes_restart_with_swapped_ip_addresses() {
     sandbox::run(|sandbox| {
         let names = ["db1:7400", "db2:7400", "db3:7400"];

@@ -281,6 +281,7 @@ fn table_and_compacted_bytes(first: &[std::ops::Range<u32>], last: std::ops::Ran
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn wait_for_compaction_compacts_fully_unless_little_changed() {
     const KEYS: u32 = 40_000;
     const MORE: u32 = KEYS / 4;

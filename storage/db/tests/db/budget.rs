@@ -88,6 +88,7 @@ fn metadata_stays_within_budget_and_all_keys_are_found() {
 
 /// A snapshot keeps the metadata of replaced tables in memory, which leaves no budget for the new tables.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn new_tables_are_pinned_after_old_readers_are_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let db = open(&dir, CACHE_BYTES);

@@ -37,6 +37,7 @@ fn check(tree: &Tree, keys: u32) {
 
 /// The snapshots keep every table that the flushes wrote, also after compaction has replaced it.
 #[test]
+#[ignore = "run by .ci/slow"]
 fn databases_have_more_tables_than_descriptors() {
     if !is_own_process() {
         return;

@@ -233,6 +233,7 @@ impl Harness {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, max_shrink_iters: 200, ..ProptestConfig::default() })]
     #[test]
+    #[ignore = "run by .ci/slow"]
     fn behaves_like_an_ordered_map(steps in proptest::collection::vec(step(), 1..150)) {
         Harness::run(&steps);
     }

@@ -251,6 +251,7 @@ fn eventual_backup_merges_owners_that_differ_and_follows_moves() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn secured_backup_needs_the_right_to_read_and_keeps_tokens_and_the_largest_key_and_value() {
     let mut old = Cluster::secured(1, |address| address);
     let dir = tempfile::tempdir().unwrap();

@@ -91,6 +91,7 @@ fn directories_from_before_release_0_3_are_refused_and_stay_unchanged() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn backup_of_release_0_3_verifies_and_restores() {
     let old = unpack(RELEASE_0_3);
     let mut backup = expected(&old, "backup");

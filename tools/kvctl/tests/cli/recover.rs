@@ -47,6 +47,7 @@ fn test_keys() -> impl Iterator<Item = String> {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn last_of_three_nodes_serves_with_higher_versions_and_grows_back() {
     let mut cluster = Cluster::founded(3, "");
     cluster.ok("keyspace create carts --mode eventual --shards 2");
@@ -219,6 +220,7 @@ fn split_that_has_lost_its_majority_completes() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn recovery_changes_nothing_if_it_is_not_needed_or_the_survey_is_outdated() {
     let mut cluster = Cluster::founded(3, "");
     cluster.put_keys();

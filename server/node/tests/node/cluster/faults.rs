@@ -88,6 +88,7 @@ fn acknowledged_writes_survive_rolling_and_full_sigkill() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn data_survives_sigterm_and_core_count_changes() {
     let mut cluster = Cluster::start(ClusterSpec { stores: 2, shards: 8, ..ClusterSpec::default() });
     let mut raw_client = RawClient::new(&cluster);

@@ -112,6 +112,7 @@ fn two_corrupt_nodes_of_three_delete_nothing() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn meta_leader_refuses_to_reset_a_corrupt_majority() {
     check_corrupt_majority_is_kept(5);
 }

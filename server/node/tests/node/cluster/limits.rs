@@ -101,6 +101,7 @@ fn tables(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn node_serves_more_tables_than_it_has_descriptors() {
     const OPEN_FILES: u32 = 64;
     let store = "memtable_mib = 1\nsegment_mib = 4";

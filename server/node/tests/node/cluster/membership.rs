@@ -62,6 +62,7 @@ fn drained_node_is_removed_and_exits() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn node_that_was_removed_while_down_exits_when_it_returns() {
     let mut cluster = filled(ClusterSpec { nodes: 4, shards: 4, ..ClusterSpec::default() });
     cluster.kill(2);
@@ -111,6 +112,7 @@ fn dead_node_is_replaced_and_becomes_active_when_it_returns() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn single_node_grows_to_three_replicas() {
     let mut cluster = Cluster::plan(ClusterSpec { nodes: 1, ..ClusterSpec::default() });
     let seeds = std::mem::take(&mut cluster.seeds);

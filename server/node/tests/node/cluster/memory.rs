@@ -144,6 +144,7 @@ fn too_small_a_budget_is_refused() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn gets_need_no_disk_after_a_load_a_failover_and_a_restart() {
     let keys = 3_000;
     let value_bytes = 1_300;

@@ -92,6 +92,7 @@ fn anonymous_clients_get_the_rights_of_the_proxy_only_on_request() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn read_only_token_reads_several_keys_atomically() {
     let cluster = TestCluster::start_secured(1).unwrap();
     let [writer, reader] = [("writer", "write"), ("reader", "read")].map(|it| create_token(&cluster, it.0, it.1));

@@ -21,6 +21,7 @@ fn create(cluster: &Cluster, name: &str, resolve: Resolve) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn last_writer_wins_keyspace_serves_plain_reads_and_writes() {
     let cluster = Cluster::start();
     create(&cluster, "lww", Resolve::Lww);

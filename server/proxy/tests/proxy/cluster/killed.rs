@@ -49,6 +49,7 @@ fn write(mut connection: Connection, writer: usize, progress: &Progress) -> (BTr
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn no_acknowledged_write_is_lost_when_a_node_is_killed() {
     let kvnode = fresh_program("kvnode", env!("CARGO_BIN_EXE_kvproxy"));
     let mut cluster = Cluster::new(kvnode, tempfile::tempdir().unwrap(), 3).unwrap();

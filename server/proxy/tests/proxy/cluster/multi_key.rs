@@ -100,6 +100,7 @@ fn readers_see_part_of_a_write_in_per_key_mode() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn watched_transfers_keep_the_total() {
     let cluster = Cluster::shared();
     let (proxy, keys) = start(&cluster, "bank", &[]);
@@ -146,6 +147,7 @@ fn check_watches(cluster: &Cluster, [mut client, mut other]: [Client; 2], keys: 
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn renames_keep_each_value_once_and_msetnx_has_one_winner() {
     let cluster = Cluster::shared();
     let (proxy, keys) = start(&cluster, "names", &[]);

@@ -44,6 +44,7 @@ fn interleaved_commands_on_distinct_keys_share_commits() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn large_replies_that_pass_earlier_commands_are_bounded() {
     let cluster = Cluster::shared();
     let proxy = cluster.proxy_for_new_keyspace("passing", &["--output-buffer-mib", "2"]);

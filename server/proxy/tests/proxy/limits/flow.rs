@@ -61,6 +61,7 @@ fn large_pipelines_slow_ring_mode_down() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn large_pipelines_slow_cluster_mode_down() {
     let cluster = Cluster::start();
     check_large_pipelines(&cluster.proxy(&[&["--timeout-ms", "30000"][..], &SMALL_LIMIT].concat()));
@@ -89,6 +90,7 @@ fn clients_share_the_budget_in_ring_mode() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn clients_share_the_budget_in_cluster_mode() {
     let cluster = Cluster::start();
     check_clients_share_a_small_budget(&cluster.proxy(&["--total-buffer-mib", "4", "--timeout-ms", "30000"]));

@@ -194,6 +194,7 @@ fn split_status(reply: Message) -> (Status, Bytes) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn unacknowledged_results_of_one_token_stop_no_other_token() {
     let tenants = Tenants::start();
     for round in 0..2 {

@@ -275,6 +275,7 @@ fn http(secured: &Secured, via: &Transport, request: &str, token: Option<Token>)
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn every_http_route_but_the_probes_needs_a_token_that_may_monitor() {
     let secured = start();
     let intruders = intruders(&secured);

@@ -86,6 +86,7 @@ fn from_s3(size: Size) {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn one_node_restores_from_s3() {
     let Some(minio) = Minio::start() else { return };
     let location = Location::on(&minio);

@@ -18,6 +18,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 const MOMENT: Duration = Duration::from_millis(50);
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn commands_ttls_and_locks_work_on_three_nodes() {
     let mut cluster = Cluster::founded(3, "");
     // These keyspaces share a pool with a single shard.

@@ -26,6 +26,7 @@ fn eventual_keyspaces_serve_all_types_refuse_bad_input_and_outlast_outages() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn eventual_data_survives_a_join_hints_and_a_drain_until_it_is_dropped() {
     membership::check(&mut founded());
 }

@@ -120,6 +120,7 @@ fn read_in_parts(scan: impl Fn() -> Scan<Blocking>, count: u32, between: impl Fn
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn parts_of_a_scan_or_an_export_return_each_key_once() {
     let cluster = Cluster::founded(1, "--shards 2");
     cluster.ok("keyspace create cache --mode eventual --resolve lww --shards 2 --replicas 1");

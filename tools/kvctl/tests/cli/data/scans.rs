@@ -21,6 +21,7 @@ fn key(number: usize) -> String {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn keys_are_imported_scanned_and_exported_across_a_failover() {
     let mut cluster = Cluster::founded(3, "");
     cluster.ok("keyspace create copy");

@@ -3,6 +3,7 @@
 use crate::harness::{Cluster, column, table_bytes};
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn compact_reaches_every_replica_and_names_the_nodes_that_are_down() {
     let mut cluster = Cluster::founded(3, "");
     let value: String = (0..100_000).map(|_| char::from(rand::random_range(b'a'..=b'z'))).collect();

@@ -43,6 +43,7 @@ fn keyspaces_are_created_used_and_dropped_on_a_single_node() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn a_change_of_the_replica_count_names_the_pool_and_keeps_the_keys() {
     let cluster = Cluster::founded(3, "--replicas 1");
     cluster.ok("keyspace create neighbor");
@@ -58,6 +59,7 @@ fn a_change_of_the_replica_count_names_the_pool_and_keeps_the_keys() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn a_pool_can_have_exactly_one_replica_per_store() {
     let mut cluster = Cluster::new(3, 2);
     (1..=3).for_each(|node| cluster.start(node));

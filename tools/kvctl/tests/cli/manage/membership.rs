@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::harness::{Cluster, column};
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn a_node_joins_as_planned_and_is_drained_and_removed() {
     let mut cluster = Cluster::founded(3, "");
     cluster.put_keys();
@@ -44,6 +45,7 @@ fn a_node_joins_as_planned_and_is_drained_and_removed() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn a_stuck_drain_says_why_and_survives_ctrl_c_until_it_is_cancelled() {
     let cluster = Cluster::founded(4, "");
     cluster.ok("moves pause");

@@ -26,6 +26,7 @@ fn roll(cluster: &mut Cluster, flags: &str, restart: impl Fn(&mut Cluster, u32))
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn restart_halts_at_a_node_that_stays_down_and_a_repetition_begins_with_it() {
     let mut cluster = Cluster::founded(3, "");
     cluster.put_keys();
@@ -56,6 +57,7 @@ fn restart_halts_at_a_node_that_stays_down_and_a_repetition_begins_with_it() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn second_restart_waits_until_the_first_has_ended() {
     let mut cluster = Cluster::founded(3, "");
     cluster.wait("node can-stop db1", 0, |_| true);
@@ -88,6 +90,7 @@ fn restart_of_the_only_replica_is_refused() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn restart_brings_two_down_nodes_back_and_halts_if_the_wrong_node_restarts() {
     let mut cluster = Cluster::founded(3, "");
     cluster.wait("node can-stop db1", 0, |_| true);

@@ -29,6 +29,7 @@ fn tools_use_the_addresses_of_the_peers_if_the_client_addresses_fail() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn running_nodes_that_are_out_of_reach_make_the_verdict_unknown_and_dead_ones_failing() {
     let mut cluster = Cluster::new(3, 1);
     // Only the nodes resolve their names, so the seeds are like forwarded ports.

@@ -60,6 +60,7 @@ fn heat_keys(cluster: &Cluster, dashboard: &Dashboard) -> Value {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn the_dashboard_follows_a_cluster_and_changes_nothing() {
     let mut cluster = Cluster::new(3, 1);
     let mut dashboard = Dashboard::start(&cluster, &format!("--seeds {}", cluster.address(1)));

@@ -59,6 +59,7 @@ fn without_a_meta_quorum_data_is_served_and_commands_have_an_unknown_outcome() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn a_store_with_a_lost_wal_awaits_its_reset_until_its_shards_have_a_majority() {
     let mut cluster = Cluster::founded(3, "");
     cluster.put_keys();

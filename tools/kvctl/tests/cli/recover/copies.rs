@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use crate::harness::{Cluster, column, json_lines};
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn copies_of_running_nodes_are_refused_until_they_are_forked() {
     let mut production = Cluster::founded(3, "");
     let mut staging = Cluster::new(3, 1);
@@ -71,6 +72,7 @@ fn causes(status: &Value) -> Value {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn older_copy_is_refused_although_its_original_is_down() {
     let (mut production, mut staging) = stopped_with_copies();
     serve(&mut production, &[1, 2, 3], "newer");
@@ -85,6 +87,7 @@ fn older_copy_is_refused_although_its_original_is_down() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn no_client_or_tool_picks_one_of_two_running_copies_of_a_cluster() {
     let (mut production, mut staging) = stopped_with_copies();
     for (cluster, name) in [(&mut staging, "staging"), (&mut production, "production")] {

@@ -57,6 +57,7 @@ fn eventual_shard_keeps_each_key_that_any_owner_can_read() {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn strong_shard_keeps_the_readable_keys_of_one_replica() {
     assert!((KEYS - 2..KEYS).contains(&salvage("")));
 }

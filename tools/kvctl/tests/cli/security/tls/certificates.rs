@@ -18,6 +18,7 @@ use super::rotation::{Load, authority, found_with_files, greet, install};
 use crate::harness::{Cluster, column};
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn certificate_alone_gives_no_rights_of_a_node() {
     let mut cluster = Cluster::new(2, 1);
     let ours = authority("ours");

@@ -26,6 +26,7 @@ fn paste(cluster: &Cluster, node: u32, token: &str) -> i32 {
 }
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn three_nodes_form_a_secured_cluster_that_all_tools_can_use() {
     let mut cluster = Cluster::new(3, 1);
     cluster.start_secured(1, &[]);

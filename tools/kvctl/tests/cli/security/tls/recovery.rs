@@ -4,6 +4,7 @@ use crate::harness::Cluster;
 use crate::recover::{recover, wait_until_replicas_agree};
 
 #[test]
+#[ignore = "run by .ci/slow"]
 fn recovered_cluster_keeps_its_credentials_and_grows_back() {
     let mut cluster = Cluster::secured(3, |address| address);
     cluster.ok("put greeting hello");
