@@ -14,7 +14,6 @@ mod flush;
 mod handle;
 mod inherit;
 pub(crate) mod iter;
-mod multi_get;
 mod parts;
 mod read;
 pub(crate) mod run;

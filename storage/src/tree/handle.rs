@@ -127,7 +127,6 @@ macro_rules! part {
     (memtables) => { Memtables };
     (levels) => { Levels<D> };
     (visibility) => { Visibility };
-    (all_hit_memtable) => { Cell<bool> };
     (untrimmed) => { Untrimmed };
     (indivisible_bytes) => { Cell<u64> };
     (flush_lock) => { AsyncMutex };
@@ -158,7 +157,7 @@ macro_rules! handlers {
 
 handlers! {
     /// Looks up keys, and starts iterators and scan pages.
-    reader() -> Reader { memtables, levels, visibility, all_hit_memtable }
+    reader() -> Reader { memtables, levels, visibility }
 
     /// Estimates the live keys and bytes.
     estimator() -> Estimator { memtables, levels, visibility } calls reader: Reader

@@ -19,8 +19,6 @@ pub(crate) struct TreeState<D: Disk> {
     pub(super) memtables: Memtables,
     pub(crate) levels: Levels<D>,
     pub(super) visibility: Visibility,
-    /// Whether the last multi-get found all its keys in the active memtable, with no frozen memtable.
-    pub(super) all_hit_memtable: Cell<bool>,
     pub(super) untrimmed: Untrimmed,
     /// The size of the largest table that the cut of an oversized table has produced.
     pub(super) indivisible_bytes: Cell<u64>,
@@ -50,7 +48,6 @@ impl<D: Disk> TreeState<D> {
             memtables,
             levels,
             visibility,
-            all_hit_memtable: Cell::default(),
             untrimmed: Untrimmed::default(),
             indivisible_bytes: Cell::default(),
             flush_lock: AsyncMutex::default(),

@@ -3,12 +3,9 @@
 //! [`Reader::get`] is the reference implementation of a point lookup, so read it first. It checks the active memtable,
 //! the frozen memtables and the runs, newest first, and stops at the first record of the key.
 //!
-//! The other forms are fast paths behind [`Reader::multi_get_cached`]. They use only memory, and either give the same
-//! result as `get` or return [`Lookup::NeedsIo`], after which the caller uses `get`:
-//!
-//! - `multi_get_batched` runs each lookup step for up to 32 keys at a time, so that CPU cache misses overlap. A single
-//!   key uses a batch size of 1.
-//! - `multi_get_pipelined` is used while all keys are found in the active memtable.
+//! [`Reader::multi_get_cached`] is its fast path. It uses only memory, and either gives the same result or returns
+//! [`Lookup::NeedsIo`], after which the caller uses `get`. It runs each step for up to 32 keys at a time, so that CPU
+//! cache misses overlap.
 
 use crate::disk::Disk;
 use crate::error::StorageError;
@@ -70,18 +67,16 @@ impl<D: Disk> Reader<'_, D> {
     ) {
         let keys = keys.into_iter();
         let max_keys = keys.size_hint().1;
-        let may_pipeline = || self.all_hit_memtable.get() && self.visibility.lookup_filter().is_none();
         // Initializing the arrays for a full batch would dominate the cost of a single lookup.
         match max_keys {
             Some(1) => self.multi_get_batched::<1>(keys, on_result),
-            _ if may_pipeline() => self.multi_get_pipelined(keys, on_result),
             _ => self.multi_get_batched::<LOOKUP_BATCH_KEYS>(keys, on_result),
         }
     }
 
     /// Looks up `N` keys at a time in three passes: prefetch the index slots, probe the index, and read the records.
     /// Keys that no memtable has continue in the tables.
-    pub(super) fn multi_get_batched<'k, const N: usize>(
+    fn multi_get_batched<'k, const N: usize>(
         &self,
         mut keys: impl Iterator<Item = LookupKey<'k>>,
         mut on_result: impl FnMut(Lookup<'_>),
@@ -120,7 +115,6 @@ impl<D: Disk> Reader<'_, D> {
                 }
                 missing += usize::from(slot.is_none());
             }
-            self.all_hit_memtable.set(missing == 0 && self.memtables.frozen_count() == 0);
             let in_memory = |record, key| Lookup::of(record, log_time_ms, || memtables.large_value(key));
             if missing == 0 || version.runs.is_empty() {
                 for (slot, key) in slots.iter().zip(batch) {
