@@ -13,7 +13,6 @@ pub mod displaced;
 pub(crate) mod eager_future;
 pub mod file_cache;
 pub mod files;
-mod huge_buffers;
 pub mod mapped;
 pub mod posix;
 pub mod private;
@@ -30,8 +29,8 @@ pub mod fault;
 
 /// Alignment for direct I/O, in bytes. Buffer addresses, file offsets and lengths are multiples of it.
 pub const ALIGN: usize = 4096;
-/// Size of one physically contiguous write buffer. See [`DiskBuf::for_writing`].
-pub(crate) const HUGE_BUF_BYTES: usize = 256 << 10;
+/// Size of one write of a table or of zeros, in bytes.
+pub(crate) const WRITE_BYTES: usize = 256 << 10;
 
 /// Access mode for [`Disk::open`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -193,22 +192,7 @@ impl std::fmt::Debug for Mapped {
 }
 
 /// An owned I/O buffer whose address and length are multiples of [`ALIGN`].
-pub struct DiskBuf(Backing);
-
-enum Backing {
-    Heap(Vec<Page>),
-    /// A buffer from [`huge_buffers`], and the number of leading pages in use.
-    Huge(&'static mut [Page], usize),
-}
-
-impl Backing {
-    fn pages(&self) -> &[Page] {
-        match self {
-            Backing::Heap(pages) => pages,
-            Backing::Huge(huge, pages) => &huge[..*pages],
-        }
-    }
-}
+pub struct DiskBuf(Vec<Page>);
 
 #[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable)]
 #[repr(C, align(4096))]
@@ -224,33 +208,12 @@ impl Page {
 impl DiskBuf {
     /// Returns a zeroed buffer of `bytes`, rounded up to a multiple of [`ALIGN`].
     pub fn zeroed(bytes: usize) -> DiskBuf {
-        DiskBuf(Backing::Heap(Page::zeroed(bytes.div_ceil(ALIGN))))
+        DiskBuf(Page::zeroed(bytes.div_ceil(ALIGN)))
     }
-    /// Like [`DiskBuf::zeroed`], but prefers physically contiguous memory, which the device writes faster.
-    ///
-    /// Falls back to the heap if `bytes` exceeds 256 KiB or no such memory is free.
-    pub fn for_writing(bytes: usize) -> DiskBuf {
-        let Some(mut buf) = DiskBuf::contiguous(bytes) else { return DiskBuf::zeroed(bytes) };
-        buf.fill(0);
-        buf
-    }
-    /// Like [`DiskBuf::for_writing`], for a caller that sets every byte. The buffer may hold stale data.
-    pub(crate) fn for_overwriting(bytes: usize) -> DiskBuf {
-        DiskBuf::contiguous(bytes).unwrap_or_else(|| DiskBuf::for_reading(bytes))
-    }
-    fn contiguous(bytes: usize) -> Option<DiskBuf> {
-        let pages = bytes.div_ceil(ALIGN);
-        // A single page is already contiguous. Only a request for a full-size buffer may grow the pool.
-        let huge = (2..=HUGE_BUF_BYTES / ALIGN)
-            .contains(&pages)
-            .then(|| huge_buffers::take(bytes == HUGE_BUF_BYTES))
-            .flatten();
-        Some(DiskBuf(Backing::Huge(huge?, pages)))
-    }
-    /// Returns a buffer of `bytes`, rounded up to a multiple of [`ALIGN`], to read into.
+    /// Returns a buffer of `bytes`, rounded up to a multiple of [`ALIGN`], for a caller that sets every byte.
     ///
     /// Buffers of the common sizes come from a thread-local pool, so they may hold stale data.
-    pub fn for_reading(bytes: usize) -> DiskBuf {
+    pub fn for_overwriting(bytes: usize) -> DiskBuf {
         let pages = bytes.div_ceil(ALIGN);
         if let Some(pool) = BUFFER_POOL.with_borrow_mut(|pool| pool.take(pages)) {
             return pool;
@@ -258,7 +221,7 @@ impl DiskBuf {
         let capacity = if READAHEAD_PAGES.contains(&pages) { READAHEAD_PAGES_MAX } else { pages };
         let mut buf = Page::zeroed(capacity);
         buf.truncate(pages);
-        DiskBuf(Backing::Heap(buf))
+        DiskBuf(buf)
     }
     /// Like [`DiskBuf::zeroed`], but awaits `pause` after every `step_bytes`, because touching new memory is slow.
     pub(crate) async fn zeroed_in_steps(bytes: usize, step_bytes: usize, pause: impl AsyncFn()) -> DiskBuf {
@@ -268,15 +231,15 @@ impl DiskBuf {
             buf.resize(pages.min(buf.len() + step_bytes.div_ceil(ALIGN)), Page([0; ALIGN]));
             pause().await;
         }
-        DiskBuf(Backing::Heap(buf))
+        DiskBuf(buf)
     }
     /// Returns the length in bytes, a multiple of [`ALIGN`].
     pub fn len(&self) -> usize {
-        size_of_val(self.0.pages())
+        self.0.len() * ALIGN
     }
     /// Returns true if the length is 0.
     pub fn is_empty(&self) -> bool {
-        self.0.pages().is_empty()
+        self.0.is_empty()
     }
 }
 
@@ -324,7 +287,7 @@ impl BufferPool {
         let capacity = if READAHEAD_PAGES.contains(&pages) { READAHEAD_PAGES_MAX } else { pages };
         let mut buf = self.free_list(capacity)?.0.pop()?;
         buf.resize(pages, Page([0; ALIGN]));
-        Some(DiskBuf(Backing::Heap(buf)))
+        Some(DiskBuf(buf))
     }
     fn release(&mut self, pages: Vec<Page>) {
         if let Some((pool, _)) = self.free_list(pages.capacity()).filter(|(pool, max)| pool.len() < *max) {
@@ -339,13 +302,10 @@ thread_local! {
 
 impl Drop for DiskBuf {
     fn drop(&mut self) {
-        match std::mem::replace(&mut self.0, Backing::Heap(Vec::new())) {
-            Backing::Huge(huge, _) => huge_buffers::release(huge),
-            Backing::Heap(pages) if !pages.is_empty() => {
-                // `try_with` fails while the thread exits. The buffer is then simply freed.
-                let _ended = BUFFER_POOL.try_with(|pool| pool.borrow_mut().release(pages));
-            }
-            Backing::Heap(_) => {}
+        let pages = std::mem::take(&mut self.0);
+        if !pages.is_empty() {
+            // `try_with` fails while the thread exits. The buffer is then simply freed.
+            let _ended = BUFFER_POOL.try_with(|pool| pool.borrow_mut().release(pages));
         }
     }
 }
@@ -353,16 +313,13 @@ impl Drop for DiskBuf {
 impl Deref for DiskBuf {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        self.0.pages().as_bytes()
+        self.0.as_bytes()
     }
 }
 
 impl std::ops::DerefMut for DiskBuf {
     fn deref_mut(&mut self) -> &mut [u8] {
-        match &mut self.0 {
-            Backing::Heap(pages) => pages.as_mut_bytes(),
-            Backing::Huge(huge, pages) => huge[..*pages].as_mut_bytes(),
-        }
+        self.0.as_mut_bytes()
     }
 }
 
@@ -371,33 +328,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn huge_buffers_are_exclusive_and_zeroed() {
-        let make = |fill: usize| {
-            // Alternate between the largest and smallest size. The second round reuses dirty memory.
-            let bytes = if fill.is_multiple_of(2) { HUGE_BUF_BYTES } else { ALIGN + 1 };
-            let mut buf = DiskBuf::for_writing(bytes);
-            assert_eq!(buf.len(), bytes.next_multiple_of(ALIGN));
-            assert!(buf.iter().all(|byte| *byte == 0), "buffer is not zeroed");
-            assert!(buf.as_ptr().addr().is_multiple_of(ALIGN));
-            buf.fill(fill as u8 | 1);
-            buf
-        };
-        for _ in 0..2 {
-            // Take more buffers than the pool can hold.
-            let held: Vec<_> = (0..2 * huge_buffers::BUFFERS_MAX).map(make).collect();
-            assert!(cfg!(miri) || held.iter().any(|buf| matches!(buf.0, Backing::Huge(..))));
-            for (fill, buf) in held.iter().enumerate() {
-                assert!(buf.iter().all(|byte| *byte == fill as u8 | 1), "two buffers share memory");
-            }
-        }
-        let is_huge = |bytes| matches!(DiskBuf::for_writing(bytes).0, Backing::Huge(..));
-        assert!(!is_huge(HUGE_BUF_BYTES + 1) && !is_huge(1));
-    }
-
-    #[test]
     fn readahead_buffers_are_reused_at_any_readahead_length() {
         let at = |pages: usize| {
-            let mut buf = DiskBuf::for_reading((pages - 1) * ALIGN + 1);
+            let mut buf = DiskBuf::for_overwriting((pages - 1) * ALIGN + 1);
             assert_eq!(buf.len(), pages * ALIGN);
             buf.fill(7);
             buf.as_ptr()
@@ -406,12 +339,12 @@ mod tests {
         for pages in [33, 31] {
             assert_eq!(at(pages), first, "{pages} pages");
         }
-        let held: Vec<_> = (0..2 * READAHEAD_POOL_MAX).map(|_| DiskBuf::for_reading(32 * ALIGN)).collect();
+        let held: Vec<_> = (0..2 * READAHEAD_POOL_MAX).map(|_| DiskBuf::for_overwriting(32 * ALIGN)).collect();
         drop(held);
         assert_eq!(BUFFER_POOL.with_borrow(|pool| pool.readahead.len()), READAHEAD_POOL_MAX);
         // Buffers of other sizes are not pooled.
         for pages in [3, 16, 30, 34] {
-            assert!(DiskBuf::for_reading(pages * ALIGN).iter().all(|byte| *byte == 0), "{pages} pages");
+            assert!(DiskBuf::for_overwriting(pages * ALIGN).iter().all(|byte| *byte == 0), "{pages} pages");
         }
         assert_eq!(
             BUFFER_POOL.with_borrow(|pool| (pool.readahead.len(), pool.small.each_ref().map(Vec::len))),
@@ -423,14 +356,14 @@ mod tests {
     fn buffers_of_full_batches_are_reused_without_zeroing_up_to_the_pool_limit() {
         let take_all = || Vec::from_iter((0..=BATCH_POOL_MAX).map(|_| DiskBuf::for_overwriting(BATCH_PAGES * ALIGN)));
         take_all().iter_mut().for_each(|buf| buf[0] = 7);
-        assert_eq!(DiskBuf::for_writing(BATCH_PAGES * ALIGN)[0], 0);
+        assert_eq!(DiskBuf::zeroed(BATCH_PAGES * ALIGN)[0], 0);
         assert_eq!(take_all().iter().filter(|buf| buf[0] == 7).count(), BATCH_POOL_MAX);
     }
 
     #[test]
     fn small_read_buffers_are_reused_up_to_the_pool_limit() {
         let small = |fill: u8| {
-            let mut buf = DiskBuf::for_reading(ALIGN + 1);
+            let mut buf = DiskBuf::for_overwriting(ALIGN + 1);
             assert_eq!(buf.len(), 2 * ALIGN);
             buf.fill(fill);
             buf
@@ -441,12 +374,12 @@ mod tests {
         }
         let of: Vec<_> = held.iter().map(|buf| buf.as_ptr()).collect();
         drop(held);
-        let again: Vec<_> = (0..SMALL_POOL_MAX).map(|_| DiskBuf::for_reading(2 * ALIGN)).collect();
+        let again: Vec<_> = (0..SMALL_POOL_MAX).map(|_| DiskBuf::for_overwriting(2 * ALIGN)).collect();
         assert!(again.iter().all(|buf| of.contains(&buf.as_ptr())), "a buffer did not come from the pool");
         assert_eq!(BUFFER_POOL.with_borrow(|pool| pool.small[1].len()), 0, "the pool exceeded its limit");
         assert!(DiskBuf::zeroed(2 * ALIGN).iter().all(|byte| *byte == 0));
         // A 3-page buffer is not pooled, and 1-page buffers have their own free list.
-        assert_eq!([0, 1, 3 * ALIGN].map(|bytes| DiskBuf::for_reading(bytes).len()), [0, ALIGN, 3 * ALIGN]);
+        assert_eq!([0, 1, 3 * ALIGN].map(|bytes| DiskBuf::for_overwriting(bytes).len()), [0, ALIGN, 3 * ALIGN]);
         assert_eq!(BUFFER_POOL.with_borrow(|pool| pool.small.each_ref().map(Vec::len)), [1, 1]);
     }
 }

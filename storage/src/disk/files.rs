@@ -5,7 +5,7 @@
 use crate::disk::displaced::is_displaced;
 use crate::disk::file_cache::with_free_descriptor;
 use crate::disk::private::{self, FILE_MODE};
-use crate::disk::{ALIGN, HUGE_BUF_BYTES, OpenMode};
+use crate::disk::{ALIGN, OpenMode, WRITE_BYTES};
 use crate::error::DiskError;
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Maximum number of bytes that one [`OpenFile::zero_step`] writes.
-pub const ZERO_STEP_BYTES: u64 = HUGE_BUF_BYTES as u64;
+pub const ZERO_STEP_BYTES: u64 = WRITE_BYTES as u64;
 
 #[repr(C, align(4096))]
 struct Zeros([u8; ZERO_STEP_BYTES as usize]);

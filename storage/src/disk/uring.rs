@@ -192,7 +192,7 @@ impl UringDisk {
         if let Err(error @ DiskError::NoSpace { .. }) = self.run_file_op(file, "allocate", reserve.build()).await {
             return Err(error);
         }
-        let mut zeros = DiskBuf::for_writing(bytes.saturating_sub(at).min(ZERO_STEP_BYTES) as usize);
+        let mut zeros = DiskBuf::zeroed(bytes.saturating_sub(at).min(ZERO_STEP_BYTES) as usize);
         while at < bytes {
             let step = (bytes.next_multiple_of(ALIGN as u64) - at).min(ZERO_STEP_BYTES);
             let (written, returned) = self.write_part(file, at, zeros, 0..step as usize).await;

@@ -1,6 +1,6 @@
 //! SSTable builder: encodes sorted records into the bytes of a table, without doing I/O.
 
-use crate::disk::{ALIGN, HUGE_BUF_BYTES};
+use crate::disk::{ALIGN, WRITE_BYTES};
 use crate::key::{Record, TreeKey};
 use crate::sst::TableId;
 use crate::sst::block::compression::{Compression, Compressor};
@@ -200,7 +200,7 @@ impl TableBuilder {
         }
         if self.out.len() >= SMALL_OUTPUT_BYTES {
             // Growing by doubling would copy the pending output into untouched memory, without a chance to yield.
-            self.out.reserve((HUGE_BUF_BYTES + SMALL_OUTPUT_BYTES).saturating_sub(self.out.len()));
+            self.out.reserve((WRITE_BYTES + SMALL_OUTPUT_BYTES).saturating_sub(self.out.len()));
         }
         // Start the block on a page boundary, so that reading it touches fewer pages, unless the padding would
         // exceed 12.5% of the block target.

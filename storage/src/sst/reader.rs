@@ -756,7 +756,7 @@ pub(crate) async fn read_span<D: Disk>(
 ) -> Result<Bytes, StorageError> {
     let start = offset / ALIGN as u64 * ALIGN as u64;
     let skip = (offset - start) as usize;
-    span_of(disk.read_at(file, start, DiskBuf::for_reading(skip + bytes)).await, path, offset, bytes)
+    span_of(disk.read_at(file, start, DiskBuf::for_overwriting(skip + bytes)).await, path, offset, bytes)
 }
 
 /// Returns the `bytes` bytes at file offset `offset`, from a read that began at the start of that page.

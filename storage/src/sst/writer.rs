@@ -4,7 +4,7 @@
 //! the writer yields a [`TableRef`] only after the fsync.
 
 use crate::disk::eager_future::EagerFuture;
-use crate::disk::{Disk, DiskBuf, HUGE_BUF_BYTES, OpenMode};
+use crate::disk::{Disk, DiskBuf, OpenMode, WRITE_BYTES};
 use crate::error::{DiskError, StorageError};
 use crate::key::{Record, TreeKey};
 use crate::sst::TableId;
@@ -14,9 +14,6 @@ use crate::sst::context::ObsoleteFiles;
 use crate::sst::reader::TableRef;
 use crate::throttle::scheduler::Activity;
 use crate::throttle::yield_budget::{LARGE_STEP_BYTES, YieldBudget};
-
-/// Maximum size of one write in bytes.
-const WRITE_BYTES: usize = HUGE_BUF_BYTES;
 
 /// Returns whether the value of `record` is too large to be added without yielding.
 #[inline]

@@ -288,7 +288,7 @@ impl<D: Disk> SnapshotReceiver<D> {
         let pages = incoming.tail.len() / ALIGN * ALIGN;
         if pages > 0 {
             let at = end - incoming.tail.len() as u64;
-            let mut buf = DiskBuf::for_writing(pages);
+            let mut buf = DiskBuf::zeroed(pages);
             buf.copy_from_slice(&incoming.tail[..pages]);
             incoming.tail.drain(..pages);
             self.tree.engine.disk.write_at(file, at, buf).await.0?;

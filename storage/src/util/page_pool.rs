@@ -1,4 +1,4 @@
-//! The process-wide pool of zeroed, prefaulted memory for memtables, block caches and write buffers.
+//! The process-wide pool of zeroed, prefaulted memory for memtables and block caches.
 //!
 //! The first write to a huge page makes the kernel find and zero it, which can take milliseconds. One thread therefore
 //! maps, touches, zeroes and unmaps memory for all others, which only move finished *chunks* in and out of the pool.
@@ -172,12 +172,6 @@ impl PagePool {
             Some(map) => Some(Chunk { map, is_reusable: true }),
             None => Some(Chunk { map: map_in_small_pages(bytes)?, is_reusable: bytes < HUGE_PAGE_BYTES }),
         }
-    }
-
-    /// Like [`PagePool::allocate`], but returns `None` instead of making an idle pool fill up.
-    pub(crate) fn allocate_unless_idle(&self, bytes: usize) -> Option<Chunk> {
-        let is_idle = self.lock().allocations == 0;
-        if is_idle { None } else { self.allocate(bytes) }
     }
 
     /// Passes `chunk` to the pool's thread, or unmaps it if there is no such thread or it is far behind.
