@@ -5,6 +5,8 @@
 //! its own array, which skips the bytes that its separators share.
 //!
 //! This is the normal case in a cluster, where each table starts with the shard's internal records.
+//!
+//! Without these arrays and their interpolation table, gets from cached tables cost a node about 50% more CPU time.
 
 use crate::key::TreeKey;
 use crate::sst::index::interpolation::InterpolationTable;
