@@ -90,3 +90,18 @@ fn idle_store_frees_expired_values() {
     wait_until("the tables are deleted", || table_bytes(&cluster.data_dir(1)) < 200_000);
     assert_eq!(cluster.ok("get lasting"), "1");
 }
+
+#[test]
+fn increment_whose_reply_is_lost_is_retried_and_applied_once() {
+    let (cluster, relays, _runtime) = Cluster::relayed(true);
+    let seeds = [cluster.node(1).relay.unwrap()];
+    let builder = ringkv::Client::builder().seeds(seeds).call_timeout(ringkv_testbed::TIMEOUT);
+    let client = builder.connect_blocking().unwrap();
+    // The first call opens the connection that the second will use.
+    assert_eq!(client.increment("visits", 1).wait(), Ok(1));
+    let lost_before = client.stats().wait().unwrap().lost;
+    relays.drop_replies();
+    assert_eq!(client.increment("visits", 1).wait(), Ok(2));
+    assert!(client.stats().wait().unwrap().lost > lost_before, "no reply was lost");
+    assert_eq!(client.increment("visits", 1).wait(), Ok(3));
+}
