@@ -85,7 +85,8 @@ fn root_leaves_no_file_in_the_database_of_another_user() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path()).tree("t").unwrap().put(b"key", b"value").unwrap();
     let files = walk(dir.path());
-    if files.iter().any(|file| std::os::unix::fs::chown(file, Some(65_534), None).is_err()) {
+    let is_root = rustix::process::geteuid().is_root();
+    if !is_root || files.iter().any(|file| std::os::unix::fs::chown(file, Some(65_534), None).is_err()) {
         return ringkv_testbed::skip("needs root");
     }
     let error = Db::builder().open(dir.path()).expect_err("the open must fail");

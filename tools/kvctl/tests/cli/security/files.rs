@@ -15,7 +15,9 @@ const SERVICE: u32 = 65_534;
 
 /// Gives `path` and its content to the service. Returns false, and reports the test as skipped, if that is not allowed.
 pub fn give_to_service(path: &Path) -> bool {
-    let is_given = walk(path).iter().all(|path| lchown(path, Some(SERVICE), Some(SERVICE)).is_ok());
+    // The service itself could also do that.
+    let is_root = rustix::process::geteuid().is_root();
+    let is_given = is_root && walk(path).iter().all(|path| lchown(path, Some(SERVICE), Some(SERVICE)).is_ok());
     if !is_given {
         skip("needs root");
     }
