@@ -310,8 +310,9 @@ impl MapHandler<'_> {
         if result.is_err() {
             self.failures().on_map_failure(now);
         }
-        // Close a seed that has no map, so that the next seed is tried.
-        if self.map.current.is_none() {
+        // Close a seed that has no map, so that the next seed is tried. After an error, the caller closes it, once it
+        // has recorded the cause.
+        if result.is_ok() && self.map.current.is_none() {
             self.failures().close_conn(now, key, Cause::Disconnected);
         }
         result
