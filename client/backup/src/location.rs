@@ -54,7 +54,7 @@ pub fn open_with(location: &str, may_create: bool, reporter: Arc<dyn Reporter>) 
         #[cfg(not(feature = "s3"))]
         Some(("s3", _)) => bail!(
             "this kvctl was built without the feature `s3`; use a directory, or install the complete program with \
-             `cargo install --locked --path tools/kvctl --features s3`"
+             `cargo install --locked --path tools/kvctl --features s3` and run ~/.cargo/bin/kvctl"
         ),
         None if !location.to_ascii_lowercase().starts_with("s3:") => {
             if may_create {

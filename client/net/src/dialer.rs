@@ -72,7 +72,8 @@ impl From<io::Error> for DialError {
             rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
                 "the node's certificate is not from a trusted CA; use a credential, join token or ca.crt of the node's \
                  cluster (a new cluster has its own, and a node that has not joined yet accepts none), or \
-                 run `kvctl tls repin` on a credential that is older than the last rotations, or of release 0.1"
+                 run `kvctl tls repin` on a credential that is older than the last rotations; one of release 0.1 needs \
+                 that command of release 0.3 before the upgrade, or `kvctl token recover` after it"
                     .to_owned()
             }
             rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {

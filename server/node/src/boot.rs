@@ -333,7 +333,8 @@ fn listen(address: SocketAddr, timeout: Duration) -> Result<TcpListener, NodeErr
 fn warn_if_unoptimized() {
     if !ringkv_process::build::IS_OPTIMIZED {
         tracing::warn!(
-            "this kvnode was built without optimization; for measurements and production, use `cargo build --release`"
+            "this kvnode was built without optimization; for measurements and production, \
+             use `cargo build --release --features s3`"
         );
     }
 }
