@@ -99,7 +99,6 @@ fn wiped_nodes_rejoin_under_new_ids_even_the_founder() {
 }
 
 #[test]
-#[ignore = "run by .ci/slow"]
 fn dead_node_is_replaced_and_becomes_active_when_it_returns() {
     let spec = ClusterSpec { nodes: 4, shards: 4, replace_after_ms: Some(2_000), ..ClusterSpec::default() };
     let mut cluster = filled(spec);

@@ -118,7 +118,8 @@ fn doctor_and_can_stop_follow_a_cluster_through_its_faults() {
     });
     another_protocol_version_is_named(&cluster);
 
-    let mut waiting = cluster.command("node can-stop db1 --wait 60s").stdout(Stdio::null()).spawn().unwrap();
+    let mut can_stop = cluster.command("node can-stop db1 --wait 60s");
+    let mut waiting = can_stop.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let _taken_port = UdpSocket::bind(cluster.address(3)).unwrap();
     let preload = format!("LD_PRELOAD={}", compile_fast_clock(&cluster.data_dir(3).with_extension("so")));
     let wrapper = [&*preload, "prlimit", "--nofile=512"];
