@@ -224,10 +224,10 @@ run_ignored() {
 # $time_limit_s, or else 400 s. A test that leaves out only a part prints `(skipped: REASON)`.
 may_skip() {
     local status=0
-    timeout --kill-after=10 "${time_limit_s:-400}" "${@:2}" | tee "$out/output" || status=$?
+    timeout --kill-after=10 "${time_limit_s:-400}" "${@:2}" 2>&1 | tee "$out/output" || status=$?
     sed -n 's/.*(skipped: \(.*\))$/\1/p' "$out/output" >>"$RINGKV_SKIPPED"
     [ "$status" = 3 ] || return "$status"
-    skip "this machine does not allow $1"
+    skip "this machine does not allow $1$(sed -nE 's/^(chaos: )?skipped:/:/p' "$out/output" | tail -n 1)"
 }
 
 # demo COMMAND..: runs a variant of `kvctl demo`, which fails if an acknowledged write is lost.

@@ -49,7 +49,7 @@ jobs:
       options: --privileged --init
     env:
       # The runners lack cgroup version 1, and their containers cannot pass a controller of version 2 to a child.
-      ALLOW_SKIPS: the docker lab,the kubernetes lab,a memory cgroup,the kind quota
+      ALLOW_SKIPS: a file system of the type cgroup,a memory cgroup,the kind quota
     steps:
       - uses: actions/checkout@v5
         with:

@@ -27,7 +27,7 @@ pub fn write(path: &Path, costs: &[Cost]) -> anyhow::Result<()> {
     fs::write(path, text + "\n").with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Fails if a cost exceeds its budget by more than the tolerance, or if the file lacks its budget.
+/// Fails if a cost exceeds its budget by more than the tolerance, or if a cost or a budget is missing.
 pub fn check(path: &Path, costs: &[Cost]) -> anyhow::Result<()> {
     let unreadable = || format!("cannot read the budgets in {}", path.display());
     let budgets: BTreeMap<String, f64> =
@@ -37,7 +37,10 @@ pub fn check(path: &Path, costs: &[Cost]) -> anyhow::Result<()> {
         Some(budget) => Some(format!("{name} are {value}, but the budget is {budget}")),
         None => Some(format!("{name} have no budget")),
     };
-    let findings: Vec<_> = budgeted(costs).filter_map(finding).collect();
+    let mut findings: Vec<_> = budgeted(costs).filter_map(finding).collect();
+    let measured: BTreeMap<_, _> = budgeted(costs).collect();
+    let unmeasured = budgets.keys().filter(|name| !measured.contains_key(*name));
+    findings.extend(unmeasured.map(|name| format!("{name} were not measured")));
     ensure!(findings.is_empty(), "{}; if that is intended, run again with --update-budgets", findings.join("; "));
     Ok(())
 }
@@ -59,6 +62,7 @@ mod tests {
         write(file.path(), &[cost("put", 100.0), cost("get", 0.0)]).unwrap();
         let unbudgeted = Cost { has_budget: false, ..cost("scan", 1.0) };
         check(file.path(), &[cost("put", 109.0), cost("get", 0.1), unbudgeted]).unwrap();
+        assert!(check(file.path(), &[cost("put", 100.0)]).unwrap_err().to_string().contains("not measured"));
         for (load, value) in [("put", 111.0), ("get", 1.0), ("scan", 0.0)] {
             assert!(check(file.path(), &[cost(load, value)]).unwrap_err().to_string().starts_with(load));
         }
