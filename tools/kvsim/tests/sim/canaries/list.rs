@@ -164,7 +164,7 @@ canaries! {
     commit_without_a_majority, "commit without a majority", (0, 2), &[NO_MAJORITY],
         || with_context(ForgesAcks::new);
     #[ignore = "run by .ci/long canaries"]
-    commit_beyond_match_index, "commit beyond match index", (43, 120), &["commits conflicting entry"],
+    commit_beyond_match_index, "commit beyond match index", (13, 120), &["commits conflicting entry"],
         || always(CommitsUnmatched::default);
     #[ignore = "run by .ci/long canaries"]
     lease_measured_from_the_reply, "lease measured from the reply", (2, 120), STALE_READ,
@@ -173,7 +173,7 @@ canaries! {
     lease_never_expires, "lease never expires", (0, 120), STALE_READ,
         || with_context(EndlessLease::new);
     #[ignore = "run by .ci/long canaries"]
-    clock_drift_beyond_the_bound, "clock drift beyond the bound", (5, 120), STALE_READ,
+    clock_drift_beyond_the_bound, "clock drift beyond the bound", (10, 120), STALE_READ,
         || with_context(|ctx| SlowClock::new(&ctx, 4));
     #[ignore = "run by .ci/long canaries"]
     retry_not_deduplicated, "retry not deduplicated", (0, 120), &["applied twice", "Exactly-once"],
