@@ -165,7 +165,7 @@ handlers! {
     /// Installs the tables that move the flush point: those of a flush, a snapshot or a parent.
     installer() -> Installer { memtables, levels, visibility, flush_lock }
 
-    /// Measures what tables hide, and picks and runs compactions.
+    /// Measures the dead data in tables, and picks and runs compactions.
     compactor() -> Compactor { levels, visibility }
 
     /// Rewrites single tables: those that are inherited or oversized, or have dropped keyspaces.

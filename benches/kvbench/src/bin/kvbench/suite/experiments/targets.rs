@@ -38,7 +38,7 @@ pub enum TargetRow {
     Scan,
 }
 
-/// What a trial measures.
+/// The quantity that a trial measures.
 #[derive(Clone, PartialEq)]
 enum Meter {
     Rate,
