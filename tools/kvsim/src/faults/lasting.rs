@@ -2,7 +2,7 @@
 
 use super::MS;
 use crate::world::cluster::Cluster;
-use crate::world::net::{LinkQuality, PacketFilter};
+use crate::world::net::{LinkQuality, Machine, PacketFilter};
 use crate::world::rng::SimRng;
 use ringkv_wire::hello::Link;
 use std::rc::Rc;
@@ -12,7 +12,16 @@ const STARVED_PERCENT: u64 = 12;
 /// Interval at which another program takes the space that a node has freed.
 const REFILL_NS: u64 = 100 * MS;
 
-/// The links of a node to the other nodes that a fault affects. Its links to clients always work.
+/// The machines whose links with a node a network fault affects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// Only the other nodes.
+    Peers,
+    /// Also all clients and tools, unless the fault names one peer.
+    Everyone,
+}
+
+/// The directions of a node's links that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// The links from the node.
@@ -50,6 +59,10 @@ pub enum LastingFault {
     SlowNetwork(u64),
     /// Only the links between the node and the node with this index take this many ms.
     SlowLink(usize, u64),
+    /// The links lose this percentage of the packets in each direction.
+    PacketLoss(u64),
+    /// The network interface carries this many kbit/s in each direction, also for the clients.
+    NarrowLink(u64),
 }
 
 impl LastingFault {
@@ -101,11 +114,16 @@ impl LastingFault {
         ])
     }
 
-    /// Gives node `n` this fault until the virtual time `until_ns`.
+    /// Gives node `n` this fault until the virtual time `until_ns`. A fault of its links spares the clients.
     pub async fn inject(self, cluster: Rc<Cluster>, n: usize, until_ns: u64) {
+        self.inject_reaching(Reach::Peers, cluster, n, until_ns).await;
+    }
+
+    /// Like [`LastingFault::inject`], on the links with the machines in `reach`.
+    pub async fn inject_reaching(self, reach: Reach, cluster: Rc<Cluster>, n: usize, until_ns: u64) {
         let exec = &cluster.exec;
         let node = &cluster.nodes[n];
-        self.set(&cluster, n, true);
+        self.set(reach, &cluster, n, true);
         match self {
             LastingFault::HungDisk => node.latency.hang_until(until_ns),
             LastingFault::StarvedCpu(period_ms) => {
@@ -120,22 +138,28 @@ impl LastingFault {
             }
             LastingFault::FullDisk => {
                 while exec.now_ns() < until_ns {
-                    self.set(&cluster, n, true);
+                    self.set(reach, &cluster, n, true);
                     exec.sleep(REFILL_NS).await;
                 }
             }
             _ => {}
         }
         exec.sleep_until(until_ns).await;
-        self.set(&cluster, n, false);
+        self.set(reach, &cluster, n, false);
     }
 
-    fn set(self, cluster: &Cluster, n: usize, is_on: bool) {
+    fn set(self, reach: Reach, cluster: &Cluster, n: usize, is_on: bool) {
         let net = &cluster.net;
         let node = &cluster.nodes[n];
+        let others = match (self.peer(), reach) {
+            (Some(peer), _) => vec![cluster.nodes[peer].machine],
+            (None, Reach::Peers) => {
+                cluster.nodes.iter().map(|it| it.machine).filter(|it| *it != node.machine).collect()
+            }
+            (None, Reach::Everyone) => vec![Machine::ANY],
+        };
         let links = |direction| {
-            let is_affected = |&other: &usize| other != n && self.peer().is_none_or(|peer| peer == other);
-            let others = (0..cluster.nodes.len()).filter(is_affected).map(|other| cluster.nodes[other].machine);
+            let others = others.iter().copied();
             let has_outbound = direction != Direction::In;
             let has_inbound = !matches!(direction, Direction::Out | Direction::To(_));
             let outbound = others.clone().map(|to| (node.machine, to)).filter(|_| has_outbound);
@@ -156,6 +180,11 @@ impl LastingFault {
                 let slow = LinkQuality { delay_ns: (ms * MS * 9 / 10, ms * MS), stalls_per_10k: 0, ..cluster.plan.lan };
                 links(Direction::Both).for_each(|(from, to)| net.set_quality(from, to, is_on.then_some(slow)));
             }
+            LastingFault::PacketLoss(loss_percent) => {
+                let lossy = LinkQuality { loss_percent, ..cluster.plan.lan };
+                links(Direction::Both).for_each(|(from, to)| net.set_quality(from, to, is_on.then_some(lossy)));
+            }
+            LastingFault::NarrowLink(kbit_per_s) => net.set_narrow(node.machine, is_on.then_some(125 * kbit_per_s)),
             LastingFault::StarvedCpu(_) | LastingFault::HungDisk => {}
         }
     }

@@ -183,7 +183,7 @@ impl Fault {
             stalls_per_10k: *self.rng.pick(&[100, 1_000, 3_000]),
             stall_ns: (100 * MS, 1_000 * MS),
             bytes_per_s: *self.rng.pick(&[125_000, 12_500_000]),
-            corruptions_per_10k: 0,
+            ..LinkQuality::LAN
         };
         let corrupting =
             LinkQuality { corruptions_per_10k: *self.rng.pick(&[10, 300, 3_000]), ..self.cluster().plan.lan };

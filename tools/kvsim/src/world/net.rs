@@ -3,7 +3,7 @@
 //! Connections model TCP as an application sees it. Bytes arrive in order or the connection closes, so packet loss
 //! appears as a stall or a disconnect.
 //!
-//! - A link can be slow, stall at random, corrupt bytes, or be cut in one direction.
+//! - A link can be slow, stall at random, lose packets, corrupt bytes, or be cut in one direction.
 //! - A link can drop only the large packets, or only those of one kind of peer connection.
 //! - The machines' network interfaces can have a limited bandwidth, which all their connections share.
 //! - Bytes sent over a cut link arrive with the first retransmission after it heals. If they stay unacknowledged for 5
@@ -47,6 +47,18 @@ pub enum PacketFilter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Machine(pub usize);
 
+impl Machine {
+    /// At one end of a faulty link, this stands for all other machines, including those that are added later.
+    pub const ANY: Machine = Machine(usize::MAX);
+}
+
+/// Returns the keys under which a fault of the link from `from` to `to` can be stored, the most specific first.
+fn link_keys(from: Machine, to: Machine) -> impl Iterator<Item = (Machine, Machine)> {
+    // The stores of one node reach each other without its network interface.
+    let count = if from == to { 1 } else { 3 };
+    [(from, to), (from, Machine::ANY), (Machine::ANY, to)].into_iter().take(count)
+}
+
 /// The properties of one direction of a link between two machines.
 #[derive(Clone, Copy, Debug)]
 pub struct LinkQuality {
@@ -56,6 +68,8 @@ pub struct LinkQuality {
     pub stalls_per_10k: u64,
     /// Minimum and maximum duration of a stall, in nanoseconds.
     pub stall_ns: (u64, u64),
+    /// The percentage of the packets that are lost. A connection retransmits them with exponential backoff.
+    pub loss_percent: u64,
     /// Bandwidth in bytes per second.
     pub bytes_per_s: u64,
     /// Number of sends per 10,000 that arrive with one corrupted byte, as if TCP's checksum had missed it.
@@ -68,6 +82,7 @@ impl LinkQuality {
         delay_ns: (50_000, 300_000),
         stalls_per_10k: 2,
         stall_ns: (5_000_000, 250_000_000),
+        loss_percent: 0,
         bytes_per_s: 1_000_000_000,
         corruptions_per_10k: 0,
     };

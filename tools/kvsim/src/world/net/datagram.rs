@@ -28,7 +28,8 @@ impl Net {
         let Some(&to) = state.machine_by_addr.get(&at) else { return };
         let quality = state.quality(from, to);
         let rng = &self.0.rng;
-        if !state.carries(Transport::Udp, from, to) || rng.ratio(quality.stalls_per_10k, 10_000) {
+        let lost_per_10k = quality.stalls_per_10k + 100 * quality.loss_percent;
+        if !state.carries(Transport::Udp, from, to) || rng.ratio(lost_per_10k, 10_000) {
             return;
         }
         if rng.ratio(quality.corruptions_per_10k, 10_000) {

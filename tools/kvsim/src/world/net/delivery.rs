@@ -1,7 +1,8 @@
 //! Data transfer: transmits queued bytes over a link and delivers them to the other end of the connection.
 
 use super::conn::{Endpoint, EventSink, Net, State, conn_id};
-use super::{LinkQuality, Machine, PacketFilter, Transport};
+use super::retransmit::INITIAL_RTO_NS;
+use super::{LinkQuality, Machine, PacketFilter, Transport, link_keys};
 use bytes::{Bytes, BytesMut};
 use ringkv_shard::host::{ConnId, NetEvent};
 use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
@@ -9,13 +10,14 @@ use ringkv_wire::hello::{HELLO_BYTES, HandshakeStatus, Hello};
 impl State {
     /// Returns whether packets of `transport` get from `from` to `to`.
     pub fn carries(&self, transport: Transport, from: Machine, to: Machine) -> bool {
-        let is_open = !self.cut.contains(&(from, to)) && !self.blocked.contains(&(transport, from, to));
+        let is_cut = link_keys(from, to).any(|link| self.cut.contains(&link));
+        let is_open = !is_cut && !self.blocked.contains(&(transport, from, to));
         self.up[from.0] && self.up[to.0] && is_open
     }
 
     /// Returns the quality of the link from `from` to `to`.
     pub fn quality(&self, from: Machine, to: Machine) -> LinkQuality {
-        *self.qualities.get(&(from, to)).unwrap_or(&self.default_quality)
+        *link_keys(from, to).find_map(|link| self.qualities.get(&link)).unwrap_or(&self.default_quality)
     }
 }
 
@@ -23,7 +25,13 @@ impl Net {
     /// Draws the time that `bytes` bytes take from `from` to `to`, in nanoseconds.
     pub(super) fn delay_ns(&self, from: Machine, to: Machine, bytes: usize) -> u64 {
         let quality = self.0.state.borrow().quality(from, to);
-        self.propagation_ns(&quality) + transmission_ns(&quality, bytes)
+        self.propagation_ns(&quality) + self.retransmission_ns(&quality) + transmission_ns(&quality, bytes)
+    }
+
+    /// Draws the time until a packet passes a lossy link. The user timeout ends a connection before the sixth attempt.
+    fn retransmission_ns(&self, quality: &LinkQuality) -> u64 {
+        let is_lost = |_: &u32| quality.loss_percent > 0 && self.0.rng.ratio(quality.loss_percent, 100);
+        (0..5).take_while(is_lost).map(|attempt| INITIAL_RTO_NS << attempt).sum()
     }
 
     fn propagation_ns(&self, quality: &LinkQuality) -> u64 {
@@ -56,7 +64,8 @@ impl Net {
         }
         let from = end.machine;
         let to = other.machine;
-        let is_filtered = state.filters.get(&(from, to)).is_some_and(|filter| match *filter {
+        let mut filters = link_keys(from, to).filter_map(|link| state.filters.get(&link));
+        let is_filtered = filters.any(|filter| match *filter {
             PacketFilter::Above(bytes) => end.queued_bytes > bytes,
             PacketFilter::Of(link) => side == 0 && state.conns[&id].hello.link == link,
         });
@@ -73,7 +82,7 @@ impl Net {
             drop(state);
             return self.arm_user_timeout(id, side);
         }
-        let mut bytes = take_queued(&mut end.queued, interfaces.segment_bytes());
+        let mut bytes = take_queued(&mut end.queued, interfaces.segment_bytes(from, to));
         end.queued_bytes -= bytes.len();
         end.in_flight_bytes += bytes.len();
         let fin = end.queued.is_empty() && std::mem::take(&mut end.fin_pending);
@@ -91,7 +100,9 @@ impl Net {
             bytes = self.corrupt_one_byte(&bytes);
         }
         // Bytes never overtake earlier bytes on the same connection.
-        let arrival = (now + self.propagation_ns(&quality) + sending).max(last);
+        // Those that wait behind a lost packet travel with its retransmission.
+        let lost_ns = if last <= now + quality.delay_ns.1 { self.retransmission_ns(&quality) } else { 0 };
+        let arrival = (now + self.propagation_ns(&quality) + lost_ns + sending).max(last);
         end.last_arrival_ns = arrival;
         drop(state);
         self.arm_user_timeout(id, side);

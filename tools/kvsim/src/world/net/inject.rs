@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 impl Conn {
     pub(super) fn involves(&self, machine: Machine) -> bool {
-        self.ends.iter().flatten().any(|end| end.machine == machine)
+        self.ends.iter().flatten().any(|end| end.machine == machine || machine == Machine::ANY)
     }
 }
 

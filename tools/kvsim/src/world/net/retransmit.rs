@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 pub const USER_TIMEOUT_NS: u64 = 5_000_000_000;
 /// The first retransmission timeout, which doubles with each attempt. This is Linux's minimum, which applies on fast
 /// links.
-const INITIAL_RTO_NS: u64 = 200_000_000;
+pub(super) const INITIAL_RTO_NS: u64 = 200_000_000;
 /// Idle time after which a store's host sends a keepalive probe.
 const KEEPALIVE_NS: u64 = 10_000_000_000;
 /// An acknowledgement with a shorter delay than this takes effect immediately.
