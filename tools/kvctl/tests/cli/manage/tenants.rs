@@ -92,8 +92,14 @@ fn full_keyspaces_refuse_new_data_until_keys_are_deleted() {
     for name in ["shop", "cache"] {
         let row = wait_until_full(&cluster, name, true);
         assert!((MIB..MIB * 5 / 4).contains(&row["size_bytes"].as_u64().unwrap()), "{row}");
-        assert!(row["size_limit_bytes"] == MIB && row["writes_per_s"].as_f64() > Some(0.0), "{row}");
+        assert!(row["size_limit_bytes"] == MIB, "{row}");
     }
+    // A rate covers only the last seconds, so the writes go on until it shows.
+    cluster.wait("keyspace list", 0, |list| {
+        shop.delete("absent").wait().unwrap();
+        cache.delete("absent").wait().unwrap();
+        ["shop", "cache"].iter().all(|name| row(list, name)["writes_per_s"].as_f64() > Some(0.0))
+    });
     // The reply to a command waits until all stores have the map. The data then moves to tables, beside its neighbor.
     cluster.ok("keyspace alter shop --size-limit 1MiB");
     cluster.ok("compact");

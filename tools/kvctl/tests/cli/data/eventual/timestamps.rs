@@ -17,7 +17,8 @@ fn puts_whose_replies_are_lost_do_not_undo_the_deletes_of_another_client() {
         round += 1;
         let keys = Vec::from_iter((0..16).map(|n| format!("{round}/{n}")));
         let builder = ringkv::Client::builder().seeds(seeds).call_timeout(ringkv_testbed::TIMEOUT);
-        let writer = builder.attempt_timeout(Duration::from_secs(2)).connect_blocking().unwrap();
+        // The deletes must fit into one attempt, so a slow machine gets a longer one in each round.
+        let writer = builder.attempt_timeout(Duration::from_secs(2 * round)).connect_blocking().unwrap();
         // The reads open the connection that the puts will use.
         let writer = writer.lww("cache").wait().unwrap().via(1);
         keys.iter().for_each(|key| assert_eq!(writer.get(key.clone()).wait(), Ok(None)));
