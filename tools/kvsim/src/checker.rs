@@ -16,6 +16,7 @@ mod calls;
 pub mod eventual;
 pub mod excuses;
 mod maps;
+pub mod promise;
 mod raft;
 pub mod settled;
 
@@ -92,6 +93,7 @@ pub struct Checker {
     replies: RefCell<Replies>,
     transactions: RefCell<Transactions>,
     eventual: RefCell<Eventual>,
+    promise: RefCell<promise::Promise>,
     on_elected: RefCell<Option<ElectionCallback>>,
     config_watchers: RefCell<Vec<ConfigWatcher>>,
     split_watchers: RefCell<Vec<SplitWatcher>>,
@@ -120,6 +122,7 @@ impl Checker {
             replies,
             transactions,
             eventual,
+            promise: RefCell::default(),
             on_elected,
             config_watchers,
             split_watchers,

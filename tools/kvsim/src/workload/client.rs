@@ -4,13 +4,14 @@
 
 use crate::checker::Checker;
 use crate::world::host::VirtualHost;
+use crate::world::net::EventSink;
 use bytes::Bytes;
 use ringkv_session::{
     Actions, Address, Call, CallId, ClientId, Command, Completion, ConnKey, QueueDepths, ReadLevel, Session,
     SessionConfig, SessionStats,
 };
 use ringkv_shard::host::{ConnId, Host, HostExt, NetEvent};
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
@@ -37,6 +38,8 @@ struct Inner {
     session: RefCell<Session>,
     calls: RefCell<BTreeMap<CallId, CallState>>,
     checker: OnceCell<Rc<Checker>>,
+    /// The number of times that the process was paused.
+    pauses: Cell<u64>,
 }
 
 /// The request window of 25% of the clients. Even a light workload fills it, which makes the session open extra
@@ -68,7 +71,13 @@ impl Client {
     /// Like [`Client::new`], with the given settings and client ID.
     pub fn with_config(host: VirtualHost, config: SessionConfig) -> Client {
         let session = Session::new(config, host.now(), host.random());
-        let inner = Inner { host, session: RefCell::new(session), calls: RefCell::default(), checker: OnceCell::new() };
+        let inner = Inner {
+            host,
+            session: RefCell::new(session),
+            calls: RefCell::default(),
+            checker: OnceCell::new(),
+            pauses: Cell::new(0),
+        };
         let client = Client(Rc::new(inner));
         let driver = client.clone();
         client.0.host.spawn(async move { driver.drive().await });
@@ -95,17 +104,29 @@ impl Client {
         self.0.checker.get_or_init(|| checker.clone());
     }
 
+    /// Pauses (SIGSTOP) or resumes the client's process. Its calls in flight may then miss their deadlines.
+    pub fn pause(&self, is_paused: bool) {
+        let host = &self.0.host;
+        host.exec().pause(host.group(), is_paused);
+        self.0.pauses.update(|pauses| pauses + u64::from(is_paused));
+    }
+
     /// Like [`Client::submit`], with default values for the call's other options.
     pub async fn call(&self, command: Command, timeout_ms: u64, level: Option<ReadLevel>) -> Completion {
         self.submit(Call { timeout_ms: Some(timeout_ms), level, ..Call::new(command) }).await
     }
 
     /// Submits a call and waits for its completion.
-    pub async fn submit(&self, call: Call) -> Completion {
+    pub async fn submit(&self, mut call: Call) -> Completion {
         let Some(checker) = self.0.checker.get() else { return self.run(call).await };
+        let promised = checker.promise_call(&mut call);
+        let pauses = self.0.pauses.get();
         let pending = checker.begin_call(&call);
         let completion = self.run(call).await;
         checker.end_call(pending, &completion);
+        if let Some(promised) = promised.filter(|_| self.0.pauses.get() == pauses) {
+            checker.judge_call(promised, &completion);
+        }
         completion
     }
 

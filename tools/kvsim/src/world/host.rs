@@ -97,6 +97,11 @@ impl VirtualHost {
     pub fn exec(&self) -> &Executor {
         &self.0.parts.exec
     }
+
+    /// Returns the machine's clocks.
+    pub fn clock(&self) -> &MachineClock {
+        &self.0.parts.clock
+    }
 }
 
 impl Inner {

@@ -48,7 +48,7 @@ pub struct Node {
     /// The IP address and port on which the process listens.
     pub(super) listen: Cell<SocketAddr>,
     /// A name of the machine that never changes.
-    pub(super) seed: Address,
+    pub seed: Address,
     pub(super) profile: RefCell<NodeProfile>,
     pub(super) data_dir: RefCell<DataDir>,
     pub(super) disk: RefCell<FaultDisk>,

@@ -101,6 +101,19 @@ impl Net {
         }
     }
 
+    /// Ends all faults of the links, except those for whose ends `stays` holds. A narrow interface counts as a fault of
+    /// the link to [`Machine::ANY`].
+    pub fn heal_links_except(&self, stays: impl Fn(Machine, Machine) -> bool) {
+        let mut state = self.0.state.borrow_mut();
+        state.cut.retain(|&(from, to)| stays(from, to));
+        state.blocked.retain(|&(_, from, to)| stays(from, to));
+        state.filters.retain(|&(from, to), _| stays(from, to));
+        state.qualities.retain(|&(from, to), _| stays(from, to));
+        state.interfaces.narrow.retain(|&machine, _| stays(machine, Machine::ANY));
+        drop(state);
+        self.schedule_retransmits(|_, _| true);
+    }
+
     /// Returns whether a filter has dropped data on the link from `from` to `to`.
     pub fn has_filtered(&self, from: Machine, to: Machine) -> bool {
         self.0.state.borrow().filtered.contains(&(from, to))

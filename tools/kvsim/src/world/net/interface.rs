@@ -19,7 +19,7 @@ pub struct Interfaces {
     /// The bandwidth of each interface in each direction. `None` means unlimited.
     bytes_per_s: Option<u64>,
     /// The bandwidths of the interfaces that a fault has made narrow.
-    narrow: BTreeMap<Machine, u64>,
+    pub narrow: BTreeMap<Machine, u64>,
     by_machine: BTreeMap<Machine, Interface>,
 }
 

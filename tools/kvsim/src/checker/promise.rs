@@ -1,0 +1,227 @@
+//! The promise of availability: 5 s after the last change of the faults, each call on a shard with a sound majority
+//! succeeds.
+//!
+//! Every client passes its calls through [`Checker::promise_call`], so the promise covers every kind of call of every
+//! workload. A promised call gets at least the promised timeout. It has succeeded if the cluster has answered it, and an
+//! abort is an answer too.
+
+use super::Checker;
+use ringkv_session::{Call, Cause, Command, Completion, Error, EventualCall, EventualOp};
+use ringkv_wire::ids::{KeyspaceId, NodeId, ShardId};
+use ringkv_wire::ring::topology::{ClusterMap, ReplicaInfo, ShardInfo};
+use ringkv_wire::status::Status;
+use std::cell::RefMut;
+use std::collections::BTreeSet;
+
+const MS: u64 = 1_000_000;
+/// The time that a cluster has to work around a fault.
+const BOUND_MS: u64 = 5_000;
+/// The timeout of a promised call. A leader that is only a little slow may serve it.
+const CALL_MS: u64 = 3_000;
+/// The time after which the leaders must also have left the nodes that are only a little slow.
+const REST_MS: u64 = 20_000;
+/// The timeout of a promised call from then on, if the faulty nodes do not answer at all.
+const CALL_AT_REST_MS: u64 = 500;
+/// The start of the keys that no transaction or lock uses. A call on such a key needs only its own shard.
+pub const PRIVATE_PREFIX: &str = "promise";
+
+/// What the cluster owes its clients at present.
+#[derive(Default)]
+pub struct Promise {
+    /// The nodes without a fault. Nothing is promised while there is none.
+    sound: BTreeSet<NodeId>,
+    /// The last change of those nodes or of the allowance.
+    since_ns: u64,
+    /// The time that slow nodes or links add to each bound and timeout.
+    allowance_ms: u64,
+    /// The time that a call may also wait for the turn of another client.
+    pub turn_ms: u64,
+    /// Whether no faulty node answers. A node that answers and then fails may cost a call a whole attempt timeout.
+    pub is_minority_silent: bool,
+    /// The lasting faults and the latest status, for the message of a violation.
+    pub situation: String,
+}
+
+/// A call that must succeed, unless the faults change before it ends.
+pub struct PromisedCall {
+    description: String,
+    shards: Vec<ShardId>,
+    since_ns: u64,
+}
+
+impl Promise {
+    /// Sets the nodes that have no fault. A change starts the bound anew.
+    pub fn set_terms(&mut self, now_ns: u64, sound: BTreeSet<NodeId>, allowance_ms: u64) {
+        if sound != self.sound || allowance_ms != self.allowance_ms {
+            self.sound = sound;
+            self.allowance_ms = allowance_ms;
+            self.since_ns = now_ns;
+        }
+    }
+
+    /// Returns the time of the last change of the faults.
+    pub fn since_ns(&self) -> u64 {
+        self.since_ns
+    }
+
+    /// Returns the time that the cluster has to work around a fault.
+    pub fn bound_ms(&self) -> u64 {
+        BOUND_MS + self.allowance_ms
+    }
+
+    /// Returns the time from which the leaders must stay where they are.
+    pub fn rest_ns(&self) -> u64 {
+        self.since_ns + (REST_MS + self.allowance_ms) * MS
+    }
+
+    /// Returns whether calls that start at `now_ns` are promised.
+    pub fn is_due(&self, now_ns: u64) -> bool {
+        !self.sound.is_empty() && now_ns >= self.since_ns + self.bound_ms() * MS
+    }
+
+    /// Returns whether `node` has no fault.
+    pub fn is_sound(&self, node: NodeId) -> bool {
+        self.sound.contains(&node)
+    }
+
+    /// Returns whether a majority of the replicas of `shard` is sound, both before and after its move.
+    pub fn has_majority(&self, map: &ClusterMap, shard: &ShardInfo) -> bool {
+        self.has_quorum(map, shard, 0)
+    }
+
+    /// Like [`Promise::has_majority`], where the majority must also have `quorum` replicas.
+    fn has_quorum(&self, map: &ClusterMap, shard: &ShardInfo, quorum: usize) -> bool {
+        let suffices = |replicas: Vec<&ReplicaInfo>| {
+            let sound = replicas.iter().filter(|it| self.is_sound(it.store.node) && !map.is_lost(it)).count();
+            2 * sound > replicas.len() && sound >= quorum
+        };
+        suffices(shard.previous().collect()) && suffices(shard.wanted().collect())
+    }
+
+    /// Returns the shards that `command` needs, or `None` if the promise does not cover it.
+    fn needed_shards(&self, map: &ClusterMap, command: &Command) -> Option<Vec<ShardId>> {
+        let pool_of = |keyspace: KeyspaceId| Some(map.keyspace_by_id(keyspace)?.pool);
+        // A transaction that is prepared in a shard without a majority may keep keys of any other shard locked.
+        let pool = match command {
+            Command::Get { keyspace, key } | Command::Put { keyspace, key, .. }
+                if key.starts_with(PRIVATE_PREFIX.as_bytes()) =>
+            {
+                return Some(vec![map.shard_of(*keyspace, key)?.id]);
+            }
+            Command::Get { keyspace, .. } | Command::GetMany { keyspace, .. } => pool_of(*keyspace)?,
+            Command::Put { keyspace, .. } | Command::PutMany { keyspace, .. } => pool_of(*keyspace)?,
+            Command::Delete { keyspace, .. } | Command::Atomic { keyspace, .. } => pool_of(*keyspace)?,
+            Command::Transaction(transaction) => pool_of(transaction.keys().next()?.0)?,
+            Command::Query(query) => query.shard.pool(),
+            Command::Eventual(call) => return Some(vec![self.eventual_shard(map, call)?]),
+            Command::Map => return Some(Vec::new()),
+            // These name a store or a map that only a faulty node may have.
+            Command::StoreQuery(_) | Command::Status { .. } | Command::RefreshMap { .. } => return None,
+            Command::Sleep | Command::Stats => return None,
+        };
+        Some(map.shards.iter().map(|shard| shard.id).filter(|shard| shard.pool() == pool).collect())
+    }
+
+    /// Returns the shard of an eventual call, if its sound owners suffice for the call's options.
+    fn eventual_shard(&self, map: &ClusterMap, call: &EventualCall) -> Option<ShardId> {
+        let setting = map.keyspace_by_id(call.keyspace)?.eventual?;
+        let (shard, default_quorum) = match &call.op {
+            EventualOp::Get | EventualOp::LastWrite => (map.shard_of(call.keyspace, &call.key)?, setting.read_quorum),
+            EventualOp::Update(_) => (map.shard_of(call.keyspace, &call.key)?, setting.write_quorum),
+            EventualOp::Scan(_) | EventualOp::Inspect(_) => return None,
+        };
+        let quorum = call.quorum.or(default_quorum).unwrap_or(0);
+        let has_coordinator = call.via.is_none_or(|node| self.is_sound(node));
+        (has_coordinator && self.has_quorum(map, shard, quorum.into())).then_some(shard.id)
+    }
+
+    /// Returns whether each of `shards` that still exists has a sound majority.
+    fn covers(&self, map: &ClusterMap, shards: &[ShardId]) -> bool {
+        shards.iter().filter_map(|&id| map.shard(id)).all(|shard| self.has_majority(map, shard))
+    }
+}
+
+impl Checker {
+    /// Returns the promise. Drop the reference before the simulation goes on.
+    pub fn promise(&self) -> RefMut<'_, Promise> {
+        self.promise.borrow_mut()
+    }
+
+    /// Gives `call` at least the promised timeout if it must succeed, and returns what [`Checker::judge_call`] needs.
+    pub fn promise_call(&self, call: &mut Call) -> Option<PromisedCall> {
+        let promise = self.promise();
+        let now_ns = self.exec.now_ns();
+        if !promise.is_due(now_ns) {
+            return None;
+        }
+        let map = self.newest_map();
+        let shards = promise.needed_shards(&map, &call.command).filter(|shards| promise.covers(&map, shards))?;
+        let must_be_prompt = promise.is_minority_silent && now_ns >= promise.rest_ns();
+        let call_ms = if must_be_prompt { CALL_AT_REST_MS } else { CALL_MS + promise.turn_ms };
+        let timeout_ms = call.timeout_ms?.max(call_ms + promise.allowance_ms);
+        call.timeout_ms = Some(timeout_ms);
+        let elapsed_ms = (now_ns - promise.since_ns) / MS;
+        let kind = kind_of(&call.command);
+        let description =
+            format!("{kind} with a timeout of {timeout_ms} ms, {elapsed_ms} ms after the last fault began");
+        Some(PromisedCall { description, shards, since_ns: promise.since_ns })
+    }
+
+    /// Reports a promised call that the cluster has not answered.
+    pub fn judge_call(&self, call: PromisedCall, completion: &Completion) {
+        let promise = self.promise();
+        if promise.since_ns != call.since_ns || !promise.covers(&self.newest_map(), &call.shards) {
+            return;
+        }
+        drop(promise);
+        match find_failure(completion) {
+            Some(failure) => self.report_broken_promise(&format!("{} fails: {failure}", call.description)),
+            None => self.count("promised_calls"),
+        }
+    }
+
+    /// Reports `problem` with the lasting faults and the latest status.
+    pub fn report_broken_promise(&self, problem: &str) {
+        let message = format!("Promise: {problem}; {}", self.promise().situation);
+        self.report_violation(message);
+    }
+}
+
+fn kind_of(command: &Command) -> String {
+    match command {
+        Command::Get { .. } | Command::GetMany { .. } => "a get".to_owned(),
+        Command::Put { .. } | Command::PutMany { .. } | Command::Delete { .. } => "a write".to_owned(),
+        Command::Atomic { .. } => "a command".to_owned(),
+        Command::Transaction(_) => "a transaction".to_owned(),
+        Command::Query(query) => format!("a query of the kind {:?}", query.kind),
+        Command::Eventual(call) if call.update().is_some() => "an eventual write".to_owned(),
+        Command::Eventual(_) => "an eventual read".to_owned(),
+        _ => "a request for the map".to_owned(),
+    }
+}
+
+/// Describes the first part of a call that the cluster has not answered.
+fn find_failure(completion: &Completion) -> Option<String> {
+    let errors: Vec<&Error> = match completion {
+        Completion::Eventual(Ok(reply)) if reply.dot.is_some() && reply.copies < reply.quorum => {
+            return Some(format!("{} reports {} of {} copies", reply.store, reply.copies, reply.quorum));
+        }
+        Completion::GetMany(results) => results.iter().filter_map(Result::err).collect(),
+        Completion::WriteMany(results) => results.iter().filter_map(|result| result.as_ref().err()).collect(),
+        Completion::Get(Err(error)) | Completion::Write(Err(error)) | Completion::Atomic(Err(error)) => vec![error],
+        Completion::Eventual(Err(error)) | Completion::Query(Err(error)) | Completion::Map(Err(error)) => vec![error],
+        _ => Vec::new(),
+    };
+    errors.into_iter().find(|error| !is_answer(error)).map(Error::to_string)
+}
+
+/// Returns whether `error` follows from the call and the data alone, so that a cluster without faults returns it too.
+fn is_answer(error: &Error) -> bool {
+    match error {
+        Error::Rejected(failure) => {
+            matches!(failure.cause, Cause::Replied(Status::TooLarge | Status::ObjectFull | Status::Overflow))
+        }
+        Error::Deadline(_) | Error::Underreplicated { .. } | Error::NoCluster(_) | Error::Overloaded { .. } => false,
+        _ => true,
+    }
+}
