@@ -3,6 +3,10 @@
 //! Each run enables only a random subset of the fault kinds, because a dominant fault would mask the others (Groce et
 //! al., "Swarm Testing", 2012). The order of the RNG draws defines the meaning of every seed.
 
+mod features;
+
+pub use features::{Feature, Features, find_contradiction};
+
 use crate::faults::id_set::IdSet;
 pub use crate::faults::kind::FaultKind;
 use crate::sim::disk_space::DiskSpacePlan;
