@@ -27,10 +27,11 @@ use crate::report::events::Event;
 use crate::workload::processes::Clients;
 use crate::world::cluster::{Cluster, Node};
 use crate::world::executor::TaskGroup;
-use crate::world::net::{Machine, Transport};
+use crate::world::net::Machine;
 use crate::world::rng::{SimRng, Stream};
 use operator::Operator;
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 const MS: u64 = 1_000_000;
@@ -135,27 +136,26 @@ impl FaultInjector {
     }
 
     /// Cancels all active faults, heals links, names and disks, and starts every node that is down or is exiting.
-    /// Clock errors and corrupted data remain.
-    pub fn stop(&self) {
+    /// Clock errors and corrupted data remain, and so do the faults of the machines `faulty`.
+    ///
+    /// A fault between a client and one node always ends, because that node may be a sound leader.
+    pub fn heal_all_but(&self, faulty: &BTreeSet<usize>) {
         let cluster = &self.cluster;
         cluster.exec.kill(self.group);
-        let machines: Vec<Machine> =
-            cluster.nodes.iter().map(|node| node.machine).chain(self.clients.machines()).collect();
-        for &a in &machines {
-            for &b in &machines {
-                cluster.net.set_cut(a, b, false);
-                cluster.net.set_quality(a, b, None);
-            }
-        }
+        let is_faulty = |machine: Machine| faulty.iter().any(|&n| cluster.nodes[n].machine == machine);
+        let is_peer =
+            |machine: Machine| machine == Machine::ANY || cluster.nodes.iter().any(|it| it.machine == machine);
+        cluster.net.heal_links_except(|from, to| (is_faulty(from) && is_peer(to)) || (is_faulty(to) && is_peer(from)));
+        (0..cluster.plan.workload.clients).for_each(|n| self.clients.pause(n, false));
         for (n, node) in cluster.nodes.iter().enumerate() {
-            machines
-                .iter()
-                .chain([&self.operator.machine])
-                .for_each(|&it| cluster.net.deliver_next_late(it, node.machine, None));
+            for sender in self.clients.machines().into_iter().chain([self.operator.machine]) {
+                cluster.net.deliver_next_late(sender, node.machine, None);
+            }
             cluster.update_record(n);
-            cluster.set_blocked(n, Transport::Tcp, false);
-            cluster.set_blocked(n, Transport::Udp, false);
             cluster.set_lookup_failure(n, None);
+            if faulty.contains(&n) {
+                continue;
+            }
             node.disk().heal();
             node.latency.set_slow((0, 0));
             node.latency.set_slow_reads(0, 0);
@@ -175,7 +175,8 @@ impl Fault {
         use FaultKind::*;
         match self.kind {
             KillProcess | PowerLoss | Blackout | KillAll | KillAtStep | CrashInRecovery | Shutdown | Pause
-            | ClientKill | CrashInMove | AddStores => self.inject_node_fault().await,
+            | CrashInMove | AddStores | GrayFailure => self.inject_node_fault().await,
+            ClientKill | ClientPause | ClientClockJump => self.inject_client_fault().await,
             ClockJump | ClockDrift | ClockRate | MonotonicJump | WallClocks => self.inject_clock_fault().await,
             Isolate | Partition | PartitionPair | PartitionOneWay | Flap | PartitionClient | Reset | HalfOpen
             | OldMessages | LateRequests | BadLink | CorruptLink | BlockUdp | BlockTcp => self.inject_net_fault().await,

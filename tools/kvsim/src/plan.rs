@@ -1,4 +1,4 @@
-//! Derives a run's parameters from its seed: cluster shape, store limits, workload and enabled fault kinds.
+//! Derives a run's parameters from its seed: features, cluster shape, store limits, workload and enabled fault kinds.
 //!
 //! Each run enables only a random subset of the fault kinds, because a dominant fault would mask the others (Groce et
 //! al., "Swarm Testing", 2012). The order of the RNG draws defines the meaning of every seed.
@@ -10,6 +10,7 @@ pub use features::{Feature, Features, find_contradiction};
 use crate::faults::id_set::IdSet;
 pub use crate::faults::kind::FaultKind;
 use crate::sim::disk_space::DiskSpacePlan;
+use crate::sim::progress::WORKLOAD_NS;
 use crate::workload::Workload;
 use crate::workload::eventual::EventualPlan;
 use crate::world::net::LinkQuality;
@@ -23,19 +24,23 @@ pub const SLOW_BYTES_PER_S: u64 = 12_500_000;
 /// The range of one-way delays on a network with a round-trip time of 50 ms, in nanoseconds.
 pub const WAN_DELAY_NS: std::ops::RangeInclusive<u64> = 24 * MS..=26 * MS;
 
+/// The durations of the random faults that a seed draws, in virtual seconds. Many short runs find more than a long one.
+const SECONDS: [u64; 16] = [5, 5, 8, 8, 10, 10, 12, 12, 15, 15, 20, 20, 30, 30, 45, 120];
+
 /// Overrides for a run's parameters. The seed determines every parameter that is not set here.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
+    /// The features that the run must have.
+    pub with: Features,
+    /// The features that it must not have.
+    pub without: Features,
     /// Number of nodes.
     pub nodes: Option<usize>,
     /// Number of stores with which each node starts.
     pub stores: Option<usize>,
-    /// Lets nodes restart with more stores.
-    pub add_stores: bool,
     /// Number of shards, rounded up to a power of two.
     pub shards: Option<usize>,
-    /// Duration of the workload and faults in virtual seconds, 120 by default, or 30 with `eventual`. The final checks
-    /// take additional time.
+    /// Duration of the random faults in virtual seconds. The later phases take additional time.
     pub seconds: Option<u64>,
     /// Total operations per virtual second across all clients.
     pub ops_per_s: Option<u64>,
@@ -45,41 +50,10 @@ pub struct Options {
     pub skip_faults: IdSet,
     /// Maximum number of clients.
     pub clients: Option<usize>,
-    /// Disables all faults.
-    pub no_faults: bool,
-    /// Disables the membership faults that most seeds add to the others.
-    pub fixed_membership: bool,
     /// Omits the meta group, so that the first map never changes. This suits tests of a single shard's mechanisms.
     pub static_map: bool,
-    /// Limits the workload to plain gets, puts and deletes. The run of a seed then does not change with the other
-    /// workloads.
-    pub registers_only: bool,
-    /// Omits the read snapshots. The run of a seed then does not change with their workload or their protocol.
-    pub no_snapshots: bool,
-    /// Adds transactions to the workload. `kvsim` sets this unless it gets `--no-transactions`.
-    pub transactions: bool,
-    /// Adds [closures on busy keys](crate::workload::contended) to the transactions, and shortens the run to 30 s.
-    pub contended: bool,
-    /// Adds an eventual keyspace of each type, and reduces the strong workload to a few plain calls.
-    pub eventual: bool,
-    /// Lets the operator split shards, about one in 4 s, and aims crashes at the stages of the splits.
-    pub splits: bool,
-    /// Adds a phase in which faults last, and the cluster must serve meanwhile.
-    pub lasting_faults: bool,
-    /// Uses 5 to 9 nodes, shortens the workload to 10 s, and ends with the loss of two nodes and an online recovery.
-    pub recovery: bool,
-    /// Replaces the random faults by a phase with [small disks](crate::sim::disk_space).
-    pub disk_space: bool,
     /// Substrings of violations to discard, so that a canary can reach the checker that it tests.
     pub ignored_violations: &'static [&'static str],
-    /// Also enables faults outside the fault model. Errors and unavailability are then allowed; incorrect results are
-    /// not.
-    pub beyond_fault_model: bool,
-    /// Uses very small memtables, tables and WAL segments, so that a run flushes and compacts thousands of times.
-    pub tiny_limits: bool,
-    /// Limits every machine to 100 Mbit/s, and adds values of up to 16 MiB to the workload. Half of the seeds also have
-    /// a round-trip time of 50 ms.
-    pub slow_links: bool,
     /// Logs the status of every store once per virtual second.
     pub verbose: bool,
     /// Logs each event through `tracing` as it happens.
@@ -91,11 +65,27 @@ pub struct Options {
     pub until_ns: Option<u64>,
 }
 
+impl Options {
+    /// Returns the options of runs that have exactly `features`, and those that they build on.
+    pub fn only(features: impl IntoIterator<Item = Feature>) -> Options {
+        let with: Features = features.into_iter().flat_map(Feature::with_bases).collect();
+        let without = Feature::value_variants().iter().copied().filter(|it| !with.contains(it)).collect();
+        Options { with, without, ..Options::default() }
+    }
+
+    /// Returns the options of runs that have exactly [`Feature::BASIC`] and `more`.
+    pub fn basic(more: impl IntoIterator<Item = Feature>) -> Options {
+        Options::only(Feature::BASIC.into_iter().chain(more))
+    }
+}
+
 /// The complete parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The seed from which all RNG streams are derived.
     pub seed: u64,
+    /// The features that the seed has drawn.
+    pub features: Features,
     /// Number of founding nodes.
     pub nodes: usize,
     /// Number of further machines, which can join the cluster.
@@ -106,8 +96,10 @@ pub struct Plan {
     pub shard_bits: u8,
     /// Number of replicas per shard.
     pub replicas: u8,
-    /// Duration of the workload and faults, in virtual nanoseconds.
+    /// Duration of the random faults, in virtual nanoseconds.
     pub load_ns: u64,
+    /// The end of the workload, which may go on in the progress phase.
+    pub workload_end_ns: u64,
     /// The client workload.
     pub workload: Workload,
     /// The eventual keyspaces and their workload, if the run has any.
@@ -117,21 +109,15 @@ pub struct Plan {
     /// Whether an address fault accompanies 1 in 6 faults. This holds for every fourth seed, unless the options list
     /// the kinds. Address faults have their own RNG streams, so they change neither the kinds nor the times of others.
     pub address_faults: bool,
-    /// Whether the run ends with an [accident](crate::sim::accidents).
-    pub has_accident: bool,
-    /// Whether that accident is the loss of two nodes, with an online recovery.
-    pub loses_nodes: bool,
     /// Whether slow disk reads accompany 1 in 6 faults. This holds for three of four seeds that have commands, unless
     /// the options list the kinds. Like address faults, they have their own RNG streams.
     pub slow_reads: bool,
-    /// The kinds of membership faults, one of which accompanies another fault about every 5 s. Every fourth seed has
-    /// none, nor has a run whose options list the kinds. Like address faults, they have their own RNG streams.
+    /// The kinds of membership faults, one of which accompanies another fault about every 5 s. A run whose options
+    /// list the kinds has none. Like address faults, they have their own RNG streams.
     pub membership_faults: Vec<FaultKind>,
     /// The kinds of split faults, one of which accompanies another fault about every 4 s. They have their own RNG
-    /// streams too. The list is empty unless the options ask for splits.
+    /// streams too.
     pub split_faults: Vec<FaultKind>,
-    /// Whether the run has the phase with lasting faults.
-    pub lasting_faults: bool,
     /// The phase with small disks, if the run has it.
     pub disk_space: Option<DiskSpacePlan>,
     /// The size from which the cluster splits a shard by itself. `None` means the default, which no run reaches.
@@ -165,41 +151,69 @@ pub struct Plan {
 impl Plan {
     /// Derives the plan for `seed`, applying the overrides in `options`.
     pub fn new(seed: u64, options: &Options) -> Plan {
-        if options.disk_space {
-            return Plan::with_small_disks(seed, options);
+        let mut without = options.without.clone();
+        // Listed kinds replace all others, and most checks need the meta group.
+        if options.faults.is_some() || options.static_map {
+            without.extend([Feature::Membership, Feature::Accident, Feature::SmallDisks]);
         }
-        if options.recovery {
-            return Plan::with_lost_nodes(seed, options);
+        if options.faults.is_some() {
+            without.extend([Feature::GrayFailures, Feature::ClientFaults, Feature::AddedStores]);
         }
+        if options.static_map {
+            without.extend([Feature::Eventual, Feature::Progress]);
+        }
+        let features = features::draw(seed, &options.with, &without);
+        if features.contains(&Feature::SmallDisks) {
+            Plan::with_small_disks(seed, options, features)
+        } else if features.contains(&Feature::LostNodes) {
+            Plan::with_lost_nodes(seed, options, features)
+        } else {
+            Plan::with_features(seed, options, features)
+        }
+    }
+
+    /// Returns whether the run has `feature`.
+    pub fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+
+    pub(crate) fn with_features(seed: u64, options: &Options, features: Features) -> Plan {
+        let has = |feature| features.contains(&feature);
         let rng = SimRng::new(seed, Stream::Plan, 0);
         // Hints need a node that is no owner.
-        let node_counts = if options.eventual { [3, 4, 4, 5, 5] } else { [3, 3, 3, 4, 5] };
+        let node_counts = if has(Feature::Eventual) { [3, 4, 4, 5, 5] } else { [3, 3, 3, 4, 5] };
         let nodes = options.nodes.unwrap_or(*rng.pick(&node_counts)).max(1);
         let replicas = if nodes >= 5 { *rng.pick(&[3, 5]) } else { nodes.min(3) as u8 };
         let bits = *rng.pick(&[0, 1, 1, 2, 3]);
         let shard_bits = options.shards.map_or(bits, |n| n.max(1).next_power_of_two().trailing_zeros() as u8);
         let beyond_fault_model =
-            options.beyond_fault_model || options.faults.iter().flatten().any(|kind| kind.is_beyond_fault_model());
-        let workload =
-            Workload { no_lease: beyond_fault_model, ..Workload::new(&SimRng::new(seed, Stream::Plan, 2), options) };
+            has(Feature::BeyondFaultModel) || options.faults.iter().flatten().any(|kind| kind.is_beyond_fault_model());
+        let workload = Workload {
+            no_lease: beyond_fault_model,
+            ..Workload::new(&SimRng::new(seed, Stream::Plan, 2), options, &features)
+        };
+        let length_rng = SimRng::new(seed, Stream::Plan, 11);
+        let load_ns = options.seconds.unwrap_or(*length_rng.pick(&SECONDS)) * 1_000 * MS;
+        // In a quiet phase, no chance traffic reveals a fault. The workload would overload a slow cluster.
+        let is_quiet = length_rng.ratio(1, 4) || has(Feature::SlowCluster) || !has(Feature::Progress);
+        let fault_gap_divisor = if has(Feature::DenseFaults) { 3 } else { 1 };
         let mut plan = Plan {
             seed,
+            features: features.clone(),
             nodes,
             spares: 0,
             stores: options.stores.unwrap_or(*rng.pick(&[1, 1, 2])).max(1),
             shard_bits,
             replicas,
-            load_ns: options.seconds.unwrap_or(if options.contended { 30 } else { 120 }) * 1_000 * MS,
+            load_ns,
+            workload_end_ns: if is_quiet { load_ns } else { load_ns + WORKLOAD_NS },
             workload,
             eventual: None,
-            faults: choose_faults(options, &rng),
-            has_accident: options.faults.is_none() && !options.no_faults && !options.static_map,
-            loses_nodes: false,
+            faults: choose_faults(options, &features, &rng),
             address_faults: seed % 4 == 3 && options.faults.is_none(),
-            slow_reads: seed % 4 != 1 && options.faults.is_none() && !options.registers_only,
+            slow_reads: seed % 4 != 1 && options.faults.is_none() && has(Feature::Commands),
             membership_faults: Vec::new(),
             split_faults: Vec::new(),
-            lasting_faults: options.lasting_faults,
             disk_space: None,
             split_bytes: None,
             replace_after_ms: 60_000,
@@ -209,44 +223,40 @@ impl Plan {
             ignored_violations: options.ignored_violations,
             skip_faults: options.skip_faults.clone(),
             beyond_fault_model,
-            fault_gap_ns: (200 * MS, 1_000 * MS * *rng.pick(&[2, 4, 8])),
+            fault_gap_ns: (200 * MS, 1_000 * MS * *rng.pick(&[2, 4, 8]) / fault_gap_divisor),
             lan: lan(&rng),
-            bandwidth: options.slow_links.then_some(SLOW_BYTES_PER_S),
+            bandwidth: has(Feature::SlowLinks).then_some(SLOW_BYTES_PER_S),
             limits: apply_tiny_limits(
                 StoreLimits { ingress_bytes: random_ingress_bytes(seed), ..random_limits(&rng) },
-                options.tiny_limits,
+                has(Feature::TinyLimits),
             ),
             drift_ppm: *rng.pick(&[0, 100, 10_000]),
         };
-        plan.choose_membership(options);
+        plan.choose_membership();
         plan.choose_spreading();
-        if options.eventual && !options.static_map {
+        if has(Feature::Eventual) {
             plan.choose_eventual(options);
         }
-        if options.splits {
-            plan.choose_splits(options);
+        if has(Feature::Splits) {
+            plan.choose_splits();
         }
-        if options.add_stores {
-            plan.faults.extend(vec![FaultKind::AddStores; 1 + plan.faults.len() / 6]);
+        for (feature, kinds) in FaultKind::OF_FEATURES {
+            let weight = if has(feature) { 1 + plan.faults.len() / 8 } else { 0 };
+            plan.faults.extend(kinds.repeat(weight));
         }
-        if options.slow_links && SimRng::new(seed, Stream::Plan, 5).ratio(1, 2) {
+        if has(Feature::SlowLinks) && SimRng::new(seed, Stream::Plan, 5).ratio(1, 2) {
             plan.lan.delay_ns = WAN_DELAY_NS.into_inner();
         }
         plan
     }
 
-    /// The meta group must keep its five voters, and each shard its three replicas, until the nodes are lost.
-    fn with_lost_nodes(seed: u64, options: &Options) -> Plan {
+    /// The meta group needs five voters, and each shard three replicas.
+    fn with_lost_nodes(seed: u64, options: &Options, features: Features) -> Plan {
         let rng = SimRng::new(seed, Stream::Plan, 8);
-        let options = Options {
-            nodes: Some(options.nodes.unwrap_or(rng.between(5, 9) as usize).max(5)),
-            seconds: options.seconds.or(Some(10)),
-            fixed_membership: true,
-            recovery: false,
-            ..options.clone()
-        };
+        let nodes = Some(options.nodes.unwrap_or(rng.between(5, 9) as usize).max(5));
         let replace_after_ms = *rng.pick(&[3_000, 10_000, 600_000]);
-        Plan { replicas: 3, replace_after_ms, has_accident: true, loses_nodes: true, ..Plan::new(seed, &options) }
+        let plan = Plan::with_features(seed, &Options { nodes, ..options.clone() }, features);
+        Plan { replicas: 3, replace_after_ms, ..plan }
     }
 
     /// Gives 1 seed in 8 the protocols of a large cluster, and another one as soon as its cluster grows.
@@ -258,14 +268,13 @@ impl Plan {
         }
     }
 
-    fn choose_membership(&mut self, options: &Options) {
+    fn choose_membership(&mut self) {
         let rng = SimRng::new(self.seed, Stream::Plan, 4);
-        let is_fixed = options.fixed_membership || options.static_map || options.no_faults || options.faults.is_some();
         let share = *rng.pick(&[4, 7, 10]);
         let kinds = FaultKind::value_variants().iter().filter(|kind| kind.is_membership() && rng.ratio(share, 10));
         let mut kinds: Vec<_> = kinds.copied().collect();
         kinds.extend(kinds.contains(&FaultKind::CorruptStore).then_some(FaultKind::DamageFile));
-        if !is_fixed && !self.seed.is_multiple_of(4) && self.nodes >= 3 {
+        if self.has(Feature::Membership) && self.nodes >= 3 {
             self.membership_faults = kinds;
         }
         if self.is_elastic() {
@@ -275,30 +284,31 @@ impl Plan {
         }
     }
 
-    /// Adds the eventual keyspaces, and makes the run short and dense.
+    /// Adds the eventual keyspaces, and makes the faults denser.
     fn choose_eventual(&mut self, options: &Options) {
         let rng = SimRng::new(self.seed, Stream::Plan, 6);
         self.eventual = Some(EventualPlan::new(&rng, self.nodes));
-        self.load_ns = options.seconds.unwrap_or(30) * 1_000 * MS;
-        self.fault_gap_ns.1 /= 2;
+        if !self.has(Feature::DenseFaults) {
+            self.fault_gap_ns.1 /= 2;
+        }
         // A short run would otherwise seldom evacuate a node that still serves, or rebuild a damaged replica.
         if !self.membership_faults.is_empty() && rng.ratio(2, 3) {
             self.membership_faults.extend([FaultKind::LongOutage; 4]);
         }
-        if options.faults.is_none() && !options.no_faults && rng.ratio(1, 4) {
+        if options.faults.is_none() && self.has(Feature::Faults) && rng.ratio(1, 4) {
             self.faults.extend([FaultKind::CorruptTable; 3]);
         }
         // Raft's heartbeats would otherwise take most of the CPU time.
         if options.shards.is_none() {
-            self.shard_bits = 0;
+            self.shard_bits = self.shard_bits.min(self.has(Feature::Commands).into());
         }
         // The few small objects must reach tables too.
         self.limits.memtable_bytes = self.limits.memtable_bytes.min(*rng.pick(&[8 << 10, 16 << 10, 64 << 10]));
     }
 
-    fn choose_splits(&mut self, options: &Options) {
+    fn choose_splits(&mut self) {
         let rng = SimRng::new(self.seed, Stream::Plan, 7);
-        self.split_faults = if options.no_faults { vec![FaultKind::Split] } else { FaultKind::SPLITS.to_vec() };
+        self.split_faults = if self.has(Feature::Faults) { FaultKind::SPLITS.to_vec() } else { vec![FaultKind::Split] };
         self.split_bytes = rng.ratio(1, 4).then_some(1 << 20);
         // A split accompanies another fault, so the run needs one.
         if self.faults.is_empty() {
@@ -315,20 +325,15 @@ impl Plan {
 
 /// Selects the fault kinds. The random draws happen even if `options` lists the kinds, so that later draws are
 /// unaffected.
-fn choose_faults(options: &Options, rng: &SimRng) -> Vec<FaultKind> {
+fn choose_faults(options: &Options, features: &Features, rng: &SimRng) -> Vec<FaultKind> {
     let share = *rng.pick(&[2, 4, 8]);
-    let allowed = FaultKind::value_variants()
-        .iter()
-        .copied()
-        .filter(|kind| !FaultKind::ADDRESS.contains(kind) && !kind.is_membership() && *kind != FaultKind::SlowReads)
-        .filter(|kind| {
-            !FaultKind::SPLITS.contains(kind)
-                && ![FaultKind::LateRequests, FaultKind::AddStores, FaultKind::DamageFile].contains(kind)
-        })
-        .filter(|kind| options.beyond_fault_model || !kind.is_beyond_fault_model());
+    let is_allowed = |kind: &FaultKind| {
+        kind.is_basic() || (kind.is_beyond_fault_model() && features.contains(&Feature::BeyondFaultModel))
+    };
+    let allowed = FaultKind::value_variants().iter().copied().filter(is_allowed);
     let mut selected: Vec<_> = allowed.filter(|_| rng.ratio(share, 10)).collect();
     selected.extend(selected.contains(&FaultKind::OldMessages).then_some(FaultKind::LateRequests));
-    if options.no_faults { Vec::new() } else { options.faults.clone().unwrap_or(selected) }
+    if features.contains(&Feature::Faults) { options.faults.clone().unwrap_or(selected) } else { Vec::new() }
 }
 
 fn lan(rng: &SimRng) -> LinkQuality {
@@ -376,13 +381,13 @@ mod tests {
     #[test]
     fn seeds_cover_every_fault_and_many_cluster_shapes() {
         let plans: Vec<Plan> = (0..200).map(|seed| Plan::new(seed, &Options::default())).collect();
-        let kinds = FaultKind::value_variants().iter().filter(|kind| !FaultKind::SPLITS.contains(kind));
-        for kind in kinds.filter(|kind| !kind.is_beyond_fault_model() && **kind != FaultKind::AddStores) {
+        for kind in FaultKind::value_variants().iter().filter(|kind| !kind.is_beyond_fault_model()) {
             let accompanies = |p: &Plan| {
                 (p.address_faults && FaultKind::ADDRESS.contains(kind))
                     || (p.slow_reads && *kind == FaultKind::SlowReads)
             };
-            let is_listed = |p: &Plan| p.faults.contains(kind) || p.membership_faults.contains(kind);
+            let is_listed =
+                |p: &Plan| [&p.faults, &p.membership_faults, &p.split_faults].iter().any(|it| it.contains(kind));
             let n = plans.iter().filter(|p| is_listed(p) || accompanies(p)).count();
             assert!((20..180).contains(&n), "{kind:?}: {n} of 200");
         }
@@ -393,9 +398,9 @@ mod tests {
 
     #[test]
     fn overriding_an_option_leaves_the_rest_of_the_plan_unchanged() {
-        let free = Plan::new(7, &Options::default());
+        let free = Plan::new(7, &Options::basic([]));
         let faults = vec![FaultKind::Pause];
-        let fixed = Options { ops_per_s: Some(99), faults: Some(faults.clone()), ..Options::default() };
+        let fixed = Options { ops_per_s: Some(99), faults: Some(faults.clone()), ..Options::basic([]) };
         let fixed = Plan::new(7, &fixed);
         assert_eq!((fixed.workload.ops_per_s, &fixed.faults), (99, &faults));
         assert_eq!((fixed.nodes, fixed.stores, fixed.workload.keys), (free.nodes, free.stores, free.workload.keys));

@@ -4,7 +4,7 @@ pub mod counters;
 pub mod coverage;
 pub mod events;
 
-use crate::plan::Options;
+use crate::plan::{Features, Options};
 use crate::report::coverage::Totals;
 use crate::report::events::{format_seconds, mentioned_nodes};
 use crate::sim::Outcome;
@@ -32,44 +32,10 @@ pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
     number("virtual-seconds", options.seconds);
     number("clients", options.clients.map(|n| n as u64));
     number("ops", options.ops_per_s);
-    if options.eventual {
-        line.push_str(" --eventual");
-    }
-    if options.add_stores {
-        line.push_str(" --add-stores");
-    }
-    if options.splits {
-        line.push_str(" --splits");
-    }
-    if !options.transactions {
-        line.push_str(" --no-transactions");
-    }
-    if options.no_faults {
-        line.push_str(" --no-faults");
-    }
-    if options.beyond_fault_model {
-        line.push_str(" --beyond-fault-model");
-    }
-    if options.fixed_membership {
-        line.push_str(" --fixed-membership");
-    }
-    if options.lasting_faults {
-        line.push_str(" --lasting-faults");
-    }
-    if options.contended {
-        line.push_str(" --contended");
-    }
-    if options.recovery {
-        line.push_str(" --recovery");
-    }
-    if options.disk_space {
-        line.push_str(" --disk-space");
-    }
-    if options.slow_links {
-        line.push_str(" --slow-links");
-    }
-    if options.tiny_limits {
-        line.push_str(" --tiny-limits");
+    for (name, features) in [("with", &options.with), ("without", &options.without)] {
+        if !features.is_empty() {
+            let _infallible = write!(line, " --{name} {}", feature_names(features).join(","));
+        }
     }
     if let Some(kinds) = &options.faults {
         let names: Vec<String> = kinds.iter().map(|kind| kind.name()).collect();
@@ -79,6 +45,10 @@ pub fn command_line(subcommand: &str, seed: u64, options: &Options) -> String {
         let _infallible = write!(line, " --skip-faults {}", options.skip_faults);
     }
     line
+}
+
+fn feature_names(features: &Features) -> Vec<String> {
+    features.iter().map(|feature| feature.name()).collect()
 }
 
 /// Formats a one-line summary of a run. For a failed run, appends the violations, the recent events and the commands to
@@ -101,6 +71,7 @@ pub fn format_outcome(seed: u64, options: &Options, outcome: &Outcome) -> String
     for violation in &outcome.violations {
         let _infallible = write!(text, "\n  {}", violation.trim_end());
     }
+    let _infallible = write!(text, "\n  features: {}", feature_names(&outcome.features).join(", "));
     text.push_str("\n  recent events:");
     for event in &outcome.events {
         let _infallible = write!(text, "\n    {event}");
@@ -183,6 +154,7 @@ pub fn json(seed: u64, options: &Options, outcome: &Outcome, cpu_ns: u64) -> Val
     json!({
         "seed": seed,
         "trace": format!("{:016x}", outcome.trace),
+        "features": feature_names(&outcome.features),
         "violations": outcome.violations,
         "events": outcome.events,
         "command": command_line("run", seed, options),
@@ -202,8 +174,7 @@ pub fn summary_json(totals: &Totals, real_s: f64) -> Value {
         .iter()
         .map(|(probe, hits)| {
             let per_1000 = totals.per_1000(hits);
-            let missing = totals.is_missing(hits);
-            let value = json!({ "times": hits.hits, "seeds": hits.seeds, "per_1000": per_1000, "missing": missing });
+            let value = json!({ "times": hits.hits, "seeds": hits.seeds, "per_1000": per_1000 });
             (probe.as_str(), value)
         })
         .collect();
@@ -213,6 +184,7 @@ pub fn summary_json(totals: &Totals, real_s: f64) -> Value {
         "counted": totals.eligible,
         "failed_seeds": totals.failed_seeds,
         "probes": probes,
+        "pairs_never_met": totals.pairs_never_met(),
         "faults": totals.faults,
         "operations": { "asked": totals.operations.0, "acknowledged": totals.operations.1 },
         "virtual_s": totals.virtual_ns as f64 / 1e9,
@@ -225,12 +197,13 @@ pub fn summary_json(totals: &Totals, real_s: f64) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::FaultKind;
+    use crate::plan::{FaultKind, Feature};
 
     #[test]
     fn command_line_lists_only_non_default_options() {
-        assert_eq!(command_line("run", 7, &Options { transactions: true, ..Options::default() }), "run --seed 7");
+        assert_eq!(command_line("run", 7, &Options::default()), "run --seed 7");
         let options = Options {
+            without: [Feature::Splits, Feature::Eventual].into(),
             nodes: Some(3),
             seconds: Some(10),
             clients: Some(1),
@@ -238,7 +211,7 @@ mod tests {
             skip_faults: "1,4-".parse().unwrap_or_default(),
             ..Options::default()
         };
-        let line = "run --seed 7 --nodes 3 --virtual-seconds 10 --clients 1 --no-transactions \
+        let line = "run --seed 7 --nodes 3 --virtual-seconds 10 --clients 1 --without splits,eventual \
              --faults kill-process,reset --skip-faults 1,4-";
         assert_eq!(command_line("run", 7, &options), line);
     }
@@ -254,6 +227,6 @@ mod tests {
         let mut totals = Totals::default();
         totals.add(3, &outcome, 2, 1);
         let parsed: Value = serde_json::from_str(&summary_json(&totals, 0.5).to_string()).unwrap_or_default();
-        assert_eq!((&parsed["failed_seeds"][0], &parsed["probes"]["flush"]["missing"]), (&json!(3), &json!(true)));
+        assert_eq!((&parsed["failed_seeds"][0], &parsed["probes"]["flush"]["seeds"]), (&json!(3), &json!(0)));
     }
 }

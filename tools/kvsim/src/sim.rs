@@ -1,19 +1,19 @@
 //! Executes one simulation run.
 //!
-//! A run has three phases. First the clients run their workload while faults are injected. Then the faults are healed,
-//! and the cluster must become available, settle and converge. Finally the client history is checked for lost writes
-//! and linearizability. A violation ends the first two phases early.
+//! A run has four phases. First the clients run their workload while faults are injected. In the [`progress`] phase only
+//! a majority is healed, which must serve. Then all faults end, and the cluster must settle and converge. Finally the
+//! client history is checked for lost writes and linearizability. A violation ends the first three phases early.
 
 pub mod accidents;
 mod contended;
 pub mod disk_space;
 mod eventual;
-mod lasting;
+pub mod progress;
 mod recovery;
 
 use crate::checker::lost_writes::lost_writes;
 use crate::faults::{FaultInjector, InjectedFault};
-use crate::plan::{Options, Plan};
+use crate::plan::{Feature, Features, Options, Plan};
 use crate::report;
 use crate::workload::history::History;
 use crate::workload::processes::Clients;
@@ -24,7 +24,7 @@ use crate::world::cluster::{Cluster, StoreRunner, production_runner};
 use crate::world::executor::{Executor, TaskGroup};
 use lincheck::Op;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
@@ -52,18 +52,8 @@ pub struct Outcome {
     pub load_ns: u64,
     /// Number of operations attempted and acknowledged, counting only those that began during the workload.
     pub load_operations: (usize, usize),
-    /// Whether the run had eventual keyspaces.
-    pub is_eventual: bool,
-    /// Whether the run had the phase with small disks.
-    pub has_small_disks: bool,
-    /// Whether the run ended with an online recovery.
-    pub has_lost_nodes: bool,
-    /// Whether the run had split faults.
-    pub has_splits: bool,
-    /// Whether the workload had transactions.
-    pub has_transactions: bool,
-    /// Whether the workload had closures on busy keys.
-    pub is_contended: bool,
+    /// The features that the seed has drawn.
+    pub features: Features,
     /// Number of workload clients.
     pub clients: usize,
     /// Counters of the stores, WALs, clients and disks, summed across restarts.
@@ -119,12 +109,7 @@ pub fn run_with(seed: u64, options: &Options, runner: StoreRunner) -> Outcome {
                 virtual_ns: exec.now_ns(),
                 faults: faults.injected(),
                 load_ns: cluster.plan.load_ns,
-                is_eventual: cluster.plan.eventual.is_some(),
-                has_small_disks: cluster.plan.disk_space.is_some(),
-                has_lost_nodes: cluster.plan.loses_nodes,
-                has_splits: !cluster.plan.split_faults.is_empty(),
-                has_transactions: cluster.plan.workload.has_transactions,
-                is_contended: cluster.plan.workload.is_contended,
+                features: cluster.plan.features.clone(),
                 clients: cluster.plan.workload.clients,
                 ..Outcome::default()
             }
@@ -221,9 +206,14 @@ impl Simulation {
             let admin = AdminClient::new(host, cluster.seeds());
             exec.spawn(self.harness_group, eventual.create_keyspaces(cluster.clone(), admin));
         }
+        let has_progress_phase = plan.has(Feature::Progress) && !plan.beyond_fault_model;
+        if has_progress_phase {
+            self.prepare_progress();
+        }
         self.run_until(plan.load_ns, || false);
-        if !cluster.checker.has_violations() && !self.is_stopped() {
-            self.faults.stop();
+        let may_go_on = !cluster.checker.has_violations() && !self.is_stopped();
+        if may_go_on && (!has_progress_phase || self.check_progress()) {
+            self.faults.heal_all_but(&BTreeSet::new());
             if plan.beyond_fault_model { self.read_surviving_keys() } else { self.check_recovery() }
         }
         if self.is_stopped() {
@@ -261,12 +251,7 @@ impl Simulation {
             faults: self.faults.injected(),
             load_ns: plan.load_ns,
             load_operations,
-            is_eventual: plan.eventual.is_some(),
-            has_small_disks: plan.disk_space.is_some(),
-            has_lost_nodes: plan.loses_nodes,
-            has_splits: !plan.split_faults.is_empty(),
-            has_transactions: plan.workload.has_transactions,
-            is_contended: plan.workload.is_contended,
+            features: plan.features.clone(),
             clients: plan.workload.clients,
             counters: BTreeMap::new(),
             events,

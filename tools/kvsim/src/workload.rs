@@ -23,12 +23,13 @@ pub mod watch;
 
 pub use transactions::contended;
 
-use crate::plan::Options;
+use crate::plan::{Feature, Features, Options};
 use crate::workload::client::{Client, value};
 use crate::workload::history::History;
 use crate::workload::mix::Job;
 use crate::workload::watch::WatchPlan;
 use crate::world::cluster::KEYSPACE;
+use crate::world::executor::TaskGroup;
 use crate::world::net::EventSink;
 use crate::world::rng::SimRng;
 use bytes::Bytes;
@@ -45,7 +46,7 @@ const IN_FLIGHT_MAX: u64 = 256;
 const MIX_PERCENT: u64 = 35;
 /// The lowest rate that a seed draws, in operations per virtual second.
 const OPS_PER_S_MIN: u64 = 65;
-/// The rate on registers in a run with eventual keyspaces.
+/// The rate on registers in a run with eventual keyspaces. Commands double it.
 const OPS_PER_S_BESIDE_EVENTUAL: u64 = 15;
 /// The timeout of a call with a large value, in milliseconds.
 const LARGE_TIMEOUT_MS: u64 = 10_000;
@@ -81,14 +82,15 @@ pub struct Workload {
 
 impl Workload {
     /// Draws a random workload, applying the overrides in `options`.
-    pub fn new(rng: &SimRng, options: &Options) -> Workload {
+    pub fn new(rng: &SimRng, options: &Options, features: &Features) -> Workload {
+        let is_plain = !features.contains(&Feature::Commands);
         let normal = [500, 2_000, 2_000, 10_000];
         let kinds = [normal, normal, [3_000, 5_000, 10_000, 30_000], [50, 100, 200, 400]];
         let rate = *rng.pick(&[OPS_PER_S_MIN, 70, 80, 80, 100, 100, 150, 250]);
         // An operation of the mix costs several times the CPU of a plain one, so lower rates keep a seed's cost.
-        let rate = if options.registers_only { rate } else { OPS_PER_S_MIN + (rate - OPS_PER_S_MIN) / 4 };
-        let rate = if options.eventual { OPS_PER_S_BESIDE_EVENTUAL } else { rate };
-        let is_plain = options.registers_only || options.eventual;
+        let rate = if is_plain { rate } else { OPS_PER_S_MIN + (rate - OPS_PER_S_MIN) / 4 };
+        let beside_eventual = if is_plain { OPS_PER_S_BESIDE_EVENTUAL } else { 2 * OPS_PER_S_BESIDE_EVENTUAL };
+        let rate = if features.contains(&Feature::Eventual) { beside_eventual } else { rate };
         Workload {
             ops_per_s: options.ops_per_s.unwrap_or(rate),
             clients: (rng.between(1, 4) as usize).min(options.clients.unwrap_or(usize::MAX)),
@@ -96,10 +98,10 @@ impl Workload {
             hot_key: rng.ratio(1, 4),
             no_lease: false,
             mix_percent: if is_plain { 0 } else { MIX_PERCENT },
-            has_snapshots: !is_plain && !options.no_snapshots,
-            has_transactions: !is_plain && options.transactions,
-            is_contended: options.contended,
-            large_values: options.slow_links,
+            has_snapshots: features.contains(&Feature::Snapshots),
+            has_transactions: features.contains(&Feature::Transactions),
+            is_contended: features.contains(&Feature::Contention),
+            large_values: features.contains(&Feature::SlowLinks),
             timeouts_ms: (0..4).map(|_| *rng.pick(&kinds)).collect(),
             // Only the meta group can set a retention.
             watch: if is_plain || options.static_map { WatchPlan::default() } else { WatchPlan::new(rng) },
@@ -128,6 +130,11 @@ pub struct Caller {
 }
 
 impl Caller {
+    /// Returns the tasks of the client's process.
+    pub fn group(&self) -> TaskGroup {
+        self.client.host().group()
+    }
+
     /// Puts a unique value with `bytes` bytes of padding. Returns whether the write was acknowledged.
     pub async fn put(&self, key: &str, bytes: usize, timeout_ms: u64) -> bool {
         let name = self.history.unique_name(self.number);

@@ -147,7 +147,7 @@ mod tests {
     fn version_may_pass_only_a_replaced_node_without_replicas() {
         use NodeState::{Active, Dead, Draining, Replaced};
         let runner: StoreRunner = std::rc::Rc::new(|_, _, _| unreachable!("the test starts no node"));
-        let first = Cluster::new(Executor::new(1), Plan::new(1, &Options::default()), runner).map();
+        let first = Cluster::new(Executor::new(1), Plan::new(1, &Options::only([])), runner).map();
         let outdated = first.shards[0].replicas[0].store.node;
         let is_caught = |state: NodeState, has_replicas: bool| {
             let mut history = MapHistory::default();

@@ -5,7 +5,7 @@ use clap::Args;
 use comfy_table::{Table, TableStyle};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kvsim::report;
-use kvsim::report::coverage::{REQUIRED_PER_1000, Totals};
+use kvsim::report::coverage::Totals;
 use kvsim::sim::silence_panics;
 use std::io::IsTerminal;
 use std::process::ExitCode;
@@ -34,11 +34,8 @@ pub struct FuzzArgs {
     /// Run each seed once instead of twice. This is faster but skips the determinism check.
     #[arg(long)]
     once: bool,
-    /// Also exit with code 1 if a coverage probe is hit by fewer than 5% of the eligible seeds.
-    #[arg(long)]
-    require_coverage: bool,
     /// Also exit with code 1 if no seed hits a probe that a run of this size almost certainly reaches.
-    #[arg(long, conflicts_with_all = ["no_faults", "faults", "fixed_membership"])]
+    #[arg(long, conflicts_with_all = ["with", "without", "faults", "minutes", "virtual_seconds"])]
     require_likely_probes: bool,
     /// Print one JSON object per seed and a final summary object instead of the table.
     #[arg(long)]
@@ -111,14 +108,15 @@ impl Fuzzer<'_> {
             print_line(report::summary_json(&totals, elapsed.as_secs_f64()));
         } else {
             print_line(coverage_table(&totals));
+            print_line(pairs_line(&totals));
             print_line(format_args!("{}\n{}", eligibility_line(&totals), progress(&totals, elapsed)));
             if !totals.failed_seeds.is_empty() {
                 print_line(format_args!("failed seeds: {:?}", totals.failed_seeds));
             }
         }
-        let mut missing = self.args.require_coverage && !totals.missing().is_empty();
+        let mut missing = false;
         if self.args.require_likely_probes {
-            for probe in totals.missing_likely(&self.args.sim.options()) {
+            for probe in totals.missing_likely() {
                 eprintln!("no eligible seed has hit the probe \"{probe}\"; check that the simulator still reaches it");
                 missing = true;
             }
@@ -143,6 +141,11 @@ fn progress(totals: &Totals, elapsed: Duration) -> String {
     )
 }
 
+fn pairs_line(totals: &Totals) -> String {
+    let count = totals.pairs_never_met().len();
+    format!("{count} pairs of features and faults have never met; --json lists them")
+}
+
 fn eligibility_line(totals: &Totals) -> String {
     format!(
         "{} of {} seeds are eligible for coverage (at least 50 operations per virtual second, 30% acknowledged)",
@@ -153,11 +156,10 @@ fn eligibility_line(totals: &Totals) -> String {
 /// Builds the table of hits per coverage probe.
 fn coverage_table(totals: &Totals) -> Table {
     let mut table = Table::new();
-    table.load_style(TableStyle::new()).set_header(["probe", "hits", "seeds", "per 1000", ""]);
+    table.load_style(TableStyle::new()).set_header(["probe", "hits", "seeds", "per 1000"]);
     for (probe, hits) in &totals.probes {
         let per_1000 = totals.per_1000(hits).map_or_else(|| "-".to_owned(), |n| n.to_string());
-        let verdict = if totals.is_missing(hits) { format!("MISSING (< {REQUIRED_PER_1000})") } else { String::new() };
-        table.add_row([probe.clone(), hits.hits.to_string(), hits.seeds.to_string(), per_1000, verdict]);
+        table.add_row([probe.clone(), hits.hits.to_string(), hits.seeds.to_string(), per_1000]);
     }
     table
 }
@@ -206,7 +208,7 @@ mod tests {
     use kvsim::sim::Outcome;
 
     #[test]
-    fn coverage_table_flags_missing_probes() {
+    fn coverage_table_shows_the_share_of_the_seeds() {
         let mut totals = Totals::default();
         let counters = [("flushes".to_owned(), 3)].into_iter().collect();
         let operations = (100, 90);
@@ -220,7 +222,6 @@ mod tests {
         let text = coverage_table(&totals).to_string();
         let row =
             |probe: &str| text.lines().find(|line| line.trim_start().starts_with(probe)).unwrap_or_default().to_owned();
-        assert!(row("flush").contains("1000") && !row("flush").contains("MISSING"), "{text}");
-        assert!(row("compaction").contains("MISSING"), "{text}");
+        assert!(row("flush").contains("1000") && !row("compaction").contains("1000"), "{text}");
     }
 }

@@ -48,11 +48,17 @@ impl Fault {
         self.rng.between(0, 2 * max) as i64 - max as i64
     }
 
-    fn random_jump_ms(&self) -> i64 {
+    pub(super) fn jump_ms(&self) -> i64 {
         let ms = *self.rng.pick(&[1_000, 60_000, 3_600_000, 86_400_000, 3_650 * 86_400_000]);
-        if ms <= STEP_MS_MAX.cast_signed() {
+        if self.rng.ratio(1, 2) { ms } else { -ms }
+    }
+
+    /// Draws the jump of a node's clock. A store takes a small step, and may thus follow a wrong clock.
+    fn random_jump_ms(&self) -> i64 {
+        let ms = self.jump_ms();
+        if ms.unsigned_abs() <= STEP_MS_MAX {
             self.cluster().checker.mark_clocks_wrong();
         }
-        if self.rng.ratio(1, 2) { ms } else { -ms }
+        ms
     }
 }

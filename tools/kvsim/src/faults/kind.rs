@@ -1,8 +1,8 @@
 //! The kinds of faults that the simulator can inject.
 //!
-//! The order of the variants matters. It determines which faults a seed selects and feeds the trace hash, and the kinds
-//! outside the fault model must come last.
+//! The order of the variants matters. It determines which faults a seed selects and feeds the trace hash.
 
+use crate::plan::Feature;
 use clap::ValueEnum;
 
 /// A kind of fault. The variant descriptions also appear in `--help`.
@@ -121,17 +121,23 @@ pub enum FaultKind {
     WallClocks,
     /// Some reads of a disk take very long, while its writes stay fast.
     SlowReads,
-    /// The operator splits a shard. Only runs with `--splits` select this kind and the next one.
+    /// The operator splits a shard.
     Split,
     /// The operator splits a shard, and one or all of its stores crash at a random stage of the split.
     CrashInSplit,
     /// Requests of clients and of the operator reach a node up to 2 minutes late. It accompanies `old-messages`.
     LateRequests,
-    /// A node restarts with one more store. Only runs with `--add-stores` select this kind.
+    /// A node restarts with one more store.
     AddStores,
     /// A node restarts with one file cut short, emptied, zeroed at its end, missing, or replaced by its older version.
     /// It accompanies `corrupt-store`.
     DamageFile,
+    /// A node has one of the lasting faults for up to 10 s, such as packet loss, a wrong MTU or too little CPU time.
+    GrayFailure,
+    /// A client's process is paused and later resumed.
+    ClientPause,
+    /// A client's wall clock jumps by up to 10 years.
+    ClientClockJump,
 }
 
 impl FaultKind {
@@ -140,6 +146,18 @@ impl FaultKind {
 
     /// The faults that split a shard. A seed does not select them together with the others.
     pub const SPLITS: [FaultKind; 2] = [FaultKind::Split, FaultKind::CrashInSplit];
+
+    /// The kinds that a run has if it has a feature.
+    pub const OF_FEATURES: [(Feature, &[FaultKind]); 3] = [
+        (Feature::AddedStores, &[FaultKind::AddStores]),
+        (Feature::GrayFailures, &[FaultKind::GrayFailure, FaultKind::GrayFailure]),
+        (Feature::ClientFaults, &[FaultKind::ClientPause, FaultKind::ClientClockJump]),
+    ];
+
+    /// Returns whether any run with faults may select this kind.
+    pub fn is_basic(self) -> bool {
+        self < FaultKind::SwapAddresses
+    }
 
     /// Returns the name used on the command line, such as `kill-process`.
     pub fn name(self) -> String {

@@ -79,6 +79,8 @@ impl LastingFault {
             LastingFault::Filter(direction, PacketFilter::Above(1_400)),
             LastingFault::Filter(direction, PacketFilter::Of(*rng.pick(&[Link::Control, Link::Append, Link::Bulk]))),
             LastingFault::SlowNetwork(rng.between(100, 1_000)),
+            LastingFault::PacketLoss(30),
+            LastingFault::NarrowLink(300),
         ])
     }
 
@@ -112,6 +114,14 @@ impl LastingFault {
             LastingFault::SlowDisk(rng.between(50, 600)),
             LastingFault::SlowNetwork(rng.between(20, 400)),
         ])
+    }
+
+    /// Returns the longest commit time if all nodes have this fault: a round trip, a write and a sync.
+    pub fn commit_ms(self) -> u64 {
+        match self {
+            LastingFault::StarvedCpu(ms) | LastingFault::SlowDisk(ms) | LastingFault::SlowNetwork(ms) => 2 * ms,
+            _ => unreachable!("{self:?} does not only slow a cluster down"),
+        }
     }
 
     /// Gives node `n` this fault until the virtual time `until_ns`. A fault of its links spares the clients.

@@ -1,5 +1,6 @@
 //! Process and machine faults: crashes, power loss, shutdowns and pauses.
 
+use super::lasting::{LastingFault, Reach};
 use super::{Fault, MS};
 use crate::plan::FaultKind;
 use ringkv_wire::ids::ShardId;
@@ -39,16 +40,34 @@ impl Fault {
                 cluster.start(n);
             }
             FaultKind::CrashInMove => self.crash_in_move().await,
-            _ => self.client_kill().await,
+            _ => self.gray_failure(n).await,
         }
     }
 
-    async fn client_kill(&self) {
+    pub(super) async fn inject_client_fault(&self) {
         let clients = &self.injector.clients;
         let n = self.rng.below(self.cluster().plan.workload.clients as u64) as usize;
-        clients.kill(n);
-        self.sleep_between_ms(0, 1_000).await;
-        clients.start(n);
+        match self.kind {
+            FaultKind::ClientKill => {
+                clients.kill(n);
+                self.sleep_between_ms(0, 1_000).await;
+                clients.start(n);
+            }
+            FaultKind::ClientPause => {
+                clients.pause(n, true);
+                self.sleep_between_ms(20, *self.rng.pick(&[200, 2_000, 10_000])).await;
+                clients.pause(n, false);
+            }
+            _ => clients.running(n).into_iter().for_each(|it| it.client.host().clock().set_wall_offset(self.jump_ms())),
+        }
+    }
+
+    /// Gives node `n` one of the lasting faults for a few seconds.
+    async fn gray_failure(&self, n: usize) {
+        let cluster = self.injector.cluster.clone();
+        let end_ns = cluster.exec.now_ns() + self.rng.between(500, 10_000) * MS;
+        let reach = *self.rng.pick(&[Reach::Peers, Reach::Everyone]);
+        LastingFault::for_minority(&self.rng).inject_reaching(reach, cluster, n, end_ns.min(self.until_ns + MS)).await;
     }
 
     async fn kill_all(&self, power_loss: bool) {

@@ -24,7 +24,6 @@ const OWN: &[&str] = &[
     "accident_rollbacks",
     "accident_unwitnessed_rollbacks",
     "closures_in_conflict",
-    "commits_during_lasting_faults",
     "contended_commits",
     "contended_runs",
     "contended_runs_disturbed",

@@ -1,15 +1,13 @@
-//! Coverage probes: named events that a minimum share of the seeds must reach.
+//! Coverage probes: named events that a batch of seeds must reach.
 //!
 //! A simulation that never reaches a rare path passes without testing it. Each probe is either a counter or a
 //! fault kind. Only seeds with enough successful operations count toward coverage (see [`is_eligible`]).
 
-use crate::plan::{FaultKind, Options, Plan};
+use crate::plan::{FaultKind, Feature};
 use crate::sim::Outcome;
 use clap::ValueEnum;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Minimum number of seeds, per 1,000 eligible seeds, that must hit each probe.
-pub const REQUIRED_PER_1000: u64 = 50;
 /// Minimum attempted operations per virtual second for a seed to be eligible.
 const MIN_OPERATIONS_PER_S: u64 = 50;
 /// Minimum percentage of acknowledged operations for a seed to be eligible.
@@ -20,12 +18,11 @@ const MISS_CHANCE_MAX: f64 = 1e-5;
 
 /// A probe's name, its [counter](super::counters), and the percentage of the seeds that can be expected to hit it.
 ///
-/// The percentage holds for the default duration. Take it from the table of `kvsim fuzz`, in the mode of `.ci/long`
-/// with the fewest hits, and round it well down.
+/// Take the percentage from the table of `kvsim fuzz` without options, and round it well down.
 type Probe = (&'static str, &'static str, u8);
 
-/// The counters that depend on bounded clock drift. Runs beyond the fault model avoid such reads.
-const CLOCK_COUNTERS: [&str; 3] = ["leases_expired", "follower_reads_held", "follower_reads_refused"];
+/// The percentage of the seeds that can be expected to inject each kind of fault.
+const FAULT_PERCENT: u8 = 1;
 
 const PROBES: &[Probe] = &[
     ("election won", "elections_won", 90),
@@ -122,10 +119,6 @@ const PROBES: &[Probe] = &[
     ("watch continued after an error", "watches_continued_after_errors", 55),
     ("watch compacted by the retention", "watches_compacted", 25),
     ("watch turned off", "watches_turned_off", 0),
-];
-
-/// The probes of a run with eventual keyspaces. They replace the others, which its light strong workload rarely hits.
-const EVENTUAL_PROBES: &[Probe] = &[
     ("read returned siblings", "sibling_reads", 90),
     ("read served in place", "eventual_reads_in_place", 90),
     ("read repair", "read_repairs", 90),
@@ -144,14 +137,6 @@ const EVENTUAL_PROBES: &[Probe] = &[
     ("damaged replica found", "eventual_replicas_damaged", 5),
     ("evacuated replica delivered its writes", "eventual_evacuations_delivered", 0),
     ("write taken back by a crash", "eventual_writes_taken_back", 35),
-    ("flush", "flushes", 90),
-    ("compaction", "compactions", 90),
-    ("replica count changed", "map_pools_resized", 20),
-    ("keyspace dropped", "map_keyspaces_dropped", 5),
-];
-
-/// The additional probes of a run with splits.
-const SPLIT_PROBES: &[Probe] = &[
     ("shard sealed", "splits_sealed", 85),
     ("split refused", "splits_refused", 30),
     ("child linked its parent's tables", "splits_installed", 85),
@@ -163,10 +148,6 @@ const SPLIT_PROBES: &[Probe] = &[
     ("crash after the parent was flushed", "crashes_after_flushing", 75),
     ("crash after a child was linked", "crashes_after_linking", 75),
     ("crash after the parent was unlisted", "crashes_after_unlisting", 55),
-];
-
-/// The additional probes of a run with transactions.
-const TRANSACTION_PROBES: &[Probe] = &[
     ("transaction committed", "transactions_committed", 90),
     ("transaction failed", "transactions_failed", 90),
     ("transaction on two keyspaces", "transactions_across_keyspaces", 5),
@@ -188,105 +169,65 @@ const TRANSACTION_PROBES: &[Probe] = &[
     ("part prepared at a keyspace drop", "parts_across_drops", 1),
     ("part prepared on a full disk", "parts_across_full_disks", 5),
     ("part prepared at an accident", "parts_across_accidents", 5),
-];
-
-/// The additional probe of a run with both.
-const SPLIT_TRANSACTION_PROBES: &[Probe] = &[("part prepared at a split", "parts_across_splits", 10)];
-
-/// The only probes of a run with small disks, which has no random faults and little other workload.
-const DISK_SPACE_PROBES: &[Probe] = &[
+    ("part prepared at a split", "parts_across_splits", 10),
     ("data outgrew its nodes and fitted on others", "space_placements_needed", 5),
     ("tag outgrew the disks", "space_tags_refused", 20),
     ("other shards served beside a refusing one", "space_tags_isolated", 5),
     ("cache wrote a disk's size with a node down", "space_caches_during_outages", 5),
-    ("move settled", "map_moves_settled", 50),
-    ("eventual replica handed over", "eventual_handovers", 30),
-    ("node joined", "map_nodes_joined", 5),
-    ("node declared dead", "map_nodes_dead", 10),
-];
-
-/// The only probes of a run with busy keys, which is too short for the others.
-const CONTENDED_PROBES: &[Probe] = &[
     ("run on busy keys", "contended_runs", 90),
     ("commit on busy keys", "contended_commits", 90),
     ("retry disturbed by a fault", "contended_runs_disturbed", 10),
     ("turn taken", "turns_taken", 90),
     ("turn not granted in time", "turns_missed", 10),
     ("turn abandoned", "turns_abandoned", 20),
-];
-
-/// The only probes of a run that loses two nodes.
-const RECOVERY_PROBES: &[Probe] = &[
     ("shard salvaged", "shards_salvaged", 70),
     ("shard restarted empty", "shards_restarted_empty", 15),
     ("shard recovered during a split", "shards_recovered_in_split", 3),
     ("shard recovered during a move", "shards_recovered_in_move", 5),
-    ("part prepared at the loss", "parts_across_accidents", 40),
-    ("acknowledged write lost and reported", "accident_losses_reported", 25),
+    ("promised call answered", "promised_calls", 50),
 ];
-
-/// Returns the probes of a run that checks one special phase.
-fn special_probes(is_contended: bool, has_small_disks: bool, has_lost_nodes: bool) -> Option<&'static [Probe]> {
-    let lists =
-        [(CONTENDED_PROBES, is_contended), (DISK_SPACE_PROBES, has_small_disks), (RECOVERY_PROBES, has_lost_nodes)];
-    lists.into_iter().find_map(|(probes, applies)| applies.then_some(probes))
-}
-
-fn counter_probes(is_eventual: bool, has_splits: bool, has_transactions: bool) -> impl Iterator<Item = Probe> {
-    let lists = [
-        (if is_eventual { EVENTUAL_PROBES } else { PROBES }, true),
-        (SPLIT_PROBES, has_splits),
-        (TRANSACTION_PROBES, has_transactions),
-        (SPLIT_TRANSACTION_PROBES, has_splits && has_transactions),
-    ];
-    lists.into_iter().filter(|(_, applies)| *applies).flat_map(|(probes, _)| probes).copied()
-}
-
-fn probed_faults(has_splits: bool, adds_stores: bool) -> impl Iterator<Item = FaultKind> {
-    let in_model = FaultKind::value_variants().iter().copied().filter(|kind| !kind.is_beyond_fault_model());
-    in_model
-        .filter(move |kind| has_splits || !FaultKind::SPLITS.contains(kind))
-        .filter(move |kind| adds_stores || *kind != FaultKind::AddStores)
-}
-
-/// Returns each probe of runs with `options`, and the percentage of the seeds that can be expected to hit it.
-fn expected_percentages(options: &Options) -> Vec<(String, u8)> {
-    if let Some(probes) = special_probes(options.contended, options.disk_space, options.recovery) {
-        return probes.iter().map(|&(probe, _, percent)| (probe.to_owned(), percent)).collect();
-    }
-    let counters = counter_probes(options.eventual, options.splits, Plan::new(0, options).workload.has_transactions)
-        .filter(|(_, counter, _)| !options.beyond_fault_model || !CLOCK_COUNTERS.contains(counter))
-        .map(|(probe, _, percent)| (probe.to_owned(), percent));
-    let faults = probed_faults(options.splits, options.add_stores).map(|kind| {
-        // Eventual runs are short, and only every fourth seed has address faults.
-        let is_rare = options.eventual || FaultKind::ADDRESS.contains(&kind);
-        (fault_probe(kind), if is_rare { 10 } else { 30 })
-    });
-    counters.chain(faults).collect()
-}
 
 /// Returns the number of hits of every probe in one run, including one probe per fault kind.
 pub fn probe_hits(outcome: &Outcome) -> BTreeMap<String, u64> {
-    if let Some(probes) = special_probes(outcome.is_contended, outcome.has_small_disks, outcome.has_lost_nodes) {
-        return probes.iter().map(|&(probe, name, _)| (probe.to_owned(), outcome.counter(name))).collect();
-    }
-    let probes = counter_probes(outcome.is_eventual, outcome.has_splits, outcome.has_transactions);
-    let mut all: BTreeMap<_, _> = probes.map(|(probe, name, _)| (probe.to_owned(), outcome.counter(name))).collect();
-    all.extend(probed_faults(outcome.has_splits, false).map(|kind| (fault_probe(kind), 0)));
-    for fault in &outcome.faults {
-        *all.entry(fault_probe(fault.kind)).or_default() += 1;
-    }
-    all
+    let of_counters = PROBES.iter().map(|&(probe, name, _)| (probe.to_owned(), outcome.counter(name)));
+    let count = |kind| outcome.faults.iter().filter(|fault| fault.kind == kind).count() as u64;
+    let of_faults = FaultKind::value_variants().iter().map(|&kind| (fault_probe(kind), count(kind)));
+    of_counters.chain(of_faults).collect()
 }
 
 fn fault_probe(kind: FaultKind) -> String {
     format!("fault: {}", kind.name())
 }
 
+/// A feature or a kind of fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Ingredient {
+    Feature(Feature),
+    Fault(FaultKind),
+}
+
+impl Ingredient {
+    fn name(self) -> String {
+        match self {
+            Ingredient::Feature(feature) => feature.name(),
+            Ingredient::Fault(kind) => fault_probe(kind),
+        }
+    }
+}
+
+/// Returns all pairs of `features` and `faults`, each with its lesser ingredient first.
+fn pairs(
+    features: impl Iterator<Item = Feature>,
+    faults: impl Iterator<Item = FaultKind>,
+) -> BTreeSet<[Ingredient; 2]> {
+    let all = BTreeSet::from_iter(features.map(Ingredient::Feature).chain(faults.map(Ingredient::Fault)));
+    all.iter().flat_map(|&first| all.range(first..).skip(1).map(move |&second| [first, second])).collect()
+}
+
 /// Returns whether a run counts toward coverage. During its workload it must attempt at least 50 operations per virtual
-/// second, and at least 30% of them must be acknowledged. A run with small disks or lost nodes always counts.
+/// second, and at least 30% of them must be acknowledged. A run with small disks always counts.
 pub fn is_eligible(outcome: &Outcome) -> bool {
-    if outcome.has_small_disks || outcome.has_lost_nodes {
+    if outcome.features.contains(&Feature::SmallDisks) {
         return true;
     }
     let (attempted, acknowledged) = outcome.load_operations;
@@ -324,6 +265,8 @@ pub struct Totals {
     pub probes: BTreeMap<String, ProbeHits>,
     /// The seeds that had a violation.
     pub failed_seeds: Vec<u64>,
+    /// The pairs of features and faults that have met in one run.
+    met: BTreeSet<[Ingredient; 2]>,
 }
 
 impl Totals {
@@ -338,6 +281,7 @@ impl Totals {
         if !outcome.violations.is_empty() {
             self.failed_seeds.push(seed);
         }
+        self.met.extend(pairs(outcome.features.iter().copied(), outcome.faults.iter().map(|fault| fault.kind)));
         let eligible = u64::from(is_eligible(outcome));
         self.eligible += eligible;
         for (probe, times) in probe_hits(outcome) {
@@ -357,25 +301,19 @@ impl Totals {
         (hits.seeds * 1_000).checked_div(self.eligible)
     }
 
-    /// Returns whether a probe is below [`REQUIRED_PER_1000`], or no seed was eligible.
-    pub fn is_missing(&self, hits: &ProbeHits) -> bool {
-        self.per_1000(hits).is_none_or(|n| n < REQUIRED_PER_1000)
+    /// Returns the names of the pairs of features and faults that no run has had together.
+    pub fn pairs_never_met(&self) -> Vec<[String; 2]> {
+        let all = pairs(Feature::value_variants().iter().copied(), FaultKind::value_variants().iter().copied());
+        all.difference(&self.met).map(|pair| pair.map(Ingredient::name)).collect()
     }
 
-    /// Returns the names of the probes that too few seeds hit.
-    pub fn missing(&self) -> Vec<&str> {
-        self.probes.iter().filter(|(_, hits)| self.is_missing(hits)).map(|(probe, _)| probe.as_str()).collect()
-    }
-
-    /// Returns the probes that no seed has hit, although that many seeds with `options` almost certainly should.
-    ///
-    /// Unlike [`Totals::missing`], this suits a few dozen random seeds. The options must not restrict the faults.
-    pub fn missing_likely(&self, options: &Options) -> Vec<String> {
-        let load_ns = |seconds| Plan::new(0, &Options { seconds, ..options.clone() }).load_ns as f64;
-        let duration_share = (load_ns(options.seconds) / load_ns(None)).min(1.0);
+    /// Returns the probes that no seed has hit, although that many seeds without options almost certainly should.
+    pub fn missing_likely(&self) -> Vec<String> {
         // A cluster that hardly serves has few eligible seeds, which must not lift the requirement.
-        let trials = self.eligible.max(self.seeds / 2) as f64 * duration_share;
-        let mut probes = expected_percentages(options);
+        let trials = self.eligible.max(self.seeds / 2) as f64;
+        let of_counters = PROBES.iter().map(|&(probe, _, percent)| (probe.to_owned(), percent));
+        let of_faults = FaultKind::value_variants().iter().map(|&kind| (fault_probe(kind), FAULT_PERCENT));
+        let mut probes = Vec::from_iter(of_counters.chain(of_faults));
         probes.retain(|(_, percent)| (1.0 - f64::from(*percent) / 100.0).powf(trials) < MISS_CHANCE_MAX);
         probes.retain(|(probe, _)| self.probes.get(probe).is_none_or(|hits| hits.seeds == 0));
         probes.into_iter().map(|(probe, _)| probe).collect()
@@ -403,10 +341,7 @@ mod tests {
 
     #[test]
     fn every_probe_names_a_counter() {
-        for is_eventual in [false, true] {
-            let outcome = Outcome { is_eventual, has_splits: true, has_transactions: true, ..Outcome::default() };
-            assert!(probe_hits(&outcome).contains_key("flush"));
-        }
+        assert!(probe_hits(&Outcome::default()).contains_key("flush"));
     }
 
     #[test]
@@ -416,44 +351,26 @@ mod tests {
     }
 
     #[test]
-    fn likely_probes_depend_on_the_number_and_the_duration_of_the_seeds() {
-        let missing = |seeds, seconds, acknowledged| {
+    fn likely_probes_depend_on_the_number_of_seeds() {
+        let missing = |seeds, acknowledged| {
             let mut totals = Totals::default();
             (0..seeds).for_each(|seed| totals.add(seed, &outcome(100, acknowledged, &[("flushes", 1)]), 1, 1));
-            let missing = totals.missing_likely(&Options { seconds, ..Options::default() });
+            let missing = totals.missing_likely();
             ["flush", "election won", "fault: failed-lookup"].map(|probe| missing.iter().any(|name| name == probe))
         };
-        assert_eq!(missing(40, None, 90), [false, true, false]);
-        assert_eq!(missing(400, None, 90), [false, true, true]);
-        assert_eq!(missing(40, Some(1), 90), [false; 3]);
-        assert_eq!(missing(40, None, 0), [true, true, false], "no seed is eligible");
+        assert_eq!(missing(60, 90), [false, true, false]);
+        assert_eq!(missing(2_000, 90), [false, true, true]);
+        assert_eq!(missing(60, 0), [true, true, false], "no seed is eligible");
     }
 
     #[test]
-    fn added_stores_are_required_only_in_runs_that_can_add_them() {
+    fn pair_has_met_only_within_one_run() {
         let mut totals = Totals::default();
-        (0..40).for_each(|seed| totals.add(seed, &outcome(100, 90, &[]), 1, 1));
-        for add_stores in [false, true] {
-            let missing = totals.missing_likely(&Options { add_stores, ..Options::default() });
-            assert_eq!(missing.iter().any(|name| name == "fault: add-stores"), add_stores);
+        for features in [[Feature::Splits, Feature::Eventual], [Feature::Splits, Feature::Commands]] {
+            totals.add(0, &Outcome { features: features.into(), ..Outcome::default() }, 1, 1);
         }
-    }
-
-    #[test]
-    fn rarely_hit_probe_is_reported_missing() {
-        let mut totals = Totals::default();
-        for seed in 0..100 {
-            let flushes = u64::from(seed < 5) * 3;
-            let compactions = u64::from(seed < 4);
-            totals.add(seed, &outcome(100, 90, &[("flushes", flushes), ("compactions", compactions)]), 1, 1);
-        }
-        // Hits in an ineligible seed are ignored.
-        totals.add(100, &outcome(1, 1, &[("compactions", 50)]), 1, 1);
-        assert_eq!((totals.seeds, totals.eligible), (101, 100));
-        assert_eq!(totals.probes["flush"], ProbeHits { hits: 15, seeds: 5 });
-        assert_eq!(totals.probes["compaction"], ProbeHits { hits: 4, seeds: 4 });
-        let missing = totals.missing();
-        assert!(missing.contains(&"compaction") && !missing.contains(&"flush"), "{missing:?}");
-        assert!(missing.contains(&"fault: blackout"));
+        let has_met = |pair: [&str; 2]| !totals.pairs_never_met().contains(&pair.map(str::to_owned));
+        assert!(has_met(["splits", "eventual"]) && has_met(["splits", "commands"]));
+        assert!(!has_met(["commands", "eventual"]) && !has_met(["splits", "fault: pause"]));
     }
 }

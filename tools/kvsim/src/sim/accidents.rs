@@ -13,6 +13,7 @@ pub use ledger::Ledger;
 use self::ledger::Write;
 use self::transactions::Pair;
 use super::{MS, Simulation};
+use crate::plan::Feature;
 use crate::world::admin::AdminClient;
 use crate::world::cluster::Cluster;
 use crate::world::rng::{SimRng, Stream};
@@ -90,7 +91,8 @@ impl Simulation {
         // A shard with fewer than 3 replicas has no majority without the copied node, and needs a recovery.
         let first = if map.shards.iter().all(|shard| map.tolerates_loss(shard)) { 0 } else { 4 };
         let online = (Accident::OnlineRecovery, "accident_online_recoveries");
-        let (accident, counter) = if cluster.plan.loses_nodes { online } else { *rng.pick(&Accident::ALL[first..]) };
+        let (accident, counter) =
+            if cluster.plan.has(Feature::LostNodes) { online } else { *rng.pick(&Accident::ALL[first..]) };
         cluster.checker.count(counter);
         (0..cluster.plan.workload.clients).for_each(|n| self.clients.kill(n));
         self.cluster.exec.spawn(self.harness_group, async move {

@@ -1,4 +1,4 @@
-//! The progress check of `--contended`: after the faults, every closure and every plain write on busy keys succeeds.
+//! The progress check of contention: after the faults, every closure and every plain write on busy keys succeeds.
 //!
 //! Every second seed has slow disks, and every third one a client that abandons its turns.
 

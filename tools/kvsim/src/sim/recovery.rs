@@ -1,7 +1,8 @@
-//! The second phase of a run: after the last fault, the cluster must become available, settle and converge.
+//! The third phase of a run: after the last fault, the cluster must become available, settle and converge.
 
 use super::{MS, Simulation};
 use crate::checker::settled::find_unsettled;
+use crate::plan::Feature;
 use crate::workload::client::LONG_ATTEMPT_TIMEOUT_MS;
 use crate::workload::mix::Job;
 use crate::workload::snapshot::SnapshotReader;
@@ -42,30 +43,27 @@ const REPAIR_POLL_NS: u64 = 500 * MS;
 const AUDIT_BATCH_KEYS: usize = 50;
 
 impl Simulation {
-    /// Runs the checks of the second phase, until one of them fails.
+    /// Runs the checks of the third phase, until one of them fails.
     pub(super) fn check_recovery(&self) {
         let cluster = &self.cluster;
         let exec = &self.cluster.exec;
         let settle_by_ns = exec.now_ns() + SETTLE_TIMEOUT_NS;
         let epoch = cluster.map().epoch;
         let workload = &cluster.plan.workload;
-        let has_later_transactions =
-            workload.is_contended || (cluster.plan.lasting_faults && workload.has_transactions);
         let _passed = self.check_availability()
             && (cluster.plan.static_map || self.check_settling(settle_by_ns))
-            && (!cluster.plan.lasting_faults
-                || (self.check_lasting_faults() && self.check_settling(exec.now_ns() + SETTLE_TIMEOUT_NS)))
+            && (!cluster.plan.has(Feature::Progress) || self.check_status(settle_by_ns))
             && cluster.plan.disk_space.as_ref().is_none_or(|plan| self.check_disk_space(plan))
             && (!workload.is_contended || self.check_contention())
             // The moves and the transactions since the first reads must not have lost a write either.
-            && ((cluster.map().epoch == epoch && !has_later_transactions) || self.check_availability())
+            && ((cluster.map().epoch == epoch && !workload.is_contended) || self.check_availability())
             && self.check_watches()
             && self.check_pins()
             && self.check_transactions_end()
             && (!cluster.plan.workload.has_snapshots || self.check_snapshot())
             && self.check_eventual()
             && self.check_convergence()
-            && (!cluster.plan.has_accident || self.check_accident());
+            && (!cluster.plan.has(Feature::Accident) || self.check_accident());
     }
 
     /// Adds a read of every key to the history. Outside the fault model a shard need not answer, but it must be right.

@@ -114,7 +114,7 @@ impl Caller {
             // The calls of a burst share requests and log entries.
             let jobs = if rng.ratio(1, 16) { rng.between(2, 8) } else { 1 };
             exec.sleep(rng.between(0, 2 * jobs * clients * SECOND_NS / JOBS_PER_S)).await;
-            if exec.now_ns() >= cluster.plan.load_ns {
+            if exec.now_ns() >= cluster.plan.workload_end_ns {
                 return;
             }
             for _ in 0..jobs.min((IN_FLIGHT_MAX / clients).saturating_sub(in_flight.get())) {

@@ -7,18 +7,17 @@ use crate::workload::watch::Subscriber;
 use crate::workload::{Caller, Workload};
 use crate::world::clock::MachineClock;
 use crate::world::cluster::Cluster;
-use crate::world::executor::TaskGroup;
 use crate::world::host::{HostParts, VirtualHost};
-use crate::world::net::{EventSink, Machine};
+use crate::world::net::Machine;
 use crate::world::rng::{SimRng, Stream};
 use ringkv_session::ReadLevel;
 use ringkv_storage::disk::fault::FaultDisk;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 struct ClientSlot {
     machine: Machine,
-    process: Cell<Option<TaskGroup>>,
+    process: RefCell<Option<Caller>>,
 }
 
 /// The workload clients of a run, each on its own machine.
@@ -34,7 +33,7 @@ pub struct Clients {
 impl Clients {
     /// Adds one machine per client to the network, without starting any process.
     pub fn new(cluster: Rc<Cluster>, history: Rc<History>) -> Clients {
-        let slot = |_| ClientSlot { machine: cluster.net.add_machine(), process: Cell::new(None) };
+        let slot = |_| ClientSlot { machine: cluster.net.add_machine(), process: RefCell::new(None) };
         let slots = (0..cluster.plan.workload.clients).map(slot).collect();
         let workload = Rc::new(cluster.plan.workload.clone());
         let subscribers = workload.watch.subscribers.iter().cloned().map(Subscriber::new).map(Rc::new).collect();
@@ -78,12 +77,12 @@ impl Clients {
     /// Starts client `n`, with its workload and its subscribers. Does nothing if it is already running.
     pub fn start(&self, n: usize) {
         let slot = &self.slots[n];
-        if slot.process.get().is_some() {
+        if slot.process.borrow().is_some() {
             return;
         }
         let caller = self.new_caller(slot.machine, None);
-        let group = caller.client.host().group();
-        slot.process.set(Some(group));
+        let group = caller.group();
+        slot.process.replace(Some(caller.clone()));
         let plan = &self.cluster.plan;
         let rng = SimRng::new(plan.seed, Stream::Client, caller.number << 8 | 1);
         let level = if self.workload.no_lease { ReadLevel::ReadIndex } else { ReadLevel::Linearizable };
@@ -92,25 +91,42 @@ impl Clients {
         }
         if self.workload.has_snapshots {
             let reader = SnapshotReader::new(caller.clone(), rng.fork());
-            self.cluster.exec.spawn(group, reader.run(self.workload.clone(), plan.load_ns));
+            self.cluster.exec.spawn(group, reader.run(self.workload.clone(), plan.workload_end_ns));
         }
         if self.workload.has_transactions {
             let rng = SimRng::new(plan.seed, Stream::Transactions, caller.number);
-            self.cluster.exec.spawn(group, caller.clone().run_transactions(rng, self.workload.clone(), plan.load_ns));
+            self.cluster
+                .exec
+                .spawn(group, caller.clone().run_transactions(rng, self.workload.clone(), plan.workload_end_ns));
         }
         if let Some(eventual) = plan.eventual.clone() {
             let rng = SimRng::new(plan.seed, Stream::Eventual, caller.number);
             self.cluster.exec.spawn(group, caller.clone().run_eventual(self.cluster.clone(), eventual, rng));
         }
-        self.cluster.exec.spawn(group, caller.run_workload(rng, self.workload.clone(), plan.load_ns));
+        self.cluster.exec.spawn(group, caller.run_workload(rng, self.workload.clone(), plan.workload_end_ns));
     }
 
     /// Kills client `n`. The outcomes of its calls in flight remain unknown.
     pub fn kill(&self, n: usize) {
-        if let Some(group) = self.slots[n].process.take() {
+        if let Some(caller) = self.slots[n].process.take() {
             self.cluster.exec.add_to_trace(0xc11e_0000 + n as u64);
-            self.cluster.exec.kill(group);
-            self.cluster.net.process_died(group, false);
+            self.end(&caller);
         }
+    }
+
+    /// Kills the process of `caller`.
+    pub fn end(&self, caller: &Caller) {
+        self.cluster.exec.kill(caller.group());
+        self.cluster.net.process_died(caller.group(), false);
+    }
+
+    /// Returns the process of client `n`, if it has one.
+    pub fn running(&self, n: usize) -> Option<Caller> {
+        self.slots[n].process.borrow().clone()
+    }
+
+    /// Pauses or resumes client `n`, if it is running.
+    pub fn pause(&self, n: usize, is_paused: bool) {
+        self.running(n).into_iter().for_each(|caller| caller.client.pause(is_paused));
     }
 }

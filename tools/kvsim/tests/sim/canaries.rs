@@ -4,13 +4,11 @@
 //! and disk that edit its inputs and outputs, so production code needs no test switches. Those in `eventual` and
 //! `transactions` do the same, but follow a short script instead of a seed.
 //!
-//! Canaries that need long simulations are ignored by default. Two more ignored tests help to maintain the list.
-//! `scan_all` measures each canary's detection rate on two-minute runs from seed 0, stopping after 10 detections or 300
-//! seeds. `scan_quick` finds new values for `known_seed` after a change to the simulator has altered the runs.
+//! Canaries that need long simulations are ignored by default. The ignored test `scan_all` measures each
+//! canary's detection rate, stopping after 10 detections or 300 seeds.
 //!
 //! ```text
 //! cargo test --profile sim -p kvsim --test sim -- --ignored --nocapture scan_all
-//! cargo test --profile sim -p kvsim --test sim -- --ignored --nocapture scan_quick
 //! ```
 //!
 //! The scans read environment variables. `ONLY=lease` selects canaries by a substring of their name, and `SEEDS` limits

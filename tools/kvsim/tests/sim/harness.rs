@@ -8,7 +8,7 @@ mod operator;
 mod tables;
 
 use kvsim::checker::eventual::audit;
-use kvsim::plan::{Options, Plan};
+use kvsim::plan::{Feature, Options, Plan};
 use kvsim::report::counters;
 use kvsim::workload::Caller;
 use kvsim::workload::history::History;
@@ -116,14 +116,13 @@ impl Setup {
     }
 
     fn plan(&self) -> Plan {
+        let transactions = self.has_transactions.then_some(Feature::Transactions);
         let options = Options {
             nodes: Some(self.nodes),
             shards: Some(self.shards),
-            no_faults: true,
-            transactions: self.has_transactions,
             static_map: !self.has_meta_group,
             ignored_violations: self.ignored_violations,
-            ..Options::default()
+            ..Options::only(transactions.into_iter().chain([Feature::Snapshots]))
         };
         // Scripts with a meta group count elections and moves, which a stalled link could cause.
         let stalls_per_10k = if self.has_meta_group { 0 } else { LinkQuality::LAN.stalls_per_10k };

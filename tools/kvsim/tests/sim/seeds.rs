@@ -1,7 +1,7 @@
 //! Short simulations, mostly in the slow tier. Use `kvsim fuzz` for many more seeds.
 
 use clap::ValueEnum;
-use kvsim::plan::{FaultKind, Options, Plan};
+use kvsim::plan::{FaultKind, Feature, Options, Plan};
 use kvsim::sim::run;
 
 /// Runs each seed twice, and asserts that it passes with equal trace hashes and counters.
@@ -29,40 +29,49 @@ fn assert_seeds_pass(seeds: std::ops::Range<u64>, options: &Options) {
 #[test]
 #[ignore = "run by .ci/slow"]
 fn three_nodes_survive_faults() {
-    assert_seeds_pass(0..4, &Options { nodes: Some(3), seconds: Some(5), ..Options::default() });
+    assert_seeds_pass(0..4, &Options { nodes: Some(3), seconds: Some(5), ..Options::basic([]) });
 }
 
 #[test]
 #[ignore = "run by .ci/long scripts"]
 fn copies_do_not_stop_transactions_between_stores_without_a_common_shard() {
-    let options =
-        Options { nodes: Some(3), stores: Some(16), shards: Some(64), seconds: Some(30), ..Options::default() };
-    let outcome = run(3_399_083_949_000, &Options { transactions: true, ..options });
-    assert_eq!(outcome.violations, Vec::<String>::new());
-    assert_eq!(outcome.counter("accident_partitioned_copies"), 1);
+    let options = Options {
+        nodes: Some(3),
+        stores: Some(16),
+        shards: Some(64),
+        seconds: Some(10),
+        ..Options::basic([Feature::Transactions])
+    };
+    let has_copies = |seed| {
+        let outcome = run(seed, &options);
+        assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
+        outcome.counter("accident_partitioned_copies") > 0
+    };
+    assert!((0..60).any(has_copies));
 }
 
 #[test]
 #[ignore = "run by .ci/long scripts"]
 fn slow_links_and_large_values_survive_faults() {
-    assert_seeds_pass(0..3, &Options { slow_links: true, seconds: Some(8), ..Options::default() });
+    assert_seeds_pass(0..3, &Options { seconds: Some(8), ..Options::basic([Feature::SlowLinks]) });
 }
 
 #[test]
 #[ignore = "run by .ci/long scripts"]
 fn random_cluster_shapes_survive_faults() {
-    assert_seeds_pass(100..104, &Options { seconds: Some(4), ..Options::default() });
+    assert_seeds_pass(100..104, &Options { seconds: Some(4), ..Options::basic([]) });
 }
 
 #[test]
 fn single_node_survives_faults() {
-    assert_seeds_pass(200..202, &Options { nodes: Some(1), seconds: Some(4), ..Options::default() });
+    assert_seeds_pass(200..202, &Options { nodes: Some(1), seconds: Some(4), ..Options::basic([]) });
 }
 
 #[test]
 #[ignore = "run by .ci/slow"]
 fn eventual_keyspaces_survive_faults() {
-    let options = Options { eventual: true, seconds: Some(12), ..Options::default() };
+    let options =
+        Options { seconds: Some(12), ..Options::only([Feature::Eventual, Feature::Membership, Feature::Accident]) };
     let outcomes = [0, 1, 2, 3].map(|seed| run(seed, &options));
     for (seed, outcome) in outcomes.iter().enumerate() {
         assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
@@ -76,7 +85,7 @@ fn eventual_keyspaces_survive_faults() {
 #[test]
 #[ignore = "run by .ci/long scripts"]
 fn splits_survive_faults() {
-    let options = Options { splits: true, seconds: Some(12), ..Options::default() };
+    let options = Options { seconds: Some(12), ..Options::basic([Feature::Splits]) };
     let outcomes = [0, 1, 2, 3].map(|seed| run(seed, &options));
     for (seed, outcome) in outcomes.iter().enumerate() {
         assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
@@ -90,7 +99,7 @@ fn splits_survive_faults() {
 #[test]
 #[ignore = "run by .ci/slow"]
 fn transactions_survive_faults_and_splits() {
-    let options = Options { transactions: true, splits: true, seconds: Some(12), ..Options::default() };
+    let options = Options { seconds: Some(12), ..Options::basic([Feature::Transactions, Feature::Splits]) };
     let outcomes = [0, 1, 2, 3].map(|seed| run(seed, &options));
     for (seed, outcome) in outcomes.iter().enumerate() {
         assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}");
@@ -103,7 +112,7 @@ fn transactions_survive_faults_and_splits() {
 
 /// Returns whether the seed injects a fault at least every 2 s.
 fn has_frequent_faults(seed: &u64) -> bool {
-    Plan::new(*seed, &Options::default()).fault_gap_ns.1 <= 2_000_000_000
+    Plan::new(*seed, &Options::basic([])).fault_gap_ns.1 <= 2_000_000_000
 }
 
 /// Skipping a fault must not change the times or kinds of the other faults.
@@ -111,9 +120,9 @@ fn has_frequent_faults(seed: &u64) -> bool {
 #[ignore = "run by .ci/slow"]
 fn skipping_a_fault_leaves_the_others_unchanged() {
     let seed = (7..).find(has_frequent_faults).unwrap_or_default();
-    let all = run(seed, &Options { seconds: Some(8), ..Options::default() });
+    let all = run(seed, &Options { seconds: Some(8), ..Options::basic([]) });
     let skip = "1,9-".parse().unwrap_or_default();
-    let fewer = run(seed, &Options { seconds: Some(8), skip_faults: skip, ..Options::default() });
+    let fewer = run(seed, &Options { seconds: Some(8), skip_faults: skip, ..Options::basic([]) });
     let remaining: Vec<_> = all.faults.iter().filter(|fault| ![1, 9].contains(&fault.id)).copied().collect();
     assert!(remaining.len() >= 2 && remaining.len() < all.faults.len(), "{:?}", all.faults);
     assert_eq!(fewer.faults, remaining);
@@ -123,7 +132,7 @@ fn skipping_a_fault_leaves_the_others_unchanged() {
 #[test]
 #[ignore = "run by .ci/slow"]
 fn cluster_survives_address_faults() {
-    let options = Options { seconds: Some(10), faults: Some(FaultKind::ADDRESS.to_vec()), ..Options::default() };
+    let options = Options { seconds: Some(10), faults: Some(FaultKind::ADDRESS.to_vec()), ..Options::basic([]) };
     let mut failed_lookups = 0;
     let mut wrong_nodes = 0;
     for seed in (0..).filter(has_frequent_faults).take(4) {
@@ -141,13 +150,7 @@ fn cluster_survives_address_faults() {
 fn tiny_limits_cause_many_flushes_and_compactions() {
     let outcome = run(
         400,
-        &Options {
-            seconds: Some(60),
-            tiny_limits: true,
-            ops_per_s: Some(250),
-            registers_only: true,
-            ..Options::default()
-        },
+        &Options { seconds: Some(60), ops_per_s: Some(250), ..Options::only([Feature::TinyLimits, Feature::Accident]) },
     );
     assert_eq!(outcome.violations, Vec::<String>::new());
     let counter = |name: &str| outcome.counter(name);
@@ -159,12 +162,8 @@ fn tiny_limits_cause_many_flushes_and_compactions() {
 #[ignore = "run by .ci/long scripts"]
 fn full_disk_recovers_without_a_restart() {
     // The runs must be long enough to fill half a segment, because only then does the WAL allocate the next one.
-    let options = Options {
-        seconds: Some(30),
-        faults: Some(vec![FaultKind::DiskFull]),
-        registers_only: true,
-        ..Options::default()
-    };
+    let options =
+        Options { seconds: Some(30), faults: Some(vec![FaultKind::DiskFull]), ..Options::only([Feature::Faults]) };
     let mut refused = 0;
     for seed in (0..).filter(has_frequent_faults).take(5) {
         let outcome = run(seed, &options);
@@ -180,7 +179,7 @@ fn full_disk_recovers_without_a_restart() {
 fn each_fault_kind_passes_in_isolation() {
     let seed = (300..).find(has_frequent_faults).unwrap_or_default();
     for &kind in FaultKind::value_variants() {
-        let options = Options { seconds: Some(4), faults: Some(vec![kind]), ..Options::default() };
+        let options = Options { seconds: Some(4), faults: Some(vec![kind]), ..Options::basic([]) };
         let outcome = run(seed, &options);
         assert_eq!(outcome.violations, Vec::<String>::new(), "{kind:?}");
         assert!(!outcome.faults.is_empty() && outcome.operations.1 > 50, "{kind:?}: {:?}", outcome.operations);

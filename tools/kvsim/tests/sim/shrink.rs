@@ -30,7 +30,7 @@ fn planted_failure_shrinks_to_one_fault() {
         seconds: Some(10),
         ops_per_s: Some(20),
         faults: Some(kinds),
-        ..Options::default()
+        ..Options::basic([])
     };
     let try_seed =
         |seed| shrink(&options, 40, |options| run_with(seed, options, fails_on_restart()), |_| {}).map(|s| (seed, s));

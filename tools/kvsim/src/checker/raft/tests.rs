@@ -359,7 +359,7 @@ fn entries_apply_identically_and_exactly_once() {
 
 #[test]
 fn each_key_has_one_owner_and_each_write_applies_once_across_a_split() {
-    let plan = Plan::new(1, &Options { shards: Some(1), ..Options::default() });
+    let plan = Plan::new(1, &Options { shards: Some(1), ..Options::only([]) });
     // The production runner would compile the whole store into the unit tests, which takes over a minute.
     let runner: StoreRunner = std::rc::Rc::new(|_, _, _| unreachable!("the test starts no node"));
     let mut map = ClusterMap::clone(&Cluster::new(Executor::new(1), plan, runner).map());

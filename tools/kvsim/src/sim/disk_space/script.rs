@@ -1,6 +1,6 @@
 //! Derives the cluster, the disk sizes and the steps of the phase from the seed.
 
-use crate::plan::{Options, Plan};
+use crate::plan::{Features, Options, Plan};
 use crate::world::rng::{SimRng, Stream};
 use ringkv_shard::config::StoreLimits;
 use ringkv_storage::sst::block::compression::Compression;
@@ -46,7 +46,7 @@ pub struct DiskSpacePlan {
 
 impl Plan {
     /// Returns the plan of a run with small disks. A brief eventual workload without faults precedes the phase.
-    pub(crate) fn with_small_disks(seed: u64, options: &Options) -> Plan {
+    pub(crate) fn with_small_disks(seed: u64, options: &Options, features: Features) -> Plan {
         let rng = SimRng::new(seed, Stream::Plan, 30);
         let options = Options {
             nodes: options.nodes.or(Some(*rng.pick(&[3, 4, 4, 5, 6, 6, 7]))),
@@ -54,12 +54,9 @@ impl Plan {
             // A second store doubles the reserve, and with it the data and the CPU time.
             stores: options.stores.or((!seed.is_multiple_of(2)).then_some(1)),
             seconds: options.seconds.or(Some(2)),
-            eventual: true,
-            no_faults: true,
-            disk_space: false,
             ..options.clone()
         };
-        let mut plan = Plan::new(seed, &options);
+        let mut plan = Plan::with_features(seed, &options, features);
         plan.spares = 1;
         plan.replicas = plan.replicas.min(REPLICAS);
         plan.replace_after_ms = *rng.pick(&[5_000, 3_600_000]);

@@ -1,4 +1,4 @@
-//! Runs canaries, either with their known seeds, or over many seeds to maintain their list.
+//! Runs each canary until a seed catches it, so that no test depends on the run of one particular seed.
 
 use crate::canaries::list::{BENIGN, CANARIES, Canary, Scope};
 use crate::harness::env_number;
@@ -9,12 +9,8 @@ use kvsim::world::flaw::flawed_runner;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-/// A canary must be caught within `SEEDS` seeds of `SECONDS` virtual seconds each.
+/// A canary must be caught within this many seeds.
 const SEEDS: u64 = 300;
-const SECONDS: u64 = 120;
-/// The number of seeds that a search tries at each duration below `SECONDS`.
-const SHORT_SEEDS: u64 = 30;
-const SEARCH_COMMAND: &str = "cargo test --profile sim -p kvsim --test sim -- --ignored --nocapture scan_quick";
 
 /// Runs one seed with the canary's flaw.
 pub fn run_canary(canary: &Canary, seed: u64, seconds: u64) -> Outcome {
@@ -46,15 +42,11 @@ fn first_line(finding: &str) -> &str {
     finding.lines().next().unwrap_or_default()
 }
 
-/// Asserts that the known seed catches the canary, and that the same seed passes without the flaw.
+/// Asserts that some seed catches the canary, and that the same seed passes without the flaw.
 pub fn assert_caught(canary: &Canary) {
-    let name = canary.name;
-    let (seed, seconds) = canary.known_seed;
-    assert!(
-        run_and_match(canary, seed, seconds).is_some(),
-        "seed {seed} no longer catches the canary `{name}`: a checker is broken, or a change has altered the run; \
-         to search for another seed, run: ONLY='{name}' {SEARCH_COMMAND}"
-    );
+    let seconds = canary.seconds;
+    let seed = (0..SEEDS).find(|&seed| run_and_match(canary, seed, seconds).is_some());
+    let seed = seed.unwrap_or_else(|| panic!("no seed catches the canary `{}`; suspect its checker", canary.name));
     let control = run_with(seed, &canary.options(seconds), flawed_runner((BENIGN[0].factory)()));
     assert_eq!(control.violations, Vec::<String>::new(), "seed {seed} also fails without the flaw");
 }
@@ -91,40 +83,20 @@ fn scan(canary: &Canary, seeds: u64, seconds: u64, enough: usize) {
     println!("{name:36} first {at:?}, {} of {tried} seeds ({share}%) {by_pattern:?} {took} s: {first}", caught.len());
 }
 
-/// Measures every canary's detection rate from seed 0, without using the known seeds.
+/// Measures every canary's detection rate. A low rate makes its test slow.
 #[test]
 #[ignore = "run by hand"]
 fn scan_all() {
     silence_panics();
     let seeds = env_number("SEEDS", SEEDS);
-    let seconds = env_number("SECONDS", SECONDS);
-    selected_canaries().for_each(|canary| scan(canary, seeds, seconds, env_number("ENOUGH", 10) as usize));
-}
-
-/// Prints a new `known_seed` for each canary that its present one does not catch. Short runs are tried first.
-#[test]
-#[ignore = "run by hand"]
-fn scan_quick() {
-    silence_panics();
-    for canary in selected_canaries().skip_while(|canary| canary.known_seed == (0, 0)) {
-        let name = canary.name;
-        let catches = |&(seed, seconds): &(u64, u64)| run_and_match(canary, seed, seconds).is_some();
-        if catches(&canary.known_seed) {
-            continue;
-        }
-        let (_, known_seconds) = canary.known_seed;
-        let durations = [5, 10, 20, 40].into_iter().filter(|&seconds| seconds >= known_seconds);
-        let short_runs = durations.flat_map(|seconds| (0..SHORT_SEEDS).map(move |seed| (seed, seconds)));
-        let long_runs = (0..env_number("SEEDS", SEEDS)).map(|seed| (seed, SECONDS));
-        let Some(found) = short_runs.chain(long_runs).find(catches) else { panic!("no seed catches `{name}`") };
-        println!("{name}: replace {:?} by {found:?} in list.rs", canary.known_seed);
-    }
+    let enough = env_number("ENOUGH", 10) as usize;
+    selected_canaries().for_each(|canary| scan(canary, seeds, env_number("SECONDS", canary.seconds), enough));
 }
 
 #[test]
 #[ignore = "run by .ci/long canaries"]
 fn flawless_wrapper_leaves_the_trace_unchanged() {
-    let options = Options { seconds: Some(5), ..Options::default() };
+    let options = BENIGN[0].options(5);
     // Use only seeds whose ingress budget never defers input. The wrapper delivers whole messages, so a small budget
     // would split the input differently.
     let large_ingress = |seed: &u64| Plan::new(*seed, &options).limits.ingress_bytes >= 256 << 10;

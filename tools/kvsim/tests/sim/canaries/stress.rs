@@ -1,6 +1,6 @@
 //! A stress test: the production store must pass when normally rare events happen thousands of times.
 
-use kvsim::plan::{FaultKind, Options, Plan};
+use kvsim::plan::{FaultKind, Feature, Options, Plan};
 use kvsim::sim::run;
 
 /// The test stops at the first seed with which all counts suffice, so it depends on no particular one.
@@ -16,8 +16,7 @@ fn thousands_of_flushes_compactions_snapshots_and_replays_pass() {
         seconds: Some(10),
         ops_per_s: Some(1_000),
         faults: Some(vec![FaultKind::KillProcess, FaultKind::PowerLoss]),
-        tiny_limits: true,
-        ..Options::default()
+        ..Options::basic([Feature::TinyLimits])
     };
     // The WAL for absent voters grows with the tables, so only a young cluster with frequent crashes needs snapshots.
     let crashes_often = |&seed: &u64| Plan::new(seed, &options).fault_gap_ns.1 <= FAULT_GAP_NS_MAX;

@@ -3,7 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "the toy store may panic on input that a correct client never sends")]
 
 use bytes::Bytes;
-use kvsim::plan::{FaultKind, Options};
+use kvsim::plan::{FaultKind, Feature, Options};
 use kvsim::sim::{Outcome, run_with};
 use kvsim::world::cluster::StoreRunner;
 use kvsim::world::host::VirtualHost;
@@ -228,21 +228,20 @@ fn toy_runner(flaw: Flaw) -> StoreRunner {
     })
 }
 
-fn toy_options() -> Options {
+fn toy_options(has_faults: bool) -> Options {
     // The toy store has no log to feed the model with.
     let ignored_violations = &[kvsim::model::VIOLATION];
     Options {
         nodes: Some(3),
         seconds: Some(10),
         static_map: true,
-        registers_only: true,
         ignored_violations,
-        ..Options::default()
+        ..Options::only(has_faults.then_some(Feature::Faults))
     }
 }
 
 fn run_toy(seed: u64, flaw: Flaw, no_faults: bool) -> Outcome {
-    run_with(seed, &Options { no_faults, ..toy_options() }, toy_runner(flaw))
+    run_with(seed, &toy_options(!no_faults), toy_runner(flaw))
 }
 
 #[test]
@@ -266,7 +265,7 @@ fn count_detections(flaw: Flaw, no_faults: bool, expected: &str) -> usize {
 #[test]
 #[ignore = "run by .ci/slow"]
 fn data_loss_on_restart_is_caught() {
-    let options = Options { faults: Some(vec![FaultKind::KillProcess]), ..toy_options() };
+    let options = Options { faults: Some(vec![FaultKind::KillProcess]), ..toy_options(true) };
     let loses_data = |&seed: &u64| {
         run_with(seed, &options, toy_runner(Flaw::None)).violations.iter().any(|w| w.contains("not linearizable"))
     };

@@ -1,8 +1,8 @@
 //! Planted bugs that the checks of lasting faults must catch, and one that must do no harm.
 
 use super::{disk_space, io_errors, wait_for_status};
-use crate::harness::{KEYS, Setup, env_number};
-use kvsim::plan::Options;
+use crate::harness::{KEYS, Setup};
+use kvsim::plan::{Feature, Options};
 use kvsim::world::flaw::{Flaw, flawed_runner};
 use kvsim::world::host::VirtualHost;
 use ringkv_shard::host::Host;
@@ -36,21 +36,15 @@ impl Flaw for BlankHeartbeats {
 #[test]
 #[ignore = "run by .ci/slow"]
 fn heartbeats_that_always_say_fit_and_a_status_that_hides_conditions_are_caught() {
-    let cases = [(false, 17, "does not serve although"), (true, 33, "is healthy during an outage")];
-    for (hides_conditions, known_seed, expected) in cases {
-        let options =
-            Options { seconds: Some(1), shards: Some(4), no_faults: true, lasting_faults: true, ..Options::default() };
+    for (hides_conditions, expected) in [(false, "; the status is "), (true, "; the status is healthy")] {
+        let options = Options { seconds: Some(1), shards: Some(4), ..Options::only([Feature::Progress]) };
         let is_caught = |seed| {
             let runner = flawed_runner(Box::new(move |_| Rc::new(BlankHeartbeats { hides_conditions })));
             let violations = kvsim::sim::run_with(seed, &options, runner).violations;
-            println!("seed {seed}: {violations:?}");
-            violations.iter().any(|it| it.contains(expected))
+            let is_expected = |it: &String| it.contains("began fails") && it.contains(expected);
+            violations.iter().any(is_expected) && kvsim::sim::run(seed, &options).violations.is_empty()
         };
-        let mut seeds = known_seed..known_seed + env_number("SEEDS", 1);
-        assert!(
-            seeds.any(is_caught),
-            "seed {known_seed} no longer finds `{expected}`; search with SEEDS=200 and --nocapture"
-        );
+        assert!((0..200).any(is_caught), "no seed finds `{expected}`");
     }
 }
 

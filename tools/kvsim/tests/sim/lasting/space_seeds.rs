@@ -1,6 +1,6 @@
-//! The seeds of `--disk-space` reach their situations, and their checks catch planted bugs.
+//! The seeds with small disks reach their situations, and their checks catch planted bugs.
 
-use kvsim::plan::Options;
+use kvsim::plan::{Feature, Options};
 use kvsim::sim::{run, run_with};
 use kvsim::world::flaw::{Flaw, always, flawed_runner};
 use ringkv_wire::ids::StoreId;
@@ -10,7 +10,7 @@ use ringkv_wire::msg::meta::MetaMessage;
 const SEEDS_MAX: u64 = 40;
 
 fn options() -> Options {
-    Options { disk_space: true, nodes: Some(6), stores: Some(1), ..Options::default() }
+    Options { nodes: Some(6), stores: Some(1), ..Options::only([Feature::SmallDisks]) }
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn seeds_that_have_found_bugs_pass() {
         (1_179_734_703_071, "one large append fills the disk of a follower"),
     ];
     for (seed, finding) in findings {
-        let outcome = run(seed, &Options { disk_space: true, ..Options::default() });
+        let outcome = run(seed, &Options::only([Feature::SmallDisks]));
         assert_eq!(outcome.violations, Vec::<String>::new(), "seed {seed}, formerly: {finding}");
     }
 }

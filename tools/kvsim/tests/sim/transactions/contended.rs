@@ -1,11 +1,11 @@
-//! Closures on busy keys take turns, and the checks of `--contended` catch a planted bug.
+//! Closures on busy keys take turns, and the checks of contention catch a planted bug.
 
 use crate::canaries::api::queries::edit_query;
 use crate::harness::{Harness, MS, Setup};
 use bytes::Bytes;
 use futures_util::future::{join, join_all, try_join_all};
 use kvsim::faults::lasting::LastingFault;
-use kvsim::plan::Options;
+use kvsim::plan::{Feature, Options};
 use kvsim::sim::{run, run_with};
 use kvsim::workload::contended::{Phase, audit, buy, dequeue};
 use kvsim::workload::mix::Job;
@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 fn options() -> Options {
-    Options { contended: true, transactions: true, no_faults: true, seconds: Some(2), ..Options::default() }
+    Options { seconds: Some(2), ..Options::only([Feature::Snapshots, Feature::Contention]) }
 }
 
 fn start(shards: usize, disk_ms: u64) -> Harness {

@@ -1,0 +1,305 @@
+//! The progress phase, which follows the random faults directly. Compare TigerBeetle's "liveness mode".
+//!
+//! Only a majority is healed. The other nodes keep their faults, and most get a lasting one too. The workload goes on
+//! for a while, and its clients are killed and paused. The [promise](crate::checker::promise) judges its calls and those
+//! of the probes. This module demands the rest: moves finish, leaders come to rest, and the status names each fault.
+
+mod faults;
+
+use super::{MS, Simulation};
+use crate::faults::lasting::LastingFault;
+use crate::plan::Feature;
+use crate::workload::processes::Clients;
+use crate::world::admin::AdminClient;
+use crate::world::cluster::Cluster;
+use crate::world::executor::TaskGroup;
+use crate::world::net::{LinkQuality, PacketFilter};
+use crate::world::rng::{SimRng, Stream};
+use faults::Faults;
+use ringkv_admin::Survey;
+use ringkv_admin::health::Health;
+use ringkv_wire::ids::{NodeId, ShardId};
+use ringkv_wire::limits::VALUE_BYTES_MAX;
+use ringkv_wire::ring::topology::{ClusterMap, NodeState, ReplicaRole, ShardInfo, ShardState};
+use ringkv_wire::store_status::Cause;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+/// The time for which the workload goes on, unless the phase is quiet.
+pub const WORKLOAD_NS: u64 = 10_000 * MS;
+/// The length of the phase, to which slow nodes add their allowance twice.
+const PHASE_NS: u64 = 40_000 * MS;
+/// The time within which a move or a split must end if a majority and its new replicas are sound.
+const MOVE_NS: u64 = 25_000 * MS;
+/// Where all nodes are slow, each bound and each timeout grows by this many commit times.
+const SLOW_COMMITS: u64 = 20;
+/// On slow links, a call may wait for this many transfers of the largest value.
+const LARGE_TRANSFERS: u64 = 4;
+/// The longest turn that a dead client can leave behind.
+const TURN_MS: u64 = 5_000;
+const POLL_NS: u64 = 100 * MS;
+const SURVEY_INTERVAL_NS: u64 = 1_000 * MS;
+
+/// A shard in one revision, which changes with each move.
+type Revision = (ShardId, u64);
+
+/// The state of one phase.
+struct Phase {
+    cluster: Rc<Cluster>,
+    clients: Rc<Clients>,
+    /// The tasks that end with the phase.
+    group: TaskGroup,
+    rng: SimRng,
+    faults: Faults,
+    start_ns: u64,
+    end_ns: u64,
+    /// The nodes that the status has named since the leaders had to rest.
+    named: RefCell<BTreeSet<NodeId>>,
+}
+
+impl Simulation {
+    /// Promises all calls of a workload that meets no fault, and writes the values that the probes will read.
+    pub(super) fn prepare_progress(&self) {
+        let cluster = &self.cluster;
+        let mut promise = cluster.checker.promise();
+        promise.turn_ms = if cluster.plan.has(Feature::Contention) { TURN_MS } else { 0 };
+        if !cluster.plan.has(Feature::Faults) {
+            promise.situation = "the run has had no fault".to_owned();
+            promise.set_terms(0, cluster.map().nodes.iter().map(|node| node.id).collect(), transfer_ms(cluster));
+        }
+    }
+
+    /// Runs the phase. Returns whether the run may go on.
+    pub(super) fn check_progress(&self) -> bool {
+        let cluster = &self.cluster;
+        let exec = &cluster.exec;
+        let rng = SimRng::new(cluster.plan.seed, Stream::Plan, 10);
+        let faults = Faults::choose(cluster, &rng);
+        let start_ns = exec.now_ns();
+        let end_ns = start_ns + PHASE_NS + 2 * faults.allowance_ms() * MS;
+        tracing::info!(target: "kvsim", "the progress phase starts with {faults:?}");
+        self.faults.heal_all_but(&faults.machines());
+        // A random stall between the remaining nodes is a fault of the majority, and rightly causes an election.
+        cluster.net.set_default_quality(LinkQuality { stalls_per_10k: 0, ..cluster.plan.lan });
+        cluster.checker.promise().set_terms(start_ns, BTreeSet::new(), 0);
+        cluster.checker.promise().is_minority_silent = faults.is_minority_silent();
+        (0..cluster.plan.workload.clients).for_each(|n| self.clients.start(n));
+
+        let group = exec.new_group();
+        faults.inject(cluster, group, end_ns);
+        let clients = self.clients.clone();
+        let named = RefCell::default();
+        let phase = Rc::new(Phase { cluster: cluster.clone(), clients, group, rng, faults, start_ns, end_ns, named });
+        exec.spawn(group, phase.clone().follow_nodes());
+        exec.spawn(group, phase.clone().follow_status());
+        exec.spawn(group, phase.clone().disturb_clients());
+        exec.spawn(group, phase.clone().require_rest());
+        exec.spawn(group, phase.clone().require_moves());
+        self.run_until(end_ns, || false);
+
+        if !cluster.checker.has_violations() && !self.is_stopped() {
+            phase.check_names();
+        }
+        exec.kill(group);
+        cluster.checker.promise().set_terms(end_ns, BTreeSet::new(), 0);
+        !cluster.checker.has_violations() && !self.is_stopped()
+    }
+
+    /// Checks that the status becomes healthy once all faults have ended and the cluster has settled.
+    pub(super) fn check_status(&self, deadline_ns: u64) -> bool {
+        let cluster = self.cluster.clone();
+        let problem = Rc::new(RefCell::new(Some("no survey ends".to_owned())));
+        let latest = problem.clone();
+        let admin = new_admin(&cluster, self.harness_group);
+        self.cluster.exec.spawn(self.harness_group, async move {
+            while latest.borrow().is_some() {
+                let summary = health(&cluster, &admin).await.summary();
+                latest.replace(
+                    summary.map(|problems| format!("the status stays unhealthy after the faults: {problems}")),
+                );
+                cluster.exec.sleep(SURVEY_INTERVAL_NS).await;
+            }
+        });
+        self.expect_by(deadline_ns, POLL_NS, || problem.borrow().clone())
+    }
+}
+
+/// Returns the time for which the large values of other calls may occupy a slow link.
+fn transfer_ms(cluster: &Cluster) -> u64 {
+    cluster.plan.bandwidth.map_or(0, |bytes_per_s| LARGE_TRANSFERS * VALUE_BYTES_MAX as u64 * 1_000 / bytes_per_s)
+}
+
+fn new_admin(cluster: &Cluster, group: TaskGroup) -> AdminClient {
+    AdminClient::new(cluster.tool_host(cluster.net.add_machine(), group), cluster.seeds())
+}
+
+/// Returns the status, without a true report of wrong clocks. Those stay wrong, and would hide a false HEALTHY.
+async fn health(cluster: &Cluster, admin: &AdminClient) -> Health {
+    let Survey { mut health, replies, .. } = admin.survey(&cluster.map()).await;
+    let has_started_wrong = cluster.checker.has_wrong_clocks();
+    let is_wrong = |node| cluster.index_of(node).is_some_and(|n| cluster.nodes[n].clock.is_wrong());
+    if has_started_wrong || replies.values().flatten().all(|it| it.clock_step_ms == 0 || is_wrong(it.node)) {
+        health.problems.remove(&Cause::ClockJump);
+    }
+    if has_started_wrong {
+        health.problems.remove(&Cause::ClockSkew);
+    }
+    health
+}
+
+impl Phase {
+    fn report(&self, problem: &str) {
+        self.cluster.checker.report_broken_promise(problem);
+    }
+
+    /// Keeps the promise informed of the sound nodes. The operator's procedures may still stop and start some.
+    async fn follow_nodes(self: Rc<Phase>) {
+        let cluster = &self.cluster;
+        let faulty = self.faults.machines();
+        loop {
+            let now_ns = cluster.exec.now_ns();
+            let is_sound = |&n: &usize| !faulty.contains(&n) && faults::is_intact(cluster, n);
+            let sound = (0..cluster.nodes.len()).filter(is_sound).filter_map(|n| cluster.nodes[n].id()).collect();
+            let allowance_ms = self.faults.allowance_ms() + transfer_ms(cluster);
+            cluster.checker.promise().set_terms(now_ns, sound, allowance_ms);
+            cluster.exec.sleep(POLL_NS).await;
+        }
+    }
+
+    /// Asks for the status once per second, as `kvctl` computes it.
+    async fn follow_status(self: Rc<Phase>) {
+        let cluster = &self.cluster;
+        let admin = new_admin(cluster, self.group);
+        loop {
+            let asked_ns = cluster.exec.now_ns();
+            let health = health(cluster, &admin).await;
+            if asked_ns >= cluster.checker.promise().rest_ns() {
+                let stores = health.problems.values().flat_map(|problem| &problem.stores);
+                self.named.borrow_mut().extend(stores.map(|store| store.node));
+            }
+            let status = health.summary().unwrap_or_else(|| "healthy".to_owned());
+            cluster.checker.promise().situation = format!("the status is {status}; {}", self.faults.describe(cluster));
+            cluster.exec.sleep_until(asked_ns + SURVEY_INTERVAL_NS).await;
+        }
+    }
+
+    /// Kills or pauses one of the workload's clients every few seconds, while the workload goes on.
+    async fn disturb_clients(self: Rc<Phase>) {
+        let exec = &self.cluster.exec;
+        let rng = self.rng.fork();
+        let workload = &self.cluster.plan.workload;
+        loop {
+            exec.sleep(rng.below(3_000) * MS).await;
+            if exec.now_ns() >= self.cluster.plan.workload_end_ns {
+                return;
+            }
+            let n = rng.below(workload.clients as u64) as usize;
+            if rng.ratio(1, 2) {
+                self.clients.kill(n);
+                self.clients.start(n);
+            } else {
+                self.clients.pause(n, true);
+                exec.sleep(rng.below(*rng.pick(&[500, 8_000])) * MS).await;
+                self.clients.pause(n, false);
+            }
+        }
+    }
+
+    /// Demands that the elections stop. Leader balancing may cost each shard one term, and a move may cost more.
+    async fn require_rest(self: Rc<Phase>) {
+        let cluster = &self.cluster;
+        let mut first_terms = BTreeMap::new();
+        loop {
+            cluster.exec.sleep(SURVEY_INTERVAL_NS).await;
+            if cluster.exec.now_ns() < cluster.checker.promise().rest_ns() {
+                first_terms.clear();
+                continue;
+            }
+            for ((shard, revision), term) in self.terms() {
+                let first = *first_terms.entry((shard, revision)).or_insert(term);
+                if term > first + 1 {
+                    return self.report(&format!("the term of {shard} keeps rising, from {first} to {term}"));
+                }
+            }
+        }
+    }
+
+    /// Returns the highest term on a sound node of each settled shard that has a sound majority.
+    fn terms(&self) -> BTreeMap<Revision, u64> {
+        let map = self.cluster.map();
+        let promise = self.cluster.checker.promise();
+        let mut views = self.cluster.views();
+        views.retain(|view| promise.is_sound(view.id.node));
+        let term = |id| views.iter().flat_map(|view| &view.shards).filter(|it| it.shard == id).map(|it| it.term).max();
+        let settled = map.shards.iter().filter(|it| it.state == ShardState::Settled && promise.has_majority(&map, it));
+        settled.filter_map(|shard| Some(((shard.id, shard.revision), term(shard.id)?))).collect()
+    }
+
+    /// Demands that no move, repair or split stands still while it could go on.
+    async fn require_moves(self: Rc<Phase>) {
+        let cluster = &self.cluster;
+        let mut since_ns: BTreeMap<Revision, u64> = BTreeMap::new();
+        loop {
+            cluster.exec.sleep(SURVEY_INTERVAL_NS).await;
+            let now_ns = cluster.exec.now_ns();
+            let map = cluster.map();
+            let unfinished = map.shards.iter().filter(|shard| self.could_finish(&map, shard));
+            let unfinished = unfinished.map(|shard| (shard.id, shard.revision));
+            since_ns = unfinished.map(|key| (key, since_ns.get(&key).copied().unwrap_or(now_ns))).collect();
+            let bound_ns = MOVE_NS + (2 * self.faults.allowance_ms() + transfer_ms(cluster)) * MS;
+            if let Some(((id, _), _)) = since_ns.iter().find(|(_, since_ns)| now_ns > **since_ns + bound_ns) {
+                let shard = map.shard(*id).expect("the shard is listed");
+                let replicas = Vec::from_iter(shard.replicas.iter().map(|it| format!("{} {:?}", it.member(), it.role)));
+                return self.report(&format!("{id} stays {:?} on {}", shard.state, replicas.join(", ")));
+            }
+        }
+    }
+
+    /// Returns whether `shard` is not settled, although the sound nodes suffice to settle it.
+    fn could_finish(&self, map: &ClusterMap, shard: &ShardInfo) -> bool {
+        let promise = self.cluster.checker.promise();
+        let has_controller = map.shard(ShardId::META).is_some_and(|meta| promise.has_majority(map, meta));
+        let mut joining = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Joining);
+        let has_sound_targets = joining.all(|replica| promise.is_sound(replica.store.node));
+        let is_free = |id| promise.is_sound(id) && shard.stores().all(|store| store.node != id);
+        let has_other_target = map.nodes.iter().any(|node| node.state == NodeState::Active && is_free(node.id));
+        // A target that is only silent gets the time of a restart.
+        let may_redirect = has_other_target && self.cluster.plan.replace_after_ms * MS < MOVE_NS / 2;
+        let is_possible = has_controller && promise.has_majority(map, shard) && (has_sound_targets || may_redirect);
+        shard.state != ShardState::Settled && is_possible && !map.settings.paused
+    }
+
+    /// Demands that the status has named each node whose lasting fault makes it stand out.
+    fn check_names(&self) {
+        let cluster = &self.cluster;
+        let map = cluster.map();
+        // A procedure of the operator that has ended late leaves no time for that.
+        if cluster.checker.promise().rest_ns() + PHASE_NS / 4 > self.end_ns {
+            return;
+        }
+        for (n, fault) in self.faults.of_minority() {
+            let Some(id) = cluster.nodes[n].id().filter(|&id| map.replica_count(id) > 0) else { continue };
+            if self.stands_out(n, fault) && !self.named.borrow().contains(&id) {
+                return self.report(&format!("the status does not name the faulty node {id}"));
+            }
+        }
+    }
+
+    fn stands_out(&self, n: usize, fault: LastingFault) -> bool {
+        let cluster = &self.cluster;
+        let own = cluster.nodes[n].machine;
+        let faulty = self.faults.machines();
+        let mut sound = (0..cluster.nodes.len()).filter(|it| !faulty.contains(it)).map(|it| cluster.nodes[it].machine);
+        match fault {
+            // Either end of a single faulty link may be named, and a link that nothing needs impairs nothing.
+            _ if fault.peer().is_some() => false,
+            LastingFault::Filter(_, PacketFilter::Of(_)) => {
+                sound.any(|other| cluster.net.has_filtered(own, other) || cluster.net.has_filtered(other, own))
+            }
+            // The light load of the probes may fit a narrow link.
+            LastingFault::NarrowLink(_) => false,
+            _ => true,
+        }
+    }
+}
