@@ -5,6 +5,7 @@
 //! of the probes. This module demands the rest: moves finish, leaders come to rest, and the status names each fault.
 
 mod faults;
+mod probes;
 
 use super::{MS, Simulation};
 use crate::faults::lasting::LastingFault;
@@ -68,6 +69,7 @@ impl Simulation {
             promise.situation = "the run has had no fault".to_owned();
             promise.set_terms(0, cluster.map().nodes.iter().map(|node| node.id).collect(), transfer_ms(cluster));
         }
+        cluster.exec.spawn(self.harness_group, probes::write_values(cluster.clone(), self.clients.clone()));
     }
 
     /// Runs the phase. Returns whether the run may go on.
@@ -96,6 +98,7 @@ impl Simulation {
         exec.spawn(group, phase.clone().disturb_clients());
         exec.spawn(group, phase.clone().require_rest());
         exec.spawn(group, phase.clone().require_moves());
+        probes::start(&phase);
         self.run_until(end_ns, || false);
 
         if !cluster.checker.has_violations() && !self.is_stopped() {
