@@ -195,7 +195,7 @@ impl Monitor {
         let ticks = self.ticks;
         let state = &self.state;
         let commit_ns = Some(self.measured_commit_ns());
-        self.peers.iter().map(move |(&store, peer)| {
+        self.peers.iter().zip(0..).map(move |((&store, peer), position)| {
             let heartbeat = StoreHeartbeat {
                 sent_ns: ticked_ns,
                 wall_ms,
@@ -206,7 +206,8 @@ impl Monitor {
                 state: state.clone(),
                 commit_ns,
             };
-            Outgoing { peer: store, heartbeat, probe: peer.probe(ticks) }
+            // The peers get their padded probes at different ticks, so that those cause no burst.
+            Outgoing { peer: store, heartbeat, probe: peer.probe(ticks.wrapping_add(position)) }
         })
     }
 

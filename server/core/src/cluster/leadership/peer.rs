@@ -1,22 +1,27 @@
 //! Judges the links between this store and one peer.
 //!
 //! An open connection proves little: a path with a wrong MTU works until its first large packet. Each link therefore
-//! carries a heartbeat or an empty probe every few ticks. TCP delivers in order, so nothing arrives behind data that is
-//! stuck. The *receiver* notices the silence, and reports it in its heartbeats. Any byte counts, so a large transfer on
-//! a slow link is no stall.
+//! carries a heartbeat or a probe every few ticks, and some probes of the bulk link fill a packet. TCP delivers in
+//! order, so nothing arrives behind data that is stuck. The *receiver* notices the silence, and reports it in its
+//! heartbeats. Any byte counts, so a large transfer on a slow link is no stall.
 //!
-//! A new connection on such a path would seem to work again. A stall therefore ends only after a padded probe has
-//! passed on the append and the bulk link. The control link is never padded: if all paths have that fault, it keeps the
-//! leases and the reads alive.
+//! A new connection on such a path would seem to work again. A stall therefore ends only after a fully padded probe has
+//! passed. The control and append links are never padded: if all paths have that fault, they keep small calls alive.
 
 use super::SAMPLE_NS_MAX;
 use ringkv_wire::hello::Link;
-use ringkv_wire::msg::heartbeat::{StoreHeartbeat, StoreState};
+use ringkv_wire::msg::heartbeat::{PADDED_PROBE_BYTES, StoreHeartbeat, StoreState};
 
 /// A link that delivers nothing for this many ticks has stalled. A paused store counts no ticks, so it blames no peer.
 const SILENT_TICKS: u32 = 12;
 /// The ticks between two probes of the append and bulk links.
 const PROBE_TICKS: u32 = 4;
+/// The ticks between two probes that fill an Ethernet packet. A wrong MTU is then found within about 2 s.
+const PACKET_PROBE_TICKS: u32 = 2 * PROBE_TICKS;
+/// The size of those probes. It keeps the traffic of an idle link near that of its heartbeats.
+const PACKET_PROBE_BYTES: usize = 1_500;
+/// The ticks between two probes that fill a jumbo frame.
+const JUMBO_PROBE_TICKS: u32 = 16 * PROBE_TICKS;
 /// The ticks after which a stalled link is opened anew. TCP does not close a connection that is still acknowledged.
 const RECONNECT_TICKS: u32 = 64;
 /// The cap on the delays that a peer reports, so that the limits that follow from them cannot overflow.
@@ -25,27 +30,10 @@ pub(super) const REPORTED_NS_MAX: u64 = u64::MAX >> 8;
 /// What to do with the append and bulk links to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Probe {
-    /// Send an empty probe. It does not arrive if earlier data is stuck.
-    Empty,
-    /// Send a padded probe, which proves that the link works again.
-    Padded,
+    /// Send a probe on each, with this many bytes on the bulk link. It does not arrive if earlier data is stuck.
+    Send(usize),
     /// Open the links anew.
     Reconnect,
-}
-
-/// One link from the peer to this store.
-#[derive(Debug, Default)]
-struct Inbound {
-    /// The ticks since the link delivered anything.
-    silent_ticks: u32,
-    /// Whether the link has yet to deliver a heartbeat or a padded probe after a stall.
-    is_unproven: bool,
-}
-
-impl Inbound {
-    fn is_silent(&self) -> bool {
-        self.silent_ticks >= SILENT_TICKS
-    }
 }
 
 /// What a store knows about one of its peers. All times are boot times.
@@ -56,9 +44,12 @@ pub(super) struct Peer {
     arrived_ns: u64,
     /// The moving average of the round trip on the control link.
     pub round_trip_ns: u64,
-    control: Inbound,
-    append: Inbound,
-    bulk: Inbound,
+    /// The ticks since each link from the peer has delivered anything.
+    control_ticks: u32,
+    append_ticks: u32,
+    bulk_ticks: u32,
+    /// Whether the links have yet to deliver a fully padded probe after a stall.
+    is_unproven: bool,
     /// The ticks for which the peer has reported a stalled link.
     stalled_ticks: u32,
 }
@@ -76,40 +67,38 @@ impl Peer {
         heartbeat.state.delay_ns = heartbeat.state.delay_ns.min(REPORTED_NS_MAX);
         self.last = Some(heartbeat);
         self.arrived_ns = now_ns;
-        self.on_link_data(Link::Control, true);
+        self.on_link_data(Link::Control, false);
     }
 
-    /// Records that `link` has delivered bytes. `is_proof` tells whether they end its stall.
+    /// Records that `link` has delivered bytes. `is_proof` tells whether they end a stall.
     pub fn on_link_data(&mut self, link: Link, is_proof: bool) {
-        let inbound = match link {
-            Link::Append => &mut self.append,
-            Link::Bulk => &mut self.bulk,
-            _ => &mut self.control,
-        };
-        inbound.silent_ticks = 0;
-        if is_proof {
-            inbound.is_unproven = false;
+        match link {
+            Link::Append => self.append_ticks = 0,
+            Link::Bulk => self.bulk_ticks = 0,
+            _ => self.control_ticks = 0,
         }
+        // The links share a path, so a large packet on one of them is a proof for all that deliver.
+        if is_proof && !self.has_silent_link() {
+            self.is_unproven = false;
+        }
+    }
+
+    fn has_silent_link(&self) -> bool {
+        self.control_ticks.max(self.append_ticks).max(self.bulk_ticks) >= SILENT_TICKS
     }
 
     pub fn tick(&mut self) {
-        let mut links = [&mut self.control, &mut self.append, &mut self.bulk];
-        for link in &mut links {
-            link.silent_ticks = link.silent_ticks.saturating_add(1);
+        for ticks in [&mut self.control_ticks, &mut self.append_ticks, &mut self.bulk_ticks] {
+            *ticks = ticks.saturating_add(1);
         }
-        // The links share a path, so the others may work only because they have carried no large packet yet.
-        if links.iter().any(|link| link.is_silent()) {
-            for link in links {
-                link.is_unproven = true;
-            }
-        }
+        self.is_unproven |= self.has_silent_link();
         let reports_stall = self.heartbeat().is_some_and(|heartbeat| heartbeat.is_link_stalled);
         self.stalled_ticks = if reports_stall { self.stalled_ticks.saturating_add(1) } else { 0 };
     }
 
     /// Returns the echo for a heartbeat at this tick, or 0 unless the peer was heard since the previous one.
     pub fn echo_ns(&self, now_ns: u64) -> u64 {
-        let is_fresh = self.control.silent_ticks == 1;
+        let is_fresh = self.control_ticks == 1;
         // The wait for this tick is no part of the round trip.
         let held_ns = now_ns.saturating_sub(self.arrived_ns);
         match &self.last {
@@ -121,10 +110,12 @@ impl Peer {
     /// Returns the probe that is due at the store's tick number `ticks`.
     pub fn probe(&self, ticks: u32) -> Option<Probe> {
         match self.stalled_ticks {
-            0 => ticks.is_multiple_of(PROBE_TICKS).then_some(Probe::Empty),
+            0 if ticks.is_multiple_of(JUMBO_PROBE_TICKS) => Some(Probe::Send(PADDED_PROBE_BYTES)),
+            0 if ticks.is_multiple_of(PACKET_PROBE_TICKS) => Some(Probe::Send(PACKET_PROBE_BYTES)),
+            0 => ticks.is_multiple_of(PROBE_TICKS).then_some(Probe::Send(0)),
             stalled if stalled.is_multiple_of(RECONNECT_TICKS) => Some(Probe::Reconnect),
             // A padded probe directly follows the first report, and each reconnect.
-            stalled => (stalled % PROBE_TICKS == 1).then_some(Probe::Padded),
+            stalled => (stalled % PROBE_TICKS == 1).then_some(Probe::Send(PADDED_PROBE_BYTES)),
         }
     }
 
@@ -135,7 +126,7 @@ impl Peer {
 
     /// Returns the last heartbeat, if the heartbeats still arrive.
     pub fn heartbeat(&self) -> Option<&StoreHeartbeat> {
-        self.last_heartbeat().filter(|_| !self.control.is_silent())
+        self.last_heartbeat().filter(|_| self.control_ticks < SILENT_TICKS)
     }
 
     /// Returns the state of the peer if its heartbeats arrive.
@@ -145,14 +136,13 @@ impl Peer {
 
     /// Returns whether the peer's heartbeats arrive, or its bulk link delivers.
     pub fn is_alive(&self) -> bool {
-        self.heartbeat().is_some() || !self.bulk.is_silent()
+        self.heartbeat().is_some() || self.bulk_ticks < SILENT_TICKS
     }
 
     /// Returns whether a link from the peer to this store has stalled.
     pub fn is_inbound_stalled(&self) -> bool {
-        let links = [&self.control, &self.append, &self.bulk];
-        debug_assert!(links.iter().all(|link| link.is_unproven || !link.is_silent()), "a silent link needs a proof");
-        links.iter().any(|link| link.is_unproven)
+        debug_assert!(self.is_unproven || !self.has_silent_link(), "a silent link needs a proof");
+        self.is_unproven
     }
 
     /// Returns whether any link has stalled, in either direction.

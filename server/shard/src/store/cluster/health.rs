@@ -26,6 +26,10 @@ const FLUSH_STALL_NS: u64 = 3_000_000_000;
 const CONGESTED_AFTER_NS: u64 = 400_000_000;
 /// The time for which optional work then waits, such as flushing idle trees and shrinking the WAL, ns.
 const CONGESTED_FOR_NS: u64 = 15_000_000_000;
+/// The protocol version from which a padded probe on the bulk link also ends a stall of the append link.
+const ONE_PROOF_VERSION: u16 = 13;
+/// The bytes of the padded probes.
+static PADDING: [u8; PADDED_PROBE_BYTES] = [0; PADDED_PROBE_BYTES];
 
 /// The position that the heartbeats carry. Disk probes alone do not advance it, or idle peers would keep saving it.
 #[derive(Default)]
@@ -236,15 +240,19 @@ impl HealthHandler<'_> {
             body.clear();
             StoreHeartbeat { position, ..heartbeat }.encode(&mut body);
             links.send_heartbeat(peer, Link::Control, &body);
-            // A link that is still connecting explains the stall. Closing the others would only add handshakes.
-            let probe = probe.filter(|probe| *probe != Probe::Reconnect || links.are_all_up(peer));
-            for link in [Link::Append, Link::Bulk] {
-                match probe {
-                    None => {}
-                    Some(Probe::Empty) => links.send_heartbeat(peer, link, &[]),
-                    Some(Probe::Padded) => links.send_heartbeat(peer, link, &[0; PADDED_PROBE_BYTES]),
-                    Some(Probe::Reconnect) => links.reconnect(now, &self.env.host, peer, link),
+            match probe {
+                Some(Probe::Send(bytes)) => {
+                    let padding = &PADDING[..bytes];
+                    let pads_append = bytes == PADDED_PROBE_BYTES && self.env.map.version < ONE_PROOF_VERSION;
+                    links.send_heartbeat(peer, Link::Append, if pads_append { padding } else { &[] });
+                    links.send_heartbeat(peer, Link::Bulk, padding);
                 }
+                // A link that is still connecting explains the stall. Closing the others would only add handshakes.
+                Some(Probe::Reconnect) if links.are_all_up(peer) => {
+                    links.reconnect(now, &self.env.host, peer, Link::Append);
+                    links.reconnect(now, &self.env.host, peer, Link::Bulk);
+                }
+                Some(Probe::Reconnect) | None => {}
             }
         }
     }
