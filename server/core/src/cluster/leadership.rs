@@ -1,4 +1,4 @@
-//! Decides which replica should lead a shard. See `docs/design/failures.md`.
+//! Judges the fitness of a store, and decides which replica should lead a shard. See `docs/design/failures.md`.
 //!
 //! Raft replaces a leader only if its heartbeats stop. A leader whose disk, CPU or links fail in part keeps sending
 //! them (Huang et al., *Gray Failure*, HotOS 2017, §3). Each replica therefore has a [`Priority`], and a leader yields
@@ -15,7 +15,7 @@
 //! | | its store has failed, is stopping, lacks file descriptors, or cannot write or flush | the store |
 //!
 //! - The [`Monitor`] exchanges heartbeats with the store's peers. Its part `peer` judges the links to each of them, and
-//!   `speed` compares the store with them.
+//!   `speed` compares the store with them. Eventual coordination, placement and the status use its verdict too.
 //! - A [`Group`] follows the progress of one Raft replica, and tells when it should yield.
 
 mod group;

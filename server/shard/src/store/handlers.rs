@@ -164,13 +164,13 @@ handlers! {
 
     /// Runs the eventual replicas and the hints.
     eventual() -> EventualHandler {
-        reads env, integrity;
+        reads env, health, integrity;
         changes shards, wal, net, throttle, eventual, counters, meter, events;
     } callers [IntegrityHandler, ReconcileHandler]
 
     /// Checks the histories of peers, compares replicas, and stops those that have diverged.
     integrity() -> IntegrityHandler {
-        reads env;
+        reads env, health;
         changes shards, wal, net, throttle, consensus, eventual, integrity, counters, meter, events;
     } callers []
 
@@ -194,7 +194,7 @@ handlers! {
 
     /// Creates and deletes replicas as the map says.
     reconciler() -> ReconcileHandler {
-        reads env, background, integrity;
+        reads env, background, health, integrity;
         changes shards, pins, wal, net, throttle, consensus, snapshots, eventual, cluster, counters, meter, events;
     } callers []
 }

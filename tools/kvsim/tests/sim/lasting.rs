@@ -40,7 +40,8 @@ fn start(setup: Setup) -> Harness {
 fn wait_for_balance(harness: &Harness) {
     let map = harness.cluster.map();
     let leads = |shard, store| harness.cluster.checker.last_leader(shard) == Some(store);
-    harness.wait_until("the preferred stores lead", || map.shards.iter().all(|it| leads(it.id, it.replicas[0].store)));
+    let strong = || map.shards.iter().filter(|shard| map.eventual_pool(shard.id).is_none());
+    harness.wait_until("the preferred stores lead", || strong().all(|it| leads(it.id, it.replicas[0].store)));
     assert!(leaders(harness, 0) > 0);
 }
 
@@ -404,9 +405,9 @@ fn unable_leader_yields_soon_after_slow_disks_have_recovered() {
     let end_ms = harness.cluster.exec.now_ns() / MS + 20_000;
     (0..3).for_each(|n| inject(&harness, n, LastingFault::SlowDisk(2_500), 20_000));
     assert_eq!(failed_puts(&harness, 10, 15_000), 0);
-    harness.sleep(end_ms - harness.cluster.exec.now_ns() / MS - 300);
-    inject(&harness, 0, LastingFault::FullDisk, 60_000);
-    harness.sleep(300);
+    harness.sleep(end_ms - harness.cluster.exec.now_ns() / MS - 3_000);
+    inject(&harness, 0, LastingFault::Filter(Direction::Out, PacketFilter::Of(Link::Append)), 60_000);
+    harness.sleep(3_000);
     assert!(leaders(&harness, 0) > 0);
     assert_eq!(failed_puts(&harness, 10, 10_000), 0);
 }

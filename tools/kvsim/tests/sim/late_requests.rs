@@ -1,6 +1,6 @@
 //! Attempts that arrive late, or whose replies are lost, undo nothing that their senders did later.
 
-use crate::harness::eventual::blind_put;
+use crate::harness::eventual::{DETECTION_MS, blind_put};
 use crate::harness::{Harness, MS, Setup};
 use bytes::Bytes;
 use kvsim::workload::Caller;
@@ -65,7 +65,8 @@ fn hold(harness: &Harness, caller: &Caller, node: NodeId, ms: u64, resets: bool)
 /// Writes "old" twice: on the returned node, which is cut off and whose reply is lost, and on the others.
 pub fn retry_behind_a_partition(harness: &Harness, resolve: Resolve) -> NodeId {
     let node = coordinator(harness, &harness.caller, resolve);
-    harness.isolate(node);
+    // The node coordinates until it notices the partition.
+    harness.set_isolated(node, true);
     let from = harness.cluster.nodes[harness.machine(node)].machine;
     let to = harness.caller.client.host().machine();
     let net = harness.cluster.net.clone();
@@ -73,6 +74,7 @@ pub fn retry_behind_a_partition(harness: &Harness, resolve: Resolve) -> NodeId {
     exec.run_at(exec.now_ns() + 20 * MS, move || net.set_cut(from, to, true));
     harness.update(&harness.key("key"), put(resolve, "old"));
     harness.cluster.net.set_cut(from, to, false);
+    harness.sleep(DETECTION_MS);
     assert_eq!(harness.stored(node, "key"), ["old"]);
     node
 }
@@ -137,12 +139,13 @@ fn two_late_attempts_do_not_replace_the_retries_of_each_other() {
     let harness = start(Resolve::Lww);
     let [a, b, _] = harness.owners();
     let callers = [a, b].map(|_| harness.new_caller(harness.cluster.net.add_machine()));
-    harness.isolate(a);
     let key = |n: usize, node| callers[n].eventual(harness.keyspace, "key").via(node).w(1);
     let routes = [(0, a, b), (1, b, a)];
     for (n, first, second) in routes {
         [first, second].into_iter().for_each(|node| drop(harness.read(&key(n, node).r(1))));
     }
+    // The late attempts arrive before the node notices the partition, and declines them for that reason.
+    harness.set_isolated(a, true);
     for (n, first, second) in routes {
         hold(&harness, &callers[n], first, 800, true);
         let exec = &harness.cluster.exec;
@@ -156,7 +159,7 @@ fn two_late_attempts_do_not_replace_the_retries_of_each_other() {
         harness.sleep(50);
         harness.update(&key(n, second), put(Resolve::Lww, "new"));
     }
-    harness.sleep(2_000);
+    harness.sleep(DETECTION_MS);
     harness.set_isolated(a, false);
     harness.converge();
     assert_eq!(harness.values(&harness.key("key").r(3)), ["new"]);

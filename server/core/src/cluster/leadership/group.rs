@@ -1,8 +1,8 @@
 //! Follows the progress of one Raft replica, and decides when a leader yields.
 //!
 //! - A leader transfers to the best current voter, if that is better than itself.
-//! - An unable leader that cannot transfer steps down, if the better voters are a majority. Otherwise it stays, and
-//!   serves reads.
+//! - A leader that is unable or low on space, and cannot transfer, steps down if the better voters are a majority.
+//!   Otherwise it stays, and serves reads.
 //! - A replica that knows a better voter campaigns later. It always votes, and wins if only it has the newest log.
 //!
 //! A stalled commit is reported, but lowers no priority. If the leader is the cause, another rule finds it. If the
@@ -288,8 +288,8 @@ impl Group {
 
     /// Returns the input with which a leader should yield now, if another voter would do better.
     ///
-    /// Only an unable leader yields to a voter for which `is_staying` is false. If no transfer succeeds, it steps down,
-    /// provided that the better voters can elect a leader without it.
+    /// Only an unable leader yields to a voter for which `is_staying` is false. If no transfer succeeds, a leader that
+    /// takes no writes steps down, provided that the better voters can elect a leader without it.
     pub fn yield_step(
         &mut self,
         now_ns: u64,
@@ -298,9 +298,10 @@ impl Group {
         is_staying: impl Fn(MemberId) -> bool,
     ) -> Option<Input> {
         let own = self.view.priority;
-        // On slow disks, a problem must last longer than the election would.
+        // On slow disks, a problem must last longer than the election would. A full disk does not pass by itself.
         let excess_ns = self.view.delays.sync_ns.saturating_sub(SLOW_SYNC_NS);
-        let patience_ns = (PATIENCE_FACTOR * excess_ns).min(PATIENCE_NS_MAX);
+        let is_full = own == Priority::LowSpace || monitor.state().is_low_on_space;
+        let patience_ns = if is_full { 0 } else { (PATIENCE_FACTOR * excess_ns).min(PATIENCE_NS_MAX) };
         if raft.role() != Role::Leader || own == Priority::Fit {
             self.attempts = 0;
             self.fit_ns = now_ns;
@@ -336,7 +337,7 @@ impl Group {
             state.is_some_and(|state| state.priority_of(raft.shard()) < own)
         };
         let (_, config) = raft.config();
-        let may_step_down = is_unable && quorum::has_majority(config, is_better);
+        let may_step_down = own >= Priority::LowSpace && quorum::has_majority(config, is_better);
         let prefers_transfer = self.attempts == 0 || !may_step_down;
         match self.successor(monitor, raft, |member| is_unable || is_staying(member)) {
             // Between equal voters, leadership would move back and forth.

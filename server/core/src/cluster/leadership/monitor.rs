@@ -46,7 +46,7 @@ pub struct Outgoing {
     pub probe: Option<Probe>,
 }
 
-/// The time after a slow or stalled period in which no leader returns to the store.
+/// The time after a slow or stalled period in which no leader returns to the store, and fit owners coordinate for it.
 ///
 /// A store often recovers only because its leaders have left, and would be slow again with them. Each repetition
 /// therefore doubles the time, so that the leaders move back and forth ever more rarely.
@@ -54,6 +54,8 @@ pub struct Outgoing {
 struct Demotion {
     length_ns: u64,
     end_ns: u64,
+    /// The end of the time that signs of a fault have added. Those do not count as repetitions.
+    held_until_ns: u64,
 }
 
 impl Demotion {
@@ -65,6 +67,15 @@ impl Demotion {
             self.length_ns = length_ns.clamp(DEMOTION_NS_MIN, DEMOTION_NS_MAX);
         }
         self.end_ns = now_ns + self.length_ns;
+    }
+}
+
+/// Returns how well a store in `state` would coordinate eventual requests. The operator evicts only leaders.
+fn fitness(state: &StoreState) -> Priority {
+    match state.priority {
+        Priority::Fit | Priority::Evicted if state.is_demoted => Priority::Slow,
+        Priority::Evicted => Priority::Fit,
+        priority => priority,
     }
 }
 
@@ -90,6 +101,8 @@ pub struct Monitor {
     ticks: u32,
     speed: Speed,
     demotion: Demotion,
+    /// Whether the links to most peers have stalled.
+    is_unlinked: bool,
     /// The time since which the disk has kept the replicas behind their leaders.
     impaired_since_ns: Option<u64>,
 }
@@ -130,9 +143,15 @@ impl Monitor {
         if by_speed != Priority::Fit {
             self.demotion.renew(now_ns);
         }
+        self.is_unlinked = 2 * self.stalled_peers().count() > self.peers.len();
+        // A store without leaders has little load, so its fault may show only now and then.
+        let has_relapsed = self.state.is_demoted && self.speed.is_delayed;
+        if self.is_unlinked || self.speed.is_suspect() || has_relapsed {
+            self.demotion.held_until_ns = now_ns + DEMOTION_NS_MIN;
+        }
         self.state.priority = by_speed.max(local.priority);
         self.state.is_low_on_space = local.is_low_on_space;
-        self.state.is_demoted = now_ns < self.demotion.end_ns;
+        self.state.is_demoted = now_ns < self.demotion.end_ns.max(self.demotion.held_until_ns);
         debug_assert!(by_speed == Priority::Fit || self.state.is_demoted, "no leader may return to a slow store");
         self.track_impairment(now_ns);
         self.ticked_ns = now_ns;
@@ -216,6 +235,18 @@ impl Monitor {
         &self.state
     }
 
+    /// Returns whether the store has no reason to pass on its eventual requests.
+    #[inline]
+    pub fn is_fit(&self) -> bool {
+        fitness(&self.state) == Priority::Fit
+    }
+
+    /// Returns whether `peer` may coordinate better than this store. A silent peer may, because the fault may be here.
+    pub fn may_be_fitter(&self, peer: StoreId) -> bool {
+        let state = self.peers.get(&peer).and_then(Peer::state);
+        state.map_or(Priority::Fit, fitness) < fitness(&self.state)
+    }
+
     /// Returns the commit time among the slowest of this store and its peers that are fit to lead. A single faulty
     /// store thus lengthens no timeout for long.
     ///
@@ -274,5 +305,45 @@ impl Monitor {
     pub fn is_current_with(&self, leader: StoreId) -> bool {
         let peer = self.peers.get(&leader).filter(|peer| !peer.is_stalled());
         peer.and_then(Peer::last_heartbeat).is_some_and(|heartbeat| !heartbeat.is_behind)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Ticks for `seconds` with a loop lag of `lag_ms`, beside a peer whose delay is 40 ms.
+    fn run(monitor: &mut Monitor, seconds: u64, lag_ms: u64) {
+        let peer = StoreId::new(2, 0);
+        let state = StoreState { delay_ns: 40 * MS, ..StoreState::default() };
+        for _ in 0..10 * seconds {
+            let now_ns = monitor.ticked_ns + 100 * MS;
+            monitor.on_heartbeat(now_ns, peer, StoreHeartbeat { state: state.clone(), ..StoreHeartbeat::default() });
+            monitor.on_link_data(peer, Link::Append, false);
+            monitor.on_link_data(peer, Link::Bulk, false);
+            monitor.tick(now_ns, &[peer].into(), Local { lag_ns: lag_ms * MS, ..Local::default() });
+        }
+    }
+
+    #[test]
+    fn store_stays_slow_for_minutes_if_its_lag_only_falls_with_its_load() {
+        let mut monitor = Monitor::new(0);
+        run(&mut monitor, 60, 45);
+        assert!(monitor.is_fit());
+        run(&mut monitor, 15, 85);
+        assert_eq!(monitor.state().priority, Priority::Slow);
+        run(&mut monitor, 500, 45);
+        assert_eq!(monitor.state().priority, Priority::Slow);
+        run(&mut monitor, 150, 45);
+        assert!(monitor.is_fit());
+    }
+
+    #[test]
+    fn slow_store_is_fit_soon_after_its_fault() {
+        let mut monitor = Monitor::new(0);
+        run(&mut monitor, 5, 400);
+        assert_eq!(monitor.state().priority, Priority::Slow);
+        run(&mut monitor, 25, 10);
+        assert!(monitor.is_fit());
     }
 }

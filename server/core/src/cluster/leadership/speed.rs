@@ -6,7 +6,7 @@
 //!
 //! - A store is *stalled* while one write or read takes far too long. Clients are waiting, so this counts at once.
 //! - A store is *slow* if the delay that its disk, CPU and network add to a write stays too high. Requests still
-//!   succeed, so this counts only after [`SLOW_NS`].
+//!   succeed, so this counts only after [`SLOW_NS`], or after [`SUSPECT_NS`] if the delay is as long as a stall.
 
 use super::peer::REPORTED_NS_MAX;
 use super::{Local, MS, SAMPLE_NS_MAX, SLOW_SYNC_NS};
@@ -35,6 +35,11 @@ const DISK_STALL_NS: u64 = 2_500 * MS;
 const DISK_NS_PER_BYTE: u64 = 50;
 /// A store counts as slow once it has been above the limit for this much longer than below it.
 pub(super) const SLOW_NS: u64 = 10_000 * MS;
+/// A store is a suspect from this time on. It exceeds the time for which one slow write counts, and the time until the
+/// peers report a delay that all stores share.
+const SUSPECT_NS: u64 = 3_000 * MS;
+/// For this long, a slow store is held to half of the limit. Without its leaders, it measures less of the same fault.
+const STRICT_NS: u64 = 600_000 * MS;
 /// A write waits for its leader's event loop when it arrives, when it is durable, and when a follower replies.
 const ITERATIONS_PER_WRITE: u64 = 3;
 
@@ -86,6 +91,10 @@ pub(super) struct Speed {
     lag_ns: u64,
     /// The time above the limit less the time below it, from 0 to [`SLOW_NS`].
     slow_ns: u64,
+    /// The time since the store became slow, or 0.
+    slow_for_ns: u64,
+    /// Whether the delay was above the limit at the last tick.
+    pub is_delayed: bool,
     /// The cause for which the store became slow, while it is.
     pub slowness: Option<Cause>,
     /// Whether the store reports its disk as stalled.
@@ -143,8 +152,13 @@ impl Speed {
         debug_assert!(delay_ns <= sample.reported_delay_ns(), "a store must not be slow among peers that equal it");
         let peers_delay_ns = median(peers.iter().map(|peer| peer.delay_ns));
         // One long pause of the process must not fill the counter.
-        let elapsed_ns = elapsed_ns.min(SAMPLE_NS_MAX);
-        if exceeds(delay_ns, peers_delay_ns, SLOW_MARGIN_NS) {
+        let elapsed_ns = elapsed_ns.min(SUSPECT_NS / 2);
+        self.slow_for_ns = if self.slowness.is_some() { self.slow_for_ns + elapsed_ns } else { 0 };
+        let weight = if (1..STRICT_NS).contains(&self.slow_for_ns) { 2 } else { 1 };
+        self.is_delayed = exceeds(weight * delay_ns, peers_delay_ns, SLOW_MARGIN_NS);
+        if self.is_suspect() && exceeds(delay_ns, peers_delay_ns, STALL_MARGIN_NS) {
+            self.slow_ns = SLOW_NS;
+        } else if self.is_delayed {
             self.slow_ns = (self.slow_ns + elapsed_ns).min(SLOW_NS);
         } else {
             self.slow_ns = self.slow_ns.saturating_sub(elapsed_ns);
@@ -155,6 +169,11 @@ impl Speed {
             self.slowness = None;
         }
         self.slowness.is_some()
+    }
+
+    /// Returns whether the store has been delayed for too long to take further work. It may not be slow yet.
+    pub fn is_suspect(&self) -> bool {
+        self.slow_ns >= SUSPECT_NS
     }
 }
 

@@ -90,7 +90,7 @@ impl Default for Queues {
 impl EventualHandler<'_> {
     /// Handles a client's request. Returns whether it was a get that is answered already, and so needs no other stage.
     pub(crate) fn on_eventual_request(&mut self, now: Now, reply_to: ReplyTo, body: Bytes) -> bool {
-        let is_served = self.get_in_place(now, reply_to, &body).is_some();
+        let is_served = self.health.monitor.is_fit() && self.get_in_place(now, reply_to, &body).is_some();
         if !is_served {
             self.queue_request(now, reply_to, body);
         }
@@ -113,6 +113,8 @@ impl EventualHandler<'_> {
             _ if self.env.failed.is_some() => Status::StoreFailed,
             _ if self.env.is_awaiting_reset() => Status::Starting,
             _ if header.deadline_ms == 0 => Status::Expired,
+            // Each client answers this status by trying another owner, and then stays with that one.
+            Some(_) if self.should_decline(&request) => Status::Starting,
             Some(state) => {
                 let opened_ns = self.net.conns.opened_ns(reply_to.conn);
                 let request = ClientRequest::new(token, request, now, opened_ns, self.env.commit_time);
@@ -124,6 +126,22 @@ impl EventualHandler<'_> {
             None => Status::Moved,
         };
         self.send_eventual_reply(header.shard, token, Err(status));
+    }
+
+    /// Returns whether this store is unfit, and the client should try the other owners first.
+    ///
+    /// The client may reach none of them, or may have chosen this replica. It is therefore served once it has had an
+    /// attempt for each of the others.
+    fn should_decline(&self, request: &Request) -> bool {
+        let monitor = &self.health.monitor;
+        // These have no coordinator. A backup asks each owner only once.
+        let is_for_replica = matches!(request.operations, Operations::Inspect(_) | Operations::Scan(_));
+        if monitor.is_fit() || is_for_replica {
+            return false;
+        }
+        let Some(shard) = self.env.map.shard(request.header.shard) else { return false };
+        let has_untried_owner = usize::from(request.header.attempt) + 1 < shard.replicas.len();
+        has_untried_owner && shard.stores().any(|store| store != self.env.config.id && monitor.may_be_fitter(store))
     }
 
     /// Counts the keys of a request for the load of its replica, if the store has one. Returns the request's kind.

@@ -1,6 +1,6 @@
 //! A retry has the rank of its first attempt, and a wrong clock affects only the keys that were written under it.
 
-use crate::harness::eventual::blind_put;
+use crate::harness::eventual::{DETECTION_MS, blind_put};
 use crate::harness::{Harness, MS, Setup};
 use bytes::Bytes;
 use kvsim::workload::Caller;
@@ -201,15 +201,16 @@ fn retry_wins_against_a_value_from_a_faster_clock_that_its_client_has_written_or
 fn late_first_attempt_does_not_destroy_a_write_that_followed_its_retry() {
     let harness = start(Resolve::Lww);
     let node = crate::late_requests::coordinator(&harness, &harness.caller, Resolve::Lww);
-    harness.isolate(node);
     let other = harness.connected_caller().eventual(harness.keyspace, "key").via(node).w(1);
     harness.read(&harness.key("key").via(node).r(1));
     let writes = harness.counter("eventual_writes");
+    // The node coordinates until it notices the partition.
+    harness.set_isolated(node, true);
     delay_request(&harness, &harness.caller, node, 700);
     harness.update(&harness.key("key"), put("late"));
     harness.sleep(300);
     harness.update(&other, put("newer"));
-    harness.sleep(1_000);
+    harness.sleep(DETECTION_MS);
     assert_eq!(harness.counter("eventual_writes"), writes + 3, "the late attempt must be applied");
     harness.set_isolated(node, false);
     harness.converge();
