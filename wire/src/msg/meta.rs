@@ -99,6 +99,12 @@ pub struct StoreReport {
     /// Whether the store has failed so often, or for so long, that other stores should take its replicas.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unreliable: bool,
+    /// Whether the store is slow, unable or low on space, or its links to most peers have stalled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_unfit: bool,
+    /// Whether the meta leader cannot connect to the store. The meta leader sets this when the report arrives.
+    #[serde(skip)]
+    pub is_unreachable: bool,
     /// Whether the store's map may belong to a history that a rollback has undone. It then needs a higher epoch.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub doubts_map: bool,

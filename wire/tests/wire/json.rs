@@ -213,6 +213,7 @@ fn further_meta_messages() -> [(MetaMessage, &'static str); 5] {
         keyspace_sizes: vec![SIZE],
         awaits_redundancy: true,
         is_unreliable: true,
+        is_unfit: true,
         doubts_map: true,
         doubts_ids: true,
         ..StoreReport::default()
@@ -226,7 +227,7 @@ fn further_meta_messages() -> [(MetaMessage, &'static str); 5] {
                 "client_address":null,"weight":100,"rack":"","stores":2,"versions":[10,11],
                 "key":"abababababababababababababababababababababababababababababababab"},
                 "reset_token":null,"settled":[],"sizes":[],"keyspace_sizes":[{"keyspace":3,"shard":"s1.2","bytes":9}],
-                "incoming":[],"awaits_redundancy":true,"is_unreliable":true,
+                "incoming":[],"awaits_redundancy":true,"is_unreliable":true,"is_unfit":true,
                 "doubts_map":true,"doubts_ids":true}}"#,
         ),
         (

@@ -112,6 +112,8 @@ pub fn meta() -> Vec<Vec<u8>> {
         space: Some(ringkv_wire::msg::meta::SpaceReport { free_bytes: 1 << 30, ..Default::default() }),
         awaits_redundancy: true,
         is_unreliable: true,
+        is_unfit: true,
+        is_unreachable: false,
         rewriting: vec![shard],
         clock: Some(clock),
     };

@@ -247,6 +247,12 @@ impl Monitor {
         state.map_or(Priority::Fit, fitness) < fitness(&self.state)
     }
 
+    /// Returns whether the store has a fault now. A demotion alone does not count, because the transfer of a replica
+    /// can cause one, and would then delay the next transfer for minutes.
+    pub fn has_fault(&self) -> bool {
+        self.is_unlinked || !matches!(self.state.priority, Priority::Fit | Priority::Evicted)
+    }
+
     /// Returns the commit time among the slowest of this store and its peers that are fit to lead. A single faulty
     /// store thus lengthens no timeout for long.
     ///

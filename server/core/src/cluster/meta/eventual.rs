@@ -61,7 +61,7 @@ fn fault(map: &ClusterMap, health: &Health, shard: &ShardInfo, replica: &Replica
     if health.is_damaged(shard, replica) {
         return Some("damaged");
     }
-    if replica.role == ReplicaRole::Joining && health.needs_other_destination(shard, replica) {
+    if replica.role == ReplicaRole::Joining && health.needs_other_destination(map, shard, replica) {
         return Some("incomplete");
     }
     // A move would wait for a failed replica forever. In a settled shard, such a replica blocks nothing and may return.

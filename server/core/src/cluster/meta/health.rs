@@ -15,6 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 const MISSED_REPORTS_MAX: u64 = 3;
 /// A description of a store's replicas is valid for this many times the time after which a store is silent.
 const DESCRIPTION_TIMEOUTS: u64 = 3;
+/// An unfit store is *stuck* after this many times the time after which a store is silent, unless it makes progress.
+const STUCK_TIMEOUTS: u64 = 4;
+/// A store counts as unfit for this many such times after it was stuck. Its fault may not show without the move.
+const AVOIDED_TIMEOUTS: u64 = 10;
 
 /// Returns the interval between two reports of one store, ns: 1 s, and up to 5 s in a cluster of thousands of stores.
 pub fn report_interval_ns(map: &ClusterMap) -> u64 {
@@ -36,6 +40,12 @@ pub(super) struct Health {
     /// The stores that have not served for `replace_after`, although their node has been reporting, and those that
     /// keep failing.
     pub failed: BTreeSet<StoreId>,
+    /// The nodes with a store that reports, but to which the meta leader cannot connect. They receive no replicas.
+    pub unreachable: BTreeSet<NodeId>,
+    /// The nodes with a store that is unreachable or unfit, or was stuck. They receive only what no other can take.
+    pub unfit: BTreeSet<NodeId>,
+    /// The stores that are unfit or lack the newest map, and have long made no progress.
+    pub stuck: BTreeSet<StoreId>,
     /// The draining nodes that are silent and that gossip calls down. The operator does not want to wait for them.
     pub abandoned: BTreeSet<NodeId>,
     /// The replicas that their stores report as damaged or diverged.
@@ -57,11 +67,21 @@ impl Health {
         map.has_eventual_pool() && !map.is_expelled(node) && !self.delivered.contains(&node)
     }
 
-    /// Returns whether the move of `shard` should give up its destination `joining` because of disk space.
+    /// Returns whether the move of `shard` should give up its destination `joining`, because that is stuck or
+    /// because of disk space.
     ///
     /// A move usually waits for a destination that is down. A shard has only one move at a time, so that wait would
     /// keep its replica on a node that is filling up.
-    pub fn needs_other_destination(&self, shard: &ShardInfo, joining: &ReplicaInfo) -> bool {
+    pub fn needs_other_destination(&self, map: &ClusterMap, shard: &ShardInfo, joining: &ReplicaInfo) -> bool {
+        let can_receive = |info: &NodeInfo| {
+            let has_problem = [&self.down, &self.unfit, &self.crowded].iter().any(|nodes| nodes.contains(&info.id));
+            let is_taken = shard.wanted().any(|replica| replica.store.node == info.id);
+            info.state == NodeState::Active && info.weight > 0 && !has_problem && !is_taken
+        };
+        // Without a better node, the move would only start again.
+        if self.stuck.contains(&joining.store) && map.nodes.iter().any(can_receive) {
+            return true;
+        }
         let node = joining.store.node;
         let is_absent = self.is_complete && self.down.contains(&node);
         let is_urgent = shard.previous().any(|replica| self.crowded.contains(&replica.store.node));
@@ -104,7 +124,17 @@ pub(super) struct StoreRecord {
     pub last_reset: Option<(u64, u64)>,
     /// The time since which the store has waited for the confirmation that the cluster is redundant.
     waiting_since_ns: Option<u64>,
+    /// The last time at which the store was fit and had the newest map, made progress, or was given a replica.
+    advanced_ns: u64,
+    /// The time until which the store counts as unfit, because it was stuck.
+    avoided_until_ns: u64,
     pub report: StoreReport,
+}
+
+impl StoreRecord {
+    fn is_stuck(&self, now: Now, timeout_ns: u64) -> bool {
+        now.boot_ns > self.advanced_ns + STUCK_TIMEOUTS * timeout_ns
+    }
 }
 
 #[derive(Debug, Default)]
@@ -148,8 +178,12 @@ impl Reports {
             .map(|key| (key, self.joining[&key]))
             .collect();
         for shard in &map.shards {
-            let joining = shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Joining);
-            self.joining.extend(joining.map(|replica| ((replica.store, shard.id), map.epoch)));
+            for replica in shard.replicas.iter().filter(|replica| replica.role == ReplicaRole::Joining) {
+                self.joining.insert((replica.store, shard.id), map.epoch);
+                if shard.revision == map.epoch {
+                    self.stores.entry(replica.store).and_modify(|store| store.advanced_ns = now.boot_ns);
+                }
+            }
         }
         for node in &map.nodes {
             let is_host = map.replica_count(node.id) > 0;
@@ -204,6 +238,15 @@ impl Reports {
             store.reset_requested_ns = now.boot_ns;
         }
         store.waiting_since_ns = report.awaits_redundancy.then(|| store.waiting_since_ns.unwrap_or(now.boot_ns));
+        report.is_unfit |= report.is_unreachable;
+        // A store without peers cannot judge itself, but a hung disk or a stalled link keeps new maps from it.
+        let is_sound = !report.is_unfit && (report.epoch >= map.epoch || report.epoch > store.report.epoch);
+        if is_sound || was_silent || report.incoming != store.report.incoming {
+            store.advanced_ns = now.boot_ns;
+        }
+        if store.is_stuck(now, self.timeout_ns) {
+            store.avoided_until_ns = now.boot_ns + AVOIDED_TIMEOUTS * self.timeout_ns;
+        }
         store.heard_ns = now.boot_ns;
         store.report = report;
     }
@@ -343,7 +386,13 @@ impl Reports {
         let replace_after_ns = map.settings.replace_after_ms.saturating_mul(1_000_000).max(self.timeout_ns);
         let mut health = Health { is_complete: true, ..Health::default() };
         for (&store, record) in &self.stores {
-            health.failed.extend((record.report.is_unreliable && self.is_reporting(record, now)).then_some(store));
+            if self.is_reporting(record, now) {
+                let is_unfit = record.report.is_unfit || now.boot_ns < record.avoided_until_ns;
+                health.failed.extend(record.report.is_unreliable.then_some(store));
+                health.unreachable.extend(record.report.is_unreachable.then_some(store.node));
+                health.unfit.extend(is_unfit.then_some(store.node));
+                health.stuck.extend(record.is_stuck(now, self.timeout_ns).then_some(store));
+            }
             let damaged = record.report.damaged.iter();
             health.damaged.extend(damaged.map(|&(shard, replica)| (shard, MemberId { store, replica })));
         }
@@ -362,6 +411,8 @@ impl Reports {
                 health.abandoned.extend((info.state == NodeState::Draining && is_down(info.id)).then_some(info.id));
                 continue;
             }
+            // The first report of a node arrives before the link to it is open.
+            health.is_complete &= !health.unreachable.contains(&info.id) || elapsed(node.up_since_ns) > self.timeout_ns;
             for store in info.store_ids().filter(|&store| !self.is_serving(store, now, 0)) {
                 let record = self.stores.get(&store);
                 let since_ns = record.and_then(|record| record.served_ns).unwrap_or(0).max(node.up_since_ns);

@@ -24,6 +24,7 @@ pub(super) fn planner_input(map: &ClusterMap, health: &Health, sizes: &BTreeMap<
             NodeState::Dead => planner::NodeState::Evacuating,
         },
         down: health.down.contains(&info.id),
+        closed: health.unreachable.contains(&info.id),
         failed_stores: info
             .store_ids()
             .filter(|id| info.state.is_obsolete() || health.failed.contains(id))
@@ -66,7 +67,25 @@ fn plan(map: &mut ClusterMap, health: &Health, reports: &Reports, splits: &Split
         let promised_bytes = splits.promised_bytes(node.id);
         node.disk = reports.room.disks.get(&node.id).map(|&disk| planner::Disk { promised_bytes, ..disk });
     }
-    meta_group::plan_all(map, cluster)
+    if health.unfit.is_empty() {
+        return meta_group::plan_all(map, cluster);
+    }
+    let mut without_unfit = cluster.clone();
+    for node in &mut without_unfit.nodes {
+        // A crowded node receives nothing anyway, and a closed one would not be relieved.
+        node.closed |= health.unfit.contains(&node.id) && !health.crowded.contains(&node.id);
+    }
+    let plan = meta_group::plan_all(map, without_unfit);
+    if !plan.moves.is_empty() {
+        return plan;
+    }
+    // A replica on an unfit node is better than none, and such a node must not stop the balancing among the others.
+    let mut plan = meta_group::plan_all(map, cluster);
+    let is_useful =
+        |step: &Move| step.reason < Reason::Rack || step.to.is_none_or(|to| !health.unfit.contains(&to.node));
+    plan.moves.retain(is_useful);
+    plan.batch.retain(is_useful);
+    plan
 }
 
 /// The outcome of [`start`].
@@ -189,8 +208,8 @@ pub(super) fn reverse_failed(map: &mut ClusterMap, health: &Health, events: &mut
         // Draining the destination is the operator's way to end a move that is stuck. A move that was reversed once
         // returns to the source, which is often draining or full itself.
         let is_unwanted = |joining: &ReplicaInfo| {
-            let is_closed =
-                health.needs_other_destination(shard, joining) || state_of(map, joining) == Some(NodeState::Draining);
+            let is_closed = health.needs_other_destination(map, shard, joining)
+                || state_of(map, joining) == Some(NodeState::Draining);
             !is_usable(joining) || (joining.id.0 == shard.revision && is_closed)
         };
         let is_stuck = with_role(shard, ReplicaRole::Joining).is_some_and(is_unwanted);

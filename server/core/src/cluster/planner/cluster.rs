@@ -32,6 +32,8 @@ pub struct Node {
     pub state: NodeState,
     /// Whether the node is unreachable now. An active node that is down keeps its replicas and receives none.
     pub down: bool,
+    /// Whether the node receives no replicas for now, although it is up.
+    pub closed: bool,
     /// The node's disk space. `None` counts as unlimited.
     pub disk: Option<Disk>,
 }
@@ -137,7 +139,8 @@ impl Node {
     pub fn new(id: NodeId, stores: u16) -> Node {
         let rack = String::new();
         let failed_stores = BTreeSet::new();
-        Node { id, rack, weight: 100, stores, failed_stores, state: NodeState::Active, down: false, disk: None }
+        let state = NodeState::Active;
+        Node { id, rack, weight: 100, stores, failed_stores, state, down: false, closed: false, disk: None }
     }
 
     pub(super) fn total_weight(&self) -> u32 {

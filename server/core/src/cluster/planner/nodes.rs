@@ -21,7 +21,7 @@ pub struct Nodes<'a> {
     ids: Vec<NodeId>,
     /// Whether each node should host replicas.
     pub eligible: Vec<bool>,
-    /// Whether each node can receive a replica now: it is eligible and up.
+    /// Whether each node can receive a replica now: it is eligible, up and not closed.
     pub open: Vec<bool>,
     ring: OnceCell<Ring>,
     pub budget: Budget,
@@ -34,7 +34,7 @@ impl<'a> Nodes<'a> {
         list.sort_by_key(|node| node.id);
         list.dedup_by_key(|node| node.id);
         let eligible = list.iter().map(|node| node.is_eligible()).collect();
-        let open = list.iter().map(|node| node.is_eligible() && node.is_up()).collect();
+        let open = list.iter().map(|node| node.is_eligible() && node.is_up() && !node.closed).collect();
         let ids = list.iter().map(|node| node.id).collect();
         Nodes { disks: Disks::new(&list), list, ids, eligible, open, ring: OnceCell::new(), budget }
     }

@@ -1,6 +1,7 @@
 //! Builds this store's reports, and sends them as the [`Reporter`](ringkv_core::reporter::Reporter) decides.
 
 use crate::store::handlers::ClusterHandler;
+use ringkv_core::link_health::LinkHealth;
 use ringkv_core::meta::report_interval_ns;
 use ringkv_wire::ids::{Now, ShardId, StoreId};
 use ringkv_wire::msg::admin::Ticket;
@@ -54,6 +55,8 @@ impl ClusterHandler<'_> {
             awaits_redundancy: !self.cluster.reporter.is_redundant,
             is_unreliable: self.env.is_unreliable()
                 || self.health.monitor.needs_replacement(map.settings.replace_after_ms),
+            is_unfit: self.health.monitor.has_fault(),
+            is_unreachable: false,
             rewriting: self.shards.rewriting_shards(self.env, self.wal.lacks_space(self.env)),
             clock: Some(ClockReading { boot_ns: now.boot_ns, wall_ms: now.wall_ms }),
         };
@@ -76,9 +79,15 @@ impl ClusterHandler<'_> {
     }
 
     /// Passes a report to the controller if this store is the meta leader, and names the leader in any case.
-    pub(super) fn on_report(&mut self, now: Now, from: StoreId, report: StoreReport) {
+    pub(super) fn on_report(&mut self, now: Now, from: StoreId, mut report: StoreReport) {
         self.compare_epochs(from, report.epoch);
         let me = self.env.config.id;
+        // A store with a wrong address can still report. In a large cluster, the reply needs no link to it.
+        report.is_unreachable = match self.net.links.health(from) {
+            LinkHealth::Down => true,
+            LinkHealth::Untried => from != me && !self.net.links.is_one_of_many(from),
+            LinkHealth::Up | LinkHealth::Suspect => false,
+        };
         let leader = match self.controller() {
             Some(controller) => {
                 let clock = report.clock;

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Fitness {
     Good,
-    /// It works, but its disk is above the high watermark.
-    Crowded,
+    /// It works, but it is unfit, or its disk is above the high watermark.
+    Impaired,
     /// It has only just run out of space, and may reclaim some.
     JustFull,
     /// It has just joined or has missed the roll call, and may only be slow.
@@ -25,7 +25,7 @@ enum Fitness {
 
 impl Fitness {
     fn works(self) -> bool {
-        self <= Fitness::Crowded
+        self <= Fitness::Impaired
     }
 
     /// Returns whether it works, or may do so within seconds.
@@ -35,7 +35,7 @@ impl Fitness {
 
     fn problem(self) -> Option<&'static str> {
         match self {
-            Fitness::Good | Fitness::Crowded => None,
+            Fitness::Good | Fitness::Impaired => None,
             Fitness::JustFull | Fitness::Full => Some("has a full disk (free space on it, or add a node)"),
             Fitness::Failed => Some("has a failed store or replica (`kvctl status` has the remedy)"),
             Fitness::Late | Fitness::Down => Some("is down (restart it)"),
@@ -135,8 +135,8 @@ fn store_fitness(store: StoreId, health: &Health, reports: &Reports) -> Fitness 
         Fitness::Late
     } else if report.and_then(|report| report.space).is_some_and(|space| space.is_full) {
         Fitness::JustFull
-    } else if health.crowded.contains(node) {
-        Fitness::Crowded
+    } else if health.crowded.contains(node) || health.unfit.contains(node) {
+        Fitness::Impaired
     } else {
         Fitness::Good
     }
