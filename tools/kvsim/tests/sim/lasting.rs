@@ -5,6 +5,7 @@ mod catch_up;
 pub mod disk_advice;
 mod disk_items;
 pub mod disk_space;
+mod fitness;
 mod full_shards;
 mod io_errors;
 mod space_seeds;
