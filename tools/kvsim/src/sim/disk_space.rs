@@ -3,6 +3,7 @@
 //! The checks use neither the planner nor the sizes that the stores report.
 //!
 //! - A shard for which the simulator knows a placement accepts a write in every period of 90 s.
+//! - If that placement needs other shards to make room for it, the status names the lack of space instead.
 //! - While all nodes are up, every shard accepts deletes within that time.
 //! - While the data is constant, the moves end within 180 s, no replica moves back and forth, and no disk is filled.
 
@@ -42,6 +43,7 @@ struct Phase {
     cluster: Rc<Cluster>,
     plan: DiskSpacePlan,
     caller: Caller,
+    admin: AdminClient,
     ledger: RefCell<Ledger>,
     /// The time of each shard's last probe, unless that probe has failed.
     served_ns: RefCell<BTreeMap<ShardId, u64>>,
@@ -57,6 +59,7 @@ impl Simulation {
             cluster: cluster.clone(),
             plan: plan.clone(),
             caller: self.clients.new_caller(machine, Some(LONG_ATTEMPT_TIMEOUT_MS)),
+            admin: AdminClient::new(cluster.tool_host(machine, self.harness_group), cluster.seeds()),
             ledger: RefCell::default(),
             served_ns: RefCell::default(),
             has_ended: Cell::new(false),
@@ -67,13 +70,12 @@ impl Simulation {
                 cluster.exec.spawn(self.harness_group, phase.clone().probe(shard, key));
             }
         }
-        let admin = AdminClient::new(cluster.tool_host(machine, self.harness_group), cluster.seeds());
         // Balancing resumes minutes after a disk was full, and the final audits need a constant map.
         let pause = Command::Configure(SettingsChange { paused: Some(true), ..SettingsChange::default() });
         let settles = || self.check_settling(cluster.exec.now_ns() + super::recovery::SETTLE_TIMEOUT_NS);
         self.complete(&phase, async |phase| phase.run_script().await)
             && settles()
-            && self.complete(&phase, async move |_| admin.call(pause).await)
+            && self.complete(&phase, async move |phase| phase.admin.call(pause).await)
             && settles()
             && self.complete(&phase, async |phase| phase.read_all().await)
     }

@@ -4,6 +4,7 @@
 use super::DiskSpacePlan;
 use crate::world::cluster::Cluster;
 use ringkv_wire::ids::{NodeId, ShardId};
+use ringkv_wire::ring::topology::ClusterMap;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,9 @@ const WAL_SEGMENTS: u64 = 3;
 #[derive(Default)]
 pub(super) struct Placeable {
     pub shards: BTreeSet<ShardId>,
-    /// Whether those are all data shards.
+    /// The further shards that have a placement only if other shards make room for them, which the cluster does not do.
+    pub without_room: BTreeSet<ShardId>,
+    /// Whether the two sets have all data shards.
     pub is_complete: bool,
 }
 
@@ -44,6 +47,7 @@ pub(super) fn search(cluster: &Cluster, plan: &DiskSpacePlan, sizes: &BTreeMap<S
     let fit = |shards: &[ShardId], mut nodes: Vec<Candidate<'_>>| {
         shards.iter().all(|shard| place(&mut nodes, sizes[shard], replicas, per_rack_max))
     };
+    let present = Present { map: &map, sizes, nodes: nodes.clone(), replicas, per_rack_max };
     let mut shards = Vec::from_iter(sizes.keys().copied());
     shards.sort_by_key(|shard| Reverse(sizes[shard]));
     let is_complete = fit(&shards, nodes.clone());
@@ -54,7 +58,42 @@ pub(super) fn search(cluster: &Cluster, plan: &DiskSpacePlan, sizes: &BTreeMap<S
             return Placeable::default();
         }
     }
-    Placeable { shards: shards.into_iter().collect(), is_complete }
+    let (without_room, shards) = shards.into_iter().partition(|&shard| present.needs_room(shard));
+    Placeable { shards, without_room, is_complete }
+}
+
+/// The placement in the map.
+struct Present<'a> {
+    map: &'a ClusterMap,
+    sizes: &'a BTreeMap<ShardId, u64>,
+    nodes: Vec<Candidate<'a>>,
+    replicas: usize,
+    per_rack_max: usize,
+}
+
+impl Present<'_> {
+    fn is_host(&self, node: &Candidate<'_>, shard: ShardId) -> bool {
+        self.map.shard(shard).is_some_and(|shard| shard.wanted().any(|replica| replica.store.node == node.id))
+    }
+
+    /// Returns whether `node` has room for `bytes` beside its replicas.
+    fn has_room(&self, node: &Candidate<'_>, bytes: u64) -> bool {
+        let hosted = self.sizes.iter().filter(|(shard, _)| self.is_host(node, **shard));
+        hosted.map(|(_, bytes)| bytes).sum::<u64>() + bytes <= node.room_bytes
+    }
+
+    /// Returns whether `shard` lacks a replica or has one on an overfilled node, and no other node has room for that.
+    fn needs_room(&self, shard: ShardId) -> bool {
+        let (hosts, others): (Vec<_>, Vec<_>) = self.nodes.iter().partition(|node| self.is_host(node, shard));
+        let has_destination = |leaving: Option<NodeId>| {
+            others.iter().any(|node| {
+                let in_rack = hosts.iter().filter(|host| host.rack == node.rack && Some(host.id) != leaving).count();
+                in_rack < self.per_rack_max && self.has_room(node, self.sizes[&shard])
+            })
+        };
+        let cannot_be_repaired = hosts.len() < self.replicas && !has_destination(None);
+        cannot_be_repaired || hosts.iter().any(|host| !self.has_room(host, 0) && !has_destination(Some(host.id)))
+    }
 }
 
 /// Puts the replicas of one shard on the nodes with the most room. Returns whether all of them fit.

@@ -1,6 +1,7 @@
 //! The checks while the data and the running nodes are constant, so that every change is the cluster's own action.
 
 use super::{MS, Phase, used_bytes};
+use ringkv_admin::health::Cause;
 use ringkv_wire::ids::{NodeId, ShardId};
 use ringkv_wire::ring::topology::{ClusterMap, NodeState, ShardInfo, ShardState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The time after the last change of the data within which the moves must end.
 const MOVES_BOUND_NS: u64 = 180_000 * MS;
 const POLL_NS: u64 = 250 * MS;
-/// How often a shard may enter or leave one node. A replica that has made room for a larger one may return once.
+/// How often a shard may enter or leave one node. A replica that has left for lack of space may return once.
 const CHANGES_MAX: u32 = 2;
 /// A disk is filled if less than this share of its reserve is free. Transfers and compactions must leave a quarter.
 const FILLED_DIVISOR: u64 = 8;
@@ -37,7 +38,9 @@ impl Phase {
                 return Err(format!("the cluster has filled the disk of node{} by itself", n + 1));
             }
             let is_quiet = exec.now_ns() >= moved_ns + quiet_ns;
-            match if is_quiet { self.find_unfinished(&map, moved_ns) } else { Some("the moves do not end".into()) } {
+            let problem =
+                if is_quiet { self.find_unfinished(&map, moved_ns).await } else { Some("the moves do not end".into()) };
+            match problem {
                 None => break,
                 Some(problem) if exec.now_ns() > started_ns + MOVES_BOUND_NS + quiet_ns => return Err(problem),
                 Some(_) => {}
@@ -85,9 +88,20 @@ impl Phase {
         self.cluster.index_of(node).is_some_and(|n| bytes + self.plan.reserve_bytes > self.plan.disk_bytes[n])
     }
 
+    /// Returns whether the status names a lack of space.
+    async fn is_lack_of_space_named(&self, map: &ClusterMap) -> bool {
+        let problems = self.admin.survey(map).await.health.problems;
+        [Cause::DiskFull, Cause::NoSpace].iter().any(|cause| problems.contains_key(cause))
+    }
+
     /// Describes a shard that still has to finish a move, to be repaired, or to accept a write after `since_ns`.
-    fn find_unfinished(&self, map: &ClusterMap, since_ns: u64) -> Option<String> {
+    async fn find_unfinished(&self, map: &ClusterMap, since_ns: u64) -> Option<String> {
         let placeable = self.placeable();
+        let mut demanded = placeable.shards;
+        // A shard that needs others to make room may wait for the operator, but only if the status asks for space.
+        if !placeable.without_room.is_empty() && !self.is_lack_of_space_named(map).await {
+            demanded.extend(placeable.without_room);
+        }
         let running = self.cluster.nodes.iter().filter(|node| node.is_up()).count();
         let replicas = running.min(self.cluster.plan.replicas.into());
         let is_active = |node| map.node(node).is_some_and(|it| it.state == NodeState::Active);
@@ -97,7 +111,7 @@ impl Phase {
             // A move may wait for a node that is down.
             if shard.state != ShardState::Settled && !shard.stores().any(|store| is_down(store.node)) {
                 Some(format!("the move of {id} does not end"))
-            } else if !placeable.shards.contains(&id) {
+            } else if !demanded.contains(&id) {
                 None
             } else if shard.previous().filter(|replica| is_active(replica.store.node)).count() < replicas {
                 Some(format!("{id} lacks a replica although a placement exists"))
